@@ -120,7 +120,9 @@ fn placement(agents: u64, rounds: usize) -> f64 {
             let mut state = lives.state().clone();
             timed(|| {
                 for batch in creates.chunks(BATCH) {
-                    let mut draft = Draft::new(state.clone(), state.last_time().plus(1));
+                    // Moved, as the decider moves its working copy.
+                    let now = state.last_time().plus(1);
+                    let mut draft = Draft::new(std::mem::take(&mut state), now);
                     for create in batch {
                         assert!(draft.decide(create, &mut Counting::default()).is_ok());
                     }

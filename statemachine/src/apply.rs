@@ -4,17 +4,20 @@
 //! what is not held): the history is corrupt or the program wrong, and a node must stop rather than guess.
 
 mod requests;
+mod status;
 
 use std::sync::Arc;
 
 use planted_bugs::{Bug, planted};
+use smallvec::SmallVec;
 
+use self::status::{change_status, check_transition};
 use crate::entry::Entry;
 use crate::event::{Event, EventKind, Header, SandboxCreated};
 use crate::ids::{AgentId, Generation, Revision, SandboxId, Term, Timestamp};
 use crate::spec::Capacity;
 use crate::state::digest::{digest_of, link};
-use crate::state::{Agent, AgentStatus, Cluster, Drain, Held, Phase, Restored, Sandbox, State, Status};
+use crate::state::{Agent, AgentStatus, Cluster, Drain, Phase, Restored, Sandbox, State, Status};
 
 /// What became of an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,24 +44,64 @@ impl State {
         if moved || entry.decided_term != term {
             return Applied::Skipped;
         }
-        for (index, event) in entry.events.iter().enumerate() {
-            let forgetful = planted(Bug::RequestIdsNotReplicated).then(|| {
-                let mut event = event.clone();
-                event.header.request = None;
-                event
-            });
-            self.apply_event(forgetful.as_ref().unwrap_or(event), entry.time_of(index));
+        if planted(Bug::RequestIdsNotReplicated) {
+            let mut events = entry.events.clone();
+            events.iter_mut().for_each(|event| event.header.request = None);
+            self.apply_events(&events, entry.time);
+        } else {
+            self.apply_events(&entry.events, entry.time);
         }
-        self.end_change();
         self.history = link(self.history, entry);
         Applied::Done { first: entry.base_revision + 1, last: self.revision }
     }
 
-    /// Folds one event that happened at `time`.
-    pub(crate) fn apply_event(&mut self, event: &Event, time: Timestamp) {
+    /// Folds events that follow one another, the first of them at `time`.
+    pub(crate) fn apply_events(&mut self, mut events: &[Event], mut time: Timestamp) {
+        while let [event, rest @ ..] = events {
+            events = match (&event.kind, rest) {
+                (EventKind::SandboxCreated(created), [next, rest @ ..]) if allocates(next, event) => {
+                    self.create_allocated(event, created, next, time);
+                    rest
+                }
+                _ => {
+                    self.apply_event(event, time);
+                    rest
+                }
+            };
+            time = self.last_time.plus(1);
+        }
+    }
+
+    /// A create and its allocation, as nearly all are made. The same as one after the other, but the record is put in and hashed once,
+    /// and never stands in the queue of those that wait.
+    fn create_allocated(
+        &mut self,
+        event: &Event,
+        created: &SandboxCreated,
+        allocation: &Event,
+        time: Timestamp,
+    ) {
+        self.advance(time);
+        let mut sandbox = self.new_sandbox(&event.header, created, time);
+        self.remember_request(event, time);
+        let time = time.plus(1);
+        self.advance(time);
+        let status = Arc::make_mut(&mut sandbox.status);
+        change_status(status, &allocation.header, &allocation.kind, self.revision, time);
+        self.put_sandbox(sandbox);
+        self.remember_request(allocation, time);
+    }
+
+    /// Goes on to the next revision.
+    fn advance(&mut self, time: Timestamp) {
         assert!(time > self.last_time, "event {} is not later than the one before", self.revision + 1);
         self.revision += 1;
         self.last_time = time;
+    }
+
+    /// Folds one event that happened at `time`.
+    pub(crate) fn apply_event(&mut self, event: &Event, time: Timestamp) {
+        self.advance(time);
         let header = &event.header;
         match &event.kind {
             EventKind::ClusterCreated { cluster_id, cluster_version } => {
@@ -78,7 +121,7 @@ impl State {
             | EventKind::AgentRecoveryResumed
             | EventKind::AgentDraining { .. }
             | EventKind::AgentRemoved { .. } => self.apply_to_agent(header, &event.kind, time),
-            EventKind::SandboxCreated(created) => self.create_sandbox(header, created, time),
+            EventKind::SandboxCreated(created) => self.put_sandbox(self.new_sandbox(header, created, time)),
             EventKind::RequestsPruned { until, limit } => self.prune_requests(*until, *limit),
             // What it tells is remembered, like every request, below.
             EventKind::BatchCreated { .. } => {}
@@ -178,13 +221,13 @@ impl State {
         self.put_agent(agent);
     }
 
-    fn create_sandbox(&mut self, header: &Header, created: &SandboxCreated, time: Timestamp) {
+    fn new_sandbox(&self, header: &Header, created: &SandboxCreated, time: Timestamp) -> Sandbox {
         let id = subject_sandbox(header).clone();
         let status = Status {
             phase: Phase::Pending,
             generation: 0,
             agent: None,
-            held: Vec::new(),
+            held: SmallVec::new(),
             endpoints: Vec::new(),
             labels: created.labels.clone(),
             expire_time: created.expire_time,
@@ -205,7 +248,7 @@ impl State {
         };
         let spec_digest = digest_of(&created.spec);
         let spec = Arc::clone(&created.spec);
-        self.put_sandbox(Sandbox { id, created: time, spec, spec_digest, status: Arc::new(status) });
+        Sandbox { id, created: time, spec, spec_digest, status: Arc::new(status) }
     }
 
     fn apply_to_sandbox(&mut self, header: &Header, kind: &EventKind, time: Timestamp) {
@@ -228,130 +271,10 @@ impl State {
     }
 }
 
-/// What an event makes of the part of a sandbox that changes.
-fn change_status(
-    status: &mut Status,
-    header: &Header,
-    kind: &EventKind,
-    revision: Revision,
-    time: Timestamp,
-) {
-    let mut new_reason =
-        !matches!(kind, EventKind::SandboxUpdated(_) | EventKind::SandboxLeaseConfirmed { .. });
-    match kind {
-        EventKind::SandboxAllocated { generation, connection } => {
-            let (agent, connection) = (subject_agent(header).clone(), connection.clone());
-            allocate(status, Held { generation: *generation, agent, connection });
-            status.lease = status.wanted_lease();
-            status.lease_revision = revision;
-        }
-        EventKind::SandboxRunning { generation, endpoints } => {
-            assert_eq!(*generation, status.generation, "only the current generation is announced");
-            status.phase = Phase::Running;
-            status.endpoints.clone_from(endpoints);
-            status.running_since = status.running_since.or(Some(time));
-            status.ever_ran = true;
-            status.refusals = 0;
-        }
-        EventKind::SandboxFailed { released, exit_code } => {
-            if let Some(generation) = released {
-                release(status, *generation);
-            }
-            status.phase = Phase::Failed;
-            status.exit_code = *exit_code;
-            status.wait_until = None;
-            status.endpoints.clear();
-        }
-        EventKind::SandboxLost => status.phase = Phase::Lost,
-        EventKind::SandboxUpdated(update) => {
-            let wanted_before = status.wanted_lease();
-            if let Some(labels) = &update.labels {
-                status.labels.clone_from(labels);
-            }
-            status.expire_time = update.expire_time.unwrap_or(status.expire_time);
-            status.failure_policy = update.failure_policy.unwrap_or(status.failure_policy);
-            status.recovery_timeout_seconds =
-                update.recovery_timeout_seconds.unwrap_or(status.recovery_timeout_seconds);
-            let wanted = status.wanted_lease();
-            if wanted != wanted_before {
-                // Until the agent confirms the new one it may be under the old one, or under this one already.
-                status.lease = status.lease.zip(wanted).map(|(old, new)| old.max(new));
-                status.lease_revision = revision;
-            }
-        }
-        EventKind::SandboxLeaseConfirmed { generation } => {
-            assert_eq!(*generation, status.generation, "only the current generation is leased");
-            status.lease = status.wanted_lease();
-        }
-        EventKind::SandboxReset => {
-            status.phase = Phase::Pending;
-            status.queued = revision;
-            status.wait_until = None;
-            status.endpoints.clear();
-            status.refusals = 0;
-        }
-        EventKind::SandboxTerminating { grace } => {
-            status.phase = Phase::Terminating;
-            status.termination_grace = *grace;
-        }
-        EventKind::AllocationReleased { generation } => {
-            release(status, *generation);
-            // A refused allocation, or one that is proven gone with its agent: it wants another one. (Older
-            // generations are released in any phase, and say nothing of the current one.)
-            let wanted = matches!(status.phase, Phase::Allocated | Phase::Running | Phase::Lost);
-            new_reason = wanted && *generation == status.generation;
-            if new_reason {
-                status.endpoints.clear();
-                status.refusals += u64::from(status.phase == Phase::Allocated);
-                status.phase = Phase::Pending;
-                status.queued = revision;
-            }
-        }
-        _ => unreachable!("apply_event sends only sandboxes' events here"),
-    }
-    if new_reason {
-        status.reason.clone_from(&header.reason);
-    }
-    status.revision = revision;
-}
-
-/// Which events can follow in which phase: anything else is a corrupt history.
-fn check_transition(sandbox: &Sandbox, kind: &EventKind, revision: Revision) {
-    use Phase::{Allocated, Failed, Lost, Pending, Running, Terminating};
-    let from: &[Phase] = match kind {
-        EventKind::SandboxAllocated { .. } | EventKind::SandboxFailed { released: None, .. } => &[Pending],
-        EventKind::SandboxRunning { .. }
-        | EventKind::SandboxFailed { .. }
-        | EventKind::SandboxLeaseConfirmed { .. } => &[Allocated, Running, Lost],
-        EventKind::SandboxLost => &[Allocated, Running],
-        EventKind::SandboxReset => &[Allocated, Running, Failed],
-        EventKind::SandboxUpdated(_) => &[Pending, Allocated, Running, Failed, Lost],
-        _ => &[Pending, Allocated, Running, Terminating, Failed, Lost],
-    };
-    let phase = sandbox.status.phase;
-    let id = &sandbox.id;
-    assert!(from.contains(&phase), "event {} can't happen to {} sandbox {id}", revision, phase.as_str());
-}
-
-fn allocate(status: &mut Status, allocation: Held) {
-    assert_eq!(allocation.generation, status.generation + 1, "generations count by one");
-    // What an agent has refused was not started.
-    status.restarts += u32::from(status.generation > 0 && status.refusals == 0);
-    status.phase = Phase::Allocated;
-    status.generation = allocation.generation;
-    status.agent = Some(allocation.agent.clone());
-    // Nearly always the only one, and there may be a million.
-    status.held.reserve_exact(1);
-    status.held.push(allocation);
-    status.endpoints.clear();
-    status.exit_code = None;
-    status.running_since = None;
-    status.wait_until = None;
-}
-
-fn release(status: &mut Status, generation: Generation) {
-    let at = status.held.iter().position(|held| held.generation == generation);
-    status.held.remove(at.expect("only an allocation that is held is released"));
+/// Whether `event` gives an agent to the sandbox that `created` has made.
+fn allocates(event: &Event, created: &Event) -> bool {
+    matches!(event.kind, EventKind::SandboxAllocated { .. })
+        && subject_sandbox(&event.header) == subject_sandbox(&created.header)
 }
 
 fn subject_sandbox(header: &Header) -> &SandboxId {

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::entry::{Entry, FIXED_BYTES, MAX_ENTRY_BYTES, encode_event};
+use crate::encoding::encode_into;
+use crate::entry::{Entry, FIXED_BYTES, MAX_ENTRY_BYTES};
 use crate::event::{Event, EventKind, Header, RequestRef, Subject};
 use crate::ids::{AgentId, Generation, Revision, Term, Timestamp};
 use crate::limits::{MAX_DECISION_BYTES, MAX_REASON_BYTES, bounded};
@@ -51,13 +52,20 @@ impl Cause {
         Self { actor: self.actor.clone(), request }
     }
 
-    /// A request is remembered once, by its first event.
-    fn take(&mut self) -> Option<RequestRef> {
-        let request = self.request.clone();
-        if let Some(request) = &mut self.request {
-            request.memory = None;
-        }
-        request
+    /// The next event that it causes. A request is remembered once, by its first event.
+    pub(crate) fn event(
+        &mut self,
+        subject: Subject,
+        previous: Revision,
+        kind: EventKind,
+        reason: String,
+    ) -> Event {
+        let request = self
+            .request
+            .as_mut()
+            .map(|request| RequestRef { id: request.id.clone(), memory: request.memory.take() });
+        let (actor, reason) = (self.actor.clone(), bounded(reason, MAX_REASON_BYTES));
+        Event { header: Header { actor, reason, request, subject, previous }, kind }
     }
 }
 
@@ -223,13 +231,16 @@ impl Draft {
         kind: EventKind,
         reason: String,
     ) {
-        let actor = cause.actor.clone();
-        let reason = bounded(reason, MAX_REASON_BYTES);
-        let header = Header { actor, reason, request: cause.take(), subject, previous };
-        let event = Event { header, kind };
-        let time = self.next_time();
-        self.state.apply_event(&event, time);
-        encode_event(&event, &mut self.body);
-        self.events.push(event);
+        self.push_all([cause.event(subject, previous, kind, reason)]);
+    }
+
+    /// Adds events, and folds them into the working copy.
+    pub(crate) fn push_all(&mut self, events: impl IntoIterator<Item = Event>) {
+        let (first, time) = (self.events.len(), self.next_time());
+        self.events.extend(events);
+        self.state.apply_events(&self.events[first..], time);
+        for event in &self.events[first..] {
+            encode_into(event, &mut self.body);
+        }
     }
 }

@@ -11,6 +11,7 @@
 
 use bytes::Bytes;
 
+use crate::encoding::encode_into;
 use crate::event::Event;
 use crate::ids::{Revision, Term, Timestamp};
 
@@ -85,7 +86,7 @@ impl Entry {
         let mut body = Vec::with_capacity(FIXED_BYTES + events.len() * 128);
         body.resize(FIXED_BYTES, 0);
         for event in &events {
-            encode_event(event, &mut body);
+            encode_into(event, &mut body);
         }
         Self::from_body(base_revision, decided_term, time, events, body)
     }
@@ -179,12 +180,6 @@ impl Entry {
     pub fn last_revision(&self) -> Revision {
         self.base_revision + self.events.len() as u64
     }
-}
-
-/// Appends the encoded form of one event.
-pub(crate) fn encode_event(event: &Event, out: &mut Vec<u8>) {
-    bincode::serde::encode_into_std_write(event, out, bincode::config::standard())
-        .expect("events are plain data, and a Vec never refuses bytes");
 }
 
 fn u64_at(bytes: &[u8; FIXED_BYTES], at: usize) -> u64 {

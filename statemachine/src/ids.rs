@@ -1,13 +1,13 @@
 //! Names and numbers that identify things. All of them are checked when they are made, so that the rest of the
-//! core never meets a bad one.
+//! core never meets a bad one. Short names stand in their records (`SmolStr`): they are compared without a look elsewhere.
 
 use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
 
 use md5::{Digest as _, Md5};
-use serde::de::{self, Visitor};
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Serialize};
+use smol_str::SmolStr;
 use uuid::Uuid;
 
 /// The position of an event in the history: 1, 2, 3 …, without gaps. 0: before the first.
@@ -41,33 +41,10 @@ impl Timestamp {
 #[error("{0}")]
 pub struct InvalidName(String);
 
-/// Text of a name that is not checked yet. (An `Arc<str>` reads itself by way of two other strings.)
-struct Text(Arc<str>);
-
-impl<'de> Deserialize<'de> for Text {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct TextVisitor;
-
-        impl Visitor<'_> for TextVisitor {
-            type Value = Text;
-
-            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("a name")
-            }
-
-            fn visit_str<E: de::Error>(self, text: &str) -> Result<Text, E> {
-                Ok(Text(text.into()))
-            }
-        }
-
-        deserializer.deserialize_str(TextVisitor)
-    }
-}
-
 /// A DNS label: `[a-z0-9]([-a-z0-9]*[a-z0-9])?`, at most 63 bytes. Names, namespaces and pools are such.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(try_from = "Text")]
-pub struct Label(Arc<str>);
+#[serde(try_from = "SmolStr")]
+pub struct Label(SmolStr);
 
 impl Label {
     /// As text.
@@ -77,7 +54,7 @@ impl Label {
 
     /// What an empty namespace or pool stands for.
     pub fn default_name() -> Self {
-        Self("default".into())
+        Self(SmolStr::new_inline("default"))
     }
 }
 
@@ -106,10 +83,10 @@ fn check_name(text: &str, dots: bool) -> Result<(), InvalidName> {
     )))
 }
 
-impl TryFrom<Text> for Label {
+impl TryFrom<SmolStr> for Label {
     type Error = InvalidName;
 
-    fn try_from(Text(text): Text) -> Result<Self, InvalidName> {
+    fn try_from(text: SmolStr) -> Result<Self, InvalidName> {
         check_name(&text, false).map(|()| Self(text))
     }
 }
@@ -130,8 +107,8 @@ impl fmt::Display for Label {
 
 /// The name of an agent: like a [`Label`], but a host's full name, with dots, will do.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(try_from = "Text")]
-pub struct AgentId(Arc<str>);
+#[serde(try_from = "SmolStr")]
+pub struct AgentId(SmolStr);
 
 impl AgentId {
     /// As text.
@@ -140,10 +117,10 @@ impl AgentId {
     }
 }
 
-impl TryFrom<Text> for AgentId {
+impl TryFrom<SmolStr> for AgentId {
     type Error = InvalidName;
 
-    fn try_from(Text(text): Text) -> Result<Self, InvalidName> {
+    fn try_from(text: SmolStr) -> Result<Self, InvalidName> {
         check_name(&text, true).map(|()| Self(text))
     }
 }
@@ -174,7 +151,7 @@ pub struct SandboxName {
 /// Stands for a [`SandboxName`] where there are millions of them: 128 bits of its blake3 hash. It is compared in place, without a look
 /// at texts elsewhere. Whoever pays for 2^64 hashes can find two names with the same one; only one of them can be taken then.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct NameKey([u8; 16]);
+pub(crate) struct NameKey(u64, u64);
 
 impl SandboxName {
     pub(crate) fn key(&self) -> NameKey {
@@ -185,7 +162,9 @@ impl SandboxName {
         let (begin, end) = (namespace.len() + 1, namespace.len() + 1 + name.len());
         text[begin..end].copy_from_slice(name);
         let hash = blake3::hash(&text[..end]);
-        NameKey(*hash.as_bytes().first_chunk().expect("a hash has 32 bytes"))
+        let bits = u128::from_le_bytes(*hash.as_bytes().first_chunk().expect("a hash has 32 bytes"));
+        // In halves: a u128 would pad each place in the index to a multiple of 16 bytes.
+        NameKey((bits >> 64) as u64, bits as u64)
     }
 }
 
@@ -207,9 +186,12 @@ pub enum SandboxId {
 }
 
 impl SandboxId {
+    /// The first in their order.
+    pub(crate) const MIN: Self = Self::Fast([0; 16]);
+
     /// The id of a FAST sandbox. Names can't hold a `:`, so no two (name, namespace) give one text.
     pub fn fast(name: &SandboxName, created: Timestamp) -> Self {
-        let text = format!("{}:{}:{}", name.name, name.namespace, created.0);
+        let text = [name.name.as_str(), name.namespace.as_str(), &created.0.to_string()].join(":");
         Self::Fast(Md5::digest(text.as_bytes()).into())
     }
 }

@@ -11,6 +11,7 @@ mod apply;
 mod command;
 mod decide;
 mod draft;
+mod encoding;
 mod entry;
 mod event;
 mod ids;

@@ -7,6 +7,7 @@ use imbl::OrdSet;
 use planted_bugs::{Bug, planted};
 use serde::{Deserialize, Serialize};
 
+use crate::encoding::encode_into;
 use crate::ids::{AgentId, Digest, Revision, Timestamp};
 use crate::spec::Capacity;
 use crate::state::digest::{KeptSum, RecordSum, digest_of};
@@ -140,9 +141,6 @@ pub enum SnapshotError<E: std::error::Error + 'static> {
 
 impl State {
     /// The state as chunks.
-    ///
-    /// # Panics
-    /// Never: a record always encodes.
     pub fn snapshot_chunks(&self) -> impl Iterator<Item = Vec<u8>> + '_ {
         let head = Head {
             revision: self.revision,
@@ -169,8 +167,9 @@ impl State {
             .chain(Batches(drains).map(Chunk::Drains))
             .chain(std::iter::once(end))
             .map(|chunk| {
-                bincode::serde::encode_to_vec(&chunk, bincode::config::standard())
-                    .expect("records are plain data, and a Vec never refuses bytes")
+                let mut encoded = Vec::new();
+                encode_into(&chunk, &mut encoded);
+                encoded
             })
     }
 

@@ -3,6 +3,7 @@
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
+use smol_str::SmolStr;
 
 use crate::ids::{AgentId, Incarnation, Label, RequestId, SandboxName};
 use crate::lifecycle::{Check, Lifecycle};
@@ -230,7 +231,7 @@ impl AgentSpec {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Actor {
     /// A caller of the API, by the name or address that the API knows.
-    Client(String),
+    Client(SmolStr),
     /// An agent reported it.
     Agent(AgentId),
     /// The control plane itself: expiry, loss of agents, housekeeping.

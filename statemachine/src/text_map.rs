@@ -2,16 +2,18 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+use smol_str::SmolStr;
 
 /// A map of which there may be millions, and which is never changed. (A `BTreeMap` takes half a kilobyte for a single entry.)
-/// Encoded like a `BTreeMap`.
+/// Encoded like a `BTreeMap`. Clones share their texts.
 #[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(from = "Vec<(Box<str>, Box<str>)>")]
+#[serde(from = "Vec<(SmolStr, SmolStr)>")]
 pub struct TextMap(
     /// Sorted, each name once.
-    Box<[(Box<str>, Box<str>)]>,
+    Arc<[(SmolStr, SmolStr)]>,
 );
 
 impl TextMap {
@@ -44,8 +46,8 @@ impl TextMap {
     /// Adds one, or replaces it.
     #[cfg(test)]
     pub(crate) fn insert(&mut self, name: String, text: String) {
-        let all = std::mem::take(&mut self.0).into_vec().into_iter();
-        *self = all.chain([(name.into_boxed_str(), text.into_boxed_str())]).collect();
+        let all = self.0.iter().cloned();
+        *self = all.chain([(name.into(), text.into())]).collect();
     }
 
     /// Whether there is none.
@@ -60,25 +62,26 @@ impl fmt::Debug for TextMap {
     }
 }
 
-impl From<Vec<(Box<str>, Box<str>)>> for TextMap {
+impl From<Vec<(SmolStr, SmolStr)>> for TextMap {
     /// Of several texts with one name the last counts.
-    fn from(mut texts: Vec<(Box<str>, Box<str>)>) -> Self {
+    fn from(mut texts: Vec<(SmolStr, SmolStr)>) -> Self {
         if !texts.is_sorted_by(|a, b| a.0 < b.0) {
             texts.reverse();
             texts.sort_by(|a, b| a.0.cmp(&b.0));
             texts.dedup_by(|a, b| a.0 == b.0);
         }
-        Self(texts.into_boxed_slice())
+        // Most are empty, and the default takes no memory of its own.
+        if texts.is_empty() { Self::default() } else { Self(texts.into()) }
     }
 }
 
-impl<N: Into<Box<str>>, T: Into<Box<str>>> FromIterator<(N, T)> for TextMap {
+impl<N: Into<SmolStr>, T: Into<SmolStr>> FromIterator<(N, T)> for TextMap {
     fn from_iter<I: IntoIterator<Item = (N, T)>>(texts: I) -> Self {
         texts.into_iter().map(|(name, text)| (name.into(), text.into())).collect::<Vec<_>>().into()
     }
 }
 
-impl<N: Into<Box<str>>, T: Into<Box<str>>, const COUNT: usize> From<[(N, T); COUNT]> for TextMap {
+impl<N: Into<SmolStr>, T: Into<SmolStr>, const COUNT: usize> From<[(N, T); COUNT]> for TextMap {
     fn from(texts: [(N, T); COUNT]) -> Self {
         texts.into_iter().collect()
     }
@@ -92,7 +95,10 @@ impl From<BTreeMap<String, String>> for TextMap {
 
 impl From<&TextMap> for BTreeMap<String, String> {
     fn from(texts: &TextMap) -> Self {
-        texts.iter().map(|(name, text)| (name.to_owned(), text.to_owned())).collect()
+        // Not by `collect`, which sorts them again in a vector.
+        let mut map = Self::new();
+        map.extend(texts.iter().map(|(name, text)| (name.to_owned(), text.to_owned())));
+        map
     }
 }
 

@@ -90,8 +90,9 @@ impl Lives {
     /// # Panics
     /// If the command is refused.
     pub fn decide(&mut self) -> Entry {
-        let mut draft = Draft::new(self.state.clone(), self.state.last_time().plus(STEP));
         let (actor, id, command) = self.command();
+        let now = self.state.last_time().plus(STEP);
+        let mut draft = Draft::new(std::mem::take(&mut self.state), now);
         let decided = draft.decide(&Request { actor, id, command }, &mut Counting(0));
         assert!(decided.is_ok(), "refused: {decided:?}");
         let (entry, state) = draft.seal(self.term);

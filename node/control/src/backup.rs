@@ -191,7 +191,7 @@ fn give_to_owner(data_dir: &Path) -> io::Result<()> {
 fn going_on_as(state: State, cluster_id: Uuid, now: Timestamp) -> Result<State, BackupError> {
     let mut draft = Draft::new(state, now);
     let command = Command::RestoreCluster { cluster_id };
-    let request = Request { actor: Actor::Client("cluster restore".to_owned()), id: None, command };
+    let request = Request { actor: Actor::Client("cluster restore".into()), id: None, command };
     draft.decide(&request, &mut Nobody).map_err(|rejection| BackupError::Refused(rejection.to_string()))?;
     let (_, state) = draft.seal(FIRST_TERM);
     Ok(state)

@@ -17,13 +17,7 @@ impl State {
         let Some(request) = &header.request else { return };
         let Some(memory) = &request.memory else { return };
         let result = self.came_of(event, time);
-        // Its own copy of the namespace is not kept, if the answer has one.
-        let namespace = match (&memory.namespace, &result) {
-            (Some(mine), RequestResult::Sandbox { name, .. }) if *mine == name.namespace => {
-                Some(name.namespace.clone())
-            }
-            (mine, _) => mine.clone(),
-        };
+        let namespace = memory.namespace.clone();
         if let RequestId::Stream { client, sequence } = request.id {
             let namespace = namespace.expect("a stream works in a namespace");
             self.remember_answer(&StreamKey { namespace, client }, sequence, memory, result);
@@ -51,7 +45,7 @@ impl State {
                 RequestResult::Sandbox { id, name, created: time, revision: self.revision }
             }
             (_, Some((id, name))) => {
-                // The sandbox has the name too: it is in memory once.
+                // The sandbox has the name too: a long one is in memory once.
                 let sandbox = self.sandboxes.get(id);
                 let created = sandbox.map_or(time, |sandbox| sandbox.created);
                 let name = sandbox.map_or(name, |sandbox| &sandbox.spec.name).clone();

@@ -46,11 +46,10 @@ impl Draft {
                 Rejection::Invalid(violations) => Rejection::Invalid(within(index, violations)),
                 why => Rejection::InBatch { index, name: name.clone(), why: Box::new(why) },
             };
+            let created = self.next_time();
             // The batch is remembered by its last event, which knows all of them.
-            self.create_sandbox(&mut cause.consequence(), create, around).map_err(refused)?;
-            let sandbox = self.state().sandbox_named(name).expect("it was made a line above");
-            let (id, name) = (sandbox.id.clone(), name.name.clone());
-            made.push(BatchSandbox { id, name, created: sandbox.created });
+            let id = self.make_sandbox(&mut cause.consequence(), create, around).map_err(refused)?;
+            made.push(BatchSandbox { id, name: name.name.clone(), created });
             let bytes = self.encoded_bytes() - before;
             if bytes > most {
                 let text = format!(

@@ -1,6 +1,7 @@
 //! Making a sandbox.
 
 use super::Surroundings;
+use super::waiting::allocated;
 use crate::command::{CreateSandbox, Expiry};
 use crate::decide::Outcome;
 use crate::draft::{Cause, Draft};
@@ -19,6 +20,18 @@ impl Draft {
         create: &CreateSandbox,
         around: &mut dyn Surroundings,
     ) -> Result<Outcome, Rejection> {
+        let (created, revision) = (self.next_time(), self.state().revision() + 1);
+        let id = self.make_sandbox(cause, create, around)?;
+        Ok(self.answer_sandbox(&id, &create.spec.name, created, revision, false))
+    }
+
+    /// The next event makes it.
+    pub(super) fn make_sandbox(
+        &mut self,
+        cause: &mut Cause,
+        create: &CreateSandbox,
+        around: &mut dyn Surroundings,
+    ) -> Result<SandboxId, Rejection> {
         check_create(create).map_err(Rejection::Invalid)?;
         let spec = &create.spec;
         if cause.request.as_ref().is_some_and(|request| request.id != spec.request_id) {
@@ -42,7 +55,7 @@ impl Draft {
             None // those that wait come first
         } else {
             let preferred = Preference::of(around, &spec.image);
-            place(self.state(), &shape, preferred, None).map(|agent| agent.spec.agent_id.clone())
+            place(self.state(), &shape, preferred, None)
         };
         if agent.is_none() && create.wait.is_none() {
             return Err(Rejection::NoCapacity(known_shortage.unwrap_or_else(|| self.find_shortage(&shape))));
@@ -71,16 +84,18 @@ impl Draft {
             wait_until: create.wait.filter(|_| agent.is_none()).map(|nanos| created.plus(nanos)),
         }));
         let subject = Subject { sandbox: Some((id.clone(), spec.name.clone())), agent: None };
-        self.push(cause, subject, 0, kind, reason);
-        let revision = self.state().revision();
+        let revision = self.state().revision() + 1;
+        let first = cause.event(subject.clone(), 0, kind, reason);
         if let Some(agent) = agent {
-            self.allocate(cause, &id, agent, "");
+            let subject = Subject { agent: Some(agent.spec.agent_id.clone()), ..subject };
+            let second = cause.event(subject, revision, allocated(agent, spec, 1, revision), String::new());
+            self.push_all([first, second]);
+        } else {
+            self.push_all([first]);
         }
-        Ok(self.answer_sandbox(&id, &spec.name, created, revision, false))
+        Ok(id)
     }
-}
 
-impl Draft {
     /// What is missing is looked up only for the first of a shape: it costs a look at all agents.
     fn why_it_waits(&self, shape: &Shape, ahead: usize) -> String {
         if ahead == 0 {

@@ -345,7 +345,9 @@ fn room_for(command: &Command, remembered: usize) -> bool {
 
 fn bounded_actor(actor: &Actor) -> Actor {
     match actor {
-        Actor::Client(name) => Actor::Client(bounded(name.clone(), MAX_ACTOR_BYTES)),
+        Actor::Client(name) if name.len() > MAX_ACTOR_BYTES => {
+            Actor::Client(bounded(name.to_string(), MAX_ACTOR_BYTES).into())
+        }
         other => other.clone(),
     }
 }

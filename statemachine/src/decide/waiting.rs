@@ -8,25 +8,37 @@ use std::collections::BTreeSet;
 use super::Surroundings;
 use crate::draft::{Cause, Draft};
 use crate::event::EventKind;
-use crate::ids::{AgentId, Label, Revision, SandboxId};
+use crate::ids::{AgentId, Generation, Label, Revision, SandboxId};
 use crate::limits::{MAX_HOUSEKEEPING_EVENTS, MAX_PLACEMENT_CHECKS};
 use crate::network::{connect, connectable};
 use crate::placement::{Preference, place, place_on};
-use crate::state::Sandbox;
+use crate::spec::SandboxSpec;
+use crate::state::{Agent, Sandbox};
 
 /// So often others that wait are asked first, if one look can't ask all. Nanoseconds.
 const HOUSEKEEPING_TURN: i64 = 100_000_000;
+
+/// The event by which `agent` holds a generation. `after`: the revision before it.
+pub(super) fn allocated(
+    agent: &Agent,
+    spec: &SandboxSpec,
+    generation: Generation,
+    after: Revision,
+) -> EventKind {
+    let mode = connectable(agent, &spec.shape()).expect("an agent is chosen only if it can connect it");
+    EventKind::SandboxAllocated {
+        generation,
+        connection: connect(agent, mode, &spec.ports, &spec.network, after),
+    }
+}
 
 impl Draft {
     /// The next generation of a PENDING sandbox goes to `agent`.
     pub(super) fn allocate(&mut self, cause: &mut Cause, id: &SandboxId, agent: AgentId, reason: &str) {
         let sandbox = self.state().sandbox(id).expect("what gets an agent is in the state").clone();
         let generation = sandbox.status.generation + 1;
-        let (spec, record) =
-            (&sandbox.spec, self.state().agent(&agent).expect("an agent was chosen by its record"));
-        let mode = connectable(record, &spec.shape()).expect("an agent is chosen only if it can connect it");
-        let connection = connect(record, mode, &spec.ports, &spec.network, self.state().revision());
-        let kind = EventKind::SandboxAllocated { generation, connection };
+        let record = self.state().agent(&agent).expect("an agent was chosen by its record");
+        let kind = allocated(record, &sandbox.spec, generation, self.state().revision());
         self.push_about(cause, &sandbox, Some(agent), kind, reason);
     }
 

@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::encoding::encode_into;
 use crate::entry::Entry;
 use crate::ids::Digest;
 
@@ -9,19 +10,14 @@ use crate::ids::Digest;
 /// digests (a new field in a record) raises it, so that nodes of two versions do not take each other for corrupt.
 pub const DIGEST_FORM: u32 = 2;
 
-/// A usual record's encoding is shorter, bytes. It is hashed in one piece: many small ones take twice as long.
-const USUAL_BYTES: usize = 1024;
+/// A usual record's encoding is shorter, bytes.
+const USUAL_BYTES: usize = 512;
 
-/// The blake3 hash of a value's encoding.
+/// The blake3 hash of a value's encoding. It is hashed in one piece: many small ones take twice as long.
 pub(crate) fn digest_of<T: Serialize>(value: &T) -> Digest {
-    let mut encoded = [0; USUAL_BYTES];
-    if let Ok(length) = bincode::serde::encode_into_slice(value, &mut encoded, bincode::config::standard()) {
-        return Digest(blake3::hash(&encoded[..length]).into());
-    }
-    let mut hasher = blake3::Hasher::new();
-    bincode::serde::encode_into_std_write(value, &mut hasher, bincode::config::standard())
-        .expect("records are plain data, and a hasher never refuses bytes");
-    Digest(hasher.finalize().into())
+    let mut encoded = Vec::with_capacity(USUAL_BYTES);
+    encode_into(value, &mut encoded);
+    Digest(blake3::hash(&encoded).into())
 }
 
 /// The next link of the history's chain. An entry without events adds none: replicas that have not seen it yet are at
@@ -96,10 +92,6 @@ impl KeptSum {
 
     pub(crate) fn get(self) -> Option<RecordSum> {
         self.0
-    }
-
-    pub(crate) fn is_kept(self) -> bool {
-        self.0.is_some()
     }
 
     /// A record has come.

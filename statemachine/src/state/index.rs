@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use imbl::{OrdMap, OrdSet};
 use planted_bugs::{Bug, planted};
+use smallvec::SmallVec;
 
 use crate::ids::{AgentId, Generation, NameKey, Revision, SandboxId, Timestamp};
 use crate::spec::{Capacity, SandboxSpec};
@@ -17,7 +18,7 @@ use super::{Agent, Held, Phase, RequestKey, RequestRecord, Sandbox, State};
 #[derive(Default)]
 struct Traces {
     marks: Marks,
-    held: Vec<Held>,
+    held: SmallVec<[Held; 1]>,
     live_on: Option<AgentId>,
 }
 
@@ -68,10 +69,7 @@ impl State {
     /// # Panics
     /// If there is one with its id, or its name is taken.
     pub(crate) fn put_sandbox(&mut self, sandbox: Sandbox) {
-        if self.sum.is_kept() {
-            self.end_change();
-            self.changing = Some(sandbox.id.clone());
-        }
+        self.sum.add(|| sandbox.digest());
         let (id, spec) = (sandbox.id.clone(), Arc::clone(&sandbox.spec));
         let traces = (!self.is_bare).then(|| Traces::of(&sandbox));
         let old = self.sandboxes.insert(id.clone(), sandbox);
@@ -83,48 +81,26 @@ impl State {
 
     /// Changes a sandbox's record where it stands, so that nothing is copied that nobody else holds. False: there is none.
     pub(crate) fn change_sandbox(&mut self, id: &SandboxId, change: impl FnOnce(&mut Sandbox)) -> bool {
-        self.begin_change(id);
         let Some(record) = self.sandboxes.get_mut(id) else { return false };
-        if self.is_bare {
-            change(record);
-            return true;
-        }
-        let before = Traces::of(record);
+        let before = (!self.is_bare).then(|| Traces::of(record));
+        self.sum.remove(|| record.digest());
         change(record);
-        let after = Traces::of(record);
-        let spec = Arc::clone(&record.spec);
-        self.retrace(id, &spec, &before, &after);
+        self.sum.add(|| record.digest());
+        if let Some(before) = before {
+            let (spec, after) = (Arc::clone(&record.spec), Traces::of(record));
+            self.retrace(id, &spec, &before, &after);
+        }
         true
     }
 
     /// Takes a sandbox's record out.
     pub(crate) fn remove_sandbox(&mut self, id: &SandboxId) -> Option<Sandbox> {
-        self.begin_change(id);
         let old = self.sandboxes.remove(id)?;
+        self.sum.remove(|| old.digest());
         if !self.is_bare {
             self.retrace(id, &old.spec, &Traces::of(&old), &Traces::default());
         }
         Some(old)
-    }
-
-    /// Takes a sandbox's record out of the sum before it changes. It comes back with the first change of another one, or with
-    /// [`Self::end_change`]: events about one sandbox follow one another, and so its record is hashed once for all of them.
-    fn begin_change(&mut self, id: &SandboxId) {
-        if !self.sum.is_kept() || self.changing.as_ref() == Some(id) {
-            return;
-        }
-        self.end_change();
-        if let Some(record) = self.sandboxes.get(id) {
-            self.sum.remove(|| record.digest());
-        }
-        self.changing = Some(id.clone());
-    }
-
-    /// Everything is in the sum again.
-    pub(crate) fn end_change(&mut self) {
-        if let Some(record) = self.changing.take().and_then(|id| self.sandboxes.get(&id)) {
-            self.sum.add(|| record.digest());
-        }
     }
 
     /// Makes all indexes of agents and sandboxes but [that of names](Self::index_names), and what agents have given away.
@@ -229,6 +205,8 @@ impl State {
         self.kept_bytes = self.kept_bytes + after.label_bytes - before.label_bytes;
         move_in(&mut self.expiries, before.expiry, after.expiry, id);
         move_in(&mut self.wait_ends, before.wait_end, after.wait_end, id);
+        let leaves = |marks: Marks| (marks.phase == Some(Phase::Terminating)).then(|| spec.name.clone());
+        move_in(&mut self.leaving, leaves(before), leaves(after), id);
         if before.queued != after.queued {
             self.requeue(id, spec, before.queued, after.queued);
         }
@@ -321,16 +299,13 @@ impl State {
         if before == after {
             return;
         }
-        if let Some(load) = before
-            && let Some(ready) = self.ready.get_mut(pool)
-        {
-            ready.remove(&(load, agent.clone()));
-            if ready.is_empty() {
-                self.ready.remove(pool);
-            }
-        }
-        if let Some(load) = after {
-            self.ready.entry(pool.clone()).or_default().insert((load, agent.clone()));
+        let Some(ready) = self.ready.get_mut(pool) else {
+            self.ready.extend(after.map(|load| (pool.clone(), OrdSet::unit((load, agent.clone())))));
+            return;
+        };
+        move_in(ready, before, after, agent);
+        if ready.is_empty() {
+            self.ready.remove(pool);
         }
     }
 
@@ -426,12 +401,12 @@ fn has_name(phase: Phase) -> bool {
     }
 }
 
-/// Moves a sandbox from one place in an index to another.
-fn move_in<K: Ord + Clone>(
-    index: &mut OrdSet<(K, SandboxId)>,
+/// Moves a sandbox or an agent from one place in an index to another.
+fn move_in<K: Ord + Clone, Id: Ord + Clone>(
+    index: &mut OrdSet<(K, Id)>,
     before: Option<K>,
     after: Option<K>,
-    id: &SandboxId,
+    id: &Id,
 ) {
     if before == after {
         return;

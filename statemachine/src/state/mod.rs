@@ -49,8 +49,6 @@ pub struct State {
     pub(crate) last_time: Timestamp,
     pub(crate) history: Digest,
     pub(crate) sum: KeptSum,
-    /// The sandbox whose record is not in the sum: see [`Self::begin_change`].
-    changing: Option<SandboxId>,
     pub(crate) cluster: Option<Cluster>,
     pub(crate) sandboxes: OrdMap<SandboxId, Sandbox>,
     pub(crate) agents: OrdMap<AgentId, Agent>,
@@ -60,6 +58,7 @@ pub struct State {
     pub(crate) drains: OrdMap<AgentId, Drain>,
     // Indexes, kept by index.rs.
     names: OrdMap<NameKey, SandboxId>,
+    leaving: OrdSet<(SandboxName, SandboxId)>,
     held: OrdMap<AgentId, OrdSet<(SandboxId, Generation)>>,
     expiries: OrdSet<(Timestamp, SandboxId)>,
     queues: OrdMap<Shape, OrdSet<(Revision, SandboxId)>>,
@@ -122,7 +121,6 @@ impl State {
 
     /// The digests of all records, added up. Goes through them all if the state does not keep it.
     pub fn record_sum(&self) -> RecordSum {
-        debug_assert!(self.changing.is_none(), "the digest is asked for between entries");
         self.sum.get().unwrap_or_else(|| {
             let mut sum = RecordSum::default();
             self.cluster.iter().for_each(|cluster| sum.add(cluster.digest()));
@@ -148,6 +146,12 @@ impl State {
     /// The live sandbox of a name: neither TERMINATING nor gone.
     pub fn sandbox_named(&self, name: &SandboxName) -> Option<&Sandbox> {
         self.names.get(&name.key()).map(|id| self.indexed_sandbox(id))
+    }
+
+    /// The TERMINATING sandbox that had a name: the newest, if there are several.
+    pub fn sandbox_leaving(&self, name: &SandboxName) -> Option<&Sandbox> {
+        let of_name = self.leaving.range((name.clone(), SandboxId::MIN)..).take_while(|(had, _)| had == name);
+        of_name.map(|(_, id)| self.indexed_sandbox(id)).max_by_key(|sandbox| sandbox.created)
     }
 
     /// All sandboxes, by id.

@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
+use smallvec::SmallVec;
 
 use crate::ids::{AgentId, Digest, Generation, Revision, SandboxId, Timestamp};
 use crate::network::Connection;
@@ -79,7 +80,8 @@ pub struct Status {
     /// The agent of that generation: it may hold the allocation, or the log of what has failed.
     pub agent: Option<AgentId>,
     /// Unreleased allocations: of the current generation, and of older ones that are not known to be gone.
-    pub held: Vec<Held>,
+    #[serde(deserialize_with = "read_held")]
+    pub held: SmallVec<[Held; 1]>,
     /// Where its ports are reached, `host:port`.
     pub endpoints: Vec<String>,
     /// Labels.
@@ -116,6 +118,11 @@ pub struct Status {
     pub termination_grace: Option<i64>,
     /// The revision of the last change.
     pub revision: Revision,
+}
+
+/// By way of a `Vec`: a `SmallVec` would take as much memory as damaged bytes say that it needs.
+fn read_held<'de, D: Deserializer<'de>>(from: D) -> Result<SmallVec<[Held; 1]>, D::Error> {
+    Vec::deserialize(from).map(SmallVec::from_vec)
 }
 
 impl Status {

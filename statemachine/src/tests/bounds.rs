@@ -28,7 +28,7 @@ fn full_agent(mode: Mode, ttl: Option<i64>) -> (World, AgentSpec) {
 /// A caller with the longest name and request id.
 fn long_caller(command: Command) -> Request {
     let id = CallerId { id: "r".repeat(MAX_REQUEST_ID_BYTES).parse().unwrap(), retention: SECOND };
-    Request { actor: Actor::Client("c".repeat(2 * MAX_ACTOR_BYTES)), id: Some(id), command }
+    Request { actor: Actor::Client("c".repeat(2 * MAX_ACTOR_BYTES).into()), id: Some(id), command }
 }
 
 #[track_caller]

@@ -340,11 +340,11 @@ fn texts_of_agents_and_callers_are_cut_at_the_end_of_a_character() {
     }));
     assert_eq!(world.state.sandbox(&id).unwrap().status.reason, reason[..MAX_REASON_BYTES - 1]);
 
-    let actor = Actor::Client("ü".repeat(MAX_ACTOR_BYTES));
+    let actor = Actor::Client("ü".repeat(MAX_ACTOR_BYTES).into());
     let command = Command::CordonAgent { agent: agent_id("a1"), reason };
     let (_, entry) = world.run(&Request { actor, id: None, command });
     let header = &entry.events[0].header;
-    assert_eq!(header.actor, Actor::Client("ü".repeat(MAX_ACTOR_BYTES / 2)));
+    assert_eq!(header.actor, Actor::Client("ü".repeat(MAX_ACTOR_BYTES / 2).into()));
     assert_eq!(header.reason.len(), MAX_REASON_BYTES - 1);
 }
 

@@ -68,8 +68,17 @@ impl World {
         let (entry, working) = draft.seal(TERM);
         let events = entry.events.len() as u64;
         let first = self.state.revision() + 1;
+        let mut one_by_one = self.state.clone();
+        for (index, event) in entry.events.iter().enumerate() {
+            one_by_one.apply_event(event, entry.time_of(index));
+        }
         assert_eq!(self.state.apply(&entry, TERM), Applied::Done { first, last: first + events - 1 });
         assert!(self.state == working, "the working copy differs from what the entry gives");
+        one_by_one.history = self.state.history;
+        assert!(
+            self.state == one_by_one,
+            "events that are folded together give another state than one by one"
+        );
         (outcome, entry)
     }
 

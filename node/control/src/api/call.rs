@@ -56,11 +56,11 @@ impl Call {
 
 fn actor(metadata: &MetadataMap, peer: Option<String>) -> Result<Actor, tonic::Status> {
     let Some(value) = metadata.get(ACTOR_KEY) else {
-        return Ok(Actor::Client(peer.unwrap_or_else(|| "unknown".to_owned())));
+        return Ok(Actor::Client(peer.as_deref().unwrap_or("unknown").into()));
     };
     // HTTP/2 lets no control character through that `to_str` would take.
     match value.to_str() {
-        Ok(name) if !name.is_empty() && name.len() <= MAX_ACTOR_BYTES => Ok(Actor::Client(name.to_owned())),
+        Ok(name) if !name.is_empty() && name.len() <= MAX_ACTOR_BYTES => Ok(Actor::Client(name.into())),
         _ => {
             let rule = format!("must have 1 to {MAX_ACTOR_BYTES} printable ASCII characters");
             Err(rejected(&invalid(ACTOR_KEY, rule)))

@@ -10,7 +10,7 @@ use super::convert::event::Filter;
 use super::convert::sandbox::never_seen;
 use super::convert::target::only_sandbox_ref;
 use super::status::{fault, history as history_status, rejected};
-use super::wait::find_leaving;
+use super::wait::leaving;
 use super::{Api, Read};
 
 /// Newest events that are looked through: a sandbox that fails again and again has some for each time.
@@ -30,8 +30,7 @@ impl Api {
             Ok(_) => Err(fault("an explanation had the outcome of another command")),
             Err(unknown) if unknown.code() == Code::NotFound => {
                 // Its name is free as soon as it is to end. That may take long, and then it is what is asked about.
-                let leaving = find_leaving(&read.state, &wanted).await?;
-                if let Some(Sandbox { id, spec, .. }) = leaving {
+                if let Some(Sandbox { id, spec, .. }) = leaving(&read.state, &wanted).cloned() {
                     let wanted = SandboxRef::Id { namespace: spec.name.namespace.clone(), id };
                     if let Ok(Outcome::Explained(explained)) =
                         self.order(Command::ExplainSandbox(wanted), &call).await

@@ -7,14 +7,13 @@ use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{
     Phase, Rejection, RequestKey, RequestResult, Revision, Sandbox, SandboxRef, State,
 };
-use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
 use super::Api;
 use super::convert::sandbox as convert;
 use super::convert::target::find;
-use super::status::{Problem, rejected, shutting_down};
+use super::status::{Problem, rejected};
 use crate::commands::how_to_repeat;
 use crate::raft::replica::View;
 
@@ -109,7 +108,7 @@ impl Api {
         let read = self.read(None, deadline).await?;
         let found = match find(&read.state, &wanted) {
             Ok(found) => Some(found.clone()),
-            Err(_) if phases.contains(&v1::Phase::Gone) => find_leaving(&read.state, &wanted).await?,
+            Err(_) if phases.contains(&v1::Phase::Gone) => leaving(&read.state, &wanted).cloned(),
             Err(rejection) => return Err(rejected(&rejection)),
         };
         let Some(found) = found else {
@@ -145,20 +144,10 @@ impl Api {
     }
 }
 
-/// The same as [`leaving`], which goes through all sandboxes.
-pub(super) async fn find_leaving(state: &State, wanted: &SandboxRef) -> Result<Option<Sandbox>, Status> {
-    let (state, wanted) = (state.clone(), wanted.clone());
-    let looked = spawn_blocking(move || leaving(&state, &wanted).cloned()).await;
-    looked.map_err(|_| shutting_down())
-}
-
 /// A sandbox whose name is free already, while it is still going away: the newest, if there are several.
-fn leaving<'a>(state: &'a State, wanted: &SandboxRef) -> Option<&'a Sandbox> {
+pub(super) fn leaving<'a>(state: &'a State, wanted: &SandboxRef) -> Option<&'a Sandbox> {
     let SandboxRef::Name(name) = wanted else { return None };
-    if state.count_in(Phase::Terminating) == 0 {
-        return None;
-    }
-    state.sandboxes().filter(|sandbox| sandbox.spec.name == *name).max_by_key(|sandbox| sandbox.created)
+    state.sandbox_leaving(name)
 }
 
 fn not_running_yet(sandbox: &Sandbox, key: &RequestKey) -> Status {

@@ -126,7 +126,7 @@ fn fuzz_peer_messages() {
 #[test]
 fn fuzz_forwarded_commands() {
     let command = Command::CreateCluster { cluster_id: uuid::Uuid::from_u128(7), cluster_version: 1 };
-    let request = Request { actor: Actor::Client("a".to_owned()), id: None, command };
+    let request = Request { actor: Actor::Client("a".into()), id: None, command };
     let samples = vec![codec::encode(&request).to_vec(), vec![0; 40], (0..120).collect()];
     fuzz!("forwarded commands", samples, |bytes: &[u8]| {
         whole::<Request>(bytes) | whole::<Result<Outcome, Rejection>>(bytes)

@@ -105,6 +105,11 @@ fn check_sandboxes(state: &State) {
         if live {
             assert_eq!(state.sandbox_named(&sandbox.spec.name), Some(sandbox));
         }
+        let leaves = |other: &&Sandbox| {
+            other.spec.name == sandbox.spec.name && other.status.phase == Phase::Terminating
+        };
+        let newest = state.sandboxes().filter(leaves).max_by_key(|other| other.created);
+        assert_eq!(state.sandbox_leaving(&sandbox.spec.name), newest);
         let held: Vec<_> = status.held.iter().map(|held| held.generation).collect();
         assert!(held.is_sorted_by(|a, b| a < b) && held.len() <= 2, "{held:?}");
         assert!(held.iter().all(|generation| (1..=status.generation).contains(generation)));

@@ -1,0 +1,130 @@
+//! What events make of a sandbox's status.
+
+use super::subject_agent;
+use crate::event::{EventKind, Header};
+use crate::ids::{Generation, Revision, Timestamp};
+use crate::state::{Held, Phase, Sandbox, Status};
+
+/// What an event makes of the part of a sandbox that changes.
+pub(super) fn change_status(
+    status: &mut Status,
+    header: &Header,
+    kind: &EventKind,
+    revision: Revision,
+    time: Timestamp,
+) {
+    let mut new_reason =
+        !matches!(kind, EventKind::SandboxUpdated(_) | EventKind::SandboxLeaseConfirmed { .. });
+    match kind {
+        EventKind::SandboxAllocated { generation, connection } => {
+            let (agent, connection) = (subject_agent(header).clone(), connection.clone());
+            allocate(status, Held { generation: *generation, agent, connection });
+            status.lease = status.wanted_lease();
+            status.lease_revision = revision;
+        }
+        EventKind::SandboxRunning { generation, endpoints } => {
+            assert_eq!(*generation, status.generation, "only the current generation is announced");
+            status.phase = Phase::Running;
+            status.endpoints.clone_from(endpoints);
+            status.running_since = status.running_since.or(Some(time));
+            status.ever_ran = true;
+            status.refusals = 0;
+        }
+        EventKind::SandboxFailed { released, exit_code } => {
+            if let Some(generation) = released {
+                release(status, *generation);
+            }
+            status.phase = Phase::Failed;
+            status.exit_code = *exit_code;
+            status.wait_until = None;
+            status.endpoints.clear();
+        }
+        EventKind::SandboxLost => status.phase = Phase::Lost,
+        EventKind::SandboxUpdated(update) => {
+            let wanted_before = status.wanted_lease();
+            if let Some(labels) = &update.labels {
+                status.labels.clone_from(labels);
+            }
+            status.expire_time = update.expire_time.unwrap_or(status.expire_time);
+            status.failure_policy = update.failure_policy.unwrap_or(status.failure_policy);
+            status.recovery_timeout_seconds =
+                update.recovery_timeout_seconds.unwrap_or(status.recovery_timeout_seconds);
+            let wanted = status.wanted_lease();
+            if wanted != wanted_before {
+                // Until the agent confirms the new one it may be under the old one, or under this one already.
+                status.lease = status.lease.zip(wanted).map(|(old, new)| old.max(new));
+                status.lease_revision = revision;
+            }
+        }
+        EventKind::SandboxLeaseConfirmed { generation } => {
+            assert_eq!(*generation, status.generation, "only the current generation is leased");
+            status.lease = status.wanted_lease();
+        }
+        EventKind::SandboxReset => {
+            status.phase = Phase::Pending;
+            status.queued = revision;
+            status.wait_until = None;
+            status.endpoints.clear();
+            status.refusals = 0;
+        }
+        EventKind::SandboxTerminating { grace } => {
+            status.phase = Phase::Terminating;
+            status.termination_grace = *grace;
+        }
+        EventKind::AllocationReleased { generation } => {
+            release(status, *generation);
+            // A refused allocation, or one that is proven gone with its agent: it wants another one. (Older
+            // generations are released in any phase, and say nothing of the current one.)
+            let wanted = matches!(status.phase, Phase::Allocated | Phase::Running | Phase::Lost);
+            new_reason = wanted && *generation == status.generation;
+            if new_reason {
+                status.endpoints.clear();
+                status.refusals += u64::from(status.phase == Phase::Allocated);
+                status.phase = Phase::Pending;
+                status.queued = revision;
+            }
+        }
+        _ => unreachable!("apply_event sends only sandboxes' events here"),
+    }
+    if new_reason {
+        status.reason.clone_from(&header.reason);
+    }
+    status.revision = revision;
+}
+
+/// Which events can follow in which phase: anything else is a corrupt history.
+pub(super) fn check_transition(sandbox: &Sandbox, kind: &EventKind, revision: Revision) {
+    use Phase::{Allocated, Failed, Lost, Pending, Running, Terminating};
+    let from: &[Phase] = match kind {
+        EventKind::SandboxAllocated { .. } | EventKind::SandboxFailed { released: None, .. } => &[Pending],
+        EventKind::SandboxRunning { .. }
+        | EventKind::SandboxFailed { .. }
+        | EventKind::SandboxLeaseConfirmed { .. } => &[Allocated, Running, Lost],
+        EventKind::SandboxLost => &[Allocated, Running],
+        EventKind::SandboxReset => &[Allocated, Running, Failed],
+        EventKind::SandboxUpdated(_) => &[Pending, Allocated, Running, Failed, Lost],
+        _ => &[Pending, Allocated, Running, Terminating, Failed, Lost],
+    };
+    let phase = sandbox.status.phase;
+    let id = &sandbox.id;
+    assert!(from.contains(&phase), "event {} can't happen to {} sandbox {id}", revision, phase.as_str());
+}
+
+fn allocate(status: &mut Status, allocation: Held) {
+    assert_eq!(allocation.generation, status.generation + 1, "generations count by one");
+    // What an agent has refused was not started.
+    status.restarts += u32::from(status.generation > 0 && status.refusals == 0);
+    status.phase = Phase::Allocated;
+    status.generation = allocation.generation;
+    status.agent = Some(allocation.agent.clone());
+    status.held.push(allocation);
+    status.endpoints.clear();
+    status.exit_code = None;
+    status.running_since = None;
+    status.wait_until = None;
+}
+
+fn release(status: &mut Status, generation: Generation) {
+    let at = status.held.iter().position(|held| held.generation == generation);
+    status.held.remove(at.expect("only an allocation that is held is released"));
+}
