@@ -18,6 +18,8 @@ const FILES: [&str; 8] = [
     "sandkeeper/internal/v1/peer.proto",
 ];
 
+const CODEC: &str = "crate::codec::Protobuf";
+
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed=sandkeeper");
     let descriptors = protox::compile(FILES, ["."])?;
@@ -25,6 +27,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     // tonic-prost-build ignores `file_descriptor_set_path` when it is given compiled descriptors.
     fs::write(out.join("descriptors.bin"), descriptors.encode_to_vec())?;
     tonic_prost_build::configure()
+        .codec_path(CODEC)
         .bytes(".sandkeeper.internal.v1")
         .bytes(".sandkeeper.v1.ExecInput")
         .bytes(".sandkeeper.v1.ExecOutput")
@@ -40,6 +43,7 @@ fn main() -> Result<(), Box<dyn Error>> {
 /// `EventService` and the one message in which events are bytes. All other types are those that stand in the crate already.
 fn compile_encoded(mut descriptors: FileDescriptorSet, out: &Path) -> io::Result<()> {
     let mut builder = tonic_prost_build::configure()
+        .codec_path(CODEC)
         .bytes(".sandkeeper.v1.WatchEventsResponse")
         .build_client(false)
         .build_transport(false)

@@ -1,6 +1,9 @@
-//! The wire: everything here is made from the .proto files beside `src`.
+//! The wire: what is made from the .proto files beside `src`, and how it gets onto a connection.
 //!
-//! Architecture invariant: no logic. Conversions to the core's types are the control node's (`api/convert.rs`).
+//! Architecture invariant: nothing here knows what a message means. Conversions to the core's types are the control node's (`api/convert.rs`).
+
+mod codec;
+pub mod socket;
 
 /// What clients and agents speak with control nodes.
 pub mod v1 {

@@ -10,9 +10,6 @@ use crate::error::ConfigError;
 
 /// How long a call may take, retries included. Long enough for an election (under a second) and a restart.
 pub const DEFAULT_DEADLINE: Duration = Duration::from_secs(10);
-/// A host that does not answer at all (rather than refuse) is given up after this time, so that the next server is
-/// tried well within the default deadline.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// A connection is pinged this often, and dropped if a ping is not answered in [`KEEPALIVE_TIMEOUT`]: a hung or
 /// vanished server is noticed in four seconds, also by calls that wait long for their answer.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
@@ -106,8 +103,6 @@ fn server(address: String) -> Result<Server, ConfigError> {
     port.parse::<u16>().map_err(|_| bad("the port is not a number below 65536"))?;
     let endpoint = Endpoint::from_shared(format!("http://{address}"))
         .map_err(|error| bad(&error.to_string()))?
-        .connect_timeout(CONNECT_TIMEOUT)
-        .tcp_nodelay(true)
         .initial_connection_window_size(CONNECTION_WINDOW)
         .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
         .keep_alive_timeout(KEEPALIVE_TIMEOUT)

@@ -3,7 +3,12 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use sandkeeper_proto::socket::connect_lazy;
 use tonic::transport::{Channel, Endpoint};
+
+/// A host that does not answer at all (rather than refuse) is given up after this time, so that the next server is
+/// tried well within the default deadline.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Calls that are on their way on one connection at a time. A server takes 1,024 of one, and one more would hold up all that come after it.
 const CALLS: usize = 512;
@@ -32,7 +37,7 @@ pub(crate) struct Place(#[expect(dead_code, reason = "it is only counted")] Arc<
 impl Connections {
     /// Nothing is dialled yet.
     pub(crate) fn new(endpoint: Endpoint) -> Self {
-        let first = (endpoint.connect_lazy(), Arc::new(()));
+        let first = (connect_lazy(&endpoint, CONNECT_TIMEOUT), Arc::new(()));
         Self { endpoint, shared: Arc::new(Mutex::new(vec![first])) }
     }
 
@@ -46,7 +51,7 @@ impl Connections {
         if let Some((channel, calls)) = shared.iter().find(|(_, calls)| Arc::strong_count(calls) <= CALLS) {
             return (channel.clone(), Place(Arc::clone(calls)));
         }
-        let (channel, calls) = (self.endpoint.connect_lazy(), Arc::new(()));
+        let (channel, calls) = (connect_lazy(&self.endpoint, CONNECT_TIMEOUT), Arc::new(()));
         shared.push((channel.clone(), Arc::clone(&calls)));
         (channel, Place(calls))
     }
@@ -54,7 +59,7 @@ impl Connections {
     /// One for a single stream, whose reader may stop reading for as long as he likes.
     pub(crate) fn apart(&self) -> Channel {
         let endpoint = self.endpoint.clone().http2_keep_alive_interval(PATIENT_INTERVAL);
-        endpoint.keep_alive_timeout(PATIENT_TIMEOUT).connect_lazy()
+        connect_lazy(&endpoint.keep_alive_timeout(PATIENT_TIMEOUT), CONNECT_TIMEOUT)
     }
 }
 

@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
 use sandkeeper_proto::MAX_MESSAGE_BYTES;
+use sandkeeper_proto::socket::connect_lazy;
 use sandkeeper_proto::v1::agent_service_client::AgentServiceClient;
 use tonic::transport::{Channel, Endpoint};
 
@@ -55,7 +56,7 @@ impl Connections {
         let connection = if let Some(connection) = free.next() {
             connection
         } else {
-            let channel = endpoint(address)?.connect_lazy();
+            let channel = connect_lazy(&endpoint(address)?, CONNECT_TIMEOUT);
             let connection = Arc::new(Connection { channel, leases: AtomicUsize::new(0) });
             connections.push(Arc::downgrade(&connection));
             connection
@@ -80,13 +81,11 @@ pub(crate) fn tunnel_client(
     let endpoint = endpoint(address)?
         .initial_stream_window_size(TUNNEL_WINDOW)
         .initial_connection_window_size(TUNNEL_WINDOW);
-    Ok(client(endpoint.connect_lazy()))
+    Ok(client(connect_lazy(&endpoint, CONNECT_TIMEOUT)))
 }
 
 fn endpoint(address: SocketAddr) -> Result<Endpoint, tonic::transport::Error> {
     Ok(Endpoint::from_shared(format!("http://{address}"))?
-        .connect_timeout(CONNECT_TIMEOUT)
-        .tcp_nodelay(true)
         .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
         .keep_alive_timeout(KEEPALIVE_TIMEOUT)
         .keep_alive_while_idle(true))

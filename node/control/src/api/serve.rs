@@ -6,10 +6,11 @@ use std::os::fd::{AsRawFd, RawFd};
 use std::sync::Once;
 use std::time::Duration;
 
-use futures::{Stream, StreamExt};
+use futures::{Stream, StreamExt, TryStreamExt};
 use nix::sys::resource::{Resource, getrlimit};
 use sandkeeper_proto::MAX_MESSAGE_BYTES;
 use sandkeeper_proto::encoded::event_service_server::EventServiceServer;
+use sandkeeper_proto::socket::CoalescingSocket;
 use sandkeeper_proto::v1::agent_service_server::{AgentService, AgentServiceServer};
 use sandkeeper_proto::v1::cluster_service_server::ClusterServiceServer;
 use sandkeeper_proto::v1::fleet_service_server::FleetServiceServer;
@@ -109,7 +110,8 @@ pub async fn serve<A: AgentService>(
         .add_service(reflection().build_v1().map_err(io::Error::other)?)
         .add_service(reflection().build_v1alpha().map_err(io::Error::other)?)
         .serve_with_incoming_shutdown(
-            within(TcpIncoming::from(listener).with_nodelay(Some(true)), open_files()?),
+            within(TcpIncoming::from(listener).with_nodelay(Some(true)), open_files()?)
+                .map_ok(CoalescingSocket::new),
             stop.clone().cancelled_owned(),
         );
     tokio::pin!(server);
