@@ -14,6 +14,9 @@ use super::stats::Counters;
 use crate::raft::types::{LogEntry, LogId};
 use crate::storage::StorageError;
 
+/// A page of sled's with more keys is split.
+const PAGE_KEYS: usize = 16;
+
 /// The end of a database.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct End {
@@ -78,6 +81,16 @@ impl Database {
 
     pub(super) fn first(&self) -> u64 {
         self.first
+    }
+
+    /// Reserves the keys of blocks that are about to be inserted, behind all others. sled writes a page anew, values and all, when it is
+    /// split, which happens after every eighth new key; pages of empty values are split for next to nothing, and so each block is
+    /// written once and not three times (decision 041). No reader gets as far as a key that is still empty.
+    pub(super) fn reserve(&self, blocks: &[EncodedBlock]) -> Result<(), StorageError> {
+        if blocks.len() <= PAGE_KEYS {
+            return Ok(());
+        }
+        blocks.iter().try_for_each(|block| self.folder.insert(&block.key(), &[]))
     }
 
     /// Returns how many bytes that takes.

@@ -1,7 +1,7 @@
 //! `DATA/log/journal`: what makes appends durable.
 //!
 //! Each group of appends is one [`record`]: one write and one `fdatasync`, in a file that is already as long. The newest
-//! database gets the same blocks, and is there to be read from. sled would need a flush of its own for each group, and what
+//! database gets the same entries later, and is there to be read from. sled would need a flush of its own for each group, and what
 //! a cut of the power leaves of a database that was being written is hard to tell. So that one is made durable only once, when
 //! it is sealed; a start throws it away, and makes it anew from the journal.
 //!

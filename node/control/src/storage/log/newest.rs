@@ -1,4 +1,4 @@
-//! The newest database and the journal have the same entries. Here one is made from the other.
+//! The journal has all entries of the newest database. Here one is made from the other.
 
 use std::sync::Arc;
 use std::sync::mpsc::Sender;
@@ -13,7 +13,7 @@ use crate::raft::types::LogId;
 use crate::storage::StorageError;
 
 /// So many entries are put into blocks at once.
-const ENTRIES_AT_ONCE: usize = 1024;
+const ENTRIES_AT_ONCE: usize = 16 * 1024;
 
 /// So much is taken from a database at once. A record of the journal is not longer than those of appends are.
 const BYTES_AT_ONCE: usize = 4 << 20;
@@ -55,11 +55,9 @@ pub(super) fn from_journal(
     journal.write_last_again()?;
     let database = databases.create(start.first)?;
     for entries in replay.entries.chunks(ENTRIES_AT_ONCE) {
-        let mut builder = BlockBuilder::new(replay.committed);
-        for entry in entries {
-            builder.push(entry)?;
-        }
-        builder.finish().iter().try_for_each(|block| database.insert(block).map(drop))?;
+        let blocks = BlockBuilder::blocks_of(entries, replay.committed)?;
+        database.reserve(&blocks)?;
+        blocks.iter().try_for_each(|block| database.insert(block).map(drop))?;
     }
     Ok(Some((database, End { last, committed: replay.committed })))
 }
@@ -92,11 +90,7 @@ pub(super) fn into_journal(
             return Err(database.corrupt(next.to_string(), "it is missing, and later ones are there"));
         };
         next = last.log_id.index + 1;
-        let mut builder = BlockBuilder::new(committed);
-        for entry in &entries {
-            builder.push(entry)?;
-        }
-        journal.append(&builder.finish())?;
+        journal.append(&BlockBuilder::blocks_of(&entries, committed)?)?;
     }
     Ok(true)
 }

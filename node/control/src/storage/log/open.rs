@@ -85,7 +85,7 @@ pub(super) fn open(
     let (took, path) = (progress.begun.elapsed(), root.display());
     tracing::info!(?purged, ?last, term, voted_for, elected, ?took, %path, "opened the log");
     let shared = Arc::new(Shared::new(tail, databases, counters, history));
-    let keeper = Keeper::start(Arc::clone(&shared))?;
+    let keeper = Keeper::start(Arc::clone(&shared), options.tail_cache_bytes)?;
     Ok(Writer { shared, options, meta, end, journal, reaper, current, keeper, last: durable })
 }
 

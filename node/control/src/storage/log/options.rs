@@ -14,7 +14,8 @@ pub struct LogOptions {
     /// purged sooner, large ones are fewer. A start holds as much in memory.
     pub database_bytes: u64,
     /// How much memory the newest entries may take that are kept for followers and watchers that are up to date, bytes.
-    /// Entries that are not yet durable are kept whatever this says.
+    /// Entries that the databases do not have yet are kept whatever this says: up to a quarter as many bytes of them are gathered, which
+    /// take five times their length on the leader, where they are decoded too.
     pub tail_cache_bytes: usize,
     /// Nothing in production.
     pub(crate) hooks: Hooks,

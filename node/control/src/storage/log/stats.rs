@@ -70,7 +70,11 @@ impl Counters {
     pub(super) fn synced(&self, took: Duration) {
         self.fsyncs.fetch_add(1, Ordering::Relaxed);
         self.fsync_nanos.fetch_add(took.as_nanos() as u64, Ordering::Relaxed);
-        // A slow disk gets further with each fsync of a longer work; one that hangs does not.
+        self.gets_further();
+    }
+
+    /// A slow disk gets further with each fsync or flush of a longer work; one that hangs does not.
+    pub(super) fn gets_further(&self) {
         self.writer.gets_further();
         self.keeper.gets_further();
     }

@@ -1,6 +1,6 @@
 //! What the log is for those who read it: its bounds, the vote, and its newest entries, in memory.
 //!
-//! The disk is always behind: an entry is in here before `append` returns, and leaves only after it is durable. So
+//! The disk is always behind: an entry is in here before `append` returns, and leaves only after the databases have it. So
 //! whoever reads looks here first, and finds on the disk all that is older.
 
 use std::collections::VecDeque;
@@ -182,6 +182,7 @@ impl Tail {
             state.cache_bytes += memory;
             state.cache.push_back(Cached { entry: entry.clone(), weight, memory, append });
         }
+        state.trim(self.cache_limit);
         queue(entries, append);
         Ok(())
     }

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use openraft::storage::IOFlushed;
 use tokio::sync::{mpsc, oneshot};
 
-use super::block::{self, BlockBuilder, EncodedBlock};
+use super::block;
 use super::database::Database;
 use super::databases::{Databases, Removed};
 use super::end::{EndFile, EndRecord};
@@ -205,32 +205,22 @@ impl Writer {
 
     /// Group commit: takes the appends that wait directly behind this one along.
     fn perform_appends(&mut self, first: Append, waiting: &mut VecDeque<Operation>) -> Result<(), String> {
-        let weigh = |append: &Append| append.entries.iter().map(block::weight).sum::<usize>();
-        let mut bytes = weigh(&first);
-        let mut group = vec![first];
-        while bytes < GROUP_BYTES
-            && let Some(operation) = waiting.pop_front()
-        {
-            match operation {
-                Operation::Append(append) => {
-                    bytes += weigh(&append);
-                    group.push(append);
-                }
-                other => {
-                    waiting.push_front(other);
-                    break;
-                }
-            }
+        let mut group = Group { committed: self.shared.tail.committed(), ..Group::default() };
+        let mut callbacks = Vec::with_capacity(waiting.len() + 1);
+        let mut next = Some(Operation::Append(first));
+        while let Some(Operation::Append(Append { entries, number, callback })) = next {
+            group.bytes += entries.iter().map(block::weight).sum::<usize>();
+            group.appends.push(entries);
+            group.last = number;
+            callbacks.push(callback);
+            next = waiting
+                .pop_front_if(|next| matches!(next, Operation::Append(_)) && group.bytes < GROUP_BYTES);
         }
         let written = self.attempt(|writer| writer.write(&group));
-        let (mut last, mut spent) = (0, Vec::with_capacity(group.len()));
-        for append in group {
-            let told = written.as_ref().map(drop).map_err(|cause| io::Error::other(cause.clone()));
-            append.callback.io_completed(told);
-            last = append.number;
-            spent.push(append.entries);
+        for callback in callbacks {
+            callback.io_completed(written.clone().map_err(io::Error::other));
         }
-        let group = Group { blocks: written?, append: last, spent };
+        written?;
         self.attempt(|writer| writer.keep(group))
     }
 
@@ -259,14 +249,10 @@ impl Writer {
     }
 
     /// Makes appends durable: after this they can be told to be stored.
-    fn write(&mut self, group: &[Append]) -> Result<Vec<EncodedBlock>, StorageError> {
-        let entries = || group.iter().flat_map(|append| &append.entries);
-        let mut builder = BlockBuilder::new(self.shared.tail.committed());
-        for entry in entries() {
-            builder.push(entry)?;
-        }
-        let blocks = builder.finish();
-        if let (Some(first), Some(last)) = (blocks.first(), entries().last()) {
+    fn write(&mut self, group: &Group) -> Result<(), StorageError> {
+        let entries = || group.appends.iter().flatten();
+        let blocks = group.blocks()?;
+        if let (Some(first), Some(last)) = (blocks.first(), entries().next_back()) {
             // A log that is empty may begin anywhere.
             if self.current.is_none() && self.journal.start().first != first.first {
                 self.begin_journal(first.first)?;
@@ -277,17 +263,17 @@ impl Writer {
         }
         let bytes = blocks.iter().map(|block| block.value.len() as u64).sum();
         self.shared.counters.appended(entries().count() as u64, bytes);
-        Ok(blocks)
+        Ok(())
     }
 
     /// Has what is durable put where it is read from.
     fn keep(&mut self, group: Group) -> Result<(), StorageError> {
-        if let Some(first) = group.blocks.first() {
+        if let Some(first) = group.appends.iter().flatten().next() {
             let current = match &self.current {
                 Some(current) => Arc::clone(current),
-                None => self.begin_database(first.first)?,
+                None => self.begin_database(first.log_id.index)?,
             };
-            self.keeper.put(current, group)?;
+            self.keeper.put(&current, group)?;
         }
         if self.journal.bytes() >= self.options.database_bytes { self.seal() } else { Ok(()) }
     }

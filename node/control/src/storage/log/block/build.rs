@@ -15,7 +15,7 @@ use super::{
 use crate::raft::types::{LogEntry, LogId};
 use crate::storage::StorageError;
 
-/// A block on its way to the disk. The journal gets it as it is, as appends wait for that; the databases get it
+/// A block on its way to the disk. The journal gets blocks as they are, as appends wait for that; the databases get them
 /// [packed](Self::packed).
 #[derive(Debug, PartialEq, Eq)]
 pub(in super::super) struct EncodedBlock {
@@ -54,8 +54,18 @@ pub(in super::super) struct BlockBuilder {
 
 impl BlockBuilder {
     pub(in super::super) fn new(committed: Option<LogId>) -> Self {
-        let value = vec![0; HEADER_BYTES];
+        let value = empty_value();
         Self { committed, blocks: Vec::new(), first: 0, count: 0, base_revision: None, value }
+    }
+
+    /// The blocks of entries that follow one another.
+    pub(in super::super) fn blocks_of<'a>(
+        entries: impl IntoIterator<Item = &'a LogEntry>,
+        committed: Option<LogId>,
+    ) -> Result<Vec<EncodedBlock>, StorageError> {
+        let mut builder = Self::new(committed);
+        entries.into_iter().try_for_each(|entry| builder.push(entry))?;
+        Ok(builder.finish())
     }
 
     /// Adds the entry that follows the last one.
@@ -104,10 +114,7 @@ impl BlockBuilder {
             committed: self.committed,
             base_revision: self.base_revision,
         };
-        // The next one will be about as long.
-        let mut next = Vec::with_capacity(self.value.len());
-        next.resize(HEADER_BYTES, 0);
-        self.blocks.push(header.encode(std::mem::replace(&mut self.value, next)));
+        self.blocks.push(header.encode(std::mem::replace(&mut self.value, empty_value())));
         self.count = 0;
         self.base_revision = None;
     }
@@ -121,6 +128,13 @@ impl BlockBuilder {
             self.blocks.push(header.encode([&[0; HEADER_BYTES], piece].concat()));
         }
     }
+}
+
+/// Room for a header, and memory for a full block with the usual entry that does not fit any more: to grow is to copy.
+fn empty_value() -> Vec<u8> {
+    let mut value = Vec::with_capacity(MAX_VALUE_BYTES.next_power_of_two());
+    value.resize(HEADER_BYTES, 0);
+    value
 }
 
 /// Writes an entry behind what is in `out`, and returns its base revision if it has one.

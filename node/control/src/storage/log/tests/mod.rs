@@ -5,6 +5,7 @@ mod corruption;
 mod faults;
 mod fetched;
 mod fuzz;
+mod gathered;
 mod history;
 mod model;
 mod power_cut;
@@ -74,7 +75,8 @@ fn membership(term: u64, index: u64) -> LogEntry {
     LogEntry { log_id: log_id(term, index), payload: EntryPayload::Membership(membership) }
 }
 
-/// Appends, and waits until the writer has nothing left to do: what is durable goes into the databases after it was told.
+/// Appends, and waits until the writer has nothing left to do: what is durable goes into the databases after it was told, if enough
+/// has been gathered.
 async fn append(store: &mut LogStore, entries: impl IntoIterator<Item = LogEntry>) {
     let entries: Vec<_> = entries.into_iter().collect();
     store.blocking_append(entries).await.unwrap();
