@@ -270,7 +270,8 @@ impl Parts {
             metrics: Arc::clone(&metrics),
         };
         let follows = dispatch::run(raft.history().clone(), replica.clone(), wakes, front.clone());
-        tasks.spawn_on(follows, threads);
+        // Beside the state machine: an entry that concerns nobody here wakes no other thread.
+        tasks.spawn(follows);
         tasks.spawn_on(raft.clone().keep_index(), threads);
         let losses = losses::run(
             raft.leadership(),

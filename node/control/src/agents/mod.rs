@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use sandkeeper_proto::v1;
-use sandkeeper_statemachine::{AgentId, AgentSpec, SandboxId};
+use sandkeeper_statemachine::{AgentId, AgentSpec, Incarnation, SandboxId};
 use tokio::sync::{Notify, mpsc};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -139,6 +139,15 @@ impl Sessions {
     /// All sessions.
     pub(crate) fn all(&self) -> Vec<Arc<Session>> {
         lock(&self.by_agent).values().cloned().collect()
+    }
+
+    /// Who speaks in each session, and when that was last; by the agents' names.
+    pub(crate) fn last_heard(&self) -> Vec<(AgentId, (Incarnation, Instant))> {
+        let sessions = lock(&self.by_agent);
+        sessions
+            .iter()
+            .map(|(id, session)| (id.clone(), (session.spec.incarnation, session.last_heard())))
+            .collect()
     }
 
     /// A newer session of an agent takes the place of the older one, which is ended. `alive`: an agent that was heard of

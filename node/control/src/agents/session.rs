@@ -1,5 +1,6 @@
 //! One session: the task that hears its agent, and has the applier's worker while this node leads.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -34,10 +35,12 @@ pub(super) async fn run(session: Arc<Session>, mut inbound: Streaming<v1::AgentM
     let mut ticks = interval(pace::SHORTEST);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut told_pace = pace::SHORTEST;
+    // Once: each wait takes a place in a list that all sessions share.
+    let (mut stopped, mut ended) = (pin!(gate.stop.cancelled()), pin!(session.ended.cancelled()));
     let farewell = loop {
         tokio::select! {
-            () = gate.stop.cancelled() => break Some(goodbye("this control node is shutting down", false)),
-            () = session.ended.cancelled() => break Some(superseded("a newer session of this agent has taken over")),
+            () = &mut stopped => break Some(goodbye("this control node is shutting down", false)),
+            () = &mut ended => break Some(superseded("a newer session of this agent has taken over")),
             message = inbound.message() => match message {
                 Ok(Some(message)) => {
                     session.hear();

@@ -63,6 +63,7 @@ pub(crate) async fn run(history: History, replica: Replica, wakes: Wakes, stop: 
                     for (id, _) in events.iter().filter_map(|event| event.header.subject.sandbox.as_ref()) {
                         wakes.waiters.wake(id);
                     }
+                    applied.count_as_work().await;
                 }
                 entries.last().map_or(at, crate::history::AppliedEntry::last_revision)
             }

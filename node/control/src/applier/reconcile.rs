@@ -3,7 +3,7 @@
 //! Level-triggered: it looks at the state and at what the agent is known to have, never at what happened. A message
 //! only wakes it. It is called again whenever either side may have changed, and when a command has gone unanswered.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 
 use planted_bugs::{Bug, planted};
 use sandkeeper_statemachine::{
@@ -95,7 +95,7 @@ pub enum SentKind {
 #[derive(Clone, Debug, Default)]
 pub struct AgentView {
     /// What it has. One generation of a sandbox at a time: an agent stops the old one before it starts the new.
-    pub actual: BTreeMap<SandboxId, (Generation, Actual)>,
+    pub actual: HashMap<SandboxId, (Generation, Actual)>,
     /// What it has that does not bear our label.
     pub strangers: BTreeMap<SandboxId, Stranger>,
     /// The last command that the agent had processed when it last spoke.

@@ -1,6 +1,7 @@
 //! For how long agents have been silent, as the leader counts: on its monotonic clock, since it leads.
 
 use std::collections::BTreeMap;
+use std::iter::Peekable;
 use std::time::Duration;
 
 use sandkeeper_statemachine::{AgentId, AgentStatus, Incarnation, State};
@@ -16,19 +17,17 @@ pub(super) struct LastHeard(BTreeMap<AgentId, (Incarnation, Instant)>);
 impl LastHeard {
     /// Takes in what the sessions know. `now` was read before.
     pub(super) fn update(&mut self, state: &State, sessions: &Sessions, now: Instant) {
-        self.0.retain(|agent, _| state.agent(agent).is_some());
-        for agent in state.agents() {
+        // All three are in the order of the agents' names, and are gone through side by side: to look each of 10,000 agents up, four
+        // times a second, was a third of what an idle leader did.
+        let mut known = std::mem::take(&mut self.0).into_iter().peekable();
+        let mut open = sessions.last_heard().into_iter().peekable();
+        let heard = state.agents().map(|agent| {
             let (id, incarnation) = (&agent.spec.agent_id, agent.spec.incarnation);
-            let entry = self.0.entry(id.clone()).or_insert((incarnation, now));
-            if entry.0 != incarnation {
-                *entry = (incarnation, now);
-            }
-            if let Some(session) = sessions.get(id)
-                && session.spec.incarnation == incarnation
-            {
-                entry.1 = entry.1.max(session.last_heard());
-            }
-        }
+            let before = seek(&mut known, id, incarnation).unwrap_or(now);
+            let last = seek(&mut open, id, incarnation).map_or(before, |heard| heard.max(before));
+            (id.clone(), (incarnation, last))
+        });
+        self.0 = heard.collect();
         let departed = sessions.take_departed();
         for (id, (incarnation, last)) in &mut self.0 {
             if let Some(heard) = departed.heard(id, *incarnation) {
@@ -49,9 +48,11 @@ impl LastHeard {
         now: Instant,
         lost_after: Duration,
     ) -> Vec<(AgentId, Incarnation)> {
-        let ready = state.agents().filter(|agent| agent.status == AgentStatus::Ready);
-        let silent = ready.filter(|agent| self.silence(&agent.spec.agent_id, now) >= lost_after);
-        silent.map(|agent| (agent.spec.agent_id.clone(), agent.spec.incarnation)).collect()
+        let silent =
+            self.0.iter().filter(|(_, (_, heard))| now.saturating_duration_since(*heard) >= lost_after);
+        let ready =
+            silent.filter_map(|(id, _)| state.agent(id)).filter(|agent| agent.status == AgentStatus::Ready);
+        ready.map(|agent| (agent.spec.agent_id.clone(), agent.spec.incarnation)).collect()
     }
 
     #[cfg(test)]
@@ -59,4 +60,15 @@ impl LastHeard {
         self.0.insert(agent.clone(), (incarnation, at));
         self
     }
+}
+
+/// Goes on to an agent; when this incarnation of it was heard of.
+fn seek(
+    by_name: &mut Peekable<impl Iterator<Item = (AgentId, (Incarnation, Instant))>>,
+    agent: &AgentId,
+    incarnation: Incarnation,
+) -> Option<Instant> {
+    while by_name.next_if(|(id, _)| id < agent).is_some() {}
+    let (_, (of, heard)) = by_name.next_if(|(id, _)| id == agent)?;
+    (of == incarnation).then_some(heard)
 }

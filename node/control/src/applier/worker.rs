@@ -1,33 +1,36 @@
 //! One agent, one session, one term of this leader: what is known of the agent, and what is under way.
 
+mod errands;
 mod heartbeat;
 mod progress;
 mod sending;
 mod turn;
 mod unknown;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
+use futures::stream::FuturesUnordered;
 use planted_bugs::{Bug, planted};
 use sandkeeper_proto::v1::{self, server_message::Body};
 use sandkeeper_statemachine::{
-    Actor, Agent, AgentStatus, Command, Rejection, ReportedState, Request, Sandbox, SandboxId, State, Term,
+    Actor, Agent, AgentStatus, Command, ReportedState, Request, Sandbox, SandboxId, State, Term,
 };
-use tokio::sync::{OwnedSemaphorePermit, watch};
-use tokio::task::JoinSet;
+use tokio::sync::watch;
 use tokio::time::Instant;
 use tracing::{debug, info, warn};
 
+use self::errands::Finished;
 use self::progress::Progress;
-use self::sending::{MAX_REPORTS, REPORT_DEADLINE, Told};
+use self::sending::{REPORT_DEADLINE, Told};
 use self::turn::Turn;
 use self::unknown::Unknown;
 use super::reconcile::{Actual, AgentView, Sent, SentKind, Step, reconcile};
 use crate::agents::{AgentGate, Marked, Session, Turns, wire};
 use crate::clock::LeaderClock;
-use crate::commands::{Commands, SubmitError};
+use crate::commands::Commands;
 use crate::decider::LeaderKnowledge;
 use crate::metrics::Metrics;
 use crate::raft::LeaderTerm;
@@ -43,13 +46,6 @@ pub(crate) enum Verdict {
     Fine,
     /// The agent may not come back as it is.
     Refused(String),
-}
-
-enum Finished {
-    Registered(Result<(), SubmitError>),
-    Reported(SandboxId, bool),
-    Confirmed(u64, bool),
-    Turn(OwnedSemaphorePermit),
 }
 
 /// See the module.
@@ -71,7 +67,7 @@ pub(crate) struct Worker {
     /// None until a whole inventory has come.
     view: Option<AgentView>,
     sent_at: BTreeMap<SandboxId, (Instant, Duration)>,
-    told: BTreeMap<SandboxId, Told>,
+    told: HashMap<SandboxId, Told>,
     orphans: BTreeMap<SandboxId, Instant>,
     knowledge: LeaderKnowledge,
     progress: Progress,
@@ -93,7 +89,8 @@ pub(crate) struct Worker {
     confirming: bool,
     turns: Turns,
     turn: Turn,
-    tasks: JoinSet<Finished>,
+    /// They go on while [`Self::errand`] is waited for.
+    errands: FuturesUnordered<BoxFuture<'static, Finished>>,
 }
 
 impl Worker {
@@ -111,7 +108,7 @@ impl Worker {
             parts: Vec::new(),
             view: None,
             sent_at: BTreeMap::new(),
-            told: BTreeMap::new(),
+            told: HashMap::new(),
             orphans: BTreeMap::new(),
             knowledge: gate.knowledge.clone(),
             progress: Progress::new(gate.knowledge.clone()),
@@ -126,7 +123,7 @@ impl Worker {
             confirming: false,
             turns: gate.turns.clone(),
             turn: Turn::None,
-            tasks: JoinSet::new(),
+            errands: FuturesUnordered::new(),
         }
     }
 
@@ -185,7 +182,7 @@ impl Worker {
                 let command = Command::RegisterAgent(Box::new(self.session.spec.clone()));
                 let (commands, term, deadline) =
                     (self.commands.clone(), self.term, Instant::now() + REPORT_DEADLINE);
-                self.tasks.spawn(async move {
+                self.begin_errand(async move {
                     let request = Request { actor, id: None, command };
                     Finished::Registered(commands.submit_in_term(term, request, deadline).await.map(|_| ()))
                 });
@@ -205,39 +202,6 @@ impl Worker {
 
     fn is_registered(&self, record: &Agent) -> bool {
         *record.spec == self.session.spec && record.status == AgentStatus::Ready
-    }
-
-    /// Waits for the next of the worker's own errands to end. Never ends while there is none.
-    pub(crate) async fn errand(&mut self, replica: &Replica) -> Verdict {
-        let Some(finished) = self.tasks.join_next().await else { return std::future::pending().await };
-        match finished {
-            Ok(Finished::Registered(result)) => {
-                self.registering = false;
-                match result {
-                    Ok(()) => self.look_after(replica),
-                    Err(SubmitError::Rejected(rejection)) => return Verdict::Refused(refusal(&rejection)),
-                    Err(error) => debug!(agent = %self.session.spec.agent_id, %error, "not registered yet"),
-                }
-            }
-            Ok(Finished::Turn(permit)) => self.begin_turn(permit, replica),
-            Ok(Finished::Confirmed(number, by_quorum)) => self.confirmed(number, by_quorum, replica),
-            Ok(Finished::Reported(id, decided)) => {
-                self.reporting.remove(&id);
-                let mut ids = if self.tasks.len() <= MAX_REPORTS / 2 {
-                    std::mem::take(&mut self.wants_report)
-                } else {
-                    BTreeSet::new()
-                };
-                if decided {
-                    ids.insert(id);
-                } else {
-                    self.undecided.insert(id);
-                }
-                self.with_state(replica, ids.len(), |worker, state| worker.reconcile(state, ids));
-            }
-            Err(error) => warn!(%error, "an errand of the applier died"),
-        }
-        Verdict::Fine
     }
 
     /// The agent said something. Only what it says to this term counts.
@@ -465,8 +429,4 @@ fn note(view: &mut AgentView, progress: &mut Progress, report: &v1::SandboxRepor
             None
         }
     }
-}
-
-fn refusal(rejection: &Rejection) -> String {
-    format!("the registration was refused: {rejection}")
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use sandkeeper_statemachine::{Outcome, Rejection, Request, RequestId, Term};
 use serde::{Deserialize, Serialize};
-use tokio::time::{Instant, sleep_until, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -20,8 +20,10 @@ use crate::decider::{Answer, Full, QueueSender, Refusal, Undecided};
 use crate::disk::LowDisks;
 use crate::raft::node::RaftNode;
 
-/// The pause before a command that was not decided is tried again: about the time in which an election moves on.
-const RETRY_PAUSE: Duration = Duration::from_millis(20);
+/// The first pause before a command that was not decided is tried again: a leader that hands over is followed within milliseconds.
+const FIRST_PAUSE: Duration = Duration::from_millis(1);
+/// Each is half as long again as the one before, up to this: about the time in which an election moves on.
+const LONGEST_PAUSE: Duration = Duration::from_millis(20);
 
 /// Why a command has no outcome.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -108,13 +110,13 @@ impl Commands {
         deadline: Instant,
     ) -> Result<Outcome, SubmitError> {
         let request = request.into();
+        let mut pause = FIRST_PAUSE;
         loop {
-            let attempt = self.attempt(&request, deadline);
             let answer = tokio::select! {
                 () = self.inner.stop.cancelled() => {
                     return Err(SubmitError::Unavailable("this node is shutting down: ask another one".into()));
                 }
-                answer = timeout_at(deadline, attempt) => answer,
+                answer = timeout_at(deadline, self.attempt(&request, deadline)) => answer,
             };
             let why = match answer {
                 Ok(Forwarded::Answered(Ok(outcome))) => return Ok(outcome),
@@ -128,11 +130,11 @@ impl Commands {
                 }
                 Err(_) => return Err(self.unavailable(&request, "the leader did not answer in time")),
             };
-            let pause = Instant::now() + RETRY_PAUSE;
-            if pause >= deadline {
+            if Instant::now() + pause >= deadline {
                 return Err(self.unavailable(&request, &why));
             }
-            sleep_until(pause).await;
+            sleep(pause).await;
+            pause = LONGEST_PAUSE.min(pause + pause / 2);
         }
     }
 

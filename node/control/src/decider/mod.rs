@@ -1,7 +1,7 @@
 //! The decider: the one task, on the leader, that turns commands into entries.
 //!
 //! It lives for one term, and starts after an entry of that term has been applied here. Group commit: it takes all
-//! commands that wait (bounded), decides them one after another on a working copy of the state, proposes one entry,
+//! commands that wait (bounded; but see [`lingering`]), decides them one after another on a working copy of the state, proposes one entry,
 //! and while that commits decides the next batch on the copy. What it answers rests on entries that have been applied:
 //!
 //! - A command that made events is answered when its entry has been applied.
@@ -14,6 +14,7 @@
 
 mod batch;
 mod images;
+mod lingering;
 mod queue;
 mod supervisor;
 mod surroundings;
@@ -24,7 +25,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, OptionFuture};
 use futures::stream::{FuturesOrdered, StreamExt};
 use planted_bugs::{Bug, planted};
 use sandkeeper_statemachine::{Actor, Command, Draft, Outcome, Rejection, Request, State, Term};
@@ -38,6 +39,7 @@ use crate::disk::{DiskSpace, LowDisks};
 use crate::metrics::Metrics;
 use crate::raft::types::{Applied, EntryData};
 use batch::Batch;
+use lingering::Lingering;
 pub use queue::{
     CommandQueue, Full, MAX_QUEUED_BYTES, MAX_QUEUED_COMMANDS, MAX_QUEUED_NEW_WORK, QueueSender, Queued,
     queue,
@@ -63,6 +65,9 @@ const HOUSEKEEPING: Duration = Duration::from_millis(200);
 
 /// How often one look may be repeated at once while there is more to do (each forgets up to 1,000 requests).
 const HOUSEKEEPING_ROUNDS: usize = 4;
+
+/// What those are told who come too late.
+const ENDING: &str = "the decider of this node is ending";
 
 /// The command was not decided, or its fate is not known. It may be sent again with the same request id.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -134,14 +139,18 @@ pub async fn run(
         cluster_version: surroundings.cluster_version,
         in_flight: FuturesOrdered::new(),
         unanswered: 0,
+        lingering: Lingering::default(),
         // Not at once: if it makes every decider end, callers are served between.
         next_housekeeping: Instant::now() + HOUSEKEEPING,
     };
     let ended = decider.serve(queue, &stop).await;
+    for report in decider.lingering.take() {
+        report.give_up(ENDING);
+    }
     // Whoever comes meanwhile is not kept waiting for the fate of others: it may be long until that is known.
     tokio::select! {
         () = decider.drain(ended.is_ok()) => {}
-        () = queue.refuse_all("the decider of this node is ending") => {}
+        () = queue.refuse_all(ENDING) => {}
     }
     match ended {
         Ok(()) => info!(term, "the decider ends"),
@@ -161,6 +170,7 @@ struct Decider {
     in_flight: FuturesOrdered<BoxFuture<'static, (Batch, Result<Applied, Undecided>)>>,
     /// Commands of the entries in flight.
     unanswered: usize,
+    lingering: Lingering,
     next_housekeeping: Instant,
 }
 
@@ -185,6 +195,7 @@ impl Decider {
                     self.unanswered -= batch.len();
                     let good = batch.holds(&fate);
                     batch.answer(fate);
+                    self.lingering.answered(Instant::now());
                     if !good {
                         return Err(Undecided("an entry was skipped, or its fate is not known".into()));
                     }
@@ -199,7 +210,13 @@ impl Decider {
                 }
                 commands = queue.take(worth, MAX_BATCH, BATCH_BYTES), if may_propose => {
                     let Some(commands) = commands else { return Ok(()) };
-                    self.decide(commands).await?;
+                    if let Some(commands) = self.lingering.with(commands, Instant::now()) {
+                        self.decide(commands).await?;
+                    }
+                }
+                Some(()) = OptionFuture::from(self.lingering.due().map(sleep_until)), if may_propose => {
+                    let reports = self.lingering.take();
+                    self.decide(reports).await?;
                 }
             }
         }

@@ -7,7 +7,7 @@ use futures::future::{BoxFuture, FutureExt};
 use planted_bugs::{Bug, planted};
 use sandkeeper_statemachine::Term;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
@@ -74,9 +74,11 @@ pub async fn supervise(
         let consensus: Arc<dyn Consensus> = Arc::new(raft.clone());
         let decider = run(term, state, &mut queue, consensus, around.clone(), ends);
         tokio::select! {
-            () = decider => sleep(PAUSE).await,
+            () = decider => {}
             () = deposed => {}
         }
+        // No longer than it leads: what waits in the queue is for the next leader.
+        let _ = timeout(PAUSE, leads.wait_for(|now| *now != leadership)).await;
     }
 }
 

@@ -6,6 +6,7 @@ use std::sync::{Arc, OnceLock};
 use bytes::Bytes;
 use openraft::EntryPayload;
 use sandkeeper_statemachine::{Digest, Entry, Revision};
+use tokio::task::coop::consume_budget;
 
 use crate::raft::types::{EntryData, LogEntry, LogId};
 
@@ -14,6 +15,9 @@ use crate::raft::types::{EntryData, LogEntry, LogId};
 pub const FEED_BYTES: usize = 16 * 1024 * 1024;
 /// Entries that one read takes at most, which bounds how long a reader holds the lock.
 const MAX_ENTRIES: usize = 1024;
+
+/// So many events are one unit of the budget of a task, which tokio gives 128 at a time.
+const EVENTS_A_UNIT: usize = 8;
 
 /// An entry that changed the state.
 #[derive(Clone, Debug)]
@@ -39,6 +43,13 @@ impl AppliedEntry {
     /// Its events as watchers are told of them: encoded by the first who asks, and shared by all.
     pub(crate) fn told(&self, encode: impl FnOnce(&Self) -> Vec<Bytes>) -> &[Bytes] {
         self.told.get_or_init(|| encode(self))
+    }
+
+    /// For who goes through many: lets other tasks have the thread after some thousand events. An entry can hold as many, or a single one.
+    pub(crate) async fn count_as_work(&self) {
+        for _ in 0..=self.entry.events.len() / EVENTS_A_UNIT {
+            consume_budget().await;
+        }
     }
 
     /// The revision of its last event.

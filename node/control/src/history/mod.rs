@@ -10,7 +10,6 @@ use std::sync::{Arc, PoisonError, RwLock};
 
 use futures::future::BoxFuture;
 use sandkeeper_statemachine::Revision;
-use tokio::task::yield_now;
 use tokio::time::Instant;
 
 pub mod checkpoints;
@@ -196,9 +195,9 @@ impl History {
                 let found = self.read_log(start, from, newest, max_bytes).await?;
                 let mut entries = Vec::with_capacity(found.len());
                 for log_entry in &found {
-                    entries.push(fold::applied(log_entry).map_err(|error| self.source(error))?);
-                    // An entry can hold thousands of events.
-                    yield_now().await;
+                    let applied = fold::applied(log_entry).map_err(|error| self.source(error))?;
+                    applied.count_as_work().await;
+                    entries.push(applied);
                 }
                 Ok(entries)
             }

@@ -21,10 +21,18 @@ pub struct LeaderTerm {
 
 /// The leader that this node knows of, which may be out of date.
 pub(super) fn known_leader(raft: &Raft<TypeConfig, StateMachine>) -> Option<(NodeId, Member)> {
+    with_known_leader(raft, |leader, member| (leader, member.clone()))
+}
+
+/// What is needed of it.
+pub(super) fn with_known_leader<T>(
+    raft: &Raft<TypeConfig, StateMachine>,
+    take: impl FnOnce(NodeId, &Member) -> T,
+) -> Option<T> {
     let metrics = raft.server_metrics();
     let metrics = metrics.borrow_watched();
     let leader = metrics.current_leader?;
-    metrics.membership_config.get_node(&leader).map(|member| (leader, member.clone()))
+    metrics.membership_config.get_node(&leader).map(|member| take(leader, member))
 }
 
 /// The newest of openraft's metrics.

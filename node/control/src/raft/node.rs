@@ -309,7 +309,7 @@ impl RaftNode {
     /// stopped it never ends.
     pub(crate) async fn other_leader_than(&self, known: Option<NodeId>) {
         let mut server = self.inner.raft.server_metrics();
-        while self.leader().map(|(id, _)| id) == known {
+        while leadership::with_known_leader(&self.inner.raft, |id, _| id) == known {
             if server.changed().await.is_err() {
                 std::future::pending::<()>().await;
             }

@@ -7,6 +7,7 @@
 use std::io;
 use std::time::Duration;
 
+use futures::executor::block_on;
 use openraft::storage::RaftLogStorage as _;
 use tokio::sync::mpsc;
 use tokio::task::{JoinHandle, spawn_blocking};
@@ -55,17 +56,27 @@ async fn fold(
     end: u64,
 ) -> io::Result<StateMachine> {
     machine.expect(end - start);
-    let (sender, mut pieces) = mpsc::channel(AHEAD);
+    let (sender, pieces) = mpsc::channel(AHEAD);
     let reading = AbortOnDropHandle::new(tokio::spawn(read(reader, start, end, sender)));
+    let folded = spawn_blocking(move || fold_pieces(&mut machine, pieces, start, end).map(|()| machine));
+    let machine = folded.await.map_err(io::Error::other)??;
+    reading.await.map_err(io::Error::other)?;
+    Ok(machine)
+}
+
+/// Folds pieces until no more come, on one thread and without a pause: all others wait for this. Blocks.
+fn fold_pieces(
+    machine: &mut StateMachine,
+    mut pieces: mpsc::Receiver<Piece>,
+    start: u64,
+    end: u64,
+) -> io::Result<()> {
     let mut said = Instant::now();
     let mut freeing = spawn_blocking(|| ());
-    while let Some(piece) = pieces.recv().await {
-        let piece = piece?.await.map_err(io::Error::other)?;
-        let applied = spawn_blocking(move || machine.fold_all(piece).map(|folded| (machine, folded)));
-        let folded;
-        (machine, folded) = applied.await.map_err(io::Error::other)??;
+    while let Some(piece) = pieces.blocking_recv() {
+        let folded = machine.fold_all(block_on(piece?)?)?;
         // Another thread gives their memory back, one piece after the other: the one that applies has most to do.
-        freeing.await.map_err(io::Error::other)?;
+        block_on(freeing)?;
         freeing = spawn_blocking(move || drop(folded));
         if said.elapsed() >= REPORT {
             said = Instant::now();
@@ -73,9 +84,7 @@ async fn fold(
             tracing::info!(entries = applied - start, of = end - start, "the log is being read");
         }
     }
-    reading.await.map_err(io::Error::other)?;
-    freeing.await.map_err(io::Error::other)?;
-    Ok(machine)
+    Ok(block_on(freeing)?)
 }
 
 /// Reads the log in pieces and lets them be decoded, until nobody wants them any more.

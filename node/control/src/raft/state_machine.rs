@@ -9,6 +9,7 @@
 
 use std::io;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use futures::{Stream, StreamExt};
 use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine};
@@ -29,6 +30,8 @@ use crate::storage::snapshot::{SnapshotFile, SnapshotStore};
 
 /// Entries that are applied before anybody is told, at most: bounds how long a proposer waits for others.
 const BATCH_ENTRIES: usize = 64;
+/// After so much folding others on its thread have their turn. A pause after each entry would cost more than most entries do.
+const PAUSE_AFTER: Duration = Duration::from_millis(1);
 /// A longer entry, bytes, is applied to a copy: it would keep readers waiting for more than a few milliseconds.
 const LONG_ENTRY: usize = 256 * 1024;
 /// So many records one entry changes when much goes on. To keep the digest costs a hash for each, to find it anew one for each
@@ -43,6 +46,7 @@ pub struct StateMachine {
     publisher: Publisher,
     log: LogReader,
     store: SnapshotStore,
+    folded_since_pause: Duration,
 }
 
 /// What else looks at the state machine.
@@ -71,7 +75,7 @@ impl StateMachine {
         let recorder = Recorder::new(FEED_BYTES);
         let observers = Observers { replica, recorder: recorder.clone(), snapshots: snapshots.clone() };
         let folding = Folding::new(recorder, snapshots)?;
-        Ok((Self { local, folding, publisher, log, store }, observers))
+        Ok((Self { local, folding, publisher, log, store, folded_since_pause: Duration::ZERO }, observers))
     }
 
     /// Begins with the newest snapshot, if there is one. Nobody reads the state until [`Self::show`].
@@ -223,14 +227,18 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         while let Some(batch) = batches.next().await {
             for item in batch {
                 let (entry, responder) = item?;
+                let began = Instant::now();
                 let applied = self.apply_one(entry)?;
+                self.folded_since_pause += began.elapsed();
                 answers.extend(responder.map(|responder| (responder, applied)));
                 // An entry can hold thousands of events. Raft itself may wait behind this task on its thread, and its
                 // heartbeats must not.
-                yield_now().await;
+                if self.folded_since_pause >= PAUSE_AFTER {
+                    self.folded_since_pause = Duration::ZERO;
+                    yield_now().await;
+                }
             }
             self.tell(&mut answers)?;
-            yield_now().await;
         }
         Ok(())
     }

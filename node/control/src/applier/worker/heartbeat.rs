@@ -23,14 +23,16 @@ impl Worker {
     /// incarnation, gets it.
     pub(super) fn acknowledge(&mut self, state: &State) {
         let number = self.heartbeat;
-        let record = state.agent(&self.session.spec.agent_id);
-        let registered = record.is_some_and(|record| self.is_registered(record));
-        if self.confirming || number <= self.acknowledged || !registered {
+        let registered =
+            || state.agent(&self.session.spec.agent_id).is_some_and(|record| self.is_registered(record));
+        if self.confirming || number <= self.acknowledged || !registered() {
             return;
         }
         self.confirming = true;
         let (commands, term) = (self.commands.clone(), self.term);
-        self.tasks.spawn(async move { Finished::Confirmed(number, commands.confirm_heartbeats(term).await) });
+        self.begin_errand(
+            async move { Finished::Confirmed(number, commands.confirm_heartbeats(term).await) },
+        );
     }
 
     /// A quorum has answered, or has not.
@@ -50,7 +52,9 @@ impl Worker {
         self.acknowledged = number;
         let waited = std::mem::take(&mut self.undecided);
         self.with_state(replica, waited.len(), |worker, state| {
-            worker.reconcile(state, waited);
+            if !waited.is_empty() {
+                worker.reconcile(state, waited);
+            }
             worker.acknowledge(state);
         });
     }

@@ -63,7 +63,7 @@ impl Worker {
     }
 
     pub(super) fn report(&mut self, id: &SandboxId, generation: Generation, state: ReportedState) {
-        if self.tasks.len() >= MAX_REPORTS {
+        if self.errands.len() >= MAX_REPORTS {
             self.wants_report.insert(id.clone());
             return;
         }
@@ -76,7 +76,7 @@ impl Worker {
         let request = Request { actor: Actor::Agent(agent), id: None, command: Command::Report(report) };
         let (commands, term, id) = (self.commands.clone(), self.term, id.clone());
         let deadline = Instant::now() + REPORT_DEADLINE;
-        self.tasks.spawn(async move {
+        self.begin_errand(async move {
             let decided = commands.submit_in_term(term, request, deadline).await;
             if let Err(error) = &decided {
                 debug!(%id, %error, "a report was not decided; the next look makes it again");

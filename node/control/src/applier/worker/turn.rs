@@ -27,7 +27,7 @@ impl Worker {
             Turn::None => {
                 self.turn = Turn::Waiting;
                 let turns = self.turns.clone();
-                self.tasks.spawn(async move { Finished::Turn(turns.take().await) });
+                self.begin_errand(async move { Finished::Turn(turns.take().await) });
                 false
             }
         }

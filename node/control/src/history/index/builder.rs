@@ -4,7 +4,7 @@ use std::io;
 use std::time::Duration;
 
 use sandkeeper_statemachine::Revision;
-use tokio::task::{spawn_blocking, yield_now};
+use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
 use super::SubjectIndex;
@@ -87,8 +87,7 @@ async fn follow(history: &History, index: &SubjectIndex, from: Revision) -> Resu
             let closing = index.clone();
             blocking(index, move || closing.close(&open)).await?;
         }
-        // An entry can hold thousands of events.
-        yield_now().await;
+        applied.count_as_work().await;
     }
     Ok(())
 }
@@ -109,7 +108,7 @@ async fn fill(history: &History, index: &SubjectIndex, from: Revision, to: Revis
             if open.is_full(applied.index) {
                 break 'section;
             }
-            yield_now().await;
+            applied.count_as_work().await;
         }
     }
     if let Some(section) = section {

@@ -59,7 +59,7 @@ fn damaged(what: impl Into<String>) -> Corrupt {
     Corrupt::Damaged(what.into())
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Entry {
     key: Key,
     /// Less the section's first.
@@ -115,10 +115,12 @@ impl Open {
                 Some((known, keys)) if known == sandbox => (known, keys),
                 _ => (sandbox, Key::of_sandbox(sandbox)),
             });
-            let keys =
-                last.into_iter().flat_map(|(_, keys)| keys).chain(subject.agent.as_ref().map(Key::agent));
             let revision = (revision - self.from) as u32;
-            self.entries.extend(keys.map(|key| Entry { key, revision, index }));
+            let entry = |key| Entry { key, revision, index };
+            if let Some((_, keys)) = last {
+                self.entries.extend(keys.map(entry));
+            }
+            self.entries.extend(subject.agent.as_ref().map(Key::agent).map(entry));
         }
         self.next = applied.last_revision() + 1;
     }
@@ -147,7 +149,8 @@ impl Open {
 
     fn encode(&self) -> (u8, Vec<u8>) {
         let mut entries = self.entries.clone();
-        entries.sort_unstable();
+        // They are in the order of their revisions, which those of one key keep.
+        entries.sort_by_key(|entry| entry.key);
         let bits = (entries.len() / BUCKET_PLACES).max(1).ilog2() as u8;
         let mut out = Vec::new();
         out.extend_from_slice(&MAGIC);
