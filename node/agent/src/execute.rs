@@ -201,11 +201,18 @@ impl<R: Runtime> Executor<R> {
             }
             Action::Remove { sandbox_id, grace } => {
                 let (runtime, grace) = (Arc::clone(&self.runtime), grace.unwrap_or(self.grace));
-                let marks = self.marks.clone();
+                let probed = self
+                    .state
+                    .table
+                    .get(&sandbox_id)
+                    .is_none_or(|sandbox| sandbox.order.spec.readiness.is_some());
+                let marks = probed.then(|| self.marks.clone());
                 self.spawn(async move {
                     insist("remove a sandbox", &sandbox_id, || runtime.remove(&sandbox_id, grace)).await;
-                    let id = sandbox_id.clone();
-                    note(move || marks.clear(&id)).await;
+                    if let Some(marks) = marks {
+                        let id = sandbox_id.clone();
+                        note(move || marks.clear(&id)).await;
+                    }
                     Some(Input::Removed { sandbox_id })
                 });
             }
@@ -330,6 +337,7 @@ impl<R: Runtime> Executor<R> {
         self.spawn(async move {
             let id = &order.spec.sandbox_id;
             let created = tokio::select! {
+                biased;
                 created = runtime.create(order.clone()) => created,
                 never = tell_progress(&*runtime, &order, &mailbox) => match never {},
             };
@@ -393,6 +401,7 @@ impl<R: Runtime> Executor<R> {
                 tokio::time::sleep(LATE_CALLS).await;
             };
             tokio::select! {
+                biased;
                 input = call => if let Some(input) = input {
                     // The loop is gone only when the agent ends: what is there then is found at the next start.
                     let _ = mailbox.send(Message::Runtime(input)).await;

@@ -1,6 +1,6 @@
 //! The sandboxes that this agent knows, and what they hold of its capacity.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -187,7 +187,7 @@ impl Sandbox {
 /// costs a walk over the table.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Table {
-    sandboxes: BTreeMap<String, Sandbox>,
+    sandboxes: HashMap<String, Sandbox>,
     used: Capacity,
     ports: BTreeMap<u16, String>,
     deadlines: BTreeSet<(BootTime, String)>,
@@ -203,7 +203,10 @@ impl Table {
 
     /// All of them, by id.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &Sandbox)> {
-        self.sandboxes.iter().map(|(id, sandbox)| (id.as_str(), sandbox))
+        // That is asked for once in a term, and one of them by its id all the time.
+        let sorted: BTreeMap<_, _> =
+            self.sandboxes.iter().map(|(id, sandbox)| (id.as_str(), sandbox)).collect();
+        sorted.into_iter()
     }
 
     /// How many there are.

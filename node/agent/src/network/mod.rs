@@ -164,6 +164,15 @@ impl Networks {
         })
     }
 
+    /// What [`Self::attach`] is going to return.
+    pub(crate) fn planned(&self, spec: &SandboxSpec) -> Attached {
+        let own = || namespace::path(&self.names.of_sandbox(&spec.sandbox_id));
+        Attached {
+            namespace: (spec.network != NetworkMode::Host).then(own),
+            resolv_conf: self.resolv_conf.clone().filter(|_| spec.network == NetworkMode::Bridge),
+        }
+    }
+
     /// Makes a sandbox's network, whatever an earlier generation of it has left. If it fails, nothing is there. Nothing is reached
     /// there yet: see [`Self::connect`]. `until`: the FIFO that its guard is going to hold open; the forwarder of its ports ends with that.
     pub(crate) async fn attach(&self, spec: &SandboxSpec, until: &Path) -> Result<Attached, CreateError> {
@@ -334,8 +343,7 @@ impl Networks {
         };
         blocking(write).await.map_err(|fault| format!("{fault}: {}", fault.source))?;
         place.attached = true;
-        let namespace = namespace::path(&self.names.of_sandbox(id));
-        let named = namespace.clone();
+        let named = namespace::path(&self.names.of_sandbox(id));
         let made = self.in_turn("can't make the sandbox's network", move || {
             namespace::create(&named)?;
             hub::without_ipv6()?;
@@ -343,8 +351,7 @@ impl Networks {
             links::begin()
         });
         made.await.map_err(|fault| format!("{fault}: {}", fault.source))?;
-        let resolv_conf = self.resolv_conf.clone().filter(|_| connected);
-        Ok(Attached { namespace: Some(namespace), resolv_conf })
+        Ok(self.planned(spec))
     }
 
     /// Links a sandbox's network to the bridge.

@@ -1,4 +1,4 @@
-//! The start of a container. What can be done side by side is: containerd makes the container while its guard starts.
+//! The start of a container. What can be done side by side is: containerd makes the container while its network is made and its guard starts.
 
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::OpenOptionsExt as _;
@@ -134,15 +134,14 @@ async fn clear(shared: &Arc<Shared>, id: &str) -> Result<(), RuntimeFault> {
 
 async fn start(shared: &Arc<Shared>, order: &Order, instructions: Instructions) -> Result<(), Unstarted> {
     let id = order.spec.sandbox_id.clone();
-    let (image, attached) =
-        tokio::join!(shared.waiting.image(&shared.images, &order.spec), shared.guards.attach(&order.spec));
-    let (image, attached) = (image?, attached.map_err(Unstarted::Here)?);
-    let output = prepare_folder(shared, &order.spec, &image, &instructions).await.map_err(Unstarted::Here)?;
+    // Both have ended before anything is cleared away.
+    let (made, attached) =
+        tokio::join!(make(shared, order, &instructions), shared.guards.attach(&order.spec));
+    let (Made { output, mut guard, rootfs }, attached) = (made?, attached.map_err(Unstarted::Here)?);
     let connecting = shared.guards.networks.connect(&order.spec);
-    let making = make(shared, order, &image, &attached);
+    let making = make_task(shared, order, rootfs, &attached);
     // runc and its like don't look into the network. Shims of other kinds may, as that of Kata Containers does.
-    let (mut guard, pid) = if container_runtime(shared.class(&order.spec)?).name == RUNC {
-        // Both have ended before anything is cleared away.
+    let pid = if container_runtime(shared.class(&order.spec)?).name == RUNC {
         let (connected, made) = tokio::join!(connecting, making);
         connected.map_err(Unstarted::Here)?;
         made?
@@ -162,17 +161,38 @@ async fn start(shared: &Arc<Shared>, order: &Order, instructions: Instructions) 
     guard.watch(shared, &id, instructions).map_err(Unstarted::Here)
 }
 
-/// Makes the container with its first process, which does not run yet, and starts the guard. Gives the process id.
-async fn make(
-    shared: &Arc<Shared>,
+/// A container without a process.
+struct Made {
+    /// See [`prepare_folder`].
+    output: File,
+    guard: Start,
+    /// How its file system is mounted.
+    rootfs: Vec<Mount>,
+}
+
+/// Does all for which the network need not be there yet.
+async fn make(shared: &Arc<Shared>, order: &Order, instructions: &Instructions) -> Result<Made, Unstarted> {
+    let image = shared.waiting.image(&shared.images, &order.spec).await?;
+    let output = prepare_folder(shared, &order.spec, &image, instructions).await.map_err(Unstarted::Here)?;
+    let network = shared.guards.networks.planned(&order.spec);
+    let (rootfs, guard) = tokio::join!(
+        make_container(shared, order, &image, &network),
+        start_guard(shared, &order.spec.sandbox_id)
+    );
+    let mut guard = guard.map_err(Unstarted::Here)?;
+    // Whatever fails from here on: the guard has said who it is, and can be dismissed.
+    guard.hear("ready").await.map_err(Unstarted::Here)?;
+    Ok(Made { output, guard, rootfs: rootfs? })
+}
+
+/// Makes the container's first process, which does not run yet. Gives its id.
+async fn make_task(
+    shared: &Shared,
     order: &Order,
-    image: &Image,
+    rootfs: Vec<Mount>,
     attached: &Attached,
-) -> Result<(Start, u32), Unstarted> {
+) -> Result<u32, Unstarted> {
     let id = &order.spec.sandbox_id;
-    let (guard, rootfs) =
-        tokio::join!(start_guard(shared, id), make_container(shared, order, image, attached));
-    let (mut guard, rootfs) = (guard.map_err(Unstarted::Here)?, rootfs?);
     let fifo = shared.guards.folder(id).output().to_string_lossy().into_owned();
     let request = CreateTaskRequest {
         container_id: id.clone(),
@@ -182,10 +202,8 @@ async fn make(
         ..CreateTaskRequest::default()
     };
     let mut tasks = shared.client.tasks();
-    let (ready, task) = tokio::join!(guard.hear("ready"), call(START, tasks.create(request)));
-    ready.map_err(Unstarted::Here)?;
-    match task {
-        Ok(task) => Ok((guard, task.pid)),
+    match call(START, tasks.create(request)).await {
+        Ok(task) => Ok(task.pid),
         Err(fault) => {
             let answered = !fault.unanswered;
             Err(match (why_not(fault, &order.spec), &attached.namespace) {
