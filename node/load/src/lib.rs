@@ -2,6 +2,7 @@
 //! request that had to wait for others is measured from when it was due). `sandkeeper bench` and the comparison with peers
 //! measure with the same callers, and ask the same of a cluster ([`Work`]).
 
+mod cost;
 mod error;
 mod fan_out;
 mod load;
@@ -9,6 +10,7 @@ mod rounds;
 mod target;
 mod work;
 
+pub use cost::{Cost, Meter};
 pub use error::LoadError;
 pub use fan_out::{WRITERS, fan_out};
 pub use load::{Found, Load, connections};

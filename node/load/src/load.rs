@@ -9,6 +9,8 @@ use hdrhistogram::Histogram;
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::{Instant, sleep_until};
 
+use crate::cost::Cost;
+
 /// Three digits: a thousandth of what is measured.
 const DIGITS: u8 = 3;
 
@@ -43,12 +45,14 @@ pub struct Found {
     pub latency: Histogram<u64>,
     /// Requests that were not done, by code.
     pub errors: BTreeMap<String, u64>,
+    /// Of each process, if somebody had a [`crate::Meter`].
+    pub costs: Vec<Cost>,
 }
 
 impl Default for Found {
     fn default() -> Self {
         let latency = Histogram::new(DIGITS).expect("a precision that it can have");
-        Self { done: 0, took: Duration::ZERO, latency, errors: BTreeMap::new() }
+        Self { done: 0, took: Duration::ZERO, latency, errors: BTreeMap::new(), costs: Vec::new() }
     }
 }
 

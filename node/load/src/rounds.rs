@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 
+use crate::cost::Cost;
 use crate::load::Found;
 
 /// One kind of work at one concurrency.
@@ -39,6 +40,8 @@ pub struct Summary {
     pub max_ms: f64,
     /// Requests that were not done, by code, in all rounds.
     pub errors: BTreeMap<String, u64>,
+    /// Of each process that was looked at.
+    pub costs: Vec<Cost>,
 }
 
 impl Row {
@@ -67,6 +70,7 @@ impl Row {
         for (code, count) in self.rounds.iter().flat_map(|round| &round.errors) {
             *errors.entry(code.clone()).or_default() += count;
         }
+        let metered = self.rounds.iter().max_by_key(|round| round.costs.len());
         Summary {
             work: self.work.clone(),
             concurrency: self.callers,
@@ -79,6 +83,27 @@ impl Row {
             p999_ms: millis(0.999),
             max_ms: millis(1.0),
             errors,
+            costs: metered
+                .into_iter()
+                .flat_map(|round| &round.costs)
+                .map(|first| self.cost_of(&first.process))
+                .collect(),
+        }
+    }
+
+    fn cost_of(&self, process: &str) -> Cost {
+        let middle = |measure: fn(&Cost) -> Option<f64>| {
+            let costs = self.rounds.iter().flat_map(|round| &round.costs);
+            let mut values: Vec<_> =
+                costs.filter(|cost| cost.process == process).filter_map(measure).collect();
+            values.sort_by(f64::total_cmp);
+            (!values.is_empty()).then(|| median(&values))
+        };
+        Cost {
+            process: process.to_owned(),
+            cpu_micros_each: middle(|cost| Some(cost.cpu_micros_each)).unwrap_or_default(),
+            disk_bytes_each: middle(|cost| cost.disk_bytes_each),
+            memory_bytes: middle(|cost| Some(cost.memory_bytes)).unwrap_or_default(),
         }
     }
 

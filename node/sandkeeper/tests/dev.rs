@@ -182,3 +182,26 @@ fn a_port_that_was_asked_for_and_is_taken_is_an_error() {
     assert!(said.contains(&format!("--base-port {port} needs the ports {port} to ")), "{said}");
     assert!(said.contains(" is taken: stop what listens there"), "{said}");
 }
+
+/// The one row of a short `bench` on a cluster of its own, in which no request has failed.
+fn bench(flag: &str) -> serde_json::Value {
+    let line = format!("bench --dev {flag} --work create --concurrency 2 --duration 500ms -o json");
+    let output = command(&line.split(' ').collect::<Vec<_>>()).output().expect("the binary can be run");
+    let mut rows: serde_json::Value = serde_json::from_str(&succeed(&output)).expect("it is JSON");
+    assert_eq!(rows[0]["errors"], serde_json::json!({}), "{rows}");
+    rows[0].take()
+}
+
+#[test]
+fn bench_tells_what_each_process_spends() {
+    let row = bench("--rounds 1");
+    let costs = row["costs"].as_array().expect("a row has costs");
+    let processes: Vec<_> = costs.iter().map(|cost| &cost["process"]).collect();
+    assert_eq!(processes, ["leader", "follower 1", "follower 2", "agents", "callers", "all"], "{row}");
+}
+
+/// Without the first one no majority would be left after the second.
+#[test]
+fn bench_brings_back_each_leader_that_it_kills() {
+    assert_eq!(bench("--failover --rounds 2")["rounds"], 2);
+}

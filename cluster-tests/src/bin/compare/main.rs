@@ -30,6 +30,10 @@ use crate::findings::Findings;
 use crate::parts::Part;
 use crate::progress::Progress;
 
+/// As in `sandkeeper bench`. The callers of both have it, and the scheduler before etcd.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 /// Measure Sandkeeper beside etcd, in turns, and write the page of benchmarks
 #[derive(Debug, Parser)]
 #[command(name = "compare")]

@@ -30,6 +30,7 @@ pub async fn measure(args: &Args, findings: &mut Findings, progress: &Progress) 
          the sandbox runs (on a simulated agent), its termination, and the wait until it is gone.",
     ));
     measured.tell(findings);
+    measured.tell_costs(findings, &[("get", 256), ("batch", 16)]);
     measured.note_figures(findings, &[("get", &["get"]), ("get-local", &["get-local"])]);
     if let (Some(mine), Some(other)) = (measured.mine("get, followers only", 256), measured.other("get", 256))
     {

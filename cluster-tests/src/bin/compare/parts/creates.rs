@@ -53,5 +53,6 @@ pub async fn measure(args: &Args, findings: &mut Findings, progress: &Progress) 
     }
     findings.say("How many times as many creates a second as etcd does of:");
     findings.table(&["", "create", "scheduler", "batching scheduler", "put"], rows);
+    measured.tell_costs(findings, &[("create", 1), ("create", 256)]);
     Ok(())
 }

@@ -1,7 +1,7 @@
 //! Both in turns, each time as a new cluster: whoever drifts, drifts for both.
 
-use cluster_tests::Cluster;
-use sandkeeper_load::{DEFAULT_BATCH, Found, Load, Row, Summary, Work};
+use cluster_tests::{Cluster, Process};
+use sandkeeper_load::{DEFAULT_BATCH, Found, Load, Meter, Row, Summary, Work};
 
 use super::AGENTS;
 use crate::Args;
@@ -11,7 +11,7 @@ use crate::ours::{self, Fleet, SLOTS};
 use crate::progress::Progress;
 
 /// Agents that are filled one after another, each in a pool of its own.
-pub const HOT_AGENTS: u64 = 8;
+pub const HOT_AGENTS: u64 = 12;
 
 /// Some work, by so many callers.
 pub struct Cell<W> {
@@ -59,7 +59,17 @@ impl OurWork {
                 (Work::Create, target.with_pools(pools, SLOTS))
             }
         };
-        Ok(work.run(&target, load, DEFAULT_BATCH).await?)
+        let leader = cluster.wait_leader().await;
+        let pid = |process: &Option<Process>| process.as_ref().map(Process::pid);
+        let nodes = cluster.nodes.iter().filter_map(|node| pid(&node.process));
+        let meter = Meter::start(
+            &cluster.nodes[leader].data_dir,
+            pid(&cluster.nodes[leader].process),
+            nodes,
+            pid(&cluster.agents[0].process),
+        );
+        let found = work.run(&target, load, DEFAULT_BATCH).await?;
+        Ok(Found { costs: meter.stop(found.done), ..found })
     }
 }
 
@@ -149,6 +159,17 @@ impl Measured {
                 findings.figure(name(&format!("p50_of/{}", other.work)), row.p50_ms / other.p50_ms);
             }
         }
+    }
+
+    /// What some of Sandkeeper's rows cost each process, as a table.
+    pub fn tell_costs(&self, findings: &mut Findings, rows: &[(&str, u16)]) {
+        findings.say("What each process spends on one of them. Bytes to the disk are those of all three nodes, as the disk counts them.");
+        let rows = rows.iter().filter_map(|(work, callers)| self.mine(work, *callers)).flat_map(|row| {
+            let name = || [row.work.clone(), row.concurrency.to_string()].into_iter();
+            row.costs.iter().map(move |cost| name().chain(cost.figures()).collect())
+        });
+        findings
+            .table(&["", "callers", "process", "processor, µs", "to the disk, bytes", "memory, MiB"], rows);
     }
 
     /// All rows of both, as a table, and which requests failed.

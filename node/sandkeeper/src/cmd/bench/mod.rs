@@ -1,5 +1,6 @@
 //! `sandkeeper bench`: how much a cluster does, and how quickly it answers.
 
+mod own_cluster;
 mod report;
 
 use std::time::Duration;
@@ -8,7 +9,7 @@ use clap::Args;
 use sandkeeper_client::Client;
 use sandkeeper_load::{DEFAULT_BATCH, Load, LoadError, Row, Summary, Target, Work, connections};
 
-use self::report::table;
+use self::report::{costs, table};
 use super::dev;
 use crate::cli::{Context, Globals};
 use crate::error::CliError;
@@ -26,6 +27,7 @@ use crate::parse;
 #[derive(Args, Debug)]
 #[command(
     after_help = "Examples:\n  sandkeeper bench --dev\n  sandkeeper bench --dev --work batch,stream --concurrency 4 --rounds 5\n  \
+    sandkeeper bench --dev --nodes 5 --failover --work create --concurrency 16\n  \
     sandkeeper bench --servers cn-1:7600,cn-2:7600 --work get --concurrency 64 --rate 5000 -o json"
 )]
 pub struct BenchArgs {
@@ -47,27 +49,30 @@ pub struct BenchArgs {
     /// Sandboxes in a batch
     #[arg(long, value_name = "N", default_value_t = DEFAULT_BATCH, value_parser = clap::value_parser!(u16).range(1..=1000))]
     batch: u16,
-    /// Start a cluster on this machine, measure it, and remove it
+    /// Start a cluster on this machine, measure it, and remove it; also tells what each of its processes spends
     #[arg(long)]
     dev: bool,
+    /// Control nodes of that cluster
+    #[arg(long, requires = "dev", value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u16).range(3..=7))]
+    nodes: u16,
+    /// Kill its leader in the middle of each round: MAX then says how long callers waited for the next one
+    #[arg(long, requires = "dev")]
+    failover: bool,
 }
 
 /// Measures, and shows what was found.
 pub async fn run(args: BenchArgs, globals: Globals) -> Result<(), CliError> {
     if !args.dev {
         let context = Context::new(globals)?;
-        return measure(&args, &context).await;
+        return measure(&args, &context, None).await;
     }
     // From the beginning: what is made for it must go again.
     let mut interrupt = Interrupt::listen()?;
-    let mut cluster = interrupt.unless(dev::simulated()).await?;
+    let mut cluster = interrupt.unless(dev::simulated(args.nodes)).await?;
     let servers: Vec<String> = cluster.layout().nodes.iter().map(|node| node.api.to_string()).collect();
     let measured = match Context::new(Globals { servers, ..globals }) {
         Ok(context) => tokio::select! {
-            measured = measure(&args, &context) => measured,
-            ended = cluster.unexpected_exit() => {
-                ended.and_then(|what| Err(CliError::Failed(anyhow::anyhow!(what))))
-            }
+            measured = measure(&args, &context, Some(&mut cluster)) => measured,
             _ = interrupt.received() => Err(CliError::Shown),
         },
         Err(error) => Err(error),
@@ -76,7 +81,11 @@ pub async fn run(args: BenchArgs, globals: Globals) -> Result<(), CliError> {
     measured.and(stopped)
 }
 
-async fn measure(args: &BenchArgs, context: &Context) -> Result<(), CliError> {
+async fn measure(
+    args: &BenchArgs,
+    context: &Context,
+    mut own: Option<&mut dev::Cluster>,
+) -> Result<(), CliError> {
     let target = Target::new(clients(args, context)?, context.namespace());
     target.check().await?;
     let mut rows: Vec<Row> = Vec::new();
@@ -86,8 +95,17 @@ async fn measure(args: &BenchArgs, context: &Context) -> Result<(), CliError> {
             for callers in &args.concurrency {
                 let what = format!("round {round} of {}: {} by {callers}", args.rounds, work.name());
                 let load = Load { callers: *callers, duration: args.duration, rate: args.rate };
-                let measured = Box::pin(with_progress(&what, work.run(&target, load, args.batch)));
-                let found = interrupt.unless(measured).await;
+                let running = Box::pin(work.run(&target, load, args.batch));
+                let measured = async {
+                    match own.as_deref_mut() {
+                        None => Ok(running.await?),
+                        Some(cluster) if args.failover => {
+                            own_cluster::with_failover(cluster, running, args.duration / 2).await
+                        }
+                        Some(cluster) => own_cluster::metered(cluster, running).await,
+                    }
+                };
+                let found = interrupt.unless(Box::pin(with_progress(&what, measured))).await;
                 // Whatever came of it: what was made must not stay.
                 interrupt.unless(with_progress("terminating what was made", target.clean_up())).await?;
                 let found = found?;
@@ -117,6 +135,9 @@ fn show(rows: &[Summary], output: Output) -> Result<(), CliError> {
         return output.value(&rows);
     }
     text(&table(rows))?;
+    if let Some(costs) = costs(rows) {
+        text(&format!("\n{costs}"))?;
+    }
     if rows.iter().any(|row| !row.errors.is_empty()) {
         note("Some requests were refused or failed: -o json says how many of which code.");
     }

@@ -8,11 +8,22 @@ use crate::output;
 pub fn table(rows: &[Summary]) -> String {
     let header = ["WORK", "CALLERS", "/S", "SLOWEST-QUICKEST", "P50 MS", "P99", "P99.9", "MAX", "ERRORS"];
     let lines = rows.iter().map(|told| {
-        let name = [told.work.clone(), told.concurrency.to_string()];
         let errors = [told.errors.values().sum::<u64>().to_string()];
-        name.into_iter().chain(told.figures()).chain(errors).collect()
+        name(told).chain(told.figures()).chain(errors).collect()
     });
     output::table(&header, lines)
+}
+
+/// What it cost each process. None: the cluster is not one of this machine.
+pub fn costs(rows: &[Summary]) -> Option<String> {
+    let header = ["WORK", "CALLERS", "PROCESS", "CPU µS EACH", "DISK BYTES EACH", "MEMORY MIB"];
+    let lines =
+        rows.iter().flat_map(|told| told.costs.iter().map(|cost| name(told).chain(cost.figures()).collect()));
+    rows.iter().any(|told| !told.costs.is_empty()).then(|| output::table(&header, lines))
+}
+
+fn name(told: &Summary) -> impl Iterator<Item = String> {
+    [told.work.clone(), told.concurrency.to_string()].into_iter()
 }
 
 #[cfg(test)]
@@ -33,6 +44,7 @@ mod tests {
             p999_ms: 4.0,
             max_ms: 10.0,
             errors: [("UNAVAILABLE".to_owned(), 1), ("RESOURCE_EXHAUSTED".to_owned(), 2)].into(),
+            costs: Vec::new(),
         };
         insta::assert_snapshot!(table(&[row]), @r"
         WORK     CALLERS   /S    SLOWEST-QUICKEST   P50 MS   P99    P99.9   MAX     ERRORS

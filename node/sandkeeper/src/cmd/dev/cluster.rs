@@ -192,6 +192,12 @@ impl Cluster {
         }
     }
 
+    /// The name of the node that leads.
+    pub async fn leader(&self) -> Result<String, CliError> {
+        let row = self.rows().await?.into_iter().find(|row| row[3] == "leader");
+        Ok(row.context("no control node leads")?.swap_remove(0))
+    }
+
     async fn look(&self) -> Result<Vec<Vec<String>>, CliError> {
         let pid = |name: &str| {
             self.launcher.pid(name).map_or_else(|| human::NONE.to_owned(), |pid| pid.to_string())

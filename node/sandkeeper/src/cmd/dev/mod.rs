@@ -83,9 +83,9 @@ const BENCH_AGENTS: u16 = 64;
 const MAX_SLOTS: u64 = 4096;
 
 /// Starts a cluster that is there to be measured: its sandboxes are only simulated, and there is room for a quarter of a million.
-pub async fn simulated() -> Result<Cluster, CliError> {
+pub async fn simulated(nodes: u16) -> Result<Cluster, CliError> {
     let args = DevArgs {
-        nodes: 3,
+        nodes,
         agents: BENCH_AGENTS,
         slots: MAX_SLOTS,
         runtime: Runtime::Simulated,

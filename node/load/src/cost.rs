@@ -1,0 +1,148 @@
+//! What a round costs the processes of this machine that take part in it, as `/proc` tells.
+
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+
+use procfs::process::Process;
+use procfs::{DiskStat, WithCurrentSystemInfo as _};
+use rustix::fs::makedev;
+use serde::Serialize;
+
+/// What one process has spent.
+#[derive(Clone, Debug, PartialEq, Serialize)]
+pub struct Cost {
+    /// What it is: "leader", "follower 1", "callers" …; or "all".
+    pub process: String,
+    /// Processor time, in the kernel too, for each thing that was done; microseconds.
+    pub cpu_micros_each: f64,
+    /// Of "all": what was written to the disk that has the cluster's data, by whomever, for each; bytes. (What the kernel counts for a
+    /// process is whole folios, 64 times as much for a small append.) None also where the file system has no disk of its own.
+    pub disk_bytes_each: Option<f64>,
+    /// Its resident memory at the end, bytes.
+    pub memory_bytes: f64,
+}
+
+impl Cost {
+    /// For a table: the process, microseconds each, bytes to disks each, MiB of memory.
+    pub fn figures(&self) -> [String; 4] {
+        [
+            self.process.clone(),
+            format!("{:.0}", self.cpu_micros_each),
+            self.disk_bytes_each.map_or_else(|| "-".to_owned(), |bytes| format!("{bytes:.0}")),
+            format!("{:.0}", self.memory_bytes / f64::from(1 << 20)),
+        ]
+    }
+}
+
+/// What a process has used since its start.
+#[derive(Debug)]
+struct Used {
+    cpu_micros: u64,
+    memory_bytes: u64,
+}
+
+impl Used {
+    /// None: it has ended.
+    fn by(pid: u32) -> Option<Self> {
+        let process = Process::new(pid.cast_signed()).ok()?;
+        let stat = process.stat().ok()?;
+        Some(Self {
+            cpu_micros: (stat.utime + stat.stime) * 1_000_000 / procfs::ticks_per_second(),
+            memory_bytes: stat.rss_bytes().get(),
+        })
+    }
+}
+
+/// What was written to the disk of a folder since the machine's start, bytes.
+fn written_to(folder: &Path) -> Option<u64> {
+    /// Linux counts in these, whatever the disk has.
+    const SECTOR_BYTES: u64 = 512;
+    let device = folder.metadata().ok()?.dev();
+    let is_it = |disk: &DiskStat| makedev(disk.major.cast_unsigned(), disk.minor.cast_unsigned()) == device;
+    Some(procfs::diskstats().ok()?.into_iter().find(is_it)?.sectors_written * SECTOR_BYTES)
+}
+
+/// Counts from its making on.
+#[derive(Debug)]
+pub struct Meter {
+    processes: Vec<(String, u32, Used)>,
+    data: PathBuf,
+    written: Option<u64>,
+}
+
+impl Meter {
+    /// Of a cluster's processes, by their ids, and of this one, which has the callers. `nodes` may name the leader too. `data`: a
+    /// folder on its disk.
+    pub fn start(
+        data: &Path,
+        leader: Option<u32>,
+        nodes: impl IntoIterator<Item = u32>,
+        agents: Option<u32>,
+    ) -> Self {
+        let followers = (1..).zip(nodes.into_iter().filter(|pid| Some(*pid) != leader));
+        let named = leader
+            .map(|pid| ("leader".to_owned(), pid))
+            .into_iter()
+            .chain(followers.map(|(number, pid)| (format!("follower {number}"), pid)))
+            .chain(agents.map(|pid| ("agents".to_owned(), pid)))
+            .chain([("callers".to_owned(), std::process::id())]);
+        let processes = named.filter_map(|(name, pid)| Some((name, pid, Used::by(pid)?))).collect();
+        Self { processes, data: data.to_owned(), written: written_to(data) }
+    }
+
+    /// What it cost that so much was done. A process that has ended meanwhile is left out, and all are if nothing was done.
+    pub fn stop(self, done: u64) -> Vec<Cost> {
+        if done == 0 {
+            return Vec::new();
+        }
+        let each = |now: u64, before: u64| now.saturating_sub(before) as f64 / done as f64;
+        let cost = |(process, pid, before): (String, u32, Used)| {
+            let now = Used::by(pid)?;
+            Some(Cost {
+                process,
+                cpu_micros_each: each(now.cpu_micros, before.cpu_micros),
+                disk_bytes_each: None,
+                memory_bytes: now.memory_bytes as f64,
+            })
+        };
+        let mut costs: Vec<_> = self.processes.into_iter().filter_map(cost).collect();
+        costs.push(Cost {
+            process: "all".to_owned(),
+            cpu_micros_each: costs.iter().map(|cost| cost.cpu_micros_each).sum(),
+            disk_bytes_each: written_to(&self.data).zip(self.written).map(|(now, before)| each(now, before)),
+            memory_bytes: costs.iter().map(|cost| cost.memory_bytes).sum(),
+        });
+        costs
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::process::Command;
+
+    use super::*;
+
+    #[test]
+    fn processes_are_told_by_what_they_are_unless_they_have_ended() {
+        let mut nodes = [(); 2].map(|()| Command::new("sleep").arg("60").spawn().unwrap());
+        let meter = Meter::start(
+            Path::new("."),
+            Some(nodes[1].id()),
+            nodes.iter().map(std::process::Child::id),
+            None,
+        );
+        let mut end = |node: usize| nodes[node].kill().and_then(|()| nodes[node].wait()).unwrap();
+        end(1);
+        let spent = || Used::by(std::process::id()).unwrap().cpu_micros;
+        let before = spent();
+        while spent() < before + 20_000 {}
+        let costs = meter.stop(10);
+        end(0);
+        assert_eq!(
+            costs.iter().map(|cost| &cost.process).collect::<Vec<_>>(),
+            ["follower 1", "callers", "all"]
+        );
+        assert!(costs[1].cpu_micros_each >= 2_000.0 && costs[1].memory_bytes > 0.0, "{costs:?}");
+        assert_eq!(Meter::start(Path::new("."), None, [], None).stop(0), []);
+    }
+}
