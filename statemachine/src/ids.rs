@@ -1,9 +1,9 @@
 //! Names and numbers that identify things. All of them are checked when they are made, so that the rest of the
 //! core never meets a bad one. Short names stand in their records (`SmolStr`): they are compared without a look elsewhere.
 
+use std::cmp::Ordering;
 use std::fmt;
 use std::str::FromStr;
-use std::sync::Arc;
 
 use md5::{Digest as _, Md5};
 use serde::{Deserialize, Serialize};
@@ -175,7 +175,7 @@ impl fmt::Display for SandboxName {
 }
 
 /// What machines call a sandbox. Never given twice.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum SandboxId {
     /// FAST: `md5("{name}:{namespace}:{create_timestamp_unix_nanos}")`.
     Fast([u8; 16]),
@@ -193,6 +193,33 @@ impl SandboxId {
     pub fn fast(name: &SandboxName, created: Timestamp) -> Self {
         let text = [name.name.as_str(), name.namespace.as_str(), &created.0.to_string()].join(":");
         Self::Fast(Md5::digest(text.as_bytes()).into())
+    }
+}
+
+/// As it would be derived, but small enough to stand in the search of a tree: some twenty are compared for each look at a sandbox.
+impl Ord for SandboxId {
+    #[inline]
+    fn cmp(&self, other: &Self) -> Ordering {
+        match (self, other) {
+            (Self::Fast(mine), Self::Fast(theirs)) => {
+                u128::from_be_bytes(*mine).cmp(&u128::from_be_bytes(*theirs))
+            }
+            (Self::Strong(mine), Self::Strong(theirs)) => mine.as_u128().cmp(&theirs.as_u128()),
+            (Self::Adopted(mine), Self::Adopted(theirs)) => compare_adopted(mine, theirs),
+            (Self::Fast(_), _) | (_, Self::Adopted(_)) => Ordering::Less,
+            (_, Self::Fast(_)) | (Self::Adopted(_), _) => Ordering::Greater,
+        }
+    }
+}
+
+#[cold]
+fn compare_adopted(mine: &Label, theirs: &Label) -> Ordering {
+    mine.cmp(theirs)
+}
+
+impl PartialOrd for SandboxId {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
     }
 }
 
@@ -233,7 +260,7 @@ pub enum RequestId {
     /// A UUID in canonical form: what servers and our client make. Half the memory of the text.
     Uuid(Uuid),
     /// Anything else: printable ASCII without spaces, at most [`MAX_REQUEST_ID_BYTES`].
-    Text(Arc<str>),
+    Text(SmolStr),
     /// A create of a stream.
     Stream {
         /// The stream's client, which drew this id.
@@ -327,6 +354,17 @@ mod tests {
             assert_eq!(text.parse::<SandboxId>().unwrap().to_string(), text);
         }
         assert!("E4B85F2F7D8FB1918A47168A87C62761".parse::<SandboxId>().is_err());
+    }
+
+    #[test]
+    fn sandbox_ids_are_ordered_by_kind_and_then_by_their_bytes() {
+        let bytes = [0, 0xff, 1 << 120, u128::MAX].map(u128::to_be_bytes);
+        let strong = bytes.map(|bytes| SandboxId::Strong(Uuid::from_bytes(bytes)));
+        let adopted = ["0", "a", "ab", "b"].map(|name| name.parse().unwrap());
+        let all = [bytes.map(SandboxId::Fast), strong, adopted].concat();
+        for (place, id) in all.iter().enumerate() {
+            assert!(all.iter().enumerate().all(|(at, other)| id.cmp(other) == place.cmp(&at)), "{id}");
+        }
     }
 
     #[test]

@@ -151,7 +151,7 @@ impl State {
         };
         let end = Chunk::End(Counts::of(self));
         let agents = self.agents.values().cloned().map(unburdened);
-        let requests = self.requests.iter().map(|(key, record)| (key.clone(), (**record).clone()));
+        let requests = self.requests.iter().map(|(key, record)| (key, record.clone()));
         let streams = self.streams.iter().map(|(key, stream)| (key.clone(), stream.client));
         let answers = self.streams.iter().flat_map(|(key, stream)| {
             let one = |(sequence, answer): (&u64, &StreamAnswer)| (key.clone(), *sequence, answer.clone());
@@ -221,7 +221,7 @@ impl State {
             return Err(SnapshotError::Digest { found: sum.digest(), expected: head.sum.digest() });
         }
         if planted(Bug::SnapshotWithoutRequests) {
-            for key in state.requests.keys().cloned().collect::<Vec<_>>() {
+            for key in state.requests.iter().map(|(key, _)| key).collect::<Vec<_>>() {
                 state.remove_request(&key);
             }
         }
@@ -250,7 +250,7 @@ impl State {
             }
             Chunk::Requests(requests) => {
                 for (key, record) in requests {
-                    let first = !self.requests.contains_key(&key);
+                    let first = self.request(&key).is_none();
                     first.then(|| self.put_request(key, record))?;
                 }
             }

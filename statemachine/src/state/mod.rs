@@ -16,12 +16,12 @@ mod drain;
 mod index;
 mod mass_loss;
 mod request;
+mod request_table;
 mod sandbox;
 mod stream;
 
 use std::collections::BTreeSet;
 use std::ops::Bound;
-use std::sync::Arc;
 
 pub use agent::{Agent, AgentStatus};
 pub(crate) use bare::packed;
@@ -39,6 +39,7 @@ pub use stream::{StreamAnswer, StreamClient, StreamKey};
 use crate::ids::{AgentId, Digest, Generation, Label, NameKey, Revision, SandboxId, SandboxName, Timestamp};
 use crate::spec::{Capacity, Shape};
 use digest::{KeptSum, RecordSum};
+use request_table::RequestTable;
 use sandbox::PHASES;
 
 /// See the module.
@@ -52,8 +53,7 @@ pub struct State {
     pub(crate) cluster: Option<Cluster>,
     pub(crate) sandboxes: OrdMap<SandboxId, Sandbox>,
     pub(crate) agents: OrdMap<AgentId, Agent>,
-    // Behind an Arc: the map's nodes are half empty, and are copied when they change.
-    pub(crate) requests: OrdMap<RequestKey, Arc<RequestRecord>>,
+    pub(crate) requests: RequestTable,
     pub(crate) streams: OrdMap<StreamKey, Stream>,
     pub(crate) drains: OrdMap<AgentId, Drain>,
     // Indexes, kept by index.rs.
@@ -126,7 +126,7 @@ impl State {
             self.cluster.iter().for_each(|cluster| sum.add(cluster.digest()));
             self.agents.values().for_each(|agent| sum.add(agent.digest()));
             self.sandboxes.values().for_each(|sandbox| sum.add(sandbox.digest()));
-            self.requests.iter().for_each(|(key, record)| sum.add(record.digest(key)));
+            self.requests.iter().for_each(|(key, record)| sum.add(record.digest(&key)));
             self.streams.iter().for_each(|(key, stream)| stream.add_to(&mut sum, key));
             self.drains.iter().for_each(|(agent, drain)| sum.add(drain.digest(agent)));
             sum
@@ -209,7 +209,7 @@ impl State {
 
     /// A remembered request.
     pub fn request(&self, key: &RequestKey) -> Option<&RequestRecord> {
-        self.requests.get(key).map(|record| &**record)
+        self.requests.get(key)
     }
 
     /// How many requests are remembered: a batch counts as many as it made, and answers in streams count too.

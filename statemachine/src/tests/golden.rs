@@ -384,7 +384,7 @@ fn the_golden_state_has_something_of_everything() {
     assert_eq!(missing, [], "phases that are missing");
     assert!(state.sandboxes().any(Sandbox::holds_older_generation));
     let has =
-        |wanted: fn(&RequestResult) -> bool| state.requests.values().any(|record| wanted(&record.result));
+        |wanted: fn(&RequestResult) -> bool| state.requests.iter().any(|(_, record)| wanted(&record.result));
     assert!(has(|result| matches!(result, RequestResult::Sandbox { .. })));
     assert!(has(|result| matches!(result, RequestResult::RolledBack { .. })));
     assert!(has(|result| matches!(result, RequestResult::Agent(_))));

@@ -37,7 +37,7 @@ fn check_drains(state: &State) {
 
 /// The table of requests is counted right, and no stream has more than its window.
 fn check_requests(state: &State) {
-    let mut count = state.requests.values().map(|record| record.result.weight()).sum();
+    let mut count = state.requests.iter().map(|(_, record)| record.result.weight()).sum();
     for stream in state.streams.values() {
         let StreamClient { opened, acknowledged_below, .. } = stream.client;
         assert!((1..=state.revision()).contains(&opened));
@@ -46,7 +46,7 @@ fn check_requests(state: &State) {
         count += stream.answers.len();
     }
     assert_eq!(state.request_count(), count);
-    for (key, record) in &state.requests {
+    for (key, record) in state.requests.iter() {
         let RequestResult::Batch(batch) = &record.result else { continue };
         let live = batch.sandboxes.iter().filter(|one| state.sandbox(&one.id).is_some()).count();
         assert_eq!((batch.live as usize, live > 0), (live, record.ends.is_none()), "batch {}", key.id);
