@@ -50,13 +50,13 @@ impl Call {
         let timeout = timeout.min(MAX_DEADLINE);
         let deadline = Instant::now() + timeout.saturating_sub(MARGIN.min(timeout / 10));
         let peer = request.remote_addr().map(|address| address.ip().to_string());
-        Ok(Self { deadline, actor: actor(request.metadata(), peer)? })
+        Ok(Self { deadline, actor: actor(request.metadata(), peer.as_deref())? })
     }
 }
 
-fn actor(metadata: &MetadataMap, peer: Option<String>) -> Result<Actor, tonic::Status> {
+fn actor(metadata: &MetadataMap, peer: Option<&str>) -> Result<Actor, tonic::Status> {
     let Some(value) = metadata.get(ACTOR_KEY) else {
-        return Ok(Actor::Client(peer.as_deref().unwrap_or("unknown").into()));
+        return Ok(Actor::Client(peer.unwrap_or("unknown").into()));
     };
     // HTTP/2 lets no control character through that `to_str` would take.
     match value.to_str() {

@@ -429,7 +429,8 @@ async fn old_history_that_can_not_be_read_stops_nobody_else() {
     }
     store.save_committed(Some(log_id(1, 29))).await.unwrap();
     store.shutdown().await.unwrap();
-    flip_last(&dir.path().join(first_database(dir.path())).join("db"), b"1:1:");
+    // Noise stands in a compressed block as it is.
+    flip_last(&dir.path().join(first_database(dir.path())).join("db"), &noise(1, 300)[100..108]);
     let store = open(dir.path());
     store.reader().entries_from(1, 1).await.unwrap_err();
     while store.reader().find_places().await.unwrap() {}
