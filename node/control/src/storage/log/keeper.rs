@@ -2,7 +2,7 @@
 //! meanwhile. Appends are gathered first: the journal has them, and readers find them in the tail. So a lone writer wakes no thread,
 //! and blocks are full however the entries came.
 //!
-//! Whoever else touches a database waits first until that is done ([`Keeper::catch_up`]), so everything happens to it in the order
+//! Whoever else touches that database waits first until that is done ([`Keeper::catch_up`]), so everything happens to it in the order
 //! of the operations.
 
 use std::collections::VecDeque;

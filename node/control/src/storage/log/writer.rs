@@ -392,9 +392,12 @@ impl Writer {
     /// nothing else are removed, with one fsync, for which appends wait.
     fn remove_before(&mut self, index: u64) -> Result<(), StorageError> {
         let Some(upto) = index.checked_sub(1) else { return Ok(()) };
-        self.keeper.catch_up()?;
         let ended = self.shared.databases.ending_at_or_before(upto, self.last.map(|last| last.index));
-        self.current.take_if(|current| ended.contains(&current.first()));
+        // The keeper touches only the newest, and appends would wait for all that it has gathered.
+        if self.current.as_ref().is_some_and(|current| ended.contains(&current.first())) {
+            self.keeper.catch_up()?;
+            self.current = None;
+        }
         for removed in self.shared.databases.remove_all(&ended)? {
             self.reap(removed);
         }
