@@ -93,7 +93,8 @@ pub(super) async fn create(shared: &Arc<Shared>, order: Order) -> Result<(), Cre
     let mut begun = 0;
     loop {
         begun += 1;
-        let Err(unstarted) = start(shared, &order, instructions.clone()).await else { return Ok(()) };
+        let starting = Box::pin(start(shared, &order, instructions.clone()));
+        let Err(unstarted) = shared.cgroup_lock.primed_for(starting).await else { return Ok(()) };
         // Whatever came into being is taken away again, so that "nothing is left" is true.
         shared.guards.dismiss(id).await?;
         let wanted = match &unstarted {

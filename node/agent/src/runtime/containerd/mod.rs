@@ -10,6 +10,7 @@
 //!
 //! Architecture invariant: a container without our labels, or with another agent's, is never touched.
 
+mod cgroup_lock;
 mod create;
 mod exec;
 mod record;
@@ -36,6 +37,7 @@ use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 use tonic::{Code, Response, Status};
 
+use self::cgroup_lock::CgroupLock;
 use self::record::Owner;
 use self::user::User;
 use self::waiting::Waiting;
@@ -80,6 +82,7 @@ struct Shared {
     images: Images,
     waiting: Waiting,
     hierarchy: Hierarchy,
+    cgroup_lock: CgroupLock,
     seccomp: LinuxSeccomp,
     /// The end of their time that containers are labelled with.
     labelled: Mutex<HashMap<String, Option<BootTime>>>,
@@ -104,7 +107,11 @@ impl ContainerdRuntime {
         })?;
         wait_for_containerd(&client, &config.address).await?;
         let agent_group = agent_id.to_owned();
-        let hierarchy = blocking(move || Hierarchy::find(&agent_group)).await;
+        let (cgroup_lock, hierarchy) = blocking(move || {
+            let hierarchy = Hierarchy::find(&agent_group);
+            (CgroupLock::find(&hierarchy), hierarchy)
+        })
+        .await;
         if let Hierarchy::Unavailable(reason) = &hierarchy {
             tracing::warn!(
                 reason,
@@ -121,6 +128,7 @@ impl ContainerdRuntime {
             waiting: Waiting::default(),
             client,
             hierarchy,
+            cgroup_lock,
             seccomp: seccomp::profile().expect("the profile is complete: a test builds it"),
             labelled: Mutex::default(),
             users: Mutex::default(),

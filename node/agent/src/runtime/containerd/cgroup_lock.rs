@@ -1,0 +1,142 @@
+//! Spares runc a wait for the kernel (`docs/decisions/044-the-cgroup-lock-is-primed.md`).
+//!
+//! To put a process into a control group takes a lock over all processes of the machine, `cgroup_threadgroup_rwsem`. Who takes it after
+//! a pause waits for an RCU grace period; who follows him within another one does not (Linux, `kernel/rcu/sync.c`). So the agent waits
+//! in runc's place, while containerd is still busy with what comes before: it moves itself into the group in which it is.
+
+use std::fs::OpenOptions;
+use std::io::{self, Write as _};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use procfs::ProcessCGroup;
+use procfs::process::{MountInfo, Process};
+use tokio::sync::Semaphore;
+use tokio::time::{sleep, timeout};
+
+use super::blocking;
+use crate::shim::cgroup::Hierarchy;
+
+/// Between two moves: less than a grace period, which lasts two ticks of the kernel or more (8 ms at 250 Hz).
+const PAUSE: Duration = Duration::from_millis(5);
+/// runc needs the lock some 40 ms after a start has begun. One that takes much longer waits for its image, or for other starts.
+const LONGEST: Duration = Duration::from_millis(100);
+/// The hierarchy of version 1 in which the agent moves: nothing but a count hangs on it.
+const CONTROLLER: &str = "pids";
+
+/// See the module.
+#[derive(Debug)]
+pub(super) struct CgroupLock {
+    /// None: the agent has no control groups.
+    mount: Option<MountInfo>,
+    /// One start does it for all. Closed if it can't be done.
+    turn: Semaphore,
+}
+
+impl CgroupLock {
+    /// Blocks.
+    pub(super) fn find(hierarchy: &Hierarchy) -> Self {
+        let is_it = |mount: &MountInfo| match hierarchy {
+            Hierarchy::V1(_) => mount.fs_type == "cgroup" && mount.super_options.contains_key(CONTROLLER),
+            Hierarchy::V2(_) => mount.fs_type == "cgroup2",
+            Hierarchy::Unavailable(_) => false,
+        };
+        let mounts = Process::myself().and_then(|process| process.mountinfo());
+        // A later mount hides an earlier one.
+        Self { mount: mounts.into_iter().flatten().rfind(is_it), turn: Semaphore::new(1) }
+    }
+
+    /// Keeps the lock quick to take while a container starts. The start never waits for that.
+    pub(super) async fn primed_for<T>(&self, start: impl Future<Output = T>) -> T {
+        let mut start = std::pin::pin!(start);
+        tokio::select! {
+            started = &mut start => started,
+            _ = timeout(LONGEST, self.keep_primed()) => start.await,
+        }
+    }
+
+    async fn keep_primed(&self) {
+        let (Some(mount), Ok(_turn)) = (&self.mount, self.turn.acquire().await) else { return };
+        loop {
+            let mount = mount.clone();
+            if let Err(error) = blocking(move || move_in_place(&mount)).await {
+                tracing::info!(%error, "the agent can't write to its control group: containers start a few milliseconds later");
+                return self.turn.close();
+            }
+            sleep(PAUSE).await;
+        }
+    }
+}
+
+/// Moves this process to where it is. That is looked up each time: an operator may have put it elsewhere. Blocks.
+fn move_in_place(mount: &MountInfo) -> io::Result<()> {
+    let groups = Process::myself().and_then(|process| process.cgroups()).map_err(io::Error::other)?;
+    let own = own_group(mount, &groups.0).ok_or_else(|| io::Error::other("it is not mounted here"))?;
+    let mut processes = OpenOptions::new().write(true).open(own.join("cgroup.procs"))?;
+    processes.write_all(std::process::id().to_string().as_bytes())
+}
+
+/// The folder of the one among `groups` that is of this hierarchy. None: the mount shows only others.
+fn own_group(mount: &MountInfo, groups: &[ProcessCGroup]) -> Option<PathBuf> {
+    let group = groups.iter().find(|group| match mount.fs_type.as_str() {
+        "cgroup2" => group.hierarchy == 0,
+        _ => group.controllers.iter().any(|controller| controller == CONTROLLER),
+    })?;
+    let below = Path::new(&group.pathname).strip_prefix(&mount.root).ok()?;
+    (!below.starts_with("..")).then(|| mount.mount_point.join(below))
+}
+
+#[cfg(test)]
+mod tests {
+    use procfs::{FromRead as _, ProcessCGroups};
+
+    use super::*;
+
+    fn mount(kind: &str, root: &str, at: &str) -> MountInfo {
+        MountInfo::from_line(&format!("30 25 0:26 {root} {at} rw - {kind} cgroup rw,pids")).unwrap()
+    }
+
+    #[test]
+    fn the_agent_never_moves_into_another_group_than_its_own() {
+        for (kind, root, groups, expected) in [
+            ("cgroup2", "/", "0::/system.slice/agent.service", Some("/cg/system.slice/agent.service")),
+            ("cgroup", "/", "4:memory:/a\n3:pids:/b\n0::/c", Some("/cg/b")),
+            // In a container that is shown its own part of the hierarchy.
+            ("cgroup", "/docker/1", "3:pids:/docker/1", Some("/cg")),
+            ("cgroup", "/docker/1", "3:pids:/docker/12", None),
+            // In a namespace of its own, with the machine's mount; and moved out of that namespace.
+            ("cgroup2", "/../..", "0::/", None),
+            ("cgroup2", "/", "0::/../other", None),
+        ] {
+            let known = ProcessCGroups::from_read(groups.as_bytes()).unwrap();
+            assert_eq!(
+                own_group(&mount(kind, root, "/cg"), &known.0),
+                expected.map(PathBuf::from),
+                "{groups}"
+            );
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_long_start_is_primed_for_a_while_and_one_that_cannot_be_goes_on() {
+        let dir = tempfile::tempdir().unwrap();
+        let groups = Process::myself().unwrap().cgroups().unwrap().0;
+        let mounts = ["cgroup2", "cgroup"].map(|kind| mount(kind, "/", dir.path().to_str().unwrap()));
+        let (own, mount) =
+            mounts.into_iter().find_map(|mount| Some((own_group(&mount, &groups)?, mount))).unwrap();
+        let processes = own.join("cgroup.procs");
+        std::fs::create_dir_all(own).unwrap();
+        std::fs::write(&processes, "").unwrap();
+        let lock = CgroupLock { mount: Some(mount), turn: Semaphore::new(1) };
+        lock.primed_for(async {
+            sleep(2 * LONGEST).await;
+            assert_eq!(std::fs::read_to_string(&processes).unwrap(), std::process::id().to_string());
+            std::fs::remove_file(&processes).unwrap();
+            sleep(LONGEST).await;
+        })
+        .await;
+        assert!(!lock.turn.is_closed(), "it had stopped before the file was gone");
+        lock.primed_for(sleep(LONGEST)).await;
+        assert!(lock.turn.is_closed());
+    }
+}
