@@ -110,13 +110,7 @@ fn memory(pid: u32, key: &str) -> u64 {
 
 /// How long a process has kept processors busy so far, to a hundredth of a second; nothing if it is gone.
 pub fn processor_time(pid: u32) -> Duration {
-    /// Linux tells all programs of ticks of this length, whatever its own are (`USER_HZ`).
-    const TICK: Duration = Duration::from_millis(10);
-    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-    // Behind the name, which may hold anything: in user mode, and in the kernel.
-    let fields = stat.rsplit_once(')').map(|(_, rest)| rest.split_whitespace().skip(11).take(2));
-    let ticks = fields.into_iter().flatten().filter_map(|field| field.parse::<u32>().ok());
-    TICK * ticks.sum::<u32>()
+    Duration::from_micros(sandkeeper_load::Used::by(pid).map_or(0, |used| used.cpu_micros))
 }
 
 /// How many files, sockets and the like a process has open; 0 if it is gone.

@@ -36,14 +36,16 @@ impl Cost {
 
 /// What a process has used since its start.
 #[derive(Debug)]
-struct Used {
-    cpu_micros: u64,
-    memory_bytes: u64,
+pub struct Used {
+    /// Processor time, in the kernel too; microseconds, to a hundredth of a second.
+    pub cpu_micros: u64,
+    /// Resident now, bytes.
+    pub memory_bytes: u64,
 }
 
 impl Used {
     /// None: it has ended.
-    fn by(pid: u32) -> Option<Self> {
+    pub fn by(pid: u32) -> Option<Self> {
         let process = Process::new(pid.cast_signed()).ok()?;
         let stat = process.stat().ok()?;
         Some(Self {

@@ -10,7 +10,7 @@ mod rounds;
 mod target;
 mod work;
 
-pub use cost::{Cost, Meter};
+pub use cost::{Cost, Meter, Used};
 pub use error::LoadError;
 pub use fan_out::{WRITERS, fan_out};
 pub use load::{Found, Load, connections};

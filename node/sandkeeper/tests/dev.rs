@@ -183,18 +183,18 @@ fn a_port_that_was_asked_for_and_is_taken_is_an_error() {
     assert!(said.contains(" is taken: stop what listens there"), "{said}");
 }
 
-/// The one row of a short `bench` on a cluster of its own, in which no request has failed.
-fn bench(flag: &str) -> serde_json::Value {
+/// The one row of a short `bench` on a cluster of its own, in which no request has failed, and what it says beside.
+fn bench(flag: &str) -> (serde_json::Value, String) {
     let line = format!("bench --dev {flag} --work create --concurrency 2 --duration 500ms -o json");
     let output = command(&line.split(' ').collect::<Vec<_>>()).output().expect("the binary can be run");
     let mut rows: serde_json::Value = serde_json::from_str(&succeed(&output)).expect("it is JSON");
     assert_eq!(rows[0]["errors"], serde_json::json!({}), "{rows}");
-    rows[0].take()
+    (rows[0].take(), text(&output.stderr))
 }
 
 #[test]
 fn bench_tells_what_each_process_spends() {
-    let row = bench("--rounds 1");
+    let (row, _) = bench("--rounds 1");
     let costs = row["costs"].as_array().expect("a row has costs");
     let processes: Vec<_> = costs.iter().map(|cost| &cost["process"]).collect();
     assert_eq!(processes, ["leader", "follower 1", "follower 2", "agents", "callers", "all"], "{row}");
@@ -203,5 +203,8 @@ fn bench_tells_what_each_process_spends() {
 /// Without the first one no majority would be left after the second.
 #[test]
 fn bench_brings_back_each_leader_that_it_kills() {
-    assert_eq!(bench("--failover --rounds 2")["rounds"], 2);
+    let (row, said) = bench("--failover --rounds 2");
+    assert_eq!(row["rounds"], 2);
+    let killed = said.lines().find_map(|line| line.strip_prefix("Leaders that were killed, and came back: "));
+    assert_eq!(killed.map(|names| names.split(", ").count()), Some(2), "{said}");
 }

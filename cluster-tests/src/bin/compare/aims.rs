@@ -123,7 +123,10 @@ pub fn table(all: &[Findings]) -> String {
             Some(false) => "**missed**",
             None => "not measured",
         };
-        let found = found.map_or_else(String::new, |found| format!("{} {unit}", short(found)));
+        // Rounded, a near miss would look like its aim.
+        let told =
+            |found: f64| if short(found) == short(bound) { format!("{found:.3}") } else { short(found) };
+        let found = found.map_or_else(String::new, |found| format!("{} {unit}", told(found)));
         text.push_str(&row(&[what, &format!("{sign} {} {unit}", short(bound)), &found, verdict]));
     }
     text

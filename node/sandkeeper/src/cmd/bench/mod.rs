@@ -89,6 +89,7 @@ async fn measure(
     let target = Target::new(clients(args, context)?, context.namespace());
     target.check().await?;
     let mut rows: Vec<Row> = Vec::new();
+    let mut killed = Vec::new();
     let mut interrupt = Interrupt::listen()?;
     for round in 1..=args.rounds {
         for work in &args.work {
@@ -100,7 +101,10 @@ async fn measure(
                     match own.as_deref_mut() {
                         None => Ok(running.await?),
                         Some(cluster) if args.failover => {
-                            own_cluster::with_failover(cluster, running, args.duration / 2).await
+                            let (found, leader) =
+                                own_cluster::with_failover(cluster, running, args.duration / 2).await?;
+                            killed.push(leader);
+                            Ok(found)
                         }
                         Some(cluster) => own_cluster::metered(cluster, running).await,
                     }
@@ -115,6 +119,9 @@ async fn measure(
                 }
             }
         }
+    }
+    if !killed.is_empty() {
+        note(&format!("Leaders that were killed, and came back: {}", killed.join(", ")));
     }
     let summaries: Vec<_> = rows.iter().map(Row::summary).collect();
     show(&summaries, context.output)

@@ -22,12 +22,12 @@ pub async fn metered(
     Ok(Found { costs: meter.stop(found.done), ..found })
 }
 
-/// What `work` finds if the leader is killed `after` its beginning. That node is back when this returns.
+/// What `work` finds if the leader is killed `after` its beginning, and the name of that node. It is back when this returns.
 pub async fn with_failover(
     cluster: &mut Cluster,
     work: impl Future<Output = Result<Found, LoadError>>,
     after: Duration,
-) -> Result<Found, CliError> {
+) -> Result<(Found, String), CliError> {
     let kill = async {
         unless_one_ends(cluster, sleep(after)).await?;
         let leader = cluster.leader().await?;
@@ -35,8 +35,9 @@ pub async fn with_failover(
         Ok::<_, CliError>(leader)
     };
     let (found, killed) = tokio::join!(work, kill);
-    cluster.restart_node(&killed?).await?;
-    Ok(found?)
+    let killed = killed?;
+    cluster.restart_node(&killed).await?;
+    Ok((found?, killed))
 }
 
 async fn unless_one_ends<T>(cluster: &mut Cluster, wait: impl Future<Output = T>) -> Result<T, CliError> {
