@@ -22,6 +22,9 @@ const RETRY_AFTER_MILLIS: u32 = 500;
 /// When an agent may come back that waits for an operator: soon enough for him, and no flood in the logs.
 const NOT_YET_MILLIS: u32 = 5_000;
 
+/// So long after its time a heartbeat is still waited for.
+const LATE: Duration = Duration::from_millis(100);
+
 /// Runs a session until its agent goes, a newer one takes its place, or the node stops.
 pub(super) async fn run(session: Arc<Session>, mut inbound: Streaming<v1::AgentMessage>, gate: AgentGate) {
     let mut leads = gate.leads.clone();
@@ -38,12 +41,15 @@ pub(super) async fn run(session: Arc<Session>, mut inbound: Streaming<v1::AgentM
     // Once: each wait takes a place in a list that all sessions share.
     let (mut stopped, mut ended) = (pin!(gate.stop.cancelled()), pin!(session.ended.cancelled()));
     let farewell = loop {
+        // With each heartbeat, and by the clock only without them: to be woken is most of what an idle session costs.
+        let mut look_is_due = false;
         tokio::select! {
             () = &mut stopped => break Some(goodbye("this control node is shutting down", false)),
             () = &mut ended => break Some(superseded("a newer session of this agent has taken over")),
             message = inbound.message() => match message {
                 Ok(Some(message)) => {
                     session.hear();
+                    look_is_due = matches!(message.body, Some(agent_message::Body::Heartbeat(_)));
                     let worker = worker.as_mut().filter(|worker| worker.leads(&leads));
                     hear(message, &session, worker, &gate, &mut told_images);
                 }
@@ -91,16 +97,19 @@ pub(super) async fn run(session: Arc<Session>, mut inbound: Streaming<v1::AgentM
                     // It is welcome at once: its silence may have been this machine's.
                     break Some(farewell("nothing was heard of the agent", 0, false));
                 }
-                if let Some(worker) = &mut worker {
-                    worker.look_after(&gate.replica);
-                }
-                let pace = pace::pace(gate.sessions.count(), gate.lost_after);
-                if pace::is_news(told_pace, pace) {
-                    told_pace = pace;
-                    tell_members(&session, members.borrow().clone(), told_pace);
-                }
-                ticks.reset_after(told_pace);
+                look_is_due = true;
             }
+        }
+        if look_is_due {
+            if let Some(worker) = worker.as_mut().filter(|worker| worker.leads(&leads)) {
+                worker.look_after(&gate.replica);
+            }
+            let pace = pace::pace(gate.sessions.count(), gate.lost_after);
+            if pace::is_news(told_pace, pace) {
+                told_pace = pace;
+                tell_members(&session, members.borrow().clone(), told_pace);
+            }
+            ticks.reset_after(told_pace + LATE);
         }
     };
     info!(agent = %session.spec.agent_id, connection = %session.connection_id, "the session ends");
@@ -173,7 +182,7 @@ fn hear(
                 *told_images = heartbeat.image_digest;
             }
             if let Some(worker) = worker {
-                worker.beat(heartbeat.number, &gate.replica);
+                worker.beat(heartbeat.number);
             }
         }
         Some(agent_message::Body::Hello(_)) | None => {}

@@ -7,15 +7,9 @@ use super::{Finished, Worker};
 use crate::raft::replica::Replica;
 
 impl Worker {
-    /// The agent's heart has beaten.
-    pub(crate) fn beat(&mut self, number: u64, replica: &Replica) {
-        let first = self.heartbeat == 0;
+    /// The agent's heart has beaten. [`Self::look_after`] acknowledges it.
+    pub(crate) fn beat(&mut self, number: u64) {
         self.heartbeat = self.heartbeat.max(number);
-        if first {
-            self.look_after(replica);
-        } else {
-            replica.look(|view| self.acknowledge(&view.state));
-        }
     }
 
     /// Acknowledges the newest heartbeat, once a quorum has confirmed that this node still leads: a round that begins
