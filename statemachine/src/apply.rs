@@ -16,8 +16,10 @@ use crate::entry::Entry;
 use crate::event::{Event, EventKind, Header, SandboxCreated};
 use crate::ids::{AgentId, Generation, Revision, SandboxId, Term, Timestamp};
 use crate::spec::Capacity;
-use crate::state::digest::{digest_of, link};
-use crate::state::{Agent, AgentStatus, Cluster, Drain, Phase, Restored, Sandbox, State, Status};
+use crate::state::digest::link;
+use crate::state::{
+    Agent, AgentStatus, Cluster, Drain, Hashed, Phase, Restored, Sandbox, SandboxRecord, State, Status,
+};
 
 /// What became of an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -86,7 +88,7 @@ impl State {
         self.remember_request(event, time);
         let time = time.plus(1);
         self.advance(time);
-        let status = Arc::make_mut(&mut sandbox.status);
+        let status = &mut sandbox.record_mut().status;
         change_status(status, &allocation.header, &allocation.kind, self.revision, time);
         self.put_sandbox(sandbox);
         self.remember_request(allocation, time);
@@ -121,7 +123,10 @@ impl State {
             | EventKind::AgentRecoveryResumed
             | EventKind::AgentDraining { .. }
             | EventKind::AgentRemoved { .. } => self.apply_to_agent(header, &event.kind, time),
-            EventKind::SandboxCreated(created) => self.put_sandbox(self.new_sandbox(header, created, time)),
+            EventKind::SandboxCreated(created) => {
+                let sandbox = self.new_sandbox(header, created, time);
+                self.put_sandbox(sandbox);
+            }
             EventKind::RequestsPruned { until, limit } => self.prune_requests(*until, *limit),
             // What it tells is remembered, like every request, below.
             EventKind::BatchCreated { .. } => {}
@@ -221,14 +226,14 @@ impl State {
         self.put_agent(agent);
     }
 
-    fn new_sandbox(&self, header: &Header, created: &SandboxCreated, time: Timestamp) -> Sandbox {
+    fn new_sandbox(&mut self, header: &Header, created: &SandboxCreated, time: Timestamp) -> Sandbox {
         let id = subject_sandbox(header).clone();
         let status = Status {
             phase: Phase::Pending,
             generation: 0,
             agent: None,
             held: SmallVec::new(),
-            endpoints: Vec::new(),
+            endpoints: Box::default(),
             labels: created.labels.clone(),
             expire_time: created.expire_time,
             failure_policy: created.failure_policy,
@@ -246,16 +251,16 @@ impl State {
             termination_grace: None,
             revision: self.revision,
         };
-        let spec_digest = digest_of(&created.spec);
-        let spec = Arc::clone(&created.spec);
-        Sandbox { id, created: time, spec, spec_digest, status: Arc::new(status) }
+        let mut record = SandboxRecord { id, created: time, spec: Hashed::new(created.spec.clone()), status };
+        Arc::make_mut(&mut self.interner).intern(&mut record);
+        Sandbox::new(record)
     }
 
     fn apply_to_sandbox(&mut self, header: &Header, kind: &EventKind, time: Timestamp) {
         let (id, revision) = (subject_sandbox(header), self.revision);
         let found = self.change_sandbox(id, |sandbox| {
             check_transition(sandbox, kind, revision);
-            change_status(Arc::make_mut(&mut sandbox.status), header, kind, revision, time);
+            change_status(&mut sandbox.record_mut().status, header, kind, revision, time);
         });
         assert!(found, "event {revision} is about sandbox {id}, which is not there");
     }

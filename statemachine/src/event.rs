@@ -3,8 +3,6 @@
 //! Persisted: variants and fields are append-only (bincode is positional); a new kind of event is proposed only when
 //! the cluster version allows it.
 
-use std::sync::Arc;
-
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
@@ -213,7 +211,7 @@ pub enum EventKind {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SandboxCreated {
     /// What was asked for.
-    pub spec: Arc<SandboxSpec>,
+    pub spec: SandboxSpec,
     /// May change later.
     pub labels: Labels,
     /// When it ends by itself. May change later.

@@ -190,8 +190,8 @@ impl Checker {
     }
 
     fn network(&mut self, spec: &SandboxSpec) {
-        let Network { mode, host_ports } = &spec.network;
-        let exposed = host_ports.keys().all(|port| spec.ports.contains(port));
+        let Network { mode, host_ports } = &spec.template.network;
+        let exposed = host_ports.keys().all(|port| spec.template.ports.contains(port));
         self.require(exposed, "host_ports", "each port has to be one of exposed_ports");
         let distinct: BTreeSet<_> = host_ports.values().collect();
         self.require(!distinct.contains(&0), "host_ports", "a port is 1 to 65535");
@@ -203,7 +203,7 @@ impl Checker {
         let same = host_ports.iter().all(|(port, host_port)| port == host_port);
         let description = "with network HOST each port is that port of the host";
         self.require(*mode != Some(NetworkMode::Host) || same, "host_ports", description);
-        let reached = !spec.ports.is_empty();
+        let reached = !spec.template.ports.is_empty();
         let description = "no port is reached with network NONE: leave them out, or choose another network";
         self.require(*mode != Some(NetworkMode::None) || !reached, "exposed_ports", description);
     }
@@ -261,22 +261,22 @@ impl Checker {
 pub fn check_create(create: &CreateSandbox) -> Result<(), Vec<Violation>> {
     let mut check = Checker(Vec::new());
     let spec = &create.spec;
-    check.environment(spec.envs.iter());
-    check.arguments("args", "with command", || spec.command.iter().chain(&spec.args));
-    check.at_most("image", "bytes", spec.image.len() as u64, MAX_TEXT_BYTES as u64);
-    check.working_dir(&spec.working_dir);
-    check.at_most("exposed_ports", "ports", spec.ports.len() as u64, MAX_PORTS as u64);
-    check.require(!spec.ports.contains(&0), "exposed_ports", "a port is 1 to 65535");
-    let mut ports = spec.ports.clone();
+    check.environment(spec.template.envs.iter());
+    check.arguments("args", "with command", || spec.template.command.iter().chain(&spec.template.args));
+    check.at_most("image", "bytes", spec.template.image.len() as u64, MAX_TEXT_BYTES as u64);
+    check.working_dir(&spec.template.working_dir);
+    check.at_most("exposed_ports", "ports", spec.template.ports.len() as u64, MAX_PORTS as u64);
+    check.require(!spec.template.ports.contains(&0), "exposed_ports", "a port is 1 to 65535");
+    let mut ports = spec.template.ports.clone();
     ports.sort_unstable();
     let twice = ports.windows(2).any(|pair| pair[0] == pair[1]);
     check.require(!twice, "exposed_ports", "a port must not be named twice");
     check.network(spec);
     check.lifecycle(&spec.lifecycle);
-    check.at_most("resources.cpu_millis", "thousandths", spec.resources.cpu_millis, MAX_CPU_MILLIS);
-    check.at_most("resources.memory_bytes", "bytes", spec.resources.memory_bytes, MAX_MEMORY_BYTES);
+    check.at_most("resources.cpu_millis", "thousandths", spec.template.resources.cpu_millis, MAX_CPU_MILLIS);
+    check.at_most("resources.memory_bytes", "bytes", spec.template.resources.memory_bytes, MAX_MEMORY_BYTES);
     check.labels("labels", &create.labels);
-    check.labels("agent_selector", &spec.agent_selector);
+    check.labels("agent_selector", &spec.template.agent_selector);
     check.recovery_timeout(create.recovery_timeout_seconds);
     if let Some(crate::command::Expiry::After(nanos)) = create.expiry {
         check.require(

@@ -112,7 +112,7 @@ pub(crate) fn any_fits_after<'a>(
 ) -> bool {
     let mut agent = agent.clone();
     for held in leaving.status.held.iter().filter(|held| held.agent == agent.spec.agent_id) {
-        agent.allocated = agent.allocated.minus(Capacity::of(leaving.spec.resources));
+        agent.allocated = agent.allocated.minus(Capacity::of(leaving.spec.template.resources));
         for published in &held.connection.ports {
             agent.ports.remove(&published.host_port);
         }
@@ -328,7 +328,7 @@ mod tests {
         }
         let of_image = |name: &str, image: &str| {
             let CreateSandbox { mut spec, .. } = create(name);
-            spec.image = image.to_owned();
+            spec.template_mut().image = image.to_owned();
             Command::CreateSandbox(Box::new(CreateSandbox { spec, ..create(name) }))
         };
         for (name, image, runtime) in

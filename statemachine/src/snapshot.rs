@@ -10,11 +10,12 @@ use serde::{Deserialize, Serialize};
 use crate::encoding::encode_into;
 use crate::ids::{AgentId, Digest, Revision, Timestamp};
 use crate::spec::Capacity;
-use crate::state::digest::{KeptSum, RecordSum, digest_of};
+use crate::state::digest::{KeptSum, RecordSum};
 use crate::state::{
     Agent, Cluster, Drain, Impossible, RequestKey, RequestRecord, RequestResult, Sandbox, State,
     StreamAnswer, StreamClient, StreamKey, packed,
 };
+use crate::template::Interner;
 
 /// Records in one chunk: some hundred kilobytes of usual ones, some megabytes at worst (64 KiB of env each).
 const RECORDS_A_CHUNK: usize = 256;
@@ -58,7 +59,7 @@ impl Chunk {
             Self::Agents(agents) => agents.iter().for_each(|agent| sum.add(agent.digest())),
             Self::Sandboxes(sandboxes) => {
                 for sandbox in sandboxes {
-                    sum.add((sandbox.spec_digest == digest_of(&sandbox.spec)).then(|| sandbox.digest())?);
+                    sum.add(sandbox.spec.is_sound().then(|| sandbox.digest())?);
                 }
             }
             Self::Requests(requests) => {
@@ -294,8 +295,14 @@ impl SnapshotPiece {
         chunk: Result<Vec<u8>, E>,
     ) -> Result<Self, SnapshotError<E>> {
         let bytes = chunk.map_err(|error| SnapshotError::Source(index, error))?;
-        let chunk = decode(&bytes).map_err(|text| SnapshotError::Decode(index, text))?;
+        let mut chunk = decode(&bytes).map_err(|text| SnapshotError::Decode(index, text))?;
         let sum = chunk.sum().ok_or(SnapshotError::OutOfPlace(index))?;
+        if let Chunk::Sandboxes(sandboxes) = &mut chunk {
+            let mut interner = Interner::default();
+            for sandbox in sandboxes {
+                interner.intern(sandbox.record_mut());
+            }
+        }
         Ok(Self { chunk, sum })
     }
 }

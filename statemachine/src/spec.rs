@@ -1,6 +1,7 @@
 //! What is asked for: of a sandbox, and what an agent offers.
 
 use std::fmt;
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
@@ -8,6 +9,7 @@ use smol_str::SmolStr;
 use crate::ids::{AgentId, Incarnation, Label, RequestId, SandboxName};
 use crate::lifecycle::{Check, Lifecycle};
 use crate::network::{Network, NetworkMode, PortRange};
+use crate::template::Template;
 use crate::text_map::TextMap;
 
 /// What a sandbox takes of its agent, beside one slot. 0: asks for none in particular.
@@ -107,26 +109,8 @@ pub type Labels = TextMap;
 pub struct SandboxSpec {
     /// What people call it.
     pub name: SandboxName,
-    /// The image. A runtime that runs programs of its machine refuses a sandbox that has one.
-    pub image: String,
-    /// The program and its first arguments; empty: the image's.
-    pub command: Vec<String>,
-    /// Further arguments.
-    pub args: Vec<String>,
-    /// The environment.
-    pub envs: TextMap,
-    /// Empty: the runtime's choice.
-    pub working_dir: String,
-    /// Its ports that are reached from outside.
-    pub ports: Vec<u16>,
-    /// How it is connected, and where its ports are reached.
-    pub network: Network,
-    /// What it takes beside its slot.
-    pub resources: Resources,
-    /// The pool of agents to choose from.
-    pub pool: Label,
-    /// Only agents that bear all of these.
-    pub agent_selector: Labels,
+    /// What it runs, and where it may.
+    pub template: Arc<Template>,
     /// When its create is answered.
     pub mode: Mode,
     /// The request that made it.
@@ -138,7 +122,7 @@ pub struct SandboxSpec {
 }
 
 impl SandboxSpec {
-    /// About how much memory it takes, bytes: its texts, and some hundred bytes for the rest.
+    /// About how much memory it takes if it shares nothing, bytes: its texts, and some hundred bytes for the rest.
     pub fn text_bytes(&self) -> u64 {
         const REST: usize = 512;
         let probe = match self.lifecycle.readiness.as_deref().map(|probe| &probe.check) {
@@ -146,27 +130,19 @@ impl SandboxSpec {
             Some(Check::Http { path, .. }) => std::slice::from_ref(path),
             Some(Check::Tcp(_)) | None => &[],
         };
-        let texts = [&self.image, &self.working_dir].into_iter().chain(&self.command).chain(&self.args);
-        let pairs = self.envs.text_bytes() + self.agent_selector.text_bytes();
+        let Template { image, working_dir, command, args, envs, agent_selector, .. } = &*self.template;
+        let texts = [image, working_dir].into_iter().chain(command).chain(args);
+        let pairs = envs.text_bytes() + agent_selector.text_bytes();
         (REST + texts.chain(probe).map(String::len).sum::<usize>() + pairs) as u64
     }
 
-    /// What decides where it fits: sandboxes of one shape stand in one queue, in whatever order they name their ports.
-    pub fn shape(&self) -> Shape {
-        let mut ports = self.ports.clone();
-        ports.sort_unstable();
-        Shape {
-            pool: self.pool.clone(),
-            has_image: !self.image.is_empty(),
-            resources: self.resources,
-            ports,
-            network: self.network.clone(),
-            agent_selector: self.agent_selector.clone(),
-        }
+    /// Its template, to be changed: a copy of it, if others have it too.
+    pub fn template_mut(&mut self) -> &mut Template {
+        Arc::make_mut(&mut self.template)
     }
 }
 
-/// All that placement looks at, but for which image it is. See [`SandboxSpec::shape`].
+/// All that placement looks at, but for which image it is. See [`Template::shape`].
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Shape {
     /// The pool of agents to choose from.

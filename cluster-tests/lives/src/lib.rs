@@ -5,8 +5,8 @@ use std::collections::VecDeque;
 
 use sandkeeper_statemachine::{
     Actor, AgentSpec, CallerId, Capacity, Command, CreateSandbox, Draft, Entry, FailurePolicy, Incarnation,
-    Label, Lifecycle, Mode, Network, NetworkMode, PortRange, Report, ReportedState, Request, RequestId,
-    Resources, SandboxId, SandboxName, SandboxRef, SandboxSpec, State, Surroundings, Target, Term, TextMap,
+    Label, Lifecycle, Mode, NetworkMode, PortRange, Report, ReportedState, Request, RequestId, Resources,
+    SandboxId, SandboxName, SandboxRef, SandboxSpec, State, Surroundings, Target, Template, Term, TextMap,
 };
 use uuid::Uuid;
 
@@ -207,16 +207,15 @@ fn agent(number: u64) -> AgentSpec {
 fn create(number: u64) -> CreateSandbox {
     let spec = SandboxSpec {
         name: name(number),
-        image: String::new(),
-        command: vec!["python3".into(), "-m".into(), "http.server".into()],
-        args: vec!["8080".into()],
-        envs: TextMap::from([("USER_ID", number.to_string())]),
-        working_dir: "/home/user".into(),
-        ports: Vec::new(),
-        network: Network::default(),
-        resources: Resources { cpu_millis: 100, memory_bytes: 64 << 20 },
-        pool: Label::default_name(),
-        agent_selector: TextMap::new(),
+        template: Template {
+            command: vec!["python3".into(), "-m".into(), "http.server".into()],
+            args: vec!["8080".into()],
+            envs: TextMap::from([("USER_ID", number.to_string())]),
+            working_dir: "/home/user".into(),
+            resources: Resources { cpu_millis: 100, memory_bytes: 64 << 20 },
+            ..Template::default()
+        }
+        .into(),
         mode: Mode::Fast,
         request_id: request_id(number, "create"),
         lifecycle: Lifecycle::default(),

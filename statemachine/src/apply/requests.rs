@@ -133,18 +133,22 @@ impl State {
             return;
         }
         let key = RequestKey { namespace: Some(namespace), id: sandbox.spec.request_id.clone() };
-        let made_it = |record: &&RequestRecord| record.ends.is_none() && record.result.made(sandbox);
-        let Some(mut record) = self.request(&key).filter(made_it).cloned() else { return };
-        let others = match &mut record.result {
-            RequestResult::Batch(batch) => {
-                batch.live -= 1;
-                batch.live > 0
+        self.change_open_request(key, |record| {
+            if !record.result.made(sandbox) {
+                return;
             }
-            _ => false,
-        };
-        record.ends = (!others).then(|| time.plus(record.retention));
-        record.result = rolled_back.unwrap_or(record.result);
-        self.put_request(key, record);
+            let others = match &mut record.result {
+                RequestResult::Batch(batch) => {
+                    batch.live -= 1;
+                    batch.live > 0
+                }
+                _ => false,
+            };
+            record.ends = (!others).then(|| time.plus(record.retention));
+            if let Some(result) = rolled_back {
+                record.result = result;
+            }
+        });
     }
 
     pub(super) fn prune_requests(&mut self, until: Timestamp, limit: u32) {

@@ -25,7 +25,7 @@ pub(super) fn change_status(
         EventKind::SandboxRunning { generation, endpoints } => {
             assert_eq!(*generation, status.generation, "only the current generation is announced");
             status.phase = Phase::Running;
-            status.endpoints.clone_from(endpoints);
+            status.endpoints = endpoints.as_slice().into();
             status.running_since = status.running_since.or(Some(time));
             status.ever_ran = true;
             status.refusals = 0;
@@ -37,7 +37,7 @@ pub(super) fn change_status(
             status.phase = Phase::Failed;
             status.exit_code = *exit_code;
             status.wait_until = None;
-            status.endpoints.clear();
+            status.endpoints = Box::default();
         }
         EventKind::SandboxLost => status.phase = Phase::Lost,
         EventKind::SandboxUpdated(update) => {
@@ -64,7 +64,7 @@ pub(super) fn change_status(
             status.phase = Phase::Pending;
             status.queued = revision;
             status.wait_until = None;
-            status.endpoints.clear();
+            status.endpoints = Box::default();
             status.refusals = 0;
         }
         EventKind::SandboxTerminating { grace } => {
@@ -78,7 +78,7 @@ pub(super) fn change_status(
             let wanted = matches!(status.phase, Phase::Allocated | Phase::Running | Phase::Lost);
             new_reason = wanted && *generation == status.generation;
             if new_reason {
-                status.endpoints.clear();
+                status.endpoints = Box::default();
                 status.refusals += u64::from(status.phase == Phase::Allocated);
                 status.phase = Phase::Pending;
                 status.queued = revision;
@@ -118,7 +118,7 @@ fn allocate(status: &mut Status, allocation: Held) {
     status.generation = allocation.generation;
     status.agent = Some(allocation.agent.clone());
     status.held.push(allocation);
-    status.endpoints.clear();
+    status.endpoints = Box::default();
     status.exit_code = None;
     status.running_since = None;
     status.wait_until = None;

@@ -16,6 +16,7 @@ use crate::placement::lack_of_room;
 use crate::rejection::Rejection;
 use crate::spec::{FailurePolicy, Labels, SandboxSpec};
 use crate::state::{Agent, AgentStatus};
+use crate::template::Template;
 use crate::unknown::{Adoptable, Origin, UnknownSandbox};
 
 /// What became of one sandbox that was to be adopted.
@@ -152,13 +153,13 @@ impl Draft {
         let create = as_asked_for(adoptable, name, pool);
         check_create(&create).map_err(|violations| Rejection::Invalid(violations).to_string())?;
         let record = self.state().agent(agent);
-        if let Some(lack) = record.and_then(|record| lack_of_room(record, &create.spec.shape())) {
+        if let Some(lack) = record.and_then(|record| lack_of_room(record, &create.spec.template.shape())) {
             return Err(format!("agent {agent} has {lack}: end some of its sandboxes, or let it offer more"));
         }
         let CreateSandbox { spec, labels, .. } = create;
         let subject = Subject { sandbox: Some((id.clone(), spec.name.clone())), agent: None };
         let kind = EventKind::SandboxCreated(Box::new(SandboxCreated {
-            spec: spec.into(),
+            spec,
             labels,
             expire_time: None,
             failure_policy: FailurePolicy::Manual,
@@ -173,11 +174,12 @@ impl Draft {
 
 /// The create that would have made it.
 fn as_asked_for(adoptable: &Adoptable, name: SandboxName, pool: Label) -> CreateSandbox {
+    let template =
+        Template { pool, agent_selector: Labels::new(), ..Template::clone(&adoptable.spec.template) };
     let spec = SandboxSpec {
         name,
-        pool,
+        template: template.into(),
         request_id: RequestId::Text("adopted".into()),
-        agent_selector: Labels::new(),
         ..adoptable.spec.clone()
     };
     CreateSandbox {

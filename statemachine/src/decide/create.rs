@@ -48,13 +48,13 @@ impl Draft {
         }
         let created = self.next_time();
         let expire_time = expire_time(create.expiry, created)?;
-        let shape = spec.shape();
+        let shape = spec.template.shape();
         let ahead = self.state().queue_length(&shape);
         let known_shortage = self.known_shortage(&shape);
         let agent = if ahead > 0 || known_shortage.is_some() {
             None // those that wait come first
         } else {
-            let preferred = Preference::of(around, &spec.image);
+            let preferred = Preference::of(around, &spec.template.image);
             place(self.state(), &shape, preferred, None)
         };
         if agent.is_none() && create.wait.is_none() {
@@ -76,7 +76,7 @@ impl Draft {
         }
         let reason = if agent.is_some() { String::new() } else { self.why_it_waits(&shape, ahead) };
         let kind = EventKind::SandboxCreated(Box::new(SandboxCreated {
-            spec: spec.clone().into(),
+            spec: spec.clone(),
             labels: create.labels.clone(),
             expire_time,
             failure_policy: create.failure_policy,

@@ -94,7 +94,7 @@ impl Draft {
         left: &mut Left,
         around: &mut dyn Surroundings,
     ) {
-        let shape = sandbox.spec.shape();
+        let shape = sandbox.spec.template.shape();
         let elsewhere = self.room_elsewhere(agent, sandbox, &shape, left, around);
         if elsewhere.is_none() && !over {
             left.full.insert(shape);
@@ -119,7 +119,7 @@ impl Draft {
             return None;
         }
         left.checks = left.checks.checked_sub(self.state().ready_count(&shape.pool))?;
-        let preferred = Preference::of(around, &sandbox.spec.image);
+        let preferred = Preference::of(around, &sandbox.spec.template.image);
         place(self.state(), shape, preferred, Some(agent)).map(|agent| agent.spec.agent_id.clone())
     }
 }

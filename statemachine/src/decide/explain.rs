@@ -53,7 +53,7 @@ impl Draft {
         around: &dyn Surroundings,
     ) -> Result<Outcome, Rejection> {
         let sandbox = self.target(&Target { sandbox: wanted.clone(), expected_revision: None })?;
-        let (state, shape) = (self.state(), sandbox.spec.shape());
+        let (state, shape) = (self.state(), sandbox.spec.template.shape());
         let waits = sandbox.status.phase == Phase::Pending;
         let mut agents = Vec::new();
         if waits {

@@ -113,10 +113,10 @@ impl Draft {
 
     /// Whether there is no room now, and somebody waits who would get that of this one.
     fn would_lose_its_place(&self, sandbox: &Sandbox, around: &dyn Surroundings) -> bool {
-        let (shape, state) = (sandbox.spec.shape(), self.state());
+        let (shape, state) = (sandbox.spec.template.shape(), self.state());
         let Some(holder) = sandbox.holder().and_then(|agent| state.agent(agent)) else { return false };
         // First what an index tells: there may be as many shapes as waiting sandboxes.
-        place(state, &shape, Preference::of(around, &sandbox.spec.image), None).is_none()
+        place(state, &shape, Preference::of(around, &sandbox.spec.template.image), None).is_none()
             && any_fits_after(holder, sandbox, state.shapes_without_a_place(&shape.pool))
     }
 

@@ -56,11 +56,11 @@ impl Draft {
         avoid: Option<&AgentId>,
         around: &mut dyn Surroundings,
     ) {
-        let shape = sandbox.spec.shape();
+        let shape = sandbox.spec.template.shape();
         if self.state().queue_length(&shape) != 1 {
             return;
         }
-        let preferred = Preference::of(around, &sandbox.spec.image);
+        let preferred = Preference::of(around, &sandbox.spec.template.image);
         let elsewhere = avoid.and_then(|avoid| place(self.state(), &shape, preferred, Some(avoid)));
         let found = elsewhere.or_else(|| place(self.state(), &shape, preferred, None));
         if let Some(agent) = found.map(|agent| agent.spec.agent_id.clone()) {

@@ -82,7 +82,7 @@ impl Draft {
         let status = &sandbox.status;
         let within = endpoints.iter().filter(|endpoint| endpoint.len() <= MAX_ENDPOINT_BYTES);
         let endpoints: Vec<_> = within.take(MAX_PORTS).cloned().collect();
-        if status.phase == Phase::Running && status.endpoints == endpoints {
+        if status.phase == Phase::Running && *status.endpoints == *endpoints {
             return;
         }
         let reason = if status.phase == Phase::Lost { "its agent is back, and it still runs" } else { "" };
@@ -187,9 +187,9 @@ impl Draft {
             self.fail(cause, sandbox, Some(generation), None, &reason);
             return;
         }
-        let preferred = Preference::of(around, &sandbox.spec.image).after(sandbox.status.refusals);
+        let preferred = Preference::of(around, &sandbox.spec.template.image).after(sandbox.status.refusals);
         let refused_by = sandbox.status.agent.as_ref();
-        let elsewhere = place(self.state(), &sandbox.spec.shape(), preferred, refused_by);
+        let elsewhere = place(self.state(), &sandbox.spec.template.shape(), preferred, refused_by);
         let elsewhere = elsewhere.map(|agent| agent.spec.agent_id.clone());
         // Nobody waits for one that has run before.
         if elsewhere.is_none() && sandbox.spec.mode == Mode::Strong && !sandbox.status.ever_ran {

@@ -25,10 +25,11 @@ pub(super) fn allocated(
     generation: Generation,
     after: Revision,
 ) -> EventKind {
-    let mode = connectable(agent, &spec.shape()).expect("an agent is chosen only if it can connect it");
+    let mode =
+        connectable(agent, &spec.template.shape()).expect("an agent is chosen only if it can connect it");
     EventKind::SandboxAllocated {
         generation,
-        connection: connect(agent, mode, &spec.ports, &spec.network, after),
+        connection: connect(agent, mode, &spec.template.ports, &spec.template.network, after),
     }
 }
 
@@ -54,8 +55,8 @@ impl Draft {
             // What an agent has just refused is not offered to it again at once, but by the next housekeeping.
             let refused = sandbox.status.refusals > 0 && sandbox.status.queued > since;
             let refused_by = sandbox.status.agent.as_ref().filter(|_| refused);
-            let preferred = Preference::of(around, &sandbox.spec.image);
-            place_on(draft.state(), freed, &sandbox.spec.shape(), preferred, refused_by)
+            let preferred = Preference::of(around, &sandbox.spec.template.image);
+            place_on(draft.state(), freed, &sandbox.spec.template.shape(), preferred, refused_by)
                 .map(|agent| agent.spec.agent_id.clone())
         });
     }
@@ -72,9 +73,10 @@ impl Draft {
         let turn = if all <= checks { 0 } else { self.next_time().0 / HOUSEKEEPING_TURN };
         let passed_over = usize::try_from(turn).unwrap_or(0) % heads.max(1);
         self.allocate_waiting(&pools, passed_over, |draft, sandbox| {
-            checks = checks.checked_sub(draft.state().ready_count(&sandbox.spec.pool))?;
-            let preferred = Preference::of(around, &sandbox.spec.image).after(sandbox.status.refusals);
-            place(draft.state(), &sandbox.spec.shape(), preferred, None)
+            checks = checks.checked_sub(draft.state().ready_count(&sandbox.spec.template.pool))?;
+            let preferred =
+                Preference::of(around, &sandbox.spec.template.image).after(sandbox.status.refusals);
+            place(draft.state(), &sandbox.spec.template.shape(), preferred, None)
                 .map(|agent| agent.spec.agent_id.clone())
         });
     }
@@ -97,7 +99,7 @@ impl Draft {
             if let Some(agent) = choose(self, &sandbox) {
                 self.allocate(&mut Cause::leader(), &id, agent, "");
                 left -= 1;
-                heads.extend(self.state().queue_head(&sandbox.spec.shape()).cloned());
+                heads.extend(self.state().queue_head(&sandbox.spec.template.shape()).cloned());
             }
         }
     }

@@ -1,7 +1,5 @@
 //! A hook for tests of replicas that diverge. It is not there in release builds.
 
-use std::sync::Arc;
-
 use super::State;
 use crate::ids::SandboxId;
 
@@ -11,7 +9,7 @@ impl State {
     pub fn corrupt_one_record(&mut self) -> Option<SandboxId> {
         let id = self.sandboxes.keys().next()?.clone();
         let sandbox = self.sandboxes.get_mut(&id)?;
-        Arc::make_mut(&mut sandbox.status).reason.push_str(" (corrupted by a test)");
+        sandbox.record_mut().status.reason.push_str(" (corrupted by a test)");
         Some(id)
     }
 }

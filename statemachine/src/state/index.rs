@@ -70,12 +70,12 @@ impl State {
     /// If there is one with its id, or its name is taken.
     pub(crate) fn put_sandbox(&mut self, sandbox: Sandbox) {
         self.sum.add(|| sandbox.digest());
-        let (id, spec) = (sandbox.id.clone(), Arc::clone(&sandbox.spec));
-        let traces = (!self.is_bare).then(|| Traces::of(&sandbox));
+        let id = sandbox.id.clone();
+        let traced = (!self.is_bare).then(|| sandbox.clone());
         let old = self.sandboxes.insert(id.clone(), sandbox);
         assert!(old.is_none(), "sandbox {id} is created twice");
-        if let Some(traces) = traces {
-            self.retrace(&id, &spec, &Traces::default(), &traces);
+        if let Some(sandbox) = traced {
+            self.retrace(&id, &sandbox.spec, &Traces::default(), &Traces::of(&sandbox));
         }
     }
 
@@ -87,8 +87,8 @@ impl State {
         change(record);
         self.sum.add(|| record.digest());
         if let Some(before) = before {
-            let (spec, after) = (Arc::clone(&record.spec), Traces::of(record));
-            self.retrace(id, &spec, &before, &after);
+            let after = record.clone();
+            self.retrace(id, &after.spec, &before, &Traces::of(&after));
         }
         true
     }
@@ -234,7 +234,7 @@ impl State {
         before: Option<Revision>,
         after: Option<Revision>,
     ) {
-        let shape = spec.shape();
+        let shape = spec.template.shape();
         let mut queue = self.queues.remove(&shape).unwrap_or_default();
         move_in(&mut queue, before, after, id);
         if !queue.is_empty() {
@@ -271,7 +271,7 @@ impl State {
 
     /// Adds one allocation to an agent's sum, or takes it off.
     fn charge(&mut self, held: &Held, spec: &SandboxSpec, taken: bool) {
-        let (id, amount) = (&held.agent, Capacity::of(spec.resources));
+        let (id, amount) = (&held.agent, Capacity::of(spec.template.resources));
         let ports = held.connection.ports.iter().map(|published| published.host_port);
         let agent = self.agents.get_mut(id).expect("an agent stays in the state while it holds allocations");
         let before = ready_load(agent);
@@ -358,6 +358,19 @@ impl State {
         }
     }
 
+    /// Changes the record of a request where it stands, if there is one whose retention has not begun.
+    pub(crate) fn change_open_request(&mut self, key: RequestKey, change: impl FnOnce(&mut RequestRecord)) {
+        let Some(record) = self.requests.get_mut(&key).filter(|record| record.ends.is_none()) else { return };
+        self.sum.remove(|| record.digest(&key));
+        self.remembered_more -= record.result.weight() - 1;
+        change(record);
+        self.sum.add(|| record.digest(&key));
+        self.remembered_more += record.result.weight() - 1;
+        if let Some(ends) = record.ends {
+            self.request_ends.insert((ends, key));
+        }
+    }
+
     /// Forgets a request.
     pub(crate) fn remove_request(&mut self, key: &RequestKey) {
         if let Some(old) = self.requests.remove(key) {
@@ -385,7 +398,7 @@ impl Burdened {
     /// Adds an allocation to what it has given away. None: it can't have given that.
     fn take(&mut self, held: &Held, sandbox: &Sandbox) -> Option<()> {
         let agent = &mut self.agent;
-        agent.allocated = agent.allocated.checked_plus(Capacity::of(sandbox.spec.resources))?;
+        agent.allocated = agent.allocated.checked_plus(Capacity::of(sandbox.spec.template.resources))?;
         self.held.push((sandbox.id.clone(), held.generation));
         let mut ports = held.connection.ports.iter().map(|published| published.host_port);
         ports.all(|port| agent.ports.insert(port).is_none()).then_some(())

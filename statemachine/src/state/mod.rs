@@ -13,6 +13,7 @@ mod cluster;
 mod corrupt;
 pub(crate) mod digest;
 mod drain;
+mod hashed;
 mod index;
 mod mass_loss;
 mod request;
@@ -22,6 +23,7 @@ mod stream;
 
 use std::collections::BTreeSet;
 use std::ops::Bound;
+use std::sync::Arc;
 
 pub use agent::{Agent, AgentStatus};
 pub(crate) use bare::packed;
@@ -29,15 +31,17 @@ pub use bare::{Aside, Impossible};
 pub use cluster::{Cluster, Restored};
 pub use drain::Drain;
 pub(crate) use drain::Leave;
+pub use hashed::Hashed;
 use imbl::{OrdMap, OrdSet};
 pub use mass_loss::TOGETHER_NANOS;
 pub use request::{BatchSandbox, RememberedBatch, RequestKey, RequestRecord, RequestResult};
-pub use sandbox::{Held, Phase, Sandbox, Status};
+pub use sandbox::{Held, Phase, Sandbox, SandboxRecord, Status};
 pub(crate) use stream::Stream;
 pub use stream::{StreamAnswer, StreamClient, StreamKey};
 
 use crate::ids::{AgentId, Digest, Generation, Label, NameKey, Revision, SandboxId, SandboxName, Timestamp};
 use crate::spec::{Capacity, Shape};
+use crate::template::Interner;
 use digest::{KeptSum, RecordSum};
 use request_table::RequestTable;
 use sandbox::PHASES;
@@ -76,6 +80,7 @@ pub struct State {
     pub(crate) kept_bytes: u64,
     /// See [`Self::bare`].
     is_bare: bool,
+    pub(crate) interner: Arc<Interner>,
 }
 
 /// What is counted of a pool.
@@ -281,7 +286,7 @@ impl State {
     /// How many sandboxes of its shape stand before one that waits.
     pub(crate) fn place_in_queue(&self, sandbox: &Sandbox) -> usize {
         let place = (sandbox.status.queued, sandbox.id.clone());
-        self.queues.get(&sandbox.spec.shape()).map_or(0, |queue| queue.range(..place).count())
+        self.queues.get(&sandbox.spec.template.shape()).map_or(0, |queue| queue.range(..place).count())
     }
 
     /// Sandboxes whose time is over at `now`, oldest first. None while a restore is not confirmed: they may have been prolonged since

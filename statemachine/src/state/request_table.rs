@@ -25,6 +25,10 @@ impl RequestTable {
         Some(self.namespaces.get(&key.namespace)?.get(&key.id)?)
     }
 
+    pub(crate) fn get_mut(&mut self, key: &RequestKey) -> Option<&mut RequestRecord> {
+        self.namespaces.get_mut(&key.namespace)?.get_mut(&key.id).map(Arc::make_mut)
+    }
+
     pub(crate) fn iter(&self) -> impl Iterator<Item = (RequestKey, &RequestRecord)> {
         self.namespaces.iter().flat_map(|(namespace, records)| {
             records

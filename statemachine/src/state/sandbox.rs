@@ -1,5 +1,6 @@
 //! A sandbox's record: what was asked for never changes, the status does.
 
+use std::ops::Deref;
 use std::sync::Arc;
 
 use serde::{Deserialize, Deserializer, Serialize};
@@ -8,6 +9,7 @@ use smallvec::SmallVec;
 use crate::ids::{AgentId, Digest, Generation, Revision, SandboxId, Timestamp};
 use crate::network::Connection;
 use crate::spec::{FailurePolicy, Labels, SandboxSpec};
+use crate::state::Hashed;
 use crate::state::digest::digest_of;
 
 /// Where a sandbox is in its life.
@@ -44,19 +46,33 @@ impl Phase {
     }
 }
 
-/// A sandbox.
+/// A sandbox, as it was at some revision. Clones share its record, and a tree of them moves and copies only pointers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Sandbox {
+#[serde(transparent)]
+pub struct Sandbox(Arc<SandboxRecord>);
+
+impl Deref for Sandbox {
+    type Target = SandboxRecord;
+
+    fn deref(&self) -> &SandboxRecord {
+        &self.0
+    }
+}
+
+// With the two counts of its `Arc`. The allocator's next size is 640 bytes, for each of a million sandboxes.
+const _: () = assert!(size_of::<SandboxRecord>() + 16 <= 512);
+
+/// All that is known of a sandbox.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SandboxRecord {
     /// Its id.
     pub id: SandboxId,
     /// The time of the event that created it.
     pub created: Timestamp,
     /// What was asked for.
-    pub spec: Arc<SandboxSpec>,
-    /// The digest of `spec`, so that it is hashed once.
-    pub spec_digest: Digest,
+    pub spec: Hashed<SandboxSpec>,
     /// What became of it.
-    pub status: Arc<Status>,
+    pub status: Status,
 }
 
 /// An allocation of a sandbox that no event has released yet.
@@ -83,7 +99,7 @@ pub struct Status {
     #[serde(deserialize_with = "read_held")]
     pub held: SmallVec<[Held; 1]>,
     /// Where its ports are reached, `host:port`.
-    pub endpoints: Vec<String>,
+    pub endpoints: Box<[String]>,
     /// Labels.
     pub labels: Labels,
     /// When it ends by itself.
@@ -144,6 +160,15 @@ impl Status {
 }
 
 impl Sandbox {
+    pub(crate) fn new(record: SandboxRecord) -> Self {
+        Self(Arc::new(record))
+    }
+
+    /// Its record, to be changed: a copy of it, if others have it too.
+    pub(crate) fn record_mut(&mut self) -> &mut SandboxRecord {
+        Arc::make_mut(&mut self.0)
+    }
+
     /// The agent that holds the current generation.
     pub fn holder(&self) -> Option<&AgentId> {
         self.holder_of(self.status.generation)
@@ -171,6 +196,6 @@ impl Sandbox {
     }
 
     pub(crate) fn digest(&self) -> Digest {
-        digest_of(&("sandbox", &self.id, self.created, self.spec_digest, &self.status))
+        digest_of(&("sandbox", &self.id, self.created, self.spec.digest(), &self.status))
     }
 }

@@ -149,15 +149,15 @@ fn very_many_that_wait_are_given_room_and_up_step_by_step() {
 fn a_draft_that_is_not_full_takes_any_command() {
     let mut world = World::new();
     let mut largest = create("web");
-    largest.spec.envs.insert("K".into(), "v".repeat(MAX_ENV_BYTES - 3));
-    largest.spec.args = vec!["a".repeat(MAX_ARG_BYTES - 1)];
-    largest.spec.image = "i".repeat(MAX_TEXT_BYTES);
-    largest.spec.working_dir = "/".repeat(MAX_TEXT_BYTES);
+    largest.spec.template_mut().envs.insert("K".into(), "v".repeat(MAX_ENV_BYTES - 3));
+    largest.spec.template_mut().args = vec!["a".repeat(MAX_ARG_BYTES - 1)];
+    largest.spec.template_mut().image = "i".repeat(MAX_TEXT_BYTES);
+    largest.spec.template_mut().working_dir = "/".repeat(MAX_TEXT_BYTES);
     largest.wait = Some(SECOND);
     let (width, value) = (MAX_LABEL_TEXT_BYTES, "v".repeat(MAX_LABEL_TEXT_BYTES));
     let label = |n: usize| (format!("{n:0>width$}"), value.clone());
     largest.labels = (0..MAX_LABELS).map(label).collect();
-    largest.spec.agent_selector = largest.labels.clone();
+    largest.spec.template_mut().agent_selector = largest.labels.clone();
     let mut draft = Draft::new(world.state.clone(), world.now);
     let mut made = 0;
     while !draft.is_full() {
@@ -190,7 +190,7 @@ fn the_image_that_everyone_has_is_found_like_the_image_that_few_have() {
     world.around.images.insert("many".into(), ids(100..200));
     let mut place = |number: usize, image: &str| {
         let mut create = create(&format!("s{number}"));
-        create.spec.image = image.into();
+        create.spec.template_mut().image = image.into();
         let Outcome::Sandbox { sandbox, .. } = world.must(Command::CreateSandbox(Box::new(create))) else {
             panic!("a create answers with a sandbox");
         };
@@ -214,8 +214,8 @@ fn those_who_fit_nowhere_keep_nobody_from_a_free_slot() {
     let wait = |world: &mut World, text: &str, cpu_millis: u64, select: Option<&str>| {
         let mut create = create(text);
         create.wait = Some(3_600 * SECOND);
-        create.spec.resources.cpu_millis = cpu_millis;
-        create.spec.agent_selector = select.map(|key| (key, "yes")).into_iter().collect();
+        create.spec.template_mut().resources.cpu_millis = cpu_millis;
+        create.spec.template_mut().agent_selector = select.map(|key| (key, "yes")).into_iter().collect();
         world.must(Command::CreateSandbox(Box::new(create)));
     };
     for number in 0..500 {

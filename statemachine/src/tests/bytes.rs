@@ -145,7 +145,7 @@ fn a_snapshot_does_not_believe_what_no_digest_covers() {
     // A spec that is not the one that was hashed.
     let mut lying = state.clone();
     let mut sandbox = lying.sandboxes().next().unwrap().clone();
-    std::sync::Arc::make_mut(&mut sandbox.spec).image = "another".into();
+    sandbox.record_mut().spec.equal_mut().template_mut().image = "another".into();
     lying.sandboxes.insert(sandbox.id.clone(), sandbox);
     let refused = read_state(lying.snapshot_chunks().collect());
     assert!(matches!(refused, Err(SnapshotError::OutOfPlace(_))), "{refused:?}");
@@ -153,12 +153,12 @@ fn a_snapshot_does_not_believe_what_no_digest_covers() {
     // An allocation of an agent that is not there; two live sandboxes of one name; sums that overflow.
     for change in [
         |sandbox: &mut Sandbox| {
-            std::sync::Arc::make_mut(&mut sandbox.status).held[0].agent = agent_id("ghost");
+            sandbox.record_mut().status.held[0].agent = agent_id("ghost");
         },
-        |sandbox: &mut Sandbox| sandbox.id = "another".parse().unwrap(),
+        |sandbox: &mut Sandbox| sandbox.record_mut().id = "another".parse().unwrap(),
         |sandbox: &mut Sandbox| {
-            std::sync::Arc::make_mut(&mut sandbox.spec).resources.memory_bytes = u64::MAX;
-            sandbox.spec_digest = state::digest::digest_of(&sandbox.spec);
+            sandbox.record_mut().spec.equal_mut().template_mut().resources.memory_bytes = u64::MAX;
+            sandbox.record_mut().spec = Hashed::new(SandboxSpec::clone(&sandbox.spec));
         },
     ] {
         let mut lying = state.clone();
@@ -167,5 +167,22 @@ fn a_snapshot_does_not_believe_what_no_digest_covers() {
         change(&mut sandbox);
         lying.sandboxes.insert(sandbox.id.clone(), sandbox);
         assert!(read_state(lying.snapshot_chunks().collect()).is_err());
+    }
+}
+
+#[test]
+fn sandboxes_that_are_alike_share_their_template_also_after_a_snapshot() {
+    let mut world = World::new();
+    world.must(Command::RegisterAgent(Box::new(agent("a", 4))));
+    for (name, image) in [("one", "judge"), ("other", "web"), ("two", "judge")] {
+        let mut create = create(name);
+        create.spec.template_mut().image = image.into();
+        world.must(Command::CreateSandbox(Box::new(create)));
+    }
+    let read = read_state(world.state.snapshot_chunks().collect()).unwrap();
+    for state in [world.state, read] {
+        let template = |text| &state.sandbox_named(&name(text)).unwrap().spec.template;
+        assert!(std::sync::Arc::ptr_eq(template("one"), template("two")));
+        assert_eq!([&template("one").image, &template("other").image], ["judge", "web"]);
     }
 }

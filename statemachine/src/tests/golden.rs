@@ -38,16 +38,17 @@ fn unhex(text: &str) -> Vec<u8> {
 /// An entry with every kind of event, every kind of actor and id, and every optional field with and without a value.
 pub fn every_kind() -> Entry {
     let mut spec = create("prod/web").spec;
-    spec.image = "registry.example.com/app:1".into();
-    spec.command = vec!["sh".into(), "-c".into()];
-    spec.args = vec!["sleep 1".into()];
-    spec.envs.insert("KEY".into(), "välue".into());
-    spec.working_dir = "/srv".into();
-    spec.ports = vec![80, 65_535];
-    spec.resources = Resources { cpu_millis: 250, memory_bytes: 1 << 32 };
-    spec.agent_selector.insert("zone".into(), "x".into());
+    spec.template_mut().image = "registry.example.com/app:1".into();
+    spec.template_mut().command = vec!["sh".into(), "-c".into()];
+    spec.template_mut().args = vec!["sleep 1".into()];
+    spec.template_mut().envs.insert("KEY".into(), "välue".into());
+    spec.template_mut().working_dir = "/srv".into();
+    spec.template_mut().ports = vec![80, 65_535];
+    spec.template_mut().resources = Resources { cpu_millis: 250, memory_bytes: 1 << 32 };
+    spec.template_mut().agent_selector.insert("zone".into(), "x".into());
     spec.mode = Mode::Strong;
-    spec.network = Network { mode: Some(NetworkMode::Bridge), host_ports: BTreeMap::from([(80, 8_080)]) };
+    spec.template_mut().network =
+        Network { mode: Some(NetworkMode::Bridge), host_ports: BTreeMap::from([(80, 8_080)]) };
     spec.lifecycle = Lifecycle {
         readiness: Some(Box::new(probe(Check::Http { port: 80, path: "/healthz".into() }))),
         start_timeout: Some(30 * SECOND),
@@ -258,10 +259,10 @@ pub fn some_state() -> State {
     let names = ["runs", "reset", "lost", "ends", "fails", "lost-2", "pending", "rolled-back"];
     for (index, text) in names.into_iter().enumerate() {
         let mut create = create(text);
-        create.spec.ports = vec![8_000 + index as u16];
-        create.spec.resources = Resources { cpu_millis: 100, memory_bytes: 1_000 };
+        create.spec.template_mut().ports = vec![8_000 + index as u16];
+        create.spec.template_mut().resources = Resources { cpu_millis: 100, memory_bytes: 1_000 };
         create.wait = (index >= 6).then_some(60 * SECOND);
-        create.spec.pool = label(if text == "pending" { "nowhere" } else { "default" });
+        create.spec.template_mut().pool = label(if text == "pending" { "nowhere" } else { "default" });
         create.expiry = (index.is_multiple_of(2)).then_some(Expiry::After(3_600 * SECOND));
         create.spec.mode = if matches!(text, "reset" | "rolled-back") { Mode::Strong } else { Mode::Fast };
         ask(&mut world, Command::CreateSandbox(Box::new(create)));
@@ -305,7 +306,7 @@ fn many(world: &mut World) {
     let waiting = |text: &str, request_id: RequestId, mode: Mode| {
         let mut create = create(text);
         (create.spec.mode, create.spec.request_id) = (mode, request_id);
-        create.spec.pool = label("nowhere");
+        create.spec.template_mut().pool = label("nowhere");
         create.wait = Some(SECOND);
         create
     };

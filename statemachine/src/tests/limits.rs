@@ -34,60 +34,80 @@ fn text(bytes: usize) -> String {
 fn a_create_is_limited_in_what_it_runs() {
     let envs = |count: usize| {
         move |c: &mut CreateSandbox| {
-            c.spec.envs = (0..count).map(|n| (format!("K{n}"), String::new())).collect();
+            c.spec.template_mut().envs = (0..count).map(|n| (format!("K{n}"), String::new())).collect();
         }
     };
     assert_eq!(violated(envs(MAX_ENVS)), none());
     assert_eq!(violated(envs(MAX_ENVS + 1)), ["envs"]);
     let env_bytes = |bytes: usize| {
         move |c: &mut CreateSandbox| {
-            c.spec.envs.insert("K".into(), text(bytes - 3)); // with '=' and NUL, as execve(2) counts
+            c.spec.template_mut().envs.insert("K".into(), text(bytes - 3)); // with '=' and NUL, as execve(2) counts
         }
     };
     assert_eq!(violated(env_bytes(MAX_ENV_BYTES)), none());
     assert_eq!(violated(env_bytes(MAX_ENV_BYTES + 1)), ["envs"]);
     for (key, value) in [("", "v"), ("a=b", "v"), ("a\0", "v"), ("a", "v\0")] {
-        assert_eq!(violated(|c| c.spec.envs.insert(key.into(), value.into())), ["envs"], "{key:?}");
+        assert_eq!(
+            violated(|c| c.spec.template_mut().envs.insert(key.into(), value.into())),
+            ["envs"],
+            "{key:?}"
+        );
     }
     let args = |command: usize, args: usize| {
         move |c: &mut CreateSandbox| {
-            c.spec.command = vec![String::new(); command];
-            c.spec.args = vec![String::new(); args];
+            c.spec.template_mut().command = vec![String::new(); command];
+            c.spec.template_mut().args = vec![String::new(); args];
         }
     };
     assert_eq!(violated(args(1, MAX_ARGS - 1)), none());
     assert_eq!(violated(args(1, MAX_ARGS)), ["args"]);
-    let arg_bytes = |bytes: usize| move |c: &mut CreateSandbox| c.spec.args = vec![text(bytes - 1)];
+    let arg_bytes =
+        |bytes: usize| move |c: &mut CreateSandbox| c.spec.template_mut().args = vec![text(bytes - 1)];
     assert_eq!(violated(arg_bytes(MAX_ARG_BYTES)), none());
     assert_eq!(violated(arg_bytes(MAX_ARG_BYTES + 1)), ["args"]);
-    assert_eq!(violated(|c| c.spec.command = vec!["a\0".into()]), ["args"]);
-    assert_eq!(violated(|c| c.spec.image = text(MAX_TEXT_BYTES)), none());
-    assert_eq!(violated(|c| c.spec.image = text(MAX_TEXT_BYTES + 1)), ["image"]);
-    assert_eq!(violated(|c| c.spec.working_dir = format!("/{}", text(MAX_TEXT_BYTES - 1))), none());
-    assert_eq!(violated(|c| c.spec.working_dir = format!("/{}", text(MAX_TEXT_BYTES))), ["working_dir"]);
-    assert_eq!(violated(|c| c.spec.working_dir = "/a\0".into()), ["working_dir"]);
-    assert_eq!(violated(|c| c.spec.working_dir = "tmp".into()), ["working_dir"]);
+    assert_eq!(violated(|c| c.spec.template_mut().command = vec!["a\0".into()]), ["args"]);
+    assert_eq!(violated(|c| c.spec.template_mut().image = text(MAX_TEXT_BYTES)), none());
+    assert_eq!(violated(|c| c.spec.template_mut().image = text(MAX_TEXT_BYTES + 1)), ["image"]);
+    assert_eq!(
+        violated(|c| c.spec.template_mut().working_dir = format!("/{}", text(MAX_TEXT_BYTES - 1))),
+        none()
+    );
+    assert_eq!(
+        violated(|c| c.spec.template_mut().working_dir = format!("/{}", text(MAX_TEXT_BYTES))),
+        ["working_dir"]
+    );
+    assert_eq!(violated(|c| c.spec.template_mut().working_dir = "/a\0".into()), ["working_dir"]);
+    assert_eq!(violated(|c| c.spec.template_mut().working_dir = "tmp".into()), ["working_dir"]);
 }
 
 #[test]
 fn a_create_is_limited_in_what_it_takes() {
-    let ports = |count: u16| move |c: &mut CreateSandbox| c.spec.ports = (1..=count).collect();
+    let ports = |count: u16| move |c: &mut CreateSandbox| c.spec.template_mut().ports = (1..=count).collect();
     assert_eq!(violated(ports(MAX_PORTS as u16)), none());
     assert_eq!(violated(ports(MAX_PORTS as u16 + 1)), ["exposed_ports"]);
-    assert_eq!(violated(|c| c.spec.ports = vec![0]), ["exposed_ports"]);
-    assert_eq!(violated(|c| c.spec.ports = vec![80, 81, 80]), ["exposed_ports"]);
-    assert_eq!(violated(|c| c.spec.resources.cpu_millis = MAX_CPU_MILLIS), none());
-    assert_eq!(violated(|c| c.spec.resources.cpu_millis = MAX_CPU_MILLIS + 1), ["resources.cpu_millis"]);
-    assert_eq!(violated(|c| c.spec.resources.memory_bytes = MAX_MEMORY_BYTES), none());
-    assert_eq!(violated(|c| c.spec.resources.memory_bytes = u64::MAX), ["resources.memory_bytes"]);
+    assert_eq!(violated(|c| c.spec.template_mut().ports = vec![0]), ["exposed_ports"]);
+    assert_eq!(violated(|c| c.spec.template_mut().ports = vec![80, 81, 80]), ["exposed_ports"]);
+    assert_eq!(violated(|c| c.spec.template_mut().resources.cpu_millis = MAX_CPU_MILLIS), none());
+    assert_eq!(
+        violated(|c| c.spec.template_mut().resources.cpu_millis = MAX_CPU_MILLIS + 1),
+        ["resources.cpu_millis"]
+    );
+    assert_eq!(violated(|c| c.spec.template_mut().resources.memory_bytes = MAX_MEMORY_BYTES), none());
+    assert_eq!(
+        violated(|c| c.spec.template_mut().resources.memory_bytes = u64::MAX),
+        ["resources.memory_bytes"]
+    );
 }
 
 #[test]
 fn a_create_is_limited_in_labels_and_times() {
     assert_eq!(violated(|c| c.labels = labels(MAX_LABELS)), none());
     assert_eq!(violated(|c| c.labels = labels(MAX_LABELS + 1)), ["labels"]);
-    assert_eq!(violated(|c| c.spec.agent_selector = labels(MAX_LABELS)), none());
-    assert_eq!(violated(|c| c.spec.agent_selector = labels(MAX_LABELS + 1)), ["agent_selector"]);
+    assert_eq!(violated(|c| c.spec.template_mut().agent_selector = labels(MAX_LABELS)), none());
+    assert_eq!(
+        violated(|c| c.spec.template_mut().agent_selector = labels(MAX_LABELS + 1)),
+        ["agent_selector"]
+    );
     let label =
         |key: usize, value: usize| move |c: &mut CreateSandbox| c.labels.insert(text(key), text(value));
     assert_eq!(violated(label(MAX_LABEL_TEXT_BYTES, MAX_LABEL_TEXT_BYTES)), none());
@@ -217,7 +237,7 @@ fn the_shapes_of_those_that_wait_are_limited_in_number() {
     let mut draft = Draft::new(world.state.clone(), world.now);
     let of_shape = |name: String, shape: usize| {
         let mut create = waiting(&name);
-        create.spec.resources.cpu_millis = shape as u64;
+        create.spec.template_mut().resources.cpu_millis = shape as u64;
         leader(make(create))
     };
     for n in 0..MAX_WAITING_SHAPES {
@@ -234,7 +254,7 @@ fn what_is_kept_of_sandboxes_is_limited_and_those_that_are_gone_do_not_count() {
     let mut world = World::new();
     world.must(Command::RegisterAgent(Box::new(agent("a1", 4))));
     let mut large = create("large");
-    large.spec.args = vec!["x".repeat(50_000)];
+    large.spec.template_mut().args = vec!["x".repeat(50_000)];
     world.must(make(large.clone()));
     let kept = world.state.kept_bytes;
     assert!((50_000..52_000).contains(&kept), "{kept}");
@@ -355,7 +375,7 @@ fn strangers(count: usize, env_bytes: usize) -> World {
     let unknown = (0..count).map(|n| {
         let name = format!("s{n:04}");
         let mut adoptable = adoptable(&name);
-        adoptable.spec.envs.insert("K".into(), text(env_bytes));
+        adoptable.spec.template_mut().envs.insert("K".into(), text(env_bytes));
         UnknownSandbox {
             agent: agent_id("a"),
             id: name.parse().unwrap(),

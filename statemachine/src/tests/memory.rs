@@ -48,8 +48,8 @@ impl Follower {
     /// A usual sandbox, made by `request`.
     fn create(&mut self, number: u64, request_id: RequestId, memory: Option<RequestMemory>) -> Subject {
         let mut create = create(&format!("team-a/judge-{number}"));
-        create.spec.command = vec!["./judge".into(), number.to_string()];
-        create.spec.image = "registry.example.com/judge:17".into();
+        create.spec.template_mut().command = vec!["./judge".into(), number.to_string()];
+        create.spec.template_mut().image = "registry.example.com/judge:17".into();
         create.spec.request_id = request_id.clone();
         let CreateSandbox { spec, labels, failure_policy, recovery_timeout_seconds, .. } = create;
         let time = self.state.last_time().plus(1_000);
@@ -58,7 +58,7 @@ impl Follower {
         let request = memory.map(|memory| RequestRef { id: request_id, memory: Some(memory) });
         let (expire_time, wait_until) = (None, None);
         let created = SandboxCreated {
-            spec: spec.into(),
+            spec,
             labels,
             expire_time,
             failure_policy,

@@ -256,8 +256,8 @@ impl Stage {
             Some(_) => Origin::Other,
         };
         let mut adoptable = adoptable(words.at(2));
-        adoptable.spec.resources.memory_bytes = words.number("mem", 0);
-        adoptable.spec.ports = words.list("ports").map(|port| port.parse().unwrap()).collect();
+        adoptable.spec.template_mut().resources.memory_bytes = words.number("mem", 0);
+        adoptable.spec.template_mut().ports = words.list("ports").map(|port| port.parse().unwrap()).collect();
         there.push(UnknownSandbox {
             agent: agent.clone(),
             id: words.at(2).parse().unwrap(),
@@ -339,17 +339,17 @@ fn sandbox_to_create(words: &Words, name: &str) -> CreateSandbox {
     let mut create = create(name);
     let spec = &mut create.spec;
     spec.mode = if words.has("strong") { Mode::Strong } else { Mode::Fast };
-    spec.image = words.text("image");
-    spec.ports = words.list("ports").map(|port| port.parse().unwrap()).collect();
-    spec.network.mode = words.get("net").map(network_mode);
+    spec.template_mut().image = words.text("image");
+    spec.template_mut().ports = words.list("ports").map(|port| port.parse().unwrap()).collect();
+    spec.template_mut().network.mode = words.get("net").map(network_mode);
     let pair =
         |text: &str| text.split_once(':').map(|(host, port)| (port.parse().unwrap(), host.parse().unwrap()));
-    spec.network.host_ports = words.list("host").filter_map(pair).collect();
+    spec.template_mut().network.host_ports = words.list("host").filter_map(pair).collect();
     spec.lifecycle.termination_grace = words.get("grace").map(nanos);
     let (cpu_millis, memory_bytes) = (words.number("cpu", 0), words.number("mem", 0));
-    spec.resources = Resources { cpu_millis, memory_bytes };
-    spec.agent_selector = words.labels("select");
-    spec.pool = label(words.get("pool").unwrap_or("default"));
+    spec.template_mut().resources = Resources { cpu_millis, memory_bytes };
+    spec.template_mut().agent_selector = words.labels("select");
+    spec.template_mut().pool = label(words.get("pool").unwrap_or("default"));
     spec.request_id = words.request_id().unwrap_or_else(|| "none".parse().unwrap());
     create.labels = words.labels("labels");
     create.wait = words.get("wait").map(nanos);

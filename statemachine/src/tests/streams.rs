@@ -68,7 +68,7 @@ fn fast_ids_of_a_batch_follow_from_the_times_of_its_events() {
 fn a_batch_of_too_many_bytes_is_refused_and_changes_nothing() {
     let mut world = fleet();
     let large = |_: usize, create: &mut CreateSandbox| {
-        create.spec.envs.insert("K".into(), "v".repeat(MAX_ENV_BYTES - 3));
+        create.spec.template_mut().envs.insert("K".into(), "v".repeat(MAX_ENV_BYTES - 3));
     };
     let fits = (MAX_DECISION_BYTES - 32 * MAX_BATCH_CREATES) / (MAX_ENV_BYTES + 512);
     let before = world.state.clone();
@@ -88,7 +88,7 @@ fn a_batch_says_which_of_it_is_refused() {
     let mut world = fleet();
     let refused = world.run(&batch(5, |index, create| {
         if index == 3 {
-            create.spec.pool = label("nowhere");
+            create.spec.template_mut().pool = label("nowhere");
         }
     }));
     let rejection = refused.0.unwrap_err();

@@ -140,16 +140,7 @@ pub fn create(text: &str) -> CreateSandbox {
     CreateSandbox {
         spec: SandboxSpec {
             name: name(text),
-            image: String::new(),
-            command: Vec::new(),
-            args: Vec::new(),
-            envs: TextMap::new(),
-            working_dir: String::new(),
-            ports: Vec::new(),
-            network: Network::default(),
-            resources: Resources::default(),
-            pool: label("default"),
-            agent_selector: Labels::new(),
+            template: Template::default().into(),
             mode: Mode::Fast,
             request_id: "none".parse().unwrap(),
             lifecycle: Lifecycle::default(),

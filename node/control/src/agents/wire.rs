@@ -3,9 +3,9 @@
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::limits::{MAX_ENDPOINT_BYTES, MAX_PORTS};
 use sandkeeper_statemachine::{
-    Adoptable, AgentSpec, Capacity, Generation, Incarnation, InvalidName, Label, Labels, Lifecycle, Mode,
-    Network, NetworkMode, Origin, PortRange, RequestId, Resources, Sandbox, SandboxId, SandboxName,
-    SandboxSpec,
+    Adoptable, AgentSpec, Capacity, Generation, Incarnation, InvalidName, Label, Lifecycle, Mode, Network,
+    NetworkMode, Origin, PortRange, RequestId, Resources, Sandbox, SandboxId, SandboxName, SandboxSpec,
+    Template,
 };
 use uuid::Uuid;
 
@@ -87,13 +87,13 @@ pub(crate) fn create_command(
         namespace: spec.name.namespace.to_string(),
         name: spec.name.name.to_string(),
         create_timestamp: sandbox.created.0,
-        image: spec.image.clone(),
-        command: spec.command.clone(),
-        args: spec.args.clone(),
-        envs: (&spec.envs).into(),
-        working_dir: spec.working_dir.clone(),
-        exposed_ports: spec.ports.iter().map(|port| i32::from(*port)).collect(),
-        resources: Some(resources(spec.resources)),
+        image: spec.template.image.clone(),
+        command: spec.template.command.clone(),
+        args: spec.template.args.clone(),
+        envs: (&spec.template.envs).into(),
+        working_dir: spec.template.working_dir.clone(),
+        exposed_ports: spec.template.ports.iter().map(|port| i32::from(*port)).collect(),
+        resources: Some(resources(spec.template.resources)),
         labels: (&sandbox.status.labels).into(),
         expires_in_nanos: remaining,
         lease: lease(sandbox),
@@ -154,19 +154,21 @@ fn adoptable(create: &v1::CreateCommand) -> Result<Adoptable, String> {
     let spec = SandboxSpec {
         // What it is called is decided when it is adopted.
         name: SandboxName { namespace: Label::default_name(), name: Label::default_name() },
-        image: create.image.clone(),
-        command: create.command.clone(),
-        args: create.args.clone(),
-        envs: create.envs.clone().into(),
-        working_dir: create.working_dir.clone(),
-        ports: create.exposed_ports.iter().map(port).collect::<Result<_, _>>()?,
-        network,
-        resources: Resources {
-            cpu_millis: amount(resources.cpu_millis),
-            memory_bytes: amount(resources.memory_bytes),
-        },
-        pool: Label::default_name(),
-        agent_selector: Labels::new(),
+        template: Template {
+            image: create.image.clone(),
+            command: create.command.clone(),
+            args: create.args.clone(),
+            envs: create.envs.clone().into(),
+            working_dir: create.working_dir.clone(),
+            ports: create.exposed_ports.iter().map(port).collect::<Result<_, _>>()?,
+            network,
+            resources: Resources {
+                cpu_millis: amount(resources.cpu_millis),
+                memory_bytes: amount(resources.memory_bytes),
+            },
+            ..Template::default()
+        }
+        .into(),
         mode: Mode::Fast,
         request_id: RequestId::Uuid(Uuid::nil()),
         // It runs already; how it is ended is the agent's affair.

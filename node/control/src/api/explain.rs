@@ -2,7 +2,7 @@
 //! in the history.
 
 use sandkeeper_proto::v1::{self, EventType};
-use sandkeeper_statemachine::{Command, Explanation, Outcome, Phase, Sandbox, SandboxRef};
+use sandkeeper_statemachine::{Command, Explanation, Outcome, Phase, SandboxRef};
 use tonic::{Code, Status};
 
 use super::call::Call;
@@ -30,8 +30,11 @@ impl Api {
             Ok(_) => Err(fault("an explanation had the outcome of another command")),
             Err(unknown) if unknown.code() == Code::NotFound => {
                 // Its name is free as soon as it is to end. That may take long, and then it is what is asked about.
-                if let Some(Sandbox { id, spec, .. }) = leaving(&read.state, &wanted).cloned() {
-                    let wanted = SandboxRef::Id { namespace: spec.name.namespace.clone(), id };
+                if let Some(sandbox) = leaving(&read.state, &wanted).cloned() {
+                    let wanted = SandboxRef::Id {
+                        namespace: sandbox.spec.name.namespace.clone(),
+                        id: sandbox.id.clone(),
+                    };
                     if let Ok(Outcome::Explained(explained)) =
                         self.order(Command::ExplainSandbox(wanted), &call).await
                     {

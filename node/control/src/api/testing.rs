@@ -127,7 +127,7 @@ impl World {
         let Outcome::Sandbox { sandbox, .. } = self.ask(&request).unwrap() else {
             panic!("a sandbox is made")
         };
-        (sandbox.id, key)
+        (sandbox.id.clone(), key)
     }
 
     /// Makes a STRONG sandbox with the label app=NAME.

@@ -232,7 +232,7 @@ fn reconcile_held(
         None | Some(Actual::Creating) => None,
         Some(Actual::Running { endpoints, lease_revision }) => {
             let confirms = *lease_revision == status.lease_revision && status.lease != status.wanted_lease();
-            let known = status.phase == Phase::Running && status.endpoints == *endpoints && !confirms;
+            let known = status.phase == Phase::Running && *status.endpoints == **endpoints && !confirms;
             let (endpoints, lease_revision) = (endpoints.clone(), *lease_revision);
             let running = ReportedState::Running { endpoints, lease_revision };
             (!known).then_some(Step::Report(generation, running))

@@ -5,8 +5,8 @@ mod strangers;
 
 use sandkeeper_statemachine::{
     Actor, AgentId, AgentSpec, Capacity, Command, CreateSandbox, Draft, FailurePolicy, Incarnation, Label,
-    Lifecycle, Mode, Network, NetworkMode, Outcome, PortRange, Report, ReportedState, Request, Resources,
-    SandboxId, SandboxName, SandboxRef, SandboxSpec, State, Surroundings, Target, Timestamp,
+    Lifecycle, Mode, NetworkMode, Outcome, PortRange, Report, ReportedState, Request, SandboxId, SandboxName,
+    SandboxRef, SandboxSpec, State, Surroundings, Target, Template, Timestamp,
 };
 use uuid::Uuid;
 
@@ -59,16 +59,7 @@ impl World {
         let create = CreateSandbox {
             spec: SandboxSpec {
                 name: SandboxName { namespace: Label::default_name(), name: "web".parse().unwrap() },
-                image: String::new(),
-                command: Vec::new(),
-                args: Vec::new(),
-                envs: sandkeeper_statemachine::TextMap::new(),
-                working_dir: String::new(),
-                ports: Vec::new(),
-                network: Network::default(),
-                resources: Resources::default(),
-                pool: Label::default_name(),
-                agent_selector: sandkeeper_statemachine::TextMap::new(),
+                template: Template::default().into(),
                 mode: Mode::Fast,
                 request_id: "r".parse().unwrap(),
                 lifecycle: Lifecycle::default(),
@@ -81,7 +72,7 @@ impl World {
             wait: None,
         };
         if let Outcome::Sandbox { sandbox, .. } = world.decide(Command::CreateSandbox(Box::new(create))) {
-            world.id = sandbox.id;
+            world.id = sandbox.id.clone();
         }
         world
     }

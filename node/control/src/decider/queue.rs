@@ -173,9 +173,10 @@ fn weight_of(request: &Request) -> usize {
 
 fn size_of_create(create: &CreateSandbox) -> usize {
     let spec = &create.spec;
-    let pairs: usize = [&spec.envs, &create.labels, &spec.agent_selector].map(size_of_texts).iter().sum();
-    let args: usize = spec.command.iter().chain(&spec.args).map(String::len).sum();
-    pairs + args + spec.image.len() + spec.working_dir.len()
+    let pairs: usize =
+        [&spec.template.envs, &create.labels, &spec.template.agent_selector].map(size_of_texts).iter().sum();
+    let args: usize = spec.template.command.iter().chain(&spec.template.args).map(String::len).sum();
+    pairs + args + spec.template.image.len() + spec.template.working_dir.len()
 }
 
 fn size_of_texts(texts: &TextMap) -> usize {

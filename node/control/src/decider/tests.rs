@@ -8,8 +8,8 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use sandkeeper_statemachine::{
     Actor, AgentSpec, CallerId, Capacity, Command, CreateSandbox, Entry, Expiry, FailurePolicy, Incarnation,
-    Label, Lifecycle, Mode, Network, NetworkMode, Outcome, PortRange, Rejection, Request, Resources,
-    SandboxName, SandboxRef, SandboxSpec, State, Target, Timestamp,
+    Label, Lifecycle, Mode, NetworkMode, Outcome, PortRange, Rejection, Request, SandboxName, SandboxRef,
+    SandboxSpec, State, Target, Template, Timestamp,
 };
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
@@ -136,16 +136,7 @@ fn fleet(slots: u64) -> State {
 fn create(name: &str, request_id: &str) -> Request {
     let spec = SandboxSpec {
         name: SandboxName { namespace: Label::default_name(), name: name.parse().unwrap() },
-        image: String::new(),
-        command: vec!["true".into()],
-        args: Vec::new(),
-        envs: sandkeeper_statemachine::TextMap::new(),
-        working_dir: String::new(),
-        ports: Vec::new(),
-        network: Network::default(),
-        resources: Resources::default(),
-        pool: Label::default_name(),
-        agent_selector: sandkeeper_statemachine::TextMap::new(),
+        template: Template { command: vec!["true".into()], ..Template::default() }.into(),
         mode: Mode::Fast,
         request_id: request_id.parse().unwrap(),
         lifecycle: Lifecycle::default(),
@@ -361,7 +352,7 @@ async fn the_queue_is_bounded_by_commands_and_by_bytes() {
     let (sender, _receiver) = queue();
     let mut large = create("a", "r");
     if let Command::CreateSandbox(create) = &mut large.command {
-        create.spec.command = vec!["x".repeat(1024 * 1024)];
+        create.spec.template_mut().command = vec!["x".repeat(1024 * 1024)];
     }
     let pushed = (0..32).flat_map(|_| sender.push(large.clone(), deadline, None)).count();
     assert_eq!(pushed, 13, "fourteen and their envelopes are more than 7/8 of {MAX_QUEUED_BYTES} bytes");

@@ -27,7 +27,9 @@ fn check_drains(state: &State) {
                 && status.held.len() == 1
                 && status.failure_policy == FailurePolicy::AutoRecreate
                 && !state.is_held_back(sandbox);
-            if movable && place(state, &sandbox.spec.shape(), Preference::default(), Some(id)).is_some() {
+            if movable
+                && place(state, &sandbox.spec.template.shape(), Preference::default(), Some(id)).is_some()
+            {
                 let due = state.next_deadline().is_some_and(|due| due <= state.last_time());
                 assert!(due, "nobody moves {}", sandbox.id);
             }
@@ -60,7 +62,7 @@ fn check_allocations(state: &State) {
     for sandbox in state.sandboxes() {
         for held in &sandbox.status.held {
             let (sum, ports) = sums.entry(&held.agent).or_default();
-            *sum = sum.plus(Capacity::of(sandbox.spec.resources));
+            *sum = sum.plus(Capacity::of(sandbox.spec.template.resources));
             for port in held.connection.ports.iter().map(|published| published.host_port) {
                 assert!(ports.insert(port), "port {port} of agent {} is given twice", held.agent);
             }
@@ -82,11 +84,11 @@ fn check_allocations(state: &State) {
 /// An allocation has what its sandbox asked for.
 fn check_connection(sandbox: &Sandbox, connection: &Connection) {
     let (spec, Connection { mode, ports }) = (&sandbox.spec, connection);
-    assert!(spec.network.mode.is_none_or(|wanted| wanted == *mode));
+    assert!(spec.template.network.mode.is_none_or(|wanted| wanted == *mode));
     let of_port = |published: &PublishedPort| published.port;
-    assert!(*mode == NetworkMode::None || ports.iter().map(of_port).eq(spec.ports.iter().copied()));
+    assert!(*mode == NetworkMode::None || ports.iter().map(of_port).eq(spec.template.ports.iter().copied()));
     for PublishedPort { port, host_port } in ports {
-        let fixed = spec.network.host_ports.get(port);
+        let fixed = spec.template.network.host_ports.get(port);
         assert!(fixed.is_none_or(|fixed| fixed == host_port), "port {port} is published on {host_port}");
         assert!(*mode != NetworkMode::Host || port == host_port);
     }
@@ -146,7 +148,9 @@ impl Excused {
     pub fn check_queues(&mut self, state: &State) {
         let pending = state.sandboxes().filter(|sandbox| sandbox.status.phase == Phase::Pending);
         self.0.extend(
-            pending.filter(|sandbox| sandbox.status.refusals > 0).map(|sandbox| sandbox.spec.shape()),
+            pending
+                .filter(|sandbox| sandbox.status.refusals > 0)
+                .map(|sandbox| sandbox.spec.template.shape()),
         );
         let waiting = waiting_in_vain(state);
         for (shape, text) in &waiting {
@@ -161,7 +165,7 @@ impl Excused {
 fn waiting_in_vain(state: &State) -> BTreeMap<Shape, String> {
     let mut heads = BTreeMap::<Shape, &Sandbox>::new();
     for sandbox in state.sandboxes().filter(|sandbox| sandbox.status.phase == Phase::Pending) {
-        let head = heads.entry(sandbox.spec.shape()).or_insert(sandbox);
+        let head = heads.entry(sandbox.spec.template.shape()).or_insert(sandbox);
         if sandbox.status.queued < head.status.queued {
             *head = sandbox;
         }
@@ -199,7 +203,7 @@ pub fn check_step(before: &State, after: &State, request: &Request, outcome: &Re
     {
         let ahead = |other: &Sandbox| {
             other.status.phase == Phase::Pending
-                && other.spec.shape() == create.spec.shape()
+                && other.spec.template.shape() == create.spec.template.shape()
                 && other.id != sandbox.id
         };
         let overtook = sandbox.status.phase == Phase::Allocated && before.sandboxes().any(ahead);
@@ -218,10 +222,10 @@ fn check_fairness(before: &State, after: &State) {
         if now.is_none_or(|now| now.status.generation == sandbox.status.generation) {
             continue;
         }
-        let (shape, place) = (sandbox.spec.shape(), sandbox.status.queued);
+        let (shape, place) = (sandbox.spec.template.shape(), sandbox.status.queued);
         let passed_over = before.sandboxes().filter(waited).find(|other| {
             let still = after.sandbox(&other.id).is_some_and(|now| waited(&now));
-            still && other.spec.shape() == shape && other.status.queued < place
+            still && other.spec.template.shape() == shape && other.status.queued < place
         });
         assert!(passed_over.is_none(), "{:?} was passed over", passed_over.map(|other| &other.id));
     }

@@ -332,16 +332,16 @@ impl Step {
         create.expiry = ttl.map(|seconds| Expiry::After(i64::from(seconds) * SECOND));
         match shape {
             0 | 1 => {}
-            2 => create.spec.resources.cpu_millis = 3_000,
-            3 => create.spec.ports = vec![80],
+            2 => create.spec.template_mut().resources.cpu_millis = 3_000,
+            3 => create.spec.template_mut().ports = vec![80],
             // One of its ports is any of the agent's few.
             6 => {
-                create.spec.network.mode = Some(NetworkMode::Bridge);
-                create.spec.ports = vec![80, 81];
-                create.spec.network.host_ports.insert(81, 20_001);
+                create.spec.template_mut().network.mode = Some(NetworkMode::Bridge);
+                create.spec.template_mut().ports = vec![80, 81];
+                create.spec.template_mut().network.host_ports.insert(81, 20_001);
             }
-            4 => create.spec.pool = label("other"),
-            _ => create.spec.agent_selector.insert("small".into(), "true".into()),
+            4 => create.spec.template_mut().pool = label("other"),
+            _ => create.spec.template_mut().agent_selector.insert("small".into(), "true".into()),
         }
         Command::CreateSandbox(Box::new(create))
     }

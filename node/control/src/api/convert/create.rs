@@ -6,7 +6,7 @@ use sandkeeper_proto::v1::create_sandbox_request::Expiry as WireExpiry;
 use sandkeeper_statemachine::limits::{MAX_DURATION_NANOS, check_create};
 use sandkeeper_statemachine::{
     Actor, Command, CreateSandbox, Expiry, FailurePolicy, Mode, Rejection, Request, RequestId, Resources,
-    SandboxName, SandboxSpec, Timestamp,
+    SandboxName, SandboxSpec, Template, Timestamp,
 };
 
 use super::lifecycle::{lifecycle, nanos_of};
@@ -52,16 +52,19 @@ pub(super) fn what(
             namespace: fields.label_or_default("namespace", &wire.namespace),
             name: fields.label("name", &wire.name),
         },
-        image: wire.image,
-        command: wire.command,
-        args: wire.args,
-        envs: wire.envs.into(),
-        working_dir: wire.working_dir,
-        ports: ports(fields, &wire.exposed_ports),
-        network: network::wanted(fields, wire.network, &wire.host_ports),
-        resources: wanted_resources(fields, wire.resources),
-        pool: fields.label_or_default("pool_ref", &wire.pool_ref),
-        agent_selector: wire.agent_selector.into(),
+        template: Template {
+            image: wire.image,
+            command: wire.command,
+            args: wire.args,
+            envs: wire.envs.into(),
+            working_dir: wire.working_dir,
+            ports: ports(fields, &wire.exposed_ports),
+            network: network::wanted(fields, wire.network, &wire.host_ports),
+            resources: wanted_resources(fields, wire.resources),
+            pool: fields.label_or_default("pool_ref", &wire.pool_ref),
+            agent_selector: wire.agent_selector.into(),
+        }
+        .into(),
         mode: mode(fields, wire.mode),
         request_id,
         lifecycle,

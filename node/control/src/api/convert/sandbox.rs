@@ -187,7 +187,7 @@ pub(crate) fn sandbox(sandbox: &Sandbox, agents: &State) -> v1::Sandbox {
 fn endpoints(sandbox: &Sandbox, agents: &State) -> Vec<String> {
     let status = &sandbox.status;
     if !status.endpoints.is_empty() {
-        return status.endpoints.clone();
+        return status.endpoints.to_vec();
     }
     let allocation = sandbox.allocation(status.generation).filter(|_| status.phase == Phase::Allocated);
     let Some(held) = allocation else { return Vec::new() };
@@ -205,7 +205,7 @@ fn endpoint(host: &str, port: u16) -> String {
 pub(crate) fn lacks_agent(sandbox: &Sandbox, agents: &State) -> bool {
     let waits = sandbox.status.phase == Phase::Allocated && sandbox.status.endpoints.is_empty();
     let unknown = sandbox.holder().is_some_and(|agent| agents.agent(agent).is_none());
-    waits && unknown && !sandbox.spec.ports.is_empty()
+    waits && unknown && !sandbox.spec.template.ports.is_empty()
 }
 
 /// A sandbox that is not in the state any more, as it was last seen.
@@ -274,21 +274,21 @@ pub(super) fn updated(update: &SandboxUpdate) -> (Vec<String>, v1::Sandbox) {
 }
 
 fn of_spec(id: &SandboxId, spec: &SandboxSpec, created: Timestamp) -> v1::Sandbox {
-    let ((network, host_ports), lifecycle) = (network::asked(&spec.network), &spec.lifecycle);
+    let ((network, host_ports), lifecycle) = (network::asked(&spec.template.network), &spec.lifecycle);
     v1::Sandbox {
         sandbox_id: id.to_string(),
         namespace: spec.name.namespace.to_string(),
         name: spec.name.name.to_string(),
         create_timestamp: created.0,
-        image: spec.image.clone(),
-        command: spec.command.clone(),
-        args: spec.args.clone(),
-        envs: (&spec.envs).into(),
-        working_dir: spec.working_dir.clone(),
-        exposed_ports: spec.ports.iter().map(|port| i32::from(*port)).collect(),
-        resources: Some(resources(spec.resources)),
-        pool_ref: spec.pool.to_string(),
-        agent_selector: (&spec.agent_selector).into(),
+        image: spec.template.image.clone(),
+        command: spec.template.command.clone(),
+        args: spec.template.args.clone(),
+        envs: (&spec.template.envs).into(),
+        working_dir: spec.template.working_dir.clone(),
+        exposed_ports: spec.template.ports.iter().map(|port| i32::from(*port)).collect(),
+        resources: Some(resources(spec.template.resources)),
+        pool_ref: spec.template.pool.to_string(),
+        agent_selector: (&spec.template.agent_selector).into(),
         mode: wire_mode(spec.mode).into(),
         request_id: spec.request_id.to_string(),
         network,

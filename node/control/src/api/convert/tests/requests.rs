@@ -101,8 +101,11 @@ fn what_a_create_may_ask_for_is_taken_over() {
     };
     let request = create(wire.clone(), actor(), &RETENTION).unwrap();
     let Command::CreateSandbox(asked) = request.command else { panic!("a create") };
-    assert_eq!(asked.spec.ports, [65535, 1]);
-    assert_eq!((asked.spec.resources.cpu_millis, asked.spec.resources.memory_bytes), (1, 1 << 46));
+    assert_eq!(asked.spec.template.ports, [65535, 1]);
+    assert_eq!(
+        (asked.spec.template.resources.cpu_millis, asked.spec.template.resources.memory_bytes),
+        (1, 1 << 46)
+    );
     assert_eq!(asked.expiry, Some(Expiry::After(1_500_000_000)));
     assert_eq!(asked.wait, Some(DEFAULT_CAPACITY_TIMEOUT_NANOS));
     let at = v1::CreateSandboxRequest { expiry: Some(WireExpiry::ExpireTime(9)), ..wire };
