@@ -13,12 +13,14 @@ use std::time::Duration;
 use super::databases::Removed;
 use super::stats::Counters;
 
-/// So much of a file is given back at a time, and then appends have the disk to themselves: an fdatasync beside the deletion of a
-/// whole database took 30 to 120 ms, beside this 5 to 10. (RocksDB's `SstFileManager` does the same.) With pause and size such as these
-/// fewer than one in a hundred notices, and their p99 stays what it was; with smaller pieces, as fast, it was three to six times that.
-/// 250 MB/s.
+/// So much of a file is given back at a time: an fdatasync beside the deletion of a large one took 30 to 120 ms, beside this 5 to 10.
+/// With smaller pieces more appends meet one.
 const PIECE_BYTES: u64 = 16 << 20;
-const PAUSE: Duration = Duration::from_millis(60);
+/// After each piece, and each database, appends have the disk to themselves for as long as this rate says, so that fewer than one in a
+/// hundred notices. (RocksDB's `SstFileManager` does the same.)
+const BYTES_A_SECOND: f64 = 100e6;
+/// While more databases than these wait there are no pauses: their space may be needed. So it is back within two seconds or so.
+const BACKLOG: usize = 16;
 
 /// Starts the thread. It ends when the sender is dropped, after it has deleted what waited: no more than there are databases on the
 /// disk, and the writer never waits for it.
@@ -42,10 +44,8 @@ impl Reaper {
             let dir = removed.dir;
             // A reader that still has the database keeps its files alive, deleted or not.
             let is_read = removed.database.is_some_and(|database| Arc::into_inner(database).is_none());
-            if !is_read {
-                // What can't be shortened may still be deleted.
-                let _ = self.shorten(&dir);
-            }
+            // What can't be shortened may still be deleted.
+            let left = if is_read { 0 } else { self.shorten(&dir).unwrap_or(0) };
             match fs::remove_dir_all(&dir) {
                 Ok(()) => self.counters.removed(),
                 // It is not part of the log any more, so nothing is wrong but the space; the next start tries again.
@@ -53,11 +53,13 @@ impl Reaper {
                     tracing::error!(path = %dir.display(), %error, "cannot delete a purged log database");
                 }
             }
+            self.pause_after(left);
         }
     }
 
-    /// Gives back the space of the files in a folder, piece by piece.
-    fn shorten(&mut self, dir: &Path) -> io::Result<()> {
+    /// Gives back the space of the files in a folder, piece by piece. Returns how many bytes their last pieces have.
+    fn shorten(&mut self, dir: &Path) -> io::Result<u64> {
+        let mut left = 0;
         for item in fs::read_dir(dir)? {
             let path = item?.path();
             let found = fs::metadata(&path)?;
@@ -69,10 +71,17 @@ impl Reaper {
             while length > PIECE_BYTES && !self.is_closing() {
                 length -= PIECE_BYTES;
                 file.set_len(length)?;
-                thread::sleep(PAUSE);
+                self.pause_after(PIECE_BYTES);
             }
+            left += length;
         }
-        Ok(())
+        Ok(left)
+    }
+
+    fn pause_after(&mut self, bytes: u64) {
+        if !self.is_closing() && self.waiting.len() <= BACKLOG {
+            thread::sleep(Duration::from_secs_f64(bytes as f64 / BYTES_A_SECOND));
+        }
     }
 
     /// Whether the store is being closed, which waits for this thread: then nobody appends any more.
@@ -83,5 +92,46 @@ impl Reaper {
                 Err(error) => return error == TryRecvError::Disconnected,
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Instant;
+
+    use super::*;
+
+    #[test]
+    fn a_backlog_is_deleted_without_pauses() {
+        let ((sender, removals), (done, ended)) = (channel(), channel());
+        for _ in 0..=BACKLOG {
+            assert!(sender.send(Removed { dir: "removed".into(), database: None }).is_ok());
+        }
+        thread::spawn(move || {
+            Reaper { removals, waiting: VecDeque::new(), counters: Arc::default() }.pause_after(u64::MAX);
+            done.send(())
+        });
+        ended.recv_timeout(Duration::from_secs(60)).unwrap();
+    }
+
+    #[test]
+    fn databases_that_are_less_than_a_piece_do_not_go_all_at_once() {
+        let (root, bytes) = (tempfile::tempdir().unwrap(), PIECE_BYTES / 2);
+        let dirs = ["a", "b", "c"].map(|name| root.path().join(name));
+        for dir in &dirs {
+            fs::create_dir(dir).unwrap();
+            File::create(dir.join("db")).unwrap().set_len(bytes).unwrap();
+        }
+        let ((reaper, thread), began) = (start(Arc::default()).unwrap(), Instant::now());
+        for dir in dirs.clone() {
+            assert!(reaper.send(Removed { dir, database: None }).is_ok());
+        }
+        while dirs.iter().any(|dir| dir.exists()) {
+            assert!(began.elapsed() < Duration::from_secs(60), "they stay");
+            thread::yield_now();
+        }
+        assert!(began.elapsed().as_secs_f64() >= 2.0 * bytes as f64 / BYTES_A_SECOND);
+        drop(reaper);
+        thread.join().unwrap();
     }
 }
