@@ -12,6 +12,8 @@ const MISSED: u32 = 3;
 const LONGEST: Duration = Duration::from_secs(3);
 /// As often as agents send them by themselves.
 pub(super) const SHORTEST: Duration = Duration::from_secs(1);
+/// So long after its time a heartbeat is still waited for.
+const LATE: Duration = Duration::from_millis(100);
 
 /// How often each of so many agents is to be heard of.
 pub(super) fn pace(agents: usize, lost_after: Duration) -> Duration {
@@ -25,9 +27,31 @@ pub(super) fn is_news(told: Duration, pace: Duration) -> bool {
     pace > told || pace * 2 <= told
 }
 
+/// After so long a silence a session is ended: before its agent is lost.
+pub(super) fn patience(lost_after: Duration) -> Duration {
+    lost_after / 5 * 4
+}
+
+/// When a session that has been `silent` for so long is looked at again, unless a heartbeat comes before.
+pub(super) fn next_look(pace: Duration, silent: Duration, lost_after: Duration) -> Duration {
+    let late = pace + LATE;
+    if silent < pace { late } else { late.min(patience(lost_after).saturating_sub(silent)) }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_silent_session_is_looked_at_when_patience_ends() {
+        for (pace, lost_after) in [(1, 2), (1, 3), (2, 6), (1, 10), (3, 10)] {
+            let [pace, lost_after, mut silent] = [pace, lost_after, 0].map(Duration::from_secs);
+            while silent < patience(lost_after) {
+                silent += next_look(pace, silent, lost_after);
+            }
+            assert_eq!(silent, patience(lost_after));
+        }
+    }
 
     #[test]
     fn the_more_agents_there_are_the_less_often_each_is_heard_of() {

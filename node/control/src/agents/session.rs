@@ -22,9 +22,6 @@ const RETRY_AFTER_MILLIS: u32 = 500;
 /// When an agent may come back that waits for an operator: soon enough for him, and no flood in the logs.
 const NOT_YET_MILLIS: u32 = 5_000;
 
-/// So long after its time a heartbeat is still waited for.
-const LATE: Duration = Duration::from_millis(100);
-
 /// Runs a session until its agent goes, a newer one takes its place, or the node stops.
 pub(super) async fn run(session: Arc<Session>, mut inbound: Streaming<v1::AgentMessage>, gate: AgentGate) {
     let mut leads = gate.leads.clone();
@@ -93,7 +90,7 @@ pub(super) async fn run(session: Arc<Session>, mut inbound: Streaming<v1::AgentM
             }
             _ = ticks.tick() => {
                 // Before it is lost: the agent has gone, whatever TCP believes.
-                if session.last_heard().elapsed() > gate.lost_after.mul_f32(0.8) {
+                if session.last_heard().elapsed() >= pace::patience(gate.lost_after) {
                     // It is welcome at once: its silence may have been this machine's.
                     break Some(farewell("nothing was heard of the agent", 0, false));
                 }
@@ -109,7 +106,7 @@ pub(super) async fn run(session: Arc<Session>, mut inbound: Streaming<v1::AgentM
                 told_pace = pace;
                 tell_members(&session, members.borrow().clone(), told_pace);
             }
-            ticks.reset_after(told_pace + LATE);
+            ticks.reset_after(pace::next_look(told_pace, session.last_heard().elapsed(), gate.lost_after));
         }
     };
     info!(agent = %session.spec.agent_id, connection = %session.connection_id, "the session ends");

@@ -77,7 +77,7 @@ pub(crate) struct Worker {
     wants_room: BTreeSet<SandboxId>,
     /// Looked at again when reports have been decided.
     wants_report: BTreeSet<SandboxId>,
-    /// Looked at again with the next second: the decider did not take their report, it is not agreed
+    /// Looked at again with the next heartbeat: the decider did not take their report, it is not agreed
     /// what time it is, or no heartbeat was acknowledged yet.
     undecided: BTreeSet<SandboxId>,
     registering: bool,
@@ -159,8 +159,8 @@ impl Worker {
         self.sequence
     }
 
-    /// Sees to it that the state knows this incarnation, and that this term has an inventory. Called every second,
-    /// and when the agent's record may have changed.
+    /// Sees to it that the state knows this incarnation, and that this term has an inventory. Called with each heartbeat,
+    /// or when one is late, and when the agent's record may have changed.
     pub(crate) fn look_after(&mut self, replica: &Replica) {
         let may_be_late = self.sent_at.len() + self.orphans.len() + self.undecided.len();
         self.with_state(replica, may_be_late, Self::look_after_in);
