@@ -1,6 +1,6 @@
 //! Writes, and watchers that are told of each of them.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use futures::{Stream, StreamExt};
@@ -14,6 +14,9 @@ use crate::load::{Found, Load};
 pub const WRITERS: u16 = 16;
 /// A watcher that is told nothing for this long after the last write will not be.
 const PATIENCE: Duration = Duration::from_secs(10);
+/// Watchers note what they are told in so many histograms. With one for each of a thousand, to grow them would be the slowest part of a
+/// round; with one for all they would wait for each other.
+const HISTOGRAMS: usize = 8;
 
 /// Lets `load` call `write`, and counts how often the watchers are told. `write` is given a stamp (the time), with which the name of
 /// what it writes has to end, after a `-`; each watcher yields these names. The latency is from when a write was to begin until a watcher is told.
@@ -29,8 +32,9 @@ where
     let start = Instant::now();
     let (written, total) = watch::channel(None);
     let mut tasks = JoinSet::new();
-    for watcher in watchers {
-        tasks.spawn(follow(watcher, start, total.clone()));
+    let notes: [Arc<Mutex<Found>>; HISTOGRAMS] = Default::default();
+    for (watcher, notes) in watchers.into_iter().zip(notes.iter().cycle()) {
+        tasks.spawn(follow(watcher, start, total.clone(), Arc::clone(notes)));
     }
     let write = Arc::new(write);
     let writes = load.run(move |caller, due| {
@@ -39,22 +43,29 @@ where
     });
     let writes = writes.await?;
     written.send_replace(Some(writes.done));
-    let mut found = Found::gather(tasks).await?;
-    found.errors.extend(writes.errors);
-    found.took = start.elapsed();
+    while tasks.join_next().await.transpose()?.is_some() {}
+    let mut found = Found { took: start.elapsed(), errors: writes.errors, ..Found::default() };
+    for notes in notes {
+        found.take_in(&notes.lock().unwrap_or_else(PoisonError::into_inner));
+    }
     Ok(found)
 }
 
 /// One watcher, until it has been told of as many writes as there were.
-async fn follow<S>(mut watcher: S, start: Instant, mut total: watch::Receiver<Option<u64>>) -> Found
-where
+async fn follow<S>(
+    mut watcher: S,
+    start: Instant,
+    mut total: watch::Receiver<Option<u64>>,
+    notes: Arc<Mutex<Found>>,
+) where
     S: Stream<Item = Result<String, String>> + Unpin,
 {
-    let mut found = Found::default();
+    let note = |began, result| notes.lock().unwrap_or_else(PoisonError::into_inner).note(began, result);
+    let mut told = 0;
     loop {
         let known = *total.borrow_and_update();
-        if known.is_some_and(|total| found.done >= total) {
-            return found;
+        if known.is_some_and(|total| told >= total) {
+            return;
         }
         let next = async {
             tokio::select! {
@@ -73,13 +84,14 @@ where
             Some(Some(Ok(name))) => {
                 let micros = name.rsplit('-').next().and_then(|stamp| stamp.parse().ok());
                 let began = micros.map(|micros| start + Duration::from_micros(micros));
-                found.note(began.unwrap_or(start), began.map(|_| 1).ok_or_else(|| "UNKNOWN_NAME".to_owned()));
+                told += u64::from(began.is_some());
+                note(began.unwrap_or(start), began.map(|_| 1).ok_or_else(|| "UNKNOWN_NAME".to_owned()));
             }
             Some(Some(Err(error))) => {
-                found.note(start, Err(error));
-                return found;
+                note(start, Err(error));
+                return;
             }
-            Some(None) => return found,
+            Some(None) => return,
         }
     }
 }

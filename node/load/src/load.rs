@@ -84,7 +84,7 @@ impl Found {
         Ok(all)
     }
 
-    fn take_in(&mut self, other: &Self) {
+    pub(crate) fn take_in(&mut self, other: &Self) {
         self.done += other.done;
         self.latency += &other.latency;
         for (code, count) in &other.errors {
