@@ -4,6 +4,7 @@
 use cluster_tests::{AgentOptions, Cluster, ClusterOptions, LONG, eventually, shell};
 use futures::future::join_all;
 use sandkeeper_client::v1;
+use serde_json::json;
 use test_containerd::{Archive, BUSYBOX, Containerd, Registry};
 
 /// An agent whose images are those of that containerd.
@@ -23,6 +24,22 @@ async fn cluster(fleet: Vec<AgentOptions>) -> Cluster {
 
 fn container(name: &str, image: &str) -> v1::CreateSandboxRequest {
     v1::CreateSandboxRequest { image: image.to_owned(), ..shell(name, "exec sleep 600") }
+}
+
+#[test]
+fn programs_are_told_which_images_came_and_went_also_before_a_failure() {
+    let Some(containerd) = Containerd::start() else { return };
+    let archive = Archive::busybox().write(&containerd.folder().join("busybox.tar"));
+    let image = |words: &[&str]| {
+        let mut command = std::process::Command::new(cluster_tests::binary());
+        command.args(["agent", "image"]).args(words).args(["-o", "json", "--containerd-address"]);
+        let output = command.arg(containerd.address()).output().unwrap();
+        (output.status.success(), serde_json::from_slice::<serde_json::Value>(&output.stdout).unwrap())
+    };
+    let imported = image(&["import", archive.to_str().unwrap()]);
+    let digest = &image(&["list"]).1["images"][0]["digest"];
+    assert_eq!(imported, (true, json!({ "images": [{ "name": BUSYBOX, "digest": digest }] })));
+    assert_eq!(image(&["remove", BUSYBOX, "unknown"]), (false, json!({ "images": [{ "name": BUSYBOX }] })));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,7 +1,6 @@
 //! `sandkeeper agent image`: the images that this machine's containerd has for sandboxes.
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 use anyhow::{Error, anyhow};
 use clap::{Args, Subcommand};
@@ -131,8 +130,37 @@ struct Shown {
 }
 
 #[derive(Serialize)]
-struct ShownList {
-    images: Vec<Shown>,
+struct ShownList<T> {
+    images: Vec<T>,
+}
+
+/// An image that was pulled, imported or removed.
+#[derive(Serialize)]
+struct Changed {
+    name: String,
+    /// None: it was removed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    digest: Option<String>,
+}
+
+/// What was done: people are told at once, programs at the end.
+struct Changes {
+    output: Output,
+    images: Vec<Changed>,
+}
+
+impl Changes {
+    fn tell(&mut self, name: String, digest: Option<String>) -> Result<(), CliError> {
+        if self.output.is_table() {
+            return output::text(&format!("{name} {}", digest.as_deref().unwrap_or("removed")));
+        }
+        self.images.push(Changed { name, digest });
+        Ok(())
+    }
+
+    fn brought(&mut self, image: &Image) -> Result<(), CliError> {
+        self.tell(image.name.to_string(), Some(image.digest.clone()))
+    }
 }
 
 /// Does what is asked with the images.
@@ -140,18 +168,21 @@ pub async fn run(args: ImageArgs, globals: &Globals) -> Result<(), CliError> {
     let ImageArgs { command, containerd } = args;
     let output = Output::new(globals.output);
     let open = |registries| open(&containerd, registries);
+    let mut changes = Changes { output, images: Vec::new() };
     let done = match command {
         ImageCommand::List => list(&open(None)?, output).await,
         ImageCommand::Pull { images, registries } => {
-            let opened = open(Some(registries))?;
-            for image in images {
-                pull(&opened, &image).await?;
-            }
-            Ok(())
+            pull(&open(Some(registries))?, &images, &mut changes).await
         }
-        ImageCommand::Import { file, name } => import(&open(None)?, &file, name.as_deref()).await,
-        ImageCommand::Remove { images } => remove(&open(None)?, &images).await,
+        ImageCommand::Import { file, name } => {
+            import(&open(None)?, &file, name.as_deref(), &mut changes).await
+        }
+        ImageCommand::Remove { images } => remove(&open(None)?, &images, &mut changes).await,
     };
+    // Also what was done before a failure.
+    if !changes.images.is_empty() {
+        output.value(&ShownList { images: changes.images })?;
+    }
     done.map_err(|error| explained(error, &containerd.containerd_address))
 }
 
@@ -201,18 +232,26 @@ async fn list(images: &Images, output: Output) -> Result<(), CliError> {
     output::text(&output::table(&["IMAGE", "DIGEST", "SIZE", "UPDATED"], rows))
 }
 
-async fn pull(images: &Images, name: &str) -> Result<(), CliError> {
-    let progress = Progress::default();
-    let pulled = with_steps(step(name, "pulling", &progress), images.pull(name, &progress)).await;
-    say(&pulled.map_err(failed)?)
+async fn pull(images: &Images, names: &[String], changes: &mut Changes) -> Result<(), CliError> {
+    for name in names {
+        let progress = Progress::default();
+        let pulled = with_steps(step(name, "pulling", &progress), images.pull(name, &progress)).await;
+        changes.brought(&*pulled.map_err(failed)?)?;
+    }
+    Ok(())
 }
 
-async fn import(images: &Images, file: &Path, name: Option<&str>) -> Result<(), CliError> {
+async fn import(
+    images: &Images,
+    file: &Path,
+    name: Option<&str>,
+    changes: &mut Changes,
+) -> Result<(), CliError> {
     let progress = Progress::default();
     let what = file.display().to_string();
     let step = step(&what, "reading", &progress);
     let imported = with_steps(step, images.import(file, name, &progress)).await.map_err(failed)?;
-    imported.iter().try_for_each(say)
+    imported.iter().try_for_each(|image| changes.brought(image))
 }
 
 /// What is under way, and how much of it is done.
@@ -226,15 +265,11 @@ fn step(what: &str, fetching: &str, progress: &Progress) -> impl Fn() -> (String
     }
 }
 
-fn say(image: &Arc<Image>) -> Result<(), CliError> {
-    output::text(&format!("{} {}", image.name, image.digest))
-}
-
-async fn remove(images: &Images, names: &[String]) -> Result<(), CliError> {
+async fn remove(images: &Images, names: &[String], changes: &mut Changes) -> Result<(), CliError> {
     let mut missing = Vec::new();
     for name in names {
         match images.remove(name).await.map_err(failed)? {
-            Some(name) => output::text(&format!("{name} removed"))?,
+            Some(name) => changes.tell(name.to_string(), None)?,
             None => missing.push(name.as_str()),
         }
     }

@@ -121,7 +121,7 @@ async fn measure(
         }
     }
     if !killed.is_empty() {
-        note(&format!("Leaders that were killed, and came back: {}", killed.join(", ")));
+        note(format!("Leaders that were killed, and came back: {}", killed.join(", ")));
     }
     let summaries: Vec<_> = rows.iter().map(Row::summary).collect();
     show(&summaries, context.output)
