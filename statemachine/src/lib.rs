@@ -54,9 +54,9 @@ pub use snapshot::{MAX_CHUNK_BYTES, SnapshotError, SnapshotPiece};
 pub use spec::{Actor, AgentSpec, Capacity, FailurePolicy, Labels, Mode, Resources, SandboxSpec, Shape};
 pub use state::digest::{DIGEST_FORM, RecordSum, chain};
 pub use state::{
-    Agent, AgentStatus, Aside, BatchSandbox, Cluster, Drain, FleetCapacity, Hashed, Held, Impossible, Phase,
-    RememberedBatch, RequestKey, RequestRecord, RequestResult, Restored, Sandbox, SandboxRecord, State,
-    Status, StreamAnswer, StreamClient, StreamKey, TOGETHER_NANOS,
+    Agent, AgentStatus, BatchSandbox, Cluster, Drain, FleetCapacity, Hashed, Held, Impossible, NameIndex,
+    Phase, RememberedBatch, RequestKey, RequestRecord, RequestResult, Restored, Sandbox, SandboxRecord,
+    State, Status, StreamAnswer, StreamClient, StreamKey, TOGETHER_NANOS,
 };
 pub use template::Template;
 pub use text_map::TextMap;

@@ -13,11 +13,8 @@ use crate::snapshot::unburdened;
 #[error("{0}")]
 pub struct Impossible(pub(super) String);
 
-/// See [`State::aside`].
-pub struct Aside {
-    sum: RecordSum,
-    names: Result<OrdMap<NameKey, SandboxId>, Impossible>,
-}
+/// See [`State::name_index`].
+pub struct NameIndex(Result<OrdMap<NameKey, SandboxId>, Impossible>);
 
 impl State {
     /// The same state without its digest, and without what follows from the records of agents and sandboxes: indexes, and what
@@ -37,28 +34,31 @@ impl State {
     /// # Errors
     /// If the records are impossible.
     pub fn whole(self) -> Result<Self, Impossible> {
-        self.whole_with(|records| move || records.aside())
+        self.whole_with(|records| move || (records.record_sum(), records.name_index()))
     }
 
-    /// The same. `begin` gets the records, and begins to find what is [aside](Self::aside), perhaps on another thread; what it
-    /// returns is asked for that when the rest is there.
+    /// The same. `begin` gets the records, and begins to find their [sum](Self::record_sum) and [names](Self::name_index), perhaps
+    /// on other threads; what it returns is asked for these when the rest is there.
     ///
     /// # Errors
     /// If the records are impossible.
-    pub fn whole_with<S: FnOnce() -> Aside>(self, begin: impl FnOnce(Self) -> S) -> Result<Self, Impossible> {
+    pub fn whole_with<S: FnOnce() -> (RecordSum, NameIndex)>(
+        self,
+        begin: impl FnOnce(Self) -> S,
+    ) -> Result<Self, Impossible> {
         if !self.is_bare {
             return Ok(self);
         }
         let aside = begin(self.clone());
         let mut state = self.stripped();
         state.index_rest()?;
-        let Aside { sum, names } = aside();
+        let (sum, NameIndex(names)) = aside();
         Ok(Self { sum: KeptSum::of(sum), names: names?, ..state })
     }
 
-    /// About half of what a bare state lacks.
-    pub fn aside(&self) -> Aside {
-        Aside { sum: self.record_sum(), names: self.index_names() }
+    /// The index of names, made anew: about a third of what a bare state lacks.
+    pub fn name_index(&self) -> NameIndex {
+        NameIndex(self.index_names())
     }
 
     /// The records, and what is kept beside those of requests and streams.

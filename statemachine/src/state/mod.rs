@@ -3,7 +3,7 @@
 //! Determinism contract: the state is a function of the entries applied, in order, and of nothing else. No clock,
 //! no randomness, no order of a hash table, no address. Two replicas at one revision are equal, record by record.
 //!
-//! Records (sandboxes, agents, requests, streams) are the truth. Everything else here is an index that follows from
+//! Records (sandboxes, agents, requests, streams) are the truth. Everything else here but the interner is an index that follows from
 //! them; each `put_*` keeps its indexes, so that none can be forgotten. Cloning is O(1): all maps are persistent (`imbl`).
 
 mod agent;
@@ -27,7 +27,7 @@ use std::sync::Arc;
 
 pub use agent::{Agent, AgentStatus};
 pub(crate) use bare::packed;
-pub use bare::{Aside, Impossible};
+pub use bare::{Impossible, NameIndex};
 pub use cluster::{Cluster, Restored};
 pub use drain::Drain;
 pub(crate) use drain::Leave;

@@ -58,7 +58,7 @@ pub fn every_kind() -> Entry {
     spec.request_id = RequestId::Uuid(Uuid::from_u128(0x67e5_5044_10b1_426f_9247_bb68_0e5f_e0c8));
     let labels = Labels::from([("tier".to_string(), "front".to_string())]);
     let created = SandboxCreated {
-        spec: spec.clone().into(),
+        spec: spec.clone(),
         labels: labels.clone(),
         expire_time: Some(Timestamp(1_700_000_000_000_000_000)),
         failure_policy: FailurePolicy::AutoRecreate,
@@ -67,9 +67,9 @@ pub fn every_kind() -> Entry {
     };
     let mut probed = create("prod/probed");
     probed.spec.lifecycle.readiness = Some(Box::new(probe(Check::Command(vec!["true".into()]))));
-    let with_command = SandboxCreated { spec: probed.spec.clone().into(), ..created.clone() };
+    let with_command = SandboxCreated { spec: probed.spec.clone(), ..created.clone() };
     probed.spec.lifecycle.readiness = Some(Box::new(probe(Check::Tcp(5_432))));
-    let with_tcp = SandboxCreated { spec: probed.spec.into(), ..created.clone() };
+    let with_tcp = SandboxCreated { spec: probed.spec, ..created.clone() };
     let published = PublishedPort { port: 80, host_port: 8_080 };
     let bridged = Connection { mode: NetworkMode::Bridge, ports: [published].into() };
     let alone = Connection { mode: NetworkMode::None, ports: Box::default() };

@@ -150,7 +150,7 @@ pub(crate) fn load_bare(file: &SnapshotFile) -> io::Result<(SnapshotHeader, Stat
         // They come in their order: the one that is missing is the end.
         let pieces = (0..).map_while(move |index| pieces[index % decoders].recv().ok());
         let state = State::from_snapshot_pieces(pieces);
-        (state, reading.join().unwrap_or_else(|panic| resume_unwind(panic)))
+        (state, joined(reading))
     });
     let state = state.map_err(|error| bad(file, describe(&error)))?;
     read?;
@@ -169,17 +169,23 @@ fn read_pieces(file: &SnapshotFile, decoders: &[SyncSender<EncodedPiece>]) -> io
     if body.read(&mut [0])? == 0 { Ok(()) } else { Err(bad(file, "something follows the state")) }
 }
 
-/// Makes a bare state whole, on this thread and another one.
+/// Makes a bare state whole, on this thread and two others.
 ///
 /// # Errors
 /// If its records are impossible.
 pub(crate) fn whole(state: State) -> Result<State, Impossible> {
     thread::scope(|scope| {
         state.whole_with(|records| {
-            let aside = scope.spawn(move || records.aside());
-            move || aside.join().unwrap_or_else(|panic| resume_unwind(panic))
+            let named = records.clone();
+            let (sum, names) =
+                (scope.spawn(move || records.record_sum()), scope.spawn(move || named.name_index()));
+            move || (joined(sum), joined(names))
         })
     })
+}
+
+fn joined<T>(thread: thread::ScopedJoinHandle<'_, T>) -> T {
+    thread.join().unwrap_or_else(|panic| resume_unwind(panic))
 }
 
 fn write_piece(out: &mut impl Write, piece: &[u8]) -> io::Result<()> {
