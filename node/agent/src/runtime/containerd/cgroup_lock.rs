@@ -5,6 +5,7 @@
 //! in runc's place, while containerd is still busy with what comes before: it moves itself into the group in which it is.
 
 use std::fs::OpenOptions;
+use std::io::ErrorKind::{NotFound, PermissionDenied, ReadOnlyFilesystem};
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -15,7 +16,7 @@ use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 
 use super::blocking;
-use crate::shim::cgroup::Hierarchy;
+use crate::shim::cgroup::{Controller, Hierarchy};
 
 /// Between two moves: less than a grace period, which lasts two ticks of the kernel or more (8 ms at 250 Hz).
 const PAUSE: Duration = Duration::from_millis(5);
@@ -36,17 +37,22 @@ pub(super) struct CgroupLock {
 impl CgroupLock {
     /// Blocks.
     pub(super) fn find(hierarchy: &Hierarchy) -> Self {
-        let is_it = |mount: &MountInfo| match hierarchy {
-            Hierarchy::V1(_) => mount.fs_type == "cgroup" && mount.super_options.contains_key(CONTROLLER),
-            Hierarchy::V2(_) => mount.fs_type == "cgroup2",
-            Hierarchy::Unavailable(_) => false,
+        let own = match hierarchy {
+            Hierarchy::V1(groups) => {
+                groups.iter().find(|(of, _)| *of == Controller::Pids).map(|(_, own)| own)
+            }
+            Hierarchy::V2(own) => Some(own),
+            Hierarchy::Unavailable(_) => None,
+        };
+        let is_it = |mount: &MountInfo| {
+            mount.fs_type.starts_with("cgroup") && own.is_some_and(|own| own.starts_with(&mount.mount_point))
         };
         let mounts = Process::myself().and_then(|process| process.mountinfo());
         // A later mount hides an earlier one.
         Self { mount: mounts.into_iter().flatten().rfind(is_it), turn: Semaphore::new(1) }
     }
 
-    /// Keeps the lock quick to take while a container starts. The start never waits for that.
+    /// Keeps the lock quick to take while a container starts.
     pub(super) async fn primed_for<T>(&self, start: impl Future<Output = T>) -> T {
         let mut start = std::pin::pin!(start);
         tokio::select! {
@@ -61,7 +67,11 @@ impl CgroupLock {
             let mount = mount.clone();
             if let Err(error) = blocking(move || move_in_place(&mount)).await {
                 tracing::info!(%error, "the agent can't write to its control group: containers start a few milliseconds later");
-                return self.turn.close();
+                // A lack of memory or of descriptors passes.
+                if matches!(error.kind(), NotFound | PermissionDenied | ReadOnlyFilesystem) {
+                    self.turn.close();
+                }
+                return;
             }
             sleep(PAUSE).await;
         }
@@ -71,7 +81,8 @@ impl CgroupLock {
 /// Moves this process to where it is. That is looked up each time: an operator may have put it elsewhere. Blocks.
 fn move_in_place(mount: &MountInfo) -> io::Result<()> {
     let groups = Process::myself().and_then(|process| process.cgroups()).map_err(io::Error::other)?;
-    let own = own_group(mount, &groups.0).ok_or_else(|| io::Error::other("it is not mounted here"))?;
+    let own =
+        own_group(mount, &groups.0).ok_or_else(|| io::Error::new(NotFound, "it is not mounted here"))?;
     let mut processes = OpenOptions::new().write(true).open(own.join("cgroup.procs"))?;
     processes.write_all(std::process::id().to_string().as_bytes())
 }
