@@ -84,17 +84,16 @@ pub(crate) struct Interner {
 impl Interner {
     /// Lets a new record share what it has in common with those before it.
     pub(crate) fn intern(&mut self, record: &mut SandboxRecord) {
-        // Those that differ mostly do so in their environment.
-        intern(&mut self.templates, &mut record.spec.equal_mut().template, |a, b| a.envs == b.envs && a == b);
+        intern(&mut self.templates, &mut record.spec.equal_mut().template);
         if !record.status.labels.is_empty() {
-            intern(&mut self.labels, &mut record.status.labels, Labels::eq);
+            intern(&mut self.labels, &mut record.status.labels);
         }
     }
 }
 
 /// `recent`: the one that was used last is the first.
-fn intern<T: Clone>(recent: &mut VecDeque<T>, value: &mut T, equal: impl Fn(&T, &T) -> bool) {
-    let place = recent.iter().position(|known| equal(known, value));
+fn intern<T: Clone + Eq>(recent: &mut VecDeque<T>, value: &mut T) {
+    let place = recent.iter().position(|known| known == value);
     if let Some(known) = place.and_then(|place| recent.remove(place)) {
         *value = known;
     }
@@ -119,7 +118,7 @@ mod tests {
         let mut recent = VecDeque::new();
         let mut interned = |number: usize| {
             let mut value = Arc::new(number);
-            intern(&mut recent, &mut value, Arc::eq);
+            intern(&mut recent, &mut value);
             assert_eq!(*value, number);
             value
         };

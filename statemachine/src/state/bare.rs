@@ -13,8 +13,8 @@ use crate::snapshot::unburdened;
 #[error("{0}")]
 pub struct Impossible(pub(super) String);
 
-/// See [`State::name_index`].
-pub struct NameIndex(Result<OrdMap<NameKey, SandboxId>, Impossible>);
+/// Live sandboxes by their names: see [`State::index_names`].
+pub struct NameIndex(pub(super) OrdMap<NameKey, SandboxId>);
 
 impl State {
     /// The same state without its digest, and without what follows from the records of agents and sandboxes: indexes, and what
@@ -34,15 +34,15 @@ impl State {
     /// # Errors
     /// If the records are impossible.
     pub fn whole(self) -> Result<Self, Impossible> {
-        self.whole_with(|records| move || (records.record_sum(), records.name_index()))
+        self.whole_with(|records| move || (records.record_sum(), records.index_names()))
     }
 
-    /// The same. `begin` gets the records, and begins to find their [sum](Self::record_sum) and [names](Self::name_index), perhaps
+    /// The same. `begin` gets the records, and begins to find their [sum](Self::record_sum) and [names](Self::index_names), perhaps
     /// on other threads; what it returns is asked for these when the rest is there.
     ///
     /// # Errors
     /// If the records are impossible.
-    pub fn whole_with<S: FnOnce() -> (RecordSum, NameIndex)>(
+    pub fn whole_with<S: FnOnce() -> (RecordSum, Result<NameIndex, Impossible>)>(
         self,
         begin: impl FnOnce(Self) -> S,
     ) -> Result<Self, Impossible> {
@@ -52,13 +52,8 @@ impl State {
         let aside = begin(self.clone());
         let mut state = self.stripped();
         state.index_rest()?;
-        let (sum, NameIndex(names)) = aside();
-        Ok(Self { sum: KeptSum::of(sum), names: names?, ..state })
-    }
-
-    /// The index of names, made anew: about a third of what a bare state lacks.
-    pub fn name_index(&self) -> NameIndex {
-        NameIndex(self.index_names())
+        let (sum, names) = aside();
+        Ok(Self { sum: KeptSum::of(sum), names: names?.0, ..state })
     }
 
     /// The records, and what is kept beside those of requests and streams.

@@ -4,14 +4,14 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use imbl::{OrdMap, OrdSet};
+use imbl::OrdSet;
 use planted_bugs::{Bug, planted};
 use smallvec::SmallVec;
 
-use crate::ids::{AgentId, Generation, NameKey, Revision, SandboxId, Timestamp};
+use crate::ids::{AgentId, Generation, Revision, SandboxId, Timestamp};
 use crate::spec::{Capacity, SandboxSpec};
 
-use super::bare::{Impossible, packed};
+use super::bare::{Impossible, NameIndex, packed};
 use super::{Agent, Held, Phase, RequestKey, RequestRecord, Sandbox, State};
 
 /// What the indexes hold of a sandbox. The default: of none.
@@ -141,7 +141,7 @@ impl State {
     ///
     /// # Errors
     /// If a name is taken twice.
-    pub(super) fn index_names(&self) -> Result<OrdMap<NameKey, SandboxId>, Impossible> {
+    pub fn index_names(&self) -> Result<NameIndex, Impossible> {
         let named = self.sandboxes.values().filter(|sandbox| has_name(sandbox.status.phase));
         let mut names: Vec<_> = named.map(|sandbox| (sandbox.spec.name.key(), sandbox.id.clone())).collect();
         // Sorted, so that what is next to one another is made one after the other.
@@ -150,7 +150,7 @@ impl State {
             let name = &self.indexed_sandbox(&twice[0].1).spec.name;
             return Err(Impossible(format!("two sandboxes have the name {name}")));
         }
-        Ok(packed(names).collect())
+        Ok(NameIndex(packed(names).collect()))
     }
 
     /// Brings the indexes from what they hold of a sandbox to what they are to hold.

@@ -47,7 +47,9 @@ mod tests {
         for (pace, lost_after) in [(1, 2), (1, 3), (2, 6), (1, 10), (3, 10)] {
             let [pace, lost_after, mut silent] = [pace, lost_after, 0].map(Duration::from_secs);
             while silent < patience(lost_after) {
-                silent += next_look(pace, silent, lost_after);
+                let pause = next_look(pace, silent, lost_after);
+                assert!(!pause.is_zero(), "the session would spin");
+                silent += pause;
             }
             assert_eq!(silent, patience(lost_after));
         }

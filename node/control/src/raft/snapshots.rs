@@ -178,7 +178,7 @@ pub(crate) fn whole(state: State) -> Result<State, Impossible> {
         state.whole_with(|records| {
             let named = records.clone();
             let (sum, names) =
-                (scope.spawn(move || records.record_sum()), scope.spawn(move || named.name_index()));
+                (scope.spawn(move || records.record_sum()), scope.spawn(move || named.index_names()));
             move || (joined(sum), joined(names))
         })
     })
