@@ -373,13 +373,12 @@ mod tests {
 
     #[test]
     fn a_port_that_is_taken_is_refused_if_it_was_asked_for() {
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
-        let port = listener.local_addr().unwrap().port();
-        // Others may have the ports after it, so which one is named is open.
-        let taken = reserve(port, 3).unwrap_err();
-        assert!((port..=last_port(port, 3)).contains(&taken), "{taken}");
+        // Not one that the kernel gives: a client may have the port by which another `dev` is known.
+        let port: u16 = 32_620;
+        let _listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).unwrap();
         let error = layout(&["--base-port", &port.to_string()]).unwrap_err();
-        assert!(matches!(error, CliError::Failed(error) if error.to_string().contains("is taken")));
+        let named = format!("and {port} is taken");
+        assert!(matches!(&error, CliError::Failed(error) if error.to_string().contains(&named)), "{error:?}");
     }
 
     #[test]
