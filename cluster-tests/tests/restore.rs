@@ -210,44 +210,43 @@ fn start_legacy(data_dir: &Path, name: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn what_ran_before_any_cluster_is_adopted_under_its_name_and_not_restarted() {
+    // Its processes are looked for on the whole machine, where this test may run twice at once.
+    let id = &*format!("legacy-web-{}", std::process::id());
     let mut cluster = start().await;
     cluster.kill_agent(0);
-    start_legacy(&cluster.agents[0].data_dir, "legacy-web");
+    start_legacy(&cluster.agents[0].data_dir, id);
     eventually("the legacy sandbox runs", || async {
         // Its first process is the shim's until it has become the workload.
-        let lines: Vec<_> = children_of("legacy-web").into_iter().map(|(_, line)| line).collect();
+        let lines: Vec<_> = children_of(id).into_iter().map(|(_, line)| line).collect();
         if lines == ["sleep 600"] { Ok(()) } else { Err(format!("{lines:?}")) }
     })
     .await;
-    let before = children_of("legacy-web");
+    let before = children_of(id);
     cluster.start_agent(0);
     cluster.wait_ready().await;
     let client = cluster.client();
     eventually("it is seen", || async {
         let found = unknown(&cluster).await;
-        if found == ["legacy-web"] { Ok(()) } else { Err(format!("{found:?}")) }
+        if found == [id] { Ok(()) } else { Err(format!("{found:?}")) }
     })
     .await;
     // Longer than the grace period: only a longer wait could show more.
     tokio::time::sleep(GRACE * 3).await;
-    assert_eq!(children_of("legacy-web"), before, "nobody's sandbox is left alone");
+    assert_eq!(children_of(id), before, "nobody's sandbox is left alone");
 
     let request = |agent: &str| v1::AdoptSandboxesRequest {
         agent_id: agent.to_owned(),
-        sandbox_ids: vec!["legacy-web".to_owned()],
+        sandbox_ids: vec![id.to_owned()],
         ..v1::AdoptSandboxesRequest::default()
     };
     let elsewhere = client.adopt_sandboxes(request("a1")).await.unwrap();
-    assert!(elsewhere.adoptions[0].refused.contains("has no sandbox legacy-web"), "{elsewhere:?}");
+    assert!(elsewhere.adoptions[0].refused.contains(&format!("has no sandbox {id}")), "{elsewhere:?}");
     let adopted = client.adopt_sandboxes(request("a0")).await.unwrap();
     assert_eq!(adopted.adoptions[0].refused, "", "{adopted:?}");
-    let running = cluster.wait_phase("legacy-web", v1::Phase::Running).await;
-    assert_eq!(
-        (running.name.as_str(), running.agent_id.as_str(), running.generation),
-        ("legacy-web", "a0", 1)
-    );
+    let running = cluster.wait_phase(id, v1::Phase::Running).await;
+    assert_eq!((running.name.as_str(), running.agent_id.as_str(), running.generation), (id, "a0", 1));
     assert_eq!(running.labels.get("team").map(String::as_str), Some("red"));
-    assert_eq!(children_of("legacy-web"), before, "it was not restarted");
+    assert_eq!(children_of(id), before, "it was not restarted");
     let again = client.adopt_sandboxes(request("a0")).await.unwrap();
     assert!(again.adoptions[0].refused.contains("is in the state already"), "{again:?}");
     assert_eq!(cluster.wait_identical().await.allocated.unwrap().slots, 1);
@@ -256,9 +255,9 @@ async fn what_ran_before_any_cluster_is_adopted_under_its_name_and_not_restarted
     cluster.kill_agent(0);
     cluster.start_agent(0);
     cluster.wait_ready().await;
-    cluster.wait_phase("legacy-web", v1::Phase::Running).await;
-    let request = v1::TerminateSandboxRequest { r#ref: Some(by_name("legacy-web")), ..Default::default() };
+    cluster.wait_phase(id, v1::Phase::Running).await;
+    let request = v1::TerminateSandboxRequest { r#ref: Some(by_name(id)), ..Default::default() };
     client.terminate(request).await.unwrap();
-    cluster.wait_phase("legacy-web", v1::Phase::Gone).await;
-    assert_eq!(children_of("legacy-web"), []);
+    cluster.wait_phase(id, v1::Phase::Gone).await;
+    assert_eq!(children_of(id), []);
 }

@@ -160,7 +160,7 @@ fn it_goes_on_without_a_node_and_ends_without_a_majority() {
     assert!(succeed(&ask(&["capacity", "--every-node"])).contains("Identical among 2 of 3 nodes"));
 
     kill_9(rows.iter().find(|row| row[0] != leader[0]).expect("there are three"));
-    let told = read_until(&mut err, "no majority").join("\n");
+    let told = read_until(&mut err, "are left, which is no majority").join("\n");
     assert!(told.contains("has ended"), "{told}");
     let status = dev.0.wait().expect("it ends");
     assert_eq!(status.code(), Some(1));
