@@ -3,7 +3,7 @@
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver as _;
@@ -38,6 +38,7 @@ use crate::storage::{StorageError, describe};
 mod confirm;
 mod dead_leader;
 mod elections;
+mod heir;
 mod hung_disk;
 mod proposal;
 mod snapshot_trigger;
@@ -106,8 +107,7 @@ pub(super) struct Inner {
     pub(super) membership: Mutex<()>,
     /// Some node's appends to this one have ended: perhaps its process has.
     pub(super) appends_ended: Arc<Notify>,
-    /// The last term whose leader has told this node that it hands over to another one.
-    pub(super) given_away: AtomicU64,
+    pub(super) heir: heir::Heir,
     pub(super) cancel: CancellationToken,
     pub(super) tasks: TaskTracker,
     pub(super) log: LogStore,
@@ -180,7 +180,7 @@ impl RaftNode {
             space,
             leadership,
             fatal: watch::channel(None).0,
-            given_away: AtomicU64::new(0),
+            heir: heir::Heir::new(config.election),
             removed: AtomicBool::new(false),
             #[cfg(test)]
             tamper: std::sync::Mutex::default(),

@@ -1,7 +1,6 @@
 //! What this node does for its peers: the gRPC `PeerService`, and serving it.
 
 use std::pin::Pin;
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -235,7 +234,7 @@ impl PeerService for PeerApi {
         let transfer: TransferLeaderRequest<TypeConfig> = Self::read(request)?;
         // The one that is to take over has no reason to wait for itself.
         if *transfer.to_node_id() != self.node.local().node_id {
-            self.node.inner.given_away.fetch_max(transfer.from_leader().leader_id.term, Ordering::Relaxed);
+            self.node.inner.heir.name(transfer.from_leader().leader_id.term);
         }
         of_raft(self.node.inner.raft.handle_transfer_leader(transfer)).await
     }

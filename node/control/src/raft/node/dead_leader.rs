@@ -12,7 +12,6 @@
 //! only if a majority of the voters sees it; no read and no lease trusts that nobody else was elected meanwhile.
 
 use std::io::ErrorKind;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
@@ -30,9 +29,6 @@ use crate::raft::types::{NodeId, TypeConfig, Vote};
 
 /// One node's turn, at first: longer than a pre-vote and a vote take with two fsyncs, so that two rarely stand at once.
 const TURN: Duration = Duration::from_millis(30);
-/// Whom a leader has asked to take over has so long for it before others stand, and at most half of the election timeout: a vote takes a
-/// few fsyncs.
-const HEIRS_TIME: Duration = Duration::from_millis(300);
 /// On loopback and in a data center a connection is accepted or refused within a millisecond, and a question answered.
 const KNOCK_TIMEOUT: Duration = Duration::from_millis(100);
 
@@ -55,15 +51,14 @@ pub(super) async fn replace(node: &RaftNode, election: Duration) -> Result<(), F
     let Some(first) = Followed::by(node) else { return Ok(()) };
     let raft = &node.inner.raft;
     let (began, mut known, mut given, mut lasts) = (Instant::now(), None, first.vote, TURN);
+    let awaits_heir = || node.inner.heir.is_awaited(first.vote.leader_id.term);
     for turn in 0.. {
         // Only a leader that a majority has answered is there to stay: one that was elected may have voted for another one since.
         let replaced = node.replica().look(term_of) > Some(first.vote.leader_id.term);
         if replaced || began.elapsed() > election {
             break;
         }
-        // By that leader, or by one that was elected since, and this node has not heard yet.
-        let is_given_away = node.inner.given_away.load(Ordering::Relaxed) >= first.vote.leader_id.term;
-        if is_given_away && began.elapsed() < HEIRS_TIME.min(election / 2) {
+        if awaits_heir() {
             sleep(TURN).await;
             continue;
         }
@@ -77,8 +72,9 @@ pub(super) async fn replace(node: &RaftNode, election: Duration) -> Result<(), F
         } else if leads_no_more(node, turn, &mut known).await?
             && is_my_turn(turn, first.turn)
             && vote() == given
+            && !awaits_heir()
         {
-            // Asking took its time: had this node voted meanwhile, it would stand against the one that it has just elected.
+            // Asking took its time: this node must not stand against one that it has voted for, or was told of, meanwhile.
             raft.trigger().elect(true).await?;
         }
         sleep(pause).await;

@@ -74,7 +74,7 @@ async fn stand(node: &RaftNode, election: Duration) -> Result<(), Fatal<TypeConf
                     (now.state == ServerState::Leader, now.vote)
                 };
                 // Whom this node has voted for since has its time first: a leader that hands over would take the leadership back.
-                if !leads && seen.next(vote).is_none() {
+                if !leads && seen.next(vote).is_none() && !node.inner.heir.is_awaited(vote.leader_id.term) {
                     raft.trigger().elect(true).await?;
                 }
                 at = due(seen);
