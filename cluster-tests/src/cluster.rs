@@ -19,6 +19,9 @@ use crate::leftovers::kill_shims;
 use crate::wait::{LONG, eventually};
 use crate::{Cut, Links, Proxy, by_id, get};
 
+/// How long an agent has to clear up at the end of a test; it needs some milliseconds.
+const AGENTS_GRACE: Duration = Duration::from_secs(2);
+
 /// A cluster. See [`crate`].
 pub struct Cluster {
     /// Control nodes.
@@ -322,8 +325,9 @@ impl Cluster {
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        for agent in &mut self.agents {
-            agent.process = None;
+        // An agent's bridge and control groups are not in the folder: it takes them away when it ends, if no sandbox needs them.
+        for agent in self.agents.iter_mut().filter_map(|agent| agent.process.take()) {
+            agent.end_within(AGENTS_GRACE);
         }
         for node in &mut self.nodes {
             node.process = None;

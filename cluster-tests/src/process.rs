@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -51,6 +51,16 @@ impl Process {
         self.child.wait().ok().and_then(|status| status.code())
     }
 
+    /// Asks it to end, and kills it if it has not within `grace`.
+    pub fn end_within(mut self, grace: Duration) {
+        self.signal(Signal::SIGCONT);
+        self.signal(Signal::SIGTERM);
+        let asked = Instant::now();
+        while !self.has_ended() && asked.elapsed() < grace {
+            std::thread::sleep(Duration::from_millis(5));
+        }
+    }
+
     /// Waits until it ends by itself; its exit code.
     pub fn wait(&mut self) -> Option<i32> {
         self.child.wait().ok().and_then(|status| status.code())
@@ -64,8 +74,11 @@ impl Process {
 
 impl Drop for Process {
     fn drop(&mut self) {
-        self.signal(Signal::SIGCONT);
-        self.kill();
+        // The id of one that was waited for may be another process's by now.
+        if !self.has_ended() {
+            self.signal(Signal::SIGCONT);
+            self.kill();
+        }
     }
 }
 

@@ -91,8 +91,10 @@ impl Agent {
 }
 
 impl Drop for Agent {
-    /// Control groups are not in the test's temporary folder.
+    /// Its bridge and its control groups are not in the test's temporary folder.
     fn drop(&mut self) {
+        let networks = &self.runtime.shared.guards.networks;
+        tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(networks.release()));
         self.runtime.shared.hierarchy.leave();
     }
 }

@@ -86,6 +86,7 @@ async fn output_ends_with_its_command() {
     let (ended, read) = tokio::join!(end, timeout(silence, read));
     assert_eq!((ended, read.is_ok()), (Ok(0), true));
     assert_eq!((&output[..], &errors[..]), (&b"done\n"[..], &b""[..]));
+    agent.runtime.remove("a", Duration::ZERO).await.unwrap();
 }
 
 /// containerd gives up on a command's output 2 s after it is to forget the command.
@@ -105,4 +106,5 @@ async fn what_is_read_late_is_not_lost() {
     // It ends when containerd has been told to forget the command, for which it waits for the reader.
     let _ = timeout(Duration::from_secs(1), read).await;
     assert_eq!(output.len(), BYTES);
+    agent.runtime.remove("a", Duration::ZERO).await.unwrap();
 }
