@@ -88,6 +88,7 @@ impl RaftNode {
                 // Again, if this node was elected once more, perhaps right after the one that was to take over.
                 Some(_) if asked_in != Some(term) => {
                     asked_in = Some(term);
+                    self.inner.heir.name(term);
                     let asked = self.inner.raft.trigger().transfer_leader(to).await;
                     asked.map_err(|fatal| fatal.to_string())?;
                 }

@@ -2,6 +2,7 @@
 
 mod bootstrap;
 mod group;
+mod heir;
 mod history;
 mod membership;
 mod million;

@@ -51,7 +51,7 @@ pub(super) async fn replace(node: &RaftNode, election: Duration) -> Result<(), F
     let Some(first) = Followed::by(node) else { return Ok(()) };
     let raft = &node.inner.raft;
     let (began, mut known, mut given, mut lasts) = (Instant::now(), None, first.vote, TURN);
-    let awaits_heir = || node.inner.heir.is_awaited(first.vote.leader_id.term);
+    let awaits_heir = || node.inner.heir.awaited_until(first.vote).is_some();
     for turn in 0.. {
         // Only a leader that a majority has answered is there to stay: one that was elected may have voted for another one since.
         let replaced = node.replica().look(term_of) > Some(first.vote.leader_id.term);

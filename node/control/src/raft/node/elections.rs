@@ -73,11 +73,16 @@ async fn stand(node: &RaftNode, election: Duration) -> Result<(), Fatal<TypeConf
                     let now = server.borrow_watched();
                     (now.state == ServerState::Leader, now.vote)
                 };
-                // Whom this node has voted for since has its time first: a leader that hands over would take the leadership back.
-                if !leads && seen.next(vote).is_none() && !node.inner.heir.is_awaited(vote.leader_id.term) {
-                    raft.trigger().elect(true).await?;
+                if let Some(until) = node.inner.heir.awaited_until(vote) {
+                    // It has waited enough then, but for what keeps two from standing at once.
+                    at = until + rand::rng().random_range(Duration::ZERO..election / FIRST_WAIT);
+                } else {
+                    // Whom this node has voted for since has its time first.
+                    if !leads && seen.next(vote).is_none() {
+                        raft.trigger().elect(true).await?;
+                    }
+                    at = due(seen);
                 }
-                at = due(seen);
             }
         }
         if let Some(next) = seen.next(server.borrow_and_update().vote) {

@@ -8,7 +8,9 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// What this node was told of hand-overs to other nodes.
+use crate::raft::types::Vote;
+
+/// What this node knows of hand-overs to other nodes.
 #[derive(Debug)]
 pub(in crate::raft) struct Heir {
     /// How long an heir has.
@@ -32,9 +34,13 @@ impl Heir {
         }
     }
 
-    /// Whether an heir still has its time: one of this term's leader, or of a later one that this node has not heard yet.
-    pub(super) fn is_awaited(&self, term: u64) -> bool {
-        self.named().is_some_and(|(last, until)| last >= term && Instant::now() < until)
+    /// Until when a node with this vote leaves it to an heir: its leader's, or that of a later one that it has not heard yet.
+    /// `None`: there is none, or its time is up.
+    pub(super) fn awaited_until(&self, vote: Vote) -> Option<Instant> {
+        // A vote that has elected nobody yet may be the one for the heir, who stands in the term after its leader's.
+        let term = vote.leader_id.term.saturating_sub(u64::from(!vote.committed));
+        let (last, until) = (*self.named())?;
+        (last >= term && Instant::now() < until).then_some(until)
     }
 
     fn named(&self) -> MutexGuard<'_, Option<(u64, Instant)>> {
@@ -51,16 +57,19 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn its_time_counts_from_when_it_is_named_once_in_a_term() {
         let heir = Heir::new(Duration::from_millis(500));
-        assert!(!heir.is_awaited(3));
+        let is_awaited = |term| heir.awaited_until(Vote::new_committed(term, 1)).is_some();
+        assert!(!is_awaited(3));
         advance(Duration::from_secs(10)).await;
         heir.name(3);
         advance(Duration::from_millis(249)).await;
-        assert_eq!([2, 3, 4].map(|term| heir.is_awaited(term)), [true, true, false]);
+        assert_eq!([2, 3, 4].map(is_awaited), [true, true, false]);
+        let by_who_has_voted_in = |term| heir.awaited_until(Vote::new(term, 2)).is_some();
+        assert_eq!([4, 5].map(by_who_has_voted_in), [true, false]);
         heir.name(3);
         heir.name(2);
         advance(Duration::from_millis(1)).await;
-        assert_eq!([2, 3].map(|term| heir.is_awaited(term)), [false, false]);
+        assert_eq!([2, 3].map(is_awaited), [false, false]);
         heir.name(4);
-        assert!(heir.is_awaited(4));
+        assert!(is_awaited(4));
     }
 }

@@ -6,16 +6,13 @@ use std::thread;
 use std::time::Duration;
 
 use futures::stream;
-use openraft::raft::TransferLeaderRequest;
 use sandkeeper_proto::internal::RaftMessage;
 use tokio::join;
-use tokio::time::Instant;
 use tonic::Code;
 
 use super::rig::{Running, Site, all_equal, cluster, cluster_with, eventually, leader, soon, write};
 use crate::raft::bootstrap::{Entered, announce_addresses, enter};
-use crate::raft::types::{TypeConfig, Vote};
-use crate::raft::{MembershipError, ReadError, codec};
+use crate::raft::{MembershipError, ReadError};
 
 fn name_of(node: &Running) -> String {
     node.node.local().member.name.clone()
@@ -144,26 +141,6 @@ async fn nobody_stands_against_the_one_that_leadership_was_sent_to() {
         let what = format!("{} leads", name_of(next));
         eventually(&what, || async { next.term() }).await;
     }
-}
-
-/// Each follower is told that the other one takes over, so the heir is as slow as can be.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_heir_has_half_an_election_timeout_and_then_others_stand() {
-    const ELECTION: Duration = Duration::from_secs(6);
-    let (_sites, mut nodes) = cluster(3, |config| config.election = ELECTION).await;
-    all_equal(&nodes, write(&nodes, 1).await).await;
-    let old = nodes.remove(leader(&nodes).await);
-    let vote = Vote::new_committed(old.term().unwrap(), old.node.local().node_id);
-    let handed_over = Instant::now();
-    for (told, heir) in [(0, 1), (1, 0)] {
-        let (told, heir) = (nodes[told].node.local(), nodes[heir].node.local());
-        let transfer = TransferLeaderRequest::<TypeConfig>::new(vote, heir.node_id, None);
-        let mut client = old.node.peers().client(&told.member.peer_address, Some(told.node_id)).unwrap();
-        client.transfer_leader(RaftMessage { payload: codec::encode(&transfer) }).await.unwrap();
-    }
-    old.crash().await;
-    leader(&nodes).await;
-    assert!(handed_over.elapsed() >= ELECTION / 2, "somebody stood after {:?}", handed_over.elapsed());
 }
 
 /// Each of them alone would leave a majority.
