@@ -53,6 +53,9 @@ impl Process {
 
     /// Asks it to end, and kills it if it has not within `grace`.
     pub fn end_within(mut self, grace: Duration) {
+        if self.has_ended() {
+            return;
+        }
         self.signal(Signal::SIGCONT);
         self.signal(Signal::SIGTERM);
         let asked = Instant::now();

@@ -66,9 +66,11 @@ async fn a_node_whose_joining_broke_off_goes_on_with_it() {
         let mut site = Site::new(name, None);
         site.config.join = vec![sites[0].address().to_string()];
         let mut new = site.start().await;
-        let id = new.node.local().node_id;
-        take_in(&nodes, &new).await;
+        let (id, member) = (new.node.local().node_id, new.node.local().member.clone());
+        nodes[leader(&nodes).await].node.inner.raft.add_learner(id, member, true).await.unwrap();
         if restarts {
+            let has_some = || async { new.node.inner.raft.is_initialized().await.unwrap().then_some(()) };
+            eventually("it has something of the log", has_some).await;
             new.stop().await;
             site.config.join.clear();
             new = site.start().await;
