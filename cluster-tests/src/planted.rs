@@ -13,8 +13,8 @@ use comfy_table::Table;
 use comfy_table::presets::UTF8_BORDERS_ONLY;
 use nix::sys::signal::{Signal, kill, killpg};
 use nix::unistd::Pid;
-pub use planted_bugs::Bug;
-use planted_bugs::VARIABLE;
+pub use sandkeeper_failpoints::Bug;
+use sandkeeper_failpoints::VARIABLE;
 use serde::{Deserialize, Serialize};
 
 use crate::binary::{BINARY, build};

@@ -3,7 +3,11 @@
 //! Architecture invariant: nothing here knows what a message means. Conversions to the core's types are the control node's (`api/convert.rs`).
 
 mod codec;
-pub mod socket;
+
+/// Moved to the crate `sandkeeper-transport`.
+pub mod socket {
+    pub use sandkeeper_transport::{CoalescingSocket, connect_lazy};
+}
 
 /// What clients and agents speak with control nodes.
 pub mod v1 {

@@ -8,7 +8,7 @@ mod status;
 
 use std::sync::Arc;
 
-use planted_bugs::{Bug, planted};
+use sandkeeper_failpoints::{Bug, planted};
 use smallvec::SmallVec;
 
 use self::status::{change_status, check_transition};

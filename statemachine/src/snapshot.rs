@@ -4,7 +4,7 @@
 //! they follow from the records. Persisted: variants and fields are append-only.
 
 use imbl::OrdSet;
-use planted_bugs::{Bug, planted};
+use sandkeeper_failpoints::{Bug, planted};
 use serde::{Deserialize, Serialize};
 
 use crate::encoding::encode_into;

@@ -1,7 +1,7 @@
 //! Bugs on purpose: in builds with the feature `planted-bugs` only, which no release build can have.
 
 use anyhow::Context;
-use planted_bugs::{Bug, VARIABLE, plant};
+use sandkeeper_failpoints::{Bug, VARIABLE, plant};
 
 use crate::error::CliError;
 

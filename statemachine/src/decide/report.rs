@@ -1,6 +1,6 @@
 //! What agents say of their sandboxes. A report is never refused: what is late, or of another life, changes nothing.
 
-use planted_bugs::{Bug, planted};
+use sandkeeper_failpoints::{Bug, planted};
 
 use super::Surroundings;
 use crate::command::{Report, ReportedState};

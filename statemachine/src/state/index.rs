@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use imbl::OrdSet;
-use planted_bugs::{Bug, planted};
+use sandkeeper_failpoints::{Bug, planted};
 use smallvec::SmallVec;
 
 use crate::ids::{AgentId, Generation, Revision, SandboxId, Timestamp};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use planted_bugs::{Bug, planted};
+use sandkeeper_failpoints::{Bug, planted};
 
 use super::{Action, Body, Command, Origin, Refusal, RefusalKind, State, admission};
 use crate::boottime::BootTime;

@@ -4,7 +4,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use planted_bugs::{Bug, planted};
+use sandkeeper_failpoints::{Bug, planted};
 use sandkeeper_proto::v1::{self, agent_message, server_message};
 use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, interval};

@@ -43,7 +43,7 @@ mod watch;
 use std::sync::Arc;
 use std::time::Duration;
 
-use planted_bugs::{Bug, planted};
+use sandkeeper_failpoints::{Bug, planted};
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{Command, Outcome, Request, Revision, State};
 use tokio::sync::Semaphore;

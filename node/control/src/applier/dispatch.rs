@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use planted_bugs::{Bug, planted};
+use sandkeeper_failpoints::{Bug, planted};
 use sandkeeper_statemachine::{AgentId, Event, EventKind, SandboxId};
 use tokio::sync::watch;
 use tokio::time::Instant;

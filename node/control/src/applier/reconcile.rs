@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use planted_bugs::{Bug, planted};
+use sandkeeper_failpoints::{Bug, planted};
 use sandkeeper_statemachine::{
     Adoptable, AgentId, Generation, Origin, Phase, ReportedState, Revision, Sandbox, SandboxId, State,
 };

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use planted_bugs::{Bug, planted};
+use sandkeeper_failpoints::{Bug, planted};
 use sandkeeper_statemachine::{Generation, Phase, Sandbox, SandboxId, State};
 use tokio::time::Instant;
 

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
-use planted_bugs::{Bug, planted};
+use sandkeeper_failpoints::{Bug, planted};
 use sandkeeper_proto::v1::{self, server_message::Body};
 use sandkeeper_statemachine::{
     Actor, Agent, AgentStatus, Command, ReportedState, Request, Sandbox, SandboxId, State, Term,

@@ -27,7 +27,7 @@ use std::time::Duration;
 
 use futures::future::{BoxFuture, OptionFuture};
 use futures::stream::{FuturesOrdered, StreamExt};
-use planted_bugs::{Bug, planted};
+use sandkeeper_failpoints::{Bug, planted};
 use sandkeeper_statemachine::{Actor, Command, Draft, Outcome, Rejection, Request, State, Term};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;

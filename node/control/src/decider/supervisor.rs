@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::{BoxFuture, FutureExt};
-use planted_bugs::{Bug, planted};
+use sandkeeper_failpoints::{Bug, planted};
 use sandkeeper_statemachine::Term;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout, timeout_at};

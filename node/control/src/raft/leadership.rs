@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{Raft, RaftMetrics, ServerState};
-use planted_bugs::{Bug, planted};
+use sandkeeper_failpoints::{Bug, planted};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 

@@ -7,9 +7,6 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, anyhow};
-use figment::Figment;
-use figment::error::Kind;
-use figment::providers::{Format, Toml};
 use serde::de::{DeserializeOwned, Error};
 use serde::{Deserialize, Deserializer};
 
@@ -22,28 +19,9 @@ use crate::parse;
 /// With the file, the key and what was expected.
 pub fn read<T: DeserializeOwned + Default>(path: Option<&Path>) -> Result<T, CliError> {
     let Some(path) = path else { return Ok(T::default()) };
-    // figment takes a file that is not there for an empty one.
     let text = fs::read_to_string(path)
         .with_context(|| format!("the settings file {} can't be read", path.display()))?;
-    Figment::new().merge(Toml::string(&text)).extract().map_err(|errors| {
-        let lines: Vec<_> = errors.into_iter().map(|error| describe(path, &error)).collect();
-        CliError::Failed(anyhow!("{}", lines.join("\n")))
-    })
-}
-
-fn describe(path: &Path, error: &figment::Error) -> String {
-    let file = path.display();
-    let inside = error.path.join(".");
-    match &error.kind {
-        Kind::UnknownField(key, expected) => {
-            // The path ends with the key itself.
-            let table = inside.strip_suffix(key.as_str()).and_then(|table| table.strip_suffix('.'));
-            let table = table.map_or_else(String::new, |table| format!(" in [{table}]"));
-            format!("{file}: unknown key `{key}`{table}; expected one of: {}", expected.join(", "))
-        }
-        kind if inside.is_empty() => format!("{file}: {kind}"),
-        kind => format!("{file}: key `{inside}`: {kind}"),
-    }
+    toml::from_str(&text).map_err(|error| CliError::Failed(anyhow!("{}: {error}", path.display())))
 }
 
 /// A setting that has no default and was given nowhere.

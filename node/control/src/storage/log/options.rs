@@ -5,7 +5,7 @@ use std::fs::File;
 use std::io;
 use std::sync::Arc;
 
-use planted_bugs::{Bug, planted};
+use sandkeeper_failpoints::{Bug, planted};
 
 /// Settings of the log store.
 #[derive(Clone, Debug)]

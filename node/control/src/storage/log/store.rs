@@ -7,7 +7,7 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
-use planted_bugs::{Bug, planted};
+use sandkeeper_failpoints::{Bug, planted};
 use tokio::sync::{mpsc, oneshot};
 
 use super::fetched::FetchedLog;

@@ -17,12 +17,13 @@ use std::path::{Path, PathBuf};
 use cargo_metadata::{Metadata, MetadataCommand, Package};
 
 /// Each crate of ours, and the crates of ours that it may name (in any kind of dependency).
-const ARROWS: [(&str, &[&str]); 16] = [
+const ARROWS: [(&str, &[&str]); 17] = [
     (
         "cluster-tests",
         &[
             "containerd-api",
-            "planted-bugs",
+            "sandkeeper-failpoints",
+            "sandkeeper-transport",
             "sandkeeper-client",
             "sandkeeper-load",
             "sandkeeper-proto",
@@ -33,11 +34,13 @@ const ARROWS: [(&str, &[&str]); 16] = [
         ],
     ),
     ("containerd-api", &[]),
-    ("planted-bugs", &[]),
+    ("sandkeeper-failpoints", &[]),
+    ("sandkeeper-transport", &[]),
     (
         "sandkeeper",
         &[
-            "planted-bugs",
+            "sandkeeper-failpoints",
+            "sandkeeper-transport",
             "sandkeeper-agent",
             "sandkeeper-archive",
             "sandkeeper-client",
@@ -51,7 +54,8 @@ const ARROWS: [(&str, &[&str]); 16] = [
         "sandkeeper-agent",
         &[
             "containerd-api",
-            "planted-bugs",
+            "sandkeeper-failpoints",
+            "sandkeeper-transport",
             "sandkeeper-archive",
             "sandkeeper-proto",
             "test-containerd",
@@ -61,11 +65,12 @@ const ARROWS: [(&str, &[&str]); 16] = [
         ],
     ),
     ("sandkeeper-archive", &[]),
-    ("sandkeeper-client", &["sandkeeper-proto"]),
+    ("sandkeeper-client", &["sandkeeper-proto", "sandkeeper-transport"]),
     (
         "sandkeeper-control",
         &[
-            "planted-bugs",
+            "sandkeeper-failpoints",
+            "sandkeeper-transport",
             "sandkeeper-proto",
             "sandkeeper-statemachine",
             "test-disks",
@@ -74,8 +79,8 @@ const ARROWS: [(&str, &[&str]); 16] = [
         ],
     ),
     ("sandkeeper-load", &["sandkeeper-client"]),
-    ("sandkeeper-proto", &[]),
-    ("sandkeeper-statemachine", &["planted-bugs", "test-lives"]),
+    ("sandkeeper-proto", &["sandkeeper-transport"]),
+    ("sandkeeper-statemachine", &["sandkeeper-failpoints", "test-lives"]),
     ("test-containerd", &["test-ports"]),
     ("test-disks", &[]),
     ("test-lives", &["sandkeeper-statemachine"]),
@@ -227,14 +232,15 @@ fn no_build_can_have_planted_bugs_unasked() {
                 "{name}: feature {feature}"
             );
         }
-        let of_bugs = package.dependencies.iter().filter(|dependency| dependency.name == "planted-bugs");
+        let of_bugs =
+            package.dependencies.iter().filter(|dependency| dependency.name == "sandkeeper-failpoints");
         for dependency in of_bugs {
             assert_eq!(dependency.features, Vec::<String>::new(), "{name} turns it on for everybody");
         }
     }
     let turns_on = &packages["sandkeeper"].features["planted-bugs"];
-    assert_eq!(*turns_on, ["planted-bugs/planted"], "or this test checks nothing");
-    let library = folder(packages["planted-bugs"]).join("src/lib.rs");
+    assert_eq!(*turns_on, ["sandkeeper-failpoints/planted"], "or this test checks nothing");
+    let library = folder(packages["sandkeeper-failpoints"]).join("src/lib.rs");
     let library = fs::read_to_string(library).expect("sources are text");
     let refusal = "#[cfg(all(feature = \"planted\", not(debug_assertions)))]\ncompile_error!";
     assert!(library.contains(refusal), "a release build must not compile with it");

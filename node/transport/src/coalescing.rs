@@ -1,16 +1,13 @@
-//! Connections on which what many calls write goes out together.
+//! A socket that coalesces the writes of concurrent calls.
 //!
-//! h2 hands each message to the kernel by itself, and each wakes the other side. Here a task of the connection's own does the writing,
-//! after it has let the tasks go first that are ready. No timer is waited for: a call that is alone goes out at once.
+//! h2 passes each message to the kernel separately, and each write wakes the peer. Here one task per connection writes,
+//! after yielding to the tasks that are ready. There is no timer, so a lone call is sent at once.
 
 use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
-use std::time::Duration;
 
 use futures::FutureExt as _;
-use hyper_util::client::legacy::connect::HttpConnector;
-use hyper_util::rt::TokioIo;
 use tokio::io::{
     AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, DuplexStream, ReadBuf, duplex,
 };
@@ -19,36 +16,21 @@ use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::task::yield_now;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::transport::server::{Connected, TcpConnectInfo};
-use tonic::transport::{Channel, Endpoint};
-use tower::ServiceExt as _;
 
-/// So many bytes wait for the writer at most, and go to the kernel at once: what TCP sends in one piece.
+/// The most bytes that are buffered for the writer, and written in one system call.
 const WAITING_BYTES: usize = 64 * 1024;
 
-/// A channel of [`CoalescingSocket`]s, dialled when it is first used and after each loss. Options of TCP and a connect timeout are
-/// not for `endpoint` to set: tonic would not tell that timeout as a `ConnectError`.
-///
-/// # Panics
-/// Outside of a tokio runtime.
-pub fn connect_lazy(endpoint: &Endpoint, connect_timeout: Duration) -> Channel {
-    let mut connector = HttpConnector::new();
-    connector.set_nodelay(true);
-    connector.set_connect_timeout(Some(connect_timeout));
-    let coalescing = |socket: TokioIo<TcpStream>| TokioIo::new(CoalescingSocket::new(socket.into_inner()));
-    endpoint.connect_with_connector_lazy(connector.map_response(coalescing))
-}
-
-/// See the module. What is written is on its way without a flush. A shutdown waits until the kernel has all of it; a drop does not.
+/// A TCP stream whose writes need no flush. A shutdown waits until the kernel has all written bytes; a drop does not.
 #[derive(Debug)]
 pub struct CoalescingSocket {
     reading: OwnedReadHalf,
     waiting: DuplexStream,
-    /// None: it has ended, and that was told.
+    /// None once the writer has ended and its result was returned.
     writer: Option<AbortOnDropHandle<io::Result<()>>>,
 }
 
 impl CoalescingSocket {
-    /// Takes a connection over.
+    /// Wraps a connected stream.
     ///
     /// # Panics
     /// Outside of a tokio runtime.
@@ -60,9 +42,9 @@ impl CoalescingSocket {
     }
 }
 
-/// Writes what waits, until a shutdown or until the connection breaks.
+/// Writes buffered bytes until a shutdown or an error.
 async fn write_out(mut waiting: DuplexStream, mut socket: OwnedWriteHalf) -> io::Result<()> {
-    // One byte is waited for, so that a quiet connection holds no buffer.
+    // Wait for one byte first, so that an idle connection holds no buffer.
     let mut first = [0];
     while waiting.read(&mut first).await? > 0 {
         yield_now().await;
@@ -112,6 +94,8 @@ impl Connected for CoalescingSocket {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use tokio::net::TcpListener;
     use tokio::time::timeout;
 

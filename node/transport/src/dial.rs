@@ -1,0 +1,62 @@
+//! Outgoing connections.
+
+use std::io::ErrorKind;
+use std::time::Duration;
+
+use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::rt::TokioIo;
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+use tonic::transport::{Channel, Endpoint, Error};
+use tower::ServiceExt as _;
+
+use crate::coalescing::CoalescingSocket;
+
+/// HTTP/2 pings, which detect a peer that has gone silent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Keepalive {
+    /// How long a connection may be silent before it is pinged.
+    pub interval: Duration,
+    /// How long a ping may go unanswered before the connection is closed.
+    pub timeout: Duration,
+}
+
+/// The gRPC endpoint at `address` (`host:port`), pinged even while idle.
+///
+/// # Errors
+/// If `address` is not a valid URI authority.
+pub fn endpoint(address: &str, keepalive: Keepalive) -> Result<Endpoint, Error> {
+    Ok(Endpoint::from_shared(format!("http://{address}"))?
+        .http2_keep_alive_interval(keepalive.interval)
+        .keep_alive_timeout(keepalive.timeout)
+        .keep_alive_while_idle(true))
+}
+
+/// A channel over [`CoalescingSocket`]s that connects on first use and reconnects after each loss.
+///
+/// The TCP options and the connect timeout of `endpoint` are not used: tonic would not report that timeout as a
+/// `ConnectError`.
+///
+/// # Panics
+/// Outside of a tokio runtime.
+pub fn connect_lazy(endpoint: &Endpoint, connect_timeout: Duration) -> Channel {
+    let mut connector = HttpConnector::new();
+    connector.set_nodelay(true);
+    connector.set_connect_timeout(Some(connect_timeout));
+    let coalescing = |socket: TokioIo<TcpStream>| TokioIo::new(CoalescingSocket::new(socket.into_inner()));
+    endpoint.connect_with_connector_lazy(connector.map_response(coalescing))
+}
+
+/// Like [`connect_lazy`], but each message is written straight to the socket. For Raft, which batches by itself.
+///
+/// # Panics
+/// Outside of a tokio runtime.
+pub fn connect_lazy_direct(endpoint: Endpoint, connect_timeout: Duration) -> Channel {
+    endpoint.connect_timeout(connect_timeout).tcp_nodelay(true).connect_lazy()
+}
+
+/// Whether the host at `address` actively refuses a connection within `limit`. Silence is not a refusal.
+pub async fn refuses_connections(address: &str, limit: Duration) -> bool {
+    let dialed = timeout(limit, TcpStream::connect(address)).await;
+    matches!(dialed, Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused)
+}

@@ -1,0 +1,14 @@
+//! Dialing and listening for control nodes, agents and clients.
+//!
+//! Architecture invariant: every gRPC channel and every listener of a control node is created here, so that a change to
+//! how connections are made (TLS, for one) is made once. Callers choose timeouts and window sizes. Connections into a
+//! sandbox are the agent's, because they are made inside the sandbox's network namespace.
+
+mod coalescing;
+mod dial;
+pub mod http;
+mod listen;
+
+pub use coalescing::CoalescingSocket;
+pub use dial::{Keepalive, connect_lazy, connect_lazy_direct, endpoint, refuses_connections};
+pub use listen::{Http2Limits, bind, grpc_server, incoming};
