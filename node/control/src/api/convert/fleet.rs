@@ -169,6 +169,7 @@ fn agent(agent: &Agent, connection_id: Option<String>, recovery_paused: bool) ->
         drain: None,
         networks: spec.networks.iter().map(|mode| network::mode(*mode).into()).collect(),
         port_range: Some(network::port_range(spec.port_range)),
+        capabilities: None,
     }
 }
 

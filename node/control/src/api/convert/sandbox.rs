@@ -179,6 +179,7 @@ pub(crate) fn sandbox(sandbox: &Sandbox, agents: &State) -> v1::Sandbox {
         host_ports,
         termination_grace: status.termination_grace.map(duration).or(asked.termination_grace),
         restart_count: status.restarts,
+        runtime_class: String::new(),
         ..asked
     }
 }
