@@ -17,9 +17,11 @@ mod links;
 pub mod planted;
 mod process;
 mod proxy;
+mod quantile;
 mod raw;
 mod requests;
 mod scrape;
+pub mod soak;
 mod standing;
 mod strace;
 mod wait;
@@ -32,6 +34,7 @@ pub use process::{
     Process, alive, children_of, open_files, peak_resident_bytes, processor_time, resident_bytes,
 };
 pub use proxy::{Cut, Proxy};
+pub use quantile::quantile;
 pub use raw::{Raw, Refused, refused};
 pub use requests::{by_id, by_name, get, shell};
 pub use scrape::{http_get, scrape};

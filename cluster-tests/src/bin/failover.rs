@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use clap::Parser;
-use cluster_tests::{Cluster, ClusterOptions, by_id, eventually, scrape, shell};
+use cluster_tests::{Cluster, ClusterOptions, by_id, eventually, quantile, scrape, shell};
 use comfy_table::Table;
 use comfy_table::presets::UTF8_BORDERS_ONLY;
 use futures::{StreamExt, TryStreamExt, stream};
@@ -261,12 +261,6 @@ fn millis(duration: Duration) -> f64 {
     duration.as_secs_f64() * 1000.0
 }
 
-/// The smallest value that is not below this share of all: the nearest rank.
-fn quantile(sorted: &[f64], share: f64) -> f64 {
-    let rank = (sorted.len() as f64 * share).ceil() as usize;
-    sorted[rank.clamp(1, sorted.len()) - 1]
-}
-
 impl Report {
     fn new(args: &Args, kills: Vec<Kill>) -> Self {
         let mut sorted: Vec<f64> = kills.iter().map(|kill| kill.millis).collect();
@@ -300,18 +294,5 @@ impl Report {
             text(self.max_millis),
         ]);
         table
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn quantiles_are_values_that_were_measured() {
-        let sorted: Vec<f64> = (1..=20).map(f64::from).collect();
-        let found = [0.0, 0.5, 0.9, 1.0].map(|share| quantile(&sorted, share) as u32);
-        assert_eq!(found, [1, 10, 18, 20]);
-        assert!((quantile(&[7.0], 0.9) - 7.0).abs() < f64::EPSILON);
     }
 }

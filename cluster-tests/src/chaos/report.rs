@@ -8,6 +8,7 @@ use comfy_table::presets::UTF8_BORDERS_ONLY;
 use serde::Serialize;
 
 use super::violation::{Invariant, Violation};
+use crate::quantile;
 
 /// All of it.
 #[derive(Clone, Debug, Serialize)]
@@ -85,11 +86,7 @@ impl Failover {
     /// Of these times.
     pub fn of(mut all: Vec<f64>) -> Self {
         all.sort_by(f64::total_cmp);
-        // The nearest rank.
-        let at = |share: f64| {
-            let rank = (all.len() as f64 * share).ceil() as usize;
-            all.get(rank.clamp(1, all.len().max(1)) - 1).copied().unwrap_or_default()
-        };
+        let at = |share| quantile(&all, share);
         Self { kills: all.len(), p50: at(0.5), p99: at(0.99), max: at(1.0), all }
     }
 }

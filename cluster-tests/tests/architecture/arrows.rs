@@ -21,7 +21,7 @@ const ARROWS: [(&str, &[&str]); 17] = [
     (
         "cluster-tests",
         &[
-            "containerd-api",
+            "sandkeeper-containerd-api",
             "sandkeeper-failpoints",
             "sandkeeper-transport",
             "sandkeeper-client",
@@ -33,7 +33,7 @@ const ARROWS: [(&str, &[&str]); 17] = [
             "test-ports",
         ],
     ),
-    ("containerd-api", &[]),
+    ("sandkeeper-containerd-api", &[]),
     ("sandkeeper-failpoints", &[]),
     ("sandkeeper-transport", &[]),
     (
@@ -53,7 +53,7 @@ const ARROWS: [(&str, &[&str]); 17] = [
     (
         "sandkeeper-agent",
         &[
-            "containerd-api",
+            "sandkeeper-containerd-api",
             "sandkeeper-failpoints",
             "sandkeeper-transport",
             "sandkeeper-archive",

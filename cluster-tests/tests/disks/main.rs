@@ -1,15 +1,19 @@
-//! Disks that fail, are slow, hang, are full, or may not be written: one file each. Most need root, for a file system of
-//! their own or to trace the nodes; these are not run by default:
+//! Disks that fail, hang, fill up, become read-only or lose power.
+//!
+//! These tests have their own binary because cargo runs test binaries one at a time: a frozen or failed file system
+//! cannot stall other tests or be copied into their mount namespaces. Most need root:
 //!
 //! ```text
-//! cargo test --workspace --test disks -- --ignored --nocapture
+//! cargo test -p cluster-tests --test disks -- --include-ignored --nocapture
 //! ```
-#![allow(clippy::unwrap_used, clippy::print_stdout, reason = "a panic is how a test reports")]
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
+#![allow(clippy::print_stdout, clippy::print_stderr, reason = "tests print their measurements")]
 
 mod fsync;
 mod full;
 mod hung;
 mod load;
+mod power;
 mod read_only;
 mod rebuild;
 

@@ -1,0 +1,4 @@
+//! Leak detection for the `soak` program.
+
+pub mod report;
+pub mod tables;

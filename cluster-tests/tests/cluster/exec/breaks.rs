@@ -1,0 +1,136 @@
+//! What happens to a command when somebody between it and its caller goes away.
+
+use std::process::Stdio;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use cluster_tests::{Cluster, by_id, children_of, eventually, shell};
+use futures::StreamExt;
+use sandkeeper_client::v1;
+use tokio::io::AsyncReadExt;
+use tokio::process::Child;
+
+use v1::exec_sandbox_request::Message;
+
+use super::{exec, sandbox};
+
+/// A command that runs on by itself, and takes no hint.
+const STUBBORN: &str = "trap '' HUP TERM INT; echo up; while :; do sleep 0.1; done";
+
+fn start(cluster: &Cluster, nodes: &[usize]) -> Child {
+    let mut command = exec(cluster, nodes);
+    command.args(["web", "--", "sh", "-c", STUBBORN]).stdin(Stdio::null());
+    command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
+}
+
+/// That the command runs does not mean that its client has heard so.
+async fn is_heard(client: &mut Child) {
+    let mut said = [0; 3];
+    let output = client.stdout.as_mut().unwrap().read_exact(&mut said);
+    tokio::time::timeout(cluster_tests::LONG, output).await.expect("it says something").unwrap();
+    assert_eq!(&said, b"up\n");
+}
+
+async fn wait_for_commands(sandbox_id: &str, wanted: usize) {
+    eventually(&format!("{wanted} commands run"), || async {
+        let all = children_of(sandbox_id);
+        let found = all.iter().filter(|(_, line)| line.contains("HUP TERM INT")).count();
+        if found == wanted { Ok(()) } else { Err(format!("{all:?}")) }
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_command_ends_with_its_client_and_with_the_node_between_them() {
+    let mut cluster = Cluster::start().await;
+    let id = sandbox(&cluster, "web").await.sandbox_id;
+    let mut killed = start(&cluster, &cluster.running());
+    wait_for_commands(&id, 1).await;
+    killed.kill().await.unwrap();
+    wait_for_commands(&id, 0).await;
+
+    let through = cluster.follower().await;
+    let mut cut_off = start(&cluster, &[through]);
+    is_heard(&mut cut_off).await;
+    cluster.kill_node(through);
+    let output = tokio::time::timeout(cluster_tests::LONG, cut_off.wait_with_output()).await;
+    let output = output.expect("it ends").unwrap();
+    let said = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(125), "{said}");
+    assert!(said.contains("connection to the command was lost"), "{said}");
+    wait_for_commands(&id, 0).await;
+
+    // The others serve on.
+    let asked = start(&cluster, &[through, cluster.follower().await]);
+    wait_for_commands(&id, 1).await;
+    drop(asked);
+    wait_for_commands(&id, 0).await;
+    // The sandbox's own command has seen nothing of it.
+    assert!(children_of(&id).iter().any(|(_, line)| line.contains("sleep 600")));
+}
+
+/// A client that takes no heed of the window, and a command that reads nothing: the way there is full when the client goes.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_command_ends_with_its_client_though_it_takes_no_input() {
+    let cluster = Cluster::start().await;
+    let id = sandbox(&cluster, "web").await.sandbox_id;
+    let command = v1::ExecCommand {
+        command: ["sh", "-c", STUBBORN].map(str::to_owned).to_vec(),
+        stdin: true,
+        ..Default::default()
+    };
+    let task = Some(v1::ExecTask { task: Some(v1::exec_task::Task::Command(command)) });
+    let start = v1::ExecStart { r#ref: Some(by_id(&id)), task };
+    let start = v1::ExecSandboxRequest { message: Some(Message::Start(start)) };
+    let crowd = v1::ExecInput { input: Some(v1::exec_input::Input::Stdin(vec![b'x'; 256 << 10].into())) };
+    let crowd = v1::ExecSandboxRequest { message: Some(Message::Input(crowd)) };
+    let sent = Arc::new(AtomicUsize::new(0));
+    let counts = Arc::clone(&sent);
+    let crowd = futures::stream::repeat(crowd).inspect(move |_| {
+        counts.fetch_add(1, Ordering::Relaxed);
+    });
+    let said = futures::stream::iter([start]).chain(crowd);
+    // On a runtime of its own: with that its connection ends.
+    let client = tokio::runtime::Runtime::new().unwrap();
+    let raw = {
+        let _inside = client.enter();
+        cluster.raw(0)
+    };
+    client.spawn(async move {
+        let _answers = raw.sandboxes().exec_sandbox(said).await.unwrap();
+        std::future::pending::<()>().await;
+    });
+    wait_for_commands(&id, 1).await;
+    eventually("more is sent than the agent has room for", || async {
+        let sent = sent.load(Ordering::Relaxed);
+        if sent >= 10 { Ok(()) } else { Err(format!("{sent} pieces")) }
+    })
+    .await;
+    client.shutdown_background();
+    wait_for_commands(&id, 0).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn who_follows_a_log_hears_that_the_agent_stops_and_not_that_the_sandbox_has_ended() {
+    let mut cluster = Cluster::start().await;
+    let talks = shell("talks", "while :; do echo on; sleep 0.05; done");
+    let id = cluster.client().create(talks).await.unwrap().sandbox.unwrap().sandbox_id;
+    cluster.wait_phase(&id, v1::Phase::Running).await;
+    let request = v1::StreamLogsRequest { r#ref: Some(by_id(&id)), follow: true, ..Default::default() };
+    let mut log = cluster.client().logs(request).await.unwrap();
+    log.next().await.unwrap().expect("it says something");
+    let agent = cluster.agents[0].process.take().unwrap();
+    let stopped = tokio::task::spawn_blocking(move || {
+        let mut agent = agent;
+        agent.terminate()
+    });
+    let error = loop {
+        match log.next().await {
+            Ok(Some(_)) => {}
+            Ok(None) => panic!("the sandbox runs on"),
+            Err(error) => break error,
+        }
+    };
+    assert!(error.to_string().contains("its agent is stopping"), "{error}");
+    assert_eq!(stopped.await.unwrap(), Some(0));
+}

@@ -1,0 +1,89 @@
+//! Commands in sandboxes, by the real command line, through any control node.
+
+mod breaks;
+mod files;
+mod pty;
+mod slow;
+mod terminal;
+
+use std::process::Stdio;
+
+use cluster_tests::{Cluster, Ended, LONG, binary, shell};
+use sandkeeper_client::v1;
+use tokio::io::AsyncWriteExt;
+use tokio::process::Command;
+use tokio::time::timeout;
+
+/// `sandkeeper exec`, which asks these nodes first.
+fn exec(cluster: &Cluster, nodes: &[usize]) -> Command {
+    let servers: Vec<_> = nodes.iter().map(|index| cluster.nodes[*index].api.clone()).collect();
+    let mut command = Command::new(binary());
+    command.args(["exec", "--servers", &servers.join(",")]).kill_on_drop(true);
+    command
+}
+
+/// Runs a command with this input, to its end.
+async fn run(mut command: Command, input: &[u8]) -> (Ended, Vec<u8>) {
+    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let mut child = command.spawn().unwrap();
+    let mut stdin = child.stdin.take().unwrap();
+    let write = async {
+        // It may end before it has read all.
+        let _ = stdin.write_all(input).await;
+        drop(stdin);
+    };
+    let all = async { tokio::join!(write, child.wait_with_output()).1 };
+    let output = timeout(LONG, all).await.expect("it ends").unwrap();
+    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+    let ended =
+        Ended { code: output.status.code(), stdout: text(&output.stdout), stderr: text(&output.stderr) };
+    (ended, output.stdout)
+}
+
+/// A sandbox that runs.
+async fn sandbox(cluster: &Cluster, name: &str) -> v1::Sandbox {
+    let created = cluster.client().create(shell(name, "echo begun; sleep 600")).await.unwrap();
+    cluster.wait_phase(&created.sandbox.unwrap().sandbox_id, v1::Phase::Running).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_command_ends_as_it_would_here_through_every_node() {
+    let cluster = Cluster::start().await;
+    sandbox(&cluster, "web").await;
+    for node in cluster.running() {
+        let mut command = exec(&cluster, &[node]);
+        command.args(["-i", "web", "-e", "A=b", "--", "sh", "-c", "cat; echo $A >&2; exit 3"]);
+        let (ended, _) = run(command, b"hello").await;
+        assert_eq!((ended.code, ended.stdout.as_str(), ended.stderr.as_str()), (Some(3), "hello", "b\n"));
+    }
+    let all = cluster.running();
+    let sent: Vec<u8> = (0..5_000_000u32).map(|index| (index.wrapping_mul(index) >> 9) as u8).collect();
+    let mut command = exec(&cluster, &all);
+    command.args(["-i", "web", "--", "cat"]);
+    let (ended, received) = run(command, &sent).await;
+    assert_eq!((ended.code, received.len()), (Some(0), sent.len()));
+    assert!(received == sent, "every byte is as it was");
+
+    for (words, code, says) in [
+        ("web -- sh -c true", 0, ""),
+        ("web -- sh -c kill\t-9\t$$", 137, ""),
+        ("web -- no-such-program", 127, "no-such-program"),
+        ("web -- /tmp", 126, "/tmp"),
+        ("web --working-dir /no/such -- true", 126, "/no/such"),
+        ("web --user nobody -- true", 125, "users"),
+        ("nobody -- true", 125, "SANDBOX_NOT_FOUND"),
+    ] {
+        let mut command = exec(&cluster, &all);
+        command.args(words.split(' ').map(|word| word.replace('\t', " ")));
+        let (ended, _) = run(command, b"").await;
+        assert_eq!(ended.code, Some(code), "{words}: {ended:#?}");
+        assert!(ended.stderr.contains(says) && !ended.stderr.contains("panicked"), "{words}: {ended:#?}");
+    }
+    let failed = cluster.client().create(shell("failed", "exit 4")).await.unwrap().sandbox.unwrap();
+    cluster.wait_phase(&failed.sandbox_id, v1::Phase::Failed).await;
+    let mut command = exec(&cluster, &all);
+    command.args(["failed", "--", "true"]);
+    let (ended, _) = run(command, b"").await;
+    assert_eq!(ended.code, Some(125));
+    assert!(ended.stderr.contains("is FAILED") && ended.stderr.contains("NOT_RUNNING"), "{ended:#?}");
+}

@@ -1,0 +1,93 @@
+//! Images: where a sandbox goes, and where its image comes from.
+
+use cluster_tests::{AgentOptions, Cluster, ClusterOptions, LONG, eventually, shell};
+use futures::future::join_all;
+use sandkeeper_client::v1;
+use serde_json::json;
+use test_containerd::{Archive, BUSYBOX, Containerd, Registry};
+
+/// An agent whose images are those of that containerd.
+fn agent(name: &str, containerd: &Containerd) -> AgentOptions {
+    let address = containerd.address().display().to_string();
+    let flags = [
+        "--slots 8 --cpu 8 --memory 8GiB --terminate-grace 1s --runtime containerd --containerd-address",
+        &address,
+    ]
+    .join(" ");
+    AgentOptions { name: name.to_owned(), flags: flags.split(' ').map(str::to_owned).collect() }
+}
+
+async fn cluster(fleet: Vec<AgentOptions>) -> Cluster {
+    Cluster::start_with(ClusterOptions { nodes: 1, agents: 0, fleet, ..ClusterOptions::default() }).await
+}
+
+fn container(name: &str, image: &str) -> v1::CreateSandboxRequest {
+    v1::CreateSandboxRequest { image: image.to_owned(), ..shell(name, "exec sleep 600") }
+}
+
+#[test]
+#[ignore = "needs root and containerd"]
+fn programs_are_told_which_images_came_and_went_also_before_a_failure() {
+    let containerd = Containerd::start().unwrap();
+    let archive = Archive::busybox().write(&containerd.folder().join("busybox.tar"));
+    let image = |words: &[&str]| {
+        let mut command = std::process::Command::new(cluster_tests::binary());
+        command.args(["agent", "image"]).args(words).args(["-o", "json", "--containerd-address"]);
+        let output = command.arg(containerd.address()).output().unwrap();
+        (output.status.success(), serde_json::from_slice::<serde_json::Value>(&output.stdout).unwrap())
+    };
+    let imported = image(&["import", archive.to_str().unwrap()]);
+    let digest = &image(&["list"]).1["images"][0]["digest"];
+    assert_eq!(imported, (true, json!({ "images": [{ "name": BUSYBOX, "digest": digest }] })));
+    assert_eq!(image(&["remove", BUSYBOX, "unknown"]), (false, json!({ "images": [{ "name": BUSYBOX }] })));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and containerd"]
+async fn a_sandbox_goes_where_its_image_is() {
+    let (without, with) = (Containerd::start().unwrap(), Containerd::with_busybox().unwrap());
+    // Without images the first by name would get it.
+    let cluster = cluster(vec![agent("a-without", &without), agent("b-with", &with)]).await;
+    let client = cluster.client();
+    let place = async |name: &str, image: &str| {
+        let created = client.create(container(name, image)).await.map_err(|error| error.to_string())?;
+        Ok::<_, String>(created.sandbox.unwrap().agent_id)
+    };
+    // The leader hears of images with a heartbeat. Before that it spreads the two.
+    eventually("the leader knows who has the image", || async {
+        let places = [place("first", BUSYBOX).await, place("second", BUSYBOX).await];
+        // Whatever came of them: the names are wanted again.
+        cluster.terminate_all().await;
+        let well = places.iter().all(|place| place.as_deref() == Ok("b-with"));
+        if well { Ok(()) } else { Err(format!("they went to {places:?}")) }
+    })
+    .await;
+    // Also when that agent has more to do, and however the image is written.
+    for (name, image) in [("full", BUSYBOX), ("short", BUSYBOX.trim_end_matches(":latest"))] {
+        assert_eq!(place(name, image).await.unwrap(), "b-with", "{image}");
+    }
+    cluster.terminate_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, containerd and docker-registry"]
+async fn a_missing_image_is_pulled_once_and_what_fails_says_why() {
+    let (containerd, registry) = (Containerd::start().unwrap(), Registry::start().unwrap());
+    let image = registry.push(&containerd, &Archive::busybox(), "busybox:test");
+    let cluster = cluster(vec![agent("a", &containerd)]).await;
+    let client = cluster.client().with_deadline(LONG);
+    let strong = |name: &str, image: &str| {
+        client.create(v1::CreateSandboxRequest { mode: v1::Mode::Strong.into(), ..container(name, image) })
+    };
+    let names = ["one", "two", "three", "four"];
+    let (good, bad) = tokio::join!(
+        join_all(names.iter().map(|name| strong(name, &image))),
+        strong("bad", &image.replace("busybox", "nothing")),
+    );
+    for created in good {
+        assert_eq!(created.unwrap().sandbox.unwrap().phase(), v1::Phase::Running);
+    }
+    let refused = bad.unwrap_err().to_string();
+    assert!(refused.contains("Is it spelled right?"), "{refused}");
+    cluster.terminate_all().await;
+}

@@ -1,0 +1,26 @@
+//! End-to-end tests: control nodes and agents run as real processes.
+//!
+//! All modules share one process and run in parallel. A test must use its own cluster, ports and directories, and must
+//! not change the environment, working directory or limits of the process.
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
+
+mod agents;
+mod bad_input;
+mod bad_start;
+mod clocks;
+mod containers;
+mod creates;
+mod divergence;
+mod drain;
+mod exec;
+mod history;
+mod images;
+mod interleavings;
+mod leaders;
+mod life;
+mod networks;
+mod python;
+mod recovery;
+mod restore;
+mod streams;
+mod watch;
