@@ -1,18 +1,18 @@
 # syntax=docker/dockerfile:1
-# One image for control nodes and agents: `docker build -f deploy/Dockerfile -t sandkeeper .` in the root of the repository.
+# One image for control nodes and agents: run `docker build -f deploy/Dockerfile -t sandkeeper .` in the repository root.
 
 FROM rust:1.95-slim-bookworm AS build
-# The image has Rust, and gcc for the little C that there is.
+# The base image provides Rust and the C compiler that some dependencies need.
 WORKDIR /src
 COPY . .
-# The caches make a second build short. What is in a cache is not in the image, so the binary is copied out of it.
+# Cache mounts speed up rebuilds. They are not part of the image, so the binary is copied out.
 RUN --mount=type=cache,target=/usr/local/cargo/registry \
     --mount=type=cache,target=/src/target \
     cargo build --release --locked --package sandkeeper \
     && cp target/release/sandkeeper /usr/local/bin/sandkeeper
 
 FROM debian:bookworm-slim
-# curl: health checks. procps: sandboxes and people expect ps.
+# curl is for health checks. procps provides ps for sandboxes and operators.
 RUN apt-get update \
     && apt-get install -y --no-install-recommends ca-certificates curl procps \
     && rm -rf /var/lib/apt/lists/* \
@@ -21,12 +21,12 @@ RUN apt-get update \
     && install -d -o sandkeeper -g sandkeeper -m 0700 /data
 COPY --from=build /usr/local/bin/sandkeeper /usr/local/bin/sandkeeper
 COPY LICENSE /usr/share/doc/sandkeeper/LICENSE
-# A control node needs no privilege. An agent that is to make namespaces and control groups runs as root (compose.yaml).
+# A control node needs no privilege. An agent must run as root to create namespaces and cgroups (see compose.yaml).
 USER sandkeeper
 VOLUME /data
 EXPOSE 7600 7601 7602
-# No init: `server` starts no children. An agent needs one (`docker run --init`; `init: true` in compose.yaml) for shims that outlive
-# the process that has started them.
+# There is no init process, because `server` starts no children. An agent needs one to reap orphaned shims: use
+# `docker run --init`, or `init: true` as in compose.yaml.
 STOPSIGNAL SIGTERM
 ENTRYPOINT ["/usr/local/bin/sandkeeper"]
 CMD ["--help"]
