@@ -1,4 +1,8 @@
 //! The structure that `docs/architecture.md` describes, checked against the manifests and the source.
 
 mod arrows;
+mod manifests;
 mod module_graph;
+mod modules;
+mod transport;
+mod workspace;

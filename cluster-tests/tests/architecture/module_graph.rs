@@ -70,6 +70,17 @@ impl ModuleGraph {
         }
     }
 
+    /// Every path in `module` and below it, with the module that contains it. Imported names are expanded.
+    pub fn paths_below(&self, module: &[&str]) -> impl Iterator<Item = (&Segments, Segments)> {
+        let below = self.0.iter().filter(move |(name, _)| name.iter().take(module.len()).eq(module));
+        below.flat_map(|(name, found)| {
+            found.paths.iter().map(move |path| {
+                let import = found.imports.get(&path[0]).map_or(&path[..1], Vec::as_slice);
+                (name, [import, &path[1..]].concat())
+            })
+        })
+    }
+
     /// The dependencies between sibling modules that lie on a cycle, each with the paths that cause it. What a module
     /// contains counts as that module; a parent and its child may name each other.
     pub fn cycles(&self) -> Vec<String> {
