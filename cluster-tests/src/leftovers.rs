@@ -8,11 +8,11 @@ use nix::unistd::Pid;
 
 use crate::{LONG, alive};
 
-/// Kills what the agents left running, which is their duty: whatever names a path in the test's folder.
+/// Kills what the agents left running, which is their duty: whatever names a path in the test's directory.
 pub(crate) fn kill_shims(folder: &Path) {
     let folder = folder.to_string_lossy().into_owned();
-    let patience = Instant::now();
-    while patience.elapsed() < LONG {
+    let started = Instant::now();
+    while started.elapsed() < LONG {
         let Ok(processes) = std::fs::read_dir("/proc") else { return };
         let left = processes
             .filter_map(|entry| entry.ok()?.file_name().to_str()?.parse::<i32>().ok())

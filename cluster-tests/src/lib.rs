@@ -1,19 +1,19 @@
-//! Real processes of the real binary, on real sockets and disks: what the cluster tests are made of.
+//! The harness of the cluster tests: it runs the real binary on real sockets and disks.
 //!
-//! A test waits for a condition ([`eventually`]), never for a time. Everything that a test starts is killed, and its
-//! folder removed, when its [`Cluster`] goes out of scope; the folder stays if the test failed.
+//! Tests wait for conditions ([`eventually`]), never for a fixed time. Dropping a [`Cluster`] kills its processes and
+//! removes its directory. The directory is kept if the test failed.
 
-// All of this crate is test code: a panic is how it reports.
+// This crate is test code, which fails by panicking.
 #![allow(clippy::missing_panics_doc, clippy::print_stderr)]
 
 mod binary;
 pub mod chaos;
 mod cluster;
-pub mod diary;
 mod ended;
 pub mod faketime;
 mod leftovers;
 mod links;
+pub mod liveness_log;
 pub mod planted;
 mod process;
 mod proxy;
@@ -22,14 +22,14 @@ mod raw;
 mod requests;
 mod scrape;
 pub mod soak;
-mod standing;
+mod status;
 mod strace;
 mod wait;
 
 pub use binary::binary;
 pub use cluster::{AgentOptions, AgentProcess, Cluster, ClusterOptions, NodeProcess};
 pub use ended::{Ended, run_program, run_to_end};
-pub use links::{Link, Links, Party, Quality, Spell, Tally, Weather};
+pub use links::{Conditions, Counters, Link, LinkFault, Links, Party, Quality};
 pub use process::{
     Process, alive, children_of, open_files, peak_resident_bytes, processor_time, resident_bytes,
 };
@@ -38,6 +38,6 @@ pub use quantile::quantile;
 pub use raw::{Raw, Refused, refused};
 pub use requests::{by_id, by_name, get, shell};
 pub use scrape::{http_get, scrape};
-pub use standing::Standing;
+pub use status::NodeStatus;
 pub use strace::Strace;
 pub use wait::{LONG, eventually, eventually_for};

@@ -1,65 +1,65 @@
-//! What stands between control nodes, agents and each other, and can be cut, slowed down or broken, link by link and way by
-//! way: partitions without root.
+//! TCP proxies between control nodes and agents that can cut, delay or break each direction of each link, without root.
 //!
-//! Every port of a node has a door of its own, which is what the node advertises. Who knocks there is found out from the
-//! kernel (`sock_diag`, `/proc`): which process has the other end of the connection. So the parties need to know nothing of this.
+//! A node advertises a proxy listener in place of each of its ports. The kernel (`sock_diag`, `/proc`) identifies the
+//! process that connects, so nodes and agents need no support for this.
 
 mod carry;
-mod door;
-mod knock;
+mod fault;
+mod listener;
+mod peer_lookup;
 mod sockets;
-mod spell;
 
 use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use test_ports::Ports;
 use tokio::net::TcpListener;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::{mpsc, oneshot, watch};
 
-use knock::Knock;
-pub use spell::Spell;
-use spell::Spells;
+pub use fault::LinkFault;
+use fault::LinkFaults;
+use peer_lookup::Lookup;
 
-/// Of the doors and connections.
+/// Worker threads for listeners and connections.
 const THREADS: usize = 2;
-/// So many wait to be let in.
-const KNOCKS: usize = 256;
+/// How many accepted connections may wait for their peer lookup.
+const PENDING_LOOKUPS: usize = 256;
 
-/// Who is at an end of a link.
+/// One end of a link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Party {
     /// A control node, by its index.
     Node(usize),
-    /// An agent's process, by its index.
+    /// An agent process, by its index.
     Agent(usize),
 }
 
-/// From whom to whom.
+/// A source and a destination.
 pub type Link = (Party, Party);
 
-/// What a link does to what is sent over it, one way.
+/// The behaviour of one direction of a link.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Quality {
-    /// Nothing gets through. Nobody is told; what was sent arrives when the cut is mended, as TCP has it.
+    /// Nothing is delivered, and the sender sees no error. As with TCP, the data arrives when the link heals.
     pub cut: bool,
-    /// How long everything takes.
+    /// Added latency.
     pub delay: Duration,
-    /// At most so many bytes a second.
+    /// Bandwidth limit in bytes per second.
     pub rate: Option<u64>,
-    /// The share of packets that are lost, each of which holds up what is behind it for a retransmission timeout.
+    /// The fraction of packets that are lost. Each delays the data behind it by a retransmission timeout.
     pub loss: f64,
 }
 
-/// How often links did what their quality asks of them.
+/// How often faults affected traffic.
 #[derive(Debug, Default)]
-pub struct Tally {
+pub struct Counters {
     /// Bytes were delayed.
     pub delayed: AtomicU64,
-    /// Bytes had to wait for their turn on a narrow link.
+    /// Bytes were held back by a bandwidth limit.
     pub throttled: AtomicU64,
     /// A packet was lost.
     pub lost: AtomicU64,
@@ -67,51 +67,42 @@ pub struct Tally {
     pub broken: AtomicU64,
 }
 
-/// The qualities of all links that have one.
-pub type Weather = BTreeMap<Link, Quality>;
+/// The quality of each impaired link.
+pub type Conditions = BTreeMap<Link, Quality>;
 
-/// What doors and connections share.
+/// State shared by listeners and connections.
 #[derive(Debug)]
 struct Shared {
-    weather: watch::Sender<Weather>,
-    /// What it is made of.
-    spells: Mutex<Spells>,
-    /// How often each link has held back bytes or a connection, because it was cut.
+    conditions: watch::Sender<Conditions>,
+    /// The active faults, which together make up `conditions`.
+    faults: Mutex<LinkFaults>,
+    /// How often each link held back data or a connection because it was cut.
     held: Mutex<BTreeMap<Link, u64>>,
-    /// Counts up when connections are to be broken; and whose.
+    /// A counter that rises when connections must be broken, and the parties whose connections those are.
     breaks: watch::Sender<(u64, Vec<Party>)>,
-    /// Which process is who.
+    /// The party of each process ID.
     parties: Mutex<HashMap<u32, Party>>,
-    /// Who wants to be let in.
-    knocks: mpsc::Sender<Knock>,
-    tally: Tally,
+    /// Accepted connections that wait for their peer lookup.
+    lookups: mpsc::Sender<Lookup>,
+    counters: Counters,
 }
 
 impl Shared {
-    fn parties(&self) -> MutexGuard<'_, HashMap<u32, Party>> {
-        self.parties.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn spells(&self) -> MutexGuard<'_, Spells> {
-        self.spells.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn hold(&self, link: Link) {
-        *self.held.lock().unwrap_or_else(PoisonError::into_inner).entry(link).or_default() += 1;
+        *self.held.lock().entry(link).or_default() += 1;
     }
 
     fn held_on<'a>(&self, links: impl IntoIterator<Item = &'a Link>) -> u64 {
-        let held = self.held.lock().unwrap_or_else(PoisonError::into_inner);
+        let held = self.held.lock();
         links.into_iter().filter_map(|link| held.get(link)).sum()
     }
 }
 
-/// All links of a cluster. They end with this.
+/// All links of a cluster. Dropping this closes them.
 #[derive(Debug)]
 pub struct Links {
     shared: Arc<Shared>,
-    /// The doors, and who looks up who knocks. Threads of their own, or whatever keeps the tester's busy would delay heartbeats.
-    /// None only when it is dropped.
+    /// Runs the listeners and peer lookups, so that a busy test does not delay heartbeats. `None` only during drop.
     runtime: Option<Runtime>,
     ports: Vec<Ports>,
 }
@@ -123,30 +114,30 @@ impl Default for Links {
 }
 
 impl Links {
-    /// No links yet.
+    /// Creates a set without links.
     ///
     /// # Panics
     /// If no thread can be started.
     pub fn new() -> Self {
-        let (knocks, receiver) = mpsc::channel(KNOCKS);
+        let (lookups, receiver) = mpsc::channel(PENDING_LOOKUPS);
         let shared = Shared {
-            weather: watch::channel(Weather::new()).0,
-            spells: Mutex::default(),
+            conditions: watch::channel(Conditions::new()).0,
+            faults: Mutex::default(),
             held: Mutex::default(),
             breaks: watch::channel((0, Vec::new())).0,
             parties: Mutex::default(),
-            knocks,
-            tally: Tally::default(),
+            lookups,
+            counters: Counters::default(),
         };
         let shared = Arc::new(shared);
         let runtime =
             Builder::new_multi_thread().worker_threads(THREADS).thread_name("links").enable_all().build();
         let runtime = runtime.expect("threads can be started");
-        runtime.spawn(knock::look_up(receiver, Arc::downgrade(&shared)));
+        runtime.spawn(peer_lookup::look_up(receiver, Arc::downgrade(&shared)));
         Self { shared, runtime: Some(runtime), ports: Vec::new() }
     }
 
-    /// Opens a door before a port of a node; the address that the node is to advertise.
+    /// Starts a proxy listener for a node's port, and returns the address that the node must advertise.
     ///
     /// # Panics
     /// If no port is free.
@@ -160,28 +151,28 @@ impl Links {
         self.runtime.as_ref().expect("it is there until the links are dropped").spawn(async move {
             let listener =
                 TcpListener::bind(listens).await.expect("a port that was taken can be listened on");
-            // Whoever asked for it waits.
+            // The caller waits for this.
             let _ = open.send(());
-            door::open(listener, behind, Party::Node(node), shared).await;
+            listener::open(listener, behind, Party::Node(node), shared).await;
         });
-        opened.await.expect("the door is open");
+        opened.await.expect("the listener is bound");
         self.ports.push(ports);
         address
     }
 
-    /// Says whose a process is.
+    /// Records which party a process is.
     pub fn introduce(&self, pid: u32, party: Party) {
-        let mut parties = self.shared.parties();
+        let mut parties = self.shared.parties.lock();
         parties.retain(|_, known| *known != party);
         parties.insert(pid, party);
     }
 
-    /// Gives links a quality, until what is returned is dropped.
-    pub fn spell(&self, weather: Weather) -> Spell {
-        Spell::cast(&self.shared, weather)
+    /// Impairs links until the returned fault is dropped.
+    pub fn impair(&self, conditions: Conditions) -> LinkFault {
+        LinkFault::inject(&self.shared, conditions)
     }
 
-    /// Breaks all connections that these parties have dialled, as a firewall does that forgets them.
+    /// Breaks all connections that these parties opened, like a firewall that loses its state.
     pub fn break_connections(&self, of: Vec<Party>) {
         self.shared.breaks.send_modify(|(count, whose)| {
             *count += 1;
@@ -189,22 +180,22 @@ impl Links {
         });
     }
 
-    /// What links did so far.
-    pub fn tally(&self) -> &Tally {
-        &self.shared.tally
+    /// How often faults have affected traffic so far.
+    pub fn counters(&self) -> &Counters {
+        &self.shared.counters
     }
 }
 
 impl Drop for Links {
     fn drop(&mut self) {
         if let Some(runtime) = self.runtime.take() {
-            // Without waiting, which the threads of another runtime may not.
+            // A thread of another runtime must not block.
             runtime.shutdown_background();
         }
     }
 }
 
-impl Tally {
+impl Counters {
     fn count(of: &AtomicU64) {
         of.fetch_add(1, Ordering::Relaxed);
     }

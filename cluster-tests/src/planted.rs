@@ -220,7 +220,7 @@ impl Programs {
         command.env(BINARY, &self.broken).env_remove(VARIABLE);
         command.envs(bug.map(|bug| (VARIABLE, bug)));
         command.stdin(Stdio::null()).stdout(File::create(&out)?).stderr(File::create(&log)?).process_group(0);
-        let mut child = command.spawn().context("the campaign does not start")?;
+        let mut child = command.spawn().context("cannot start the campaign")?;
         let ended = wait(&mut child, lasts + HANGS)?;
         let report = std::fs::read(&out)?;
         let log = || std::fs::read_to_string(&log).unwrap_or_default().trim().to_owned();
@@ -236,14 +236,14 @@ impl Programs {
                 }))
             }
             (Some(status), Err(_)) => Err(format!("{status}: {}", log())),
-            (None, _) => Err(format!("it did not end in time: {}", log())),
+            (None, _) => Err(format!("timed out: {}", log())),
         })
     }
 }
 
 /// Waits until the campaign has ended; None: it had to be killed, with all that it had started.
-fn wait(child: &mut Child, patience: Duration) -> anyhow::Result<Option<ExitStatus>> {
-    let deadline = Instant::now() + patience;
+fn wait(child: &mut Child, limit: Duration) -> anyhow::Result<Option<ExitStatus>> {
+    let deadline = Instant::now() + limit;
     while Instant::now() < deadline {
         if let Some(status) = child.try_wait()? {
             return Ok(Some(status));
@@ -274,7 +274,7 @@ impl Hunt {
 
     /// What there is to tell if nothing was found.
     fn nothing(&self) -> String {
-        let broke_off = self.broke_off.as_ref().map(|why| format!("; one broke off: {}", shortened(why)));
+        let broke_off = self.broke_off.as_ref().map(|why| format!("; one aborted: {}", shortened(why)));
         let (seconds, campaigns) = (self.seconds, self.campaigns);
         format!("nothing in {seconds:.0} s ({campaigns} campaigns{})", broke_off.unwrap_or_default())
     }
@@ -302,7 +302,7 @@ fn shortened(what: &str) -> String {
 pub fn table(hunts: &[Hunt]) -> Table {
     let mut table = Table::new();
     table.load_style(UTF8_BORDERS_ONLY);
-    table.set_header(["bug", "found by", "after", "seed", "what was seen"]);
+    table.set_header(["bug", "found by", "after", "seed", "violation"]);
     for hunt in hunts {
         let name = hunt.bug.unwrap_or("no bug");
         match &hunt.found {
@@ -339,7 +339,7 @@ mod tests {
         let broke_off = |bug| Hunt { broke_off: Some("killed".into()), ..hunted(bug, false) };
         assert!(!broke_off(Some("x")).is_good() && !broke_off(None).is_good());
         let told = broke_off(None).to_string();
-        assert_eq!(told, "no bug: nothing in 60 s (2 campaigns; one broke off: killed)");
+        assert_eq!(told, "no bug: nothing in 60 s (2 campaigns; one aborted: killed)");
     }
 
     #[test]

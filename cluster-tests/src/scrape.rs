@@ -8,7 +8,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 /// How long a node may take to answer.
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The answer to a GET over HTTP/1.0: the status code and the body.
 ///
@@ -24,7 +24,7 @@ pub async fn http_get(address: &str, path: &str) -> Result<(u16, String), String
         Ok::<_, String>(answer)
     };
     let answer =
-        timeout(PATIENCE, exchange).await.map_err(|_| format!("{address}{path}: no answer in time"))??;
+        timeout(TIMEOUT, exchange).await.map_err(|_| format!("{address}{path}: no answer in time"))??;
     let (head, body) = answer.split_once("\r\n\r\n").ok_or_else(|| format!("not HTTP: {answer:?}"))?;
     let code = head.split_whitespace().nth(1).and_then(|code| code.parse().ok());
     Ok((code.ok_or_else(|| format!("not HTTP: {head:?}"))?, body.to_owned()))

@@ -24,7 +24,7 @@ where
 ///
 /// # Panics
 /// If it has not after `patience`, with the last reason why not.
-pub async fn eventually_for<T, F>(patience: Duration, what: &str, mut look: impl FnMut() -> F) -> T
+pub async fn eventually_for<T, F>(limit: Duration, what: &str, mut look: impl FnMut() -> F) -> T
 where
     F: Future<Output = Result<T, String>>,
 {
@@ -33,7 +33,10 @@ where
         match look().await {
             Ok(found) => return found,
             Err(why) => {
-                assert!(start.elapsed() < patience, "not within {patience:?}: {what}; the last look: {why}")
+                assert!(
+                    start.elapsed() < limit,
+                    "timed out after {limit:?} waiting until {what}; last result: {why}"
+                )
             }
         }
         tokio::time::sleep(LOOK).await;

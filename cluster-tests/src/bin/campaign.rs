@@ -1,9 +1,9 @@
-//! One campaign of faults against a cluster under load, judged by an oracle. Ends with 1 if anything is violated, or was never checked.
+//! Runs a fault injection campaign. Exits with 1 if an invariant is violated or was never checked.
 //!
 //! ```text
 //! cargo run --release -p cluster-tests --bin campaign -- --seed 7 --duration 10m
 //! ```
-#![allow(clippy::print_stdout, reason = "a program that reports")]
+#![allow(clippy::print_stdout, reason = "the program prints a report")]
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -15,41 +15,41 @@ use cluster_tests::chaos::violation::Invariant;
 use cluster_tests::chaos::{self, Options};
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Attack a cluster under load with every fault, and show that it stays true to its word
+/// Inject faults into a cluster under load and check its invariants
 ///
-/// Control nodes and agents are processes of this machine. As root each node has a file system of its own, which can be full,
-/// hang, or lose power, and fsyncs can be made slow or fail; without root these faults are skipped, and the report says so.
+/// Control nodes and agents run as local processes. As root, each node gets its own file system, which can fill up, hang
+/// or lose power, and fsync can be delayed or made to fail. Without root these faults are skipped and listed in the report.
 #[derive(Debug, Parser)]
 #[command(name = "campaign")]
 struct Args {
-    /// Workload and faults follow from it
+    /// Seed for the workload and the faults
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// How long faults are done
+    /// How long to inject faults
     #[arg(long, default_value = "10m", value_parser = humantime::parse_duration)]
     duration: Duration,
-    /// Control nodes
+    /// Number of control nodes
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(3..=5))]
     nodes: u16,
-    /// Only these faults, NAME,…; a name that is none is answered with all that are
+    /// Inject only these faults (comma-separated). An unknown name prints the list
     #[arg(long, value_delimiter = ',')]
     faults: Vec<String>,
-    /// Where everything is kept if something is violated [default: a temporary folder]
+    /// Directory for logs and data after a violation [default: a temporary directory]
     #[arg(long, value_name = "DIR")]
     keep: Option<PathBuf>,
-    /// Go on after a violation
+    /// Continue after a violation
     #[arg(long)]
     keep_going: bool,
-    /// The cluster has to work again within this time after a fault. More than the default is for machines that others use too
+    /// Time limit for recovery after a fault. Raise it on a shared machine
     #[arg(long, default_value = "5s", value_parser = humantime::parse_duration)]
     within: Duration,
-    /// End at the first violation of one of these invariants only, I1,… [default: of any]
+    /// Stop only at a violation of one of these invariants [default: any]
     #[arg(long, value_delimiter = ',', value_name = "I1,…")]
     stop_at: Vec<Invariant>,
-    /// Only what needs no root
+    /// Skip the faults that need root
     #[arg(long)]
     without_root: bool,
-    /// Print one JSON object instead of tables
+    /// Print JSON instead of tables
     #[arg(long)]
     json: bool,
 }
@@ -69,12 +69,12 @@ async fn main() -> anyhow::Result<ExitCode> {
         within: args.within,
         quiet: args.json,
     };
-    // Whoever interrupts it leaves nothing behind: no process, no mount.
-    let mut asked_to_end = signal(SignalKind::terminate())?;
+    // A signal drops the campaign, which removes its processes and mounts.
+    let mut sigterm = signal(SignalKind::terminate())?;
     let report = tokio::select! {
         report = chaos::run(&options) => report?,
         _ = tokio::signal::ctrl_c() => bail!("interrupted"),
-        _ = asked_to_end.recv() => bail!("asked to end"),
+        _ = sigterm.recv() => bail!("terminated by SIGTERM"),
     };
     if args.json {
         println!("{}", serde_json::to_string_pretty(&report)?);

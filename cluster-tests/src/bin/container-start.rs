@@ -1,10 +1,9 @@
-//! What Sandkeeper adds to the start of a container: from the request to RUNNING, beside what bare containerd needs for the same
-//! container, in turns.
+//! Measures what Sandkeeper adds to a container start: from the request to RUNNING, alternating with containerd alone.
 //!
 //! ```text
 //! cargo run --release -p cluster-tests --bin container-start -- --rounds 200
 //! ```
-#![allow(clippy::print_stdout, reason = "a program that reports")]
+#![allow(clippy::print_stdout, reason = "the program prints a report")]
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -30,11 +29,11 @@ const SNAPSHOTTER: &str = "overlayfs";
 /// Before anything counts: caches are filled, and connections opened.
 const WARM_UP: usize = 5;
 
-/// Start containers by Sandkeeper and by bare containerd, in turns, and compare
+/// Compare the time to start a container through Sandkeeper and through containerd alone
 #[derive(Debug, Parser)]
 #[command(name = "container-start")]
 struct Args {
-    /// How many of each
+    /// Number of containers to start each way
     #[arg(long, default_value_t = 100)]
     rounds: usize,
 }
@@ -42,7 +41,7 @@ struct Args {
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
     let args = Args::parse();
-    ensure!(args.rounds > 0, "--rounds has to be at least 1");
+    ensure!(args.rounds > 0, "--rounds must be at least 1");
     let containerd = test_containerd::Containerd::with_busybox().context("there is no containerd here")?;
     let address = containerd.address().display().to_string();
     let agent_flags =
@@ -77,7 +76,7 @@ async fn create(client: &Client, name: &str) -> anyhow::Result<(String, Duration
     let begun = Instant::now();
     let answer = client.create(request).await?;
     let took = begun.elapsed();
-    Ok((answer.sandbox.context("an answer has a sandbox")?.sandbox_id, took))
+    Ok((answer.sandbox.context("the create response has no sandbox")?.sandbox_id, took))
 }
 
 async fn end(client: &Client, sandbox_id: &str) -> anyhow::Result<()> {
@@ -109,12 +108,18 @@ impl Bare {
             .await?
             .into_inner()
             .container
-            .context("it has just been made")?;
+            .context("containerd returned no container")?;
         // By its labels it would be Sandkeeper's.
         model.labels.clear();
-        let spec = serde_json::from_slice(&model.spec.as_ref().context("a container has a spec")?.value)?;
+        let spec = serde_json::from_slice(&model.spec.as_ref().context("the container has no spec")?.value)?;
         let request = StatSnapshotRequest { snapshotter: SNAPSHOTTER.to_owned(), key: sandbox_id.to_owned() };
-        let snapshot = client.snapshots().stat(request).await?.into_inner().info.context("it is there")?;
+        let snapshot = client
+            .snapshots()
+            .stat(request)
+            .await?
+            .into_inner()
+            .info
+            .context("containerd returned no snapshot")?;
         Ok(Self { client, model, spec, parent: snapshot.parent })
     }
 
@@ -124,7 +129,7 @@ impl Bare {
         let mut container = Container { id: key.clone(), snapshot_key: key.clone(), ..self.model.clone() };
         let mut spec = self.spec.clone();
         spec["linux"]["cgroupsPath"] = format!("/sandkeeper-bare/{id}").into();
-        container.spec.as_mut().context("a container has a spec")?.value = serde_json::to_vec(&spec)?;
+        container.spec.as_mut().context("the container has no spec")?.value = serde_json::to_vec(&spec)?;
         let begun = Instant::now();
         let request = PrepareSnapshotRequest {
             snapshotter: snapshotter.clone(),

@@ -1,10 +1,10 @@
-//! How long callers wait when a leader dies: kills it with -9, and takes the time to the next create that the
-//! product's client gets acknowledged, while others create and terminate. Between two kills the cluster is whole again.
+//! Measures failover: kills the leader with SIGKILL and times the next acknowledged create. The cluster recovers fully
+//! between kills.
 //!
 //! ```text
 //! cargo run --release -p cluster-tests --bin failover -- --kills 100 --writers 16
 //! ```
-#![allow(clippy::print_stdout, reason = "a program that reports")]
+#![allow(clippy::print_stdout, reason = "the program prints a report")]
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -29,29 +29,29 @@ const WRITER_SLOTS: u64 = 64;
 /// Creates in flight while the cluster is filled.
 const CONCURRENCY: usize = 64;
 
-/// Kill the leader of a cluster with default settings again and again, and time the next acknowledged create
+/// Kill the leader repeatedly and measure the time to the next acknowledged create
 #[derive(Debug, Parser)]
 #[command(name = "failover")]
 struct Args {
-    /// How many leaders are killed
+    /// Number of kills
     #[arg(long, default_value_t = 20)]
     kills: usize,
-    /// Control nodes
+    /// Number of control nodes
     #[arg(long, default_value_t = 3)]
     nodes: usize,
-    /// Sandboxes that run all the while: what a new leader has to look after
+    /// Number of sandboxes that run throughout
     #[arg(long, default_value_t = 0)]
     sandboxes: u64,
-    /// Callers that create and terminate without a pause while the leader is killed
+    /// Number of clients that create and terminate sandboxes during each kill
     #[arg(long, default_value_t = 0)]
     writers: u64,
-    /// Simulated agents, in one process
+    /// Number of simulated agents, all in one process
     #[arg(long, default_value_t = 2)]
     agents: u64,
-    /// More flags for the servers, as one text; none: default settings
+    /// Extra flags for the control nodes, as one string
     #[arg(long, default_value = "", allow_hyphen_values = true)]
     server_flags: String,
-    /// Print one JSON object instead of tables
+    /// Print JSON instead of tables
     #[arg(long)]
     json: bool,
 }
@@ -94,9 +94,12 @@ struct Writers {
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
     let args = Args::parse();
-    ensure!(args.kills > 0, "--kills has to be at least 1");
-    ensure!(args.nodes >= 3, "--nodes has to be at least 3: fewer have no majority without their leader");
-    ensure!(args.agents > 0, "--agents has to be at least 1");
+    ensure!(args.kills > 0, "--kills must be at least 1");
+    ensure!(
+        args.nodes >= 3,
+        "--nodes must be at least 3: a smaller cluster loses its quorum with the leader"
+    );
+    ensure!(args.agents > 0, "--agents must be at least 1");
     let words = |flags: &str| flags.split_whitespace().map(str::to_owned).collect();
     let options = ClusterOptions {
         nodes: args.nodes,
@@ -117,7 +120,7 @@ async fn main() -> anyhow::Result<()> {
         if !args.json {
             let Kill { leader, client_of, millis, .. } = &kill;
             bar.suspend(|| {
-                println!("{number:>3}  {leader} killed, the client was at {client_of}: {millis:>7.1} ms");
+                println!("{number:>3}  {leader} killed, client connected to {client_of}: {millis:>7.1} ms");
             });
         }
         kills.push(kill);
@@ -171,7 +174,7 @@ async fn kill_leader(
     number: usize,
     bar: &ProgressBar,
 ) -> anyhow::Result<Kill> {
-    bar.set_message("waiting until the cluster is whole");
+    bar.set_message("waiting for the cluster to recover");
     whole(cluster, args).await;
     cluster.wait_identical().await;
     let leader = cluster.wait_leader().await;
@@ -187,7 +190,7 @@ async fn kill_leader(
     let name = format!("after-{number}");
     let created = client.create(shell(&name, "sleep 600")).await.context("after the kill")?;
     let took = began.elapsed();
-    let sandbox = created.sandbox.context("a create is answered with a sandbox")?;
+    let sandbox = created.sandbox.context("the create response has no sandbox")?;
     end(&client, &sandbox.sandbox_id).await?;
     let written = writers.stop().await?;
     cluster.start_node(leader);
@@ -236,7 +239,7 @@ impl Writers {
         self.stop.store(true, Ordering::Relaxed);
         let mut written = 0;
         while let Some(ended) = self.tasks.join_next().await {
-            written += ended?.context("a writer")?;
+            written += ended?.context("a writer failed")?;
         }
         Ok(written)
     }
@@ -244,7 +247,7 @@ impl Writers {
 
 async fn create_and_terminate(client: &Client, name: String) -> anyhow::Result<()> {
     let created = client.create(shell(&name, "sleep 600")).await?;
-    let sandbox = created.sandbox.context("a create is answered with a sandbox")?;
+    let sandbox = created.sandbox.context("the create response has no sandbox")?;
     end(client, &sandbox.sandbox_id).await
 }
 
@@ -283,7 +286,7 @@ impl Report {
     fn table(&self) -> Table {
         let mut table = Table::new();
         table.load_style(UTF8_BORDERS_ONLY);
-        table.set_header(["kills of the leader", "min", "median", "p90", "p99", "max"]);
+        table.set_header(["leader kills", "min", "median", "p90", "p99", "max"]);
         let text = |millis: f64| format!("{millis:.0} ms");
         table.add_row([
             self.kills.len().to_string(),

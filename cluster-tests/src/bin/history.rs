@@ -1,15 +1,12 @@
-//! How long the history of one sandbox, name or agent takes when the whole one is long: makes so many events with
-//! simulated agents, then asks one node for the histories of random subjects, as its callers do; and once more after the
-//! node was started again. Ends with 1 if one took longer than allowed.
+//! Measures history lookups in a long event log, before and after a restart. Exits with 1 if a lookup exceeds the limit.
 //!
 //! ```text
 //! cargo run --release -p cluster-tests --bin history -- --events 1000000
 //! ```
-#![allow(clippy::print_stdout, reason = "a program that reports")]
+#![allow(clippy::print_stdout, reason = "the program prints a report")]
 
 use std::path::Path;
 use std::process::ExitCode;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
@@ -19,6 +16,7 @@ use cluster_tests::{Cluster, ClusterOptions, by_id, eventually_for, resident_byt
 use comfy_table::Table;
 use comfy_table::presets::UTF8_BORDERS_ONLY;
 use futures::future::try_join_all;
+use parking_lot::Mutex;
 use rand::seq::IndexedRandom as _;
 use sandkeeper_client::{Client, v1};
 use serde::Serialize;
@@ -32,23 +30,23 @@ const ONE_AGAIN: u64 = 10;
 /// How many such names there are.
 const NAMES_AGAIN: u64 = 500;
 
-/// Measure how long the history of one subject takes
+/// Measure how long it takes to read the history of one sandbox, name or agent
 #[derive(Debug, Parser)]
 #[command(name = "history")]
 struct Args {
-    /// How many events
+    /// Number of events to generate
     #[arg(long, default_value_t = 1_000_000)]
     events: u64,
-    /// Callers at once
+    /// Number of concurrent clients
     #[arg(long, default_value_t = 128)]
     concurrency: u64,
-    /// Histories of each kind that are asked for
+    /// Number of lookups of each kind
     #[arg(long, default_value_t = 500)]
     samples: usize,
-    /// The history of a sandbox or a name may take so long at most, milliseconds
+    /// Time limit for the history of one sandbox, in milliseconds
     #[arg(long, default_value_t = 10.0)]
     at_most_ms: f64,
-    /// Print one JSON object instead of a table
+    /// Print JSON instead of tables
     #[arg(long)]
     json: bool,
 }
@@ -85,7 +83,10 @@ struct Report {
 #[tokio::main]
 async fn main() -> anyhow::Result<ExitCode> {
     let args = Args::parse();
-    ensure!(args.events > 0 && args.concurrency > 0 && args.samples > 0, "nothing to do");
+    ensure!(
+        args.events > 0 && args.concurrency > 0 && args.samples > 0,
+        "--events, --concurrency and --samples must be at least 1"
+    );
     let options = ClusterOptions {
         nodes: 1,
         agents: 1,
@@ -103,7 +104,7 @@ async fn main() -> anyhow::Result<ExitCode> {
     measured.extend(measure(&client, &made, &args, "restarted").await?);
     let status = client.status().await?;
     let node = &cluster.nodes[0];
-    let pid = node.process.as_ref().context("the node runs")?.pid();
+    let pid = node.process.as_ref().context("the node is not running")?.pid();
     let report = Report {
         events: status.header.unwrap_or_default().revision,
         log_bytes: bytes_in(&node.data_dir.join("log"))?,
@@ -117,7 +118,7 @@ async fn main() -> anyhow::Result<ExitCode> {
         println!("{}", report.table());
         let per_event = |bytes: u64| bytes as f64 / report.events as f64;
         println!(
-            "{} events; on disk: log {:.0} and index {:.1} bytes for each; resident {} MiB",
+            "{} events; on disk: log {:.0} and index {:.1} bytes per event; resident {} MiB",
             report.events,
             per_event(report.log_bytes),
             per_event(report.index_bytes),
@@ -141,7 +142,7 @@ async fn make(client: &Client, args: &Args) -> anyhow::Result<Made> {
             };
             let stays = number % ONE_STAYS == 1;
             let answer = client.create(shell(&name, "sleep 600")).await?;
-            let sandbox = answer.sandbox.context("a create is answered with a sandbox")?;
+            let sandbox = answer.sandbox.context("the create response has no sandbox")?;
             let at = answer.header.map_or(0, |header| header.revision);
             revision.fetch_max(at, Ordering::Relaxed);
             if number.is_multiple_of(20_000) && !args.json {
@@ -154,13 +155,13 @@ async fn make(client: &Client, args: &Args) -> anyhow::Result<Made> {
                 };
                 client.terminate(target).await?;
             }
-            let mut made = made.lock().expect("no caller panics in here");
+            let mut made = made.lock();
             if stays { &mut made.live } else { &mut made.gone }.push(sandbox);
         }
         Ok::<_, anyhow::Error>(())
     };
     try_join_all((0..args.concurrency).map(caller)).await?;
-    eventually_for(Duration::from_secs(120), "what is to go is gone", || async {
+    eventually_for(Duration::from_secs(120), "terminated sandboxes are removed", || async {
         let request = v1::ListSandboxesRequest {
             phases: vec![v1::Phase::Terminating.into()],
             ..v1::ListSandboxesRequest::default()
@@ -169,7 +170,7 @@ async fn make(client: &Client, args: &Args) -> anyhow::Result<Made> {
         if left == 0 { Ok(()) } else { Err(format!("{left} are left")) }
     })
     .await;
-    Ok(made.into_inner().expect("no caller panicked"))
+    Ok(made.into_inner())
 }
 
 async fn measure(
@@ -202,10 +203,10 @@ async fn measure(
             Ok::<_, anyhow::Error>(())
         };
     kind("a live sandbox, by id", &live, &id, true).await?;
-    kind("a gone sandbox, by id", &gone, &id, true).await?;
+    kind("a removed sandbox, by id", &gone, &id, true).await?;
     kind("a live sandbox, by name", &live, &name, true).await?;
-    kind("a gone sandbox, by name", &once, &name, true).await?;
-    kind("a name with many lives", &again, &name, false).await?;
+    kind("a removed sandbox, by name", &once, &name, true).await?;
+    kind("a name used many times", &again, &name, false).await?;
     kind("an agent, its last 1,000", &live, &agent, false).await?;
     Ok(measured)
 }
@@ -224,7 +225,8 @@ async fn ask(
 ) -> anyhow::Result<Asked> {
     let (mut took, mut events) = (Vec::new(), 0);
     for _ in 0..samples {
-        let sandbox = of.choose(&mut rand::rng()).context("there are such sandboxes")?;
+        let sandbox =
+            of.choose(&mut rand::rng()).context("no sandbox of this kind exists; raise --events")?;
         let filter = filter(sandbox);
         let whole = filter.agent_id.is_empty();
         let local = v1::ReadOptions { consistency: v1::Consistency::Local.into(), min_revision: 0 };
@@ -235,7 +237,7 @@ async fn ask(
         events += answer.events.len();
         let first = answer.events.first().map(v1::Event::r#type);
         let created = first == Some(v1::EventType::SandboxCreated);
-        ensure!(!whole || (created && !answer.truncated), "the history of {} is not whole", sandbox.name);
+        ensure!(!whole || (created && !answer.truncated), "the history of {} is incomplete", sandbox.name);
     }
     took.sort_unstable();
     Ok(Asked { took, events: events as f64 / samples as f64 })

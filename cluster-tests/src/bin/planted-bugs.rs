@@ -1,10 +1,10 @@
-//! Shows that the campaign finds bugs: each is planted in a binary, and campaigns run until one sees a violation. Ends with 1
-//! if one is not found, or something is seen where nothing was planted.
+//! Checks that campaigns find known bugs. Exits with 1 if a bug is missed, or if a campaign without one reports a
+//! violation.
 //!
 //! ```text
 //! cargo run -p cluster-tests --bin planted-bugs -- --bugs no-fence,sync-taken-out --budget 4m
 //! ```
-#![allow(clippy::print_stdout, reason = "a program that reports")]
+#![allow(clippy::print_stdout, reason = "the program prints a report")]
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -13,32 +13,32 @@ use std::time::Duration;
 use clap::Parser;
 use cluster_tests::planted::{self, Bug, Hunt, Options};
 
-/// Plant one bug after the other, and show that the campaign finds each
+/// Enable one known bug at a time and check that a campaign finds it
 ///
-/// The binary that can have them is built with the feature `planted-bugs` in the profile `planted` (target/planted): no release
-/// build can have them.
+/// Builds the binary with the feature `planted-bugs` in the profile `planted` (target/planted). Release builds cannot
+/// contain these bugs.
 #[derive(Debug, Parser)]
 #[command(name = "planted-bugs")]
 struct Args {
-    /// Only these bugs, NAME,…; a name that is none is answered with all that are
+    /// Test only these bugs (comma-separated). An unknown name prints the list
     #[arg(long, value_delimiter = ',')]
     bugs: Vec<Bug>,
-    /// How long each bug is looked for, by campaigns of 90 s with one seed each
+    /// Time limit per bug, spent in 90-second campaigns with consecutive seeds
     #[arg(long, default_value = "6m", value_parser = humantime::parse_duration)]
     budget: Duration,
-    /// Of the first campaign
+    /// Seed of the first campaign
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// Do all faults, and not only those that show a bug soon
+    /// Inject all faults, not only those known to expose the bug
     #[arg(long)]
     all_faults: bool,
-    /// How long a campaign without any bug runs, which must see nothing; 0s: none does
+    /// Length of the control campaign without a bug; 0s skips it
     #[arg(long, default_value = "2m", value_parser = humantime::parse_duration)]
     without: Duration,
-    /// Where everything is kept that the campaigns have seen
+    /// Directory for the logs and data of the campaigns
     #[arg(long, value_name = "DIR")]
     keep: Option<PathBuf>,
-    /// Print one JSON object a bug in place of tables
+    /// Print one JSON object per bug instead of tables
     #[arg(long)]
     json: bool,
 }

@@ -1,10 +1,10 @@
-//! Agents die, stop, and are cut off, again and again, and what they ran runs elsewhere: never two generations at once.
-//! The sandboxes write down themselves when they lived, by the kernel's clock since boot. Ends with 1 if two lives overlap.
+//! Kills, pauses and partitions agents, and checks that two generations of a sandbox never run at once. The sandboxes log
+//! when they run. Exits with 1 if two runs overlap.
 //!
 //! ```text
 //! cargo run --release -p cluster-tests --bin recovery -- --rounds 100
 //! ```
-#![allow(clippy::print_stdout, reason = "a program that reports")]
+#![allow(clippy::print_stdout, reason = "the program prints a report")]
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
 use clap::{Parser, ValueEnum};
-use cluster_tests::{Cluster, ClusterOptions, Cut, diary};
+use cluster_tests::{Cluster, ClusterOptions, Cut, liveness_log};
 use comfy_table::Table;
 use comfy_table::presets::UTF8_BORDERS_ONLY;
 use indicatif::{ProgressBar, ProgressStyle};
@@ -29,52 +29,52 @@ const LOOK: Duration = Duration::from_millis(50);
 /// A sandbox that is not back by then will not be.
 const STUCK: Duration = Duration::from_mins(3);
 
-/// Kill, stop and cut off agents that run AUTO_RECREATE sandboxes, and show that no two generations ever run at once
+/// Fail agents that run AUTO_RECREATE sandboxes and check that generations never overlap
 #[derive(Debug, Parser)]
 #[command(name = "recovery")]
 struct Args {
-    /// How many times something is done to an agent
+    /// Number of faults to inject
     #[arg(long, default_value_t = 20)]
     rounds: usize,
-    /// Agents. Fewer than half are down at a time
+    /// Number of agents. Fewer than half are down at any time
     #[arg(long, default_value_t = 7)]
     agents: usize,
-    /// Sandboxes
+    /// Number of sandboxes
     #[arg(long, default_value_t = 8)]
     sandboxes: usize,
-    /// The recovery timeout of the sandboxes, which is their lease too, seconds
+    /// Recovery timeout and lease of the sandboxes, in seconds
     #[arg(long, default_value_t = 5)]
     recovery_timeout: u32,
-    /// An agent is lost after this time, seconds
+    /// Time until a silent agent is marked LOST, in seconds
     #[arg(long, default_value_t = 2)]
     lost_after: u64,
-    /// The leader is killed with every so manieth agent; 0: never
+    /// Also kill the leader at every Nth fault; 0 never does
     #[arg(long, default_value_t = 5)]
     kill_leader_every: usize,
-    /// Only these are done to agents
+    /// Inject only these faults
     #[arg(long, value_enum, value_delimiter = ',', default_values_t = Fault::ALL)]
     faults: Vec<Fault>,
-    /// The choice of victims follows from it
+    /// Seed for the choice of agents
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// Print one JSON object instead of a table
+    /// Print JSON instead of tables
     #[arg(long)]
     json: bool,
 }
 
-/// What is done to an agent. Its sandboxes' shims are left alone: they are the guards.
+/// A fault of an agent. The shims keep running, because they enforce the leases.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, ValueEnum)]
 #[serde(rename_all = "snake_case")]
 enum Fault {
-    /// kill -9, and a new start.
+    /// Kill the agent with SIGKILL, then restart it
     Killed,
-    /// SIGSTOP, and SIGCONT.
+    /// Pause the agent with SIGSTOP, then resume it
     Stopped,
-    /// Nothing gets through between it and the control nodes.
+    /// Block traffic in both directions
     CutOff,
-    /// Nothing that it says gets through.
+    /// Block traffic from the agent
     Unheard,
-    /// Nothing that it is told gets through.
+    /// Block traffic to the agent
     Deaf,
 }
 
@@ -128,8 +128,8 @@ struct Report {
 #[tokio::main]
 async fn main() -> anyhow::Result<ExitCode> {
     let args = Args::parse();
-    ensure!(args.rounds > 0 && args.sandboxes > 0, "nothing to do");
-    ensure!(args.agents >= 3, "--agents has to be at least 3: fewer than half are down at a time");
+    ensure!(args.rounds > 0 && args.sandboxes > 0, "--rounds and --sandboxes must be at least 1");
+    ensure!(args.agents >= 3, "--agents must be at least 3: fewer than half are down at a time");
     let mut campaign = Campaign::start(&args).await?;
     let result = campaign.run(&args).await;
     campaign.bar.finish_and_clear();
@@ -140,7 +140,7 @@ async fn main() -> anyhow::Result<ExitCode> {
         println!("{}", report.table());
         for Overlap { sandbox, first_lived_until, second_lived_from } in &report.overlaps {
             println!(
-                "TWO AT ONCE: {sandbox}: one lived until {first_lived_until}, another from {second_lived_from}"
+                "OVERLAP: {sandbox}: one generation ran until {first_lived_until}, another from {second_lived_from}"
             );
         }
     }
@@ -154,7 +154,7 @@ async fn main() -> anyhow::Result<ExitCode> {
 struct Campaign {
     cluster: Cluster,
     client: Client,
-    dice: StdRng,
+    rng: StdRng,
     bar: ProgressBar,
     down: Vec<Down>,
     faults: BTreeMap<Fault, usize>,
@@ -180,24 +180,24 @@ impl Campaign {
         let cluster = Cluster::start_with(options).await;
         let client = cluster.client();
         for number in 0..args.sandboxes {
-            let name = format!("diary-{number}");
-            let envs = [("DIARY".to_owned(), path_of(&cluster, &name).to_string_lossy().into_owned())];
+            let name = format!("liveness-{number}");
+            let envs = [("LIVENESS_LOG".to_owned(), path_of(&cluster, &name).to_string_lossy().into_owned())];
             let request = v1::CreateSandboxRequest {
                 failure_policy: v1::FailurePolicy::AutoRecreate.into(),
                 recovery_timeout_seconds: args.recovery_timeout,
                 envs: envs.into(),
                 name,
-                command: diary::command(),
+                command: liveness_log::command(),
                 ..v1::CreateSandboxRequest::default()
             };
             client.create(request).await?;
         }
-        let dice = StdRng::seed_from_u64(args.seed);
+        let rng = StdRng::seed_from_u64(args.seed);
         let (faults, down, recovered_after) = (BTreeMap::new(), Vec::new(), Vec::new());
         Ok(Self {
             cluster,
             client,
-            dice,
+            rng,
             bar,
             down,
             faults,
@@ -227,7 +227,10 @@ impl Campaign {
             let (down, back) = (self.down.len(), self.recovered_after.len());
             self.bar.set_message(format!("{down} agents are down, {back} sandboxes were recovered"));
             if moved.elapsed() > STUCK {
-                bail!("nothing moves any more: down are {:#?}, and there are {sandboxes:#?}", self.down);
+                bail!(
+                    "recovery has stalled; agents that are down: {:#?}; sandboxes: {sandboxes:#?}",
+                    self.down
+                );
             }
         }
         self.report(args)
@@ -253,8 +256,8 @@ impl Campaign {
         if victims.is_empty() {
             return false;
         }
-        let (agent, ran) = victims[self.dice.random_range(0..victims.len())].clone();
-        let fault = args.faults[self.dice.random_range(0..args.faults.len())];
+        let (agent, ran) = victims[self.rng.random_range(0..victims.len())].clone();
+        let fault = args.faults[self.rng.random_range(0..args.faults.len())];
         match fault {
             Fault::Killed => self.cluster.kill_agent(agent),
             Fault::Stopped => self.signal(agent, Signal::SIGSTOP),
@@ -314,12 +317,12 @@ impl Campaign {
     fn report(&self, args: &Args) -> anyhow::Result<Report> {
         let (mut overlaps, mut count) = (Vec::new(), 0);
         for number in 0..args.sandboxes {
-            let name = format!("diary-{number}");
+            let name = format!("liveness-{number}");
             let path = path_of(&self.cluster, &name);
             let text = fs::read_to_string(&path).with_context(|| path.display().to_string())?;
-            let lives = diary::lives(&text);
+            let lives = liveness_log::lives(&text);
             count += lives.len();
-            let found = diary::overlaps(&lives).into_iter();
+            let found = liveness_log::overlaps(&lives).into_iter();
             overlaps.extend(found.map(|(first_lived_until, second_lived_from)| Overlap {
                 sandbox: name.clone(),
                 first_lived_until,
@@ -357,8 +360,8 @@ impl Report {
             "agents",
             "leaders killed",
             "recovered",
-            "lives",
-            "two at once",
+            "runs",
+            "overlaps",
             "recovered after: median",
             "p99",
             "max",

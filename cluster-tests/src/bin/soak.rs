@@ -1,11 +1,10 @@
-//! Many sandboxes come and go, and nothing of them stays: creates them all on simulated agents, terminates them all,
-//! waits until even their requests are forgotten, and compares every table of every node with what it was before.
-//! Ends with 1 if one has not come back, or if a process keeps more memory than its caches may take.
+//! Leak test: creates and terminates many sandboxes on simulated agents, waits until their request IDs expire, and compares
+//! the tables of every node with their initial sizes. Exits with 1 if a table or a process has grown.
 //!
 //! ```text
 //! cargo run --release -p cluster-tests --bin soak -- --sandboxes 100000 --agents 50
 //! ```
-#![allow(clippy::print_stdout, reason = "a program that reports")]
+#![allow(clippy::print_stdout, reason = "the program prints a report")]
 
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -30,30 +29,29 @@ const SETTLED: Duration = Duration::from_secs(15);
 /// Less than this is not worth another wait.
 const NOTICEABLE: u64 = 1024 * 1024;
 
-/// Create and terminate many sandboxes on simulated agents, and show that nothing of them stays
+/// Create and terminate many sandboxes on simulated agents and check for leaks
 #[derive(Debug, Parser)]
 #[command(name = "soak")]
 struct Args {
-    /// How many sandboxes at once
+    /// Number of sandboxes per round
     #[arg(long, default_value_t = 100_000)]
     sandboxes: u64,
-    /// How many simulated agents, in one process
+    /// Number of simulated agents, all in one process
     #[arg(long, default_value_t = 50)]
     agents: u64,
-    /// How often they all come and go: what grows from round to round is a leak, what does not is the allocator's store
+    /// Number of rounds. Memory that grows with each round is a leak
     #[arg(long, default_value_t = 1)]
     rounds: u32,
-    /// Calls in flight
+    /// Number of concurrent requests
     #[arg(long, default_value_t = 128)]
     concurrency: usize,
-    /// How long the servers remember requests after their sandbox is gone, seconds
+    /// How long control nodes retain a request ID after its sandbox is removed, in seconds
     #[arg(long, default_value_t = 10)]
     request_retention: u64,
-    /// How much more memory than before a process may keep, MiB: its caches of a bounded size, and what the allocator
-    /// has not given back
+    /// Allowed memory growth per process, in MiB, for bounded caches and the allocator
     #[arg(long, default_value_t = 192)]
     keeps_at_most: u64,
-    /// Print one JSON object instead of tables
+    /// Print JSON instead of tables
     #[arg(long)]
     json: bool,
 }
@@ -63,10 +61,13 @@ async fn main() -> anyhow::Result<ExitCode> {
     let args = Args::parse();
     ensure!(
         args.sandboxes > 0 && args.agents > 0 && args.concurrency > 0 && args.rounds > 0,
-        "nothing to do"
+        "the numbers of sandboxes, agents, rounds and concurrent requests must be at least 1"
     );
     let slots = args.sandboxes.div_ceil(args.agents);
-    ensure!(slots <= MAX_SLOTS, "{slots} sandboxes for each agent are more than {MAX_SLOTS}: more --agents");
+    ensure!(
+        slots <= MAX_SLOTS,
+        "{slots} sandboxes per agent exceed the limit of {MAX_SLOTS}; raise --agents"
+    );
     let mut soak = Soak::start(&args, slots).await?;
     let report = soak.run(&args).await.inspect_err(|_| soak.cluster.keep())?;
     let is_back = report.left_over.is_empty() && report.kept.is_empty();
@@ -78,10 +79,10 @@ async fn main() -> anyhow::Result<ExitCode> {
     } else {
         println!("{}", report.memory_table());
         for Leftover { node, table, before, after } in &report.left_over {
-            println!("NOT BACK: {table} of {node} was {before} and is {after}");
+            println!("LEAK: {table} of {node} was {before} and is {after}");
         }
         for kept in &report.kept {
-            println!("NOT BACK: {kept}");
+            println!("LEAK: {kept}");
         }
     }
     Ok(if is_back { ExitCode::SUCCESS } else { ExitCode::FAILURE })
@@ -111,7 +112,7 @@ impl Soak {
         };
         let soak = Self { cluster: Cluster::start_with(options).await, bar, talks: !args.json };
         let (sessions, ready) = ("sandkeeper_agent_sessions", "sandkeeper_agents{status=\"READY\"}");
-        soak.until("all agents are here", |tables| {
+        soak.until("all agents are registered", |tables| {
             tables.get(sessions) == Some(&args.agents) && tables.get(ready) == Some(&args.agents)
         })
         .await?;
@@ -160,26 +161,27 @@ impl Soak {
         let began = Instant::now();
         let ids = self.create_all(client, args, number).await?;
         let creates_per_second = per_second(args, began);
-        self.say(&format!("all created, {creates_per_second:.0} a second"));
+        self.say(&format!("all created, {creates_per_second:.0} per second"));
         let running = "sandkeeper_sandboxes{phase=\"RUNNING\"}";
-        self.until("all run", |tables| tables.get(running) == Some(&args.sandboxes)).await?;
+        self.until("all sandboxes are running", |tables| tables.get(running) == Some(&args.sandboxes))
+            .await?;
         samples.push((format!("{number}: run"), self.samples()));
 
         let began = Instant::now();
         self.terminate_all(client, args, ids).await?;
         let terminates_per_second = per_second(args, began);
-        self.say(&format!("all run, and all were terminated, {terminates_per_second:.0} a second"));
+        self.say(&format!("all terminated, {terminates_per_second:.0} per second"));
         let began = Instant::now();
         let sandboxes = |tables: &Tables| sum_of(tables, "sandkeeper_sandboxes{");
-        self.until("all are gone", |tables| sandboxes(tables) == 0).await?;
+        self.until("all sandboxes are removed", |tables| sandboxes(tables) == 0).await?;
         let gone_after_seconds = began.elapsed().as_secs_f64();
         samples.push((format!("{number}: gone"), self.samples()));
-        self.say(&format!("all are gone, {gone_after_seconds:.1} s later"));
+        self.say(&format!("all removed after {gone_after_seconds:.1} s"));
 
         let began = Instant::now();
         let requests = |tables: &Tables| sum_of(tables, "sandkeeper_requests_remembered");
-        match self.until("all requests are forgotten", |tables| requests(tables) == 0).await {
-            Ok(()) => self.say("all requests are forgotten"),
+        match self.until("all request IDs have expired", |tables| requests(tables) == 0).await {
+            Ok(()) => self.say("all request IDs have expired"),
             // What has not come back is named in the report.
             Err(why) => self.say(&format!("{why:#}")),
         }
@@ -200,7 +202,7 @@ impl Soak {
         let creates = stream::iter(0..args.sandboxes).map(|index| async move {
             let created = client.create(shell(&format!("soak-{round}-{index}"), "sleep 600")).await?;
             self.bar.inc(1);
-            Ok::<_, anyhow::Error>(created.sandbox.context("a create is answered with a sandbox")?.sandbox_id)
+            Ok::<_, anyhow::Error>(created.sandbox.context("the create response has no sandbox")?.sandbox_id)
         });
         creates.buffer_unordered(args.concurrency).try_collect().await
     }
@@ -239,7 +241,7 @@ impl Soak {
             if now != last {
                 (last, moved) = (now, Instant::now());
             } else if moved.elapsed() > STUCK {
-                bail!("not so, and nothing moves any more: {what}: {now:#?}");
+                bail!("stalled while waiting until {what}: {now:#?}");
             }
             tokio::time::sleep(LOOK).await;
         }
@@ -247,7 +249,7 @@ impl Soak {
 
     /// Waits until no process gives memory back any more: allocators take some seconds.
     async fn settle(&self) {
-        self.bar.set_message("waiting until no memory is given back any more");
+        self.bar.set_message("waiting for memory use to settle");
         let resident = || self.samples().iter().map(|sample| sample.resident_bytes).sum::<u64>();
         let (mut least, mut since) = (resident(), Instant::now());
         while since.elapsed() < SETTLED {

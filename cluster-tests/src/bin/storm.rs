@@ -1,9 +1,9 @@
-//! A thousand agents lose their sessions at once: how long until all are back, and what callers feel meanwhile.
+//! Measures how fast many agents reconnect after losing their sessions at once, and the latency of creates meanwhile.
 //!
 //! ```text
 //! cargo run --release -p cluster-tests --bin storm
 //! ```
-#![allow(clippy::print_stdout, reason = "a program that reports")]
+#![allow(clippy::print_stdout, reason = "the program prints a report")]
 
 use std::fs;
 use std::sync::Arc;
@@ -25,14 +25,14 @@ const PAUSE: Duration = Duration::from_millis(20);
 /// A storm that is not over by then never is.
 const STUCK: Duration = Duration::from_mins(5);
 
-/// Have many agents lose their sessions at once, and measure how they come back
+/// Disconnect many agents at once and measure how they reconnect
 #[derive(Debug, Parser)]
 #[command(name = "storm")]
 struct Args {
-    /// Simulated agents, all of one process
+    /// Number of simulated agents, all in one process
     #[arg(long, default_value_t = 1_000)]
     agents: u64,
-    /// Print one JSON object instead of a table
+    /// Print JSON instead of tables
     #[arg(long)]
     json: bool,
 }
@@ -41,7 +41,7 @@ struct Args {
 #[derive(Debug, Serialize)]
 struct Storm {
     what: &'static str,
-    /// From the deed (of stopped agents: from their waking) until every node that runs has a session with every agent, and
+    /// From the fault (of stopped agents: from their waking) until every node that runs has a session with every agent, and
     /// all of them are READY.
     back_after_seconds: f64,
     /// By how much the term grew.
@@ -69,14 +69,14 @@ async fn main() -> anyhow::Result<()> {
     let mut cluster = Cluster::start_with(options).await;
     whole(&cluster, args.agents).await;
     let mut storms = Vec::new();
-    storms.push(weather(&mut cluster, args.agents, "nothing, for 5 s", Deed::Nothing).await?);
+    storms.push(measure(&mut cluster, args.agents, "idle for 5 s", Fault::Nothing).await?);
     let leader = cluster.wait_leader().await;
-    storms.push(weather(&mut cluster, args.agents, "the leader is killed", Deed::Kill(leader)).await?);
-    storms.push(weather(&mut cluster, args.agents, "it is started again", Deed::Start(leader)).await?);
+    storms.push(measure(&mut cluster, args.agents, "leader killed", Fault::Kill(leader)).await?);
+    storms.push(measure(&mut cluster, args.agents, "old leader restarted", Fault::Start(leader)).await?);
     let follower = cluster.follower().await;
     cluster.kill_node(follower);
-    storms.push(weather(&mut cluster, args.agents, "a follower, too", Deed::Start(follower)).await?);
-    storms.push(weather(&mut cluster, args.agents, "all agents stop until lost", Deed::StopAgents).await?);
+    storms.push(measure(&mut cluster, args.agents, "follower restarted", Fault::Start(follower)).await?);
+    storms.push(measure(&mut cluster, args.agents, "agents paused until LOST", Fault::StopAgents).await?);
     if args.json {
         println!("{}", serde_json::to_string_pretty(&storms)?);
     } else {
@@ -87,7 +87,7 @@ async fn main() -> anyhow::Result<()> {
 
 /// What is done.
 #[derive(Clone, Copy, Debug)]
-enum Deed {
+enum Fault {
     Nothing,
     Kill(usize),
     Start(usize),
@@ -96,7 +96,7 @@ enum Deed {
 
 /// Waits until every node that runs has a session with every agent, and knows all as READY.
 async fn whole(cluster: &Cluster, agents: u64) {
-    eventually_for(STUCK, "all agents are back", || async {
+    eventually_for(STUCK, "all agents have reconnected", || async {
         for index in cluster.running() {
             let metrics = scrape(&cluster.nodes[index].http).await?;
             let value = |name: &str| metrics.get(name).copied().unwrap_or_default() as u64;
@@ -111,26 +111,26 @@ async fn whole(cluster: &Cluster, agents: u64) {
 }
 
 /// Does it, and looks until all is well again.
-async fn weather(
+async fn measure(
     cluster: &mut Cluster,
     agents: u64,
     what: &'static str,
-    deed: Deed,
+    fault: Fault,
 ) -> anyhow::Result<Storm> {
     cluster.wait_identical().await;
     let client = cluster.client();
     let (over, term, cpu) = (Arc::new(AtomicBool::new(false)), term(&client).await?, cpu_seconds(cluster));
     let caller = tokio::spawn(create_again_and_again(client.clone(), Arc::clone(&over)));
     let mut began = Instant::now();
-    match deed {
-        Deed::Nothing => tokio::time::sleep(Duration::from_secs(5)).await,
-        Deed::Kill(node) => {
+    match fault {
+        Fault::Nothing => tokio::time::sleep(Duration::from_secs(5)).await,
+        Fault::Kill(node) => {
             cluster.kill_node(node);
             cluster.wait_leader().await;
         }
-        Deed::Start(node) => cluster.start_node(node),
-        Deed::StopAgents => {
-            let process = cluster.agents[0].process.as_ref().context("the agents run")?;
+        Fault::Start(node) => cluster.start_node(node),
+        Fault::StopAgents => {
+            let process = cluster.agents[0].process.as_ref().context("the agents are not running")?;
             process.signal(Signal::SIGSTOP);
             eventually_for(STUCK, "all agents are lost", || async {
                 let metrics = scrape(&cluster.nodes[0].http).await?;
@@ -176,7 +176,7 @@ async fn create_again_and_again(client: Client, over: Arc<AtomicBool>) -> anyhow
         millis.push(began.elapsed().as_secs_f64() * 1_000.0);
         match created {
             Ok(created) => {
-                let sandbox_id = created.sandbox.context("a create is answered with a sandbox")?.sandbox_id;
+                let sandbox_id = created.sandbox.context("the create response has no sandbox")?.sandbox_id;
                 let r#ref = Some(by_id(&sandbox_id));
                 client.terminate(v1::TerminateSandboxRequest { r#ref, ..Default::default() }).await?;
             }
@@ -210,7 +210,7 @@ fn table(storms: &[Storm]) -> Table {
     table.load_style(UTF8_BORDERS_ONLY);
     table.set_header([
         "",
-        "all back after",
+        "reconnected after",
         "elections",
         "creates",
         "median",

@@ -1,4 +1,4 @@
-//! What is looked at beside the calls and the history: diaries, processes, and whether all is well in the end.
+//! What is looked at beside the calls and the history: liveness logs, processes, and whether all is well in the end.
 
 use std::collections::{BTreeMap, HashSet};
 use std::fs;
@@ -13,14 +13,15 @@ use tokio::time::{Instant, sleep};
 use super::invariants::convergence::{ByAgent, compare};
 use super::invariants::{progress, single_life};
 use super::oracle::Oracle;
+use super::record::LIVES;
 use super::report::Calm;
 use super::rig::Rig;
 use super::violation::{Breach, Invariant};
-use super::workload::{LIVES, QUIET, REAL};
-use crate::{alive, by_id, diary};
+use super::workload::{QUIET, REAL};
+use crate::{alive, by_id, liveness_log};
 
 /// How long a create after a fault is waited for: longer than it may take, to say how long it took.
-const PATIENCE: Duration = Duration::from_secs(15);
+const TIMEOUT: Duration = Duration::from_secs(15);
 /// After a fault a sandbox runs within this time.
 const RUNS: Duration = Duration::from_secs(10);
 /// All replicas have the same digests within this time after the last fault and call.
@@ -33,7 +34,7 @@ const LOOK: Duration = Duration::from_millis(100);
 
 /// Looks whether the cluster makes progress again: a create is answered within a time, and then a sandbox runs.
 pub async fn progress(rig: &Rig, fault: &str, number: u64, within: Duration) {
-    let client = rig.ask_all(PATIENCE.max(within * 2));
+    let client = rig.ask_all(TIMEOUT.max(within * 2));
     let request = |mode: v1::Mode| v1::CreateSandboxRequest {
         namespace: "progress".to_owned(),
         name: format!("after-{number}-{}", mode.as_str_name().to_lowercase().replace('_', "-")),
@@ -42,12 +43,12 @@ pub async fn progress(rig: &Rig, fault: &str, number: u64, within: Duration) {
         mode: mode.into(),
         ..v1::CreateSandboxRequest::default()
     };
-    let create = async |client: &Client, mode, patience| {
+    let create = async |client: &Client, mode, limit| {
         let began = Instant::now();
         loop {
             match client.create(request(mode)).await {
                 // That there is room again on a disk is not known at once, nor that agents are there which a new leader has yet to hear.
-                Err(error) if error.code() == Some(Code::ResourceExhausted) && began.elapsed() < patience => {
+                Err(error) if error.code() == Some(Code::ResourceExhausted) && began.elapsed() < limit => {
                     sleep(LOOK).await;
                 }
                 done => break done,
@@ -56,7 +57,7 @@ pub async fn progress(rig: &Rig, fault: &str, number: u64, within: Duration) {
     };
     let mut made = Vec::new();
     let began = Instant::now();
-    let fast = create(&client, v1::Mode::Fast, PATIENCE).await;
+    let fast = create(&client, v1::Mode::Fast, TIMEOUT).await;
     let (took, why) = match fast {
         Ok(answer) => {
             made.extend(answer.sandbox);
@@ -104,7 +105,7 @@ pub struct Lives {
 }
 
 impl Lives {
-    /// Looks at all diaries that may have changed.
+    /// Looks at all liveness logs that may have changed.
     pub fn look(&mut self, oracle: &Oracle, folder: &Path) {
         let Ok(entries) = fs::read_dir(folder) else { return };
         for entry in entries.flatten() {
@@ -114,7 +115,7 @@ impl Lives {
             }
             // Asked first: what is gone by now writes no more.
             let Some((sandbox_id, gone)) = oracle.made_by(LIVES, &request_id) else { continue };
-            let lives = diary::lives(&fs::read_to_string(entry.path()).unwrap_or_default());
+            let lives = liveness_log::lives(&fs::read_to_string(entry.path()).unwrap_or_default());
             for breach in single_life::lives(&sandbox_id, &lives) {
                 oracle.checked(Invariant::SingleLife, Err(breach));
             }
@@ -124,7 +125,7 @@ impl Lives {
                 let given = oracle.with_fold(|fold| fold.was_given(&sandbox_id, &agent));
                 oracle.checked(Invariant::SingleLife, single_life::place(&sandbox_id, &agent, given));
             }
-            let long_gone = gone.is_some_and(|gone| diary::now() > gone + 3_000);
+            let long_gone = gone.is_some_and(|gone| liveness_log::now() > gone + 3_000);
             if long_gone && !lives.is_empty() {
                 self.count += lives.len();
                 self.done.insert(request_id);
@@ -133,7 +134,7 @@ impl Lives {
     }
 }
 
-/// The agent in whose folder a path is: `…/sandkeeper-test-xyz/a0/…`.
+/// The agent in whose directory a path is: `…/sandkeeper-test-xyz/a0/…`.
 fn agent_of(place: &str) -> Option<String> {
     let mut parts = place.split('/').skip_while(|part| !part.starts_with("sandkeeper-test-"));
     parts.nth(1).map(str::to_owned)
@@ -150,7 +151,7 @@ pub async fn all_is_well(rig: &mut Rig, within: Duration) -> Calm {
     let converged = until(end + CONVERGED.max(within), async || converged(rig).await).await;
     let agents_converged_seconds = converged.is_ok().then(|| end.elapsed().as_secs_f64());
     let breach = |why: String| {
-        Breach::of(Invariant::Convergence, format!("{:?} after all: {why}", CONVERGED.max(within)))
+        Breach::of(Invariant::Convergence, format!("{:?} after the last fault: {why}", CONVERGED.max(within)))
     };
     rig.oracle.checked(Invariant::Convergence, converged.map_err(breach));
     read_to_the_end(rig).await;
@@ -169,16 +170,18 @@ async fn until(deadline: Instant, look: impl AsyncFn() -> Result<(), String>) ->
 
 async fn read_to_the_end(rig: &Rig) {
     let read = v1::ReadOptions { consistency: v1::Consistency::Linearizable.into(), min_revision: 0 };
-    let last = rig.ask_all(PATIENCE).capacity(read).await.map(|answer| answer.revision);
+    let last = rig.ask_all(TIMEOUT).capacity(read).await.map(|answer| answer.revision);
     let result = match last {
-        Err(error) => Err(Breach::of(Invariant::Progress, format!("nobody answers in the end: {error}"))),
+        Err(error) => {
+            Err(Breach::of(Invariant::Progress, format!("no node responds after the last fault: {error}")))
+        }
         Ok(last) => {
             let known = until(Instant::now() + READ, async || {
                 let head = rig.oracle.head();
                 if head >= last {
                     Ok(())
                 } else {
-                    Err(format!("the history is known to {head}, and goes to {last}"))
+                    Err(format!("the oracle has read the history to revision {head} of {last}"))
                 }
             });
             known.await.map_err(|why| Breach::of(Invariant::Watches, why).at(last))
@@ -215,7 +218,7 @@ async fn converged(rig: &Rig) -> Result<(), String> {
         }
     });
     if !open.is_empty() {
-        return Err(format!("{} sandboxes are on their way: {open:?}", open.len()));
+        return Err(format!("{} sandboxes are still in transition: {open:?}", open.len()));
     }
     compare(&said, &running(rig.cluster.folder())).map_err(|breach| breach.what)?;
     let unknown = rig.ask_all(RUNS).list_unknown("").await;
@@ -224,7 +227,9 @@ async fn converged(rig: &Rig) -> Result<(), String> {
         return Ok(());
     }
     let (sandboxes, unheard) = (&unknown.sandboxes, unknown.unheard_agents);
-    Err(format!("agents run what the state does not know: {sandboxes:?}; {unheard} have said nothing"))
+    Err(format!(
+        "agents run sandboxes that are not in the state: {sandboxes:?}; {unheard} agents have not reported"
+    ))
 }
 
 /// What really runs, by the environment and the working directories of all processes.

@@ -173,7 +173,7 @@ impl Fold {
         match before {
             None => Ok(()),
             Some(other) => {
-                let what = format!("its name is that of {other}, which is live");
+                let what = format!("its name is in use by {other}");
                 Err(Breach::new(Invariant::Durable, event, what))
             }
         }
@@ -187,7 +187,7 @@ impl Fold {
         let id = &event.sandbox_id;
         let Some(record) = self.sandboxes.get(id).and_then(|versions| versions.last().cloned().flatten())
         else {
-            return Err(Breach::new(Invariant::Durable, event, "it is about a sandbox that is not there"));
+            return Err(Breach::new(Invariant::Durable, event, "the sandbox does not exist"));
         };
         let mut record = (*record).clone();
         record.seen.revision = event.revision;
@@ -205,7 +205,7 @@ impl Fold {
             return Err(Breach::new(
                 Invariant::Capacity,
                 event,
-                format!("it is removed, and holds {left:?}"),
+                format!("the sandbox is removed but still holds {left:?}"),
             ));
         }
         self.put(event.revision, id, Some(record));
@@ -255,7 +255,7 @@ impl Fold {
         if follows {
             Ok(())
         } else {
-            Err(Breach::new(Invariant::SingleLife, event, "generations count by one"))
+            Err(Breach::new(Invariant::SingleLife, event, "the generation did not increase by one"))
         }
     }
 
@@ -265,7 +265,10 @@ impl Fold {
             return Ok(());
         }
         let Some(at) = record.held.iter().position(|(generation, _)| *generation == event.generation) else {
-            let what = format!("it releases generation {}, and held are {:?}", event.generation, record.held);
+            let what = format!(
+                "it releases generation {}, but the sandbox holds {:?}",
+                event.generation, record.held
+            );
             return Err(Breach::new(Invariant::Capacity, event, what));
         };
         let (_, agent) = record.held.remove(at);

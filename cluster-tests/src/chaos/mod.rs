@@ -5,7 +5,6 @@
 //! must hold.
 
 pub mod checks;
-pub mod chronicle;
 pub mod faults;
 pub mod fold;
 pub mod invariants;
@@ -15,6 +14,7 @@ pub mod record;
 pub mod report;
 pub mod rig;
 pub mod schedule;
+pub mod timeline;
 pub mod versions;
 pub mod violation;
 pub mod workload;
@@ -29,12 +29,12 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use checks::{Lives, all_is_well};
-use chronicle::Chronicle;
 use oracle::Oracle;
 use progress::Progress;
 use report::{Calm, Failover, Report};
-use rig::{Means, Rig, RigOptions};
+use rig::{Environment, Rig, RigOptions};
 use schedule::{Drawn, Schedule, choose};
+use timeline::Timeline;
 use violation::{Breach, Invariant, Violation};
 use workload::{Target, Workload};
 
@@ -42,7 +42,7 @@ use workload::{Target, Workload};
 const PAUSE: std::ops::Range<u64> = 100..600;
 /// Before the first fault.
 const WARM_UP: Duration = Duration::from_secs(2);
-/// Between two looks at the diaries.
+/// Between two looks at the liveness logs.
 const LIVES: Duration = Duration::from_secs(10);
 
 /// What a campaign is told.
@@ -56,7 +56,7 @@ pub struct Options {
     pub nodes: usize,
     /// Only these faults; none: all.
     pub faults: Vec<String>,
-    /// Where everything goes that is needed to understand a violation; None: where it is, in a temporary folder.
+    /// Where everything goes that is needed to understand a violation; None: where it is, in a temporary directory.
     pub keep: Option<PathBuf>,
     /// Whether it goes on after a violation.
     pub keep_going: bool,
@@ -75,15 +75,15 @@ pub struct Options {
 /// # Errors
 /// If it can't be run: a fault is unknown, or can't be undone, a file can't be made. A violation is no error.
 pub async fn run(options: &Options) -> anyhow::Result<Report> {
-    let mut means = Means::look();
-    means.root &= !options.without_root;
-    let (kinds, skipped) = choose(&options.faults, &means)?;
-    let rig_options = RigOptions { nodes: options.nodes, seed: options.seed, means };
-    let oracle = |folder: &Path| Ok(Oracle::new(Chronicle::new(folder)?));
+    let mut environment = Environment::detect();
+    environment.root &= !options.without_root;
+    let (kinds, skipped) = choose(&options.faults, &environment)?;
+    let rig_options = RigOptions { nodes: options.nodes, seed: options.seed, environment };
+    let oracle = |folder: &Path| Ok(Oracle::new(Timeline::new(folder)?));
     let mut rig = Rig::start(&rig_options, oracle).await?;
     let target = Target {
         apis: rig.cluster.nodes[..rig.nodes].iter().map(|node| node.api.clone()).collect(),
-        diaries: rig.diaries(),
+        liveness_logs: rig.liveness_logs(),
         seed: options.seed,
     };
     let workload = Workload::start(&target, &rig.oracle);
@@ -105,7 +105,7 @@ pub async fn run(options: &Options) -> anyhow::Result<Report> {
     campaign.progress.end();
     if let Err(error) = &result {
         // What can't be undone is the cluster's fault, as far as anybody knows.
-        let what = format!("the cluster was not brought back: {error:#}");
+        let what = format!("the cluster did not recover: {error:#}");
         rig.oracle.checked(Invariant::Progress, Err(Breach::of(Invariant::Progress, what)));
     }
     let kept =
@@ -169,12 +169,12 @@ impl Campaign {
         if let Some(ongoing) = self.agents.take() {
             self.heal(rig, ongoing.drawn).await?;
         }
-        rig.oracle.remark("all faults are over");
-        self.progress.now("the last checks");
+        rig.oracle.remark("all faults are healed");
+        self.progress.now("final checks");
         self.workload.finish(&rig.oracle).await;
         rig.sweep();
         self.calm = all_is_well(rig, self.within).await;
-        self.lives.look(&rig.oracle, &rig.diaries());
+        self.lives.look(&rig.oracle, &rig.liveness_logs());
         rig.oracle.close();
         self.workload.assert_sighted()
     }
@@ -208,7 +208,7 @@ impl Campaign {
         rig.sweep();
         checks::progress(rig, name, self.steps, self.within).await;
         if self.looked.elapsed() > LIVES {
-            self.lives.look(&rig.oracle, &rig.diaries());
+            self.lives.look(&rig.oracle, &rig.liveness_logs());
             self.looked = Instant::now();
         }
         self.workload.assert_sighted()?;
@@ -221,7 +221,7 @@ impl Campaign {
         rig.oracle.remark(&format!("{} begins", drawn.name));
         self.progress.now(drawn.name);
         if let Err(error) = drawn.fault.inject(rig).await {
-            rig.oracle.remark(&format!("{} could not be done: {error:#}", drawn.name));
+            rig.oracle.remark(&format!("{} could not be injected: {error:#}", drawn.name));
         }
     }
 
@@ -230,14 +230,14 @@ impl Campaign {
         let proved = drawn.fault.heal(rig).await.context(drawn.name)?;
         let counts = if proved { &mut self.faults } else { &mut self.in_vain };
         *counts.entry(drawn.name.to_owned()).or_default() += 1;
-        rig.oracle.remark(&format!("{} is over; it happened: {proved}", drawn.name));
+        rig.oracle.remark(&format!("{} is healed; confirmed: {proved}", drawn.name));
         self.progress.count(self.faults.values().sum());
         Ok(())
     }
 
     /// Keeps everything that is needed to understand what was seen.
     fn keep(rig: &mut Rig, options: &Options) -> anyhow::Result<PathBuf> {
-        rig.oracle.write_timeline().context("the timeline can't be written")?;
+        rig.oracle.write_timeline().context("cannot write the timeline")?;
         let folder = rig.cluster.folder().to_owned();
         let Some(keep) = &options.keep else {
             rig.cluster.keep();
@@ -279,12 +279,12 @@ impl Campaign {
     }
 }
 
-/// Copies what is in a folder. The cluster is alive: what goes away meanwhile is not worth losing the report for.
+/// Copies what is in a directory. The cluster is alive: what goes away meanwhile is not worth losing the report for.
 fn copy(from: &Path, to: &Path) -> anyhow::Result<()> {
     let mut copy = std::process::Command::new("cp");
     copy.args(["--recursive", "--sparse=always"]).arg(from.join(".")).arg(to);
-    if !copy.status().context("there is no `cp`")?.success() {
-        eprintln!("not all of {} could be copied to {}", from.display(), to.display());
+    if !copy.status().context("cannot run `cp`")?.success() {
+        eprintln!("cannot copy all of {} to {}", from.display(), to.display());
     }
     Ok(())
 }

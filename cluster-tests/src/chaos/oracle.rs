@@ -2,13 +2,12 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::{Mutex, MutexGuard};
 use sandkeeper_client::v1;
 use tokio::sync::watch;
 
-use super::chronicle::Chronicle;
 use super::fold::Fold;
 use super::invariants::capacity::Totals;
 use super::invariants::digests::Digests;
@@ -16,10 +15,10 @@ use super::invariants::durable::{Durable, Heard, acknowledged};
 use super::invariants::request_ids::RequestIds;
 use super::invariants::watches::Watcher;
 use super::invariants::{linearizable, single_life};
-use super::record::{Operation, Outcome};
+use super::record::{LIVES, Operation, Outcome};
+use super::timeline::Timeline;
 use super::violation::{Breach, Invariant, Violation};
-use super::workload::LIVES;
-use crate::diary;
+use crate::liveness_log;
 
 /// A refusal is judged this long after it came, when everything that it may rest on is known.
 const SETTLES: Duration = Duration::from_secs(1);
@@ -56,7 +55,7 @@ struct Inner {
     totals: Totals,
     digests: Digests,
     request_ids: RequestIds,
-    chronicle: Chronicle,
+    timeline: Timeline,
     /// Of which namespace each event is, as an index, and what these mean.
     spaces: Vec<u16>,
     names: Vec<String>,
@@ -77,14 +76,14 @@ struct Inner {
 
 impl Oracle {
     /// One that knows nothing yet, and writes down what it hears.
-    pub fn new(chronicle: Chronicle) -> Self {
+    pub fn new(timeline: Timeline) -> Self {
         let inner = Inner {
             durable: Durable::default(),
             fold: Fold::default(),
             totals: Totals::default(),
             digests: Digests::default(),
             request_ids: RequestIds::default(),
-            chronicle,
+            timeline,
             spaces: Vec::new(),
             names: Vec::new(),
             later: BTreeMap::new(),
@@ -101,7 +100,7 @@ impl Oracle {
     }
 
     fn inner(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.lock()
     }
 
     /// Since the campaign's start.
@@ -152,8 +151,8 @@ impl Oracle {
             self.floor.fetch_max(at, Ordering::SeqCst);
         }
         let mut inner = self.inner();
-        inner.chronicle.operation(&operation);
-        inner.tally(&operation);
+        inner.timeline.operation(&operation);
+        inner.counters(&operation);
         inner.count(Invariant::Linearizable, u64::from(operation.outcome.is_ok()));
         if let Err(breach) = linearizable::fresh(&operation) {
             inner.violate(now, breach);
@@ -220,7 +219,7 @@ impl Oracle {
     /// For the timeline.
     pub fn remark(&self, text: &str) {
         let now = self.now();
-        self.inner().chronicle.note(now, text);
+        self.inner().timeline.note(now, text);
     }
 
     /// Asks the truth.
@@ -276,7 +275,7 @@ impl Oracle {
     pub fn write_timeline(&self) -> std::io::Result<std::path::PathBuf> {
         let mut inner = self.inner();
         let violations = inner.violations.clone();
-        inner.chronicle.write_timeline(&violations)
+        inner.timeline.write_timeline(&violations)
     }
 
     fn tell(&self, inner: &Inner) {
@@ -292,12 +291,12 @@ impl Inner {
 
     fn violate(&mut self, now: Duration, breach: Breach) {
         if self.violations.len() < ENOUGH {
-            self.chronicle.note(now, &format!("VIOLATION of {}: {}", breach.invariant, breach.what));
+            self.timeline.note(now, &format!("VIOLATION of {}: {}", breach.invariant, breach.what));
             self.violations.push(Violation::new(breach, now));
         }
     }
 
-    fn tally(&mut self, operation: &Operation) {
+    fn counters(&mut self, operation: &Operation) {
         let counts = &mut self.counts;
         match &operation.outcome {
             Outcome::Refused(_) => counts.refused += 1,
@@ -310,7 +309,7 @@ impl Inner {
 
     /// A new event.
     fn learn(&mut self, now: Duration, event: &v1::Event) {
-        self.chronicle.event(now, event);
+        self.timeline.event(now, event);
         let space = self.names.iter().position(|name| *name == event.namespace).unwrap_or_else(|| {
             self.names.push(event.namespace.clone());
             self.names.len() - 1
@@ -320,7 +319,7 @@ impl Inner {
         let fits = self.totals.fits(&self.fold, event);
         let made = self.request_ids.event(event);
         if event.r#type() == v1::EventType::SandboxRemoved && event.namespace == LIVES {
-            self.gone.insert(event.sandbox_id.clone(), diary::now());
+            self.gone.insert(event.sandbox_id.clone(), liveness_log::now());
         }
         self.count(Invariant::Capacity, 1);
         self.count(Invariant::RequestIds, 1);

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
@@ -16,7 +17,7 @@ const LINE: Duration = Duration::from_millis(250);
 pub struct Progress {
     bar: ProgressBar,
     faults: Arc<std::sync::atomic::AtomicU64>,
-    now: Arc<std::sync::Mutex<String>>,
+    now: Arc<Mutex<String>>,
     /// Ends with this.
     _task: JoinSet<()>,
 }
@@ -29,7 +30,7 @@ impl Progress {
         let target = if quiet { ProgressDrawTarget::hidden() } else { ProgressDrawTarget::stderr() };
         let bar = ProgressBar::with_draw_target(Some(duration.as_secs()), target).with_style(style);
         let faults = Arc::new(std::sync::atomic::AtomicU64::new(0));
-        let now = Arc::new(std::sync::Mutex::new(String::new()));
+        let now = Arc::new(Mutex::new(String::new()));
         let mut task = JoinSet::new();
         task.spawn(show(bar.clone(), Arc::clone(oracle), Arc::clone(&faults), Arc::clone(&now)));
         Self { bar, faults, now, _task: task }
@@ -37,7 +38,7 @@ impl Progress {
 
     /// What is done now.
     pub fn now(&self, what: &str) {
-        what.clone_into(&mut self.now.lock().unwrap_or_else(std::sync::PoisonError::into_inner));
+        what.clone_into(&mut self.now.lock());
     }
 
     /// So many faults have happened.
@@ -55,13 +56,13 @@ async fn show(
     bar: ProgressBar,
     oracle: Arc<Oracle>,
     faults: Arc<std::sync::atomic::AtomicU64>,
-    now: Arc<std::sync::Mutex<String>>,
+    now: Arc<Mutex<String>>,
 ) {
     loop {
         let counts = oracle.counts();
         let checks: u64 = oracle.checks().values().sum();
         let violations = oracle.violations().len();
-        let what = now.lock().unwrap_or_else(std::sync::PoisonError::into_inner).clone();
+        let what = now.lock().clone();
         let faults = faults.load(std::sync::atomic::Ordering::Relaxed);
         bar.set_position(oracle.now().as_secs());
         bar.set_message(format!(

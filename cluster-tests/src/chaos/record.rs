@@ -5,6 +5,9 @@ use std::time::Duration;
 
 use sandkeeper_client::v1;
 
+/// The namespace of the sandboxes that write liveness logs.
+pub const LIVES: &str = "lives";
+
 /// One call, from its first byte to its outcome.
 #[derive(Clone, Debug)]
 pub struct Operation {

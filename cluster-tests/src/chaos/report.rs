@@ -126,7 +126,7 @@ impl Report {
             parts.push(format!("SKIPPED: {skipped} (not root, or a tool is missing)"));
         }
         for invariant in self.unchecked() {
-            parts.push(format!("NEVER CHECKED, so nothing is known of it: {invariant}"));
+            parts.push(format!("NEVER CHECKED: {invariant}"));
         }
         for violation in &self.violations {
             let Violation { invariant, what, seconds, .. } = violation;
@@ -146,7 +146,7 @@ impl Report {
             "acknowledged",
             "read",
             "refused",
-            "unknown at first",
+            "indeterminate",
             "events",
             "failover p50",
             "p99",
@@ -170,7 +170,7 @@ impl Report {
     }
 
     fn fault_counts(&self) -> Table {
-        let mut table = table(["fault", "happened", "in vain"]);
+        let mut table = table(["fault", "confirmed", "unconfirmed"]);
         let names: std::collections::BTreeSet<_> =
             self.faults.keys().chain(self.faults_without_proof.keys()).collect();
         for name in names {

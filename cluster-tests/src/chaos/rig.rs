@@ -34,16 +34,16 @@ const DEADLINE: Duration = Duration::from_secs(1);
 
 /// What this machine has for faults.
 #[derive(Clone, Debug)]
-pub struct Means {
+pub struct Environment {
     /// Whether file systems can be mounted, and other processes traced.
     pub root: bool,
     /// Where libfaketime is.
     pub faketime: bool,
 }
 
-impl Means {
+impl Environment {
     /// Looks.
-    pub fn look() -> Self {
+    pub fn detect() -> Self {
         Self { root: geteuid().is_root(), faketime: faketime::library().is_some() }
     }
 }
@@ -56,11 +56,11 @@ pub struct Rig {
     pub disks: Vec<LoopDisk>,
     _data_dirs: Option<TempDir>,
     /// All choices of faults.
-    pub dice: StdRng,
+    pub rng: StdRng,
     /// Hears of everything.
     pub oracle: Arc<Oracle>,
     /// What this machine can do.
-    pub means: Means,
+    pub environment: Environment,
     /// How many nodes belong to the cluster for good.
     pub nodes: usize,
     /// From the kill of a leader to the next acknowledged create, milliseconds.
@@ -75,7 +75,7 @@ pub struct RigOptions {
     /// All choices follow from it.
     pub seed: u64,
     /// Without disks of their own and fake clocks: what this machine can't, or nobody wants.
-    pub means: Means,
+    pub environment: Environment,
 }
 
 impl Rig {
@@ -87,10 +87,10 @@ impl Rig {
         options: &RigOptions,
         oracle: impl FnOnce(&Path) -> anyhow::Result<Oracle>,
     ) -> anyhow::Result<Self> {
-        let mut dice = StdRng::seed_from_u64(options.seed);
+        let mut rng = StdRng::seed_from_u64(options.seed);
         let mut disks = Vec::new();
         let mut data_dirs = None;
-        if options.means.root {
+        if options.environment.root {
             let folder = tempfile::Builder::new().prefix("sandkeeper-data-").tempdir()?;
             for index in 0..options.nodes {
                 let disk = block_in_place(|| LoopDisk::new(FileSystem::Ext4, DISK_BYTES));
@@ -105,23 +105,23 @@ impl Rig {
             nodes: options.nodes,
             agents: 0,
             election_ms: None,
-            server_flags: server_flags(&mut dice),
+            server_flags: server_flags(&mut rng),
             fleet: fleet(options.seed),
             links: true,
-            clocks: options.means.faketime,
+            clocks: options.environment.faketime,
             data_dirs: data_dirs.as_ref().map(|folder| folder.path().to_owned()),
             ..ClusterOptions::default()
         })
         .await;
-        std::fs::create_dir(cluster.folder().join("diaries"))?;
+        std::fs::create_dir(cluster.folder().join("liveness-logs"))?;
         let oracle = Arc::new(oracle(cluster.folder())?);
         Ok(Self {
             cluster,
             disks,
             _data_dirs: data_dirs,
-            dice,
+            rng,
             oracle,
-            means: options.means.clone(),
+            environment: options.environment.clone(),
             nodes: options.nodes,
             failovers: Vec::new(),
         })
@@ -136,33 +136,33 @@ impl Rig {
     }
 
     /// Where sandboxes write down their lives.
-    pub fn diaries(&self) -> PathBuf {
-        self.cluster.folder().join("diaries")
+    pub fn liveness_logs(&self) -> PathBuf {
+        self.cluster.folder().join("liveness-logs")
     }
 
     /// A time within bounds, by the dice.
     pub fn some_time(&mut self, millis: std::ops::Range<u64>) -> Duration {
-        Duration::from_millis(self.dice.random_range(millis))
+        Duration::from_millis(self.rng.random_range(millis))
     }
 
     /// One of the nodes, by the dice.
     pub fn some_node(&mut self) -> usize {
-        self.dice.random_range(0..self.nodes)
+        self.rng.random_range(0..self.nodes)
     }
 
     /// The nodes, in an order by the dice.
     pub fn shuffled_nodes(&mut self) -> Vec<usize> {
         let mut nodes: Vec<_> = (0..self.nodes).collect();
-        nodes.shuffle(&mut self.dice);
+        nodes.shuffle(&mut self.rng);
         nodes
     }
 
     /// An agent's process, by the dice; those that run processes more often.
     pub fn some_agent(&mut self) -> usize {
-        if self.dice.random_bool(0.7) {
-            self.dice.random_range(0..REAL_AGENTS)
+        if self.rng.random_bool(0.7) {
+            self.rng.random_range(0..REAL_AGENTS)
         } else {
-            self.dice.random_range(0..self.vulnerable_agents())
+            self.rng.random_range(0..self.vulnerable_agents())
         }
     }
 
@@ -251,8 +251,8 @@ impl Rig {
     }
 
     /// Waits until a condition holds; whether it did in time.
-    pub async fn wait(&mut self, patience: Duration, mut holds: impl AsyncFnMut(&mut Self) -> bool) -> bool {
-        let until = Instant::now() + patience;
+    pub async fn wait(&mut self, limit: Duration, mut holds: impl AsyncFnMut(&mut Self) -> bool) -> bool {
+        let until = Instant::now() + limit;
         while !holds(self).await {
             if Instant::now() > until {
                 return false;
@@ -288,7 +288,7 @@ impl Rig {
             let diverged = last.iter().any(|line| line.contains("has diverged"));
             let invariant = if diverged { Invariant::Digests } else { Invariant::Progress };
             let last = last.into_iter().rev().collect::<Vec<_>>().join("\n");
-            let what = format!("{name} has ended, and no fault explains it:\n{last}");
+            let what = format!("{name} exited unexpectedly:\n{last}");
             self.oracle.checked(invariant, Err(Breach::of(invariant, what)));
         }
     }
@@ -319,9 +319,9 @@ impl Rig {
 
 /// Few entries and small snapshots, so that purges and compactions come often; how few depends on the seed. The timers of
 /// elections are the default ones.
-fn server_flags(dice: &mut StdRng) -> Vec<String> {
-    let retained = [2_000, 5_000, 1_000_000][dice.random_range(0..3)];
-    let catch_up = [200, 1_000, 5_000][dice.random_range(0..3)];
+fn server_flags(rng: &mut StdRng) -> Vec<String> {
+    let retained = [2_000, 5_000, 1_000_000][rng.random_range(0..3)];
+    let catch_up = [200, 1_000, 5_000][rng.random_range(0..3)];
     let words = format!(
         "--lost-after 2s --history-retain-entries {retained} --catch-up-entries {catch_up} --snapshot-log-bytes 256KiB"
     );

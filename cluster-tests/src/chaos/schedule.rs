@@ -8,14 +8,14 @@ use rand::seq::SliceRandom;
 use rand::{RngExt, SeedableRng};
 
 use super::faults::{Fault, KINDS, Kind, Part};
-use super::rig::Means;
+use super::rig::Environment;
 
 /// How often a fault of agents begins when none is.
 const AGENTS_TOO: f64 = 0.6;
 
 /// Draws faults.
 pub struct Schedule {
-    dice: StdRng,
+    rng: StdRng,
     nodes: Bag,
     agents: Bag,
 }
@@ -37,14 +37,14 @@ pub struct Drawn {
 }
 
 impl Bag {
-    fn draw(&mut self, dice: &mut StdRng) -> Option<Drawn> {
+    fn draw(&mut self, rng: &mut StdRng) -> Option<Drawn> {
         if self.left.is_empty() {
             self.left.clone_from(&self.all);
-            self.left.shuffle(dice);
+            self.left.shuffle(rng);
         }
         let kind = self.left.pop()?;
         let fault = (kind.make)();
-        let lasts = Duration::from_millis(dice.random_range(fault.lasts()));
+        let lasts = Duration::from_millis(rng.random_range(fault.lasts()));
         Some(Drawn { name: kind.name, fault, lasts })
     }
 }
@@ -56,18 +56,18 @@ impl Schedule {
             let all = kinds.iter().filter(|kind| kind.part == part).copied().collect();
             Bag { all, left: Vec::new() }
         };
-        Self { dice: StdRng::seed_from_u64(seed), nodes: bag(Part::Nodes), agents: bag(Part::Agents) }
+        Self { rng: StdRng::seed_from_u64(seed), nodes: bag(Part::Nodes), agents: bag(Part::Agents) }
     }
 
     /// The next fault of the control nodes; None: there is no such kind.
     pub fn next_of_nodes(&mut self) -> Option<Drawn> {
-        self.nodes.draw(&mut self.dice)
+        self.nodes.draw(&mut self.rng)
     }
 
     /// A fault of the agents, if the dice want one now.
     pub fn maybe_of_agents(&mut self) -> Option<Drawn> {
         let alone = self.nodes.all.is_empty();
-        if alone || self.dice.random_bool(AGENTS_TOO) { self.agents.draw(&mut self.dice) } else { None }
+        if alone || self.rng.random_bool(AGENTS_TOO) { self.agents.draw(&mut self.rng) } else { None }
     }
 }
 
@@ -75,16 +75,16 @@ impl Schedule {
 ///
 /// # Errors
 /// If a name is none.
-pub fn choose(names: &[String], means: &Means) -> anyhow::Result<(Vec<Kind>, Vec<&'static str>)> {
+pub fn choose(names: &[String], environment: &Environment) -> anyhow::Result<(Vec<Kind>, Vec<&'static str>)> {
     for name in names {
         if KINDS.iter().all(|kind| kind.name != name) {
             let all: Vec<_> = KINDS.iter().map(|kind| kind.name).collect();
-            bail!("no fault is called `{name}`; there are: {}", all.join(", "));
+            bail!("unknown fault `{name}`; use one of: {}", all.join(", "));
         }
     }
     let wanted = |kind: &&Kind| names.is_empty() || names.iter().any(|name| name == kind.name);
     let (can, can_not): (Vec<_>, Vec<_>) =
-        KINDS.iter().filter(wanted).partition(|kind| kind.needs.are_met(means));
+        KINDS.iter().filter(wanted).partition(|kind| kind.needs.are_met(environment));
     Ok((can.into_iter().copied().collect(), can_not.into_iter().map(|kind| kind.name).collect()))
 }
 
@@ -92,7 +92,7 @@ pub fn choose(names: &[String], means: &Means) -> anyhow::Result<(Vec<Kind>, Vec
 mod tests {
     use super::*;
 
-    const MEANS: Means = Means { root: true, faketime: true };
+    const MEANS: Environment = Environment { root: true, faketime: true };
 
     fn drawn(seed: u64) -> Vec<(&'static str, Duration)> {
         let mut schedule = Schedule::new(seed, KINDS);
@@ -114,7 +114,7 @@ mod tests {
     fn names_are_known_or_refused_and_what_the_machine_lacks_is_said() {
         let all = choose(&[], &MEANS).unwrap();
         assert_eq!((all.0.len(), all.1.len()), (KINDS.len(), 0));
-        let poor = Means { root: false, faketime: true };
+        let poor = Environment { root: false, faketime: true };
         let (can, can_not) = choose(&["kill-leader".into(), "full-disk".into()], &poor).unwrap();
         assert_eq!((can.len(), can[0].name, can_not), (1, "kill-leader", vec!["full-disk"]));
         let error = choose(&["flood".into()], &MEANS).err().unwrap().to_string();

@@ -53,7 +53,7 @@ impl Invariant {
     pub fn title(self) -> &'static str {
         match self {
             Self::Durable => "I1 nothing acknowledged is lost",
-            Self::SingleLife => "I2 no two lives at once",
+            Self::SingleLife => "I2 no overlapping generations",
             Self::Capacity => "I3 capacity is the sum of allocations",
             Self::Digests => "I4 equal digests",
             Self::Convergence => "I5 agents converge",
@@ -70,7 +70,7 @@ impl FromStr for Invariant {
 
     fn from_str(number: &str) -> Result<Self, String> {
         let found = Self::ALL.into_iter().find(|invariant| invariant.number() == number);
-        found.ok_or_else(|| format!("`{number}` is none of I1 to I9"))
+        found.ok_or_else(|| format!("unknown invariant `{number}`; use I1 to I9"))
     }
 }
 

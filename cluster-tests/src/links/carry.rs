@@ -10,7 +10,7 @@ use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::{Party, Quality, Shared, Tally};
+use super::{Counters, Party, Quality, Shared};
 
 /// Bytes that are carried at once.
 const BUFFER: usize = 16 * 1024;
@@ -34,7 +34,7 @@ impl Way {
 
     fn quality(&self) -> Quality {
         let Some(way) = self.way else { return Quality::default() };
-        self.shared.weather.borrow().get(&way).copied().unwrap_or_default()
+        self.shared.conditions.borrow().get(&way).copied().unwrap_or_default()
     }
 
     /// Waits while it is cut. False: everything ends.
@@ -44,8 +44,11 @@ impl Way {
             return true;
         }
         self.shared.hold(way);
-        let mut weather = self.shared.weather.subscribe();
-        weather.wait_for(|weather| !weather.get(&way).is_some_and(|quality| quality.cut)).await.is_ok()
+        let mut conditions = self.shared.conditions.subscribe();
+        conditions
+            .wait_for(|conditions| !conditions.get(&way).is_some_and(|quality| quality.cut))
+            .await
+            .is_ok()
     }
 
     /// How long so many bytes are held up by losses.
@@ -53,7 +56,7 @@ impl Way {
         let packets = bytes.div_ceil(PACKET);
         let lost = (0..packets).filter(|_| rand::rng().random_bool(loss.clamp(0.0, 1.0))).count();
         if lost > 0 {
-            Tally::count(&self.shared.tally.lost);
+            Counters::count(&self.shared.counters.lost);
         }
         RETRANSMISSION * u32::try_from(lost).unwrap_or(u32::MAX)
     }
@@ -77,12 +80,12 @@ async fn take(mut from: OwnedReadHalf, queue: mpsc::Sender<(Instant, Vec<u8>)>, 
     while let Ok(read @ 1..) = from.read(&mut buffer).await {
         let quality = way.quality();
         if let Some(rate) = quality.rate {
-            Tally::count(&way.shared.tally.throttled);
+            Counters::count(&way.shared.counters.throttled);
             sleep(Duration::from_secs_f64(read as f64 / rate as f64)).await;
         }
         let held_up = if quality.loss > 0.0 { way.lost(read, quality.loss) } else { Duration::ZERO };
         if !quality.delay.is_zero() {
-            Tally::count(&way.shared.tally.delayed);
+            Counters::count(&way.shared.counters.delayed);
         }
         let arrives = Instant::now() + quality.delay + held_up;
         if queue.send((arrives, buffer[..read].to_vec())).await.is_err() {

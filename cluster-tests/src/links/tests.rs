@@ -25,8 +25,8 @@ async fn is_silent(stream: &TcpStream) -> bool {
 async fn pair(links: &mut Links) -> (TcpStream, TcpStream) {
     links.introduce(id(), Party::Agent(0));
     let node = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let door = links.door(0, &node.local_addr().unwrap().to_string()).await;
-    let agent = TcpStream::connect(door).await.unwrap();
+    let address = links.door(0, &node.local_addr().unwrap().to_string()).await;
+    let agent = TcpStream::connect(address).await.unwrap();
     let node = timeout(Duration::from_secs(30), node.accept()).await.unwrap().unwrap().0;
     (agent, node)
 }
@@ -37,9 +37,9 @@ async fn one_way_is_cut_and_the_other_goes_on() {
     let (mut agent, mut node) = pair(&mut links).await;
     agent.write_all(b"one").await.unwrap();
     assert!(hears(&mut node, "one").await);
-    let cut = links.spell([(BACK, Quality { cut: true, ..Quality::default() })].into());
+    let cut = links.impair([(BACK, Quality { cut: true, ..Quality::default() })].into());
     // Another one's end changes nothing.
-    drop(links.spell([(BACK, Quality { delay: Duration::from_millis(1), ..Quality::default() })].into()));
+    drop(links.impair([(BACK, Quality { delay: Duration::from_millis(1), ..Quality::default() })].into()));
     agent.write_all(b"two").await.unwrap();
     node.write_all(b"three").await.unwrap();
     assert!(hears(&mut node, "two").await);
@@ -54,14 +54,14 @@ async fn one_way_is_cut_and_the_other_goes_on() {
 #[tokio::test]
 async fn a_cut_link_takes_no_new_connection_and_strangers_pass() {
     let mut links = Links::new();
-    let cut = links.spell([(THERE, Quality { cut: true, ..Quality::default() })].into());
+    let cut = links.impair([(THERE, Quality { cut: true, ..Quality::default() })].into());
     let node = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let door = links.door(0, &node.local_addr().unwrap().to_string()).await;
-    let _stranger = TcpStream::connect(&door).await.unwrap();
+    let address = links.door(0, &node.local_addr().unwrap().to_string()).await;
+    let _stranger = TcpStream::connect(&address).await.unwrap();
     let accepted = timeout(Duration::from_secs(30), node.accept()).await;
     assert!(accepted.is_ok(), "a stranger is let in");
     links.introduce(id(), Party::Agent(0));
-    let _agent = TcpStream::connect(&door).await.unwrap();
+    let _agent = TcpStream::connect(&address).await.unwrap();
     assert!(timeout(Duration::from_millis(300), node.accept()).await.is_err());
     drop(cut);
     assert!(timeout(Duration::from_secs(30), node.accept()).await.is_ok());
@@ -75,39 +75,39 @@ async fn links_are_slow_narrow_lossy_and_break() {
     let narrow = Quality { rate: Some(30), ..Quality::default() };
     let lossy = Quality { loss: 1.0, ..Quality::default() };
     for quality in [slow, narrow, lossy] {
-        let _spell = links.spell([(THERE, quality)].into());
+        let _fault = links.impair([(THERE, quality)].into());
         let began = Instant::now();
         agent.write_all(b"one").await.unwrap();
         assert!(hears(&mut node, "one").await);
         assert!(began.elapsed() >= Duration::from_millis(90), "{quality:?}: {:?}", began.elapsed());
     }
-    let tally = links.tally();
+    let counters = links.counters();
     let count = |of: &AtomicU64| of.load(Ordering::Relaxed);
-    assert_eq!((count(&tally.delayed), count(&tally.throttled), count(&tally.lost)), (1, 1, 1));
+    assert_eq!((count(&counters.delayed), count(&counters.throttled), count(&counters.lost)), (1, 1, 1));
     links.break_connections(vec![Party::Agent(1)]);
     links.break_connections(vec![Party::Agent(0)]);
     assert_eq!(agent.read(&mut [0]).await.unwrap_or(0), 0, "it is broken");
 }
 
 #[tokio::test]
-async fn behind_a_node_that_has_ended_the_door_is_closed() {
+async fn the_listener_closes_while_its_node_is_down() {
     let mut links = Links::new();
     let ports = Ports::take(1);
     let node = TcpListener::bind(ports.socket(0)).await.unwrap();
-    let door = links.door(0, &ports.socket(0).to_string()).await;
+    let address = links.door(0, &ports.socket(0).to_string()).await;
     drop(node);
     let refused = async {
-        while TcpStream::connect(&door).await.is_ok() {
+        while TcpStream::connect(&address).await.is_ok() {
             sleep(Duration::from_millis(5)).await;
         }
     };
-    timeout(Duration::from_secs(30), refused).await.expect("the door closes");
+    timeout(Duration::from_secs(30), refused).await.expect("the listener closes");
     let node = TcpListener::bind(ports.socket(0)).await.unwrap();
     let open = async {
-        while TcpStream::connect(&door).await.is_err() {
+        while TcpStream::connect(&address).await.is_err() {
             sleep(Duration::from_millis(5)).await;
         }
     };
-    timeout(Duration::from_secs(30), open).await.expect("the door opens");
+    timeout(Duration::from_secs(30), open).await.expect("the listener opens");
     assert!(timeout(Duration::from_secs(30), node.accept()).await.is_ok());
 }

@@ -62,7 +62,7 @@ async fn what_another_process_holds_is_left_alone() {
     let cluster = small().await;
     let created = cluster.client().create(shell("web", "sleep 600")).await.unwrap().sandbox.unwrap();
     cluster.wait_phase(&created.sandbox_id, v1::Phase::Running).await;
-    let before = cluster.standing().await;
+    let before = cluster.settled_status().await;
     let (node, own_agent) = (&cluster.nodes[0], &cluster.agents[0]);
     let pid = |process: &Option<cluster_tests::Process>| process.as_ref().unwrap().pid().to_string();
 
@@ -89,7 +89,7 @@ async fn what_another_process_holds_is_left_alone() {
     let ended = agent(&own_agent.name, &empty, &cluster, &[]).await;
     ended.failed_saying(&["sent this agent away", "another ledger"]);
     cluster.wait_ready().await;
-    assert_eq!(cluster.standing().await, before);
+    assert_eq!(cluster.settled_status().await, before);
     let found = cluster.wait_phase(&created.sandbox_id, v1::Phase::Running).await;
     assert_eq!(found.revision, before[0].revision, "nothing has happened since it runs");
 }
@@ -195,7 +195,7 @@ async fn an_agent_of_another_cluster_is_not_let_in_and_says_so() {
         async move { client.status().await.unwrap().cluster_id }
     };
     let (our_id, their_id) = (id(&ours).await, id(&theirs).await);
-    let before = theirs.standing().await;
+    let before = theirs.settled_status().await;
     ours.kill_agent(0);
     // It does not end: others among its servers may be right.
     let mut command = Command::new(binary());
@@ -212,7 +212,7 @@ async fn an_agent_of_another_cluster_is_not_let_in_and_says_so() {
     };
     timeout(Duration::from_secs(60), told).await.expect("it names both clusters");
     strayed.kill().await.unwrap();
-    assert_eq!(theirs.standing().await, before, "they never heard of it");
+    assert_eq!(theirs.settled_status().await, before, "they never heard of it");
     theirs.wait_ready().await;
     // It is still one of ours.
     ours.start_agent(0);

@@ -112,9 +112,9 @@ async fn after_200_creates_terminates_and_kills_the_containers_are_the_states() 
     let mut containerd = Containerd::with_busybox().unwrap();
     let mut cluster = cluster(&containerd, 40).await;
     let client = cluster.client();
-    let mut dice = StdRng::seed_from_u64(6);
+    let mut rng = StdRng::seed_from_u64(6);
     for step in 0..200 {
-        match dice.random_range(0..10) {
+        match rng.random_range(0..10) {
             0..5 => {
                 let result = client.create(container(&format!("web-{step}"), "exec sleep 6000")).await;
                 let full = result.as_ref().is_err_and(|error| error.code() == Some(Code::ResourceExhausted));
@@ -122,7 +122,7 @@ async fn after_200_creates_terminates_and_kills_the_containers_are_the_states() 
             }
             5..9 => {
                 let known = sandboxes(&cluster).await.unwrap();
-                let Some(id) = known.keys().nth(dice.random_range(0..known.len().max(1))) else { continue };
+                let Some(id) = known.keys().nth(rng.random_range(0..known.len().max(1))) else { continue };
                 let request = v1::TerminateSandboxRequest {
                     r#ref: Some(by_id(id)),
                     ..v1::TerminateSandboxRequest::default()
@@ -132,7 +132,7 @@ async fn after_200_creates_terminates_and_kills_the_containers_are_the_states() 
                 let gone = result.as_ref().is_err_and(|error| error.code() == Some(Code::NotFound));
                 assert!(result.is_ok() || gone, "{result:?}");
             }
-            _ if dice.random_bool(0.5) => {
+            _ if rng.random_bool(0.5) => {
                 cluster.kill_agent(0);
                 cluster.start_agent(0);
             }

@@ -1,9 +1,10 @@
 //! The history outlives the nodes that wrote it.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 
 use cluster_tests::{Cluster, ClusterOptions, LONG, by_id, eventually, scrape, shell};
+use parking_lot::Mutex;
 use sandkeeper_client::{Client, v1};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
@@ -32,7 +33,7 @@ impl Load {
                     if stop.load(Ordering::Relaxed) {
                         return;
                     }
-                    let client = client.lock().unwrap().clone();
+                    let client = client.lock().clone();
                     // Each name has many lives.
                     let create = shell(&format!("c{caller}-{}", number % 10), "sleep 600");
                     let id = client.create(create).await.unwrap().sandbox.unwrap().sandbox_id;
@@ -49,7 +50,7 @@ impl Load {
 
     /// From now on through these nodes.
     fn turn_to(&self, client: Client) {
-        *self.client.lock().unwrap() = client;
+        *self.client.lock() = client;
     }
 
     async fn goes_on(&self, lives: u64) {

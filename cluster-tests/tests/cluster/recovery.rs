@@ -6,7 +6,8 @@ use nix::sys::signal::Signal;
 use sandkeeper_client::v1;
 
 /// Writes the time since boot into `lived` in its working directory, fifty times a second, and ignores SIGTERM.
-const DIARY: &str = "trap '' TERM; while read up idle < /proc/uptime; do echo $up >> lived; sleep 0.02; done";
+const LIVENESS_LOG: &str =
+    "trap '' TERM; while read up idle < /proc/uptime; do echo $up >> lived; sleep 0.02; done";
 
 async fn impatient() -> Cluster {
     impatient_with(ClusterOptions::default()).await
@@ -18,7 +19,7 @@ async fn impatient_with(options: ClusterOptions) -> Cluster {
     Cluster::start_with(ClusterOptions { server_flags, ..options }).await
 }
 
-/// A sandbox that keeps a diary, and runs.
+/// A sandbox that keeps a liveness log, and runs.
 async fn diarist(cluster: &Cluster) -> v1::Sandbox {
     diarist_called(cluster, "web", v1::FailurePolicy::AutoRecreate).await
 }
@@ -27,13 +28,13 @@ async fn diarist_called(cluster: &Cluster, name: &str, policy: v1::FailurePolicy
     let request = v1::CreateSandboxRequest {
         failure_policy: policy.into(),
         recovery_timeout_seconds: 5,
-        ..shell(name, DIARY)
+        ..shell(name, LIVENESS_LOG)
     };
     let created = cluster.client().create(request).await.unwrap().sandbox.unwrap();
     let sandbox = cluster.wait_phase(&created.sandbox_id, v1::Phase::Running).await;
-    let diary = diary(cluster, &sandbox);
-    eventually("it keeps its diary", || async {
-        if diary.exists() { Ok(()) } else { Err(diary.display().to_string()) }
+    let liveness_log = liveness_log(cluster, &sandbox);
+    eventually("it writes its liveness log", || async {
+        if liveness_log.exists() { Ok(()) } else { Err(liveness_log.display().to_string()) }
     })
     .await;
     sandbox
@@ -43,13 +44,13 @@ fn agent_index(sandbox: &v1::Sandbox) -> usize {
     sandbox.agent_id.trim_start_matches('a').parse().unwrap()
 }
 
-fn diary(cluster: &Cluster, sandbox: &v1::Sandbox) -> std::path::PathBuf {
+fn liveness_log(cluster: &Cluster, sandbox: &v1::Sandbox) -> std::path::PathBuf {
     cluster.agents[agent_index(sandbox)].data_dir.join("work").join(&sandbox.sandbox_id).join("lived")
 }
 
-/// The first and the last time in a diary, hundredths of a second since boot; the greatest number if it is empty.
-fn lived(diary: &std::path::Path) -> (u64, u64) {
-    let text = std::fs::read_to_string(diary).unwrap_or_default();
+/// The first and the last time in a liveness log, hundredths of a second since boot; the greatest number if it is empty.
+fn lived(liveness_log: &std::path::Path) -> (u64, u64) {
+    let text = std::fs::read_to_string(liveness_log).unwrap_or_default();
     let mut times = text.lines().filter_map(|line| line.replace('.', "").parse::<u64>().ok());
     let first = times.next().unwrap_or(u64::MAX);
     (first, times.next_back().unwrap_or(first))
@@ -68,9 +69,9 @@ async fn runs_elsewhere(cluster: &Cluster, first: &v1::Sandbox) -> v1::Sandbox {
         if runs { Ok(sandbox) } else { Err(format!("{} {}", sandbox.phase().as_str_name(), sandbox.reason)) }
     })
     .await;
-    let (old, new) = (diary(cluster, first), diary(cluster, &second));
+    let (old, new) = (liveness_log(cluster, first), liveness_log(cluster, &second));
     // Lines come some hundredths of a second apart: after some of them the first one would have written too, if it still lived.
-    eventually("the second one keeps its diary", || async {
+    eventually("the second one writes its liveness log", || async {
         let lines = std::fs::read_to_string(&new).unwrap_or_default().lines().count();
         if lines >= 10 { Ok(()) } else { Err(format!("{lines} lines in {}", new.display())) }
     })
@@ -141,13 +142,13 @@ async fn an_agent_that_is_stopped_and_woken_has_nothing_left_that_runs() {
     let agent = cluster.agents[agent_index(&first)].process.as_ref().unwrap();
     agent.signal(Signal::SIGSTOP);
     let second = runs_elsewhere(&cluster, &first).await;
-    let end = lived(&diary(&cluster, &first)).1;
+    let end = lived(&liveness_log(&cluster, &first)).1;
     agent.signal(Signal::SIGCONT);
     cluster.wait_ready().await;
     let now = cluster.wait_phase(&first.sandbox_id, v1::Phase::Running).await;
     assert_eq!((now.generation, &now.agent_id), (2, &second.agent_id));
     // Its record is cleared away; until then nothing is added to it.
-    let later = lived(&diary(&cluster, &first));
+    let later = lived(&liveness_log(&cluster, &first));
     assert!(later.0 == u64::MAX || later.1 == end, "it did not wake with its agent: {end}, {later:?}");
 }
 
@@ -161,7 +162,7 @@ async fn a_leader_without_a_quorum_keeps_nothing_alive() {
     for index in &others {
         cluster.pause_node(*index);
     }
-    let old = diary(&cluster, &first);
+    let old = liveness_log(&cluster, &first);
     let record = cluster.agents[agent_index(&first)].data_dir.join("sandboxes").join(&first.sandbox_id);
     eventually("it is ended by its shim", || async {
         if record.join("exit.json").exists() {
@@ -185,7 +186,7 @@ async fn a_leader_without_a_quorum_keeps_nothing_alive() {
     })
     .await;
     if second.agent_id != first.agent_id {
-        let (begin, _) = lived(&diary(&cluster, &second));
+        let (begin, _) = lived(&liveness_log(&cluster, &second));
         assert!(
             end < begin,
             "generation 1 lived until {end}, and generation {} from {begin}",

@@ -167,7 +167,7 @@ async fn what_an_older_backup_has_never_heard_of_runs_on_until_the_restore_is_co
     cluster.terminate_all().await;
 }
 
-/// A sandbox that was started without any cluster: a folder and its shim, as one finds them on a machine.
+/// A sandbox that was started without any cluster: a directory and its shim, as one finds them on a machine.
 fn start_legacy(data_dir: &Path, name: &str) {
     let folder = data_dir.join("sandboxes").join(name);
     std::fs::create_dir_all(&folder).unwrap();

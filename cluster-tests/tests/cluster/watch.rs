@@ -415,7 +415,7 @@ async fn a_watch_and_a_wait_leave_a_node_that_is_cut_off() {
     let ways = [leader, other]
         .map(|peer| [(Party::Node(alone), Party::Node(peer)), (Party::Node(peer), Party::Node(alone))]);
     let links = cluster.links.as_ref().expect("it was asked for");
-    let _cut_off = links.spell(ways.as_flattened().iter().map(|way| (*way, cut)).collect());
+    let _cut_off = links.impair(ways.as_flattened().iter().map(|way| (*way, cut)).collect());
     terminate(&cluster.client_of(&[leader, other]), &sandbox.sandbox_id).await;
     let told = async {
         while !watch.next().await.unwrap().events.iter().any(|event| event.r#type() == Type::SandboxRemoved) {

@@ -1,10 +1,11 @@
 //! Creates, one after another by each of a few callers, and what was acknowledged of them.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 
 use cluster_tests::{Cluster, eventually, shell};
+use parking_lot::Mutex;
 use sandkeeper_client::{Client, v1};
 use tokio::task::JoinSet;
 
@@ -34,7 +35,7 @@ impl Load {
                     }
                     // What is not acknowledged may have been made all the same; the next one has another name.
                     if let Ok(made) = client.create(shell(&format!("c{caller}-{number}"), "true")).await {
-                        shared.acknowledged.lock().unwrap().insert(made.sandbox.unwrap().sandbox_id);
+                        shared.acknowledged.lock().insert(made.sandbox.unwrap().sandbox_id);
                     }
                 }
             });
@@ -44,7 +45,7 @@ impl Load {
 
     /// How many are acknowledged.
     pub fn count(&self) -> usize {
-        self.shared.acknowledged.lock().unwrap().len()
+        self.shared.acknowledged.lock().len()
     }
 
     /// Waits until so many more creates are acknowledged.
@@ -63,7 +64,7 @@ impl Load {
         while let Some(ended) = self.callers.join_next().await {
             ended.unwrap();
         }
-        Acknowledged(std::mem::take(&mut *self.shared.acknowledged.lock().unwrap()))
+        Acknowledged(std::mem::take(&mut *self.shared.acknowledged.lock()))
     }
 }
 

@@ -34,7 +34,7 @@ fn options() -> ClusterOptions {
     }
 }
 
-/// A cluster whose node n0 has its data on a file system of its own, and leads. The folder is that of the data
+/// A cluster whose node n0 has its data on a file system of its own, and leads. The directory is that of the data
 /// directories.
 async fn on_own_disk(disk: &LoopDisk, flags: &[&str]) -> (Cluster, TempDir) {
     with_on_disk(disk, &["n0"], flags).await

@@ -2,13 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use cluster_tests::{Cluster, ClusterOptions, LONG, Strace, by_id, eventually, shell};
 use futures::FutureExt as _;
 use futures::future::join_all;
+use parking_lot::Mutex;
 use sandkeeper_client::{Client, ClientError, v1};
 use test_disks::{FileSystem, LoopDisk};
 use tokio::time::timeout;
@@ -60,12 +61,12 @@ impl Load {
     }
 
     fn told(&self) -> Told {
-        self.told.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.told.lock().clone()
     }
 
     /// How many creates callers were told of.
     fn creates(&self) -> usize {
-        self.told.lock().unwrap_or_else(PoisonError::into_inner).created.len()
+        self.told.lock().created.len()
     }
 }
 
@@ -78,11 +79,11 @@ impl Drop for Load {
 async fn live_and_die(client: &Client, name: String, told: &Mutex<Told>) -> Result<(), ClientError> {
     let created = client.create(shell(&name, "sleep 600")).await?;
     let id = created.sandbox.unwrap_or_default().sandbox_id;
-    told.lock().unwrap().created.insert(created.revision, id.clone());
+    told.lock().created.insert(created.revision, id.clone());
     let target = v1::TerminateSandboxRequest { r#ref: Some(by_id(&id)), ..Default::default() };
     let terminated = client.terminate(target).await?;
     let revision = terminated.header.unwrap_or_default().revision;
-    told.lock().unwrap().terminated.insert(id, revision);
+    told.lock().terminated.insert(id, revision);
     Ok(())
 }
 

@@ -1,13 +1,12 @@
-//! Bugs that are planted on purpose, one at a time, to see whether the campaign of the cluster tests finds them.
+//! Failpoints that enable known bugs, one at a time, to check that the fault injection campaigns find them.
 //!
-//! The product asks [`planted`] at the place of each, in one line or two. Without the feature `planted` that is a
-//! constant `false`, and the compiler takes the place out. With it a process plants what it is told ([`plant`]): the
-//! binary reads [`VARIABLE`].
+//! Product code calls [`planted`] at the site of each bug. Without the feature `planted` it is a constant `false`, and
+//! the compiler removes the site. With the feature, the binary reads [`VARIABLE`] and passes the bug to `plant`.
 
 #[cfg(all(feature = "planted", not(debug_assertions)))]
-compile_error!("a release build must not be able to plant bugs: use the profile `planted` (or dev) instead");
+compile_error!("failpoints are not allowed in a release build; use the profile `planted` or `dev`");
 
-/// Names the bug that a process plants, if its binary was built with the feature.
+/// The environment variable that names the bug to enable.
 pub const VARIABLE: &str = "SANDKEEPER_PLANTED_BUG";
 
 macro_rules! bugs {
@@ -19,15 +18,15 @@ macro_rules! bugs {
         }
 
         impl Bug {
-            /// All of them.
+            /// All bugs.
             pub const ALL: &'static [Self] = &[$(Self::$variant),*];
 
-            /// By which it is chosen.
+            /// The name that selects this bug.
             pub const fn name(self) -> &'static str {
                 match self { $(Self::$variant => $name),* }
             }
 
-            /// What is wrong, for people.
+            /// A one-sentence description.
             pub const fn what(self) -> &'static str {
                 match self { $(Self::$variant => $what),* }
             }
@@ -36,27 +35,27 @@ macro_rules! bugs {
 }
 
 bugs! {
-    NoFence "no-fence" "An agent obeys commands of every term, session and incarnation."
-    RequestIdsNotReplicated "request-ids-not-replicated" "Only the leader that carried a request out remembers its id."
-    AckBeforeFlush "ack-before-flush" "The log says that an entry is stored when it is in line to be written."
-    RejectionBeforeCommit "rejection-before-commit" "What makes no event is answered before that on which it rests has committed."
-    LeaseFromReceiving "lease-from-receiving" "A lease runs from the receipt of an acknowledgement, not from the sending of its heartbeat."
-    OldInventoryAsProof "old-inventory-as-proof" "An inventory proves absence although the agent gave it before it heard the last command."
-    ReadWithoutReadIndex "read-without-read-index" "A linearizable read answers what this replica happens to have."
-    CapacityAtTerminating "capacity-at-terminating" "Capacity is given back when a sandbox is to end, not when it is gone."
-    GenerationNotChecked "generation-not-checked" "What any agent reports of any generation counts for the current one."
-    BaseRevisionIgnored "base-revision-ignored" "A leader decides before it has applied what stands in its log, and apply does not compare revisions."
-    SyncTakenOut "sync-taken-out" "The log is written, but no fdatasync is waited for."
-    SnapshotWithoutRequests "snapshot-without-requests" "Who reads a snapshot does not take over the requests that are remembered."
-    NameFreedTooLate "name-freed-too-late" "A name is free only when the sandbox that had it is gone."
-    NameFreedTooEarly "name-freed-too-early" "A name is free while the sandbox that has it is FAILED or LOST."
-    ApplierOnFollower "applier-on-follower" "Control nodes that do not lead command agents too."
-    WatchSkipsAtCompaction "watch-skips-at-compaction" "A watch from a revision that is not kept any more goes on from the oldest one."
-    WatchMissesFirst "watch-misses-first" "A watch that is resumed misses its first event."
-    MinRevisionIgnored "min-revision-ignored" "A local read does not wait for the revision that the caller has seen."
-    RecoveryWithoutLease "recovery-without-lease" "What a lost agent ran is started elsewhere before its lease is over."
-    ReleasedTwice "released-twice" "The allocation of a sandbox that has failed is released twice."
-    AgentFromZero "agent-from-zero" "An agent that starts again does not look at what its runtime runs."
+    NoFence "no-fence" "An agent accepts commands from any term, session and incarnation."
+    RequestIdsNotReplicated "request-ids-not-replicated" "Only the leader that executed a request remembers its ID."
+    AckBeforeFlush "ack-before-flush" "The log acknowledges an entry as soon as it is queued for writing."
+    RejectionBeforeCommit "rejection-before-commit" "A command without events is answered before the state it depends on has committed."
+    LeaseFromReceiving "lease-from-receiving" "A lease starts when the acknowledgement arrives, not when the heartbeat was sent."
+    OldInventoryAsProof "old-inventory-as-proof" "An inventory from before the last command counts as proof that a sandbox is absent."
+    ReadWithoutReadIndex "read-without-read-index" "A linearizable read returns local state without a read index."
+    CapacityAtTerminating "capacity-at-terminating" "Capacity is released when termination starts, not when the sandbox is gone."
+    GenerationNotChecked "generation-not-checked" "A report about any generation, from any agent, is applied to the current generation."
+    BaseRevisionIgnored "base-revision-ignored" "A leader decides before it has applied its log, and apply does not compare revisions."
+    SyncTakenOut "sync-taken-out" "The log is written without fdatasync."
+    SnapshotWithoutRequests "snapshot-without-requests" "Loading a snapshot drops the remembered requests."
+    NameFreedTooLate "name-freed-too-late" "A name stays taken until its sandbox is gone."
+    NameFreedTooEarly "name-freed-too-early" "A name is released while its sandbox is FAILED or LOST."
+    ApplierOnFollower "applier-on-follower" "Followers also send commands to agents."
+    WatchSkipsAtCompaction "watch-skips-at-compaction" "A watch from a compacted revision silently continues from the oldest retained one."
+    WatchMissesFirst "watch-misses-first" "A resumed watch misses its first event."
+    MinRevisionIgnored "min-revision-ignored" "A local read does not wait for the client's minimum revision."
+    RecoveryWithoutLease "recovery-without-lease" "A lost agent's sandboxes are restarted elsewhere before their leases expire."
+    ReleasedTwice "released-twice" "The allocation of a failed sandbox is released twice."
+    AgentFromZero "agent-from-zero" "A restarted agent ignores the sandboxes that its runtime is running."
 }
 
 impl std::str::FromStr for Bug {
@@ -67,20 +66,20 @@ impl std::str::FromStr for Bug {
     }
 }
 
-/// No bug has this name.
+/// The error for a name that selects no bug.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UnknownBug(String);
 
 impl std::fmt::Display for UnknownBug {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "no bug is called {:?}; there are:", self.0)?;
+        write!(f, "unknown bug {:?}; use one of:", self.0)?;
         Bug::ALL.iter().try_for_each(|bug| write!(f, "\n  {}: {}", bug.name(), bug.what()))
     }
 }
 
 impl std::error::Error for UnknownBug {}
 
-/// Whether this process has this bug. A build without the feature has none.
+/// Whether `bug` is enabled. Always `false`, because this build lacks the feature `planted`.
 #[cfg(not(feature = "planted"))]
 #[inline]
 pub const fn planted(_: Bug) -> bool {
@@ -90,14 +89,14 @@ pub const fn planted(_: Bug) -> bool {
 #[cfg(feature = "planted")]
 static PLANTED: std::sync::OnceLock<Bug> = std::sync::OnceLock::new();
 
-/// Whether this process has this bug.
+/// Whether `bug` is enabled in this process.
 #[cfg(feature = "planted")]
 #[inline]
 pub fn planted(bug: Bug) -> bool {
     PLANTED.get() == Some(&bug)
 }
 
-/// Gives this process a bug, from now on. One; a second one changes nothing.
+/// Enables `bug` for the rest of this process, and returns the enabled bug. Only the first call has an effect.
 #[cfg(feature = "planted")]
 pub fn plant(bug: Bug) -> Bug {
     *PLANTED.get_or_init(|| bug)

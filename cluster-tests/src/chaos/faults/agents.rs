@@ -12,7 +12,7 @@ use tokio::time::sleep;
 use super::Fault;
 use super::pause::is_stopped;
 use crate::chaos::rig::Rig;
-use crate::{Party, Process, Quality, Spell};
+use crate::{LinkFault, Party, Process, Quality};
 
 /// kill -9, and a new start.
 #[derive(Default)]
@@ -84,7 +84,7 @@ pub(super) enum Way {
 /// An agent is cut off from all nodes.
 pub(super) struct Cut {
     way: Way,
-    cut: Option<Spell>,
+    cut: Option<LinkFault>,
 }
 
 impl Cut {
@@ -94,7 +94,7 @@ impl Cut {
 }
 
 /// Gives all links of an agent this way a quality.
-fn spell(rig: &Rig, agent: usize, way: Way, quality: Quality) -> Spell {
+fn impair(rig: &Rig, agent: usize, way: Way, quality: Quality) -> LinkFault {
     let agent = Party::Agent(agent);
     let nodes = (0..rig.cluster.nodes.len()).map(Party::Node);
     let links = nodes.flat_map(|node| match way {
@@ -102,13 +102,13 @@ fn spell(rig: &Rig, agent: usize, way: Way, quality: Quality) -> Spell {
         Way::FromAgent => vec![(agent, node)],
         Way::ToAgent => vec![(node, agent)],
     });
-    rig.links().spell(links.map(|link| (link, quality)).collect())
+    rig.links().impair(links.map(|link| (link, quality)).collect())
 }
 
 impl Fault for Cut {
     fn inject<'a>(&'a mut self, rig: &'a mut Rig) -> LocalBoxFuture<'a, anyhow::Result<()>> {
         let agent = rig.some_agent();
-        self.cut = Some(spell(rig, agent, self.way, Quality { cut: true, ..Quality::default() }));
+        self.cut = Some(impair(rig, agent, self.way, Quality { cut: true, ..Quality::default() }));
         futures::future::ready(Ok(())).boxed_local()
     }
 
@@ -126,8 +126,8 @@ impl Fault for Cut {
 /// told of it.
 #[derive(Default)]
 pub(super) struct Late {
-    late: Option<Spell>,
-    cut: Option<Spell>,
+    late: Option<LinkFault>,
+    cut: Option<LinkFault>,
 }
 
 impl Fault for Late {
@@ -135,9 +135,9 @@ impl Fault for Late {
         async move {
             let agent = rig.some_agent();
             let delay = rig.some_time(2_000..3_500);
-            self.late = Some(spell(rig, agent, Way::ToAgent, Quality { delay, ..Quality::default() }));
+            self.late = Some(impair(rig, agent, Way::ToAgent, Quality { delay, ..Quality::default() }));
             sleep(delay + Duration::from_secs(1)).await;
-            self.cut = Some(spell(rig, agent, Way::FromAgent, Quality { cut: true, ..Quality::default() }));
+            self.cut = Some(impair(rig, agent, Way::FromAgent, Quality { cut: true, ..Quality::default() }));
             Ok(())
         }
         .boxed_local()
@@ -159,7 +159,7 @@ pub(super) struct Storm;
 
 impl Storm {
     fn broken(rig: &Rig) -> u64 {
-        rig.links().tally().broken.load(Ordering::Relaxed)
+        rig.links().counters().broken.load(Ordering::Relaxed)
     }
 }
 

@@ -35,9 +35,9 @@ fn true_seconds() -> i64 {
 impl Fault for Jump {
     fn inject<'a>(&'a mut self, rig: &'a mut Rig) -> LocalBoxFuture<'a, anyhow::Result<()>> {
         async move {
-            let node = if rig.dice.random_bool(0.5) { rig.leader().await } else { rig.some_node() };
+            let node = if rig.rng.random_bool(0.5) { rig.leader().await } else { rig.some_node() };
             self.node = Some(node);
-            let by = self.direction * rig.dice.random_range(5..7_200);
+            let by = self.direction * rig.rng.random_range(5..7_200);
             rig.cluster.set_clock(node, by);
             tokio::time::sleep(NOTICED).await;
             let shown = faketime::shown(&rig.cluster.clock_of(node)).map_err(|error| anyhow!(error))?;

@@ -64,7 +64,7 @@ pub(super) struct Hung {
 impl Fault for Hung {
     fn inject<'a>(&'a mut self, rig: &'a mut Rig) -> LocalBoxFuture<'a, anyhow::Result<()>> {
         async move {
-            let node = if rig.dice.random_bool(0.5) { rig.leader().await } else { rig.some_node() };
+            let node = if rig.rng.random_bool(0.5) { rig.leader().await } else { rig.some_node() };
             self.frozen = Some(block_in_place(|| rig.disks[node].freeze()));
             Ok(())
         }

@@ -17,7 +17,7 @@ const ENDS: Duration = Duration::from_secs(10);
 
 /// A new file for what strace says of a node.
 fn log(rig: &mut Rig, node: usize) -> PathBuf {
-    let number: u32 = rig.dice.random();
+    let number: u32 = rig.rng.random();
     rig.cluster.folder().join(format!("n{node}.strace-{number:08x}"))
 }
 
@@ -39,10 +39,10 @@ impl Fault for Slow {
     fn inject<'a>(&'a mut self, rig: &'a mut Rig) -> LocalBoxFuture<'a, anyhow::Result<()>> {
         async move {
             let mut nodes = rig.shuffled_nodes();
-            if !self.everywhere && rig.dice.random_bool(0.7) {
+            if !self.everywhere && rig.rng.random_bool(0.7) {
                 nodes.truncate(1);
             }
-            let micros = rig.dice.random_range(20_000..400_000);
+            let micros = rig.rng.random_range(20_000..400_000);
             for node in nodes {
                 let Some(pid) = rig.pid(node) else { continue };
                 let log = log(rig, node);
@@ -79,7 +79,7 @@ pub(super) struct Failing {
 impl Fault for Failing {
     fn inject<'a>(&'a mut self, rig: &'a mut Rig) -> LocalBoxFuture<'a, anyhow::Result<()>> {
         async move {
-            let node = if rig.dice.random_bool(0.5) { rig.leader().await } else { rig.some_node() };
+            let node = if rig.rng.random_bool(0.5) { rig.leader().await } else { rig.some_node() };
             let Some(pid) = rig.pid(node) else { return Ok(()) };
             let log = log(rig, node);
             let strace = Strace::inject(pid, "fsync,fdatasync:error=EIO", &log).await;

@@ -14,11 +14,11 @@ use crate::chaos::rig::Rig;
 use crate::chaos::workload::QUIET;
 
 /// How long a client waits for the next leader.
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Who is killed.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Whom {
+pub(super) enum Target {
     Leader,
     Follower,
     All,
@@ -26,20 +26,20 @@ pub(super) enum Whom {
 
 /// Kills, and starts again.
 pub(super) struct Kill {
-    whom: Whom,
+    whom: Target,
     gone: bool,
     /// What was done to the disks before, if anything.
     slow: Option<Slow>,
 }
 
 impl Kill {
-    pub(super) fn of(whom: Whom) -> Self {
+    pub(super) fn of(whom: Target) -> Self {
         Self { whom, gone: false, slow: None }
     }
 
     /// All of them, while the disks of all of them are slow: much is under way then.
     pub(super) fn all_with_slow_disks() -> Self {
-        Self { whom: Whom::All, gone: false, slow: Some(Slow::everywhere()) }
+        Self { whom: Target::All, gone: false, slow: Some(Slow::everywhere()) }
     }
 }
 
@@ -47,9 +47,9 @@ impl Fault for Kill {
     fn inject<'a>(&'a mut self, rig: &'a mut Rig) -> LocalBoxFuture<'a, anyhow::Result<()>> {
         async move {
             let whom = match self.whom {
-                Whom::Leader => vec![rig.leader().await],
-                Whom::Follower => vec![rig.follower().await],
-                Whom::All => rig.shuffled_nodes(),
+                Target::Leader => vec![rig.leader().await],
+                Target::Follower => vec![rig.follower().await],
+                Target::All => rig.shuffled_nodes(),
             };
             if let Some(slow) = &mut self.slow {
                 slow.inject(rig).await?;
@@ -58,7 +58,7 @@ impl Fault for Kill {
             }
             let began = Instant::now();
             self.gone = rig.kill(&whom);
-            if let Whom::Leader = self.whom {
+            if let Target::Leader = self.whom {
                 failover(rig, began).await;
             }
             Ok(())
@@ -82,7 +82,7 @@ impl Fault for Kill {
 /// Takes the time until a create is acknowledged that was begun when the leader was killed.
 async fn failover(rig: &mut Rig, began: Instant) {
     let alive = rig.running();
-    let client = rig.cluster.client_of(&alive).with_deadline(PATIENCE);
+    let client = rig.cluster.client_of(&alive).with_deadline(TIMEOUT);
     let request = v1::CreateSandboxRequest {
         namespace: "failover".to_owned(),
         name: format!("after-{}", rig.failovers.len()),

@@ -9,7 +9,7 @@ use tokio::time::sleep;
 
 use super::Fault;
 use crate::chaos::rig::Rig;
-use crate::{Party, Quality, Spell};
+use crate::{LinkFault, Party, Quality};
 
 /// Another one leads within this time.
 const MOVES: Duration = Duration::from_secs(5);
@@ -17,13 +17,13 @@ const MOVES: Duration = Duration::from_secs(5);
 /// One leader's words are slow, and then it leads no more.
 #[derive(Default)]
 pub(super) struct LateLeader {
-    slow: Option<Spell>,
+    slow: Option<LinkFault>,
     before: u64,
     moved: bool,
 }
 
 fn delayed(rig: &Rig) -> u64 {
-    rig.links().tally().delayed.load(Ordering::Relaxed)
+    rig.links().counters().delayed.load(Ordering::Relaxed)
 }
 
 impl Fault for LateLeader {
@@ -35,7 +35,7 @@ impl Fault for LateLeader {
             let quality = Quality { delay: rig.some_time(2_000..3_500), ..Quality::default() };
             let to_agents =
                 (0..rig.cluster.agents.len()).map(|agent| (Party::Node(leader), Party::Agent(agent)));
-            self.slow = Some(rig.links().spell(to_agents.map(|link| (link, quality)).collect()));
+            self.slow = Some(rig.links().impair(to_agents.map(|link| (link, quality)).collect()));
             let meanwhile = rig.some_time(800..1_500);
             sleep(meanwhile).await;
             let name = rig.cluster.nodes[to].name.clone();

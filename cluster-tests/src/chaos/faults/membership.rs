@@ -18,7 +18,7 @@ pub(super) struct Membership {
 impl Fault for Membership {
     fn inject<'a>(&'a mut self, rig: &'a mut Rig) -> LocalBoxFuture<'a, anyhow::Result<()>> {
         async move {
-            // The same place each time, with an empty folder, so with an id of its own.
+            // The same place each time, with an empty directory, so with an id of its own.
             if rig.cluster.nodes.len() == rig.nodes {
                 rig.cluster.add_node().await;
             } else {
@@ -26,7 +26,7 @@ impl Fault for Membership {
             }
             let name = rig.cluster.nodes[rig.nodes].name.clone();
             self.joined = votes(rig, &name, "").await;
-            if rig.dice.random_bool(0.3) {
+            if rig.rng.random_bool(0.3) {
                 // If that fails another one leads.
                 let _ = rig.ask_all(std::time::Duration::from_secs(3)).transfer_leadership(name).await;
             }

@@ -2,6 +2,7 @@
 
 mod agents;
 mod clock;
+mod degraded_links;
 mod disk;
 mod empty_disk;
 mod fsync;
@@ -13,13 +14,12 @@ mod partition;
 mod pause;
 mod rolling;
 mod snapshot;
-mod weather;
 
 use std::time::Duration;
 
 use futures::future::LocalBoxFuture;
 
-use super::rig::{Means, Rig};
+use super::rig::{Environment, Rig};
 
 /// What a fault needs of the machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,11 +34,11 @@ pub enum Needs {
 
 impl Needs {
     /// Whether the machine has it.
-    pub fn are_met(self, means: &Means) -> bool {
+    pub fn are_met(self, environment: &Environment) -> bool {
         match self {
             Self::Nothing => true,
-            Self::Root => means.root,
-            Self::Faketime => means.faketime,
+            Self::Root => environment.root,
+            Self::Faketime => environment.faketime,
         }
     }
 }
@@ -93,19 +93,19 @@ macro_rules! kind {
 
 /// All kinds.
 pub const KINDS: &[Kind] = &[
-    kind!("kill-leader", Nodes, Nothing, kill::Kill::of(kill::Whom::Leader)),
-    kind!("kill-follower", Nodes, Nothing, kill::Kill::of(kill::Whom::Follower)),
-    kind!("kill-all", Nodes, Nothing, kill::Kill::of(kill::Whom::All)),
+    kind!("kill-leader", Nodes, Nothing, kill::Kill::of(kill::Target::Leader)),
+    kind!("kill-follower", Nodes, Nothing, kill::Kill::of(kill::Target::Follower)),
+    kind!("kill-all", Nodes, Nothing, kill::Kill::of(kill::Target::All)),
     kind!("kill-all-slow", Nodes, Root, kill::Kill::all_with_slow_disks()),
-    kind!("pause-leader", Nodes, Nothing, pause::Pause::of(pause::Whom::Leader)),
-    kind!("pause-node", Nodes, Nothing, pause::Pause::of(pause::Whom::AnyNode)),
+    kind!("pause-leader", Nodes, Nothing, pause::Pause::of(pause::Target::Leader)),
+    kind!("pause-node", Nodes, Nothing, pause::Pause::of(pause::Target::AnyNode)),
     kind!("partition-leader", Nodes, Nothing, partition::Partition::of(partition::Shape::LeaderAlone)),
     kind!("partition-majority", Nodes, Nothing, partition::Partition::of(partition::Shape::Majority)),
     kind!("partition-bridge", Nodes, Nothing, partition::Partition::of(partition::Shape::Bridge)),
     kind!("partition-one-way", Nodes, Nothing, partition::Partition::of(partition::Shape::OneWay)),
-    kind!("loss", Nodes, Nothing, weather::Weather::of(weather::Kind::Loss)),
-    kind!("delay", Nodes, Nothing, weather::Weather::of(weather::Kind::Delay)),
-    kind!("bandwidth", Nodes, Nothing, weather::Weather::of(weather::Kind::Bandwidth)),
+    kind!("loss", Nodes, Nothing, degraded_links::DegradedLinks::of(degraded_links::Kind::Loss)),
+    kind!("delay", Nodes, Nothing, degraded_links::DegradedLinks::of(degraded_links::Kind::Delay)),
+    kind!("bandwidth", Nodes, Nothing, degraded_links::DegradedLinks::of(degraded_links::Kind::Bandwidth)),
     kind!("clock-forward", Nodes, Faketime, clock::Jump::of(1)),
     kind!("clock-back", Nodes, Faketime, clock::Jump::of(-1)),
     kind!("slow-fsync", Nodes, Root, fsync::Slow::default()),
@@ -131,6 +131,6 @@ pub const KINDS: &[Kind] = &[
 /// How long a process is asleep: mostly for a moment, at times for half a minute.
 fn sleep_of(rig: &mut Rig) -> Duration {
     use rand::RngExt;
-    let most = if rig.dice.random_bool(0.1) { 30_000 } else { 5_000 };
+    let most = if rig.rng.random_bool(0.1) { 30_000 } else { 5_000 };
     rig.some_time(1_000..most)
 }

@@ -6,7 +6,7 @@ use rand::RngExt;
 
 use super::Fault;
 use crate::chaos::rig::Rig;
-use crate::{Party, Quality, Spell};
+use crate::{LinkFault, Party, Quality};
 
 /// Which links are cut.
 #[derive(Clone, Copy, Debug)]
@@ -24,7 +24,7 @@ pub(super) enum Shape {
 /// Cuts, and mends.
 pub(super) struct Partition {
     shape: Shape,
-    cuts: Option<Spell>,
+    cuts: Option<LinkFault>,
 }
 
 impl Partition {
@@ -52,9 +52,9 @@ impl Partition {
             Shape::Majority => between(&parties(&nodes[..half]), &parties(&nodes[half..])),
             Shape::Bridge => between(&parties(&nodes[1..=half]), &parties(&nodes[half + 1..])),
             Shape::OneWay => {
-                let one = if rig.dice.random_bool(0.5) { rig.leader().await } else { nodes[0] };
+                let one = if rig.rng.random_bool(0.5) { rig.leader().await } else { nodes[0] };
                 let others = nodes.into_iter().filter(|node| *node != one).map(Party::Node);
-                let unheard = rig.dice.random_bool(0.5);
+                let unheard = rig.rng.random_bool(0.5);
                 let way = |other| if unheard { (Party::Node(one), other) } else { (other, Party::Node(one)) };
                 others.map(way).collect()
             }
@@ -66,14 +66,14 @@ impl Fault for Partition {
     fn inject<'a>(&'a mut self, rig: &'a mut Rig) -> LocalBoxFuture<'a, anyhow::Result<()>> {
         async move {
             let mut cuts = self.cuts(rig).await;
-            if rig.dice.random_bool(0.5) {
+            if rig.rng.random_bool(0.5) {
                 // Some agents are on one node's side only.
                 let lonely = rig.some_agent();
                 let away = rig.some_node();
                 cuts.extend(between(&[Party::Agent(lonely)], &[Party::Node(away)]));
             }
             let cut = Quality { cut: true, ..Quality::default() };
-            self.cuts = Some(rig.links().spell(cuts.into_iter().map(|way| (way, cut)).collect()));
+            self.cuts = Some(rig.links().impair(cuts.into_iter().map(|way| (way, cut)).collect()));
             Ok(())
         }
         .boxed_local()

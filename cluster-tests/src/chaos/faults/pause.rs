@@ -11,20 +11,20 @@ use crate::chaos::rig::Rig;
 
 /// Who sleeps.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Whom {
+pub(super) enum Target {
     Leader,
     AnyNode,
 }
 
 /// Puts to sleep, and wakes.
 pub(super) struct Pause {
-    whom: Whom,
+    whom: Target,
     node: Option<usize>,
     slept: bool,
 }
 
 impl Pause {
-    pub(super) fn of(whom: Whom) -> Self {
+    pub(super) fn of(whom: Target) -> Self {
         Self { whom, node: None, slept: false }
     }
 }
@@ -33,8 +33,8 @@ impl Fault for Pause {
     fn inject<'a>(&'a mut self, rig: &'a mut Rig) -> LocalBoxFuture<'a, anyhow::Result<()>> {
         async move {
             let node = match self.whom {
-                Whom::Leader => rig.leader().await,
-                Whom::AnyNode => rig.some_node(),
+                Target::Leader => rig.leader().await,
+                Target::AnyNode => rig.some_node(),
             };
             self.node = Some(node);
             rig.cluster.pause_node(node);

@@ -35,7 +35,7 @@ impl Fault for SnapshotAndKill {
             sleep(meanwhile).await;
             let clients: Vec<_> = nodes[1..].iter().map(|node| rig.cluster.client_of(&[*node])).collect();
             let asked = join_all(clients.iter().map(sandkeeper_client::Client::trigger_snapshot));
-            let in_the_middle = rig.dice.random_bool(0.5);
+            let in_the_middle = rig.rng.random_bool(0.5);
             let most = if in_the_middle { rig.some_time(1..150) } else { MADE };
             let done = timeout(most, asked).await;
             self.made = done.is_ok_and(|answers| answers.iter().any(Result::is_ok));

@@ -64,7 +64,10 @@ impl Totals {
         if let At::Value(count) = fold.count(revision)
             && count != answer.sandboxes
         {
-            breaches.push(breach(format!("{} sandboxes are told, and there are {count}", answer.sandboxes)));
+            breaches.push(breach(format!(
+                "{} sandboxes are reported, but the history has {count}",
+                answer.sandboxes
+            )));
         }
         breaches
     }

@@ -19,9 +19,7 @@ pub fn compare(state: &ByAgent, real: &ByAgent) -> Result<(), Breach> {
         let (missing, surplus): (Vec<_>, Vec<_>) =
             (said.difference(found).collect(), found.difference(said).collect());
         if let Some(one) = missing.first().or(surplus.first()) {
-            let what = format!(
-                "{agent} does not run {missing:?}, and runs {surplus:?}, which the state does not say"
-            );
+            let what = format!("{agent} differs from the state: missing {missing:?}, unexpected {surplus:?}");
             return Err(Breach::of(Invariant::Convergence, what).about(one));
         }
     }

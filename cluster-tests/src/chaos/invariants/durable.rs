@@ -54,7 +54,7 @@ impl Durable {
             None => Ok(Heard::Early),
             Some(known) if known == hash => Ok(Heard::Known),
             Some(_) => {
-                let what = format!("n{node} tells another event than was told before: {event:?}");
+                let what = format!("n{node} returned an event that differs from an earlier read: {event:?}");
                 Err(Breach::new(Invariant::Durable, event, what))
             }
         }
@@ -98,13 +98,13 @@ fn is_made(fold: &Fold, operation: &Operation, sandbox: &v1::Sandbox, revision: 
             let other = asked.filter(|asked| *asked != (&record.seen.namespace, &record.seen.name));
             match other {
                 Some(asked) => {
-                    lost(format!("{asked:?} was asked for, and {:?} made: {operation}", record.seen))
+                    lost(format!("{asked:?} was requested, but {:?} was created: {operation}", record.seen))
                 }
                 None => Ok(()),
             }
         }
         At::Forgotten => Ok(()),
-        found => lost(format!("no sandbox was made by event {revision}, but {found:?}: {operation}")),
+        found => lost(format!("event {revision} is {found:?}, not a create: {operation}")),
     }
 }
 

@@ -19,7 +19,7 @@ pub fn fresh(operation: &Operation) -> Result<(), Breach> {
     if at >= least {
         return Ok(());
     }
-    let what = format!("answered at revision {at}, and {least} was known to somebody before: {operation}");
+    let what = format!("stale read at revision {at}: {least} was already observed: {operation}");
     Err(Breach::of(Invariant::Linearizable, what).at(at))
 }
 
@@ -46,7 +46,7 @@ pub fn content(fold: &Fold, operation: &Operation) -> Result<(), Breach> {
                 return Ok(());
             }
             let what = format!(
-                "{} sandboxes are listed, and there were {}: {operation}",
+                "{} sandboxes are listed, but the history has {}: {operation}",
                 sandboxes.len(),
                 expected.len()
             );
@@ -65,7 +65,7 @@ fn same(fold: &Fold, operation: &Operation, told: &v1::Sandbox, at: u64) -> Resu
             Some(difference) => breach(format!("{difference}: {operation}")),
             None => Ok(()),
         },
-        found => breach(format!("{id} is told of, and was {found:?} at revision {at}: {operation}")),
+        found => breach(format!("{id} was returned, but was {found:?} at revision {at}: {operation}")),
     }
 }
 
@@ -87,7 +87,7 @@ fn named(
     if right {
         return Ok(());
     }
-    let what = format!("another sandbox is told of than was asked for: {operation}");
+    let what = format!("the response has the wrong sandbox: {operation}");
     Err(Breach::of(Invariant::Linearizable, what).at(at).about(&told.sandbox_id))
 }
 

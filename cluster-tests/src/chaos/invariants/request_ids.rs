@@ -46,7 +46,7 @@ impl RequestIds {
         if !known && refused.holder.as_ref() != Some(id) {
             return Ok(());
         }
-        let what = format!("the request has made {id} itself, at revision {revision}: {operation}");
+        let what = format!("the same request created {id} at revision {revision}: {operation}");
         Err(Breach::of(Invariant::RequestIds, what).at(*revision).about(id))
     }
 
@@ -65,7 +65,7 @@ impl RequestIds {
                 Ok(())
             }
             Entry::Occupied(entry) => {
-                let what = format!("request {} has made {} before", event.request_id, entry.get().0);
+                let what = format!("request {} already created {}", event.request_id, entry.get().0);
                 Err(Breach::new(Invariant::RequestIds, event, what))
             }
         }
@@ -94,12 +94,12 @@ impl RequestIds {
         if let Action::Batch { count, .. } = operation.action
             && ids.len() != count
         {
-            return breach(format!("{count} were asked for: {operation}"));
+            return breach(format!("{count} were requested: {operation}"));
         }
         if let Some((made, _)) = self.made.get(&key)
             && ids != [made.clone()]
         {
-            return breach(format!("the request has made {made}: {operation}"));
+            return breach(format!("the request created {made}: {operation}"));
         }
         match self.answered.entry(key) {
             Entry::Occupied(entry) if *entry.get() != ids => {

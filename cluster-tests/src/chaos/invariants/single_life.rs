@@ -4,14 +4,14 @@
 use sandkeeper_client::v1::{self, EventType};
 
 use crate::chaos::violation::{Breach, Invariant};
-use crate::diary::{Life, overlaps};
+use crate::liveness_log::{Life, overlaps};
 
 /// The lives of what one request has made. All breaches.
 pub fn lives(sandbox_id: &str, lives: &[Life]) -> Vec<Breach> {
     let breach = |(until, from): (u64, u64)| {
         let seconds = |hundredths: u64| hundredths as f64 / 100.0;
         let what = format!(
-            "two lives of {sandbox_id} at once: one until {:.2} s after boot, another from {:.2} s: {lives:?}",
+            "two runs of {sandbox_id} overlap: one until {:.2} s after boot, another from {:.2} s: {lives:?}",
             seconds(until),
             seconds(from)
         );
@@ -30,8 +30,7 @@ pub fn ended(sandbox_id: &str, lives: &[Life], gone: Option<u64>) -> Result<(), 
     match gone {
         Some(gone) if last > gone => {
             let late = (last - gone) as f64 / 100.0;
-            let what =
-                format!("{sandbox_id} lived on for {late} s after it was heard that it is gone: {lives:?}");
+            let what = format!("{sandbox_id} ran for {late} s after it was reported removed: {lives:?}");
             Err(Breach::of(Invariant::SingleLife, what).about(sandbox_id))
         }
         _ => Ok(()),
@@ -51,10 +50,7 @@ pub fn released(event: &v1::Event, lives: impl Fn(&str, u64) -> bool) -> Result<
     if !releases || !lives(&event.sandbox_id, event.generation) {
         return Ok(());
     }
-    let what = format!(
-        "generation {} is released, and its agent has it, and never said otherwise",
-        event.generation
-    );
+    let what = format!("generation {} is released, but its agent never reported it gone", event.generation);
     Err(Breach::new(Invariant::SingleLife, event, what))
 }
 
@@ -66,7 +62,7 @@ pub fn place(sandbox_id: &str, agent: &str, was_given: Option<bool>) -> Result<(
     if was_given != Some(false) {
         return Ok(());
     }
-    let what = format!("{sandbox_id} lived on {agent}, to which it was never given");
+    let what = format!("{sandbox_id} ran on {agent} without an allocation there");
     Err(Breach::of(Invariant::SingleLife, what).about(sandbox_id))
 }
 

@@ -52,8 +52,10 @@ impl Watcher {
     pub fn hear(&mut self, message: &v1::WatchEventsResponse) -> Result<(), Breach> {
         for event in &message.events {
             if event.revision < self.next {
-                let what =
-                    format!("{} waits for {}, and is told of it by {}", self.name, self.next, message.node);
+                let what = format!(
+                    "{} expected revision {}, but {} sent an older one",
+                    self.name, self.next, message.node
+                );
                 return Err(Breach::new(Invariant::Watches, event, what));
             }
             self.told.push_back((event.revision, hash_of(event)));
@@ -86,9 +88,9 @@ impl Watcher {
             count += 1;
             if told != expected {
                 let what = match (told, expected) {
-                    (None, _) => "was not told of it",
-                    (_, None) => "was told of it, and did not ask for it",
-                    _ => "was told another event",
+                    (None, _) => "missed an event",
+                    (_, None) => "received an event that its filter excludes",
+                    _ => "received a different event",
                 };
                 let what = format!("{} {what}: revision {revision}", self.name);
                 return Err(Breach::of(Invariant::Watches, what).at(revision));

@@ -33,7 +33,7 @@ pub struct Caller {
     nodes: Vec<Client>,
     oracle: Arc<Oracle>,
     /// Its choices.
-    pub dice: StdRng,
+    pub rng: StdRng,
     stage: watch::Receiver<Stage>,
     requests: u64,
 }
@@ -55,7 +55,7 @@ impl Caller {
             client.expect("nodes of a campaign have good addresses")
         };
         let nodes = apis.iter().map(client).collect();
-        Self { name, nodes, oracle, dice: StdRng::seed_from_u64(seed), stage, requests: 0 }
+        Self { name, nodes, oracle, rng: StdRng::seed_from_u64(seed), stage, requests: 0 }
     }
 
     /// Another one, which calls at the same time.
@@ -64,7 +64,7 @@ impl Caller {
             name: format!("{}'", self.name),
             nodes: self.nodes.clone(),
             oracle: Arc::clone(&self.oracle),
-            dice: StdRng::seed_from_u64(self.dice.random()),
+            rng: StdRng::seed_from_u64(self.rng.random()),
             stage: self.stage.clone(),
             requests: 0,
         }
@@ -94,7 +94,7 @@ impl Caller {
     where
         F: Future<Output = Result<Outcome, ClientError>>,
     {
-        let node = self.dice.random_range(0..self.nodes.len());
+        let node = self.rng.random_range(0..self.nodes.len());
         let (began, floor) = (self.oracle.now(), self.oracle.floor());
         let outcome = call(self.nodes[node].clone()).await.unwrap_or_else(|error| outcome_of(&error));
         self.oracle.note(Operation {
@@ -119,7 +119,7 @@ impl Caller {
             if !matches!(outcome, Outcome::Unknown(_)) {
                 return outcome;
             }
-            sleep(Duration::from_millis(self.dice.random_range(0..PAUSE_MILLIS))).await;
+            sleep(Duration::from_millis(self.rng.random_range(0..PAUSE_MILLIS))).await;
         }
     }
 }

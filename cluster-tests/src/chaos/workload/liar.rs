@@ -4,9 +4,10 @@
 //! It never says anything of a generation that it has not had, and never that it has processed what it has not.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
@@ -66,9 +67,9 @@ pub(super) async fn play(apis: Vec<String>, seed: u64, oracle: Arc<Oracle>, stag
     for (node, api) in apis.into_iter().enumerate() {
         let (liar, stage) = (Arc::clone(&liar), stage.clone());
         sessions.spawn(async move {
-            let mut dice = StdRng::seed_from_u64(seed.wrapping_add(node as u64));
+            let mut rng = StdRng::seed_from_u64(seed.wrapping_add(node as u64));
             for number in 1.. {
-                Session::run(&liar, &api, number, &mut dice, &stage).await;
+                Session::run(&liar, &api, number, &mut rng, &stage).await;
                 sleep(PAUSE).await;
             }
         });
@@ -78,7 +79,7 @@ pub(super) async fn play(apis: Vec<String>, seed: u64, oracle: Arc<Oracle>, stag
 
 impl Liar {
     fn table(&self) -> MutexGuard<'_, Table> {
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+        self.table.lock()
     }
 
     fn hello(&self, session: u64) -> v1::Hello {
@@ -163,7 +164,7 @@ fn report(id: &str, generation: u64, state: SandboxState) -> v1::SandboxReport {
 /// One session with one node.
 struct Session<'a> {
     liar: &'a Liar,
-    dice: &'a mut StdRng,
+    rng: &'a mut StdRng,
     outbox: mpsc::Sender<v1::AgentMessage>,
     processed: u64,
     /// Inventories that it gave in this session.
@@ -171,9 +172,9 @@ struct Session<'a> {
 }
 
 impl Session<'_> {
-    async fn run(liar: &Liar, api: &str, number: u64, dice: &mut StdRng, stage: &watch::Receiver<Stage>) {
+    async fn run(liar: &Liar, api: &str, number: u64, rng: &mut StdRng, stage: &watch::Receiver<Stage>) {
         let (outbox, queue) = mpsc::channel(OUTBOX);
-        let mut session = Session { liar, dice, outbox, processed: 0, given: VecDeque::new() };
+        let mut session = Session { liar, rng, outbox, processed: 0, given: VecDeque::new() };
         session.say(Up::Hello(liar.hello(number))).await;
         let raw = Raw::new(api);
         let mut agents = raw.agents();
@@ -247,18 +248,18 @@ impl Session<'_> {
 
     /// Says again what was true once.
     async fn lie(&mut self) {
-        if self.dice.random_bool(0.2)
-            && let Some(old) = self.given.iter().collect::<Vec<_>>().choose(self.dice)
+        if self.rng.random_bool(0.2)
+            && let Some(old) = self.given.iter().collect::<Vec<_>>().choose(self.rng)
         {
             let old = (**old).clone();
             self.will_lie(&old.sandboxes);
             return self.say(Up::Inventory(old)).await;
         }
         let ended: Vec<_> = self.liar.table().ended.iter().cloned().collect();
-        let Some((id, generation)) = ended.choose(self.dice) else { return };
+        let Some((id, generation)) = ended.choose(self.rng) else { return };
         let states =
             [SandboxState::Running, SandboxState::Exited, SandboxState::Failed, SandboxState::Absent];
-        let Some(state) = states.choose(self.dice) else { return };
+        let Some(state) = states.choose(self.rng) else { return };
         let late = v1::SandboxReport { reason: "a lie".to_owned(), ..report(id, *generation, *state) };
         let late = vec![late];
         self.will_lie(&late);

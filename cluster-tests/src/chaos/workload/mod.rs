@@ -2,7 +2,7 @@
 
 pub mod caller;
 mod liar;
-mod looks;
+mod polls;
 mod streams;
 mod tails;
 mod watchers;
@@ -32,8 +32,6 @@ pub const REAL: &str = "real";
 
 /// The pool of the agent that lies.
 pub const LIES: &str = "lies";
-/// The namespace of sandboxes that write down their lives.
-pub const LIVES: &str = "lives";
 
 /// Clients that create, change and read, in pairs that share a namespace.
 const WORKERS: usize = 16;
@@ -60,7 +58,7 @@ pub struct Target {
     /// `host:port` of each node.
     pub apis: Vec<String>,
     /// Where sandboxes write down their lives.
-    pub diaries: PathBuf,
+    pub liveness_logs: PathBuf,
     /// All choices follow from it.
     pub seed: u64,
 }
@@ -82,7 +80,7 @@ impl Workload {
         }
         for index in 0..WITNESSES {
             let caller = caller(format!("d{index}"), 100 + index as u64);
-            workers.spawn(witnesses::work(caller, target.diaries.clone()));
+            workers.spawn(witnesses::work(caller, target.liveness_logs.clone()));
         }
         for index in 0..STREAMS {
             let namespace = format!("stream{index}");
@@ -98,9 +96,9 @@ impl Workload {
         observers.spawn(liar::play(target.apis.clone(), target.seed, Arc::clone(oracle), listener.clone()));
         for (node, api) in target.apis.iter().enumerate() {
             observers.spawn(tails::tail(node, api.clone(), Arc::clone(oracle)));
-            observers.spawn(looks::look(node, api.clone(), Arc::clone(oracle)));
+            observers.spawn(polls::poll(node, api.clone(), Arc::clone(oracle)));
         }
-        observers.spawn(looks::verify(target.apis.clone(), Arc::clone(oracle)));
+        observers.spawn(polls::verify(target.apis.clone(), Arc::clone(oracle)));
         let namespaces = [None, None, Some("ns0".to_owned()), Some("ns6".to_owned())];
         for (index, namespace) in namespaces.into_iter().enumerate() {
             let seed = target.seed.wrapping_mul(1_000).wrapping_add(200 + index as u64);

@@ -29,16 +29,16 @@ pub(super) async fn watch(
     oracle: Arc<Oracle>,
     looks_back: bool,
 ) {
-    let mut dice = StdRng::seed_from_u64(seed);
+    let mut rng = StdRng::seed_from_u64(seed);
     let mut watcher = Watcher::new(name.clone(), namespace.clone(), 1);
     loop {
         if looks_back {
             // What it asks for may be purged by now: then it is told so.
-            let from = dice.random_range(0..=oracle.head()) / 2 + 1;
+            let from = rng.random_range(0..=oracle.head()) / 2 + 1;
             watcher = Watcher::new(name.clone(), namespace.clone(), from);
         }
-        let api = &apis[dice.random_range(0..apis.len())];
-        let stays = Duration::from_millis(dice.random_range(0..STAYS_MILLIS));
+        let api = &apis[rng.random_range(0..apis.len())];
+        let stays = Duration::from_millis(rng.random_range(0..STAYS_MILLIS));
         if let Err(status) = stay(&Raw::new(api), &mut watcher, stays, &oracle).await
             && status.code() == Code::OutOfRange
         {

@@ -7,10 +7,11 @@ use std::time::Duration;
 use rand::RngExt;
 use sandkeeper_client::{Client, v1};
 
+use super::REAL;
 use super::caller::{Caller, created, sandbox};
-use super::{LIVES, REAL};
+use crate::chaos::record::LIVES;
 use crate::chaos::record::{Action, Outcome};
-use crate::{by_id, diary};
+use crate::{by_id, liveness_log};
 
 /// Sandboxes that live at a time.
 const LIVE: usize = 4;
@@ -20,19 +21,19 @@ const RECOVERY_SECONDS: u32 = 5;
 const PAUSE_MILLIS: u64 = 3_000;
 
 /// Works until it is told to end. What it has made lives on.
-pub(super) async fn work(mut caller: Caller, diaries: PathBuf) {
+pub(super) async fn work(mut caller: Caller, liveness_logs: PathBuf) {
     let mut mine = VecDeque::new();
     while !caller.is_over() {
-        let step = caller.dice.random_range(0..10);
+        let step = caller.rng.random_range(0..10);
         match (mine.len() < LIVE, step) {
             (_, 0) => drop(create(&mut caller, None).await),
             // It is ended before its agent has said anything of it, perhaps before it has heard of it.
             (_, 1) => {
-                if let Some(id) = create(&mut caller, Some(&diaries)).await {
+                if let Some(id) = create(&mut caller, Some(&liveness_logs)).await {
                     change(&mut caller, "terminate", id).await;
                 }
             }
-            (true, _) => mine.extend(create(&mut caller, Some(&diaries)).await),
+            (true, _) => mine.extend(create(&mut caller, Some(&liveness_logs)).await),
             (false, 2..6) => {
                 if let Some(id) = mine.pop_front() {
                     change(&mut caller, "terminate", id).await;
@@ -41,32 +42,34 @@ pub(super) async fn work(mut caller: Caller, diaries: PathBuf) {
             (false, 6) => change(&mut caller, "reset", mine[0].clone()).await,
             (false, _) => {}
         }
-        let pause = caller.dice.random_range(0..PAUSE_MILLIS);
+        let pause = caller.rng.random_range(0..PAUSE_MILLIS);
         caller.rest(Duration::from_millis(pause)).await;
     }
 }
 
-/// One that writes a diary; or one that soon exits, and is ended by its TTL if not before. Its id, if it was made.
-async fn create(caller: &mut Caller, diaries: Option<&PathBuf>) -> Option<String> {
+/// One that writes a liveness log; or one that soon exits, and is ended by its TTL if not before. Its id, if it was made.
+async fn create(caller: &mut Caller, liveness_logs: Option<&PathBuf>) -> Option<String> {
     let request_id = caller.request_id("c-");
     let soon_over = || ["sh", "-c", "sleep 0.3; exit 3"].map(str::to_owned).to_vec();
-    let recreates = diaries.is_some() && caller.dice.random_bool(0.7);
+    let recreates = liveness_logs.is_some() && caller.rng.random_bool(0.7);
     let policy = if recreates { v1::FailurePolicy::AutoRecreate } else { v1::FailurePolicy::Manual };
-    let seconds = caller.dice.random_range(5..20);
+    let seconds = caller.rng.random_range(5..20);
     let ttl = v1::create_sandbox_request::Expiry::Ttl(prost_types::Duration { seconds, nanos: 0 });
     let request = v1::CreateSandboxRequest {
         request_id: request_id.clone(),
         namespace: LIVES.to_owned(),
         pool_ref: REAL.to_owned(),
-        envs: diaries
-            .map(|folder| ("DIARY".to_owned(), folder.join(&request_id).to_string_lossy().into_owned()))
+        envs: liveness_logs
+            .map(|folder| {
+                ("LIVENESS_LOG".to_owned(), folder.join(&request_id).to_string_lossy().into_owned())
+            })
             .into_iter()
             .collect(),
         failure_policy: policy.into(),
         recovery_timeout_seconds: if recreates { RECOVERY_SECONDS } else { 0 },
-        expiry: diaries.is_none().then_some(ttl),
+        expiry: liveness_logs.is_none().then_some(ttl),
         name: request_id.clone(),
-        command: if diaries.is_some() { diary::command() } else { soon_over() },
+        command: if liveness_logs.is_some() { liveness_log::command() } else { soon_over() },
         ..v1::CreateSandboxRequest::default()
     };
     let (namespace, name) = (request.namespace.clone(), request.name.clone());

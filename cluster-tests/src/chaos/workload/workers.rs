@@ -37,7 +37,7 @@ pub(super) async fn work(caller: Caller, namespace: String, pool: &'static str) 
         Worker { caller, namespace, pool, mine: VecDeque::new(), asked: VecDeque::new(), told: 0 };
     while !worker.caller.is_over() {
         worker.step().await;
-        let pause = worker.caller.dice.random_range(0..PAUSE_MILLIS);
+        let pause = worker.caller.rng.random_range(0..PAUSE_MILLIS);
         worker.caller.rest(Duration::from_millis(pause)).await;
     }
 }
@@ -47,7 +47,7 @@ impl Worker {
         if self.mine.len() >= MOST {
             return self.terminate().await;
         }
-        match self.caller.dice.random_range(0..100) {
+        match self.caller.rng.random_range(0..100) {
             0..25 => self.create(v1::Mode::Fast).await,
             25..30 => self.create(v1::Mode::Strong).await,
             30..33 => self.batch().await,
@@ -64,12 +64,12 @@ impl Worker {
     }
 
     fn some_name(&mut self) -> String {
-        format!("web-{}", self.caller.dice.random_range(0..NAMES))
+        format!("web-{}", self.caller.rng.random_range(0..NAMES))
     }
 
     fn request(&mut self, name: String) -> v1::CreateSandboxRequest {
-        let waits = self.pool == super::TIGHT && self.caller.dice.random_bool(0.4);
-        let cpu = self.caller.dice.random_range(1..1_000);
+        let waits = self.pool == super::TIGHT && self.caller.rng.random_bool(0.4);
+        let cpu = self.caller.rng.random_range(1..1_000);
         v1::CreateSandboxRequest {
             request_id: self.caller.request_id("c-"),
             namespace: self.namespace.clone(),
@@ -91,7 +91,7 @@ impl Worker {
     async fn create_as(&mut self, name: String, mode: v1::Mode) {
         let request = v1::CreateSandboxRequest { mode: mode.into(), ..self.request(name) };
         // A caller without patience asks at two nodes at once: it must be the same to both.
-        let outcome = if self.caller.dice.random_bool(0.1) {
+        let outcome = if self.caller.rng.random_bool(0.1) {
             let mut twin = self.caller.twin();
             let (one, other) = (request.clone(), request.clone());
             tokio::join!(Box::pin(create(&mut self.caller, one)), Box::pin(create(&mut twin, other))).0
@@ -112,13 +112,13 @@ impl Worker {
         if self.asked.is_empty() {
             return;
         }
-        let index = self.caller.dice.random_range(0..self.asked.len());
+        let index = self.caller.rng.random_range(0..self.asked.len());
         let request = self.asked[index].clone();
         create(&mut self.caller, request).await;
     }
 
     async fn batch(&mut self) {
-        let count = self.caller.dice.random_range(2..5);
+        let count = self.caller.rng.random_range(2..5);
         let request_id = self.caller.request_id(crate::chaos::invariants::request_ids::BATCH);
         let namespace = self.namespace.clone();
         let one = |index: usize| v1::CreateSandboxRequest {
@@ -160,7 +160,7 @@ impl Worker {
         self.learn(&outcome);
         if let Outcome::Sandbox { sandbox, .. } = outcome
             && sandbox.name.starts_with("web-")
-            && self.caller.dice.random_bool(0.5)
+            && self.caller.rng.random_bool(0.5)
         {
             self.create_as(sandbox.name, v1::Mode::Fast).await;
         }
@@ -170,7 +170,7 @@ impl Worker {
         if self.mine.is_empty() {
             return None;
         }
-        let index = self.caller.dice.random_range(0..self.mine.len());
+        let index = self.caller.rng.random_range(0..self.mine.len());
         self.mine.get(index).cloned()
     }
 
@@ -180,7 +180,7 @@ impl Worker {
             request_id: self.caller.request_id("c-"),
             r#ref: Some(by_id(&id)),
             update_mask: Some(prost_types::FieldMask { paths: vec!["labels".to_owned()] }),
-            labels: [("round".to_owned(), self.caller.dice.random_range(0..1_000_000).to_string())].into(),
+            labels: [("round".to_owned(), self.caller.rng.random_range(0..1_000_000).to_string())].into(),
             ..v1::UpdateSandboxRequest::default()
         };
         let action = Action::Change { call: "update", sandbox_id: id };
@@ -210,10 +210,10 @@ impl Worker {
 
     /// Mostly linearizable; else local, and then mostly not before what this client was told itself.
     fn read_options(&mut self) -> v1::ReadOptions {
-        if self.caller.dice.random_bool(0.6) {
+        if self.caller.rng.random_bool(0.6) {
             return v1::ReadOptions { consistency: v1::Consistency::Linearizable.into(), min_revision: 0 };
         }
-        let min_revision = if self.caller.dice.random_bool(0.7) { self.told } else { 0 };
+        let min_revision = if self.caller.rng.random_bool(0.7) { self.told } else { 0 };
         v1::ReadOptions { consistency: v1::Consistency::Local.into(), min_revision }
     }
 

@@ -57,32 +57,32 @@ async fn bad_input_to_any_rpc_of_any_node_is_refused_and_changes_nothing() {
     let cluster = Cluster::start_with(quiet()).await;
     let (first, second) = (with_port(&cluster, "first").await, with_port(&cluster, "second").await);
     assert_ne!(first.agent_id, second.agent_id, "the port is taken on both agents");
-    let before = cluster.standing().await;
+    let before = cluster.settled_status().await;
     for index in cluster.running() {
         let node = cluster.raw(index);
         creates::refused_by(&node).await;
         calls::refused_by(&node, &first).await;
         conditions::refused_by(&node, &first).await;
     }
-    assert_eq!(cluster.standing().await, before);
+    assert_eq!(cluster.settled_status().await, before);
 
     for index in cluster.running() {
         strangers::refused_by(&cluster, index).await;
     }
     strangers::imposters_are_sent_away(&cluster).await;
     cluster.wait_ready().await;
-    assert_eq!(cluster.standing().await, before);
+    assert_eq!(cluster.settled_status().await, before);
 
     let client = cluster.client();
     for name in ["third", "fourth"] {
         let created = client.create(shell(name, "sleep 600")).await.unwrap().sandbox.unwrap();
         cluster.wait_phase(&created.sandbox_id, v1::Phase::Running).await;
     }
-    let before = cluster.standing().await;
+    let before = cluster.settled_status().await;
     for index in cluster.running() {
         conditions::no_slot_is_left(&cluster.raw(index)).await;
     }
-    assert_eq!(cluster.standing().await, before);
+    assert_eq!(cluster.settled_status().await, before);
     assert_eq!(cluster.wait_identical().await.sandboxes, 4);
 }
 
@@ -92,7 +92,7 @@ async fn bad_input_to_any_rpc_of_any_node_is_refused_and_changes_nothing() {
 async fn without_a_majority_a_node_says_what_it_knows_and_still_reads() {
     let mut cluster = Cluster::start_with(quiet()).await;
     let first = with_port(&cluster, "first").await;
-    let before = cluster.standing().await;
+    let before = cluster.settled_status().await;
     // A follower stays: it appends nothing. (A leader would append what it is sent, and that may commit later.)
     let last = cluster.follower().await;
     for index in cluster.running().into_iter().filter(|index| *index != last) {
@@ -135,7 +135,7 @@ async fn without_a_majority_a_node_says_what_it_knows_and_still_reads() {
         if (ready, healthy) == (503, 200) { Ok(()) } else { Err(format!("{ready} {why}, {healthy}")) }
     })
     .await;
-    assert_eq!(cluster.standing_of(&[last]).await, [alone]);
+    assert_eq!(cluster.settled_status_of(&[last]).await, [alone]);
 
     for index in 0..3 {
         if index != last {

@@ -14,7 +14,7 @@ use tokio_stream::StreamExt;
 use tonic::Request;
 
 /// Longer than a node keeps silent strangers.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 pub async fn refused_by(cluster: &Cluster, index: usize) {
     let node = &cluster.nodes[index];
@@ -38,7 +38,7 @@ async fn noise(address: &str) {
         let _ = stream.write_all(&bytes).await;
         let _ = stream.shutdown().await;
         let mut answer = Vec::new();
-        let _ = timeout(PATIENCE, stream.read_to_end(&mut answer)).await.expect("it hangs up");
+        let _ = timeout(TIMEOUT, stream.read_to_end(&mut answer)).await.expect("it hangs up");
     }
 }
 
@@ -80,10 +80,10 @@ async fn hellos(node: &Raw) {
     let other = uuid::Uuid::new_v4().to_string();
     let messages = saying(Up::Hello(v1::Hello { cluster_id: other.clone(), ..hello("ghost") }));
     let mut inbound = node.agents().connect(messages).await.unwrap().into_inner();
-    let first = timeout(PATIENCE, inbound.next()).await.expect("it is answered").unwrap().unwrap();
+    let first = timeout(TIMEOUT, inbound.next()).await.expect("it is answered").unwrap().unwrap();
     let Some(Down::Welcome(welcome)) = first.body else { panic!("it is told where it is: {first:?}") };
     assert!(welcome.cluster_id != other && !welcome.cluster_id.is_empty(), "{welcome:?}");
-    assert!(timeout(PATIENCE, inbound.next()).await.expect("it is not taken in").is_none());
+    assert!(timeout(TIMEOUT, inbound.next()).await.expect("it is not taken in").is_none());
 }
 
 /// The reason with which a node sends an agent away for good.
@@ -103,7 +103,7 @@ async fn farewell(node: &Raw, hello: v1::Hello) -> String {
             }
         }
     };
-    timeout(PATIENCE, reason).await.expect("it is sent away")
+    timeout(TIMEOUT, reason).await.expect("it is sent away")
 }
 
 /// The leader registers nobody who can't be, and nobody in the place of an agent that lives.
@@ -166,14 +166,14 @@ async fn peers(node: &Raw) {
     let answer = peers.append(tokio_stream::once(garbage())).await;
     assert_eq!(refused("appends of nobody", answer).code, Code::InvalidArgument);
     let mut appended = peers.append(of_peer(tokio_stream::once(garbage()))).await.unwrap().into_inner();
-    let status = timeout(PATIENCE, appended.next()).await.unwrap().expect("it is refused").unwrap_err();
+    let status = timeout(TIMEOUT, appended.next()).await.unwrap().expect("it is refused").unwrap_err();
     assert_eq!(status.code(), Code::InvalidArgument, "{status}");
 
     // A command that the leader can't read is undecided: the sender asks its caller's next node.
     let command = internal::ForwardRequest { id: 7, command: vec![0xff; 300].into(), deadline_millis: 1_000 };
     let commands = tokio_stream::once(command).chain(tokio_stream::pending());
     let mut forwarded = peers.forward(of_peer(commands)).await.unwrap().into_inner();
-    let answer = timeout(PATIENCE, forwarded.next()).await.unwrap().expect("it is answered").unwrap();
+    let answer = timeout(TIMEOUT, forwarded.next()).await.unwrap().expect("it is answered").unwrap();
     assert_eq!(answer.id, 7);
     assert!(String::from_utf8_lossy(&answer.outcome).contains("can't read the command"), "{answer:?}");
 

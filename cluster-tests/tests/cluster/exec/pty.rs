@@ -4,9 +4,10 @@ use std::fs::File;
 use std::io::{Read, Write};
 use std::os::fd::OwnedFd;
 use std::process::{ExitStatus, Stdio};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use cluster_tests::eventually;
+use parking_lot::Mutex;
 use rustix::pty::{OpenptFlags, ioctl_tiocgptpeer, openpt, unlockpt};
 use rustix::termios::{Termios, Winsize, tcgetattr, tcsetwinsize};
 use tokio::process::{Child, Command};
@@ -41,14 +42,14 @@ impl Session {
         std::thread::spawn(move || {
             let mut bytes = [0; 4096];
             while let Ok(read @ 1..) = reader.read(&mut bytes) {
-                seen.lock().unwrap().extend_from_slice(&bytes[..read]);
+                seen.lock().extend_from_slice(&bytes[..read]);
             }
         });
         Self { ours, theirs, shown, program }
     }
 
     pub fn shown(&self) -> String {
-        String::from_utf8_lossy(&self.shown.lock().unwrap()).replace('\r', "")
+        String::from_utf8_lossy(&self.shown.lock()).replace('\r', "")
     }
 
     pub async fn until_shown(&self, what: &str) {

@@ -1,5 +1,5 @@
-//! Links between control nodes that lose, delay, or carry little. By the links' proxies: a lost packet holds up what is
-//! behind it, as TCP has it; it is not lost for good.
+//! Packet loss, latency and bandwidth limits between control nodes. As with TCP, a lost packet only delays the data
+//! behind it.
 
 use std::sync::atomic::Ordering;
 
@@ -9,7 +9,7 @@ use rand::RngExt;
 
 use super::Fault;
 use crate::chaos::rig::Rig;
-use crate::{Party, Quality, Spell};
+use crate::{LinkFault, Party, Quality};
 
 /// What links do.
 #[derive(Clone, Copy, Debug)]
@@ -20,45 +20,45 @@ pub(super) enum Kind {
 }
 
 /// Bad links, and good ones again.
-pub(super) struct Weather {
+pub(super) struct DegradedLinks {
     kind: Kind,
     before: u64,
-    bad: Option<Spell>,
+    bad: Option<LinkFault>,
 }
 
-impl Weather {
+impl DegradedLinks {
     pub(super) fn of(kind: Kind) -> Self {
         Self { kind, before: 0, bad: None }
     }
 
     fn count(&self, rig: &Rig) -> u64 {
-        let tally = rig.links().tally();
+        let counters = rig.links().counters();
         let count = match self.kind {
-            Kind::Loss => &tally.lost,
-            Kind::Delay => &tally.delayed,
-            Kind::Bandwidth => &tally.throttled,
+            Kind::Loss => &counters.lost,
+            Kind::Delay => &counters.delayed,
+            Kind::Bandwidth => &counters.throttled,
         };
         count.load(Ordering::Relaxed)
     }
 }
 
-impl Fault for Weather {
+impl Fault for DegradedLinks {
     fn inject<'a>(&'a mut self, rig: &'a mut Rig) -> LocalBoxFuture<'a, anyhow::Result<()>> {
         self.before = self.count(rig);
         let quality = match self.kind {
-            Kind::Loss => Quality { loss: rig.dice.random_range(0.02..0.3), ..Quality::default() },
+            Kind::Loss => Quality { loss: rig.rng.random_range(0.02..0.3), ..Quality::default() },
             Kind::Delay => Quality { delay: rig.some_time(5..200), ..Quality::default() },
             Kind::Bandwidth => {
-                Quality { rate: Some(rig.dice.random_range(20_000..1_000_000)), ..Quality::default() }
+                Quality { rate: Some(rig.rng.random_range(20_000..1_000_000)), ..Quality::default() }
             }
         };
         // All of one node's, or all.
         let nodes = rig.shuffled_nodes();
-        let whole = rig.dice.random_bool(0.5);
+        let whole = rig.rng.random_bool(0.5);
         let pairs = nodes.iter().flat_map(|from| nodes.iter().map(move |to| (*from, *to)));
         let bad = pairs.filter(|(from, to)| from != to && (whole || *from == nodes[0] || *to == nodes[0]));
         let bad = bad.map(|(from, to)| ((Party::Node(from), Party::Node(to)), quality)).collect();
-        self.bad = Some(rig.links().spell(bad));
+        self.bad = Some(rig.links().impair(bad));
         futures::future::ready(Ok(())).boxed_local()
     }
 

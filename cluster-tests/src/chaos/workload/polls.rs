@@ -1,4 +1,4 @@
-//! Looks at every replica's capacity and digests, again and again, and lets the cluster compare itself.
+//! Polls every replica's capacity and digests, and asks the cluster to verify itself.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,7 +23,7 @@ fn client(apis: &[String]) -> Client {
 }
 
 /// Looks at one replica until it is dropped.
-pub(super) async fn look(node: usize, api: String, oracle: Arc<Oracle>) {
+pub(super) async fn poll(node: usize, api: String, oracle: Arc<Oracle>) {
     let client = client(&[api]);
     let read = v1::ReadOptions { consistency: v1::Consistency::Local.into(), min_revision: 0 };
     loop {

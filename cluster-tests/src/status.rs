@@ -1,34 +1,34 @@
-//! Where the nodes stand, to show that something changed nothing.
+//! The log position and digests of nodes, to show that an operation changed nothing.
 
 use std::time::Duration;
 
 use crate::{Cluster, eventually};
 
-/// Where one node stands: its log and its state.
+/// The log position and digests of one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Standing {
+pub struct NodeStatus {
     /// Its name.
     pub node: String,
-    /// The end of its log.
+    /// The index of its last log entry.
     pub last_log_index: u64,
     /// The revision of its state.
     pub revision: u64,
-    /// Over all events.
+    /// The digest of all events.
     pub history_digest: String,
-    /// Over all records.
+    /// The digest of all records.
     pub state_digest: String,
 }
 
 impl Cluster {
-    /// Where the running nodes stand, once all of them have applied all of one and the same log.
-    pub async fn standing(&self) -> Vec<Standing> {
-        self.standing_of(&self.running()).await
+    /// Waits until the running nodes have applied the same log completely, and returns their status.
+    pub async fn settled_status(&self) -> Vec<NodeStatus> {
+        self.settled_status_of(&self.running()).await
     }
 
-    /// Where these nodes stand, once all of them have applied all of one and the same log.
-    pub async fn standing_of(&self, nodes: &[usize]) -> Vec<Standing> {
+    /// Like [`Self::settled_status`], for the given nodes.
+    pub async fn settled_status_of(&self, nodes: &[usize]) -> Vec<NodeStatus> {
         eventually("the nodes have applied all of one log", || async {
-            let mut found: Vec<Standing> = Vec::new();
+            let mut found: Vec<NodeStatus> = Vec::new();
             for index in nodes {
                 let client = self.client_of(&[*index]).with_deadline(Duration::from_secs(5));
                 let status = client.status().await.map_err(|error| error.to_string())?;
@@ -36,7 +36,7 @@ impl Cluster {
                     let (applied, last) = (status.applied_index, status.last_log_index);
                     return Err(format!("n{index} has applied {applied} of {last}"));
                 }
-                found.push(Standing {
+                found.push(NodeStatus {
                     node: self.nodes[*index].name.clone(),
                     last_log_index: status.last_log_index,
                     revision: status.header.unwrap_or_default().revision,

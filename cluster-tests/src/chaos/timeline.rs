@@ -1,5 +1,4 @@
-//! What happened, for people: the whole history and all operations in files, and the last of both, with the faults, for the
-//! timeline around a violation.
+//! Log files of a campaign: all events, all operations, and a timeline around each violation.
 
 use std::collections::VecDeque;
 use std::fmt::Write as _;
@@ -29,15 +28,15 @@ struct Line {
 
 /// Where everything is written down.
 #[derive(Debug)]
-pub struct Chronicle {
+pub struct Timeline {
     folder: PathBuf,
     history: BufWriter<File>,
     operations: BufWriter<File>,
     last: VecDeque<Line>,
 }
 
-impl Chronicle {
-    /// Files in this folder.
+impl Timeline {
+    /// Files in this directory.
     ///
     /// # Errors
     /// If they can't be made.
@@ -136,15 +135,15 @@ mod tests {
     #[test]
     fn the_timeline_has_what_is_about_the_violation() {
         let folder = tempfile::tempdir().unwrap();
-        let mut chronicle = Chronicle::new(folder.path()).unwrap();
-        chronicle.event(Duration::from_secs(1), &created(1, "far-away"));
+        let mut timeline = Timeline::new(folder.path()).unwrap();
+        timeline.event(Duration::from_secs(1), &created(1, "far-away"));
         for revision in 2..2_000 {
-            chronicle.event(Duration::from_secs(2), &created(revision, &format!("s{revision}-")));
+            timeline.event(Duration::from_secs(2), &created(revision, &format!("s{revision}-")));
         }
-        chronicle.note(Duration::from_secs(3), "a fault");
-        chronicle.event(Duration::from_secs(3), &allocated(2_000, "far-away", 1));
+        timeline.note(Duration::from_secs(3), "a fault");
+        timeline.event(Duration::from_secs(3), &allocated(2_000, "far-away", 1));
         let breach = Breach::new(Invariant::Durable, &allocated(2_000, "far-away", 1), "broken");
-        let path = chronicle.write_timeline(&[Violation::new(breach, Duration::from_secs(3))]).unwrap();
+        let path = timeline.write_timeline(&[Violation::new(breach, Duration::from_secs(3))]).unwrap();
         let text = std::fs::read_to_string(path).unwrap();
         for part in [
             "VIOLATION",
