@@ -25,7 +25,7 @@ pub struct ArchiveError {
 
 impl ArchiveError {
     fn of<E: Into<io::Error>>(action: &str, path: &Path) -> impl FnOnce(E) -> Self {
-        let what = format!("can't {action} {}", path.display());
+        let what = format!("cannot {action} {}", path.display());
         move |source| Self { what, source: source.into() }
     }
 

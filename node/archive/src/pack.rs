@@ -14,10 +14,10 @@ use crate::ArchiveError;
 /// Writes what is at `path`, with everything in it, and the end of the stream. The last part of the path names the first
 /// entry; a path that ends with "/." gives what is in the directory. Links are kept as links, but for `path` itself. Sockets,
 /// pipes and devices are left out, as is what is removed meanwhile, and what is in `/proc` and `/sys`, unless `path` is there: that is
-/// no file of anybody's, and some of it can't be read.
+/// no file of anybody's, and some of it cannot be read.
 ///
 /// # Errors
-/// If something can't be read, or the stream can't be written.
+/// If something cannot be read, or the stream cannot be written.
 pub fn pack(path: &Path, to: impl Write) -> Result<(), ArchiveError> {
     let source = fs::canonicalize(path).map_err(ArchiveError::of("read", path))?;
     let takes_kernel = is_kernel(&source);

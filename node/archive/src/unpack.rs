@@ -25,7 +25,7 @@ pub enum Place<'a> {
 /// Makes files of a stream. Times and permissions are kept, but for set-user-ID and the like; owners are not.
 ///
 /// # Errors
-/// If the stream is damaged or ends early, has a path that leads out, or something can't be written. What has been written
+/// If the stream is damaged or ends early, has a path that leads out, or something cannot be written. What has been written
 /// into an existing directory stays.
 pub fn unpack(stream: impl Read, place: Place<'_>) -> Result<(), ArchiveError> {
     let (Place::Into(path) | Place::At(path)) = place;
@@ -41,7 +41,7 @@ pub fn unpack(stream: impl Read, place: Place<'_>) -> Result<(), ArchiveError> {
     };
     if matches!(place, Place::Into(_)) || names_directory || !parent.is_dir() {
         let missing = if matches!(place, Place::Into(_)) || names_directory { path } else { parent };
-        return Err(ArchiveError::new(format!("can't write to {}", path.display()), &no_directory(missing)));
+        return Err(ArchiveError::new(format!("cannot write to {}", path.display()), &no_directory(missing)));
     }
     check_no_device(path, parent)?;
     // Beside its place, so that it can be moved there in one step.
@@ -57,7 +57,7 @@ pub fn unpack(stream: impl Read, place: Place<'_>) -> Result<(), ArchiveError> {
         .map_err(ArchiveError::of("write", path))
 }
 
-/// A directory that can't be written to can't be moved elsewhere either, as its entry `..` changes.
+/// A directory that cannot be written to cannot be moved elsewhere either, as its entry `..` changes.
 fn move_to(written: &Path, path: &Path) -> io::Result<()> {
     let there = fs::symlink_metadata(written)?;
     let closed = there.is_dir() && there.permissions().mode() & OWNER_WRITES == 0;
@@ -77,8 +77,8 @@ fn check_no_device(path: &Path, parent: &Path) -> Result<(), ArchiveError> {
         return Ok(());
     }
     Err(ArchiveError::new(
-        format!("can't write to {}", path.display()),
-        "it is a device or a pipe: `-` writes a tar stream there",
+        format!("cannot write to {}", path.display()),
+        "it is a device or a pipe; use `-` to write a tar stream to it",
     ))
 }
 
@@ -92,7 +92,7 @@ fn only_entry(directory: &Path) -> io::Result<PathBuf> {
     match (entries.next(), entries.next()) {
         (Some(only), None) => Ok(only?.path()),
         _ => Err(io::Error::other(
-            "the stream has not one thing but several, or none: name a directory that is there",
+            "the archive does not contain exactly one entry; copy it to an existing directory",
         )),
     }
 }
@@ -119,7 +119,7 @@ fn unpack_into(stream: impl Read, directory: &Path) -> Result<Option<u32>, Archi
     directories.into_iter().try_for_each(|entry| put(entry, directory))?;
     let mut stream = archive.into_inner();
     if stream.ended {
-        return Err(damaged()(io::Error::new(ErrorKind::UnexpectedEof, "it ends in the middle")));
+        return Err(damaged()(io::Error::new(ErrorKind::UnexpectedEof, "the archive is truncated")));
     }
     // Whoever writes it is not cut off before its end.
     io::copy(&mut stream, &mut io::sink()).map_err(damaged())?;
@@ -135,7 +135,12 @@ fn put<R: Read>(mut entry: Entry<'_, R>, directory: &Path) -> Result<(), Archive
         EntryType::Link => make_room(directory, &name).map_err(ArchiveError::of("replace", &name))?,
         _ => {}
     }
-    let leads_out = || ArchiveError::new(format!("can't write {}", name.display()), "its path leads out");
+    let leads_out = || {
+        ArchiveError::new(
+            format!("cannot write {}", name.display()),
+            "its path leads outside the destination",
+        )
+    };
     let is_file = entry.header().entry_type().is_file();
     let inside = entry.unpack_in(directory).map_err(|error| {
         if is_file {

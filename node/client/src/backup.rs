@@ -1,4 +1,4 @@
-//! A backup of the cluster's state, as a stream.
+//! Streaming a backup of the cluster state.
 
 use futures::StreamExt;
 use sandkeeper_proto::v1::{BackupHeader, BackupResponse};
@@ -7,7 +7,7 @@ use tonic::Streaming;
 use crate::error::ClientError;
 use crate::logs::broken;
 
-/// A backup, piece by piece. It can't be resumed: another node would send another file.
+/// A backup file, read in chunks. It cannot be resumed, because another node would send a different file.
 #[derive(Debug)]
 pub struct BackupStream {
     server: String,
@@ -31,25 +31,25 @@ impl BackupStream {
         Ok(Self { server, header, received: 0, stream })
     }
 
-    /// What is backed up.
+    /// Describes the backup.
     pub fn header(&self) -> &BackupHeader {
         &self.header
     }
 
-    /// The address of the node that sends it.
+    /// The address of the node that sends the backup.
     pub fn server(&self) -> &str {
         &self.server
     }
 
-    /// How many bytes have come.
+    /// The number of bytes received so far.
     pub fn received(&self) -> u64 {
         self.received
     }
 
-    /// The next piece of the file; `None` at its end.
+    /// Returns the next chunk, or `None` at the end of the file.
     ///
     /// # Errors
-    /// If the server ended it with an error, or the connection broke.
+    /// If the server ends the stream with an error or the connection breaks.
     pub async fn next(&mut self) -> Result<Option<Vec<u8>>, ClientError> {
         match self.stream.next().await {
             None => Ok(None),

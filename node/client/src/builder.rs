@@ -1,36 +1,30 @@
-//! How a [`Client`] is made, and its limits with their reasons.
+//! Building a [`Client`].
 
 use std::time::Duration;
 
-use tonic::transport::Endpoint;
+use sandkeeper_transport::{Keepalive, endpoint};
 
-use crate::client::{Client, Server};
+use crate::client::{Client, Selection, Server};
 use crate::connections::Connections;
 use crate::error::ConfigError;
 
-/// How long a call may take, retries included. Long enough for an election (under a second) and a restart.
+/// The default time limit for a call, including retries. It covers an election (under a second) and a restart.
 pub const DEFAULT_DEADLINE: Duration = Duration::from_secs(10);
-/// A connection is pinged this often, and dropped if a ping is not answered in [`KEEPALIVE_TIMEOUT`]: a hung or
-/// vanished server is noticed in four seconds, also by calls that wait long for their answer.
-const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
-/// See [`KEEPALIVE_INTERVAL`].
-const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Detects a hung or vanished server within four seconds, even during a call that waits for a long time.
+const KEEPALIVE: Keepalive = Keepalive { interval: Duration::from_secs(2), timeout: Duration::from_secs(2) };
 
-/// What may come on a connection before it is read, bytes: as much as HTTP/2 allows. Each call has a limit of its own; with one for
-/// all, watches that nobody reads for a moment would hold up every other call.
+/// The connection's flow-control window in bytes: the HTTP/2 maximum. Each call has its own window. With a smaller
+/// shared one, a few unread watches would block every other call.
 const CONNECTION_WINDOW: u32 = (1 << 31) - 1;
 
-/// Which server a call goes to first.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Selection {
-    /// The one that answered last; the first of the list at the start.
-    #[default]
-    Sticky,
-    /// Each call begins with the next one of the list.
-    RoundRobin,
+impl Client {
+    /// Returns a builder for a client.
+    pub fn builder() -> ClientBuilder {
+        ClientBuilder::default()
+    }
 }
 
-/// Makes a [`Client`]; see [`Client::builder`].
+/// Builds a [`Client`]. See [`Client::builder`].
 #[derive(Clone, Debug)]
 #[must_use]
 pub struct ClientBuilder {
@@ -52,38 +46,38 @@ impl Default for ClientBuilder {
 }
 
 impl ClientBuilder {
-    /// The control nodes' API addresses, `host:port`. Any subset of the cluster will do.
+    /// Sets the control nodes' API addresses (`host:port`). Any subset of the cluster works.
     pub fn servers<S: Into<String>>(mut self, servers: impl IntoIterator<Item = S>) -> Self {
         self.servers = servers.into_iter().map(Into::into).collect();
         self
     }
 
-    /// How long a call may take, retries included ([`DEFAULT_DEADLINE`]).
+    /// Sets the time limit for a call, including retries. The default is [`DEFAULT_DEADLINE`].
     pub fn deadline(mut self, deadline: Duration) -> Self {
         self.deadline = deadline;
         self
     }
 
-    /// Which server a call goes to first ([`Selection::Sticky`]).
+    /// Sets which server a call tries first. The default is [`Selection::Sticky`].
     pub fn selection(mut self, selection: Selection) -> Self {
         self.selection = selection;
         self
     }
 
-    /// Gives a call up before its deadline when for this long no connection to any server could be made. A person at
-    /// a terminal wants that; a service that outlives a restart of the cluster does not. Default: never.
-    pub fn unreachable_after(mut self, patience: Duration) -> Self {
-        self.unreachable_after = Some(patience);
+    /// Fails a call before its deadline if no server has accepted a connection for this long. This suits interactive
+    /// use, but not a service that must outlast a cluster restart. By default a call keeps trying until its deadline.
+    pub fn unreachable_after(mut self, limit: Duration) -> Self {
+        self.unreachable_after = Some(limit);
         self
     }
 
-    /// Makes the client. Nothing is dialled before the first call.
+    /// Builds the client. It connects on the first call.
     ///
     /// # Errors
-    /// If no server is named, or an address is not `host:port`.
+    /// If no server is set, or an address is not `host:port`.
     ///
     /// # Panics
-    /// Outside of a tokio runtime: connections are driven by its tasks.
+    /// Outside a tokio runtime, whose tasks drive the connections.
     pub fn build(self) -> Result<Client, ConfigError> {
         if self.servers.is_empty() {
             return Err(ConfigError::NoServers);
@@ -100,12 +94,9 @@ fn server(address: String) -> Result<Server, ConfigError> {
     if host.is_empty() || host.contains('/') {
         return Err(bad("the host is missing, or it is a URL"));
     }
-    port.parse::<u16>().map_err(|_| bad("the port is not a number below 65536"))?;
-    let endpoint = Endpoint::from_shared(format!("http://{address}"))
+    port.parse::<u16>().map_err(|_| bad("the port must be a number below 65536"))?;
+    let endpoint = endpoint(&address, KEEPALIVE)
         .map_err(|error| bad(&error.to_string()))?
-        .initial_connection_window_size(CONNECTION_WINDOW)
-        .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
-        .keep_alive_timeout(KEEPALIVE_TIMEOUT)
-        .keep_alive_while_idle(true);
+        .initial_connection_window_size(CONNECTION_WINDOW);
     Ok(Server { connections: Connections::new(endpoint), address })
 }

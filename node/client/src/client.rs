@@ -1,4 +1,4 @@
-//! One call, from the first server tried to the answer or the deadline.
+//! The client and its retry loop: failover, backoff and deadlines.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -9,20 +9,29 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
-use crate::builder::{ClientBuilder, Selection};
 use crate::connections::Connections;
 use crate::error::{ClientError, Failure, ServerFailure, ServerFailureKind};
 
-/// The wait after the first round over all servers; it doubles from round to round. Short, because an election is over
-/// within some hundred milliseconds, and the caller waits for what is left of the pause after it.
+/// The pause after the first round over all servers; it doubles each round. It is short because an election takes a
+/// few hundred milliseconds, and the rest of the pause adds to the caller's latency.
 const BACKOFF_MIN: Duration = Duration::from_millis(10);
-/// The longest wait between rounds; up to as much again comes to it at random, so that the callers of a cluster that
-/// was away for long do not come back all at once.
+/// The longest pause between rounds. Jitter adds up to as much again, so that callers do not all return at once after
+/// a long outage.
 const BACKOFF_MAX: Duration = Duration::from_millis(125);
-/// A short call leaves at least two thirds of its deadline to the other servers when one hangs.
+/// An attempt of a short call gets a third of the deadline, leaving the rest for other servers if one hangs.
 pub(crate) const SHARE_OF_ONE_TRY: u32 = 3;
-/// But a try is never shorter than this (unless the deadline is): an fsync on a busy disk takes its time.
+/// The minimum time for an attempt, deadline permitting, because an fsync on a busy disk is slow.
 pub(crate) const SHORTEST_TRY: Duration = Duration::from_secs(1);
+
+/// Which server a call tries first.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Selection {
+    /// The server that responded last; initially the first in the list.
+    #[default]
+    Sticky,
+    /// Each call starts with the next server in the list.
+    RoundRobin,
+}
 
 /// A control node and the connections to it.
 #[derive(Clone, Debug)]
@@ -31,41 +40,41 @@ pub(crate) struct Server {
     pub(crate) connections: Connections,
 }
 
-/// A client of one cluster. Cheap to clone; clones share their connections.
+/// A client for one cluster. It is cheap to clone, and clones share their connections.
 #[derive(Clone, Debug)]
 pub struct Client {
     servers: Arc<[Server]>,
     /// The server that the next call begins with (modulo their number).
     preferred: Arc<AtomicUsize>,
     deadline: Duration,
-    selection: Selection,
+    pub(crate) selection: Selection,
     unreachable_after: Option<Duration>,
 }
 
-/// Whether a call that may have been received can be sent again.
+/// Whether a call that may have been received can be retried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Retry {
     /// A read: it changes nothing.
     Always,
-    /// A change with a request id: it may have taken effect already, and has one only.
+    /// A mutation with a request ID, which takes effect at most once.
     SameId,
     /// Only when it is certain that no server received it.
     NotSent,
 }
 
-/// Servers allow no more, and a timeout has eight digits.
+/// The servers' maximum. A gRPC timeout also has only eight digits.
 pub(crate) const LONGEST_TIMEOUT: Duration = Duration::from_hours(24);
 
-/// How long a call takes by its nature.
+/// How long a call is expected to take.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Span {
-    /// Answered at once: a server that is silent for a while is given up.
+    /// The response is immediate, so a silent server is abandoned early.
     Short,
-    /// Answered when something has happened: one try may last until the deadline.
+    /// The response waits for an event, so one attempt may last until the deadline.
     Long,
     /// A stream: the deadline is for its opening only.
     Stream,
-    /// One that takes long to open.
+    /// A stream that is slow to open.
     SlowStream,
 }
 
@@ -75,7 +84,7 @@ impl Span {
     }
 }
 
-/// What the engine has to know about a call.
+/// The retry and timeout policy of a call.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Kind {
     pub(crate) retry: Retry,
@@ -91,11 +100,6 @@ impl Kind {
 }
 
 impl Client {
-    /// Starts the making of a client.
-    pub fn builder() -> ClientBuilder {
-        ClientBuilder::default()
-    }
-
     pub(crate) fn new(
         servers: Vec<Server>,
         deadline: Duration,
@@ -106,22 +110,22 @@ impl Client {
         Self { servers: servers.into(), preferred, deadline, selection, unreachable_after }
     }
 
-    /// The same client, with another deadline for its calls.
+    /// Returns a clone with a different deadline for its calls.
     pub fn with_deadline(&self, deadline: Duration) -> Self {
         Self { deadline, ..self.clone() }
     }
 
-    /// How long a call may take, retries included.
+    /// The time limit for a call, including retries.
     pub fn deadline(&self) -> Duration {
         self.deadline
     }
 
-    /// The addresses that calls may go to.
+    /// The addresses of the servers that calls may go to.
     pub fn servers(&self) -> impl Iterator<Item = &str> {
         self.servers.iter().map(|server| server.address.as_str())
     }
 
-    /// A client for each server by itself, without failover: for questions to one node.
+    /// Returns each server's address with a client that calls only that server, without failover.
     pub fn on_each_server(&self) -> Vec<(String, Self)> {
         self.servers.iter().map(|server| (server.address.clone(), self.only(server))).collect()
     }
@@ -131,7 +135,7 @@ impl Client {
         Self::new(vec![server.clone()], self.deadline, self.selection, self.unreachable_after)
     }
 
-    /// The same client, which does not wait for a server that takes no connection.
+    /// Returns a client that fails immediately if no server accepts a connection.
     pub(crate) fn gives_up_at_once(self) -> Self {
         Self { unreachable_after: Some(Duration::ZERO), ..self }
     }
@@ -157,20 +161,7 @@ impl Client {
         }
     }
 
-    /// Before what may be sent only once: finds a server that answers. The one that is asked first may be frozen.
-    pub(crate) async fn find_server(&self) -> Result<(), ClientError> {
-        // Without a preferred one it would say nothing of the next.
-        if self.servers.len() == 1 || self.selection == Selection::RoundRobin {
-            return Ok(());
-        }
-        match self.status().await {
-            // A refusal is an answer.
-            Ok(_) | Err(ClientError::Refused(_)) => Ok(()),
-            Err(error) => Err(error),
-        }
-    }
-
-    /// Sends `request` until it is answered, refused, or the deadline has come.
+    /// Sends `request` until it gets a response, is refused, or its deadline passes.
     pub(crate) async fn call<Req, Resp, F, Fut>(
         &self,
         kind: Kind,
@@ -185,7 +176,7 @@ impl Client {
         self.call_at(kind, request, send).await.map(|(_, answer)| answer)
     }
 
-    /// As [`Self::call`], and says which server answered.
+    /// Like [`Self::call`], and also returns which server responded.
     pub(crate) async fn call_at<Req, Resp, F, Fut>(
         &self,
         kind: Kind,
@@ -197,59 +188,60 @@ impl Client {
         F: Fn(Channel, Request<Req>) -> Fut,
         Fut: Future<Output = Result<Response<Resp>, Status>>,
     {
-        let mut tries = Tries::new(self);
+        let mut attempts = Attempts::new(self);
         loop {
-            let budget = tries.budget(kind.span);
+            let budget = attempts.budget(kind.span);
             if budget.is_zero() {
-                return Err(tries.give_up());
+                return Err(attempts.give_up());
             }
-            let server = self.server(tries.server);
+            let server = self.server(attempts.server);
             let mut message = Request::new(request.clone());
-            // Until it is answered: for others that is when there is something to tell, however late.
+            // The timeout runs until the response begins. A plain stream may stay silent indefinitely, so it gets
+            // none.
             if kind.span != Span::Stream {
                 message.set_timeout(budget.min(LONGEST_TIMEOUT));
             }
-            let (channel, _place) = if kind.span.is_stream() {
-                (server.connections.apart(), None)
+            let (channel, _slot) = if kind.span.is_stream() {
+                (server.connections.dedicated(), None)
             } else {
                 let (channel, place) = server.connections.take();
                 (channel, Some(place))
             };
             let failure = match timeout(budget, send(channel, message)).await {
                 Ok(Ok(answer)) => {
-                    self.prefer(tries.server);
-                    return Ok((tries.server, answer.into_inner()));
+                    self.prefer(attempts.server);
+                    return Ok((attempts.server, answer.into_inner()));
                 }
                 Ok(Err(status)) => Failure::of(&server.address, &status),
                 Err(_) => Failure::timed_out(&server.address, budget),
             };
-            tries.failed(failure, kind.retry).await?;
+            attempts.failed(failure, kind.retry).await?;
         }
     }
 }
 
-/// A server that was there comes back: to be started anew takes it seconds.
-const COMES_BACK: Duration = Duration::from_secs(30);
+/// How long to keep trying after a server was last reachable, because a restart takes seconds.
+const RESTART_ALLOWANCE: Duration = Duration::from_secs(30);
 
-/// The tries of one call: which server is next, who failed how, how much time is left.
-pub(crate) struct Tries<'a> {
+/// The attempts of one call: the next server, the failures so far and the remaining time.
+pub(crate) struct Attempts<'a> {
     client: &'a Client,
     began: Instant,
     pub(crate) server: usize,
-    /// Tries since the last pause; a pause comes when every server has had its turn.
+    /// Attempts since the last pause, which follows each round over all servers.
     in_round: usize,
     backoff: ExponentialBackoff,
     /// The last failure of each server, in the order in which they first failed.
     failures: Vec<ServerFailure>,
-    /// What a server said that speaks for itself only: it counts if no other server knows better.
+    /// A refusal that applies only to one server. It is returned if no other server does better.
     refusal: Option<ClientError>,
-    /// Some server may have carried it out.
+    /// Whether some server may have executed the request.
     sent: bool,
-    /// When a server last was there, for all that this call has seen.
+    /// When this call last reached a server.
     connected: Option<Instant>,
 }
 
-impl<'a> Tries<'a> {
+impl<'a> Attempts<'a> {
     pub(crate) fn new(client: &'a Client) -> Self {
         let backoff = ExponentialBuilder::default()
             .with_min_delay(BACKOFF_MIN)
@@ -271,8 +263,8 @@ impl<'a> Tries<'a> {
         }
     }
 
-    /// Forgets what has failed, and goes on with the same server: something new is wanted, or something has succeeded.
-    pub(crate) fn begin_anew(&mut self) {
+    /// Clears the failures and restarts the deadline, keeping the same server.
+    pub(crate) fn restart(&mut self) {
         let server = self.server;
         *self = Self::new(self.client);
         self.server = server;
@@ -291,9 +283,9 @@ impl<'a> Tries<'a> {
         }
     }
 
-    /// Takes note of a failure, and returns when (and if) it is time for the next try.
+    /// Records a failure and waits until the next attempt is due, or returns the final error.
     pub(crate) async fn failed(&mut self, failure: Failure, retry: Retry) -> Result<(), ClientError> {
-        if !matches!(&failure, Failure::Passing { failure, .. } if failure.kind == ServerFailureKind::NotConnected)
+        if !matches!(&failure, Failure::Transient { failure, .. } if failure.kind == ServerFailureKind::NotConnected)
         {
             self.connected = Some(Instant::now());
         }
@@ -301,18 +293,18 @@ impl<'a> Tries<'a> {
             Failure::Refused(error) => return Err(error),
             Failure::Faulty(error) if retry == Retry::NotSent => return Err(error),
             Failure::Elsewhere(error) | Failure::Faulty(error) => {
-                tracing::debug!(%error, "another server may do");
+                tracing::debug!(%error, "request refused, trying another server");
                 self.refusal = Some(error);
                 None
             }
-            Failure::Passing { failure, retry_after } => {
+            Failure::Transient { failure, retry_after } => {
                 let ServerFailure { server, kind, message } = &failure;
-                tracing::debug!(%server, ?kind, error = %message, "a try failed");
+                tracing::debug!(%server, ?kind, error = %message, "attempt failed");
                 let sent = *kind != ServerFailureKind::NotConnected;
                 self.note(failure);
                 self.sent |= sent && retry == Retry::SameId;
                 if sent && retry == Retry::NotSent {
-                    // What another server has refused says nothing of what this one has done.
+                    // Another server's refusal says nothing about what this server did.
                     self.refusal = None;
                     return Err(self.give_up());
                 }
@@ -329,7 +321,7 @@ impl<'a> Tries<'a> {
             return Err(self.give_up());
         }
         self.in_round = 0;
-        // Unlimited by its making, so there always is a next delay.
+        // The backoff has no attempt limit, so there is always a next delay.
         let delay = self.backoff.next().unwrap_or(BACKOFF_MAX).max(retry_after.unwrap_or_default());
         if delay >= self.left() {
             return Err(self.give_up());
@@ -340,7 +332,7 @@ impl<'a> Tries<'a> {
 
     fn note(&mut self, failure: ServerFailure) {
         match self.failures.iter_mut().find(|known| known.server == failure.server) {
-            // That a server was silent says less than what it said before it fell silent at the deadline.
+            // Keep the server's earlier error, which is more informative than a timeout at the deadline.
             Some(known)
                 if failure.is_silence()
                     && !known.is_silence()
@@ -350,14 +342,14 @@ impl<'a> Tries<'a> {
         }
     }
 
-    /// Whether patience is over with a cluster of which no server takes a connection.
+    /// Whether no server has accepted a connection for `unreachable_after`.
     fn nobody_listens(&self) -> bool {
         let refused = self.failures.len() == self.client.server_count()
             && self.failures.iter().all(|failure| failure.kind == ServerFailureKind::NotConnected);
-        let Some(patience) = self.client.unreachable_after.filter(|_| refused) else { return false };
+        let Some(limit) = self.client.unreachable_after.filter(|_| refused) else { return false };
         match self.connected {
-            None => self.began.elapsed() >= patience,
-            Some(connected) => connected.elapsed() >= patience.max(COMES_BACK),
+            None => self.began.elapsed() >= limit,
+            Some(connected) => connected.elapsed() >= limit.max(RESTART_ALLOWANCE),
         }
     }
 
@@ -367,7 +359,7 @@ impl<'a> Tries<'a> {
         }
         let failures = std::mem::take(&mut self.failures);
         let silent = failures.iter().any(|failure| failure.kind == ServerFailureKind::TimedOut);
-        // That nobody takes a connection now does not undo what was sent before.
+        // An earlier attempt may have taken effect, even if no server accepts connections any more.
         let forgotten =
             self.sent && failures.iter().all(|failure| failure.kind == ServerFailureKind::NotConnected);
         if silent || forgotten || failures.is_empty() {

@@ -1,7 +1,8 @@
-//! Many creates over one stream, which outlives the servers that serve it.
+//! Many creates over one stream that survives server failures.
 //!
-//! The client draws an id for itself, and numbers its creates. When a stream breaks it opens the next one, at another
-//! server, and sends again what has no answer yet: the cluster knows the id and the number, so each create has one effect.
+//! The client generates an ID for itself and numbers its creates. When a stream breaks, it opens one to another server
+//! and resends the creates that have no response. The cluster deduplicates by ID and number, so each create takes
+//! effect once.
 
 mod worker;
 
@@ -15,42 +16,43 @@ use worker::Worker;
 /// Creates and answers that wait between the caller and the task, each way: enough to keep both busy.
 const QUEUE: usize = 256;
 
-/// A stream of creates; see [`Client::create_stream`].
+/// A stream of creates. See [`Client::create_stream`].
 #[derive(Debug)]
 pub struct CreateStream {
     sender: CreateSender,
     answers: CreateAnswers,
 }
 
-/// The half of a [`CreateStream`] that sends. When it is dropped the stream ends after the last answer.
+/// The sending half of a [`CreateStream`]. Dropping it ends the stream after the last response.
 #[derive(Debug)]
 pub struct CreateSender {
     creates: mpsc::Sender<v1::CreateSandboxRequest>,
     sent: u64,
 }
 
-/// The half of a [`CreateStream`] that receives. When it is dropped the stream ends at once.
+/// The receiving half of a [`CreateStream`]. Dropping it ends the stream immediately.
 #[derive(Debug)]
 pub struct CreateAnswers {
     answers: mpsc::Receiver<Result<CreateAnswer, ClientError>>,
 }
 
-/// The answer to one create.
+/// The response to one create.
 #[derive(Debug)]
 pub struct CreateAnswer {
-    /// Which create: what [`CreateSender::send`] has returned.
+    /// The sequence number that [`CreateSender::send`] returned for the create.
     pub sequence: u64,
-    /// The sandbox; or why there is none.
+    /// The created sandbox, or the error.
     pub result: Result<v1::CreateSandboxResponse, ClientError>,
 }
 
 impl Client {
-    /// Opens a stream of creates, all in one namespace (empty: "default"). Many thousands a second go through one.
+    /// Opens a stream of creates in one namespace (empty: "default"). One stream carries many thousands of creates per
+    /// second.
     ///
-    /// A create that has no answer after the client's deadline is answered with [`ClientError::Deadline`].
+    /// A create that gets no response within the client's deadline fails with [`ClientError::Deadline`].
     ///
     /// # Panics
-    /// Outside of a tokio runtime.
+    /// Outside a tokio runtime.
     pub fn create_stream(&self, namespace: &str) -> CreateStream {
         let (creates, receiver) = mpsc::channel(QUEUE);
         let (sender, answers) = mpsc::channel(QUEUE);
@@ -62,7 +64,8 @@ impl Client {
 }
 
 impl CreateStream {
-    /// See [`CreateSender::send`]. Whoever sends many reads answers meanwhile, or waits for ever: see [`Self::split`].
+    /// See [`CreateSender::send`]. Sending many creates without reading responses blocks forever; use [`Self::split`]
+    /// to do both concurrently.
     pub async fn send(&mut self, create: v1::CreateSandboxRequest) -> Option<u64> {
         self.sender.send(create).await
     }
@@ -75,15 +78,16 @@ impl CreateStream {
         self.answers.next().await
     }
 
-    /// Two halves, for two tasks: one sends, one receives.
+    /// Splits the stream, so that one task can send while another receives.
     pub fn split(self) -> (CreateSender, CreateAnswers) {
         (self.sender, self.answers)
     }
 }
 
 impl CreateSender {
-    /// Sends a create (without a request id), and answers its sequence: 1, 2, 3, … Waits while so many are on their way
-    /// that the cluster takes no more. `None`: the stream has ended; [`CreateAnswers::next`] says why.
+    /// Sends a create, which must have no request ID, and returns its sequence number (1, 2, 3, …). Waits while the
+    /// cluster's window of outstanding creates is full. Returns `None` if the stream has ended;
+    /// [`CreateAnswers::next`] returns the reason.
     pub async fn send(&mut self, create: v1::CreateSandboxRequest) -> Option<u64> {
         self.creates.send(create).await.ok()?;
         self.sent += 1;
@@ -92,10 +96,11 @@ impl CreateSender {
 }
 
 impl CreateAnswers {
-    /// The next answer, in whatever order they come; `None` when the sender is gone and all are answered.
+    /// Returns the next response, in any order. Returns `None` once the sender is dropped and every create has a
+    /// response.
     ///
     /// # Errors
-    /// The stream can't go on. What has become of creates without an answer is not known.
+    /// If the stream cannot continue. The outcome of creates without a response is then unknown.
     pub async fn next(&mut self) -> Option<Result<CreateAnswer, ClientError>> {
         self.answers.recv().await
     }

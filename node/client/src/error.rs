@@ -1,4 +1,4 @@
-//! What can go wrong with a call: the cluster refused it, nobody could be asked, or time ran out.
+//! Call errors: the cluster refused the request, no server was reachable, or the deadline passed.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -9,59 +9,60 @@ use sandkeeper_proto::v1;
 use tonic::{Code, ConnectError, Status, TimeoutExpired};
 use tonic_types::StatusExt;
 
-/// The reasons of a server that has no session with an agent, too many tunnels, or no room for a snapshot: another one may do.
+/// Reasons that apply to one server only: no session with the agent, too many tunnels, or no disk space for a
+/// snapshot.
 const ELSEWHERE: [&str; 3] = ["AGENT_NOT_CONNECTED", "TOO_MANY_TUNNELS", "NODE_DISK_LOW"];
-/// The reasons of a server that has too many streams, which others may not have.
+/// Reasons of a server that has too many streams. Another server may have fewer.
 const FULL: [&str; 2] = ["TOO_MANY_STREAMS", "TOO_MANY_WATCHERS"];
 
-/// How what is said of a server begins that said nothing.
-const NO_ANSWER: &str = "no answer";
+/// The prefix of the message for a server that did not respond.
+const NO_RESPONSE: &str = "no response";
 
-/// A wish to come back later than this is for the caller, who may have something better to do than to wait.
-pub(crate) const MOMENT: Duration = Duration::from_secs(10);
+/// A refusal with a longer retry delay is returned to the caller instead of being retried.
+pub(crate) const MAX_RETRY_DELAY: Duration = Duration::from_secs(10);
 
-/// Settings of which no client can be made.
+/// Invalid client settings.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 pub enum ConfigError {
     /// The list of servers is empty.
-    #[error("no control node is named: give at least one address, host:port")]
+    #[error("no control node address is set; give at least one as host:port")]
     NoServers,
-    /// An address that is not `host:port`.
-    #[error("`{address}` is not the address of a control node, host:port: {reason}")]
+    /// An address is not `host:port`.
+    #[error("invalid control node address `{address}`: {reason}; expected host:port")]
     BadAddress {
-        /// What was given.
+        /// The address as given.
         address: String,
-        /// What is wrong with it.
+        /// Why it is invalid.
         reason: String,
     },
 }
 
-/// Why a call has no good answer.
+/// Why a call failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
-    /// The cluster answered, and the answer is no. The same call would be refused again.
+    /// The cluster refused the request. Repeating it would give the same result.
     #[error("{0}")]
     Refused(Box<Refusal>),
-    /// No server could be reached, or none of those that could was able to serve (no leader).
-    #[error("no control node could serve the call{}", tried(.0))]
+    /// No server was reachable, or no reachable server could serve the request (for example, without a leader).
+    #[error("no control node could serve the request{}", tried(.0))]
     Unreachable(Vec<ServerFailure>),
-    /// There was no answer in time. A mutating call may still take effect: repeat it with the same request id.
-    #[error("no answer within {}{}{}", seconds(.deadline), named(.request_id.as_deref()), tried(.failures))]
+    /// The deadline passed. A mutation may still take effect; retry it with the same request ID.
+    #[error("no response within {}{}{}", seconds(.deadline), named(.request_id.as_deref()), tried(.failures))]
     Deadline {
-        /// The time that the call had.
+        /// The call's time limit.
         deadline: Duration,
         /// The last failure of each server that was tried.
         failures: Vec<ServerFailure>,
-        /// Of a single call that changes something: its request id, which the client has made if the caller gave none.
+        /// The request ID of a unary mutation. The client generates one if the caller set none.
         request_id: Option<String>,
     },
-    /// The client can't be made of these settings.
+    /// The client settings are invalid.
     #[error(transparent)]
     Config(#[from] ConfigError),
 }
 
 impl ClientError {
-    /// The refusal, if it is one.
+    /// Returns the refusal, if this error is one.
     pub fn refusal(&self) -> Option<&Refusal> {
         match self {
             Self::Refused(refusal) => Some(refusal),
@@ -69,7 +70,8 @@ impl ClientError {
         }
     }
 
-    /// Whether a call that changes something may have taken effect all the same, or may still do: the same request id tells.
+    /// Whether a mutation may have taken effect, or may still do so, despite this error. Retry with the same request
+    /// ID to find out.
     pub fn may_have_taken_effect(&self) -> bool {
         match self {
             Self::Deadline { .. } => true,
@@ -80,12 +82,12 @@ impl ClientError {
         }
     }
 
-    /// The gRPC code of the refusal, if it is one.
+    /// Returns the gRPC code, if this error is a refusal.
     pub fn code(&self) -> Option<Code> {
         self.refusal().map(|refusal| refusal.code)
     }
 
-    /// The same, of a call with this request id.
+    /// Adds the call's request ID to a deadline error.
     pub(crate) fn of_request(mut self, id: String) -> Self {
         if let Self::Deadline { request_id, .. } = &mut self {
             *request_id = Some(id);
@@ -98,31 +100,31 @@ impl ClientError {
     }
 }
 
-/// A field of the request that was not accepted (`google.rpc.BadRequest`).
+/// A request field that was rejected (`google.rpc.BadRequest`).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FieldViolation {
     /// The path of the field in the request.
     pub field: String,
-    /// What is wrong with it.
+    /// Why the field was rejected.
     pub description: String,
 }
 
-/// A "no" of the cluster, with all that it said about it.
+/// A request that the cluster refused, with the error details.
 #[derive(Clone, Debug)]
 pub struct Refusal {
-    /// The server that answered.
+    /// The server that responded.
     pub server: String,
     /// The gRPC code.
     pub code: Code,
-    /// For people.
+    /// The human-readable message.
     pub message: String,
-    /// For programs: the reason of `google.rpc.ErrorInfo`, such as `NAME_TAKEN`.
+    /// The machine-readable reason from `google.rpc.ErrorInfo`, such as `NAME_TAKEN`.
     pub reason: Option<String>,
-    /// What `google.rpc.ErrorInfo` adds to its reason.
+    /// The metadata from `google.rpc.ErrorInfo`.
     pub details: BTreeMap<String, String>,
-    /// The fields that were not accepted.
+    /// The fields that were rejected.
     pub violations: Vec<FieldViolation>,
-    /// When it is worth to ask again, if the server said so.
+    /// How long to wait before retrying, if the server suggested a delay.
     pub retry_after: Option<Duration>,
 }
 
@@ -164,7 +166,7 @@ impl Refusal {
         }
     }
 
-    /// The code's name as gRPC writes it, such as `ALREADY_EXISTS`.
+    /// The canonical name of the gRPC code, such as `ALREADY_EXISTS`.
     pub fn code_name(&self) -> &'static str {
         code_name(self.code)
     }
@@ -186,32 +188,32 @@ impl fmt::Display for Refusal {
     }
 }
 
-/// How one server failed to answer.
+/// How an attempt on one server failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ServerFailureKind {
-    /// No connection could be made: the request was certainly not sent.
+    /// The connection could not be established, so the request was not sent.
     NotConnected,
-    /// The connection broke, or the server said that it can't serve now. The request may have taken effect.
+    /// The connection broke, or the server reported that it is unavailable. The request may have taken effect.
     Unavailable,
-    /// It did not answer in time. The request may have taken effect.
+    /// The server did not respond in time. The request may have taken effect.
     TimedOut,
 }
 
-/// A server that was tried, and why that gave no answer.
+/// A server that was tried, and why the attempt failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServerFailure {
-    /// Its address.
+    /// The server's address.
     pub server: String,
-    /// In which way it failed.
+    /// How the attempt failed.
     pub kind: ServerFailureKind,
-    /// What it, or the connection to it, said.
+    /// The error message from the server or the connection.
     pub message: String,
 }
 
 impl ServerFailure {
     /// Whether it said nothing at all.
     pub(crate) fn is_silence(&self) -> bool {
-        self.kind == ServerFailureKind::TimedOut && self.message.starts_with(NO_ANSWER)
+        self.kind == ServerFailureKind::TimedOut && self.message.starts_with(NO_RESPONSE)
     }
 }
 
@@ -221,46 +223,50 @@ impl fmt::Display for ServerFailure {
     }
 }
 
-/// What one try at one server came to, if it was not an answer.
+/// The outcome of a failed attempt on one server.
 pub(crate) enum Failure {
-    /// Final: the caller is told.
+    /// A final refusal.
     Refused(ClientError),
-    /// A refusal that speaks only for the server that gave it: final if no other one knows better.
+    /// A refusal that applies only to this server. It is final unless another server does better.
     Elsewhere(ClientError),
-    /// It failed on that server, perhaps in the middle: as [`Self::Elsewhere`], if it may be sent again.
+    /// The server failed, possibly partway. Treated as [`Self::Elsewhere`] if the call can be retried.
     Faulty(ClientError),
-    /// Another server, or a later moment, may do.
-    Passing {
+    /// Another server, or a later attempt, may succeed.
+    Transient {
         failure: ServerFailure,
-        /// The server's own wish for the time of the next try.
+        /// The retry delay that the server suggested.
         retry_after: Option<Duration>,
     },
 }
 
 impl Failure {
     pub(crate) fn timed_out(server: &str, after: Duration) -> Self {
-        let message = format!("{NO_ANSWER} within {}", seconds(&after));
-        Self::passing(server, ServerFailureKind::TimedOut, message)
+        let message = format!("{NO_RESPONSE} within {}", seconds(&after));
+        Self::transient(server, ServerFailureKind::TimedOut, message)
     }
 
-    pub(crate) fn passing(server: &str, kind: ServerFailureKind, message: String) -> Self {
-        Self::Passing {
+    pub(crate) fn transient(server: &str, kind: ServerFailureKind, message: String) -> Self {
+        Self::Transient {
             failure: ServerFailure { server: server.to_owned(), kind, message },
             retry_after: None,
         }
     }
 
-    /// Sorts a status into refusals and failures that may pass.
+    /// Classifies a status as a refusal or a transient failure.
     pub(crate) fn of(server: &str, status: &Status) -> Self {
-        // Only errors that arose on this side have a source; what a server says comes without one.
+        // Only local errors have a source. A status from a server has none.
         if let Some(source) = status.source() {
             if find::<ConnectError>(source).is_some() {
-                return Self::passing(server, ServerFailureKind::NotConnected, deepest(source));
+                return Self::transient(server, ServerFailureKind::NotConnected, deepest(source));
             }
             if find::<TimeoutExpired>(source).is_some() {
-                return Self::passing(server, ServerFailureKind::TimedOut, format!("{NO_ANSWER} in time"));
+                return Self::transient(
+                    server,
+                    ServerFailureKind::TimedOut,
+                    format!("{NO_RESPONSE} in time"),
+                );
             }
-            return Self::passing(server, ServerFailureKind::Unavailable, deepest(source));
+            return Self::transient(server, ServerFailureKind::Unavailable, deepest(source));
         }
         let message = if status.message().is_empty() { code_name(status.code()) } else { status.message() };
         let reason = reason(status).unwrap_or_default();
@@ -268,23 +274,25 @@ impl Failure {
             return Self::Elsewhere(ClientError::refused(server, status));
         }
         match status.code() {
-            // A hint when to come back is for those that know one server only: another one may do at once, and this
-            // client's own pauses are short first and long later.
-            // Cancelled: it is stopping; this client cancels no call whose answer it still reads.
+            // Ignore the retry delay: it is meant for clients with one server, and another server may respond at once.
+            // Cancelled means that the server is stopping, because this client never cancels a call that it is waiting
+            // for.
             Code::Unavailable | Code::Cancelled => {
-                Self::passing(server, ServerFailureKind::Unavailable, message.to_owned())
+                Self::transient(server, ServerFailureKind::Unavailable, message.to_owned())
             }
-            // Its disk, not the cluster's answer.
+            // A fault of this server's disk, not a decision of the cluster.
             Code::Internal if reason == "FAULT" => Self::Faulty(ClientError::refused(server, status)),
-            // The server's clock ran out first, by the deadline that this client gave it.
-            Code::DeadlineExceeded => Self::passing(server, ServerFailureKind::TimedOut, message.to_owned()),
-            Code::ResourceExhausted if FULL.contains(&reason.as_str()) => {
-                Self::passing(server, ServerFailureKind::Unavailable, message.to_owned())
+            // The server enforced this client's deadline first.
+            Code::DeadlineExceeded => {
+                Self::transient(server, ServerFailureKind::TimedOut, message.to_owned())
             }
-            // A full queue invites to come back, which a lack of room for the sandbox, or on a disk, does not.
+            Code::ResourceExhausted if FULL.contains(&reason.as_str()) => {
+                Self::transient(server, ServerFailureKind::Unavailable, message.to_owned())
+            }
+            // A full queue suggests a short retry delay. A lack of capacity or disk space does not.
             Code::ResourceExhausted => {
                 match status.get_details_retry_info().and_then(|info| info.retry_delay) {
-                    Some(delay) if delay <= MOMENT => Self::Passing {
+                    Some(delay) if delay <= MAX_RETRY_DELAY => Self::Transient {
                         failure: ServerFailure {
                             server: server.to_owned(),
                             kind: ServerFailureKind::Unavailable,
@@ -315,7 +323,7 @@ fn find<'a, E: Error + 'static>(error: &'a (dyn Error + 'static)) -> Option<&'a 
     None
 }
 
-/// The innermost error says what happened ("Connection refused"); those around it say "transport error".
+/// The innermost error has the cause ("Connection refused"); the outer ones say only "transport error".
 fn deepest(error: &(dyn Error + 'static)) -> String {
     let mut last = error;
     while let Some(source) = last.source() {
@@ -325,7 +333,7 @@ fn deepest(error: &(dyn Error + 'static)) -> String {
 }
 
 fn named(request_id: Option<&str>) -> String {
-    request_id.map_or_else(String::new, |id| format!(" (request id {id})"))
+    request_id.map_or_else(String::new, |id| format!(" (request ID {id})"))
 }
 
 fn tried(failures: &[ServerFailure]) -> String {

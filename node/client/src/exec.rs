@@ -1,4 +1,4 @@
-//! A command in a sandbox, as two halves: what it is told, and what it says.
+//! Running a command in a sandbox, with separate input and output halves.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,87 +14,90 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Streaming};
 use tonic_types::StatusExt as _;
 
-use crate::client::{Client, LONGEST_TIMEOUT, Retry, Server, Span, Tries};
+use crate::client::{Attempts, Client, LONGEST_TIMEOUT, Retry, Server, Span};
 use crate::error::{ClientError, Failure, ServerFailure, ServerFailureKind};
 use crate::logs::broken;
 
 /// The most bytes of input in one message.
 const CHUNK: usize = 32 * 1024;
-/// Messages to the command that wait at most to be sent.
+/// The most messages to the command that are buffered.
 const AHEAD: usize = 16;
 
-/// A command that runs. When [`ExecOutput`] is dropped the command is ended.
+/// A running command. Dropping its [`ExecOutput`] terminates it.
 #[derive(Debug)]
 pub struct Exec {
     input: ExecInput,
     output: ExecOutput,
 }
 
-/// What can run in a sandbox.
+/// What to run in a sandbox: a command or a file transfer.
 pub type ExecTask = v1::exec_task::Task;
 
-/// What a command is told. Clones speak to the same command.
+/// The input half of an [`Exec`]. Clones write to the same command.
 #[derive(Clone, Debug)]
 pub struct ExecInput {
     messages: mpsc::Sender<v1::ExecSandboxRequest>,
-    /// Bytes that the command can be sent before it takes what is on its way.
-    room: Arc<Semaphore>,
+    /// The flow-control window for standard input, in bytes.
+    window: Arc<Semaphore>,
 }
 
-/// What a command says.
+/// The output half of an [`Exec`].
 #[derive(Debug)]
 pub struct ExecOutput {
     server: String,
     stream: Streaming<v1::ExecSandboxResponse>,
-    room: Arc<Semaphore>,
+    window: Arc<Semaphore>,
 }
 
-/// Something that a command says.
+/// Output from a command, or its exit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ExecEvent {
-    /// It wrote to its standard output, or to its terminal.
+    /// The command wrote to its standard output or its terminal.
     Stdout(Bytes),
-    /// It wrote to its standard error.
+    /// The command wrote to its standard error.
     Stderr(Bytes),
-    /// It has ended, with its exit code, or 128 and the number of the signal that ended it. Nothing follows.
+    /// The command exited with this code, or with 128 plus the number of the signal that killed it. This is the last
+    /// event.
     Exited(i32),
 }
 
 impl Client {
-    /// Runs a command in a sandbox (or reads or writes files there, as a tar stream), and returns when it runs. The deadline is for that only. It is never started twice: when
-    /// a connection breaks and it is not known whether it was, this fails.
+    /// Runs a command in a sandbox, or reads or writes files there as a tar stream. Returns once the command has
+    /// started; the deadline applies only until then. The command never starts twice: if a connection breaks and the
+    /// outcome is unknown, the call fails.
     ///
     /// # Errors
-    /// [`ClientError::Refused`] with the reasons `NOT_RUNNING` (the sandbox), `PROGRAM_NOT_FOUND`, `CAN_NOT_START` and others.
+    /// [`ClientError::Refused`] with a reason such as `NOT_RUNNING` (the sandbox), `PROGRAM_NOT_FOUND` or
+    /// `CAN_NOT_START`.
     pub async fn exec(&self, target: v1::SandboxRef, task: ExecTask) -> Result<Exec, ClientError> {
         let task = Some(v1::ExecTask { task: Some(task) });
         let start = v1::ExecStart { r#ref: Some(target), task };
         self.find_server().await?;
-        let mut tries = Tries::new(self);
+        let mut attempts = Attempts::new(self);
         loop {
-            let budget = tries.budget(Span::Long);
+            let budget = attempts.budget(Span::Long);
             if budget.is_zero() {
-                return Err(tries.give_up());
+                return Err(attempts.give_up());
             }
-            let server = self.server(tries.server);
+            let server = self.server(attempts.server);
             let (failure, retry) = match timeout(budget, open(server, start.clone(), budget)).await {
                 Ok(Ok(exec)) => {
-                    self.prefer(tries.server);
+                    self.prefer(attempts.server);
                     return Ok(exec);
                 }
-                // It says itself that it could not serve: nothing was started.
+                // The control node itself reported that it is unavailable, so nothing was started.
                 Ok(Err(status)) if status.code() == Code::Unavailable && is_said(&status) => {
                     (Failure::of(&server.address, &status), Retry::Always)
                 }
                 Ok(Err(status)) => (Failure::of(&server.address, &status), Retry::NotSent),
                 Err(_) => (Failure::timed_out(&server.address, budget), Retry::NotSent),
             };
-            tries.failed(failure, retry).await?;
+            attempts.failed(failure, retry).await?;
         }
     }
 }
 
-/// Whether a control node said it, and not the connection to it, or a proxy on the way.
+/// Whether the status came from a control node, not from the connection or a proxy.
 fn is_said(status: &tonic::Status) -> bool {
     std::error::Error::source(status).is_none() && status.get_details_error_info().is_some()
 }
@@ -102,35 +105,37 @@ fn is_said(status: &tonic::Status) -> bool {
 async fn open(server: &Server, start: v1::ExecStart, budget: Duration) -> Result<Exec, tonic::Status> {
     let (messages, queue) = mpsc::channel(AHEAD);
     let first = v1::ExecSandboxRequest { message: Some(Message::Start(start)) };
-    // The queue is new and has room.
+    // The queue is new, so it is not full.
     let _ = messages.try_send(first);
     let mut request = Request::new(ReceiverStream::new(queue));
-    // Until it is answered, which is when the command runs.
+    // The timeout runs until the response begins, when the command has started.
     request.set_timeout(budget.min(LONGEST_TIMEOUT));
-    let stream = crate::calls::sandbox(server.connections.apart()).exec_sandbox(request).await?.into_inner();
-    let room = Arc::new(Semaphore::new(0));
-    let input = ExecInput { messages, room: Arc::clone(&room) };
-    Ok(Exec { input, output: ExecOutput { server: server.address.clone(), stream, room } })
+    let stream =
+        crate::stubs::sandbox(server.connections.dedicated()).exec_sandbox(request).await?.into_inner();
+    let window = Arc::new(Semaphore::new(0));
+    let input = ExecInput { messages, window: Arc::clone(&window) };
+    Ok(Exec { input, output: ExecOutput { server: server.address.clone(), stream, window } })
 }
 
 impl Exec {
-    /// Two halves, for two tasks: a command may wait until its output is read before it takes more input.
+    /// Splits the command into halves for two tasks. A command may stop reading input until its output is read.
     pub fn split(self) -> (ExecInput, ExecOutput) {
         (self.input, self.output)
     }
 }
 
 impl ExecInput {
-    /// Sends bytes to the command's standard input. Waits while it takes none. `false`: the command has ended.
+    /// Writes to the command's standard input, waiting while the command is not reading. Returns `false` if the
+    /// command has exited.
     pub async fn write(&self, mut bytes: Bytes) -> bool {
         while !bytes.is_empty() {
-            // One byte of room at the least, and then as much as there is: the window may be smaller than what is left.
-            match self.room.acquire().await {
-                // It is given back when the command has taken the bytes.
+            // Wait for one byte of window, then take what is available: the window may be smaller than the data.
+            match self.window.acquire().await {
+                // The permit returns when the command has read the byte.
                 Ok(first) => first.forget(),
                 Err(_) => return false,
             }
-            let more = self.room.forget_permits(bytes.len().min(CHUNK) - 1);
+            let more = self.window.forget_permits(bytes.len().min(CHUNK) - 1);
             let piece = bytes.split_to(1 + more);
             if !self.tell(Input::Stdin(piece)).await {
                 return false;
@@ -139,17 +144,17 @@ impl ExecInput {
         true
     }
 
-    /// Ends the command's standard input. What is written after it is lost.
+    /// Closes the command's standard input. Later writes are discarded.
     pub async fn end(&self) -> bool {
         self.tell(Input::EndOfStdin(v1::EndOfInput {})).await
     }
 
-    /// Sends a signal, by its number on Linux, to the command and the processes of its group.
+    /// Sends a signal, by its Linux number, to the command's process group.
     pub async fn signal(&self, number: i32) -> bool {
         self.tell(Input::Signal(number)).await
     }
 
-    /// The terminal has a new size.
+    /// Resizes the command's terminal.
     pub async fn resize(&self, size: v1::TerminalSize) -> bool {
         self.tell(Input::Resize(size)).await
     }
@@ -161,10 +166,11 @@ impl ExecInput {
 }
 
 impl ExecOutput {
-    /// What it says next. To be called until it has ended: input waits for it too.
+    /// Returns the next event. Keep calling this until the command exits, because it also drives flow control for the
+    /// input.
     ///
     /// # Errors
-    /// If the connection broke, or the way behind it. The command has been ended then.
+    /// If the connection to the control node, or from there to the sandbox, breaks. The command is then terminated.
     pub async fn next(&mut self) -> Result<ExecEvent, ClientError> {
         loop {
             let message = match self.stream.message().await {
@@ -173,12 +179,12 @@ impl ExecOutput {
                 Err(status) => return Err(broken(&self.server, &status)),
             };
             match message.output.and_then(|output| output.output) {
-                Some(Output::Started(v1::ExecStarted { stdin_window })) => self.make_room(stdin_window),
-                Some(Output::StdinTaken(bytes)) => self.make_room(bytes),
+                Some(Output::Started(v1::ExecStarted { stdin_window })) => self.grow_window(stdin_window),
+                Some(Output::StdinTaken(bytes)) => self.grow_window(bytes),
                 Some(Output::Stdout(bytes)) => return Ok(ExecEvent::Stdout(bytes)),
                 Some(Output::Stderr(bytes)) => return Ok(ExecEvent::Stderr(bytes)),
                 Some(Output::Exited(v1::ExecExited { exit_code })) => {
-                    self.room.close();
+                    self.window.close();
                     return Ok(ExecEvent::Exited(exit_code));
                 }
                 None => {}
@@ -186,13 +192,13 @@ impl ExecOutput {
         }
     }
 
-    fn make_room(&self, bytes: u64) {
-        let most = Semaphore::MAX_PERMITS - self.room.available_permits();
-        self.room.add_permits(usize::try_from(bytes).unwrap_or(most).min(most));
+    fn grow_window(&self, bytes: u64) {
+        let most = Semaphore::MAX_PERMITS - self.window.available_permits();
+        self.window.add_permits(usize::try_from(bytes).unwrap_or(most).min(most));
     }
 
     fn cut_off(&self) -> ClientError {
-        let message = "the stream ended before the command did".to_owned();
+        let message = "the stream closed before the command exited".to_owned();
         let kind = ServerFailureKind::Unavailable;
         ClientError::Unreachable(vec![ServerFailure { server: self.server.clone(), kind, message }])
     }
@@ -200,6 +206,6 @@ impl ExecOutput {
 
 impl Drop for ExecOutput {
     fn drop(&mut self) {
-        self.room.close();
+        self.window.close();
     }
 }

@@ -1,4 +1,4 @@
-//! The Rust client: any replica, failover, retries with one request id.
+//! The Rust client for Sandkeeper, with failover between control nodes and idempotent retries.
 //!
 //! ```no_run
 //! # async fn example() -> Result<(), sandkeeper_client::ClientError> {
@@ -15,11 +15,12 @@
 //! # }
 //! ```
 //!
-//! A call goes to one server and, if that can't be reached or can't serve, to the next, until it is answered or its
-//! deadline has come. A mutating call is sent again with the *same* request id, so that it takes effect once, however
-//! often it was sent; a refusal is the cluster's answer and is never retried.
+//! A call goes to one server. If that server is unreachable or unavailable, the call moves to the next, until it gets
+//! a response or its deadline passes. A mutation is retried with the *same* request ID, so it takes effect once. A
+//! refusal is final and is never retried.
 //!
-//! Architecture invariant: the client knows the wire and nothing else: no state, no Raft, no placement.
+//! Architecture invariant: the client depends only on the wire protocol. It knows nothing of the state machine, Raft
+//! or placement.
 
 mod backup;
 mod builder;
@@ -30,15 +31,16 @@ mod create_stream;
 mod error;
 mod exec;
 mod logs;
+mod stubs;
 mod watch;
 
 #[cfg(test)]
 mod tests;
 
 pub use backup::BackupStream;
-pub use builder::{ClientBuilder, DEFAULT_DEADLINE, Selection};
+pub use builder::{ClientBuilder, DEFAULT_DEADLINE};
 pub use bytes::Bytes;
-pub use client::Client;
+pub use client::{Client, Selection};
 pub use create_stream::{CreateAnswer, CreateAnswers, CreateSender, CreateStream};
 pub use error::{ClientError, ConfigError, FieldViolation, Refusal, ServerFailure, ServerFailureKind};
 pub use exec::{Exec, ExecEvent, ExecInput, ExecOutput, ExecTask};

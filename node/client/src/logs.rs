@@ -1,4 +1,4 @@
-//! The output of a sandbox, as a stream.
+//! Streaming a sandbox's output.
 
 use futures::StreamExt;
 use sandkeeper_proto::v1::StreamLogsResponse;
@@ -6,7 +6,7 @@ use tonic::{Status, Streaming};
 
 use crate::error::{ClientError, Failure};
 
-/// What a sandbox wrote, piece by piece. It can't be resumed: the wire names no position in it.
+/// A sandbox's output, read in chunks. It cannot be resumed, because the protocol has no stream position.
 #[derive(Debug)]
 pub struct LogStream {
     server: String,
@@ -18,10 +18,10 @@ impl LogStream {
         Self { server, stream }
     }
 
-    /// The next piece; `None` at its end.
+    /// Returns the next chunk, or `None` at the end of the output.
     ///
     /// # Errors
-    /// If the server ended it with an error, or the connection broke.
+    /// If the server ends the stream with an error or the connection breaks.
     pub async fn next(&mut self) -> Result<Option<Vec<u8>>, ClientError> {
         match self.stream.next().await {
             None => Ok(None),
@@ -31,10 +31,10 @@ impl LogStream {
     }
 }
 
-/// How a stream ended that can't be resumed.
+/// The error for a broken stream that cannot be resumed.
 pub(crate) fn broken(server: &str, status: &Status) -> ClientError {
     match Failure::of(server, status) {
         Failure::Refused(error) | Failure::Elsewhere(error) | Failure::Faulty(error) => error,
-        Failure::Passing { failure, .. } => ClientError::Unreachable(vec![failure]),
+        Failure::Transient { failure, .. } => ClientError::Unreachable(vec![failure]),
     }
 }

@@ -1,22 +1,22 @@
-//! A watch that outlives the servers that it is read from.
+//! An event watch that survives server failures.
 
 use futures::{Stream, StreamExt, stream};
 use sandkeeper_proto::v1;
 use tokio::time::timeout;
 use tonic::{Code, Request, Streaming};
 
-use crate::client::{Client, Retry, Span, Tries};
-use crate::connections::Place;
+use crate::client::{Attempts, Client, Retry, Span};
+use crate::connections::CallSlot;
 use crate::error::{ClientError, Failure, ServerFailureKind};
 
-/// Events from a revision on, without gaps or doubles, whichever server they come from.
+/// A stream of events from a given revision, without gaps or duplicates, even when it changes servers.
 #[derive(Debug)]
 pub struct Watch {
     client: Client,
     filter: v1::EventFilter,
-    /// The revision that comes next; `None`: from now on, and "now" is not yet known.
+    /// The next revision. `None`: the watch starts at the current revision, which is not known yet.
     next: Option<u64>,
-    /// Whose revisions these are; empty: not yet known.
+    /// The cluster that the revisions belong to; empty until known.
     cluster_id: String,
     open: Option<Open>,
 }
@@ -26,7 +26,7 @@ pub struct Watch {
 struct Open {
     server: usize,
     stream: Streaming<v1::WatchEventsResponse>,
-    _place: Place,
+    _slot: CallSlot,
 }
 
 impl Watch {
@@ -34,24 +34,24 @@ impl Watch {
         Self { client, filter, next: (from > 0).then_some(from), cluster_id: String::new(), open: None }
     }
 
-    /// The revision from which this watch goes on, once it is known: of a new watch, to resume where this one stands.
+    /// The next revision that this watch will read, once known. Pass it to a new watch to resume from here.
     pub fn position(&self) -> Option<u64> {
         self.next
     }
 
-    /// The next events, or a bookmark (no events, and the revision up to which there are none). Safe to cancel.
+    /// Returns the next events, or a bookmark: no events, and the revision up to which none matched. Cancel safe.
     ///
     /// # Errors
-    /// A refusal (`OUT_OF_RANGE`: the revision is older than what is kept, or the cluster was restored from a backup since), or no server that serves within the
-    /// client's deadline.
+    /// If no server can serve the watch within the client's deadline, or the cluster refuses it. `OUT_OF_RANGE` means
+    /// that the revision is no longer retained, or that the cluster has since been restored from a backup.
     pub async fn next(&mut self) -> Result<v1::WatchEventsResponse, ClientError> {
         let client = self.client.clone();
-        let mut tries = Tries::new(&client);
+        let mut attempts = Attempts::new(&client);
         // The deadline counts from the first failure, not from the call: a watch may be idle for days.
-        let mut troubled = false;
+        let mut has_failed = false;
         loop {
             let failed = if self.open.is_none() {
-                match self.open(&client, &tries).await? {
+                match self.open(&client, &attempts).await? {
                     Ok(open) => {
                         self.open = Some(open);
                         continue;
@@ -65,20 +65,20 @@ impl Watch {
                         None => continue,
                     },
                     Err((server, failure)) => {
-                        if !troubled {
-                            tries = Tries::new(&client);
+                        if !has_failed {
+                            attempts = Attempts::new(&client);
                         }
-                        tries.server = server;
+                        attempts.server = server;
                         failure
                     }
                 }
             };
-            troubled = true;
-            tries.failed(failed, Retry::Always).await?;
+            has_failed = true;
+            attempts.failed(failed, Retry::Always).await?;
         }
     }
 
-    /// The watch as a stream of single events. It ends after an error.
+    /// Converts the watch into a stream of single events, which ends after an error.
     pub fn into_events(self) -> impl Stream<Item = Result<v1::Event, ClientError>> {
         let batches = stream::unfold(Some(self), |watch| async {
             let mut watch = watch?;
@@ -90,31 +90,30 @@ impl Watch {
         batches.flat_map(stream::iter)
     }
 
-    /// Opens the stream at the server whose turn it is. The outer error is final, the inner one may pass.
+    /// Opens the stream on the current server. The outer error is final, and the inner one may be transient.
     async fn open(
         &mut self,
         client: &Client,
-        tries: &Tries<'_>,
+        attempts: &Attempts<'_>,
     ) -> Result<Result<Open, Failure>, ClientError> {
         let from = match self.next {
             Some(next) => next,
             None => self.now(client).await?,
         };
-        let server = client.server(tries.server);
+        let server = client.server(attempts.server);
         let (filter, cluster_id) = (Some(self.filter.clone()), self.cluster_id.clone());
         let request = v1::WatchEventsRequest { from_revision: from, filter, cluster_id };
-        let budget = tries.budget(Span::Stream);
+        let budget = attempts.budget(Span::Stream);
         let (channel, place) = server.connections.take();
-        let mut events = crate::calls::event(channel);
+        let mut events = crate::stubs::event(channel);
         Ok(match timeout(budget, events.watch_events(Request::new(request))).await {
-            Ok(Ok(answer)) => Ok(Open { server: tries.server, stream: answer.into_inner(), _place: place }),
+            Ok(Ok(answer)) => Ok(Open { server: attempts.server, stream: answer.into_inner(), _slot: place }),
             Ok(Err(status)) => Err(failure(&server.address, &status)),
             Err(_) => Err(Failure::timed_out(&server.address, budget)),
         })
     }
 
-    /// "From now on" is after all that was acknowledged before: found out once, so that a failure before the first
-    /// event loses nothing.
+    /// Resolves "now" to a revision once, so that a failure before the first event loses nothing.
     async fn now(&mut self, client: &Client) -> Result<u64, ClientError> {
         let read = v1::ReadOptions { consistency: v1::Consistency::Linearizable.into(), min_revision: 0 };
         let header = client.list_members(read).await?.header.unwrap_or_default();
@@ -130,16 +129,18 @@ impl Watch {
         let failed = match open.stream.next().await {
             Some(Ok(message)) => return Ok(message),
             Some(Err(status)) => failure(address, &status),
-            None => {
-                Failure::passing(address, ServerFailureKind::Unavailable, "it ended the stream".to_owned())
-            }
+            None => Failure::transient(
+                address,
+                ServerFailureKind::Unavailable,
+                "the server closed the stream".to_owned(),
+            ),
         };
         let server = open.server;
         self.open = None;
         Err((server, failed))
     }
 
-    /// Takes what is new of a message, and moves the position. `None`: nothing was new.
+    /// Drops events that were already seen, and advances the position. Returns `None` if nothing was new.
     fn accept(
         &mut self,
         mut message: v1::WatchEventsResponse,
@@ -159,23 +160,25 @@ impl Watch {
         Ok(news.then_some(message))
     }
 
-    /// Without a filter every revision has to come: a server that left one out is not to be believed.
+    /// Without a filter every revision must arrive, so a gap means that the server is faulty.
     fn check_gapless(&self, message: &v1::WatchEventsResponse) -> Result<(), ClientError> {
         let expected = self.next.unwrap_or_default()..;
         let gap = expected.zip(&message.events).find(|(expected, event)| *expected != event.revision);
         let Some((expected, event)) = gap else { return Ok(()) };
-        let text =
-            format!("revision {expected} is missing: {} sent {} in its place", message.node, event.revision);
+        let text = format!(
+            "revision {expected} is missing: {} sent revision {} instead",
+            message.node, event.revision
+        );
         Err(ClientError::refused(&message.node, &tonic::Status::data_loss(text)))
     }
 }
 
-/// A watch goes on after what would be final for a call that changes something: it can be repeated freely. A watcher
-/// that was too slow, for one, is cut off so that it comes back.
+/// A watch is safe to repeat, so it retries after errors that are final for other calls. For example, a server
+/// disconnects a slow watcher and expects it to reconnect.
 fn failure(server: &str, status: &tonic::Status) -> Failure {
     match status.code() {
         Code::ResourceExhausted | Code::Aborted | Code::Internal | Code::Unknown => {
-            Failure::passing(server, ServerFailureKind::Unavailable, status.message().to_owned())
+            Failure::transient(server, ServerFailureKind::Unavailable, status.message().to_owned())
         }
         _ => Failure::of(server, status),
     }

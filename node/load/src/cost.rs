@@ -55,11 +55,11 @@ impl Used {
     }
 }
 
-/// What was written to the disk of a folder since the machine's start, bytes.
-fn written_to(folder: &Path) -> Option<u64> {
+/// What was written to the disk of a directory since the machine's start, bytes.
+fn written_to(dir: &Path) -> Option<u64> {
     /// Linux counts in these, whatever the disk has.
     const SECTOR_BYTES: u64 = 512;
-    let device = folder.metadata().ok()?.dev();
+    let device = dir.metadata().ok()?.dev();
     let is_it = |disk: &DiskStat| makedev(disk.major.cast_unsigned(), disk.minor.cast_unsigned()) == device;
     Some(procfs::diskstats().ok()?.into_iter().find(is_it)?.sectors_written * SECTOR_BYTES)
 }
@@ -74,7 +74,7 @@ pub struct Meter {
 
 impl Meter {
     /// Of a cluster's processes, by their ids, and of this one, which has the callers. `nodes` may name the leader too. `data`: a
-    /// folder on its disk.
+    /// directory on its disk.
     pub fn start(
         data: &Path,
         leader: Option<u32>,

@@ -12,14 +12,17 @@ pub enum LoadError {
     #[error(transparent)]
     Client(#[from] ClientError),
     /// A caller panicked.
-    #[error("a caller of the measurement ended")]
+    #[error("a benchmark task failed")]
     Caller(#[from] JoinError),
     /// A stream's creates go as fast as they are answered.
-    #[error("a rate does not go with streams: their creates go as fast as they are answered")]
+    #[error(
+        "--rate cannot be used with the stream workload, which sends creates as fast as the cluster responds"
+    )]
     Rate,
     /// Its agents do not answer.
     #[error(
-        "{left} sandboxes are not gone {after:?} after they were terminated: `sandkeeper list --label {label}`"
+        "{left} sandboxes still exist {after:?} after they were terminated; list them with `sandkeeper list \
+         --label {label}`"
     )]
     NotGone {
         /// How many.

@@ -1,9 +1,10 @@
 //! Writes, and watchers that are told of each of them.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{Stream, StreamExt};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::{Instant, timeout};
@@ -13,7 +14,7 @@ use crate::load::{Found, Load};
 /// Callers that write while others watch.
 pub const WRITERS: u16 = 16;
 /// A watcher that is told nothing for this long after the last write will not be.
-const PATIENCE: Duration = Duration::from_secs(10);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Watchers note what they are told in so many histograms. With one for each of a thousand, to grow them would be the slowest part of a
 /// round; with one for all they would wait for each other.
 const HISTOGRAMS: usize = 8;
@@ -46,7 +47,7 @@ where
     while tasks.join_next().await.transpose()?.is_some() {}
     let mut found = Found { took: start.elapsed(), errors: writes.errors, ..Found::default() };
     for notes in notes {
-        found.take_in(&notes.lock().unwrap_or_else(PoisonError::into_inner));
+        found.take_in(&notes.lock());
     }
     Ok(found)
 }
@@ -60,7 +61,7 @@ async fn follow<S>(
 ) where
     S: Stream<Item = Result<String, String>> + Unpin,
 {
-    let note = |began, result| notes.lock().unwrap_or_else(PoisonError::into_inner).note(began, result);
+    let note = |began, result| notes.lock().note(began, result);
     let mut told = 0;
     loop {
         let known = *total.borrow_and_update();
@@ -77,7 +78,9 @@ async fn follow<S>(
         };
         let next = match known {
             None => next.await,
-            Some(_) => timeout(PATIENCE, next).await.unwrap_or(Some(Some(Err("TOLD_NOTHING".to_owned())))),
+            Some(_) => {
+                timeout(IDLE_TIMEOUT, next).await.unwrap_or(Some(Some(Err("TOLD_NOTHING".to_owned()))))
+            }
         };
         match next {
             None => {}

@@ -51,7 +51,7 @@ pub struct Found {
 
 impl Default for Found {
     fn default() -> Self {
-        let latency = Histogram::new(DIGITS).expect("a precision that it can have");
+        let latency = Histogram::new(DIGITS).expect("the precision is valid");
         Self { done: 0, took: Duration::ZERO, latency, errors: BTreeMap::new(), costs: Vec::new() }
     }
 }
@@ -66,7 +66,7 @@ impl Found {
             Ok(done) => {
                 self.done += done;
                 let micros = u64::try_from(began.elapsed().as_micros()).unwrap_or(u64::MAX);
-                self.latency.record(micros).expect("it grows as it must");
+                self.latency.record(micros).expect("the histogram resizes automatically");
             }
             Err(code) => *self.errors.entry(code).or_default() += 1,
         }

@@ -40,7 +40,7 @@ impl Target {
     /// # Panics
     /// If there are none.
     pub fn new(clients: Vec<Client>, namespace: String) -> Self {
-        assert!(!clients.is_empty(), "a cluster is measured through a client");
+        assert!(!clients.is_empty(), "a benchmark needs at least one client");
         let run = Uuid::new_v4().simple().to_string()[..8].to_owned();
         Self { clients: clients.into(), namespace, run, named: Arc::default(), pools: None }
     }

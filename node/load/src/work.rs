@@ -22,19 +22,20 @@ pub const DEFAULT_BATCH: u16 = 64;
 /// Kinds of work.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Work {
-    /// Creates, one in each call
+    /// One create per call
     Create,
-    /// Creates, many in each call, all or nothing; what is counted is sandboxes
+    /// Atomic batches of creates; throughput counts sandboxes
     Batch,
-    /// Creates, through one stream for each caller
+    /// Creates over one stream per caller
     Stream,
-    /// Create, wait until it runs, terminate, wait until it is gone
+    /// Create a sandbox, wait until it runs, terminate it, and wait until it is gone
     Cycle,
-    /// Reads of one sandbox, linearizable
+    /// Linearizable reads of one sandbox
     Get,
-    /// Reads of one sandbox, as the node that is asked has it
+    /// Local reads of one sandbox
     GetLocal,
-    /// Watchers that are told of creates (by 16 callers, or --rate): how many are told, and how long after a create began
+    /// Watchers receive the events of creates (from 16 callers, or at --rate); measures deliveries, and latency from
+    /// the start of the create
     Watch,
 }
 
@@ -55,7 +56,7 @@ impl Work {
     /// One round of it. What it makes stays: see [`Target::clean_up`]. `batch`: how many sandboxes a batch has.
     ///
     /// # Errors
-    /// If it can't be measured. That requests fail is a part of what was found.
+    /// If it cannot be measured. That requests fail is a part of what was found.
     pub async fn run(self, target: &Target, load: Load, batch: u16) -> Result<Found, LoadError> {
         let target = target.clone();
         match self {

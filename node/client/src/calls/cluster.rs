@@ -1,25 +1,25 @@
-//! `ClusterService`. Its changes bear no request id, so they are sent again only when they were certainly not received.
+//! `ClusterService`. Its mutations have no request ID, so they are retried only if they were certainly not received.
 
 use sandkeeper_proto::v1;
 
 use super::unary;
 use crate::backup::BackupStream;
-use crate::client::{Client, Kind};
+use crate::client::{Client, Kind, Selection};
 use crate::error::ClientError;
 
 impl Client {
-    /// What a node knows about itself and the cluster; answered without a leader too.
+    /// Returns a node's view of itself and the cluster. Works without a leader.
     pub async fn status(&self) -> Result<v1::GetStatusResponse, ClientError> {
         unary!(self, cluster, get_status, Kind::SHORT, v1::GetStatusRequest {})
     }
 
-    /// The control nodes.
+    /// Lists the control nodes.
     pub async fn list_members(&self, read: v1::ReadOptions) -> Result<v1::ListMembersResponse, ClientError> {
         let request = v1::ListMembersRequest { read: Some(read) };
         unary!(self, cluster, list_members, Kind::SHORT, request)
     }
 
-    /// Takes the node at this peer address in: as a learner, then, when it has caught up, as a voter.
+    /// Adds the node at this peer address as a learner, and promotes it to a voter once it has caught up.
     pub async fn add_member(
         &self,
         peer_address: impl Into<String>,
@@ -29,7 +29,7 @@ impl Client {
         unary!(self, cluster, add_member, Kind::ONCE, request)
     }
 
-    /// Takes a node (by name or node id) out.
+    /// Removes a node, given its name or node ID.
     pub async fn remove_member(
         &self,
         member: impl Into<String>,
@@ -39,7 +39,7 @@ impl Client {
         unary!(self, cluster, remove_member, Kind::ONCE, request)
     }
 
-    /// Hands the leadership to a node (by name or node id; empty: the one that is furthest).
+    /// Transfers leadership to a node, given its name or node ID. An empty value selects the most up-to-date voter.
     pub async fn transfer_leadership(
         &self,
         to: impl Into<String>,
@@ -49,26 +49,26 @@ impl Client {
         unary!(self, cluster, transfer_leadership, Kind::ONCE, request)
     }
 
-    /// Has the node that answers make a snapshot.
+    /// Makes the responding node take a snapshot.
     pub async fn trigger_snapshot(&self) -> Result<v1::TriggerSnapshotResponse, ClientError> {
         self.find_server().await?;
         unary!(self, cluster, trigger_snapshot, Kind::ONCE, v1::TriggerSnapshotRequest {})
     }
 
-    /// Everything that was acknowledged before, as a file. The deadline is for the beginning of the stream, before which
-    /// the node makes a snapshot.
+    /// Streams a backup that contains every write acknowledged before this call. The deadline applies to opening the
+    /// stream, which includes taking a snapshot.
     pub async fn backup(&self) -> Result<BackupStream, ClientError> {
         let (server, stream) = self
             .call_at(Kind::SLOW_STREAM, v1::BackupRequest {}, |channel, request| async move {
-                super::cluster(channel).backup(request).await
+                crate::stubs::cluster(channel).backup(request).await
             })
             .await?;
         let server = self.server(server).address.clone();
         BackupStream::open(server, stream).await
     }
 
-    /// Says that a restored state holds: what agents run and it does not know is ended, and what it knows is started and
-    /// recovered again.
+    /// Confirms a restore. Running sandboxes that are not in the restored state are then terminated, and those in it
+    /// are started and recovered as usual.
     pub async fn confirm_restore(&self) -> Result<v1::ConfirmRestoreResponse, ClientError> {
         unary!(self, cluster, confirm_restore, Kind::SHORT, v1::ConfirmRestoreRequest {})
     }
@@ -76,5 +76,18 @@ impl Client {
     /// Compares the digests of all members at one revision.
     pub async fn verify(&self) -> Result<v1::VerifyResponse, ClientError> {
         unary!(self, cluster, verify, Kind::LONG, v1::VerifyRequest {})
+    }
+
+    /// Finds a responsive server before a call that cannot be retried, because the preferred server may be frozen.
+    pub(crate) async fn find_server(&self) -> Result<(), ClientError> {
+        // With round robin, the result would say nothing about the server of the next call.
+        if self.server_count() == 1 || self.selection == Selection::RoundRobin {
+            return Ok(());
+        }
+        match self.status().await {
+            // A refusal shows that the server responds.
+            Ok(_) | Err(ClientError::Refused(_)) => Ok(()),
+            Err(error) => Err(error),
+        }
     }
 }

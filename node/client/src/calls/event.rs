@@ -8,7 +8,7 @@ use crate::error::ClientError;
 use crate::watch::Watch;
 
 impl Client {
-    /// The history of one sandbox, agent or namespace, newest last.
+    /// Lists the events of a sandbox, an agent or a namespace, oldest first.
     pub async fn events(
         &self,
         request: v1::ListEventsRequest,
@@ -16,8 +16,8 @@ impl Client {
         unary!(self, event, list_events, Kind::SHORT, request)
     }
 
-    /// Every event that matches the filter, from revision `from` on (0: from now on), as it happens. Goes on at
-    /// another server after an error, without gaps or doubles.
+    /// Watches the events that match `filter`, starting at revision `from` (0: now). After an error, the watch resumes
+    /// on another server without gaps or duplicates.
     pub fn watch(&self, from: u64, filter: v1::EventFilter) -> Watch {
         Watch::new(self.clone(), from, filter)
     }

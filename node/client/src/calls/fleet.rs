@@ -7,7 +7,7 @@ use crate::client::{Client, Kind};
 use crate::error::ClientError;
 
 impl Client {
-    /// All agents, over all pages. The header is that of the first one. The deadline is for each page.
+    /// Lists all agents, reading every page. The header is the first page's. The deadline applies to each page.
     pub async fn list_agents(&self, read: v1::ReadOptions) -> Result<v1::ListAgentsResponse, ClientError> {
         let mut all = self.page_of_agents(read, String::new()).await?;
         while !all.next_page_token.is_empty() {
@@ -27,7 +27,7 @@ impl Client {
         unary!(self, fleet, list_agents, Kind::SHORT, request)
     }
 
-    /// One agent.
+    /// Returns one agent.
     pub async fn get_agent(
         &self,
         agent_id: impl Into<String>,
@@ -37,13 +37,13 @@ impl Client {
         unary!(self, fleet, get_agent, Kind::SHORT, request)
     }
 
-    /// What the fleet has, has given away, and has left.
+    /// Returns the total, allocated and free capacity of all agents.
     pub async fn capacity(&self, read: v1::ReadOptions) -> Result<v1::GetCapacityResponse, ClientError> {
         let request = v1::GetCapacityRequest { read: Some(read) };
         unary!(self, fleet, get_capacity, Kind::SHORT, request)
     }
 
-    /// No new sandboxes for this agent.
+    /// Stops placing new sandboxes on an agent.
     pub async fn cordon_agent(
         &self,
         request: v1::CordonAgentRequest,
@@ -51,7 +51,7 @@ impl Client {
         change!(self, fleet, cordon_agent, Kind::SHORT, request)
     }
 
-    /// New sandboxes for this agent again.
+    /// Resumes placing sandboxes on an agent.
     pub async fn uncordon_agent(
         &self,
         request: v1::UncordonAgentRequest,
@@ -59,7 +59,8 @@ impl Client {
         change!(self, fleet, uncordon_agent, Kind::SHORT, request)
     }
 
-    /// What this agent runs leaves it, and nothing new comes. Answered at once; [`Self::get_agent`] tells how far it is.
+    /// Starts draining an agent: it gets no new sandboxes, and its sandboxes leave it. Returns immediately; poll
+    /// [`Self::get_agent`] for progress.
     pub async fn drain_agent(
         &self,
         request: v1::DrainAgentRequest,
@@ -67,7 +68,7 @@ impl Client {
         change!(self, fleet, drain_agent, Kind::SHORT, request)
     }
 
-    /// Recovers what a LOST agent ran although many agents were lost together with it.
+    /// Resumes recovery of a LOST agent's sandboxes while recovery is paused after a mass agent loss.
     pub async fn recover_agent(
         &self,
         request: v1::RecoverAgentRequest,
@@ -75,7 +76,7 @@ impl Client {
         change!(self, fleet, recover_agent, Kind::SHORT, request)
     }
 
-    /// Takes an agent out of the state.
+    /// Removes an agent from the cluster.
     pub async fn remove_agent(
         &self,
         request: v1::RemoveAgentRequest,
@@ -83,7 +84,7 @@ impl Client {
         change!(self, fleet, remove_agent, Kind::SHORT, request)
     }
 
-    /// What agents run and the state does not know: of one agent, or of all, if `agent_id` is empty.
+    /// Lists sandboxes that run on an agent but are not in the cluster state. An empty `agent_id` selects all agents.
     pub async fn list_unknown(
         &self,
         agent_id: impl Into<String>,
@@ -92,7 +93,7 @@ impl Client {
         unary!(self, fleet, list_unknown, Kind::SHORT, request)
     }
 
-    /// Takes sandboxes that bear no label into the state, as they run.
+    /// Adds running, unlabelled sandboxes to the cluster state without restarting them.
     pub async fn adopt_sandboxes(
         &self,
         request: v1::AdoptSandboxesRequest,
@@ -100,7 +101,7 @@ impl Client {
         unary!(self, fleet, adopt_sandboxes, Kind::SHORT, request)
     }
 
-    /// Says that the agents of another cluster are this one's (empty: of the one that it was restored from).
+    /// Accepts the agents of another cluster. An empty ID selects the cluster that this one was restored from.
     pub async fn rehome_agents(
         &self,
         from_cluster_id: impl Into<String>,

@@ -17,7 +17,8 @@ enum Broken {
 }
 
 impl Client {
-    /// Makes a sandbox. FAST answers when its allocation has committed, STRONG when it runs.
+    /// Creates a sandbox. A FAST create returns once the allocation is committed, a STRONG create once the sandbox is
+    /// running.
     pub async fn create(
         &self,
         request: v1::CreateSandboxRequest,
@@ -26,7 +27,7 @@ impl Client {
         change!(self, sandbox, create_sandbox, kind, request)
     }
 
-    /// Makes all of these sandboxes, or none. For many, one by one: [`Client::create_stream`].
+    /// Creates all of the sandboxes or none. To create many independently, use [`Client::create_stream`].
     pub async fn batch_create(
         &self,
         request: v1::BatchCreateSandboxesRequest,
@@ -34,7 +35,7 @@ impl Client {
         change!(self, sandbox, batch_create_sandboxes, Kind::SHORT, request)
     }
 
-    /// One sandbox, by its id or by its name.
+    /// Returns one sandbox, by ID or by name.
     pub async fn get(
         &self,
         target: v1::SandboxRef,
@@ -44,7 +45,7 @@ impl Client {
         unary!(self, sandbox, get_sandbox, Kind::SHORT, request)
     }
 
-    /// One page of a list.
+    /// Returns one page of sandboxes.
     pub async fn list(
         &self,
         request: v1::ListSandboxesRequest,
@@ -52,7 +53,7 @@ impl Client {
         unary!(self, sandbox, list_sandboxes, Kind::SHORT, request)
     }
 
-    /// All pages of a list, which are of one revision, as one answer. The deadline is for each page.
+    /// Returns all pages, read at a single revision, as one response. The deadline applies to each page.
     pub async fn list_all(
         &self,
         request: v1::ListSandboxesRequest,
@@ -60,7 +61,9 @@ impl Client {
         for _ in 1..LISTS {
             match self.list_once(request.clone()).await {
                 // The node that had the state of the first page has it no more: another list begins anew.
-                Err(Broken::Later(error)) => tracing::debug!(%error, "a list broke off between two pages"),
+                Err(Broken::Later(error)) => {
+                    tracing::debug!(%error, "listing failed between two pages, starting over")
+                }
                 Err(Broken::First(error)) => return Err(error),
                 Ok(all) => return Ok(all),
             }
@@ -76,7 +79,7 @@ impl Client {
     ) -> Result<v1::ListSandboxesResponse, Broken> {
         let (server, mut all) = self
             .call_at(Kind::SHORT, request.clone(), |channel, request| async move {
-                super::sandbox(channel).list_sandboxes(request).await
+                crate::stubs::sandbox(channel).list_sandboxes(request).await
             })
             .await
             .map_err(Broken::First)?;
@@ -91,7 +94,7 @@ impl Client {
         Ok(all)
     }
 
-    /// Changes what the request's mask names.
+    /// Updates the fields that the request's mask names.
     pub async fn update(
         &self,
         request: v1::UpdateSandboxRequest,
@@ -99,7 +102,7 @@ impl Client {
         change!(self, sandbox, update_sandbox, Kind::SHORT, request)
     }
 
-    /// Asks for the next generation of a sandbox.
+    /// Restarts a sandbox as its next generation.
     pub async fn reset(
         &self,
         request: v1::ResetSandboxRequest,
@@ -107,7 +110,7 @@ impl Client {
         change!(self, sandbox, reset_sandbox, Kind::SHORT, request)
     }
 
-    /// Ends a sandbox. Its name is free as soon as this has returned.
+    /// Terminates a sandbox. Its name can be reused as soon as this returns.
     pub async fn terminate(
         &self,
         request: v1::TerminateSandboxRequest,
@@ -115,7 +118,8 @@ impl Client {
         change!(self, sandbox, terminate_sandbox, Kind::SHORT, request)
     }
 
-    /// Returns when the sandbox is in one of `phases` (or gone); [`ClientError::Deadline`] if it is not by then.
+    /// Waits until the sandbox is in one of `phases`, or gone. Fails with [`ClientError::Deadline`] if the deadline
+    /// passes first.
     pub async fn wait(
         &self,
         target: v1::SandboxRef,
@@ -126,17 +130,17 @@ impl Client {
         unary!(self, sandbox, wait_sandbox, Kind::LONG, request)
     }
 
-    /// Why a sandbox is as it is, and what can be done.
+    /// Explains a sandbox's current state and suggests what to do.
     pub async fn explain(&self, target: v1::SandboxRef) -> Result<v1::ExplainSandboxResponse, ClientError> {
         let request = v1::ExplainSandboxRequest { r#ref: Some(target) };
         unary!(self, sandbox, explain_sandbox, Kind::SHORT, request)
     }
 
-    /// What a sandbox wrote. The deadline is for the opening of the stream.
+    /// Streams a sandbox's output. The deadline applies to opening the stream.
     pub async fn logs(&self, request: v1::StreamLogsRequest) -> Result<LogStream, ClientError> {
         let (server, stream) = self
             .call_at(Kind::STREAM, request, |channel, request| async move {
-                super::sandbox(channel).stream_logs(request).await
+                crate::stubs::sandbox(channel).stream_logs(request).await
             })
             .await?;
         let server = self.server(server).address.clone();

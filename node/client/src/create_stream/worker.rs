@@ -1,4 +1,4 @@
-//! The task behind a stream of creates: opens streams, one after another, and keeps what has no answer.
+//! The task behind a create stream: it reopens the stream after failures, and resends creates that have no response.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -15,19 +15,19 @@ use tonic::{Code, Streaming};
 use uuid::Uuid;
 
 use super::{CreateAnswer, QUEUE};
-use crate::client::{Client, Retry, SHARE_OF_ONE_TRY, SHORTEST_TRY, Span, Tries};
-use crate::connections::Place;
-use crate::error::{ClientError, Failure, MOMENT, Refusal, ServerFailure, ServerFailureKind};
+use crate::client::{Attempts, Client, Retry, SHARE_OF_ONE_TRY, SHORTEST_TRY, Span};
+use crate::connections::CallSlot;
+use crate::error::{ClientError, Failure, MAX_RETRY_DELAY, Refusal, ServerFailure, ServerFailureKind};
 
-/// The pause before a create that was not decided is sent again, if the server names none.
+/// The pause before an undecided create is resent, unless the server suggests one.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
-/// A message that servers take, less what is around the create.
+/// The servers' message size limit, less the envelope.
 const LONGEST_CREATE: usize = MAX_MESSAGE_BYTES - 1024;
 /// The server has forgotten this client, which was idle for too long.
 const FORGOTTEN: &str = "STREAM_FORGOTTEN";
 /// A newer stream of this client is open.
 const SUPERSEDED: &str = "STREAM_SUPERSEDED";
-/// However long the caller waits for an answer, a server that is silent for so long may be cut off from the others.
+/// A server that is silent for this long may be partitioned, however long the caller's deadline is.
 const LONGEST_SILENCE: Duration = Duration::from_secs(15);
 
 /// A create without an answer.
@@ -38,16 +38,16 @@ struct Unanswered {
     unread: Duration,
 }
 
-/// What the cluster knows this client as, until it is forgotten.
-struct Life {
+/// The client's identity in the cluster, until the cluster forgets it.
+struct Identity {
     client_id: Uuid,
-    /// Its sequences begin after this one of ours.
+    /// The local sequence number after which this identity's sequence numbers start.
     after: u64,
-    /// Something was sent, or its sending was tried: from then on the cluster has to know us.
+    /// Whether anything may have been sent. If so, the cluster must know this identity.
     used: bool,
 }
 
-impl Life {
+impl Identity {
     fn new(after: u64) -> Self {
         Self { client_id: Uuid::new_v4(), after, used: false }
     }
@@ -56,7 +56,7 @@ impl Life {
 pub(super) struct Worker {
     client: Client,
     namespace: String,
-    life: Life,
+    identity: Identity,
     creates: mpsc::Receiver<v1::CreateSandboxRequest>,
     answers: mpsc::Sender<Result<CreateAnswer, ClientError>>,
     /// How many creates have come from the caller.
@@ -66,17 +66,17 @@ pub(super) struct Worker {
     /// The caller sends no more.
     finished: bool,
     unanswered: BTreeMap<u64, Unanswered>,
-    /// How many of them are answered at once by a server that can serve.
+    /// How many of them a healthy server responds to immediately.
     urgent: usize,
     /// Answers that the caller has not taken.
     ready: VecDeque<CreateAnswer>,
-    /// For how long nothing was heard because the caller took no answers.
+    /// The total time during which nothing was received because the caller was not reading.
     unread: Duration,
-    /// Since when that is so again.
+    /// When the current such period began.
     full_since: Option<Instant>,
 }
 
-/// For so long the server may take to end a stream of which all is said.
+/// How long the server may take to close a finished stream.
 const END: Duration = Duration::from_secs(1);
 
 /// A stream that is open.
@@ -84,25 +84,24 @@ struct Open {
     server: usize,
     outbound: mpsc::Sender<v1::CreateSandboxesRequest>,
     inbound: Streaming<v1::CreateSandboxesResponse>,
-    _place: Place,
+    _slot: CallSlot,
     window: u64,
     /// Sequences that are to be sent.
     to_send: VecDeque<u64>,
     /// Those that are sent again at a time.
     later: BTreeSet<(Instant, u64)>,
-    /// Whether it has brought an answer.
+    /// Whether it has delivered a response.
     useful: bool,
-    /// When it last brought one, or nothing was waited for.
+    /// When it last delivered one, or was last idle.
     heard: Instant,
 }
 
 impl Open {
-    /// Says that nothing more comes, and hears the end: the cluster does not remember this client for long then, as it does for one that
-    /// was cut off.
+    /// Closes the stream cleanly, so that the cluster forgets this client sooner than one that was cut off.
     async fn end(self) {
-        let Self { outbound, mut inbound, _place: place, .. } = self;
+        let Self { outbound, mut inbound, _slot: place, .. } = self;
         drop(outbound);
-        // If there is no end in that time, it is as if it had been cut off.
+        // A timeout has the same effect as being cut off.
         let _ = timeout(END, async { while let Some(Ok(_)) = inbound.next().await {} }).await;
         drop(place);
     }
@@ -118,7 +117,7 @@ impl Worker {
         Self {
             client,
             namespace,
-            life: Life::new(0),
+            identity: Identity::new(0),
             creates,
             answers,
             received: 0,
@@ -132,7 +131,7 @@ impl Worker {
         }
     }
 
-    /// Works until all is said and answered, the stream can't go on, or nobody takes answers any more.
+    /// Runs until every create has a response, the stream fails for good, or the caller stops receiving.
     pub(super) async fn run(mut self) {
         let (answers, mut stream) = (self.answers.clone(), None);
         tokio::select! {
@@ -147,22 +146,22 @@ impl Worker {
     /// `stream`: the one that is open.
     async fn work(&mut self, stream: &mut Option<Open>) {
         let client = self.client.clone();
-        let mut tries = Tries::new(&client);
+        let mut attempts = Attempts::new(&client);
         loop {
             if self.unanswered.is_empty() {
                 if !self.wants_stream().await {
                     return;
                 }
-                // The time of a try begins when there is something to try.
-                tries.begin_anew();
+                // The deadline starts when there is something to send.
+                attempts.restart();
             }
-            let failed = match self.open(&tries).await {
+            let failed = match self.open(&attempts).await {
                 Ok(open) => {
                     let open = stream.insert(open);
                     let Some(failed) = self.serve(open).await else { return };
                     if open.useful {
-                        tries.server = open.server;
-                        tries.begin_anew();
+                        attempts.server = open.server;
+                        attempts.restart();
                     }
                     *stream = None;
                     failed
@@ -170,14 +169,14 @@ impl Worker {
                 Err(failed) => failed,
             };
             let failed = superseded_by_itself(failed);
-            if self.begin_anew(&failed) {
+            if self.restart(&failed) {
                 continue;
             }
             if self.unanswered.is_empty() && !matches!(failed, Failure::Refused(_)) {
-                // Nobody waits: the next create finds the way by itself.
+                // Nothing is pending. The next create opens a new stream.
                 continue;
             }
-            if let Err(error) = tries.failed(failed, Retry::SameId).await {
+            if let Err(error) = attempts.failed(failed, Retry::SameId).await {
                 for last in self.ready.drain(..).map(Ok).chain([Err(error)]) {
                     // If the caller is gone there is nobody to tell.
                     let _ = self.answers.send(last).await;
@@ -208,9 +207,9 @@ impl Worker {
     fn take(&mut self, create: v1::CreateSandboxRequest) -> u64 {
         self.received += 1;
         if create.encoded_len() > LONGEST_CREATE {
-            // Sent, it would end the stream, with all others on it.
+            // Sending it would fail the stream, and every other create on it.
             let status =
-                tonic::Status::invalid_argument(format!("a create has at most {LONGEST_CREATE} bytes"));
+                tonic::Status::invalid_argument(format!("a create must be at most {LONGEST_CREATE} bytes"));
             let result = Err(ClientError::refused("the client", &status));
             self.keep(CreateAnswer { sequence: self.received, result });
             return self.received;
@@ -221,34 +220,34 @@ impl Worker {
         self.received
     }
 
-    /// A client that the cluster has forgotten while nothing of it was on its way goes on under a new id.
-    fn begin_anew(&mut self, failed: &Failure) -> bool {
+    /// Switches to a new ID if the cluster forgot this client while it had nothing in flight.
+    fn restart(&mut self, failed: &Failure) -> bool {
         let forgotten = matches!(failed, Failure::Refused(ClientError::Refused(refusal))
             if refusal.reason.as_deref() == Some(FORGOTTEN));
         let unsent = self.unanswered.keys().next().is_none_or(|first| *first > self.sent);
         if forgotten && unsent {
             let first = self.unanswered.keys().next().copied().unwrap_or(self.received + 1);
-            self.life = Life::new(first - 1);
+            self.identity = Identity::new(first - 1);
         }
         forgotten && unsent
     }
 
-    async fn open(&mut self, tries: &Tries<'_>) -> Result<Open, Failure> {
-        let server = self.client.server(tries.server).clone();
-        let budget = tries.budget(Span::Stream);
+    async fn open(&mut self, attempts: &Attempts<'_>) -> Result<Open, Failure> {
+        let server = self.client.server(attempts.server).clone();
+        let budget = attempts.budget(Span::Stream);
         let (outbound, mut receiver) = mpsc::channel(QUEUE);
         let open = v1::OpenCreateStream {
-            client_id: self.life.client_id.to_string(),
+            client_id: self.identity.client_id.to_string(),
             namespace: self.namespace.clone(),
-            resume: self.life.used,
-            acknowledged_below: if self.life.used { self.acknowledged_below() } else { 0 },
+            resume: self.identity.used,
+            acknowledged_below: if self.identity.used { self.acknowledged_below() } else { 0 },
         };
         let open = v1::CreateSandboxesRequest { message: Some(Outgoing::Open(open)) };
         let (channel, place) = server.connections.take();
         let opening = async {
             let _ = outbound.send(open).await;
             let requests = stream::poll_fn(move |context| receiver.poll_recv(context));
-            let answer = crate::calls::sandbox(channel).create_sandboxes(requests).await;
+            let answer = crate::stubs::sandbox(channel).create_sandboxes(requests).await;
             let mut inbound = answer.map_err(|status| Failure::of(&server.address, &status))?.into_inner();
             let first = inbound.next().await.transpose();
             match first
@@ -262,21 +261,22 @@ impl Worker {
         let opened = timeout(budget, opening).await;
         let (inbound, window) = opened.map_err(|_| Failure::timed_out(&server.address, budget))??;
         let to_send = self.unanswered.keys().copied().collect();
-        let (server, later, heard) = (tries.server, BTreeSet::new(), Instant::now());
-        Ok(Open { server, outbound, inbound, _place: place, window, to_send, later, useful: false, heard })
+        let (server, later, heard) = (attempts.server, BTreeSet::new(), Instant::now());
+        Ok(Open { server, outbound, inbound, _slot: place, window, to_send, later, useful: false, heard })
     }
 
-    /// Sends and receives until the stream breaks; says how. `None`: all is done, or nobody wants it any more.
+    /// Sends and receives until the stream breaks, and returns the failure. Returns `None` if the work is done or the
+    /// caller has gone.
     async fn serve(&mut self, open: &mut Open) -> Option<Failure> {
         let (answers, outbound) = (self.answers.clone(), open.outbound.clone());
-        let patience = (self.client.deadline() / SHARE_OF_ONE_TRY).clamp(SHORTEST_TRY, LONGEST_SILENCE);
+        let idle_timeout = (self.client.deadline() / SHARE_OF_ONE_TRY).clamp(SHORTEST_TRY, LONGEST_SILENCE);
         let address = self.client.server(open.server).address.clone();
         loop {
             if self.finished && self.unanswered.is_empty() && self.ready.is_empty() {
                 return None;
             }
-            let next = self.received + 1 - self.life.after;
-            // What is refused here takes no place in the window, and its answers wait for the caller too.
+            let next = self.received + 1 - self.identity.after;
+            // Locally refused creates take no window slot, but their responses also wait for the caller.
             let has_room = self.ready.len() < 2 * QUEUE && next < self.acknowledged_below() + open.window;
             let next_retry = open.later.first().map(|(at, _)| *at);
             tokio::select! {
@@ -309,7 +309,7 @@ impl Worker {
                     if self.ready.len() <= QUEUE
                         && let Some(since) = self.full_since.take()
                     {
-                        // Nothing was read until now: the silence was the caller's.
+                        // The silence was caused by the caller not reading.
                         open.heard = Instant::now();
                         self.unread += since.elapsed();
                     }
@@ -320,32 +320,32 @@ impl Worker {
                 () = sleep_until(next_retry.unwrap_or_else(Instant::now)), if next_retry.is_some() => {
                     open.to_send.extend(open.later.pop_first().map(|(_, sequence)| sequence));
                 }
-                // It may be cut off from the others, or hang: another one may do.
-                () = sleep_until(open.heard + patience), if self.urgent > 0 && self.ready.len() < QUEUE => {
-                    return Some(Failure::timed_out(&address, patience));
+                // The server may be partitioned or hung, so try another.
+                () = sleep_until(open.heard + idle_timeout), if self.urgent > 0 && self.ready.len() < QUEUE => {
+                    return Some(Failure::timed_out(&address, idle_timeout));
                 }
             }
         }
     }
 
-    /// As the cluster counts.
+    /// The lowest sequence number without a response, as the cluster counts.
     fn acknowledged_below(&self) -> u64 {
-        self.unanswered.keys().next().copied().unwrap_or(self.received + 1) - self.life.after
+        self.unanswered.keys().next().copied().unwrap_or(self.received + 1) - self.identity.after
     }
 
     fn message(&mut self, sequence: u64) -> Option<v1::CreateSandboxesRequest> {
         let acknowledged_below = self.acknowledged_below();
         let create = Some(self.unanswered.get(&sequence)?.create.clone());
-        self.life.used = true;
+        self.identity.used = true;
         self.sent = self.sent.max(sequence);
-        let sequence = sequence - self.life.after;
+        let sequence = sequence - self.identity.after;
         let create = v1::StreamedCreate { sequence, acknowledged_below, create };
         Some(v1::CreateSandboxesRequest { message: Some(Outgoing::Create(create)) })
     }
 
-    /// Takes an answer: for the caller, or for another try.
+    /// Passes a response to the caller, or schedules a retry.
     fn answered(&mut self, answer: v1::StreamedAnswer, open: &mut Open, address: &str) {
-        let sequence = answer.sequence + self.life.after;
+        let sequence = answer.sequence + self.identity.after;
         let Some(known) = self.unanswered.get(&sequence) else { return };
         let result = match answer.result {
             Some(AnswerResult::Created(created)) => Ok(created),
@@ -364,7 +364,9 @@ impl Worker {
                     Err(ClientError::Refused(Box::new(refusal)))
                 }
             }
-            None => Err(ClientError::refused(address, &tonic::Status::data_loss("an answer says nothing"))),
+            None => {
+                Err(ClientError::refused(address, &tonic::Status::data_loss("the response has no result")))
+            }
         };
         (open.useful, open.heard) = (true, Instant::now());
         self.urgent -= usize::from(is_urgent(&known.create));
@@ -372,7 +374,7 @@ impl Worker {
         self.keep(CreateAnswer { sequence, result });
     }
 
-    /// Keeps an answer until the caller takes it. Nothing more is heard while he takes none.
+    /// Buffers a response until the caller reads it. Receiving pauses while the buffer is full.
     fn keep(&mut self, answer: CreateAnswer) {
         self.ready.push_back(answer);
         if self.ready.len() >= QUEUE {
@@ -381,26 +383,26 @@ impl Worker {
     }
 }
 
-/// Nobody else knows this client's id: an opening that was given up has been decided after the one that took its place.
+/// Only this client knows its ID, so "superseded" means that an abandoned open was decided after its replacement.
 fn superseded_by_itself(failed: Failure) -> Failure {
     match failed {
         Failure::Refused(ClientError::Refused(refusal)) if refusal.reason.as_deref() == Some(SUPERSEDED) => {
-            Failure::passing(&refusal.server, ServerFailureKind::Unavailable, refusal.message)
+            Failure::transient(&refusal.server, ServerFailureKind::Unavailable, refusal.message)
         }
         other => other,
     }
 }
 
-/// Whether a create is answered at once, not only when it runs.
+/// Whether a create gets its response immediately, not once the sandbox runs.
 fn is_urgent(create: &v1::CreateSandboxRequest) -> bool {
     create.mode() != v1::Mode::Strong
 }
 
-/// Whether the same create may fare better in a moment.
+/// Whether the same create may succeed shortly.
 fn passes(refusal: &Refusal) -> bool {
     match refusal.code {
         Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled => true,
-        Code::ResourceExhausted => refusal.retry_after.is_some_and(|delay| delay <= MOMENT),
+        Code::ResourceExhausted => refusal.retry_after.is_some_and(|delay| delay <= MAX_RETRY_DELAY),
         _ => false,
     }
 }
@@ -415,7 +417,7 @@ fn too_late(client: &Client, refusal: Refusal) -> ClientError {
 }
 
 fn ended(address: &str) -> Failure {
-    Failure::passing(address, ServerFailureKind::Unavailable, "it ended the stream".to_owned())
+    Failure::transient(address, ServerFailureKind::Unavailable, "the server closed the stream".to_owned())
 }
 
 #[cfg(test)]
@@ -456,15 +458,15 @@ mod tests {
             worker.take(v1::CreateSandboxRequest::default());
             assert!(worker.message(number).is_some());
         }
-        let before = worker.life.client_id;
-        assert!(!worker.begin_anew(&refused(FORGOTTEN)), "what was sent may have been made");
+        let before = worker.identity.client_id;
+        assert!(!worker.restart(&refused(FORGOTTEN)), "what was sent may have been made");
         worker.unanswered.clear();
         worker.take(v1::CreateSandboxRequest::default());
-        assert!(!worker.begin_anew(&refused(SUPERSEDED)));
-        assert!(matches!(superseded_by_itself(refused(SUPERSEDED)), Failure::Passing { .. }));
-        assert_eq!(worker.life.client_id, before);
-        assert!(worker.begin_anew(&refused(FORGOTTEN)));
-        assert_ne!(worker.life.client_id, before);
+        assert!(!worker.restart(&refused(SUPERSEDED)));
+        assert!(matches!(superseded_by_itself(refused(SUPERSEDED)), Failure::Transient { .. }));
+        assert_eq!(worker.identity.client_id, before);
+        assert!(worker.restart(&refused(FORGOTTEN)));
+        assert_ne!(worker.identity.client_id, before);
         let Some(Outgoing::Create(create)) = worker.message(4).unwrap().message else { panic!("a create") };
         assert_eq!((create.sequence, create.acknowledged_below), (1, 1), "the new client counts from 1");
     }

@@ -1,0 +1,26 @@
+//! The generated gRPC clients, with this crate's response size limit.
+
+use sandkeeper_proto::v1::cluster_service_client::ClusterServiceClient;
+use sandkeeper_proto::v1::event_service_client::EventServiceClient;
+use sandkeeper_proto::v1::fleet_service_client::FleetServiceClient;
+use sandkeeper_proto::v1::sandbox_service_client::SandboxServiceClient;
+use tonic::transport::Channel;
+
+/// The largest accepted response in bytes: a page of 5,000 average sandboxes, with a margin.
+const MAX_RESPONSE_BYTES: usize = 64 * 1024 * 1024;
+
+pub(crate) fn sandbox(channel: Channel) -> SandboxServiceClient<Channel> {
+    SandboxServiceClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES)
+}
+
+pub(crate) fn event(channel: Channel) -> EventServiceClient<Channel> {
+    EventServiceClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES)
+}
+
+pub(crate) fn fleet(channel: Channel) -> FleetServiceClient<Channel> {
+    FleetServiceClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES)
+}
+
+pub(crate) fn cluster(channel: Channel) -> ClusterServiceClient<Channel> {
+    ClusterServiceClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES)
+}
