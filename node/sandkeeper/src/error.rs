@@ -1,32 +1,29 @@
-//! What ends a command, and the exit code that says so: 0 done, 1 refused or failed, 2 wrong usage, 3 cluster not
-//! reachable. `exec` has codes of its own, so that they are told apart from those of the command that it runs.
+//! Command errors and their exit codes: 1 refused or failed, 2 usage error, 3 cluster unreachable. `exec` has its own
+//! codes, to tell its failures apart from those of the command that it runs.
 
 use std::io;
-use std::process::ExitCode;
 
 use sandkeeper_client::{ClientError, Code, ConfigError, Refusal};
 
-use crate::output::note;
+/// The exit code when work stops because the output pipe was closed, as for a process killed by SIGPIPE.
+pub const BROKEN_PIPE: u8 = 128 + 13;
 
-/// Nobody reads the output any more, and so the work was ended: as of a program that was killed by SIGPIPE.
-pub const CUT_OFF: u8 = 128 + 13;
-
-/// Why a command did not end well.
+/// Why a command failed.
 #[derive(Debug)]
 pub enum CliError {
-    /// What was asked makes no sense.
+    /// The arguments are invalid.
     Usage(String),
     /// A call to the cluster failed.
     Client(ClientError),
-    /// Anything else, with its causes.
+    /// Any other error, with its causes.
     Failed(anyhow::Error),
-    /// The output said it all already: a check that did not hold.
+    /// A failure that the output has already described.
     Shown,
-    /// All is said, and this is the exit code: that of a command in a sandbox.
+    /// The exit code of a command in a sandbox. There is nothing to print.
     Exit(u8),
-    /// As `Exit`, but not all that the command wrote was shown.
+    /// Like `Exit`, but some of the command's output was not shown.
     Incomplete(u8),
-    /// Nobody reads the output any more, as when it is piped into `head`.
+    /// The output pipe was closed, for example by `head`.
     PipeClosed,
 }
 
@@ -55,24 +52,21 @@ impl From<io::Error> for CliError {
 }
 
 impl CliError {
-    /// Tells the user, on standard error, and gives the exit code.
-    pub fn report(&self) -> ExitCode {
+    /// The text for standard error, with advice where there is any.
+    pub fn message(&self) -> Option<String> {
         match self {
-            Self::PipeClosed => return ExitCode::SUCCESS,
-            Self::Shown | Self::Exit(_) | Self::Incomplete(_) => {}
-            Self::Usage(message) => note(format!("error: {message}")),
-            Self::Failed(error) => note(format!("error: {error:#}")),
-            Self::Client(error) => {
-                note(format!("error: {error}"));
-                if let Some(advice) = advice(error) {
-                    note(advice);
-                }
-            }
+            Self::PipeClosed | Self::Shown | Self::Exit(_) | Self::Incomplete(_) => None,
+            Self::Usage(message) => Some(format!("error: {message}")),
+            Self::Failed(error) => Some(format!("error: {error:#}")),
+            Self::Client(error) => Some(match advice(error) {
+                Some(advice) => format!("error: {error}\n{advice}"),
+                None => format!("error: {error}"),
+            }),
         }
-        ExitCode::from(self.code())
     }
 
-    fn code(&self) -> u8 {
+    /// The process's exit code.
+    pub fn code(&self) -> u8 {
         match self {
             Self::PipeClosed => 0,
             Self::Exit(code) | Self::Incomplete(code) => *code,
@@ -87,55 +81,57 @@ impl CliError {
 fn advice(error: &ClientError) -> Option<&'static str> {
     match error {
         ClientError::Unreachable(_) => Some(
-            "Name control nodes that run with --servers HOST:PORT,… or SANDKEEPER_SERVERS; `sandkeeper dev` starts a \
-             whole cluster on this machine.",
+            "Set --servers HOST:PORT,… or SANDKEEPER_SERVERS to running control nodes, or start a local cluster \
+             with `sandkeeper dev`.",
         ),
-        ClientError::Deadline { request_id: None, .. } => Some("--deadline gives it more time."),
+        ClientError::Deadline { request_id: None, .. } => Some("Raise --deadline to wait longer."),
         ClientError::Deadline { .. } => Some(
-            "A change may still take effect: look before you repeat it, or repeat it with the same --request-id. \
-             --deadline gives it more time.",
+            "The change may still take effect. Check before you retry, or retry with the same --request-id. Raise \
+             --deadline to wait longer.",
         ),
         ClientError::Config(_) => {
-            Some("Name control nodes with --servers HOST:PORT,… or SANDKEEPER_SERVERS.")
+            Some("Set the control node addresses with --servers HOST:PORT,… or SANDKEEPER_SERVERS.")
         }
         ClientError::Refused(refusal) => match refusal.code {
             Code::NotFound => Some(match refusal.reason.as_deref() {
-                Some("MEMBER_NOT_FOUND") => {
-                    "`sandkeeper cluster members` shows which control nodes there are."
-                }
-                Some("AGENT_NOT_FOUND") => "`sandkeeper agents list` shows which agents there are.",
+                Some("MEMBER_NOT_FOUND") => "List the control nodes with `sandkeeper cluster members`.",
+                Some("AGENT_NOT_FOUND") => "List the agents with `sandkeeper agents list`.",
                 Some("SANDBOX_NOT_FOUND") => {
-                    "`sandkeeper list -A` shows which sandboxes there are, `sandkeeper explain NAME` what became of one that was."
+                    "List the sandboxes with `sandkeeper list -A`. For a removed sandbox, run `sandkeeper explain NAME`."
                 }
-                _ => "`sandkeeper list -A` and `sandkeeper agents list` show what there is.",
+                _ => {
+                    "List the sandboxes with `sandkeeper list -A` and the agents with `sandkeeper agents list`."
+                }
             }),
             Code::ResourceExhausted
                 if matches!(refusal.reason.as_deref(), Some("DISK_LOW" | "NODE_DISK_LOW")) =>
             {
-                Some("`sandkeeper cluster status` shows whose disk is low.")
+                Some("Run `sandkeeper cluster status` to see which node is low on disk space.")
             }
             Code::ResourceExhausted if never_fits(refusal) => Some(
-                "No agent could hold it if it were empty: ask for less, or for others (`sandkeeper agents list`).",
+                "No agent could run this sandbox even when empty. Request fewer resources or select other agents \
+                 (see `sandkeeper agents list`).",
             ),
-            Code::ResourceExhausted if refusal.reason.as_deref() == Some("NO_CAPACITY") => {
-                Some("`sandkeeper capacity` shows what is free; `create --wait-for-capacity` waits for room.")
-            }
+            Code::ResourceExhausted if refusal.reason.as_deref() == Some("NO_CAPACITY") => Some(
+                "Check the free capacity with `sandkeeper capacity`, or wait for capacity with `create \
+                 --wait-for-capacity`.",
+            ),
             Code::Aborted if refusal.reason.as_deref() == Some("REVISION_MOVED") => {
-                Some("It has changed since: look at it again and repeat with its new revision.")
+                Some("The sandbox has changed. Read it again and retry with its current revision.")
             }
             Code::OutOfRange if refusal.reason.as_deref() == Some("HISTORY_COMPACTED") => {
-                Some("Begin at a revision that is still kept, or leave --from out.")
+                Some("Start at a revision that is still retained, or omit --from.")
             }
             Code::Unimplemented => Some(
-                "The server does not know this call: is it of an older version, or is this not its port for clients \
-                 (--listen-api)?",
+                "The server does not implement this call. Check that it is up to date and that this is its API \
+                 port (--listen-api).",
             ),
             _ => None,
         },
     }
 }
 
-/// Whether room would not help.
+/// Whether no agent could run the sandbox even when empty.
 fn never_fits(refusal: &Refusal) -> bool {
     let count = |name: &str| refusal.details.get(name).and_then(|count| count.parse::<u64>().ok());
     let unfit = ["too_small", "without_runtime", "without_labels", "without_network"];

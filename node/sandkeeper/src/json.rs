@@ -2,7 +2,7 @@
 //!
 //! Every field is there, also with its default, so that scripts need not know which are left out; a field with
 //! presence (`optional`, a message) is there when it is set. 64-bit integers are strings, as the canonical form has
-//! them: a JSON number can't hold a timestamp in nanoseconds.
+//! them: a JSON number cannot hold a timestamp in nanoseconds.
 
 use std::sync::LazyLock;
 
@@ -76,7 +76,7 @@ pub mod read {
 
     const NAME: &str = "sandkeeper.v1.CreateSandboxRequest";
     /// What is written otherwise than on the command line.
-    const FORMS: &str = "times are written as 600s, resources as {cpu_millis: 500, memory_bytes: 67108864}";
+    const FORMS: &str = "write durations as 600s and resources as {cpu_millis: 500, memory_bytes: 67108864}";
 
     /// One create, of a text of JSON.
     pub fn one(text: &str) -> Result<v1::CreateSandboxRequest> {
@@ -109,7 +109,7 @@ pub mod read {
             }
         }
         if creates.is_empty() {
-            bail!("it describes no sandbox");
+            bail!("the input describes no sandboxes");
         }
         Ok(creates)
     }
@@ -119,8 +119,9 @@ pub mod read {
         D: serde::Deserializer<'de>,
         D::Error: Send + Sync + 'static,
     {
-        let descriptor =
-            POOL.get_message_by_name(NAME).with_context(|| format!("this build does not know {NAME}"))?;
+        let descriptor = POOL
+            .get_message_by_name(NAME)
+            .with_context(|| format!("this build has no descriptor for {NAME}"))?;
         let mut track = Track::new();
         let read = DynamicMessage::deserialize(descriptor, Deserializer::new(deserializer, &mut track));
         // The message has forms of its own for some fields, and its errors don't say which field they are about.
@@ -138,9 +139,9 @@ impl Shown {
     pub fn new<M: Named>(message: &M) -> anyhow::Result<Self> {
         let descriptor = POOL
             .get_message_by_name(M::NAME)
-            .with_context(|| format!("this build does not know {}", M::NAME))?;
+            .with_context(|| format!("this build has no descriptor for {}", M::NAME))?;
         let mut dynamic = DynamicMessage::new(descriptor);
-        dynamic.transcode_from(message).with_context(|| format!("{} can't be shown", M::NAME))?;
+        dynamic.transcode_from(message).with_context(|| format!("cannot format {}", M::NAME))?;
         Ok(Self(dynamic))
     }
 }
@@ -184,6 +185,9 @@ mod tests {
             (v1::Mode::Strong, [80].as_slice())
         );
         assert_eq!(read::one(r#"{"name": "a"}"#).unwrap().name, "a");
+        for field in ["runtime_class", "runtimeClass"] {
+            assert_eq!(read::many(&format!("name: a\n{field}: gvisor")).unwrap()[0].runtime_class, "gvisor");
+        }
         for wrong in ["", "- name: [a]", "name: a\ncomand: [x]", "{\"name\": \"a\"} x", "just text"] {
             assert!(read::many(wrong).is_err(), "{wrong:?}");
         }

@@ -1,18 +1,22 @@
-//! The one binary: control node, agent, a whole cluster for trying out, and the command line.
+//! The `sandkeeper` binary: control node, agent, local cluster and command-line client.
 //!
-//! `main` only wires; every subcommand is a file in `cmd`.
+//! `cli` defines the command tree, `dispatch` runs it, and each subcommand is a file in `cmd`.
 
 mod cli;
 mod cmd;
+mod context;
+mod dispatch;
 mod error;
+#[cfg(feature = "planted-bugs")]
+mod failpoints;
 mod human;
 mod interrupt;
 mod json;
 mod machine;
 mod output;
 mod parse;
-#[cfg(feature = "planted-bugs")]
-mod planted;
+#[cfg(test)]
+mod reference;
 mod terminal;
 
 use std::process::ExitCode;
@@ -22,9 +26,9 @@ use std::process::ExitCode;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    // The shim stands beside every process sandbox: it starts before anything that costs memory or threads.
+    // Every process sandbox has a shim, so the shim starts before anything that costs memory or threads.
     if let Some(code) = sandkeeper_agent::shim::run(std::env::args_os()) {
         return code;
     }
-    cmd::run()
+    dispatch::run()
 }

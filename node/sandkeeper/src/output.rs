@@ -1,7 +1,8 @@
-//! What the user sees: results on standard output, messages on standard error. The one place that prints.
+//! All printing: results go to standard output, and messages to standard error.
 
 use std::borrow::Cow;
 use std::io::{self, IsTerminal, Write};
+use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::ValueEnum;
@@ -14,22 +15,22 @@ use tokio::time::{interval, sleep};
 use crate::error::CliError;
 use crate::json::{Named, Shown};
 
-/// What takes longer than this is told to be under way.
+/// Progress is reported for work that takes longer than this.
 const PROGRESS_AFTER: Duration = Duration::from_secs(2);
-/// How often a spinner turns, and a bar moves.
+/// The refresh interval of spinners and bars.
 const BAR_EVERY: Duration = Duration::from_millis(120);
-/// Where no spinner can turn, a line says so this often.
+/// The interval between progress lines when standard error is not a terminal.
 const PROGRESS_EVERY: Duration = Duration::from_secs(30);
 
-/// The form of results.
+/// The output format.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub enum Format {
-    /// For people.
+    /// Human-readable tables
     #[default]
     Table,
-    /// For programs: protobuf's canonical JSON, with the field names of the API.
+    /// Canonical protobuf JSON, with the API's field names
     Json,
-    /// The same fields as YAML.
+    /// The same fields in YAML
     Yaml,
 }
 
@@ -50,8 +51,8 @@ impl Output {
         self.format == Format::Table
     }
 
-    /// Prints an answer; `table` makes its form for people.
-    pub fn answer<M: Named>(self, message: &M, table: impl FnOnce(&M) -> String) -> Result<(), CliError> {
+    /// Prints a response. `table` renders it for the table format.
+    pub fn response<M: Named>(self, message: &M, table: impl FnOnce(&M) -> String) -> Result<(), CliError> {
         if self.is_table() { text(&printable(&table(message))) } else { self.value(&Shown::new(message)?) }
     }
 
@@ -105,8 +106,8 @@ pub fn bytes(bytes: &[u8]) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Standard output or error, for bytes as they are. Whoever reads there may be as slow as he likes: the connection to the cluster
-/// is kept meanwhile.
+/// A raw output stream. Writes do not block the runtime, so a slow reader does not break the connection to the
+/// cluster.
 #[derive(Clone, Copy, Debug)]
 pub enum Pipe {
     /// Standard output.
@@ -126,12 +127,20 @@ impl Pipe {
     }
 }
 
-/// Writes a message to standard error. If that is closed, nobody is there to be told.
+/// Writes a message to standard error, ignoring write errors.
 pub fn note(message: impl AsRef<str>) {
     let _ = writeln!(io::stderr().lock(), "{}", printable(message.as_ref()));
 }
 
-/// Without what would steer a terminal: names, commands and reasons come from others.
+/// Prints an error to standard error and returns its exit code.
+pub fn report(error: &CliError) -> ExitCode {
+    if let Some(message) = error.message() {
+        note(message);
+    }
+    ExitCode::from(error.code())
+}
+
+/// Escapes terminal control characters, because names, commands and reasons come from other users.
 fn printable(text: &str) -> Cow<'_, str> {
     let steers = |c: char| c.is_control() && c != '\n' && c != '\t';
     if !text.contains(steers) {
@@ -172,19 +181,17 @@ fn finish(mut table: Table) -> String {
     table.trim_fmt()
 }
 
-/// Runs `work`; if it takes long, says on standard error what is waited for.
+/// Runs `work`, and reports `what` on standard error if it is slow.
 pub async fn with_progress<T>(what: &str, work: impl Future<Output = T>) -> T {
     with_bar(what, || (0, 0), Box::pin(work)).await
 }
 
-/// Runs `work`; if it takes long, says on standard error what is waited for, and how many bytes of how many are done, as far
-/// as there are any. 0 of them: their number is not known.
+/// Like [`with_progress`], with the bytes done and their total. A total of 0 means unknown.
 pub async fn with_bar<T>(what: &str, bytes: impl Fn() -> (u64, u64), work: impl Future<Output = T>) -> T {
     with_steps(|| (what.to_owned(), bytes()), work).await
 }
 
-/// Runs `work`, which has several steps; if it takes long, says on standard error which it is at, and how many bytes of how
-/// many are done in it, as far as there are any.
+/// Like [`with_bar`], for work with several steps. `step` returns the current step and its bytes.
 pub async fn with_steps<T>(step: impl Fn() -> (String, (u64, u64)), work: impl Future<Output = T>) -> T {
     tokio::pin!(work);
     tokio::select! {

@@ -5,13 +5,13 @@ use std::time::Duration;
 
 /// Thousandths of a CPU, as `500m`, `0.5` or `2`.
 pub fn cpu(text: &str) -> Result<u64, String> {
-    let wrong = || format!("`{text}` is not an amount of CPU; write 500m (thousandths), 0.5 or 2 (CPUs)");
+    let wrong = || format!("`{text}` is not an amount of CPU; use millicores (500m) or CPUs (0.5, 2)");
     if let Some(millis) = text.strip_suffix('m') {
         return digits(millis).ok_or_else(wrong);
     }
     let (whole, part) = text.split_once('.').unwrap_or((text, "0"));
     if part.len() > 3 {
-        return Err(format!("`{text}` is finer than a thousandth of a CPU"));
+        return Err(format!("`{text}` is more precise than 1m, the smallest amount of CPU"));
     }
     let part = digits(part).map(|value| value * 10_u64.pow(3 - part.len() as u32)).ok_or_else(wrong)?;
     let whole = digits(whole).and_then(|whole| whole.checked_mul(1000)).ok_or_else(wrong)?;
@@ -21,7 +21,7 @@ pub fn cpu(text: &str) -> Result<u64, String> {
 /// Bytes, as `64MiB`, `64Mi`, `64MB`, `64M` or `67108864`.
 pub fn bytes(text: &str) -> Result<u64, String> {
     let wrong =
-        || format!("`{text}` is not an amount of memory; write 64MiB, 1GiB, 500MB or a number of bytes");
+        || format!("`{text}` is not a size; use a value such as 64MiB, 1GiB, 500MB or a number of bytes");
     let end = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
     let (number, unit) = text.split_at(end);
     let factor: u64 = match unit.trim_start() {
@@ -41,8 +41,9 @@ pub fn bytes(text: &str) -> Result<u64, String> {
 
 /// A duration, as `10m`, `1h 30m` or `500ms`.
 pub fn duration(text: &str) -> Result<Duration, String> {
-    humantime::parse_duration(text)
-        .map_err(|error| format!("`{text}` is not a duration, such as 30s, 10m or 1h 30m: {error}"))
+    humantime::parse_duration(text).map_err(|error| {
+        format!("`{text}` is not a duration ({error}); use a value such as 30s, 10m or 1h 30m")
+    })
 }
 
 /// `KEY=VALUE`; the value may be empty and may contain `=`.
@@ -57,7 +58,7 @@ pub fn pair(text: &str) -> Result<(String, String), String> {
 pub fn port(text: &str) -> Result<i32, String> {
     match text.parse::<u16>() {
         Ok(port) if port > 0 => Ok(port.into()),
-        _ => Err(format!("`{text}` is not a port, 1 to 65535")),
+        _ => Err(format!("`{text}` is not a port from 1 to 65535")),
     }
 }
 
@@ -81,7 +82,7 @@ pub fn port_range(text: &str) -> Result<RangeInclusive<u16>, String> {
     let bounds = text.split_once('-').map(|(first, last)| (first.parse(), last.parse()));
     match bounds {
         Some((Ok(first), Ok(last))) if 0 < first && first <= last => Ok(first..=last),
-        _ => Err(format!("`{text}` is not a range of ports, FIRST-LAST, such as 20000-29999")),
+        _ => Err(format!("`{text}` is not a port range; use FIRST-LAST, such as 20000-29999")),
     }
 }
 
@@ -89,7 +90,7 @@ pub fn port_range(text: &str) -> Result<RangeInclusive<u16>, String> {
 pub fn share(text: &str) -> Result<f64, String> {
     match text.parse::<f64>() {
         Ok(share) if (0.0..=1.0).contains(&share) => Ok(share),
-        _ => Err(format!("`{text}` is not a share, 0 to 1")),
+        _ => Err(format!("`{text}` is not a fraction from 0 to 1")),
     }
 }
 

@@ -1,4 +1,4 @@
-//! `sandkeeper agent`: runs sandboxes on this machine.
+//! `sandkeeper agent`: runs an agent on this machine.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -21,15 +21,17 @@ use serde::Deserialize;
 use super::image::{self, RegistryArgs};
 use super::service::{self, ServiceArgs};
 use super::settings;
-use crate::cli::Globals;
+use crate::context::Globals;
 use crate::error::CliError;
 use crate::{machine, parse};
 
-/// Run an agent: it keeps a session with every control node, and runs the sandboxes that the leader gives it
+/// Run an agent, which runs the sandboxes that the leader assigns to it
 ///
-/// Settings come from flags, then SANDKEEPER_* variables, then the settings file, then defaults. The file is TOML; its
-/// keys are the long flags with _ for -, but for those of logging and of the simulated runtime; servers is a list, and
-/// labels and runtime classes are the tables [labels] and [runtime_classes].
+/// The agent keeps a session with every control node.
+///
+/// Settings are taken from flags, then `SANDKEEPER_*` variables, then the settings file, then defaults. The file is
+/// TOML. Its keys are the long flag names with `_` in place of `-`; the logging and simulated runtime flags have no
+/// keys. `servers` is a list. Labels and runtime classes go in the tables `[labels]` and `[runtime_classes]`.
 #[derive(Args, Debug)]
 #[command(args_conflicts_with_subcommands = true)]
 #[command(after_help = "Examples:\n  \
@@ -38,51 +40,51 @@ use crate::{machine, parse};
     sandkeeper agent --data-dir D --label zone=a --pool gpu --cpu 8 --memory 32GiB --host 10.0.0.9\n  \
     sandkeeper agent --data-dir D --runtime containerd --runtime-class gvisor=io.containerd.runsc.v1\n  \
     sandkeeper agent --data-dir D --runtime simulated --count 1000 --start-time 20ms\n\n\
-    Name every control node in --servers: the one that is down must not be the only one that it knows.\n\
-    Sandboxes outlive the agent: when it comes back it takes them up again.")]
+    List every control node in --servers, so that the agent can connect while one is down.\n\
+    Sandboxes keep running when the agent stops, and the agent reattaches to them when it restarts.")]
 pub struct AgentArgs {
     #[command(subcommand)]
     command: Option<AgentCommand>,
     /// Settings file
     #[arg(long, env = "SANDKEEPER_CONFIG", value_name = "FILE", hide_env_values = true)]
     config: Option<PathBuf>,
-    /// Who it is, for the whole cluster [default: the host's name]
+    /// Agent ID, unique in the cluster [default: the host name]
     #[arg(long, env = "SANDKEEPER_AGENT_ID", value_name = "ID", hide_env_values = true)]
     agent_id: Option<String>,
-    /// Where its ledger, and the sandboxes' records, working directories and logs are kept
+    /// Directory for the agent's ledger and for sandbox records, working directories and logs
     #[arg(long, env = "SANDKEEPER_DATA_DIR", value_name = "DIR", hide_env_values = true)]
     data_dir: Option<PathBuf>,
-    /// How sandboxes are run [default: process]
+    /// Runtime that runs the sandboxes [default: process]
     #[arg(long, env = "SANDKEEPER_RUNTIME", value_enum, hide_env_values = true)]
     runtime: Option<Runtime>,
-    /// How many sandboxes it holds at most [default: 4 a CPU]
+    /// Maximum number of sandboxes [default: 4 per CPU]
     #[arg(long, env = "SANDKEEPER_SLOTS", value_name = "N", hide_env_values = true)]
     slots: Option<u64>,
-    /// CPU that it gives away: 500m, 0.5 or 2 [default: what this machine has]
+    /// CPU available to sandboxes, such as 500m, 0.5 or 2 [default: all CPUs of this machine]
     #[arg(long, env = "SANDKEEPER_CPU", value_parser = parse::cpu, hide_env_values = true)]
     cpu: Option<u64>,
-    /// Memory that it gives away: 64MiB, 1GiB [default: what this machine has]
+    /// Memory available to sandboxes, such as 64MiB or 1GiB [default: all memory of this machine]
     #[arg(long, env = "SANDKEEPER_MEMORY", value_parser = parse::bytes, hide_env_values = true)]
     memory: Option<u64>,
-    /// The most processes and threads of a sandbox [default: 4096]
+    /// Maximum number of processes and threads per sandbox [default: 4096]
     #[arg(long, env = "SANDKEEPER_PROCESSES", value_name = "N", value_parser = clap::value_parser!(u64).range(1..), hide_env_values = true)]
     processes: Option<u64>,
-    /// Label that placement may ask for; may be repeated
+    /// Agent label that placement can select on; repeatable
     #[arg(long = "label", short = 'l', env = "SANDKEEPER_LABELS", value_name = "KEY=VALUE", value_parser = parse::pair, value_delimiter = ',', hide_env_values = true)]
     labels: Vec<(String, String)>,
-    /// Pool that it belongs to [default: default]
+    /// Pool that the agent belongs to [default: default]
     #[arg(long, env = "SANDKEEPER_POOL", hide_env_values = true)]
     pool: Option<String>,
-    /// Address under which the ports of its sandboxes are reached [default: 127.0.0.1]
+    /// Address at which clients reach the ports of this agent's sandboxes [default: 127.0.0.1]
     #[arg(long, env = "SANDKEEPER_HOST", hide_env_values = true)]
     host: Option<String>,
-    /// Ports of this host for sandboxes that ask for none in particular [default: 20000-29999]
+    /// Host ports to assign to sandboxes that request no specific host port [default: 20000-29999]
     #[arg(long, env = "SANDKEEPER_PORT_RANGE", value_name = "FIRST-LAST", value_parser = parse::port_range, hide_env_values = true)]
     port_range: Option<RangeInclusive<u16>>,
-    /// Addresses of sandboxes with network bridge [default: 10.213.0.0/22]
+    /// Subnet for sandboxes on the bridge network [default: 10.213.0.0/22]
     #[arg(long, env = "SANDKEEPER_NETWORK_SUBNET", value_name = "SUBNET", hide_env_values = true)]
     network_subnet: Option<Ipv4Net>,
-    /// Let sandboxes with network bridge call out, with this machine's address, but for private networks. Needs the program nft
+    /// Allow egress from bridge sandboxes through NAT, except to private networks. Requires nft
     #[arg(
         long,
         env = "SANDKEEPER_NETWORK_NAT",
@@ -94,7 +96,7 @@ pub struct AgentArgs {
         hide_env_values = true
     )]
     network_nat: Option<bool>,
-    /// With --network-nat: the name servers of sandboxes; may be repeated [default: this machine's]
+    /// With --network-nat: DNS server for sandboxes; repeatable [default: this machine's DNS servers]
     #[arg(
         long = "network-dns",
         env = "SANDKEEPER_NETWORK_DNS",
@@ -103,8 +105,8 @@ pub struct AgentArgs {
         hide_env_values = true
     )]
     network_dns: Vec<Ipv4Addr>,
-    /// With --network-nat: a private network that sandboxes may reach, as 10.1.2.0/24, or 10.1.2.3/32 for one machine; may be repeated
-    /// [default: none]
+    /// With --network-nat: private network that sandboxes may reach, such as 10.1.2.0/24, or 10.1.2.3/32 for one host;
+    /// repeatable [default: none]
     #[arg(
         long = "network-allow",
         env = "SANDKEEPER_NETWORK_ALLOW",
@@ -113,10 +115,10 @@ pub struct AgentArgs {
         hide_env_values = true
     )]
     network_allow: Vec<Ipv4Net>,
-    /// Time between SIGTERM and SIGKILL when a sandbox is ended and has none of its own [default: 10s]
+    /// Time between SIGTERM and SIGKILL for sandboxes that set no grace period [default: 10s]
     #[arg(long, env = "SANDKEEPER_TERMINATE_GRACE", value_name = "DURATION", value_parser = parse::duration, hide_env_values = true)]
     terminate_grace: Option<Duration>,
-    /// Containerd: its socket [default: /run/containerd/containerd.sock]
+    /// Path of the containerd socket [default: /run/containerd/containerd.sock]
     #[arg(
         long,
         env = "SANDKEEPER_CONTAINERD_ADDRESS",
@@ -125,44 +127,44 @@ pub struct AgentArgs {
         help_heading = "Containerd runtime"
     )]
     containerd_address: Option<PathBuf>,
-    /// Containerd: what runs sandboxes with the label runtime-class=NAME: a shim of containerd's, or a program like runc; may be
-    /// repeated [default: runc, which is always there]
+    /// Define a runtime class. RUNTIME is a containerd shim or a runc-compatible program; repeatable [default: runc,
+    /// which is always defined]
     #[arg(long = "runtime-class", env = "SANDKEEPER_RUNTIME_CLASSES", value_name = "NAME=RUNTIME", value_parser = parse::pair, value_delimiter = ',', hide_env_values = true, help_heading = "Containerd runtime")]
     runtime_classes: Vec<(String, String)>,
     #[command(flatten)]
     registries: RegistryArgs,
-    /// Simulated: how many agents this process plays
+    /// Number of agents that this process simulates
     #[arg(long, value_name = "N", default_value_t = 1, help_heading = "Simulated runtime")]
     count: usize,
-    /// Simulated: how long a start takes
+    /// Time that a sandbox takes to start
     #[arg(long, value_name = "DURATION", value_parser = parse::duration, default_value = "0s", help_heading = "Simulated runtime")]
     start_time: Duration,
-    /// Simulated: share of starts that fail, 0 to 1
+    /// Fraction of starts that fail, from 0 to 1
     #[arg(long, value_name = "SHARE", value_parser = parse::share, default_value = "0", help_heading = "Simulated runtime")]
     failure_rate: f64,
-    /// Simulated: which starts fail follows from this number
+    /// Random seed that determines which starts fail
     #[arg(long, default_value_t = 0, help_heading = "Simulated runtime")]
     seed: u64,
     #[command(flatten)]
     service: ServiceArgs,
 }
 
-/// What is done instead of running an agent.
+/// Subcommands that do not run an agent.
 #[derive(Debug, Subcommand)]
 enum AgentCommand {
     Image(image::ImageArgs),
 }
 
-/// How sandboxes are run.
+/// The sandbox runtime.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Runtime {
-    /// As processes of this machine.
+    /// Run sandboxes as processes on this machine
     #[default]
     Process,
-    /// As containers of a containerd on this machine.
+    /// Run sandboxes as containers in this machine's containerd
     Containerd,
-    /// Not at all: for capacity planning and load tests.
+    /// Run nothing; for capacity planning and load tests
     Simulated,
 }
 
@@ -197,7 +199,7 @@ struct AgentFile {
     terminate_grace: Option<Duration>,
 }
 
-/// Runs an agent until a signal comes, or does what the subcommand says.
+/// Runs an agent until it receives a signal, or runs the subcommand.
 pub async fn run(mut args: AgentArgs, globals: &Globals) -> Result<(), CliError> {
     if let Some(AgentCommand::Image(args)) = args.command.take() {
         return image::run(args, globals).await;
@@ -208,7 +210,7 @@ pub async fn run(mut args: AgentArgs, globals: &Globals) -> Result<(), CliError>
     sandkeeper_agent::run(config, token).await.map_err(|error| CliError::Failed(Error::new(error)))
 }
 
-/// Flags and environment over the file over defaults.
+/// Builds the configuration: flags and variables override the file, which overrides defaults.
 fn resolve(args: AgentArgs, globals: &Globals) -> Result<AgentConfig, CliError> {
     let file: AgentFile = settings::read(args.config.as_deref())?;
     let data_dir = args.data_dir.or(settings::beside(args.config.as_deref(), file.data_dir));
@@ -218,7 +220,7 @@ fn resolve(args: AgentArgs, globals: &Globals) -> Result<AgentConfig, CliError> 
         if globals.servers.is_empty() && !file.servers.is_empty() { file.servers } else { globals.servers() };
     let processes = args.processes.or(file.processes).unwrap_or(DEFAULT_PROCESSES);
     if processes == 0 {
-        return Err(CliError::Usage("processes has to be at least 1".to_owned()));
+        return Err(CliError::Usage("processes must be at least 1".to_owned()));
     }
     let runtime = match args.runtime.or(file.runtime).unwrap_or_default() {
         Runtime::Process => RuntimeConfig::Process(ProcessConfig { processes, ..ProcessConfig::default() }),
@@ -303,8 +305,8 @@ mod tests {
 
     #[test]
     fn a_flag_is_before_the_file_and_the_file_before_the_default() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("agent.toml");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("agent.toml");
         std::fs::write(
             &path,
             "servers = ['a:1', 'b:2']\ndata_dir = '/d'\nslots = 3\ncpu = '1.5'\nmemory = '1GiB'\n\
@@ -334,8 +336,8 @@ mod tests {
 
     #[test]
     fn numbers_need_no_quotes() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("agent.toml");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("agent.toml");
         let capacity = |text: &str| {
             std::fs::write(&path, format!("data_dir = '/d'\nslots = 1\n{text}")).unwrap();
             resolved(&["--config", path.to_str().unwrap()]).map(|config| config.capacity)
@@ -344,7 +346,7 @@ mod tests {
         assert_eq!(capacity("cpu = 2\nmemory = 1048576").unwrap(), wanted(2000));
         assert_eq!(capacity("cpu = 0.5\nmemory = '1MiB'").unwrap(), wanted(500));
         let Err(CliError::Failed(error)) = capacity("cpu = true") else { panic!("it is no amount") };
-        assert!(error.to_string().contains("key `cpu`: expected a text or a number"), "{error}");
+        assert!(error.to_string().contains("key `cpu`: expected a string or a number"), "{error}");
     }
 
     #[test]

@@ -12,13 +12,13 @@ use tempfile::NamedTempFile;
 use tokio::io::AsyncWriteExt as _;
 
 use super::server::host_name;
-use crate::cli::Context;
+use crate::context::Context;
 use crate::error::CliError;
 use crate::interrupt::Interrupt;
 use crate::output::{Output, with_progress};
 use crate::{human, output};
 
-/// What a backup holds, for programs and people.
+/// A backup's summary, for table and JSON output.
 #[derive(Serialize)]
 struct ShownBackup {
     file: PathBuf,
@@ -62,15 +62,18 @@ impl ShownBackup {
     }
 }
 
-/// Fetches a backup into `file`, and reads it once more from the disk to see that it is whole.
+/// Downloads a backup to `file`, and verifies it by reading it back from disk.
 pub async fn back_up(file: PathBuf, client: Client, output: Output) -> Result<(), CliError> {
     if file.exists() {
-        return Err(CliError::Usage(format!("{} is there already: name another file", file.display())));
+        return Err(CliError::Usage(format!(
+            "cannot write the backup: {} already exists; choose another file",
+            file.display()
+        )));
     }
-    let stream = with_progress("waiting for a node to make a snapshot", client.backup()).await?;
-    let what = format!("fetching {} from {}", human::bytes(stream.header().bytes), stream.server());
+    let stream = with_progress("waiting for a control node to take a snapshot", client.backup()).await?;
+    let what = format!("downloading {} from {}", human::bytes(stream.header().bytes), stream.server());
     let part = part_of(&file)?;
-    // Else what has come would stay there.
+    // Handle signals, so that an interrupted download removes its partial file.
     let mut interrupt = Interrupt::listen()?;
     interrupt.unless(with_progress(&what, fetch(stream, part.path()))).await?;
     let name = file.clone();
@@ -79,31 +82,29 @@ pub async fn back_up(file: PathBuf, client: Client, output: Output) -> Result<()
     if output.is_table() { output::text(&output::fields(shown.rows())) } else { output.value(&shown) }
 }
 
-/// A file beside it that is this run's alone. It is removed unless it gets its name.
+/// A unique temporary file next to `file`. It is removed unless it is renamed.
 fn part_of(file: &Path) -> Result<NamedTempFile, CliError> {
     let prefix = format!("{}.", file.file_name().unwrap_or_default().to_string_lossy());
     let mut builder = tempfile::Builder::new();
-    // As any file: who may read it is for the umask to say.
+    // The umask decides who may read it, as for any file.
     let part = builder.permissions(Permissions::from_mode(0o666)).prefix(&prefix).suffix(".part");
-    Ok(part.tempfile_in(folder_of(file)).with_context(|| format!("can't write {}", file.display()))?)
+    Ok(part.tempfile_in(parent_dir(file)).with_context(|| format!("cannot write {}", file.display()))?)
 }
 
-fn folder_of(file: &Path) -> &Path {
-    file.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."))
+fn parent_dir(file: &Path) -> &Path {
+    file.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
-/// Blocks.
+/// Verifies the download and renames it to `file`. Blocks.
 fn verify_and_name(part: NamedTempFile, file: &Path) -> Result<BackupInfo, Error> {
     let info = backup::verify(part.path())?;
-    part.persist_noclobber(file).with_context(|| format!("can't write {}", file.display()))?;
-    File::open(folder_of(file))
-        .and_then(|folder| folder.sync_all())
-        .context("can't make the file durable")?;
+    part.persist_noclobber(file).with_context(|| format!("cannot write {}", file.display()))?;
+    File::open(parent_dir(file)).and_then(|dir| dir.sync_all()).context("cannot sync the backup to disk")?;
     Ok(info)
 }
 
 async fn fetch(mut stream: BackupStream, part: &Path) -> Result<(), CliError> {
-    let failed = || format!("can't write {}", part.display());
+    let failed = || format!("cannot write {}", part.display());
     let mut file = tokio::fs::File::options().write(true).open(part).await.with_context(failed)?;
     while let Some(piece) = stream.next().await? {
         file.write_all(&piece).await.with_context(failed)?;
@@ -111,7 +112,9 @@ async fn fetch(mut stream: BackupStream, part: &Path) -> Result<(), CliError> {
     file.flush().await.with_context(failed)?;
     let (received, expected) = (stream.received(), stream.header().bytes);
     if received != expected {
-        return Err(anyhow!("the node sent {received} bytes of {expected}: try again").into());
+        return Err(
+            anyhow!("the backup is incomplete: received {received} of {expected} bytes; try again").into()
+        );
     }
     file.sync_all().await.with_context(failed)?;
     Ok(())
@@ -126,7 +129,7 @@ struct ShownRestore {
     node_id: String,
 }
 
-/// Makes the data directory of the first node of a new cluster.
+/// Creates the data directory of a new cluster's first node.
 pub async fn restore(
     file: PathBuf,
     data_dir: PathBuf,
@@ -154,24 +157,24 @@ fn restored_text(restored: &ShownRestore) -> String {
     let data_dir = data_dir.display();
     let next = format!(
         "Next:\n  \
-         1. Make sure that the old cluster's control nodes are off.\n  \
-         2. Start this node, alone at first: sandkeeper server --name {name} --data-dir {data_dir} …\n  \
-         3. Start further nodes with empty data directories: sandkeeper server --join THIS-NODE:7601 …\n  \
-         4. Let the agents come over, with what they run: sandkeeper agents rehome\n     \
-            (Those whose --servers do not lead to the new nodes have to be started with others.)\n  \
-         5. Look at what they run that the backup has never heard of: sandkeeper agents unknown\n  \
-         6. Prolong what was prolonged since the backup, and would be over: sandkeeper list -A, sandkeeper update NAME --ttl …\n  \
-         7. Have ended what is unknown or over, and started again what the backup knows: sandkeeper cluster confirm-restore"
+         1. Make sure that the old cluster's control nodes are stopped.\n  \
+         2. Start this node on its own: sandkeeper server --name {name} --data-dir {data_dir} …\n  \
+         3. Start the other nodes with empty data directories: sandkeeper server --join THIS-NODE:7601 …\n  \
+         4. Take over the agents and their sandboxes: sandkeeper agents rehome\n     \
+            (Restart any agent whose --servers does not reach the new nodes, with the new addresses.)\n  \
+         5. Review the sandboxes that are not in the backup: sandkeeper agents unknown\n  \
+         6. Reapply TTL extensions made after the backup: sandkeeper list -A, sandkeeper update NAME --ttl …\n  \
+         7. Terminate unknown and expired sandboxes, and resume starts and recovery: sandkeeper cluster confirm-restore"
     );
     format!("{}\n\n{next}", output::fields(rows))
 }
 
-/// Says that a restored state holds.
+/// Confirms a restore.
 pub async fn confirm(context: &Context) -> Result<(), CliError> {
     let answer = context.client.confirm_restore().await?;
-    context.output.answer(&answer, |_| {
-        "Confirmed: what agents run and the state does not know is ended after the grace period; what it knows is started \
-         and recovered again."
+    context.output.response(&answer, |_| {
+        "Restore confirmed. Sandboxes that are not in the cluster state will be terminated after the grace \
+         period. Starts and recovery have resumed."
             .to_owned()
     })
 }
@@ -219,14 +222,14 @@ mod tests {
         data directory   /var/lib/sandkeeper
 
         Next:
-          1. Make sure that the old cluster's control nodes are off.
-          2. Start this node, alone at first: sandkeeper server --name node-1 --data-dir /var/lib/sandkeeper …
-          3. Start further nodes with empty data directories: sandkeeper server --join THIS-NODE:7601 …
-          4. Let the agents come over, with what they run: sandkeeper agents rehome
-             (Those whose --servers do not lead to the new nodes have to be started with others.)
-          5. Look at what they run that the backup has never heard of: sandkeeper agents unknown
-          6. Prolong what was prolonged since the backup, and would be over: sandkeeper list -A, sandkeeper update NAME --ttl …
-          7. Have ended what is unknown or over, and started again what the backup knows: sandkeeper cluster confirm-restore
+          1. Make sure that the old cluster's control nodes are stopped.
+          2. Start this node on its own: sandkeeper server --name node-1 --data-dir /var/lib/sandkeeper …
+          3. Start the other nodes with empty data directories: sandkeeper server --join THIS-NODE:7601 …
+          4. Take over the agents and their sandboxes: sandkeeper agents rehome
+             (Restart any agent whose --servers does not reach the new nodes, with the new addresses.)
+          5. Review the sandboxes that are not in the backup: sandkeeper agents unknown
+          6. Reapply TTL extensions made after the backup: sandkeeper list -A, sandkeeper update NAME --ttl …
+          7. Terminate unknown and expired sandboxes, and resume starts and recovery: sandkeeper cluster confirm-restore
         ");
     }
 }

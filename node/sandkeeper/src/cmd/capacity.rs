@@ -7,44 +7,43 @@ use sandkeeper_client::v1;
 use serde::Serialize;
 use tokio::time::sleep;
 
-use super::agents;
+use super::agent_view;
 use super::comparison::{Comparison, Digests, Verdict};
-use super::nodes::{self, Answer, ShownAnswer};
-use crate::cli::Context;
+use super::nodes::{self, NodeResponse, ShownResponse};
+use crate::context::Context;
 use crate::error::CliError;
 use crate::output::note;
 use crate::{human, output};
 
-/// Digests can only be compared at one revision. On a busy cluster the nodes are asked again this often until they
-/// answer from the same one.
+/// Digests are comparable only at one revision, so the nodes of a busy cluster are queried up to this many times.
 const ROUNDS: usize = 10;
 /// Between two rounds.
 const ROUND_PAUSE: Duration = Duration::from_millis(50);
 
-/// Show what the agents have, what is allocated of it, and what is free
+/// Show total, allocated and free capacity
 ///
-/// With --every-node each control node is asked by itself, and the answers stand side by side with their digests, so
-/// that anyone can see that the views are identical. The exit code is 1 if two of them differ, or if no majority
-/// answered, and 3 if there is no leader to ask.
+/// With --every-node, the command queries each control node separately and prints the responses side by side with
+/// their digests, so you can check that the nodes agree. The exit code is 1 if two nodes differ or no majority
+/// responded, and 3 if there is no leader.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  sandkeeper capacity\n  sandkeeper capacity --every-node\n  \
     sandkeeper capacity -o json | jq .free.slots")]
 pub struct CapacityArgs {
-    /// Ask every control node by itself, and compare
+    /// Query every control node separately and compare the responses
     #[arg(long)]
     every_node: bool,
 }
 
-/// Reads the capacity, from one node or from all.
+/// Reads the capacity from one node or from all.
 pub async fn run(args: &CapacityArgs, context: &Context) -> Result<(), CliError> {
     if args.every_node {
         return every_node(context).await;
     }
     let answer = context.client.capacity(context.read()).await?;
-    context.output.answer(&answer, summary)
+    context.output.response(&answer, summary)
 }
 
-/// The capacity for people: totals, agents, digests.
+/// The capacity as tables: totals, agents and digests.
 pub fn summary(answer: &v1::GetCapacityResponse) -> String {
     let row = |name: &str, capacity: Option<v1::Capacity>| {
         let capacity = capacity.unwrap_or_default();
@@ -56,7 +55,7 @@ pub fn summary(answer: &v1::GetCapacityResponse) -> String {
         [row("total", answer.total), row("allocated", answer.allocated), row("free", answer.free)],
     );
     let mut agents =
-        if answer.agents.is_empty() { "No agents.".to_owned() } else { agents::rows(&answer.agents) };
+        if answer.agents.is_empty() { "No agents.".to_owned() } else { agent_view::rows(&answer.agents) };
     if answer.more_agents > 0 {
         agents = format!("{agents}\nand {} more: sandkeeper agents list", answer.more_agents);
     }
@@ -69,15 +68,15 @@ pub fn summary(answer: &v1::GetCapacityResponse) -> String {
     format!("{totals}\n\n{agents}\n\n{digests}")
 }
 
-/// What every node said, for programs.
+/// The JSON form of `--every-node`.
 #[derive(Serialize)]
 struct SideBySide {
-    /// Whether a majority answered, all of them with the same digests at the same revision.
+    /// Whether a majority responded, all with the same digests at the same revision.
     identical: bool,
-    nodes: Vec<ShownAnswer>,
+    nodes: Vec<ShownResponse>,
 }
 
-type Answers = Vec<Answer<v1::GetCapacityResponse>>;
+type Responses = Vec<NodeResponse<v1::GetCapacityResponse>>;
 
 async fn every_node(context: &Context) -> Result<(), CliError> {
     let nodes = nodes::all(context).await?;
@@ -89,7 +88,7 @@ async fn every_node(context: &Context) -> Result<(), CliError> {
             break;
         }
         sleep(ROUND_PAUSE).await;
-        // Those that did not answer have had their time.
+        // Do not retry nodes that have already timed out.
         let answered =
             |server: &str| answers.iter().any(|known| known.server == server && known.result.is_ok());
         let again: Vec<_> = nodes.iter().filter(|node| answered(&node.server)).cloned().collect();
@@ -117,7 +116,7 @@ async fn every_node(context: &Context) -> Result<(), CliError> {
     }
 }
 
-fn compare(answers: &Answers) -> Comparison {
+fn compare(answers: &Responses) -> Comparison {
     Comparison::new(answers.iter().map(|answer| {
         let digests = answer.result.as_ref().ok().map(|capacity| Digests {
             revision: capacity.revision,
@@ -127,8 +126,8 @@ fn compare(answers: &Answers) -> Comparison {
     }))
 }
 
-fn side_by_side(answers: &Answers) -> String {
-    let row = |answer: &Answer<v1::GetCapacityResponse>| {
+fn side_by_side(answers: &Responses) -> String {
+    let row = |answer: &NodeResponse<v1::GetCapacityResponse>| {
         let mut row = vec![answer.name.clone(), answer.server.clone()];
         match &answer.result {
             Ok(capacity) => {
@@ -155,7 +154,7 @@ mod tests {
 
     use super::*;
 
-    fn answer(name: &str, revision: u64, digest: &str) -> Answer<v1::GetCapacityResponse> {
+    fn answer(name: &str, revision: u64, digest: &str) -> NodeResponse<v1::GetCapacityResponse> {
         let capacity = v1::GetCapacityResponse {
             total: Some(v1::Capacity { slots: 8, ..Default::default() }),
             allocated: Some(v1::Capacity { slots: 3, ..Default::default() }),
@@ -165,12 +164,12 @@ mod tests {
             state_digest: format!("s{digest}"),
             ..Default::default()
         };
-        Answer { server: format!("{name}:7600"), name: name.into(), result: Ok(capacity) }
+        NodeResponse { server: format!("{name}:7600"), name: name.into(), result: Ok(capacity) }
     }
 
-    fn silent(name: &str) -> Answer<v1::GetCapacityResponse> {
+    fn silent(name: &str) -> NodeResponse<v1::GetCapacityResponse> {
         let result = Err(ClientError::Unreachable(Vec::new()));
-        Answer { server: format!("{name}:7600"), name: name.into(), result }
+        NodeResponse { server: format!("{name}:7600"), name: name.into(), result }
     }
 
     #[test]
@@ -178,10 +177,10 @@ mod tests {
         let answers = vec![answer("node-1", 7, "1"), answer("node-2", 7, "1"), silent("node-3")];
         let text = format!("{}\n{}", side_by_side(&answers), compare(&answers).sentence());
         insta::assert_snapshot!(text, @r"
-        NODE     ADDRESS       SLOTS   ALLOCATED   FREE   REVISION   HISTORY DIGEST                         STATE DIGEST
-        node-1   node-1:7600   8       3           5      7          h1                                     s1
-        node-2   node-2:7600   8       3           5      7          h1                                     s1
-        node-3   node-3:7600   -       -           -      -          no control node could serve the call
+        NODE     ADDRESS       SLOTS   ALLOCATED   FREE   REVISION   HISTORY DIGEST                            STATE DIGEST
+        node-1   node-1:7600   8       3           5      7          h1                                        s1
+        node-2   node-2:7600   8       3           5      7          h1                                        s1
+        node-3   node-3:7600   -       -           -      -          no control node could serve the request
         Identical among 2 of 3 nodes, at revision 7; node-3 did not answer.
         ");
     }

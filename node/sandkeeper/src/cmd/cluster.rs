@@ -10,20 +10,20 @@ use serde::Serialize;
 
 use super::backup;
 use super::comparison::{Comparison, Digests, Verdict};
-use super::nodes::{self, Answer, ShownAnswer};
-use crate::cli::Context;
+use super::nodes::{self, NodeResponse, ShownResponse};
+use crate::context::Context;
 use crate::error::CliError;
 use crate::output::with_progress;
 use crate::{human, output};
 
-/// A node that is added has to catch up before it may vote.
+/// A new node must catch up before it can vote.
 const MEMBERSHIP_DEADLINE: Duration = Duration::from_mins(2);
-/// A snapshot of a million sandboxes takes half a minute, and a backup may have to wait for the one before.
+/// A snapshot of a million sandboxes takes half a minute, and a backup may have to wait for an earlier one.
 const SNAPSHOT_DEADLINE: Duration = Duration::from_mins(15);
-/// Of a cluster with many writes some revisions are tried until all nodes name the digests of one.
+/// Under heavy writes, several revisions are tried until all nodes report digests for the same one.
 const VERIFY_DEADLINE: Duration = Duration::from_mins(1);
 
-/// Look at the control nodes, and change which they are
+/// Inspect and manage the control nodes
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  sandkeeper cluster status\n  sandkeeper cluster add 10.0.0.4:7601\n  \
     sandkeeper cluster transfer-leader node-2\n  sandkeeper cluster verify")]
@@ -34,83 +34,85 @@ pub struct ClusterArgs {
 
 #[derive(Debug, Subcommand)]
 enum ClusterCommand {
-    /// Ask every control node how it is
+    /// Show the status of every control node
     ///
     /// CLOCK is how far the node's clock is ahead of the time that the voters agree on.
     #[command(
         after_help = "Examples:\n  sandkeeper cluster status\n  sandkeeper cluster status -o json | jq -r .nodes[].answer.state"
     )]
     Status,
-    /// List the control nodes
+    /// List control nodes
     #[command(after_help = "Examples:\n  sandkeeper cluster members --consistency local")]
     Members,
-    /// Take a control node in: it becomes a learner, catches up, and becomes a voter
+    /// Add a control node, which joins as a learner and becomes a voter once it has caught up
     #[command(after_help = "Examples:\n  sandkeeper cluster add 10.0.0.4:7601")]
     Add {
-        /// Where its peers reach the new node; it must be running already
+        /// Peer address of the new node, which must already be running
         #[arg(value_name = "HOST:PORT")]
         peer_address: String,
     },
-    /// Take a control node out
+    /// Remove a control node
     #[command(after_help = "Examples:\n  sandkeeper cluster remove node-4")]
     Remove {
-        /// Its name or node id
+        /// Node name or node ID
         member: String,
     },
-    /// Hand the leadership over
+    /// Transfer leadership to another control node
     #[command(
         after_help = "Examples:\n  sandkeeper cluster transfer-leader\n  sandkeeper cluster transfer-leader node-2"
     )]
     TransferLeader {
-        /// Name or node id of the next leader [default: the voter that is furthest]
+        /// Name or node ID of the new leader [default: the most up-to-date voter]
         #[arg(value_name = "MEMBER", default_value = "", hide_default_value = true)]
         to: String,
     },
     /// Compare the digests of all control nodes at one revision
     ///
-    /// Exit code 1 if two of them differ, or if no majority answered: then nothing is proved. 3 if there is no leader to ask.
+    /// The exit code is 1 if two nodes differ, or if no majority responded and the check is inconclusive. It is 3 if
+    /// there is no leader.
     #[command(after_help = "Examples:\n  sandkeeper cluster verify")]
     Verify,
-    /// Have a control node write a snapshot of its state
+    /// Make a control node write a snapshot of its state
     #[command(after_help = "Examples:\n  sandkeeper cluster snapshot --servers 10.0.0.4:7600")]
     Snapshot,
-    /// Write the cluster's whole state into a file
+    /// Back up the cluster state to a file
     ///
-    /// Everything that was acknowledged before, from any control node, while writes go on. The file is verified when it
-    /// is there. The history before it is not in it.
+    /// The backup contains every write acknowledged before it began, but no earlier history. Any control node can
+    /// serve it, and writes continue meanwhile. The file is verified after it is written.
     #[command(after_help = "Examples:\n  sandkeeper cluster backup sandkeeper-$(date +%F).sk")]
     Backup {
-        /// The file; it must not be there yet
+        /// File to write, which must not exist
         file: PathBuf,
     },
-    /// Make a new cluster's first data directory from a backup
+    /// Create the first data directory of a new cluster from a backup
     ///
-    /// Asks no cluster, and changes none. The new cluster has an id of its own, so that the old one's nodes and agents
-    /// can't be confused with its own. Until `cluster confirm-restore`, nothing that agents run is ended because the
-    /// backup does not know it, and nothing from the backup is started or recovered.
+    /// This command works offline and changes no running cluster. The new cluster gets its own ID, so the old
+    /// cluster's nodes and agents cannot be mistaken for its own. Until you run `cluster confirm-restore`, no sandbox
+    /// is terminated for being absent from the backup, and no sandbox in the backup is started or recovered.
     #[command(
         after_help = "Examples:\n  sandkeeper cluster restore backup.sk --data-dir /var/lib/sandkeeper --name node-1\n  \
         sandkeeper server --name node-1 --data-dir /var/lib/sandkeeper"
     )]
     Restore {
-        /// The file that `cluster backup` wrote
+        /// Backup file written by `cluster backup`
         file: PathBuf,
-        /// Must be empty, or not there yet
+        /// Data directory to create, which must be empty or not exist
         #[arg(long, value_name = "DIR")]
         data_dir: PathBuf,
-        /// Name of the node that will have it [default: the host's name]
+        /// Name of the node that will use the data directory [default: the host name]
         #[arg(long)]
         name: Option<String>,
     },
-    /// Say that a restored state holds
+    /// Confirm a restore and resume normal operation
     ///
-    /// What agents run and it does not know is ended after the grace period; what it knows is started and recovered again.
-    /// Do it when the agents are here (`agents list`) and you have looked at `agents unknown`.
+    /// Running sandboxes that are not in the restored state are terminated after the grace period. Sandboxes in the
+    /// restored state are started and recovered as usual. Run this once the agents have connected (`agents list`) and
+    /// you have reviewed `agents unknown`.
     #[command(after_help = "Examples:\n  sandkeeper cluster confirm-restore")]
     ConfirmRestore,
 }
 
-/// Does what the subcommand says.
+/// Runs the subcommand.
 pub async fn run(args: ClusterArgs, context: &Context) -> Result<(), CliError> {
     let output = context.output;
     match args.command {
@@ -118,30 +120,30 @@ pub async fn run(args: ClusterArgs, context: &Context) -> Result<(), CliError> {
         ClusterCommand::Verify => verify(context).await,
         ClusterCommand::Members => {
             let answer = context.client.list_members(context.read()).await?;
-            output.answer(&answer, |answer| rows(&answer.members))
+            output.response(&answer, |answer| rows(&answer.members))
         }
         ClusterCommand::Add { peer_address } => {
-            let client = context.patient(MEMBERSHIP_DEADLINE);
-            let what = format!("waiting until {peer_address} has caught up");
+            let client = context.client_with_deadline(MEMBERSHIP_DEADLINE);
+            let what = format!("waiting for {peer_address} to catch up");
             let answer = with_progress(&what, client.add_member(peer_address)).await?;
-            output.answer(&answer, |answer| rows(&answer.members))
+            output.response(&answer, |answer| rows(&answer.members))
         }
         ClusterCommand::Remove { member } => {
-            let client = context.patient(MEMBERSHIP_DEADLINE);
+            let client = context.client_with_deadline(MEMBERSHIP_DEADLINE);
             let answer = with_progress("changing the membership", client.remove_member(member)).await?;
-            output.answer(&answer, |answer| rows(&answer.members))
+            output.response(&answer, |answer| rows(&answer.members))
         }
         ClusterCommand::TransferLeader { to } => {
             let answer = context.client.transfer_leadership(to).await?;
-            output.answer(&answer, |answer| format!("{} is the leader", answer.leader))
+            output.response(&answer, |answer| format!("{} is the leader", answer.leader))
         }
         ClusterCommand::Snapshot => {
-            let client = context.patient(SNAPSHOT_DEADLINE);
+            let client = context.client_with_deadline(SNAPSHOT_DEADLINE);
             let answer = with_progress("waiting for the snapshot", client.trigger_snapshot()).await?;
-            output.answer(&answer, |answer| format!("snapshot up to log index {}", answer.snapshot_index))
+            output.response(&answer, |answer| format!("snapshot up to log index {}", answer.snapshot_index))
         }
         ClusterCommand::Backup { file } => {
-            backup::back_up(file, context.patient(SNAPSHOT_DEADLINE), output).await
+            backup::back_up(file, context.client_with_deadline(SNAPSHOT_DEADLINE), output).await
         }
         ClusterCommand::Restore { file, data_dir, name } => {
             backup::restore(file, data_dir, name, output).await
@@ -150,10 +152,10 @@ pub async fn run(args: ClusterArgs, context: &Context) -> Result<(), CliError> {
     }
 }
 
-/// What every node said, for programs.
+/// The JSON form of `cluster status`.
 #[derive(Serialize)]
 struct Nodes {
-    nodes: Vec<ShownAnswer>,
+    nodes: Vec<ShownResponse>,
 }
 
 async fn status(context: &Context) -> Result<(), CliError> {
@@ -169,9 +171,9 @@ async fn status(context: &Context) -> Result<(), CliError> {
 }
 
 async fn verify(context: &Context) -> Result<(), CliError> {
-    let client = context.patient(VERIFY_DEADLINE);
+    let client = context.client_with_deadline(VERIFY_DEADLINE);
     let answer = with_progress("comparing the digests", client.verify()).await?;
-    context.output.answer(&answer, verdict)?;
+    context.output.response(&answer, verdict)?;
     match comparison(&answer).verdict {
         Verdict::Identical => Ok(()),
         _ => Err(CliError::Shown),
@@ -219,18 +221,18 @@ fn rows(members: &[v1::Member]) -> String {
     )
 }
 
-/// How far each node's clock is ahead, as the leader has found.
-fn skews(answers: &[Answer<v1::GetStatusResponse>]) -> BTreeMap<&str, f64> {
+/// Each node's clock skew, as measured by the leader.
+fn skews(answers: &[NodeResponse<v1::GetStatusResponse>]) -> BTreeMap<&str, f64> {
     let statuses = answers.iter().filter_map(|answer| answer.result.as_ref().ok());
-    // One that was deposed a moment ago may still believe that it leads: the highest term knows best.
+    // A deposed leader may not have noticed yet, so trust the highest term.
     let newest = statuses.filter(|status| status.state == "leader").max_by_key(|status| status.term);
     let members = newest.into_iter().flat_map(|status| &status.members);
     members.filter_map(|member| Some((member.name.as_str(), member.clock_skew_seconds?))).collect()
 }
 
-fn status_rows(answers: &[Answer<v1::GetStatusResponse>]) -> String {
+fn status_rows(answers: &[NodeResponse<v1::GetStatusResponse>]) -> String {
     let skews = skews(answers);
-    let row = |answer: &Answer<v1::GetStatusResponse>| {
+    let row = |answer: &NodeResponse<v1::GetStatusResponse>| {
         let mut row = vec![answer.name.clone(), answer.server.clone()];
         match &answer.result {
             Ok(status) => row.extend([
@@ -260,7 +262,7 @@ fn status_rows(answers: &[Answer<v1::GetStatusResponse>]) -> String {
         let missing = answer.result.as_ref().ok()?.history_missing_entries;
         (missing > 0).then(|| {
             format!(
-                "{} fetches older history from the others: {missing} log entries are missing.",
+                "{} is fetching older history from its peers: {missing} log entries are missing.",
                 answer.name
             )
         })
@@ -269,13 +271,13 @@ fn status_rows(answers: &[Answer<v1::GetStatusResponse>]) -> String {
     std::iter::once(table)
         .chain(fetching)
         .chain(low)
-        .chain(old_programs(answers))
+        .chain(pending_upgrade(answers))
         .collect::<Vec<_>>()
         .join("\n")
 }
 
-/// What an operator has to know of an upgrade that is not finished.
-fn old_programs(answers: &[Answer<v1::GetStatusResponse>]) -> Option<String> {
+/// A note about an unfinished upgrade.
+fn pending_upgrade(answers: &[NodeResponse<v1::GetStatusResponse>]) -> Option<String> {
     let statuses = || answers.iter().filter_map(|answer| Some((&answer.name, answer.result.as_ref().ok()?)));
     let current =
         statuses().map(|(_, status)| status.cluster_version).max().filter(|version| *version > 0)?;
@@ -286,44 +288,45 @@ fn old_programs(answers: &[Answer<v1::GetStatusResponse>]) -> Option<String> {
     let silent: Vec<_> = silent.map(|answer| answer.name.as_str()).collect();
     let what = match (old.as_slice(), silent.as_slice()) {
         _ if newest <= current => return None,
-        // The leader raises it within seconds.
+        // The leader raises the version within seconds.
         ([], []) => return None,
-        ([], silent) => format!("bring back {}, or remove it", silent.join(", ")),
-        (old, _) => format!("upgrade {} too", old.join(", ")),
+        ([], silent) => format!("restart or remove {}", silent.join(", ")),
+        (old, _) => format!("upgrade {}", old.join(", ")),
     };
     Some(format!(
-        "The history of this cluster has version {current}. What came with version {newest} can be used when all nodes \
-         read it: {what}."
+        "The cluster version is {current}. Features of version {newest} become available once every control node \
+         supports it: {what}."
     ))
 }
 
-/// What an operator has to know of a disk that is nearly full.
+/// A note about a nearly full disk.
 fn low_disk(name: &str, status: &v1::GetStatusResponse) -> Option<String> {
     let follows = if status.state == "leader" {
-        "It leads, so creates, resets and adoptions are refused."
+        "It is the leader, so creates, resets and adoptions are refused."
     } else {
-        "If it led, or if another one's were low too, creates would be refused."
+        "Creates will be refused if it becomes the leader or another node also runs low."
     };
     status.disk_low.then(|| {
         format!(
-            "{name}: the disk is nearly full: {} are free, and the mark is {}. {follows} Make room.",
+            "{name}: the disk is nearly full: {} free, low-water mark {}. {follows} Free up disk space.",
             human::bytes(status.disk_free_bytes),
             human::bytes(status.disk_low_water_bytes)
         )
     })
 }
 
-/// What an operator has to know of a restore that is not confirmed.
+/// A note about an unconfirmed restore.
 fn restore_note(status: &v1::GetStatusResponse) -> Option<String> {
     let restored = status.restored.as_ref().filter(|restored| !restored.confirmed)?;
     let agents = if status.predecessor_id == restored.from_cluster_id {
-        "its agents come over by themselves"
+        "its agents switch over automatically"
     } else {
-        "its agents come over after `sandkeeper agents rehome`"
+        "its agents switch over after `sandkeeper agents rehome`"
     };
     Some(format!(
-        "\nRestored at {} from a backup of cluster {} at revision {}; {agents}. Nothing unknown is ended, and nothing \
-         from the backup is started or recovered, until `sandkeeper cluster confirm-restore`.",
+        "\nRestored at {} from a backup of cluster {} at revision {}; {agents}. Until you run `sandkeeper cluster \
+         confirm-restore`, unknown sandboxes are not terminated, and sandboxes from the backup are not started or \
+         recovered.",
         human::moment(restored.time),
         restored.from_cluster_id,
         restored.revision
@@ -341,7 +344,7 @@ mod tests {
             clock_skew_seconds: skew,
             ..v1::Member::default()
         };
-        let answer = |name: &str, state: &str, term, members| Answer {
+        let answer = |name: &str, state: &str, term, members| NodeResponse {
             server: format!("{name}:7600"),
             name: name.to_owned(),
             result: Ok(v1::GetStatusResponse {
@@ -373,8 +376,8 @@ mod tests {
         n1     n1:7600   leader     n2       3      0          0         0          0        -1h      0ms      0.1.0
         n2     n2:7600   leader     n2       4      0          0         0          0        +200µs   0ms      0.1.0
         n3     n3:7600   follower   n2       4      0          0         0          0        -        0ms      0.1.0
-        n2: the disk is nearly full: 3MiB are free, and the mark is 512MiB. It leads, so creates, resets and adoptions are refused. Make room.
-        The history of this cluster has version 2. What came with version 3 can be used when all nodes read it: upgrade n1, n3 too.
+        n2: the disk is nearly full: 3MiB free, low-water mark 512MiB. It is the leader, so creates, resets and adoptions are refused. Free up disk space.
+        The cluster version is 2. Features of version 3 become available once every control node supports it: upgrade n1, n3.
         ");
     }
 

@@ -1,4 +1,4 @@
-//! What the digests of all control nodes, side by side, say.
+//! Compares the digests of all control nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,16 +11,16 @@ pub struct Digests {
     pub digests: (String, String),
 }
 
-/// What they say.
+/// The result of a comparison.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
     /// A majority answered, with the same digests at the same revision.
     Identical,
     /// Two nodes at one revision have different digests.
     Different,
-    /// Nodes at different revisions: nothing can be said.
+    /// The nodes are at different revisions, so the comparison is inconclusive.
     DifferentRevisions,
-    /// Fewer than a majority answered: what they agree on may not be what the cluster has.
+    /// No majority responded, so the responses may not reflect the cluster's state.
     Minority,
     /// Nobody answered.
     NoneAnswered,
@@ -29,7 +29,7 @@ pub enum Verdict {
 /// All nodes, compared.
 #[derive(Debug)]
 pub struct Comparison {
-    /// What came out.
+    /// The result.
     pub verdict: Verdict,
     nodes: usize,
     /// The names of those that did not answer.
@@ -38,7 +38,7 @@ pub struct Comparison {
 }
 
 impl Comparison {
-    /// Of each node's name, and its digests if it answered.
+    /// Compares nodes, given each one's name and, if it responded, its digests.
     pub fn new(nodes: impl IntoIterator<Item = (String, Option<Digests>)>) -> Self {
         let mut at_revision: BTreeMap<u64, BTreeSet<(String, String)>> = BTreeMap::new();
         let (mut count, mut silent) = (0, Vec::new());
@@ -66,7 +66,7 @@ impl Comparison {
         Self { verdict, nodes: count, silent, revision }
     }
 
-    /// In a sentence.
+    /// The result as a sentence.
     pub fn sentence(&self) -> String {
         let Self { verdict, nodes, silent, revision } = self;
         let answered = nodes - silent.len();
@@ -75,7 +75,7 @@ impl Comparison {
             silent => format!("; {} did not answer", silent.join(" and ")),
         };
         match verdict {
-            Verdict::Identical if *nodes == 1 => format!("There is one node, at revision {revision}."),
+            Verdict::Identical if *nodes == 1 => format!("The cluster has one node, at revision {revision}."),
             Verdict::Identical if silent.is_empty() => {
                 format!("Identical: {nodes} nodes have the same digests at revision {revision}.")
             }
@@ -86,13 +86,13 @@ impl Comparison {
                 format!("NOT IDENTICAL: nodes at the same revision have different digests{but}.")
             }
             Verdict::DifferentRevisions => format!(
-                "The cluster is busy: the nodes answered from different revisions{but}. `sandkeeper cluster verify` \
-                 compares at one revision."
+                "Inconclusive: the cluster is busy and the nodes responded at different revisions{but}. Run \
+                 `sandkeeper cluster verify` to compare them at one revision."
             ),
             Verdict::Minority => format!(
-                "Nothing is proved: only {answered} of {nodes} nodes answered, which is no majority{but}."
+                "Inconclusive: only {answered} of {nodes} nodes responded, which is not a majority{but}."
             ),
-            Verdict::NoneAnswered => "No node answered.".to_owned(),
+            Verdict::NoneAnswered => "No node responded.".to_owned(),
         }
     }
 }
@@ -133,8 +133,8 @@ mod tests {
         );
         assert_eq!(
             say(&[silent("node-3"), node("node-1", 7, "1"), silent("node-2")]),
-            "Nothing is proved: only 1 of 3 nodes answered, which is no majority; node-2 and node-3 did not answer."
+            "Inconclusive: only 1 of 3 nodes responded, which is not a majority; node-2 and node-3 did not answer."
         );
-        assert_eq!(say(&[node("node-1", 7, "1")]), "There is one node, at revision 7.");
+        assert_eq!(say(&[node("node-1", 7, "1")]), "The cluster has one node, at revision 7.");
     }
 }

@@ -1,24 +1,23 @@
 //! `sandkeeper completion`.
 
-use clap::{Args, CommandFactory};
+use clap::{Args, Command};
 use clap_complete::{Shell, generate};
 
-use crate::cli::Cli;
 use crate::error::CliError;
 use crate::output;
 
-/// Print a script that completes this command line in a shell
+/// Print a shell completion script
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  source <(sandkeeper completion bash)\n  \
     sandkeeper completion zsh > ~/.zfunc/_sandkeeper")]
 pub struct CompletionArgs {
-    /// The shell
+    /// Shell to generate the script for
     shell: Shell,
 }
 
-/// Prints the script.
-pub fn run(args: &CompletionArgs) -> Result<(), CliError> {
+/// Prints the completion script for `command`.
+pub fn run(args: &CompletionArgs, mut command: Command) -> Result<(), CliError> {
     let mut script = Vec::new();
-    generate(args.shell, &mut Cli::command(), "sandkeeper", &mut script);
+    generate(args.shell, &mut command, "sandkeeper", &mut script);
     output::bytes(&script)
 }

@@ -11,32 +11,33 @@ use sandkeeper_client::{Bytes, Exec, ExecEvent, ExecOutput, ExecTask, v1};
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 
-use crate::cli::Context;
+use crate::context::Context;
 use crate::error::CliError;
 use crate::interrupt::Interrupt;
 use crate::output::{Pipe, with_bar};
 
-/// The size of the pieces in which a stream travels, bytes.
+/// The size of a stream's chunks, in bytes.
 const PIECE: usize = 32 * 1024;
-/// Pieces that wait at most between the network and the disk.
+/// The most chunks buffered between the network and the disk.
 const AHEAD: usize = 16;
 
-/// Copy files into a running sandbox, or out of it
+/// Copy files to or from a running sandbox
 ///
-/// Directories are copied with all that is in them. If the destination is a directory that is there, the copy is put into it;
-/// else it gets that name. Relative paths in a sandbox begin where its command started. Times and permissions are kept, owners
-/// are not; links stay links, and nothing is written through one. The sandbox needs no tar.
+/// Directories are copied recursively. If the destination is an existing directory, the copy is placed inside it;
+/// otherwise the copy gets the destination's name. Relative paths in a sandbox are resolved from the directory where
+/// its command started. Timestamps and permissions are preserved, but ownership is not. Links are copied as links, and
+/// nothing is written through a link. The sandbox does not need tar.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  \
     sandkeeper cp app.toml web:/etc/app.toml\n  \
     sandkeeper cp web:/var/log .\n  \
-    sandkeeper cp site/. web:/srv                 what is in site, not site itself\n  \
-    tar c src | sandkeeper cp - web:/build        a tar stream, into a directory that is there\n  \
+    sandkeeper cp site/. web:/srv                 # the contents of site, not the directory\n  \
+    tar c src | sandkeeper cp - web:/build        # a tar stream, into an existing directory\n  \
     sandkeeper cp web:/build/out - | tar tv")]
 pub struct CpArgs {
-    /// What to copy: PATH or NAME:PATH; -: a tar stream from standard input
+    /// PATH or NAME:PATH to copy from, or - to read a tar stream from standard input
     source: String,
-    /// Where to: NAME:PATH or PATH; -: a tar stream to standard output
+    /// PATH or NAME:PATH to copy to, or - to write a tar stream to standard output
     destination: String,
 }
 
@@ -52,7 +53,7 @@ enum End {
     },
 }
 
-/// A name has no `/`, so a path that has one before its first `:` is one of this machine.
+/// Parses an argument. Sandbox names contain no `/`, so a `/` before the first `:` marks a local path.
 fn end(text: &str) -> End {
     match text.split_once(':') {
         _ if text == "-" => End::Stream,
@@ -84,14 +85,14 @@ pub async fn run(args: CpArgs, context: &Context) -> Result<(), CliError> {
             with_bar(&what, seen, send(exec, from, counted)).await
         }
         (End::Sandbox { .. }, End::Sandbox { .. }) => Err(CliError::Usage(
-            "both ends are in sandboxes: copy through a pipe, `sandkeeper cp a:PATH - | sandkeeper cp - b:PATH`"
+            "cannot copy between two sandboxes directly; use a pipe: `sandkeeper cp a:PATH - | sandkeeper cp - b:PATH`"
                 .to_owned(),
         )),
-        _ => Err(CliError::Usage("one end has to be in a sandbox: NAME:PATH".to_owned())),
+        _ => Err(CliError::Usage("the source or the destination must be in a sandbox; write it as NAME:PATH".to_owned())),
     }
 }
 
-/// Packs here, unpacks there.
+/// Copies into the sandbox.
 async fn send(exec: Exec, from: End, copied: Arc<AtomicU64>) -> Result<(), CliError> {
     let (input, output) = exec.split();
     let (sender, mut pieces) = mpsc::channel::<Bytes>(AHEAD);
@@ -107,12 +108,12 @@ async fn send(exec: Exec, from: End, copied: Arc<AtomicU64>) -> Result<(), CliEr
         while let Some(piece) = pieces.recv().await {
             copied.fetch_add(piece.len() as u64, Ordering::Relaxed);
             if !input.write(piece).await {
-                // It has ended there, and says why.
+                // The sandbox side has exited, and its output gives the reason.
                 std::future::pending().await
             }
         }
         match packing.await.map_err(anyhow::Error::from).flatten() {
-            // Only now: what is incomplete must not look complete.
+            // Close the input only on success, so that a partial copy does not look complete.
             Ok(()) => input.end().await,
             Err(error) => return error,
         };
@@ -126,26 +127,26 @@ async fn send(exec: Exec, from: End, copied: Arc<AtomicU64>) -> Result<(), CliEr
 
 /// Waits for the end of a copy that has no output.
 async fn the_end(mut output: ExecOutput) -> Result<(), CliError> {
-    let mut complaint = Vec::new();
+    let mut stderr = Vec::new();
     loop {
         match output.next().await? {
             ExecEvent::Stdout(_) => {}
-            ExecEvent::Stderr(bytes) => complaint.extend_from_slice(&bytes),
-            ExecEvent::Exited(code) => return verdict(code, &complaint),
+            ExecEvent::Stderr(bytes) => stderr.extend_from_slice(&bytes),
+            ExecEvent::Exited(code) => return verdict(code, &stderr),
         }
     }
 }
 
-fn verdict(code: i32, complaint: &[u8]) -> Result<(), CliError> {
-    let complaint = String::from_utf8_lossy(complaint);
-    match (code, complaint.trim()) {
+fn verdict(code: i32, stderr: &[u8]) -> Result<(), CliError> {
+    let stderr = String::from_utf8_lossy(stderr);
+    match (code, stderr.trim()) {
         (0, _) => Ok(()),
-        (code, "") => Err(anyhow::anyhow!("the copy was ended in the sandbox, with code {code}").into()),
-        (_, complaint) => Err(anyhow::anyhow!("in the sandbox: {complaint}").into()),
+        (code, "") => Err(anyhow::anyhow!("the copy failed in the sandbox with exit code {code}").into()),
+        (_, stderr) => Err(anyhow::anyhow!("in the sandbox: {stderr}").into()),
     }
 }
 
-/// Packs there, unpacks here.
+/// Copies out of the sandbox.
 async fn receive(exec: Exec, to: End, copied: Arc<AtomicU64>) -> Result<(), CliError> {
     let (_, output) = exec.split();
     let End::Here(path) = to else { return pass_on(output, copied).await };
@@ -153,7 +154,7 @@ async fn receive(exec: Exec, to: End, copied: Arc<AtomicU64>) -> Result<(), CliE
     let unpacking = spawn_blocking(move || write_files(pieces, &path));
     let received = Interrupt::listen()?.unless(hear(output, &sender, &copied)).await;
     if let Err(error) = &received {
-        // What is incomplete must not look complete.
+        // Fail the unpacker, so that a partial copy does not look complete.
         let _ = sender.send(Err(io::Error::other(format!("{error:?}")))).await;
     }
     drop(sender);
@@ -166,44 +167,44 @@ fn write_files(pieces: mpsc::Receiver<io::Result<Bytes>>, path: &Path) -> Result
     unpack(Receiving { pieces, rest: Bytes::new() }, Place::At(path))
 }
 
-/// Passes a stream on to whoever unpacks it, until it has ended, here or there.
+/// Forwards the stream to the unpacker until either side stops.
 async fn hear(
     mut output: ExecOutput,
     sender: &mpsc::Sender<io::Result<Bytes>>,
     copied: &AtomicU64,
 ) -> Result<(), CliError> {
-    let mut complaint = Vec::new();
+    let mut stderr = Vec::new();
     loop {
         match output.next().await? {
             ExecEvent::Stdout(bytes) => {
                 copied.fetch_add(bytes.len() as u64, Ordering::Relaxed);
                 if sender.send(Ok(bytes)).await.is_err() {
-                    // It has failed here, and says why.
+                    // The unpacker has failed, and reports the reason.
                     return Ok(());
                 }
             }
-            ExecEvent::Stderr(bytes) => complaint.extend_from_slice(&bytes),
-            ExecEvent::Exited(code) => return verdict(code, &complaint),
+            ExecEvent::Stderr(bytes) => stderr.extend_from_slice(&bytes),
+            ExecEvent::Exited(code) => return verdict(code, &stderr),
         }
     }
 }
 
 /// Writes a stream to standard output as it is.
 async fn pass_on(mut output: ExecOutput, copied: Arc<AtomicU64>) -> Result<(), CliError> {
-    let mut complaint = Vec::new();
+    let mut stderr = Vec::new();
     loop {
         match output.next().await? {
             ExecEvent::Stdout(bytes) => {
                 copied.fetch_add(bytes.len() as u64, Ordering::Relaxed);
                 Pipe::Stdout.write(bytes).await?;
             }
-            ExecEvent::Stderr(bytes) => complaint.extend_from_slice(&bytes),
-            ExecEvent::Exited(code) => return verdict(code, &complaint),
+            ExecEvent::Stderr(bytes) => stderr.extend_from_slice(&bytes),
+            ExecEvent::Exited(code) => return verdict(code, &stderr),
         }
     }
 }
 
-/// What is written here is sent.
+/// A blocking writer that sends to a channel.
 struct Sending(mpsc::Sender<Bytes>);
 
 impl Write for Sending {
@@ -217,7 +218,7 @@ impl Write for Sending {
     }
 }
 
-/// What is received is read here.
+/// A blocking reader that receives from a channel.
 struct Receiving {
     pieces: mpsc::Receiver<io::Result<Bytes>>,
     rest: Bytes,

@@ -13,69 +13,72 @@ use sandkeeper_proto::MAX_MESSAGE_BYTES;
 use tokio::sync::mpsc;
 use tokio::time::{Interval, MissedTickBehavior, interval_at};
 
-use super::create::{DEFAULT_CAPACITY_TIMEOUT, STRONG_DEADLINE};
+use super::spec::{DEFAULT_CAPACITY_TIMEOUT, STRONG_DEADLINE};
 use super::target;
-use crate::cli::Context;
-use crate::error::{CUT_OFF, CliError};
+use crate::context::Context;
+use crate::error::{BROKEN_PIPE, CliError};
 use crate::json::read;
 use crate::output::{Pipe, note, with_progress};
 
-/// The largest file of a batch, bytes: some times what a request may hold in its binary form.
+/// The largest batch file in bytes: several times the limit of an encoded request.
 const MAX_BATCH_FILE: u64 = 8 * 1024 * 1024;
-/// The longest line of a stream, bytes: the same for one create.
+/// The longest line of a stream in bytes: several times the limit of an encoded create.
 const MAX_LINE: u64 = 4 * 1024 * 1024;
-/// Creates that are read before they can be sent.
+/// The most creates that are read ahead of sending.
 const READ_AHEAD: usize = 64;
-/// How often a stream that goes on says how far it is.
+/// The interval between progress reports.
 const PROGRESS_EVERY: Duration = Duration::from_secs(2);
-/// What stands for standard input.
+/// The file name for standard input.
 const STDIN: &str = "-";
 
-/// Where many sandboxes are described.
+/// The flags that create sandboxes from a file.
 #[derive(Args, Debug)]
 #[group(id = "many", multiple = false, conflicts_with_all = ["one", "life"])]
 pub struct ManyArgs {
-    /// Make all sandboxes of FILE, or none: YAML (a list, or documents) or JSON (a list, or one after another); -: standard
-    /// input
+    /// Create all sandboxes in FILE, or none. FILE is YAML (a list, or several documents) or JSON (a list, or
+    /// consecutive objects); - reads standard input
     #[arg(long, value_name = "FILE")]
     pub batch: Option<PathBuf>,
-    /// Make the sandboxes of FILE one by one, as they come: each a line of JSON; -: standard input
+    /// Create the sandboxes in FILE one at a time, as they are read. Each line is a JSON object; - reads standard
+    /// input
     #[arg(long, value_name = "FILE", conflicts_with = "request_id")]
     pub stream: Option<PathBuf>,
 }
 
-/// Makes all sandboxes of a file, or none, and shows them.
+/// Creates all sandboxes in a file, or none, and prints them.
 pub async fn batch(file: &Path, request_id: String, context: &Context) -> Result<(), CliError> {
     let mut text = String::new();
     open(file)?.take(MAX_BATCH_FILE + 1).read_to_string(&mut text).with_context(|| name(file))?;
     if text.len() as u64 > MAX_BATCH_FILE {
-        return Err(CliError::Usage(format!("{} has more than {MAX_BATCH_FILE} bytes", name(file))));
+        return Err(CliError::Usage(format!(
+            "{} is larger than the limit of {MAX_BATCH_FILE} bytes",
+            name(file)
+        )));
     }
     let creates = read::many(&text).map_err(|error| CliError::Usage(format!("{}: {error:#}", name(file))))?;
     let what = format!("creating {} sandboxes", creates.len());
     let request = v1::BatchCreateSandboxesRequest { request_id, namespace: context.namespace(), creates };
     if request.encoded_len() > MAX_MESSAGE_BYTES {
-        let what =
-            "describes more than the 1 MiB that is made in one step: make several batches, or use --stream";
+        let what = "exceeds the batch limit of 1 MiB; split it into several batches, or use --stream";
         return Err(CliError::Usage(format!("{} {what}", name(file))));
     }
     let answer = with_progress(&what, context.client.batch_create(request)).await?;
     if answer.duplicate {
-        note("This request id was answered before: here is the first answer again.");
+        note("This request ID was already processed; showing the original response.");
     }
-    context.output.answer(&answer, |answer| target::rows(&answer.sandboxes, false))
+    context.output.response(&answer, |answer| target::rows(&answer.sandboxes, false))
 }
 
-/// Makes the sandboxes of a file one by one, and shows each answer in a line.
+/// Creates the sandboxes in a file one at a time, and prints a line for each response.
 pub async fn stream(file: &Path, context: &Context) -> Result<(), CliError> {
     let (lines, creates) = mpsc::channel(READ_AHEAD);
     let (input, from) = (BufReader::new(open(file)?), name(file));
-    // A thread of its own, and nobody waits for it: standard input may never end.
+    // Read on a detached thread, because standard input may never end.
     std::thread::spawn(move || read_lines(input, &from, &lines));
-    // Without a leader the stream would wait as long as any create may take.
+    // Fail early if there is no leader: the stream itself has a very long deadline.
     context.client.list_members(v1::ReadOptions::default()).await?;
-    // Whether one of them is STRONG, or waits for room, is not known yet.
-    let client = context.patient(STRONG_DEADLINE + DEFAULT_CAPACITY_TIMEOUT);
+    // Any of the creates may be STRONG or wait for capacity.
+    let client = context.client_with_deadline(STRONG_DEADLINE + DEFAULT_CAPACITY_TIMEOUT);
     let (sender, mut answers) = client.create_stream(&context.namespace()).split();
     let mut sending = tokio::spawn(send(creates, sender));
     let mut progress = Progress::new();
@@ -85,7 +88,7 @@ pub async fn stream(file: &Path, context: &Context) -> Result<(), CliError> {
                 None => break,
                 Some(answer) => match show(&answer?, context).await {
                     // The rest of the file is not sent.
-                    Err(CliError::PipeClosed) => return Err(CliError::Exit(CUT_OFF)),
+                    Err(CliError::PipeClosed) => return Err(CliError::Exit(BROKEN_PIPE)),
                     shown => progress.count(shown?),
                 },
             },
@@ -94,7 +97,7 @@ pub async fn stream(file: &Path, context: &Context) -> Result<(), CliError> {
     }
     let sent = (&mut sending).await.map_err(anyhow::Error::from)?;
     if progress.said || progress.refused > 0 {
-        progress.say("in all");
+        progress.say("in total");
     }
     sent?;
     if progress.refused > 0 { Err(CliError::Shown) } else { Ok(()) }
@@ -114,20 +117,24 @@ fn name(file: &Path) -> String {
     if file == Path::new(STDIN) { "standard input".into() } else { file.display().to_string() }
 }
 
-/// What a line asks for, or why it asks for nothing.
+/// A parsed line.
 type Line = Result<v1::CreateSandboxRequest, CliError>;
 
-/// Reads a create from each line. A line that is none is the last.
+/// Parses one create per line, and stops after the first invalid line.
 fn read_lines(mut input: impl BufRead, file: &str, lines: &mpsc::Sender<Line>) {
     let mut line = String::new();
     for number in 1_u64.. {
         line.clear();
         let wrong = |why: String| {
-            CliError::Usage(format!("line {number} of {file}: {why}; nothing from here on was sent"))
+            CliError::Usage(format!(
+                "line {number} of {file}: {why}; this line and the following lines were not sent"
+            ))
         };
         let create = match (&mut input).take(MAX_LINE + 1).read_line(&mut line) {
             Ok(0) => return,
-            Ok(_) if line.len() as u64 > MAX_LINE => Err(wrong(format!("has more than {MAX_LINE} bytes"))),
+            Ok(_) if line.len() as u64 > MAX_LINE => {
+                Err(wrong(format!("the line is longer than {MAX_LINE} bytes")))
+            }
             Ok(_) if line.trim().is_empty() => continue,
             Ok(_) => read::one(&line).map_err(|error| wrong(format!("{error:#}"))),
             Err(error) => Err(wrong(error.to_string())),
@@ -149,7 +156,7 @@ async fn send(mut lines: mpsc::Receiver<Line>, mut sender: CreateSender) -> Resu
     Ok(())
 }
 
-/// Shows an answer; whether there is a sandbox.
+/// Prints a response, and returns whether the create succeeded.
 async fn show(answer: &CreateAnswer, context: &Context) -> Result<bool, CliError> {
     let sequence = answer.sequence;
     let wire = match &answer.result {
@@ -169,7 +176,7 @@ async fn show(answer: &CreateAnswer, context: &Context) -> Result<bool, CliError
         }
         Err(error) => format!("{sequence:<8} refused: {error}"),
     })?;
-    // Whoever reads it may be slow, and the stream must not break meanwhile.
+    // Write asynchronously, so that a slow reader does not break the stream.
     Pipe::Stdout.write(text.trim_end_matches('\n').to_owned() + "\n").await?;
     Ok(answer.result.is_ok())
 }
@@ -189,7 +196,7 @@ fn told(refusal: &Refusal) -> v1::CallRefusal {
     }
 }
 
-/// How far a stream is, for who waits.
+/// Progress reports for a stream.
 struct Progress {
     began: Instant,
     ticks: Interval,

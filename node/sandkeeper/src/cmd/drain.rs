@@ -6,35 +6,35 @@ use clap::Args;
 use sandkeeper_client::{Client, v1};
 use tokio::time::{Instant, sleep};
 
-use super::create::proto_duration;
-use super::{agents, target};
-use crate::cli::Context;
+use super::durations::proto_duration;
+use super::{agent_view, target};
+use crate::context::Context;
 use crate::error::CliError;
 use crate::human;
 use crate::output::note;
 
-/// How often the agent is looked at.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
-/// How long what is ended at the deadline may take until it is gone, beside its grace period.
+/// The interval between checks of the agent.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// How long a sandbox that is stopped at the deadline may take to be gone, beyond its grace period.
 const END_TIME: Duration = Duration::from_mins(1);
-/// How many sandboxes are named of those that are left.
+/// The most remaining sandboxes that a progress report names.
 const NAMED: usize = 5;
 
-/// Which agent, and how.
+/// The arguments of `agents drain`.
 #[derive(Args, Debug)]
 pub struct DrainArgs {
-    /// The agent
+    /// Agent ID
     agent_id: String,
-    /// At the deadline, end what is left; without --deadline: at once
+    /// Stop the sandboxes that remain at the deadline, or immediately if --deadline is not set
     #[arg(long)]
     terminate: bool,
-    /// Do not wait: `agents list` shows DRAINED when nothing is left
+    /// Return without waiting; `agents list` shows DRAINED once the agent is empty
     #[arg(long)]
     no_wait: bool,
-    /// Why, for those who look at it later
+    /// Reason to record, shown by `agents get`
     #[arg(long, default_value = "", hide_default_value = true)]
     reason: String,
-    /// Repeating a request with the same id has no second effect [default: a new one]
+    /// Idempotency key: repeating a request with the same ID has no further effect [default: generated]
     #[arg(long, value_name = "ID", default_value = "", hide_default_value = true)]
     request_id: String,
 }
@@ -44,20 +44,20 @@ pub async fn run(args: DrainArgs, context: &Context) -> Result<(), CliError> {
     let DrainArgs { agent_id, terminate, no_wait, reason, request_id } = args;
     let deadline = context.chosen_deadline().or(terminate.then_some(Duration::ZERO));
     let began = Instant::now();
-    let client = context.prompt();
+    let client = context.default_client();
     let wire = deadline.map(|deadline| proto_duration("--deadline", deadline)).transpose()?;
     let request = v1::DrainAgentRequest { request_id, agent_id, reason, deadline: wire, terminate };
     let mut answer = client.drain_agent(request).await?;
     let left = match answer.agent.take() {
         Some(agent) if !no_wait => {
-            let patience = match deadline {
+            let timeout = match deadline {
                 Some(deadline) if terminate => {
                     let here = on_agent(&client, &agent.agent_id).await?;
                     Some(deadline + END_TIME + here.iter().map(target::grace).max().unwrap_or_default())
                 }
                 deadline => deadline,
             };
-            let (agent, left) = wait(&client, agent, patience.map(|patience| began + patience)).await?;
+            let (agent, left) = wait(&client, agent, timeout.map(|timeout| began + timeout)).await?;
             answer.agent = Some(agent);
             left
         }
@@ -66,20 +66,20 @@ pub async fn run(args: DrainArgs, context: &Context) -> Result<(), CliError> {
             0
         }
     };
-    context.output.answer(&answer, |answer| agents::rows(answer.agent.as_slice()))?;
+    context.output.response(&answer, |answer| agent_view::rows(answer.agent.as_slice()))?;
     if left == 0 {
         return Ok(());
     }
     let id = answer.agent.map(|agent| agent.agent_id).unwrap_or_default();
     note(format!(
-        "error: {} left on {id} at the deadline. The drain goes on: wait with `agents drain {id}`, end what is left with \
-         --terminate, or end the drain with `agents uncordon {id}`.",
+        "error: {} left on {id} at the deadline. The drain continues: run `agents drain {id}` to keep waiting, \
+         add --terminate to stop the remaining sandboxes, or run `agents uncordon {id}` to cancel the drain.",
         sandboxes_are(left)
     ));
     Err(CliError::Shown)
 }
 
-/// Looks at the agent until nothing is left on it, or it is too late. The agent as it is then, and how much is left.
+/// Polls the agent until it is empty or `until` passes. Returns the agent and its number of remaining sandboxes.
 async fn wait(
     client: &Client,
     mut agent: v1::Agent,
@@ -93,7 +93,7 @@ async fn wait(
         }
         if agent.drain.is_none() {
             return Err(CliError::Failed(anyhow::anyhow!(
-                "somebody has ended the drain of {} meanwhile; {} still there",
+                "the drain of {} was cancelled by another request; {} still on it",
                 agent.agent_id,
                 sandboxes_are(left)
             )));
@@ -106,7 +106,7 @@ async fn wait(
         if until.is_some_and(|until| until <= Instant::now()) {
             return Ok((agent, left));
         }
-        sleep(LOOK_EVERY).await;
+        sleep(POLL_INTERVAL).await;
         let found = client.get_agent(agent.agent_id.clone(), v1::ReadOptions::default()).await?;
         agent = found.agent.unwrap_or_default();
     }
@@ -123,39 +123,28 @@ async fn on_agent(client: &Client, agent_id: &str) -> Result<Vec<v1::Sandbox>, C
     Ok(client.list(request).await?.sandboxes)
 }
 
-/// What is left: `agent-1: 5 sandboxes are left, 2 on their way: web (RUNNING), db (RUNNING), …`
+/// A progress report: `agent-1: 5 sandboxes are left, 2 stopping: default/web (RUNNING), …`
 fn progress(agent: &v1::Agent, left: u64, here: &[v1::Sandbox]) -> String {
     let stays = |sandbox: &&v1::Sandbox| sandbox.phase() != v1::Phase::Terminating;
     let staying: Vec<_> = here.iter().filter(stays).collect();
     let one = |sandbox: &&v1::Sandbox| {
         let waits = sandbox.failure_policy() == v1::FailurePolicy::AutoRecreate;
-        let waits = if waits { ", waits for room elsewhere" } else { "" };
+        let waits = if waits { ", waiting for capacity elsewhere" } else { "" };
         format!("{}/{} ({}{waits})", sandbox.namespace, sandbox.name, human::phase(sandbox))
     };
     let mut names: Vec<_> = staying.iter().take(NAMED).map(one).collect();
     if staying.len() > NAMED {
         names.push("…".to_owned());
     }
-    // What has its next generation elsewhere, or is being terminated, holds its place until it is surely gone.
+    // A sandbox that has moved, or is terminating, holds its slot until it is confirmed gone.
     let leaving = left.saturating_sub(staying.len() as u64);
-    let leaving = if leaving > 0 { format!(", {leaving} on the way out") } else { String::new() };
+    let leaving = if leaving > 0 { format!(", {leaving} stopping") } else { String::new() };
     let names = if names.is_empty() { String::new() } else { format!(": {}", names.join(", ")) };
     format!("{}: {} left{leaving}{names}", agent.agent_id, sandboxes_are(left))
 }
 
 fn sandboxes_are(count: u64) -> String {
     if count == 1 { "1 sandbox is".to_owned() } else { format!("{count} sandboxes are") }
-}
-
-/// A drain for those who look at an agent.
-pub fn in_words(drain: &v1::Drain) -> String {
-    let since = human::moment(drain.since);
-    let deadline = match (drain.deadline, drain.terminate) {
-        (0, _) => "as long as it takes".to_owned(),
-        (at, true) => format!("what is left is ended at {}", human::moment(at)),
-        (at, false) => format!("is waited for until {}", human::moment(at)),
-    };
-    format!("since {since}, {deadline}")
 }
 
 #[cfg(test)]
@@ -178,18 +167,10 @@ mod tests {
         let moves = sandbox("db", v1::Phase::Running, v1::FailurePolicy::AutoRecreate);
         assert_eq!(
             progress(&agent, 4, &[ends.clone(), web.clone(), moves]),
-            "agent-1: 4 sandboxes are left, 2 on the way out: default/web (RUNNING), default/db (RUNNING, waits for room \
-             elsewhere)"
+            "agent-1: 4 sandboxes are left, 2 stopping: default/web (RUNNING), default/db (RUNNING, waiting for \
+             capacity elsewhere)"
         );
-        assert_eq!(progress(&agent, 1, &[ends]), "agent-1: 1 sandbox is left, 1 on the way out");
+        assert_eq!(progress(&agent, 1, &[ends]), "agent-1: 1 sandbox is left, 1 stopping");
         assert!(progress(&agent, 6, &vec![web; 6]).ends_with(", …"));
-    }
-
-    #[test]
-    fn a_drain_in_words() {
-        let drain = |deadline, terminate| v1::Drain { since: 1, deadline, terminate };
-        assert!(in_words(&drain(0, false)).ends_with("as long as it takes"));
-        assert!(in_words(&drain(2, true)).contains("what is left is ended at 1970"));
-        assert!(in_words(&drain(2, false)).contains("is waited for until 1970"));
     }
 }

@@ -9,70 +9,69 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::mpsc;
 
 use super::target::Target;
-use crate::cli::Context;
-use crate::error::{CUT_OFF, CliError};
+use crate::context::Context;
+use crate::error::{BROKEN_PIPE, CliError};
 use crate::interrupt::Hangup;
-use crate::output::{Pipe, note};
+use crate::output::{self, Pipe, note};
 use crate::parse;
 use crate::terminal::{self, RawMode};
 
 /// The most bytes that are read from standard input at once.
 const CHUNK: usize = 32 * 1024;
-/// So many signals that ask for an end are passed on before this program ends by itself: the command may ignore them, or the
-/// way to it may hang.
+/// This program exits at this many stop signals, because the command may ignore them or the connection may hang.
 const ENOUGH: u32 = 3;
-/// Exit codes for what is not the command's, as docker and env(1) have them: it was not run, …
+/// The command could not be run. This code and the next two follow docker and env(1).
 const FAILED: u8 = 125;
-/// … it is there and can't be run, …
+/// The program exists but cannot be executed.
 const CAN_NOT_START: u8 = 126;
-/// … and there is no such program.
+/// The program was not found.
 const NOT_FOUND: u8 = 127;
 
 /// Run a command in a running sandbox
 ///
-/// It runs beside the sandbox's own command, in the same surroundings and under the same limits. It ends with this program:
-/// when this is killed or its connection breaks, the command is asked to end, and killed after 3 s. --deadline is for its
-/// start: once it runs, it may run as long as it likes.
+/// The command runs alongside the sandbox's main command, in the same environment and under the same limits. If
+/// `sandkeeper exec` is killed or loses its connection, the command is asked to stop, and is killed after 3 s.
+/// --deadline applies only to starting the command, which can then run indefinitely.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  \
     sandkeeper exec -it web -- bash\n  \
     sandkeeper exec web -- ls -l /tmp\n  \
     sandkeeper exec -i db -- psql < dump.sql\n  \
     sandkeeper exec web -e LEVEL=debug --working-dir /srv -- ./check --all\n\n\
-    Exit codes: that of the command, or 128 and the number of the signal that ended it. 125: sandkeeper could not run it, or \
-    lost the connection; 126: the program can't be run; 127: there is no such program. In each of these cases an error is on \
-    standard error. 141: nobody reads the output any more.")]
+    Exit codes: the command's exit code, or 128 plus the number of the signal that killed it. 125: sandkeeper could \
+    not run the command or lost the connection. 126: the program cannot be executed. 127: the program was not found. \
+    Each of these three also prints an error to standard error. 141: the output pipe was closed.")]
 pub struct ExecArgs {
     #[command(flatten)]
     target: Target,
-    /// Pass standard input on
+    /// Forward standard input to the command
     #[arg(short, long)]
     interactive: bool,
-    /// Give it a terminal, of the size of this one
+    /// Allocate a terminal with the size of the current one
     #[arg(short, long)]
     tty: bool,
-    /// Environment variable, beside those of the sandbox; may be repeated
+    /// Environment variable to add to the sandbox's; repeatable
     #[arg(long = "env", short = 'e', value_name = "KEY=VALUE", value_parser = parse::pair)]
     envs: Vec<(String, String)>,
-    /// Directory in which it starts [default: that of the sandbox's own command]
+    /// Working directory [default: that of the sandbox's main command]
     #[arg(long, value_name = "DIR", default_value = "", hide_default_value = true)]
     working_dir: String,
-    /// User in the sandbox: NAME, UID or UID:GID. Containers only [default: that of the sandbox's own command]
+    /// User to run as: NAME, UID or UID:GID (containers only) [default: that of the sandbox's main command]
     #[arg(long, short, value_name = "USER", default_value = "", hide_default_value = true)]
     user: String,
-    /// What to run, and its arguments
+    /// Command to run, with its arguments
     #[arg(last = true, value_name = "CMD", required = true)]
     command: Vec<String>,
 }
 
-/// Runs the command, and ends as it does.
+/// Runs the command and returns its exit code.
 pub async fn run(args: ExecArgs, context: &Context) -> Result<(), CliError> {
     let code = match exec(args, context).await {
         Ok(code) => u8::try_from(code & 0xff).unwrap_or(FAILED),
-        // The command is ended with this, and may not have done all.
-        Err(CliError::PipeClosed) => CUT_OFF,
+        // Closing the connection terminates the command, which may not have finished.
+        Err(CliError::PipeClosed) => BROKEN_PIPE,
         Err(error) => {
-            error.report();
+            output::report(&error);
             own_code(&error)
         }
     };
@@ -92,7 +91,7 @@ fn own_code(error: &CliError) -> u8 {
 async fn exec(args: ExecArgs, context: &Context) -> Result<i32, CliError> {
     let terminal = if args.tty { terminal::size() } else { None };
     if args.tty && terminal.is_none() {
-        note("Standard input is not a terminal, so the command gets none either.");
+        note("Standard input is not a terminal, so no terminal is allocated for the command.");
     }
     let mut envs: BTreeMap<_, _> = args.envs.into_iter().collect();
     if let (Some(_), Ok(kind)) = (terminal, std::env::var("TERM")) {
@@ -110,7 +109,7 @@ async fn exec(args: ExecArgs, context: &Context) -> Result<i32, CliError> {
     let running = context.client.exec(target, ExecTask::Command(command)).await?;
     let (input, output) = running.split();
     let signals = Signals::listen()?;
-    // Until the end of this function, whatever that is.
+    // The terminal is restored on every return path.
     let _raw = if terminal.is_some() && args.interactive { Some(RawMode::enter()?) } else { None };
     let typed = args.interactive.then(read_input);
     tokio::select! {
@@ -120,7 +119,7 @@ async fn exec(args: ExecArgs, context: &Context) -> Result<i32, CliError> {
     }
 }
 
-/// Shows what the command says, until it has ended.
+/// Prints the command's output until it exits.
 async fn show(mut output: ExecOutput) -> Result<i32, CliError> {
     loop {
         match output.next().await {
@@ -130,7 +129,7 @@ async fn show(mut output: ExecOutput) -> Result<i32, CliError> {
             Err(ClientError::Unreachable(failures)) => {
                 let why = failures.first().map(ToString::to_string).unwrap_or_default();
                 return Err(anyhow::anyhow!(
-                    "the connection to the command was lost, and it is ended: {why}"
+                    "lost the connection to the command, which terminates it: {why}"
                 )
                 .into());
             }
@@ -139,7 +138,7 @@ async fn show(mut output: ExecOutput) -> Result<i32, CliError> {
     }
 }
 
-/// Reads standard input in a thread of its own: a read can't be called off, and nobody waits for this one at the end.
+/// Reads standard input on a detached thread, because a blocking read cannot be cancelled.
 fn read_input() -> mpsc::Receiver<io::Result<Bytes>> {
     let (sender, receiver) = mpsc::channel(1);
     std::thread::spawn(move || {
@@ -161,8 +160,7 @@ fn read_input() -> mpsc::Receiver<io::Result<Bytes>> {
     receiver
 }
 
-/// Sends the command what is read, to the end; the command says when it has ended. Returns only if it can't be read: what has
-/// come must not seem to be all.
+/// Forwards standard input to the command. Returns only on a read error, so that partial input does not look complete.
 async fn feed(typed: Option<mpsc::Receiver<io::Result<Bytes>>>, input: &ExecInput) -> CliError {
     if let Some(mut typed) = typed {
         while let Some(piece) = typed.recv().await {
@@ -174,7 +172,7 @@ async fn feed(typed: Option<mpsc::Receiver<io::Result<Bytes>>>, input: &ExecInpu
                 }
                 Err(error) => {
                     let error = anyhow::Error::new(error);
-                    return error.context("standard input can't be read, and the command is ended").into();
+                    return error.context("terminating the command: cannot read standard input").into();
                 }
             }
         }
@@ -183,7 +181,7 @@ async fn feed(typed: Option<mpsc::Receiver<io::Result<Bytes>>>, input: &ExecInpu
     std::future::pending().await
 }
 
-/// What this program is sent, for the command.
+/// The signals that are forwarded to the command.
 struct Signals {
     asking: [(Signal, SignalKind); 3],
     others: [(Signal, SignalKind); 2],
@@ -202,7 +200,7 @@ impl Signals {
         })
     }
 
-    /// Passes signals and new sizes on, until there is reason to give up.
+    /// Forwards signals and terminal resizes. Returns when this program should give up.
     async fn pass_on(mut self, input: &ExecInput, has_terminal: bool) -> CliError {
         let mut asked = 0;
         loop {
@@ -214,7 +212,7 @@ impl Signals {
                 _ = quit.0.recv() => (quit.1, true),
                 _ = usr1.0.recv() => (usr1.1, false),
                 _ = usr2.0.recv() => (usr2.1, false),
-                () = self.hangup.received() => return anyhow::anyhow!("the terminal is gone").into(),
+                () = self.hangup.received() => return anyhow::anyhow!("terminating the command: the terminal was closed").into(),
                 _ = self.resized.recv() => {
                     if let (true, Some(size)) = (has_terminal, terminal::size()) {
                         input.resize(size).await;
@@ -224,7 +222,7 @@ impl Signals {
             };
             asked += u32::from(asks);
             if asked >= ENOUGH {
-                return anyhow::anyhow!("it was asked to end {ENOUGH} times, and is ended").into();
+                return anyhow::anyhow!("terminating the command: received {ENOUGH} stop signals").into();
             }
             input.signal(kind.as_raw_value()).await;
         }

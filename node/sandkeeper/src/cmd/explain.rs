@@ -4,14 +4,15 @@ use clap::Args;
 use sandkeeper_client::v1;
 
 use super::target::Target;
-use crate::cli::Context;
+use crate::context::Context;
 use crate::error::CliError;
 use crate::{human, output};
 
-/// Tell why a sandbox is as it is, and what can be done
+/// Explain a sandbox's current state and suggest what to do
 ///
-/// Of one that waits (PENDING) it says what each agent of its pool lacks; of one that has FAILED or is LOST, what happened
-/// and what to do next. It also tells of one that is gone, as far back as the log is kept; `history` tells its whole story.
+/// For a PENDING sandbox, shows what each agent in its pool lacks. For a FAILED or LOST sandbox, shows what happened
+/// and what to do next. It also works for removed sandboxes, as far back as the log is retained. Use `history` for the
+/// full list of events.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  sandkeeper explain web\n  \
     sandkeeper explain --id e4b85f2f7d8fb1918a47168a87c62761 -o json\n  \
@@ -21,10 +22,10 @@ pub struct ExplainArgs {
     target: Target,
 }
 
-/// Asks, and tells the answer.
+/// Prints the explanation.
 pub async fn run(args: &ExplainArgs, context: &Context) -> Result<(), CliError> {
     let answer = context.client.explain(args.target.to_ref(context.namespace())).await?;
-    context.output.answer(&answer, |answer| explanation(answer, human::now_nanos()))
+    context.output.response(&answer, |answer| explanation(answer, human::now_nanos()))
 }
 
 fn explanation(answer: &v1::ExplainSandboxResponse, now: i64) -> String {
@@ -40,14 +41,17 @@ fn explanation(answer: &v1::ExplainSandboxResponse, now: i64) -> String {
     );
     if !answer.agents.is_empty() {
         let rows = answer.agents.iter().map(|agent| {
-            let lacks =
-                if agent.lacks.is_empty() { "it has room".to_owned() } else { agent.lacks.join("; ") };
+            let lacks = if agent.lacks.is_empty() {
+                "nothing: it has capacity".to_owned()
+            } else {
+                agent.lacks.join("; ")
+            };
             vec![agent.agent_id.clone(), lacks]
         });
         text = format!("{text}\n\n{}", output::table(&["AGENT", "WHAT IS MISSING"], rows).trim_end());
         let more = answer.pool_agents.saturating_sub(answer.agents.len() as u64);
         if more > 0 {
-            text = format!("{text}\nand {more} agents more");
+            text = format!("{text}\nand {more} more agents");
         }
     }
     if !answer.advice.is_empty() {
@@ -91,7 +95,7 @@ mod tests {
         AGENT   WHAT IS MISSING
         a1      none of its 4 slots is free; it has no label gpu=yes
         a2      it is lost
-        and 3 agents more
+        and 3 more agents
 
         What to do:
           - make room

@@ -6,11 +6,11 @@ use clap::Args;
 use sandkeeper_client::v1;
 
 use super::target::Target;
-use crate::cli::Context;
+use crate::context::Context;
 use crate::error::CliError;
 use crate::{human, output};
 
-/// Show one sandbox
+/// Show a sandbox's details
 #[derive(Args, Debug)]
 #[command(
     after_help = "Examples:\n  sandkeeper get web\n  sandkeeper get --id e4b85f2f7d8fb1918a47168a87c62761 -o json\n  \
@@ -24,10 +24,10 @@ pub struct GetArgs {
 /// Reads the sandbox and shows it.
 pub async fn run(args: &GetArgs, context: &Context) -> Result<(), CliError> {
     let answer = context.client.get(args.target.to_ref(context.namespace()), context.read()).await?;
-    context.output.answer(&answer, |answer| answer.sandbox.as_ref().map_or_else(String::new, details))
+    context.output.response(&answer, |answer| answer.sandbox.as_ref().map_or_else(String::new, details))
 }
 
-/// All of a sandbox that is set, one line each.
+/// The fields of a sandbox that are set, one per line.
 fn details(sandbox: &v1::Sandbox) -> String {
     let now = human::now_nanos();
     let resources = sandbox.resources.unwrap_or_default();
@@ -66,6 +66,7 @@ fn details(sandbox: &v1::Sandbox) -> String {
         ),
         ("endpoints", sandbox.endpoints.join(", ")),
         ("image", sandbox.image.clone()),
+        ("runtime class", sandbox.runtime_class.clone()),
         ("command", command(&sandbox.command, &sandbox.args)),
         ("env", human::pairs(&sandbox.envs)),
         ("working dir", sandbox.working_dir.clone()),
@@ -104,8 +105,8 @@ fn readiness(probe: &v1::Probe) -> String {
     use v1::probe::Check;
     match &probe.check {
         Some(Check::Command(check)) => format!("{} exits with 0", command(&check.command, &[])),
-        Some(Check::Tcp(check)) => format!("port {} takes a connection", check.port),
-        Some(Check::Http(check)) => format!("GET :{}{} answers 200 to 399", check.port, check.path),
+        Some(Check::Tcp(check)) => format!("port {} accepts a connection", check.port),
+        Some(Check::Http(check)) => format!("GET :{}{} returns 200 to 399", check.port, check.path),
         None => String::new(),
     }
 }
@@ -135,6 +136,7 @@ mod tests {
             exit_code: Some(3),
             generation: 1,
             restart_count: 2,
+            runtime_class: "gvisor".into(),
             network: v1::NetworkMode::Bridge.into(),
             exposed_ports: vec![80, 81],
             host_ports: [(80, 20_005)].into(),
@@ -155,6 +157,7 @@ mod tests {
         exit code        3
         generation       1
         restarts         2
+        runtime class    gvisor
         command          sh -c 'echo it'\''s; exit 3'
         network          bridge
         ports            80 (host 20005), 81

@@ -3,39 +3,39 @@
 use clap::Args;
 use sandkeeper_client::v1;
 
-use super::sentences::Narrator;
-use crate::cli::Context;
+use super::event_text::EventDescriber;
+use crate::context::Context;
 use crate::error::CliError;
 use crate::output::note;
 use crate::{human, output};
 
-/// Tell what happened to a sandbox, an agent or a namespace: when, who, why
+/// Show the events of a sandbox, an agent or a namespace, with time, actor and reason
 ///
-/// Read from the replicated log, so it also tells of sandboxes that are gone, as far back as the log is kept.
+/// Events are read from the replicated log, so removed sandboxes are included, as far back as the log is retained.
 #[derive(Args, Debug)]
 #[command(
     after_help = "Examples:\n  sandkeeper history web\n  sandkeeper history --id e4b85f2f7d8fb1918a47168a87c62761\n  \
     sandkeeper history --agent agent-1 --limit 20\n  sandkeeper history -n prod -o json"
 )]
 pub struct HistoryArgs {
-    /// All sandboxes that have had this name, one after another [default: the whole namespace]
+    /// Show every sandbox that has had this name, in order [default: the whole namespace]
     #[arg(value_name = "NAME", conflicts_with_all = ["sandbox_id", "agent"])]
     name: Option<String>,
-    /// The sandbox with this id
+    /// Show the sandbox with this ID
     #[arg(long = "id", value_name = "SANDBOX_ID", conflicts_with = "agent")]
     sandbox_id: Option<String>,
-    /// This agent, and all that it ran
+    /// Show this agent and every sandbox that it ran
     #[arg(long, value_name = "AGENT_ID")]
     agent: Option<String>,
-    /// At most this many events, the newest; never more than 5,000
+    /// Show at most this many of the newest events, up to 5,000
     #[arg(long, default_value_t = 1000)]
     limit: u32,
-    /// Only what was before this revision: further back than one answer goes
+    /// Show only events before this revision, to page back through the history
     #[arg(long, value_name = "REVISION", default_value_t = 0, hide_default_value = true)]
     before: u64,
 }
 
-/// Reads the events and tells them.
+/// Reads and prints the events.
 pub async fn run(args: HistoryArgs, context: &Context) -> Result<(), CliError> {
     let by_id = args.sandbox_id.is_some() || args.agent.is_some();
     let filter = v1::EventFilter {
@@ -53,16 +53,16 @@ pub async fn run(args: HistoryArgs, context: &Context) -> Result<(), CliError> {
         before_revision: args.before,
     };
     let answer = context.client.events(request).await?;
-    context.output.answer(&answer, |answer| story(&answer.events, !one))?;
+    context.output.response(&answer, |answer| event_table(&answer.events, !one))?;
     if let Some(first) = answer.events.first().filter(|_| answer.truncated && context.output.is_table()) {
         let revision = first.revision;
-        note(format!("There is more before this, if the log still reaches back: --before {revision}"));
+        note(format!("Older events may still be in the log. To see them, add --before {revision}"));
     }
     Ok(())
 }
 
-/// One line for each event: when, how long after the one before, who caused it, and what happened, which may be long.
-fn story(events: &[v1::Event], with_subject: bool) -> String {
+/// One row per event: its time, the time since the previous one, the actor and a description.
+fn event_table(events: &[v1::Event], with_subject: bool) -> String {
     if events.is_empty() {
         return "No events.".to_owned();
     }
@@ -70,7 +70,7 @@ fn story(events: &[v1::Event], with_subject: bool) -> String {
     if with_subject {
         header.insert(3, "SANDBOX");
     }
-    let mut narrator = Narrator::default();
+    let mut describer = EventDescriber::default();
     let mut before = None;
     let rows = events.iter().map(|event| {
         let mut row = vec![
@@ -78,7 +78,7 @@ fn story(events: &[v1::Event], with_subject: bool) -> String {
             before.map_or_else(|| human::NONE.to_owned(), |before| human::delta(event.time - before)),
             event.revision.to_string(),
             human::or_none(&event.actor),
-            narrator.tell(event),
+            describer.describe(event),
         ];
         if with_subject {
             row.insert(3, human::or_none(&event.name));
@@ -89,20 +89,10 @@ fn story(events: &[v1::Event], with_subject: bool) -> String {
     output::table(&header, rows)
 }
 
-/// Why, and with which exit code.
-pub fn reason(event: &v1::Event) -> String {
-    match (event.exit_code, event.reason.as_str()) {
-        (None, reason) => reason.to_owned(),
-        (Some(code), "") => format!("exit code {code}"),
-        // The agent says "exited with code 3".
-        (Some(code), reason) if reason.ends_with(&format!(" code {code}")) => reason.to_owned(),
-        (Some(code), reason) => format!("{reason} (exit code {code})"),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cmd::event_text::reason;
 
     #[test]
     fn it_reads_as_a_story() {
@@ -124,13 +114,13 @@ mod tests {
             at(6, 12, v1::EventType::SandboxRunning, "reported by its agent"),
             failed,
         ];
-        insta::assert_snapshot!(story(&events, false), @r"
+        insta::assert_snapshot!(event_table(&events, false), @r"
         TIME                       DELTA     REVISION   BY      WHAT HAPPENED
         2023-11-14 22:13:20.000Z   -         4          alice   created
-        2023-11-14 22:13:20.012Z   +12.0ms   6          alice   generation 1 runs on agent-1: reported by its agent
+        2023-11-14 22:13:20.012Z   +12.0ms   6          alice   generation 1 running on agent-1: reported by its agent
         2023-11-14 22:14:25.000Z   +1m4s     9          alice   generation 1 failed on agent-1 after 1m4s: it exited (exit code 3)
         ");
-        assert!(story(&events, true).lines().nth(1).unwrap().contains("web"));
+        assert!(event_table(&events, true).lines().nth(1).unwrap().contains("web"));
         let said = v1::Event { reason: "exited with code 3".into(), ..events[2].clone() };
         assert_eq!(reason(&said), "exited with code 3");
         let other =

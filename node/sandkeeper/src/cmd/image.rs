@@ -9,19 +9,19 @@ use sandkeeper_agent::images::{
 };
 use serde::Serialize;
 
-use crate::cli::Globals;
+use crate::context::Globals;
 use crate::error::CliError;
 use crate::human;
 use crate::output::{self, Output, with_steps};
 
-/// Look at the images of this machine, and bring in others
+/// List, pull, import and remove this machine's container images
 ///
-/// They are containerd's, in its namespace "sandkeeper": those that the agent of this machine runs sandboxes from. The agent
-/// does not have to run. It speaks to the containerd at /run/containerd/containerd.sock;
-/// --containerd-address, or SANDKEEPER_CONTAINERD_ADDRESS, names another socket.
+/// These commands manage the images in containerd's "sandkeeper" namespace, from which this machine's agent runs
+/// sandboxes. The agent does not need to be running. The commands connect to containerd at
+/// /run/containerd/containerd.sock, unless --containerd-address or SANDKEEPER_CONTAINERD_ADDRESS sets another socket.
 ///
-/// An agent pulls an image that it lacks by itself. With `pull` and `import` it is there before it is needed, and new
-/// sandboxes of it go to this agent first.
+/// An agent pulls missing images automatically. Use `pull` or `import` to load an image in advance; new sandboxes that
+/// use the image then prefer this agent.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  \
     sandkeeper agent image list\n  \
@@ -39,7 +39,7 @@ pub struct ImageArgs {
 /// Which containerd.
 #[derive(Args, Clone, Debug)]
 struct ContainerdArgs {
-    /// Socket of the containerd that has the images
+    /// Path of the containerd socket
     #[arg(
         long,
         global = true,
@@ -53,53 +53,54 @@ struct ContainerdArgs {
 
 #[derive(Debug, Subcommand)]
 enum ImageCommand {
-    /// List the images
+    /// List images
     #[command(
         after_help = "Examples:\n  sandkeeper agent image list\n  sandkeeper agent image list -o json | jq -r .images[].name"
     )]
     List,
-    /// Pull images from their registries, also those that are there: a tag may stand for something newer
+    /// Pull images from their registries, even if they are present, because a tag may have moved
     ///
-    /// Logins are those of `docker login` (~/.docker/config.json, or in the folder DOCKER_CONFIG), credential helpers among them.
-    /// What has come is kept for an hour when a pull breaks off, and the next one goes on there.
+    /// Credentials come from `docker login` (`~/.docker/config.json`, or the directory in DOCKER_CONFIG), including
+    /// credential helpers. If a pull is interrupted, the downloaded data is kept for an hour and the next pull resumes
+    /// from it.
     #[command(after_help = "Examples:\n  sandkeeper agent image pull python:3.13-slim\n  \
         sandkeeper agent image pull 127.0.0.1:5000/app@sha256:…\n  \
         sandkeeper agent image pull registry.lan:5000/app:1 --plain-http registry.lan:5000")]
     Pull {
-        /// Images, as in `create --image`
+        /// Images to pull, named as for `create --image`
         #[arg(required = true, value_name = "IMAGE")]
         images: Vec<String>,
         #[command(flatten)]
         registries: RegistryArgs,
     },
-    /// Take in the images of an archive: the tar of an OCI layout, or what `docker save` writes; gzip or not
+    /// Import images from a tar archive of an OCI layout or from `docker save` output, optionally gzipped
     #[command(after_help = "Examples:\n  docker save my-app:1 | sandkeeper agent image import -\n  \
         sandkeeper agent image import my-app.tar.gz --name my-app:1")]
     Import {
-        /// The archive; -: standard input
+        /// Archive to import, or - for standard input
         #[arg(value_name = "FILE")]
         file: PathBuf,
-        /// Its name, if the archive says none, or another one than the archive says
+        /// Name for the image, if the archive has none or to override it
         #[arg(long, value_name = "IMAGE")]
         name: Option<String>,
     },
-    /// Remove images. Sandboxes that run from them run on
+    /// Remove images; sandboxes that use them keep running
     #[command(after_help = "Examples:\n  sandkeeper agent image remove my-app:1")]
     Remove {
-        /// Images, as `list` names them or shorter
+        /// Images to remove, by the name that `list` shows or its short form
         #[arg(required = true, value_name = "IMAGE")]
         images: Vec<String>,
     },
 }
 
-/// How registries are spoken to.
+/// Registry options.
 #[derive(Args, Clone, Debug)]
 #[command(next_help_heading = "Registries")]
 pub struct RegistryArgs {
-    /// Docker config file with the logins for registries [default: where `docker login` writes it]
+    /// Docker config file with registry credentials [default: the file that `docker login` writes]
     #[arg(long, env = "SANDKEEPER_REGISTRY_CONFIG", value_name = "FILE", hide_env_values = true)]
     pub registry_config: Option<PathBuf>,
-    /// Registry that speaks plain HTTP; may be repeated. Those on this machine's loopback need not be named
+    /// Registry to reach over plain HTTP; repeatable. Loopback registries do not need to be listed
     #[arg(
         long,
         env = "SANDKEEPER_PLAIN_HTTP",
@@ -111,7 +112,7 @@ pub struct RegistryArgs {
 }
 
 impl RegistryArgs {
-    /// What was said here, and else what the settings file says.
+    /// These flags, with `file` supplying the unset ones.
     pub fn over(self, file: RegistryConfig) -> RegistryConfig {
         let plain_http = if self.plain_http.is_empty() { file.plain_http } else { self.plain_http };
         RegistryConfig { credentials: self.registry_config.or(file.credentials), plain_http }
@@ -143,7 +144,7 @@ struct Changed {
     digest: Option<String>,
 }
 
-/// What was done: people are told at once, programs at the end.
+/// Completed changes. Table output is printed immediately, JSON and YAML at the end.
 struct Changes {
     output: Output,
     images: Vec<Changed>,
@@ -192,12 +193,12 @@ fn open(containerd: &ContainerdArgs, registries: Option<RegistryArgs>) -> Result
     Images::at(&containerd.containerd_address, config).map_err(|error| CliError::Usage(error.to_string()))
 }
 
-/// A containerd that is not there is the most frequent reason, and says little by itself.
+/// Adds advice to the most common error, an unreachable containerd.
 fn explained(error: CliError, socket: &Path) -> CliError {
     let unreachable = |error: &Error| matches!(error.downcast_ref(), Some(ImageError::Containerd(fault)) if fault.unanswered);
     match error {
         CliError::Failed(error) if unreachable(&error) => CliError::Failed(anyhow!(
-            "{error:#}\nNo containerd answers at {}. Start it, or name its socket with --containerd-address.",
+            "{error:#}\nCannot connect to containerd at {}. Start it, or set its socket with --containerd-address.",
             socket.display()
         )),
         error => error,
@@ -222,7 +223,7 @@ async fn list(images: &Images, output: Output) -> Result<(), CliError> {
         return output.value(&list);
     }
     if list.images.is_empty() {
-        return output::text("No images. `sandkeeper agent image pull IMAGE` fetches one.");
+        return output::text("No images. Pull one with `sandkeeper agent image pull IMAGE`.");
     }
     let rows = list.images.iter().map(|image| {
         let digest = image.digest.trim_start_matches("sha256:");
@@ -277,5 +278,5 @@ async fn remove(images: &Images, names: &[String], changes: &mut Changes) -> Res
         return Ok(());
     }
     let missing = missing.join(", ");
-    Err(anyhow!("there is no image {missing}: `sandkeeper agent image list` shows what there is").into())
+    Err(anyhow!("there is no image {missing}; list the images with `sandkeeper agent image list`").into())
 }

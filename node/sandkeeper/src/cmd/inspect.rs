@@ -10,18 +10,18 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
 use super::{capacity, target, verification};
-use crate::cli::Globals;
+use crate::context::Globals;
 use crate::error::CliError;
 use crate::json::Shown;
 use crate::output::{Output, note, with_progress};
 use crate::{human, output};
 
-/// Show the state in the data directory of a control node that does not run, also at an earlier revision
+/// Show the state in a stopped control node's data directory, optionally at an earlier revision
 ///
-/// Made from the newest snapshot at or before the revision and the committed log behind it, as far as this disk knows
-/// it. Nothing in the data directory is written. The log is read from a copy, which is made where TMPDIR says (/tmp)
-/// and removed in the end. Stop the node first, or inspect a copy of its data directory. Shows the sandboxes of all
-/// namespaces, unless one is named.
+/// The state is rebuilt from the newest snapshot at or before the revision, plus the later log entries that this
+/// directory records as committed. The data directory is not modified: the log is read from a temporary copy in TMPDIR
+/// (default /tmp), which is removed afterwards. Stop the node first, or inspect a copy of its data directory.
+/// Sandboxes of all namespaces are shown unless you set --namespace.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  sandkeeper inspect /var/lib/sandkeeper\n  \
     sandkeeper inspect /var/lib/sandkeeper --at 4711 -n prod\n  \
@@ -29,13 +29,13 @@ use crate::{human, output};
     sandkeeper inspect /var/lib/sandkeeper --verify\n  \
     sandkeeper inspect ./node-1 --verify -o json | jq .problems")]
 pub struct InspectArgs {
-    /// The data directory of the control node
+    /// Data directory of the control node
     data_dir: PathBuf,
-    /// The revision, as `history` and `watch` show them [default: the newest that is known to be committed]
+    /// Revision to show, as printed by `history` and `watch` [default: the newest known to be committed]
     #[arg(long, value_name = "REVISION")]
     at: Option<u64>,
-    /// Read everything instead and check it: every block, snapshot, record and digest. Shows all that is wrong, and where;
-    /// the exit code is 1 then. Needs room for one database of the log (up to 70 MiB) where TMPDIR says
+    /// Check every block, snapshot, record and digest instead. Lists each problem with its location, and exits with 1
+    /// if there is any. Needs space in TMPDIR for one log database (up to 70 MiB)
     #[arg(long, conflicts_with = "at")]
     verify: bool,
 }
@@ -52,7 +52,7 @@ pub async fn run(args: &InspectArgs, globals: &Globals) -> Result<(), CliError> 
     let namespace = globals.namespace.as_deref().filter(|namespace| !namespace.is_empty());
     let output = Output::new(globals.output);
     if output.is_table() {
-        output::text(&told(&found, &args.data_dir, namespace))
+        output::text(&render(&found, &args.data_dir, namespace))
     } else {
         output.value(&ShownInspection::new(&found, &args.data_dir, namespace)?)
     }
@@ -173,7 +173,7 @@ impl ShownInspection {
 }
 
 /// What was found, for people.
-fn told(found: &Inspection, data_dir: &Path, namespace: Option<&str>) -> String {
+fn render(found: &Inspection, data_dir: &Path, namespace: Option<&str>) -> String {
     let sandboxes = found.list_sandboxes(namespace).sandboxes;
     let sandboxes = match (sandboxes.as_slice(), namespace) {
         ([], None) => "No sandboxes.".to_owned(),
@@ -247,7 +247,7 @@ mod tests {
     async fn a_node_that_never_ran_has_nothing() {
         let (_dir, found) = new_node().await;
         let empty = "0".repeat(64);
-        let text = told(&found, Path::new("node-1"), Some("prod")).replace(&empty, "NOTHING");
+        let text = render(&found, Path::new("node-1"), Some("prod")).replace(&empty, "NOTHING");
         insta::assert_snapshot!(text, @r"
         data directory    node-1
         node              node-1 (7)
@@ -290,7 +290,7 @@ mod tests {
         };
         found.snapshots = vec![one(35, None, Some("it is cut off")), one(29, Some(50), None)];
         found.history_digest = None;
-        let text = told(&found, Path::new("d"), None);
+        let text = render(&found, Path::new("d"), None);
         for line in [
             "entries 30 to 42, committed up to 40; 2 not known to be committed",
             "entry 35, CORRUPT; revision 50 (entry 29, 2KiB)",

@@ -1,4 +1,4 @@
-//! What `create` says of how a sandbox is connected, starts and ends.
+//! The flags for a sandbox's network, startup and shutdown.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -6,60 +6,60 @@ use std::time::Duration;
 use clap::{Args, ValueEnum};
 use sandkeeper_client::v1::{self, probe::Check};
 
-use super::create::proto_duration;
+use super::durations::proto_duration;
 use crate::error::CliError;
 use crate::parse;
 
-/// See the module.
+/// The network, readiness and grace period flags.
 #[derive(Args, Debug)]
 #[group(id = "life", multiple = true)]
 pub struct LifecycleArgs {
-    /// Port that the workload listens on, or HOSTPORT:PORT to have it on that port of the host (with network bridge); may be repeated
+    /// Port that the workload listens on; HOSTPORT:PORT publishes it on that host port (bridge network); repeatable
     #[arg(long = "port", short = 'p', value_name = "[HOSTPORT:]PORT", value_parser = parse::published_port)]
     ports: Vec<(Option<i32>, i32)>,
-    /// How it is connected [default: what its agent does: host for processes, bridge for containers]
+    /// Network mode [default: the agent's, which is host for processes and bridge for containers]
     #[arg(long, value_enum)]
     network: Option<Network>,
-    /// Its root file system can't be written (containers only)
+    /// Mount the root file system read-only (containers only)
     #[arg(long = "read-only")]
     read_only: bool,
-    /// RUNNING only when this port takes a connection
-    #[arg(long, value_name = "PORT", value_parser = parse::port, group = "ready", help_heading = "Start and end")]
+    /// Readiness probe: the sandbox is RUNNING once this port accepts a connection
+    #[arg(long, value_name = "PORT", value_parser = parse::port, group = "ready", help_heading = "Startup and shutdown")]
     ready_tcp: Option<i32>,
-    /// RUNNING only when a GET is answered with 200 to 399, such as 8080/healthz
-    #[arg(long, value_name = "PORT[/PATH]", value_parser = parse::port_and_path, group = "ready", help_heading = "Start and end")]
+    /// Readiness probe: the sandbox is RUNNING once a GET returns 200 to 399; for example, 8080/healthz
+    #[arg(long, value_name = "PORT[/PATH]", value_parser = parse::port_and_path, group = "ready", help_heading = "Startup and shutdown")]
     ready_http: Option<(i32, String)>,
-    /// RUNNING only when this exits with 0; sh runs it in the sandbox
-    #[arg(long, value_name = "CMD", group = "ready", help_heading = "Start and end")]
+    /// Readiness probe: the sandbox is RUNNING once this command, run by sh in the sandbox, exits with 0
+    #[arg(long, value_name = "CMD", group = "ready", help_heading = "Startup and shutdown")]
     ready_command: Option<String>,
-    /// Time before the first try [default: 0s]
-    #[arg(long, value_name = "DURATION", value_parser = parse::duration, requires = "ready", help_heading = "Start and end")]
+    /// Delay before the first probe [default: 0s]
+    #[arg(long, value_name = "DURATION", value_parser = parse::duration, requires = "ready", help_heading = "Startup and shutdown")]
     ready_delay: Option<Duration>,
-    /// Time between two tries [default: 1s]
-    #[arg(long, value_name = "DURATION", value_parser = parse::duration, requires = "ready", help_heading = "Start and end")]
+    /// Interval between probes [default: 1s]
+    #[arg(long, value_name = "DURATION", value_parser = parse::duration, requires = "ready", help_heading = "Startup and shutdown")]
     ready_period: Option<Duration>,
-    /// Time for one try [default: 1s]
-    #[arg(long, value_name = "DURATION", value_parser = parse::duration, requires = "ready", help_heading = "Start and end")]
+    /// Timeout for each probe [default: 1s]
+    #[arg(long, value_name = "DURATION", value_parser = parse::duration, requires = "ready", help_heading = "Startup and shutdown")]
     ready_timeout: Option<Duration>,
-    /// FAILED after so many tries in vain [default: it may try until --start-timeout]
-    #[arg(long, value_name = "N", requires = "ready", help_heading = "Start and end")]
+    /// Mark the sandbox FAILED after this many failed probes [default: keep probing until --start-timeout]
+    #[arg(long, value_name = "N", requires = "ready", help_heading = "Startup and shutdown")]
     ready_failures: Option<u32>,
-    /// FAILED if it is not RUNNING so long after its agent was told to start it [default: no limit]
-    #[arg(long, value_name = "DURATION", value_parser = parse::duration, help_heading = "Start and end")]
+    /// Mark the sandbox FAILED if it is not RUNNING this long after its agent was told to start it [default: no limit]
+    #[arg(long, value_name = "DURATION", value_parser = parse::duration, help_heading = "Startup and shutdown")]
     start_timeout: Option<Duration>,
-    /// Time between SIGTERM and SIGKILL when it is ended [default: its agent's --terminate-grace]
-    #[arg(long, value_name = "DURATION", value_parser = parse::duration, help_heading = "Start and end")]
+    /// Time between SIGTERM and SIGKILL on termination [default: the agent's --terminate-grace]
+    #[arg(long, value_name = "DURATION", value_parser = parse::duration, help_heading = "Startup and shutdown")]
     grace: Option<Duration>,
 }
 
 /// How a sandbox is connected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Network {
-    /// Not at all.
+    /// No network
     None,
-    /// It shares its agent's network: its ports are the host's.
+    /// Share the agent's network; the sandbox's ports are host ports
     Host,
-    /// It has a network of its own; its ports are published on ports of the host.
+    /// Use a separate network, and publish the sandbox's ports on host ports
     Bridge,
 }
 

@@ -4,27 +4,27 @@ use clap::{Args, ValueEnum};
 use sandkeeper_client::v1;
 
 use super::target;
-use crate::cli::Context;
+use crate::context::Context;
 use crate::error::CliError;
 use crate::parse;
 
 /// List sandboxes
 ///
-/// All of one revision, however many pages that takes; by namespace and name.
+/// The list is sorted by namespace and name. It reflects a single revision, even if it takes several pages to read.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  sandkeeper list\n  sandkeeper list -A --phase running,lost\n  \
     sandkeeper list -l team=a --agent agent-1 -o json | jq -r .sandboxes[].name")]
 pub struct ListArgs {
-    /// Of all namespaces
+    /// List sandboxes in all namespaces
     #[arg(short = 'A', long)]
     all_namespaces: bool,
-    /// Only those with this label; may be repeated
+    /// Show only sandboxes with this label; repeatable
     #[arg(long = "label", short = 'l', value_name = "KEY=VALUE", value_parser = parse::pair)]
     labels: Vec<(String, String)>,
-    /// Only those in these phases
+    /// Show only sandboxes in these phases
     #[arg(long = "phase", value_enum, value_delimiter = ',', value_name = "PHASE")]
     phases: Vec<Phase>,
-    /// Only those of this agent
+    /// Show only sandboxes on this agent
     #[arg(long, value_name = "AGENT_ID", default_value = "", hide_default_value = true)]
     agent: String,
 }
@@ -32,20 +32,20 @@ pub struct ListArgs {
 /// The phases in the life of a sandbox.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Phase {
-    /// Waits for capacity.
+    /// Waiting for capacity
     Pending,
-    /// Has an agent, and is not yet known to run.
+    /// Assigned to an agent, but not yet reported running
     Allocated,
-    /// Runs.
+    /// Running
     Running,
-    /// Is being ended.
+    /// Being terminated
     Terminating,
-    /// Exited, could not start, or vanished.
+    /// Exited, failed to start, or disappeared
     #[value(alias = "exited")]
     Failed,
-    /// Its agent is gone.
+    /// Its agent is lost
     Lost,
-    /// Not there any more.
+    /// Removed
     Gone,
 }
 
@@ -79,7 +79,7 @@ pub async fn run(args: ListArgs, context: &Context) -> Result<(), CliError> {
     let mut answer = context.client.list_all(request).await?;
     // They come by id, which says nothing to people.
     answer.sandboxes.sort_by(|a, b| (&a.namespace, &a.name).cmp(&(&b.namespace, &b.name)));
-    context.output.answer(&answer, |answer| match answer.sandboxes.as_slice() {
+    context.output.response(&answer, |answer| match answer.sandboxes.as_slice() {
         [] => "No sandboxes.".to_owned(),
         sandboxes => target::rows(sandboxes, args.all_namespaces),
     })

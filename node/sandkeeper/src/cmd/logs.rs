@@ -7,28 +7,29 @@ use jiff::Timestamp;
 use sandkeeper_client::{LogStream, v1};
 
 use super::target::Target;
-use crate::cli::Context;
+use crate::context::Context;
 use crate::error::CliError;
 use crate::output::Pipe;
 use crate::parse;
 
-/// Show what a sandbox wrote to its standard output and error
+/// Show a sandbox's standard output and standard error
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  sandkeeper logs web\n  sandkeeper logs web -f --tail 20\n  \
     sandkeeper logs web --since 10m --timestamps\n  sandkeeper logs web --since 2026-12-17T09:30:00Z")]
 pub struct LogsArgs {
     #[command(flatten)]
     target: Target,
-    /// Go on as it writes, until it ends
+    /// Stream new output until the sandbox exits
     #[arg(short, long)]
     follow: bool,
-    /// Only the last lines; 0: only what is new [default: all]
+    /// Show only the last LINES lines; 0 shows only new output [default: all]
     #[arg(long, value_name = "LINES")]
     tail: Option<u32>,
-    /// Only what was written since then: 10m ago, or a time such as 2026-12-17T09:30:00Z. To the second
+    /// Show only output since a time, given as an age (10m) or a timestamp (2026-12-17T09:30:00Z); accurate to one
+    /// second
     #[arg(long, value_name = "DURATION|TIME", value_parser = since)]
     since: Option<Duration>,
-    /// Begin each line with when it was written, to the second
+    /// Prefix each line with the time it was written, accurate to one second
     #[arg(long)]
     timestamps: bool,
 }
@@ -51,7 +52,7 @@ pub async fn run(args: &LogsArgs, context: &Context) -> Result<(), CliError> {
     copy(context.client.logs(request).await?).await
 }
 
-/// How far back it begins: for the server 0 lines are all.
+/// The age of the oldest output to request. `--tail 0` maps to age zero, because the server reads 0 lines as all.
 pub fn since_when(
     tail: Option<u32>,
     since: Option<Duration>,

@@ -1,16 +1,16 @@
-//! Asking every control node by itself, also those that the user did not name.
+//! Queries each control node separately, including those that the user did not list.
 
 use sandkeeper_client::{Client, ClientError, v1};
 use serde::Serialize;
 use tokio::task::JoinSet;
 
-use crate::cli::Context;
+use crate::context::Context;
 use crate::error::CliError;
 use crate::json::{Named, Shown};
 use crate::output::note;
 
-/// One control node, and what it answered.
-pub struct Answer<T> {
+/// One control node's response.
+pub struct NodeResponse<T> {
     /// Its API address.
     pub server: String,
     /// Its name, as the membership has it; its address if that is not known.
@@ -35,12 +35,12 @@ pub async fn all(context: &Context) -> Result<Vec<Node>, CliError> {
     let status = context.client.status().await?;
     if status.state == "removed" {
         let node = status.header.unwrap_or_default().node;
-        note(format!("{node} was removed from the cluster: here are the others, as it last knew them"));
+        note(format!("{node} was removed from the cluster; showing the other members that it last knew of"));
     }
     let mut members = status.members;
     members.sort_by(|a, b| a.name.cmp(&b.name));
     if members.is_empty() {
-        // A node that has no cluster yet: those that were named are all there is to ask.
+        // The node has no cluster yet, so query the servers that the user listed.
         let each = context.client.on_each_server().into_iter();
         return Ok(each.map(|(server, client)| Node { name: server.clone(), server, client }).collect());
     }
@@ -51,8 +51,8 @@ pub async fn all(context: &Context) -> Result<Vec<Node>, CliError> {
     members.into_iter().map(node).collect()
 }
 
-/// Asks all nodes the same at once; the answers are in the order of the nodes.
-pub async fn ask<T, F, Fut>(nodes: &[Node], question: F) -> Vec<Answer<T>>
+/// Queries all nodes concurrently. The responses are in the order of the nodes.
+pub async fn ask<T, F, Fut>(nodes: &[Node], question: F) -> Vec<NodeResponse<T>>
 where
     T: Send + 'static,
     F: Fn(Client) -> Fut,
@@ -65,7 +65,7 @@ where
     }
     let mut results = asked.join_all().await;
     results.sort_by_key(|(index, _)| *index);
-    let answer = |(node, (_, result)): (&Node, (usize, Result<T, ClientError>))| Answer {
+    let answer = |(node, (_, result)): (&Node, (usize, Result<T, ClientError>))| NodeResponse {
         server: node.server.clone(),
         name: node.name.clone(),
         result,
@@ -73,9 +73,9 @@ where
     nodes.iter().zip(results).map(answer).collect()
 }
 
-/// An answer as it is shown to programs.
+/// The JSON form of a response.
 #[derive(Debug, Serialize)]
-pub struct ShownAnswer {
+pub struct ShownResponse {
     node: String,
     server: String,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -84,12 +84,12 @@ pub struct ShownAnswer {
     error: Option<String>,
 }
 
-/// The answers as they are shown to programs: each has either an `answer` or an `error`.
-pub fn shown<M: Named>(answers: &[Answer<M>]) -> Result<Vec<ShownAnswer>, CliError> {
-    let one = |answer: &Answer<M>| {
+/// The JSON form of the responses. Each has either an `answer` or an `error`.
+pub fn shown<M: Named>(answers: &[NodeResponse<M>]) -> Result<Vec<ShownResponse>, CliError> {
+    let one = |answer: &NodeResponse<M>| {
         let shown = answer.result.as_ref().ok().map(Shown::new).transpose()?;
         let error = answer.result.as_ref().err().map(ToString::to_string);
-        Ok(ShownAnswer { node: answer.name.clone(), server: answer.server.clone(), answer: shown, error })
+        Ok(ShownResponse { node: answer.name.clone(), server: answer.server.clone(), answer: shown, error })
     };
     answers.iter().map(one).collect()
 }

@@ -3,20 +3,20 @@
 use clap::Args;
 use sandkeeper_client::v1;
 
-use super::target::{self, Guard, Target};
-use crate::cli::Context;
+use super::target::{self, ChangeArgs, Target};
+use crate::context::Context;
 use crate::error::CliError;
 
-/// Start a sandbox anew, as its next generation, perhaps on another agent
+/// Restart a sandbox as its next generation, possibly on another agent
 ///
-/// The files that it has written are gone then. What is needed of them has to be copied out while it runs (`sandkeeper cp`).
+/// Files that the sandbox has written are lost. Copy out any that you need first, while it runs (`sandkeeper cp`).
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  sandkeeper reset web\n  sandkeeper reset web --expected-revision 17")]
 pub struct ResetArgs {
     #[command(flatten)]
     target: Target,
     #[command(flatten)]
-    guard: Guard,
+    guard: ChangeArgs,
 }
 
 /// Asks for the next generation and shows the sandbox.
@@ -27,5 +27,5 @@ pub async fn run(args: ResetArgs, context: &Context) -> Result<(), CliError> {
         expected_revision: args.guard.expected_revision,
     };
     let answer = context.client.reset(request).await?;
-    context.output.answer(&answer, |answer| target::answered(answer.sandbox.as_ref()))
+    context.output.response(&answer, |answer| target::row_or_none(answer.sandbox.as_ref()))
 }

@@ -5,70 +5,71 @@ use sandkeeper_client::{ClientError, Code, v1};
 use uuid::Uuid;
 
 use super::attach::{START, follow};
-use super::create::{self, Mode, WhatArgs};
 use super::lifecycle::LifecycleArgs;
-use crate::cli::Context;
-use crate::error::{CUT_OFF, CliError};
+use super::spec::{self, Mode, SpecArgs};
+use crate::context::Context;
+use crate::error::{BROKEN_PIPE, CliError};
 use crate::interrupt::Interrupt;
 use crate::output::{note, with_progress};
 
-/// Run a job in a sandbox of its own: show what it writes, end as it does, and remove it
+/// Run a job in a new sandbox, stream its output, exit with its exit code, and remove it
 ///
-/// It is `create`, `attach` and `terminate` in one. Ctrl-C ends the job too. When this program is killed the job goes on: give it a --ttl.
+/// This combines `create`, `attach` and `terminate`. Ctrl-C also terminates the job. If `sandkeeper run` is killed,
+/// the job keeps running; set --ttl to limit it.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  \
     sandkeeper run -- sh -c 'echo hello; exit 3'\n  \
     sandkeeper run --image python:3 --ttl 10m -- python -c 'print(6 * 7)'\n  \
     sandkeeper run build --keep --working-dir /srv/app -- make\n\n\
-    Exit codes: that of the job, or 128 and the number of the signal that ended it. 1: it did not end by itself. \
-    130: Ctrl-C. 141: nobody reads the output any more. \
-    If not all that it wrote could be shown, it is not 0, and the sandbox is kept.")]
+    Exit codes: the job's exit code, or 128 plus the number of the signal that killed it. 1: the job did not exit on \
+    its own. 130: Ctrl-C. 141: the output pipe was closed. \
+    If some output could not be shown, the exit code is nonzero and the sandbox is kept.")]
 pub struct RunArgs {
-    /// Name of the sandbox [default: a new one]
+    /// Sandbox name [default: generated]
     #[arg(default_value = "", hide_default_value = true)]
     name: String,
     #[command(flatten)]
-    what: WhatArgs,
+    spec: SpecArgs,
     #[command(flatten)]
     life: LifecycleArgs,
-    /// Leave it there when it has ended, with its log and its exit code
+    /// Keep the sandbox, with its log and exit code, after the job exits
     #[arg(long)]
     keep: bool,
 }
 
-/// Makes the sandbox, follows it to its end, and removes it.
+/// Creates the sandbox, follows it until it exits, and removes it.
 pub async fn run(args: RunArgs, context: &Context) -> Result<(), CliError> {
     let mut interrupt = Interrupt::listen()?;
     let name = match args.name {
         name if name.is_empty() => format!("run-{}", &Uuid::new_v4().simple().to_string()[..12]),
         name => name,
     };
-    let patience = START + args.what.waits_for_capacity();
+    let timeout = START + args.spec.waits_for_capacity();
     let request_id = Uuid::new_v4().to_string();
     let request =
-        create::request(name.clone(), Mode::Fast, args.what, args.life, request_id, context.namespace())?;
+        spec::request(name.clone(), Mode::Fast, args.spec, args.life, request_id, context.namespace())?;
     let (sandbox_id, signal) = make(request, &mut interrupt, context).await?;
     let this = v1::SandboxRef { sandbox_id: sandbox_id.clone(), ..v1::SandboxRef::default() };
     let followed = if let Some(signal) = signal {
         Err(signal)
     } else {
         tokio::select! {
-            followed = follow(&name, this.clone(), None, patience, context) => Ok(followed),
+            followed = follow(&name, this.clone(), None, timeout, context) => Ok(followed),
             signal = interrupt.received() => Err(signal),
         }
     };
     let (ended, is_wanted) = match followed {
         Err(signal) => (Err(CliError::Exit(128 + signal)), false),
-        // Nobody reads any more what it writes.
-        Ok(Err(CliError::PipeClosed)) => (Err(CliError::Exit(CUT_OFF)), args.keep),
+        // The output pipe was closed.
+        Ok(Err(CliError::PipeClosed)) => (Err(CliError::Exit(BROKEN_PIPE)), args.keep),
         Ok(ended @ (Ok(()) | Err(CliError::Exit(_) | CliError::Shown))) => (ended, args.keep),
         Ok(cut @ Err(CliError::Incomplete(_))) => {
-            note(format!("{name} is kept: `sandkeeper logs --id {sandbox_id}` has all that it wrote"));
+            note(format!("{name} is kept; run `sandkeeper logs --id {sandbox_id}` for its full output"));
             (cut, true)
         }
-        // Only the way to it broke.
+        // Only the connection failed.
         Ok(broken) => {
-            note(format!("{name} goes on: `sandkeeper attach --id {sandbox_id}` follows it again"));
+            note(format!("{name} is still running; reattach with `sandkeeper attach --id {sandbox_id}`"));
             (broken, true)
         }
     };
@@ -77,17 +78,17 @@ pub async fn run(args: RunArgs, context: &Context) -> Result<(), CliError> {
     }
     let terminate =
         v1::TerminateSandboxRequest { r#ref: Some(this), ..v1::TerminateSandboxRequest::default() };
-    // Whatever became of the job is what this ends with.
-    if let Err(error) = context.prompt().terminate(terminate).await
-        // Its time was over, or somebody else has ended it.
+    // The exit code is the job's, even if the removal fails.
+    if let Err(error) = context.default_client().terminate(terminate).await
+        // It expired, or someone else terminated it.
         && error.code() != Some(Code::NotFound)
     {
-        note(format!("{name} could not be removed: {error}"));
+        note(format!("cannot remove {name}: {error}"));
     }
     ended
 }
 
-/// Makes it: its id, and the signal that came meanwhile.
+/// Creates the sandbox. Returns its ID and any signal received meanwhile.
 async fn make(
     request: v1::CreateSandboxRequest,
     interrupt: &mut Interrupt,
@@ -103,14 +104,14 @@ async fn make(
         matches!(&answer, Ok(answer) if !answer.as_ref().is_err_and(ClientError::may_have_taken_effect));
     let made = match answer {
         Ok(answer) if is_certain => answer?,
-        // It may have been made: the same request tells, and then it can be ended.
+        // The create may have taken effect. Repeat it to learn the ID, so that the sandbox can be terminated.
         _ => {
-            let client = context.prompt();
+            let client = context.default_client();
             let mut again = Box::pin(with_progress(&what, client.create(request)));
             let again = loop {
                 tokio::select! {
                     made = &mut again => break made.map_err(CliError::from),
-                    // It is waited for, so that the job can be ended; but not by who asks for the second time.
+                    // Keep waiting after the first signal, so that the job can be terminated. Give up at the second.
                     next = interrupt.received() => match signal {
                         None => signal = Some(next),
                         Some(_) => break Err(CliError::Exit(128 + next)),
@@ -118,10 +119,12 @@ async fn make(
                 }
             };
             again.inspect_err(|error| {
-                // A refusal says that it is not there: one of that name is another one.
+                // A refusal means that nothing was created: any sandbox with this name is a different one.
                 if !matches!(error, CliError::Client(ClientError::Refused(_))) {
                     let named = context.naming(&name);
-                    note(format!("{name} may run all the same: `sandkeeper terminate {named}` ends it"));
+                    note(format!(
+                        "{name} may have been created; terminate it with `sandkeeper terminate {named}`"
+                    ));
                 }
             })?
         }

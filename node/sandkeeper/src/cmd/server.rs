@@ -14,49 +14,49 @@ use super::settings;
 use crate::error::CliError;
 use crate::parse;
 
-/// Two heartbeats of an agent: with less it is lost whenever one comes late.
+/// Two agent heartbeats. With less, one late heartbeat would mark an agent LOST.
 const SHORTEST_LOST_AFTER: Duration = Duration::from_secs(2);
 
 /// Run a control node
 ///
-/// Settings come from flags, then SANDKEEPER_* variables, then the settings file, then defaults. The file is TOML; its
-/// keys are the long flags with _ for -, but for those of logging; retain_entries and retain_bytes stand in the table
-/// [history].
+/// Settings are taken from flags, then `SANDKEEPER_*` variables, then the settings file, then defaults. The file is
+/// TOML. Its keys are the long flag names with `_` in place of `-`; the logging flags have no keys. `retain_entries`
+/// and `retain_bytes` go in the table `[history]`.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  \
     sandkeeper server --name node-1 --data-dir /var/lib/sandkeeper --bootstrap-expect 3 \\\n      \
     --listen-api 0.0.0.0:7600 --listen-peer 0.0.0.0:7601 \\\n      \
     --join node-1:7601,node-2:7601,node-3:7601\n  \
     sandkeeper server --config /etc/sandkeeper/server.toml --log-format json\n\n\
-    A new node needs a way into a cluster. With --bootstrap-expect it waits until that many nodes see each other, and \
-    they form one; with only --join it joins the cluster of the nodes that it names, by itself; with neither it stops \
-    and says so. A node that has data finds its cluster again without either.")]
+    A new node needs --bootstrap-expect or --join. With --bootstrap-expect, it waits until that many nodes can reach \
+    each other, and they form a cluster. With only --join, it joins the listed nodes' cluster automatically. With \
+    neither, it exits with an error. A node that already has data rejoins its cluster without either flag.")]
 pub struct ServerArgs {
     /// Settings file
     #[arg(long, env = "SANDKEEPER_CONFIG", value_name = "FILE", hide_env_values = true)]
     config: Option<PathBuf>,
-    /// Name of this node, unique in the cluster [default: the host's name]
+    /// Node name, unique in the cluster [default: the host name]
     #[arg(long, env = "SANDKEEPER_NAME", hide_env_values = true)]
     name: Option<String>,
-    /// Where log, snapshots and identity are kept
+    /// Directory for the log, the snapshots and the node's identity
     #[arg(long, env = "SANDKEEPER_DATA_DIR", value_name = "DIR", hide_env_values = true)]
     data_dir: Option<PathBuf>,
-    /// Where clients and agents are served [default: 127.0.0.1:7600]
+    /// Address to listen on for clients and agents [default: 127.0.0.1:7600]
     #[arg(long, env = "SANDKEEPER_LISTEN_API", value_name = "IP:PORT", hide_env_values = true)]
     listen_api: Option<SocketAddr>,
-    /// Where other control nodes are served [default: 127.0.0.1:7601]
+    /// Address to listen on for other control nodes [default: 127.0.0.1:7601]
     #[arg(long, env = "SANDKEEPER_LISTEN_PEER", value_name = "IP:PORT", hide_env_values = true)]
     listen_peer: Option<SocketAddr>,
-    /// Where /metrics, /healthz and /readyz are served [default: 127.0.0.1:7602]
+    /// Address to listen on for /metrics, /healthz and /readyz [default: 127.0.0.1:7602]
     #[arg(long, env = "SANDKEEPER_LISTEN_HTTP", value_name = "IP:PORT", hide_env_values = true)]
     listen_http: Option<SocketAddr>,
-    /// Where clients and agents reach this node [default: --listen-api, with the host's name for 0.0.0.0]
+    /// Address to advertise to clients and agents [default: --listen-api, with the host name in place of 0.0.0.0]
     #[arg(long, env = "SANDKEEPER_ADVERTISE_API", value_name = "HOST:PORT", hide_env_values = true)]
     advertise_api: Option<String>,
-    /// Where other control nodes reach this node [default: --listen-peer, with the host's name for 0.0.0.0]
+    /// Address to advertise to other control nodes [default: --listen-peer, with the host name in place of 0.0.0.0]
     #[arg(long, env = "SANDKEEPER_ADVERTISE_PEER", value_name = "HOST:PORT", hide_env_values = true)]
     advertise_peer: Option<String>,
-    /// Peer addresses of control nodes, HOST:PORT,…: to form a cluster with them, or to join theirs
+    /// Peer addresses of the control nodes to form a cluster with or to join, comma-separated
     #[arg(
         long,
         env = "SANDKEEPER_JOIN",
@@ -65,43 +65,45 @@ pub struct ServerArgs {
         hide_env_values = true
     )]
     join: Option<Vec<String>>,
-    /// Start a new cluster as soon as this many nodes see each other
+    /// Form a new cluster once this many nodes can reach each other
     #[arg(long, env = "SANDKEEPER_BOOTSTRAP_EXPECT", value_name = "N", hide_env_values = true)]
     bootstrap_expect: Option<usize>,
-    /// Log entries kept behind the snapshot, as history [default: 1000000]
+    /// Number of log entries before the snapshot to retain as history [default: 1000000]
     #[arg(long, env = "SANDKEEPER_HISTORY_RETAIN_ENTRIES", value_name = "N", hide_env_values = true)]
     history_retain_entries: Option<u64>,
-    /// Of these, as many as fit into this space on the disk, to the nearest 20 MiB or so [default: 4GiB]
+    /// Disk space limit for the retained history, accurate to about 20 MiB [default: 4GiB]
     #[arg(long, env = "SANDKEEPER_HISTORY_RETAIN_BYTES", value_name = "BYTES", value_parser = parse::bytes, hide_env_values = true)]
     history_retain_bytes: Option<u64>,
-    /// Of these, how many are kept for nodes that are behind; one that lacks more gets a snapshot [default: all]
+    /// Number of retained entries that lagging nodes can catch up from; a node that is further behind gets a snapshot
+    /// [default: all]
     #[arg(long, env = "SANDKEEPER_CATCH_UP_ENTRIES", value_name = "N", hide_env_values = true)]
     catch_up_entries: Option<u64>,
-    /// Make a snapshot after this much log [default: 64MiB]
+    /// Take a snapshot after this much log has been written [default: 64MiB]
     #[arg(long, env = "SANDKEEPER_SNAPSHOT_LOG_BYTES", value_name = "BYTES", value_parser = parse::bytes, hide_env_values = true)]
     snapshot_log_bytes: Option<u64>,
-    /// Take no new work while less than this is free for the data; 0: new work is always taken [default: 512MiB, at most a tenth of the disk]
+    /// Refuse new work while the data disk has less free space than this; 0 disables the check [default: 512MiB, at
+    /// most a tenth of the disk]
     #[arg(long, env = "SANDKEEPER_DISK_LOW_WATER", value_name = "BYTES", value_parser = parse::bytes, hide_env_values = true)]
     disk_low_water: Option<u64>,
-    /// An agent that was not heard of for this long is lost [default: 10s]
+    /// Mark an agent LOST after this long without a heartbeat [default: 10s]
     #[arg(long, env = "SANDKEEPER_LOST_AFTER", value_name = "DURATION", value_parser = parse::duration, hide_env_values = true)]
     lost_after: Option<Duration>,
-    /// Hold the cluster's version back: say that this node reads no newer history than this [default: what it reads]
+    /// Hold back the cluster version by advertising at most this version [default: the newest that this node supports]
     #[arg(long, env = "SANDKEEPER_MAX_CLUSTER_VERSION", value_name = "VERSION", value_parser = clap::value_parser!(u32).range(1..), hide_env_values = true)]
     max_cluster_version: Option<u32>,
-    /// Which of the agents that fit gets a sandbox; the same on every node, for whichever leads places [default: spread]
+    /// Placement strategy. Set the same value on every node, because the current leader's applies [default: spread]
     #[arg(long, env = "SANDKEEPER_PLACEMENT", value_enum, hide_env_values = true)]
     placement: Option<Placement>,
-    /// What an agent runs and the state does not know is ended after this time [default: 1m]
+    /// Terminate orphans (sandboxes that an agent runs but the cluster state lacks) after this time [default: 1m]
     #[arg(long, env = "SANDKEEPER_ORPHAN_GRACE", value_name = "DURATION", value_parser = parse::duration, hide_env_values = true)]
     orphan_grace: Option<Duration>,
-    /// How long request ids are remembered after their sandbox is gone [default: 10m]
+    /// How long to remember a request ID after its sandbox is removed [default: 10m]
     #[arg(long, env = "SANDKEEPER_REQUEST_RETENTION", value_name = "DURATION", value_parser = parse::duration, hide_env_values = true)]
     request_retention: Option<Duration>,
-    /// The leader speaks this often [default: 50]
+    /// Interval between leader heartbeats, in milliseconds [default: 50]
     #[arg(long, env = "SANDKEEPER_HEARTBEAT_MS", value_name = "MS", hide_env_values = true)]
     heartbeat_ms: Option<u64>,
-    /// A leader that is silent for this long is replaced [default: 500]
+    /// Election timeout in milliseconds: a leader that is silent for this long is replaced [default: 500]
     #[arg(long, env = "SANDKEEPER_ELECTION_MS", value_name = "MS", hide_env_values = true)]
     election_ms: Option<u64>,
     #[command(flatten)]
@@ -112,10 +114,10 @@ pub struct ServerArgs {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Placement {
-    /// The least loaded.
+    /// Choose the least loaded agent
     #[default]
     Spread,
-    /// The most loaded that has room.
+    /// Choose the most loaded agent that has capacity
     Binpack,
 }
 
@@ -176,7 +178,7 @@ pub async fn run(args: ServerArgs) -> Result<(), CliError> {
     sandkeeper_control::server::run(config, token).await.map_err(|error| CliError::Failed(Error::new(error)))
 }
 
-/// Flags and environment over the file over defaults.
+/// Builds the configuration: flags and variables override the file, which overrides defaults.
 fn resolve(args: ServerArgs) -> Result<Config, CliError> {
     let file: ServerFile = settings::read(args.config.as_deref())?;
     let local = |port| SocketAddr::from(([127, 0, 0, 1], port));
@@ -193,17 +195,17 @@ fn resolve(args: ServerArgs) -> Result<Config, CliError> {
     let heartbeat = args.heartbeat_ms.or(file.heartbeat_ms).map(Duration::from_millis);
     let heartbeat = heartbeat.unwrap_or(config::DEFAULT_HEARTBEAT);
     if heartbeat.is_zero() || heartbeat > election / config::HEARTBEATS_AN_ELECTION {
-        let message = "heartbeat_ms has to be above 0, and at most a quarter of election_ms";
+        let message = "heartbeat_ms must be greater than 0 and at most a quarter of election_ms";
         return Err(CliError::Usage(message.to_owned()));
     }
     let bootstrap_expect = args.bootstrap_expect.or(file.bootstrap_expect);
     if bootstrap_expect == Some(0) {
-        return Err(CliError::Usage("bootstrap_expect has to be at least 1".to_owned()));
+        return Err(CliError::Usage("bootstrap_expect must be at least 1".to_owned()));
     }
     let lost_after = args.lost_after.or(file.lost_after).unwrap_or(config::DEFAULT_LOST_AFTER);
     if lost_after < SHORTEST_LOST_AFTER {
         return Err(CliError::Usage(format!(
-            "lost_after has to be at least {SHORTEST_LOST_AFTER:?}: agents are heard of every second"
+            "lost_after must be at least {SHORTEST_LOST_AFTER:?}, because agents send one heartbeat per second"
         )));
     }
     let history_retain_entries =
@@ -246,7 +248,7 @@ fn resolve(args: ServerArgs) -> Result<Config, CliError> {
     })
 }
 
-/// What is advertised: what was said, or the address that is listened on, if that is one that others can dial.
+/// The address to advertise: the configured one, or else one derived from the listen address.
 fn advertised(said: Option<String>, listen: SocketAddr) -> Result<String, CliError> {
     match said {
         Some(address) => {
@@ -257,8 +259,9 @@ fn advertised(said: Option<String>, listen: SocketAddr) -> Result<String, CliErr
             if parts.is_some_and(is_address) {
                 return Ok(address);
             }
-            let what =
-                format!("`{address}` is advertised, and is no address that others can dial: HOST:PORT");
+            let what = format!(
+                "cannot advertise `{address}`: expected HOST:PORT, at which others can reach this node"
+            );
             Err(CliError::Usage(what))
         }
         None if IpAddr::is_unspecified(&listen.ip()) => Ok(format!("{}:{}", host_name()?, listen.port())),
@@ -269,7 +272,7 @@ fn advertised(said: Option<String>, listen: SocketAddr) -> Result<String, CliErr
 pub(super) fn host_name() -> Result<String, CliError> {
     let name = nix::unistd::gethostname().map_err(Error::from)?;
     name.into_string().map_err(|name| {
-        CliError::Usage(format!("the host's name `{}` is not text: give --name", name.display()))
+        CliError::Usage(format!("the host name `{}` is not valid UTF-8; set --name", name.display()))
     })
 }
 
@@ -287,11 +290,11 @@ mod tests {
     }
 
     fn file(text: &str) -> (tempfile::TempDir, String) {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("server.toml");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("server.toml");
         std::fs::write(&path, text).unwrap();
         let path = path.to_str().unwrap().to_owned();
-        (folder, path)
+        (dir, path)
     }
 
     fn message(error: &CliError) -> String {
@@ -304,14 +307,14 @@ mod tests {
 
     #[test]
     fn a_flag_is_before_the_file_and_the_file_before_the_default() {
-        let (folder, path) = file(
+        let (dir, path) = file(
             "name = 'from-file'\ndata_dir = 'data'\nlost_after = '3s'\nelection_ms = 900\n\
              join = ['a:1', 'b:2']\nsnapshot_log_bytes = '1MiB'\ncatch_up_entries = 9\n\
              disk_low_water = '2GiB'\n[history]\nretain_entries = 7\nretain_bytes = '3GiB'\n",
         );
         let config = resolved(&["--config", &path, "--name", "from-flag"]).unwrap();
         assert_eq!(config.name, "from-flag");
-        assert_eq!(config.data_dir, folder.path().join("data"), "relative to the file");
+        assert_eq!(config.data_dir, dir.path().join("data"), "relative to the file");
         assert_eq!(config.lost_after, Duration::from_secs(3));
         assert_eq!(config.election, Duration::from_millis(900));
         assert_eq!(config.join, ["a:1", "b:2"]);
@@ -326,28 +329,54 @@ mod tests {
 
     #[test]
     fn mistakes_in_the_file_name_the_file_the_key_and_what_was_expected() {
-        let (_folder, path) = file("nam = 'x'\n");
+        let (_dir, path) = file("nam = 'x'\n");
         let error = message(&resolved(&["--config", &path]).unwrap_err());
-        assert!(error.contains("server.toml: unknown key `nam`; expected one of: name, data_dir"), "{error}");
-        let (_folder, path) = file("[history]\nretain = 1\n");
+        assert!(
+            error.contains("server.toml:1: key `nam`: unknown key, expected one of `name`, `data_dir`"),
+            "{error}"
+        );
+        let (_dir, path) = file("[history]\nretain = 1\n");
         let error = message(&resolved(&["--config", &path]).unwrap_err());
         assert!(
             error
-                .contains("unknown key `retain` in [history]; expected one of: retain_entries, retain_bytes"),
+                .contains("server.toml:2: key `history.retain`: unknown key, expected `retain_entries` or `retain_bytes`"),
             "{error}"
         );
         assert!(
             message(&resolved(&["--data-dir", "d", "--lost-after", "1s"]).unwrap_err())
                 .contains("at least 2s")
         );
-        let (_folder, path) = file("lost_after = 'soon'\n");
+        let (_dir, path) = file("lost_after = 'soon'\n");
         let error = message(&resolved(&["--config", &path]).unwrap_err());
         assert!(error.contains("key `lost_after`: `soon` is not a duration"), "{error}");
-        let (_folder, path) = file("bootstrap_expect = 'three'\n");
+        let (_dir, path) = file("bootstrap_expect = 'three'\n");
         let error = message(&resolved(&["--config", &path]).unwrap_err());
         assert!(error.contains("key `bootstrap_expect`") && error.contains("three"), "{error}");
         let error = message(&resolved(&["--config", "/nowhere/server.toml"]).unwrap_err());
-        assert!(error.contains("/nowhere/server.toml can't be read: No such file"), "{error}");
+        assert!(
+            error.contains("cannot read the settings file /nowhere/server.toml: No such file"),
+            "{error}"
+        );
+        let (_dir, path) = file("name = 'a'\r\njoin = ['a:1', 7]\r\n");
+        let error = message(&resolved(&["--config", &path]).unwrap_err());
+        assert!(
+            error.contains("server.toml:2: key `join[1]`") && error.contains("expected a string"),
+            "{error}"
+        );
+        let (_dir, path) = file("name = 'a'\nlost_after = 3s\n");
+        let error = message(&resolved(&["--config", &path]).unwrap_err());
+        assert!(
+            error.contains("server.toml") && error.contains("line 2") && error.contains("lost_after"),
+            "{error}"
+        );
+    }
+
+    #[test]
+    fn a_file_saved_on_windows_is_accepted() {
+        let (_dir, path) =
+            file("\u{feff}name = 'a'\r\ndata_dir = '/d'\r\n\r\n[history]\r\nretain_bytes = 1_024\r\n");
+        let config = resolved(&["--config", &path]).unwrap();
+        assert_eq!((config.name.as_str(), config.history_retain_bytes), ("a", 1024));
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! What `server` and `agent` share: logging, and stopping at a signal.
+//! Logging and signal handling for `server` and `agent`.
 
 use std::io;
 use std::time::Duration;
@@ -16,22 +16,23 @@ use crate::error::CliError;
 
 /// Exit code of a program that was interrupted twice: 128 + SIGINT.
 const INTERRUPTED: i32 = 130;
-/// openraft's own messages speak to those who work on openraft; what operators need, this program says itself.
+/// openraft's messages are meant for its developers. This program logs what operators need.
 pub const DEFAULT_LOG_FILTER: &str = "info,openraft=error";
 /// How often a child of `dev` looks whether its parent is still there.
 const PARENT_CHECK: Duration = Duration::from_millis(500);
 
-/// Flags of programs that stay.
+/// Flags of long-running processes.
 #[derive(Args, Clone, Debug)]
 #[command(next_help_heading = "Logging")]
 pub struct ServiceArgs {
-    /// Form of log lines on standard error
+    /// Format of the log lines on standard error
     #[arg(long, env = "SANDKEEPER_LOG_FORMAT", value_enum, default_value_t, hide_env_values = true)]
     log_format: LogFormat,
-    /// What to log: error, warn, info, debug, trace, or by module as in sandkeeper_control=debug,info (env RUST_LOG)
+    /// Log filter: error, warn, info, debug or trace, or per module, such as sandkeeper_control=debug,info. Falls back
+    /// to RUST_LOG
     #[arg(long, env = "SANDKEEPER_LOG_LEVEL", value_name = "FILTER", hide_env_values = true)]
     log_level: Option<String>,
-    /// Stop when this process is no longer the parent: `dev` does not leave its children behind.
+    /// Stop when this process is no longer the parent, so that `dev` leaves no children behind
     #[arg(long, hide = true, value_name = "PID")]
     exit_with_parent: Option<i32>,
 }
@@ -39,19 +40,19 @@ pub struct ServiceArgs {
 /// Form of log lines.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 enum LogFormat {
-    /// For people.
+    /// Human-readable text
     #[default]
     Text,
-    /// One JSON object a line.
+    /// One JSON object per line
     Json,
 }
 
-/// Starts logging and the watch over signals; the token is cancelled when it is time to stop.
+/// Starts logging and signal handling. The token is cancelled when the process should stop.
 pub fn start(args: &ServiceArgs) -> Result<CancellationToken, CliError> {
     init_logging(args)?;
     allow_open_files();
     #[cfg(feature = "planted-bugs")]
-    crate::planted::from_environment()?;
+    crate::failpoints::from_environment()?;
     let token = CancellationToken::new();
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
@@ -61,10 +62,10 @@ pub fn start(args: &ServiceArgs) -> Result<CancellationToken, CliError> {
         let mut next =
             async || tokio::select! { _ = interrupt.recv() => "SIGINT", _ = terminate.recv() => "SIGTERM" };
         let name = next().await;
-        tracing::info!("stopping at {name}; a second signal stops at once");
+        tracing::info!("received {name}, shutting down; a second signal exits immediately");
         stop.cancel();
         let name = next().await;
-        tracing::warn!("stopped at once at a second signal, {name}");
+        tracing::warn!("received a second signal ({name}), exiting immediately");
         std::process::exit(INTERRUPTED);
     });
     if let Some(parent) = args.exit_with_parent {
@@ -73,12 +74,12 @@ pub fn start(args: &ServiceArgs) -> Result<CancellationToken, CliError> {
     Ok(token)
 }
 
-/// Each sandbox of an agent takes two or three open files, and each agent one of every control node, which stops if it can't open another one
-/// for its log. Shells allow 1,024 of them, and as many as one likes to whoever asks.
+/// Raises the open file limit from the usual 1,024 to the hard limit. An agent needs two or three files per sandbox. A
+/// control node needs one per agent, and stops if it cannot open a file for its log.
 fn allow_open_files() {
     let limit = Resource::RLIMIT_NOFILE;
     if let Err(error) = getrlimit(limit).and_then(|(_, most)| setrlimit(limit, most, most)) {
-        tracing::warn!(%error, "the limit of open files can't be raised: it may be too low for many agents or sandboxes");
+        tracing::warn!(%error, "cannot raise the open file limit; it may be too low for many agents or sandboxes");
     }
 }
 
@@ -87,7 +88,7 @@ fn init_logging(args: &ServiceArgs) -> Result<(), CliError> {
     let directives = directives.unwrap_or_else(|| DEFAULT_LOG_FILTER.to_owned());
     let filter =
         EnvFilter::try_new(&directives).with_context(|| format!("`{directives}` is not a log filter"))?;
-    // Who reads stderr may go away. Saying that it has, on stderr, would panic in whatever task wanted to log something.
+    // Standard error may be closed. Reporting that on standard error would panic in the task that logs.
     let builder =
         tracing_subscriber::fmt().with_env_filter(filter).with_writer(io::stderr).log_internal_errors(false);
     match args.log_format {
@@ -105,6 +106,6 @@ async fn follow_parent(parent: Pid, token: CancellationToken) {
             () = token.cancelled() => return,
         }
     }
-    tracing::warn!("stopping: the process that started this one is gone");
+    tracing::warn!("the parent process exited, shutting down");
     token.cancel();
 }

@@ -1,5 +1,4 @@
-//! Settings: flags, then `SANDKEEPER_*`, then a TOML file, then defaults. Flags and environment come from clap; this is
-//! the file.
+//! Settings files. Flags and `SANDKEEPER_*` variables, which clap handles, take precedence over the file.
 
 use std::fs;
 use std::ops::RangeInclusive;
@@ -13,23 +12,38 @@ use serde::{Deserialize, Deserializer};
 use crate::error::CliError;
 use crate::parse;
 
-/// Reads a settings file; without a path all is unset.
+/// Reads a TOML settings file. Without a path, every setting is unset.
 ///
 /// # Errors
-/// With the file, the key and what was expected.
+/// If the file is unreadable or invalid. The message names the file, the line, the key and what was expected.
 pub fn read<T: DeserializeOwned + Default>(path: Option<&Path>) -> Result<T, CliError> {
     let Some(path) = path else { return Ok(T::default()) };
     let text = fs::read_to_string(path)
-        .with_context(|| format!("the settings file {} can't be read", path.display()))?;
-    toml::from_str(&text).map_err(|error| CliError::Failed(anyhow!("{}: {error}", path.display())))
+        .with_context(|| format!("cannot read the settings file {}", path.display()))?;
+    let file = path.display();
+    // A syntax error quotes the offending line.
+    let document = toml::Deserializer::parse(&text)
+        .map_err(|error| anyhow!("{file}: {}", error.to_string().trim_end()))?;
+    serde_path_to_error::deserialize(document).map_err(|error| {
+        let (key, cause) = (error.path(), error.inner());
+        let offset = cause.span().map_or(0, |span| span.start);
+        let line = text.get(..offset).unwrap_or_default().matches('\n').count() + 1;
+        let problem = match cause.message().split_once("`, ") {
+            Some((start, expected)) if start.starts_with("unknown field") => {
+                format!("unknown key, {expected}")
+            }
+            _ => cause.message().to_owned(),
+        };
+        anyhow!("{file}:{line}: key `{key}`: {problem}").into()
+    })
 }
 
-/// A setting that has no default and was given nowhere.
+/// Fails if a setting without a default is unset.
 pub fn required<T>(value: Option<T>, name: &str) -> Result<T, CliError> {
     value.ok_or_else(|| {
         let (flag, env) = (name.replace('_', "-"), name.to_uppercase());
         CliError::Usage(format!(
-            "`{name}` is not set: give --{flag}, or SANDKEEPER_{env}, or `{name}` in the settings file"
+            "`{name}` is not set; set --{flag}, SANDKEEPER_{env}, or `{name}` in the settings file"
         ))
     })
 }
@@ -68,19 +82,19 @@ fn human<'de, T, D: Deserializer<'de>>(
     parse(&text).map(Some).map_err(D::Error::custom)
 }
 
-/// `cpu = 2` means what `cpu = "2"` does.
+/// A string or a number: `cpu = 2` means the same as `cpu = "2"`.
 #[derive(Deserialize)]
-#[serde(untagged, expecting = "expected a text or a number")]
+#[serde(untagged, expecting = "expected a string or a number")]
 enum Written {
     Text(String),
     Whole(u64),
     Fraction(f64),
 }
 
-/// A path of the file is relative to the folder of the file.
+/// Resolves a path in the settings file relative to that file's directory.
 pub fn beside(config: Option<&Path>, path: Option<PathBuf>) -> Option<PathBuf> {
     match (config.and_then(Path::parent), path) {
-        (Some(folder), Some(path)) => Some(folder.join(path)),
+        (Some(dir), Some(path)) => Some(dir.join(path)),
         (_, path) => path,
     }
 }

@@ -1,4 +1,4 @@
-//! Which sandbox a command is about, and how a sandbox is shown.
+//! Selecting a sandbox, and the table of sandboxes.
 
 use std::time::Duration;
 
@@ -12,10 +12,10 @@ use crate::output;
 #[derive(Args, Clone, Debug)]
 #[group(required = true, multiple = false)]
 pub struct Target {
-    /// Name of the sandbox
+    /// Sandbox name
     #[arg(value_name = "NAME")]
     pub name: Option<String>,
-    /// The sandbox with this id, whatever its name and namespace
+    /// Select the sandbox by ID instead of by name and namespace
     #[arg(long = "id", value_name = "SANDBOX_ID")]
     pub sandbox_id: Option<String>,
 }
@@ -30,23 +30,23 @@ impl Target {
     }
 }
 
-/// What a change takes besides its target.
+/// The options of a command that changes a sandbox.
 #[derive(Args, Clone, Debug)]
-pub struct Guard {
-    /// Refuse unless the sandbox is still at this revision
+pub struct ChangeArgs {
+    /// Fail unless the sandbox is still at this revision
     #[arg(long, value_name = "REVISION", default_value_t = 0, hide_default_value = true)]
     pub expected_revision: u64,
-    /// Repeating a request with the same id has no second effect [default: a new one]
+    /// Idempotency key: repeating a request with the same ID has no further effect [default: generated]
     #[arg(long, value_name = "ID", default_value = "", hide_default_value = true)]
     pub request_id: String,
 }
 
-/// How long a sandbox has to end by itself, once it is to end.
+/// The sandbox's termination grace period.
 pub fn grace(sandbox: &v1::Sandbox) -> Duration {
     sandbox.termination_grace.and_then(|grace| grace.try_into().ok()).unwrap_or_default()
 }
 
-/// The row that tells what a sandbox has become.
+/// A table with one sandbox.
 pub fn row(sandbox: &v1::Sandbox) -> String {
     rows(std::slice::from_ref(sandbox), false)
 }
@@ -83,9 +83,9 @@ pub fn rows(sandboxes: &[v1::Sandbox], with_namespace: bool) -> String {
     output::table(&header, sandboxes.iter().map(row))
 }
 
-/// Of an answer's sandbox: its row, or that there is none.
-pub fn answered(sandbox: Option<&v1::Sandbox>) -> String {
-    sandbox.map_or_else(|| "The answer names no sandbox.".to_owned(), row)
+/// A table with the response's sandbox, or a note that it has none.
+pub fn row_or_none(sandbox: Option<&v1::Sandbox>) -> String {
+    sandbox.map_or_else(|| "The response contains no sandbox.".to_owned(), row)
 }
 
 #[cfg(test)]

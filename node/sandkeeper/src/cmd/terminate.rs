@@ -5,46 +5,46 @@ use std::time::Duration;
 use clap::Args;
 use sandkeeper_client::{ClientError, v1};
 
-use super::create::proto_duration;
-use super::target::{self, Guard};
-use crate::cli::Context;
+use super::durations::proto_duration;
+use super::target::{self, ChangeArgs};
+use crate::context::Context;
 use crate::error::CliError;
 use crate::output::{self, with_progress};
 use crate::parse;
 
-/// A workload that does not heed SIGTERM is killed after its grace period. This is for all else.
+/// How long `--wait` waits beyond the grace period.
 const GONE_DEADLINE: Duration = Duration::from_mins(2);
 
-/// End sandboxes
+/// Terminate sandboxes
 ///
-/// Their names are free as soon as this is answered, while the old sandboxes are still going away.
+/// A sandbox's name can be reused as soon as this command returns, while the old sandbox is still shutting down.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  sandkeeper terminate web\n  sandkeeper terminate web db --wait\n  \
     sandkeeper terminate web --grace 0s\n  \
     sandkeeper terminate --id e4b85f2f7d8fb1918a47168a87c62761\n  \
     sandkeeper terminate $(sandkeeper list --phase exited -o json | jq -r '.sandboxes[] | select(.exit_code == 0).name')")]
 pub struct TerminateArgs {
-    /// Names of the sandboxes
+    /// Sandbox names
     #[arg(value_name = "NAME", required_unless_present = "sandbox_id")]
     names: Vec<String>,
-    /// The sandbox with this id, whatever its name and namespace
+    /// Select the sandbox by ID instead of by name and namespace
     #[arg(long = "id", value_name = "SANDBOX_ID", conflicts_with = "names")]
     sandbox_id: Option<String>,
-    /// Wait until nothing of them is left
+    /// Wait until the sandboxes are gone
     #[arg(long)]
     wait: bool,
-    /// Time between SIGTERM and SIGKILL; 0s kills them at once [default: their own]
+    /// Time between SIGTERM and SIGKILL; 0s kills immediately [default: each sandbox's own grace period]
     #[arg(long, value_name = "DURATION", value_parser = parse::duration)]
     grace: Option<Duration>,
     #[command(flatten)]
-    guard: Guard,
+    guard: ChangeArgs,
 }
 
-/// Ends the sandboxes and shows what is left of them.
+/// Terminates the sandboxes and prints them.
 pub async fn run(args: TerminateArgs, context: &Context) -> Result<(), CliError> {
     let guard = &args.guard;
     if args.names.len() > 1 && (guard.expected_revision > 0 || !guard.request_id.is_empty()) {
-        let message = "--expected-revision and --request-id are of one sandbox: name only that one";
+        let message = "--expected-revision and --request-id apply to a single sandbox; name only one";
         return Err(CliError::Usage(message.to_owned()));
     }
     let named = |name: &String| v1::SandboxRef {
@@ -61,9 +61,9 @@ pub async fn run(args: TerminateArgs, context: &Context) -> Result<(), CliError>
             Ok(answer) => answers.push(answer),
             Err(error @ CliError::Client(ClientError::Unreachable(_))) => return Err(error),
             Err(error) if only_one => return Err(error),
-            // The others are to end all the same.
+            // Continue with the other sandboxes.
             Err(error) => {
-                error.report();
+                output::report(&error);
                 failed = true;
             }
         }
@@ -71,7 +71,7 @@ pub async fn run(args: TerminateArgs, context: &Context) -> Result<(), CliError>
     if args.wait {
         for answer in &mut answers {
             if let Err(error) = until_gone(answer, args.grace, context).await {
-                error.report();
+                output::report(&error);
                 failed = true;
             }
         }
@@ -83,7 +83,7 @@ pub async fn run(args: TerminateArgs, context: &Context) -> Result<(), CliError>
         }
     } else {
         match answers.as_slice() {
-            [only] if only_one => context.output.answer(only, |_| String::new())?,
+            [only] if only_one => context.output.response(only, |_| String::new())?,
             answers => {
                 answers.iter().try_for_each(|answer| context.output.item(answer, |_| String::new()))?
             }
@@ -116,9 +116,9 @@ async fn until_gone(
         return Ok(());
     }
     let grace = grace.unwrap_or_else(|| target::grace(&sandbox));
-    // By its id: the name may be another's already.
+    // Use the ID: the name may already be reused.
     let target = v1::SandboxRef { sandbox_id: sandbox.sandbox_id, ..Default::default() };
-    let client = context.patient(GONE_DEADLINE + grace);
+    let client = context.client_with_deadline(GONE_DEADLINE + grace);
     let what = format!("waiting until {} is gone", sandbox.name);
     let gone = with_progress(&what, client.wait(target, [v1::Phase::Gone])).await?;
     (answer.header, answer.sandbox) = (gone.header, gone.sandbox);

@@ -2,14 +2,14 @@
 
 use sandkeeper_client::v1;
 
-use crate::cli::Context;
+use crate::context::Context;
 use crate::error::CliError;
 use crate::output;
 
 /// Lists it; `agent_id`: empty for all agents.
 pub async fn list(agent_id: String, context: &Context) -> Result<(), CliError> {
     let answer = context.client.list_unknown(agent_id).await?;
-    context.output.answer(&answer, listed)
+    context.output.response(&answer, listed)
 }
 
 /// Adopts sandboxes of an agent; none named: all that can be.
@@ -17,7 +17,7 @@ pub async fn adopt(agent_id: String, sandbox_ids: Vec<String>, context: &Context
     let namespace = context.namespace();
     let request = v1::AdoptSandboxesRequest { agent_id, namespace, sandbox_ids };
     let answer = context.client.adopt_sandboxes(request).await?;
-    context.output.answer(&answer, adopted)?;
+    context.output.response(&answer, adopted)?;
     let all_adopted = answer.adoptions.iter().all(|adoption| adoption.refused.is_empty());
     if all_adopted { Ok(()) } else { Err(CliError::Shown) }
 }
@@ -25,19 +25,19 @@ pub async fn adopt(agent_id: String, sandbox_ids: Vec<String>, context: &Context
 fn listed(answer: &v1::ListUnknownResponse) -> String {
     let mut lines = match (answer.sandboxes.is_empty(), answer.unheard_agents) {
         (false, _) => vec![table(answer)],
-        (true, 0) => vec!["Agents run nothing that the state does not know.".to_owned()],
+        (true, 0) => vec!["No unknown sandboxes.".to_owned()],
         (true, _) => {
-            vec!["The agents that have been heard run nothing that the state does not know.".to_owned()]
+            vec!["No unknown sandboxes on the agents that have reported.".to_owned()]
         }
     };
     if answer.more {
-        lines.push("There are more: name an agent, or deal with these first.".to_owned());
+        lines.push("The list is truncated. Name an agent, or resolve these sandboxes first.".to_owned());
     }
     match answer.unheard_agents {
         0 => {}
         unheard => lines.push(format!(
-            "Agents that have not said yet what they run: {unheard}. They are lost (`agents list` tells which), or not back \
-             since the leader was elected."
+            "Agents that have not reported their sandboxes: {unheard}. They are lost (see `agents list`) or have \
+             not reconnected since the last election."
         )),
     }
     lines.join("\n")
@@ -104,17 +104,17 @@ mod tests {
         agent-1   legacy                             1            none                stays; may be adopted
         agent-1   e4b85f2f7d8fb1918a47168a87c62761   1            ours                orphan: removed after the grace period
         agent-1   theirs                             1            another cluster's   stays
-        There are more: name an agent, or deal with these first.
+        The list is truncated. Name an agent, or resolve these sandboxes first.
         ");
         let restored = v1::ListUnknownResponse { restore_unconfirmed: true, more: false, ..answer };
         assert!(listed(&restored).contains("orphan: removed after `cluster confirm-restore`"));
         let nothing = |unheard_agents| {
             listed(&v1::ListUnknownResponse { unheard_agents, ..v1::ListUnknownResponse::default() })
         };
-        insta::assert_snapshot!(nothing(0), @"Agents run nothing that the state does not know.");
+        insta::assert_snapshot!(nothing(0), @"No unknown sandboxes.");
         insta::assert_snapshot!(nothing(2), @r"
-        The agents that have been heard run nothing that the state does not know.
-        Agents that have not said yet what they run: 2. They are lost (`agents list` tells which), or not back since the leader was elected.
+        No unknown sandboxes on the agents that have reported.
+        Agents that have not reported their sandboxes: 2. They are lost (see `agents list`) or have not reconnected since the last election.
         ");
         let adoption = |refused: &str| v1::adopt_sandboxes_response::Adoption {
             sandbox_id: "legacy".into(),

@@ -6,13 +6,14 @@ use clap::{ArgGroup, Args};
 use jiff::Timestamp;
 use sandkeeper_client::v1;
 
-use super::create::{FailurePolicy, whole_seconds};
-use super::target::{self, Guard, Target};
-use crate::cli::Context;
+use super::durations::whole_seconds;
+use super::spec::FailurePolicy;
+use super::target::{self, ChangeArgs, Target};
+use crate::context::Context;
 use crate::error::CliError;
 use crate::{human, parse};
 
-/// Change a sandbox: when it expires, its labels, what happens when its agent is lost
+/// Change a sandbox's expiry, labels or failure policy
 #[derive(Args, Debug)]
 #[command(
     after_help = "Examples:\n  sandkeeper update web --ttl 1h\n  sandkeeper update web --no-expiry\n  \
@@ -25,36 +26,37 @@ use crate::{human, parse};
 pub struct UpdateArgs {
     #[command(flatten)]
     target: Target,
-    /// Let it end after this time, from now on by this machine's clock. To repeat a request with its id, use --expire-time
+    /// Expire the sandbox this long from now, by this machine's clock. To retry with the same request ID, use
+    /// --expire-time
     #[arg(long, value_name = "DURATION", value_parser = parse::duration)]
     ttl: Option<Duration>,
-    /// Let it end at this moment, as 2027-01-31T12:00:00Z
+    /// Expire the sandbox at this time, such as 2027-01-31T12:00:00Z
     #[arg(long, value_name = "TIME")]
     expire_time: Option<Timestamp>,
-    /// Let it live until it is terminated
+    /// Remove the expiry, so that the sandbox lives until it is terminated
     #[arg(long)]
     no_expiry: bool,
-    /// Its labels from now on, in place of those that it has; may be repeated
+    /// Replace all labels with these; repeatable
     #[arg(long = "label", short = 'l', value_name = "KEY=VALUE", value_parser = parse::pair)]
     labels: Vec<(String, String)>,
-    /// Take all its labels away
+    /// Remove all labels
     #[arg(long, conflicts_with = "labels")]
     no_labels: bool,
-    /// What happens when its agent is lost, or when it fails
+    /// What to do when the sandbox fails or its agent is lost
     #[arg(long, value_enum)]
     failure_policy: Option<FailurePolicy>,
-    /// With auto-recreate: after which time it is started anew
+    /// With auto-recreate: time to wait before restarting the sandbox
     #[arg(long, value_name = "DURATION", value_parser = parse::duration)]
     recovery_timeout: Option<Duration>,
     #[command(flatten)]
-    guard: Guard,
+    guard: ChangeArgs,
 }
 
 /// Changes the sandbox and shows it.
 pub async fn run(args: UpdateArgs, context: &Context) -> Result<(), CliError> {
     let request = request(args, context.namespace(), human::now_nanos())?;
     let answer = context.client.update(request).await?;
-    context.output.answer(&answer, |answer| target::answered(answer.sandbox.as_ref()))
+    context.output.response(&answer, |answer| target::row_or_none(answer.sandbox.as_ref()))
 }
 
 fn request(args: UpdateArgs, namespace: String, now: i64) -> Result<v1::UpdateSandboxRequest, CliError> {
@@ -68,7 +70,7 @@ fn request(args: UpdateArgs, namespace: String, now: i64) -> Result<v1::UpdateSa
     changes("labels", args.no_labels || !args.labels.is_empty());
     changes("failure_policy", args.failure_policy.is_some());
     changes("recovery_timeout_seconds", args.recovery_timeout.is_some());
-    let too_late = || CliError::Usage("the sandbox would expire later than a timestamp can say".to_owned());
+    let too_late = || CliError::Usage("the expiry time is too far in the future".to_owned());
     let expire_time = match (args.ttl, args.expire_time) {
         (Some(ttl), _) => {
             i64::try_from(ttl.as_nanos()).ok().and_then(|ttl| now.checked_add(ttl)).ok_or_else(too_late)?

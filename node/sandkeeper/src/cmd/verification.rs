@@ -8,7 +8,7 @@ use serde::Serialize;
 use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 
-use crate::cli::Globals;
+use crate::context::Globals;
 use crate::error::CliError;
 use crate::interrupt::Interrupt;
 use crate::output::{Output, with_bar};
@@ -19,7 +19,7 @@ pub async fn run(data_dir: &Path, globals: &Globals) -> Result<(), CliError> {
     let found = read(data_dir).await?;
     let output = Output::new(globals.output);
     if output.is_table() {
-        output::text(&told(&found, data_dir))?;
+        output::text(&render(&found, data_dir))?;
     } else {
         output.value(&ShownVerification::new(&found, data_dir))?;
     }
@@ -111,7 +111,7 @@ impl ShownVerification {
 }
 
 /// What was found, for people.
-fn told(found: &Verification, data_dir: &Path) -> String {
+fn render(found: &Verification, data_dir: &Path) -> String {
     let number = |number: Option<u64>| number.map_or_else(|| human::NONE.to_owned(), |it| it.to_string());
     let row = |files: &VerifiedFiles| {
         let (count, bytes) = (files.files.to_string(), human::bytes(files.bytes));
@@ -124,14 +124,14 @@ fn told(found: &Verification, data_dir: &Path) -> String {
             format!("entries {first} to {last}, committed up to {}", number(found.committed_index))
         },
     );
-    let unknown = || "not known: it could not be followed to the end".to_owned();
+    let unknown = || "unknown: the log could not be replayed to the end".to_owned();
     let (revision, history) = found.history.map_or_else(
         || (human::NONE.to_owned(), unknown()),
         |(revision, digest)| (revision.to_string(), digest.to_string()),
     );
     let state = found.state_digest.map_or_else(unknown, |digest| digest.to_string());
     let verdict = match found.problems.len() {
-        0 => "nothing is wrong".to_owned(),
+        0 => "no problems found".to_owned(),
         1 => "1 PROBLEM".to_owned(),
         problems => format!("{problems} PROBLEMS"),
     };
@@ -169,7 +169,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         NodeIdentity { node_id: 7, cluster_id: None, name: "node-1".into() }.save(dir.path()).unwrap();
         let empty = "0".repeat(64);
-        let text = |found: &Verification| told(found, Path::new("node-1")).replace(&empty, "NOTHING");
+        let text = |found: &Verification| render(found, Path::new("node-1")).replace(&empty, "NOTHING");
         let sound = found(dir.path());
         insta::assert_snapshot!(text(&sound), @r"
         READ        FILES   SIZE   ENTRIES
@@ -180,7 +180,7 @@ mod tests {
         revision         0
         history digest   NOTHING
         state digest     NOTHING
-        verdict          nothing is wrong
+        verdict          no problems found
         ");
         let value = serde_json::to_value(ShownVerification::new(&sound, dir.path())).unwrap();
         assert_eq!((&value["sound"], &value["problems"]), (&true.into(), &serde_json::json!([])));

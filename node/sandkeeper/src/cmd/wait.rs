@@ -8,7 +8,7 @@ use sandkeeper_client::{ClientError, v1};
 
 use super::list::Phase;
 use super::target::{self, Target};
-use crate::cli::Context;
+use crate::context::Context;
 use crate::error::CliError;
 use crate::human;
 use crate::output::{note, with_progress};
@@ -16,10 +16,11 @@ use crate::output::{note, with_progress};
 /// How long is waited when `--deadline` is not given.
 const DEADLINE: Duration = Duration::from_mins(5);
 
-/// Wait until a sandbox is in one of some phases
+/// Wait until a sandbox reaches one of the given phases
 ///
-/// It does not wait for what can't come any more without help: when the sandbox is FAILED, LOST or gone and that was
-/// not asked for, it ends with exit code 1. A job that has run, and ended with exit code 0, was RUNNING. For its end: --for exited.
+/// The command exits with 1 if the sandbox becomes FAILED, LOST or gone and you did not ask for that phase, because
+/// the sandbox may then need intervention. A job that exited with code 0 counts as having reached RUNNING. To wait for
+/// a job to finish, use --for exited.
 #[derive(Args, Debug)]
 #[command(
     after_help = "Examples:\n  sandkeeper wait web\n  sandkeeper wait web --for gone --deadline 1m\n  \
@@ -43,24 +44,24 @@ pub async fn run(args: &WaitArgs, context: &Context) -> Result<(), CliError> {
     }
     let target = args.target.to_ref(context.namespace());
     let name = args.target.name.clone().or(args.target.sandbox_id.clone()).unwrap_or_default();
-    let client = context.patient(DEADLINE);
+    let client = context.client_with_deadline(DEADLINE);
     let answer = match with_progress(&format!("waiting for {name}"), client.wait(target, phases)).await {
         Err(ClientError::Deadline { deadline, .. }) => {
             let who = match &args.target.name {
                 None => format!("--id {name}"),
                 Some(name) => context.naming(name),
             };
-            let why = format!("`sandkeeper explain {who}` says why; --deadline waits longer");
-            return Err(CliError::Failed(anyhow!("{name} is not there yet after {deadline:?}: {why}")));
+            let why = format!("run `sandkeeper explain {who}` for the reason, or raise --deadline");
+            return Err(CliError::Failed(anyhow!("timed out after {deadline:?} waiting for {name}; {why}")));
         }
         answer => answer?,
     };
     let never_was = answer.sandbox.as_ref().is_some_and(|sandbox| sandbox.sandbox_id.is_empty());
     if never_was && !wanted.contains(&v1::Phase::Gone) {
-        let why = "there is no sandbox of that name. `sandkeeper list -A` shows which there are";
+        let why = "there is no sandbox with that name; list sandboxes with `sandkeeper list -A`";
         return Err(CliError::Failed(anyhow!("{name}: {why}")));
     }
-    context.output.answer(&answer, |answer| target::answered(answer.sandbox.as_ref()))?;
+    context.output.response(&answer, |answer| target::row_or_none(answer.sandbox.as_ref()))?;
     let sandbox = answer.sandbox.unwrap_or_default();
     let has_run = wanted.contains(&v1::Phase::Running) && sandbox.exit_code == Some(0);
     if wanted.contains(&sandbox.phase()) || has_run {

@@ -3,31 +3,31 @@
 use clap::Args;
 use sandkeeper_client::v1;
 
-use super::history::reason;
-use crate::cli::Context;
+use super::event_text::reason;
+use crate::context::Context;
 use crate::error::CliError;
 use crate::{human, output};
 
-/// Show every event as it happens, without gaps, whatever happens to the node that tells them
+/// Stream events as they happen, without gaps, even if a control node fails
 ///
-/// With -o json each event is one line.
+/// With -o json, each event is one line.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  sandkeeper watch\n  sandkeeper watch web --from 1\n  \
     sandkeeper watch -n prod --type sandbox-failed,sandbox-lost -o json | jq -r .name")]
 pub struct WatchArgs {
-    /// Only of sandboxes with this name
+    /// Show only events of sandboxes with this name
     #[arg(value_name = "NAME", default_value = "", hide_default_value = true)]
     name: String,
-    /// Begin at this revision [default: now]
+    /// Start at this revision [default: now]
     #[arg(long, value_name = "REVISION", default_value_t = 0, hide_default_value = true)]
     from: u64,
-    /// Only of the sandbox with this id
+    /// Show only events of the sandbox with this ID
     #[arg(long = "id", value_name = "SANDBOX_ID", default_value = "", hide_default_value = true)]
     sandbox_id: String,
-    /// Only of this agent
+    /// Show only events of this agent
     #[arg(long, value_name = "AGENT_ID", default_value = "", hide_default_value = true)]
     agent: String,
-    /// Only events of these kinds, such as sandbox-created or agent-lost
+    /// Show only events of these types, such as sandbox-created or agent-lost
     #[arg(long = "type", value_delimiter = ',', value_name = "KIND", value_parser = event_type)]
     types: Vec<v1::EventType>,
 }
@@ -90,7 +90,7 @@ fn event_type(text: &str) -> Result<v1::EventType, String> {
     let name = format!("EVENT_TYPE_{}", text.to_uppercase().replace('-', "_"));
     match v1::EventType::from_str_name(&name) {
         Some(kind) if kind != v1::EventType::Unspecified => Ok(kind),
-        _ => Err(format!("`{text}` is no kind of event; kinds are: {}", kinds())),
+        _ => Err(format!("`{text}` is not an event type; expected one of: {}", kinds())),
     }
 }
 

@@ -1,6 +1,6 @@
-//! `sandkeeper bench`: how much a cluster does, and how quickly it answers.
+//! `sandkeeper bench`: measures throughput and latency.
 
-mod own_cluster;
+mod local_cluster;
 mod report;
 
 use std::time::Duration;
@@ -11,19 +11,22 @@ use sandkeeper_load::{DEFAULT_BATCH, Load, LoadError, Row, Summary, Target, Work
 
 use self::report::{costs, table};
 use super::dev;
-use crate::cli::{Context, Globals};
+use crate::context::{Context, Globals};
 use crate::error::CliError;
 use crate::interrupt::Interrupt;
 use crate::output::{Output, note, text, with_progress};
 use crate::parse;
 
-/// Measure a cluster: what it does a second, and how quickly it answers
+/// Measure a cluster's throughput and latency
 ///
-/// Each kind of work is done at each concurrency, in turns, and the median of the rounds is told, with the slowest and the quickest
-/// round. Without --rate each caller asks again as soon as it is answered (closed loop). With it requests begin at fixed
-/// times, as long as a caller is free, and each is measured from the time at which it was to begin (open loop). What
-/// it makes it terminates. It needs slots for what lives at the end of a round: for a whole cluster that only simulates
-/// its sandboxes, and has many, there is --dev.
+/// The benchmark runs each workload at each concurrency level, in interleaved rounds. It reports the median round, and
+/// the slowest and fastest.
+///
+/// Without --rate, each caller sends its next request when it gets a response (closed loop). With --rate, requests
+/// start on a fixed schedule whenever a caller is free, and latency is measured from the scheduled time (open loop).
+///
+/// The benchmark terminates every sandbox that it creates. The cluster needs enough slots for the sandboxes that exist
+/// at the end of a round. --dev starts a local cluster with simulated sandboxes and many slots.
 #[derive(Args, Debug)]
 #[command(
     after_help = "Examples:\n  sandkeeper bench --dev\n  sandkeeper bench --dev --work batch,stream --concurrency 4 --rounds 5\n  \
@@ -31,42 +34,43 @@ use crate::parse;
     sandkeeper bench --servers cn-1:7600,cn-2:7600 --work get --concurrency 64 --rate 5000 -o json"
 )]
 pub struct BenchArgs {
-    /// What is done
+    /// Workloads to run
     #[arg(long, value_enum, value_delimiter = ',', default_values_t = [Work::Create, Work::Get])]
     work: Vec<Work>,
-    /// How many callers there are at a time
+    /// Numbers of concurrent callers
     #[arg(long, value_delimiter = ',', value_name = "N", default_values_t = [1, 16, 64, 256], value_parser = clap::value_parser!(u16).range(1..=4096))]
     concurrency: Vec<u16>,
-    /// How long each is measured
+    /// Duration of each measurement
     #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = parse::duration)]
     duration: Duration,
-    /// How often each is measured
+    /// Number of rounds
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..))]
     rounds: u16,
-    /// Requests a second that are begun, whatever comes of them [default: as many as are answered]
+    /// Requests to start per second, regardless of responses [default: closed loop]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     rate: Option<u32>,
-    /// Sandboxes in a batch
+    /// Sandboxes per batch
     #[arg(long, value_name = "N", default_value_t = DEFAULT_BATCH, value_parser = clap::value_parser!(u16).range(1..=1000))]
     batch: u16,
-    /// Start a cluster on this machine, measure it, and remove it; also tells what each of its processes spends
+    /// Measure a temporary local cluster, and report the resource usage of each of its processes
     #[arg(long)]
     dev: bool,
-    /// Control nodes of that cluster
+    /// Number of control nodes in the local cluster
     #[arg(long, requires = "dev", value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u16).range(3..=7))]
     nodes: u16,
-    /// Kill its leader in the middle of each round: MAX then says how long callers waited for the next one
+    /// Kill the local cluster's leader in the middle of each round; MAX then shows how long callers waited for a new
+    /// leader
     #[arg(long, requires = "dev")]
     failover: bool,
 }
 
-/// Measures, and shows what was found.
+/// Runs the benchmark and prints the results.
 pub async fn run(args: BenchArgs, globals: Globals) -> Result<(), CliError> {
     if !args.dev {
         let context = Context::new(globals)?;
         return measure(&args, &context, None).await;
     }
-    // From the beginning: what is made for it must go again.
+    // Handle signals from the start, so that the local cluster is always removed.
     let mut interrupt = Interrupt::listen()?;
     let mut cluster = interrupt.unless(dev::simulated(args.nodes)).await?;
     let servers: Vec<String> = cluster.layout().nodes.iter().map(|node| node.api.to_string()).collect();
@@ -94,7 +98,8 @@ async fn measure(
     for round in 1..=args.rounds {
         for work in &args.work {
             for callers in &args.concurrency {
-                let what = format!("round {round} of {}: {} by {callers}", args.rounds, work.name());
+                let what =
+                    format!("round {round} of {}: {} at concurrency {callers}", args.rounds, work.name());
                 let load = Load { callers: *callers, duration: args.duration, rate: args.rate };
                 let running = Box::pin(work.run(&target, load, args.batch));
                 let measured = async {
@@ -102,16 +107,18 @@ async fn measure(
                         None => Ok(running.await?),
                         Some(cluster) if args.failover => {
                             let (found, leader) =
-                                own_cluster::with_failover(cluster, running, args.duration / 2).await?;
+                                local_cluster::with_failover(cluster, running, args.duration / 2).await?;
                             killed.push(leader);
                             Ok(found)
                         }
-                        Some(cluster) => own_cluster::metered(cluster, running).await,
+                        Some(cluster) => local_cluster::metered(cluster, running).await,
                     }
                 };
                 let found = interrupt.unless(Box::pin(with_progress(&what, measured))).await;
-                // Whatever came of it: what was made must not stay.
-                interrupt.unless(with_progress("terminating what was made", target.clean_up())).await?;
+                // Clean up even if the round failed.
+                interrupt
+                    .unless(with_progress("terminating the benchmark's sandboxes", target.clean_up()))
+                    .await?;
                 let found = found?;
                 match rows.iter_mut().find(|row| row.is(work.name(), *callers)) {
                     Some(row) => row.add(found),
@@ -121,7 +128,7 @@ async fn measure(
         }
     }
     if !killed.is_empty() {
-        note(format!("Leaders that were killed, and came back: {}", killed.join(", ")));
+        note(format!("Leaders killed and restarted: {}", killed.join(", ")));
     }
     let summaries: Vec<_> = rows.iter().map(Row::summary).collect();
     show(&summaries, context.output)
@@ -146,12 +153,12 @@ fn show(rows: &[Summary], output: Output) -> Result<(), CliError> {
         text(&format!("\n{costs}"))?;
     }
     if rows.iter().any(|row| !row.errors.is_empty()) {
-        note("Some requests were refused or failed: -o json says how many of which code.");
+        note("Some requests were refused or failed. Use -o json for counts by error code.");
     }
     Ok(())
 }
 
-/// Enough connections for the largest concurrency. Each begins with another server.
+/// Enough clients for the highest concurrency. Each prefers a different server.
 fn clients(args: &BenchArgs, context: &Context) -> Result<Vec<Client>, CliError> {
     let most = args.concurrency.iter().copied().max().unwrap_or(1);
     let servers: Vec<String> = context.client.servers().map(str::to_owned).collect();

@@ -1,10 +1,10 @@
-//! What is told of the rounds.
+//! The result tables of `bench`.
 
 use sandkeeper_load::Summary;
 
 use crate::output;
 
-/// The table for people.
+/// The throughput and latency table.
 pub fn table(rows: &[Summary]) -> String {
     let header = ["WORK", "CALLERS", "/S", "SLOWEST-QUICKEST", "P50 MS", "P99", "P99.9", "MAX", "ERRORS"];
     let lines = rows.iter().map(|told| {
@@ -14,7 +14,7 @@ pub fn table(rows: &[Summary]) -> String {
     output::table(&header, lines)
 }
 
-/// What it cost each process. None: the cluster is not one of this machine.
+/// The resource usage table, or `None` if the cluster is not local.
 pub fn costs(rows: &[Summary]) -> Option<String> {
     let header = ["WORK", "CALLERS", "PROCESS", "CPU µS EACH", "DISK BYTES EACH", "MEMORY MIB"];
     let lines =

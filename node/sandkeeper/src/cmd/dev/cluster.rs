@@ -1,4 +1,4 @@
-//! The cluster of `dev`: started, ready, stopped.
+//! Starts, monitors and stops the cluster of `dev`.
 
 use std::collections::BTreeSet;
 use std::io::IsTerminal;
@@ -12,26 +12,26 @@ use sandkeeper_client::{Client, ClientError, v1};
 use tokio::time::{sleep, timeout};
 
 use super::launcher::{Exit, Launcher};
-use super::layout::{Layout, NodePlace};
+use super::layout::{Layout, NodeLayout};
 use super::processes::{self, Process};
-use super::ready::{self, Expected, Watched};
+use super::ready::{self, Expected, NodeProbe};
 use crate::error::CliError;
 use crate::human;
 use crate::output::{self, note};
 
-/// Starting takes a second; on a busy machine some.
+/// Startup takes a second, or several on a busy machine.
 const READY_DEADLINE: Duration = Duration::from_mins(1);
-/// A call while everything is stopped: if the cluster does not answer, it is stopped without.
+/// The deadline for calls during shutdown, which proceeds even if the cluster does not respond.
 const END_CALL_DEADLINE: Duration = Duration::from_secs(5);
-/// So long it is waited for an election that is under way when the nodes are shown.
-const ELECTION_PATIENCE: Duration = Duration::from_secs(10);
-/// All sandboxes are gone after this time: their grace period is 10 s.
+/// How long to wait for an election to finish before listing the nodes.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long to wait for all sandboxes to be gone. Their grace period is 10 s.
 const END_SANDBOXES_DEADLINE: Duration = Duration::from_secs(20);
-/// What is left over gets this long to heed SIGTERM.
+/// How long leftover processes have to exit after SIGTERM.
 const LEFT_OVER_GRACE: Duration = Duration::from_secs(3);
-/// Between two looks at what is still there.
-const PAUSE: Duration = Duration::from_millis(50);
-/// Terminates that are sent at once.
+/// The interval between checks.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// The most concurrent terminate calls.
 const CONCURRENT_TERMINATES: usize = 32;
 
 /// A cluster on this machine.
@@ -42,17 +42,17 @@ pub struct Cluster {
     pub launcher: Launcher,
     /// A client of all its nodes.
     pub client: Client,
-    nodes: Vec<Watched>,
+    nodes: Vec<NodeProbe>,
     was_ready: bool,
 }
 
 impl Cluster {
-    /// Not started yet. Inside of a tokio runtime.
+    /// A cluster that has not started yet. Must be called inside a tokio runtime.
     pub fn new(layout: Layout) -> Result<Self, CliError> {
         let launcher = Launcher::new(layout.logs())?;
         let client = Client::builder().servers(layout.servers()).build()?;
         let clients = client.on_each_server().into_iter();
-        let watched = |(place, (_, client)): (&NodePlace, (String, Client))| Watched {
+        let watched = |(place, (_, client)): (&NodeLayout, (String, Client))| NodeProbe {
             name: place.name.clone(),
             client,
             http: place.http,
@@ -66,18 +66,18 @@ impl Cluster {
         &self.layout
     }
 
-    /// Keeps data and logs, also those that are temporary.
+    /// Keeps the data and logs, even in a temporary directory.
     pub fn keep_data(&mut self) {
         self.layout.keep();
-        note(format!("data and logs are kept in {}", self.layout.root().display()));
+        note(format!("Data and logs are kept in {}", self.layout.root().display()));
     }
 
-    /// Each node's name, and a client of only it.
+    /// Each node's name, with a client that calls only that node.
     pub fn nodes(&self) -> impl Iterator<Item = (&str, &Client)> {
         self.nodes.iter().map(|node| (node.name.as_str(), &node.client))
     }
 
-    /// Starts all processes, and returns when all is ready, with the time that took.
+    /// Starts all processes and waits until they are ready. Returns the time taken.
     pub async fn start(&mut self) -> Result<Duration, CliError> {
         let began = Instant::now();
         for node in &self.layout.nodes {
@@ -104,7 +104,7 @@ impl Cluster {
             agents: self.layout.agent_count(),
             slots: self.layout.total_slots(),
         };
-        // Turns on a terminal, and is not to be seen elsewhere.
+        // The spinner is shown only on a terminal.
         let spinner =
             if std::io::stderr().is_terminal() { ProgressBar::new_spinner() } else { ProgressBar::hidden() };
         let mut last = String::new();
@@ -125,77 +125,77 @@ impl Cluster {
             }
             Err(Some(exit)) => Err(self.died(&exit)),
             Err(None) => Err(CliError::Failed(anyhow!(
-                "the cluster is not ready after {} s: {last}; its logs are in {}",
+                "the cluster is not ready after {} s: {last}; see the logs in {}",
                 READY_DEADLINE.as_secs(),
                 self.layout.logs().display()
             ))),
         }
     }
 
-    /// Returns when a process ends that should not, and says so, if the rest can go on.
+    /// Waits for a process to exit unexpectedly. Returns a report, or an error if the cluster has lost its quorum.
     pub async fn unexpected_exit(&mut self) -> Result<String, CliError> {
         let exit = self.launcher.unexpected_exit().await;
         let (nodes, left) = (self.layout.nodes.len(), self.running_nodes());
         if left <= nodes / 2 {
-            let died = self.obituary(&exit);
+            let died = self.exit_report(&exit);
             return Err(CliError::Failed(anyhow!(
-                "{died}\n{left} of {nodes} control nodes are left, which is no majority: nothing can be decided any more"
+                "{died}\nthe cluster has lost its quorum: only {left} of {nodes} control nodes are running"
             )));
         }
         let goes_on = if self.layout.agents.contains(&exit.name) {
-            "what it runs stays, and it takes that up again when it is back".to_owned()
+            "the agent's sandboxes keep running, and it reattaches to them when it restarts".to_owned()
         } else {
-            format!("{left} of {nodes} control nodes run, and a majority is enough")
+            format!("{left} of {nodes} control nodes are running, which is a majority")
         };
         Ok(format!(
-            "{}\nThe rest goes on: {goes_on}. To bring {} back:\n  {} {}",
-            self.obituary(&exit),
+            "{}\nThe cluster is still available: {goes_on}. To restart {}:\n  {} {}",
+            self.exit_report(&exit),
             exit.name,
             program_name(),
             self.layout.program(&exit.name).arguments()
         ))
     }
 
-    /// How many control nodes run, those included that the user has started again by hand.
+    /// The number of running control nodes, including those that the user restarted.
     fn running_nodes(&self) -> usize {
         let processes = self.processes();
-        let runs = |node: &&NodePlace| {
-            let folder = node.data_dir.to_string_lossy();
-            processes.iter().any(|process| process.command.iter().any(|argument| *argument == folder))
+        let runs = |node: &&NodeLayout| {
+            let dir = node.data_dir.to_string_lossy();
+            processes.iter().any(|process| process.command.iter().any(|argument| *argument == dir))
         };
         self.layout.nodes.iter().filter(runs).count()
     }
 
     fn died(&self, exit: &Exit) -> CliError {
-        CliError::Failed(anyhow!("{}", self.obituary(exit)))
+        CliError::Failed(anyhow!("{}", self.exit_report(exit)))
     }
 
-    /// What ended, how, and its last words.
-    fn obituary(&self, exit: &Exit) -> String {
+    /// Which process exited, how, and the end of its log.
+    fn exit_report(&self, exit: &Exit) -> String {
         let (log, lines) = (self.launcher.log(&exit.name), self.launcher.last_lines(&exit.name));
         let lines: String = lines.lines().flat_map(|line| ["\n  ", line]).collect();
         let pid = exit.pid.map_or_else(String::new, |pid| format!(", pid {pid},"));
-        format!("{}{pid} has ended ({}); the last of {}:{lines}", exit.name, exit.how(), log.display())
+        format!("{}{pid} exited ({}); last lines of {}:{lines}", exit.name, exit.how(), log.display())
     }
 
-    /// Each process, its id, where it is, and what it is.
+    /// Each process's name, PID, address and role.
     pub async fn rows(&self) -> Result<Vec<Vec<String>>, CliError> {
         let began = Instant::now();
         loop {
             let rows = self.look().await?;
-            // On a busy machine there may be an election at this very moment.
+            // On a busy machine, an election may be in progress.
             let leaders = rows.iter().filter(|row| row[3] == "leader").count();
-            if leaders == 1 || began.elapsed() > ELECTION_PATIENCE {
+            if leaders == 1 || began.elapsed() > ELECTION_TIMEOUT {
                 return Ok(rows);
             }
-            sleep(PAUSE).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
     /// The name of the node that leads.
     pub async fn leader(&self) -> Result<String, CliError> {
         let row = self.rows().await?.into_iter().find(|row| row[3] == "leader");
-        Ok(row.context("no control node leads")?.swap_remove(0))
+        Ok(row.context("the cluster has no leader")?.swap_remove(0))
     }
 
     async fn look(&self) -> Result<Vec<Vec<String>>, CliError> {
@@ -212,7 +212,7 @@ impl Cluster {
         Ok(rows)
     }
 
-    /// What a person has to know about a cluster that runs.
+    /// The banner of a running cluster.
     pub async fn welcome(&self, took: Duration) -> Result<String, CliError> {
         let layout = &self.layout;
         let mut rows = self.rows().await?;
@@ -230,45 +230,45 @@ impl Cluster {
         let image = layout.example_image();
         let at_the_end = if layout.is_temporary() { "removes its data" } else { "keeps its data" };
         Ok(format!(
-            "Ready in {}: {} control nodes, {}.\n\n{table}\n\ndata   {root}\nlogs   {logs}\n\nTry, in another terminal:\n\
+            "Ready in {}: {} control nodes, {}.\n\n{table}\n\ndata   {root}\nlogs   {logs}\n\nTry this in another terminal:\n\
              {servers}  {program} create web{image} -- sh -c 'echo hello; sleep 600'\n  {program} logs web\n  \
-             {program} capacity --every-node\n\nCtrl-C ends the sandboxes, stops the cluster and {at_the_end}.",
+             {program} capacity --every-node\n\nCtrl-C terminates the sandboxes, stops the cluster and {at_the_end}.",
             human::stopwatch(took),
             layout.nodes.len(),
             layout.agents(),
         ))
     }
 
-    /// Ends all sandboxes, stops all processes, and leaves nothing behind.
+    /// Terminates all sandboxes and stops all processes.
     pub async fn shut_down(&mut self) -> Result<(), CliError> {
         if self.was_ready && self.layout.has_containers() {
-            self.bring_agents_back();
+            self.restart_agents();
         }
-        // Before it was ready nobody was told of it, and there is no sandbox.
+        // A cluster that never became ready was never announced, so it has no sandboxes.
         if self.was_ready
-            && let Err(error) = self.end_sandboxes(END_CALL_DEADLINE).await
+            && let Err(error) = self.terminate_sandboxes(END_CALL_DEADLINE).await
         {
-            note(format!("the sandboxes could not be ended through the cluster: {error}"));
+            note(format!("cannot terminate the sandboxes through the cluster: {error}"));
         }
         let agents = self.layout.agents.clone();
         self.launcher.stop(|name| agents.iter().any(|agent| agent == name)).await;
         self.launcher.stop(|_| true).await;
-        self.end_left_over().await
+        self.stop_leftovers().await
     }
 
-    /// Starts the agents that do not run: without them nobody ends their containers, and what belongs to these.
-    fn bring_agents_back(&mut self) {
+    /// Restarts stopped agents, because only an agent can remove its containers.
+    fn restart_agents(&mut self) {
         for agent in &self.layout.agents {
             if self.launcher.pid(agent).is_none()
                 && let Err(error) = self.launcher.start(&self.layout.agent_program(agent))
             {
-                note(format!("what {agent} ran may stay: {error:#}"));
+                note(format!("cannot restart {agent}, so its containers may be left behind: {error:#}"));
             }
         }
     }
 
     /// Terminates every sandbox through the cluster, and returns when all are gone. `deadline`: for each call.
-    pub async fn end_sandboxes(&self, deadline: Duration) -> Result<(), ClientError> {
+    pub async fn terminate_sandboxes(&self, deadline: Duration) -> Result<(), ClientError> {
         let client = self.client.with_deadline(deadline);
         let terminates = stream::iter(self.sandboxes(&client).await?).map(|sandbox| {
             let target = v1::SandboxRef { sandbox_id: sandbox.sandbox_id, ..Default::default() };
@@ -285,12 +285,12 @@ impl Cluster {
             }
         }
         let gone = async {
-            // What an agent holds that has ended can't be confirmed to be gone: that is left to `end_left_over`.
+            // A stopped agent cannot confirm that its sandboxes are gone; `stop_leftovers` handles those.
             let awaited = |sandbox: &v1::Sandbox| {
                 sandbox.agent_id.is_empty() || self.launcher.pid(&sandbox.agent_id).is_some()
             };
             while self.sandboxes(&client).await?.iter().any(awaited) {
-                sleep(PAUSE).await;
+                sleep(POLL_INTERVAL).await;
             }
             Ok(())
         };
@@ -299,12 +299,12 @@ impl Cluster {
         timeout(END_SANDBOXES_DEADLINE, gone).await.unwrap_or(Err(too_late))
     }
 
-    /// All sandboxes, also those that are going away.
+    /// All sandboxes, including terminating ones.
     async fn sandboxes(&self, client: &Client) -> Result<Vec<v1::Sandbox>, ClientError> {
         Ok(client.list_all(v1::ListSandboxesRequest::default()).await?.sandboxes)
     }
 
-    /// What still runs of this cluster, its own processes included.
+    /// The running processes of this cluster and its sandboxes.
     pub fn processes(&self) -> Vec<Process> {
         processes::of_cluster(self.layout.root(), &self.recorded())
     }
@@ -313,31 +313,31 @@ impl Cluster {
         processes::recorded_sandboxes(self.layout.agents.iter().map(|agent| self.layout.root().join(agent)))
     }
 
-    /// The last resort, for sandboxes that their agents did not end.
-    async fn end_left_over(&self) -> Result<(), CliError> {
-        // A shim that ends removes the record by which its workload is known.
+    /// Kills the sandboxes that their agents did not stop.
+    async fn stop_leftovers(&self) -> Result<(), CliError> {
+        // Read the records first: an exiting shim removes the one that identifies its workload.
         let recorded = self.recorded();
         let left = || processes::of_cluster(self.layout.root(), &recorded);
         if left().is_empty() {
             return Ok(());
         }
-        note(format!("ending what is left over: {}", left().len()));
+        note(format!("Stopping leftover processes: {}", left().len()));
         for (signal, grace) in [(Signal::SIGTERM, LEFT_OVER_GRACE), (Signal::SIGKILL, LEFT_OVER_GRACE)] {
             processes::signal(&left(), signal);
             let began = Instant::now();
             while !left().is_empty() && began.elapsed() < grace {
-                sleep(PAUSE).await;
+                sleep(POLL_INTERVAL).await;
             }
         }
         let lines: Vec<_> = left().iter().map(Process::line).collect();
         if lines.is_empty() {
             return Ok(());
         }
-        Err(CliError::Failed(anyhow!("these processes could not be ended:\n  {}", lines.join("\n  "))))
+        Err(CliError::Failed(anyhow!("cannot stop these processes:\n  {}", lines.join("\n  "))))
     }
 }
 
-/// How the user started this program, so that what is suggested can be typed.
+/// The name by which the user ran this program, for suggested commands.
 fn program_name() -> String {
     std::env::args().next().unwrap_or_else(|| "sandkeeper".to_owned())
 }

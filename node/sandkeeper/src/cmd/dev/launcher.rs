@@ -16,7 +16,7 @@ use tokio::process::Command;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-/// A process that heeds SIGTERM has gone after this time; if not, it is killed. A control node gives itself 10 s.
+/// How long a child has to exit after SIGTERM before it is killed. A control node takes up to 10 s.
 const STOP_DEADLINE: Duration = Duration::from_secs(15);
 /// How much of a log is shown when its process has died.
 const LAST_LINES: usize = 15;
@@ -50,7 +50,7 @@ impl Program {
         self
     }
 
-    /// Its arguments as they can be typed, but for those that only this process means for a child.
+    /// The arguments, quoted for a shell, without those that only apply to a child of this process.
     pub fn arguments(&self) -> String {
         let children_only = self.args.windows(2).position(|pair| pair[0] == EXIT_WITH_PARENT);
         let typed = children_only.map_or(self.args.as_slice(), |at| &self.args[..at]);
@@ -84,7 +84,7 @@ impl Exit {
 #[derive(Debug)]
 struct Running {
     pid: Pid,
-    /// Its end is no surprise.
+    /// Whether its exit is expected.
     asked_to_end: bool,
 }
 
@@ -98,9 +98,9 @@ pub struct Launcher {
 }
 
 impl Launcher {
-    /// For children whose logs go to this folder.
+    /// For children whose logs go to this directory.
     pub fn new(logs: PathBuf) -> anyhow::Result<Self> {
-        let program = std::env::current_exe().context("this program's own file can't be found")?;
+        let program = std::env::current_exe().context("cannot find the path of this executable")?;
         Ok(Self { program, logs, running: BTreeMap::new(), ends: JoinSet::new() })
     }
 
@@ -108,20 +108,20 @@ impl Launcher {
     pub fn start(&mut self, program: &Program) -> anyhow::Result<Pid> {
         let path = self.log(&program.name);
         let log = File::options().create(true).append(true).open(&path);
-        let log = log.with_context(|| format!("the log {} can't be written", path.display()))?;
+        let log = log.with_context(|| format!("cannot write the log {}", path.display()))?;
         let mut command = Command::new(&self.program);
         command.args(&program.args).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
-        // Settings of the user's shell are for the command line, not for these; the log filter is a flag here.
+        // The user's variables are meant for the CLI, not for the children, which get their log filter as a flag.
         for (variable, _) in
             std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("SANDKEEPER_"))
         {
             command.env_remove(variable);
         }
-        // A group of its own: Ctrl-C is for this process, which then stops the children in order.
+        // Use a separate process group, so that Ctrl-C reaches only this process, which stops the children in order.
         command.env_remove("RUST_LOG").process_group(0).kill_on_drop(true);
-        let mut child = command.spawn().with_context(|| format!("{} can't be started", program.name))?;
-        let pid = child.id().context("a child that has just been started has a process id")?;
-        let pid = Pid::from_raw(i32::try_from(pid).context("a process id is a positive i32")?);
+        let mut child = command.spawn().with_context(|| format!("cannot start {}", program.name))?;
+        let pid = child.id().context("the child process has no PID")?;
+        let pid = Pid::from_raw(i32::try_from(pid).context("the child's PID is out of range")?);
         self.running.insert(program.name.clone(), Running { pid, asked_to_end: false });
         let name = program.name.clone();
         self.ends.spawn(async move { (name, child.wait().await) });
@@ -139,7 +139,7 @@ impl Launcher {
         self.until_gone(&[name.to_owned()]).await;
     }
 
-    /// Ends the children whose name `which` accepts: SIGTERM, and SIGKILL for those that do not heed it.
+    /// Stops the children whose name `which` accepts, with SIGTERM and then SIGKILL.
     pub async fn stop(&mut self, which: impl Fn(&str) -> bool) {
         let names: Vec<_> = self.running.keys().filter(|name| which(name)).cloned().collect();
         for name in &names {
@@ -181,9 +181,9 @@ impl Launcher {
         let Some(running) = self.running.get_mut(name) else { return };
         running.asked_to_end = true;
         match kill(running.pid, signal) {
-            // It has ended by itself, and its end is yet to be seen.
+            // The child has exited but has not been reaped yet.
             Ok(()) | Err(Errno::ESRCH) => {}
-            Err(error) => tracing::warn!(name, %error, "a child could not be signalled"),
+            Err(error) => tracing::warn!(name, %error, "cannot signal a child process"),
         }
     }
 
@@ -198,7 +198,7 @@ impl Launcher {
     /// The next child that ends; `None`: there are none. Safe to cancel.
     async fn next_exit(&mut self) -> Option<Exit> {
         let joined = self.ends.join_next().await?;
-        let (name, status) = joined.expect("a task that only waits does not panic, and nobody aborts it");
+        let (name, status) = joined.expect("the wait task never panics and is never aborted");
         let running = self.running.remove(&name);
         let pid = running.as_ref().map(|running| running.pid);
         Some(Exit { name, pid, status, asked_for: running.is_none_or(|running| running.asked_to_end) })

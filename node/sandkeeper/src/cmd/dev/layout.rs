@@ -1,4 +1,4 @@
-//! Where everything of a `dev` cluster is: folders, ports, and the arguments of its processes.
+//! The directories, ports and process arguments of a `dev` cluster.
 
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
@@ -15,21 +15,21 @@ use crate::cmd::agent::Runtime;
 use crate::error::CliError;
 use crate::machine;
 
-/// Where the first node listens, if nothing else is said and it is free.
+/// The first node's default port.
 const DEFAULT_BASE_PORT: u16 = 7600;
-/// From one node's first port to the next one's.
+/// The distance between the first ports of consecutive nodes.
 const PORTS_A_NODE: u16 = 10;
 /// The largest network of one agent: a thousand addresses, more than a bridge has ports.
 const AGENTS_PREFIX: u8 = 22;
 /// When the default ports are taken, blocks of ports from here on are tried, below the range from which the kernel
 /// takes ports for outgoing connections.
 const OTHER_BASE_PORTS: std::ops::Range<u16> = 17_600..32_000;
-/// What a data directory that is kept was made with.
-const MADE_WITH: &str = "dev.json";
+/// The file that holds the [`SavedLayout`] of a data directory.
+const SAVED_LAYOUT: &str = "dev.json";
 
-/// A control node's place.
+/// A control node's addresses and data directory.
 #[derive(Clone, Debug)]
-pub struct NodePlace {
+pub struct NodeLayout {
     /// `node-1`, `node-2` …
     pub name: String,
     /// Clients and agents.
@@ -38,28 +38,28 @@ pub struct NodePlace {
     pub peer: SocketAddr,
     /// Health and metrics.
     pub http: SocketAddr,
-    /// All that it keeps.
+    /// Its data directory.
     pub data_dir: PathBuf,
 }
 
-/// The whole cluster's place on this machine.
+/// The layout of the whole cluster.
 #[derive(Debug)]
 pub struct Layout {
     /// The control nodes.
-    pub nodes: Vec<NodePlace>,
+    pub nodes: Vec<NodeLayout>,
     /// The names of the agents' processes.
     pub agents: Vec<String>,
-    /// How many agents each of them plays: simulated ones share a process.
+    /// The number of agents per process. Simulated agents share one.
     played: u16,
     /// Slots of each agent.
     pub slots: u64,
     runtime: Runtime,
     containerd_address: Option<PathBuf>,
-    /// What each agent is told of the network of its sandboxes; empty: they have none that leads out.
+    /// Each agent's sandbox subnet; empty without NAT.
     networks: Vec<Ipv4Net>,
     network_dns: Vec<Ipv4Addr>,
     root: PathBuf,
-    /// Removes the folder when it is dropped.
+    /// Removes the directory when it is dropped.
     temporary: Option<TempDir>,
     /// Set if the default ports were taken.
     moved_to: Option<u16>,
@@ -68,15 +68,15 @@ pub struct Layout {
     log_level: String,
 }
 
-/// What may not change between two runs in one folder: the nodes remember each other's addresses.
+/// The settings that must not change between runs in one directory, because the nodes store each other's addresses.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct MadeWith {
+struct SavedLayout {
     base_port: u16,
     nodes: u16,
 }
 
 impl Layout {
-    /// Chooses folders and ports, and makes the folders.
+    /// Chooses directories and ports, and makes the directories.
     pub fn new(args: &DevArgs) -> Result<Self, CliError> {
         let temporary = match args.data_dir {
             Some(_) => None,
@@ -84,19 +84,19 @@ impl Layout {
         };
         let root = match (&args.data_dir, &temporary) {
             (Some(root), _) => root.clone(),
-            (None, Some(folder)) => folder.path().to_owned(),
-            (None, None) => unreachable!("without a folder of the user's there is a temporary one"),
+            (None, Some(dir)) => dir.path().to_owned(),
+            (None, None) => unreachable!("a temporary directory exists unless --data-dir is set"),
         };
         fs::create_dir_all(root.join("logs"))
-            .with_context(|| format!("the folder {} can't be made", root.display()))?;
+            .with_context(|| format!("cannot create the directory {}", root.display()))?;
         let root = fs::canonicalize(&root)?;
-        let before = made_with(&root)?;
+        let before = saved_layout(&root)?;
         let Ports { base: base_port, moved, guard } = find_ports(args, before.as_ref())?;
-        let now = MadeWith { base_port, nodes: args.nodes };
+        let now = SavedLayout { base_port, nodes: args.nodes };
         let is_new = before.is_none();
         if let Some(before) = before.filter(|before| *before != now) {
             return Err(CliError::Usage(format!(
-                "the cluster in {} was made with --nodes {} --base-port {}, and its nodes know each other by these",
+                "the cluster in {} was created with --nodes {} --base-port {}; use the same values, or another --data-dir",
                 root.display(),
                 before.nodes,
                 before.base_port
@@ -104,10 +104,10 @@ impl Layout {
         }
         if is_new {
             let text = serde_json::to_string(&now).map_err(anyhow::Error::from)?;
-            // Whole or not at all: without the ports the nodes would not find one another.
-            let (path, next) = (root.join(MADE_WITH), root.join("dev.json.new"));
+            // Write atomically: without the ports, the nodes could not find each other.
+            let (path, next) = (root.join(SAVED_LAYOUT), root.join("dev.json.new"));
             let written = fs::write(&next, text).and_then(|()| fs::rename(&next, &path));
-            written.with_context(|| format!("{} can't be written", path.display()))?;
+            written.with_context(|| format!("cannot write {}", path.display()))?;
         }
         let nodes = (0..args.nodes).map(|index| node(&root, base_port, index)).collect();
         let simulated = args.runtime == Runtime::Simulated && args.agents > 0;
@@ -135,7 +135,7 @@ impl Layout {
         self.runtime == Runtime::Containerd
     }
 
-    /// All data of this cluster is below this folder.
+    /// All data of this cluster is below this directory.
     pub fn root(&self) -> &Path {
         &self.root
     }
@@ -150,10 +150,10 @@ impl Layout {
         self.temporary.is_some()
     }
 
-    /// Leaves a temporary folder where it is, for whoever has to find out what went wrong.
+    /// Keeps a temporary directory for debugging.
     pub fn keep(&mut self) {
-        if let Some(folder) = &mut self.temporary {
-            folder.disable_cleanup(true);
+        if let Some(dir) = &mut self.temporary {
+            dir.disable_cleanup(true);
         }
     }
 
@@ -172,11 +172,13 @@ impl Layout {
         self.slots * self.agent_count() as u64
     }
 
-    /// What is about to be started.
+    /// A description of what is about to start.
     pub fn announcement(&self) -> String {
         let nodes = count(self.nodes.len(), "control node");
         let moved = self.moved_to.map_or_else(String::new, |port| {
-            format!("\nPort {DEFAULT_BASE_PORT}, or one of those after it, is taken: using {port} and those after it.")
+            format!(
+                "\nThe default ports from {DEFAULT_BASE_PORT} are in use; using ports from {port} instead."
+            )
         });
         format!("Starting {nodes} and {} on this machine.{moved}", self.agents())
     }
@@ -186,13 +188,13 @@ impl Layout {
         format!("{} with {} each", count(self.agent_count(), "agent"), count(self.slots as usize, "slot"))
     }
 
-    /// What an example of a create needs beside a name and a command.
+    /// The extra arguments that an example create needs.
     pub fn example_image(&self) -> &'static str {
         if self.runtime == Runtime::Containerd { " --image busybox" } else { "" }
     }
 
     /// The process of a control node.
-    pub fn server_program(&self, node: &NodePlace) -> Program {
+    pub fn server_program(&self, node: &NodeLayout) -> Program {
         let peers: Vec<_> = self.nodes.iter().map(|node| node.peer.to_string()).collect();
         let mut program = Program::new(&node.name, "server");
         program.arg("--name", &node.name).arg("--data-dir", node.data_dir.display());
@@ -209,7 +211,7 @@ impl Layout {
         }
     }
 
-    /// The process of an agent. The machine is shared out among all of them.
+    /// The process of an agent. The machine's CPU and memory are divided among the agents.
     pub fn agent_program(&self, agent_id: &str) -> Program {
         let agents = self.agent_count() as u64;
         let runtime = match self.runtime {
@@ -250,21 +252,21 @@ impl Layout {
     }
 }
 
-fn node(root: &Path, base_port: u16, index: u16) -> NodePlace {
+fn node(root: &Path, base_port: u16, index: u16) -> NodeLayout {
     let name = format!("node-{}", index + 1);
     let address = |offset| SocketAddr::from((Ipv4Addr::LOCALHOST, base_port + PORTS_A_NODE * index + offset));
-    NodePlace { api: address(0), peer: address(1), http: address(2), data_dir: root.join(&name), name }
+    NodeLayout { api: address(0), peer: address(1), http: address(2), data_dir: root.join(&name), name }
 }
 
-fn made_with(root: &Path) -> Result<Option<MadeWith>, CliError> {
-    let path = root.join(MADE_WITH);
+fn saved_layout(root: &Path) -> Result<Option<SavedLayout>, CliError> {
+    let path = root.join(SAVED_LAYOUT);
     match fs::read_to_string(&path) {
         Ok(text) => {
-            Ok(Some(serde_json::from_str(&text).with_context(|| format!("{} is damaged", path.display()))?))
+            Ok(Some(serde_json::from_str(&text).with_context(|| format!("{} is corrupt", path.display()))?))
         }
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
         Err(error) => {
-            Err(CliError::Failed(anyhow!(error).context(format!("{} can't be read", path.display()))))
+            Err(CliError::Failed(anyhow!(error).context(format!("cannot read {}", path.display()))))
         }
     }
 }
@@ -272,30 +274,31 @@ fn made_with(root: &Path) -> Result<Option<MadeWith>, CliError> {
 /// The cluster's ports.
 struct Ports {
     base: u16,
-    /// They are others than the default ones because those are taken.
+    /// Whether the default ports were in use.
     moved: bool,
     guard: TcpListener,
 }
 
 /// Finds ports that are free.
-fn find_ports(args: &DevArgs, before: Option<&MadeWith>) -> Result<Ports, CliError> {
+fn find_ports(args: &DevArgs, before: Option<&SavedLayout>) -> Result<Ports, CliError> {
     if let Some(base) = args.base_port.or(before.map(|before| before.base_port)) {
         return match reserve(base, args.nodes) {
             Ok(guard) => Ok(Ports { base, moved: false, guard }),
-            // Nobody else knows that one.
+            // Only `dev` listens on the guard port.
             Err(taken) if taken == base + PORTS_A_NODE - 1 && !is_free(base) => {
                 Err(CliError::Failed(anyhow!(
-                    "another `sandkeeper dev` has --base-port {base}: use its cluster with SANDKEEPER_SERVERS=127.0.0.1:{base}, stop it, or \
-                 choose another --base-port"
+                    "another `sandkeeper dev` is using --base-port {base}; connect to it with \
+                     SANDKEEPER_SERVERS=127.0.0.1:{base}, stop it, or choose another --base-port"
                 )))
             }
             Err(taken) => Err(CliError::Failed(anyhow!(
-                "--base-port {base} needs the ports {base} to {}, and {taken} is taken: stop what listens there, or choose another --base-port",
+                "--base-port {base} needs the ports {base} to {}, but {taken} is in use; stop the process that \
+                 listens on it, or choose another --base-port",
                 last_port(base, args.nodes)
             ))),
         };
     }
-    // Begins at a place of its own, so that two clusters that start at once seldom want the same ports.
+    // Start at an offset based on the PID, so that clusters that start concurrently rarely pick the same ports.
     let blocks: Vec<u16> = OTHER_BASE_PORTS.step_by(100).collect();
     let first = std::process::id() as usize % blocks.len();
     let others = blocks.iter().copied().cycle().skip(first).take(blocks.len());
@@ -303,11 +306,11 @@ fn find_ports(args: &DevArgs, before: Option<&MadeWith>) -> Result<Ports, CliErr
         let guard = reserve(base, args.nodes).ok()?;
         Some(Ports { base, moved: base != DEFAULT_BASE_PORT, guard })
     });
-    Ok(ports.context("no free ports were found: choose a --base-port")?)
+    Ok(ports.context("cannot find free ports; set --base-port")?)
 }
 
-/// Reserves a block of ports, by listening on one that no node uses: between this look and the start of the nodes no
-/// other `dev` takes them. The error is the first port that can't be had.
+/// Reserves a block of ports by listening on a guard port that no node uses, so that no other `dev` takes the block
+/// before the nodes start. The error is the first port that is in use.
 fn reserve(base: u16, nodes: u16) -> Result<TcpListener, u16> {
     let listen = |port| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).map_err(|_| port);
     let guard = listen(base + PORTS_A_NODE - 1)?;
@@ -331,12 +334,12 @@ fn count(number: usize, thing: &str) -> String {
     if number == 1 { format!("1 {thing}") } else { format!("{number} {thing}s") }
 }
 
-/// The networks of so many agents: the machine has to know behind whose bridge a sandbox is.
+/// Divides a subnet among the agents, so that the host can route each sandbox address to one bridge.
 fn shares(all: Ipv4Net, agents: u16) -> Result<Vec<Ipv4Net>, CliError> {
     let bits = u32::from(agents).next_power_of_two().trailing_zeros() as u8;
     let each = all.subnets((all.prefix_len() + bits).max(AGENTS_PREFIX));
     each.map(|each| each.take(agents.into()).collect()).map_err(|_| {
-        CliError::Usage(format!("--network-subnet {all} is too small to be shared out among {agents} agents"))
+        CliError::Usage(format!("--network-subnet {all} is too small to divide among {agents} agents"))
     })
 }
 
@@ -355,9 +358,9 @@ mod tests {
 
     #[test]
     fn ports_follow_the_base_port_and_are_kept_with_the_data() {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         // Below the ports that the kernel gives to clients, above those that the cluster tests take.
-        let (data, base) = (folder.path().to_str().unwrap(), 32_560);
+        let (data, base) = (dir.path().to_str().unwrap(), 32_560);
         let made = layout(&["--data-dir", data, "--base-port", &base.to_string(), "--nodes", "2"]).unwrap();
         let ports: Vec<_> =
             made.nodes.iter().map(|node| [node.api, node.peer, node.http].map(|a| a.port())).collect();
@@ -377,7 +380,7 @@ mod tests {
         let port: u16 = 32_620;
         let _listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).unwrap();
         let error = layout(&["--base-port", &port.to_string()]).unwrap_err();
-        let named = format!("and {port} is taken");
+        let named = format!("but {port} is in use");
         assert!(matches!(&error, CliError::Failed(error) if error.to_string().contains(&named)), "{error:?}");
     }
 
@@ -389,8 +392,8 @@ mod tests {
 
     #[test]
     fn what_has_ended_can_be_started_by_hand() {
-        let folder = tempfile::tempdir().unwrap();
-        let data = folder.path().join("my cluster");
+        let dir = tempfile::tempdir().unwrap();
+        let data = dir.path().join("my cluster");
         let made = layout(&["--data-dir", data.to_str().unwrap(), "--nodes", "1", "--agents", "1"]).unwrap();
         let node = made.program("node-1").arguments();
         assert!(node.starts_with("server --name node-1 --data-dir '") && !node.contains("parent"), "{node}");

@@ -6,7 +6,7 @@ mod launcher;
 mod layout;
 mod processes;
 mod ready;
-mod story;
+mod transcript;
 
 use std::io::ErrorKind;
 use std::net::Ipv4Addr;
@@ -21,68 +21,68 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 pub use self::cluster::Cluster;
 use self::layout::Layout;
-use self::story::Story;
+use self::transcript::Transcript;
 use super::agent::Runtime;
 use super::service::DEFAULT_LOG_FILTER;
 use crate::error::CliError;
 use crate::interrupt::Hangup;
 use crate::output::{self, note};
 
-/// Run a whole cluster on this machine: control nodes and agents, from this one binary
+/// Run a local cluster of control nodes and agents
 ///
-/// Node i (0, 1, 2) listens on the ports P+10i (clients and agents), P+10i+1 (other nodes) and P+10i+2 (HTTP). A process
-/// that ends is reported, with the command that starts it again; the rest goes on as long as a majority of the control
-/// nodes runs. Ctrl-C ends the sandboxes and stops everything.
+/// With base port P, node i (0, 1, 2) listens on P+10i for clients and agents, on P+10i+1 for peers, and on P+10i+2
+/// for HTTP. If a process exits, `dev` reports it and prints the command that restarts it. The cluster keeps running
+/// while a majority of the control nodes is up. Ctrl-C terminates the sandboxes and stops all processes.
 #[derive(Args, Debug)]
 #[command(
     after_help = "Examples:\n  sandkeeper dev\n  sandkeeper dev --data-dir ./cluster --base-port 8600\n  \
     sandkeeper dev --runtime containerd --network-nat\n  sandkeeper dev --demo"
 )]
 pub struct DevArgs {
-    /// Control nodes
+    /// Number of control nodes
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=9))]
     nodes: u16,
-    /// Agents
+    /// Number of agents
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u16).range(0..=64))]
     agents: u16,
-    /// Slots of each agent
+    /// Slots per agent
     #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u64).range(1..=MAX_SLOTS))]
     slots: u64,
-    /// How sandboxes are run
+    /// Runtime that runs the sandboxes
     #[arg(long, value_enum, default_value_t)]
     runtime: Runtime,
-    /// With the runtime containerd: its socket [default: /run/containerd/containerd.sock]
+    /// With --runtime containerd: path of the containerd socket [default: /run/containerd/containerd.sock]
     #[arg(long, env = "SANDKEEPER_CONTAINERD_ADDRESS", value_name = "SOCKET", hide_env_values = true)]
     containerd_address: Option<PathBuf>,
-    /// Sandboxes with a network of their own, as containers have it, may call out (the agents' --network-nat)
+    /// Allow egress from sandboxes on the bridge network, the default for containers (sets the agents' --network-nat)
     #[arg(long)]
     network_nat: bool,
-    /// With --network-nat: the network that the agents share out for their sandboxes
+    /// With --network-nat: subnet to divide among the agents for their sandboxes
     #[arg(long, value_name = "NETWORK", default_value = "10.213.0.0/16", requires = "network_nat")]
     network_subnet: Ipv4Net,
-    /// With --network-nat: a name server of sandboxes; may be repeated [default: this machine's]
+    /// With --network-nat: DNS server for sandboxes; repeatable [default: this machine's DNS servers]
     #[arg(long, value_name = "ADDRESS", requires = "network_nat")]
     network_dns: Vec<Ipv4Addr>,
-    /// Keep the data in this folder [default: a temporary one, removed at the end]
+    /// Keep the cluster's data in this directory [default: a temporary directory, removed on exit]
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
-    /// First port [default: 7600, or free ones if those are taken]
+    /// First port to listen on [default: 7600, or a free range if those ports are in use]
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1024..=65000))]
     base_port: Option<u16>,
-    /// Tell the story of a cluster, check each step of it, and stop
+    /// Run a scripted demo that checks each step, then exit
     #[arg(long)]
     demo: bool,
-    /// What the nodes and agents log, as RUST_LOG has it
+    /// Log filter for the control nodes and agents, in RUST_LOG syntax
     #[arg(long, value_name = "FILTER", default_value = DEFAULT_LOG_FILTER)]
     log_level: String,
 }
 
 /// Agents of a cluster for benchmarks.
 const BENCH_AGENTS: u16 = 64;
-/// The most slots that an agent can have. Those of benchmarks have as many.
+/// The most slots that an agent can have. Benchmark agents have this many.
 const MAX_SLOTS: u64 = 4096;
 
-/// Starts a cluster that is there to be measured: its sandboxes are only simulated, and there is room for a quarter of a million.
+/// Starts a benchmark cluster with capacity for a quarter of a million simulated sandboxes.
 pub async fn simulated(nodes: u16) -> Result<Cluster, CliError> {
     let args = DevArgs {
         nodes,
@@ -110,7 +110,7 @@ pub async fn simulated(nodes: u16) -> Result<Cluster, CliError> {
     }
 }
 
-/// Runs the cluster until it is interrupted, or until the demo is told.
+/// Runs the cluster until it is interrupted or the demo ends.
 pub async fn run(args: DevArgs) -> Result<(), CliError> {
     if args.demo && (args.nodes < 3 || args.agents < 2 || args.slots < 3 || args.runtime != Runtime::Process)
     {
@@ -122,10 +122,10 @@ pub async fn run(args: DevArgs) -> Result<(), CliError> {
     }
     let mut interrupts = Interrupts::new()?;
     let mut cluster = Cluster::new(Layout::new(&args)?)?;
-    let mut story = Story::new();
+    let mut transcript = Transcript::new();
     let mut interrupted = false;
     let told = tokio::select! {
-        told = session(&args, &mut cluster, &mut story) => told,
+        told = session(&args, &mut cluster, &mut transcript) => told,
         name = interrupts.next() => {
             note(format!("{name}: stopping"));
             interrupted = true;
@@ -138,34 +138,36 @@ pub async fn run(args: DevArgs) -> Result<(), CliError> {
     let stopped = tokio::select! {
         stopped = cluster.shut_down() => stopped,
         _ = interrupts.next() => {
-            note("stopped at once at a second signal; sandboxes may still run");
+            note("second signal received: exiting immediately; sandboxes may still be running");
             Err(CliError::Shown)
         }
     };
     told.and(stopped)?;
-    if args.demo { story.end(&cluster) } else { Ok(()) }
+    if args.demo { transcript.end(&cluster) } else { Ok(()) }
 }
 
-/// Agents wait for a containerd that is not there: it may be starting anew. Here somebody looks on, and is told at once.
+/// Fails immediately if containerd is unreachable. Agents would wait for it, in case it is restarting.
 fn find_containerd(socket: &Path) -> Result<(), CliError> {
     UnixStream::connect(socket).map(drop).map_err(|error| {
         let socket = socket.display();
         CliError::Failed(match error.kind() {
-            ErrorKind::PermissionDenied => anyhow!("only root may speak to the containerd at {socket}: run this with sudo"),
+            ErrorKind::PermissionDenied => anyhow!("cannot connect to containerd at {socket}: permission denied; \
+             run this command with sudo"),
             ErrorKind::NotFound => anyhow!(
-                "there is no containerd at {socket}: start it, or name its socket with --containerd-address. (Debian has it: apt-get install \
-                 containerd)"
+                "cannot find containerd at {socket}; start it, or set its socket with --containerd-address (on \
+                 Debian, install it with `apt-get install containerd`)"
             ),
             _ => anyhow!(
-                "no containerd answers on {socket} ({error}): start it, or name its socket with --containerd-address"
+                "cannot connect to containerd at {socket} ({error}); start it, or set its socket with \
+                 --containerd-address"
             ),
         })
     })
 }
 
-async fn session(args: &DevArgs, cluster: &mut Cluster, story: &mut Story) -> Result<(), CliError> {
+async fn session(args: &DevArgs, cluster: &mut Cluster, transcript: &mut Transcript) -> Result<(), CliError> {
     if args.demo {
-        return demo::tell(cluster, story).await;
+        return demo::run(cluster, transcript).await;
     }
     note(cluster.layout().announcement());
     let took = cluster.start().await?;
@@ -175,7 +177,7 @@ async fn session(args: &DevArgs, cluster: &mut Cluster, story: &mut Story) -> Re
     }
 }
 
-/// SIGINT, SIGTERM, and SIGHUP, as a terminal that is closed sends it.
+/// SIGINT, SIGTERM, and the SIGHUP of a closed terminal.
 struct Interrupts {
     interrupt: Signal,
     terminate: Signal,
@@ -192,7 +194,7 @@ impl Interrupts {
         tokio::select! {
             _ = self.interrupt.recv() => "interrupted",
             _ = self.terminate.recv() => "terminated",
-            () = self.hangup.received() => "the terminal is gone",
+            () = self.hangup.received() => "terminal closed",
         }
     }
 }
@@ -205,10 +207,10 @@ mod tests {
 
     #[test]
     fn a_containerd_that_is_not_there_is_missed_before_anything_starts() {
-        let folder = tempfile::tempdir().unwrap();
-        let socket = folder.path().join("containerd.sock");
+        let dir = tempfile::tempdir().unwrap();
+        let socket = dir.path().join("containerd.sock");
         let Err(CliError::Failed(error)) = find_containerd(&socket) else { panic!("there is none") };
-        assert!(error.to_string().contains("start it, or name its socket"), "{error}");
+        assert!(error.to_string().contains("start it, or set its socket"), "{error}");
         let _listener = UnixListener::bind(&socket).unwrap();
         assert!(find_containerd(&socket).is_ok());
     }

@@ -34,13 +34,13 @@ impl Process {
             && [SHIM, GUARD].contains(&self.name.as_str())
     }
 
-    /// Whether it is a node, an agent, or what stands beside a workload, in this folder. Whoever only looks at a file there is not.
-    fn works_in(&self, folder: &Path) -> bool {
+    /// Whether it is a node, an agent, or what stands beside a workload, in this directory. Whoever only looks at a file there is not.
+    fn works_in(&self, dir: &Path) -> bool {
         let works = |argument: &String| {
             ["server", "agent"].contains(&argument.as_str()) || argument.starts_with(SHIM)
         };
         self.command.get(1).is_some_and(works)
-            && self.command.iter().any(|argument| Path::new(argument).starts_with(folder))
+            && self.command.iter().any(|argument| Path::new(argument).starts_with(dir))
     }
 }
 
@@ -58,7 +58,7 @@ fn process(pid: i32) -> Option<Process> {
         return None;
     }
     let name = fs::read_to_string(format!("/proc/{pid}/comm")).ok()?.trim_end().to_owned();
-    // Another user's environment can't be read; such a process is not one of ours.
+    // Another user's environment cannot be read; such a process is not one of ours.
     let environment = strings(&fs::read(format!("/proc/{pid}/environ")).unwrap_or_default());
     let value = |variable: &String| variable.strip_prefix(ID_VARIABLE)?.strip_prefix('=').map(str::to_owned);
     Some(Process { pid, name, command, sandbox_id: environment.iter().find_map(value) })
@@ -75,7 +75,7 @@ pub fn of_sandbox(sandbox_id: &str) -> Vec<Process> {
     all().into_iter().filter(is_its).collect()
 }
 
-/// What belongs to the cluster in this folder: its nodes, agents and shims, and what is left of these sandboxes.
+/// What belongs to the cluster in this directory: its nodes, agents and shims, and what is left of these sandboxes.
 pub fn of_cluster(root: &Path, sandbox_ids: &BTreeSet<String>) -> Vec<Process> {
     let own = i32::try_from(std::process::id()).unwrap_or_default();
     let is_its = |process: &Process| {
@@ -85,10 +85,10 @@ pub fn of_cluster(root: &Path, sandbox_ids: &BTreeSet<String>) -> Vec<Process> {
     all().into_iter().filter(is_its).collect()
 }
 
-/// The ids of the sandboxes of which the agents' folders still have a record.
-pub fn recorded_sandboxes(agent_folders: impl IntoIterator<Item = impl AsRef<Path>>) -> BTreeSet<String> {
-    let folders = agent_folders.into_iter().map(|folder| folder.as_ref().join("sandboxes"));
-    let entries = folders.filter_map(|folder| fs::read_dir(folder).ok()).flat_map(Iterator::flatten);
+/// The ids of the sandboxes of which the agents' directories still have a record.
+pub fn recorded_sandboxes(agent_dirs: impl IntoIterator<Item = impl AsRef<Path>>) -> BTreeSet<String> {
+    let dirs = agent_dirs.into_iter().map(|dir| dir.as_ref().join("sandboxes"));
+    let entries = dirs.filter_map(|dir| fs::read_dir(dir).ok()).flat_map(Iterator::flatten);
     entries.filter_map(|entry| entry.file_name().into_string().ok()).collect()
 }
 
@@ -133,9 +133,9 @@ mod tests {
 
     #[test]
     fn a_clusters_processes_are_known_by_its_folder() {
-        let folder = tempfile::tempdir().unwrap();
-        assert!(of_cluster(folder.path(), &BTreeSet::new()).is_empty());
-        let file = folder.path().join("file");
+        let dir = tempfile::tempdir().unwrap();
+        assert!(of_cluster(dir.path(), &BTreeSet::new()).is_empty());
+        let file = dir.path().join("file");
         fs::write(&file, "").unwrap();
         let tail = |arguments: &[&str]| {
             let mut tail = Command::new("tail");
@@ -145,7 +145,7 @@ mod tests {
         // A user looks at a log; and something that is called as a node is.
         let (mut user, mut node) = (tail(&[]), tail(&["server"]));
         let found = || -> Vec<u32> {
-            let found = of_cluster(folder.path(), &BTreeSet::new());
+            let found = of_cluster(dir.path(), &BTreeSet::new());
             found.iter().map(|process| process.pid.cast_unsigned()).collect()
         };
         while found().is_empty() {
@@ -161,9 +161,9 @@ mod tests {
 
     #[test]
     fn records_are_folders_of_the_agents() {
-        let folder = tempfile::tempdir().unwrap();
-        fs::create_dir_all(folder.path().join("agent-1/sandboxes/abc")).unwrap();
-        let found = recorded_sandboxes([folder.path().join("agent-1"), folder.path().join("agent-2")]);
+        let dir = tempfile::tempdir().unwrap();
+        fs::create_dir_all(dir.path().join("agent-1/sandboxes/abc")).unwrap();
+        let found = recorded_sandboxes([dir.path().join("agent-1"), dir.path().join("agent-2")]);
         assert_eq!(found, BTreeSet::from(["abc".to_owned()]));
     }
 }

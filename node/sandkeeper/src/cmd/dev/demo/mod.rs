@@ -1,4 +1,4 @@
-//! `dev --demo`: what a cluster promises, shown with real programs, and each step checked.
+//! `dev --demo`: demonstrates the cluster's guarantees with real programs, and checks each step.
 
 mod steps;
 
@@ -11,25 +11,29 @@ use tokio::time::{sleep, timeout};
 
 use crate::cmd::dev::cluster::Cluster;
 use crate::cmd::dev::processes;
-use crate::cmd::dev::story::{Story, say};
+use crate::cmd::dev::transcript::{Transcript, say};
 use crate::error::CliError;
 use crate::{human, output};
 
-/// A call of the demo, retries included: longer than an election on a machine that is busy.
+/// The deadline for a call, including retries. It covers an election on a busy machine.
 const CALL_DEADLINE: Duration = Duration::from_secs(30);
-/// What has to happen within a step, happens within this time.
+/// The deadline for each wait within a step.
 const STEP_DEADLINE: Duration = Duration::from_secs(30);
-/// Between two looks.
-const PAUSE: Duration = Duration::from_millis(20);
+/// The interval between checks.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How long the workloads of the demo would run.
 const WORKLOAD_SECONDS: u32 = 600;
 
-/// Tells the story. It ends at the first claim that does not hold.
-pub async fn tell(cluster: &mut Cluster, story: &mut Story) -> Result<(), CliError> {
-    story.title("Sandkeeper: a control plane for sandboxes, on this machine, from one binary.")?;
-    start(cluster, story).await?;
-    let mut demo =
-        Demo { client: cluster.client.with_deadline(CALL_DEADLINE), pids: BTreeMap::new(), cluster, story };
+/// Runs the demo, and stops at the first failed check.
+pub async fn run(cluster: &mut Cluster, transcript: &mut Transcript) -> Result<(), CliError> {
+    transcript.title("Sandkeeper demo: a local control plane for sandboxes, run from one binary.")?;
+    start(cluster, transcript).await?;
+    let mut demo = Demo {
+        client: cluster.client.with_deadline(CALL_DEADLINE),
+        pids: BTreeMap::new(),
+        cluster,
+        transcript,
+    };
     demo.create_through_each_node().await?;
     demo.one_view_of_capacity().await?;
     demo.fill_it_up().await?;
@@ -40,8 +44,8 @@ pub async fn tell(cluster: &mut Cluster, story: &mut Story) -> Result<(), CliErr
     demo.end_everything().await
 }
 
-async fn start(cluster: &mut Cluster, story: &mut Story) -> Result<(), CliError> {
-    story.step(&format!(
+async fn start(cluster: &mut Cluster, transcript: &mut Transcript) -> Result<(), CliError> {
+    transcript.step(&format!(
         "Start {} control nodes and {}.",
         cluster.layout().nodes.len(),
         cluster.layout().agents()
@@ -52,22 +56,22 @@ async fn start(cluster: &mut Cluster, story: &mut Story) -> Result<(), CliError>
     let mut rows = cluster.rows().await?;
     let nodes = cluster.layout().nodes.len();
     for row in rows.iter_mut().skip(nodes) {
-        row.push(format!("a session with each of {nodes} nodes"));
+        row.push(format!("connected to all {nodes} nodes"));
     }
     let leaders = rows.iter().filter(|row| row[3] == "leader").count();
     say(output::table(&["NAME", "PID", "ADDRESS", "ROLE", ""], rows))?;
-    story.check(
+    transcript.check(
         leaders == 1,
-        format!("all are ready after {}, and agree on one leader", human::stopwatch(took)),
+        format!("all processes are ready after {} and agree on one leader", human::stopwatch(took)),
     )
 }
 
-/// What the steps work with.
+/// The state that the steps share.
 struct Demo<'a> {
     cluster: &'a mut Cluster,
-    story: &'a mut Story,
+    transcript: &'a mut Transcript,
     client: Client,
-    /// Every workload process seen, and the name of its sandbox: none may be left at the end.
+    /// Every workload process seen, with its sandbox's name. None may remain at the end.
     pids: BTreeMap<i32, String>,
 }
 
@@ -98,11 +102,11 @@ impl Demo<'_> {
                 if let Some(process) = found.into_iter().find(|process| process.command == workload) {
                     return process.pid;
                 }
-                sleep(PAUSE).await;
+                sleep(POLL_INTERVAL).await;
             }
         };
         let pid = timeout(STEP_DEADLINE, looking).await;
-        let pid = pid.map_err(|_| anyhow!("{} is RUNNING, but its process is not there", sandbox.name))?;
+        let pid = pid.map_err(|_| anyhow!("{} is RUNNING, but its process was not found", sandbox.name))?;
         self.pids.insert(pid, sandbox.name.clone());
         Ok(pid)
     }
@@ -123,10 +127,10 @@ impl Demo<'_> {
             Ok::<_, ClientError>(String::from_utf8_lossy(&text).lines().next().unwrap_or_default().to_owned())
         };
         let line = timeout(STEP_DEADLINE, reading).await;
-        Ok(line.map_err(|_| anyhow!("{name} wrote nothing within {} s", STEP_DEADLINE.as_secs()))??)
+        Ok(line.map_err(|_| anyhow!("{name} wrote no output within {} s", STEP_DEADLINE.as_secs()))??)
     }
 
-    /// Every node's capacity, asked until all answer from one revision: late reports of agents still come in.
+    /// Every node's capacity at one revision. Retries, because late agent reports may still arrive.
     async fn same_revision(&self) -> Result<Vec<(String, v1::GetCapacityResponse)>, CliError> {
         let nodes = self.node_clients();
         let asking = async {
@@ -138,12 +142,12 @@ impl Demo<'_> {
                 if answers.iter().all(|(_, answer)| answer.revision == answers[0].1.revision) {
                     return Ok::<_, ClientError>(answers);
                 }
-                sleep(PAUSE).await;
+                sleep(POLL_INTERVAL).await;
             }
         };
         let answers = timeout(STEP_DEADLINE, asking).await;
         Ok(answers.map_err(|_| {
-            anyhow!("the nodes do not come to one revision, though nothing is asked of them")
+            anyhow!("the nodes did not reach the same revision, although the cluster is idle")
         })??)
     }
 
@@ -155,12 +159,12 @@ impl Demo<'_> {
             && !first.1.is_empty()
             && answers.iter().all(|(_, one)| digests(one) == first);
         let revision = answers[0].1.revision;
-        self.story
+        self.transcript
             .check(equal, format!("at revision {revision} all {} nodes have equal digests", answers.len()))
     }
 }
 
-/// A real program: says hello, and then stays.
+/// A workload that prints a greeting and then sleeps.
 fn workload(name: &str) -> v1::CreateSandboxRequest {
     let script = format!("echo \"hello from $SANDKEEPER_SANDBOX_NAME\"; exec sleep {WORKLOAD_SECONDS}");
     let command = vec!["sh".to_owned(), "-c".to_owned(), script];

@@ -1,0 +1,140 @@
+//! How agents are displayed.
+
+use sandkeeper_client::v1;
+
+use crate::{human, output};
+
+/// READY or LOST, followed by the cordon, drain and recovery flags that apply.
+fn status(agent: &v1::Agent) -> String {
+    let status = agent.status().as_str_name().trim_start_matches("AGENT_STATUS_");
+    let holds = agent.allocated.is_some_and(|allocated| allocated.slots > 0);
+    let cordoned = match (&agent.drain, holds) {
+        (Some(_), true) => ",DRAINING",
+        (Some(_), false) => ",DRAINED",
+        (None, _) if agent.cordoned => ",CORDONED",
+        (None, _) => "",
+    };
+    let paused = if agent.recovery_paused { ",RECOVERY-PAUSED" } else { "" };
+    format!("{status}{cordoned}{paused}")
+}
+
+/// A table of agents with their allocated and total capacity.
+pub fn rows(agents: &[v1::Agent]) -> String {
+    let row = |agent: &v1::Agent| {
+        let (total, used) = (agent.total.unwrap_or_default(), agent.allocated.unwrap_or_default());
+        vec![
+            agent.agent_id.clone(),
+            status(agent),
+            agent.pool.clone(),
+            agent.runtime.clone(),
+            format!("{}/{}", used.slots, total.slots),
+            format!("{}/{}", human::cpu(used.cpu_millis), human::cpu(total.cpu_millis)),
+            format!("{}/{}", human::bytes(used.memory_bytes), human::bytes(total.memory_bytes)),
+            human::pairs(&agent.labels),
+            agent.version.clone(),
+        ]
+    };
+    let header = ["AGENT", "STATUS", "POOL", "RUNTIME", "SLOTS", "CPU", "MEMORY", "LABELS", "VERSION"];
+    output::table(&header, agents.iter().map(row))
+}
+
+/// The fields of an agent that are set, one per line.
+pub fn details(agent: &v1::Agent) -> String {
+    let capacity = |capacity: Option<v1::Capacity>| {
+        let capacity = capacity.unwrap_or_default();
+        let (cpu, memory) = (human::cpu(capacity.cpu_millis), human::bytes(capacity.memory_bytes));
+        format!("{} slots, {cpu} CPU, {memory}", capacity.slots)
+    };
+    let incarnation = agent.incarnation.clone().unwrap_or_default();
+    let capabilities = agent.capabilities.clone().unwrap_or_default();
+    let session = if agent.connected { agent.connection_id.clone() } else { "none".to_owned() };
+    let rows = [
+        ("agent", agent.agent_id.clone()),
+        ("status", status(agent)),
+        ("reason", agent.reason.clone()),
+        ("lost since", if agent.lost_since == 0 { String::new() } else { human::moment(agent.lost_since) }),
+        ("drain", agent.drain.as_ref().map_or_else(String::new, describe_drain)),
+        ("pool", agent.pool.clone()),
+        ("labels", human::pairs(&agent.labels)),
+        ("runtime", agent.runtime.clone()),
+        ("capabilities", capabilities.features.join(", ")),
+        ("runtime classes", capabilities.runtime_classes.join(", ")),
+        ("host", agent.host.clone()),
+        ("total", capacity(agent.total)),
+        ("allocated", capacity(agent.allocated)),
+        ("free", capacity(agent.free)),
+        ("version", agent.version.clone()),
+        ("ledger", incarnation.ledger_id),
+        ("start", incarnation.start.to_string()),
+        ("session here", session),
+        ("revision", agent.revision.to_string()),
+    ];
+    output::fields(rows.into_iter().filter(|(_, value)| !value.is_empty() && value != human::NONE))
+}
+
+fn describe_drain(drain: &v1::Drain) -> String {
+    let since = human::moment(drain.since);
+    let deadline = match (drain.deadline, drain.terminate) {
+        (0, _) => "no deadline".to_owned(),
+        (at, true) => format!("remaining sandboxes are stopped at {}", human::moment(at)),
+        (at, false) => format!("waiting until {}", human::moment(at)),
+    };
+    format!("since {since}, {deadline}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_drain_shows_what_happens_at_its_deadline() {
+        let drain = |terminate| describe_drain(&v1::Drain { since: 1, deadline: 2, terminate });
+        assert!(drain(true).contains("remaining sandboxes are stopped at 1970"));
+        assert!(drain(false).contains("waiting until 1970"));
+    }
+
+    #[test]
+    fn agents_show_what_is_allocated_of_what_they_have() {
+        let agent = v1::Agent {
+            agent_id: "agent-1".into(),
+            status: v1::AgentStatus::Ready.into(),
+            cordoned: true,
+            total: Some(v1::Capacity { slots: 4, cpu_millis: 2000, memory_bytes: 1 << 30 }),
+            allocated: Some(v1::Capacity { slots: 1, cpu_millis: 500, memory_bytes: 64 << 20 }),
+            pool: "default".into(),
+            runtime: "process".into(),
+            version: "0.1.0".into(),
+            ..Default::default()
+        };
+        insta::assert_snapshot!(rows(std::slice::from_ref(&agent)), @r"
+        AGENT     STATUS           POOL      RUNTIME   SLOTS   CPU     MEMORY       LABELS   VERSION
+        agent-1   READY,CORDONED   default   process   1/4     0.5/2   64MiB/1GiB   -        0.1.0
+        ");
+        assert!(details(&agent).contains("session here   none"));
+        let capabilities = v1::Capabilities {
+            features: vec!["images".into()],
+            runtime_classes: vec!["gvisor".into(), "runc".into()],
+        };
+        let declared = details(&v1::Agent { capabilities: Some(capabilities), ..agent.clone() });
+        assert!(
+            declared.contains("capabilities      images\nruntime classes   gvisor, runc\n"),
+            "{declared}"
+        );
+        let drain = v1::Drain { since: 1_700_000_000_000_000_000, deadline: 0, terminate: false };
+        let draining = v1::Agent { drain: Some(drain), ..agent.clone() };
+        assert!(rows(std::slice::from_ref(&draining)).contains("READY,DRAINING "));
+        assert!(details(&draining).contains("since 2023-11-14 22:13:20.000Z, no deadline"));
+        let drained = v1::Agent { allocated: None, ..draining };
+        assert!(rows(std::slice::from_ref(&drained)).contains("READY,DRAINED "));
+        assert!(!details(&agent).contains("lost since"));
+        let lost = v1::Agent {
+            status: v1::AgentStatus::Lost.into(),
+            cordoned: false,
+            lost_since: 1_700_000_000_000_000_000,
+            recovery_paused: true,
+            ..agent
+        };
+        let told = details(&lost);
+        assert!(told.contains("LOST,RECOVERY-PAUSED") && told.contains("2023-11-14 22:13:20"), "{told}");
+    }
+}

@@ -1,0 +1,139 @@
+//! Global options, and the context that commands build from them.
+
+use std::time::Duration;
+
+use clap::{Args, ValueEnum};
+use sandkeeper_client::{Client, DEFAULT_DEADLINE, v1};
+
+use crate::error::CliError;
+use crate::output::{Format, Output};
+use crate::parse;
+
+/// The default API address of a local control node.
+const DEFAULT_SERVER: &str = "127.0.0.1:7600";
+/// A command fails after this time if no control node accepts a connection.
+const UNREACHABLE_AFTER: Duration = Duration::from_secs(2);
+
+/// Options that every command accepts.
+#[derive(Args, Clone, Debug)]
+#[command(next_help_heading = "Global options")]
+pub struct Globals {
+    /// Control node addresses, comma-separated; any subset of the cluster works [default: 127.0.0.1:7600]
+    #[arg(
+        long,
+        global = true,
+        env = "SANDKEEPER_SERVERS",
+        value_delimiter = ',',
+        value_name = "HOST:PORT",
+        hide_env_values = true
+    )]
+    pub servers: Vec<String>,
+    /// Namespace of the named sandboxes [default: default]
+    #[arg(short, long, global = true, env = "SANDKEEPER_NAMESPACE", hide_env_values = true)]
+    pub namespace: Option<String>,
+    /// Output format: table, json or yaml. JSON and YAML have the API's fields in canonical protobuf form
+    #[arg(
+        short,
+        long,
+        global = true,
+        value_enum,
+        default_value_t,
+        value_name = "FORMAT",
+        hide_possible_values = true
+    )]
+    pub output: Format,
+    /// Read consistency: linearizable, or local (the queried node's state, which may be stale)
+    #[arg(long, global = true, value_enum, default_value_t, hide_possible_values = true)]
+    pub consistency: Consistency,
+    /// Timeout for the whole command, including retries [default: 10s; longer for commands that wait]
+    #[arg(long, global = true, value_name = "DURATION", value_parser = parse::duration)]
+    pub deadline: Option<Duration>,
+}
+
+/// Read consistency.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
+pub enum Consistency {
+    /// The read reflects every write acknowledged before it began.
+    #[default]
+    Linearizable,
+    /// The read returns the queried node's state, which may be stale.
+    Local,
+}
+
+/// The client, output format and options of a command that talks to a cluster.
+pub struct Context {
+    /// The client, with the deadline from `--deadline` or the default.
+    pub client: Client,
+    /// Prints results.
+    pub output: Output,
+    globals: Globals,
+}
+
+impl Context {
+    /// Must be called inside a tokio runtime.
+    pub fn new(globals: Globals) -> Result<Self, CliError> {
+        let client = client(globals.servers(), globals.deadline.unwrap_or(DEFAULT_DEADLINE))?;
+        Ok(Self { client, output: Output::new(globals.output), globals })
+    }
+
+    /// A client for a slow operation. `deadline` applies unless the user set `--deadline`.
+    pub fn client_with_deadline(&self, deadline: Duration) -> Client {
+        self.client.with_deadline(self.globals.deadline.unwrap_or(deadline))
+    }
+
+    /// The value of `--deadline`, if set.
+    pub fn chosen_deadline(&self) -> Option<Duration> {
+        self.globals.deadline
+    }
+
+    /// A client with the default deadline, regardless of `--deadline`.
+    pub fn default_client(&self) -> Client {
+        self.client.with_deadline(DEFAULT_DEADLINE)
+    }
+
+    /// The namespace of named sandboxes.
+    pub fn namespace(&self) -> String {
+        self.chosen_namespace().unwrap_or_else(|| "default".to_owned())
+    }
+
+    /// The value of `--namespace`, if set. An empty value counts as unset: the API reads it as all namespaces, and a
+    /// script with an unset variable must not reach them all.
+    pub fn chosen_namespace(&self) -> Option<String> {
+        self.globals.namespace.clone().filter(|namespace| !namespace.is_empty())
+    }
+
+    /// The arguments that name a sandbox of this namespace in a suggested command.
+    pub fn naming(&self, name: &str) -> String {
+        self.chosen_namespace().map_or_else(|| name.to_owned(), |namespace| format!("{name} -n {namespace}"))
+    }
+
+    /// The read options from `--consistency`.
+    pub fn read(&self) -> v1::ReadOptions {
+        self.globals.read()
+    }
+
+    /// A client for other addresses, with the same deadline.
+    pub fn client_of(&self, servers: Vec<String>) -> Result<Client, CliError> {
+        client(servers, self.client.deadline())
+    }
+}
+
+impl Globals {
+    /// The value of `--servers`, or the default.
+    pub fn servers(&self) -> Vec<String> {
+        if self.servers.is_empty() { vec![DEFAULT_SERVER.to_owned()] } else { self.servers.clone() }
+    }
+
+    fn read(&self) -> v1::ReadOptions {
+        let consistency = match self.consistency {
+            Consistency::Linearizable => v1::Consistency::Linearizable,
+            Consistency::Local => v1::Consistency::Local,
+        };
+        v1::ReadOptions { consistency: consistency.into(), min_revision: 0 }
+    }
+}
+
+fn client(servers: Vec<String>, deadline: Duration) -> Result<Client, CliError> {
+    let builder = Client::builder().servers(servers).deadline(deadline);
+    Ok(builder.unreachable_after(UNREACHABLE_AFTER).build()?)
+}

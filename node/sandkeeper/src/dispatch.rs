@@ -1,0 +1,100 @@
+//! Parses the command line and runs the subcommand on a suitable tokio runtime.
+
+use std::process::ExitCode;
+
+use clap::{CommandFactory, FromArgMatches};
+use tokio::runtime::{Builder, Runtime};
+
+use crate::cli::{self, Cli, Command};
+use crate::cmd::{
+    agent, agents, attach, bench, capacity, cluster, completion, cp, create, dev, exec, explain, get,
+    history, inspect, list, logs, reset, run, server, terminate, update, wait, watch,
+};
+use crate::context::{Context, Globals};
+use crate::error::CliError;
+use crate::output::{self, note};
+
+/// Parses the command line, runs the subcommand and returns the exit code.
+pub fn run() -> ExitCode {
+    let matches = cli::command().try_get_matches().unwrap_or_else(|error| {
+        // If the error cannot be printed, there is nowhere to report that.
+        let _ = error.print();
+        let line: Vec<_> = std::env::args_os().map(|word| word.to_string_lossy().into_owned()).collect();
+        if let Some(hint) = cli::hint(&error, &line) {
+            note(hint);
+        }
+        std::process::exit(error.exit_code())
+    });
+    // clap has already validated the command line.
+    let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+    match dispatch(cli) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => output::report(&error),
+    }
+}
+
+fn dispatch(Cli { globals, command }: Cli) -> Result<(), CliError> {
+    match command {
+        Command::Completion(args) => completion::run(&args, Cli::command()),
+        Command::Server(args) => {
+            let threads = sandkeeper_control::worker_threads();
+            let runtime = Builder::new_multi_thread().worker_threads(threads).enable_all().build()?;
+            let ended = runtime.block_on(server::run(args));
+            // Do not wait for blocking tasks: a call on a hung disk never returns.
+            runtime.shutdown_background();
+            ended
+        }
+        Command::Agent(args) => {
+            let runtime = threaded()?;
+            let ended = runtime.block_on(agent::run(args, &globals));
+            // Do not wait for blocking tasks, such as removing a large directory or a stalled DNS lookup.
+            runtime.shutdown_background();
+            ended
+        }
+        Command::Dev(args) => threaded()?.block_on(dev::run(args)),
+        Command::Bench(args) => threaded()?.block_on(bench::run(args, globals)),
+        Command::Inspect(args) => threaded()?.block_on(inspect::run(&args, &globals)),
+        command => run_client_command(globals, command),
+    }
+}
+
+/// Runs a subcommand that talks to a cluster.
+fn run_client_command(globals: Globals, command: Command) -> Result<(), CliError> {
+    let runtime = Builder::new_current_thread().enable_all().build()?;
+    let ended = runtime.block_on(async {
+        let context = Context::new(globals)?;
+        match command {
+            Command::Create(args) => create::run(args, &context).await,
+            Command::Run(args) => run::run(args, &context).await,
+            Command::Get(args) => get::run(&args, &context).await,
+            Command::List(args) => list::run(args, &context).await,
+            Command::Update(args) => update::run(args, &context).await,
+            Command::Reset(args) => reset::run(args, &context).await,
+            Command::Terminate(args) => terminate::run(args, &context).await,
+            Command::Wait(args) => wait::run(&args, &context).await,
+            Command::Logs(args) => logs::run(&args, &context).await,
+            Command::Attach(args) => attach::run(&args, &context).await,
+            Command::Explain(args) => explain::run(&args, &context).await,
+            Command::Exec(args) => exec::run(args, &context).await,
+            Command::Cp(args) => cp::run(args, &context).await,
+            Command::History(args) => history::run(args, &context).await,
+            Command::Watch(args) => watch::run(args, &context).await,
+            Command::Agents(args) => agents::run(args, &context).await,
+            Command::Capacity(args) => capacity::run(&args, &context).await,
+            Command::Cluster(args) => cluster::run(args, &context).await,
+            Command::Completion(_)
+            | Command::Server(_)
+            | Command::Agent(_)
+            | Command::Dev(_)
+            | Command::Inspect(_)
+            | Command::Bench(_) => unreachable!("dispatched before"),
+        }
+    });
+    // Do not wait for blocking tasks: a write to a stalled reader never returns.
+    runtime.shutdown_background();
+    ended
+}
+
+fn threaded() -> Result<Runtime, CliError> {
+    Ok(Builder::new_multi_thread().enable_all().build()?)
+}

@@ -1,0 +1,5 @@
+//! Tests that run the `sandkeeper` binary.
+
+mod commands;
+mod dev;
+mod support;
