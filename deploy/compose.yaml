@@ -1,10 +1,11 @@
-# Three control nodes and two agents on one machine: to look at, and as a model.
+# Three control nodes and two agents on one machine, for evaluation and as an example.
 #   docker compose -f deploy/compose.yaml up --build --wait
 #   docker compose -f deploy/compose.yaml exec node-1 sandkeeper cluster status
-# There is no TLS and no authentication, and whoever reaches the API is root on this machine: only node-1's HTTP port is published, on loopback.
+# There is no TLS or authentication, and API access gives root on this machine. Only node-1's HTTP port is
+# published, on loopback.
 name: sandkeeper
 
-# Built once, by node-1: each service that builds it makes an image of its own of that name, at the same time.
+# Only node-1 builds the image. Otherwise every service would build its own under the same name, concurrently.
 x-image: &image
   image: sandkeeper
   pull_policy: never
@@ -12,7 +13,7 @@ x-image: &image
 
 x-server: &server
   <<: *image
-  # Leadership is handed over and the log closed within 10 s.
+  # A node transfers leadership and closes its log within 10 s.
   stop_grace_period: 30s
   ulimits:
     nofile: 524288
@@ -20,7 +21,7 @@ x-server: &server
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
   healthcheck:
-    # Ready: there is a leader, and this node has caught up with it.
+    # The node is ready once it has caught up with a leader.
     test: ["CMD", "curl", "--fail", "--silent", "--show-error", "--noproxy", "*", "--max-time", "2", "http://127.0.0.1:7602/readyz"]
     interval: 5s
     timeout: 3s
@@ -39,13 +40,13 @@ x-server-env: &server-env
 
 x-agent: &agent
   <<: *image
-  # Namespaces and control groups for sandboxes. An agent in a container takes its sandboxes with it when the container
-  # is recreated: on worker machines run it from systemd instead (deploy/systemd).
+  # Sandboxes need namespaces and cgroups. Recreating this container kills its sandboxes, so use systemd on real
+  # worker machines (deploy/systemd).
   user: root
   privileged: true
-  # Control groups of version 2 hand limits down only from a group without processes, which a container's own is not.
+  # cgroup v2 delegates controllers only from a cgroup without processes, and the container's own cgroup has some.
   cgroup: host
-  # Should a shim be killed, its processes become children of process 1, which has to reap them.
+  # If a shim is killed, process 1 must reap its children.
   init: true
   stop_grace_period: 30s
   ulimits:
