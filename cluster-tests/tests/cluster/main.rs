@@ -23,4 +23,5 @@ mod python;
 mod recovery;
 mod restore;
 mod streams;
+mod tutorial;
 mod watch;

@@ -1,0 +1,12 @@
+//! Tests of the documentation: the tutorial's commands work as shown, and links resolve.
+
+mod commands;
+mod links;
+mod output;
+
+use std::path::Path;
+
+/// The root of the repository.
+fn repository() -> &'static Path {
+    Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("this crate is inside the repository")
+}
