@@ -1,53 +1,31 @@
-//! What was measured on.
+//! Describes the hardware and the software versions of a measurement.
 
 use std::fs;
 use std::process::Command;
 
-use serde::{Deserialize, Serialize};
-
 use crate::etcd;
 
-/// The machine, in words.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Machine {
-    processors: usize,
-    model: String,
-    memory_gib: u64,
-    kernel: String,
-    sandkeeper: String,
-    etcd: String,
+/// One line with this machine's CPUs, memory and kernel, and the versions of Sandkeeper and etcd.
+pub fn describe() -> String {
+    let cpus = std::thread::available_parallelism().map_or(1, usize::from);
+    let model = field("/proc/cpuinfo", "model name").unwrap_or_else(|| "unknown".to_owned());
+    let kib =
+        field("/proc/meminfo", "MemTotal").and_then(|value| value.split(' ').next()?.parse::<u64>().ok());
+    let gib = kib.unwrap_or(0) >> 20;
+    let kernel = first_line("uname", &["-r"]);
+    let commit = first_line("git", &["describe", "--always", "--dirty"]);
+    let etcd = first_line(&etcd::program(), &["--version"]).replace("etcd Version: ", "");
+    format!("{cpus} CPUs ({model}), {gib} GiB, Linux {kernel}, commit {commit}, etcd {etcd}")
 }
 
-impl Machine {
-    /// This one.
-    pub fn this() -> Self {
-        let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
-        let field = |text: &str, name: &str| {
-            let line = text.lines().find(|line| line.starts_with(name));
-            line.and_then(|line| line.split_once(':')).map(|(_, value)| value.trim().to_owned())
-        };
-        let kilobytes = field(&read("/proc/meminfo"), "MemTotal")
-            .and_then(|value| value.split(' ').next()?.parse::<u64>().ok());
-        Self {
-            processors: std::thread::available_parallelism().map_or(1, usize::from),
-            model: field(&read("/proc/cpuinfo"), "model name").unwrap_or_else(|| "unknown".to_owned()),
-            memory_gib: kilobytes.unwrap_or(0) >> 20,
-            kernel: read("/proc/sys/kernel/osrelease").trim().to_owned(),
-            sandkeeper: first_line("git", &["describe", "--always", "--dirty"]),
-            etcd: first_line(&etcd::program(), &["--version"]).replace("etcd Version: ", ""),
-        }
-    }
-
-    /// For the page.
-    pub fn told(&self) -> String {
-        let Self { processors, model, memory_gib, kernel, sandkeeper, etcd } = self;
-        format!(
-            "{processors} processors ({model}), {memory_gib} GiB, Linux {kernel}; Sandkeeper at commit {sandkeeper}, etcd {etcd}"
-        )
-    }
+/// The value of the first `name: value` line in a file.
+fn field(path: &str, name: &str) -> Option<String> {
+    let text = fs::read_to_string(path).ok()?;
+    let (_, value) = text.lines().find(|line| line.starts_with(name))?.split_once(':')?;
+    Some(value.trim().to_owned())
 }
 
-/// What a program says first.
+/// The first line of a program's output.
 fn first_line(program: &str, arguments: &[&str]) -> String {
     let output = Command::new(program).args(arguments).output();
     let text = output.map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default();

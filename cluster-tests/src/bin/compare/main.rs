@@ -1,85 +1,74 @@
-//! Sandkeeper beside etcd, in turns, on one machine, and what else is claimed of its speed and size: measured, and written down.
+//! Benchmarks Sandkeeper against etcd on one machine and updates `docs/benchmarks.md`.
 //!
 //! ```text
-//! cargo run --release -p cluster-tests --features etcd --bin compare                          # everything: about ten minutes
-//! cargo run --release -p cluster-tests --features etcd --bin compare -- creates watch         # some parts; the page has the others from before
-//! cargo run --release -p cluster-tests --features etcd --bin compare -- --only-page
+//! cargo run --release -p cluster-tests --features etcd --bin compare                    # all parts, about ten minutes
+//! cargo run --release -p cluster-tests --features etcd --bin compare -- creates watch   # selected parts
 //! ```
 //!
-//! Each part leaves what it has found in a file of `--results`, and the page (`docs/benchmarks.md`) is put together from all of them.
+//! Each part replaces its own section of the page and leaves the other sections unchanged.
 //!
-//! It needs Debian's `etcd-server` (or any `etcd` in PATH, or ETCD), and `protobuf-compiler` and `libprotobuf-dev` to be built.
-#![allow(clippy::print_stdout, reason = "a program that reports")]
+//! Building needs `protobuf-compiler` and `libprotobuf-dev`. Running needs `etcd` (Debian: `etcd-server`) in `PATH`, or
+//! its path in `ETCD`.
+#![allow(clippy::print_stdout, reason = "the program prints its results")]
 
-mod aims;
+mod args;
 mod etcd;
-mod findings;
 mod machine;
 mod ours;
 mod page;
 mod parts;
 mod progress;
+mod section;
 
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
+use std::time::{Instant, SystemTime};
 
 use anyhow::Context;
-use clap::Parser;
+use clap::{Parser, ValueEnum};
 
-use crate::findings::Findings;
+use crate::args::Args;
 use crate::parts::Part;
 use crate::progress::Progress;
 
-/// As in `sandkeeper bench`. The callers of both have it, and the scheduler before etcd.
+/// The allocator of `sandkeeper bench`. The clients of both systems and the etcd scheduler use it.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Measure Sandkeeper beside etcd, in turns, and write the page of benchmarks
+/// Benchmark Sandkeeper against etcd and update the benchmarks page
 #[derive(Debug, Parser)]
 #[command(name = "compare")]
-pub struct Args {
-    /// What is measured [default: all of it]
+struct Cli {
+    /// Parts to measure [default: all]
     #[arg(value_enum)]
     parts: Vec<Part>,
-    /// How often each is measured, in turns; medians are told
-    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u16).range(1..))]
-    rounds: u16,
-    /// How long each work is measured in a round
-    #[arg(long, default_value = "1s", value_parser = humantime::parse_duration)]
-    duration: Duration,
-    /// Sandboxes, and records of etcd, in the part `million`
-    #[arg(long, default_value_t = 1_000_000)]
-    records: u64,
-    /// Where each part leaves what it has found
-    #[arg(long, value_name = "FOLDER", default_value = "target/compare")]
-    results: PathBuf,
-    /// Where the page is written
+    #[command(flatten)]
+    args: Args,
+    /// Markdown page to update; only the sections of the measured parts are replaced
     #[arg(long, value_name = "FILE", default_value = "docs/benchmarks.md")]
     page: PathBuf,
-    /// Measure nothing: only put the page together
-    #[arg(long)]
-    only_page: bool,
 }
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
-    let args = Args::parse();
-    let parts: &[Part] = match (args.only_page, args.parts.as_slice()) {
-        (true, _) => &[],
-        (false, []) => Part::ALL,
-        (false, some) => some,
-    };
+    let cli = Cli::parse();
+    let parts = if cli.parts.is_empty() { Part::value_variants() } else { &cli.parts };
+    // Described before the page changes, which would mark the commit as dirty.
+    let machine = machine::describe();
     for part in parts {
+        let date = humantime::format_rfc3339_seconds(SystemTime::now());
         let (progress, began) = (Progress::start(part.name()), Instant::now());
-        let mut findings = Findings::new(*part, &args);
-        part.measure(&args, &mut findings, &progress).await.with_context(|| part.name())?;
-        findings.took_seconds = began.elapsed().as_secs_f64();
-        findings.save(&args.results)?;
+        let section = part.measure(&cli.args, &progress).await.with_context(|| part.name())?;
         progress.finish();
-        println!("{}", findings.told());
+        let body = format!(
+            "```sh\n{}\n```\n\n{}Measured at {date} in {} s on {machine}.\n",
+            cli.args.command(part.name()),
+            section.markdown(),
+            began.elapsed().as_secs(),
+        );
+        println!("## {}\n\n{body}", part.title());
+        page::update(&cli.page, part.title(), &body)
+            .with_context(|| format!("cannot update {}", cli.page.display()))?;
     }
-    let page = page::page(&Findings::load_all(&args.results)?);
-    std::fs::write(&args.page, page).with_context(|| format!("writing {}", args.page.display()))?;
-    println!("{} is written from what is in {}", args.page.display(), args.results.display());
+    println!("Updated {}", cli.page.display());
     Ok(())
 }

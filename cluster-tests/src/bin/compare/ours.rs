@@ -1,4 +1,4 @@
-//! Sandkeeper's side: a cluster of real processes with default settings, and simulated agents.
+//! The Sandkeeper cluster under test: real control nodes with default settings, and simulated agents.
 
 use std::time::Duration;
 
@@ -6,21 +6,23 @@ use cluster_tests::{AgentOptions, Cluster, ClusterOptions, eventually_for};
 use sandkeeper_client::{Client, v1};
 use sandkeeper_load::{Target, connections};
 
-/// Slots of each agent: as many as an agent may have.
+/// The number of agents that creates are spread over, in both systems.
+pub const AGENTS: u64 = 100;
+/// Slots per agent: the maximum.
 pub const SLOTS: u64 = 4_096;
-/// Only a cluster that does not come up takes this long.
-const PATIENCE: Duration = Duration::from_mins(2);
+/// The timeout for cluster startup.
+const TIMEOUT: Duration = Duration::from_mins(2);
 
-/// Agents of one process, for [`start`].
+/// The agents that one process simulates.
 pub struct Fleet {
-    /// How many.
+    /// The number of agents.
     pub agents: u64,
-    /// In which pool.
+    /// Their pool.
     pub pool: String,
 }
 
 impl Fleet {
-    /// In the default pool.
+    /// Agents in the default pool.
     pub fn of(agents: u64) -> Self {
         Self { agents, pool: "default".to_owned() }
     }
@@ -45,7 +47,7 @@ pub async fn start(fleets: &[Fleet], server_flags: &[&str]) -> Cluster {
     let cluster = Cluster::start_with(options).await;
     let wanted = SLOTS * fleets.iter().map(|fleet| fleet.agents).sum::<u64>();
     let client = cluster.client();
-    eventually_for(PATIENCE, "all agents are registered", || async {
+    eventually_for(TIMEOUT, "all agents are registered", || async {
         let capacity = client.capacity(v1::ReadOptions::default()).await;
         let free = capacity.map_err(|error| error.to_string())?.free.unwrap_or_default().slots;
         if free == wanted { Ok(()) } else { Err(format!("{free} of {wanted} slots")) }
@@ -54,10 +56,7 @@ pub async fn start(fleets: &[Fleet], server_flags: &[&str]) -> Cluster {
     cluster
 }
 
-/// So many callers' connections to these nodes; each begins with another one. All are dialled.
-///
-/// # Errors
-/// If a node does not answer.
+/// Opens enough connections for `callers` clients, spread evenly over `nodes`.
 pub async fn target(cluster: &Cluster, nodes: &[usize], callers: u16) -> anyhow::Result<Target> {
     let order = |first: usize| -> Vec<usize> {
         (0..nodes.len()).map(|step| nodes[(first + step) % nodes.len()]).collect()

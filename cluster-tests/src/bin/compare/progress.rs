@@ -1,17 +1,17 @@
-//! A live line: what goes on.
+//! The progress line on the terminal.
 
 use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressStyle};
 
-/// How often it moves.
+/// The refresh interval.
 const EVERY: Duration = Duration::from_millis(250);
 
-/// See the module.
+/// A spinner with the elapsed time and the current step.
 pub struct Progress(ProgressBar);
 
 impl Progress {
-    /// Of a part.
+    /// Shows the spinner for a part.
     pub fn start(part: &'static str) -> Self {
         let style = ProgressStyle::with_template("{spinner} {elapsed} {prefix}: {msg}")
             .expect("the template is a constant that is well-formed");
@@ -20,12 +20,12 @@ impl Progress {
         Self(bar)
     }
 
-    /// What goes on now.
-    pub fn tell(&self, what: impl Into<String>) {
+    /// Shows the current step.
+    pub fn set_step(&self, what: impl Into<String>) {
         self.0.set_message(what.into());
     }
 
-    /// It is over.
+    /// Removes the spinner.
     pub fn finish(&self) {
         self.0.finish_and_clear();
     }

@@ -1,4 +1,4 @@
-//! What is kept of agents and sandboxes in etcd: as much as Sandkeeper's records have.
+//! The agent and sandbox records stored in etcd, modelled on Sandkeeper's.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -7,21 +7,21 @@ use uuid::Uuid;
 
 use crate::ours::SLOTS;
 
-/// An agent, and what of it is taken.
+/// An agent record.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Agent {
-    /// Its key.
+    /// The etcd key.
     pub key: String,
-    /// What it has.
+    /// Total slots.
     pub slots: u64,
-    /// What is taken.
+    /// Allocated slots.
     pub allocated: u64,
     cpu_millis: u64,
     memory_bytes: u64,
 }
 
 impl Agent {
-    /// One on which nothing runs.
+    /// An agent without sandboxes.
     pub fn empty(number: u64) -> Self {
         let key = format!("agents/agent-{number}");
         Self { key, slots: SLOTS, allocated: 0, cpu_millis: 8_000, memory_bytes: 8 << 30 }
@@ -57,7 +57,7 @@ pub fn sandbox(name: &str, agent: &str) -> Vec<u8> {
     })
 }
 
-/// A record's bytes.
+/// Encodes a record as JSON.
 pub fn encode(record: &impl Serialize) -> Vec<u8> {
-    serde_json::to_vec(record).expect("a record of texts and numbers can be written")
+    serde_json::to_vec(record).expect("records contain only strings and numbers")
 }

@@ -1,4 +1,4 @@
-//! Three members of etcd, as processes, with default settings.
+//! The etcd cluster under test: three member processes with default settings.
 
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -19,17 +19,17 @@ mod work;
 pub use records::fill;
 pub use work::EtcdWork;
 
-/// Members.
+/// The cluster size.
 const MEMBERS: usize = 3;
-/// Only a cluster that does not come up takes this long.
-const PATIENCE: Duration = Duration::from_secs(60);
-/// Between two looks.
-const LOOK: Duration = Duration::from_millis(20);
-/// A member that does not answer for this long is left for another. Shorter than etcd's own seven seconds, in which it waits for a
-/// leader that is dead.
+/// The timeout for cluster startup.
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// The polling interval while waiting for a leader.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// The timeout before a client tries another member. etcd's own timeout would wait seven seconds for a
+/// dead leader.
 pub const ATTEMPT: Duration = Duration::from_millis(100);
 
-/// The cluster. It ends with this.
+/// An etcd cluster. Dropping it kills the members.
 pub struct Etcd {
     members: Vec<Member>,
     initial: String,
@@ -41,20 +41,17 @@ struct Member {
     name: String,
     client: String,
     peer: String,
-    /// None while it is down.
+    /// `None` while the member is down.
     process: Option<Process>,
 }
 
-/// Debian's, or what ETCD names.
+/// The etcd binary: `$ETCD`, or `etcd` in `PATH`.
 pub fn program() -> String {
     std::env::var("ETCD").unwrap_or_else(|_| "etcd".to_owned())
 }
 
 impl Etcd {
     /// Starts a new cluster, and waits until it has a leader.
-    ///
-    /// # Errors
-    /// If it gets none.
     pub async fn start() -> anyhow::Result<Self> {
         let ports = Ports::take(2 * MEMBERS);
         let url = |index: usize| format!("http://{}", ports.socket(index));
@@ -76,23 +73,23 @@ impl Etcd {
         Ok(etcd)
     }
 
-    /// How many members it has.
+    /// The number of members.
     pub fn members(&self) -> usize {
         self.members.len()
     }
 
     /// Kills a member with -9.
     pub fn kill_member(&mut self, index: usize) {
-        // It is dropped, which kills it.
+        // Dropping the process kills it.
         self.members[index].process = None;
     }
 
-    /// The process of a member; None while it is down.
+    /// The process id of a member, or `None` while it is down.
     pub fn pid(&self, index: usize) -> Option<u32> {
         self.members[index].process.as_ref().map(Process::pid)
     }
 
-    /// Starts a member (again).
+    /// Starts or restarts a member.
     pub fn start_member(&mut self, index: usize) {
         let Member { name, client, peer, .. } = &self.members[index];
         let mut command = Command::new(program());
@@ -100,16 +97,13 @@ impl Etcd {
         command.args(["--listen-client-urls", client, "--advertise-client-urls", client]);
         command.args(["--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer]);
         command.args(["--initial-cluster", &self.initial, "--log-level", "error"]);
-        // Its default, 2 GiB, is the only limit that a million records come near.
+        // A million records come close to the default quota of 2 GiB.
         command.args(["--quota-backend-bytes", "8589934592"]);
         let log = self.folder.path().join(format!("{name}.log"));
         self.members[index].process = Some(Process::start(command, &log));
     }
 
-    /// Clients enough for so many callers. Each has a connection to one member, by turns.
-    ///
-    /// # Errors
-    /// If a member can't be reached.
+    /// Opens enough connections for `callers` clients, spread evenly over the members.
     pub async fn clients(&self, callers: u16) -> anyhow::Result<Vec<Client>> {
         let mut clients = Vec::new();
         for number in 0..connections(callers, MEMBERS) {
@@ -119,25 +113,19 @@ impl Etcd {
     }
 
     /// A connection to one member.
-    ///
-    /// # Errors
-    /// If it can't be reached.
     pub async fn client_of(&self, index: usize) -> anyhow::Result<Client> {
         connect(&self.members[index].client).await
     }
 
-    /// The place of the member that leads, when all that run follow it.
-    ///
-    /// # Errors
-    /// If there is none for long.
+    /// Waits until all running members agree on a leader, and returns its index.
     pub async fn leader(&self) -> anyhow::Result<usize> {
         let began = Instant::now();
         loop {
             if let Some(leader) = self.agreed_leader().await {
                 return Ok(leader);
             }
-            ensure!(began.elapsed() < PATIENCE, "etcd has no leader after {PATIENCE:?}");
-            sleep(LOOK).await;
+            ensure!(began.elapsed() < TIMEOUT, "etcd has no leader after {TIMEOUT:?}");
+            sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -155,6 +143,6 @@ impl Etcd {
 }
 
 async fn connect(url: &str) -> anyhow::Result<Client> {
-    let options = ConnectOptions::new().with_connect_timeout(PATIENCE).with_tcp_keepalive(PATIENCE);
+    let options = ConnectOptions::new().with_connect_timeout(TIMEOUT).with_tcp_keepalive(TIMEOUT);
     Client::connect([url], Some(options)).await.with_context(|| format!("connecting to {url}"))
 }

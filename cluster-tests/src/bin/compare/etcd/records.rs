@@ -1,4 +1,4 @@
-//! Many records in etcd.
+//! Fills etcd with sandbox records.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -9,15 +9,12 @@ use tokio::task::JoinSet;
 use super::Etcd;
 use super::agents::{Agent, sandbox};
 
-/// Puts of one transaction: etcd takes no more.
+/// Puts per transaction: etcd's maximum.
 const PUTS: u64 = 128;
-/// Transactions on their way.
+/// Transactions in flight.
 const WRITERS: usize = 8;
 
-/// Writes so many sandboxes' records.
-///
-/// # Errors
-/// If etcd does not take them.
+/// Writes `records` sandbox records.
 pub async fn fill(etcd: &Etcd, records: u64) -> anyhow::Result<()> {
     let next = Arc::new(AtomicU64::new(0));
     let mut writers = JoinSet::new();

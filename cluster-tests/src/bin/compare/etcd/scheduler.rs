@@ -1,16 +1,17 @@
-//! The best that a careful user can build on etcd: one scheduler that was elected, has all capacity in its memory, and asks etcd
-//! only to write. Each of its transactions proves that it is still the elected one, so that nothing has to be read, and only names
-//! can be in the way.
+//! An optimized design on etcd: one elected scheduler keeps all capacity in memory and uses etcd only for
+//! writes. Each transaction checks that the scheduler is still elected, so it needs no reads, and only names
+//! can conflict.
 //!
-//! It answers `CreateSandbox` as a control node does, so that both are asked by the same callers. Who elects it, how another one takes
-//! over and finds the capacity again, and when a sandbox's slot is free, is left out, in favour of etcd.
+//! It serves `CreateSandbox` like a control node, so the same clients drive both. Election, failover and
+//! the release of slots are not implemented, which favours etcd.
 
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
 
 use etcd_client::{Compare, CompareOp, KvClient, Txn, TxnOp};
+use parking_lot::Mutex;
 use sandkeeper_client::v1;
 use sandkeeper_load::connections;
 use test_ports::Ports;
@@ -27,20 +28,20 @@ use tonic_prost::ProstCodec;
 
 use super::Etcd;
 use super::agents::sandbox;
-use crate::parts::AGENTS;
+use crate::ours::AGENTS;
 
-/// The most creates of one transaction: etcd takes 128 operations.
+/// The maximum number of creates in a transaction. etcd allows 128 operations.
 pub const BATCH: usize = 60;
-/// Transactions on their way, if each has one create: one for each caller.
+/// Transactions in flight without batching: one per client.
 const SINGLE: usize = 256;
-/// Transactions on their way, if they are filled: while some are written the next gather.
+/// Transactions in flight with batching. The next batch accumulates while these are written.
 const FILLED: usize = 4;
-/// Creates that wait.
+/// The capacity of the queue of creates.
 const QUEUE: usize = 4_096;
-/// What the elected one holds.
+/// The election key.
 const LEADER: &str = "scheduler/leader";
 
-/// The scheduler. It ends with this.
+/// A running scheduler. Dropping it stops its tasks.
 pub struct Scheduler {
     ports: Ports,
     _tasks: JoinSet<()>,
@@ -51,19 +52,16 @@ struct Waiting {
     answer: oneshot::Sender<Result<String, Status>>,
 }
 
-/// Which transactions are made by whom.
+/// The state shared by the writer tasks.
 struct Shared {
     queue: AsyncMutex<mpsc::Receiver<Waiting>>,
-    /// How many slots of each agent are taken.
+    /// Allocated slots per agent.
     taken: Mutex<Vec<u64>>,
-    /// Since when it is the elected one.
+    /// The revision at which this scheduler was elected.
     elected: i64,
 }
 
 /// Starts a scheduler that puts up to `batch` creates into a transaction.
-///
-/// # Errors
-/// If etcd can't be reached.
 pub async fn start(etcd: &Etcd, batch: usize) -> anyhow::Result<Scheduler> {
     let leader = etcd.leader().await?;
     let mut clients: Vec<KvClient> = Vec::new();
@@ -85,10 +83,9 @@ pub async fn start(etcd: &Etcd, batch: usize) -> anyhow::Result<Scheduler> {
     }
     let ports = Ports::take(1);
     let incoming = TcpIncoming::from(TcpListener::bind(ports.socket(0)).await?).with_nodelay(Some(true));
-    let front = Front { creates, made: Arc::default() };
-    // It ends when it is dropped: nothing else is to be heard of it.
-    tasks
-        .spawn(async move { drop(Server::builder().add_service(front).serve_with_incoming(incoming).await) });
+    let api = Api { creates, made: Arc::default() };
+    // The server runs until the scheduler is dropped, so its result is ignored.
+    tasks.spawn(async move { drop(Server::builder().add_service(api).serve_with_incoming(incoming).await) });
     Ok(Scheduler { ports, _tasks: tasks })
 }
 
@@ -99,7 +96,7 @@ impl Scheduler {
     }
 }
 
-/// Takes what waits, up to `batch`, and writes it in one transaction.
+/// Writes queued creates, up to `batch` per transaction.
 async fn write(shared: Arc<Shared>, mut client: KvClient, batch: usize) {
     let mut waiting = Vec::with_capacity(batch);
     while shared.queue.lock().await.recv_many(&mut waiting, batch).await > 0 {
@@ -113,12 +110,12 @@ async fn write(shared: Arc<Shared>, mut client: KvClient, batch: usize) {
         let written = client.txn(Txn::new().when(compares).and_then(puts)).await;
         let result = match written {
             Ok(answer) if answer.succeeded() => Ok(()),
-            // Names are never taken here; a real one would try them one by one.
+            // Names never conflict in this benchmark. A real scheduler would retry the creates one by one.
             Ok(_) => Err(Status::aborted("a name is taken, or another scheduler was elected")),
             Err(error) => Err(Status::unavailable(error.to_string())),
         };
         for (one, agent) in waiting.drain(..).zip(agents) {
-            // Who does not wait any more is not told.
+            // The client may have stopped waiting.
             let _ = one.answer.send(result.clone().map(|()| agent));
         }
     }
@@ -129,9 +126,9 @@ fn path(name: &str) -> String {
 }
 
 impl Shared {
-    /// The agent with the most room.
+    /// Allocates a slot on the least loaded agent.
     fn place(&self) -> String {
-        let mut taken = self.taken.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut taken = self.taken.lock();
         let least = taken.iter_mut().enumerate().min_by_key(|(_, taken)| **taken);
         let (number, taken) = least.expect("there are agents");
         *taken += 1;
@@ -141,18 +138,18 @@ impl Shared {
 
 type Codec = ProstCodec<v1::CreateSandboxResponse, v1::CreateSandboxRequest>;
 
-/// The one call that callers make.
+/// Serves `CreateSandbox`, the only RPC that the clients call.
 #[derive(Clone)]
-struct Front {
+struct Api {
     creates: mpsc::Sender<Waiting>,
     made: Arc<AtomicU64>,
 }
 
-impl NamedService for Front {
+impl NamedService for Api {
     const NAME: &'static str = "sandkeeper.v1.SandboxService";
 }
 
-impl Service<http::Request<Body>> for Front {
+impl Service<http::Request<Body>> for Api {
     type Response = http::Response<Body>;
     type Error = Infallible;
     type Future = BoxFuture<Self::Response, Infallible>;
@@ -162,12 +159,12 @@ impl Service<http::Request<Body>> for Front {
     }
 
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
-        let front = self.clone();
-        Box::pin(async move { Ok(Grpc::new(Codec::default()).unary(front, request).await) })
+        let api = self.clone();
+        Box::pin(async move { Ok(Grpc::new(Codec::default()).unary(api, request).await) })
     }
 }
 
-impl UnaryService<v1::CreateSandboxRequest> for Front {
+impl UnaryService<v1::CreateSandboxRequest> for Api {
     type Response = v1::CreateSandboxResponse;
     type Future = BoxFuture<Response<Self::Response>, Status>;
 
@@ -177,8 +174,8 @@ impl UnaryService<v1::CreateSandboxRequest> for Front {
             let (answer, written) = oneshot::channel();
             let create = request.into_inner();
             let waiting = Waiting { name: create.name.clone(), answer };
-            creates.send(waiting).await.map_err(|_| Status::unavailable("the scheduler has ended"))?;
-            let agent_id = written.await.map_err(|_| Status::unavailable("the scheduler has ended"))??;
+            creates.send(waiting).await.map_err(|_| Status::unavailable("the scheduler has stopped"))?;
+            let agent_id = written.await.map_err(|_| Status::unavailable("the scheduler has stopped"))??;
             let revision = made.fetch_add(1, Ordering::Relaxed) + 1;
             let sandbox = v1::Sandbox {
                 sandbox_id: create.request_id,

@@ -1,4 +1,4 @@
-//! The same work on etcd: what a careful user writes who keeps sandboxes and agents there.
+//! The etcd workloads that correspond to Sandkeeper's.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -13,31 +13,28 @@ use super::Etcd;
 use super::agents::{Agent, encode, sandbox};
 use super::scheduler::{self, BATCH};
 
-/// Kinds of work.
+/// An etcd workload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EtcdWork {
-    /// A create: read one of so many agents, then a transaction that compares its revision; again if somebody was quicker.
+    /// Reads one of this many agents, then writes with a compare-and-swap on its revision. Retries on conflict.
     Create(u64),
-    /// A create by a scheduler that was elected and has the capacity in its memory, and puts so many into a transaction.
+    /// Creates through an elected scheduler, with up to this many creates per transaction.
     Scheduler(usize),
-    /// One key, nothing compared.
+    /// An unconditional write of one key.
     Put,
     /// A linearizable read.
     Get,
-    /// A read of the member that is asked.
+    /// A serializable read, served from one member's local state.
     GetLocal,
-    /// Watchers of a prefix, in which others put.
+    /// Watches a prefix while other clients write to it.
     Watch,
 }
 
 impl EtcdWork {
-    /// A scheduler that fills its transactions.
+    /// A scheduler that batches creates.
     pub const BATCHING_SCHEDULER: Self = Self::Scheduler(BATCH);
 
-    /// One round of it.
-    ///
-    /// # Errors
-    /// If etcd can't be reached.
+    /// Runs one round.
     pub async fn run(self, etcd: &Etcd, load: Load) -> anyhow::Result<Found> {
         match self {
             Self::Scheduler(batch) => return schedule(etcd, load, batch).await,
@@ -78,7 +75,7 @@ async fn get(mut client: KvClient, options: Option<GetOptions>) -> Result<(), Er
     client.get(Agent::empty(0).key, options).await.map(drop)
 }
 
-/// An agent, and when it was changed last.
+/// An agent record and its modification revision.
 struct Known {
     agent: Agent,
     revision: i64,
@@ -86,7 +83,7 @@ struct Known {
 
 async fn create(mut client: KvClient, agents: u64, name: &str) -> Result<(), Error> {
     let key = Agent::empty(rand::rng().random_range(0..agents)).key;
-    // What is old is found out by the transaction.
+    // A stale read is safe because the transaction detects it.
     let read = client.get(key, Some(GetOptions::new().with_serializable())).await?;
     let mut known = read.kvs().first().and_then(known_of).ok_or_else(unreadable)?;
     loop {
@@ -94,7 +91,7 @@ async fn create(mut client: KvClient, agents: u64, name: &str) -> Result<(), Err
         if answer.succeeded() {
             return Ok(());
         }
-        // What stood in the way came with the answer.
+        // The response contains the current record.
         known = answer.op_responses().iter().find_map(known_in).ok_or_else(unreadable)?;
     }
 }
@@ -125,10 +122,10 @@ fn known_of(pair: &etcd_client::KeyValue) -> Option<Known> {
 }
 
 fn unreadable() -> Error {
-    Error::InvalidArgs("an agent's record is not there, or not one".to_owned())
+    Error::InvalidArgs("the agent record is missing or malformed".to_owned())
 }
 
-/// The callers are those of Sandkeeper: the scheduler is asked by the same call.
+/// Drives the scheduler with Sandkeeper's own clients.
 async fn schedule(etcd: &Etcd, load: Load, batch: usize) -> anyhow::Result<Found> {
     let scheduler = scheduler::start(etcd, batch).await?;
     let client = || Client::builder().servers([scheduler.address()]).build();
@@ -136,7 +133,7 @@ async fn schedule(etcd: &Etcd, load: Load, batch: usize) -> anyhow::Result<Found
     Ok(Work::Create.run(&Target::new(clients, String::new()), load, DEFAULT_BATCH).await?)
 }
 
-/// The callers watch; others write.
+/// Opens one watch per client and writes from separate clients.
 async fn watches(etcd: &Etcd, load: Load) -> anyhow::Result<Found> {
     let clients = etcd.clients(load.callers).await?;
     let prefix = format!("watched/{}/", Uuid::new_v4().simple());
@@ -145,7 +142,7 @@ async fn watches(etcd: &Etcd, load: Load) -> anyhow::Result<Found> {
         let options = WatchOptions::new().with_prefix();
         let mut watch =
             clients[caller % clients.len()].watch_client().watch(prefix.as_str(), Some(options)).await?;
-        // It says that it has begun.
+        // The first message confirms that the watch is established.
         watch.message().await?;
         let names = stream::unfold(watch, |mut watch| async move {
             let names = match watch.message().await {

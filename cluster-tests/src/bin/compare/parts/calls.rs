@@ -1,19 +1,19 @@
-//! Reads beside etcd's; creates by batches and streams; whole lives.
+//! Reads compared with etcd, batch and stream creates, and full life cycles.
 
-use sandkeeper_load::{DEFAULT_BATCH, Work};
+use sandkeeper_load::Work;
 
 use super::turns::{Cell, OurWork, in_turns};
-use crate::Args;
+use crate::args::Args;
 use crate::etcd::EtcdWork;
-use crate::findings::Findings;
 use crate::progress::Progress;
+use crate::section::Section;
 
 const OURS: [Cell<OurWork>; 6] = [
     Cell::new("get", OurWork::Any(Work::Get), &[1, 256]),
     Cell::new("get, followers only", OurWork::Followers(Work::Get), &[256]),
     Cell::new("get-local", OurWork::Any(Work::GetLocal), &[256]),
     Cell::new("cycle", OurWork::Any(Work::Cycle), &[1, 256]),
-    // What these make is still being started when they have ended, so they are the last.
+    // These run last because the agents are still starting their sandboxes when they finish.
     Cell::new("stream", OurWork::Any(Work::Stream), &[4]),
     Cell::new("batch", OurWork::Any(Work::Batch), &[16]),
 ];
@@ -21,20 +21,18 @@ const OURS: [Cell<OurWork>; 6] = [
 const THEIRS: [Cell<EtcdWork>; 2] =
     [Cell::new("get", EtcdWork::Get, &[1, 256]), Cell::new("get-local", EtcdWork::GetLocal, &[256])];
 
-/// See the module.
-pub async fn measure(args: &Args, findings: &mut Findings, progress: &Progress) -> anyhow::Result<()> {
+const DESCRIPTION: &str = "\
+- **get** is a linearizable read, spread over all nodes or over the followers only.
+- **get-local** reads the local state of a node (etcd: a serializable read).
+- **cycle** is a full life cycle on a simulated agent: create, wait for RUNNING, terminate, wait until it is gone.
+- **stream** opens one create stream per client, with 256 creates in flight.
+- **batch** creates 64 sandboxes per call. The rate counts sandboxes.";
+
+/// Runs the part and adds its results to `section`.
+pub async fn measure(args: &Args, section: &mut Section, progress: &Progress) -> anyhow::Result<()> {
     let measured = in_turns(args, progress, &OURS, &THEIRS).await?;
-    findings.say(format!(
-        "**get** is linearizable, and goes to all nodes, but where it says that only those are asked that do not lead; **get-local** is answered by the node that is asked as it is (etcd: serializable). A \
-         **stream** is one for each caller, with 256 creates on their way; a **batch** has {DEFAULT_BATCH} sandboxes, and sandboxes are counted. A **cycle** is a whole life: a create that is answered when \
-         the sandbox runs (on a simulated agent), its termination, and the wait until it is gone.",
-    ));
-    measured.tell(findings);
-    measured.tell_costs(findings, &[("get", 256), ("batch", 16)]);
-    measured.note_figures(findings, &[("get", &["get"]), ("get-local", &["get-local"])]);
-    if let (Some(mine), Some(other)) = (measured.mine("get, followers only", 256), measured.other("get", 256))
-    {
-        findings.figure("get, followers only/256/times/get", mine.per_second / other.per_second);
-    }
+    section.paragraph(DESCRIPTION);
+    measured.add_results(section);
+    measured.add_costs(section, &[("get", 256), ("batch", 16)]);
     Ok(())
 }

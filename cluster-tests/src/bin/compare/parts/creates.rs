@@ -1,12 +1,13 @@
-//! Creates, one in each call.
+//! Single creates, compared with equivalent designs on etcd.
 
 use sandkeeper_load::Work;
 
 use super::turns::{Cell, HOT_AGENTS, OurWork, in_turns};
-use crate::Args;
+use crate::args::Args;
 use crate::etcd::EtcdWork;
-use crate::findings::Findings;
+use crate::ours::AGENTS;
 use crate::progress::Progress;
+use crate::section::Section;
 
 const ALL: &[u16] = &[1, 16, 64, 256];
 
@@ -17,31 +18,38 @@ const OURS: [Cell<OurWork>; 3] = [
 ];
 
 const THEIRS: [Cell<EtcdWork>; 5] = [
-    Cell::new("create", EtcdWork::Create(super::AGENTS), ALL),
+    Cell::new("create", EtcdWork::Create(AGENTS), ALL),
     Cell::new("create, one hot agent", EtcdWork::Create(1), &[64, 256]),
     Cell::new("scheduler", EtcdWork::Scheduler(1), ALL),
     Cell::new("batching scheduler", EtcdWork::BATCHING_SCHEDULER, &[64, 256]),
     Cell::new("put", EtcdWork::Put, ALL),
 ];
 
-/// See the module.
-pub async fn measure(args: &Args, findings: &mut Findings, progress: &Progress) -> anyhow::Result<()> {
+const DESCRIPTION: &str = "\
+Sandkeeper workloads, on 100 simulated agents:
+
+- **create** checks slots, CPU, memory and ports, places the sandbox, records the request for retries and writes the
+  history. The agents start the sandboxes and report them during the measurement. Those reports are committed too.
+- **create, one hot agent** directs all clients to the same agent.
+
+etcd workloads:
+
+- **create** reads one of 100 agent records with a serializable read. A transaction then writes the sandbox and the
+  agent if the agent is unchanged and the name is free. On a conflict it retries with the record from the response.
+  This is how several stateless API servers would use etcd.
+- **scheduler** is one elected process that keeps all capacity in memory and serves the same gRPC call as a control
+  node. Each create is one transaction, sent to the etcd leader, that checks the election key and writes the sandbox
+  if its name is free. Scheduler failover is not implemented, which favours etcd.
+- **batching scheduler** puts up to 60 creates in each transaction. One taken name would fail the whole transaction,
+  but no name is taken in this benchmark.
+- **put** writes one key unconditionally.";
+
+/// Runs the part and adds its results to `section`.
+pub async fn measure(args: &Args, section: &mut Section, progress: &Progress) -> anyhow::Result<()> {
     let measured = in_turns(args, progress, &OURS, &THEIRS).await?;
-    findings.say(
-        "What etcd is asked for:\n\n\
-         - **create**: read one of 100 agents, then a transaction that puts sandbox and agent if the agent is as it was read and the name is free; again with what the answer brings if not. The read \
-         is a serializable one, as the transaction finds out what is old. So each of several API servers before etcd can do it.\n\
-         - **scheduler**: one process that was elected keeps all capacity in its memory, and answers the same gRPC call as a control node; each create is a transaction that proves the \
-         election and puts the sandbox if its name is free. It asks the member that leads. The best that can be built on etcd; how another one takes over is left out.\n\
-         - **batching scheduler**: the same, with up to 60 creates in a transaction (a taken name would undo all of them, and have them tried one by one; here none is).\n\
-         - **put**: one key, nothing compared.\n\n\
-         Sandkeeper's **create** looks at slots, CPU, memory and ports, places, remembers the request for retries, and writes the history; meanwhile its agents, simulated, start what was created and \
-         report it, which is decided and written too. With **one hot agent** all callers want the same one.",
-    );
-    measured.tell(findings);
+    section.paragraph(DESCRIPTION);
+    measured.add_results(section);
     let others: &[&str] = &["create", "scheduler", "batching scheduler", "put"];
-    measured
-        .note_figures(findings, &[("create", others), ("create, one hot agent", &["create, one hot agent"])]);
     let mut rows = Vec::new();
     for callers in ALL {
         let Some(mine) = measured.mine("create", *callers) else { continue };
@@ -49,10 +57,10 @@ pub async fn measure(args: &Args, findings: &mut Findings, progress: &Progress) 
             let other = measured.other(work, *callers);
             other.map_or_else(String::new, |other| format!("{:.1}", mine.per_second / other.per_second))
         };
-        rows.push([vec![format!("{callers} callers")], others.iter().copied().map(times).collect()].concat());
+        rows.push([vec![callers.to_string()], others.iter().copied().map(times).collect()].concat());
     }
-    findings.say("How many times as many creates a second as etcd does of:");
-    findings.table(&["", "create", "scheduler", "batching scheduler", "put"], rows);
-    measured.tell_costs(findings, &[("create", 1), ("create", 256)]);
+    section.paragraph("Sandkeeper's create throughput divided by the throughput of each etcd workload:");
+    section.table(&["Clients", "create", "scheduler", "batching scheduler", "put"], rows);
+    measured.add_costs(section, &[("create", 1), ("create", 256)]);
     Ok(())
 }

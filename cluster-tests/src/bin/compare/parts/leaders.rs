@@ -1,4 +1,4 @@
-//! How long nobody can write when the leader goes: killed with -9, or asked to hand over.
+//! Write outage after a leader kill and during a leadership transfer.
 
 use std::time::{Duration, Instant};
 
@@ -7,18 +7,17 @@ use cluster_tests::{Cluster, shell};
 use sandkeeper_load::median;
 use tokio::time::{sleep, timeout};
 
-use super::AGENTS;
-use crate::Args;
+use crate::args::Args;
 use crate::etcd::{ATTEMPT, Etcd};
-use crate::findings::Findings;
-use crate::ours::{self, Fleet};
+use crate::ours::{self, AGENTS, Fleet};
 use crate::progress::Progress;
+use crate::section::Section;
 
-/// Leaders that are killed, and that hand over, in each round.
+/// Kills and transfers per round.
 const EACH: u16 = 2;
-/// Only a cluster that has broken takes this long.
-const PATIENCE: Duration = Duration::from_secs(60);
-/// Writes after a transfer that are still looked at.
+/// A failover that takes longer fails the benchmark.
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// The number of writes still measured after a transfer completes.
 const AFTER: u32 = 20;
 
 #[derive(Default)]
@@ -27,33 +26,36 @@ struct Gaps {
     transfers: Vec<f64>,
 }
 
-/// See the module.
-pub async fn measure(args: &Args, findings: &mut Findings, progress: &Progress) -> anyhow::Result<()> {
+const DESCRIPTION: &str = "\
+- **leader killed** is the time from `kill -9` of the leader to the next acknowledged write through another node.
+- **leadership transfer** is the slowest write of a client that writes continuously during a transfer
+  (`sandkeeper cluster transfer-leader`; etcd: `MoveLeader`).
+
+Sandkeeper's followers detect a killed leader because its port refuses connections. A machine that loses power or its
+network refuses nothing, so failover then waits for the election timeout: 500 ms by default (etcd: 1,000 ms). That
+case is not measured here.";
+
+/// Runs the part and adds its results to `section`.
+pub async fn measure(args: &Args, section: &mut Section, progress: &Progress) -> anyhow::Result<()> {
     let mut cluster = ours::start(&[Fleet::of(AGENTS)], &[]).await;
     let mut etcd = Etcd::start().await?;
     let (mut ours, mut theirs) = (Gaps::default(), Gaps::default());
     for number in 0..args.rounds * EACH {
-        progress.tell(format!("{} of {}", number + 1, args.rounds * EACH));
+        progress.set_step(format!("{} of {}", number + 1, args.rounds * EACH));
         ours.kills.push(millis(our_failover(&mut cluster, number).await?));
         theirs.kills.push(millis(etcd_failover(&mut etcd, number).await?));
         ours.transfers.push(millis(our_transfer(&cluster, number).await?));
         theirs.transfers.push(millis(Box::pin(etcd_transfer(&etcd, number)).await?));
     }
-    findings.say(
-        "**killed**: from `kill -9` of the leader to the next write that is acknowledged, by a caller that asks the others. **hands over**: the longest that one write, of a caller that writes all the time, takes \
-         while the leader hands over as it is asked to (`sandkeeper cluster transfer-leader`, etcd's `MoveLeader`).\n\n\
-         The kernel refuses connections to a process that was killed, and Sandkeeper's followers ask for that. A machine that loses its power or its network refuses nothing: there silence decides, after \
-         500 ms by default (etcd: 1,000 ms). That is not measured here.",
-    );
+    section.paragraph(DESCRIPTION);
     let mut rows = Vec::new();
     for (what, mine, other) in [
-        ("killed", &mut ours.kills, &mut theirs.kills),
-        ("hands over", &mut ours.transfers, &mut theirs.transfers),
+        ("leader killed", &mut ours.kills, &mut theirs.kills),
+        ("leadership transfer", &mut ours.transfers, &mut theirs.transfers),
     ] {
         for (whose, gaps) in [("Sandkeeper", mine), ("etcd", other)] {
             gaps.sort_by(f64::total_cmp);
             let (p50, most) = (median(gaps), gaps.last().copied().unwrap_or_default());
-            findings.figure(format!("{what}/{whose}/p50_ms"), p50);
             rows.push(vec![
                 format!("{whose}: {what}"),
                 gaps.len().to_string(),
@@ -62,7 +64,7 @@ pub async fn measure(args: &Args, findings: &mut Findings, progress: &Progress) 
             ]);
         }
     }
-    findings.table(&["", "times", "p50 ms", "max ms"], rows);
+    section.table(&["Event", "Samples", "p50 ms", "Max ms"], rows);
     Ok(())
 }
 
@@ -101,7 +103,7 @@ async fn etcd_failover(etcd: &mut Etcd, number: u16) -> anyhow::Result<Duration>
         if let Ok(Ok(_)) = timeout(ATTEMPT, clients[client].put(format!("after-{number}"), "", None)).await {
             break;
         }
-        ensure!(began.elapsed() < PATIENCE, "no write after {PATIENCE:?}");
+        ensure!(began.elapsed() < TIMEOUT, "no write after {TIMEOUT:?}");
     }
     let took = began.elapsed();
     etcd.start_member(leader);
@@ -125,12 +127,12 @@ async fn etcd_transfer(etcd: &Etcd, number: u16) -> anyhow::Result<Duration> {
     let leader = etcd.leader().await?;
     let next = (leader + 1) % etcd.members();
     let next = etcd.client_of(next).await?.status().await?;
-    let next = next.header().context("an answer without a header")?.member_id();
+    let next = next.header().context("the etcd response has no header")?.member_id();
     let (mut operator, mut client) = (etcd.client_of(leader).await?, etcd.client_of(leader).await?);
     client.put("calm", "", None).await?;
     let transfer = async move { operator.move_leader(next).await.map(drop).map_err(anyhow::Error::from) };
     longest_write(transfer, async |write| {
-        // Some are refused while nobody leads: who writes tries again.
+        // etcd rejects some writes while it has no leader, so retry.
         while client.put(format!("transfer-{number}-{write}"), "", None).await.is_err() {
             sleep(Duration::from_millis(1)).await;
         }
@@ -139,7 +141,7 @@ async fn etcd_transfer(etcd: &Etcd, number: u16) -> anyhow::Result<Duration> {
     .await
 }
 
-/// Writes all the time while `transfer` goes on, and a little longer.
+/// Writes continuously during and shortly after `transfer`, and returns the slowest write.
 async fn longest_write(
     transfer: impl Future<Output = anyhow::Result<()>> + Send + 'static,
     mut write: impl AsyncFnMut(u32) -> anyhow::Result<()>,

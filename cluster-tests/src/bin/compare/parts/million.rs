@@ -1,4 +1,4 @@
-//! A million sandboxes, beside as many records in etcd.
+//! One million sandboxes, compared with as many records in etcd.
 
 use std::time::{Duration, Instant};
 
@@ -8,51 +8,59 @@ use sandkeeper_client::v1;
 use sandkeeper_load::{DEFAULT_BATCH, Found, Load, Row, Target, Work, median};
 use tokio::time::{sleep, timeout};
 
-use crate::Args;
+use crate::args::Args;
 use crate::etcd::{self, ATTEMPT, Etcd};
-use crate::findings::Findings;
 use crate::ours::{self, Fleet, SLOTS};
 use crate::progress::Progress;
+use crate::section::Section;
 
-/// They are started by agents, in real life; here agents are only registered, and then gone: what is measured is the control nodes.
+/// Keeps the killed agents READY, so that the control nodes can be measured alone.
 const SILENT: [&str; 2] = ["--lost-after", "1h"];
-/// Callers of the creates beside the others.
+/// Clients in the create measurements.
 const CALLERS: u16 = 64;
-/// Streams that make the many.
+/// Streams that fill the cluster.
 const STREAMS: u16 = 4;
-/// How long they run before it is looked how many there are.
+/// How long the streams run between checks of the sandbox count.
 const STRETCH: Duration = Duration::from_secs(2);
-/// A start that takes longer is none.
-const PATIENCE: Duration = Duration::from_mins(3);
-/// Between two looks whether a member answers.
-const LOOK: Duration = Duration::from_millis(5);
-/// How often a node is started again.
+/// A restart or snapshot that takes longer fails the benchmark.
+const TIMEOUT: Duration = Duration::from_mins(3);
+/// The polling interval while an etcd member restarts.
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// The number of measured restarts.
 const STARTS: usize = 3;
 
-/// See the module.
-pub async fn measure(args: &Args, findings: &mut Findings, progress: &Progress) -> anyhow::Result<()> {
+/// Runs the part and adds its results to `section`.
+pub async fn measure(args: &Args, section: &mut Section, progress: &Progress) -> anyhow::Result<()> {
     let records = args.records;
-    findings.say(format!(
-        "{records} sandboxes are made through streams, and as many records put into etcd. The simulated agents are registered and then gone (`--lost-after 1h`), so that only the control nodes are measured.",
+    section.paragraph(format!(
+        "\
+The benchmark creates at least {records} identical sandboxes through streams and writes {records} records to etcd. The
+simulated agents register and are then killed (`--lost-after 1h`), so only the control nodes do any work. The create
+rates here therefore exclude sandbox starts and are not comparable with those under [Creates](#creates)."
     ));
-    let our_start = sandkeeper(args, findings, progress).await?;
-    progress.tell("etcd: writing records");
+    sandkeeper(args, section, progress).await?;
+    progress.set_step("etcd: writing records");
     let mut etcd = Etcd::start().await?;
     etcd::fill(&etcd, records).await?;
     let memory = median(&sorted((0..etcd.members()).filter_map(|index| etcd.pid(index)).map(mebibytes)));
-    progress.tell("etcd: starting again");
+    progress.set_step("etcd: restarting a member");
     let follower = (etcd.leader().await? + 1) % etcd.members();
     let their_start = etcd_start(&mut etcd, follower).await?;
-    findings.say(format!(
-        "etcd with as many records: {memory:.0} MiB a member; one that was killed answers {their_start:.1} s after its start, Sandkeeper's after {our_start:.1} s."
-    ));
-    findings.figure("start/times_as_quick", their_start / our_start);
-    findings.figure("start/seconds", our_start);
+    section.table(
+        &["etcd", "Result"],
+        [
+            vec!["Memory of a full member, MiB".to_owned(), format!("{memory:.0}")],
+            vec![
+                "Restart of a killed member until it serves reads, s".to_owned(),
+                format!("{their_start:.1}"),
+            ],
+        ],
+    );
     Ok(())
 }
 
-async fn sandkeeper(args: &Args, findings: &mut Findings, progress: &Progress) -> anyhow::Result<f64> {
-    progress.tell("starting");
+async fn sandkeeper(args: &Args, section: &mut Section, progress: &Progress) -> anyhow::Result<()> {
+    progress.set_step("starting");
     let room = args.records + args.records / 4;
     let mut cluster = ours::start(&[Fleet::of(room.div_ceil(SLOTS) + 10)], &SILENT).await;
     cluster.kill_agent(0);
@@ -63,12 +71,12 @@ async fn sandkeeper(args: &Args, findings: &mut Findings, progress: &Progress) -
         sorted(pids.map(mebibytes))
     };
     let before = median(&nodes(&cluster));
-    progress.tell("creates without the many");
-    // Those that come second find a warm cluster, so these must too.
+    progress.set_step("creates before the fill");
+    // Warm up, because the measurement after the fill also runs on a warm cluster.
     creates(args, &target).await?;
     let empty = creates(args, &target).await?;
 
-    progress.tell("making them");
+    progress.set_step("filling the cluster");
     let (began, mut made) = (Instant::now(), 0);
     while made < args.records {
         let load = Load { callers: STREAMS, duration: STRETCH, rate: None };
@@ -81,14 +89,13 @@ async fn sandkeeper(args: &Args, findings: &mut Findings, progress: &Progress) -
     let live = capacity.allocated.unwrap_or_default().slots;
     let after = median(&nodes(&cluster));
     let each = (after - before) * 1024.0 * 1024.0 / live as f64;
-    findings.figure("memory/bytes_each", each);
 
-    progress.tell("creates beside the many");
+    progress.set_step("creates after the fill");
     let full = creates(args, &target).await?;
-    progress.tell("a snapshot");
+    progress.set_step("taking a snapshot");
     let leader = cluster.wait_leader().await;
     let (snapshot, during) = snapshot(args, &cluster, leader, &target).await?;
-    progress.tell("starting again");
+    progress.set_step("restarting a node");
     let follower = (leader + 1) % cluster.nodes.len();
     let mut starts = Vec::new();
     for _ in 0..STARTS {
@@ -96,29 +103,26 @@ async fn sandkeeper(args: &Args, findings: &mut Findings, progress: &Progress) -
     }
     let start = median(&sorted(starts.into_iter()));
 
-    findings.table(
-        &["Sandkeeper", ""],
+    section.table(
+        &["Sandkeeper", "Result"],
         [
-            ("live sandboxes", live.to_string()),
-            ("made a second, through 4 streams", format!("{:.0}", made as f64 / took)),
-            ("memory of a node before, MiB", format!("{before:.0}")),
-            ("memory of a node with them, MiB", format!("{after:.0}")),
-            ("bytes of memory for each", format!("{each:.0}")),
-            ("creates/s by 64 callers, without them", told(&empty)),
-            ("creates/s by 64 callers, beside them", told(&full)),
-            ("a snapshot takes, s", format!("{snapshot:.1}")),
-            ("creates/s by 64 callers, while it is made", told(&during)),
-            ("a node that was killed answers after, s", format!("{start:.1}")),
+            ("Live sandboxes", live.to_string()),
+            ("Fill rate through 4 streams, creates/s", format!("{:.0}", made as f64 / took)),
+            ("Memory of an empty node, MiB", format!("{before:.0}")),
+            ("Memory of a full node, MiB", format!("{after:.0}")),
+            ("Memory per sandbox, bytes", format!("{each:.0}")),
+            ("Creates/s before the fill, 64 clients, no agents", rate_and_latency(&empty)),
+            ("Creates/s after the fill, 64 clients, no agents", rate_and_latency(&full)),
+            ("Snapshot duration, s", format!("{snapshot:.1}")),
+            ("Creates/s during the snapshot, 64 clients, no agents", rate_and_latency(&during)),
+            ("Restart of a killed node until it serves reads, s", format!("{start:.1}")),
         ]
         .map(|(what, value)| vec![what.to_owned(), value]),
     );
-    let (without, with) = (empty.summary(), full.summary());
-    findings.figure("creates/share_of_speed", with.per_second / without.per_second);
-    findings.figure("snapshot/p99_ms", during.summary().p99_ms);
-    Ok(start)
+    Ok(())
 }
 
-fn told(row: &Row) -> String {
+fn rate_and_latency(row: &Row) -> String {
     let summary = row.summary();
     format!("{:.0} (p50 {:.1} ms, p99 {:.1} ms)", summary.per_second, summary.p50_ms, summary.p99_ms)
 }
@@ -152,14 +156,14 @@ fn row(rounds: Vec<Found>) -> anyhow::Result<Row> {
     Ok(row)
 }
 
-/// Has the leader make a snapshot while others write; how long it took, seconds, and the writes meanwhile.
+/// Takes a snapshot on the leader under load. Returns its duration in seconds and the concurrent creates.
 async fn snapshot(
     args: &Args,
     cluster: &Cluster,
     leader: usize,
     target: &Target,
 ) -> anyhow::Result<(f64, Row)> {
-    let client = cluster.client_of(&[leader]).with_deadline(PATIENCE);
+    let client = cluster.client_of(&[leader]).with_deadline(TIMEOUT);
     let snapshot = tokio::spawn(async move {
         let began = Instant::now();
         client.trigger_snapshot().await.map(|_| began.elapsed().as_secs_f64())
@@ -171,7 +175,7 @@ async fn snapshot(
     Ok((snapshot.await??, row(rounds)?))
 }
 
-/// Kills a node, and starts it again: seconds until it answers from a state that has all that it had.
+/// Kills and restarts a node. Returns the seconds until it serves reads at its previous revision.
 async fn our_start(cluster: &mut Cluster, node: usize) -> anyhow::Result<f64> {
     let had = cluster.client().capacity(v1::ReadOptions::default()).await?.revision;
     cluster.kill_node(node);
@@ -179,7 +183,7 @@ async fn our_start(cluster: &mut Cluster, node: usize) -> anyhow::Result<f64> {
     cluster.start_node(node);
     let client = cluster.client_of(&[node]).with_deadline(Duration::from_secs(1));
     let local = v1::ReadOptions { consistency: v1::Consistency::Local.into(), min_revision: had };
-    eventually_for(PATIENCE, "it answers", || async {
+    eventually_for(TIMEOUT, "the node serves reads", || async {
         client.capacity(local).await.map(drop).map_err(|error| error.to_string())
     })
     .await;
@@ -196,7 +200,7 @@ async fn etcd_start(etcd: &mut Etcd, member: usize) -> anyhow::Result<f64> {
         {
             return Ok(began.elapsed().as_secs_f64());
         }
-        ensure!(began.elapsed() < PATIENCE, "it does not answer after {PATIENCE:?}");
-        sleep(LOOK).await;
+        ensure!(began.elapsed() < TIMEOUT, "the etcd member does not respond after {TIMEOUT:?}");
+        sleep(POLL_INTERVAL).await;
     }
 }

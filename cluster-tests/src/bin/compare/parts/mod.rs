@@ -1,4 +1,4 @@
-//! What is measured: one file for each part.
+//! The benchmark parts. Each part produces one section of the page.
 
 mod calls;
 mod creates;
@@ -12,48 +12,33 @@ mod watch;
 
 use clap::ValueEnum;
 
-use crate::Args;
-use crate::findings::Findings;
+use crate::args::Args;
 use crate::progress::Progress;
+use crate::section::Section;
 
-/// The agents that creates are spread over, in both.
-pub const AGENTS: u64 = 100;
-
-/// Parts, in the order of the page.
+/// A part. The variants are in page order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Part {
-    /// Creates, one in each call, beside what can be built on etcd
+    /// Single creates, compared with equivalent designs on etcd
     Creates,
-    /// Reads beside etcd's; creates by batches and streams; whole lives of sandboxes
+    /// Reads compared with etcd; batch creates, stream creates and full life cycles
     Calls,
-    /// 100 and 1,000 watchers, beside etcd's
+    /// Event delivery to 100 and 1,000 watchers, compared with etcd
     Watch,
-    /// How long nobody can write when the leader is killed, and when it hands over, beside etcd
+    /// Write outage after a leader kill and during a leadership transfer, compared with etcd
     Leaders,
-    /// A million sandboxes: memory, snapshot, creates beside them, start, beside etcd's with as many records
+    /// Memory, snapshot time, create rate and restart time with one million sandboxes
     Million,
-    /// 10,000 agents that only say that they are there
+    /// Control node CPU and memory with 10,000 idle agents
     Fleet,
-    /// From a request to a process that runs, beside a plain fork and exec
+    /// Process start latency, compared with a plain fork and exec
     Starts,
-    /// What it costs to find an agent among 10,000
+    /// Placement time with up to 10,000 agents
     Placement,
 }
 
 impl Part {
-    /// All of them.
-    pub const ALL: &'static [Self] = &[
-        Self::Creates,
-        Self::Calls,
-        Self::Watch,
-        Self::Leaders,
-        Self::Million,
-        Self::Fleet,
-        Self::Starts,
-        Self::Placement,
-    ];
-
-    /// Its name on the command line.
+    /// The name on the command line.
     pub fn name(self) -> &'static str {
         match self {
             Self::Creates => "creates",
@@ -67,39 +52,33 @@ impl Part {
         }
     }
 
-    /// Its title on the page.
+    /// The heading that identifies the part's section in the page.
     pub fn title(self) -> &'static str {
         match self {
             Self::Creates => "Creates",
-            Self::Calls => "Reads, batches, streams, whole lives",
+            Self::Calls => "Reads, batches, streams and life cycles",
             Self::Watch => "Watchers",
-            Self::Leaders => "Another leader",
-            Self::Million => "A million sandboxes",
+            Self::Leaders => "Leader changes",
+            Self::Million => "One million sandboxes",
             Self::Fleet => "10,000 agents",
-            Self::Starts => "From a request to a process that runs",
+            Self::Starts => "Process start latency",
             Self::Placement => "Placement",
         }
     }
 
-    /// Measures it.
-    ///
-    /// # Errors
-    /// If one of the two does not do what it is asked for.
-    pub async fn measure(
-        self,
-        args: &Args,
-        findings: &mut Findings,
-        progress: &Progress,
-    ) -> anyhow::Result<()> {
+    /// Runs the part and returns its results.
+    pub async fn measure(self, args: &Args, progress: &Progress) -> anyhow::Result<Section> {
+        let mut section = Section::default();
         match self {
-            Self::Creates => creates::measure(args, findings, progress).await,
-            Self::Calls => calls::measure(args, findings, progress).await,
-            Self::Watch => watch::measure(args, findings, progress).await,
-            Self::Leaders => Box::pin(leaders::measure(args, findings, progress)).await,
-            Self::Million => million::measure(args, findings, progress).await,
-            Self::Fleet => fleet::measure(findings, progress).await,
-            Self::Starts => starts::measure(args, findings, progress).await,
-            Self::Placement => placement::measure(findings, progress),
-        }
+            Self::Creates => creates::measure(args, &mut section, progress).await,
+            Self::Calls => calls::measure(args, &mut section, progress).await,
+            Self::Watch => watch::measure(args, &mut section, progress).await,
+            Self::Leaders => Box::pin(leaders::measure(args, &mut section, progress)).await,
+            Self::Million => million::measure(args, &mut section, progress).await,
+            Self::Fleet => fleet::measure(&mut section, progress).await,
+            Self::Starts => starts::measure(args, &mut section, progress).await,
+            Self::Placement => placement::measure(&mut section, progress),
+        }?;
+        Ok(section)
     }
 }

@@ -1,45 +1,48 @@
-//! Both in turns, each time as a new cluster: whoever drifts, drifts for both.
+//! Runs Sandkeeper and etcd alternately on new clusters, so that machine drift affects both equally.
 
 use cluster_tests::{Cluster, Process};
 use sandkeeper_load::{DEFAULT_BATCH, Found, Load, Meter, Row, Summary, Work};
 
-use super::AGENTS;
-use crate::Args;
+use crate::args::Args;
 use crate::etcd::{Etcd, EtcdWork};
-use crate::findings::Findings;
-use crate::ours::{self, Fleet, SLOTS};
+use crate::ours::{self, AGENTS, Fleet, SLOTS};
 use crate::progress::Progress;
+use crate::section::Section;
 
-/// Agents that are filled one after another, each in a pool of its own.
+/// The number of hot agents. Each has its own pool, and they are filled one after another.
 pub const HOT_AGENTS: u64 = 12;
 
-/// Some work, by so many callers.
+const COSTS: &str = "\
+Cost of one operation in each Sandkeeper process. Disk bytes are the total for all three nodes, as counted by the
+block device. The process `callers` is the load generator.";
+
+/// A workload and the client counts to run it with.
 pub struct Cell<W> {
-    /// Its name in tables.
+    /// The name in tables.
     pub name: &'static str,
-    /// What it is.
+    /// The workload.
     pub work: W,
-    /// By how many.
+    /// The client counts.
     pub callers: &'static [u16],
-    /// Requests a second; None: as many as are answered.
+    /// Requests per second, or `None` for a closed loop.
     pub rate: Option<u32>,
 }
 
 impl<W> Cell<W> {
-    /// As many as are answered.
+    /// A closed-loop workload.
     pub const fn new(name: &'static str, work: W, callers: &'static [u16]) -> Self {
         Self { name, work, callers, rate: None }
     }
 }
 
-/// What Sandkeeper is asked for.
+/// A Sandkeeper workload.
 #[derive(Clone, Copy)]
 pub enum OurWork {
-    /// Through all nodes.
+    /// Sent to all nodes.
     Any(Work),
-    /// Through nodes that do not lead.
+    /// Sent to followers only.
     Followers(Work),
-    /// All want the same agent at a time, from this one on. (Those before it may be full.)
+    /// Creates on one hot agent at a time, starting with this one. Earlier ones may be full.
     HotAgent(u64),
 }
 
@@ -79,13 +82,13 @@ fn hot_pool(number: u64) -> String {
 
 /// Medians over the rounds.
 pub struct Measured {
-    /// Sandkeeper's.
+    /// Sandkeeper's results.
     pub ours: Vec<Summary>,
-    /// etcd's.
+    /// etcd's results.
     pub theirs: Vec<Summary>,
 }
 
-/// Measures all cells of both.
+/// Measures every cell of both systems.
 pub async fn in_turns(
     args: &Args,
     progress: &Progress,
@@ -98,17 +101,17 @@ pub async fn in_turns(
     fleets.extend((0..HOT_AGENTS).filter(|_| hot).map(|number| Fleet { agents: 1, pool: hot_pool(number) }));
     for round in 1..=args.rounds {
         let mut turns = [true, false];
-        // Whoever comes second finds a warmer machine.
+        // The second system runs on a warmer machine, so the order alternates.
         turns.rotate_left(usize::from(round % 2));
         for is_ours in turns {
             if is_ours {
-                progress.tell(format!("round {round} of {}: Sandkeeper", args.rounds));
+                progress.set_step(format!("round {round} of {}: Sandkeeper", args.rounds));
                 let cluster = ours::start(&fleets, &[]).await;
                 for (cell, load) in loads(args, ours) {
                     note(&mut our_rows, cell.name, load.callers, cell.work.run(&cluster, load).await?);
                 }
             } else if !theirs.is_empty() {
-                progress.tell(format!("round {round} of {}: etcd", args.rounds));
+                progress.set_step(format!("round {round} of {}: etcd", args.rounds));
                 let etcd = Etcd::start().await?;
                 for (cell, load) in loads(args, theirs) {
                     note(&mut their_rows, cell.name, load.callers, cell.work.run(&etcd, load).await?);
@@ -146,46 +149,31 @@ impl Measured {
         find(&self.theirs, work, callers)
     }
 
-    /// Notes all figures, and a ratio for each pair: `creates/256/per_second`, `creates/256/times/put`.
-    pub fn note_figures(&self, findings: &mut Findings, pairs: &[(&str, &[&str])]) {
-        for row in &self.ours {
-            let name = |figure: &str| format!("{}/{}/{figure}", row.work, row.concurrency);
-            findings.figure(name("per_second"), row.per_second);
-            findings.figure(name("p50_ms"), row.p50_ms);
-            findings.figure(name("p99_ms"), row.p99_ms);
-            let others = pairs.iter().filter(|(ours, _)| *ours == row.work).flat_map(|(_, theirs)| *theirs);
-            for other in others.filter_map(|work| self.other(work, row.concurrency)) {
-                findings.figure(name(&format!("times/{}", other.work)), row.per_second / other.per_second);
-                findings.figure(name(&format!("p50_of/{}", other.work)), row.p50_ms / other.p50_ms);
-            }
-        }
-    }
-
-    /// What some of Sandkeeper's rows cost each process, as a table.
-    pub fn tell_costs(&self, findings: &mut Findings, rows: &[(&str, u16)]) {
-        findings.say("What each process spends on one of them. Bytes to the disk are those of all three nodes, as the disk counts them.");
+    /// Adds a table with the per-process cost of the given Sandkeeper rows.
+    pub fn add_costs(&self, section: &mut Section, rows: &[(&str, u16)]) {
+        section.paragraph(COSTS);
         let rows = rows.iter().filter_map(|(work, callers)| self.mine(work, *callers)).flat_map(|row| {
             let name = || [row.work.clone(), row.concurrency.to_string()].into_iter();
             row.costs.iter().map(move |cost| name().chain(cost.figures()).collect())
         });
-        findings
-            .table(&["", "callers", "process", "processor, µs", "to the disk, bytes", "memory, MiB"], rows);
+        section.table(&["Workload", "Clients", "Process", "CPU, µs", "Disk, bytes", "Memory, MiB"], rows);
     }
 
-    /// All rows of both, as a table, and which requests failed.
-    pub fn tell(&self, findings: &mut Findings) {
-        let header = ["", "callers", "/s", "slowest-quickest", "p50 ms", "p99 ms", "p99.9 ms", "max ms"];
+    /// Adds a table with the results of both systems, and a note for each row with failed requests.
+    pub fn add_results(&self, section: &mut Section) {
+        let header = ["Workload", "Clients", "Per second", "Range", "p50 ms", "p99 ms", "p99.9 ms", "Max ms"];
         let rows = |whose: &'static str, rows: &[Summary]| {
             rows.iter().map(|row| cells(whose, row)).collect::<Vec<_>>()
         };
         let all = [rows("Sandkeeper", &self.ours), rows("etcd", &self.theirs)].concat();
-        findings.table(&header, all);
+        section.table(&header, all);
         for row in self.ours.iter().chain(&self.theirs).filter(|row| !row.errors.is_empty()) {
             let count: u64 = row.errors.values().sum();
             let first = row.errors.keys().next().map(String::as_str).unwrap_or_default();
             let Summary { work, concurrency, .. } = row;
-            findings
-                .say(format!("**{work}, {concurrency} callers: {count} requests failed, such as: {first}**"));
+            section.paragraph(format!(
+                "**{work}, {concurrency} clients: {count} requests failed, for example: {first}**"
+            ));
         }
     }
 }
