@@ -6,7 +6,7 @@
 //!
 //! ```text
 //! cargo bench -p sandkeeper-control --bench log
-//! cargo bench -p sandkeeper-control --bench log -- --writers 256 --rounds 9 --folder /mnt/disk
+//! cargo bench -p sandkeeper-control --bench log -- --writers 256 --rounds 9 --directory /mnt/disk
 //! ```
 #![allow(missing_docs, reason = "a program")]
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "a program that reports")]
@@ -16,8 +16,8 @@ use std::fs::File;
 use std::io::Write as _;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -29,6 +29,7 @@ use futures::FutureExt as _;
 use openraft::EntryPayload;
 use openraft::storage::{IOFlushed, RaftLogStorage as _};
 use openraft::type_config::TypeConfigExt as _;
+use parking_lot::Mutex;
 use sandkeeper_control::raft::types::{EntryData, LogEntry, LogId, TypeConfig};
 use sandkeeper_control::storage::log::{LogOptions, LogStore};
 use test_lives::{Lives, Population};
@@ -62,9 +63,9 @@ struct Args {
     /// Records of as many random bytes, which can't be compressed [default: entries of sandboxes' lives]
     #[arg(long)]
     noise: Option<usize>,
-    /// Where the files are made [default: the folder for temporary files]
+    /// Where the files are made [default: the directory for temporary files]
     #[arg(long)]
-    folder: Option<PathBuf>,
+    directory: Option<PathBuf>,
     /// Cargo says so
     #[arg(long, hide = true)]
     bench: bool,
@@ -108,24 +109,24 @@ impl Raw {
     }
 
     async fn append(&self, record: Bytes) {
-        let (done, told) = oneshot::channel();
+        let (done, flushed) = oneshot::channel();
         self.queue.send((record, done)).await.unwrap();
-        told.await.unwrap();
+        flushed.await.unwrap();
     }
 }
 
 /// Group commit, as the log's writer does it.
 fn write_raw(file: &File, mut waiting: mpsc::Receiver<Waiting>) -> Groups {
-    let (mut at, mut bytes, mut told) = (0, Vec::new(), Vec::new());
+    let (mut at, mut bytes, mut flushed) = (0, Vec::new(), Vec::new());
     let mut groups = Groups::default();
     while let Some((record, done)) = waiting.blocking_recv() {
         bytes.extend_from_slice(&record);
-        told.push(done);
-        while told.len() < QUEUE
+        flushed.push(done);
+        while flushed.len() < QUEUE
             && let Ok((record, done)) = waiting.try_recv()
         {
             bytes.extend_from_slice(&record);
-            told.push(done);
+            flushed.push(done);
         }
         if at + bytes.len() > RAW_BYTES {
             at = 0;
@@ -138,7 +139,7 @@ fn write_raw(file: &File, mut waiting: mpsc::Receiver<Waiting>) -> Groups {
         at += bytes.len();
         bytes.clear();
         // A writer whose time is over does not wait any more.
-        for done in told.drain(..) {
+        for done in flushed.drain(..) {
             let _ = done.send(());
         }
     }
@@ -154,28 +155,28 @@ struct Log {
 }
 
 impl Log {
-    fn open(folder: &Path) -> Self {
-        let store = LogStore::open(folder, LogOptions::default()).unwrap();
+    fn open(directory: &Path) -> Self {
+        let store = LogStore::open(directory, LogOptions::default()).unwrap();
         Self { store: Mutex::new((store, 0)), before: Groups::default() }
     }
 
     fn groups(&self) -> Groups {
-        let stats = self.store.lock().unwrap().0.stats();
+        let stats = self.store.lock().0.stats();
         Groups { count: stats.groups, syncing: Duration::from_nanos(stats.fsync_nanos) }
     }
 
     async fn append(&self, record: Bytes) {
-        let (sender, told) = TypeConfig::oneshot();
+        let (sender, flushed) = TypeConfig::oneshot();
         let payload = EntryPayload::Normal(EntryData::from_bytes(record));
         {
-            let mut store = self.store.lock().unwrap();
+            let mut store = self.store.lock();
             let (store, next) = &mut *store;
             let entry = LogEntry { log_id: LogId::new(1.into(), *next), payload };
             *next += 1;
             let queued = store.append([entry], IOFlushed::signal(sender)).now_or_never();
             queued.expect("the queue has room for all writers").unwrap();
         }
-        told.await.unwrap().unwrap();
+        flushed.await.unwrap().unwrap();
     }
 
     /// The log's files grow at first, and the raw one has its length: writes as much as they grow for, and a little more.
@@ -210,7 +211,7 @@ impl Contender {
             }
             Self::Log(log) => {
                 let (all, before) = (log.groups(), log.before);
-                let (store, _) = log.store.into_inner().unwrap();
+                let (store, _) = log.store.into_inner();
                 store.shutdown().await.unwrap();
                 Groups {
                     count: all.count - before.count,
@@ -298,16 +299,16 @@ fn medians(found: &[Found]) -> [f64; 4] {
 }
 
 async fn rounds(args: &Args, records: &Arc<Records>, writers: usize) -> Vec<[Found; 2]> {
-    let folder = match &args.folder {
-        Some(folder) => tempfile::tempdir_in(folder).unwrap(),
+    let directory = match &args.directory {
+        Some(directory) => tempfile::tempdir_in(directory).unwrap(),
         None => tempfile::tempdir().unwrap(),
     };
     let mut rounds = Vec::new();
     for round in 0..args.rounds {
         eprint!("\r{writers} writers, round {} of {}   ", round + 1, args.rounds);
-        let raw = Contender::Raw(Raw::start(&folder.path().join("raw")));
+        let raw = Contender::Raw(Raw::start(&directory.path().join("raw")));
         let raw = measure(raw, args, records, writers).await;
-        let log = Log::open(&folder.path().join(format!("log-{round}"))).warm_up().await;
+        let log = Log::open(&directory.path().join(format!("log-{round}"))).warm_up().await;
         let log = Contender::Log(log);
         let log = measure(log, args, records, writers).await;
         rounds.push([raw, log]);

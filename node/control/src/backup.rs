@@ -17,9 +17,9 @@ use sandkeeper_statemachine::{Actor, Command, Draft, Request, State, Surrounding
 use uuid::Uuid;
 
 use crate::history::{Digests, digests_of};
-use crate::raft::replica::View;
 use crate::raft::snapshots::{load, write};
-use crate::raft::types::{LogId, Member, NodeId, StoredMembership, Vote};
+use crate::raft_types::{LogId, Member, NodeId, StoredMembership, Vote};
+use crate::replica::View;
 use crate::storage::identity::NodeIdentity;
 use crate::storage::lock::DataDirLock;
 use crate::storage::log::{LogOptions, LogStore};
@@ -106,7 +106,7 @@ pub fn restore(
 ) -> Result<RestoredInfo, BackupError> {
     let (file, state) = read(path)?;
     let backup = info(&file, &state);
-    let existed = is_empty_folder(data_dir)?;
+    let existed = is_empty_directory(data_dir)?;
     let cluster_id = Uuid::new_v4();
     let state = going_on_as(state, cluster_id, Timestamp(now_nanos))?;
     let node_id = rand::random_range(1..=u64::MAX);
@@ -148,8 +148,8 @@ fn info(file: &SnapshotFile, state: &State) -> BackupInfo {
     }
 }
 
-/// Whether the folder is there; it must be empty then.
-fn is_empty_folder(data_dir: &Path) -> Result<bool, BackupError> {
+/// Whether the directory is there; it must be empty then.
+fn is_empty_directory(data_dir: &Path) -> Result<bool, BackupError> {
     match fs::read_dir(data_dir) {
         Ok(entries) => {
             let is_empty = !entries.flatten().any(|entry| is_data(&entry));
@@ -165,12 +165,12 @@ fn is_data(entry: &DirEntry) -> bool {
     entry.file_name() != "lost+found"
 }
 
-/// Gives what was made the owner of its folder: root restores for the user as whom the node runs.
+/// Gives what was made the owner of its directory: root restores for the user as whom the node runs.
 fn give_to_owner(data_dir: &Path) -> io::Result<()> {
     let owner = fs::metadata(data_dir)?;
-    let mut folders = vec![data_dir.to_owned()];
-    while let Some(folder) = folders.pop() {
-        for entry in fs::read_dir(folder)? {
+    let mut directories = vec![data_dir.to_owned()];
+    while let Some(directory) = directories.pop() {
+        for entry in fs::read_dir(directory)? {
             let entry = entry?;
             if !is_data(&entry) {
                 continue;
@@ -180,7 +180,7 @@ fn give_to_owner(data_dir: &Path) -> io::Result<()> {
                 lchown(entry.path(), Some(owner.uid()), Some(owner.gid()))?;
             }
             if made.is_dir() {
-                folders.push(entry.path());
+                directories.push(entry.path());
             }
         }
     }
@@ -238,7 +238,7 @@ fn make(
     Ok(())
 }
 
-/// As far as that is possible: what is left is no node's, as it has no identity. The folder itself stays, with its owner.
+/// As far as that is possible: what is left is no node's, as it has no identity. The directory itself stays, with its owner.
 fn empty(data_dir: &Path) {
     for made in fs::read_dir(data_dir).into_iter().flatten().flatten().filter(is_data) {
         let path = made.path();
@@ -256,7 +256,7 @@ mod tests {
     use crate::history::checkpoints::Checkpoints;
 
     /// A backup of a cluster with two sandboxes.
-    fn backup(folder: &Path) -> (PathBuf, State) {
+    fn backup(directory: &Path) -> (PathBuf, State) {
         let mut world = World::with_agent();
         world.create_strong("web");
         world.create_strong("db");
@@ -266,18 +266,18 @@ mod tests {
             applied: Some(LogId::new(leader, 40)),
             membership: StoredMembership::default(),
         };
-        let store = SnapshotStore::open(folder).unwrap();
+        let store = SnapshotStore::open(directory).unwrap();
         let file = write(&store, &view, &Checkpoints::default()).unwrap();
         (file.path().to_owned(), world.state)
     }
 
     #[test]
     fn a_restore_keeps_everything_and_is_another_cluster() {
-        let folder = tempfile::tempdir().unwrap();
-        let (path, state) = backup(&folder.path().join("from"));
+        let directory = tempfile::tempdir().unwrap();
+        let (path, state) = backup(&directory.path().join("from"));
         let found = verify(&path).unwrap();
         assert_eq!((found.digests, found.sandboxes, found.agents), (digests_of(&state), 2, 1));
-        let data_dir = folder.path().join("to");
+        let data_dir = directory.path().join("to");
         let restored = restore(&path, &data_dir, "node-1", 5_000_000_000).unwrap();
         assert_eq!(restored.backup, found);
         assert_ne!(restored.cluster_id, found.cluster_id);
@@ -296,15 +296,13 @@ mod tests {
     }
 
     #[test]
-    fn what_root_restores_belongs_to_whom_the_folder_belongs() {
-        let folder = tempfile::tempdir().unwrap();
-        let (path, _) = backup(&folder.path().join("from"));
-        let data_dir = folder.path().join("to");
+    #[ignore = "needs root"]
+    fn a_restore_by_root_keeps_the_owner_of_the_directory() {
+        let directory = tempfile::tempdir().unwrap();
+        let (path, _) = backup(&directory.path().join("from"));
+        let data_dir = directory.path().join("to");
         fs::create_dir(&data_dir).unwrap();
-        if lchown(&data_dir, Some(12_345), Some(12_346)).is_err() {
-            eprintln!("not root: there is nobody to give anything to");
-            return;
-        }
+        lchown(&data_dir, Some(12_345), Some(12_346)).expect("this test needs root");
         restore(&path, &data_dir, "a", 0).unwrap();
         for made in
             [data_dir.clone(), data_dir.join("log"), data_dir.join("log/end"), data_dir.join("snapshots")]
@@ -316,11 +314,11 @@ mod tests {
 
     #[test]
     fn what_is_no_backup_or_not_whole_is_refused_and_nothing_is_made() {
-        let folder = tempfile::tempdir().unwrap();
-        let (path, _) = backup(&folder.path().join("from"));
+        let directory = tempfile::tempdir().unwrap();
+        let (path, _) = backup(&directory.path().join("from"));
         let content = fs::read(&path).unwrap();
-        let data_dir = folder.path().join("to");
-        let bad = folder.path().join("bad");
+        let data_dir = directory.path().join("to");
+        let bad = directory.path().join("bad");
         let mut flipped = content.clone();
         *flipped.last_mut().unwrap() ^= 1;
         for wrong in [&b"hello"[..], &content[..content.len() - 1], &flipped] {
@@ -331,14 +329,14 @@ mod tests {
             assert!(!source.to_string().contains("clear"), "no node is to be replaced: {source}");
             assert!(!data_dir.exists());
         }
-        assert!(verify(&folder.path().join("none")).is_err());
+        assert!(verify(&directory.path().join("none")).is_err());
     }
 
     #[test]
     fn a_directory_with_something_in_it_is_left_as_it_is() {
-        let folder = tempfile::tempdir().unwrap();
-        let (path, _) = backup(&folder.path().join("from"));
-        let data_dir = folder.path().join("to");
+        let directory = tempfile::tempdir().unwrap();
+        let (path, _) = backup(&directory.path().join("from"));
+        let data_dir = directory.path().join("to");
         fs::create_dir(&data_dir).unwrap();
         fs::write(data_dir.join("precious"), "x").unwrap();
         let error = restore(&path, &data_dir, "a", 0).unwrap_err();

@@ -15,7 +15,7 @@ pub const DEFAULT_HTTP_PORT: u16 = 7602;
 /// The leader speaks this often.
 pub const DEFAULT_HEARTBEAT: Duration = Duration::from_millis(50);
 /// A leader that was not heard of for this long is replaced, if its process has not plainly ended before. A vote may take as long, with
-/// its fsync: a busy disk in a data center stays below, and so do the waits of a machine whose processors are all taken. A pre-vote
+/// its fsync: a busy disk in a data center stays below, and so do the waits of a machine whose CPUs are all taken. A pre-vote
 /// goes before, so a node that was starved alone disturbs nobody.
 pub const DEFAULT_ELECTION: Duration = Duration::from_millis(500);
 /// The leader speaks at least this often within [`Config::election`], so that one or two lost messages elect nobody.
@@ -68,7 +68,7 @@ pub struct Config {
     pub catch_up_entries: u64,
     /// See [`DEFAULT_SNAPSHOT_LOG_BYTES`].
     pub snapshot_log_bytes: u64,
-    /// Below this much free disk no new work is taken; None: see [`crate::disk::LOW_WATER`].
+    /// Below this much free disk no new work is taken; None: see [`crate::storage::space::LOW_WATER`].
     pub disk_low_water: Option<u64>,
     /// See [`DEFAULT_HEARTBEAT`].
     pub heartbeat: Duration,

@@ -16,13 +16,13 @@ use tokio::runtime::Handle;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use crate::agents::Sessions;
 use crate::decider::QueueSender;
 use crate::metrics::{Metrics, Sources};
 use crate::raft::{REMOVED, RaftNode, ReadError};
+use crate::sessions::Sessions;
 use crate::storage::log::LogStore;
 
-/// What `/readyz` may take: orchestrators ask with a second or more of patience.
+/// What `/readyz` may take: orchestrators use timeouts of a second or more.
 const READY_TIMEOUT: Duration = Duration::from_secs(1);
 /// After the stop, connections are closed, ready or not.
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_node_that_starts_says_so_and_gives_the_port_over() {
+    async fn a_starting_node_reports_it_and_hands_the_port_over() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let starts = starting(&listener, &Handle::current()).unwrap();

@@ -1,21 +1,27 @@
 //! A control node: Raft log, state, gRPC API, decider, applier.
 //!
-//! | folder | what |
+//! Modules form layers. Each depends only on those above it in this table.
+//!
+//! | module | job |
 //! | --- | --- |
-//! | `raft`, `storage`, `history` | the replicated log, on disk, and read back as history |
-//! | `commands`, `decider` | commands on their way to the leader, and into entries |
-//! | `agents`, `applier` | the agents' sessions, and making them do what the state says |
-//! | `api`, `http`, `metrics` | what clients and operators see |
-//! | `inspect` | the state in a data directory, of a node that does not run |
-//! | `disk` | how much room the disks have, and what follows from that |
-//! | `backup` | a backup file, and the data directory that is made from one |
-//! | `verification` | comparing digests with the other nodes |
-//! | `versions` | raising the cluster's version when all members can read it |
-//! | `waiters` | who waits for one sandbox to change |
-//! | `server` | a whole node: starts every part in order, and stops it |
+//! | `config`, `raft_types`, `wall_clock`, `wire`, `api_runtime` | settings, shared types and conversions, the API's threads |
+//! | `replica`, `waiters` | the applied state, and waiting for one sandbox to change |
+//! | `storage` | the log, snapshots, identity and free space of the data directory |
+//! | `history` | the log read back as events, and its index |
+//! | `raft` | consensus, membership and the peer protocol |
+//! | `metrics` | every metric |
+//! | `clock`, `disk`, `verification` | surveys of the peers: time, disk space, digests |
+//! | `decider` | turns commands into log entries, on the leader |
+//! | `commands`, `versions` | routes commands to the leader; raises the cluster version |
+//! | `sessions` | the registry of connected agents, and their tunnels |
+//! | `applier` | reconciles agents with the state, on the leader |
+//! | `agents`, `api`, `http` | the services for agents, clients and monitoring |
+//! | `backup`, `inspect` | offline tools for backups and data directories |
+//! | `server` | starts and stops a whole node |
 
 pub mod agents;
 pub mod api;
+mod api_runtime;
 pub mod applier;
 pub mod backup;
 pub mod clock;
@@ -23,7 +29,6 @@ pub mod commands;
 pub mod config;
 pub mod decider;
 pub mod disk;
-mod front;
 #[cfg(test)]
 mod fuzz;
 pub mod history;
@@ -31,13 +36,18 @@ pub mod http;
 pub mod inspect;
 pub mod metrics;
 pub mod raft;
+pub mod raft_types;
+pub mod replica;
 pub mod server;
+mod sessions;
 pub mod storage;
 mod verification;
 mod versions;
 mod waiters;
+mod wall_clock;
+mod wire;
 
-pub use front::worker_threads;
+pub use api_runtime::worker_threads;
 
 /// As the program has it, or what tests measure would be another one's.
 #[cfg(test)]

@@ -5,9 +5,9 @@
 
 use std::fmt::{self, Write};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use prometheus_client::encoding::{EncodeLabelSet, LabelSetEncoder};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -16,9 +16,9 @@ use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::Registry;
 use sandkeeper_statemachine::{AgentStatus, Capacity, Phase, State};
 
-use crate::disk::Room;
 use crate::raft::node::{NodeStatus, Role};
 use crate::storage::log::LogStats;
+use crate::storage::space::DiskUsage;
 
 /// The prefix of every name.
 const PREFIX: &str = "sandkeeper";
@@ -167,7 +167,7 @@ pub struct Sources<'a> {
     /// How long the log's disk has not got further with what it is to write.
     pub log_unfinished: Duration,
     /// The disk.
-    pub room: Room,
+    pub room: DiskUsage,
 }
 
 impl fmt::Debug for Metrics {
@@ -263,7 +263,7 @@ impl Metrics {
     /// # Errors
     /// Never for a `String`; what a formatter may say.
     pub fn scrape(&self, sources: &Sources<'_>) -> Result<String, fmt::Error> {
-        let _one = self.scrape.lock().unwrap_or_else(PoisonError::into_inner);
+        let _one = self.scrape.lock();
         self.scraped.compute(sources);
         let mut text = String::new();
         prometheus_client::encoding::text::encode(&mut text, &self.registry)?;
@@ -353,7 +353,7 @@ impl Scraped {
     }
 
     fn compute_raft(&self, status: &NodeStatus, serves: bool) {
-        let index = |id: Option<crate::raft::types::LogId>| id.map_or(0, |id| id.index());
+        let index = |id: Option<crate::raft_types::LogId>| id.map_or(0, |id| id.index());
         self.term.set(status.term);
         // By itself a leader whose followers are dead still leads, and they have one that is dead.
         self.is_leader.set(u64::from(serves && status.role == Role::Leader));
@@ -404,7 +404,7 @@ mod tests {
     use crate::api::testing::World;
     use crate::history::digests_of;
     use crate::raft::history::Fetching;
-    use crate::raft::types::Member;
+    use crate::raft_types::Member;
 
     fn status(state: &State) -> NodeStatus {
         NodeStatus {
@@ -428,7 +428,7 @@ mod tests {
     }
 
     #[test]
-    fn a_scrape_says_what_is_so_now() {
+    fn a_scrape_reports_current_values() {
         let metrics = Metrics::new();
         metrics.commands.get_or_create(&CommandLabels { kind: "create_sandbox", result: "NAME_TAKEN" }).inc();
         metrics.applier_calls.get_or_create(&CallLabels { call: "create" }).inc();
@@ -444,7 +444,7 @@ mod tests {
             queue: 5,
             log,
             log_unfinished: Duration::from_millis(250),
-            room: Room { total: 800, free: 70, mark: 80, low: true },
+            room: DiskUsage { total: 800, free: 70, mark: 80, low: true },
         };
         let text = metrics.scrape(&sources).unwrap();
         let expected = [

@@ -15,26 +15,28 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tracing::{info, warn};
 
-use crate::agents::{AgentGate, Sessions, Turns, members};
+use crate::agents::{AgentGate, members};
 use crate::api::convert::Retention;
 use crate::api::{self, Api, LEAST_FILES, open_files};
+use crate::api_runtime::ApiRuntime;
 use crate::applier::{dispatch, losses};
 use crate::clock::{self, Clocks};
 use crate::commands::{CommandForwarder, Commands};
 use crate::config::Config;
 use crate::decider::{self, LeaderKnowledge};
-use crate::disk::{self, DiskSpace};
-use crate::front::Front;
+use crate::disk;
 use crate::http;
 use crate::metrics::Metrics;
 use crate::raft::bootstrap::{self, BootstrapError};
 use crate::raft::node::{Disk, RaftNode, StartError};
 use crate::raft::peer_service::PeerApi;
+use crate::sessions::{Sessions, Turns};
 use crate::storage::StorageError;
 use crate::storage::identity::{self, NodeIdentity};
 use crate::storage::lock::DataDirLock;
 use crate::storage::log::{LogOptions, LogStore};
 use crate::storage::snapshot::SnapshotStore;
+use crate::storage::space::DiskSpace;
 use crate::waiters::Waiters;
 use crate::{verification, versions};
 
@@ -102,18 +104,18 @@ struct Listeners {
 
 impl Listeners {
     /// Each on the runtime that serves it.
-    async fn bind(config: &Config, front: &Front) -> Result<Self, ServerError> {
-        let (raft, front) = (&Handle::current(), front.handle());
+    async fn bind(config: &Config, api_runtime: &ApiRuntime) -> Result<Self, ServerError> {
+        let (raft, api) = (&Handle::current(), api_runtime.handle());
         Ok(Self {
-            api: listen(front, config.listen_api, "clients and agents").await?,
+            api: listen(api, config.listen_api, "clients and agents").await?,
             peer: listen(raft, config.listen_peer, "peers").await?,
-            http: listen(front, config.listen_http, "metrics and health").await?,
+            http: listen(api, config.listen_http, "metrics and health").await?,
         })
     }
 }
 
 async fn listen(on: &Handle, address: SocketAddr, what: &'static str) -> Result<TcpListener, ServerError> {
-    let bound = on.spawn(TcpListener::bind(address)).await;
+    let bound = on.spawn(sandkeeper_transport::bind(address)).await;
     bound.map_err(io::Error::other).flatten().map_err(|source| ServerError::Listen { address, what, source })
 }
 
@@ -170,10 +172,10 @@ async fn serve(config: Config, cancel: CancellationToken) -> Result<(), ServerEr
     if allowed < LEAST_FILES {
         return Err(ServerError::OpenFiles { allowed });
     }
-    let front = Front::start().map_err(ServerError::Threads)?;
+    let api_runtime = ApiRuntime::start().map_err(ServerError::Threads)?;
     // The ports first: two nodes on one machine find out before they touch a disk.
-    let listeners = Listeners::bind(&config, &front).await?;
-    let starting = http::starting(&listeners.http, front.handle());
+    let listeners = Listeners::bind(&config, &api_runtime).await?;
+    let starting = http::starting(&listeners.http, api_runtime.handle());
     let starting = starting.map_err(|source| ServerError::Listen {
         address: config.listen_http,
         what: "health",
@@ -187,7 +189,7 @@ async fn serve(config: Config, cancel: CancellationToken) -> Result<(), ServerEr
     info!(name = %config.name, node_id = raft.local().node_id, data_dir = %config.data_dir.display(), "started");
     drop(starting);
 
-    let parts = Parts::start(&config, &raft, listeners, log_stats, &front);
+    let parts = Parts::start(&config, &raft, listeners, log_stats, &api_runtime);
     let ended = parts.watch(&config, &raft, &cancel).await;
     info!("this node is shutting down");
     let stopped = parts.stop(&raft).await;
@@ -200,51 +202,59 @@ async fn serve(config: Config, cancel: CancellationToken) -> Result<(), ServerEr
 /// The running parts of a node.
 struct Parts {
     /// Ends callers' and agents' streams, and whatever serves them.
-    front: CancellationToken,
+    stop_api: CancellationToken,
     /// Ends the decider and what serves peers.
-    back: CancellationToken,
+    stop_core: CancellationToken,
     tasks: TaskTracker,
     failures: tokio::sync::Mutex<JoinSet<Result<(), String>>>,
 }
 
 impl Parts {
     /// Raft, its peers and the decider run on the runtime that this is called on, all else on `threads`.
-    fn start(config: &Config, raft: &RaftNode, listeners: Listeners, log: LogStore, threads: &Front) -> Self {
+    fn start(
+        config: &Config,
+        raft: &RaftNode,
+        listeners: Listeners,
+        log: LogStore,
+        threads: &ApiRuntime,
+    ) -> Self {
         let threads = threads.handle();
-        let (front, back, tasks) = (CancellationToken::new(), CancellationToken::new(), TaskTracker::new());
+        let (stop_api, stop_core, tasks) =
+            (CancellationToken::new(), CancellationToken::new(), TaskTracker::new());
         let mut servers = JoinSet::new();
         let metrics = Arc::new(Metrics::new());
         let (queue, queued) = decider::queue();
-        let commands = Commands::new(queue.clone(), raft.clone(), front.clone(), tasks.clone());
+        let commands = Commands::new(queue.clone(), raft.clone(), stop_api.clone(), tasks.clone());
         let (knowledge, clocks) = (LeaderKnowledge::new(config.placement), Clocks::default());
         let sessions = Sessions::default();
 
-        let forwarder = Arc::new(CommandForwarder::new(queue.clone(), back.clone(), tasks.clone()));
+        let forwarder = Arc::new(CommandForwarder::new(queue.clone(), stop_core.clone(), tasks.clone()));
         let searcher = api::Searcher::new(raft, threads.clone());
         let peers = PeerApi::new(raft.clone(), forwarder, Arc::new(searcher.clone()));
-        let peers = peers.serve(listeners.peer, back.clone());
+        let peers = peers.serve(listeners.peer, stop_core.clone());
         servers.spawn(async move { peers.await.map_err(|error| format!("serving peers failed: {error}")) });
-        let around = decider::Surroundings {
+        let context = decider::DeciderContext {
             knowledge: knowledge.clone(),
             metrics: Arc::clone(&metrics),
             clocks: clocks.clone(),
             disk: raft.disk_space().clone(),
             cluster_version: raft.local().reads_version,
         };
-        tasks.spawn(clock::keep(raft.clone(), clocks.clone(), Arc::clone(&metrics), back.clone()));
-        let (decides, ended) = (decider::supervise(raft.clone(), queued, around, back.clone()), back.clone());
+        tasks.spawn(clock::keep(raft.clone(), clocks.clone(), Arc::clone(&metrics), stop_core.clone()));
+        let (decides, ended) =
+            (decider::supervise(raft.clone(), queued, context, stop_core.clone()), stop_core.clone());
         // Among the servers: if it panics the node has to stop, or it would lead and decide nothing.
         servers.spawn(async move {
             decides.await;
             ended.cancelled().await;
             Ok(())
         });
-        tasks.spawn(raft.disk_space().clone().watch(back.clone()));
-        tasks.spawn(disk::keep(raft.clone(), back.clone()));
-        tasks.spawn(versions::keep(raft.clone(), commands.clone(), back.clone()));
-        tasks.spawn(verification::run(raft.clone(), Arc::clone(&metrics), front.clone()));
+        tasks.spawn(raft.disk_space().clone().watch(stop_core.clone()));
+        tasks.spawn(disk::keep(raft.clone(), stop_core.clone()));
+        tasks.spawn(versions::keep(raft.clone(), commands.clone(), stop_core.clone()));
+        tasks.spawn(verification::run(raft.clone(), Arc::clone(&metrics), stop_api.clone()));
 
-        let (members, following) = members::follow(raft.replica(), front.clone());
+        let (members, following) = members::follow(raft.replica(), stop_api.clone());
         tasks.spawn_on(following, threads);
         let gate = AgentGate {
             sessions: sessions.clone(),
@@ -259,7 +269,7 @@ impl Parts {
             clocks: clocks.clone(),
             orphan_grace: config.orphan_grace,
             turns: Turns::default(),
-            stop: front.clone(),
+            stop: stop_api.clone(),
             tasks: tasks.clone(),
         };
         let (replica, waiters) = (raft.replica().clone(), Waiters::default());
@@ -269,7 +279,7 @@ impl Parts {
             waiters: waiters.clone(),
             metrics: Arc::clone(&metrics),
         };
-        let follows = dispatch::run(raft.history().clone(), replica.clone(), wakes, front.clone());
+        let follows = dispatch::run(raft.history().clone(), replica.clone(), wakes, stop_api.clone());
         // Beside the state machine: an entry that concerns nobody here wakes no other thread.
         tasks.spawn(follows);
         tasks.spawn_on(raft.clone().keep_index(), threads);
@@ -280,7 +290,7 @@ impl Parts {
             commands.clone(),
             Arc::clone(&metrics),
             config.lost_after,
-            front.clone(),
+            stop_api.clone(),
         );
         tasks.spawn_on(losses, threads);
 
@@ -296,16 +306,16 @@ impl Parts {
             },
             searcher,
             waiters,
-            stop: front.clone(),
+            stop: stop_api.clone(),
         });
-        let served = api::serve(listeners.api, api, gate, front.clone());
+        let served = api::serve(listeners.api, api, gate, stop_api.clone());
         let served = async move { served.await.map_err(|error| format!("serving clients failed: {error}")) };
         servers.spawn_on(served, threads);
         let pages = http::Pages { raft: raft.clone(), sessions, metrics, log, queue };
-        let served = http::serve(listeners.http, pages, front.clone());
+        let served = http::serve(listeners.http, pages, stop_api.clone());
         let served = async move { served.await.map_err(|error| format!("serving HTTP failed: {error}")) };
         servers.spawn_on(served, threads);
-        Self { front, back, tasks, failures: tokio::sync::Mutex::new(servers) }
+        Self { stop_api, stop_core, tasks, failures: tokio::sync::Mutex::new(servers) }
     }
 
     /// Enters the cluster and waits until the node is told to stop, or has to.
@@ -344,9 +354,9 @@ impl Parts {
         if let Err(reason) = raft.hand_over(Instant::now() + HAND_OVER).await {
             info!(%reason, "leadership was not handed over");
         }
-        self.front.cancel();
+        self.stop_api.cancel();
         let stopped = raft.shutdown(deadline).await;
-        self.back.cancel();
+        self.stop_core.cancel();
         self.tasks.close();
         let mut servers = self.failures.into_inner();
         let ends = async {

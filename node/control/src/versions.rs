@@ -12,9 +12,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::commands::Commands;
 use crate::raft::RaftNode;
+use crate::raft::readable_version;
 
-/// What a program reads that does not say it: this was not asked before version 3.
-const UNSAID: u32 = 2;
 /// Between two surveys, while there is something to raise: nobody waits for it.
 const INTERVAL: Duration = Duration::from_secs(2);
 /// For the decision.
@@ -82,14 +81,9 @@ async fn survey(raft: &RaftNode) -> Survey {
     let others = membership.nodes().filter(|(id, _)| **id != this);
     let asked = others.map(|(_, member)| async move {
         let described = raft.describe_peer(&member.peer_address).await;
-        (member.name.clone(), described.map(|described| reads(described.cluster_version)))
+        (member.name.clone(), described.map(|described| readable_version(described.cluster_version)))
     });
     judge(current, own, &join_all(asked).await)
-}
-
-/// What a node reads by its own word.
-pub(crate) fn reads(said: u32) -> u32 {
-    if said == 0 { UNSAID } else { said }
 }
 
 fn judge(current: u32, own: u32, others: &[(String, Result<u32, String>)]) -> Survey {
@@ -128,6 +122,6 @@ mod tests {
         assert_eq!(refused, held_back("n2, n4 can read up to version 2 only"));
         let refused = judge(2, 4, &others(&[Ok(4), Err("connection refused")]));
         assert_eq!(refused, held_back("n3 does not say what it can read: connection refused"));
-        assert_eq!((reads(0), reads(7)), (2, 7));
+        assert_eq!((readable_version(0), readable_version(7)), (2, 7));
     }
 }

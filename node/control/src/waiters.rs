@@ -1,14 +1,14 @@
 //! Who waits for one sandbox to change. Thousands may, and each is woken when its own sandbox changes, not with every entry.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use sandkeeper_statemachine::SandboxId;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
-use crate::agents::lock;
-use crate::raft::replica::{Replica, View};
+use crate::replica::{Replica, View};
 
 type BySandbox = HashMap<SandboxId, Vec<Arc<Notify>>>;
 
@@ -48,7 +48,7 @@ impl Waiters {
 
     /// After an event about the sandbox was published.
     pub(crate) fn wake(&self, id: &SandboxId) {
-        if let Some(waiting) = lock(&self.by_sandbox).get(id) {
+        if let Some(waiting) = self.by_sandbox.lock().get(id) {
             for woken in waiting {
                 woken.notify_one();
             }
@@ -57,21 +57,21 @@ impl Waiters {
 
     /// After events that are not known one by one.
     pub(crate) fn wake_all(&self) {
-        for woken in lock(&self.by_sandbox).values().flatten() {
+        for woken in self.by_sandbox.lock().values().flatten() {
             woken.notify_one();
         }
     }
 
     fn take_place<'a>(&'a self, id: &'a SandboxId) -> Place<'a> {
         let woken = Arc::new(Notify::new());
-        lock(&self.by_sandbox).entry(id.clone()).or_default().push(Arc::clone(&woken));
+        self.by_sandbox.lock().entry(id.clone()).or_default().push(Arc::clone(&woken));
         Place { waiters: self, id, woken }
     }
 }
 
 impl Drop for Place<'_> {
     fn drop(&mut self) {
-        let mut by_sandbox = lock(&self.waiters.by_sandbox);
+        let mut by_sandbox = self.waiters.by_sandbox.lock();
         let Some(waiting) = by_sandbox.get_mut(self.id) else { return };
         waiting.retain(|woken| !Arc::ptr_eq(woken, &self.woken));
         if waiting.is_empty() {
@@ -86,7 +86,7 @@ mod tests {
 
     use super::*;
     use crate::api::testing::World;
-    use crate::raft::replica::Publisher;
+    use crate::replica::Publisher;
 
     #[tokio::test(start_paused = true)]
     async fn who_waits_is_woken_by_its_own_sandbox_only_and_leaves_nothing_behind() {
@@ -102,7 +102,7 @@ mod tests {
             let deadline = Instant::now() + Duration::from_secs(60);
             tokio::spawn(async move {
                 let gone = |view: &View| {
-                    *lock(&looks) += 1;
+                    *looks.lock() += 1;
                     view.state.sandbox(&web).is_none().then_some(())
                 };
                 waiters.until(&web, &replica, deadline, gone).await.is_some()
@@ -111,14 +111,14 @@ mod tests {
         tokio::time::sleep(Duration::from_secs(1)).await;
         waiters.wake(&other);
         tokio::time::sleep(Duration::from_secs(1)).await;
-        assert_eq!(*lock(&looks), 1);
+        assert_eq!(*looks.lock(), 1);
         world.terminate(&web);
         world.report(&web, sandkeeper_statemachine::ReportedState::Absent);
         world.publish(&publisher);
         waiters.wake(&web);
         assert!(wait.await.unwrap());
-        assert_eq!(*lock(&looks), 2);
-        assert!(lock(&waiters.by_sandbox).is_empty());
+        assert_eq!(*looks.lock(), 2);
+        assert!(waiters.by_sandbox.lock().is_empty());
     }
 
     #[tokio::test(start_paused = true)]
@@ -130,6 +130,6 @@ mod tests {
         let (waiters, deadline) = (Waiters::default(), Instant::now() + Duration::from_secs(1));
         let found = waiters.until(&web, &replica, deadline, |_| None::<()>).await;
         assert!(found.is_none());
-        assert!(lock(&waiters.by_sandbox).is_empty());
+        assert!(waiters.by_sandbox.lock().is_empty());
     }
 }

@@ -3,8 +3,8 @@
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use crate::raft::replica::Replica;
-use crate::raft::types::StoredMembership;
+use crate::raft_types::StoredMembership;
+use crate::replica::Replica;
 
 /// The API addresses of all members, now and whenever they change; and the task that follows them until `stop`.
 pub fn follow(

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 /// Heartbeats that a node takes a second of all its agents together before it asks for fewer. One costs a leader some 40 µs with
-/// its acknowledgement: these are a tenth of a processor.
+/// its acknowledgement: these are a tenth of a CPU.
 const HEARTBEATS_A_SECOND: usize = 2_500;
 /// However many there are, one is only lost when so many of its heartbeats have not come.
 const MISSED: u32 = 3;
@@ -23,19 +23,19 @@ pub(super) fn pace(agents: usize, lost_after: Duration) -> Duration {
 
 /// Whether an agent has to be told of another pace than the one that it knows. Not of every small change: an agent that comes and
 /// goes must not have thousands be told each time.
-pub(super) fn is_news(told: Duration, pace: Duration) -> bool {
-    pace > told || pace * 2 <= told
+pub(super) fn is_news(sent: Duration, pace: Duration) -> bool {
+    pace > sent || pace * 2 <= sent
 }
 
-/// After so long a silence a session is ended: before its agent is lost.
-pub(super) fn patience(lost_after: Duration) -> Duration {
+/// A session is closed after this much silence, before its agent counts as lost.
+pub(super) fn session_timeout(lost_after: Duration) -> Duration {
     lost_after / 5 * 4
 }
 
 /// When a session that has been `silent` for so long is looked at again, unless a heartbeat comes before.
 pub(super) fn next_look(pace: Duration, silent: Duration, lost_after: Duration) -> Duration {
     let late = pace + LATE;
-    if silent < pace { late } else { late.min(patience(lost_after).saturating_sub(silent)) }
+    if silent < pace { late } else { late.min(session_timeout(lost_after).saturating_sub(silent)) }
 }
 
 #[cfg(test)]
@@ -43,15 +43,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_silent_session_is_looked_at_when_patience_ends() {
+    fn a_silent_session_is_checked_at_its_timeout() {
         for (pace, lost_after) in [(1, 2), (1, 3), (2, 6), (1, 10), (3, 10)] {
             let [pace, lost_after, mut silent] = [pace, lost_after, 0].map(Duration::from_secs);
-            while silent < patience(lost_after) {
+            while silent < session_timeout(lost_after) {
                 let pause = next_look(pace, silent, lost_after);
                 assert!(!pause.is_zero(), "the session would spin");
                 silent += pause;
             }
-            assert_eq!(silent, patience(lost_after));
+            assert_eq!(silent, session_timeout(lost_after));
         }
     }
 
@@ -68,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fleet_at_a_boundary_is_not_told_again_and_again() {
+    fn the_pace_does_not_flap_at_a_boundary() {
         let [one, two, three] = [1, 2, 3].map(Duration::from_secs);
         assert!(is_news(one, two) && !is_news(two, two));
         assert!(!is_news(three, two), "they are heard of often enough");

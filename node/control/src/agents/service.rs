@@ -1,64 +1,28 @@
 //! `AgentService`: where agents dial in.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::stream::{BoxStream, StreamExt};
+use parking_lot::Mutex;
 use sandkeeper_proto::v1::{self, agent_service_server::AgentService};
 use sandkeeper_statemachine::{AgentSpec, Cluster};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 use tonic::{Request, Response, Status, Streaming};
 use tracing::info;
 use uuid::Uuid;
 
-use super::session::{self, farewell, goodbye, not_yet, superseded};
-use super::{Dirty, NotEntered, OUTBOX, Session, Sessions, Turns, wire};
-use crate::clock::Clocks;
-use crate::commands::Commands;
-use crate::decider::LeaderKnowledge;
-use crate::metrics::Metrics;
-use crate::raft::LeaderTerm;
-use crate::raft::replica::Replica;
+use super::gate::AgentGate;
+use super::goodbye::{farewell, goodbye, not_yet, superseded};
+use super::hello::agent_spec;
+use super::session;
+use crate::sessions::{Dirty, NotEntered, OUTBOX, Session};
 
 /// How long an agent may take to say hello, and a new cluster to be created.
 const HELLO: Duration = Duration::from_secs(10);
-
-/// Everything that sessions need of this node. Cheap to clone.
-#[derive(Clone)]
-pub struct AgentGate {
-    /// The sessions of this node.
-    pub sessions: Sessions,
-    /// Where registrations and reports go.
-    pub commands: Commands,
-    /// The term in which this node leads, once it has applied an entry of it.
-    pub leads: watch::Receiver<Option<LeaderTerm>>,
-    /// What this node has applied.
-    pub replica: Replica,
-    /// Where all control nodes are served.
-    pub members: watch::Receiver<Vec<String>>,
-    /// What placement may use beyond the state.
-    pub knowledge: LeaderKnowledge,
-    /// Counted here: calls to agents.
-    pub metrics: Arc<Metrics>,
-    /// The name of this node.
-    pub node: String,
-    /// An agent that was not heard of for this long is lost.
-    pub lost_after: Duration,
-    /// The time of each term.
-    pub clocks: Clocks,
-    /// How long something unknown may stay on an agent.
-    pub orphan_grace: Duration,
-    /// So that not all agents are registered at once.
-    pub turns: Turns,
-    /// Ends all sessions.
-    pub stop: CancellationToken,
-    /// Owns the sessions' tasks.
-    pub tasks: TaskTracker,
-}
 
 /// Whose an agent is that says hello.
 enum Belonging {
@@ -99,8 +63,8 @@ async fn hello_of(inbound: &mut Streaming<v1::AgentMessage>) -> Result<v1::Hello
     }
 }
 
-/// Says something in the first place: the channel is new and has room, and whoever calls this has its other end.
-fn say_first(outbox: &mpsc::Sender<Result<v1::ServerMessage, Status>>, message: v1::ServerMessage) {
+/// Sends a first message. This cannot fail: the channel is new, and the caller holds the receiver.
+fn send_first(outbox: &mpsc::Sender<Result<v1::ServerMessage, Status>>, message: v1::ServerMessage) {
     let _ = outbox.try_send(Ok(message));
 }
 
@@ -136,12 +100,14 @@ impl AgentGate {
         connection_id: &str,
     ) -> (v1::ServerMessage, bool) {
         let welcome = |predecessor_id: &str| {
-            wire::welcome(v1::Welcome {
+            let welcome = v1::Welcome {
                 cluster_id: cluster.id.to_string(),
                 node: self.node.clone(),
                 connection_id: connection_id.to_owned(),
                 predecessor_id: predecessor_id.to_owned(),
-            })
+            };
+            let body = Some(v1::server_message::Body::Welcome(welcome));
+            v1::ServerMessage { body, ..v1::ServerMessage::default() }
         };
         match belonging(cluster, theirs) {
             Belonging::Ours => match self.turns.come_back_in() {
@@ -174,13 +140,13 @@ impl AgentService for AgentGate {
         let peer = request.remote_addr().map_or_else(|| "unknown".to_owned(), |address| address.to_string());
         let mut inbound = request.into_inner();
         let hello = hello_of(&mut inbound).await?;
-        let spec = wire::agent_spec(&hello).map_err(Status::invalid_argument)?;
+        let spec = agent_spec(&hello).map_err(Status::invalid_argument)?;
         let cluster = self.cluster().await?;
         let (outbox, receiver) = mpsc::channel(OUTBOX);
         let outbound = ReceiverStream::new(receiver).boxed();
         let connection_id = format!("{}-{}", spec.agent_id, peer.replace(['.', ':'], "-"));
         let (answer, stays) = self.answer(&cluster, &spec, &hello.cluster_id, &connection_id);
-        say_first(&outbox, answer);
+        send_first(&outbox, answer);
         if !stays {
             return Ok(Response::new(outbound));
         }
@@ -195,7 +161,7 @@ impl AgentService for AgentGate {
             heard: Mutex::new(Instant::now()),
         });
         if let Err(refused) = self.sessions.enter(Arc::clone(&session), self.lost_after / 2) {
-            say_first(&session.outbox, not_entered(refused, &session.spec));
+            send_first(&session.outbox, not_entered(refused, &session.spec));
             return Ok(Response::new(outbound));
         }
         let gate = self.clone();

@@ -11,16 +11,13 @@ use tokio::time::{MissedTickBehavior, interval};
 use tonic::{Status, Streaming};
 use tracing::{debug, info, warn};
 
-use super::{Session, pace, service::AgentGate};
+use super::gate::AgentGate;
+use super::goodbye::{farewell, goodbye, superseded};
+use super::pace;
 use crate::applier::{Verdict, Worker};
-use crate::decider::Teller;
+use crate::decider::ReporterId;
 use crate::raft::LeaderTerm;
-
-/// When an agent may come back after its session was ended for no fault of its own.
-const RETRY_AFTER_MILLIS: u32 = 500;
-
-/// When an agent may come back that waits for an operator: soon enough for him, and no flood in the logs.
-const NOT_YET_MILLIS: u32 = 5_000;
+use crate::sessions::Session;
 
 /// Runs a session until its agent goes, a newer one takes its place, or the node stops.
 pub(super) async fn run(session: Arc<Session>, mut inbound: Streaming<v1::AgentMessage>, gate: AgentGate) {
@@ -28,13 +25,13 @@ pub(super) async fn run(session: Arc<Session>, mut inbound: Streaming<v1::AgentM
     let mut sequence = 0;
     let mut worker = None;
     // The digest of the list of images that the agent has told in this session.
-    let mut told_images = String::new();
+    let mut reported_images = String::new();
     lead(&mut worker, &mut sequence, &mut leads, &session, &gate);
     let mut members = gate.members.clone();
     members.mark_changed();
     let mut ticks = interval(pace::SHORTEST);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut told_pace = pace::SHORTEST;
+    let mut sent_pace = pace::SHORTEST;
     // Once: each wait takes a place in a list that all sessions share.
     let (mut stopped, mut ended) = (pin!(gate.stop.cancelled()), pin!(session.ended.cancelled()));
     let farewell = loop {
@@ -48,7 +45,7 @@ pub(super) async fn run(session: Arc<Session>, mut inbound: Streaming<v1::AgentM
                     session.hear();
                     look_is_due = matches!(message.body, Some(agent_message::Body::Heartbeat(_)));
                     let worker = worker.as_mut().filter(|worker| worker.leads(&leads));
-                    hear(message, &session, worker, &gate, &mut told_images);
+                    hear(message, &session, worker, &gate, &mut reported_images);
                 }
                 Ok(None) => break None,
                 Err(status) => {
@@ -66,23 +63,23 @@ pub(super) async fn run(session: Arc<Session>, mut inbound: Streaming<v1::AgentM
                 if changed.is_err() {
                     break None;
                 }
-                tell_members(&session, members.borrow_and_update().clone(), told_pace);
+                send_members(&session, members.borrow_and_update().clone(), sent_pace);
             }
             marked = session.dirty.take(), if worker.is_some() => {
                 if let Some(worker) = worker.as_mut().filter(|worker| worker.leads(&leads)) {
                     worker.look_at(marked, &gate.replica);
                 }
             }
-            room = session.outbox.reserve(), if worker.as_ref().is_some_and(Worker::waits_for_room) => {
-                if room.is_err() {
+            permit = session.outbox.reserve(), if worker.as_ref().is_some_and(Worker::waits_for_outbox) => {
+                if permit.is_err() {
                     break None;
                 }
-                drop(room);
+                drop(permit);
                 if let Some(worker) = &mut worker {
                     worker.go_on(&gate.replica);
                 }
             }
-            verdict = errand(&mut worker, &gate) => {
+            verdict = next_finished(&mut worker, &gate) => {
                 if let Verdict::Refused(reason) = verdict {
                     warn!(agent = %session.spec.agent_id, %reason, "an agent is sent away");
                     break Some(goodbye(&reason, true));
@@ -90,7 +87,7 @@ pub(super) async fn run(session: Arc<Session>, mut inbound: Streaming<v1::AgentM
             }
             _ = ticks.tick() => {
                 // Before it is lost: the agent has gone, whatever TCP believes.
-                if session.last_heard().elapsed() >= pace::patience(gate.lost_after) {
+                if session.last_heard().elapsed() >= pace::session_timeout(gate.lost_after) {
                     // It is welcome at once: its silence may have been this machine's.
                     break Some(farewell("nothing was heard of the agent", 0, false));
                 }
@@ -102,16 +99,16 @@ pub(super) async fn run(session: Arc<Session>, mut inbound: Streaming<v1::AgentM
                 worker.look_after(&gate.replica);
             }
             let pace = pace::pace(gate.sessions.count(), gate.lost_after);
-            if pace::is_news(told_pace, pace) {
-                told_pace = pace;
-                tell_members(&session, members.borrow().clone(), told_pace);
+            if pace::is_news(sent_pace, pace) {
+                sent_pace = pace;
+                send_members(&session, members.borrow().clone(), sent_pace);
             }
-            ticks.reset_after(pace::next_look(told_pace, session.last_heard().elapsed(), gate.lost_after));
+            ticks.reset_after(pace::next_look(sent_pace, session.last_heard().elapsed(), gate.lost_after));
         }
     };
     info!(agent = %session.spec.agent_id, connection = %session.connection_id, "the session ends");
-    if !told_images.is_empty() {
-        gate.knowledge.forget_images(&session.spec.agent_id, teller(&session));
+    if !reported_images.is_empty() {
+        gate.knowledge.forget_images(&session.spec.agent_id, reporter(&session));
     }
     if let Some(farewell) = farewell {
         // If its outbox is full, the agent finds out by the end of the stream.
@@ -121,7 +118,7 @@ pub(super) async fn run(session: Arc<Session>, mut inbound: Streaming<v1::AgentM
 }
 
 /// Says where all control nodes are, and how often this one wants to hear of the agent.
-fn tell_members(session: &Session, servers: Vec<String>, pace: Duration) {
+fn send_members(session: &Session, servers: Vec<String>, pace: Duration) {
     let slower = if pace > pace::SHORTEST { pace } else { Duration::ZERO };
     let heartbeat_interval_millis = u64::try_from(slower.as_millis()).unwrap_or(u64::MAX);
     let body = Some(server_message::Body::Members(v1::Members { servers, heartbeat_interval_millis }));
@@ -146,20 +143,20 @@ fn lead(
         term = term.or_else(|| applied.map(|id| LeaderTerm { term: id.committed_leader_id().term }));
     }
     *worker = term.map(|LeaderTerm { term }| {
-        let mut worker = Worker::new(term, Arc::clone(session), gate, *sequence);
+        let mut worker = Worker::new(term, Arc::clone(session), gate.worker_context(term), *sequence);
         worker.look_after(&gate.replica);
         worker
     });
 }
 
 /// Who tells of the agent's images.
-fn teller(session: &Session) -> Teller {
+fn reporter(session: &Session) -> ReporterId {
     (session.spec.incarnation.start, session.number)
 }
 
-async fn errand(worker: &mut Option<Worker>, gate: &AgentGate) -> Verdict {
+async fn next_finished(worker: &mut Option<Worker>, gate: &AgentGate) -> Verdict {
     match worker {
-        Some(worker) => worker.errand(&gate.replica).await,
+        Some(worker) => worker.next_finished(&gate.replica).await,
         None => std::future::pending().await,
     }
 }
@@ -169,14 +166,14 @@ fn hear(
     session: &Session,
     worker: Option<&mut Worker>,
     gate: &AgentGate,
-    told_images: &mut String,
+    reported_images: &mut String,
 ) {
     match message.body {
         Some(agent_message::Body::Heartbeat(heartbeat)) => {
             // The list comes with the heartbeat whose digest is a new one. It may be empty.
-            if heartbeat.image_digest != *told_images {
-                gate.knowledge.set_images(&session.spec.agent_id, teller(session), heartbeat.images);
-                *told_images = heartbeat.image_digest;
+            if heartbeat.image_digest != *reported_images {
+                gate.knowledge.set_images(&session.spec.agent_id, reporter(session), heartbeat.images);
+                *reported_images = heartbeat.image_digest;
             }
             if let Some(worker) = worker {
                 worker.beat(heartbeat.number);
@@ -189,26 +186,4 @@ fn hear(
             }
         }
     }
-}
-
-pub(super) fn goodbye(reason: &str, fatal: bool) -> v1::ServerMessage {
-    farewell(reason, RETRY_AFTER_MILLIS, fatal)
-}
-
-/// To an agent that may be welcome later, when an operator has said so.
-pub(super) fn not_yet(reason: &str) -> v1::ServerMessage {
-    farewell(reason, NOT_YET_MILLIS, false)
-}
-
-pub(super) fn farewell(reason: &str, retry_after_millis: u32, fatal: bool) -> v1::ServerMessage {
-    last_words(v1::Goodbye { reason: reason.to_owned(), retry_after_millis, fatal, superseded: false })
-}
-
-/// To an agent that has a newer session.
-pub(super) fn superseded(reason: &str) -> v1::ServerMessage {
-    last_words(v1::Goodbye { reason: reason.to_owned(), superseded: true, ..v1::Goodbye::default() })
-}
-
-fn last_words(goodbye: v1::Goodbye) -> v1::ServerMessage {
-    v1::ServerMessage { body: Some(server_message::Body::Goodbye(goodbye)), ..v1::ServerMessage::default() }
 }

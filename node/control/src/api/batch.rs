@@ -8,7 +8,7 @@ use super::Api;
 use super::call::Call;
 use super::convert::{many, sandbox as convert};
 use super::status::{fault, rejected, wait};
-use crate::raft::replica::WaitError;
+use crate::replica::WaitError;
 
 impl Api {
     /// Makes all sandboxes of a batch, or none.
@@ -31,7 +31,7 @@ impl Api {
         let reached = self.parts().stop.run_until_cancelled(replica.wait_revision(at, call.deadline)).await;
         let view = reached.unwrap_or(Err(WaitError::Stopped));
         let view = view.map_err(|error| wait(error, at).of_request(id.as_ref()).status())?;
-        let tell = |one: &BatchSandbox| {
+        let convert_one = |one: &BatchSandbox| {
             if let Some(sandbox) = view.state.sandbox(&one.id) {
                 return convert::sandbox(sandbox, &view.state);
             }
@@ -40,7 +40,7 @@ impl Api {
         };
         Ok(v1::BatchCreateSandboxesResponse {
             header: Some(self.header_written(view.revision())),
-            sandboxes: sandboxes.iter().map(tell).collect(),
+            sandboxes: sandboxes.iter().map(convert_one).collect(),
             revision,
             duplicate,
         })

@@ -10,7 +10,7 @@ use tonic::metadata::MetadataMap;
 use super::convert::invalid;
 use super::status::rejected;
 
-/// A request without a deadline of its own gets this: longer than an election, shorter than patience.
+/// The deadline of a request that has none: longer than an election.
 pub const DEFAULT_DEADLINE: Duration = Duration::from_secs(10);
 /// The same for requests that wait for an agent: STRONG creates, WaitSandbox.
 pub const DEFAULT_LONG_DEADLINE: Duration = Duration::from_mins(1);

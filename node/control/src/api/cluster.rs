@@ -96,7 +96,7 @@ fn identical(nodes: &[v1::verify_response::Node], revision: Revision) -> bool {
     !nodes.is_empty() && nodes.iter().all(same)
 }
 
-/// Whether two nodes answered differently: which no repetition mends.
+/// Whether two nodes answered differently: which no retry fixes.
 fn differ(nodes: &[v1::verify_response::Node]) -> bool {
     let mut answered = nodes.iter().filter(|node| node.error.is_empty());
     let Some(first) = answered.next() else { return false };
@@ -127,10 +127,10 @@ impl ClusterService for Api {
         let parts = self.parts();
         let status = parts.raft.status();
         let leader = status.members.iter().find(|member| Some(member.node_id) == status.leader);
-        let index = |id: Option<crate::raft::types::LogId>| id.map_or(0, |id| id.index());
+        let index = |id: Option<crate::raft_types::LogId>| id.map_or(0, |id| id.index());
         let cluster = parts.raft.replica().state().cluster();
         let version = cluster.map_or(0, |cluster| cluster.version.into());
-        let room = parts.raft.disk_space().room();
+        let usage = parts.raft.disk_space().room();
         let predecessor = cluster.and_then(|cluster| cluster.predecessor);
         Ok(Response::new(v1::GetStatusResponse {
             header: Some(self.header_at(status.digests.revision, false)),
@@ -156,9 +156,9 @@ impl ClusterService for Api {
             restored: cluster.and_then(|cluster| cluster.restored).map(convert::restored),
             predecessor_id: predecessor.map(|id| id.to_string()).unwrap_or_default(),
             history_missing_entries: status.fetching.missing_entries,
-            disk_free_bytes: room.free,
-            disk_low_water_bytes: room.mark,
-            disk_low: room.low,
+            disk_free_bytes: usage.free,
+            disk_low_water_bytes: usage.mark,
+            disk_low: usage.low,
         }))
     }
 

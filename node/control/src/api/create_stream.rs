@@ -117,9 +117,9 @@ async fn serve(
     let (key, position) = opened.map_err(|_| misuse("no `open` came in time"))??;
     let header = Some(api.header_written(position.opened));
     let acknowledged_below = position.acknowledged_below;
-    let told = v1::CreateStreamOpened { header, window: STREAM_WINDOW, acknowledged_below };
-    let told = v1::CreateSandboxesResponse { message: Some(Outgoing::Opened(told)) };
-    if answers.send(told).await.is_err() {
+    let response = v1::CreateStreamOpened { header, window: STREAM_WINDOW, acknowledged_below };
+    let response = v1::CreateSandboxesResponse { message: Some(Outgoing::Opened(response)) };
+    if answers.send(response).await.is_err() {
         return Ok(());
     }
     let sequences = BTreeSet::new();
@@ -176,9 +176,9 @@ impl Server {
         let answers = self.answers.clone();
         let (mut open, mut had_all) = (true, false);
         while open || !self.sequences.is_empty() {
-            let has_room = self.sequences.len() < STREAM_WINDOW as usize && self.bytes < STREAM_BYTES;
+            let has_capacity = self.sequences.len() < STREAM_WINDOW as usize && self.bytes < STREAM_BYTES;
             tokio::select! {
-                request = requests.next(), if open && has_room => match request {
+                request = requests.next(), if open && has_capacity => match request {
                     Some(Ok(request)) => self.take(request)?,
                     // A message that is too long. (What a broken connection gives has a source.)
                     Some(Err(status)) if std::error::Error::source(&status).is_none() => {

@@ -23,7 +23,7 @@ use super::convert::invalid;
 use super::convert::target::{find, only_sandbox_ref};
 use super::status::{Problem, rejected};
 use super::tunnel::{failed, relay};
-use crate::raft::replica::View;
+use crate::replica::View;
 
 /// How long a caller may take to say what it wants.
 const FIRST_MESSAGE: Duration = Duration::from_secs(10);
@@ -33,8 +33,8 @@ const START: Duration = Duration::from_secs(20);
 /// Before the caller's deadline, so that he is told what was waited for.
 const ANSWER: Duration = Duration::from_millis(500);
 
-/// Input that is on its way to a command, bytes: a little less than its agent has room for.
-const INPUT_ROOM: usize = 2 * 1024 * 1024 - 4096;
+/// Input that is on its way to a command, bytes: a little less than its agent can buffer.
+const INPUT_CAPACITY: usize = 2 * 1024 * 1024 - 4096;
 /// About what a message costs beside its bytes, as agents count it.
 const MESSAGE_OVERHEAD: usize = 64;
 
@@ -73,13 +73,13 @@ impl Api {
             Ok(Err(_)) => return Err(broken("the agent did not start the command in time")),
             Err(_) => return Err(broken("this node is stopping, and with it the command")),
         };
-        let room = Arc::new(Semaphore::new(INPUT_ROOM));
-        self.inner.tasks.spawn(hear(inbound, tunnel.down.clone(), tunnel.end.clone(), Arc::clone(&room)));
+        let capacity = Arc::new(Semaphore::new(INPUT_CAPACITY));
+        self.inner.tasks.spawn(hear(inbound, tunnel.down.clone(), tunnel.end.clone(), Arc::clone(&capacity)));
         let stop = self.parts().stop.clone();
         let nothing = || answer(Output::StdinTaken(0));
         let answers = relay(tunnel, stop, EXEC_BROKEN, nothing, move |output| {
             if let Output::StdinTaken(bytes) = &output {
-                room.add_permits(room_of(usize::try_from(*bytes).unwrap_or(usize::MAX)));
+                capacity.add_permits(permits_for(usize::try_from(*bytes).unwrap_or(usize::MAX)));
             }
             Some(answer(output))
         });
@@ -135,18 +135,18 @@ fn agent_of_running(sandbox: &Sandbox) -> Result<&AgentId, Status> {
     Err(Problem::new(Code::FailedPrecondition, "NOT_RUNNING", text).with("phase", &name).status())
 }
 
-/// What a message of so many bytes takes of [`INPUT_ROOM`].
-fn room_of(bytes: usize) -> usize {
-    bytes.saturating_add(MESSAGE_OVERHEAD).min(INPUT_ROOM)
+/// What a message of so many bytes takes of [`INPUT_CAPACITY`].
+fn permits_for(bytes: usize) -> usize {
+    bytes.saturating_add(MESSAGE_OVERHEAD).min(INPUT_CAPACITY)
 }
 
-/// Passes on what a caller says, until it has said all, or has gone. As long as there is no room at the agent it waits here, where it still
+/// Passes on what a caller says, until it has said all, or has gone. As long as there is no capacity at the agent it waits here, where it still
 /// hears of the caller's end: nobody could tell the agent, with the way there full.
 async fn hear(
     mut inbound: Streaming<v1::ExecSandboxRequest>,
     down: mpsc::Sender<v1::ExecInput>,
     end: CancellationToken,
-    room: Arc<Semaphore>,
+    capacity: Arc<Semaphore>,
 ) {
     let listen = async {
         loop {
@@ -161,7 +161,7 @@ async fn hear(
                 }
             };
             if let Some(Input::Stdin(bytes)) = &input.input {
-                let taken = room.acquire_many(room_of(bytes.len()) as u32).await;
+                let taken = capacity.acquire_many(permits_for(bytes.len()) as u32).await;
                 taken.expect("nobody closes it").forget();
             }
             if down.send(input).await.is_err() || is_last {

@@ -17,7 +17,7 @@ type Answer<T> = Result<Response<T>, Status>;
 
 impl Api {
     /// Agents as they are in this state, with their sessions with this node.
-    fn tell_agents<'a>(
+    fn describe_agents<'a>(
         &'a self,
         state: &'a State,
         agents: impl IntoIterator<Item = &'a Agent>,
@@ -27,11 +27,11 @@ impl Api {
 
     /// An agent as a command left it. What follows from other agents too (whether its recovery is paused) is told by a state
     /// that has the command's effect: this node may get there later than the leader.
-    async fn tell_changed(&self, agent: &Agent, deadline: Instant) -> Result<Option<v1::Agent>, Status> {
+    async fn describe_changed(&self, agent: &Agent, deadline: Instant) -> Result<Option<v1::Agent>, Status> {
         let reached = self.parts().raft.replica().wait_revision(agent.revision, deadline);
         let reached = self.unless_stopped(reached).await?;
         let view = reached.map_err(|error| status::wait(error, agent.revision).status())?;
-        Ok(self.tell_agents(&view.state, [agent]).next())
+        Ok(self.describe_agents(&view.state, [agent]).next())
     }
 
     async fn change_agent(&self, request: CoreRequest, deadline: Instant) -> Result<Agent, Status> {
@@ -72,7 +72,7 @@ impl FleetService for Api {
         let size = if page_size == 0 { usize::MAX } else { page_size as usize };
         let read = self.read(read, call.deadline).await?;
         let (agents, next_page_token) =
-            page(self.tell_agents(&read.state, read.state.agents_after(after.as_ref())), size);
+            page(self.describe_agents(&read.state, read.state.agents_after(after.as_ref())), size);
         Ok(Response::new(v1::ListAgentsResponse {
             header: Some(self.header(&read)),
             agents,
@@ -86,7 +86,7 @@ impl FleetService for Api {
         let id = convert::only_agent_id(&request.agent_id).map_err(|rejection| rejected(&rejection))?;
         let read = self.read(request.read, call.deadline).await?;
         let Some(agent) = read.state.agent(&id) else { return Err(rejected(&Rejection::AgentNotFound(id))) };
-        let agent = self.tell_agents(&read.state, [agent]).next();
+        let agent = self.describe_agents(&read.state, [agent]).next();
         Ok(Response::new(v1::GetAgentResponse { header: Some(self.header(&read)), agent }))
     }
 
@@ -96,7 +96,7 @@ impl FleetService for Api {
     ) -> Answer<v1::GetCapacityResponse> {
         let call = Call::of(&request, DEFAULT_DEADLINE)?;
         let read = self.read(request.into_inner().read, call.deadline).await?;
-        let (agents, _) = page(self.tell_agents(&read.state, read.state.agents()), usize::MAX);
+        let (agents, _) = page(self.describe_agents(&read.state, read.state.agents()), usize::MAX);
         Ok(Response::new(v1::GetCapacityResponse {
             header: Some(self.header(&read)),
             more_agents: (read.state.agent_count() - agents.len()) as u64,
@@ -114,7 +114,7 @@ impl FleetService for Api {
         let command = command.map_err(|rejection| rejected(&rejection))?;
         let changed = self.change_agent(command, call.deadline).await?;
         let header = Some(self.header_written(changed.revision));
-        let agent = self.tell_changed(&changed, call.deadline).await?;
+        let agent = self.describe_changed(&changed, call.deadline).await?;
         Ok(Response::new(v1::CordonAgentResponse { header, agent }))
     }
 
@@ -127,7 +127,7 @@ impl FleetService for Api {
         let command = command.map_err(|rejection| rejected(&rejection))?;
         let changed = self.change_agent(command, call.deadline).await?;
         let header = Some(self.header_written(changed.revision));
-        let agent = self.tell_changed(&changed, call.deadline).await?;
+        let agent = self.describe_changed(&changed, call.deadline).await?;
         Ok(Response::new(v1::UncordonAgentResponse { header, agent }))
     }
 
@@ -137,7 +137,7 @@ impl FleetService for Api {
         let command = command.map_err(|rejection| rejected(&rejection))?;
         let changed = self.change_agent(command, call.deadline).await?;
         let header = Some(self.header_written(changed.revision));
-        let agent = self.tell_changed(&changed, call.deadline).await?;
+        let agent = self.describe_changed(&changed, call.deadline).await?;
         Ok(Response::new(v1::DrainAgentResponse { header, agent }))
     }
 
@@ -150,7 +150,7 @@ impl FleetService for Api {
         let command = command.map_err(|rejection| rejected(&rejection))?;
         let changed = self.change_agent(command, call.deadline).await?;
         let header = Some(self.header_written(changed.revision));
-        let agent = self.tell_changed(&changed, call.deadline).await?;
+        let agent = self.describe_changed(&changed, call.deadline).await?;
         Ok(Response::new(v1::RecoverAgentResponse { header, agent }))
     }
 
@@ -179,7 +179,7 @@ impl FleetService for Api {
         request: Request<v1::ListUnknownRequest>,
     ) -> Answer<v1::ListUnknownResponse> {
         let call = Call::of(&request, DEFAULT_DEADLINE)?;
-        self.tell_unknown(request.into_inner(), call).await.map(Response::new)
+        self.describe_unknown(request.into_inner(), call).await.map(Response::new)
     }
 
     async fn adopt_sandboxes(

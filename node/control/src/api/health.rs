@@ -41,28 +41,28 @@ pub fn public_descriptors() -> FileDescriptorSet {
 
 /// Tells the health of this node until it stops: NOT_SERVING without a leader that a majority confirms. The leader that
 /// a node knows of may be long dead, so each look asks for a read index.
-pub(super) async fn tell(api: Api, reporter: HealthReporter, stop: CancellationToken) {
-    let (raft, mut told) = (&api.parts().raft, None);
+pub(super) async fn report_health(api: Api, reporter: HealthReporter, stop: CancellationToken) {
+    let (raft, mut reported) = (&api.parts().raft, None);
     let looks = async {
         loop {
             // Once it is told, only the other way is news, and that may take as long as a read may.
-            let patience = if told == Some(false) { WITHOUT_LEADER } else { CONFIRM };
-            let serves = raft.leader().is_some() && raft.read_index(Instant::now() + patience).await.is_ok();
-            if told != Some(serves) {
-                told = Some(serves);
+            let timeout = if reported == Some(false) { WITHOUT_LEADER } else { CONFIRM };
+            let serves = raft.leader().is_some() && raft.read_index(Instant::now() + timeout).await.is_ok();
+            if reported != Some(serves) {
+                reported = Some(serves);
                 api.inner.serves.send_replace(serves);
                 let status = if serves { ServingStatus::Serving } else { ServingStatus::NotServing };
-                tell_all(&reporter, status).await;
+                set_all(&reporter, status).await;
             }
             sleep(LOOK).await;
         }
     };
     stop.run_until_cancelled(looks).await;
-    tell_all(&reporter, ServingStatus::NotServing).await;
+    set_all(&reporter, ServingStatus::NotServing).await;
 }
 
 /// Sets the status of all services.
-pub(super) async fn tell_all(reporter: &HealthReporter, status: ServingStatus) {
+pub(super) async fn set_all(reporter: &HealthReporter, status: ServingStatus) {
     for service in std::iter::once("").chain(PUBLIC_SERVICES) {
         reporter.set_service_status(service, status).await;
     }

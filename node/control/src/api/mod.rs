@@ -62,11 +62,11 @@ pub(crate) use serve::{LEAST_FILES, open_files};
 pub use serve::{MAX_STREAMS, serve};
 pub use watch::MAX_WATCHERS;
 
-use crate::agents::Sessions;
 use crate::clock::Clocks;
 use crate::commands::Commands;
 use crate::metrics::{CommandLabels, Metrics};
 use crate::raft::RaftNode;
+use crate::sessions::Sessions;
 use crate::waiters::Waiters;
 use convert::freshness;
 use pages::Pages;
@@ -152,8 +152,8 @@ impl Api {
         let wanted = freshness(options).map_err(|rejection| status::rejected(&rejection))?;
         let raft = &self.parts().raft;
         let mut view = if wanted.linearizable && !planted(Bug::ReadWithoutReadIndex) {
-            let patience = deadline.min(Instant::now() + WITHOUT_LEADER);
-            let read = self.unless_stopped(raft.read_index(patience)).await?;
+            let leader_deadline = deadline.min(Instant::now() + WITHOUT_LEADER);
+            let read = self.unless_stopped(raft.read_index(leader_deadline)).await?;
             read.map_err(|error| status::read(&error, &self.knows()))?
         } else {
             raft.replica().view()

@@ -4,9 +4,9 @@
 //! for a while (a clone is O(1)); when it is gone, the caller lists again.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use sandkeeper_statemachine::{Rejection, Revision, SandboxId, State};
 use tokio::time::Instant;
 
@@ -100,31 +100,24 @@ struct Kept {
 impl Pages {
     /// Keeps a state for the pages to come.
     pub(crate) fn keep(&self, state: &State, now: Instant) {
-        self.change(|states| {
-            states.retain(|kept| kept.until > now && kept.state.revision() != state.revision());
-            if states.len() >= MAX_STATES {
-                states.pop_front();
-            }
-            states.push_back(Kept { state: state.clone(), until: now + KEEP });
-        });
+        let mut states = self.states.lock();
+        states.retain(|kept| kept.until > now && kept.state.revision() != state.revision());
+        if states.len() >= MAX_STATES {
+            states.pop_front();
+        }
+        states.push_back(Kept { state: state.clone(), until: now + KEEP });
     }
 
     /// The state of a revision, if it is still kept.
     pub(crate) fn get(&self, revision: Revision, now: Instant) -> Option<State> {
-        self.change(|states| {
-            let kept = states.iter().find(|kept| kept.state.revision() == revision);
-            kept.filter(|kept| kept.until > now).map(|kept| kept.state.clone())
-        })
+        let states = self.states.lock();
+        let kept = states.iter().find(|kept| kept.state.revision() == revision);
+        kept.filter(|kept| kept.until > now).map(|kept| kept.state.clone())
     }
 
     /// Lets go of what nobody came back for.
     pub(crate) fn sweep(&self, now: Instant) {
-        self.change(|states| states.retain(|kept| kept.until > now));
-    }
-
-    fn change<T>(&self, change: impl FnOnce(&mut VecDeque<Kept>) -> T) -> T {
-        // The deque is whole after every statement, so a panic elsewhere has not torn it.
-        change(&mut self.states.lock().unwrap_or_else(PoisonError::into_inner))
+        self.states.lock().retain(|kept| kept.until > now);
     }
 }
 
@@ -198,10 +191,10 @@ mod tests {
         assert_eq!(pages.get(0, now).unwrap().revision(), 0);
         assert!(pages.get(2, now).is_none());
         pages.keep(&state(), now + KEEP / 2);
-        assert_eq!(pages.states.lock().unwrap().len(), 2, "one for each revision");
+        assert_eq!(pages.states.lock().len(), 2, "one for each revision");
         assert!(pages.get(0, now + KEEP).is_none());
         assert!(pages.get(1, now + KEEP).is_some());
         pages.sweep(now + KEEP * 2);
-        assert!(pages.states.lock().unwrap().is_empty());
+        assert!(pages.states.lock().is_empty());
     }
 }

@@ -40,7 +40,12 @@ impl Api {
         match outcome {
             Outcome::Sandbox { sandbox, revision, duplicate } => {
                 let at = sandbox.status.revision.max(revision);
-                Ok(Written { sandbox: self.tell(&sandbox, deadline).await, at, revision, duplicate })
+                Ok(Written {
+                    sandbox: self.describe_sandbox(&sandbox, deadline).await,
+                    at,
+                    revision,
+                    duplicate,
+                })
             }
             Outcome::Gone { id, name, created, revision, duplicate } => {
                 let sandbox = convert::gone_named(&id, &name, created);
@@ -52,7 +57,7 @@ impl Api {
 
     /// A sandbox as the wire tells it. This replica may be behind its leader: a sandbox with ports whose agent is not
     /// known here yet waits for it, as its endpoints name the agent's host.
-    async fn tell(&self, sandbox: &Sandbox, deadline: Instant) -> v1::Sandbox {
+    async fn describe_sandbox(&self, sandbox: &Sandbox, deadline: Instant) -> v1::Sandbox {
         let replica = self.parts().raft.replica();
         if replica.look(|view| convert::lacks_agent(sandbox, &view.state)) {
             // If it does not come, the answer is as good as it can be.

@@ -288,16 +288,16 @@ mod tests {
     }
 
     /// A searcher over the history of a world from a revision on; with an index over a part of it.
-    fn searcher(history: History, folder: &tempfile::TempDir) -> Searcher {
-        Searcher::over(history, SubjectIndex::open(folder.path()).unwrap(), None, Handle::current())
+    fn searcher(history: History, directory: &tempfile::TempDir) -> Searcher {
+        Searcher::over(history, SubjectIndex::open(directory.path()).unwrap(), None, Handle::current())
     }
 
     #[tokio::test]
     async fn the_newest_are_found_and_whether_there_is_more_with_and_without_an_index() {
         let (world, filter, all) = world();
         let (history, ..) = world.history(1);
-        let folder = tempfile::tempdir().unwrap();
-        let searcher = searcher(history, &folder);
+        let directory = tempfile::tempdir().unwrap();
+        let searcher = searcher(history, &directory);
         let newest = world.state.revision();
         for indexed in 0..=world.applied.len() {
             for limit in 1..=6 {
@@ -317,8 +317,8 @@ mod tests {
     async fn a_history_that_begins_later_is_truncated() {
         let (world, filter, all) = world();
         let (history, ..) = world.history(all[2]);
-        let folder = tempfile::tempdir().unwrap();
-        let searcher = searcher(history, &folder);
+        let directory = tempfile::tempdir().unwrap();
+        let searcher = searcher(history, &directory);
         let found = searcher.events(world.state.revision(), &filter, 10, soon()).await.unwrap();
         assert_eq!(revisions(&found), all[2..]);
         assert!(found.truncated);
@@ -331,8 +331,8 @@ mod tests {
         let (world, _, all) = world();
         let web = world.state.sandbox_named(&World::name("web")).unwrap().id.clone();
         let filter = Filter { sandbox: Some(web), ..Filter::default() };
-        let folder = tempfile::tempdir().unwrap();
-        let begins_with_it = searcher(world.history(all[3]).0, &folder);
+        let directory = tempfile::tempdir().unwrap();
+        let begins_with_it = searcher(world.history(all[3]).0, &directory);
         let found = begins_with_it.events(world.state.revision(), &filter, 10, soon()).await.unwrap();
         assert_eq!((revisions(&found), found.truncated), (all[3..].to_vec(), false));
         let found = begins_with_it.events(world.state.revision(), &filter, 1, soon()).await.unwrap();
@@ -341,7 +341,7 @@ mod tests {
         let typed = Filter { types, ..filter.clone() };
         let found = begins_with_it.events(world.state.revision(), &typed, 10, soon()).await.unwrap();
         assert_eq!((revisions(&found), found.truncated), (all[4..].to_vec(), false));
-        let later = searcher(world.history(all[4] + 1).0, &folder);
+        let later = searcher(world.history(all[4] + 1).0, &directory);
         let found = later.events(world.state.revision(), &filter, 10, soon()).await.unwrap();
         assert!(found.truncated && found.events.is_empty());
     }

@@ -10,33 +10,34 @@ use futures::{Stream, StreamExt, TryStreamExt};
 use nix::sys::resource::{Resource, getrlimit};
 use sandkeeper_proto::MAX_MESSAGE_BYTES;
 use sandkeeper_proto::encoded::event_service_server::EventServiceServer;
-use sandkeeper_proto::socket::CoalescingSocket;
 use sandkeeper_proto::v1::agent_service_server::{AgentService, AgentServiceServer};
 use sandkeeper_proto::v1::cluster_service_server::ClusterServiceServer;
 use sandkeeper_proto::v1::fleet_service_server::FleetServiceServer;
 use sandkeeper_proto::v1::sandbox_service_server::SandboxServiceServer;
+use sandkeeper_transport::{CoalescingSocket, Http2Limits, Keepalive, grpc_server};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
-use tonic::transport::Server;
-use tonic::transport::server::TcpIncoming;
 use tonic_health::ServingStatus;
 use tonic_reflection::server::Builder;
 
 use super::Api;
-use super::health::{public_descriptors, tell, tell_all};
+use super::health::{public_descriptors, report_health, set_all};
 
 /// Streams of one connection at once: beyond it, a client opens another connection.
 pub const MAX_STREAMS: u32 = 1_024;
-/// What one stream may send before it is taken, bytes, …
+/// The flow-control window of one stream, in bytes.
 const STREAM_WINDOW: u32 = 1024 * 1024;
-/// … and all of a connection together: a stream whose data nobody takes, such as the input of a command that reads none,
-/// holds up no other, up to sixteen of them.
-const CONNECTION_WINDOW: u32 = 16 * STREAM_WINDOW;
-/// A connection on which nothing is heard is pinged this often, …
-const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
-/// … and closed if it does not answer for this long.
-const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The connection window covers sixteen streams, so a stream that nobody reads does not block the others.
+const LIMITS: Http2Limits = Http2Limits {
+    max_streams: MAX_STREAMS,
+    stream_window: STREAM_WINDOW,
+    connection_window: 16 * STREAM_WINDOW,
+};
+
+const KEEPALIVE: Keepalive =
+    Keepalive { interval: Duration::from_secs(10), timeout: Duration::from_secs(10) };
 /// After all streams have been told to end, connections are closed, ready or not.
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -62,8 +63,8 @@ fn within(
     incoming.filter(move |accepted| {
         let fits = accepted.as_ref().map_or(true, |stream| stream.as_raw_fd() < open_files - RESERVED_FILES);
         if !fits {
-            static TOLD: Once = Once::new();
-            TOLD.call_once(|| {
+            static LOGGED: Once = Once::new();
+            LOGGED.call_once(|| {
                 tracing::warn!(
                     open_files,
                     "connections are turned away: this node has as many files open as it may (ulimit -n; LimitNOFILE of its \
@@ -86,21 +87,16 @@ pub async fn serve<A: AgentService>(
     stop: CancellationToken,
 ) -> io::Result<()> {
     let (reporter, health) = tonic_health::server::health_reporter();
-    tell_all(&reporter, ServingStatus::NotServing).await;
+    set_all(&reporter, ServingStatus::NotServing).await;
     let tasks = api.inner.tasks.clone();
-    tasks.spawn(tell(api.clone(), reporter, stop.clone()));
+    tasks.spawn(report_health(api.clone(), reporter, stop.clone()));
     tasks.spawn(api.clone().sweep());
     let reflection = || {
         Builder::configure()
             .register_file_descriptor_set(public_descriptors())
             .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
     };
-    let server = Server::builder()
-        .max_concurrent_streams(MAX_STREAMS)
-        .initial_stream_window_size(STREAM_WINDOW)
-        .initial_connection_window_size(CONNECTION_WINDOW)
-        .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
-        .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
+    let server = grpc_server(LIMITS, KEEPALIVE)
         .add_service(SandboxServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(EventServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(FleetServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
@@ -110,8 +106,7 @@ pub async fn serve<A: AgentService>(
         .add_service(reflection().build_v1().map_err(io::Error::other)?)
         .add_service(reflection().build_v1alpha().map_err(io::Error::other)?)
         .serve_with_incoming_shutdown(
-            within(TcpIncoming::from(listener).with_nodelay(Some(true)), open_files()?)
-                .map_ok(CoalescingSocket::new),
+            within(sandkeeper_transport::incoming(listener), open_files()?).map_ok(CoalescingSocket::new),
             stop.clone().cancelled_owned(),
         );
     tokio::pin!(server);
@@ -137,13 +132,13 @@ mod tests {
         let address = listener.local_addr().unwrap();
         let most = open_files().unwrap();
         assert!(most > RESERVED_FILES);
-        let mut incoming = Box::pin(within(TcpIncoming::from(listener), most));
+        let mut incoming = Box::pin(within(sandkeeper_transport::incoming(listener), most));
         let (client, served) = tokio::join!(TcpStream::connect(address), incoming.next());
         assert!(client.is_ok() && served.unwrap().is_ok());
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         // As if all others were open.
-        let mut incoming = Box::pin(within(TcpIncoming::from(listener), RESERVED_FILES));
+        let mut incoming = Box::pin(within(sandkeeper_transport::incoming(listener), RESERVED_FILES));
         let mut client = TcpStream::connect(address).await.unwrap();
         tokio::select! {
             served = incoming.next() => panic!("it is served: {served:?}"),

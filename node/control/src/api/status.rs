@@ -16,7 +16,7 @@ use crate::commands::SubmitError;
 use crate::history::HistoryError;
 use crate::raft::MembershipError;
 use crate::raft::ReadError;
-use crate::raft::replica::WaitError;
+use crate::replica::WaitError;
 
 /// The domain of every `ErrorInfo`.
 pub const DOMAIN: &str = "sandkeeper";
@@ -26,7 +26,7 @@ const RETRY_WITHOUT_LEADER: Duration = Duration::from_millis(200);
 /// When it is worth to ask again after the queue was full: it is emptied many times a second.
 const RETRY_OVERLOADED: Duration = Duration::from_millis(100);
 
-/// When it is worth to ask again after a disk was low: somebody has to make room first.
+/// The suggested retry delay while a disk is low: an operator has to free space first.
 const RETRY_DISK_LOW: Duration = Duration::from_secs(30);
 
 /// Details travel in HTTP/2 headers, of which peers take 8 to 16 KiB: so many violations are named at most, …
@@ -294,7 +294,7 @@ pub(crate) fn membership(error: &MembershipError) -> Status {
             Problem::new(Code::FailedPrecondition, "MEMBERSHIP_REFUSED", why).status()
         }
         MembershipError::NoRoom(why) => {
-            // Of this node alone: another one may have room.
+            // Of this node alone: another one may have capacity.
             Problem::new(Code::ResourceExhausted, "NODE_DISK_LOW", why).retry_after(RETRY_DISK_LOW).status()
         }
         MembershipError::NotFound(_) => {
@@ -349,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn every_rejection_has_its_code_and_says_why() {
+    fn every_rejection_has_a_code_and_a_reason() {
         for (rejection, code) in all() {
             let status = rejected(&rejection);
             assert_eq!(status.code(), code, "{rejection:?}");
@@ -391,8 +391,8 @@ mod tests {
         let status = membership(&MembershipError::NoRoom("the disk has 1 MiB free".into()));
         let info = status.get_error_details().error_info().unwrap().clone();
         assert_eq!((status.code(), info.reason.as_str()), (Code::ResourceExhausted, "NODE_DISK_LOW"));
-        let low = crate::disk::LowNode { node: "n1".into(), free: 3 << 20, mark: 9 << 20 };
-        let status = submit(&SubmitError::DiskLow(crate::disk::LowDisks(vec![low])), None);
+        let low = crate::storage::space::LowNode { node: "n1".into(), free: 3 << 20, mark: 9 << 20 };
+        let status = submit(&SubmitError::DiskLow(crate::storage::space::LowDisks(vec![low])), None);
         let info = status.get_error_details().error_info().unwrap().clone();
         assert_eq!((status.code(), info.reason.as_str()), (Code::ResourceExhausted, "DISK_LOW"));
         assert_eq!((info.metadata["node"].as_str(), info.metadata["free_bytes"].as_str()), ("n1", "3145728"));
@@ -407,15 +407,15 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_in_a_stream_says_all_that_a_status_says() {
-        let told = refusal(&rejected(&all()[3].0));
-        assert_eq!((told.code, told.reason.as_str()), (i32::from(Code::AlreadyExists), "NAME_TAKEN"));
-        assert_eq!(told.metadata["sandbox_id"], "e4b85f2f7d8fb1918a47168a87c62761");
-        let told = refusal(&rejected(&all()[0].0));
+    fn a_refusal_in_a_stream_carries_all_status_details() {
+        let encoded = refusal(&rejected(&all()[3].0));
+        assert_eq!((encoded.code, encoded.reason.as_str()), (i32::from(Code::AlreadyExists), "NAME_TAKEN"));
+        assert_eq!(encoded.metadata["sandbox_id"], "e4b85f2f7d8fb1918a47168a87c62761");
+        let encoded = refusal(&rejected(&all()[0].0));
         let violation = v1::FieldViolation { field: "name".into(), description: "is bad".into() };
-        assert_eq!(told.violations, [violation]);
-        let told = refusal(&submit(&SubmitError::Unavailable("no leader".into()), None));
-        assert_eq!(told.retry_delay.unwrap().nanos, 200_000_000);
+        assert_eq!(encoded.violations, [violation]);
+        let encoded = refusal(&submit(&SubmitError::Unavailable("no leader".into()), None));
+        assert_eq!(encoded.retry_delay.unwrap().nanos, 200_000_000);
     }
 
     #[test]

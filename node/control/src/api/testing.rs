@@ -1,4 +1,4 @@
-//! A small world for the tests of this folder: a state that is driven by commands, and its history.
+//! A small world for the tests of this directory: a state that is driven by commands, and its history.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,8 +17,8 @@ use super::convert::{Retention, create};
 use crate::history::checkpoints::{Checkpoint, Checkpoints};
 use crate::history::fold::{LogSource, SourceError};
 use crate::history::{AppliedEntry, Digests, History, Recorder};
-use crate::raft::replica::{Publisher, View};
-use crate::raft::types::{LogEntry, StoredMembership};
+use crate::raft_types::{LogEntry, StoredMembership};
+use crate::replica::{Publisher, View};
 
 pub(crate) const RETENTION: Retention =
     Retention { caller: Duration::from_mins(10), server: Duration::from_mins(1) };

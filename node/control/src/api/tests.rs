@@ -48,10 +48,10 @@ async fn the_life_of_sandboxes_through_the_api() {
     strong_creates_answer_when_it_runs_or_has_failed(&rig).await;
     lists_are_of_one_revision(&rig).await;
     changes_heed_the_expected_revision(&rig).await;
-    the_history_is_told(&rig).await;
+    the_history_is_served(&rig).await;
     logs_come_through_the_agent(&rig).await;
     commands_run_through_the_agent(&rig).await;
-    capacity_and_cluster_are_told(&rig).await;
+    capacity_and_cluster_are_reported(&rig).await;
     health_reflection_and_pages_answer(&rig).await;
     a_terminate_frees_the_name_at_once(&rig).await;
     streams_end_with_a_reason_at_shutdown(rig).await;
@@ -218,7 +218,7 @@ async fn changes_heed_the_expected_revision(rig: &Rig) {
     assert_eq!(got.sandbox.unwrap().revision, after.revision);
 }
 
-async fn the_history_is_told(rig: &Rig) {
+async fn the_history_is_served(rig: &Rig) {
     let filter = v1::EventFilter { name: "broken".into(), ..Default::default() };
     let list = v1::ListEventsRequest { filter: Some(filter), ..Default::default() };
     let found = rig.events().list_events(list).await.unwrap().into_inner();
@@ -292,7 +292,7 @@ async fn commands_run_through_the_agent(rig: &Rig) {
     assert!(status.message().contains("is ALLOCATED"), "{status}");
 }
 
-async fn capacity_and_cluster_are_told(rig: &Rig) {
+async fn capacity_and_cluster_are_reported(rig: &Rig) {
     let capacity = rig.fleet().get_capacity(v1::GetCapacityRequest::default()).await.unwrap().into_inner();
     assert_eq!((capacity.total.unwrap().slots, capacity.allocated.unwrap().slots), (20, 5));
     let told = &capacity.agents[0];

@@ -14,7 +14,7 @@ use tonic::{Code, Status};
 use super::Api;
 use super::call::DEFAULT_DEADLINE;
 use super::status::{Problem, shutting_down, unavailable};
-use crate::agents::{FromAgent, MAX_TUNNELS, NotOpened, Tunnel};
+use crate::sessions::{FromAgent, MAX_TUNNELS, NotOpened, Tunnel};
 
 /// Another node may have the session that the one which was asked has not.
 pub const AGENT_NOT_CONNECTED: &str = "AGENT_NOT_CONNECTED";
@@ -74,7 +74,7 @@ pub(super) fn relay<T: Send + 'static>(
         async move {
             let (mut tunnel, stop) = state?;
             loop {
-                let said: Option<FromAgent> = tokio::select! {
+                let received: Option<FromAgent> = tokio::select! {
                     // In this order: a node that stops ends the tunnel too, and that must not look like a good end.
                     biased;
                     () = stop.cancelled() => return Some((Err(shutting_down()), None)),
@@ -82,10 +82,10 @@ pub(super) fn relay<T: Send + 'static>(
                         let text = "what was sent can't be read";
                         return Some((Err(Problem::new(Code::Aborted, broken, text).status()), None));
                     }
-                    said = tunnel.up.recv() => said,
+                    received = tunnel.up.recv() => received,
                     () = sleep(SILENCE) => return Some((Ok(nothing()), Some((tunnel, stop)))),
                 };
-                match said? {
+                match received? {
                     Ok(output) => {
                         if let Some(answer) = answer(output) {
                             return Some((Ok(answer), Some((tunnel, stop))));
@@ -157,7 +157,7 @@ pub(super) mod tests {
     }
 
     #[tokio::test]
-    async fn a_stopping_node_says_so() {
+    async fn a_stopping_node_reports_it() {
         let (tunnel, _sender, _down) = tunnel();
         let stop = CancellationToken::new();
         let mut answers = relay(tunnel, stop.clone(), "LOGS_FAILED", Vec::new, bytes);

@@ -20,7 +20,7 @@ impl Api {
         self.submit(request, call.deadline).await
     }
 
-    pub(super) async fn tell_unknown(
+    pub(super) async fn describe_unknown(
         &self,
         request: v1::ListUnknownRequest,
         call: Call,

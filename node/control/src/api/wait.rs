@@ -15,7 +15,7 @@ use super::convert::sandbox as convert;
 use super::convert::target::find;
 use super::status::{Problem, rejected};
 use crate::commands::how_to_repeat;
-use crate::raft::replica::View;
+use crate::replica::View;
 
 /// What has become of a STRONG create.
 #[derive(Debug, PartialEq, Eq)]

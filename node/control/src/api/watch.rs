@@ -26,7 +26,7 @@ use super::status::{Problem, history as history_status, shutting_down, unavailab
 use super::{Api, DEFAULT_DEADLINE};
 use crate::history::{AppliedEntry, History, HistoryError};
 use crate::metrics::Metrics;
-use crate::raft::replica::WaitError;
+use crate::replica::WaitError;
 
 /// The most watchers of one node: what its memory and its connections bear.
 pub const MAX_WATCHERS: usize = 4_096;
@@ -34,7 +34,7 @@ pub const MAX_WATCHERS: usize = 4_096;
 /// How often a watcher without news is told how far it is.
 const BOOKMARK: Duration = Duration::from_secs(1);
 /// How long a watcher may take none of the messages that wait for it.
-const PATIENCE: Duration = Duration::from_secs(10);
+const SEND_TIMEOUT: Duration = Duration::from_secs(10);
 /// Messages that wait for one watcher. With [`MESSAGE_BYTES`] this bounds the memory of a slow one.
 const QUEUE: usize = 4;
 /// A message has no more events beyond this size, bytes.
@@ -178,7 +178,7 @@ impl End {
                 let text = format!(
                     "this watcher took nothing for {} s and was cut off: resume from the last revision that it has \
                      seen, plus 1",
-                    PATIENCE.as_secs()
+                    SEND_TIMEOUT.as_secs()
                 );
                 Some(Problem::new(Code::ResourceExhausted, "SLOW_WATCHER", text).status())
             }
@@ -201,7 +201,7 @@ struct Watcher {
 
 impl Watcher {
     async fn run(mut self) -> End {
-        let mut told = Instant::now();
+        let mut last_sent = Instant::now();
         let filter = std::mem::take(&mut self.filter);
         loop {
             let entries = match self.history.read(self.next, READ_BYTES).await {
@@ -213,13 +213,13 @@ impl Watcher {
                 Err(error) => return End::History(error),
             };
             let Some(last) = entries.last().map(AppliedEntry::last_revision) else {
-                match self.idle(told).await {
+                match self.idle(last_sent).await {
                     Ok(true) => {}
                     Ok(false) => {
                         if let Err(end) = self.send(Vec::new()).await {
                             return end;
                         }
-                        told = Instant::now();
+                        last_sent = Instant::now();
                     }
                     Err(end) => return end,
                 }
@@ -230,22 +230,22 @@ impl Watcher {
                 if let Err(end) = self.send(events).await {
                     return end;
                 }
-                told = Instant::now();
+                last_sent = Instant::now();
             }
             self.next = last + 1;
             // Much that is not wanted may go by: the caller learns how far it is.
-            if told.elapsed() >= BOOKMARK {
+            if last_sent.elapsed() >= BOOKMARK {
                 if let Err(end) = self.send(Vec::new()).await {
                     return end;
                 }
-                told = Instant::now();
+                last_sent = Instant::now();
             }
         }
     }
 
     /// Waits for news: true if there are, false if a bookmark is due.
-    async fn idle(&self, told: Instant) -> Result<bool, End> {
-        let newer = self.history.wait_newer(self.next - 1, told + BOOKMARK);
+    async fn idle(&self, last_sent: Instant) -> Result<bool, End> {
+        let newer = self.history.wait_newer(self.next - 1, last_sent + BOOKMARK);
         let waited = tokio::select! {
             () = self.messages.closed() => return Err(End::Gone),
             waited = newer => waited,
@@ -261,7 +261,7 @@ impl Watcher {
         let cluster_id = std::mem::take(&mut self.cluster_id);
         let (node, revision) = (self.node.clone(), self.next - 1);
         let message = WatchEventsResponse { node, revision, events, cluster_id };
-        self.messages.send_timeout(message, PATIENCE).await.map_err(|error| match error {
+        self.messages.send_timeout(message, SEND_TIMEOUT).await.map_err(|error| match error {
             SendTimeoutError::Timeout(_) => End::Slow,
             SendTimeoutError::Closed(_) => End::Gone,
         })
@@ -286,7 +286,7 @@ fn messages<'a>(
             && let Some((revision, _, applied, at)) = wanted.next()
         {
             // Only now: an entry of which nobody wants anything is never encoded.
-            let encoded = &applied.told(encode)[at];
+            let encoded = &applied.encoded(encode)[at];
             bytes += encoded.len();
             events.push(encoded.clone());
             last = Some(revision);

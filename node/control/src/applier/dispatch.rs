@@ -10,11 +10,11 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
-use crate::agents::Sessions;
 use crate::history::History;
 use crate::metrics::{Metrics, OneLabel};
 use crate::raft::LeaderTerm;
-use crate::raft::replica::{Replica, WaitError};
+use crate::replica::{Replica, WaitError};
+use crate::sessions::Sessions;
 use crate::waiters::Waiters;
 
 /// How much history is read at once.
@@ -151,8 +151,8 @@ mod tests {
     use super::*;
     use crate::history::Recorder;
     use crate::history::fold::{LogSource, SourceError};
-    use crate::raft::replica::Publisher;
-    use crate::raft::types::LogEntry;
+    use crate::raft_types::LogEntry;
+    use crate::replica::Publisher;
 
     struct EmptyLog;
 

@@ -12,12 +12,12 @@ use tracing::{info, warn};
 
 use super::recovery::Recovery;
 use super::silence::LastHeard;
-use crate::agents::Sessions;
-use crate::clock;
 use crate::commands::Commands;
 use crate::metrics::Metrics;
 use crate::raft::LeaderTerm;
-use crate::raft::replica::Replica;
+use crate::replica::Replica;
+use crate::sessions::Sessions;
+use crate::wall_clock::wall;
 
 /// How often the sessions are looked at.
 const LOOK: Duration = Duration::from_millis(250);
@@ -86,7 +86,7 @@ pub async fn run(
             info!(%sandbox_id, generation, "another place is looked for");
             Command::RecoverSandbox { sandbox_id, generation }
         });
-        let gone = forgotten(&state, clock::wall()).into_iter().take(FORGOTTEN_AT_ONCE);
+        let gone = forgotten(&state, wall()).into_iter().take(FORGOTTEN_AT_ONCE);
         let gone = gone.map(|agent| Command::RemoveAgent { agent: agent.clone(), fenced: false });
         metrics.recovery_paused.set(i64::try_from(recovery.paused_agents()).unwrap_or(i64::MAX));
         join_all(lost.chain(due).chain(gone).map(|command| {

@@ -15,8 +15,8 @@ mod recovery;
 mod silence;
 #[cfg(test)]
 mod tests;
+mod wire;
 mod worker;
 
-pub(crate) use reconcile::{Actual, Heard, Stranger};
 pub use reconcile::{AgentView, Sent, SentKind, Step, reconcile};
-pub(crate) use worker::{Verdict, Worker};
+pub(crate) use worker::{Verdict, Worker, WorkerContext};

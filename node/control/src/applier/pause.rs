@@ -17,7 +17,7 @@ const NAMED: usize = 10;
 #[derive(Debug, Default)]
 pub(super) struct Pause {
     agents: BTreeSet<AgentId>,
-    said: Option<Instant>,
+    logged: Option<Instant>,
 }
 
 impl Pause {
@@ -28,9 +28,9 @@ impl Pause {
 
     /// What so many `sandboxes` of these agents wait for. Says so at the beginning, every minute, and at the end.
     pub(super) fn note(&mut self, agents: BTreeSet<AgentId>, sandboxes: usize, now: Instant) {
-        let due = self.said.is_none_or(|said| now.saturating_duration_since(said) >= AGAIN);
+        let due = self.logged.is_none_or(|logged| now.saturating_duration_since(logged) >= AGAIN);
         if !agents.is_empty() && due {
-            self.said = Some(now);
+            self.logged = Some(now);
             warn!(
                 agents = names(&agents),
                 sandboxes,
@@ -39,7 +39,7 @@ impl Pause {
                  they are off, say so: `sandkeeper agents recover AGENT…`, or `sandkeeper agents recover --all`"
             );
         } else if agents.is_empty() && !self.agents.is_empty() {
-            self.said = None;
+            self.logged = None;
             info!(agents = names(&self.agents), "recovery is paused no more");
         }
         self.agents = agents;
@@ -59,19 +59,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_is_said_at_the_beginning_every_minute_and_at_the_end() {
+    fn a_pause_is_logged_at_the_start_every_minute_and_at_the_end() {
         let (mut pause, start) = (Pause::default(), Instant::now());
         let agents = |count: usize| (0..count).map(|i| format!("a{i:02}").parse().unwrap()).collect();
-        let mut said_at = Vec::new();
+        let mut logged_at = Vec::new();
         for (second, count) in [(0, 0), (1, 3), (30, 4), (61, 4), (62, 4), (90, 0), (91, 0), (92, 2)] {
             let now = start + Duration::from_secs(second);
             pause.note(agents(count), 7, now);
             assert_eq!(pause.agents(), count);
-            if pause.said == Some(now) {
-                said_at.push(second);
+            if pause.logged == Some(now) {
+                logged_at.push(second);
             }
         }
-        assert_eq!(said_at, [1, 61, 92]);
+        assert_eq!(logged_at, [1, 61, 92]);
         assert_eq!(names(&agents(2)), "a00, a01");
         assert!(names(&agents(12)).ends_with("a09 and 2 more"));
     }

@@ -44,9 +44,9 @@ pub enum Actual {
     },
 }
 
-/// A sandbox of an agent that does not bear our label.
+/// An unmanaged sandbox: one that does not carry this cluster's label.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Stranger {
+pub struct Unmanaged {
     /// Its generation.
     pub generation: Generation,
     /// Whose label it bears.
@@ -60,8 +60,8 @@ pub struct Stranger {
 pub enum Heard {
     /// Of one that is ours; None: it is not there.
     Ours(Option<Actual>),
-    /// Of another.
-    Stranger(Stranger),
+    /// An unmanaged sandbox.
+    Unmanaged(Unmanaged),
 }
 
 /// The last command that was sent about a sandbox, in this session and term.
@@ -96,8 +96,8 @@ pub enum SentKind {
 pub struct AgentView {
     /// What it has. One generation of a sandbox at a time: an agent stops the old one before it starts the new.
     pub actual: HashMap<SandboxId, (Generation, Actual)>,
-    /// What it has that does not bear our label.
-    pub strangers: BTreeMap<SandboxId, Stranger>,
+    /// Its unmanaged sandboxes.
+    pub strangers: BTreeMap<SandboxId, Unmanaged>,
     /// The last command that the agent had processed when it last spoke.
     pub processed: u64,
     /// The newest command about each sandbox that is not settled yet.
@@ -109,9 +109,9 @@ impl AgentView {
     /// than the one that it is known to have says nothing of that one.
     pub fn note(&mut self, id: &SandboxId, generation: Generation, heard: Heard) {
         let actual = match heard {
-            Heard::Stranger(stranger) => {
+            Heard::Unmanaged(unmanaged) => {
                 self.actual.remove(id);
-                self.strangers.insert(id.clone(), stranger);
+                self.strangers.insert(id.clone(), unmanaged);
                 return;
             }
             Heard::Ours(actual) => actual,
@@ -163,12 +163,12 @@ pub fn reconcile(state: &State, agent: &AgentId, view: &AgentView, id: &SandboxI
     let actual = view.actual.get(id);
     let held = held_by(sandbox, agent);
     let mut steps = Vec::new();
-    if let Some(stranger) = view.strangers.get(id)
-        && stranger.origin == Origin::Unlabelled
-        && held.contains(&stranger.generation)
+    if let Some(unmanaged) = view.strangers.get(id)
+        && unmanaged.origin == Origin::Unlabelled
+        && held.contains(&unmanaged.generation)
     {
         // Nothing else is told of it before it is ours.
-        let generation = stranger.generation;
+        let generation = unmanaged.generation;
         let due = once(view, id, generation, SentKind::Adopt);
         return due.then_some(Step::Adopt(generation)).into_iter().collect();
     }
@@ -298,9 +298,9 @@ fn terminate_once(
 fn hurry(view: &AgentView, sandbox: &Sandbox, generation: Generation) -> Option<Step> {
     let grace = Some(sandbox.status.termination_grace?);
     let sent = view.sent.get(&sandbox.id);
-    let told =
+    let is_sent =
         sent.is_some_and(|sent| sent.generation == generation && sent.what == SentKind::Terminate { grace });
-    (!told).then_some(Step::Terminate(generation))
+    (!is_sent).then_some(Step::Terminate(generation))
 }
 
 /// Whether the command has to be sent: it was not, or has gone unanswered for too long.

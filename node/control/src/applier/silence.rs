@@ -7,7 +7,7 @@ use std::time::Duration;
 use sandkeeper_statemachine::{AgentId, AgentStatus, Incarnation, State};
 use tokio::time::Instant;
 
-use crate::agents::Sessions;
+use crate::sessions::Sessions;
 
 /// When each agent was last heard of, at the earliest when this node began to lead. Never earlier than it was: leases are
 /// over by this.

@@ -1,7 +1,7 @@
 //! What is to be done in each pairing of what the state says and what the agent has.
 
 mod recovery;
-mod strangers;
+mod unmanaged;
 
 use sandkeeper_statemachine::{
     Actor, AgentId, AgentSpec, Capacity, Command, CreateSandbox, Draft, FailurePolicy, Incarnation, Label,
@@ -244,9 +244,9 @@ fn what_could_not_start_for_its_agents_fault_is_placed_elsewhere() {
 #[test]
 fn what_nobody_knows_is_an_orphan_and_an_old_generation_is_not_tolerated() {
     let mut world = World::new();
-    let stranger = SandboxId::Fast([5; 16]);
-    world.view.actual.insert(stranger.clone(), (1, runs()));
-    assert_eq!(reconcile(&world.state, &agent(), &world.view, &stranger), [Step::Orphan(1)]);
+    let unmanaged = SandboxId::Fast([5; 16]);
+    world.view.actual.insert(unmanaged.clone(), (1, runs()));
+    assert_eq!(reconcile(&world.state, &agent(), &world.view, &unmanaged), [Step::Orphan(1)]);
     world.report(1, ReportedState::StartFailed { reason: "no such file".into() });
     world.has(1, runs());
     assert_eq!(world.steps(), [Step::Terminate(1)], "its allocation was released, so it may not run");
@@ -254,7 +254,7 @@ fn what_nobody_knows_is_an_orphan_and_an_old_generation_is_not_tolerated() {
 
 /// The agent repeats that generation 1 is gone (a terminate was sent twice), while generation 2 runs.
 #[test]
-fn the_absence_of_an_older_generation_says_nothing_of_the_newer() {
+fn the_absence_of_an_older_generation_does_not_affect_the_newer() {
     let mut world = World::new();
     let id = world.id.clone();
     world.running();

@@ -1,7 +1,7 @@
 //! One agent, one session, one term of this leader: what is known of the agent, and what is under way.
 
-mod errands;
 mod heartbeat;
+mod pending;
 mod progress;
 mod sending;
 mod turn;
@@ -22,19 +22,20 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tracing::{debug, info, warn};
 
-use self::errands::Finished;
+use self::pending::Finished;
 use self::progress::Progress;
-use self::sending::{REPORT_DEADLINE, Told};
+use self::sending::{REPORT_DEADLINE, SentSettings};
 use self::turn::Turn;
 use self::unknown::Unknown;
 use super::reconcile::{Actual, AgentView, Sent, SentKind, Step, reconcile};
-use crate::agents::{AgentGate, Marked, Session, Turns, wire};
+use super::wire;
 use crate::clock::LeaderClock;
 use crate::commands::Commands;
 use crate::decider::LeaderKnowledge;
 use crate::metrics::Metrics;
 use crate::raft::LeaderTerm;
-use crate::raft::replica::Replica;
+use crate::replica::Replica;
+use crate::sessions::{Marked, Session, Turns};
 
 /// For so many sandboxes at most it is looked at the state where it stands, and the state machine waits meanwhile.
 const FEW: usize = 64;
@@ -48,7 +49,21 @@ pub(crate) enum Verdict {
     Refused(String),
 }
 
-/// See the module.
+/// What a worker needs from the rest of the node.
+pub(crate) struct WorkerContext {
+    pub(crate) commands: Commands,
+    pub(crate) metrics: Arc<Metrics>,
+    /// The clock of the worker's term.
+    pub(crate) clock: LeaderClock,
+    pub(crate) knowledge: LeaderKnowledge,
+    pub(crate) turns: Turns,
+    /// How long an agent may be silent before it is lost.
+    pub(crate) lost_after: Duration,
+    /// How long an orphan may stay on an agent.
+    pub(crate) orphan_grace: Duration,
+}
+
+/// Reconciles one agent with the state, for one session and term.
 pub(crate) struct Worker {
     term: Term,
     session: Arc<Session>,
@@ -67,14 +82,14 @@ pub(crate) struct Worker {
     /// None until a whole inventory has come.
     view: Option<AgentView>,
     sent_at: BTreeMap<SandboxId, (Instant, Duration)>,
-    told: HashMap<SandboxId, Told>,
+    settings: HashMap<SandboxId, SentSettings>,
     orphans: BTreeMap<SandboxId, Instant>,
     knowledge: LeaderKnowledge,
     progress: Progress,
     unknown: Unknown,
     reporting: BTreeSet<SandboxId>,
-    /// Looked at again when the outbox has room.
-    wants_room: BTreeSet<SandboxId>,
+    /// Reconciled again when the outbox has capacity.
+    wants_outbox: BTreeSet<SandboxId>,
     /// Looked at again when reports have been decided.
     wants_report: BTreeSet<SandboxId>,
     /// Looked at again with the next heartbeat: the decider did not take their report, it is not agreed
@@ -89,41 +104,42 @@ pub(crate) struct Worker {
     confirming: bool,
     turns: Turns,
     turn: Turn,
-    /// They go on while [`Self::errand`] is waited for.
-    errands: FuturesUnordered<BoxFuture<'static, Finished>>,
+    /// Pending tasks. They are polled by [`Self::next_finished`].
+    pending: FuturesUnordered<BoxFuture<'static, Finished>>,
 }
 
 impl Worker {
-    pub(crate) fn new(term: Term, session: Arc<Session>, gate: &AgentGate, sequence: u64) -> Self {
+    pub(crate) fn new(term: Term, session: Arc<Session>, context: WorkerContext, sequence: u64) -> Self {
+        let WorkerContext { commands, metrics, clock, knowledge, turns, lost_after, orphan_grace } = context;
         Self {
             term,
             session,
-            commands: gate.commands.clone(),
-            metrics: Arc::clone(&gate.metrics),
-            clock: gate.clocks.of(term, gate.replica.look(|view| view.state.last_time())),
-            alive: gate.lost_after / 2,
-            orphan_grace: gate.orphan_grace,
+            commands,
+            metrics,
+            clock,
+            alive: lost_after / 2,
+            orphan_grace,
             sequence,
             asked: None,
             parts: Vec::new(),
             view: None,
             sent_at: BTreeMap::new(),
-            told: HashMap::new(),
+            settings: HashMap::new(),
             orphans: BTreeMap::new(),
-            knowledge: gate.knowledge.clone(),
-            progress: Progress::new(gate.knowledge.clone()),
+            knowledge: knowledge.clone(),
+            progress: Progress::new(knowledge),
             unknown: Unknown::default(),
             reporting: BTreeSet::new(),
-            wants_room: BTreeSet::new(),
+            wants_outbox: BTreeSet::new(),
             wants_report: BTreeSet::new(),
             undecided: BTreeSet::new(),
             registering: false,
             heartbeat: 0,
             acknowledged: 0,
             confirming: false,
-            turns: gate.turns.clone(),
+            turns,
             turn: Turn::None,
-            errands: FuturesUnordered::new(),
+            pending: FuturesUnordered::new(),
         }
     }
 
@@ -132,9 +148,9 @@ impl Worker {
         *leads.borrow() == Some(LeaderTerm { term: self.term }) || planted(Bug::ApplierOnFollower)
     }
 
-    /// Whether commands wait for room in the outbox.
-    pub(crate) fn waits_for_room(&self) -> bool {
-        !self.wants_room.is_empty()
+    /// Whether commands wait for capacity in the outbox.
+    pub(crate) fn waits_for_outbox(&self) -> bool {
+        !self.wants_outbox.is_empty()
     }
 
     /// Does some work on so many sandboxes with the newest state.
@@ -146,10 +162,10 @@ impl Worker {
         }
     }
 
-    /// There is room in the outbox: looks again at as many as it takes.
+    /// Reconciles as many waiting sandboxes as the outbox has capacity for.
     pub(crate) fn go_on(&mut self, replica: &Replica) {
         for _ in 0..self.session.outbox.capacity() {
-            let Some(id) = self.wants_room.pop_first() else { return };
+            let Some(id) = self.wants_outbox.pop_first() else { return };
             self.with_state(replica, 1, |worker, state| worker.reconcile(state, [id]));
         }
     }
@@ -182,7 +198,7 @@ impl Worker {
                 let command = Command::RegisterAgent(Box::new(self.session.spec.clone()));
                 let (commands, term, deadline) =
                     (self.commands.clone(), self.term, Instant::now() + REPORT_DEADLINE);
-                self.begin_errand(async move {
+                self.begin_task(async move {
                     let request = Request { actor, id: None, command };
                     Finished::Registered(commands.submit_in_term(term, request, deadline).await.map(|_| ()))
                 });
@@ -206,12 +222,12 @@ impl Worker {
 
     /// The agent said something. Only what it says to this term counts.
     pub(crate) fn hear(&mut self, body: v1::agent_message::Body, replica: &Replica) {
-        use v1::agent_message::Body as Said;
+        use v1::agent_message::Body as Message;
         match body {
-            Said::Inventory(inventory) if inventory.term == self.term => {
+            Message::Inventory(inventory) if inventory.term == self.term => {
                 self.hear_inventory(inventory, replica);
             }
-            Said::Reports(reports) if reports.term == self.term => {
+            Message::Reports(reports) if reports.term == self.term => {
                 let Some(view) = &mut self.view else { return };
                 view.processed = view.processed.max(reports.processed_sequence);
                 let ids: Vec<_> = reports
@@ -221,8 +237,8 @@ impl Worker {
                     .collect();
                 self.with_state(replica, ids.len(), |worker, state| worker.reconcile(state, ids));
             }
-            Said::Refusal(refusal) if refusal.term == self.term => self.hear_refusal(&refusal, replica),
-            Said::Refusal(refusal) => {
+            Message::Refusal(refusal) if refusal.term == self.term => self.hear_refusal(&refusal, replica),
+            Message::Refusal(refusal) => {
                 debug!(agent = %self.session.spec.agent_id, reason = %refusal.reason, "refused, in another term");
             }
             _ => {}
@@ -256,8 +272,9 @@ impl Worker {
             if let Some(id) = note(&mut view, &mut self.progress, &report)
                 && !report.expires
             {
-                let told = Told { generation: report.generation, expire_time: None, lease: report.lease };
-                self.told.entry(id).or_insert(told);
+                let settings =
+                    SentSettings { generation: report.generation, expire_time: None, lease: report.lease };
+                self.settings.entry(id).or_insert(settings);
             }
         }
         debug!(agent = %self.session.spec.agent_id, sandboxes = view.actual.len(), "inventory");
@@ -301,7 +318,7 @@ impl Worker {
         ids.extend(view.actual.keys().cloned());
         ids.extend(view.strangers.keys().cloned());
         ids.extend(view.sent.keys().cloned());
-        ids.extend(self.told.keys().cloned());
+        ids.extend(self.settings.keys().cloned());
         self.reconcile(state, ids);
     }
 
@@ -322,7 +339,7 @@ impl Worker {
             }
             self.note_unknown(state, &id);
         }
-        self.tell_unknown();
+        self.publish_unknown();
     }
 
     fn take_step(&mut self, state: &State, id: &SandboxId, step: Step) {
@@ -342,9 +359,9 @@ impl Worker {
                 let create = wire::create_command(sandbox, generation, remaining);
                 // An agent that hears a create for the second time keeps to what the first one said: it is told of changes then.
                 if self.command(id, generation, SentKind::Create, Body::Create(create))
-                    && self.told.get(id).is_none_or(|told| told.generation != generation)
+                    && self.settings.get(id).is_none_or(|settings| settings.generation != generation)
                 {
-                    self.told.insert(id.clone(), Told::of(sandbox, generation));
+                    self.settings.insert(id.clone(), SentSettings::of(sandbox, generation));
                 }
             }
             Step::Terminate(generation) => {
@@ -384,7 +401,7 @@ impl Worker {
             (None, None) => {
                 view.sent.remove(id);
                 self.sent_at.remove(id);
-                self.told.remove(id);
+                self.settings.remove(id);
                 self.orphans.remove(id);
             }
             // (After a restore an agent may have been told more than the backup knows.)
@@ -392,7 +409,7 @@ impl Worker {
                 if *generation == sandbox.status.generation && !state.is_held_back(sandbox) =>
             {
                 let generation = *generation;
-                self.tell(sandbox, generation);
+                self.send_update(sandbox, generation);
             }
             _ => {}
         }

@@ -9,17 +9,18 @@
 mod survey;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::sync::Arc;
 
 use nix::time::{ClockId, clock_gettime};
+use parking_lot::Mutex;
 use sandkeeper_statemachine::{Term, Timestamp};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 pub(crate) use survey::keep;
 
-use crate::raft::types::NodeId;
+use crate::raft_types::NodeId;
+use crate::wall_clock::{nanos, wall};
 
 /// A correction goes by at most one part in so many: a second takes twenty. Time goes on all the while.
 const SLEW: i64 = 20;
@@ -29,32 +30,6 @@ fn asleep() -> i64 {
     let read = |clock| clock_gettime(clock).map_or(0, |time| time.tv_sec() * 1_000_000_000 + time.tv_nsec());
     let monotonic = read(ClockId::CLOCK_MONOTONIC);
     read(ClockId::CLOCK_BOOTTIME).saturating_sub(monotonic)
-}
-
-/// This machine's wall clock.
-pub(crate) fn wall() -> Timestamp {
-    let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    Timestamp(nanos(since_epoch)).plus(wrong_by())
-}
-
-/// For cluster tests, and in debug builds only: how far this node's wall clock is wrong, from the environment variable
-/// `SANDKEEPER_TEST_CLOCK_WRONG_BY_SECONDS`.
-fn wrong_by() -> i64 {
-    #[cfg(debug_assertions)]
-    {
-        static SECONDS: std::sync::OnceLock<i64> = std::sync::OnceLock::new();
-        let read = || {
-            let text = std::env::var("SANDKEEPER_TEST_CLOCK_WRONG_BY_SECONDS").ok()?;
-            text.parse::<i64>().ok()
-        };
-        SECONDS.get_or_init(|| read().unwrap_or(0)).saturating_mul(1_000_000_000)
-    }
-    #[cfg(not(debug_assertions))]
-    0
-}
-
-fn nanos(duration: Duration) -> i64 {
-    i64::try_from(duration.as_nanos()).unwrap_or(i64::MAX)
 }
 
 /// Time as it was at a moment, how it goes on from there, and what it still owes.
@@ -157,7 +132,7 @@ pub struct Clocks {
 impl Clocks {
     /// The clock of `term`, which starts with the first call. `not_before`: the time of the history's last event.
     pub fn of(&self, term: Term, not_before: Timestamp) -> LeaderClock {
-        let mut newest = self.newest.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut newest = self.newest.lock();
         match &*newest {
             Some((known, clock)) if *known == term => clock.clone(),
             _ => {
@@ -171,17 +146,19 @@ impl Clocks {
     /// How far each voter that this node asked last, as the leader of `term`, is ahead of the agreed time: seconds. Empty
     /// while it has asked nobody in that term.
     pub fn skews(&self, term: Term) -> BTreeMap<NodeId, f64> {
-        let skews = self.skews.lock().unwrap_or_else(PoisonError::into_inner);
+        let skews = self.skews.lock();
         if skews.0 == term { skews.1.clone() } else { BTreeMap::new() }
     }
 
     fn note_skews(&self, term: Term, skews: BTreeMap<NodeId, f64>) {
-        *self.skews.lock().unwrap_or_else(PoisonError::into_inner) = (term, skews);
+        *self.skews.lock() = (term, skews);
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     const SECOND: i64 = 1_000_000_000;

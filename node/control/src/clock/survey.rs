@@ -11,21 +11,22 @@ use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 
-use super::{Clocks, nanos, wall};
+use super::Clocks;
 use crate::metrics::Metrics;
 use crate::raft::LeaderTerm;
 use crate::raft::node::RaftNode;
-use crate::raft::types::{NodeId, StoredMembership, name_of};
+use crate::raft_types::{NodeId, StoredMembership, name_of};
+use crate::wall_clock::{nanos, wall};
 
 /// Between two surveys of one term.
 const INTERVAL: Duration = Duration::from_secs(10);
 /// The longest that one waits for a majority. A leader without one decides nothing anyway.
-const PATIENCE: Duration = Duration::from_secs(1);
+const TIMEOUT: Duration = Duration::from_secs(1);
 /// How much longer it waits for those that a majority does not need: with them the middle clock says more.
-const COURTESY: Duration = Duration::from_millis(50);
+const MINORITY_WAIT: Duration = Duration::from_millis(50);
 /// Before a survey that found no majority is made again.
 const PAUSE: Duration = Duration::from_millis(100);
-/// A clock that is further off is somebody's to mend: NTP keeps machines within milliseconds.
+/// A larger skew is logged: NTP keeps machines within milliseconds.
 const NOTICEABLE: Duration = Duration::from_secs(1);
 
 /// How far a voter's clock is ahead of this node's, nanoseconds.
@@ -96,13 +97,13 @@ async fn survey(raft: &RaftNode, membership: &StoredMembership, voters: usize) -
     let others = membership.voter_ids().filter(|id| *id != this).map(|id| ask(raft, membership, id));
     let mut others: FuturesUnordered<_> = others.collect();
     let mut readings = vec![Reading { node: this, ahead: 0 }];
-    let mut deadline = Instant::now() + PATIENCE;
+    let mut deadline = Instant::now() + TIMEOUT;
     let mut is_majority = readings.len() > voters / 2;
     while let Ok(Some(answer)) = timeout_at(deadline, others.next()).await {
         readings.extend(answer);
         if !is_majority && readings.len() > voters / 2 {
             is_majority = true;
-            deadline = deadline.min(Instant::now() + COURTESY);
+            deadline = deadline.min(Instant::now() + MINORITY_WAIT);
         }
     }
     readings

@@ -1,10 +1,11 @@
 //! Commands from this node's callers to the leader, over one stream.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt;
+use parking_lot::Mutex;
 use sandkeeper_proto::internal::{ForwardRequest, ForwardResponse};
 use sandkeeper_statemachine::Request;
 use tokio::sync::{Semaphore, mpsc, oneshot};
@@ -16,11 +17,10 @@ use tonic::Streaming;
 use tracing::{debug, warn};
 
 use super::Forwarded;
-use crate::agents::lock;
 use crate::decider::{MAX_QUEUED_COMMANDS, MAX_QUEUED_NEW_WORK};
 use crate::raft::codec;
 use crate::raft::peers::Peers;
-use crate::raft::types::{Member, NodeId};
+use crate::raft_types::{Member, NodeId};
 
 /// How long the leader may take to open the stream.
 const OPENING: Duration = Duration::from_secs(2);
@@ -43,7 +43,7 @@ pub(super) struct Link {
     stop: CancellationToken,
     tasks: TaskTracker,
     current: Mutex<Option<(NodeId, String, mpsc::Sender<Pending>)>>,
-    /// As in the leader's queue, what is no new work finds room whatever waits.
+    /// As in the leader's queue, what is no new work finds capacity whatever waits.
     new_work: Semaphore,
 }
 
@@ -80,7 +80,7 @@ impl Link {
 
     /// The stream to `leader`, a new one if the old one has ended or leads elsewhere.
     fn sender(&self, leader: NodeId, member: &Member) -> mpsc::Sender<Pending> {
-        let mut current = lock(&self.current);
+        let mut current = self.current.lock();
         if let Some((id, address, sender)) = &*current
             && *id == leader
             && *address == member.peer_address
@@ -181,7 +181,7 @@ mod tests {
     use crate::raft::LocalNode;
 
     #[tokio::test]
-    async fn creates_leave_room_for_what_makes_room() {
+    async fn creates_leave_queue_capacity_for_other_commands() {
         // It accepts, and says nothing: all wait for the stream.
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let member = Member { peer_address: listener.local_addr().unwrap().to_string(), ..Member::default() };

@@ -17,8 +17,8 @@ pub use forwarder::CommandForwarder;
 use link::Link;
 
 use crate::decider::{Answer, Full, QueueSender, Refusal, Undecided};
-use crate::disk::LowDisks;
 use crate::raft::node::RaftNode;
+use crate::storage::space::LowDisks;
 
 /// The first pause before a command that was not decided is tried again: a leader that hands over is followed within milliseconds.
 const FIRST_PAUSE: Duration = Duration::from_millis(1);
@@ -37,7 +37,7 @@ pub enum SubmitError {
     /// The leader has too much to do right now.
     #[error("{0}")]
     Overloaded(String),
-    /// It is new work, and there is no room for it.
+    /// The command is new work, and disk space is low.
     #[error("{0}")]
     DiskLow(LowDisks),
     /// A bug, which this command meets wherever it is decided.

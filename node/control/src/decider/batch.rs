@@ -4,7 +4,7 @@ use sandkeeper_statemachine::{Outcome, Revision};
 use tokio::sync::oneshot;
 
 use super::{Answer, Refusal, Undecided};
-use crate::raft::types::Applied;
+use crate::raft_types::Applied;
 
 /// Answers that are ready, but must not be given before the entry that they rest on is applied.
 #[derive(Default)]

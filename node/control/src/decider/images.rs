@@ -7,28 +7,29 @@ use imbl::OrdMap;
 use oci_spec::distribution::Reference;
 use sandkeeper_statemachine::AgentId;
 
-use super::Teller;
+use super::reporter::ReporterId;
 
 /// Agents by image, and images by agent. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Images {
     /// By the full names that agents tell; in their order.
     agents: OrdMap<String, Arc<Vec<AgentId>>>,
-    told: OrdMap<AgentId, Told>,
+    reported: OrdMap<AgentId, Reported>,
 }
 
 #[derive(Clone, Debug)]
-struct Told {
-    by: Teller,
+struct Reported {
+    by: ReporterId,
     images: Arc<BTreeSet<String>>,
 }
 
 impl Images {
     /// An agent has just these.
-    pub(crate) fn set(&mut self, agent: &AgentId, teller: Teller, images: Vec<String>) {
+    pub(crate) fn set(&mut self, agent: &AgentId, reporter: ReporterId, images: Vec<String>) {
         let images = Arc::new(BTreeSet::from_iter(images));
-        let told = self.told.insert(agent.clone(), Told { by: teller, images: Arc::clone(&images) });
-        let before = told.map(|told| told.images).unwrap_or_default();
+        let reported =
+            self.reported.insert(agent.clone(), Reported { by: reporter, images: Arc::clone(&images) });
+        let before = reported.map(|reported| reported.images).unwrap_or_default();
         // Most lists differ from the last one by one image, and a large fleet has many agents with each.
         for gone in before.difference(&images) {
             self.remove(agent, gone);
@@ -42,10 +43,10 @@ impl Images {
     }
 
     /// The session is over. What a newer one has said since stays.
-    pub(crate) fn forget(&mut self, agent: &AgentId, teller: Teller) {
-        if self.told.get(agent).is_some_and(|told| told.by == teller) {
-            self.set(agent, teller, Vec::new());
-            self.told.remove(agent);
+    pub(crate) fn forget(&mut self, agent: &AgentId, reporter: ReporterId) {
+        if self.reported.get(agent).is_some_and(|reported| reported.by == reporter) {
+            self.set(agent, reporter, Vec::new());
+            self.reported.remove(agent);
         }
     }
 
@@ -91,8 +92,8 @@ mod tests {
         let digest = format!("sha256:{}", "ab".repeat(32));
         let mut images = Images::default();
         assert_eq!(images.agents_with("busybox"), None);
-        let told = ["docker.io/library/busybox:latest", &format!("docker.io/library/busybox@{digest}")];
-        images.set(&agent("a"), (1, 1), told.map(str::to_owned).to_vec());
+        let reported = ["docker.io/library/busybox:latest", &format!("docker.io/library/busybox@{digest}")];
+        images.set(&agent("a"), (1, 1), reported.map(str::to_owned).to_vec());
         let just_a = [agent("a")];
         for name in [
             "busybox",
@@ -122,6 +123,6 @@ mod tests {
         assert_eq!(images.agents_with("z"), Some(&[agent("a")][..]));
         images.forget(&agent("a"), (1, 2));
         images.forget(&agent("b"), (1, 1));
-        assert!(images.agents.is_empty() && images.told.is_empty());
+        assert!(images.agents.is_empty() && images.reported.is_empty());
     }
 }

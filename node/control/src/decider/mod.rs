@@ -1,7 +1,7 @@
 //! The decider: the one task, on the leader, that turns commands into entries.
 //!
 //! It lives for one term, and starts after an entry of that term has been applied here. Group commit: it takes all
-//! commands that wait (bounded; but see [`lingering`]), decides them one after another on a working copy of the state, proposes one entry,
+//! commands that wait (bounded; but see [`batching_delay`]), decides them one after another on a working copy of the state, proposes one entry,
 //! and while that commits decides the next batch on the copy. What it answers rests on entries that have been applied:
 //!
 //! - A command that made events is answered when its entry has been applied.
@@ -13,11 +13,12 @@
 //! rested on it is answered with [`Undecided`]; the caller's side tries again with the same request id.
 
 mod batch;
+mod batching_delay;
 mod images;
-mod lingering;
+mod knowledge;
 mod queue;
+mod reporter;
 mod supervisor;
-mod surroundings;
 #[cfg(test)]
 mod tests;
 
@@ -35,17 +36,20 @@ use tracing::{error, info, warn};
 use uuid::Uuid;
 
 use crate::clock::{Clocks, LeaderClock};
-use crate::disk::{DiskSpace, LowDisks};
 use crate::metrics::Metrics;
-use crate::raft::types::{Applied, EntryData};
+use crate::raft_types::{Applied, EntryData};
+use crate::storage::space::{DiskSpace, LowDisks};
 use batch::Batch;
-use lingering::Lingering;
+use batching_delay::BatchingDelay;
+pub use knowledge::LeaderKnowledge;
 pub use queue::{
     CommandQueue, Full, MAX_QUEUED_BYTES, MAX_QUEUED_COMMANDS, MAX_QUEUED_NEW_WORK, QueueSender, Queued,
     queue,
 };
+pub use reporter::ReporterId;
 pub use supervisor::supervise;
-pub use surroundings::{LeaderKnowledge, Teller};
+#[doc(hidden)]
+pub use {DeciderContext as Surroundings, ReporterId as Teller};
 
 /// Entries on their way at once. Two keep disk and CPU busy at the same time; more help only when the network is far
 /// slower than the disk, and make each failure more expensive. See also [`Decider::worth`].
@@ -79,7 +83,7 @@ pub struct Undecided(pub String);
 pub enum Refusal {
     /// Every leader would refuse it in this state.
     Rejected(Rejection),
-    /// It is new work, and there is no room for it on the disks.
+    /// The command is new work, and disk space is low.
     DiskLow(LowDisks),
     /// It made the decider panic. Whoever sent it must not send it to the next leader.
     Panicked,
@@ -101,16 +105,16 @@ pub trait Consensus: Send + Sync + 'static {
     fn confirm(&self, term: Term) -> BoxFuture<'static, Result<(), Undecided>>;
 }
 
-/// What a decider has beside state and consensus.
+/// What a decider needs besides the state and consensus.
 #[derive(Clone)]
-pub struct Surroundings {
+pub struct DeciderContext {
     /// What placement may use beyond the state.
     pub knowledge: LeaderKnowledge,
     /// Counted here: batches, and how long they take.
     pub metrics: Arc<Metrics>,
     /// The time of each term.
     pub clocks: Clocks,
-    /// How much room there is for what is decided.
+    /// The disk space that decides whether new work is accepted.
     pub disk: DiskSpace,
     /// The version of a cluster that begins here.
     pub cluster_version: u32,
@@ -123,28 +127,28 @@ pub async fn run(
     state: State,
     queue: &mut CommandQueue,
     consensus: Arc<dyn Consensus>,
-    surroundings: Surroundings,
+    context: DeciderContext,
     stop: CancellationToken,
 ) {
     info!(term, revision = state.revision(), "this node leads; the decider starts");
-    let clock = surroundings.clocks.of(term, state.last_time());
+    let clock = context.clocks.of(term, state.last_time());
     let mut decider = Decider {
         term,
         working: state,
         consensus,
-        knowledge: surroundings.knowledge,
-        metrics: surroundings.metrics,
+        knowledge: context.knowledge,
+        metrics: context.metrics,
         clock,
-        disk: surroundings.disk,
-        cluster_version: surroundings.cluster_version,
+        disk: context.disk,
+        cluster_version: context.cluster_version,
         in_flight: FuturesOrdered::new(),
         unanswered: 0,
-        lingering: Lingering::default(),
+        batching_delay: BatchingDelay::default(),
         // Not at once: if it makes every decider end, callers are served between.
         next_housekeeping: Instant::now() + HOUSEKEEPING,
     };
     let ended = decider.serve(queue, &stop).await;
-    for report in decider.lingering.take() {
+    for report in decider.batching_delay.take() {
         report.give_up(ENDING);
     }
     // Whoever comes meanwhile is not kept waiting for the fate of others: it may be long until that is known.
@@ -170,7 +174,7 @@ struct Decider {
     in_flight: FuturesOrdered<BoxFuture<'static, (Batch, Result<Applied, Undecided>)>>,
     /// Commands of the entries in flight.
     unanswered: usize,
-    lingering: Lingering,
+    batching_delay: BatchingDelay,
     next_housekeeping: Instant,
 }
 
@@ -195,7 +199,7 @@ impl Decider {
                     self.unanswered -= batch.len();
                     let good = batch.holds(&fate);
                     batch.answer(fate);
-                    self.lingering.answered(Instant::now());
+                    self.batching_delay.answered(Instant::now());
                     if !good {
                         return Err(Undecided("an entry was skipped, or its fate is not known".into()));
                     }
@@ -210,20 +214,20 @@ impl Decider {
                 }
                 commands = queue.take(worth, MAX_BATCH, BATCH_BYTES), if may_propose => {
                     let Some(commands) = commands else { return Ok(()) };
-                    if let Some(commands) = self.lingering.with(commands, Instant::now()) {
+                    if let Some(commands) = self.batching_delay.with(commands, Instant::now()) {
                         self.decide(commands).await?;
                     }
                 }
-                Some(()) = OptionFuture::from(self.lingering.due().map(sleep_until)), if may_propose => {
-                    let reports = self.lingering.take();
+                Some(()) = OptionFuture::from(self.batching_delay.due().map(sleep_until)), if may_propose => {
+                    let reports = self.batching_delay.take();
                     self.decide(reports).await?;
                 }
             }
         }
     }
 
-    /// What is in flight is waited for: an entry of ours that commits is answered truly, even now. What stands behind a
-    /// failed one rests on it, though, and a confirmation of its own does not mend that.
+    /// Waits for the entries in flight, so that those that commit get a true response. Batches behind a failed entry depend on
+    /// it and fail too, even if they are confirmed.
     async fn drain(&mut self, mut sound: bool) {
         while let Some((batch, fate)) = self.in_flight.next().await {
             sound = sound && batch.holds(&fate);
@@ -241,11 +245,11 @@ impl Decider {
     /// Decides commands of the leader itself, as long as they change something.
     async fn decide_own(&mut self, commands: impl IntoIterator<Item = Command>) -> Result<(), Undecided> {
         let mut draft = self.begin();
-        let mut surroundings = self.knowledge.surroundings();
+        let mut context = self.knowledge.decision_context();
         for command in commands {
             let before = draft.len();
             let request = Request { actor: Actor::Leader, id: None, command };
-            match catch_unwind(AssertUnwindSafe(|| draft.decide(&request, &mut surroundings))) {
+            match catch_unwind(AssertUnwindSafe(|| draft.decide(&request, &mut context))) {
                 Ok(Ok(_)) => {}
                 Ok(Err(rejection)) => warn!(%rejection, "a command of the control plane itself was refused"),
                 // Each leader would meet it in turn: better that what callers ask for goes on without it.
@@ -281,7 +285,7 @@ impl Decider {
             let begun = Instant::now();
             let mut draft = self.begin();
             let mut batch = Batch::default();
-            let mut surroundings = self.knowledge.surroundings();
+            let mut context = self.knowledge.decision_context();
             let low = self.disk.refusal();
             let mut paused = begun;
             while !draft.is_full()
@@ -302,9 +306,9 @@ impl Decider {
                 let before = draft.len();
                 let decided = catch_unwind(AssertUnwindSafe(|| match &low {
                     Some(low) if queued.request.command.is_new_work() => draft
-                        .decide_without_events(&queued.request, &mut surroundings)
+                        .decide_without_events(&queued.request, &mut context)
                         .map_or_else(|| Err(Refusal::DiskLow(low.clone())), as_answer),
-                    _ => as_answer(draft.decide(&queued.request, &mut surroundings)),
+                    _ => as_answer(draft.decide(&queued.request, &mut context)),
                 }));
                 let Ok(decision) = decided else {
                     return Err(panicked(queued, batch, commands));

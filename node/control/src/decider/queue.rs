@@ -15,7 +15,7 @@ pub const MAX_QUEUED_COMMANDS: usize = 8_192;
 /// The most bytes that wait, whatever the size of each command.
 pub const MAX_QUEUED_BYTES: usize = 16 * 1024 * 1024;
 
-/// Of both limits this part is for what is no new work: what ends sandboxes, and what agents report, makes room.
+/// Of both limits this part is for what is no new work: what ends sandboxes, and what agents report, frees capacity.
 const RESERVED: usize = 8;
 
 /// The most commands that wait and are new work.

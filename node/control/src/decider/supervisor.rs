@@ -11,10 +11,10 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
-use super::{CommandQueue, Consensus, Fate, Surroundings, Undecided, run};
+use super::{CommandQueue, Consensus, DeciderContext, Fate, Undecided, run};
 use crate::raft::LeaderTerm;
 use crate::raft::node::RaftNode;
-use crate::raft::types::EntryData;
+use crate::raft_types::EntryData;
 
 /// An entry that is not applied by then has lost its quorum, or the disk hangs. The callers have given up by then.
 const PROPOSAL_DEADLINE: Duration = Duration::from_secs(30);
@@ -29,7 +29,7 @@ const PAUSE: Duration = Duration::from_millis(50);
 pub async fn supervise(
     raft: RaftNode,
     mut queue: CommandQueue,
-    around: Surroundings,
+    around: DeciderContext,
     stop: CancellationToken,
 ) {
     let mut leads = raft.leadership();

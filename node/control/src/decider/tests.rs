@@ -1,11 +1,12 @@
 //! The decider against a consensus whose every answer the test gives.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use sandkeeper_statemachine::{
     Actor, AgentSpec, CallerId, Capacity, Command, CreateSandbox, Entry, Expiry, FailurePolicy, Incarnation,
     Label, Lifecycle, Mode, NetworkMode, Outcome, PortRange, Rejection, Request, SandboxName, SandboxRef,
@@ -35,7 +36,7 @@ impl Consensus for Scripted {
     fn propose(&self, term: u64, entry: EntryData) -> BoxFuture<'_, Result<Fate, Undecided>> {
         assert_eq!(term, TERM);
         let (answer, fate) = oneshot::channel();
-        self.proposals.lock().unwrap().push_back((entry.entry().unwrap(), answer));
+        self.proposals.lock().push_back((entry.entry().unwrap(), answer));
         let fate = fate.map(|fate| fate.unwrap_or_else(|_| Err(Undecided("gone".into()))));
         async move { Ok(fate.boxed()) }.boxed()
     }
@@ -43,7 +44,7 @@ impl Consensus for Scripted {
     fn confirm(&self, term: u64) -> BoxFuture<'static, Result<(), Undecided>> {
         assert_eq!(term, TERM);
         let (answer, confirmed) = oneshot::channel();
-        self.confirmations.lock().unwrap().push_back(answer);
+        self.confirmations.lock().push_back(answer);
         async move { confirmed.await.unwrap_or_else(|_| Err(Undecided("gone".into()))) }.boxed()
     }
 }
@@ -67,14 +68,14 @@ impl Bench {
     }
 
     fn on(state: State, low_water: u64) -> Self {
-        let folder = std::env::temp_dir();
-        let disk = DiskSpace::open("n1", &folder, Some(low_water)).unwrap();
+        let directory = std::env::temp_dir();
+        let disk = DiskSpace::open("n1", &directory, Some(low_water)).unwrap();
         let consensus = Arc::new(Scripted::default());
         let (queue, mut receiver) = queue();
         let stop = CancellationToken::new();
         let (for_decider, for_stop) = (Arc::clone(&consensus), stop.clone());
         let decider = tokio::spawn(async move {
-            let around = Surroundings {
+            let around = DeciderContext {
                 knowledge: LeaderKnowledge::default(),
                 metrics: Arc::new(Metrics::new()),
                 clocks: Clocks::default(),
@@ -91,11 +92,11 @@ impl Bench {
     }
 
     async fn proposal(&self) -> Proposal {
-        eventually(|| self.consensus.proposals.lock().unwrap().pop_front()).await
+        eventually(|| self.consensus.proposals.lock().pop_front()).await
     }
 
     async fn confirmation(&self) -> Confirmation {
-        eventually(|| self.consensus.confirmations.lock().unwrap().pop_front()).await
+        eventually(|| self.consensus.confirmations.lock().pop_front()).await
     }
 }
 
@@ -123,7 +124,7 @@ fn fleet(slots: u64) -> State {
         networks: vec![NetworkMode::Host],
         port_range: PortRange::default(),
     };
-    let mut around = LeaderKnowledge::default().surroundings();
+    let mut around = LeaderKnowledge::default().decision_context();
     for command in [
         Command::CreateCluster { cluster_id: Uuid::from_u128(7), cluster_version: 1 },
         Command::RegisterAgent(Box::new(agent)),
@@ -203,10 +204,7 @@ async fn an_entry_beside_others_carries_as_much_as_they_do() {
     for _ in 0..100 {
         tokio::task::yield_now().await;
     }
-    assert!(
-        bench.consensus.proposals.lock().unwrap().is_empty(),
-        "one command does not go alone beside four"
-    );
+    assert!(bench.consensus.proposals.lock().is_empty(), "one command does not go alone beside four");
     first_fate.send(Ok(done(&first))).unwrap();
     second_fate.send(Ok(done(&second))).unwrap();
     let (third, third_fate) = bench.proposal().await;
@@ -218,7 +216,7 @@ async fn an_entry_beside_others_carries_as_much_as_they_do() {
 
 /// Batch 1 creates `web`, is in flight, and is lost with its leader; batch 2 has already refused another `web`.
 #[tokio::test]
-async fn a_refusal_that_rests_on_a_lost_entry_is_never_told() {
+async fn a_refusal_that_depends_on_a_lost_entry_is_never_returned() {
     let bench = Bench::new(4);
     let first = bench.push(create("web", "r1"));
     let (_, fate) = bench.proposal().await;
@@ -250,7 +248,7 @@ async fn a_skipped_entry_ends_the_decider_and_everything_behind_it() {
 }
 
 #[tokio::test]
-async fn a_deposed_leader_tells_nobody_that_the_name_exists() {
+async fn a_deposed_leader_does_not_report_a_taken_name() {
     let bench = Bench::new(4);
     let first = bench.push(create("web", "r1"));
     let (entry, fate) = bench.proposal().await;
@@ -277,7 +275,7 @@ async fn a_confirmed_leader_refuses_and_repeats_its_first_answer() {
         let consensus = Arc::clone(&bench.consensus);
         async move {
             loop {
-                let confirmation = consensus.confirmations.lock().unwrap().pop_front();
+                let confirmation = consensus.confirmations.lock().pop_front();
                 if let Some(confirmation) = confirmation {
                     confirmation.send(Ok(())).unwrap();
                 }
@@ -300,7 +298,7 @@ async fn a_command_past_its_deadline_is_dropped_undecided() {
     let bench = Bench::new(4);
     let answer = bench.queue.push(create("web", "r1"), Instant::now(), None).unwrap();
     assert!(answer.await.unwrap().is_err());
-    assert!(bench.consensus.proposals.lock().unwrap().is_empty());
+    assert!(bench.consensus.proposals.lock().is_empty());
 }
 
 /// A leader that was paused, replaced and woken, or that leads again in a later term, has observed an agent's silence
@@ -314,7 +312,7 @@ async fn what_another_term_has_observed_is_not_decided() {
     let request = Request { actor: Actor::Leader, id: None, command };
     let stale = bench.queue.push(request.clone(), deadline, Some(TERM - 1)).unwrap();
     assert!(stale.await.unwrap().is_err());
-    assert!(bench.consensus.proposals.lock().unwrap().is_empty());
+    assert!(bench.consensus.proposals.lock().is_empty());
     let own = bench.queue.push(request, deadline, Some(TERM)).unwrap();
     let (entry, fate) = bench.proposal().await;
     fate.send(Ok(done(&entry))).unwrap();
@@ -359,7 +357,7 @@ async fn the_queue_is_bounded_by_commands_and_by_bytes() {
 }
 
 /// What is carried out already is answered as before, what can't be is refused as before; only what would be new is
-/// refused for lack of room. What ends something goes on.
+/// refused for lack of disk space. What ends something goes on.
 #[tokio::test]
 async fn on_a_low_disk_new_work_is_refused_and_all_else_goes_on() {
     let bench = Bench::with_low_water(4, u64::MAX);
@@ -381,7 +379,7 @@ async fn on_a_low_disk_new_work_is_refused_and_all_else_goes_on() {
     for mut answer in [new, invalid, missing] {
         // They are decided one by one or together.
         let answered = eventually(|| {
-            if let Some(confirmation) = bench.consensus.confirmations.lock().unwrap().pop_front() {
+            if let Some(confirmation) = bench.consensus.confirmations.lock().pop_front() {
                 confirmation.send(Ok(())).unwrap();
             }
             answer.try_recv().ok()
@@ -413,19 +411,19 @@ fn at_the_end_of_time(state: State) -> State {
 
 fn decided(state: State, time: Timestamp, request: &Request) -> State {
     let mut draft = Draft::new(state, time);
-    draft.decide(request, &mut LeaderKnowledge::default().surroundings()).unwrap();
+    draft.decide(request, &mut LeaderKnowledge::default().decision_context()).unwrap();
     draft.seal(1).1
 }
 
 #[tokio::test]
-async fn a_command_that_makes_the_decider_panic_is_refused_and_the_others_are_decided_anew() {
+async fn a_command_that_panics_is_refused_and_the_others_are_retried() {
     let bench = Bench::on(at_the_end_of_time(fleet(2)), 0);
     let (culprit, behind) = (bench.push(create("culprit", "r1")), bench.push(create("behind", "r2")));
     let answers = async { (culprit.await.unwrap(), behind.await.unwrap(), bench.decider.await) };
     let (culprit, behind, ended) = timeout(Duration::from_secs(10), answers).await.unwrap();
     assert_eq!(culprit, Ok(Err(Refusal::Panicked)));
     assert!(behind.is_err(), "{behind:?}");
-    assert!(ended.is_ok() && bench.consensus.proposals.lock().unwrap().is_empty());
+    assert!(ended.is_ok() && bench.consensus.proposals.lock().is_empty());
 }
 
 #[tokio::test]
@@ -440,5 +438,5 @@ async fn housekeeping_that_makes_the_decider_panic_ends_it_and_not_the_node() {
     bench.confirmation().await.send(Ok(())).unwrap();
     assert!(matches!(refused.await.unwrap(), Ok(Err(Refusal::Rejected(_)))));
     let ended = timeout(Duration::from_secs(10), bench.decider).await.unwrap();
-    assert!(ended.is_ok() && bench.consensus.proposals.lock().unwrap().is_empty());
+    assert!(ended.is_ok() && bench.consensus.proposals.lock().is_empty());
 }

@@ -5,6 +5,8 @@ use std::collections::VecDeque;
 use sandkeeper_statemachine::{Digest, Revision};
 use serde::{Deserialize, Serialize};
 
+use crate::storage::log::HistoryStart;
+
 /// A position is kept for every so many log entries: finding a revision then looks at the heads of at most this many.
 pub const INTERVAL: u64 = 256;
 
@@ -22,6 +24,17 @@ pub struct Checkpoint {
 impl Checkpoint {
     /// Where every history begins.
     pub const ORIGIN: Self = Self { index: 0, revision: 0, digest: Digest([0; 32]) };
+
+    /// The checkpoint at the recorded start of the history, if the record has a revision and digest.
+    pub(crate) fn from_start(start: HistoryStart) -> Option<Self> {
+        let (revision, digest) = start.before?;
+        Some(Self { index: start.index, revision, digest: Digest(digest) })
+    }
+
+    /// The record of a history that starts at this checkpoint.
+    pub(crate) fn to_start(self) -> HistoryStart {
+        HistoryStart { index: self.index, before: Some((self.revision, self.digest.0)) }
+    }
 }
 
 /// Checkpoints in the order of the log. 48 bytes for every [`INTERVAL`] entries, in memory and in snapshots.

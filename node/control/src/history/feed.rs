@@ -8,7 +8,7 @@ use openraft::EntryPayload;
 use sandkeeper_statemachine::{Digest, Entry, Revision};
 use tokio::task::coop::consume_budget;
 
-use crate::raft::types::{EntryData, LogEntry, LogId};
+use crate::raft_types::{EntryData, LogEntry, LogId};
 
 /// How much memory the kept entries take. A watcher that is no further behind (some 20,000 events) never touches the
 /// disk.
@@ -30,19 +30,19 @@ pub struct AppliedEntry {
     pub index: u64,
     /// The entry.
     pub entry: Arc<Entry>,
-    /// See [`Self::told`].
-    told: Arc<OnceLock<Vec<Bytes>>>,
+    /// See [`Self::encoded`].
+    encoded: Arc<OnceLock<Vec<Bytes>>>,
 }
 
 impl AppliedEntry {
     /// What stands in the log at `index`, under `term`, and was applied.
     pub fn new(term: u64, index: u64, entry: Arc<Entry>) -> Self {
-        Self { first_revision: entry.base_revision + 1, term, index, entry, told: Arc::default() }
+        Self { first_revision: entry.base_revision + 1, term, index, entry, encoded: Arc::default() }
     }
 
     /// Its events as watchers are told of them: encoded by the first who asks, and shared by all.
-    pub(crate) fn told(&self, encode: impl FnOnce(&Self) -> Vec<Bytes>) -> &[Bytes] {
-        self.told.get_or_init(|| encode(self))
+    pub(crate) fn encoded(&self, encode: impl FnOnce(&Self) -> Vec<Bytes>) -> &[Bytes] {
+        self.encoded.get_or_init(|| encode(self))
     }
 
     /// For who goes through many: lets other tasks have the thread after some thousand events. An entry can hold as many, or a single one.

@@ -8,7 +8,7 @@ use tokio::task::yield_now;
 
 use super::checkpoints::Checkpoint;
 use super::feed::AppliedEntry;
-use crate::raft::types::LogEntry;
+use crate::raft_types::LogEntry;
 use crate::storage::describe;
 use crate::storage::log::{HistoryError, LogReader};
 

@@ -6,9 +6,10 @@
 //! Architecture invariants: there is no second copy of an event on disk. What is read here is what the state
 //! applied: entries that were skipped are skipped here too ([`fold`]), and nothing that is not yet published.
 
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
 use futures::future::BoxFuture;
+use parking_lot::RwLock;
 use sandkeeper_statemachine::Revision;
 use tokio::time::Instant;
 
@@ -25,8 +26,8 @@ use feed::Feed;
 pub use feed::{AppliedEntry, Digests, FEED_BYTES};
 use fold::{Fold, LogSource, SourceError};
 
-use crate::raft::replica::{Replica, WaitError};
-use crate::raft::types::LogEntry;
+use crate::raft_types::LogEntry;
+use crate::replica::{Replica, WaitError};
 
 /// Why a part of the history can't be read.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -89,40 +90,30 @@ impl Recorder {
 
     /// Before the log entry at a position is applied.
     pub(crate) fn pass(&self, position: Checkpoint) {
-        self.write(|noted| noted.checkpoints.pass(position));
+        self.noted.write().checkpoints.pass(position);
     }
 
     /// The history reaches further back now.
     pub(crate) fn extend_back(&self, older: &[Checkpoint]) {
-        self.write(|noted| noted.checkpoints.extend_back(older));
+        self.noted.write().checkpoints.extend_back(older);
     }
 
     /// After an entry changed the state.
     pub(crate) fn applied(&self, entry: AppliedEntry, digests: Digests) {
-        self.write(|noted| noted.feed.push(entry, digests));
+        self.noted.write().feed.push(entry, digests);
     }
 
     /// A snapshot took the state's place. `kept`: what it says of the log before it, if this node has that log.
     pub(crate) fn restart(&self, kept: Checkpoints, next: Checkpoint) {
-        self.write(|noted| {
-            noted.feed.clear();
-            noted.checkpoints = kept;
-            noted.checkpoints.keep(next);
-        });
+        let mut noted = self.noted.write();
+        noted.feed.clear();
+        noted.checkpoints = kept;
+        noted.checkpoints.keep(next);
     }
 
     /// The checkpoints, for a snapshot.
     pub(crate) fn checkpoints(&self) -> Checkpoints {
-        self.read(|noted| noted.checkpoints.clone())
-    }
-
-    // A panic while the lock is held can't leave a half-done change that matters more than the panic itself.
-    fn write<T>(&self, change: impl FnOnce(&mut Noted) -> T) -> T {
-        change(&mut self.noted.write().unwrap_or_else(PoisonError::into_inner))
-    }
-
-    fn read<T>(&self, look: impl FnOnce(&Noted) -> T) -> T {
-        look(&self.noted.read().unwrap_or_else(PoisonError::into_inner))
+        self.noted.read().checkpoints.clone()
     }
 }
 
@@ -228,11 +219,12 @@ impl History {
     /// The oldest revision that [`Self::read`] gives, or the next one, if it gives none.
     pub fn oldest_revision(&self) -> Revision {
         let first_index = self.log.first_index();
-        let oldest = self.recorder.write(|noted| {
+        let oldest = {
+            let mut noted = self.recorder.noted.write();
             noted.checkpoints.prune_below(first_index);
             let logged = noted.checkpoints.oldest().map(|position| position.revision + 1);
             [logged, noted.feed.oldest()].into_iter().flatten().min()
-        });
+        };
         let next = self.replica.revision() + 1;
         oldest.map_or(next, |oldest| oldest.min(next))
     }
@@ -240,23 +232,24 @@ impl History {
     /// The newest position at or before a log index, and the oldest that there is: from where a peer is given the log.
     pub(crate) fn position_for(&self, index: u64) -> Option<Checkpoint> {
         let first_index = self.log.first_index();
-        self.recorder.write(|noted| noted.checkpoints.prune_below(first_index));
-        self.recorder.read(|noted| noted.checkpoints.at_or_before(index).or(noted.checkpoints.oldest()))
+        self.recorder.noted.write().checkpoints.prune_below(first_index);
+        let noted = self.recorder.noted.read();
+        noted.checkpoints.at_or_before(index).or(noted.checkpoints.oldest())
     }
 
     /// The oldest position at or behind a log index.
     pub(crate) fn position_behind(&self, index: u64) -> Option<Checkpoint> {
-        self.recorder.read(|noted| noted.checkpoints.at_or_behind(index))
+        self.recorder.noted.read().checkpoints.at_or_behind(index)
     }
 
     /// Whether everything from `revision` on is in memory.
     fn remembers(&self, revision: Revision) -> bool {
-        self.recorder.read(|noted| noted.feed.oldest().is_some_and(|oldest| oldest <= revision))
+        self.recorder.noted.read().feed.oldest().is_some_and(|oldest| oldest <= revision)
     }
 
     /// The entry that stands at a log index, and holds event `revision`.
     async fn entry_at(&self, index: u64, revision: Revision) -> Result<AppliedEntry, HistoryError> {
-        let remembered = self.recorder.read(|noted| noted.feed.read(revision, Revision::MAX, 1));
+        let remembered = self.recorder.noted.read().feed.read(revision, Revision::MAX, 1);
         let remembered = remembered.and_then(|entries| entries.into_iter().next());
         if let Some(applied) = remembered.filter(|applied| applied.index == index) {
             return Ok(applied);
@@ -297,7 +290,7 @@ impl History {
         if newest.revision == revision {
             return Some(newest);
         }
-        self.recorder.read(|noted| noted.feed.digests_at(revision))
+        self.recorder.noted.read().feed.digests_at(revision)
     }
 
     fn newest(&self) -> Newest {
@@ -308,15 +301,14 @@ impl History {
 
     fn plan(&self, from: Revision, newest: Newest, max_bytes: usize) -> Plan {
         let first_index = self.log.first_index();
-        self.recorder.read(|noted| {
-            if let Some(entries) = noted.feed.read(from, newest.revision, max_bytes) {
-                return Plan::Memory(entries);
-            }
-            match noted.checkpoints.before(from) {
-                Some(start) if start.index >= first_index => Plan::Log(start),
-                _ => Plan::Compacted,
-            }
-        })
+        let noted = self.recorder.noted.read();
+        if let Some(entries) = noted.feed.read(from, newest.revision, max_bytes) {
+            return Plan::Memory(entries);
+        }
+        match noted.checkpoints.before(from) {
+            Some(start) if start.index >= first_index => Plan::Log(start),
+            _ => Plan::Compacted,
+        }
     }
 
     async fn read_log(

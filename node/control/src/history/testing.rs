@@ -34,9 +34,9 @@ fn event(cluster: Option<u128>) -> Event {
     Event { header, kind }
 }
 
-/// How long all files below a folder are together, bytes.
-pub(crate) fn bytes_in(folder: &Path) -> u64 {
-    let entries = fs::read_dir(folder).unwrap().map(Result::unwrap);
+/// How long all files below a directory are together, bytes.
+pub(crate) fn bytes_in(directory: &Path) -> u64 {
+    let entries = fs::read_dir(directory).unwrap().map(Result::unwrap);
     let bytes = |entry: fs::DirEntry| match entry.metadata().unwrap() {
         metadata if metadata.is_dir() => bytes_in(&entry.path()),
         metadata => metadata.len(),

@@ -1,16 +1,16 @@
 use std::future::ready;
-use std::sync::Mutex;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
 use openraft::EntryPayload;
+use parking_lot::Mutex;
 use proptest::prelude::*;
 use sandkeeper_statemachine::State;
 
 use super::testing::filler;
 use super::*;
-use crate::raft::replica::{Publisher, View};
-use crate::raft::types::{EntryData, LogEntry, LogId, StoredMembership};
+use crate::raft_types::{EntryData, LogEntry, LogId, StoredMembership};
+use crate::replica::{Publisher, View};
 
 /// A log in memory whose front can be purged.
 #[derive(Default)]
@@ -27,13 +27,13 @@ impl LogSource for FakeLog {
         if index < self.first_index() {
             return Box::pin(ready(Err(SourceError::Purged)));
         }
-        let entries = self.entries.lock().unwrap();
+        let entries = self.entries.lock();
         let found = entries.iter().filter(|entry| entry.log_id.index() >= index).take(7).cloned().collect();
         Box::pin(ready(Ok(found)))
     }
 
     fn first_index(&self) -> u64 {
-        self.entries.lock().unwrap().first().map_or(0, |entry| entry.log_id.index())
+        self.entries.lock().first().map_or(0, |entry| entry.log_id.index())
     }
 }
 
@@ -60,7 +60,7 @@ impl Rig {
         let data = EntryData::new(filler(base_revision, decided_term, count));
         let entry = data.entry().unwrap();
         let log_id = LogId::new(term.into(), self.next_index);
-        self.log.entries.lock().unwrap().push(LogEntry { log_id, payload: EntryPayload::Normal(data) });
+        self.log.entries.lock().push(LogEntry { log_id, payload: EntryPayload::Normal(data) });
         let (revision, digest) = (self.state.revision(), self.state.history_digest());
         self.recorder.pass(Checkpoint { index: self.next_index, revision, digest });
         let before = self.state.revision();
@@ -81,7 +81,7 @@ impl Rig {
     }
 
     fn purge(&self, below: u64) {
-        self.log.entries.lock().unwrap().retain(|entry| entry.log_id.index() >= below);
+        self.log.entries.lock().retain(|entry| entry.log_id.index() >= below);
     }
 }
 
@@ -145,7 +145,7 @@ async fn a_hole_in_the_log_is_a_fault_and_not_a_shorter_history() {
     for _ in 0..5 {
         rig.follow(1);
     }
-    rig.log.entries.lock().unwrap().remove(2);
+    rig.log.entries.lock().remove(2);
     let error = rig.history.read(2, 10_000).await.unwrap_err();
     assert_eq!(error, HistoryError::Fault("the log holds entry 3 where entry 2 belongs".to_owned()));
 }
@@ -164,7 +164,7 @@ async fn an_event_is_found_by_its_revision() {
 }
 
 #[tokio::test]
-async fn a_watcher_is_told_of_the_next_event() {
+async fn a_watcher_receives_the_next_event() {
     let mut rig = Rig::new(1);
     rig.follow(1);
     let history = rig.history.clone();

@@ -1,4 +1,4 @@
-//! A folder for what can't be opened without being written to.
+//! A directory for what can't be opened without being written to.
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, ErrorKind};
@@ -15,15 +15,15 @@ use crate::storage::snapshot::SnapshotStore;
 
 const LOG: &str = "log";
 const SNAPSHOTS: &str = "snapshots";
-/// How the folders of the log's databases are named; see `storage::log`.
+/// How the directories of the log's databases are named; see `storage::log`.
 const DATABASE_PREFIX: &str = "log-";
-/// The end of the log is always read: the newest database that is not made anew from the journal, and the one before it, as in a folder
+/// The end of the log is always read: the newest database that is not made anew from the journal, and the one before it, as in a directory
 /// of an older version the newest is empty if its node was killed right after it had created it.
 const ALWAYS: usize = 2;
 
 /// The copy. Dropping it removes it.
 pub(super) struct Copy {
-    folder: TempDir,
+    directory: TempDir,
     data_dir: PathBuf,
 }
 
@@ -32,19 +32,19 @@ impl Copy {
     pub(super) fn begin(data_dir: &Path) -> Result<Self, InspectError> {
         // The log has the environments of all sandboxes, and the data directory may be closed to others.
         let closed = Permissions::from_mode(0o700);
-        let folder = tempfile::Builder::new().prefix("sandkeeper-inspect-").permissions(closed).tempdir();
-        let folder = folder.map_err(|source| InspectError::Io {
+        let directory = tempfile::Builder::new().prefix("sandkeeper-inspect-").permissions(closed).tempdir();
+        let directory = directory.map_err(|source| InspectError::Io {
             action: "create a folder in",
             path: std::env::temp_dir(),
             source,
         })?;
-        Ok(Self { folder, data_dir: data_dir.to_owned() })
+        Ok(Self { directory, data_dir: data_dir.to_owned() })
     }
 
-    /// The snapshots: the store removes unfinished files when it opens its folder, so it gets a folder of links to the
+    /// The snapshots: the store removes unfinished files when it opens its directory, so it gets a directory of links to the
     /// finished ones, which it only reads.
     pub(super) fn snapshots(&self) -> Result<SnapshotStore, InspectError> {
-        let (from, to) = (self.data_dir.join(SNAPSHOTS), self.folder.path().join(SNAPSHOTS));
+        let (from, to) = (self.data_dir.join(SNAPSHOTS), self.directory.path().join(SNAPSHOTS));
         fs::create_dir(&to).map_err(|source| failed(&from, &to, source))?;
         for path in list(&from)? {
             if path.extension().is_some_and(|extension| extension == "sk") {
@@ -56,13 +56,13 @@ impl Copy {
     }
 
     /// Copies the log as far as it is needed to read the entries behind `behind` (`None`: all of them). In the place of
-    /// the other databases are empty folders: the log store asks for their names alone, and opens what it reads.
+    /// the other databases are empty directories: the log store asks for their names alone, and opens what it reads.
     pub(super) fn log(
         &self,
         behind: Option<u64>,
         cancel: &CancellationToken,
     ) -> Result<PathBuf, InspectError> {
-        let (from, to) = (self.data_dir.join(LOG), self.folder.path().join(LOG));
+        let (from, to) = (self.data_dir.join(LOG), self.directory.path().join(LOG));
         fs::create_dir(&to).map_err(|source| failed(&from, &to, source))?;
         let mut databases = Vec::new();
         for path in list(&from)? {
@@ -71,7 +71,7 @@ impl Copy {
             if let Some(first) = first {
                 databases.push((first, path));
             } else if name == META {
-                copy_folder(&path, &to.join(name), cancel)?;
+                copy_directory(&path, &to.join(name), cancel)?;
             } else if name == END || name == JOURNAL {
                 copy_if_there(&path, &to.join(name))?;
             }
@@ -87,27 +87,27 @@ impl Copy {
             if over && place + ALWAYS < databases.len() {
                 fs::create_dir(&target).map_err(|source| failed(path, &target, source))?;
             } else {
-                copy_folder(path, &target, cancel)?;
+                copy_directory(path, &target, cancel)?;
             }
         }
         Ok(to)
     }
 
     /// Where the copy is.
-    pub(super) fn folder(&self) -> &Path {
-        self.folder.path()
+    pub(super) fn directory(&self) -> &Path {
+        self.directory.path()
     }
 
-    /// Copies a folder of the data directory to a place in here; nothing, if it is not there.
-    pub(super) fn folder_of(
+    /// Copies a directory of the data directory to a place in here; nothing, if it is not there.
+    pub(super) fn directory_of(
         &self,
         from: &Path,
         to: &Path,
         cancel: &CancellationToken,
     ) -> Result<(), InspectError> {
-        let above = to.parent().unwrap_or(self.folder.path());
+        let above = to.parent().unwrap_or(self.directory.path());
         fs::create_dir_all(above).map_err(|source| failed(from, to, source))?;
-        copy_folder(from, to, cancel)
+        copy_directory(from, to, cancel)
     }
 
     /// An error that names the place in the data directory instead of the one here. What the disk under the copy
@@ -124,11 +124,11 @@ impl Copy {
 
     /// How messages name the copy, and the data directory.
     pub(super) fn paths(&self) -> (String, String) {
-        (self.folder.path().display().to_string(), self.data_dir.display().to_string())
+        (self.directory.path().display().to_string(), self.data_dir.display().to_string())
     }
 
     fn storage_in_place(&self, error: StorageError) -> StorageError {
-        let place = |path: PathBuf| match path.strip_prefix(self.folder.path()) {
+        let place = |path: PathBuf| match path.strip_prefix(self.directory.path()) {
             Ok(inner) => self.data_dir.join(inner),
             Err(_) => path,
         };
@@ -151,10 +151,10 @@ impl Copy {
     }
 }
 
-/// What is in a folder; nothing, if it is not there.
-pub(super) fn list(folder: &Path) -> Result<Vec<PathBuf>, InspectError> {
-    let failed = |source| InspectError::Io { action: "list", path: folder.to_owned(), source };
-    let entries = match fs::read_dir(folder) {
+/// What is in a directory; nothing, if it is not there.
+pub(super) fn list(directory: &Path) -> Result<Vec<PathBuf>, InspectError> {
+    let failed = |source| InspectError::Io { action: "list", path: directory.to_owned(), source };
+    let entries = match fs::read_dir(directory) {
         Ok(entries) => entries,
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
         Err(error) => return Err(failed(error)),
@@ -162,8 +162,8 @@ pub(super) fn list(folder: &Path) -> Result<Vec<PathBuf>, InspectError> {
     entries.map(|entry| entry.map(|entry| entry.path()).map_err(failed)).collect()
 }
 
-/// Copies files and folders. The copies belong to this user and can be written, whatever may be done with the originals.
-fn copy_folder(from: &Path, to: &Path, cancel: &CancellationToken) -> Result<(), InspectError> {
+/// Copies files and directories. The copies belong to this user and can be written, whatever may be done with the originals.
+fn copy_directory(from: &Path, to: &Path, cancel: &CancellationToken) -> Result<(), InspectError> {
     fs::create_dir(to).map_err(|source| failed(from, to, source))?;
     for path in list(from)? {
         if cancel.is_cancelled() {
@@ -171,7 +171,7 @@ fn copy_folder(from: &Path, to: &Path, cancel: &CancellationToken) -> Result<(),
         }
         let target = to.join(path.file_name().unwrap_or_default());
         if path.is_dir() {
-            copy_folder(&path, &target, cancel)?;
+            copy_directory(&path, &target, cancel)?;
         } else {
             copy_file(&path, &target).map_err(|source| failed(&path, &target, source))?;
         }

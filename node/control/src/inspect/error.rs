@@ -16,7 +16,7 @@ pub enum InspectError {
     /// There is no identity of a control node in it.
     #[error("{} is not the data directory of a control node: it has no node.toml{}", dir.display(), instead(near))]
     NotADataDirectory {
-        /// The folder.
+        /// The directory.
         dir: PathBuf,
         /// Data directories of control nodes directly below it.
         near: Vec<PathBuf>,
@@ -32,7 +32,7 @@ pub enum InspectError {
         /// What the process wrote of itself, or "unknown".
         pid: String,
     },
-    /// A file or folder of the data directory can't be read.
+    /// A file or directory of the data directory can't be read.
     #[error("cannot {action} {}", path.display())]
     Io {
         /// What was attempted, as in "cannot … PATH".
@@ -47,7 +47,7 @@ pub enum InspectError {
     Copy {
         /// In the data directory.
         from: PathBuf,
-        /// In the folder for temporary files.
+        /// In the directory for temporary files.
         to: PathBuf,
         /// Why not.
         source: io::Error,
@@ -138,7 +138,7 @@ fn more(entries: u64) -> String {
     }
 }
 
-/// The folder has no identity. Says where there is one, for those who named the folder of a whole cluster.
+/// The directory has no identity. Says where there is one, for those who named the directory of a whole cluster.
 pub(super) fn no_identity(dir: &Path) -> InspectError {
     if let Err(source) = fs::read_dir(dir) {
         return InspectError::Io { action: "read", path: dir.to_owned(), source };
@@ -154,9 +154,9 @@ pub(super) fn no_identity(dir: &Path) -> InspectError {
 pub(super) fn panicked(error: JoinError) -> InspectError {
     let text = error.to_string();
     let Ok(panic) = error.try_into_panic() else { return InspectError::Failed(text) };
-    let said = panic.downcast_ref::<String>().map(String::as_str);
-    let said = said.or_else(|| panic.downcast_ref::<&str>().copied());
-    InspectError::Failed(said.unwrap_or("it panicked").to_owned())
+    let message = panic.downcast_ref::<String>().map(String::as_str);
+    let message = message.or_else(|| panic.downcast_ref::<&str>().copied());
+    InspectError::Failed(message.unwrap_or("it panicked").to_owned())
 }
 
 /// openraft's store trait speaks `io::Error`; what is asked through it is in memory by then.

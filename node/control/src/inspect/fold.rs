@@ -8,7 +8,7 @@ use tokio::task::yield_now;
 use tokio_util::sync::CancellationToken;
 
 use super::{InspectError, error};
-use crate::raft::types::{LogEntry, LogId, StoredMembership};
+use crate::raft_types::{LogEntry, LogId, StoredMembership};
 use crate::storage::log::LogReader;
 
 /// How much of the log is read at a time, bytes. What is corrupt hides at most so much before it.

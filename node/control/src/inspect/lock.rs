@@ -9,7 +9,7 @@ use super::InspectError;
 /// The file that [`DataDirLock`](crate::storage::lock::DataDirLock) locks.
 const FILE: &str = "LOCK";
 
-/// Keeps a node from starting in the data directory, and other readers not. Nothing is written, so a folder that is
+/// Keeps a node from starting in the data directory, and other readers not. Nothing is written, so a directory that is
 /// mounted read-only will do; a node that is refused meanwhile reads the id of the process that last wrote.
 pub(super) struct ReadLock {
     path: PathBuf,

@@ -23,8 +23,8 @@ mod copy;
 mod error;
 mod fold;
 mod lock;
+mod responses;
 mod snapshots;
-mod tell;
 #[cfg(test)]
 mod tests;
 mod verify;
@@ -96,7 +96,7 @@ pub struct InspectedSnapshot {
 /// Reads the state in `data_dir` at a revision; without one, at the newest that is known to be committed.
 ///
 /// Takes what a start of the node takes, and the time to copy the part of the log that is read. The copy is in the
-/// folder for temporary files (`TMPDIR`), readable only to this user, and removed in the end: `cancel` it rather than
+/// directory for temporary files (`TMPDIR`), readable only to this user, and removed in the end: `cancel` it rather than
 /// drop it.
 ///
 /// # Errors
@@ -232,7 +232,7 @@ fn finish(mut identity: NodeIdentity, snapshots: Snapshots, folded: Folded, read
         identity,
         history_digest: folded.whole.then(|| folded.state.history_digest()),
         applied_index: folded.applied.map(|id| id.index()),
-        members: tell::members(&folded.membership),
+        members: responses::members(&folded.membership),
         state: folded.state,
         log: read.log,
         snapshots,

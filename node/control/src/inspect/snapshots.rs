@@ -7,7 +7,7 @@ use super::copy::Copy;
 use super::fold::Folded;
 use super::{InspectError, InspectedSnapshot};
 use crate::raft::snapshots::{SnapshotHeader, load};
-use crate::raft::types::StoredMembership;
+use crate::raft_types::StoredMembership;
 use crate::storage::snapshot::{SnapshotFile, SnapshotId};
 use crate::storage::{StorageError, describe};
 

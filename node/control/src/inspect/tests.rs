@@ -13,9 +13,9 @@ use sandkeeper_statemachine::{Entry, ReportedState};
 use super::*;
 use crate::api::testing::World;
 use crate::history::checkpoints::Checkpoints;
-use crate::raft::replica::View;
 use crate::raft::snapshots::{SnapshotBuilder, SnapshotState};
-use crate::raft::types::{EntryData, LogEntry, LogId, Member, StoredMembership};
+use crate::raft_types::{EntryData, LogEntry, LogId, Member, StoredMembership};
+use crate::replica::View;
 use crate::storage::describe;
 use crate::storage::lock::DataDirLock;
 use crate::storage::log::HistoryStart;
@@ -424,7 +424,7 @@ async fn a_node_that_comes_where_there_was_no_lock_file_is_noticed() {
 }
 
 #[tokio::test]
-async fn other_folders_are_refused() {
+async fn other_directories_are_refused() {
     let dir = tempfile::tempdir().unwrap();
     let refusal = async |path: &Path| {
         let error = inspect(path, None, CancellationToken::new()).await.unwrap_err();

@@ -18,11 +18,11 @@ use tokio::net::lookup_host;
 use tokio::time::{sleep, timeout};
 
 use super::local_node::LocalNode;
-use super::membership::DESCRIBE_TIMEOUT;
 use super::node::RaftNode;
+use super::node::membership::DESCRIBE_TIMEOUT;
+use super::node::removal::is_missing;
 use super::peers::reason;
-use super::removal::is_missing;
-use super::types::{Member, NodeId, TypeConfig};
+use crate::raft_types::{Member, NodeId, TypeConfig};
 
 /// Pause between two looks at the other nodes.
 const ROUND_PAUSE: Duration = Duration::from_millis(250);
@@ -97,29 +97,29 @@ struct Seen {
 /// If it can't come into any; see [`BootstrapError`].
 pub async fn enter(node: &RaftNode, join: &[String]) -> Result<Entered, BootstrapError> {
     let expect = node.local().bootstrap_expect;
-    let at_start = standing(node).await?;
+    let at_start = join_status(node).await?;
     match at_start {
-        Standing::Voter => {
+        JoinStatus::Voter => {
             tracing::info!("this node was in its cluster before");
             return Ok(Entered::Restarted);
         }
-        Standing::New if expect == 0 && join.is_empty() => return Err(BootstrapError::NoWay),
-        Standing::New if expect > 1 && join.is_empty() => return Err(BootstrapError::NobodyToAsk(expect)),
-        Standing::Between { .. } | Standing::New => {}
+        JoinStatus::New if expect == 0 && join.is_empty() => return Err(BootstrapError::NoWay),
+        JoinStatus::New if expect > 1 && join.is_empty() => return Err(BootstrapError::NobodyToAsk(expect)),
+        JoinStatus::Between { .. } | JoinStatus::New => {}
     }
     let (mut progress, mut round) = (Progress::default(), 0);
     loop {
-        let now = standing(node).await?;
-        let known = if let Standing::Between { others, .. } = &now { &others[..] } else { &[] };
+        let now = join_status(node).await?;
+        let known = if let JoinStatus::Between { others, .. } = &now { &others[..] } else { &[] };
         let seen = look(node, &[join, known].concat()).await;
-        match (standing(node).await?, &at_start) {
-            (Standing::Voter, Standing::New) => {
+        match (join_status(node).await?, &at_start) {
+            (JoinStatus::Voter, JoinStatus::New) => {
                 tracing::info!("the cluster has formed");
                 return Ok(Entered::Formed);
             }
-            (Standing::Voter, _) => return Ok(Entered::Restarted),
+            (JoinStatus::Voter, _) => return Ok(Entered::Restarted),
             // It was removed, and does not come back by itself.
-            (Standing::Between { membership, .. }, Standing::Between { .. })
+            (JoinStatus::Between { membership, .. }, JoinStatus::Between { .. })
                 if is_missing(node.local(), membership, seen.nodes.values()) =>
             {
                 return Ok(Entered::Restarted);
@@ -148,7 +148,7 @@ pub async fn enter(node: &RaftNode, join: &[String]) -> Result<Entered, Bootstra
                 Err(JoinError::Refused(why)) => return Err(BootstrapError::Refused(why)),
                 Err(JoinError::NotNow(why)) => {
                     progress
-                        .say(format!("{} is in a cluster, but can't add this node yet: {why}", member.name));
+                        .log(format!("{} is in a cluster, but can't add this node yet: {why}", member.name));
                 }
             }
         } else if expect > 0 {
@@ -157,14 +157,14 @@ pub async fn enter(node: &RaftNode, join: &[String]) -> Result<Entered, Bootstra
                     initialize(node, members).await?;
                     return Ok(Entered::Formed);
                 }
-                Some(members) => progress.say(format!(
+                Some(members) => progress.log(format!(
                     "all {expect} nodes are here; waiting for {} to form the cluster",
                     members.values().next().map_or("", |member| &member.name)
                 )),
-                None => progress.say(waiting_text(node.local(), expect, &seen)),
+                None => progress.log(waiting_text(node.local(), expect, &seen)),
             }
         } else {
-            progress.say(format!("waiting for a member of the cluster: {}", silent_text(&seen)));
+            progress.log(format!("waiting for a member of the cluster: {}", silent_text(&seen)));
         }
         sleep(ROUND_PAUSE).await;
     }
@@ -182,7 +182,7 @@ pub async fn announce_addresses(node: &RaftNode) -> Result<(), BootstrapError> {
         // Not from the metrics, which are empty in the first moments.
         let members = effective_members(node).await?;
         if members.get(&local.node_id).is_none_or(|known| *known == local.member) {
-            if progress.has_said() {
+            if progress.has_logged() {
                 tracing::info!(
                     address = local.member.peer_address,
                     "the cluster knows this node's new address"
@@ -205,7 +205,7 @@ pub async fn announce_addresses(node: &RaftNode) -> Result<(), BootstrapError> {
         // It may lead already, or be a cluster alone, as a restored one begins; then nobody else can do it.
         let itself =
             (members.len() == 1 || node.leads()).then_some((local.node_id, &local.member.peer_address));
-        let (mut refused, mut maybe_later, mut told) = (None, false, Vec::new());
+        let (mut refused, mut maybe_later, mut notes) = (None, false, Vec::new());
         for (id, address) in itself.into_iter().chain(others) {
             let joined = tokio::select! {
                 joined = join_through(node, id, address) => joined,
@@ -218,7 +218,7 @@ pub async fn announce_addresses(node: &RaftNode) -> Result<(), BootstrapError> {
             match joined {
                 // The next look finds it, unless the leader has met another node there.
                 Ok(()) => {
-                    told = vec![format!(
+                    notes = vec![format!(
                         "the cluster was told that this node is at {}; waiting until it says so itself. If it never does, its leader \
                          finds another node there: see --advertise-peer",
                         local.member.peer_address
@@ -228,19 +228,19 @@ pub async fn announce_addresses(node: &RaftNode) -> Result<(), BootstrapError> {
                 }
                 // It may be another cluster's node, at an address that was a member's.
                 Err(JoinError::Refused(why)) => {
-                    told.push(format!("this node's new address was refused by {address}: {why}"));
+                    notes.push(format!("this node's new address was refused by {address}: {why}"));
                     refused = Some(why);
                 }
                 Err(JoinError::NotNow(why)) => {
                     maybe_later = true;
-                    told.push(format!(
+                    notes.push(format!(
                         "the cluster does not know this node's new address yet: {address}: {why}"
                     ));
                 }
             }
         }
-        if !told.is_empty() {
-            progress.say(told.join("; "));
+        if !notes.is_empty() {
+            progress.log(notes.join("; "));
         }
         if let Some(why) = refused.filter(|_| !maybe_later) {
             return Err(BootstrapError::Refused(why));
@@ -250,7 +250,7 @@ pub async fn announce_addresses(node: &RaftNode) -> Result<(), BootstrapError> {
 }
 
 /// What a node is by its own log.
-enum Standing {
+enum JoinStatus {
     /// It was in no cluster.
     New,
     /// It has something of a cluster's log, and no vote in what it knows of it. It may be catching up; or whoever had it join has died
@@ -265,19 +265,19 @@ enum Standing {
     Voter,
 }
 
-async fn standing(node: &RaftNode) -> Result<Standing, BootstrapError> {
+async fn join_status(node: &RaftNode) -> Result<JoinStatus, BootstrapError> {
     let me = node.local().node_id;
     let stopped = |fatal: Fatal<TypeConfig>| BootstrapError::Stopped(fatal.to_string());
     if !node.inner.raft.is_initialized().await.map_err(stopped)? {
-        return Ok(Standing::New);
+        return Ok(JoinStatus::New);
     }
     let found = node.inner.raft.with_raft_state(move |state| {
         let known = state.membership_state.effective();
         if known.voter_ids().any(|voter| voter == me) {
-            return Standing::Voter;
+            return JoinStatus::Voter;
         }
         let others = known.nodes().filter(|(id, _)| **id != me);
-        Standing::Between {
+        JoinStatus::Between {
             membership: known.log_id().map_or(0, |id| id.index()),
             others: others.map(|(_, other)| other.peer_address.clone()).collect(),
         }
@@ -288,7 +288,7 @@ async fn standing(node: &RaftNode) -> Result<Standing, BootstrapError> {
 /// Whether the leader brings its log here: a member that has lost its data is one already when it asks.
 async fn hears_of_cluster(node: &RaftNode) -> Result<bool, BootstrapError> {
     for _ in 0..LOOKS {
-        if !matches!(standing(node).await?, Standing::New) {
+        if !matches!(join_status(node).await?, JoinStatus::New) {
             return Ok(true);
         }
         sleep(ROUND_PAUSE).await;
@@ -440,21 +440,21 @@ fn silent_text(seen: &Seen) -> String {
 /// Reports what changes, and what stays, now and then.
 #[derive(Default)]
 struct Progress {
-    said: String,
+    last_logged: String,
     rounds: u32,
 }
 
 impl Progress {
-    fn has_said(&self) -> bool {
-        !self.said.is_empty()
+    fn has_logged(&self) -> bool {
+        !self.last_logged.is_empty()
     }
 
-    fn say(&mut self, text: String) {
+    fn log(&mut self, text: String) {
         self.rounds += 1;
-        if text != self.said || self.rounds >= REPORT_ROUNDS {
+        if text != self.last_logged || self.rounds >= REPORT_ROUNDS {
             tracing::info!("{text}");
             self.rounds = 0;
-            self.said = text;
+            self.last_logged = text;
         }
     }
 }

@@ -19,7 +19,7 @@ use openraft::raft::AppendEntriesRequest;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::types::{EntryData, LogEntry, LogId, TypeConfig, Vote};
+use crate::raft_types::{EntryData, LogEntry, LogId, TypeConfig, Vote};
 
 /// The version of the format, in the first byte of every append.
 const VERSION: u8 = 1;

@@ -7,8 +7,8 @@ use tonic::Code;
 
 use super::node::RaftNode;
 use super::peers::reason;
-use super::types::NodeId;
 use crate::history::Digests;
+use crate::raft_types::NodeId;
 
 /// Why a node's digests at a revision are not there. It says nothing about what they are.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

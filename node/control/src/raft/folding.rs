@@ -9,11 +9,11 @@ use sandkeeper_statemachine::{Applied as CoreApplied, State};
 
 #[cfg(debug_assertions)]
 use super::corruption::Corruption;
-use super::replica::View;
 use super::snapshots::SnapshotState;
-use super::types::{Applied, EntryData, LogEntry, LogId, StoredMembership};
 use crate::history::checkpoints::Checkpoint;
 use crate::history::{AppliedEntry, Recorder};
+use crate::raft_types::{Applied, EntryData, LogEntry, LogId, StoredMembership};
+use crate::replica::View;
 
 /// What is noted while entries are folded.
 pub(super) struct Folding {

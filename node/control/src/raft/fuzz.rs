@@ -14,13 +14,13 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::codec;
-use super::replica::View;
 use super::snapshots::write;
 use super::transfer::{Announcement, TransferHead};
-use super::types::{EntryData, LogEntry, LogId, Member, SnapshotMeta, StoredMembership, TypeConfig};
 use crate::api::testing::World;
 use crate::fuzz::fuzz;
 use crate::history::checkpoints::Checkpoints;
+use crate::raft_types::{EntryData, LogEntry, LogId, Member, SnapshotMeta, StoredMembership, TypeConfig};
+use crate::replica::View;
 use crate::storage::snapshot::SnapshotStore;
 
 fn id(term: u64, index: u64) -> LogId {

@@ -8,9 +8,9 @@ use sandkeeper_failpoints::{Bug, planted};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::replica::{Replica, View};
 use super::state_machine::StateMachine;
-use super::types::{Member, NodeId, TypeConfig};
+use crate::raft_types::{Member, NodeId, TypeConfig};
+use crate::replica::{Replica, View};
 
 /// A term in which this node leads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

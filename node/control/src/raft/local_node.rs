@@ -4,7 +4,7 @@ use std::sync::OnceLock;
 
 use sandkeeper_statemachine::CLUSTER_VERSION;
 
-use super::types::{Member, NodeId};
+use crate::raft_types::{Member, NodeId};
 
 /// This node's data directory belongs to another cluster than the one that it meets.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -82,6 +82,12 @@ impl LocalNode {
             _ => Ok(()),
         }
     }
+}
+
+/// The newest cluster version that a peer can read, given the version that it reports.
+pub(crate) fn readable_version(reported: u32) -> u32 {
+    // Peers report their version from version 3 on.
+    if reported == 0 { 2 } else { reported }
 }
 
 #[cfg(test)]

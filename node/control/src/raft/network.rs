@@ -28,7 +28,7 @@ mod snapshot;
 
 use super::codec;
 use super::peers::{PeerClient, Peers, reason};
-use super::types::{Member, NodeId, TypeConfig, Vote};
+use crate::raft_types::{Member, NodeId, TypeConfig, Vote};
 use crate::storage::snapshot::SnapshotFile;
 use append::Exchange;
 

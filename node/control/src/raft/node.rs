@@ -14,35 +14,38 @@ use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::history::{Keeper, OtherNodes, Progress};
+use super::history::{OtherNodes, Progress, RetentionTask};
 use super::leadership::{self, LeaderTerm, metrics};
 use super::local_node::LocalNode;
 use super::network::PeerNetwork;
 use super::peers::Peers;
 use super::reads::{ReadError, ReadIndexes};
-use super::removal::{self, REMOVED};
 use super::replay::replay;
-use super::replica::{Replica, View};
 use super::snapshots::SnapshotState;
 use super::state_machine::{Observers, StateMachine};
-use super::types::{Member, NodeId, TypeConfig};
 use crate::config::Config;
-use crate::disk::DiskSpace;
 use crate::history::index::{self, SubjectIndex};
 use crate::history::{Elsewhere, History, Recorder};
+use crate::raft_types::{Member, NodeId, TypeConfig};
+use crate::replica::{Replica, View};
 use crate::storage::identity::NodeIdentity;
 use crate::storage::log::LogStore;
 use crate::storage::snapshot::{SnapshotFile, SnapshotStore};
+use crate::storage::space::DiskSpace;
 use crate::storage::{StorageError, describe};
 
 mod confirm;
 mod dead_leader;
 mod elections;
-mod heir;
+mod hand_over;
 mod hung_disk;
+pub(super) mod membership;
 mod proposal;
+pub(super) mod removal;
+mod serve_history;
 mod snapshot_trigger;
 mod status;
+mod transfer_target;
 
 pub use proposal::{Proposal, ProposeError};
 pub use status::{MemberStatus, NodeStatus, Role};
@@ -67,7 +70,7 @@ pub struct Disk {
     pub log: LogStore,
     /// Its snapshots.
     pub snapshots: SnapshotStore,
-    /// How much room there is.
+    /// Its disk space.
     pub space: DiskSpace,
 }
 
@@ -107,17 +110,17 @@ pub(super) struct Inner {
     pub(super) membership: Mutex<()>,
     /// Some node's appends to this one have ended: perhaps its process has.
     pub(super) appends_ended: Arc<Notify>,
-    pub(super) heir: heir::Heir,
+    pub(super) transfer_target: transfer_target::TransferTarget,
     pub(super) cancel: CancellationToken,
     pub(super) tasks: TaskTracker,
     pub(super) log: LogStore,
     pub(super) space: DiskSpace,
     leadership: watch::Receiver<Option<LeaderTerm>>,
     fatal: watch::Sender<Option<String>>,
-    /// See [`super::removal`].
+    /// See [`removal`].
     pub(super) removed: AtomicBool,
     #[cfg(test)]
-    pub(super) tamper: std::sync::Mutex<Option<super::history::Tamper>>,
+    pub(super) tamper: parking_lot::Mutex<Option<serve_history::Tamper>>,
 }
 
 impl RaftNode {
@@ -140,9 +143,9 @@ impl RaftNode {
         let raft_config = raft_config(config)?;
 
         let (for_machine, for_store, reader) = (Arc::clone(&local), store.clone(), log.reader());
-        let index_folder = config.data_dir.join("index");
+        let index_directory = config.data_dir.join("index");
         let opened = spawn_blocking(move || {
-            let index = SubjectIndex::open(&index_folder)?;
+            let index = SubjectIndex::open(&index_directory)?;
             Ok((StateMachine::open(for_machine, for_store, reader)?, index))
         });
         let opened = opened.await.map_err(io::Error::other).flatten().map_err(StartError::State)?;
@@ -180,14 +183,14 @@ impl RaftNode {
             space,
             leadership,
             fatal: watch::channel(None).0,
-            heir: heir::Heir::new(config.election),
+            transfer_target: transfer_target::TransferTarget::new(config.election),
             removed: AtomicBool::new(false),
             #[cfg(test)]
-            tamper: std::sync::Mutex::default(),
+            tamper: parking_lot::Mutex::default(),
         };
         let node = Self { inner: Arc::new(inner) };
         node.start_tasks(leads, config, identity);
-        node.start_keeper(recorder, config);
+        node.start_retention(recorder, config);
         Ok(node)
     }
 
@@ -228,11 +231,11 @@ impl RaftNode {
         }
     }
 
-    /// Keeps the history as long as it is to be.
-    fn start_keeper(&self, recorder: Recorder, config: &Config) {
+    /// Starts the task that enforces history retention.
+    fn start_retention(&self, recorder: Recorder, config: &Config) {
         let Inner { raft, log, history, snapshots, others, progress, cancel, tasks, fatal, space, .. } =
             &*self.inner;
-        let keeper = Keeper {
+        let retention = RetentionTask {
             log: log.clone(),
             history: history.clone(),
             recorder,
@@ -246,7 +249,7 @@ impl RaftNode {
         };
         let (cancel, fatal) = (cancel.clone(), fatal.clone());
         tasks.spawn(async move {
-            if let Err(fault) = keeper.run(cancel).await {
+            if let Err(fault) = retention.run(cancel).await {
                 report(&fatal, describe(&fault));
             }
         });
@@ -290,7 +293,7 @@ impl RaftNode {
         }
     }
 
-    /// How much room its disk has.
+    /// Its disk space.
     pub fn disk_space(&self) -> &DiskSpace {
         &self.inner.space
     }
@@ -329,7 +332,7 @@ impl RaftNode {
     /// If no leader confirms, or this replica does not catch up, by `deadline`.
     pub async fn read_index(&self, deadline: Instant) -> Result<Arc<View>, ReadError> {
         if self.is_removed() {
-            return Err(ReadError::NoLeader(REMOVED.to_owned()));
+            return Err(ReadError::NoLeader(removal::REMOVED.to_owned()));
         }
         self.inner.reads.linearizable(deadline).await
     }

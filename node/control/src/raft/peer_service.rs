@@ -1,13 +1,14 @@
 //! What this node does for its peers: the gRPC `PeerService`, and serving it.
 
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::{BoxFuture, ready};
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt, stream};
 use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest};
+use parking_lot::Mutex;
 use sandkeeper_proto::internal::peer_service_server::{PeerService, PeerServiceServer};
 use sandkeeper_proto::internal::{
     ChangeMembershipRequest, ChangeMembershipResponse, ClockRequest, ClockResponse, DescribeRequest,
@@ -17,23 +18,22 @@ use sandkeeper_proto::internal::{
     ReadIndexRequest, ReadIndexResponse, SnapshotChunk, SnapshotOffsetRequest, SnapshotOffsetResponse,
 };
 use sandkeeper_statemachine::DIGEST_FORM;
+use sandkeeper_transport::{Http2Limits, grpc_server};
 use serde::Serialize;
 use tokio::net::TcpListener;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tonic::service::interceptor::InterceptedService;
-use tonic::transport::Server;
-use tonic::transport::server::TcpIncoming;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::codec::{self, CodecError, MAX_MESSAGE_BYTES};
-use super::membership::PASSED_ON;
 use super::node::RaftNode;
-use super::peers::{Admit, CONNECTION_WINDOW, KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT, STREAM_WINDOW, sender};
-use super::replica::WaitError;
+use super::node::membership::PASSED_ON;
+use super::peers::{Admit, CONNECTION_WINDOW, KEEPALIVE, STREAM_WINDOW, sender};
 use super::transfer::{self, Announcement, TransferError};
-use super::types::TypeConfig;
+use crate::raft_types::TypeConfig;
+use crate::replica::WaitError;
 
 /// For a request that names no deadline: changing the membership includes catching up.
 const MEMBERSHIP_TIMEOUT: Duration = Duration::from_mins(10);
@@ -43,8 +43,9 @@ const DIGEST_TIMEOUT: Duration = Duration::from_secs(10);
 const RAFT_TIMEOUT: Duration = Duration::from_secs(10);
 /// After the streams have been told to end, connections are closed, ready or not.
 const SERVER_STOP_TIMEOUT: Duration = Duration::from_secs(2);
-/// Streams of one connection: a peer needs a handful, and one for each membership change that waits.
-const MAX_STREAMS: u32 = 256;
+/// A peer needs a handful of streams, and one more for each pending membership change.
+const LIMITS: Http2Limits =
+    Http2Limits { max_streams: 256, stream_window: STREAM_WINDOW, connection_window: CONNECTION_WINDOW };
 
 /// Takes commands that other nodes send to this one as the leader. The decider is one.
 pub trait Forwarder: Send + Sync + 'static {
@@ -95,15 +96,9 @@ impl PeerApi {
         listener: TcpListener,
         cancel: CancellationToken,
     ) -> Result<(), tonic::transport::Error> {
-        let server = Server::builder()
-            .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
-            .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
-            .initial_stream_window_size(STREAM_WINDOW)
-            .initial_connection_window_size(CONNECTION_WINDOW)
-            .max_concurrent_streams(MAX_STREAMS)
-            .add_service(self.into_server())
-            .serve_with_incoming_shutdown(
-                TcpIncoming::from(listener).with_nodelay(Some(true)),
+        let server =
+            grpc_server(LIMITS, KEEPALIVE).add_service(self.into_server()).serve_with_incoming_shutdown(
+                sandkeeper_transport::incoming(listener),
                 cancel.clone().cancelled_owned(),
             );
         tokio::pin!(server);
@@ -149,11 +144,11 @@ struct Failure(Arc<Mutex<Option<Status>>>);
 
 impl Failure {
     fn set(&self, status: Status) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(status);
+        *self.0.lock() = Some(status);
     }
 
     fn take(&self) -> Option<Status> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).take()
+        self.0.lock().take()
     }
 }
 
@@ -234,7 +229,7 @@ impl PeerService for PeerApi {
         let transfer: TransferLeaderRequest<TypeConfig> = Self::read(request)?;
         // The one that is to take over has no reason to wait for itself.
         if *transfer.to_node_id() != self.node.local().node_id {
-            self.node.inner.heir.name(transfer.from_leader().leader_id.term);
+            self.node.inner.transfer_target.name(transfer.from_leader().leader_id.term);
         }
         of_raft(self.node.inner.raft.handle_transfer_leader(transfer)).await
     }
@@ -298,12 +293,12 @@ impl PeerService for PeerApi {
     }
 
     async fn clock(&self, _: Request<ClockRequest>) -> Answer<ClockResponse> {
-        Ok(Response::new(ClockResponse { unix_nanos: crate::clock::wall().0 }))
+        Ok(Response::new(ClockResponse { unix_nanos: crate::wall_clock::wall().0 }))
     }
 
     async fn disk(&self, _: Request<DiskRequest>) -> Answer<DiskResponse> {
-        let room = self.node.disk_space().room();
-        let answer = DiskResponse { free_bytes: room.free, low_water_bytes: room.mark, low: room.low };
+        let usage = self.node.disk_space().room();
+        let answer = DiskResponse { free_bytes: usage.free, low_water_bytes: usage.mark, low: usage.low };
         Ok(Response::new(answer))
     }
 

@@ -5,20 +5,22 @@
 //! another node, so that a re-used address or a copied configuration can't mix two histories.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use sandkeeper_proto::internal::peer_service_client::PeerServiceClient;
+use sandkeeper_transport::{Keepalive, connect_lazy_direct, endpoint};
 use tokio::runtime::Handle;
 use tonic::metadata::MetadataMap;
 use tonic::service::Interceptor;
 use tonic::service::interceptor::InterceptedService;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
 use super::codec::MAX_MESSAGE_BYTES;
 use super::local_node::LocalNode;
-use super::types::NodeId;
+use crate::raft_types::NodeId;
 
 const CLUSTER_ID: &str = "sandkeeper-cluster-id";
 const FROM_NODE: &str = "sandkeeper-from-node";
@@ -26,10 +28,9 @@ const TO_NODE: &str = "sandkeeper-to-node";
 
 /// A peer that does not even accept a connection for this long is not there.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// HTTP/2 pings go out this often, also when nothing else is sent.
-pub(super) const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
-/// A ping that is not answered for this long ends the connection. Longer than a busy machine's stalls.
-pub(super) const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(4);
+/// HTTP/2 pings between peers. The timeout is longer than a busy machine's stalls.
+pub(super) const KEEPALIVE: Keepalive =
+    Keepalive { interval: Duration::from_secs(2), timeout: Duration::from_secs(4) };
 /// Flow control of one stream, bytes: a full message.
 pub(super) const STREAM_WINDOW: u32 = MAX_MESSAGE_BYTES as u32;
 /// Flow control of a connection: more than its streams can fill, so that no stream holds up a heartbeat.
@@ -84,7 +85,7 @@ impl Peers {
     /// # Errors
     /// If the address is none. Whether somebody is there shows with the first call.
     pub fn client(&self, address: &str, to: Option<NodeId>) -> Result<PeerClient, InvalidAddress> {
-        let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut channels = self.channels.lock();
         let channel = if let Some(channel) = channels.get(address) {
             channel.clone()
         } else {
@@ -100,7 +101,7 @@ impl Peers {
 
     /// Takes note of where a member is.
     pub(super) fn note_address(&self, node: NodeId, address: &str) {
-        let mut addresses = self.addresses.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut addresses = self.addresses.lock();
         if addresses.len() >= MAX_CHANNELS {
             addresses.clear();
         }
@@ -109,7 +110,7 @@ impl Peers {
 
     /// Where a member was found last.
     pub(super) fn address_of(&self, node: NodeId) -> Option<String> {
-        self.addresses.lock().unwrap_or_else(PoisonError::into_inner).get(&node).cloned()
+        self.addresses.lock().get(&node).cloned()
     }
 
     /// A client with a connection of its own, for a transfer that would hold up others on a shared one.
@@ -128,17 +129,12 @@ impl Peers {
     }
 
     fn dial(&self, address: &str) -> Result<Channel, InvalidAddress> {
-        let endpoint = Endpoint::from_shared(format!("http://{address}"))
+        let endpoint = endpoint(address, KEEPALIVE)
             .map_err(|source| InvalidAddress { address: address.to_owned(), source })?
-            .connect_timeout(CONNECT_TIMEOUT)
-            .tcp_nodelay(true)
-            .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
-            .keep_alive_timeout(KEEPALIVE_TIMEOUT)
-            .keep_alive_while_idle(true)
             .initial_stream_window_size(STREAM_WINDOW)
             .initial_connection_window_size(CONNECTION_WINDOW);
         let _runtime = self.runtime.enter();
-        Ok(endpoint.connect_lazy())
+        Ok(connect_lazy_direct(endpoint, CONNECT_TIMEOUT))
     }
 }
 
@@ -237,7 +233,7 @@ pub(crate) fn reason(status: &Status) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::types::Member;
+    use crate::raft_types::Member;
 
     fn node(node_id: NodeId, cluster_id: Option<&str>) -> Arc<LocalNode> {
         Arc::new(LocalNode::new(node_id, Member::default(), 0, cluster_id.map(str::to_owned)))
@@ -272,11 +268,11 @@ mod tests {
         for _ in 0..3 {
             peers.client("localhost:1", None).unwrap();
         }
-        assert_eq!(peers.channels.lock().unwrap().len(), 1);
+        assert_eq!(peers.channels.lock().len(), 1);
         for port in 0..1000 {
             peers.client(&format!("localhost:{port}"), None).unwrap();
         }
-        assert!(peers.channels.lock().unwrap().len() <= MAX_CHANNELS);
+        assert!(peers.channels.lock().len() <= MAX_CHANNELS);
         assert!(peers.client("not an address", None).is_err());
     }
 }

@@ -18,9 +18,9 @@ use tokio_util::task::TaskTracker;
 use super::codec;
 use super::leadership::known_leader;
 use super::peers::{Peers, reason};
-use super::replica::{Replica, View, WaitError};
 use super::state_machine::StateMachine;
-use super::types::{LogId, TypeConfig};
+use crate::raft_types::{LogId, TypeConfig};
+use crate::replica::{Replica, View, WaitError};
 
 /// How long one round may take. A leader that can't reach a quorum for this long is likely no leader any more.
 const ROUND_TIMEOUT: Duration = Duration::from_secs(1);

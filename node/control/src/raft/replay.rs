@@ -16,7 +16,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::folding::decoded;
 use super::state_machine::StateMachine;
-use super::types::LogEntry;
+use crate::raft_types::LogEntry;
 use crate::storage::log::{LogReader, LogStore};
 
 /// Entries that are left to openraft. Each may have hundreds of events, and costs several times as much there.
@@ -71,15 +71,15 @@ fn fold_pieces(
     start: u64,
     end: u64,
 ) -> io::Result<()> {
-    let mut said = Instant::now();
+    let mut logged_at = Instant::now();
     let mut freeing = spawn_blocking(|| ());
     while let Some(piece) = pieces.blocking_recv() {
         let folded = machine.fold_all(block_on(piece?)?)?;
         // Another thread gives their memory back, one piece after the other: the one that applies has most to do.
         block_on(freeing)?;
         freeing = spawn_blocking(move || drop(folded));
-        if said.elapsed() >= REPORT {
-            said = Instant::now();
+        if logged_at.elapsed() >= REPORT {
+            logged_at = Instant::now();
             let applied = machine.applied().map_or(0, |applied| applied.index + 1);
             tracing::info!(entries = applied - start, of = end - start, "the log is being read");
         }

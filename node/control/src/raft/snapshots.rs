@@ -3,30 +3,35 @@
 
 use std::io::{self, Read, Write};
 use std::panic::resume_unwind;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{SyncSender, sync_channel};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use openraft::RaftSnapshotBuilder;
+use openraft::alias::SnapshotOf;
+use parking_lot::Mutex;
 use sandkeeper_statemachine::{Digest, Impossible, MAX_CHUNK_BYTES, Revision, SnapshotPiece, State};
 use serde::{Deserialize, Serialize};
 use tokio::task::spawn_blocking;
 
-use super::replica::View;
-use super::types::{Snapshot, SnapshotMeta, TypeConfig};
-use crate::disk::{DiskSpace, Size};
 use crate::history::checkpoints::{Checkpoint, Checkpoints};
 use crate::history::{Digests, digests_of};
+use crate::raft_types::{SnapshotMeta, TypeConfig};
+use crate::replica::View;
 use crate::storage::describe;
 use crate::storage::snapshot::{MAX_HEADER_BYTES, SnapshotFile, SnapshotStore};
+use crate::storage::space::{DiskSpace, Size};
+
+/// A snapshot: openraft's metadata and the file.
+pub type Snapshot = SnapshotOf<TypeConfig, SnapshotFile>;
 
 /// The version of the header's form.
 const HEADER_VERSION: u16 = 1;
 /// More checkpoints than these are thinned out: they must fit into the header, at up to 50 bytes each.
 const MAX_CHECKPOINTS: usize = 200_000;
-/// Who writes a snapshot rests after each piece for as long as that took, at most so long. On few processors others would wait
+/// Who writes a snapshot rests after each piece for as long as that took, at most so long. On few CPUs others would wait
 /// until it is preempted, some milliseconds, and the log's writer among them.
 const LONGEST_REST: Duration = Duration::from_millis(2);
 /// The largest piece of an encoded state that is read.
@@ -255,13 +260,13 @@ struct Inner {
 impl SnapshotState {
     /// The newest snapshot, if there is one.
     pub(crate) fn newest(&self) -> Option<Snapshot> {
-        let newest = self.inner.newest.lock().unwrap_or_else(PoisonError::into_inner);
+        let newest = self.inner.newest.lock();
         newest.clone().map(|(meta, snapshot)| Snapshot { meta, snapshot })
     }
 
     /// Takes note of a snapshot, unless a newer one is known.
     pub(crate) fn set_newest(&self, meta: SnapshotMeta, file: SnapshotFile) {
-        let mut newest = self.inner.newest.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut newest = self.inner.newest.lock();
         if newest.as_ref().is_none_or(|(known, _)| known.last_log_id <= meta.last_log_id) {
             *newest = Some((meta, file));
         }
@@ -294,22 +299,22 @@ impl SnapshotState {
         !self.is_building() && self.bytes_since() > log_bytes.max(newest)
     }
 
-    /// Whether there is room for one more snapshot, and half of the low-water mark beside it. It can't be larger than
+    /// Checks that there is disk space for one more snapshot, and half of the low-water mark beside it. It can't be larger than
     /// the newest one and what was applied since.
     ///
     /// # Errors
     /// Why not.
-    pub(crate) fn has_room(&self, space: &DiskSpace) -> Result<(), String> {
+    pub(crate) fn check_disk_space(&self, space: &DiskSpace) -> Result<(), String> {
         let newest = self.newest().map_or(0, |snapshot| snapshot.snapshot.length());
-        let room = space.room();
-        let needed = newest.saturating_add(self.bytes_since()).saturating_add(room.mark / 2);
-        if room.free >= needed {
+        let usage = space.room();
+        let needed = newest.saturating_add(self.bytes_since()).saturating_add(usage.mark / 2);
+        if usage.free >= needed {
             return Ok(());
         }
         Err(format!(
             "the disk of {} has {} free, and a snapshot may need {}",
             space.node(),
-            Size(room.free),
+            Size(usage.free),
             Size(needed)
         ))
     }
@@ -369,10 +374,10 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::types::{LogId, StoredMembership};
+    use crate::raft_types::{LogId, StoredMembership};
 
     #[test]
-    fn what_is_wrong_early_in_a_long_snapshot_is_told_though_others_still_read() {
+    fn an_early_error_in_a_long_snapshot_is_reported_while_others_read() {
         let dir = tempfile::tempdir().unwrap();
         let store = SnapshotStore::open(dir.path()).unwrap();
         let (applied, membership) = (Some(LogId::new(1.into(), 7)), StoredMembership::default());

@@ -18,13 +18,12 @@ use sandkeeper_statemachine::State;
 use tokio::task::{spawn_blocking, yield_now};
 
 use super::folding::{Folding, decoded, position_before};
-use super::history::position_of;
 use super::local_node::LocalNode;
-use super::replica::{Publisher, Replica, View};
-use super::snapshots::{SnapshotBuilder, SnapshotHeader, SnapshotState, load, load_bare, whole};
-use super::types::{Applied, LogEntry, LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig};
-use crate::history::checkpoints::Checkpoints;
+use super::snapshots::{Snapshot, SnapshotBuilder, SnapshotHeader, SnapshotState, load, load_bare, whole};
+use crate::history::checkpoints::{Checkpoint, Checkpoints};
 use crate::history::{AppliedEntry, FEED_BYTES, Recorder, digests_of};
+use crate::raft_types::{Applied, LogEntry, LogId, SnapshotMeta, StoredMembership, TypeConfig};
+use crate::replica::{Publisher, Replica, View};
 use crate::storage::log::LogReader;
 use crate::storage::snapshot::{SnapshotFile, SnapshotStore};
 
@@ -105,7 +104,7 @@ impl StateMachine {
             })?;
             Ok::<_, io::Error>(())
         })?;
-        self.tell(&mut Vec::new())?;
+        self.notify(&mut Vec::new())?;
         Ok(self)
     }
 
@@ -156,7 +155,7 @@ impl StateMachine {
     }
 
     /// Tells those who watch the state, then answers the proposers of what was applied.
-    fn tell(&self, answers: &mut Vec<(ApplyResponder<TypeConfig>, Applied)>) -> io::Result<()> {
+    fn notify(&self, answers: &mut Vec<(ApplyResponder<TypeConfig>, Applied)>) -> io::Result<()> {
         self.learn_cluster_id()?;
         self.publisher.announce();
         for (responder, applied) in answers.drain(..) {
@@ -183,7 +182,7 @@ impl StateMachine {
             let mut kept = Checkpoints::restore(header.checkpoints).map_err(|at| {
                 io::Error::other(format!("the snapshot's checkpoint {at:?} is out of order"))
             })?;
-            kept.extend_back(self.log.history_start().and_then(position_of).as_slice());
+            kept.extend_back(self.log.history_start().and_then(Checkpoint::from_start).as_slice());
             kept
         } else {
             Checkpoints::default()
@@ -238,7 +237,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                     yield_now().await;
                 }
             }
-            self.tell(&mut answers)?;
+            self.notify(&mut answers)?;
         }
         Ok(())
     }

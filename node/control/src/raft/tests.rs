@@ -1,14 +1,14 @@
-//! Whole nodes in one process: real sockets on loopback, real logs in temporary folders.
+//! Whole nodes in one process: real sockets on loopback, real logs in temporary directories.
 
 mod bootstrap;
 mod group;
-mod heir;
 mod history;
 mod membership;
 mod million;
 mod replay;
 mod rig;
 mod snapshots;
+mod transfer_target;
 mod types;
 #[cfg(debug_assertions)]
 mod wrong_snapshot;

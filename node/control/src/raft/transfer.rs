@@ -9,8 +9,9 @@ use tokio::time::timeout;
 use tonic::{Status, Streaming};
 
 use super::codec;
+use super::snapshots::Snapshot;
 use super::snapshots::load;
-use super::types::{LogId, Snapshot, SnapshotMeta, Vote};
+use crate::raft_types::{LogId, SnapshotMeta, Vote};
 use crate::storage::snapshot::{ReceiveError, SnapshotFile, SnapshotReceiver, SnapshotStore};
 use crate::storage::{StorageError, describe};
 

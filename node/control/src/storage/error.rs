@@ -16,7 +16,7 @@ pub(crate) const REPLACE: &str = "this node can't go on with it, and the others 
 /// [`ReceiveError`](super::snapshot::ReceiveError).
 #[derive(Debug, thiserror::Error)]
 pub enum StorageError {
-    /// The operating system refused a call on a file or folder.
+    /// The operating system refused a call on a file or directory.
     #[error("cannot {action} {}{}", path.display(), advice(source))]
     Io {
         /// What was attempted, as in "cannot … PATH".
@@ -31,7 +31,7 @@ pub enum StorageError {
     Database {
         /// What was attempted.
         action: &'static str,
-        /// The database's folder.
+        /// The database's directory.
         dir: PathBuf,
         /// sled's reason.
         source: sled::Error,
@@ -39,7 +39,7 @@ pub enum StorageError {
     /// sled panicked, as it does on much of what it can't read.
     #[error("the database {} can't be read: sled panicked: {said}; {REPLACE}", dir.display())]
     Panicked {
-        /// The database's folder.
+        /// The database's directory.
         dir: PathBuf,
         /// What it said.
         said: String,
@@ -47,7 +47,7 @@ pub enum StorageError {
     /// The log does not hold what it must hold.
     #[error("the log is corrupt: database {}, key {key}: {what}; {REPLACE}", dir.display())]
     CorruptLog {
-        /// The database's folder.
+        /// The database's directory.
         dir: PathBuf,
         /// The key of the block, as the index of its first entry (and the number of the part), or of the record.
         key: String,
@@ -71,7 +71,7 @@ pub enum StorageError {
         path.display()
     )]
     NewerFormat {
-        /// The file or folder.
+        /// The file or directory.
         path: PathBuf,
         /// The version that it names.
         found: u64,
@@ -120,7 +120,7 @@ pub enum StorageError {
     },
 }
 
-/// What to do about a disk that has no room, or may not be written.
+/// What to do about a disk that is full, or may not be written.
 fn advice(error: &io::Error) -> &'static str {
     match error.kind() {
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {

@@ -8,8 +8,8 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 
 use super::StorageError;
-use super::files::{create_folder, failed, write_atomically};
-use crate::raft::types::NodeId;
+use super::files::{create_directory, failed, write_atomically};
+use crate::raft_types::NodeId;
 
 /// Its name in the data directory.
 pub(crate) const FILE: &str = "node.toml";
@@ -94,7 +94,7 @@ impl NodeIdentity {
     /// # Errors
     /// If the disk refuses.
     pub fn save(&self, data_dir: &Path) -> Result<(), StorageError> {
-        create_folder(data_dir)?;
+        create_directory(data_dir)?;
         let path = data_dir.join(FILE);
         let mut stored = Stored {
             format_version: FORMAT_VERSION,

@@ -5,7 +5,7 @@ use std::io::{Read as _, Seek as _, Write as _};
 use std::path::Path;
 
 use super::StorageError;
-use super::files::{create_folder, failed};
+use super::files::{create_directory, failed};
 
 const FILE: &str = "LOCK";
 
@@ -24,7 +24,7 @@ impl DataDirLock {
     /// # Errors
     /// [`StorageError::InUse`] if another process (or another part of this one) has it.
     pub fn acquire(data_dir: &Path) -> Result<Self, StorageError> {
-        create_folder(data_dir)?;
+        create_directory(data_dir)?;
         let path = data_dir.join(FILE);
         let mut file = OpenOptions::new()
             .create(true)

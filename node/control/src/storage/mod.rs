@@ -18,7 +18,7 @@
 //! - What is corrupt is reported with its place and never skipped. What a newer version wrote is refused.
 //! - There is no cache of decoded entries, and no knowledge of events: the log holds opaque [`EntryData`] bytes.
 //!
-//! [`EntryData`]: crate::raft::types::EntryData
+//! [`EntryData`]: crate::raft_types::EntryData
 
 mod error;
 pub(crate) mod files;
@@ -26,6 +26,7 @@ pub mod identity;
 pub mod lock;
 pub mod log;
 pub mod snapshot;
+pub mod space;
 
 pub(crate) use error::REPLACE;
 pub use error::{StorageError, describe};

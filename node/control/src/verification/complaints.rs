@@ -6,7 +6,7 @@ use std::time::Duration;
 use sandkeeper_statemachine::Revision;
 use tokio::time::Instant;
 
-use crate::raft::types::NodeId;
+use crate::raft_types::NodeId;
 
 /// How often the log says again that a peer has other digests, while it has.
 const REMINDER: Duration = Duration::from_mins(1);
@@ -20,7 +20,7 @@ pub(super) struct Complaints {
 #[derive(Default)]
 struct Peer {
     revision: Revision,
-    told: Option<Instant>,
+    logged_at: Option<Instant>,
 }
 
 impl Complaints {
@@ -33,9 +33,9 @@ impl Complaints {
     /// Whether it is to be said now, which it then is.
     pub(super) fn is_due(&mut self, peer: NodeId, now: Instant) -> bool {
         let known = self.peers.entry(peer).or_default();
-        let due = known.told.is_none_or(|told| now.duration_since(told) >= REMINDER);
+        let due = known.logged_at.is_none_or(|logged_at| now.duration_since(logged_at) >= REMINDER);
         if due {
-            known.told = Some(now);
+            known.logged_at = Some(now);
         }
         due
     }
@@ -55,7 +55,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_said_at_once_and_then_from_time_to_time() {
+    fn it_is_logged_at_once_and_then_periodically() {
         let (mut complaints, start) = (Complaints::default(), Instant::now());
         assert!(complaints.is_due(1, start));
         assert!(!complaints.is_due(1, start + REMINDER / 2));

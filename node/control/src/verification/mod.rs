@@ -27,7 +27,7 @@ use verdict::{Answer, Verdict, dissenters, judge};
 use crate::history::{Digests, digests_of};
 use crate::metrics::Metrics;
 use crate::raft::RaftNode;
-use crate::raft::types::{NodeId, StoredMembership, name_of};
+use crate::raft_types::{NodeId, StoredMembership, name_of};
 
 /// Between the beginnings of two comparisons. A node that has diverged is to stop within a second: this, and the answers.
 /// The cost is one small call to each peer, however much is written.

@@ -1,7 +1,7 @@
 //! What the digests of several nodes at one revision mean. Pure.
 
 use crate::history::Digests;
-use crate::raft::types::NodeId;
+use crate::raft_types::NodeId;
 
 /// The digests of another voter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

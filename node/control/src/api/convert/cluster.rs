@@ -7,7 +7,7 @@ use sandkeeper_statemachine::Restored;
 
 use crate::history::Digests;
 use crate::raft::node::{MemberStatus, NodeStatus, Role};
-use crate::raft::types::NodeId;
+use crate::raft_types::NodeId;
 
 /// A member, as the wire tells it. `skews`: how far clocks are ahead, as far as this node knows.
 pub(crate) fn member(

@@ -3,7 +3,8 @@
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{AgentId, Event, EventKind, Label, Rejection, Revision, SandboxId, Timestamp};
 
-use super::{Fields, network, sandbox};
+use super::{Fields, sandbox};
+use crate::wire::allocated;
 
 /// Which events are wanted: those that match all that is set.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -164,7 +165,7 @@ pub(crate) fn event(revision: Revision, time: Timestamp, event: &Event) -> v1::E
     match &event.kind {
         EventKind::SandboxFailed { exit_code, .. } => wire.exit_code = *exit_code,
         EventKind::SandboxAllocated { connection, .. } => {
-            (wire.network, wire.host_ports) = network::allocated(connection);
+            (wire.network, wire.host_ports) = allocated(connection);
         }
         EventKind::AgentDraining { deadline, terminate } => {
             let deadline = deadline.map_or(0, |time| time.0);

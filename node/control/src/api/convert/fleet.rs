@@ -128,12 +128,12 @@ pub(crate) fn agents<'a>(
     connection_id: impl Fn(&AgentId) -> Option<String>,
 ) -> impl Iterator<Item = v1::Agent> {
     let paused = state.recovery_paused();
-    let tell = move |told: &Agent| {
-        let id = &told.spec.agent_id;
+    let encode = move |record: &Agent| {
+        let id = &record.spec.agent_id;
         let drain = state.drain(id).map(drain_of);
-        v1::Agent { drain, ..agent(told, connection_id(id), paused.contains(id)) }
+        v1::Agent { drain, ..agent(record, connection_id(id), paused.contains(id)) }
     };
-    agents.into_iter().map(tell)
+    agents.into_iter().map(encode)
 }
 
 fn drain_of(drain: &Drain) -> v1::Drain {
@@ -167,7 +167,7 @@ fn agent(agent: &Agent, connection_id: Option<String>, recovery_paused: bool) ->
         lost_since: agent.lost_since.map_or(0, |time| time.0),
         recovery_paused,
         drain: None,
-        networks: spec.networks.iter().map(|mode| network::mode(*mode).into()).collect(),
+        networks: spec.networks.iter().map(|mode| crate::wire::mode(*mode).into()).collect(),
         port_range: Some(network::port_range(spec.port_range)),
         capabilities: None,
     }

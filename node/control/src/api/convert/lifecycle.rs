@@ -5,8 +5,8 @@ use sandkeeper_proto::v1::{self, probe::Check as WireCheck};
 use sandkeeper_statemachine::{Check, Lifecycle, Probe};
 
 use super::Fields;
+use crate::wire::NANOS_PER_SECOND;
 
-const NANOS_PER_SECOND: i64 = 1_000_000_000;
 /// Between two tries of a probe, and for one, if the caller does not say, nanoseconds: what Kubernetes gives a try.
 const DEFAULT_PROBE_NANOS: i64 = NANOS_PER_SECOND;
 
@@ -61,29 +61,4 @@ pub(super) fn nanos_of(wire: &WireDuration) -> Option<i64> {
     let normal = (0..NANOS_PER_SECOND).contains(&wire.nanos.into()) && wire.seconds >= 0;
     let seconds = wire.seconds.checked_mul(NANOS_PER_SECOND).filter(|_| normal)?;
     seconds.checked_add(wire.nanos.into())
-}
-
-/// A time in nanoseconds, as the wire tells it.
-pub(crate) fn duration(nanos: i64) -> WireDuration {
-    let part =
-        i32::try_from(nanos % NANOS_PER_SECOND).expect("less than a second has less than 2^31 nanoseconds");
-    WireDuration { seconds: nanos / NANOS_PER_SECOND, nanos: part }
-}
-
-/// A probe, as the wire tells it.
-pub(crate) fn wire_probe(probe: &Probe) -> v1::Probe {
-    let check = match &probe.check {
-        Check::Command(command) => WireCheck::Command(v1::CommandCheck { command: command.clone() }),
-        Check::Tcp(port) => WireCheck::Tcp(v1::TcpCheck { port: (*port).into() }),
-        Check::Http { port, path } => {
-            WireCheck::Http(v1::HttpCheck { port: (*port).into(), path: path.clone() })
-        }
-    };
-    v1::Probe {
-        check: Some(check),
-        initial_delay: (probe.initial_delay > 0).then(|| duration(probe.initial_delay)),
-        period: Some(duration(probe.period)),
-        timeout: Some(duration(probe.timeout)),
-        failure_threshold: probe.failure_threshold,
-    }
 }

@@ -25,7 +25,7 @@ use std::time::Duration;
 
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::limits::Violation;
-use sandkeeper_statemachine::{CallerId, Rejection, RequestId, Resources, Revision};
+use sandkeeper_statemachine::{CallerId, Rejection, RequestId, Revision};
 use uuid::Uuid;
 
 pub(crate) use fields::Fields;
@@ -88,11 +88,6 @@ pub(crate) fn invalid(field: &str, description: impl Into<String>) -> Rejection 
 
 fn unknown_value(value: i32) -> String {
     format!("{value} is no value that this version knows")
-}
-
-pub(crate) fn resources(wire: Resources) -> v1::Resources {
-    let given = |value: u64| (value > 0).then(|| i64::try_from(value).unwrap_or(i64::MAX));
-    v1::Resources { cpu_millis: given(wire.cpu_millis), memory_bytes: given(wire.memory_bytes) }
 }
 
 /// 0 stands for "none": what proto3 can't tell apart from a value that is left out.

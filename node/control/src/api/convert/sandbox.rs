@@ -8,9 +8,10 @@ use sandkeeper_statemachine::{
 };
 
 use super::create::{failure_policy, recovery_timeout};
-use super::lifecycle::{duration, time, wire_probe};
+use super::lifecycle::time;
 use super::target::{sandbox_ref, target};
-use super::{Fields, Retention, invalid, network, resources};
+use super::{Fields, Retention, invalid, network};
+use crate::wire::{allocated, duration, resources, wire_probe};
 
 /// Reads an update.
 ///
@@ -158,10 +159,8 @@ pub(crate) fn sandbox(sandbox: &Sandbox, agents: &State) -> v1::Sandbox {
     let status = &sandbox.status;
     let asked = of_spec(&sandbox.id, &sandbox.spec, sandbox.created);
     let allocation = sandbox.allocation(status.generation);
-    let (network, host_ports) = allocation.map_or_else(
-        || (asked.network, asked.host_ports.clone()),
-        |held| network::allocated(&held.connection),
-    );
+    let (network, host_ports) = allocation
+        .map_or_else(|| (asked.network, asked.host_ports.clone()), |held| allocated(&held.connection));
     v1::Sandbox {
         phase: phase(status.phase).into(),
         agent_id: agent_of(sandbox).map(ToString::to_string).unwrap_or_default(),

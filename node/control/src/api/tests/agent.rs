@@ -112,27 +112,27 @@ async fn tunnel(mut client: AgentServiceClient<Channel>, open: v1::OpenTunnel) {
     let first = v1::TunnelUp { tunnel_id: open.tunnel_id, ..v1::TunnelUp::default() };
     up.send(first).await.unwrap();
     let mut down = client.tunnel(ReceiverStream::new(queue)).await.unwrap().into_inner();
-    let say = async |output| {
+    let send = async |output| {
         let output = Some(v1::ExecOutput { output: Some(output) });
         up.send(v1::TunnelUp { output, ..v1::TunnelUp::default() }).await.unwrap();
     };
     match open.kind.unwrap() {
-        Kind::Logs(_) => say(Output::Stdout(LOG.into())).await,
+        Kind::Logs(_) => send(Output::Stdout(LOG.into())).await,
         Kind::Exec(v1::ExecTask { task: Some(Task::Command(command)) }) if command.command == [MISSING] => {
             let kind = v1::TunnelFailureKind::ProgramNotFound.into();
             let failure = Some(v1::TunnelFailure { kind, reason: "no such program".into() });
             up.send(v1::TunnelUp { failure, ..v1::TunnelUp::default() }).await.unwrap();
         }
         Kind::Exec(_) => {
-            say(Output::Started(v1::ExecStarted { stdin_window: 1_024 })).await;
+            send(Output::Started(v1::ExecStarted { stdin_window: 1_024 })).await;
             while let Some(v1::TunnelDown { input: Some(input) }) = down.message().await.unwrap() {
                 match input.input.unwrap() {
-                    Input::Stdin(bytes) => say(Output::Stdout(bytes)).await,
+                    Input::Stdin(bytes) => send(Output::Stdout(bytes)).await,
                     Input::EndOfStdin(_) => break,
                     Input::Resize(_) | Input::Signal(_) => {}
                 }
             }
-            say(Output::Exited(v1::ExecExited { exit_code: 7 })).await;
+            send(Output::Exited(v1::ExecExited { exit_code: 7 })).await;
         }
     }
     drop(up);

@@ -18,8 +18,8 @@ use crate::history::checkpoints::Checkpoint;
 use crate::history::index::{self, SubjectIndex};
 use crate::history::testing::{bytes_in, filler};
 use crate::history::{AppliedEntry, FEED_BYTES, History, Recorder, digests_of};
-use crate::raft::replica::{Publisher, View};
-use crate::raft::types::{EntryData, LogEntry, LogId, StoredMembership};
+use crate::raft_types::{EntryData, LogEntry, LogId, StoredMembership};
+use crate::replica::{Publisher, View};
 use crate::storage::log::{LogOptions, LogStore};
 
 const EVENTS: u64 = 1_000_000;
@@ -135,7 +135,7 @@ async fn measure(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "it measures, and takes minutes"]
-async fn the_history_of_one_in_a_million_events() {
+async fn manual_the_history_of_one_in_a_million_events() {
     let dir = tempfile::tempdir().unwrap();
     let (log, sections) = (dir.path().join("log"), dir.path().join("index"));
     let store = LogStore::open(&log, LogOptions::default()).unwrap();
@@ -153,7 +153,7 @@ async fn the_history_of_one_in_a_million_events() {
     }
     let built = began.elapsed();
     while filled.store.reader().find_places().await.unwrap() {}
-    let per_event = |folder: &std::path::Path| bytes_in(folder) as f64 / newest as f64;
+    let per_event = |directory: &std::path::Path| bytes_in(directory) as f64 / newest as f64;
     let line = format!(
         "{newest} events; on disk, bytes for each: log {:.0}, index {:.1}; the index was built in {built:?}",
         per_event(&log),

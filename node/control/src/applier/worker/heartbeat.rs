@@ -4,7 +4,7 @@ use sandkeeper_proto::v1::{self, server_message::Body};
 use sandkeeper_statemachine::State;
 
 use super::{Finished, Worker};
-use crate::raft::replica::Replica;
+use crate::replica::Replica;
 
 impl Worker {
     /// The agent's heart has beaten. [`Self::look_after`] acknowledges it.
@@ -24,9 +24,7 @@ impl Worker {
         }
         self.confirming = true;
         let (commands, term) = (self.commands.clone(), self.term);
-        self.begin_errand(
-            async move { Finished::Confirmed(number, commands.confirm_heartbeats(term).await) },
-        );
+        self.begin_task(async move { Finished::Confirmed(number, commands.confirm_heartbeats(term).await) });
     }
 
     /// A quorum has answered, or has not.

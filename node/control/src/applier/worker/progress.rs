@@ -10,22 +10,22 @@ use crate::decider::LeaderKnowledge;
 /// What one agent has said. It is forgotten with this.
 pub(super) struct Progress {
     knowledge: LeaderKnowledge,
-    said: BTreeMap<SandboxId, String>,
+    reported: BTreeMap<SandboxId, String>,
 }
 
 impl Progress {
     pub(super) fn new(knowledge: LeaderKnowledge) -> Self {
-        Self { knowledge, said: BTreeMap::new() }
+        Self { knowledge, reported: BTreeMap::new() }
     }
 
     /// Takes in what a report says of a sandbox.
     pub(super) fn hear(&mut self, id: &SandboxId, report: &v1::SandboxReport) {
         if report.state() == v1::SandboxState::Creating && !report.reason.is_empty() {
-            if self.said.get(id) != Some(&report.reason) {
-                self.said.insert(id.clone(), report.reason.clone());
+            if self.reported.get(id) != Some(&report.reason) {
+                self.reported.insert(id.clone(), report.reason.clone());
                 self.knowledge.set_progress(id, Some(report.reason.clone()));
             }
-        } else if self.said.remove(id).is_some() {
+        } else if self.reported.remove(id).is_some() {
             self.knowledge.set_progress(id, None);
         }
     }
@@ -33,6 +33,6 @@ impl Progress {
 
 impl Drop for Progress {
     fn drop(&mut self) {
-        self.said.keys().for_each(|id| self.knowledge.set_progress(id, None));
+        self.reported.keys().for_each(|id| self.knowledge.set_progress(id, None));
     }
 }

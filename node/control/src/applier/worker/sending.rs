@@ -9,9 +9,10 @@ use sandkeeper_statemachine::{
 use tokio::time::Instant;
 use tracing::debug;
 
-use super::{Finished, Worker};
-use crate::agents::wire;
+use super::Worker;
+use super::pending::{Finished, MAX_REPORTS};
 use crate::applier::reconcile::{Sent, SentKind};
+use crate::applier::wire;
 use crate::metrics::CallLabels;
 
 /// A command that an agent has not answered after this time is sent again; the wait doubles up to [`MAX_RETRY`].
@@ -20,50 +21,48 @@ const RETRY: Duration = Duration::from_secs(2);
 const MAX_RETRY: Duration = Duration::from_secs(30);
 /// How long a report may wait for the decider; the next look makes it again.
 pub(super) const REPORT_DEADLINE: Duration = Duration::from_secs(10);
-/// Reports of one agent on their way to the decider at once.
-pub(super) const MAX_REPORTS: usize = 512;
 
 /// It is not agreed yet what time it is, and by a wrong clock a sandbox would be ended early.
 pub(super) struct NotAgreed;
 
-/// What the agent was last told of a sandbox that may change while it runs.
+/// The mutable settings of a sandbox, as last sent to its agent.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) struct Told {
+pub(super) struct SentSettings {
     pub(super) generation: Generation,
     pub(super) expire_time: Option<Timestamp>,
     pub(super) lease: Option<v1::Lease>,
 }
 
-impl Told {
+impl SentSettings {
     pub(super) fn of(sandbox: &Sandbox, generation: Generation) -> Self {
         Self { generation, expire_time: sandbox.status.expire_time, lease: wire::lease(sandbox) }
     }
 }
 
 impl Worker {
-    /// Tells what has changed since the agent was told last.
-    pub(super) fn tell(&mut self, sandbox: &Sandbox, generation: Generation) {
-        let (id, told) = (&sandbox.id, Told::of(sandbox, generation));
-        if self.told.get(id) == Some(&told) {
+    /// Sends an update if the settings differ from those last sent.
+    pub(super) fn send_update(&mut self, sandbox: &Sandbox, generation: Generation) {
+        let (id, settings) = (&sandbox.id, SentSettings::of(sandbox, generation));
+        if self.settings.get(id) == Some(&settings) {
             return;
         }
         // A lease begins with an acknowledged heartbeat: before one its guard would take it for over.
-        let unleased = told.lease.is_none() || self.acknowledged > 0;
+        let unleased = settings.lease.is_none() || self.acknowledged > 0;
         let (true, Ok(expires_in_nanos)) = (unleased, self.remaining(sandbox)) else {
             self.undecided.insert(id.clone());
             return;
         };
         let sandbox_id = id.to_string();
-        let update = v1::UpdateCommand { sandbox_id, generation, expires_in_nanos, lease: told.lease };
+        let update = v1::UpdateCommand { sandbox_id, generation, expires_in_nanos, lease: settings.lease };
         if self.send(Body::Update(update)).is_some() {
-            self.told.insert(id.clone(), told);
+            self.settings.insert(id.clone(), settings);
         } else {
-            self.wants_room.insert(id.clone());
+            self.wants_outbox.insert(id.clone());
         }
     }
 
     pub(super) fn report(&mut self, id: &SandboxId, generation: Generation, state: ReportedState) {
-        if self.errands.len() >= MAX_REPORTS {
+        if self.pending.len() >= MAX_REPORTS {
             self.wants_report.insert(id.clone());
             return;
         }
@@ -76,7 +75,7 @@ impl Worker {
         let request = Request { actor: Actor::Agent(agent), id: None, command: Command::Report(report) };
         let (commands, term, id) = (self.commands.clone(), self.term, id.clone());
         let deadline = Instant::now() + REPORT_DEADLINE;
-        self.begin_errand(async move {
+        self.begin_task(async move {
             let decided = commands.submit_in_term(term, request, deadline).await;
             if let Err(error) = &decided {
                 debug!(%id, %error, "a report was not decided; the next look makes it again");
@@ -94,7 +93,7 @@ impl Worker {
         body: Body,
     ) -> bool {
         let Some(sequence) = self.send(body) else {
-            self.wants_room.insert(id.clone());
+            self.wants_outbox.insert(id.clone());
             return false;
         };
         let Some(view) = &mut self.view else { return false };

@@ -1,11 +1,11 @@
-//! Registering an agent and reading its inventory, when it is its turn ([`Turns`](crate::agents::Turns)).
+//! Registering an agent and reading its inventory, when it is its turn ([`Turns`](crate::sessions::Turns)).
 
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
 use super::{Finished, Worker};
-use crate::agents::LONGEST_TURN;
-use crate::raft::replica::Replica;
+use crate::replica::Replica;
+use crate::sessions::LONGEST_TURN;
 
 /// Whether it is this agent's turn.
 #[derive(Debug)]
@@ -27,7 +27,7 @@ impl Worker {
             Turn::None => {
                 self.turn = Turn::Waiting;
                 let turns = self.turns.clone();
-                self.begin_errand(async move { Finished::Turn(turns.take().await) });
+                self.begin_task(async move { Finished::Turn(turns.take().await) });
                 false
             }
         }

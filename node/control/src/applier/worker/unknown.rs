@@ -6,26 +6,26 @@ use sandkeeper_statemachine::{Origin, SandboxId, State, UnknownSandbox};
 
 use super::Worker;
 use crate::applier::reconcile::{Actual, AgentView};
-use crate::decider::Teller;
+use crate::decider::ReporterId;
 
 /// The most unknown sandboxes of one agent that are kept for operators: as many as it has slots, in all but strange
 /// cases. What is beyond is dealt with like the others, and seen when some of these are gone.
 const MAX_KEPT: usize = 4_096;
 
-/// Which they are, and whether that has been told.
+/// The unknown sandboxes, and whether they have changed since they were last published.
 #[derive(Default)]
 pub(super) struct Unknown {
     ids: BTreeSet<SandboxId>,
-    untold: bool,
+    unpublished: bool,
 }
 
 impl Unknown {
-    /// An inventory has come. That it holds nothing unknown is to be told too: nobody who asks can know it otherwise.
+    /// The set after a new inventory. Even an empty set is published, so that clients can tell it from a missing one.
     pub(super) fn of_new_inventory() -> Self {
-        Self { ids: BTreeSet::new(), untold: true }
+        Self { ids: BTreeSet::new(), unpublished: true }
     }
 
-    /// How many there are: each change is told with all of them.
+    /// How many there are. Each change publishes all of them.
     pub(super) fn count(&self) -> usize {
         self.ids.len()
     }
@@ -43,28 +43,28 @@ impl Worker {
         } else {
             self.unknown.ids.remove(id)
         };
-        self.unknown.untold |= changed;
+        self.unknown.unpublished |= changed;
     }
 
-    /// Tells what has changed.
-    pub(super) fn tell_unknown(&mut self) {
-        let Some(view) = self.view.as_ref().filter(|_| self.unknown.untold) else { return };
-        self.unknown.untold = false;
+    /// Publishes the unknown sandboxes if they have changed.
+    pub(super) fn publish_unknown(&mut self) {
+        let Some(view) = self.view.as_ref().filter(|_| self.unknown.unpublished) else { return };
+        self.unknown.unpublished = false;
         let agent = &self.session.spec.agent_id;
         let unknown = self.unknown.ids.iter().filter_map(|id| {
             let (generation, origin) = describe(view, id)?;
-            let adoptable = view.strangers.get(id).and_then(|stranger| stranger.adoptable.clone());
+            let adoptable = view.strangers.get(id).and_then(|unmanaged| unmanaged.adoptable.clone());
             Some(UnknownSandbox { agent: agent.clone(), id: id.clone(), generation, origin, adoptable })
         });
-        self.knowledge.set_unknown(agent, self.teller(), unknown.collect());
+        self.knowledge.set_unknown(agent, self.reporter(), unknown.collect());
     }
 
     /// What the agent said does not count any more.
     pub(super) fn forget_unknown(&self) {
-        self.knowledge.forget_unknown(&self.session.spec.agent_id, self.teller());
+        self.knowledge.forget_unknown(&self.session.spec.agent_id, self.reporter());
     }
 
-    fn teller(&self) -> Teller {
+    fn reporter(&self) -> ReporterId {
         (self.session.number, self.term)
     }
 }
@@ -77,10 +77,10 @@ impl Drop for Worker {
 }
 
 fn describe(view: &AgentView, id: &SandboxId) -> Option<(u64, Origin)> {
-    let stranger = view.strangers.get(id).map(|stranger| (stranger.generation, stranger.origin));
+    let unmanaged = view.strangers.get(id).map(|unmanaged| (unmanaged.generation, unmanaged.origin));
     let ours = || match view.actual.get(id)? {
         (_, Actual::Stopping) => None,
         (generation, _) => Some((*generation, Origin::Ours)),
     };
-    stranger.or_else(ours)
+    unmanaged.or_else(ours)
 }

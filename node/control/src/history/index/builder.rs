@@ -81,8 +81,7 @@ impl From<HistoryError> for Stop {
 async fn follow(history: &History, index: &SubjectIndex, from: Revision) -> Result<(), Stop> {
     for applied in history.read_here(from, READ_BYTES).await? {
         index.append(std::slice::from_ref(&applied));
-        let full =
-            index.read(|sections| sections.open.as_ref().filter(|open| open.is_full(applied.index)).cloned());
+        let full = index.sections.read().open.as_ref().filter(|open| open.is_full(applied.index)).cloned();
         if let Some(open) = full {
             let closing = index.clone();
             blocking(index, move || closing.close(&open)).await?;
@@ -124,6 +123,6 @@ async fn blocking(
 ) -> Result<(), StorageError> {
     match spawn_blocking(work).await {
         Ok(result) => result,
-        Err(error) => Err(failed("build the index in", &index.folder)(io::Error::other(error))),
+        Err(error) => Err(failed("build the index in", &index.directory)(io::Error::other(error))),
     }
 }

@@ -18,9 +18,10 @@ mod section;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use std::{fs, io};
 
+use parking_lot::RwLock;
 use sandkeeper_statemachine::Revision;
 
 pub(crate) use builder::run;
@@ -30,7 +31,7 @@ use section::{Corrupt, Open, Section};
 
 use crate::history::AppliedEntry;
 use crate::storage::StorageError;
-use crate::storage::files::{create_folder, failed};
+use crate::storage::files::{create_directory, failed};
 
 /// Events of one section. The one in memory has up to four places of 16 bytes for each: 4 MiB.
 pub(crate) const SECTION_EVENTS: u64 = 65_536;
@@ -58,7 +59,7 @@ pub(crate) struct Places {
 /// The sections. A clone is another handle.
 #[derive(Clone)]
 pub(crate) struct SubjectIndex {
-    folder: PathBuf,
+    directory: PathBuf,
     sections: Arc<RwLock<Sections>>,
 }
 
@@ -79,15 +80,15 @@ impl Sections {
 }
 
 impl SubjectIndex {
-    /// Opens the folder (`DATA/index`), creating it if it is not there. What is damaged is removed. Blocks.
+    /// Opens the directory (`DATA/index`), creating it if it is not there. What is damaged is removed. Blocks.
     ///
     /// # Errors
     /// If the disk refuses.
-    pub(crate) fn open(folder: &Path) -> Result<Self, StorageError> {
-        create_folder(folder)?;
+    pub(crate) fn open(directory: &Path) -> Result<Self, StorageError> {
+        create_directory(directory)?;
         let mut closed = BTreeMap::<Revision, Arc<Section>>::new();
-        for entry in fs::read_dir(folder).map_err(failed("list", folder))? {
-            let path = entry.map_err(failed("list", folder))?.path();
+        for entry in fs::read_dir(directory).map_err(failed("list", directory))? {
+            let path = entry.map_err(failed("list", directory))?.path();
             match Section::open(&path) {
                 Ok(section) => {
                     closed.insert(section.from, Arc::new(section));
@@ -97,7 +98,7 @@ impl SubjectIndex {
             }
         }
         let sections = Sections { closed, open: None };
-        Ok(Self { folder: folder.to_owned(), sections: Arc::new(RwLock::new(sections)) })
+        Ok(Self { directory: directory.to_owned(), sections: Arc::new(RwLock::new(sections)) })
     }
 
     /// The places of a subject's events up to revision `upto`, as far back as sections follow each other. `None`: the index
@@ -107,14 +108,12 @@ impl SubjectIndex {
     /// If the disk refuses.
     pub(crate) fn lookup(&self, key: Key, upto: Revision) -> Result<Option<Places>, StorageError> {
         let mut found = Places { places: Vec::new(), from: upto + 1 };
-        self.read(|sections| {
-            if let Some(open) = sections.open.as_ref().filter(|open| open.covers(upto)) {
-                open.places(key, upto, &mut found.places);
-                found.from = open.from();
-            }
-        });
+        if let Some(open) = self.sections.read().open.as_ref().filter(|open| open.covers(upto)) {
+            open.places(key, upto, &mut found.places);
+            found.from = open.from();
+        }
         while found.from > 1 && found.places.len() < MAX_PLACES {
-            let Some(section) = self.read(|sections| sections.covering(found.from - 1).cloned()) else {
+            let Some(section) = self.sections.read().covering(found.from - 1).cloned() else {
                 break;
             };
             match section.places(key, found.from - 1) {
@@ -124,7 +123,7 @@ impl SubjectIndex {
                 }
                 Err(Corrupt::Fault(fault)) => return Err(fault),
                 Err(Corrupt::Damaged(what)) => {
-                    self.write(|sections| sections.closed.remove(&section.from));
+                    self.sections.write().closed.remove(&section.from);
                     remove(section.path(), &what)?;
                     break;
                 }
@@ -135,49 +134,44 @@ impl SubjectIndex {
 
     /// The newest revision before `revision` that a section covers; 0 if there is none.
     pub(crate) fn covered_before(&self, revision: Revision) -> Revision {
-        self.read(|sections| {
-            let open = sections.open.as_ref().map(|open| open.next() - 1).filter(|last| *last < revision);
-            let closed = sections.closed.range(..revision).next_back();
-            let closed = closed.map(|(_, section)| section.to.min(revision - 1));
-            open.max(closed).unwrap_or(0)
-        })
+        let sections = self.sections.read();
+        let open = sections.open.as_ref().map(|open| open.next() - 1).filter(|last| *last < revision);
+        let closed = sections.closed.range(..revision).next_back();
+        let closed = closed.map(|(_, section)| section.to.min(revision - 1));
+        open.max(closed).unwrap_or(0)
     }
 
     /// The newest run of revisions between `oldest` and `newest` that no section covers.
     fn gap(&self, oldest: Revision, newest: Revision) -> Option<(Revision, Revision)> {
-        self.read(|sections| {
-            let mut end = newest;
-            while end >= oldest.max(1) {
-                let open = sections.open.as_ref().filter(|open| open.covers(end)).map(Open::from);
-                let Some(from) = open.or_else(|| sections.covering(end).map(|section| section.from)) else {
-                    let before =
-                        sections.closed.range(..=end).next_back().map_or(0, |(_, section)| section.to);
-                    let open = sections.open.as_ref().map(|open| open.next() - 1);
-                    let before = before.max(open.filter(|last| *last < end).unwrap_or(0));
-                    return Some((oldest.max(1).max(before + 1), end));
-                };
-                end = from - 1;
-            }
-            None
-        })
+        let sections = self.sections.read();
+        let mut end = newest;
+        while end >= oldest.max(1) {
+            let open = sections.open.as_ref().filter(|open| open.covers(end)).map(Open::from);
+            let Some(from) = open.or_else(|| sections.covering(end).map(|section| section.from)) else {
+                let before = sections.closed.range(..=end).next_back().map_or(0, |(_, section)| section.to);
+                let open = sections.open.as_ref().map(|open| open.next() - 1);
+                let before = before.max(open.filter(|last| *last < end).unwrap_or(0));
+                return Some((oldest.max(1).max(before + 1), end));
+            };
+            end = from - 1;
+        }
+        None
     }
 
     /// Adds entries to the newest section; begins it if there is none.
     pub(crate) fn append(&self, entries: &[AppliedEntry]) {
-        self.write(|sections| {
-            for applied in entries {
-                sections.open.get_or_insert_with(|| Open::new(applied)).add(applied);
-            }
-        });
+        let mut sections = self.sections.write();
+        for applied in entries {
+            sections.open.get_or_insert_with(|| Open::new(applied)).add(applied);
+        }
     }
 
     /// Writes a section to the disk, and puts it in its place. Blocks.
     fn close(&self, open: &Open) -> Result<(), StorageError> {
-        let section = Arc::new(open.write(&self.folder)?);
-        self.write(|sections| {
-            sections.closed.insert(section.from, Arc::clone(&section));
-            sections.open.take_if(|newest| newest.from() == section.from);
-        });
+        let section = Arc::new(open.write(&self.directory)?);
+        let mut sections = self.sections.write();
+        sections.closed.insert(section.from, Arc::clone(&section));
+        sections.open.take_if(|newest| newest.from() == section.from);
         Ok(())
     }
 
@@ -200,7 +194,8 @@ impl SubjectIndex {
 
     /// Forgets what is before `oldest`. Blocks.
     fn prune(&self, oldest: Revision) -> Result<(), StorageError> {
-        let gone = self.write(|sections| {
+        let gone = {
+            let mut sections = self.sections.write();
             sections.open.take_if(|open| open.next() < oldest);
             let gone: Vec<Revision> = sections
                 .closed
@@ -209,20 +204,11 @@ impl SubjectIndex {
                 .map(|section| section.from)
                 .collect();
             gone.iter().filter_map(|from| sections.closed.remove(from)).collect::<Vec<_>>()
-        });
+        };
         for section in gone {
             remove_if_there(section.path())?;
         }
         Ok(())
-    }
-
-    // A panic while the lock is held can't leave a half-done change that matters more than the panic itself.
-    fn write<T>(&self, change: impl FnOnce(&mut Sections) -> T) -> T {
-        change(&mut self.sections.write().unwrap_or_else(PoisonError::into_inner))
-    }
-
-    fn read<T>(&self, look: impl FnOnce(&Sections) -> T) -> T {
-        look(&self.sections.read().unwrap_or_else(PoisonError::into_inner))
     }
 }
 

@@ -136,8 +136,8 @@ impl Open {
     }
 
     /// Writes it to a file. Not fsynced: what a power cut leaves of it has wrong checksums, and is built again.
-    pub(super) fn write(&self, folder: &Path) -> Result<Section, StorageError> {
-        let path = folder.join(format!("section-{:020}", self.from));
+    pub(super) fn write(&self, directory: &Path) -> Result<Section, StorageError> {
+        let path = directory.join(format!("section-{:020}", self.from));
         let temporary = path.with_extension("tmp");
         let mut file = File::create(&temporary).map_err(failed("create", &temporary))?;
         let (bits, bytes) = self.encode();

@@ -79,15 +79,15 @@ proptest! {
         closed in any::<prop::sample::Index>(),
         upto in any::<prop::sample::Index>(),
     ) {
-        let folder = tempfile::tempdir().unwrap();
-        let index = SubjectIndex::open(folder.path()).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let index = SubjectIndex::open(directory.path()).unwrap();
         let applied = entries(&numbers);
         let last = applied.last().unwrap().last_revision();
         let upto = 1 + upto.index(last as usize) as u64;
         for (at, entry) in applied.iter().enumerate() {
             index.append(std::slice::from_ref(entry));
             if at == closed.index(applied.len()) || at == closed.index(applied.len()) / 2 {
-                let open = index.read(|sections| sections.open.clone()).unwrap();
+                let open = index.sections.read().open.clone().unwrap();
                 index.close(&open).unwrap();
             }
         }
@@ -96,24 +96,25 @@ proptest! {
         prop_assert_eq!(index.gap(1, last), None);
         prop_assert_eq!(index.gap(1, last + 3), Some((last + 1, last + 3)));
         // Another process finds what is on the disk.
-        if let Some(open) = index.read(|sections| sections.open.clone()) {
+        let open = index.sections.read().open.clone();
+if let Some(open) = open {
             index.close(&open).unwrap();
         }
-        let again = SubjectIndex::open(folder.path()).unwrap();
+        let again = SubjectIndex::open(directory.path()).unwrap();
         check(&again, &applied, upto);
         again.prune(last + 1).unwrap();
-        prop_assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 0);
+        prop_assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 0);
         prop_assert_eq!(again.lookup(keys()[0], last).unwrap(), None);
     }
 }
 
 /// An index of three sections of ten events, and the entries.
-fn three_sections(folder: &Path) -> (SubjectIndex, Vec<AppliedEntry>) {
-    let index = SubjectIndex::open(folder).unwrap();
+fn three_sections(directory: &Path) -> (SubjectIndex, Vec<AppliedEntry>) {
+    let index = SubjectIndex::open(directory).unwrap();
     let applied = entries(&(0..30_u8).map(|number| vec![number % 8]).collect::<Vec<_>>());
     for part in applied.chunks(10) {
         index.append(part);
-        let open = index.read(|sections| sections.open.clone()).unwrap();
+        let open = index.sections.read().open.clone().unwrap();
         index.close(&open).unwrap();
     }
     (index, applied)
@@ -121,16 +122,16 @@ fn three_sections(folder: &Path) -> (SubjectIndex, Vec<AppliedEntry>) {
 
 #[test]
 fn whatever_is_damaged_is_found_removed_and_missing_then() {
-    let folder = tempfile::tempdir().unwrap();
-    let (index, applied) = three_sections(folder.path());
-    let middle = folder.path().join("section-00000000000000000011");
+    let directory = tempfile::tempdir().unwrap();
+    let (index, applied) = three_sections(directory.path());
+    let middle = directory.path().join("section-00000000000000000011");
     let sound = fs::read(&middle).unwrap();
     drop(index);
     for at in 0..sound.len() {
         let mut bytes = sound.clone();
         bytes[at] ^= 1;
         fs::write(&middle, bytes).unwrap();
-        let index = SubjectIndex::open(folder.path()).unwrap();
+        let index = SubjectIndex::open(directory.path()).unwrap();
         let mut noticed = false;
         for key in keys() {
             match index.lookup(key, 30).unwrap().unwrap() {
@@ -151,7 +152,7 @@ fn whatever_is_damaged_is_found_removed_and_missing_then() {
     // A file that ends early, in every place.
     for length in 0..sound.len() {
         fs::write(&middle, &sound[..length]).unwrap();
-        let index = SubjectIndex::open(folder.path()).unwrap();
+        let index = SubjectIndex::open(directory.path()).unwrap();
         let complete = keys().into_iter().all(|key| index.lookup(key, 30).unwrap().unwrap().from == 1);
         assert!(!complete, "{length} bytes");
     }
@@ -159,10 +160,10 @@ fn whatever_is_damaged_is_found_removed_and_missing_then() {
 
 #[test]
 fn what_is_older_than_the_history_is_removed_with_it() {
-    let folder = tempfile::tempdir().unwrap();
-    let (index, _) = three_sections(folder.path());
+    let directory = tempfile::tempdir().unwrap();
+    let (index, _) = three_sections(directory.path());
     index.prune(15).unwrap();
-    assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 2);
+    assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 2);
     assert_eq!(index.gap(15, 30), None);
     assert_eq!(index.gap(5, 30), Some((5, 10)));
 }
@@ -182,8 +183,8 @@ fn a_section_of_format_version_1_can_be_read() {
     file.extend_from_slice(&[begin.to_le_bytes(), end.to_le_bytes()].concat());
     file.extend_from_slice(&crc32fast::hash(&[&[0; 4][..], &body].concat()).to_le_bytes());
     file.extend_from_slice(&body);
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("section-00000000000000000001");
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("section-00000000000000000001");
     fs::write(&path, &file).unwrap();
     assert_eq!(check_section(&path), Ok(2));
     let section = Section::open(&path).ok().unwrap();

@@ -66,8 +66,8 @@ fn kind(path: &Path) -> String {
     }
 }
 
-fn files(folder: &Path, out: &mut Vec<PathBuf>) {
-    for item in fs::read_dir(folder).unwrap() {
+fn files(directory: &Path, out: &mut Vec<PathBuf>) {
+    for item in fs::read_dir(directory).unwrap() {
         let path = item.unwrap().path();
         if path.is_dir() { files(&path, out) } else { out.push(path) }
     }
@@ -132,8 +132,8 @@ fn read_by_a_process(dir: &Path) -> Result<String, String> {
     let mut child = Command::new("sh")
         .args(["-c", &script])
         .arg(std::env::current_exe().unwrap())
-        .args(["inspect::verify::damage::reading::reader", "--exact", "--ignored", "--nocapture"])
-        .env(reading::FOLDER, dir)
+        .args(["inspect::verify::damage::reading::manual_reader", "--exact", "--ignored", "--nocapture"])
+        .env(reading::DIRECTORY, dir)
         .env("RUST_BACKTRACE", "0")
         .stdout(Stdio::from(fs::File::create(&out).unwrap()))
         .stderr(Stdio::from(fs::File::create(&error).unwrap()))
@@ -212,7 +212,7 @@ fn whatever_is_damaged_anywhere_is_detected_or_harmless() {
         fs::remove_dir_all(&sound).unwrap();
     }
     let next = std::sync::atomic::AtomicU64::new(0);
-    let cases = std::sync::Mutex::new(Vec::new());
+    let cases = parking_lot::Mutex::new(Vec::new());
     std::thread::scope(|scope| {
         for _ in 0..READERS {
             scope.spawn(|| {
@@ -223,12 +223,12 @@ fn whatever_is_damaged_anywhere_is_detected_or_harmless() {
                     }
                     let base = &bases[(at % bases.len() as u64) as usize];
                     let case = run(base, &truth, seed.wrapping_mul(1_000_003) + at);
-                    cases.lock().unwrap().push(case);
+                    cases.lock().push(case);
                 }
             });
         }
     });
-    let cases = cases.into_inner().unwrap();
+    let cases = cases.into_inner();
     writeln!(io::stdout(), "{}", table(&cases)).unwrap();
     let mut failures = Vec::new();
     for case in &cases {

@@ -65,11 +65,11 @@ pub(super) struct Listing {
 impl Listing {
     pub(super) fn of(data_dir: &Path) -> Result<Self, InspectError> {
         let mut files = BTreeMap::new();
-        let mut folders = vec![data_dir.to_owned()];
-        while let Some(folder) = folders.pop() {
-            for path in list(&folder)? {
+        let mut directories = vec![data_dir.to_owned()];
+        while let Some(directory) = directories.pop() {
+            for path in list(&directory)? {
                 if path.is_dir() {
-                    folders.push(path);
+                    directories.push(path);
                 } else {
                     let kind = Kind::of(path.strip_prefix(data_dir).unwrap_or(&path));
                     let bytes = length(&path);
@@ -95,9 +95,9 @@ impl Listing {
     }
 
     /// How long the files of a database are that hold entries.
-    pub(super) fn below(&self, folder: &Path) -> u64 {
+    pub(super) fn below(&self, directory: &Path) -> u64 {
         let inside =
-            self.files.iter().filter(|(path, (kind, _))| *kind == Kind::Log && path.starts_with(folder));
+            self.files.iter().filter(|(path, (kind, _))| *kind == Kind::Log && path.starts_with(directory));
         inside.map(|(_, (_, bytes))| bytes).sum()
     }
 

@@ -16,13 +16,13 @@ impl Run {
         listing: &Listing,
         snapshots: Vec<SoundSnapshot>,
     ) -> Result<(), InspectError> {
-        let folder = self.data_dir.join("log");
-        let databases = databases(&folder)?;
-        let recorded = self.records(&folder, databases.is_empty())?;
+        let directory = self.data_dir.join("log");
+        let databases = databases(&directory)?;
+        let recorded = self.records(&directory, databases.is_empty())?;
         let mut walk = Walk::new(&recorded, snapshots);
-        let journal = self.journal(&folder, &databases, &recorded)?;
+        let journal = self.journal(&directory, &databases, &recorded)?;
         // A start makes the newest one anew from the journal, whatever is in it.
-        let (journal_path, begins) = (folder.join(check::JOURNAL), recorded.journal_begins());
+        let (journal_path, begins) = (directory.join(check::JOURNAL), recorded.journal_begins());
         let is_sealed = |first: u64| begins.is_none_or(|begins| first < begins);
         let sealed = databases.first().filter(|(first, _)| is_sealed(*first));
         let in_journal = begins.filter(|_| journal.as_ref().is_some_and(|read| !read.entries.is_empty()));
@@ -48,7 +48,7 @@ impl Run {
         self.entries.insert(Kind::Log, walk.count);
         let why = self.take_journal(journal, &journal_path, in_journal, &mut walk);
         self.progress.add(listing.length(&journal_path));
-        let newest = databases.last().map_or(folder.as_path(), |(_, path)| path);
+        let newest = databases.last().map_or(directory.as_path(), |(_, path)| path);
         self.promised(&recorded, &walk, newest, &journal_path, &why);
         for (place, what) in walk.leftovers() {
             self.wrong(&place, what);
@@ -59,10 +59,10 @@ impl Run {
         Ok(())
     }
 
-    fn records(&mut self, folder: &Path, log_is_empty: bool) -> Result<Recorded, InspectError> {
-        let to = self.copy.folder().join("log");
-        self.copy.folder_of(&folder.join(check::META), &to.join(check::META), &self.cancel)?;
-        copy_if_there(&folder.join(check::END), &to.join(check::END))?;
+    fn records(&mut self, directory: &Path, log_is_empty: bool) -> Result<Recorded, InspectError> {
+        let to = self.copy.directory().join("log");
+        self.copy.directory_of(&directory.join(check::META), &to.join(check::META), &self.cancel)?;
+        copy_if_there(&directory.join(check::END), &to.join(check::END))?;
         let mut faults = Vec::new();
         let recorded = check::records(&to, log_is_empty, &mut |fault| faults.push(fault));
         for fault in &faults {
@@ -79,8 +79,8 @@ impl Run {
         is_newest: bool,
         end: Option<u64>,
     ) -> Result<(), InspectError> {
-        let to = self.copy.folder().join("log").join(path.file_name().unwrap_or_default());
-        self.copy.folder_of(path, &to, &self.cancel)?;
+        let to = self.copy.directory().join("log").join(path.file_name().unwrap_or_default());
+        self.copy.directory_of(path, &to, &self.cancel)?;
         let (mut faults, mut wrong) = (Vec::new(), Vec::new());
         walk.begin_database(first, &mut wrong);
         let unfinished = check::read_database(&to, first, &mut |read| match read {
@@ -100,19 +100,19 @@ impl Run {
         for what in wrong {
             self.wrong(path, what);
         }
-        // The next one needs the room. What can't be removed now goes with the copy.
+        // The next one needs the disk space. What can't be removed now goes with the copy.
         let _ = fs::remove_dir_all(&to);
         Ok(())
     }
 
     fn journal(
         &mut self,
-        folder: &Path,
+        directory: &Path,
         databases: &[(u64, PathBuf)],
         recorded: &Recorded,
     ) -> Result<Option<ReadJournal>, InspectError> {
-        let to = self.copy.folder().join("log");
-        copy_if_there(&folder.join(check::JOURNAL), &to.join(check::JOURNAL))?;
+        let to = self.copy.directory().join("log");
+        copy_if_there(&directory.join(check::JOURNAL), &to.join(check::JOURNAL))?;
         Ok(check::read_journal(&to, recorded, databases.iter().map(|(first, _)| *first)))
     }
 
@@ -180,8 +180,8 @@ impl Run {
 }
 
 /// The databases with their first indexes, oldest first.
-fn databases(folder: &Path) -> Result<Vec<(u64, PathBuf)>, InspectError> {
-    let mut databases: Vec<_> = list(folder)?
+fn databases(directory: &Path) -> Result<Vec<(u64, PathBuf)>, InspectError> {
+    let mut databases: Vec<_> = list(directory)?
         .into_iter()
         .filter_map(|path| {
             let first = check::first_of(path.file_name()?.to_str()?)?;

@@ -53,7 +53,7 @@ impl VerifyProgress {
 /// Something that is wrong.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Problem {
-    /// The file or folder, below the data directory.
+    /// The file or directory, below the data directory.
     pub place: PathBuf,
     /// What is wrong with it, and where in it.
     pub what: String,

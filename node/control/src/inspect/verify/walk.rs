@@ -13,7 +13,7 @@ use crate::history::digests_of;
 use crate::history::fold::revision_after;
 use crate::inspect::fold::Folded;
 use crate::raft::snapshots::load;
-use crate::raft::types::{LogEntry, LogId, StoredMembership};
+use crate::raft_types::{LogEntry, LogId, StoredMembership};
 use crate::storage::describe;
 use crate::storage::log::check::Recorded;
 use crate::storage::snapshot::{SnapshotFile, SnapshotId};

@@ -5,7 +5,7 @@ use openraft::raft::{StreamAppendError, StreamAppendResult, VoteRequest};
 use proptest::prelude::*;
 
 use super::*;
-use crate::raft::types::Member;
+use crate::raft_types::Member;
 
 fn log_id(term: u64, index: u64) -> LogId {
     LogId::new(term.into(), index)

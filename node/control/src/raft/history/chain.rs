@@ -5,7 +5,7 @@ use sandkeeper_statemachine::chain;
 
 use crate::history::checkpoints::{Checkpoint, Checkpoints};
 use crate::history::fold::{SourceError, revision_after};
-use crate::raft::types::LogEntry;
+use crate::raft_types::LogEntry;
 
 /// Follows entries from a position that a peer claims. If the chain ends in a digest of this node's own state, then the
 /// claimed digest, and each entry that counts, are what led to that state: nobody finds others that do.
@@ -62,7 +62,7 @@ mod tests {
 
     use super::*;
     use crate::history::testing::filler;
-    use crate::raft::types::{EntryData, LogId};
+    use crate::raft_types::{EntryData, LogId};
 
     fn entry(index: u64, term: u64, base: u64, decided: u64, count: usize) -> LogEntry {
         let data = EntryData::new(filler(base, decided, count));

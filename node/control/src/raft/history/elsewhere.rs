@@ -1,9 +1,10 @@
 //! Reading from peers what this node does not have (yet).
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use sandkeeper_proto::internal::ReadHistoryRequest;
 use sandkeeper_statemachine::Revision;
 use tokio::time::timeout;
@@ -12,8 +13,8 @@ use crate::history::fold;
 use crate::history::{AppliedEntry, Elsewhere, HistoryError};
 use crate::raft::codec;
 use crate::raft::peers::{PeerClient, Peers, reason};
-use crate::raft::replica::Replica;
-use crate::raft::types::{Member, NodeId};
+use crate::raft_types::{Member, NodeId};
+use crate::replica::Replica;
 use crate::storage::log::LogReader;
 
 /// A peer that does not answer for this long is passed over: it reads about a megabyte from its disk.
@@ -36,7 +37,7 @@ impl OtherNodes {
     /// All members but this node, the one that had something last before the others.
     pub(crate) fn all(&self) -> Vec<(NodeId, Member)> {
         let this = self.peers.local().node_id;
-        let last = *self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        let last = *self.last.lock();
         let view = self.replica.view();
         let mut others: Vec<_> = view.membership.nodes().map(|(id, member)| (*id, member.clone())).collect();
         others.retain(|(id, _)| *id != this);
@@ -51,7 +52,7 @@ impl OtherNodes {
 
     /// Takes note of who had something.
     pub(super) fn note(&self, id: NodeId) {
-        *self.last.lock().unwrap_or_else(PoisonError::into_inner) = Some(id);
+        *self.last.lock() = Some(id);
     }
 
     /// Whether a snapshot has jumped over history that is not fetched yet.

@@ -11,16 +11,15 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::chain::Chain;
 use super::elsewhere::OtherNodes;
-use super::keeper::Progress;
-use super::start_at;
-use crate::disk::DiskSpace;
+use super::progress::Progress;
 use crate::history::checkpoints::{Checkpoint, Checkpoints};
 use crate::history::fold::SourceError;
 use crate::raft::codec;
 use crate::raft::peers::reason;
-use crate::raft::types::{LogEntry, Member, NodeId};
+use crate::raft_types::{LogEntry, Member, NodeId};
 use crate::storage::StorageError;
 use crate::storage::log::{FetchedLog, LogStore};
+use crate::storage::space::DiskSpace;
 
 /// A peer that does not answer for this long is left.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -32,7 +31,7 @@ const ROUNDS: u32 = 5;
 /// Pause after every peer has failed.
 const ROUND_PAUSE: Duration = Duration::from_secs(1);
 /// Progress is told this often.
-const TELL: Duration = Duration::from_secs(2);
+const LOG_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Why nothing was fetched.
 #[derive(Debug)]
@@ -45,7 +44,7 @@ pub(super) enum Failure {
     /// The peers failed, or what came from these is not this node's history.
     Peers { why: String, distrusted: BTreeSet<NodeId> },
     /// This node's disk is nearly full.
-    NoRoom,
+    DiskFull,
     /// This node's disk failed.
     Fault(StorageError),
 }
@@ -157,16 +156,16 @@ impl Fetch<'_> {
         used: &mut BTreeSet<NodeId>,
     ) -> Result<Collected, Failure> {
         let log = self.log.clone();
-        let begun = blocking(move || log.begin_fetch(start_at(start))).await?;
+        let begun = blocking(move || log.begin_fetch(start.to_start())).await?;
         let mut collected = Collected { log: begun, chain: Chain::new(start) };
         let mut pace = Pace::new();
-        let (mut turn, mut failures, mut told) = (0, 0, Instant::now());
+        let (mut turn, mut failures, mut logged_at) = (0, 0, Instant::now());
         while collected.log.end() < self.end {
             let next = collected.log.end();
-            self.progress.is_missing(self.end - next);
+            self.progress.set_missing(self.end - next);
             if self.space.to_spare() == 0 {
                 discard(collected.log).await;
-                return Err(Failure::NoRoom);
+                return Err(Failure::DiskFull);
             }
             let source = &sources[turn % sources.len()];
             let entries = match self.entries(source, next).await {
@@ -190,8 +189,8 @@ impl Fetch<'_> {
             let count = entries.len() as u64;
             collected = collected.append(entries).await?;
             self.progress.fetched(count);
-            if told.elapsed() >= TELL {
-                told = Instant::now();
+            if logged_at.elapsed() >= LOG_INTERVAL {
+                logged_at = Instant::now();
                 let (done, all) = (collected.log.end() - start.index, self.end - start.index);
                 tracing::info!(peer = source.member.name, entries = done, of = all, "fetching history");
             }

@@ -15,7 +15,7 @@ use tonic::Streaming;
 
 use super::{AppendAnswers, PeerLink};
 use crate::raft::codec;
-use crate::raft::types::{LogId, TypeConfig};
+use crate::raft_types::{LogId, TypeConfig};
 
 /// How long opening a stream may take, connecting included.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
@@ -225,7 +225,7 @@ mod tests {
     use openraft::EntryPayload;
 
     use super::*;
-    use crate::raft::types::{LogEntry, Vote};
+    use crate::raft_types::{LogEntry, Vote};
 
     fn id(index: u64) -> LogId {
         LogId::new(1.into(), index)

@@ -17,7 +17,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use super::PeerLink;
 use crate::raft::codec;
 use crate::raft::transfer::{Announcement, TransferHead};
-use crate::raft::types::{TypeConfig, Vote};
+use crate::raft_types::{TypeConfig, Vote};
 use crate::storage::describe;
 use crate::storage::snapshot::SnapshotFile;
 

@@ -2,7 +2,7 @@
 
 use super::RaftNode;
 use crate::raft::reads::ReadError;
-use crate::raft::types::LogId;
+use crate::raft_types::LogId;
 
 impl RaftNode {
     /// Ends well if, after this call, a quorum took this node for the leader of `term`.

@@ -2,7 +2,7 @@
 //!
 //! Silence alone says little: a follower waits for it long enough that a busy machine elects nobody. A process that has
 //! ended says more: the kernel of its machine closes its connections and refuses new ones. So when the leader's appends end,
-//! its followers knock at its address, and once that refuses they take turns in standing for election, by pre-vote, so that
+//! its followers dial its address, and once that refuses they take turns in standing for election, by pre-vote, so that
 //! one is elected that a majority finds fit. A machine that has vanished refuses nothing: there, silence decides as before.
 //!
 //! A leader that has stepped down is like a dead one: where two stand at once, the one that was elected may have voted for the other
@@ -11,7 +11,6 @@
 //! Nothing rests on this being right. Whoever refuses in a leader's place (a firewall) causes an election at the worst, and
 //! only if a majority of the voters sees it; no read and no lease trusts that nobody else was elected meanwhile.
 
-use std::io::ErrorKind;
 use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
@@ -19,18 +18,18 @@ use openraft::errors::Fatal;
 use openraft::raft::TransferLeaderRequest;
 use rand::RngExt;
 use sandkeeper_proto::internal::DescribeRequest;
-use tokio::net::TcpStream;
+use sandkeeper_transport::refuses_connections;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::info;
 
 use super::RaftNode;
 use crate::raft::leadership::term_of;
-use crate::raft::types::{NodeId, TypeConfig, Vote};
+use crate::raft_types::{NodeId, TypeConfig, Vote};
 
 /// One node's turn, at first: longer than a pre-vote and a vote take with two fsyncs, so that two rarely stand at once.
 const TURN: Duration = Duration::from_millis(30);
-/// On loopback and in a data center a connection is accepted or refused within a millisecond, and a question answered.
-const KNOCK_TIMEOUT: Duration = Duration::from_millis(100);
+/// The timeout of a peer lookup. Within a data center, a connection attempt or a `Describe` call takes about a millisecond.
+const LOOKUP_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// The leader that this node follows.
 struct Followed {
@@ -51,14 +50,14 @@ pub(super) async fn replace(node: &RaftNode, election: Duration) -> Result<(), F
     let Some(first) = Followed::by(node) else { return Ok(()) };
     let raft = &node.inner.raft;
     let (began, mut known, mut given, mut lasts) = (Instant::now(), None, first.vote, TURN);
-    let awaits_heir = || node.inner.heir.awaited_until(first.vote).is_some();
+    let awaits_transfer = || node.inner.transfer_target.awaited_until(first.vote).is_some();
     for turn in 0.. {
         // Only a leader that a majority has answered is there to stay: one that was elected may have voted for another one since.
         let replaced = node.replica().look(term_of) > Some(first.vote.leader_id.term);
         if replaced || began.elapsed() > election {
             break;
         }
-        if awaits_heir() {
+        if awaits_transfer() {
             sleep(TURN).await;
             continue;
         }
@@ -72,7 +71,7 @@ pub(super) async fn replace(node: &RaftNode, election: Duration) -> Result<(), F
         } else if leads_no_more(node, turn, &mut known).await?
             && is_my_turn(turn, first.turn)
             && vote() == given
-            && !awaits_heir()
+            && !awaits_transfer()
         {
             // Asking took its time: this node must not stand against one that it has voted for, or was told of, meanwhile.
             raft.trigger().elect(true).await?;
@@ -107,12 +106,6 @@ fn is_my_turn(turn: usize, (place, of): (usize, usize)) -> bool {
     turn % of == place
 }
 
-/// Whether nobody listens there, as the machine itself says.
-async fn refuses(address: &str) -> bool {
-    let knock = timeout(KNOCK_TIMEOUT, TcpStream::connect(address)).await;
-    matches!(knock, Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused)
-}
-
 impl Followed {
     /// The leader that this node follows as a voter; None: it follows none.
     fn by(node: &RaftNode) -> Option<Self> {
@@ -133,7 +126,7 @@ impl Followed {
 
     /// Why it leads no more. None: it may lead, for all that can be found out.
     async fn leads_no_more(&self, node: &RaftNode, turn: usize) -> Option<&'static str> {
-        if refuses(&self.address).await {
+        if refuses_connections(&self.address, LOOKUP_TIMEOUT).await {
             return Some("has ended");
         }
         // A leader that hands over steps down as well, for one that is about to be elected.
@@ -141,7 +134,7 @@ impl Followed {
             return None;
         }
         let mut client = node.peers().client(&self.address, Some(self.leader)).ok()?;
-        let described = timeout(KNOCK_TIMEOUT, client.describe(DescribeRequest {})).await.ok()?.ok()?;
+        let described = timeout(LOOKUP_TIMEOUT, client.describe(DescribeRequest {})).await.ok()?.ok()?;
         (described.into_inner().leader_id != self.leader).then_some("has stepped down")
     }
 }
@@ -164,11 +157,11 @@ mod tests {
     async fn only_a_port_that_nobody_listens_at_refuses() {
         let ports = Ports::take(1);
         let address = ports.socket(0);
-        assert!(refuses(&address.to_string()).await);
+        assert!(refuses_connections(&address.to_string(), LOOKUP_TIMEOUT).await);
         let listener = TcpListener::bind(address).await.unwrap();
         // A process that is stopped accepts nothing, and its kernel does.
-        assert!(!refuses(&address.to_string()).await);
+        assert!(!refuses_connections(&address.to_string(), LOOKUP_TIMEOUT).await);
         drop(listener);
-        assert!(!refuses("no such name.invalid:1").await);
+        assert!(!refuses_connections("no such name.invalid:1", LOOKUP_TIMEOUT).await);
     }
 }

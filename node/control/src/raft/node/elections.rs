@@ -1,6 +1,6 @@
 //! When a node stands for election.
 //!
-//! openraft has a timer for that, which is off here. It gives a vote as long as a follower's shortest patience, and that stays the same
+//! openraft has a timer for that, which is off here. It gives a vote as long as a follower's shortest election timeout, and that stays the same
 //! however often nobody is elected: where a disk takes longer to store a vote, candidates begin anew for ever, each in a new
 //! term. Here a vote may take as long as a leader may be silent, and whoever has seen an election without a winner waits longer for the next.
 
@@ -14,7 +14,7 @@ use rand::RngExt;
 use tokio::time::{Instant, sleep_until};
 
 use super::{RaftNode, dead_leader};
-use crate::raft::types::{TypeConfig, Vote};
+use crate::raft_types::{TypeConfig, Vote};
 
 /// Of the time for which a leader may be silent: how long the first wait is, at least. Its end is at random, up to twice that, so that
 /// two rarely stand at once. A vote takes two fsyncs, on a usual disk some milliseconds.
@@ -73,7 +73,7 @@ async fn stand(node: &RaftNode, election: Duration) -> Result<(), Fatal<TypeConf
                     let now = server.borrow_watched();
                     (now.state == ServerState::Leader, now.vote)
                 };
-                if let Some(until) = node.inner.heir.awaited_until(vote) {
+                if let Some(until) = node.inner.transfer_target.awaited_until(vote) {
                     // It has waited enough then, but for what keeps two from standing at once.
                     at = until + rand::rng().random_range(Duration::ZERO..election / FIRST_WAIT);
                 } else {

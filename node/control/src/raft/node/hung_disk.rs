@@ -13,7 +13,7 @@ use tracing::{error, info, warn};
 
 use super::RaftNode;
 
-/// Longer than any fsync of a disk that works takes (a bad one: half a second), and within the patience of callers.
+/// Longer than any fsync of a disk that works takes (a bad one: half a second), and within the timeouts of clients.
 pub(super) const HUNG_AFTER: Duration = Duration::from_secs(3);
 /// Between two looks, of one lock each.
 const LOOK: Duration = Duration::from_millis(250);

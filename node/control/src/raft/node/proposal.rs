@@ -9,7 +9,7 @@ use openraft::raft::ClientWriteResult;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::RaftNode;
-use crate::raft::types::{Applied, EntryData, Member, NodeId, TypeConfig};
+use crate::raft_types::{Applied, EntryData, Member, NodeId, TypeConfig};
 
 /// How long openraft may take to accept a proposal into its queue. It holds tens of thousands.
 const ENQUEUE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -62,7 +62,7 @@ impl RaftNode {
 }
 
 impl Proposal {
-    /// Waits until the entry is applied here (and published: see [`crate::raft::replica`]).
+    /// Waits until the entry is applied here (and published: see [`crate::replica`]).
     ///
     /// # Errors
     /// See [`ProposeError`]; only [`ProposeError::NotLeader`] says that it never will be.

@@ -6,22 +6,22 @@ use openraft::Raft;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use crate::disk::DiskSpace;
 use crate::raft::snapshots::SnapshotState;
 use crate::raft::state_machine::StateMachine;
-use crate::raft::types::TypeConfig;
+use crate::raft_types::TypeConfig;
+use crate::storage::space::DiskSpace;
 
 /// A trigger can get lost in openraft (#1829). If no snapshot is being made by then, it is repeated.
 const REPEAT_AFTER: Duration = Duration::from_secs(5);
 
-/// How often it is looked whether there is room for a snapshot that is due.
+/// How often it is looked whether there is disk space for a snapshot that is due.
 const LOOK: Duration = Duration::from_secs(5);
 
 /// How often it is looked whether one is due: a disk writes far less than the limit meanwhile, and to be woken by every entry would cost
 /// a busy node more.
 const TICK: Duration = Duration::from_millis(100);
 
-/// Triggers snapshots until `cancel`, or until Raft stops. One for which there is no room is put off: nothing is purged
+/// Triggers snapshots until `cancel`, or until Raft stops. One for which there is no disk space is put off: nothing is purged
 /// meanwhile, and the node goes on, while a snapshot that fails stops it.
 pub(super) async fn run(
     raft: Raft<TypeConfig, StateMachine>,
@@ -36,9 +36,9 @@ pub(super) async fn run(
         let due = snapshots.is_due(log_bytes);
         let wait = quiet_until.saturating_duration_since(Instant::now());
         if due && wait.is_zero() {
-            if let Err(why) = snapshots.has_room(&space) {
+            if let Err(why) = snapshots.check_disk_space(&space) {
                 if !put_off {
-                    tracing::warn!(%why, "a snapshot is due, and is put off until there is room for it");
+                    tracing::warn!(%why, "a snapshot is due, and is put off until there is disk space for it");
                 }
                 (put_off, quiet_until) = (true, Instant::now() + LOOK);
                 continue;

@@ -9,7 +9,7 @@ use super::RaftNode;
 use crate::history::{Digests, digests_of};
 use crate::raft::history::Fetching;
 use crate::raft::leadership::metrics;
-use crate::raft::types::{LogId, Member, NodeId};
+use crate::raft_types::{LogId, Member, NodeId};
 
 /// What a node is in its Raft group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

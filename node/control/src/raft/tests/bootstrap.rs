@@ -96,7 +96,7 @@ async fn a_learner_that_was_removed_does_not_come_back_by_itself() {
     assert_eq!(nodes[at].node.members().len(), 3);
 }
 
-async fn strangers(names: &[&str], expect: usize) -> Vec<Result<Entered, BootstrapError>> {
+async fn outsiders(names: &[&str], expect: usize) -> Vec<Result<Entered, BootstrapError>> {
     let mut sites = Vec::new();
     for name in names {
         sites.push(Site::new(name, Some(expect)));
@@ -112,20 +112,20 @@ async fn strangers(names: &[&str], expect: usize) -> Vec<Result<Entered, Bootstr
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_nodes_of_one_name_are_refused() {
-    for refused in strangers(&["a", "a"], 2).await {
+    for refused in outsiders(&["a", "a"], 2).await {
         assert!(matches!(&refused, Err(BootstrapError::SameName { name, .. }) if name == "a"), "{refused:?}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn more_nodes_than_expected_are_refused() {
-    for refused in strangers(&["a", "b", "c"], 2).await {
+    for refused in outsiders(&["a", "b", "c"], 2).await {
         assert!(matches!(refused, Err(BootstrapError::TooMany { found: 3, expected: 2, .. })), "{refused:?}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_new_node_that_was_told_nothing_is_refused() {
+async fn a_new_node_without_bootstrap_settings_is_refused() {
     let site = Site::new("a", None);
     let node = site.start().await;
     assert_eq!(enter(&node.node, &[]).await, Err(BootstrapError::NoWay));

@@ -13,7 +13,7 @@ use crate::config::Config;
 use crate::history::testing::filler;
 use crate::raft::bootstrap::{Entered, enter};
 use crate::raft::node::{ProposeError, Role};
-use crate::raft::types::{Applied, EntryData};
+use crate::raft_types::{Applied, EntryData};
 use sandkeeper_proto::internal::{DescribeRequest, DigestRequest};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -1,9 +1,10 @@
 //! History that a snapshot jumped over: read from peers, fetched, verified.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, Mutex};
 
 use openraft::EntryPayload;
+use parking_lot::Mutex;
 use sandkeeper_proto::internal::{HistoryEntriesRequest, HistoryStartRequest};
 use sandkeeper_statemachine::Entry;
 use tonic::{Code, Status};
@@ -12,7 +13,7 @@ use super::rig::{Running, Site, all_equal, cluster, eventually, leader, soon, wr
 use super::snapshots::snapshot_and_purge;
 use crate::history::HistoryError;
 use crate::raft::node::RaftNode;
-use crate::raft::types::{EntryData, LogEntry};
+use crate::raft_types::{EntryData, LogEntry};
 
 /// Revisions that a node reads from `from` on, through whatever it reads them from.
 async fn revisions(node: &RaftNode, from: u64) -> Result<Vec<u64>, HistoryError> {
@@ -102,7 +103,7 @@ fn tamper(
             entries.truncate(100);
             act(number, answers.fetch_add(1, Ordering::SeqCst), entries)
         };
-        *node.node.inner.tamper.lock().unwrap() = Some(Box::new(tamper));
+        *node.node.inner.tamper.lock() = Some(Box::new(tamper));
     }
 }
 
@@ -113,12 +114,12 @@ async fn history_that_does_not_lead_to_the_own_state_is_thrown_away_and_another_
     let liar = Mutex::new(None);
     tamper(&nodes, move |number, _, entries| {
         let lie = entries.iter_mut().find(|entry| entry.log_id.index() == 400);
-        if let Some(entry) = lie.filter(|_| *liar.lock().unwrap().get_or_insert(number) == number) {
+        if let Some(entry) = lie.filter(|_| *liar.lock().get_or_insert(number) == number) {
             let EntryPayload::Normal(data) = &entry.payload else { panic!("{entry:?}") };
-            let told = data.entry().unwrap();
-            let mut events = told.events.to_vec();
+            let original = data.entry().unwrap();
+            let mut events = original.events.to_vec();
             events[0].header.reason = "a lie".to_owned();
-            let forged = Entry::new(told.base_revision, told.decided_term, told.time, events);
+            let forged = Entry::new(original.base_revision, original.decided_term, original.time, events);
             entry.payload = EntryPayload::Normal(EntryData::new(forged));
         }
         Ok(())
@@ -144,17 +145,17 @@ async fn a_peer_that_fails_in_the_middle_is_left_for_another_which_goes_on() {
     // Whoever is asked first fails after two answers, for good.
     let first = Mutex::new(None);
     tamper(&nodes, move |number, answers, entries| {
-        if *first.lock().unwrap().get_or_insert(number) == number && answers >= 2 {
+        if *first.lock().get_or_insert(number) == number && answers >= 2 {
             return Err(Status::unavailable("it is gone"));
         }
-        noted.lock().unwrap().push((number, entries[0].log_id.index()));
+        noted.lock().push((number, entries[0].log_id.index()));
         Ok(())
     });
     nodes.insert(away, sites[away].start().await);
     nodes[away].reaches(written).await;
     let back = &nodes[away].node;
     has_fetched(back).await;
-    let served = served.lock().unwrap().clone();
+    let served = served.lock().clone();
     let indexes: Vec<_> = served.iter().map(|(_, index)| *index).collect();
     assert_eq!(
         indexes,

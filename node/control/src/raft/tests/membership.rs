@@ -19,11 +19,11 @@ fn name_of(node: &Running) -> String {
 }
 
 /// Its log waits for the disk while the flag is set.
-fn hangs_when_told(site: &mut Site) -> Arc<AtomicBool> {
+fn hangs_on_demand(site: &mut Site) -> Arc<AtomicBool> {
     let hangs = Arc::new(AtomicBool::new(false));
-    let told = Arc::clone(&hangs);
+    let flag = Arc::clone(&hangs);
     site.log.hooks.sync_data = Some(Arc::new(move |file| {
-        while told.load(Ordering::SeqCst) {
+        while flag.load(Ordering::SeqCst) {
             thread::sleep(Duration::from_millis(5));
         }
         file.sync_data()
@@ -171,7 +171,7 @@ async fn a_member_goes_while_a_new_one_catches_up() {
     let dead_name = name_of(&dead);
     dead.crash().await;
     let mut site = Site::new("slow", None);
-    let hangs = hangs_when_told(&mut site);
+    let hangs = hangs_on_demand(&mut site);
     let slow = site.start().await;
     let id = slow.node.local().node_id;
     hangs.store(true, Ordering::SeqCst);
@@ -278,7 +278,7 @@ async fn who_was_removed_while_it_was_off_does_not_come_back_by_moving() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_alone_leads_whatever_it_is_told() {
+async fn a_single_node_stays_leader() {
     let (_sites, nodes) = cluster(1, |_| {}).await;
     let refused = nodes[0].node.transfer_leader(None, soon()).await;
     assert!(matches!(refused, Err(MembershipError::Refused(_))), "{refused:?}");
@@ -306,7 +306,7 @@ async fn leadership_is_not_given_to_a_dead_node() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_follower_whose_disk_hangs_does_not_fill_its_memory() {
     let mut hangs = Vec::new();
-    let (sites, nodes) = cluster_with(3, |site| hangs.push(hangs_when_told(site))).await;
+    let (sites, nodes) = cluster_with(3, |site| hangs.push(hangs_on_demand(site))).await;
     write(&nodes, 1).await;
     let at = leader(&nodes).await;
     let stuck = (at + 1) % 3;

@@ -16,7 +16,7 @@ use test_lives::{Lives, Population, TERM};
 
 use super::rig::{Running, Site, cluster, eventually, fill_log, leader};
 use crate::history::testing::bytes_in;
-use crate::raft::types::{EntryData, LogEntry, LogId};
+use crate::raft_types::{EntryData, LogEntry, LogId};
 use crate::storage::log::{HistoryStart, LogOptions, LogStore};
 
 const SNAPSHOTS: usize = 5;
@@ -26,19 +26,19 @@ fn wanted_entries() -> u64 {
     std::env::var("SANDKEEPER_ENTRIES").map_or(1_000_000, |number| number.parse().unwrap())
 }
 
-fn say(line: &str) {
+fn print_line(line: &str) {
     writeln!(std::io::stdout(), "{line}").unwrap();
 }
 
 /// Fills the log of a node that is down, and says what that takes on the disk. Returns the newest revision.
 async fn fill(site: &Site) -> Revision {
-    let folder = site.data_dir().join("log");
-    let before = bytes_in(&folder);
+    let directory = site.data_dir().join("log");
+    let before = bytes_in(&directory);
     let mut lives = Lives::new(Population::default());
     fill_log(site, &mut lives, wanted_entries()).await;
     let (number, events) = (lives.begun(), lives.state().revision());
-    let each = (bytes_in(&folder) - before) / number;
-    say(&format!("{events} events; on disk {each} bytes for each of {number} sandboxes"));
+    let each = (bytes_in(&directory) - before) / number;
+    print_line(&format!("{events} events; on disk {each} bytes for each of {number} sandboxes"));
     events
 }
 
@@ -46,7 +46,7 @@ async fn start_and_reach(site: &Site, revision: Revision, how: &str) -> Running 
     let began = Instant::now();
     let node = site.start().await;
     node.reaches(revision).await;
-    say(&format!("started {how} in {:?}", began.elapsed()));
+    print_line(&format!("started {how} in {:?}", began.elapsed()));
     node
 }
 
@@ -64,7 +64,7 @@ async fn append_alone(mut store: LogStore, next: u64, stop: Arc<AtomicBool>) -> 
     took
 }
 
-fn told(mut took: Vec<Duration>) -> String {
+fn summary(mut took: Vec<Duration>) -> String {
     took.sort();
     let at = |share: f64| took[((took.len() - 1) as f64 * share) as usize];
     format!("{} appends, p50 {:?}, p99 {:?}, max {:?}", took.len(), at(0.5), at(0.99), at(1.0))
@@ -77,7 +77,7 @@ async fn snapshots_beside_writes(node: &Running) {
     while began.elapsed() < Duration::from_secs(5) {
         took.push(write_one(node).await);
     }
-    say(&format!("without snapshots: {}", told(took)));
+    print_line(&format!("without snapshots: {}", summary(took)));
     let (mut took, mut each) = (Vec::new(), Vec::new());
     for _ in 0..SNAPSHOTS {
         let began = Instant::now();
@@ -88,7 +88,7 @@ async fn snapshots_beside_writes(node: &Running) {
         }
         each.push(began.elapsed());
     }
-    say(&format!("while snapshots are made, in {each:?}: {}", told(took)));
+    print_line(&format!("while snapshots are made, in {each:?}: {}", summary(took)));
 }
 
 async fn write_one(node: &Running) -> Duration {
@@ -98,21 +98,21 @@ async fn write_one(node: &Running) -> Duration {
 }
 
 /// Databases that are no longer part of the log have another name until they are deleted.
-fn is_removing(folder: &Path) -> bool {
-    let mut names = fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().file_name());
+fn is_removing(directory: &Path) -> bool {
+    let mut names = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().file_name());
     names.any(|name| name.to_string_lossy().starts_with("removed-"))
 }
 
-async fn purge(folder: &Path) {
-    let mut store = LogStore::open(folder, LogOptions::default()).unwrap();
+async fn purge(directory: &Path) {
+    let mut store = LogStore::open(directory, LogOptions::default()).unwrap();
     let last = store.get_log_state().await.unwrap().last_log_id.unwrap().index;
     let stop = Arc::new(AtomicBool::new(false));
     let appending = tokio::spawn(append_alone(store.clone(), last + 1, Arc::clone(&stop)));
     tokio::time::sleep(Duration::from_secs(5)).await;
     stop.store(true, Ordering::Relaxed);
-    say(&format!("before the purge: {}", told(appending.await.unwrap())));
+    print_line(&format!("before the purge: {}", summary(appending.await.unwrap())));
 
-    let (before, removed) = (bytes_in(folder), store.stats().databases_removed);
+    let (before, removed) = (bytes_in(directory), store.stats().databases_removed);
     let next = store.get_log_state().await.unwrap().last_log_id.unwrap().index + 1;
     stop.store(false, Ordering::Relaxed);
     let appending = tokio::spawn(append_alone(store.clone(), next, Arc::clone(&stop)));
@@ -121,24 +121,24 @@ async fn purge(folder: &Path) {
     store.purge(LogId::new(TERM.into(), upto)).await.unwrap();
     store.trim_history(HistoryStart { index: upto, before: Some((0, [0; 32])) }).await.unwrap();
     let recorded = began.elapsed();
-    eventually("what is removed is deleted", || async { (!is_removing(folder)).then_some(()) }).await;
+    eventually("what is removed is deleted", || async { (!is_removing(directory)).then_some(()) }).await;
     let took = began.elapsed();
     stop.store(true, Ordering::Relaxed);
-    let during = told(appending.await.unwrap());
+    let during = summary(appending.await.unwrap());
     let removed = store.stats().databases_removed - removed;
     let mib = |bytes: u64| bytes >> 20;
-    say(&format!("purge of 90%: {recorded:?}, and {took:?} until {removed} databases are gone"));
-    say(&format!(
+    print_line(&format!("purge of 90%: {recorded:?}, and {took:?} until {removed} databases are gone"));
+    print_line(&format!(
         "on disk: {} MiB before, {} MiB after; meanwhile: {during}",
         mib(before),
-        mib(bytes_in(folder))
+        mib(bytes_in(directory))
     ));
     store.shutdown().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "it measures, and takes minutes"]
-async fn a_start_with_a_million_entries() {
+async fn manual_a_start_with_a_million_entries() {
     let (sites, mut nodes) = cluster(1, |_| {}).await;
     let site = &sites[0];
     nodes.remove(0).stop().await;
@@ -148,7 +148,7 @@ async fn a_start_with_a_million_entries() {
     leader(std::slice::from_ref(&node)).await;
     snapshots_beside_writes(&node).await;
     let bytes = bytes_in(&site.data_dir().join("snapshots"));
-    say(&format!("{SNAPSHOTS} snapshots were made; the two that are kept take {bytes} bytes"));
+    print_line(&format!("{SNAPSHOTS} snapshots were made; the two that are kept take {bytes} bytes"));
     let revision = node.revision();
     node.stop().await;
     start_and_reach(site, revision, "with a snapshot").await.stop().await;

@@ -5,7 +5,7 @@ use openraft::storage::{RaftLogStorage as _, RaftLogStorageExt as _};
 use test_lives::{Lives, Population, TERM};
 
 use super::rig::{Running, Site, cluster, eventually, fill_log};
-use crate::raft::types::{EntryData, LogEntry, LogId};
+use crate::raft_types::{EntryData, LogEntry, LogId};
 use crate::storage::describe;
 use crate::storage::log::{LogOptions, LogStore};
 

@@ -23,20 +23,20 @@ use tonic::{Status, Streaming};
 
 use crate::api::Searcher;
 use crate::config::Config;
-use crate::disk::DiskSpace;
 use crate::history::testing::{filler, filler_of};
 use crate::raft::RaftNode;
 use crate::raft::bootstrap::{BootstrapError, Entered, enter};
 use crate::raft::node::{Disk, ProposeError, StartError};
 use crate::raft::peer_service::{Forwarder, PeerApi};
-use crate::raft::types::{Applied, EntryData, LogEntry, LogId};
+use crate::raft_types::{Applied, EntryData, LogEntry, LogId};
 use crate::server::HAND_OVER;
 use crate::storage::identity::NodeIdentity;
 use crate::storage::log::{LogOptions, LogStore};
 use crate::storage::snapshot::SnapshotStore;
+use crate::storage::space::DiskSpace;
 
 /// Only a test that fails waits this long.
-const PATIENCE: Duration = Duration::from_mins(1);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Commands are not what is tested here.
 struct NoForwarder;
@@ -48,7 +48,7 @@ impl Forwarder for NoForwarder {
 }
 
 pub(super) fn soon() -> Instant {
-    Instant::now() + PATIENCE
+    Instant::now() + TIMEOUT
 }
 
 /// Waits until `check` gives something.
@@ -63,9 +63,9 @@ pub(super) async fn eventually<T, F: Future<Output = Option<T>>>(what: &str, che
     }
 }
 
-/// A place for a node: its folder and its address, which outlive a restart.
+/// A place for a node: its directory and its address, which outlive a restart.
 pub(super) struct Site {
-    folder: TempDir,
+    directory: TempDir,
     ports: Ports,
     pub(super) config: Config,
     pub(super) log: LogOptions,
@@ -81,12 +81,12 @@ pub(super) struct Running {
 impl Site {
     /// With timers that elect nobody needlessly when all tests run at once.
     pub(super) fn new(name: &str, expect: Option<usize>) -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        let mut config = Config::local(name, folder.path(), 1);
+        let directory = tempfile::tempdir().unwrap();
+        let mut config = Config::local(name, directory.path(), 1);
         config.bootstrap_expect = expect;
         config.heartbeat = Duration::from_millis(100);
         config.election = Duration::from_millis(1200);
-        let mut site = Self { folder, ports: Ports::take(1), config, log: LogOptions::default() };
+        let mut site = Self { directory, ports: Ports::take(1), config, log: LogOptions::default() };
         site.announce();
         site
     }
@@ -110,7 +110,7 @@ impl Site {
     }
 
     pub(super) fn data_dir(&self) -> &Path {
-        self.folder.path()
+        self.directory.path()
     }
 
     pub(super) fn address(&self) -> SocketAddr {
@@ -118,7 +118,7 @@ impl Site {
     }
 
     pub(super) async fn try_start(&self) -> Result<RaftNode, StartError> {
-        let path = self.folder.path();
+        let path = self.directory.path();
         let known = NodeIdentity::load(path).unwrap();
         let identity = known.unwrap_or_else(|| {
             let identity =
@@ -237,7 +237,7 @@ pub(super) async fn cluster_with(
 
 pub(super) async fn enter_all(sites: &[Site], nodes: &[Running]) -> Vec<Result<Entered, BootstrapError>> {
     let all = sites.iter().zip(nodes).map(|(site, running)| enter(&running.node, &site.config.join));
-    tokio::time::timeout(PATIENCE, futures::future::join_all(all)).await.expect("nodes find each other")
+    tokio::time::timeout(TIMEOUT, futures::future::join_all(all)).await.expect("nodes find each other")
 }
 
 /// The place of the node that leads.

@@ -8,7 +8,7 @@ use crate::config::Config;
 use crate::history::HistoryError;
 use crate::raft::codec;
 use crate::raft::transfer::{Announcement, TransferHead};
-use crate::raft::types::{LogId, Vote};
+use crate::raft_types::{LogId, Vote};
 
 /// Few enough that a node that was away finds them gone.
 const RETAINED: u64 = 20;
@@ -139,9 +139,9 @@ async fn a_snapshot_is_made_after_so_many_bytes_of_log() {
     }
 }
 
-/// A snapshot that fails stops the node; one for which there is no room waits, and the node goes on.
+/// A snapshot that fails stops the node; one for which there is no disk space waits, and the node goes on.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_snapshot_without_room_is_put_off() {
+async fn a_snapshot_is_deferred_without_disk_space() {
     let settings = |config: &mut Config| {
         (config.snapshot_log_bytes, config.disk_low_water) = (1_000, Some(u64::MAX));
     };

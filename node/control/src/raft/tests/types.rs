@@ -3,7 +3,7 @@
 use openraft::alias::LeaderIdOf;
 use openraft::vote::RaftLeaderId;
 
-use crate::raft::types::{LogId, TypeConfig, Vote};
+use crate::raft_types::{LogId, TypeConfig, Vote};
 
 /// `decided_term` names a decider, which holds only if a term has one leader: two nodes can't both be voted for in
 /// one term, so their votes must not be ordered, and a log id must be the term and the index alone.

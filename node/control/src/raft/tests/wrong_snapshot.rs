@@ -8,10 +8,10 @@ use super::rig::Site;
 use crate::api::testing::World;
 use crate::history::checkpoints::Checkpoints;
 use crate::raft::codec;
-use crate::raft::replica::View;
 use crate::raft::snapshots::{self, SnapshotHeader};
 use crate::raft::transfer::{Announcement, TransferHead};
-use crate::raft::types::{LogId, StoredMembership, Vote};
+use crate::raft_types::{LogId, StoredMembership, Vote};
+use crate::replica::View;
 use crate::storage::snapshot::SnapshotStore;
 
 /// Whoever took it for a snapshot of its own could never start again.
@@ -26,8 +26,8 @@ async fn a_snapshot_of_a_state_that_was_wrong_in_memory_is_refused() {
     state.corrupt_one_record().unwrap();
     let view =
         View { state, applied: Some(LogId::new(1.into(), 40)), membership: StoredMembership::default() };
-    let folder = tempfile::tempdir().unwrap();
-    let store = SnapshotStore::open(folder.path()).unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let store = SnapshotStore::open(directory.path()).unwrap();
     let file = snapshots::write(&store, &view, &Checkpoints::default()).unwrap();
     let meta = SnapshotHeader::read(&file).unwrap().meta;
     let announcement = Announcement { meta, length: file.length(), digest: file.digest() };

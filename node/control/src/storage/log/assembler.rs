@@ -3,7 +3,7 @@
 use bytes::BytesMut;
 
 use super::block::{self, Block, BlockError, Kind};
-use crate::raft::types::LogEntry;
+use crate::raft_types::LogEntry;
 
 /// An entry of which some parts have been seen.
 struct Parts {

@@ -31,7 +31,7 @@ use openraft::alias::CommittedLeaderIdOf;
 use openraft::{EntryPayload, Membership};
 
 pub(super) use self::build::{BlockBuilder, EncodedBlock};
-use crate::raft::types::{EntryData, LogEntry, LogId, Member, NodeId, TypeConfig};
+use crate::raft_types::{EntryData, LogEntry, LogId, Member, NodeId, TypeConfig};
 
 /// The newest format version that can be read, and the one of blocks whose body is compressed.
 pub(super) const FORMAT_VERSION: u8 = 2;

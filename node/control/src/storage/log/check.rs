@@ -10,21 +10,21 @@ use super::end::{self, EndRecord};
 use super::journal::{self, Journal, JournalStart, Replay};
 use super::meta::Meta;
 use super::newest::stands_behind;
-use super::open::Promised;
 use super::options::{Hooks, LogOptions};
 use super::places::Places;
+use super::promised::Promised;
 use super::{HistoryStart, databases};
-use crate::raft::types::{LogEntry, LogId};
+use crate::raft_types::{LogEntry, LogId};
 use crate::storage::StorageError;
 
-/// The name of the folder of the records that are not entries.
+/// The name of the directory of the records that are not entries.
 pub(crate) const META: &str = databases::META;
 /// The name of the file that says what was durable.
 pub(crate) const END: &str = end::NAME;
 /// The name of the file with all that is in the newest database.
 pub(crate) const JOURNAL: &str = journal::NAME;
 
-/// The index that the database in a folder of this name begins with; `None`: it is none.
+/// The index that the database in a directory of this name begins with; `None`: it is none.
 pub(crate) fn first_of(name: &str) -> Option<u64> {
     databases::first_of(name)
 }
@@ -40,7 +40,7 @@ pub(crate) struct Recorded {
     pub(crate) history: Option<HistoryStart>,
     /// What Raft does not need any more.
     pub(crate) purged: Option<LogId>,
-    /// Where the journal begins: databases from there on do not count. None: there is none, the folder is of an older version.
+    /// Where the journal begins: databases from there on do not count. None: there is none, the directory is of an older version.
     journal: Option<JournalStart>,
 }
 
@@ -51,7 +51,7 @@ impl Recorded {
     }
 }
 
-/// Reads `meta/` and `end` of the log folder `root`, of which nothing else need be there.
+/// Reads `meta/` and `end` of the log directory `root`, of which nothing else need be there.
 pub(crate) fn records(root: &Path, log_is_empty: bool, fault: &mut dyn FnMut(StorageError)) -> Recorded {
     let mut found = |read: Result<Option<EndRecord>, StorageError>| {
         read.unwrap_or_else(|error| {
@@ -84,19 +84,19 @@ pub(crate) fn records(root: &Path, log_is_empty: bool, fault: &mut dyn FnMut(Sto
     Recorded { durable, committed, history: meta.history, purged: meta.purged, journal }
 }
 
-/// The index from which on the journal in the log folder `root` has the log, as far as that can be read.
+/// The index from which on the journal in the log directory `root` has the log, as far as that can be read.
 pub(crate) fn journal_begins(root: &Path) -> Option<u64> {
     end::read(root).ok()??.record.journal.map(|start| start.first)
 }
 
-/// What the journal in a log folder holds.
+/// What the journal in a log directory holds.
 pub(crate) struct ReadJournal {
     pub(crate) entries: Vec<LogEntry>,
     /// Why it ends where it does, or what is wrong with it.
     pub(crate) end: Result<String, StorageError>,
 }
 
-/// Reads the journal in the log folder `root`; None if there is none. `databases`: those in the real folder.
+/// Reads the journal in the log directory `root`; None if there is none. `databases`: those in the real directory.
 pub(crate) fn read_journal(
     root: &Path,
     recorded: &Recorded,

@@ -9,9 +9,9 @@ use sled::IVec;
 
 use super::block::{self, Block, BlockError, EncodedBlock, Header, Kind};
 use super::options::Hooks;
-use super::sled_folder::SledFolder;
+use super::sled_directory::SledDirectory;
 use super::stats::Counters;
-use crate::raft::types::{LogEntry, LogId};
+use crate::raft_types::{LogEntry, LogId};
 use crate::storage::StorageError;
 
 /// A page of sled's with more keys is split.
@@ -63,7 +63,7 @@ impl Want {
 
 /// An open database of log blocks.
 pub(super) struct Database {
-    folder: SledFolder,
+    directory: SledDirectory,
     first: u64,
 }
 
@@ -75,8 +75,8 @@ impl Database {
         hooks: Hooks,
         counters: Arc<Counters>,
     ) -> Result<Self, StorageError> {
-        let folder = SledFolder::open(dir, hooks, counters)?;
-        Ok(Self { folder, first })
+        let directory = SledDirectory::open(dir, hooks, counters)?;
+        Ok(Self { directory, first })
     }
 
     pub(super) fn first(&self) -> u64 {
@@ -90,34 +90,34 @@ impl Database {
         if blocks.len() <= PAGE_KEYS {
             return Ok(());
         }
-        blocks.iter().try_for_each(|block| self.folder.insert(&block.key(), &[]))
+        blocks.iter().try_for_each(|block| self.directory.insert(&block.key(), &[]))
     }
 
     /// Returns how many bytes that takes.
     pub(super) fn insert(&self, block: &EncodedBlock) -> Result<usize, StorageError> {
         let value = block.packed();
-        self.folder.insert(&block.key(), &value).map(|()| value.len())
+        self.directory.insert(&block.key(), &value).map(|()| value.len())
     }
 
-    /// See [`SledFolder::flush`].
+    /// See [`SledDirectory::flush`].
     pub(super) fn flush(&self) -> Result<(), StorageError> {
-        self.folder.flush()
+        self.directory.flush()
     }
 
     /// Makes what was inserted and removed durable.
     pub(super) fn sync(&self) -> Result<(), StorageError> {
-        self.folder.sync()
+        self.directory.sync()
     }
 
     /// An error about this database.
     pub(super) fn corrupt(&self, key: impl Into<String>, what: impl Into<String>) -> StorageError {
-        self.folder.corrupt(key, what)
+        self.directory.corrupt(key, what)
     }
 
     /// Where it ends; `None` if it is empty. Also checks that it begins where its name says.
     pub(super) fn end(&self) -> Result<Option<End>, StorageError> {
         let Some((key, value)) = self.last_block()? else { return Ok(None) };
-        let first = self.folder.with_db(|db| db.first().map_err(|e| self.folder.failed("read", e)))?;
+        let first = self.directory.with_db(|db| db.first().map_err(|e| self.directory.failed("read", e)))?;
         if let Some((key, _)) = first
             && key != block::head_key(self.first)
         {
@@ -161,7 +161,7 @@ impl Database {
 
     /// Reads what is wanted as far as it is here.
     pub(super) fn read(&self, want: &mut Want, out: &mut Vec<LogEntry>) -> Result<(), StorageError> {
-        self.folder.with_db(|db| self.read_from(db, want, out))
+        self.directory.with_db(|db| self.read_from(db, want, out))
     }
 
     fn read_from(&self, db: &sled::Db, want: &mut Want, out: &mut Vec<LogEntry>) -> Result<(), StorageError> {
@@ -171,7 +171,7 @@ impl Database {
         let mut parts: Option<Parts> = None;
         let mut expected = None;
         for item in db.range(start..) {
-            let (key, value) = item.map_err(|e| self.folder.failed("read", e))?;
+            let (key, value) = item.map_err(|e| self.directory.failed("read", e))?;
             if want.is_satisfied() {
                 return Ok(());
             }
@@ -230,9 +230,9 @@ impl Database {
 
     /// Shows each block, in the order of the keys.
     pub(super) fn for_each_block(&self, mut show: impl FnMut(&[u8], &[u8])) -> Result<(), StorageError> {
-        self.folder.with_db(|db| {
+        self.directory.with_db(|db| {
             for item in db.iter() {
-                let (key, value) = item.map_err(|e| self.folder.failed("read", e))?;
+                let (key, value) = item.map_err(|e| self.directory.failed("read", e))?;
                 show(&key, &value);
             }
             Ok(())
@@ -240,14 +240,14 @@ impl Database {
     }
 
     fn last_block(&self) -> Result<Option<(IVec, IVec)>, StorageError> {
-        self.folder.with_db(|db| db.last().map_err(|e| self.folder.failed("read", e)))
+        self.directory.with_db(|db| db.last().map_err(|e| self.directory.failed("read", e)))
     }
 
     fn remove_from(&self, from: u64) -> Result<(), StorageError> {
-        self.folder.with_db(|db| {
+        self.directory.with_db(|db| {
             let keys = db.range(block::head_key(from)..).keys().collect::<Result<Vec<_>, _>>();
-            for key in keys.map_err(|e| self.folder.failed("read", e))?.iter().rev() {
-                self.folder.remove(key)?;
+            for key in keys.map_err(|e| self.directory.failed("read", e))?.iter().rev() {
+                self.directory.remove(key)?;
             }
             Ok(())
         })
@@ -256,7 +256,7 @@ impl Database {
     /// The key of the block that `index` is in if it is here.
     fn key_at_or_before(&self, db: &sled::Db, index: u64) -> Result<Option<IVec>, StorageError> {
         let mut before = db.range(..=block::head_key(index)).keys();
-        before.next_back().transpose().map_err(|e| self.folder.failed("read", e))
+        before.next_back().transpose().map_err(|e| self.directory.failed("read", e))
     }
 
     fn check_follows(&self, key: &[u8], expected: Option<u64>, header: &Header) -> Result<(), StorageError> {
@@ -281,7 +281,7 @@ impl Database {
         match error {
             BlockError::Corrupt(what) => self.corrupt(block::display_key(key), what),
             BlockError::Newer(found) => StorageError::NewerFormat {
-                path: self.folder.dir().to_owned(),
+                path: self.directory.dir().to_owned(),
                 found: found.into(),
                 supported: block::FORMAT_VERSION.into(),
             },

@@ -4,36 +4,38 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use parking_lot::Mutex;
 
 use super::database::{Database, Want};
 use super::options::Hooks;
 use super::places::{self, Places};
-use super::sled_folder::sled_file_bytes;
+use super::sled_directory::sled_file_bytes;
 use super::stats::Counters;
 use super::{end, journal};
-use crate::raft::types::{LogEntry, LogId};
-use crate::storage::files::{create_folder, failed, sync_folder};
+use crate::raft_types::{LogEntry, LogId};
+use crate::storage::files::{create_directory, failed, sync_directory};
 use crate::storage::{StorageError, describe};
 
 const PREFIX: &str = "log-";
 const REMOVED_PREFIX: &str = "removed-";
 /// Where fetched databases are collected.
 pub(super) const FETCHING: &str = "fetching";
-/// The folder of the records that are not entries.
+/// The directory of the records that are not entries.
 pub(super) const META: &str = "meta";
 
 /// How many databases are open at once: the one that is written to, and those that somebody reads, usually one after
 /// the other. Each takes 10 to 20 MiB of memory; a retained history has hundreds of them.
 const OPEN_LIMIT: usize = 4;
 
-/// The name of the folder of the database that begins with `first`.
+/// The name of the directory of the database that begins with `first`.
 pub(super) fn name_of(first: u64) -> String {
     format!("{PREFIX}{first:020}")
 }
 
-/// The index that the database in a folder of this name begins with; `None`: it is none.
+/// The index that the database in a directory of this name begins with; `None`: it is none.
 pub(super) fn first_of(name: &str) -> Option<u64> {
     name.strip_prefix(PREFIX).and_then(|number| number.parse().ok())
 }
@@ -68,7 +70,7 @@ struct Slots {
     closed: bool,
 }
 
-/// All databases of one log folder. Shared by the writer and the readers; the lock is held while a sealed database
+/// All databases of one log directory. Shared by the writer and the readers; the lock is held while a sealed database
 /// is opened, so that it is opened once.
 pub(super) struct Databases {
     root: PathBuf,
@@ -78,7 +80,7 @@ pub(super) struct Databases {
     removals: AtomicU64,
 }
 
-/// What was found in a log folder.
+/// What was found in a log directory.
 pub(super) struct Found {
     pub databases: Databases,
     /// Left over from a removal that a crash cut off.
@@ -88,7 +90,7 @@ pub(super) struct Found {
 impl Databases {
     /// Looks what there is in `root`. Opens none of it.
     pub(super) fn scan(root: &Path, hooks: Hooks, counters: Arc<Counters>) -> Result<Found, StorageError> {
-        create_folder(root)?;
+        create_directory(root)?;
         let (mut slots, mut leftovers) = (Slots::default(), Vec::new());
         for entry in fs::read_dir(root).map_err(failed("list", root))? {
             let entry = entry.map_err(failed("list", root))?;
@@ -120,12 +122,12 @@ impl Databases {
 
     /// The first index of the oldest database.
     pub(super) fn oldest(&self) -> Option<u64> {
-        self.lock().by_first.first_key_value().map(|(first, _)| *first)
+        self.slots.lock().by_first.first_key_value().map(|(first, _)| *first)
     }
 
     /// The first index of the newest database.
     pub(super) fn newest(&self) -> Option<u64> {
-        self.lock().by_first.last_key_value().map(|(first, _)| *first)
+        self.slots.lock().by_first.last_key_value().map(|(first, _)| *first)
     }
 
     /// The last entry of the newest database, which is sealed.
@@ -136,13 +138,13 @@ impl Databases {
 
     /// First indexes of the databases that hold nothing before `from`, newest first.
     pub(super) fn beginning_at_or_after(&self, from: u64) -> Vec<u64> {
-        self.lock().by_first.range(from..).rev().map(|(first, _)| *first).collect()
+        self.slots.lock().by_first.range(from..).rev().map(|(first, _)| *first).collect()
     }
 
     /// First indexes of the databases that hold nothing behind `upto`, oldest first. The newest one's end is not
     /// known here, and is given.
     pub(super) fn ending_at_or_before(&self, upto: u64, newest_end: Option<u64>) -> Vec<u64> {
-        let slots = self.lock();
+        let slots = self.slots.lock();
         let firsts: Vec<u64> = slots.by_first.keys().copied().collect();
         let ends = firsts.iter().skip(1).map(|next| Some(next - 1)).chain([newest_end]);
         let ended = firsts.iter().zip(ends).take_while(|(_, end)| end.is_some_and(|end| end <= upto));
@@ -152,7 +154,7 @@ impl Databases {
     /// The first index of the databases that take no more than `bytes` on the disk: the one that holds `upto`, and as
     /// many before it as fit beside it. None if all do.
     pub(super) fn first_within(&self, bytes: u64, upto: u64) -> Result<Option<u64>, StorageError> {
-        let mut slots = self.lock();
+        let mut slots = self.slots.lock();
         let newest = slots.by_first.last_key_value().map(|(first, _)| *first);
         let (mut within, mut left) = (None, bytes);
         for (first, slot) in slots.by_first.range_mut(..=upto).rev() {
@@ -176,27 +178,27 @@ impl Databases {
         let dir = self.root.join(name_of(first));
         let database = Arc::new(self.open(&dir, first)?);
         let open = Some(Arc::clone(&database));
-        self.lock().by_first.insert(first, Slot::new(dir, open));
+        self.slots.lock().by_first.insert(first, Slot::new(dir, open));
         self.counters.created();
         Ok(database)
     }
 
-    /// The folder that all of them are in.
+    /// The directory that all of them are in.
     pub(super) fn root(&self) -> &Path {
         &self.root
     }
 
-    /// Moves databases from another folder in here, before all others. Each crash leaves some of them here, without a
+    /// Moves databases from another directory in here, before all others. Each crash leaves some of them here, without a
     /// hole before those that were here.
     pub(super) fn take_over(&self, databases: &[(u64, PathBuf)]) -> Result<(), StorageError> {
-        let mut slots = self.lock();
+        let mut slots = self.slots.lock();
         for (first, from) in databases.iter().rev() {
             let dir = self.root.join(name_of(*first));
             fs::rename(from, &dir).map_err(failed("rename", from))?;
             slots.by_first.insert(*first, Slot::new(dir, None));
         }
         drop(slots);
-        sync_folder(&self.root)
+        sync_directory(&self.root)
     }
 
     /// Closes a database that nothing more is written to, unless it is being read: what it was written through takes
@@ -204,7 +206,7 @@ impl Databases {
     pub(super) fn close_sealed(&self, sealed: Arc<Database>) {
         let first = sealed.first();
         drop(sealed);
-        let mut slots = self.lock();
+        let mut slots = self.slots.lock();
         let unread = |database: &mut Arc<Database>| Arc::strong_count(database) == 1;
         let closed = slots.by_first.get_mut(&first).and_then(|slot| slot.open.take_if(unread));
         // sled takes a moment; who wants to read it meanwhile waits for its lock on the file.
@@ -214,7 +216,7 @@ impl Databases {
 
     /// The open database that begins with `first`.
     pub(super) fn get(&self, first: u64) -> Result<Arc<Database>, StorageError> {
-        let mut slots = self.lock();
+        let mut slots = self.slots.lock();
         self.get_locked(&mut slots, first)
     }
 
@@ -226,7 +228,7 @@ impl Databases {
 
     /// The same for several, of which a power cut meanwhile may leave any: one fsync for all.
     pub(super) fn remove_all(&self, firsts: &[u64]) -> Result<Vec<Removed>, StorageError> {
-        let mut slots = self.lock();
+        let mut slots = self.slots.lock();
         let mut removed = Vec::new();
         for first in firsts {
             let Some(slot) = slots.by_first.remove(first) else { continue };
@@ -237,7 +239,7 @@ impl Databases {
         // Readers need not wait for the disk.
         drop(slots);
         if !removed.is_empty() {
-            sync_folder(&self.root)?;
+            sync_directory(&self.root)?;
         }
         Ok(removed)
     }
@@ -266,7 +268,7 @@ impl Databases {
         let Some(places) = Places::open(&dir) else { return Ok(false) };
         let before = want.next;
         if let Err(error) = places.read(want, entries)
-            && self.lock().by_first.contains_key(&first)
+            && self.slots.lock().by_first.contains_key(&first)
         {
             // Through sled it shows whether the block itself is corrupt, or only the places are.
             tracing::warn!(path = %dir.display(), %error, "a block is not where it was found; places are found again");
@@ -275,9 +277,9 @@ impl Databases {
         Ok(want.next > before)
     }
 
-    /// The sealed database that holds an entry, and its folder.
+    /// The sealed database that holds an entry, and its directory.
     fn sealed(&self, index: u64) -> Option<(u64, PathBuf)> {
-        let slots = self.lock();
+        let slots = self.slots.lock();
         let (first, slot) = slots.by_first.range(..=index).next_back()?;
         let is_newest = slots.by_first.range(first + 1..).next().is_none();
         (!is_newest && !slots.closed).then(|| (*first, slot.dir.clone()))
@@ -286,7 +288,7 @@ impl Databases {
     /// Finds the places of one sealed database that has none yet, and nothing but committed entries. False if there is none.
     pub(super) fn find_places(&self, committed: u64) -> Result<bool, StorageError> {
         let unplaced = {
-            let mut slots = self.lock();
+            let mut slots = self.slots.lock();
             let nexts: Vec<u64> = slots.by_first.keys().skip(1).copied().collect();
             let sealed = slots.by_first.iter_mut().zip(nexts).filter(|(_, next)| *next <= committed + 1);
             let mut unplaced =
@@ -302,7 +304,7 @@ impl Databases {
         }
         let found = self.get(first).and_then(|database| places::find(&database, &dir));
         let written = found.as_ref().map_or(Ok(()), |found| places::write(&dir, found));
-        if !self.lock().by_first.contains_key(&first) {
+        if !self.slots.lock().by_first.contains_key(&first) {
             return Ok(true); // it was removed meanwhile
         }
         if let Err(error) = found {
@@ -314,7 +316,7 @@ impl Databases {
 
     /// Forgets where the blocks of a database stand: it is going to be written to, or they do not stand there.
     pub(super) fn forget_places(&self, first: u64) -> Result<(), StorageError> {
-        let dir = self.lock().by_first.get_mut(&first).map(|slot| {
+        let dir = self.slots.lock().by_first.get_mut(&first).map(|slot| {
             (slot.placed, slot.bytes) = (false, None);
             slot.dir.clone()
         });
@@ -323,7 +325,7 @@ impl Databases {
 
     /// Lets go of all databases; nothing can be opened after it.
     pub(super) fn close(&self) {
-        let mut slots = self.lock();
+        let mut slots = self.slots.lock();
         slots.closed = true;
         slots.by_first.clear();
     }
@@ -331,7 +333,7 @@ impl Databases {
     /// Like [`Databases::close`], for a log whose disk has failed: dropping a sled database flushes it, and that
     /// would be a retry. The memory is given up; the process is about to end.
     pub(super) fn abandon(&self) {
-        let mut slots = self.lock();
+        let mut slots = self.slots.lock();
         slots.closed = true;
         for slot in std::mem::take(&mut slots.by_first).into_values() {
             std::mem::forget(slot.open);
@@ -339,7 +341,7 @@ impl Databases {
     }
 
     fn holding(&self, index: u64) -> Result<Option<Arc<Database>>, StorageError> {
-        let mut slots = self.lock();
+        let mut slots = self.slots.lock();
         let first = slots.by_first.range(..=index).next_back().map(|(first, _)| *first);
         first.map(|first| self.get_locked(&mut slots, first)).transpose()
     }
@@ -380,11 +382,6 @@ impl Databases {
                 return dir;
             }
         }
-    }
-
-    /// A panic while the lock is held leaves the slots as sound as they were: they change in single steps.
-    fn lock(&self) -> MutexGuard<'_, Slots> {
-        self.slots.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -35,7 +35,7 @@ use super::block::log_id;
 use super::journal::JournalStart;
 use super::journal::record::SECTOR;
 use super::options::Hooks;
-use crate::raft::types::{LogId, Vote};
+use crate::raft_types::{LogId, Vote};
 use crate::storage::StorageError;
 use crate::storage::files::{failed, write_atomically};
 
@@ -96,7 +96,7 @@ pub(super) struct EndFile {
 }
 
 impl EndFile {
-    /// Opens the file of a log folder, with the record that it holds; `None` if it is not there.
+    /// Opens the file of a log directory, with the record that it holds; `None` if it is not there.
     ///
     /// # Errors
     /// If neither slot holds a record, or a later version of this program wrote one.
@@ -141,7 +141,7 @@ impl EndFile {
     }
 }
 
-/// Reads the record of a log folder; `None` if there is no file.
+/// Reads the record of a log directory; `None` if there is no file.
 pub(super) fn read(root: &Path) -> Result<Option<Found>, StorageError> {
     let path = root.join(NAME);
     let mut bytes = Vec::new();

@@ -1,5 +1,5 @@
-//! History that comes from a peer: databases of the same form as the log's own, in a folder of their own until they are
-//! verified. A start removes the folder, so what a crash leaves of it never counts.
+//! History that comes from a peer: databases of the same form as the log's own, in a directory of their own until they are
+//! verified. A start removes the directory, so what a crash leaves of it never counts.
 
 use std::fmt;
 use std::fs;
@@ -12,16 +12,16 @@ use super::databases::{FETCHING, name_of};
 use super::meta::HistoryStart;
 use super::options::LogOptions;
 use super::stats::Counters;
-use crate::raft::types::LogEntry;
+use crate::raft_types::LogEntry;
 use crate::storage::StorageError;
-use crate::storage::files::{create_folder, failed, sync_folder};
+use crate::storage::files::{create_directory, failed, sync_directory};
 
 /// So many bytes are made durable at a time: a flush of all would hold up the log's own, which waits for the same disk.
 const SYNC_BYTES: u64 = 4 << 20;
 
 /// Entries that are collected, one after the other. Dropping it removes what was not adopted. Everything in here blocks.
 pub struct FetchedLog {
-    folder: PathBuf,
+    directory: PathBuf,
     start: HistoryStart,
     end: u64,
     databases: Vec<(u64, PathBuf)>,
@@ -44,11 +44,11 @@ impl FetchedLog {
         start: HistoryStart,
         options: &LogOptions,
     ) -> Result<Self, StorageError> {
-        let folder = root.join(FETCHING);
-        remove(&folder)?;
-        create_folder(&folder)?;
+        let directory = root.join(FETCHING);
+        remove(&directory)?;
+        create_directory(&directory)?;
         Ok(Self {
-            folder,
+            directory,
             start,
             end: start.index,
             databases: Vec::new(),
@@ -111,11 +111,11 @@ impl FetchedLog {
     /// If the disk refuses.
     pub fn finish(&mut self) -> Result<(), StorageError> {
         self.seal()?;
-        sync_folder(&self.folder)
+        sync_directory(&self.directory)
     }
 
     fn begin_database(&mut self, first: u64) -> Result<&Database, StorageError> {
-        let dir = self.folder.join(name_of(first));
+        let dir = self.directory.join(name_of(first));
         let database = Database::open(&dir, first, self.options.hooks.clone(), Arc::clone(&self.counters))?;
         self.databases.push((first, dir));
         self.current_bytes = 0;
@@ -137,12 +137,16 @@ impl FetchedLog {
 impl Drop for FetchedLog {
     fn drop(&mut self) {
         self.current = None;
-        if let Err(error) = remove(&self.folder) {
+        if let Err(error) = remove(&self.directory) {
             tracing::warn!(%error, "fetched history that does not count is left until the next start");
         }
     }
 }
 
-fn remove(folder: &Path) -> Result<(), StorageError> {
-    if folder.exists() { fs::remove_dir_all(folder).map_err(failed("remove", folder)) } else { Ok(()) }
+fn remove(directory: &Path) -> Result<(), StorageError> {
+    if directory.exists() {
+        fs::remove_dir_all(directory).map_err(failed("remove", directory))
+    } else {
+        Ok(())
+    }
 }

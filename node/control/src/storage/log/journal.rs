@@ -23,12 +23,11 @@ use std::time::Instant;
 use self::record::{Change, Header, RecordError, SECTOR};
 use super::assembler::Assembler;
 use super::block::{self, BlockError, EncodedBlock};
-use super::options::{Hooks, LogOptions};
+use super::options::{ASIDE_BYTES, Hooks, LogOptions};
 use super::stats::Counters;
-use super::writer::ASIDE_BYTES;
-use crate::raft::types::{LogEntry, LogId};
+use crate::raft_types::{LogEntry, LogId};
 use crate::storage::StorageError;
-use crate::storage::files::{failed, sync_file, sync_folder};
+use crate::storage::files::{failed, sync_directory, sync_file};
 
 pub(super) mod record;
 
@@ -75,7 +74,7 @@ pub(super) struct Journal {
 }
 
 impl Journal {
-    /// Opens the file of a log folder, creating it durably if it is not there. It is empty until it is [read](Self::read).
+    /// Opens the file of a log directory, creating it durably if it is not there. It is empty until it is [read](Self::read).
     pub(super) fn open(
         root: &Path,
         options: &LogOptions,
@@ -87,7 +86,7 @@ impl Journal {
         let file = file.map_err(failed("open", &path))?;
         if is_new {
             sync_file(&path)?;
-            sync_folder(root)?;
+            sync_directory(root)?;
         }
         let length = file.metadata().map_err(failed("read the length of", &path))?.len();
         Ok(Self {

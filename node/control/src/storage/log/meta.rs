@@ -2,12 +2,12 @@
 //!
 //! | key | value |
 //! | --- | --- |
-//! | `format` | the format version of the whole log folder |
+//! | `format` | the format version of the whole log directory |
 //! | `vote` | the last vote |
 //! | `purged` | the last purged log id |
 //! | `history` | [`HistoryStart`]: where the history begins, once that is no longer where the log began |
 //!
-//! A folder of version 1 has `tail` too: an index that was durable, and the last log id that was known to be committed.
+//! A directory of version 1 has `tail` too: an index that was durable, and the last log id that was known to be committed.
 //! Since version 2 the file `end` says that (see [`end`](super::end)), and since version 3 there is a [`journal`](super::journal).
 //!
 //! Every value is `"SKLM"`, a format version, the CRC-32 of key and payload, and the payload in bincode.
@@ -20,17 +20,17 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::options::Hooks;
-use super::sled_folder::SledFolder;
+use super::sled_directory::SledDirectory;
 use super::stats::Counters;
-use crate::raft::types::{LogId, Vote};
+use crate::raft_types::{LogId, Vote};
 use crate::storage::StorageError;
 
 const MAGIC: [u8; 4] = *b"SKLM";
 const RECORD_VERSION: u8 = 1;
-/// The format version of the log folder: which databases and files there are, and what the keys mean. 2: `end` must be
+/// The format version of the log directory: which databases and files there are, and what the keys mean. 2: `end` must be
 /// there. 3: the newest entries are in the journal. Older ones are read and made version 3; a program that knows only them would miss
 /// what is in the journal.
-const FOLDER_VERSION: u64 = 3;
+const DIRECTORY_VERSION: u64 = 3;
 const WITHOUT_JOURNAL: u64 = 2;
 const WITHOUT_END: u64 = 1;
 const FORMAT: &str = "format";
@@ -57,7 +57,7 @@ impl HistoryStart {
     }
 }
 
-/// What a folder of version 1 knows of the log's end.
+/// What a directory of version 1 knows of the log's end.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct OldTail {
     /// An index that was durable, and is not truncated.
@@ -66,7 +66,7 @@ pub(super) struct OldTail {
     pub committed: Option<LogId>,
 }
 
-/// What kind of folder it is.
+/// What kind of directory it is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Age {
     /// There was nothing.
@@ -80,7 +80,7 @@ pub(super) enum Age {
 }
 
 impl Age {
-    /// Whether a folder of this kind has the file `end`.
+    /// Whether a directory of this kind has the file `end`.
     pub(super) fn has_end(self) -> bool {
         matches!(self, Self::WithoutJournal | Self::Current)
     }
@@ -88,7 +88,7 @@ impl Age {
 
 /// The open meta database with its records.
 pub(super) struct Meta {
-    folder: SledFolder,
+    directory: SledDirectory,
     pub vote: Option<Vote>,
     pub purged: Option<LogId>,
     /// None: it begins where the log began.
@@ -98,6 +98,11 @@ pub(super) struct Meta {
 }
 
 impl Meta {
+    /// The index at which the history begins, if that is recorded.
+    pub(super) fn first_index(&self) -> Option<u64> {
+        self.history.map(|start| start.index).or(self.purged.map(|purged| purged.index + 1))
+    }
+
     /// Opens it; if the log is empty it may be new. Then, and if it is of an older version, it is as before until
     /// [`Meta::make_current`].
     pub(super) fn open(
@@ -106,29 +111,29 @@ impl Meta {
         hooks: Hooks,
         counters: Arc<Counters>,
     ) -> Result<Self, StorageError> {
-        let folder = SledFolder::open(dir, hooks, counters)?;
-        let age = match read::<u64>(&folder, FORMAT)? {
-            Some(FOLDER_VERSION) => Age::Current,
+        let directory = SledDirectory::open(dir, hooks, counters)?;
+        let age = match read::<u64>(&directory, FORMAT)? {
+            Some(DIRECTORY_VERSION) => Age::Current,
             Some(WITHOUT_JOURNAL) => Age::WithoutJournal,
-            Some(WITHOUT_END) => Age::WithoutEnd(read(&folder, TAIL)?.unwrap_or_default()),
+            Some(WITHOUT_END) => Age::WithoutEnd(read(&directory, TAIL)?.unwrap_or_default()),
             Some(found) => {
                 let path = dir.to_owned();
-                return Err(StorageError::NewerFormat { path, found, supported: FOLDER_VERSION });
+                return Err(StorageError::NewerFormat { path, found, supported: DIRECTORY_VERSION });
             }
-            None if log_is_empty && folder.is_empty()? => Age::New,
-            None => return Err(folder.corrupt(FORMAT, "the record is missing, and the log is not new")),
+            None if log_is_empty && directory.is_empty()? => Age::New,
+            None => return Err(directory.corrupt(FORMAT, "the record is missing, and the log is not new")),
         };
-        let (vote, purged) = (read(&folder, VOTE)?, read(&folder, PURGED)?);
-        let history = read(&folder, HISTORY)?;
-        Ok(Self { folder, vote, purged, history, age })
+        let (vote, purged) = (read(&directory, VOTE)?, read(&directory, PURGED)?);
+        let history = read(&directory, HISTORY)?;
+        Ok(Self { directory, vote, purged, history, age })
     }
 
-    /// Makes it a folder of this version, durably; `end` must name a journal by then.
+    /// Makes it a directory of this version, durably; `end` must name a journal by then.
     pub(super) fn make_current(&mut self) -> Result<(), StorageError> {
         if self.age != Age::Current {
-            write(&self.folder, FORMAT, &FOLDER_VERSION)?;
-            self.folder.remove(TAIL.as_bytes())?;
-            self.folder.sync()?;
+            write(&self.directory, FORMAT, &DIRECTORY_VERSION)?;
+            self.directory.remove(TAIL.as_bytes())?;
+            self.directory.sync()?;
             self.age = Age::Current;
         }
         Ok(())
@@ -139,29 +144,29 @@ impl Meta {
     /// fsyncs, one after another.
     pub(super) fn save_vote(&mut self, vote: Vote) -> Result<(), StorageError> {
         let promised = self.vote.is_some_and(|before| before.leader_id == vote.leader_id);
-        write(&self.folder, VOTE, &vote)?;
+        write(&self.directory, VOTE, &vote)?;
         self.vote = Some(vote);
-        if promised { Ok(()) } else { self.folder.sync() }
+        if promised { Ok(()) } else { self.directory.sync() }
     }
 
     /// Records what Raft no longer needs, and where the history begins; durable when it returns.
     pub(super) fn save_purged(&mut self, purged: LogId, history: HistoryStart) -> Result<(), StorageError> {
         // In this order: with the first one only, a start removes what is before the history, and Raft purges again.
-        write(&self.folder, HISTORY, &history)?;
-        write(&self.folder, PURGED, &purged)?;
+        write(&self.directory, HISTORY, &history)?;
+        write(&self.directory, PURGED, &purged)?;
         (self.history, self.purged) = (Some(history), Some(purged));
-        self.folder.sync()
+        self.directory.sync()
     }
 
     /// Records where the history begins; durable when it returns.
     pub(super) fn save_history(&mut self, start: HistoryStart) -> Result<(), StorageError> {
-        write(&self.folder, HISTORY, &start)?;
+        write(&self.directory, HISTORY, &start)?;
         self.history = Some(start);
-        self.folder.sync()
+        self.directory.sync()
     }
 
     pub(super) fn corrupt(&self, key: &str, what: impl Into<String>) -> StorageError {
-        self.folder.corrupt(key, what)
+        self.directory.corrupt(key, what)
     }
 }
 
@@ -172,8 +177,8 @@ fn checksum(key: &str, payload: &[u8]) -> u32 {
     hasher.finalize()
 }
 
-fn write<T: Serialize>(folder: &SledFolder, key: &str, record: &T) -> Result<(), StorageError> {
-    folder.insert(key.as_bytes(), &encode(key, record))
+fn write<T: Serialize>(directory: &SledDirectory, key: &str, record: &T) -> Result<(), StorageError> {
+    directory.insert(key.as_bytes(), &encode(key, record))
 }
 
 fn encode<T: Serialize>(key: &str, record: &T) -> Vec<u8> {
@@ -201,12 +206,12 @@ impl From<&str> for RecordError {
     }
 }
 
-fn read<T: DeserializeOwned>(folder: &SledFolder, key: &str) -> Result<Option<T>, StorageError> {
-    let Some(value) = folder.get(key.as_bytes())? else { return Ok(None) };
+fn read<T: DeserializeOwned>(directory: &SledDirectory, key: &str) -> Result<Option<T>, StorageError> {
+    let Some(value) = directory.get(key.as_bytes())? else { return Ok(None) };
     decode(key, &value).map(Some).map_err(|error| match error {
-        RecordError::Corrupt(what) => folder.corrupt(key, what),
+        RecordError::Corrupt(what) => directory.corrupt(key, what),
         RecordError::Newer(found) => StorageError::NewerFormat {
-            path: folder.dir().to_owned(),
+            path: directory.dir().to_owned(),
             found: found.into(),
             supported: RECORD_VERSION.into(),
         },
@@ -243,7 +248,7 @@ pub(super) mod fuzz_record {
         let id = super::super::block::log_id(3, 70_000);
         let history = HistoryStart { index: 9, before: Some((4, [7; 32])) };
         let records = [
-            encode(FORMAT, &FOLDER_VERSION),
+            encode(FORMAT, &DIRECTORY_VERSION),
             encode(VOTE, &Vote::new_committed(5, u64::MAX)),
             encode(PURGED, &id),
             encode(HISTORY, &history),

@@ -12,7 +12,7 @@
 //!
 //! One thread writes (`writer`): it takes appends, votes, truncations and purges from one queue, in their order,
 //! makes all the appends that wait durable with one write and one `fdatasync` of the [`journal`], and only then says so. Then another
-//! one (`keeper`) puts them into the newest database, which is made durable when it is sealed, and made anew from the journal at each start. Entries are
+//! one (`flusher`) puts them into the newest database, which is made durable when it is sealed, and made anew from the journal at each start. Entries are
 //! readable from memory (`tail`) as soon as they are appended. What Raft purges stays as history, in the same databases, until it is
 //! trimmed; what a snapshot jumped over is fetched from a peer (`fetched`). Databases are removed whole: deleting single
 //! keys of sled's would be slow, and never gives space back.
@@ -29,16 +29,18 @@ mod database;
 mod databases;
 mod end;
 mod fetched;
+mod flusher;
 mod journal;
-mod keeper;
 mod meta;
 mod newest;
 mod open;
 mod options;
 mod places;
+mod promised;
 mod reader;
 mod reaper;
-mod sled_folder;
+mod shared;
+mod sled_directory;
 mod stats;
 mod store;
 mod tail;

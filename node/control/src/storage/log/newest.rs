@@ -8,8 +8,8 @@ use super::database::{Database, End, Want};
 use super::databases::{Databases, Removed, name_of};
 use super::end::{EndFile, EndRecord};
 use super::journal::{Journal, JournalStart, Replay};
-use super::open::Promised;
-use crate::raft::types::LogId;
+use super::promised::Promised;
+use crate::raft_types::LogId;
 use crate::storage::StorageError;
 
 /// So many entries are put into blocks at once.
@@ -40,7 +40,7 @@ pub(super) fn from_journal(
             return Err(journal.corrupt(stands_behind(start, first)));
         }
         if let Some(removed) = databases.remove(first)? {
-            // If the reaper is gone, the next start deletes the folder.
+            // If the reaper is gone, the next start deletes the directory.
             let _ = reaper.send(removed);
         }
     }

@@ -5,18 +5,18 @@ use std::sync::Arc;
 use std::sync::mpsc::Sender;
 use std::time::{Duration, Instant};
 
-use super::database::{Database, End, Want};
-use super::databases::{Databases, META, Removed, name_of};
+use super::databases::{Databases, META, Removed};
 use super::end::{self, EndFile, EndRecord};
+use super::flusher::Flusher;
 use super::journal::{Journal, JournalStart};
-use super::keeper::Keeper;
 use super::meta::{Age, Meta};
 use super::newest::from_journal;
 use super::options::LogOptions;
+use super::promised::{Newest, Promised};
+use super::shared::Shared;
 use super::stats::Counters;
 use super::tail::{Bounds, Tail};
-use super::writer::{Shared, Writer};
-use crate::raft::types::{LogId, Vote};
+use super::writer::Writer;
 use crate::storage::StorageError;
 
 /// From then on the log says what it is doing, so that a long start does not look like a hang.
@@ -37,7 +37,7 @@ pub(super) fn open(
     let databases = found.databases;
     let log_is_empty = databases.newest().is_none();
     let mut meta = Meta::open(&root.join(META), log_is_empty, options.hooks.clone(), Arc::clone(&counters))?;
-    progress.say("read the vote");
+    progress.log("read the vote");
     let mut recorded = match meta.age {
         // What is there is left of a start that a crash cut off.
         Age::WithoutEnd(_) => None,
@@ -54,7 +54,7 @@ pub(super) fn open(
     meta.vote = promised.last_vote(&meta)?;
     let mut journal = Journal::open(root, &options, Arc::clone(&counters))?;
     let made = recorded.as_mut().map(|end| from_journal(&databases, &mut journal, end, &promised, &reaper));
-    progress.say("read the journal");
+    progress.log("read the journal");
     let newest = match made.transpose()?.flatten() {
         Some(newest) => Some(newest),
         None => open_newest(&databases, &promised, &reaper, &progress)?,
@@ -62,7 +62,7 @@ pub(super) fn open(
     remove_trimmed(&databases, &meta, newest.as_ref(), &reaper)?;
     check_begin(&databases, &meta)?;
     promised.check_end(root, &databases, &meta, newest.as_ref())?;
-    progress.say("found the end of the log");
+    progress.log("found the end of the log");
 
     // It may have been among what was to be removed.
     let newest = newest.filter(|(database, _)| databases.newest() == Some(database.first()));
@@ -85,11 +85,11 @@ pub(super) fn open(
     let (took, path) = (progress.begun.elapsed(), root.display());
     tracing::info!(?purged, ?last, term, voted_for, elected, ?took, %path, "opened the log");
     let shared = Arc::new(Shared::new(tail, databases, counters, history));
-    let keeper = Keeper::start(Arc::clone(&shared), options.tail_cache_bytes)?;
-    Ok(Writer { shared, options, meta, end, journal, reaper, current, keeper, last: durable })
+    let flusher = Flusher::start(Arc::clone(&shared), options.tail_cache_bytes)?;
+    Ok(Writer { shared, options, meta, end, journal, reaper, current, flusher, last: durable })
 }
 
-/// Everything that was found is durable: in the journal, or in sealed databases. A folder of an older version becomes one of
+/// Everything that was found is durable: in the journal, or in sealed databases. A directory of an older version becomes one of
 /// this version.
 fn make_current(
     root: &Path,
@@ -109,83 +109,7 @@ fn make_current(
     Ok((meta, end))
 }
 
-/// What was told to somebody, as far as that is on record: the log must hold it.
-pub(super) struct Promised {
-    /// Index and, if that is recorded, term of an entry that was durable.
-    pub durable: Option<(u64, Option<u64>)>,
-    pub committed: Option<LogId>,
-    vote: Option<Vote>,
-}
-
-impl Promised {
-    /// By a folder's records; `record` is what `end` says, if the folder is of a version that has it.
-    pub(super) fn new(meta: &Meta, record: EndRecord) -> Self {
-        if let Age::WithoutEnd(tail) = meta.age {
-            let durable = tail.durable.map(|index| (index, None));
-            return Self { durable, committed: tail.committed, vote: None };
-        }
-        let EndRecord { durable, committed, vote, .. } = record;
-        Self { durable: durable.map(|id| (id.index, Some(id.leader_id.term))), committed, vote }
-    }
-
-    /// Whether an entry from `index` on was durable.
-    fn reaches(&self, index: u64) -> bool {
-        self.durable.is_some_and(|(durable, _)| durable >= index)
-    }
-
-    /// The last vote; it must not be older than one that was given. Whether that one was elected may be known only here
-    /// ([`Meta::save_vote`]).
-    pub(super) fn last_vote(&self, meta: &Meta) -> Result<Option<Vote>, StorageError> {
-        match (self.vote, meta.vote) {
-            (Some(given), found) if found.is_none_or(|found| found.leader_id < given.leader_id) => {
-                let found = found.map_or_else(|| "none".to_owned(), |found| found.to_string());
-                let what = format!("the last vote is {found}, and {given} was given: it is lost");
-                Err(meta.corrupt("vote", what))
-            }
-            (Some(given), Some(found)) if found.leader_id == given.leader_id && given.committed => {
-                Ok(Some(given))
-            }
-            (_, found) => Ok(found),
-        }
-    }
-
-    /// The log must reach to what was durable, with the very entry.
-    fn check_end(
-        &self,
-        root: &Path,
-        databases: &Databases,
-        meta: &Meta,
-        newest: Option<&Newest>,
-    ) -> Result<(), StorageError> {
-        let begins = begin(meta).unwrap_or(0);
-        let Some((index, term)) = self.durable.filter(|(index, _)| *index >= begins) else { return Ok(()) };
-        let last = newest.map(|(_, end)| end.last);
-        let lost = |what: String| StorageError::CorruptLog {
-            dir: databases.newest().map_or_else(|| root.to_owned(), |first| root.join(name_of(first))),
-            key: index.to_string(),
-            what: format!("{what}, and entries up to {index} were durable: acknowledged entries are lost"),
-        };
-        let Some((last, (database, _))) = last.zip(newest).filter(|(last, _)| last.index >= index) else {
-            let ends = last.map_or_else(|| "is empty".to_owned(), |last| format!("ends with {}", last.index));
-            return Err(lost(format!("the log {ends}")));
-        };
-        // What is in an older database is checked with that one.
-        let Some(term) = term.filter(|_| index >= database.first()) else { return Ok(()) };
-        let mut found = Vec::new();
-        database.read(&mut Want::new(index..index + 1, usize::MAX), &mut found)?;
-        let found = found.first().map(|entry| entry.log_id.leader_id.term);
-        if found == Some(term) && last.leader_id.term >= term {
-            return Ok(());
-        }
-        let found = found.map_or_else(|| "missing".to_owned(), |found| format!("of term {found}"));
-        let ends = format!("the log ends with {} of term {}", last.index, last.leader_id.term);
-        Err(lost(format!("{ends}, entry {index} is {found} and was of term {term}")))
-    }
-}
-
-type Newest = (Arc<Database>, End);
-
-/// Opens the newest database that has something in it, if the journal has nothing. In a folder of an older version it is the
+/// Opens the newest database that has something in it, if the journal has nothing. In a directory of an older version it is the
 /// one that was written to, and may be empty: then it was created just before a crash.
 fn open_newest(
     databases: &Databases,
@@ -195,7 +119,7 @@ fn open_newest(
 ) -> Result<Option<Newest>, StorageError> {
     while let Some(first) = databases.newest() {
         let database = databases.get(first)?;
-        progress.say("opened the newest database");
+        progress.log("opened the newest database");
         match database.unfinished_entry()? {
             Some(index) if promised.reaches(index) => {
                 let what = "its last parts are missing, and it was durable: an acknowledged entry is lost";
@@ -242,14 +166,9 @@ fn remove_trimmed(
     Ok(())
 }
 
-/// Where the history begins, if that is recorded.
-fn begin(meta: &Meta) -> Option<u64> {
-    meta.history.map(|start| start.index).or(meta.purged.map(|purged| purged.index + 1))
-}
-
 /// The log must reach back to where the history begins.
 fn check_begin(databases: &Databases, meta: &Meta) -> Result<(), StorageError> {
-    if let (Some(begins), Some(oldest)) = (begin(meta), databases.oldest())
+    if let (Some(begins), Some(oldest)) = (meta.first_index(), databases.oldest())
         && oldest > begins
     {
         let what =
@@ -260,7 +179,7 @@ fn check_begin(databases: &Databases, meta: &Meta) -> Result<(), StorageError> {
 }
 
 fn discard(reaper: &Sender<Removed>, removed: Removed) {
-    // If the reaper is gone, the next start deletes the folder.
+    // If the reaper is gone, the next start deletes the directory.
     let _ = reaper.send(removed);
 }
 
@@ -270,7 +189,7 @@ struct Progress<'a> {
 }
 
 impl Progress<'_> {
-    fn say(&self, what: &str) {
+    fn log(&self, what: &str) {
         let took = self.begun.elapsed();
         if took > QUIET {
             tracing::info!(path = %self.root.display(), ?took, "opening the log: {what}");

@@ -79,3 +79,6 @@ impl fmt::Debug for Hooks {
         f.debug_struct("Hooks").finish_non_exhaustive()
     }
 }
+
+/// The size of one background write. Appends share the disk with it, and wait about a millisecond at 250 MB/s.
+pub(super) const ASIDE_BYTES: usize = 256 << 10;

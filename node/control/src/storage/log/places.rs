@@ -3,7 +3,7 @@
 //!
 //! sled writes a value in one piece, as it is. So the places are found by looking through the file for blocks, and one
 //! counts if its checksum is right and it is the very block that sled gives for its key. They are derived: the file
-//! `places` in the database's folder may be missing, or wrong; a block that is not where it says is read through sled, and
+//! `places` in the database's directory may be missing, or wrong; a block that is not where it says is read through sled, and
 //! the file is made again. It is made only of what is committed, which is never truncated or written again.
 //!
 //! ```text
@@ -24,9 +24,9 @@ use bytes::{BufMut as _, BytesMut};
 
 use super::block::{self, Block, Kind, MAX_VALUE_BYTES};
 use super::database::{Database, Want};
-use crate::raft::types::LogEntry;
+use crate::raft_types::LogEntry;
 use crate::storage::StorageError;
-use crate::storage::files::{failed, sync_folder, write_atomically};
+use crate::storage::files::{failed, sync_directory, write_atomically};
 
 const NAME: &str = "places";
 const MAGIC: [u8; 8] = *b"SKLP\x01\0\0\0";
@@ -43,7 +43,7 @@ pub(super) struct Place {
     length: u32,
 }
 
-/// Whether a database's folder has places.
+/// Whether a database's directory has places.
 pub(super) fn exist(dir: &Path) -> bool {
     dir.join(NAME).exists()
 }
@@ -53,7 +53,7 @@ pub(super) fn remove(dir: &Path) -> Result<(), StorageError> {
     let path = dir.join(NAME);
     if path.exists() {
         fs::remove_file(&path).map_err(failed("remove", &path))?;
-        sync_folder(dir)?;
+        sync_directory(dir)?;
     }
     Ok(())
 }

@@ -10,9 +10,9 @@ use futures::{Stream, stream};
 use openraft::RaftLogReader;
 
 use super::meta::HistoryStart;
+use super::shared::Shared;
 use super::tail::Reads;
-use super::writer::Shared;
-use crate::raft::types::{LogEntry, TypeConfig, Vote};
+use crate::raft_types::{LogEntry, TypeConfig, Vote};
 use crate::storage::StorageError;
 
 /// How much is read at once for a follower or for apply. A gRPC message must be able to hold it, with an entry that

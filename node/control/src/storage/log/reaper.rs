@@ -57,7 +57,7 @@ impl Reaper {
         }
     }
 
-    /// Gives back the space of the files in a folder, piece by piece. Returns how many bytes their last pieces have.
+    /// Gives back the space of the files in a directory, piece by piece. Returns how many bytes their last pieces have.
     fn shorten(&mut self, dir: &Path) -> io::Result<u64> {
         let mut left = 0;
         for item in fs::read_dir(dir)? {

@@ -1,8 +1,9 @@
 //! What the log store has done since it was opened, for `/metrics` and for the trigger of snapshots.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 /// Counters since the log store was opened. They only grow.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -34,7 +35,7 @@ pub(super) struct Counters {
     databases_created: AtomicU64,
     databases_removed: AtomicU64,
     pub(super) writer: AtWork,
-    pub(super) keeper: AtWork,
+    pub(super) flusher: AtWork,
 }
 
 /// When a thread began what it is at, or got further with it; None: it waits for work.
@@ -43,27 +44,23 @@ pub(super) struct AtWork(Mutex<Option<Instant>>);
 
 impl AtWork {
     pub(super) fn begins(&self) {
-        *self.since() = Some(Instant::now());
+        *self.0.lock() = Some(Instant::now());
     }
 
     pub(super) fn ends(&self) {
-        *self.since() = None;
+        *self.0.lock() = None;
     }
 
     fn gets_further(&self) {
-        if let Some(since) = &mut *self.since() {
+        if let Some(since) = &mut *self.0.lock() {
             *since = Instant::now();
         }
-    }
-
-    fn since(&self) -> MutexGuard<'_, Option<Instant>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Counters {
     pub(super) fn unfinished_for(&self) -> Option<Duration> {
-        let begun = [&self.writer, &self.keeper].into_iter().filter_map(|at_work| *at_work.since()).min();
+        let begun = [&self.writer, &self.flusher].into_iter().filter_map(|at_work| *at_work.0.lock()).min();
         begun.map(|since| since.elapsed())
     }
 
@@ -76,7 +73,7 @@ impl Counters {
     /// A slow disk gets further with each fsync or flush of a longer work; one that hangs does not.
     pub(super) fn gets_further(&self) {
         self.writer.gets_further();
-        self.keeper.gets_further();
+        self.flusher.gets_further();
     }
 
     pub(super) fn appended(&self, entries: u64, bytes: u64) {

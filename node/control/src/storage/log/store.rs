@@ -2,11 +2,12 @@
 
 use std::io;
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
+use parking_lot::Mutex;
 use sandkeeper_failpoints::{Bug, planted};
 use tokio::sync::{mpsc, oneshot};
 
@@ -14,10 +15,11 @@ use super::fetched::FetchedLog;
 use super::meta::HistoryStart;
 use super::options::LogOptions;
 use super::reader::LogReader;
+use super::shared::Shared;
 use super::stats::{Counters, LogStats};
-use super::writer::{Append, Done, Operation, QUEUE, Shared};
+use super::writer::{Append, Done, Operation, QUEUE};
 use super::{databases, open, reaper};
-use crate::raft::types::{LogEntry, LogId, TypeConfig, Vote};
+use crate::raft_types::{LogEntry, LogId, TypeConfig, Vote};
 use crate::storage::StorageError;
 use crate::storage::files::failed;
 
@@ -125,7 +127,7 @@ impl LogStore {
     /// If the last write failed, or one before it.
     pub async fn shutdown(&self) -> Result<(), StorageError> {
         let result = self.perform(|done| Some(Operation::Shutdown { done })).await;
-        let threads = std::mem::take(&mut *self.threads.lock().unwrap_or_else(PoisonError::into_inner));
+        let threads = std::mem::take(&mut *self.threads.lock());
         let joined = tokio::task::spawn_blocking(move || {
             threads.into_iter().map(JoinHandle::join).filter(Result::is_err).count()
         });
@@ -148,7 +150,7 @@ impl LogStore {
         };
         let (done, outcome) = oneshot::channel();
         {
-            let _turn = self.turn.lock().unwrap_or_else(PoisonError::into_inner);
+            let _turn = self.turn.lock();
             let Some(operation) = operation(done) else { return Ok(()) };
             place.send(operation);
         }

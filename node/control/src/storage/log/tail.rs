@@ -5,12 +5,12 @@
 
 use std::collections::VecDeque;
 use std::ops::Range;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use openraft::EntryPayload;
+use parking_lot::Mutex;
 
 use super::block;
-use crate::raft::types::{LogEntry, LogId, Vote};
+use crate::raft_types::{LogEntry, LogId, Vote};
 use crate::storage::StorageError;
 
 struct Cached {
@@ -158,7 +158,7 @@ impl Tail {
         entries: Vec<LogEntry>,
         queue: impl FnOnce(Vec<LogEntry>, u64),
     ) -> Result<(), StorageError> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         // An empty log that was never purged may begin anywhere. Raft begins at 0; openraft's conformance suite
         // does not.
         let begins = state.last.is_none();
@@ -189,7 +189,7 @@ impl Tail {
 
     /// All appends up to this one are durable, and can be read from the databases.
     pub(super) fn kept(&self, append: u64) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.kept = append;
         state.trim(self.cache_limit);
     }
@@ -197,7 +197,7 @@ impl Tail {
     /// Makes the entries behind `after` unreadable. Returns the first index that is to be removed from the disk with the
     /// last log id that is left, or `None` if there is nothing to be removed.
     pub(super) fn truncate(&self, after: Option<LogId>) -> Option<(u64, Option<LogId>)> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let from = after.map_or(0, |id| id.index + 1).max(state.first);
         if from >= state.next_index() {
             return None;
@@ -214,7 +214,7 @@ impl Tail {
 
     /// Makes the entries up to `upto` unreadable for Raft. `None` if they are already.
     pub(super) fn purge(&self, upto: LogId) -> Option<Purge> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if state.purged.is_some_and(|purged| purged.index >= upto.index) {
             return None;
         }
@@ -234,7 +234,7 @@ impl Tail {
     /// Makes the entries before `index` unreadable for everybody; Raft must not need them. Returns whether that changes
     /// anything.
     pub(super) fn trim(&self, index: u64) -> bool {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if index <= state.history || index > state.first {
             return false;
         }
@@ -246,7 +246,7 @@ impl Tail {
     /// Makes entries readable that stand before all others now, from `index` on. `end`: where they end. If the history begins elsewhere
     /// by now, a purge is about to remove them.
     pub(super) fn adopt(&self, index: u64, end: u64) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if state.history == end {
             state.history = index;
         }
@@ -255,7 +255,7 @@ impl Tail {
     /// Splits a read of the indexes `range` into what is on the disk and what is here. With `limit`, the part that
     /// is here is at most about that many bytes.
     pub(super) fn plan(&self, reads: Reads, range: &Range<u64>, limit: Option<usize>) -> Plan {
-        let state = self.lock();
+        let state = self.state.lock();
         let first = state.first_for(reads);
         let from = range.start.max(first);
         let end = range.end.min(state.next_index()).max(from);
@@ -277,40 +277,35 @@ impl Tail {
     }
 
     pub(super) fn epoch(&self) -> u64 {
-        self.lock().epoch
+        self.state.lock().epoch
     }
 
     /// The purged and the last log id.
     pub(super) fn bounds(&self) -> (Option<LogId>, Option<LogId>) {
-        let state = self.lock();
+        let state = self.state.lock();
         (state.purged, state.last)
     }
 
     /// The indexes that can be read.
     pub(super) fn indexes(&self, reads: Reads) -> Range<u64> {
-        let state = self.lock();
+        let state = self.state.lock();
         state.first_for(reads)..state.next_index()
     }
 
     pub(super) fn vote(&self) -> Option<Vote> {
-        self.lock().vote
+        self.state.lock().vote
     }
 
     pub(super) fn set_vote(&self, vote: Vote) {
-        self.lock().vote = Some(vote);
+        self.state.lock().vote = Some(vote);
     }
 
     pub(super) fn committed(&self) -> Option<LogId> {
-        self.lock().committed
+        self.state.lock().committed
     }
 
     pub(super) fn set_committed(&self, committed: Option<LogId>) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.committed = state.committed.max(committed);
-    }
-
-    /// Nothing that runs under the lock panics.
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -1,30 +1,28 @@
-//! The thread that performs the operations, one after the other. What is durable it leaves to the [`Keeper`].
+//! The thread that performs log operations in order. It passes durable entries to the [`Flusher`].
 
 use std::collections::VecDeque;
 use std::io;
-use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
 use std::sync::mpsc::Sender;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use openraft::storage::IOFlushed;
 use tokio::sync::{mpsc, oneshot};
 
 use super::block;
 use super::database::Database;
-use super::databases::{Databases, Removed};
+use super::databases::Removed;
 use super::end::{EndFile, EndRecord};
 use super::fetched::FetchedLog;
+use super::flusher::{Flusher, Group};
 use super::journal::{Journal, JournalStart};
-use super::keeper::{Group, Keeper};
 use super::meta::{HistoryStart, Meta};
 use super::newest::into_journal;
 use super::options::{LogOptions, Step};
-use super::sled_folder::panic_message;
-use super::stats::Counters;
-use super::tail::{Purge, Reads, Tail};
-use crate::raft::types::{LogEntry, LogId, TypeConfig, Vote};
+use super::shared::{Shared, guarded};
+use super::tail::{Purge, Reads};
+use crate::raft_types::{LogEntry, LogId, TypeConfig, Vote};
+use crate::storage::StorageError;
 use crate::storage::files::failed;
-use crate::storage::{StorageError, describe};
 
 /// How many operations may wait for the disk.
 pub(super) const QUEUE: usize = 1024;
@@ -32,58 +30,13 @@ pub(super) const QUEUE: usize = 1024;
 /// One fdatasync covers at most about this many bytes of entries, so that the first of them isn't told too late.
 const GROUP_BYTES: usize = 4 << 20;
 
-/// So much goes to the disk at a time that appends do not wait for, but they wait for the same disk: a millisecond on one that takes
-/// 250 MB/s.
-pub(super) const ASIDE_BYTES: usize = 256 << 10;
-
-/// What store, readers and writer share.
-pub(super) struct Shared {
-    pub tail: Tail,
-    pub databases: Databases,
-    pub counters: Arc<Counters>,
-    /// As it is recorded.
-    history: Mutex<Option<HistoryStart>>,
-    stopped: OnceLock<String>,
-}
-
-impl Shared {
-    pub(super) fn new(
-        tail: Tail,
-        databases: Databases,
-        counters: Arc<Counters>,
-        history: Option<HistoryStart>,
-    ) -> Self {
-        Self { tail, databases, counters, history: Mutex::new(history), stopped: OnceLock::new() }
-    }
-
-    /// Where the history begins, if that is recorded.
-    pub(super) fn history_start(&self) -> Option<HistoryStart> {
-        *self.history.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn set_history_start(&self, start: Option<HistoryStart>) {
-        *self.history.lock().unwrap_or_else(PoisonError::into_inner) = start;
-    }
-
-    /// Fails once a write has failed.
-    pub(super) fn check(&self) -> Result<(), StorageError> {
-        self.stopped.get().map_or(Ok(()), |cause| Err(StorageError::Stopped { cause: cause.clone() }))
-    }
-
-    /// Nothing is written or read any more. The first cause is kept.
-    pub(super) fn stop(&self, cause: &str) {
-        // A second failure is a consequence of the first.
-        let _ = self.stopped.set(cause.to_owned());
-    }
-}
-
 /// Tells the caller that waits for an operation.
 pub(super) type Done = oneshot::Sender<Result<(), StorageError>>;
 
 /// Entries that are to become durable.
 pub(super) struct Append {
     pub entries: Vec<LogEntry>,
-    /// Its number, see [`Tail::append`].
+    /// Its number, see [`super::tail::Tail::append`].
     pub number: u64,
     pub callback: IOFlushed<TypeConfig>,
 }
@@ -134,7 +87,7 @@ pub(super) struct Writer {
     pub reaper: Sender<Removed>,
     /// The newest database, which is not durable; none between two of them.
     pub current: Option<Arc<Database>>,
-    pub keeper: Keeper,
+    pub flusher: Flusher,
     /// The last entry on the disk.
     pub last: Option<LogId>,
 }
@@ -194,9 +147,9 @@ impl Writer {
                     took = writer.adopt(&fetched)?;
                     Ok(())
                 });
-                let told = result.clone().map(|()| (!took).then_some(*fetched));
+                let response = result.clone().map(|()| (!took).then_some(*fetched));
                 // Whoever fetched it may be gone; what was adopted stays.
-                let _ = adopted.send(told.map_err(|cause| StorageError::Stopped { cause }));
+                let _ = adopted.send(response.map_err(|cause| StorageError::Stopped { cause }));
                 result
             }
             Operation::Shutdown { .. } => unreachable!("the loop takes it out"),
@@ -237,7 +190,7 @@ impl Writer {
 
     /// After a failure nothing is read or written any more, from before anybody is told of it.
     fn attempt<T>(&mut self, work: impl FnOnce(&mut Self) -> Result<T, StorageError>) -> Result<T, String> {
-        // What was given to the keeper may have failed since.
+        // What was given to the flusher may have failed since.
         let result = guarded(|| {
             self.shared.check()?;
             work(self)
@@ -273,14 +226,14 @@ impl Writer {
                 Some(current) => Arc::clone(current),
                 None => self.begin_database(first.log_id.index)?,
             };
-            self.keeper.put(&current, group)?;
+            self.flusher.put(&current, group)?;
         }
         if self.journal.bytes() >= self.options.database_bytes { self.seal() } else { Ok(()) }
     }
 
     /// Makes the newest database durable, and begins the journal anew behind it.
     fn seal(&mut self) -> Result<(), StorageError> {
-        self.keeper.catch_up()?;
+        self.flusher.catch_up()?;
         if let Some(current) = self.current.take() {
             current.sync()?;
             self.step(Step::DatabaseSealed)?;
@@ -306,7 +259,7 @@ impl Writer {
     /// Removes the entries from `from` on. That they are gone is recorded first, in one step, and a start finishes what a crash
     /// cuts off.
     fn truncate(&mut self, from: u64, after: Option<LogId>) -> Result<(), StorageError> {
-        self.keeper.catch_up()?;
+        self.flusher.catch_up()?;
         self.last = after;
         if let Some(current) = self.current.clone().filter(|current| current.first() < from) {
             // First: else a start after a crash in here would miss what was truncated.
@@ -376,7 +329,7 @@ impl Writer {
         if fetched.end() != begins || oldest.is_some_and(|oldest| oldest != begins) {
             return Ok(false);
         }
-        self.keeper.catch_up()?;
+        self.flusher.catch_up()?;
         self.shared.databases.take_over(fetched.databases())?;
         self.step(Step::FetchedMoved)?;
         self.meta.save_history(fetched.start())?;
@@ -393,9 +346,9 @@ impl Writer {
     fn remove_before(&mut self, index: u64) -> Result<(), StorageError> {
         let Some(upto) = index.checked_sub(1) else { return Ok(()) };
         let ended = self.shared.databases.ending_at_or_before(upto, self.last.map(|last| last.index));
-        // The keeper touches only the newest, and appends would wait for all that it has gathered.
+        // The flusher touches only the newest, and appends would wait for all that it has gathered.
         if self.current.as_ref().is_some_and(|current| ended.contains(&current.first())) {
-            self.keeper.catch_up()?;
+            self.flusher.catch_up()?;
             self.current = None;
         }
         for removed in self.shared.databases.remove_all(&ended)? {
@@ -416,7 +369,7 @@ impl Writer {
     }
 
     fn reap(&self, removed: Removed) {
-        // It ends only after this thread. If it is gone all the same, the next start deletes the folder.
+        // It ends only after this thread. If it is gone all the same, the next start deletes the directory.
         let _ = self.reaper.send(removed);
     }
 
@@ -438,7 +391,7 @@ impl Writer {
     /// Records where the log ends, and closes everything.
     fn finish(mut self, done: Done) {
         let result = self.attempt(|writer| {
-            writer.keeper.catch_up()?;
+            writer.flusher.catch_up()?;
             writer.end.save(writer.end_record())
         });
         match result {
@@ -458,14 +411,6 @@ impl Writer {
                 let _ = done.send(Err(StorageError::Stopped { cause }));
             }
         }
-    }
-}
-
-/// Runs a piece of work. sled panics on some errors; the callers that wait must hear of that too.
-pub(super) fn guarded<T>(work: impl FnOnce() -> Result<T, StorageError>) -> Result<T, String> {
-    match catch_unwind(AssertUnwindSafe(work)) {
-        Ok(result) => result.map_err(|error| describe(&error)),
-        Err(panic) => Err(format!("the log writer panicked: {}", panic_message(panic.as_ref()))),
     }
 }
 

@@ -4,11 +4,13 @@ use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 
-use super::{SnapshotFile, SnapshotId, SnapshotStore};
+use super::finished::FinishedFiles;
+use super::{SnapshotFile, SnapshotId};
 use crate::storage::StorageError;
 use crate::storage::files::failed;
 
@@ -61,7 +63,7 @@ pub struct SnapshotReceiver {
 
 #[derive(Debug)]
 struct Inner {
-    store: SnapshotStore,
+    files: Arc<FinishedFiles>,
     path: PathBuf,
     file: File,
     id: SnapshotId,
@@ -74,7 +76,7 @@ struct Inner {
 
 impl SnapshotReceiver {
     pub(super) fn open(
-        store: SnapshotStore,
+        files: Arc<FinishedFiles>,
         path: PathBuf,
         id: SnapshotId,
         length: u64,
@@ -85,7 +87,7 @@ impl SnapshotReceiver {
         let file = options.create(true).truncate(false).read(true).write(true).open(&path);
         let file = file.map_err(failed("open", &path))?;
         let offset = file.metadata().map_err(failed("read the length of", &path))?.len();
-        let inner = Inner { store, path, file, id, length, digest, number, newest };
+        let inner = Inner { files, path, file, id, length, digest, number, newest };
         Ok(Self { inner: Arc::new(inner), offset })
     }
 
@@ -142,7 +144,7 @@ impl SnapshotReceiver {
 
 impl Inner {
     fn write(&self, offset: u64, chunk: &[u8]) -> Result<(), ReceiveError> {
-        let newest = self.newest.lock().unwrap_or_else(PoisonError::into_inner);
+        let newest = self.newest.lock();
         if *newest != self.number {
             return Err(ReceiveError::Superseded);
         }
@@ -153,7 +155,7 @@ impl Inner {
         &self,
         check: impl FnOnce(&SnapshotFile) -> Result<(), String>,
     ) -> Result<SnapshotFile, ReceiveError> {
-        let newest = self.newest.lock().unwrap_or_else(PoisonError::into_inner);
+        let newest = self.newest.lock();
         if *newest != self.number {
             return Err(ReceiveError::Superseded);
         }
@@ -162,8 +164,8 @@ impl Inner {
             return Err(error);
         }
         self.file.sync_all().map_err(failed("fsync", &self.path))?;
-        self.store.accept(self.id, &self.path)?;
-        Ok(self.store.open_snapshot(self.id)?)
+        self.files.accept(self.id, &self.path)?;
+        Ok(self.files.open(self.id)?)
     }
 
     fn verify(&self, check: impl FnOnce(&SnapshotFile) -> Result<(), String>) -> Result<(), ReceiveError> {

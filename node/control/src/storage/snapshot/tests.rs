@@ -62,7 +62,7 @@ fn the_golden_snapshot_of_version_1_can_be_read() {
 
 #[test]
 #[ignore = "writes the golden file; only for a new format version"]
-fn write_golden() {
+fn manual_write_golden() {
     let (_dir, store) = store();
     let file = make(&store, 42, GOLDEN_HEADER, &golden_body());
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/src/storage/golden/snapshot-v1.sk");
@@ -108,7 +108,7 @@ fn the_last_two_are_kept_and_nothing_unfinished() {
 }
 
 #[test]
-fn an_empty_folder_has_no_snapshot() {
+fn an_empty_directory_has_no_snapshot() {
     let (_dir, store) = store();
     assert!(store.open_newest(|before| before.is_some()).unwrap().is_none());
     assert!(matches!(store.open_snapshot(id(1)), Err(StorageError::Io { .. })));

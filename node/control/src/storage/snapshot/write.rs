@@ -3,16 +3,18 @@
 use std::fs::{self, File};
 use std::io::{self, BufWriter, Write};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
+use super::finished::FinishedFiles;
 use super::format::{self, CHUNK_BYTES, MAX_HEADER_BYTES};
-use super::{SnapshotFile, SnapshotId, SnapshotStore};
+use super::{SnapshotFile, SnapshotId};
 use crate::storage::StorageError;
 use crate::storage::files::failed;
 
 /// Writes a snapshot's body. It exists for others only after [`SnapshotWriter::finish`]; dropped before, it leaves
 /// nothing. Blocks: use it off the runtime.
 pub struct SnapshotWriter {
-    store: SnapshotStore,
+    files: Arc<FinishedFiles>,
     id: SnapshotId,
     temporary: Temporary,
     out: Hashed,
@@ -22,7 +24,7 @@ pub struct SnapshotWriter {
 
 impl SnapshotWriter {
     pub(super) fn create(
-        store: SnapshotStore,
+        files: Arc<FinishedFiles>,
         id: SnapshotId,
         header: &[u8],
         path: PathBuf,
@@ -35,7 +37,7 @@ impl SnapshotWriter {
         let temporary = Temporary(Some(path));
         let mut out = Hashed { file: BufWriter::new(file), hasher: blake3::Hasher::new() };
         out.write(&format::encode_start(id, header)).map_err(failed("write", temporary.path()))?;
-        Ok(Self { store, id, temporary, out, buffer: Vec::with_capacity(CHUNK_BYTES), body_bytes: 0 })
+        Ok(Self { files, id, temporary, out, buffer: Vec::with_capacity(CHUNK_BYTES), body_bytes: 0 })
     }
 
     /// Ends the file, makes it durable and gives it its name. Then the oldest snapshots are removed.
@@ -53,9 +55,9 @@ impl SnapshotWriter {
         file.write_all(hash.as_bytes()).map_err(failed("write", &path))?;
         let file = file.into_inner().map_err(|error| failed("write", &path)(error.into_error()))?;
         file.sync_all().map_err(failed("fsync", &path))?;
-        self.store.accept(self.id, &path)?;
+        self.files.accept(self.id, &path)?;
         self.temporary.keep();
-        self.store.open_snapshot(self.id)
+        self.files.open(self.id)
     }
 
     fn write_chunk(&mut self) -> io::Result<()> {

@@ -27,7 +27,7 @@ fn endpoints_are_foretold_until_the_agent_reports_them() {
 }
 
 #[test]
-fn what_is_told_of_a_sandbox_is_what_was_asked_for() {
+fn a_sandbox_is_returned_as_requested() {
     let wire = v1::CreateSandboxRequest {
         image: "busybox".into(),
         command: vec!["sh".into()],
@@ -60,7 +60,7 @@ fn what_is_told_of_a_sandbox_is_what_was_asked_for() {
 }
 
 #[test]
-fn events_tell_who_what_and_the_chain() {
+fn events_report_actor_kind_and_chain() {
     let mut world = World::with_agent();
     let (id, _) = world.create(good());
     world.report(&id, ReportedState::StartFailed { reason: "no such program".into() });
@@ -82,7 +82,7 @@ fn events_tell_who_what_and_the_chain() {
 }
 
 #[test]
-fn events_tell_where_it_runs_and_what_was_changed() {
+fn events_report_placement_and_changes() {
     let mut world = World::with_agent();
     let (id, _) = world.create(good());
     world.report(&id, ReportedState::Running { endpoints: vec!["10.0.0.1:31000".into()], lease_revision: 0 });
@@ -140,7 +140,7 @@ fn a_filter_matches_all_that_is_set() {
 }
 
 #[test]
-fn a_list_of_events_says_whose() {
+fn a_list_of_events_names_its_subject() {
     assert!(Filter::of_list(None).is_err());
     let types = v1::EventFilter { types: vec![v1::EventType::AgentLost.into()], ..Default::default() };
     assert!(Filter::of_list(Some(&types)).is_err());
@@ -158,12 +158,13 @@ fn the_fleet_is_counted_from_the_state() {
     assert_eq!(told.free.unwrap().slots, 99);
     assert_eq!((told.sandboxes, told.pending), (1, 0));
     assert_eq!(told.state_digest.len(), 64);
-    let tell = |world: &World| fleet::agents(&world.state, world.state.agents(), |_| None).next().unwrap();
-    let told = tell(&world);
+    let describe =
+        |world: &World| fleet::agents(&world.state, world.state.agents(), |_| None).next().unwrap();
+    let told = describe(&world);
     assert!(!told.connected && !told.recovery_paused);
     assert_eq!((told.status(), told.lost_since), (v1::AgentStatus::Ready, 0));
     let incarnation = world.state.agent(&agent()).unwrap().spec.incarnation;
     world.run(Command::LoseAgent { agent: agent(), incarnation }, Actor::Leader);
-    let told = tell(&world);
+    let told = describe(&world);
     assert!(told.recovery_paused && told.lost_since > 0, "nobody is left: {told:?}");
 }

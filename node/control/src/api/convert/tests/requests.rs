@@ -190,7 +190,7 @@ fn ttl_of(seconds: i64, nanos: i32) -> WireExpiry {
 }
 
 #[test]
-fn all_that_is_wrong_is_said_at_once() {
+fn all_violations_are_reported_at_once() {
     let wire = v1::CreateSandboxRequest {
         request_id: "a b".into(),
         namespace: "No".into(),

@@ -14,9 +14,9 @@ use crate::api::testing::World;
 use crate::history::checkpoints::{Checkpoint, Checkpoints};
 use crate::history::feed::AppliedEntry;
 use crate::history::index::SubjectIndex;
-use crate::raft::replica::View;
 use crate::raft::snapshots::{SnapshotBuilder, SnapshotState};
-use crate::raft::types::{EntryData, LogEntry, LogId, Member, StoredMembership};
+use crate::raft_types::{EntryData, LogEntry, LogId, Member, StoredMembership};
+use crate::replica::View;
 use crate::storage::identity::NodeIdentity;
 use crate::storage::lock::DataDirLock;
 use crate::storage::log::{LogOptions, LogStore};
@@ -97,7 +97,7 @@ pub(super) fn whose(identity: &NodeIdentity, vote: &str) -> String {
     format!("{} {} {:?} {vote}", identity.name, identity.node_id, identity.cluster_id)
 }
 
-fn vote() -> Vote<openraft::alias::LeaderIdOf<crate::raft::types::TypeConfig>> {
+fn vote() -> Vote<openraft::alias::LeaderIdOf<crate::raft_types::TypeConfig>> {
     Vote::new_committed(1, 7)
 }
 
@@ -139,13 +139,13 @@ fn entries() -> (Vec<LogEntry>, Vec<AppliedEntry>) {
 }
 
 /// Two data directories, of a node that was killed and of one that ended, and what they must lead to.
-pub(super) fn make(folder: &Path) -> (Vec<PathBuf>, Truth) {
+pub(super) fn make(directory: &Path) -> (Vec<PathBuf>, Truth) {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
-    runtime.block_on(fill(folder))
+    runtime.block_on(fill(directory))
 }
 
-async fn fill(folder: &Path) -> (Vec<PathBuf>, Truth) {
-    let (killed, ended, data) = (folder.join("killed"), folder.join("ended"), folder.join("living"));
+async fn fill(directory: &Path) -> (Vec<PathBuf>, Truth) {
+    let (killed, ended, data) = (directory.join("killed"), directory.join("ended"), directory.join("living"));
     let identity = NodeIdentity {
         node_id: 7_877_223_900,
         cluster_id: Some("c-1".to_owned()),

@@ -14,48 +14,48 @@ use crate::history::index::{Key, Place, SubjectIndex};
 use crate::inspect::fold::{Folded, fold};
 use crate::inspect::verify::{VerifyProgress, verify};
 use crate::raft::snapshots::load;
-use crate::raft::types::{LogEntry, StoredMembership};
+use crate::raft_types::{LogEntry, StoredMembership};
 use crate::storage::describe;
 use crate::storage::identity::NodeIdentity;
 use crate::storage::log::{LogOptions, LogStore};
 use crate::storage::snapshot::SnapshotStore;
 
-pub(super) const FOLDER: &str = "SANDKEEPER_DAMAGED_FOLDER";
+pub(super) const DIRECTORY: &str = "SANDKEEPER_DAMAGED_FOLDER";
 
-fn say(what: &str, value: impl std::fmt::Display) {
+fn print_line(what: &str, value: impl std::fmt::Display) {
     let value = value.to_string().replace('\n', " ");
     writeln!(io::stdout(), "\n{what} {value}").unwrap();
 }
 
 #[test]
 #[ignore = "it is started by the test beside it"]
-fn reader() {
-    let Some(folder) = std::env::var_os(FOLDER) else { return };
-    let folder = Path::new(&folder);
+fn manual_reader() {
+    let directory = std::env::var_os(DIRECTORY).expect("only the damage test may start this test");
+    let directory = Path::new(&directory);
     // First, as a start changes what it reads.
-    match verify(folder, &VerifyProgress::default(), &CancellationToken::new()) {
+    match verify(directory, &VerifyProgress::default(), &CancellationToken::new()) {
         Ok(found) => found.problems.iter().for_each(|problem| {
-            say("problem", format!("{}: {}", problem.place.display(), problem.what));
+            print_line("problem", format!("{}: {}", problem.place.display(), problem.what));
         }),
-        Err(error) => say("problem", describe(&error)),
+        Err(error) => print_line("problem", describe(&error)),
     }
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
-    if let Err(error) = runtime.block_on(read(folder)) {
-        say("error", error);
+    if let Err(error) = runtime.block_on(read(directory)) {
+        print_line("error", error);
     }
 }
 
 /// In the order in which a node opens it.
-async fn read(folder: &Path) -> Result<(), String> {
-    let told = |error: &dyn std::error::Error| describe(error);
-    let identity = NodeIdentity::load(folder).map_err(|e| told(&e))?.ok_or("node.toml is missing")?;
-    let mut store = LogStore::open(&folder.join("log"), LogOptions::default()).map_err(|e| told(&e))?;
+async fn read(directory: &Path) -> Result<(), String> {
+    let text_of = |error: &dyn std::error::Error| describe(error);
+    let identity = NodeIdentity::load(directory).map_err(|e| text_of(&e))?.ok_or("node.toml is missing")?;
+    let mut store = LogStore::open(&directory.join("log"), LogOptions::default()).map_err(|e| text_of(&e))?;
     let mut reader = store.reader();
-    let snapshots = SnapshotStore::open(&folder.join("snapshots")).map_err(|e| told(&e))?;
+    let snapshots = SnapshotStore::open(&directory.join("snapshots")).map_err(|e| text_of(&e))?;
     let newest = snapshots.open_newest(|before| reader.follows(before.map(|id| id.index)));
-    let newest = newest.map_err(|e| told(&e))?;
-    let index = SubjectIndex::open(&folder.join("index")).map_err(|e| told(&e))?;
-    let begin = match newest.map(|file| load(&file)).transpose().map_err(|e| told(&e))? {
+    let newest = newest.map_err(|e| text_of(&e))?;
+    let index = SubjectIndex::open(&directory.join("index")).map_err(|e| text_of(&e))?;
+    let begin = match newest.map(|file| load(&file)).transpose().map_err(|e| text_of(&e))? {
         Some((header, state)) => {
             let (applied, membership) = (header.meta.last_log_id, header.meta.last_membership);
             Folded { state, applied, membership, whole: true }
@@ -67,24 +67,24 @@ async fn read(folder: &Path) -> Result<(), String> {
             whole: true,
         },
     };
-    let committed = store.read_committed().await.map_err(|e| told(&e))?.map(|id| id.index());
+    let committed = store.read_committed().await.map_err(|e| text_of(&e))?.map(|id| id.index());
     let committed = committed.max(begin.applied.map(|id| id.index()));
     let cancel = CancellationToken::new();
-    let folded = fold(&reader, begin, committed, None, &cancel).await.map_err(|e| told(&e))?;
+    let folded = fold(&reader, begin, committed, None, &cancel).await.map_err(|e| text_of(&e))?;
     let mut log = Vec::new();
     while reader.last_index().is_some_and(|last| log.len() as u64 <= last) {
-        let read = reader.entries_from(log.len() as u64, 1 << 20).await.map_err(|e| told(&e))?;
+        let read = reader.entries_from(log.len() as u64, 1 << 20).await.map_err(|e| text_of(&e))?;
         if read.is_empty() {
             return Err("the log ends early".to_owned());
         }
         log.extend(read);
     }
     let vote =
-        reader.read_vote().await.map_err(|e| told(&e))?.map_or_else(String::new, |vote| vote.to_string());
+        reader.read_vote().await.map_err(|e| text_of(&e))?.map_or_else(String::new, |vote| vote.to_string());
     look_up(&index, &log)?;
-    say("committed", folded.next_index() - 1);
-    say("state", folded.state.state_digest());
-    say("log", format!("{} {}", digest_of_log(&log), whose(&identity, &vote)));
+    print_line("committed", folded.next_index() - 1);
+    print_line("state", folded.state.state_digest());
+    print_line("log", format!("{} {}", digest_of_log(&log), whose(&identity, &vote)));
     Ok(())
 }
 
@@ -115,7 +115,7 @@ fn look_up(index: &SubjectIndex, log: &[LogEntry]) -> Result<(), String> {
         expected.retain(|place| (found.from..=upto).contains(&place.revision));
         expected.reverse();
         if found.places != expected {
-            say("wrong", format!("the index says {:?} for {expected:?}", found.places));
+            print_line("wrong", format!("the index says {:?} for {expected:?}", found.places));
         }
     }
     Ok(())

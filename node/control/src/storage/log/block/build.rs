@@ -12,7 +12,7 @@ use super::{
     Header, IS_COMPRESSED, Kind, MAGIC, MAX_BODY_BYTES, MAX_ENTRY_BYTES, MAX_VALUE_BYTES, PLAIN_VERSION,
     VERSION_AT, checksum, key_of,
 };
-use crate::raft::types::{LogEntry, LogId};
+use crate::raft_types::{LogEntry, LogId};
 use crate::storage::StorageError;
 
 /// A block on its way to the disk. The journal gets blocks as they are, as appends wait for that; the databases get them

@@ -90,7 +90,7 @@ fn the_golden_block_of_version_2_can_be_read() {
 
 #[test]
 #[ignore = "writes the golden file; only for a new format version"]
-fn write_golden() {
+fn manual_write_golden() {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/src/storage/golden/block-v2.bin");
     std::fs::write(path, build(&compressible(), None)[0].packed()).unwrap();
 }

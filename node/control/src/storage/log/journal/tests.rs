@@ -6,7 +6,7 @@ use openraft::EntryPayload;
 use super::super::block::{BlockBuilder, log_id};
 use super::super::tests::entry;
 use super::*;
-use crate::raft::types::EntryData;
+use crate::raft_types::EntryData;
 
 const START: JournalStart = JournalStart { first: 7, salt: 0x1122_3344_5566_7788 };
 
@@ -19,48 +19,48 @@ fn blocks(term: u64, indexes: std::ops::Range<u64>, size: usize) -> Vec<EncodedB
     builder.finish()
 }
 
-fn open(folder: &Path) -> Journal {
-    let mut journal = Journal::open(folder, &LogOptions::default(), Arc::default()).unwrap();
+fn open(directory: &Path) -> Journal {
+    let mut journal = Journal::open(directory, &LogOptions::default(), Arc::default()).unwrap();
     journal.begin(START);
     journal
 }
 
 /// The terms and indexes that are there, and what is wrong.
-fn read(folder: &Path) -> (Vec<(u64, u64)>, Option<String>) {
+fn read(directory: &Path) -> (Vec<(u64, u64)>, Option<String>) {
     let mut replay = Replay::new(START);
-    let read = open(folder).read(START, &mut replay);
+    let read = open(directory).read(START, &mut replay);
     let ids = replay.entries.iter().map(|entry| (entry.log_id.leader_id.term, entry.log_id.index));
     (ids.collect(), read.err().map(|error| error.to_string()))
 }
 
 /// Entries 7 to 11 in three records, of which one is a truncation.
 fn written() -> tempfile::TempDir {
-    let folder = tempfile::tempdir().unwrap();
-    let mut journal = open(folder.path());
+    let directory = tempfile::tempdir().unwrap();
+    let mut journal = open(directory.path());
     journal.append(&blocks(1, 7..11, 60_000)).unwrap();
     journal.truncate(9).unwrap();
     journal.append(&blocks(2, 9..12, 10)).unwrap();
-    folder
+    directory
 }
 
 #[test]
 fn what_was_recorded_is_read_in_its_order() {
-    let folder = written();
+    let directory = written();
     let found = [(1, 7), (1, 8), (2, 9), (2, 10), (2, 11)];
-    assert_eq!(read(folder.path()), (found.to_vec(), None));
+    assert_eq!(read(directory.path()), (found.to_vec(), None));
     // It goes on where it ended.
-    let (mut journal, mut replay) = (open(folder.path()), Replay::new(START));
+    let (mut journal, mut replay) = (open(directory.path()), Replay::new(START));
     journal.read(START, &mut replay).unwrap();
     assert_eq!((replay.next(), replay.committed), (12, Some(log_id(1, 5))));
     assert!(replay.entries[1] == entry(1, 8, 60_000), "the same entry");
     journal.append(&blocks(2, 12..13, 10)).unwrap();
-    assert_eq!(read(folder.path()).0.last(), Some(&(2, 12)));
+    assert_eq!(read(directory.path()).0.last(), Some(&(2, 12)));
 }
 
 #[test]
 fn a_record_whose_write_was_cut_off_does_not_count_and_its_place_is_used_again() {
-    let folder = written();
-    let (path, mut journal) = (folder.path().join(NAME), open(folder.path()));
+    let directory = written();
+    let (path, mut journal) = (directory.path().join(NAME), open(directory.path()));
     journal.read(START, &mut Replay::new(START)).unwrap();
     let at = journal.at as usize;
     journal.append(&blocks(2, 12..14, 3_000)).unwrap();
@@ -70,26 +70,26 @@ fn a_record_whose_write_was_cut_off_does_not_count_and_its_place_is_used_again()
         let mut torn = whole.clone();
         torn[lost..lost + SECTOR].fill(0);
         fs::write(&path, &torn).unwrap();
-        let (found, wrong) = read(folder.path());
+        let (found, wrong) = read(directory.path());
         assert_eq!((found.len(), wrong), (5, None), "without the sector at {lost}");
-        let mut journal = open(folder.path());
+        let mut journal = open(directory.path());
         journal.read(START, &mut Replay::new(START)).unwrap();
         journal.append(&blocks(3, 12..13, 10)).unwrap();
-        assert_eq!(read(folder.path()).0[5..], [(3, 12)]);
+        assert_eq!(read(directory.path()).0[5..], [(3, 12)]);
     }
 }
 
 #[test]
 fn a_damaged_record_that_was_durable_is_an_error_with_its_place() {
-    let folder = written();
-    let path = folder.path().join(NAME);
+    let directory = written();
+    let path = directory.path().join(NAME);
     let sound = fs::read(&path).unwrap();
     let second = sound.windows(6).position(|bytes| bytes == b"SKLJ\x01\x01").unwrap();
     for (at, left) in [(0, 0), (20, 0), (70_000, 0), (second + 3, 4), (second + 40, 4)] {
         let mut damaged = sound.clone();
         damaged[at] ^= 1;
         fs::write(&path, damaged).unwrap();
-        let (found, wrong) = read(folder.path());
+        let (found, wrong) = read(directory.path());
         let (wrong, place) = (wrong.unwrap(), if left == 0 { 0 } else { second });
         assert_eq!(found.len(), left, "byte {at}");
         assert!(wrong.contains(&format!("journal is corrupt at byte {place}:")), "byte {at}: {wrong}");
@@ -99,8 +99,8 @@ fn a_damaged_record_that_was_durable_is_an_error_with_its_place() {
 
 #[test]
 fn what_is_left_of_an_earlier_journal_does_not_count() {
-    let folder = written();
-    let mut journal = open(folder.path());
+    let directory = written();
+    let mut journal = open(directory.path());
     let other = JournalStart::new(7);
     assert_ne!(other.salt, START.salt);
     journal.begin(other);
@@ -108,14 +108,14 @@ fn what_is_left_of_an_earlier_journal_does_not_count() {
     let mut replay = Replay::new(other);
     journal.read(other, &mut replay).unwrap();
     assert_eq!(replay.entries, [entry(5, 7, 10)]);
-    assert_eq!(fs::metadata(folder.path().join(NAME)).unwrap().len(), journal.length, "the same file");
+    assert_eq!(fs::metadata(directory.path().join(NAME)).unwrap().len(), journal.length, "the same file");
 }
 
 /// A caller may put anything into an entry, also what looks like a record of a later version.
 #[test]
 fn what_a_caller_wrote_is_never_taken_for_a_record() {
-    let folder = written();
-    let (path, mut journal) = (folder.path().join(NAME), open(folder.path()));
+    let directory = written();
+    let (path, mut journal) = (directory.path().join(NAME), open(directory.path()));
     journal.read(START, &mut Replay::new(START)).unwrap();
     let (mut forged, mut bytes) = (Vec::new(), fs::read(&path).unwrap());
     record::encode_truncation(8, u64::from_le_bytes(*b"whatever"), journal.records + 1, &mut forged);
@@ -125,17 +125,17 @@ fn what_a_caller_wrote_is_never_taken_for_a_record() {
         bytes[at..at + SECTOR].copy_from_slice(&forged);
     }
     fs::write(&path, bytes).unwrap();
-    let (found, wrong) = read(folder.path());
+    let (found, wrong) = read(directory.path());
     assert_eq!((found.len(), wrong), (5, None));
 }
 
 /// The kernel may show what a failed fdatasync did not write, and say of the next one that it is durable.
 #[test]
 fn a_start_writes_the_last_record_again() {
-    let folder = written();
-    let path = folder.path().join(NAME);
+    let directory = written();
+    let path = directory.path().join(NAME);
     let sound = fs::read(&path).unwrap();
-    let mut journal = open(folder.path());
+    let mut journal = open(directory.path());
     journal.read(START, &mut Replay::new(START)).unwrap();
     File::options().write(true).open(&path).unwrap().set_modified(SystemTime::UNIX_EPOCH).unwrap();
     journal.write_last_again().unwrap();
@@ -179,7 +179,7 @@ fn the_golden_journal_of_version_1_can_be_read() {
     record::encode_truncation(8, START.salt, 1, &mut record);
     written.extend_from_slice(&record);
     assert!(written == GOLDEN, "and version 1 is still what is written");
-    let folder = tempfile::tempdir().unwrap();
-    fs::write(folder.path().join(NAME), GOLDEN).unwrap();
-    assert_eq!(read(folder.path()), (vec![(1, 7)], None));
+    let directory = tempfile::tempdir().unwrap();
+    fs::write(directory.path().join(NAME), GOLDEN).unwrap();
+    assert_eq!(read(directory.path()), (vec![(1, 7)], None));
 }

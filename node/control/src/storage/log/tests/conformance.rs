@@ -2,7 +2,7 @@
 //! snapshots are real ones.
 
 use std::io::{self, Read as _, Write as _};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use futures::{Stream, TryStreamExt as _};
 use openraft::RaftSnapshotBuilder;
@@ -10,10 +10,12 @@ use openraft::StorageError;
 use openraft::entry::RaftPayload as _;
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::testing::log::{StoreBuilder, Suite};
+use parking_lot::Mutex;
 use tempfile::TempDir;
 
 use super::super::{LogOptions, LogStore};
-use crate::raft::types::{Applied, LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig};
+use crate::raft::snapshots::Snapshot;
+use crate::raft_types::{Applied, LogId, SnapshotMeta, StoredMembership, TypeConfig};
 use crate::storage::snapshot::{SnapshotFile, SnapshotId, SnapshotStore};
 
 type State = (Option<LogId>, StoredMembership);
@@ -36,7 +38,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Machine {
     type SnapshotData = SnapshotFile;
 
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
-        let applied = self.applied.lock().unwrap().clone();
+        let applied = self.applied.lock().clone();
         let bytes = bincode::serde::encode_to_vec(&applied, bincode::config::standard()).unwrap();
         // The suite also wants a snapshot of a machine to which nothing was applied.
         let id = applied.0.map_or(SnapshotId { index: 0, term: 0 }, SnapshotId::from);
@@ -52,7 +54,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
     type SnapshotBuilder = Self;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
-        Ok(self.applied.lock().unwrap().clone())
+        Ok(self.applied.lock().clone())
     }
 
     async fn apply<S>(&mut self, mut entries: S) -> Result<(), io::Error>
@@ -60,7 +62,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
         S: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + Send,
     {
         while let Some((entry, responder)) = entries.try_next().await? {
-            let mut applied = self.applied.lock().unwrap();
+            let mut applied = self.applied.lock();
             applied.0 = Some(entry.log_id);
             if let Some(membership) = entry.payload.get_membership() {
                 applied.1 = StoredMembership::new(Some(entry.log_id), membership);
@@ -83,7 +85,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
     ) -> Result<(), io::Error> {
         let applied = decode(&snapshot)?;
         assert_eq!(&applied, meta);
-        *self.applied.lock().unwrap() = (applied.last_log_id, applied.last_membership);
+        *self.applied.lock() = (applied.last_log_id, applied.last_membership);
         let mut receiver = self.snapshots.receive(snapshot.id(), snapshot.length(), snapshot.digest())?;
         let bytes = snapshot.read_chunk(0, usize::MAX).await?;
         receiver.write(0, bytes).await.map_err(io::Error::other)?;

@@ -66,8 +66,8 @@ async fn a_flipped_bit_is_found_wherever_it_is() {
         let next = &databases(dir.path())[1];
         copy(&dir.path().join(next), &damaged.path().join(next));
         with_sled(damaged.path(), &name, |db| flip(db, &head_key(0), at));
-        let folder = damaged.path();
-        let databases = super::super::databases::Databases::scan(folder, Hooks::default(), Arc::default());
+        let directory = damaged.path();
+        let databases = super::super::databases::Databases::scan(directory, Hooks::default(), Arc::default());
         let error = databases.unwrap().databases.read(0, 5, usize::MAX).unwrap_err().to_string();
         assert!(error.contains(&name), "byte {at}: {error}");
         assert!(error.contains("key 0") || error.contains("format version"), "byte {at}: {error}");
@@ -75,7 +75,7 @@ async fn a_flipped_bit_is_found_wherever_it_is() {
 }
 
 #[tokio::test]
-async fn a_corrupt_block_is_an_error_that_says_where() {
+async fn a_corrupt_block_is_reported_with_its_location() {
     let dir = closed_log().await;
     let name = first_database(dir.path());
     with_sled(dir.path(), &name, |db| flip(db, &head_key(0), 100));
@@ -210,7 +210,7 @@ async fn a_database_by_a_wrong_name_is_found() {
 
 #[tokio::test]
 async fn newer_formats_are_refused() {
-    // The whole folder.
+    // The whole directory.
     let dir = closed_log().await;
     let damaged = tempfile::tempdir().unwrap();
     copy(dir.path(), damaged.path());
@@ -281,7 +281,7 @@ async fn what_was_acknowledged_since_the_last_vote_is_missed_too() {
 
 /// What is in the newest database comes from the journal, so nothing in its own files matters.
 #[tokio::test]
-async fn a_damaged_newest_database_is_made_anew() {
+async fn a_damaged_newest_database_is_rebuilt() {
     let dir = tempfile::tempdir().unwrap();
     let mut store = open(dir.path());
     append(&mut store, (0..4).map(|index| entry(1, index, 100))).await;
@@ -350,7 +350,7 @@ fn meta_record(key: &str, payload: &[u8]) -> Vec<u8> {
     [b"SKLM\x01", &crc.finalize().to_le_bytes()[..], payload].concat()
 }
 
-/// The folder that a version left that knew nothing of the journal: all is in the databases.
+/// The directory that a version left that knew nothing of the journal: all is in the databases.
 fn as_version_2(dir: &Path) {
     with_sled(dir, "meta", |db| drop(db.insert("format", meta_record("format", &[2])).unwrap()));
     fs::remove_file(dir.join("journal")).unwrap();
@@ -365,7 +365,7 @@ fn as_version_2(dir: &Path) {
     fs::write(dir.join("end"), end).unwrap();
 }
 
-/// The folder that a version left that knew nothing of `end` either: its records are in `meta/`.
+/// The directory that a version left that knew nothing of `end` either: its records are in `meta/`.
 fn as_version_1(dir: &Path, durable: u8) {
     as_version_2(dir);
     with_sled(dir, "meta", |db| {
@@ -377,10 +377,10 @@ fn as_version_1(dir: &Path, durable: u8) {
 }
 
 #[tokio::test]
-async fn a_folder_of_version_1_becomes_one_of_this_version() {
+async fn a_directory_of_version_1_becomes_one_of_this_version() {
     let dir = closed_log().await;
     as_version_1(dir.path(), 30);
-    // A start of a later version was cut off before it made the folder its own.
+    // A start of a later version was cut off before it made the directory its own.
     fs::write(dir.path().join("end"), "half").unwrap();
     fs::write(dir.path().join("end.tmp"), "half").unwrap();
     let mut store = open(dir.path());
@@ -402,7 +402,7 @@ async fn a_folder_of_version_1_becomes_one_of_this_version() {
 }
 
 #[tokio::test]
-async fn a_folder_of_version_2_becomes_one_of_this_version() {
+async fn a_directory_of_version_2_becomes_one_of_this_version() {
     let dir = tempfile::tempdir().unwrap();
     let mut store = open(dir.path());
     store.save_vote(&vote(3)).await.unwrap();

@@ -1,11 +1,12 @@
 //! The disk fails, or the machine crashes in the middle of something.
 
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::mpsc;
 use std::time::Duration;
 
-use super::super::sled_folder::SledFolder;
+use parking_lot::Mutex;
+
+use super::super::sled_directory::SledDirectory;
 use super::*;
 use crate::storage::describe;
 
@@ -18,7 +19,7 @@ async fn appends_that_wait_share_an_fsync_and_are_readable_at_once() {
     let (closed_too, held) = (Arc::clone(&closed), Mutex::new(held));
     let options = with_sync(move |file| {
         if closed_too.load(Ordering::SeqCst) {
-            let _ = held.lock().unwrap().recv();
+            let _ = held.lock().recv();
         }
         file.sync_data()
     });
@@ -59,7 +60,7 @@ async fn a_disk_that_hangs_is_noticed_and_one_that_only_takes_long_gets_further(
     let closed_too = Arc::clone(&closed);
     let options = with_sync(move |file| {
         if closed_too.load(Ordering::SeqCst) {
-            let _ = held.lock().unwrap().recv();
+            let _ = held.lock().recv();
         }
         file.sync_data()
     });
@@ -81,27 +82,27 @@ async fn a_disk_that_hangs_is_noticed_and_one_that_only_takes_long_gets_further(
 }
 
 #[test]
-fn an_error_that_somebody_can_mend_says_how() {
-    let said = |errno: i32| {
+fn a_fixable_error_names_the_fix() {
+    let message_for = |errno: i32| {
         let error = io::Error::from_raw_os_error(errno);
         describe(&crate::storage::files::failed("write", Path::new("/data/log/db"))(error))
     };
-    let full = said(28);
+    let full = message_for(28);
     assert!(full.starts_with("cannot write /data/log/db (make room there"), "{full}");
     assert!(full.ends_with("): No space left on device (os error 28)"), "{full}");
-    assert!(said(30).contains("repair the disk"), "{}", said(30));
-    assert_eq!(said(5), "cannot write /data/log/db: Input/output error (os error 5)");
+    assert!(message_for(30).contains("repair the disk"), "{}", message_for(30));
+    assert_eq!(message_for(5), "cannot write /data/log/db: Input/output error (os error 5)");
 }
 
 #[tokio::test]
-async fn after_a_failed_fsync_nothing_is_told_to_be_stored_and_nothing_is_retried() {
+async fn after_a_failed_fsync_nothing_is_acknowledged_or_retried() {
     let dir = tempfile::tempdir().unwrap();
     let broken = Arc::new(AtomicBool::new(false));
     let calls = Arc::new(Mutex::new(0));
     let (broken_too, calls_too) = (Arc::clone(&broken), Arc::clone(&calls));
     let options = with_sync(move |file| {
         if broken_too.load(Ordering::SeqCst) {
-            *calls_too.lock().unwrap() += 1;
+            *calls_too.lock() += 1;
             return Err(io::Error::other("the disk is on fire"));
         }
         file.sync_data()
@@ -120,7 +121,7 @@ async fn after_a_failed_fsync_nothing_is_told_to_be_stored_and_nothing_is_retrie
     assert!(store.reader().entries_from(0, 100).await.is_err());
     assert!(store.shutdown().await.unwrap_err().to_string().contains("the disk is on fire"));
     drop(store);
-    assert_eq!(*calls.lock().unwrap(), 1, "one fsync failed, and there was no other");
+    assert_eq!(*calls.lock(), 1, "one fsync failed, and there was no other");
     // What was acknowledged is there after a restart.
     let crashed = tempfile::tempdir().unwrap();
     let mut store = open(&copy(dir.path(), crashed.path()));
@@ -166,7 +167,7 @@ async fn an_election_waits_for_one_fsync_of_each_voter() {
 }
 
 #[tokio::test]
-async fn a_panic_of_the_writer_is_told() {
+async fn a_panic_of_the_writer_is_reported() {
     let dir = tempfile::tempdir().unwrap();
     let broken = Arc::new(AtomicBool::new(false));
     let broken_too = Arc::clone(&broken);
@@ -305,7 +306,7 @@ async fn unfinished_settings_of_a_new_database_block_no_start() {
     let whole = fs::read(dir.path().join("meta/conf")).unwrap();
     // What sled writes into a data file before anything is inserted.
     let created = tempfile::tempdir().unwrap();
-    drop(SledFolder::open(created.path(), Hooks::default(), Arc::default()).unwrap());
+    drop(SledDirectory::open(created.path(), Hooks::default(), Arc::default()).unwrap());
     let begun = fs::read(created.path().join("db")).unwrap();
     // As far as the first of sled's two writes, and around it.
     for length in [0, 9, whole.len() - 4, whole.len() - 1] {

@@ -3,7 +3,7 @@
 use openraft::storage::RaftLogStorage as _;
 
 use super::super::databases::name_of;
-use super::super::sled_folder::sled_file_bytes;
+use super::super::sled_directory::sled_file_bytes;
 use super::{LogOptions, LogStore, all, append, entry, log_id, start_append};
 
 #[tokio::test]

@@ -30,7 +30,7 @@ async fn reads_are_bounded_by_bytes_and_go_on() {
 }
 
 #[tokio::test]
-async fn what_is_purged_is_told_with_the_oldest_that_is_left() {
+async fn reading_purged_entries_reports_the_oldest_index() {
     let dir = tempfile::tempdir().unwrap();
     let mut store = open(dir.path());
     for index in 0..50 {
@@ -46,7 +46,7 @@ async fn what_is_purged_is_told_with_the_oldest_that_is_left() {
 }
 
 #[tokio::test]
-async fn what_fits_into_so_many_bytes_is_told_by_whole_databases() {
+async fn a_byte_limit_is_counted_in_whole_databases() {
     let dir = tempfile::tempdir().unwrap();
     let mut store = open(dir.path());
     for index in 0..50 {

@@ -25,7 +25,7 @@ use super::block::log_id;
 use super::block::tests::noise;
 use super::options::{Hooks, Step};
 use super::{HistoryStart, LogOptions, LogStore};
-use crate::raft::types::{EntryData, LogEntry, LogId, Member, TypeConfig};
+use crate::raft_types::{EntryData, LogEntry, LogId, Member, TypeConfig};
 
 /// Databases of a few entries, and hardly anything in memory.
 fn small() -> LogOptions {
@@ -132,7 +132,7 @@ fn indexes(entries: &[LogEntry]) -> Vec<u64> {
     entries.iter().map(|entry| entry.log_id.index).collect()
 }
 
-/// The names of the databases in a log folder.
+/// The names of the databases in a log directory.
 fn databases(dir: &Path) -> Vec<String> {
     let names = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
     let mut names: Vec<_> = names.filter(|name| name.starts_with("log-")).collect();

@@ -71,9 +71,9 @@ async fn perform(store: &mut LogStore, model: &mut Model, act: Act, dir: &Path) 
             let next = model.next();
             let entries: Vec<_> = (next..).zip(sizes).map(|(i, size)| entry(model.term, i, size)).collect();
             model.entries.extend(entries.clone());
-            let told = start_append(store, entries).await;
+            let flushed = start_append(store, entries).await;
             if wait {
-                told.await.unwrap();
+                flushed.await.unwrap();
             }
         }
         Act::Truncate(share) => {

@@ -205,7 +205,7 @@ async fn dropping_the_store_lets_go_of_its_files() {
     let dir = tempfile::tempdir().unwrap();
     let mut store = open(dir.path());
     append(&mut store, [entry(1, 0, 10)]).await;
-    let threads = std::mem::take(&mut *store.threads().lock().unwrap());
+    let threads = std::mem::take(&mut *store.threads().lock());
     let reader = store.reader();
     drop(store);
     for thread in threads {
@@ -227,6 +227,6 @@ async fn after_shutdown_every_call_fails() {
     assert_eq!(store.truncate_after(None).await.unwrap_err().to_string(), message);
     assert_eq!(store.get_log_state().await.unwrap_err().to_string(), message);
     assert_eq!(store.reader().try_get_log_entries(..).await.unwrap_err().to_string(), message);
-    let told = start_append(&mut store, [entry(1, 1, 10)]).await;
-    assert_eq!(told.await.unwrap_err().to_string(), message);
+    let flushed = start_append(&mut store, [entry(1, 1, 10)]).await;
+    assert_eq!(flushed.await.unwrap_err().to_string(), message);
 }

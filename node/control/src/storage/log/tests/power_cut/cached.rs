@@ -65,7 +65,7 @@ pub(super) struct Cached<T, C> {
 }
 
 pub(super) type CachedFile = Cached<Vec<u8>, Change>;
-pub(super) type CachedFolder = Cached<Entries, Entry>;
+pub(super) type CachedDirectory = Cached<Entries, Entry>;
 
 impl<T: Clone, C> Cached<T, C> {
     pub(super) fn new(content: T) -> Self {
@@ -122,14 +122,14 @@ impl Fate {
         }
     }
 
-    pub(super) fn entries(self, folder: &CachedFolder, rng: &mut StdRng) -> Entries {
+    pub(super) fn entries(self, directory: &CachedDirectory, rng: &mut StdRng) -> Entries {
         let kept = match self {
             Self::Lost => 0,
-            Self::Kept => folder.pending.len(),
-            _ => rng.random_range(0..=folder.pending.len()),
+            Self::Kept => directory.pending.len(),
+            _ => rng.random_range(0..=directory.pending.len()),
         };
-        let mut entries = folder.durable.clone();
-        folder.pending[..kept].iter().for_each(|entry| entry.apply(&mut entries));
+        let mut entries = directory.durable.clone();
+        directory.pending[..kept].iter().for_each(|entry| entry.apply(&mut entries));
         entries
     }
 

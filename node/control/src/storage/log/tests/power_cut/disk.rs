@@ -1,12 +1,12 @@
 //! A model of a disk, and of what a cut of the power leaves on it.
 //!
 //! What is written stands in memory until it is made durable; until then any of it may reach the disk, by sectors, in any
-//! order. A file and the entries of a folder are independent of each other: an fsync of one says nothing about the other.
+//! order. A file and the entries of a directory are independent of each other: an fsync of one says nothing about the other.
 //! Real file systems order more than that, and others less than one would think.
 //!
 //! Three things every file system does keep, and without them no database would survive:
 //! - A sector holds what a prefix of the writes to it has made: it goes to the disk from the page cache, which has them all.
-//! - The entries of one folder change in their order (journalled metadata).
+//! - The entries of one directory change in their order (journalled metadata).
 //! - After a change of a file's length that is lost, nothing later of that file is there.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -14,14 +14,14 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
-use super::cached::{Cached, CachedFile, CachedFolder, Change, Entries, Entry, Fate, Id};
+use super::cached::{Cached, CachedDirectory, CachedFile, Change, Entries, Entry, Fate, Id};
 use super::trace::{Act, Call, Name};
 use super::*;
 
 #[derive(Debug)]
 enum Inode {
     File(CachedFile),
-    Folder(CachedFolder),
+    Directory(CachedDirectory),
 }
 
 #[derive(Clone, Debug)]
@@ -32,7 +32,7 @@ struct Descriptor {
     only_writes: bool,
 }
 
-/// Files and folders, as tests compare and write them. None: a folder.
+/// Files and directories, as tests compare and write them. None: a directory.
 pub(super) type Image = BTreeMap<PathBuf, Option<Vec<u8>>>;
 
 /// See the module.
@@ -55,7 +55,7 @@ struct Resizes {
 }
 
 impl Disk {
-    /// What is in this folder now, all of it durable.
+    /// What is in this directory now, all of it durable.
     pub(super) fn of(root: &Path) -> Self {
         let mut disk = Self {
             root: root.to_owned(),
@@ -74,11 +74,11 @@ impl Disk {
             self.inodes.push(Inode::File(Cached::new(fs::read(path).unwrap())));
             return id;
         }
-        self.inodes.push(Inode::Folder(Cached::new(Entries::new())));
+        self.inodes.push(Inode::Directory(Cached::new(Entries::new())));
         let items = fs::read_dir(path).unwrap().map(|item| item.unwrap());
         let entries: Entries =
             items.map(|item| (item.file_name().into_string().unwrap(), self.load(&item.path()))).collect();
-        self.inodes[id] = Inode::Folder(Cached::new(entries));
+        self.inodes[id] = Inode::Directory(Cached::new(entries));
         id
     }
 
@@ -121,20 +121,20 @@ impl Disk {
                 if let Some(id) = self.id_of(*fd) {
                     let changes = match &self.inodes[id] {
                         Inode::File(file) => file.changes(),
-                        Inode::Folder(folder) => folder.changes(),
+                        Inode::Directory(directory) => directory.changes(),
                     };
                     self.syncing.insert(number, (id, changes));
                 }
             }
             Act::Rename { from, to } => self.rename(from, to, call),
-            Act::Unlink(name) | Act::RemoveFolder(name) => {
-                if let Some((folder, name)) = self.place_of(name) {
-                    self.folder(folder).change(Entry::Remove(name), Entry::apply);
+            Act::Unlink(name) | Act::RemoveDirectory(name) => {
+                if let Some((directory, name)) = self.place_of(name) {
+                    self.directory(directory).change(Entry::Remove(name), Entry::apply);
                 }
             }
-            Act::MakeFolder(name) => {
-                if let Some((folder, name)) = self.place_of(name) {
-                    self.add(folder, name, Inode::Folder(Cached::new(Entries::new())));
+            Act::MakeDirectory(name) => {
+                if let Some((directory, name)) = self.place_of(name) {
+                    self.add(directory, name, Inode::Directory(Cached::new(Entries::new())));
                 }
             }
             Act::Unknown(fds) => {
@@ -177,24 +177,24 @@ impl Disk {
                 let Some((id, upto)) = self.syncing.remove(&number) else { return };
                 match &mut self.inodes[id] {
                     Inode::File(file) => file.sync(upto, Change::apply),
-                    Inode::Folder(folder) => folder.sync(upto, Entry::apply),
+                    Inode::Directory(directory) => directory.sync(upto, Entry::apply),
                 }
             }
             _ => {}
         }
     }
 
-    /// What a call did in whose middle the process ended: the folder, in which nothing has happened since, shows it.
+    /// What a call did in whose middle the process ended: the directory, in which nothing has happened since, shows it.
     fn settle(&self, call: &Call) -> Call {
         let exists = |name: &Name| {
-            self.place_of(name).is_some_and(|(folder, name)| self.path_of(folder).join(name).exists())
+            self.place_of(name).is_some_and(|(directory, name)| self.path_of(directory).join(name).exists())
         };
         let content = |fd: &i32| fs::read(self.path_of(self.id_of(*fd)?)).ok();
         let done = |done: bool| Some(if done { 0 } else { -1 });
         let (act, result) = match &call.act {
-            Act::Unlink(name) | Act::RemoveFolder(name) => (call.act.clone(), done(!exists(name))),
+            Act::Unlink(name) | Act::RemoveDirectory(name) => (call.act.clone(), done(!exists(name))),
             Act::Rename { from, .. } => (call.act.clone(), done(!exists(from))),
-            Act::MakeFolder(name) | Act::Open { name, .. } => (call.act.clone(), done(exists(name))),
+            Act::MakeDirectory(name) | Act::Open { name, .. } => (call.act.clone(), done(exists(name))),
             Act::Write { fd, data, at: Some(at) } if let Some(content) = content(fd) => {
                 let end = content.len().min(*at as usize + data.len());
                 let data = content[end.min(*at as usize)..end].to_vec();
@@ -214,15 +214,15 @@ impl Disk {
         Call { act, result, text: call.text.clone() }
     }
 
-    /// Where a file or folder stands; the root, if nowhere.
+    /// Where a file or directory stands; the root, if nowhere.
     fn path_of(&self, id: Id) -> PathBuf {
         let mut left = vec![(self.root.clone(), 0)];
         while let Some((path, found)) = left.pop() {
             if found == id {
                 return path;
             }
-            if let Inode::Folder(folder) = &self.inodes[found] {
-                left.extend(folder.now.iter().map(|(name, id)| (path.join(name), *id)));
+            if let Inode::Directory(directory) = &self.inodes[found] {
+                left.extend(directory.now.iter().map(|(name, id)| (path.join(name), *id)));
             }
         }
         self.root.clone()
@@ -230,11 +230,11 @@ impl Disk {
 
     fn open(&mut self, name: &Name, flags: &str, call: &Call) {
         let has = |wanted: &str| flags.split('|').any(|flag| flag == wanted);
-        let Some((folder, entry)) = self.place_of(name) else { return };
+        let Some((directory, entry)) = self.place_of(name) else { return };
         assert!(!has("O_APPEND") && !has("O_TMPFILE"), "the model of the disk does not know {}", call.text);
         match self.find(name) {
             Some(id) if has("O_TRUNC") => self.file(id).change(Change::Resize(0), Change::apply),
-            None if has("O_CREAT") => self.add(folder, entry, Inode::File(Cached::new(Vec::new()))),
+            None if has("O_CREAT") => self.add(directory, entry, Inode::File(Cached::new(Vec::new()))),
             _ => {}
         }
     }
@@ -256,17 +256,17 @@ impl Disk {
     fn rename(&mut self, from: &Name, to: &Name, call: &Call) {
         match (self.place_of(from), self.place_of(to)) {
             (None, None) => {}
-            (Some((folder, from)), Some((other, to))) if folder == other => {
-                self.folder(folder).change(Entry::Rename(from, to), Entry::apply);
+            (Some((directory, from)), Some((other, to))) if directory == other => {
+                self.directory(directory).change(Entry::Rename(from, to), Entry::apply);
             }
             _ => panic!("the model of the disk does not know renames between folders: {}", call.text),
         }
     }
 
-    fn add(&mut self, folder: Id, name: String, inode: Inode) {
+    fn add(&mut self, directory: Id, name: String, inode: Inode) {
         let id = self.inodes.len();
         self.inodes.push(inode);
-        self.folder(folder).change(Entry::Add(name, id), Entry::apply);
+        self.directory(directory).change(Entry::Add(name, id), Entry::apply);
     }
 
     fn id_of(&self, fd: i32) -> Option<Id> {
@@ -276,18 +276,18 @@ impl Disk {
     fn file(&mut self, id: Id) -> &mut CachedFile {
         match &mut self.inodes[id] {
             Inode::File(file) => file,
-            Inode::Folder(_) => panic!("a folder is used as a file"),
+            Inode::Directory(_) => panic!("a folder is used as a file"),
         }
     }
 
-    fn folder(&mut self, id: Id) -> &mut CachedFolder {
+    fn directory(&mut self, id: Id) -> &mut CachedDirectory {
         match &mut self.inodes[id] {
-            Inode::Folder(folder) => folder,
+            Inode::Directory(directory) => directory,
             Inode::File(_) => panic!("a file is used as a folder"),
         }
     }
 
-    /// The folder that an entry is in, or would be, and its name there. None: it is not on this disk.
+    /// The directory that an entry is in, or would be, and its name there. None: it is not on this disk.
     fn place_of(&self, name: &Name) -> Option<(Id, String)> {
         let path = Path::new(&name.path);
         let (mut id, path) = match (path.is_absolute(), name.base) {
@@ -297,8 +297,10 @@ impl Disk {
         };
         let entry = path.file_name()?.to_str().unwrap().to_owned();
         for part in path.parent().into_iter().flatten() {
-            let Inode::Folder(folder) = &self.inodes[id] else { panic!("{} is in a file", path.display()) };
-            id = *folder.now.get(part.to_str().unwrap())?;
+            let Inode::Directory(directory) = &self.inodes[id] else {
+                panic!("{} is in a file", path.display())
+            };
+            id = *directory.now.get(part.to_str().unwrap())?;
         }
         Some((id, entry))
     }
@@ -307,25 +309,25 @@ impl Disk {
         if Path::new(&name.path) == self.root {
             return Some(0);
         }
-        let (folder, entry) = self.place_of(name)?;
-        let Inode::Folder(folder) = &self.inodes[folder] else { panic!("{name:?} is in a file") };
-        folder.now.get(&entry).copied()
+        let (directory, entry) = self.place_of(name)?;
+        let Inode::Directory(directory) = &self.inodes[directory] else { panic!("{name:?} is in a file") };
+        directory.now.get(&entry).copied()
     }
 
     /// What a process would see now.
     pub(super) fn now(&self) -> Image {
-        self.image(&mut |folder| folder.now.clone(), &mut |file| file.now.clone())
+        self.image(&mut |directory| directory.now.clone(), &mut |file| file.now.clone())
     }
 
     /// What is there if the power is cut now.
     pub(super) fn cut(&self, fate: &Fate, rng: &mut StdRng) -> Image {
         let mut other = StdRng::seed_from_u64(rng.random());
-        self.image(&mut |folder| fate.entries(folder, rng), &mut |file| fate.content(file, &mut other))
+        self.image(&mut |directory| fate.entries(directory, rng), &mut |file| fate.content(file, &mut other))
     }
 
     fn image(
         &self,
-        entries: &mut dyn FnMut(&CachedFolder) -> Entries,
+        entries: &mut dyn FnMut(&CachedDirectory) -> Entries,
         content: &mut dyn FnMut(&CachedFile) -> Vec<u8>,
     ) -> Image {
         let mut image = Image::new();
@@ -333,8 +335,8 @@ impl Disk {
         while let Some((path, id)) = left.pop() {
             let found = match &self.inodes[id] {
                 Inode::File(file) => Some(content(file)),
-                Inode::Folder(folder) => {
-                    left.extend(entries(folder).into_iter().map(|(name, id)| (path.join(name), id)));
+                Inode::Directory(directory) => {
+                    left.extend(entries(directory).into_iter().map(|(name, id)| (path.join(name), id)));
                     None
                 }
             };
@@ -372,10 +374,10 @@ mod tests {
 
     #[test]
     fn only_what_was_made_durable_is_sure_to_be_there() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = |name: &str| quoted(folder.path().join(name).to_str().unwrap());
+        let directory = tempfile::tempdir().unwrap();
+        let path = |name: &str| quoted(directory.path().join(name).to_str().unwrap());
         let (root, made, file) = (path(""), path("d"), path("d/f"));
-        let mut disk = Disk::of(folder.path());
+        let mut disk = Disk::of(directory.path());
         let mut rng = StdRng::seed_from_u64(0);
         let mut left = |disk: &Disk, fate| {
             let image = disk.cut(&fate, &mut rng);
@@ -415,16 +417,16 @@ mod tests {
 
     #[test]
     fn the_file_shows_which_of_two_threads_shortened_it_last() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("f");
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("f");
         fs::write(&file, [1; 9]).unwrap();
-        let mut disk = Disk::of(folder.path());
+        let mut disk = Disk::of(directory.path());
         let opened = format!("7 openat(AT_FDCWD, {}, O_RDWR) = 3\n", quoted(file.to_str().unwrap()));
         let at_once =
             "7 ftruncate(3, 6 <unfinished ...>\n8 ftruncate(3, 4) = 0\n7 <... ftruncate resumed>) = 0";
         replay_lines(&mut disk, &(opened + at_once));
         fs::write(&file, [1, 1, 1, 1, 0, 0]).unwrap();
         disk.process_ended();
-        assert_eq!(disk.now(), Disk::of(folder.path()).now());
+        assert_eq!(disk.now(), Disk::of(directory.path()).now());
     }
 }

@@ -18,7 +18,7 @@ const LONG: Duration = Duration::from_secs(120);
 pub(super) struct Running {
     child: Child,
     listener: Option<JoinHandle<()>>,
-    lines: Arc<std::sync::Mutex<Vec<String>>>,
+    lines: Arc<parking_lot::Mutex<Vec<String>>>,
 }
 
 impl Running {
@@ -27,19 +27,19 @@ impl Running {
         let child = command.stdout(Stdio::piped()).stderr(Stdio::null()).process_group(0).spawn();
         let mut child = child.unwrap_or_else(|error| panic!("{command:?}: {error}"));
         let output = BufReader::new(child.stdout.take().unwrap());
-        let lines = Arc::new(std::sync::Mutex::new(Vec::new()));
+        let lines = Arc::new(parking_lot::Mutex::new(Vec::new()));
         let heard = Arc::clone(&lines);
         let listener = std::thread::spawn(move || {
             for line in output.lines().map_while(Result::ok) {
-                heard.lock().unwrap().push(line);
+                heard.lock().push(line);
             }
         });
         Self { child, listener: Some(listener), lines }
     }
 
     /// How many lines it has said.
-    pub(super) fn said(&self) -> usize {
-        self.lines.lock().unwrap().len()
+    pub(super) fn printed(&self) -> usize {
+        self.lines.lock().len()
     }
 
     pub(super) fn has_ended(&mut self) -> bool {
@@ -50,7 +50,7 @@ impl Running {
     fn kill(mut self) -> Vec<Line> {
         self.kill_all();
         self.listener.take().unwrap().join().unwrap();
-        let lines = std::mem::take(&mut *self.lines.lock().unwrap());
+        let lines = std::mem::take(&mut *self.lines.lock());
         lines.iter().filter_map(|line| Line::decode(line)).collect()
     }
 
@@ -103,8 +103,8 @@ impl Machine {
     /// What is not durable is lost at once. Returns what the process said.
     pub(super) fn cut(&mut self) -> Vec<Line> {
         self.disk.cut_power();
-        let said = self.running.take().map_or_else(Vec::new, Running::kill);
+        let printed = self.running.take().map_or_else(Vec::new, Running::kill);
         self.disk.remount();
-        said
+        printed
     }
 }

@@ -79,12 +79,12 @@ async fn read(store: &mut LogStore) -> Result<State, String> {
 }
 
 /// Opens a store after a power cut, reads what it has, and appends to it; what it had, and what it has then.
-fn recover(folder: &Path) -> Result<(State, State), String> {
+fn recover(directory: &Path) -> Result<(State, State), String> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     // A store that panics is a store that does not open.
     let recovered = catch_unwind(AssertUnwindSafe(|| {
         runtime.block_on(async {
-            let mut store = LogStore::open(folder, LogOptions::default())
+            let mut store = LogStore::open(directory, LogOptions::default())
                 .map_err(|error| format!("it does not open: {}", describe(&error)))?;
             let found = read(&mut store).await?;
             let mut after = found.clone();

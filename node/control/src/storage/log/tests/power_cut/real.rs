@@ -44,7 +44,7 @@ fn cut(machine: &mut Machine, oracle: &mut Oracle, moment: Moment, life: Life) -
             machine.start(life.command(&[], &machine.log()));
             machine.wait("the victim works", |victim| {
                 assert!(!victim.has_ended(), "the victim ended by itself");
-                victim.said() > 20
+                victim.printed() > 20
             });
             std::thread::sleep(more);
         }
@@ -104,7 +104,7 @@ fn power_cuts_without_the_fsync_lose_acknowledged_entries() {
         // A few may all be lucky: what the file system writes by itself may be enough.
         while cuts < wanted || (lost == 0 && cuts < 5 * wanted) {
             let moment = Moment::After(Duration::from_micros(rng.random_range(0..100_000)));
-            // Each new database brings fsyncs of folders, which make much durable that nobody asked for.
+            // Each new database brings fsyncs of directories, which make much durable that nobody asked for.
             let life = Life { fsync: false, sizes: Sizes::Endless, ..Life::endless(rng.random()) };
             // A new one each time: what a cut has left may not open again.
             let (mut machine, mut oracle) = (Machine::new(kind), Oracle::default());

@@ -1,7 +1,7 @@
 //! Cuts of the power between any two system calls of a recorded process, on the model of a disk.
 //!
 //! A store lives through several lives, some of which end as by kill -9; each is recorded and replayed, and on the way cut
-//! again and again: what the model says could be on the disk is written into a folder, and a real store is opened on it.
+//! again and again: what the model says could be on the disk is written into a directory, and a real store is opened on it.
 //! After some lives the story goes on from what a cut has left.
 
 use std::time::Instant;
@@ -13,7 +13,7 @@ use tempfile::TempDir;
 use super::cached::Fate;
 use super::disk::{Disk, Image};
 use super::oracle::{Line, Oracle};
-use super::trace::{Act, Call, Moment, Trace, can_record, recorder};
+use super::trace::{Act, Call, Moment, Trace, recorder, require_strace};
 use super::victim::{Life, Sizes};
 use super::*;
 
@@ -23,7 +23,7 @@ const CUTS_OF_A_LIFE: usize = 25;
 /// Then the power is cut for good, and the next ones go on with what is left.
 const LIVES: usize = 2;
 
-/// A folder in memory, if there is such a thing: nothing here depends on a real disk.
+/// A directory in memory, if there is such a thing: nothing here depends on a real disk.
 fn in_memory() -> TempDir {
     let memory = Path::new("/dev/shm");
     let parent = if memory.is_dir() { memory.to_owned() } else { std::env::temp_dir() };
@@ -31,7 +31,7 @@ fn in_memory() -> TempDir {
 }
 
 fn write(image: &Image, to: &Path) {
-    // Folders come before what is in them.
+    // Directorys come before what is in them.
     for (path, content) in image {
         match content {
             None => fs::create_dir_all(to.join(path)).unwrap(),
@@ -67,7 +67,7 @@ fn assert_same(model: &Image, real: &Image, trace: &Trace) {
     let done = |call: &&Call| {
         matches!(call.act, Act::Resize { .. } | Act::Write { at: Some(_), .. } | Act::Rename { .. })
     };
-    let last: Vec<_> = trace.calls.iter().filter(done).rev().take(40).map(told).collect();
+    let last: Vec<_> = trace.calls.iter().filter(done).rev().take(40).map(describe_call).collect();
     panic!(
         "{}: the model has {} bytes, the disk {}, other ones from {from:?} on; the newest call first:\n{}",
         path.display(),
@@ -77,7 +77,7 @@ fn assert_same(model: &Image, real: &Image, trace: &Trace) {
     );
 }
 
-fn told(call: &Call) -> String {
+fn describe_call(call: &Call) -> String {
     let what = match &call.act {
         Act::Write { fd, data, at } => format!("write to {fd}: {} bytes at {at:?}", data.len()),
         Act::Resize { fd, len } => format!("resize {fd}: {len}"),
@@ -123,8 +123,8 @@ impl Simulation {
         self.acknowledged += oracle.acknowledged;
     }
 
-    fn record(&mut self, folder: &Path) -> Trace {
-        let file = tempfile::NamedTempFile::new_in(folder.parent().unwrap()).unwrap();
+    fn record(&mut self, directory: &Path) -> Trace {
+        let file = tempfile::NamedTempFile::new_in(directory.parent().unwrap()).unwrap();
         let recorder = recorder(file.path().to_str().unwrap());
         let (sizes, most) = match self.rng.random_range(0..16) {
             0 => (Sizes::Churn, 160),
@@ -135,7 +135,7 @@ impl Simulation {
         let operations = if dies_at > 0 { u64::MAX } else { self.rng.random_range(10..most) };
         let life = Life { seed: self.rng.random(), operations, dies_at, fsync: self.fsync, sizes };
         let words: Vec<&str> = recorder.iter().map(String::as_str).collect();
-        let ended = life.command(&words, &folder.join("log")).output().unwrap();
+        let ended = life.command(&words, &directory.join("log")).output().unwrap();
         assert!(ended.status.success(), "{life:?}: {}", String::from_utf8_lossy(&ended.stderr));
         Trace::parse(&fs::read_to_string(file.path()).unwrap())
     }
@@ -144,7 +144,7 @@ impl Simulation {
         let mut cuts: Vec<usize> =
             (0..CUTS_OF_A_LIFE).map(|_| self.rng.random_range(0..trace.moments.len())).collect();
         cuts.sort_unstable();
-        let mut said = String::new();
+        let mut printed = String::new();
         self.calls += trace.calls.len();
         for (number, step) in trace.moments.iter().enumerate() {
             match step {
@@ -154,9 +154,9 @@ impl Simulation {
                     let call = &trace.calls[call_number];
                     disk.end(call_number, call);
                     if let (Act::Write { fd: 1, data, .. }, Some(written)) = (&call.act, call.result) {
-                        said.push_str(std::str::from_utf8(&data[..written as usize]).unwrap());
-                        while let Some(end) = said.find('\n') {
-                            let line: String = said.drain(..=end).collect();
+                        printed.push_str(std::str::from_utf8(&data[..written as usize]).unwrap());
+                        while let Some(end) = printed.find('\n') {
+                            let line: String = printed.drain(..=end).collect();
                             Line::decode(&line).map_or(Ok(()), |line| oracle.hear(line))?;
                         }
                     }
@@ -205,10 +205,9 @@ impl Simulation {
 }
 
 #[test]
+#[ignore = "needs strace"]
 fn simulated_cuts_lose_nothing_that_was_acknowledged() {
-    if !can_record() {
-        return;
-    }
+    require_strace();
     let (cuts, seed, began) = (number(CUTS, 100), number(SEED, rand::random()), Instant::now());
     let simulation = Simulation::run(cuts, seed, true, 20);
     eprintln!("{}", simulation.report(began));
@@ -217,17 +216,16 @@ fn simulated_cuts_lose_nothing_that_was_acknowledged() {
 }
 
 #[test]
+#[ignore = "needs strace"]
 fn simulated_cuts_without_the_fsync_lose_acknowledged_entries() {
-    if !can_record() {
-        return;
-    }
+    require_strace();
     let (cuts, seed, began) = (number(CUTS, 50), number(SEED, rand::random()), Instant::now());
     let simulation = Simulation::run(cuts, seed, false, usize::MAX);
     eprintln!("without fsync: {}", simulation.report(began));
     // Unnoticed, or found by the start: of which kind there are some of 50 is chance.
-    let says = |failure: &&String| {
+    let is_loss = |failure: &&String| {
         failure.contains("was acknowledged") || failure.contains("acknowledged entries are lost")
     };
-    let lost = simulation.failures.iter().filter(says).count();
+    let lost = simulation.failures.iter().filter(is_loss).count();
     assert!(lost > 0, "{SEED}={seed}: {:#?}", simulation.failures);
 }

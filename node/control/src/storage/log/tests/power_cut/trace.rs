@@ -1,12 +1,9 @@
 //! The system calls of a process that change files or make them durable, as `strace` records them.
 
 use std::collections::HashMap;
-use std::io::Write as _;
 use std::process::Command;
 
-use super::*;
-
-/// All calls by which a process can change files or folders, make them durable, or get and give up descriptors of them. A
+/// All calls by which a process can change files or directories, make them durable, or get and give up descriptors of them. A
 /// call that nothing here understands fails the test: it could have changed what the model does not know.
 const CALLS: &str = "open,creat,openat,openat2,close,close_range,dup,dup2,dup3,fcntl,lseek,write,pwrite64,writev,\
                      pwritev,pwritev2,ftruncate,truncate,fallocate,copy_file_range,sendfile,splice,fsync,fdatasync,\
@@ -20,23 +17,21 @@ pub(super) fn recorder(file: &str) -> Vec<String> {
     words.into_iter().chain([calls.as_str()]).map(str::to_owned).collect()
 }
 
-/// Whether there is a `strace`, and it may trace; says loudly if not.
-pub(super) fn can_record() -> bool {
+/// Panics unless `strace` is installed and may trace.
+pub(super) fn require_strace() {
     let works =
         Command::new("strace").args(["-f", "--seccomp-bpf", "-qq", "-o", "/dev/null", "true"]).output();
     let works = works.is_ok_and(|output| output.status.success());
-    if !works {
-        // Past the test harness, which keeps what a test that passes says to itself.
-        let said = "SKIPPED: simulated power cuts need strace (on Debian: apt-get install strace), and leave to trace\n";
-        io::stderr().write_all(said.as_bytes()).unwrap();
-    }
-    works
+    assert!(
+        works,
+        "simulated power cuts need strace (on Debian: apt-get install strace) and permission to trace"
+    );
 }
 
-/// A file or folder that a call names.
+/// A file or directory that a call names.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Name {
-    /// The open folder that the path begins in, if it is relative.
+    /// The open directory that the path begins in, if it is relative.
     pub base: Option<i32>,
     pub path: String,
 }
@@ -67,8 +62,8 @@ pub(super) enum Act {
         to: Name,
     },
     Unlink(Name),
-    MakeFolder(Name),
-    RemoveFolder(Name),
+    MakeDirectory(Name),
+    RemoveDirectory(Name),
     /// Nothing that lasts.
     Nothing,
     /// What would have to be modelled if it were done to a file of the store.
@@ -193,10 +188,10 @@ impl Arguments<'_> {
             "renameat2" if self.at(4) == "0" => Act::Rename { from: self.name(0), to: self.name(2) },
             "unlink" => Act::Unlink(self.path(0)),
             "unlinkat" if self.at(2) == "0" => Act::Unlink(self.name(0)),
-            "unlinkat" if self.at(2) == "AT_REMOVEDIR" => Act::RemoveFolder(self.name(0)),
-            "mkdir" => Act::MakeFolder(self.path(0)),
-            "mkdirat" => Act::MakeFolder(self.name(0)),
-            "rmdir" => Act::RemoveFolder(self.path(0)),
+            "unlinkat" if self.at(2) == "AT_REMOVEDIR" => Act::RemoveDirectory(self.name(0)),
+            "mkdir" => Act::MakeDirectory(self.path(0)),
+            "mkdirat" => Act::MakeDirectory(self.name(0)),
+            "rmdir" => Act::RemoveDirectory(self.path(0)),
             // `sync_file_range` starts to write, and waits for that, but not for the disk's cache nor for what leads to the data.
             // `???`: the process ended before strace could look which call it was, and before that did anything.
             "fcntl" | "sync_file_range" | "???" => Act::Nothing,

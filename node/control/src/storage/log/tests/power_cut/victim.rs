@@ -11,7 +11,7 @@ use rand::{RngExt as _, SeedableRng as _};
 use super::oracle::Line;
 use super::*;
 
-const FOLDER: &str = "SANDKEEPER_POWER_CUT_FOLDER";
+const DIRECTORY: &str = "SANDKEEPER_POWER_CUT_FOLDER";
 const SEED: &str = "SANDKEEPER_POWER_CUT_VICTIM_SEED";
 const OPERATIONS: &str = "SANDKEEPER_POWER_CUT_VICTIM_OPERATIONS";
 const DIES_AT: &str = "SANDKEEPER_POWER_CUT_VICTIM_DIES_AT";
@@ -63,15 +63,15 @@ impl Life {
         Self { seed, operations: u64::MAX, dies_at: 0, fsync: true, sizes: Sizes::Small }
     }
 
-    /// A command that lives it on the store in `folder`: the program, or a program that runs it, with its arguments.
-    pub(super) fn command(&self, wrapper: &[&str], folder: &Path) -> Command {
+    /// A command that lives it on the store in `directory`: the program, or a program that runs it, with its arguments.
+    pub(super) fn command(&self, wrapper: &[&str], directory: &Path) -> Command {
         let program = std::env::current_exe().unwrap().into_os_string();
         let words = wrapper.iter().map(std::ffi::OsString::from).chain([program]);
         let mut words = words.collect::<VecDeque<_>>();
         let mut command = Command::new(words.pop_front().unwrap());
-        let test = "storage::log::tests::power_cut::victim::victim";
+        let test = "storage::log::tests::power_cut::victim::manual_victim";
         command.args(words).args([test, "--exact", "--ignored", "--nocapture"]);
-        command.env(FOLDER, folder).env(SEED, self.seed.to_string());
+        command.env(DIRECTORY, directory).env(SEED, self.seed.to_string());
         command.env(OPERATIONS, self.operations.to_string()).env(DIES_AT, self.dies_at.to_string());
         command.env(FSYNC, u64::from(self.fsync).to_string()).env(SIZES, (self.sizes as u64).to_string());
         command
@@ -102,18 +102,18 @@ impl Life {
     }
 }
 
-fn say(line: &Line) {
+fn print_line(line: &Line) {
     // As one write, however long: an acknowledgement counts when all of it is out.
     io::stdout().lock().write_all(line.encode().as_bytes()).unwrap();
 }
 
 #[test]
 #[ignore = "it is started by the tests of power cuts"]
-fn victim() {
-    let Some(folder) = std::env::var_os(FOLDER) else { return };
+fn manual_victim() {
+    let directory = std::env::var_os(DIRECTORY).expect("only the power cut tests may start this test");
     let life = Life::from_environment();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    runtime.block_on(Victim::live(Path::new(&folder), life));
+    runtime.block_on(Victim::live(Path::new(&directory), life));
 }
 
 type Durable = std::pin::Pin<Box<dyn Future<Output = io::Result<()>>>>;
@@ -131,11 +131,11 @@ struct Victim {
 }
 
 impl Victim {
-    async fn live(folder: &Path, life: Life) {
+    async fn live(directory: &Path, life: Life) {
         let open = async || {
-            let mut store = LogStore::open(folder, life.options()).unwrap();
+            let mut store = LogStore::open(directory, life.options()).unwrap();
             let state = read(&mut store).await.unwrap();
-            say(&Line::Opened(state.clone()));
+            print_line(&Line::Opened(state.clone()));
             (store, state)
         };
         let (store, state) = open().await;
@@ -205,7 +205,7 @@ impl Victim {
     }
 
     async fn perform(&mut self, op: Op) {
-        say(&Line::Begun(op.clone()));
+        print_line(&Line::Begun(op.clone()));
         let before = self.state.clone();
         self.state.apply(&op);
         match op {
@@ -231,7 +231,7 @@ impl Victim {
         }
         // Done in their order, so what waited before this is durable too.
         self.drain(0).await;
-        say(&Line::Done);
+        print_line(&Line::Done);
     }
 
     /// Waits until at most so many appends wait.
@@ -240,7 +240,7 @@ impl Victim {
             && let Some(durable) = self.waiting.pop_front()
         {
             durable.await.unwrap();
-            say(&Line::Done);
+            print_line(&Line::Done);
         }
     }
 }

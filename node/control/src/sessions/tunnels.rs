@@ -1,10 +1,10 @@
-//! Tunnels: a caller and something of a sandbox, joined by this node. It passes on what they say, and keeps a little of it
-//! for whoever is slow: then the other one waits.
+//! Tunnels, through which this node relays between a client and a sandbox. Each direction has a small buffer, then backpressure.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use futures::stream::{BoxStream, StreamExt};
+use parking_lot::Mutex;
 use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::exec_output::Output;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
@@ -14,18 +14,18 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::{Status, Streaming};
 use uuid::Uuid;
 
-use super::{Session, lock};
+use super::Session;
 
 /// The most tunnels of one node: each has two connections, and some 1.2 MiB when its reader stops.
 pub const MAX_TUNNELS: usize = 1_024;
 
-/// Messages in one tunnel that wait, each way: beyond it whoever sends waits.
+/// The messages buffered in each direction.
 const AHEAD: usize = 4;
 
-/// What comes out of a tunnel: the last is a failure, or it ends well.
+/// One item from the agent. A failure is the last item.
 pub(crate) type FromAgent = Result<Output, v1::TunnelFailure>;
 
-/// The caller's end of a tunnel. The agent ends what it has started for it when this is dropped.
+/// The client's end of a tunnel. When it is dropped, the agent stops what it started for the tunnel.
 #[derive(Debug)]
 pub(crate) struct Tunnel {
     pub(crate) up: mpsc::Receiver<FromAgent>,
@@ -44,7 +44,7 @@ impl Tunnel {
 
 /// The agent's end of a tunnel that waits for its agent to dial in.
 #[derive(Debug)]
-pub(super) struct Expected {
+pub(crate) struct Expected {
     up: mpsc::Sender<FromAgent>,
     down: mpsc::Receiver<v1::ExecInput>,
     dialled: oneshot::Sender<()>,
@@ -56,21 +56,21 @@ pub(super) struct Expected {
 pub(crate) enum NotOpened {
     /// This node has as many as it takes.
     TooMany,
-    /// The agent can't be asked, or does not answer. For people.
+    /// The agent is not connected or does not respond. Holds a message for the user.
     Agent(String),
 }
 
 /// The tunnels of this node.
 #[derive(Clone, Debug)]
-pub(super) struct Tunnels {
+pub(crate) struct Tunnels {
     /// Those that were asked for and not dialled yet.
     expected: Arc<Mutex<BTreeMap<String, Expected>>>,
-    room: Arc<Semaphore>,
+    capacity: Arc<Semaphore>,
 }
 
 impl Default for Tunnels {
     fn default() -> Self {
-        Self { expected: Arc::default(), room: Arc::new(Semaphore::new(MAX_TUNNELS)) }
+        Self { expected: Arc::default(), capacity: Arc::new(Semaphore::new(MAX_TUNNELS)) }
     }
 }
 
@@ -82,13 +82,13 @@ impl Tunnels {
         kind: v1::open_tunnel::Kind,
         deadline: Instant,
     ) -> Result<Tunnel, NotOpened> {
-        let permit = Arc::clone(&self.room).try_acquire_owned().map_err(|_| NotOpened::TooMany)?;
+        let permit = Arc::clone(&self.capacity).try_acquire_owned().map_err(|_| NotOpened::TooMany)?;
         let agent = &session.spec.agent_id;
         let tunnel_id = Uuid::new_v4().to_string();
         let (up, from_agent) = mpsc::channel(AHEAD);
         let (to_agent, down) = mpsc::channel(AHEAD);
         let (dialled, dial) = oneshot::channel();
-        lock(&self.expected).insert(tunnel_id.clone(), Expected { up, down, dialled, permit });
+        self.expected.lock().insert(tunnel_id.clone(), Expected { up, down, dialled, permit });
         let open = v1::OpenTunnel { tunnel_id: tunnel_id.clone(), sandbox_id, kind: Some(kind) };
         let message = v1::ServerMessage {
             body: Some(v1::server_message::Body::OpenTunnel(open)),
@@ -108,15 +108,15 @@ impl Tunnels {
         }
     }
 
-    /// An agent dials in: its end. None: nobody waits for this tunnel.
-    pub(super) fn dialled(&self, tunnel_id: &str) -> Option<Expected> {
-        lock(&self.expected).remove(tunnel_id)
+    /// Takes the agent's end of a tunnel. `None` if the tunnel is not expected.
+    pub(crate) fn dialled(&self, tunnel_id: &str) -> Option<Expected> {
+        self.expected.lock().remove(tunnel_id)
     }
 }
 
 impl Expected {
-    /// Joins the agent with the caller: what goes to the agent, and the task that passes on what comes from it.
-    pub(super) fn join(
+    /// Returns the stream to the agent, and the task that relays the agent's output to the client.
+    pub(crate) fn join(
         self,
         inbound: Streaming<v1::TunnelUp>,
         stop: CancellationToken,
@@ -142,7 +142,7 @@ impl Expected {
 
 async fn pass_on(mut inbound: Streaming<v1::TunnelUp>, up: &mpsc::Sender<FromAgent>) {
     loop {
-        let said = match inbound.message().await {
+        let message = match inbound.message().await {
             Ok(None) => return,
             Ok(Some(v1::TunnelUp { failure: Some(failure), .. })) => Err(failure),
             Ok(Some(v1::TunnelUp { output, .. })) => match output.and_then(|output| output.output) {
@@ -154,14 +154,14 @@ async fn pass_on(mut inbound: Streaming<v1::TunnelUp>, up: &mpsc::Sender<FromAge
                 Err(v1::TunnelFailure { reason, ..v1::TunnelFailure::default() })
             }
         };
-        let is_last = said.is_err();
-        if up.send(said).await.is_err() || is_last {
+        let is_last = message.is_err();
+        if up.send(message).await.is_err() || is_last {
             return;
         }
     }
 }
 
-/// Takes a tunnel that nobody waits for any more out of those that are expected.
+/// Removes an abandoned tunnel from the expected ones.
 struct Forget<'a> {
     tunnels: &'a Tunnels,
     tunnel_id: &'a str,
@@ -169,6 +169,6 @@ struct Forget<'a> {
 
 impl Drop for Forget<'_> {
     fn drop(&mut self) {
-        lock(&self.tunnels.expected).remove(self.tunnel_id);
+        self.tunnels.expected.lock().remove(self.tunnel_id);
     }
 }

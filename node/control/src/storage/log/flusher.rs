@@ -1,31 +1,36 @@
-//! Compresses what is durable, and puts it into the newest database, on a thread of its own: the writer makes the next appends durable
-//! meanwhile. Appends are gathered first: the journal has them, and readers find them in the tail. So a lone writer wakes no thread,
-//! and blocks are full however the entries came.
+//! The thread that compresses durable entries and inserts them into the newest database, while the writer syncs the next
+//! appends.
 //!
-//! Whoever else touches that database waits first until that is done ([`Keeper::catch_up`]), so everything happens to it in the order
-//! of the operations.
+//! Appends are batched first: the journal has them, and readers find them in the tail. So a single append wakes no thread, and
+//! blocks are full however the entries arrived.
+//!
+//! Every other operation on that database first calls [`Flusher::catch_up`], which preserves the order of operations.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::thread::{self, JoinHandle};
+
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::block::{BlockBuilder, EncodedBlock};
 use super::database::Database;
-use super::writer::{ASIDE_BYTES, Shared, guarded};
-use crate::raft::types::{LogEntry, LogId};
+use super::options::ASIDE_BYTES;
+use super::shared::{Shared, guarded};
+use crate::raft_types::{LogEntry, LogId};
 use crate::storage::StorageError;
 use crate::storage::files::failed;
 
-/// So many bytes may wait for it: what the largest group of appends has. Then the writer waits.
+/// The writer blocks while more than this is queued: the size of the largest group of appends.
 const WAITING_BYTES: usize = 4 << 20;
 
-/// This part of what the tail may hold is gathered: by default some eighty blocks, as [`Database::reserve`] pays only for many.
+/// A batch is this fraction of the tail cache, about eighty blocks by default. [`Database::reserve`] pays off only for many
+/// blocks.
 const GATHERED_OF_TAIL: usize = 4;
 
-/// Appends that are durable, and follow one another.
+/// Consecutive durable appends.
 #[derive(Default)]
 pub(super) struct Group {
-    /// The entries of each. To free them would take a tenth of the writer's time, so they are handed on as they came.
+    /// The entries of each append. They are passed on as they are, because freeing them would take a tenth of the writer's time.
     pub appends: Vec<Vec<LogEntry>>,
     /// The number of the last one, see [`super::tail::Tail::append`].
     pub last: u64,
@@ -51,7 +56,7 @@ impl Group {
 #[derive(Default)]
 struct State {
     waiting: VecDeque<(Arc<Database>, Group)>,
-    /// Of those that wait and the one in work, bytes.
+    /// The bytes that are queued or being written.
     bytes: usize,
     closed: bool,
 }
@@ -62,17 +67,17 @@ struct Queue {
     changed: Condvar,
 }
 
-/// See the module.
-pub(super) struct Keeper {
+/// The writer's handle to the flusher thread.
+pub(super) struct Flusher {
     queue: Arc<Queue>,
-    /// What the thread has not been given yet, …
+    /// The batch that has not been queued yet.
     gathered: Option<(Arc<Database>, Group)>,
-    /// … as it has fewer bytes than these.
+    /// The size at which a batch is queued, in bytes.
     worth: usize,
     thread: Option<JoinHandle<()>>,
 }
 
-impl Keeper {
+impl Flusher {
     pub(super) fn start(shared: Arc<Shared>, tail_cache_bytes: usize) -> Result<Self, StorageError> {
         let root = shared.databases.root().to_owned();
         let queue = Arc::new(Queue { shared, state: Mutex::default(), changed: Condvar::new() });
@@ -86,7 +91,7 @@ impl Keeper {
         })
     }
 
-    /// Gives it something for the newest database. Waits while too much waits already.
+    /// Adds a group for the newest database. Blocks while the queue is full.
     pub(super) fn put(&mut self, database: &Arc<Database>, group: Group) -> Result<(), StorageError> {
         let (of, gathered) = self.gathered.get_or_insert_with(|| (Arc::clone(database), Group::default()));
         assert!(Arc::ptr_eq(of, database), "the keeper catches up before another database is the newest");
@@ -98,7 +103,7 @@ impl Keeper {
         let Some((database, group)) = self.gathered.take() else { return Ok(()) };
         let mut state = self.queue.wait(|state| state.bytes > WAITING_BYTES)?;
         if state.bytes == 0 {
-            self.queue.shared.counters.keeper.begins();
+            self.queue.shared.counters.flusher.begins();
         }
         state.bytes += group.bytes;
         state.waiting.push_back((database, group));
@@ -107,16 +112,16 @@ impl Keeper {
         Ok(())
     }
 
-    /// Returns when the databases have all that it was given.
+    /// Returns once every group is in its database.
     pub(super) fn catch_up(&mut self) -> Result<(), StorageError> {
         self.hand_on()?;
         self.queue.wait(|state| state.bytes > 0).map(drop)
     }
 }
 
-impl Drop for Keeper {
+impl Drop for Flusher {
     fn drop(&mut self) {
-        self.queue.lock().closed = true;
+        self.queue.state.lock().closed = true;
         self.queue.changed.notify_all();
         // It does not panic: see `run`.
         let _ = self.thread.take().map(JoinHandle::join);
@@ -124,9 +129,9 @@ impl Drop for Keeper {
 }
 
 impl Queue {
-    /// Works until the keeper is dropped, or a write fails: then nothing is read or written any more.
+    /// Runs until the flusher is dropped or a write fails. A failure stops the store.
     fn run(&self) {
-        // How many bytes went into the database since sled was last told to write them.
+        // The bytes inserted since sled was last flushed.
         let mut held = 0;
         while let Some((database, group)) = self.next() {
             let (bytes, append) = (group.bytes, group.last);
@@ -143,7 +148,7 @@ impl Queue {
                 }
                 Ok(())
             });
-            // Before anybody hears that it is done: the last one who has a database closes it.
+            // Drop before signalling completion: the last owner of a database closes it.
             drop((database, group));
             if let Err(cause) = &kept {
                 self.shared.stop(cause);
@@ -158,7 +163,7 @@ impl Queue {
     }
 
     fn next(&self) -> Option<(Arc<Database>, Group)> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         loop {
             if let Some(group) = state.waiting.pop_front() {
                 return Some(group);
@@ -166,14 +171,14 @@ impl Queue {
             if state.closed {
                 return None;
             }
-            state = self.changed.wait(state).unwrap_or_else(PoisonError::into_inner);
+            self.changed.wait(&mut state);
         }
     }
 
     fn done(&self, bytes: usize) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.bytes -= bytes;
-        let at_work = &self.shared.counters.keeper;
+        let at_work = &self.shared.counters.flusher;
         if state.bytes == 0 {
             at_work.ends()
         } else {
@@ -185,18 +190,13 @@ impl Queue {
 
     /// Waits while `holds`; an error if the store has stopped.
     fn wait(&self, holds: impl Fn(&State) -> bool) -> Result<MutexGuard<'_, State>, StorageError> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         loop {
             self.shared.check()?;
             if !holds(&state) {
                 return Ok(state);
             }
-            state = self.changed.wait(state).unwrap_or_else(PoisonError::into_inner);
+            self.changed.wait(&mut state);
         }
-    }
-
-    /// Nothing that runs under the lock panics.
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -1,13 +1,12 @@
-//! The task that keeps the history of this node as long as it is to be: no longer, and, if its peers have it, no shorter.
+//! The task that enforces history retention: it trims what is too old, and fetches from peers what is missing.
 //!
-//! What is to be kept is said by this node's own settings: `history.retain_entries` behind its newest snapshot, and of these
-//! as many as fit into `history.retain_bytes` and a quarter of the disk, but for the log database that the snapshot ends in. So a node
-//! that is to keep less than its peers fetches no more than that, and drops it when the time comes; one that is to keep
-//! more than they have asks from time to time, until what it lacks is no longer to be kept.
+//! This node's own settings apply. It keeps `history.retain_entries` entries before its newest snapshot, limited by
+//! `history.retain_bytes` and a quarter of the disk; the log database in which the snapshot ends is always kept. A node that
+//! retains less than its peers fetches only that much. A node that retains more keeps asking until the missing entries have aged
+//! out.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use openraft::Raft;
@@ -16,59 +15,22 @@ use tokio_util::sync::CancellationToken;
 
 use super::elsewhere::OtherNodes;
 use super::fetch::{Failure, Fetch, discard};
-use super::start_at;
-use crate::disk::DiskSpace;
+use super::progress::Progress;
 use crate::history::{History, Recorder};
 use crate::raft::snapshots::SnapshotState;
 use crate::raft::state_machine::StateMachine;
-use crate::raft::types::{NodeId, TypeConfig};
+use crate::raft_types::{NodeId, TypeConfig};
 use crate::storage::StorageError;
 use crate::storage::log::LogStore;
+use crate::storage::space::DiskSpace;
 
-/// How often it looks whether there is something to do. Each look is a few comparisons.
+/// The polling interval. Each check is a few comparisons.
 const LOOK: Duration = Duration::from_millis(500);
-/// Between two attempts to fetch, if the first failed or nobody had anything.
+/// The delay before a failed or empty fetch is retried.
 const RETRY: Duration = Duration::from_secs(5);
 
-/// How far the fetching of history is.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Fetching {
-    /// Log entries that are to be kept, and that this node does not have yet.
-    pub missing_entries: u64,
-    /// Log entries that came from peers since the start.
-    pub fetched_entries: u64,
-    /// How often what came from peers was not this node's history.
-    pub thrown_away: u64,
-}
-
-/// The same, as it changes.
-#[derive(Debug, Default)]
-pub(crate) struct Progress {
-    missing: AtomicU64,
-    fetched: AtomicU64,
-    thrown_away: AtomicU64,
-}
-
-impl Progress {
-    pub(crate) fn now(&self) -> Fetching {
-        Fetching {
-            missing_entries: self.missing.load(Ordering::Relaxed),
-            fetched_entries: self.fetched.load(Ordering::Relaxed),
-            thrown_away: self.thrown_away.load(Ordering::Relaxed),
-        }
-    }
-
-    pub(super) fn is_missing(&self, entries: u64) {
-        self.missing.store(entries, Ordering::Relaxed);
-    }
-
-    pub(super) fn fetched(&self, entries: u64) {
-        self.fetched.fetch_add(entries, Ordering::Relaxed);
-    }
-}
-
-/// See the module.
-pub(in crate::raft) struct Keeper {
+/// Trims and fetches history.
+pub(in crate::raft) struct RetentionTask {
     pub(in crate::raft) log: LogStore,
     pub(in crate::raft) history: History,
     pub(in crate::raft) recorder: Recorder,
@@ -84,18 +46,18 @@ pub(in crate::raft) struct Keeper {
 /// What is known of the peers, from one attempt to the next.
 #[derive(Default)]
 struct Peers {
-    /// What they gave was not this node's history.
+    /// Peers that sent entries which are not this node's history.
     distrusted: BTreeSet<NodeId>,
-    /// All have answered that they have nothing before this log index either.
+    /// Every peer reported that it has nothing before this log index.
     nobody_has_before: Option<u64>,
-    /// So much has to be free before another attempt: with less, the last one ran out of room. Bytes.
+    /// The spare bytes required for another attempt, after the last one ran out of disk space.
     needs: u64,
-    /// Positions of fetched history may be in no snapshot yet. Only snapshots keep them: without one a start would have none.
+    /// Checkpoints of fetched history may not be in a snapshot yet. Only snapshots preserve them across a restart.
     unsaved: bool,
 }
 
-impl Keeper {
-    /// Works until `cancel`.
+impl RetentionTask {
+    /// Runs until `cancel`.
     ///
     /// # Errors
     /// If this node's disk fails.
@@ -104,9 +66,9 @@ impl Keeper {
             let (mut peers, mut next_attempt) = (Peers::default(), Instant::now());
             loop {
                 self.trim().await?;
-                // One that fails stops the node, and one that is being made was begun without them.
+                // A failed snapshot stops the node, and one in progress lacks the new checkpoints.
                 let may_save =
-                    || !self.snapshots.is_building() && self.snapshots.has_room(&self.space).is_ok();
+                    || !self.snapshots.is_building() && self.snapshots.check_disk_space(&self.space).is_ok();
                 if peers.unsaved && may_save() {
                     // An error means that Raft has stopped, which is noticed elsewhere.
                     let _ = self.raft.trigger().snapshot().await;
@@ -139,7 +101,7 @@ impl Keeper {
         Ok(Some(by_entries.max(by_bytes.unwrap_or(0))))
     }
 
-    /// Drops what is older than is to be kept, up to a position: from it on all can be found.
+    /// Drops entries beyond the retention, up to a checkpoint, so that all later revisions can still be found.
     async fn trim(&self) -> Result<(), StorageError> {
         let Some(wanted) = self.wanted().await? else { return Ok(()) };
         let position = self.history.position_for(wanted).filter(|position| position.index <= wanted);
@@ -148,25 +110,25 @@ impl Keeper {
             return Ok(());
         };
         if position.index > reader.first_raft_index() {
-            // Raft keeps as many entries as it was told at its start, whatever they weigh. The next look finds it done; an
-            // error means that Raft has stopped, which is noticed elsewhere.
+            // Raft retains a fixed number of entries, whatever their size. The next check sees the purge. An error means that
+            // Raft has stopped, which is handled elsewhere.
             let _ = self.raft.trigger().purge_log(position.index - 1).await;
         }
-        self.log.trim_history(start_at(position)).await
+        self.log.trim_history(position.to_start()).await
     }
 
-    /// Fetches what a snapshot jumped over. False if nothing is to be fetched.
+    /// Fetches the entries that an installed snapshot skipped. Returns false if there is nothing to fetch.
     async fn fetch(&self, peers: &mut Peers) -> Result<bool, StorageError> {
         let start = self.log.reader().history_start().filter(|start| start.before.is_none());
         let wanted = if start.is_some() { self.wanted().await? } else { None };
         let (Some(start), Some(wanted)) = (start, wanted) else {
-            self.progress.is_missing(0);
+            self.progress.set_missing(0);
             return Ok(false);
         };
         // Before the snapshot is installed there is no state that could prove anything.
         let Some(own) = self.history.position_behind(start.index) else { return Ok(false) };
         if peers.nobody_has_before != Some(start.index) {
-            self.progress.is_missing(start.index.saturating_sub(wanted));
+            self.progress.set_missing(start.index.saturating_sub(wanted));
         }
         let to_spare = self.space.to_spare();
         if wanted >= start.index || to_spare <= peers.needs {
@@ -190,7 +152,7 @@ impl Keeper {
                     None => {
                         self.recorder.extend_back(&positions.to_vec());
                         peers.unsaved = true;
-                        self.progress.is_missing(0);
+                        self.progress.set_missing(0);
                         tracing::info!(oldest_revision = from, "the history from peers is verified and kept");
                     }
                     Some(late) => discard(late).await,
@@ -201,10 +163,10 @@ impl Keeper {
                 if certain {
                     // As in a cluster that was restored from a backup. It is asked again: there may be new members.
                     peers.nobody_has_before = Some(start.index);
-                    self.progress.is_missing(0);
+                    self.progress.set_missing(0);
                 }
             }
-            Err(Failure::NoRoom) => {
+            Err(Failure::DiskFull) => {
                 tracing::warn!(
                     "the disk has no room for the history that peers have; it is fetched when there is more"
                 );
@@ -213,7 +175,7 @@ impl Keeper {
             }
             Err(Failure::Peers { why, distrusted: unfit }) => {
                 if !unfit.is_empty() {
-                    self.progress.thrown_away.fetch_add(1, Ordering::Relaxed);
+                    self.progress.rejected();
                 }
                 tracing::warn!(%why, "no history was fetched; another peer is tried");
                 peers.distrusted.extend(unfit);

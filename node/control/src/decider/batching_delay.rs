@@ -1,7 +1,7 @@
-//! Reports that ride with the next entry.
+//! Delays some reports briefly, so that they share the next entry.
 //!
-//! That a FAST sandbox runs is nothing that its create waits for. An entry of its own would cost every node as much as the next
-//! create, and stand in its way. So while callers come one after another such a report waits for the next of them, for a moment.
+//! A FAST create does not wait for RUNNING. An entry for that report alone would cost every node as much as the next create, and
+//! delay it. So while clients send commands back to back, the report waits for the next command.
 
 use std::time::Duration;
 
@@ -10,34 +10,34 @@ use tokio::time::Instant;
 
 use super::Queued;
 
-/// A caller who was answered is back within this time if it has more to ask. No process starts as quickly, so the report about a
-/// lone sandbox never waits.
-const LINGER: Duration = Duration::from_millis(2);
+/// A client with more to send is back within this time. No process starts as quickly, so the report about a single sandbox never
+/// waits.
+const DELAY: Duration = Duration::from_millis(2);
 
-/// So many are worth an entry of their own.
+/// This many reports get an entry of their own.
 const MOST: usize = 64;
 
-/// See the module.
+/// The delayed reports.
 #[derive(Default)]
-pub(super) struct Lingering {
+pub(super) struct BatchingDelay {
     reports: Vec<Queued>,
     until: Option<Instant>,
 }
 
-impl Lingering {
-    /// Commands were answered. What waits already does not wait longer for that.
+impl BatchingDelay {
+    /// Notes that responses were sent. This does not extend the delay of reports that already wait.
     pub(super) fn answered(&mut self, now: Instant) {
         if self.reports.is_empty() {
-            self.until = Some(now + LINGER);
+            self.until = Some(now + DELAY);
         }
     }
 
-    /// When what waits is to be decided by itself; None: nothing waits.
+    /// When the delayed reports must be decided. `None` if there are none.
     pub(super) fn due(&self) -> Option<Instant> {
         self.until.filter(|_| !self.reports.is_empty())
     }
 
-    /// What is to be decided now that these have come, in the order of their coming; None: they wait too.
+    /// The commands to decide, in arrival order. `None` if the new ones are delayed too.
     pub(super) fn with(&mut self, commands: Vec<Queued>, now: Instant) -> Option<Vec<Queued>> {
         let waits = self.until.is_some_and(|until| now < until)
             && self.reports.len() + commands.len() < MOST
@@ -46,7 +46,7 @@ impl Lingering {
         (!waits).then(|| self.take())
     }
 
-    /// All that waits.
+    /// Takes all delayed reports.
     pub(super) fn take(&mut self) -> Vec<Queued> {
         std::mem::take(&mut self.reports)
     }
@@ -79,26 +79,26 @@ mod tests {
     #[tokio::test]
     async fn what_somebody_waits_for_takes_the_others_along() {
         for (id, state) in [(SandboxId::Strong(Uuid::nil()), RUNS), (FAST, ReportedState::Absent)] {
-            let (mut lingering, now) = (Lingering::default(), Instant::now());
-            lingering.answered(now);
-            assert!(lingering.with(report(FAST, RUNS).await, now).is_none());
-            let all = lingering.with(report(id, state).await, now).unwrap();
+            let (mut batching_delay, now) = (BatchingDelay::default(), Instant::now());
+            batching_delay.answered(now);
+            assert!(batching_delay.with(report(FAST, RUNS).await, now).is_none());
+            let all = batching_delay.with(report(id, state).await, now).unwrap();
             assert!(all.iter().map(|queued| can_wait(&queued.request.command)).eq([true, false]));
-            assert_eq!(lingering.due(), None);
+            assert_eq!(batching_delay.due(), None);
         }
     }
 
     #[tokio::test]
     async fn reports_wait_only_right_after_an_answer_and_only_so_many() {
-        let (mut lingering, now) = (Lingering::default(), Instant::now());
-        assert!(lingering.with(report(FAST, RUNS).await, now).is_some());
-        lingering.answered(now);
-        assert!(lingering.with(report(FAST, RUNS).await, now + LINGER).is_some());
+        let (mut batching_delay, now) = (BatchingDelay::default(), Instant::now());
+        assert!(batching_delay.with(report(FAST, RUNS).await, now).is_some());
+        batching_delay.answered(now);
+        assert!(batching_delay.with(report(FAST, RUNS).await, now + DELAY).is_some());
         for _ in 1..MOST {
-            assert!(lingering.with(report(FAST, RUNS).await, now).is_none());
+            assert!(batching_delay.with(report(FAST, RUNS).await, now).is_none());
         }
-        lingering.answered(now + LINGER / 2);
-        assert_eq!(lingering.due(), Some(now + LINGER));
-        assert_eq!(lingering.with(report(FAST, RUNS).await, now).unwrap().len(), MOST);
+        batching_delay.answered(now + DELAY / 2);
+        assert_eq!(batching_delay.due(), Some(now + DELAY));
+        assert_eq!(batching_delay.with(report(FAST, RUNS).await, now).unwrap().len(), MOST);
     }
 }

@@ -1,12 +1,12 @@
-//! What does not bear our label, and what a restored state does not know.
+//! Unmanaged sandboxes, and sandboxes that a restored state does not know.
 
 use sandkeeper_statemachine::Origin;
 
 use super::*;
-use crate::applier::reconcile::{Heard, Stranger};
+use crate::applier::reconcile::{Heard, Unmanaged};
 
-fn stranger(origin: Origin) -> Heard {
-    Heard::Stranger(Stranger { generation: 1, origin, adoptable: None })
+fn unmanaged(origin: Origin) -> Heard {
+    Heard::Unmanaged(Unmanaged { generation: 1, origin, adoptable: None })
 }
 
 #[test]
@@ -14,7 +14,7 @@ fn what_bears_no_label_of_ours_is_left_alone() {
     let mut world = World::new();
     let unknown = SandboxId::Fast([5; 16]);
     for origin in [Origin::Unlabelled, Origin::Other] {
-        world.view.note(&unknown, 1, stranger(origin));
+        world.view.note(&unknown, 1, unmanaged(origin));
         assert_eq!(reconcile(&world.state, &agent(), &world.view, &unknown), [], "{origin:?}");
     }
 }
@@ -23,7 +23,7 @@ fn what_bears_no_label_of_ours_is_left_alone() {
 fn what_was_adopted_is_labelled_first_and_then_like_any_other() {
     let mut world = World::new();
     let id = world.id.clone();
-    world.view.note(&id, 1, stranger(Origin::Unlabelled));
+    world.view.note(&id, 1, unmanaged(Origin::Unlabelled));
     assert_eq!(world.steps(), [Step::Adopt(1)]);
     world.sent(1, 1, SentKind::Adopt);
     assert_eq!(world.steps(), [], "it was told");
@@ -41,7 +41,7 @@ fn what_was_adopted_is_labelled_first_and_then_like_any_other() {
 fn what_another_cluster_has_under_the_id_of_one_of_ours_is_not_ours() {
     let mut world = World::new();
     let id = world.id.clone();
-    world.view.note(&id, 1, stranger(Origin::Other));
+    world.view.note(&id, 1, unmanaged(Origin::Other));
     assert_eq!(world.steps(), [Step::Create(1)]);
 }
 

@@ -1,46 +1,51 @@
-//! How much room there is for this node's data directory.
+//! The free space of the data directory, and when it is too low for new work.
+//!
+//! Every decision is written to the disks of a majority. While those are nearly full the leader refuses new work, which leaves
+//! space for terminations, agent reports, housekeeping, membership changes and snapshots. See
+//! `docs/decisions/018-full-and-hung-disks.md`.
 
+use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use nix::sys::statvfs::statvfs;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-use super::{LowDisks, LowNode, Size};
 use crate::storage::StorageError;
 use crate::storage::files::failed;
 
-/// The mark, unless it is set. What must go on needs far less: a terminate and its reports some 500 bytes, a database of
-/// the log with its journal some 50 MiB, a snapshot some hundred bytes a sandbox. It is half a day's warning rather than the last moment.
+/// The default low-water mark. Essential work needs far less: about 500 bytes for a termination, 50 MiB for a log database with
+/// its journal, and a few hundred bytes per sandbox for a snapshot. The margin gives an operator about half a day.
 pub const LOW_WATER: u64 = 512 << 20;
-/// Of a small disk, no more than this part is kept free: one of a gigabyte is for use, too.
+/// The default mark is at most this fraction of a small disk.
 const SHARE: u64 = 10;
-/// Of a disk, history takes no more than this part, whatever it is to keep.
+/// History takes at most this fraction of the disk, whatever the retention.
 const HISTORY_SHARE: u64 = 4;
-/// Between two looks. In this time a node writes some 50 MiB of log at the most that was measured.
+/// The polling interval. A node writes at most about 50 MiB of log in this time.
 const LOOK: Duration = Duration::from_secs(1);
 
-/// What a look has found.
+/// One measurement of the file system.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Room {
-    /// What the file system holds, bytes.
+pub struct DiskUsage {
+    /// The size of the file system, in bytes.
     pub total: u64,
-    /// Free for this process, bytes.
+    /// The bytes available to this process.
     pub free: u64,
-    /// Below this the disk is low.
+    /// The low-water mark, in bytes.
     pub mark: u64,
-    /// It is low. It was below the mark, and has not got a quarter more than the mark since.
+    /// Free space fell below the mark and has not yet recovered to a quarter above it.
     pub low: bool,
 }
 
-impl Room {
-    /// After a look at a disk of `total` bytes. It takes more to be well again than not to become low: else a disk at the
-    /// mark would refuse and admit by turns.
+impl DiskUsage {
+    /// The usage after a new measurement. Hysteresis keeps a disk at the mark from flapping.
     fn next(self, free: u64, total: u64, setting: Option<u64>) -> Self {
         let mark = setting.unwrap_or(LOW_WATER.min(total / SHARE));
         let low = free < mark || (self.low && free < mark.saturating_add(mark / 4));
@@ -48,7 +53,7 @@ impl Room {
     }
 }
 
-/// The room for this node's data directory, as it was at the last look. All clones are one.
+/// The last measured disk usage of this node's data directory. Clones share it.
 #[derive(Clone, Debug)]
 pub struct DiskSpace {
     inner: Arc<Inner>,
@@ -59,8 +64,8 @@ struct Inner {
     node: String,
     data_dir: PathBuf,
     setting: Option<u64>,
-    room: Mutex<Room>,
-    /// Of the other voters, as the leader has heard; empty elsewhere.
+    usage: Mutex<DiskUsage>,
+    /// What the other voters reported. Empty unless this node leads.
     others: Mutex<Others>,
 }
 
@@ -70,49 +75,44 @@ struct Others {
     low: Vec<LowNode>,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-/// What is left free by all that is only good to have, bytes: two databases of the log.
+/// Optional data always leaves this many bytes free: two log databases.
 const LEAST_LEFT: u64 = 64 << 20;
 
 impl DiskSpace {
-    /// Takes a first look. Blocks.
+    /// Takes the first measurement. Blocks.
     ///
     /// # Errors
-    /// If the disk refuses.
+    /// If the file system cannot be queried.
     pub fn open(node: &str, data_dir: &Path, setting: Option<u64>) -> Result<Self, StorageError> {
         let (node, data_dir) = (node.to_owned(), data_dir.to_owned());
-        let (room, others) = (Mutex::default(), Mutex::default());
-        let space = Self { inner: Arc::new(Inner { node, data_dir, setting, room, others }) };
+        let (usage, others) = (Mutex::default(), Mutex::default());
+        let space = Self { inner: Arc::new(Inner { node, data_dir, setting, usage, others }) };
         space.look().map_err(failed("look how much is free at", &space.inner.data_dir))?;
         Ok(space)
     }
 
-    /// Whose disk it is.
+    /// The name of this node.
     pub fn node(&self) -> &str {
         &self.inner.node
     }
 
-    /// How many bytes history may take in all here.
+    /// The most bytes that history may take.
     pub fn for_history(&self) -> u64 {
         self.room().total / HISTORY_SHARE
     }
 
-    /// How much more may be taken for what is only good to have: then there is still twice as much as at the mark, and room to go on if
-    /// there is no mark.
+    /// The bytes available for optional data: what exceeds both twice the mark and `LEAST_LEFT`.
     pub fn to_spare(&self) -> u64 {
-        let Room { free, mark, .. } = self.room();
+        let DiskUsage { free, mark, .. } = self.room();
         free.saturating_sub(mark.saturating_mul(2).max(LEAST_LEFT))
     }
 
-    /// What the last look has found.
-    pub fn room(&self) -> Room {
-        *lock(&self.inner.room)
+    /// The last measurement.
+    pub fn room(&self) -> DiskUsage {
+        *self.inner.usage.lock()
     }
 
-    /// Looks again and again, until `stop`. One look at a time: if the disk hangs, the last one counts.
+    /// Measures periodically until `stop`. If the disk hangs, the last measurement stays in effect.
     pub async fn watch(self, stop: CancellationToken) {
         let looks = async {
             loop {
@@ -130,11 +130,11 @@ impl DiskSpace {
         stop.run_until_cancelled(looks).await;
     }
 
-    /// Why no new work may be taken, if this node leads: its own disk is low, or so many voters' are that those with room
-    /// are no majority. One follower alone that runs out of room stops nobody but itself.
+    /// Why a leader must refuse new work: its own disk is low, or the voters with enough space are not a majority. A single
+    /// follower with a full disk stops only itself.
     pub fn refusal(&self) -> Option<LowDisks> {
-        let Room { free, mark, low, .. } = self.room();
-        let others = lock(&self.inner.others);
+        let DiskUsage { free, mark, low, .. } = self.room();
+        let others = self.inner.others.lock();
         let lows = others.low.len() + usize::from(low);
         let few = others.voters > 0 && others.voters - lows.min(others.voters) <= others.voters / 2;
         if !low && !few {
@@ -144,9 +144,9 @@ impl DiskSpace {
         Some(LowDisks(own.into_iter().chain(others.low.iter().cloned()).collect()))
     }
 
-    /// Which of `voters` voters have said that their disk is low; this node is not among them.
-    pub(super) fn note_others(&self, voters: usize, low: Vec<LowNode>) {
-        *lock(&self.inner.others) = Others { voters, low };
+    /// Records the number of voters, and the other voters whose disks are low.
+    pub(crate) fn note_others(&self, voters: usize, low: Vec<LowNode>) {
+        *self.inner.others.lock() = Others { voters, low };
     }
 
     fn look(&self) -> io::Result<()> {
@@ -158,10 +158,10 @@ impl DiskSpace {
 
     fn note(&self, free: u64, total: u64) {
         let (before, now) = {
-            let mut room = lock(&self.inner.room);
-            let before = *room;
-            *room = before.next(free, total, self.inner.setting);
-            (before, *room)
+            let mut usage = self.inner.usage.lock();
+            let before = *usage;
+            *usage = before.next(free, total, self.inner.setting);
+            (before, *usage)
         };
         let path = self.inner.data_dir.display();
         if now.low && !before.low {
@@ -178,6 +178,51 @@ impl DiskSpace {
     }
 }
 
+/// A node whose disk is low.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LowNode {
+    /// Its name.
+    pub node: String,
+    /// Its free space, in bytes.
+    pub free: u64,
+    /// Its low-water mark, bytes.
+    pub mark: u64,
+}
+
+/// The reason why the leader refuses new work.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[error(
+    "no new work is taken, because a disk is nearly full: {}. Make room there (docs/operations.md, \"A full disk\"); \
+     sandboxes can still be terminated",
+    Nodes(.0)
+)]
+pub struct LowDisks(pub Vec<LowNode>);
+
+struct Nodes<'a>(&'a [LowNode]);
+
+impl fmt::Display for Nodes<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for (index, LowNode { node, free, mark }) in self.0.iter().enumerate() {
+            let separator = if index == 0 { "" } else { "; " };
+            write!(f, "{separator}node {node} has {} free, and its mark is {}", Size(*free), Size(*mark))?;
+        }
+        Ok(())
+    }
+}
+
+/// A number of bytes, displayed with a unit.
+pub(crate) struct Size(pub u64);
+
+impl fmt::Display for Size {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.0 {
+            0..1024 => write!(f, "{} B", self.0),
+            1024..1_048_576 => write!(f, "{} KiB", self.0 >> 10),
+            _ => write!(f, "{} MiB", self.0 >> 20),
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -185,12 +230,12 @@ mod tests {
     const MIB: u64 = 1 << 20;
 
     fn space(setting: Option<u64>) -> DiskSpace {
-        let folder = tempfile::tempdir().unwrap();
-        DiskSpace::open("n1", folder.path(), setting).unwrap()
+        let directory = tempfile::tempdir().unwrap();
+        DiskSpace::open("n1", directory.path(), setting).unwrap()
     }
 
     #[test]
-    fn a_look_finds_what_the_file_system_says() {
+    fn usage_matches_the_file_system() {
         let space = space(None);
         assert!(space.room().free > 0 && space.room().mark <= LOW_WATER, "{:?}", space.room());
         assert!(DiskSpace::open("n1", Path::new("/nowhere"), None).is_err());
@@ -198,18 +243,18 @@ mod tests {
 
     #[test]
     fn the_mark_is_a_share_of_a_small_disk_and_what_was_set_of_any() {
-        let mark = |total, setting| Room::default().next(total, total, setting).mark;
+        let mark = |total, setting| DiskUsage::default().next(total, total, setting).mark;
         assert_eq!(mark(1 << 40, None), 512 * MIB);
         assert_eq!(mark(100 * MIB, None), 10 * MIB);
         assert_eq!(mark(100 * MIB, Some(60 * MIB)), 60 * MIB);
-        assert!(!Room::default().next(0, 100 * MIB, Some(0)).low, "0 turns it off");
+        assert!(!DiskUsage::default().next(0, 100 * MIB, Some(0)).low, "0 turns it off");
         let off = space(Some(0));
         off.note(LEAST_LEFT + 5, 1 << 40);
         assert_eq!(off.to_spare(), 5, "what is fetched must not fill the disk all the same");
     }
 
     #[test]
-    fn a_disk_that_was_low_needs_more_room_to_be_well() {
+    fn a_low_disk_recovers_only_above_the_mark() {
         let space = space(Some(100 * MIB));
         for (free, low) in
             [(100, false), (99, true), (100, true), (124, true), (125, false), (100, false), (99, true)]
@@ -222,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn a_majority_must_have_room_and_the_leader() {
+    fn the_leader_and_a_majority_need_disk_space() {
         let low = |name: &str| LowNode { node: name.into(), free: 1, mark: 2 };
         let space = space(Some(100 * MIB));
         space.note(200 * MIB, 1 << 40);

@@ -1,5 +1,5 @@
-//! Agents take turns: a leader that has a thousand sessions at once, because it has just been elected or has come back, does
-//! not register all of them and read all their inventories at the same time. Callers' commands and heartbeats come between.
+//! Limits how many agents register at once. A new leader may have a thousand sessions; it registers them and reads their
+//! inventories in turns, so that client commands and heartbeats get through.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -8,18 +8,17 @@ use std::time::Duration;
 use rand::RngExt;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// Agents that have a turn at once. A turn is one command to the decider and one inventory, some milliseconds each; so many
-/// fill a batch of the decider, and more would only stand in its queue before callers' commands.
+/// The most concurrent turns. A turn is one command and one inventory. This many fill a batch of the decider, and more would
+/// only queue ahead of client commands.
 pub(crate) const TURNS: usize = 64;
-/// The most agents that wait for a turn before more are sent away for a while: each costs a session with its buffers, and
-/// who would wait for more than some seconds is better told when to come back.
+/// The most agents that wait for a turn. Each holds a session with its buffers, so further agents are asked to reconnect later.
 pub(crate) const MAX_WAITING: usize = 20_000;
-/// A turn that takes longer is over: the agent does not answer, and others wait.
+/// A turn ends after this time even if the agent has not responded.
 pub(crate) const LONGEST_TURN: Duration = Duration::from_secs(2);
-/// Who is sent away comes back within so long, each after a time of its own.
+/// The range of the random reconnect delay, in milliseconds.
 const COME_BACK: std::ops::RangeInclusive<u32> = 1_000..=10_000;
 
-/// See the module. All clones are one.
+/// The queue of turns. Clones share it.
 #[derive(Clone, Debug)]
 pub struct Turns {
     free: Arc<Semaphore>,
@@ -42,7 +41,7 @@ impl Drop for Waiting {
 }
 
 impl Turns {
-    /// Waits for a turn, in the order of those who wait. It ends when what this answers is dropped.
+    /// Waits for a turn, in FIFO order. The turn ends when the permit is dropped.
     ///
     /// # Panics
     /// Never: the semaphore is not closed.
@@ -57,7 +56,7 @@ impl Turns {
         self.waiting.load(Ordering::Relaxed)
     }
 
-    /// If too many wait for one more: when it may come back, milliseconds, drawn anew for each.
+    /// A random reconnect delay in milliseconds, if the queue is full.
     pub(crate) fn come_back_in(&self) -> Option<u32> {
         (self.waiting() >= MAX_WAITING).then(|| rand::rng().random_range(COME_BACK))
     }

@@ -1,15 +1,15 @@
-//! When agents were last heard of whose sessions are over.
+//! When the agents of closed sessions were last heard from.
 
 use std::collections::BTreeMap;
 
 use sandkeeper_statemachine::{AgentId, Incarnation};
 use tokio::time::Instant;
 
-/// Lives of one agent that are remembered. Whoever counts silence takes them several times a second.
+/// The most incarnations remembered per agent. They are taken several times a second.
 const LIVES: usize = 4;
 
-/// By agent and life: a new one may come, and end, before the state knows of it, and the lease of what the old one ran counts from
-/// when that was heard of.
+/// Keyed by agent and incarnation. A new incarnation may come and go before the state knows it, and the old one's leases count
+/// from the old one's last message.
 #[derive(Debug, Default)]
 pub(crate) struct Departed(BTreeMap<AgentId, Vec<(Incarnation, Instant)>>);
 
@@ -25,7 +25,7 @@ impl Departed {
         }
     }
 
-    /// When this life of an agent was heard of last, if a session of it is over.
+    /// When this incarnation was last heard from, if one of its sessions has closed.
     pub(crate) fn heard(&self, agent: &AgentId, incarnation: Incarnation) -> Option<Instant> {
         self.0.get(agent)?.iter().find(|(known, _)| *known == incarnation).map(|(_, heard)| *heard)
     }

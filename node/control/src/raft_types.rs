@@ -1,23 +1,21 @@
-//! The types that Raft is made of here: what an entry of the log carries, who a member is.
+//! The type configuration of openraft: log entries, members and log ids. Storage, history and consensus all build on it.
 
 use std::fmt;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use openraft::alias::{EntryOf, LogIdOf, SnapshotMetaOf, SnapshotOf, StoredMembershipOf, VoteOf};
+use openraft::alias::{EntryOf, LogIdOf, SnapshotMetaOf, StoredMembershipOf, VoteOf};
 use sandkeeper_statemachine::{DecodeError, Entry as CoreEntry};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::storage::snapshot::SnapshotFile;
-
-/// A control node's number in the Raft group. Drawn at random when its data directory is made, so that it is
-/// never given a second time (a re-used id would let a wiped node vote twice, openraft #2002).
+/// The id of a control node in the Raft group. It is drawn at random when the data directory is created and is never reused: a
+/// reused id would let a wiped node vote twice (openraft #2002).
 pub type NodeId = u64;
 
-/// What the membership records of a control node.
+/// A control node, as the membership records it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
-    /// The name that the operator gave it, unique in the cluster.
+    /// The node's name, unique in the cluster.
     pub name: String,
     /// `host:port` where its peers reach it.
     pub peer_address: String,
@@ -31,8 +29,8 @@ impl fmt::Display for Member {
     }
 }
 
-/// What one Raft log entry carries: a [`CoreEntry`], encoded once by the leader; log, network and followers pass
-/// the same bytes on. The leader keeps the decoded form beside them, so that it never decodes its own entries.
+/// The payload of a Raft log entry: a [`CoreEntry`] that the leader encodes once. The log, the network and the followers pass
+/// the same bytes on. The leader also keeps the decoded form, so it never decodes its own entries.
 #[derive(Clone)]
 pub struct EntryData {
     bytes: Bytes,
@@ -50,24 +48,24 @@ impl EntryData {
         Self { bytes, decoded: None }
     }
 
-    /// The encoded form, as it stands in the log.
+    /// The encoded form, as stored in the log.
     pub fn bytes(&self) -> &Bytes {
         &self.bytes
     }
 
-    /// About how much memory it takes, bytes.
+    /// The approximate memory use, in bytes.
     pub fn memory_bytes(&self) -> usize {
         self.decoded.as_ref().map_or(self.bytes.len(), |entry| entry.memory_bytes())
     }
 
-    /// The same, decoded already if it can be: who applies it need not do it.
+    /// Decodes the entry ahead of time, if possible, so that applying it is faster.
     #[must_use]
     pub fn into_decoded(self) -> Self {
         let decoded = self.entry().ok();
         Self { decoded, ..self }
     }
 
-    /// The entry itself.
+    /// The decoded entry.
     ///
     /// # Errors
     /// If the bytes are not an entry that this version can read.
@@ -99,7 +97,7 @@ impl fmt::Display for EntryData {
     }
 }
 
-// openraft's `serde` feature asks for these of every entry; the log and the network have formats of their own.
+// openraft's `serde` feature requires these. The log and the network use their own formats.
 impl Serialize for EntryData {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         self.bytes[..].serialize(serializer)
@@ -112,7 +110,7 @@ impl<'de> Deserialize<'de> for EntryData {
     }
 }
 
-/// What became of an entry when it was applied, told to the one who proposed it.
+/// The result of applying an entry, returned to its proposer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Applied {
     /// Its events are in the history; `revision` is that of the state after them.
@@ -120,12 +118,12 @@ pub enum Applied {
         /// The revision after the entry.
         revision: u64,
     },
-    /// It was decided on another state, or by the leader of another term, and changed nothing.
+    /// The entry was decided on another state or in another term, and changed nothing.
     Skipped {
         /// The revision of the state, which did not move.
         revision: u64,
     },
-    /// An entry of Raft's own (blank, membership).
+    /// A Raft-internal entry (blank or membership).
     Internal,
 }
 
@@ -140,7 +138,7 @@ impl fmt::Display for Applied {
 }
 
 openraft::declare_raft_types!(
-    /// One leader a term (`leader_id_std`): the decider's `decided_term` names exactly one decider.
+    /// There is one leader per term (`leader_id_std`), so `decided_term` identifies exactly one decider.
     pub TypeConfig:
         D = EntryData,
         R = Applied,
@@ -158,12 +156,10 @@ pub type LogEntry = EntryOf<TypeConfig>;
 /// The membership, with the log id that set it.
 pub type StoredMembership = StoredMembershipOf<TypeConfig>;
 
-/// The name of a member, or its id if there is none such.
+/// The name of a member, or its id if it is not a member.
 pub(crate) fn name_of(membership: &StoredMembership, node: NodeId) -> String {
     membership.get_node(&node).map_or_else(|| node.to_string(), |member| member.name.clone())
 }
 
-/// What openraft knows of a snapshot.
+/// openraft's metadata of a snapshot.
 pub type SnapshotMeta = SnapshotMetaOf<TypeConfig>;
-/// A snapshot: openraft's meta and our file.
-pub type Snapshot = SnapshotOf<TypeConfig, SnapshotFile>;

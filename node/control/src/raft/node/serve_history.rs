@@ -1,4 +1,4 @@
-//! What a peer is given of this node's history.
+//! Serves this node's history to its peers.
 
 use sandkeeper_proto::internal::{
     HistoryEntriesRequest, HistoryEntriesResponse, HistoryStartRequest, HistoryStartResponse,
@@ -7,23 +7,23 @@ use sandkeeper_proto::internal::{
 use sandkeeper_statemachine::DIGEST_FORM;
 use tonic::Status;
 
+use super::RaftNode;
 use crate::history::HistoryError;
 use crate::raft::codec::{self, APPEND_TARGET_BYTES};
-use crate::raft::node::RaftNode;
 #[cfg(test)]
-use crate::raft::types::LogEntry;
+use crate::raft_types::LogEntry;
 use crate::storage::describe;
 use crate::storage::log::HistoryError as LogError;
 
-/// What a test does to the entries that a node gives to its peers.
+/// A test hook that alters the entries sent to peers.
 #[cfg(test)]
 pub(in crate::raft) type Tamper = Box<dyn Fn(&mut Vec<LogEntry>) -> Result<(), Status> + Send + Sync>;
 
-/// Entries in one answer to a peer that fetches, bytes: little enough that its appends are not held up.
+/// The most bytes of entries in one response, small enough not to delay appends.
 const ENTRIES_BYTES: usize = 256 * 1024;
 
 impl RaftNode {
-    /// From where on a peer could fetch what it lacks.
+    /// The position from which a peer can fetch missing history.
     pub(in crate::raft) async fn history_start(
         &self,
         request: HistoryStartRequest,
@@ -44,7 +44,7 @@ impl RaftNode {
         })
     }
 
-    /// Log entries for a peer that fetches. Only what is applied here: nothing else is history.
+    /// Log entries for a peer that fetches history. Only applied entries are history.
     pub(in crate::raft) async fn history_entries(
         &self,
         request: &HistoryEntriesRequest,
@@ -61,13 +61,13 @@ impl RaftNode {
         })?;
         entries.retain(|entry| entry.log_id.index() < end);
         #[cfg(test)]
-        if let Some(tamper) = &*self.inner.tamper.lock().expect("no test panics in here") {
+        if let Some(tamper) = &*self.inner.tamper.lock() {
             tamper(&mut entries)?;
         }
         Ok(HistoryEntriesResponse { entries: codec::encode_entries(&entries) })
     }
 
-    /// Entries for a peer that reads for its callers.
+    /// Entries for a peer that reads history on behalf of its clients.
     pub(in crate::raft) async fn read_history(
         &self,
         request: &ReadHistoryRequest,

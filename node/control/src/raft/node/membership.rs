@@ -1,8 +1,9 @@
-//! Changing who belongs to the Raft group. The leader does it; every other node passes the request on to it.
+//! Membership changes. The leader performs them; every other node forwards the request to it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use futures::future::join_all;
 use openraft::ChangeMembers;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
@@ -13,42 +14,42 @@ use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Status};
 
-use super::node::RaftNode;
-use super::peers::reason;
+use super::RaftNode;
 use super::removal::REMOVED;
-use super::types::{Member, NodeId, TypeConfig};
-use crate::versions;
+use crate::raft::local_node::readable_version;
+use crate::raft::peers::reason;
+use crate::raft_types::{Member, NodeId, TypeConfig};
 
-/// A learner that lacks at most this many entries gets a vote: it catches up with them in an instant.
-pub(super) const MAX_LAG: u64 = 1000;
-/// How long a node may take to say who it is.
-pub(super) const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(2);
+/// A learner is promoted to voter once it lags by at most this many entries.
+pub(in crate::raft) const MAX_LAG: u64 = 1000;
+/// The timeout of a `Describe` call.
+pub(in crate::raft) const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Pause before another attempt while leadership changes hands.
 const FLUX_PAUSE: Duration = Duration::from_millis(50);
-/// After this long without a leader the caller is told, whatever its deadline.
+/// A change fails after this long without a leader, whatever its deadline.
 const FLUX_TIMEOUT: Duration = Duration::from_secs(30);
-/// Marks a request that was passed on, so that two nodes that don't know the leader don't pass it to and fro.
-pub(super) const PASSED_ON: &str = "sandkeeper-passed-on";
+/// Marks a forwarded request, so that two nodes that do not know the leader cannot bounce it back and forth.
+pub(in crate::raft) const PASSED_ON: &str = "sandkeeper-passed-on";
 
-/// Marks a status that speaks of the node that is to join, not of the one that answers.
+/// Marks a status that is about the joining node, not the responding one.
 const UNREACHABLE: &str = "sandkeeper-unreachable";
 
 /// Why a membership was not changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MembershipError {
-    /// The caller asked for what can't be done.
+    /// The request is not valid.
     #[error("{0}")]
     Refused(String),
-    /// The disk has no room for it.
+    /// There is not enough disk space.
     #[error("{0}")]
     NoRoom(String),
     /// There is no such member.
     #[error("{0}")]
     NotFound(String),
-    /// The node that is to join can't be reached. Its own request to join is tried again; a person is told.
+    /// The joining node is unreachable. A node retries its own request to join; an operator gets the error.
     #[error("{0}")]
     Unreachable(String),
-    /// No leader did it in time; asking again continues where this ended.
+    /// The change did not complete in time. A retry continues where it stopped.
     #[error("{0}")]
     Unavailable(String),
 }
@@ -72,12 +73,12 @@ impl From<MembershipError> for Status {
 
 /// How one attempt at a change failed.
 #[derive(Debug)]
-pub(super) enum AttemptError {
-    /// For a reason that another attempt would meet again.
+pub(in crate::raft) enum AttemptError {
+    /// A retry would fail in the same way.
     Failed(MembershipError),
-    /// Leadership is on its way from one node to another, or another change is under way. It passes.
+    /// Leadership is changing, or another change is in progress. A retry can succeed.
     InFlux(String),
-    /// The connection to the leader broke while it was at it: it may have done it.
+    /// The connection to the leader broke, so the change may have been made.
     Lost(String),
 }
 
@@ -97,7 +98,7 @@ impl From<AttemptError> for Status {
 }
 
 type Changed = Result<(), MembershipError>;
-pub(super) type Attempted = Result<(), AttemptError>;
+pub(in crate::raft) type Attempted = Result<(), AttemptError>;
 
 fn unavailable(text: impl Into<String>) -> MembershipError {
     MembershipError::Unavailable(text.into())
@@ -137,8 +138,8 @@ impl RaftNode {
         self.change(Change::Transfer(to.unwrap_or_default().to_owned()), deadline).await
     }
 
-    /// Attempts it until it is done, or fails for good.
-    pub(super) async fn change(&self, change: Change, deadline: Instant) -> Changed {
+    /// Retries a change until it succeeds or fails permanently.
+    pub(in crate::raft) async fn change(&self, change: Change, deadline: Instant) -> Changed {
         let (mut in_flux_since, mut lost) = (Instant::now(), false);
         loop {
             let began = Instant::now();
@@ -152,12 +153,12 @@ impl RaftNode {
                     return Ok(());
                 }
                 Err(AttemptError::Failed(error)) => return Err(error),
-                // Another one to anybody would move it on from whom it has gone to.
+                // A retry without a target would move leadership a second time.
                 Err(AttemptError::Lost(why)) if matches!(&change, Change::Transfer(to) if to.is_empty()) => {
                     return Err(unavailable(why));
                 }
                 Err(AttemptError::InFlux(why) | AttemptError::Lost(why)) => {
-                    // Somebody led for that long: a node that catches up takes its time.
+                    // There was a leader all this time: catching up can be slow.
                     if began.elapsed() > FLUX_TIMEOUT / 2 {
                         in_flux_since = Instant::now();
                     }
@@ -170,8 +171,13 @@ impl RaftNode {
         }
     }
 
-    /// Does it as the leader, or passes it on to the leader, once.
-    pub(super) async fn attempt(&self, change: &Change, deadline: Instant, passed_on: bool) -> Attempted {
+    /// Performs the change as the leader, or forwards it to the leader once.
+    pub(in crate::raft) async fn attempt(
+        &self,
+        change: &Change,
+        deadline: Instant,
+        passed_on: bool,
+    ) -> Attempted {
         if self.leads() {
             let work = async {
                 match change {
@@ -188,29 +194,29 @@ impl RaftNode {
         self.pass_on(change.clone(), deadline).await
     }
 
-    /// Makes a snapshot now, and returns when openraft has taken note of the wish.
+    /// Requests a snapshot, and returns once openraft has accepted the request.
     ///
     /// # Errors
-    /// If nothing is applied yet, there is no room for it, or Raft has stopped.
+    /// If nothing is applied yet, there is not enough disk space, or Raft has stopped.
     pub async fn trigger_snapshot(&self) -> Changed {
         if self.replica().view().applied.is_none() {
             return Err(MembershipError::Refused("there is nothing yet to make a snapshot of".to_owned()));
         }
-        self.inner.snapshots.has_room(&self.inner.space).map_err(MembershipError::NoRoom)?;
+        self.inner.snapshots.check_disk_space(&self.inner.space).map_err(MembershipError::NoRoom)?;
         self.inner.raft.trigger().snapshot().await.map_err(|fatal| unavailable(fatal.to_string()))
     }
 
     /// Whether no snapshot goes as far as this index, and none is being made.
     pub(crate) fn lacks_snapshot(&self, index: Option<u64>) -> bool {
         let snapshots = &self.inner.snapshots;
-        // First: the one that was being made is known before it is said to be over.
+        // Read first: a finished snapshot is recorded before the flag is cleared.
         let is_building = snapshots.is_building();
         let made = snapshots.newest().and_then(|newest| newest.meta.last_log_id).map(|id| id.index());
         !is_building && made < index
     }
 
-    /// Returns when openraft says that this node leads; never if Raft has stopped.
-    pub(super) async fn until_it_leads(&self) {
+    /// Returns once this node leads. Never returns if Raft has stopped.
+    pub(in crate::raft) async fn until_it_leads(&self) {
         let mut server = self.inner.raft.server_metrics();
         while !self.leads() {
             if server.changed().await.is_err() {
@@ -219,8 +225,8 @@ impl RaftNode {
         }
     }
 
-    /// Whether openraft says that this node leads.
-    pub(super) fn leads(&self) -> bool {
+    /// Whether openraft considers this node the leader.
+    pub(in crate::raft) fn leads(&self) -> bool {
         self.inner.raft.server_metrics().borrow_watched().state.is_leader()
     }
 
@@ -289,7 +295,7 @@ impl RaftNode {
             tracing::info!(node = %member, "a node joins as a learner");
             outcome(self.inner.raft.add_learner(id, member.clone(), false).await)?;
         }
-        // That may take minutes, in which others come, go and move.
+        // Catching up may take minutes, and must not block other changes.
         drop(one_at_a_time);
         self.wait_caught_up(id, deadline).await?;
         let _one_at_a_time = self.inner.membership.lock().await;
@@ -309,7 +315,7 @@ impl RaftNode {
         }
     }
 
-    /// Who that is, if it may join.
+    /// The id and member record of a node, if it may join.
     fn admissible(
         &self,
         address: &str,
@@ -319,7 +325,7 @@ impl RaftNode {
             node_id, name, peer_address, api_address, cluster_id, cluster_version, ..
         } = described;
         let needed = self.replica().state().cluster().map_or(0, |cluster| cluster.version);
-        let reads = versions::reads(cluster_version);
+        let reads = readable_version(cluster_version);
         if reads < needed {
             return Err(MembershipError::Refused(format!(
                 "the program at {address} reads the history of a cluster up to version {reads}, and this one's has version \
@@ -371,7 +377,7 @@ impl RaftNode {
     }
 
     async fn remove_as_leader(&self, target: &str, deadline: Instant) -> Attempted {
-        // First: what is found out about the voters has to hold when one of them goes.
+        // Lock first: the checks below must still hold when the voter is removed.
         let _one_at_a_time = self.inner.membership.lock().await;
         let (id, member) = self.find_member(target)?;
         let voters = self.voters();
@@ -397,7 +403,34 @@ impl RaftNode {
         Ok(())
     }
 
-    pub(super) fn find_member(&self, name_or_id: &str) -> Result<(NodeId, Member), MembershipError> {
+    /// Refuses to remove a voter if the remaining ones have no reachable majority. A removal takes effect on the leader as soon
+    /// as it is written, needs that majority to commit, and cannot be undone.
+    async fn check_majority_without(&self, removed: NodeId) -> Result<(), MembershipError> {
+        let (me, voters) = (self.inner.local.node_id, self.voters());
+        let left = self.members().into_iter().filter(|(id, _)| *id != removed && voters.contains(id));
+        let asked = left.map(|(id, member)| async move {
+            let is_there = id == me
+                || self
+                    .describe_peer(&member.peer_address)
+                    .await
+                    .is_ok_and(|described| described.node_id == id);
+            (member.name, is_there)
+        });
+        let answers = join_all(asked).await;
+        let silent: Vec<_> =
+            answers.iter().filter(|(_, is_there)| !is_there).map(|(name, _)| name.as_str()).collect();
+        if 2 * silent.len() < answers.len() {
+            return Ok(());
+        }
+        Err(MembershipError::Refused(format!(
+            "of the {} voters that would be left, {} can't be reached: the cluster could decide nothing any more. Bring it \
+             back first, or remove it instead (if a majority is gone for good: docs/operations.md, \"A majority of the control nodes is gone for good\")",
+            answers.len(),
+            silent.join(" and ")
+        )))
+    }
+
+    pub(in crate::raft) fn find_member(&self, name_or_id: &str) -> Result<(NodeId, Member), MembershipError> {
         let members = self.members();
         let found = members
             .into_iter()

@@ -1,4 +1,4 @@
-//! One sled database in its folder, and what it takes to make its writes durable.
+//! One sled database in its directory, with durable writes.
 
 use std::any::Any;
 use std::fs::{self, File, TryLockError};
@@ -14,7 +14,7 @@ use sled::IVec;
 use super::options::Hooks;
 use super::stats::Counters;
 use crate::storage::StorageError;
-use crate::storage::files::{create_folder, failed, sync_file, sync_folder};
+use crate::storage::files::{create_directory, failed, sync_directory, sync_file};
 
 /// sled's unit of allocation. Large, so that no page is ever more than a quarter of it (see
 /// [`MAX_VALUE_BYTES`](super::block::MAX_VALUE_BYTES)). It can't be changed for databases that exist.
@@ -25,8 +25,8 @@ const CACHE_BYTES: u64 = 4 << 20;
 /// An open sled database.
 ///
 /// sled 0.34.7 writes with `sync_file_range`, which is not power-safe, and never calls fsync in `flush`; so this
-/// keeps a handle of its own on sled's data file. [`SledFolder::sync`] is the only thing that makes writes durable.
-pub(super) struct SledFolder {
+/// keeps a handle of its own on sled's data file. [`SledDirectory::sync`] is the only thing that makes writes durable.
+pub(super) struct SledDirectory {
     dir: PathBuf,
     blobs: PathBuf,
     db: sled::Db,
@@ -41,14 +41,13 @@ const UNFINISHED_SNAPSHOT: &str = "generating";
 /// How long sled's data file is at most before anything is inserted: the header of a segment, and empty pages.
 const EMPTY_DATA_BYTES: u64 = 96;
 
-/// How long the file is that sled keeps in this folder: about how much was written to the database.
+/// How long the file is that sled keeps in this directory: about how much was written to the database.
 pub(super) fn sled_file_bytes(dir: &Path) -> Result<u64, StorageError> {
     let path = dir.join("db");
     fs::metadata(&path).map(|data| data.len()).map_err(failed("read the length of", &path))
 }
 
-/// What the operating system says to sled is about its data file, unless it misses a file: then sled does not say which of its
-/// folder. sled keeps of the error only the kind, and a text.
+/// Converts a sled error. An I/O error concerns the data file, unless a file is missing: sled does not report which one.
 fn sled_failed(action: &'static str, dir: &Path, source: sled::Error) -> StorageError {
     let error = match source {
         sled::Error::Io(error) => match error.kind() {
@@ -70,7 +69,7 @@ fn guarded<T>(dir: &Path, work: impl FnOnce() -> Result<T, StorageError>) -> Res
     })
 }
 
-/// What a panic said.
+/// The message of a panic.
 pub(super) fn panic_message(panic: &(dyn Any + Send)) -> &str {
     let text = panic.downcast_ref::<&str>().copied();
     text.or_else(|| panic.downcast_ref::<String>().map(String::as_str)).unwrap_or("no message")
@@ -90,7 +89,7 @@ fn wait_until_released(data: &Path) -> Result<(), StorageError> {
     while matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock)) && start.elapsed() < RELEASE {
         std::thread::sleep(Duration::from_millis(1));
     }
-    // Whatever else is wrong with it, opening it says so.
+    // Opening the database reports any other problem.
     Ok(())
 }
 
@@ -127,10 +126,10 @@ fn remove_unfinished_snapshots(dir: &Path) -> Result<(), StorageError> {
     Ok(())
 }
 
-impl SledFolder {
+impl SledDirectory {
     /// Opens the database in `dir`, creating it durably if it is not there.
     pub(super) fn open(dir: &Path, hooks: Hooks, counters: Arc<Counters>) -> Result<Self, StorageError> {
-        create_folder(dir)?;
+        create_directory(dir)?;
         let (data, config, blobs) = (dir.join("db"), dir.join("conf"), dir.join("blobs"));
         // Recovery writes a snapshot file of what it finds, and fsyncs that. What it finds may stand only in the
         // page cache (after a kill -9); a power cut would then leave a snapshot of what is not there, which blocks
@@ -150,28 +149,28 @@ impl SledFolder {
             .flush_every_ms(None);
         let db = guarded(dir, || config.open().map_err(|source| sled_failed("open", dir, source)))?;
         let file = File::open(&data).map_err(failed("open", &data))?;
-        let folder = Self { dir: dir.to_owned(), blobs, db, file, hooks, counters };
-        if let Err(error) = folder.make_durable() {
+        let directory = Self { dir: dir.to_owned(), blobs, db, file, hooks, counters };
+        if let Err(error) = directory.make_durable() {
             // Dropping it would flush again, and panic if that fails.
-            std::mem::forget(folder);
+            std::mem::forget(directory);
             return Err(error);
         }
-        Ok(folder)
+        Ok(directory)
     }
 
     /// Makes the files themselves durable, with what sled wrote into them when it opened them.
     fn make_durable(&self) -> Result<(), StorageError> {
         self.sync()?;
         sync_file(&self.dir.join("conf"))?;
-        sync_folder(&self.blobs)?;
-        sync_folder(&self.dir)
+        sync_directory(&self.blobs)?;
+        sync_directory(&self.dir)
     }
 
     pub(super) fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// Reads, iterates and removes; errors go through [`SledFolder::failed`].
+    /// Reads, iterates and removes; errors go through [`SledDirectory::failed`].
     ///
     /// # Errors
     /// What `work` gives, or that sled panicked: on much of what it can't read it does.

@@ -1,13 +1,13 @@
-//! What was found, in the messages of the API, so that scripts find the same fields as in the answers of a node.
+//! The results of an inspection as API messages, so that scripts find the same fields as in a node's responses.
 
 use sandkeeper_proto::v1;
 
 use super::Inspection;
 use crate::api::convert;
-use crate::raft::types::{NodeId, StoredMembership};
+use crate::raft_types::{NodeId, StoredMembership};
 
 impl Inspection {
-    /// What the agents have, as `GetCapacity` tells it. No agent has a session.
+    /// The agents' capacity, as `GetCapacity` returns it. No agent has a session.
     pub fn get_capacity(&self) -> v1::GetCapacityResponse {
         v1::GetCapacityResponse {
             header: Some(self.header()),
@@ -17,8 +17,8 @@ impl Inspection {
         }
     }
 
-    /// The sandboxes of a namespace, or all, as `ListSandboxes` tells them, on one page, by namespace and name. (A name
-    /// may stand there twice: of one that is going away, and of its successor.)
+    /// The sandboxes of one or all namespaces, as `ListSandboxes` returns them, on one page and ordered by namespace and name. A
+    /// name appears twice while a terminating sandbox has a successor.
     pub fn list_sandboxes(&self, namespace: Option<&str>) -> v1::ListSandboxesResponse {
         let wanted = |of: &str| namespace.is_none_or(|namespace| namespace == of);
         let sandboxes = self.state.sandboxes().filter(|one| wanted(one.spec.name.namespace.as_str()));
@@ -30,7 +30,7 @@ impl Inspection {
         v1::ListSandboxesResponse { header: Some(self.header()), sandboxes, next_page_token: String::new() }
     }
 
-    /// The control nodes, as `ListMembers` tells them.
+    /// The control nodes, as `ListMembers` returns them.
     pub fn list_members(&self) -> v1::ListMembersResponse {
         v1::ListMembersResponse { header: Some(self.header()), members: self.members.clone() }
     }
@@ -44,7 +44,7 @@ impl Inspection {
     }
 }
 
-/// The members of a membership, by name. Who leads is not in the log.
+/// The members, ordered by name. The log does not record who leads.
 pub(super) fn members(membership: &StoredMembership) -> Vec<v1::Member> {
     let voters: Vec<NodeId> = membership.voter_ids().collect();
     let mut members: Vec<_> = membership

@@ -1,4 +1,4 @@
-//! An heir that does not take over: others stand, but not before its time is up.
+//! If the transfer target does not take over, other nodes campaign, but only after the delay.
 
 use std::time::Duration;
 
@@ -8,12 +8,12 @@ use tokio::time::{Instant, sleep};
 
 use super::rig::{all_equal, cluster, eventually, leader, write};
 use crate::raft::codec;
-use crate::raft::types::{TypeConfig, Vote};
+use crate::raft_types::{TypeConfig, Vote};
 
-/// So long that an election which begins too early also ends too early, on a busy machine as well.
+/// Long enough that an election that begins too early also ends too early, even on a busy machine.
 const ELECTION: Duration = Duration::from_secs(4);
 
-/// Each follower is told that the other one takes over, so the heir is as slow as can be.
+/// Each follower learns that the other one is the target, so no target ever campaigns.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn it_has_its_time_though_the_leader_has_ended() {
     let (_sites, mut nodes) = cluster(3, |config| config.election = ELECTION).await;
@@ -21,10 +21,11 @@ async fn it_has_its_time_though_the_leader_has_ended() {
     let old = nodes.remove(leader(&nodes).await);
     let vote = Vote::new_committed(old.term().unwrap(), old.node.local().node_id);
     let handed_over = Instant::now();
-    for (told, heir) in [(0, 1), (1, 0)] {
-        let (told, heir) = (nodes[told].node.local(), nodes[heir].node.local());
-        let transfer = TransferLeaderRequest::<TypeConfig>::new(vote, heir.node_id, None);
-        let mut client = old.node.peers().client(&told.member.peer_address, Some(told.node_id)).unwrap();
+    for (follower, transfer_target) in [(0, 1), (1, 0)] {
+        let (follower, transfer_target) = (nodes[follower].node.local(), nodes[transfer_target].node.local());
+        let transfer = TransferLeaderRequest::<TypeConfig>::new(vote, transfer_target.node_id, None);
+        let mut client =
+            old.node.peers().client(&follower.member.peer_address, Some(follower.node_id)).unwrap();
         client.transfer_leader(RaftMessage { payload: codec::encode(&transfer) }).await.unwrap();
     }
     old.crash().await;
@@ -32,7 +33,7 @@ async fn it_has_its_time_though_the_leader_has_ended() {
     assert!(handed_over.elapsed() >= ELECTION / 2, "somebody stood after {:?}", handed_over.elapsed());
 }
 
-/// The old leader stays, so only their timers make the others stand. Of five they are a majority without it.
+/// The old leader keeps running, so only timers start an election. Of five nodes, the others are a majority without it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn it_has_its_time_though_election_timers_are_due() {
     let (_sites, mut nodes) = cluster(5, |config| config.election = ELECTION).await;
@@ -41,9 +42,9 @@ async fn it_has_its_time_though_election_timers_are_due() {
     // Nothing tells when that is over. Too short a wait can't make this test fail, only show less.
     sleep(ELECTION * 5 / 2).await;
     let old = nodes.remove(leader(&nodes).await);
-    let heir = nodes.remove(0);
-    let id = heir.node.local().node_id;
-    heir.crash().await;
+    let transfer_target = nodes.remove(0);
+    let id = transfer_target.node.local().node_id;
+    transfer_target.crash().await;
     let (handed_over, term) = (Instant::now(), old.term());
     old.node.inner.raft.trigger().transfer_leader(id).await.unwrap();
     nodes.push(old);

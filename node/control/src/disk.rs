@@ -1,4 +1,4 @@
-//! Asking the other voters how much room they have.
+//! The leader's survey of the other voters' disk space. The results feed [`DiskSpace::refusal`].
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,21 +9,22 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-use super::LowNode;
 use crate::raft::node::RaftNode;
 use crate::raft::peers::reason;
-use crate::raft::types::{Member, NodeId};
+use crate::raft_types::{Member, NodeId};
+#[doc(hidden)]
+pub use crate::storage::space::{DiskSpace, DiskUsage as Room, LOW_WATER, LowDisks, LowNode};
 
-/// Between two surveys, while this node leads. A mark is far more than is written in this time.
+/// The interval between surveys. Far less than the low-water mark is written in this time.
 const INTERVAL: Duration = Duration::from_secs(2);
-/// One that does not answer by then counts as having room: while it is away it writes nothing.
-const PATIENCE: Duration = Duration::from_secs(1);
-/// One that was silent for so long is not only being restarted, …
+/// A voter that does not respond in time counts as having space: it writes nothing while it is down.
+const TIMEOUT: Duration = Duration::from_secs(1);
+/// A voter is logged as silent after this time, which is longer than a restart.
 const SILENT: Duration = Duration::from_secs(10);
-/// … and that is said again after this time.
-const SAID_AGAIN: Duration = Duration::from_mins(10);
+/// The interval at which a silent voter is logged again.
+const LOG_AGAIN: Duration = Duration::from_mins(10);
 
-/// Has the leader know which voters' disks are low, until `stop`.
+/// Tracks which voters' disks are low while this node leads, until `stop`.
 pub async fn keep(raft: RaftNode, stop: CancellationToken) {
     let mut leads = raft.leadership();
     loop {
@@ -47,13 +48,13 @@ pub async fn keep(raft: RaftNode, stop: CancellationToken) {
     }
 }
 
-/// The voters that do not answer: since when, and when that was said last.
+/// The silent voters: when each fell silent, and when that was last logged.
 #[derive(Default)]
 struct Silence(BTreeMap<NodeId, (Instant, Option<Instant>)>);
 
 impl Silence {
-    /// Says it, after a while and then from time to time: the cluster goes on without them, and nobody else would say that one more
-    /// failure stops it. True: it was said.
+    /// Logs a silent voter after a while and then periodically, because one more failure may stop the cluster. Returns whether
+    /// it logged.
     fn note(
         &mut self,
         id: NodeId,
@@ -67,10 +68,10 @@ impl Silence {
             }
             return false;
         };
-        let (since, told) = self.0.entry(id).or_insert((now, None));
-        let is_due = now - *since >= SILENT && told.is_none_or(|told| now - told >= SAID_AGAIN);
+        let (since, logged) = self.0.entry(id).or_insert((now, None));
+        let is_due = now - *since >= SILENT && logged.is_none_or(|logged| now - logged >= LOG_AGAIN);
         if is_due {
-            *told = Some(now);
+            *logged = Some(now);
             warn!(
                 node = name,
                 why,
@@ -98,11 +99,11 @@ async fn survey(raft: &RaftNode, silence: &mut Silence) {
     raft.disk_space().note_others(voters.len(), low);
 }
 
-/// What it says, if its disk is low. An error: why it says nothing.
+/// Returns the voter if its disk is low, or the reason why it did not respond.
 async fn ask(raft: &RaftNode, id: NodeId, member: &Member) -> Result<Option<LowNode>, String> {
     let client = raft.peers().client(&member.peer_address, Some(id));
     let mut client = client.map_err(|error| error.to_string())?;
-    let answer = timeout(PATIENCE, client.disk(DiskRequest {})).await;
+    let answer = timeout(TIMEOUT, client.disk(DiskRequest {})).await;
     let answer =
         answer.map_err(|_| "no answer in time".to_owned())?.map_err(|status| reason(&status))?.into_inner();
     let low = LowNode { node: member.name.clone(), free: answer.free_bytes, mark: answer.low_water_bytes };
@@ -114,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_voter_that_stays_silent_is_said_so_now_and_then() {
+    fn a_silent_voter_is_logged_periodically() {
         let (mut silence, begun) = (Silence::default(), Instant::now());
         let mut said = |seconds: u64, answer: &Result<Option<LowNode>, String>| {
             silence.note(2, "node-2", answer, begun + Duration::from_secs(seconds))

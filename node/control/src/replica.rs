@@ -1,9 +1,8 @@
-//! What this node has applied, for everyone who reads: a shared handle to the newest [`View`].
+//! The state that this node has applied, shared with readers as the newest [`View`].
 //!
-//! Architecture invariant: none sees half of an entry, but for one that can't be applied: after that the node stops. While an
-//! entry is folded readers wait, a few milliseconds at most; and it waits for those who [`Replica::look`], which takes microseconds.
-//! Who needs longer keeps the view or the state, and holds nobody up. That has a price: what it keeps is copied where the next
-//! entries change it.
+//! Architecture invariant: no reader sees half of an entry, unless the entry fails to apply, which stops the node. Readers wait
+//! while an entry is applied, for a few milliseconds at most. The state machine waits for [`Replica::look`], which takes
+//! microseconds. A slower reader clones the view or the state instead; later entries then copy the parts that they change.
 
 use std::sync::Arc;
 
@@ -11,9 +10,9 @@ use sandkeeper_statemachine::{Revision, State};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
-use super::types::{LogId, StoredMembership};
+use crate::raft_types::{LogId, StoredMembership};
 
-/// The state after some batch of entries, and where in the log that is.
+/// The state after a batch of entries, and its position in the log.
 #[derive(Clone)]
 pub struct View {
     /// The state. A clone is O(1).
@@ -36,7 +35,7 @@ impl View {
     }
 }
 
-/// Why a wait for the replica ended without what was waited for.
+/// Why waiting for the replica failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WaitError {
     /// The deadline passed.
@@ -45,7 +44,7 @@ pub enum WaitError {
         /// The revision that it had reached.
         revision: Revision,
     },
-    /// The node stops.
+    /// The node is stopping.
     #[error("this node is stopping")]
     Stopped,
 }
@@ -63,7 +62,8 @@ impl Replica {
         Arc::clone(&self.views.borrow())
     }
 
-    /// Looks at the newest view, for some microseconds: the state machine waits meanwhile. `look` must not come back to the replica.
+    /// Runs `look` on the newest view and blocks the state machine meanwhile. `look` must be brief and must not call the
+    /// replica.
     pub fn look<T>(&self, look: impl FnOnce(&Arc<View>) -> T) -> T {
         look(&self.views.borrow())
     }
@@ -73,7 +73,7 @@ impl Replica {
         self.views.borrow().state.clone()
     }
 
-    /// The last applied membership. Whoever asks others holds this and not a view: what is held is copied where it changes.
+    /// The last applied membership. Hold this instead of a view during a call to a peer: a held view forces copies.
     pub(crate) fn membership(&self) -> StoredMembership {
         self.memberships.borrow().clone()
     }
@@ -83,12 +83,12 @@ impl Replica {
         self.views.borrow().revision()
     }
 
-    /// A receiver that is told of every new membership, and not with every entry.
+    /// A receiver that is notified when the membership changes.
     pub fn memberships(&self) -> watch::Receiver<StoredMembership> {
         self.memberships.clone()
     }
 
-    /// A receiver that is told of every new view (and sees only the newest, if it is slow).
+    /// A receiver that is notified of each new view. A slow receiver sees only the newest.
     pub fn subscribe(&self) -> watch::Receiver<Arc<View>> {
         self.views.clone()
     }
@@ -101,7 +101,7 @@ impl Replica {
         self.wait_for(deadline, |view| view.revision() >= revision).await
     }
 
-    /// The same, for whom it is enough to know.
+    /// Like [`Self::wait_revision`], but does not return the view.
     ///
     /// # Errors
     /// As [`Self::wait_revision`].
@@ -129,7 +129,7 @@ impl Replica {
         self.wait(deadline, wanted, Arc::clone).await
     }
 
-    /// Waits until a view satisfies `wanted`, and takes of it what is needed.
+    /// Waits until a view satisfies `wanted`, and maps it with `take`.
     async fn wait<T>(
         &self,
         deadline: Instant,
@@ -146,7 +146,7 @@ impl Replica {
     }
 }
 
-/// The other end of a [`Replica`], held by the state machine.
+/// The writing end of a [`Replica`], held by the state machine.
 pub(crate) struct Publisher {
     views: watch::Sender<Arc<View>>,
     memberships: watch::Sender<StoredMembership>,
@@ -156,9 +156,9 @@ impl Publisher {
     /// A pair with an empty state.
     pub(crate) fn new() -> (Self, Replica) {
         let view = View { state: State::new(), applied: None, membership: StoredMembership::default() };
-        let (memberships, told) = watch::channel(view.membership.clone());
+        let (memberships, published) = watch::channel(view.membership.clone());
         let (sender, receiver) = watch::channel(Arc::new(view));
-        (Self { views: sender, memberships }, Replica { views: receiver, memberships: told })
+        (Self { views: sender, memberships }, Replica { views: receiver, memberships: published })
     }
 
     /// The newest view.
@@ -166,8 +166,8 @@ impl Publisher {
         Arc::clone(&self.views.borrow())
     }
 
-    /// Changes the newest view where it stands: what no reader holds is not copied. Readers wait meanwhile, and those who watch are told
-    /// by [`Self::announce`].
+    /// Changes the newest view in place, copying only what a reader holds. Readers wait meanwhile. Subscribers are notified by
+    /// [`Self::announce`].
     pub(crate) fn change<T>(&self, change: impl FnOnce(&mut View) -> T) -> T {
         let mut result = None;
         self.views.send_if_modified(|view| {
@@ -177,28 +177,28 @@ impl Publisher {
         result.expect("the closure was called")
     }
 
-    /// Tells those who watch that there is something new.
+    /// Notifies subscribers of a change.
     pub(crate) fn announce(&self) {
         self.views.send_modify(|_| {});
-        self.tell_membership();
+        self.publish_membership();
     }
 
-    fn tell_membership(&self) {
+    fn publish_membership(&self) {
         let view = self.view();
-        self.memberships.send_if_modified(|told| {
-            let news = *told != view.membership;
+        self.memberships.send_if_modified(|published| {
+            let news = *published != view.membership;
             if news {
-                told.clone_from(&view.membership);
+                published.clone_from(&view.membership);
             }
             news
         });
     }
 
-    /// Makes `view` the newest, and tells those who watch.
+    /// Replaces the newest view and notifies subscribers.
     pub(crate) fn publish(&self, view: View) {
-        // The old one may be large: it is dropped here, and not under the lock that readers take.
+        // The old view may be large, so it is dropped outside the readers' lock.
         drop(self.views.send_replace(Arc::new(view)));
-        self.tell_membership();
+        self.publish_membership();
     }
 }
 

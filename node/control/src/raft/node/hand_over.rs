@@ -1,15 +1,15 @@
-//! Leadership that is given to another node on purpose: because an operator wants it, or because the leader stops.
+//! Leadership transfer, at an operator's request or because the leader is stopping.
 
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::{Instant, timeout_at};
 
-use super::leadership::metrics;
+use super::RaftNode;
 use super::membership::{Attempted, MAX_LAG, MembershipError};
-use super::node::RaftNode;
-use super::types::NodeId;
+use crate::raft::leadership::metrics;
+use crate::raft_types::NodeId;
 
 impl RaftNode {
-    pub(super) async fn transfer_as_leader(&self, target: &str, deadline: Instant) -> Attempted {
+    pub(in crate::raft) async fn transfer_as_leader(&self, target: &str, deadline: Instant) -> Attempted {
         if self.voters().len() == 1 {
             let text = "this cluster has one node with a vote: there is no other one that could lead";
             return Err(MembershipError::Refused(text.to_owned()).into());
@@ -24,7 +24,7 @@ impl RaftNode {
         if id == self.local().node_id {
             return Ok(());
         }
-        // From when it hands over, a leader writes nothing any more; one that can't take over would stop the cluster until it is missed.
+        // A leader accepts no writes during a transfer, so an unfit target would stall the cluster until the next election.
         let why = match self.describe_peer(&member.peer_address).await {
             Ok(there) if there.node_id == id => None,
             Ok(other) => Some(format!("{} answers there", other.name)),
@@ -48,7 +48,8 @@ impl RaftNode {
         Err(MembershipError::Unavailable(format!("{name} took over instead of {}", member.name)).into())
     }
 
-    /// Hands leadership to the voter whose log is furthest, of those that answered last. Nothing to do if this node does not lead.
+    /// Transfers leadership to the voter with the longest log among those that responded recently. Does nothing if this node
+    /// does not lead.
     ///
     /// # Errors
     /// Why no other node took over by `deadline`.
@@ -59,7 +60,7 @@ impl RaftNode {
         };
         let voters = self.voters();
         let others = replication.iter().filter(|(id, _)| **id != metrics.id && voters.contains(id));
-        // In a cluster without work the log of one that is dead is as long as all others.
+        // In an idle cluster, the log of a dead node is as long as the others.
         let heard = |id: &NodeId| *metrics.heartbeat.as_ref()?.get(id)?;
         match others.max_by_key(|(id, matched)| (**matched, heard(id))) {
             Some((id, _)) => self.hand_over_to(*id, deadline).await.map(|_| ()),
@@ -74,7 +75,7 @@ impl RaftNode {
         metrics.last_log_index.unwrap_or(0).saturating_sub(matched.map_or(0, |log_id| log_id.index()))
     }
 
-    /// Returns who took over.
+    /// Returns the new leader.
     async fn hand_over_to(&self, to: NodeId, deadline: Instant) -> Result<NodeId, String> {
         let mut server = self.inner.raft.server_metrics();
         let (me, mut asked_in) = (self.local().node_id, None);
@@ -85,10 +86,10 @@ impl RaftNode {
             };
             match leader {
                 Some(leader) if leader != me => return Ok(leader),
-                // Again, if this node was elected once more, perhaps right after the one that was to take over.
+                // Ask again if this node was re-elected, perhaps right after the target.
                 Some(_) if asked_in != Some(term) => {
                     asked_in = Some(term);
-                    self.inner.heir.name(term);
+                    self.inner.transfer_target.name(term);
                     let asked = self.inner.raft.trigger().transfer_leader(to).await;
                     asked.map_err(|fatal| fatal.to_string())?;
                 }

@@ -1,4 +1,4 @@
-//! What a worker waits for beside its agent: decisions, quorums, its turn.
+//! A worker's pending tasks: decisions, quorum confirmations and its turn.
 
 use std::collections::BTreeSet;
 
@@ -7,15 +7,17 @@ use sandkeeper_statemachine::SandboxId;
 use tokio::sync::OwnedSemaphorePermit;
 use tracing::debug;
 
-use super::sending::MAX_REPORTS;
 use super::{Verdict, Worker};
 use crate::commands::SubmitError;
-use crate::raft::replica::Replica;
+use crate::replica::Replica;
 
-/// So many that have ended are taken at once: few enough for a look at the state where it stands.
+/// The most reports of one agent that are in flight to the decider.
+pub(super) const MAX_REPORTS: usize = 512;
+
+/// The most finished tasks that are handled at once: few enough to read the state in place.
 const AT_ONCE: usize = super::FEW / 4;
 
-/// What came of an errand.
+/// The result of a pending task.
 pub(super) enum Finished {
     Registered(Result<(), SubmitError>),
     /// Whether the report about this sandbox was decided.
@@ -26,14 +28,13 @@ pub(super) enum Finished {
 }
 
 impl Worker {
-    pub(super) fn begin_errand(&self, errand: impl Future<Output = Finished> + Send + 'static) {
-        self.errands.push(errand.boxed());
+    pub(super) fn begin_task(&self, task: impl Future<Output = Finished> + Send + 'static) {
+        self.pending.push(task.boxed());
     }
 
-    /// Waits for an errand to end, and takes others that have: reports are decided by the dozen. Never ends while there is none. Safe to
-    /// cancel.
-    pub(crate) async fn errand(&mut self, replica: &Replica) -> Verdict {
-        let Some(all) = self.errands.by_ref().ready_chunks(AT_ONCE).next().await else {
+    /// Waits for a task to finish, and handles it with any others that have. Stays pending while there is no task. Cancel safe.
+    pub(crate) async fn next_finished(&mut self, replica: &Replica) -> Verdict {
+        let Some(all) = self.pending.by_ref().ready_chunks(AT_ONCE).next().await else {
             return std::future::pending().await;
         };
         let mut ids = BTreeSet::new();
@@ -59,7 +60,7 @@ impl Worker {
                 }
             }
         }
-        if self.errands.len() <= MAX_REPORTS / 2 {
+        if self.pending.len() <= MAX_REPORTS / 2 {
             ids.append(&mut self.wants_report);
         }
         if !ids.is_empty() {

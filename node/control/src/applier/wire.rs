@@ -1,86 +1,29 @@
-//! The agents' wire types and the core's.
+//! Encodes commands for agents, and decodes their reports.
 
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::limits::{MAX_ENDPOINT_BYTES, MAX_PORTS};
 use sandkeeper_statemachine::{
-    Adoptable, AgentSpec, Capacity, Generation, Incarnation, InvalidName, Label, Lifecycle, Mode, Network,
-    NetworkMode, Origin, PortRange, RequestId, Resources, Sandbox, SandboxId, SandboxName, SandboxSpec,
-    Template,
+    Adoptable, Generation, Incarnation, Label, Lifecycle, Mode, Network, Origin, RequestId, Resources,
+    Sandbox, SandboxId, SandboxName, SandboxSpec, Template,
 };
 use uuid::Uuid;
 
-use crate::api::convert::lifecycle::{duration, wire_probe};
-use crate::api::convert::{network, resources};
-use crate::applier::{Actual, Heard, Stranger};
+use super::reconcile::{Actual, Heard, Unmanaged};
+use crate::wire::{allocated, duration, mode_of, named, resources, wire_probe};
 
-/// What a hello says of an agent.
-pub(crate) fn agent_spec(hello: &v1::Hello) -> Result<AgentSpec, String> {
-    let incarnation = hello.incarnation.as_ref().ok_or("hello.incarnation is missing")?;
-    let capacity = hello.capacity.unwrap_or_default();
-    let pool =
-        if hello.pool.is_empty() { Label::default_name() } else { named("hello.pool", hello.pool.parse())? };
-    Ok(AgentSpec {
-        agent_id: named("hello.agent_id", hello.agent_id.parse())?,
-        incarnation: Incarnation {
-            ledger: Uuid::try_parse(&incarnation.ledger_id)
-                .map_err(|_| "hello.incarnation.ledger_id is not a UUID".to_owned())?,
-            start: incarnation.start,
-        },
-        capacity: Capacity {
-            slots: capacity.slots,
-            cpu_millis: capacity.cpu_millis,
-            memory_bytes: capacity.memory_bytes,
-        },
-        labels: hello.labels.clone().into(),
-        pool,
-        runtime: hello.runtime.clone(),
-        version: hello.version.clone(),
-        host: hello.host.clone(),
-        networks: networks(hello)?,
-        port_range: port_range(hello.port_range)?,
-    })
-}
-
-/// An agent that says nothing of them connects sandboxes as it is connected itself.
-fn networks(hello: &v1::Hello) -> Result<Vec<NetworkMode>, String> {
-    if hello.networks.is_empty() {
-        return Ok(vec![NetworkMode::Host]);
-    }
-    // What a newer agent can do beyond what this version knows is asked of it by nobody.
-    let known: Vec<_> = hello.networks().filter_map(network::mode_of).collect();
-    if known.is_empty() { Err("hello.networks: none of them is known".to_owned()) } else { Ok(known) }
-}
-
-fn port_range(wire: Option<v1::PortRange>) -> Result<PortRange, String> {
-    let Some(v1::PortRange { first, last }) = wire else { return Ok(PortRange::default()) };
-    match (u16::try_from(first), u16::try_from(last)) {
-        (Ok(first), Ok(last)) => Ok(PortRange { first, last }),
-        _ => Err(format!("hello.port_range: {first} to {last} are not ports")),
-    }
-}
-
-fn named<T>(field: &str, parsed: Result<T, InvalidName>) -> Result<T, String> {
-    parsed.map_err(|error| format!("{field}: {error}"))
-}
-
-pub(crate) fn incarnation(incarnation: Incarnation) -> v1::Incarnation {
+pub(super) fn incarnation(incarnation: Incarnation) -> v1::Incarnation {
     v1::Incarnation { ledger_id: incarnation.ledger.to_string(), start: incarnation.start }
 }
 
-pub(crate) fn welcome(welcome: v1::Welcome) -> v1::ServerMessage {
-    let body = Some(v1::server_message::Body::Welcome(welcome));
-    v1::ServerMessage { body, ..v1::ServerMessage::default() }
-}
-
-/// The command to create a generation of a sandbox. `remaining`: of its time, nanoseconds; None: no end.
-pub(crate) fn create_command(
+/// The command that creates a generation of a sandbox. `remaining` is its time to live in nanoseconds, if it expires.
+pub(super) fn create_command(
     sandbox: &Sandbox,
     generation: Generation,
     remaining: Option<i64>,
 ) -> v1::CreateCommand {
     let (spec, lifecycle) = (&sandbox.spec, &sandbox.spec.lifecycle);
     let (network, host_ports) =
-        sandbox.allocation(generation).map(|held| network::allocated(&held.connection)).unwrap_or_default();
+        sandbox.allocation(generation).map(|held| allocated(&held.connection)).unwrap_or_default();
     v1::CreateCommand {
         sandbox_id: sandbox.id.to_string(),
         generation,
@@ -106,8 +49,8 @@ pub(crate) fn create_command(
     }
 }
 
-/// The command to end a generation of a sandbox, which the state may not know any more.
-pub(crate) fn terminate_command(
+/// The command that terminates a generation of a sandbox, which may be gone from the state.
+pub(super) fn terminate_command(
     id: &SandboxId,
     sandbox: Option<&Sandbox>,
     generation: Generation,
@@ -116,16 +59,16 @@ pub(crate) fn terminate_command(
     v1::TerminateCommand { sandbox_id: id.to_string(), generation, termination_grace }
 }
 
-/// When a sandbox has to be dead, if no leader acknowledges its agent's heartbeats; None: it may run on.
-pub(crate) fn lease(sandbox: &Sandbox) -> Option<v1::Lease> {
+/// The lease after which a sandbox must be dead if no leader acknowledges its agent's heartbeats. `None` if it may keep running.
+pub(super) fn lease(sandbox: &Sandbox) -> Option<v1::Lease> {
     sandbox.status.wanted_lease().map(|seconds| v1::Lease {
         length_millis: u64::from(seconds) * 1_000,
         revision: sandbox.status.lease_revision,
     })
 }
 
-/// What a report says. `Err`: it is not a report that an agent of ours makes.
-pub(crate) fn heard(report: &v1::SandboxReport) -> Result<(SandboxId, Heard), String> {
+/// Decodes a report. Fails if it is malformed.
+pub(super) fn heard(report: &v1::SandboxReport) -> Result<(SandboxId, Heard), String> {
     let id: SandboxId = named("report.sandbox_id", report.sandbox_id.parse())?;
     let origin = match report.origin() {
         v1::SandboxOrigin::Unspecified | v1::SandboxOrigin::Ours => {
@@ -138,21 +81,21 @@ pub(crate) fn heard(report: &v1::SandboxReport) -> Result<(SandboxId, Heard), St
         (Some(spec), Origin::Unlabelled) => Some(Box::new(adoptable(spec)?)),
         _ => None,
     };
-    Ok((id, Heard::Stranger(Stranger { generation: report.generation, origin, adoptable })))
+    Ok((id, Heard::Unmanaged(Unmanaged { generation: report.generation, origin, adoptable })))
 }
 
-/// How an unlabelled sandbox was started. Whether that is within our limits is decided when it is adopted.
+/// The spec of an unlabelled sandbox. Limits are checked at adoption.
 fn adoptable(create: &v1::CreateCommand) -> Result<Adoptable, String> {
     let port = |port: &i32| u16::try_from(*port).map_err(|_| format!("report.spec: {port} is not a port"));
     let pair = |(inside, outside): (&i32, &i32)| Ok::<_, String>((port(inside)?, port(outside)?));
     let network = Network {
-        mode: network::mode_of(create.network()),
+        mode: mode_of(create.network()),
         host_ports: create.host_ports.iter().map(pair).collect::<Result<_, _>>()?,
     };
     let resources = create.resources.unwrap_or_default();
     let amount = |value: Option<i64>| u64::try_from(value.unwrap_or(0)).unwrap_or(0);
     let spec = SandboxSpec {
-        // What it is called is decided when it is adopted.
+        // The name is chosen at adoption.
         name: SandboxName { namespace: Label::default_name(), name: Label::default_name() },
         template: Template {
             image: create.image.clone(),
@@ -171,21 +114,21 @@ fn adoptable(create: &v1::CreateCommand) -> Result<Adoptable, String> {
         .into(),
         mode: Mode::Fast,
         request_id: RequestId::Uuid(Uuid::nil()),
-        // It runs already; how it is ended is the agent's affair.
+        // It is already running, and the agent decides how to terminate it.
         lifecycle: Lifecycle::default(),
         read_only_root: create.read_only_root,
     };
     Ok(Adoptable { spec, labels: create.labels.clone().into() })
 }
 
-/// `None`: that it is not there.
+/// `None` if the sandbox is absent.
 fn actual(report: &v1::SandboxReport) -> Result<Option<Actual>, String> {
     let reason = || report.reason.clone();
     let actual = match report.state() {
         v1::SandboxState::Creating => Some(Actual::Creating),
         v1::SandboxState::Running => {
             let lease_revision = report.lease.map_or(0, |lease| lease.revision);
-            // As the state keeps them, with which they are compared.
+            // Apply the state's limits, because these are compared with the state.
             let within = report.endpoints.iter().filter(|endpoint| endpoint.len() <= MAX_ENDPOINT_BYTES);
             let endpoints = within.take(MAX_PORTS).cloned().collect();
             Some(Actual::Running { endpoints, lease_revision })

@@ -1,0 +1,65 @@
+//! The handles that every agent session needs.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use crate::applier::WorkerContext;
+use crate::clock::Clocks;
+use crate::commands::Commands;
+use crate::decider::LeaderKnowledge;
+use crate::metrics::Metrics;
+use crate::raft::LeaderTerm;
+use crate::replica::Replica;
+use crate::sessions::{Sessions, Turns};
+
+/// The agent service, with everything that its sessions need from this node. Cheap to clone.
+#[derive(Clone)]
+pub struct AgentGate {
+    /// The sessions of this node.
+    pub sessions: Sessions,
+    /// Where registrations and reports go.
+    pub commands: Commands,
+    /// The term in which this node leads, once it has applied an entry of it.
+    pub leads: watch::Receiver<Option<LeaderTerm>>,
+    /// What this node has applied.
+    pub replica: Replica,
+    /// The API addresses of all control nodes.
+    pub members: watch::Receiver<Vec<String>>,
+    /// What placement may use beyond the state.
+    pub knowledge: LeaderKnowledge,
+    /// Counted here: calls to agents.
+    pub metrics: Arc<Metrics>,
+    /// The name of this node.
+    pub node: String,
+    /// How long an agent may be silent before it is lost.
+    pub lost_after: Duration,
+    /// The time of each term.
+    pub clocks: Clocks,
+    /// How long an orphan may stay on an agent.
+    pub orphan_grace: Duration,
+    /// Limits how many agents register at once.
+    pub turns: Turns,
+    /// Ends all sessions.
+    pub stop: CancellationToken,
+    /// Owns the sessions' tasks.
+    pub tasks: TaskTracker,
+}
+
+impl AgentGate {
+    /// The context of the applier's workers in `term`.
+    pub(super) fn worker_context(&self, term: u64) -> WorkerContext {
+        WorkerContext {
+            commands: self.commands.clone(),
+            metrics: Arc::clone(&self.metrics),
+            clock: self.clocks.of(term, self.replica.look(|view| view.state.last_time())),
+            knowledge: self.knowledge.clone(),
+            turns: self.turns.clone(),
+            lost_after: self.lost_after,
+            orphan_grace: self.orphan_grace,
+        }
+    }
+}

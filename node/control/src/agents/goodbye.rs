@@ -1,0 +1,31 @@
+//! The messages that end or refuse a session.
+
+use sandkeeper_proto::v1::{self, server_message};
+
+/// The reconnect delay after a session ended through no fault of the agent.
+const RETRY_AFTER_MILLIS: u32 = 500;
+
+/// The reconnect delay of an agent that waits for an operator: responsive, without flooding the logs.
+const NOT_YET_MILLIS: u32 = 5_000;
+
+pub(super) fn goodbye(reason: &str, fatal: bool) -> v1::ServerMessage {
+    farewell(reason, RETRY_AFTER_MILLIS, fatal)
+}
+
+/// Refuses an agent until an operator admits it.
+pub(super) fn not_yet(reason: &str) -> v1::ServerMessage {
+    farewell(reason, NOT_YET_MILLIS, false)
+}
+
+pub(super) fn farewell(reason: &str, retry_after_millis: u32, fatal: bool) -> v1::ServerMessage {
+    message(v1::Goodbye { reason: reason.to_owned(), retry_after_millis, fatal, superseded: false })
+}
+
+/// Ends a session that a newer one has replaced.
+pub(super) fn superseded(reason: &str) -> v1::ServerMessage {
+    message(v1::Goodbye { reason: reason.to_owned(), superseded: true, ..v1::Goodbye::default() })
+}
+
+fn message(goodbye: v1::Goodbye) -> v1::ServerMessage {
+    v1::ServerMessage { body: Some(server_message::Body::Goodbye(goodbye)), ..v1::ServerMessage::default() }
+}

@@ -1,0 +1,53 @@
+//! Decodes an agent's hello.
+
+use sandkeeper_proto::v1;
+use sandkeeper_statemachine::{AgentSpec, Capacity, Incarnation, Label, NetworkMode, PortRange};
+use uuid::Uuid;
+
+use crate::wire::{mode_of, named};
+
+/// The spec of the agent that sent `hello`.
+pub(super) fn agent_spec(hello: &v1::Hello) -> Result<AgentSpec, String> {
+    let incarnation = hello.incarnation.as_ref().ok_or("hello.incarnation is missing")?;
+    let capacity = hello.capacity.unwrap_or_default();
+    let pool =
+        if hello.pool.is_empty() { Label::default_name() } else { named("hello.pool", hello.pool.parse())? };
+    Ok(AgentSpec {
+        agent_id: named("hello.agent_id", hello.agent_id.parse())?,
+        incarnation: Incarnation {
+            ledger: Uuid::try_parse(&incarnation.ledger_id)
+                .map_err(|_| "hello.incarnation.ledger_id is not a UUID".to_owned())?,
+            start: incarnation.start,
+        },
+        capacity: Capacity {
+            slots: capacity.slots,
+            cpu_millis: capacity.cpu_millis,
+            memory_bytes: capacity.memory_bytes,
+        },
+        labels: hello.labels.clone().into(),
+        pool,
+        runtime: hello.runtime.clone(),
+        version: hello.version.clone(),
+        host: hello.host.clone(),
+        networks: networks(hello)?,
+        port_range: port_range(hello.port_range)?,
+    })
+}
+
+/// An agent that lists no network modes supports only the host network.
+fn networks(hello: &v1::Hello) -> Result<Vec<NetworkMode>, String> {
+    if hello.networks.is_empty() {
+        return Ok(vec![NetworkMode::Host]);
+    }
+    // Modes that this version does not know are never requested, so they are ignored.
+    let known: Vec<_> = hello.networks().filter_map(mode_of).collect();
+    if known.is_empty() { Err("hello.networks: none of them is known".to_owned()) } else { Ok(known) }
+}
+
+fn port_range(wire: Option<v1::PortRange>) -> Result<PortRange, String> {
+    let Some(v1::PortRange { first, last }) = wire else { return Ok(PortRange::default()) };
+    match (u16::try_from(first), u16::try_from(last)) {
+        (Ok(first), Ok(last)) => Ok(PortRange { first, last }),
+        _ => Err(format!("hello.port_range: {first} to {last} are not ports")),
+    }
+}

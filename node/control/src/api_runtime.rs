@@ -1,0 +1,53 @@
+//! The tokio runtime that serves clients and agents, separate from Raft's.
+//!
+//! A task keeps its thread until it yields. Clients and agents create thousands of tasks, and some are long (a page of a list,
+//! an inventory of 4,096 sandboxes). A Raft heartbeat queued behind them would be late, and a healthy leader would be voted out.
+//! On its own threads, Raft competes with them only for CPU time, which the kernel shares fairly.
+
+use std::io;
+use std::thread::available_parallelism;
+
+use tokio::runtime::{Builder, Handle, Runtime};
+
+/// The number of worker threads for each of a control node's two runtimes: one per CPU in total. More threads would mostly wake
+/// each other, which is expensive on a virtual machine.
+pub fn worker_threads() -> usize {
+    available_parallelism().map_or(1, |cpus| cpus.get().div_ceil(2))
+}
+
+/// The runtime for all work that clients and agents cause. Dropping it cancels the remaining tasks without waiting.
+pub(crate) struct ApiRuntime {
+    /// `None` only during the drop.
+    runtime: Option<Runtime>,
+    handle: Handle,
+}
+
+impl ApiRuntime {
+    /// Starts its threads.
+    ///
+    /// # Errors
+    /// If threads cannot be started.
+    pub(crate) fn start() -> io::Result<Self> {
+        let runtime = Builder::new_multi_thread()
+            .worker_threads(worker_threads())
+            .thread_name("front")
+            .enable_all()
+            .build()?;
+        let handle = runtime.handle().clone();
+        Ok(Self { runtime: Some(runtime), handle })
+    }
+
+    /// The handle for spawning tasks.
+    pub(crate) fn handle(&self) -> &Handle {
+        &self.handle
+    }
+}
+
+impl Drop for ApiRuntime {
+    fn drop(&mut self) {
+        // Waiting here would block a thread of Raft's runtime.
+        if let Some(runtime) = self.runtime.take() {
+            runtime.shutdown_background();
+        }
+    }
+}

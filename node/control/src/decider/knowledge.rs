@@ -1,0 +1,115 @@
+//! What only the leader knows: which agents have which images, which unknown sandboxes they run, and what starting sandboxes
+//! wait for.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use imbl::OrdMap;
+use parking_lot::RwLock;
+use sandkeeper_statemachine::{AgentId, Placement, SandboxId, Surroundings, UnknownByAgent, UnknownSandbox};
+use uuid::Uuid;
+
+use super::images::Images;
+use super::reporter::ReporterId;
+
+/// What the leader knows beyond the state. Sessions write it, and the decider reads it once per batch. Cheap to clone.
+#[derive(Clone, Debug, Default)]
+pub struct LeaderKnowledge {
+    images: Arc<RwLock<Images>>,
+    unknown: Arc<RwLock<Unknown>>,
+    progress: Arc<RwLock<OrdMap<SandboxId, String>>>,
+    strategy: Placement,
+}
+
+/// Sandboxes that agents run and the state does not know, and who reported them.
+#[derive(Debug, Default)]
+struct Unknown {
+    sandboxes: UnknownByAgent,
+    reported_by: BTreeMap<AgentId, ReporterId>,
+}
+
+impl LeaderKnowledge {
+    /// Empty knowledge, with a placement strategy.
+    pub fn new(strategy: Placement) -> Self {
+        Self { strategy, ..Self::default() }
+    }
+
+    /// Replaces the unknown sandboxes of an agent.
+    pub fn set_unknown(&self, agent: &AgentId, reporter: ReporterId, sandboxes: Vec<UnknownSandbox>) {
+        let mut unknown = self.unknown.write();
+        unknown.sandboxes.insert(agent.clone(), sandboxes.into());
+        unknown.reported_by.insert(agent.clone(), reporter);
+    }
+
+    /// Forgets the unknown sandboxes of an agent, unless a newer worker has reported them.
+    pub fn forget_unknown(&self, agent: &AgentId, reporter: ReporterId) {
+        let mut unknown = self.unknown.write();
+        if unknown.reported_by.get(agent) == Some(&reporter) {
+            unknown.reported_by.remove(agent);
+            unknown.sandboxes.remove(agent);
+        }
+    }
+
+    /// Replaces the images of an agent.
+    pub fn set_images(&self, agent: &AgentId, reporter: ReporterId, images: Vec<String>) {
+        let mut all = self.images.write();
+        all.set(agent, reporter, images);
+    }
+
+    /// Forgets the images of an agent, unless a newer session has reported them.
+    pub fn forget_images(&self, agent: &AgentId, reporter: ReporterId) {
+        let mut all = self.images.write();
+        all.forget(agent, reporter);
+    }
+
+    /// Records what a starting sandbox waits for. `None` if it is not starting, or nothing is known.
+    pub fn set_progress(&self, sandbox: &SandboxId, waits_for: Option<String>) {
+        let mut progress = self.progress.write();
+        match waits_for {
+            Some(waits_for) => drop(progress.insert(sandbox.clone(), waits_for)),
+            None => drop(progress.remove(sandbox)),
+        }
+    }
+
+    /// A snapshot for one batch.
+    pub(crate) fn decision_context(&self) -> LeaderContext {
+        let images = self.images.read();
+        let unknown = self.unknown.read();
+        let progress = self.progress.read();
+        LeaderContext {
+            images: images.clone(),
+            unknown: unknown.sandboxes.clone(),
+            progress: progress.clone(),
+            strategy: self.strategy,
+        }
+    }
+}
+
+pub(crate) struct LeaderContext {
+    images: Images,
+    unknown: UnknownByAgent,
+    progress: OrdMap<SandboxId, String>,
+    strategy: Placement,
+}
+
+impl Surroundings for LeaderContext {
+    fn new_uuid(&mut self) -> Uuid {
+        Uuid::new_v4()
+    }
+
+    fn agents_with_image(&self, image: &str) -> Option<&[AgentId]> {
+        self.images.agents_with(image)
+    }
+
+    fn unknown(&self) -> UnknownByAgent {
+        self.unknown.clone()
+    }
+
+    fn strategy(&self) -> Placement {
+        self.strategy
+    }
+
+    fn progress_of(&self, sandbox: &SandboxId) -> Option<String> {
+        self.progress.get(sandbox).cloned()
+    }
+}

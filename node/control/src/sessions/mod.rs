@@ -1,0 +1,213 @@
+//! The registry of the agents' sessions with this node. The agent service fills it; the applier and the API read it.
+
+mod departed;
+mod tunnels;
+mod turns;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use sandkeeper_proto::v1;
+use sandkeeper_statemachine::{AgentId, AgentSpec, Incarnation, SandboxId};
+use tokio::sync::{Notify, mpsc};
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use departed::Departed;
+pub use tunnels::MAX_TUNNELS;
+use tunnels::Tunnels;
+pub(crate) use tunnels::{FromAgent, NotOpened, Tunnel};
+pub(crate) use turns::LONGEST_TURN;
+pub use turns::Turns;
+
+/// The capacity of one agent's outbox. Reconciliation pauses while it is full.
+pub(crate) const OUTBOX: usize = 1_024;
+
+/// The most sandboxes of one agent that are marked individually. Beyond it, all are marked.
+const MAX_DIRTY: usize = 8_192;
+
+/// The part of a session that is shared with other tasks.
+#[derive(Debug)]
+pub struct Session {
+    /// The spec from the agent's hello.
+    pub spec: AgentSpec,
+    /// The sequence number among the agent's sessions with this node.
+    pub number: u64,
+    /// `{agent_id}-{host-and-port}`.
+    pub connection_id: String,
+    pub(crate) outbox: mpsc::Sender<Result<v1::ServerMessage, tonic::Status>>,
+    pub(crate) dirty: Dirty,
+    pub(crate) ended: CancellationToken,
+    pub(crate) heard: Mutex<Instant>,
+}
+
+impl Session {
+    /// When the agent last sent a message.
+    pub(crate) fn last_heard(&self) -> Instant {
+        *self.heard.lock()
+    }
+
+    pub(crate) fn hear(&self) {
+        *self.heard.lock() = Instant::now();
+    }
+}
+
+/// The sandboxes of an agent that must be reconciled again. It carries no data: the woken worker reads the state.
+#[derive(Debug, Default)]
+pub struct Dirty {
+    marked: Mutex<Marked>,
+    wake: Notify,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Marked {
+    pub(crate) all: bool,
+    pub(crate) sandboxes: BTreeSet<SandboxId>,
+}
+
+impl Dirty {
+    pub(crate) fn mark(&self, id: &SandboxId) {
+        let mut marked = self.marked.lock();
+        if marked.sandboxes.len() >= MAX_DIRTY {
+            marked.all = true;
+            marked.sandboxes.clear();
+        }
+        if !marked.all {
+            marked.sandboxes.insert(id.clone());
+        }
+        self.wake.notify_one();
+    }
+
+    pub(crate) fn mark_all(&self) {
+        self.marked.lock().all = true;
+        self.wake.notify_one();
+    }
+
+    /// Waits until something is marked, and takes it.
+    pub(crate) async fn take(&self) -> Marked {
+        loop {
+            let taken = std::mem::take(&mut *self.marked.lock());
+            if taken.all || !taken.sandboxes.is_empty() {
+                return taken;
+            }
+            self.wake.notified().await;
+        }
+    }
+}
+
+/// Why a hello opens no session.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum NotEntered {
+    /// A newer session of the same agent is there.
+    Older,
+    /// Another ledger under the same name is alive.
+    OtherLedger,
+}
+
+/// All sessions of this node. Cheap to clone.
+#[derive(Clone, Debug, Default)]
+pub struct Sessions {
+    by_agent: Arc<Mutex<BTreeMap<AgentId, Arc<Session>>>>,
+    /// When the agents of closed sessions were last heard from.
+    departed: Arc<Mutex<Departed>>,
+    pub(crate) tunnels: Tunnels,
+}
+
+impl Sessions {
+    /// The session of an agent, if it has one with this node right now.
+    pub fn get(&self, agent: &AgentId) -> Option<Arc<Session>> {
+        self.by_agent.lock().get(agent).cloned()
+    }
+
+    /// The id of an agent's connection with this node.
+    pub fn connection_id(&self, agent: &AgentId) -> Option<String> {
+        self.get(agent).map(|session| session.connection_id.clone())
+    }
+
+    /// How many agents have a session with this node.
+    pub fn count(&self) -> usize {
+        self.by_agent.lock().len()
+    }
+
+    /// All sessions.
+    pub(crate) fn all(&self) -> Vec<Arc<Session>> {
+        self.by_agent.lock().values().cloned().collect()
+    }
+
+    /// The incarnation of each session and the time of its last message, ordered by agent.
+    pub(crate) fn last_heard(&self) -> Vec<(AgentId, (Incarnation, Instant))> {
+        let sessions = self.by_agent.lock();
+        sessions
+            .iter()
+            .map(|(id, session)| (id.clone(), (session.spec.incarnation, session.last_heard())))
+            .collect()
+    }
+
+    /// Adds a session, and closes the agent's older one. An agent counts as alive if it was heard from within `alive`.
+    ///
+    /// # Errors
+    /// If the agent has a newer session (a hello can be late when two addresses lead to one node), or is alive with another
+    /// ledger.
+    pub(crate) fn enter(&self, session: Arc<Session>, alive: Duration) -> Result<(), NotEntered> {
+        let mut sessions = self.by_agent.lock();
+        if let Some(old) = sessions.get(&session.spec.agent_id) {
+            let (was, is) = (old.spec.incarnation, session.spec.incarnation);
+            let lives = !old.ended.is_cancelled() && old.last_heard().elapsed() < alive;
+            if was.ledger != is.ledger && lives {
+                return Err(NotEntered::OtherLedger);
+            }
+            if was.ledger == is.ledger && (is.start, session.number) < (was.start, old.number) {
+                return Err(NotEntered::Older);
+            }
+            old.ended.cancel();
+            self.note_departed(old);
+        }
+        sessions.insert(session.spec.agent_id.clone(), session);
+        Ok(())
+    }
+
+    /// Records a hello from an agent that was not given a session.
+    pub(crate) fn heard(&self, spec: &AgentSpec) {
+        self.departed.lock().note(&spec.agent_id, spec.incarnation, Instant::now());
+    }
+
+    /// Takes a session out, unless a newer one has taken its place.
+    pub(crate) fn leave(&self, session: &Arc<Session>) {
+        // Record it before the removal, so that it is always visible in one of the two places.
+        self.note_departed(session);
+        let mut sessions = self.by_agent.lock();
+        let id = &session.spec.agent_id;
+        if sessions.get(id).is_some_and(|present| Arc::ptr_eq(present, session)) {
+            sessions.remove(id);
+        }
+    }
+
+    /// Keeps the time of a closed session's last message: leases count from it.
+    fn note_departed(&self, session: &Session) {
+        let AgentSpec { agent_id, incarnation, .. } = &session.spec;
+        self.departed.lock().note(agent_id, *incarnation, session.last_heard());
+    }
+
+    /// Takes the times at which the agents of closed sessions were last heard from. Call it after reading the open sessions, so
+    /// that no agent is missed.
+    pub(crate) fn take_departed(&self) -> Departed {
+        std::mem::take(&mut *self.departed.lock())
+    }
+
+    /// Asks an agent to open a tunnel to a sandbox.
+    pub(crate) async fn open_tunnel(
+        &self,
+        agent: &AgentId,
+        sandbox_id: String,
+        kind: v1::open_tunnel::Kind,
+        deadline: Instant,
+    ) -> Result<Tunnel, NotOpened> {
+        let Some(session) = self.get(agent) else {
+            let why = format!("agent {agent} has no session with this control node right now");
+            return Err(NotOpened::Agent(why));
+        };
+        self.tunnels.open(&session, sandbox_id, kind, deadline).await
+    }
+}

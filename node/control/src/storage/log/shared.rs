@@ -1,0 +1,62 @@
+//! The state that the store, its readers and its threads share, and how a failure stops them all.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::{Arc, OnceLock};
+
+use parking_lot::Mutex;
+
+use super::databases::Databases;
+use super::meta::HistoryStart;
+use super::sled_directory::panic_message;
+use super::stats::Counters;
+use super::tail::Tail;
+use crate::storage::{StorageError, describe};
+
+/// The state that the store, the readers, the writer and the flusher share.
+pub(super) struct Shared {
+    pub tail: Tail,
+    pub databases: Databases,
+    pub counters: Arc<Counters>,
+    /// The recorded start of the history.
+    history: Mutex<Option<HistoryStart>>,
+    stopped: OnceLock<String>,
+}
+
+impl Shared {
+    pub(super) fn new(
+        tail: Tail,
+        databases: Databases,
+        counters: Arc<Counters>,
+        history: Option<HistoryStart>,
+    ) -> Self {
+        Self { tail, databases, counters, history: Mutex::new(history), stopped: OnceLock::new() }
+    }
+
+    /// Where the history begins, if that is recorded.
+    pub(super) fn history_start(&self) -> Option<HistoryStart> {
+        *self.history.lock()
+    }
+
+    pub(super) fn set_history_start(&self, start: Option<HistoryStart>) {
+        *self.history.lock() = start;
+    }
+
+    /// Fails once a write has failed.
+    pub(super) fn check(&self) -> Result<(), StorageError> {
+        self.stopped.get().map_or(Ok(()), |cause| Err(StorageError::Stopped { cause: cause.clone() }))
+    }
+
+    /// Stops all reads and writes. The first cause is kept.
+    pub(super) fn stop(&self, cause: &str) {
+        // A second failure is a consequence of the first.
+        let _ = self.stopped.set(cause.to_owned());
+    }
+}
+
+/// Runs `work` and turns a panic into an error: sled panics on some errors, and waiting callers must get a response.
+pub(super) fn guarded<T>(work: impl FnOnce() -> Result<T, StorageError>) -> Result<T, String> {
+    match catch_unwind(AssertUnwindSafe(work)) {
+        Ok(result) => result.map_err(|error| describe(&error)),
+        Err(panic) => Err(format!("the log writer panicked: {}", panic_message(panic.as_ref()))),
+    }
+}

@@ -1,0 +1,70 @@
+//! Conversions between state machine types and protobuf types that both the API and the agent protocol use.
+
+use std::collections::BTreeMap;
+
+use prost_types::Duration as WireDuration;
+use sandkeeper_proto::v1::{self, probe::Check as WireCheck};
+use sandkeeper_statemachine::{Check, Connection, InvalidName, NetworkMode, Probe, Resources};
+
+pub(crate) const NANOS_PER_SECOND: i64 = 1_000_000_000;
+
+/// Encodes resources. An amount of 0 is left out.
+pub(crate) fn resources(amounts: Resources) -> v1::Resources {
+    let given = |value: u64| (value > 0).then(|| i64::try_from(value).unwrap_or(i64::MAX));
+    v1::Resources { cpu_millis: given(amounts.cpu_millis), memory_bytes: given(amounts.memory_bytes) }
+}
+
+/// Decodes a network mode. `None` if it is unspecified.
+pub(crate) fn mode_of(wire: v1::NetworkMode) -> Option<NetworkMode> {
+    match wire {
+        v1::NetworkMode::Unspecified => None,
+        v1::NetworkMode::None => Some(NetworkMode::None),
+        v1::NetworkMode::Host => Some(NetworkMode::Host),
+        v1::NetworkMode::Bridge => Some(NetworkMode::Bridge),
+    }
+}
+
+/// Encodes a network mode.
+pub(crate) fn mode(mode: NetworkMode) -> v1::NetworkMode {
+    match mode {
+        NetworkMode::None => v1::NetworkMode::None,
+        NetworkMode::Host => v1::NetworkMode::Host,
+        NetworkMode::Bridge => v1::NetworkMode::Bridge,
+    }
+}
+
+/// Encodes the network mode and the host ports of an allocation.
+pub(crate) fn allocated(connection: &Connection) -> (i32, BTreeMap<i32, i32>) {
+    let pairs = connection.ports.iter().map(|one| (one.port.into(), one.host_port.into()));
+    (mode(connection.mode).into(), pairs.collect())
+}
+
+/// Encodes a duration in nanoseconds.
+pub(crate) fn duration(nanos: i64) -> WireDuration {
+    let part =
+        i32::try_from(nanos % NANOS_PER_SECOND).expect("less than a second has less than 2^31 nanoseconds");
+    WireDuration { seconds: nanos / NANOS_PER_SECOND, nanos: part }
+}
+
+/// Encodes a probe.
+pub(crate) fn wire_probe(probe: &Probe) -> v1::Probe {
+    let check = match &probe.check {
+        Check::Command(command) => WireCheck::Command(v1::CommandCheck { command: command.clone() }),
+        Check::Tcp(port) => WireCheck::Tcp(v1::TcpCheck { port: (*port).into() }),
+        Check::Http { port, path } => {
+            WireCheck::Http(v1::HttpCheck { port: (*port).into(), path: path.clone() })
+        }
+    };
+    v1::Probe {
+        check: Some(check),
+        initial_delay: (probe.initial_delay > 0).then(|| duration(probe.initial_delay)),
+        period: Some(duration(probe.period)),
+        timeout: Some(duration(probe.timeout)),
+        failure_threshold: probe.failure_threshold,
+    }
+}
+
+/// Prefixes the error of a parsed name with its field.
+pub(crate) fn named<T>(field: &str, parsed: Result<T, InvalidName>) -> Result<T, String> {
+    parsed.map_err(|error| format!("{field}: {error}"))
+}
