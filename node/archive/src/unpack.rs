@@ -163,7 +163,7 @@ fn make_room(directory: &Path, name: &Path) -> io::Result<()> {
     }
 }
 
-/// Knows whether a stream has ended: a tar stream says that it is complete before it does.
+/// Records whether the reader reached end of file. A complete tar stream has an end marker before that.
 struct Ending<R> {
     stream: R,
     ended: bool,

@@ -92,7 +92,7 @@ fn server(address: String) -> Result<Server, ConfigError> {
     let bad = |reason: &str| ConfigError::BadAddress { address: address.clone(), reason: reason.to_owned() };
     let (host, port) = address.rsplit_once(':').ok_or_else(|| bad("the port is missing"))?;
     if host.is_empty() || host.contains('/') {
-        return Err(bad("the host is missing, or it is a URL"));
+        return Err(bad("the host is missing, or the address is a URL"));
     }
     port.parse::<u16>().map_err(|_| bad("the port must be a number below 65536"))?;
     let endpoint = endpoint(&address, KEEPALIVE)

@@ -13,7 +13,7 @@ use crate::client::Client;
 use crate::error::ClientError;
 use worker::Worker;
 
-/// Creates and answers that wait between the caller and the task, each way: enough to keep both busy.
+/// The buffer between the caller and the task, in each direction: enough to keep both busy.
 const QUEUE: usize = 256;
 
 /// A stream of creates. See [`Client::create_stream`].
@@ -57,7 +57,7 @@ impl Client {
         let (creates, receiver) = mpsc::channel(QUEUE);
         let (sender, answers) = mpsc::channel(QUEUE);
         let worker = Worker::new(self.clone(), namespace.to_owned(), receiver, sender);
-        // It ends by itself when nobody takes answers any more.
+        // The task exits when the caller drops the receiving half.
         tokio::spawn(worker.run());
         CreateStream { sender: CreateSender { creates, sent: 0 }, answers: CreateAnswers { answers } }
     }

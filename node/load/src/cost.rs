@@ -1,4 +1,4 @@
-//! What a round costs the processes of this machine that take part in it, as `/proc` tells.
+//! The resource usage of local processes during a round, read from `/proc`.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -13,7 +13,7 @@ use serde::Serialize;
 pub struct Cost {
     /// What it is: "leader", "follower 1", "callers" …; or "all".
     pub process: String,
-    /// Processor time, in the kernel too, for each thing that was done; microseconds.
+    /// User and system CPU time per operation, in microseconds.
     pub cpu_micros_each: f64,
     /// Of "all": what was written to the disk that has the cluster's data, by whomever, for each; bytes. (What the kernel counts for a
     /// process is whole folios, 64 times as much for a small append.) None also where the file system has no disk of its own.
@@ -37,14 +37,14 @@ impl Cost {
 /// What a process has used since its start.
 #[derive(Debug)]
 pub struct Used {
-    /// Processor time, in the kernel too; microseconds, to a hundredth of a second.
+    /// User and system CPU time in microseconds, with a resolution of 10 ms.
     pub cpu_micros: u64,
     /// Resident now, bytes.
     pub memory_bytes: u64,
 }
 
 impl Used {
-    /// None: it has ended.
+    /// The usage of process `pid`, or `None` if it has exited.
     pub fn by(pid: u32) -> Option<Self> {
         let process = Process::new(pid.cast_signed()).ok()?;
         let stat = process.stat().ok()?;
@@ -92,7 +92,7 @@ impl Meter {
         Self { processes, data: data.to_owned(), written: written_to(data) }
     }
 
-    /// What it cost that so much was done. A process that has ended meanwhile is left out, and all are if nothing was done.
+    /// The cost per operation, for `done` operations. Omits processes that have exited, and is empty if `done` is 0.
     pub fn stop(self, done: u64) -> Vec<Cost> {
         if done == 0 {
             return Vec::new();

@@ -8,18 +8,18 @@ use tokio::task::JoinError;
 /// See the module. That single requests fail is a finding, not an error.
 #[derive(Debug, thiserror::Error)]
 pub enum LoadError {
-    /// What has to be there before and after a measurement could not be made or removed.
+    /// Setup or cleanup failed.
     #[error(transparent)]
     Client(#[from] ClientError),
     /// A caller panicked.
     #[error("a benchmark task failed")]
     Caller(#[from] JoinError),
-    /// A stream's creates go as fast as they are answered.
+    /// A rate was set for the stream workload.
     #[error(
         "--rate cannot be used with the stream workload, which sends creates as fast as the cluster responds"
     )]
     Rate,
-    /// Its agents do not answer.
+    /// Terminated sandboxes still exist, because their agents do not respond.
     #[error(
         "{left} sandboxes still exist {after:?} after they were terminated; list them with `sandkeeper list \
          --label {label}`"
@@ -29,7 +29,7 @@ pub enum LoadError {
         left: usize,
         /// How long it was waited.
         after: Duration,
-        /// What they bear.
+        /// The label that they have.
         label: String,
     },
 }

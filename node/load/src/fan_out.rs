@@ -1,4 +1,4 @@
-//! Writes, and watchers that are told of each of them.
+//! Measures the delivery of writes to watchers.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,17 +13,18 @@ use crate::load::{Found, Load};
 
 /// Callers that write while others watch.
 pub const WRITERS: u16 = 16;
-/// A watcher that is told nothing for this long after the last write will not be.
+/// After the last write, a watcher that receives nothing for this long has failed.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Watchers note what they are told in so many histograms. With one for each of a thousand, to grow them would be the slowest part of a
-/// round; with one for all they would wait for each other.
+/// The number of histograms that the watchers share. Growing one per watcher would dominate a round with a thousand
+/// watchers, and a single one would be contended.
 const HISTOGRAMS: usize = 8;
 
-/// Lets `load` call `write`, and counts how often the watchers are told. `write` is given a stamp (the time), with which the name of
-/// what it writes has to end, after a `-`; each watcher yields these names. The latency is from when a write was to begin until a watcher is told.
+/// Calls `write` under `load`, and counts the deliveries to the watchers. `write` gets a timestamp, and must end the
+/// name of what it writes with `-` and that timestamp. Each watcher yields these names. Latency runs from a write's
+/// scheduled start to its delivery.
 ///
 /// # Errors
-/// If one of them panics.
+/// If a writer or a watcher panics.
 pub async fn fan_out<W, R, S>(load: Load, watchers: Vec<S>, write: W) -> Result<Found, JoinError>
 where
     W: Fn(u16, String) -> R + Send + Sync + 'static,
@@ -52,7 +53,7 @@ where
     Ok(found)
 }
 
-/// One watcher, until it has been told of as many writes as there were.
+/// Runs one watcher until it has received every write.
 async fn follow<S>(
     mut watcher: S,
     start: Instant,

@@ -14,10 +14,10 @@ use crate::cost::Cost;
 /// Three digits: a thousandth of what is measured.
 const DIGITS: u8 = 3;
 
-/// Callers that share one connection: HTTP/2 has room for more, but one task works off each connection.
+/// Callers per connection. HTTP/2 allows more, but a single task serves each connection.
 const CALLERS_A_CONNECTION: usize = 32;
 
-/// How many connections so many callers need: one to each server at least.
+/// The number of connections for `callers`: at least one per server.
 pub fn connections(callers: u16, servers: usize) -> usize {
     usize::from(callers).div_ceil(CALLERS_A_CONNECTION).max(servers)
 }
@@ -29,15 +29,15 @@ pub struct Load {
     pub callers: u16,
     /// For how long.
     pub duration: Duration,
-    /// Requests a second that begin as long as a caller is free, whatever comes of them (an open loop); None: each caller asks again as soon as it is
-    /// answered (a closed one).
+    /// Requests started per second whenever a caller is free (open loop). `None`: each caller sends its next request
+    /// when it gets a response (closed loop).
     pub rate: Option<u32>,
 }
 
 /// What one round found.
 #[derive(Debug)]
 pub struct Found {
-    /// Done, of what is counted (a batch counts what it has made).
+    /// Completed operations. A batch counts its sandboxes.
     pub done: u64,
     /// How long it took.
     pub took: Duration,
@@ -125,8 +125,8 @@ impl Ticket {
 }
 
 impl Load {
-    /// Lets so many callers do `request` (given the caller's number, and when it was to begin) for as long as it is to last. A request
-    /// says how much it has done, or the code of its error.
+    /// Runs `request` from all callers for the load's duration. It gets the caller's number and its scheduled start,
+    /// and returns the number of operations completed or an error code.
     ///
     /// # Errors
     /// If `request` panics.

@@ -1,4 +1,4 @@
-//! Rounds, and what is told of them.
+//! Benchmark rounds and their summaries.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ pub struct Row {
     rounds: Vec<Found>,
 }
 
-/// What is told of it: medians over the rounds. Latencies in milliseconds.
+/// The medians over the rounds. Latencies are in milliseconds.
 #[derive(Debug, Serialize)]
 pub struct Summary {
     /// Which work.

@@ -12,11 +12,11 @@ use uuid::Uuid;
 
 use crate::error::LoadError;
 
-/// What was made bears this label, with the number of the run.
+/// The label of a run's sandboxes. Its value is the run's ID.
 const LABEL: &str = "sandkeeper-bench";
 /// Terminations at a time, when it is cleaned up.
 const CLEANERS: usize = 64;
-/// What was terminated is gone within this time, or its agent does not answer.
+/// A terminated sandbox is gone within this time, unless its agent does not respond.
 const GONE: Duration = Duration::from_mins(2);
 /// Between two looks whether all are gone.
 const LOOK: Duration = Duration::from_millis(50);
@@ -26,7 +26,7 @@ const LOOK: Duration = Duration::from_millis(50);
 pub struct Target {
     clients: Arc<[Client]>,
     namespace: String,
-    /// What tells this run's sandboxes from all others.
+    /// The ID that distinguishes this run's sandboxes.
     run: String,
     /// How many names were given.
     named: Arc<AtomicU64>,
@@ -45,17 +45,16 @@ impl Target {
         Self { clients: clients.into(), namespace, run, named: Arc::default(), pools: None }
     }
 
-    /// Makes its sandboxes in one pool after another, each with so many: where a pool has one agent, all callers want the same
-    /// one at a time.
+    /// Fills the pools in order, with `each` sandboxes per pool. If a pool has one agent, all callers contend for it.
     #[must_use]
     pub fn with_pools(self, pools: Vec<String>, each: u64) -> Self {
         Self { pools: Some((pools.into(), each)), ..self }
     }
 
-    /// Asks each connection for something, so that none is dialled while it is measured, and a cluster that is not there is told before.
+    /// Makes a call on each connection, so that dialing is not measured and an unreachable cluster is reported early.
     ///
     /// # Errors
-    /// If it does not answer.
+    /// If the cluster does not respond.
     pub async fn check(&self) -> Result<(), LoadError> {
         for client in &*self.clients {
             client.capacity(v1::ReadOptions::default()).await?;
@@ -68,7 +67,7 @@ impl Target {
         &self.clients[usize::from(caller) % self.clients.len()]
     }
 
-    /// Where sandboxes are made.
+    /// The namespace of the run's sandboxes.
     pub(crate) fn namespace(&self) -> &str {
         &self.namespace
     }
@@ -99,10 +98,10 @@ impl Target {
         [(LABEL.to_owned(), self.run.clone())].into()
     }
 
-    /// Terminates everything that this run has made, and waits until it is gone.
+    /// Terminates every sandbox of this run, and waits until all are gone.
     ///
     /// # Errors
-    /// If the cluster does not answer, or an agent does not.
+    /// If the cluster or an agent does not respond.
     pub async fn clean_up(&self) -> Result<(), LoadError> {
         let list = v1::ListSandboxesRequest {
             namespace: self.namespace.clone(),
@@ -135,7 +134,7 @@ impl Target {
     async fn terminate(&self, number: usize, sandbox_id: String) -> Result<(), ClientError> {
         let request = v1::TerminateSandboxRequest { r#ref: Some(by_id(sandbox_id)), ..Default::default() };
         match self.clients[number % self.clients.len()].terminate(request).await {
-            // It has ended by itself.
+            // The sandbox is already gone.
             Err(error) if error.code() == Some(Code::NotFound) => Ok(()),
             ended => ended.map(drop),
         }

@@ -14,7 +14,7 @@ use crate::fan_out::{WRITERS, fan_out};
 use crate::load::{Found, Load};
 use crate::target::{Target, by_id};
 
-/// Creates of one stream that wait for their answers.
+/// The most outstanding creates per stream.
 const IN_FLIGHT: usize = 256;
 /// Sandboxes in a batch, unless another number is asked for.
 pub const DEFAULT_BATCH: u16 = 64;
@@ -103,7 +103,7 @@ async fn cycles(target: Target, load: Load) -> Result<Found, LoadError> {
 
 async fn cycle(target: &Target, caller: u16, create: v1::CreateSandboxRequest) -> Result<(), ClientError> {
     let client = target.client(caller);
-    // It is answered when it runs.
+    // A STRONG create returns once the sandbox is running.
     let create = v1::CreateSandboxRequest { mode: v1::Mode::Strong.into(), ..create };
     let id = client.create(create).await?.sandbox.unwrap_or_default().sandbox_id;
     let request = v1::TerminateSandboxRequest { r#ref: Some(by_id(id.clone())), ..Default::default() };
@@ -150,7 +150,7 @@ async fn one_stream(target: Target, caller: u16, end: Instant) -> Found {
         }
         let began = Instant::now();
         tokio::select! {
-            // First, or an answer would seem to take as long as it waits here.
+            // Receive first, so that time spent waiting here does not count as latency.
             biased;
             answer = answers.next(), if !sent.is_empty() => match answer {
                 Some(Ok(answer)) => {
@@ -182,7 +182,7 @@ async fn watches(target: Target, load: Load) -> Result<Found, LoadError> {
         types: vec![v1::EventType::SandboxCreated.into()],
         ..Default::default()
     };
-    // Each has been told that there is nothing yet before the writes begin.
+    // Wait for each watch's first bookmark before the writes begin.
     let watches = (0..load.callers).map(|caller| {
         let mut watch = target.client(caller).watch(now + 1, filter.clone());
         async move { watch.next().await.map(|_| watch) }

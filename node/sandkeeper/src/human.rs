@@ -107,7 +107,8 @@ pub fn bytes(bytes: u64) -> String {
     }
 }
 
-/// The phase without the prefix that the wire gives it. Of what has ended by itself, which the wire calls FAILED too: its exit code.
+/// The phase without its API prefix. A sandbox that exited on its own is FAILED in the API, and is shown with its exit
+/// code.
 pub fn phase(sandbox: &v1::Sandbox) -> String {
     match (sandbox.phase(), sandbox.exit_code) {
         (v1::Phase::Failed, Some(code)) => format!("EXITED({code})"),

@@ -8,7 +8,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::error::CliError;
 
-/// Listens from when it is made; by themselves these signals end the program no more.
+/// Catches SIGINT and SIGTERM from its creation on, so that they do not kill the process.
 #[derive(Debug)]
 pub struct Interrupt {
     interrupt: Signal,
@@ -41,7 +41,7 @@ impl Interrupt {
     }
 }
 
-/// The end of the terminal. By itself it ends the program no more; but whoever was started by `nohup`, which has it ignored, goes on.
+/// Catches SIGHUP, so that a closed terminal does not kill the process. Under `nohup` it is never reported.
 #[derive(Debug)]
 pub struct Hangup(Option<Signal>);
 

@@ -144,7 +144,9 @@ fn full_name(command: &Command) -> &str {
 }
 
 fn subcommands(command: &Command) -> impl Iterator<Item = &Command> {
-    command.get_subcommands().filter(|command| !command.is_hide_set() && command.get_name() != "help")
+    let mut all: Vec<_> = command.get_subcommands().collect();
+    all.sort_by_key(|command| command.get_display_order());
+    all.into_iter().filter(|command| !command.is_hide_set() && command.get_name() != "help")
 }
 
 fn arguments(command: &Command) -> impl Iterator<Item = &Arg> {

@@ -60,7 +60,7 @@ impl Client {
     ) -> Result<v1::ListSandboxesResponse, ClientError> {
         for _ in 1..LISTS {
             match self.list_once(request.clone()).await {
-                // The node that had the state of the first page has it no more: another list begins anew.
+                // The node lost the state that the first page was read from, so start over.
                 Err(Broken::Later(error)) => {
                     tracing::debug!(%error, "listing failed between two pages, starting over")
                 }
@@ -83,7 +83,7 @@ impl Client {
             })
             .await
             .map_err(Broken::First)?;
-        // The node that has answered keeps the state that the other pages are of. If it is gone, so is that.
+        // Only the responding node keeps the state that the later pages are read from.
         let there = self.only(self.server(server)).gives_up_at_once();
         while !all.next_page_token.is_empty() {
             request.page_token = std::mem::take(&mut all.next_page_token);

@@ -30,7 +30,7 @@ const SUPERSEDED: &str = "STREAM_SUPERSEDED";
 /// A server that is silent for this long may be partitioned, however long the caller's deadline is.
 const LONGEST_SILENCE: Duration = Duration::from_secs(15);
 
-/// A create without an answer.
+/// A create without a response.
 struct Unanswered {
     create: v1::CreateSandboxRequest,
     since: Instant,
@@ -178,7 +178,7 @@ impl Worker {
             }
             if let Err(error) = attempts.failed(failed, Retry::SameId).await {
                 for last in self.ready.drain(..).map(Ok).chain([Err(error)]) {
-                    // If the caller is gone there is nobody to tell.
+                    // The caller may have gone.
                     let _ = self.answers.send(last).await;
                 }
                 return;
@@ -433,7 +433,7 @@ mod tests {
         Failure::of("n1", &status)
     }
 
-    /// It is answered here, and those beside it go on.
+    /// An oversized create is refused locally, and the others proceed.
     #[tokio::test]
     async fn what_no_server_would_take_is_not_sent() {
         let client = Client::builder().servers(["n1:1"]).build().unwrap();
@@ -447,8 +447,8 @@ mod tests {
         assert!(worker.message(1).is_none() && worker.message(2).is_some());
     }
 
-    /// A client may be idle for longer than it is remembered. Then nothing is lost if it takes another id, unless
-    /// something that was sent has no answer.
+    /// A client may be idle for longer than the cluster remembers it. It can then take a new ID safely, unless a sent
+    /// create has no response.
     #[tokio::test]
     async fn who_was_forgotten_while_idle_begins_anew() {
         let client = Client::builder().servers(["n1:1"]).build().unwrap();

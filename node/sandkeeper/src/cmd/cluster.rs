@@ -140,7 +140,9 @@ pub async fn run(args: ClusterArgs, context: &Context) -> Result<(), CliError> {
         ClusterCommand::Snapshot => {
             let client = context.client_with_deadline(SNAPSHOT_DEADLINE);
             let answer = with_progress("waiting for the snapshot", client.trigger_snapshot()).await?;
-            output.response(&answer, |answer| format!("snapshot up to log index {}", answer.snapshot_index))
+            output.response(&answer, |answer| {
+                format!("took a snapshot up to log index {}", answer.snapshot_index)
+            })
         }
         ClusterCommand::Backup { file } => {
             backup::back_up(file, context.client_with_deadline(SNAPSHOT_DEADLINE), output).await

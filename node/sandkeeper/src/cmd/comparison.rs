@@ -14,7 +14,7 @@ pub struct Digests {
 /// The result of a comparison.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// A majority answered, with the same digests at the same revision.
+    /// A majority responded, with the same digests at the same revision.
     Identical,
     /// Two nodes at one revision have different digests.
     Different,
@@ -22,7 +22,7 @@ pub enum Verdict {
     DifferentRevisions,
     /// No majority responded, so the responses may not reflect the cluster's state.
     Minority,
-    /// Nobody answered.
+    /// No node responded.
     NoneAnswered,
 }
 
@@ -32,7 +32,7 @@ pub struct Comparison {
     /// The result.
     pub verdict: Verdict,
     nodes: usize,
-    /// The names of those that did not answer.
+    /// The names of the nodes that did not respond.
     silent: Vec<String>,
     revision: u64,
 }

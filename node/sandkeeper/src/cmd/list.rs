@@ -77,7 +77,7 @@ pub async fn run(args: ListArgs, context: &Context) -> Result<(), CliError> {
         read: Some(context.read()),
     };
     let mut answer = context.client.list_all(request).await?;
-    // They come by id, which says nothing to people.
+    // The API sorts by ID, which is meaningless to readers.
     answer.sandboxes.sort_by(|a, b| (&a.namespace, &a.name).cmp(&(&b.namespace, &b.name)));
     context.output.response(&answer, |answer| match answer.sandboxes.as_slice() {
         [] => "No sandboxes.".to_owned(),

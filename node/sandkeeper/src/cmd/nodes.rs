@@ -30,7 +30,7 @@ pub struct Node {
     pub client: Client,
 }
 
-/// Every member of the cluster, as the first node that answers knows them.
+/// Every member of the cluster, according to the first node that responds.
 pub async fn all(context: &Context) -> Result<Vec<Node>, CliError> {
     let status = context.client.status().await?;
     if status.state == "removed" {

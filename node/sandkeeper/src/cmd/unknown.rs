@@ -51,8 +51,8 @@ fn table(answer: &v1::ListUnknownResponse) -> String {
     };
     let row = |unknown: &v1::UnknownSandbox| {
         let (label, fate) = match unknown.origin() {
-            v1::SandboxOrigin::Unlabelled => ("none", "stays; may be adopted"),
-            v1::SandboxOrigin::Other => ("another cluster's", "stays"),
+            v1::SandboxOrigin::Unlabelled => ("none", "left running; can be adopted"),
+            v1::SandboxOrigin::Other => ("another cluster's", "left running"),
             v1::SandboxOrigin::Unspecified | v1::SandboxOrigin::Ours => ("ours", orphan),
         };
         vec![
@@ -101,9 +101,9 @@ mod tests {
         let answer = v1::ListUnknownResponse { sandboxes, more: true, ..v1::ListUnknownResponse::default() };
         insta::assert_snapshot!(listed(&answer), @r"
         AGENT     SANDBOX                            GENERATION   LABEL               WHAT BECOMES OF IT
-        agent-1   legacy                             1            none                stays; may be adopted
+        agent-1   legacy                             1            none                left running; can be adopted
         agent-1   e4b85f2f7d8fb1918a47168a87c62761   1            ours                orphan: removed after the grace period
-        agent-1   theirs                             1            another cluster's   stays
+        agent-1   theirs                             1            another cluster's   left running
         The list is truncated. Name an agent, or resolve these sandboxes first.
         ");
         let restored = v1::ListUnknownResponse { restore_unconfirmed: true, more: false, ..answer };

@@ -62,7 +62,7 @@ impl Program {
     }
 }
 
-/// A child that has ended.
+/// A child that has exited.
 #[derive(Debug)]
 pub struct Exit {
     /// Its name.
@@ -74,7 +74,7 @@ pub struct Exit {
 }
 
 impl Exit {
-    /// How it ended, for people.
+    /// The exit status as text.
     pub fn how(&self) -> String {
         self.status.as_ref().map_or_else(ToString::to_string, ToString::to_string)
     }

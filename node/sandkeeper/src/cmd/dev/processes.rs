@@ -17,7 +17,7 @@ pub struct Process {
     pub name: String,
     /// Its arguments, its program first.
     pub command: Vec<String>,
-    /// The sandbox that it is of, if it says so in its environment.
+    /// The sandbox that it belongs to, according to its environment.
     pub sandbox_id: Option<String>,
 }
 
