@@ -40,7 +40,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// `EventService` and the one message in which events are bytes. All other types are those that stand in the crate already.
+/// Generates `EventService` with a `WatchEventsResponse` whose events are bytes. It reuses all other types.
 fn compile_encoded(mut descriptors: FileDescriptorSet, out: &Path) -> io::Result<()> {
     let mut builder = tonic_prost_build::configure()
         .codec_path(CODEC)

@@ -1,7 +1,7 @@
-//! Protobuf for tonic, for messages that are many and small.
+//! A protobuf codec for tonic, tuned for many small messages.
 //!
-//! `tonic_prost`'s codec takes 8 KiB for each direction of each call, and moves each byte through two layers of buffers. This one
-//! begins small, and lets prost work on plain slices. On the wire they are the same.
+//! `tonic_prost`'s codec allocates 8 KiB for each direction of each call and moves every byte through two layers
+//! of buffers. This codec starts with small buffers and lets prost work on plain slices. The wire format is the same.
 
 use std::marker::PhantomData;
 
@@ -10,12 +10,12 @@ use prost::bytes::{Buf as _, BufMut as _};
 use tonic::Status;
 use tonic::codec::{BufferSettings, Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 
-/// What a call's buffers begin with, bytes: a usual sandbox fits. They grow as they must.
+/// The initial buffer size of a call. A typical sandbox fits, and buffers grow as needed.
 const FIRST_BYTES: usize = 512;
-/// Messages of a stream that are there are sent together, up to so many bytes: tonic's default.
+/// Ready messages of a stream are sent together, up to this many bytes. This is tonic's default.
 const TOGETHER_BYTES: usize = 32 * 1024;
 
-/// Writes `W` and reads `R`.
+/// Encodes `W` and decodes `R`.
 pub(crate) struct Protobuf<W, R>(PhantomData<fn(W) -> R>);
 
 impl<W, R> Default for Protobuf<W, R> {
@@ -58,9 +58,9 @@ impl<R: Message + Default> Decoder for Protobuf<(), R> {
     type Error = Status;
 
     fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<R>, Status> {
-        // It is in one piece already: nothing is copied.
+        // The buffer is already contiguous, so this does not copy.
         let encoded = buffer.copy_to_bytes(buffer.remaining());
-        // INTERNAL is what gRPC's table of status codes has for a message that does not parse.
+        // gRPC specifies INTERNAL for a message that cannot be parsed.
         R::decode(&encoded[..]).map(Some).map_err(|error| Status::internal(error.to_string()))
     }
 
