@@ -15,11 +15,12 @@ use self::status::{change_status, check_transition};
 use crate::entry::Entry;
 use crate::event::{Event, EventKind, Header, SandboxCreated};
 use crate::ids::{AgentId, Generation, Revision, SandboxId, Term, Timestamp};
-use crate::spec::Capacity;
+use crate::resources::Capacity;
 use crate::state::digest::link;
 use crate::state::{
     Agent, AgentStatus, Cluster, Drain, Hashed, Phase, Restored, Sandbox, SandboxRecord, State, Status,
 };
+use crate::version::TAGGED_FIELDS_SINCE;
 
 /// What became of an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -96,7 +97,7 @@ impl State {
 
     /// Goes on to the next revision.
     fn advance(&mut self, time: Timestamp) {
-        assert!(time > self.last_time, "event {} is not later than the one before", self.revision + 1);
+        assert!(time > self.last_time, "event {} is not later than the previous event", self.revision + 1);
         self.revision += 1;
         self.last_time = time;
     }
@@ -107,7 +108,7 @@ impl State {
         let header = &event.header;
         match &event.kind {
             EventKind::ClusterCreated { cluster_id, cluster_version } => {
-                assert!(self.cluster.is_none(), "a cluster is created once");
+                assert!(self.cluster.is_none(), "the cluster is created only once");
                 let (id, version) = (*cluster_id, *cluster_version);
                 self.put_cluster(Cluster { id, version, created: time, predecessor: None, restored: None });
             }
@@ -143,7 +144,7 @@ impl State {
     }
 
     fn apply_to_cluster(&mut self, kind: &EventKind, time: Timestamp) {
-        let mut cluster = self.cluster.expect("a cluster is created before anything happens to it");
+        let mut cluster = self.cluster.expect("the cluster is created before any other event");
         match kind {
             EventKind::ClusterRestored { cluster_id } => {
                 let (from, revision) = (cluster.id, self.revision - 1);
@@ -157,10 +158,13 @@ impl State {
             }
             EventKind::AgentsRehomed { from } => cluster.predecessor = Some(*from),
             EventKind::ClusterUpgraded { cluster_version } => {
-                assert!(*cluster_version > cluster.version, "the version of a cluster only grows");
+                assert!(*cluster_version > cluster.version, "the cluster version only increases");
+                if cluster.version < TAGGED_FIELDS_SINCE && *cluster_version >= TAGGED_FIELDS_SINCE {
+                    self.record_labelled_classes();
+                }
                 cluster.version = *cluster_version;
             }
-            _ => unreachable!("apply_event sends only the cluster's events here"),
+            _ => unreachable!("apply_event passes only cluster events here"),
         }
         self.put_cluster(cluster);
     }
@@ -170,10 +174,10 @@ impl State {
         if let EventKind::AgentRemoved { .. } = kind {
             assert!(
                 self.agents.contains_key(id),
-                "event {} removes agent {id}, which is not there",
+                "event {} removes agent {id}, which does not exist",
                 self.revision
             );
-            assert!(self.held_by(id).next().is_none(), "agent {id} is removed, but holds allocations");
+            assert!(self.held_by(id).next().is_none(), "agent {id} is removed while it holds allocations");
             self.remove_drain(id);
             self.remove_agent(id);
             return;
@@ -192,7 +196,7 @@ impl State {
                 live: 0,
             },
             (_, Some(agent)) => agent.clone(),
-            (_, None) => panic!("event {} is about agent {id}, which is not there", self.revision),
+            (_, None) => panic!("event {} refers to agent {id}, which does not exist", self.revision),
         };
         match kind {
             EventKind::AgentRegistered(spec) => {
@@ -205,7 +209,11 @@ impl State {
             }
             EventKind::AgentReturned => agent.return_to_ready(),
             EventKind::AgentRecoveryResumed => {
-                assert_eq!(agent.status, AgentStatus::Lost, "only what a LOST agent ran is recovered");
+                assert_eq!(
+                    agent.status,
+                    AgentStatus::Lost,
+                    "only the sandboxes of a LOST agent are recovered"
+                );
                 agent.recovery_resumed = true;
             }
             EventKind::AgentCordoned => agent.cordoned = true,
@@ -219,7 +227,7 @@ impl State {
                 let since = self.drain(id).map_or(time, |known| known.since);
                 self.put_drain(id, Drain { since, deadline: *deadline, terminate: *terminate });
             }
-            _ => unreachable!("apply_event sends only agents' events here"),
+            _ => unreachable!("apply_event passes only agent events here"),
         }
         agent.reason.clone_from(&header.reason);
         agent.revision = self.revision;
@@ -252,7 +260,7 @@ impl State {
             revision: self.revision,
         };
         let mut record = SandboxRecord { id, created: time, spec: Hashed::new(created.spec.clone()), status };
-        Arc::make_mut(&mut self.interner).intern(&mut record);
+        self.intern(&mut record);
         Sandbox::new(record)
     }
 
@@ -262,16 +270,19 @@ impl State {
             check_transition(sandbox, kind, revision);
             change_status(&mut sandbox.record_mut().status, header, kind, revision, time);
         });
-        assert!(found, "event {revision} is about sandbox {id}, which is not there");
+        assert!(found, "event {revision} refers to sandbox {id}, which does not exist");
     }
 
     fn finish_sandbox(&mut self, header: &Header, released: Option<Generation>, time: Timestamp) {
         let (id, revision) = (subject_sandbox(header), self.revision);
         let removed = self.remove_sandbox(id);
-        let sandbox =
-            removed.unwrap_or_else(|| panic!("event {revision} is about sandbox {id}, which is not there"));
+        let sandbox = removed
+            .unwrap_or_else(|| panic!("event {revision} refers to sandbox {id}, which does not exist"));
         let held = sandbox.status.held.iter().map(|held| held.generation);
-        assert!(held.eq(released), "sandbox {id} is removed, and holds other allocations than are released");
+        assert!(
+            held.eq(released),
+            "sandbox {id} is removed, but its allocations differ from the released ones"
+        );
         self.end_request_of(&sandbox, &header.reason, time);
     }
 }

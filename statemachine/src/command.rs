@@ -3,13 +3,17 @@
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use crate::actor::Actor;
+use crate::agent_spec::AgentSpec;
+use crate::encoding::{digest_of, version_of_tags};
 use crate::event::SandboxUpdate;
 use crate::ids::{
-    AgentId, Generation, Incarnation, Label, RequestId, Revision, SandboxId, SandboxName, Timestamp,
+    AgentId, Generation, Incarnation, Label, RequestId, Revision, SandboxId, SandboxName, StreamKey,
+    Timestamp,
 };
-use crate::spec::{Actor, AgentSpec, FailurePolicy, Labels, SandboxSpec};
-use crate::state::StreamKey;
-use crate::state::digest::digest_of;
+use crate::spec::{FailurePolicy, SandboxSpec};
+use crate::text_map::Labels;
+use crate::version::DRAINS_SINCE;
 
 /// A command, and who gives it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -22,6 +26,18 @@ pub struct Request {
     pub command: Command,
 }
 
+impl Request {
+    /// The oldest cluster version in which this request may be forwarded and decided.
+    pub fn min_cluster_version(&self) -> u32 {
+        match &self.command {
+            // Never forwarded, and recorded without the fields that the cluster's version lacks.
+            Command::RegisterAgent(_) => 0,
+            Command::DrainAgent { .. } => DRAINS_SINCE.max(version_of_tags(self)),
+            _ => version_of_tags(self),
+        }
+    }
+}
+
 /// The id of a caller's request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CallerId {
@@ -31,7 +47,7 @@ pub struct CallerId {
     pub retention: i64,
 }
 
-/// What is asked for.
+/// What is asked for. Variants are append-only; a new one names its version in [`Request::min_cluster_version`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
     /// The first of every history; later ones change nothing.

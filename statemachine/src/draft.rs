@@ -2,15 +2,17 @@
 
 use std::collections::BTreeMap;
 
+use crate::actor::Actor;
 use crate::encoding::encode_into;
 use crate::entry::{Entry, FIXED_BYTES, MAX_ENTRY_BYTES};
 use crate::event::{Event, EventKind, Header, RequestRef, Subject};
 use crate::ids::{AgentId, Generation, Revision, Term, Timestamp};
 use crate::limits::{MAX_DECISION_BYTES, MAX_REASON_BYTES, bounded};
 use crate::placement::{Shortage, shortage};
-use crate::spec::{Actor, Shape};
 use crate::state::digest::link;
 use crate::state::{Sandbox, State};
+use crate::template::Shape;
+use crate::version::CLUSTER_VERSION;
 
 /// An entry in the making. Each event is folded into the working copy as soon as it is decided, so that the next
 /// command is decided on what it left.
@@ -134,7 +136,7 @@ impl Draft {
                 match (event.kind, event.header.subject.sandbox) {
                     (EventKind::SandboxCreated(_), Some((id, _))) => drop(self.state.remove_sandbox(&id)),
                     (EventKind::SandboxAllocated { .. }, _) => {}
-                    _ => unreachable!("a create makes no other events"),
+                    _ => unreachable!("a create produces no other events"),
                 }
             }
             (self.state.revision, self.state.last_time) = (revision, time);
@@ -166,7 +168,8 @@ impl Draft {
 
     /// Ends the entry. The state that comes with it is what every replica will have once the entry is applied; it keeps no digest.
     pub fn seal(self, term: Term) -> (Entry, State) {
-        let entry = Entry::from_body(self.base, term, self.time, self.events, self.body);
+        let version = self.state.cluster_version();
+        let entry = Entry::from_body(version, self.base, term, self.time, self.events, self.body);
         let mut state = self.state;
         state.history = link(state.history, &entry);
         (entry, state)
@@ -205,7 +208,7 @@ impl Draft {
         kind: EventKind,
         reason: impl Into<String>,
     ) {
-        let subject = Subject { sandbox: Some((sandbox.id.clone(), sandbox.spec.name.clone())), agent };
+        let subject = Subject::of_sandbox(&sandbox.id, &sandbox.spec.name, agent);
         // The record may be older than the last event of this draft about it.
         let previous = self.state.sandbox(&sandbox.id).map_or(0, |now| now.status.revision);
         self.push(cause, subject, previous, kind, reason.into());
@@ -219,8 +222,7 @@ impl Draft {
         reason: impl Into<String>,
     ) {
         let previous = self.state.agent(agent).map_or(0, |agent| agent.revision);
-        let subject = Subject { sandbox: None, agent: Some(agent.clone()) };
-        self.push(cause, subject, previous, kind, reason.into());
+        self.push(cause, Subject::of_agent(agent), previous, kind, reason.into());
     }
 
     pub(crate) fn push(
@@ -240,6 +242,12 @@ impl Draft {
         self.events.extend(events);
         self.state.apply_events(&self.events[first..], time);
         for event in &self.events[first..] {
+            // An older member could not read it, and would stop.
+            let version = self.state.cluster_version();
+            assert!(
+                version >= CLUSTER_VERSION || event.min_cluster_version() <= version,
+                "an event needs a newer cluster version than {version}"
+            );
             encode_into(event, &mut self.body);
         }
     }

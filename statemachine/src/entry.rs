@@ -1,22 +1,27 @@
 //! Entries: what one Raft log entry carries, and its encoded form.
 //!
 //! ```text
-//! byte  0        format version (2)
+//! byte  0        format version: 3 from cluster version 4 on, otherwise 2
 //! bytes 1..9     base revision, u64 little-endian
 //! bytes 9..17    decided term, u64 little-endian
 //! bytes 17..25   time of the first event, i64 little-endian, unix nanoseconds
 //! bytes 25..29   number of events, u32 little-endian
-//! bytes 29..     the events, one after another, bincode 2 `standard()`
+//! bytes 29..     the events, one after another (see `encoding`)
 //! ```
 
 use bytes::Bytes;
+use serde::Deserialize;
 
-use crate::encoding::encode_into;
+use crate::encoding::{Decoder, encode_into};
 use crate::event::Event;
 use crate::ids::{Revision, Term, Timestamp};
+use crate::version::{CLUSTER_VERSION, TAGGED_FIELDS_SINCE};
 
-/// The version of the encoding that this code writes. Version 1 had no networks and lifecycles; no release wrote it.
-pub const ENTRY_FORMAT: u8 = 2;
+/// The newest entry format. It is format 2 with tagged fields allowed; the number makes older programs refuse it clearly.
+pub const ENTRY_FORMAT: u8 = 3;
+
+/// The format of clusters whose version has no tagged fields. No release wrote format 1.
+const UNTAGGED_FORMAT: u8 = 2;
 
 /// The largest encoded entry, bytes. A request is at most 1 MiB; this leaves room for the events that it causes.
 pub const MAX_ENTRY_BYTES: usize = 1024 * 1024 + 256 * 1024;
@@ -55,30 +60,33 @@ pub struct EntryHead {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
     /// Shorter than the fixed part.
-    #[error("an entry has at least {FIXED_BYTES} bytes, this has {0}")]
+    #[error("an entry must have at least {FIXED_BYTES} bytes, but this one has {0}")]
     TooShort(usize),
     /// Longer than any entry that is ever written.
-    #[error("an entry has at most {MAX_ENTRY_BYTES} bytes, this has {0}")]
+    #[error("an entry must have at most {MAX_ENTRY_BYTES} bytes, but this one has {0}")]
     TooLong(usize),
     /// Written by a newer program.
-    #[error("the entry has format {0}; this program reads format {ENTRY_FORMAT}: upgrade it")]
+    #[error("the entry has format {0}, but this binary reads format {ENTRY_FORMAT}; upgrade it")]
     NewerFormat(u8),
     /// Written before the first release.
     #[error(
-        "the entry has format {0}, which no release has written; this program reads format {ENTRY_FORMAT}: begin with an \
-         empty data directory"
+        "the entry has pre-release format {0}, but this binary reads format {ENTRY_FORMAT}; start with an empty data \
+         directory"
     )]
     OlderFormat(u8),
     /// The events do not decode.
-    #[error("the events do not decode: {0}")]
+    #[error("cannot decode the events: {0}")]
     Events(String),
     /// Bytes are left after the events.
-    #[error("{0} bytes follow the events")]
+    #[error("{0} unexpected bytes after the events")]
     Trailing(usize),
+    /// It raises the cluster to a version that this program does not read.
+    #[error("the cluster has version {0}; this program reads up to version {CLUSTER_VERSION}: upgrade it")]
+    NewerCluster(u32),
 }
 
 impl Entry {
-    /// Makes an entry, and its encoded form.
+    /// Makes an entry in the oldest format that holds its events.
     ///
     /// # Panics
     /// If there are 2^32 events, which [`MAX_ENTRY_BYTES`] excludes.
@@ -88,11 +96,13 @@ impl Entry {
         for event in &events {
             encode_into(event, &mut body);
         }
-        Self::from_body(base_revision, decided_term, time, events, body)
+        let version = events.iter().map(Event::min_cluster_version).max().unwrap_or(0);
+        Self::from_body(version, base_revision, decided_term, time, events, body)
     }
 
     /// Makes an entry of events that stand encoded in `body` behind [`FIXED_BYTES`] bytes left free.
     pub(crate) fn from_body(
+        cluster_version: u32,
         base_revision: Revision,
         decided_term: Term,
         time: Timestamp,
@@ -101,7 +111,7 @@ impl Entry {
     ) -> Self {
         let events = events.into_boxed_slice();
         let count = u32::try_from(events.len()).expect("the size of an entry bounds its events");
-        body[0] = ENTRY_FORMAT;
+        body[0] = if cluster_version >= TAGGED_FIELDS_SINCE { ENTRY_FORMAT } else { UNTAGGED_FORMAT };
         body[1..9].copy_from_slice(&base_revision.to_le_bytes());
         body[9..17].copy_from_slice(&decided_term.to_le_bytes());
         body[17..25].copy_from_slice(&time.0.to_le_bytes());
@@ -130,25 +140,27 @@ impl Entry {
         }
         let fixed: &[u8; FIXED_BYTES] = bytes.first_chunk().ok_or(DecodeError::TooShort(bytes.len()))?;
         match fixed[0] {
-            ENTRY_FORMAT => {}
-            older if older < ENTRY_FORMAT => return Err(DecodeError::OlderFormat(older)),
+            UNTAGGED_FORMAT..=ENTRY_FORMAT => {}
+            older if older < UNTAGGED_FORMAT => return Err(DecodeError::OlderFormat(older)),
             newer => return Err(DecodeError::NewerFormat(newer)),
         }
-        let config = bincode::config::standard().with_limit::<MAX_ENTRY_BYTES>();
         let mut count = [0; 4];
         count.copy_from_slice(&fixed[25..29]);
         let count = u32::from_le_bytes(count);
-        let mut rest = &bytes[FIXED_BYTES..];
+        let mut decoder = Decoder::new(&bytes[FIXED_BYTES..]);
         // Whatever the bytes say, no more room than their length allows.
-        let mut events = Vec::with_capacity((count as usize).min(rest.len() / LEAST_EVENT_BYTES));
+        let mut events = Vec::with_capacity((count as usize).min(decoder.remaining() / LEAST_EVENT_BYTES));
         for _ in 0..count {
-            let (event, read) = bincode::serde::decode_from_slice(rest, config)
-                .map_err(|error| DecodeError::Events(error.to_string()))?;
+            let event =
+                Event::deserialize(&mut decoder).map_err(|error| DecodeError::Events(error.to_string()))?;
+            if let Some(newer) = event.kind.new_cluster_version().filter(|version| *version > CLUSTER_VERSION)
+            {
+                return Err(DecodeError::NewerCluster(newer));
+            }
             events.push(event);
-            rest = &rest[read..];
         }
-        if !rest.is_empty() {
-            return Err(DecodeError::Trailing(rest.len()));
+        if decoder.remaining() > 0 {
+            return Err(DecodeError::Trailing(decoder.remaining()));
         }
         Ok(Self {
             base_revision: u64_at(fixed, 1),

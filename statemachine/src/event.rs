@@ -1,22 +1,21 @@
 //! Events: the facts that are replicated and stored. Never refused, only folded.
 //!
-//! Persisted: variants and fields are append-only (bincode is positional); a new kind of event is proposed only when
-//! the cluster version allows it.
+//! Persisted: variants are append-only, and new fields are tagged (`encoding/tags.rs`). Neither is proposed before the
+//! cluster has the version that introduced it.
 
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::ids::{AgentId, Generation, Label, RequestId, Revision, SandboxId, SandboxName, Timestamp};
+use crate::actor::Actor;
+use crate::agent_spec::AgentSpec;
+use crate::encoding::version_of_tags;
+use crate::ids::{
+    AgentId, Generation, Label, RequestId, Revision, SandboxId, SandboxName, StreamKey, Timestamp,
+};
 use crate::network::Connection;
-use crate::spec::{Actor, AgentSpec, FailurePolicy, Labels, SandboxSpec};
-use crate::state::StreamKey;
-
-/// The newest version of the events that a cluster may hold: a new cluster has it from its first event. An older one keeps
-/// to its own, so that a node of an older program, which can't read newer kinds, is never sent any.
-pub const CLUSTER_VERSION: u32 = 3;
-
-/// The version of the cluster from which on agents are drained.
-pub(crate) const DRAINS_SINCE: u32 = 2;
+use crate::spec::{FailurePolicy, SandboxSpec};
+use crate::text_map::Labels;
+use crate::version::DRAINS_SINCE;
 
 /// One fact. Its revision and time follow from its place in the entry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -25,6 +24,13 @@ pub struct Event {
     pub header: Header,
     /// What.
     pub kind: EventKind,
+}
+
+impl Event {
+    /// The oldest cluster version whose members can all read this event.
+    pub fn min_cluster_version(&self) -> u32 {
+        self.kind.min_cluster_version().max(version_of_tags(self))
+    }
 }
 
 /// What every event says, whatever its kind.
@@ -71,6 +77,18 @@ pub struct Subject {
     pub sandbox: Option<(SandboxId, SandboxName)>,
     /// The agent.
     pub agent: Option<AgentId>,
+}
+
+impl Subject {
+    /// A sandbox, and the agent that the event concerns, if any.
+    pub fn of_sandbox(id: &SandboxId, name: &SandboxName, agent: Option<AgentId>) -> Self {
+        Self { sandbox: Some((id.clone(), name.clone())), agent }
+    }
+
+    /// An agent.
+    pub fn of_agent(agent: &AgentId) -> Self {
+        Self { agent: Some(agent.clone()), ..Self::default() }
+    }
 }
 
 /// What happened.
@@ -205,6 +223,53 @@ pub enum EventKind {
         /// The new version.
         cluster_version: u32,
     },
+}
+
+impl EventKind {
+    /// The cluster version that this event sets, if it sets one.
+    pub(crate) fn new_cluster_version(&self) -> Option<u32> {
+        match self {
+            Self::ClusterCreated { cluster_version, .. } | Self::ClusterUpgraded { cluster_version } => {
+                Some(*cluster_version)
+            }
+            _ => None,
+        }
+    }
+
+    /// No wildcard: a new kind has to name its version.
+    fn min_cluster_version(&self) -> u32 {
+        match self {
+            Self::ClusterCreated { cluster_version, .. } | Self::ClusterUpgraded { cluster_version } => {
+                *cluster_version
+            }
+            Self::AgentDraining { .. } => DRAINS_SINCE,
+            Self::AgentRegistered(_)
+            | Self::AgentLost
+            | Self::AgentReturned
+            | Self::AgentCordoned
+            | Self::AgentUncordoned
+            | Self::AgentRemoved { .. }
+            | Self::SandboxCreated(_)
+            | Self::SandboxAllocated { .. }
+            | Self::SandboxRunning { .. }
+            | Self::SandboxFailed { .. }
+            | Self::SandboxLost
+            | Self::SandboxUpdated(_)
+            | Self::SandboxReset
+            | Self::SandboxTerminating { .. }
+            | Self::AllocationReleased { .. }
+            | Self::SandboxRemoved { .. }
+            | Self::RequestsPruned { .. }
+            | Self::SandboxLeaseConfirmed { .. }
+            | Self::ClusterRestored { .. }
+            | Self::RestoreConfirmed
+            | Self::AgentsRehomed { .. }
+            | Self::AgentRecoveryResumed
+            | Self::BatchCreated { .. }
+            | Self::StreamOpened { .. }
+            | Self::StreamKept { .. } => 0,
+        }
+    }
 }
 
 /// What is known of a sandbox when it is created.

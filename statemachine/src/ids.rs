@@ -19,6 +19,15 @@ pub type Generation = u64;
 /// A Raft term.
 pub type Term = u64;
 
+/// Identifies the client of a create stream.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct StreamKey {
+    /// The namespace that it works in.
+    pub namespace: Label,
+    /// Drawn by the client.
+    pub client: Uuid,
+}
+
 /// The most bytes of a name (RFC 1123: a DNS label).
 pub const MAX_LABEL_BYTES: usize = 63;
 

@@ -7,20 +7,25 @@
 //! Architecture invariant: nothing here reads a clock, does IO, draws a random number, starts a thread, or depends on
 //! the order of a hash table. `clippy.toml` beside this crate bans what would.
 
+mod actor;
+mod agent_spec;
 mod apply;
+mod capabilities;
 mod command;
+mod context;
 mod decide;
 mod draft;
 mod encoding;
 mod entry;
 mod event;
 mod ids;
-mod lacks;
 mod lifecycle;
 pub mod limits;
 mod network;
 mod placement;
 mod rejection;
+mod resources;
+mod runtime_class;
 mod snapshot;
 mod spec;
 mod state;
@@ -29,35 +34,45 @@ mod template;
 mod tests;
 mod text_map;
 mod unknown;
+mod version;
 
+pub use actor::Actor;
+pub use agent_spec::AgentSpec;
 pub use apply::Applied;
+pub use capabilities::Capabilities;
 pub use command::{
     CallerId, Command, CreateSandbox, Expiry, Report, ReportedState, Request, SandboxRef, StreamPosition,
     Target,
 };
-pub use decide::{Adoption, AgentExplained, Explanation, Outcome, Surroundings, decide};
+#[doc(hidden)]
+pub use context::DecisionContext as Surroundings;
+pub use context::{DecisionContext, Placement};
+pub use decide::{Adoption, AgentExplained, Explanation, Outcome, check_cluster_version, decide};
 pub use draft::Draft;
+pub use encoding::{EncodingError, decode};
 pub use entry::{DecodeError, ENTRY_FORMAT, Entry, EntryHead, MAX_ENTRY_BYTES};
 pub use event::{
-    CLUSTER_VERSION, Event, EventKind, Header, RequestMemory, RequestRef, SandboxCreated, SandboxUpdate,
-    Subject,
+    Event, EventKind, Header, RequestMemory, RequestRef, SandboxCreated, SandboxUpdate, Subject,
 };
 pub use ids::{
     AgentId, Digest, Generation, Incarnation, InvalidName, Label, MAX_LABEL_BYTES, MAX_REQUEST_ID_BYTES,
-    RequestId, Revision, SandboxId, SandboxName, Term, Timestamp,
+    RequestId, Revision, SandboxId, SandboxName, StreamKey, Term, Timestamp,
 };
 pub use lifecycle::{Check, Lifecycle, Probe};
 pub use network::{Connection, Network, NetworkMode, PortRange, PublishedPort};
-pub use placement::{Placement, Shortage};
+pub use placement::Shortage;
 pub use rejection::Rejection;
+pub use resources::{Capacity, Resources};
+pub use runtime_class::RUNTIME_CLASS_LABEL;
 pub use snapshot::{MAX_CHUNK_BYTES, SnapshotError, SnapshotPiece};
-pub use spec::{Actor, AgentSpec, Capacity, FailurePolicy, Labels, Mode, Resources, SandboxSpec, Shape};
+pub use spec::{FailurePolicy, Mode, SandboxSpec};
 pub use state::digest::{DIGEST_FORM, RecordSum, chain};
 pub use state::{
     Agent, AgentStatus, BatchSandbox, Cluster, Drain, FleetCapacity, Hashed, Held, Impossible, NameIndex,
     Phase, RememberedBatch, RequestKey, RequestRecord, RequestResult, Restored, Sandbox, SandboxRecord,
-    State, Status, StreamAnswer, StreamClient, StreamKey, TOGETHER_NANOS,
+    State, Status, StreamAnswer, StreamClient, TOGETHER_NANOS,
 };
-pub use template::Template;
-pub use text_map::TextMap;
+pub use template::{Shape, Template};
+pub use text_map::{Labels, TextMap};
 pub use unknown::{Adoptable, Origin, UnknownByAgent, UnknownSandbox};
+pub use version::{CLUSTER_VERSION, TAGGED_FIELDS_SINCE};

@@ -3,16 +3,20 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 
+use smol_str::SmolStr;
+
+use crate::agent_spec::AgentSpec;
 use crate::command::CreateSandbox;
 use crate::lifecycle::{Check, Lifecycle};
 use crate::network::{Network, NetworkMode, PortRange};
-use crate::spec::{AgentSpec, Labels, SandboxSpec};
+use crate::spec::SandboxSpec;
+use crate::text_map::Labels;
 
 /// The most environment variables of a sandbox.
 pub const MAX_ENVS: usize = 128;
 /// The most bytes of all environment variables together: below what execve(2) takes, and a bound for the log.
 pub const MAX_ENV_BYTES: usize = 64 * 1024;
-/// The most labels of a sandbox or an agent, and the most terms of a selector.
+/// The most labels of a sandbox or an agent, terms of a selector, and features or runtime classes of an agent.
 pub const MAX_LABELS: usize = 64;
 /// The most bytes of a label's key or value.
 pub const MAX_LABEL_TEXT_BYTES: usize = 256;
@@ -128,13 +132,13 @@ struct Checker(Vec<Violation>);
 impl Checker {
     fn at_most(&mut self, field: &str, what: impl Display, value: u64, most: u64) {
         if value > most {
-            self.0.push(Violation::new(field, format!("at most {most} {what}, has {value}")));
+            self.0.push(Violation::new(field, format!("must have at most {most} {what}, has {value}")));
         }
     }
 
     fn recovery_timeout(&mut self, seconds: u32) {
         let (least, most) = (MIN_RECOVERY_TIMEOUT_SECONDS, MAX_RECOVERY_TIMEOUT_SECONDS);
-        let description = || format!("{least} to {most} seconds, has {seconds}");
+        let description = || format!("must be {least} to {most} seconds, is {seconds}");
         if !(least..=most).contains(&seconds) {
             self.0.push(Violation::new("recovery_timeout_seconds", description()));
         }
@@ -158,13 +162,13 @@ impl Checker {
     fn environment<'a>(&mut self, envs: impl Iterator<Item = (&'a str, &'a str)> + Clone) {
         self.at_most("envs", "variables", envs.clone().count() as u64, MAX_ENVS as u64);
         let bytes: usize = envs.clone().map(|(key, value)| key.len() + value.len() + 2).sum();
-        self.at_most("envs", "bytes in all", bytes as u64, MAX_ENV_BYTES as u64);
+        self.at_most("envs", "bytes in total", bytes as u64, MAX_ENV_BYTES as u64);
         for (key, value) in envs {
             let good = !key.is_empty() && !key.contains(['=', '\0']) && !value.contains('\0');
             self.require(
                 good,
                 "envs",
-                "a name must not be empty nor contain '='; neither part may contain NUL",
+                "a name must not be empty or contain '=', and names and values must not contain NUL",
             );
         }
     }
@@ -192,19 +196,19 @@ impl Checker {
     fn network(&mut self, spec: &SandboxSpec) {
         let Network { mode, host_ports } = &spec.template.network;
         let exposed = host_ports.keys().all(|port| spec.template.ports.contains(port));
-        self.require(exposed, "host_ports", "each port has to be one of exposed_ports");
+        self.require(exposed, "host_ports", "each port must be listed in exposed_ports");
         let distinct: BTreeSet<_> = host_ports.values().collect();
-        self.require(!distinct.contains(&0), "host_ports", "a port is 1 to 65535");
+        self.require(!distinct.contains(&0), "host_ports", "a port must be 1 to 65535");
         self.require(
             distinct.len() == host_ports.len(),
             "host_ports",
-            "a port of the host must not be named twice",
+            "a host port must not be listed twice",
         );
         let same = host_ports.iter().all(|(port, host_port)| port == host_port);
-        let description = "with network HOST each port is that port of the host";
+        let description = "with network HOST, each host port must equal its exposed port";
         self.require(*mode != Some(NetworkMode::Host) || same, "host_ports", description);
         let reached = !spec.template.ports.is_empty();
-        let description = "no port is reached with network NONE: leave them out, or choose another network";
+        let description = "ports are unreachable with network NONE; omit them or choose another network";
         self.require(*mode != Some(NetworkMode::None) || !reached, "exposed_ports", description);
     }
 
@@ -215,10 +219,10 @@ impl Checker {
         self.grace(lifecycle.termination_grace);
         let Some(probe) = &lifecycle.readiness else { return };
         let good = within(probe.initial_delay, 0, MAX_PROBE_NANOS);
-        self.require(good, "readiness.initial_delay", "must be 0 to an hour");
+        self.require(good, "readiness.initial_delay", "must be between 0 and one hour");
         for (field, nanos) in [("readiness.period", probe.period), ("readiness.timeout", probe.timeout)] {
             let good = within(nanos, MIN_PROBE_NANOS, MAX_PROBE_NANOS);
-            self.require(good, field, "must be a tenth of a second to an hour");
+            self.require(good, field, "must be between 0.1 seconds and one hour");
         }
         match &probe.check {
             Check::Command(command) => {
@@ -229,16 +233,16 @@ impl Checker {
                 self.at_most(field, "bytes", bytes as u64, MAX_TEXT_BYTES as u64);
                 self.require(!command.iter().any(|arg| arg.contains('\0')), field, "must not contain NUL");
             }
-            Check::Tcp(port) => self.require(*port > 0, "readiness.tcp.port", "a port is 1 to 65535"),
+            Check::Tcp(port) => self.require(*port > 0, "readiness.tcp.port", "a port must be 1 to 65535"),
             Check::Http { port, path } => {
-                self.require(*port > 0, "readiness.http.port", "a port is 1 to 65535");
+                self.require(*port > 0, "readiness.http.port", "a port must be 1 to 65535");
                 let field = "readiness.http.path";
                 self.at_most(field, "bytes", path.len() as u64, MAX_TEXT_BYTES as u64);
                 let good = path.starts_with('/') && path.bytes().all(|byte| byte.is_ascii_graphic());
                 self.require(
                     good,
                     field,
-                    "must begin with a slash, and have no spaces nor other than ASCII characters",
+                    "must begin with a slash and contain only ASCII characters without spaces",
                 );
             }
         }
@@ -246,7 +250,7 @@ impl Checker {
 
     fn grace(&mut self, nanos: Option<i64>) {
         let good = nanos.is_none_or(|nanos| (0..=MAX_GRACE_NANOS).contains(&nanos));
-        self.require(good, "termination_grace", "must be 0 to an hour");
+        self.require(good, "termination_grace", "must be between 0 and one hour");
     }
 
     fn done(self) -> Result<(), Vec<Violation>> {
@@ -262,19 +266,21 @@ pub fn check_create(create: &CreateSandbox) -> Result<(), Vec<Violation>> {
     let mut check = Checker(Vec::new());
     let spec = &create.spec;
     check.environment(spec.template.envs.iter());
-    check.arguments("args", "with command", || spec.template.command.iter().chain(&spec.template.args));
+    check.arguments("args", "including command", || spec.template.command.iter().chain(&spec.template.args));
     check.at_most("image", "bytes", spec.template.image.len() as u64, MAX_TEXT_BYTES as u64);
     check.working_dir(&spec.template.working_dir);
     check.at_most("exposed_ports", "ports", spec.template.ports.len() as u64, MAX_PORTS as u64);
-    check.require(!spec.template.ports.contains(&0), "exposed_ports", "a port is 1 to 65535");
+    check.require(!spec.template.ports.contains(&0), "exposed_ports", "a port must be 1 to 65535");
     let mut ports = spec.template.ports.clone();
     ports.sort_unstable();
     let twice = ports.windows(2).any(|pair| pair[0] == pair[1]);
-    check.require(!twice, "exposed_ports", "a port must not be named twice");
+    check.require(!twice, "exposed_ports", "a port must not be listed twice");
     check.network(spec);
     check.lifecycle(&spec.lifecycle);
     check.at_most("resources.cpu_millis", "thousandths", spec.template.resources.cpu_millis, MAX_CPU_MILLIS);
     check.at_most("resources.memory_bytes", "bytes", spec.template.resources.memory_bytes, MAX_MEMORY_BYTES);
+    let class = spec.template.runtime_class.as_deref().unwrap_or_default();
+    check.at_most("runtime_class", "bytes", class.len() as u64, MAX_LABEL_TEXT_BYTES as u64);
     check.labels("labels", &create.labels);
     check.labels("agent_selector", &spec.template.agent_selector);
     check.recovery_timeout(create.recovery_timeout_seconds);
@@ -303,7 +309,7 @@ pub fn check_program(
 ) -> Result<(), Vec<Violation>> {
     let mut check = Checker(Vec::new());
     check.environment(envs.iter().map(|(name, value)| (name.as_str(), value.as_str())));
-    check.arguments("command", "in all", || command.iter());
+    check.arguments("command", "in total", || command.iter());
     check.working_dir(working_dir);
     check.done()
 }
@@ -347,11 +353,24 @@ pub fn check_agent(agent: &AgentSpec) -> Result<(), Vec<Violation>> {
     for (field, text) in [("runtime", &agent.runtime), ("version", &agent.version), ("host", &agent.host)] {
         check.at_most(field, "bytes", text.len() as u64, MAX_LABEL_TEXT_BYTES as u64);
     }
+    let declared = agent.effective_capabilities();
+    for (field, names) in [
+        ("capabilities.features", &declared.features),
+        ("capabilities.runtime_classes", &declared.runtime_classes),
+    ] {
+        check.at_most(field, "entries", names.len() as u64, MAX_LABELS as u64);
+        let longest = names.iter().map(SmolStr::len).max().unwrap_or(0);
+        check.at_most(field, "bytes in a name", longest as u64, MAX_LABEL_TEXT_BYTES as u64);
+    }
     let networks: BTreeSet<_> = agent.networks.iter().collect();
     let distinct = !networks.is_empty() && networks.len() == agent.networks.len();
-    check.require(distinct, "networks", "must name at least one, and none twice");
+    check.require(distinct, "networks", "must list at least one network, without duplicates");
     let PortRange { first, last } = agent.port_range;
-    check.require(first > 0 && first <= last, "port_range", "must go from a port to one that is not lower");
+    check.require(
+        first > 0 && first <= last,
+        "port_range",
+        "must begin with a port above 0 and end with the same or a higher port",
+    );
     check.require(agent.incarnation.start > 0, "incarnation.start", "must be at least 1");
     check.done()
 }

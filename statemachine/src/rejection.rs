@@ -28,7 +28,7 @@ pub enum Rejection {
     #[error("there is no agent {0}")]
     AgentNotFound(AgentId),
     /// The name is taken.
-    #[error("{name} exists already, as sandbox {holder}: terminate it first, or choose another name")]
+    #[error("{name} already exists as sandbox {holder}; terminate it first or choose another name")]
     NameTaken {
         /// The name.
         name: SandboxName,
@@ -36,7 +36,7 @@ pub enum Rejection {
         holder: SandboxId,
     },
     /// The request id was used for something else.
-    #[error("request id {0} was used for another request: choose a new one")]
+    #[error("request id {0} was already used for a different request; choose a new one")]
     RequestIdReused(RequestId),
     /// The request was carried out, and failed later (STRONG).
     #[error("{reason}")]
@@ -49,15 +49,15 @@ pub enum Rejection {
     NoCapacity(Shortage),
     /// Too many wait already.
     #[error(
-        "too many sandboxes wait for capacity already (at most {MAX_WAITING}, of {MAX_WAITING_SHAPES} shapes): try \
-         again later"
+        "too many sandboxes are waiting for capacity (at most {MAX_WAITING}, with {MAX_WAITING_SHAPES} distinct sets \
+         of requirements); try again later"
     )]
     QueueFull,
     /// Too many requests are remembered.
-    #[error("{MAX_REQUESTS} requests are remembered already: try again when some are forgotten")]
+    #[error("the limit of {MAX_REQUESTS} retained request ids is reached; try again when some have expired")]
     TooManyRequests,
     /// Too many agents.
-    #[error("{MAX_AGENTS} agents are registered already: remove some")]
+    #[error("the limit of {MAX_AGENTS} registered agents is reached; remove some agents")]
     TooManyAgents,
     /// The record has changed.
     #[error("sandbox {sandbox_id} is at revision {actual}, not {expected}: read it again")]
@@ -73,7 +73,7 @@ pub enum Rejection {
     #[error("{0}")]
     FailedPrecondition(String),
     /// One create of a batch is refused, and so nothing is made.
-    #[error("create {index} of the batch ({name}): {why}; nothing was made")]
+    #[error("create {index} of the batch ({name}): {why}; nothing was created")]
     InBatch {
         /// Which of the request, from 0.
         index: usize,
@@ -84,20 +84,22 @@ pub enum Rejection {
     },
     /// Nothing is known of a client that wants to go on with its stream.
     #[error(
-        "stream client {0} is not known, or was idle for so long that it was forgotten: look which sandboxes there \
-         are, and begin a stream with a new client id"
+        "stream client {0} is unknown or has expired after being idle; list the sandboxes to see which were created, \
+         and open a stream with a new client id"
     )]
     StreamForgotten(Uuid),
     /// The client has opened another stream since.
-    #[error("stream client {0} has opened another stream since: this one is void")]
+    #[error("stream client {0} has opened a newer stream, which replaces this one")]
     StreamSuperseded(Uuid),
     /// A new client has the id of one that has made something.
-    #[error("stream client {0} has made sandboxes before: say `resume` to go on, or draw a new client id")]
+    #[error(
+        "stream client {0} has already created sandboxes; set `resume` to continue, or use a new client id"
+    )]
     StreamClientExists(Uuid),
     /// The client has said that it has the answer.
     #[error(
-        "sequence {sequence} was acknowledged by acknowledged_below {acknowledged_below}, and its answer is \
-         forgotten: send a new create with the next sequence"
+        "sequence {sequence} was acknowledged (acknowledged_below is {acknowledged_below}) and its response was \
+         discarded; send a new create with the next sequence"
     )]
     Acknowledged {
         /// The sequence.
@@ -107,8 +109,8 @@ pub enum Rejection {
     },
     /// Too far ahead of what is acknowledged.
     #[error(
-        "sequence {sequence} is {STREAM_WINDOW} or more ahead of acknowledged_below {acknowledged_below}: read \
-         answers, and raise acknowledged_below with the next create"
+        "sequence {sequence} is {STREAM_WINDOW} or more ahead of acknowledged_below {acknowledged_below}; read the \
+         responses and raise acknowledged_below with the next create"
     )]
     StreamWindowFull {
         /// The sequence.
@@ -118,13 +120,14 @@ pub enum Rejection {
     },
     /// Too many clients of streams are remembered.
     #[error(
-        "{MAX_STREAM_CLIENTS} clients of streams are remembered already: use fewer for longer, or try again when some \
-         are forgotten"
+        "the limit of {MAX_STREAM_CLIENTS} stream clients is reached; reuse client ids, or try again when some have \
+         expired"
     )]
     TooManyStreamClients,
     /// The sandboxes that there are take too much memory.
     #[error(
-        "what is kept of sandboxes has {} MiB already: terminate those that have FAILED and that nobody needs (`sandkeeper list -A --phase failed`)",
+        "sandbox records have reached the limit of {} MiB; terminate FAILED sandboxes that are no longer needed \
+         (`sandkeeper list -A --phase failed`)",
         MAX_KEPT_BYTES >> 20
     )]
     TooMuchKept,

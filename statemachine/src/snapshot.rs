@@ -1,21 +1,19 @@
 //! The state as a sequence of chunks, and back.
 //!
-//! A chunk is bincode 2 `standard()` of [`Chunk`]. The first is the head, the last the end. Indexes are not written:
-//! they follow from the records. Persisted: variants and fields are append-only.
+//! A chunk is an encoded [`Chunk`]. The first is the head, the last the end. Indexes are not written:
+//! they follow from the records. Persisted: variants are append-only, and new fields are tagged.
 
-use imbl::OrdSet;
 use sandkeeper_failpoints::{Bug, planted};
 use serde::{Deserialize, Serialize};
 
-use crate::encoding::encode_into;
-use crate::ids::{AgentId, Digest, Revision, Timestamp};
-use crate::spec::Capacity;
+use crate::encoding::{decode, encode_into};
+use crate::ids::{AgentId, Digest, Revision, StreamKey, Timestamp};
 use crate::state::digest::{KeptSum, RecordSum};
 use crate::state::{
-    Agent, Cluster, Drain, Impossible, RequestKey, RequestRecord, RequestResult, Sandbox, State,
-    StreamAnswer, StreamClient, StreamKey, packed,
+    Agent, Cluster, Drain, Impossible, Interner, RequestKey, RequestRecord, RequestResult, Sandbox, State,
+    StreamAnswer, StreamClient, packed,
 };
-use crate::template::Interner;
+use crate::version::CLUSTER_VERSION;
 
 /// Records in one chunk: some hundred kilobytes of usual ones, some megabytes at worst (64 KiB of env each).
 const RECORDS_A_CHUNK: usize = 256;
@@ -119,22 +117,25 @@ struct Head {
 #[derive(Debug, thiserror::Error)]
 pub enum SnapshotError<E: std::error::Error + 'static> {
     /// The chunk could not be read.
-    #[error("chunk {0} could not be read")]
+    #[error("cannot read chunk {0}")]
     Source(usize, #[source] E),
     /// The chunk does not decode.
-    #[error("chunk {0} does not decode: {1}")]
+    #[error("cannot decode chunk {0}: {1}")]
     Decode(usize, String),
     /// Chunks are missing, or out of place.
-    #[error("chunk {0} is not what has to stand there")]
+    #[error("chunk {0} is missing or out of order")]
     OutOfPlace(usize),
     /// The records do not add up to the digest that the head names.
-    #[error("the records' digest is {found}, the snapshot's head says {expected}")]
+    #[error("the digest of the records is {found}, but the snapshot header has {expected}")]
     Digest {
         /// What the records give.
         found: Digest,
         /// What the head says.
         expected: Digest,
     },
+    /// It was written by a newer program.
+    #[error("the cluster has version {0}; this program reads up to version {CLUSTER_VERSION}: upgrade it")]
+    NewerCluster(u32),
     /// The records can't be together in one state.
     #[error(transparent)]
     Impossible(#[from] Impossible),
@@ -151,7 +152,7 @@ impl State {
             cluster: self.cluster,
         };
         let end = Chunk::End(Counts::of(self));
-        let agents = self.agents.values().cloned().map(unburdened);
+        let agents = self.agents.values().cloned().map(Agent::without_derived);
         let requests = self.requests.iter().map(|(key, record)| (key, record.clone()));
         let streams = self.streams.iter().map(|(key, stream)| (key.clone(), stream.client));
         let answers = self.streams.iter().flat_map(|(key, stream)| {
@@ -240,7 +241,7 @@ impl State {
             Chunk::Agents(agents) => {
                 for agent in agents {
                     let first = !self.agents.contains_key(&agent.spec.agent_id);
-                    first.then(|| self.put_agent(unburdened(agent)))?;
+                    first.then(|| self.put_agent(agent.without_derived()))?;
                 }
             }
             Chunk::Sandboxes(sandboxes) => {
@@ -295,7 +296,16 @@ impl SnapshotPiece {
         chunk: Result<Vec<u8>, E>,
     ) -> Result<Self, SnapshotError<E>> {
         let bytes = chunk.map_err(|error| SnapshotError::Source(index, error))?;
-        let mut chunk = decode(&bytes).map_err(|text| SnapshotError::Decode(index, text))?;
+        if bytes.len() > MAX_CHUNK_BYTES {
+            return Err(SnapshotError::Decode(index, format!("it is longer than {MAX_CHUNK_BYTES} bytes")));
+        }
+        let mut chunk: Chunk =
+            decode(&bytes).map_err(|error| SnapshotError::Decode(index, error.to_string()))?;
+        if let Chunk::Head(Head { cluster: Some(cluster), .. }) = &chunk
+            && cluster.version > CLUSTER_VERSION
+        {
+            return Err(SnapshotError::NewerCluster(cluster.version));
+        }
         let sum = chunk.sum().ok_or(SnapshotError::OutOfPlace(index))?;
         if let Chunk::Sandboxes(sandboxes) = &mut chunk {
             let mut interner = Interner::default();
@@ -305,18 +315,6 @@ impl SnapshotPiece {
         }
         Ok(Self { chunk, sum })
     }
-}
-
-/// An agent's record without what follows from the sandboxes.
-pub(crate) fn unburdened(agent: Agent) -> Agent {
-    Agent { allocated: Capacity::default(), ports: OrdSet::new(), live: 0, ..agent }
-}
-
-fn decode(bytes: &[u8]) -> Result<Chunk, String> {
-    let config = bincode::config::standard().with_limit::<MAX_CHUNK_BYTES>();
-    let (chunk, read) =
-        bincode::serde::decode_from_slice(bytes, config).map_err(|error| error.to_string())?;
-    if read == bytes.len() { Ok(chunk) } else { Err(format!("{} bytes follow it", bytes.len() - read)) }
 }
 
 /// Gathers what an iterator yields into vectors of [`RECORDS_A_CHUNK`].

@@ -1,19 +1,13 @@
-//! The part of a spec that many sandboxes have in common, and how they come to share it in memory
-//! (`docs/decisions/043-shared-templates.md`).
-
-use std::collections::VecDeque;
-use std::sync::Arc;
+//! The part of a spec that many sandboxes have in common, and the part of that which placement looks at.
 
 use serde::{Deserialize, Serialize};
+use smol_str::SmolStr;
 
+use crate::encoding::tags;
 use crate::ids::Label;
 use crate::network::Network;
-use crate::spec::{Labels, Resources, Shape};
-use crate::state::SandboxRecord;
-use crate::text_map::TextMap;
-
-/// How many templates, and how many sets of labels, are at hand. One that is new is compared with each of them.
-const RECENT: usize = 8;
+use crate::resources::Resources;
+use crate::text_map::{Labels, TextMap};
 
 /// What a sandbox runs, and where it may.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,7 +30,10 @@ pub struct Template {
     pub resources: Resources,
     /// The pool of agents to choose from.
     pub pool: Label,
-    /// Only agents that bear all of these.
+    /// Only agents that have this runtime class. None: the agent's default.
+    #[serde(with = "tags::RuntimeClass")]
+    pub runtime_class: Option<SmolStr>,
+    /// Only agents that have all of these labels.
     pub agent_selector: Labels,
 }
 
@@ -53,6 +50,7 @@ impl Default for Template {
             network: Network::default(),
             resources: Resources::default(),
             pool: Label::default_name(),
+            runtime_class: None,
             agent_selector: Labels::new(),
         }
     }
@@ -69,65 +67,35 @@ impl Template {
             resources: self.resources,
             ports,
             network: self.network.clone(),
+            runtime_class: self.runtime_class.clone(),
             agent_selector: self.agent_selector.clone(),
         }
     }
 }
 
-/// The templates and labels that were used last. No part of what replicas agree on: it only puts equal values in each other's place.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Interner {
-    templates: VecDeque<Arc<Template>>,
-    labels: VecDeque<Labels>,
+/// All that placement looks at, but for which image it is. See [`Template::shape`].
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Shape {
+    /// The pool of agents to choose from.
+    pub pool: Label,
+    /// Not every runtime can run one, and not every one can do without.
+    pub has_image: bool,
+    /// What it takes beside its slot.
+    pub resources: Resources,
+    /// Its ports that are reached from outside, in ascending order.
+    pub ports: Vec<u16>,
+    /// How it is connected, and where its ports are reached.
+    pub network: Network,
+    /// Only agents that have this runtime class. None: the agent's default.
+    #[serde(with = "tags::RuntimeClass")]
+    pub runtime_class: Option<SmolStr>,
+    /// Only agents that have all of these labels.
+    pub agent_selector: Labels,
 }
 
-impl Interner {
-    /// Lets a new record share what it has in common with those before it.
-    pub(crate) fn intern(&mut self, record: &mut SandboxRecord) {
-        intern(&mut self.templates, &mut record.spec.equal_mut().template);
-        if !record.status.labels.is_empty() {
-            intern(&mut self.labels, &mut record.status.labels);
-        }
-    }
-}
-
-/// `recent`: the one that was used last is the first.
-fn intern<T: Clone + Eq>(recent: &mut VecDeque<T>, value: &mut T) {
-    let place = recent.iter().position(|known| known == value);
-    if let Some(known) = place.and_then(|place| recent.remove(place)) {
-        *value = known;
-    }
-    recent.truncate(RECENT - 1);
-    recent.push_front(value.clone());
-}
-
-/// States are equal whatever they have at hand.
-#[cfg(test)]
-impl PartialEq for Interner {
-    fn eq(&self, _: &Self) -> bool {
-        true
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn what_is_used_stays_at_hand_and_the_rest_is_let_go() {
-        let mut recent = VecDeque::new();
-        let mut interned = |number: usize| {
-            let mut value = Arc::new(number);
-            intern(&mut recent, &mut value);
-            assert_eq!(*value, number);
-            value
-        };
-        let (often, once) = (interned(0), interned(1));
-        for other in 2..=RECENT {
-            assert!(Arc::ptr_eq(&interned(0), &often));
-            assert_eq!(Arc::strong_count(&once), 2);
-            interned(other);
-        }
-        assert_eq!(Arc::strong_count(&once), 1);
+impl Shape {
+    /// The first of all shapes of a pool, in their order.
+    pub(crate) fn first_of(pool: Label) -> Self {
+        Self { pool, ..Template::default().shape() }
     }
 }

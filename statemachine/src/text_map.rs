@@ -16,6 +16,9 @@ pub struct TextMap(
     Arc<[(SmolStr, SmolStr)]>,
 );
 
+/// The labels of a sandbox or an agent.
+pub type Labels = TextMap;
+
 impl TextMap {
     /// About how much memory the texts take, bytes.
     pub fn text_bytes(&self) -> usize {

@@ -5,8 +5,9 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::ids::{AgentId, Generation, SandboxId};
-use crate::spec::{Labels, SandboxSpec};
+use crate::spec::SandboxSpec;
 use crate::state::State;
+use crate::text_map::Labels;
 
 /// Whose label a sandbox bears.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

@@ -5,8 +5,8 @@ use std::collections::VecDeque;
 
 use sandkeeper_statemachine::{
     Actor, AgentSpec, CallerId, Capacity, Command, CreateSandbox, Draft, Entry, FailurePolicy, Incarnation,
-    Label, Lifecycle, Mode, NetworkMode, PortRange, Report, ReportedState, Request, RequestId, Resources,
-    SandboxId, SandboxName, SandboxRef, SandboxSpec, State, Surroundings, Target, Template, Term, TextMap,
+    Label, Report, ReportedState, Request, RequestId, Resources, SandboxId, SandboxName, SandboxRef,
+    SandboxSpec, State, Surroundings, Target, Template, Term, TextMap,
 };
 use uuid::Uuid;
 
@@ -190,37 +190,27 @@ pub fn name(number: u64) -> SandboxName {
 }
 
 fn agent(number: u64) -> AgentSpec {
+    let id = format!("agent-{number}").parse().expect("letters and digits");
+    let incarnation = Incarnation { ledger: Uuid::from_u128(number.into()), start: 1 };
+    let capacity = Capacity { slots: 4_000, cpu_millis: 400_000, memory_bytes: 1 << 38 };
     AgentSpec {
-        agent_id: format!("agent-{number}").parse().expect("letters and digits"),
-        incarnation: Incarnation { ledger: Uuid::from_u128(number.into()), start: 1 },
-        capacity: Capacity { slots: 4_000, cpu_millis: 400_000, memory_bytes: 1 << 38 },
-        labels: TextMap::new(),
-        pool: Label::default_name(),
         runtime: "simulated".into(),
         version: "test".into(),
         host: "127.0.0.1".into(),
-        networks: vec![NetworkMode::Host],
-        port_range: PortRange::default(),
+        ..AgentSpec::new(id, incarnation, capacity)
     }
 }
 
 fn create(number: u64) -> CreateSandbox {
-    let spec = SandboxSpec {
-        name: name(number),
-        template: Template {
-            command: vec!["python3".into(), "-m".into(), "http.server".into()],
-            args: vec!["8080".into()],
-            envs: TextMap::from([("USER_ID", number.to_string())]),
-            working_dir: "/home/user".into(),
-            resources: Resources { cpu_millis: 100, memory_bytes: 64 << 20 },
-            ..Template::default()
-        }
-        .into(),
-        mode: Mode::Fast,
-        request_id: request_id(number, "create"),
-        lifecycle: Lifecycle::default(),
-        read_only_root: false,
+    let template = Template {
+        command: vec!["python3".into(), "-m".into(), "http.server".into()],
+        args: vec!["8080".into()],
+        envs: TextMap::from([("USER_ID", number.to_string())]),
+        working_dir: "/home/user".into(),
+        resources: Resources { cpu_millis: 100, memory_bytes: 64 << 20 },
+        ..Template::default()
     };
+    let spec = SandboxSpec::new(name(number), template, request_id(number, "create"));
     CreateSandbox {
         spec,
         labels: TextMap::new(),

@@ -2,12 +2,12 @@
 
 use super::subject_agent;
 use crate::event::{Event, EventKind, RequestMemory};
-use crate::ids::{RequestId, Revision, SandboxId, Timestamp};
+use crate::ids::{RequestId, Revision, SandboxId, StreamKey, Timestamp};
 use crate::limits::FORGOTTEN_A_CREATE;
 use crate::spec::Mode;
 use crate::state::{
     BatchSandbox, Phase, RememberedBatch, RequestKey, RequestRecord, RequestResult, Sandbox, State,
-    StreamAnswer, StreamClient, StreamKey,
+    StreamAnswer, StreamClient,
 };
 
 impl State {
@@ -19,7 +19,7 @@ impl State {
         let result = self.came_of(event, time);
         let namespace = memory.namespace.clone();
         if let RequestId::Stream { client, sequence } = request.id {
-            let namespace = namespace.expect("a stream works in a namespace");
+            let namespace = namespace.expect("a stream has a namespace");
             self.remember_answer(&StreamKey { namespace, client }, sequence, memory, result);
             return;
         }
@@ -61,7 +61,7 @@ impl State {
         let record = |id: &SandboxId| {
             let found = self.sandboxes.get(id);
             found.unwrap_or_else(|| {
-                panic!("event {} is about sandbox {id}, which is not there", self.revision)
+                panic!("event {} refers to sandbox {id}, which does not exist", self.revision)
             })
         };
         // Its place in the queue is the revision at which a sandbox was made, until it moves.
@@ -86,7 +86,7 @@ impl State {
         });
         assert!(
             self.stream_answer(key, sequence).is_none(),
-            "create {sequence} of a stream is carried out twice"
+            "create {sequence} of a stream is applied twice"
         );
         self.put_stream_answer(key, sequence, StreamAnswer { digest: memory.digest, result })
             .expect("move_stream found it");
@@ -105,7 +105,10 @@ impl State {
     fn move_stream(&mut self, key: &StreamKey, change: impl FnOnce(&mut StreamClient)) {
         let known = self.stream_client(key);
         let before = *known.unwrap_or_else(|| {
-            panic!("event {} is of the stream of {}, which is not there", self.revision, key.client)
+            panic!(
+                "event {} refers to the stream of client {}, which does not exist",
+                self.revision, key.client
+            )
         });
         let mut client = before;
         change(&mut client);
@@ -128,7 +131,7 @@ impl State {
                 (rolled_back, self.stream_answer(&key, sequence).filter(made_it))
             {
                 let answer = StreamAnswer { digest: answer.digest, result };
-                self.put_stream_answer(&key, sequence, answer).expect("it was found a line above");
+                self.put_stream_answer(&key, sequence, answer).expect("the stream was just looked up");
             }
             return;
         }

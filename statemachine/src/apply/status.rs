@@ -84,7 +84,7 @@ pub(super) fn change_status(
                 status.queued = revision;
             }
         }
-        _ => unreachable!("apply_event sends only sandboxes' events here"),
+        _ => unreachable!("apply_event passes only sandbox events here"),
     }
     if new_reason {
         status.reason.clone_from(&header.reason);
@@ -107,11 +107,11 @@ pub(super) fn check_transition(sandbox: &Sandbox, kind: &EventKind, revision: Re
     };
     let phase = sandbox.status.phase;
     let id = &sandbox.id;
-    assert!(from.contains(&phase), "event {} can't happen to {} sandbox {id}", revision, phase.as_str());
+    assert!(from.contains(&phase), "event {} is not valid for {} sandbox {id}", revision, phase.as_str());
 }
 
 fn allocate(status: &mut Status, allocation: Held) {
-    assert_eq!(allocation.generation, status.generation + 1, "generations count by one");
+    assert_eq!(allocation.generation, status.generation + 1, "generations increase by one");
     // What an agent has refused was not started.
     status.restarts += u32::from(status.generation > 0 && status.refusals == 0);
     status.phase = Phase::Allocated;

@@ -5,8 +5,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::Surroundings;
 use crate::command::CreateSandbox;
+use crate::context::DecisionContext;
 use crate::decide::Outcome;
 use crate::draft::{Cause, Draft};
 use crate::event::{EventKind, SandboxCreated, Subject};
@@ -14,9 +14,10 @@ use crate::ids::{AgentId, Label, RequestId, SandboxId, SandboxName};
 use crate::limits::{DEFAULT_RECOVERY_TIMEOUT_SECONDS, MAX_ADOPTION_BYTES, MAX_UNKNOWN_TOLD, check_create};
 use crate::placement::lack_of_room;
 use crate::rejection::Rejection;
-use crate::spec::{FailurePolicy, Labels, SandboxSpec};
+use crate::spec::{FailurePolicy, SandboxSpec};
 use crate::state::{Agent, AgentStatus};
 use crate::template::Template;
+use crate::text_map::Labels;
 use crate::unknown::{Adoptable, Origin, UnknownSandbox};
 
 /// What became of one sandbox that was to be adopted.
@@ -33,7 +34,7 @@ impl Draft {
     pub(super) fn tell_unknown(
         &self,
         agent: Option<&AgentId>,
-        around: &dyn Surroundings,
+        context: &dyn DecisionContext,
     ) -> Result<Outcome, Rejection> {
         if let Some(id) = agent {
             self.agent_named(id)?;
@@ -42,7 +43,7 @@ impl Draft {
         let strange = |unknown: &&UnknownSandbox| {
             self.state().is_unknown(&unknown.agent, &unknown.id, unknown.generation, unknown.origin)
         };
-        let there = around.unknown();
+        let there = context.unknown();
         let asked = |record: &&Agent| agent.is_none_or(|agent| record.spec.agent_id == *agent);
         let silent = |record: &&Agent| !there.contains_key(&record.spec.agent_id);
         let unheard = self.state().agents().filter(asked).filter(silent).count();
@@ -74,16 +75,16 @@ impl Draft {
         agent: &AgentId,
         namespace: &Label,
         ids: &[SandboxId],
-        around: &dyn Surroundings,
+        context: &dyn DecisionContext,
     ) -> Result<Outcome, Rejection> {
         if self.agent_named(agent)?.status != AgentStatus::Ready {
             return Err(Rejection::FailedPrecondition(format!(
-                "agent {agent} is lost: wait until it is back, and try again"
+                "agent {agent} is lost; wait until it reconnects, then try again"
             )));
         }
-        let Some(there) = around.unknown().get(agent).cloned() else {
+        let Some(there) = context.unknown().get(agent).cloned() else {
             return Err(Rejection::FailedPrecondition(format!(
-                "agent {agent} has not said yet what it runs: try again in a moment"
+                "agent {agent} has not reported its sandboxes yet; try again shortly"
             )));
         };
         let all: Vec<_>;
@@ -101,7 +102,7 @@ impl Draft {
         let mut adoptions = Vec::new();
         for id in ids {
             let refused = if self.encoded_bytes() >= end {
-                Some("too many at once: give the same command again".to_owned())
+                Some("too many sandboxes for one request; run the command again".to_owned())
             } else {
                 let found = there.iter().find(|unknown| unknown.id == *id);
                 self.adopt(cause, agent, namespace, id, found).err()
@@ -122,27 +123,27 @@ impl Draft {
     ) -> Result<(), String> {
         if let Some(known) = self.state().sandbox(id) {
             let where_it_is = match known.holder() {
-                Some(holder) if holder == agent => "of this agent".to_owned(),
-                Some(holder) => format!("of agent {holder}"),
+                Some(holder) if holder == agent => "on this agent".to_owned(),
+                Some(holder) => format!("on agent {holder}"),
                 None => "without an agent".to_owned(),
             };
-            return Err(format!("{id} is in the state already, as {} {where_it_is}", known.spec.name));
+            return Err(format!("{id} is already managed as {} {where_it_is}", known.spec.name));
         }
         let found = found.ok_or_else(|| {
-            format!("agent {agent} has no sandbox {id} that is unknown: see `agents unknown {agent}`")
+            format!("agent {agent} has no unmanaged sandbox {id}; see `agents unknown {agent}`")
         })?;
         let Some(adoptable) = &found.adoptable else {
             return Err(match found.origin {
-                Origin::Other => format!("{id} bears the label of another cluster: it is not ours"),
+                Origin::Other => format!("{id} is labelled as belonging to another cluster"),
                 Origin::Ours | Origin::Unlabelled => {
                     format!(
-                        "{id} was made by this cluster, which has forgotten it: it is an orphan, and is removed"
+                        "{id} is an orphan and will be removed: this cluster created it but has no record of it"
                     )
                 }
             });
         };
         let SandboxId::Adopted(name) = id else {
-            return Err(format!("{id} is no name, and an adopted sandbox keeps its name as its id"));
+            return Err(format!("{id} is not a valid name; an adopted sandbox uses its name as its id"));
         };
         let name = SandboxName { namespace: namespace.clone(), name: name.clone() };
         if let Some(holder) = self.state().sandbox_named(&name) {
@@ -152,12 +153,15 @@ impl Draft {
         let pool = pool.ok_or_else(|| Rejection::AgentNotFound(agent.clone()).to_string())?;
         let create = as_asked_for(adoptable, name, pool);
         check_create(&create).map_err(|violations| Rejection::Invalid(violations).to_string())?;
-        let record = self.state().agent(agent);
-        if let Some(lack) = record.and_then(|record| lack_of_room(record, &create.spec.template.shape())) {
-            return Err(format!("agent {agent} has {lack}: end some of its sandboxes, or let it offer more"));
-        }
         let CreateSandbox { spec, labels, .. } = create;
-        let subject = Subject { sandbox: Some((id.clone(), spec.name.clone())), agent: None };
+        let spec = self.state().resolve_runtime_class(&spec, &labels).map_err(|why| why.to_string())?;
+        let record = self.state().agent(agent);
+        if let Some(lack) = record.and_then(|record| lack_of_room(record, &spec.template.shape())) {
+            return Err(format!(
+                "agent {agent} has {lack}; terminate some of its sandboxes or increase its capacity"
+            ));
+        }
+        let subject = Subject::of_sandbox(id, &spec.name, None);
         let kind = EventKind::SandboxCreated(Box::new(SandboxCreated {
             spec,
             labels,
@@ -166,7 +170,7 @@ impl Draft {
             recovery_timeout_seconds: DEFAULT_RECOVERY_TIMEOUT_SECONDS,
             wait_until: None,
         }));
-        self.push(cause, subject, 0, kind, format!("adopted: agent {agent} ran it already"));
+        self.push(cause, subject, 0, kind, format!("adopted: already running on agent {agent}"));
         self.allocate(cause, id, agent.clone(), "");
         Ok(())
     }

@@ -1,12 +1,13 @@
 //! Agents: registration, loss, cordon, removal.
 
+use crate::actor::Actor;
+use crate::agent_spec::AgentSpec;
 use crate::decide::Outcome;
 use crate::draft::{Cause, Draft};
 use crate::event::EventKind;
 use crate::ids::{AgentId, Generation, Incarnation, SandboxId};
 use crate::limits::{MAX_AGENTS, MAX_BULK_BYTES, MAX_HOUSEKEEPING_EVENTS, check_agent};
 use crate::rejection::Rejection;
-use crate::spec::{Actor, AgentSpec};
 use crate::state::{Agent, AgentStatus, Phase, Sandbox};
 
 impl Draft {
@@ -24,6 +25,7 @@ impl Draft {
         spec: &AgentSpec,
     ) -> Result<Outcome, Rejection> {
         check_agent(spec).map_err(Rejection::Invalid)?;
+        let spec = &*spec.as_recorded(self.state().cluster_version());
         let id = &spec.agent_id;
         let Some(known) = self.state().agent(id) else {
             if self.state().agent_count() >= MAX_AGENTS {
@@ -36,22 +38,22 @@ impl Draft {
         let lost = known.status == AgentStatus::Lost;
         if is.ledger != was.ledger && !lost {
             return Err(Rejection::FailedPrecondition(format!(
-                "agent {id} is alive with another ledger: give this agent another --agent-id, or stop the other one \
-                 and wait until it is lost"
+                "agent {id} is already running with a different ledger; give this agent another --agent-id, or stop \
+                 the other agent and wait until it is LOST"
             )));
         }
         // Another ledger knows nothing of what the old one has started: that it is absent there proves nothing.
         let held = self.state().held_by(id).count();
         if is.ledger != was.ledger && held > 0 {
             return Err(Rejection::FailedPrecondition(format!(
-                "agent {id} is lost and still holds {held} sandbox{} by another ledger: make sure that the old one is \
-                 off, and say so with `agents remove {id} --fenced`, or give this agent another --agent-id",
+                "agent {id} is lost and still holds {held} sandbox{} under a different ledger; make sure that the old \
+                 agent is shut down and run `agents remove {id} --fenced`, or give this agent another --agent-id",
                 if held == 1 { "" } else { "es" }
             )));
         }
         if is.ledger == was.ledger && is.start < was.start {
             return Err(Rejection::FailedPrecondition(format!(
-                "agent {id} has been started since (start {}, this is {}): this process is not the newest",
+                "a newer process of agent {id} has registered (start {}; this process is start {})",
                 was.start, is.start
             )));
         }
@@ -61,9 +63,9 @@ impl Draft {
             }
         } else {
             let reason = match (is.ledger == was.ledger, is.start == was.start) {
-                (false, _) => "came back with a new ledger",
+                (false, _) => "registered with a new ledger",
                 (true, false) => "restarted",
-                (true, true) => "changed what it offers",
+                (true, true) => "changed its configuration",
             };
             self.push_agent(cause, id, EventKind::AgentRegistered(Box::new(spec.clone())), reason);
         }
@@ -126,7 +128,7 @@ impl Draft {
         let agent = self.agent_named(id)?;
         if agent.status != AgentStatus::Lost {
             return Err(Rejection::FailedPrecondition(format!(
-                "agent {id} is not LOST: what it runs needs no recovery"
+                "agent {id} is not LOST, so its sandboxes do not need recovery"
             )));
         }
         if !agent.recovery_resumed {
@@ -146,16 +148,20 @@ impl Draft {
         let held = self.held_now(id);
         // It would register again at once, and what it holds may run.
         if agent.status == AgentStatus::Ready {
-            let consequence = if held.is_empty() { "it would come back" } else { "its sandboxes may run" };
+            let consequence = if held.is_empty() {
+                "it would register again"
+            } else {
+                "its sandboxes may still be running"
+            };
             return Err(Rejection::FailedPrecondition(format!(
-                "agent {id} is alive, so {consequence}: drain it (`sandkeeper agents drain {id}`), stop its process, and \
-                 remove it when it is LOST"
+                "agent {id} is alive, so {consequence}; drain it (`sandkeeper agents drain {id}`), stop its process, \
+                 and remove it when it is LOST"
             )));
         }
         if !held.is_empty() && !fenced {
             return Err(Rejection::FailedPrecondition(format!(
-                "agent {id} holds {} sandbox{}: terminate them first, or, if the machine is off for good, say so with \
-                 --fenced",
+                "agent {id} holds {} sandbox{}; terminate them first, or use --fenced if the machine is permanently \
+                 shut down",
                 held.len(),
                 if held.len() == 1 { "" } else { "es" }
             )));
@@ -172,7 +178,7 @@ impl Draft {
         }
         let reason = match (fenced, &cause.actor) {
             (true, _) => "fenced",
-            (false, Actor::Leader) => "it was lost for long, and held nothing",
+            (false, Actor::Leader) => "lost for a long time and held no sandboxes",
             (false, _) => "",
         };
         self.push_agent(cause, id, EventKind::AgentRemoved { released }, reason);

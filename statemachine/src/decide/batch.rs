@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use super::Surroundings;
 use crate::command::CreateSandbox;
+use crate::context::DecisionContext;
 use crate::decide::Outcome;
 use crate::draft::{Cause, Draft};
 use crate::event::{EventKind, Subject};
@@ -21,11 +21,11 @@ impl Draft {
         &mut self,
         cause: &mut Cause,
         creates: &[CreateSandbox],
-        around: &mut dyn Surroundings,
+        context: &mut dyn DecisionContext,
     ) -> Result<Outcome, Rejection> {
         check_batch(creates)?;
         let revision = self.state().revision() + 1;
-        self.attempt_creates(|draft| draft.create_all(cause, creates, around)).map(|sandboxes| {
+        self.attempt_creates(|draft| draft.create_all(cause, creates, context)).map(|sandboxes| {
             let at = self.state().revision();
             Outcome::Batch { sandboxes: sandboxes.into(), revision, at, duplicate: false }
         })
@@ -35,7 +35,7 @@ impl Draft {
         &mut self,
         cause: &mut Cause,
         creates: &[CreateSandbox],
-        around: &mut dyn Surroundings,
+        context: &mut dyn DecisionContext,
     ) -> Result<Vec<BatchSandbox>, Rejection> {
         let most = MAX_DECISION_BYTES - CLOSING_BYTES;
         let before = self.encoded_bytes();
@@ -48,13 +48,13 @@ impl Draft {
             };
             let created = self.next_time();
             // The batch is remembered by its last event, which knows all of them.
-            let id = self.make_sandbox(&mut cause.consequence(), create, around).map_err(refused)?;
+            let id = self.make_sandbox(&mut cause.consequence(), create, context).map_err(refused)?;
             made.push(BatchSandbox { id, name: name.name.clone(), created });
             let bytes = self.encoded_bytes() - before;
             if bytes > most {
                 let text = format!(
-                    "the first {} take {bytes} bytes of the log already, at most {most} in all: make several smaller \
-                     batches",
+                    "the first {} creates already take {bytes} bytes in the log, and the limit for a batch is {most}; \
+                     split it into smaller batches",
                     made.len()
                 );
                 return Err(Rejection::invalid("creates", text));
@@ -78,7 +78,7 @@ fn check_batch(creates: &[CreateSandbox]) -> Result<(), Rejection> {
     let mut violations = Vec::new();
     let mut violated = |field: String, text: &str| violations.push(Violation::new(field, text));
     if creates.is_empty() || creates.len() > MAX_BATCH_CREATES {
-        let text = format!("1 to {MAX_BATCH_CREATES} creates, has {}", creates.len());
+        let text = format!("must have 1 to {MAX_BATCH_CREATES} creates, has {}", creates.len());
         return Err(Rejection::invalid("creates", text));
     }
     let mut names = BTreeSet::new();
@@ -86,14 +86,14 @@ fn check_batch(creates: &[CreateSandbox]) -> Result<(), Rejection> {
     for (index, create) in creates.iter().enumerate() {
         let name = &create.spec.name;
         if name.namespace != *namespace {
-            violated(format!("creates[{index}].namespace"), "must be the same for all of a batch");
+            violated(format!("creates[{index}].namespace"), "must be the same for every create in a batch");
         }
         if !names.insert(name) {
-            violated(format!("creates[{index}].name"), "stands in the batch before");
+            violated(format!("creates[{index}].name"), "appears earlier in the batch");
         }
         if create.spec.mode == Mode::Strong {
-            let text = "STRONG can't be all or nothing: make the batch FAST and wait for its sandboxes, or create \
-                        them one by one";
+            let text = "a batch is atomic and does not support STRONG; use FAST and wait for the sandboxes, or create \
+                 them one by one";
             violated(format!("creates[{index}].mode"), text);
         }
     }

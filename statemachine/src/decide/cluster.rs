@@ -2,10 +2,28 @@
 
 use uuid::Uuid;
 
+use crate::command::Request;
 use crate::decide::Outcome;
 use crate::draft::{Cause, Draft};
-use crate::event::{CLUSTER_VERSION, EventKind, Subject};
+use crate::event::{EventKind, Subject};
 use crate::rejection::Rejection;
+use crate::version::CLUSTER_VERSION;
+
+/// Rejects a request that uses a command or field which a cluster of this version does not have yet.
+///
+/// # Errors
+/// [`Rejection::FailedPrecondition`].
+pub fn check_cluster_version(request: &Request, version: u32) -> Result<(), Rejection> {
+    // Only a cluster that is being upgraded pays for the check.
+    let needed = if version < CLUSTER_VERSION { request.min_cluster_version() } else { 0 };
+    if needed <= version {
+        return Ok(());
+    }
+    Err(Rejection::FailedPrecondition(format!(
+        "this request needs cluster version {needed}, and the cluster is at version {version}: upgrade every control \
+         node (see `sandkeeper cluster status`), then try again"
+    )))
+}
 
 impl Draft {
     fn push_cluster(&mut self, cause: &mut Cause, kind: EventKind, reason: String) {
@@ -39,7 +57,9 @@ impl Draft {
         cluster_id: Uuid,
     ) -> Result<Outcome, Rejection> {
         let Some(cluster) = self.state().cluster() else {
-            return Err(Rejection::FailedPrecondition("the backup is of no cluster: it is empty".to_owned()));
+            return Err(Rejection::FailedPrecondition(
+                "the backup is empty: it contains no cluster".to_owned(),
+            ));
         };
         let reason =
             format!("from a backup of cluster {} at revision {}", cluster.id, self.state().revision());
@@ -49,7 +69,7 @@ impl Draft {
 
     pub(super) fn confirm_restore(&mut self, cause: &mut Cause) -> Result<Outcome, Rejection> {
         if self.state().cluster().is_none_or(|cluster| cluster.restored.is_none()) {
-            let text = "this cluster was not restored from a backup: there is nothing to confirm";
+            let text = "this cluster was not restored from a backup, so there is nothing to confirm";
             return Err(Rejection::FailedPrecondition(text.to_owned()));
         }
         if self.state().unconfirmed_restore().is_some() {
@@ -67,20 +87,20 @@ impl Draft {
         let cluster = self.state().cluster();
         let restored_from = cluster.and_then(|cluster| cluster.restored).map(|restored| restored.from);
         let Some(from) = from.or(restored_from) else {
-            let text = "this cluster was not restored from a backup: there are no agents for it to take over";
+            let text = "this cluster was not restored from a backup, so it has no agents to take over";
             return Err(Rejection::FailedPrecondition(text.to_owned()));
         };
         if cluster.is_some_and(|cluster| cluster.id == from) {
             return Err(Rejection::invalid(
                 "from_cluster_id",
-                "is this cluster: its agents are here already",
+                "is the id of this cluster; its agents already belong to it",
             ));
         }
         // Until a restore is confirmed nothing unknown is ended.
         if restored_from != Some(from) && self.state().unconfirmed_restore().is_none() {
             return Err(Rejection::FailedPrecondition(format!(
-                "this cluster was not restored from a backup of cluster {from}: it would end what that one's agents run, as it \
-                 does not know it. Terminate it there, and start each agent with a new --data-dir"
+                "this cluster was not restored from a backup of cluster {from}, so it would terminate that cluster's \
+                 sandboxes as orphans; terminate them in that cluster and start each agent with a new --data-dir"
             )));
         }
         if cluster.is_none_or(|cluster| cluster.predecessor != Some(from)) {

@@ -1,8 +1,8 @@
 //! Making a sandbox.
 
-use super::Surroundings;
 use super::waiting::allocated;
 use crate::command::{CreateSandbox, Expiry};
+use crate::context::DecisionContext;
 use crate::decide::Outcome;
 use crate::draft::{Cause, Draft};
 use crate::event::{EventKind, SandboxCreated, Subject};
@@ -10,18 +10,19 @@ use crate::ids::{SandboxId, Timestamp};
 use crate::limits::{MAX_KEPT_BYTES, MAX_WAITING, MAX_WAITING_SHAPES, check_create};
 use crate::placement::{Preference, place, shortage};
 use crate::rejection::Rejection;
-use crate::spec::{Mode, Shape};
+use crate::spec::Mode;
 use crate::state::Phase;
+use crate::template::Shape;
 
 impl Draft {
     pub(super) fn create_sandbox(
         &mut self,
         cause: &mut Cause,
         create: &CreateSandbox,
-        around: &mut dyn Surroundings,
+        context: &mut dyn DecisionContext,
     ) -> Result<Outcome, Rejection> {
         let (created, revision) = (self.next_time(), self.state().revision() + 1);
-        let id = self.make_sandbox(cause, create, around)?;
+        let id = self.make_sandbox(cause, create, context)?;
         Ok(self.answer_sandbox(&id, &create.spec.name, created, revision, false))
     }
 
@@ -30,14 +31,14 @@ impl Draft {
         &mut self,
         cause: &mut Cause,
         create: &CreateSandbox,
-        around: &mut dyn Surroundings,
+        context: &mut dyn DecisionContext,
     ) -> Result<SandboxId, Rejection> {
         check_create(create).map_err(Rejection::Invalid)?;
-        let spec = &create.spec;
+        let spec = &self.state().resolve_runtime_class(&create.spec, &create.labels)?;
         if cause.request.as_ref().is_some_and(|request| request.id != spec.request_id) {
             return Err(Rejection::invalid(
                 "request_id",
-                "must be the id of the request that makes the sandbox",
+                "must be the id of the request that creates the sandbox",
             ));
         }
         if let Some(holder) = self.state().sandbox_named(&spec.name) {
@@ -54,7 +55,7 @@ impl Draft {
         let agent = if ahead > 0 || known_shortage.is_some() {
             None // those that wait come first
         } else {
-            let preferred = Preference::of(around, &spec.template.image);
+            let preferred = Preference::of(context, &spec.template.image);
             place(self.state(), &shape, preferred, None)
         };
         if agent.is_none() && create.wait.is_none() {
@@ -67,11 +68,11 @@ impl Draft {
         }
         let id = match spec.mode {
             Mode::Fast => SandboxId::fast(&spec.name, created),
-            Mode::Strong => SandboxId::Strong(around.new_uuid()),
+            Mode::Strong => SandboxId::Strong(context.new_uuid()),
         };
         if self.state().sandbox(&id).is_some() {
             return Err(Rejection::FailedPrecondition(format!(
-                "id {id} is taken already: send the request again"
+                "id {id} is already in use; send the request again"
             )));
         }
         let reason = if agent.is_some() { String::new() } else { self.why_it_waits(&shape, ahead) };
@@ -83,7 +84,7 @@ impl Draft {
             recovery_timeout_seconds: create.recovery_timeout_seconds,
             wait_until: create.wait.filter(|_| agent.is_none()).map(|nanos| created.plus(nanos)),
         }));
-        let subject = Subject { sandbox: Some((id.clone(), spec.name.clone())), agent: None };
+        let subject = Subject::of_sandbox(&id, &spec.name, None);
         let revision = self.state().revision() + 1;
         let first = cause.event(subject.clone(), 0, kind, reason);
         if let Some(agent) = agent {
@@ -116,7 +117,10 @@ pub(super) fn expire_time(
         Some(Expiry::At(time)) if time > created => Ok(Some(time)),
         Some(Expiry::At(time)) => {
             let past = created.0.saturating_sub(time.0) / 1_000_000_000;
-            Err(Rejection::invalid("expire_time", format!("must lie in the future, is {past} s in the past")))
+            Err(Rejection::invalid(
+                "expire_time",
+                format!("must be in the future, but is {past} s in the past"),
+            ))
         }
     }
 }

@@ -5,16 +5,16 @@
 
 use std::collections::BTreeSet;
 
-use super::Surroundings;
+use crate::context::DecisionContext;
 use crate::decide::Outcome;
 use crate::draft::{Cause, Draft};
-use crate::event::{DRAINS_SINCE, EventKind};
+use crate::event::EventKind;
 use crate::ids::AgentId;
 use crate::limits::{MAX_DURATION_NANOS, MAX_PLACEMENT_CHECKS};
 use crate::placement::{Preference, place};
 use crate::rejection::Rejection;
-use crate::spec::Shape;
 use crate::state::{Drain, Leave, Sandbox};
+use crate::template::Shape;
 
 /// What is still allowed of one housekeeping.
 struct Left {
@@ -37,17 +37,10 @@ impl Draft {
         self.agent_named(id)?;
         let good = deadline.is_none_or(|nanos| (0..=MAX_DURATION_NANOS).contains(&nanos));
         if !good {
-            return Err(Rejection::invalid("deadline", "must be 0 to ten years"));
+            return Err(Rejection::invalid("deadline", "must be between 0 and ten years"));
         }
         if terminate && deadline.is_none() {
-            return Err(Rejection::invalid("deadline", "must be given with terminate; 0 is at once"));
-        }
-        let version = self.state().cluster().map_or(0, |cluster| cluster.version);
-        if version < DRAINS_SINCE {
-            return Err(Rejection::FailedPrecondition(format!(
-                "this cluster keeps to version {version} of its history, which has no drains (version {DRAINS_SINCE} \
-                 has): cordon agent {id} and reset or terminate what it runs"
-            )));
+            return Err(Rejection::invalid("deadline", "is required with terminate; 0 means immediately"));
         }
         let deadline = deadline.map(|nanos| self.next_time().plus(nanos));
         let known = self.state().drain(id);
@@ -58,7 +51,7 @@ impl Draft {
     }
 
     /// Lets leave what may leave the agents that are drained, by at most about so many events.
-    pub(super) fn drain_further(&mut self, events: usize, around: &mut dyn Surroundings) {
+    pub(super) fn drain_further(&mut self, events: usize, context: &mut dyn DecisionContext) {
         let now = self.next_time();
         let drains = self.state().drains().map(|(agent, drain)| (agent.clone(), *drain));
         let drains: Vec<(AgentId, Drain)> = drains.collect();
@@ -70,9 +63,9 @@ impl Draft {
             for (sandbox, leave) in leaving {
                 let before = self.len();
                 match leave {
-                    Leave::Move => self.move_away(&agent, &sandbox, over, &mut left, around),
+                    Leave::Move => self.move_away(&agent, &sandbox, over, &mut left, context),
                     Leave::End => {
-                        let reason = format!("agent {agent} is drained, and the time for that is over");
+                        let reason = format!("the drain deadline of agent {agent} has passed");
                         self.terminate(&mut Cause::leader(), &sandbox, None, &reason);
                     }
                 }
@@ -92,16 +85,16 @@ impl Draft {
         sandbox: &Sandbox,
         over: bool,
         left: &mut Left,
-        around: &mut dyn Surroundings,
+        context: &mut dyn DecisionContext,
     ) {
         let shape = sandbox.spec.template.shape();
-        let elsewhere = self.room_elsewhere(agent, sandbox, &shape, left, around);
+        let elsewhere = self.room_elsewhere(agent, sandbox, &shape, left, context);
         if elsewhere.is_none() && !over {
             left.full.insert(shape);
             return;
         }
         let cause = &mut Cause::leader();
-        self.push_sandbox(cause, sandbox, EventKind::SandboxReset, format!("agent {agent} is drained"));
+        self.push_sandbox(cause, sandbox, EventKind::SandboxReset, format!("agent {agent} is draining"));
         if let Some(elsewhere) = elsewhere {
             self.allocate(cause, &sandbox.id, elsewhere, "");
         }
@@ -113,13 +106,13 @@ impl Draft {
         sandbox: &Sandbox,
         shape: &Shape,
         left: &mut Left,
-        around: &mut dyn Surroundings,
+        context: &mut dyn DecisionContext,
     ) -> Option<AgentId> {
         if left.full.contains(shape) || self.state().queue_length(shape) > 0 {
             return None;
         }
         left.checks = left.checks.checked_sub(self.state().ready_count(&shape.pool))?;
-        let preferred = Preference::of(around, &sandbox.spec.template.image);
+        let preferred = Preference::of(context, &sandbox.spec.template.image);
         place(self.state(), shape, preferred, Some(agent)).map(|agent| agent.spec.agent_id.clone())
     }
 }

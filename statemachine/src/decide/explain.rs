@@ -5,16 +5,16 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::Surroundings;
 use crate::command::{SandboxRef, Target};
+use crate::context::DecisionContext;
 use crate::decide::Outcome;
 use crate::draft::Draft;
 use crate::ids::{AgentId, Label, SandboxName};
-use crate::lacks::lacks;
 use crate::limits::MAX_AGENTS_EXPLAINED;
+use crate::placement::lacks;
 use crate::rejection::Rejection;
-use crate::spec::Shape;
 use crate::state::{Agent, AgentStatus, Held, Phase, Sandbox, State};
+use crate::template::Shape;
 
 /// See the module.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -50,7 +50,7 @@ impl Draft {
     pub(super) fn explain_sandbox(
         &self,
         wanted: &SandboxRef,
-        around: &dyn Surroundings,
+        context: &dyn DecisionContext,
     ) -> Result<Outcome, Rejection> {
         let sandbox = self.target(&Target { sandbox: wanted.clone(), expected_revision: None })?;
         let (state, shape) = (self.state(), sandbox.spec.template.shape());
@@ -66,7 +66,7 @@ impl Draft {
         }
         let said = match sandbox.status.phase {
             Phase::Pending => pending(state, &sandbox, &shape),
-            Phase::Allocated => allocated(state, &sandbox, around.progress_of(&sandbox.id)),
+            Phase::Allocated => allocated(state, &sandbox, context.progress_of(&sandbox.id)),
             Phase::Running => running(state, &sandbox),
             Phase::Terminating => terminating(state, &sandbox),
             Phase::Failed => failed(state, &sandbox),
@@ -89,31 +89,36 @@ fn pending(state: &State, sandbox: &Sandbox, shape: &Shape) -> Said {
         let lost = is_lost(state, &older.agent);
         let why = if lost { ", which is lost" } else { "" };
         let summary = format!(
-            "It waits for an agent for its next generation; generation {} is not yet known to be gone from agent {}{why}.",
+            "The sandbox is waiting for an agent for its next generation; generation {} is not yet confirmed stopped \
+             on agent {}{why}.",
             older.generation, older.agent
         );
         let off = format!(
-            "make sure that agent {0} is off, and say so: sandkeeper agents remove {0} --fenced",
+            "make sure that agent {0} is shut down, then run: sandkeeper agents remove {0} --fenced",
             older.agent
         );
         return Said { summary, advice: if lost { vec![off] } else { Vec::new() } };
     }
     let ahead = state.place_in_queue(sandbox);
     let summary = match (state.pool(pool).agents, ahead) {
-        (0, _) => format!("It waits: pool {pool} has no agents."),
+        (0, _) => format!("The sandbox is pending: pool {pool} has no agents."),
         (_, 0) => {
-            "It waits: no agent has room for it, and it is the next of its kind to get some.".to_owned()
+            "The sandbox is pending: no agent has capacity for it. It is first in the queue of sandboxes with the \
+             same requirements.".to_owned()
         }
-        (_, ahead) => format!("It waits: no agent has room, and {ahead} of the same kind stand before it."),
+        (_, ahead) => format!("The sandbox is pending: no agent has capacity for it. It is queued behind {ahead} with \
+             the same requirements."),
     };
     let before = if !status.reason.is_empty() && status.generation > 0 {
-        format!(" It had an agent before: {}.", status.reason)
+        format!(" It left its previous agent: {}.", status.reason)
     } else {
         String::new()
     };
-    let elsewhere = "ask for less, another --pool, or other --agent-label: terminate it, and create it again";
-    let room = format!("make room in pool {pool}: add an agent to it, or end what is not needed");
-    let end = format!("or give it up: sandkeeper terminate {}", named(name));
+    let elsewhere =
+        "terminate it and create it again with fewer resources, another --pool or a different --agent-label";
+    let room =
+        format!("free capacity in pool {pool}: add an agent, or terminate sandboxes that are not needed");
+    let end = format!("or cancel it: sandkeeper terminate {}", named(name));
     Said { summary: summary + &before, advice: vec![room, elsewhere.to_owned(), end] }
 }
 
@@ -122,25 +127,25 @@ fn allocated(state: &State, sandbox: &Sandbox, progress: Option<String>) -> Said
     let agent = status.agent.as_ref().map_or("?", |agent| agent.as_str());
     if let Some(older) = status.held.iter().find(|held| held.generation < status.generation) {
         let summary = format!(
-            "Agent {agent} is to run generation {}, and begins as soon as generation {} is gone from agent {}.",
+            "Agent {agent} will start generation {} as soon as generation {} has stopped on agent {}.",
             status.generation, older.generation, older.agent
         );
         let off = format!(
-            "agent {0} is lost: make sure that it is off, and say so: sandkeeper agents remove {0} --fenced",
+            "agent {0} is lost; make sure that it is shut down, then run: sandkeeper agents remove {0} --fenced",
             older.agent
         );
         return Said { summary, advice: if is_lost(state, &older.agent) { vec![off] } else { Vec::new() } };
     }
     if state.is_held_back(sandbox) {
         let summary =
-            "This cluster was made of a backup, and nothing of that is started before it is confirmed.";
+            "This cluster was restored from a backup. Restored sandboxes start only after confirmation.";
         let advice =
-            vec!["look whether all is well, and confirm it: sandkeeper cluster confirm-restore".to_owned()];
+            vec!["check the restored state, then confirm it: sandkeeper cluster confirm-restore".to_owned()];
         return Said { summary: summary.to_owned(), advice };
     }
     let summary = match progress.filter(|progress| !progress.is_empty()) {
-        Some(progress) => format!("Agent {agent} is starting it: {progress}."),
-        None => format!("Agent {agent} is starting it."),
+        Some(progress) => format!("Agent {agent} is starting the sandbox: {progress}."),
+        None => format!("Agent {agent} is starting the sandbox."),
     };
     Said { summary, advice: Vec::new() }
 }
@@ -150,17 +155,20 @@ fn running(state: &State, sandbox: &Sandbox) -> Said {
     let agent = status.agent.as_ref().map_or("?", |agent| agent.as_str());
     let restarts = match status.restarts {
         0 => String::new(),
-        1 => ", after it was started anew once".to_owned(),
-        times => format!(", after it was started anew {times} times"),
+        1 => " after 1 restart".to_owned(),
+        times => format!(" after {times} restarts"),
     };
     let drained = match status.agent.as_ref().and_then(|agent| state.drain(agent)) {
         None => "",
         Some(drain) if drain.terminate => {
-            " That agent is drained: it is to leave. What is left at the deadline is ended."
+            " The agent is draining. Sandboxes that remain at the deadline will be terminated."
         }
-        Some(_) => " That agent is drained: it is to leave.",
+        Some(_) => " The agent is draining.",
     };
-    Said { summary: format!("It runs on agent {agent}{restarts}.{drained}"), advice: Vec::new() }
+    Said {
+        summary: format!("The sandbox is running on agent {agent}{restarts}.{drained}"),
+        advice: Vec::new(),
+    }
 }
 
 fn terminating(state: &State, sandbox: &Sandbox) -> Said {
@@ -168,34 +176,36 @@ fn terminating(state: &State, sandbox: &Sandbox) -> Said {
     let holders = status.held.iter().map(|held| held.agent.to_string());
     let holders = holders.collect::<Vec<_>>().join(" and ");
     let summary = format!(
-        "It is being ended ({}), and is not yet known to be gone from agent {holders}.",
+        "The sandbox is terminating ({}) and is not yet confirmed stopped on agent {holders}.",
         status.reason
     );
     let lost = status.held.iter().map(|held| &held.agent).find(|agent| is_lost(state, agent));
     let advice = match lost {
         Some(agent) => gone_from(agent),
-        None => format!("if it takes too long, kill it: sandkeeper terminate --id {} --grace 0s", sandbox.id),
+        None => {
+            format!("if this takes too long, kill it: sandkeeper terminate --id {} --grace 0s", sandbox.id)
+        }
     };
     Said { summary, advice: vec![advice] }
 }
 
 fn failed(state: &State, sandbox: &Sandbox) -> Said {
     let (status, name) = (&sandbox.status, named(&sandbox.spec.name));
-    let reason = if status.reason.is_empty() { "it is not known why" } else { &status.reason };
-    let how = if status.exit_code == Some(0) { "ended well" } else { "failed" };
+    let reason = if status.reason.is_empty() { "reason unknown" } else { &status.reason };
+    let how = if status.exit_code == Some(0) { "exited successfully" } else { "failed" };
     let mut summary = match &status.agent {
-        Some(agent) => format!("It has {how} on agent {agent}: {reason}."),
-        None => format!("It has {how}: {reason}."),
+        Some(agent) => format!("The sandbox {how} on agent {agent}: {reason}."),
+        None => format!("The sandbox {how}: {reason}."),
     };
     // It may be over before anybody said that it runs.
     let ran = status.ever_ran || status.exit_code.is_some();
     if status.agent.is_some() && !ran {
-        summary.push_str(" It has never run.");
+        summary.push_str(" It never ran.");
     }
     let mut advice = Vec::new();
     // One that was never ready has something to say too.
     if status.agent.is_some() {
-        advice.push(format!("see what it wrote: sandkeeper logs {name}"));
+        advice.push(format!("view its output: sandkeeper logs {name}"));
     }
     if status.is_recoverable() {
         let seconds = status.recovery_timeout_seconds;
@@ -203,16 +213,16 @@ fn failed(state: &State, sandbox: &Sandbox) -> Said {
             status.held.iter().find(|held| is_lost(state, &held.agent))
         {
             let anew = format!(
-                " It is started anew when generation {generation} is known to be gone from agent {agent}."
+                " It will restart when generation {generation} is confirmed stopped on agent {agent}."
             );
             summary.push_str(&anew);
             advice.push(gone_from(agent));
         } else {
-            let anew = format!(" It is started anew by itself, {seconds} s after that.");
+            let anew = format!(" It will restart automatically {seconds} s after it stopped.");
             summary.push_str(&anew);
         }
     } else {
-        advice.push(format!("start it anew, without the files that it has written: sandkeeper reset {name}"));
+        advice.push(format!("restart it, discarding the files that it wrote: sandkeeper reset {name}"));
         advice.push(format!("free its name: sandkeeper terminate {name}"));
     }
     Said { summary, advice }
@@ -221,9 +231,10 @@ fn failed(state: &State, sandbox: &Sandbox) -> Said {
 fn lost(state: &State, sandbox: &Sandbox) -> Said {
     let (status, name) = (&sandbox.status, named(&sandbox.spec.name));
     let agent = status.agent.as_ref().map_or("?", |agent| agent.as_str());
-    let back = format!("bring agent {agent} back: what still runs there is RUNNING again");
+    let back = format!("bring agent {agent} back: sandboxes that still run there return to RUNNING");
     let off = format!(
-        "if it is off for good, say so, and reset it: sandkeeper agents remove {agent} --fenced; sandkeeper reset {name}"
+        "if the agent is permanently shut down, remove it and reset the sandbox: sandkeeper agents remove {agent} \
+         --fenced; sandkeeper reset {name}"
     );
     // Without a lease nobody there ends it, however long the agent is silent.
     let recreated = status.is_recoverable() && status.lease.is_some();
@@ -232,23 +243,28 @@ fn lost(state: &State, sandbox: &Sandbox) -> Said {
         (true, false) => {
             let seconds = status.lease.unwrap_or_default().max(status.recovery_timeout_seconds);
             let then =
-                format!("It is started anew elsewhere when its agent was not heard of for {seconds} s");
+                format!("The sandbox will restart on another agent after {seconds} s without a heartbeat");
             (then, vec![back])
         }
         (true, true) => {
-            let then = "Many agents were lost together, so nothing is started anew until they are back";
-            let resume = format!("if only the agents are the trouble: sandkeeper agents recover {agent}");
+            let then = "Many agents were lost at the same time, so recovery is paused until they reconnect";
+            let resume = format!(
+                "if the agents themselves have failed, resume recovery: sandkeeper agents recover {agent}"
+            );
             (then.to_owned(), vec![back, resume])
         }
-        (false, _) => ("It may still run there, so it is not started elsewhere".to_owned(), vec![back, off]),
+        (false, _) => (
+            "The sandbox may still be running there, so it is not restarted elsewhere".to_owned(),
+            vec![back, off],
+        ),
     };
-    Said { summary: format!("Its agent {agent} is not heard of. {then}."), advice }
+    Said { summary: format!("Agent {agent} is not sending heartbeats. {then}."), advice }
 }
 
 fn gone_from(agent: &AgentId) -> String {
     format!(
-        "agent {agent} is lost: it is gone when that is back, or when you vouch that it is off: sandkeeper agents remove \
-         {agent} --fenced"
+        "agent {agent} is lost; wait until it reconnects, or make sure that it is shut down and run: sandkeeper \
+         agents remove {agent} --fenced"
     )
 }
 

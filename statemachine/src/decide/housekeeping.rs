@@ -1,6 +1,6 @@
 //! What time brings: expiry, waits that are over, requests that may be forgotten.
 
-use super::Surroundings;
+use crate::context::DecisionContext;
 use crate::decide::Outcome;
 use crate::draft::{Cause, Draft};
 use crate::event::{EventKind, Subject};
@@ -12,7 +12,7 @@ use crate::state::Sandbox;
 const PRUNED_AT_ONCE: u32 = 1_000;
 
 impl Draft {
-    pub(super) fn keep_house(&mut self, around: &mut dyn Surroundings) -> Outcome {
+    pub(super) fn keep_house(&mut self, context: &mut dyn DecisionContext) -> Outcome {
         let cause = &mut Cause::leader();
         let now = self.next_time();
         let mut left = MAX_HOUSEKEEPING_EVENTS;
@@ -31,7 +31,7 @@ impl Draft {
             self.fail(cause, &sandbox, None, None, &reason);
         }
         if self.state().drains().next().is_some() {
-            self.drain_further(left, around);
+            self.drain_further(left, context);
         }
         let state = self.state();
         if state.forgettable(now).next().is_some() || state.first_stream_over(now).is_some() {
@@ -39,7 +39,7 @@ impl Draft {
             self.push(cause, Subject::default(), 0, kind, String::new());
         }
         if !self.state().nobody_waits() {
-            self.allocate_left_over(around);
+            self.allocate_left_over(context);
         }
         Outcome::Done
     }

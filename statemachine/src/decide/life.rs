@@ -1,7 +1,7 @@
 //! Changing, resetting and ending a sandbox.
 
-use super::Surroundings;
 use crate::command::{Expiry, SandboxRef, Target};
+use crate::context::DecisionContext;
 use crate::decide::Outcome;
 use crate::decide::create::expire_time;
 use crate::draft::{Cause, Draft};
@@ -9,8 +9,8 @@ use crate::event::{EventKind, SandboxUpdate};
 use crate::limits::{MAX_KEPT_BYTES, check_grace, check_update};
 use crate::placement::{Preference, any_fits_after, place};
 use crate::rejection::Rejection;
-use crate::spec::Labels;
 use crate::state::{Phase, Sandbox};
+use crate::text_map::Labels;
 
 impl Draft {
     /// The sandbox that a caller means.
@@ -71,7 +71,7 @@ impl Draft {
         &mut self,
         cause: &mut Cause,
         target: &Target,
-        around: &mut dyn Surroundings,
+        context: &mut dyn DecisionContext,
     ) -> Result<Outcome, Rejection> {
         let sandbox = self.target(target)?;
         match sandbox.status.phase {
@@ -79,44 +79,45 @@ impl Draft {
             Phase::Terminating => return Err(being_terminated(&sandbox)),
             Phase::Pending => {
                 return Err(Rejection::FailedPrecondition(format!(
-                    "sandbox {} waits for capacity already: there is nothing to reset",
+                    "sandbox {} is already waiting for capacity, so there is nothing to reset",
                     sandbox.id
                 )));
             }
             Phase::Lost => {
                 let agent = sandbox.holder().map_or("?", |agent| agent.as_str());
                 return Err(Rejection::FailedPrecondition(format!(
-                    "sandbox {} may still run on agent {agent}, which is lost: wait until the agent is back, or \
-                     make sure that it is off and say so with `agents remove {agent} --fenced`",
+                    "sandbox {} may still be running on agent {agent}, which is lost; wait until the agent \
+                     reconnects, or make sure that it is shut down and run `agents remove {agent} --fenced`",
                     sandbox.id
                 )));
             }
         }
         if sandbox.status.held.len() > 1 {
             return Err(Rejection::FailedPrecondition(format!(
-                "sandbox {} was reset before, and its earlier generation is not yet known to be gone: wait for it",
+                "sandbox {} was already reset, and its previous generation is not yet confirmed stopped; try again \
+                 later",
                 sandbox.id
             )));
         }
-        if sandbox.status.phase != Phase::Failed && self.would_lose_its_place(&sandbox, around) {
+        if sandbox.status.phase != Phase::Failed && self.would_lose_its_place(&sandbox, context) {
             return Err(Rejection::FailedPrecondition(format!(
-                "no agent has room, and others wait for some: they would get that of sandbox {}, and it would be ended and wait behind them. \
-                 Reset it when there is room",
+                "cannot reset sandbox {}: no agent has free capacity, so it would lose its allocation to pending \
+                 sandboxes and queue behind them; reset it when there is capacity",
                 sandbox.id
             )));
         }
         self.push_sandbox(cause, &sandbox, EventKind::SandboxReset, "reset by the caller");
         let revision = self.state().revision();
-        self.place_again(cause, &sandbox, None, around);
+        self.place_again(cause, &sandbox, None, context);
         Ok(self.answer_about(&sandbox, revision))
     }
 
     /// Whether there is no room now, and somebody waits who would get that of this one.
-    fn would_lose_its_place(&self, sandbox: &Sandbox, around: &dyn Surroundings) -> bool {
+    fn would_lose_its_place(&self, sandbox: &Sandbox, context: &dyn DecisionContext) -> bool {
         let (shape, state) = (sandbox.spec.template.shape(), self.state());
         let Some(holder) = sandbox.holder().and_then(|agent| state.agent(agent)) else { return false };
         // First what an index tells: there may be as many shapes as waiting sandboxes.
-        place(state, &shape, Preference::of(around, &sandbox.spec.template.image), None).is_none()
+        place(state, &shape, Preference::of(context, &sandbox.spec.template.image), None).is_none()
             && any_fits_after(holder, sandbox, state.shapes_without_a_place(&shape.pool))
     }
 
@@ -140,7 +141,7 @@ impl Draft {
                 cause,
                 &sandbox,
                 EventKind::SandboxTerminating { grace },
-                "given less time to end",
+                "grace period shortened",
             );
             return Ok(self.answer_about(&sandbox, revision));
         }

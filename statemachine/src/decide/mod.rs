@@ -21,47 +21,21 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use uuid::Uuid;
 
+use crate::actor::Actor;
 use crate::command::{Command, Request, SandboxRef, StreamPosition};
+use crate::context::DecisionContext;
 use crate::draft::{Cause, Draft};
 use crate::event::{Event, EventKind, RequestMemory, RequestRef};
 use crate::ids::{AgentId, Revision, SandboxId, SandboxName, Timestamp};
 use crate::limits::{MAX_ACTOR_BYTES, MAX_DURATION_NANOS, MAX_REQUESTS, RESERVED_REQUESTS, bounded};
-use crate::placement::Placement;
 use crate::rejection::Rejection;
-use crate::spec::Actor;
 use crate::state::{Agent, BatchSandbox, RequestKey, RequestResult, Sandbox, State};
-use crate::unknown::{UnknownByAgent, UnknownSandbox};
+use crate::unknown::UnknownSandbox;
 
 pub use adopt::Adoption;
+pub use cluster::check_cluster_version;
 pub use explain::{AgentExplained, Explanation};
-
-/// What only the leader has: randomness, and what it knows of the agents beyond the state.
-pub trait Surroundings {
-    /// A new random UUID (v4).
-    fn new_uuid(&mut self) -> Uuid;
-
-    /// The agents that have an image, as far as it is known.
-    fn agents_with_image(&self, _image: &str) -> Option<&[AgentId]> {
-        None
-    }
-
-    /// What agents run and the state does not know. An agent that has not said yet what it runs is not in it.
-    fn unknown(&self) -> UnknownByAgent {
-        UnknownByAgent::new()
-    }
-
-    /// Which of the agents that fit gets a sandbox.
-    fn strategy(&self) -> Placement {
-        Placement::default()
-    }
-
-    /// What the start of a sandbox waits for, as its agent says.
-    fn progress_of(&self, _sandbox: &SandboxId) -> Option<String> {
-        None
-    }
-}
 
 /// The answer to a command that was not refused.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -134,10 +108,10 @@ pub fn decide(
     state: &State,
     request: &Request,
     now: Timestamp,
-    surroundings: &mut dyn Surroundings,
+    context: &mut dyn DecisionContext,
 ) -> Result<(Vec<Event>, Outcome), Rejection> {
     let mut draft = Draft::new(state.clone(), now);
-    let outcome = draft.decide(request, surroundings)?;
+    let outcome = draft.decide(request, context)?;
     Ok((draft.events().to_vec(), outcome))
 }
 
@@ -146,14 +120,18 @@ impl Draft {
     ///
     /// # Errors
     /// See [`Rejection`].
-    pub fn decide(&mut self, request: &Request, around: &mut dyn Surroundings) -> Result<Outcome, Rejection> {
+    pub fn decide(
+        &mut self,
+        request: &Request,
+        context: &mut dyn DecisionContext,
+    ) -> Result<Outcome, Rejection> {
         let before = self.len();
         let revision = self.state().revision();
-        let outcome = self.decide_new(request, around);
+        let outcome = self.decide_new(request, context);
         debug_assert!(outcome.is_ok() || self.len() == before, "a refusal must not leave events behind");
         if !self.state().nobody_waits() {
             let freed = freed_agents(&self.events()[before..]);
-            self.allocate_freed(&freed, revision, around);
+            self.allocate_freed(&freed, revision, context);
         }
         outcome
     }
@@ -163,22 +141,27 @@ impl Draft {
     pub fn decide_without_events(
         &mut self,
         request: &Request,
-        around: &mut dyn Surroundings,
+        context: &mut dyn DecisionContext,
     ) -> Option<Result<Outcome, Rejection>> {
         let before = self.len();
         let decided = self.attempt(|draft| {
-            let decision = draft.decide(request, around);
+            let decision = draft.decide(request, context);
             if draft.len() == before { Ok(decision) } else { Err(()) }
         });
         decided.ok()
     }
 
-    fn decide_new(&mut self, request: &Request, around: &mut dyn Surroundings) -> Result<Outcome, Rejection> {
+    fn decide_new(
+        &mut self,
+        request: &Request,
+        context: &mut dyn DecisionContext,
+    ) -> Result<Outcome, Rejection> {
+        check_cluster_version(request, self.state().cluster_version())?;
         let mut cause = Cause { actor: bounded_actor(&request.actor), request: None };
         let remembered = request.id.as_ref().filter(|_| is_callers(&request.command));
         if let Some(caller) = remembered {
             if !(0..=MAX_DURATION_NANOS).contains(&caller.retention) {
-                return Err(Rejection::invalid("request_retention", "must be 0 to ten years"));
+                return Err(Rejection::invalid("request_retention", "must be between 0 and ten years"));
             }
             let digest = request.command.digest();
             let namespace = request.command.namespace();
@@ -208,9 +191,9 @@ impl Draft {
                 self.create_cluster(cause, *cluster_id, *cluster_version);
                 Ok(Outcome::Done)
             }
-            Command::CreateSandbox(create) => self.create_sandbox(cause, create, around),
+            Command::CreateSandbox(create) => self.create_sandbox(cause, create, context),
             Command::UpdateSandbox { target, update } => self.update_sandbox(cause, target, update),
-            Command::ResetSandbox(target) => self.reset_sandbox(cause, target, around),
+            Command::ResetSandbox(target) => self.reset_sandbox(cause, target, context),
             Command::TerminateSandbox { target, grace } => self.terminate_sandbox(cause, target, *grace),
             Command::RegisterAgent(spec) => self.register_agent(cause, spec),
             Command::LoseAgent { agent, incarnation } => Ok(self.lose_agent(cause, agent, *incarnation)),
@@ -222,27 +205,27 @@ impl Draft {
             Command::RecoverAgent(agent) => self.recover_agent(cause, agent),
             Command::RemoveAgent { agent, fenced } => self.drop_agent(cause, agent, *fenced),
             Command::RecoverSandbox { sandbox_id, generation } => {
-                Ok(self.recover_sandbox(cause, sandbox_id, *generation, around))
+                Ok(self.recover_sandbox(cause, sandbox_id, *generation, context))
             }
-            Command::Report(report) => Ok(self.hear_report(cause, report, around)),
-            Command::Housekeeping => Ok(self.keep_house(around)),
+            Command::Report(report) => Ok(self.hear_report(cause, report, context)),
+            Command::Housekeeping => Ok(self.keep_house(context)),
             Command::RestoreCluster { cluster_id } => self.restore_cluster(cause, *cluster_id),
             Command::ConfirmRestore => self.confirm_restore(cause),
             Command::RehomeAgents { from } => self.rehome_agents(cause, *from),
-            Command::ListUnknown { agent } => self.tell_unknown(agent.as_ref(), around),
+            Command::ListUnknown { agent } => self.tell_unknown(agent.as_ref(), context),
             Command::AdoptSandboxes { agent, namespace, ids } => {
-                self.adopt_sandboxes(cause, agent, namespace, ids, around)
+                self.adopt_sandboxes(cause, agent, namespace, ids, context)
             }
-            Command::CreateSandboxes(creates) => self.create_batch(cause, creates, around),
+            Command::CreateSandboxes(creates) => self.create_batch(cause, creates, context),
             Command::OpenStream { stream, resume, acknowledged_below, retention } => {
                 self.open_stream(cause, stream, *resume, *acknowledged_below, *retention)
             }
             Command::KeepStream { stream, position, retention } => {
                 self.keep_stream(cause, stream, *position, *retention)
             }
-            Command::CreateInStream { create, .. } => self.create_in_stream(cause, create, around),
+            Command::CreateInStream { create, .. } => self.create_in_stream(cause, create, context),
             Command::UpgradeCluster { version } => Ok(self.upgrade_cluster(cause, *version)),
-            Command::ExplainSandbox(sandbox) => self.explain_sandbox(sandbox, around),
+            Command::ExplainSandbox(sandbox) => self.explain_sandbox(sandbox, context),
         }
     }
 

@@ -4,7 +4,7 @@
 //! longer than the lease that the agent is known to keep it under ([`crate::state::Status::lease`]); the leader measures
 //! that, and says so by `RecoverSandbox`. Why that proves that it is dead stands in `docs/guarantees.md`.
 
-use super::Surroundings;
+use crate::context::DecisionContext;
 use crate::decide::Outcome;
 use crate::draft::{Cause, Draft};
 use crate::event::EventKind;
@@ -18,7 +18,7 @@ impl Draft {
         cause: &mut Cause,
         id: &SandboxId,
         generation: Generation,
-        around: &mut dyn Surroundings,
+        context: &mut dyn DecisionContext,
     ) -> Outcome {
         let Some(sandbox) = self.state().sandbox(id).cloned() else { return Outcome::Done };
         let status = &sandbox.status;
@@ -34,16 +34,16 @@ impl Draft {
                 if !lost {
                     return Outcome::Done;
                 }
-                let reason = format!("agent {agent} is lost, and the lease of {seconds} s is over");
+                let reason = format!("agent {agent} is lost and the {seconds} s lease has expired");
                 self.push_sandbox(cause, &sandbox, EventKind::AllocationReleased { generation }, reason);
             }
             (Phase::Failed, _, _) if status.held.is_empty() => {
-                let reason = format!("made anew: {}", status.reason);
+                let reason = format!("recreated: {}", status.reason);
                 self.push_sandbox(cause, &sandbox, EventKind::SandboxReset, reason);
             }
             _ => return Outcome::Done,
         }
-        self.place_again(cause, &sandbox, None, around);
+        self.place_again(cause, &sandbox, None, context);
         Outcome::Done
     }
 
@@ -54,13 +54,13 @@ impl Draft {
         cause: &mut Cause,
         sandbox: &Sandbox,
         avoid: Option<&AgentId>,
-        around: &mut dyn Surroundings,
+        context: &mut dyn DecisionContext,
     ) {
         let shape = sandbox.spec.template.shape();
         if self.state().queue_length(&shape) != 1 {
             return;
         }
-        let preferred = Preference::of(around, &sandbox.spec.template.image);
+        let preferred = Preference::of(context, &sandbox.spec.template.image);
         let elsewhere = avoid.and_then(|avoid| place(self.state(), &shape, preferred, Some(avoid)));
         let found = elsewhere.or_else(|| place(self.state(), &shape, preferred, None));
         if let Some(agent) = found.map(|agent| agent.spec.agent_id.clone()) {

@@ -2,8 +2,8 @@
 
 use sandkeeper_failpoints::{Bug, planted};
 
-use super::Surroundings;
 use crate::command::{Report, ReportedState};
+use crate::context::DecisionContext;
 use crate::decide::Outcome;
 use crate::draft::{Cause, Draft};
 use crate::event::EventKind;
@@ -22,7 +22,7 @@ impl Draft {
         &mut self,
         cause: &mut Cause,
         report: &Report,
-        around: &mut dyn Surroundings,
+        context: &mut dyn DecisionContext,
     ) -> Outcome {
         let Some(sandbox) = self.state().sandbox(&report.sandbox_id).cloned() else { return Outcome::Done };
         let agent = self.state().agent(&report.agent);
@@ -58,7 +58,7 @@ impl Draft {
                 } else if *lease_over && sandbox.status.wanted_lease().is_some() {
                     self.push_sandbox(cause, &sandbox, EventKind::AllocationReleased { generation }, reason);
                     // What it is told did not get there in time, and may not again.
-                    self.place_again(cause, &sandbox, Some(&report.agent), around);
+                    self.place_again(cause, &sandbox, Some(&report.agent), context);
                 } else {
                     if exit_code.is_some() {
                         self.catch_up_running(cause, &sandbox);
@@ -70,9 +70,9 @@ impl Draft {
                 self.fail(cause, &sandbox, Some(generation), None, reason);
             }
             ReportedState::AdmissionRefused { reason } if current && phase == Phase::Allocated => {
-                self.move_on(cause, &sandbox, reason, around);
+                self.move_on(cause, &sandbox, reason, context);
             }
-            ReportedState::Absent => self.absent(cause, &sandbox, generation, around),
+            ReportedState::Absent => self.absent(cause, &sandbox, generation, context),
             _ => {}
         }
         Outcome::Done
@@ -85,7 +85,8 @@ impl Draft {
         if status.phase == Phase::Running && *status.endpoints == *endpoints {
             return;
         }
-        let reason = if status.phase == Phase::Lost { "its agent is back, and it still runs" } else { "" };
+        let reason =
+            if status.phase == Phase::Lost { "its agent reconnected and it is still running" } else { "" };
         let kind = EventKind::SandboxRunning { generation: status.generation, endpoints };
         self.push_sandbox(cause, sandbox, kind, reason);
     }
@@ -139,7 +140,7 @@ impl Draft {
         cause: &mut Cause,
         sandbox: &Sandbox,
         generation: Generation,
-        around: &mut dyn Surroundings,
+        context: &mut dyn DecisionContext,
     ) {
         let status = &sandbox.status;
         let current = generation == status.generation;
@@ -151,17 +152,11 @@ impl Draft {
             // It was lost before it was started, and is proven not to have been since: another place is found for it.
             Phase::Lost if current && status.running_since.is_none() => {
                 let kind = EventKind::AllocationReleased { generation };
-                self.push_release(
-                    cause,
-                    sandbox,
-                    generation,
-                    kind,
-                    "was never started by its agent".to_owned(),
-                );
-                self.place_again(cause, sandbox, None, around);
+                self.push_release(cause, sandbox, generation, kind, "never started by its agent".to_owned());
+                self.place_again(cause, sandbox, None, context);
             }
             Phase::Running | Phase::Lost if current => {
-                self.fail(cause, sandbox, Some(generation), None, "vanished from its agent");
+                self.fail(cause, sandbox, Some(generation), None, "no longer present on its agent");
             }
             // It was never started: the applier will have it started.
             Phase::Allocated if current => {}
@@ -180,14 +175,20 @@ impl Draft {
     }
 
     /// An agent refused it before anything was started: it may go elsewhere at once.
-    fn move_on(&mut self, cause: &mut Cause, sandbox: &Sandbox, reason: &str, around: &mut dyn Surroundings) {
+    fn move_on(
+        &mut self,
+        cause: &mut Cause,
+        sandbox: &Sandbox,
+        reason: &str,
+        context: &mut dyn DecisionContext,
+    ) {
         let generation = sandbox.status.generation;
         let reason = format!("refused by its agent: {reason}");
         if sandbox.status.refusals + 1 >= MAX_REFUSALS {
             self.fail(cause, sandbox, Some(generation), None, &reason);
             return;
         }
-        let preferred = Preference::of(around, &sandbox.spec.template.image).after(sandbox.status.refusals);
+        let preferred = Preference::of(context, &sandbox.spec.template.image).after(sandbox.status.refusals);
         let refused_by = sandbox.status.agent.as_ref();
         let elsewhere = place(self.state(), &sandbox.spec.template.shape(), preferred, refused_by);
         let elsewhere = elsewhere.map(|agent| agent.spec.agent_id.clone());

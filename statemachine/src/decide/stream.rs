@@ -1,14 +1,14 @@
 //! Streams of creates: opening and keeping them, and what becomes of a create by its sequence.
 
-use super::Surroundings;
 use crate::command::{CreateSandbox, StreamPosition};
+use crate::context::DecisionContext;
 use crate::decide::Outcome;
 use crate::draft::{Cause, Draft};
 use crate::event::{EventKind, Subject};
-use crate::ids::{RequestId, Timestamp};
+use crate::ids::{RequestId, StreamKey, Timestamp};
 use crate::limits::{MAX_DURATION_NANOS, MAX_STREAM_CLIENTS, STREAM_WINDOW};
 use crate::rejection::Rejection;
-use crate::state::{RequestKey, StreamClient, StreamKey};
+use crate::state::{RequestKey, StreamClient};
 
 impl Draft {
     pub(super) fn open_stream(
@@ -33,7 +33,7 @@ impl Draft {
             _ => {}
         }
         if !resume && acknowledged_below > 1 {
-            let text = "a new client has no answers yet: must be 0 or 1";
+            let text = "must be 0 or 1, because a new client has no responses to acknowledge";
             return Err(Rejection::invalid("acknowledged_below", text));
         }
         let before = known.map_or(1, |known| known.acknowledged_below);
@@ -62,12 +62,12 @@ impl Draft {
         &mut self,
         cause: &mut Cause,
         create: &CreateSandbox,
-        around: &mut dyn Surroundings,
+        context: &mut dyn DecisionContext,
     ) -> Result<Outcome, Rejection> {
         if cause.request.is_none() {
-            return Err(Rejection::invalid("sequence", "a create of a stream has one"));
+            return Err(Rejection::invalid("sequence", "is required for a create in a stream"));
         }
-        self.create_sandbox(cause, create, around)
+        self.create_sandbox(cause, create, context)
     }
 
     /// The answer to a create of a stream that was carried out before. None: it can be carried out now.
@@ -78,7 +78,7 @@ impl Draft {
         digest: [u8; 16],
     ) -> Result<Option<Outcome>, Rejection> {
         let (RequestId::Stream { client, sequence }, Some(namespace)) = (&key.id, &key.namespace) else {
-            return Err(Rejection::invalid("sequence", "a create of a stream has one"));
+            return Err(Rejection::invalid("sequence", "is required for a create in a stream"));
         };
         let (stream, sequence) = (StreamKey { namespace: namespace.clone(), client: *client }, *sequence);
         let known = self.current_stream(&stream, position)?;
@@ -113,7 +113,7 @@ impl Draft {
 
     fn end_of(&self, retention: i64) -> Result<Timestamp, Rejection> {
         if !(0..=MAX_DURATION_NANOS).contains(&retention) {
-            return Err(Rejection::invalid("request_retention", "must be 0 to ten years"));
+            return Err(Rejection::invalid("request_retention", "must be between 0 and ten years"));
         }
         Ok(self.next_time().plus(retention))
     }

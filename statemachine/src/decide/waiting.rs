@@ -5,13 +5,12 @@
 
 use std::collections::BTreeSet;
 
-use super::Surroundings;
+use crate::context::DecisionContext;
 use crate::draft::{Cause, Draft};
 use crate::event::EventKind;
 use crate::ids::{AgentId, Generation, Label, Revision, SandboxId};
 use crate::limits::{MAX_HOUSEKEEPING_EVENTS, MAX_PLACEMENT_CHECKS};
-use crate::network::{connect, connectable};
-use crate::placement::{Preference, place, place_on};
+use crate::placement::{Preference, connect, connectable, place, place_on};
 use crate::spec::SandboxSpec;
 use crate::state::{Agent, Sandbox};
 
@@ -25,8 +24,8 @@ pub(super) fn allocated(
     generation: Generation,
     after: Revision,
 ) -> EventKind {
-    let mode =
-        connectable(agent, &spec.template.shape()).expect("an agent is chosen only if it can connect it");
+    let mode = connectable(agent, &spec.template.shape())
+        .expect("placement chooses only agents that can provide the network");
     EventKind::SandboxAllocated {
         generation,
         connection: connect(agent, mode, &spec.template.ports, &spec.template.network, after),
@@ -36,9 +35,10 @@ pub(super) fn allocated(
 impl Draft {
     /// The next generation of a PENDING sandbox goes to `agent`.
     pub(super) fn allocate(&mut self, cause: &mut Cause, id: &SandboxId, agent: AgentId, reason: &str) {
-        let sandbox = self.state().sandbox(id).expect("what gets an agent is in the state").clone();
+        let sandbox =
+            self.state().sandbox(id).expect("a sandbox that is being placed is in the state").clone();
         let generation = sandbox.status.generation + 1;
-        let record = self.state().agent(&agent).expect("an agent was chosen by its record");
+        let record = self.state().agent(&agent).expect("placement chooses only agents that are in the state");
         let kind = allocated(record, &sandbox.spec, generation, self.state().revision());
         self.push_about(cause, &sandbox, Some(agent), kind, reason);
     }
@@ -48,21 +48,21 @@ impl Draft {
         &mut self,
         freed: &BTreeSet<AgentId>,
         since: Revision,
-        around: &mut dyn Surroundings,
+        context: &mut dyn DecisionContext,
     ) {
         let pools = freed.iter().filter_map(|id| Some(self.state().agent(id)?.spec.pool.clone())).collect();
         self.allocate_waiting(&pools, 0, |draft, sandbox| {
             // What an agent has just refused is not offered to it again at once, but by the next housekeeping.
             let refused = sandbox.status.refusals > 0 && sandbox.status.queued > since;
             let refused_by = sandbox.status.agent.as_ref().filter(|_| refused);
-            let preferred = Preference::of(around, &sandbox.spec.template.image);
+            let preferred = Preference::of(context, &sandbox.spec.template.image);
             place_on(draft.state(), freed, &sandbox.spec.template.shape(), preferred, refused_by)
                 .map(|agent| agent.spec.agent_id.clone())
         });
     }
 
     /// Offers all agents to those that wait: what one command was too small for, and what was refused before.
-    pub(super) fn allocate_left_over(&mut self, around: &mut dyn Surroundings) {
+    pub(super) fn allocate_left_over(&mut self, context: &mut dyn DecisionContext) {
         let mut checks = MAX_PLACEMENT_CHECKS;
         let pools = self.state().waiting_pools();
         let (heads, all) = pools.iter().fold((0, 0), |(heads, all), pool| {
@@ -75,7 +75,7 @@ impl Draft {
         self.allocate_waiting(&pools, passed_over, |draft, sandbox| {
             checks = checks.checked_sub(draft.state().ready_count(&sandbox.spec.template.pool))?;
             let preferred =
-                Preference::of(around, &sandbox.spec.template.image).after(sandbox.status.refusals);
+                Preference::of(context, &sandbox.spec.template.image).after(sandbox.status.refusals);
             place(draft.state(), &sandbox.spec.template.shape(), preferred, None)
                 .map(|agent| agent.spec.agent_id.clone())
         });
@@ -95,7 +95,7 @@ impl Draft {
         let mut heads: BTreeSet<_> = heads.into_iter().skip(passed_over).collect();
         let mut left = MAX_HOUSEKEEPING_EVENTS;
         while let Some((_, id)) = heads.pop_first().filter(|_| left > 0) {
-            let sandbox = self.state().sandbox(&id).expect("queues name sandboxes of the state").clone();
+            let sandbox = self.state().sandbox(&id).expect("queued sandboxes are in the state").clone();
             if let Some(agent) = choose(self, &sandbox) {
                 self.allocate(&mut Cause::leader(), &id, agent, "");
                 left -= 1;

@@ -5,9 +5,10 @@ use std::sync::Arc;
 use imbl::OrdSet;
 use serde::{Deserialize, Serialize};
 
+use crate::agent_spec::AgentSpec;
+use crate::encoding::digest_of;
 use crate::ids::{Digest, Revision, Timestamp};
-use crate::spec::{AgentSpec, Capacity};
-use crate::state::digest::digest_of;
+use crate::resources::Capacity;
 
 /// Whether an agent is heard of.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,6 +45,11 @@ pub struct Agent {
 }
 
 impl Agent {
+    /// The record without the fields that are derived from sandboxes.
+    pub(crate) fn without_derived(self) -> Self {
+        Self { allocated: Capacity::default(), ports: OrdSet::new(), live: 0, ..self }
+    }
+
     /// What is left.
     pub fn free(&self) -> Capacity {
         self.spec.capacity.left(self.allocated)

@@ -6,7 +6,6 @@ use imbl::OrdMap;
 use super::State;
 use super::digest::{KeptSum, RecordSum};
 use crate::ids::{NameKey, SandboxId};
-use crate::snapshot::unburdened;
 
 /// Records that can't be together in one state: they are corrupt.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -25,7 +24,8 @@ impl State {
         if self.is_bare {
             return self.without_digest();
         }
-        let agents = self.agents.iter().map(|(id, agent)| (id.clone(), unburdened(agent.clone()))).collect();
+        let agents =
+            self.agents.iter().map(|(id, agent)| (id.clone(), agent.clone().without_derived())).collect();
         Self { agents, is_bare: true, ..self.stripped().without_digest() }
     }
 

@@ -3,8 +3,8 @@
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use crate::encoding::digest_of;
 use crate::ids::{Digest, Revision, Timestamp};
-use crate::state::digest::digest_of;
 use crate::state::{Sandbox, State};
 
 /// What is known of the cluster as a whole.

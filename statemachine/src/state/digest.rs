@@ -2,23 +2,12 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::encoding::encode_into;
 use crate::entry::Entry;
 use crate::ids::Digest;
 
 /// How digests are made: which records count, and how they are encoded. A change that gives the same history other
-/// digests (a new field in a record) raises it, so that nodes of two versions do not take each other for corrupt.
+/// digests raises it, so that nodes of two versions do not take each other for corrupt. A new tagged field does not.
 pub const DIGEST_FORM: u32 = 2;
-
-/// A usual record's encoding is shorter, bytes.
-const USUAL_BYTES: usize = 512;
-
-/// The blake3 hash of a value's encoding. It is hashed in one piece: many small ones take twice as long.
-pub(crate) fn digest_of<T: Serialize>(value: &T) -> Digest {
-    let mut encoded = Vec::with_capacity(USUAL_BYTES);
-    encode_into(value, &mut encoded);
-    Digest(blake3::hash(&encoded).into())
-}
 
 /// The next link of the history's chain. An entry without events adds none: replicas that have not seen it yet are at
 /// the same revision, and must not seem to differ.

@@ -6,9 +6,9 @@
 use serde::{Deserialize, Serialize};
 
 use super::{AgentStatus, Phase, Sandbox, State};
+use crate::encoding::digest_of;
 use crate::ids::{AgentId, Digest, Timestamp};
 use crate::spec::FailurePolicy;
-use crate::state::digest::digest_of;
 
 /// An agent is drained: it gets nothing new, its AUTO_RECREATE sandboxes move as soon as others have room, and the rest is
 /// waited for, or ended at the deadline. Until somebody uncordons it, or it is removed.

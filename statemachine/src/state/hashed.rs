@@ -5,7 +5,7 @@ use std::sync::OnceLock;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::digest::digest_of;
+use crate::encoding::digest_of;
 use crate::ids::Digest;
 
 /// A value that never changes, and is hashed at most once: when its digest is first asked for. Of most sandboxes in a long log it never

@@ -9,7 +9,8 @@ use sandkeeper_failpoints::{Bug, planted};
 use smallvec::SmallVec;
 
 use crate::ids::{AgentId, Generation, Revision, SandboxId, Timestamp};
-use crate::spec::{Capacity, SandboxSpec};
+use crate::resources::Capacity;
+use crate::spec::SandboxSpec;
 
 use super::bare::{Impossible, NameIndex, packed};
 use super::{Agent, Held, Phase, RequestKey, RequestRecord, Sandbox, State};
@@ -115,13 +116,18 @@ impl State {
         for (id, sandbox) in &self.sandboxes.clone() {
             for held in &sandbox.status.held {
                 agents.get_mut(&held.agent).and_then(|agent| agent.take(held, sandbox)).ok_or_else(|| {
-                    Impossible(format!("sandbox {id} holds what agent {} can't have given", held.agent))
+                    Impossible(format!(
+                        "sandbox {id} holds an allocation that agent {} cannot have provided",
+                        held.agent
+                    ))
                 })?;
             }
             if let Some(agent) = sandbox.live_on() {
                 let holder = agents.get_mut(agent).filter(|_| sandbox.holder() == Some(agent));
                 let why = || {
-                    Impossible(format!("sandbox {id} is to run on agent {agent}, and holds nothing there"))
+                    Impossible(format!(
+                        "sandbox {id} is assigned to agent {agent} but holds no allocation there"
+                    ))
                 };
                 holder.ok_or_else(why)?.agent.live += 1;
             }

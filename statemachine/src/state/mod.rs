@@ -15,6 +15,7 @@ pub(crate) mod digest;
 mod drain;
 mod hashed;
 mod index;
+mod interner;
 mod mass_loss;
 mod request;
 mod request_table;
@@ -33,18 +34,20 @@ pub use drain::Drain;
 pub(crate) use drain::Leave;
 pub use hashed::Hashed;
 use imbl::{OrdMap, OrdSet};
+pub(crate) use interner::Interner;
 pub use mass_loss::TOGETHER_NANOS;
 pub use request::{BatchSandbox, RememberedBatch, RequestKey, RequestRecord, RequestResult};
 pub use sandbox::{Held, Phase, Sandbox, SandboxRecord, Status};
 pub(crate) use stream::Stream;
-pub use stream::{StreamAnswer, StreamClient, StreamKey};
+pub use stream::{StreamAnswer, StreamClient};
+
+use crate::ids::StreamKey;
 
 use crate::ids::{AgentId, Digest, Generation, Label, NameKey, Revision, SandboxId, SandboxName, Timestamp};
-use crate::spec::{Capacity, Shape};
-use crate::template::Interner;
+use crate::resources::Capacity;
+use crate::template::Shape;
 use digest::{KeptSum, RecordSum};
 use request_table::RequestTable;
-use sandbox::PHASES;
 
 /// See the module.
 #[derive(Clone, Debug, Default)]
@@ -75,12 +78,12 @@ pub struct State {
     pools: OrdMap<Label, Pool>,
     unsettled: OrdSet<AgentId>,
     recoverable: OrdSet<SandboxId>,
-    phases: [u64; PHASES],
+    phases: [u64; Phase::ALL.len()],
     /// See [`crate::limits::MAX_KEPT_BYTES`].
     pub(crate) kept_bytes: u64,
     /// See [`Self::bare`].
     is_bare: bool,
-    pub(crate) interner: Arc<Interner>,
+    interner: Arc<Interner>,
 }
 
 /// What is counted of a pool.
@@ -141,6 +144,11 @@ impl State {
     /// The cluster; None before the first event.
     pub fn cluster(&self) -> Option<Cluster> {
         self.cluster
+    }
+
+    /// The version of the cluster; 0 before the first event.
+    pub fn cluster_version(&self) -> u32 {
+        self.cluster.map_or(0, |cluster| cluster.version)
     }
 
     /// A sandbox by its id.

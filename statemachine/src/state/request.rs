@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Sandbox, State, StreamKey};
-use crate::ids::{AgentId, Digest, Label, RequestId, Revision, SandboxId, SandboxName, Timestamp};
-use crate::state::digest::digest_of;
+use super::{Sandbox, State};
+use crate::encoding::digest_of;
+use crate::ids::{AgentId, Digest, Label, RequestId, Revision, SandboxId, SandboxName, StreamKey, Timestamp};
 
 /// Where a request id is known: within the namespace of its sandbox, or among the requests about agents.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

@@ -6,11 +6,12 @@ use std::sync::Arc;
 use serde::{Deserialize, Deserializer, Serialize};
 use smallvec::SmallVec;
 
+use crate::encoding::digest_of;
 use crate::ids::{AgentId, Digest, Generation, Revision, SandboxId, Timestamp};
 use crate::network::Connection;
-use crate::spec::{FailurePolicy, Labels, SandboxSpec};
+use crate::spec::{FailurePolicy, SandboxSpec};
 use crate::state::Hashed;
-use crate::state::digest::digest_of;
+use crate::text_map::Labels;
 
 /// Where a sandbox is in its life.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -29,10 +30,11 @@ pub enum Phase {
     Lost,
 }
 
-/// How many phases there are.
-pub(crate) const PHASES: usize = 6;
-
 impl Phase {
+    /// Every phase, in the order of the encoding. A new one goes at the end.
+    pub const ALL: &[Self] =
+        &[Self::Pending, Self::Allocated, Self::Running, Self::Terminating, Self::Failed, Self::Lost];
+
     /// The name that people and the API use.
     pub fn as_str(self) -> &'static str {
         match self {

@@ -3,20 +3,11 @@
 
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
-use uuid::Uuid;
 
 use super::{RequestResult, State};
-use crate::ids::{Digest, Label, Revision, Timestamp};
-use crate::state::digest::{RecordSum, digest_of};
-
-/// Whose stream.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct StreamKey {
-    /// The namespace that it works in.
-    pub namespace: Label,
-    /// Drawn by the client.
-    pub client: Uuid,
-}
+use crate::encoding::digest_of;
+use crate::ids::{Digest, Revision, StreamKey, Timestamp};
+use crate::state::digest::RecordSum;
 
 /// What is remembered of a stream's client, beside answers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -116,7 +116,7 @@ fn bytes_that_are_no_entry_are_refused_with_a_reason() {
         bytes[at] = byte;
         bytes
     };
-    assert_eq!(decode(with(0, 3)), DecodeError::NewerFormat(3));
+    assert_eq!(decode(with(0, 4)), DecodeError::NewerFormat(4));
     assert_eq!(decode(with(0, 1)), DecodeError::OlderFormat(1));
     assert!(matches!(decode(with(28, 1)), DecodeError::Events(_)), "2^24 more events are announced");
     assert!(matches!(decode(good[..good.len() - 1].to_vec()), DecodeError::Events(_)));

@@ -1,13 +1,14 @@
-//! Bytes of format 2, kept for ever: what was written once is read for ever, so kinds and fields are only appended.
+//! The bytes of every cluster version, which must be read forever.
 //!
-//! If a test here fails, do not take the new bytes: the change breaks every log and snapshot that there is. Append
-//! instead, and add a file for what is new.
+//! If a test here fails, do not accept the new bytes: the change breaks existing logs and snapshots. Append a variant or
+//! add a tagged field instead, and add a file for the new version.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use uuid::Uuid;
 
+use super::capabilities::{container, declaring};
 use super::world::*;
 use crate::draft::Cause;
 use crate::*;
@@ -19,6 +20,8 @@ const SNAPSHOT: &str = include_str!("golden/snapshot-format-2.hex");
 const VERSION_2: &str = include_str!("golden/version-2.hex");
 /// The same of version 3.
 const VERSION_3: &str = include_str!("golden/version-3.hex");
+/// An entry and a snapshot with every tagged field of version 4.
+const VERSION_4: &str = include_str!("golden/version-4.hex");
 /// The digests of the state in the snapshot, in [`DIGEST_FORM`] 2: the state's, and the history's.
 const DIGESTS: &str = include_str!("golden/digests-format-2.txt");
 
@@ -377,6 +380,26 @@ fn what_came_with_version_3_is_written_and_read_as_ever() {
 }
 
 #[test]
+fn what_came_with_version_4_is_written_and_read_as_ever() {
+    let mut draft = Draft::new(State::new(), START);
+    for command in [
+        Command::CreateCluster { cluster_id: Uuid::from_u128(0xc1), cluster_version: 4 },
+        Command::RegisterAgent(Box::new(declaring("a1", &["gvisor", "runc"]))),
+        Command::CreateSandbox(Box::new(container("web", Some("gvisor"), None))),
+    ] {
+        draft.decide(&Request { actor: Actor::Leader, id: None, command }, &mut Around::default()).unwrap();
+    }
+    let (entry, state) = draft.seal(TERM);
+    let chunks = state.snapshot_chunks().map(|chunk| hex(&chunk));
+    let written: Vec<_> = std::iter::once(hex(entry.encoded())).chain(chunks).collect();
+    let kept: Vec<_> = VERSION_4.lines().collect();
+    assert_eq!(written, kept, "the encoding has changed");
+    assert_eq!(Entry::decode(&Bytes::from(unhex(kept[0]))).unwrap(), entry);
+    let chunks = kept[1..].iter().map(|line| Ok::<_, std::io::Error>(unhex(line)));
+    assert!(State::from_snapshot_chunks(chunks).unwrap() == state);
+}
+
+#[test]
 fn the_golden_state_has_something_of_everything() {
     let state = some_state();
     let phases =
@@ -394,27 +417,4 @@ fn the_golden_state_has_something_of_everything() {
     let answers: Vec<_> = state.streams.values().flat_map(|stream| stream.answers.values()).collect();
     let rolled_back = |answer: &&&StreamAnswer| matches!(answer.result, RequestResult::RolledBack { .. });
     assert_eq!((answers.len(), answers.iter().filter(rolled_back).count()), (2, 1));
-}
-
-#[test]
-#[ignore = "writes the golden files; only for a new format version, and while none has been released"]
-fn write_golden() {
-    let state = some_state();
-    let chunks: Vec<_> = state.snapshot_chunks().map(|chunk| hex(&chunk) + "\n").collect();
-    let folder = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("src/tests/golden");
-    let digests = format!("{}\n{}\n", state.state_digest(), state.history_digest());
-    let newer = std::iter::once(hex(every_kind_of_version_2().encoded()) + "\n");
-    let chunks_of_newer = state_of_version_2();
-    let version_2: String =
-        newer.chain(chunks_of_newer.snapshot_chunks().map(|chunk| hex(&chunk) + "\n")).collect();
-    for (name, content) in [
-        ("entry-format-2.hex", hex(every_kind().encoded()) + "\n"),
-        ("snapshot-format-2.hex", chunks.concat()),
-        ("digests-format-2.txt", digests),
-        ("version-2.hex", version_2),
-        ("version-3.hex", hex(every_kind_of_version_3().encoded()) + "\n"),
-    ] {
-        #[expect(clippy::disallowed_methods, reason = "a test writes")]
-        std::fs::write(folder.join(name), content).unwrap();
-    }
 }

@@ -320,7 +320,7 @@ fn a_sandbox_remembers_the_request_that_made_it() {
     let mut world = World::new();
     let caller = CallerId { id: "r1".parse().unwrap(), retention: SECOND };
     let request = Request { actor: Actor::Leader, id: Some(caller), command: make(waiting("web")) };
-    let refused = Rejection::invalid("request_id", "must be the id of the request that makes the sandbox");
+    let refused = Rejection::invalid("request_id", "must be the id of the request that creates the sandbox");
     assert_eq!(world.run(&request).0, Err(refused));
 }
 
@@ -405,7 +405,7 @@ fn an_adoption_is_limited_in_bytes_and_the_next_one_goes_on() {
         assert!(bytes <= MAX_ADOPTION_BYTES + MAX_ENV_BYTES + 4096, "{bytes}");
         adopted.push(adoptions.iter().filter(|adoption| adoption.refused.is_none()).count());
         for why in adoptions.into_iter().filter_map(|adoption| adoption.refused) {
-            assert_eq!(why, "too many at once: give the same command again");
+            assert_eq!(why, "too many sandboxes for one request; run the command again");
         }
     }
     assert_eq!(adopted, [at_once, 12 - at_once, 0]);

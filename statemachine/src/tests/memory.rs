@@ -88,7 +88,7 @@ fn memory(number: u64, acknowledged_below: u64) -> RequestMemory {
 
 #[test]
 #[ignore = "prints how much memory records take; some seconds and some hundred megabytes"]
-fn memory_per_record() {
+fn manual_memory_per_record() {
     #[expect(clippy::disallowed_methods, reason = "how many is asked for")]
     let count: u64 = std::env::var("SANDKEEPER_RECORDS").map_or(100_000, |text| text.parse().unwrap());
     let uuid = |number: u64| RequestId::Uuid(Uuid::from_u128(u128::from(number) << 64 | 7));

@@ -2,6 +2,7 @@
 
 mod bounds;
 mod bytes;
+mod capabilities;
 mod golden;
 mod known_failures;
 mod limits;
@@ -16,3 +17,9 @@ mod scenarios_of_many;
 mod script;
 mod streams;
 pub(crate) mod world;
+
+/// A configuration under which a property test tries the same cases on every run.
+pub(crate) fn seeded(cases: u32) -> proptest::test_runner::Config {
+    let rng_seed = proptest::test_runner::RngSeed::Fixed(1);
+    proptest::test_runner::Config { cases, rng_seed, failure_persistence: None, ..Default::default() }
+}

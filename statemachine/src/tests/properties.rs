@@ -38,13 +38,13 @@ impl Run {
             let there = ["s0", "s1", "old"].map(|text| unknown(&agent, text));
             run.world.around.unknown.insert(agent, there.into());
         }
-        // The first entry of the history, again, so that it is among those that are folded.
+        // The first entry of the history, again, so that it is among those that are folded. A step upgrades the cluster.
         run.world.state = State::new();
         let cluster_id = uuid::Uuid::from_u128(0xc1);
         run.decide(&[Request {
             actor: Actor::Leader,
             id: None,
-            command: Command::CreateCluster { cluster_id, cluster_version: CLUSTER_VERSION },
+            command: Command::CreateCluster { cluster_id, cluster_version: CLUSTER_VERSION - 1 },
         }]);
         run
     }

@@ -75,7 +75,7 @@ fn a_batch_of_too_many_bytes_is_refused_and_changes_nothing() {
     let (outcome, entry) = world.run(&batch(fits + 1, large));
     let text = outcome.clone().unwrap_err().to_string();
     assert_eq!(violated(outcome), ["creates"]);
-    assert!(text.contains("several smaller batches"), "{text}");
+    assert!(text.contains("smaller batches"), "{text}");
     assert!(entry.events.is_empty());
     assert_eq!(world.state.state_digest(), before.state_digest());
     let (outcome, entry) = world.run(&batch(fits, large));
@@ -95,7 +95,7 @@ fn a_batch_says_which_of_it_is_refused() {
     assert_eq!(rejection.code(), "NO_CAPACITY");
     let text = rejection.to_string();
     assert!(text.starts_with("create 3 of the batch (team/b-3): no agent has room"), "{text}");
-    assert!(text.ends_with("nothing was made"), "{text}");
+    assert!(text.ends_with("nothing was created"), "{text}");
     assert_eq!((world.state.sandbox_count(), world.state.request_count()), (0, 0));
 }
 

@@ -19,7 +19,7 @@ pub struct Around {
     pub strategy: Placement,
 }
 
-impl Surroundings for Around {
+impl DecisionContext for Around {
     fn new_uuid(&mut self) -> Uuid {
         self.drawn += 1;
         Uuid::from_u128(0xd00d << 112 | self.drawn)
@@ -122,30 +122,18 @@ pub fn incarnation(ledger: u128, start: u64) -> Incarnation {
 }
 
 pub fn agent(id: &str, slots: u64) -> AgentSpec {
+    let capacity = Capacity { slots, cpu_millis: 8_000, memory_bytes: 8_000 };
     AgentSpec {
-        agent_id: agent_id(id),
-        incarnation: incarnation(1, 1),
-        capacity: Capacity { slots, cpu_millis: 8_000, memory_bytes: 8_000 },
-        labels: Labels::new(),
-        pool: label("default"),
         runtime: "simulated".into(),
         version: "1".into(),
         host: "10.0.0.1".into(),
-        networks: vec![NetworkMode::Host],
-        port_range: PortRange::default(),
+        ..AgentSpec::new(agent_id(id), incarnation(1, 1), capacity)
     }
 }
 
 pub fn create(text: &str) -> CreateSandbox {
     CreateSandbox {
-        spec: SandboxSpec {
-            name: name(text),
-            template: Template::default().into(),
-            mode: Mode::Fast,
-            request_id: "none".parse().unwrap(),
-            lifecycle: Lifecycle::default(),
-            read_only_root: false,
-        },
+        spec: SandboxSpec::new(name(text), Template::default(), "none".parse().unwrap()),
         labels: Labels::new(),
         expiry: None,
         failure_policy: FailurePolicy::Manual,

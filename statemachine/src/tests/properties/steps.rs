@@ -199,7 +199,7 @@ pub fn step() -> impl Strategy<Value = Step> {
         12 => any::<Index>().prop_map(Step::Retry),
         8 => any::<Index>().prop_map(Step::Resend),
         3 => (0u8..4, any::<bool>()).prop_map(|(which, all)| Step::Adopt { which, all }),
-        1 => (0u8..4).prop_map(Step::Cluster),
+        2 => (0u8..8).prop_map(Step::Cluster),
         24 => (any::<Index>(), any::<Index>(), 0u8..8)
             .prop_map(|(sandbox, held, what)| Step::Report { sandbox, held, what }),
         4 => (any::<Index>(), 0u8..5, 0u8..4, 0u8..8)
@@ -331,7 +331,11 @@ impl Step {
         create.wait = wait.map(|seconds| i64::from(seconds) * SECOND); // 0 is invalid
         create.expiry = ttl.map(|seconds| Expiry::After(i64::from(seconds) * SECOND));
         match shape {
-            0 | 1 => {}
+            0 => {}
+            1 => {
+                create.spec.template_mut().image = "busybox".into();
+                create.labels.insert(RUNTIME_CLASS_LABEL.into(), format!("class-{}", which % 2));
+            }
             2 => create.spec.template_mut().resources.cpu_millis = 3_000,
             3 => create.spec.template_mut().ports = vec![80],
             // One of its ports is any of the agent's few.
@@ -371,6 +375,8 @@ impl Step {
                 spec.labels.insert("small".into(), small.to_string());
                 spec.pool = label(if *pool == 0 { "other" } else { "default" });
                 spec.networks = vec![NetworkMode::Host, NetworkMode::Bridge];
+                let features = [Capabilities::IMAGES, Capabilities::HOST_PROGRAMS];
+                spec.capabilities = small.then(|| Capabilities::new(features, ["class-0"]));
                 spec.port_range = PortRange { first: 20_000, last: 20_002 };
                 Command::RegisterAgent(Box::new(spec))
             }
@@ -418,7 +424,8 @@ impl Step {
             }
             Self::Cluster(1) => Command::ConfirmRestore,
             Self::Cluster(2) => Command::RehomeAgents { from: None },
-            Self::Cluster(_) => Command::ListUnknown { agent: None },
+            Self::Cluster(3) => Command::ListUnknown { agent: None },
+            Self::Cluster(_) => Command::UpgradeCluster { version: CLUSTER_VERSION },
             Self::Recover { sandbox, stale } => {
                 let down: Vec<_> = state.recoverable().collect();
                 let found = if down.is_empty() { nth(state, *sandbox) } else { Some(*sandbox.get(&down)) };

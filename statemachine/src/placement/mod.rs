@@ -4,15 +4,21 @@
 //! be, and has a slot, the CPU, the memory and all host ports left. Of those that fit: one that has the image before one that has not, then as the
 //! leader's [`Placement`] says.
 
+mod lacks;
+mod ports;
+
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::decide::Surroundings;
+pub(crate) use self::lacks::lacks;
+use self::ports::Obstacle;
+pub(crate) use self::ports::{connect, connectable};
+use crate::context::{DecisionContext, Placement};
 use crate::ids::AgentId;
-use crate::network::{Obstacle, connectable};
-use crate::spec::{Capacity, Resources, Shape};
+use crate::resources::{Capacity, Resources};
 use crate::state::{Agent, Sandbox, State};
+use crate::template::Shape;
 
 /// Why no agent had room: how many fell short of what.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -25,7 +31,7 @@ pub struct Shortage {
     pub unavailable: usize,
     /// Without the labels of the selector.
     pub labels: usize,
-    /// Whose runtime takes no image, or needs one.
+    /// That lack a capability: they take no image, need one, or do not have the runtime class.
     pub runtime: usize,
     /// That would be too small if they were empty.
     pub small: usize,
@@ -50,17 +56,14 @@ impl fmt::Display for Shortage {
         }
         let parts = [
             (self.unavailable, "lost or cordoned"),
-            (self.labels, "without the labels asked for"),
-            (
-                self.runtime,
-                "whose runtime can't run it (\"process\" takes no image, \"containerd\" needs one)",
-            ),
-            (self.small, "too small for it"),
+            (self.labels, "without the requested labels"),
+            (self.runtime, "whose runtime cannot run it (check the image and the runtime class)"),
+            (self.small, "with insufficient total capacity"),
             (self.slots, "with no free slot"),
-            (self.cpu, "with too little CPU left"),
-            (self.memory, "with too little memory left"),
-            (self.network, "without the network asked for"),
-            (self.ports, "with a port taken"),
+            (self.cpu, "with insufficient free CPU"),
+            (self.memory, "with insufficient free memory"),
+            (self.network, "without the requested network"),
+            (self.ports, "with a port conflict"),
         ];
         write!(
             f,
@@ -75,7 +78,7 @@ impl fmt::Display for Shortage {
             separator = ", ";
         }
         if self.waiting > 0 {
-            write!(f, "{separator}{} of the same shape wait already", self.waiting)?;
+            write!(f, "{separator}{} with the same requirements already waiting", self.waiting)?;
         }
         Ok(())
     }
@@ -123,7 +126,7 @@ pub(crate) fn any_fits_after<'a>(
 fn has_room(agent: &Agent, shape: &Shape) -> Result<(), Misfit> {
     let (free, all) = (agent.free(), agent.spec.capacity);
     let Resources { cpu_millis, memory_bytes } = shape.resources;
-    if !agent.spec.can_run(shape.has_image) {
+    if agent.spec.effective_capabilities().missing(shape).is_some() {
         Err(Misfit::Runtime)
     } else if all.cpu_millis < cpu_millis || all.memory_bytes < memory_bytes {
         Err(Misfit::Small)
@@ -145,13 +148,13 @@ fn has_room(agent: &Agent, shape: &Shape) -> Result<(), Misfit> {
 /// What an agent lacks to hold something of this shape, whether or not it gets new sandboxes: for people.
 pub(crate) fn lack_of_room(agent: &Agent, shape: &Shape) -> Option<&'static str> {
     match has_room(agent, shape) {
-        Err(Misfit::Runtime) => Some("no runtime that can run it"),
-        Err(Misfit::Small) => Some("too little in all"),
+        Err(Misfit::Runtime) => Some("no suitable runtime"),
+        Err(Misfit::Small) => Some("insufficient total capacity"),
         Err(Misfit::Slots) => Some("no free slot"),
-        Err(Misfit::Cpu) => Some("too little CPU left"),
-        Err(Misfit::Memory) => Some("too little memory left"),
-        Err(Misfit::Network) => Some("no such network as it has"),
-        Err(Misfit::Ports) => Some("one of its ports taken"),
+        Err(Misfit::Cpu) => Some("insufficient free CPU"),
+        Err(Misfit::Memory) => Some("insufficient free memory"),
+        Err(Misfit::Network) => Some("no support for the sandbox's network"),
+        Err(Misfit::Ports) => Some("a port conflict"),
         Ok(()) | Err(Misfit::Unavailable | Misfit::Labels) => None,
     }
 }
@@ -161,16 +164,6 @@ const COMPARED_WITH_IMAGE: usize = 64;
 /// If none of these will do, so many of the pool's agents are looked at, the first ones by strategy. Further ones cost more than an
 /// image is worth.
 const SEARCHED_FOR_IMAGE: usize = 512;
-
-/// Which of the agents that have the image, or of all, gets the next sandbox.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Placement {
-    /// The least loaded by slots, CPU or memory, ties by name: what an agent's death takes away is little.
-    #[default]
-    Spread,
-    /// The most loaded that still has room: agents become empty, and can be sent home.
-    Binpack,
-}
 
 /// What the leader prefers, of agents that fit alike.
 #[derive(Clone, Copy, Debug, Default)]
@@ -184,8 +177,8 @@ pub(crate) struct Preference<'a> {
 
 impl<'a> Preference<'a> {
     /// For a sandbox of this image.
-    pub(crate) fn of(around: &'a dyn Surroundings, image: &str) -> Self {
-        Self { with_image: around.agents_with_image(image), strategy: around.strategy(), passed_over: 0 }
+    pub(crate) fn of(context: &'a dyn DecisionContext, image: &str) -> Self {
+        Self { with_image: context.agents_with_image(image), strategy: context.strategy(), passed_over: 0 }
     }
 
     /// The same for one that so many agents have refused before the last one. Those that can start nothing stay empty, and would be the
@@ -314,9 +307,9 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
+    use crate::agent_spec::AgentSpec;
     use crate::command::{Command, CreateSandbox};
     use crate::rejection::Rejection;
-    use crate::spec::AgentSpec;
     use crate::tests::world::{World, agent, create, name as named};
 
     #[test]

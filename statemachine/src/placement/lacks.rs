@@ -1,8 +1,9 @@
 //! What an agent lacks to take a sandbox: everything, in words. Placement stops at the first thing; people want all.
 
-use crate::network::{Obstacle, connectable};
-use crate::spec::Shape;
+use super::ports::{Obstacle, connectable};
+use crate::capabilities::Missing;
 use crate::state::{Agent, AgentStatus, State};
+use crate::template::Shape;
 
 /// All that is missing for a sandbox of this shape; nothing if it fits.
 pub(crate) fn lacks(state: &State, agent: &Agent, shape: &Shape) -> Vec<String> {
@@ -12,7 +13,7 @@ pub(crate) fn lacks(state: &State, agent: &Agent, shape: &Shape) -> Vec<String> 
         lacks.push("it is lost".to_owned());
     }
     match (state.drain(id), agent.cordoned) {
-        (Some(_), _) => lacks.push("it is drained".to_owned()),
+        (Some(_), _) => lacks.push("it is draining".to_owned()),
         (None, true) if agent.reason.is_empty() => lacks.push("it is cordoned".to_owned()),
         (None, true) => lacks.push(format!("it is cordoned ({})", agent.reason)),
         (None, false) => {}
@@ -24,25 +25,27 @@ pub(crate) fn lacks(state: &State, agent: &Agent, shape: &Shape) -> Vec<String> 
             None => lacks.push(format!("it has no label {key}={value}")),
         }
     }
-    if !agent.spec.can_run(shape.has_image) {
-        let needs = if shape.has_image { "takes no image" } else { "needs an image" };
-        lacks.push(format!("its runtime, {}, {needs}", agent.spec.runtime));
-    }
+    let runtime = &agent.spec.runtime;
+    lacks.extend(agent.spec.effective_capabilities().missing(shape).map(|missing| match missing {
+        Missing::Images => format!("its runtime, {runtime}, does not support images"),
+        Missing::HostPrograms => format!("its runtime, {runtime}, requires an image"),
+        Missing::RuntimeClass(class) => format!("it has no runtime class {class:?}"),
+    }));
     let (free, wanted) = (agent.free(), shape.resources);
     if free.slots == 0 {
-        lacks.push(format!("none of its {} slots is free", agent.spec.capacity.slots));
+        lacks.push(format!("all {} of its slots are in use", agent.spec.capacity.slots));
     }
     if free.cpu_millis < wanted.cpu_millis {
-        lacks.push(format!("{}m of CPU are wanted, and {}m are left", wanted.cpu_millis, free.cpu_millis));
+        lacks.push(format!("insufficient CPU ({}m requested, {}m free)", wanted.cpu_millis, free.cpu_millis));
     }
     if free.memory_bytes < wanted.memory_bytes {
         let mebibytes = |bytes: u64| bytes >> 20;
         let (wanted, free) = (wanted.memory_bytes.div_ceil(1 << 20), mebibytes(free.memory_bytes));
-        lacks.push(format!("{wanted} MiB of memory are wanted, and {free} MiB are left"));
+        lacks.push(format!("insufficient memory ({wanted} MiB requested, {free} MiB free)"));
     }
     match connectable(agent, shape) {
         Ok(_) => {}
-        Err(Obstacle::Mode) => lacks.push("it has no network such as is wanted".to_owned()),
+        Err(Obstacle::Mode) => lacks.push("it does not support the requested network".to_owned()),
         Err(Obstacle::Ports) => lacks.push(which_ports(state, agent, shape)),
     }
     lacks
@@ -53,14 +56,14 @@ fn which_ports(state: &State, agent: &Agent, shape: &Shape) -> String {
     let fixed = &shape.network.host_ports;
     let mut wanted = shape.ports.iter().map(|port| *fixed.get(port).unwrap_or(port));
     let Some(taken) = wanted.find(|port| agent.ports.contains(port)) else {
-        return "too few of its ports are free".to_owned();
+        return "it has too few free ports".to_owned();
     };
     let holder = state.held_by(&agent.spec.agent_id).find_map(|(sandbox, generation)| {
         let ports = &sandbox.allocation(generation)?.connection.ports;
         ports.iter().any(|published| published.host_port == taken).then_some(&sandbox.spec.name)
     });
     match holder {
-        Some(name) => format!("its port {taken} is held by {name}"),
-        None => "too few of its ports are free".to_owned(),
+        Some(name) => format!("its port {taken} is in use by {name}"),
+        None => "it has too few free ports".to_owned(),
     }
 }

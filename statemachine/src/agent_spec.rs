@@ -1,0 +1,75 @@
+//! What an agent offers.
+
+use std::borrow::Cow;
+
+use serde::{Deserialize, Serialize};
+
+use crate::capabilities::Capabilities;
+use crate::encoding::tags;
+use crate::ids::{AgentId, Incarnation, Label};
+use crate::network::{NetworkMode, PortRange};
+use crate::resources::Capacity;
+use crate::text_map::Labels;
+use crate::version::TAGGED_FIELDS_SINCE;
+
+/// What an agent declares when it registers.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AgentSpec {
+    /// Its name.
+    pub agent_id: AgentId,
+    /// Its ledger, and how often it has started.
+    pub incarnation: Incarnation,
+    /// Its total capacity.
+    pub capacity: Capacity,
+    /// Matched against a sandbox's agent selector.
+    pub labels: Labels,
+    /// The pool that it belongs to.
+    pub pool: Label,
+    /// The name of its runtime.
+    pub runtime: String,
+    /// What it can run; None if it declared nothing. Read it through [`Self::effective_capabilities`].
+    #[serde(with = "tags::Capabilities")]
+    pub capabilities: Option<Capabilities>,
+    /// The version of its program.
+    pub version: String,
+    /// The host at which its sandboxes' ports are reached.
+    pub host: String,
+    /// The network modes that it supports; the first is its default.
+    pub networks: Vec<NetworkMode>,
+    /// The range from which host ports are assigned.
+    pub port_range: PortRange,
+}
+
+impl AgentSpec {
+    /// An agent of the default pool, with host networking and nothing else set.
+    pub fn new(agent_id: AgentId, incarnation: Incarnation, capacity: Capacity) -> Self {
+        Self {
+            agent_id,
+            incarnation,
+            capacity,
+            labels: Labels::new(),
+            pool: Label::default_name(),
+            runtime: String::new(),
+            capabilities: None,
+            version: String::new(),
+            host: String::new(),
+            networks: vec![NetworkMode::Host],
+            port_range: PortRange::default(),
+        }
+    }
+
+    /// What it declared, or else what its runtime could do before agents declared anything.
+    pub fn effective_capabilities(&self) -> &Capabilities {
+        self.capabilities.as_ref().unwrap_or_else(|| Capabilities::implied_by(&self.runtime))
+    }
+
+    /// What a cluster of this version records of it. A new agent may join an old cluster; it registers again after the
+    /// upgrade.
+    pub fn as_recorded(&self, cluster_version: u32) -> Cow<'_, Self> {
+        if cluster_version >= TAGGED_FIELDS_SINCE {
+            Cow::Borrowed(self)
+        } else {
+            Cow::Owned(Self { capabilities: None, ..self.clone() })
+        }
+    }
+}

@@ -1,0 +1,75 @@
+//! What an agent can run. Placement matches a sandbox against this, never against the name of a runtime.
+
+use std::collections::BTreeSet;
+use std::sync::LazyLock;
+
+use serde::{Deserialize, Serialize};
+use smol_str::SmolStr;
+
+use crate::template::Shape;
+
+/// What an agent declares that it can run.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Capabilities {
+    /// Names such as [`Self::IMAGES`]. Unknown ones are recorded too, so a new feature needs no new field.
+    pub features: BTreeSet<SmolStr>,
+    /// The runtime classes that it has.
+    pub runtime_classes: BTreeSet<SmolStr>,
+}
+
+/// A capability that a sandbox needs and an agent lacks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Missing<'a> {
+    Images,
+    HostPrograms,
+    RuntimeClass(&'a str),
+}
+
+impl Capabilities {
+    /// The agent runs sandboxes from an image.
+    pub const IMAGES: &str = "images";
+    /// The agent runs programs of its machine, without an image.
+    pub const HOST_PROGRAMS: &str = "host-programs";
+    /// The agent may be sent any runtime class, and refuses those that it lacks.
+    pub const ANY_RUNTIME_CLASS: &str = "any-runtime-class";
+
+    /// Capabilities with these names.
+    pub fn new<N: Into<SmolStr>>(
+        features: impl IntoIterator<Item = N>,
+        runtime_classes: impl IntoIterator<Item = N>,
+    ) -> Self {
+        Self {
+            features: features.into_iter().map(Into::into).collect(),
+            runtime_classes: runtime_classes.into_iter().map(Into::into).collect(),
+        }
+    }
+
+    /// What a runtime could do before agents declared capabilities. Never add to these: such an agent would ignore the
+    /// fields that a newer capability stands for.
+    pub(crate) fn implied_by(runtime: &str) -> &'static Self {
+        use Capabilities as C;
+        static PROCESS: LazyLock<C> = LazyLock::new(|| C::new([C::HOST_PROGRAMS], []));
+        static CONTAINERD: LazyLock<C> = LazyLock::new(|| C::new([C::IMAGES, C::ANY_RUNTIME_CLASS], []));
+        static OTHER: LazyLock<C> =
+            LazyLock::new(|| C::new([C::IMAGES, C::HOST_PROGRAMS, C::ANY_RUNTIME_CLASS], []));
+        match runtime {
+            "process" => &PROCESS,
+            "containerd" => &CONTAINERD,
+            _ => &OTHER,
+        }
+    }
+
+    /// The first capability that a sandbox of this shape needs and the agent lacks.
+    pub(crate) fn missing<'a>(&self, shape: &'a Shape) -> Option<Missing<'a>> {
+        let has = |feature: &str| self.features.contains(feature);
+        match (shape.has_image, shape.runtime_class.as_deref()) {
+            (true, _) if !has(Self::IMAGES) => Some(Missing::Images),
+            (false, _) if !has(Self::HOST_PROGRAMS) => Some(Missing::HostPrograms),
+            (_, Some(class)) if !self.runtime_classes.contains(class) && !has(Self::ANY_RUNTIME_CLASS) => {
+                Some(Missing::RuntimeClass(class))
+            }
+            _ => None,
+        }
+    }
+}

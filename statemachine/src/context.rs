@@ -1,0 +1,42 @@
+//! What a decision may use beyond the replicated state.
+
+use uuid::Uuid;
+
+use crate::ids::{AgentId, SandboxId};
+use crate::unknown::UnknownByAgent;
+
+/// What only the leader has: randomness, and what it knows of the agents beyond the state.
+pub trait DecisionContext {
+    /// A new random UUID (v4).
+    fn new_uuid(&mut self) -> Uuid;
+
+    /// The agents that have an image, as far as it is known.
+    fn agents_with_image(&self, _image: &str) -> Option<&[AgentId]> {
+        None
+    }
+
+    /// What agents run and the state does not know. An agent that has not said yet what it runs is not in it.
+    fn unknown(&self) -> UnknownByAgent {
+        UnknownByAgent::new()
+    }
+
+    /// Which of the agents that fit gets a sandbox.
+    fn strategy(&self) -> Placement {
+        Placement::default()
+    }
+
+    /// What the start of a sandbox waits for, as its agent says.
+    fn progress_of(&self, _sandbox: &SandboxId) -> Option<String> {
+        None
+    }
+}
+
+/// Which of the agents that have the image, or of all, gets the next sandbox.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Placement {
+    /// The least loaded by slots, CPU or memory, ties by name: what an agent's death takes away is little.
+    #[default]
+    Spread,
+    /// The most loaded that still has room: agents become empty, and can be sent home.
+    Binpack,
+}

@@ -1,0 +1,80 @@
+//! Tagged fields: optional fields that can be added to any stored or forwarded type without a new format.
+//!
+//! ```text
+//! absent:   no bytes at all
+//! present:  0xFF | cluster version (varint) | number (varint) | the value
+//! ```
+//!
+//! bincode starts no integer, length, variant, `bool` or `Option` with `0xFF`, so one byte of lookahead tells a tag from
+//! the fixed field behind it. A value without tagged fields has the bytes, and so the digest, that it always had.
+//!
+//! To add a field, append an alias below and declare an `Option` with `#[serde(with = "tags::Alias")]` anywhere **before**
+//! a fixed field of its struct or variant. That fixed field must not start with a raw byte (`u8`, or an array such as a
+//! digest). Never reuse a tag, and never move a released field.
+
+use std::fmt;
+use std::marker::PhantomData;
+
+use serde::de::{SeqAccess, Visitor};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+/// [`crate::AgentSpec::capabilities`].
+pub(crate) type Capabilities = Tag<4, 1>;
+/// [`crate::Template::runtime_class`].
+pub(crate) type RuntimeClass = Tag<4, 2>;
+
+/// The first byte of a tag.
+pub(super) const MARKER: u8 = 0xFF;
+
+/// The type name by which a tagged field asks the decoder to look ahead.
+pub(super) const LOOKAHEAD: &str = "$tagged";
+
+/// Names a field by the cluster version that introduced it and a number within that version.
+pub(crate) struct Tag<const VERSION: u16, const NUMBER: u16>;
+
+impl<const VERSION: u16, const NUMBER: u16> Tag<VERSION, NUMBER> {
+    #[expect(clippy::ref_option, reason = "serde passes a reference to the field")]
+    pub(crate) fn serialize<T: Serialize, S: Serializer>(
+        field: &Option<T>,
+        to: S,
+    ) -> Result<S::Ok, S::Error> {
+        match field {
+            Some(value) => (MARKER, VERSION, NUMBER, value).serialize(to),
+            None => to.serialize_unit(),
+        }
+    }
+
+    pub(crate) fn deserialize<'de, T: Deserialize<'de>, D: Deserializer<'de>>(
+        from: D,
+    ) -> Result<Option<T>, D::Error> {
+        from.deserialize_tuple_struct(LOOKAHEAD, key(VERSION, NUMBER), Field(PhantomData))
+    }
+}
+
+/// A tag as one number, which is all that serde lets a field pass to the decoder.
+pub(super) fn key(version: u16, number: u16) -> usize {
+    usize::from(version) << 16 | usize::from(number)
+}
+
+struct Field<T>(PhantomData<T>);
+
+impl<'de, T: Deserialize<'de>> Visitor<'de> for Field<T> {
+    type Value = Option<T>;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a tagged field")
+    }
+
+    fn visit_none<E>(self) -> Result<Self::Value, E> {
+        Ok(None)
+    }
+
+    fn visit_some<D: Deserializer<'de>>(self, from: D) -> Result<Self::Value, D::Error> {
+        T::deserialize(from).map(Some)
+    }
+
+    /// bincode's own decoder cannot look ahead. It reads values without tagged fields, and fails at a marker.
+    fn visit_seq<A: SeqAccess<'de>>(self, _: A) -> Result<Self::Value, A::Error> {
+        Ok(None)
+    }
+}

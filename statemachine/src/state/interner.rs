@@ -1,0 +1,76 @@
+//! Lets sandboxes share equal templates and labels in memory (`docs/decisions/043-shared-templates.md`).
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use super::{SandboxRecord, State};
+use crate::template::Template;
+use crate::text_map::Labels;
+
+/// How many templates, and how many sets of labels, are at hand. One that is new is compared with each of them.
+const RECENT: usize = 8;
+
+/// The templates and labels that were used last. No part of what replicas agree on: it only puts equal values in each other's place.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Interner {
+    templates: VecDeque<Arc<Template>>,
+    labels: VecDeque<Labels>,
+}
+
+impl Interner {
+    /// Lets a new record share what it has in common with those before it.
+    pub(crate) fn intern(&mut self, record: &mut SandboxRecord) {
+        intern(&mut self.templates, &mut record.spec.equal_mut().template);
+        if !record.status.labels.is_empty() {
+            intern(&mut self.labels, &mut record.status.labels);
+        }
+    }
+}
+
+impl State {
+    /// Lets a new record share what it has in common with recent ones.
+    pub(crate) fn intern(&mut self, record: &mut SandboxRecord) {
+        Arc::make_mut(&mut self.interner).intern(record);
+    }
+}
+
+/// `recent`: the one that was used last is the first.
+fn intern<T: Clone + Eq>(recent: &mut VecDeque<T>, value: &mut T) {
+    let place = recent.iter().position(|known| known == value);
+    if let Some(known) = place.and_then(|place| recent.remove(place)) {
+        *value = known;
+    }
+    recent.truncate(RECENT - 1);
+    recent.push_front(value.clone());
+}
+
+/// States are equal whatever they have at hand.
+#[cfg(test)]
+impl PartialEq for Interner {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_is_used_stays_at_hand_and_the_rest_is_let_go() {
+        let mut recent = VecDeque::new();
+        let mut interned = |number: usize| {
+            let mut value = Arc::new(number);
+            intern(&mut recent, &mut value);
+            assert_eq!(*value, number);
+            value
+        };
+        let (often, once) = (interned(0), interned(1));
+        for other in 2..=RECENT {
+            assert!(Arc::ptr_eq(&interned(0), &often));
+            assert_eq!(Arc::strong_count(&once), 2);
+            interned(other);
+        }
+        assert_eq!(Arc::strong_count(&once), 1);
+    }
+}

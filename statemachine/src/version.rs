@@ -1,0 +1,13 @@
+//! Cluster versions: what a history may contain.
+//!
+//! A cluster stays at its version until every member can read a newer one. Until then nothing that came with the newer
+//! version is proposed or forwarded, so old and new nodes can run side by side.
+
+/// The newest cluster version that this program reads. A new cluster starts with it.
+pub const CLUSTER_VERSION: u32 = 4;
+
+/// The first version that has drains.
+pub(crate) const DRAINS_SINCE: u32 = 2;
+
+/// The first version that has tagged fields: capabilities and the runtime class.
+pub const TAGGED_FIELDS_SINCE: u32 = 4;
