@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 
 use openraft::storage::RaftLogStorage as _;
 use openraft::{Membership, vote::RaftLeaderId as _};
-use sandkeeper_statemachine::{Actor, Command, Draft, Request, State, Surroundings, Timestamp};
+use sandkeeper_statemachine::{Actor, Command, DecisionContext, Draft, Request, State, Timestamp};
 use uuid::Uuid;
 
 use crate::history::{Digests, digests_of};
@@ -200,7 +200,7 @@ fn going_on_as(state: State, cluster_id: Uuid, now: Timestamp) -> Result<State, 
 /// A restore places nothing and draws nothing.
 struct Nobody;
 
-impl Surroundings for Nobody {
+impl DecisionContext for Nobody {
     fn new_uuid(&mut self) -> Uuid {
         Uuid::new_v4()
     }

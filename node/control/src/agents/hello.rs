@@ -1,7 +1,9 @@
 //! Decodes an agent's hello.
 
 use sandkeeper_proto::v1;
-use sandkeeper_statemachine::{AgentSpec, Capacity, Incarnation, Label, NetworkMode, PortRange};
+use sandkeeper_statemachine::{
+    AgentSpec, Capabilities, Capacity, Incarnation, Label, NetworkMode, PortRange,
+};
 use uuid::Uuid;
 
 use crate::wire::{mode_of, named};
@@ -27,6 +29,10 @@ pub(super) fn agent_spec(hello: &v1::Hello) -> Result<AgentSpec, String> {
         labels: hello.labels.clone().into(),
         pool,
         runtime: hello.runtime.clone(),
+        capabilities: hello
+            .capabilities
+            .as_ref()
+            .map(|declared| Capabilities::new(&declared.features, &declared.runtime_classes)),
         version: hello.version.clone(),
         host: hello.host.clone(),
         networks: networks(hello)?,

@@ -124,7 +124,7 @@ impl Pages {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
-    use sandkeeper_statemachine::{Command, Draft, Request, Surroundings, Timestamp};
+    use sandkeeper_statemachine::{Command, DecisionContext, Draft, Request, Timestamp};
 
     use super::*;
 
@@ -166,7 +166,7 @@ mod tests {
     }
 
     struct NoUuids;
-    impl Surroundings for NoUuids {
+    impl DecisionContext for NoUuids {
         fn new_uuid(&mut self) -> uuid::Uuid {
             uuid::Uuid::nil()
         }

@@ -7,9 +7,9 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{
-    Actor, AgentId, AgentSpec, Capacity, Command, Digest, Draft, Incarnation, Label, NetworkMode, Outcome,
-    PortRange, Rejection, Report, ReportedState, Request, RequestKey, Revision, SandboxId, SandboxName,
-    SandboxRef, State, Surroundings, Target, Timestamp,
+    Actor, AgentId, AgentSpec, Capacity, Command, DecisionContext, Digest, Draft, Incarnation, Label,
+    Outcome, Rejection, Report, ReportedState, Request, RequestKey, Revision, SandboxId, SandboxName,
+    SandboxRef, State, Target, Timestamp,
 };
 use uuid::Uuid;
 
@@ -46,7 +46,7 @@ impl LogSource for NoLog {
 
 struct Counting<'a>(&'a mut u128);
 
-impl Surroundings for Counting<'_> {
+impl DecisionContext for Counting<'_> {
     fn new_uuid(&mut self) -> Uuid {
         *self.0 += 1;
         Uuid::from_u128(*self.0)
@@ -58,17 +58,12 @@ impl World {
     pub(crate) fn with_agent() -> Self {
         let mut world = Self { state: State::new(), applied: Vec::new(), uuids: 0 };
         world.run(Command::CreateCluster { cluster_id: Uuid::nil(), cluster_version: 1 }, Actor::Leader);
+        let capacity = Capacity { slots: 100, cpu_millis: 64_000, memory_bytes: 1 << 36 };
         let spec = AgentSpec {
-            agent_id: agent(),
-            incarnation: incarnation(),
-            capacity: Capacity { slots: 100, cpu_millis: 64_000, memory_bytes: 1 << 36 },
-            labels: sandkeeper_statemachine::TextMap::new(),
-            pool: Label::default_name(),
             runtime: "simulated".into(),
             version: "0".into(),
             host: "host.example".into(),
-            networks: vec![NetworkMode::Host],
-            port_range: PortRange::default(),
+            ..AgentSpec::new(agent(), incarnation(), capacity)
         };
         world.run(Command::RegisterAgent(Box::new(spec)), Actor::Agent(agent()));
         world

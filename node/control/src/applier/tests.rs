@@ -4,9 +4,9 @@ mod recovery;
 mod unmanaged;
 
 use sandkeeper_statemachine::{
-    Actor, AgentId, AgentSpec, Capacity, Command, CreateSandbox, Draft, FailurePolicy, Incarnation, Label,
-    Lifecycle, Mode, NetworkMode, Outcome, PortRange, Report, ReportedState, Request, SandboxId, SandboxName,
-    SandboxRef, SandboxSpec, State, Surroundings, Target, Template, Timestamp,
+    Actor, AgentId, AgentSpec, Capacity, Command, CreateSandbox, DecisionContext, Draft, FailurePolicy,
+    Incarnation, Label, Outcome, Report, ReportedState, Request, SandboxId, SandboxName, SandboxRef,
+    SandboxSpec, State, Target, Template, Timestamp,
 };
 use uuid::Uuid;
 
@@ -14,7 +14,7 @@ use super::reconcile::{Actual, AgentView, Heard, Sent, SentKind, Step, reconcile
 
 struct Plain;
 
-impl Surroundings for Plain {
+impl DecisionContext for Plain {
     fn new_uuid(&mut self) -> Uuid {
         Uuid::from_u128(9)
     }
@@ -41,30 +41,13 @@ impl World {
     }
 
     fn with_policy(failure_policy: FailurePolicy) -> Self {
-        let spec = AgentSpec {
-            agent_id: agent(),
-            incarnation: life(),
-            capacity: Capacity { slots: 4, cpu_millis: 0, memory_bytes: 0 },
-            labels: sandkeeper_statemachine::TextMap::new(),
-            pool: Label::default_name(),
-            runtime: String::new(),
-            version: String::new(),
-            host: String::new(),
-            networks: vec![NetworkMode::Host],
-            port_range: PortRange::default(),
-        };
+        let spec = AgentSpec::new(agent(), life(), Capacity { slots: 4, cpu_millis: 0, memory_bytes: 0 });
+        let name = SandboxName { namespace: Label::default_name(), name: "web".parse().unwrap() };
         let mut world =
             Self { state: State::new(), view: AgentView::default(), id: SandboxId::Fast([0; 16]) };
         world.decide(Command::RegisterAgent(Box::new(spec)));
         let create = CreateSandbox {
-            spec: SandboxSpec {
-                name: SandboxName { namespace: Label::default_name(), name: "web".parse().unwrap() },
-                template: Template::default().into(),
-                mode: Mode::Fast,
-                request_id: "r".parse().unwrap(),
-                lifecycle: Lifecycle::default(),
-                read_only_root: false,
-            },
+            spec: SandboxSpec::new(name, Template::default(), "r".parse().unwrap()),
             labels: sandkeeper_statemachine::TextMap::new(),
             expiry: None,
             failure_policy,

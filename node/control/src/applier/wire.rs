@@ -4,7 +4,7 @@ use sandkeeper_proto::v1;
 use sandkeeper_statemachine::limits::{MAX_ENDPOINT_BYTES, MAX_PORTS};
 use sandkeeper_statemachine::{
     Adoptable, Generation, Incarnation, Label, Lifecycle, Mode, Network, Origin, RequestId, Resources,
-    Sandbox, SandboxId, SandboxName, SandboxSpec, Template,
+    Sandbox, SandboxId, SandboxName, SandboxSpec, State, Template,
 };
 use uuid::Uuid;
 
@@ -17,6 +17,7 @@ pub(super) fn incarnation(incarnation: Incarnation) -> v1::Incarnation {
 
 /// The command that creates a generation of a sandbox. `remaining` is its time to live in nanoseconds, if it expires.
 pub(super) fn create_command(
+    state: &State,
     sandbox: &Sandbox,
     generation: Generation,
     remaining: Option<i64>,
@@ -37,7 +38,7 @@ pub(super) fn create_command(
         working_dir: spec.template.working_dir.clone(),
         exposed_ports: spec.template.ports.iter().map(|port| i32::from(*port)).collect(),
         resources: Some(resources(spec.template.resources)),
-        labels: (&sandbox.status.labels).into(),
+        labels: (&state.labels_for_agent(sandbox)).into(),
         expires_in_nanos: remaining,
         lease: lease(sandbox),
         network,

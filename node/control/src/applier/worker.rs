@@ -16,7 +16,7 @@ use futures::stream::FuturesUnordered;
 use sandkeeper_failpoints::{Bug, planted};
 use sandkeeper_proto::v1::{self, server_message::Body};
 use sandkeeper_statemachine::{
-    Actor, Agent, AgentStatus, Command, ReportedState, Request, Sandbox, SandboxId, State, Term,
+    Actor, AgentStatus, Command, ReportedState, Request, Sandbox, SandboxId, State, Term,
 };
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -184,8 +184,7 @@ impl Worker {
 
     fn look_after_in(&mut self, state: &State) {
         self.end_long_turn();
-        let record = state.agent(&self.session.spec.agent_id);
-        if !record.is_some_and(|record| self.is_registered(record)) {
+        if !self.is_registered(state) {
             // What it said before it was lost is not what it has when it is back.
             self.asked = None;
             if self.view.take().is_some() {
@@ -216,8 +215,12 @@ impl Worker {
         self.session.last_heard().elapsed() < self.alive
     }
 
-    fn is_registered(&self, record: &Agent) -> bool {
-        *record.spec == self.session.spec && record.status == AgentStatus::Ready
+    /// Whether the state has the agent as it is now. After a cluster upgrade it may lack fields, and is registered again.
+    fn is_registered(&self, state: &State) -> bool {
+        let spec = self.session.spec.as_recorded(state.cluster_version());
+        state
+            .agent(&spec.agent_id)
+            .is_some_and(|record| *record.spec == *spec && record.status == AgentStatus::Ready)
     }
 
     /// The agent said something. Only what it says to this term counts.
@@ -323,8 +326,7 @@ impl Worker {
     }
 
     fn reconcile(&mut self, state: &State, ids: impl IntoIterator<Item = SandboxId>) {
-        let registered =
-            state.agent(&self.session.spec.agent_id).is_some_and(|record| self.is_registered(record));
+        let registered = self.is_registered(state);
         if !registered {
             return; // no command before the registration of this incarnation has committed
         }
@@ -356,7 +358,7 @@ impl Worker {
                     self.undecided.insert(id.clone());
                     return;
                 };
-                let create = wire::create_command(sandbox, generation, remaining);
+                let create = wire::create_command(state, sandbox, generation, remaining);
                 // An agent that hears a create for the second time keeps to what the first one said: it is told of changes then.
                 if self.command(id, generation, SentKind::Create, Body::Create(create))
                     && self.settings.get(id).is_none_or(|settings| settings.generation != generation)

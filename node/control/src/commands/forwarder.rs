@@ -79,7 +79,7 @@ async fn serve(
 
 async fn decide(request: ForwardRequest, queue: &QueueSender) -> ForwardResponse {
     let deadline = Instant::now() + Duration::from_millis(request.deadline_millis).min(MAX_DEADLINE);
-    let answer = match codec::decode::<Request>(&request.command) {
+    let answer = match sandkeeper_statemachine::decode::<Request>(&request.command) {
         Err(error) => Forwarded::Undecided(format!("the leader can't read the command: {error}")),
         Ok(command) => match queue.push(command, deadline, None) {
             Ok(answer) => Forwarded::from(Ok(answer.await.unwrap_or_else(|_| Err(dropped())))),

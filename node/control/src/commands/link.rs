@@ -160,7 +160,7 @@ async fn next_command<'a>(
 
 fn give(answer: &ForwardResponse, pending: &mut BTreeMap<u64, oneshot::Sender<Forwarded>>) {
     let Some(reply) = pending.remove(&answer.id) else { return };
-    let forwarded = codec::decode(&answer.outcome).unwrap_or_else(|error| {
+    let forwarded = sandkeeper_statemachine::decode(&answer.outcome).unwrap_or_else(|error| {
         warn!(%error, "the leader's answer does not decode");
         Forwarded::Undecided(format!("the leader's answer does not decode: {error}"))
     });

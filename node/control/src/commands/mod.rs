@@ -7,7 +7,7 @@ mod link;
 use std::sync::Arc;
 use std::time::Duration;
 
-use sandkeeper_statemachine::{Outcome, Rejection, Request, RequestId, Term};
+use sandkeeper_statemachine::{Outcome, Rejection, Request, RequestId, Term, check_cluster_version};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
@@ -175,6 +175,13 @@ impl Commands {
         }
         // Thousands may wait for one, on a machine that has to elect it: they don't ask again and again.
         raft.other_leader_than(None).await;
+        // An older leader could not even decode the request. A node that has applied nothing cannot tell.
+        let version = raft.replica().look(|view| view.state.cluster_version());
+        if let Err(rejection) = check_cluster_version(request, version)
+            && version > 0
+        {
+            return Forwarded::Answered(Err(rejection));
+        }
         match raft.leader() {
             Some((id, _)) if id == raft.local().node_id => {
                 Forwarded::Undecided("this node was elected, and is catching up".into())

@@ -6,7 +6,9 @@ use std::sync::Arc;
 
 use imbl::OrdMap;
 use parking_lot::RwLock;
-use sandkeeper_statemachine::{AgentId, Placement, SandboxId, Surroundings, UnknownByAgent, UnknownSandbox};
+use sandkeeper_statemachine::{
+    AgentId, DecisionContext, Placement, SandboxId, UnknownByAgent, UnknownSandbox,
+};
 use uuid::Uuid;
 
 use super::images::Images;
@@ -92,7 +94,7 @@ pub(crate) struct LeaderContext {
     strategy: Placement,
 }
 
-impl Surroundings for LeaderContext {
+impl DecisionContext for LeaderContext {
     fn new_uuid(&mut self) -> Uuid {
         Uuid::new_v4()
     }

@@ -9,8 +9,8 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use sandkeeper_statemachine::{
     Actor, AgentSpec, CallerId, Capacity, Command, CreateSandbox, Entry, Expiry, FailurePolicy, Incarnation,
-    Label, Lifecycle, Mode, NetworkMode, Outcome, PortRange, Rejection, Request, SandboxName, SandboxRef,
-    SandboxSpec, State, Target, Template, Timestamp,
+    Label, Outcome, Rejection, Request, SandboxName, SandboxRef, SandboxSpec, State, Target, Template,
+    Timestamp,
 };
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
@@ -112,18 +112,8 @@ async fn eventually<T>(mut look: impl FnMut() -> Option<T>) -> T {
 fn fleet(slots: u64) -> State {
     let mut draft = Draft::new(State::new(), Timestamp(1));
     let capacity = Capacity { slots, cpu_millis: 1_000, memory_bytes: 1 << 30 };
-    let agent = AgentSpec {
-        agent_id: "a".parse().unwrap(),
-        incarnation: Incarnation { ledger: Uuid::from_u128(1), start: 1 },
-        capacity,
-        labels: sandkeeper_statemachine::TextMap::new(),
-        pool: Label::default_name(),
-        runtime: "simulated".into(),
-        version: "test".into(),
-        host: "127.0.0.1".into(),
-        networks: vec![NetworkMode::Host],
-        port_range: PortRange::default(),
-    };
+    let agent =
+        AgentSpec::new("a".parse().unwrap(), Incarnation { ledger: Uuid::from_u128(1), start: 1 }, capacity);
     let mut around = LeaderKnowledge::default().decision_context();
     for command in [
         Command::CreateCluster { cluster_id: Uuid::from_u128(7), cluster_version: 1 },
@@ -135,14 +125,9 @@ fn fleet(slots: u64) -> State {
 }
 
 fn create(name: &str, request_id: &str) -> Request {
-    let spec = SandboxSpec {
-        name: SandboxName { namespace: Label::default_name(), name: name.parse().unwrap() },
-        template: Template { command: vec!["true".into()], ..Template::default() }.into(),
-        mode: Mode::Fast,
-        request_id: request_id.parse().unwrap(),
-        lifecycle: Lifecycle::default(),
-        read_only_root: false,
-    };
+    let name = SandboxName { namespace: Label::default_name(), name: name.parse().unwrap() };
+    let template = Template { command: vec!["true".into()], ..Template::default() };
+    let spec = SandboxSpec::new(name, template, request_id.parse().unwrap());
     let create = CreateSandbox {
         spec,
         labels: sandkeeper_statemachine::TextMap::new(),

@@ -123,13 +123,20 @@ fn fuzz_peer_messages() {
     });
 }
 
+/// Like [`whole`], for messages that may have tagged fields.
+fn forwarded<T: Serialize + DeserializeOwned + Debug + PartialEq>(bytes: &[u8]) -> bool {
+    let Ok(value) = sandkeeper_statemachine::decode::<T>(bytes) else { return false };
+    assert_eq!(sandkeeper_statemachine::decode(&codec::encode(&value)), Ok(value));
+    true
+}
+
 #[test]
 fn fuzz_forwarded_commands() {
     let command = Command::CreateCluster { cluster_id: uuid::Uuid::from_u128(7), cluster_version: 1 };
     let request = Request { actor: Actor::Client("a".into()), id: None, command };
     let samples = vec![codec::encode(&request).to_vec(), vec![0; 40], (0..120).collect()];
     fuzz!("forwarded commands", samples, |bytes: &[u8]| {
-        whole::<Request>(bytes) | whole::<Result<Outcome, Rejection>>(bytes)
+        forwarded::<Request>(bytes) | forwarded::<Result<Outcome, Rejection>>(bytes)
     });
 }
 

@@ -12,7 +12,9 @@ use std::time::{Duration, Instant};
 use openraft::RaftSnapshotBuilder;
 use openraft::alias::SnapshotOf;
 use parking_lot::Mutex;
-use sandkeeper_statemachine::{Digest, Impossible, MAX_CHUNK_BYTES, Revision, SnapshotPiece, State};
+use sandkeeper_statemachine::{
+    Digest, Impossible, MAX_CHUNK_BYTES, Revision, SnapshotPiece, State, TAGGED_FIELDS_SINCE,
+};
 use serde::{Deserialize, Serialize};
 use tokio::task::spawn_blocking;
 
@@ -27,8 +29,10 @@ use crate::storage::space::{DiskSpace, Size};
 /// A snapshot: openraft's metadata and the file.
 pub type Snapshot = SnapshotOf<TypeConfig, SnapshotFile>;
 
-/// The version of the header's form.
-const HEADER_VERSION: u16 = 1;
+/// The newest version of the header. It has the fields of version 1, and makes older programs refuse tagged fields clearly.
+const HEADER_VERSION: u16 = 2;
+/// The version of the header while the cluster has no tagged fields.
+const UNTAGGED_HEADER_VERSION: u16 = 1;
 /// More checkpoints than these are thinned out: they must fit into the header, at up to 50 bytes each.
 const MAX_CHECKPOINTS: usize = 200_000;
 /// Who writes a snapshot rests after each piece for as long as that took, at most so long. On few CPUs others would wait
@@ -65,7 +69,11 @@ impl SnapshotHeader {
         let digests = digests_of(&view.state);
         let meta = SnapshotMeta { last_log_id: view.applied, last_membership: view.membership.clone() };
         Self {
-            version: HEADER_VERSION,
+            version: if view.state.cluster_version() >= TAGGED_FIELDS_SINCE {
+                HEADER_VERSION
+            } else {
+                UNTAGGED_HEADER_VERSION
+            },
             meta,
             revision: digests.revision,
             history_digest: digests.history,
@@ -87,7 +95,12 @@ impl SnapshotHeader {
         let config = bincode::config::standard().with_limit::<MAX_HEADER_BYTES>();
         let bytes = file.header();
         match bincode::serde::decode_from_slice::<Self, _>(bytes, config) {
-            Ok((header, read)) if header.version == HEADER_VERSION && read == bytes.len() => Ok(header),
+            Ok((header, read))
+                if (UNTAGGED_HEADER_VERSION..=HEADER_VERSION).contains(&header.version)
+                    && read == bytes.len() =>
+            {
+                Ok(header)
+            }
             Ok((header, _)) if header.version > HEADER_VERSION => {
                 let version = header.version;
                 Err(bad(

@@ -62,6 +62,7 @@ pub(super) fn what(
             network: network::wanted(fields, wire.network, &wire.host_ports),
             resources: wanted_resources(fields, wire.resources),
             pool: fields.label_or_default("pool_ref", &wire.pool_ref),
+            runtime_class: (!wire.runtime_class.is_empty()).then(|| wire.runtime_class.into()),
             agent_selector: wire.agent_selector.into(),
         }
         .into(),

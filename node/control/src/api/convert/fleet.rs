@@ -142,7 +142,7 @@ fn drain_of(drain: &Drain) -> v1::Drain {
 }
 
 fn agent(agent: &Agent, connection_id: Option<String>, recovery_paused: bool) -> v1::Agent {
-    let spec = &agent.spec;
+    let (spec, capabilities) = (&agent.spec, agent.spec.effective_capabilities());
     let status = match agent.status {
         AgentStatus::Ready => v1::AgentStatus::Ready,
         AgentStatus::Lost => v1::AgentStatus::Lost,
@@ -169,7 +169,10 @@ fn agent(agent: &Agent, connection_id: Option<String>, recovery_paused: bool) ->
         drain: None,
         networks: spec.networks.iter().map(|mode| crate::wire::mode(*mode).into()).collect(),
         port_range: Some(network::port_range(spec.port_range)),
-        capabilities: None,
+        capabilities: Some(v1::Capabilities {
+            features: capabilities.features.iter().map(ToString::to_string).collect(),
+            runtime_classes: capabilities.runtime_classes.iter().map(ToString::to_string).collect(),
+        }),
     }
 }
 

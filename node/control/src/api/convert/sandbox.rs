@@ -178,7 +178,6 @@ pub(crate) fn sandbox(sandbox: &Sandbox, agents: &State) -> v1::Sandbox {
         host_ports,
         termination_grace: status.termination_grace.map(duration).or(asked.termination_grace),
         restart_count: status.restarts,
-        runtime_class: String::new(),
         ..asked
     }
 }
@@ -297,6 +296,7 @@ fn of_spec(id: &SandboxId, spec: &SandboxSpec, created: Timestamp) -> v1::Sandbo
         start_timeout: lifecycle.start_timeout.map(duration),
         termination_grace: lifecycle.termination_grace.map(duration),
         read_only_root: spec.read_only_root,
+        runtime_class: spec.template.runtime_class.as_deref().unwrap_or_default().to_owned(),
         ..v1::Sandbox::default()
     }
 }

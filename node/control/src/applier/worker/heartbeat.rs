@@ -17,8 +17,7 @@ impl Worker {
     /// incarnation, gets it.
     pub(super) fn acknowledge(&mut self, state: &State) {
         let number = self.heartbeat;
-        let registered =
-            || state.agent(&self.session.spec.agent_id).is_some_and(|record| self.is_registered(record));
+        let registered = || self.is_registered(state);
         if self.confirming || number <= self.acknowledged || !registered() {
             return;
         }
