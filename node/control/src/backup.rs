@@ -33,7 +33,7 @@ const FIRST_TERM: u64 = 1;
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
     /// The file is not one, or not whole.
-    #[error("{} is no backup that can be used: take another one", path.display())]
+    #[error("{} is not a usable backup; use another one", path.display())]
     Unusable {
         /// The file.
         path: PathBuf,
@@ -42,7 +42,7 @@ pub enum BackupError {
     },
     /// Something is there.
     #[error(
-        "{} is not empty: a restore makes a new data directory; name another one, or move what is there away",
+        "{} is not empty; a restore creates a new data directory, so choose another path or move the contents away",
         .0.display()
     )]
     NotEmpty(PathBuf),
@@ -50,10 +50,10 @@ pub enum BackupError {
     #[error("{0}")]
     Refused(String),
     /// The disk refused.
-    #[error("the data directory can't be written")]
+    #[error("cannot write the data directory")]
     Storage(#[from] StorageError),
     /// The disk refused.
-    #[error("the data directory can't be written")]
+    #[error("cannot write the data directory")]
     Io(#[from] io::Error),
 }
 
@@ -244,7 +244,7 @@ fn empty(data_dir: &Path) {
         let path = made.path();
         let removed = if path.is_dir() { fs::remove_dir_all(&path) } else { fs::remove_file(&path) };
         if let Err(error) = removed {
-            tracing::warn!(path = %path.display(), %error, "what an unfinished restore has made can't be removed");
+            tracing::warn!(path = %path.display(), %error, "cannot remove the files of an unfinished restore");
         }
     }
 }

@@ -64,7 +64,7 @@ impl Silence {
     ) -> bool {
         let Err(why) = answer else {
             if let Some((since, Some(_))) = self.0.remove(&id) {
-                info!(node = name, "this voter answers again, after {} s", (now - since).as_secs());
+                info!(node = name, "voter is responding again after {} s", (now - since).as_secs());
             }
             return false;
         };
@@ -75,7 +75,7 @@ impl Silence {
             warn!(
                 node = name,
                 why,
-                "this voter has not answered its leader for {} s",
+                "voter has not responded to the leader for {} s",
                 (now - *since).as_secs()
             );
         }
@@ -104,8 +104,10 @@ async fn ask(raft: &RaftNode, id: NodeId, member: &Member) -> Result<Option<LowN
     let client = raft.peers().client(&member.peer_address, Some(id));
     let mut client = client.map_err(|error| error.to_string())?;
     let answer = timeout(TIMEOUT, client.disk(DiskRequest {})).await;
-    let answer =
-        answer.map_err(|_| "no answer in time".to_owned())?.map_err(|status| reason(&status))?.into_inner();
+    let answer = answer
+        .map_err(|_| "timed out waiting for a response".to_owned())?
+        .map_err(|status| reason(&status))?
+        .into_inner();
     let low = LowNode { node: member.name.clone(), free: answer.free_bytes, mark: answer.low_water_bytes };
     Ok(answer.low.then_some(low))
 }

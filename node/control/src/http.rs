@@ -68,7 +68,7 @@ pub async fn serve(listener: TcpListener, pages: Pages, stop: CancellationToken)
 /// # Errors
 /// If the port can't be shared.
 pub fn starting(listener: &TcpListener, threads: &Handle) -> io::Result<DropGuard> {
-    const TEXT: &str = "this node is starting: it reads its data\n";
+    const TEXT: &str = "this node is starting: loading its data\n";
     // Whoever asks again asks who takes the port over.
     let once = || [(header::CONNECTION, "close")];
     let listener = std::net::TcpListener::from(listener.as_fd().try_clone_to_owned()?);
@@ -102,9 +102,8 @@ async fn metrics(Shared(pages): Shared<Pages>) -> impl IntoResponse {
         room: pages.raft.disk_space().room(),
     };
     let text = pages.metrics.scrape(&sources);
-    text.map(|text| ([(header::CONTENT_TYPE, OPENMETRICS)], text)).map_err(|error| {
-        (StatusCode::INTERNAL_SERVER_ERROR, format!("the metrics could not be written: {error}\n"))
-    })
+    text.map(|text| ([(header::CONTENT_TYPE, OPENMETRICS)], text))
+        .map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, format!("cannot encode the metrics: {error}\n")))
 }
 
 /// The process lives, and its Raft has not failed.
@@ -151,7 +150,7 @@ mod tests {
         let starts = starting(&listener, &Handle::current()).unwrap();
         assert!(asked(address, "/healthz").await.starts_with("HTTP/1.1 200 "));
         let ready = asked(address, "/readyz").await;
-        assert!(ready.starts_with("HTTP/1.1 503 ") && ready.contains("it reads its data"), "{ready}");
+        assert!(ready.starts_with("HTTP/1.1 503 ") && ready.contains("loading its data"), "{ready}");
         drop(starts);
         // One more may have been taken before the end.
         let accepted = async {

@@ -214,45 +214,45 @@ impl Metrics {
 
     fn register(&mut self) {
         let to = &mut self.registry;
-        to.register("commands", "Commands of callers that were answered", self.commands.clone());
+        to.register("commands", "Client commands that received a response", self.commands.clone());
         to.register(
             "command_seconds",
-            "From a command's arrival to its answer",
+            "Time from the arrival of a command to its response",
             self.command_seconds.clone(),
         );
-        to.register("decide_seconds", "Deciding one batch of commands", self.decide_seconds.clone());
+        to.register("decide_seconds", "Time to decide one batch of commands", self.decide_seconds.clone());
         to.register(
             "commit_seconds",
-            "From the proposal of an entry until it is applied",
+            "Time from proposing an entry to applying it",
             self.commit_seconds.clone(),
         );
-        to.register("batch_commands", "Commands of one batch of the decider", self.batch_commands.clone());
-        to.register("watchers", "Watchers of this node", self.watchers.clone());
+        to.register("batch_commands", "Commands per decider batch", self.batch_commands.clone());
+        to.register("watchers", "Open watches on this node", self.watchers.clone());
         to.register(
             "watchers_cut_off",
-            "Watchers that were cut off as too slow",
+            "Watchers disconnected for being too slow",
             self.watchers_cut_off.clone(),
         );
-        to.register("sandbox_ends", "Sandboxes that have ended or failed", self.sandbox_ends.clone());
-        to.register("applier_calls", "Calls of the applier to agents", self.applier_calls.clone());
+        to.register("sandbox_ends", "Sandboxes that exited or failed", self.sandbox_ends.clone());
+        to.register("applier_calls", "Calls from the applier to agents", self.applier_calls.clone());
         to.register(
             "recovery_paused",
-            "On the leader: agents whose sandboxes are not recovered, as most agents were lost together",
+            "On the leader: agents whose recovery is paused because most agents were lost at the same time",
             self.recovery_paused.clone(),
         );
         to.register(
             "digest_confirmed_revision",
-            "The newest revision at which a majority had this node's digests",
+            "Newest revision at which a majority confirmed this node's digests",
             self.digest_confirmed_revision.clone(),
         );
         to.register(
             "digest_disagreements",
-            "Digests of other nodes that are not this node's",
+            "Digests from other nodes that differed from this node's",
             self.digest_disagreements.clone(),
         );
         to.register(
             "clock_skew_seconds",
-            "How far this node's clock is ahead of the agreed time, as the leader found it last",
+            "Offset of this node's clock ahead of the agreed time, as last measured by the leader",
             self.clock_skew_seconds.clone(),
         );
         self.scraped.register(to);
@@ -273,65 +273,89 @@ impl Metrics {
 
 impl Scraped {
     fn register(&self, to: &mut Registry) {
-        to.register("raft_term", "The Raft term", self.term.clone());
+        to.register("raft_term", "Current Raft term", self.term.clone());
         to.register(
             "raft_is_leader",
-            "1 if this node leads, and a majority follows it",
+            "1 if this node is the leader and a majority follows it",
             self.is_leader.clone(),
         );
         to.register(
             "raft_has_leader",
-            "1 if this node reaches a leader that a majority follows",
+            "1 if this node can reach a leader that a majority follows",
             self.has_leader.clone(),
         );
-        to.register("raft_last_log_index", "The last entry of the log", self.last_log_index.clone());
-        to.register("raft_applied_index", "The last entry that is applied", self.applied_index.clone());
+        to.register("raft_last_log_index", "Index of the last log entry", self.last_log_index.clone());
+        to.register("raft_applied_index", "Index of the last applied log entry", self.applied_index.clone());
         to.register(
             "raft_snapshot_index",
-            "The last entry of the newest snapshot",
+            "Index of the last log entry in the newest snapshot",
             self.snapshot_index.clone(),
         );
-        to.register("raft_purged_index", "The last entry that is purged", self.purged_index.clone());
+        to.register("raft_purged_index", "Index of the last purged log entry", self.purged_index.clone());
         to.register("raft_members", "Members of the cluster", self.members.clone());
-        to.register("revision", "The revision of the state", self.revision.clone());
-        to.register("oldest_revision", "The oldest revision of the history", self.oldest_revision.clone());
+        to.register("revision", "Current revision of the state", self.revision.clone());
+        to.register(
+            "oldest_revision",
+            "Oldest revision in the retained history",
+            self.oldest_revision.clone(),
+        );
         to.register(
             "history_missing_entries",
-            "Log entries of the history that are still fetched from peers",
+            "History log entries still to be fetched from peers",
             self.history_missing.clone(),
         );
         to.register(
             "history_fetched_entries",
-            "Log entries of the history that came from peers",
+            "History log entries fetched from peers",
             self.history_fetched.clone(),
         );
         to.register(
             "history_thrown_away",
-            "How often what came from peers was not this node's history",
+            "Times that history fetched from peers failed verification and was discarded",
             self.history_thrown_away.clone(),
         );
         to.register("sandboxes", "Sandboxes in the state, by phase", self.sandboxes.clone());
         to.register("agents", "Agents in the state, by status", self.agents.clone());
-        to.register("agents_cordoned", "Agents that get no new sandboxes", self.agents_cordoned.clone());
-        to.register("capacity_total", "What all agents have, by resource", self.capacity_total.clone());
-        to.register("capacity_allocated", "What is allocated, by resource", self.capacity_allocated.clone());
-        to.register("capacity_free", "What new sandboxes can get, by resource", self.capacity_free.clone());
-        to.register("requests_remembered", "Requests that are remembered", self.requests.clone());
+        to.register(
+            "agents_cordoned",
+            "Cordoned agents, which receive no new sandboxes",
+            self.agents_cordoned.clone(),
+        );
+        to.register(
+            "capacity_total",
+            "Total capacity of all agents, by resource",
+            self.capacity_total.clone(),
+        );
+        to.register("capacity_allocated", "Allocated capacity, by resource", self.capacity_allocated.clone());
+        to.register(
+            "capacity_free",
+            "Capacity available to new sandboxes, by resource",
+            self.capacity_free.clone(),
+        );
+        to.register("requests_remembered", "Request ids retained for deduplication", self.requests.clone());
         to.register("agent_sessions", "Agents that have a session with this node", self.sessions.clone());
-        to.register("decider_queue_commands", "Commands that wait for the decider", self.queue.clone());
-        to.register("log_fsyncs", "How often the log was made durable", self.log_fsyncs.clone());
-        to.register("log_fsync_seconds", "How long that took in all", self.log_fsync_seconds.clone());
+        to.register("decider_queue_commands", "Commands queued for the decider", self.queue.clone());
+        to.register("log_fsyncs", "Fsync calls on the log", self.log_fsyncs.clone());
+        to.register(
+            "log_fsync_seconds",
+            "Total time spent in fsync calls on the log",
+            self.log_fsync_seconds.clone(),
+        );
         to.register("log_groups", "Groups of appends made durable together", self.log_groups.clone());
         to.register("log_appended_entries", "Entries appended to the log", self.log_entries.clone());
         to.register("log_appended_bytes", "Bytes appended to the log", self.log_bytes.clone());
         to.register(
             "log_unfinished_seconds",
-            "How long the log's disk has not got further with what it is to write",
+            "Time for which pending log writes have made no progress",
             self.log_unfinished.clone(),
         );
-        to.register("disk_free_bytes", "Free for the data directory", self.disk_free.clone());
-        to.register("disk_low_water_bytes", "Below this the disk is low", self.disk_mark.clone());
-        to.register("disk_low", "1 if the disk is low", self.disk_low.clone());
+        to.register("disk_free_bytes", "Free disk space for the data directory", self.disk_free.clone());
+        to.register(
+            "disk_low_water_bytes",
+            "Low-water mark: free space below which the disk counts as low",
+            self.disk_mark.clone(),
+        );
+        to.register("disk_low", "1 if free disk space is low", self.disk_low.clone());
     }
 
     fn compute(&self, sources: &Sources<'_>) {

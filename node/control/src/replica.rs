@@ -39,7 +39,7 @@ impl View {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WaitError {
     /// The deadline passed.
-    #[error("this node is at revision {revision}, and did not reach what was waited for in time")]
+    #[error("this node is at revision {revision} and did not reach the awaited state in time")]
     Timeout {
         /// The revision that it had reached.
         revision: Revision,

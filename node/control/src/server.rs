@@ -50,22 +50,22 @@ pub(crate) const HAND_OVER: Duration = Duration::from_secs(1);
 #[derive(Debug, thiserror::Error)]
 pub enum ServerError {
     /// The system gives no more threads.
-    #[error("threads can't be started")]
+    #[error("cannot start threads")]
     Threads(#[source] io::Error),
     /// Its connections would take the files that its log needs.
     #[error(
-        "this node may have {allowed} files open, and needs at least {LEAST_FILES}: raise the limit (`ulimit -n`, or \
-         LimitNOFILE in its systemd unit)"
+        "the open file limit is {allowed}, but this node needs at least {LEAST_FILES}; raise the limit (`ulimit -n`, \
+         or LimitNOFILE in its systemd unit)"
     )]
     OpenFiles {
         /// The limit.
         allowed: RawFd,
     },
     /// The data directory can't be used.
-    #[error("the data directory can't be used")]
+    #[error("cannot use the data directory")]
     Storage(#[from] StorageError),
     /// A port can't be listened on.
-    #[error("can't listen on {address} for {what}: is another process using it?")]
+    #[error("cannot listen on {address} for {what}: is another process using it?")]
     Listen {
         /// The address.
         address: SocketAddr,
@@ -76,8 +76,8 @@ pub enum ServerError {
     },
     /// The data directory belongs to a node of another name.
     #[error(
-        "the data directory belongs to node {found:?}, and this node is to be {wanted:?}: use the right directory, \
-         or the right --name"
+        "the data directory belongs to node {found:?}, but this node is named {wanted:?}; correct the directory or \
+         --name"
     )]
     Name {
         /// Whose it is.
@@ -86,10 +86,10 @@ pub enum ServerError {
         wanted: String,
     },
     /// Raft did not start.
-    #[error("the node could not be started")]
+    #[error("cannot start the node")]
     Start(#[from] StartError),
     /// It can't come into its cluster.
-    #[error("the node can't enter its cluster")]
+    #[error("the node cannot join its cluster")]
     Bootstrap(#[from] BootstrapError),
     /// A fault while it ran.
     #[error("the node stopped because of a fault: {0}")]
@@ -132,8 +132,8 @@ fn open_disk(config: &Config) -> Result<(DataDirLock, Disk), ServerError> {
         }
         // The identity is the first that a node writes, and the last that a restore does.
         None if LogStore::is_there(&config.data_dir.join("log")) => {
-            let what = "it is missing, and there is a log beside it: a `cluster restore` was broken off (empty the directory, and restore \
-                        again), or the directory is damaged (replace the node)";
+            let what = "it is missing, but a log exists: either a `cluster restore` was interrupted (empty the \
+                 directory and restore again), or the directory is damaged (replace the node)";
             let path = config.data_dir.join(identity::FILE);
             return Err(StorageError::Identity { path, what: what.to_owned() }.into());
         }
@@ -147,7 +147,7 @@ fn open_disk(config: &Config) -> Result<(DataDirLock, Disk), ServerError> {
     let log = config.data_dir.join("log");
     // What it has voted for and acknowledged is in there. Without it the node would take part as if it never had.
     if identity.cluster_id.is_some() && !LogStore::is_there(&log) {
-        let what = "it is gone, and this node was in a cluster (if its disk is only not mounted, mount it)";
+        let what = "it is missing, but this node was a cluster member (check that its disk is mounted)";
         return Err(
             StorageError::CorruptLog { dir: log, key: "vote".to_owned(), what: what.to_owned() }.into()
         );
@@ -338,7 +338,7 @@ impl Parts {
             reason = raft.fatal() => Err(ServerError::Fault(reason)),
             Some(ended) = failures.join_next() => {
                 let reason = match ended {
-                    Ok(Ok(())) => "a server ended by itself".to_owned(),
+                    Ok(Ok(())) => "a server stopped unexpectedly".to_owned(),
                     Ok(Err(reason)) => reason,
                     Err(error) => error.to_string(),
                 };
@@ -352,7 +352,7 @@ impl Parts {
     async fn stop(self, raft: &RaftNode) -> Result<(), StorageError> {
         let deadline = Instant::now() + SHUTDOWN;
         if let Err(reason) = raft.hand_over(Instant::now() + HAND_OVER).await {
-            info!(%reason, "leadership was not handed over");
+            info!(%reason, "leadership transfer failed");
         }
         self.stop_api.cancel();
         let stopped = raft.shutdown(deadline).await;
@@ -364,7 +364,7 @@ impl Parts {
             while servers.join_next().await.is_some() {}
         };
         if tokio::time::timeout_at(deadline, ends).await.is_err() {
-            warn!("some tasks did not stop in time and are dropped");
+            warn!("some tasks did not stop in time and were aborted");
         }
         stopped
     }

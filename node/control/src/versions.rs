@@ -33,7 +33,7 @@ pub async fn keep(raft: RaftNode, commands: Commands, stop: CancellationToken) {
                     Survey::Nothing => {}
                     Survey::HeldBack(why) if why == held_back => {}
                     Survey::HeldBack(why) => {
-                        tracing::info!(%why, "the version of this cluster is not raised yet");
+                        tracing::info!(%why, "cannot raise the cluster version yet");
                         held_back = why;
                     }
                     Survey::Raise(version) => {
@@ -42,10 +42,7 @@ pub async fn keep(raft: RaftNode, commands: Commands, stop: CancellationToken) {
                         let deadline = Instant::now() + DEADLINE;
                         // If it fails, the next survey asks for it again.
                         if commands.submit_in_term(leadership.term, request, deadline).await.is_ok() {
-                            tracing::info!(
-                                version,
-                                "all members can read it: the version of this cluster is raised"
-                            );
+                            tracing::info!(version, "raising the cluster version, which all members support");
                         }
                     }
                 }
@@ -91,7 +88,11 @@ fn judge(current: u32, own: u32, others: &[(String, Result<u32, String>)]) -> Su
     for (name, reads) in others {
         match reads {
             Ok(reads) => newest = newest.min(*reads),
-            Err(why) => return Survey::HeldBack(format!("{name} does not say what it can read: {why}")),
+            Err(why) => {
+                return Survey::HeldBack(format!(
+                    "{name} did not report its supported cluster version: {why}"
+                ));
+            }
         }
     }
     if newest > current {
@@ -99,7 +100,7 @@ fn judge(current: u32, own: u32, others: &[(String, Result<u32, String>)]) -> Su
     }
     let old = others.iter().filter(|(_, reads)| reads.as_ref().is_ok_and(|reads| *reads <= current));
     let names: Vec<_> = old.map(|(name, _)| name.as_str()).collect();
-    Survey::HeldBack(format!("{} can read up to version {current} only", names.join(", ")))
+    Survey::HeldBack(format!("cluster version {current} is the highest supported by {}", names.join(", ")))
 }
 
 #[cfg(test)]
@@ -119,9 +120,9 @@ mod tests {
         assert_eq!(judge(2, 4, &others(&[Ok(5), Ok(3)])), Survey::Raise(3));
         assert_eq!(judge(2, 4, &[]), Survey::Raise(4), "alone");
         let refused = judge(2, 4, &others(&[Ok(2), Ok(4), Ok(1)]));
-        assert_eq!(refused, held_back("n2, n4 can read up to version 2 only"));
+        assert_eq!(refused, held_back("cluster version 2 is the highest supported by n2, n4"));
         let refused = judge(2, 4, &others(&[Ok(4), Err("connection refused")]));
-        assert_eq!(refused, held_back("n3 does not say what it can read: connection refused"));
+        assert_eq!(refused, held_back("n3 did not report its supported cluster version: connection refused"));
         assert_eq!((readable_version(0), readable_version(7)), (2, 7));
     }
 }

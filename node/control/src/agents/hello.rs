@@ -47,13 +47,13 @@ fn networks(hello: &v1::Hello) -> Result<Vec<NetworkMode>, String> {
     }
     // Modes that this version does not know are never requested, so they are ignored.
     let known: Vec<_> = hello.networks().filter_map(mode_of).collect();
-    if known.is_empty() { Err("hello.networks: none of them is known".to_owned()) } else { Ok(known) }
+    if known.is_empty() { Err("hello.networks: contains no known network".to_owned()) } else { Ok(known) }
 }
 
 fn port_range(wire: Option<v1::PortRange>) -> Result<PortRange, String> {
     let Some(v1::PortRange { first, last }) = wire else { return Ok(PortRange::default()) };
     match (u16::try_from(first), u16::try_from(last)) {
         (Ok(first), Ok(last)) => Ok(PortRange { first, last }),
-        _ => Err(format!("hello.port_range: {first} to {last} are not ports")),
+        _ => Err(format!("hello.port_range: {first} to {last} is not a valid port range")),
     }
 }

@@ -44,8 +44,8 @@ fn belonging(cluster: &Cluster, theirs: &str) -> Belonging {
         Belonging::Moves
     } else if is(cluster.restored.map(|restored| restored.from)) {
         Belonging::Waits(format!(
-            "this agent belongs to cluster {theirs}, of which cluster {} is a restored backup: if it is to move, say so \
-             with `sandkeeper agents rehome`",
+            "this agent belongs to cluster {theirs}, and cluster {} was restored from a backup of it; to move the \
+             agent, run `sandkeeper agents rehome`",
             cluster.id
         ))
     } else {
@@ -57,9 +57,12 @@ type Outbound = BoxStream<'static, Result<v1::ServerMessage, Status>>;
 
 async fn hello_of(inbound: &mut Streaming<v1::AgentMessage>) -> Result<v1::Hello, Status> {
     let message = timeout(HELLO, inbound.message()).await;
-    match message.map_err(|_| Status::deadline_exceeded("no hello came"))??.and_then(|message| message.body) {
+    match message
+        .map_err(|_| Status::deadline_exceeded("timed out waiting for the agent's hello"))??
+        .and_then(|message| message.body)
+    {
         Some(v1::agent_message::Body::Hello(hello)) => Ok(hello),
-        _ => Err(Status::invalid_argument("the first message of a session is the agent's hello")),
+        _ => Err(Status::invalid_argument("the first message of a session must be a hello")),
     }
 }
 
@@ -71,11 +74,11 @@ fn send_first(outbox: &mpsc::Sender<Result<v1::ServerMessage, Status>>, message:
 /// What an agent is told that is not let in.
 fn not_entered(refused: NotEntered, spec: &AgentSpec) -> v1::ServerMessage {
     match refused {
-        NotEntered::Older => superseded("a newer session of this agent is there"),
+        NotEntered::Older => superseded("this agent already has a newer session"),
         NotEntered::OtherLedger => {
             let reason = format!(
-                "agent {} is alive with another ledger: give this agent another --agent-id, or stop the other one and wait \
-                 until it is lost",
+                "agent {} is already running with a different ledger; give this agent another --agent-id, or stop the \
+                 other agent and wait until it is LOST",
                 spec.agent_id
             );
             goodbye(&reason, true)
@@ -114,7 +117,7 @@ impl AgentGate {
                 None => (welcome(""), true),
                 Some(retry_after_millis) => {
                     self.sessions.heard(spec);
-                    let reason = "more agents than this node takes in at once are here";
+                    let reason = "too many agents are connecting to this node at once";
                     (farewell(reason, retry_after_millis, false), false)
                 }
             },
@@ -150,7 +153,7 @@ impl AgentService for AgentGate {
         if !stays {
             return Ok(Response::new(outbound));
         }
-        info!(agent = %spec.agent_id, incarnation = %spec.incarnation, %peer, "a session begins");
+        info!(agent = %spec.agent_id, incarnation = %spec.incarnation, %peer, "agent session started");
         let session = Arc::new(Session {
             spec,
             number: hello.session,
@@ -178,11 +181,14 @@ impl AgentService for AgentGate {
     ) -> Result<Response<Self::TunnelStream>, Status> {
         let mut inbound = request.into_inner();
         let first = timeout(HELLO, inbound.message()).await;
-        let Ok(Some(first)) = first.map_err(|_| Status::deadline_exceeded("the tunnel stays silent"))? else {
-            return Err(Status::invalid_argument("the first message of a tunnel names it"));
+        let Ok(Some(first)) = first.map_err(|_| {
+            Status::deadline_exceeded("timed out waiting for the first message of the tunnel")
+        })?
+        else {
+            return Err(Status::invalid_argument("the first message of a tunnel must contain the tunnel id"));
         };
         let Some(expected) = self.sessions.tunnels.dialled(&first.tunnel_id) else {
-            return Err(Status::not_found("nobody waits for this tunnel"));
+            return Err(Status::not_found("no caller is waiting for this tunnel"));
         };
         let (to_agent, pass_on) = expected.join(inbound, self.stop.clone());
         self.tasks.spawn(pass_on);

@@ -49,7 +49,7 @@ pub(super) async fn run(session: Arc<Session>, mut inbound: Streaming<v1::AgentM
                 }
                 Ok(None) => break None,
                 Err(status) => {
-                    debug!(agent = %session.spec.agent_id, %status, "the session broke");
+                    debug!(agent = %session.spec.agent_id, %status, "agent session failed");
                     break None;
                 }
             },
@@ -81,7 +81,7 @@ pub(super) async fn run(session: Arc<Session>, mut inbound: Streaming<v1::AgentM
             }
             verdict = next_finished(&mut worker, &gate) => {
                 if let Verdict::Refused(reason) = verdict {
-                    warn!(agent = %session.spec.agent_id, %reason, "an agent is sent away");
+                    warn!(agent = %session.spec.agent_id, %reason, "disconnecting the agent");
                     break Some(goodbye(&reason, true));
                 }
             }
@@ -89,7 +89,7 @@ pub(super) async fn run(session: Arc<Session>, mut inbound: Streaming<v1::AgentM
                 // Before it is lost: the agent has gone, whatever TCP believes.
                 if session.last_heard().elapsed() >= pace::session_timeout(gate.lost_after) {
                     // It is welcome at once: its silence may have been this machine's.
-                    break Some(farewell("nothing was heard of the agent", 0, false));
+                    break Some(farewell("no message from the agent within the timeout", 0, false));
                 }
                 look_is_due = true;
             }
@@ -106,14 +106,16 @@ pub(super) async fn run(session: Arc<Session>, mut inbound: Streaming<v1::AgentM
             ticks.reset_after(pace::next_look(sent_pace, session.last_heard().elapsed(), gate.lost_after));
         }
     };
-    info!(agent = %session.spec.agent_id, connection = %session.connection_id, "the session ends");
+    info!(agent = %session.spec.agent_id, connection = %session.connection_id, "agent session ended");
     if !reported_images.is_empty() {
         gate.knowledge.forget_images(&session.spec.agent_id, reporter(&session));
     }
     if let Some(farewell) = farewell {
         // If its outbox is full, the agent finds out by the end of the stream.
         let _ = session.outbox.try_send(Ok(farewell));
-        let _ = session.outbox.try_send(Err(Status::unavailable("the session was ended, see the goodbye")));
+        let _ = session
+            .outbox
+            .try_send(Err(Status::unavailable("the session was closed; the goodbye message has the reason")));
     }
 }
 

@@ -24,7 +24,7 @@ impl Api {
         let read = self.read(None, call.deadline).await?;
         self.unless_stopped(self.snapshot(call.deadline)).await??;
         let parts = self.parts();
-        let file = parts.raft.newest_snapshot().ok_or_else(|| fault("the snapshot is not there"))?;
+        let file = parts.raft.newest_snapshot().ok_or_else(|| fault("the snapshot is missing"))?;
         let digests = SnapshotHeader::read(&file).map_err(|error| fault(&error.to_string()))?.digests();
         let header = v1::BackupHeader {
             cluster_id: read.state.cluster().map(|cluster| cluster.id.to_string()).unwrap_or_default(),

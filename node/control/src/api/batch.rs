@@ -19,12 +19,12 @@ impl Api {
     ) -> Result<v1::BatchCreateSandboxesResponse, Status> {
         let request = many::batch(wire, call.actor, &self.parts().retention)
             .map_err(|rejection| rejected(&rejection))?;
-        let namespace = request.command.namespace().ok_or_else(|| fault("a batch has a namespace"))?;
+        let namespace = request.command.namespace().ok_or_else(|| fault("the batch has no namespace"))?;
         let id = request.id.as_ref().map(|caller| caller.id.clone());
         let Outcome::Batch { sandboxes, revision, at, duplicate } =
             self.submit(request, call.deadline).await?
         else {
-            return Err(fault("a batch had the outcome of another command"));
+            return Err(fault("unexpected outcome for a batch"));
         };
         // The leader says which they are; what has become of them is in this replica's state. They are made, whatever comes of this wait.
         let replica = self.parts().raft.replica();

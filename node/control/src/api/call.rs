@@ -44,7 +44,7 @@ impl Call {
                 .to_str()
                 .ok()
                 .and_then(parse_timeout)
-                .ok_or_else(|| rejected(&invalid("grpc-timeout", "is not a timeout of gRPC")))?,
+                .ok_or_else(|| rejected(&invalid("grpc-timeout", "is not a valid gRPC timeout")))?,
             None => default,
         };
         let timeout = timeout.min(MAX_DEADLINE);

@@ -53,7 +53,7 @@ impl Api {
                 return Ok(reached.unwrap_or(0));
             }
             if Instant::now() >= deadline {
-                let text = "the snapshot is not written yet; it goes on";
+                let text = "the snapshot is still being written";
                 return Err(Problem::new(Code::DeadlineExceeded, "SNAPSHOT_NOT_READY", text).status());
             }
             sleep(SNAPSHOT_LOOK).await;
@@ -219,7 +219,8 @@ impl ClusterService for Api {
         // A read index is given by the new leader only, and tells this node who that is.
         self.read(None, call.deadline).await?;
         let leader = raft.leader().map(|(_, member)| member.name);
-        let leader = leader.ok_or_else(|| unavailable("leadership was handed over, and is moving on"))?;
+        let leader =
+            leader.ok_or_else(|| unavailable("leadership was transferred, but is changing again"))?;
         Ok(Response::new(v1::TransferLeadershipResponse { leader }))
     }
 
@@ -247,7 +248,7 @@ impl ClusterService for Api {
                 break;
             }
         }
-        last.map(Response::new).ok_or_else(|| unavailable("no comparison was possible"))
+        last.map(Response::new).ok_or_else(|| unavailable("the digests could not be compared"))
     }
 }
 
@@ -264,7 +265,7 @@ mod tests {
 
     #[test]
     fn only_equal_digests_of_all_at_one_revision_are_identical() {
-        let unreachable = || convert::digests("n".into(), Err("no answer in time".into()));
+        let unreachable = || convert::digests("n".into(), Err("timed out waiting for a response".into()));
         assert!(identical(&[node(5, 1), node(5, 1)], 5));
         assert!(!identical(&[node(5, 1), node(6, 1)], 5));
         assert!(!identical(&[node(5, 1), node(5, 2)], 5));

@@ -62,8 +62,9 @@ impl Api {
             return Err(shutting_down());
         }
         let permit = Arc::clone(&self.inner.create_streams).try_acquire_owned().map_err(|_| {
-            let text =
-                format!("this node has {MAX_CREATE_STREAMS} streams of creates: open yours at another one");
+            let text = format!(
+                "this node has reached its limit of {MAX_CREATE_STREAMS} create streams; use another node"
+            );
             Problem::new(Code::ResourceExhausted, "TOO_MANY_STREAMS", text)
                 .retry_after(DEFAULT_DEADLINE)
                 .status()
@@ -114,7 +115,7 @@ async fn serve(
         open_stream(&api, opening, &actor, deadline).await
     };
     let opened = timeout_at(deadline, opened).await;
-    let (key, position) = opened.map_err(|_| misuse("no `open` came in time"))??;
+    let (key, position) = opened.map_err(|_| misuse("timed out waiting for `open`"))??;
     let header = Some(api.header_written(position.opened));
     let acknowledged_below = position.acknowledged_below;
     let response = v1::CreateStreamOpened { header, window: STREAM_WINDOW, acknowledged_below };
@@ -141,7 +142,7 @@ async fn open_stream(
     let request = CoreRequest { actor: actor.clone(), id: None, command };
     match api.submit(request, deadline).await? {
         Outcome::Stream(position) => Ok((key, position)),
-        _ => Err(fault("the opening of a stream had the outcome of another command")),
+        _ => Err(fault("unexpected outcome for opening a stream")),
     }
 }
 
@@ -215,16 +216,16 @@ impl Server {
         let create = match request.message {
             Some(Incoming::Create(create)) => create,
             Some(Incoming::Open(_)) => {
-                return Err(misuse("a stream is opened once: this is a second `open`"));
+                return Err(misuse("received a second `open`; a stream can be opened only once"));
             }
             None => return Err(misuse("a message must be `open` or `create`")),
         };
         let sequence = create.sequence;
         if sequence == 0 {
-            return Err(misuse("sequences begin with 1"));
+            return Err(misuse("sequence numbers start at 1"));
         }
         if !self.sequences.insert(sequence) {
-            return Err(misuse(&format!("sequence {sequence} was sent again before it was answered")));
+            return Err(misuse(&format!("sequence {sequence} was sent again before its response")));
         }
         self.position.acknowledged_below = self.position.acknowledged_below.max(create.acknowledged_below);
         let bytes = create.encoded_len();
@@ -245,7 +246,7 @@ impl Server {
             Done::Kept(Err(status)) if is_end(&status) => Err(status),
             Done::Kept(Err(status)) => {
                 // The next one is due long before the client is forgotten.
-                tracing::debug!(client = %self.key.client, %status, "a stream could not be kept");
+                tracing::debug!(client = %self.key.client, %status, "cannot refresh the retention of a create stream");
                 Ok(())
             }
         }

@@ -51,7 +51,8 @@ impl Api {
         deadline: Instant,
     ) -> Result<Outputs, Status> {
         let first = self.unless_stopped(timeout(FIRST_MESSAGE, inbound.message())).await?;
-        let first = first.map_err(|_| Status::deadline_exceeded("no first message came"))??;
+        let first =
+            first.map_err(|_| Status::deadline_exceeded("timed out waiting for the first message"))??;
         let Some(Message::Start(start)) = first.and_then(|first| first.message) else {
             return Err(rejected(&invalid("start", "must be the first message")));
         };
@@ -69,9 +70,9 @@ impl Api {
         let begun = match begun {
             Ok(Ok(Some(Ok(output)))) => output,
             Ok(Ok(Some(Err(failure)))) => return Err(failed(failure, EXEC_BROKEN)),
-            Ok(Ok(None)) => return Err(broken("the agent has ended the tunnel")),
+            Ok(Ok(None)) => return Err(broken("the agent closed the tunnel")),
             Ok(Err(_)) => return Err(broken("the agent did not start the command in time")),
-            Err(_) => return Err(broken("this node is stopping, and with it the command")),
+            Err(_) => return Err(broken("this node is shutting down, which stops the command")),
         };
         let capacity = Arc::new(Semaphore::new(INPUT_CAPACITY));
         self.inner.tasks.spawn(hear(inbound, tunnel.down.clone(), tunnel.end.clone(), Arc::clone(&capacity)));
@@ -126,12 +127,10 @@ fn agent_of_running(sandbox: &Sandbox) -> Result<&AgentId, Status> {
     let name = is.as_str();
     let advice = match is {
         Phase::Pending | Phase::Allocated => "wait until it runs (`sandkeeper wait`)",
-        _ => "`sandkeeper explain` says why; `sandkeeper reset` starts it anew, without its files",
+        _ => "`sandkeeper explain` shows why; `sandkeeper reset` restarts it without its files",
     };
-    let text = format!(
-        "sandbox {} is {name}, and commands run only in one that is RUNNING: {advice}",
-        sandbox.spec.name
-    );
+    let text =
+        format!("sandbox {} is {name}, but commands require a RUNNING sandbox: {advice}", sandbox.spec.name);
     Err(Problem::new(Code::FailedPrecondition, "NOT_RUNNING", text).with("phase", &name).status())
 }
 
@@ -162,7 +161,7 @@ async fn hear(
             };
             if let Some(Input::Stdin(bytes)) = &input.input {
                 let taken = capacity.acquire_many(permits_for(bytes.len()) as u32).await;
-                taken.expect("nobody closes it").forget();
+                taken.expect("the semaphore is never closed").forget();
             }
             if down.send(input).await.is_err() || is_last {
                 return;

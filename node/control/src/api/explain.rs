@@ -27,7 +27,7 @@ impl Api {
         let read = self.read(None, call.deadline).await?;
         match outcome {
             Ok(Outcome::Explained(explained)) => self.explained(*explained, &read, &call).await,
-            Ok(_) => Err(fault("an explanation had the outcome of another command")),
+            Ok(_) => Err(fault("unexpected outcome for an explain request")),
             Err(unknown) if unknown.code() == Code::NotFound => {
                 // Its name is free as soon as it is to end. That may take long, and then it is what is asked about.
                 if let Some(sandbox) = leaving(&read.state, &wanted).cloned() {
@@ -105,9 +105,10 @@ impl Api {
         let ended = of_last().rev().find(|event| event.r#type() == EventType::SandboxTerminating);
         let cause = ended.unwrap_or(last);
         let failed = of_last().rev().find(|event| event.r#type() == EventType::SandboxFailed);
-        let before = failed
-            .map_or_else(String::new, |failed| format!(" Before that it had failed: {}.", failed.reason));
-        let summary = format!("It is gone: {}, by {}.{before}", cause.reason, cause.actor);
+        let before =
+            failed.map_or_else(String::new, |failed| format!(" It had failed earlier: {}.", failed.reason));
+        let summary =
+            format!("The sandbox no longer exists: {} (actor: {}).{before}", cause.reason, cause.actor);
         let sandbox = v1::Sandbox {
             sandbox_id: last.sandbox_id.clone(),
             namespace: last.namespace.clone(),
@@ -119,7 +120,7 @@ impl Api {
             sandbox: Some(sandbox),
             summary,
             since: last.time,
-            advice: vec![format!("read its whole story: sandkeeper history --id {}", last.sandbox_id)],
+            advice: vec![format!("view its history: sandkeeper history --id {}", last.sandbox_id)],
             ..v1::ExplainSandboxResponse::default()
         }))
     }

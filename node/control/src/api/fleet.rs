@@ -39,10 +39,10 @@ impl Api {
             Outcome::Agent(agent) => Ok(*agent),
             // The request was carried out once, and the agent was removed since.
             Outcome::AgentRemoved { .. } => {
-                let text = "the request was carried out before, and its agent has been removed since";
+                let text = "the request was already applied, and its agent has since been removed";
                 Err(rejected(&Rejection::FailedPrecondition(text.to_owned())))
             }
-            _ => Err(fault("a command about an agent had the outcome of another")),
+            _ => Err(fault("unexpected outcome for an agent command")),
         }
     }
 }
@@ -68,7 +68,7 @@ impl FleetService for Api {
         let v1::ListAgentsRequest { read, page_size, page_token } = request.into_inner();
         let after = (!page_token.is_empty()).then(|| page_token.parse()).transpose();
         let after: Option<AgentId> =
-            after.map_err(|_| rejected(&invalid("page_token", "is not a token that a list has given")))?;
+            after.map_err(|_| rejected(&invalid("page_token", "is not a token returned by a list call")))?;
         let size = if page_size == 0 { usize::MAX } else { page_size as usize };
         let read = self.read(read, call.deadline).await?;
         let (agents, next_page_token) =
@@ -166,7 +166,7 @@ impl FleetService for Api {
                 Outcome::AgentRemoved { released } => break released,
                 // What it holds is more than one entry takes: a part is released, and the same command goes on.
                 Outcome::Agent(_) => {}
-                _ => return Err(fault("the removal of an agent had the outcome of another command")),
+                _ => return Err(fault("unexpected outcome for an agent removal")),
             }
         };
         // The outcome names no revision, and this replica may not have applied the removal yet.

@@ -87,7 +87,7 @@ impl Api {
         };
         let state = kept.ok_or_else(|| {
             let text = format!(
-                "the list at revision {} is not kept any more on this node: list again",
+                "the list at revision {} has expired on this node; start the list again",
                 token.revision
             );
             Problem::new(Code::Aborted, "LIST_EXPIRED", text).with("revision", &token.revision).status()

@@ -24,7 +24,8 @@ impl Api {
         let read = self.read(None, deadline).await?;
         let sandbox = find(&read.state, &wanted).map_err(|rejection| rejected(&rejection))?;
         let Some(agent) = &sandbox.status.agent else {
-            let text = format!("sandbox {} has had no agent yet, so there is no output", sandbox.id);
+            let text =
+                format!("sandbox {} has not been assigned to an agent yet, so it has no output", sandbox.id);
             return Err(Problem::new(Code::FailedPrecondition, "NOT_ALLOCATED", text).status());
         };
         let since = wire.since.map(Duration::try_from).transpose();

@@ -222,7 +222,7 @@ impl Api {
     async fn unless_cut_off<T>(&self, wait: impl Future<Output = T>) -> Result<T, Status> {
         tokio::select! {
             done = self.unless_stopped(wait) => done,
-            () = self.cut_off() => Err(status::unavailable("this node reaches no leader: go on at another one")),
+            () = self.cut_off() => Err(status::unavailable("this node cannot reach a leader; continue on another node")),
         }
     }
 

@@ -52,10 +52,10 @@ impl PageToken {
     /// # Errors
     /// INVALID_ARGUMENT if it is none.
     pub(crate) fn decode(text: &str, filter: u32) -> Result<Self, Rejection> {
-        let bad = || invalid("page_token", "is not a token that a list has given");
+        let bad = || invalid("page_token", "is not a token returned by a list call");
         let token = Self::parse(text).ok_or_else(bad)?;
         if token.filter != filter {
-            return Err(invalid("page_token", "is of a list with another filter"));
+            return Err(invalid("page_token", "belongs to a list with a different filter"));
         }
         Ok(token)
     }

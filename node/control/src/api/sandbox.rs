@@ -51,7 +51,7 @@ impl Api {
                 let sandbox = convert::gone_named(&id, &name, created);
                 Ok(Written { sandbox, at: revision, revision, duplicate })
             }
-            _ => Err(fault("a command about a sandbox had the outcome of another")),
+            _ => Err(fault("unexpected outcome for a sandbox command")),
         }
     }
 

@@ -45,7 +45,7 @@ pub(super) fn list_limit(limit: u32) -> Result<usize, Rejection> {
     match limit {
         0 => Ok(DEFAULT_LIMIT as usize),
         limit if limit <= MAX_LIMIT => Ok(limit as usize),
-        limit => Err(invalid("limit", format!("at most {MAX_LIMIT}, is {limit}"))),
+        limit => Err(invalid("limit", format!("must be at most {MAX_LIMIT}, is {limit}"))),
     }
 }
 
@@ -231,8 +231,9 @@ async fn elsewhere(
         let answer = async {
             others.client(id, &member)?.find_events(request.clone()).await.map_err(|status| reason(&status))
         };
-        let answer =
-            timeout_at(deadline, answer).await.unwrap_or_else(|_| Err("no answer in time".to_owned()));
+        let answer = timeout_at(deadline, answer)
+            .await
+            .unwrap_or_else(|_| Err("timed out waiting for a response".to_owned()));
         answer.map(tonic::Response::into_inner).map_err(|why| format!("{}: {why}", member.name))
     });
     let mut answers: FuturesUnordered<_> = asked.collect();

@@ -67,8 +67,8 @@ fn within(
             LOGGED.call_once(|| {
                 tracing::warn!(
                     open_files,
-                    "connections are turned away: this node has as many files open as it may (ulimit -n; LimitNOFILE of its \
-                     unit). This is said once"
+                    "refusing connections: this node has reached its open file limit (ulimit -n, or LimitNOFILE in \
+                     its systemd unit); this is logged only once"
                 );
             });
         }

@@ -249,7 +249,7 @@ pub(crate) fn stops() -> Problem {
 
 /// A fault of this node.
 pub(crate) fn fault(why: &str) -> Status {
-    tracing::error!(%why, "a request met a fault of this node");
+    tracing::error!(%why, "a request failed with an internal error");
     Problem::new(Code::Internal, "FAULT", why).status()
 }
 
@@ -265,7 +265,8 @@ pub(crate) fn read(error: &ReadError, knows: &str) -> Status {
 pub(crate) fn wait(error: WaitError, wanted: Revision) -> Problem {
     match error {
         WaitError::Timeout { revision } => {
-            let text = format!("this node is at revision {revision}, and did not reach {wanted} in time");
+            let text =
+                format!("this node is at revision {revision} and did not reach revision {wanted} in time");
             Problem::new(Code::Unavailable, "BEHIND", text)
                 .with("revision", &revision)
                 .retry_after(RETRY_WITHOUT_LEADER)
@@ -396,7 +397,10 @@ mod tests {
         let info = status.get_error_details().error_info().unwrap().clone();
         assert_eq!((status.code(), info.reason.as_str()), (Code::ResourceExhausted, "DISK_LOW"));
         assert_eq!((info.metadata["node"].as_str(), info.metadata["free_bytes"].as_str()), ("n1", "3145728"));
-        assert!(status.message().contains("node n1 has 3 MiB free, and its mark is 9 MiB"), "{status}");
+        assert!(
+            status.message().contains("node n1 has 3 MiB free, and its low-water mark is 9 MiB"),
+            "{status}"
+        );
         assert!(status.get_error_details().retry_info().is_some());
         let status = history(&HistoryError::Compacted { oldest: 17 });
         assert_eq!(status.code(), Code::OutOfRange);

@@ -311,7 +311,7 @@ async fn capacity_and_cluster_are_reported(rig: &Rig) {
     assert!(
         unreachable
             .as_ref()
-            .is_err_and(|status| status.message().contains("at 127.0.0.1:1 can't be reached"))
+            .is_err_and(|status| status.message().contains("cannot reach the new node at 127.0.0.1:1"))
     );
     refused(unreachable, Code::FailedPrecondition, "PEER_UNREACHABLE");
 

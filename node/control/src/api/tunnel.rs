@@ -35,7 +35,8 @@ impl Api {
         let opened = self.parts().sessions.open_tunnel(agent, sandbox_id, kind, deadline);
         self.unless_stopped(opened).await?.map_err(|why| match why {
             NotOpened::TooMany => {
-                let text = format!("{MAX_TUNNELS} tunnels are open on this node: try another one");
+                let text =
+                    format!("this node has reached its limit of {MAX_TUNNELS} tunnels; use another node");
                 Problem::new(Code::ResourceExhausted, "TOO_MANY_TUNNELS", text).status()
             }
             NotOpened::Agent(why) => self.not_reached(state, agent, &why, missed),
@@ -52,7 +53,7 @@ impl Api {
             Some(AgentStatus::Lost) => ("AGENT_LOST", "is lost"),
             Some(AgentStatus::Ready) => (AGENT_NOT_CONNECTED, "is not connected"),
         };
-        let text = format!("agent {agent} {what}, and {missed} is on its machine");
+        let text = format!("agent {agent} {what}, so {missed} is unreachable");
         Problem::new(Code::FailedPrecondition, reason, text).with("agent_id", agent).status()
     }
 }
@@ -79,7 +80,7 @@ pub(super) fn relay<T: Send + 'static>(
                     biased;
                     () = stop.cancelled() => return Some((Err(shutting_down()), None)),
                     () = tunnel.end.cancelled() => {
-                        let text = "what was sent can't be read";
+                        let text = "cannot read the request stream";
                         return Some((Err(Problem::new(Code::Aborted, broken, text).status()), None));
                     }
                     received = tunnel.up.recv() => received,

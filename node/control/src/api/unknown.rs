@@ -31,7 +31,7 @@ impl Api {
         };
         let command = Command::ListUnknown { agent };
         let Outcome::Unknown { sandboxes, more, unheard } = self.order(command, &call).await? else {
-            return Err(fault("a list of what is unknown had the outcome of another command"));
+            return Err(fault("unexpected outcome for a list of unmanaged sandboxes"));
         };
         let read = self.read(None, call.deadline).await?;
         let sandboxes = sandboxes.iter().map(unknown).collect();
@@ -51,7 +51,7 @@ impl Api {
     ) -> Result<v1::AdoptSandboxesResponse, Status> {
         let command = adopt_command(&request).map_err(|rejection| rejected(&rejection))?;
         let Outcome::Adopted(adoptions) = self.order(command, &call).await? else {
-            return Err(fault("an adoption had the outcome of another command"));
+            return Err(fault("unexpected outcome for an adoption"));
         };
         let read = self.read(None, call.deadline).await?;
         let adoption = |Adoption { id, refused }: Adoption| v1::adopt_sandboxes_response::Adoption {
@@ -98,7 +98,7 @@ fn adopt_command(request: &v1::AdoptSandboxesRequest) -> Result<Command, sandkee
     };
     // An agent has no more.
     let (count, most) = (request.sandbox_ids.len(), MAX_SLOTS as usize);
-    fields.require(count <= most, "sandbox_ids", format!("at most {most}, has {count}"));
+    fields.require(count <= most, "sandbox_ids", format!("must have at most {most} ids, has {count}"));
     let ids =
         request.sandbox_ids.iter().take(most).filter_map(|id| fields.parsed("sandbox_ids", id)).collect();
     fields.done()?;

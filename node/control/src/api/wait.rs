@@ -90,7 +90,7 @@ impl Api {
 
     /// The node stops, or is cut off, and the create goes on.
     fn wait_on_elsewhere(&self, why: &Status, key: &RequestKey) -> Status {
-        let text = format!("{}; to wait on, {}", why.message(), how_to_repeat(&key.id));
+        let text = format!("{}; to keep waiting, {}", why.message(), how_to_repeat(&key.id));
         let reason = if self.parts().stop.is_cancelled() { "SHUTTING_DOWN" } else { "UNAVAILABLE" };
         Problem::new(Code::Unavailable, reason, text)
             .of_request(Some(&key.id))
@@ -158,7 +158,7 @@ fn not_running_yet(sandbox: &Sandbox, key: &RequestKey) -> Status {
         format!(" ({})", sandbox.status.reason)
     };
     let text = format!(
-        "sandbox {} is still {phase}{reason}; it goes on: to wait on, {}",
+        "sandbox {} is still {phase}{reason}; the operation continues: to keep waiting, {}",
         sandbox.id,
         how_to_repeat(&key.id)
     );

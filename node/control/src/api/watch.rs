@@ -64,7 +64,8 @@ impl Api {
             return Err(shutting_down());
         }
         let permit = Arc::clone(&self.inner.watchers).try_acquire_owned().map_err(|_| {
-            let text = format!("this node has {MAX_WATCHERS} watchers already: watch at another one");
+            let text =
+                format!("this node has reached its limit of {MAX_WATCHERS} watchers; use another node");
             Problem::new(Code::ResourceExhausted, "TOO_MANY_WATCHERS", text).status()
         })?;
         let history = parts.raft.history().clone();
@@ -111,11 +112,11 @@ impl Api {
             return Ok(());
         }
         if ours.is_empty() {
-            return Err(unavailable("this node is in no cluster yet: watch at another one"));
+            return Err(unavailable("this node has not joined a cluster yet; use another node"));
         }
         let text = format!(
-            "this is cluster {ours}, and the watch was begun in cluster {wanted}: it was restored from a backup, or is another one. \
-             List what there is, and watch from there"
+            "the watch started in cluster {wanted}, but this is cluster {ours}, which is a restored or different \
+             cluster; list the current state and watch from its revision"
         );
         Err(Problem::new(Code::OutOfRange, "CLUSTER_REPLACED", text).with("cluster_id", &ours).status())
     }
@@ -133,8 +134,8 @@ impl Api {
             return Ok(());
         }
         let text = format!(
-            "this cluster is at revision {now}, and a watch from {from} was asked for: it was restored from a backup, or is another one. \
-             List what there is, and watch from there"
+            "cannot watch from revision {from}: this cluster is at revision {now}, so it is a restored or different \
+             cluster; list the current state and watch from its revision"
         );
         Err(Problem::new(Code::OutOfRange, "REVISION_AHEAD", text).with("revision", &now).status())
     }
@@ -176,8 +177,8 @@ impl End {
             Self::Gone => None,
             Self::Slow => {
                 let text = format!(
-                    "this watcher took nothing for {} s and was cut off: resume from the last revision that it has \
-                     seen, plus 1",
+                    "the watcher was disconnected because it read nothing for {} s; resume from the last received \
+                     revision plus 1",
                     SEND_TIMEOUT.as_secs()
                 );
                 Some(Problem::new(Code::ResourceExhausted, "SLOW_WATCHER", text).status())
@@ -301,7 +302,7 @@ fn encode(applied: &AppliedEntry) -> Vec<Bytes> {
     let mut buffer = BytesMut::with_capacity(2 * applied.encoded_bytes());
     let encode_one = |(at, core)| {
         let wire = event(applied.first_revision + at as Revision, entry.time_of(at), core);
-        wire.encode(&mut buffer).expect("a buffer that grows has room");
+        wire.encode(&mut buffer).expect("encoding into a growable buffer cannot fail");
         buffer.split().freeze()
     };
     entry.events.iter().enumerate().map(encode_one).collect()

@@ -68,7 +68,7 @@ pub(crate) async fn run(history: History, replica: Replica, wakes: Wakes, stop: 
                 entries.last().map_or(at, crate::history::AppliedEntry::last_revision)
             }
             Err(error) => {
-                debug!(%error, "the applier's feed was cut: everything is looked at again");
+                debug!(%error, "the applier's event feed was interrupted; reconciling all sandboxes");
                 let revision = replica.revision();
                 wake_all(&wakes.sessions);
                 wakes.waiters.wake_all();

@@ -79,11 +79,11 @@ pub async fn run(
         let state = replica.state();
         heard.update(&state, &sessions, now);
         let lost = heard.lost(&state, now, lost_after).into_iter().map(|(agent, incarnation)| {
-            warn!(%agent, "not heard of for {lost_after:?}: it is lost");
+            warn!(%agent, "no heartbeat for {lost_after:?}; marking the agent as lost");
             Command::LoseAgent { agent, incarnation }
         });
         let due = recovery.due(&state, &heard, now).into_iter().map(|(sandbox_id, generation)| {
-            info!(%sandbox_id, generation, "another place is looked for");
+            info!(%sandbox_id, generation, "rescheduling the sandbox");
             Command::RecoverSandbox { sandbox_id, generation }
         });
         let gone = forgotten(&state, wall()).into_iter().take(FORGOTTEN_AT_ONCE);
@@ -94,7 +94,7 @@ pub async fn run(
             async move {
                 let request = Request { actor: Actor::Leader, id: None, command: command.clone() };
                 if let Err(error) = commands.submit_in_term(term, request, Instant::now() + DEADLINE).await {
-                    warn!(?command, %error, "not decided; the next look says it again");
+                    warn!(?command, %error, "command not decided; retrying on the next check");
                 }
             }
         }))

@@ -34,13 +34,14 @@ impl Pause {
             warn!(
                 agents = names(&agents),
                 sandboxes,
-                "recovery is paused: these agents were lost within a minute of one another, and are more than those that \
-                 stayed. That looks like a cut network, so what they ran is not started elsewhere until they are back. If \
-                 they are off, say so: `sandkeeper agents recover AGENT…`, or `sandkeeper agents recover --all`"
+                "recovery is paused: these agents were lost within one minute and outnumber the remaining agents, \
+                 which suggests a network partition. Their sandboxes are not restarted elsewhere until they \
+                 reconnect. If they are shut down, run `sandkeeper agents recover AGENT…` or `sandkeeper agents \
+                 recover --all`"
             );
         } else if agents.is_empty() && !self.agents.is_empty() {
             self.logged = None;
-            info!(agents = names(&self.agents), "recovery is paused no more");
+            info!(agents = names(&self.agents), "recovery is no longer paused");
         }
         self.agents = agents;
     }

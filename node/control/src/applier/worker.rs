@@ -242,7 +242,8 @@ impl Worker {
             }
             Message::Refusal(refusal) if refusal.term == self.term => self.hear_refusal(&refusal, replica),
             Message::Refusal(refusal) => {
-                debug!(agent = %self.session.spec.agent_id, reason = %refusal.reason, "refused, in another term");
+                debug!(agent = %self.session.spec.agent_id, reason = %refusal.reason, "ignoring a refusal from \
+                     another term");
             }
             _ => {}
         }
@@ -255,7 +256,7 @@ impl Worker {
         }
         let newer = self.view.as_ref().is_some_and(|view| view.is_newer_than(inventory.processed_sequence));
         if newer && !planted(Bug::OldInventoryAsProof) {
-            debug!(agent = %self.session.spec.agent_id, "an inventory that is older than what was heard");
+            debug!(agent = %self.session.spec.agent_id, "ignoring a stale inventory");
             return;
         }
         if inventory.part == 0 {
@@ -292,7 +293,7 @@ impl Worker {
         view.processed = view.processed.max(refusal.processed_sequence);
         let Ok(id) = refusal.sandbox_id.parse::<SandboxId>() else { return };
         let newest = view.sent.get(&id).is_some_and(|sent| sent.sequence == refusal.sequence);
-        info!(agent = %self.session.spec.agent_id, %id, reason = %refusal.reason, "the agent refused");
+        info!(agent = %self.session.spec.agent_id, %id, reason = %refusal.reason, "the agent refused a command");
         // Nothing was started, and no later command about it is on its way: only this proves it.
         if newest && refusal.kind() == v1::RefusalKind::Admission {
             let reason = refusal.reason.clone();
@@ -379,7 +380,7 @@ impl Worker {
             Step::Orphan(generation) => {
                 let since = *self.orphans.entry(id.clone()).or_insert_with(Instant::now);
                 if since.elapsed() >= self.orphan_grace {
-                    warn!(agent = %self.session.spec.agent_id, %id, "an orphan is removed");
+                    warn!(agent = %self.session.spec.agent_id, %id, "removing an orphaned sandbox");
                     self.take_step(state, id, Step::Terminate(generation));
                 }
             }
@@ -444,7 +445,7 @@ fn note(view: &mut AgentView, progress: &mut Progress, report: &v1::SandboxRepor
             Some(id)
         }
         Err(error) => {
-            warn!(%error, "an agent's report makes no sense");
+            warn!(%error, "invalid report from an agent");
             None
         }
     }

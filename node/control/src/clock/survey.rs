@@ -67,7 +67,7 @@ async fn survey_again_and_again(
         let voters = membership.voter_ids().count();
         let readings = survey(raft, &membership, voters).await;
         let Some(ahead) = agreement(&readings, voters) else {
-            debug!(term, "no majority says what time it is");
+            debug!(term, "cannot agree on the time with a majority of the voters");
             sleep(PAUSE).await;
             continue;
         };
@@ -83,7 +83,7 @@ async fn survey_again_and_again(
                 warn!(
                     node,
                     ahead_seconds = seconds(off),
-                    "this node's clock is off: see to its time service (NTP)"
+                    "this node's clock is skewed; check its time synchronization (NTP)"
                 );
             }
         }
@@ -121,7 +121,7 @@ async fn ask(raft: &RaftNode, membership: &StoredMembership, id: NodeId) -> Opti
             Some(Reading { node: id, ahead: theirs.0.saturating_sub(middle.0) })
         }
         Err(status) => {
-            debug!(peer = name_of(membership, id), %status, "it does not say what time it is");
+            debug!(peer = name_of(membership, id), %status, "the peer did not report its time");
             None
         }
     }

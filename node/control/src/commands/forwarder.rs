@@ -80,7 +80,7 @@ async fn serve(
 async fn decide(request: ForwardRequest, queue: &QueueSender) -> ForwardResponse {
     let deadline = Instant::now() + Duration::from_millis(request.deadline_millis).min(MAX_DEADLINE);
     let answer = match sandkeeper_statemachine::decode::<Request>(&request.command) {
-        Err(error) => Forwarded::Undecided(format!("the leader can't read the command: {error}")),
+        Err(error) => Forwarded::Undecided(format!("the leader cannot decode the command: {error}")),
         Ok(command) => match queue.push(command, deadline, None) {
             Ok(answer) => Forwarded::from(Ok(answer.await.unwrap_or_else(|_| Err(dropped())))),
             Err(full) => Forwarded::from(Err(full)),
@@ -89,7 +89,8 @@ async fn decide(request: ForwardRequest, queue: &QueueSender) -> ForwardResponse
     let mut outcome = codec::encode(&answer);
     if outcome.len() > MAX_ANSWER {
         // Else it would end the stream, and with it all that others wait for.
-        let why = "the answer is too large to be passed on: ask for less, or the leader itself".to_owned();
+        let why = "the response is too large to forward; request less, or send the request to the leader"
+            .to_owned();
         outcome = codec::encode(&Forwarded::Answered(Err(Rejection::FailedPrecondition(why))));
     }
     ForwardResponse { id: request.id, outcome }

@@ -74,7 +74,7 @@ impl Link {
         match timeout_at(deadline, self.sender(leader, member).send(pending)).await {
             Ok(Ok(())) => answer.await.unwrap_or_else(|_| lost()),
             Ok(Err(_)) => lost(),
-            Err(_) => Forwarded::Undecided(format!("the leader, {member}, takes no more commands")),
+            Err(_) => Forwarded::Undecided(format!("the leader, {member}, is not accepting commands")),
         }
     }
 
@@ -110,7 +110,7 @@ async fn open(peers: &Peers, leader: NodeId, member: &Member) -> Result<Stream, 
     let (outbound, requests) = mpsc::channel(256);
     let opened = timeout(OPENING, client.forward(ReceiverStream::new(requests))).await;
     let answers = opened
-        .map_err(|_| "the leader does not open the stream".to_owned())?
+        .map_err(|_| "timed out opening a stream to the leader".to_owned())?
         .map_err(|status| status.to_string())?;
     Ok((outbound, answers.into_inner()))
 }
@@ -133,7 +133,7 @@ async fn run(peers: &Peers, leader: NodeId, member: &Member, mut waiting: mpsc::
             answer = answers.next() => match answer {
                 Some(Ok(answer)) => give(&answer, &mut pending),
                 Some(Err(status)) => return status.to_string(),
-                None => return "the leader ended it".into(),
+                None => return "the leader closed the stream".into(),
             },
             next = next_command(&outbound, &mut waiting), if !is_full => {
                 let Some((place, waiter)) = next else { return "no longer needed".into() };
@@ -161,8 +161,8 @@ async fn next_command<'a>(
 fn give(answer: &ForwardResponse, pending: &mut BTreeMap<u64, oneshot::Sender<Forwarded>>) {
     let Some(reply) = pending.remove(&answer.id) else { return };
     let forwarded = sandkeeper_statemachine::decode(&answer.outcome).unwrap_or_else(|error| {
-        warn!(%error, "the leader's answer does not decode");
-        Forwarded::Undecided(format!("the leader's answer does not decode: {error}"))
+        warn!(%error, "cannot decode the leader's response");
+        Forwarded::Undecided(format!("cannot decode the leader's response: {error}"))
     });
     // If the caller has gone there is nobody to tell.
     let _ = reply.send(forwarded);

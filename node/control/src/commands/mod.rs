@@ -42,7 +42,8 @@ pub enum SubmitError {
     DiskLow(LowDisks),
     /// A bug, which this command meets wherever it is decided.
     #[error(
-        "this command meets a bug of the control plane, and changed nothing: the leader's log has its panic; please report it"
+        "this command triggered a bug in the control plane and changed nothing; please report it with the panic from \
+         the leader's log"
     )]
     Panicked,
 }
@@ -114,7 +115,7 @@ impl Commands {
         loop {
             let answer = tokio::select! {
                 () = self.inner.stop.cancelled() => {
-                    return Err(SubmitError::Unavailable("this node is shutting down: ask another one".into()));
+                    return Err(SubmitError::Unavailable("this node is shutting down; use another node".into()));
                 }
                 answer = timeout_at(deadline, self.attempt(&request, deadline)) => answer,
             };
@@ -128,7 +129,7 @@ impl Commands {
                 Err(_) if self.inner.raft.leader().is_none() => {
                     return Err(self.unavailable(&request, "no leader is known"));
                 }
-                Err(_) => return Err(self.unavailable(&request, "the leader did not answer in time")),
+                Err(_) => return Err(self.unavailable(&request, "the leader did not respond in time")),
             };
             if Instant::now() + pause >= deadline {
                 return Err(self.unavailable(&request, &why));
@@ -184,12 +185,12 @@ impl Commands {
         }
         match raft.leader() {
             Some((id, _)) if id == raft.local().node_id => {
-                Forwarded::Undecided("this node was elected, and is catching up".into())
+                Forwarded::Undecided("this node was just elected and is catching up".into())
             }
             Some((id, member)) => tokio::select! {
                 answer = link.send(id, &member, request, deadline) => answer,
                 // A leader that hangs closes no connection; its successor can be asked at once.
-                () = raft.other_leader_than(Some(id)) => Forwarded::Undecided(format!("{member} leads no more")),
+                () = raft.other_leader_than(Some(id)) => Forwarded::Undecided(format!("{member} lost leadership")),
             },
             None => Forwarded::Undecided("no leader is known".into()),
         }
@@ -200,7 +201,7 @@ impl Commands {
         let status = self.inner.raft.status();
         let leader = self.inner.raft.leader().map_or_else(|| "unknown".to_owned(), |(_, member)| member.name);
         let again = request.id.as_ref().map_or_else(
-            || "it may be sent again".to_owned(),
+            || "it is safe to retry".to_owned(),
             |caller| {
                 let kept = Duration::from_nanos(caller.retention.unsigned_abs());
                 // A stream remembers its own as long as it is there.
@@ -209,7 +210,7 @@ impl Commands {
                 } else {
                     format!(" within {}", humantime::format_duration(kept))
                 };
-                format!("to find out what became of it, {}{within}", how_to_repeat(&caller.id))
+                format!("to learn the outcome, {}{within}", how_to_repeat(&caller.id))
             },
         );
         SubmitError::Unavailable(format!(
@@ -230,5 +231,5 @@ pub(crate) fn how_to_repeat(id: &RequestId) -> String {
 }
 
 fn dropped() -> Undecided {
-    Undecided("the decider ended".into())
+    Undecided("the decider stopped".into())
 }

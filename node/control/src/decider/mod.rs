@@ -71,7 +71,7 @@ const HOUSEKEEPING: Duration = Duration::from_millis(200);
 const HOUSEKEEPING_ROUNDS: usize = 4;
 
 /// What those are told who come too late.
-const ENDING: &str = "the decider of this node is ending";
+const ENDING: &str = "the decider of this node is stopping";
 
 /// The command was not decided, or its fate is not known. It may be sent again with the same request id.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -130,7 +130,7 @@ pub async fn run(
     context: DeciderContext,
     stop: CancellationToken,
 ) {
-    info!(term, revision = state.revision(), "this node leads; the decider starts");
+    info!(term, revision = state.revision(), "this node is the leader; starting the decider");
     let clock = context.clocks.of(term, state.last_time());
     let mut decider = Decider {
         term,
@@ -157,8 +157,8 @@ pub async fn run(
         () = queue.refuse_all(ENDING) => {}
     }
     match ended {
-        Ok(()) => info!(term, "the decider ends"),
-        Err(why) => warn!(term, %why, "the decider ends, its working copy is void"),
+        Ok(()) => info!(term, "decider stopped"),
+        Err(why) => warn!(term, %why, "decider stopped; discarding its working copy"),
     }
 }
 
@@ -201,7 +201,7 @@ impl Decider {
                     batch.answer(fate);
                     self.batching_delay.answered(Instant::now());
                     if !good {
-                        return Err(Undecided("an entry was skipped, or its fate is not known".into()));
+                        return Err(Undecided("an entry was skipped or its outcome is unknown".into()));
                     }
                 }
                 // Before the queue, which may never be empty; it comes once in a while only.
@@ -232,7 +232,9 @@ impl Decider {
         while let Some((batch, fate)) = self.in_flight.next().await {
             sound = sound && batch.holds(&fate);
             let void = || {
-                Undecided("an entry that the answer rests on was skipped, or its fate is not known".into())
+                Undecided(
+                    "the response depends on an entry that was skipped or whose outcome is unknown".into(),
+                )
             };
             batch.answer(if sound { fate } else { Err(void()) });
         }
@@ -251,13 +253,11 @@ impl Decider {
             let request = Request { actor: Actor::Leader, id: None, command };
             match catch_unwind(AssertUnwindSafe(|| draft.decide(&request, &mut context))) {
                 Ok(Ok(_)) => {}
-                Ok(Err(rejection)) => warn!(%rejection, "a command of the control plane itself was refused"),
+                Ok(Err(rejection)) => warn!(%rejection, "an internal command was rejected"),
                 // Each leader would meet it in turn: better that what callers ask for goes on without it.
                 Err(_) => {
-                    error!(
-                        "the leader's own housekeeping made the decider panic, which is a bug: it is left undone"
-                    );
-                    return Err(Undecided("a command of the leader itself made the decider panic".into()));
+                    error!("bug: the decider panicked during housekeeping; skipping it");
+                    return Err(Undecided("the decider panicked on an internal command".into()));
                 }
             }
             // What is left when the entry is full is found again at the next look.
@@ -300,7 +300,7 @@ impl Decider {
                     continue;
                 }
                 if queued.term.is_some_and(|term| term != self.term) {
-                    queued.give_up("it rests on what the leader of another term has observed");
+                    queued.give_up("it is based on observations from another leader term");
                     continue;
                 }
                 let before = draft.len();
@@ -369,9 +369,9 @@ impl Decider {
 fn panicked(culprit: Queued, others: Batch, not_begun: impl Iterator<Item = Queued>) -> Undecided {
     // Not the command itself: its environment may hold secrets.
     let (actor, id) = (&culprit.request.actor, &culprit.request.id);
-    error!(%actor, ?id, "a command made the decider panic, which is a bug: the command is refused");
+    error!(%actor, ?id, "bug: the decider panicked on a command; rejecting the command");
     let _ = culprit.reply.send(Ok(Err(Refusal::Panicked)));
-    let void = Undecided("another command made the decider panic".into());
+    let void = Undecided("the decider panicked on another command".into());
     others.answer(Err(void.clone()));
     not_begun.for_each(|queued| queued.give_up(&void.0));
     void

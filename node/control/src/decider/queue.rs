@@ -23,7 +23,7 @@ pub const MAX_QUEUED_NEW_WORK: usize = MAX_QUEUED_COMMANDS - MAX_QUEUED_COMMANDS
 
 /// The queue is full: try again in a moment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the leader has too many commands waiting: try again in a moment")]
+#[error("the leader's command queue is full; try again shortly")]
 pub struct Full;
 
 /// A command that waits to be decided.

@@ -39,7 +39,7 @@ pub async fn supervise(
             tokio::select! {
                 () = stop.cancelled() => {}
                 changed = leads.changed() => if changed.is_err() { return },
-                () = queue.refuse_all("this node does not lead") => return,
+                () = queue.refuse_all("this node is not the leader") => return,
             }
             continue;
         };
@@ -65,7 +65,7 @@ pub async fn supervise(
             state = barrier => state,
         };
         let Some(state) = state else {
-            warn!(term, "elected, but no quorum confirms it, or says what time it is");
+            warn!(term, "elected, but no quorum has confirmed the leadership or agreed on the time");
             sleep(PAUSE).await;
             continue;
         };

@@ -241,7 +241,7 @@ async fn a_deposed_leader_does_not_report_a_taken_name() {
     assert!(first.await.unwrap().unwrap().is_ok());
     let second = bench.push(create("web", "r2"));
     let confirmation = bench.confirmation().await;
-    confirmation.send(Err(Undecided("this node does not lead".into()))).unwrap();
+    confirmation.send(Err(Undecided("this node is not the leader".into()))).unwrap();
     assert!(second.await.unwrap().is_err());
 }
 

@@ -32,7 +32,7 @@ pub trait LogSource: Send + Sync + 'static {
 #[derive(Debug, thiserror::Error)]
 pub enum SourceError {
     /// They are purged.
-    #[error("the log begins later")]
+    #[error("the log starts at a later entry")]
     Purged,
     /// The disk, or what is on it.
     #[error("{0}")]
@@ -117,7 +117,7 @@ impl Fold {
     fn step(&mut self, log_entry: &LogEntry, from: Revision) -> Result<bool, SourceError> {
         let index = log_entry.log_id.index();
         if index != self.next_index {
-            let gap = format!("the log holds entry {index} where entry {} belongs", self.next_index);
+            let gap = format!("the log has entry {index} where entry {} is expected", self.next_index);
             return Err(SourceError::Fault(gap));
         }
         self.next_index += 1;
@@ -146,7 +146,7 @@ pub fn revision_after(log_entry: &LogEntry, revision: Revision) -> Result<Option
     let EntryPayload::Normal(data) = &log_entry.payload else { return Ok(None) };
     let Some(head) = Entry::peek(data.bytes()) else {
         let index = log_entry.log_id.index();
-        return Err(SourceError::Fault(format!("log entry {index} is none that this version reads")));
+        return Err(SourceError::Fault(format!("this version cannot read log entry {index}")));
     };
     let term = log_entry.log_id.committed_leader_id().term;
     let counts = head.base_revision == revision && head.decided_term == term && head.events > 0;

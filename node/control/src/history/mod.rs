@@ -33,14 +33,15 @@ use crate::replica::{Replica, WaitError};
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum HistoryError {
     /// It is older than what this node keeps.
-    #[error("the history is kept from revision {oldest} on")]
+    #[error("the oldest retained revision is {oldest}")]
     Compacted {
         /// The oldest revision that can be read, here or anywhere that this node knows of.
         oldest: Revision,
     },
     /// This node came by snapshot, and fetches what was before; no peer that has it answers.
     #[error(
-        "this node does not have the history before revision {oldest} yet, and no peer that has it answers: {why}"
+        "this node does not have the history before revision {oldest} yet, and no peer that has it is responding: \
+         {why}"
     )]
     NotYet {
         /// The oldest revision that this node has.
@@ -49,7 +50,7 @@ pub enum HistoryError {
         why: String,
     },
     /// Too many look through the history at once.
-    #[error("this node reads its history for others: try again")]
+    #[error("this node is serving too many history reads; try again")]
     Busy,
     /// This node's disk failed, or its log is corrupt.
     #[error("cannot read the history: {0}")]
@@ -255,8 +256,7 @@ impl History {
             return Ok(applied);
         }
         let entries = self.log.entries_from(index, 1).await.map_err(|error| self.source(error))?;
-        let wrong =
-            || HistoryError::Fault(format!("log entry {index} is not the one with revision {revision}"));
+        let wrong = || HistoryError::Fault(format!("log entry {index} does not contain revision {revision}"));
         let applied =
             entries.first().map(fold::applied).ok_or_else(wrong)?.map_err(|error| self.source(error))?;
         let holds = (applied.first_revision..=applied.last_revision()).contains(&revision);
@@ -324,7 +324,9 @@ impl History {
         };
         match found.first() {
             Some(first) if fold::first_revision(first).is_some_and(|first| first <= from) => Ok(found),
-            _ => Err(HistoryError::Fault(format!("revision {from} is not where the checkpoints say it is"))),
+            _ => Err(HistoryError::Fault(format!(
+                "revision {from} is not at the position recorded in the checkpoints"
+            ))),
         }
     }
 

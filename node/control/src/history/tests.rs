@@ -147,7 +147,7 @@ async fn a_hole_in_the_log_is_a_fault_and_not_a_shorter_history() {
     }
     rig.log.entries.lock().remove(2);
     let error = rig.history.read(2, 10_000).await.unwrap_err();
-    assert_eq!(error, HistoryError::Fault("the log holds entry 3 where entry 2 belongs".to_owned()));
+    assert_eq!(error, HistoryError::Fault("the log has entry 3 where entry 2 is expected".to_owned()));
 }
 
 #[tokio::test]
@@ -160,7 +160,7 @@ async fn an_event_is_found_by_its_revision() {
         assert_eq!((applied.index, applied.entry), (index, Arc::new(filler(index * 3, 1, 3))));
     }
     let error = rig.history.entry_at(0, 5).await.unwrap_err();
-    assert_eq!(error, HistoryError::Fault("log entry 0 is not the one with revision 5".to_owned()));
+    assert_eq!(error, HistoryError::Fault("log entry 0 does not contain revision 5".to_owned()));
 }
 
 #[tokio::test]

@@ -34,7 +34,7 @@ impl Copy {
         let closed = Permissions::from_mode(0o700);
         let directory = tempfile::Builder::new().prefix("sandkeeper-inspect-").permissions(closed).tempdir();
         let directory = directory.map_err(|source| InspectError::Io {
-            action: "create a folder in",
+            action: "create a directory in",
             path: std::env::temp_dir(),
             source,
         })?;

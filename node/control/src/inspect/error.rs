@@ -43,7 +43,7 @@ pub enum InspectError {
         source: io::Error,
     },
     /// The log, which is read from a copy, can't be copied.
-    #[error("cannot copy {} to {} (TMPDIR names the folder for copies)", from.display(), to.display())]
+    #[error("cannot copy {} to {} (set TMPDIR to choose the directory for copies)", from.display(), to.display())]
     Copy {
         /// In the data directory.
         from: PathBuf,
@@ -53,10 +53,10 @@ pub enum InspectError {
         source: io::Error,
     },
     /// Identity, snapshots or the bounds of the log can't be read.
-    #[error("the data directory can't be read")]
+    #[error("cannot read the data directory")]
     Storage(#[from] StorageError),
     /// The log can't be read to the end.
-    #[error("the log can't be read{}", up_to(*reached))]
+    #[error("cannot read the log{}", up_to(*reached))]
     Log {
         /// The last revision before that.
         reached: Option<Revision>,
@@ -64,7 +64,7 @@ pub enum InspectError {
         source: StorageError,
     },
     /// An entry of the log can't be applied: the history is corrupt.
-    #[error("log entry {index} (term {term}) can't be applied: {what}{}", up_to(Some(*reached)))]
+    #[error("cannot apply log entry {index} (term {term}): {what}{}", up_to(Some(*reached)))]
     Entry {
         /// The index of the entry.
         index: u64,
@@ -76,7 +76,7 @@ pub enum InspectError {
         reached: Revision,
     },
     /// Log entries that lead to the revision are missing.
-    #[error("log entries {from} to {} are neither in the log nor in a snapshot that can be read{}", end - 1, listed(problems))]
+    #[error("log entries {from} to {} are neither in the log nor in a readable snapshot{}", end - 1, listed(problems))]
     Gap {
         /// The first entry that is missing.
         from: u64,
@@ -86,7 +86,7 @@ pub enum InspectError {
         problems: Vec<String>,
     },
     /// The revision is older than what is kept.
-    #[error("revision {at} is not kept any more: the oldest revision that can be shown is {oldest}")]
+    #[error("revision {at} is no longer retained; the oldest available revision is {oldest}")]
     TooOld {
         /// The revision that was asked for.
         at: Revision,
@@ -95,7 +95,8 @@ pub enum InspectError {
     },
     /// The revision is not there yet, as far as this disk knows.
     #[error(
-        "revision {at} is not there: the newest revision that this disk knows to be committed is {newest}{}",
+        "revision {at} is not available; the newest revision known to be committed in this data directory is \
+         {newest}{}",
         more(*not_known_committed)
     )]
     TooNew {
@@ -119,11 +120,11 @@ fn instead(near: &[PathBuf]) -> String {
         return String::new();
     }
     let near: Vec<_> = near.iter().map(|path| path.display().to_string()).collect();
-    format!("; below it are such: {}", near.join(", "))
+    format!("; it contains these data directories: {}", near.join(", "))
 }
 
 fn up_to(reached: Option<Revision>) -> String {
-    reached.map_or_else(String::new, |reached| format!(" (up to revision {reached} the state can be shown)"))
+    reached.map_or_else(String::new, |reached| format!(" (the state is available up to revision {reached})"))
 }
 
 fn listed(problems: &[String]) -> String {
@@ -133,8 +134,8 @@ fn listed(problems: &[String]) -> String {
 fn more(entries: u64) -> String {
     match entries {
         0 => String::new(),
-        1 => "; 1 log entry behind it is not known to be committed".to_owned(),
-        entries => format!("; {entries} log entries behind it are not known to be committed"),
+        1 => "; 1 later log entry is not known to be committed".to_owned(),
+        entries => format!("; {entries} later log entries are not known to be committed"),
     }
 }
 

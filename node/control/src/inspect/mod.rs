@@ -223,7 +223,7 @@ fn finish(mut identity: NodeIdentity, snapshots: Snapshots, folded: Folded, read
     let cluster_id = folded.state.cluster().map(|cluster| cluster.id.to_string());
     match (&identity.cluster_id, cluster_id) {
         (Some(known), Some(found)) if *known != found => problems.push(format!(
-            "node.toml says that the node belongs to cluster {known}, and the state is of cluster {found}"
+            "node.toml says that the node belongs to cluster {known}, but the state belongs to cluster {found}"
         )),
         (None, found) => identity.cluster_id = found,
         _ => {}

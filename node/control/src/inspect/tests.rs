@@ -246,8 +246,8 @@ async fn what_is_not_known_to_be_committed_is_counted_and_not_applied() {
     assert_eq!((found.applied_index, found.log.not_known_committed), (Some(known.1.index()), 2));
     let refused = left.refusal(Some(left.last().revision())).await;
     let expected = format!(
-        "revision {} is not there: the newest revision that this disk knows to be committed is {}; 2 log entries \
-         behind it are not known to be committed",
+        "revision {} is not available; the newest revision known to be committed in this data directory is {}; 2 \
+         later log entries are not known to be committed",
         left.last().revision(),
         known.0.revision()
     );
@@ -284,10 +284,8 @@ async fn behind_snapshots_and_a_purge_the_state_is_shown_from_the_oldest_that_le
         left.check(at).await;
     }
     let refused = left.refusal(Some(first - 1)).await;
-    let expected = format!(
-        "revision {} is not kept any more: the oldest revision that can be shown is {first}",
-        first - 1
-    );
+    let expected =
+        format!("revision {} is no longer retained; the oldest available revision is {first}", first - 1);
     assert_eq!(refused, expected);
 
     // The log no longer leads on from the older one.
@@ -295,7 +293,7 @@ async fn behind_snapshots_and_a_purge_the_state_is_shown_from_the_oldest_that_le
     left.check(first).await;
     left.check(second).await;
     let refused = left.refusal(Some(first + 1)).await;
-    assert!(refused.ends_with(&format!("can be shown is {second}")), "{refused}");
+    assert!(refused.ends_with(&format!("oldest available revision is {second}")), "{refused}");
 }
 
 #[tokio::test]
@@ -306,7 +304,7 @@ async fn a_snapshot_without_a_log_behind_it_is_shown() {
     assert_eq!((found.state.revision(), found.log), (revision, InspectedLog::default()));
     assert_eq!(found.oldest, Some(revision), "as of a node that was made from a backup");
     let refusal = left.refusal(Some(revision - 1)).await;
-    assert!(refusal.contains("the oldest revision that can be shown"), "{refusal}");
+    assert!(refusal.contains("the oldest available revision"), "{refusal}");
     // As a follower that received it has it: the log that it had before is purged.
     left.purge(20).await;
     let found = left.inspect(None).await.unwrap();
@@ -340,7 +338,10 @@ async fn a_corrupt_snapshot_is_reported_and_the_one_before_it_taken() {
     // Where the log does not lead on, nothing takes its place.
     left.purge(15).await;
     let refused = left.refusal(None).await;
-    assert!(refused.starts_with("log entries 9 to 15 are neither in the log nor in a snapshot"), "{refused}");
+    assert!(
+        refused.starts_with("log entries 9 to 15 are neither in the log nor in a readable snapshot"),
+        "{refused}"
+    );
     assert!(refused.contains("DATA/snapshots/snapshot-00000000000000000020-1.sk is corrupt"), "{refused}");
     // Nor where there is no log at all.
     fs::remove_dir_all(left.dir.path().join("log")).unwrap();
@@ -370,7 +371,7 @@ async fn a_corrupt_log_is_reported_with_its_place() {
     let refused = left.refusal(None).await;
     let name = damaged.file_name().unwrap().to_string_lossy();
     assert!(refused.contains(&format!("DATA/log/{name}")), "{refused}");
-    assert!(refused.starts_with("the log can't be read (up to revision "), "{refused}");
+    assert!(refused.starts_with("cannot read the log (the state is available up to revision "), "{refused}");
     // A snapshot behind it makes it needless; what is not needed is not read.
     left.snapshot(left.log.len() as u64 - 4).await;
     let found = left.inspect(None).await.unwrap();
@@ -387,10 +388,7 @@ async fn an_entry_that_can_not_be_applied_is_reported() {
     store.save_committed(Some(id(1))).await.unwrap();
     store.shutdown().await.unwrap();
     let refused = left.refusal(None).await;
-    assert!(
-        refused.starts_with("log entry 1 (term 1) can't be applied: the entry has format 9"),
-        "{refused}"
-    );
+    assert!(refused.starts_with("cannot apply log entry 1 (term 1): the entry has format 9"), "{refused}");
 }
 
 #[tokio::test]
@@ -433,7 +431,10 @@ async fn other_directories_are_refused() {
     let not_one = "DIR is not the data directory of a control node: it has no node.toml";
     assert_eq!(refusal(dir.path()).await, not_one);
     identity().save(&dir.path().join("node-1")).unwrap();
-    assert_eq!(refusal(dir.path()).await, format!("{not_one}; below it are such: DIR/node-1"));
+    assert_eq!(
+        refusal(dir.path()).await,
+        format!("{not_one}; it contains these data directories: DIR/node-1")
+    );
     assert!(refusal(&dir.path().join("nothing")).await.starts_with("cannot read DIR/nothing: "));
     assert!(!dir.path().join("nothing").exists());
 }

@@ -37,10 +37,10 @@ const JOIN_TIMEOUT: Duration = Duration::from_mins(10);
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BootstrapError {
     /// It has no way.
-    #[error("this node is new, and was told neither --bootstrap-expect nor --join")]
+    #[error("this node is new and needs --bootstrap-expect or --join")]
     NoWay,
     /// It waits for others, and was not told where they are.
-    #[error("this node expects {0} nodes, but was told no --join address")]
+    #[error("this node expects {0} nodes, but has no --join address")]
     NobodyToAsk(u64),
     /// Names must be unique.
     #[error("two nodes have the name {name:?}: the one at {first}, and the one at {second}")]
@@ -53,7 +53,7 @@ pub enum BootstrapError {
         second: String,
     },
     /// Two groups could form.
-    #[error("{found} new nodes see each other, and they expect {expected}: {nodes}")]
+    #[error("found {found} new nodes, but expected {expected}: {nodes}")]
     TooMany {
         /// How many there are.
         found: usize,
@@ -63,7 +63,7 @@ pub enum BootstrapError {
         nodes: String,
     },
     /// The cluster does not take it.
-    #[error("the cluster refuses this node: {0}")]
+    #[error("the cluster refused this node: {0}")]
     Refused(String),
     /// Raft has stopped.
     #[error("Raft stopped: {0}")]
@@ -100,7 +100,7 @@ pub async fn enter(node: &RaftNode, join: &[String]) -> Result<Entered, Bootstra
     let at_start = join_status(node).await?;
     match at_start {
         JoinStatus::Voter => {
-            tracing::info!("this node was in its cluster before");
+            tracing::info!("this node is already a cluster member");
             return Ok(Entered::Restarted);
         }
         JoinStatus::New if expect == 0 && join.is_empty() => return Err(BootstrapError::NoWay),
@@ -138,8 +138,9 @@ pub async fn enter(node: &RaftNode, join: &[String]) -> Result<Entered, Bootstra
                     if !hears_of_cluster(node).await? {
                         let address = &node.local().member.peer_address;
                         return Err(BootstrapError::Refused(format!(
-                            "its leader finds another node at {address}, where this one says that it is. Give this one an address at \
-                             which the others reach it (--listen-peer 0.0.0.0:7601, and --advertise-peer)"
+                            "the leader found a different node at {address}, which this node advertises; give this \
+                             node an address that the other nodes can reach (--listen-peer 0.0.0.0:7601 and \
+                             --advertise-peer)"
                         )));
                     }
                     tracing::info!("this node has joined the cluster");
@@ -148,7 +149,7 @@ pub async fn enter(node: &RaftNode, join: &[String]) -> Result<Entered, Bootstra
                 Err(JoinError::Refused(why)) => return Err(BootstrapError::Refused(why)),
                 Err(JoinError::NotNow(why)) => {
                     progress
-                        .log(format!("{} is in a cluster, but can't add this node yet: {why}", member.name));
+                        .log(format!("{} is in a cluster, but cannot add this node yet: {why}", member.name));
                 }
             }
         } else if expect > 0 {
@@ -158,7 +159,7 @@ pub async fn enter(node: &RaftNode, join: &[String]) -> Result<Entered, Bootstra
                     return Ok(Entered::Formed);
                 }
                 Some(members) => progress.log(format!(
-                    "all {expect} nodes are here; waiting for {} to form the cluster",
+                    "found all {expect} nodes; waiting for {} to form the cluster",
                     members.values().next().map_or("", |member| &member.name)
                 )),
                 None => progress.log(waiting_text(node.local(), expect, &seen)),
@@ -185,7 +186,7 @@ pub async fn announce_addresses(node: &RaftNode) -> Result<(), BootstrapError> {
             if progress.has_logged() {
                 tracing::info!(
                     address = local.member.peer_address,
-                    "the cluster knows this node's new address"
+                    "the cluster recorded this node's new address"
                 );
             }
             return Ok(());
@@ -219,8 +220,8 @@ pub async fn announce_addresses(node: &RaftNode) -> Result<(), BootstrapError> {
                 // The next look finds it, unless the leader has met another node there.
                 Ok(()) => {
                     notes = vec![format!(
-                        "the cluster was told that this node is at {}; waiting until it says so itself. If it never does, its leader \
-                         finds another node there: see --advertise-peer",
+                        "reported this node's address {} to the cluster; waiting for confirmation. If none arrives, \
+                         the leader finds a different node at that address: check --advertise-peer",
                         local.member.peer_address
                     )];
                     refused = None;
@@ -234,7 +235,7 @@ pub async fn announce_addresses(node: &RaftNode) -> Result<(), BootstrapError> {
                 Err(JoinError::NotNow(why)) => {
                     maybe_later = true;
                     notes.push(format!(
-                        "the cluster does not know this node's new address yet: {address}: {why}"
+                        "the cluster has not recorded this node's new address yet: {address}: {why}"
                     ));
                 }
             }
@@ -321,7 +322,7 @@ async fn look(node: &RaftNode, join: &[String]) -> Seen {
         match timeout(DESCRIBE_TIMEOUT, lookup_host(name)).await {
             Ok(Ok(found)) => addresses.extend(found.map(|address| address.to_string())),
             Ok(Err(error)) => seen.silent.push((name.clone(), error.to_string())),
-            Err(_) => seen.silent.push((name.clone(), "its name could not be looked up in time".to_owned())),
+            Err(_) => seen.silent.push((name.clone(), "name resolution timed out".to_owned())),
         }
     }
     addresses.sort_unstable();
@@ -411,7 +412,7 @@ async fn join_through(node: &RaftNode, member: NodeId, address: &str) -> Result<
             Err(JoinError::Refused(status.message().to_owned()))
         }
         Ok(Err(status)) => Err(JoinError::NotNow(reason(&status))),
-        Err(_) => Err(JoinError::NotNow("no answer in time".to_owned())),
+        Err(_) => Err(JoinError::NotNow("timed out waiting for a response".to_owned())),
     }
 }
 

@@ -39,19 +39,19 @@ const KIND_MEMBERSHIP: u8 = 2;
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CodecError {
     /// The message ends in the middle of a field.
-    #[error("the message is cut off")]
+    #[error("the message is truncated")]
     CutOff,
     /// There are bytes after the message's end.
-    #[error("{0} bytes follow the message")]
+    #[error("{0} unexpected bytes after the message")]
     Trailing(usize),
     /// Another version of the format.
-    #[error("message format {0}, and this version reads format {VERSION}")]
+    #[error("the message has format {0}, but this version reads format {VERSION}")]
     Version(u8),
     /// A kind of entry that this version does not know.
-    #[error("an entry of kind {0}, which this version does not know")]
+    #[error("unknown entry kind {0}")]
     Kind(u8),
     /// Entries that do not follow each other.
-    #[error("entry {found} stands where entry {expected} belongs")]
+    #[error("found entry {found} where entry {expected} is expected")]
     NotConsecutive {
         /// The index after the previous entry.
         expected: u64,

@@ -21,7 +21,7 @@ impl Corruption {
     /// If it names something that is no revision.
     pub(super) fn from_environment() -> io::Result<Self> {
         let at = match var(VARIABLE) {
-            Ok(text) => text.parse().map_err(|_| format!("{text:?} is no revision")).map(Some),
+            Ok(text) => text.parse().map_err(|_| format!("{text:?} is not a revision")).map(Some),
             Err(VarError::NotPresent) => Ok(None),
             Err(error) => Err(error.to_string()),
         };

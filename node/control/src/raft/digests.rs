@@ -30,7 +30,7 @@ impl RaftNode {
         let reached = self.replica().wait_revision(revision, deadline).await;
         reached.map_err(|error| NoDigests::Silent(error.to_string()))?;
         self.history().digests_at(revision).ok_or_else(|| {
-            NoDigests::Forgotten(format!("the digests at revision {revision} are not known any more"))
+            NoDigests::Forgotten(format!("the digests at revision {revision} are no longer retained"))
         })
     }
 
@@ -53,14 +53,15 @@ impl RaftNode {
                 Err(NoDigests::Forgotten(status.message().to_owned()))
             }
             Ok(Err(status)) => Err(NoDigests::Silent(reason(&status))),
-            Err(_) => Err(NoDigests::Silent("no answer in time".to_owned())),
+            Err(_) => Err(NoDigests::Silent("timed out waiting for a response".to_owned())),
         }
     }
 }
 
 fn read(answer: &DigestResponse) -> Result<Digests, NoDigests> {
     if answer.form != DIGEST_FORM {
-        let text = format!("its digests have form {}, this node's have form {DIGEST_FORM}", answer.form);
+        let text =
+            format!("its digests have format {}, but this node's have format {DIGEST_FORM}", answer.form);
         return Err(NoDigests::Silent(text));
     }
     let digest = |bytes: &[u8]| {

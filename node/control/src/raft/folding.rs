@@ -65,7 +65,7 @@ impl Folding {
     ) -> io::Result<(Applied, Option<AppliedEntry>)> {
         let corrupt = |what: &str| {
             let text =
-                format!("log entry {} (term {}) can't be applied: {what}", log_id.index(), term_of(log_id));
+                format!("cannot apply log entry {} (term {}): {what}", log_id.index(), term_of(log_id));
             io::Error::new(io::ErrorKind::InvalidData, text)
         };
         self.snapshots.count(data.bytes().len());

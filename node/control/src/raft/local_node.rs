@@ -9,7 +9,8 @@ use crate::raft_types::{Member, NodeId};
 /// This node's data directory belongs to another cluster than the one that it meets.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "this node belongs to cluster {ours}, and cluster {theirs} was met: one of them has the wrong address or data directory"
+    "this node belongs to cluster {ours}, but its peer belongs to cluster {theirs}; one of them has the wrong address \
+     or data directory"
 )]
 pub struct OtherCluster {
     /// The cluster of this node.

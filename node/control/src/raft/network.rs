@@ -111,7 +111,7 @@ impl PeerLink {
     }
 
     fn unreadable(&self, error: &codec::CodecError) -> RPCError<TypeConfig> {
-        Unreachable::from_string(format!("peer {} answered what can't be read: {error}", self.address()))
+        Unreachable::from_string(format!("cannot decode the response of peer {}: {error}", self.address()))
             .into()
     }
 

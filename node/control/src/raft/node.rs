@@ -78,10 +78,10 @@ pub struct Disk {
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// The timers can't work.
-    #[error("the Raft timers are not usable: {0}")]
+    #[error("invalid Raft timers: {0}")]
     Config(String),
     /// What is on the disk can't be used.
-    #[error("this node's state could not be read")]
+    #[error("cannot read this node's state")]
     State(#[source] io::Error),
     /// openraft did not start.
     #[error("Raft did not start: {0}")]
@@ -387,7 +387,7 @@ impl RaftNode {
         // A disk that hangs keeps the log's writer; nobody may wait for that.
         let closing = deadline.max(Instant::now() + LOG_CLOSE_TIMEOUT);
         timeout_at(closing, self.inner.log.shutdown()).await.unwrap_or_else(|_| {
-            tracing::warn!("the log was not closed in time: does its disk hang?");
+            tracing::warn!("the log did not close in time; its disk may be stalled");
             Ok(())
         })
     }

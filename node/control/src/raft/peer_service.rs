@@ -132,7 +132,7 @@ async fn of_raft<T: Serialize, E: std::fmt::Display>(
     match timeout(RAFT_TIMEOUT, call).await {
         Ok(Ok(answer)) => Ok(Response::new(message(&answer))),
         Ok(Err(stopped)) => Err(Status::unavailable(stopped.to_string())),
-        Err(_) => Err(Status::deadline_exceeded("Raft did not answer: is the disk stuck?")),
+        Err(_) => Err(Status::deadline_exceeded("Raft did not respond; the disk may be stalled")),
     }
 }
 
@@ -177,7 +177,7 @@ impl PeerService for PeerApi {
     async fn describe(&self, _request: Request<DescribeRequest>) -> Answer<DescribeResponse> {
         let initialized = timeout(RAFT_TIMEOUT, self.node.inner.raft.is_initialized())
             .await
-            .map_err(|_| Status::deadline_exceeded("Raft did not answer"))?
+            .map_err(|_| Status::deadline_exceeded("Raft did not respond"))?
             .map_err(|stopped| Status::unavailable(stopped.to_string()))?;
         let local = self.node.local();
         let membership = &self.node.replica().view().membership;
@@ -201,7 +201,7 @@ impl PeerService for PeerApi {
     async fn append(&self, request: Request<Streaming<RaftMessage>>) -> Answer<MessageStream> {
         sender(&request)?;
         if self.node.disk_hangs() {
-            return Err(Status::unavailable("the disk of this node's log hangs"));
+            return Err(Status::unavailable("this node's log disk is stalled"));
         }
         let failure = Failure::default();
         let requests = appends(request.into_inner(), failure.clone());
@@ -282,7 +282,7 @@ impl PeerService for PeerApi {
             wanted => self.node.history().digests_at(wanted),
         };
         let digests = digests.ok_or_else(|| {
-            Status::out_of_range(format!("the digests at revision {wanted} are not known any more"))
+            Status::out_of_range(format!("the digests at revision {wanted} are no longer retained"))
         })?;
         Ok(Response::new(DigestResponse {
             revision: digests.revision,
@@ -308,7 +308,7 @@ impl PeerService for PeerApi {
     ) -> Answer<ChangeMembershipResponse> {
         let passed_on = request.metadata().contains_key(PASSED_ON);
         let change = request.into_inner().change;
-        let change = change.ok_or_else(|| Status::invalid_argument("the request names no change"))?;
+        let change = change.ok_or_else(|| Status::invalid_argument("the request specifies no change"))?;
         let deadline = Instant::now() + MEMBERSHIP_TIMEOUT;
         if passed_on {
             // The node that passed it on attempts again.

@@ -179,7 +179,7 @@ impl Interceptor for Admit {
         let metadata = request.metadata();
         if let Some(theirs) = metadata.get(CLUSTER_ID) {
             let theirs =
-                theirs.to_str().map_err(|_| Status::invalid_argument("a cluster id that is no text"))?;
+                theirs.to_str().map_err(|_| Status::invalid_argument("the cluster id is not valid text"))?;
             self.local
                 .check_cluster_id(theirs)
                 .map_err(|error| Status::failed_precondition(error.to_string()))?;
@@ -189,7 +189,7 @@ impl Interceptor for Admit {
         {
             // Not for ever: who sends it will learn where that node is, or that it is gone.
             return Err(Status::unavailable(format!(
-                "this is node {} ({}), and the message is for node {to}: its address was given to another node",
+                "this is node {} ({}), but the message is for node {to}, whose address was reassigned",
                 self.local.node_id, self.local.member.name
             )));
         }
@@ -203,7 +203,7 @@ impl Interceptor for Admit {
 /// If the request does not say it.
 pub(super) fn sender<T>(request: &Request<T>) -> Result<NodeId, Status> {
     number(request.metadata(), FROM_NODE)?
-        .ok_or_else(|| Status::invalid_argument("the request does not say which node sends it"))
+        .ok_or_else(|| Status::invalid_argument("the request does not identify the sending node"))
 }
 
 fn number(metadata: &MetadataMap, key: &str) -> Result<Option<u64>, Status> {
@@ -225,7 +225,7 @@ pub(crate) fn reason(status: &Status) -> String {
         (Code::Unavailable | Code::Unknown, Some(text)) => {
             text.split(" (os error").next().unwrap_or_default().to_lowercase()
         }
-        (Code::Cancelled | Code::DeadlineExceeded, _) => "no answer in time".to_owned(),
+        (Code::Cancelled | Code::DeadlineExceeded, _) => "timed out waiting for a response".to_owned(),
         _ => status.message().to_owned(),
     }
 }
@@ -256,7 +256,10 @@ mod tests {
         assert!(meet((1, Some("a")), None, (2, None)).is_ok(), "a new node may be asked");
         let refused = meet((1, Some("b")), Some(2), (2, Some("a"))).unwrap_err();
         assert_eq!(refused.code(), Code::FailedPrecondition);
-        assert!(refused.message().contains("belongs to cluster a, and cluster b was met"), "{refused}");
+        assert!(
+            refused.message().contains("belongs to cluster a, but its peer belongs to cluster b"),
+            "{refused}"
+        );
         let refused = meet((1, Some("a")), Some(3), (2, Some("a"))).unwrap_err();
         assert_eq!(refused.code(), Code::Unavailable, "that node is somewhere, or gone");
         assert!(refused.message().contains("the message is for node 3"), "{refused}");

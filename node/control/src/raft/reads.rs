@@ -172,7 +172,7 @@ impl ReadIndexes {
 }
 
 fn timed_out() -> ReadError {
-    ReadError::NoLeader("no answer in time".to_owned())
+    ReadError::NoLeader("timed out waiting for a response".to_owned())
 }
 
 async fn own_round(raft: Raft<TypeConfig, StateMachine>) -> Found {
@@ -182,10 +182,10 @@ async fn own_round(raft: Raft<TypeConfig, StateMachine>) -> Found {
     match round {
         Ok(Ok(linearizer)) => Ok(*linearizer.read_log_id().log_id()),
         Ok(Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(_)))) => {
-            Err(ReadError::NoLeader("the node that was asked does not lead".to_owned()))
+            Err(ReadError::NoLeader("the contacted node is not the leader".to_owned()))
         }
         Ok(Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_)))) => {
-            Err(ReadError::NoLeader("the leader reaches no majority".to_owned()))
+            Err(ReadError::NoLeader("the leader cannot reach a majority".to_owned()))
         }
         Ok(Err(RaftError::Fatal(_))) => Err(ReadError::Stopped),
         Err(_) => Err(timed_out()),

@@ -81,7 +81,7 @@ fn fold_pieces(
         if logged_at.elapsed() >= REPORT {
             logged_at = Instant::now();
             let applied = machine.applied().map_or(0, |applied| applied.index + 1);
-            tracing::info!(entries = applied - start, of = end - start, "the log is being read");
+            tracing::info!(entries = applied - start, of = end - start, "replaying the log");
         }
     }
     Ok(block_on(freeing)?)

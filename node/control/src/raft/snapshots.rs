@@ -105,11 +105,13 @@ impl SnapshotHeader {
                 let version = header.version;
                 Err(bad(
                     file,
-                    format!("its header has version {version}; this one reads up to {HEADER_VERSION}"),
+                    format!(
+                        "its header has version {version}, but this binary reads versions up to {HEADER_VERSION}"
+                    ),
                 ))
             }
-            Ok(_) => Err(bad(file, "its header is not one")),
-            Err(error) => Err(bad(file, format!("its header does not decode: {error}"))),
+            Ok(_) => Err(bad(file, "its header is invalid")),
+            Err(error) => Err(bad(file, format!("its header cannot be decoded: {error}"))),
         }
     }
 
@@ -122,13 +124,13 @@ impl SnapshotHeader {
         if digests_of(state) == self.digests() {
             Ok(())
         } else {
-            Err(bad(file, "its state is not the one whose digests the header names"))
+            Err(bad(file, "its state does not match the digests in its header"))
         }
     }
 }
 
 fn bad(file: &SnapshotFile, what: impl Into<String>) -> io::Error {
-    let text = format!("the snapshot {} can't be used: {}", file.path().display(), what.into());
+    let text = format!("cannot use snapshot {}: {}", file.path().display(), what.into());
     io::Error::new(io::ErrorKind::InvalidData, text)
 }
 
@@ -184,7 +186,7 @@ fn read_pieces(file: &SnapshotFile, decoders: &[SyncSender<EncodedPiece>]) -> io
             return Ok(());
         }
     }
-    if body.read(&mut [0])? == 0 { Ok(()) } else { Err(bad(file, "something follows the state")) }
+    if body.read(&mut [0])? == 0 { Ok(()) } else { Err(bad(file, "it has unexpected data after the state")) }
 }
 
 /// Makes a bare state whole, on this thread and two others.
@@ -210,7 +212,7 @@ fn write_piece(out: &mut impl Write, piece: &[u8]) -> io::Result<()> {
     let length = u32::try_from(piece.len())
         .ok()
         .filter(|length| *length <= MAX_PIECE_BYTES)
-        .ok_or_else(|| io::Error::other("a piece of the state is too large for a snapshot"))?;
+        .ok_or_else(|| io::Error::other("a chunk of the state is too large for a snapshot"))?;
     out.write_all(&length.to_le_bytes())?;
     out.write_all(piece)
 }
@@ -223,7 +225,10 @@ fn read_piece(input: &mut impl Read) -> io::Result<Option<Vec<u8>>> {
     input.read_exact(&mut length[1..])?;
     let length = u32::from_le_bytes(length);
     if length > MAX_PIECE_BYTES {
-        return Err(io::Error::new(io::ErrorKind::InvalidData, format!("a piece of {length} bytes")));
+        return Err(io::Error::new(
+            io::ErrorKind::InvalidData,
+            format!("invalid chunk length of {length} bytes"),
+        ));
     }
     let mut piece = Vec::new();
     input.take(length.into()).read_to_end(&mut piece)?;
@@ -242,7 +247,7 @@ pub(crate) fn write(
     view: &View,
     checkpoints: &Checkpoints,
 ) -> io::Result<SnapshotFile> {
-    let applied = view.applied.ok_or_else(|| io::Error::other("nothing is applied yet"))?;
+    let applied = view.applied.ok_or_else(|| io::Error::other("no entry has been applied yet"))?;
     let header = SnapshotHeader::of(view, checkpoints);
     let mut writer = store.create(applied.into(), &header.encode())?;
     let mut began = Instant::now();
@@ -375,7 +380,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
         let written = spawn_blocking(move || write(&store, &view, &checkpoints)).await;
         let file = written.map_err(io::Error::other)??;
         let (id, revision) = (file.id(), self.view.revision());
-        tracing::info!(revision, log_index = id.index, bytes = file.length(), "a snapshot was made");
+        tracing::info!(revision, log_index = id.index, bytes = file.length(), "created a snapshot");
         let (last_log_id, last_membership) = (self.view.applied, self.view.membership.clone());
         let meta = SnapshotMeta { last_log_id, last_membership };
         self.state.settle(self.applied_bytes);
@@ -401,6 +406,6 @@ mod tests {
         // More than all queues hold.
         (0..20 * PIECES_AHEAD * MOST_DECODERS).for_each(|_| write_piece(&mut writer, &head).unwrap());
         let error = load(&writer.finish().unwrap()).unwrap_err();
-        assert!(error.to_string().ends_with("chunk 1 is not what has to stand there"), "{error}");
+        assert!(error.to_string().ends_with("chunk 1 is missing or out of order"), "{error}");
     }
 }

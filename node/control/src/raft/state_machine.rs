@@ -99,7 +99,7 @@ impl StateMachine {
     pub(super) fn show(self) -> io::Result<Self> {
         self.publisher.change(|view| {
             view.state = whole(std::mem::take(&mut view.state)).map_err(|error| {
-                let text = format!("the log leads to a state that can't be: {error}");
+                let text = format!("the log yields an inconsistent state: {error}");
                 io::Error::new(io::ErrorKind::InvalidData, text)
             })?;
             Ok::<_, io::Error>(())
@@ -146,7 +146,7 @@ impl StateMachine {
     fn learn_cluster_id(&self) -> io::Result<()> {
         let Some(cluster) = self.publisher.view().state.cluster() else { return Ok(()) };
         if self.local.cluster_id().is_none() {
-            tracing::info!(cluster_id = %cluster.id, "the cluster's id is known");
+            tracing::info!(cluster_id = %cluster.id, "learned the cluster id");
         }
         match self.local.learn_cluster_id(&cluster.id.to_string()) {
             Ok(_) => Ok(()),
@@ -173,9 +173,10 @@ impl StateMachine {
     ) -> io::Result<()> {
         let file = snapshot.clone();
         let (header, state) = spawn_blocking(move || read(&file)).await.map_err(io::Error::other)??;
-        let last = header.meta.last_log_id.ok_or_else(|| io::Error::other("a snapshot of nothing"))?;
+        let last =
+            header.meta.last_log_id.ok_or_else(|| io::Error::other("the snapshot covers no log entry"))?;
         if header.meta != *meta {
-            let text = format!("a snapshot of {} came as one of {meta}", header.meta);
+            let text = format!("the snapshot contains {}, but was announced as {meta}", header.meta);
             return Err(io::Error::new(io::ErrorKind::InvalidData, text));
         }
         let kept = if self.has_logged(last).await {
@@ -195,7 +196,7 @@ impl StateMachine {
         tracing::info!(
             revision = header.revision,
             log_index = last.index(),
-            "the state was read from a snapshot"
+            "loaded the state from a snapshot"
         );
         self.learn_cluster_id()
     }

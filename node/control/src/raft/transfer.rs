@@ -78,7 +78,7 @@ pub(super) async fn begin(
 }
 
 fn last_log_id(meta: &SnapshotMeta) -> Result<LogId, Status> {
-    meta.last_log_id.ok_or_else(|| Status::invalid_argument("a snapshot of nothing"))
+    meta.last_log_id.ok_or_else(|| Status::invalid_argument("the snapshot covers no log entry"))
 }
 
 /// Receives a whole snapshot. It is verified, and stored under its name, when this returns.
@@ -104,7 +104,7 @@ pub(super) async fn receive(
         // The file may be whole, and the state in it have been wrong in its sender's memory.
         let (header, _) = load(file).map_err(|error| describe(&error))?;
         let same = header.meta == announced;
-        same.then_some(()).ok_or_else(|| "its header is not what was announced".to_owned())
+        same.then_some(()).ok_or_else(|| "its header differs from the announced one".to_owned())
     };
     let snapshot = receiver.finish(check).await?;
     Ok((head.vote, Snapshot { meta, snapshot }))
@@ -114,7 +114,7 @@ pub(super) async fn receive(
 fn check(head: &TransferHead) -> Result<(), Status> {
     let last = last_log_id(&head.announcement.meta)?;
     if !head.vote.committed || head.vote.leader_id.term < last.committed_leader_id().term {
-        return Err(Status::invalid_argument("a snapshot that its sender can't have made as a leader"));
+        return Err(Status::invalid_argument("the sender cannot have created this snapshot as a leader"));
     }
     Ok(())
 }
@@ -124,6 +124,6 @@ async fn next(chunks: &mut Streaming<SnapshotChunk>) -> Result<SnapshotChunk, St
         Ok(Ok(Some(chunk))) => Ok(chunk),
         Ok(Ok(None)) => Err(Status::aborted("the snapshot ended before its last chunk")),
         Ok(Err(status)) => Err(status),
-        Err(_) => Err(Status::deadline_exceeded("no chunk of the snapshot came for a minute")),
+        Err(_) => Err(Status::deadline_exceeded("no snapshot chunk was received for a minute")),
     }
 }

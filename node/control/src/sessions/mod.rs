@@ -205,7 +205,7 @@ impl Sessions {
         deadline: Instant,
     ) -> Result<Tunnel, NotOpened> {
         let Some(session) = self.get(agent) else {
-            let why = format!("agent {agent} has no session with this control node right now");
+            let why = format!("agent {agent} is not connected to this control node");
             return Err(NotOpened::Agent(why));
         };
         self.tunnels.open(&session, sandbox_id, kind, deadline).await

@@ -96,7 +96,7 @@ impl Tunnels {
         };
         // The caller may go away while it waits.
         let _forget = Forget { tunnels: self, tunnel_id: &tunnel_id };
-        let gone = || NotOpened::Agent(format!("agent {agent} has gone away"));
+        let gone = || NotOpened::Agent(format!("agent {agent} disconnected"));
         let asked = async {
             session.outbox.send(Ok(message)).await.map_err(|_| gone())?;
             dial.await.map_err(|_| gone())
@@ -150,7 +150,7 @@ async fn pass_on(mut inbound: Streaming<v1::TunnelUp>, up: &mpsc::Sender<FromAge
                 None => continue,
             },
             Err(status) => {
-                let reason = format!("the agent's tunnel broke: {}", status.message());
+                let reason = format!("the tunnel to the agent failed: {}", status.message());
                 Err(v1::TunnelFailure { reason, ..v1::TunnelFailure::default() })
             }
         };

@@ -48,7 +48,7 @@ impl Turns {
     pub(crate) async fn take(self) -> OwnedSemaphorePermit {
         self.waiting.fetch_add(1, Ordering::Relaxed);
         let _waiting = Waiting(self.waiting);
-        self.free.acquire_owned().await.expect("nobody closes it")
+        self.free.acquire_owned().await.expect("the semaphore is never closed")
     }
 
     /// How many wait.

@@ -6,8 +6,8 @@ use std::io;
 use std::path::PathBuf;
 
 /// The way out when the disk no longer holds what was written.
-pub(crate) const REPLACE: &str = "this node can't go on with it, and the others have everything: remove it from the cluster, clear \
-                       its data directory and let it join again (docs/operations.md, \"Members\": replace a node)";
+pub(crate) const REPLACE: &str = "this node cannot continue with this data, but the other nodes have a full copy: \
+     remove it from the cluster, clear its data directory and let it join again (see docs/membership.md)";
 
 /// A fault of this node's storage.
 ///
@@ -37,7 +37,7 @@ pub enum StorageError {
         source: sled::Error,
     },
     /// sled panicked, as it does on much of what it can't read.
-    #[error("the database {} can't be read: sled panicked: {said}; {REPLACE}", dir.display())]
+    #[error("cannot read the database {}: sled panicked: {said}; {REPLACE}", dir.display())]
     Panicked {
         /// The database's directory.
         dir: PathBuf,
@@ -101,7 +101,7 @@ pub enum StorageError {
         cause: String,
     },
     /// An entry is larger than the store takes. The decider bounds entries, so this is a defect of its caller.
-    #[error("entry {index} has {bytes} encoded bytes, and the log takes {limit} at most")]
+    #[error("entry {index} has {bytes} encoded bytes, but the log accepts at most {limit}")]
     EntryTooLarge {
         /// The index of the entry.
         index: u64,
@@ -111,7 +111,7 @@ pub enum StorageError {
         limit: usize,
     },
     /// Entries were appended that do not follow the last one.
-    #[error("entry {found} was appended where {expected} comes next")]
+    #[error("entry {found} was appended where entry {expected} is expected")]
     NotContiguous {
         /// The index that comes next.
         expected: u64,
@@ -124,11 +124,11 @@ pub enum StorageError {
 fn advice(error: &io::Error) -> &'static str {
     match error.kind() {
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
-            " (make room there, and start the node again: nothing that was acknowledged is lost)"
+            " (free disk space and restart the node; no acknowledged data is lost)"
         }
         io::ErrorKind::ReadOnlyFilesystem => {
-            " (the kernel does this to a file system after an error: look at its log, repair the disk or replace it, \
-             and start the node again)"
+            " (the kernel makes a file system read-only after an error; check the kernel log, repair or replace the \
+             disk, and restart the node)"
         }
         _ => "",
     }

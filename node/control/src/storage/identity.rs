@@ -74,12 +74,12 @@ impl NodeIdentity {
             Some(found) if found > FORMAT_VERSION => {
                 return Err(StorageError::NewerFormat { path, found, supported: FORMAT_VERSION });
             }
-            _ => return Err(invalid("format_version is missing or not a version".to_owned())),
+            _ => return Err(invalid("format_version is missing or invalid".to_owned())),
         }
         let stored: Stored = toml::from_str(&text).map_err(|e| invalid(e.to_string()))?;
         if version == Some(FORMAT_VERSION) && stored.checksum != Some(stored.checksum()) {
             let what =
-                "its checksum is wrong: it was edited, or the disk has changed it (docs/operations.md)";
+                "its checksum is wrong: the file was edited or corrupted (see docs/troubleshooting.md)";
             return Err(invalid(what.to_owned()));
         }
         let node_id = stored

@@ -87,7 +87,7 @@ impl DiskSpace {
         let (node, data_dir) = (node.to_owned(), data_dir.to_owned());
         let (usage, others) = (Mutex::default(), Mutex::default());
         let space = Self { inner: Arc::new(Inner { node, data_dir, setting, usage, others }) };
-        space.look().map_err(failed("look how much is free at", &space.inner.data_dir))?;
+        space.look().map_err(failed("check the free space of", &space.inner.data_dir))?;
         Ok(space)
     }
 
@@ -121,9 +121,9 @@ impl DiskSpace {
                 match spawn_blocking(move || space.look()).await {
                     Ok(Ok(())) => {}
                     Ok(Err(error)) => {
-                        warn!(path = %self.inner.data_dir.display(), %error, "cannot look how much is free");
+                        warn!(path = %self.inner.data_dir.display(), %error, "cannot check the free disk space");
                     }
-                    Err(error) => warn!(%error, "a look at the disk died"),
+                    Err(error) => warn!(%error, "the disk space check failed"),
                 }
             }
         };
@@ -167,13 +167,13 @@ impl DiskSpace {
         if now.low && !before.low {
             warn!(
                 %path,
-                "this node's disk is nearly full: {} are free, and the mark is {}. Make room. If it leads, it refuses \
-                 creates, resets and adoptions; all else goes on",
+                "this node's disk is nearly full: {} free, and the low-water mark is {}. Free disk space. While this \
+                 node is the leader, it refuses creates, resets and adoptions; other operations continue",
                 Size(free),
                 Size(now.mark)
             );
         } else if before.low && !now.low {
-            info!(%path, "this node's disk has room again: {} are free. New work is taken", Size(free));
+            info!(%path, "this node's disk has enough space again: {} free; accepting new work", Size(free));
         }
     }
 }
@@ -192,8 +192,8 @@ pub struct LowNode {
 /// The reason why the leader refuses new work.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[error(
-    "no new work is taken, because a disk is nearly full: {}. Make room there (docs/operations.md, \"A full disk\"); \
-     sandboxes can still be terminated",
+    "new work is refused because a disk is nearly full: {}. Free disk space there (see docs/disks.md); sandboxes can \
+     still be terminated",
     Nodes(.0)
 )]
 pub struct LowDisks(pub Vec<LowNode>);
@@ -204,7 +204,12 @@ impl fmt::Display for Nodes<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (index, LowNode { node, free, mark }) in self.0.iter().enumerate() {
             let separator = if index == 0 { "" } else { "; " };
-            write!(f, "{separator}node {node} has {} free, and its mark is {}", Size(*free), Size(*mark))?;
+            write!(
+                f,
+                "{separator}node {node} has {} free, and its low-water mark is {}",
+                Size(*free),
+                Size(*mark)
+            )?;
         }
         Ok(())
     }
@@ -263,7 +268,7 @@ mod tests {
             assert_eq!((space.room().low, space.refusal().is_some()), (low, low), "{free} MiB");
         }
         let why = space.refusal().unwrap().to_string();
-        assert!(why.contains("node n1 has 99 MiB free, and its mark is 100 MiB"), "{why}");
+        assert!(why.contains("node n1 has 99 MiB free, and its low-water mark is 100 MiB"), "{why}");
     }
 
     #[test]

@@ -99,7 +99,8 @@ impl Comparison {
             match raft.digests_of(*id, address, own.revision, deadline).await {
                 Ok(digests) => Some(Answer { node: *id, digests }),
                 Err(why) => {
-                    tracing::debug!(peer = name_of(membership, *id), revision = own.revision, %why, "no digests");
+                    tracing::debug!(peer = name_of(membership, *id), revision = own.revision, %why, "cannot get the \
+                         digests of a peer");
                     None
                 }
             }
@@ -134,8 +135,8 @@ fn complain(membership: &StoredMembership, own: Digests, dissenter: Answer) {
         own_history_digest = %own.history,
         peer_state_digest = %dissenter.digests.state,
         peer_history_digest = %dissenter.digests.history,
-        "another node has other digests at the same revision: one of the two has diverged; see \"A node has \
-         diverged\" in docs/operations.md"
+        "another node has different digests at the same revision, so one of the two has diverged; see \
+         docs/troubleshooting.md"
     );
 }
 
@@ -144,10 +145,9 @@ fn farewell(comparison: &Comparison, membership: &StoredMembership, majority: Di
     let agree = answers.iter().filter(|answer| answer.digests == majority);
     let names: Vec<_> = agree.map(|answer| name_of(membership, answer.node)).collect();
     format!(
-        "this node has diverged from the others: at revision {} its state digest is {} and its history digest {}, \
-         and those of {}, a majority of the {voters} voters, are {} and {}. Nothing that this node holds in memory can \
-         be trusted. Keep its data directory for diagnosis, remove this member and add a new one: see \"A node has \
-         diverged\" in docs/operations.md",
+        "this node has diverged from the others: at revision {} its state digest is {} and its history digest is {}, \
+         but {}, a majority of the {voters} voters, have {} and {}. This node's in-memory state cannot be trusted. \
+         Keep its data directory for diagnosis, remove this member and add a new one; see docs/troubleshooting.md",
         own.revision,
         own.state,
         own.history,

@@ -105,7 +105,7 @@ fn wait(fields: &mut Fields, wire: &v1::CreateSandboxRequest) -> Option<i64> {
     match (wire.wait_for_capacity, &wire.capacity_timeout) {
         (false, None) => None,
         (false, Some(_)) => {
-            fields.refuse("capacity_timeout", "has a meaning only with wait_for_capacity");
+            fields.refuse("capacity_timeout", "requires wait_for_capacity");
             None
         }
         (true, None) => Some(DEFAULT_CAPACITY_TIMEOUT_NANOS),
@@ -118,10 +118,7 @@ fn read_expiry(fields: &mut Fields, wire: WireExpiry) -> Option<Expiry> {
         WireExpiry::Ttl(ttl) => duration(fields, "ttl", &ttl).map(Expiry::After),
         WireExpiry::ExpireTime(time) if time > 0 => Some(Expiry::At(Timestamp(time))),
         WireExpiry::ExpireTime(_) => {
-            fields.refuse(
-                "expire_time",
-                "must lie in the future; leave it out for a sandbox that never expires",
-            );
+            fields.refuse("expire_time", "must be in the future; omit it for a sandbox that never expires");
             None
         }
     }
@@ -146,7 +143,7 @@ fn wanted_resources(fields: &mut Fields, wire: Option<v1::Resources>) -> Resourc
         Some(value) => {
             fields.refuse(
                 field,
-                format!("must be more than 0, is {value}; leave it out to ask for none in particular"),
+                format!("must be more than 0, is {value}; omit it to request no specific amount"),
             );
             0
         }

@@ -26,7 +26,9 @@ pub(crate) fn filter(wire: Option<&v1::EventFilter>) -> Result<Filter, Rejection
     let mut types = Vec::new();
     for value in &wire.types {
         match fields.enum_value("filter.types", *value) {
-            Some(v1::EventType::Unspecified) => fields.refuse("filter.types", "must be types of events"),
+            Some(v1::EventType::Unspecified) => {
+                fields.refuse("filter.types", "must contain only valid event types")
+            }
             Some(kind) if !types.contains(&kind) => types.push(kind),
             _ => {}
         }
@@ -59,7 +61,7 @@ impl Filter {
         let mut filter = filter(wire)?;
         let nothing = filter.sandbox.is_none() && filter.agent.is_none() && filter.namespace.is_none();
         if nothing && filter.name.is_none() {
-            let whose = "must say whose history: sandbox_id, namespace and name, agent_id, or namespace";
+            let whose = "must select a subject: sandbox_id, namespace and name, agent_id, or namespace";
             return Err(super::invalid("filter", whose));
         }
         if filter.name.is_some() {

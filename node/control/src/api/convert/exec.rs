@@ -32,7 +32,7 @@ fn check_command(fields: &mut Fields, command: &v1::ExecCommand) {
     part.require(!command.command.is_empty(), "command", "must have a program");
     part.check(check_program(&command.command, &command.envs, &command.working_dir));
     let user = command.user.len() <= MAX_LABEL_TEXT_BYTES && !command.user.contains('\0');
-    part.require(user, "user", format!("at most {MAX_LABEL_TEXT_BYTES} bytes, without NUL"));
+    part.require(user, "user", format!("must have at most {MAX_LABEL_TEXT_BYTES} bytes, without NUL"));
     fields.take_in("start.task.command.", part);
 }
 

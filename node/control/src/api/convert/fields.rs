@@ -56,7 +56,10 @@ impl Fields {
     pub(crate) fn size(&mut self, request: &impl Message) {
         let bytes = request.encoded_len();
         if bytes > MAX_REQUEST_BYTES {
-            self.refuse("request", format!("at most {MAX_REQUEST_BYTES} bytes in all, has {bytes}"));
+            self.refuse(
+                "request",
+                format!("must have at most {MAX_REQUEST_BYTES} bytes in total, has {bytes}"),
+            );
         }
     }
 
@@ -84,7 +87,7 @@ impl Fields {
     /// Reads a port.
     pub(crate) fn port(&mut self, field: &str, value: i32) -> Option<u16> {
         let port = u16::try_from(value).ok().filter(|port| *port > 0);
-        self.require(port.is_some(), field, format!("a port is 1 to 65535, not {value}"));
+        self.require(port.is_some(), field, format!("a port must be 1 to 65535, not {value}"));
         port
     }
 

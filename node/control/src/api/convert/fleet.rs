@@ -22,7 +22,11 @@ pub(crate) fn cordon(
 ) -> Result<Request, Rejection> {
     let mut fields = Fields::default();
     let bytes = wire.reason.len();
-    fields.require(bytes <= MAX_TEXT_BYTES, "reason", format!("at most {MAX_TEXT_BYTES} bytes, has {bytes}"));
+    fields.require(
+        bytes <= MAX_TEXT_BYTES,
+        "reason",
+        format!("must have at most {MAX_TEXT_BYTES} bytes, has {bytes}"),
+    );
     let command = |agent| Command::CordonAgent { agent, reason: wire.reason };
     about_agent(fields, &wire.request_id, &wire.agent_id, actor, retention, command)
 }
@@ -38,7 +42,11 @@ pub(crate) fn drain(
 ) -> Result<Request, Rejection> {
     let mut fields = Fields::default();
     let (bytes, terminate) = (wire.reason.len(), wire.terminate);
-    fields.require(bytes <= MAX_TEXT_BYTES, "reason", format!("at most {MAX_TEXT_BYTES} bytes, has {bytes}"));
+    fields.require(
+        bytes <= MAX_TEXT_BYTES,
+        "reason",
+        format!("must have at most {MAX_TEXT_BYTES} bytes, has {bytes}"),
+    );
     let deadline = wire.deadline.and_then(|deadline| {
         let at_once = deadline == prost_types::Duration::default();
         if at_once { Some(0) } else { duration(&mut fields, "deadline", &deadline) }

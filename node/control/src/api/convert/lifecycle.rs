@@ -35,7 +35,7 @@ fn probe(fields: &mut Fields, wire: v1::Probe) -> Option<Probe> {
             fields.port("readiness.http.port", check.port).map(|port| Check::Http { port, path })
         }
         None => {
-            fields.refuse("readiness", "must say what is tried: command, tcp or http");
+            fields.refuse("readiness", "must specify a check: command, tcp or http");
             None
         }
     };
@@ -51,7 +51,7 @@ fn probe(fields: &mut Fields, wire: v1::Probe) -> Option<Probe> {
 /// A time in nanoseconds, which may be 0. What is none is noted; how long it may be, the core says.
 pub(super) fn time(fields: &mut Fields, field: &str, wire: &WireDuration) -> Option<i64> {
     let nanos = nanos_of(wire);
-    fields.require(nanos.is_some(), field, "must be a time, and not negative");
+    fields.require(nanos.is_some(), field, "must be a valid, non-negative duration");
     nanos
 }
 

@@ -44,7 +44,11 @@ impl Filter {
         };
         let phases = phases(&mut fields, &wire.phases);
         let size = wire.page_size;
-        fields.require(size <= MAX_PAGE_SIZE, "page_size", format!("at most {MAX_PAGE_SIZE}, is {size}"));
+        fields.require(
+            size <= MAX_PAGE_SIZE,
+            "page_size",
+            format!("must be at most {MAX_PAGE_SIZE}, is {size}"),
+        );
         fields.done()?;
         Ok(Self { namespace, labels: wire.label_selector.clone(), phases, agent })
     }

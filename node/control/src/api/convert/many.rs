@@ -24,7 +24,7 @@ pub(crate) fn batch(
     let namespace = fields.label_or_default("namespace", &wire.namespace);
     let count = wire.creates.len();
     let good = (1..=MAX_BATCH_CREATES).contains(&count);
-    fields.require(good, "creates", format!("1 to {MAX_BATCH_CREATES} creates, has {count}"));
+    fields.require(good, "creates", format!("must have 1 to {MAX_BATCH_CREATES} creates, has {count}"));
     let mut creates = Vec::with_capacity(count.min(MAX_BATCH_CREATES));
     for (index, wire) in wire.creates.into_iter().take(MAX_BATCH_CREATES).enumerate() {
         let mut one = Fields::default();
@@ -43,9 +43,16 @@ fn one_of_many(
     request_id: RequestId,
 ) -> CreateSandbox {
     if !wire.namespace.is_empty() && wire.namespace != namespace.as_str() {
-        fields.refuse("namespace", format!("must be empty, or {namespace} as that of all others"));
+        fields.refuse(
+            "namespace",
+            format!("must be empty or {namespace}, the namespace of the batch or stream"),
+        );
     }
-    fields.require(wire.request_id.is_empty(), "request_id", "must be empty: this create is named otherwise");
+    fields.require(
+        wire.request_id.is_empty(),
+        "request_id",
+        "must be empty: the batch or stream identifies this create",
+    );
     wire.namespace = namespace.to_string();
     create::what(fields, wire, request_id)
 }
@@ -67,7 +74,7 @@ pub(crate) fn opening(wire: &v1::OpenCreateStream) -> Result<Opening, Rejection>
     let namespace = fields.label_or_default("open.namespace", &wire.namespace);
     // In one form only, so that a client is found again.
     let client = Uuid::try_parse(&wire.client_id).ok().filter(|id| id.to_string() == wire.client_id);
-    let rule = "must be a UUID that the client has drawn, in lower case with hyphens";
+    let rule = "must be a client-generated UUID, in lower case with hyphens";
     fields.require(client.is_some(), "open.client_id", rule);
     fields.done()?;
     let stream = StreamKey { namespace, client: client.unwrap_or_default() };
@@ -84,7 +91,7 @@ pub(crate) fn in_stream(
     position: StreamPosition,
     actor: Actor,
 ) -> Result<Request, Rejection> {
-    let asked = wire.create.ok_or_else(|| invalid("create", "must say what is to be made"))?;
+    let asked = wire.create.ok_or_else(|| invalid("create", "must specify the sandbox to create"))?;
     let mut fields = Fields::default();
     fields.size(&asked);
     let id = RequestId::Stream { client: stream.client, sequence: wire.sequence };

@@ -87,7 +87,7 @@ pub(crate) fn invalid(field: &str, description: impl Into<String>) -> Rejection 
 }
 
 fn unknown_value(value: i32) -> String {
-    format!("{value} is no value that this version knows")
+    format!("unknown enum value {value}")
 }
 
 /// 0 stands for "none": what proto3 can't tell apart from a value that is left out.

@@ -29,7 +29,11 @@ pub(crate) fn update(
     let mut update = SandboxUpdate::default();
     let paths = wire.update_mask.unwrap_or_default().paths;
     let known = "expire_time, labels, failure_policy, recovery_timeout_seconds";
-    fields.require(!paths.is_empty(), "update_mask", format!("must name what changes: any of {known}"));
+    fields.require(
+        !paths.is_empty(),
+        "update_mask",
+        format!("must list the fields to change: any of {known}"),
+    );
     let mut labels = Some(wire.labels.into());
     for path in &paths {
         match path.as_str() {
@@ -42,7 +46,10 @@ pub(crate) fn update(
             "recovery_timeout_seconds" => {
                 update.recovery_timeout_seconds = Some(recovery_timeout(wire.recovery_timeout_seconds));
             }
-            other => fields.refuse("update_mask", format!("{other:?} can't be changed: only {known}")),
+            other => fields.refuse(
+                "update_mask",
+                format!("{other:?} cannot be changed; the mutable fields are {known}"),
+            ),
         }
     }
     fields.check(check_update(&update));
@@ -51,7 +58,7 @@ pub(crate) fn update(
 }
 
 fn new_expire_time(fields: &mut Fields, time: i64) -> Option<Timestamp> {
-    fields.require(time >= 0, "expire_time", "must lie in the future, or be 0: never");
+    fields.require(time >= 0, "expire_time", "must be in the future, or 0 for no expiry");
     (time != 0).then_some(Timestamp(time))
 }
 
@@ -114,7 +121,7 @@ pub(super) fn phases(fields: &mut Fields, wire: &[i32]) -> Vec<v1::Phase> {
     let mut phases: Vec<v1::Phase> = Vec::new();
     for value in wire {
         match fields.enum_value("phases", *value) {
-            Some(v1::Phase::Unspecified) => fields.refuse("phases", "must be phases"),
+            Some(v1::Phase::Unspecified) => fields.refuse("phases", "must contain only valid phases"),
             Some(phase) if !phases.contains(&phase) => phases.push(phase),
             _ => {}
         }

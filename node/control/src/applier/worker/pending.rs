@@ -48,7 +48,7 @@ impl Worker {
                             return Verdict::Refused(format!("the registration was refused: {rejection}"));
                         }
                         Err(error) => {
-                            debug!(agent = %self.session.spec.agent_id, %error, "not registered yet")
+                            debug!(agent = %self.session.spec.agent_id, %error, "agent not registered yet")
                         }
                     }
                 }

@@ -78,7 +78,7 @@ impl Worker {
         self.begin_task(async move {
             let decided = commands.submit_in_term(term, request, deadline).await;
             if let Err(error) = &decided {
-                debug!(%id, %error, "a report was not decided; the next look makes it again");
+                debug!(%id, %error, "report not decided; retrying on the next reconciliation");
             }
             Finished::Reported(id, decided.is_ok())
         });

@@ -50,7 +50,7 @@ pub(crate) async fn run(history: History, index: SubjectIndex) -> Result<(), Sto
         match done {
             Err(Stop::Disk(fault)) => return Err(fault),
             Err(Stop::History(HistoryError::Fault(why))) => {
-                tracing::error!(%why, "the index can't be built: the history can't be read");
+                tracing::error!(%why, "cannot build the history index because the history cannot be read");
                 sleep(IDLE).await;
             }
             Ok(()) => {}

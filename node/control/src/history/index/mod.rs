@@ -213,7 +213,7 @@ impl SubjectIndex {
 }
 
 fn remove(path: &Path, what: &str) -> Result<(), StorageError> {
-    tracing::warn!(path = %path.display(), what, "a section of the index is damaged; it is built again");
+    tracing::warn!(path = %path.display(), what, "a section of the history index is corrupt; rebuilding it");
     remove_if_there(path)
 }
 

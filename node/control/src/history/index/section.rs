@@ -224,10 +224,10 @@ impl Section {
         let u64_at = |at: usize| head[at..].first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes));
         let crc = u32::from_le_bytes([head[32], head[33], head[34], head[35]]);
         if head[..4] != MAGIC || head[4] != FORMAT_VERSION || crc != crc32fast::hash(&head[..32]) {
-            return Err(damaged("its head is not one of this version"));
+            return Err(damaged("its header is not valid for this version"));
         }
         if head[5] > MAX_BITS {
-            return Err(damaged("it can't have so many buckets"));
+            return Err(damaged("its bucket count is too large"));
         }
         let (from, to, first_index) = (u64_at(8), u64_at(16), u64_at(24));
         Ok(Self { path: path.to_owned(), file, from, to, first_index, bits: head[5] })
@@ -243,7 +243,7 @@ impl Section {
         let (_, bytes) = self.bucket(bucket)?;
         let places = self
             .find(Some(key), &bytes[4..])
-            .ok_or_else(|| damaged(format!("bucket {bucket} is cut off")))?;
+            .ok_or_else(|| damaged(format!("bucket {bucket} is truncated")))?;
         Ok(places.into_iter().rev().filter(|place| place.revision <= upto).collect())
     }
 
@@ -253,7 +253,7 @@ impl Section {
         read_at(&self.file, &self.path, &mut ends, (HEAD_BYTES + 4 * bucket) as u64)?;
         let (begin, end) = ((&ends[..4]).get_u32_le(), (&ends[4..]).get_u32_le());
         let length = end.checked_sub(begin).filter(|length| (4..=MAX_BUCKET_BYTES).contains(length));
-        let length = length.ok_or_else(|| damaged(format!("bucket {bucket} has no possible length")))?;
+        let length = length.ok_or_else(|| damaged(format!("bucket {bucket} has an invalid length")))?;
         let mut bytes = vec![0; length as usize];
         read_at(&self.file, &self.path, &mut bytes, begin.into())?;
         if (&bytes[..4]).get_u32_le() != checksum(bucket, &bytes[4..]) {
@@ -271,12 +271,13 @@ impl Section {
             let (begin, bytes) = self.bucket(bucket)?;
             if begin != expected {
                 return Err(damaged(format!(
-                    "bucket {bucket} begins at {begin}, and the one before ends at {expected}"
+                    "bucket {bucket} begins at {begin}, but the previous bucket ends at {expected}"
                 )));
             }
             expected += bytes.len() as u64;
-            let found =
-                self.find(None, &bytes[4..]).ok_or_else(|| damaged(format!("bucket {bucket} is cut off")))?;
+            let found = self
+                .find(None, &bytes[4..])
+                .ok_or_else(|| damaged(format!("bucket {bucket} is truncated")))?;
             keys += found.len() as u64;
         }
         let length = self.file.metadata().map_err(failed("read the length of", &self.path))?.len();
@@ -317,7 +318,7 @@ pub(crate) fn check(path: &Path) -> Result<u64, String> {
 /// Reads exactly so much; a file that ends before is damaged.
 fn read_at(file: &File, path: &Path, bytes: &mut [u8], offset: u64) -> Result<(), Corrupt> {
     match file.read_exact_at(bytes, offset) {
-        Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => Err(damaged("it is cut off")),
+        Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => Err(damaged("it is truncated")),
         read => Ok(read.map_err(failed("read", path))?),
     }
 }

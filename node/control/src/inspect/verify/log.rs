@@ -32,7 +32,7 @@ impl Run {
             && oldest > begins
         {
             let what = format!(
-                "a hole: the log is kept from {begins} on, and the oldest database begins with {oldest}"
+                "gap in the log: it is retained from entry {begins}, but the oldest database begins with {oldest}"
             );
             self.wrong(path, what);
         }
@@ -147,7 +147,7 @@ impl Run {
             None => {}
             Some(Ok(places)) => *self.entries.entry(Kind::Places).or_default() += places,
             Some(Err(what)) => {
-                self.wrong(&database.join("places"), format!("{what} (derived: the node makes it again)"));
+                self.wrong(&database.join("places"), format!("{what} (derived data: the node rebuilds it)"));
             }
         }
     }
@@ -164,7 +164,8 @@ impl Run {
                 if let (Some(term), Some(found)) = (term, walk.durable_term())
                     && (found != term || walk.last_term() < term)
                 {
-                    let what = format!("entry {index} is of term {found}, and was of term {term}: {lost}");
+                    let what =
+                        format!("entry {index} has term {found}, but was written with term {term}: {lost}");
                     self.wrong(place, what);
                 }
             }
@@ -172,7 +173,7 @@ impl Run {
                 let ends =
                     found.map_or_else(|| "is empty".to_owned(), |(_, last)| format!("ends with {last}"));
                 let because = if in_journal { format!(" ({why})") } else { String::new() };
-                let what = format!("the log {ends}{because}, and entries up to {index} were durable: {lost}");
+                let what = format!("the log {ends}{because}, but entries up to {index} were durable: {lost}");
                 self.wrong(place, what);
             }
         }

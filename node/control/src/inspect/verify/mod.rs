@@ -203,7 +203,7 @@ impl Run {
             self.go_on()?;
             match check_section(path) {
                 Ok(places) => *self.entries.entry(Kind::Index).or_default() += places,
-                Err(what) => self.wrong(path, format!("{what} (derived: the node makes it again)")),
+                Err(what) => self.wrong(path, format!("{what} (derived data: the node rebuilds it)")),
             }
             self.progress.add(listing.length(path));
         }

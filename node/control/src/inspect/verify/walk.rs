@@ -99,7 +99,9 @@ impl Walk {
     /// The database that begins with `first` comes next.
     pub(super) fn begin_database(&mut self, first: u64, wrong: &mut Vec<String>) {
         if let Some(next) = self.next.filter(|next| *next != first) {
-            wrong.push(format!("a hole: entry {next} comes next, and this database begins with {first}"));
+            wrong.push(format!(
+                "gap in the log: expected entry {next}, but this database begins with {first}"
+            ));
             self.lose();
         }
         self.next = Some(first);
@@ -113,12 +115,14 @@ impl Walk {
     pub(super) fn take(&mut self, entry: &LogEntry, wrong: &mut Vec<String>) {
         let (index, term) = (entry.log_id.index(), term_of(entry.log_id));
         if let Some(next) = self.next.filter(|next| *next != index) {
-            wrong.push(format!("key {index}: a hole: {next} comes next"));
+            wrong.push(format!("key {index}: gap in the log: expected entry {next}"));
             self.lose();
         }
         if let Some(last) = self.last.filter(|last| term_of(*last) > term) {
             let before = term_of(last);
-            wrong.push(format!("key {index}: it is of term {term}, and the entry before it of {before}"));
+            wrong.push(format!(
+                "key {index}: the entry has term {term}, but the previous entry has term {before}"
+            ));
         }
         if self.durable.is_some_and(|(durable, _)| durable == index) {
             self.durable_term = Some(term);
@@ -145,7 +149,7 @@ impl Walk {
             if let Some(claimed) = self.checkpoints.get(&index).filter(|claimed| *claimed != at) {
                 let (digest, named) = (at.digest, claimed.digest);
                 wrong.push(format!(
-                    "key {index}: the history digest before it is {digest}, and a snapshot names {named}"
+                    "key {index}: the history digest before this entry is {digest}, but a snapshot records {named}"
                 ));
             }
             if let (Ok(Some(revision)), EntryPayload::Normal(data)) =
@@ -174,21 +178,22 @@ impl Walk {
         };
         let (digests, name) = (snapshot.header.digests(), snapshot.path.display().to_string());
         if self.last.map(SnapshotId::from) != Some(snapshot.id) {
-            wrong.push(format!("key {index}: it is not the entry that {name} ends with"));
+            wrong.push(format!("key {index}: this entry differs from the last entry of {name}"));
         }
         let here = self.chain.filter(|at| at.index == index + 1);
         if let Some(at) = here.filter(|at| (at.revision, at.digest) != (digests.revision, digests.history)) {
-            let what = format!("the history up to here leads to revision {} and {}", at.revision, at.digest);
+            let what = format!(
+                "the history up to this entry yields revision {} and digest {}",
+                at.revision, at.digest
+            );
             wrong.push(format!(
-                "key {index}: {what}; {name} names {} and {}",
+                "key {index}: {what}; {name} records {} and {}",
                 digests.revision, digests.history
             ));
         }
         match self.state.as_ref().filter(|state| state.next_index() == index + 1) {
             Some(state) if digests_of(&state.state) == digests => {}
-            Some(_) => {
-                wrong.push(format!("key {index}: the log up to here leads to another state than {name}"))
-            }
+            Some(_) => wrong.push(format!("key {index}: the state after this entry differs from {name}")),
             None => self.begin_at(&snapshot),
         }
         if here.is_none() {
@@ -214,7 +219,7 @@ impl Walk {
         };
         let skipped = self.snapshots.iter().filter(inside);
         skipped
-            .map(|snapshot| (snapshot.path.clone(), "the log has no entry that it ends with".to_owned()))
+            .map(|snapshot| (snapshot.path.clone(), "the snapshot's last entry is not in the log".to_owned()))
             .collect()
     }
 

@@ -34,7 +34,10 @@ impl Chain {
     pub(super) fn take(&mut self, entry: &LogEntry) -> Result<(), SourceError> {
         let index = entry.log_id.index();
         if index != self.at.index {
-            return Err(SourceError::Fault(format!("entry {index} came where {} belongs", self.at.index)));
+            return Err(SourceError::Fault(format!(
+                "received entry {index} where entry {} is expected",
+                self.at.index
+            )));
         }
         self.passed.pass(self.at);
         if let (Some(revision), EntryPayload::Normal(data)) =
@@ -126,6 +129,6 @@ mod tests {
         let forged = Checkpoint { digest: sandkeeper_statemachine::Digest([1; 32]), ..start };
         assert!(follow(forged, &entries[2..]).leads_to(own).is_err(), "another claimed start");
         assert!(follow(Checkpoint::ORIGIN, &entries[..4]).leads_to(own).is_err(), "a part of it");
-        assert!(Chain::new(Checkpoint::ORIGIN).take(&entries[1]).is_err(), "a hole");
+        assert!(Chain::new(Checkpoint::ORIGIN).take(&entries[1]).is_err(), "gap in the log");
     }
 }

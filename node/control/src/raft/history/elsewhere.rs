@@ -79,7 +79,7 @@ impl OtherNodes {
     ) -> Result<Result<Vec<AppliedEntry>, Revision>, String> {
         let request = ReadHistoryRequest { from_revision: from, max_bytes: max_bytes as u64 };
         let answer = timeout(ANSWER_TIMEOUT, self.client(id, member)?.read_history(request)).await;
-        let answer = answer.map_err(|_| "no answer in time".to_owned())?;
+        let answer = answer.map_err(|_| "timed out waiting for a response".to_owned())?;
         let answer = answer.map_err(|status| reason(&status))?.into_inner();
         let log_entries = codec::decode_entries(answer.entries).map_err(|error| error.to_string())?;
         if log_entries.is_empty() {
@@ -95,7 +95,7 @@ impl OtherNodes {
                 None => (applied.first_revision..=applied.last_revision()).contains(&from),
             };
             if !follows {
-                return Err(format!("it sent revision {} where another belongs", applied.first_revision));
+                return Err(format!("it sent revision {} out of order", applied.first_revision));
             }
             entries.push(applied);
             tokio::task::yield_now().await;

@@ -101,14 +101,14 @@ impl Fetch<'_> {
         used.extend(sources.first().map(|source| source.id));
         let mut collected = self.collect(&sources, start, &mut used).await?;
         let own_entries = self.follow_own(&mut collected.chain).await;
-        own_entries.map_err(|error| peers(format!("the own log could not be followed: {error}")))?;
+        own_entries.map_err(|error| peers(format!("cannot replay the local log: {error}")))?;
         match collected.chain.leads_to(self.own) {
             Ok(positions) => Ok((collected.log, positions)),
             Err(other) => {
                 discard(collected.log).await;
                 let why = format!(
-                    "the history from index {} on leads to revision {} with digest {}, and this node's state had \
-                     revision {} with digest {} there: all of it was thrown away",
+                    "the history from index {} yields revision {} with digest {}, but this node's state had revision \
+                     {} with digest {} at that point; discarded all fetched history",
                     start.index, other.revision, other.digest, self.own.revision, self.own.digest
                 );
                 Err(Failure::Peers { why, distrusted: used })
@@ -123,7 +123,7 @@ impl Fetch<'_> {
             match self.start_of(id, &member).await {
                 Ok(start) => Some(Source { id, member, start }),
                 Err(why) => {
-                    tracing::debug!(peer = member.name, %why, "a peer does not say what history it has");
+                    tracing::debug!(peer = member.name, %why, "a peer did not report which history it has");
                     None
                 }
             }
@@ -144,7 +144,9 @@ impl Fetch<'_> {
             before_index: self.end,
         };
         let answer = timeout(ANSWER_TIMEOUT, client.history_start(request)).await;
-        let answer = answer.map_err(|_| "no answer in time".to_owned())?.map_err(|status| reason(&status))?;
+        let answer = answer
+            .map_err(|_| "timed out waiting for a response".to_owned())?
+            .map_err(|status| reason(&status))?;
         position(&answer.into_inner())
     }
 
@@ -171,7 +173,7 @@ impl Fetch<'_> {
             let entries = match self.entries(source, next).await {
                 Ok(entries) => entries,
                 Err(why) => {
-                    tracing::info!(peer = source.member.name, next, %why, "history can't be fetched from this peer");
+                    tracing::info!(peer = source.member.name, next, %why, "cannot fetch history from this peer");
                     (turn, failures) = (turn + 1, failures + 1);
                     if failures as usize >= ROUNDS as usize * sources.len() {
                         discard(collected.log).await;
@@ -203,7 +205,9 @@ impl Fetch<'_> {
         let request = HistoryEntriesRequest { from_index: next, before_index: self.end };
         let mut client = self.others.client(source.id, &source.member)?;
         let answer = timeout(ANSWER_TIMEOUT, client.history_entries(request)).await;
-        let answer = answer.map_err(|_| "no answer in time".to_owned())?.map_err(|status| reason(&status))?;
+        let answer = answer
+            .map_err(|_| "timed out waiting for a response".to_owned())?
+            .map_err(|status| reason(&status))?;
         let entries =
             codec::decode_entries(answer.into_inner().entries).map_err(|error| error.to_string())?;
         let consecutive = (next..).zip(&entries).all(|(index, entry)| entry.log_id.index() == index);
@@ -211,7 +215,7 @@ impl Fetch<'_> {
         if consecutive && within {
             Ok(entries)
         } else {
-            Err("it sent other entries than asked for".to_owned())
+            Err("it sent entries that were not requested".to_owned())
         }
     }
 
@@ -241,7 +245,10 @@ struct Source {
 
 fn position(answer: &HistoryStartResponse) -> Result<Checkpoint, String> {
     if answer.form != DIGEST_FORM {
-        return Err(format!("its digests have form {}, this node's have form {DIGEST_FORM}", answer.form));
+        return Err(format!(
+            "its digests have format {}, but this node's have format {DIGEST_FORM}",
+            answer.form
+        ));
     }
     let digest = answer.history_digest[..].try_into().map(Digest);
     let digest = digest.map_err(|_| "it sent no digest".to_owned())?;

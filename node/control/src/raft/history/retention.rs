@@ -153,7 +153,7 @@ impl RetentionTask {
                         self.recorder.extend_back(&positions.to_vec());
                         peers.unsaved = true;
                         self.progress.set_missing(0);
-                        tracing::info!(oldest_revision = from, "the history from peers is verified and kept");
+                        tracing::info!(oldest_revision = from, "verified and stored the history from peers");
                     }
                     Some(late) => discard(late).await,
                 }
@@ -168,7 +168,8 @@ impl RetentionTask {
             }
             Err(Failure::DiskFull) => {
                 tracing::warn!(
-                    "the disk has no room for the history that peers have; it is fetched when there is more"
+                    "not enough disk space for the history that peers have; it will be fetched when there is more \
+                     space"
                 );
                 // Something else may have filled the disk: what is kept at most is always enough.
                 peers.needs = to_spare.saturating_mul(2).min(self.max_bytes());
@@ -177,7 +178,7 @@ impl RetentionTask {
                 if !unfit.is_empty() {
                     self.progress.rejected();
                 }
-                tracing::warn!(%why, "no history was fetched; another peer is tried");
+                tracing::warn!(%why, "cannot fetch history; trying another peer");
                 peers.distrusted.extend(unfit);
             }
             Err(Failure::Fault(fault)) => return Err(fault),

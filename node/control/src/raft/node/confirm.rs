@@ -27,5 +27,5 @@ fn stands_in(read_index: LogId, term: u64) -> Result<(), ReadError> {
     if read_index.committed_leader_id().term == term {
         return Ok(());
     }
-    Err(ReadError::NoLeader(format!("this node leads no more in term {term}")))
+    Err(ReadError::NoLeader(format!("this node is no longer the leader of term {term}")))
 }

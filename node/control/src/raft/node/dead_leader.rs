@@ -127,7 +127,7 @@ impl Followed {
     /// Why it leads no more. None: it may lead, for all that can be found out.
     async fn leads_no_more(&self, node: &RaftNode, turn: usize) -> Option<&'static str> {
         if refuses_connections(&self.address, LOOKUP_TIMEOUT).await {
-            return Some("has ended");
+            return Some("has exited");
         }
         // A leader that hands over steps down as well, for one that is about to be elected.
         if turn == 0 {

@@ -11,7 +11,7 @@ use crate::raft_types::NodeId;
 impl RaftNode {
     pub(in crate::raft) async fn transfer_as_leader(&self, target: &str, deadline: Instant) -> Attempted {
         if self.voters().len() == 1 {
-            let text = "this cluster has one node with a vote: there is no other one that could lead";
+            let text = "cannot transfer leadership: this cluster has only one voter";
             return Err(MembershipError::Refused(text.to_owned()).into());
         }
         if target.is_empty() {
@@ -19,7 +19,10 @@ impl RaftNode {
         }
         let (id, member) = self.find_member(target)?;
         if !self.voters().contains(&id) {
-            return Err(MembershipError::Refused(format!("{member} has no vote, so it can't lead")).into());
+            return Err(MembershipError::Refused(format!(
+                "{member} is not a voter, so it cannot become the leader"
+            ))
+            .into());
         }
         if id == self.local().node_id {
             return Ok(());
@@ -27,16 +30,16 @@ impl RaftNode {
         // A leader accepts no writes during a transfer, so an unfit target would stall the cluster until the next election.
         let why = match self.describe_peer(&member.peer_address).await {
             Ok(there) if there.node_id == id => None,
-            Ok(other) => Some(format!("{} answers there", other.name)),
+            Ok(other) => Some(format!("its address is used by {}", other.name)),
             Err(why) => Some(why),
         };
         if let Some(why) = why {
-            let text = format!("{member} can't be reached, so it can't lead: {why}");
+            let text = format!("{member} is unreachable, so it cannot become the leader: {why}");
             return Err(MembershipError::Refused(text).into());
         }
         let lag = self.lag_of(id);
         if lag > MAX_LAG {
-            let text = format!("{member} lacks {lag} entries: ask again when it has caught up");
+            let text = format!("{member} is {lag} entries behind; try again when it has caught up");
             return Err(MembershipError::Refused(text).into());
         }
         let leader = self.hand_over_to(id, deadline).await.map_err(MembershipError::Unavailable)?;
@@ -45,7 +48,8 @@ impl RaftNode {
         }
         let name =
             self.members().get(&leader).map_or_else(|| leader.to_string(), |member| member.name.clone());
-        Err(MembershipError::Unavailable(format!("{name} took over instead of {}", member.name)).into())
+        Err(MembershipError::Unavailable(format!("{name} became the leader instead of {}", member.name))
+            .into())
     }
 
     /// Transfers leadership to the voter with the longest log among those that responded recently. Does nothing if this node
@@ -98,7 +102,7 @@ impl RaftNode {
             match timeout_at(deadline, server.changed()).await {
                 Ok(Ok(())) => {}
                 Ok(Err(_)) => return Err("this node is stopping".to_owned()),
-                Err(_) => return Err("no other node took over in time".to_owned()),
+                Err(_) => return Err("no other node became the leader in time".to_owned()),
             }
         }
     }

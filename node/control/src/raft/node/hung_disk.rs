@@ -42,7 +42,7 @@ pub(super) async fn watch(node: RaftNode) {
         let Some(unfinished) = node.disk_hangs_for() else {
             if let Some(since) = hangs_since.take() {
                 let seconds = since.elapsed().as_secs_f64();
-                info!(seconds, "the disk of this node's log answers again");
+                info!(seconds, "the log disk is responding again");
             }
             continue;
         };
@@ -50,16 +50,16 @@ pub(super) async fn watch(node: RaftNode) {
             hangs_since = Some(Instant::now() - unfinished);
             error!(
                 path = %node.inner.log.folder().display(),
-                "the disk of this node's log hangs: for {HUNG_AFTER:?} no write to it has ended. The node waits for it"
+                "the log disk is stalled: no write has completed for {HUNG_AFTER:?}; waiting for it"
             );
         }
         let term = node.status().term;
         // Once in a term: from then on this node is silent, or leads no more.
         if node.leads() && handed_over_in != Some(term) {
             handed_over_in = Some(term);
-            warn!(term, "this node leads, and its disk hangs: it hands the leadership over");
+            warn!(term, "the leader's disk is stalled; transferring leadership");
             if let Err(why) = node.hand_over(Instant::now() + HAND_OVER).await {
-                warn!(why, "leadership was not handed over");
+                warn!(why, "leadership transfer failed");
             }
         }
     }

@@ -109,7 +109,7 @@ fn in_flux(text: impl Into<String>) -> AttemptError {
 }
 
 fn late() -> MembershipError {
-    unavailable("the change did not complete in time; ask again, it goes on where it stopped")
+    unavailable("the change did not complete in time; try again to resume it")
 }
 
 impl RaftNode {
@@ -189,7 +189,7 @@ impl RaftNode {
             return timeout_at(deadline, work).await.unwrap_or_else(|_| Err(late().into()));
         }
         if passed_on {
-            return Err(in_flux("the node that was taken for the leader does not lead"));
+            return Err(in_flux("the presumed leader is not the leader"));
         }
         self.pass_on(change.clone(), deadline).await
     }
@@ -200,7 +200,7 @@ impl RaftNode {
     /// If nothing is applied yet, there is not enough disk space, or Raft has stopped.
     pub async fn trigger_snapshot(&self) -> Changed {
         if self.replica().view().applied.is_none() {
-            return Err(MembershipError::Refused("there is nothing yet to make a snapshot of".to_owned()));
+            return Err(MembershipError::Refused("there is nothing to snapshot yet".to_owned()));
         }
         self.inner.snapshots.check_disk_space(&self.inner.space).map_err(MembershipError::NoRoom)?;
         self.inner.raft.trigger().snapshot().await.map_err(|fatal| unavailable(fatal.to_string()))
@@ -236,7 +236,7 @@ impl RaftNode {
         }
         let (leader, member) = self.leader().ok_or_else(|| in_flux("no leader is known"))?;
         if leader == self.inner.local.node_id {
-            return Err(in_flux("this node is about to lead, or to cease"));
+            return Err(in_flux("this node is gaining or losing the leadership"));
         }
         let mut client = self
             .inner
@@ -274,15 +274,15 @@ impl RaftNode {
         let described = self.describe_peer(address).await.map_err(|why| {
             let leader = &self.inner.local.member.name;
             MembershipError::Unreachable(format!(
-                "the new node at {address} can't be reached from the leader, {leader}: {why}; it must run, and this must \
-                 be its peer address"
+                "the leader, {leader}, cannot reach the new node at {address}: {why}; check that the node is running \
+                 and that this is its peer address"
             ))
         })?;
         let one_at_a_time = self.inner.membership.lock().await;
         let (id, member) = self.admissible(address, described)?;
         let known = self.members().get(&id).cloned();
         if known.as_ref().is_some_and(|known| *known != member) {
-            tracing::info!(node = %member, "a member has new addresses");
+            tracing::info!(node = %member, "updated the addresses of a member");
             let set = ChangeMembers::SetNodes(BTreeMap::from([(id, member.clone())]));
             self.inner.peers.note_address(id, &member.peer_address);
             outcome(self.inner.raft.change_membership(set, true).await)?;
@@ -292,7 +292,7 @@ impl RaftNode {
             return Ok(());
         }
         if known.is_none() {
-            tracing::info!(node = %member, "a node joins as a learner");
+            tracing::info!(node = %member, "adding a node as a learner");
             outcome(self.inner.raft.add_learner(id, member.clone(), false).await)?;
         }
         // Catching up may take minutes, and must not block other changes.
@@ -301,7 +301,7 @@ impl RaftNode {
         let _one_at_a_time = self.inner.membership.lock().await;
         let promote = ChangeMembers::AddVoterIds(BTreeSet::from([id]));
         outcome(self.inner.raft.change_membership(promote, true).await)?;
-        tracing::info!(node = %member, "the node has a vote");
+        tracing::info!(node = %member, "promoted the node to voter");
         Ok(())
     }
 
@@ -311,7 +311,7 @@ impl RaftNode {
         match timeout(DESCRIBE_TIMEOUT, client.describe(DescribeRequest {})).await {
             Ok(Ok(response)) => Ok(response.into_inner()),
             Ok(Err(status)) => Err(reason(&status)),
-            Err(_) => Err("no answer in time".to_owned()),
+            Err(_) => Err("timed out waiting for a response".to_owned()),
         }
     }
 
@@ -328,8 +328,8 @@ impl RaftNode {
         let reads = readable_version(cluster_version);
         if reads < needed {
             return Err(MembershipError::Refused(format!(
-                "the program at {address} reads the history of a cluster up to version {reads}, and this one's has version \
-                 {needed}: upgrade it first"
+                "the node at {address} supports cluster versions up to {reads}, but this cluster has version \
+                 {needed}; upgrade the node first"
             )));
         }
         if !cluster_id.is_empty() {
@@ -340,7 +340,7 @@ impl RaftNode {
         let members = self.members();
         if let Some((other, _)) = members.iter().find(|(id, member)| **id != node_id && member.name == name) {
             return Err(MembershipError::Refused(format!(
-                "the name {name:?} belongs to member {other}; if that node is gone for good, remove it first"
+                "the name {name:?} belongs to member {other}; if that node is permanently gone, remove it first"
             )));
         }
         Ok((node_id, Member { name, peer_address, api_address }))
@@ -356,12 +356,13 @@ impl RaftNode {
                 (now.replication.is_some(), matched.map(|log_id| last.saturating_sub(log_id.index())))
             };
             if !leads {
-                return Err(in_flux("leadership changed while the node caught up"));
+                return Err(in_flux("leadership changed while the node was catching up"));
             }
             if !self.members().contains_key(&id) {
-                return Err(
-                    MembershipError::Refused("the node was removed while it caught up".to_owned()).into()
-                );
+                return Err(MembershipError::Refused(
+                    "the node was removed while it was catching up".to_owned(),
+                )
+                .into());
             }
             if lag.is_some_and(|lag| lag <= MAX_LAG) {
                 return Ok(());
@@ -369,8 +370,8 @@ impl RaftNode {
             tokio::select! {
                 changed = changes.changed() => changed.map_err(|_| unavailable("this node is stopping"))?,
                 () = sleep_until(deadline) => return Err(unavailable(match lag {
-                    Some(lag) => format!("the node is a learner, and lacks {lag} entries; ask again"),
-                    None => "the node is a learner, and has not answered yet; ask again".to_owned(),
+                    Some(lag) => format!("the node is a learner and is {lag} entries behind; try again"),
+                    None => "the node is a learner and has not responded yet; try again".to_owned(),
                 }).into()),
             }
         }
@@ -382,7 +383,7 @@ impl RaftNode {
         let (id, member) = self.find_member(target)?;
         let voters = self.voters();
         if voters.contains(&id) && voters.len() == 1 {
-            return Err(MembershipError::Refused("the last voter can't be removed".to_owned()).into());
+            return Err(MembershipError::Refused("the last voter cannot be removed".to_owned()).into());
         }
         if voters.contains(&id) {
             self.check_majority_without(id).await?;
@@ -390,7 +391,7 @@ impl RaftNode {
         if id == self.inner.local.node_id {
             // A leader that removes itself can leave the group without one (openraft #2091).
             self.hand_over(deadline).await.map_err(MembershipError::Unavailable)?;
-            return Err(in_flux("the leader that is to be removed has handed over"));
+            return Err(in_flux("the leader transferred its leadership before being removed"));
         }
         let ids = BTreeSet::from([id]);
         let remove = if voters.contains(&id) {
@@ -423,8 +424,9 @@ impl RaftNode {
             return Ok(());
         }
         Err(MembershipError::Refused(format!(
-            "of the {} voters that would be left, {} can't be reached: the cluster could decide nothing any more. Bring it \
-             back first, or remove it instead (if a majority is gone for good: docs/operations.md, \"A majority of the control nodes is gone for good\")",
+            "of the {} voters that would remain, {} cannot be reached, so the cluster would lose its quorum. Bring \
+             the unreachable voters back first, or remove them instead (if a majority is permanently lost, see \
+             docs/backup.md)",
             answers.len(),
             silent.join(" and ")
         )))

@@ -18,20 +18,20 @@ const ENQUEUE_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
     /// This node does not lead in that term, or reaches no majority. The entry was not appended.
-    #[error("this node does not lead")]
+    #[error("this node is not the leader")]
     NotLeader {
         /// Who does, if it is known.
         leader: Option<(NodeId, Member)>,
     },
     /// This node lost its leadership after it had appended the entry, which may still be applied: by compare and
     /// append at most once, and request ids tell.
-    #[error("this node lost its leadership, and the entry may still be applied")]
+    #[error("this node lost its leadership; the entry may still be applied")]
     Unknown {
         /// Who leads now, if it is known.
         leader: Option<(NodeId, Member)>,
     },
     /// The deadline passed; the entry may still be applied.
-    #[error("the entry was not applied in time, and may still be")]
+    #[error("the entry was not applied in time; it may still be applied")]
     Timeout,
     /// This node is stopping, or has failed.
     #[error("Raft stopped: {0}")]

@@ -15,7 +15,7 @@ use crate::raft::local_node::LocalNode;
 const LOOK: Duration = Duration::from_secs(2);
 /// The error message of a removed node.
 pub const REMOVED: &str =
-    "this node was removed from the cluster: stop it, or clear its data directory to let it join again";
+    "this node was removed from the cluster; stop it, or clear its data directory to let it join again";
 
 impl RaftNode {
     /// Whether this node was removed from the cluster.

@@ -52,7 +52,10 @@ impl RaftNode {
         let applied = self.replica().view().applied_index();
         let end = request.before_index.min(applied.map_or(0, |index| index + 1));
         if request.from_index >= end {
-            return Err(Status::out_of_range(format!("entry {} is not applied here", request.from_index)));
+            return Err(Status::out_of_range(format!(
+                "entry {} is not applied on this node",
+                request.from_index
+            )));
         }
         let read = self.inner.log.reader().entries_from(request.from_index, ENTRIES_BYTES).await;
         let mut entries = read.map_err(|error| match error {

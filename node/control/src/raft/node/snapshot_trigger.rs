@@ -38,7 +38,7 @@ pub(super) async fn run(
         if due && wait.is_zero() {
             if let Err(why) = snapshots.check_disk_space(&space) {
                 if !put_off {
-                    tracing::warn!(%why, "a snapshot is due, and is put off until there is disk space for it");
+                    tracing::warn!(%why, "postponing a snapshot until there is enough disk space");
                 }
                 (put_off, quiet_until) = (true, Instant::now() + LOOK);
                 continue;

@@ -68,5 +68,5 @@ async fn an_entry_that_cannot_be_applied_ends_the_start_and_is_named() {
     store.shutdown().await.unwrap();
     let Err(fault) = site.try_start().await else { panic!("it has started") };
     let text = describe(&fault);
-    assert!(text.contains("log entry 200 (term 1) can't be applied"), "{text}");
+    assert!(text.contains("cannot apply log entry 200 (term 1)"), "{text}");
 }

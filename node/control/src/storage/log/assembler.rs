@@ -35,7 +35,7 @@ impl Assembler {
             (parts.next == header.part && parts.count == header.count).then_some(parts.index)
         });
         if follows != Some(header.first) {
-            return Err(BlockError::Corrupt("the parts before it are missing".to_owned()));
+            return Err(BlockError::Corrupt("the preceding parts are missing".to_owned()));
         }
         if header.kind == Kind::Whole {
             block.entries()?.into_iter().for_each(each);

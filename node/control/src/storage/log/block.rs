@@ -202,15 +202,15 @@ impl Block {
         let mut entries = Vec::with_capacity(usize::from(self.header.count));
         let mut rest = self.body.clone();
         for offset in 0..u64::from(self.header.count) {
-            let length = rest.first_chunk::<4>().ok_or("an entry's length is cut off")?;
+            let length = rest.first_chunk::<4>().ok_or("an entry's length is truncated")?;
             let length = u32::from_le_bytes(*length) as usize;
             if rest.len() - 4 < length {
-                return Err("an entry is cut off".into());
+                return Err("an entry is truncated".into());
             }
             let mut entry = rest.split_to(4 + length);
             entries.push(decode_entry(self.header.first + offset, entry.split_off(4))?);
         }
-        if rest.is_empty() { Ok(entries) } else { Err("bytes are left behind the last entry".into()) }
+        if rest.is_empty() { Ok(entries) } else { Err("unexpected bytes after the last entry".into()) }
     }
 
     /// The same block with only the entries before `end`; for truncation.
@@ -222,7 +222,7 @@ impl Block {
         let mut blocks = builder.finish();
         match (blocks.pop(), blocks.is_empty()) {
             (Some(block), true) => Ok(block),
-            _ => Err("a shortened block does not make exactly one block".into()),
+            _ => Err("truncating a block did not yield exactly one block".into()),
         }
     }
 }
@@ -252,23 +252,23 @@ pub(super) fn decode_header(key: &[u8], value: &[u8]) -> Result<Header, BlockErr
     let stored = u32::from_le_bytes([header[8], header[9], header[10], header[11]]);
     let actual = checksum(value);
     if stored != actual {
-        return Err(format!("its checksum is {actual:08x}, and {stored:08x} is recorded").into());
+        return Err(format!("its checksum is {actual:08x}, but {stored:08x} is recorded").into());
     }
     let kind = match header[5] {
         0 => Kind::Whole,
         1 => Kind::Part,
-        kind => return Err(format!("it is of an unknown kind, {kind}").into()),
+        kind => return Err(format!("it has unknown kind {kind}").into()),
     };
     let (count, first, part, flags) = (u16_at(6), u64_at(12), u16_at(20), header[FLAGS_AT]);
     if parse_key(key) != Some((first, part)) {
-        return Err(format!("it is the block of {first} part {part}").into());
+        return Err(format!("it contains the block of entry {first} part {part}").into());
     }
     let numbered = match kind {
         Kind::Whole => count > 0 && part == 0,
         Kind::Part => part < count,
     };
     if !numbered || first.checked_add(u64::from(count)).is_none() {
-        return Err(format!("it can't be number {part} of {count}").into());
+        return Err(format!("part {part} of {count} is invalid").into());
     }
     let committed = (flags & HAS_COMMITTED != 0).then(|| log_id(u64_at(24), u64_at(32)));
     let base_revision = (flags & HAS_BASE_REVISION != 0).then(|| u64_at(40));
@@ -285,7 +285,13 @@ pub(super) fn decode_entry(index: u64, mut bytes: Bytes) -> Result<LogEntry, Blo
         0 if payload.is_empty() => EntryPayload::Blank,
         1 => EntryPayload::Normal(EntryData::from_bytes(payload)),
         2 => EntryPayload::Membership(decode_membership(&payload)?),
-        _ => return Err(format!("entry {index} is of kind {kind} with {} bytes", payload.len()).into()),
+        _ => {
+            return Err(format!(
+                "entry {index} has kind {kind} with {} bytes, which is invalid",
+                payload.len()
+            )
+            .into());
+        }
     };
     Ok(LogEntry { log_id: log_id(term, index), payload })
 }
@@ -293,8 +299,8 @@ pub(super) fn decode_entry(index: u64, mut bytes: Bytes) -> Result<LogEntry, Blo
 fn decode_membership(bytes: &[u8]) -> Result<Membership<NodeId, Member>, BlockError> {
     let config = bincode::config::standard().with_limit::<MEMBERSHIP_LIMIT>();
     let (membership, used) = bincode::serde::decode_from_slice(bytes, config)
-        .map_err(|error| format!("a membership can't be decoded: {error}"))?;
-    if used == bytes.len() { Ok(membership) } else { Err("bytes are left behind a membership".into()) }
+        .map_err(|error| format!("cannot decode a membership: {error}"))?;
+    if used == bytes.len() { Ok(membership) } else { Err("unexpected bytes after a membership".into()) }
 }
 
 #[cfg(test)]

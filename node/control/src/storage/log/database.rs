@@ -51,7 +51,7 @@ impl Want {
         if term < self.term {
             let before = self.term;
             return Err(BlockError::Corrupt(format!(
-                "entry {index} is of term {term}, and the one before it of {before}"
+                "entry {index} has term {term}, but the previous entry has term {before}"
             )));
         }
         (self.next, self.term) = (index + 1, term);
@@ -122,7 +122,10 @@ impl Database {
             && key != block::head_key(self.first)
         {
             let found = block::display_key(&key);
-            return Err(self.corrupt(found, format!("it begins here, and its name says {}", self.first)));
+            return Err(self.corrupt(
+                found,
+                format!("the database begins with this key, but its name indicates {}", self.first),
+            ));
         }
         let last = self.decode(&key, &value)?;
         let header = &last.header;
@@ -141,7 +144,7 @@ impl Database {
         };
         match id {
             Some(last) => Ok(Some(End { last, committed: header.committed })),
-            None => Err(self.corrupt(block::display_key(&key), "the parts behind it are missing")),
+            None => Err(self.corrupt(block::display_key(&key), "the following parts are missing")),
         }
     }
 
@@ -191,7 +194,7 @@ impl Database {
                     parts = Some(Parts { count: header.count, next: 0, bytes: BytesMut::new() });
                 }
                 (Kind::Part, Some(parts)) if header.part == parts.next && header.count == parts.count => {}
-                _ => return Err(self.corrupt(block::display_key(&key), "the parts before it are missing")),
+                _ => return Err(self.corrupt(block::display_key(&key), "the preceding parts are missing")),
             }
             expected = Some(block.last() + 1);
             if let Some(mut collected) = parts.take() {
@@ -262,7 +265,7 @@ impl Database {
     fn check_follows(&self, key: &[u8], expected: Option<u64>, header: &Header) -> Result<(), StorageError> {
         match expected {
             Some(expected) if expected != header.first => {
-                Err(self.corrupt(block::display_key(key), format!("a hole: {expected} comes next")))
+                Err(self.corrupt(block::display_key(key), format!("gap in the log: expected {expected}")))
             }
             _ => Ok(()),
         }

@@ -107,7 +107,7 @@ impl Databases {
             } else if name == end::TEMPORARY {
                 fs::remove_file(&dir).map_err(failed("remove", &dir))?;
             } else if ![META, end::NAME, journal::NAME].contains(&name.as_str()) {
-                tracing::warn!(path = %dir.display(), "this does not belong in a log folder, and is left alone");
+                tracing::warn!(path = %dir.display(), "ignoring an unexpected item in the log directory");
             }
         }
         let databases = Self {
@@ -271,7 +271,8 @@ impl Databases {
             && self.slots.lock().by_first.contains_key(&first)
         {
             // Through sled it shows whether the block itself is corrupt, or only the places are.
-            tracing::warn!(path = %dir.display(), %error, "a block is not where it was found; places are found again");
+            tracing::warn!(path = %dir.display(), %error, "a block is not at its recorded position; rebuilding the \
+                 places file");
             self.forget_places(first)?;
         }
         Ok(want.next > before)
@@ -309,7 +310,7 @@ impl Databases {
         }
         if let Err(error) = found {
             // Whoever reads this part of the history is told so. The node needs it no more, and goes on.
-            tracing::error!(path = %dir.display(), error = describe(&error), "a part of the history can't be read");
+            tracing::error!(path = %dir.display(), error = describe(&error), "cannot read a part of the history");
         }
         written.map(|()| true)
     }
@@ -393,8 +394,10 @@ fn check_end(database: &Database, next: u64) -> Result<(), StorageError> {
         return Ok(());
     }
     let end = end.map_or("it is empty".to_owned(), |end| format!("it ends with {end}"));
-    Err(database
-        .corrupt(next.to_string(), format!("a hole: {end}, and the next database begins with {next}")))
+    Err(database.corrupt(
+        next.to_string(),
+        format!("gap in the log: {end}, but the next database begins with {next}"),
+    ))
 }
 
 /// Closes the least recently used databases above the limit: not the newest, and none that is being read (a second

@@ -104,7 +104,8 @@ impl EndFile {
         let path = root.join(NAME);
         let Some(found) = read(root)? else { return Ok(None) };
         if let Some((offset, what)) = &found.damaged {
-            tracing::warn!(path = %path.display(), offset, what, "half of the record of the log's end is not readable");
+            tracing::warn!(path = %path.display(), offset, what, "one of the two slots of the log's end record is \
+                 unreadable");
         }
         let file = OpenOptions::new().read(true).write(true).open(&path).map_err(failed("open", &path))?;
         Ok(Some(Self { path, file, hooks, record: found.record, number: found.number }))
@@ -167,7 +168,7 @@ pub(super) fn decode_file(bytes: &[u8]) -> Result<Found, SlotError> {
     for slot in 0..SLOTS {
         let at = slot * SLOT_BYTES as u64;
         let found =
-            bytes.get(at as usize..).map_or(Err(SlotError::Damaged("it is cut off".to_owned())), decode);
+            bytes.get(at as usize..).map_or(Err(SlotError::Damaged("it is truncated".to_owned())), decode);
         match found {
             Ok((record, number)) if best.as_ref().is_none_or(|best| best.number < number) => {
                 best = Some(Found { record, number, damaged: None });
@@ -220,7 +221,7 @@ fn encode(record: &EndRecord, number: u64) -> [u8; SLOT_BYTES] {
 /// A record and its number.
 fn decode(bytes: &[u8]) -> Result<(EndRecord, u64), SlotError> {
     let damaged = |what: &str| SlotError::Damaged(what.to_owned());
-    let slot = bytes.first_chunk::<SLOT_BYTES>().ok_or_else(|| damaged("it is cut off"))?;
+    let slot = bytes.first_chunk::<SLOT_BYTES>().ok_or_else(|| damaged("it is truncated"))?;
     if slot[..4] != MAGIC {
         return Err(damaged("it does not begin with the magic bytes of a record"));
     }
@@ -232,7 +233,7 @@ fn decode(bytes: &[u8]) -> Result<(EndRecord, u64), SlotError> {
     let actual = crc32fast::hash(&slot[..CRC_AT]);
     if recorded != actual {
         return Err(SlotError::Damaged(format!(
-            "its checksum is {actual:08x}, and {recorded:08x} is recorded"
+            "its checksum is {actual:08x}, but {recorded:08x} is recorded"
         )));
     }
     let u64_at = |at: usize| slot[at..].first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes));
@@ -250,7 +251,7 @@ fn decode(bytes: &[u8]) -> Result<(EndRecord, u64), SlotError> {
 
 /// Why a log that must have the file has none.
 pub(super) fn missing(root: &Path) -> StorageError {
-    let source = io::Error::new(ErrorKind::NotFound, "it is missing, and the log is not new");
+    let source = io::Error::new(ErrorKind::NotFound, "it is missing, but the log is not new");
     failed("read", &root.join(NAME))(source)
 }
 

@@ -138,7 +138,7 @@ impl Drop for FetchedLog {
     fn drop(&mut self) {
         self.current = None;
         if let Err(error) = remove(&self.directory) {
-            tracing::warn!(%error, "fetched history that does not count is left until the next start");
+            tracing::warn!(%error, "cannot remove discarded history; it will be removed at the next start");
         }
     }
 }

@@ -94,7 +94,7 @@ impl Flusher {
     /// Adds a group for the newest database. Blocks while the queue is full.
     pub(super) fn put(&mut self, database: &Arc<Database>, group: Group) -> Result<(), StorageError> {
         let (of, gathered) = self.gathered.get_or_insert_with(|| (Arc::clone(database), Group::default()));
-        assert!(Arc::ptr_eq(of, database), "the keeper catches up before another database is the newest");
+        assert!(Arc::ptr_eq(of, database), "the flusher catches up before the newest database changes");
         gathered.extend(group);
         if gathered.bytes >= self.worth { self.hand_on() } else { Ok(()) }
     }

@@ -182,7 +182,8 @@ impl Journal {
         match (end, self.later()?) {
             (RecordError::Newer(found), _) => Err(self.newer(found, record::FORMAT_VERSION)),
             (RecordError::Damaged(what), Some(later)) => Err(self.corrupt(format!(
-                "{what}, and the record at byte {later} was written after this one was durable: acknowledged entries are lost"
+                "{what}, but the record at byte {later} was written after this one was durable: acknowledged entries \
+                 are lost"
             ))),
             (RecordError::Damaged(what), None) => Ok(what),
         }
@@ -207,10 +208,10 @@ impl Journal {
         self.file.read_exact_at(&mut self.buffer, self.at).map_err(failed("read", &self.path))?;
         let header = match Header::decode(&self.buffer, self.start.salt) {
             Ok(header) if header.number != self.records => {
-                return Ok(Err("another record stands there".into()));
+                return Ok(Err("the record has an unexpected number".into()));
             }
             Ok(header) if header.sectors_bytes() as u64 > left => {
-                return Ok(Err("its body is cut off".into()));
+                return Ok(Err("its body is truncated".into()));
             }
             Ok(header) => header,
             Err(error) => return Ok(Err(error)),
@@ -277,8 +278,7 @@ impl Replay {
             Change::Blocks(blocks) => {
                 let mut assembler = Assembler::default();
                 for value in blocks {
-                    let key =
-                        block::key_in(value).ok_or("there is something else in the place of a block")?;
+                    let key = block::key_in(value).ok_or("the data is not a block")?;
                     let header = assembler.take(&key, value, &mut |entry| self.entries.push(entry))?;
                     self.committed = self.committed.max(header.committed);
                     let last = self.entries.last().map(|entry| entry.log_id.index);

@@ -121,7 +121,7 @@ impl Meta {
                 return Err(StorageError::NewerFormat { path, found, supported: DIRECTORY_VERSION });
             }
             None if log_is_empty && directory.is_empty()? => Age::New,
-            None => return Err(directory.corrupt(FORMAT, "the record is missing, and the log is not new")),
+            None => return Err(directory.corrupt(FORMAT, "the record is missing, but the log is not new")),
         };
         let (vote, purged) = (read(&directory, VOTE)?, read(&directory, PURGED)?);
         let history = read(&directory, HISTORY)?;
@@ -220,19 +220,19 @@ fn read<T: DeserializeOwned>(directory: &SledDirectory, key: &str) -> Result<Opt
 
 fn decode<T: DeserializeOwned>(key: &str, value: &[u8]) -> Result<T, RecordError> {
     let rest = value.strip_prefix(&MAGIC[..]).ok_or("it lacks the magic bytes")?;
-    let (&version, rest) = rest.split_first().ok_or("it is cut off")?;
+    let (&version, rest) = rest.split_first().ok_or("it is truncated")?;
     if version > RECORD_VERSION {
         return Err(RecordError::Newer(version));
     }
-    let (crc, payload) = rest.split_first_chunk().ok_or("it is cut off")?;
+    let (crc, payload) = rest.split_first_chunk().ok_or("it is truncated")?;
     if u32::from_le_bytes(*crc) != checksum(key, payload) {
         return Err("its checksum is wrong".into());
     }
     let config = bincode::config::standard().with_limit::<65536>();
     match bincode::serde::decode_from_slice(payload, config) {
         Ok((record, used)) if used == payload.len() => Ok(record),
-        Ok(_) => Err("bytes are left behind it".into()),
-        Err(error) => Err(RecordError::Corrupt(format!("it can't be decoded: {error}"))),
+        Ok(_) => Err("unexpected bytes after the record".into()),
+        Err(error) => Err(RecordError::Corrupt(format!("it cannot be decoded: {error}"))),
     }
 }
 

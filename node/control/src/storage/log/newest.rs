@@ -30,7 +30,7 @@ pub(super) fn from_journal(
     let mut replay = Replay::new(start);
     let why = journal.read(start, &mut replay)?;
     if let Some((durable, _)) = promised.durable.filter(|(durable, _)| *durable >= replay.next()) {
-        let what = format!("{why}, and entries up to {durable} were durable: acknowledged entries are lost");
+        let what = format!("{why}, but entries up to {durable} were durable: acknowledged entries are lost");
         return Err(journal.corrupt(what));
     }
     let last = replay.entries.last().map(|entry| entry.log_id);
@@ -64,7 +64,7 @@ pub(super) fn from_journal(
 
 /// What is wrong if a database follows the one that is in the journal.
 pub(super) fn stands_behind(start: JournalStart, first: u64) -> String {
-    format!("it begins with {}, and {} stands behind it", start.first, name_of(first))
+    format!("it begins with {}, but a later database, {}, exists", start.first, name_of(first))
 }
 
 /// Takes the newest database, which is sealed, back into the journal, up to the entry before `from`; false if it ends there.
@@ -87,7 +87,7 @@ pub(super) fn into_journal(
         let mut entries = Vec::new();
         database.read(&mut Want::new(next..from, BYTES_AT_ONCE), &mut entries)?;
         let Some(last) = entries.last() else {
-            return Err(database.corrupt(next.to_string(), "it is missing, and later ones are there"));
+            return Err(database.corrupt(next.to_string(), "it is missing, but later entries exist"));
         };
         next = last.log_id.index + 1;
         journal.append(&BlockBuilder::blocks_of(&entries, committed)?)?;

@@ -122,16 +122,12 @@ fn open_newest(
         progress.log("opened the newest database");
         match database.unfinished_entry()? {
             Some(index) if promised.reaches(index) => {
-                let what = "its last parts are missing, and it was durable: an acknowledged entry is lost";
+                let what = "its last parts are missing, but it was durable: an acknowledged entry is lost";
                 return Err(database.corrupt(index.to_string(), what));
             }
             Some(index) => {
                 database.remove_unfinished(index)?;
-                tracing::warn!(
-                    database = first,
-                    index,
-                    "removed the beginning of an entry whose write was cut off"
-                );
+                tracing::warn!(database = first, index, "removed a partially written entry");
             }
             None => {}
         }
@@ -139,7 +135,7 @@ fn open_newest(
             return Ok(Some((database, end)));
         }
         if promised.reaches(first) {
-            let what = "it is empty, and it held entries that were durable: acknowledged entries are lost";
+            let what = "it is empty, but its entries were durable: acknowledged entries are lost";
             return Err(database.corrupt(first.to_string(), what));
         }
         drop(database);
@@ -171,8 +167,9 @@ fn check_begin(databases: &Databases, meta: &Meta) -> Result<(), StorageError> {
     if let (Some(begins), Some(oldest)) = (meta.first_index(), databases.oldest())
         && oldest > begins
     {
-        let what =
-            format!("a hole: the log is kept from {begins} on, and the oldest database begins with {oldest}");
+        let what = format!(
+            "gap in the log: it is retained from entry {begins}, but the oldest database begins with {oldest}"
+        );
         return Err(meta.corrupt("history", what));
     }
     Ok(())

@@ -147,10 +147,10 @@ impl Places {
     /// # Errors
     /// With what is wrong first.
     pub(super) fn check(dir: &Path) -> Result<u64, String> {
-        let places = Self::open(dir).ok_or("it can't be read, or does not begin as it must")?;
+        let places = Self::open(dir).ok_or("it is unreadable or has an invalid header")?;
         let length = places.records.metadata().map_err(|error| error.to_string())?.len();
         if length != (MAGIC.len() + RECORD_BYTES * places.count as usize) as u64 {
-            return Err(format!("it has {length} bytes: it is cut off"));
+            return Err(format!("it is truncated at {length} bytes"));
         }
         let mut before = None;
         for at in 0..places.count {
@@ -196,7 +196,7 @@ impl Places {
             let belongs = piece.header.kind == Kind::Part
                 && (piece.header.first, piece.header.part) == (head.header.first, part);
             if !belongs {
-                return Err(wrong("another block stands there"));
+                return Err(wrong("a different block is at that position"));
             }
             bytes.extend_from_slice(piece.body());
         }
@@ -228,11 +228,11 @@ impl Places {
 
     fn block(&self, at: u64) -> io::Result<Block> {
         if at >= self.count {
-            return Err(wrong("the places end before"));
+            return Err(wrong("the places file ends before this block"));
         }
         let place = self.place(at)?;
         if place.length as usize > MAX_VALUE_BYTES {
-            return Err(wrong("no block is so long"));
+            return Err(wrong("the block exceeds the maximum length"));
         }
         let mut value = vec![0; place.length as usize];
         self.data.read_exact_at(&mut value, place.offset)?;

@@ -43,7 +43,8 @@ impl Promised {
         match (self.vote, meta.vote) {
             (Some(given), found) if found.is_none_or(|found| found.leader_id < given.leader_id) => {
                 let found = found.map_or_else(|| "none".to_owned(), |found| found.to_string());
-                let what = format!("the last vote is {found}, and {given} was given: it is lost");
+                let what =
+                    format!("the last stored vote is {found}, but {given} was granted: that vote is lost");
                 Err(meta.corrupt("vote", what))
             }
             (Some(given), Some(found)) if found.leader_id == given.leader_id && given.committed => {
@@ -67,7 +68,7 @@ impl Promised {
         let lost = |what: String| StorageError::CorruptLog {
             dir: databases.newest().map_or_else(|| root.to_owned(), |first| root.join(name_of(first))),
             key: index.to_string(),
-            what: format!("{what}, and entries up to {index} were durable: acknowledged entries are lost"),
+            what: format!("{what}, but entries up to {index} were durable: acknowledged entries are lost"),
         };
         let Some((last, (database, _))) = last.zip(newest).filter(|(last, _)| last.index >= index) else {
             let ends = last.map_or_else(|| "is empty".to_owned(), |last| format!("ends with {}", last.index));
@@ -83,6 +84,6 @@ impl Promised {
         }
         let found = found.map_or_else(|| "missing".to_owned(), |found| format!("of term {found}"));
         let ends = format!("the log ends with {} of term {}", last.index, last.leader_id.term);
-        Err(lost(format!("{ends}, entry {index} is {found} and was of term {term}")))
+        Err(lost(format!("{ends}; entry {index} is {found}, but was written with term {term}")))
     }
 }

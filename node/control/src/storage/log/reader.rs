@@ -162,7 +162,10 @@ fn check_complete(entries: &[LogEntry], wanted: &Range<u64>, all: bool) -> Resul
     Err(StorageError::CorruptLog {
         dir: "log".into(),
         key: wanted.start.to_string(),
-        what: format!("a hole: entries before {} are wanted, and the disk has {found}", wanted.end),
+        what: format!(
+            "gap in the log: entries before {} were requested, but the disk has {found}",
+            wanted.end
+        ),
     })
 }
 

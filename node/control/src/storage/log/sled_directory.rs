@@ -106,7 +106,7 @@ fn remove_unfinished_config(config: &Path, data: &Path) -> Result<(), StorageErr
     let empty = !data.exists()
         || data.metadata().map_err(failed("read the length of", data))?.len() <= EMPTY_DATA_BYTES;
     if !whole && empty {
-        tracing::info!(path = %config.display(), "removing what a crash left of the settings of a new database");
+        tracing::info!(path = %config.display(), "removing the incomplete settings of a new database, left by a crash");
         fs::remove_file(config).map_err(failed("remove", config))?;
     }
     Ok(())
@@ -119,7 +119,7 @@ fn remove_unfinished_snapshots(dir: &Path) -> Result<(), StorageError> {
     for entry in fs::read_dir(dir).map_err(failed("list", dir))? {
         let path = entry.map_err(failed("list", dir))?.path();
         if path.extension().is_some_and(|extension| extension == UNFINISHED_SNAPSHOT) {
-            tracing::info!(path = %path.display(), "removing what a crash left of a snapshot of sled's");
+            tracing::info!(path = %path.display(), "removing an incomplete sled snapshot, left by a crash");
             fs::remove_file(&path).map_err(failed("remove", &path))?;
         }
     }

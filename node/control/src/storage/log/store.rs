@@ -159,7 +159,7 @@ impl LogStore {
 
     /// Why the writer does not listen any more.
     fn gone(&self) -> StorageError {
-        let unknown = || StorageError::Stopped { cause: "its writer is gone".to_owned() };
+        let unknown = || StorageError::Stopped { cause: "its writer has stopped".to_owned() };
         self.shared.check().err().unwrap_or_else(unknown)
     }
 

@@ -113,7 +113,7 @@ impl Writer {
                 let performed = self.perform(operation, &mut waiting);
                 self.shared.counters.writer.ends();
                 if let Err(cause) = performed {
-                    tracing::error!(cause, "the log can't be written; this node has to stop");
+                    tracing::error!(cause, "cannot write the log; this node must stop");
                     self.shared.databases.abandon();
                     std::mem::forget((self.meta, self.current));
                     return refuse(&mut queue, waiting, &cause);
@@ -133,7 +133,7 @@ impl Writer {
                 writer.end.note(writer.end_record())?;
                 writer.shared.tail.set_vote(vote);
                 let (term, voted_for) = (vote.leader_id.term, vote.leader_id.voted_for);
-                tracing::info!(term, voted_for, elected = vote.committed, "the vote is stored");
+                tracing::info!(term, voted_for, elected = vote.committed, "stored the vote");
                 Ok(())
             }),
             Operation::Truncate { from, after, done } => {
@@ -152,7 +152,7 @@ impl Writer {
                 let _ = adopted.send(response.map_err(|cause| StorageError::Stopped { cause }));
                 result
             }
-            Operation::Shutdown { .. } => unreachable!("the loop takes it out"),
+            Operation::Shutdown { .. } => unreachable!("the loop handles shutdown"),
         }
     }
 
@@ -385,7 +385,7 @@ impl Writer {
 
     fn step(&self, step: Step) -> Result<(), StorageError> {
         let at = self.current.as_ref().map_or("log".into(), |current| current.first().to_string());
-        self.options.hooks.at_step(step).map_err(failed("go on with", at.as_ref()))
+        self.options.hooks.at_step(step).map_err(failed("continue with", at.as_ref()))
     }
 
     /// Records where the log ends, and closes everything.

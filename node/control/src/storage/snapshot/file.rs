@@ -42,14 +42,14 @@ impl SnapshotFile {
             what: what.to_owned(),
         };
         if length < (FIXED_BYTES + END_BYTES) as u64 {
-            return Err(corrupt(length, "it is cut off"));
+            return Err(corrupt(length, "it is truncated"));
         }
         let mut start = [0; FIXED_BYTES];
         file.read_exact_at(&mut start, 0).map_err(failed("read", path))?;
         let fixed = format::decode_fixed(&start).map_err(|e| invalid(path, 0, e))?;
         let end_at = length - END_BYTES as u64;
         if FIXED_BYTES as u64 + u64::from(fixed.header_bytes) > end_at {
-            return Err(corrupt(length, "it is cut off"));
+            return Err(corrupt(length, "it is truncated"));
         }
         let mut header = vec![0; fixed.header_bytes as usize];
         file.read_exact_at(&mut header, FIXED_BYTES as u64).map_err(failed("read", path))?;
@@ -182,13 +182,13 @@ impl SnapshotBody {
             return Ok(None);
         }
         if length > CHUNK_BYTES {
-            return Err(self.corrupt(begin, format!("a chunk can't have {length} bytes")));
+            return Err(self.corrupt(begin, format!("invalid chunk length of {length} bytes")));
         }
         let recorded = format::u32_at(&self.take(4)?, 0);
         let chunk = self.take(length)?;
         let actual = format::crc(&chunk);
         if actual != recorded {
-            let what = format!("the checksum of a chunk is {actual:08x}, and {recorded:08x} is recorded");
+            let what = format!("the checksum of a chunk is {actual:08x}, but {recorded:08x} is recorded");
             return Err(self.corrupt(begin, what));
         }
         self.body_bytes += length as u64;
@@ -201,7 +201,8 @@ impl SnapshotBody {
             return Err(self.corrupt(begin, "it ends before the end of the file"));
         }
         if self.body_bytes != self.snapshot.inner.body_bytes {
-            let what = format!("the body has {} bytes, not as many as are recorded", self.body_bytes);
+            let what =
+                format!("the body has {} bytes, which differs from the recorded length", self.body_bytes);
             return Err(self.corrupt(begin, what));
         }
         if self.hasher.finalize() != self.snapshot.digest() {
@@ -216,7 +217,7 @@ impl SnapshotBody {
         match self.input.read_exact(&mut bytes) {
             Ok(()) => {}
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
-                return Err(self.corrupt(self.offset, "it is cut off"));
+                return Err(self.corrupt(self.offset, "it is truncated"));
             }
             Err(error) => return Err(failed("read", self.snapshot.path())(error)),
         }

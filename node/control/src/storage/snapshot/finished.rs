@@ -43,7 +43,7 @@ impl FinishedFiles {
         if file.id() == id {
             Ok(file)
         } else {
-            let what = format!("it is the snapshot {}, by another name", file.id());
+            let what = format!("it contains snapshot {}, which does not match its file name", file.id());
             Err(StorageError::CorruptFile { path, offset: 8, what })
         }
     }

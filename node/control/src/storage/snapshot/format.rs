@@ -67,7 +67,7 @@ pub(super) fn decode_fixed(bytes: &[u8; FIXED_BYTES]) -> Result<Fixed, Invalid> 
     }
     let header_bytes = u32_at(bytes, 24);
     if header_bytes as usize > MAX_HEADER_BYTES {
-        return Err(Invalid::Corrupt(format!("its header can't have {header_bytes} bytes")));
+        return Err(Invalid::Corrupt(format!("invalid header length of {header_bytes} bytes")));
     }
     let id = SnapshotId { index: u64_at(bytes, 8), term: u64_at(bytes, 16) };
     Ok(Fixed { id, header_bytes, crc: u32_at(bytes, 28) })
@@ -85,7 +85,7 @@ pub(super) fn check_header(fixed: &Fixed, bytes: &[u8; FIXED_BYTES], header: &[u
 /// What the end says: length of the body, hash.
 pub(super) fn decode_end(bytes: &[u8; END_BYTES]) -> Result<(u64, [u8; 32]), Invalid> {
     if u32_at(bytes, 0) != 0 {
-        return Err(Invalid::Corrupt("it has no end: it was cut off".to_owned()));
+        return Err(Invalid::Corrupt("it is truncated: the end marker is missing".to_owned()));
     }
     let mut hash = [0; 32];
     hash.copy_from_slice(&bytes[12..]);

@@ -18,7 +18,7 @@ use crate::storage::files::failed;
 #[derive(Debug, thiserror::Error)]
 pub enum ReceiveError {
     /// The sender must go on at another offset (a chunk was lost or repeated).
-    #[error("a chunk at {offset} came, and the one at {expected} is wanted")]
+    #[error("received a chunk at offset {offset}, but expected offset {expected}")]
     WrongOffset {
         /// Where the chunk began.
         offset: u64,
@@ -26,13 +26,13 @@ pub enum ReceiveError {
         expected: u64,
     },
     /// More came than was announced.
-    #[error("the snapshot has {length} bytes, and a chunk goes beyond that")]
+    #[error("a chunk extends beyond the snapshot's length of {length} bytes")]
     TooLong {
         /// What was announced.
         length: u64,
     },
     /// It was ended too early.
-    #[error("only {received} of {length} bytes have come")]
+    #[error("received only {received} of {length} bytes")]
     Incomplete {
         /// What has come.
         received: u64,
@@ -40,10 +40,10 @@ pub enum ReceiveError {
         length: u64,
     },
     /// Another transfer has begun, and this one must end.
-    #[error("another transfer of a snapshot has begun")]
+    #[error("another snapshot transfer has started")]
     Superseded,
     /// What came is not the snapshot that was announced. It was thrown away; the sender may begin again.
-    #[error("the snapshot was damaged on the way, or was never sound: {what}")]
+    #[error("the snapshot was corrupted in transit or at its source: {what}")]
     Damaged {
         /// What is wrong.
         what: String,
@@ -176,7 +176,7 @@ impl Inner {
             Err(error) => return Err(ReceiveError::Damaged { what: error.to_string() }),
         };
         if file.id() != self.id || file.digest() != self.digest {
-            return Err(ReceiveError::Damaged { what: "it is another one than was announced".to_owned() });
+            return Err(ReceiveError::Damaged { what: "it differs from the announced snapshot".to_owned() });
         }
         check(&file).map_err(|what| ReceiveError::Damaged { what })
     }

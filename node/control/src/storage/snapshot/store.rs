@@ -96,11 +96,9 @@ impl SnapshotStore {
                 return Err(corrupt);
             }
             if let Some(before) = before {
-                tracing::warn!(snapshot = %before, "the snapshot before it is taken, and the log behind it");
+                tracing::warn!(snapshot = %before, "falling back to the previous snapshot and the log after it");
             } else {
-                tracing::warn!(
-                    "there is no other one: the state is made from the whole log, which has every entry"
-                );
+                tracing::warn!("no other snapshot exists; rebuilding the state from the complete log");
             }
             self.inner.files.set_aside(*id)?;
         }

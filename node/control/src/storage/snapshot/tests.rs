@@ -209,7 +209,7 @@ fn a_newer_format_and_a_wrong_name_are_refused() {
     fs::write(file.path(), &newer).unwrap();
     fs::rename(file.path(), dir.path().join("snapshot-00000000000000000011-3.sk")).unwrap();
     let error = store.open_newest(|before| before.is_some()).unwrap_err().to_string();
-    assert!(error.contains("by another name"), "{error}");
+    assert!(error.contains("does not match its file name"), "{error}");
 }
 
 #[tokio::test]
@@ -304,7 +304,10 @@ async fn what_is_damaged_or_incomplete_is_not_accepted() {
     let mut receiver = begin([7; 32]);
     receiver.write(0, whole).await.unwrap();
     let another = receiver.finish(|_| Ok(())).await.unwrap_err();
-    assert!(matches!(&another, ReceiveError::Damaged { what } if what.contains("another one")), "{another}");
+    assert!(
+        matches!(&another, ReceiveError::Damaged { what } if what.contains("differs from the announced")),
+        "{another}"
+    );
 
     assert_eq!(follower.list().unwrap(), []);
     assert_eq!(names(dir.path()), Vec::<String>::new());

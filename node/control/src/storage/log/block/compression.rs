@@ -39,13 +39,13 @@ pub(super) fn compressed(body: &[u8]) -> Option<Vec<u8>> {
 /// The body again. No more memory is taken than the largest one needs, whatever the length says.
 pub(super) fn decompressed(compressed: &[u8]) -> Result<Vec<u8>, BlockError> {
     let wrong =
-        |error: &dyn std::fmt::Display| BlockError::Corrupt(format!("its body can't be read: {error}"));
+        |error: &dyn std::fmt::Display| BlockError::Corrupt(format!("its body cannot be read: {error}"));
     let (length, rest) = uncompressed_size(compressed).map_err(|error| wrong(&error))?;
     if length > MAX_BODY_BYTES {
-        return Err(wrong(&format_args!("it can't have {length} bytes")));
+        return Err(wrong(&format_args!("invalid length of {length} bytes")));
     }
     let body = decompress(rest, length).map_err(|error| wrong(&error))?;
-    if body.len() == length { Ok(body) } else { Err(wrong(&"it has another length than is recorded")) }
+    if body.len() == length { Ok(body) } else { Err(wrong(&"its length differs from the recorded length")) }
 }
 
 #[cfg(test)]

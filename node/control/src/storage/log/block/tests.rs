@@ -153,7 +153,7 @@ fn every_flipped_bit_is_found() {
 fn a_block_under_another_key_and_one_of_a_newer_version_are_refused() {
     let block = golden_block();
     let error = Block::decode(&head_key(5), &block.value).unwrap_err();
-    assert_eq!(error, BlockError::Corrupt("it is the block of 4000000000 part 0".to_owned()));
+    assert_eq!(error, BlockError::Corrupt("it contains the block of entry 4000000000 part 0".to_owned()));
     let mut value = block.value.clone();
     value[4] = FORMAT_VERSION + 1;
     assert_eq!(Block::decode(&block.key(), &value).unwrap_err(), BlockError::Newer(FORMAT_VERSION + 1));

@@ -105,7 +105,7 @@ fn finish(kind: u8, salt: u64, number: u64, out: &mut Vec<u8>) {
 impl Header {
     /// Reads the header that a sector begins with, if it is one of the journal with this salt.
     pub(in super::super) fn decode(sector: &[u8], salt: u64) -> Result<Self, RecordError> {
-        let header = sector.first_chunk::<HEADER_BYTES>().ok_or("it is cut off")?;
+        let header = sector.first_chunk::<HEADER_BYTES>().ok_or("it is truncated")?;
         if header[..4] != MAGIC {
             return Err("it does not begin with the magic bytes of a record".into());
         }
@@ -117,7 +117,7 @@ impl Header {
             return Err("the checksum of its header is wrong".into());
         }
         if u64_at(8) != salt {
-            return Err("a record of an earlier journal stands there".into());
+            return Err("the record belongs to an earlier journal".into());
         }
         if header[4] > FORMAT_VERSION {
             return Err(RecordError::Newer(header[4]));
@@ -137,17 +137,17 @@ impl Header {
 
     /// Reads the body of a record: all of it, from its header on.
     pub(in super::super) fn change<'a>(&self, record: &'a [u8]) -> Result<Change<'a>, RecordError> {
-        let body = record.get(HEADER_BYTES..self.end()).ok_or("its body is cut off")?;
+        let body = record.get(HEADER_BYTES..self.end()).ok_or("its body is truncated")?;
         if crc32fast::hash(body) != self.checksum {
             return Err("the checksum of its body is wrong".into());
         }
         match self.kind {
             BLOCKS => blocks(body).map(Change::Blocks),
             TRUNCATION => {
-                let from = body.try_into().map_err(|_| "a truncation is 8 bytes long")?;
+                let from = body.try_into().map_err(|_| "a truncation record must have 8 bytes")?;
                 Ok(Change::Truncation(u64::from_le_bytes(from)))
             }
-            kind => Err(RecordError::Damaged(format!("it is of an unknown kind, {kind}"))),
+            kind => Err(RecordError::Damaged(format!("it has unknown kind {kind}"))),
         }
     }
 }
@@ -155,12 +155,12 @@ impl Header {
 fn blocks(mut body: &[u8]) -> Result<Vec<&[u8]>, RecordError> {
     let mut blocks = Vec::new();
     while !body.is_empty() {
-        let (length, rest) = body.split_first_chunk().ok_or("a block's length is cut off")?;
+        let (length, rest) = body.split_first_chunk().ok_or("a block's length is truncated")?;
         let length = u32::from_le_bytes(*length) as usize;
         if length > block::MAX_VALUE_BYTES {
-            return Err("a block is longer than any can be".into());
+            return Err("a block exceeds the maximum length".into());
         }
-        let (value, rest) = rest.split_at_checked(length).ok_or("a block is cut off")?;
+        let (value, rest) = rest.split_at_checked(length).ok_or("a block is truncated")?;
         blocks.push(value);
         body = rest;
     }

@@ -108,18 +108,18 @@ async fn a_missing_block_is_a_hole() {
     let first: u64 = name.trim_start_matches("log-").parse().unwrap();
     with_sled(dir.path(), &name, |db| db.remove(head_key(first + 1)).unwrap().unwrap());
     let error = read_error(dir.path()).await;
-    assert!(error.contains(&name) && error.contains("a hole"), "{error}");
+    assert!(error.contains(&name) && error.contains("gap in the log"), "{error}");
     // A whole database.
     fs::remove_dir_all(dir.path().join(&name)).unwrap();
     let error = read_error(dir.path()).await;
-    assert!(error.contains("a hole"), "{error}");
+    assert!(error.contains("gap in the log"), "{error}");
     // The oldest one, and what is known of the purge says that it must be there.
     let mut store = open(dir.path());
     store.purge(log_id(1, 3)).await.unwrap();
     store.shutdown().await.unwrap();
     fs::remove_dir_all(dir.path().join(first_database(dir.path()))).unwrap();
     let error = open_error(dir.path());
-    assert!(error.contains("a hole: the log is kept from 0 on"), "{error}");
+    assert!(error.contains("gap in the log: it is retained from entry 0,"), "{error}");
 }
 
 #[tokio::test]
@@ -131,7 +131,7 @@ async fn a_missing_end_of_a_sealed_database_is_a_hole() {
         db.remove(last).unwrap()
     });
     let error = read_error(dir.path()).await;
-    assert!(error.contains(&name) && error.contains("and the next database begins with"), "{error}");
+    assert!(error.contains(&name) && error.contains("but the next database begins with"), "{error}");
 }
 
 /// sled takes the first unreadable message for a torn end. What is behind it was acknowledged.
@@ -180,7 +180,9 @@ async fn an_entry_that_was_cut_off_in_its_write_is_removed_and_one_that_lost_a_p
         let error = read_error(lost.path()).await;
         assert!(error.contains(&name), "{error}");
         assert!(
-            error.contains("missing") || error.contains("it begins here") || error.contains("a hole"),
+            error.contains("missing")
+                || error.contains("begins with this key")
+                || error.contains("gap in the log"),
             "part {}: {error}",
             part.part
         );
@@ -202,10 +204,13 @@ async fn a_database_by_a_wrong_name_is_found() {
         other
     };
     let error = read_error(renamed(5, 3).path()).await;
-    assert!(error.contains("its name says 3"), "{error}");
+    assert!(error.contains("its name indicates 3"), "{error}");
     // Behind the one that is made anew from the journal.
     let error = open_error(renamed(6, 9).path());
-    assert!(error.contains("it begins with 7, and log-00000000000000000009 stands behind it"), "{error}");
+    assert!(
+        error.contains("it begins with 7, but a later database, log-00000000000000000009, exists"),
+        "{error}"
+    );
 }
 
 #[tokio::test]
@@ -242,7 +247,7 @@ async fn a_damaged_vote_and_a_lost_meta_are_errors() {
     assert!(error.contains("key vote: its checksum is wrong"), "{error}");
     fs::remove_dir_all(dir.path().join("meta")).unwrap();
     let error = open_error(dir.path());
-    assert!(error.contains("key format: the record is missing, and the log is not new"), "{error}");
+    assert!(error.contains("key format: the record is missing, but the log is not new"), "{error}");
 }
 
 /// Flips a bit in the last place of a file that holds these bytes.
@@ -265,7 +270,7 @@ async fn what_was_acknowledged_since_the_last_vote_is_missed_too() {
         append(&mut store, [entry(1, index, 20)]).await;
     }
     assert_eq!(databases(dir.path()).len(), 1);
-    let wrong = "the checksum of its body is wrong, and ";
+    let wrong = "the checksum of its body is wrong, but ";
     for (lost, how) in [(5, "the record at byte "), (19, "entries up to 19 were durable")] {
         let killed = tempfile::tempdir().unwrap();
         copy(dir.path(), killed.path());
@@ -304,7 +309,7 @@ async fn a_vote_that_was_given_is_missed() {
         copy(dir.path(), killed.path());
         flip_last(&killed.path().join("meta").join("db"), b"SKLM\x01");
         let error = open_error(killed.path());
-        assert!(error.contains("meta, key vote") && error.contains("was given"), "{error}");
+        assert!(error.contains("meta, key vote") && error.contains("was granted"), "{error}");
     }
 }
 
@@ -393,12 +398,12 @@ async fn a_directory_of_version_1_becomes_one_of_this_version() {
     // From now on it must be there.
     fs::remove_file(dir.path().join("end")).unwrap();
     let error = open_error(dir.path());
-    assert!(error.contains("/end: it is missing, and the log is not new"), "{error}");
+    assert!(error.contains("/end: it is missing, but the log is not new"), "{error}");
     // What the old version had recorded counts.
     let dir = closed_log().await;
     as_version_1(dir.path(), 31);
     let error = open_error(dir.path());
-    assert!(error.contains("the log ends with 30, and entries up to 31 were durable"), "{error}");
+    assert!(error.contains("the log ends with 30, but entries up to 31 were durable"), "{error}");
 }
 
 #[tokio::test]

@@ -88,9 +88,9 @@ fn a_fixable_error_names_the_fix() {
         describe(&crate::storage::files::failed("write", Path::new("/data/log/db"))(error))
     };
     let full = message_for(28);
-    assert!(full.starts_with("cannot write /data/log/db (make room there"), "{full}");
+    assert!(full.starts_with("cannot write /data/log/db (free disk space"), "{full}");
     assert!(full.ends_with("): No space left on device (os error 28)"), "{full}");
-    assert!(message_for(30).contains("repair the disk"), "{}", message_for(30));
+    assert!(message_for(30).contains("repair or replace the disk"), "{}", message_for(30));
     assert_eq!(message_for(5), "cannot write /data/log/db: Input/output error (os error 5)");
 }
 

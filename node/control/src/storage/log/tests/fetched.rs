@@ -65,7 +65,7 @@ async fn what_does_not_lead_up_to_the_log_is_given_back() {
     let mut store = jumped(dir.path(), small(), 5).await;
     let mut short = store.begin_fetch(start(4)).unwrap();
     short.append(&[entry(1, 4, 10)]).unwrap();
-    assert!(short.append(&[entry(1, 6, 10)]).is_err(), "a hole");
+    assert!(short.append(&[entry(1, 6, 10)]).is_err(), "gap in the log");
     short.finish().unwrap();
     let back = store.adopt(short).await.unwrap().unwrap();
     drop(back);
@@ -110,5 +110,5 @@ async fn a_history_that_lost_its_beginning_is_an_error() {
     store.shutdown().await.unwrap();
     fs::remove_dir_all(dir.path().join("log-00000000000000000004")).unwrap();
     let error = LogStore::open(dir.path(), small()).map(drop).unwrap_err().to_string();
-    assert!(error.contains("a hole: the log is kept from 4 on"), "{error}");
+    assert!(error.contains("gap in the log: it is retained from entry 4,"), "{error}");
 }

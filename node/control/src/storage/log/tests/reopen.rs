@@ -80,7 +80,7 @@ async fn an_entry_above_the_limit_is_refused_before_it_is_stored_in_part() {
     let mut store = open(dir.path());
     let size = super::super::block::MAX_ENTRY_BYTES + 1;
     let error = store.blocking_append([entry(1, 0, size)]).await.unwrap_err().to_string();
-    assert!(error.contains("and the log takes 1310720 at most"), "{error}");
+    assert!(error.contains("but the log accepts at most 1310720"), "{error}");
     store.shutdown().await.unwrap_err();
     drop(store);
     let crashed = tempfile::tempdir().unwrap();
@@ -194,7 +194,7 @@ async fn entries_that_do_not_follow_are_refused() {
     append(&mut store, [entry(1, 0, 10)]).await;
     for wrong in [vec![entry(1, 2, 10)], vec![entry(1, 0, 10)], vec![entry(1, 1, 10), entry(1, 3, 10)]] {
         let error = store.blocking_append(wrong).await.unwrap_err().to_string();
-        assert!(error.contains("comes next"), "{error}");
+        assert!(error.contains("is expected"), "{error}");
     }
     assert_eq!(indexes(&all(&store).await), [0]);
     append(&mut store, [entry(1, 1, 10)]).await;
