@@ -6,14 +6,10 @@ use std::sync::OnceLock;
 
 use cargo_metadata::Message;
 
-/// Names the binary to test, in place of the one that is built: one from a package, or of another version.
+/// Names an existing binary to test, which is then not built.
 pub(crate) const BINARY: &str = "SANDKEEPER_TEST_BINARY";
 
-/// The `sandkeeper` binary, built once, in the profile that the tests are built in (or the one that
-/// `SANDKEEPER_TEST_BINARY` names).
-///
-/// # Panics
-/// If it does not build.
+/// The `sandkeeper` binary: the one that `SANDKEEPER_TEST_BINARY` names, or else one built in the tests' profile.
 pub fn binary() -> &'static Path {
     static FOUND: OnceLock<PathBuf> = OnceLock::new();
     FOUND.get_or_init(|| std::env::var_os(BINARY).map_or_else(build_plain, PathBuf::from))
@@ -27,14 +23,11 @@ fn build_plain() -> PathBuf {
     build(&arguments, "sandkeeper")
 }
 
-/// The program that `cargo build` makes by these arguments.
-///
-/// # Panics
-/// If it does not build.
+/// Runs `cargo build` with these arguments, and returns the path of the program `name`.
 pub(crate) fn build(arguments: &[&str], name: &str) -> PathBuf {
     let mut cargo = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     cargo.args(["build", "--message-format", "json-render-diagnostics"]).args(arguments);
-    // What cargo says of the package under test is not for others: some build scripts run anew when it changes.
+    // Some build scripts rerun when these variables change, so the test's own values must not leak.
     for (name, _) in std::env::vars_os() {
         if ["CARGO_MANIFEST_", "CARGO_PKG_"].iter().any(|ours| name.to_string_lossy().starts_with(ours)) {
             cargo.env_remove(name);

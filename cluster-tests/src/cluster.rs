@@ -1,10 +1,10 @@
-//! A cluster of real processes in a temporary folder.
+//! A cluster of real processes in a temporary directory.
 
 mod options;
 mod processes;
 mod start;
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use nix::sys::signal::Signal;
@@ -19,36 +19,42 @@ use crate::leftovers::kill_shims;
 use crate::wait::{LONG, eventually};
 use crate::{Cut, Links, Proxy, by_id, get};
 
-/// How long an agent has to clear up at the end of a test; it needs some milliseconds.
+/// How long an agent may take to clean up at the end of a test.
 const AGENTS_GRACE: Duration = Duration::from_secs(2);
 
-/// A cluster. See [`crate`].
+/// A test cluster. Dropping it kills its processes.
 pub struct Cluster {
     /// Control nodes.
     pub nodes: Vec<NodeProcess>,
     /// Agents.
     pub agents: Vec<AgentProcess>,
-    /// All links, if the options ask for them.
+    /// The links, if `ClusterOptions::links` is set.
     pub links: Option<Links>,
     options: ClusterOptions,
+    /// Replaces the binary under test.
+    binary: Option<PathBuf>,
     folder: Option<TempDir>,
-    /// Held, so that a node that was killed finds them again.
+    /// Reserved, so that a restarted node gets the same ports.
     ports: Vec<Ports>,
-    /// Whether logs and data stay when it is dropped.
+    /// Whether logs and data are kept when the cluster is dropped.
     kept: bool,
 }
 
 impl Cluster {
-    /// Starts three control nodes and two agents of four slots, and waits until all is ready.
+    /// Starts three control nodes and two agents with four slots each, and waits until they are ready.
     pub async fn start() -> Self {
         Self::start_with(ClusterOptions::default()).await
     }
 
-    /// Starts a cluster, and waits until all is ready.
-    ///
-    /// # Panics
-    /// If it does not become ready.
+    /// Starts a cluster and waits until it is ready.
     pub async fn start_with(options: ClusterOptions) -> Self {
+        let mut cluster = Self::prepare(options).await;
+        cluster.start_all().await;
+        cluster
+    }
+
+    /// Assigns directories and ports, but starts no process.
+    pub async fn prepare(options: ClusterOptions) -> Self {
         let folder =
             tempfile::Builder::new().prefix("sandkeeper-test-").tempdir().expect("a temporary folder");
         let ports = Ports::take(options.nodes * 3);
@@ -69,39 +75,46 @@ impl Cluster {
             agents.push(AgentProcess { name, data_dir, process: None, proxy, flags });
         }
         let ports = vec![ports];
-        let mut cluster = Self { nodes, agents, links, options, folder: Some(folder), ports, kept: false };
-        for index in 0..cluster.nodes.len() {
-            cluster.start_node(index);
-        }
-        for index in 0..cluster.agents.len() {
-            cluster.start_agent(index);
-        }
-        cluster.wait_ready().await;
-        cluster
+        Self { nodes, agents, links, options, binary: None, folder: Some(folder), ports, kept: false }
     }
 
-    /// The folder that everything is in.
-    ///
-    /// # Panics
-    /// Never: it is there as long as the cluster.
+    /// Starts all nodes and agents of a prepared cluster, and waits until they are ready.
+    pub async fn start_all(&mut self) {
+        for index in 0..self.nodes.len() {
+            self.start_node(index);
+        }
+        for index in 0..self.agents.len() {
+            self.start_agent(index);
+        }
+        self.wait_ready().await;
+    }
+
+    /// The binary that nodes and agents are started with. The default is the binary under test.
+    pub fn binary(&self) -> &Path {
+        self.binary.as_deref().unwrap_or_else(|| crate::binary())
+    }
+
+    /// Sets the binary for later starts. Running processes keep theirs.
+    pub fn set_binary(&mut self, binary: &Path) {
+        self.binary = Some(binary.to_owned());
+    }
+
+    /// The directory that holds the cluster's data and logs.
     pub fn folder(&self) -> &Path {
         self.folder.as_ref().expect("it is taken when the cluster is dropped").path()
     }
 
-    /// More flags of control nodes: those that are started from now on have them.
+    /// Extra flags for control nodes. Changes apply to later starts.
     pub fn server_flags(&mut self) -> &mut Vec<String> {
         &mut self.options.server_flags
     }
 
-    /// Has logs and data stay when this is dropped, as when a test fails.
+    /// Keeps logs and data when the cluster is dropped, as after a failed test.
     pub fn keep(&mut self) {
         self.kept = true;
     }
 
-    /// Waits until a control node ends by itself; its exit code, and what it has written since its last start.
-    ///
-    /// # Panics
-    /// If it does not run, or does not end.
+    /// Waits until a control node exits. Returns its exit code and its log since the last start.
     pub async fn wait_ended(&mut self, index: usize) -> (Option<i32>, String) {
         let mut process = self.nodes[index].process.take().expect("a node that runs can end");
         let deadline = Instant::now() + LONG;
@@ -114,36 +127,39 @@ impl Cluster {
         (process.wait(), log[begun..].to_owned())
     }
 
-    /// Kills a control node with -9.
+    /// Kills a control node with SIGKILL.
     pub fn kill_node(&mut self, index: usize) {
         self.nodes[index].process = None;
     }
 
-    /// Kills an agent with -9. What it runs goes on.
+    /// Stops a control node with SIGTERM, and asserts that it exits with code 0.
+    pub fn stop_node(&mut self, index: usize) {
+        let code = self.nodes[index].process.take().expect("the node is running").terminate();
+        assert_eq!(code, Some(0), "n{index}: {}", self.log_of(index));
+    }
+
+    /// Stops an agent with SIGTERM, and asserts that it exits with code 0. Its sandboxes keep running.
+    pub fn stop_agent(&mut self, index: usize) {
+        let code = self.agents[index].process.take().expect("the agent is running").terminate();
+        assert_eq!(code, Some(0), "agent {}", self.agents[index].name);
+    }
+
+    /// Kills an agent with SIGKILL. Its sandboxes keep running.
     pub fn kill_agent(&mut self, index: usize) {
         self.agents[index].process = None;
     }
 
-    /// Cuts an agent's way to the control nodes, or mends it.
-    ///
-    /// # Panics
-    /// If the cluster was not started with proxies.
+    /// Cuts or heals an agent's connections to the control nodes. Needs `ClusterOptions::proxies`.
     pub fn cut(&self, agent: usize, what: Cut) {
         self.agents[agent].proxy.as_ref().expect("the options ask for proxies").cut(what);
     }
 
-    /// Stops a control node without it noticing (SIGSTOP).
-    ///
-    /// # Panics
-    /// If it does not run.
+    /// Pauses a running control node with SIGSTOP.
     pub fn pause_node(&self, index: usize) {
         self.nodes[index].process.as_ref().expect("a node that runs is paused").signal(Signal::SIGSTOP);
     }
 
-    /// Wakes a paused control node.
-    ///
-    /// # Panics
-    /// If it does not run.
+    /// Resumes a paused control node.
     pub fn resume_node(&self, index: usize) {
         self.nodes[index].process.as_ref().expect("a node that runs is woken").signal(Signal::SIGCONT);
     }
@@ -153,10 +169,7 @@ impl Cluster {
         self.client_of(&(0..self.nodes.len()).collect::<Vec<_>>())
     }
 
-    /// A client of some of the nodes.
-    ///
-    /// # Panics
-    /// If none is named.
+    /// A client of the given nodes.
     pub fn client_of(&self, nodes: &[usize]) -> Client {
         let servers = nodes.iter().map(|index| self.nodes[*index].api.clone());
         Client::builder()
@@ -166,8 +179,7 @@ impl Cluster {
             .expect("addresses are good")
     }
 
-    /// Waits until a leader is known to all running nodes, and all running agents are registered and connected to
-    /// every one of them.
+    /// Waits until all running nodes know the leader, and all running agents are ready and connected to each node.
     pub async fn wait_ready(&self) {
         self.wait_leader().await;
         let agents = self.agents.iter().filter(|agent| agent.process.is_some()).count();
@@ -183,13 +195,13 @@ impl Cluster {
         }
     }
 
-    /// What a control node has written so far, over all its starts.
+    /// The log of a control node, across all its starts.
     pub fn log_of(&self, index: usize) -> String {
         let log = self.folder().join(format!("{}.log", self.nodes[index].name));
         std::fs::read_to_string(log).unwrap_or_default()
     }
 
-    /// Asserts that no control node has found others' digests to differ from its own, whatever happened to it.
+    /// Asserts that no control node has logged a digest mismatch.
     pub fn assert_nobody_diverged(&self) {
         for index in 0..self.nodes.len() {
             let log = self.log_of(index);
@@ -199,25 +211,25 @@ impl Cluster {
         }
     }
 
-    /// What answers in place of a node that ended by itself would be another's.
+    /// Guards against responses from another process that has taken over the port of a crashed node.
     fn assert_runs(&self, index: usize) {
         let NodeProcess { name, process, .. } = &self.nodes[index];
         let runs = process.as_ref().is_some_and(|process| crate::alive(process.pid().cast_signed()));
         assert!(runs, "{name} has ended by itself: {}", self.log_of(index));
     }
 
-    /// The nodes whose processes run.
+    /// The indexes of the running nodes.
     pub fn running(&self) -> Vec<usize> {
         (0..self.nodes.len()).filter(|index| self.nodes[*index].process.is_some()).collect()
     }
 
-    /// Waits until all running nodes know one and the same leader, which runs; its index.
+    /// Waits until all running nodes agree on a running leader. Returns its index.
     pub async fn wait_leader(&self) -> usize {
         let running = self.running();
         self.wait_leader_among(&running).await
     }
 
-    /// Waits until these nodes know one and the same leader, which is one of them; its index.
+    /// Waits until these nodes agree on a leader among them. Returns its index.
     pub async fn wait_leader_among(&self, among: &[usize]) -> usize {
         eventually("a leader", || async {
             let mut leaders = Vec::new();
@@ -235,8 +247,7 @@ impl Cluster {
         .await
     }
 
-    /// Hands leadership to a node, and waits until all running ones follow it. On a busy machine another one may take over instead, as an
-    /// operator is told as well: then it is asked for again.
+    /// Transfers leadership to a node, and waits until all running nodes follow it. Retries if another node wins.
     pub async fn make_leader(&self, index: usize) {
         let name = &self.nodes[index].name;
         eventually(&format!("{name} leads"), || async {
@@ -246,17 +257,14 @@ impl Cluster {
         .await;
     }
 
-    /// A running node that does not lead.
-    ///
-    /// # Panics
-    /// If there is none.
+    /// The index of a running node that is not the leader.
     pub async fn follower(&self) -> usize {
         let leader = self.wait_leader().await;
         self.running().into_iter().find(|index| *index != leader).expect("a cluster has followers")
     }
 
-    /// Waits until all running nodes are at one revision, and asserts that their digests are equal; the capacity that
-    /// all of them see.
+    /// Waits until all running nodes are at one revision, and asserts that their digests are equal.
+    /// Returns the capacity at that revision.
     pub async fn wait_identical(&self) -> v1::GetCapacityResponse {
         let views = eventually("all nodes are at one revision", || async {
             let mut views = Vec::new();
@@ -286,7 +294,7 @@ impl Cluster {
         views.into_iter().next().expect("some node runs")
     }
 
-    /// Waits until a sandbox is in a phase; its record.
+    /// Waits until a sandbox is in a phase. Returns its record.
     pub async fn wait_phase(&self, sandbox_id: &str, phase: v1::Phase) -> v1::Sandbox {
         let client = self.client();
         eventually(&format!("sandbox {sandbox_id} is {}", phase.as_str_name()), || async {
@@ -302,7 +310,7 @@ impl Cluster {
         .await
     }
 
-    /// Terminates everything, and waits until it is gone from the state.
+    /// Terminates all sandboxes and waits until they are gone.
     pub async fn terminate_all(&self) {
         let client = self.client();
         eventually("everything is gone", || async {
@@ -325,7 +333,7 @@ impl Cluster {
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        // An agent's bridge and control groups are not in the folder: it takes them away when it ends, if no sandbox needs them.
+        // An agent's bridge and cgroups are outside the directory. It removes unused ones when it exits.
         for agent in self.agents.iter_mut().filter_map(|agent| agent.process.take()) {
             agent.end_within(AGENTS_GRACE);
         }

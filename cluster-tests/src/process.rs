@@ -1,4 +1,4 @@
-//! Child processes, and what the kernel says of others.
+//! Child processes, and process information from `/proc`.
 
 use std::fs;
 use std::path::Path;
@@ -8,17 +8,14 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-/// A child that dies with the test.
+/// A child process that is killed when it is dropped.
 #[derive(Debug)]
 pub struct Process {
     child: Child,
 }
 
 impl Process {
-    /// Starts a program; its output is appended to a file.
-    ///
-    /// # Panics
-    /// If it can't be started.
+    /// Starts a program and appends its output to a log file.
     pub fn start(mut command: Command, log: &Path) -> Self {
         let file = || {
             fs::File::options().create(true).append(true).open(log).expect("the test's folder is writable")
@@ -34,24 +31,24 @@ impl Process {
 
     /// Sends it a signal.
     pub fn signal(&self, signal: Signal) {
-        // It may be gone already.
+        // The process may have exited already.
         let _ = kill(Pid::from_raw(self.child.id().cast_signed()), signal);
     }
 
-    /// Kills it with -9 and waits until it is gone.
+    /// Kills the process with SIGKILL and waits until it exits.
     pub fn kill(&mut self) {
         self.signal(Signal::SIGKILL);
-        // It is our child and was killed: the wait ends.
+        // The wait cannot block for long after SIGKILL.
         let _ = self.child.wait();
     }
 
-    /// Asks it to end, and waits until it has; its exit code.
+    /// Sends SIGTERM and waits until the process exits. Returns its exit code.
     pub fn terminate(&mut self) -> Option<i32> {
         self.signal(Signal::SIGTERM);
         self.child.wait().ok().and_then(|status| status.code())
     }
 
-    /// Asks it to end, and kills it if it has not within `grace`.
+    /// Sends SIGTERM, and kills the process if it has not exited within `grace`.
     pub fn end_within(mut self, grace: Duration) {
         if self.has_ended() {
             return;
@@ -64,12 +61,12 @@ impl Process {
         }
     }
 
-    /// Waits until it ends by itself; its exit code.
+    /// Waits until the process exits. Returns its exit code.
     pub fn wait(&mut self) -> Option<i32> {
         self.child.wait().ok().and_then(|status| status.code())
     }
 
-    /// Whether it has ended by itself.
+    /// Whether the process has exited.
     pub fn has_ended(&mut self) -> bool {
         matches!(self.child.try_wait(), Ok(Some(_)))
     }
@@ -77,7 +74,7 @@ impl Process {
 
 impl Drop for Process {
     fn drop(&mut self) {
-        // The id of one that was waited for may be another process's by now.
+        // The id of a reaped process may have been reused.
         if !self.has_ended() {
             self.signal(Signal::SIGCONT);
             self.kill();
@@ -85,13 +82,13 @@ impl Drop for Process {
     }
 }
 
-/// Whether a process is there, and not a zombie.
+/// Whether a process exists and is not a zombie.
 pub fn alive(pid: i32) -> bool {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     stat.rsplit_once(')').is_some_and(|(_, rest)| !rest.trim_start().starts_with('Z'))
 }
 
-/// The command lines of all processes whose environment names this sandbox.
+/// The ids and command lines of all processes whose environment names this sandbox.
 pub fn children_of(sandbox_id: &str) -> Vec<(i32, String)> {
     let marker = format!("SANDKEEPER_SANDBOX_ID={sandbox_id}");
     let Ok(folder) = fs::read_dir("/proc") else { return Vec::new() };
@@ -107,12 +104,12 @@ pub fn children_of(sandbox_id: &str) -> Vec<(i32, String)> {
         .collect()
 }
 
-/// The resident memory of a process, bytes; 0 if it is gone.
+/// The resident memory of a process in bytes, or 0 if it is gone.
 pub fn resident_bytes(pid: u32) -> u64 {
     memory(pid, "VmRSS:")
 }
 
-/// The most resident memory that a process ever had, bytes; 0 if it is gone.
+/// The peak resident memory of a process in bytes, or 0 if it is gone.
 pub fn peak_resident_bytes(pid: u32) -> u64 {
     memory(pid, "VmHWM:")
 }
@@ -124,12 +121,12 @@ fn memory(pid: u32, key: &str) -> u64 {
     kilobytes.unwrap_or(0) * 1024
 }
 
-/// How long a process has kept processors busy so far, to a hundredth of a second; nothing if it is gone.
+/// The CPU time of a process, accurate to 10 ms, or zero if it is gone.
 pub fn processor_time(pid: u32) -> Duration {
     Duration::from_micros(sandkeeper_load::Used::by(pid).map_or(0, |used| used.cpu_micros))
 }
 
-/// How many files, sockets and the like a process has open; 0 if it is gone.
+/// The number of open file descriptors of a process, or 0 if it is gone.
 pub fn open_files(pid: u32) -> usize {
     fs::read_dir(format!("/proc/{pid}/fd")).map_or(0, Iterator::count)
 }

@@ -1,36 +1,35 @@
-//! What a cluster is made of.
+//! The configuration of a test cluster.
 
 use std::path::PathBuf;
 
-/// What a cluster is made of.
+/// The configuration of a test cluster.
 #[derive(Clone, Debug)]
 pub struct ClusterOptions {
-    /// Control nodes.
+    /// The number of control nodes.
     pub nodes: usize,
-    /// Agents, each a process.
+    /// The number of identical agents.
     pub agents: usize,
     /// Slots of each agent.
     pub slots: u64,
-    /// More flags for each server.
+    /// Extra flags for each control node.
     pub server_flags: Vec<String>,
-    /// After how many milliseconds without a word a leader is replaced; `None`: as by default. One that is killed is replaced at once
-    /// in any case.
+    /// The election timeout in milliseconds. `None` uses the default. A killed leader is replaced at once.
     pub election_ms: Option<u64>,
-    /// More flags for each agent.
+    /// Extra flags for each of the identical agents.
     pub agent_flags: Vec<String>,
     /// Whether each agent reaches the control nodes through a [`Proxy`] of its own, which can be cut.
     pub proxies: bool,
-    /// The folder that the nodes' data directories are in, instead of the cluster's own.
+    /// The parent of the nodes' data directories. `None` uses the cluster's directory.
     pub data_dirs: Option<PathBuf>,
-    /// More agents, each with flags of its own instead of those above.
+    /// Additional agents, each with its own flags.
     pub fleet: Vec<AgentOptions>,
     /// Whether nodes and agents reach the nodes through [`Links`], each of which can be cut and slowed down.
     pub links: bool,
-    /// Whether the nodes' wall clocks can be set, each by itself: see [`Cluster::set_clock`]. Needs libfaketime.
+    /// Whether each node's wall clock can be set with [`super::Cluster::set_clock`]. Needs libfaketime.
     pub clocks: bool,
 }
 
-/// What an agent is started with.
+/// The configuration of one agent.
 #[derive(Clone, Debug)]
 pub struct AgentOptions {
     /// Its name.
@@ -46,7 +45,7 @@ impl Default for ClusterOptions {
             agents: 2,
             slots: 4,
             server_flags: Vec::new(),
-            // Tests run beside others, on machines whose processors are all taken: a leader that is starved there has not gone.
+            // Tests share busy CPUs, and a starved leader must not be taken for dead.
             election_ms: Some(2_000),
             agent_flags: Vec::new(),
             proxies: false,
@@ -59,7 +58,7 @@ impl Default for ClusterOptions {
 }
 
 impl ClusterOptions {
-    /// Those that are all alike, and the others.
+    /// The identical agents, followed by the fleet.
     pub(super) fn all_agents(&self) -> impl Iterator<Item = AgentOptions> {
         let words = format!("--slots {} --cpu 8 --memory 8GiB --terminate-grace 1s", self.slots);
         let mut flags: Vec<_> = words.split(' ').map(str::to_owned).collect();

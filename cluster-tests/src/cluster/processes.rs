@@ -17,19 +17,19 @@ pub struct NodeProcess {
     pub http: String,
     /// Its data directory.
     pub data_dir: PathBuf,
-    /// None: it was killed or stopped.
+    /// `None` while it is not running.
     pub process: Option<Process>,
-    /// What it advertises in place of `api` and `peer`, if it stands behind [`Links`].
+    /// The API and peer addresses that it advertises when it runs behind [`Links`].
     pub(super) doors: Option<(String, String)>,
 }
 
 impl NodeProcess {
-    /// Where its peers are told to reach it.
+    /// The address that peers use.
     pub fn advertised_peer(&self) -> &str {
         self.doors.as_ref().map_or(&self.peer, |(_, peer)| peer)
     }
 
-    /// Where agents are told to reach it.
+    /// The address that agents use.
     pub fn advertised_api(&self) -> &str {
         self.doors.as_ref().map_or(&self.api, |(api, _)| api)
     }
@@ -42,15 +42,15 @@ pub struct AgentProcess {
     pub name: String,
     /// Its data directory.
     pub data_dir: PathBuf,
-    /// None: it was killed or stopped.
+    /// `None` while it is not running.
     pub process: Option<Process>,
-    /// Its way to the control nodes, if the options ask for one.
+    /// Its proxy to the control nodes, if `ClusterOptions::proxies` is set.
     pub proxy: Option<Proxy>,
     pub(super) flags: Vec<String>,
 }
 
 impl NodeProcess {
-    /// One that is not started yet.
+    /// Describes a node without starting it.
     pub(super) async fn new(
         index: usize,
         addresses: [String; 3],

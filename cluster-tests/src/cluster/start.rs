@@ -1,4 +1,4 @@
-//! Starting the processes of a cluster, the first time and again.
+//! Starts and restarts the processes of a cluster.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -6,26 +6,26 @@ use std::process::Command;
 use test_ports::Ports;
 
 use super::{Cluster, NodeProcess};
-use crate::{Party, Process, binary, faketime};
+use crate::{Party, Process, faketime};
 
-/// The name of the file that an agent's output goes to.
+/// The name of an agent's log file.
 pub(crate) fn log_of_agent(index: usize) -> String {
     format!("a{index}.log")
 }
 
 impl Cluster {
-    /// Starts a control node (again).
+    /// Starts or restarts a control node.
     pub fn start_node(&mut self, index: usize) {
         self.start_node_with(index, &[]);
     }
 
-    /// Starts a control node (again), with more variables in its environment.
+    /// Starts or restarts a control node with extra environment variables.
     pub fn start_node_with(&mut self, index: usize, environment: &[(&str, &str)]) {
         let peers: Vec<_> = self.nodes.iter().map(|node| node.advertised_peer().to_owned()).collect();
         let mut command = self.server_command(index);
         command.args(["--join", &peers.join(","), "--bootstrap-expect", &self.options.nodes.to_string()]);
         if self.options.proxies {
-            // Agents learn this address from the cluster, and would go past their proxies: nobody listens there.
+            // Agents would bypass their proxies with the real address. Nothing listens on this one.
             command.args(["--advertise-api", &format!("127.0.0.1:{}", index + 1)]);
         }
         command.args(&self.options.server_flags).envs(environment.iter().copied());
@@ -41,7 +41,7 @@ impl Cluster {
         self.nodes[index].process = Some(process);
     }
 
-    /// Starts an agent (again).
+    /// Starts or restarts an agent.
     pub fn start_agent(&mut self, index: usize) {
         let agent = &self.agents[index];
         let servers = match &agent.proxy {
@@ -49,7 +49,7 @@ impl Cluster {
             None => self.nodes.iter().map(|node| node.advertised_api().to_owned()).collect(),
         };
         let log = self.folder().join(log_of_agent(index));
-        let mut command = Command::new(binary());
+        let mut command = Command::new(self.binary());
         command.arg("agent").args(["--agent-id", &agent.name]).arg("--data-dir").arg(&agent.data_dir);
         command.args(["--servers", &servers.join(",")]).args(&agent.flags).env("RUST_BACKTRACE", "1");
         let process = Process::start(command, &log);
@@ -59,7 +59,7 @@ impl Cluster {
         self.agents[index].process = Some(process);
     }
 
-    /// Starts one more control node, with an empty data directory, that is to join.
+    /// Starts an additional control node with an empty data directory. It joins the cluster.
     pub async fn add_node(&mut self) {
         let ports = Ports::take(3);
         let addresses = [0, 1, 2].map(|index| ports.addresses()[index].clone());
@@ -70,7 +70,7 @@ impl Cluster {
         self.join_node(index);
     }
 
-    /// Starts a control node that has no data (any more), and is to join the others.
+    /// Starts a control node with an empty data directory, and tells it to join the others.
     pub fn join_node(&mut self, index: usize) {
         let others = self.nodes.iter().enumerate().filter(|(other, _)| *other != index);
         let joins: Vec<_> = others.map(|(_, node)| node.advertised_peer().to_owned()).collect();
@@ -79,23 +79,20 @@ impl Cluster {
         self.run_node(index, command);
     }
 
-    /// Sets a node's wall clock, which runs on from there, so many seconds off the true time.
-    ///
-    /// # Panics
-    /// If the options do not ask for clocks.
+    /// Offsets a node's wall clock from the true time. Needs `ClusterOptions::clocks`.
     pub fn set_clock(&self, index: usize, seconds: i64) {
         assert!(self.options.clocks, "the options ask for clocks that can be set");
         faketime::set(&self.clock_of(index), seconds);
     }
 
-    /// The file that says how far a node's wall clock is off.
+    /// The file that holds the offset of a node's wall clock.
     pub fn clock_of(&self, index: usize) -> PathBuf {
         self.folder().join(format!("{}.clock", self.nodes[index].name))
     }
 
     fn server_command(&self, index: usize) -> Command {
         let node = &self.nodes[index];
-        let mut command = Command::new(binary());
+        let mut command = Command::new(self.binary());
         command.arg("server").args(["--name", &node.name]).arg("--data-dir").arg(&node.data_dir);
         command.args(["--listen-api", &node.api, "--listen-peer", &node.peer, "--listen-http", &node.http]);
         if let Some((api, peer)) = &node.doors {
