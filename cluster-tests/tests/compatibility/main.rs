@@ -1,0 +1,17 @@
+//! Compatibility with release 0.1.0: its stored data opens, its interfaces keep working, and its clusters upgrade.
+//!
+//! The files in `released/` were taken from the release. Never edit or regenerate them.
+
+#![allow(clippy::unwrap_used, reason = "a panic is how a test reports")]
+
+mod cli;
+mod cluster_version;
+mod fixture;
+mod fixture_writer;
+mod history;
+mod interfaces;
+mod load;
+mod release;
+mod retries;
+mod rolling_upgrade;
+mod stored_data;
