@@ -51,16 +51,23 @@ pub struct Containerd {
 }
 
 impl Containerd {
-    /// Starts one without any image. `None`: it can't be had here, and stderr says why, also when the test passes.
-    pub fn start() -> Option<Self> {
-        Self::start_in(&std::env::temp_dir())
+    /// Starts one without any image. Panics without root or a tool that it needs.
+    #[expect(clippy::new_without_default, reason = "it starts a process")]
+    pub fn new() -> Self {
+        Self::new_in(&std::env::temp_dir())
     }
 
-    /// The same, with all that it has in a folder of this one, which may be on a disk of its own.
-    pub fn start_in(parent: &Path) -> Option<Self> {
+    /// Like [`Containerd::new`], with [`BUSYBOX`] imported.
+    pub fn busybox() -> Self {
+        let containerd = Self::new();
+        containerd.import(&Archive::busybox().write(&containerd.folder.path().join("busybox.tar")));
+        containerd
+    }
+
+    /// Like [`Containerd::new`], with its files under `parent`, which may be on a separate disk.
+    pub fn new_in(parent: &Path) -> Self {
         if let Some(missing) = missing() {
-            skip(&missing);
-            return None;
+            panic!("this test needs root and containerd: {missing}");
         }
         // Short: the path of a socket may have no more than 107 bytes.
         let folder =
@@ -73,14 +80,22 @@ impl Containerd {
         share_names();
         let mut containerd = Self { child: None, propagation: "slave", folder };
         containerd.restart();
-        Some(containerd)
+        containerd
     }
 
-    /// Starts one that has [`BUSYBOX`]. `None`: as for [`Containerd::start`].
+    /// Like [`Containerd::new`], but returns `None` and prints the reason if containerd cannot run here.
+    pub fn start() -> Option<Self> {
+        is_available().then(Self::new)
+    }
+
+    /// Like [`Containerd::new_in`]. `None`: as for [`Containerd::start`].
+    pub fn start_in(parent: &Path) -> Option<Self> {
+        is_available().then(|| Self::new_in(parent))
+    }
+
+    /// Like [`Containerd::busybox`]. `None`: as for [`Containerd::start`].
     pub fn with_busybox() -> Option<Self> {
-        let containerd = Self::start()?;
-        containerd.import(&Archive::busybox().write(&containerd.folder.path().join("busybox.tar")));
-        Some(containerd)
+        is_available().then(Self::busybox)
     }
 
     /// The socket that it listens on.
@@ -188,11 +203,12 @@ fn share_names() {
     assert!(shared.expect("util-linux is installed").success(), "{NAMED} can't be shared");
 }
 
-/// Says why a test does nothing, also when it passes.
-fn skip(why: &str) {
-    // Not by `eprintln!`, which is heard only of tests that fail.
-    let _ = std::io::stderr()
-        .write_all(format!("SKIPPED: a test with a containerd of its own: {why}\n").as_bytes());
+/// Whether containerd can run here. If not, prints the reason.
+fn is_available() -> bool {
+    let Some(missing) = missing() else { return true };
+    // `eprintln!` is captured, and shown only for tests that fail.
+    let _ = writeln!(std::io::stderr(), "containerd is not available: {missing}");
+    false
 }
 
 fn is_installed(tool: &str) -> bool {
@@ -203,7 +219,7 @@ fn is_installed(tool: &str) -> bool {
 /// Why there can't be one here.
 fn missing() -> Option<String> {
     if !nix::unistd::geteuid().is_root() {
-        return Some("this is not root".to_owned());
+        return Some("not running as root".to_owned());
     }
     let tools = [("containerd", "containerd"), ("ctr", "containerd"), ("runc", "runc")];
     let missing = tools.iter().find(|(tool, _)| !is_installed(tool)).map(|(tool, package)| (*tool, *package));
@@ -243,8 +259,9 @@ mod tests {
     use super::*;
 
     #[test]
+    #[ignore = "needs root and containerd"]
     fn its_containers_survive_it_and_go_with_the_test() {
-        let Some(mut containerd) = Containerd::with_busybox() else { return };
+        let mut containerd = Containerd::busybox();
         containerd.ctr(&["run", "--detach", BUSYBOX, "sleeper", "sleep", "1000"]);
         containerd.restart();
         assert_eq!(containerd.containers(), ["sleeper"]);

@@ -14,7 +14,7 @@ use crate::{Archive, Containerd};
 
 /// Far longer than it takes to start.
 const LONG: Duration = Duration::from_secs(60);
-/// The login that [`Registry::with_login`] wants: a name and a password.
+/// The login that [`Registry::authenticated`] requires: a name and a password.
 pub const LOGIN: (&str, &str) = ("tester", "secret");
 /// The password as bcrypt has it, with the lowest cost.
 const HASHED: &str = "$2b$05$abcdefghijklmnopqrstuuOQiyCxlgf/oeuTqixKmWdcYUh4Hjl0a";
@@ -29,22 +29,31 @@ pub struct Registry {
 }
 
 impl Registry {
-    /// Starts an empty one that gives to everybody. `None`: it can't be had here, and stderr says why, also when the test
-    /// passes.
-    pub fn start() -> Option<Self> {
+    /// Starts an empty registry without authentication. Panics if `docker-registry` is not installed.
+    pub fn anonymous() -> Self {
         Self::start_with(None)
     }
 
-    /// Starts an empty one that wants [`LOGIN`].
-    pub fn with_login() -> Option<Self> {
+    /// Like [`Registry::anonymous`], but it requires [`LOGIN`].
+    pub fn authenticated() -> Self {
         Self::start_with(Some(LOGIN))
     }
 
-    fn start_with(login: Option<(&'static str, &'static str)>) -> Option<Self> {
-        if !crate::is_installed("docker-registry") {
-            crate::skip("docker-registry is missing (on Debian: apt-get install docker-registry)");
-            return None;
-        }
+    /// Like [`Registry::anonymous`], but returns `None` if `docker-registry` is not installed.
+    pub fn start() -> Option<Self> {
+        crate::is_installed("docker-registry").then(Self::anonymous)
+    }
+
+    /// Like [`Registry::authenticated`]. `None`: as for [`Registry::start`].
+    pub fn with_login() -> Option<Self> {
+        crate::is_installed("docker-registry").then(Self::authenticated)
+    }
+
+    fn start_with(login: Option<(&'static str, &'static str)>) -> Self {
+        assert!(
+            crate::is_installed("docker-registry"),
+            "this test needs docker-registry (on Debian: apt-get install docker-registry)"
+        );
         let folder = tempfile::Builder::new().prefix("sk-reg-").tempdir().expect("a temporary folder");
         let port = Ports::take(1);
         let config = folder.path().join("config.yml");
@@ -71,7 +80,7 @@ impl Registry {
             );
             std::thread::sleep(Duration::from_millis(5));
         }
-        Some(registry)
+        registry
     }
 
     /// `127.0.0.1:port`: what names of its images begin with.
@@ -141,10 +150,10 @@ mod tests {
     use super::*;
 
     #[test]
+    #[ignore = "needs root, containerd and docker-registry"]
     fn it_takes_images_and_gives_them() {
-        let Some(containerd) = Containerd::start() else { return };
-        for registry in [Registry::start(), Registry::with_login()] {
-            let Some(registry) = registry else { return };
+        let containerd = Containerd::new();
+        for registry in [Registry::anonymous(), Registry::authenticated()] {
             let name = registry.push(&containerd, &Archive::busybox(), "busybox:test");
             assert!(
                 !containerd.ctr(&["images", "list", "--quiet"]).contains(&name),

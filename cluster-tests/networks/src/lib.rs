@@ -4,7 +4,7 @@
 //! Needs root.
 
 // All of this crate is test code: a panic is how it reports.
-#![allow(clippy::missing_panics_doc, clippy::print_stderr)]
+#![allow(clippy::missing_panics_doc)]
 
 use std::fs;
 use std::panic::resume_unwind;
@@ -19,12 +19,9 @@ const NAMED: &str = "/run/netns";
 /// Runs a test in a network namespace of its own, with a loopback interface and nothing else, on an async runtime of its own;
 /// the processes that it starts are there too. Named namespaces are the test's own as well.
 ///
-/// Without root it says so, and the test counts as skipped.
+/// Panics without root: mark the test `#[ignore = "needs root"]`.
 pub fn alone<F: Future<Output = ()>>(test: impl FnOnce() -> F + Send + 'static) {
-    if !nix::unistd::geteuid().is_root() {
-        eprintln!("SKIPPED: a network of its own needs root");
-        return;
-    }
+    assert!(nix::unistd::geteuid().is_root(), "this test needs root, to create a network namespace");
     // A namespace belongs to threads, and is inherited by those that they start.
     let thread = std::thread::spawn(move || {
         leave().expect("root can make namespaces");

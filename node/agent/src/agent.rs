@@ -1,10 +1,9 @@
-//! The agent as a whole: its start, its one loop, its end.
+//! One agent: recovery at start, the event loop, and shutdown.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::BoxFuture;
 use sandkeeper_failpoints::{Bug, planted};
 use sandkeeper_proto::v1;
 use tokio::sync::{mpsc, watch};
@@ -12,81 +11,30 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::boottime::BootTime;
-use crate::config::{self, AgentConfig, RuntimeConfig};
+use crate::config::AgentConfig;
 use crate::error::AgentError;
 use crate::execute::{Executor, Parts};
 use crate::ledger::Ledger;
 use crate::mailbox::{self, Message};
 use crate::plan::{Action, Fence, Input, State, plan};
 use crate::readiness::Marks;
-use crate::runtime::containerd::ContainerdRuntime;
-use crate::runtime::process::ProcessRuntime;
 use crate::runtime::{Exited, Recovered, Runtime};
-use crate::session::{self, Connections, Directory, Sessions, Standing};
+use crate::session::{self, AgentStatus, Connections, Directory, Sessions};
 use crate::table::{Phase, Sandbox, Table};
-use crate::{simulated, wire};
+use crate::wire;
 
-/// How many messages the loop takes before it tells the leader what is new.
+/// The most messages that the loop handles before it reports to the leader.
 const BATCH: usize = 256;
-/// How many exits wait at most for the loop.
-const EXITS: usize = 256;
-/// The longest that the loop sleeps while a sandbox has a deadline: timers stand still while the machine is suspended,
-/// and deadlines do not.
+/// The longest sleep while a sandbox has a deadline. Timers stop while the host is suspended, but deadlines do not.
 const LONGEST_SLEEP: Duration = Duration::from_secs(1);
-/// How often the janitor looks around.
+/// The interval between scans for leftovers.
 const SWEEP_INTERVAL: Duration = Duration::from_mins(1);
-/// How long an agent that ends waits for runtime calls that are under way.
+/// How long shutdown waits for runtime calls in progress.
 const FINISH_DEADLINE: Duration = Duration::from_secs(5);
 
-/// Runs the agent until `token` is cancelled (then `Ok`), or until it can't go on. Sandboxes run on.
-pub fn run(config: AgentConfig, token: CancellationToken) -> BoxFuture<'static, Result<(), AgentError>> {
-    // In a box, so that all that it is made of is compiled here, and not once more with the program.
-    Box::pin(serve(config, token))
-}
-
-async fn serve(config: AgentConfig, token: CancellationToken) -> Result<(), AgentError> {
-    config::check(&config)?;
-    let (exits, exited) = mpsc::channel(EXITS);
-    let (data_dir, agent_id, grace) = (&config.data_dir, &config.agent_id, config.terminate_grace);
-    match config.runtime.clone() {
-        RuntimeConfig::Simulated(_) => simulated::run(config, token).await,
-        RuntimeConfig::Process(process) => {
-            let ledger = open_ledger(&config).await?;
-            let runtime =
-                ProcessRuntime::open(data_dir, agent_id, process, &config.network, grace, exits).await?;
-            run_one(config, ledger, runtime, exited, token).await
-        }
-        RuntimeConfig::Containerd(containerd) => {
-            let ledger = open_ledger(&config).await?;
-            let opening =
-                ContainerdRuntime::open(data_dir, agent_id, containerd, &config.network, grace, exits);
-            // It may wait long for containerd.
-            let Some(runtime) = token.run_until_cancelled(opening).await.transpose()? else { return Ok(()) };
-            run_one(config, ledger, runtime, exited, token).await
-        }
-    }
-}
-
-/// Runs the only agent of this process.
-async fn run_one<R: Runtime>(
-    config: AgentConfig,
-    ledger: Ledger,
-    runtime: R,
-    exited: mpsc::Receiver<Exited>,
-    token: CancellationToken,
-) -> Result<(), AgentError> {
-    let (directory, look_up) = Directory::new(config.servers.clone(), token.child_token());
-    let looking = tokio::spawn(look_up);
-    let network =
-        Network { connections: Arc::new(Connections::new(session::STREAMS_PER_CONNECTION)), directory };
-    let result = drive(config, ledger, runtime, exited, network, token.child_token()).await;
-    looking.abort();
-    result
-}
-
-/// What all agents of a process share.
+/// The addresses of and connections to control nodes, shared by all agents of a process.
 #[derive(Clone)]
-pub(crate) struct Network {
+pub(crate) struct ControlNodes {
     pub(crate) connections: Arc<Connections>,
     pub(crate) directory: Directory,
 }
@@ -99,19 +47,19 @@ pub(crate) async fn open_ledger(config: &AgentConfig) -> Result<Ledger, AgentErr
     }
 }
 
-/// Runs one agent with its runtime, until `token` is cancelled or it can't go on.
+/// Runs one agent on `runtime` until `token` is cancelled or a fatal error occurs.
 pub(crate) async fn drive<R: Runtime>(
     config: AgentConfig,
     ledger: Ledger,
     runtime: R,
     exited: mpsc::Receiver<Exited>,
-    network: Network,
+    control_nodes: ControlNodes,
     token: CancellationToken,
 ) -> Result<(), AgentError> {
     let runtime = Arc::new(runtime);
     let mut state = first_state(&config, &ledger);
     let marks = Marks::new(&config.data_dir);
-    let probed = take_up(&mut state.table, runtime.recover().await?, &marks).await?;
+    let probed = resume(&mut state.table, runtime.recover().await?, &marks).await?;
     tracing::info!(
         agent_id = config.agent_id,
         start = state.fence.incarnation.start,
@@ -119,7 +67,7 @@ pub(crate) async fn drive<R: Runtime>(
         sandboxes = state.table.len(),
         "agent started"
     );
-    let (standing, standing_seen) = watch::channel(Standing {
+    let (agent_status, status_receiver) = watch::channel(AgentStatus {
         cluster_id: state.fence.cluster_id.clone().unwrap_or_default(),
         term: state.fence.term,
         used: state.table.used(),
@@ -129,17 +77,17 @@ pub(crate) async fn drive<R: Runtime>(
     let sessions = Arc::new(Sessions::new(
         &config,
         &state.fence.incarnation,
-        standing_seen,
+        status_receiver,
         sender.clone(),
-        network.connections,
-        network.directory,
+        control_nodes.connections,
+        control_nodes.directory,
         &*runtime,
     ));
     let mut executor = Executor::new(Parts {
         state,
         runtime: Arc::clone(&runtime),
         ledger,
-        standing,
+        agent_status,
         mailbox: sender,
         token: token.clone(),
         host: config.host,
@@ -147,12 +95,12 @@ pub(crate) async fn drive<R: Runtime>(
         marks,
     });
     executor.perform(probed).await?;
-    let keeper = tokio::spawn(session::keep(sessions, token.clone()));
+    let session_manager = tokio::spawn(session::keep(sessions, token.clone()));
     let lease = runtime.lease().map(|lease| tokio::spawn(lease.keep(token.clone())));
     let janitor = tokio::spawn(sweep(Arc::clone(&runtime), token.clone()));
     let images = runtime.images().map(|images| tokio::spawn(images.keep_list(token.clone())));
     let mut agent = Loop { executor, runtime: Arc::clone(&runtime), mailbox, exited };
-    // It may wait for a disk that hangs.
+    // The loop may be blocked on a hung disk.
     let too_late = async {
         token.cancelled().await;
         sleep(FINISH_DEADLINE).await;
@@ -162,13 +110,13 @@ pub(crate) async fn drive<R: Runtime>(
         () = too_late => Ok(()),
     };
     token.cancel();
-    agent.close(keeper).await;
+    agent.close(session_manager).await;
     let rest = async {
-        for (task, what) in [(lease, "lease"), (images, "list of images")] {
+        for (task, what) in [(lease, "lease flusher"), (images, "image list task")] {
             if let Some(task) = task
                 && let Err(error) = task.await
             {
-                tracing::error!(%error, "the keeper of the {what} failed");
+                tracing::error!(%error, "the {what} failed");
             }
         }
         if let Err(error) = janitor.await {
@@ -177,12 +125,12 @@ pub(crate) async fn drive<R: Runtime>(
         runtime.release().await;
     };
     if timeout(FINISH_DEADLINE, rest).await.is_err() {
-        tracing::warn!("not all of the agent's work ended in time: does its disk hang?");
+        tracing::warn!("shutdown timed out before all background tasks finished; the disk may be hung");
     }
     result
 }
 
-/// The janitor: removes what is left of sandboxes that this agent does not know, at once and then each minute.
+/// The janitor: removes leftovers of unknown sandboxes, at start and then periodically.
 async fn sweep(runtime: Arc<impl Runtime>, token: CancellationToken) {
     let mut total = 0;
     loop {
@@ -191,13 +139,10 @@ async fn sweep(runtime: Arc<impl Runtime>, token: CancellationToken) {
             Some(Ok(swept)) if swept.is_empty() => {}
             Some(Ok(swept)) => {
                 total += swept.count();
-                tracing::warn!(total, "removed what was left of unknown sandboxes: {swept}");
+                tracing::warn!(total, "removed leftovers of unknown sandboxes: {swept}");
             }
             Some(Err(fault)) => {
-                tracing::error!(
-                    fault = fault.with_causes(),
-                    "can't look for what is left over; trying again later"
-                );
+                tracing::error!(fault = fault.with_causes(), "cannot scan for leftovers; will retry");
             }
         }
         if token.run_until_cancelled(sleep(SWEEP_INTERVAL)).await.is_none() {
@@ -206,8 +151,8 @@ async fn sweep(runtime: Arc<impl Runtime>, token: CancellationToken) {
     }
 }
 
-/// Puts what the runtime has found into the table. What has not been ready yet is probed on.
-async fn take_up(
+/// Adds the recovered sandboxes to the table. Returns probes for those that have not been ready yet.
+async fn resume(
     table: &mut Table,
     recovered: Vec<Recovered>,
     marks: &Marks,
@@ -218,7 +163,7 @@ async fn take_up(
     let there = |one: &Recovered| (one.order.spec.sandbox_id.clone(), one.order.spec.generation);
     let there = recovered.iter().map(there).collect();
     let marks = marks.clone();
-    let ready = tokio::task::spawn_blocking(move || marks.take_stock(&there)).await;
+    let ready = tokio::task::spawn_blocking(move || marks.recover(&there)).await;
     let ready = ready.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))?;
     let mut probed = Vec::new();
     for Recovered { order, phase, expired, lease_over } in recovered {
@@ -249,7 +194,7 @@ fn first_state(config: &AgentConfig, ledger: &Ledger) -> State {
     }
 }
 
-/// The one loop. It alone changes the state.
+/// The event loop. Only it changes the state.
 struct Loop<R> {
     executor: Executor<R>,
     runtime: Arc<R>,
@@ -265,15 +210,15 @@ impl<R: Runtime> Loop<R> {
             tokio::select! {
                 () = token.cancelled() => return Ok(()),
                 _ = self.mailbox.recv_many(&mut messages, BATCH) => {
-                    // First: else the end of one generation could be heard after the next has begun.
+                    // Exits come first, or the exit of one generation could be handled after the next has started.
                     while let Ok(exited) = self.exited.try_recv() {
-                        self.hear_exit(exited).await?;
+                        self.handle_exit(exited).await?;
                     }
                     for message in messages.drain(..) {
                         self.take(message).await?;
                     }
                 }
-                Some(exited) = self.exited.recv() => self.hear_exit(exited).await?,
+                Some(exited) = self.exited.recv() => self.handle_exit(exited).await?,
                 () = tokio::time::sleep(sleep.unwrap_or_default()), if sleep.is_some() => {
                     self.plan(Input::Tick, BootTime::now()).await?;
                 }
@@ -282,7 +227,7 @@ impl<R: Runtime> Loop<R> {
         }
     }
 
-    async fn hear_exit(&mut self, Exited { sandbox_id, exit }: Exited) -> Result<(), AgentError> {
+    async fn handle_exit(&mut self, Exited { sandbox_id, exit }: Exited) -> Result<(), AgentError> {
         self.plan(Input::Exited { sandbox_id, exit }, BootTime::now()).await
     }
 
@@ -307,12 +252,12 @@ impl<R: Runtime> Loop<R> {
             Message::SentAway { server, reason } => Err(AgentError::SentAway { server, reason }),
             Message::Runtime(input) => self.plan(input, now).await,
             Message::Server { session, message, received, heard } => {
-                self.hear(session, *message, received, heard).await
+                self.handle_server_message(session, *message, received, heard).await
             }
         }
     }
 
-    async fn hear(
+    async fn handle_server_message(
         &mut self,
         session: u64,
         message: v1::ServerMessage,
@@ -330,7 +275,7 @@ impl<R: Runtime> Loop<R> {
                 Ok(())
             }
             _ => {
-                // A session that obeys is welcomed, so the cluster is known.
+                // Only a welcomed session is obeyed, so the cluster is known.
                 let cluster_id = self.executor.state.fence.cluster_id.clone().unwrap_or_default();
                 let Some(mut command) = wire::command(session, message, received, heard, cluster_id) else {
                     return Ok(());
@@ -341,13 +286,13 @@ impl<R: Runtime> Loop<R> {
         }
     }
 
-    /// Ends everything that the loop has begun. Its mailbox is emptied meanwhile, so that nobody waits for it.
-    async fn close(self, keeper: tokio::task::JoinHandle<()>) {
+    /// Stops everything that the loop started. The mailbox is drained meanwhile, so that no sender blocks.
+    async fn close(self, session_manager: tokio::task::JoinHandle<()>) {
         let Self { executor, mut mailbox, exited, .. } = self;
         drop(exited);
         let finish = async {
-            if let Err(error) = keeper.await {
-                tracing::error!(%error, "the keeper of the sessions failed");
+            if let Err(error) = session_manager.await {
+                tracing::error!(%error, "the session manager failed");
             }
             executor.finish(FINISH_DEADLINE).await;
         };

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use ipnet::Ipv4Net;
 
-use crate::error::AgentError;
+pub use crate::capacity::Capacity;
 use crate::images::{self, ImagesConfig};
 use crate::spec::NetworkMode;
 
@@ -115,7 +115,7 @@ pub struct NetworkConfig {
     /// Where their addresses come from. Nobody outside of the agent's own network sees them, unless `nat`: then the machine
     /// must reach nothing else there.
     pub subnet: Ipv4Net,
-    /// Whether they may call out, through the machine and with its address. Takes the program `nft`.
+    /// Whether they have egress, through the machine and with its address. Takes the program `nft`.
     pub nat: bool,
     /// With `nat`: the name servers that they are told; empty: the machine's.
     pub dns: Vec<Ipv4Addr>,
@@ -150,6 +150,9 @@ impl Default for ProcessConfig {
     }
 }
 
+/// The runtime class of a sandbox that names none. Every containerd agent has it.
+pub(crate) const DEFAULT_CLASS: &str = "runc";
+
 /// Settings of the runtime `containerd`.
 #[derive(Clone, Debug)]
 pub struct ContainerdConfig {
@@ -168,6 +171,14 @@ pub struct ContainerdConfig {
     pub processes: u64,
     /// How long a log gets before a new one is begun, bytes. The one before is kept.
     pub log_bytes: u64,
+}
+
+impl ContainerdConfig {
+    /// The names of all runtime classes, each once, starting with the default.
+    pub(crate) fn class_names(&self) -> Vec<&str> {
+        let configured = self.classes.keys().map(String::as_str).filter(|name| *name != DEFAULT_CLASS);
+        std::iter::once(DEFAULT_CLASS).chain(configured).collect()
+    }
 }
 
 impl Default for ContainerdConfig {
@@ -204,91 +215,9 @@ impl Default for SimulatedConfig {
     }
 }
 
-/// What an agent can hold, or holds.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Capacity {
-    /// How many sandboxes.
-    pub slots: u64,
-    /// Thousandths of a CPU.
-    pub cpu_millis: u64,
-    /// Bytes of memory.
-    pub memory_bytes: u64,
-}
-
-/// The longest name of an agent or a pool, bytes: the control plane's limit.
-const MAX_NAME: usize = 63;
-
-/// What control nodes take for a name. They would refuse another one again and again, when the ledger has it already.
-fn is_name(text: &str, dots: bool) -> bool {
-    let alphanumeric = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
-    text.len() <= MAX_NAME
-        && text.starts_with(alphanumeric)
-        && text.ends_with(alphanumeric)
-        && text.chars().all(|c| alphanumeric(c) || c == '-' || (dots && c == '.'))
-}
-
-/// Refuses settings that can't work.
-pub(crate) fn check(config: &AgentConfig) -> Result<(), AgentError> {
-    let bad = |what: String| Err(AgentError::Config(what));
-    if !is_name(&config.agent_id, true) {
-        return bad(format!(
-            "the agent id {:?} must consist of a-z, 0-9, '-' and '.', and begin and end with a letter or digit",
-            config.agent_id
-        ));
-    }
-    if !is_name(&config.pool, false) {
-        return bad(format!(
-            "the pool {:?} must consist of a-z, 0-9 and '-', and begin and end with a letter or digit",
-            config.pool
-        ));
-    }
-    if config.servers.is_empty() {
-        return bad("no control node is named (--servers)".to_owned());
-    }
-    if let Some(why) = crate::network::unusable_subnet(config.network.subnet) {
-        return bad(why);
-    }
-    if config.port_range.is_empty() || *config.port_range.start() == 0 {
-        let (first, last) = config.port_range.clone().into_inner();
-        return bad(format!("the port range {first}-{last} has to go from a port to one that is not lower"));
-    }
-    if config.heartbeat_interval.is_zero() {
-        return bad("the heartbeat interval must not be zero".to_owned());
-    }
-    if let RuntimeConfig::Simulated(simulated) = &config.runtime {
-        if simulated.count == 0 {
-            return bad("an agent process needs at least one agent".to_owned());
-        }
-        if !(0.0..=1.0).contains(&simulated.failure_rate) {
-            return bad(format!("failure rate {} is not between 0 and 1", simulated.failure_rate));
-        }
-    }
-    Ok(())
-}
-
 /// The name of this machine: the agent id when the operator gives none. `None` if the machine has no usable name.
 pub fn default_agent_id() -> Option<String> {
     let name = nix::unistd::gethostname().ok()?.into_string().ok()?;
     // Names of hosts are the same in any case, and ids are not.
     (!name.is_empty()).then(|| name.to_ascii_lowercase())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_name_that_control_nodes_refuse_is_refused_at_once() {
-        let refused = |agent_id: &str, pool: &str| {
-            let config = AgentConfig::new(agent_id.into(), "d".into(), vec!["a:1".into()]);
-            check(&AgentConfig { pool: pool.into(), ..config }).err().map(|error| error.to_string())
-        };
-        assert_eq!(refused("worker-1.example", "gpu-2"), None);
-        for (agent_id, pool) in [("Worker_1", "gpu"), ("-a", "gpu"), ("", "gpu"), ("a", "GPU"), ("a", "g.pu")]
-        {
-            let wrong = if pool == "gpu" { agent_id } else { pool };
-            assert!(refused(agent_id, pool).unwrap().contains(&format!("{wrong:?} must consist of")));
-        }
-        assert!(refused(&"a".repeat(64), "gpu").is_some());
-    }
 }

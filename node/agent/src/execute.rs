@@ -6,9 +6,10 @@
 //! waits: a session whose queue is full is closed, and the inventory that its successor is asked for says everything again.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use sandkeeper_proto::v1;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
@@ -22,7 +23,7 @@ use crate::mailbox::{Link, Message};
 use crate::plan::{Action, Input, State};
 use crate::readiness::{self, Marks};
 use crate::runtime::{CreateError, Runtime, RuntimeFault};
-use crate::session::Standing;
+use crate::session::AgentStatus;
 use crate::table::{Order, Phase, StartFailure};
 use crate::tunnel::{self, Permits, Purpose, Source};
 use crate::wire;
@@ -37,32 +38,32 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(10);
 const PROGRESS: Duration = Duration::from_secs(1);
 
 /// Does `call` until it succeeds.
-async fn insist<F: Future<Output = Result<(), RuntimeFault>>>(
+async fn retry<F: Future<Output = Result<(), RuntimeFault>>>(
     what: &str,
     sandbox_id: &str,
     call: impl Fn() -> F,
 ) {
     let mut pause = FIRST_PAUSE;
     while let Err(fault) = call().await {
-        tracing::error!(sandbox_id, fault = fault.with_causes(), "can't {what}; trying again in {pause:?}");
+        tracing::error!(sandbox_id, fault = fault.with_causes(), "cannot {what}; retrying in {pause:?}");
         tokio::time::sleep(pause).await;
         pause = (pause * 2).min(LONGEST_PAUSE);
     }
 }
 
 /// Tells the loop what the start of a sandbox waits for, when that changes.
-async fn tell_progress<R: Runtime>(
+async fn report_progress<R: Runtime>(
     runtime: &R,
     order: &Order,
     mailbox: &mpsc::Sender<Message>,
 ) -> std::convert::Infallible {
     let (sandbox_id, generation) = (&order.spec.sandbox_id, order.spec.generation);
-    let mut told = None;
+    let mut reported = None;
     loop {
         tokio::time::sleep(PROGRESS).await;
         let waits_for = runtime.waits_for(sandbox_id);
-        if waits_for != told {
-            told.clone_from(&waits_for);
+        if waits_for != reported {
+            reported.clone_from(&waits_for);
             let waits_for = waits_for.unwrap_or_default();
             let waits = Input::Waits { sandbox_id: sandbox_id.clone(), generation, waits_for };
             // Only for people: it is not waited for.
@@ -74,7 +75,7 @@ async fn tell_progress<R: Runtime>(
 /// Changes the marks of what has been ready. Without one a sandbox is only probed again by the next agent.
 async fn note(change: impl FnOnce() -> Result<(), FileFault> + Send + 'static) {
     if let Ok(Err(fault)) = tokio::task::spawn_blocking(change).await {
-        tracing::warn!(%fault, cause = %fault.source, "it can't be noted which sandboxes have been ready");
+        tracing::warn!(%fault, cause = %fault.source, "cannot record which sandboxes have been ready");
     }
 }
 
@@ -91,7 +92,7 @@ pub(crate) struct Executor<R> {
     /// For those that find out when a sandbox is ready: cancelled when nobody wants to know any more.
     probes: HashMap<String, CancellationToken>,
     marks: Marks,
-    standing: watch::Sender<Standing>,
+    agent_status: watch::Sender<AgentStatus>,
     mailbox: mpsc::Sender<Message>,
     tasks: TaskTracker,
     tunnels: Permits,
@@ -105,7 +106,7 @@ pub(crate) struct Parts<R> {
     pub(crate) state: State,
     pub(crate) runtime: Arc<R>,
     pub(crate) ledger: Ledger,
-    pub(crate) standing: watch::Sender<Standing>,
+    pub(crate) agent_status: watch::Sender<AgentStatus>,
     pub(crate) mailbox: mpsc::Sender<Message>,
     pub(crate) token: CancellationToken,
     pub(crate) host: String,
@@ -124,7 +125,7 @@ impl<R: Runtime> Executor<R> {
             endings: HashMap::new(),
             probes: HashMap::new(),
             marks: parts.marks,
-            standing: parts.standing,
+            agent_status: parts.agent_status,
             mailbox: parts.mailbox,
             tasks: TaskTracker::new(),
             tunnels: Permits::default(),
@@ -145,10 +146,7 @@ impl<R: Runtime> Executor<R> {
                     self.write_ledger(move |ledger| ledger.join(&cluster_id)).await?;
                 }
                 Action::Rehome { cluster_id } => {
-                    tracing::warn!(
-                        cluster_id,
-                        "this agent changes over to another cluster, with what it runs"
-                    );
+                    tracing::warn!(cluster_id, "moving this agent and its sandboxes to another cluster");
                     let cluster_id = cluster_id.clone();
                     self.write_ledger(move |ledger| ledger.rehome(&cluster_id)).await?;
                 }
@@ -195,7 +193,7 @@ impl<R: Runtime> Executor<R> {
             Action::End { sandbox_id, grace } => {
                 let (runtime, grace) = (Arc::clone(&self.runtime), grace.unwrap_or(self.grace));
                 self.spawn(async move {
-                    insist("end a sandbox", &sandbox_id, || runtime.end(&sandbox_id, grace)).await;
+                    retry("stop a sandbox", &sandbox_id, || runtime.end(&sandbox_id, grace)).await;
                     None
                 });
             }
@@ -208,7 +206,7 @@ impl<R: Runtime> Executor<R> {
                     .is_none_or(|sandbox| sandbox.order.spec.readiness.is_some());
                 let marks = probed.then(|| self.marks.clone());
                 self.spawn(async move {
-                    insist("remove a sandbox", &sandbox_id, || runtime.remove(&sandbox_id, grace)).await;
+                    retry("remove a sandbox", &sandbox_id, || runtime.remove(&sandbox_id, grace)).await;
                     if let Some(marks) = marks {
                         let id = sandbox_id.clone();
                         note(move || marks.clear(&id)).await;
@@ -220,14 +218,14 @@ impl<R: Runtime> Executor<R> {
                 self.runtime.instruct(&sandbox_id, expires_at, lease);
                 let runtime = Arc::clone(&self.runtime);
                 self.spawn(async move {
-                    insist("instruct a sandbox's shim", &sandbox_id, || runtime.deliver(&sandbox_id)).await;
+                    retry("update a sandbox's shim", &sandbox_id, || runtime.deliver(&sandbox_id)).await;
                     Some(Input::Instructed { sandbox_id, lease })
                 });
             }
             Action::Adopt { sandbox_id, cluster_id } => {
                 let runtime = Arc::clone(&self.runtime);
                 self.spawn(async move {
-                    insist("label a sandbox", &sandbox_id, || runtime.adopt(&sandbox_id, &cluster_id)).await;
+                    retry("label a sandbox", &sandbox_id, || runtime.adopt(&sandbox_id, &cluster_id)).await;
                     Some(Input::Adopted { sandbox_id, cluster_id })
                 });
             }
@@ -261,15 +259,15 @@ impl<R: Runtime> Executor<R> {
 
     /// Tells the leader what is new, as it is now, and sessions how much is in use.
     pub(crate) fn flush(&mut self) {
-        let standing = Standing {
+        let agent_status = AgentStatus {
             cluster_id: self.state.fence.cluster_id.clone().unwrap_or_default(),
             term: self.state.fence.term,
             used: self.state.table.used(),
             leased: self.state.table.is_leased(),
         };
-        self.standing.send_if_modified(|known| {
-            let changed = *known != standing;
-            *known = standing;
+        self.agent_status.send_if_modified(|known| {
+            let changed = *known != agent_status;
+            *known = agent_status;
             changed
         });
         let news = std::mem::take(&mut self.unreported);
@@ -301,7 +299,7 @@ impl<R: Runtime> Executor<R> {
                 tracing::warn!(
                     session,
                     server = %link.server,
-                    "the control node does not read: session closed"
+                    "session closed: the control node is not reading messages"
                 );
                 link.close.cancel();
                 self.links.remove(&session);
@@ -321,9 +319,7 @@ impl<R: Runtime> Executor<R> {
         write: impl FnOnce(&mut Ledger) -> Result<(), LedgerError> + Send + 'static,
     ) -> Result<(), AgentError> {
         let ledger = Arc::clone(&self.ledger);
-        let written = tokio::task::spawn_blocking(move || {
-            write(&mut ledger.lock().unwrap_or_else(PoisonError::into_inner))
-        });
+        let written = tokio::task::spawn_blocking(move || write(&mut ledger.lock()));
         match written.await {
             Ok(result) => Ok(result?),
             Err(error) => std::panic::resume_unwind(error.into_panic()),
@@ -339,7 +335,7 @@ impl<R: Runtime> Executor<R> {
             let created = tokio::select! {
                 biased;
                 created = runtime.create(order.clone()) => created,
-                never = tell_progress(&*runtime, &order, &mailbox) => match never {},
+                never = report_progress(&*runtime, &order, &mailbox) => match never {},
             };
             let result = match created {
                 Ok(()) => Ok(()),
@@ -347,7 +343,7 @@ impl<R: Runtime> Executor<R> {
                 Err(CreateError::Here(reason)) => Err(StartFailure { reason, elsewhere: true }),
                 Err(CreateError::Fault(fault)) => {
                     // "Failed" means that nothing is left.
-                    insist("clear a failed start", id, || runtime.remove(id, Duration::ZERO)).await;
+                    retry("clean up after a failed start", id, || runtime.remove(id, Duration::ZERO)).await;
                     Err(StartFailure { reason: fault.with_causes(), elsewhere: true })
                 }
             };
@@ -364,17 +360,23 @@ impl<R: Runtime> Executor<R> {
         self.probes.insert(sandbox_id.clone(), stop.clone());
         let (runtime, marks, mailbox) = (Arc::clone(&self.runtime), self.marks.clone(), self.mailbox.clone());
         self.spawn(async move {
-            let mut told = String::new();
-            let tell = |waits_for: String| {
-                if waits_for != told {
-                    told.clone_from(&waits_for);
+            let mut reported = String::new();
+            let report = |waits_for: String| {
+                if waits_for != reported {
+                    reported.clone_from(&waits_for);
                     let waits = Input::Waits { sandbox_id: sandbox_id.clone(), generation, waits_for };
                     // Only for people: it is not waited for.
                     let _ = mailbox.try_send(Message::Runtime(waits));
                 }
             };
-            let attempt = || runtime.check(&spec, &probe.check);
-            let ready = readiness::wait_until_ready(&probe, until, attempt, tell);
+            let attempt = || async {
+                if runtime.runs_workloads() {
+                    readiness::check(&*runtime, &spec, &probe.check).await
+                } else {
+                    Ok(())
+                }
+            };
+            let ready = readiness::wait_until_ready(&probe, until, attempt, report);
             let result = stop.run_until_cancelled(ready).await?;
             if result.is_ok() {
                 let id = sandbox_id.clone();
@@ -439,7 +441,7 @@ impl<R: Runtime> Executor<R> {
     }
 
     fn log_source(&mut self, sandbox_id: &str) -> Result<Source, String> {
-        let sandbox = self.state.table.get(sandbox_id).ok_or("the agent has no such sandbox")?;
+        let sandbox = self.state.table.get(sandbox_id).ok_or("the sandbox was not found on its agent")?;
         let path = self.runtime.log(sandbox_id)?;
         let ended = match sandbox.phase {
             Phase::Exited { .. } | Phase::Failed(_) => {
@@ -457,7 +459,8 @@ impl<R: Runtime> Executor<R> {
         self.tasks.close();
         if tokio::time::timeout(deadline, self.tasks.wait()).await.is_err() {
             tracing::warn!(
-                "the agent ends in the middle of runtime calls; the next start takes up what is there"
+                "shutting down with runtime calls in progress; the next start will recover their \
+                 sandboxes"
             );
         }
     }

@@ -9,7 +9,7 @@ use rustix::fs::{CWD, RenameFlags, renameat_with};
 
 /// This node's disk did not do what it was asked to.
 #[derive(Debug, thiserror::Error)]
-#[error("can't {action} {}", path.display())]
+#[error("cannot {action} {}", path.display())]
 pub struct FileFault {
     /// What was tried.
     pub action: &'static str,
@@ -75,8 +75,8 @@ pub fn replace(path: &Path, content: &[u8], durability: Durability) -> Result<()
     }
     fs::rename(&temporary, path).map_err(FileFault::of("replace", path))?;
     if durability == Durability::Durable {
-        let folder = path.parent().unwrap_or(Path::new("."));
-        sync_folder(folder)?;
+        let dir = path.parent().unwrap_or(Path::new("."));
+        sync_dir(dir)?;
     }
     Ok(())
 }
@@ -98,14 +98,14 @@ pub fn swap(path: &Path, content: &[u8], durability: Durability) -> Result<(), F
         write(&spare).map_err(FileFault::of("write", &spare))?;
     }
     if durability == Durability::Durable {
-        sync_folder(path.parent().unwrap_or(Path::new(".")))?;
+        sync_dir(path.parent().unwrap_or(Path::new(".")))?;
     }
     Ok(())
 }
 
-/// Makes the names in `folder` durable.
-pub fn sync_folder(folder: &Path) -> Result<(), FileFault> {
-    File::open(folder).and_then(|handle| handle.sync_all()).map_err(FileFault::of("fsync", folder))
+/// Makes the names in `dir` durable.
+pub fn sync_dir(dir: &Path) -> Result<(), FileFault> {
+    File::open(dir).and_then(|handle| handle.sync_all()).map_err(FileFault::of("fsync", dir))
 }
 
 /// The content of `path`; `None` if there is no such file.
@@ -117,10 +117,10 @@ pub fn read_if_there(path: &Path) -> Result<Option<Vec<u8>>, FileFault> {
     }
 }
 
-/// Removes a folder that may be a stranger's work: of any depth, which is too much for one that goes down step by step, and with folders
-/// that nobody may write to. What is found in a folder is brought up to the top before it is looked into.
+/// Removes a directory that may be a stranger's work: of any depth, which is too much for one that goes down step by step, and with directories
+/// that nobody may write to. What is found in a directory is brought up to the top before it is looked into.
 fn remove_tree(top: &Path) -> io::Result<()> {
-    let open = |folder: &Path| unless_gone(fs::set_permissions(folder, Permissions::from_mode(0o700)));
+    let open = |dir: &Path| unless_gone(fs::set_permissions(dir, Permissions::from_mode(0o700)));
     open(top)?;
     let mut moved = 0_u64;
     loop {
@@ -136,7 +136,7 @@ fn remove_tree(top: &Path) -> io::Result<()> {
             for inner in fs::read_dir(entry.path())? {
                 let inner = inner?;
                 if inner.file_type()?.is_dir() {
-                    // Only who may write to a folder may move it.
+                    // Only who may write to a directory may move it.
                     open(&inner.path())?;
                     bring_up(&inner.path(), top, &mut moved)?;
                 } else {
@@ -151,15 +151,15 @@ fn remove_tree(top: &Path) -> io::Result<()> {
     }
 }
 
-/// What a name is refused with that something else has: a file, or a folder that is not empty (of which XFS says that it exists).
+/// What a name is refused with that something else has: a file, or a directory that is not empty (of which XFS says that it exists).
 const TAKEN: [ErrorKind; 3] =
     [ErrorKind::NotADirectory, ErrorKind::DirectoryNotEmpty, ErrorKind::AlreadyExists];
 
-/// Moves a folder to the top, under a name that nothing has there.
-fn bring_up(folder: &Path, top: &Path, moved: &mut u64) -> io::Result<()> {
+/// Moves a directory to the top, under a name that nothing has there.
+fn bring_up(dir: &Path, top: &Path, moved: &mut u64) -> io::Result<()> {
     loop {
         *moved += 1;
-        match fs::rename(folder, top.join(format!(".removed-{moved}"))) {
+        match fs::rename(dir, top.join(format!(".removed-{moved}"))) {
             Err(error) if TAKEN.contains(&error.kind()) => {}
             renamed => return unless_gone(renamed),
         }
@@ -173,7 +173,7 @@ fn unless_gone(result: io::Result<()>) -> io::Result<()> {
     }
 }
 
-/// Removes a file or a whole folder; that there is none is as good.
+/// Removes a file or a whole directory; that there is none is as good.
 pub fn remove(path: &Path) -> Result<(), FileFault> {
     let result = match fs::symlink_metadata(path) {
         Ok(metadata) if metadata.is_dir() => remove_tree(path),
@@ -196,12 +196,12 @@ mod tests {
 
     #[test]
     fn a_file_is_replaced_wholly_and_leaves_no_other() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("f");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("f");
         replace(&path, b"one", Durability::Durable).unwrap();
         replace(&path, b"two", Durability::UntilReboot).unwrap();
         assert_eq!(read_if_there(&path).unwrap().unwrap(), b"two");
-        assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 1);
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
         remove(&path).unwrap();
         remove(&path).unwrap();
         assert_eq!(read_if_there(&path).unwrap(), None);
@@ -210,15 +210,15 @@ mod tests {
     #[test]
     fn a_folder_goes_however_deep_and_closed_it_is() {
         const LEVELS: usize = 20_000;
-        let folder = tempfile::tempdir().unwrap();
-        let top = folder.path().join("top");
+        let dir = tempfile::tempdir().unwrap();
+        let top = dir.path().join("top");
         fs::create_dir_all(top.join("closed/inside")).unwrap();
         fs::create_dir_all(top.join(".removed-2/full")).unwrap();
         fs::write(top.join(".removed-1"), "a name that is taken").unwrap();
         fs::write(top.join("closed/inside/file"), "").unwrap();
         fs::set_permissions(top.join("closed/inside"), Permissions::from_mode(0o500)).unwrap();
         fs::set_permissions(top.join("closed"), Permissions::from_mode(0o0)).unwrap();
-        std::os::unix::fs::symlink(folder.path(), top.join("link")).unwrap();
+        std::os::unix::fs::symlink(dir.path(), top.join("link")).unwrap();
         let mut deepest = File::open(&top).unwrap();
         for _ in 0..LEVELS {
             rustix::fs::mkdirat(&deepest, "a", 0o755.into()).unwrap();
@@ -226,18 +226,18 @@ mod tests {
             deepest = rustix::fs::openat(&deepest, "a", flags, 0.into()).unwrap().into();
         }
         remove(&top).unwrap();
-        assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 0);
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
     }
 
     #[test]
     fn what_is_swapped_is_replaced_wholly_whatever_was_there() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("f");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("f");
         for content in ["one", "the second", "3", "", "five"] {
             swap(&path, content.as_bytes(), Durability::Durable).unwrap();
             assert_eq!(fs::read_to_string(&path).unwrap(), content);
         }
-        assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 2);
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 2);
     }
 
     #[test]

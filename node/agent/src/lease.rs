@@ -47,13 +47,13 @@ pub struct LeaseTerms {
 impl LeaseTerms {
     /// How long after the sending of an acknowledged heartbeat the sandbox is killed, so that it is dead by the end of the
     /// lease.
-    pub fn patience(&self) -> Duration {
+    pub fn kill_after(&self) -> Duration {
         self.length.saturating_sub(KILLING + self.length / DRIFT)
     }
 
     /// When the sandbox is killed if the heartbeat that was sent at `acknowledged` remains the newest.
     pub fn deadline(&self, acknowledged: BootTime) -> BootTime {
-        acknowledged.after(self.patience())
+        acknowledged.after(self.kill_after())
     }
 }
 
@@ -82,7 +82,7 @@ pub(crate) fn read(path: &Path, boot_id: &str) -> io::Result<Acknowledged> {
         return Ok(Acknowledged::default());
     };
     if record.version != VERSION {
-        let what = format!("format {} is not known here, only {VERSION}", record.version);
+        let what = format!("unsupported format {}; this version reads format {VERSION}", record.version);
         return Err(io::Error::new(io::ErrorKind::InvalidData, what));
     }
     Ok(if record.boot_id == boot_id { record.acknowledged } else { Acknowledged::default() })
@@ -90,7 +90,7 @@ pub(crate) fn read(path: &Path, boot_id: &str) -> io::Result<Acknowledged> {
 
 /// Keeps the file up to date.
 #[derive(Debug)]
-pub(crate) struct LeaseKeeper {
+pub(crate) struct LeaseFlusher {
     path: PathBuf,
     boot_id: String,
     /// What is known.
@@ -99,7 +99,7 @@ pub(crate) struct LeaseKeeper {
     written: watch::Sender<Acknowledged>,
 }
 
-impl LeaseKeeper {
+impl LeaseFlusher {
     /// Goes on from what an agent of this boot has written before: that nothing was acknowledged while there was none is a
     /// gap. Reads the disk.
     ///
@@ -126,10 +126,10 @@ impl LeaseKeeper {
     /// acknowledged, in the session of the create, before the create came. What other sessions, and what came later, say of
     /// the lease does not count: an agent that was stopped for longer than its lease finds old creates in its buffers when it
     /// wakes, and a moment later a leader that acknowledges it again, and has started the sandbox elsewhere. Waits, for
-    /// `patience`, until the shim can read what is known.
-    pub(crate) async fn holds(&self, terms: LeaseTerms, heard: Option<BootTime>, patience: Duration) -> bool {
+    /// `timeout`, until the shim can read what is known.
+    pub(crate) async fn holds(&self, terms: LeaseTerms, heard: Option<BootTime>, timeout: Duration) -> bool {
         let lives = || heard.is_some_and(|at| terms.deadline(at) > BootTime::now());
-        lives() && self.is_written(patience).await && lives()
+        lives() && self.is_written(timeout).await && lives()
     }
 
     /// Whether a lease under these terms has held from `since` until now.
@@ -137,12 +137,12 @@ impl LeaseKeeper {
         self.heard.borrow().end_of(terms, since) > BootTime::now()
     }
 
-    /// Waits, for `patience`, until all that is known by now is in the file.
-    pub(crate) async fn is_written(&self, patience: Duration) -> bool {
+    /// Waits, for `timeout`, until all that is known by now is in the file.
+    pub(crate) async fn is_written(&self, timeout: Duration) -> bool {
         let newest = self.heard.borrow().newest();
         let mut written = self.written.subscribe();
         let is_written = written.wait_for(|written| written.newest() >= newest);
-        tokio::time::timeout(patience, is_written).await.is_ok_and(|found| found.is_ok())
+        tokio::time::timeout(timeout, is_written).await.is_ok_and(|found| found.is_ok())
     }
 
     /// Writes every newer acknowledgement down, until `token` is cancelled. A disk that fails ends leases, and no more.
@@ -155,17 +155,17 @@ impl LeaseKeeper {
             if newest == *self.written.borrow() {
                 continue;
             }
-            let (keeper, content) = (Arc::clone(&self), newest.clone());
-            match tokio::task::spawn_blocking(move || keeper.write(content)).await {
+            let (flusher, content) = (Arc::clone(&self), newest.clone());
+            match tokio::task::spawn_blocking(move || flusher.write(content)).await {
                 Ok(Ok(())) => {
                     self.written.send_replace(newest);
                 }
                 Ok(Err(fault)) => {
-                    tracing::error!(%fault, source = %fault.source, "the lease can't be written down");
+                    tracing::error!(%fault, source = %fault.source, "cannot write the lease file");
                     token.run_until_cancelled(tokio::time::sleep(WRITE_AGAIN)).await;
                     heard.mark_changed();
                 }
-                Err(error) => tracing::error!(%error, "writing the lease down died"),
+                Err(error) => tracing::error!(%error, "the task that writes the lease file failed"),
             }
         }
     }
@@ -181,7 +181,7 @@ impl LeaseKeeper {
 mod tests {
     use super::*;
 
-    const PATIENCE: Duration = Duration::from_secs(60);
+    const TIMEOUT: Duration = Duration::from_secs(60);
 
     fn terms(seconds: u64) -> LeaseTerms {
         LeaseTerms { length: Duration::from_secs(seconds), revision: 1 }
@@ -196,59 +196,54 @@ mod tests {
 
     #[tokio::test]
     async fn what_is_acknowledged_is_written_and_read_in_the_same_boot_only() {
-        let folder = tempfile::tempdir().unwrap();
-        let keeper = Arc::new(LeaseKeeper::open(folder.path(), "this").unwrap());
+        let dir = tempfile::tempdir().unwrap();
+        let flusher = Arc::new(LeaseFlusher::open(dir.path(), "this").unwrap());
         let token = CancellationToken::new();
-        let keeping = tokio::spawn(Arc::clone(&keeper).keep(token.clone()));
+        let keeping = tokio::spawn(Arc::clone(&flusher).keep(token.clone()));
         let now = BootTime::now();
-        keeper.acknowledged(now, now);
-        assert!(keeper.is_written(PATIENCE).await);
-        let written = read(keeper.path(), "this").unwrap();
+        flusher.acknowledged(now, now);
+        assert!(flusher.is_written(TIMEOUT).await);
+        let written = read(flusher.path(), "this").unwrap();
         assert_eq!(written.newest(), now);
-        keeper.acknowledged(BootTime(1), now);
-        assert!(keeper.is_written(PATIENCE).await);
-        assert_eq!(read(keeper.path(), "this").unwrap(), written, "an older one changes nothing");
-        assert_eq!(read(keeper.path(), "another").unwrap(), Acknowledged::default());
+        flusher.acknowledged(BootTime(1), now);
+        assert!(flusher.is_written(TIMEOUT).await);
+        assert_eq!(read(flusher.path(), "this").unwrap(), written, "an older one changes nothing");
+        assert_eq!(read(flusher.path(), "another").unwrap(), Acknowledged::default());
         token.cancel();
         keeping.await.unwrap();
-        let again = LeaseKeeper::open(folder.path(), "this").unwrap();
+        let again = LeaseFlusher::open(dir.path(), "this").unwrap();
         let later = now.after(Duration::from_secs(9));
         again.acknowledged(later, later);
         again.write(again.heard.borrow().clone()).unwrap();
         let found = read(again.path(), "this").unwrap();
         assert_eq!(found.end_of(terms(5), now), terms(5).deadline(now), "no agent was there: that is a gap");
-        std::fs::write(keeper.path(), r#"{"version":2,"boot_id":"this","acknowledged":1,"gaps":[]}"#)
+        std::fs::write(flusher.path(), r#"{"version":2,"boot_id":"this","acknowledged":1,"gaps":[]}"#)
             .unwrap();
-        assert!(
-            LeaseKeeper::open(folder.path(), "this").unwrap_err().source.to_string().contains("format 2")
-        );
+        assert!(LeaseFlusher::open(dir.path(), "this").unwrap_err().source.to_string().contains("format 2"));
         for half in ["", "{", "{\"version\":1,\"boot\0\0\0"] {
-            std::fs::write(keeper.path(), half).unwrap();
-            assert_eq!(
-                LeaseKeeper::open(folder.path(), "this").unwrap().heard.borrow().newest(),
-                BootTime(0)
-            );
+            std::fs::write(flusher.path(), half).unwrap();
+            assert_eq!(LeaseFlusher::open(dir.path(), "this").unwrap().heard.borrow().newest(), BootTime(0));
         }
     }
 
     #[tokio::test]
     async fn a_start_rests_on_what_its_own_session_had_acknowledged_before() {
-        let folder = tempfile::tempdir().unwrap();
-        let keeper = Arc::new(LeaseKeeper::open(folder.path(), "this").unwrap());
+        let dir = tempfile::tempdir().unwrap();
+        let flusher = Arc::new(LeaseFlusher::open(dir.path(), "this").unwrap());
         let token = CancellationToken::new();
-        let keeping = tokio::spawn(Arc::clone(&keeper).keep(token.clone()));
+        let keeping = tokio::spawn(Arc::clone(&flusher).keep(token.clone()));
         let now = BootTime::now();
         // A new session has been acknowledged. The create comes from an older one.
-        keeper.acknowledged(now, now);
-        assert!(keeper.holds(terms(10), Some(now), PATIENCE).await);
-        assert!(!keeper.holds(terms(10), None, PATIENCE).await, "nothing was acknowledged in it");
+        flusher.acknowledged(now, now);
+        assert!(flusher.holds(terms(10), Some(now), TIMEOUT).await);
+        assert!(!flusher.holds(terms(10), None, TIMEOUT).await, "nothing was acknowledged in it");
         let long_ago = BootTime(now.0.saturating_sub(11_000_000_000));
-        assert!(!keeper.holds(terms(10), Some(long_ago), PATIENCE).await, "not for a long time");
-        assert!(!keeper.holds(terms(0), Some(now), PATIENCE).await);
+        assert!(!flusher.holds(terms(10), Some(long_ago), TIMEOUT).await, "not for a long time");
+        assert!(!flusher.holds(terms(0), Some(now), TIMEOUT).await);
         token.cancel();
         keeping.await.unwrap();
         let later = BootTime::now();
-        keeper.acknowledged(later, later);
-        assert!(!keeper.holds(terms(10), Some(later), Duration::ZERO).await, "the shim could not read it");
+        flusher.acknowledged(later, later);
+        assert!(!flusher.holds(terms(10), Some(later), Duration::ZERO).await, "the shim could not read it");
     }
 }

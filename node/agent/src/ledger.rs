@@ -37,7 +37,8 @@ pub enum LedgerError {
     },
     /// The data directory belongs to another agent.
     #[error(
-        "data directory {} belongs to agent {theirs}, not to {ours}: start it as {theirs}, or with another --data-dir",
+        "data directory {} belongs to agent {theirs}, not to {ours}; start the agent as {theirs}, or \
+         use another --data-dir",
         path.display()
     )]
     OtherAgent {
@@ -57,7 +58,7 @@ pub enum LedgerError {
         what: String,
     },
     /// A newer version of Sandkeeper wrote it.
-    #[error("ledger {} has format {found}, and this version reads up to {VERSION}: use a newer one", path.display())]
+    #[error("ledger {} has format {found}, but this version reads formats up to {VERSION}; upgrade sandkeeper", path.display())]
     Newer {
         /// The ledger.
         path: PathBuf,
@@ -222,11 +223,14 @@ fn encode(record: &Record) -> Vec<u8> {
 fn decode(content: &[u8], path: &Path) -> Result<Record, LedgerError> {
     let damaged = |what: String| LedgerError::Damaged { path: path.to_owned(), what };
     if content.len() < HEADER || &content[..8] != MAGIC {
-        return Err(damaged(format!("its {} bytes do not begin as a ledger's do", content.len())));
+        return Err(damaged(format!(
+            "the file ({} bytes) does not start with a ledger header",
+            content.len()
+        )));
     }
     let version = u16::from_be_bytes([content[8], content[9]]);
     match version {
-        0 => return Err(damaged("there is no format 0".to_owned())),
+        0 => return Err(damaged("format 0 is invalid".to_owned())),
         VERSION => {}
         found => return Err(LedgerError::Newer { path: path.to_owned(), found }),
     }
@@ -234,19 +238,16 @@ fn decode(content: &[u8], path: &Path) -> Result<Record, LedgerError> {
     let checksum = u32::from_be_bytes([content[14], content[15], content[16], content[17]]);
     let body = &content[HEADER..];
     if length != body.len() {
-        return Err(damaged(format!(
-            "it should have {length} bytes after its header and has {}",
-            body.len()
-        )));
+        return Err(damaged(format!("expected {length} bytes after the header, found {}", body.len())));
     }
     if checksum != crc32fast::hash(body) {
-        return Err(damaged("its checksum does not match".to_owned()));
+        return Err(damaged("checksum mismatch".to_owned()));
     }
     let (record, read) =
         bincode::serde::decode_from_slice(body, bincode::config::standard().with_limit::<MAX_BYTES>())
             .map_err(|error| damaged(error.to_string()))?;
     if read != body.len() {
-        return Err(damaged(format!("{} bytes are left over", body.len() - read)));
+        return Err(damaged(format!("{} unexpected bytes follow the record", body.len() - read)));
     }
     Ok(record)
 }

@@ -1,17 +1,21 @@
-//! A node agent: it keeps a session with every control node, obeys the newest leader, and runs sandboxes.
+//! A node agent. It keeps a session with every control node, obeys the newest leader, and runs sandboxes.
 //!
-//! The way of a command: [`session`] receives it and puts it into the one mailbox; [`agent`]'s loop hands it to
-//! [`plan`], which is pure and says what has to happen; [`execute`] does that, thinly; runtimes answer through the same
-//! loop. Only the loop changes the table, so every decision is made on a view that nothing else moves.
+//! [`session`] receives a command and puts it in the mailbox. The loop in [`agent`] passes it to [`plan`], which
+//! decides on actions, and [`execute`] performs them. Runtimes report back through the same loop. Only the loop
+//! changes the table, so every decision sees a stable state.
 //!
 //! Architecture invariants:
-//! - Nothing here knows the state machine, Raft or sled: the wire is the only thing shared with control nodes.
-//! - `plan` has no clock and does no IO; what it needs to know comes in with the input.
-//! - [`shim`] has no async runtime: it stays small, because one runs beside every process sandbox.
+//! - Nothing here knows the state machine, Raft or sled. The wire protocol is all that is shared with control nodes.
+//! - `plan` has no clock and does no IO. Everything that it needs comes with the input.
+//! - [`shim`] has no async runtime. It stays small, because one runs beside every process sandbox.
 
 mod agent;
+mod blocking;
 mod boottime;
+mod capacity;
+mod causes;
 pub mod config;
+mod ended;
 mod error;
 mod execute;
 mod files;
@@ -20,9 +24,11 @@ mod lease;
 mod ledger;
 mod logs;
 mod mailbox;
+mod netns;
 mod network;
 mod plan;
 mod readiness;
+mod run;
 mod runtime;
 mod session;
 pub mod shim;
@@ -30,12 +36,13 @@ pub mod simulated;
 mod spec;
 mod table;
 mod tunnel;
+mod validate;
 mod wire;
 
-pub use agent::run;
 pub use config::{AgentConfig, Capacity, ContainerdConfig, ProcessConfig, RuntimeConfig, SimulatedConfig};
 pub use error::AgentError;
 pub use files::FileFault;
 pub use ledger::LedgerError;
 pub use network::NetworkFault;
+pub use run::run;
 pub use runtime::RuntimeFault;

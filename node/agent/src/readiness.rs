@@ -1,7 +1,7 @@
-//! Readiness: a sandbox with a probe counts as running only when that has succeeded once.
+//! Readiness probes. A sandbox with a probe counts as running once the probe has succeeded.
 //!
-//! What has been ready stays so, also for an agent that starts again: `DATA/ready/<sandbox_id>` names the generation. So a
-//! sandbox that was ready once is never ended because it does not answer at the moment when its agent comes back.
+//! Readiness survives an agent restart: `DATA/ready/<sandbox_id>` holds the generation that was ready. A sandbox that was ready
+//! once is therefore never stopped for failing a probe when its agent comes back.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -10,28 +10,26 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, copy};
-use tokio::net::TcpStream;
+use sandkeeper_transport::http::get_status_over;
+use tokio::io::copy;
 use tokio::time::{sleep, timeout};
 
 use crate::boottime::BootTime;
+use crate::causes::with_causes;
 use crate::files::{self, Durability, FileFault};
 use crate::runtime::Runtime;
 use crate::runtime::exec::{Exec, ExecSpec};
 use crate::spec::{Check, Probe, SandboxSpec};
 
-/// The longest status line that is read of an answer, bytes.
-const MAX_STATUS_LINE: u64 = 1_024;
-
-/// Makes one attempt after the other, as the probe says, until one succeeds. `Err`: why it is given up. `tell` is told what
-/// is wrong each time.
+/// Repeats `attempt` on the probe's schedule until it succeeds. Each attempt is bounded by the probe's timeout, and each failure
+/// is passed to `report`. `Err` is the reason for giving up.
 pub(crate) async fn wait_until_ready<F: Future<Output = Result<(), String>>>(
     probe: &Probe,
     until: Option<BootTime>,
     attempt: impl Fn() -> F,
-    mut tell: impl FnMut(String),
+    mut report: impl FnMut(String),
 ) -> Result<(), String> {
-    let mut last = "it has not been tried yet".to_owned();
+    let mut last = "the probe has not run yet".to_owned();
     let rest = |wanted: Duration| until.map_or(wanted, |until| wanted.min(BootTime::now().until(until)));
     sleep(rest(probe.initial_delay)).await;
     for tries in 1_u32.. {
@@ -42,18 +40,18 @@ pub(crate) async fn wait_until_ready<F: Future<Output = Result<(), String>>>(
         last = match timeout(time, attempt()).await {
             Ok(Ok(())) => return Ok(()),
             Ok(Err(reason)) => reason,
-            Err(_) => format!("{} gave no answer within {time:?}", probe.check),
+            Err(_) => format!("{} timed out after {time:?}", probe.check),
         };
         if tries == probe.failure_threshold {
-            return Err(format!("was not ready after {tries} tries: {last}"));
+            return Err(format!("not ready after {tries} attempts: {last}"));
         }
-        tell(format!("it is not ready: {last}"));
+        report(format!("not ready: {last}"));
         sleep(rest(probe.period)).await;
     }
-    Err(format!("was not ready in time: {last}"))
+    Err(format!("not ready within the start timeout: {last}"))
 }
 
-/// Tries once, for runtimes whose sandboxes can be dialled.
+/// Makes one attempt. The caller bounds its duration.
 pub(crate) async fn check<R: Runtime>(
     runtime: &R,
     sandbox: &SandboxSpec,
@@ -61,34 +59,34 @@ pub(crate) async fn check<R: Runtime>(
 ) -> Result<(), String> {
     let dial = |port: u16| async move {
         let dialled = runtime.dial(sandbox, port).await;
-        dialled.map_err(|error| format!("port {port} takes no connection: {error}"))
+        dialled.map_err(|error| format!("cannot connect to port {port}: {error}"))
     };
     match check {
         Check::Tcp(port) => dial(*port).await.map(drop),
         Check::Http { port, path } => {
-            let status = get(dial(*port).await?, path).await;
-            match status.map_err(|error| format!("{check} failed: {error}"))? {
+            let status = get_status_over(dial(*port).await?, "localhost", &request_target(path)).await;
+            match status.map_err(|error| format!("{check} failed: {}", with_causes(&error)))? {
                 200..=399 => Ok(()),
-                status => Err(format!("{check} is answered with status {status}")),
+                status => Err(format!("{check} returned status {status}")),
             }
         }
         Check::Command(command) => match run(runtime, &sandbox.sandbox_id, command).await? {
             0 => Ok(()),
-            code => Err(format!("{check} exits with {code}")),
+            code => Err(format!("{check} exited with code {code}")),
         },
     }
 }
 
-/// Runs a command in the sandbox; its exit code. Nobody wants to know what it writes, but it has to be able to.
+/// Runs a command in the sandbox and returns its exit code. Its output is drained, so that it never blocks.
 async fn run<R: Runtime>(runtime: &R, sandbox_id: &str, command: &[String]) -> Result<i32, String> {
     let spec = ExecSpec { command: command.to_vec(), ..ExecSpec::default() };
     let started = runtime.exec(sandbox_id, spec).await;
     let Exec { mut stdout, stderr, requests, end, .. } =
-        started.map_err(|error| format!("{} can't be run: {error}", command.join(" ")))?;
+        started.map_err(|error| format!("cannot run {}: {error}", command.join(" ")))?;
     let mut stderr = stderr.unwrap_or_else(|| Box::new(tokio::io::empty()));
     let (mut nowhere, mut nowhere_else) = (tokio::io::sink(), tokio::io::sink());
     let reading = async {
-        // What can't be read is not wanted.
+        // The output is discarded, so a read error does not matter.
         let _ = tokio::join!(copy(&mut stdout, &mut nowhere), copy(&mut stderr, &mut nowhere_else));
         std::future::pending::<Infallible>().await
     };
@@ -96,26 +94,20 @@ async fn run<R: Runtime>(runtime: &R, sandbox_id: &str, command: &[String]) -> R
         ended = end => ended,
         never = reading => match never {},
     };
-    // Without it the command would have nobody to be told by, and end.
+    // Dropping this any earlier would stop the command.
     drop(requests);
     ended
 }
 
-/// The status of the answer to a GET. Nothing else of the answer is wanted, so nothing else is read.
-async fn get(mut stream: TcpStream, path: &str) -> io::Result<u16> {
-    let request = format!(
-        "GET {path} HTTP/1.1\r\nHost: localhost\r\nUser-Agent: sandkeeper\r\nConnection: close\r\n\r\n"
-    );
-    stream.write_all(request.as_bytes()).await?;
-    let mut line = String::new();
-    let limited = tokio::io::AsyncReadExt::take(stream, MAX_STATUS_LINE);
-    BufReader::new(limited).read_line(&mut line).await?;
-    let status =
-        line.strip_prefix("HTTP/1.").and_then(|rest| rest.split(' ').nth(1)?.trim_end().parse().ok());
-    status.ok_or_else(|| io::Error::other("the answer is not HTTP"))
+/// The request target for a probe's `path`. The API accepts every visible ASCII character, but hyper rejects a few, so those
+/// are percent-encoded. hyper does not send a fragment.
+fn request_target(path: &str) -> String {
+    let (path, query) = path.split_at(path.find('?').unwrap_or(path.len()));
+    let target = path.replace('`', "%60") + &query.replace('"', "%22");
+    target.replace('<', "%3C").replace('>', "%3E")
 }
 
-/// Which sandboxes have been ready. See the module.
+/// The files that record which sandboxes have been ready.
 #[derive(Clone, Debug)]
 pub(crate) struct Marks(PathBuf);
 
@@ -124,14 +116,14 @@ impl Marks {
         Self(data_dir.join("ready"))
     }
 
-    /// Notes that a generation has been ready. Blocks.
+    /// Records that a generation has been ready. Blocks.
     pub(crate) fn set(&self, sandbox_id: &str, generation: u64) -> Result<(), FileFault> {
         fs::create_dir_all(&self.0).map_err(FileFault::of("create", &self.0))?;
         files::replace(&self.0.join(sandbox_id), generation.to_string().as_bytes(), Durability::UntilReboot)
     }
 
-    /// Which of these sandboxes (by id, with their generation) have been ready. Forgets all others. Blocks.
-    pub(crate) fn take_stock(&self, there: &BTreeMap<String, u64>) -> Result<BTreeSet<String>, FileFault> {
+    /// Returns the sandboxes of `there` (generations by id) that have been ready, and deletes all other marks. Blocks.
+    pub(crate) fn recover(&self, there: &BTreeMap<String, u64>) -> Result<BTreeSet<String>, FileFault> {
         let entries = match fs::read_dir(&self.0) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(BTreeSet::new()),
             entries => entries.map_err(FileFault::of("list", &self.0))?,
@@ -151,7 +143,7 @@ impl Marks {
         Ok(ready)
     }
 
-    /// Forgets a sandbox. Blocks.
+    /// Deletes the mark of a sandbox. Blocks.
     pub(crate) fn clear(&self, sandbox_id: &str) -> Result<(), FileFault> {
         files::remove(&self.0.join(sandbox_id))
     }
@@ -161,7 +153,8 @@ impl Marks {
 mod tests {
     use std::sync::atomic::{AtomicU32, Ordering};
 
-    use tokio::net::TcpListener;
+    use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+    use tokio::net::{TcpListener, TcpStream};
 
     use super::*;
     use crate::config::SimulatedConfig;
@@ -178,34 +171,84 @@ mod tests {
         Simulated::new(&SimulatedConfig::default(), 0, exits)
     }
 
-    /// Answers each connection with the next of these.
-    async fn server(answers: &'static [&'static str]) -> u16 {
+    /// Probes `path` once, on a server that reads one request and then calls `respond`. Returns the result and the request.
+    async fn probe_http(
+        path: &str,
+        limit: Duration,
+        respond: impl AsyncFnOnce(&mut TcpStream),
+    ) -> (Result<(), String>, String) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let port = listener.local_addr().unwrap().port();
-        tokio::spawn(async move {
-            for answer in answers {
-                let (mut stream, _) = listener.accept().await.unwrap();
-                let mut request = String::new();
-                let mut reader = BufReader::new(&mut stream);
-                while request.lines().last() != Some("") {
-                    reader.read_line(&mut request).await.unwrap();
-                }
-                assert!(request.starts_with("GET /healthz HTTP/1.1\r\nHost: "), "{request}");
-                stream.write_all(answer.as_bytes()).await.unwrap();
+        let http = Check::Http { port: listener.local_addr().unwrap().port(), path: path.into() };
+        let probe = Probe { timeout: limit, failure_threshold: 1, ..probe(http) };
+        let (runtime, spec, mut request) = (runtime(), SandboxSpec::default(), String::new());
+        let server = async {
+            let (mut stream, _) = listener.accept().await.unwrap();
+            let mut reader = BufReader::new(&mut stream);
+            while request.lines().last() != Some("") {
+                assert_ne!(reader.read_line(&mut request).await.unwrap(), 0);
             }
-        });
-        port
+            respond(&mut stream).await;
+            std::future::pending::<Infallible>().await
+        };
+        let result = tokio::select! {
+            result = wait_until_ready(&probe, None, || check(&runtime, &spec, &probe.check), drop) => result,
+            never = server => match never {},
+        };
+        (result, request)
+    }
+
+    /// A probe timeout that no test reaches.
+    const LONG: Duration = Duration::from_secs(60);
+
+    /// Sends `head`, and then `tail` over and over until the peer closes the connection. An empty `tail` ends the response.
+    fn respond(head: &'static str, tail: &'static str) -> impl AsyncFnOnce(&mut TcpStream) {
+        async move |stream| {
+            stream.write_all(head.as_bytes()).await.unwrap();
+            while !tail.is_empty() && stream.write_all(tail.as_bytes()).await.is_ok() {}
+        }
     }
 
     #[tokio::test]
-    async fn an_answer_is_ready_by_its_status() {
-        let port = server(&["HTTP/1.1 503 Busy\r\n\r\n", "HTTP/1.0 204\r\n\r\n", "SSH-2.0-x\r\n"]).await;
-        let http = Check::Http { port, path: "/healthz".into() };
-        let tried = check(&runtime(), &SandboxSpec::default(), &http).await;
-        assert_eq!(tried, Err(format!("GET :{port}/healthz is answered with status 503")));
-        assert_eq!(check(&runtime(), &SandboxSpec::default(), &http).await, Ok(()));
-        let tried = check(&runtime(), &SandboxSpec::default(), &http).await;
-        assert_eq!(tried, Err(format!("GET :{port}/healthz failed: the answer is not HTTP")));
+    async fn the_status_decides_an_http_probe() {
+        let (result, request) = probe_http("/healthz", LONG, respond("HTTP/1.0 204\r\n\r\n", "")).await;
+        assert_eq!(result, Ok(()));
+        assert!(request.starts_with("GET /healthz HTTP/1.1\r\nHost: localhost\r\n"), "{request}");
+        let (result, _) = probe_http("/healthz", LONG, respond("HTTP/1.1 503 Busy\r\n\r\n", "")).await;
+        assert!(result.unwrap_err().ends_with("/healthz returned status 503"));
+        let (result, _) = probe_http("/healthz", LONG, respond("SSH-2.0-x\r\n", "")).await;
+        assert!(result.unwrap_err().contains("/healthz failed: invalid HTTP"));
+    }
+
+    #[tokio::test]
+    async fn every_path_that_the_api_accepts_is_requested() {
+        let target = async |path: &str| {
+            let (result, request) = probe_http(path, LONG, respond("HTTP/1.1 200 OK\r\n\r\n", "")).await;
+            assert_eq!(result, Ok(()), "{path}");
+            request.split(' ').nth(1).unwrap().to_owned()
+        };
+        let plain: String = ('!'..='~').filter(|c| !"\"#<>?`".contains(*c)).collect();
+        let longest = format!("/{}", "a".repeat(4_095));
+        for path in ["/", "//a//b", "/?", "/%", "/../a", "/\"?`?", &format!("/{plain}?{plain}"), &longest] {
+            assert_eq!(target(path).await, path);
+        }
+        assert_eq!(target("/<`>?<\">").await, "/%3C%60%3E?%3C%22%3E");
+        assert_eq!(target("/a#b").await, "/a");
+    }
+
+    #[tokio::test]
+    async fn an_endless_body_is_not_read_and_an_endless_head_is_an_error() {
+        assert_eq!(probe_http("/", LONG, respond("HTTP/1.1 200 OK\r\n\r\n", "more")).await.0, Ok(()));
+        let (result, _) =
+            probe_http("/", LONG, respond("HTTP/1.1 200 OK\r\nName: ", "0123456789abcdef")).await;
+        assert!(result.unwrap_err().contains("too large"));
+    }
+
+    #[tokio::test]
+    async fn a_response_that_never_completes_times_out() {
+        for (head, tail) in [("", ""), ("HTTP/1.1 2", ""), ("", "HTTP/1.1 100 Continue\r\n\r\n")] {
+            let (result, _) = probe_http("/", Duration::from_millis(200), respond(head, tail)).await;
+            assert!(result.unwrap_err().ends_with("timed out after 200ms"), "{head:?} {tail:?}");
+        }
     }
 
     #[tokio::test]
@@ -215,45 +258,45 @@ mod tests {
         assert_eq!(check(&runtime(), &SandboxSpec::default(), &Check::Tcp(port)).await, Ok(()));
         drop(listener);
         let tried = check(&runtime(), &SandboxSpec::default(), &Check::Tcp(port)).await.unwrap_err();
-        assert!(tried.starts_with(&format!("port {port} takes no connection: ")), "{tried}");
+        assert!(tried.starts_with(&format!("cannot connect to port {port}: ")), "{tried}");
     }
 
     #[tokio::test]
     async fn it_is_tried_until_it_is_ready_or_has_failed_too_often() {
         let run = async |probe: Probe, until: Option<BootTime>| {
-            let (tries, mut told) = (AtomicU32::new(0), Vec::new());
+            let (tries, mut reported) = (AtomicU32::new(0), Vec::new());
             let third_time = || async {
                 let tries = tries.fetch_add(1, Ordering::Relaxed) + 1;
                 if tries < 3 { Err(format!("try {tries}")) } else { Ok(()) }
             };
-            (wait_until_ready(&probe, until, third_time, |what| told.push(what)).await, told)
+            (wait_until_ready(&probe, until, third_time, |what| reported.push(what)).await, reported)
         };
         let time = Duration::from_millis(1);
         let probe = Probe { period: time, timeout: 1_000 * time, ..probe(Check::Tcp(1)) };
-        let (result, told) = run(probe.clone(), None).await;
+        let (result, reported) = run(probe.clone(), None).await;
         assert_eq!(result, Ok(()));
-        assert_eq!(told, ["it is not ready: try 1", "it is not ready: try 2"]);
+        assert_eq!(reported, ["not ready: try 1", "not ready: try 2"]);
         let (result, _) = run(Probe { failure_threshold: 2, ..probe.clone() }, None).await;
-        assert_eq!(result, Err("was not ready after 2 tries: try 2".into()));
-        let (result, told) = run(probe, Some(BootTime::now())).await;
-        assert_eq!(result, Err("was not ready in time: it has not been tried yet".into()));
-        assert!(told.is_empty());
+        assert_eq!(result, Err("not ready after 2 attempts: try 2".into()));
+        let (result, reported) = run(probe, Some(BootTime::now())).await;
+        assert_eq!(result, Err("not ready within the start timeout: the probe has not run yet".into()));
+        assert!(reported.is_empty());
     }
 
     #[test]
     fn marks_are_of_one_generation() {
-        let folder = tempfile::tempdir().unwrap();
-        let marks = Marks::new(folder.path());
+        let dir = tempfile::tempdir().unwrap();
+        let marks = Marks::new(dir.path());
         let there = BTreeMap::from([("a".to_owned(), 1), ("b".to_owned(), 2), ("c".to_owned(), 1)]);
-        assert_eq!(marks.take_stock(&there).unwrap(), BTreeSet::new());
+        assert_eq!(marks.recover(&there).unwrap(), BTreeSet::new());
         for (id, generation) in [("a", 1), ("b", 1), ("c", 1), ("gone", 1)] {
             marks.set(id, generation).unwrap();
         }
         marks.clear("c").unwrap();
         marks.clear("c").unwrap();
-        assert_eq!(marks.take_stock(&there).unwrap(), BTreeSet::from(["a".to_owned()]));
+        assert_eq!(marks.recover(&there).unwrap(), BTreeSet::from(["a".to_owned()]));
         assert_eq!(
-            fs::read_dir(folder.path().join("ready")).unwrap().count(),
+            fs::read_dir(dir.path().join("ready")).unwrap().count(),
             1,
             "what means nothing is removed"
         );

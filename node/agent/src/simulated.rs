@@ -8,11 +8,12 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use crate::agent::{self, Network};
-use crate::config::{self, AgentConfig, RuntimeConfig};
+use crate::agent::{self, ControlNodes};
+use crate::config::{AgentConfig, RuntimeConfig};
 use crate::error::AgentError;
 use crate::runtime::simulated::Simulated;
 use crate::session::{Connections, Directory, STREAMS_PER_CONNECTION};
+use crate::validate;
 
 /// Exits of one simulated agent that wait at most for its loop.
 const EXITS: usize = 16;
@@ -20,19 +21,22 @@ const EXITS: usize = 16;
 const SPREAD: Duration = Duration::from_secs(1);
 
 /// Runs the agents that `config` asks for until `token` is cancelled (then `Ok`), or until one of them can't go on: then
-/// all end with its error. With more than one, agent i is `{agent_id}-{i}` and has the folder of that name.
+/// all end with its error. With more than one, agent i is `{agent_id}-{i}` and has the directory of that name.
 pub async fn run(config: AgentConfig, token: CancellationToken) -> Result<(), AgentError> {
-    config::check(&config)?;
+    validate::check(&config)?;
     let RuntimeConfig::Simulated(simulated) = config.runtime.clone() else {
-        return Err(AgentError::Config("only the runtime \"simulated\" runs many agents".to_owned()));
+        return Err(AgentError::Config(
+            "running several agents in one process requires the simulated runtime".to_owned(),
+        ));
     };
     let token = token.child_token();
     let (directory, look_up) = Directory::new(config.servers.clone(), token.clone());
     let looking = tokio::spawn(look_up);
-    let network = Network { connections: Arc::new(Connections::new(STREAMS_PER_CONNECTION)), directory };
+    let control_nodes =
+        ControlNodes { connections: Arc::new(Connections::new(STREAMS_PER_CONNECTION)), directory };
     let mut agents = JoinSet::new();
     for index in 0..simulated.count {
-        let (token, network, simulated) = (token.clone(), network.clone(), simulated.clone());
+        let (token, control_nodes, simulated) = (token.clone(), control_nodes.clone(), simulated.clone());
         let mut config = config.clone();
         if simulated.count > 1 {
             config.agent_id = format!("{}-{index}", config.agent_id);
@@ -49,7 +53,7 @@ pub async fn run(config: AgentConfig, token: CancellationToken) -> Result<(), Ag
             let ledger = agent::open_ledger(&config).await?;
             let (exits, exited) = mpsc::channel(EXITS);
             let runtime = Simulated::new(&simulated, index as u64, exits);
-            agent::drive(config, ledger, runtime, exited, network, token.child_token()).await
+            agent::drive(config, ledger, runtime, exited, control_nodes, token.child_token()).await
         });
     }
     let mut first_error = Ok(());

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::config::Capacity;
+use crate::capacity::Capacity;
 
 /// The longest sandbox id: a UUID has 36 characters, an adopted sandbox's name up to 63.
 const MAX_ID: usize = 128;
@@ -133,7 +133,7 @@ impl SandboxSpec {
     }
 }
 
-/// Whether `id` may name a sandbox here. It becomes the name of folders and control groups, so it must not be able to
+/// Whether `id` may name a sandbox here. It becomes the name of directories and control groups, so it must not be able to
 /// leave them.
 pub fn is_usable_id(id: &str) -> bool {
     !id.is_empty()

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::boottime::BootTime;
-use crate::config::Capacity;
+use crate::capacity::Capacity;
 use crate::lease::LeaseTerms;
 use crate::spec::SandboxSpec;
 

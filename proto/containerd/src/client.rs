@@ -40,7 +40,7 @@ pub struct Scope {
 
 /// A socket, namespace or lease whose name can't be used.
 #[derive(Debug, thiserror::Error)]
-#[error("{0:?} can't be the name of a containerd's {1}")]
+#[error("{0:?} is not a valid containerd {1}")]
 pub struct ScopeError(String, &'static str);
 
 impl Interceptor for Scope {

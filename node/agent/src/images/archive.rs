@@ -74,7 +74,7 @@ pub(super) fn read(
     runtime: &Handle,
     progress: &Progress,
 ) -> Result<Contents, ImageError> {
-    let unreadable = |error: io::Error| bad(format!("can't read {}: {error}", path.display()));
+    let unreadable = |error: io::Error| bad(format!("cannot read {}: {error}", path.display()));
     let (inner, total): (Box<dyn Read>, u64) = if path == Path::new("-") {
         (Box::new(io::stdin()), 0)
     } else {
@@ -91,14 +91,16 @@ pub(super) fn read(
         let tool = if begin.starts_with(ZSTD) { "zstd -dc" } else { "xz -dc" };
         let path = path.display();
         return Err(bad(format!(
-            "{path} is compressed in a way that is not read here: `{tool} {path} | …import -`"
+            "{path} uses an unsupported compression format; decompress it first: `{tool} {path} | \
+             sandkeeper agent image import -`"
         )));
     } else {
         Box::new(reader)
     };
     let mut archive = tar::Archive::new(plain);
     let mut contents = Contents::default();
-    let damaged = |error: io::Error| bad(format!("{} is no archive, or damaged: {error}", path.display()));
+    let damaged =
+        |error: io::Error| bad(format!("{} is not a tar archive, or is damaged: {error}", path.display()));
     for entry in archive.entries().map_err(damaged)? {
         let mut entry = entry.map_err(damaged)?;
         let name = normal(&entry.path().map_err(damaged)?);
@@ -116,8 +118,8 @@ pub(super) fn read(
             }
             (EntryType::Symlink, _) => {
                 if let Some(target) = entry.link_name().map_err(damaged)? {
-                    let folder = Path::new(&name).parent().unwrap_or(Path::new(""));
-                    let target = normal(&folder.join(target));
+                    let dir = Path::new(&name).parent().unwrap_or(Path::new(""));
+                    let target = normal(&dir.join(target));
                     contents.links.insert(name, target);
                 }
             }
@@ -149,7 +151,7 @@ fn normal(path: &Path) -> String {
 
 fn list(entry: &mut Entry<'_, impl Read>) -> io::Result<Vec<u8>> {
     if entry.size() > MAX_LIST {
-        return Err(io::Error::other("its list of images is too long"));
+        return Err(io::Error::other("the image index is too large"));
     }
     let mut text = Vec::new();
     entry.read_to_end(&mut text)?;
@@ -182,14 +184,14 @@ fn keep(
 ) -> Result<Blob, Failure> {
     let size = entry.size();
     // What `blobs/sha256/…` has to be is in its name.
-    let promised = name.strip_prefix("blobs/").map(|digest| digest.replacen('/', ":", 1));
-    let expected = Expected { digest: promised.clone().unwrap_or_default(), size };
+    let expected_digest = name.strip_prefix("blobs/").map(|digest| digest.replacen('/', ":", 1));
+    let expected = Expected { digest: expected_digest.clone().unwrap_or_default(), size };
     let reference = format!("sandkeeper-import-{}", uuid::Uuid::new_v4());
-    let opened = runtime.block_on(Writer::open(store, &reference, expected))?;
-    let mut writer = match (opened, promised) {
+    let opened = runtime.block_on(Writer::open(&store.client, &reference, expected))?;
+    let mut writer = match (opened, expected_digest) {
         (Opened::Writer(writer), _) => writer,
         (Opened::There, Some(digest)) => return Ok(Blob { digest, size, gzip: false }),
-        _ => return Err(bad(format!("containerd does not take {name}")).into()),
+        _ => return Err(bad(format!("containerd did not accept {name}")).into()),
     };
     // What another namespace of containerd has is there from the start: it is written anew, as its first bytes say what it is.
     writer.restart();
@@ -206,7 +208,8 @@ fn keep(
     match runtime.block_on(writer.commit())? {
         Committed::As(digest) => Ok(Blob { digest, size, gzip }),
         Committed::Mismatch(why) => {
-            Err(bad(format!("the archive is damaged: {name} is something else ({why})")).into())
+            Err(bad(format!("the archive is damaged: {name} does not match its digest or size ({why})"))
+                .into())
         }
     }
 }

@@ -12,9 +12,9 @@ const DOCKER_HUB: (&str, &str) = ("docker.io", "https://index.docker.io/v1/");
 
 /// Where `docker login` writes. systemd tells services of root no `HOME`: the home is found all the same.
 fn default_file() -> Option<PathBuf> {
-    let folder = std::env::var_os("DOCKER_CONFIG").map(PathBuf::from);
+    let dir = std::env::var_os("DOCKER_CONFIG").map(PathBuf::from);
     let home = || std::env::home_dir().map(|home| home.join(".docker"));
-    Some(folder.or_else(home)?.join("config.json"))
+    Some(dir.or_else(home)?.join("config.json"))
 }
 
 /// The credentials for `registry`, from `file` or from where `docker login` writes. Credential helpers are asked. Blocks.
@@ -29,14 +29,16 @@ pub(super) fn find(registry: &str, file: Option<&Path>) -> Result<RegistryAuth, 
         Err(error) if error.kind() == ErrorKind::NotFound && file.is_none() => {
             return Ok(RegistryAuth::Anonymous);
         }
-        opened => opened.map_err(|error| format!("can't read {}: {error}", path.display()))?,
+        opened => opened.map_err(|error| format!("cannot read {}: {error}", path.display()))?,
     };
     let server = if registry == DOCKER_HUB.0 { DOCKER_HUB.1 } else { registry };
-    let unusable = |why: String| format!("the credentials for {registry} in {}: {why}", path.display());
+    let unusable =
+        |why: String| format!("cannot use the credentials for {registry} in {}: {why}", path.display());
     match get_credential_from_reader(BufReader::new(opened), server) {
         Ok(DockerCredential::UsernamePassword(name, password)) => Ok(RegistryAuth::Basic(name, password)),
         Ok(DockerCredential::IdentityToken(_)) => Err(unusable(
-            "identity tokens are not supported; log in with a name and a password or access token".into(),
+            "identity tokens are not supported; log in with a user name and a password or access token"
+                .into(),
         )),
         Err(CredentialRetrievalError::NoCredentialConfigured) => Ok(RegistryAuth::Anonymous),
         // How helpers say that they have none.
@@ -78,7 +80,7 @@ mod tests {
     #[test]
     fn a_file_that_was_named_has_to_be_there_and_whole() {
         let error = find("ghcr.io", Some(Path::new("/nowhere/config.json"))).unwrap_err();
-        assert!(error.contains("can't read /nowhere/config.json"), "{error}");
+        assert!(error.contains("cannot read /nowhere/config.json"), "{error}");
         assert!(find("ghcr.io", Some(file("{").path())).is_err());
     }
 }

@@ -1,4 +1,4 @@
-//! Why an image can't be had.
+//! The errors of image operations.
 
 use std::error::Error;
 use std::path::PathBuf;
@@ -7,118 +7,119 @@ use std::time::Duration;
 use oci_spec::distribution::ParseError;
 use tonic::{Code, Status};
 
-use crate::error::with_causes;
+use crate::causes::with_causes;
 
-/// Why an image can't be had. Each says what to do, as it ends up with whoever asked for the sandbox.
+/// Why an image is unavailable. The messages reach the user who created the sandbox, so they say what to do.
 #[derive(Debug, thiserror::Error)]
 pub enum ImageError {
-    /// The caller's: no image can have this name.
-    #[error("{name:?} is no name of an image (like busybox:1.36 or ghcr.io/me/app@sha256:…)")]
+    /// The name is not a valid image reference.
+    #[error("{name:?} is not a valid image name (examples: busybox:1.36, ghcr.io/me/app@sha256:…)")]
     Name {
-        /// What was written.
+        /// The name as given.
         name: String,
         /// What is wrong with it.
         source: ParseError,
     },
-    /// The caller's: it is there, and nothing that can run here.
-    #[error("image {name} can't run on this machine: {why}")]
+    /// The image exists, but cannot run on this host.
+    #[error("image {name} cannot run on this host: {why}")]
     Unusable {
-        /// Which.
+        /// The image.
         name: String,
-        /// For people.
+        /// The reason.
         why: String,
     },
-    /// The registry does not give it, however often it is asked.
-    #[error("image {name} is not on this agent, and can't be pulled: {why}")]
+    /// The registry refused permanently.
+    #[error("cannot pull image {name}: {why}")]
     Refused {
-        /// Which.
+        /// The image.
         name: String,
-        /// What the registry said, and what to do.
+        /// The registry's response, and what to do.
         why: String,
     },
-    /// The registry does not give it to this machine: logins are a machine's, and another one may have one.
-    #[error("image {name} is not on this agent, and can't be pulled: {why}")]
+    /// The registry denied access. Credentials are per host, so another agent may succeed.
+    #[error("cannot pull image {name}: {why}")]
     NoAccess {
-        /// Which.
+        /// The image.
         name: String,
-        /// What the registry said, and what to do.
+        /// The registry's response, and what to do.
         why: String,
     },
-    /// The registry could not be reached, or broke off too often.
-    #[error("image {name} is not on this agent, and pulling it failed: {why}")]
+    /// The registry was unreachable, or the download failed too often.
+    #[error("pulling image {name} failed: {why}")]
     Interrupted {
-        /// Which.
+        /// The image.
         name: String,
-        /// What happened last.
+        /// The last error.
         why: String,
     },
-    /// It took too long.
+    /// The pull timed out.
     #[error(
-        "pulling image {name} took more than {deadline:?} and was given up; what has come is kept for the next attempt. \
-         `sandkeeper agent image pull` on the agent's machine has no such limit"
+        "pulling image {name} timed out after {deadline:?}; the downloaded data is kept for the next \
+         attempt. To pull without a time limit, run `sandkeeper agent image pull` on the agent's host"
     )]
     Deadline {
-        /// Which.
+        /// The image.
         name: String,
-        /// The time that it had.
+        /// The time limit.
         deadline: Duration,
     },
-    /// There is too little room for it.
+    /// There is not enough disk space.
     #[error(
-        "image {name} needs about {needed_mib} MiB, and {} has {free_mib} MiB left: make room, for example by \
-         `sandkeeper agent image remove` on the agent's machine",
+        "not enough disk space for image {name}: it needs about {needed_mib} MiB, and {} has \
+         {free_mib} MiB free; free some space, for example with `sandkeeper agent image remove` on \
+         the agent's host",
         path.display()
     )]
     NoRoom {
-        /// Which.
+        /// The image.
         name: String,
-        /// For what has to be fetched, and for its files.
+        /// The space for the download and the unpacked files.
         needed_mib: u64,
-        /// What is there.
+        /// The free space.
         free_mib: u64,
-        /// Where containerd keeps it.
+        /// The snapshotter's directory.
         path: PathBuf,
     },
-    /// An archive that can't be imported.
+    /// An archive cannot be imported.
     #[error("{0}")]
     Archive(String),
-    /// containerd does not do what it is asked for.
+    /// A call to containerd failed.
     #[error(transparent)]
     Containerd(#[from] ContainerdFault),
 }
 
-/// containerd did not do what it was asked for.
+/// A failed call to containerd.
 #[derive(Debug, thiserror::Error)]
-#[error("containerd can't {action}: {message}")]
+#[error("containerd cannot {action}: {message}")]
 pub struct ContainerdFault {
-    /// What was asked for.
+    /// The operation.
     pub action: &'static str,
-    /// What it said, or why it was not reached.
+    /// containerd's message, or the transport error.
     pub message: String,
-    /// The kind of its answer.
+    /// The status code.
     pub code: Code,
-    /// It gave none: it was not there, or went away meanwhile.
+    /// containerd did not respond: it was not running, or exited during the call.
     pub unanswered: bool,
 }
 
 impl ContainerdFault {
-    /// It has not answered for so long, and is not waited for any more.
+    /// A call that timed out after `waited`.
     pub fn late(action: &'static str, waited: Duration) -> Self {
-        let message = format!("it has not answered for {waited:?}");
+        let message = format!("no response within {waited:?}");
         Self { action, message, code: Code::DeadlineExceeded, unanswered: true }
     }
 
     /// For `map_err`: a fault of `action`.
     pub fn of(action: &'static str) -> impl FnOnce(Status) -> Self {
         move |status| {
-            let unanswered = !is_answer(&status);
+            let unanswered = !is_response(&status);
             let message = status.source().map_or_else(|| status.message().to_owned(), with_causes);
             Self { action, message, code: status.code(), unanswered }
         }
     }
 }
 
-/// Whether containerd said this itself: what the other side said has no cause here; what kept it from saying anything has.
-pub(super) fn is_answer(status: &Status) -> bool {
+/// Whether containerd itself sent this status. Only transport errors have a source.
+pub(super) fn is_response(status: &Status) -> bool {
     status.source().is_none()
 }

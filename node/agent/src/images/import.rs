@@ -69,16 +69,17 @@ impl Images {
         name: Option<ImageName>,
         progress: &Progress,
     ) -> Result<Vec<Arc<Image>>, ImageError> {
-        let (file, into, tell) = (path.to_owned(), store.clone(), progress.clone());
+        let (file, into, reporter) = (path.to_owned(), store.clone(), progress.clone());
         let runtime = Handle::current();
-        let read = tokio::task::spawn_blocking(move || archive::read(&file, &into, &runtime, &tell)).await;
+        let read =
+            tokio::task::spawn_blocking(move || archive::read(&file, &into, &runtime, &reporter)).await;
         let contents = read.map_err(bad)??;
         let found = match (&contents.index, &contents.docker) {
             (Some(index), _) => of_layout(index)?,
             (None, Some(docker)) => of_docker(docker, &contents, store).await?,
             (None, None) => {
                 return Err(bad(format!(
-                    "{} is no archive of images: it has neither index.json nor manifest.json",
+                    "{} is not an image archive: it has neither index.json nor manifest.json",
                     path.display()
                 )));
             }
@@ -88,7 +89,7 @@ impl Images {
         for (name, target) in &named {
             label_all(store, &target.digest).await?;
             let resolved = self.0.read(name, &target.digest).await?.ok_or_else(|| {
-                bad(format!("the archive lacks something of {name} that this machine's platform needs"))
+                bad(format!("the archive is missing content of {name} for this host's platform"))
             })?;
             self.0.unpack(store, name, &resolved, progress).await?;
             images.push(resolved.image(name));
@@ -103,12 +104,12 @@ impl Images {
 /// Gives each image its names.
 fn names(found: Vec<Found>, name: Option<ImageName>) -> Result<Vec<(ImageName, Target)>, ImageError> {
     if found.is_empty() {
-        return Err(bad("the archive has no image"));
+        return Err(bad("the archive contains no image"));
     }
     if let Some(name) = name {
         let [Found { target, .. }] = &found[..] else {
             return Err(bad(format!(
-                "the archive has {} images, so --name can't name them all",
+                "--name requires an archive with one image, but this one has {}",
                 found.len()
             )));
         };
@@ -117,7 +118,7 @@ fn names(found: Vec<Found>, name: Option<ImageName>) -> Result<Vec<(ImageName, T
     let mut named = Vec::new();
     for Found { target, names } in found {
         if names.is_empty() {
-            return Err(bad("the archive does not say how its image is called: name it with --name"));
+            return Err(bad("the image in the archive has no name; set one with --name"));
         }
         for name in names {
             named.push((ImageName::parse(&name)?, target.clone()));
@@ -129,7 +130,7 @@ fn names(found: Vec<Found>, name: Option<ImageName>) -> Result<Vec<(ImageName, T
 /// The images of an `index.json`.
 fn of_layout(index: &[u8]) -> Result<Vec<Found>, ImageError> {
     let index: ImageIndex = serde_json::from_slice(index)
-        .map_err(|error| bad(format!("its index.json can't be read: {error}")))?;
+        .map_err(|error| bad(format!("cannot parse index.json in the archive: {error}")))?;
     let found = index.manifests().iter().map(|entry| Found { target: target(entry), names: names_of(entry) });
     Ok(found.collect())
 }
@@ -154,7 +155,7 @@ fn names_of(entry: &Descriptor) -> Vec<String> {
 /// The images of a `manifest.json`, each with a manifest as the OCI's layout would have it.
 async fn of_docker(docker: &[u8], contents: &Contents, store: &Store) -> Result<Vec<Found>, ImageError> {
     let saved: Vec<Saved> = serde_json::from_slice(docker)
-        .map_err(|error| bad(format!("its manifest.json can't be read: {error}")))?;
+        .map_err(|error| bad(format!("cannot parse manifest.json in the archive: {error}")))?;
     let mut found = Vec::new();
     for saved in saved {
         let manifest = manifest(&saved, contents)?;
@@ -166,7 +167,7 @@ async fn of_docker(docker: &[u8], contents: &Contents, store: &Store) -> Result<
 }
 
 fn manifest(saved: &Saved, contents: &Contents) -> Result<ImageManifest, ImageError> {
-    let blob = |path: &str| contents.blob(path).ok_or_else(|| bad(format!("the archive lacks {path}")));
+    let blob = |path: &str| contents.blob(path).ok_or_else(|| bad(format!("the archive is missing {path}")));
     let layers: Result<Vec<_>, _> = saved
         .layers
         .iter()

@@ -12,7 +12,7 @@ use containerd_api::types::Descriptor;
 use tonic::{Code, Response, Status};
 use uuid::Uuid;
 
-use super::error::is_answer;
+use super::error::is_response;
 use super::store::Store;
 use super::{ContainerdFault, Progress, Stage};
 
@@ -48,7 +48,7 @@ impl Store {
         match self.client.snapshots().stat(request).await {
             Ok(_) => Ok(true),
             Err(status) if status.code() == Code::NotFound => Ok(false),
-            Err(status) => Err(ContainerdFault::of("look for a snapshot")(status)),
+            Err(status) => Err(ContainerdFault::of("look up a snapshot")(status)),
         }
     }
 
@@ -56,9 +56,9 @@ impl Store {
     pub(super) async fn usage(&self, chain_id: &str) -> Result<u64, ContainerdFault> {
         let request = UsageRequest { snapshotter: self.snapshotter.clone(), key: chain_id.to_owned() };
         match self.client.snapshots().usage(request).await {
-            Ok(answer) => Ok(answer.into_inner().size.unsigned_abs()),
+            Ok(response) => Ok(response.into_inner().size.unsigned_abs()),
             Err(status) if status.code() == Code::NotFound => Ok(0),
-            Err(status) => Err(ContainerdFault::of("measure a snapshot")(status)),
+            Err(status) => Err(ContainerdFault::of("get the size of a snapshot")(status)),
         }
     }
 
@@ -110,7 +110,7 @@ impl Store {
         if digest != layer.diff_id {
             let blob = &layer.blob.digest;
             return Err(UnpackError::Corrupt(format!(
-                "layer {blob} unpacks to {digest}, and the image's configuration says {}",
+                "layer {blob} unpacks to {digest}, but the image configuration expects {}",
                 layer.diff_id
             )));
         }
@@ -136,7 +136,7 @@ impl Store {
 
 /// Has containerd prepare a snapshot.
 ///
-/// One that was killed in the middle of this has left a folder that is in the way, and takes it away as it fails: the second
+/// One that was killed in the middle of this has left a directory that is in the way, and takes it away as it fails: the second
 /// try succeeds. Without an answer there is none: the snapshot may have been prepared, and its name would be taken.
 pub(crate) async fn prepare_snapshot(
     client: &Client,
@@ -145,7 +145,7 @@ pub(crate) async fn prepare_snapshot(
     let mut snapshots = client.snapshots();
     match snapshots.prepare(request.clone()).await {
         Ok(prepared) => Ok(prepared),
-        Err(status) if is_answer(&status) => snapshots.prepare(request).await,
+        Err(status) if is_response(&status) => snapshots.prepare(request).await,
         unanswered => unanswered,
     }
 }

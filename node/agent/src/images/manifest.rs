@@ -49,8 +49,8 @@ impl Document {
     /// For people: what it is instead.
     pub(super) fn parse(bytes: &[u8]) -> Result<Self, String> {
         let shape: Shape =
-            serde_json::from_slice(bytes).map_err(|error| format!("it is no manifest: {error}"))?;
-        let unreadable = |error: serde_json::Error| format!("its manifest can't be read: {error}");
+            serde_json::from_slice(bytes).map_err(|error| format!("invalid manifest: {error}"))?;
+        let unreadable = |error: serde_json::Error| format!("cannot parse the manifest: {error}");
         match shape {
             Shape { manifests: Some(_), .. } => {
                 serde_json::from_slice(bytes).map(Self::Index).map_err(unreadable)
@@ -58,9 +58,10 @@ impl Document {
             Shape { layers: Some(_), .. } => {
                 serde_json::from_slice(bytes).map(Self::Manifest).map_err(unreadable)
             }
-            Shape { media_type, .. } => {
-                Err(format!("it is no image, but of the type {}", media_type.as_deref().unwrap_or("(none)")))
-            }
+            Shape { media_type, .. } => Err(format!(
+                "not a container image (media type {})",
+                media_type.as_deref().unwrap_or("(none)")
+            )),
         }
     }
 
@@ -115,9 +116,9 @@ fn choose_for<'a>(index: &'a ImageIndex, os: &Os, arch: &Arch) -> Result<&'a Des
         let others: Vec<_> =
             others.map(|platform| format!("{}/{}", platform.os(), platform.architecture())).collect();
         if others.is_empty() {
-            format!("it has nothing for {os}/{arch}")
+            format!("no manifest for platform {os}/{arch}")
         } else {
-            format!("it has nothing for {os}/{arch}, only for {}", others.join(", "))
+            format!("no manifest for platform {os}/{arch} (available: {})", others.join(", "))
         }
     })
 }
@@ -188,7 +189,7 @@ mod tests {
         let missing = choose_for(&many, &Os::Linux, &Arch::RISCV64).unwrap_err();
         assert_eq!(
             missing,
-            "it has nothing for linux/riscv64, only for windows/amd64, linux/arm64, linux/amd64"
+            "no manifest for platform linux/riscv64 (available: windows/amd64, linux/arm64, linux/amd64)"
         );
         assert!(choose(&index(&[descriptor("aa", None)])).is_ok());
         assert!(choose(&index(&[descriptor("aa", None), descriptor("bb", None)])).is_err());
@@ -229,8 +230,8 @@ mod tests {
 
     #[test]
     fn what_is_no_image_says_what_it_is() {
-        assert!(Document::parse(b"<html>").unwrap_err().starts_with("it is no manifest"));
+        assert!(Document::parse(b"<html>").unwrap_err().starts_with("invalid manifest"));
         let error = Document::parse(br#"{"mediaType": "application/x-helm"}"#).unwrap_err();
-        assert_eq!(error, "it is no image, but of the type application/x-helm");
+        assert_eq!(error, "not a container image (media type application/x-helm)");
     }
 }

@@ -9,50 +9,51 @@
 
 mod archive;
 mod credentials;
+mod disk_space;
+mod download_limits;
 mod error;
+mod heartbeat_list;
 mod import;
-mod lanes;
 mod layers;
 mod listed;
 mod manifest;
 mod name;
-mod once;
 mod progress;
 mod pull;
 mod registry;
 mod resolve;
-mod room;
+mod single_flight;
 mod store;
-mod told;
 mod writer;
 
 use std::collections::HashMap;
 use std::convert::Infallible;
 use std::path::Path;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use containerd_api::Client;
 use jiff::SignedDuration;
 use oci_spec::image::ImageConfiguration;
+use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 
-use self::lanes::Lanes;
+use self::disk_space::DiskSpace;
+use self::download_limits::DownloadLimits;
 use self::layers::UnpackError;
-use self::once::Once;
 use self::pull::Pull;
 use self::resolve::Resolved;
-use self::room::Room;
+use self::single_flight::SingleFlight;
 use self::store::{PULLED, Store};
 
 pub use error::{ContainerdFault, ImageError};
+pub use heartbeat_list::ImageList;
 pub(crate) use layers::prepare_snapshot;
 pub use listed::ListedImage;
 pub use name::ImageName;
 pub use progress::{Progress, Stage};
 pub use registry::RegistryConfig;
 pub(crate) use store::containers;
-pub use told::ImageList;
 
 /// The namespace of containerd in which all of Sandkeeper's images and containers are.
 pub const NAMESPACE: &str = "sandkeeper";
@@ -114,9 +115,9 @@ pub struct Images(Arc<Inner>);
 struct Inner {
     store: Store,
     config: ImagesConfig,
-    once: Once,
-    downloads: Lanes,
-    room: Room,
+    single_flight: SingleFlight,
+    downloads: DownloadLimits,
+    disk_space: DiskSpace,
     unpacking: Semaphore,
     /// What has been read of images, by the digest that their names stand for: a digest never stands for anything else.
     known: Mutex<HashMap<String, Arc<Resolved>>>,
@@ -130,9 +131,9 @@ impl Images {
         Self(Arc::new(Inner {
             store,
             config,
-            once: Once::default(),
-            downloads: Lanes::default(),
-            room: Room::default(),
+            single_flight: SingleFlight::default(),
+            downloads: DownloadLimits::default(),
+            disk_space: DiskSpace::default(),
             unpacking: Semaphore::new(UNPACKING),
             known: Mutex::default(),
             list: watch::Sender::default(),
@@ -158,16 +159,16 @@ impl Images {
         } else {
             let (inner, wanted) = (Arc::clone(&self.0), name.clone());
             let obtain = |progress| async move { Box::pin(inner.obtain(&wanted, &progress)).await };
-            self.0.once.run(name, obtain).await?
+            self.0.single_flight.run(name, obtain).await?
         };
-        self.0.room.note_use(&image);
+        self.0.disk_space.note_use(&image);
         Ok(image)
     }
 
     /// Why a sandbox of this image does not run yet, for people; `None`: the image is not what it waits for.
     pub fn waits_for(&self, reference: &str) -> Option<String> {
         let name = ImageName::parse(reference).ok()?;
-        let stage = self.0.once.stage(&name)?;
+        let stage = self.0.single_flight.stage(&name)?;
         Some(format!("image {name}: {stage}"))
     }
 
@@ -228,7 +229,7 @@ impl Inner {
             lease: &lease,
             name,
             progress,
-            lane: &self.downloads.of(name.registry()),
+            download_limit: &self.downloads.of(name.registry()),
         };
         let pulled = pull.run().await;
         if let Err(error @ ImageError::NoRoom { .. }) = pulled {
@@ -236,10 +237,10 @@ impl Inner {
             lease.end().await;
             return Err(error);
         }
-        let (target, _room) = pulled?;
+        let (target, _reservation) = pulled?;
         let resolved = self.read(name, &target.digest).await?.ok_or_else(|| ImageError::Interrupted {
             name: name.to_string(),
-            why: "what had come was removed again".to_owned(),
+            why: "the downloaded content was removed from containerd before it was unpacked".to_owned(),
         })?;
         self.unpack(&store, name, &resolved, progress).await?;
         store.name(&name.to_string(), &target, labels).await?;
@@ -254,7 +255,7 @@ impl Inner {
         resolved: &Resolved,
         progress: &Progress,
     ) -> Result<(), ImageError> {
-        let _permit = self.unpacking.acquire().await.expect("nobody closes it");
+        let _permit = self.unpacking.acquire().await.expect("the semaphore is never closed");
         match store.unpack(&resolved.layers, progress).await {
             Ok(()) => {}
             Err(UnpackError::Containerd(fault)) => return Err(fault.into()),
@@ -280,6 +281,6 @@ async fn report(name: &ImageName, progress: &Progress) -> Infallible {
     let stage = progress.subscribe();
     loop {
         tokio::time::sleep(REPORT_INTERVAL).await;
-        tracing::info!(image = %name, "image is on its way: {}", *stage.borrow());
+        tracing::info!(image = %name, "pulling image: {}", *stage.borrow());
     }
 }

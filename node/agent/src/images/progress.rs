@@ -30,9 +30,9 @@ impl fmt::Display for Stage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         const MIB: f64 = 1024.0 * 1024.0;
         match *self {
-            Self::Resolving => write!(f, "asking the registry"),
+            Self::Resolving => write!(f, "contacting the registry"),
             Self::Fetching { done, total } => {
-                write!(f, "{:.1} of {:.1} MiB fetched", done as f64 / MIB, total as f64 / MIB)
+                write!(f, "{:.1} of {:.1} MiB downloaded", done as f64 / MIB, total as f64 / MIB)
             }
             Self::Unpacking { done, layers } => write!(f, "{done} of {layers} layers unpacked"),
         }

@@ -1,4 +1,4 @@
-//! Brings one image from a registry into containerd's store.
+//! Pulls one image from a registry into containerd's content store.
 
 use std::time::Duration;
 
@@ -10,60 +10,60 @@ use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use uuid::Uuid;
 
+use super::disk_space::Reservation;
 use super::manifest::{self, Document};
-use super::registry::{Registry, Trouble};
+use super::registry::{Registry, RegistryError};
 use super::resolve;
-use super::room::Promise;
 use super::store::{Lease, Store};
 use super::writer::{Committed, Expected, Opened, Writer};
 use super::{ContainerdFault, ImageError, ImageName, Inner, Progress, Stage};
 
-/// How often in a row something is asked for that brings nothing. With the pauses between, that is about ten seconds for a
-/// registry that refuses connections.
+/// The most consecutive attempts without progress. With backoff, a registry that refuses connections gets about ten
+/// seconds.
 const ATTEMPTS: usize = 6;
 const FIRST_PAUSE: Duration = Duration::from_millis(200);
 const LONGEST_PAUSE: Duration = Duration::from_secs(5);
-/// How often a blob may turn out to be another than its digest says: once it may be the network.
+/// The most digest mismatches of one blob. The first may be a network error.
 const MISMATCHES: usize = 2;
-/// How often a registry has to turn us away until that is believed.
-const TURNED_AWAY: usize = 3;
-/// How often it is looked whether another program has done with a blob that we want too.
+/// How many authorization failures count as final.
+const MAX_UNAUTHORIZED: usize = 3;
+/// The polling interval while another program writes a blob that this pull needs.
 const BUSY_PAUSE: Duration = Duration::from_millis(300);
-/// How long that is waited for while it does not grow, before we fetch it ourselves: the other one may be stopped.
-const BUSY_PATIENCE: Duration = Duration::from_secs(30);
-/// How many blobs of one image come at once.
+/// How long that blob may stop growing before this pull downloads it too. The other program may be suspended.
+const BUSY_TIMEOUT: Duration = Duration::from_secs(30);
+/// The most concurrent downloads of one image.
 const BLOBS_AT_ONCE: usize = 4;
 
 /// One pull.
 pub(super) struct Pull<'a> {
     pub(super) images: &'a Inner,
-    /// What is put there stays.
+    /// The store, scoped to `lease`.
     pub(super) store: &'a Store,
-    /// What holds it.
+    /// Protects the downloads from garbage collection.
     pub(super) lease: &'a Lease,
     pub(super) name: &'a ImageName,
     pub(super) progress: &'a Progress,
-    /// Those of its registry.
-    pub(super) lane: &'a Semaphore,
+    /// The registry's download limit.
+    pub(super) download_limit: &'a Semaphore,
 }
 
-/// What stopped an attempt.
-enum Stop {
-    Trouble(Trouble),
-    /// The blob is not what its digest says.
+/// Why an attempt failed.
+enum AttemptError {
+    RegistryError(RegistryError),
+    /// The blob does not match its digest.
     Mismatch(String),
     /// Another program is writing it.
     Busy,
     Containerd(ContainerdFault),
 }
 
-impl From<Trouble> for Stop {
-    fn from(trouble: Trouble) -> Self {
-        Self::Trouble(trouble)
+impl From<RegistryError> for AttemptError {
+    fn from(registry_error: RegistryError) -> Self {
+        Self::RegistryError(registry_error)
     }
 }
 
-impl From<ContainerdFault> for Stop {
+impl From<ContainerdFault> for AttemptError {
     fn from(fault: ContainerdFault) -> Self {
         Self::Containerd(fault)
     }
@@ -73,44 +73,46 @@ fn expected(blob: &Blob) -> Expected {
     Expected { digest: blob.digest().to_string(), size: blob.size() }
 }
 
-/// What is left of the attempts at one thing.
-struct Patience {
+/// The remaining retries of one request.
+struct Retries {
     pauses: ExponentialBackoff,
-    /// How often the registry has not let us in.
-    turned_away: usize,
+    /// The number of authorization failures so far.
+    unauthorized: usize,
 }
 
-impl Patience {
+impl Retries {
     fn new() -> Self {
         let pauses = ExponentialBuilder::default()
             .with_jitter()
             .with_min_delay(FIRST_PAUSE)
             .with_max_delay(LONGEST_PAUSE)
             .with_max_times(ATTEMPTS - 1);
-        Self { pauses: pauses.build(), turned_away: 0 }
+        Self { pauses: pauses.build(), unauthorized: 0 }
     }
 
-    /// Why there is to be another attempt, and how long before it; an error: there is to be none.
-    fn after(&mut self, trouble: Trouble) -> Result<(String, Duration), Trouble> {
-        if matches!(trouble, Trouble::Unauthorized(_)) {
-            self.turned_away += 1;
+    /// The reason for and delay before the next attempt, or the final error.
+    fn after(&mut self, registry_error: RegistryError) -> Result<(String, Duration), RegistryError> {
+        if matches!(registry_error, RegistryError::Unauthorized(_)) {
+            self.unauthorized += 1;
         }
-        match trouble {
-            Trouble::Passing(why) | Trouble::Unauthorized(why) if self.turned_away < TURNED_AWAY => {
-                self.pauses.next().map(|pause| (why.clone(), pause)).ok_or(Trouble::Passing(why))
+        match registry_error {
+            RegistryError::Transient(why) | RegistryError::Unauthorized(why)
+                if self.unauthorized < MAX_UNAUTHORIZED =>
+            {
+                self.pauses.next().map(|pause| (why.clone(), pause)).ok_or(RegistryError::Transient(why))
             }
-            trouble => Err(trouble),
+            registry_error => Err(registry_error),
         }
     }
 }
 
 impl Pull<'_> {
-    /// Fetches all that this machine's platform needs of the image, and says what its name stands for. Its files have room on the disk
-    /// as long as the promise is kept.
-    pub(super) async fn run(&self) -> Result<(Descriptor, Promise), ImageError> {
+    /// Downloads what this host's platform needs of the image. Returns its descriptor, and the reservation for its
+    /// unpacked files.
+    pub(super) async fn run(&self) -> Result<(Descriptor, Reservation), ImageError> {
         self.progress.set(Stage::Resolving);
         let registry = Registry::new(self.name, &self.images.config.registries).await;
-        let registry = registry.map_err(|trouble| self.gives_up(trouble))?;
+        let registry = registry.map_err(|registry_error| self.gives_up(registry_error))?;
         let (target, document) = self.document(&registry, self.name).await?;
         let manifest = match document {
             Document::Manifest(manifest) => manifest,
@@ -120,21 +122,21 @@ impl Pull<'_> {
                 match self.document(&registry, &pinned).await?.1 {
                     Document::Manifest(manifest) => manifest,
                     Document::Index(_) => {
-                        return Err(self.unusable("its index leads to another index".to_owned()));
+                        return Err(self.unusable("nested image indexes are not supported".to_owned()));
                     }
                 }
             }
         };
         self.keep_layers(&registry, &target, manifest.config()).await?;
         let blobs: Vec<_> = [manifest.config()].into_iter().chain(manifest.layers()).collect();
-        // What a registry says may be anything.
+        // Sizes from a registry are untrusted.
         let mut missing = 0_u64;
         for blob in &blobs {
             if self.store.size(blob.digest().as_ref()).await?.is_none() {
                 missing = missing.saturating_add(blob.size());
             }
         }
-        let mut room = self.images.make_room(self.name, missing).await?;
+        let mut reservation = self.images.reserve_space(self.name, missing).await?;
         let total = blobs.iter().map(|blob| blob.size()).fold(0, u64::saturating_add);
         self.progress.set(Stage::Fetching { done: 0, total });
         let mut fetches = Vec::new();
@@ -142,11 +144,12 @@ impl Pull<'_> {
             fetches.push(self.blob(&registry, expected(blob)));
         }
         stream::iter(fetches).buffer_unordered(BLOBS_AT_ONCE).try_collect::<()>().await?;
-        room.fetched(missing);
-        Ok((target, room))
+        reservation.fetched(missing);
+        Ok((target, reservation))
     }
 
-    /// Holds those layers that are unpacked already: they may be another image's too, that goes to make room for this one.
+    /// Adds layers that are already unpacked to the lease. They may be shared with an image that is removed to free
+    /// space.
     async fn keep_layers(
         &self,
         registry: &Registry,
@@ -166,17 +169,17 @@ impl Pull<'_> {
         Ok(())
     }
 
-    /// Fetches an index or manifest and keeps it.
+    /// Downloads and stores an index or manifest.
     async fn document(
         &self,
         registry: &Registry,
         name: &ImageName,
     ) -> Result<(Descriptor, Document), ImageError> {
-        let mut patience = Patience::new();
+        let mut retries = Retries::new();
         let (bytes, digest) = loop {
             match registry.document(name).await {
                 Ok(found) => break found,
-                Err(trouble) => self.pause(patience.after(trouble)).await?,
+                Err(registry_error) => self.pause(retries.after(registry_error)).await?,
             }
         };
         let document = Document::parse(&bytes).map_err(|why| self.unusable(why))?;
@@ -184,14 +187,14 @@ impl Pull<'_> {
         Ok((target, document))
     }
 
-    /// Fetches a blob, however often the connection breaks, as long as each attempt brings something.
+    /// Downloads a blob, retrying for as long as attempts make progress.
     async fn blob(&self, registry: &Registry, expected: Expected) -> Result<(), ImageError> {
-        let mut patience = Patience::new();
+        let mut retries = Retries::new();
         let mut mismatches = 0;
         let mut furthest = 0;
-        // What one registry has sent of it another pull from there goes on with. One that trickles must not hold up the others.
+        // Pulls from one registry resume each other's partial blobs. A slow registry must not block the others.
         let mut reference = format!("sandkeeper-{}-{}", self.name.registry(), expected.digest);
-        // Since when nothing has been added by who writes it, and how much there was then.
+        // Since when the other writer has been stalled, and at which offset.
         let mut standstill: Option<(Instant, i64)> = None;
         loop {
             let before = furthest;
@@ -200,14 +203,14 @@ impl Pull<'_> {
                 Err(stop) => stop,
             };
             if furthest > before {
-                patience = Patience::new();
+                retries = Retries::new();
             }
-            let trouble = match stop {
-                Stop::Busy => {
+            let registry_error = match stop {
+                AttemptError::Busy => {
                     let written = self.store.written(&reference).await?;
                     match standstill {
                         Some((since, before)) if before == written => {
-                            if since.elapsed() > BUSY_PATIENCE {
+                            if since.elapsed() > BUSY_TIMEOUT {
                                 reference = format!("{reference}-{}", Uuid::new_v4());
                                 standstill = None;
                             }
@@ -217,37 +220,41 @@ impl Pull<'_> {
                     tokio::time::sleep(BUSY_PAUSE).await;
                     continue;
                 }
-                Stop::Containerd(fault) => return Err(fault.into()),
-                Stop::Trouble(trouble) => trouble,
-                Stop::Mismatch(why) => {
+                AttemptError::Containerd(fault) => return Err(fault.into()),
+                AttemptError::RegistryError(registry_error) => registry_error,
+                AttemptError::Mismatch(why) => {
                     mismatches += 1;
                     let why = format!(
-                        "{} gave something else than {}: {why}",
+                        "{} sent content that does not match digest {}: {why}",
                         self.name.registry(),
                         expected.digest
                     );
-                    if mismatches == MISMATCHES { Trouble::Lasting(why) } else { Trouble::Passing(why) }
+                    if mismatches == MISMATCHES {
+                        RegistryError::Permanent(why)
+                    } else {
+                        RegistryError::Transient(why)
+                    }
                 }
             };
-            self.pause(patience.after(trouble)).await?;
+            self.pause(retries.after(registry_error)).await?;
         }
     }
 
-    /// Fetches what is missing of a blob. `furthest`: how much of it has ever been there.
+    /// Downloads the rest of a blob. `furthest` is the highest offset reached so far.
     async fn attempt(
         &self,
         registry: &Registry,
         expected: &Expected,
         reference: &str,
         furthest: &mut u64,
-    ) -> Result<(), Stop> {
-        let _permit = self.lane.acquire().await.expect("nobody closes it");
-        let mut writer = match Writer::open(self.store, reference, expected.clone()).await? {
+    ) -> Result<(), AttemptError> {
+        let _permit = self.download_limit.acquire().await.expect("the semaphore is never closed");
+        let mut writer = match Writer::open(&self.store.client, reference, expected.clone()).await? {
             Opened::There => {
                 self.count(expected.size, furthest);
                 return Ok(());
             }
-            Opened::Busy => return Err(Stop::Busy),
+            Opened::Busy => return Err(AttemptError::Busy),
             Opened::Writer(writer) => writer,
         };
         self.count(writer.offset(), furthest);
@@ -261,8 +268,9 @@ impl Pull<'_> {
                     Ok(piece) => piece,
                     Err(error) => {
                         writer.flush().await?;
-                        let why = format!("{} broke off: {error}", self.name.registry());
-                        return Err(Trouble::Passing(why).into());
+                        let why =
+                            format!("the download from {} was interrupted: {error}", self.name.registry());
+                        return Err(RegistryError::Transient(why).into());
                     }
                 };
                 writer.write(&piece).await?;
@@ -273,15 +281,15 @@ impl Pull<'_> {
             }
             if writer.offset() < expected.size {
                 writer.flush().await?;
-                let why = format!("{} ended in the middle of a layer", self.name.registry());
-                return Err(Trouble::Passing(why).into());
+                let why = format!("{} closed the connection in the middle of a layer", self.name.registry());
+                return Err(RegistryError::Transient(why).into());
             }
         }
         match writer.commit().await? {
             Committed::As(_) => Ok(()),
             Committed::Mismatch(why) => {
                 self.store.abort(reference).await?;
-                Err(Stop::Mismatch(why))
+                Err(AttemptError::Mismatch(why))
             }
         }
     }
@@ -291,10 +299,10 @@ impl Pull<'_> {
         *furthest = offset.max(*furthest);
     }
 
-    /// Waits for the next attempt, if there is to be one.
-    async fn pause(&self, next: Result<(String, Duration), Trouble>) -> Result<(), ImageError> {
-        let (why, pause) = next.map_err(|trouble| self.gives_up(trouble))?;
-        tracing::warn!(image = %self.name, why, "pulling goes on in {pause:?}");
+    /// Waits for the next attempt, or returns the final error.
+    async fn pause(&self, next: Result<(String, Duration), RegistryError>) -> Result<(), ImageError> {
+        let (why, pause) = next.map_err(|registry_error| self.gives_up(registry_error))?;
+        tracing::warn!(image = %self.name, why, "retrying the pull in {pause:?}");
         tokio::time::sleep(pause).await;
         Ok(())
     }
@@ -303,12 +311,14 @@ impl Pull<'_> {
         ImageError::Unusable { name: self.name.to_string(), why }
     }
 
-    fn gives_up(&self, trouble: Trouble) -> ImageError {
+    fn gives_up(&self, registry_error: RegistryError) -> ImageError {
         let name = self.name.to_string();
-        match trouble {
-            Trouble::Lasting(why) => ImageError::Refused { name, why },
-            Trouble::Unauthorized(why) => ImageError::NoAccess { name, why },
-            Trouble::Passing(why) | Trouble::Here(why) => ImageError::Interrupted { name, why },
+        match registry_error {
+            RegistryError::Permanent(why) => ImageError::Refused { name, why },
+            RegistryError::Unauthorized(why) => ImageError::NoAccess { name, why },
+            RegistryError::Transient(why) | RegistryError::Local(why) => {
+                ImageError::Interrupted { name, why }
+            }
         }
     }
 }
@@ -319,19 +329,19 @@ mod tests {
 
     #[test]
     fn who_is_turned_away_asks_again_before_it_gives_up() {
-        let turned_away = || Trouble::Unauthorized("wants a login".to_owned());
-        let mut patience = Patience::new();
-        for _ in 1..TURNED_AWAY {
-            assert!(patience.after(turned_away()).is_ok());
+        let unauthorized = || RegistryError::Unauthorized("wants a login".to_owned());
+        let mut retries = Retries::new();
+        for _ in 1..MAX_UNAUTHORIZED {
+            assert!(retries.after(unauthorized()).is_ok());
         }
-        assert!(matches!(patience.after(turned_away()), Err(Trouble::Unauthorized(_))));
-        let passing = || Trouble::Passing("no connection".to_owned());
-        let mut patience = Patience::new();
+        assert!(matches!(retries.after(unauthorized()), Err(RegistryError::Unauthorized(_))));
+        let passing = || RegistryError::Transient("no connection".to_owned());
+        let mut retries = Retries::new();
         for _ in 1..ATTEMPTS {
-            assert!(patience.after(passing()).is_ok());
+            assert!(retries.after(passing()).is_ok());
         }
-        assert!(matches!(patience.after(passing()), Err(Trouble::Passing(_))));
-        assert!(Patience::new().after(Trouble::Lasting("no such image".to_owned())).is_err());
-        assert!(Patience::new().after(Trouble::Here("no such machine".to_owned())).is_err());
+        assert!(matches!(retries.after(passing()), Err(RegistryError::Transient(_))));
+        assert!(Retries::new().after(RegistryError::Permanent("no such image".to_owned())).is_err());
+        assert!(Retries::new().after(RegistryError::Local("no such machine".to_owned())).is_err());
     }
 }

@@ -1,4 +1,4 @@
-//! One registry, asked for one image.
+//! A registry client for one image.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -12,52 +12,53 @@ use oci_client::secrets::RegistryAuth;
 
 use super::manifest::ACCEPTED;
 use super::{ImageName, credentials};
-use crate::error::with_causes;
+use crate::causes::with_causes;
 
-/// The longest wait for a connection, and for the next bytes on it.
+/// The timeouts for connecting and for each read.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How registries are spoken to.
+/// Settings for access to registries.
 #[derive(Clone, Debug, Default)]
 pub struct RegistryConfig {
-    /// A docker config file with credentials; `None`: where `docker login` writes them.
+    /// A Docker config file with credentials. `None`: the file that `docker login` writes.
     pub credentials: Option<PathBuf>,
-    /// Registries, `host` or `host:port`, that speak plain HTTP. Those on this machine's loopback always do.
+    /// Registries (`host` or `host:port`) that use plain HTTP. Loopback registries always do.
     pub plain_http: Vec<String>,
 }
 
-/// Why a registry did not give what it was asked for.
+/// Why a request to a registry failed.
 #[derive(Debug)]
-pub(super) enum Trouble {
-    /// It will not, however often it is asked: what it said, and what to do.
-    Lasting(String),
-    /// It does not let us in. Or whoever gives tokens for it has stumbled: `oci-client` asks without one then, and does not tell.
+pub(super) enum RegistryError {
+    /// A retry cannot succeed. The text says what to do.
+    Permanent(String),
+    /// Access was denied. This also covers a failure of the token service, which `oci-client` hides by continuing
+    /// without a token.
     Unauthorized(String),
-    /// It may, the next time.
-    Passing(String),
-    /// It can't be asked from this machine, however often that is tried. Another one may do.
-    Here(String),
+    /// A retry may succeed.
+    Transient(String),
+    /// A retry from this host cannot succeed, but another host may.
+    Local(String),
 }
 
-/// A registry that is asked for one image.
+/// A registry client for one image.
 pub(super) struct Registry {
     client: oci_client::Client,
     auth: RegistryAuth,
     name: ImageName,
 }
 
-/// The pieces of a blob.
+/// The chunks of a blob.
 pub(super) struct Pieces {
-    /// It begins at the offset that was asked for, and not at 0.
+    /// The stream starts at the requested offset. Otherwise it starts at 0.
     pub(super) continued: bool,
     pub(super) stream: BoxStream<'static, std::io::Result<Bytes>>,
 }
 
 impl Registry {
-    /// Nothing is dialled yet.
-    pub(super) async fn new(name: &ImageName, config: &RegistryConfig) -> Result<Self, Trouble> {
-        // The TLS of the whole process. That somebody else has chosen one is as good.
+    /// Creates the client without connecting.
+    pub(super) async fn new(name: &ImageName, config: &RegistryConfig) -> Result<Self, RegistryError> {
+        // The TLS provider is process-wide. One that is already installed is fine.
         #[expect(
             deprecated,
             reason = "what also withstands quantum computers takes minutes and cmake to build"
@@ -68,7 +69,9 @@ impl Registry {
         let protocol = if plain { ClientProtocol::Http } else { ClientProtocol::Https };
         let (asked, file) = (registry.to_owned(), config.credentials.clone());
         let found = tokio::task::spawn_blocking(move || credentials::find(&asked, file.as_deref())).await;
-        let auth = found.map_err(|error| Trouble::Passing(error.to_string()))?.map_err(Trouble::Here)?;
+        let auth = found
+            .map_err(|error| RegistryError::Transient(error.to_string()))?
+            .map_err(RegistryError::Local)?;
         let client = oci_client::Client::try_from(ClientConfig {
             protocol,
             connect_timeout: Some(CONNECT_TIMEOUT),
@@ -76,41 +79,45 @@ impl Registry {
             user_agent: concat!("sandkeeper/", env!("CARGO_PKG_VERSION")),
             ..ClientConfig::default()
         });
-        let client = client.map_err(|error| Trouble::Lasting(with_causes(&error)))?;
+        let client = client.map_err(|error| RegistryError::Permanent(with_causes(&error)))?;
         client.store_auth_if_needed(name.reference().resolve_registry(), &auth).await;
         Ok(Self { client, auth, name: name.clone() })
     }
 
-    /// An index or a manifest of the image's repository, and its digest, which has been compared.
-    pub(super) async fn document(&self, name: &ImageName) -> Result<(Bytes, String), Trouble> {
+    /// Downloads an index or manifest of the image's repository. Returns it with its verified digest.
+    pub(super) async fn document(&self, name: &ImageName) -> Result<(Bytes, String), RegistryError> {
         let pulled = self.client.pull_manifest_raw(name.reference(), &self.auth, &ACCEPTED).await;
-        pulled.map_err(|error| self.trouble(&error))
+        pulled.map_err(|error| self.registry_error(&error))
     }
 
-    /// A blob of the image's repository, from `offset` on if the registry can do that. Nothing of it has been compared.
-    pub(super) async fn blob(&self, digest: &str, offset: u64) -> Result<Pieces, Trouble> {
-        let answer = self.client.pull_blob_stream_partial(self.name.reference(), digest, offset, None).await;
-        let (continued, SizedStream { stream, .. }) = match answer.map_err(|error| self.trouble(&error))? {
-            BlobResponse::Partial(stream) => (true, stream),
-            BlobResponse::Full(stream) => (offset == 0, stream),
-        };
+    /// Streams a blob, from `offset` if the registry supports that. The content is not verified.
+    pub(super) async fn blob(&self, digest: &str, offset: u64) -> Result<Pieces, RegistryError> {
+        let response =
+            self.client.pull_blob_stream_partial(self.name.reference(), digest, offset, None).await;
+        let (continued, SizedStream { stream, .. }) =
+            match response.map_err(|error| self.registry_error(&error))? {
+                BlobResponse::Partial(stream) => (true, stream),
+                BlobResponse::Full(stream) => (offset == 0, stream),
+            };
         Ok(Pieces { continued, stream: stream.boxed() })
     }
 
-    fn trouble(&self, error: &OciDistributionError) -> Trouble {
+    fn registry_error(&self, error: &OciDistributionError) -> RegistryError {
         let registry = self.name.registry();
         let codes: &[OciError] = match error {
             OciDistributionError::RegistryError { envelope, .. } => &envelope.errors,
             _ => &[],
         };
-        let says = |code: OciErrorCode| codes.iter().any(|error| error.code == code);
+        let has_code = |code: OciErrorCode| codes.iter().any(|error| error.code == code);
         match error {
             OciDistributionError::UnauthorizedError { .. }
             | OciDistributionError::AuthenticationFailure(_)
             | OciDistributionError::ServerError { code: 401 | 403, .. } => self.unauthorized(),
-            _ if says(OciErrorCode::Unauthorized) || says(OciErrorCode::Denied) => self.unauthorized(),
-            _ if says(OciErrorCode::Toomanyrequests) => {
-                Trouble::Passing(format!("{registry} says that it was asked too often"))
+            _ if has_code(OciErrorCode::Unauthorized) || has_code(OciErrorCode::Denied) => {
+                self.unauthorized()
+            }
+            _ if has_code(OciErrorCode::Toomanyrequests) => {
+                RegistryError::Transient(format!("{registry} is rate limiting requests"))
             }
             OciDistributionError::ServerError { code: 404, .. } => self.unknown(),
             OciDistributionError::RegistryError { .. }
@@ -122,70 +129,71 @@ impl Registry {
                     OciErrorCode::ManifestBlobUnknown,
                 ]
                 .into_iter()
-                .any(says) =>
+                .any(has_code) =>
             {
                 self.unknown()
             }
             OciDistributionError::ServerError { code, message, .. } if *code >= 500 || *code == 429 => {
                 let message: String = message.chars().take(200).collect();
-                Trouble::Passing(format!("{registry} answered {code} {}", message.trim()))
+                RegistryError::Transient(format!("{registry} returned status {code} {}", message.trim()))
             }
             OciDistributionError::RequestError(_) | OciDistributionError::IoError(_) => {
                 self.unreachable(error)
             }
-            OciDistributionError::DigestError(_) => {
-                Trouble::Passing(format!("what {registry} gave is not what its digest says: {error}"))
+            OciDistributionError::DigestError(_) => RegistryError::Transient(format!(
+                "{registry} sent content that does not match its digest: {error}"
+            )),
+            error => {
+                RegistryError::Permanent(format!("{registry} refused the request: {}", with_causes(error)))
             }
-            error => Trouble::Lasting(format!("{registry} refused: {}", with_causes(error))),
         }
     }
 
-    fn unknown(&self) -> Trouble {
-        Trouble::Lasting(format!(
-            "{} has no {}. Is it spelled right? A local image can be brought in by `sandkeeper agent image import` on the \
-             agent's machine",
+    fn unknown(&self) -> RegistryError {
+        RegistryError::Permanent(format!(
+            "{} has no image {}; check the name, or import a local image with `sandkeeper agent image \
+             import` on the agent's host",
             self.name.registry(),
             self.name
         ))
     }
 
-    fn unauthorized(&self) -> Trouble {
+    fn unauthorized(&self) -> RegistryError {
         let registry = self.name.registry();
-        Trouble::Unauthorized(match &self.auth {
+        RegistryError::Unauthorized(match &self.auth {
             RegistryAuth::Anonymous => format!(
-                "{registry} wants a login, or has no such image. `docker login {registry}` on the agent's machine, as the \
-                 agent's user, writes one where it is found (or name a file with --registry-config)"
+                "{registry} requires a login, or the image does not exist; run `docker login \
+                 {registry}` as the agent's user on the agent's host, or set --registry-config"
             ),
             RegistryAuth::Basic(user, _) => {
                 format!(
-                    "{registry} does not give it to {user:?}: is the password right, and may that user read it?"
+                    "{registry} denied access to user {user:?}; check the password and the user's \
+                     permissions"
                 )
             }
-            RegistryAuth::Bearer(_) => format!("{registry} does not take the token"),
+            RegistryAuth::Bearer(_) => format!("{registry} rejected the token"),
         })
     }
 
-    fn unreachable(&self, error: &OciDistributionError) -> Trouble {
+    fn unreachable(&self, error: &OciDistributionError) -> RegistryError {
         let (registry, text) = (self.name.registry(), with_causes(error));
         if text.contains("InvalidContentType") {
-            return Trouble::Lasting(format!(
-                "{registry} does not speak TLS. If plain HTTP is meant, start the agent with --plain-http {registry}"
+            return RegistryError::Permanent(format!(
+                "{registry} does not support TLS; to use plain HTTP, start the agent with \
+                 --plain-http {registry}"
             ));
         }
         if text.contains("Name or service not known") {
-            return Trouble::Here(format!(
-                "this agent knows no machine {registry}. Is it spelled right? {PROXY}"
-            ));
+            return RegistryError::Local(format!("cannot resolve host {registry}; check the name. {PROXY}"));
         }
-        Trouble::Passing(format!("{registry} is not reached: {text}. {PROXY}"))
+        RegistryError::Transient(format!("cannot reach {registry}: {text}. {PROXY}"))
     }
 }
 
-/// What `sudo` and systemd take away.
-const PROXY: &str =
-    "(If this machine reaches others through a proxy, the agent needs HTTPS_PROXY in its environment.)";
+/// A hint, because `sudo` and systemd drop the proxy variables.
+const PROXY: &str = "If this host uses a proxy, set HTTPS_PROXY in the agent's environment.";
 
-/// Whether a registry is on this machine: then there is nobody between us and it.
+/// Whether the registry is on this host, where plain HTTP is safe.
 fn is_loopback(registry: &str) -> bool {
     let host = match registry.strip_prefix('[') {
         Some(rest) => rest.split(']').next().unwrap_or_default(),

@@ -1,6 +1,6 @@
 //! What a name stands for, as far as containerd has it.
 
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 use containerd_api::types::Descriptor;
 use oci_spec::image::ImageConfiguration;
@@ -76,7 +76,7 @@ impl Inner {
         name: &ImageName,
         digest: &str,
     ) -> Result<Option<Arc<Resolved>>, ImageError> {
-        let known = || self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = || self.known.lock();
         if let Some(resolved) = known().get(digest).cloned() {
             return Ok(Some(resolved));
         }
@@ -103,7 +103,7 @@ impl Inner {
                 match Document::parse(&bytes).map_err(unusable)? {
                     Document::Manifest(manifest) => manifest,
                     Document::Index(_) => {
-                        return Err(unusable("its index leads to another index".to_owned()));
+                        return Err(unusable("nested image indexes are not supported".to_owned()));
                     }
                 }
             }
@@ -112,14 +112,16 @@ impl Inner {
         let Some(config) = self.store.document(&config_digest).await? else { return Ok(None) };
         check_configuration(config.len() as u64).map_err(unusable)?;
         let config: ImageConfiguration = serde_json::from_slice(&config)
-            .map_err(|error| unusable(format!("its configuration can't be read: {error}")))?;
+            .map_err(|error| unusable(format!("cannot parse the image configuration: {error}")))?;
         let diff_ids = config.rootfs().diff_ids();
         if diff_ids.len() != manifest.layers().len() {
-            let (listed, told) = (manifest.layers().len(), diff_ids.len());
-            return Err(unusable(format!("its manifest has {listed} layers, and its configuration {told}")));
+            let (listed, configured) = (manifest.layers().len(), diff_ids.len());
+            return Err(unusable(format!(
+                "the manifest lists {listed} layers, but the configuration lists {configured}"
+            )));
         }
         if diff_ids.len() > MAX_LAYERS {
-            return Err(unusable(format!("it has {} layers, and may have {MAX_LAYERS}", diff_ids.len())));
+            return Err(unusable(format!("the image has {} layers (limit {MAX_LAYERS})", diff_ids.len())));
         }
         let layers = manifest.layers().iter().zip(diff_ids).zip(manifest::chain_ids(&config));
         let layers = layers.map(|((blob, diff_id), chain_id)| Layer {
@@ -140,7 +142,7 @@ impl Inner {
 /// Whether a configuration has a size that can be used. What it says goes into the container's record.
 pub(super) fn check_configuration(bytes: u64) -> Result<(), String> {
     if bytes > MAX_CONFIGURATION {
-        return Err(format!("its configuration has {bytes} bytes, and may have {MAX_CONFIGURATION}"));
+        return Err(format!("the image configuration has {bytes} bytes (limit {MAX_CONFIGURATION})"));
     }
     Ok(())
 }

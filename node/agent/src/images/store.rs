@@ -66,16 +66,16 @@ impl Store {
     /// What a name stands for.
     pub(super) async fn target(&self, name: &str) -> Result<Option<Descriptor>, ContainerdFault> {
         let request = GetImageRequest { name: name.to_owned() };
-        let answer = found(self.client.images().get(request).await);
-        let answer = answer.map_err(ContainerdFault::of("look for an image"))?;
-        Ok(answer.and_then(|answer| answer.image).and_then(|image| image.target))
+        let response = found(self.client.images().get(request).await);
+        let response = response.map_err(ContainerdFault::of("look up an image"))?;
+        Ok(response.and_then(|response| response.image).and_then(|image| image.target))
     }
 
     /// All names, or those that a filter of containerd's lets through.
     pub(super) async fn records(&self, filter: Option<String>) -> Result<Vec<Record>, ContainerdFault> {
         let request = ListImagesRequest { filters: filter.into_iter().collect() };
-        let answer = self.client.images().list(request).await;
-        Ok(answer.map_err(ContainerdFault::of("list its images"))?.into_inner().images)
+        let response = self.client.images().list(request).await;
+        Ok(response.map_err(ContainerdFault::of("list images"))?.into_inner().images)
     }
 
     /// From now on the name stands for `target`, and has these labels.
@@ -90,7 +90,7 @@ impl Store {
         let create = CreateImageRequest { image: Some(image.clone()), source_date_epoch: None };
         match self.client.images().create(create).await {
             Err(status) if status.code() == Code::AlreadyExists => {}
-            result => return result.map(drop).map_err(ContainerdFault::of("name an image")),
+            result => return result.map(drop).map_err(ContainerdFault::of("create an image record")),
         }
         // What a person wants to have stays, even if a sandbox wants it too.
         let paths = if image.labels.is_empty() { vec!["target", "labels"] } else { vec!["target"] };
@@ -99,21 +99,26 @@ impl Store {
             update_mask: Some(FieldMask { paths: paths.into_iter().map(str::to_owned).collect() }),
             source_date_epoch: None,
         };
-        self.client.images().update(update).await.map(drop).map_err(ContainerdFault::of("rename an image"))
+        self.client
+            .images()
+            .update(update)
+            .await
+            .map(drop)
+            .map_err(ContainerdFault::of("update an image record"))
     }
 
     /// Forgets a name, and waits until what only it had kept is gone. `false`: there was none.
     pub(super) async fn forget(&self, name: &str) -> Result<bool, ContainerdFault> {
         let request = DeleteImageRequest { name: name.to_owned(), sync: true, target: None };
-        let answer = found(self.client.images().delete(request).await);
-        Ok(answer.map_err(ContainerdFault::of("remove an image"))?.is_some())
+        let response = found(self.client.images().delete(request).await);
+        Ok(response.map_err(ContainerdFault::of("remove an image"))?.is_some())
     }
 
     /// The size of a blob, bytes, if it is there.
     pub(super) async fn size(&self, digest: &str) -> Result<Option<u64>, ContainerdFault> {
-        let answer = found(self.client.content().info(InfoRequest { digest: digest.to_owned() }).await);
-        let answer = answer.map_err(ContainerdFault::of("look for a blob"))?;
-        Ok(answer.and_then(|answer| answer.info).map(|info| info.size.unsigned_abs()))
+        let response = found(self.client.content().info(InfoRequest { digest: digest.to_owned() }).await);
+        let response = response.map_err(ContainerdFault::of("look up a blob"))?;
+        Ok(response.and_then(|response| response.info).map(|info| info.size.unsigned_abs()))
     }
 
     /// A small blob; `None` if it is not there.
@@ -172,7 +177,7 @@ impl Store {
         let expected = Expected { digest: digest.to_owned(), size: bytes.len() as u64 };
         // A name that nobody shares: this is shorter than waiting for another.
         let reference = format!("sandkeeper-{}-{digest}", Uuid::new_v4());
-        let Opened::Writer(mut writer) = Writer::open(self, &reference, expected).await? else {
+        let Opened::Writer(mut writer) = Writer::open(&self.client, &reference, expected).await? else {
             return Ok(());
         };
         // What another namespace of containerd has is there from the start.
@@ -181,7 +186,7 @@ impl Store {
         match writer.commit().await? {
             Committed::As(_) => Ok(()),
             Committed::Mismatch(message) => {
-                Err(ContainerdFault::of("keep a manifest")(Status::failed_precondition(message)))
+                Err(ContainerdFault::of("store a manifest")(Status::failed_precondition(message)))
             }
         }
     }
@@ -190,7 +195,7 @@ impl Store {
     pub(super) async fn written(&self, reference: &str) -> Result<i64, ContainerdFault> {
         let request = StatusRequest { r#ref: reference.to_owned() };
         let status = found(self.client.content().status(request).await);
-        let status = status.map_err(ContainerdFault::of("look at a blob"))?;
+        let status = status.map_err(ContainerdFault::of("get the status of a blob"))?;
         Ok(status.and_then(|status| status.status).map_or(0, |status| status.offset))
     }
 
@@ -199,7 +204,7 @@ impl Store {
         let request = AbortRequest { r#ref: reference.to_owned() };
         found(self.client.content().abort(request).await)
             .map(drop)
-            .map_err(ContainerdFault::of("throw a blob away"))
+            .map_err(ContainerdFault::of("discard a partial blob"))
     }
 
     /// A store in which everything that is made or found stays until the lease is over, whether a name leads to it or not.
@@ -208,7 +213,7 @@ impl Store {
         let id = format!("sandkeeper-image-{}", Uuid::new_v4());
         let expires = (Timestamp::now() + limit).strftime("%Y-%m-%dT%H:%M:%SZ").to_string();
         let labels = HashMap::from([("containerd.io/gc.expire".to_owned(), expires)]);
-        let failed = ContainerdFault::of("make a lease");
+        let failed = ContainerdFault::of("create a lease");
         let client = self.client.in_lease(&id).map_err(|error| Status::internal(error.to_string()));
         let made = match client {
             Ok(client) => {
@@ -236,8 +241,8 @@ impl Lease {
         let r#type = format!("snapshots/{}", self.store.snapshotter);
         let resource = Some(Resource { id: chain_id.to_owned(), r#type });
         let request = AddResourceRequest { id: self.id.clone(), resource };
-        let answer = found(self.store.client.leases().add_resource(request).await);
-        answer.map_err(ContainerdFault::of("keep a layer"))?;
+        let response = found(self.store.client.leases().add_resource(request).await);
+        response.map_err(ContainerdFault::of("add a layer to a lease"))?;
         self.store.is_unpacked(chain_id).await
     }
 
@@ -245,8 +250,8 @@ impl Lease {
     pub(super) async fn end(self) {
         let request = DeleteRequest { id: self.id.clone(), sync: false };
         if let Err(status) = self.store.client.leases().delete(request).await {
-            let fault = ContainerdFault::of("end a lease")(status);
-            tracing::warn!(lease = self.id, %fault, "a lease on containerd's images ends later than it could");
+            let fault = ContainerdFault::of("delete a lease")(status);
+            tracing::warn!(lease = self.id, %fault, "cannot delete a containerd lease; it will expire by itself");
         }
     }
 }

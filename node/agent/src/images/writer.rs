@@ -1,6 +1,7 @@
 //! Writes one blob into containerd's store, and goes on where an earlier attempt has ended.
 
 use bytes::{Bytes, BytesMut};
+use containerd_api::Client;
 use containerd_api::services::content::v1::{WriteAction, WriteContentRequest, WriteContentResponse};
 use sha2::{Digest as _, Sha256};
 use tokio::sync::mpsc;
@@ -9,7 +10,6 @@ use tonic::{Code, Status, Streaming};
 
 use super::ContainerdFault;
 use super::manifest::digest_of;
-use super::store::Store;
 
 /// How much is gathered before it is sent: each message is answered before the next.
 const PIECE: usize = 1024 * 1024;
@@ -47,7 +47,7 @@ pub(super) enum Committed {
 #[derive(Debug)]
 pub(super) struct Writer {
     requests: mpsc::Sender<WriteContentRequest>,
-    answers: Streaming<WriteContentResponse>,
+    responses: Streaming<WriteContentResponse>,
     expected: Expected,
     /// Of all that was written, if no digest is expected: containerd does not tell that of a blob that was there already.
     hash: Option<Sha256>,
@@ -62,7 +62,7 @@ fn failed() -> impl FnOnce(Status) -> ContainerdFault {
 impl Writer {
     /// Opens the blob that is written under the name `reference`.
     pub(super) async fn open(
-        store: &Store,
+        client: &Client,
         reference: &str,
         expected: Expected,
     ) -> Result<Opened, ContainerdFault> {
@@ -76,18 +76,21 @@ impl Writer {
         };
         // There is room for one.
         let _ = requests.try_send(first);
-        let answered = async {
-            let mut answers = store.client.content().write(ReceiverStream::new(queue)).await?.into_inner();
-            let state = answers.message().await?;
-            Ok::<_, Status>((answers, state.ok_or_else(|| Status::unknown("it ended the call"))?))
+        let responded = async {
+            let mut responses = client.content().write(ReceiverStream::new(queue)).await?.into_inner();
+            let state = responses.message().await?;
+            Ok::<_, Status>((
+                responses,
+                state.ok_or_else(|| Status::unknown("containerd closed the stream"))?,
+            ))
         };
-        match answered.await {
-            Ok((answers, state)) => {
+        match responded.await {
+            Ok((responses, state)) => {
                 // Without a digest it can't be told whether what is there is of the same blob.
                 let hash = expected.digest.is_empty().then(Sha256::new);
                 let offset = if hash.is_some() { 0 } else { state.offset.unsigned_abs() };
                 let gathered = BytesMut::new();
-                Ok(Opened::Writer(Box::new(Self { requests, answers, expected, hash, offset, gathered })))
+                Ok(Opened::Writer(Box::new(Self { requests, responses, expected, hash, offset, gathered })))
             }
             Err(status) if status.code() == Code::AlreadyExists => Ok(Opened::There),
             Err(status) if status.code() == Code::Unavailable && status.message().contains("locked") => {
@@ -140,7 +143,7 @@ impl Writer {
     pub(super) async fn commit(mut self) -> Result<Committed, ContainerdFault> {
         self.flush().await?;
         match self.ask(WriteAction::Commit, Bytes::new()).await {
-            Ok(answer) => Ok(Committed::As(answer.digest)),
+            Ok(response) => Ok(Committed::As(response.digest)),
             // Somebody else was faster.
             Err(status) if status.code() == Code::AlreadyExists => {
                 Ok(Committed::As(self.hash.map_or(self.expected.digest, digest_of)))
@@ -163,6 +166,6 @@ impl Writer {
         };
         // If containerd has ended the call, its answer says why.
         let _ = self.requests.send(request).await;
-        self.answers.message().await?.ok_or_else(|| Status::unknown("it ended the call"))
+        self.responses.message().await?.ok_or_else(|| Status::unknown("containerd closed the stream"))
     }
 }

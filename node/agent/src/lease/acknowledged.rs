@@ -74,9 +74,9 @@ impl Acknowledged {
 
     /// When a lease that holds since `since` was over for the first time, or will be if nothing more is acknowledged.
     pub(crate) fn end_of(&self, terms: LeaseTerms, since: BootTime) -> BootTime {
-        let patience = u64::try_from(terms.patience().as_nanos()).unwrap_or(u64::MAX);
-        let broken_by = self.gaps.iter().filter(|gap| gap.until > since && gap.nanos >= patience);
-        let ends = broken_by.map(|gap| BootTime(gap.until.0.saturating_sub(gap.nanos - patience)));
+        let kill_after = u64::try_from(terms.kill_after().as_nanos()).unwrap_or(u64::MAX);
+        let broken_by = self.gaps.iter().filter(|gap| gap.until > since && gap.nanos >= kill_after);
+        let ends = broken_by.map(|gap| BootTime(gap.until.0.saturating_sub(gap.nanos - kill_after)));
         ends.min().unwrap_or_else(|| terms.deadline(self.newest))
     }
 }
@@ -145,7 +145,7 @@ mod tests {
 
     #[test]
     fn the_shortest_lease_is_longer_than_any_gap_that_is_not_kept() {
-        assert!(terms(5).patience() > SHORTEST_GAP);
+        assert!(terms(5).kill_after() > SHORTEST_GAP);
         assert_eq!(acknowledged(&[100, 101, 102]).gaps.len(), 1);
     }
 

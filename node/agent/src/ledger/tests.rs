@@ -23,31 +23,31 @@ fn format_1_is_still_read_and_written() {
 
 #[test]
 fn each_start_counts_and_terms_are_kept() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let first = {
-        let mut ledger = Ledger::open(folder.path(), "a").unwrap();
+        let mut ledger = Ledger::open(dir.path(), "a").unwrap();
         assert_eq!((ledger.incarnation().start, ledger.term(), ledger.cluster_id()), (1, 0, None));
         ledger.join("blue").unwrap();
         ledger.raise_term(5).unwrap();
         ledger.raise_term(4).unwrap();
         ledger.incarnation()
     };
-    let ledger = Ledger::open(folder.path(), "a").unwrap();
+    let ledger = Ledger::open(dir.path(), "a").unwrap();
     assert_eq!(ledger.incarnation(), Incarnation { ledger_id: first.ledger_id, start: 2 });
     assert_eq!((ledger.term(), ledger.cluster_id()), (5, Some("blue")));
 }
 
 #[test]
 fn a_cluster_that_was_left_is_not_forgotten() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut ledger = Ledger::open(folder.path(), "a").unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let mut ledger = Ledger::open(dir.path(), "a").unwrap();
     ledger.join("blue").unwrap();
     ledger.raise_term(5).unwrap();
     assert_eq!(ledger.former(), BTreeMap::new());
     ledger.rehome("green").unwrap();
     assert_eq!((ledger.cluster_id(), ledger.term()), (Some("green"), 0));
     drop(ledger);
-    let mut ledger = Ledger::open(folder.path(), "a").unwrap();
+    let mut ledger = Ledger::open(dir.path(), "a").unwrap();
     assert_eq!(ledger.former(), BTreeMap::from([("blue".to_owned(), 5)]));
     // One that never saw a term there, and one that comes back.
     ledger.rehome("blue").unwrap();
@@ -56,12 +56,12 @@ fn a_cluster_that_was_left_is_not_forgotten() {
 
 #[test]
 fn a_second_process_and_another_agent_are_refused() {
-    let folder = tempfile::tempdir().unwrap();
-    let ledger = Ledger::open(folder.path(), "a").unwrap();
-    let error = Ledger::open(folder.path(), "a").unwrap_err();
+    let dir = tempfile::tempdir().unwrap();
+    let ledger = Ledger::open(dir.path(), "a").unwrap();
+    let error = Ledger::open(dir.path(), "a").unwrap_err();
     assert!(error.to_string().contains(&format!("(process {})", std::process::id())), "{error}");
     drop(ledger);
-    let error = Ledger::open(folder.path(), "b").unwrap_err();
+    let error = Ledger::open(dir.path(), "b").unwrap_err();
     assert!(matches!(&error, LedgerError::OtherAgent { theirs, .. } if theirs == "a"), "{error}");
 }
 
@@ -74,10 +74,10 @@ fn a_newer_format_is_refused() {
 
 #[test]
 fn what_can_not_be_written_is_not_remembered() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut ledger = Ledger::open(folder.path(), "a").unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let mut ledger = Ledger::open(dir.path(), "a").unwrap();
     ledger.join("blue").unwrap();
-    ledger.path = folder.path().join("missing").join("ledger");
+    ledger.path = dir.path().join("missing").join("ledger");
     assert!(matches!(ledger.raise_term(9), Err(LedgerError::Fault(_))));
     assert_eq!(ledger.term(), 0);
 }

@@ -5,9 +5,10 @@ use std::fs::{Metadata, OpenOptions};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, Once, PoisonError};
+use std::sync::Once;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use parking_lot::{Mutex, MutexGuard};
 use rustix::fs::{FallocateFlags, fallocate};
 use rustix::io::Errno;
 
@@ -62,7 +63,7 @@ impl Clock {
                 Err(error) if error.kind() == ErrorKind::NotFound => {}
                 // The log itself is as it was.
                 Err(error) => {
-                    tracing::warn!(log = %log.display(), %error, "a log can't be looked after")
+                    tracing::warn!(log = %log.display(), %error, "cannot timestamp or truncate a log")
                 }
             }
         }
@@ -78,7 +79,7 @@ impl Clock {
     }
 
     fn known(&self) -> MutexGuard<'_, HashMap<PathBuf, Seen>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 
@@ -100,9 +101,11 @@ fn shorten(log: &Path) -> io::Result<()> {
     }
     match fallocate(&file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, 0, spare) {
         Err(Errno::OPNOTSUPP) => {
-            static TOLD: Once = Once::new();
-            TOLD.call_once(|| {
-                tracing::warn!("the file system of the logs can't give their beginnings back: they grow")
+            static WARNED: Once = Once::new();
+            WARNED.call_once(|| {
+                tracing::warn!(
+                    "logs will grow without limit: their file system does not support hole punching"
+                )
             });
             Ok(())
         }
@@ -138,13 +141,13 @@ mod tests {
 
     #[test]
     fn growth_is_dated_by_the_look_before_it() {
-        let folder = tempfile::tempdir().unwrap();
-        let log = folder.path().join("a.log");
+        let dir = tempfile::tempdir().unwrap();
+        let log = dir.path().join("a.log");
         let mut file = std::fs::File::create(&log).unwrap();
         let clock = Clock::default();
         assert_eq!(clock.look(&log).unwrap(), 0);
         assert!(Times::open(&times(&log)).unwrap().is_none(), "nothing has been written");
-        let before = clock.0.lock().unwrap()[&log].millis;
+        let before = clock.0.lock()[&log].millis;
         file.write_all(b"first\n").unwrap();
         assert_eq!(clock.look(&log).unwrap(), 6);
         clock.look(&log).unwrap();
@@ -163,13 +166,13 @@ mod tests {
         assert!(clock.known().is_empty());
         assert_eq!(found.last().unwrap().unwrap().offset, 6, "it was looked at once more");
         clock.remove(&log).unwrap();
-        assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 0);
+        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
     }
 
     #[test]
     fn a_long_log_gives_its_beginning_back_and_is_read_from_what_is_left() {
-        let folder = tempfile::tempdir().unwrap();
-        let log = folder.path().join("a.log");
+        let dir = tempfile::tempdir().unwrap();
+        let log = dir.path().join("a.log");
         let line = format!("{}\n", "x".repeat(1023));
         let (lines, written) = (40 << 10, BTreeSet::from([log.clone()]));
         std::fs::write(&log, line.repeat(lines) + "end\n").unwrap();

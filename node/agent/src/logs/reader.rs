@@ -285,18 +285,18 @@ mod tests {
     use super::*;
 
     struct Log {
-        folder: tempfile::TempDir,
+        dir: tempfile::TempDir,
     }
 
     impl Log {
         fn new(content: &str) -> Self {
-            let log = Self { folder: tempfile::tempdir().unwrap() };
+            let log = Self { dir: tempfile::tempdir().unwrap() };
             fs::write(log.path(), content).unwrap();
             log
         }
 
         fn path(&self) -> PathBuf {
-            self.folder.path().join("a.log")
+            self.dir.path().join("a.log")
         }
 
         fn write(&self, text: &str) {

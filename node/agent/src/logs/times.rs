@@ -26,7 +26,7 @@ impl Entry {
     }
 
     fn parse(bytes: &[u8]) -> io::Result<Self> {
-        let bad = || io::Error::new(ErrorKind::InvalidData, "this is no list of times");
+        let bad = || io::Error::new(ErrorKind::InvalidData, "invalid log timestamp file");
         let text = std::str::from_utf8(bytes).map_err(|_| bad())?;
         let (millis, offset) = text.trim_end().split_once(' ').ok_or_else(bad)?;
         Ok(Self { millis: millis.parse().map_err(|_| bad())?, offset: offset.parse().map_err(|_| bad())? })
@@ -118,20 +118,20 @@ mod tests {
     use super::*;
 
     fn times(entries: &[(u64, u64)]) -> (tempfile::TempDir, Times) {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("a.times");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("a.times");
         assert!(Times::open(&path).unwrap().is_none());
         for (millis, offset) in entries {
             append(&path, Entry { millis: *millis, offset: *offset }).unwrap();
         }
         let times = Times::open(&path).unwrap().unwrap();
-        (folder, times)
+        (dir, times)
     }
 
     #[test]
     fn a_time_leads_to_a_place_and_a_place_to_a_time() {
         let entries: Vec<_> = (0..1_000).map(|index| (index * 5_000, index * 10)).collect();
-        let (_folder, mut times) = times(&entries);
+        let (_dir, mut times) = times(&entries);
         for (millis, offset) in
             [(0, Some(0)), (999, Some(0)), (1_000, Some(10)), (5_000, Some(10)), (5_999, Some(10))]
         {
@@ -147,8 +147,8 @@ mod tests {
 
     #[test]
     fn a_torn_entry_spoils_no_other() {
-        let (folder, times) = times(&[(1_000, 0)]);
-        let path = folder.path().join("a.times");
+        let (dir, times) = times(&[(1_000, 0)]);
+        let path = dir.path().join("a.times");
         OpenOptions::new().append(true).open(&path).unwrap().write_all(b"00000").unwrap();
         append(&path, Entry { millis: 9_000, offset: 70 }).unwrap();
         assert_eq!(times.last().unwrap(), Some(Entry { millis: 9_000, offset: 70 }));

@@ -1,5 +1,5 @@
 //! The agent's half of published ports: it starts a sandbox's forwarder ([`crate::shim`]), finds it again after a restart,
-//! starts it anew should it die, and ends it.
+//! restarts it should it die, and ends it.
 
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io;
@@ -22,8 +22,8 @@ use tokio_util::task::TaskTracker;
 
 use super::NetworkFault;
 
+use crate::blocking::blocking;
 use crate::files::FileFault;
-use crate::runtime::blocking;
 use crate::shim::{FORWARD, Forwarding, ShimProcess, read_record, write_record};
 
 /// The longest that a forwarder may take to open its ports.
@@ -32,33 +32,33 @@ const START_DEADLINE: Duration = Duration::from_secs(30);
 const END_DEADLINE: Duration = Duration::from_secs(10);
 /// Between two looks at one that was killed.
 const LOOK_AGAIN: Duration = Duration::from_millis(1);
-/// Before a forwarder that has ended is started anew. One that has ended with its sandbox is told of that meanwhile.
+/// Before a forwarder that has ended is restarted. One that has ended with its sandbox is told of that meanwhile.
 const FIRST_PAUSE: Duration = Duration::from_millis(200);
 const LONGEST_PAUSE: Duration = Duration::from_secs(30);
 
 /// The files of a forwarder.
 #[derive(Clone, Debug)]
 pub(super) struct Files {
-    folder: PathBuf,
+    dir: PathBuf,
     program: PathBuf,
 }
 
 impl Files {
-    /// In a sandbox's folder; `program` becomes the forwarder when its first arguments say so.
-    pub(super) fn new(folder: &Path, program: &Path) -> Self {
-        Self { folder: folder.to_owned(), program: program.to_owned() }
+    /// In a sandbox's directory; `program` becomes the forwarder when its first arguments say so.
+    pub(super) fn new(dir: &Path, program: &Path) -> Self {
+        Self { dir: dir.to_owned(), program: program.to_owned() }
     }
 
     pub(super) fn process(&self) -> PathBuf {
-        self.folder.join("forwarder.json")
+        self.dir.join("forwarder.json")
     }
 
     fn lock(&self) -> PathBuf {
-        self.folder.join("forwarder.lock")
+        self.dir.join("forwarder.lock")
     }
 
     fn spec(&self) -> PathBuf {
-        self.folder.join("forward.json")
+        self.dir.join("forward.json")
     }
 
     pub(super) fn write(&self, forwarding: &Forwarding) -> Result<(), FileFault> {
@@ -86,17 +86,17 @@ impl Files {
         let files = self.clone();
         let mut child =
             blocking(move || files.spawn()).await.map_err(|fault| format!("{fault}: {}", fault.source))?;
-        let mut word = String::new();
-        let said = match child.stdout.take() {
-            Some(stdout) => timeout(START_DEADLINE, BufReader::new(stdout).read_line(&mut word)).await,
+        let mut line = String::new();
+        let read = match child.stdout.take() {
+            Some(stdout) => timeout(START_DEADLINE, BufReader::new(stdout).read_line(&mut line)).await,
             None => Ok(Ok(0)),
         };
-        let reason = match (said, word.trim_end()) {
+        let reason = match (read, line.trim_end()) {
             (Ok(Ok(_)), "listening") => return Ok(()),
-            (Ok(Ok(_)), word) if word.starts_with("failed ") => word["failed ".len()..].to_owned(),
-            (Ok(Ok(_)), _) => "the forwarder of its ports was killed before it could open them".to_owned(),
-            (Ok(Err(error)), _) => format!("can't listen to the forwarder of its ports: {error}"),
-            (Err(_), _) => format!("its ports were not open within {START_DEADLINE:?}"),
+            (Ok(Ok(_)), line) if line.starts_with("failed ") => line["failed ".len()..].to_owned(),
+            (Ok(Ok(_)), _) => "the port forwarder was killed before it opened the ports".to_owned(),
+            (Ok(Err(error)), _) => format!("cannot read from the port forwarder: {error}"),
+            (Err(_), _) => format!("the port forwarder did not open the ports within {START_DEADLINE:?}"),
         };
         // It may have ended already.
         let _ = child.kill().await;
@@ -104,13 +104,13 @@ impl Files {
     }
 
     fn spawn(&self) -> Result<tokio::process::Child, FileFault> {
-        let complaints = self.folder.join("forwarder.err");
+        let stderr_file = self.dir.join("forwarder.err");
         let errors = OpenOptions::new()
             .append(true)
             .create(true)
             .mode(0o600)
-            .open(&complaints)
-            .map_err(FileFault::of("create", &complaints))?;
+            .open(&stderr_file)
+            .map_err(FileFault::of("create", &stderr_file))?;
         // Locked for as long as the forwarder lives, from before it is born: so none can be overlooked.
         let path = self.lock();
         let lock = File::create(&path).map_err(FileFault::of("create", &path))?;
@@ -132,7 +132,7 @@ impl Files {
     pub(super) async fn end(&self) -> Result<(), NetworkFault> {
         let files = self.clone();
         let ended = blocking(move || files.end_here()).await;
-        ended.map_err(NetworkFault::of("can't end the forwarder of a sandbox's ports"))
+        ended.map_err(NetworkFault::of("cannot stop the sandbox's port forwarder"))
     }
 
     fn end_here(&self) -> io::Result<()> {
@@ -170,12 +170,12 @@ async fn gone(handle: OwnedFd) -> io::Result<()> {
 
 /// Sees to it that a sandbox's ports are served, until it is told to stop.
 #[derive(Debug)]
-pub(super) struct Keeper {
+pub(super) struct Supervisor {
     stop: CancellationToken,
     task: JoinHandle<()>,
 }
 
-impl Keeper {
+impl Supervisor {
     /// Takes up the forwarder that is there, or starts one. `released`: the agent ends, and the forwarder goes on.
     pub(super) fn new(
         sandbox_id: &str,
@@ -188,7 +188,7 @@ impl Keeper {
         Self { stop, task }
     }
 
-    /// From here on nobody starts it anew.
+    /// From here on nobody restarts it.
     pub(super) async fn stop(self) {
         self.stop.cancel();
         // It has no way to fail but a panic, which was logged.
@@ -206,7 +206,7 @@ async fn keep(sandbox_id: String, files: Files, stop: CancellationToken) {
                 pause = FIRST_PAUSE;
                 match stop.run_until_cancelled(gone(handle)).await {
                     None => return,
-                    Some(Ok(())) => "it has ended".to_owned(),
+                    Some(Ok(())) => "the process exited".to_owned(),
                     Some(Err(error)) => error.to_string(),
                 }
             }
@@ -219,7 +219,7 @@ async fn keep(sandbox_id: String, files: Files, stop: CancellationToken) {
         if stop.run_until_cancelled(sleep(pause)).await.is_none() {
             return;
         }
-        tracing::warn!(sandbox_id, reason, "the forwarder of a sandbox's ports is started anew");
+        tracing::warn!(sandbox_id, reason, "restarting the port forwarder of a sandbox");
         pause = (pause * 2).min(LONGEST_PAUSE);
     }
 }

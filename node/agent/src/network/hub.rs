@@ -1,4 +1,4 @@
-//! The agent's own network namespace, which has the bridge that its sandboxes hang on, and, where they may call out, a link
+//! The agent's own network namespace, which has the bridge that its sandboxes hang on, and, where they have egress, a link
 //! to the machine's network. Everything here blocks, and is done on a thread of its own.
 
 use std::fs::{self, File};
@@ -8,7 +8,8 @@ use std::path::PathBuf;
 use ipnet::Ipv4Net;
 
 use super::nat::Nat;
-use super::{links, namespace, plan};
+use super::{links, plan};
+use crate::netns;
 
 /// What the agent wants to be there.
 #[derive(Clone, Debug)]
@@ -17,9 +18,9 @@ pub(super) struct Hub {
     pub path: PathBuf,
     /// Where the addresses come from; the bridge has the first.
     pub subnet: Ipv4Net,
-    /// The link to the machine's network. It is there only if sandboxes may call out.
+    /// The link to the machine's network. It is there only if sandboxes have egress.
     pub uplink: String,
-    /// `None`: sandboxes can't call out.
+    /// `None`: sandboxes have no egress.
     pub nat: Option<Nat>,
 }
 
@@ -27,11 +28,11 @@ impl Hub {
     /// Makes what is not there: an agent that was killed may have made a part, and sandboxes may hang on it.
     pub(super) fn make(&self) -> io::Result<()> {
         let machine = File::open("/proc/thread-self/ns/net")?;
-        if namespace::exists(&self.path)? {
-            namespace::enter(&self.path)?;
+        if netns::exists(&self.path)? {
+            netns::enter(&self.path)?;
         } else {
-            namespace::remove(&self.path)?;
-            namespace::create(&self.path)?;
+            netns::remove(&self.path)?;
+            netns::create(&self.path)?;
         }
         without_ipv6()?;
         // Sandboxes that know the bridge by another hardware address, which agents of before left to chance, are told of its own.
@@ -60,20 +61,20 @@ impl Hub {
 
     /// Removes it; no sandbox hangs on it any more. That there is none is as good.
     pub(super) fn remove(&self) -> io::Result<()> {
-        if !namespace::exists(&self.path)? {
-            return namespace::remove(&self.path);
+        if !netns::exists(&self.path)? {
+            return netns::remove(&self.path);
         }
         let machine = File::open("/proc/thread-self/ns/net")?;
-        namespace::enter(&self.path)?;
+        netns::enter(&self.path)?;
         if links::remove(links::UPLINK)? {
             self.leave(&machine, Nat::remove)?;
         }
-        namespace::remove(&self.path)
+        netns::remove(&self.path)
     }
 
     /// Back to the machine's network, to do something there about the uplink.
     fn leave(&self, machine: &File, work: impl FnOnce(&str) -> io::Result<()>) -> io::Result<()> {
-        namespace::enter_open(machine)?;
+        netns::enter_open(machine)?;
         work(&self.uplink)
     }
 }
@@ -113,7 +114,7 @@ fn set(path: &str, wanted: &str) -> io::Result<()> {
 /// What is suggested in the place of a subnet that is taken.
 const OTHER_SUBNETS: [&str; 3] = ["10.200.0.0/22", "172.30.0.0/22", "192.168.220.0/22"];
 
-/// Why the subnet can't be used where sandboxes may call out, for people: the machine reaches something else there.
+/// Why the subnet can't be used where sandboxes have egress, for people: the machine reaches something else there.
 pub(super) fn collision(subnet: Ipv4Net, uplink: &str) -> io::Result<Option<String>> {
     let routes = links::routes_except(uplink)?;
     let taken = |subnet: Ipv4Net| {
@@ -125,11 +126,11 @@ pub(super) fn collision(subnet: Ipv4Net, uplink: &str) -> io::Result<Option<Stri
     };
     let free =
         OTHER_SUBNETS.iter().filter_map(|other| other.parse().ok()).find(|other| taken(*other).is_none());
-    let instead = free.map_or_else(String::new, |free| format!(", as {free}"));
+    let instead = free.map_or_else(String::new, |free| format!(", such as {free}"));
     Ok(taken(subnet).map(|(route, interface)| {
         format!(
-            "the sandboxes' subnet {subnet} overlaps with {route}, which this machine reaches by {interface}: choose another one \
-            with --network-subnet{instead}"
+            "sandbox subnet {subnet} overlaps with the host's route {route} on {interface}; choose \
+             another with --network-subnet{instead}"
         )
     }))
 }

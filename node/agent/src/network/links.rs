@@ -1,5 +1,5 @@
 //! The bridge and the links to it. Each function speaks with the kernel about the network namespace that the calling
-//! thread is in, and blocks: see [`super::namespace`].
+//! thread is in, and blocks: see [`crate::netns`].
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -15,7 +15,7 @@ use rtnetlink::{Error, Handle, LinkBridge, LinkBridgePort, LinkUnspec, LinkVeth,
 
 /// The bridge, in the namespace that has nothing else.
 const BRIDGE: &str = "bridge";
-/// The bridge's way to the machine's network, where sandboxes may call out.
+/// The bridge's way to the machine's network, where sandboxes have egress.
 pub(super) const UPLINK: &str = "uplink";
 /// A sandbox's end of its link: what its programs expect.
 const INSIDE: &str = "eth0";
@@ -41,13 +41,13 @@ pub(super) fn begin() -> io::Result<()> {
 
 /// From inside of a sandbox's namespace: makes its link, whose other end appears in `hub` as `outside`. By it the sandbox reaches
 /// the gateway alone, and asks for nobody else's hardware address: the kernel remembers a thousand of these for the whole machine.
-/// `calls_out`: what is not near goes by the gateway.
+/// `egress`: what is not near goes by the gateway.
 pub(super) fn connect(
     hub: &File,
     outside: &str,
     address: Ipv4Addr,
     gateway: Ipv4Addr,
-    calls_out: bool,
+    egress: bool,
 ) -> io::Result<()> {
     talk(async |kernel| {
         let inside = make_pair(&kernel, INSIDE, hub, outside).await?;
@@ -57,7 +57,7 @@ pub(super) fn connect(
         let to = RouteMessageBuilder::<Ipv4Addr>::new().output_interface(inside);
         let near = to.clone().destination_prefix(gateway, 32).scope(RouteScope::Link).build();
         kernel.route().add(near).execute().await?;
-        if !calls_out {
+        if !egress {
             return Ok(());
         }
         kernel.route().add(to.gateway(gateway).build()).execute().await

@@ -8,7 +8,7 @@
 //! ```
 //! The bridge is in a network namespace that has nothing else. So a sandbox reaches no program of the machine and no other
 //! sandbox; its addresses collide with nobody's; and the machine's interfaces, routes and filters are as they were. Only where
-//! sandboxes may call out ([`nat`]) there is a link between the two.
+//! sandboxes have egress ([`nat`]) there is a link between the two.
 //!
 //! What is there is written down before it is made, and forgotten after it is gone:
 //! `DATA/network/<sandbox_id>/` has `network.json`, and the files of the forwarder. An agent that was killed at any point
@@ -17,7 +17,6 @@
 mod forwarder;
 mod hub;
 mod links;
-mod namespace;
 mod nat;
 mod plan;
 
@@ -26,8 +25,9 @@ use std::fs::{self, File};
 use std::io;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use socket2::{Domain, Socket, Type};
 use tokio::net::{TcpSocket, TcpStream};
@@ -35,21 +35,22 @@ use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use self::forwarder::{Files, Keeper};
+use self::forwarder::{Files, Supervisor};
 use self::hub::Hub;
 use self::nat::Nat;
 use self::plan::{Addresses, Names};
+use crate::blocking::blocking;
+use crate::causes::with_causes;
 use crate::config::NetworkConfig;
 use crate::files::{self, Durability, FileFault};
-use crate::runtime::{CreateError, RuntimeFault, blocking};
+use crate::netns;
 use crate::shim::{Forwarding, VERSION, read_record, write_record};
 use crate::spec::{NetworkMode, SandboxSpec};
 
-pub(crate) use self::namespace::{FOLDER as NAMED, exists as is_namespace};
 pub(crate) use self::plan::unusable as unusable_subnet;
 
 /// How many namespaces are made or removed at once: the kernel does it one after the other.
-const TURNS: usize = 4;
+const CONCURRENT_CHANGES: usize = 4;
 /// Whom sandboxes ask for names, in the agent's data directory.
 const RESOLV_CONF: &str = "resolv.conf";
 
@@ -65,6 +66,12 @@ pub struct NetworkFault {
 impl NetworkFault {
     fn of(what: impl Into<String>) -> impl FnOnce(io::Error) -> Self {
         move |source| Self { what: what.into(), source }
+    }
+}
+
+impl From<FileFault> for NetworkFault {
+    fn from(fault: FileFault) -> Self {
+        Self { what: fault.to_string(), source: fault.source }
     }
 }
 
@@ -92,10 +99,10 @@ struct Record {
 /// The networks of one agent's sandboxes.
 #[derive(Debug)]
 pub(crate) struct Networks {
-    folder: PathBuf,
+    dir: PathBuf,
     boot_id: String,
     names: Names,
-    /// What sandboxes that may call out find as theirs.
+    /// What sandboxes that have egress find as theirs.
     resolv_conf: Option<PathBuf>,
     hub: Hub,
     /// Whether the hub is known to be there. Locked while that is changed.
@@ -104,7 +111,7 @@ pub(crate) struct Networks {
     program: PathBuf,
     places: Mutex<BTreeMap<String, Arc<tokio::sync::Mutex<Place>>>>,
     addresses: Mutex<Addresses>,
-    turns: Semaphore,
+    permits: Semaphore,
     tasks: TaskTracker,
     released: CancellationToken,
 }
@@ -114,29 +121,29 @@ pub(crate) struct Networks {
 struct Place {
     /// It is connected, and known to be.
     attached: bool,
-    keeper: Option<Keeper>,
+    supervisor: Option<Supervisor>,
 }
 
 impl Networks {
-    /// `data_dir`: absolute, the agent's. Makes nothing but a folder, and reads which addresses are taken.
+    /// `data_dir`: absolute, the agent's. Makes nothing but a directory, and reads which addresses are taken.
     pub(crate) async fn open(
         data_dir: &Path,
         boot_id: &str,
         program: &Path,
         config: &NetworkConfig,
-    ) -> Result<Self, RuntimeFault> {
-        let folder = data_dir.join("network");
+    ) -> Result<Self, NetworkFault> {
+        let dir = data_dir.join("network");
         let mut addresses = Addresses::new(config.subnet);
-        let (networks, boot) = (folder.clone(), boot_id.to_owned());
+        let (networks, boot) = (dir.clone(), boot_id.to_owned());
         let records = blocking(move || -> Result<_, FileFault> {
             fs::create_dir_all(&networks).map_err(FileFault::of("create", &networks))?;
             let mut records = Vec::new();
             for id in ids(&networks)? {
-                let folder = networks.join(&id);
-                let path = folder.join("network.json");
+                let dir = networks.join(&id);
+                let path = dir.join("network.json");
                 match read_record::<Record>(&path).map_err(FileFault::of("read", &path))? {
                     // Process ids and namespaces are others' now.
-                    Some(record) if record.boot_id != boot => files::remove(&folder)?,
+                    Some(record) if record.boot_id != boot => files::remove(&dir)?,
                     record => records.extend(record.and_then(|record| Some((id, record.address?)))),
                 }
             }
@@ -147,18 +154,18 @@ impl Networks {
         }
         let names = Names::new(data_dir);
         let nat = if config.nat { Some(prepare_nat(data_dir, &names.uplink(), config).await?) } else { None };
-        let (path, subnet, uplink) = (namespace::path(names.hub()), config.subnet, names.uplink());
+        let (path, subnet, uplink) = (netns::path(names.hub()), config.subnet, names.uplink());
         Ok(Self {
             resolv_conf: config.nat.then(|| data_dir.join(RESOLV_CONF)),
             hub: Hub { path, subnet, uplink, nat },
             hub_is_there: tokio::sync::Mutex::new(false),
             names,
-            folder,
+            dir,
             boot_id: boot_id.to_owned(),
             program: program.to_owned(),
             places: Mutex::default(),
             addresses: Mutex::new(addresses),
-            turns: Semaphore::new(TURNS),
+            permits: Semaphore::new(CONCURRENT_CHANGES),
             tasks: TaskTracker::new(),
             released: CancellationToken::new(),
         })
@@ -166,7 +173,7 @@ impl Networks {
 
     /// What [`Self::attach`] is going to return.
     pub(crate) fn planned(&self, spec: &SandboxSpec) -> Attached {
-        let own = || namespace::path(&self.names.of_sandbox(&spec.sandbox_id));
+        let own = || netns::path(&self.names.of_sandbox(&spec.sandbox_id));
         Attached {
             namespace: (spec.network != NetworkMode::Host).then(own),
             resolv_conf: self.resolv_conf.clone().filter(|_| spec.network == NetworkMode::Bridge),
@@ -175,7 +182,7 @@ impl Networks {
 
     /// Makes a sandbox's network, whatever an earlier generation of it has left. If it fails, nothing is there. Nothing is reached
     /// there yet: see [`Self::connect`]. `until`: the FIFO that its guard is going to hold open; the forwarder of its ports ends with that.
-    pub(crate) async fn attach(&self, spec: &SandboxSpec, until: &Path) -> Result<Attached, CreateError> {
+    pub(crate) async fn attach(&self, spec: &SandboxSpec, until: &Path) -> Result<Attached, String> {
         if spec.network == NetworkMode::Host {
             return Ok(Attached::default());
         }
@@ -183,13 +190,13 @@ impl Networks {
         let shared = self.place(id);
         let mut place = shared.lock().await;
         let result = match self.clear(id, &mut place).await {
-            Ok(()) => self.make(spec, until, &mut place).await.map_err(CreateError::Here),
-            Err(fault) => Err(fault.into()),
+            Ok(()) => self.make(spec, until, &mut place).await,
+            Err(fault) => Err(with_causes(&fault)),
         };
         let cleared = if result.is_err() { self.clear(id, &mut place).await } else { Ok(()) };
         drop(place);
         self.forget(id, &shared);
-        cleared?;
+        cleared.map_err(|fault| with_causes(&fault))?;
         result
     }
 
@@ -204,16 +211,16 @@ impl Networks {
         let mut place = shared.lock().await;
         self.plug_in(id).await.map_err(|fault| format!("{fault}: {}", fault.source))?;
         if !spec.ports.is_empty() {
-            let files = Files::new(&self.folder.join(id), &self.program);
+            let files = Files::new(&self.dir.join(id), &self.program);
             files.start().await?;
-            place.keeper = Some(Keeper::new(id, files, &self.released, &self.tasks));
+            place.supervisor = Some(Supervisor::new(id, files, &self.released, &self.tasks));
         }
         Ok(())
     }
 
     /// Takes away everything of a sandbox's network. When this returns `Ok`, its host ports and its address are free. That
     /// there is nothing is as good.
-    pub(crate) async fn detach(&self, sandbox_id: &str) -> Result<(), RuntimeFault> {
+    pub(crate) async fn detach(&self, sandbox_id: &str) -> Result<(), NetworkFault> {
         let place = self.place(sandbox_id);
         let result = self.clear(sandbox_id, &mut *place.lock().await).await;
         self.forget(sandbox_id, &place);
@@ -227,15 +234,15 @@ impl Networks {
         }
         let sandbox_id = &sandbox.sandbox_id;
         let address = self.addresses().of(sandbox_id);
-        let own = namespace::path(&self.names.of_sandbox(sandbox_id));
+        let own = netns::path(&self.names.of_sandbox(sandbox_id));
         // From the bridge as others do it; from inside where there is no other way.
         let (from, address) = match address {
             Some(address) => (self.hub.path.clone(), address),
             None => (own, Ipv4Addr::LOCALHOST),
         };
-        let socket = namespace::on_a_thread(move || {
+        let socket = netns::on_a_thread(move || {
             // One that is gone must not be taken for this machine's.
-            namespace::enter(&from)?;
+            netns::enter(&from)?;
             let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
             socket.set_nonblocking(true)?;
             Ok(socket)
@@ -244,23 +251,23 @@ impl Networks {
     }
 
     /// Whose networks there are, known or not.
-    pub(crate) async fn found(&self) -> Result<BTreeSet<String>, RuntimeFault> {
-        let (folder, names) = (self.folder.clone(), self.names.clone());
+    pub(crate) async fn found(&self) -> Result<BTreeSet<String>, NetworkFault> {
+        let (dir, names) = (self.dir.clone(), self.names.clone());
         blocking(move || {
-            let named = namespace::list(names.hub())
-                .map_err(NetworkFault::of(format!("can't list the namespaces in {}", namespace::FOLDER)))?;
+            let named = netns::list(names.hub())
+                .map_err(NetworkFault::of(format!("cannot list the namespaces in {}", netns::DIRECTORY)))?;
             let named = named.iter().filter_map(|name| names.sandbox(name)).map(str::to_owned);
-            Ok(ids(&folder)?.into_iter().chain(named).collect())
+            Ok(ids(&dir)?.into_iter().chain(named).collect())
         })
         .await
     }
 
     /// After a restart of the agent: takes up the networks of these sandboxes, which run. All others are removed.
-    pub(crate) async fn recover(&self, running: &BTreeSet<&str>) -> Result<(), RuntimeFault> {
+    pub(crate) async fn recover(&self, running: &BTreeSet<&str>) -> Result<(), NetworkFault> {
         for id in self.found().await? {
             if running.contains(id.as_str()) {
                 let place = self.place(&id);
-                self.take_up(&id, &mut *place.lock().await).await?;
+                self.resume(&id, &mut *place.lock().await).await?;
             } else {
                 self.detach(&id).await?;
             }
@@ -268,8 +275,8 @@ impl Networks {
         if self.places().is_empty() {
             return self.remove_hub().await;
         }
-        // The agent may be told otherwise than before whether its sandboxes may call out.
-        Ok(self.make_hub().await?)
+        // The agent may be told otherwise than before whether its sandboxes have egress.
+        self.make_hub().await
     }
 
     /// Lets go of what is there, which goes on, and waits for what is under way. A bridge without sandboxes is removed.
@@ -278,29 +285,32 @@ impl Networks {
         self.tasks.close();
         self.tasks.wait().await;
         if let Err(fault) = self.remove_hub().await {
-            tracing::warn!(fault = fault.with_causes(), "the next start of the agent will do it");
+            tracing::warn!(
+                fault = with_causes(&fault),
+                "cannot remove the agent's network; the next start will remove it"
+            );
         }
     }
 
     /// Removes the bridge if no sandbox needs it: the next one makes it anew.
-    async fn remove_hub(&self) -> Result<(), RuntimeFault> {
+    async fn remove_hub(&self) -> Result<(), NetworkFault> {
         let mut there = self.hub_is_there.lock().await;
         let path = self.hub.path.clone();
         // Whoever is about to use it has a place first, and looks for it under the same lock.
-        if self.places().is_empty() && blocking(move || namespace::is_named(&path)).await {
+        if self.places().is_empty() && blocking(move || netns::is_named(&path)).await {
             let hub = self.hub.clone();
             *there = false;
-            self.in_turn("can't remove the agent's network", move || hub.remove()).await?;
+            self.change_networks("cannot remove the agent's network", move || hub.remove()).await?;
         }
         Ok(())
     }
 
     fn places(&self) -> MutexGuard<'_, BTreeMap<String, Arc<tokio::sync::Mutex<Place>>>> {
-        self.places.lock().unwrap_or_else(PoisonError::into_inner)
+        self.places.lock()
     }
 
     fn addresses(&self) -> MutexGuard<'_, Addresses> {
-        self.addresses.lock().unwrap_or_else(PoisonError::into_inner)
+        self.addresses.lock()
     }
 
     fn place(&self, id: &str) -> Arc<tokio::sync::Mutex<Place>> {
@@ -323,8 +333,8 @@ impl Networks {
         let address = if connected { Some(self.addresses().take(id)?) } else { None };
         let published = connected && !spec.ports.is_empty();
         let record = Record { version: VERSION, boot_id: self.boot_id.clone(), address, published };
-        let folder = self.folder.join(id);
-        let files = Files::new(&folder, &self.program);
+        let dir = self.dir.join(id);
+        let files = Files::new(&dir, &self.program);
         let forwarding = address.filter(|_| published).map(|address| Forwarding {
             version: VERSION,
             from: self.hub.path.clone(),
@@ -335,17 +345,17 @@ impl Networks {
         });
         let written = files.clone();
         let write = move || -> Result<(), FileFault> {
-            fs::create_dir(&folder).map_err(FileFault::of("create", &folder))?;
+            fs::create_dir(&dir).map_err(FileFault::of("create", &dir))?;
             if let Some(forwarding) = forwarding {
                 written.write(&forwarding)?;
             }
-            write_record(&folder.join("network.json"), &record, Durability::UntilReboot)
+            write_record(&dir.join("network.json"), &record, Durability::UntilReboot)
         };
         blocking(write).await.map_err(|fault| format!("{fault}: {}", fault.source))?;
         place.attached = true;
-        let named = namespace::path(&self.names.of_sandbox(id));
-        let made = self.in_turn("can't make the sandbox's network", move || {
-            namespace::create(&named)?;
+        let named = netns::path(&self.names.of_sandbox(id));
+        let made = self.change_networks("cannot create the sandbox's network", move || {
+            netns::create(&named)?;
             hub::without_ipv6()?;
             hub::open_low_ports()?;
             links::begin()
@@ -358,15 +368,15 @@ impl Networks {
     async fn plug_in(&self, id: &str) -> Result<(), NetworkFault> {
         self.make_hub().await?;
         let address = self.addresses().of(id);
-        let (own, hub) = (namespace::path(&self.names.of_sandbox(id)), self.hub.clone());
+        let (own, hub) = (netns::path(&self.names.of_sandbox(id)), self.hub.clone());
         let alias = id.to_owned();
-        self.in_turn("can't connect the sandbox's network", move || {
+        self.change_networks("cannot connect the sandbox's network", move || {
             let address = address.ok_or(io::ErrorKind::NotFound)?;
             let bridge = File::open(&hub.path)?;
-            namespace::enter(&own)?;
+            netns::enter(&own)?;
             let outside = plan::link_name(address);
             links::connect(&bridge, &outside, address, plan::gateway(hub.subnet), hub.nat.is_some())?;
-            namespace::enter_open(&bridge)?;
+            netns::enter_open(&bridge)?;
             links::plug_in(&outside, &alias)
         })
         .await
@@ -376,7 +386,7 @@ impl Networks {
         let mut there = self.hub_is_there.lock().await;
         if !*there {
             let hub = self.hub.clone();
-            self.in_turn("can't make the agent's network", move || hub.make()).await?;
+            self.change_networks("cannot create the agent's network", move || hub.make()).await?;
             *there = true;
         }
         Ok(())
@@ -389,10 +399,11 @@ impl Networks {
             return Ok(());
         }
         let hub = self.hub.clone();
-        self.in_turn("can't restore the rules for sandboxes that call out", move || {
+        self.change_networks("cannot restore the egress rules", move || {
             if !hub.is_whole()? {
                 tracing::warn!(
-                    "the rules for sandboxes that call out were gone from this machine's filter: did somebody load it anew?"
+                    "restoring the egress rules, which are missing from the host's packet filter; the \
+                     firewall may have been reloaded"
                 );
                 hub.make()?;
             }
@@ -402,52 +413,52 @@ impl Networks {
     }
 
     /// Does what changes the kernel's networks on a thread of its own, a few at a time.
-    async fn in_turn(
+    async fn change_networks(
         &self,
         what: &str,
         work: impl FnOnce() -> io::Result<()> + Send + 'static,
     ) -> Result<(), NetworkFault> {
-        let _turn = self.turns.acquire().await.expect("nobody closes the semaphore");
-        namespace::on_a_thread(work).await.map_err(NetworkFault::of(what))
+        let _permit = self.permits.acquire().await.expect("the semaphore is never closed");
+        netns::on_a_thread(work).await.map_err(NetworkFault::of(what))
     }
 
     /// Its namespace is there, and its ports are served, or will be.
-    async fn take_up(&self, id: &str, place: &mut Place) -> Result<(), RuntimeFault> {
-        let folder = self.folder.join(id);
-        let path = folder.join("network.json");
+    async fn resume(&self, id: &str, place: &mut Place) -> Result<(), NetworkFault> {
+        let dir = self.dir.join(id);
+        let path = dir.join("network.json");
         let read = path.clone();
         let record = blocking(move || read_record::<Record>(&read)).await;
         place.attached = true;
         if record.map_err(FileFault::of("read", &path))?.is_some_and(|record| record.published) {
-            let files = Files::new(&folder, &self.program);
-            place.keeper = Some(Keeper::new(id, files, &self.released, &self.tasks));
+            let files = Files::new(&dir, &self.program);
+            place.supervisor = Some(Supervisor::new(id, files, &self.released, &self.tasks));
         }
         Ok(())
     }
 
     /// Takes away what there is of a sandbox's network; what says where it is goes last.
-    async fn clear(&self, id: &str, place: &mut Place) -> Result<(), RuntimeFault> {
-        if let Some(keeper) = place.keeper.take() {
-            keeper.stop().await;
+    async fn clear(&self, id: &str, place: &mut Place) -> Result<(), NetworkFault> {
+        if let Some(supervisor) = place.supervisor.take() {
+            supervisor.stop().await;
         }
-        let folder = self.folder.join(id);
-        let own = namespace::path(&self.names.of_sandbox(id));
-        let (looked, named) = (folder.clone(), own.clone());
-        if blocking(move || looked.exists() || namespace::is_named(&named)).await {
-            Files::new(&folder, &self.program).end().await?;
+        let dir = self.dir.join(id);
+        let own = netns::path(&self.names.of_sandbox(id));
+        let (looked, named) = (dir.clone(), own.clone());
+        if blocking(move || looked.exists() || netns::is_named(&named)).await {
+            Files::new(&dir, &self.program).end().await?;
             let (hub, address) = (self.hub.path.clone(), self.addresses().of(id));
-            self.in_turn("can't remove the sandbox's network", move || {
+            self.change_networks("cannot remove the sandbox's network", move || {
                 if let Some(address) = address
-                    && namespace::exists(&hub)?
+                    && netns::exists(&hub)?
                 {
                     // Or it would be there until the kernel gets to it, and its name with it.
-                    namespace::enter(&hub)?;
+                    netns::enter(&hub)?;
                     links::remove(&plan::link_name(address))?;
                 }
-                namespace::remove(&own)
+                netns::remove(&own)
             })
             .await?;
-            blocking(move || files::remove(&folder)).await?;
+            blocking(move || files::remove(&dir)).await?;
         }
         self.addresses().release(id);
         place.attached = false;
@@ -460,7 +471,7 @@ async fn prepare_nat(data_dir: &Path, uplink: &str, config: &NetworkConfig) -> R
     let (uplink, subnet) = (uplink.to_owned(), config.subnet);
     let (dns, allow) = (config.dns.clone(), config.allow.clone());
     let resolv_conf = data_dir.join(RESOLV_CONF);
-    let prepared = namespace::on_a_thread(move || {
+    let prepared = netns::on_a_thread(move || {
         nat::check()?;
         if let Some(collision) = hub::collision(subnet, &uplink)? {
             return Err(io::Error::new(io::ErrorKind::AddrInUse, collision));
@@ -470,16 +481,16 @@ async fn prepare_nat(data_dir: &Path, uplink: &str, config: &NetworkConfig) -> R
         files::write_for_all(&resolv_conf, lines.concat()).map_err(io::Error::other)?;
         Ok(Nat { dns, allow })
     });
-    prepared.await.map_err(NetworkFault::of("sandboxes can't call out from this machine (--network-nat)"))
+    prepared.await.map_err(NetworkFault::of("cannot enable egress on this host (--network-nat)"))
 }
 
-/// The sandboxes that have a folder here.
-fn ids(folder: &Path) -> Result<Vec<String>, FileFault> {
+/// The sandboxes that have a directory here.
+fn ids(dir: &Path) -> Result<Vec<String>, FileFault> {
     let mut ids = Vec::new();
-    for entry in fs::read_dir(folder).map_err(FileFault::of("list", folder))? {
-        match entry.map_err(FileFault::of("list", folder))?.file_name().into_string() {
+    for entry in fs::read_dir(dir).map_err(FileFault::of("list", dir))? {
+        match entry.map_err(FileFault::of("list", dir))?.file_name().into_string() {
             Ok(id) => ids.push(id),
-            Err(name) => tracing::warn!(?name, "this folder is no sandbox's and is left alone"),
+            Err(name) => tracing::warn!(?name, "ignoring a directory whose name is not a sandbox id"),
         }
     }
     Ok(ids)

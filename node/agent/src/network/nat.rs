@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 
 use ipnet::Ipv4Net;
 
-/// What sandboxes may reach when they may call out: the world, and of what is near only this.
+/// What sandboxes may reach when they have egress: the world, and of what is near only this.
 #[derive(Clone, Debug)]
 pub(super) struct Nat {
     /// The name servers that they are told.
@@ -29,7 +29,7 @@ pub(super) fn name_servers() -> io::Result<Vec<Ipv4Addr>> {
     let known = RESOLV_CONF.iter().filter_map(|path| fs::read_to_string(path).ok());
     known.map(|content| reachable(&content)).find(|servers| !servers.is_empty()).ok_or_else(|| {
         let what = format!(
-            "{} names no IPv4 server that sandboxes could reach: name one with --network-dns",
+            "{} lists no IPv4 name server that sandboxes can reach; set one with --network-dns",
             RESOLV_CONF[0]
         );
         io::Error::new(io::ErrorKind::NotFound, what)
@@ -105,8 +105,9 @@ impl Nat {
         )?;
         if others_drop() {
             tracing::warn!(
-                "this machine has a filter that drops what it passes on (Docker makes one), so sandboxes can't call out. To allow \
-                it: iptables -I FORWARD -i {uplink} -j ACCEPT; iptables -I FORWARD -o {uplink} -j ACCEPT"
+                "sandboxes have no egress, because the host's firewall drops forwarded packets \
+                 (Docker configures this). To allow egress: iptables -I FORWARD -i {uplink} -j \
+                 ACCEPT; iptables -I FORWARD -o {uplink} -j ACCEPT"
             );
         }
         Ok(())
@@ -177,7 +178,8 @@ fn nft(script: &str) -> io::Result<()> {
     let mut child = started.map_err(|error| match error.kind() {
         io::ErrorKind::NotFound => io::Error::new(
             error.kind(),
-            "the program nft is not installed (Debian: apt-get install nftables); without --network-nat it is not needed",
+            "nft is not installed; install it (Debian: apt-get install nftables), or run without \
+             --network-nat",
         ),
         _ => error,
     })?;

@@ -12,16 +12,16 @@ const BRIDGE_PORTS: usize = 1_023;
 pub(crate) fn unusable(subnet: Ipv4Net) -> Option<String> {
     let network = subnet.network();
     if subnet.addr() != network {
-        return Some(format!("subnet {subnet} has host bits: did you mean {}?", subnet.trunc()));
+        return Some(format!("subnet {subnet} has host bits set; did you mean {}?", subnet.trunc()));
     }
     if subnet.prefix_len() > 29 {
-        return Some(format!(
-            "subnet {subnet} is too small: a /29 has room for 4 sandboxes, a /22 for 1,020"
-        ));
+        return Some(format!("subnet {subnet} is too small: a /29 holds 4 sandboxes, and a /22 holds 1,020"));
     }
     if subnet.prefix_len() < 8 || network.is_loopback() || network.is_multicast() || network.is_unspecified()
     {
-        return Some(format!("subnet {subnet} is not one for hosts; take a private one, as 10.200.0.0/22"));
+        return Some(format!(
+            "subnet {subnet} cannot be used for sandboxes; choose a private range, such as 10.200.0.0/22"
+        ));
     }
     None
 }
@@ -31,7 +31,7 @@ pub(super) fn gateway(subnet: Ipv4Net) -> Ipv4Addr {
     Ipv4Addr::from_bits(subnet.network().to_bits() + 1)
 }
 
-/// The address of the machine, where sandboxes may call out: the last one.
+/// The address of the machine, where sandboxes have egress: the last one.
 pub(super) fn machine(subnet: Ipv4Net) -> Ipv4Addr {
     Ipv4Addr::from_bits(subnet.broadcast().to_bits() - 1)
 }
@@ -57,7 +57,7 @@ impl Names {
         Self { hub: format!("sandkeeper-{tag}"), tag }
     }
 
-    /// The interface of the machine that leads to the bridge, where sandboxes may call out.
+    /// The interface of the machine that leads to the bridge, where sandboxes have egress.
     pub(super) fn uplink(&self) -> String {
         format!("sk{}", self.tag)
     }
@@ -110,8 +110,8 @@ impl Addresses {
         let most = BRIDGE_PORTS.min((end - first) as usize);
         if self.taken.len() >= most {
             return Err(format!(
-                "all {most} addresses that this agent has for sandboxes are taken (subnet {}): terminate some, or give it \
-                a larger one with --network-subnet; more than {BRIDGE_PORTS} never fit",
+                "all {most} sandbox addresses of this agent are in use (subnet {}); terminate some \
+                 sandboxes, or set a larger --network-subnet (limit {BRIDGE_PORTS} addresses)",
                 self.subnet
             ));
         }
@@ -120,7 +120,7 @@ impl Addresses {
             .chain(first..next.min(end))
             .map(Ipv4Addr::from_bits)
             .find(|address| !self.taken.contains(address))
-            .ok_or_else(|| format!("no address of subnet {} is free", self.subnet))?;
+            .ok_or_else(|| format!("subnet {} has no free address", self.subnet))?;
         self.note(sandbox_id, address);
         self.last = address;
         Ok(address)
@@ -147,7 +147,10 @@ mod tests {
         let given: Vec<_> = (3..7).map(|id| addresses.take(&id.to_string()).unwrap().octets()[3]).collect();
         assert_eq!(given, [2, 3, 4, 5]);
         let refusal = addresses.take("one more").unwrap_err();
-        assert!(refusal.contains("all 4 addresses") && refusal.contains("--network-subnet"), "{refusal}");
+        assert!(
+            refusal.contains("all 4 sandbox addresses") && refusal.contains("--network-subnet"),
+            "{refusal}"
+        );
         addresses.release("3");
         addresses.release("6");
         assert_eq!(addresses.take("a").unwrap(), Ipv4Addr::new(10, 1, 2, 2));
@@ -161,7 +164,7 @@ mod tests {
         for id in 0..BRIDGE_PORTS {
             addresses.take(&id.to_string()).unwrap();
         }
-        assert!(addresses.take("one more").unwrap_err().contains("all 1023 addresses"));
+        assert!(addresses.take("one more").unwrap_err().contains("all 1023 sandbox addresses"));
     }
 
     #[test]
@@ -179,8 +182,8 @@ mod tests {
         for (bad, says) in [
             ("10.0.0.1/24", "did you mean 10.0.0.0/24?"),
             ("10.0.0.0/30", "too small"),
-            ("127.0.0.0/16", "not one for hosts"),
-            ("0.0.0.0/0", "not one for hosts"),
+            ("127.0.0.0/16", "cannot be used for sandboxes"),
+            ("0.0.0.0/0", "cannot be used for sandboxes"),
         ] {
             let why = unusable(bad.parse().unwrap()).unwrap();
             assert!(why.contains(says), "{why}");

@@ -16,7 +16,7 @@ use super::*;
 mod leaks;
 
 /// No test waits longer for anything.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 /// The first port that every sandbox here listens on.
 const INNER: u16 = 8080;
 
@@ -42,13 +42,13 @@ impl Agent {
         alive
     }
 
-    async fn attach(&self, spec: &SandboxSpec) -> Result<Attached, CreateError> {
+    async fn attach(&self, spec: &SandboxSpec) -> Result<Attached, String> {
         let attached = self.networks.attach(spec, &self.alive(&spec.sandbox_id)).await?;
         let connected = self.networks.connect(spec).await;
         if connected.is_err() {
-            self.networks.detach(&spec.sandbox_id).await?;
+            self.networks.detach(&spec.sandbox_id).await.unwrap();
         }
-        connected.map_err(CreateError::Here)?;
+        connected?;
         Ok(attached)
     }
 
@@ -64,13 +64,12 @@ impl Agent {
 
     /// Nothing of any sandbox is there, on disk, in the kernel, or in memory.
     async fn nothing_is_left(&self) {
-        assert_eq!(ids(&self.networks.folder).unwrap(), Vec::<String>::new());
+        assert_eq!(ids(&self.networks.dir).unwrap(), Vec::<String>::new());
         let hub = self.networks.names.hub().to_owned();
-        let left = namespace::list(&hub).unwrap();
+        let left = netns::list(&hub).unwrap();
         assert!(left.iter().all(|name| *name == hub), "{left:?}");
         if !left.is_empty() {
-            let links =
-                in_namespace(namespace::path(&hub), || fs::read_to_string("/proc/thread-self/net/dev"));
+            let links = in_namespace(netns::path(&hub), || fs::read_to_string("/proc/thread-self/net/dev"));
             assert!(!links.await.unwrap().contains("sb"), "the bridge has links");
         }
         assert!(self.networks.places().is_empty());
@@ -101,8 +100,8 @@ async fn in_namespace<T: Send + 'static>(
     namespace: PathBuf,
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
-    namespace::on_a_thread(move || {
-        namespace::enter(&namespace)?;
+    netns::on_a_thread(move || {
+        netns::enter(&namespace)?;
         work()
     })
     .await
@@ -114,16 +113,16 @@ fn serve(namespace: &Path, name: &str, ports: u16) {
     for port in INNER..INNER + ports {
         let (namespace, name, ready) = (namespace.to_owned(), name.to_owned(), ready.clone());
         std::thread::spawn(move || {
-            namespace::enter(&namespace).unwrap();
+            netns::enter(&namespace).unwrap();
             let listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).unwrap();
             ready.send(()).unwrap();
             for connection in listener.incoming() {
                 let name = name.clone();
                 std::thread::spawn(move || {
-                    let (mut connection, mut said) = (connection.unwrap(), Vec::new());
-                    connection.read_to_end(&mut said).unwrap();
+                    let (mut connection, mut read) = (connection.unwrap(), Vec::new());
+                    connection.read_to_end(&mut read).unwrap();
                     connection.write_all(format!("{name} heard ").as_bytes()).unwrap();
-                    connection.write_all(&said).unwrap();
+                    connection.write_all(&read).unwrap();
                 });
             }
         });
@@ -132,25 +131,25 @@ fn serve(namespace: &Path, name: &str, ports: u16) {
 }
 
 /// Says something on a port of this machine, ends its half, and reads the answer.
-async fn ask(port: u16, said: &str) -> io::Result<String> {
-    let said = said.to_owned();
-    blocking(move || answer(TcpStream::connect((Ipv4Addr::LOCALHOST, port))?, &said)).await
+async fn ask(port: u16, read: &str) -> io::Result<String> {
+    let read = read.to_owned();
+    blocking(move || response(TcpStream::connect((Ipv4Addr::LOCALHOST, port))?, &read)).await
 }
 
-fn answer(mut connection: TcpStream, said: &str) -> io::Result<String> {
-    connection.set_read_timeout(Some(PATIENCE))?;
-    connection.write_all(said.as_bytes())?;
+fn response(mut connection: TcpStream, read: &str) -> io::Result<String> {
+    connection.set_read_timeout(Some(TIMEOUT))?;
+    connection.write_all(read.as_bytes())?;
     connection.shutdown(Shutdown::Write)?;
-    let mut answer = String::new();
-    connection.read_to_string(&mut answer)?;
-    Ok(answer)
+    let mut response = String::new();
+    connection.read_to_string(&mut response)?;
+    Ok(response)
 }
 
 /// How many forwarders there are of the agent with this data.
 fn forwarders(data_dir: &Path) -> usize {
     let spec = data_dir.join("network");
     let of_ours = |process: &procfs::process::Process| {
-        process.cmdline().is_ok_and(|words| words.iter().any(|word| Path::new(word).starts_with(&spec)))
+        process.cmdline().is_ok_and(|words| words.iter().any(|line| Path::new(line).starts_with(&spec)))
     };
     procfs::process::all_processes().unwrap().flatten().filter(of_ours).count()
 }
@@ -158,23 +157,24 @@ fn forwarders(data_dir: &Path) -> usize {
 async fn until<F: Future<Output = bool>>(what: &str, condition: impl Fn() -> F) {
     let begun = Instant::now();
     while !condition().await {
-        assert!(begun.elapsed() < PATIENCE, "not within {PATIENCE:?}: {what}");
+        assert!(begun.elapsed() < TIMEOUT, "not within {TIMEOUT:?}: {what}");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
 
 #[test]
+#[ignore = "needs root"]
 fn two_sandboxes_with_the_same_port_answer_on_ports_of_the_machine() {
     alone(async || {
-        let folder = tempfile::tempdir().unwrap();
-        let agent = Agent::start(folder.path()).await;
+        let dir = tempfile::tempdir().unwrap();
+        let agent = Agent::start(dir.path()).await;
         agent.sandbox("red", &[20_000, 20_001]).await;
         agent.sandbox("blue", &[8080]).await;
         let much = "x".repeat(3_000_000);
         assert_eq!(ask(20_000, "hello").await.unwrap(), "red heard hello");
         assert_eq!(ask(20_001, &much).await.unwrap(), format!("red heard {much}"));
         assert_eq!(ask(8080, "").await.unwrap(), "blue heard ");
-        let v6 = blocking(|| answer(TcpStream::connect((std::net::Ipv6Addr::LOCALHOST, 8080))?, "six"));
+        let v6 = blocking(|| response(TcpStream::connect((std::net::Ipv6Addr::LOCALHOST, 8080))?, "six"));
         assert_eq!(v6.await.unwrap(), "blue heard six");
         agent.networks.detach("red").await.unwrap();
         assert_eq!(ask(20_000, "hello").await.unwrap_err().kind(), io::ErrorKind::ConnectionRefused);
@@ -182,22 +182,23 @@ fn two_sandboxes_with_the_same_port_answer_on_ports_of_the_machine() {
         agent.networks.detach("blue").await.unwrap();
         agent.nothing_is_left().await;
         agent.networks.release().await;
-        assert_eq!(namespace::list("sandkeeper").unwrap(), Vec::<String>::new());
+        assert_eq!(netns::list("sandkeeper").unwrap(), Vec::<String>::new());
     });
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_sandbox_reaches_neither_the_machine_nor_another_one() {
     alone(async || {
-        let folder = tempfile::tempdir().unwrap();
-        let agent = Agent::start(folder.path()).await;
+        let dir = tempfile::tempdir().unwrap();
+        let agent = Agent::start(dir.path()).await;
         // The machine listens on every address that it has.
         let _machine = TcpListener::bind((Ipv4Addr::UNSPECIFIED, 7600)).unwrap();
         agent.sandbox("red", &[20_000]).await;
         agent.sandbox("blue", &[]).await;
         let (blue, gateway) = (agent.address("blue"), plan::gateway(agent.networks.hub.subnet));
         let from_red = |target: (Ipv4Addr, u16)| {
-            let red = namespace::path(&agent.networks.names.of_sandbox("red"));
+            let red = netns::path(&agent.networks.names.of_sandbox("red"));
             in_namespace(red, move || TcpStream::connect_timeout(&target.into(), Duration::from_secs(2)))
         };
         assert!(from_red((blue, INNER)).await.is_err(), "it reaches another sandbox");
@@ -205,8 +206,8 @@ fn a_sandbox_reaches_neither_the_machine_nor_another_one() {
         assert!(from_red((Ipv4Addr::new(192, 0, 2, 1), 80)).await.is_err(), "it reaches the world");
         // Not because nothing works.
         assert!(from_red((agent.address("red"), INNER)).await.is_ok());
-        let hub = namespace::path(agent.networks.names.hub());
-        let from_hub = in_namespace(hub, move || TcpStream::connect_timeout(&(blue, INNER).into(), PATIENCE));
+        let hub = netns::path(agent.networks.names.hub());
+        let from_hub = in_namespace(hub, move || TcpStream::connect_timeout(&(blue, INNER).into(), TIMEOUT));
         assert!(from_hub.await.is_ok());
         agent.networks.detach("red").await.unwrap();
         agent.networks.detach("blue").await.unwrap();
@@ -214,17 +215,18 @@ fn a_sandbox_reaches_neither_the_machine_nor_another_one() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn without_a_network_there_is_a_loopback_interface() {
     alone(async || {
-        let folder = tempfile::tempdir().unwrap();
-        let agent = Agent::start(folder.path()).await;
+        let dir = tempfile::tempdir().unwrap();
+        let agent = Agent::start(dir.path()).await;
         let alone = SandboxSpec { network: NetworkMode::None, ..wanted("red", &[]) };
         let attached = agent.attach(&alone).await.unwrap();
         serve(attached.namespace.as_ref().unwrap(), "red", 1);
         let inside = in_namespace(attached.namespace.unwrap(), || {
             let interfaces = fs::read_to_string("/proc/thread-self/net/dev")?;
-            let answer = answer(TcpStream::connect((Ipv4Addr::LOCALHOST, INNER))?, "me")?;
-            Ok((interfaces.contains("eth0"), answer))
+            let response = response(TcpStream::connect((Ipv4Addr::LOCALHOST, INNER))?, "me")?;
+            Ok((interfaces.contains("eth0"), response))
         });
         assert_eq!(inside.await.unwrap(), (false, "red heard me".to_owned()));
         let shared = SandboxSpec { network: NetworkMode::Host, ..wanted("blue", &[]) };
@@ -235,36 +237,36 @@ fn without_a_network_there_is_a_loopback_interface() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_port_that_another_program_has_is_named_and_nothing_is_left() {
     alone(async || {
-        let folder = tempfile::tempdir().unwrap();
-        let agent = Agent::start(folder.path()).await;
+        let dir = tempfile::tempdir().unwrap();
+        let agent = Agent::start(dir.path()).await;
         let _other = TcpListener::bind((Ipv4Addr::LOCALHOST, 20_001)).unwrap();
-        let error = agent.attach(&wanted("red", &[20_000, 20_001])).await.unwrap_err();
-        assert!(matches!(error, CreateError::Here(_)));
-        let text = error.to_string();
-        assert!(text.starts_with("port 20001 of this machine is taken by another program"), "{text}");
+        let text = agent.attach(&wanted("red", &[20_000, 20_001])).await.unwrap_err();
+        assert!(text.starts_with("host port 20001 is in use by another program"), "{text}");
         agent.nothing_is_left().await;
         assert_eq!(ask(20_000, "").await.unwrap_err().kind(), io::ErrorKind::ConnectionRefused);
     });
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_connection_outlives_the_agent_and_its_sandbox_is_taken_up_again() {
     alone(async || {
-        let folder = tempfile::tempdir().unwrap();
-        let before = Agent::start(folder.path()).await;
+        let dir = tempfile::tempdir().unwrap();
+        let before = Agent::start(dir.path()).await;
         before.sandbox("red", &[20_000]).await;
         before.sandbox("gone", &[20_001]).await;
         let address = before.address("red");
         let held = blocking(|| TcpStream::connect((Ipv4Addr::LOCALHOST, 20_000))).await.unwrap();
         before.networks.release().await;
 
-        let after = Agent::start(folder.path()).await;
+        let after = Agent::start(dir.path()).await;
         after.networks.recover(&BTreeSet::from(["red"])).await.unwrap();
         assert_eq!(after.networks.found().await.unwrap(), BTreeSet::from(["red".to_owned()]));
         assert_eq!(after.address("red"), address);
-        assert_eq!(blocking(move || answer(held, "still here")).await.unwrap(), "red heard still here");
+        assert_eq!(blocking(move || response(held, "still here")).await.unwrap(), "red heard still here");
         assert_eq!(ask(20_001, "").await.unwrap_err().kind(), io::ErrorKind::ConnectionRefused);
         after.sandbox("blue", &[20_001]).await;
         assert_eq!(ask(20_001, "").await.unwrap(), "blue heard ");
@@ -275,12 +277,13 @@ fn a_connection_outlives_the_agent_and_its_sandbox_is_taken_up_again() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_forwarder_that_dies_is_started_anew_and_ends_with_its_sandbox() {
     alone(async || {
-        let folder = tempfile::tempdir().unwrap();
-        let agent = Agent::start(folder.path()).await;
+        let dir = tempfile::tempdir().unwrap();
+        let agent = Agent::start(dir.path()).await;
         agent.sandbox("red", &[20_000]).await;
-        let files = agent.networks.folder.join("red/forwarder.json");
+        let files = agent.networks.dir.join("red/forwarder.json");
         let process = read_record::<crate::shim::ShimProcess>(&files).unwrap().unwrap();
         nix::sys::signal::kill(nix::unistd::Pid::from_raw(process.pid), nix::sys::signal::SIGKILL).unwrap();
         until("its port answers again", async || ask(20_000, "").await.is_ok()).await;
@@ -293,22 +296,22 @@ fn a_forwarder_that_dies_is_started_anew_and_ends_with_its_sandbox() {
             .custom_flags(OFlag::O_NONBLOCK.bits())
             .open(agent.alive("red"))
             .unwrap();
-        assert_eq!(forwarders(folder.path()), 1);
+        assert_eq!(forwarders(dir.path()), 1);
         drop(alive);
-        until("the forwarder has ended", async || forwarders(folder.path()) == 0).await;
-        Agent::start(folder.path()).await.networks.recover(&BTreeSet::new()).await.unwrap();
+        until("the forwarder has ended", async || forwarders(dir.path()) == 0).await;
+        Agent::start(dir.path()).await.networks.recover(&BTreeSet::new()).await.unwrap();
     });
 }
 
 /// Another machine, beyond the interface `world` of this one. On port 80 it says who has called.
 async fn make_world(machine: Ipv4Addr, world: Ipv4Addr) -> PathBuf {
     let subnet = "203.0.113.0/24".parse().unwrap();
-    let path = namespace::path("world");
+    let path = netns::path("world");
     let made = path.clone();
     let (ready, is_ready) = std::sync::mpsc::channel();
-    let here = namespace::on_a_thread(|| File::open("/proc/thread-self/ns/net")).await.unwrap();
+    let here = netns::on_a_thread(|| File::open("/proc/thread-self/ns/net")).await.unwrap();
     std::thread::spawn(move || {
-        namespace::create(&made).unwrap();
+        netns::create(&made).unwrap();
         links::begin().unwrap();
         links::connect(&here, "world", world, machine, false).unwrap();
         let listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, 80)).unwrap();
@@ -320,7 +323,7 @@ async fn make_world(machine: Ipv4Addr, world: Ipv4Addr) -> PathBuf {
         }
     });
     is_ready.recv().unwrap();
-    namespace::on_a_thread(move || links::route_back("world", machine, subnet, world)).await.unwrap();
+    netns::on_a_thread(move || links::route_back("world", machine, subnet, world)).await.unwrap();
     path
 }
 
@@ -329,7 +332,7 @@ async fn stands_near(other: &Path, (machine, world): (Ipv4Addr, Ipv4Addr), addre
     for address in addresses.iter().copied() {
         let to = Ipv4Net::new(address, 32).unwrap();
         let back = Ipv4Net::new(machine, 32).unwrap();
-        namespace::on_a_thread(move || links::route_back("world", machine, to, world)).await.unwrap();
+        netns::on_a_thread(move || links::route_back("world", machine, to, world)).await.unwrap();
         in_namespace(other.to_owned(), move || links::route_back("eth0", address, back, machine))
             .await
             .unwrap();
@@ -337,16 +340,17 @@ async fn stands_near(other: &Path, (machine, world): (Ipv4Addr, Ipv4Addr), addre
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_sandbox_knows_the_hardware_address_of_its_gateway_alone_and_that_stays() {
     alone(async || {
-        let folder = tempfile::tempdir().unwrap();
-        let agent = Agent::start(folder.path()).await;
+        let dir = tempfile::tempdir().unwrap();
+        let agent = Agent::start(dir.path()).await;
         let ids = ["red", "green", "blue"];
         for id in ids {
             agent.sandbox(id, &[]).await;
         }
         let neighbours = async |id: &str| {
-            let own = namespace::path(&agent.networks.names.of_sandbox(id));
+            let own = netns::path(&agent.networks.names.of_sandbox(id));
             let look = in_namespace(own, || {
                 let socket = std::net::UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
                 for host in 1..200 {
@@ -370,10 +374,11 @@ fn a_sandbox_knows_the_hardware_address_of_its_gateway_alone_and_that_stays() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn who_is_gone_is_not_taken_for_the_machine() {
     alone(async || {
-        let folder = tempfile::tempdir().unwrap();
-        let agent = Agent::start(folder.path()).await;
+        let dir = tempfile::tempdir().unwrap();
+        let agent = Agent::start(dir.path()).await;
         let _machine = TcpListener::bind((Ipv4Addr::LOCALHOST, INNER)).unwrap();
         let shared = SandboxSpec { network: NetworkMode::Host, ..wanted("green", &[]) };
         assert!(agent.networks.dial(&shared, INNER).await.is_ok());
@@ -388,15 +393,13 @@ fn who_is_gone_is_not_taken_for_the_machine() {
 }
 
 #[test]
+#[ignore = "needs root and nft"]
 fn with_nat_a_sandbox_reaches_the_world_by_the_name_of_the_machine_and_nothing_nearer() {
     alone(async || {
-        if let Err(error) = nat::check() {
-            eprintln!("SKIPPED: {error}");
-            return;
-        }
+        nat::check().expect("this test needs nft");
         let (machine, world) = (Ipv4Addr::new(203, 0, 113, 1), Ipv4Addr::new(203, 0, 113, 2));
         let outside = make_world(machine, world).await;
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let nat = |subnet: &str| NetworkConfig {
             subnet: subnet.parse().unwrap(),
             nat: true,
@@ -404,29 +407,25 @@ fn with_nat_a_sandbox_reaches_the_world_by_the_name_of_the_machine_and_nothing_n
             // The second changes nothing: it is this machine.
             allow: vec!["10.77.0.8/30".parse().unwrap(), Ipv4Net::new(machine, 32).unwrap()],
         };
-        let collides = Networks::open(folder.path(), "this boot", &program(), &nat("203.0.113.128/25")).await;
-        let why = collides.unwrap_err().with_causes();
-        assert!(
-            why.contains(
-                "203.0.113.128/25 overlaps with 203.0.113.0/24, which this machine reaches by world"
-            )
-        );
+        let collides = Networks::open(dir.path(), "this boot", &program(), &nat("203.0.113.128/25")).await;
+        let why = with_causes(&collides.unwrap_err());
+        assert!(why.contains("203.0.113.128/25 overlaps with the host's route 203.0.113.0/24 on world"));
 
         let config = nat("10.9.0.0/24");
-        let networks = Networks::open(folder.path(), "this boot", &program(), &config).await.unwrap();
-        let agent = Agent { networks: Arc::new(networks), data_dir: folder.path().to_owned() };
+        let networks = Networks::open(dir.path(), "this boot", &program(), &config).await.unwrap();
+        let agent = Agent { networks: Arc::new(networks), data_dir: dir.path().to_owned() };
         let _machine = TcpListener::bind((Ipv4Addr::UNSPECIFIED, 7600)).unwrap();
         agent.sandbox("red", &[20_000]).await;
         agent.sandbox("blue", &[]).await;
         let resolv_conf = agent.networks.resolv_conf.clone().unwrap();
         assert_eq!(fs::read_to_string(resolv_conf).unwrap(), "nameserver 203.0.113.2\n");
         let from_red = |target: Ipv4Addr, port: u16| {
-            let red = namespace::path(&agent.networks.names.of_sandbox("red"));
+            let red = netns::path(&agent.networks.names.of_sandbox("red"));
             in_namespace(red, move || {
                 TcpStream::connect_timeout(&(target, port).into(), Duration::from_secs(2))
             })
         };
-        let seen = answer(from_red(world, 80).await.unwrap(), "").unwrap();
+        let seen = response(from_red(world, 80).await.unwrap(), "").unwrap();
         assert_eq!(seen, machine.to_string(), "the world sees the machine");
         let (near, allowed) = (Ipv4Addr::new(10, 77, 0, 1), Ipv4Addr::new(10, 77, 0, 9));
         stands_near(&outside, (machine, world), &[near, allowed]).await;

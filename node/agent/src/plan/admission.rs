@@ -1,7 +1,7 @@
 //! Whether a sandbox fits, by what the agent itself knows.
 
 use super::State;
-use crate::config::Capacity;
+use crate::capacity::Capacity;
 use crate::table::Order;
 
 /// Why `order` does not fit beside all other sandboxes; `None` if it does. An older generation of the same sandbox does
@@ -14,22 +14,22 @@ pub(super) fn obstacle(state: &State, order: &Order) -> Option<String> {
         pick(&used).checked_add(pick(&needs)).is_some_and(|sum| sum <= pick(&total))
     };
     if !fits(|c| c.slots) {
-        return Some(format!("no slot is free: {} of {} are taken", used.slots, total.slots));
+        return Some(format!("no free slot: {} of {} in use", used.slots, total.slots));
     }
     if needs.cpu_millis > 0 && !fits(|c| c.cpu_millis) {
         return Some(format!(
-            "not enough CPU: {}m are wanted, {}m of {}m are taken",
+            "not enough CPU: {}m requested, {}m of {}m in use",
             needs.cpu_millis, used.cpu_millis, total.cpu_millis
         ));
     }
     if needs.memory_bytes > 0 && !fits(|c| c.memory_bytes) {
         return Some(format!(
-            "not enough memory: {} bytes are wanted, {} of {} are taken",
+            "not enough memory: {} bytes requested, {} of {} in use",
             needs.memory_bytes, used.memory_bytes, total.memory_bytes
         ));
     }
     spec.published().find_map(|(_, port)| {
         let holder = state.table.port_holder(port).filter(|holder| *holder != spec.sandbox_id)?;
-        Some(format!("port {port} is taken by {holder}"))
+        Some(format!("port {port} is in use by {holder}"))
     })
 }

@@ -16,11 +16,11 @@ pub(super) fn plan(state: &State, command: &Command, now: BootTime) -> Vec<Actio
         return Vec::new();
     };
     if !session.welcomed {
-        let reason = "it sent a command before its welcome".to_owned();
+        let reason = "the control node sent a command before its welcome".to_owned();
         return vec![Action::Close { session: command.session, reason }];
     }
     if command.sequence <= session.processed {
-        let reason = format!("command {} came after command {}", command.sequence, session.processed);
+        let reason = format!("command {} arrived after command {}", command.sequence, session.processed);
         return vec![Action::Close { session: command.session, reason }];
     }
     let mut actions = vec![Action::Processed { session: command.session, sequence: command.sequence }];
@@ -53,14 +53,14 @@ fn fence(state: &State, command: &Command) -> Fenced {
     let ours = &state.fence.incarnation;
     if command.incarnation != *ours {
         let reason = format!(
-            "it was for start {} of ledger {}; this is start {} of ledger {}",
+            "the command is for start {} of ledger {}, but this is start {} of ledger {}",
             command.incarnation.start, command.incarnation.ledger_id, ours.start, ours.ledger_id
         );
         return Fenced::Refused(refusal(state, command, RefusalKind::WrongIncarnation, reason));
     }
     // Term 0 is nobody's: only a leader may command.
     if command.term < state.fence.term || command.term == 0 {
-        let reason = format!("term {} is over: term {} has been seen", command.term, state.fence.term);
+        let reason = format!("term {} is stale: the agent has seen term {}", command.term, state.fence.term);
         return Fenced::Refused(refusal(state, command, RefusalKind::StaleTerm, reason));
     }
     if command.term == state.fence.term && command.session < state.fence.obeyed {
@@ -104,10 +104,10 @@ fn obey(state: &State, command: &Command, now: BootTime) -> Vec<Action> {
 fn not_ours(state: &State, command: &Command, sandbox: &Sandbox) -> Option<Vec<Action>> {
     let whose = match state.fence.origin(&sandbox.order.spec.cluster_id) {
         Origin::Ours => return None,
-        Origin::Unlabelled => "nobody's: it has to be adopted first",
-        Origin::Other => "another cluster's",
+        Origin::Unlabelled => "is unmanaged; adopt it first",
+        Origin::Other => "belongs to another cluster",
     };
-    let reason = format!("sandbox {} of this agent is {whose}", sandbox.order.spec.sandbox_id);
+    let reason = format!("sandbox {} on this agent {whose}", sandbox.order.spec.sandbox_id);
     let kind = match command.body {
         Body::Create(_) => RefusalKind::Admission,
         _ => RefusalKind::NotOurs,
@@ -129,7 +129,7 @@ fn adopt(state: &State, command: &Command, id: &str, generation: u64) -> Vec<Act
 
 fn stale_generation(state: &State, command: &Command, known: u64) -> Vec<Action> {
     let (_, generation) = command.body.subject();
-    let reason = format!("generation {generation} is over: generation {known} is known");
+    let reason = format!("generation {generation} is stale: the agent has generation {known}");
     vec![Action::Refuse(refusal(state, command, RefusalKind::StaleGeneration, reason))]
 }
 

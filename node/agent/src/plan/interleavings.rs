@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::tests::{fresh_state, incarnation};
 use super::*;
-use crate::config::Capacity;
+use crate::capacity::Capacity;
 
 /// The session that the agent gave up, and the one that it has now.
 const OLD: u64 = 1;

@@ -14,6 +14,7 @@ use std::fmt;
 use std::time::Duration;
 
 use crate::boottime::BootTime;
+use crate::ended::Ended;
 use crate::lease::LeaseTerms;
 use crate::ledger::Incarnation;
 use crate::spec::SandboxSpec;
@@ -98,19 +99,6 @@ pub enum Input {
     },
     /// Time has passed.
     Tick,
-}
-
-/// How a workload ended.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Ended {
-    /// The code, or 128 and the signal's number; `None` if nobody saw it.
-    pub exit_code: Option<i32>,
-    /// For people.
-    pub reason: String,
-    /// It was ended because its time was over.
-    pub expired: bool,
-    /// It was ended because its lease was over.
-    pub lease_over: bool,
 }
 
 /// A command and what fences it.
@@ -306,19 +294,21 @@ pub fn plan(state: &State, input: &Input, now: BootTime) -> Vec<Action> {
 fn welcome(state: &State, session: u64, cluster_id: &str, predecessor_id: &str) -> Vec<Action> {
     match state.fence.cluster_id.as_deref() {
         _ if cluster_id.is_empty() => {
-            vec![Action::Close { session, reason: "its welcome names no cluster".to_owned() }]
+            vec![Action::Close { session, reason: "the control node's welcome has no cluster id".to_owned() }]
         }
         Some(ours) if ours == cluster_id => vec![Action::Welcomed { session }],
         Some(ours) if ours == predecessor_id => rehome(state, cluster_id),
         Some(_) if state.fence.former.contains_key(cluster_id) => {
-            let reason = format!("its node belongs to cluster {cluster_id}, which this agent has left");
+            let reason =
+                format!("the control node belongs to cluster {cluster_id}, which this agent has left");
             vec![Action::Close { session, reason }]
         }
         // Others may be right, and an operator may yet have this agent move there: what it runs stays until then.
         Some(ours) => {
             let reason = format!(
-                "its node belongs to cluster {cluster_id}, and this agent to cluster {ours}: correct --servers; or let the agent \
-                 move (`sandkeeper agents rehome`, after a restore); or, if nothing of what it runs is needed, start it with another --data-dir"
+                "the control node belongs to cluster {cluster_id}, but this agent belongs to cluster \
+                 {ours}; correct --servers, move the agent after a restore with `sandkeeper agents \
+                 rehome`, or abandon its sandboxes by starting it with another --data-dir"
             );
             vec![Action::Close { session, reason }]
         }
@@ -328,7 +318,7 @@ fn welcome(state: &State, session: u64, cluster_id: &str, predecessor_id: &str) 
 
 /// Every session begins anew: what was said in the old ones was said to an agent of the old cluster.
 fn rehome(state: &State, cluster_id: &str) -> Vec<Action> {
-    let reason = format!("this agent changes over to cluster {cluster_id}");
+    let reason = format!("this agent is moving to cluster {cluster_id}");
     let close = |session: &u64| Action::Close { session: *session, reason: reason.clone() };
     let mut actions = vec![Action::Rehome { cluster_id: cluster_id.to_owned() }];
     actions.extend(state.fence.sessions.keys().map(close));
@@ -345,7 +335,7 @@ impl fmt::Display for Action {
                 write!(f, "session {session} is processed up to {sequence}")
             }
             Self::Join { cluster_id } => write!(f, "ledger: join cluster {cluster_id}"),
-            Self::Rehome { cluster_id } => write!(f, "ledger: change over to cluster {cluster_id}"),
+            Self::Rehome { cluster_id } => write!(f, "ledger: move to cluster {cluster_id}"),
             Self::RaiseTerm { term } => write!(f, "ledger: raise term to {term}"),
             Self::Obey { session } => write!(f, "obey session {session}"),
             Self::Put(sandbox) => write!(f, "table: put {sandbox}"),
@@ -353,9 +343,9 @@ impl fmt::Display for Action {
             Self::Create(order) => {
                 write!(f, "runtime: create {} generation {}", order.spec.sandbox_id, order.spec.generation)
             }
-            Self::GiveUp { sandbox_id } => write!(f, "runtime: give up the start of {sandbox_id}"),
+            Self::GiveUp { sandbox_id } => write!(f, "runtime: cancel the start of {sandbox_id}"),
             Self::Probe { order, until } => {
-                let until = until.map_or("it is".to_owned(), |until| until.0.to_string());
+                let until = until.map_or("ready".to_owned(), |until| until.0.to_string());
                 write!(f, "probe {} until {until}", order.spec.sandbox_id)
             }
             Self::End { sandbox_id, grace } => write!(f, "runtime: end {sandbox_id}{}", Within(*grace)),
@@ -366,7 +356,7 @@ impl fmt::Display for Action {
                 write!(f, "runtime: instruct {sandbox_id}: expires {end}, {lease}")
             }
             Self::Adopt { sandbox_id, cluster_id } => {
-                write!(f, "runtime: label {sandbox_id} as cluster {cluster_id}'s")
+                write!(f, "runtime: label {sandbox_id} with cluster {cluster_id}")
             }
             Self::Report { sandbox_id, generation } => {
                 write!(f, "report {sandbox_id} generation {generation}")
@@ -402,7 +392,7 @@ impl fmt::Display for Sandbox {
         write!(f, "{} generation {} ", self.order.spec.sandbox_id, self.generation)?;
         match &self.phase {
             Phase::Creating { late: false } => write!(f, "CREATING"),
-            Phase::Creating { late: true } => write!(f, "CREATING for too long"),
+            Phase::Creating { late: true } => write!(f, "CREATING (timed out)"),
             Phase::Probing => write!(f, "PROBING"),
             Phase::Running => write!(f, "RUNNING"),
             Phase::Ending { failure: None } => write!(f, "ENDING"),
@@ -427,7 +417,7 @@ impl fmt::Display for Sandbox {
             write!(f, ", under {lease}")?;
         }
         if !self.waits_for.is_empty() {
-            write!(f, ", waits: {}", self.waits_for)?;
+            write!(f, ", waiting: {}", self.waits_for)?;
         }
         if self.expired { write!(f, ", expired") } else { Ok(()) }
     }

@@ -9,7 +9,7 @@ use sandkeeper_proto::v1::SandboxState;
 
 use super::tests::{fresh_state, incarnation};
 use super::*;
-use crate::config::Capacity;
+use crate::capacity::Capacity;
 use crate::spec::SandboxSpec;
 use crate::table::{Phase, StartFailure};
 use crate::wire;
@@ -28,7 +28,7 @@ enum Step {
         session: u64,
     },
     /// The n-th runtime call that is under way is answered, well or badly.
-    Answer {
+    ForkResponse {
         at: usize,
         well: bool,
     },
@@ -77,7 +77,7 @@ fn any_step() -> impl Strategy<Value = Step> {
         8 => (0..SESSIONS, 0u64..4, any_body())
             .prop_map(|(session, term, body)| Step::Command { session, term, body }),
         1 => (0..SESSIONS).prop_map(|session| Step::Reopen { session }),
-        6 => (any::<usize>(), prop::bool::weighted(0.8)).prop_map(|(at, well)| Step::Answer { at, well }),
+        6 => (any::<usize>(), prop::bool::weighted(0.8)).prop_map(|(at, well)| Step::ForkResponse { at, well }),
         2 => any::<usize>().prop_map(|at| Step::Ended { at }),
         1 => (0u64..20).prop_map(|by| Step::Tick { by }),
     ]
@@ -132,15 +132,14 @@ impl World {
                 self.feed(&Input::Closed { session: old });
                 self.open(newest);
             }
-            Step::Answer { at, well } => self.answer(at, well),
+            Step::ForkResponse { at, well } => self.response(at, well),
             Step::Ended { at } => {
                 let running: Vec<_> =
                     self.real.iter().filter(|(_, real)| matches!(real, Real::Running(_))).collect();
                 let Some((id, Real::Running(order))) = pick(&running, at) else { return };
                 let (id, order) = ((*id).clone(), order.clone());
                 self.real.insert(id.clone(), Real::Ended(order));
-                let exit =
-                    Ended { exit_code: Some(1), reason: String::new(), expired: false, lease_over: false };
+                let exit = Ended { exit_code: Some(1), reason: String::new(), ..Ended::default() };
                 self.feed(&Input::Exited { sandbox_id: id, exit });
             }
             Step::Tick { by } => {
@@ -159,7 +158,7 @@ impl World {
         self.feed(&Input::Command(command));
     }
 
-    fn answer(&mut self, at: usize, well: bool) {
+    fn response(&mut self, at: usize, well: bool) {
         let waiting: Vec<_> = self
             .real
             .iter()
@@ -282,7 +281,7 @@ impl World {
             self.command(0, 1_000, Body::Terminate { sandbox_id, generation: 1_000, grace: None });
         }
         while self.real.values().any(|real| matches!(real, Real::Starting(_) | Real::Removing(_))) {
-            self.answer(0, true);
+            self.response(0, true);
         }
         assert!(self.real.is_empty());
         assert_eq!(self.state.table, crate::table::Table::default());

@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
-use super::{Action, Ended, State};
+use super::{Action, State};
 use crate::boottime::BootTime;
+use crate::ended::Ended;
 use crate::lease::LeaseTerms;
 use crate::table::{Order, Phase, Sandbox, StartFailure};
 
@@ -59,7 +60,11 @@ pub(super) fn created(
 }
 
 fn time_to_start(sandbox: &Sandbox) -> String {
-    sandbox.order.spec.start_timeout.map_or_else(|| "its time".to_owned(), |timeout| format!("{timeout:?}"))
+    sandbox
+        .order
+        .spec
+        .start_timeout
+        .map_or_else(|| "the start timeout".to_owned(), |timeout| format!("{timeout:?}"))
 }
 
 /// Ends what was started in vain. Its record stays: people want to see what it wrote.
@@ -102,13 +107,12 @@ pub(super) fn probed(state: &State, id: &str, generation: u64, result: &Result<(
 
 pub(super) fn exited(state: &State, id: &str, exit: &Ended) -> Vec<Action> {
     let Some(sandbox) = state.table.get(id) else { return Vec::new() };
+    let reason = exit.status_reason(&sandbox.order.spec);
     let (exit_code, reason) = match &sandbox.phase {
         // By which code it ended when it was told to says nothing.
         Phase::Ending { failure: Some(failure) } => (None, failure.clone()),
-        Phase::Probing => (exit.exit_code, format!("{}, before it was ready", exit.reason)),
-        Phase::Creating { .. } | Phase::Running | Phase::Ending { failure: None } => {
-            (exit.exit_code, exit.reason.clone())
-        }
+        Phase::Probing => (exit.exit_code, format!("{reason} before it became ready")),
+        Phase::Creating { .. } | Phase::Running | Phase::Ending { failure: None } => (exit.exit_code, reason),
         // It is being removed: its absence is what will be told.
         Phase::Stopping { .. } | Phase::Exited { .. } | Phase::Failed(_) => return Vec::new(),
     };
@@ -186,7 +190,7 @@ pub(super) fn tick(state: &State, now: BootTime) -> Vec<Action> {
 mod tests {
     use super::super::tests::fresh_state;
     use super::*;
-    use crate::config::Capacity;
+    use crate::capacity::Capacity;
     use crate::spec::SandboxSpec;
 
     /// What its agent reports of a start that has failed for its machine's fault.
@@ -207,6 +211,9 @@ mod tests {
         let failure =
             |reason: &str, elsewhere| Phase::Failed(StartFailure { reason: reason.to_owned(), elsewhere });
         assert_eq!(reported(false), failure("the disk is full", true));
-        assert_eq!(reported(true), failure("did not start within its time: the disk is full", false));
+        assert_eq!(
+            reported(true),
+            failure("did not start within the start timeout: the disk is full", false)
+        );
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::Action;
-use crate::config::Capacity;
+use crate::capacity::Capacity;
 use crate::ledger::Incarnation;
 use crate::table::Table;
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::*;
-use crate::config::Capacity;
+use crate::capacity::Capacity;
 use crate::spec::{Check, Probe, SandboxSpec};
 use crate::table::{StartFailure, Table};
 
@@ -94,6 +94,7 @@ impl Script {
                     reason: "exited with code 0".to_owned(),
                     expired: false,
                     lease_over: false,
+                    out_of_memory: false,
                 };
                 Input::Exited { sandbox_id: line.word(1), exit }
             }

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio::sync::mpsc;
@@ -13,9 +14,9 @@ use super::exec::{Exec, ExecError, ExecSpec, FilesTask};
 use super::{CreateError, Exited, Recovered, Runtime, RuntimeFault};
 use crate::boottime::BootTime;
 use crate::config::SimulatedConfig;
-use crate::lease::{LeaseKeeper, LeaseTerms};
-use crate::plan::Ended;
-use crate::spec::{Check, SandboxSpec};
+use crate::ended::Ended;
+use crate::lease::{LeaseFlusher, LeaseTerms};
+use crate::spec::SandboxSpec;
 use crate::table::Order;
 
 /// A runtime that starts nothing. What it "runs" is gone with the process.
@@ -23,7 +24,7 @@ use crate::table::Order;
 pub struct Simulated {
     start_time: Duration,
     failure_rate: f64,
-    dice: Mutex<StdRng>,
+    rng: Mutex<StdRng>,
     running: Mutex<BTreeSet<String>>,
     exits: mpsc::Sender<Exited>,
 }
@@ -34,14 +35,14 @@ impl Simulated {
         Self {
             start_time: config.start_time,
             failure_rate: config.failure_rate.clamp(0.0, 1.0),
-            dice: Mutex::new(StdRng::seed_from_u64(config.seed.wrapping_add(index))),
+            rng: Mutex::new(StdRng::seed_from_u64(config.seed.wrapping_add(index))),
             running: Mutex::default(),
             exits,
         }
     }
 
     fn running(&self) -> MutexGuard<'_, BTreeSet<String>> {
-        self.running.lock().unwrap_or_else(PoisonError::into_inner)
+        self.running.lock()
     }
 }
 
@@ -56,8 +57,8 @@ impl Runtime for Simulated {
 
     async fn create(&self, order: Order) -> Result<(), CreateError> {
         let fails = {
-            let mut dice = self.dice.lock().unwrap_or_else(PoisonError::into_inner);
-            dice.random_bool(self.failure_rate)
+            let mut rng = self.rng.lock();
+            rng.random_bool(self.failure_rate)
         };
         if !self.start_time.is_zero() {
             tokio::time::sleep(self.start_time).await;
@@ -69,9 +70,8 @@ impl Runtime for Simulated {
         Ok(())
     }
 
-    /// What has no workload has nothing that could be waited for.
-    async fn check(&self, _sandbox: &SandboxSpec, _check: &Check) -> Result<(), String> {
-        Ok(())
+    fn runs_workloads(&self) -> bool {
+        false
     }
 
     async fn end(&self, sandbox_id: &str, _grace: Duration) -> Result<(), RuntimeFault> {
@@ -79,7 +79,7 @@ impl Runtime for Simulated {
             return Ok(());
         }
         let reason = "exited with code 0".to_owned();
-        let exit = Ended { exit_code: Some(0), reason, expired: false, lease_over: false };
+        let exit = Ended { exit_code: Some(0), reason, ..Ended::default() };
         // The receiver is gone only when the agent is: then nobody waits for the exit.
         let _ = self.exits.send(Exited { sandbox_id: sandbox_id.to_owned(), exit }).await;
         Ok(())
@@ -102,12 +102,12 @@ impl Runtime for Simulated {
     }
 
     /// What only seems to run needs no guard.
-    fn lease(&self) -> Option<Arc<LeaseKeeper>> {
+    fn lease(&self) -> Option<Arc<LeaseFlusher>> {
         None
     }
 
     fn log(&self, _sandbox_id: &str) -> Result<PathBuf, String> {
-        Err("the runtime \"simulated\" keeps no logs".to_owned())
+        Err("the simulated runtime keeps no logs".to_owned())
     }
 
     async fn exec(&self, _sandbox_id: &str, _spec: ExecSpec) -> Result<Exec, ExecError> {
@@ -122,5 +122,7 @@ impl Runtime for Simulated {
 }
 
 fn nothing_runs() -> ExecError {
-    ExecError::NotSupported("the runtime \"simulated\" runs nothing: there is nothing to go into".to_owned())
+    ExecError::NotSupported(
+        "the simulated runtime runs no processes, so it cannot run commands or copy files".to_owned(),
+    )
 }

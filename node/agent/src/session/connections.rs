@@ -4,20 +4,20 @@
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use sandkeeper_proto::MAX_MESSAGE_BYTES;
-use sandkeeper_proto::socket::connect_lazy;
 use sandkeeper_proto::v1::agent_service_client::AgentServiceClient;
+use sandkeeper_transport::{Keepalive, connect_lazy};
 use tonic::transport::{Channel, Endpoint};
 
 /// Half of what a control node allows on one connection (design.md, "Limits").
 pub(crate) const STREAMS_PER_CONNECTION: usize = 500;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// A silent connection is asked whether it lives, and given up when it does not answer.
-const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
-const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(4);
+/// Detects a control node that has gone silent.
+const KEEPALIVE: Keepalive = Keepalive { interval: Duration::from_secs(2), timeout: Duration::from_secs(4) };
 /// What a control node may send into a tunnel before it is taken, bytes.
 const TUNNEL_WINDOW: u32 = 1024 * 1024;
 
@@ -46,7 +46,7 @@ impl Connections {
 
     /// A connection with room for one more session. It is dialled when it is first used, and again after a loss.
     pub(crate) fn lease(&self, address: SocketAddr) -> Result<Lease, tonic::transport::Error> {
-        let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut open = self.open.lock();
         let connections = open.entry(address).or_default();
         connections.retain(|connection| connection.strong_count() > 0);
         let mut free = connections
@@ -85,10 +85,7 @@ pub(crate) fn tunnel_client(
 }
 
 fn endpoint(address: SocketAddr) -> Result<Endpoint, tonic::transport::Error> {
-    Ok(Endpoint::from_shared(format!("http://{address}"))?
-        .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
-        .keep_alive_timeout(KEEPALIVE_TIMEOUT)
-        .keep_alive_while_idle(true))
+    sandkeeper_transport::endpoint(&address.to_string(), KEEPALIVE)
 }
 
 fn client(channel: Channel) -> AgentServiceClient<Channel> {
@@ -117,6 +114,6 @@ mod tests {
         drop(leases);
         let fresh = connections.lease(address).unwrap();
         assert_eq!(Arc::strong_count(&fresh.0), 1);
-        assert_eq!(connections.open.lock().unwrap()[&address].len(), 1, "dead connections are forgotten");
+        assert_eq!(connections.open.lock()[&address].len(), 1, "dead connections are forgotten");
     }
 }

@@ -38,8 +38,8 @@ impl Directory {
     ) -> (Self, impl Future<Output = ()> + Send + 'static) {
         let (sender, addresses) = watch::channel(BTreeSet::new());
         let hurry = Arc::new(Notify::new());
-        let (learned, told) = watch::channel(Learned::new());
-        let task = keep(servers, told, sender, Arc::clone(&hurry), token);
+        let (learned, learned_receiver) = watch::channel(Learned::new());
+        let task = keep(servers, learned_receiver, sender, Arc::clone(&hurry), token);
         (Self { addresses, learned: Arc::new(learned), hurry }, task)
     }
 
@@ -84,7 +84,7 @@ impl Directory {
 
 async fn keep(
     servers: Vec<String>,
-    told: watch::Receiver<Learned>,
+    learned_receiver: watch::Receiver<Learned>,
     sender: watch::Sender<BTreeSet<SocketAddr>>,
     hurry: Arc<Notify>,
     token: CancellationToken,
@@ -93,7 +93,7 @@ async fn keep(
     let mut known: BTreeMap<String, BTreeSet<SocketAddr>> = BTreeMap::new();
     let mut failing = BTreeSet::new();
     loop {
-        let mut names: BTreeSet<String> = told.borrow().values().flatten().cloned().collect();
+        let mut names: BTreeSet<String> = learned_receiver.borrow().values().flatten().cloned().collect();
         names.extend(servers.iter().cloned());
         known.retain(|name, _| names.contains(name));
         failing.retain(|name| names.contains(name));
@@ -102,7 +102,7 @@ async fn keep(
             let failure = match look_up.map(|found| found.map(Iterator::collect::<BTreeSet<_>>)) {
                 Ok(Ok(addresses)) => {
                     if addresses.is_empty() {
-                        "it has no address".to_owned()
+                        "the name has no addresses".to_owned()
                     } else {
                         failing.remove(&server);
                         known.insert(server, addresses);
@@ -110,10 +110,10 @@ async fn keep(
                     }
                 }
                 Ok(Err(error)) => error.to_string(),
-                Err(_) => format!("no answer within {LOOK_UP_TIMEOUT:?}"),
+                Err(_) => format!("no response within {LOOK_UP_TIMEOUT:?}"),
             };
             if failing.insert(server.clone()) {
-                tracing::warn!(server, failure, "the name of a control node can't be looked up; trying on");
+                tracing::warn!(server, failure, "cannot resolve the name of a control node; retrying");
             }
         }
         let all: BTreeSet<_> = known.values().flatten().copied().collect();

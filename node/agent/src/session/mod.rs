@@ -1,16 +1,17 @@
 //! Sessions: one with every control node, always. They only carry: what is said is the loop's affair.
 
 mod connections;
-mod dialog;
 mod directory;
+mod stream;
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use backon::{BackoffBuilder, ExponentialBuilder};
+use parking_lot::{Mutex, MutexGuard};
 use rand::RngExt;
 use sandkeeper_proto::v1;
 use tokio::sync::{mpsc, watch};
@@ -18,10 +19,11 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use self::dialog::End;
-use crate::config::{AgentConfig, Capacity};
+use self::stream::End;
+use crate::capacity::Capacity;
+use crate::config::AgentConfig;
 use crate::images::ImageList;
-use crate::lease::LeaseKeeper;
+use crate::lease::LeaseFlusher;
 use crate::ledger::Incarnation;
 use crate::mailbox::Message;
 use crate::runtime::Runtime;
@@ -44,7 +46,7 @@ const LASTED: Duration = Duration::from_secs(10);
 
 /// What sessions say about the agent and the loop changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Standing {
+pub(crate) struct AgentStatus {
     /// The cluster, once known.
     pub(crate) cluster_id: String,
     /// The highest term seen.
@@ -60,11 +62,11 @@ pub(crate) struct Standing {
 pub(crate) struct Sessions {
     hello: v1::Hello,
     heartbeat_interval: Duration,
-    standing: watch::Receiver<Standing>,
+    agent_status: watch::Receiver<AgentStatus>,
     mailbox: mpsc::Sender<Message>,
     connections: Arc<Connections>,
     directory: Directory,
-    lease: Option<Arc<LeaseKeeper>>,
+    lease: Option<Arc<LeaseFlusher>>,
     images: Option<watch::Receiver<Arc<ImageList>>>,
     /// The number of the last session. Numbers grow over all nodes, so the newest session with a node is the one with
     /// the highest number, also when two addresses lead to one node.
@@ -85,7 +87,7 @@ impl Sessions {
     pub(crate) fn new(
         config: &AgentConfig,
         incarnation: &Incarnation,
-        standing: watch::Receiver<Standing>,
+        agent_status: watch::Receiver<AgentStatus>,
         mailbox: mpsc::Sender<Message>,
         connections: Arc<Connections>,
         directory: Directory,
@@ -105,12 +107,13 @@ impl Sessions {
                 first: (*config.port_range.start()).into(),
                 last: (*config.port_range.end()).into(),
             }),
+            capabilities: Some(wire::capabilities(&config.runtime)),
             ..v1::Hello::default()
         };
         Self {
             hello,
             heartbeat_interval: config.heartbeat_interval,
-            standing,
+            agent_status,
             mailbox,
             connections,
             directory,
@@ -122,7 +125,7 @@ impl Sessions {
     }
 
     fn nodes(&self) -> MutexGuard<'_, Nodes> {
-        self.nodes.lock().unwrap_or_else(PoisonError::into_inner)
+        self.nodes.lock()
     }
 
     /// Whether the node at this address has a session by another one. To be asked while this one has none.
@@ -132,11 +135,11 @@ impl Sessions {
     }
 
     fn hello(&self, session: u64) -> v1::Hello {
-        let standing = self.standing.borrow();
+        let agent_status = self.agent_status.borrow();
         v1::Hello {
             session,
-            cluster_id: standing.cluster_id.clone(),
-            term: standing.term,
+            cluster_id: agent_status.cluster_id.clone(),
+            term: agent_status.term,
             ..self.hello.clone()
         }
     }
@@ -146,12 +149,12 @@ impl Sessions {
 pub(crate) async fn keep(sessions: Arc<Sessions>, token: CancellationToken) {
     let mut addresses = sessions.directory.subscribe();
     let mut running = JoinSet::new();
-    let mut keepers: BTreeMap<SocketAddr, tokio::task::AbortHandle> = BTreeMap::new();
+    let mut tasks: BTreeMap<SocketAddr, tokio::task::AbortHandle> = BTreeMap::new();
     while !token.is_cancelled() {
-        keepers.retain(|_, keeper| !keeper.is_finished());
+        tasks.retain(|_, task| !task.is_finished());
         let wanted = addresses.borrow_and_update().clone();
         for address in wanted {
-            keepers
+            tasks
                 .entry(address)
                 .or_insert_with(|| running.spawn(keep_one(Arc::clone(&sessions), address, token.clone())));
         }
@@ -164,7 +167,7 @@ pub(crate) async fn keep(sessions: Arc<Sessions>, token: CancellationToken) {
             }
             Some(ended) = running.join_next() => {
                 if let Err(error) = ended {
-                    tracing::error!(%error, "the keeper of a session failed");
+                    tracing::error!(%error, "a session task failed");
                 }
             }
             () = tokio::time::sleep(LOOK_INTERVAL) => {}
@@ -194,7 +197,7 @@ async fn keep_one(sessions: Arc<Sessions>, address: SocketAddr, token: Cancellat
         }
         let number = sessions.last.fetch_add(1, Ordering::Relaxed) + 1;
         let begun = Instant::now();
-        let end = dialog::run(&sessions, address, number, &token).await;
+        let end = stream::run(&sessions, address, number, &token).await;
         sessions.directory.forget(number);
         {
             let mut nodes = sessions.nodes();
@@ -213,7 +216,7 @@ async fn keep_one(sessions: Arc<Sessions>, address: SocketAddr, token: Cancellat
             End::NotReached(error) => {
                 failures += 1;
                 if failures == 1 {
-                    tracing::warn!(server = %address, error, "control node is not reached; trying on");
+                    tracing::warn!(server = %address, error, "cannot reach control node; retrying");
                 }
                 next_pause()
             }
@@ -223,12 +226,12 @@ async fn keep_one(sessions: Arc<Sessions>, address: SocketAddr, token: Cancellat
                 next_pause()
             }
             End::Goodbye { reason, retry_after } => {
-                tracing::info!(server = %address, session = number, reason, "the control node ended the session");
+                tracing::info!(server = %address, session = number, reason, "the control node closed the session");
                 failures = 0;
                 scattered(retry_after.max(next_pause()))
             }
             End::Superseded => {
-                tracing::info!(server = %address, session = number, "the node has a newer session by another address");
+                tracing::info!(server = %address, session = number, "the control node has a newer session through another address");
                 SAME_NODE_PAUSE
             }
         };

@@ -32,7 +32,7 @@ pub fn cpu_quota(cpu_millis: u64) -> (u64, u64) {
 /// One control group of a sandbox: in version 1 there is one for each controller.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Group {
-    /// Its folder.
+    /// Its directory.
     pub path: PathBuf,
     /// Files in it and what is written into them, in this order.
     pub settings: Vec<(String, String)>,
@@ -68,7 +68,7 @@ impl Hierarchy {
     pub fn find(agent_id: &str) -> Self {
         let mounts = match Process::myself().and_then(|process| process.mountinfo()) {
             Ok(mounts) => mounts,
-            Err(error) => return Self::Unavailable(format!("the list of mounts can't be read: {error}")),
+            Err(error) => return Self::Unavailable(format!("cannot read the mount table: {error}")),
         };
         let own = Path::new("sandkeeper").join(agent_id);
         let mut v1 = Vec::new();
@@ -362,13 +362,13 @@ mod tests {
 
     #[test]
     fn a_kill_for_lack_of_memory_is_read_from_either_version() {
-        let folder = tempfile::tempdir().unwrap();
-        let group = Group { path: folder.path().to_owned(), settings: Vec::new() };
+        let dir = tempfile::tempdir().unwrap();
+        let group = Group { path: dir.path().to_owned(), settings: Vec::new() };
         assert!(!group.ran_out_of_memory());
-        fs::write(folder.path().join("memory.oom_control"), "oom_kill_disable 0\nunder_oom 0\noom_kill 0\n")
+        fs::write(dir.path().join("memory.oom_control"), "oom_kill_disable 0\nunder_oom 0\noom_kill 0\n")
             .unwrap();
         assert!(!group.ran_out_of_memory());
-        fs::write(folder.path().join("memory.events"), "oom 1\noom_kill 2\n").unwrap();
+        fs::write(dir.path().join("memory.events"), "oom 1\noom_kill 2\n").unwrap();
         assert!(group.ran_out_of_memory());
     }
 }

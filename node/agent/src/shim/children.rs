@@ -15,17 +15,17 @@ use super::{Outcome, StageError};
 
 /// What a copy does first: lets go of its parent's standard input, by whose end somebody knows that the parent is gone; hears signals, which its
 /// parent waits for; and has the kernel kill it when its parent dies, which alone has the other end of `link`.
-pub(super) fn stand_alone(link: &impl AsFd) -> Result<(), StageError> {
+pub(super) fn detach_from_parent(link: &impl AsFd) -> Result<(), StageError> {
     File::open("/dev/null")
         .and_then(|nothing| Ok(dup2_stdin(nothing)?))
-        .map_err(StageError::of("can't let go of its parent's standard input"))?;
-    SigSet::empty().thread_set_mask().map_err(StageError::of("can't unblock signals"))?;
-    prctl::set_pdeathsig(Signal::SIGKILL).map_err(StageError::of("can't be bound to its parent"))?;
+        .map_err(StageError::of("cannot detach from the parent's standard input"))?;
+    SigSet::empty().thread_set_mask().map_err(StageError::of("cannot unblock signals"))?;
+    prctl::set_pdeathsig(Signal::SIGKILL).map_err(StageError::of("cannot set the parent-death signal"))?;
     // It may have died before that: then the other end is closed.
     let (mut other, now) = ([PollFd::new(link, PollFlags::empty())], Timespec { tv_sec: 0, tv_nsec: 0 });
-    poll(&mut other, Some(&now)).map_err(StageError::of("can't look after its parent"))?;
+    poll(&mut other, Some(&now)).map_err(StageError::of("cannot poll the parent process"))?;
     if other[0].revents().intersects(PollFlags::ERR | PollFlags::HUP) {
-        let what = "its parent is gone".to_owned();
+        let what = "the parent process has exited".to_owned();
         return Err(StageError { what, cause: io::ErrorKind::BrokenPipe.into() });
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! The files in a process sandbox's folder, which is all that agent and shim know of one another.
+//! The files in a process sandbox's directory, which is all that agent and shim know of one another.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -20,9 +20,9 @@ use crate::spec::SandboxSpec;
 /// The format of all records here. An agent reads those that an older one wrote: sandboxes outlive upgrades.
 pub const VERSION: u32 = 1;
 
-/// The folder of one process sandbox.
+/// The directory of one process sandbox.
 #[derive(Clone, Debug)]
-pub struct Folder(PathBuf);
+pub struct SandboxDir(PathBuf);
 
 /// `spec.json`: everything that the shim has to know. Written once, by the agent, before the shim is started.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -196,8 +196,8 @@ impl ExitRecord {
     }
 }
 
-impl Folder {
-    /// The folder at this path.
+impl SandboxDir {
+    /// The directory at this path.
     pub fn new(path: PathBuf) -> Self {
         Self(path)
     }
@@ -218,7 +218,7 @@ impl Folder {
     }
 
     /// The path of the file that has the shim's standard error.
-    pub fn complaints(&self) -> PathBuf {
+    pub fn stderr_file(&self) -> PathBuf {
         self.0.join("shim.err")
     }
 
@@ -324,7 +324,8 @@ pub(crate) fn read<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
     let Format { version } = serde_json::from_slice(&content).map_err(|error| bad(error.to_string()))?;
     if version > VERSION {
         return Err(bad(format!(
-            "it has format {version}, and this version reads up to {VERSION}: use a newer one"
+            "the file has format {version}, but this version reads formats up to {VERSION}; upgrade \
+             sandkeeper"
         )));
     }
     serde_json::from_slice(&content).map(Some).map_err(|error| bad(error.to_string()))
@@ -340,10 +341,10 @@ mod tests {
 
     #[test]
     fn records_of_format_1_are_still_read() {
-        let folder = tempfile::tempdir().unwrap();
-        let records = Folder::new(folder.path().to_owned());
+        let dir = tempfile::tempdir().unwrap();
+        let records = SandboxDir::new(dir.path().to_owned());
         std::fs::write(records.spec(), SPEC_1).unwrap();
-        std::fs::write(folder.path().join("exit.json"), EXIT_1).unwrap();
+        std::fs::write(dir.path().join("exit.json"), EXIT_1).unwrap();
         let spec = records.read_spec().unwrap().unwrap();
         assert_eq!((spec.sandbox.generation, spec.argv[0].as_str(), spec.groups.len()), (2, "sleep", 1));
         let exit = records.read_exit().unwrap().unwrap();
@@ -352,19 +353,22 @@ mod tests {
 
     #[test]
     fn a_newer_format_is_refused_whatever_else_is_new() {
-        let folder = tempfile::tempdir().unwrap();
-        let records = Folder::new(folder.path().to_owned());
+        let dir = tempfile::tempdir().unwrap();
+        let records = SandboxDir::new(dir.path().to_owned());
         for record in [EXIT_1.replace("\"version\": 1", "\"version\": 2"), r#"{"version":2}"#.to_owned()] {
-            std::fs::write(folder.path().join("exit.json"), record).unwrap();
+            std::fs::write(dir.path().join("exit.json"), record).unwrap();
             let error = records.read_exit().unwrap_err().to_string();
-            assert!(error.contains("exit.json: it has format 2, and this version reads up to 1"), "{error}");
+            assert!(
+                error.contains("exit.json: the file has format 2, but this version reads formats up to 1"),
+                "{error}"
+            );
         }
     }
 
     #[test]
     fn what_a_power_cut_left_is_nothing_and_garbage_is_an_error() {
-        let folder = tempfile::tempdir().unwrap();
-        let records = Folder::new(folder.path().to_owned());
+        let dir = tempfile::tempdir().unwrap();
+        let records = SandboxDir::new(dir.path().to_owned());
         assert_eq!(records.read_spec().unwrap(), None);
         std::fs::write(records.spec(), "").unwrap();
         assert_eq!(records.read_spec().unwrap(), None);

@@ -1,6 +1,6 @@
 //! `sandkeeper shim-server`: what the agent has started as shims, guards, and programs that enter a sandbox, are copies of this one.
 //!
-//! To load a program of this size takes milliseconds of the processor, most of them to put addresses into it. A copy of one that is
+//! To load a program of this size takes milliseconds of the CPU, most of them to put addresses into it. A copy of one that is
 //! loaded takes a fraction of one, and has its memory in common with the others.
 //!
 //! It ends with the agent, whose death the socket tells. What it has started lives on.
@@ -29,23 +29,23 @@ use super::{ShimProcess, StageError};
 pub(crate) const BEGUN: &str = ".";
 
 /// The answer to an order: which process does it, or why none.
-pub(crate) type Answer = Result<ShimProcess, String>;
+pub(crate) type ForkResponse = Result<ShimProcess, String>;
 
 /// Serves until the agent is gone: `None`. In each copy it returns what that one is to do, as the arguments of a program.
 pub(super) fn run() -> Result<Option<Vec<OsString>>, StageError> {
-    let agent = given_socket().map_err(StageError::of("can't use the socket to the agent"))?;
-    prctl::set_name(c"shim-server").map_err(StageError::of("can't name itself"))?;
+    let agent = given_socket().map_err(StageError::of("cannot use the socket to the agent"))?;
+    prctl::set_name(c"shim-server").map_err(StageError::of("cannot set the process name"))?;
     // Ctrl-C in the agent's terminal is for the agent, which wants its sandboxes to live on.
-    setsid().map_err(StageError::of("can't begin a session"))?;
+    setsid().map_err(StageError::of("cannot create a session"))?;
     let ends = SigSet::from(Signal::SIGCHLD);
-    ends.thread_block().map_err(StageError::of("can't block a signal"))?;
+    ends.thread_block().map_err(StageError::of("cannot block a signal"))?;
     let ended = SignalFd::with_flags(&ends, SfdFlags::SFD_CLOEXEC | SfdFlags::SFD_NONBLOCK)
-        .map_err(StageError::of("can't listen for the end of copies"))?;
+        .map_err(StageError::of("cannot watch for child exits"))?;
     loop {
         let mut sources = [PollFd::new(&agent, PollFlags::IN), PollFd::new(&ended, PollFlags::IN)];
         match poll(&mut sources, None) {
             Ok(_) | Err(rustix::io::Errno::INTR) => {}
-            Err(error) => return Err(StageError::of("can't wait for orders")(error)),
+            Err(error) => return Err(StageError::of("cannot wait for requests")(error)),
         }
         let is_asked = !sources[0].revents().is_empty();
         while let Ok(Some(_)) = ended.read_signal() {}
@@ -53,14 +53,14 @@ pub(super) fn run() -> Result<Option<Vec<OsString>>, StageError> {
         if !is_asked {
             continue;
         }
-        let received = receive::<Vec<OsString>>(&agent).map_err(StageError::of("can't read an order"))?;
+        let received = receive::<Vec<OsString>>(&agent).map_err(StageError::of("cannot read a request"))?;
         let Some((arguments, files)) = received else { return Ok(None) };
         // An agent that hears nothing else knows that it may be done all the same.
-        say(&agent, BEGUN).map_err(StageError::of("can't answer the agent"))?;
-        let answer = match fork() {
+        send(&agent, BEGUN).map_err(StageError::of("cannot respond to the agent"))?;
+        let response = match fork() {
             Ok(Fork::Child) => {
-                ends.thread_unblock().map_err(StageError::of("can't unblock a signal"))?;
-                stand_alone(&arguments, files)?;
+                ends.thread_unblock().map_err(StageError::of("cannot unblock a signal"))?;
+                set_up_child(&arguments, files)?;
                 return Ok(Some(arguments));
             }
             Ok(Fork::Parent(pid)) => describe(pid),
@@ -68,30 +68,31 @@ pub(super) fn run() -> Result<Option<Vec<OsString>>, StageError> {
         };
         // The copies alone have these: when they close them, they are closed.
         drop(files);
-        let answer = serde_json::to_string(&answer).map_err(StageError::of("can't answer the agent"))?;
-        say(&agent, &format!("{answer}\n")).map_err(StageError::of("can't answer the agent"))?;
+        let response =
+            serde_json::to_string(&response).map_err(StageError::of("cannot respond to the agent"))?;
+        send(&agent, &format!("{response}\n")).map_err(StageError::of("cannot respond to the agent"))?;
     }
 }
 
 /// Takes the files of a copy, and the name by which `ps` shows it.
-fn stand_alone(arguments: &[OsString], files: Vec<OwnedFd>) -> Result<(), StageError> {
+fn set_up_child(arguments: &[OsString], files: Vec<OwnedFd>) -> Result<(), StageError> {
     let [stdin, stdout, stderr] = <[OwnedFd; 3]>::try_from(files).map_err(|files| {
         let cause = io::Error::from(io::ErrorKind::InvalidInput);
-        StageError { what: format!("{} files came, and not three", files.len()), cause }
+        StageError { what: format!("expected 3 file descriptors, received {}", files.len()), cause }
     })?;
     dup2_stdin(stdin)
         .and_then(|()| dup2_stdout(stdout))
         .and_then(|()| dup2_stderr(stderr))
-        .map_err(StageError::of("can't use the files that came"))?;
+        .map_err(StageError::of("cannot redirect the standard streams"))?;
     if let Some(name) = arguments.get(1).and_then(|name| CString::new(name.clone().into_vec()).ok()) {
-        prctl::set_name(&name).map_err(StageError::of("can't name itself"))?;
+        prctl::set_name(&name).map_err(StageError::of("cannot set the process name"))?;
     }
     Ok(())
 }
 
 /// A child that is not waited for yet is there to be looked at, even if it has ended. One that can't be named is killed: it would seem not to
 /// have been started.
-fn describe(pid: i32) -> Answer {
+fn describe(pid: i32) -> ForkResponse {
     match Process::new(pid).and_then(|process| process.stat()) {
         Ok(stat) => Ok(ShimProcess { version: VERSION, pid, start_ticks: stat.starttime }),
         Err(error) => {
@@ -102,6 +103,6 @@ fn describe(pid: i32) -> Answer {
     }
 }
 
-fn say(mut agent: &UnixStream, text: &str) -> io::Result<()> {
+fn send(mut agent: &UnixStream, text: &str) -> io::Result<()> {
     agent.write_all(text.as_bytes())
 }

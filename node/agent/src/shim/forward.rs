@@ -51,7 +51,7 @@ const PAUSE: Duration = Duration::from_millis(50);
 /// The user `nobody`: the forwarder speaks with strangers, and needs no rights once its ports are open.
 const NOBODY: u32 = 65_534;
 
-/// What a forwarder has to know: a file in its folder, written by the agent.
+/// What a forwarder has to know: a file in its directory, written by the agent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Forwarding {
     /// The format.
@@ -70,18 +70,18 @@ pub(crate) struct Forwarding {
 
 /// Forwards until the sandbox or the agent ends it.
 pub(super) fn run(spec_path: &Path) -> Result<(), StageError> {
-    setsid().map_err(StageError::of("can't begin a session"))?;
+    setsid().map_err(StageError::of("cannot create a session"))?;
     let spec: Forwarding = files::read(spec_path)
         .and_then(|spec| spec.ok_or_else(|| io::ErrorKind::NotFound.into()))
-        .map_err(StageError::of("can't read what to forward"))?;
+        .map_err(StageError::of("cannot read the forwarding configuration"))?;
     files::write(&spec.process, &this_process()?, Durability::UntilReboot)?;
     let Err(error) = prepare(&spec).and_then(|listeners| serve(listeners, spec.address));
-    tell_agent(&format!("failed {error}").replace('\n', " "));
+    notify_agent(&format!("failed {error}").replace('\n', " "));
     Err(error)
 }
 
 /// The agent may be gone; then nobody waits.
-fn tell_agent(line: &str) {
+fn notify_agent(line: &str) {
     let _ = writeln!(io::stdout(), "{line}");
 }
 
@@ -94,30 +94,30 @@ fn prepare(spec: &Forwarding) -> Result<Vec<Listener>, StageError> {
     for (host_port, port) in &spec.ports {
         let listener = listen(*host_port).map_err(|cause| {
             let taken = cause.kind() == io::ErrorKind::AddrInUse;
-            let why = if taken { " is taken by another program" } else { " can't be opened" };
-            StageError { what: format!("port {host_port} of this machine{why}"), cause }
+            let why = if taken { " is in use by another program" } else { " cannot be opened" };
+            StageError { what: format!("host port {host_port}{why}"), cause }
         })?;
         listeners.push((listener, *port));
     }
     let until = open_until(&spec.until)?;
     let from = File::open(&spec.from)
-        .map_err(StageError::of(format!("can't open the network namespace {}", spec.from.display())))?;
-    setns(from, CloneFlags::CLONE_NEWNET).map_err(StageError::of("can't enter the agent's network"))?;
+        .map_err(StageError::of(format!("cannot open the network namespace {}", spec.from.display())))?;
+    setns(from, CloneFlags::CLONE_NEWNET).map_err(StageError::of("cannot enter the agent's network"))?;
     let nobody = (Uid::from_raw(NOBODY), Gid::from_raw(NOBODY));
     setgroups(&[])
         .and_then(|()| setresgid(nobody.1, nobody.1, nobody.1))
         .and_then(|()| setresuid(nobody.0, nobody.0, nobody.0))
         .and_then(|()| prctl::set_no_new_privs())
-        .map_err(StageError::of("can't give up root's rights"))?;
+        .map_err(StageError::of("cannot drop root privileges"))?;
     std::thread::Builder::new()
         .name("until the end".to_owned())
         .spawn(move || wait_until(&until))
-        .map_err(StageError::of("can't start a thread"))?;
+        .map_err(StageError::of("cannot start a thread"))?;
     Ok(listeners)
 }
 
 fn raise_limit() -> Result<(), StageError> {
-    let failed = "can't raise the limit of open files";
+    let failed = "cannot raise the open file limit";
     let (_, most) = getrlimit(Resource::RLIMIT_NOFILE).map_err(StageError::of(failed))?;
     let needed = 2 * CONNECTIONS as u64 + 256;
     setrlimit(Resource::RLIMIT_NOFILE, needed.min(most), most).map_err(StageError::of(failed))
@@ -147,7 +147,7 @@ fn open_until(fifo: &Path) -> Result<File, StageError> {
         .read(true)
         .custom_flags(OFlag::O_NONBLOCK.bits())
         .open(fifo)
-        .map_err(StageError::of(format!("can't open {}", fifo.display())))
+        .map_err(StageError::of(format!("cannot open {}", fifo.display())))
 }
 
 /// The kernel says that a FIFO was hung up once it has had a writer and has none any more. What was written stays for the
@@ -168,19 +168,19 @@ fn serve(listeners: Vec<Listener>, address: Ipv4Addr) -> Result<std::convert::In
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
-        .map_err(StageError::of("can't start the async runtime"))?;
+        .map_err(StageError::of("cannot start the async runtime"))?;
     runtime.block_on(async {
         let slots = Arc::new(Semaphore::new(CONNECTIONS));
         let mut ports = JoinSet::new();
         for (listener, port) in listeners {
-            let listener = TcpListener::from_std(listener).map_err(StageError::of("can't use a socket"))?;
+            let listener = TcpListener::from_std(listener).map_err(StageError::of("cannot use a socket"))?;
             ports.spawn(accept(listener, SocketAddrV4::new(address, port), Arc::clone(&slots)));
         }
-        tell_agent("listening");
+        notify_agent("listening");
         match ports.join_next().await {
             Some(Ok(never)) => match never {},
             ended => Err(StageError {
-                what: format!("a port is not served any more ({ended:?})"),
+                what: format!("a port listener stopped ({ended:?})"),
                 cause: io::ErrorKind::Other.into(),
             }),
         }
@@ -193,7 +193,7 @@ async fn accept(
     slots: Arc<Semaphore>,
 ) -> std::convert::Infallible {
     loop {
-        let slot = Arc::clone(&slots).acquire_owned().await.expect("nobody closes the semaphore");
+        let slot = Arc::clone(&slots).acquire_owned().await.expect("the semaphore is never closed");
         match listener.accept().await {
             Ok((client, _)) => {
                 tokio::spawn(async move {

@@ -28,8 +28,8 @@ use rustix::process::{PidfdFlags, pidfd_open, pidfd_send_signal};
 use tonic::Code;
 
 use super::output::copy;
-use super::watch::{Watch, Workload, tell_agent, there, this_process, wait_for_signal};
-use super::{ExitRecord, Folder, GuardSpec, Outcome, StageError};
+use super::watch::{Watch, Workload, notify_agent, there, this_process, wait_for_signal};
+use super::{ExitRecord, GuardSpec, Outcome, SandboxDir, StageError};
 
 /// How long a guard without a container waits for one: longer than any start may take. Then the agent is dead, or has given up.
 const START_SECONDS: u32 = 120;
@@ -42,35 +42,35 @@ const PAUSE: Duration = Duration::from_millis(100);
 
 /// Guards the container whose `guard.json` this is, from before its creation to its end.
 pub(super) fn run(spec_path: &Path) -> Result<(), StageError> {
-    SigSet::all().thread_set_mask().map_err(StageError::of("can't block signals"))?;
-    setsid().map_err(StageError::of("can't begin a session"))?;
+    SigSet::all().thread_set_mask().map_err(StageError::of("cannot block signals"))?;
+    setsid().map_err(StageError::of("cannot create a session"))?;
     // Small as it is, it must not be what the kernel takes when memory is short: nobody would keep the deadlines. Without the
     // right to say so it goes without.
     let _ = fs::write("/proc/self/oom_score_adj", "-999");
-    let folder = Folder::new(spec_path.parent().unwrap_or(Path::new("/")).to_owned());
-    let spec = there(folder.read_guard(), "guard.json")?;
-    folder.write_process(&this_process()?)?;
-    let mut watch = Watch::new(&folder, &spec.lease_file, &spec.boot_id)?;
-    tell_agent("ready");
-    let Some(pid) = wait_for_container(&folder)? else { return Ok(()) };
-    let copied = copy_output(&folder, &spec)?;
+    let dir = SandboxDir::new(spec_path.parent().unwrap_or(Path::new("/")).to_owned());
+    let spec = there(dir.read_guard(), "guard.json")?;
+    dir.write_process(&this_process()?)?;
+    let mut watch = Watch::new(&dir, &spec.lease_file, &spec.boot_id)?;
+    notify_agent("ready");
+    let Some(pid) = wait_for_container(&dir)? else { return Ok(()) };
+    let copied = copy_output(&dir, &spec)?;
     let mut container = Container::new(pid, &spec)?;
-    tell_agent("guarding");
+    notify_agent("guarding");
     let outcome = watch.attend(&mut container)?;
     // Its end is waited for by the receiver's end too.
     let _ = copied.recv_timeout(LAST_OUTPUT);
     let out_of_memory = spec.groups.iter().any(super::cgroup::Group::ran_out_of_memory);
     let Watch { expired, lease_over, .. } = watch;
-    folder.write_exit(&ExitRecord { expired, lease_over, out_of_memory, ..ExitRecord::now(outcome) })?;
+    dir.write_exit(&ExitRecord { expired, lease_over, out_of_memory, ..ExitRecord::now(outcome) })?;
     Ok(())
 }
 
 /// The container's first process; `None`: there will be none.
-fn wait_for_container(folder: &Folder) -> Result<Option<i32>, StageError> {
+fn wait_for_container(dir: &SandboxDir) -> Result<Option<i32>, StageError> {
     alarm::set(START_SECONDS);
     loop {
         // Before the first wait too: a guard may be started for a container that runs.
-        if let Some(task) = folder.read_task().map_err(StageError::of("can't read task.json"))? {
+        if let Some(task) = dir.read_task().map_err(StageError::of("cannot read task.json"))? {
             alarm::cancel();
             return Ok(Some(task.pid));
         }
@@ -82,9 +82,9 @@ fn wait_for_container(folder: &Folder) -> Result<Option<i32>, StageError> {
 
 /// Copies what the container says, in a thread of its own: a disk that hangs must not keep the deadlines waiting. The channel
 /// ends when all has been copied.
-fn copy_output(folder: &Folder, spec: &GuardSpec) -> Result<Receiver<()>, StageError> {
-    let path = folder.output();
-    let failed = || format!("can't read {}", path.display());
+fn copy_output(dir: &SandboxDir, spec: &GuardSpec) -> Result<Receiver<()>, StageError> {
+    let path = dir.output();
+    let failed = || format!("cannot read {}", path.display());
     let (sender, copied) = channel();
     // Without waiting for a writer: containerd's shim is one by now, or the container has ended.
     let output = match OpenOptions::new().read(true).custom_flags(OFlag::O_NONBLOCK.bits()).open(&path) {
@@ -117,7 +117,7 @@ impl<'a> Container<'a> {
         let process = match opened {
             Ok(process) => Some(Arc::new(process)),
             Err(rustix::io::Errno::SRCH) => None,
-            Err(error) => return Err(StageError::of("can't take hold of the container")(error)),
+            Err(error) => return Err(StageError::of("cannot open the container's process")(error)),
         };
         if let Some(process) = process.clone() {
             std::thread::spawn(move || {
@@ -185,22 +185,21 @@ fn pass_on(spec: &GuardSpec, signal: Signal) {
         signal: signal as u32,
         ..KillRequest::default()
     };
-    let told = async {
+    let signalled = async {
         let Ok(client) = Client::new(&spec.containerd, &spec.namespace) else { return };
         while client.tasks().kill(request()).await.is_err_and(|status| status.code() != Code::NotFound) {
             tokio::time::sleep(PAUSE).await;
         }
     };
     // If it was not told in that time, its grace period is over soon.
-    let _ = runtime.block_on(async { tokio::time::timeout(ASKING, told).await });
+    let _ = runtime.block_on(async { tokio::time::timeout(ASKING, signalled).await });
 }
 
 /// How it ended, as containerd's shim has seen it.
 fn exit_status(spec: &GuardSpec) -> Result<Outcome, StageError> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.map_err(StageError::of("can't speak with containerd"))?;
-    let unknown =
-        |why: String| Outcome::Failed(format!("it has ended, and its exit status is not known: {why}"));
+    let runtime = runtime.map_err(StageError::of("cannot connect to containerd"))?;
+    let unknown = |why: String| Outcome::Failed(format!("exited with an unknown status: {why}"));
     runtime.block_on(async {
         let client = match Client::new(&spec.containerd, &spec.namespace) {
             Ok(client) => client,
@@ -211,16 +210,18 @@ fn exit_status(spec: &GuardSpec) -> Result<Outcome, StageError> {
                 let request =
                     WaitRequest { container_id: spec.container_id.clone(), ..WaitRequest::default() };
                 match client.tasks().wait(request).await {
-                    Ok(answer) => return Outcome::of_container(answer.into_inner().exit_status),
+                    Ok(response) => return Outcome::of_container(response.into_inner().exit_status),
                     Err(status) if status.code() == Code::NotFound => {
-                        return unknown("somebody else has removed it from containerd".to_owned());
+                        return unknown(
+                            "the container was removed from containerd outside Sandkeeper".to_owned(),
+                        );
                     }
                     Err(_) => tokio::time::sleep(PAUSE).await,
                 }
             }
         };
         let asked = tokio::time::timeout(ASKING, ask).await;
-        Ok(asked.unwrap_or_else(|_| unknown(format!("containerd did not answer for {ASKING:?}"))))
+        Ok(asked.unwrap_or_else(|_| unknown(format!("containerd did not respond within {ASKING:?}"))))
     })
 }
 

@@ -6,7 +6,7 @@
 //!   └── alive (FIFO) ┘
 //! ```
 //! The shim survives the agent, so a sandbox does too, and its exit status is never lost. It holds the only writing end
-//! of the FIFO `alive` in the sandbox's folder as its standard input: an agent that reads the end of that FIFO knows
+//! of the FIFO `alive` in the sandbox's directory as its standard input: an agent that reads the end of that FIFO knows
 //! that the shim is gone, without polling and whatever became of its process id.
 //!
 //! The second stage makes the surroundings (session, control groups, limits, namespaces). With a process namespace it
@@ -16,7 +16,7 @@
 //! Whoever stops agents from outside must leave the shims alone: under systemd that is `KillMode=process`.
 //!
 //! Architecture invariants: no async runtime and no second thread (a process namespace of its own forbids one); the
-//! shim reads no configuration but the files in the sandbox's folder.
+//! shim reads no configuration but the files in the sandbox's directory.
 
 pub(crate) mod cgroup;
 mod children;
@@ -40,10 +40,10 @@ use std::process::ExitCode;
 use crate::files::FileFault;
 
 pub(crate) use files::{
-    ExitRecord, Folder, GuardSpec, Instructions, Outcome, ShimProcess, ShimSpec, TaskRecord, VERSION,
+    ExitRecord, GuardSpec, Instructions, Outcome, SandboxDir, ShimProcess, ShimSpec, TaskRecord, VERSION,
     read as read_record, write as write_record,
 };
-pub(crate) use fork_server::{Answer, BEGUN};
+pub(crate) use fork_server::{BEGUN, ForkResponse};
 pub(crate) use forward::Forwarding;
 pub(crate) use marked::kill_marked;
 pub(crate) use second_stage::timers_of_sandboxes;
@@ -113,7 +113,7 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> Option<ExitCode> {
             forward::run(Path::new(&spec)).map(|()| ExitCode::SUCCESS)
         }
         _ => Err(StageError {
-            what: format!("usage: {stage} --spec FILE (the agent starts this by itself)"),
+            what: format!("usage: {stage} --spec FILE (internal command, started by the agent)"),
             cause: io::ErrorKind::InvalidInput.into(),
         }),
     };

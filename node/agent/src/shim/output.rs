@@ -16,21 +16,21 @@ const CHUNK: usize = 64 * 1024;
 pub(super) fn copy(mut output: impl Read, log: &Path, limit: u64) {
     let mut file = None;
     let mut chunk = vec![0; CHUNK];
-    let mut complained = false;
+    let mut logged = false;
     loop {
         let read = match output.read(&mut chunk) {
             Ok(0) => return,
             Ok(read) => read,
             Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
             Err(error) => {
-                let _ = writeln!(io::stderr(), "the container's output can't be read: {error}");
+                let _ = writeln!(io::stderr(), "cannot read the container's output: {error}");
                 return;
             }
         };
         if let Err(error) = append(&mut file, log, limit, &chunk[..read])
-            && !std::mem::replace(&mut complained, true)
+            && !std::mem::replace(&mut logged, true)
         {
-            let _ = writeln!(io::stderr(), "output is lost: {}: {error}", log.display());
+            let _ = writeln!(io::stderr(), "discarding output: cannot write {}: {error}", log.display());
         }
     }
 }
@@ -86,8 +86,8 @@ mod tests {
 
     #[test]
     fn a_full_log_makes_way_and_nothing_is_lost_in_between() {
-        let folder = tempfile::tempdir().unwrap();
-        let log = folder.path().join("a.log");
+        let dir = tempfile::tempdir().unwrap();
+        let log = dir.path().join("a.log");
         let lines: Vec<String> = (0..30_000).map(|line| format!("{line}\n")).collect();
         copy(lines.concat().as_bytes(), &log, 100_000);
         let (new, old) = (fs::read_to_string(&log).unwrap(), fs::read_to_string(older(&log)).unwrap());

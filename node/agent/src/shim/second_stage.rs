@@ -16,9 +16,9 @@ use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::unistd::{Pid, dup2_stderr, dup2_stdout, sethostname, setsid};
 use rustix::process::WaitOptions;
 
-use super::children::{next_ended, stand_alone};
+use super::children::{detach_from_parent, next_ended};
 use super::{Outcome, ShimSpec, StageError};
-use crate::network::NAMED as NAMED_NETWORKS;
+use crate::netns;
 
 /// How it is said that the workload could not begin, …
 pub(super) const FAILED: &str = "failed";
@@ -27,32 +27,41 @@ pub(super) const UNABLE: &str = "unable";
 
 /// Does all of it, as a copy of the shim. The result is the exit code of this process, which matters only to who looks at it by hand.
 pub(super) fn run(spec: &ShimSpec, status: PipeWriter, log: &File) -> i32 {
-    let (mut status, mut word) = (status, UNABLE);
-    let Err(error) = start(spec, &mut status, log, &mut word) else { return 0 };
-    let line = format!("{word} {error}").replace('\n', " ");
+    let (mut status, mut error_kind) = (status, UNABLE);
+    let Err(error) = start(spec, &mut status, log, &mut error_kind) else { return 0 };
+    let line = format!("{error_kind} {error}").replace('\n', " ");
     // Into the log, for people. Whether anybody reads either, it ends.
     let _ = writeln!(io::stderr(), "{error}");
-    let _ = tell(&mut status, &line);
+    let _ = send_status(&mut status, &line);
     1
 }
 
-/// `word`: what an error is told by.
-fn start(spec: &ShimSpec, status: &mut PipeWriter, log: &File, word: &mut &str) -> Result<(), StageError> {
-    dup2_stdout(log).and_then(|()| dup2_stderr(log)).map_err(StageError::of("can't write into the log"))?;
+/// `error_kind`: what an error is told by.
+fn start(
+    spec: &ShimSpec,
+    status: &mut PipeWriter,
+    log: &File,
+    error_kind: &mut &str,
+) -> Result<(), StageError> {
+    dup2_stdout(log)
+        .and_then(|()| dup2_stderr(log))
+        .map_err(StageError::of("cannot redirect output to the log"))?;
     // Without the shim nobody would keep the sandbox's deadline.
-    stand_alone(status)?;
-    setsid().map_err(StageError::of("can't begin a session"))?;
+    detach_from_parent(status)?;
+    setsid().map_err(StageError::of("cannot create a session"))?;
     for group in &spec.groups {
-        group.join().map_err(StageError::of(format!("can't join {}", group.path.display())))?;
+        group
+            .join()
+            .map_err(StageError::of(format!("cannot join control group {}", group.path.display())))?;
     }
     limit(spec.open_files, spec.data)?;
-    prctl::set_no_new_privs().map_err(StageError::of("can't forbid new privileges"))?;
+    prctl::set_no_new_privs().map_err(StageError::of("cannot set no_new_privs"))?;
     if spec.namespaces {
         enter_namespaces(&spec.sandbox.name)?;
         enter_network(spec)?;
     }
     // From here on it is the sandbox's own fault.
-    *word = FAILED;
+    *error_kind = FAILED;
     let program = spec.argv.first().cloned().unwrap_or_default();
     if !spec.working_dir.is_dir() {
         let what = format!("working directory {}", spec.working_dir.display());
@@ -71,25 +80,25 @@ fn start(spec: &ShimSpec, status: &mut PipeWriter, log: &File, word: &mut &str) 
     let child = workload.spawn().map_err(|error| {
         // There is no room for another process.
         if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::OutOfMemory) {
-            *word = UNABLE;
+            *error_kind = UNABLE;
         }
         StageError::of(program)(error)
     })?;
-    tell(status, "started")?;
+    send_status(status, "started")?;
     let line = reap_until(child.id() as i32)?;
-    tell(status, &line)
+    send_status(status, &line)
 }
 
 /// In one write, so that the shim never reads half of a line.
-fn tell(status: &mut PipeWriter, line: &str) -> Result<(), StageError> {
-    status.write_all(format!("{line}\n").as_bytes()).map_err(StageError::of("can't speak with the shim"))
+fn send_status(status: &mut PipeWriter, line: &str) -> Result<(), StageError> {
+    status.write_all(format!("{line}\n").as_bytes()).map_err(StageError::of("cannot write to the shim"))
 }
 
 /// As the first process of its namespace, this one inherits every orphan. It ends with the workload, and all others
 /// with it.
 fn reap_until(workload: i32) -> Result<String, StageError> {
     loop {
-        match next_ended(WaitOptions::empty()).map_err(StageError::of("can't wait for the workload"))? {
+        match next_ended(WaitOptions::empty()).map_err(StageError::of("cannot wait for the workload"))? {
             Some((pid, Outcome::Exited(code))) if pid == workload => return Ok(format!("exited {code}")),
             Some((pid, Outcome::Signalled(number))) if pid == workload => {
                 return Ok(format!("signalled {number}"));
@@ -111,11 +120,11 @@ const LEAST_TIMERS: u64 = 1_024;
 /// `open_files`: RLIMIT_NOFILE. `data`: RLIMIT_DATA in bytes. (Not RLIMIT_AS: Go and Node reserve more than they ever use.)
 pub(super) fn limit(open_files: u64, data: Option<u64>) -> Result<(), StageError> {
     let set = |resource, value: u64, name: &str| {
-        setrlimit(resource, value, value).map_err(StageError::of(format!("can't limit {name} to {value}")))
+        setrlimit(resource, value, value).map_err(StageError::of(format!("cannot limit {name} to {value}")))
     };
     set(Resource::RLIMIT_CORE, 0, "core files")?;
     let (_, most) =
-        getrlimit(Resource::RLIMIT_NOFILE).map_err(StageError::of("can't read the limit of open files"))?;
+        getrlimit(Resource::RLIMIT_NOFILE).map_err(StageError::of("cannot read the open file limit"))?;
     set(Resource::RLIMIT_NOFILE, open_files.min(most), "open files")?;
     set(Resource::RLIMIT_SIGPENDING, timers_of_sandboxes(), "timers")?;
     data.map_or(Ok(()), |bytes| set(Resource::RLIMIT_DATA, bytes, "memory"))
@@ -124,32 +133,32 @@ pub(super) fn limit(open_files: u64, data: Option<u64>) -> Result<(), StageError
 /// The process namespace is there already: the shim made it for its children. The rest is made by its first process.
 fn enter_namespaces(host_name: &str) -> Result<(), StageError> {
     unshare(CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWIPC | CloneFlags::CLONE_NEWUTS)
-        .map_err(StageError::of("can't make namespaces"))?;
+        .map_err(StageError::of("cannot create namespaces"))?;
     let none: Option<&str> = None;
     // Nothing that is mounted here reaches the host. What the host unmounts goes here too, or each sandbox would hold the disks that
     // were mounted when it began: those would not be free, and what stands in memory would be written when the sandbox ends.
     mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_SLAVE, none)
-        .map_err(StageError::of("can't keep mounts to itself"))?;
+        .map_err(StageError::of("cannot isolate mounts"))?;
     let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
-    mount(Some("proc"), "/proc", Some("proc"), flags, none).map_err(StageError::of("can't mount /proc"))?;
+    mount(Some("proc"), "/proc", Some("proc"), flags, none).map_err(StageError::of("cannot mount /proc"))?;
     if host_name.is_empty() {
         return Ok(());
     }
-    sethostname(host_name).map_err(StageError::of("can't set the host name"))
+    sethostname(host_name).map_err(StageError::of("cannot set the host name"))
 }
 
 /// Goes into the sandbox's network, if it has one of its own.
 fn enter_network(spec: &ShimSpec) -> Result<(), StageError> {
     if let Some(network) = &spec.network {
         let entered = File::open(network).and_then(|network| Ok(setns(network, CloneFlags::CLONE_NEWNET)?));
-        entered.map_err(StageError::of(format!("can't enter the network {}", network.display())))?;
+        entered.map_err(StageError::of(format!("cannot enter network namespace {}", network.display())))?;
     }
     // Or this sandbox would keep the networks of others after their end. There may be none.
-    let _ = umount2(NAMED_NETWORKS, MntFlags::MNT_DETACH);
+    let _ = umount2(netns::DIRECTORY, MntFlags::MNT_DETACH);
     let Some(resolv_conf) = &spec.resolv_conf else { return Ok(()) };
     let none: Option<&str> = None;
     mount(Some(resolv_conf), "/etc/resolv.conf", none, MsFlags::MS_BIND, none)
-        .map_err(StageError::of("can't replace /etc/resolv.conf"))
+        .map_err(StageError::of("cannot replace /etc/resolv.conf"))
 }
 
 /// Tries whether namespaces can be made here: started by the agent once, in a process of its own. It makes a process
@@ -158,12 +167,12 @@ pub(super) fn probe() -> Result<(), StageError> {
     if Pid::this() == Pid::from_raw(1) {
         return enter_namespaces("probe");
     }
-    unshare(CloneFlags::CLONE_NEWPID).map_err(StageError::of("can't make a process namespace"))?;
+    unshare(CloneFlags::CLONE_NEWPID).map_err(StageError::of("cannot create a PID namespace"))?;
     let output = Command::new("/proc/self/exe")
         .arg(super::PROBE)
         .stdin(Stdio::null())
         .output()
-        .map_err(StageError::of("can't start a process in a process namespace"))?;
+        .map_err(StageError::of("cannot start a process in a PID namespace"))?;
     if output.status.success() {
         return Ok(());
     }

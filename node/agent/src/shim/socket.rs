@@ -56,7 +56,7 @@ pub(super) fn receive<T: DeserializeOwned>(mut socket: &UnixStream) -> io::Resul
     }
     let length = u32::from_le_bytes(length);
     if received.bytes != 4 || length > MAX_ORDER || files.is_empty() {
-        return Err(io::Error::new(io::ErrorKind::InvalidData, "this is no order"));
+        return Err(io::Error::new(io::ErrorKind::InvalidData, "malformed request"));
     }
     let mut order = vec![0; length as usize];
     socket.read_exact(&mut order)?;

@@ -16,20 +16,20 @@ use rustix::process::WaitOptions;
 
 use super::children::next_ended;
 use super::second_stage::{self, FAILED, UNABLE};
-use super::watch::{Watch, Workload, tell_agent, there, this_process};
-use super::{ExitRecord, Folder, Outcome, ShimSpec, StageError, kill_marked};
+use super::watch::{Watch, Workload, notify_agent, there, this_process};
+use super::{ExitRecord, Outcome, SandboxDir, ShimSpec, StageError, kill_marked};
 
 /// Runs the sandbox whose `spec.json` this is, from its start to its end.
 pub(super) fn run(spec_path: &Path) -> Result<(), StageError> {
-    SigSet::all().thread_set_mask().map_err(StageError::of("can't block signals"))?;
-    setsid().map_err(StageError::of("can't begin a session"))?;
-    prctl::set_child_subreaper(true).map_err(StageError::of("can't become the reaper of the sandbox"))?;
-    let folder = Folder::new(spec_path.parent().unwrap_or(Path::new("/")).to_owned());
-    let spec = there(folder.read_spec(), "spec.json")?;
-    folder.write_process(&this_process()?)?;
-    let mut watch = Watch::new(&folder, &spec.lease_file, &spec.boot_id)?;
+    SigSet::all().thread_set_mask().map_err(StageError::of("cannot block signals"))?;
+    setsid().map_err(StageError::of("cannot create a session"))?;
+    prctl::set_child_subreaper(true).map_err(StageError::of("cannot become a subreaper"))?;
+    let dir = SandboxDir::new(spec_path.parent().unwrap_or(Path::new("/")).to_owned());
+    let spec = there(dir.read_spec(), "spec.json")?;
+    dir.write_process(&this_process()?)?;
+    let mut watch = Watch::new(&dir, &spec.lease_file, &spec.boot_id)?;
     let outcome = if watch.is_too_late() {
-        let what = "it was not started, as its lease was over".to_owned();
+        let what = "the lease expired before the sandbox started".to_owned();
         Err(StageError { what, cause: io::ErrorKind::TimedOut.into() })
     } else {
         Sandbox::start(&spec)
@@ -38,20 +38,20 @@ pub(super) fn run(spec_path: &Path) -> Result<(), StageError> {
         Ok((mut sandbox, first)) => match first.split_once(' ') {
             Some((FAILED, reason)) => Outcome::Failed(reason.to_owned()),
             Some((UNABLE, reason)) => {
-                let what = "can't make its surroundings".to_owned();
+                let what = "cannot set up the sandbox".to_owned();
                 return Err(StageError { what, cause: io::Error::other(reason.to_owned()) });
             }
             _ => {
-                tell_agent("started");
+                notify_agent("started");
                 let ended = watch.attend(&mut sandbox)?;
-                sandbox.last_words()?.unwrap_or(ended)
+                sandbox.final_status()?.unwrap_or(ended)
             }
         },
         // Not the workload's fault, and nothing of it has begun: the agent says so.
         Err(error) => return Err(error),
     };
     clear()?;
-    clear_visitors(&spec)?;
+    kill_exec_processes(&spec)?;
     let out_of_memory = spec.groups.iter().any(super::cgroup::Group::ran_out_of_memory);
     for group in &spec.groups {
         // The agent tries again when the sandbox is removed, and says so if that fails too.
@@ -59,9 +59,9 @@ pub(super) fn run(spec_path: &Path) -> Result<(), StageError> {
     }
     let failed = matches!(outcome, Outcome::Failed(_));
     let Watch { expired, lease_over, .. } = watch;
-    folder.write_exit(&ExitRecord { expired, lease_over, out_of_memory, ..ExitRecord::now(outcome) })?;
+    dir.write_exit(&ExitRecord { expired, lease_over, out_of_memory, ..ExitRecord::now(outcome) })?;
     if failed {
-        tell_agent("failed");
+        notify_agent("failed");
     }
     Ok(())
 }
@@ -75,7 +75,7 @@ struct Sandbox {
 }
 
 /// Kills what callers have started beside the workload and what that has left. A process namespace has taken all of it along.
-fn clear_visitors(spec: &ShimSpec) -> Result<(), StageError> {
+fn kill_exec_processes(spec: &ShimSpec) -> Result<(), StageError> {
     const PAUSE: std::time::Duration = std::time::Duration::from_millis(5);
     if spec.namespaces {
         return Ok(());
@@ -84,7 +84,7 @@ fn clear_visitors(spec: &ShimSpec) -> Result<(), StageError> {
         match kill_marked(spec) {
             Ok(0) => return Ok(()),
             Ok(_) => std::thread::sleep(PAUSE),
-            Err(error) => return Err(StageError::of("can't list processes")(error)),
+            Err(error) => return Err(StageError::of("cannot list processes")(error)),
         }
     }
 }
@@ -93,22 +93,24 @@ impl Sandbox {
     /// Starts the second stage and waits for its first words: nothing if it has become the workload.
     fn start(spec: &ShimSpec) -> Result<(Self, String), StageError> {
         for group in &spec.groups {
-            group.make().map_err(StageError::of(format!("can't make {}", group.path.display())))?;
+            group
+                .make()
+                .map_err(StageError::of(format!("cannot create control group {}", group.path.display())))?;
         }
         if spec.namespaces {
             // For its children only: the shim stays where the agent can see it.
-            unshare(CloneFlags::CLONE_NEWPID).map_err(StageError::of("can't make a process namespace"))?;
+            unshare(CloneFlags::CLONE_NEWPID).map_err(StageError::of("cannot create a PID namespace"))?;
         }
         let log = OpenOptions::new()
             .append(true)
             .create(true)
             .mode(0o600)
             .open(&spec.log)
-            .map_err(StageError::of(format!("can't open {}", spec.log.display())))?;
-        let (reader, writer) = io::pipe().map_err(StageError::of("can't make a pipe"))?;
+            .map_err(StageError::of(format!("cannot open {}", spec.log.display())))?;
+        let (reader, writer) = io::pipe().map_err(StageError::of("cannot create a pipe"))?;
         // A copy of this process, which has no other threads. A program that is started has to be loaded first: milliseconds, for one of
         // this size.
-        let main = match fork().map_err(StageError::of("can't start the second stage"))? {
+        let main = match fork().map_err(StageError::of("cannot start the second stage"))? {
             Fork::Parent(pid) => Pid::from_raw(pid),
             Fork::Child => {
                 drop(reader);
@@ -119,16 +121,16 @@ impl Sandbox {
         drop(writer);
         let mut status = BufReader::new(reader);
         let mut first = String::new();
-        status.read_line(&mut first).map_err(StageError::of("can't read the status pipe"))?;
+        status.read_line(&mut first).map_err(StageError::of("cannot read the status pipe"))?;
         Ok((Self { main, status }, first.trim_end().to_owned()))
     }
 
     /// What the first process of the namespace said about the workload's end, if there was one.
-    fn last_words(mut self) -> Result<Option<Outcome>, StageError> {
+    fn final_status(mut self) -> Result<Option<Outcome>, StageError> {
         let mut last = String::new();
         // Every writer is dead, so this does not wait.
-        self.status.read_line(&mut last).map_err(StageError::of("can't read the status pipe"))?;
-        Ok(told(&last))
+        self.status.read_line(&mut last).map_err(StageError::of("cannot read the status pipe"))?;
+        Ok(parse_outcome(&last))
     }
 }
 
@@ -144,7 +146,7 @@ impl Workload for Sandbox {
     /// Collects what has ended.
     fn ended(&mut self) -> Result<Option<Outcome>, StageError> {
         loop {
-            match next_ended(WaitOptions::NOHANG).map_err(StageError::of("can't wait for the sandbox"))? {
+            match next_ended(WaitOptions::NOHANG).map_err(StageError::of("cannot wait for the sandbox"))? {
                 Some((pid, outcome)) if pid == self.main.as_raw() => return Ok(Some(outcome)),
                 Some(_) => {}
                 None => return Ok(None),
@@ -165,14 +167,14 @@ fn clear() -> Result<(), StageError> {
                 options = WaitOptions::empty();
             }
             Err(error) if error.raw_os_error() == Some(nix::Error::ECHILD as i32) => return Ok(()),
-            Err(error) => return Err(StageError::of("can't wait for what is left")(error)),
+            Err(error) => return Err(StageError::of("cannot wait for the remaining processes")(error)),
         }
     }
 }
 
 /// Sends SIGKILL to every child of this process. Their children become this one's, and are killed in the next round.
 fn kill_children() -> Result<(), StageError> {
-    let failed = |error| StageError::of("can't list processes")(io::Error::other(error));
+    let failed = |error| StageError::of("cannot list processes")(io::Error::other(error));
     let own = Pid::this().as_raw();
     for process in all_processes().map_err(failed)?.flatten() {
         // One that has ended in between has no stat.
@@ -184,7 +186,7 @@ fn kill_children() -> Result<(), StageError> {
 }
 
 /// What the first process of the namespace said about the workload's end.
-fn told(line: &str) -> Option<Outcome> {
+fn parse_outcome(line: &str) -> Option<Outcome> {
     let (what, number) = line.trim_end().split_once(' ')?;
     let number = number.parse().ok()?;
     match what {

@@ -12,7 +12,7 @@ use nix::time::ClockId;
 use procfs::process::Process;
 
 use super::files::VERSION;
-use super::{Folder, Instructions, Outcome, ShimProcess, StageError};
+use super::{Instructions, Outcome, SandboxDir, ShimProcess, StageError};
 use crate::boottime::BootTime;
 use crate::lease::{self, Acknowledged};
 
@@ -37,7 +37,7 @@ fn signals() -> SigSet {
 /// The instructions of one sandbox, its lease, and what was done about them.
 #[derive(Debug)]
 pub(super) struct Watch<'a> {
-    folder: &'a Folder,
+    dir: &'a SandboxDir,
     lease_file: &'a Path,
     boot_id: &'a str,
     instructions: Instructions,
@@ -52,15 +52,15 @@ pub(super) struct Watch<'a> {
 }
 
 impl<'a> Watch<'a> {
-    /// With the instructions in the folder, and the lease as it is now.
+    /// With the instructions in the directory, and the lease as it is now.
     pub(super) fn new(
-        folder: &'a Folder,
+        dir: &'a SandboxDir,
         lease_file: &'a Path,
         boot_id: &'a str,
     ) -> Result<Self, StageError> {
-        let instructions = there(folder.read_instructions(), "instructions.json")?;
+        let instructions = there(dir.read_instructions(), "instructions.json")?;
         let mut watch = Self {
-            folder,
+            dir,
             lease_file,
             boot_id,
             instructions,
@@ -82,7 +82,7 @@ impl<'a> Watch<'a> {
     pub(super) fn attend(&mut self, workload: &mut impl Workload) -> Result<Outcome, StageError> {
         let event = SigEvent::new(SigevNotify::SigevSignal { signal: Signal::SIGALRM, si_value: 0 });
         let mut timer =
-            Timer::new(ClockId::CLOCK_BOOTTIME, event).map_err(StageError::of("can't make a timer"))?;
+            Timer::new(ClockId::CLOCK_BOOTTIME, event).map_err(StageError::of("cannot create a timer"))?;
         self.arm(&mut timer)?;
         loop {
             // Before the first wait too: it may have ended before.
@@ -131,20 +131,22 @@ impl<'a> Watch<'a> {
         let at = TimeSpec::new((at / 1_000_000_000) as i64, (at % 1_000_000_000) as i64);
         timer
             .set(Expiration::OneShot(at), TimerSetTimeFlags::TFD_TIMER_ABSTIME)
-            .map_err(StageError::of("can't set the timer"))
+            .map_err(StageError::of("cannot set the timer"))
     }
 
     fn read_instructions(&mut self) {
         // The agent replaces the file whole, so what can't be read was not written by it: the last ones stand.
-        match self.folder.read_instructions() {
+        match self.dir.read_instructions() {
             Ok(Some(instructions)) => {
                 self.instructions = instructions;
                 self.read_lease();
             }
             Ok(None) => {}
             Err(error) => {
-                let _ =
-                    writeln!(io::stderr(), "the instructions can't be read and stay as they were: {error}");
+                let _ = writeln!(
+                    io::stderr(),
+                    "cannot read the instructions; keeping the previous ones: {error}"
+                );
             }
         }
     }
@@ -157,7 +159,7 @@ impl<'a> Watch<'a> {
         };
         let acknowledged = lease::read(self.lease_file, self.boot_id).unwrap_or_else(|error| {
             // Without proof that a leader was heard of none was.
-            let _ = writeln!(io::stderr(), "the lease can't be read: {error}");
+            let _ = writeln!(io::stderr(), "cannot read the lease: {error}");
             Acknowledged::default()
         });
         self.lease_until = Some(acknowledged.end_of(terms, self.instructions.leased_since));
@@ -186,25 +188,25 @@ impl<'a> Watch<'a> {
 
 /// The next one of those that a guard acts upon, all of which have to be blocked.
 pub(super) fn wait_for_signal() -> Result<Signal, StageError> {
-    signals().wait().map_err(StageError::of("can't wait for signals"))
+    signals().wait().map_err(StageError::of("cannot wait for signals"))
 }
 
-/// What a record of a sandbox's folder says, which has to be there.
+/// What a record of a sandbox's directory says, which has to be there.
 pub(super) fn there<T>(read: io::Result<Option<T>>, name: &str) -> Result<T, StageError> {
     read.and_then(|record| record.ok_or_else(|| io::ErrorKind::NotFound.into()))
-        .map_err(StageError::of(format!("can't read {name}")))
+        .map_err(StageError::of(format!("cannot read {name}")))
 }
 
 /// What the agent knows this process by.
 pub(super) fn this_process() -> Result<ShimProcess, StageError> {
     let stat = Process::myself()
         .and_then(|process| process.stat())
-        .map_err(|error| StageError::of("can't look at itself in /proc")(io::Error::other(error)))?;
+        .map_err(|error| StageError::of("cannot read /proc/self/stat")(io::Error::other(error)))?;
     Ok(ShimProcess { version: VERSION, pid: stat.pid, start_ticks: stat.starttime })
 }
 
 /// Writes a line into the FIFO, which is this process's standard input. The agent may be gone; then nobody waits.
-pub(super) fn tell_agent(line: &str) {
+pub(super) fn notify_agent(line: &str) {
     if let Ok(fd) = io::stdin().as_fd().try_clone_to_owned() {
         // In one write: the agent never reads half of it.
         let _ = File::from(fd).write_all(format!("{line}\n").as_bytes());

@@ -21,7 +21,7 @@ use crate::runtime::exec::{Exec, ExecRequest, ExecSpec, FilesTask, Size};
 const STDIN_WINDOW: usize = 1024 * 1024;
 /// What waits here at most for the command to take it, counted with [`OVERHEAD`] for each message: a caller who keeps to the
 /// window, and sends no crumbs, is never held back.
-const STDIN_ROOM: usize = 2 * STDIN_WINDOW;
+const STDIN_BUFFER: usize = 2 * STDIN_WINDOW;
 /// About what a message costs beside its bytes.
 const OVERHEAD: usize = 64;
 /// After the command has ended, others that it has started may still hold its output. It is over when it was waited for long enough,
@@ -66,12 +66,12 @@ async fn join(up: &Up, down: &mut Streaming<v1::TunnelDown>, exec: Exec) -> Resu
     let Exec { stdin, stdout, stderr, requests, end, silence } = exec;
     let is_terminal = stderr.is_none();
     let started = v1::ExecStarted { stdin_window: STDIN_WINDOW as u64 };
-    if up.say(Output::Started(started)).await.is_err() {
+    if up.send(Output::Started(started)).await.is_err() {
         return Ok(());
     }
     let (typed, waiting) = mpsc::unbounded_channel();
-    let room = Arc::new(Semaphore::new(STDIN_ROOM));
-    let hear = Ear { typed: Some(typed), room, requests, is_terminal }.listen(down);
+    let buffer_space = Arc::new(Semaphore::new(STDIN_BUFFER));
+    let read_input = InputReader { typed: Some(typed), buffer_space, requests, is_terminal }.listen(down);
     let ended = CancellationToken::new();
     let work = async {
         let end = async {
@@ -91,18 +91,18 @@ async fn join(up: &Up, down: &mut Streaming<v1::TunnelDown>, exec: Exec) -> Resu
     let (end, shown) = tokio::select! {
         done = work => done,
         // What is dropped here ends the command.
-        () = hear => return Ok(()),
+        () = read_input => return Ok(()),
         () = feed(stdin, waiting, up) => return Ok(()),
     };
     let exit_code = end.map_err(|reason| {
         Failure::new(
             v1::TunnelFailureKind::Unspecified,
-            format!("it is not known how the command ended: {reason}"),
+            format!("cannot determine the command's exit status: {reason}"),
         )
     })?;
     if shown.is_ok() {
         // If the caller has gone, nobody wants to know.
-        let _ = up.say(Output::Exited(v1::ExecExited { exit_code })).await;
+        let _ = up.send(Output::Exited(v1::ExecExited { exit_code })).await;
     }
     Ok(())
 }
@@ -111,15 +111,15 @@ async fn join(up: &Up, down: &mut Streaming<v1::TunnelDown>, exec: Exec) -> Resu
 type Typed = (Bytes, OwnedSemaphorePermit);
 
 /// Hears what the caller says to a command.
-struct Ear {
+struct InputReader {
     /// `None` once its standard input has ended.
     typed: Option<mpsc::UnboundedSender<Typed>>,
-    room: Arc<Semaphore>,
+    buffer_space: Arc<Semaphore>,
     requests: mpsc::Sender<ExecRequest>,
     is_terminal: bool,
 }
 
-impl Ear {
+impl InputReader {
     /// Until the caller has gone.
     async fn listen(mut self, down: &mut Streaming<v1::TunnelDown>) {
         while let Ok(Some(message)) = down.message().await {
@@ -147,10 +147,10 @@ impl Ear {
     /// Waits only for callers who don't keep to the window.
     async fn take(&self, bytes: Bytes) {
         let Some(typed) = &self.typed else { return };
-        let size = (bytes.len() + OVERHEAD).min(STDIN_ROOM) as u32;
-        if let Ok(room) = Arc::clone(&self.room).acquire_many_owned(size).await {
+        let size = (bytes.len() + OVERHEAD).min(STDIN_BUFFER) as u32;
+        if let Ok(buffer_space) = Arc::clone(&self.buffer_space).acquire_many_owned(size).await {
             // The other end lives as long as the command.
-            let _ = typed.send((bytes, room));
+            let _ = typed.send((bytes, buffer_space));
         }
     }
 }
@@ -161,15 +161,15 @@ async fn feed(
     mut waiting: mpsc::UnboundedReceiver<Typed>,
     up: &Up,
 ) {
-    while let Some((bytes, room)) = waiting.recv().await {
+    while let Some((bytes, buffer_space)) = waiting.recv().await {
         if let Some(open) = &mut stdin
             && open.write_all(&bytes).await.is_err()
         {
             // It has closed its input. What comes after that is for nobody, and nobody is held up by it.
             stdin = None;
         }
-        drop(room);
-        if up.say(Output::StdinTaken(bytes.len() as u64)).await.is_err() {
+        drop(buffer_space);
+        if up.send(Output::StdinTaken(bytes.len() as u64)).await.is_err() {
             return;
         }
     }
@@ -187,7 +187,7 @@ async fn show(
 ) -> Result<(), Gone> {
     let mut buffer = BytesMut::new();
     // Both are for all that comes after the end.
-    let (mut rest, mut patience) = (MOST_OF_A_PIPE, silence);
+    let (mut rest, mut drain_timeout) = (MOST_OF_A_PIPE, silence);
     while rest > 0 {
         // Small pieces share what was allocated for them.
         if buffer.capacity() < CHUNK / 8 {
@@ -196,7 +196,7 @@ async fn show(
         let (was_over, began) = (ended.is_cancelled(), Instant::now());
         let silent = async {
             ended.cancelled().await;
-            tokio::time::sleep(patience).await;
+            tokio::time::sleep(drain_timeout).await;
         };
         let read = tokio::select! {
             biased;
@@ -208,11 +208,11 @@ async fn show(
             Ok(0) | Err(_) => return Ok(()),
             Ok(read) if was_over => {
                 rest = rest.saturating_sub(read);
-                patience = patience.saturating_sub(began.elapsed());
+                drain_timeout = drain_timeout.saturating_sub(began.elapsed());
             }
             Ok(_) => {}
         }
-        up.say(output(buffer.split().freeze())).await?;
+        up.send(output(buffer.split().freeze())).await?;
     }
     Ok(())
 }

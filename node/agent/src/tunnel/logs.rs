@@ -10,8 +10,8 @@ use sandkeeper_proto::v1::exec_output::Output;
 use tokio_util::sync::CancellationToken;
 
 use super::{Failure, Tunnel, Up};
+use crate::blocking::blocking;
 use crate::logs::{Clock, Reader, Wanted};
-use crate::runtime::blocking;
 
 /// How often a followed log is looked at. Workloads write to it themselves, so nobody tells of it.
 const LOOK_INTERVAL: Duration = Duration::from_millis(100);
@@ -42,7 +42,7 @@ pub(super) async fn show(
 }
 
 async fn copy(source: &Source, request: &v1::LogsRequest, up: &Up) -> Result<(), String> {
-    let failed = |error: io::Error| format!("can't read the log: {error}");
+    let failed = |error: io::Error| format!("cannot read the log: {error}");
     let wanted = Wanted {
         lines: request.tail_lines,
         since: request.since_millis.map(Duration::from_millis),
@@ -52,7 +52,11 @@ async fn copy(source: &Source, request: &v1::LogsRequest, up: &Up) -> Result<(),
     let opened = source.clone();
     let opened = blocking(move || Reader::open(&opened.path, opened.clock, wanted)).await;
     let Some(mut reader) = opened.map_err(failed)? else {
-        return Err("the sandbox has written nothing, or its log is gone: `sandkeeper explain` says what became of it".to_owned());
+        return Err(
+            "the sandbox has no log: it has written nothing, or the log was removed; run `sandkeeper \
+         explain` for its history"
+                .to_owned(),
+        );
     };
     loop {
         // Asked before reading, so that what was written before the end is read after it.
@@ -68,7 +72,7 @@ async fn copy(source: &Source, request: &v1::LogsRequest, up: &Up) -> Result<(),
             if bytes.is_empty() {
                 break;
             }
-            if up.say(Output::Stdout(bytes.into())).await.is_err() {
+            if up.send(Output::Stdout(bytes.into())).await.is_err() {
                 return Ok(());
             }
         }
@@ -100,8 +104,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_followed_log_ends_with_the_sandbox_and_misses_nothing() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("a.log");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("a.log");
         let mut file = std::fs::File::create(&path).unwrap();
         file.write_all(b"first ").unwrap();
         let source = Source { path, clock: None, ended: CancellationToken::new() };

@@ -33,7 +33,7 @@ const CHUNK: usize = 32 * 1024;
 const AHEAD: usize = 4;
 const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
 /// For so long an agent that stops waits until a caller knows.
-const LAST_WORDS: Duration = Duration::from_secs(1);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// What a tunnel is for.
 pub(crate) enum Purpose<R> {
@@ -59,7 +59,7 @@ impl Failure {
 
     /// What was asked for has come into being after this agent.
     fn too_old() -> Self {
-        Self::new(TunnelFailureKind::NotSupported, "this agent is too old for that")
+        Self::new(TunnelFailureKind::NotSupported, "the agent does not support this request; upgrade it")
     }
 
     /// So many are open already.
@@ -96,7 +96,7 @@ struct Up(mpsc::Sender<v1::TunnelUp>);
 struct Gone;
 
 impl Up {
-    async fn say(&self, output: Output) -> Result<(), Gone> {
+    async fn send(&self, output: Output) -> Result<(), Gone> {
         let output = Some(v1::ExecOutput { output: Some(output) });
         self.0.send(v1::TunnelUp { output, ..v1::TunnelUp::default() }).await.map_err(|_| Gone)
     }
@@ -114,7 +114,7 @@ pub(crate) async fn run<R: Runtime>(
         None => return,
         Some(Ok(tunnel)) => tunnel,
         Some(Err(error)) => {
-            tracing::warn!(tunnel_id, %server, error, "a tunnel was not opened");
+            tracing::warn!(tunnel_id, %server, error, "cannot open a tunnel");
             return;
         }
     };
@@ -128,11 +128,12 @@ pub(crate) async fn run<R: Runtime>(
             Err(failure) => Err(failure),
         }
     };
-    let stopping = || Err(Failure::new(TunnelFailureKind::Unspecified, "its agent is stopping"));
+    let stopping =
+        || Err(Failure::new(TunnelFailureKind::Unspecified, "the sandbox's agent is shutting down"));
     let result = stop.run_until_cancelled(work).await.unwrap_or_else(stopping);
     let too_late = async {
         stop.cancelled().await;
-        sleep(LAST_WORDS).await;
+        sleep(SHUTDOWN_TIMEOUT).await;
     };
     tokio::select! {
         () = tunnel.finish(result) => {}
@@ -148,7 +149,7 @@ async fn dial(server: SocketAddr, tunnel_id: &str) -> Result<Tunnel, String> {
     match timeout(DIAL_TIMEOUT, client.tunnel(ReceiverStream::new(queue))).await {
         Ok(Ok(response)) => Ok(Tunnel { up: Up(up), down: response.into_inner() }),
         Ok(Err(status)) => Err(status.to_string()),
-        Err(_) => Err(format!("no answer within {DIAL_TIMEOUT:?}")),
+        Err(_) => Err(format!("no response within {DIAL_TIMEOUT:?}")),
     }
 }
 

@@ -1,7 +1,9 @@
 //! How many tunnels there may be.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::{Mutex, MutexGuard};
 
 use super::Failure;
 
@@ -26,12 +28,12 @@ impl Permits {
     pub(crate) fn take(&self, sandbox_id: &str) -> Result<Permit, Failure> {
         let mut open = self.open();
         if open.values().sum::<usize>() >= ALL {
-            return Err(Failure::too_many(format!("{ALL} tunnels of this agent are open already")));
+            return Err(Failure::too_many(format!("too many open tunnels on this agent (limit {ALL})")));
         }
         let of_it = open.entry(sandbox_id.to_owned()).or_default();
         if *of_it >= OF_A_SANDBOX {
             return Err(Failure::too_many(format!(
-                "{OF_A_SANDBOX} tunnels of this sandbox are open already"
+                "too many open tunnels to this sandbox (limit {OF_A_SANDBOX})"
             )));
         }
         *of_it += 1;
@@ -39,7 +41,7 @@ impl Permits {
     }
 
     fn open(&self) -> MutexGuard<'_, HashMap<String, usize>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 
@@ -63,9 +65,9 @@ mod tests {
     fn one_sandbox_does_not_take_all_tunnels_and_all_are_given_back() {
         let permits = Permits::default();
         let mut held: Vec<_> = (0..OF_A_SANDBOX).map(|_| permits.take("a").unwrap()).collect();
-        assert!(permits.take("a").unwrap_err().reason.contains("of this sandbox"));
+        assert!(permits.take("a").unwrap_err().reason.contains("to this sandbox"));
         held.extend((OF_A_SANDBOX..ALL).map(|index| permits.take(&format!("b{index}")).unwrap()));
-        assert!(permits.take("c").unwrap_err().reason.contains("of this agent"));
+        assert!(permits.take("c").unwrap_err().reason.contains("on this agent"));
         held.clear();
         assert!(permits.open().is_empty());
         drop(permits.take("a").unwrap());

@@ -6,15 +6,17 @@ use std::time::Duration;
 use sandkeeper_proto::v1;
 
 use crate::boottime::BootTime;
-use crate::config::Capacity;
+use crate::capacity::Capacity;
 use crate::lease::LeaseTerms;
 use crate::ledger::Incarnation;
 use crate::plan::{Body, Command};
 use crate::spec::{Check, NetworkMode, Probe, SandboxSpec, is_usable_id};
 use crate::table::Order;
 
+mod capabilities;
 mod reports;
 
+pub(crate) use capabilities::capabilities;
 pub(crate) use reports::{inventory, message, refusal, report, reports};
 
 /// Between two tries of a probe, and for one, if a leader does not say.
@@ -98,7 +100,7 @@ fn order(
     cluster_id: String,
 ) -> Result<Order, String> {
     if !is_usable_id(&create.sandbox_id) {
-        return Err(format!("sandbox id {:?} can't be used as the name of a folder", create.sandbox_id));
+        return Err(format!("sandbox id {:?} is not a valid directory name", create.sandbox_id));
     }
     let network = match create.network() {
         // A leader that knows no networks.
@@ -109,7 +111,7 @@ fn order(
     let resources = create.resources.unwrap_or_default();
     let amount = |name: &str, value: Option<i64>| {
         let value = value.unwrap_or(0);
-        u64::try_from(value).map_err(|_| format!("{name} is {value}, and must not be negative"))
+        u64::try_from(value).map_err(|_| format!("{name} is {value}, but must not be negative"))
     };
     let host_ports = create.host_ports.iter().map(|(inside, outside)| Ok((port(*inside)?, port(*outside)?)));
     let host_ports = host_ports.collect::<Result<_, String>>()?;
@@ -144,7 +146,7 @@ fn order(
 }
 
 fn port(port: i32) -> Result<u16, String> {
-    u16::try_from(port).ok().filter(|port| *port > 0).ok_or_else(|| format!("{port} is not a port"))
+    u16::try_from(port).ok().filter(|port| *port > 0).ok_or_else(|| format!("{port} is not a valid port"))
 }
 
 /// A network, as the wire calls it.
@@ -158,12 +160,12 @@ pub(crate) fn network(network: NetworkMode) -> v1::NetworkMode {
 
 fn time(name: &str, time: Option<prost_types::Duration>) -> Result<Option<Duration>, String> {
     let duration = time.map(Duration::try_from).transpose();
-    duration.map_err(|_| format!("{name} is negative"))
+    duration.map_err(|_| format!("{name} must not be negative"))
 }
 
 fn probe(probe: v1::Probe) -> Result<Probe, String> {
     use v1::probe::Check as Wire;
-    let check = match probe.check.ok_or("readiness says not what is tried")? {
+    let check = match probe.check.ok_or("the readiness probe has no check")? {
         Wire::Command(check) => Check::Command(check.command),
         Wire::Tcp(check) => Check::Tcp(port(check.port)?),
         Wire::Http(check) => Check::Http { port: port(check.port)?, path: check.path },
@@ -191,8 +193,11 @@ mod tests {
         for (bad, says) in [
             (create("../etc"), "../etc"),
             (v1::CreateCommand { resources, ..create("a") }, "cpu_millis is -5"),
-            (v1::CreateCommand { exposed_ports: vec![80, 65_536], ..create("a") }, "65536 is not a port"),
-            (v1::CreateCommand { exposed_ports: vec![0], ..create("a") }, "0 is not a port"),
+            (
+                v1::CreateCommand { exposed_ports: vec![80, 65_536], ..create("a") },
+                "65536 is not a valid port",
+            ),
+            (v1::CreateCommand { exposed_ports: vec![0], ..create("a") }, "0 is not a valid port"),
         ] {
             let Body::Unusable { reason, .. } = create_body(bad, BootTime(0), None, String::new()) else {
                 panic!("{says} is usable")

@@ -50,7 +50,7 @@ fn describe(fence: &Fence, sandbox: &Sandbox, host: &str) -> v1::SandboxReport {
         }
         Phase::Running => (v1::SandboxState::Running, None, String::new()),
         Phase::Ending { failure } => {
-            let why = failure.clone().unwrap_or_else(|| "its time is over".to_owned());
+            let why = failure.clone().unwrap_or_else(|| "expired".to_owned());
             (v1::SandboxState::Stopping, None, why)
         }
         Phase::Stopping { .. } => (v1::SandboxState::Stopping, None, String::new()),
@@ -128,13 +128,13 @@ pub(crate) fn inventory(state: &State, processed_sequence: u64, host: &str) -> V
         parts.push(Vec::new());
     }
     let (term, last) = (state.fence.term, parts.len() - 1);
-    let said = |(part, sandboxes)| {
+    let to_message = |(part, sandboxes)| {
         let last = part == last;
         let part = part as u32;
         let inventory = v1::Inventory { term, processed_sequence, sandboxes, last, part };
         message(v1::agent_message::Body::Inventory(inventory))
     };
-    parts.into_iter().enumerate().map(said).collect()
+    parts.into_iter().enumerate().map(to_message).collect()
 }
 
 /// Reports of changes, in as many messages as it takes. Only the last says what was processed: until then, what the
@@ -146,12 +146,12 @@ pub(crate) fn reports(
 ) -> Vec<v1::AgentMessage> {
     let parts = in_parts(reports.into_iter());
     let count = parts.len();
-    let said = |(part, reports)| {
+    let to_message = |(part, reports)| {
         let processed_sequence = if part + 1 == count { processed_sequence } else { 0 };
         let reports = v1::SandboxReports { term, processed_sequence, reports };
         message(v1::agent_message::Body::Reports(reports))
     };
-    parts.into_iter().enumerate().map(said).collect()
+    parts.into_iter().enumerate().map(to_message).collect()
 }
 
 /// Cuts reports into as many as one message takes each.
@@ -211,7 +211,7 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::config::Capacity;
+    use crate::capacity::Capacity;
     use crate::ledger::Incarnation;
     use crate::table::{Order, Table};
 

@@ -15,7 +15,7 @@ use procfs::process::{MountInfo, Process};
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 
-use super::blocking;
+use crate::blocking::blocking;
 use crate::shim::cgroup::{Controller, Hierarchy};
 
 /// Between two moves: less than a grace period, which lasts two ticks of the kernel or more (8 ms at 250 Hz).
@@ -62,11 +62,12 @@ impl CgroupLock {
     }
 
     async fn keep_primed(&self) {
-        let (Some(mount), Ok(_turn)) = (&self.mount, self.turn.acquire().await) else { return };
+        let (Some(mount), Ok(_permit)) = (&self.mount, self.turn.acquire().await) else { return };
         loop {
             let mount = mount.clone();
             if let Err(error) = blocking(move || move_in_place(&mount)).await {
-                tracing::info!(%error, "the agent can't write to its control group: containers start a few milliseconds later");
+                tracing::info!(%error, "cannot write to the agent's control group; container starts will take a few \
+                 milliseconds longer");
                 // A lack of memory or of descriptors passes.
                 if matches!(error.kind(), NotFound | PermissionDenied | ReadOnlyFilesystem) {
                     self.turn.close();
@@ -81,13 +82,13 @@ impl CgroupLock {
 /// Moves this process to where it is. That is looked up each time: an operator may have put it elsewhere. Blocks.
 fn move_in_place(mount: &MountInfo) -> io::Result<()> {
     let groups = Process::myself().and_then(|process| process.cgroups()).map_err(io::Error::other)?;
-    let own =
-        own_group(mount, &groups.0).ok_or_else(|| io::Error::new(NotFound, "it is not mounted here"))?;
+    let own = own_group(mount, &groups.0)
+        .ok_or_else(|| io::Error::new(NotFound, "the control group is not mounted"))?;
     let mut processes = OpenOptions::new().write(true).open(own.join("cgroup.procs"))?;
     processes.write_all(std::process::id().to_string().as_bytes())
 }
 
-/// The folder of the one among `groups` that is of this hierarchy. None: the mount shows only others.
+/// The directory of the one among `groups` that is of this hierarchy. None: the mount shows only others.
 fn own_group(mount: &MountInfo, groups: &[ProcessCGroup]) -> Option<PathBuf> {
     let group = groups.iter().find(|group| match mount.fs_type.as_str() {
         "cgroup2" => group.hierarchy == 0,

@@ -3,7 +3,7 @@
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::PathBuf;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 use containerd_api::runc::v1::Options;
 use containerd_api::services::containers::v1::container::Runtime as ContainerRuntime;
@@ -19,10 +19,11 @@ use tonic::Code;
 use super::spec::{Parts, oci_spec};
 use super::user::{self, User};
 use super::{
-    CreateError, RUNC, RuntimeFault, Shared, blocking, call, record, remove, sight, stop_signal,
+    CreateError, RUNC, RuntimeFault, Shared, call, mount_visibility, record, remove, stop_signal,
     wait_for_containerd,
 };
-use crate::error::with_causes;
+use crate::blocking::blocking;
+use crate::causes::with_causes;
 use crate::files::{self, FileFault};
 use crate::images::{ContainerdFault, Image, prepare_snapshot};
 use crate::network::Attached;
@@ -35,7 +36,7 @@ use crate::table::Order;
 const SPEC_TYPE: &str = "types.containerd.io/opencontainers/runtime-spec/1/Spec";
 /// What containerd is asked for, as its faults say it.
 const START: &str = "start the container";
-/// The container's /etc/hosts, in its folder.
+/// The container's /etc/hosts, in its directory.
 const HOSTS: &str = "hosts";
 /// Keeps a snapshot from the garbage collector before its container is there.
 const KEEP: &str = "containerd.io/gc.root";
@@ -52,37 +53,37 @@ const STARTS: u32 = 3;
 
 /// Why a container did not start, for people.
 #[derive(Debug)]
-pub(super) enum Unstarted {
+pub(super) enum StartError {
     /// It would not the next time either.
-    Wrong(String),
+    Permanent(String),
     /// This machine is at fault: another one may start it.
     Here(String),
     /// It may the next time: containerd went away in the middle, as it is restarted now and then, or runc broke off before it had
     /// started anything.
-    Passing(String),
+    Transient(String),
 }
 
-impl From<String> for Unstarted {
+impl From<String> for StartError {
     fn from(reason: String) -> Self {
-        Self::Wrong(reason)
+        Self::Permanent(reason)
     }
 }
 
-impl From<ContainerdFault> for Unstarted {
+impl From<ContainerdFault> for StartError {
     fn from(fault: ContainerdFault) -> Self {
         Self::from(&fault)
     }
 }
 
-impl From<&ContainerdFault> for Unstarted {
+impl From<&ContainerdFault> for StartError {
     fn from(fault: &ContainerdFault) -> Self {
         let reason = fault.to_string();
         match fault.unanswered {
-            true => Self::Passing(reason),
+            true => Self::Transient(reason),
             // An earlier generation, of another agent with the same containerd: its time is over, and what is left of it goes now.
-            false if fault.code == Code::AlreadyExists => Self::Passing(reason),
+            false if fault.code == Code::AlreadyExists => Self::Transient(reason),
             false if reason.contains(DISK_FULL) => Self::Here(reason),
-            false => Self::Wrong(reason),
+            false => Self::Permanent(reason),
         }
     }
 }
@@ -94,16 +95,16 @@ pub(super) async fn create(shared: &Arc<Shared>, order: Order) -> Result<(), Cre
     loop {
         begun += 1;
         let starting = Box::pin(start(shared, &order, instructions.clone()));
-        let Err(unstarted) = shared.cgroup_lock.primed_for(starting).await else { return Ok(()) };
+        let Err(start_error) = shared.cgroup_lock.primed_for(starting).await else { return Ok(()) };
         // Whatever came into being is taken away again, so that "nothing is left" is true.
         shared.guards.dismiss(id).await?;
-        let wanted = match &unstarted {
-            Unstarted::Wrong(_) | Unstarted::Here(_) => false,
-            Unstarted::Passing(reason) => {
+        let wanted = match &start_error {
+            StartError::Permanent(_) | StartError::Here(_) => false,
+            StartError::Transient(reason) => {
                 tracing::warn!(
                     sandbox_id = id,
                     reason,
-                    "a start has broken off, for no fault of the sandbox's"
+                    "a transient error interrupted the start of a container"
                 );
                 let back = wait_for_containerd(&shared.client, &shared.config.address);
                 shared.waiting.unless_given_up(id, back).await.transpose()?.is_some()
@@ -111,9 +112,9 @@ pub(super) async fn create(shared: &Arc<Shared>, order: Order) -> Result<(), Cre
         };
         clear(shared, id).await?;
         if !wanted || begun == STARTS {
-            return Err(match unstarted {
-                Unstarted::Wrong(reason) => CreateError::Start(reason),
-                Unstarted::Here(reason) | Unstarted::Passing(reason) => CreateError::Here(reason),
+            return Err(match start_error {
+                StartError::Permanent(reason) => CreateError::Start(reason),
+                StartError::Here(reason) | StartError::Transient(reason) => CreateError::Here(reason),
             });
         }
         shared.guards.check_again(&instructions)?;
@@ -133,38 +134,38 @@ async fn clear(shared: &Arc<Shared>, id: &str) -> Result<(), RuntimeFault> {
     remove::clear(shared, id).await
 }
 
-async fn start(shared: &Arc<Shared>, order: &Order, instructions: Instructions) -> Result<(), Unstarted> {
+async fn start(shared: &Arc<Shared>, order: &Order, instructions: Instructions) -> Result<(), StartError> {
     let id = order.spec.sandbox_id.clone();
     // Both have ended before anything is cleared away.
     let (made, attached) =
         tokio::join!(make(shared, order, &instructions), shared.guards.attach(&order.spec));
-    let (Made { output, mut guard, rootfs }, attached) = (made?, attached.map_err(Unstarted::Here)?);
+    let (Made { output, mut guard, rootfs }, attached) = (made?, attached.map_err(StartError::Here)?);
     let connecting = shared.guards.networks.connect(&order.spec);
     let making = make_task(shared, order, rootfs, &attached);
     // runc and its like don't look into the network. Shims of other kinds may, as that of Kata Containers does.
     let pid = if container_runtime(shared.class(&order.spec)?).name == RUNC {
         let (connected, made) = tokio::join!(connecting, making);
-        connected.map_err(Unstarted::Here)?;
+        connected.map_err(StartError::Here)?;
         made?
     } else {
-        connecting.await.map_err(Unstarted::Here)?;
+        connecting.await.map_err(StartError::Here)?;
         making.await?
     };
-    take_hold(shared, &id, pid, &mut guard).await.map_err(Unstarted::Here)?;
+    attach_guard(shared, &id, pid, &mut guard).await.map_err(StartError::Here)?;
     // To bring the image may have taken longer than the lease lasts.
-    shared.guards.check_again(&instructions).map_err(|over| Unstarted::Here(with_causes(&over)))?;
+    shared.guards.check_again(&instructions).map_err(|over| StartError::Here(with_causes(&over)))?;
     // From now on containerd's shim and the guard hold the two ends.
     drop(output);
     let request = StartRequest { container_id: id.clone(), ..StartRequest::default() };
     let mut tasks = shared.client.tasks();
-    call(START, tasks.start(request)).await.map_err(|fault| why_not(fault, &order.spec))?;
+    call(START, tasks.start(request)).await.map_err(|fault| classify(fault, &order.spec))?;
     shared.labelled().insert(id.clone(), order.expires_at);
-    guard.watch(shared, &id, instructions).map_err(Unstarted::Here)
+    guard.watch(shared, &id, instructions).map_err(StartError::Here)
 }
 
 /// A container without a process.
 struct Made {
-    /// See [`prepare_folder`].
+    /// See [`prepare_dir`].
     output: File,
     guard: Start,
     /// How its file system is mounted.
@@ -172,17 +173,17 @@ struct Made {
 }
 
 /// Does all for which the network need not be there yet.
-async fn make(shared: &Arc<Shared>, order: &Order, instructions: &Instructions) -> Result<Made, Unstarted> {
+async fn make(shared: &Arc<Shared>, order: &Order, instructions: &Instructions) -> Result<Made, StartError> {
     let image = shared.waiting.image(&shared.images, &order.spec).await?;
-    let output = prepare_folder(shared, &order.spec, &image, instructions).await.map_err(Unstarted::Here)?;
+    let output = prepare_dir(shared, &order.spec, &image, instructions).await.map_err(StartError::Here)?;
     let network = shared.guards.networks.planned(&order.spec);
     let (rootfs, guard) = tokio::join!(
         make_container(shared, order, &image, &network),
         start_guard(shared, &order.spec.sandbox_id)
     );
-    let mut guard = guard.map_err(Unstarted::Here)?;
+    let mut guard = guard.map_err(StartError::Here)?;
     // Whatever fails from here on: the guard has said who it is, and can be dismissed.
-    guard.hear("ready").await.map_err(Unstarted::Here)?;
+    guard.wait_for("ready").await.map_err(StartError::Here)?;
     Ok(Made { output, guard, rootfs: rootfs? })
 }
 
@@ -192,9 +193,9 @@ async fn make_task(
     order: &Order,
     rootfs: Vec<Mount>,
     attached: &Attached,
-) -> Result<u32, Unstarted> {
+) -> Result<u32, StartError> {
     let id = &order.spec.sandbox_id;
-    let fifo = shared.guards.folder(id).output().to_string_lossy().into_owned();
+    let fifo = shared.guards.dir(id).output().to_string_lossy().into_owned();
     let request = CreateTaskRequest {
         container_id: id.clone(),
         rootfs,
@@ -206,38 +207,39 @@ async fn make_task(
     match call(START, tasks.create(request)).await {
         Ok(task) => Ok(task.pid),
         Err(fault) => {
-            let answered = !fault.unanswered;
-            Err(match (why_not(fault, &order.spec), &attached.namespace) {
-                (Unstarted::Passing(reason), Some(network)) if answered => {
-                    let unseen = sight::unseen(&shared.config.address, network).await;
-                    unseen.map_or(Unstarted::Passing(reason), Unstarted::Wrong)
+            let responded = !fault.unanswered;
+            Err(match (classify(fault, &order.spec), &attached.namespace) {
+                (StartError::Transient(reason), Some(network)) if responded => {
+                    let hidden_network =
+                        mount_visibility::hidden_network(&shared.config.address, network).await;
+                    hidden_network.map_or(StartError::Transient(reason), StartError::Permanent)
                 }
-                (unstarted, _) => unstarted,
+                (start_error, _) => start_error,
             })
         }
     }
 }
 
 /// Tells the guard which process the container is, and waits until it has taken hold of it.
-pub(super) async fn take_hold(
+pub(super) async fn attach_guard(
     shared: &Arc<Shared>,
     id: &str,
     pid: u32,
     guard: &mut Start,
 ) -> Result<(), String> {
-    let folder = shared.guards.folder(id);
+    let dir = shared.guards.dir(id);
     let record = TaskRecord { version: 1, pid: i32::try_from(pid).unwrap_or(0) };
-    let written = blocking(move || folder.write_task(record)).await;
+    let written = blocking(move || dir.write_task(record)).await;
     if let Err(fault) = written {
         return Err(guard.abandon(with_causes(&fault)).await);
     }
     guard.wake().await;
-    guard.hear("guarding").await
+    guard.wait_for("guarding").await
 }
 
 /// Makes everything that the guard needs. The file keeps the container's output open until the guard has it: both ends, as
 /// containerd would wait for a reader.
-async fn prepare_folder(
+async fn prepare_dir(
     shared: &Arc<Shared>,
     spec: &SandboxSpec,
     image: &Image,
@@ -248,28 +250,28 @@ async fn prepare_folder(
         by_containerd: container_runtime(shared.class(spec)?).name != RUNC,
         ..guard_spec(shared, &spec.sandbox_id, stop_signal(signal.as_deref()) as i32)
     };
-    let (folder, first, name) = (shared.guards.folder(&spec.sandbox_id), first.clone(), spec.name.clone());
+    let (dir, first, name) = (shared.guards.dir(&spec.sandbox_id), first.clone(), spec.name.clone());
     let prepared = blocking(move || -> Result<_, FileFault> {
-        guards::prepare(&folder, &first)?;
-        guards::make_fifo(&folder.output())?;
-        folder.write_guard(&guard)?;
+        guards::prepare(&dir, &first)?;
+        guards::make_fifo(&dir.output())?;
+        dir.write_guard(&guard)?;
         // There from the beginning, so that who follows it can wait for what comes.
         let log = OpenOptions::new().append(true).create(true).mode(0o600).open(&guard.log);
         log.map_err(FileFault::of("create", &guard.log))?;
-        let hosts = folder.path().join(HOSTS);
+        let hosts = dir.path().join(HOSTS);
         let names = format!("127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost\n127.0.1.1\t{name}\n");
         files::write_for_all(&hosts, names)?;
-        let path = folder.output();
+        let path = dir.output();
         OpenOptions::new().read(true).write(true).open(&path).map_err(FileFault::of("open", &path))
     });
     prepared.await.map_err(|fault| with_causes(&fault))
 }
 
 async fn start_guard(shared: &Arc<Shared>, id: &str) -> Result<Start, String> {
-    let (starting, folder) = (Arc::clone(shared), shared.guards.folder(id));
+    let (starting, dir) = (Arc::clone(shared), shared.guards.dir(id));
     let started = blocking(move || {
-        let spec = folder.guard();
-        Start::new(&starting.guards, folder, shim::GUARD, &spec)
+        let spec = dir.guard();
+        Start::new(&starting.guards, dir, shim::GUARD, &spec)
     });
     started.await.map_err(|fault| with_causes(&fault))
 }
@@ -296,7 +298,7 @@ async fn make_container(
     order: &Order,
     image: &Image,
     attached: &Attached,
-) -> Result<Vec<Mount>, Unstarted> {
+) -> Result<Vec<Mount>, StartError> {
     let named = image.config.config().as_ref().and_then(|config| config.user().clone()).unwrap_or_default();
     let known = if named.is_empty() { Some(User::root()) } else { shared.user(&image.chain_id, &named) };
     // Only the first container of an image has to wait for its files, to find its user.
@@ -315,12 +317,12 @@ async fn make_container(
     });
     let user = user.await?;
     let key = (image.chain_id.clone(), named);
-    shared.users.lock().unwrap_or_else(PoisonError::into_inner).insert(key, user.clone());
+    shared.users.lock().insert(key, user.clone());
     record_container(shared, container(shared, order, image, &user, attached)?).await?;
     Ok(rootfs)
 }
 
-async fn prepare(shared: &Shared, order: &Order, image: &Image) -> Result<Vec<Mount>, Unstarted> {
+async fn prepare(shared: &Shared, order: &Order, image: &Image) -> Result<Vec<Mount>, StartError> {
     let request = PrepareSnapshotRequest {
         snapshotter: shared.config.images.snapshotter.clone(),
         key: order.spec.sandbox_id.clone(),
@@ -333,9 +335,9 @@ async fn prepare(shared: &Shared, order: &Order, image: &Image) -> Result<Vec<Mo
             .collect(),
     };
     match call("prepare a root file system", prepare_snapshot(&shared.client, request)).await {
-        Ok(answer) => Ok(answer.mounts),
+        Ok(response) => Ok(response.mounts),
         Err(fault) if fault.code == Code::NotFound => {
-            Err(Unstarted::Passing(format!("image {} was removed while the start began", image.name)))
+            Err(StartError::Transient(format!("image {} was removed during the start", image.name)))
         }
         Err(fault) => Err(fault.into()),
     }
@@ -343,8 +345,8 @@ async fn prepare(shared: &Shared, order: &Order, image: &Image) -> Result<Vec<Mo
 
 async fn record_container(shared: &Shared, container: Container) -> Result<(), ContainerdFault> {
     let request = CreateContainerRequest { container: Some(container) };
-    let answer = call("create a container", shared.client.containers().create(request)).await;
-    answer.map(drop)
+    let response = call("create a container", shared.client.containers().create(request)).await;
+    response.map(drop)
 }
 
 fn container(
@@ -355,7 +357,7 @@ fn container(
     attached: &Attached,
 ) -> Result<Container, String> {
     let sandbox = &*order.spec;
-    let mut files = vec![(shared.guards.folder(&sandbox.sandbox_id).path().join(HOSTS), "/etc/hosts")];
+    let mut files = vec![(shared.guards.dir(&sandbox.sandbox_id).path().join(HOSTS), "/etc/hosts")];
     let resolv_conf = PathBuf::from("/etc/resolv.conf");
     let shared_one = (sandbox.network == NetworkMode::Host && resolv_conf.exists()).then_some(resolv_conf);
     files.extend(attached.resolv_conf.clone().or(shared_one).map(|file| (file, "/etc/resolv.conf")));
@@ -373,7 +375,7 @@ fn container(
         seccomp: Some(&shared.seccomp),
     })?;
     let spec =
-        serde_json::to_vec(&spec).map_err(|error| format!("its container can't be described: {error}"))?;
+        serde_json::to_vec(&spec).map_err(|error| format!("cannot build the container spec: {error}"))?;
     Ok(Container {
         id: sandbox.sandbox_id.clone(),
         labels: record::labels(sandbox, &shared.owner, order.expires_at),
@@ -398,18 +400,18 @@ fn container_runtime(runtime: &str) -> ContainerRuntime {
 }
 
 /// Why a container did not start, for who asked for it. runc says first what it was doing, and last what went wrong.
-fn why_not(fault: ContainerdFault, spec: &SandboxSpec) -> Unstarted {
+fn classify(fault: ContainerdFault, spec: &SandboxSpec) -> StartError {
     let message = fault.message.trim_end_matches(": unknown");
     let cause = ["unable to start container process: ", "OCI runtime create failed: "]
         .iter()
         .find_map(|intro| message.split_once(intro).map(|(_, cause)| cause));
     match cause {
-        Some(cause) if cause.contains(HELPER_DIED) => Unstarted::Passing(cause.to_owned()),
-        Some(cause) if cause.contains(DISK_FULL) => Unstarted::Here(cause.to_owned()),
+        Some(cause) if cause.contains(HELPER_DIED) => StartError::Transient(cause.to_owned()),
+        Some(cause) if cause.contains(DISK_FULL) => StartError::Here(cause.to_owned()),
         Some(cause) if cause.contains("executable file not found") || cause.contains("no such file") => {
-            Unstarted::Wrong(format!("its image {} has no such program: {cause}", spec.image))
+            StartError::Permanent(format!("program not found in image {}: {cause}", spec.image))
         }
-        Some(cause) => Unstarted::Wrong(format!("the container can't be started: {cause}")),
+        Some(cause) => StartError::Permanent(format!("cannot start the container: {cause}")),
         None => fault.into(),
     }
 }
@@ -422,9 +424,9 @@ mod tests {
     fn a_failed_start_says_what_is_wrong_with_the_command() {
         let said = |message: &str| {
             let spec = SandboxSpec { image: "busybox".to_owned(), ..SandboxSpec::default() };
-            match why_not(ContainerdFault::of(START)(tonic::Status::unknown(message)), &spec) {
-                Unstarted::Wrong(reason) => reason,
-                unstarted => panic!("it is its own fault: {unstarted:?}"),
+            match classify(ContainerdFault::of(START)(tonic::Status::unknown(message)), &spec) {
+                StartError::Permanent(reason) => reason,
+                start_error => panic!("it is its own fault: {start_error:?}"),
             }
         };
         assert_eq!(
@@ -432,13 +434,13 @@ mod tests {
                 "failed to create shim task: OCI runtime create failed: runc create failed: unable to start container \
                  process: exec: \"serve\": executable file not found in $PATH: unknown"
             ),
-            "its image busybox has no such program: exec: \"serve\": executable file not found in $PATH"
+            "program not found in image busybox: exec: \"serve\": executable file not found in $PATH"
         );
-        assert_eq!(said("connection refused"), "containerd can't start the container: connection refused");
+        assert_eq!(said("connection refused"), "containerd cannot start the container: connection refused");
         let broke_off = "OCI runtime create failed: runc create failed: unable to start container process: can't get final child's \
                          PID from pipe: EOF: unknown";
         let fault = ContainerdFault::of(START)(tonic::Status::unknown(broke_off));
-        assert!(matches!(why_not(fault, &SandboxSpec::default()), Unstarted::Passing(_)));
+        assert!(matches!(classify(fault, &SandboxSpec::default()), StartError::Transient(_)));
     }
 
     #[test]

@@ -1,5 +1,5 @@
 //! Commands in a container, beside its own: containerd starts them as it started that one, with its limits, capabilities and
-//! seccomp profile. Their files are FIFOs in the sandbox's folder, `exec-<id>/`.
+//! seccomp profile. Their files are FIFOs in the sandbox's directory, `exec-<id>/`.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -30,7 +30,8 @@ use uuid::Uuid;
 
 use super::spec::capabilities;
 use super::user::{self, User};
-use super::{RUNC, Shared, blocking, call};
+use super::{RUNC, Shared, call};
+use crate::blocking::blocking;
 use crate::images::ContainerdFault;
 use crate::runtime::exec::{Exec, ExecEnd, ExecError, ExecRequest, ExecSpec, FilesTask, REQUESTS, enter};
 use crate::runtime::guards::{self, make_fifo};
@@ -38,8 +39,8 @@ use crate::shim::enter::{Host, Order, Task};
 
 /// What containerd knows the description of a process by.
 const PROCESS_TYPE: &str = "types.containerd.io/opencontainers/runtime-spec/1/Process";
-/// What its folder's name begins with.
-const FOLDER: &str = "exec-";
+/// What its directory's name begins with.
+const DIR_PREFIX: &str = "exec-";
 /// How long a command may take to end once its caller has gone, before it is killed.
 const GRACE: Duration = Duration::from_secs(3);
 /// containerd's shim still has to hand on what a command has written when it is told to have ended, and may get no time for that.
@@ -51,7 +52,11 @@ const PAUSE: Duration = Duration::from_millis(100);
 const START_DEADLINE: Duration = Duration::from_secs(10);
 
 pub(super) async fn exec(shared: &Arc<Shared>, id: &str, spec: ExecSpec) -> Result<Exec, ExecError> {
-    let late = |_| Err(ExecError::CanNotStart(format!("it did not start within {START_DEADLINE:?}")));
+    let late = |_| {
+        Err(ExecError::CanNotStart(format!(
+            "timed out after {START_DEADLINE:?} waiting for the process to start"
+        )))
+    };
     tokio::time::timeout(START_DEADLINE, start(shared, id, spec)).await.unwrap_or_else(late)
 }
 
@@ -60,21 +65,22 @@ async fn start(shared: &Arc<Shared>, id: &str, spec: ExecSpec) -> Result<Exec, E
     let by_runc = is_run_by_runc(&container);
     let process = process(shared, &container, &spec).await?;
     let exec_id = Uuid::new_v4().simple().to_string();
-    let folder = shared.guards.folder(id).path().join(format!("{FOLDER}{exec_id}"));
+    let dir = shared.guards.dir(id).path().join(format!("{DIR_PREFIX}{exec_id}"));
     let (terminal, stdin) = (spec.terminal.is_some(), spec.stdin || spec.terminal.is_some());
-    let made = folder.clone();
+    let made = dir.clone();
     let fifos = blocking(move || Fifos::make(made, stdin, terminal)).await;
-    let fifos = fifos.map_err(|error| ExecError::CanNotStart(format!("its files can't be made: {error}")))?;
+    let fifos = fifos
+        .map_err(|error| ExecError::CanNotStart(format!("cannot create the command's pipes: {error}")))?;
     // containerd hangs a terminal up when its input ends; for people it has no end but Ctrl-D.
     let held = if terminal { fifos.stdin.as_ref().map(File::try_clone) } else { None };
-    let held = held
-        .transpose()
-        .map_err(|error| ExecError::CanNotStart(format!("its terminal can't be held: {error}")))?;
+    let held = held.transpose().map_err(|error| {
+        ExecError::CanNotStart(format!("cannot keep the command's terminal open: {error}"))
+    })?;
     let mut running = Running {
         shared: Arc::clone(shared),
         id: id.to_owned(),
         exec_id,
-        folder,
+        dir,
         group: None,
         is_over: AtomicBool::new(false),
         _held: held,
@@ -88,13 +94,14 @@ async fn start(shared: &Arc<Shared>, id: &str, spec: ExecSpec) -> Result<Exec, E
         terminal,
         spec: Some(Any { type_url: PROCESS_TYPE.to_owned(), value: process }),
     };
-    let failed = |error: io::Error| ExecError::CanNotStart(format!("its files can't be opened: {error}"));
+    let failed =
+        |error: io::Error| ExecError::CanNotStart(format!("cannot open the command's pipes: {error}"));
     // containerd waits for their readers.
     let (stdout, stderr) = fifos.open_outputs().map_err(failed)?;
     let mut tasks = shared.client.tasks();
-    call("start a command", tasks.exec(request)).await.map_err(|fault| why_not(&fault))?;
+    call("start a command", tasks.exec(request)).await.map_err(|fault| classify(&fault))?;
     let request = StartRequest { container_id: running.id.clone(), exec_id: running.exec_id.clone() };
-    let started = call("start a command", tasks.start(request)).await.map_err(|fault| why_not(&fault))?;
+    let started = call("start a command", tasks.start(request)).await.map_err(|fault| classify(&fault))?;
     running.group = i32::try_from(started.pid).ok().filter(|pid| by_runc && *pid > 1).map(Pid::from_raw);
     let running = Arc::new(running);
     let (requests, queue) = mpsc::channel(REQUESTS);
@@ -114,7 +121,7 @@ async fn start(shared: &Arc<Shared>, id: &str, spec: ExecSpec) -> Result<Exec, E
 
 /// By our own program, in the container's namespaces: its image may have no `tar`.
 pub(super) async fn copy(shared: &Arc<Shared>, id: &str, files: FilesTask) -> Result<Exec, ExecError> {
-    let life = shared.guards.life(id).ok_or(ExecError::NotRunning)?;
+    let handle = shared.guards.handle(id).ok_or(ExecError::NotRunning)?;
     let container = container(shared, id).await?;
     let (own, pid) = (own_process(&container)?, first_process(shared, &container).await?);
     let host = blocking(move || Process::new(pid).and_then(|process| process.stat())).await;
@@ -126,25 +133,25 @@ pub(super) async fn copy(shared: &Arc<Shared>, id: &str, files: FilesTask) -> Re
         data: None,
         task: Task::Copy { working_dir: own["cwd"].as_str().unwrap_or("/").into(), files },
     };
-    enter(Arc::clone(&shared.guards.copies), order, None, true, life.end()).await
+    enter(Arc::clone(&shared.guards.fork_client), order, None, true, handle.end()).await
 }
 
 /// Its process id on this machine, by which its files are found. Only runc runs it here: that of a virtual machine's container is
 /// the id of the machine's program, which has the files of the host.
 async fn first_process(shared: &Shared, container: &Container) -> Result<i32, ExecError> {
     if !is_run_by_runc(container) {
-        let why = "the files of this sandbox can't be reached from outside: its runtime class is not runc's";
+        let why = "cannot access this sandbox's files: its runtime class is not compatible with runc";
         return Err(ExecError::NotSupported(why.to_owned()));
     }
-    let folder = shared.guards.folder(&container.id);
-    let record = blocking(move || folder.read_task()).await;
+    let dir = shared.guards.dir(&container.id);
+    let record = blocking(move || dir.read_task()).await;
     record.ok().flatten().map(|record| record.pid).ok_or(ExecError::NotRunning)
 }
 
 pub(super) async fn container(shared: &Shared, id: &str) -> Result<Container, ExecError> {
     let request = GetContainerRequest { id: id.to_owned() };
-    let found = call("look at a container", shared.client.containers().get(request)).await;
-    found.map_err(|fault| why_not(&fault))?.container.ok_or(ExecError::NotRunning)
+    let found = call("look up a container", shared.client.containers().get(request)).await;
+    found.map_err(|fault| classify(&fault))?.container.ok_or(ExecError::NotRunning)
 }
 
 pub(super) fn is_run_by_runc(container: &Container) -> bool {
@@ -154,9 +161,8 @@ pub(super) fn is_run_by_runc(container: &Container) -> bool {
 /// How the container's own command is described.
 fn own_process(container: &Container) -> Result<Value, ExecError> {
     let spec = container.spec.clone().unwrap_or_default();
-    let mut spec: Value = serde_json::from_slice(&spec.value).map_err(|error| {
-        ExecError::CanNotStart(format!("the container's description can't be read: {error}"))
-    })?;
+    let mut spec: Value = serde_json::from_slice(&spec.value)
+        .map_err(|error| ExecError::CanNotStart(format!("cannot parse the container spec: {error}")))?;
     Ok(spec["process"].take())
 }
 
@@ -207,7 +213,7 @@ fn change(process: &mut Value, spec: &ExecSpec) {
 }
 
 /// Why a command did not start, for who asked for it.
-fn why_not(fault: &ContainerdFault) -> ExecError {
+fn classify(fault: &ContainerdFault) -> ExecError {
     let message = fault.message.trim_end_matches(": unknown");
     let cause = message.split_once("unable to start container process: ").map_or(message, |(_, cause)| cause);
     let no_file = cause.contains("executable file not found") || cause.contains("no such file or directory");
@@ -222,43 +228,43 @@ fn why_not(fault: &ContainerdFault) -> ExecError {
 
 /// The files of a command.
 struct Fifos {
-    folder: PathBuf,
+    dir: PathBuf,
     terminal: bool,
     /// Keeps the input from ending before the caller has opened it.
     stdin: Option<File>,
 }
 
 impl Fifos {
-    fn make(folder: PathBuf, stdin: bool, terminal: bool) -> io::Result<Self> {
-        fs::create_dir(&folder)?;
-        let make = |name: &str| make_fifo(&folder.join(name)).map_err(|fault| fault.source);
+    fn make(dir: PathBuf, stdin: bool, terminal: bool) -> io::Result<Self> {
+        fs::create_dir(&dir)?;
+        let make = |name: &str| make_fifo(&dir.join(name)).map_err(|fault| fault.source);
         make("stdout")?;
         if !terminal {
             make("stderr")?;
         }
         let stdin = if stdin {
             make("stdin")?;
-            Some(OpenOptions::new().read(true).write(true).open(folder.join("stdin"))?)
+            Some(OpenOptions::new().read(true).write(true).open(dir.join("stdin"))?)
         } else {
             None
         };
-        Ok(Self { folder, terminal, stdin })
+        Ok(Self { dir, terminal, stdin })
     }
 
     fn path(&self, name: &str) -> String {
-        self.folder.join(name).to_string_lossy().into_owned()
+        self.dir.join(name).to_string_lossy().into_owned()
     }
 
     /// Before the start. They are read after it: until somebody writes there, they seem to have ended.
     fn open_outputs(&self) -> io::Result<(pipe::Receiver, Option<pipe::Receiver>)> {
-        let open = |name: &str| pipe::OpenOptions::new().open_receiver(self.folder.join(name));
+        let open = |name: &str| pipe::OpenOptions::new().open_receiver(self.dir.join(name));
         let stderr = if self.terminal { None } else { Some(open("stderr")?) };
         Ok((open("stdout")?, stderr))
     }
 
     /// After the start: there is a reader now.
     fn open_input(self) -> io::Result<Option<pipe::Sender>> {
-        let open = |_: &File| pipe::OpenOptions::new().open_sender(self.folder.join("stdin"));
+        let open = |_: &File| pipe::OpenOptions::new().open_sender(self.dir.join("stdin"));
         self.stdin.as_ref().map(open).transpose()
     }
 }
@@ -304,7 +310,7 @@ struct Running {
     shared: Arc<Shared>,
     id: String,
     exec_id: String,
-    folder: PathBuf,
+    dir: PathBuf,
     /// The group of processes that it leads on this machine; `None` where it runs in a virtual one.
     group: Option<Pid>,
     /// It has ended by itself.
@@ -325,41 +331,41 @@ impl Running {
             loop {
                 match shared.client.tasks().wait(request.clone()).await {
                     // A containerd that is restarted says nothing of the command, which runs on as long as its sandbox does.
-                    Err(status) if status.code() != Code::NotFound && shared.guards.life(&id).is_some() => {
+                    Err(status) if status.code() != Code::NotFound && shared.guards.handle(&id).is_some() => {
                         tokio::time::sleep(PAUSE).await;
                     }
-                    answer => return answer,
+                    response => return response,
                 }
             }
         };
         tokio::pin!(waited);
-        let mut told_of_end = false;
+        let mut stdin_closed = false;
         let end = loop {
             tokio::select! {
-                answer = &mut waited => break answer,
-                Some(request) = queue.recv() => tell(&shared, &id, &exec_id, self.group, request).await,
-                () = closed.cancelled(), if !told_of_end => {
-                    told_of_end = true;
+                response = &mut waited => break response,
+                Some(request) = queue.recv() => send_request(&shared, &id, &exec_id, self.group, request).await,
+                () = closed.cancelled(), if !stdin_closed => {
+                    stdin_closed = true;
                     let (container_id, exec_id) = (id.clone(), exec_id.clone());
                     let request = CloseIoRequest { container_id, exec_id, stdin: true };
-                    let told = call("end the input of a command", shared.client.tasks().close_io(request)).await;
+                    let sent = call("close a command's standard input", shared.client.tasks().close_io(request)).await;
                     // Else it can't be told because it has ended, which is what is waited for.
-                    if told.is_err_and(|fault| fault.unanswered) {
-                        told_of_end = false;
+                    if sent.is_err_and(|fault| fault.unanswered) {
+                        stdin_closed = false;
                         tokio::time::sleep(PAUSE).await;
                     }
                 }
             }
         };
         self.is_over.store(end.is_ok(), Ordering::Relaxed);
-        end.map(|answer| i32::try_from(answer.into_inner().exit_status).unwrap_or(i32::MAX))
+        end.map(|response| i32::try_from(response.into_inner().exit_status).unwrap_or(i32::MAX))
             .map_err(|status| status.message().to_owned())
     }
 }
 
-async fn tell(shared: &Shared, id: &str, exec_id: &str, group: Option<Pid>, request: ExecRequest) {
+async fn send_request(shared: &Shared, id: &str, exec_id: &str, group: Option<Pid>, request: ExecRequest) {
     let (container_id, exec_id) = (id.to_owned(), exec_id.to_owned());
-    let told = match request {
+    let sent = match request {
         ExecRequest::Signal(number) => {
             // containerd would tell its first process only.
             if let (Some(group), Ok(signal)) = (group, Signal::try_from(number))
@@ -377,20 +383,21 @@ async fn tell(shared: &Shared, id: &str, exec_id: &str, group: Option<Pid>, requ
             call("resize a terminal", shared.client.tasks().resize_pty(request)).await.map(drop)
         }
     };
-    if let Err(fault) = told {
+    if let Err(fault) = sent {
         // It may have ended in between.
-        tracing::debug!(sandbox_id = id, %fault, "a command was not told something");
+        tracing::debug!(sandbox_id = id, %fault, "cannot signal or resize a command");
     }
 }
 
 impl Drop for Running {
     fn drop(&mut self) {
         let (shared, id, exec_id) = (Arc::clone(&self.shared), self.id.clone(), self.exec_id.clone());
-        let (folder, group) = (self.folder.clone(), self.group);
+        let (dir, group) = (self.dir.clone(), self.group);
         let is_over = self.is_over.load(Ordering::Relaxed);
         let clearing = async move {
             if !is_over {
-                let signal = |signal| tell(&shared, &id, &exec_id, group, ExecRequest::Signal(signal as i32));
+                let signal =
+                    |signal| send_request(&shared, &id, &exec_id, group, ExecRequest::Signal(signal as i32));
                 let end = async || {
                     let request = WaitRequest { container_id: id.clone(), exec_id: exec_id.clone() };
                     // A containerd that is away says nothing of it.
@@ -407,7 +414,7 @@ impl Drop for Running {
                     ends().await;
                 }
             }
-            clear(&shared, id, exec_id, folder).await;
+            clear(&shared, id, exec_id, dir).await;
         };
         self.shared.guards.spawn(clearing);
     }
@@ -416,18 +423,18 @@ impl Drop for Running {
 /// Ends the commands that an agent which was killed has left in a container: nobody hears them any more, and who had them started may
 /// have done so again.
 pub(super) async fn end_left_over(shared: &Arc<Shared>, container: &Container) {
-    let folder = shared.guards.folder(&container.id).path().to_owned();
-    let listed = folder.clone();
+    let dir = shared.guards.dir(&container.id).path().to_owned();
+    let listed = dir.clone();
     // One that ran before this agent knew it has none.
     let names = blocking(move || if listed.exists() { guards::names(&listed) } else { Ok(Vec::new()) }).await;
     let names = names.unwrap_or_else(|fault| {
-        tracing::warn!(sandbox_id = container.id, %fault, "what commands an earlier agent has left is not known");
+        tracing::warn!(sandbox_id = container.id, %fault, "cannot list the commands left from before the agent restarted");
         Vec::new()
     });
     for name in names {
-        let Some(exec_id) = name.strip_prefix(FOLDER) else { continue };
+        let Some(exec_id) = name.strip_prefix(DIR_PREFIX) else { continue };
         let request = GetRequest { container_id: container.id.clone(), exec_id: exec_id.to_owned() };
-        let (process, is_over) = match call("look for a command", shared.client.tasks().get(request)).await {
+        let (process, is_over) = match call("look up a command", shared.client.tasks().get(request)).await {
             Ok(found) => {
                 let is_over =
                     found.process.as_ref().is_none_or(|found| found.status() == TaskStatus::Stopped);
@@ -440,13 +447,13 @@ pub(super) async fn end_left_over(shared: &Arc<Shared>, container: &Container) {
             sandbox_id = container.id,
             exec_id,
             is_over,
-            "a command of an earlier agent is taken away"
+            "removing a command left from before the agent restarted"
         );
         drop(Running {
             shared: Arc::clone(shared),
             id: container.id.clone(),
             exec_id: exec_id.to_owned(),
-            folder: folder.join(&name),
+            dir: dir.join(&name),
             group: pid.filter(|pid| is_run_by_runc(container) && *pid > 1).map(Pid::from_raw),
             is_over: AtomicBool::new(is_over),
             _held: None,
@@ -455,25 +462,25 @@ pub(super) async fn end_left_over(shared: &Arc<Shared>, container: &Container) {
 }
 
 /// Whether an answer says that a command has ended.
-fn is_over_by<T>(answer: Result<T, Status>) -> bool {
-    answer.map_or_else(|status| status.code() == Code::NotFound, |_| true)
+fn is_over_by<T>(response: Result<T, Status>) -> bool {
+    response.map_or_else(|status| status.code() == Code::NotFound, |_| true)
 }
 
 /// Has containerd forget a command that has ended, and removes its files.
-async fn clear(shared: &Shared, id: String, exec_id: String, folder: PathBuf) {
+async fn clear(shared: &Shared, id: String, exec_id: String, dir: PathBuf) {
     let request = DeleteProcessRequest { container_id: id, exec_id };
-    let forgotten = call("forget a command", shared.client.tasks().delete_process(request)).await;
+    let forgotten = call("delete a command", shared.client.tasks().delete_process(request)).await;
     if let Err(fault) = forgotten
         && fault.code != Code::NotFound
     {
-        tracing::debug!(%fault, "a command is not forgotten before its container is");
+        tracing::debug!(%fault, "cannot delete a command; it will be deleted with its container");
         if fault.unanswered {
             // By them the next agent finds it, and ends what may be left.
             return;
         }
     }
-    if let Err(fault) = blocking(move || crate::files::remove(Path::new(&folder))).await {
-        tracing::debug!(%fault, "the files of a command are removed with its sandbox");
+    if let Err(fault) = blocking(move || crate::files::remove(Path::new(&dir))).await {
+        tracing::debug!(%fault, "cannot remove a command's files; they will be removed with its sandbox");
     }
 }
 

@@ -13,11 +13,11 @@
 mod cgroup_lock;
 mod create;
 mod exec;
+mod mount_visibility;
 mod record;
 mod recover;
 mod remove;
 mod seccomp;
-mod sight;
 mod spec;
 mod user;
 mod waiting;
@@ -25,13 +25,14 @@ mod waiting;
 use std::collections::HashMap;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use containerd_api::Client;
 use containerd_api::services::containers::v1::{Container, UpdateContainerRequest};
 use nix::sys::signal::Signal;
 use oci_spec::runtime::LinuxSeccomp;
+use parking_lot::{Mutex, MutexGuard};
 use prost_types::FieldMask;
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
@@ -42,22 +43,21 @@ use self::record::Owner;
 use self::user::User;
 use self::waiting::Waiting;
 use super::exec::{Exec, ExecError, ExecSpec, FilesTask};
-use super::guards::{self, Guarded, Guards, Swept, Traces, blocking};
+use super::guards::{self, Guarded, Guards, Swept, Traces};
 use super::{CreateError, Exited, Recovered, Runtime, RuntimeFault};
+use crate::blocking::blocking;
 use crate::boottime::BootTime;
-use crate::config::{ContainerdConfig, NetworkConfig};
+use crate::config::{ContainerdConfig, DEFAULT_CLASS, NetworkConfig};
+use crate::ended::Ended;
 use crate::images::{ContainerdFault, Images, NAMESPACE};
-use crate::lease::{LeaseKeeper, LeaseTerms};
-use crate::plan::Ended;
+use crate::lease::{LeaseFlusher, LeaseTerms};
 use crate::shim::cgroup::Hierarchy;
 use crate::spec::SandboxSpec;
 use crate::table::Order;
 
 /// The label of a sandbox that names the runtime class by which it is to be run.
 pub const RUNTIME_CLASS: &str = "runtime-class";
-/// The class of a sandbox that names none, which is always there.
-pub const DEFAULT_CLASS: &str = "runc";
-/// What runs it.
+/// The containerd shim of the default class.
 const RUNC: &str = "io.containerd.runc.v2";
 /// How long an agent that starts waits for containerd, which may be starting too.
 const CONTAINERD_DEADLINE: Duration = Duration::from_secs(30);
@@ -91,7 +91,7 @@ struct Shared {
 }
 
 impl ContainerdRuntime {
-    /// Makes the folders, and waits until containerd answers.
+    /// Makes the directories, and waits until containerd answers.
     pub async fn open(
         data_dir: &Path,
         agent_id: &str,
@@ -115,7 +115,7 @@ impl ContainerdRuntime {
         if let Hierarchy::Unavailable(reason) = &hierarchy {
             tracing::warn!(
                 reason,
-                "no control groups are found: that a sandbox ran out of memory will not be told"
+                "control groups are unavailable; out-of-memory kills will not be reported"
             );
         }
         let shared = Shared {
@@ -141,21 +141,21 @@ impl ContainerdRuntime {
 /// What containerd answers, if it does so in time.
 async fn call<T>(
     action: &'static str,
-    answer: impl Future<Output = Result<Response<T>, Status>>,
+    response: impl Future<Output = Result<Response<T>, Status>>,
 ) -> Result<T, ContainerdFault> {
-    match tokio::time::timeout(CALL_DEADLINE, answer).await {
-        Ok(answer) => answer.map(Response::into_inner).map_err(ContainerdFault::of(action)),
+    match tokio::time::timeout(CALL_DEADLINE, response).await {
+        Ok(response) => response.map(Response::into_inner).map_err(ContainerdFault::of(action)),
         Err(_) => Err(ContainerdFault::late(action, CALL_DEADLINE)),
     }
 }
 
 async fn wait_for_containerd(client: &Client, address: &Path) -> Result<(), RuntimeFault> {
     let begun = tokio::time::Instant::now();
-    let mut told = false;
+    let mut warned = false;
     loop {
-        let fault = match call("answer", client.version().version(())).await {
-            Ok(answer) => {
-                tracing::info!(version = answer.version, "containerd answers");
+        let fault = match call("report its version", client.version().version(())).await {
+            Ok(response) => {
+                tracing::info!(version = response.version, "connected to containerd");
                 return Ok(());
             }
             Err(fault) => fault,
@@ -163,7 +163,7 @@ async fn wait_for_containerd(client: &Client, address: &Path) -> Result<(), Runt
         if begun.elapsed() > CONTAINERD_DEADLINE {
             return Err(RuntimeFault::NoContainerd { address: address.to_owned(), why: fault.message });
         }
-        if !std::mem::replace(&mut told, true) {
+        if !std::mem::replace(&mut warned, true) {
             tracing::warn!(address = %address.display(), why = fault.message, "waiting for containerd");
         }
         tokio::time::sleep(PAUSE).await;
@@ -172,12 +172,12 @@ async fn wait_for_containerd(client: &Client, address: &Path) -> Result<(), Runt
 
 impl Shared {
     fn labelled(&self) -> MutexGuard<'_, HashMap<String, Option<BootTime>>> {
-        self.labelled.lock().unwrap_or_else(PoisonError::into_inner)
+        self.labelled.lock()
     }
 
     /// Whom that name stands for in an image, if it has been found out.
     fn user(&self, chain_id: &str, named: &str) -> Option<User> {
-        let users = self.users.lock().unwrap_or_else(PoisonError::into_inner);
+        let users = self.users.lock();
         users.get(&(chain_id.to_owned(), named.to_owned())).cloned()
     }
 
@@ -195,12 +195,8 @@ impl Shared {
         if class == DEFAULT_CLASS {
             return Ok(RUNC);
         }
-        let known: Vec<_> = self.config.classes.keys().map(String::as_str).collect();
-        Err(format!(
-            "this agent has no runtime class {class:?} (label {RUNTIME_CLASS}), only {DEFAULT_CLASS}{}{}",
-            if known.is_empty() { "" } else { ", " },
-            known.join(", ")
-        ))
+        let known = self.config.class_names().join(", ");
+        Err(format!("this agent has no runtime class {class:?} (available: {known})"))
     }
 
     /// Changes labels of a container. One that is gone needs none.
@@ -222,7 +218,7 @@ impl Guarded for Shared {
     }
 
     async fn how_it_ended(self: &Arc<Self>, sandbox_id: &str) -> Result<Option<Ended>, RuntimeFault> {
-        if let Some(ended) = guards::recorded_end(self.guards.folder(sandbox_id)).await? {
+        if let Some(ended) = guards::recorded_end(self.guards.dir(sandbox_id)).await? {
             return Ok(Some(ended));
         }
         // Its guard was killed. The container does not depend on it.
@@ -241,10 +237,10 @@ impl Guarded for Shared {
 impl Runtime for ContainerdRuntime {
     fn admit(&self, spec: &SandboxSpec) -> Result<(), String> {
         if spec.image.is_empty() {
-            return Err("the runtime \"containerd\" needs an image (--image)".to_owned());
+            return Err("the containerd runtime requires an image; set --image".to_owned());
         }
         self.shared.class(spec)?;
-        super::admit_words(spec)
+        super::validate_command(spec)
     }
 
     async fn dial(&self, sandbox: &SandboxSpec, port: u16) -> io::Result<TcpStream> {
@@ -317,7 +313,7 @@ impl Runtime for ContainerdRuntime {
         Some(self.shared.images.clone())
     }
 
-    fn lease(&self) -> Option<Arc<LeaseKeeper>> {
+    fn lease(&self) -> Option<Arc<LeaseFlusher>> {
         Some(Arc::clone(&self.shared.guards.lease))
     }
 

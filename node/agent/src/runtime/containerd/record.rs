@@ -42,13 +42,13 @@ impl Owner {
 
     /// Whether what has these labels is this agent's.
     pub(super) fn has(&self, labels: &HashMap<String, String>) -> bool {
-        labels.contains_key(AGENT) && !self.is_strange(labels)
+        labels.contains_key(AGENT) && !self.is_foreign(labels)
     }
 
     /// Whether it is another agent's. A data directory that is gone was moved to where ours is.
-    fn is_strange(&self, labels: &HashMap<String, String>) -> bool {
+    fn is_foreign(&self, labels: &HashMap<String, String>) -> bool {
         let Some(agent_id) = labels.get(AGENT) else { return false };
-        let elsewhere = |folder: &String| *folder != self.data_dir && Path::new(folder).exists();
+        let elsewhere = |dir: &String| *dir != self.data_dir && Path::new(dir).exists();
         *agent_id != self.agent_id || labels.get(DATA_DIR).is_some_and(elsewhere)
     }
 }
@@ -93,7 +93,7 @@ pub(super) struct Record {
 /// cluster knew it, and is called by its id.
 pub(super) fn read(container: &Container, owner: &Owner) -> Option<Record> {
     let label = |key: &str| container.labels.get(key);
-    if owner.is_strange(&container.labels) || !is_usable_id(&container.id) {
+    if owner.is_foreign(&container.labels) || !is_usable_id(&container.id) {
         return None;
     }
     let stored = container.extensions.get(SPEC).and_then(|any| serde_json::from_slice(&any.value).ok());

@@ -13,15 +13,16 @@ use nix::sys::signal::Signal;
 use tokio::net::unix::pipe;
 use tonic::{Code, Response};
 
-use super::create::{guard_spec, take_hold};
+use super::create::{attach_guard, guard_spec};
 use super::record::{self, Record};
-use super::{Recovered, RuntimeFault, Shared, blocking, call, exec, remove};
+use super::{Recovered, RuntimeFault, Shared, call, exec, remove};
+use crate::blocking::blocking;
+use crate::ended::Ended;
 use crate::files::{self, FileFault};
 use crate::images::{self, ContainerdFault};
-use crate::plan::Ended;
 use crate::runtime::exec::ExecError;
-use crate::runtime::guards::{self, Life, Start, Traces};
-use crate::shim::{self, ExitRecord, Folder, GuardSpec, Instructions, Outcome, ShimProcess};
+use crate::runtime::guards::{self, GuardHandle, Start, Traces};
+use crate::shim::{self, ExitRecord, GuardSpec, Instructions, Outcome, SandboxDir, ShimProcess};
 use crate::table::{Order, Phase};
 
 /// How often a task is looked at of which containerd can't say how it is, and the pause between.
@@ -30,7 +31,7 @@ const PAUSE: Duration = Duration::from_secs(1);
 
 pub(super) async fn recover(shared: &Arc<Shared>) -> Result<Vec<Recovered>, RuntimeFault> {
     let containers = containers(shared).await?;
-    let tasks = call("list its tasks", shared.client.tasks().list(ListTasksRequest::default())).await?.tasks;
+    let tasks = call("list tasks", shared.client.tasks().list(ListTasksRequest::default())).await?.tasks;
     let tasks: BTreeMap<&str, &Process> = tasks.iter().map(|task| (task.id.as_str(), task)).collect();
     let parent = shared.guards.data_dir.join("sandboxes");
     let mut without_container: BTreeSet<String> =
@@ -48,9 +49,10 @@ pub(super) async fn recover(shared: &Arc<Shared>) -> Result<Vec<Recovered>, Runt
     }
     // The agent died before containerd had taken the container down, or somebody else has removed it.
     for id in without_container {
-        let spec = shared.guards.folder(&id).spec();
+        let spec = shared.guards.dir(&id).spec();
         if blocking(move || spec.exists()).await {
-            let what = "it is a process: start this agent with --runtime process, and terminate it before the agent gets another runtime";
+            let what = "it was started by the process runtime; start this agent with --runtime process, and \
+             terminate the sandbox before changing the runtime";
             return Err(RuntimeFault::Processes { sandbox_id: id, what: what.to_owned() });
         }
         shared.guards.dismiss(&id).await?;
@@ -67,9 +69,9 @@ async fn recover_one(
 ) -> Result<Option<Recovered>, RuntimeFault> {
     let Record { spec, expires_at } = found;
     let id = spec.sandbox_id.clone();
-    let folder = shared.guards.folder(&id);
-    let seen = blocking(move || look(&folder)).await?;
-    let was_started = seen.was_told_of_task && task.is_none_or(|task| task.status() != Status::Created);
+    let dir = shared.guards.dir(&id);
+    let seen = blocking(move || look(&dir)).await?;
+    let was_started = seen.has_task_record && task.is_none_or(|task| task.status() != Status::Created);
     if !is_ours && task.is_none_or(|task| task.status() == Status::Stopped) {
         // What somebody else runs here may be adopted; what he has ended is his.
         return Ok(None);
@@ -86,17 +88,17 @@ async fn recover_one(
     let order = Order { spec: Arc::new(spec), expires_at, lease, heard: None };
     let ended = match seen.guard {
         Some((alive, process)) => {
-            let folder = shared.guards.folder(&id);
-            let path = folder.alive();
-            let alive = pipe::Receiver::from_file(alive).map_err(FileFault::of("listen to", &path))?;
-            guards::take_up(shared, Life::new(id, folder, process, instructions), alive).await;
+            let dir = shared.guards.dir(&id);
+            let path = dir.alive();
+            let alive = pipe::Receiver::from_file(alive).map_err(FileFault::of("watch", &path))?;
+            guards::resume(shared, GuardHandle::new(id, dir, process, instructions), alive).await;
             None
         }
-        None => match guards::recorded_end(shared.guards.folder(&id)).await? {
+        None => match guards::recorded_end(shared.guards.dir(&id)).await? {
             Some(ended) => Some(ended),
             // containerd has just waited for its shim in vain.
             None if task.is_some_and(is_unclear) => {
-                guards::outlived(shared, &id, instructions);
+                guards::watch_orphan(shared, &id, instructions);
                 None
             }
             None => match guard_again(shared, &id).await {
@@ -106,9 +108,9 @@ async fn recover_one(
                     tracing::error!(
                         sandbox_id = id,
                         fault = fault.with_causes(),
-                        "a container has no guard; trying on"
+                        "cannot start a guard for a container; retrying"
                     );
-                    guards::outlived(shared, &id, instructions);
+                    guards::watch_orphan(shared, &id, instructions);
                     None
                 }
             },
@@ -116,15 +118,13 @@ async fn recover_one(
     };
     Ok(Some(match ended {
         None => Recovered { order, phase: Phase::Running, expired: false, lease_over: false },
-        Some(Ended { exit_code, reason, expired, lease_over }) => {
-            Recovered { order, phase: Phase::Exited { exit_code, reason }, expired, lease_over }
-        }
+        Some(ended) => Recovered::exited(order, &ended),
     }))
 }
 
 async fn containers(shared: &Shared) -> Result<Vec<Container>, ContainerdFault> {
     let all = async { images::containers(&shared.client).await.map(Response::new) };
-    call("list its containers", all).await
+    call("list containers", all).await
 }
 
 /// Containers, snapshots and files of this agent.
@@ -143,8 +143,8 @@ pub(super) async fn traces(shared: &Shared) -> Result<Traces, RuntimeFault> {
         snapshotter: shared.config.images.snapshotter.clone(),
         filters: vec![format!("kind==active,labels.{:?}=={:?}", record::AGENT, shared.owner.agent_id)],
     };
-    let mut snapshots = call("list its snapshots", shared.client.snapshots().list(request)).await?;
-    while let Some(part) = snapshots.message().await.map_err(ContainerdFault::of("list its snapshots"))? {
+    let mut snapshots = call("list snapshots", shared.client.snapshots().list(request)).await?;
+    while let Some(part) = snapshots.message().await.map_err(ContainerdFault::of("list snapshots"))? {
         for snapshot in part.info {
             found(&snapshot.name, &snapshot.labels, "snapshot");
         }
@@ -152,22 +152,22 @@ pub(super) async fn traces(shared: &Shared) -> Result<Traces, RuntimeFault> {
     Ok(traces)
 }
 
-/// What a container's folder says.
+/// What a container's directory says.
 struct Seen {
     guard: Option<(std::fs::File, ShimProcess)>,
     /// The guard was told which process the container is, which is the last thing before its start.
-    was_told_of_task: bool,
+    has_task_record: bool,
     instructions: Option<Instructions>,
 }
 
-fn look(folder: &Folder) -> Result<Seen, RuntimeFault> {
-    let id = folder.path().file_name().unwrap_or_default().to_string_lossy().into_owned();
-    let task = folder.path().join("task.json");
+fn look(dir: &SandboxDir) -> Result<Seen, RuntimeFault> {
+    let id = dir.path().file_name().unwrap_or_default().to_string_lossy().into_owned();
+    let task = dir.path().join("task.json");
     Ok(Seen {
-        guard: guards::live_guard(&id, folder)?,
-        was_told_of_task: folder.read_task().map_err(FileFault::of("read", &task))?.is_some(),
+        guard: guards::live_guard(&id, dir)?,
+        has_task_record: dir.read_task().map_err(FileFault::of("read", &task))?.is_some(),
         // A power cut may have taken them; then the labels count, and a leader gives it its lease again.
-        instructions: guards::instructions(folder).ok(),
+        instructions: guards::instructions(dir).ok(),
     })
 }
 
@@ -175,8 +175,9 @@ fn look(folder: &Folder) -> Result<Seen, RuntimeFault> {
 pub(super) async fn guard_again(shared: &Arc<Shared>, id: &str) -> Result<Option<Ended>, RuntimeFault> {
     let fault = |what: String| RuntimeFault::Processes { sandbox_id: id.to_owned(), what };
     let Some(task) = task(shared, id).await? else {
-        let reason = "vanished: the machine was restarted, or somebody else has ended it".to_owned();
-        return Ok(Some(Ended { exit_code: None, reason, expired: false, lease_over: false }));
+        let reason =
+            "vanished: the host was restarted, or the container was stopped outside Sandkeeper".to_owned();
+        return Ok(Some(Ended { exit_code: None, reason, ..Ended::default() }));
     };
     if task.status() == Status::Stopped {
         let groups = shared.hierarchy.memory_groups(id);
@@ -185,9 +186,11 @@ pub(super) async fn guard_again(shared: &Arc<Shared>, id: &str) -> Result<Option
         return Ok(Some(guards::describe(&ExitRecord { out_of_memory, ..ExitRecord::now(outcome) })));
     }
     if is_unclear(&task) {
-        return Err(fault("containerd can't say how it is: its shim does not answer".to_owned()));
+        return Err(fault(
+            "the container's status is unknown: its containerd shim is not responding".to_owned(),
+        ));
     }
-    tracing::warn!(sandbox_id = id, "a container had no guard, and gets another one");
+    tracing::warn!(sandbox_id = id, "starting a new guard for a container that has none");
     let (starting, named) = (Arc::clone(shared), id.to_owned());
     let by_containerd = match exec::container(shared, id).await {
         Ok(container) => !exec::is_run_by_runc(&container),
@@ -198,10 +201,10 @@ pub(super) async fn guard_again(shared: &Arc<Shared>, id: &str) -> Result<Option
     // An attempt of before may have left one that was given up.
     shared.guards.dismiss(id).await?;
     let (mut guard, instructions) = blocking(move || start_guard(&starting, &named, by_containerd)).await?;
-    guard.hear("ready").await.map_err(fault)?;
-    take_hold(shared, id, task.pid, &mut guard).await.map_err(fault)?;
+    guard.wait_for("ready").await.map_err(fault)?;
+    attach_guard(shared, id, task.pid, &mut guard).await.map_err(fault)?;
     // What was wanted of it while it had none, and while this one started.
-    let instructions = shared.guards.life(id).map_or(instructions, |before| before.wanted());
+    let instructions = shared.guards.handle(id).map_or(instructions, |before| before.wanted());
     guard.watch(shared, id, instructions).map_err(fault)?;
     Ok(None)
 }
@@ -212,11 +215,11 @@ async fn task(shared: &Shared, id: &str) -> Result<Option<Process>, ContainerdFa
     loop {
         looks += 1;
         let request = GetRequest { container_id: id.to_owned(), ..GetRequest::default() };
-        match call("look for a task", shared.client.tasks().get(request)).await {
-            Ok(answer) if looks < LOOKS && answer.process.as_ref().is_some_and(is_unclear) => {
+        match call("look up a task", shared.client.tasks().get(request)).await {
+            Ok(response) if looks < LOOKS && response.process.as_ref().is_some_and(is_unclear) => {
                 tokio::time::sleep(PAUSE).await;
             }
-            Ok(answer) => return Ok(answer.process),
+            Ok(response) => return Ok(response.process),
             Err(fault) if fault.code == Code::NotFound => return Ok(None),
             Err(fault) => return Err(fault),
         }
@@ -228,27 +231,27 @@ fn is_unclear(task: &Process) -> bool {
     task.status() == Status::Unknown
 }
 
-/// Starts it in the folder of the one before, or in a new one if the data directory was lost.
+/// Starts it in the directory of the one before, or in a new one if the data directory was lost.
 fn start_guard(
     shared: &Arc<Shared>,
     id: &str,
     by_containerd: bool,
 ) -> Result<(Start, Instructions), FileFault> {
-    let folder = shared.guards.folder(id);
-    let instructions = if let Ok(instructions) = guards::instructions(&folder) {
+    let dir = shared.guards.dir(id);
+    let instructions = if let Ok(instructions) = guards::instructions(&dir) {
         instructions
     } else {
         let first = shared.guards.instructions(shared.labelled().get(id).copied().flatten(), None);
-        guards::prepare(&folder, &first)?;
+        guards::prepare(&dir, &first)?;
         first
     };
     for old in ["shim.json", "task.json"] {
-        files::remove(&folder.path().join(old))?;
+        files::remove(&dir.path().join(old))?;
     }
-    if folder.read_guard().ok().flatten().is_none() {
+    if dir.read_guard().ok().flatten().is_none() {
         let spec = GuardSpec { by_containerd, ..guard_spec(shared, id, Signal::SIGTERM as i32) };
-        folder.write_guard(&spec)?;
+        dir.write_guard(&spec)?;
     }
-    let spec = folder.guard();
-    Ok((Start::new(&shared.guards, folder, shim::GUARD, Path::new(&spec))?, instructions))
+    let spec = dir.guard();
+    Ok((Start::new(&shared.guards, dir, shim::GUARD, Path::new(&spec))?, instructions))
 }

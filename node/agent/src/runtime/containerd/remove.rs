@@ -11,10 +11,11 @@ use nix::sys::signal::Signal;
 use tokio::time::{Instant, timeout};
 use tonic::Code;
 
-use super::{RuntimeFault, Shared, blocking, call, record};
+use super::{RuntimeFault, Shared, call, record};
+use crate::blocking::blocking;
 use crate::files;
 use crate::images::ContainerdFault;
-use crate::runtime::guards::remove_folder;
+use crate::runtime::guards::remove_sandbox_dir;
 
 /// What the guard gets beyond the grace period to kill, ask for the exit status and write before the agent goes on without it.
 const GUARD_MARGIN: Duration = Duration::from_secs(5);
@@ -29,13 +30,16 @@ pub(super) async fn remove(
     grace: Duration,
 ) -> Result<(), RuntimeFault> {
     // One that is killed meanwhile is replaced.
-    while let Some(life) = shared.guards.life(sandbox_id) {
-        life.want(|wanted| wanted.grace = grace);
-        life.deliver(Signal::SIGTERM).await?;
-        if timeout(grace.saturating_add(GUARD_MARGIN), life.ended()).await.is_err() {
-            tracing::warn!(sandbox_id, "the guard did not end its container in time; containerd is asked to");
+    while let Some(handle) = shared.guards.handle(sandbox_id) {
+        handle.want(|wanted| wanted.grace = grace);
+        handle.deliver(Signal::SIGTERM).await?;
+        if timeout(grace.saturating_add(GUARD_MARGIN), handle.ended()).await.is_err() {
+            tracing::warn!(
+                sandbox_id,
+                "the guard did not stop its container in time; killing it through containerd"
+            );
             delete_task(shared, sandbox_id).await?;
-            let _ = timeout(GUARD_MARGIN, life.ended()).await;
+            let _ = timeout(GUARD_MARGIN, handle.ended()).await;
             break;
         }
     }
@@ -44,7 +48,7 @@ pub(super) async fn remove(
 
 /// Takes away all that is left of a container, but not the container itself if it is somebody else's.
 pub(super) async fn clear(shared: &Arc<Shared>, sandbox_id: &str) -> Result<(), RuntimeFault> {
-    if !is_strange(shared, sandbox_id).await? {
+    if !is_foreign(shared, sandbox_id).await? {
         clear_container(shared, sandbox_id).await?;
     }
     shared.guards.networks.detach(sandbox_id).await?;
@@ -52,17 +56,17 @@ pub(super) async fn clear(shared: &Arc<Shared>, sandbox_id: &str) -> Result<(), 
     let (shared, id) = (Arc::clone(shared), sandbox_id.to_owned());
     blocking(move || {
         crate::logs::files(&shared.guards.log(&id)).iter().try_for_each(|file| files::remove(file))?;
-        Ok(remove_folder(&shared.guards.folder(&id))?)
+        Ok(remove_sandbox_dir(&shared.guards.dir(&id))?)
     })
     .await
 }
 
 /// Whether a container is not this agent's to remove: it was never a sandbox, or is one that another agent of this machine runs.
 /// What another one has left of a sandbox that is here now is in the way.
-async fn is_strange(shared: &Shared, sandbox_id: &str) -> Result<bool, ContainerdFault> {
+async fn is_foreign(shared: &Shared, sandbox_id: &str) -> Result<bool, ContainerdFault> {
     let request = GetContainerRequest { id: sandbox_id.to_owned() };
-    let found = match call("look at a container", shared.client.containers().get(request)).await {
-        Ok(answer) => answer.container.unwrap_or_default(),
+    let found = match call("look up a container", shared.client.containers().get(request)).await {
+        Ok(response) => response.container.unwrap_or_default(),
         Err(fault) if fault.code == Code::NotFound => return Ok(false),
         Err(fault) => return Err(fault),
     };
@@ -70,8 +74,8 @@ async fn is_strange(shared: &Shared, sandbox_id: &str) -> Result<bool, Container
         return Ok(false);
     }
     let request = GetRequest { container_id: sandbox_id.to_owned(), ..GetRequest::default() };
-    let runs = match call("look for a task", shared.client.tasks().get(request)).await {
-        Ok(answer) => answer.process.is_some_and(|task| task.status() != Status::Stopped),
+    let runs = match call("look up a task", shared.client.tasks().get(request)).await {
+        Ok(response) => response.process.is_some_and(|task| task.status() != Status::Stopped),
         Err(fault) if fault.code == Code::NotFound => false,
         Err(fault) => return Err(fault),
     };
@@ -120,8 +124,8 @@ async fn delete_task(shared: &Shared, sandbox_id: &str) -> Result<(), RuntimeFau
     }
 }
 
-fn absent_is_good<T>(answer: Result<T, ContainerdFault>) -> Result<(), ContainerdFault> {
-    match answer {
+fn absent_is_good<T>(response: Result<T, ContainerdFault>) -> Result<(), ContainerdFault> {
+    match response {
         Err(fault) if fault.code != Code::NotFound => Err(fault),
         _ => Ok(()),
     }

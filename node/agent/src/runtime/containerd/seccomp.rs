@@ -9,7 +9,7 @@ use oci_spec::runtime::{
 
 /// What every program may do, by what it is about.
 const ALLOWED: &[&str] = &[
-    // files and folders
+    // files and directories
     "access chdir chmod chown chown32 close close_range copy_file_range creat dup dup2 dup3 faccessat faccessat2 fadvise64 \
      fadvise64_64 fallocate fchdir fchmod fchmodat fchmodat2 fchown fchown32 fchownat fcntl fcntl64 fdatasync flock fstat fstat64 \
      fstatat64 fstatfs fstatfs64 fsync ftruncate ftruncate64 futimesat getcwd getdents getdents64 ioctl lchown lchown32 link \
@@ -62,14 +62,14 @@ const ALLOWED: &[&str] = &[
     "getrandom sysinfo uname",
 ];
 
-/// Also allowed, on the processors that know them.
+/// Also allowed, on the CPUs that know them.
 #[cfg(target_arch = "x86_64")]
-const OF_THIS_PROCESSOR: &str = "modify_ldt";
+const ARCH_SPECIFIC: &str = "modify_ldt";
 #[cfg(target_arch = "aarch64")]
-const OF_THIS_PROCESSOR: &str =
+const ARCH_SPECIFIC: &str =
     "arm_fadvise64_64 arm_sync_file_range sync_file_range2 breakpoint cacheflush set_tls";
 #[cfg(not(any(target_arch = "x86_64", target_arch = "aarch64")))]
-const OF_THIS_PROCESSOR: &str = "";
+const ARCH_SPECIFIC: &str = "";
 
 /// CLONE_NEW…: new namespaces would give a process rights over them, and the kernel a larger surface to it.
 const NEW_NAMESPACES: u64 = 0x7e02_0000;
@@ -82,7 +82,7 @@ const ENOSYS: u32 = 38;
 
 /// The profile.
 pub(super) fn profile() -> Result<LinuxSeccomp, OciSpecError> {
-    let names = ALLOWED.iter().copied().chain([OF_THIS_PROCESSOR]).flat_map(str::split_whitespace);
+    let names = ALLOWED.iter().copied().chain([ARCH_SPECIFIC]).flat_map(str::split_whitespace);
     let all: Vec<String> = names.map(str::to_owned).collect();
     let mut rules = vec![
         LinuxSyscallBuilder::default().names(all).action(LinuxSeccompAction::ScmpActAllow).build()?,
@@ -106,7 +106,7 @@ pub(super) fn profile() -> Result<LinuxSeccomp, OciSpecError> {
         .build()
 }
 
-/// The processor's own calls, and those of the older ones whose programs it runs.
+/// The CPU's own calls, and those of the older ones whose programs it runs.
 fn architectures() -> Vec<Arch> {
     match std::env::consts::ARCH {
         "x86_64" => vec![Arch::ScmpArchX86_64, Arch::ScmpArchX86, Arch::ScmpArchX32],

@@ -71,14 +71,14 @@ pub(super) fn command_line(sandbox: &SandboxSpec, image: &ImageConfiguration) ->
         (false, _) => [sandbox.command.clone(), sandbox.args.clone()].concat(),
     };
     if words.is_empty() {
-        return Err("its image names no program to run: say one, after `--`".to_owned());
+        return Err("the image has no entrypoint or command; give a command after `--`".to_owned());
     }
     Ok(words)
 }
 
 pub(super) fn oci_spec(parts: &Parts<'_>) -> Result<Spec, String> {
     let command = command_line(parts.sandbox, parts.image)?;
-    build(parts, command).map_err(|error| format!("its container can't be described: {error}"))
+    build(parts, command).map_err(|error| format!("cannot build the container spec: {error}"))
 }
 
 fn build(parts: &Parts<'_>, command: Vec<String>) -> Result<Spec, OciSpecError> {
@@ -120,7 +120,7 @@ fn build(parts: &Parts<'_>, command: Vec<String>) -> Result<Spec, OciSpecError> 
 fn process(parts: &Parts<'_>, command: Vec<String>) -> Result<Process, OciSpecError> {
     let (sandbox, user) = (parts.sandbox, parts.user);
     let config = parts.image.config().as_ref();
-    let of_image = config.and_then(|config| config.working_dir().clone()).filter(|folder| !folder.is_empty());
+    let of_image = config.and_then(|config| config.working_dir().clone()).filter(|dir| !dir.is_empty());
     let working_dir = match sandbox.working_dir.as_str() {
         "" => of_image.unwrap_or_else(|| "/".to_owned()),
         given => given.to_owned(),
@@ -262,7 +262,7 @@ mod tests {
         assert_eq!(words(&["sh"], &[]), "sh");
         assert_eq!(words(&["sh"], &["-c"]), "sh -c");
         let error = command_line(&SandboxSpec::default(), &self::image(json!({}))).unwrap_err();
-        assert!(error.contains("names no program"), "{error}");
+        assert!(error.contains("no entrypoint or command"), "{error}");
     }
 
     #[test]

@@ -17,7 +17,7 @@ use crate::spec::NetworkMode;
 use crate::table::Phase;
 
 /// No test waits longer for anything.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The guard that cargo built beside these tests.
 fn guard_program() -> PathBuf {
@@ -52,7 +52,7 @@ async fn agent_with(containerd: &Containerd, config: ContainerdConfig) -> Agent 
 
 impl Agent {
     async fn exit(&mut self, id: &str) -> Ended {
-        let exited = timeout(PATIENCE, self.exited.recv()).await.expect("it exits in time").unwrap();
+        let exited = timeout(TIMEOUT, self.exited.recv()).await.expect("it exits in time").unwrap();
         assert_eq!(exited.sandbox_id, id);
         exited.exit
     }
@@ -80,8 +80,8 @@ impl Agent {
         assert_eq!(containerd.containers(), Vec::<String>::new());
         assert_eq!(containerd.active_snapshots(), Vec::<String>::new());
         let data_dir = &self.runtime.shared.guards.data_dir;
-        for folder in ["sandboxes", "logs"] {
-            assert_eq!(fs::read_dir(data_dir.join(folder)).unwrap().count(), 0, "{folder}");
+        for dir in ["sandboxes", "logs"] {
+            assert_eq!(fs::read_dir(data_dir.join(dir)).unwrap().count(), 0, "{dir}");
         }
         for group in self.runtime.shared.hierarchy.memory_groups("") {
             let groups = fs::read_dir(&group.path).into_iter().flatten().flatten();
@@ -91,7 +91,7 @@ impl Agent {
 }
 
 impl Drop for Agent {
-    /// Its bridge and its control groups are not in the test's temporary folder.
+    /// Its bridge and its control groups are not in the test's temporary directory.
     fn drop(&mut self) {
         let networks = &self.runtime.shared.guards.networks;
         tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(networks.release()));
@@ -127,14 +127,15 @@ fn with(mut order: Order, change: impl FnOnce(&mut SandboxSpec)) -> Order {
 async fn until(what: &str, mut condition: impl FnMut() -> bool) {
     let begun = Instant::now();
     while !condition() {
-        assert!(begun.elapsed() < PATIENCE, "not within {PATIENCE:?}: {what}");
+        assert!(begun.elapsed() < TIMEOUT, "not within {TIMEOUT:?}: {what}");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and containerd"]
 async fn it_runs_speaks_exits_with_its_code_and_leaves_nothing() {
-    let Some(containerd) = Containerd::with_busybox() else { return };
+    let containerd = Containerd::busybox();
     let mut agent = agent(&containerd).await;
     let script = "echo $GREETING $SANDKEEPER_SANDBOX_NAMESPACE/$SANDKEEPER_SANDBOX_NAME; hostname; grep web /etc/hosts >&2; exit 3";
     let order = with(order("a", script), |spec| {
@@ -150,8 +151,9 @@ async fn it_runs_speaks_exits_with_its_code_and_leaves_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and containerd"]
 async fn what_an_image_says_holds_unless_the_caller_says_otherwise() {
-    let Some(containerd) = Containerd::start() else { return };
+    let containerd = Containerd::new();
     let image = "sandkeeper.test/app:1";
     let config = json!({
         "User": "app", "WorkingDir": "/srv/app", "Env": ["PATH=/bin", "COLOUR=red"],
@@ -177,8 +179,9 @@ async fn what_an_image_says_holds_unless_the_caller_says_otherwise() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and containerd"]
 async fn a_container_is_confined() {
-    let Some(containerd) = Containerd::with_busybox() else { return };
+    let containerd = Containerd::busybox();
     let mut agent = agent(&containerd).await;
     let script = "grep -E 'NoNewPrivs|Seccomp:|CapEff' /proc/self/status; \
                   mount -t tmpfs none /tmp 2>/dev/null && echo mounts; \
@@ -201,8 +204,9 @@ async fn a_container_is_confined() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and containerd"]
 async fn a_published_port_leads_into_the_container_for_as_long_as_it_runs() {
-    let Some(containerd) = Containerd::with_busybox() else { return };
+    let containerd = Containerd::busybox();
     let agent = agent(&containerd).await;
     let (ports, id) = (test_ports::Ports::take(1), "site");
     let address = ports.socket(0);
@@ -215,12 +219,12 @@ async fn a_published_port_leads_into_the_container_for_as_long_as_it_runs() {
     let get = || {
         let mut connection = std::net::TcpStream::connect(address).ok()?;
         connection.write_all(b"GET / HTTP/1.0\r\n\r\n").ok()?;
-        let mut answer = String::new();
-        connection.read_to_string(&mut answer).ok()?;
-        Some(answer)
+        let mut response = String::new();
+        connection.read_to_string(&mut response).ok()?;
+        Some(response)
     };
     until("it answers", || {
-        get().is_some_and(|answer| answer.contains("200 OK") && answer.ends_with("hello\n"))
+        get().is_some_and(|response| response.contains("200 OK") && response.ends_with("hello\n"))
     })
     .await;
     agent.runtime.remove(id, Duration::ZERO).await.unwrap();
@@ -231,24 +235,26 @@ async fn a_published_port_leads_into_the_container_for_as_long_as_it_runs() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and containerd"]
 async fn a_containerd_that_does_not_see_the_network_is_named() {
-    let Some(mut containerd) = Containerd::with_busybox() else { return };
+    let mut containerd = Containerd::busybox();
     containerd.restart_blind();
     let agent = agent(&containerd).await;
     let bridged = with(order("blind", "sleep 600"), |spec| spec.network = NetworkMode::Bridge);
     let Err(CreateError::Start(reason)) = agent.runtime.create(bridged).await else {
         panic!("it can't be started")
     };
-    assert!(reason.contains("does not see the sandbox's network: let it share /run/netns"), "{reason}");
+    assert!(reason.contains("cannot see the sandbox's network; share /run/netns"), "{reason}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and containerd"]
 async fn limits_hold_and_a_memory_hog_is_told_as_such() {
-    let Some(containerd) = Containerd::with_busybox() else { return };
+    let containerd = Containerd::busybox();
     let mut agent = agent(&containerd).await;
     let hog = with(order("hog", "tail /dev/zero"), |spec| spec.memory_bytes = 32 << 20);
     let (exit, _) = agent.run(hog).await;
-    assert!(exit.reason.starts_with("its memory was used up"), "{exit:?}");
+    assert!(exit.reason.starts_with("out of memory") && exit.out_of_memory, "{exit:?}");
     // Where the container sees them, its control groups say what holds.
     let script = "cat /sys/fs/cgroup/pids/pids.max /sys/fs/cgroup/cpu/cpu.cfs_quota_us 2>/dev/null || \
                   cat /sys/fs/cgroup/pids.max /sys/fs/cgroup/cpu.max";
@@ -258,8 +264,9 @@ async fn limits_hold_and_a_memory_hog_is_told_as_such() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and containerd"]
 async fn a_start_that_fails_leaves_nothing_and_says_why() {
-    let Some(containerd) = Containerd::with_busybox() else { return };
+    let containerd = Containerd::busybox();
     let agent = agent(&containerd).await;
     let reason = async |order: Order| match agent.runtime.create(order).await {
         Err(CreateError::Start(reason)) => reason,
@@ -268,7 +275,7 @@ async fn a_start_that_fails_leaves_nothing_and_says_why() {
     let no_program = with(order("a", ""), |spec| spec.command = vec!["serve".to_owned()]);
     let said = reason(no_program).await;
     assert!(
-        said.contains("its image sandkeeper.test/busybox:latest has no such program: exec: \"serve\""),
+        said.contains("program not found in image sandkeeper.test/busybox:latest: exec: \"serve\""),
         "{said}"
     );
     agent.nothing_is_left(&containerd);
@@ -280,8 +287,9 @@ async fn a_start_that_fails_leaves_nothing_and_says_why() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and containerd"]
 async fn one_that_listens_is_asked_to_end_and_one_that_does_not_is_killed_at_once() {
-    let Some(containerd) = Containerd::with_busybox() else { return };
+    let containerd = Containerd::busybox();
     let mut agent = agent(&containerd).await;
     let grace = Duration::from_secs(30);
     agent.runtime.create(order("deaf", "echo up; sleep 600 & wait")).await.unwrap();
@@ -302,8 +310,9 @@ async fn one_that_listens_is_asked_to_end_and_one_that_does_not_is_killed_at_onc
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and containerd"]
 async fn a_log_makes_way_when_it_is_full() {
-    let Some(containerd) = Containerd::with_busybox() else { return };
+    let containerd = Containerd::busybox();
     let mut agent = agent(&containerd).await;
     agent.runtime.create(order("a", "seq 1 60000")).await.unwrap();
     assert_eq!(agent.exit("a").await.exit_code, Some(0));

@@ -40,8 +40,9 @@ impl User {
         let (user, group_named) = named.split_once(':').unwrap_or((named, ""));
         let entry = passwd.lines().map(fields).find(|line| line[0] == user || line[2] == user);
         let number = |text: &str| text.parse::<u32>().ok();
-        let nobody =
-            |what: &str, name: &str, file: &str| format!("there is no {what} {name:?} in the image's {file}");
+        let nobody = |what: &str, name: &str, file: &str| {
+            format!("{what} {name:?} was not found in the image's {file}")
+        };
         let (uid, name) = match &entry {
             Some(line) => (number(line[2]), line[0]),
             None => (number(user), ""),
@@ -68,7 +69,7 @@ fn fields(line: &str) -> [&str; 7] {
     std::array::from_fn(|_| parts.next().unwrap_or_default())
 }
 
-/// What a file of an image says; nothing, if it has none. `layers`: the folders of its layers, the uppermost first. Blocks.
+/// What a file of an image says; nothing, if it has none. `layers`: the directories of its layers, the uppermost first. Blocks.
 ///
 /// Links in an image lead to files of the image: the kernel is told so, as nobody knows who made it.
 pub(super) fn read_file(layers: &[PathBuf], path: &str) -> String {
@@ -92,14 +93,10 @@ pub(super) fn read_file(layers: &[PathBuf], path: &str) -> String {
     String::new()
 }
 
-/// The folders of the layers below a snapshot, the uppermost first, as the options of its mount name them.
+/// The directories of the layers below a snapshot, the uppermost first, as the options of its mount name them.
 pub(super) fn layers(options: &[String]) -> Vec<PathBuf> {
     let lower = options.iter().find_map(|option| option.strip_prefix("lowerdir="));
-    lower
-        .into_iter()
-        .flat_map(|folders| folders.split(':'))
-        .map(|folder| Path::new(folder).to_owned())
-        .collect()
+    lower.into_iter().flat_map(|dirs| dirs.split(':')).map(|dir| Path::new(dir).to_owned()).collect()
 }
 
 #[cfg(test)]
@@ -126,8 +123,8 @@ mod tests {
 
     #[test]
     fn files_of_an_image_are_read_from_the_uppermost_layer_and_never_from_the_host() {
-        let folder = tempfile::tempdir().unwrap();
-        let layers = ["upper", "lower"].map(|name| folder.path().join(name));
+        let dir = tempfile::tempdir().unwrap();
+        let layers = ["upper", "lower"].map(|name| dir.path().join(name));
         for layer in &layers {
             std::fs::create_dir_all(layer.join("etc")).unwrap();
             std::fs::write(layer.join("etc/passwd"), layer.file_name().unwrap().as_encoded_bytes()).unwrap();

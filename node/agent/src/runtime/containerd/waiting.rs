@@ -1,12 +1,13 @@
 //! Sandboxes that are being created: what they wait for, and whether anybody still wants them.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio_util::sync::CancellationToken;
 
-use super::create::Unstarted;
-use crate::error::with_causes;
+use super::create::StartError;
+use crate::causes::with_causes;
 use crate::images::{Image, ImageError, Images};
 use crate::spec::SandboxSpec;
 
@@ -29,7 +30,7 @@ impl Drop for Entry<'_> {
 
 impl Waiting {
     fn lock(&self) -> MutexGuard<'_, HashMap<String, (String, CancellationToken)>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Its creation is about to begin.
@@ -72,24 +73,24 @@ impl Waiting {
     ///
     /// # Errors
     /// If there is none, or nobody waits for it any more.
-    pub(super) async fn image(&self, images: &Images, spec: &SandboxSpec) -> Result<Arc<Image>, Unstarted> {
+    pub(super) async fn image(&self, images: &Images, spec: &SandboxSpec) -> Result<Arc<Image>, StartError> {
         let Some(image) = self.unless_given_up(&spec.sandbox_id, images.ensure(&spec.image)).await else {
-            let reason = format!("image {} had not come when it was given up", spec.image);
-            return Err(Unstarted::Wrong(reason));
+            let reason = format!("the start was cancelled while waiting for image {}", spec.image);
+            return Err(StartError::Permanent(reason));
         };
-        image.map_err(|error| unstarted(&error))
+        image.map_err(|error| start_error(&error))
     }
 }
 
 /// Whether a sandbox whose image can't be had may be started the next time, or elsewhere: another machine may have the image, more room
 /// for it, or a better line to its registry.
-fn unstarted(error: &ImageError) -> Unstarted {
+fn start_error(error: &ImageError) -> StartError {
     match error {
         ImageError::Containerd(fault) => fault.into(),
         ImageError::NoRoom { .. } | ImageError::NoAccess { .. } | ImageError::Interrupted { .. } => {
-            Unstarted::Here(with_causes(error))
+            StartError::Here(with_causes(error))
         }
-        error => Unstarted::Wrong(with_causes(error)),
+        error => StartError::Permanent(with_causes(error)),
     }
 }
 
@@ -107,7 +108,7 @@ mod tests {
     fn what_is_wrong_with_this_machine_is_not_the_sandboxes_fault() {
         let fault = |message: &str| ContainerdFault::of("unpack an image")(Status::unknown(message));
         let (name, why) = (|| "busybox".to_owned(), || "because".to_owned());
-        let lasting = |error| matches!(unstarted(&error), Unstarted::Wrong(_));
+        let lasting = |error| matches!(start_error(&error), StartError::Permanent(_));
         assert!(lasting(ImageError::Refused { name: name(), why: why() }));
         assert!(lasting(ImageError::Unusable { name: name(), why: why() }));
         assert!(
@@ -115,18 +116,18 @@ mod tests {
             "another agent may have a login"
         );
         assert!(lasting(fault("no such differ").into()));
-        let elsewhere = |error| matches!(unstarted(&error), Unstarted::Here(_));
+        let elsewhere = |error| matches!(start_error(&error), StartError::Here(_));
         assert!(elsewhere(ImageError::Interrupted { name: name(), why: why() }));
         assert!(elsewhere(fault("write /var/lib/x: no space left on device").into()));
         let late = ContainerdFault::late("unpack an image", Duration::from_secs(60));
-        assert!(matches!(unstarted(&late.into()), Unstarted::Passing(_)));
+        assert!(matches!(start_error(&late.into()), StartError::Transient(_)));
     }
 
     #[tokio::test]
     async fn who_is_given_up_waits_no_longer() {
         // Nobody answers there, so that the image never comes.
-        let folder = tempfile::tempdir().unwrap();
-        let socket = folder.path().join("socket");
+        let dir = tempfile::tempdir().unwrap();
+        let socket = dir.path().join("socket");
         let _silent = std::os::unix::net::UnixListener::bind(&socket).unwrap();
         let images = Images::at(Path::new(&socket), ImagesConfig::default()).unwrap();
         let (waiting, spec) =
@@ -138,8 +139,8 @@ mod tests {
             waiting.give_up(&spec.sandbox_id);
         };
         let (image, ()) = tokio::join!(image, give_up);
-        let expected = "image busybox had not come when it was given up";
-        assert!(matches!(image, Err(Unstarted::Wrong(reason)) if reason == expected));
+        let expected = "the start was cancelled while waiting for image busybox";
+        assert!(matches!(image, Err(StartError::Permanent(reason)) if reason == expected));
         drop(entry);
         assert!(waiting.lock().is_empty());
         // Also before its creation has begun.

@@ -17,36 +17,40 @@ use tokio_util::sync::CancellationToken;
 
 use super::terminal::Terminal;
 use super::{Exec, ExecEnd, ExecError, ExecRequest, REQUESTS, Size};
-use crate::runtime::blocking;
-use crate::runtime::guards::{Copies, nothing};
+use crate::blocking::blocking;
+use crate::runtime::guards::{ForkClient, nothing};
 use crate::shim;
-use crate::shim::enter::{Order, Word};
+use crate::shim::enter::{Order, Report};
 
 /// The longest that a start may take before it counts as failed.
 const START_DEADLINE: Duration = Duration::from_secs(10);
 /// What a command has written itself is in the pipe when it ends.
 const SILENCE: Duration = Duration::from_millis(100);
 
-/// Does the order in its sandbox. `copies`: what starts the stages. `ended`: cancelled when the sandbox has ended.
+/// Does the order in its sandbox. `fork_client`: what starts the stages. `ended`: cancelled when the sandbox has ended.
 pub(in crate::runtime) async fn enter(
-    copies: Arc<Copies>,
+    fork_client: Arc<ForkClient>,
     order: Order,
     terminal: Option<Size>,
     stdin: bool,
     ended: CancellationToken,
 ) -> Result<Exec, ExecError> {
-    let failed = |error: io::Error| ExecError::CanNotStart(format!("the agent can't start it: {error}"));
+    let failed = |error: io::Error| ExecError::CanNotStart(format!("cannot start the command: {error}"));
     let (files, ours) = Files::open(terminal, stdin).map_err(failed)?;
-    let started = blocking(move || start(&copies, &order, &files)).await;
+    let started = blocking(move || start(&fork_client, &order, &files)).await;
     let (reader, writer) = UnixStream::from_std(started.map_err(failed)?).map_err(failed)?.into_split();
-    let mut words = BufReader::new(reader).lines();
-    match timeout(START_DEADLINE, next(&mut words)).await {
-        Ok(Ok(Word::Started)) => {}
-        Ok(Ok(Word::NotFound(reason))) => return Err(ExecError::NotFound(reason)),
-        Ok(Ok(Word::Failed(reason)) | Err(reason)) => return Err(ExecError::CanNotStart(reason)),
-        Ok(Ok(word)) => return Err(ExecError::CanNotStart(format!("it did not start: {word:?}"))),
+    let mut reports = BufReader::new(reader).lines();
+    match timeout(START_DEADLINE, next(&mut reports)).await {
+        Ok(Ok(Report::Started)) => {}
+        Ok(Ok(Report::NotFound(reason))) => return Err(ExecError::NotFound(reason)),
+        Ok(Ok(Report::Failed(reason)) | Err(reason)) => return Err(ExecError::CanNotStart(reason)),
+        Ok(Ok(report)) => {
+            return Err(ExecError::CanNotStart(format!("the command did not start: {report:?}")));
+        }
         Err(_) => {
-            return Err(ExecError::CanNotStart(format!("it did not start within {START_DEADLINE:?}")));
+            return Err(ExecError::CanNotStart(format!(
+                "timed out after {START_DEADLINE:?} waiting for the process to start"
+            )));
         }
     }
     let (requests, queue) = mpsc::channel(REQUESTS);
@@ -54,8 +58,8 @@ pub(in crate::runtime) async fn enter(
         Ours::Terminal(terminal) => Some(terminal.clone()),
         Ours::Pipes { .. } => None,
     };
-    let by = Standing { words, writer: Some(writer), queue, terminal, ended };
-    let end = Box::pin(by.until_the_end());
+    let running = RunningCommand { reports, writer: Some(writer), queue, terminal, ended };
+    let end = Box::pin(running.until_the_end());
     Ok(match ours {
         Ours::Terminal(terminal) => {
             let stdin: Box<dyn tokio::io::AsyncWrite + Send + Unpin> = Box::new(terminal.clone());
@@ -118,11 +122,11 @@ fn receiver(reader: PipeReader) -> io::Result<pipe::Receiver> {
 }
 
 /// Starts the stage that stays outside, and gives it its order. It ends the command when the socket does, and itself after it.
-fn start(copies: &Copies, order: &Order, files: &Files) -> io::Result<StdSocket> {
+fn start(fork_client: &ForkClient, order: &Order, files: &Files) -> io::Result<StdSocket> {
     let (socket, theirs) = StdSocket::pair()?;
     let nothing = nothing()?;
     let arguments = ["sandkeeper", shim::ENTER].map(OsStr::new);
-    copies.start(&arguments, [theirs.as_fd(), nothing.as_fd(), nothing.as_fd()])?;
+    fork_client.start(&arguments, [theirs.as_fd(), nothing.as_fd(), nothing.as_fd()])?;
     drop(theirs);
     socket.set_write_timeout(Some(START_DEADLINE))?;
     let borrowed: Vec<_> = files.0.iter().map(AsFd::as_fd).collect();
@@ -131,15 +135,16 @@ fn start(copies: &Copies, order: &Order, files: &Files) -> io::Result<StdSocket>
     Ok(socket)
 }
 
-async fn next(words: &mut Lines<BufReader<OwnedReadHalf>>) -> Result<Word, String> {
-    let gone = || "its attendant was killed".to_owned();
-    let line = words.next_line().await.map_err(|error| error.to_string())?.ok_or_else(gone)?;
-    serde_json::from_str(&line).map_err(|error| format!("its attendant said {line:?}: {error}"))
+async fn next(reports: &mut Lines<BufReader<OwnedReadHalf>>) -> Result<Report, String> {
+    let gone = || "the command's supervisor was killed".to_owned();
+    let line = reports.next_line().await.map_err(|error| error.to_string())?.ok_or_else(gone)?;
+    serde_json::from_str(&line)
+        .map_err(|error| format!("invalid message {line:?} from the command's supervisor: {error}"))
 }
 
 /// Stands by a command that runs.
-struct Standing {
-    words: Lines<BufReader<OwnedReadHalf>>,
+struct RunningCommand {
+    reports: Lines<BufReader<OwnedReadHalf>>,
     /// Signals go there. `None`: the command was told to end.
     writer: Option<OwnedWriteHalf>,
     queue: mpsc::Receiver<ExecRequest>,
@@ -147,23 +152,23 @@ struct Standing {
     ended: CancellationToken,
 }
 
-impl Standing {
+impl RunningCommand {
     async fn until_the_end(mut self) -> ExecEnd {
         loop {
             tokio::select! {
-                word = next(&mut self.words) => break match word? {
-                    Word::Exited(code) => Ok(code),
-                    Word::Signalled(number) => Ok(128 + number),
-                    word => Err(format!("its attendant said {word:?}")),
+                report = next(&mut self.reports) => break match report? {
+                    Report::Exited(code) => Ok(code),
+                    Report::Signalled(number) => Ok(128 + number),
+                    report => Err(format!("unexpected message {report:?} from the command's supervisor")),
                 },
-                Some(request) = self.queue.recv() => self.tell(request).await,
+                Some(request) = self.queue.recv() => self.send_request(request).await,
                 // Without namespaces it does not end with its sandbox by itself.
                 () = self.ended.cancelled(), if self.writer.is_some() => self.writer = None,
             }
         }
     }
 
-    async fn tell(&mut self, request: ExecRequest) {
+    async fn send_request(&mut self, request: ExecRequest) {
         match (request, &mut self.writer, &self.terminal) {
             (ExecRequest::Signal(number), Some(writer), _) => {
                 if let Ok(number @ 1..) = u8::try_from(number) {
@@ -173,7 +178,7 @@ impl Standing {
             }
             (ExecRequest::Resize(size), _, Some(terminal)) => {
                 if let Err(error) = terminal.resize(size) {
-                    tracing::debug!(%error, "a terminal was not resized");
+                    tracing::debug!(%error, "cannot resize a terminal");
                 }
             }
             _ => {}

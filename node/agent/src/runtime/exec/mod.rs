@@ -56,7 +56,7 @@ pub enum ExecRequest {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ExecError {
     /// The sandbox does not run here.
-    #[error("the sandbox does not run")]
+    #[error("the sandbox is not running")]
     NotRunning,
     /// This runtime can't do that.
     #[error("{0}")]

@@ -1,8 +1,8 @@
 //! Which ids sandboxes have: what bears another one is left over.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use crate::runtime::CreateError;
@@ -75,7 +75,7 @@ impl Claims {
     }
 
     fn ids(&self) -> MutexGuard<'_, BTreeMap<String, Holder>> {
-        self.ids.lock().unwrap_or_else(PoisonError::into_inner)
+        self.ids.lock()
     }
 }
 

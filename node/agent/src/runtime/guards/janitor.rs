@@ -6,7 +6,8 @@ use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 
-use super::{Guarded, Guards, blocking};
+use super::{Guarded, Guards};
+use crate::blocking::blocking;
 use crate::files::FileFault;
 use crate::runtime::RuntimeFault;
 
@@ -33,8 +34,11 @@ impl fmt::Display for Swept {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (index, (kind, count)) in self.0.iter().enumerate() {
             let comma = if index == 0 { "" } else { ", " };
-            let plural = if *count == 1 { "" } else { "s" };
-            write!(f, "{comma}{count} {kind}{plural}")?;
+            match (count, kind.strip_suffix('y')) {
+                (1, _) => write!(f, "{comma}1 {kind}")?,
+                (_, Some(stem)) => write!(f, "{comma}{count} {stem}ies")?,
+                (_, None) => write!(f, "{comma}{count} {kind}s")?,
+            }
         }
         Ok(())
     }
@@ -44,7 +48,10 @@ impl fmt::Display for Swept {
 /// the next call.
 pub(in crate::runtime) async fn sweep<G: Guarded>(shared: &Arc<G>) -> Result<Swept, RuntimeFault> {
     if let Err(fault) = shared.guards().networks.repair().await {
-        tracing::error!(fault = crate::error::with_causes(&fault), "trying again later");
+        tracing::error!(
+            fault = crate::causes::with_causes(&fault),
+            "cannot repair the agent's network; will retry"
+        );
     }
     let mut swept = Swept::default();
     let first = shared.traces().await?;
@@ -57,16 +64,12 @@ pub(in crate::runtime) async fn sweep<G: Guarded>(shared: &Arc<G>) -> Result<Swe
     let mut second = shared.traces().await?;
     for (id, _claim) in left_over {
         let Some(kinds) = second.remove(id) else { continue };
-        tracing::warn!(
-            sandbox_id = id,
-            ?kinds,
-            "these are left of a sandbox that is not known, and are removed"
-        );
+        tracing::warn!(sandbox_id = id, ?kinds, "removing leftovers of an unknown sandbox");
         if let Err(fault) = shared.clear(id).await {
             tracing::error!(
                 sandbox_id = id,
                 fault = fault.with_causes(),
-                "they can't be removed; trying again later"
+                "cannot remove leftovers; will retry"
             );
             continue;
         }
@@ -78,7 +81,7 @@ pub(in crate::runtime) async fn sweep<G: Guarded>(shared: &Arc<G>) -> Result<Swe
 }
 
 impl Guards {
-    /// What there is in the folders that guards need.
+    /// What there is in the directories that guards need.
     pub(in crate::runtime) async fn traces(&self) -> Result<Traces, RuntimeFault> {
         let (data_dir, networks) = (self.data_dir.clone(), self.networks.found().await?);
         blocking(move || {
@@ -95,15 +98,15 @@ impl Guards {
 /// How the names of a log's files end.
 const LOGS: [&str; 4] = [".log", ".log.1", ".times", ".times.1"];
 
-/// Notes what is in a folder whose entries are called by the ids of sandboxes, with one of these endings. All else is somebody else's.
+/// Notes what is in a directory whose entries are called by the ids of sandboxes, with one of these endings. All else is somebody else's.
 pub(in crate::runtime) fn note(
     traces: &mut Traces,
-    folder: &Path,
+    dir: &Path,
     kind: &'static str,
     endings: &[&str],
 ) -> Result<(), FileFault> {
-    for entry in fs::read_dir(folder).map_err(FileFault::of("list", folder))? {
-        let name = entry.map_err(FileFault::of("list", folder))?.file_name().to_string_lossy().into_owned();
+    for entry in fs::read_dir(dir).map_err(FileFault::of("list", dir))? {
+        let name = entry.map_err(FileFault::of("list", dir))?.file_name().to_string_lossy().into_owned();
         let id = endings.iter().find_map(|ending| name.strip_suffix(ending));
         if let Some(id) = id.filter(|id| crate::spec::is_usable_id(id)) {
             traces.entry(id.to_owned()).or_default().insert(kind);
@@ -118,12 +121,12 @@ mod tests {
 
     #[test]
     fn only_what_is_called_like_a_sandboxs_log_is_one() {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         for name in ["a.log", "a.log.1", "b.times", "c.log.gz", "d"] {
-            fs::write(folder.path().join(name), "").unwrap();
+            fs::write(dir.path().join(name), "").unwrap();
         }
         let mut traces = Traces::new();
-        note(&mut traces, folder.path(), "log", &LOGS).unwrap();
+        note(&mut traces, dir.path(), "log", &LOGS).unwrap();
         assert!(traces.keys().eq(["a", "b"]), "{traces:?}");
     }
 

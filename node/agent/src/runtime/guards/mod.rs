@@ -1,5 +1,5 @@
 //! What the runtimes with real workloads share: beside each sandbox stands a small process of ours, its guard
-//! ([`crate::shim`]), which survives the agent. Agent and guard know of one another what is in the sandbox's folder, and
+//! ([`crate::shim`]), which survives the agent. Agent and guard know of one another what is in the sandbox's directory, and
 //! nothing else:
 //!
 //! ```text
@@ -9,10 +9,10 @@
 //! ```
 
 mod claims;
-mod copies;
-mod folders;
+mod directories;
+mod fork_client;
+mod handle;
 mod janitor;
-mod life;
 mod start;
 
 use std::collections::HashMap;
@@ -20,30 +20,34 @@ use std::fs;
 use std::future::Future;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use nix::sys::signal::Signal;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use self::claims::Claims;
-pub(super) use self::copies::{Copies, nothing};
-pub(super) use self::folders::{make_fifo, make_folder, names, prepare, remove_folder};
+pub(super) use self::directories::{create_empty_dir, make_fifo, names, prepare, remove_sandbox_dir};
+pub(super) use self::fork_client::{ForkClient, nothing};
+pub(super) use self::handle::{
+    GuardHandle, describe, instructions, live_guard, recorded_end, resume, watch_orphan,
+};
 pub use self::janitor::Swept;
 pub(super) use self::janitor::{Traces, note, sweep};
-pub(super) use self::life::{Life, describe, instructions, live_guard, outlived, recorded_end, take_up};
 pub(super) use self::start::Start;
-pub(super) use super::blocking;
+
 use super::{CreateError, Exited, Recovered, RuntimeFault};
+use crate::blocking::blocking;
 use crate::boottime::BootTime;
 use crate::config::NetworkConfig;
+use crate::ended::Ended;
 use crate::files::FileFault;
-use crate::lease::{LeaseKeeper, LeaseTerms};
+use crate::lease::{LeaseFlusher, LeaseTerms};
 use crate::network::{Attached, Networks};
-use crate::plan::Ended;
-use crate::shim::{Folder, Instructions};
+use crate::shim::{Instructions, SandboxDir};
 use crate::spec::SandboxSpec;
 use crate::table::{Order, Phase};
 
@@ -57,18 +61,18 @@ pub(super) struct Guards {
     pub(super) data_dir: PathBuf,
     /// Of this machine's present run.
     pub(super) boot_id: String,
-    pub(super) lease: Arc<LeaseKeeper>,
+    pub(super) lease: Arc<LeaseFlusher>,
     pub(super) claims: Claims,
     pub(super) networks: Networks,
     /// The program that becomes guards.
     program: PathBuf,
     /// What starts them.
-    pub(super) copies: Arc<Copies>,
+    pub(super) fork_client: Arc<ForkClient>,
     /// The time between SIGTERM and SIGKILL when the guard ends a sandbox by itself.
     grace: Duration,
     exits: mpsc::Sender<Exited>,
     /// The guards that live, by sandbox id.
-    lives: Mutex<HashMap<String, Arc<Life>>>,
+    handles: Mutex<HashMap<String, Arc<GuardHandle>>>,
     /// Those who watch them.
     watchers: TaskTracker,
     released: CancellationToken,
@@ -93,13 +97,11 @@ pub(super) trait Guarded: Send + Sync + 'static {
 
 fn lease_is_over(terms: LeaseTerms) -> CreateError {
     let length = terms.length;
-    CreateError::Here(format!(
-        "its leader has not acknowledged a heartbeat for {length:?}: its lease would be over"
-    ))
+    CreateError::Here(format!("lease expired: no leader has acknowledged a heartbeat for {length:?}"))
 }
 
 impl Guards {
-    /// Makes the folders that guards need, and those called `more`. `program`: what becomes guards when its first argument
+    /// Makes the directories that guards need, and those called `more`. `program`: what becomes guards when its first argument
     /// says so; `None`: this very program, also after its file was replaced by a newer one.
     pub(super) async fn open(
         data_dir: &Path,
@@ -109,28 +111,28 @@ impl Guards {
         network: &NetworkConfig,
         exits: mpsc::Sender<Exited>,
     ) -> Result<Self, RuntimeFault> {
-        let folders = data_dir.to_owned();
+        let root = data_dir.to_owned();
         let (data_dir, boot_id, lease) = blocking(move || -> Result<_, RuntimeFault> {
             for name in ["sandboxes", "logs"].iter().chain(more) {
-                let path = folders.join(name);
+                let path = root.join(name);
                 fs::DirBuilder::new()
                     .recursive(true)
                     .mode(0o700)
                     .create(&path)
                     .map_err(FileFault::of("create", &path))?;
             }
-            let data_dir = fs::canonicalize(&folders).map_err(FileFault::of("find", &folders))?;
+            let data_dir = fs::canonicalize(&root).map_err(FileFault::of("resolve", &root))?;
             let path = Path::new("/proc/sys/kernel/random/boot_id");
             let boot_id = fs::read_to_string(path).map_err(FileFault::of("read", path))?;
             let boot_id = boot_id.trim().to_owned();
-            let lease = Arc::new(LeaseKeeper::open(&data_dir, &boot_id)?);
+            let lease = Arc::new(LeaseFlusher::open(&data_dir, &boot_id)?);
             Ok((data_dir, boot_id, lease))
         })
         .await?;
         let program = program.unwrap_or_else(|| PathBuf::from("/proc/self/exe"));
         Ok(Self {
             networks: Networks::open(&data_dir, &boot_id, &program, network).await?,
-            copies: Arc::new(Copies::new(program.clone(), data_dir.clone())),
+            fork_client: Arc::new(ForkClient::new(program.clone(), data_dir.clone())),
             data_dir,
             boot_id,
             lease,
@@ -138,7 +140,7 @@ impl Guards {
             program,
             grace,
             exits,
-            lives: Mutex::default(),
+            handles: Mutex::default(),
             watchers: TaskTracker::new(),
             released: CancellationToken::new(),
         })
@@ -146,17 +148,15 @@ impl Guards {
 
     /// Makes a sandbox's network, which is to be connected then. `Err`: why there is none, for people.
     pub(super) async fn attach(&self, spec: &SandboxSpec) -> Result<Attached, String> {
-        let alive = self.folder(&spec.sandbox_id).alive();
-        self.networks.attach(spec, &alive).await.map_err(|error| match error {
-            CreateError::Start(reason) | CreateError::Here(reason) => reason,
-            CreateError::Fault(fault) => fault.with_causes(),
-        })
+        let alive = self.dir(&spec.sandbox_id).alive();
+        self.networks.attach(spec, &alive).await
     }
 
     /// Takes up the networks of the sandboxes that run, and removes all others.
     pub(super) async fn recover_networks(&self, recovered: &[Recovered]) -> Result<(), RuntimeFault> {
         let running = recovered.iter().filter(|sandbox| sandbox.phase == Phase::Running);
-        self.networks.recover(&running.map(|sandbox| sandbox.order.spec.sandbox_id.as_str()).collect()).await
+        let ids = running.map(|sandbox| sandbox.order.spec.sandbox_id.as_str()).collect();
+        Ok(self.networks.recover(&ids).await?)
     }
 
     /// The program that becomes guards. The link of this process still leads to the program that it was started
@@ -165,25 +165,25 @@ impl Guards {
         &self.program
     }
 
-    pub(super) fn folder(&self, sandbox_id: &str) -> Folder {
-        Folder::new(self.data_dir.join("sandboxes").join(sandbox_id))
+    pub(super) fn dir(&self, sandbox_id: &str) -> SandboxDir {
+        SandboxDir::new(self.data_dir.join("sandboxes").join(sandbox_id))
     }
 
     pub(super) fn log(&self, sandbox_id: &str) -> PathBuf {
         self.data_dir.join("logs").join(format!("{sandbox_id}.log"))
     }
 
-    fn lives(&self) -> MutexGuard<'_, HashMap<String, Arc<Life>>> {
-        self.lives.lock().unwrap_or_else(PoisonError::into_inner)
+    fn handles(&self) -> MutexGuard<'_, HashMap<String, Arc<GuardHandle>>> {
+        self.handles.lock()
     }
 
-    pub(super) fn life(&self, sandbox_id: &str) -> Option<Arc<Life>> {
-        self.lives().get(sandbox_id).cloned()
+    pub(super) fn handle(&self, sandbox_id: &str) -> Option<Arc<GuardHandle>> {
+        self.handles().get(sandbox_id).cloned()
     }
 
     /// The sandboxes whose guards live.
     pub(super) fn living(&self) -> Vec<String> {
-        self.lives().keys().cloned().collect()
+        self.handles().keys().cloned().collect()
     }
 
     /// Runs something beside the watchers, which is waited for when the guards are let go.
@@ -199,7 +199,7 @@ impl Guards {
     /// When a sandbox's time is over, as its guard is to be told; `None`: it has no guard.
     #[expect(clippy::option_option, reason = "a sandbox without a guard is not one without an end")]
     pub(super) fn expires_at(&self, sandbox_id: &str) -> Option<Option<BootTime>> {
-        Some(self.life(sandbox_id)?.wanted().expires_at)
+        Some(self.handle(sandbox_id)?.wanted().expires_at)
     }
 
     /// What a new sandbox's guard is told first.
@@ -240,9 +240,9 @@ impl Guards {
 
     /// Ends a guard that has nothing to guard, if there is one.
     pub(super) async fn dismiss(&self, sandbox_id: &str) -> Result<(), RuntimeFault> {
-        let (folder, id) = (self.folder(sandbox_id), sandbox_id.to_owned());
+        let (dir, id) = (self.dir(sandbox_id), sandbox_id.to_owned());
         blocking(move || {
-            if let Some((_, process)) = live_guard(&id, &folder)? {
+            if let Some((_, process)) = live_guard(&id, &dir)? {
                 process.signal(Signal::SIGKILL);
             }
             Ok(())
@@ -252,16 +252,16 @@ impl Guards {
 
     /// See [`super::Runtime::end`].
     pub(super) async fn end(&self, sandbox_id: &str, grace: Duration) -> Result<(), RuntimeFault> {
-        let Some(life) = self.life(sandbox_id) else { return Ok(()) };
-        life.want(|wanted| wanted.grace = grace);
-        life.check_guard()?;
-        life.deliver(Signal::SIGTERM).await
+        let Some(handle) = self.handle(sandbox_id) else { return Ok(()) };
+        handle.want(|wanted| wanted.grace = grace);
+        handle.check_guard()?;
+        handle.deliver(Signal::SIGTERM).await
     }
 
     /// See [`super::Runtime::instruct`].
     pub(super) fn instruct(&self, sandbox_id: &str, expires_at: Option<BootTime>, lease: Option<LeaseTerms>) {
-        if let Some(life) = self.life(sandbox_id) {
-            life.want(|wanted| {
+        if let Some(handle) = self.handle(sandbox_id) {
+            handle.want(|wanted| {
                 wanted.expires_at = expires_at;
                 if wanted.lease != lease {
                     // A leader that has this generation as the current one gives new terms: by the old ones nobody else
@@ -274,13 +274,13 @@ impl Guards {
 
     /// See [`super::Runtime::deliver`].
     pub(super) async fn deliver(&self, sandbox_id: &str) -> Result<(), RuntimeFault> {
-        let Some(life) = self.life(sandbox_id) else { return Ok(()) };
+        let Some(handle) = self.handle(sandbox_id) else { return Ok(()) };
         // The acknowledgement came before the lease did, and the guard looks for it as soon as it has that. If the disk does
         // not take it the sandbox is ended, which is safe.
         self.lease.is_written(LEASE_DEADLINE).await;
         // They are written in any case: the next guard begins with them.
-        life.deliver(Signal::SIGHUP).await?;
-        life.check_guard()
+        handle.deliver(Signal::SIGHUP).await?;
+        handle.check_guard()
     }
 
     /// Lets go of the guards, which live on, and waits for those who watch them.
@@ -289,7 +289,7 @@ impl Guards {
         self.watchers.close();
         self.watchers.wait().await;
         self.networks.release().await;
-        let copies = Arc::clone(&self.copies);
-        blocking(move || copies.end()).await;
+        let fork_client = Arc::clone(&self.fork_client);
+        blocking(move || fork_client.end()).await;
     }
 }

@@ -1,12 +1,13 @@
-//! The start of a sandbox: folder, shim, first words.
+//! The start of a sandbox: directory, shim, first words.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::{CreateError, Shared, blocking, remove};
+use super::{CreateError, Shared, remove};
+use crate::blocking::blocking;
 use crate::files::FileFault;
 use crate::network::Attached;
-use crate::runtime::guards::{self, Start, make_folder};
+use crate::runtime::guards::{self, Start, create_empty_dir};
 use crate::shim::{self, GENERATION_VARIABLE, ID_VARIABLE, Instructions, ShimSpec};
 use crate::spec::SandboxSpec;
 use crate::table::Order;
@@ -26,12 +27,12 @@ pub(super) async fn create(shared: &Arc<Shared>, order: Order) -> Result<(), Cre
 /// Makes everything that the sandbox needs, and starts it.
 async fn start(shared: &Arc<Shared>, spec: Arc<SandboxSpec>, first: Instructions) -> Result<(), CreateError> {
     let failed = |fault: FileFault| CreateError::Here(format!("{fault}: {}", fault.source));
-    let folder = shared.guards.folder(&spec.sandbox_id);
+    let dir = shared.guards.dir(&spec.sandbox_id);
     let work = spec.working_dir.is_empty().then(|| shared.work(&spec.sandbox_id));
-    let (prepared, instructions) = (folder.clone(), first.clone());
+    let (prepared, instructions) = (dir.clone(), first.clone());
     let prepare = move || {
         guards::prepare(&prepared, &instructions)?;
-        work.map_or(Ok(()), |work| make_folder(&work))
+        work.map_or(Ok(()), |work| create_empty_dir(&work))
     };
     blocking(prepare).await.map_err(failed)?;
     let attached = shared.guards.attach(&spec).await.map_err(CreateError::Here)?;
@@ -39,15 +40,15 @@ async fn start(shared: &Arc<Shared>, spec: Arc<SandboxSpec>, first: Instructions
     let id = spec.sandbox_id.clone();
     let starting = Arc::clone(shared);
     let start = move || {
-        folder.write_spec(&shim_spec(&starting, &spec, attached))?;
-        let spec = folder.spec();
-        Start::new(&starting.guards, folder, shim::SHIM, &spec)
+        dir.write_spec(&shim_spec(&starting, &spec, attached))?;
+        let spec = dir.spec();
+        Start::new(&starting.guards, dir, shim::SHIM, &spec)
     };
     let mut start = blocking(start).await.map_err(failed)?;
-    if let Err(reason) = start.hear("started").await {
-        let folder = shared.guards.folder(&id);
+    if let Err(reason) = start.wait_for("started").await {
+        let dir = shared.guards.dir(&id);
         // The shim writes how it ended if the workload itself could not begin. Everything else is this machine's fault.
-        let its_own = blocking(move || folder.read_exit()).await.is_ok_and(|exit| exit.is_some());
+        let its_own = blocking(move || dir.read_exit()).await.is_ok_and(|exit| exit.is_some());
         return Err(if its_own { CreateError::Start(reason) } else { CreateError::Here(reason) });
     }
     start.watch(shared, &id, first).map_err(CreateError::Here)

@@ -1,12 +1,13 @@
 //! Commands beside the workload: under its limits, in its surroundings. All that has to be known of it is in the sandbox's
-//! folder, so it makes no difference whether this agent has started the sandbox or an earlier one.
+//! directory, so it makes no difference whether this agent has started the sandbox or an earlier one.
 
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use tokio_util::sync::CancellationToken;
 
-use super::{Shared, blocking};
+use super::Shared;
+use crate::blocking::blocking;
 use crate::runtime::exec::{Exec, ExecError, ExecSpec, FilesTask, enter};
 use crate::shim::enter::{Host, Order, Task};
 use crate::shim::{GENERATION_VARIABLE, ID_VARIABLE, ShimSpec};
@@ -16,31 +17,30 @@ const TERM: &str = "xterm";
 
 pub(super) async fn exec(shared: &Shared, sandbox_id: &str, spec: ExecSpec) -> Result<Exec, ExecError> {
     if !spec.user.is_empty() {
-        let reason = "the runtime \"process\" has no users of its own: leave the user out";
+        let reason = "the process runtime cannot run a command as another user; omit the user";
         return Err(ExecError::NotSupported(reason.to_owned()));
     }
     let (sandbox, host, ended) = look(shared, sandbox_id).await?;
     let (terminal, stdin) = (spec.terminal, spec.stdin);
     let order = order(&sandbox, host, command(&sandbox, spec));
-    enter(Arc::clone(&shared.guards.copies), order, terminal, stdin, ended).await
+    enter(Arc::clone(&shared.guards.fork_client), order, terminal, stdin, ended).await
 }
 
 pub(super) async fn copy(shared: &Shared, sandbox_id: &str, files: FilesTask) -> Result<Exec, ExecError> {
     let (sandbox, host, ended) = look(shared, sandbox_id).await?;
     let task = Task::Copy { working_dir: sandbox.working_dir.clone(), files };
-    enter(Arc::clone(&shared.guards.copies), order(&sandbox, host, task), None, true, ended).await
+    enter(Arc::clone(&shared.guards.fork_client), order(&sandbox, host, task), None, true, ended).await
 }
 
 /// What the sandbox is, its first process, and what is cancelled when it ends.
 async fn look(shared: &Shared, sandbox_id: &str) -> Result<(ShimSpec, Host, CancellationToken), ExecError> {
-    let life = shared.guards.life(sandbox_id).ok_or(ExecError::NotRunning)?;
-    let (folder, shim) = (shared.guards.folder(sandbox_id), life.process());
-    let looked_at =
-        blocking(move || Ok::<_, std::io::Error>((folder.read_spec()?, Host::under(&shim)?))).await;
+    let handle = shared.guards.handle(sandbox_id).ok_or(ExecError::NotRunning)?;
+    let (dir, shim) = (shared.guards.dir(sandbox_id), handle.process());
+    let looked_at = blocking(move || Ok::<_, std::io::Error>((dir.read_spec()?, Host::under(&shim)?))).await;
     match looked_at {
-        Ok((Some(sandbox), Some(host))) => Ok((sandbox, host, life.end())),
+        Ok((Some(sandbox), Some(host))) => Ok((sandbox, host, handle.end())),
         Ok(_) => Err(ExecError::NotRunning),
-        Err(error) => Err(ExecError::CanNotStart(format!("can't look at the sandbox: {error}"))),
+        Err(error) => Err(ExecError::CanNotStart(format!("cannot inspect the sandbox: {error}"))),
     }
 }
 

@@ -4,9 +4,10 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{RuntimeFault, Shared, blocking};
+use super::{RuntimeFault, Shared};
+use crate::blocking::blocking;
 use crate::files::FileFault;
-use crate::shim::{Folder, ShimSpec, kill_marked};
+use crate::shim::{SandboxDir, ShimSpec, kill_marked};
 
 /// Between the first two looks at what was killed, and between later ones.
 const PAUSE: Duration = Duration::from_millis(5);
@@ -18,10 +19,10 @@ pub(super) const DEADLINE: Duration = Duration::from_secs(10);
 pub(super) async fn kill_all(
     shared: &Arc<Shared>,
     sandbox_id: &str,
-    folder: Folder,
+    dir: SandboxDir,
 ) -> Result<(), RuntimeFault> {
-    let spec_path = folder.spec();
-    let spec = blocking(move || folder.read_spec()).await.map_err(FileFault::of("read", &spec_path))?;
+    let spec_path = dir.spec();
+    let spec = blocking(move || dir.read_spec()).await.map_err(FileFault::of("read", &spec_path))?;
     // After a restart of the machine nothing can be left, and process ids and groups are others'.
     let Some(spec) = spec.filter(|spec| spec.boot_id == shared.guards.boot_id).map(Arc::new) else {
         return Ok(());
@@ -35,7 +36,7 @@ pub(super) async fn kill_all(
             return Ok(());
         }
         if begun.elapsed() > DEADLINE {
-            return Err(fault(format!("{left} of them did not die of SIGKILL within {DEADLINE:?}")));
+            return Err(fault(format!("{left} processes are still alive {DEADLINE:?} after SIGKILL")));
         }
         tokio::time::sleep(pause).await;
         // Each look goes through all processes of the machine.

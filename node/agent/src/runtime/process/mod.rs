@@ -4,8 +4,8 @@
 //! DATA/sandboxes/<sandbox_id>/   spec.json, and what every guard has ([`super::guards`])
 //! DATA/work/<sandbox_id>/        the working directory
 //! ```
-//! The folder is the record: it is there before anything is started and the last thing to go. After a restart the agent
-//! knows of its sandboxes what these folders and the live shims say, and nothing else.
+//! The directory is the record: it is there before anything is started and the last thing to go. After a restart the agent
+//! knows of its sandboxes what these directories and the live shims say, and nothing else.
 
 mod create;
 mod exec;
@@ -27,13 +27,14 @@ use tokio::sync::mpsc;
 
 use super::exec::{Exec, ExecError, ExecSpec, FilesTask};
 use super::guards::{self, Guarded, Guards, Swept, Traces};
-use super::{CreateError, Exited, Recovered, Runtime, RuntimeFault, blocking};
+use super::{CreateError, Exited, Recovered, Runtime, RuntimeFault};
+use crate::blocking::blocking;
 use crate::boottime::BootTime;
 use crate::config::{NetworkConfig, ProcessConfig};
+use crate::ended::Ended;
 use crate::files::FileFault;
-use crate::lease::{LeaseKeeper, LeaseTerms};
+use crate::lease::{LeaseFlusher, LeaseTerms};
 use crate::logs::Clock;
-use crate::plan::Ended;
 use crate::shim;
 use crate::shim::cgroup::Hierarchy;
 use crate::spec::{NetworkMode, SandboxSpec};
@@ -63,7 +64,7 @@ struct Shared {
 }
 
 impl ProcessRuntime {
-    /// Makes the folders and finds out what this machine allows.
+    /// Makes the directories and finds out what this machine allows.
     pub async fn open(
         data_dir: &Path,
         agent_id: &str,
@@ -93,18 +94,21 @@ impl Shared {
     ) -> Result<Self, RuntimeFault> {
         let guards =
             Guards::open(data_dir, &["work"], config.shim_program.clone(), grace, network, exits).await?;
-        let (agent, folder) = (agent_id.to_owned(), guards.data_dir.clone());
+        let (agent, dir) = (agent_id.to_owned(), guards.data_dir.clone());
         let hierarchy =
-            blocking(move || Ok::<_, FileFault>(Hierarchy::find(&group_of(&agent, &folder)?))).await?;
+            blocking(move || Ok::<_, FileFault>(Hierarchy::find(&group_of(&agent, &dir)?))).await?;
         if let Hierarchy::Unavailable(reason) = &hierarchy {
-            tracing::warn!(reason, "no control groups: sandboxes' CPU and processes are not limited");
+            tracing::warn!(
+                reason,
+                "control groups are unavailable; CPU and process limits will not be enforced"
+            );
         }
         let namespaces = match probe(guards.program()).await {
             Ok(()) => true,
             Err(reason) => {
                 tracing::warn!(
                     reason,
-                    "no namespaces: sandboxes see the processes and mounts of this machine"
+                    "namespaces are unavailable; sandboxes will see the host's processes and mounts"
                 );
                 false
             }
@@ -114,10 +118,10 @@ impl Shared {
 }
 
 /// The name of an agent's control groups. Another agent of this machine may have the same id, as in two clusters for trying things out, and
-/// in two containers the same path; their folders are two.
+/// in two containers the same path; their directories are two.
 fn group_of(agent_id: &str, data_dir: &Path) -> Result<String, FileFault> {
-    let folder = std::fs::metadata(data_dir).map_err(FileFault::of("look at", data_dir))?;
-    let place = crc32fast::hash(format!("{}:{}", folder.dev(), folder.ino()).as_bytes());
+    let dir = std::fs::metadata(data_dir).map_err(FileFault::of("inspect", data_dir))?;
+    let place = crc32fast::hash(format!("{}:{}", dir.dev(), dir.ino()).as_bytes());
     Ok(format!("{agent_id}-{place:08x}"))
 }
 
@@ -134,14 +138,14 @@ async fn note_times(shared: Arc<Shared>) {
 /// Tries in a process of its own whether namespaces can be made.
 async fn probe(program: &Path) -> Result<(), String> {
     if !nix::unistd::geteuid().is_root() {
-        return Err("the agent does not run as root".to_owned());
+        return Err("the agent is not running as root".to_owned());
     }
     let mut command = Command::new(program);
     command.arg(shim::PROBE).stdin(Stdio::null()).kill_on_drop(true);
     let output = match tokio::time::timeout(PROBE_DEADLINE, command.output()).await {
         Ok(Ok(output)) => output,
         Ok(Err(error)) => return Err(format!("{}: {error}", program.display())),
-        Err(_) => return Err(format!("the trial took longer than {PROBE_DEADLINE:?}")),
+        Err(_) => return Err(format!("the namespace check timed out after {PROBE_DEADLINE:?}")),
     };
     if output.status.success() {
         return Ok(());
@@ -162,19 +166,19 @@ impl Guarded for Shared {
 
     /// Without an exit record the shim was killed: makes sure that nothing of the sandbox is left.
     async fn how_it_ended(self: &Arc<Self>, sandbox_id: &str) -> Result<Option<Ended>, RuntimeFault> {
-        let folder = self.guards.folder(sandbox_id);
-        if let Some(ended) = guards::recorded_end(folder.clone()).await? {
+        let dir = self.guards.dir(sandbox_id);
+        if let Some(ended) = guards::recorded_end(dir.clone()).await? {
             // It may have lived between two looks: so the next one finds its log, and shortens it.
             let (clock, log) = (Arc::clone(&self.clock), self.guards.log(sandbox_id));
             let looked = blocking(move || clock.look(&log)).await;
             if let Err(error) = looked {
-                tracing::debug!(sandbox_id, %error, "the log of one that has ended can't be looked at");
+                tracing::debug!(sandbox_id, %error, "cannot inspect the log of an exited sandbox");
             }
             return Ok(Some(ended));
         }
-        leftovers::kill_all(self, sandbox_id, folder).await?;
-        let reason = "vanished: its shim was killed, or the machine was restarted".to_owned();
-        Ok(Some(Ended { exit_code: None, reason, expired: false, lease_over: false }))
+        leftovers::kill_all(self, sandbox_id, dir).await?;
+        let reason = "vanished: the shim was killed, or the host was restarted".to_owned();
+        Ok(Some(Ended { exit_code: None, reason, ..Ended::default() }))
     }
 
     async fn traces(&self) -> Result<Traces, RuntimeFault> {
@@ -194,27 +198,22 @@ impl Guarded for Shared {
 impl Runtime for ProcessRuntime {
     fn admit(&self, spec: &SandboxSpec) -> Result<(), String> {
         if spec.command.is_empty() && spec.args.is_empty() {
-            return Err("the runtime \"process\" needs a command: it does not look into images".to_owned());
+            return Err("the process runtime requires a command; it does not read images".to_owned());
         }
         if !spec.image.is_empty() {
             return Err(format!(
-                "the runtime \"process\" runs programs of its machine, and not image {}: leave it out, or have an agent \
-                 with the runtime \"containerd\"",
+                "the process runtime runs host programs and cannot run image {}; omit the image, or \
+                 use an agent with the containerd runtime",
                 spec.image
             ));
         }
         if spec.read_only_root {
-            return Err(
-                "the runtime \"process\" has no root file system of its own that it could make read-only"
-                    .to_owned(),
-            );
+            return Err("the process runtime does not support a read-only root file system".to_owned());
         }
         if spec.network != NetworkMode::Host && !self.shared.namespaces {
-            return Err(
-                "this agent can't make namespaces, so its sandboxes share the machine's network".to_owned()
-            );
+            return Err("this agent cannot create namespaces, so it supports only host networking".to_owned());
         }
-        super::admit_words(spec)
+        super::validate_command(spec)
     }
 
     async fn dial(&self, sandbox: &SandboxSpec, port: u16) -> io::Result<TcpStream> {
@@ -260,7 +259,7 @@ impl Runtime for ProcessRuntime {
         guards::sweep(&self.shared).await
     }
 
-    fn lease(&self) -> Option<Arc<LeaseKeeper>> {
+    fn lease(&self) -> Option<Arc<LeaseFlusher>> {
         Some(Arc::clone(&self.shared.guards.lease))
     }
 

@@ -5,11 +5,12 @@ use std::sync::Arc;
 
 use tokio::net::unix::pipe;
 
-use super::{Guarded, Recovered, RuntimeFault, Shared, blocking, remove};
+use super::{Guarded, Recovered, RuntimeFault, Shared, remove};
+use crate::blocking::blocking;
+use crate::ended::Ended;
 use crate::files::FileFault;
-use crate::plan::Ended;
-use crate::runtime::guards::{self, Life};
-use crate::shim::{Folder, Instructions, ShimProcess, ShimSpec};
+use crate::runtime::guards::{self, GuardHandle};
+use crate::shim::{Instructions, SandboxDir, ShimProcess, ShimSpec};
 use crate::table::{Order, Phase};
 
 pub(super) async fn recover(shared: &Arc<Shared>) -> Result<Vec<Recovered>, RuntimeFault> {
@@ -25,33 +26,33 @@ pub(super) async fn recover(shared: &Arc<Shared>) -> Result<Vec<Recovered>, Runt
 
 /// Writes a cluster's label into the record of a sandbox that has none.
 pub(super) async fn label(shared: &Arc<Shared>, id: &str, cluster_id: &str) -> Result<(), RuntimeFault> {
-    let (folder, cluster_id) = (shared.guards.folder(id), cluster_id.to_owned());
+    let (dir, cluster_id) = (shared.guards.dir(id), cluster_id.to_owned());
     blocking(move || {
-        let Some(mut spec) = folder.read_spec().map_err(FileFault::of("read", &folder.spec()))? else {
+        let Some(mut spec) = dir.read_spec().map_err(FileFault::of("read", &dir.spec()))? else {
             return Ok(()); // it is gone meanwhile, and will be reported so
         };
         spec.sandbox.generation = 1;
         spec.sandbox.cluster_id = cluster_id;
-        Ok(folder.write_spec(&spec)?)
+        Ok(dir.write_spec(&spec)?)
     })
     .await
 }
 
 async fn recover_one(shared: &Arc<Shared>, id: &str) -> Result<Option<Recovered>, RuntimeFault> {
-    let folder = shared.guards.folder(id);
-    let looked_at = folder.clone();
+    let dir = shared.guards.dir(id);
+    let looked_at = dir.clone();
     let Some((spec, alive)) = blocking(move || look(&looked_at)).await? else {
-        let guard = folder.guard();
+        let guard = dir.guard();
         if blocking(move || guard.exists()).await {
-            let what = "it is a container: start this agent with --runtime containerd, and terminate it before the agent gets another \
-                        runtime";
+            let what = "it was started by the containerd runtime; start this agent with --runtime containerd, \
+             and terminate the sandbox before changing the runtime";
             return Err(RuntimeFault::Processes { sandbox_id: id.to_owned(), what: what.to_owned() });
         }
         // The agent died before it started anything, or the power went before its record was on disk.
         remove::clear(shared, id).await?;
         return Ok(None);
     };
-    let instructions = blocking(move || guards::instructions(&folder)).await;
+    let instructions = blocking(move || guards::instructions(&dir)).await;
     let is_of_this_boot = spec.boot_id == shared.guards.boot_id;
     let order = |expires_at, lease| Order { spec: Arc::new(spec.sandbox), expires_at, lease, heard: None };
     let Some((file, process)) = alive else {
@@ -62,10 +63,10 @@ async fn recover_one(shared: &Arc<Shared>, id: &str) -> Result<Option<Recovered>
     };
     let instructions = instructions?;
     let order = order(instructions.expires_at, instructions.lease);
-    let path = shared.guards.folder(id).alive();
-    let receiver = pipe::Receiver::from_file(file).map_err(FileFault::of("listen to", &path))?;
-    let life = Life::new(id.to_owned(), shared.guards.folder(id), process, instructions);
-    guards::take_up(shared, life, receiver).await;
+    let path = shared.guards.dir(id).alive();
+    let receiver = pipe::Receiver::from_file(file).map_err(FileFault::of("watch", &path))?;
+    let handle = GuardHandle::new(id.to_owned(), shared.guards.dir(id), process, instructions);
+    guards::resume(shared, handle, receiver).await;
     Ok(Some(Recovered { order, phase: Phase::Running, expired: false, lease_over: false }))
 }
 
@@ -79,11 +80,9 @@ enum Dead {
 impl Dead {
     fn of(self, order: Order) -> Recovered {
         match self {
-            Self::Surely(Ended { exit_code, reason, expired, lease_over }) => {
-                Recovered { order, phase: Phase::Exited { exit_code, reason }, expired, lease_over }
-            }
+            Self::Surely(ended) => Recovered::exited(order, &ended),
             Self::Ending => {
-                let phase = Phase::Ending { failure: Some("vanished: its shim was killed".to_owned()) };
+                let phase = Phase::Ending { failure: Some("vanished: the shim was killed".to_owned()) };
                 Recovered { order, phase, expired: false, lease_over: false }
             }
         }
@@ -101,31 +100,31 @@ async fn recover_dead(
         // Nothing can be left.
         return Ok(shared.how_it_ended(id).await?.map(Dead::Surely));
     }
-    let folder = shared.guards.folder(id);
-    if let Some(ended) = guards::recorded_end(folder.clone()).await? {
+    let dir = shared.guards.dir(id);
+    if let Some(ended) = guards::recorded_end(dir.clone()).await? {
         return Ok(Some(Dead::Surely(ended)));
     }
-    let path = folder.path().join("shim.json");
-    let process = blocking(move || folder.read_process()).await.map_err(FileFault::of("read", &path))?;
+    let path = dir.path().join("shim.json");
+    let process = blocking(move || dir.read_process()).await.map_err(FileFault::of("read", &path))?;
     if process.is_none() {
         // The shim writes that before it starts anything.
         remove::clear(shared, id).await?;
         return Ok(None);
     }
-    guards::outlived(shared, id, instructions);
+    guards::watch_orphan(shared, id, instructions);
     Ok(Some(Dead::Ending))
 }
 
 type Alive = (File, ShimProcess);
 
 /// The spec, and the shim if it lives.
-fn look(folder: &Folder) -> Result<Option<(ShimSpec, Option<Alive>)>, RuntimeFault> {
-    let path = folder.spec();
-    let Some(mut spec) = folder.read_spec().map_err(FileFault::of("read", &path))? else { return Ok(None) };
+fn look(dir: &SandboxDir) -> Result<Option<(ShimSpec, Option<Alive>)>, RuntimeFault> {
+    let path = dir.spec();
+    let Some(mut spec) = dir.read_spec().map_err(FileFault::of("read", &path))? else { return Ok(None) };
     if spec.sandbox.cluster_id.is_empty() {
         // Nobody has assigned it to this agent: if it is adopted, this is its first assignment.
         spec.sandbox.generation = 1;
     }
-    let alive = guards::live_guard(&spec.sandbox.sandbox_id, folder)?;
+    let alive = guards::live_guard(&spec.sandbox.sandbox_id, dir)?;
     Ok(Some((spec, alive)))
 }

@@ -17,12 +17,12 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::*;
+use crate::ended::Ended;
 use crate::ledger::Ledger;
-use crate::plan::Ended;
 use crate::table::Phase;
 
 /// No test waits longer for anything.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The shim that cargo built beside these tests.
 fn shim() -> PathBuf {
@@ -53,6 +53,15 @@ async fn agent(data_dir: &Path) -> Agent {
     agent_but(data_dir, |_| {}).await
 }
 
+/// An agent with namespaces and control groups. Panics without them.
+async fn root_agent(data_dir: &Path) -> Agent {
+    let agent = agent(data_dir).await;
+    let shared = &agent.runtime.shared;
+    assert!(shared.namespaces, "this test needs root, to create namespaces");
+    assert!(shared.hierarchy.limits_memory(), "this test needs control groups: {:?}", shared.hierarchy);
+    agent
+}
+
 impl Agent {
     /// A leader has acknowledged a heartbeat that is sent now.
     async fn acknowledge(&self) -> BootTime {
@@ -62,7 +71,7 @@ impl Agent {
         tokio::task::yield_now().await;
         let now = BootTime::now();
         lease.acknowledged(now, now);
-        assert!(lease.is_written(PATIENCE).await);
+        assert!(lease.is_written(TIMEOUT).await);
         token.cancel();
         keeping.await.unwrap();
         now
@@ -102,7 +111,7 @@ fn fresh_id() -> String {
 }
 
 impl Drop for Agent {
-    /// Control groups are not in the test's temporary folder.
+    /// Control groups are not in the test's temporary directory.
     fn drop(&mut self) {
         for id in fs::read_dir(self.runtime.shared.guards.data_dir.join("sandboxes")).unwrap().flatten() {
             let spec = order(&id.file_name().to_string_lossy(), "").spec;
@@ -117,7 +126,7 @@ impl Drop for Agent {
 
 impl Agent {
     async fn exit(&mut self, id: &str) -> Ended {
-        let exited = timeout(PATIENCE, self.exited.recv()).await.expect("it exits in time").unwrap();
+        let exited = timeout(TIMEOUT, self.exited.recv()).await.expect("it exits in time").unwrap();
         assert_eq!(exited.sandbox_id, id);
         exited.exit
     }
@@ -134,7 +143,7 @@ impl Agent {
     fn nothing_is_left(&self, id: &str) {
         let shared = &self.runtime.shared;
         assert_eq!(processes(id), BTreeSet::new());
-        for path in [shared.guards.folder(id).path().to_owned(), shared.work(id), shared.guards.log(id)] {
+        for path in [shared.guards.dir(id).path().to_owned(), shared.work(id), shared.guards.log(id)] {
             assert!(!path.exists(), "{} is left", path.display());
         }
         for group in shared.hierarchy.groups(&order(id, "").spec, 1) {
@@ -161,15 +170,15 @@ fn processes(id: &str) -> BTreeSet<i32> {
 async fn until(what: &str, mut condition: impl FnMut() -> bool) {
     let begun = Instant::now();
     while !condition() {
-        assert!(begun.elapsed() < PATIENCE, "not within {PATIENCE:?}: {what}");
+        assert!(begun.elapsed() < TIMEOUT, "not within {TIMEOUT:?}: {what}");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn it_runs_writes_and_exits_with_its_code() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut agent = agent(folder.path()).await;
+    let dir = tempfile::tempdir().unwrap();
+    let mut agent = agent(dir.path()).await;
     let id = fresh_id();
     let mut order = order(
         &id,
@@ -180,12 +189,7 @@ async fn it_runs_writes_and_exits_with_its_code() {
     let exit = agent.exit(&id).await;
     assert_eq!(
         exit,
-        Ended {
-            exit_code: Some(3),
-            reason: "exited with code 3".to_owned(),
-            expired: false,
-            lease_over: false
-        }
+        Ended { exit_code: Some(3), reason: "exited with code 3".to_owned(), ..Ended::default() }
     );
     let log = agent.log(&id);
     let work = agent.runtime.shared.work(&id);
@@ -199,8 +203,8 @@ async fn it_runs_writes_and_exits_with_its_code() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn what_can_not_be_started_says_why_and_leaves_nothing() {
-    let folder = tempfile::tempdir().unwrap();
-    let agent = agent(folder.path()).await;
+    let dir = tempfile::tempdir().unwrap();
+    let agent = agent(dir.path()).await;
     let mut missing = order(&fresh_id(), "");
     Arc::make_mut(&mut missing.spec).command = vec!["no-such-program".to_owned()];
     let mut homeless = order(&fresh_id(), "true");
@@ -218,25 +222,25 @@ async fn what_can_not_be_started_says_why_and_leaves_nothing() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn commands_that_this_runtime_can_not_run_are_not_admitted() {
-    let folder = tempfile::tempdir().unwrap();
-    let agent = agent(folder.path()).await;
+    let dir = tempfile::tempdir().unwrap();
+    let agent = agent(dir.path()).await;
     let refused = |change: fn(&mut SandboxSpec)| {
         let mut order = order("a", "true");
         change(Arc::make_mut(&mut order.spec));
         agent.runtime.admit(&order.spec).unwrap_err()
     };
-    assert!(refused(|spec| spec.command.clear()).contains("needs a command"));
-    assert!(refused(|spec| spec.image = "busybox".to_owned()).contains("not image busybox"));
+    assert!(refused(|spec| spec.command.clear()).contains("requires a command"));
+    assert!(refused(|spec| spec.image = "busybox".to_owned()).contains("cannot run image busybox"));
     assert!(refused(|spec| spec.working_dir = "a/b".to_owned()).contains("not an absolute path"));
-    assert!(refused(|spec| spec.args.push("a\0b".to_owned())).contains("zero byte"));
+    assert!(refused(|spec| spec.args.push("a\0b".to_owned())).contains("NUL byte"));
     assert!(refused(|spec| drop(spec.envs.insert("A=B".to_owned(), String::new()))).contains("A=B"));
     assert_eq!(agent.runtime.admit(&order("a", "true").spec), Ok(()));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn removing_takes_daemons_and_children_too() {
-    let folder = tempfile::tempdir().unwrap();
-    let agent = agent(folder.path()).await;
+    let dir = tempfile::tempdir().unwrap();
+    let agent = agent(dir.path()).await;
     let id = fresh_id();
     let script = "sleep 600 & (setsid sh -c 'trap \"\" TERM; sleep 600 & while :; do sleep 1; done' &); \
                   echo ready; touch file; sleep 600";
@@ -248,8 +252,8 @@ async fn removing_takes_daemons_and_children_too() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_daemon_does_not_outlive_its_workload() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut agent = agent(folder.path()).await;
+    let dir = tempfile::tempdir().unwrap();
+    let mut agent = agent(dir.path()).await;
     let id = fresh_id();
     agent.runtime.create(order(&id, "setsid sleep 600 & exit 0")).await.unwrap();
     assert_eq!(agent.exit(&id).await.exit_code, Some(0));
@@ -258,8 +262,8 @@ async fn a_daemon_does_not_outlive_its_workload() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_end_is_delivered_to_the_shim() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut agent = agent(folder.path()).await;
+    let dir = tempfile::tempdir().unwrap();
+    let mut agent = agent(dir.path()).await;
     let (id, other) = (fresh_id(), fresh_id());
     let soon = || Some(BootTime::now().after(Duration::from_secs(5)));
     agent.runtime.create(Order { expires_at: soon(), ..order(&id, "sleep 600") }).await.unwrap();
@@ -268,7 +272,7 @@ async fn a_new_end_is_delivered_to_the_shim() {
     // One that was to end after it ends, and it does not.
     agent.runtime.create(Order { expires_at: soon(), ..order(&other, "sleep 600") }).await.unwrap();
     assert!(agent.exit(&other).await.expired);
-    assert_eq!(agent.runtime.shared.guards.folder(&id).read_exit().unwrap(), None);
+    assert_eq!(agent.runtime.shared.guards.dir(&id).read_exit().unwrap(), None);
     agent.runtime.instruct(&id, None, None);
     agent.runtime.instruct(&id, Some(BootTime::now()), None);
     agent.runtime.deliver(&id).await.unwrap();
@@ -276,48 +280,52 @@ async fn a_new_end_is_delivered_to_the_shim() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_sandbox_has_a_session_and_where_root_namespaces_and_limits_of_its_own() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut agent = agent(folder.path()).await;
+async fn a_sandbox_has_its_own_session_and_no_core_files() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut agent = agent(dir.path()).await;
     let id = fresh_id();
-    let script = "ulimit -c; hostname; ls -d /proc/[0-9]* | wc -l; cat /proc/self/cgroup; sleep 600";
-    let mut order = order(&id, script);
-    let spec = Arc::make_mut(&mut order.spec);
-    (spec.cpu_millis, spec.memory_bytes) = (500, 64 << 20);
-    agent.runtime.create(order).await.unwrap();
-    until("it wrote everything", || agent.log(&id).contains("pids") || agent.log(&id).contains("0::")).await;
+    agent.runtime.create(order(&id, "ulimit -c; exec sleep 600")).await.unwrap();
+    until("it has written its limit", || agent.log(&id).ends_with('\n')).await;
+    assert_eq!(agent.log(&id), "0\n");
     let own = procfs::process::Process::myself().unwrap().stat().unwrap().session;
     for pid in processes(&id) {
         let session = procfs::process::Process::new(pid).unwrap().stat().unwrap().session;
         assert_ne!(session, own);
-    }
-    let log = agent.log(&id);
-    assert!(log.starts_with("0\n"), "no core files: {log}");
-    let shared = &agent.runtime.shared;
-    if shared.namespaces {
-        assert!(log.contains("\nweb\n"), "its own host name: {log}");
-        let seen: usize = log.lines().nth(2).unwrap().trim().parse().unwrap();
-        assert!(seen < 10, "it sees {seen} processes");
-    } else {
-        eprintln!("SKIPPED: namespaces need root");
-    }
-    match &shared.hierarchy {
-        Hierarchy::Unavailable(reason) => eprintln!("SKIPPED: no control groups: {reason}"),
-        _ => assert!(log.contains(&format!("/{id}\n")), "it is in its groups: {log}"),
     }
     agent.runtime.remove(&id, Duration::from_secs(1)).await.unwrap();
     agent.nothing_is_left(&id);
     assert_eq!(agent.exit(&id).await.exit_code, Some(143));
 }
 
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and control groups"]
+async fn a_sandbox_has_its_own_namespaces_and_control_groups() {
+    let dir = tempfile::tempdir().unwrap();
+    let agent = root_agent(dir.path()).await;
+    let id = fresh_id();
+    let mut order =
+        order(&id, "hostname; ls -d /proc/[0-9]* | wc -l; cat /proc/self/cgroup; echo done; sleep 600");
+    let spec = Arc::make_mut(&mut order.spec);
+    (spec.cpu_millis, spec.memory_bytes) = (500, 64 << 20);
+    agent.runtime.create(order).await.unwrap();
+    until("it has written everything", || agent.log(&id).ends_with("done\n")).await;
+    let log = agent.log(&id);
+    assert!(log.starts_with("web\n"), "its own host name: {log}");
+    let seen: usize = log.lines().nth(1).unwrap().trim().parse().unwrap();
+    assert!(seen < 10, "it sees {seen} processes");
+    assert!(log.contains(&format!("/{id}\n")), "it is in its groups: {log}");
+    agent.runtime.remove(&id, Duration::from_secs(1)).await.unwrap();
+    agent.nothing_is_left(&id);
+}
+
 /// A mount that goes with the test.
 struct Mounted(PathBuf);
 
 impl Mounted {
-    fn at(folder: PathBuf) -> Self {
-        fs::create_dir(&folder).unwrap();
-        mount(Some("test"), &folder, Some("tmpfs"), MsFlags::empty(), None::<&str>).unwrap();
-        Self(folder)
+    fn at(dir: PathBuf) -> Self {
+        fs::create_dir(&dir).unwrap();
+        mount(Some("test"), &dir, Some("tmpfs"), MsFlags::empty(), None::<&str>).unwrap();
+        Self(dir)
     }
 }
 
@@ -329,14 +337,11 @@ impl Drop for Mounted {
 
 /// As on a machine with systemd, where all mounts are shared.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and control groups"]
 async fn a_sandbox_does_not_hold_what_the_host_unmounts() {
-    let folder = tempfile::tempdir().unwrap();
-    let agent = agent(folder.path()).await;
-    if !agent.runtime.shared.namespaces {
-        eprintln!("SKIPPED: namespaces need root");
-        return;
-    }
-    let host = Mounted::at(folder.path().join("host"));
+    let dir = tempfile::tempdir().unwrap();
+    let agent = root_agent(dir.path()).await;
+    let host = Mounted::at(dir.path().join("host"));
     mount(None::<&str>, &host.0, None::<&str>, MsFlags::MS_SHARED, None::<&str>).unwrap();
     let disk = Mounted::at(host.0.join("disk"));
     let id = fresh_id();
@@ -355,13 +360,11 @@ async fn a_sandbox_does_not_hold_what_the_host_unmounts() {
 
 /// It may be what has filled the disk.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn a_sandbox_ends_when_the_disk_is_full() {
-    let folder = tempfile::tempdir().unwrap();
-    if !agent(folder.path()).await.runtime.shared.namespaces {
-        eprintln!("SKIPPED: mounts need root");
-        return;
-    }
-    let disk = folder.path().join("disk");
+    let dir = tempfile::tempdir().unwrap();
+    assert!(nix::unistd::geteuid().is_root(), "this test needs root, to mount a file system");
+    let disk = dir.path().join("disk");
     fs::create_dir(&disk).unwrap();
     mount(Some("test"), &disk, Some("tmpfs"), MsFlags::empty(), Some("size=4m")).unwrap();
     let disk = Mounted(disk);
@@ -386,50 +389,50 @@ async fn a_sandbox_ends_when_the_disk_is_full() {
     ledger.raise_term(7).unwrap();
     drop(ledger);
     assert_eq!(Ledger::open(&disk.0, "a").unwrap().term(), 7);
-    agent.runtime.end(&id, PATIENCE).await.unwrap();
+    agent.runtime.end(&id, TIMEOUT).await.unwrap();
     assert_eq!(agent.exit(&id).await.exit_code, Some(7), "or what has been done would be done again");
-    timeout(PATIENCE, agent.runtime.remove(&id, Duration::ZERO)).await.unwrap().unwrap();
+    timeout(TIMEOUT, agent.runtime.remove(&id, Duration::ZERO)).await.unwrap().unwrap();
     agent.nothing_is_left(&id);
 }
 
 /// Another one may start it.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_the_machine_does_not_let_it_start_is_not_the_sandboxes_fault() {
-    let folder = tempfile::tempdir().unwrap();
-    let agent = agent_but(folder.path(), |shared| {
+    let dir = tempfile::tempdir().unwrap();
+    let agent = agent_but(dir.path(), |shared| {
         shared.hierarchy.leave();
         shared.hierarchy = Hierarchy::V2("/nonexistent/group".into());
     })
     .await;
     let refused = agent.runtime.create(order(&fresh_id(), "true")).await.unwrap_err();
-    assert!(matches!(&refused, CreateError::Here(why) if why.contains("can't make")), "{refused}");
+    assert!(
+        matches!(&refused, CreateError::Here(why) if why.contains("cannot create control group")),
+        "{refused}"
+    );
     let mut missing = order(&fresh_id(), "true");
     Arc::make_mut(&mut missing.spec).command = vec!["/no/such/program".to_owned()];
-    let other = self::agent(folder.path()).await;
+    let other = self::agent(dir.path()).await;
     let refused = other.runtime.create(missing).await.unwrap_err();
     assert!(matches!(refused, CreateError::Start(_)), "{refused}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and control groups"]
 async fn a_memory_hog_is_killed_and_its_reason_says_so() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut agent = agent(folder.path()).await;
-    if !agent.runtime.shared.hierarchy.limits_memory() {
-        eprintln!("SKIPPED: no control group limits memory here");
-        return;
-    }
+    let dir = tempfile::tempdir().unwrap();
+    let mut agent = root_agent(dir.path()).await;
     let id = fresh_id();
     let mut order = order(&id, "x=$(head -c 200000000 /dev/zero | tr '\\0' a); echo done");
     Arc::make_mut(&mut order.spec).memory_bytes = 32 << 20;
     agent.runtime.create(order).await.unwrap();
     let exit = agent.exit(&id).await;
-    assert!(exit.reason.starts_with("its memory was used up"), "{exit:?}");
+    assert!(exit.reason.starts_with("out of memory") && exit.out_of_memory, "{exit:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn without_namespaces_and_groups_sandboxes_begin_and_end_as_well() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut agent = poor_agent(folder.path()).await;
+    let dir = tempfile::tempdir().unwrap();
+    let mut agent = poor_agent(dir.path()).await;
     let (ends, polite, lingers) = (fresh_id(), fresh_id(), fresh_id());
     agent.runtime.create(order(&ends, "setsid sleep 600 & echo hello; exit 3")).await.unwrap();
     assert_eq!(agent.exit(&ends).await.exit_code, Some(3));
@@ -442,7 +445,7 @@ async fn without_namespaces_and_groups_sandboxes_begin_and_end_as_well() {
     agent.runtime.create(limited).await.unwrap();
     until("it is ready", || agent.log(&polite).contains("ready")).await;
     assert!(agent.log(&polite).starts_with("524288\n"), "its memory is limited instead");
-    agent.runtime.end(&polite, PATIENCE).await.unwrap();
+    agent.runtime.end(&polite, TIMEOUT).await.unwrap();
     assert_eq!(agent.exit(&polite).await.exit_code, Some(7));
 
     let script = "(setsid sh -c 'trap \"\" TERM; sleep 600 & while :; do sleep 1; done' &); sleep 600";
@@ -462,12 +465,12 @@ async fn without_namespaces_and_groups_sandboxes_begin_and_end_as_well() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn without_namespaces_and_groups_a_killed_shim_leaves_nothing_behind() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut agent = poor_agent(folder.path()).await;
+    let dir = tempfile::tempdir().unwrap();
+    let mut agent = poor_agent(dir.path()).await;
     let id = fresh_id();
     agent.runtime.create(order(&id, "setsid sleep 600 & sleep 600")).await.unwrap();
     until("all of it runs", || processes(&id).len() >= 3).await;
-    let shim = agent.runtime.shared.guards.folder(&id).read_process().unwrap().unwrap();
+    let shim = agent.runtime.shared.guards.dir(&id).read_process().unwrap().unwrap();
     nix::sys::signal::kill(nix::unistd::Pid::from_raw(shim.pid), Signal::SIGKILL).unwrap();
     assert!(agent.exit(&id).await.reason.starts_with("vanished"));
     assert_eq!(processes(&id), BTreeSet::new());

@@ -9,7 +9,7 @@ use nix::sys::signal::{SigSet, Signal};
 use sandkeeper_archive::{ArchiveError, Place, pack, unpack};
 
 use super::FilesTask;
-use crate::error::with_causes;
+use crate::causes::with_causes;
 
 /// Streams are read and written in pieces of this size, bytes: that of a pipe.
 const BUFFER: usize = 64 * 1024;

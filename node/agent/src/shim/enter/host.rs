@@ -45,7 +45,7 @@ impl Host {
     /// Opens namespaces of the process, by their names in /proc.
     pub(super) fn namespaces(&self, names: &[&str]) -> Result<Vec<File>, StageError> {
         let gone = || StageError {
-            what: "the sandbox has ended".to_owned(),
+            what: "the sandbox has exited".to_owned(),
             cause: io::ErrorKind::BrokenPipe.into(),
         };
         let open = |name: &&str| File::open(PathBuf::from(format!("/proc/{}/ns/{name}", self.pid)));

@@ -14,8 +14,8 @@ use nix::unistd::setsid;
 use rustix::process::ioctl_tiocsctty;
 
 use super::copy::copy;
-use super::order::{Order, Task, Word};
-use crate::shim::children::stand_alone;
+use super::protocol::{Order, Report, Task};
+use crate::shim::children::detach_from_parent;
 use crate::shim::{StageError, second_stage};
 
 /// The namespaces that are entered, but for that of processes. That of mounts is the last, as the others' files are not
@@ -36,33 +36,35 @@ pub(super) fn run(order: Order, files: Vec<OwnedFd>, outside: &UnixStream) -> i3
                 become_command(&argv, &envs, &working_dir, terminal, files)
             }
             Task::Copy { working_dir, files: task } => {
-                Word::Started.say(outside);
+                Report::Started.send(outside);
                 return i32::from(!copy(&working_dir, &task, files));
             }
         },
         Err(error) => error,
     };
     let text = format!("{what}: {cause}");
-    let word =
-        if cause.kind() == io::ErrorKind::NotFound { Word::NotFound(text) } else { Word::Failed(text) };
-    word.say(outside);
+    let report =
+        if cause.kind() == io::ErrorKind::NotFound { Report::NotFound(text) } else { Report::Failed(text) };
+    report.send(outside);
     1
 }
 
 /// Takes the place that the sandbox's own command has: its session, groups, limits and namespaces.
 fn enter(order: &Order, outside: &UnixStream) -> Result<(), StageError> {
-    stand_alone(outside)?;
-    setsid().map_err(StageError::of("can't begin a session"))?;
+    detach_from_parent(outside)?;
+    setsid().map_err(StageError::of("cannot create a session"))?;
     for group in &order.groups {
-        group.join().map_err(StageError::of(format!("can't join {}", group.path.display())))?;
+        group
+            .join()
+            .map_err(StageError::of(format!("cannot join control group {}", group.path.display())))?;
     }
     second_stage::limit(order.open_files, order.data)?;
-    prctl::set_no_new_privs().map_err(StageError::of("can't forbid new privileges"))?;
+    prctl::set_no_new_privs().map_err(StageError::of("cannot set no_new_privs"))?;
     let Some(host) = &order.host else { return Ok(()) };
     let namespaces = host.namespaces(&NAMESPACES.map(|(name, _)| name))?;
     for (namespace, (name, kind)) in namespaces.iter().zip(NAMESPACES) {
         setns(namespace, kind)
-            .map_err(StageError::of(format!("can't enter the sandbox's {name} namespace")))?;
+            .map_err(StageError::of(format!("cannot enter the sandbox's {name} namespace")))?;
     }
     Ok(())
 }
@@ -76,11 +78,11 @@ fn become_command(
     [stdin, stdout, stderr]: [OwnedFd; 3],
 ) -> StageError {
     if terminal && let Err(error) = ioctl_tiocsctty(&stdin) {
-        return StageError::of("can't take the terminal")(error);
+        return StageError::of("cannot set the controlling terminal")(error);
     }
     if !working_dir.is_dir() {
         let what = format!("working directory {}", working_dir.display());
-        return StageError { what, cause: io::Error::other("there is no such directory") };
+        return StageError { what, cause: io::Error::other("no such directory") };
     }
     let program = argv.first().cloned().unwrap_or_default();
     let mut command = Command::new(&program);
@@ -91,7 +93,7 @@ fn become_command(
 
 /// Three files, or one that stands for all.
 fn standard(mut files: Vec<OwnedFd>) -> Result<[OwnedFd; 3], StageError> {
-    let failed = StageError::of("can't share the terminal");
+    let failed = StageError::of("cannot duplicate the terminal");
     while files.len() < 3 {
         match files.first().map(OwnedFd::try_clone) {
             Some(Ok(copy)) => files.push(copy),

@@ -12,9 +12,9 @@
 mod copy;
 mod host;
 mod inside;
-mod order;
 mod outside;
+mod protocol;
 
 pub(crate) use host::Host;
-pub(crate) use order::{FilesTask, Order, Task, Word};
 pub(super) use outside::run as run_outside;
+pub(crate) use protocol::{FilesTask, Order, Report, Task};

@@ -15,7 +15,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::WaitOptions;
 
 use super::inside;
-use super::order::{Order, Word};
+use super::protocol::{Order, Report};
 use crate::shim::children::{next_ended, wait_for};
 use crate::shim::socket::{given_socket, receive};
 use crate::shim::{Outcome, StageError};
@@ -25,17 +25,18 @@ const GRACE: Duration = Duration::from_secs(3);
 
 /// Does all of it.
 pub(in crate::shim) fn run() -> Result<(), StageError> {
-    let agent = given_socket().map_err(StageError::of("can't use the socket to the agent"))?;
+    let agent = given_socket().map_err(StageError::of("cannot use the socket to the agent"))?;
     // Nothing that a terminal sends to the agent's group is for this one, and no signal is missed.
-    setsid().map_err(StageError::of("can't begin a session"))?;
-    SigSet::all().thread_set_mask().map_err(StageError::of("can't block signals"))?;
+    setsid().map_err(StageError::of("cannot create a session"))?;
+    SigSet::all().thread_set_mask().map_err(StageError::of("cannot block signals"))?;
     let children =
         SignalFd::with_flags(&SigSet::from(Signal::SIGCHLD), SfdFlags::SFD_CLOEXEC | SfdFlags::SFD_NONBLOCK)
-            .map_err(StageError::of("can't listen for the end of the command"))?;
-    let received = receive(&agent).map_err(StageError::of("can't read the order"))?;
+            .map_err(StageError::of("cannot watch for the command's exit"))?;
+    let received = receive(&agent).map_err(StageError::of("cannot read the request"))?;
     let Some((order, files)) = received else { return Ok(()) };
-    let begun = prepare(&order)
-        .and_then(|pair| Ok((pair, fork().map_err(StageError::of("can't start a process in the sandbox"))?)));
+    let begun = prepare(&order).and_then(|pair| {
+        Ok((pair, fork().map_err(StageError::of("cannot start a process in the sandbox"))?))
+    });
     let started = match begun {
         Ok(((socket, theirs), Fork::Child)) => {
             // What is left of it belongs to the stage outside.
@@ -45,23 +46,23 @@ pub(in crate::shim) fn run() -> Result<(), StageError> {
         Ok(((socket, theirs), Fork::Parent(pid))) => {
             // Whoever waits for the end of one of these waits until nobody has it.
             drop((theirs, files));
-            hear(&socket).map(|word| (Pid::from_raw(pid), word))
+            read_first_report(&socket).map(|report| (Pid::from_raw(pid), report))
         }
         Err(error) => Err(error),
     };
     match started {
-        Ok((command, Word::Started)) => {
-            Word::Started.say(&agent);
-            Attendant { agent, children, command, kill_at: None }.run()
+        Ok((command, Report::Started)) => {
+            Report::Started.send(&agent);
+            Supervisor { agent, children, command, kill_at: None }.run()
         }
-        Ok((command, word)) => {
+        Ok((command, report)) => {
             // It ends by itself, and quickly.
             wait_for(command.as_raw());
-            word.say(&agent);
+            report.send(&agent);
             Ok(())
         }
         Err(error) => {
-            Word::Failed(error.to_string()).say(&agent);
+            Report::Failed(error.to_string()).send(&agent);
             Ok(())
         }
     }
@@ -73,28 +74,30 @@ fn prepare(order: &Order) -> Result<(UnixStream, UnixStream), StageError> {
         let namespace = host.namespaces(&["pid"])?;
         // For its children only.
         setns(&namespace[0], CloneFlags::CLONE_NEWPID)
-            .map_err(StageError::of("can't enter the sandbox's process namespace"))?;
+            .map_err(StageError::of("cannot enter the sandbox's PID namespace"))?;
     }
     // From its first moment in there nobody looks into the child; a command that it becomes is open again.
-    prctl::set_dumpable(false).map_err(StageError::of("can't hide itself"))?;
-    UnixStream::pair().map_err(StageError::of("can't make a socket"))
+    prctl::set_dumpable(false).map_err(StageError::of("cannot clear the dumpable flag"))?;
+    UnixStream::pair().map_err(StageError::of("cannot create a socket"))
 }
 
 /// What the stage that goes in has to say first.
-fn hear(socket: &UnixStream) -> Result<Word, StageError> {
+fn read_first_report(socket: &UnixStream) -> Result<Report, StageError> {
     let mut first = String::new();
-    BufReader::new(socket).read_line(&mut first).map_err(StageError::of("can't hear of the start"))?;
+    BufReader::new(socket)
+        .read_line(&mut first)
+        .map_err(StageError::of("cannot read the command's start status"))?;
     // The end says that the socket was closed as the stage became the command.
-    if first.is_empty() { Ok(Word::Started) } else { said(&first) }
+    if first.is_empty() { Ok(Report::Started) } else { parse_report(&first) }
 }
 
-fn said(line: &str) -> Result<Word, StageError> {
+fn parse_report(line: &str) -> Result<Report, StageError> {
     serde_json::from_str(line)
-        .map_err(|error| StageError::of("can't understand what was said")(io::Error::from(error)))
+        .map_err(|error| StageError::of("cannot parse the command's start status")(io::Error::from(error)))
 }
 
 /// Stands by a command that runs.
-struct Attendant {
+struct Supervisor {
     agent: UnixStream,
     children: SignalFd,
     command: Pid,
@@ -102,18 +105,18 @@ struct Attendant {
     kill_at: Option<Instant>,
 }
 
-impl Attendant {
+impl Supervisor {
     fn run(&mut self) -> Result<(), StageError> {
-        self.agent.set_nonblocking(true).map_err(StageError::of("can't use the socket to the agent"))?;
+        self.agent.set_nonblocking(true).map_err(StageError::of("cannot use the socket to the agent"))?;
         loop {
             if let Some(end) = reap()? {
-                end.say(&self.agent);
+                end.send(&self.agent);
                 return Ok(());
             }
             self.wait()?;
             while let Ok(Some(_)) = self.children.read_signal() {}
             match self.kill_at {
-                None => self.hear(),
+                None => self.read_input(),
                 Some(at) if at <= Instant::now() => self.kill(),
                 Some(_) => {}
             }
@@ -132,12 +135,12 @@ impl Attendant {
         };
         match poll(&mut sources, timeout.as_ref()) {
             Ok(_) | Err(rustix::io::Errno::INTR) => Ok(()),
-            Err(error) => Err(StageError::of("can't wait for the command")(io::Error::from(error))),
+            Err(error) => Err(StageError::of("cannot wait for the command")(io::Error::from(error))),
         }
     }
 
     /// Each byte from the agent is a signal for the command; the end means that nobody wants it any more.
-    fn hear(&mut self) {
+    fn read_input(&mut self) {
         let mut numbers = [0u8; 64];
         match self.agent.read(&mut numbers) {
             Ok(read @ 1..) => {
@@ -166,11 +169,11 @@ impl Attendant {
 }
 
 /// How the command has ended, if it has: it is the only child.
-fn reap() -> Result<Option<Word>, StageError> {
-    let ended = next_ended(WaitOptions::NOHANG).map_err(StageError::of("can't wait for the command"))?;
+fn reap() -> Result<Option<Report>, StageError> {
+    let ended = next_ended(WaitOptions::NOHANG).map_err(StageError::of("cannot wait for the command"))?;
     Ok(ended.and_then(|(_, outcome)| match outcome {
-        Outcome::Exited(code) => Some(Word::Exited(code)),
-        Outcome::Signalled(number) => Some(Word::Signalled(number)),
+        Outcome::Exited(code) => Some(Report::Exited(code)),
+        Outcome::Signalled(number) => Some(Report::Signalled(number)),
         Outcome::Failed(_) => None,
     }))
 }

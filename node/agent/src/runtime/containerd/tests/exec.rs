@@ -24,13 +24,14 @@ async fn to_its_end(exec: Exec, input: &[u8]) -> (Vec<u8>, String, ExecEnd) {
         }
     };
     let all = async { tokio::join!(write, stdout.read_to_end(&mut output), read_errors, end).3 };
-    let end = timeout(PATIENCE, all).await.expect("it ends in time");
+    let end = timeout(TIMEOUT, all).await.expect("it ends in time");
     (output, errors, end)
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and containerd"]
 async fn a_command_and_files_go_into_a_container() {
-    let Some(containerd) = Containerd::with_busybox() else { return };
+    let containerd = Containerd::busybox();
     let agent = agent(&containerd).await;
     agent.runtime.create(order("a", "sleep 600")).await.unwrap();
     let spec = ExecSpec { stdin: true, ..sh("cat; echo oops >&2; exit 7") };
@@ -60,9 +61,9 @@ async fn a_command_and_files_go_into_a_container() {
     // Nobody wants it any more.
     let exec = agent.runtime.exec("a", sh("trap '' HUP TERM; while :; do sleep 0.1; done")).await.unwrap();
     drop(exec);
-    let folder = agent.runtime.shared.guards.folder("a").path().to_owned();
+    let dir = agent.runtime.shared.guards.dir("a").path().to_owned();
     until("all files of commands are gone", || {
-        let names = fs::read_dir(&folder).unwrap().flatten().map(|entry| entry.file_name());
+        let names = fs::read_dir(&dir).unwrap().flatten().map(|entry| entry.file_name());
         !names.into_iter().any(|name| name.to_string_lossy().starts_with("exec-"))
     })
     .await;
@@ -72,8 +73,9 @@ async fn a_command_and_files_go_into_a_container() {
 
 /// Nobody has to wait until it has been silent for long enough.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and containerd"]
 async fn output_ends_with_its_command() {
-    let Some(containerd) = Containerd::with_busybox() else { return };
+    let containerd = Containerd::busybox();
     let agent = agent(&containerd).await;
     agent.runtime.create(order("a", "sleep 600")).await.unwrap();
     let exec = agent.runtime.exec("a", sh("echo done")).await.unwrap();
@@ -91,9 +93,10 @@ async fn output_ends_with_its_command() {
 
 /// containerd gives up on a command's output 2 s after it is to forget the command.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and containerd"]
 async fn what_is_read_late_is_not_lost() {
     const BYTES: usize = 100_000;
-    let Some(containerd) = Containerd::with_busybox() else { return };
+    let containerd = Containerd::busybox();
     let agent = agent(&containerd).await;
     agent.runtime.create(order("a", "sleep 600")).await.unwrap();
     assert!(agent.runtime.log("a").unwrap().exists(), "who follows it can wait for its first line");
@@ -102,7 +105,7 @@ async fn what_is_read_late_is_not_lost() {
     assert_eq!(end.await, Ok(0));
     tokio::time::sleep(Duration::from_secs(3)).await;
     let mut output = Vec::new();
-    let read = timeout(PATIENCE, stdout.read_to_end(&mut output));
+    let read = timeout(TIMEOUT, stdout.read_to_end(&mut output));
     // It ends when containerd has been told to forget the command, for which it waits for the reader.
     let _ = timeout(Duration::from_secs(1), read).await;
     assert_eq!(output.len(), BYTES);

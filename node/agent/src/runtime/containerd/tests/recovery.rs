@@ -6,19 +6,20 @@ use nix::unistd::Pid;
 use super::*;
 
 fn guard(agent: &Agent, id: &str) -> Option<Pid> {
-    let process = agent.runtime.shared.guards.folder(id).read_process().ok()??;
+    let process = agent.runtime.shared.guards.dir(id).read_process().ok()??;
     Some(Pid::from_raw(process.pid))
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and containerd"]
 async fn containers_outlive_agent_and_containerd_and_are_taken_up_again() {
-    let Some(mut containerd) = Containerd::with_busybox() else { return };
+    let mut containerd = Containerd::busybox();
     let first = agent(&containerd).await;
     let expires_at = Some(BootTime::now().after(Duration::from_hours(1)));
     let runs = Order { expires_at, ..with(order("runs", "sleep 600"), |spec| spec.generation = 4) };
     first.runtime.create(runs.clone()).await.unwrap();
     first.runtime.create(order("ends", "sleep 0.5; exit 6")).await.unwrap();
-    let records = first.runtime.shared.guards.folder("ends");
+    let records = first.runtime.shared.guards.dir("ends");
     first.kill().await;
     containerd.kill();
     // Its end is seen without agent and containerd; its status is known when that is back.
@@ -38,8 +39,9 @@ async fn containers_outlive_agent_and_containerd_and_are_taken_up_again() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and containerd"]
 async fn a_start_waits_for_containerd() {
-    let Some(mut containerd) = Containerd::with_busybox() else { return };
+    let mut containerd = Containerd::busybox();
     let agent = agent(&containerd).await;
     containerd.kill();
     let restart = tokio::task::spawn_blocking(move || {
@@ -55,8 +57,9 @@ async fn a_start_waits_for_containerd() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and containerd"]
 async fn a_start_goes_on_when_containerd_is_killed_in_the_middle() {
-    let Some(mut containerd) = Containerd::with_busybox() else { return };
+    let mut containerd = Containerd::busybox();
     let agent = agent(&containerd).await;
     // Ever later: a start takes about 100 ms.
     for turn in 0..6 {
@@ -70,7 +73,7 @@ async fn a_start_goes_on_when_containerd_is_killed_in_the_middle() {
         containerd = restarted.unwrap();
         match created {
             Ok(()) => assert_eq!(containerd.containers(), [id.as_str()]),
-            // At one moment containerd leaves a folder of its own that it never takes away, and starts nothing under that id again.
+            // At one moment containerd leaves a directory of its own that it never takes away, and starts nothing under that id again.
             Err(CreateError::Start(reason)) if reason.contains("failed to start shim: mkdir") => {}
             Err(error) => panic!("killed after {pause:?}: {error:?}"),
         }
@@ -80,15 +83,16 @@ async fn a_start_goes_on_when_containerd_is_killed_in_the_middle() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and containerd"]
 async fn a_guard_that_is_killed_is_replaced() {
-    let Some(containerd) = Containerd::with_busybox() else { return };
+    let containerd = Containerd::busybox();
     let mut first = agent(&containerd).await;
     let script = "trap 'exit 5' TERM; while true; do echo x; sleep 0.01; done";
     first.runtime.create(order("a", script)).await.unwrap();
     let killed = guard(&first, "a").unwrap();
     kill(killed, Signal::SIGKILL).unwrap();
     until("it has another one", || guard(&first, "a").is_some_and(|guard| guard != killed)).await;
-    until("that is watched", || first.runtime.shared.guards.life("a").is_some()).await;
+    until("that is watched", || first.runtime.shared.guards.handle("a").is_some()).await;
     let killed = guard(&first, "a").unwrap();
     first.kill().await;
     kill(killed, Signal::SIGKILL).unwrap();
@@ -103,12 +107,13 @@ async fn a_guard_that_is_killed_is_replaced() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and containerd"]
 async fn the_guard_alone_ends_what_has_expired() {
-    let Some(containerd) = Containerd::with_busybox() else { return };
+    let containerd = Containerd::busybox();
     let first = agent(&containerd).await;
     let deadline = BootTime::now().after(Duration::from_secs(3));
     first.runtime.create(Order { expires_at: Some(deadline), ..order("a", "sleep 600") }).await.unwrap();
-    let records = first.runtime.shared.guards.folder("a");
+    let records = first.runtime.shared.guards.dir("a");
     first.kill().await;
     until("it is ended", || records.read_exit().unwrap().is_some()).await;
     assert!(BootTime::now() >= deadline, "not before its time");
@@ -117,8 +122,9 @@ async fn the_guard_alone_ends_what_has_expired() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and containerd"]
 async fn an_agent_without_its_folder_knows_its_containers_by_their_labels() {
-    let Some(containerd) = Containerd::with_busybox() else { return };
+    let containerd = Containerd::busybox();
     let first = agent(&containerd).await;
     let ordered = with(order("a", "sleep 600"), |spec| spec.memory_bytes = 32 << 20);
     first.runtime.create(ordered.clone()).await.unwrap();
@@ -133,11 +139,12 @@ async fn an_agent_without_its_folder_knows_its_containers_by_their_labels() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and containerd"]
 async fn what_others_run_is_left_alone_until_it_is_adopted() {
-    let Some(containerd) = Containerd::with_busybox() else { return };
+    let containerd = Containerd::busybox();
     containerd.ctr(&["run", "--detach", BUSYBOX, "legacy", "sleep", "600"]);
-    let strangers = ["--label", "sandkeeper/agent=another"];
-    containerd.ctr(&[&["run", "--detach"][..], &strangers, &[BUSYBOX, "strange", "sleep", "600"]].concat());
+    let unmanaged = ["--label", "sandkeeper/agent=another"];
+    containerd.ctr(&[&["run", "--detach"][..], &unmanaged, &[BUSYBOX, "strange", "sleep", "600"]].concat());
     let first = agent(&containerd).await;
     let recovered = first.runtime.recover().await.unwrap();
     assert_eq!(recovered.len(), 1, "{recovered:?}");
@@ -155,27 +162,29 @@ async fn what_others_run_is_left_alone_until_it_is_adopted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and containerd"]
 async fn what_others_have_ended_is_theirs_to_remove() {
-    let Some(containerd) = Containerd::with_busybox() else { return };
+    let containerd = Containerd::busybox();
     containerd.ctr(&["run", "--detach", BUSYBOX, "ended", "sleep", "600"]);
     let first = agent(&containerd).await;
     assert_eq!(first.runtime.recover().await.unwrap().len(), 1);
     first.kill().await;
     containerd.ctr(&["tasks", "kill", "--signal", "SIGKILL", "ended"]);
-    until("it has ended", || containerd.ctr(&["tasks", "list"]).contains("STOPPED")).await;
+    until("the process exited", || containerd.ctr(&["tasks", "list"]).contains("STOPPED")).await;
     let second = agent(&containerd).await;
     assert_eq!(second.runtime.recover().await.unwrap().len(), 0);
     second.runtime.sweep().await.unwrap();
-    assert!(!second.runtime.shared.guards.folder("ended").path().exists(), "nobody guards it any more");
+    assert!(!second.runtime.shared.guards.dir("ended").path().exists(), "nobody guards it any more");
     assert_eq!(containerd.containers(), ["ended"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and containerd"]
 async fn what_was_half_made_is_cleared_away() {
-    let Some(containerd) = Containerd::with_busybox() else { return };
+    let containerd = Containerd::busybox();
     let first = agent(&containerd).await;
-    let folder = first.runtime.shared.guards.folder("only-a-folder");
-    fs::create_dir(folder.path()).unwrap();
+    let dir = first.runtime.shared.guards.dir("only-a-folder");
+    fs::create_dir(dir.path()).unwrap();
     let owner = format!("sandkeeper/agent={}", first.runtime.shared.owner.agent_id);
     containerd.ctr(&["containers", "create", "--label", &owner, BUSYBOX, "only-a-container"]);
     assert_eq!(first.runtime.recover().await.unwrap().len(), 0);

@@ -14,13 +14,13 @@ fn leased(id: &str, lease: LeaseTerms, heard: BootTime) -> Order {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_shim_ends_its_sandbox_by_itself_before_the_lease_is_over() {
-    let folder = tempfile::tempdir().unwrap();
-    let agent = agent(folder.path()).await;
+    let dir = tempfile::tempdir().unwrap();
+    let agent = agent(dir.path()).await;
     let id = fresh_id();
     let heard = agent.acknowledge().await;
     let acknowledged = SystemTime::now();
     agent.runtime.create(leased(&id, SHORT, heard)).await.unwrap();
-    let ended = agent.runtime.shared.guards.folder(&id);
+    let ended = agent.runtime.shared.guards.dir(&id);
     // Nobody is there to end it but its shim.
     agent.kill().await;
     until("the shim has ended it", || ended.read_exit().unwrap().is_some()).await;
@@ -30,10 +30,10 @@ async fn a_shim_ends_its_sandbox_by_itself_before_the_lease_is_over() {
     let lived = ended_at.duration_since(acknowledged).unwrap();
     assert!(lived < SHORT.length, "another agent may start it after that: {lived:?}");
 
-    let second = super::agent(folder.path()).await;
+    let second = super::agent(dir.path()).await;
     let recovered = second.runtime.recover().await.unwrap();
     assert!(recovered[0].lease_over);
-    let reason = "no leader was heard of, and its lease was over: killed by SIGKILL (9)".to_owned();
+    let reason = "lease expired without contact with a leader: killed by SIGKILL (9)".to_owned();
     assert_eq!(recovered[0].phase, Phase::Exited { exit_code: Some(137), reason });
     second.runtime.remove(&id, Duration::ZERO).await.unwrap();
     second.nothing_is_left(&id);
@@ -41,8 +41,8 @@ async fn a_shim_ends_its_sandbox_by_itself_before_the_lease_is_over() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn acknowledgements_prolong_a_lease_and_new_terms_replace_it() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut agent = agent(folder.path()).await;
+    let dir = tempfile::tempdir().unwrap();
+    let mut agent = agent(dir.path()).await;
     let (runs, freed) = (fresh_id(), fresh_id());
     let heard = agent.acknowledge().await;
     let begun = BootTime::now();
@@ -52,18 +52,18 @@ async fn acknowledgements_prolong_a_lease_and_new_terms_replace_it() {
     agent.runtime.instruct(&freed, None, None);
     agent.runtime.deliver(&freed).await.unwrap();
     // For longer than the lease: a leader is heard of.
-    let folders = [&runs, &freed].map(|id| agent.runtime.shared.guards.folder(id));
+    let dirs = [&runs, &freed].map(|id| agent.runtime.shared.guards.dir(id));
     while begun.until(BootTime::now()) < SHORT.length + Duration::from_secs(1) {
         agent.acknowledge().await;
         tokio::time::sleep(Duration::from_millis(200)).await;
-        for folder in &folders {
-            assert_eq!(folder.read_exit().unwrap(), None, "it lives");
+        for dir in &dirs {
+            assert_eq!(dir.read_exit().unwrap(), None, "it lives");
         }
     }
     // And then no more.
     let exit = agent.exit(&runs).await;
     assert!(exit.lease_over, "{exit:?}");
-    assert_eq!(folders[1].read_exit().unwrap(), None, "it has no lease any more");
+    assert_eq!(dirs[1].read_exit().unwrap(), None, "it has no lease any more");
     for id in [&runs, &freed] {
         agent.runtime.remove(id, Duration::ZERO).await.unwrap();
         agent.nothing_is_left(id);
@@ -72,18 +72,18 @@ async fn acknowledgements_prolong_a_lease_and_new_terms_replace_it() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lease_holds_whose_instructions_were_written_by_an_agent_that_died() {
-    let folder = tempfile::tempdir().unwrap();
-    let agent = agent(folder.path()).await;
+    let dir = tempfile::tempdir().unwrap();
+    let agent = agent(dir.path()).await;
     let id = fresh_id();
     agent.runtime.create(order(&id, "sleep 600")).await.unwrap();
     agent.acknowledge().await;
-    let records = agent.runtime.shared.guards.folder(&id);
+    let records = agent.runtime.shared.guards.dir(&id);
     // It was killed before it could tell the shim.
     let mut instructions = records.read_instructions().unwrap().unwrap();
     (instructions.lease, instructions.leased_since) = (Some(SHORT), BootTime::now());
     records.write_instructions(&instructions).unwrap();
     agent.kill().await;
-    let second = super::agent(folder.path()).await;
+    let second = super::agent(dir.path()).await;
     assert_eq!(second.runtime.recover().await.unwrap()[0].order.lease, Some(SHORT));
     until("its lease has ended it", || records.read_exit().unwrap().is_some()).await;
     second.runtime.remove(&id, Duration::ZERO).await.unwrap();
@@ -91,8 +91,8 @@ async fn a_lease_holds_whose_instructions_were_written_by_an_agent_that_died() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nothing_is_started_whose_lease_would_be_over() {
-    let folder = tempfile::tempdir().unwrap();
-    let agent = agent(folder.path()).await;
+    let dir = tempfile::tempdir().unwrap();
+    let agent = agent(dir.path()).await;
     // Another session is acknowledged now; the create waited in an older one for longer than its lease.
     let now = agent.acknowledge().await;
     let long_ago = BootTime(now.0.saturating_sub(SHORT.length.as_nanos() as u64));
@@ -100,7 +100,9 @@ async fn nothing_is_started_whose_lease_would_be_over() {
         let id = fresh_id();
         let create = Order { heard, ..leased(&id, SHORT, now) };
         let refused = agent.runtime.create(create).await.unwrap_err();
-        assert!(matches!(refused, CreateError::Here(reason) if reason.contains("has not acknowledged")));
+        assert!(
+            matches!(refused, CreateError::Here(reason) if reason.contains("no leader has acknowledged"))
+        );
         agent.nothing_is_left(&id);
     }
 }
@@ -113,28 +115,28 @@ async fn outlast(heard: BootTime) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_shim_that_is_late_ends_what_another_agent_may_run_by_now() {
-    let folder = tempfile::tempdir().unwrap();
-    let agent = agent(folder.path()).await;
+    let dir = tempfile::tempdir().unwrap();
+    let agent = agent(dir.path()).await;
     let (short, long) = (fresh_id(), fresh_id());
     let heard = agent.acknowledge().await;
     agent.runtime.create(leased(&short, SHORT, heard)).await.unwrap();
     let hour = LeaseTerms { length: Duration::from_hours(1), ..SHORT };
     agent.runtime.create(leased(&long, hour, heard)).await.unwrap();
-    let folders = [&short, &long].map(|id| agent.runtime.shared.guards.folder(id));
-    let pid = folders[0].read_process().unwrap().unwrap().pid;
+    let dirs = [&short, &long].map(|id| agent.runtime.shared.guards.dir(id));
+    let pid = dirs[0].read_process().unwrap().unwrap().pid;
     let pid = nix::unistd::Pid::from_raw(pid);
     // As a machine that is suspended: nobody sees the lease's end.
     nix::sys::signal::kill(pid, Signal::SIGSTOP).unwrap();
     outlast(heard).await;
     agent.kill().await;
     // When all wake the agent is the first, and is acknowledged again before the shim looks.
-    let second = super::agent(folder.path()).await;
+    let second = super::agent(dir.path()).await;
     second.runtime.recover().await.unwrap();
     let heard = second.acknowledge().await;
     nix::sys::signal::kill(pid, Signal::SIGCONT).unwrap();
-    until("the shim has ended it", || folders[0].read_exit().unwrap().is_some()).await;
-    assert!(folders[0].read_exit().unwrap().unwrap().lease_over);
-    assert_eq!(folders[1].read_exit().unwrap(), None, "its lease was never over");
+    until("the shim has ended it", || dirs[0].read_exit().unwrap().is_some()).await;
+    assert!(dirs[0].read_exit().unwrap().unwrap().lease_over);
+    assert_eq!(dirs[1].read_exit().unwrap(), None, "its lease was never over");
     // What begins after the gap is not touched by it.
     let next = fresh_id();
     second.runtime.create(leased(&next, SHORT, heard)).await.unwrap();
@@ -146,8 +148,8 @@ async fn a_shim_that_is_late_ends_what_another_agent_may_run_by_now() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn new_terms_begin_when_they_are_given() {
-    let folder = tempfile::tempdir().unwrap();
-    let agent = agent(folder.path()).await;
+    let dir = tempfile::tempdir().unwrap();
+    let agent = agent(dir.path()).await;
     let id = fresh_id();
     let heard = agent.acknowledge().await;
     // Without a lease it outlives its agent's silence.
@@ -157,10 +159,10 @@ async fn new_terms_begin_when_they_are_given() {
     agent.runtime.instruct(&id, None, Some(SHORT));
     let lease_began = BootTime::now();
     agent.runtime.deliver(&id).await.unwrap();
-    let ended = agent.runtime.shared.guards.folder(&id);
+    let ended = agent.runtime.shared.guards.dir(&id);
     until("it is ended by its shim", || ended.read_exit().unwrap().is_some()).await;
     assert!(ended.read_exit().unwrap().unwrap().lease_over);
     let lived = lease_began.until(BootTime::now());
-    assert!(lived > SHORT.patience() / 2, "the gap before did not count: {lived:?}");
+    assert!(lived > SHORT.kill_after() / 2, "the gap before did not count: {lived:?}");
     agent.runtime.remove(&id, Duration::ZERO).await.unwrap();
 }

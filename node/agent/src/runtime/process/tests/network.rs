@@ -21,11 +21,11 @@ fn site(id: &str, name: &str, network: NetworkMode, host_port: u16) -> Order {
 async fn get(port: u16) -> io::Result<String> {
     blocking(move || {
         let mut connection = TcpStream::connect((Ipv4Addr::LOCALHOST, port))?;
-        connection.set_read_timeout(Some(PATIENCE))?;
+        connection.set_read_timeout(Some(TIMEOUT))?;
         connection.write_all(b"GET / HTTP/1.0\r\n\r\n")?;
-        let mut answer = String::new();
-        connection.read_to_string(&mut answer)?;
-        let (head, body) = answer.split_once("\r\n\r\n").ok_or(io::ErrorKind::UnexpectedEof)?;
+        let mut response = String::new();
+        connection.read_to_string(&mut response)?;
+        let (head, body) = response.split_once("\r\n\r\n").ok_or(io::ErrorKind::UnexpectedEof)?;
         assert!(head.contains("200 OK"), "{head}");
         Ok(body.trim().to_owned())
     })
@@ -38,8 +38,8 @@ async fn is_served(port: u16, by: &str) {
         match get(port).await {
             Ok(page) => return assert_eq!(page, by),
             // It has been started, and does not listen yet.
-            Err(_) if begun.elapsed() < PATIENCE => tokio::time::sleep(Duration::from_millis(10)).await,
-            Err(error) => panic!("port {port} is not served within {PATIENCE:?}: {error}"),
+            Err(_) if begun.elapsed() < TIMEOUT => tokio::time::sleep(Duration::from_millis(10)).await,
+            Err(error) => panic!("port {port} is not served within {TIMEOUT:?}: {error}"),
         }
     }
 }
@@ -49,10 +49,11 @@ fn namespaces() -> usize {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn two_sites_on_the_same_port_are_served_on_two_of_the_machine_until_they_end() {
     alone(async || {
-        let folder = tempfile::tempdir().unwrap();
-        let mut agent = agent(folder.path()).await;
+        let dir = tempfile::tempdir().unwrap();
+        let mut agent = agent(dir.path()).await;
         let (red, blue, clash) = (fresh_id(), fresh_id(), fresh_id());
         agent.runtime.create(site(&red, "red", NetworkMode::Bridge, 20_000)).await.unwrap();
         agent.runtime.create(site(&blue, "blue", NetworkMode::Bridge, 20_001)).await.unwrap();
@@ -60,7 +61,7 @@ fn two_sites_on_the_same_port_are_served_on_two_of_the_machine_until_they_end() 
         is_served(20_001, "blue").await;
         let error =
             agent.runtime.create(site(&clash, "late", NetworkMode::Bridge, 20_001)).await.unwrap_err();
-        assert!(error.to_string().starts_with("port 20001 of this machine is taken"), "{error}");
+        assert!(error.to_string().starts_with("host port 20001 is in use"), "{error}");
         agent.nothing_is_left(&clash);
 
         // When its end is told its port is free, though its record stays.
@@ -79,25 +80,26 @@ fn two_sites_on_the_same_port_are_served_on_two_of_the_machine_until_they_end() 
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_site_is_served_on_while_its_agent_is_gone_and_taken_up_by_the_next() {
     alone(async || {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let (stays, ends) = (fresh_id(), fresh_id());
-        let first = agent(folder.path()).await;
+        let first = agent(dir.path()).await;
         first.runtime.create(site(&stays, "stays", NetworkMode::Bridge, 20_000)).await.unwrap();
         first.runtime.create(site(&ends, "ends", NetworkMode::Bridge, 20_001)).await.unwrap();
         is_served(20_001, "ends").await;
-        let shim = first.runtime.shared.guards.folder(&ends).read_process().unwrap().unwrap();
+        let shim = first.runtime.shared.guards.dir(&ends).read_process().unwrap().unwrap();
         first.runtime.release().await;
         is_served(20_000, "stays").await;
         nix::sys::signal::kill(nix::unistd::Pid::from_raw(shim.pid), Signal::SIGTERM).unwrap();
         // Its forwarder ends with it, though no agent is there. Until the shim has ended too, it closes what it accepts.
         let begun = Instant::now();
         while get(20_001).await.map_err(|error| error.kind()) != Err(io::ErrorKind::ConnectionRefused) {
-            assert!(begun.elapsed() < PATIENCE);
+            assert!(begun.elapsed() < TIMEOUT);
         }
 
-        let next = agent(folder.path()).await;
+        let next = agent(dir.path()).await;
         assert_eq!(next.runtime.recover().await.unwrap().len(), 2);
         is_served(20_000, "stays").await;
         assert_eq!(namespaces(), 2, "one sandbox and the bridge");
@@ -110,10 +112,11 @@ fn a_site_is_served_on_while_its_agent_is_gone_and_taken_up_by_the_next() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn networks_are_what_was_asked_for() {
     alone(async || {
-        let folder = tempfile::tempdir().unwrap();
-        let agent = agent(folder.path()).await;
+        let dir = tempfile::tempdir().unwrap();
+        let agent = agent(dir.path()).await;
         for (network, interfaces) in [
             (NetworkMode::None, ["lo:"].as_slice()),
             (NetworkMode::Bridge, &["eth0:", "lo:"]),

@@ -4,8 +4,8 @@ use super::*;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn sandboxes_outlive_the_agent_and_are_taken_up_again() {
-    let folder = tempfile::tempdir().unwrap();
-    let first = agent(folder.path()).await;
+    let dir = tempfile::tempdir().unwrap();
+    let first = agent(dir.path()).await;
     let (runs, ends) = (fresh_id(), fresh_id());
     let mut running = order(&runs, "while ! test -e go; do sleep 0.01; done; exit 5");
     Arc::make_mut(&mut running.spec).generation = 4;
@@ -16,13 +16,13 @@ async fn sandboxes_outlive_the_agent_and_are_taken_up_again() {
     first.runtime.create(order(&ends, "while ! test -e go; do sleep 0.01; done; exit 6")).await.unwrap();
     let work = |id: &str| first.runtime.shared.work(id);
     let (go, go_now) = (work(&runs).join("go"), work(&ends).join("go"));
-    let folder_of_ended = first.runtime.shared.guards.folder(&ends);
+    let dir_of_ended = first.runtime.shared.guards.dir(&ends);
     first.kill().await;
     // While there is no agent, one of them exits.
     fs::write(go_now, "").unwrap();
-    until("the shim wrote how it ended", || folder_of_ended.read_exit().unwrap().is_some()).await;
+    until("the shim wrote how it ended", || dir_of_ended.read_exit().unwrap().is_some()).await;
 
-    let mut second = agent(folder.path()).await;
+    let mut second = agent(dir.path()).await;
     let mut recovered = second.runtime.recover().await.unwrap();
     recovered.sort_by_key(|recovered| recovered.order.spec.sandbox_id != runs);
     assert_eq!(recovered[0].order, Order { expires_at, lease, ..running });
@@ -40,17 +40,15 @@ async fn sandboxes_outlive_the_agent_and_are_taken_up_again() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_killed_shim_takes_its_sandbox_along() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut first = agent(folder.path()).await;
-    let (seen, unseen) = (fresh_id(), fresh_id());
-    for id in [&seen, &unseen] {
+    let dir = tempfile::tempdir().unwrap();
+    let mut first = agent(dir.path()).await;
+    let (seen, hidden_network) = (fresh_id(), fresh_id());
+    for id in [&seen, &hidden_network] {
         first.runtime.create(order(id, "setsid sleep 600 & sleep 600")).await.unwrap();
         until("all of it runs", || processes(id).len() >= 3).await;
     }
     let pid = |agent: &Agent, id: &str| {
-        nix::unistd::Pid::from_raw(
-            agent.runtime.shared.guards.folder(id).read_process().unwrap().unwrap().pid,
-        )
+        nix::unistd::Pid::from_raw(agent.runtime.shared.guards.dir(id).read_process().unwrap().unwrap().pid)
     };
     nix::sys::signal::kill(pid(&first, &seen), Signal::SIGKILL).unwrap();
     let exit = first.exit(&seen).await;
@@ -58,33 +56,33 @@ async fn a_killed_shim_takes_its_sandbox_along() {
     assert_eq!(processes(&seen), BTreeSet::new());
     first.runtime.remove(&seen, Duration::ZERO).await.unwrap();
 
-    let lost = pid(&first, &unseen);
+    let lost = pid(&first, &hidden_network);
     first.kill().await;
     nix::sys::signal::kill(lost, Signal::SIGKILL).unwrap();
-    let mut second = agent(folder.path()).await;
+    let mut second = agent(dir.path()).await;
     // The kernel closes the shim's end of the FIFO a moment after the signal.
     until("the shim is gone", || {
         fs::read_to_string(format!("/proc/{lost}/stat")).map_or(true, |stat| stat.contains(") Z "))
     })
     .await;
     let recovered = second.runtime.recover().await.unwrap();
-    let found = recovered.iter().find(|recovered| recovered.order.spec.sandbox_id == unseen).unwrap();
+    let found = recovered.iter().find(|recovered| recovered.order.spec.sandbox_id == hidden_network).unwrap();
     assert!(matches!(&found.phase, Phase::Ending { failure: Some(why) } if why.starts_with("vanished")));
-    let exit = second.exit(&unseen).await;
+    let exit = second.exit(&hidden_network).await;
     assert!(exit.exit_code.is_none() && exit.reason.starts_with("vanished"), "{exit:?}");
-    assert_eq!(processes(&unseen), BTreeSet::new());
+    assert_eq!(processes(&hidden_network), BTreeSet::new());
 }
 
 /// As one that waits for a disk that hangs: no signal ends it.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_can_not_be_killed_keeps_no_agent_from_starting_and_its_place_until_it_is_dead() {
-    let folder = tempfile::tempdir().unwrap();
-    let first = agent(folder.path()).await;
+    let dir = tempfile::tempdir().unwrap();
+    let first = agent(dir.path()).await;
     let id = fresh_id();
     first.runtime.create(order(&id, "sleep 600")).await.unwrap();
-    let records = first.runtime.shared.guards.folder(&id);
+    let records = first.runtime.shared.guards.dir(&id);
     // A control group whose one process never goes away.
-    let stuck = folder.path().join("stuck");
+    let stuck = dir.path().join("stuck");
     fs::create_dir(&stuck).unwrap();
     fs::write(stuck.join("cgroup.procs"), i32::MAX.to_string()).unwrap();
     let mut spec = records.read_spec().unwrap().unwrap();
@@ -94,7 +92,7 @@ async fn what_can_not_be_killed_keeps_no_agent_from_starting_and_its_place_until
     records.read_process().unwrap().unwrap().signal(Signal::SIGKILL);
     until("the shim is gone", || processes(&id).is_empty()).await;
 
-    let mut second = agent(folder.path()).await;
+    let mut second = agent(dir.path()).await;
     let recovered = second.runtime.recover().await.unwrap();
     assert!(matches!(recovered[0].phase, Phase::Ending { .. }), "{recovered:?}");
     assert!(second.runtime.end(&id, Duration::ZERO).await.is_err(), "nobody is there to be told");
@@ -117,7 +115,7 @@ async fn an_agent_that_comes_back_leaves_the_next_generation_of_another_one_alon
     let id = fresh_id();
     let old = agent(there.path()).await;
     old.runtime.create(order(&id, "sleep 600")).await.unwrap();
-    let process = old.runtime.shared.guards.folder(&id).read_process().unwrap().unwrap();
+    let process = old.runtime.shared.guards.dir(&id).read_process().unwrap().unwrap();
     old.kill().await;
     process.signal(Signal::SIGKILL);
     until("the shim is gone", || processes(&id).is_empty()).await;
@@ -134,16 +132,16 @@ async fn an_agent_that_comes_back_leaves_the_next_generation_of_another_one_alon
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_shim_alone_ends_what_has_expired() {
-    let folder = tempfile::tempdir().unwrap();
-    let first = agent(folder.path()).await;
+    let dir = tempfile::tempdir().unwrap();
+    let first = agent(dir.path()).await;
     let id = fresh_id();
     let deadline = BootTime::now().after(Duration::from_millis(400));
     first.runtime.create(Order { expires_at: Some(deadline), ..order(&id, "sleep 600") }).await.unwrap();
-    let records = first.runtime.shared.guards.folder(&id);
+    let records = first.runtime.shared.guards.dir(&id);
     first.kill().await;
     until("it is ended", || records.read_exit().unwrap().is_some()).await;
     assert!(BootTime::now() >= deadline, "not before its time");
-    let second = agent(folder.path()).await;
+    let second = agent(dir.path()).await;
     let recovered = second.runtime.recover().await.unwrap();
     assert!(recovered[0].expired, "{recovered:?}");
     assert!(matches!(&recovered[0].phase, Phase::Exited { exit_code: Some(143), .. }), "{recovered:?}");
@@ -151,8 +149,8 @@ async fn the_shim_alone_ends_what_has_expired() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn what_was_half_made_or_half_removed_is_cleared_away() {
-    let folder = tempfile::tempdir().unwrap();
-    let agent = agent(folder.path()).await;
+    let dir = tempfile::tempdir().unwrap();
+    let agent = agent(dir.path()).await;
     let sandboxes = agent.runtime.shared.guards.data_dir.join("sandboxes");
     fs::create_dir(sandboxes.join("half-made")).unwrap();
     fs::create_dir(sandboxes.join(".gone-x")).unwrap();
@@ -169,23 +167,23 @@ async fn what_was_half_made_or_half_removed_is_cleared_away() {
 /// As what ran before any cluster knew it.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_has_no_label_is_found_and_keeps_the_one_that_it_gets() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let id = fresh_id();
-    let first = agent(folder.path()).await;
+    let first = agent(dir.path()).await;
     let mut unlabelled = order(&id, "while :; do sleep 0.1; done");
     let spec = Arc::make_mut(&mut unlabelled.spec);
     (spec.cluster_id, spec.generation) = (String::new(), 0);
     first.runtime.create(unlabelled).await.unwrap();
     first.kill().await;
 
-    let second = agent(folder.path()).await;
+    let second = agent(dir.path()).await;
     let found = second.runtime.recover().await.unwrap();
     let spec = &found[0].order.spec;
     assert_eq!((spec.cluster_id.as_str(), spec.generation), ("", 1));
     second.runtime.adopt(&id, "blue").await.unwrap();
     second.kill().await;
 
-    let third = agent(folder.path()).await;
+    let third = agent(dir.path()).await;
     let found = third.runtime.recover().await.unwrap();
     let spec = &found[0].order.spec;
     assert_eq!((spec.cluster_id.as_str(), spec.generation), ("blue", 1));
@@ -199,17 +197,17 @@ async fn what_has_no_label_is_found_and_keeps_the_one_that_it_gets() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn what_starts_shims_may_be_killed_and_ends_with_the_agent() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut first = agent(folder.path()).await;
+    let dir = tempfile::tempdir().unwrap();
+    let mut first = agent(dir.path()).await;
     let (before, after) = (fresh_id(), fresh_id());
     first.runtime.create(order(&before, "while ! test -e go; do sleep 0.01; done; exit 5")).await.unwrap();
     let servers = || {
         let all = all_processes().unwrap().flatten();
-        let in_folder = all.filter(|process| {
+        let in_dir = all.filter(|process| {
             let line = process.cmdline().unwrap_or_default();
             line.iter().any(|word| Path::new(word) == first.runtime.shared.guards.data_dir)
         });
-        let stats = in_folder.filter_map(|process| process.stat().ok());
+        let stats = in_dir.filter_map(|process| process.stat().ok());
         // The others are its children.
         let own = std::process::id() as i32;
         stats.filter(|stat| stat.ppid == own).map(|stat| stat.pid).collect::<Vec<_>>()

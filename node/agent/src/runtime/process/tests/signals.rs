@@ -4,13 +4,13 @@ use super::*;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_end_is_asked_for_first_and_forced_after_the_grace_period() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut agent = agent(folder.path()).await;
+    let dir = tempfile::tempdir().unwrap();
+    let mut agent = agent(dir.path()).await;
     let polite = fresh_id();
     let script = "trap 'echo bye; exit 7' TERM; echo ready; while :; do sleep 0.01; done";
     agent.runtime.create(order(&polite, script)).await.unwrap();
     until("it is ready", || agent.log(&polite).contains("ready")).await;
-    agent.runtime.end(&polite, PATIENCE).await.unwrap();
+    agent.runtime.end(&polite, TIMEOUT).await.unwrap();
     assert_eq!(agent.exit(&polite).await.exit_code, Some(7));
     assert!(agent.log(&polite).contains("bye"));
 
@@ -31,31 +31,39 @@ async fn an_end_is_asked_for_first_and_forced_after_the_grace_period() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_default_workload_dies_of_the_first_signal() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut agent = agent(folder.path()).await;
+    let dir = tempfile::tempdir().unwrap();
+    let mut agent = agent(dir.path()).await;
     let id = fresh_id();
     let mut order = order(&id, "");
     Arc::make_mut(&mut order.spec).command = ["sleep", "600"].map(str::to_owned).to_vec();
     agent.runtime.create(order).await.unwrap();
-    agent.runtime.end(&id, PATIENCE * 10).await.unwrap();
+    agent.runtime.end(&id, TIMEOUT * 10).await.unwrap();
     assert_eq!(agent.exit(&id).await.reason, "killed by SIGTERM (15)");
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn whoever_dies_of_a_real_time_signal_takes_nobody_along() {
+async fn check_that_a_real_time_signal_kills_only_its_target(mut agent: Agent) {
     // An orphan of the sandbox, which is there until somebody else has collected it; then the workload itself.
     let script = "(sh -c 'echo $$ > orphan; kill -35 $$' &)
         until test -s orphan && ! kill -0 $(cat orphan) 2>/dev/null; do sleep 0.01; done
         echo lives; kill -36 $$";
-    let folder = tempfile::tempdir().unwrap();
-    for namespaces in [true, false] {
-        let mut agent =
-            agent_but(folder.path(), |shared| shared.namespaces = shared.namespaces && namespaces).await;
-        let id = fresh_id();
-        agent.runtime.create(order(&id, script)).await.unwrap();
-        assert_eq!(agent.exit(&id).await.exit_code, Some(128 + 36));
-        assert_eq!(agent.log(&id), "lives\n");
-        agent.runtime.remove(&id, Duration::ZERO).await.unwrap();
-        agent.kill().await;
-    }
+    let id = fresh_id();
+    agent.runtime.create(order(&id, script)).await.unwrap();
+    assert_eq!(agent.exit(&id).await.exit_code, Some(128 + 36));
+    assert_eq!(agent.log(&id), "lives\n");
+    agent.runtime.remove(&id, Duration::ZERO).await.unwrap();
+    agent.kill().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_real_time_signal_kills_only_its_target_without_namespaces() {
+    let dir = tempfile::tempdir().unwrap();
+    let agent = agent_but(dir.path(), |shared| shared.namespaces = false).await;
+    check_that_a_real_time_signal_kills_only_its_target(agent).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and control groups"]
+async fn a_real_time_signal_kills_only_its_target_in_namespaces() {
+    let dir = tempfile::tempdir().unwrap();
+    check_that_a_real_time_signal_kills_only_its_target(root_agent(dir.path()).await).await;
 }

@@ -1,10 +1,10 @@
-//! Images on a disk that has little room.
+//! Images on a disk that is almost full.
 
 use sandkeeper_agent::images::{ImageError, Progress};
 use test_containerd::{Archive, Containerd, Registry};
 use test_disks::{FileSystem, LoopDisk};
 
-use crate::support::{images, noise};
+use super::support::{images, noise};
 
 const MIB: u64 = 1 << 20;
 /// What the layer of each image has, which nothing compresses.
@@ -13,9 +13,9 @@ const LAYER: u64 = 8 * MIB;
 const WANTED: u64 = 4 * LAYER + 256 * MIB;
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs loop devices: CI runs it where they are"]
+#[ignore = "needs root, containerd, docker-registry and loop devices"]
 async fn what_no_sandbox_uses_makes_room_for_what_is_wanted() {
-    let (Some(source), Some(registry)) = (Containerd::start(), Registry::start()) else { return };
+    let (source, registry) = (Containerd::new(), Registry::anonymous());
     let push = |name: &str, seed| {
         let image = Archive::busybox().with_file("root/large", &noise(LAYER as usize, seed));
         registry.push(&source, &image, &format!("{name}:1"))
@@ -24,7 +24,7 @@ async fn what_no_sandbox_uses_makes_room_for_what_is_wanted() {
         [("first", 1), ("second", 2), ("third", 3), ("fourth", 4), ("by-hand", 5)]
             .map(|(name, seed)| push(name, seed));
     let disk = LoopDisk::new(FileSystem::Ext4, 512 * MIB);
-    let containerd = Containerd::start_in(disk.path()).expect("there is one already");
+    let containerd = Containerd::new_in(disk.path());
     let images = images(&containerd);
     let named = || {
         let mut names: Vec<_> =

@@ -1,4 +1,4 @@
-//! One session, from its hello to its end.
+//! The stream of one session, from the hello to its end.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -16,42 +16,42 @@ use tonic::Streaming;
 
 use super::Sessions;
 use crate::boottime::BootTime;
-use crate::error::with_causes;
+use crate::causes::with_causes;
 use crate::mailbox::{Link, Message};
 use crate::wire;
 
-/// How many messages wait at most for a control node to read them. An inventory of 100,000 sandboxes has 200.
+/// The most messages queued for a control node. An inventory of 100,000 sandboxes takes 200.
 const OUTBOUND: usize = 1_024;
-/// The longest wait for the connection, and again for the welcome.
+/// The timeout for connecting, and again for the welcome.
 const OPENING_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Heartbeats whose acknowledgement may still come: what is older than a minute prolongs no lease.
+/// The most heartbeats that await an acknowledgement. One that is older than a minute extends no lease.
 const MAX_UNACKNOWLEDGED: usize = 60;
 
-/// How long a node of another cluster is left alone. One of ours may have its address by then.
+/// The delay before a node of another cluster is dialed again. One of ours may have its address by then.
 const FOREIGN_PAUSE: Duration = Duration::from_secs(10);
 
 /// How a session ended.
 #[derive(Debug)]
 pub(super) enum End {
-    /// The agent ends.
+    /// The agent is shutting down.
     Cancelled,
-    /// It never came to a welcome.
+    /// No welcome arrived.
     NotReached(String),
-    /// It broke.
+    /// The connection broke.
     Lost(String),
     /// The control node ended it.
     Goodbye {
-        /// For people.
+        /// The reason, for operators.
         reason: String,
-        /// When to come back.
+        /// The delay before reconnecting.
         retry_after: Duration,
     },
-    /// The node has a newer session by another address.
+    /// The node has a newer session through another address.
     Superseded,
 }
 
-/// Dials, and stays until the session ends.
+/// Dials `address` and runs the session until it ends.
 pub(super) async fn run(
     sessions: &Sessions,
     address: SocketAddr,
@@ -65,14 +65,14 @@ pub(super) async fn run(
     let (outbound, queue) = mpsc::channel(OUTBOUND);
     let hello = wire::message(Up::Hello(sessions.hello(number)));
     if outbound.try_send(hello).is_err() {
-        return End::NotReached("a fresh queue is full".to_owned());
+        return End::NotReached("cannot queue the hello".to_owned());
     }
     let mut client = lease.client();
     let opening = timeout(OPENING_TIMEOUT, client.connect(ReceiverStream::new(queue)));
     let inbound = tokio::select! {
         () = token.cancelled() => return End::Cancelled,
         opened = opening => match opened {
-            Err(_) => return End::NotReached(format!("no answer within {OPENING_TIMEOUT:?}")),
+            Err(_) => return End::NotReached(format!("no response within {OPENING_TIMEOUT:?}")),
             Ok(Err(status)) => return End::NotReached(with_causes(&status)),
             Ok(Ok(response)) => response.into_inner(),
         },
@@ -82,7 +82,7 @@ pub(super) async fn run(
     if sessions.mailbox.send(Message::Opened { session: number, link }).await.is_err() {
         return End::Cancelled;
     }
-    let mut dialog = Dialog {
+    let mut stream = SessionStream {
         sessions,
         address,
         number,
@@ -93,42 +93,42 @@ pub(super) async fn run(
         heartbeats: 0,
         last_heartbeat: BootTime::default(),
         pace: Duration::ZERO,
-        told_images: String::new(),
+        reported_images: String::new(),
         unacknowledged: VecDeque::new(),
         heard: None,
     };
-    let end = dialog.go_on(&close).await;
-    // After this nothing of the session is in the mailbox: what the loop says from now on is said with all of it known.
+    let end = stream.go_on(&close).await;
+    // This is the session's last message, so the loop acts on it with all earlier ones processed.
     let _ = sessions.mailbox.send(Message::Closed { session: number }).await;
     match end {
         _ if token.is_cancelled() => End::Cancelled,
-        End::Lost(error) if !dialog.welcomed => End::NotReached(error),
+        End::Lost(error) if !stream.welcomed => End::NotReached(error),
         end => end,
     }
 }
 
-struct Dialog<'a> {
+struct SessionStream<'a> {
     sessions: &'a Sessions,
     address: SocketAddr,
     number: u64,
     inbound: Streaming<v1::ServerMessage>,
     outbound: mpsc::Sender<v1::AgentMessage>,
     welcomed: bool,
-    /// The name of the node, once it has said it.
+    /// The node's name, from its welcome.
     node: String,
     heartbeats: u64,
     last_heartbeat: BootTime,
-    /// How often the node wants heartbeats; zero: as often as the agent sends them.
+    /// The heartbeat interval that the node asked for. Zero: the agent's own.
     pace: Duration,
-    /// The digest of the list of images that this node has been told.
-    told_images: String,
-    /// The numbers of heartbeats, and when they were sent.
+    /// The digest of the image list that was last sent to this node.
+    reported_images: String,
+    /// The number and send time of each unacknowledged heartbeat.
     unacknowledged: VecDeque<(u64, BootTime)>,
-    /// When the newest heartbeat was sent that is acknowledged.
+    /// The send time of the newest acknowledged heartbeat.
     heard: Option<BootTime>,
 }
 
-impl Dialog<'_> {
+impl SessionStream<'_> {
     async fn go_on(&mut self, close: &CancellationToken) -> End {
         let mut pulse = interval(self.sessions.heartbeat_interval);
         pulse.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -136,12 +136,12 @@ impl Dialog<'_> {
         loop {
             tokio::select! {
                 () = close.cancelled() => {
-                    return End::Lost("the agent closed it".to_owned());
+                    return End::Lost("the agent closed the session".to_owned());
                 }
                 message = self.inbound.message() => {
                     let end = match message {
-                        Ok(Some(message)) => self.hear(message).await,
-                        Ok(None) => Some(End::Lost("the control node ended the stream".to_owned())),
+                        Ok(Some(message)) => self.receive(message).await,
+                        Ok(None) => Some(End::Lost("the control node closed the stream".to_owned())),
                         Err(status) => Some(End::Lost(with_causes(&status))),
                     };
                     if let Some(end) = end {
@@ -169,43 +169,44 @@ impl Dialog<'_> {
         }
     }
 
-    /// Whether a heartbeat is due at this tick: a node with many agents wants fewer, but leases are prolonged at each.
+    /// Whether a heartbeat is due at this tick. A node with many agents asks for fewer, but leases are extended at
+    /// every tick.
     fn is_due(&self) -> bool {
         let since = self.last_heartbeat.until(BootTime::now());
         self.heartbeats == 0
-            || self.sessions.standing.borrow().leased
+            || self.sessions.agent_status.borrow().leased
             || since + self.sessions.heartbeat_interval / 2 >= self.pace
     }
 
     fn heartbeat(&mut self) -> Result<(), End> {
         self.heartbeats += 1;
-        // Before it is sent: the lease runs from here.
+        // The time is taken before sending, because the lease runs from here.
         if self.unacknowledged.len() == MAX_UNACKNOWLEDGED {
             self.unacknowledged.pop_front();
         }
         self.last_heartbeat = BootTime::now();
         self.unacknowledged.push_back((self.heartbeats, self.last_heartbeat));
-        let used = wire::capacity(self.sessions.standing.borrow().used);
+        let used = wire::capacity(self.sessions.agent_status.borrow().used);
         let (image_digest, images) = self.images();
         let heartbeat = v1::Heartbeat { number: self.heartbeats, used: Some(used), image_digest, images };
         self.outbound
             .try_send(wire::message(Up::Heartbeat(heartbeat)))
-            .map_err(|_| End::Lost("the control node does not read what it is told".to_owned()))
+            .map_err(|_| End::Lost("the control node is not reading messages".to_owned()))
     }
 
-    /// The digest of the list of images, and the list itself if this node has not been told it yet.
+    /// The digest of the image list, and the list itself unless this node already has it.
     fn images(&mut self) -> (String, Vec<String>) {
         let Some(list) = &self.sessions.images else { return <(String, Vec<String>)>::default() };
         let list = list.borrow().clone();
-        if self.told_images == list.digest {
+        if self.reported_images == list.digest {
             return (list.digest.clone(), Vec::new());
         }
-        self.told_images.clone_from(&list.digest);
+        self.reported_images.clone_from(&list.digest);
         (list.digest.clone(), list.names.clone())
     }
 
-    /// What a control node says. `Some`: the session is over.
-    async fn hear(&mut self, message: v1::ServerMessage) -> Option<End> {
+    /// Handles a message from the control node. `Some`: the session is over.
+    async fn receive(&mut self, message: v1::ServerMessage) -> Option<End> {
         let received = BootTime::now();
         let mut foreign = false;
         match &message.body {
@@ -221,8 +222,8 @@ impl Dialog<'_> {
                 return None;
             }
             Some(Down::Welcome(welcome)) => {
-                // The loop closes it, or changes over. Nodes of two clusters may have one name.
-                let ours = self.sessions.standing.borrow().cluster_id.clone();
+                // The loop closes a foreign session, or moves to its cluster. Nodes of two clusters may share a name.
+                let ours = self.sessions.agent_status.borrow().cluster_id.clone();
                 foreign = ![&welcome.cluster_id, &welcome.predecessor_id, ""].contains(&ours.as_str());
                 if ours.is_empty() || ours == welcome.cluster_id {
                     self.welcomed_by(&welcome.node);
@@ -237,9 +238,9 @@ impl Dialog<'_> {
         let (session, heard) = (self.number, self.heard);
         let message = Message::Server { session, message: Box::new(message), received, heard };
         match self.sessions.mailbox.send(message).await {
-            // It will say the same again.
+            // An immediate retry would get the same welcome.
             Ok(()) if foreign => {
-                let reason = "it belongs to another cluster".to_owned();
+                let reason = "the control node belongs to another cluster".to_owned();
                 Some(End::Goodbye { reason, retry_after: FOREIGN_PAUSE })
             }
             Ok(()) => None,
@@ -247,7 +248,7 @@ impl Dialog<'_> {
         }
     }
 
-    /// A leader has led, with a quorum, after it had received that heartbeat.
+    /// Handles an acknowledgement: a quorum confirmed the leader after it received that heartbeat.
     fn acknowledged(&mut self, number: u64, known: BootTime) {
         while let Some((sent, at)) = self.unacknowledged.pop_front_if(|(sent, _)| *sent <= number) {
             if sent == number {
@@ -265,7 +266,7 @@ impl Dialog<'_> {
         node.clone_into(&mut self.node);
         let mut nodes = self.sessions.nodes();
         nodes.names.insert(self.address, self.node.clone());
-        // Two addresses may lead to one node, and the welcome of the older session come later.
+        // Two addresses may lead to one node, and the older session's welcome may arrive later.
         let newest = nodes.sessions.entry(self.node.clone()).or_default();
         *newest = self.number.max(*newest);
     }
@@ -281,7 +282,7 @@ impl Dialog<'_> {
         if goodbye.fatal {
             let message =
                 Message::SentAway { server: self.address.to_string(), reason: goodbye.reason.clone() };
-            // The loop ends of it; if it has ended before, that is as good.
+            // This stops the loop, unless it has already stopped.
             let _ = self.sessions.mailbox.send(message).await;
         }
         End::Goodbye {

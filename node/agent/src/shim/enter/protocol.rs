@@ -1,4 +1,4 @@
-//! What agent and stages say to one another.
+//! The messages between the agent and the processes that enter a sandbox.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -10,10 +10,10 @@ use serde::{Deserialize, Serialize};
 use super::Host;
 use crate::shim::cgroup::Group;
 
-/// What is to be done in a sandbox, and where that is.
+/// A task, and the sandbox to run it in.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Order {
-    /// The first process of the sandbox's namespaces; `None`: it has none of its own.
+    /// The first process of the sandbox's namespaces. `None`: it shares the host's.
     pub host: Option<Host>,
     /// The sandbox's control groups.
     pub groups: Vec<Group>,
@@ -21,72 +21,72 @@ pub struct Order {
     pub open_files: u64,
     /// RLIMIT_DATA in bytes, where no control group limits the memory.
     pub data: Option<u64>,
-    /// What is to be done there.
+    /// The task.
     pub task: Task,
 }
 
-/// What is to be done in a sandbox.
+/// What to do in a sandbox.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Task {
-    /// A command.
+    /// Run a command.
     Run {
         /// The program and its arguments; never empty.
         argv: Vec<String>,
         /// The whole environment.
         envs: BTreeMap<String, String>,
-        /// Where it starts.
+        /// The working directory.
         working_dir: PathBuf,
-        /// Its files are one terminal, which is to be its own.
+        /// The standard streams are one terminal, which becomes the controlling terminal.
         terminal: bool,
     },
-    /// A copy of files, to standard output or from standard input. No program of the sandbox is needed.
+    /// Copy files to standard output or from standard input. This needs no program in the sandbox.
     Copy {
-        /// Where relative paths begin.
+        /// The base of relative paths.
         working_dir: PathBuf,
-        /// What is copied.
+        /// What to copy.
         files: FilesTask,
     },
 }
 
-/// What is copied, and in which direction: a tar stream.
+/// A copy of files, as a tar stream.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FilesTask {
     /// Out of the sandbox.
     Read {
-        /// What.
+        /// The source.
         path: PathBuf,
     },
     /// Into the sandbox.
     Write {
-        /// To where.
+        /// The destination.
         path: PathBuf,
-        /// It must be a directory that is there.
+        /// The destination must be an existing directory.
         into_directory: bool,
     },
 }
 
-/// What the agent hears: one in a line.
+/// A report to the agent, sent as one line of JSON.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Word {
-    /// It runs.
+pub enum Report {
+    /// The task is running.
     Started,
-    /// There is no such program. Nothing runs.
+    /// The program was not found. Nothing is running.
     NotFound(String),
-    /// It can't be started. Nothing runs.
+    /// The task could not be started. Nothing is running.
     Failed(String),
-    /// It has ended with this code.
+    /// The task exited with this code.
     Exited(i32),
-    /// A signal has ended it.
+    /// The task was killed by this signal.
     Signalled(i32),
 }
 
-impl Word {
-    /// Says it. That nobody listens is no fault.
-    pub(super) fn say(&self, mut socket: &UnixStream) {
-        let mut line = serde_json::to_vec(self).expect("words have no maps");
+impl Report {
+    /// Sends the report. A closed socket is not an error.
+    pub(super) fn send(&self, mut socket: &UnixStream) {
+        let mut line = serde_json::to_vec(self).expect("reports contain no maps");
         line.push(b'\n');
-        // In one write, so that nobody reads half of it.
+        // One write, so that a reader never sees a partial line.
         let _ = socket.write_all(&line);
     }
 }

@@ -11,8 +11,8 @@ use sandkeeper_agent::images::{Image, ImageError, Images, Progress};
 use test_containerd::{Archive, BUSYBOX, Containerd};
 use tokio_util::sync::CancellationToken;
 
-use crate::pulls::runs;
-use crate::support::{collect, images};
+use super::pulls::runs;
+use super::support::{collect, images};
 
 async fn import(images: &Images, file: &Path, name: Option<&str>) -> Result<Vec<Arc<Image>>, ImageError> {
     images.import(file, name, &Progress::default()).await
@@ -32,7 +32,7 @@ fn is_empty(containerd: &Containerd) -> bool {
         && containerd.ctr(&["content", "list", "--quiet"]).is_empty()
 }
 
-/// The same image as older `docker save`s write it: layers by the names of folders, one of them a link.
+/// The same image as older `docker save`s write it: layers by the names of directories, one of them a link.
 fn as_docker_saves(layout: &Path, name: &str) -> PathBuf {
     let mut blobs = std::collections::HashMap::new();
     let mut index = Vec::new();
@@ -77,8 +77,9 @@ fn as_docker_saves(layout: &Path, name: &str) -> PathBuf {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and containerd"]
 async fn archives_of_every_kind_become_images_that_run() {
-    let Some(containerd) = Containerd::start() else { return };
+    let containerd = Containerd::new();
     let images = images(&containerd);
     let layout = Archive::busybox().write(&containerd.folder().join("busybox.tar"));
     let docker = as_docker_saves(&layout, "busybox:docker");
@@ -103,8 +104,9 @@ async fn archives_of_every_kind_become_images_that_run() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and containerd"]
 async fn an_archive_of_which_much_is_there_already_is_imported() {
-    let Some(containerd) = Containerd::start() else { return };
+    let containerd = Containerd::new();
     let images = images(&containerd);
     let layout = Archive::busybox().write(&containerd.folder().join("busybox.tar"));
     let docker = as_docker_saves(&layout, "busybox:docker");
@@ -117,8 +119,9 @@ async fn an_archive_of_which_much_is_there_already_is_imported() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and containerd"]
 async fn an_archive_that_is_not_whole_changes_nothing() {
-    let Some(containerd) = Containerd::start() else { return };
+    let containerd = Containerd::new();
     let images = images(&containerd);
     let good = Archive::busybox().write(&containerd.folder().join("busybox.tar"));
     let bytes = fs::read(&good).unwrap();
@@ -127,7 +130,7 @@ async fn an_archive_that_is_not_whole_changes_nothing() {
     for (name, content, says) in [
         ("flipped", &flipped[..], "the archive is damaged: blobs/sha256/"),
         ("short", &bytes[..bytes.len() / 2], "the archive is damaged"),
-        ("text", b"no archive at all", "is no archive, or damaged"),
+        ("text", b"no archive at all", "is not a tar archive, or is damaged"),
         ("empty", &[0; 1024][..], "neither index.json nor manifest.json"),
         ("zstd", &[0x28, 0xb5, 0x2f, 0xfd, 0], "`zstd -dc "),
     ] {
@@ -138,12 +141,13 @@ async fn an_archive_that_is_not_whole_changes_nothing() {
         assert!(is_empty(&containerd), "{name}");
     }
     let error = import(&images, Path::new("/nowhere.tar"), None).await.unwrap_err().to_string();
-    assert!(error.contains("can't read /nowhere.tar"), "{error}");
+    assert!(error.contains("cannot read /nowhere.tar"), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and containerd"]
 async fn an_image_can_be_given_another_name() {
-    let Some(containerd) = Containerd::start() else { return };
+    let containerd = Containerd::new();
     let images = images(&containerd);
     let file = Archive::busybox().write(&containerd.folder().join("busybox.tar"));
     let imported = import(&images, &file, Some("mine")).await.unwrap();
@@ -152,8 +156,9 @@ async fn an_image_can_be_given_another_name() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and containerd"]
 async fn heartbeats_hear_of_images_whoever_brings_them() {
-    let Some(containerd) = Containerd::start() else { return };
+    let containerd = Containerd::new();
     let images = images(&containerd);
     let mut list = images.list();
     let token = CancellationToken::new();

@@ -27,12 +27,12 @@ pub fn collect(containerd: &Containerd) {
 
 /// Waits until `holds`, and says what was waited for if it never does.
 pub async fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
-    let patience = async {
+    let wait = async {
         while !holds() {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(60), patience)
+    tokio::time::timeout(Duration::from_secs(60), wait)
         .await
         .unwrap_or_else(|_| panic!("not within a minute: {what}"));
 }

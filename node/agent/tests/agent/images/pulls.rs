@@ -10,11 +10,10 @@ use test_containerd::{Archive, Containerd, LOGIN, Registry};
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 
-use crate::support::{collect, eventually, images, images_with, noise};
+use super::support::{collect, eventually, images, images_with, noise};
 
-/// A containerd and a registry, or nothing if they can't be had here.
-fn pair() -> Option<(Containerd, Registry)> {
-    Some((Containerd::start()?, Registry::start()?))
+fn pair() -> (Containerd, Registry) {
+    (Containerd::new(), Registry::anonymous())
 }
 
 /// What `ctr` finds by `name` runs: its exit code says so, while `ctr` may lose what a short command has written. The container has an
@@ -38,8 +37,9 @@ fn layer_of(containerd: &Containerd) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, containerd and docker-registry"]
 async fn one_pull_serves_all_who_wait_and_the_image_stays() {
-    let Some((containerd, registry)) = pair() else { return };
+    let (containerd, registry) = pair();
     let name = registry.push(&containerd, &Archive::busybox(), "busybox:test");
     collect(&containerd);
     let images = images(&containerd);
@@ -62,8 +62,9 @@ async fn one_pull_serves_all_who_wait_and_the_image_stays() {
 
 /// containerd shares blobs between its namespaces: Docker or Kubernetes may have the image beside us.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, containerd and docker-registry"]
 async fn what_another_namespace_of_containerd_has_is_taken_over() {
-    let Some((containerd, registry)) = pair() else { return };
+    let (containerd, registry) = pair();
     let name = registry.push(&containerd, &Archive::busybox(), "busybox:test");
     collect(&containerd);
     let file = Archive::busybox().named(&name).write(&containerd.folder().join("busybox.tar"));
@@ -80,8 +81,9 @@ async fn what_another_namespace_of_containerd_has_is_taken_over() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, containerd and docker-registry"]
 async fn an_image_is_pulled_by_its_digest() {
-    let Some((containerd, registry)) = pair() else { return };
+    let (containerd, registry) = pair();
     let name = registry.push(&containerd, &Archive::busybox(), "busybox:test");
     let images = images(&containerd);
     let digest = images.ensure(&name).await.unwrap().digest.clone();
@@ -92,12 +94,13 @@ async fn an_image_is_pulled_by_its_digest() {
     let unknown = pinned.replace(&digest[digest.len() - 4..], "0000");
     let error = images.ensure(&unknown).await.unwrap_err();
     assert!(matches!(*error, ImageError::Refused { .. }), "{error}");
-    assert!(error.to_string().contains("Is it spelled right?"), "{error}");
+    assert!(error.to_string().contains("check the name"), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, containerd and docker-registry"]
 async fn what_is_not_what_its_digest_says_is_not_taken() {
-    let Some((containerd, registry)) = pair() else { return };
+    let (containerd, registry) = pair();
     let name = registry.push(&containerd, &Archive::busybox(), "busybox:test");
     let images = images(&containerd);
     images.ensure(&name).await.unwrap();
@@ -108,7 +111,7 @@ async fn what_is_not_what_its_digest_says_is_not_taken() {
     broken[good.len() / 2] ^= 1;
     fs::write(&blob, &broken).unwrap();
     let error = images.ensure(&name).await.unwrap_err();
-    assert!(error.to_string().contains("gave something else than sha256:"), "{error}");
+    assert!(error.to_string().contains("does not match digest sha256:"), "{error}");
     assert_eq!(containerd.ctr(&["images", "list", "--quiet"]), "");
     // Nothing of it is in the way of a better one.
     fs::write(&blob, &good).unwrap();
@@ -117,8 +120,9 @@ async fn what_is_not_what_its_digest_says_is_not_taken() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, containerd and docker-registry"]
 async fn a_registry_with_a_login_is_asked_as_docker_has_it() {
-    let (Some(containerd), Some(registry)) = (Containerd::start(), Registry::with_login()) else { return };
+    let (containerd, registry) = (Containerd::new(), Registry::authenticated());
     let name = registry.push(&containerd, &Archive::busybox(), "private/busybox:1");
     let with = |text: &str| {
         let file = containerd.folder().join("config.json");
@@ -135,14 +139,15 @@ async fn a_registry_with_a_login_is_asked_as_docker_has_it() {
     let error = with("{}").ensure(&name).await.unwrap_err().to_string();
     assert!(error.contains(&format!("`docker login {}`", registry.address())), "{error}");
     let error = with(&login("wrong")).ensure(&name).await.unwrap_err().to_string();
-    assert!(error.contains("is the password right"), "{error}");
+    assert!(error.contains("check the password"), "{error}");
     with(&login(LOGIN.1)).ensure(&name).await.unwrap();
     runs(&containerd, &name);
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, containerd and docker-registry"]
 async fn a_pull_that_fails_or_hangs_is_in_nobodys_way() {
-    let Some((containerd, registry)) = pair() else { return };
+    let (containerd, registry) = pair();
     let good = registry.push(&containerd, &Archive::busybox(), "busybox:test");
     let images = images(&containerd);
     // It takes connections and never answers.
@@ -154,11 +159,11 @@ async fn a_pull_that_fails_or_hangs_is_in_nobodys_way() {
             tokio::spawn(async move { images.ensure(&format!("{silent}/a{number}")).await })
         })
         .collect();
-    let said = format!("image {silent}/a11:latest: asking the registry");
+    let said = format!("image {silent}/a11:latest: contacting the registry");
     eventually("all of them wait", || images.waits_for(&format!("{silent}/a11")) == Some(said.clone())).await;
     let missing = format!("{}/nothing:1", registry.address());
     let (missing, good) = tokio::join!(images.ensure(&missing), images.ensure(&good));
-    assert!(missing.unwrap_err().to_string().contains("Is it spelled right?"));
+    assert!(missing.unwrap_err().to_string().contains("check the name"));
     good.unwrap();
     for waiting in hanging {
         assert!(!waiting.is_finished());
@@ -167,8 +172,9 @@ async fn a_pull_that_fails_or_hangs_is_in_nobodys_way() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and containerd"]
 async fn a_pull_has_a_deadline() {
-    let Some(containerd) = Containerd::start() else { return };
+    let containerd = Containerd::new();
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let config = ImagesConfig { pull_deadline: Some(Duration::from_millis(300)), ..ImagesConfig::default() };
     let images = Images::at(&containerd.address(), config).unwrap();
@@ -177,9 +183,10 @@ async fn a_pull_has_a_deadline() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, containerd and docker-registry"]
 async fn a_pull_goes_on_where_the_connection_broke() {
     const SIZE: usize = 8 * 1024 * 1024;
-    let Some((containerd, registry)) = pair() else { return };
+    let (containerd, registry) = pair();
     let large = Archive::busybox().with_file("root/large", &noise(SIZE, 6));
     let name = registry.push(&containerd, &large, "large:1");
     let broken = breaking_after(&registry.address(), 3 * 1024 * 1024).await;
@@ -197,9 +204,9 @@ async fn a_pull_goes_on_where_the_connection_broke() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "failed once in 11 runs, as the image was asked for again: find out why (a containerd that is killed in Prepare?)"]
-async fn unpacking_goes_on_after_a_crash() {
-    let Some((mut containerd, registry)) = pair() else { return };
+#[ignore = "flaky: about once in 11 runs the image is fetched again, perhaps because containerd is killed during Prepare"]
+async fn manual_unpacking_resumes_after_a_crash() {
+    let (mut containerd, registry) = pair();
     let large = Archive::busybox().with_file("root/large", &noise(64 * 1024 * 1024, 6));
     let name = registry.push(&containerd, &large, "large:1");
     let images = images(&containerd);

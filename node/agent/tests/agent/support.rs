@@ -1,8 +1,5 @@
 //! A control node as agents see one: it hands every session to the test, which plays the leader.
 
-#![allow(dead_code, reason = "each test program uses a part of it")]
-#![allow(clippy::unwrap_used, reason = "all of it is part of tests")]
-
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
@@ -28,12 +25,12 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
 /// No test waits longer for anything.
-pub const PATIENCE: Duration = Duration::from_secs(20);
+pub const TIMEOUT: Duration = Duration::from_secs(20);
 pub const CLUSTER: &str = "blue";
 
 /// What waits for a test.
 pub async fn soon<T>(what: &str, future: impl Future<Output = T>) -> T {
-    timeout(PATIENCE, future).await.unwrap_or_else(|_| panic!("not within {PATIENCE:?}: {what}"))
+    timeout(TIMEOUT, future).await.unwrap_or_else(|_| panic!("not within {TIMEOUT:?}: {what}"))
 }
 
 /// A control node that does nothing by itself.
@@ -105,10 +102,10 @@ impl AgentService for Service {
         let Some(v1::AgentMessage { body: Some(Up::Hello(hello)) }) = up.message().await? else {
             return Err(Status::invalid_argument("the first message is not a hello"));
         };
-        let (down, answers) = mpsc::channel(1_024);
+        let (down, responses) = mpsc::channel(1_024);
         let session = Session { hello, from, up, down, sequence: 0, term: 0 };
         self.sessions.send(session).await.map_err(|_| Status::unavailable("the test is over"))?;
-        Ok(Response::new(Box::pin(ReceiverStream::new(answers))))
+        Ok(Response::new(Box::pin(ReceiverStream::new(responses))))
     }
 
     async fn tunnel(
@@ -116,10 +113,10 @@ impl AgentService for Service {
         request: Request<Streaming<v1::TunnelUp>>,
     ) -> Result<Response<Self::TunnelStream>, Status> {
         let from = request.remote_addr().unwrap();
-        let (down, answers) = mpsc::channel(4);
+        let (down, responses) = mpsc::channel(4);
         let sent = self.tunnels.send(Tunnel { from, up: request.into_inner(), down }).await;
         sent.map_err(|_| Status::unavailable("the test is over"))?;
-        Ok(Response::new(Box::pin(ReceiverStream::new(answers))))
+        Ok(Response::new(Box::pin(ReceiverStream::new(responses))))
     }
 }
 
@@ -175,7 +172,7 @@ impl Node {
     /// Goes as if it were killed: when this returns, its listener and all its connections are closed.
     pub async fn kill(mut self) -> Ports {
         let runtime = self.runtime.take().unwrap();
-        tokio::task::spawn_blocking(move || runtime.shutdown_timeout(PATIENCE)).await.unwrap();
+        tokio::task::spawn_blocking(move || runtime.shutdown_timeout(TIMEOUT)).await.unwrap();
         self.ports.take().unwrap()
     }
 }

@@ -1,4 +1,4 @@
-//! The process that becomes guards and what enters sandboxes ([`crate::shim`]), as the agent sees it.
+//! The agent's client of the shim server ([`crate::shim`]), which forks guards and exec helpers.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -8,68 +8,68 @@ use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
+
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::shim::{self, ShimProcess};
 
-/// An answer comes in less than a millisecond, on a machine that is not at its end.
+/// A response normally takes less than a millisecond.
 const DEADLINE: Duration = Duration::from_secs(10);
 
-/// Starts this program again and again, without loading it each time.
+/// Starts copies of this program without loading it each time.
 #[derive(Debug)]
-pub(in crate::runtime) struct Copies {
+pub(in crate::runtime) struct ForkClient {
     program: PathBuf,
-    /// Named in its command line, so that people see whose it is.
+    /// Passed on the server's command line, so that `ps` shows which agent it belongs to.
     data_dir: PathBuf,
     server: Mutex<Option<Server>>,
 }
 
-/// The process that is copied.
+/// The running shim server.
 #[derive(Debug)]
 struct Server {
     process: Child,
     socket: UnixStream,
 }
 
-impl Copies {
-    /// `program`: what is started as the server, when it is needed first.
+impl ForkClient {
+    /// `program` is started as the server on first use.
     pub(super) fn new(program: PathBuf, data_dir: PathBuf) -> Self {
         Self { program, data_dir, server: Mutex::default() }
     }
 
-    /// Starts the program with these arguments, and these files as standard input, output and error. Blocks, for less than a
-    /// millisecond. After an error it may run all the same, if it was the answer that did not come.
+    /// Forks a process with these arguments, and with `files` as its standard input, output and error. Blocks briefly.
+    /// If the response is lost, the process may be running despite the error.
     pub(in crate::runtime) fn start(
         &self,
         arguments: &[&OsStr],
         files: [BorrowedFd<'_>; 3],
     ) -> io::Result<ShimProcess> {
         let mut place = self.server();
-        // Somebody may have killed it since the last start, or kills it now.
+        // The server may have been killed since the last request.
         if let Some(server) = place.take()
-            && let Some(answer) = server.ask(&mut place, arguments, files)?
+            && let Some(response) = server.ask(&mut place, arguments, files)?
         {
-            return answer.map_err(io::Error::other);
+            return response.map_err(io::Error::other);
         }
         let server = Server::start(&self.program, &self.data_dir)?;
-        let answer = server.ask(&mut place, arguments, files)?;
-        let killed =
-            || io::Error::new(io::ErrorKind::BrokenPipe, "the process that starts guards was killed");
-        answer.ok_or_else(killed)?.map_err(io::Error::other)
+        let response = server.ask(&mut place, arguments, files)?;
+        let killed = || io::Error::new(io::ErrorKind::BrokenPipe, "the shim server was killed");
+        response.ok_or_else(killed)?.map_err(io::Error::other)
     }
 
-    /// Ends the server. What it has started lives on. Blocks for a moment.
+    /// Stops the server. The processes that it forked keep running. Blocks briefly.
     pub(super) fn end(&self) {
         if let Some(Server { mut process, socket }) = self.server().take() {
             drop(socket);
-            // It can't fail for a child that nobody has waited for.
+            // Waiting cannot fail for a child that has not been reaped.
             let _ = process.wait();
         }
     }
 
     fn server(&self) -> MutexGuard<'_, Option<Server>> {
-        self.server.lock().unwrap_or_else(PoisonError::into_inner)
+        self.server.lock()
     }
 }
 
@@ -84,33 +84,34 @@ impl Server {
         Ok(Self { process, socket })
     }
 
-    /// Has it start something. `None`: it was gone before it began. If it can go on it is put into its place.
+    /// Sends one request. `None`: the server exited before it acted. A server that is still usable is put back in
+    /// `place`.
     fn ask(
         mut self,
         place: &mut Option<Self>,
         arguments: &[&OsStr],
         files: [BorrowedFd<'_>; 3],
-    ) -> io::Result<Option<shim::Answer>> {
-        let mut said = String::new();
-        // One question at a time: nothing follows the line.
+    ) -> io::Result<Option<shim::ForkResponse>> {
+        let mut line = String::new();
+        // Requests are sequential, so nothing follows the line.
         let asked = shim::send(&self.socket, &arguments, &files)
-            .and_then(|()| BufReader::new(&self.socket).read_line(&mut said));
-        if let Some(answer) = said.strip_prefix(shim::BEGUN).filter(|answer| answer.ends_with('\n')) {
+            .and_then(|()| BufReader::new(&self.socket).read_line(&mut line));
+        if let Some(response) = line.strip_prefix(shim::BEGUN).filter(|response| response.ends_with('\n')) {
             *place = Some(self);
-            return Ok(Some(serde_json::from_str(answer)?));
+            return Ok(Some(serde_json::from_str(response)?));
         }
-        // Whatever it still has to read goes with it.
+        // Killing the server discards any unread request.
         self.process.kill()?;
         self.process.wait()?;
-        if said.is_empty() {
+        if line.is_empty() {
             return Ok(None);
         }
         asked?;
-        Err(io::Error::new(io::ErrorKind::BrokenPipe, "it was killed in the middle of a start"))
+        Err(io::Error::new(io::ErrorKind::BrokenPipe, "the shim server was killed while starting a process"))
     }
 }
 
-/// For standard files that nobody uses.
+/// Opens `/dev/null`, for unused standard streams.
 pub(in crate::runtime) fn nothing() -> io::Result<File> {
     File::options().read(true).write(true).open("/dev/null")
 }

@@ -1,7 +1,5 @@
 //! An agent and control nodes that the test plays: who is obeyed, who is told what, what survives.
 
-mod support;
-
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
@@ -9,13 +7,14 @@ use std::time::{Duration, Instant};
 use sandkeeper_agent::{AgentError, RuntimeConfig};
 use sandkeeper_proto::v1::server_message::Body as Down;
 use sandkeeper_proto::v1::{self, RefusalKind, SandboxState};
-use support::{Agent, CLUSTER, Node, create, process, simulated, soon};
+
+use crate::support::{Agent, CLUSTER, Node, create, process, simulated, soon};
 
 #[tokio::test]
 async fn the_hello_says_who_the_agent_is_and_heartbeats_go_to_every_node() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let (mut a, mut b) = (Node::start("a").await, Node::start("b").await);
-    let agent = Agent::start(simulated(folder.path(), &[a.address, b.address]));
+    let agent = Agent::start(simulated(dir.path(), &[a.address, b.address]));
     let (mut of_a, mut of_b) = (a.welcome().await, b.welcome().await);
     let hello = &of_a.hello;
     assert_eq!(
@@ -26,6 +25,9 @@ async fn the_hello_says_who_the_agent_is_and_heartbeats_go_to_every_node() {
     assert_eq!(hello.incarnation.as_ref().unwrap().start, 1);
     assert_eq!(hello.incarnation, of_b.hello.incarnation);
     assert_eq!(hello.capacity.unwrap().slots, 2);
+    let capabilities = hello.capabilities.as_ref().unwrap();
+    assert_eq!(capabilities.features, ["images", "host-programs", "any-runtime-class"]);
+    assert!(capabilities.runtime_classes.is_empty());
     assert_eq!((of_a.heartbeat().await.number, of_a.heartbeat().await.number), (1, 2));
     of_b.heartbeat().await;
 
@@ -42,9 +44,9 @@ async fn the_hello_says_who_the_agent_is_and_heartbeats_go_to_every_node() {
 
 #[tokio::test]
 async fn a_sandbox_lives_and_its_absence_is_told_with_the_sequence_that_it_rests_on() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let mut node = Node::start("a").await;
-    let agent = Agent::start(simulated(folder.path(), &[node.address]));
+    let agent = Agent::start(simulated(dir.path(), &[node.address]));
     let mut leader = node.welcome().await;
     leader.lead(3);
     let mut command = create("s1", &["x"]);
@@ -71,9 +73,9 @@ async fn a_sandbox_lives_and_its_absence_is_told_with_the_sequence_that_it_rests
 
 #[tokio::test]
 async fn a_deposed_leader_is_refused_and_reports_go_to_the_new_one() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let (mut a, mut b) = (Node::start("a").await, Node::start("b").await);
-    let agent = Agent::start(simulated(folder.path(), &[a.address, b.address]));
+    let agent = Agent::start(simulated(dir.path(), &[a.address, b.address]));
     let (mut old, mut new) = (a.welcome().await, b.welcome().await);
     old.lead(5);
     old.create("s1", &["x"]).await;
@@ -96,9 +98,9 @@ async fn a_deposed_leader_is_refused_and_reports_go_to_the_new_one() {
 
 #[tokio::test]
 async fn what_does_not_fit_or_is_for_another_life_is_refused() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let mut node = Node::start("a").await;
-    let agent = Agent::start(simulated(folder.path(), &[node.address]));
+    let agent = Agent::start(simulated(dir.path(), &[node.address]));
     let mut leader = node.welcome().await;
     leader.lead(1);
     for id in ["s1", "s2"] {
@@ -119,9 +121,9 @@ async fn what_does_not_fit_or_is_for_another_life_is_refused() {
 
 #[tokio::test]
 async fn a_lost_session_is_opened_again_with_a_higher_number() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let mut node = Node::start("a").await;
-    let agent = Agent::start(simulated(folder.path(), &[node.address]));
+    let agent = Agent::start(simulated(dir.path(), &[node.address]));
     let mut leader = node.welcome().await;
     leader.lead(2);
     leader.create("s1", &["x"]).await;
@@ -146,15 +148,15 @@ async fn a_lost_session_is_opened_again_with_a_higher_number() {
 
 #[tokio::test]
 async fn a_restarted_agent_is_a_new_incarnation_and_knows_the_highest_term() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let mut node = Node::start("a").await;
-    let agent = Agent::start(simulated(folder.path(), &[node.address]));
+    let agent = Agent::start(simulated(dir.path(), &[node.address]));
     let mut leader = node.welcome().await;
     leader.lead(7);
     leader.inventory().await;
     let first = leader.hello.incarnation.clone().unwrap();
     agent.stop().await;
-    let agent = Agent::start(simulated(folder.path(), &[node.address]));
+    let agent = Agent::start(simulated(dir.path(), &[node.address]));
     let mut leader = node.welcome().await;
     let second = leader.hello.incarnation.clone().unwrap();
     assert_eq!((second.ledger_id, second.start), (first.ledger_id, 2));
@@ -167,14 +169,14 @@ async fn a_restarted_agent_is_a_new_incarnation_and_knows_the_highest_term() {
 
 #[tokio::test]
 async fn a_node_of_another_cluster_is_left_alone_and_keeps_nobody_from_the_own_one() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let (mut ours, mut theirs) = (Node::start("a").await, Node::start("a").await);
-    let agent = Agent::start(simulated(folder.path(), &[ours.address]));
+    let agent = Agent::start(simulated(dir.path(), &[ours.address]));
     let mut leader = ours.welcome().await;
     leader.lead(1);
     leader.inventory().await;
     agent.stop().await;
-    let agent = Agent::start(simulated(folder.path(), &[theirs.address, ours.address]));
+    let agent = Agent::start(simulated(dir.path(), &[theirs.address, ours.address]));
     let mut session = theirs.session().await;
     session.welcome("green", "a").await;
     session.ended().await;
@@ -188,9 +190,9 @@ async fn a_node_of_another_cluster_is_left_alone_and_keeps_nobody_from_the_own_o
 
 #[tokio::test]
 async fn goodbyes_are_honoured() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let mut node = Node::start("a").await;
-    let agent = Agent::start(simulated(folder.path(), &[node.address]));
+    let agent = Agent::start(simulated(dir.path(), &[node.address]));
     let mut session = node.welcome().await;
     let said = Instant::now();
     let later =
@@ -210,11 +212,11 @@ async fn goodbyes_are_honoured() {
 
 #[tokio::test]
 async fn two_addresses_of_one_node_are_one_session() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let mut node = Node::listen("a", (Ipv4Addr::UNSPECIFIED, 0).into()).await;
     let port = node.address.port();
     let addresses = [([127, 0, 0, 1], port).into(), ([127, 0, 0, 2], port).into()];
-    let agent = Agent::start(simulated(folder.path(), &addresses));
+    let agent = Agent::start(simulated(dir.path(), &addresses));
     let (mut one, mut two) = (node.welcome().await, node.welcome().await);
     if one.hello.session > two.hello.session {
         std::mem::swap(&mut one, &mut two);
@@ -233,9 +235,9 @@ async fn two_addresses_of_one_node_are_one_session() {
 
 #[tokio::test]
 async fn control_nodes_may_come_back_with_each_others_addresses() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let (mut a, mut b) = (Node::start("a").await, Node::start("b").await);
-    let agent = Agent::start(simulated(folder.path(), &[a.address, b.address]));
+    let agent = Agent::start(simulated(dir.path(), &[a.address, b.address]));
     let sessions = (a.welcome().await, b.welcome().await);
     let (first, second) = (a.kill().await, b.kill().await);
     drop(sessions);
@@ -248,9 +250,9 @@ async fn control_nodes_may_come_back_with_each_others_addresses() {
 
 #[tokio::test]
 async fn time_ends_a_sandbox_while_no_control_node_is_there() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let mut node = Node::start("a").await;
-    let agent = Agent::start(simulated(folder.path(), &[node.address]));
+    let agent = Agent::start(simulated(dir.path(), &[node.address]));
     let mut leader = node.welcome().await;
     leader.lead(1);
     let expires_in_nanos = Some(300_000_000);
@@ -278,9 +280,9 @@ async fn time_ends_a_sandbox_while_no_control_node_is_there() {
 #[tokio::test]
 async fn many_simulated_agents_share_a_connection() {
     const COUNT: usize = 40;
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let mut node = Node::start("a").await;
-    let mut config = simulated(folder.path(), &[node.address]);
+    let mut config = simulated(dir.path(), &[node.address]);
     if let RuntimeConfig::Simulated(simulated) = &mut config.runtime {
         (simulated.count, simulated.failure_rate) = (COUNT, 1.0);
     }
@@ -307,13 +309,13 @@ async fn many_simulated_agents_share_a_connection() {
 
 #[tokio::test]
 async fn bad_settings_and_a_data_directory_in_use_are_refused() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let mut node = Node::start("a").await;
-    let nowhere = Agent::start(simulated(folder.path(), &[])).result().await.unwrap_err();
+    let nowhere = Agent::start(simulated(dir.path(), &[])).result().await.unwrap_err();
     assert!(nowhere.to_string().contains("--servers"), "{nowhere}");
-    let agent = Agent::start(simulated(folder.path(), &[node.address]));
+    let agent = Agent::start(simulated(dir.path(), &[node.address]));
     node.welcome().await;
-    let second = Agent::start(simulated(folder.path(), &[node.address])).result().await.unwrap_err();
+    let second = Agent::start(simulated(dir.path(), &[node.address])).result().await.unwrap_err();
     let AgentError::Ledger(cause) = second else { panic!("{second}") };
     assert!(cause.to_string().contains("in use"), "{cause}");
     agent.stop().await;
@@ -321,9 +323,9 @@ async fn bad_settings_and_a_data_directory_in_use_are_refused() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_real_sandbox_runs_is_read_survives_the_agent_and_goes() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let mut node = Node::start("a").await;
-    let agent = Agent::start(process(folder.path(), &[node.address]));
+    let agent = Agent::start(process(dir.path(), &[node.address]));
     let mut leader = node.welcome().await;
     leader.lead(1);
     let id = "0123456789abcdef";
@@ -339,10 +341,10 @@ async fn a_real_sandbox_runs_is_read_survives_the_agent_and_goes() {
     assert!(failed.reason.starts_with("no-such-program: No such file"), "{}", failed.reason);
     leader.command(Down::Create(create("empty", &[]))).await;
     let refusal = leader.refusal().await;
-    assert!(refusal.reason.contains("needs a command"), "{}", refusal.reason);
+    assert!(refusal.reason.contains("requires a command"), "{}", refusal.reason);
     agent.stop().await;
 
-    let agent = Agent::start(process(folder.path(), &[node.address]));
+    let agent = Agent::start(process(dir.path(), &[node.address]));
     let mut leader = node.welcome().await;
     leader.lead(1);
     let inventory = leader.inventory().await;
@@ -353,7 +355,7 @@ async fn a_real_sandbox_runs_is_read_survives_the_agent_and_goes() {
     let mut tunnel = node.tunnel("t1").await;
     let piece = |text: &'static str| Some(v1::exec_output::Output::Stdout(text.into()));
     assert_eq!(tunnel.output().await, piece("two\n"));
-    std::fs::write(folder.path().join("work").join(id).join("go"), "").unwrap();
+    std::fs::write(dir.path().join("work").join(id).join("go"), "").unwrap();
     assert_eq!(tunnel.output().await, piece("three\n"));
     assert_eq!(tunnel.next().await, None, "the tunnel ends with the sandbox");
     drop(tunnel);
@@ -370,7 +372,7 @@ async fn a_real_sandbox_runs_is_read_survives_the_agent_and_goes() {
     leader.terminate(id).await;
     leader.report(id, SandboxState::Absent).await;
     for left in ["sandboxes", "work", "logs"] {
-        assert_eq!(std::fs::read_dir(folder.path().join(left)).unwrap().count(), 0, "{left}");
+        assert_eq!(std::fs::read_dir(dir.path().join(left)).unwrap().count(), 0, "{left}");
     }
     agent.stop().await;
 }

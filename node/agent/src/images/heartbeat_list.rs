@@ -1,4 +1,4 @@
-//! Which images heartbeats tell the control nodes about: an agent that has an image is preferred for it.
+//! The list of images that heartbeats report. Placement prefers an agent that has the image.
 
 use std::collections::BTreeSet;
 use std::pin::pin;
@@ -15,23 +15,23 @@ use tonic::Response;
 use super::manifest::digest;
 use super::{ContainerdFault, ImageName, Images};
 
-/// The most that all names have together, bytes. A heartbeat has to fit into a message of 1 MiB, and some thousand images do.
+/// The most bytes of all names together. A heartbeat must fit in a 1 MiB message, which holds a few thousand images.
 const MAX_NAMES: usize = 512 * 1024;
-/// Events of images that follow one another are one change.
+/// Image events within this time count as one change.
 const SETTLING: Duration = Duration::from_millis(100);
-/// Far longer than a subscription takes: what has changed until then is found by a second look.
+/// Much longer than it takes to subscribe. A second listing finds the changes made until then.
 const SUBSCRIBING: Duration = Duration::from_secs(1);
-/// How often it is looked, should an event be missed.
+/// The polling interval, in case an event is missed.
 const LOOK_INTERVAL: Duration = Duration::from_secs(60);
-/// How long after containerd was not reached.
+/// The delay before a retry when containerd is unreachable.
 const PAUSE: Duration = Duration::from_secs(2);
 
-/// The images of an agent, as its heartbeats name them.
+/// An agent's images, as its heartbeats report them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ImageList {
-    /// Of the names; empty: nothing is known.
+    /// The digest of the names. Empty: the list is not known.
     pub digest: String,
-    /// Full names: each image by its tag, and by its digest.
+    /// The full names of each image, by tag and by digest.
     pub names: Vec<String>,
 }
 
@@ -39,7 +39,7 @@ impl ImageList {
     fn of(records: &[Record]) -> Self {
         let mut names = BTreeSet::new();
         for record in records {
-            // Other kinds of names, as a mere digest, are not those that sandboxes ask for.
+            // Sandboxes never ask for other kinds of name, such as a bare digest.
             let Some(name) =
                 ImageName::parse(&record.name).ok().filter(|name| name.to_string() == record.name)
             else {
@@ -61,47 +61,48 @@ impl ImageList {
 }
 
 impl Images {
-    /// What heartbeats say, as [`Self::keep_list`] finds it.
+    /// The list for heartbeats, as [`Self::keep_list`] maintains it.
     pub fn list(&self) -> watch::Receiver<Arc<ImageList>> {
         self.0.list.subscribe()
     }
 
-    /// Keeps the list up to date until `token` is cancelled, whoever brings images in and takes them away.
+    /// Keeps the list current until `token` is cancelled. Changes made by other programs are included.
     pub async fn keep_list(self, token: CancellationToken) {
         let mut failing = false;
         while let Some(result) = token.run_until_cancelled(self.follow(&mut failing)).await {
             let Err(fault) = result else { continue };
             if !failing {
-                tracing::warn!(%fault, "what images this agent has is not known; trying on");
+                tracing::warn!(%fault, "cannot list this agent's images; retrying");
             }
             failing = true;
             token.run_until_cancelled(tokio::time::sleep(PAUSE)).await;
         }
     }
 
-    /// Until containerd ends it. `failing` is over as soon as the list is known.
+    /// Follows events until containerd closes the stream. Clears `failing` once the list is known.
     async fn follow(&self, failing: &mut bool) -> Result<(), ContainerdFault> {
         let mut client = self.0.store.client.events();
         let request = SubscribeRequest { filters: vec!["topic~=\"^/images/\"".to_owned()] };
-        // containerd answers with the first event, which may never come: so the answer is a part of what is waited for.
+        // containerd sends its response with the first event, which may never come, so the response is awaited as part
+        // of the stream.
         let subscription = async move { client.subscribe(request).await.map(Response::into_inner) };
         let mut events = pin!(stream::once(subscription).try_flatten());
-        let mut patience = SUBSCRIBING;
+        let mut interval = SUBSCRIBING;
         loop {
             let list = ImageList::of(&self.0.store.records(None).await?);
             *failing = false;
-            self.0.list.send_if_modified(|told| {
-                let changed = **told != list;
-                *told = Arc::new(list);
+            self.0.list.send_if_modified(|reported| {
+                let changed = **reported != list;
+                *reported = Arc::new(list);
                 changed
             });
-            match tokio::time::timeout(patience, events.next()).await {
+            match tokio::time::timeout(interval, events.next()).await {
                 Err(_) => {}
                 Ok(Some(Ok(_))) => tokio::time::sleep(SETTLING).await,
-                Ok(Some(Err(status))) => return Err(ContainerdFault::of("tell what happens")(status)),
+                Ok(Some(Err(status))) => return Err(ContainerdFault::of("stream events")(status)),
                 Ok(None) => return Ok(()),
             }
-            patience = LOOK_INTERVAL;
+            interval = LOOK_INTERVAL;
         }
     }
 }

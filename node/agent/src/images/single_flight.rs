@@ -1,36 +1,37 @@
-//! One piece of work for all that wait for the same image.
+//! Shares one pull among all callers that wait for the same image.
 
 use std::collections::HashMap;
 use std::fmt;
 use std::panic::AssertUnwindSafe;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared, WeakShared};
+use parking_lot::{Mutex, MutexGuard};
 
 use super::{Image, ImageError, ImageName, Progress, Stage};
 
 type Outcome = Result<Arc<Image>, Arc<ImageError>>;
 type Work = BoxFuture<'static, Outcome>;
 
-/// What is being done, by image. Those who wait drive the work; it ends when none of them is left.
+/// The pulls in progress, by image. The waiters poll a pull, so it stops when the last one leaves.
 #[derive(Default)]
-pub(super) struct Once {
+pub(super) struct SingleFlight {
     under_way: Mutex<HashMap<ImageName, (WeakShared<Work>, Progress)>>,
 }
 
-impl fmt::Debug for Once {
+impl fmt::Debug for SingleFlight {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_list().entries(self.lock().keys()).finish()
     }
 }
 
-impl Once {
+impl SingleFlight {
     fn lock(&self) -> MutexGuard<'_, HashMap<ImageName, (WeakShared<Work>, Progress)>> {
-        self.under_way.lock().unwrap_or_else(PoisonError::into_inner)
+        self.under_way.lock()
     }
 
-    /// Waits for the work on that image, and begins it if nobody has.
+    /// Waits for the pull of `name`, and starts it with `work` if none is in progress.
     pub(super) async fn run<F>(&self, name: ImageName, work: impl FnOnce(Progress) -> F) -> Outcome
     where
         F: Future<Output = Result<Arc<Image>, ImageError>> + Send + 'static,
@@ -45,7 +46,7 @@ impl Once {
     {
         let mut under_way = self.lock();
         let running = under_way.get(&name).and_then(|(work, _)| work.upgrade());
-        // An outcome is for those who waited for it. Who comes later wants to know how it is now.
+        // A result goes only to those who waited for it. A later caller needs a fresh attempt.
         if let Some(running) = running.filter(|running| running.peek().is_none()) {
             return running;
         }
@@ -53,20 +54,19 @@ impl Once {
         let progress = Progress::default();
         let work = work(progress.clone());
         let image = name.to_string();
-        // The library that speaks to registries may panic over what they send, and all who wait have to hear of an end.
-        let stumbled = move |_| {
-            let why =
-                "this agent's program has stumbled over what its registry sent; the agent's log says where";
+        // The registry client may panic on a malformed response, and every waiter must still get a result.
+        let panicked = move |_| {
+            let why = "the agent panicked on the registry's response; see the agent's log";
             Err(ImageError::Refused { name: image, why: why.to_owned() })
         };
-        let work = AssertUnwindSafe(work).catch_unwind().map(|result| result.unwrap_or_else(stumbled));
+        let work = AssertUnwindSafe(work).catch_unwind().map(|result| result.unwrap_or_else(panicked));
         let shared = work.map(|result| result.map_err(Arc::new)).boxed().shared();
-        let weak = shared.downgrade().expect("it has not been polled to its end");
+        let weak = shared.downgrade().expect("the future has not completed");
         under_way.insert(name, (weak, progress));
         shared
     }
 
-    /// How far the work on that image is.
+    /// The progress of the pull of `name`.
     pub(super) fn stage(&self, name: &ImageName) -> Option<Stage> {
         let under_way = self.lock();
         let (work, progress) = under_way.get(name)?;
@@ -93,20 +93,21 @@ mod tests {
 
     #[tokio::test]
     async fn a_panic_is_an_outcome_too() {
-        let once = Once::default();
-        let error = once.run(name(), |_| async { panic!("a token that is no header") }).await.unwrap_err();
-        assert!(error.to_string().contains("has stumbled"), "{error}");
-        assert!(once.stage(&name()).is_none());
+        let single_flight = SingleFlight::default();
+        let error =
+            single_flight.run(name(), |_| async { panic!("a token that is no header") }).await.unwrap_err();
+        assert!(error.to_string().contains("panicked"), "{error}");
+        assert!(single_flight.stage(&name()).is_none());
     }
 
     #[tokio::test]
     async fn many_wait_for_one_and_all_are_told() {
-        let (once, begun) = (Once::default(), AtomicUsize::new(0));
+        let (single_flight, begun) = (SingleFlight::default(), AtomicUsize::new(0));
         let (go, gone) = oneshot::channel::<()>();
         let mut gone = Some(gone);
         let waiting: Vec<_> = (0..20)
             .map(|_| {
-                once.join(name(), |_| {
+                single_flight.join(name(), |_| {
                     begun.fetch_add(1, Ordering::Relaxed);
                     let gone = gone.take();
                     async move {
@@ -116,31 +117,31 @@ mod tests {
                 })
             })
             .collect();
-        assert_eq!(once.stage(&name()), Some(Stage::Resolving));
+        assert_eq!(single_flight.stage(&name()), Some(Stage::Resolving));
         go.send(()).unwrap();
         let outcomes = futures::future::join_all(waiting).await;
         assert!(outcomes.iter().all(Result::is_err));
         assert_eq!(begun.load(Ordering::Relaxed), 1);
-        assert_eq!(once.stage(&name()), None);
+        assert_eq!(single_flight.stage(&name()), None);
         // The next one tries again, even while others still hold the outcome.
-        once.run(name(), |_| async { Err(failure()) }).await.unwrap_err();
+        single_flight.run(name(), |_| async { Err(failure()) }).await.unwrap_err();
     }
 
     #[tokio::test]
     async fn work_ends_with_the_last_who_waits() {
-        let once = Once::default();
+        let single_flight = SingleFlight::default();
         let (alive, ended) = oneshot::channel::<()>();
         let work = |_| async move {
             let _alive = alive;
             std::future::pending().await
         };
-        let mut first = once.join(name(), work);
-        let second = once.join(name(), |_| async { unreachable!("it is under way") });
+        let mut first = single_flight.join(name(), work);
+        let second = single_flight.join(name(), |_| async { unreachable!("it is under way") });
         assert!((&mut first).now_or_never().is_none());
         drop(first);
-        assert_eq!(once.stage(&name()), Some(Stage::Resolving));
+        assert_eq!(single_flight.stage(&name()), Some(Stage::Resolving));
         drop(second);
         ended.await.unwrap_err();
-        assert_eq!(once.stage(&name()), None);
+        assert_eq!(single_flight.stage(&name()), None);
     }
 }

@@ -1,44 +1,44 @@
-//! Room on containerd's disk for images that are to come. If there is too little, those go that were pulled for sandboxes and are
-//! not used any more: nobody else would ever take them away.
+//! Reserves space on containerd's disk for pulls. When space is short, it removes unused images that were pulled for
+//! sandboxes, because nothing else would remove them.
 
 use std::collections::{HashMap, HashSet};
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
 use containerd_api::services::images::v1::Image as Record;
 use containerd_api::services::introspection::v1::PluginsRequest;
 use jiff::Timestamp;
 use nix::sys::statvfs::statvfs;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::store::{PULLED, Store, containers};
 use super::{ContainerdFault, Image, ImageError, ImageName, Inner};
 
-/// What an image takes for each byte that is fetched: the byte itself, and its files, which are some three times as much
-/// when a layer is compressed with gzip.
-const ROOM_PER_BYTE: u64 = 4;
-/// What is left to all others on the disk, bytes: a full one stops containers and the agent.
+/// Disk space per downloaded byte: the byte itself, and about three more for the files of a gzip layer.
+const SPACE_PER_BYTE: u64 = 4;
+/// The bytes that must stay free. A full disk stops containers and the agent.
 const LEFT_TO_OTHERS: u64 = 256 * MIB;
-/// Unused images go before that: sandboxes write to the same disk. One part of so many is kept free if it can be had by that, …
+/// Sandboxes write to the same disk, so unused images are removed until one part in this many is free.
 const SHARE_KEPT_FREE: u64 = 10;
-/// … but no more than this, bytes.
+/// The upper limit of that share, in bytes.
 const MOST_KEPT_FREE: u64 = 10 * 1024 * MIB;
 const MIB: u64 = 1024 * 1024;
-/// Of how many images it is remembered when they were used. Of others it is known when they were pulled.
+/// The most images whose last use is recorded. The others are ranked by pull time.
 const REMEMBERED: usize = 4096;
 
-/// What is known of containerd's disk.
+/// Reservations and image use on containerd's disk.
 #[derive(Debug, Default)]
-pub(super) struct Room {
-    /// One pull looks for room at a time.
+pub(super) struct DiskSpace {
+    /// Lets one pull reserve space at a time.
     looking: tokio::sync::Mutex<()>,
-    promised: Arc<AtomicU64>,
-    /// When images were used last, by digest.
+    reserved: Arc<AtomicU64>,
+    /// The last use of each image, by digest.
     used: Mutex<HashMap<String, Timestamp>>,
 }
 
-impl Room {
-    /// An image is used now.
+impl DiskSpace {
+    /// Records a use of `image`.
     pub(super) fn note_use(&self, image: &Image) {
         let mut used = self.used();
         if used.len() == REMEMBERED {
@@ -47,32 +47,32 @@ impl Room {
         used.insert(image.digest.clone(), Timestamp::now());
     }
 
-    fn used(&self) -> std::sync::MutexGuard<'_, HashMap<String, Timestamp>> {
-        self.used.lock().unwrap_or_else(PoisonError::into_inner)
+    fn used(&self) -> MutexGuard<'_, HashMap<String, Timestamp>> {
+        self.used.lock()
     }
 }
 
-/// Room that nobody else gets until this is dropped.
+/// Disk space that is reserved until this is dropped.
 #[derive(Debug)]
 #[must_use]
-pub(super) struct Promise {
-    promised: Arc<AtomicU64>,
+pub(super) struct Reservation {
+    reserved: Arc<AtomicU64>,
     bytes: u64,
 }
 
-impl Promise {
-    /// So many bytes have come, and take their room themselves now. What is unpacked of them meanwhile counts twice: rather too little room is
-    /// found than too much.
+impl Reservation {
+    /// Releases the reservation for `bytes` that are on disk. Files unpacked in the meantime count twice, which errs
+    /// on the safe side.
     pub(super) fn fetched(&mut self, bytes: u64) {
         let bytes = bytes.min(self.bytes);
         self.bytes -= bytes;
-        self.promised.fetch_sub(bytes, Ordering::Relaxed);
+        self.reserved.fetch_sub(bytes, Ordering::Relaxed);
     }
 }
 
-impl Drop for Promise {
+impl Drop for Reservation {
     fn drop(&mut self) {
-        self.promised.fetch_sub(self.bytes, Ordering::Relaxed);
+        self.reserved.fetch_sub(self.bytes, Ordering::Relaxed);
     }
 }
 
@@ -83,16 +83,20 @@ struct Disk {
 }
 
 impl Inner {
-    /// Finds room for an image of which `fetched` bytes are to come, and makes it if need be.
+    /// Reserves space for an image with `fetched` bytes to download, removing unused images if necessary.
     ///
     /// # Errors
-    /// [`ImageError::NoRoom`] if there is none even so.
-    pub(super) async fn make_room(&self, name: &ImageName, fetched: u64) -> Result<Promise, ImageError> {
-        let _alone = self.room.looking.lock().await;
-        let needed = fetched.saturating_mul(ROOM_PER_BYTE);
+    /// [`ImageError::NoRoom`] if that does not free enough.
+    pub(super) async fn reserve_space(
+        &self,
+        name: &ImageName,
+        fetched: u64,
+    ) -> Result<Reservation, ImageError> {
+        let _alone = self.disk_space.looking.lock().await;
+        let needed = fetched.saturating_mul(SPACE_PER_BYTE);
         let (mut unused, mut only_needed) = (None, false);
         while let Some(Disk { path, free, total }) = self.store.disk().await? {
-            let taken = self.room.promised.load(Ordering::Relaxed).saturating_add(needed);
+            let taken = self.disk_space.reserved.load(Ordering::Relaxed).saturating_add(needed);
             let lacking = taken.saturating_add(LEFT_TO_OTHERS).saturating_sub(free);
             let wished = (total / SHARE_KEPT_FREE).clamp(LEFT_TO_OTHERS, MOST_KEPT_FREE);
             let wished = taken.saturating_add(wished).saturating_sub(free);
@@ -103,7 +107,7 @@ impl Inner {
                 unused
             } else {
                 let mut found = self.unused(name, wished).await?;
-                // What can't be had by that is no reason to take all of them.
+                // If the target is out of reach, remove only what the pull needs.
                 if found.is_empty() && lacking > 0 {
                     only_needed = true;
                     found = self.unused(name, lacking).await?;
@@ -119,27 +123,27 @@ impl Inner {
             };
             match self.store.forget(&goes).await {
                 Ok(_) => {
-                    tracing::info!(image = goes, wanted = %name, "removed an image that no sandbox uses: the disk is full")
+                    tracing::info!(image = goes, wanted = %name, "removed an unused image to free disk space")
                 }
                 Err(fault) => {
-                    tracing::warn!(image = goes, %fault, "an image that no sandbox uses can't be removed")
+                    tracing::warn!(image = goes, %fault, "cannot remove an unused image")
                 }
             }
         }
-        self.room.promised.fetch_add(needed, Ordering::Relaxed);
-        Ok(Promise { promised: Arc::clone(&self.room.promised), bytes: needed })
+        self.disk_space.reserved.fetch_add(needed, Ordering::Relaxed);
+        Ok(Reservation { reserved: Arc::clone(&self.disk_space.reserved), bytes: needed })
     }
 
-    /// What may go: that which was unused for longest comes last. Nothing, if all of it would not make as much room as is lacking.
+    /// The removable images, least recently used last. Empty if removing all of them would free less than `lacking`.
     async fn unused(&self, wanted: &ImageName, lacking: u64) -> Result<Vec<String>, ImageError> {
         let containers = containers(&self.store.client).await;
-        let containers = containers.map_err(ContainerdFault::of("list its containers"))?;
+        let containers = containers.map_err(ContainerdFault::of("list containers"))?;
         let mut spared: HashSet<_> = containers.into_iter().map(|container| container.image).collect();
         spared.insert(wanted.to_string());
         let records = self.store.records(None).await?;
         let all: Vec<_> = records.iter().map(|record| record.name.clone()).collect();
-        let names = by_last_use(records, &spared, &self.room.used());
-        // Layers that others have too give nothing back.
+        let names = by_last_use(records, &spared, &self.disk_space.used());
+        // Layers that are shared with remaining images free nothing.
         let stay = all.iter().filter(|name| !names.contains(name)).map(|name| (name, false));
         let mut layers = HashMap::new();
         for (name, goes) in stay.chain(names.iter().map(|name| (name, true))) {
@@ -160,7 +164,7 @@ impl Inner {
     }
 }
 
-/// The names of the images that were pulled for sandboxes, without those that are spared.
+/// The names of the images that were pulled for sandboxes, except `spared`, least recently used last.
 fn by_last_use(
     mut records: Vec<Record>,
     spared: &HashSet<String>,
@@ -168,7 +172,7 @@ fn by_last_use(
 ) -> Vec<String> {
     let digest =
         |record: &Record| record.target.as_ref().map(|target| target.digest.clone()).unwrap_or_default();
-    // A sandbox may have named it by its digest.
+    // A sandbox may refer to the image by digest.
     let is_spared = |record: &Record| {
         let pinned = format!("@{}", digest(record));
         spared.iter().any(|name| *name == record.name || name.ends_with(&pinned))
@@ -183,17 +187,17 @@ fn by_last_use(
 }
 
 impl Store {
-    /// Where the snapshotter has its files; `None` if that can't be seen from here.
+    /// The snapshotter's disk. `None` if the agent cannot see it.
     async fn disk(&self) -> Result<Option<Disk>, ContainerdFault> {
         let filter = format!("type==io.containerd.snapshotter.v1,id=={}", self.snapshotter);
-        let answer = self.client.introspection().plugins(PluginsRequest { filters: vec![filter] }).await;
-        let plugins = answer.map_err(ContainerdFault::of("tell its plugins"))?.into_inner().plugins;
+        let response = self.client.introspection().plugins(PluginsRequest { filters: vec![filter] }).await;
+        let plugins = response.map_err(ContainerdFault::of("list plugins"))?.into_inner().plugins;
         let Some(path) = plugins.iter().find_map(|plugin| plugin.exports.get("root")).map(PathBuf::from)
         else {
             return Ok(None);
         };
         let looked = path.clone();
-        // A containerd in a container of its own names folders that are not there from here.
+        // If containerd runs in a container, its directories may not exist here.
         let Ok(Ok(disk)) = tokio::task::spawn_blocking(move || statvfs(&looked)).await else {
             return Ok(None);
         };

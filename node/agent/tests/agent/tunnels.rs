@@ -1,14 +1,12 @@
 //! Commands in sandboxes, as a control node sees them.
-#![allow(clippy::unwrap_used, reason = "a panic is how a test reports")]
-
-mod support;
 
 use sandkeeper_agent::AgentConfig;
 use sandkeeper_proto::v1::exec_input::Input;
 use sandkeeper_proto::v1::exec_output::Output;
 use sandkeeper_proto::v1::open_tunnel::Kind;
 use sandkeeper_proto::v1::{self, SandboxState, TunnelFailureKind};
-use support::{Agent, Node, process, simulated, soon};
+
+use crate::support::{Agent, Node, process, simulated, soon};
 
 fn exec(script: &str) -> Kind {
     let command = ["sh", "-c", script].map(str::to_owned).to_vec();
@@ -18,9 +16,9 @@ fn exec(script: &str) -> Kind {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_command_is_joined_with_its_caller_and_ends_with_him() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let mut node = Node::start("a").await;
-    let agent = Agent::start(process(folder.path(), &[node.address]));
+    let agent = Agent::start(process(dir.path(), &[node.address]));
     let mut leader = node.welcome().await;
     leader.lead(1);
     let id = uuid::Uuid::new_v4().to_string();
@@ -48,7 +46,7 @@ async fn a_command_is_joined_with_its_caller_and_ends_with_him() {
     leader.open_tunnel("t2", &id, exec("echo $$ > pid; sleep 600")).await;
     let mut tunnel = node.tunnel("t2").await;
     assert!(matches!(tunnel.output().await, Some(Output::Started(_))));
-    let pid = folder.path().join("work").join(&id).join("pid");
+    let pid = dir.path().join("work").join(&id).join("pid");
     let marked = || {
         procfs::process::all_processes().unwrap().flatten().any(|process| {
             let line = process.cmdline().unwrap_or_default();
@@ -77,10 +75,10 @@ async fn a_command_is_joined_with_its_caller_and_ends_with_him() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn what_can_not_be_run_is_said_with_its_kind() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let mut node = Node::start("a").await;
     // Control groups are called by it, and the other test has one too.
-    let config = AgentConfig { agent_id: "idle".to_owned(), ..process(folder.path(), &[node.address]) };
+    let config = AgentConfig { agent_id: "idle".to_owned(), ..process(dir.path(), &[node.address]) };
     let agent = Agent::start(config);
     let mut leader = node.welcome().await;
     leader.open_tunnel("t1", "nobody", exec("true")).await;

@@ -1,0 +1,66 @@
+//! The entry point: opens the configured runtime and runs the agent on it.
+
+use std::sync::Arc;
+
+use futures::future::BoxFuture;
+use tokio::sync::mpsc;
+use tokio_util::sync::CancellationToken;
+
+use crate::agent::{ControlNodes, drive, open_ledger};
+use crate::config::{AgentConfig, RuntimeConfig};
+use crate::error::AgentError;
+use crate::ledger::Ledger;
+use crate::runtime::containerd::ContainerdRuntime;
+use crate::runtime::process::ProcessRuntime;
+use crate::runtime::{Exited, Runtime};
+use crate::session::{self, Connections, Directory};
+use crate::{simulated, validate};
+
+/// The most exit notifications that are queued for the event loop.
+const EXITS: usize = 256;
+
+/// Runs the agent until `token` is cancelled (`Ok`) or a fatal error occurs. Sandboxes keep running in both cases.
+pub fn run(config: AgentConfig, token: CancellationToken) -> BoxFuture<'static, Result<(), AgentError>> {
+    // Boxing compiles the future in this crate, and not again in the binary.
+    Box::pin(serve(config, token))
+}
+
+async fn serve(config: AgentConfig, token: CancellationToken) -> Result<(), AgentError> {
+    validate::check(&config)?;
+    let (exits, exited) = mpsc::channel(EXITS);
+    let (data_dir, agent_id, grace) = (&config.data_dir, &config.agent_id, config.terminate_grace);
+    match config.runtime.clone() {
+        RuntimeConfig::Simulated(_) => simulated::run(config, token).await,
+        RuntimeConfig::Process(process) => {
+            let ledger = open_ledger(&config).await?;
+            let runtime =
+                ProcessRuntime::open(data_dir, agent_id, process, &config.network, grace, exits).await?;
+            run_one(config, ledger, runtime, exited, token).await
+        }
+        RuntimeConfig::Containerd(containerd) => {
+            let ledger = open_ledger(&config).await?;
+            let opening =
+                ContainerdRuntime::open(data_dir, agent_id, containerd, &config.network, grace, exits);
+            // Opening waits for containerd, so it must be cancellable.
+            let Some(runtime) = token.run_until_cancelled(opening).await.transpose()? else { return Ok(()) };
+            run_one(config, ledger, runtime, exited, token).await
+        }
+    }
+}
+
+/// Runs the only agent of this process.
+async fn run_one<R: Runtime>(
+    config: AgentConfig,
+    ledger: Ledger,
+    runtime: R,
+    exited: mpsc::Receiver<Exited>,
+    token: CancellationToken,
+) -> Result<(), AgentError> {
+    let (directory, look_up) = Directory::new(config.servers.clone(), token.child_token());
+    let looking = tokio::spawn(look_up);
+    let control_nodes =
+        ControlNodes { connections: Arc::new(Connections::new(session::STREAMS_PER_CONNECTION)), directory };
+    let result = drive(config, ledger, runtime, exited, control_nodes, token.child_token()).await;
+    looking.abort();
+    result
+}

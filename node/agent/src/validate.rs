@@ -1,0 +1,80 @@
+//! Checks an agent's configuration before anything is written to its data directory.
+
+use crate::config::{AgentConfig, RuntimeConfig};
+use crate::error::AgentError;
+use crate::network::unusable_subnet;
+
+/// The control plane's limit on agent and pool names, in bytes.
+const MAX_NAME: usize = 63;
+
+/// Whether control nodes accept `text` as a name. An invalid agent id must not reach the ledger, which keeps it for good.
+fn is_name(text: &str, dots: bool) -> bool {
+    let alphanumeric = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
+    text.len() <= MAX_NAME
+        && text.starts_with(alphanumeric)
+        && text.ends_with(alphanumeric)
+        && text.chars().all(|c| alphanumeric(c) || c == '-' || (dots && c == '.'))
+}
+
+/// Rejects settings that cannot work.
+pub(crate) fn check(config: &AgentConfig) -> Result<(), AgentError> {
+    let bad = |what: String| Err(AgentError::Config(what));
+    if !is_name(&config.agent_id, true) {
+        return bad(format!(
+            "agent id {:?} must consist of a-z, 0-9, '-' and '.', and must start and end with a \
+             letter or digit",
+            config.agent_id
+        ));
+    }
+    if !is_name(&config.pool, false) {
+        return bad(format!(
+            "pool {:?} must consist of a-z, 0-9 and '-', and must start and end with a letter or digit",
+            config.pool
+        ));
+    }
+    if config.servers.is_empty() {
+        return bad("no control node is configured; set --servers".to_owned());
+    }
+    if let Some(why) = unusable_subnet(config.network.subnet) {
+        return bad(why);
+    }
+    if config.port_range.is_empty() || *config.port_range.start() == 0 {
+        let (first, last) = config.port_range.clone().into_inner();
+        return bad(format!(
+            "port range {first}-{last} is invalid: the first port must be at least 1 and must not exceed \
+         the last"
+        ));
+    }
+    if config.heartbeat_interval.is_zero() {
+        return bad("the heartbeat interval must not be zero".to_owned());
+    }
+    if let RuntimeConfig::Simulated(simulated) = &config.runtime {
+        if simulated.count == 0 {
+            return bad("the number of simulated agents must be at least 1".to_owned());
+        }
+        if !(0.0..=1.0).contains(&simulated.failure_rate) {
+            return bad(format!("failure rate {} must be between 0 and 1", simulated.failure_rate));
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_name_that_control_nodes_refuse_is_refused_at_once() {
+        let refused = |agent_id: &str, pool: &str| {
+            let config = AgentConfig::new(agent_id.into(), "d".into(), vec!["a:1".into()]);
+            check(&AgentConfig { pool: pool.into(), ..config }).err().map(|error| error.to_string())
+        };
+        assert_eq!(refused("worker-1.example", "gpu-2"), None);
+        for (agent_id, pool) in [("Worker_1", "gpu"), ("-a", "gpu"), ("", "gpu"), ("a", "GPU"), ("a", "g.pu")]
+        {
+            let wrong = if pool == "gpu" { agent_id } else { pool };
+            assert!(refused(agent_id, pool).unwrap().contains(&format!("{wrong:?} must consist of")));
+        }
+        assert!(refused(&"a".repeat(64), "gpu").is_some());
+    }
+}
