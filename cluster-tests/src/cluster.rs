@@ -205,7 +205,8 @@ impl Cluster {
     pub fn assert_nobody_diverged(&self) {
         for index in 0..self.nodes.len() {
             let log = self.log_of(index);
-            let complains = |line: &&str| line.contains("has other digests") || line.contains("has diverged");
+            let complains =
+                |line: &&str| line.contains("has different digests") || line.contains("has diverged");
             let complaint = log.lines().find(complains);
             assert!(complaint.is_none(), "n{index}: {complaint:?}");
         }

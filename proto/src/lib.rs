@@ -48,16 +48,3 @@ pub fn descriptor_pool() -> prost_reflect::DescriptorPool {
     prost_reflect::DescriptorPool::decode(FILE_DESCRIPTOR_SET)
         .expect("the build wrote a valid descriptor set")
 }
-
-#[cfg(test)]
-mod tests {
-    #[test]
-    fn descriptors_name_every_service() {
-        let pool = super::descriptor_pool();
-        let names: Vec<_> = pool.services().map(|service| service.full_name().to_owned()).collect();
-        for name in ["SandboxService", "EventService", "FleetService", "AgentService", "ClusterService"] {
-            assert!(names.contains(&format!("sandkeeper.v1.{name}")), "{name} is missing in {names:?}");
-        }
-        assert!(names.contains(&"sandkeeper.internal.v1.PeerService".to_owned()));
-    }
-}

@@ -83,21 +83,6 @@ impl Containerd {
         containerd
     }
 
-    /// Like [`Containerd::new`], but returns `None` and prints the reason if containerd cannot run here.
-    pub fn start() -> Option<Self> {
-        is_available().then(Self::new)
-    }
-
-    /// Like [`Containerd::new_in`]. `None`: as for [`Containerd::start`].
-    pub fn start_in(parent: &Path) -> Option<Self> {
-        is_available().then(|| Self::new_in(parent))
-    }
-
-    /// Like [`Containerd::busybox`]. `None`: as for [`Containerd::start`].
-    pub fn with_busybox() -> Option<Self> {
-        is_available().then(Self::busybox)
-    }
-
     /// The socket that it listens on.
     pub fn address(&self) -> PathBuf {
         self.folder.path().join("sock")
@@ -201,14 +186,6 @@ fn share_names() {
     // One at a time, or two mounts would hide each other's.
     let shared = Command::new("flock").args([NAMED, "sh", "-c", SHARE, NAMED]).status();
     assert!(shared.expect("util-linux is installed").success(), "{NAMED} can't be shared");
-}
-
-/// Whether containerd can run here. If not, prints the reason.
-fn is_available() -> bool {
-    let Some(missing) = missing() else { return true };
-    // `eprintln!` is captured, and shown only for tests that fail.
-    let _ = writeln!(std::io::stderr(), "containerd is not available: {missing}");
-    false
 }
 
 fn is_installed(tool: &str) -> bool {

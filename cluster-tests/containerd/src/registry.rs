@@ -39,16 +39,6 @@ impl Registry {
         Self::start_with(Some(LOGIN))
     }
 
-    /// Like [`Registry::anonymous`], but returns `None` if `docker-registry` is not installed.
-    pub fn start() -> Option<Self> {
-        crate::is_installed("docker-registry").then(Self::anonymous)
-    }
-
-    /// Like [`Registry::authenticated`]. `None`: as for [`Registry::start`].
-    pub fn with_login() -> Option<Self> {
-        crate::is_installed("docker-registry").then(Self::authenticated)
-    }
-
     fn start_with(login: Option<(&'static str, &'static str)>) -> Self {
         assert!(
             crate::is_installed("docker-registry"),

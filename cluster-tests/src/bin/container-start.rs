@@ -42,7 +42,7 @@ struct Args {
 async fn main() -> anyhow::Result<()> {
     let args = Args::parse();
     ensure!(args.rounds > 0, "--rounds must be at least 1");
-    let containerd = test_containerd::Containerd::with_busybox().context("there is no containerd here")?;
+    let containerd = test_containerd::Containerd::busybox();
     let address = containerd.address().display().to_string();
     let agent_flags =
         ["--runtime", "containerd", "--containerd-address", &address].map(str::to_owned).to_vec();

@@ -67,8 +67,9 @@ fn crates_depend_only_along_the_arrows() {
     for from in packages() {
         let arrows = ARROWS.iter().chain(&TEST_ARROWS).find(|(name, _)| *name == short_name(from));
         let (_, allowed) = arrows.unwrap_or_else(|| panic!("add {} to ARROWS or TEST_ARROWS", from.name));
-        for to in packages().filter(|to| !is_test_crate(to) && dependencies(from).contains(to.name.as_str()))
-        {
+        // The binary's tests name the public items of every crate.
+        let used = if from.name == "sandkeeper" { non_dev_dependencies(from) } else { dependencies(from) };
+        for to in packages().filter(|to| !is_test_crate(to) && used.contains(to.name.as_str())) {
             assert!(allowed.contains(&short_name(to)), "{} must not depend on {}", from.name, to.name);
         }
     }

@@ -1,6 +1,7 @@
 //! The structure that `docs/architecture.md` describes, checked against the manifests and the source.
 
 mod arrows;
+mod failpoints;
 mod manifests;
 mod module_graph;
 mod modules;

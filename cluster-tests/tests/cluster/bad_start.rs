@@ -81,13 +81,13 @@ async fn what_another_process_holds_is_left_alone() {
             let listen = if each == flag { address.as_str() } else { "127.0.0.1:0" };
             line.extend([each.to_owned(), listen.to_owned()]);
         }
-        run_to_end(line).await.failed_saying(&["can't listen on", address, "in use"]);
+        run_to_end(line).await.failed_saying(&["cannot listen on", address, "in use"]);
         assert!(!empty.exists(), "a port that is taken is found out before a disk is touched");
     }
 
     // A second machine with the name of the first.
     let ended = agent(&own_agent.name, &empty, &cluster, &[]).await;
-    ended.failed_saying(&["sent this agent away", "another ledger"]);
+    ended.failed_saying(&["rejected this agent", "a different ledger"]);
     cluster.wait_ready().await;
     assert_eq!(cluster.settled_status().await, before);
     let found = cluster.wait_phase(&created.sandbox_id, v1::Phase::Running).await;
@@ -120,7 +120,7 @@ async fn a_data_directory_serves_only_whom_it_belongs_to() {
     fs::write(&identity, &good).unwrap();
     let (log, elsewhere) = (data_dir.join("log"), data_dir.join("elsewhere"));
     fs::rename(&log, &elsewhere).unwrap();
-    server("n0", &data_dir, &[]).await.failed_saying(&[&text(&log), "it is gone", "mount it"]);
+    server("n0", &data_dir, &[]).await.failed_saying(&[&text(&log), "it is missing", "its disk is mounted"]);
     fs::rename(&elsewhere, &log).unwrap();
 
     let path = ledger.join("ledger");
@@ -128,7 +128,7 @@ async fn a_data_directory_serves_only_whom_it_belongs_to() {
     // Magic (8 bytes), version (2), length, checksum, record.
     let newer = [&good[..8], &[0, 99], &good[10..]].concat();
     fs::write(&path, newer).unwrap();
-    agent("a0", &ledger, &cluster, &[]).await.failed_saying(&["has format 99", "use a newer one"]);
+    agent("a0", &ledger, &cluster, &[]).await.failed_saying(&["has format 99", "upgrade sandkeeper"]);
     let mut damaged = good.clone();
     *damaged.last_mut().unwrap() ^= 1;
     fs::write(&path, damaged).unwrap();
@@ -154,11 +154,15 @@ async fn settings_that_can_not_be_read_are_named() {
     let file = folder.path().join("settings.toml");
     let config = text(&file);
     for command in ["server", "agent"] {
-        run_to_end([command, "--config", &config]).await.failed_saying(&[&config, "can't be read"]);
+        run_to_end([command, "--config", &config])
+            .await
+            .failed_saying(&[&config, "cannot read the settings file"]);
         let here = text(folder.path());
-        run_to_end([command, "--config", &here]).await.failed_saying(&[&here, "can't be read"]);
+        run_to_end([command, "--config", &here])
+            .await
+            .failed_saying(&[&here, "cannot read the settings file"]);
         let cases = [
-            ("shoe_size = 44\n", vec!["unknown key `shoe_size`", "expected one of", "data_dir"]),
+            ("shoe_size = 44\n", vec!["key `shoe_size`: unknown key", "expected one of", "data_dir"]),
             ("data_dir = 7\n", vec!["key `data_dir`"]),
             ("data_dir = \"x\n", vec!["settings.toml"]),
         ];
@@ -167,7 +171,9 @@ async fn settings_that_can_not_be_read_are_named() {
             run_to_end([command, "--config", &config]).await.failed_saying(&parts);
         }
         fs::write(&file, [0xff, 0xfe]).unwrap();
-        run_to_end([command, "--config", &config]).await.failed_saying(&[&config, "can't be read"]);
+        run_to_end([command, "--config", &config])
+            .await
+            .failed_saying(&[&config, "cannot read the settings file"]);
         fs::remove_file(&file).unwrap();
     }
     let wrong = [
@@ -228,7 +234,7 @@ async fn a_node_without_files_for_connections_says_so() {
     line.extend(flags("server --name n0 --bootstrap-expect 1 --data-dir"));
     line.push(text(folder.path()));
     let ended = run_program(Path::new("/bin/sh"), line).await;
-    ended.failed_saying(&["may have 300 files open", "at least 512", "ulimit -n"]);
+    ended.failed_saying(&["the open file limit is 300", "at least 512", "ulimit -n"]);
     assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 0);
 }
 
@@ -238,12 +244,12 @@ async fn nodes_that_can_not_form_one_cluster_say_why() {
     let data_dir = |name: &str| text(&folder.path().join(name));
     let ports = flags("server --listen-api 127.0.0.1:0 --listen-peer 127.0.0.1:0 --listen-http 127.0.0.1:0");
     for (more, why) in
-        [(&[][..], "neither --bootstrap-expect nor --join"), (&["--bootstrap-expect", "3"], "--join")]
+        [(&[][..], "needs --bootstrap-expect or --join"), (&["--bootstrap-expect", "3"], "--join")]
     {
         let mut line = ports.clone();
         line.extend(["--name".into(), "n0".into(), "--data-dir".into(), data_dir("lonely")]);
         line.extend(more.iter().map(|flag| (*flag).to_owned()));
-        run_to_end(line).await.failed_saying(&["can't enter its cluster", why]);
+        run_to_end(line).await.failed_saying(&["cannot join its cluster", why]);
     }
 
     let ports = Ports::take(2);
@@ -262,7 +268,7 @@ async fn nodes_that_can_not_form_one_cluster_say_why() {
         ended = twin(1) => ended,
     };
     ended.failed_saying(&[
-        "can't enter its cluster",
+        "cannot join its cluster",
         "two nodes have the name \"twin\"",
         &peers[0],
         &peers[1],

@@ -53,7 +53,7 @@ async fn containers_are_the_states(cluster: &Cluster, containerd: &Containerd) {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root and containerd"]
 async fn an_image_is_run_speaks_and_leaves_nothing() {
-    let containerd = Containerd::with_busybox().unwrap();
+    let containerd = Containerd::busybox();
     let cluster = cluster(&containerd, 4).await;
     let client = cluster.client().with_deadline(LONG);
     let script = "echo hello from $(hostname); exec sleep 600";
@@ -67,7 +67,7 @@ async fn an_image_is_run_speaks_and_leaves_nothing() {
         ..container("broken", "")
     };
     let refused = client.create(no_program).await.unwrap_err().to_string();
-    assert!(refused.contains("has no such program"), "{refused}");
+    assert!(refused.contains("program not found in image"), "{refused}");
     cluster.terminate_all().await;
     containers_are_the_states(&cluster, &containerd).await;
     assert_eq!(containerd.containers(), Vec::<String>::new());
@@ -77,7 +77,7 @@ async fn an_image_is_run_speaks_and_leaves_nothing() {
 #[ignore = "needs root and containerd"]
 async fn containers_outlive_agent_and_containerd_and_none_is_doubled() {
     const SANDBOXES: usize = 20;
-    let mut containerd = Containerd::with_busybox().unwrap();
+    let mut containerd = Containerd::busybox();
     let mut cluster = cluster(&containerd, SANDBOXES as u64).await;
     let client = cluster.client();
     let created: Vec<_> = stream::iter(0..SANDBOXES)
@@ -109,7 +109,7 @@ async fn containers_outlive_agent_and_containerd_and_none_is_doubled() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root and containerd"]
 async fn after_200_creates_terminates_and_kills_the_containers_are_the_states() {
-    let mut containerd = Containerd::with_busybox().unwrap();
+    let mut containerd = Containerd::busybox();
     let mut cluster = cluster(&containerd, 40).await;
     let client = cluster.client();
     let mut rng = StdRng::seed_from_u64(6);

@@ -47,7 +47,7 @@ async fn stops_by_itself(cluster: &mut Cluster, index: usize) {
     let log = cluster.log_of(index);
     let error = log.lines().find(|line| line.starts_with("error: ")).unwrap_or_default();
     let others: Vec<_> = cluster.running().iter().map(|other| format!("n{other}")).collect();
-    let parts = ["this node has diverged", "at revision", "state digest", "docs/operations.md"];
+    let parts = ["this node has diverged", "at revision", "state digest", "docs/troubleshooting.md"];
     for part in parts.into_iter().chain(others.iter().map(String::as_str)) {
         assert!(error.contains(part), "{part:?} is missing in {error:?} of {log}");
     }
@@ -132,7 +132,7 @@ async fn without_a_majority_against_it_a_node_goes_on_until_there_is_one() {
         eventually("it says that the other one differs", || async {
             let log = cluster.log_of(index);
             let counted = disagreements(&cluster, index).await > 0.5;
-            if counted && log.contains("another node has other digests") { Ok(()) } else { Err(log) }
+            if counted && log.contains("another node has different digests") { Ok(()) } else { Err(log) }
         })
         .await;
     }

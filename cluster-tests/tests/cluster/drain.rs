@@ -37,7 +37,7 @@ async fn what_may_move_moves_and_the_rest_is_waited_for_and_ended_at_the_deadlin
     let waited = sandkeeper(&cluster, "agents drain a0 --deadline 2s --reason new-disk").await;
     waited.failed_saying(&[
         "a0: 2 sandboxes are left",
-        "default/moves (RUNNING, waits for room elsewhere)",
+        "default/moves (RUNNING, waiting for capacity elsewhere)",
         "default/stays (RUNNING)",
         "error: 2 sandboxes are left on a0 at the deadline",
     ]);
@@ -82,7 +82,7 @@ async fn what_may_move_moves_and_the_rest_is_waited_for_and_ended_at_the_deadlin
     assert_eq!(next.agent_id, "a0", "it is the least loaded");
 
     let told = sandkeeper(&cluster, "history --agent a0").await;
-    for part in ["a0 is being drained: new-disk", "a0 gets new sandboxes again", "agent a0 is drained"] {
+    for part in ["a0 draining: new-disk", "a0 uncordoned", "agent a0 is draining"] {
         assert!(told.stdout.contains(part), "{part:?} is missing in {told:#?}");
     }
     cluster.terminate_all().await;
@@ -124,7 +124,7 @@ async fn what_ends_by_itself_is_waited_for_and_a_drain_can_be_taken_back() {
         .await;
         sandkeeper(&cluster, &format!("agents uncordon {}", job.agent_id)).await
     });
-    waited.failed_saying(&["somebody has ended the drain"]);
+    waited.failed_saying(&["was cancelled by another request"]);
     let now = cluster.client().get(by_id(&stays.sandbox_id), v1::ReadOptions::default()).await.unwrap();
     assert_eq!(now.sandbox.unwrap().phase(), v1::Phase::Running);
     cluster.terminate_all().await;

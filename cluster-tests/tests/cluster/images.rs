@@ -28,7 +28,7 @@ fn container(name: &str, image: &str) -> v1::CreateSandboxRequest {
 #[test]
 #[ignore = "needs root and containerd"]
 fn programs_are_told_which_images_came_and_went_also_before_a_failure() {
-    let containerd = Containerd::start().unwrap();
+    let containerd = Containerd::new();
     let archive = Archive::busybox().write(&containerd.folder().join("busybox.tar"));
     let image = |words: &[&str]| {
         let mut command = std::process::Command::new(cluster_tests::binary());
@@ -45,7 +45,7 @@ fn programs_are_told_which_images_came_and_went_also_before_a_failure() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root and containerd"]
 async fn a_sandbox_goes_where_its_image_is() {
-    let (without, with) = (Containerd::start().unwrap(), Containerd::with_busybox().unwrap());
+    let (without, with) = (Containerd::new(), Containerd::busybox());
     // Without images the first by name would get it.
     let cluster = cluster(vec![agent("a-without", &without), agent("b-with", &with)]).await;
     let client = cluster.client();
@@ -72,7 +72,7 @@ async fn a_sandbox_goes_where_its_image_is() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root, containerd and docker-registry"]
 async fn a_missing_image_is_pulled_once_and_what_fails_says_why() {
-    let (containerd, registry) = (Containerd::start().unwrap(), Registry::start().unwrap());
+    let (containerd, registry) = (Containerd::new(), Registry::anonymous());
     let image = registry.push(&containerd, &Archive::busybox(), "busybox:test");
     let cluster = cluster(vec![agent("a", &containerd)]).await;
     let client = cluster.client().with_deadline(LONG);
@@ -88,6 +88,6 @@ async fn a_missing_image_is_pulled_once_and_what_fails_says_why() {
         assert_eq!(created.unwrap().sandbox.unwrap().phase(), v1::Phase::Running);
     }
     let refused = bad.unwrap_err().to_string();
-    assert!(refused.contains("Is it spelled right?"), "{refused}");
+    assert!(refused.contains("check the name"), "{refused}");
     cluster.terminate_all().await;
 }

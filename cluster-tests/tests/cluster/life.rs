@@ -37,11 +37,15 @@ async fn a_sandbox_runs_when_it_is_ready_and_has_failed_if_it_never_is() {
     let web = client.create(web).await.unwrap().sandbox.unwrap();
     let explained = cluster_tests::eventually("it is said what it waits for", || async {
         let explained = client.explain(by_id(&web.sandbox_id)).await.unwrap();
-        if explained.summary.contains("takes no connection") { Ok(explained) } else { Err(explained.summary) }
+        if explained.summary.contains("cannot connect to port") {
+            Ok(explained)
+        } else {
+            Err(explained.summary)
+        }
     })
     .await;
     assert_eq!(explained.sandbox.unwrap().phase(), v1::Phase::Allocated);
-    assert!(explained.summary.contains(&format!("it is not ready: port {port} takes no connection")));
+    assert!(explained.summary.contains(&format!("not ready: cannot connect to port {port}")));
 
     // An agent that starts again goes on, and what has been ready is not asked again.
     let agent = usize::from(web.agent_id == "a1");
@@ -63,12 +67,15 @@ async fn a_sandbox_runs_when_it_is_ready_and_has_failed_if_it_never_is() {
     };
     let never = client.create(never).await.unwrap().sandbox.unwrap();
     let failed = cluster.wait_phase(&never.sandbox_id, v1::Phase::Failed).await;
-    assert!(failed.reason.starts_with("was not ready in time: port"), "{}", failed.reason);
+    assert!(failed.reason.starts_with("not ready within the start timeout: "), "{}", failed.reason);
     assert_eq!(failed.exit_code, None, "how it ended when it was told to says nothing");
     let told = sandkeeper(&cluster, "explain never").await;
-    for part in
-        ["default/never is FAILED", "was not ready in time", "It has never run.", "sandkeeper logs never"]
-    {
+    for part in [
+        "default/never is FAILED",
+        "not ready within the start timeout",
+        "It never ran.",
+        "sandkeeper logs never",
+    ] {
         assert!(told.stdout.contains(part), "{part}: {told:#?}");
     }
     let logs = sandkeeper(&cluster, "logs never").await;
@@ -86,7 +93,7 @@ async fn a_command_in_the_sandbox_says_when_it_is_ready() {
     let job = client.create(job).await.unwrap().sandbox.unwrap();
     cluster_tests::eventually("it is said what it waits for", || async {
         let explained = client.explain(by_id(&job.sandbox_id)).await.unwrap();
-        let waits = explained.summary.contains("it is not ready: test -e ready exits with 1");
+        let waits = explained.summary.contains("not ready: test -e ready exited with code 1");
         if waits { Ok(()) } else { Err(explained.summary) }
     })
     .await;
@@ -125,9 +132,13 @@ async fn a_grace_period_is_kept_and_may_be_shortened_while_it_runs() {
     client.wait(by_id(&long), [v1::Phase::Gone]).await.unwrap();
 
     let told = sandkeeper(&cluster, "history long").await;
-    for part in
-        ["created, to run", "generation 1 runs on", "to be ended", "has less time to end", "gone from"]
-    {
+    for part in [
+        "created with command",
+        "generation 1 running on",
+        "terminating",
+        "grace period shortened",
+        "removed from",
+    ] {
         assert!(told.stdout.contains(part), "{part}: {told:#?}");
     }
     let told = sandkeeper(&cluster, "explain long").await;
@@ -150,7 +161,10 @@ async fn who_waits_is_told_what_is_missing_where() {
         let explained = explained.unwrap();
         let agents: Vec<_> = explained.agents.iter().map(|agent| agent.agent_id.as_str()).collect();
         assert_eq!(agents, ["a0", "a1"], "{explained:?}");
-        assert!(explained.agents[0].lacks[0].starts_with("60000000m of CPU are wanted"), "{explained:?}");
+        assert!(
+            explained.agents[0].lacks[0].starts_with("insufficient CPU (60000000m requested"),
+            "{explained:?}"
+        );
         assert!(explained.since > 0 && !explained.advice.is_empty());
     }
     let nobody = sandkeeper(&cluster, "explain nobody").await;

@@ -120,7 +120,7 @@ async fn what_outlives_a_dead_agent_is_dead_before_it_runs_elsewhere() {
     let second = runs_elsewhere(&cluster, &first).await;
     assert_ne!(second.agent_id, first.agent_id);
     let history = told(&cluster, &first).await;
-    assert!(history.contains("is lost, and the lease of 5 s is over"), "{history}");
+    assert!(history.contains("is lost and the 5 s lease has expired"), "{history}");
     assert_eq!(cluster.wait_identical().await.allocated.unwrap().slots, 1);
 
     // The agent comes back: it has nothing to say about what runs now.

@@ -50,7 +50,7 @@ async fn lose_everything_and_restore(cluster: &mut Cluster, file: &Path) {
     let told = sandkeeper(&restore).await;
     assert_eq!(told.code, Some(0), "{told:?}");
     let again = sandkeeper(&restore).await;
-    again.failed_saying(&["is not empty", "name another one"]);
+    again.failed_saying(&["is not empty", "choose another path"]);
     for index in 0..3 {
         cluster.start_node(index);
     }
@@ -106,7 +106,7 @@ async fn what_an_older_backup_has_never_heard_of_runs_on_until_the_restore_is_co
     assert_eq!(ahead.refusal().unwrap().reason.as_deref(), Some("REVISION_AHEAD"), "{ahead}");
 
     // The agents do not come over by themselves, and run on.
-    let waits = "say so with `sandkeeper agents rehome`";
+    let waits = "run `sandkeeper agents rehome`";
     eventually("an agent is told to wait", || async {
         let log = std::fs::read_to_string(cluster.folder().join("a0.log")).unwrap();
         if log.contains(waits) { Ok(()) } else { Err("not yet".to_owned()) }
@@ -238,7 +238,10 @@ async fn what_ran_before_any_cluster_is_adopted_under_its_name_and_not_restarted
         ..v1::AdoptSandboxesRequest::default()
     };
     let elsewhere = client.adopt_sandboxes(request("a1")).await.unwrap();
-    assert!(elsewhere.adoptions[0].refused.contains(&format!("has no sandbox {id}")), "{elsewhere:?}");
+    assert!(
+        elsewhere.adoptions[0].refused.contains(&format!("has no unmanaged sandbox {id}")),
+        "{elsewhere:?}"
+    );
     let adopted = client.adopt_sandboxes(request("a0")).await.unwrap();
     assert_eq!(adopted.adoptions[0].refused, "", "{adopted:?}");
     let running = cluster.wait_phase(id, v1::Phase::Running).await;
@@ -246,7 +249,7 @@ async fn what_ran_before_any_cluster_is_adopted_under_its_name_and_not_restarted
     assert_eq!(running.labels.get("team").map(String::as_str), Some("red"));
     assert_eq!(children_of(id), before, "it was not restarted");
     let again = client.adopt_sandboxes(request("a0")).await.unwrap();
-    assert!(again.adoptions[0].refused.contains("is in the state already"), "{again:?}");
+    assert!(again.adoptions[0].refused.contains("is already managed"), "{again:?}");
     assert_eq!(cluster.wait_identical().await.allocated.unwrap().slots, 1);
 
     // The label stays with it.

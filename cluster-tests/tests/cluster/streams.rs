@@ -221,7 +221,7 @@ async fn the_command_line_makes_batches_and_streams_from_files() {
         (&"web".into(), &"web".into())
     );
     let again = run(&["--request-id", "fleet-1", "--batch"], fleet).await;
-    assert!(again.stderr.contains("answered before"), "{again:#?}");
+    assert!(again.stderr.contains("already processed"), "{again:#?}");
     run(&["--batch"], "[{name: new}, {name: web}]")
         .await
         .failed_saying(&["create 1 of the batch", "default/web"]);

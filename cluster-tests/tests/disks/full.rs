@@ -59,7 +59,7 @@ async fn on_a_nearly_full_disk_creates_are_refused_and_all_else_goes_on() {
     println!("{refused}");
     let refusal = refused.refusal().unwrap();
     assert_eq!((refusal.code, refusal.details["node"].as_str()), (Code::ResourceExhausted, "n0"));
-    assert!(refusal.message.contains("MiB free, and its mark is 60 MiB"), "{refused}");
+    assert!(refusal.message.contains("MiB free, and its low-water mark is 60 MiB"), "{refused}");
     assert!(refusal.retry_after.is_some());
     // Also by way of another node, and in a batch.
     creates_are_refused(&cluster.client_of(&[1]), true).await;
@@ -74,7 +74,7 @@ async fn on_a_nearly_full_disk_creates_are_refused_and_all_else_goes_on() {
     client.cordon_agent(cordon).await.unwrap();
     let table = status_table(&cluster).await;
     println!("{table}");
-    assert!(table.contains("n0: the disk is nearly full") && table.contains("It leads"), "{table}");
+    assert!(table.contains("n0: the disk is nearly full") && table.contains("It is the leader"), "{table}");
     let is_low =
         async |index: usize| scrape(&cluster.nodes[index].http).await.unwrap()["sandkeeper_disk_low"] > 0.0;
     assert!(is_low(0).await && !is_low(1).await);
@@ -123,7 +123,9 @@ async fn a_node_whose_disk_is_full_stops_and_starts_again_when_there_is_room() {
     assert_eq!(code, Some(1), "{said}");
     let error = said.lines().find(|line| line.starts_with("error: ")).unwrap();
     println!("{error}");
-    for part in ["stopped because of a fault", "/log/", "No space left on device", "make room there"] {
+    for part in
+        ["stopped because of a fault", "/log/", "No space left on device", "free disk space and restart"]
+    {
         assert!(error.contains(part), "{part:?} is missing in {error:?}");
     }
     load.goes_on(50).await;
@@ -133,7 +135,10 @@ async fn a_node_whose_disk_is_full_stops_and_starts_again_when_there_is_room() {
     assert_eq!(code, Some(1));
     let error = cluster.log_of(0).lines().rfind(|line| line.starts_with("error: ")).unwrap().to_owned();
     println!("{error}");
-    assert!(error.contains("No space left on device") && error.contains("make room there"), "{error}");
+    assert!(
+        error.contains("No space left on device") && error.contains("free disk space and restart"),
+        "{error}"
+    );
     disk.empty();
     cluster.start_node(0);
     load.goes_on(50).await;

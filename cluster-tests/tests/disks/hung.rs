@@ -31,9 +31,9 @@ async fn a_leader_whose_disk_hangs_hands_over_and_comes_back() {
     let meanwhile = load.count() - acknowledged;
     println!("the leader's disk hangs; n{leader} leads after {:?}, {meanwhile} creates", began.elapsed());
     load.goes_on(50).await;
-    says(&cluster, "the disk of this node's log hangs").await;
+    says(&cluster, "log disk is stalled").await;
     drop(frozen);
-    says(&cluster, "answers again").await;
+    says(&cluster, "responding again").await;
     cluster.wait_leader().await;
     let elections = term(&cluster, leader).await - before;
     assert!(elections <= 4.0, "{elections} elections");
@@ -69,7 +69,7 @@ async fn a_node_whose_disk_hangs_can_be_stopped_and_started() {
     let frozen = disk.freeze();
     cluster.wait_leader_among(&[1, 2]).await;
     cluster.nodes[0].process.as_ref().unwrap().signal(nix::sys::signal::Signal::SIGTERM);
-    says(&cluster, "the log was not closed in time").await;
+    says(&cluster, "the log did not close in time").await;
     // The kernel keeps the process until its write has ended.
     drop(frozen);
     let (code, said) = cluster.wait_ended(0).await;

@@ -146,7 +146,7 @@ fn one_leader_a_term(cluster: &Cluster) -> usize {
     let mut leaders: BTreeMap<u64, usize> = BTreeMap::new();
     for node in 0..cluster.nodes.len() {
         let log = cluster.log_of(node);
-        for line in log.lines().filter(|line| line.contains("this node leads")) {
+        for line in log.lines().filter(|line| line.contains("starting the decider")) {
             let term = number(line, "term").unwrap_or_else(|| panic!("it leads in a term: {line}"));
             let leader = *leaders.entry(term).or_insert(node);
             assert_eq!(leader, node, "both nodes led in term {term}");
@@ -162,7 +162,7 @@ fn one_leader_a_term(cluster: &Cluster) -> usize {
 fn check_votes(node: usize, log: &str) {
     let (mut votes, mut newest) = (BTreeMap::new(), 0);
     for line in log.lines() {
-        let (stored, opened) = (line.contains("the vote is stored"), line.contains("opened the log"));
+        let (stored, opened) = (line.contains("stored the vote"), line.contains("opened the log"));
         let Some((term, voted_for)) = number(line, "term").zip(number(line, "voted_for")) else {
             assert!(!(opened && newest > 0), "n{node} voted in term {newest}, and finds no vote: {line}");
             continue;

@@ -28,7 +28,7 @@ async fn a_node_whose_disk_becomes_read_only_stops_and_starts_again_when_it_is_m
     assert_eq!(code, Some(1), "{said}");
     let error = cluster.log_of(0).lines().rfind(|line| line.starts_with("error: ")).unwrap().to_owned();
     println!("{error}");
-    for part in ["/n0", "Read-only file system", "start the node again"] {
+    for part in ["/n0", "Read-only file system", "restart the node"] {
         assert!(error.contains(part), "{part:?} is missing in {error:?}");
     }
     disk.remount();

@@ -1,7 +1,7 @@
 //! Fuzzing of everything that decodes what a disk holds or a peer sends: whatever the bytes are, there is a value or an error,
 //! never a panic, and what is decoded can be encoded and decoded again.
 //!
-//! Each target is a test, named `fuzz_…`, beside what it decodes. A usual run gives each about a second; see docs/testing.md
+//! Each target is a test, named `fuzz_…`, beside what it decodes. A usual run gives each about a second; see docs/testing/fuzzing.md
 //! for long ones, and for engines that are guided by coverage.
 
 use std::cell::Cell;

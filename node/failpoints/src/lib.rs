@@ -101,23 +101,3 @@ pub fn planted(bug: Bug) -> bool {
 pub fn plant(bug: Bug) -> Bug {
     *PLANTED.get_or_init(|| bug)
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn every_bug_is_found_by_its_name_and_by_no_other() {
-        let names: std::collections::BTreeSet<_> = Bug::ALL.iter().map(|bug| bug.name()).collect();
-        assert_eq!(names.len(), Bug::ALL.len());
-        assert!(Bug::ALL.iter().all(|bug| bug.name().parse() == Ok(*bug)));
-        let text = "no-such-bug".parse::<Bug>().unwrap_err().to_string();
-        assert!(Bug::ALL.iter().all(|bug| text.contains(bug.name())), "{text}");
-    }
-
-    #[test]
-    #[cfg(not(feature = "planted"))]
-    fn nothing_is_planted_without_the_feature() {
-        assert!(Bug::ALL.iter().all(|bug| !planted(*bug)));
-    }
-}

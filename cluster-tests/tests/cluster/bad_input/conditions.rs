@@ -63,9 +63,9 @@ async fn no_room(node: &Raw) {
         refusal.is(Code::ResourceExhausted, "NO_CAPACITY").tells(what, agents);
         assert!(!refusal.retry, "asking again at once is no help: {refusal:?}");
         let missing = match what {
-            "too_small" => "2 too small for it",
-            "without_ports" => "a port taken",
-            "without_labels" => "the labels asked for",
+            "too_small" => "2 with insufficient total capacity",
+            "without_ports" => "a port conflict",
+            "without_labels" => "the requested labels",
             _ => "pool \"gpu\" has no agents",
         };
         refusal.says(missing);

@@ -118,7 +118,7 @@ pub async fn imposters_are_sent_away(cluster: &Cluster) {
         assert!(reason.contains(field), "{reason}");
     }
     let reason = farewell(&leader, hello("a0")).await;
-    assert!(reason.contains("another ledger"), "{reason}");
+    assert!(reason.contains("a different ledger"), "{reason}");
     eventually("the true agent has its place again", || async {
         let agent = cluster.client().get_agent("a0", v1::ReadOptions::default()).await;
         let agent = agent.map_err(|error| error.to_string())?.agent.unwrap_or_default();
@@ -175,7 +175,7 @@ async fn peers(node: &Raw) {
     let mut forwarded = peers.forward(of_peer(commands)).await.unwrap().into_inner();
     let answer = timeout(TIMEOUT, forwarded.next()).await.unwrap().expect("it is answered").unwrap();
     assert_eq!(answer.id, 7);
-    assert!(String::from_utf8_lossy(&answer.outcome).contains("can't read the command"), "{answer:?}");
+    assert!(String::from_utf8_lossy(&answer.outcome).contains("cannot decode the command"), "{answer:?}");
 
     // A node that is not here may be elsewhere, or come back.
     for (key, value, code) in [

@@ -57,7 +57,7 @@ async fn a_command_ends_with_its_client_and_with_the_node_between_them() {
     let output = output.expect("it ends").unwrap();
     let said = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(125), "{said}");
-    assert!(said.contains("connection to the command was lost"), "{said}");
+    assert!(said.contains("lost the connection to the command"), "{said}");
     wait_for_commands(&id, 0).await;
 
     // The others serve on.
@@ -131,6 +131,6 @@ async fn who_follows_a_log_hears_that_the_agent_stops_and_not_that_the_sandbox_h
             Err(error) => break error,
         }
     };
-    assert!(error.to_string().contains("its agent is stopping"), "{error}");
+    assert!(error.to_string().contains("agent is shutting down"), "{error}");
     assert_eq!(stopped.await.unwrap(), Some(0));
 }

@@ -49,8 +49,8 @@ async fn files_go_into_a_sandbox_and_come_back_as_they_were() {
     assert!(fs::read(here("data")).unwrap() == data);
 
     for (from, to, code, says) in [
-        ("web:/no/such", here("x"), 1, "in the sandbox: can't read /no/such"),
-        (&here("no such"), "web:x".to_owned(), 1, "can't read"),
+        ("web:/no/such", here("x"), 1, "in the sandbox: cannot read /no/such"),
+        (&here("no such"), "web:x".to_owned(), 1, "cannot read"),
         (&here("tree"), "web:/no/such/place".to_owned(), 1, "there is no directory /no/such"),
         ("web:tree", here("no/such"), 1, "there is no directory"),
         ("nobody:tree", here("x"), 1, "SANDBOX_NOT_FOUND"),

@@ -2,4 +2,5 @@
 
 mod commands;
 mod dev;
+mod public_paths;
 mod support;
