@@ -79,7 +79,7 @@ async fn what_can_not_be_killed_keeps_no_agent_from_starting_and_its_place_until
     let dir = tempfile::tempdir().unwrap();
     let first = agent(dir.path()).await;
     let id = fresh_id();
-    first.runtime.create(order(&id, "sleep 600")).await.unwrap();
+    first.runtime.create(order(&id, "exec sleep 600")).await.unwrap();
     let records = first.runtime.shared.guards.dir(&id);
     // A control group whose one process never goes away.
     let stuck = dir.path().join("stuck");
@@ -114,7 +114,7 @@ async fn an_agent_that_comes_back_leaves_the_next_generation_of_another_one_alon
     let (there, here) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let id = fresh_id();
     let old = agent(there.path()).await;
-    old.runtime.create(order(&id, "sleep 600")).await.unwrap();
+    old.runtime.create(order(&id, "exec sleep 600")).await.unwrap();
     let process = old.runtime.shared.guards.dir(&id).read_process().unwrap().unwrap();
     old.kill().await;
     process.signal(Signal::SIGKILL);
