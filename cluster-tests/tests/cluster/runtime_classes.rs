@@ -3,7 +3,7 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 
-use cluster_tests::{AgentOptions, Cluster, ClusterOptions, LONG, by_name, eventually, shell};
+use cluster_tests::{AgentOptions, Cluster, ClusterOptions, LONG, by_name, eventually, run_to_end, shell};
 use sandkeeper_client::{Code, v1};
 use test_containerd::{BUSYBOX, Containerd};
 
@@ -32,6 +32,10 @@ async fn the_field_needs_version_4_and_then_passes_through_every_node() {
         assert!(refused.to_string().contains("cluster version 4"), "{refused}");
     }
 
+    let create =
+        format!("--servers {} create early --image busybox --runtime-class gvisor", cluster.nodes[0].api);
+    run_to_end(words(&create)).await.failed_saying(&["use the label runtime-class=gvisor"]);
+
     cluster.server_flags().clear();
     for node in 0..3 {
         cluster.kill_node(node);
@@ -49,6 +53,14 @@ async fn the_field_needs_version_4_and_then_passes_through_every_node() {
         .await;
         assert_eq!(created.sandbox.unwrap().runtime_class, "gvisor");
     }
+    eventually("an agent that was not restarted registers its capabilities", || async {
+        let response = cluster.client().get_agent("a0", v1::ReadOptions::default()).await;
+        let reason = response.map_err(|error| error.to_string())?.agent.unwrap().reason;
+        if reason == "declared its capabilities" { Ok(()) } else { Err(reason) }
+    })
+    .await;
+    let created = run_to_end(words(&create)).await;
+    assert_eq!(created.code, Some(0), "{created:#?}");
     cluster.wait_identical().await;
 }
 

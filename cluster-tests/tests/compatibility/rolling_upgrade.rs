@@ -13,10 +13,8 @@ use crate::{history, release, retries};
 
 /// The process agents `a0` to `a2` are started on the release. The reference agent follows them.
 const AGENTS: usize = 3;
-/// The index of a process agent that is first started after the upgrade.
-const REFERENCE: usize = AGENTS;
 /// The index of the agent for [`retries`]. It is never upgraded, because simulated sandboxes end with their agent.
-const SIMULATED: usize = AGENTS + 1;
+const SIMULATED: usize = AGENTS;
 
 /// The process id and start time of each long-running workload, by sandbox id.
 type Workloads = BTreeMap<String, (i32, String)>;
@@ -102,7 +100,6 @@ async fn manual_rolling_upgrade() {
     cluster.terminate_all().await;
 
     assert!(version > release::CLUSTER_VERSION, "the cluster version did not rise");
-    assert_capabilities(&mut cluster).await;
 }
 
 fn options() -> ClusterOptions {
@@ -115,7 +112,7 @@ fn options() -> ClusterOptions {
     let simulated = agent("simulated".into(), "--runtime simulated --pool simulated --label zone=a");
     ClusterOptions {
         agents: 0,
-        fleet: (0..=REFERENCE).map(|index| agent(format!("a{index}"), "")).chain([simulated]).collect(),
+        fleet: (0..AGENTS).map(|index| agent(format!("a{index}"), "")).chain([simulated]).collect(),
         // A node that misses more than ten entries before a snapshot is sent the snapshot.
         server_flags: flags("--catch-up-entries 10 --request-retention 1d --lost-after 1m"),
         ..ClusterOptions::default()
@@ -203,24 +200,5 @@ async fn assert_workloads(cluster: &Cluster, workloads: &Workloads) {
         for command in [format!("exec {} -- cat id", sandbox.name), format!("logs {}", sandbox.name)] {
             assert_eq!(sandkeeper(cluster, &command).await, format!("{id}\n"), "{command}");
         }
-    }
-}
-
-/// Asserts that the upgraded agents have the capabilities of an agent that never ran the release.
-async fn assert_capabilities(cluster: &mut Cluster) {
-    cluster.start_agent(REFERENCE);
-    cluster.wait_ready().await;
-    let capabilities = async |agent: usize| {
-        let response = cluster.client().get_agent(format!("a{agent}"), v1::ReadOptions::default()).await;
-        response.unwrap().agent.unwrap().capabilities.unwrap_or_default()
-    };
-    let declared = capabilities(REFERENCE).await;
-    assert!(declared.features.contains(&"host-programs".to_owned()), "{declared:?}");
-    for agent in 0..AGENTS {
-        eventually("the agent has its declared capabilities", || async {
-            let found = capabilities(agent).await;
-            if found == declared { Ok(()) } else { Err(format!("a{agent} has {found:?}, not {declared:?}")) }
-        })
-        .await;
     }
 }

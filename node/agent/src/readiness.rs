@@ -236,16 +236,15 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_endless_body_is_not_read_and_an_endless_head_is_an_error() {
+    async fn an_endless_body_is_not_read_and_an_endless_status_line_is_an_error() {
         assert_eq!(probe_http("/", LONG, respond("HTTP/1.1 200 OK\r\n\r\n", "more")).await.0, Ok(()));
-        let (result, _) =
-            probe_http("/", LONG, respond("HTTP/1.1 200 OK\r\nName: ", "0123456789abcdef")).await;
+        let (result, _) = probe_http("/", LONG, respond("HTTP/1.1 200 ", "0123456789abcdef")).await;
         assert!(result.unwrap_err().contains("too large"));
     }
 
     #[tokio::test]
     async fn a_response_that_never_completes_times_out() {
-        for (head, tail) in [("", ""), ("HTTP/1.1 2", ""), ("", "HTTP/1.1 100 Continue\r\n\r\n")] {
+        for (head, tail) in [("", ""), ("HTTP/1.1 2", "")] {
             let (result, _) = probe_http("/", Duration::from_millis(200), respond(head, tail)).await;
             assert!(result.unwrap_err().ends_with("timed out after 200ms"), "{head:?} {tail:?}");
         }

@@ -29,6 +29,7 @@ pub async fn keep(raft: RaftNode, commands: Commands, stop: CancellationToken) {
             let mut held_back = String::new();
             loop {
                 sleep(INTERVAL).await;
+                let surveyed = raft.replica().membership();
                 match survey(&raft).await {
                     Survey::Nothing => {}
                     Survey::HeldBack(why) if why == held_back => {}
@@ -37,6 +38,11 @@ pub async fn keep(raft: RaftNode, commands: Commands, stop: CancellationToken) {
                         held_back = why;
                     }
                     Survey::Raise(version) => {
+                        // A node that joins between the survey and the upgrade might not support the version.
+                        let _frozen = raft.freeze_membership().await;
+                        if raft.replica().membership() != surveyed {
+                            continue;
+                        }
                         let command = Command::UpgradeCluster { version };
                         let request = Request { actor: Actor::Leader, id: None, command };
                         let deadline = Instant::now() + DEADLINE;

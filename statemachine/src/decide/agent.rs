@@ -65,8 +65,13 @@ impl Draft {
             let reason = match (is.ledger == was.ledger, is.start == was.start) {
                 (false, _) => "registered with a new ledger",
                 (true, false) => "restarted",
+                // After a cluster upgrade. Nobody has touched the agent, so a cordon keeps its reason.
+                (true, true) if known.spec.capabilities.is_none() && spec.capabilities.is_some() => {
+                    if known.cordoned { &known.reason } else { "declared its capabilities" }
+                }
                 (true, true) => "changed its configuration",
             };
+            let reason = reason.to_owned();
             self.push_agent(cause, id, EventKind::AgentRegistered(Box::new(spec.clone())), reason);
         }
         self.answer_agent(id)

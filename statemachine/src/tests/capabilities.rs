@@ -166,8 +166,10 @@ fn the_upgrade_fixes_the_class_of_labelled_sandboxes_and_keeps_retries_duplicate
         world.relabel(text, None);
         world.assert_class(text, Some("gvisor"), Some("gvisor"));
     }
+    world.must(Command::CordonAgent { agent: agent_id("a"), reason: "bad disk".into() });
     world.register(declaring("a", &["gvisor"]));
-    assert_eq!(*world.state.agent(&agent_id("a")).unwrap().spec, declaring("a", &["gvisor"]));
+    let agent = world.state.agent(&agent_id("a")).unwrap();
+    assert_eq!((&*agent.spec, &*agent.reason), (&declaring("a", &["gvisor"]), "bad disk"));
 }
 
 #[test]

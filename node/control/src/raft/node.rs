@@ -303,6 +303,11 @@ impl RaftNode {
         &self.inner.peers
     }
 
+    /// Keeps this node from changing the membership until the guard is dropped.
+    pub(crate) async fn freeze_membership(&self) -> tokio::sync::MutexGuard<'_, ()> {
+        self.inner.membership.lock().await
+    }
+
     /// The leader that this node knows of. It may be out of date.
     pub fn leader(&self) -> Option<(NodeId, Member)> {
         leadership::known_leader(&self.inner.raft)

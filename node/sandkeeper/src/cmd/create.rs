@@ -4,6 +4,7 @@ use clap::Args;
 
 use super::create_many::{self, ManyArgs};
 use super::lifecycle::LifecycleArgs;
+use super::runtime_class::ClassCheck;
 use super::spec::{Mode, STRONG_DEADLINE, SpecArgs, request};
 use super::target;
 use crate::context::Context;
@@ -64,6 +65,7 @@ pub async fn run(args: CreateArgs, context: &Context) -> Result<(), CliError> {
         Mode::Strong => context.client_with_deadline(STRONG_DEADLINE + spec.waits_for_capacity()),
     };
     let request = request(name, mode, spec, life, request_id, context.namespace())?;
+    ClassCheck::new(&context.client).allow(&request).await?;
     let doing = format!("creating {}", request.name);
     let answer = with_progress(&doing, client.create(request)).await?;
     if answer.duplicate {

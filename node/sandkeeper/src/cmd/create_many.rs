@@ -13,6 +13,7 @@ use sandkeeper_proto::MAX_MESSAGE_BYTES;
 use tokio::sync::mpsc;
 use tokio::time::{Interval, MissedTickBehavior, interval_at};
 
+use super::runtime_class::ClassCheck;
 use super::spec::{DEFAULT_CAPACITY_TIMEOUT, STRONG_DEADLINE};
 use super::target;
 use crate::context::Context;
@@ -62,6 +63,10 @@ pub async fn batch(file: &Path, request_id: String, context: &Context) -> Result
         let what = "exceeds the batch limit of 1 MiB; split it into several batches, or use --stream";
         return Err(CliError::Usage(format!("{} {what}", name(file))));
     }
+    let mut classes = ClassCheck::new(&context.client);
+    for create in &request.creates {
+        classes.allow(create).await?;
+    }
     let answer = with_progress(&what, context.client.batch_create(request)).await?;
     if answer.duplicate {
         note("This request ID was already processed; showing the original response.");
@@ -80,7 +85,7 @@ pub async fn stream(file: &Path, context: &Context) -> Result<(), CliError> {
     // Any of the creates may be STRONG or wait for capacity.
     let client = context.client_with_deadline(STRONG_DEADLINE + DEFAULT_CAPACITY_TIMEOUT);
     let (sender, mut answers) = client.create_stream(&context.namespace()).split();
-    let mut sending = tokio::spawn(send(creates, sender));
+    let mut sending = tokio::spawn(send(creates, sender, ClassCheck::new(&context.client)));
     let mut progress = Progress::new();
     loop {
         tokio::select! {
@@ -147,9 +152,15 @@ fn read_lines(mut input: impl BufRead, file: &str, lines: &mpsc::Sender<Line>) {
 }
 
 /// Sends what is read, until the stream or the input ends.
-async fn send(mut lines: mpsc::Receiver<Line>, mut sender: CreateSender) -> Result<(), CliError> {
+async fn send(
+    mut lines: mpsc::Receiver<Line>,
+    mut sender: CreateSender,
+    mut classes: ClassCheck,
+) -> Result<(), CliError> {
     while let Some(create) = lines.recv().await {
-        if sender.send(create?).await.is_none() {
+        let create = create?;
+        classes.allow(&create).await?;
+        if sender.send(create).await.is_none() {
             break;
         }
     }

@@ -29,6 +29,7 @@ pub mod logs;
 mod nodes;
 pub mod reset;
 pub mod run;
+mod runtime_class;
 pub mod server;
 mod service;
 mod settings;

@@ -6,6 +6,7 @@ use uuid::Uuid;
 
 use super::attach::{START, follow};
 use super::lifecycle::LifecycleArgs;
+use super::runtime_class::ClassCheck;
 use super::spec::{self, Mode, SpecArgs};
 use crate::context::Context;
 use crate::error::{BROKEN_PIPE, CliError};
@@ -94,6 +95,7 @@ async fn make(
     interrupt: &mut Interrupt,
     context: &Context,
 ) -> Result<(String, Option<u8>), CliError> {
+    ClassCheck::new(&context.client).allow(&request).await?;
     let (name, what) = (request.name.clone(), format!("creating {}", request.name));
     let answer = tokio::select! {
         answer = with_progress(&what, context.client.create(request.clone())) => Ok(answer),

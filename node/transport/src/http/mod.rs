@@ -1,5 +1,7 @@
 //! HTTP/1.1 health probes. Only the status is read, and the caller bounds the wait.
 
+mod status_line;
+
 use std::io;
 use std::net::SocketAddr;
 
@@ -8,8 +10,10 @@ use hyper::{Request, header};
 use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
 
-/// The longest response head that is read, in bytes.
-const MAX_HEAD_BYTES: usize = 64 * 1024;
+use self::status_line::StatusLineOnly;
+
+/// The longest status line that is read, in bytes.
+const MAX_LINE_BYTES: usize = 8 * 1024;
 
 /// Connects to `address` and returns the status of `GET path`.
 ///
@@ -30,12 +34,11 @@ pub async fn get_status_over(stream: TcpStream, host: &str, path: &str) -> io::R
         .header(header::CONNECTION, "close")
         .body(String::new())
         .map_err(io::Error::other)?;
-    // Minimal servers in sandboxes match header names by case, and write sloppy headers.
+    // Minimal servers in sandboxes match header names by case.
     let (mut sender, connection) = http1::Builder::new()
         .title_case_headers(true)
-        .ignore_invalid_headers_in_responses(true)
-        .max_buf_size(MAX_HEAD_BYTES)
-        .handshake(TokioIo::new(stream))
+        .max_buf_size(MAX_LINE_BYTES)
+        .handshake(TokioIo::new(StatusLineOnly::new(stream)))
         .await
         .map_err(io::Error::other)?;
     let response = sender.send_request(request);
