@@ -250,6 +250,7 @@ impl PeerService for PeerApi {
         let received = transfer::receive(&self.node.inner.store, request.into_inner()).await;
         let (vote, snapshot) = received.map_err(|error| self.not_received(error))?;
         tracing::info!(from, bytes = snapshot.snapshot.length(), "a snapshot was received");
+        // The file is durable at this point, so the response holds even if openraft skips it before the log is flushed (decision 046).
         // Loading it takes as long as it takes; the sender has a deadline.
         let installed = self.node.inner.raft.install_full_snapshot(vote, snapshot).await;
         let answer = installed.map_err(|stopped| Status::unavailable(stopped.to_string()))?;

@@ -3,6 +3,7 @@
 mod bootstrap;
 mod group;
 mod history;
+mod joint;
 mod membership;
 mod million;
 mod replay;

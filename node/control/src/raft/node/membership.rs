@@ -285,7 +285,7 @@ impl RaftNode {
             tracing::info!(node = %member, "updated the addresses of a member");
             let set = ChangeMembers::SetNodes(BTreeMap::from([(id, member.clone())]));
             self.inner.peers.note_address(id, &member.peer_address);
-            outcome(self.inner.raft.change_membership(set, true).await)?;
+            self.edit_nodes(set, deadline).await?;
         }
         // A change that a leader left half done is finished here: until then majorities of the old voters are needed too.
         if self.voters().contains(&id) && !self.is_joint() {
@@ -293,7 +293,8 @@ impl RaftNode {
         }
         if known.is_none() {
             tracing::info!(node = %member, "adding a node as a learner");
-            outcome(self.inner.raft.add_learner(id, member.clone(), false).await)?;
+            self.edit_nodes(ChangeMembers::AddNodes(BTreeMap::from([(id, member.clone())])), deadline)
+                .await?;
         }
         // Catching up may take minutes, and must not block other changes.
         drop(one_at_a_time);
@@ -389,19 +390,37 @@ impl RaftNode {
             self.check_majority_without(id).await?;
         }
         if id == self.inner.local.node_id {
-            // A leader that removes itself can leave the group without one (openraft #2091).
-            self.hand_over(deadline).await.map_err(MembershipError::Unavailable)?;
-            return Err(in_flux("the leader transferred its leadership before being removed"));
+            return self.hand_over_before_removal(deadline).await;
         }
         let ids = BTreeSet::from([id]);
-        let remove = if voters.contains(&id) {
-            ChangeMembers::RemoveVoters(ids)
+        if voters.contains(&id) {
+            outcome(self.inner.raft.change_membership(ChangeMembers::RemoveVoters(ids), false).await)?;
         } else {
-            ChangeMembers::RemoveNodes(ids)
-        };
-        outcome(self.inner.raft.change_membership(remove, false).await)?;
+            self.edit_nodes(ChangeMembers::RemoveNodes(ids), deadline).await?;
+        }
         tracing::info!(node = %member, "a member was removed");
         Ok(())
+    }
+
+    /// Transfers leadership and fails the attempt, so that the next leader performs the removal. A leader that removes itself
+    /// can leave the group without one (openraft #2091).
+    async fn hand_over_before_removal(&self, deadline: Instant) -> Attempted {
+        self.hand_over(deadline).await.map_err(MembershipError::Unavailable)?;
+        Err(in_flux("the leader transferred its leadership before being removed"))
+    }
+
+    /// Adds or removes a learner, or changes a member's addresses. The caller holds the membership lock.
+    async fn edit_nodes(&self, edit: ChangeMembers<NodeId, Member>, deadline: Instant) -> Attempted {
+        // openraft 0.10.0-alpha.37 ends a joint membership as a side effect of a node edit, even if that removes the leader.
+        // The joint change is therefore finished first. This guard can go with openraft 0.10.2 (decision 046).
+        if let [_, .., target] = &self.voter_sets()[..] {
+            if !target.contains(&self.inner.local.node_id) {
+                return self.hand_over_before_removal(deadline).await;
+            }
+            let finish = ChangeMembers::AddVoterIds(BTreeSet::new());
+            outcome(self.inner.raft.change_membership(finish, false).await)?;
+        }
+        outcome(self.inner.raft.change_membership(edit, true).await)
     }
 
     /// Refuses to remove a voter if the remaining ones have no reachable majority. A removal takes effect on the leader as soon
@@ -454,8 +473,13 @@ impl RaftNode {
 
     /// Whether the membership is between two sets of voters.
     fn is_joint(&self) -> bool {
+        self.voter_sets().len() > 1
+    }
+
+    /// The sets of voters: one, or the old and the new one while the membership is joint.
+    fn voter_sets(&self) -> Vec<BTreeSet<NodeId>> {
         let metrics = self.inner.raft.server_metrics();
-        metrics.borrow_watched().membership_config.membership().get_joint_config().len() > 1
+        metrics.borrow_watched().membership_config.membership().get_joint_config().clone()
     }
 }
 

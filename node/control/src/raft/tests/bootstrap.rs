@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::rig::{Running, Site, cluster, enter_all, eventually, leader, soon, write};
+use super::rig::{Site, add_learner, cluster, enter_all, eventually, leader, soon, write};
 use crate::raft::bootstrap::{BootstrapError, Entered, enter};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -49,15 +49,6 @@ async fn nodes_that_start_late_are_waited_for() {
     assert_eq!(nodes[at].node.voters().len(), 3);
 }
 
-/// Has the leader take a node in without a vote, and waits until that node knows of it: one that has heard nothing is a new node.
-/// openraft's own wait does not do: to it a learner without any entry is near enough to the end of a short log.
-async fn take_in(nodes: &[Running], new: &Running) {
-    let (id, member) = (new.node.local().node_id, new.node.local().member.clone());
-    nodes[leader(nodes).await].node.inner.raft.add_learner(id, member, false).await.unwrap();
-    let knows = || async { new.node.replica().membership().get_node(&id).map(|_| ()) };
-    eventually("it knows that it is a learner", knows).await;
-}
-
 /// The leader died, or another one was elected, when it had taken the node in and not yet given it a vote.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_whose_joining_broke_off_goes_on_with_it() {
@@ -87,7 +78,7 @@ async fn a_learner_that_was_removed_does_not_come_back_by_itself() {
     let mut site = Site::new("gone", None);
     site.config.join = vec![sites[0].address().to_string()];
     let gone = site.start().await;
-    take_in(&nodes, &gone).await;
+    add_learner(&nodes, &gone).await;
     let at = leader(&nodes).await;
     nodes[at].node.remove_member("gone", soon()).await.unwrap();
     gone.stop().await;

@@ -254,6 +254,15 @@ pub(super) async fn write(nodes: &[Running], count: u64) -> Revision {
     .await
 }
 
+/// Adds a learner, and waits until it has applied that membership. openraft's own wait accepts a learner with an empty log if the
+/// leader's log is short.
+pub(super) async fn add_learner(nodes: &[Running], new: &Running) {
+    let (id, member) = (new.node.local().node_id, new.node.local().member.clone());
+    nodes[leader(nodes).await].node.inner.raft.add_learner(id, member, false).await.unwrap();
+    let knows = || async { new.node.replica().membership().get_node(&id).map(|_| ()) };
+    eventually("it knows that it is a learner", knows).await;
+}
+
 pub(super) async fn all_equal(nodes: &[Running], revision: Revision) {
     for node in nodes {
         node.reaches(revision).await;

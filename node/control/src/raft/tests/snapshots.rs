@@ -1,14 +1,16 @@
 //! Snapshots: made, loaded at a restart, sent to a node that is too far behind.
 
+use openraft::storage::RaftLogStorage as _;
 use sandkeeper_proto::internal::{SnapshotChunk, SnapshotOffsetRequest};
 use tonic::Code;
 
-use super::rig::{Running, Site, all_equal, cluster, eventually, leader, write};
+use super::rig::{Running, Site, add_learner, all_equal, cluster, eventually, leader, write};
 use crate::config::Config;
 use crate::history::HistoryError;
 use crate::raft::codec;
 use crate::raft::transfer::{Announcement, TransferHead};
 use crate::raft_types::{LogId, Vote};
+use crate::storage::log::{LogOptions, LogStore};
 
 /// Few enough that a node that was away finds them gone.
 const RETAINED: u64 = 20;
@@ -98,6 +100,46 @@ async fn a_transfer_that_broke_off_goes_on_where_it_ended() {
     let refused = client.install_snapshot(futures::stream::iter([forged])).await.unwrap_err();
     assert_eq!(refused.code(), Code::InvalidArgument, "{refused}");
     drop(sites);
+}
+
+/// openraft 0.10.0-alpha.37 acknowledges a snapshot that it skips without waiting for the log's flush (decision 046).
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_skipped_snapshot_survives_the_loss_of_unflushed_entries() {
+    let (_sites, mut nodes) = cluster(1, |_| {}).await;
+    let site = Site::new("receiver", None);
+    let receiver = site.start().await;
+    add_learner(&nodes, &receiver).await;
+    let flushed = *receiver.node.replica().membership().log_id();
+    let written = write(&nodes, 50).await;
+    receiver.reaches(written).await;
+
+    let sender = nodes.remove(0);
+    sender.node.trigger_snapshot().await.unwrap();
+    let snapshot = eventually("a snapshot", || async { sender.node.inner.snapshots.newest() }).await;
+    let (file, acknowledged) = (snapshot.snapshot, snapshot.meta.last_log_id);
+    let announcement = Announcement { meta: snapshot.meta, length: file.length(), digest: file.digest() };
+    let vote = Vote::new_committed(sender.term().unwrap(), sender.node.local().node_id);
+    let head = codec::encode(&TransferHead { vote, announcement });
+    let data = file.read_chunk(0, usize::MAX).await.unwrap();
+    let mut client = sender.node.peers().client(&site.address().to_string(), None).unwrap();
+    let whole = SnapshotChunk { head, offset: 0, data, last: true };
+    client.install_snapshot(futures::stream::iter([whole])).await.unwrap();
+    assert!(receiver.node.newest_snapshot().is_none(), "the snapshot was not skipped");
+    let digests = sender.digests();
+    sender.crash().await;
+    receiver.stop().await;
+
+    // A power cut loses the end of the log.
+    let mut log = LogStore::open(&site.data_dir().join("log"), LogOptions::default()).unwrap();
+    log.save_committed(flushed).await.unwrap();
+    log.truncate_after(flushed).await.unwrap();
+    assert_eq!(log.get_log_state().await.unwrap().last_log_id, flushed);
+    log.shutdown().await.unwrap();
+
+    let receiver = site.start().await;
+    assert_eq!(receiver.digests(), digests);
+    // Elections compare this log id.
+    assert_eq!(receiver.node.inner.log.clone().get_log_state().await.unwrap().last_log_id, acknowledged);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
