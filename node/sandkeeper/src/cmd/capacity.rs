@@ -181,7 +181,7 @@ mod tests {
         node-1   node-1:7600   8       3           5      7          h1                                        s1
         node-2   node-2:7600   8       3           5      7          h1                                        s1
         node-3   node-3:7600   -       -           -      -          no control node could serve the request
-        Identical among 2 of 3 nodes, at revision 7; node-3 did not answer.
+        Identical among 2 of 3 nodes, at revision 7; node-3 did not respond.
         ");
     }
 }

@@ -407,7 +407,7 @@ mod tests {
         node-1   7          aa               aa
         node-2   -          -                -              connection refused
         node-3   7          aa               aa
-        Identical among 2 of 3 nodes, at revision 7; node-2 did not answer.
+        Identical among 2 of 3 nodes, at revision 7; node-2 did not respond.
         ");
     }
 }

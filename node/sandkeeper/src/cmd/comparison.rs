@@ -72,7 +72,7 @@ impl Comparison {
         let answered = nodes - silent.len();
         let but = match silent.as_slice() {
             [] => String::new(),
-            silent => format!("; {} did not answer", silent.join(" and ")),
+            silent => format!("; {} did not respond", silent.join(" and ")),
         };
         match verdict {
             Verdict::Identical if *nodes == 1 => format!("The cluster has one node, at revision {revision}."),
@@ -129,11 +129,11 @@ mod tests {
         let say = |nodes: &[(String, Option<Digests>)]| Comparison::new(nodes.to_vec()).sentence();
         assert_eq!(
             say(&[node("node-1", 7, "1"), node("node-2", 7, "1"), silent("node-3")]),
-            "Identical among 2 of 3 nodes, at revision 7; node-3 did not answer."
+            "Identical among 2 of 3 nodes, at revision 7; node-3 did not respond."
         );
         assert_eq!(
             say(&[silent("node-3"), node("node-1", 7, "1"), silent("node-2")]),
-            "Inconclusive: only 1 of 3 nodes responded, which is not a majority; node-2 and node-3 did not answer."
+            "Inconclusive: only 1 of 3 nodes responded, which is not a majority; node-2 and node-3 did not respond."
         );
         assert_eq!(say(&[node("node-1", 7, "1")]), "The cluster has one node, at revision 7.");
     }

@@ -141,7 +141,7 @@ fn it_goes_on_without_a_node_and_ends_without_a_majority() {
     succeed(&ask(&["wait", "wbe", "--for", "gone"]));
     // One is missing, and those that are there agree: that is no failure.
     let verified = succeed(&ask(&["cluster", "verify"]));
-    let verdict = format!("{} did not answer", leader[0]);
+    let verdict = format!("{} did not respond", leader[0]);
     assert!(verified.contains("Identical among 2 of 3 nodes") && verified.contains(&verdict), "{verified}");
     assert!(succeed(&ask(&["capacity", "--every-node"])).contains("Identical among 2 of 3 nodes"));
 
