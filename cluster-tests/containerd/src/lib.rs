@@ -244,8 +244,9 @@ mod tests {
         assert_eq!(containerd.containers(), ["sleeper"]);
         assert_eq!(containerd.active_snapshots(), ["sleeper"]);
         assert!(containerd.ctr(&["tasks", "list"]).contains("RUNNING"));
-        let said = containerd.ctr(&["run", "--rm", BUSYBOX, "speaker", "sh", "-c", "id -un; echo $PATH"]);
-        assert_eq!(said, "root\n/bin\n");
+        // The exit code is the check: on a busy machine, `ctr` can lose the output of a short-lived container.
+        let check = r#"test "$(id -un) $PATH" = "root /bin""#;
+        containerd.ctr(&["run", "--rm", BUSYBOX, "checker", "sh", "-c", check]);
         let folder = containerd.folder().to_owned();
         drop(containerd);
         assert!(!folder.exists());
