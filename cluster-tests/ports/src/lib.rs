@@ -25,6 +25,18 @@ impl Ports {
     /// # Panics
     /// If there are not as many, or the folder for temporary files can't be written to.
     pub fn take(count: usize) -> Self {
+        Self::scan(count, false)
+    }
+
+    /// Takes consecutive ports that nobody has.
+    ///
+    /// # Panics
+    /// As [`Self::take`].
+    pub fn consecutive(count: usize) -> Self {
+        Self::scan(count, true)
+    }
+
+    fn scan(count: usize, consecutive: bool) -> Self {
         let folder = std::env::temp_dir().join("sandkeeper-test-ports");
         fs::create_dir_all(&folder).expect("the folder for temporary files is writable");
         let (mut numbers, mut locks) = (Vec::new(), Vec::new());
@@ -37,6 +49,9 @@ impl Ports {
             if lock.try_lock().is_ok() && nobody_listens_at(port) {
                 numbers.push(port);
                 locks.push(lock);
+            } else if consecutive {
+                numbers.clear();
+                locks.clear();
             }
         }
         assert_eq!(numbers.len(), count, "ports in {RANGE:?} that nobody has");

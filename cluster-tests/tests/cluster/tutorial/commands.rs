@@ -51,22 +51,6 @@ fn steps(page: &str) -> Vec<Step> {
     steps
 }
 
-/// Reserves [`PORT_SPAN`] consecutive ports, and returns the first one with the reservations.
-fn reserve_ports() -> (u16, Vec<Ports>) {
-    let port = |held: &Ports| held.socket(0).port();
-    let mut held: Vec<Ports> = Vec::new();
-    loop {
-        held.push(Ports::take(1));
-        held.sort_by_key(port);
-        let span = usize::from(PORT_SPAN);
-        if let Some([first, ..]) =
-            held.windows(span).find(|run| port(&run[span - 1]) - port(&run[0]) < PORT_SPAN)
-        {
-            return (port(first), held);
-        }
-    }
-}
-
 /// A script that writes the output of step `n` to `dir/n.out`, and stops its background jobs when it exits.
 fn script(steps: &[Step], base_port: u16, dir: &Path) -> String {
     let mut script = "set -e\ntrap 'kill $(jobs -p) 2> /dev/null || true; wait' EXIT\n".to_owned();
@@ -86,7 +70,8 @@ fn script(steps: &[Step], base_port: u16, dir: &Path) -> String {
 fn the_tutorial_works_as_shown() {
     let steps = steps(&fs::read_to_string(repository().join("docs/tutorial.md")).unwrap());
     assert!(steps.iter().any(|step| step.shown.is_some()), "the page has commands and their output");
-    let (base_port, _reserved) = reserve_ports();
+    let reserved = Ports::consecutive(PORT_SPAN.into());
+    let base_port = reserved.socket(0).port();
     let mut temporary = tempfile::tempdir().unwrap();
     // The directory has the cluster's logs, so it is kept if the test fails.
     temporary.disable_cleanup(true);
