@@ -2,8 +2,8 @@
 //!
 //! ```text
 //! sandkeeper -> control, agent, client, load, archive, proto
-//! control    -> statemachine, proto
-//! agent      -> archive, containerd-api, proto
+//! control    -> statemachine, store, proto
+//! agent      -> archive, containerd-api, store, proto
 //! load       -> client -> proto -> transport
 //! ```
 //!
@@ -16,23 +16,27 @@ use cargo_metadata::{DependencyKind, Package};
 use crate::workspace::{directory, is_test_crate, package, packages, read, root, sources};
 
 /// Each product crate, and the product crates that it may depend on. Names omit the prefix `sandkeeper-`.
-const ARROWS: [(&str, &[&str]); 11] = [
-    ("sandkeeper", &["agent", "archive", "client", "control", "failpoints", "load", "proto", "transport"]),
-    ("agent", &["archive", "containerd-api", "failpoints", "proto", "transport"]),
+const ARROWS: [(&str, &[&str]); 12] = [
+    (
+        "sandkeeper",
+        &["agent", "archive", "client", "control", "failpoints", "load", "proto", "store", "transport"],
+    ),
+    ("agent", &["archive", "containerd-api", "failpoints", "proto", "store", "transport"]),
     ("archive", &[]),
     ("client", &["proto", "transport"]),
     ("containerd-api", &[]),
-    ("control", &["failpoints", "proto", "statemachine", "transport"]),
+    ("control", &["failpoints", "proto", "statemachine", "store", "transport"]),
     ("failpoints", &[]),
     ("load", &["client"]),
     ("proto", &["transport"]),
     ("statemachine", &["failpoints"]),
+    ("store", &["failpoints"]),
     ("transport", &[]),
 ];
 
 /// Each test crate, and the product crates that it may depend on. The cluster tests see the product only from outside.
 const TEST_ARROWS: [(&str, &[&str]); 6] = [
-    ("cluster-tests", &["client", "containerd-api", "failpoints", "load", "proto", "transport"]),
+    ("cluster-tests", &["client", "containerd-api", "failpoints", "load", "proto", "store", "transport"]),
     ("test-containerd", &[]),
     ("test-disks", &[]),
     ("test-lives", &["statemachine"]),

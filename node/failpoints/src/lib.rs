@@ -56,6 +56,10 @@ bugs! {
     RecoveryWithoutLease "recovery-without-lease" "A lost agent's sandboxes are restarted elsewhere before their leases expire."
     ReleasedTwice "released-twice" "The allocation of a failed sandbox is released twice."
     AgentFromZero "agent-from-zero" "A restarted agent ignores the sandboxes that its runtime is running."
+    CheckpointWithoutFreeze "checkpoint-without-freeze" "A checkpoint copies a mounted volume without freezing its file system."
+    UnpinnedBeforeUpload "unpinned-before-upload" "A volume is unpinned when its sandbox is gone, before its final checkpoint is recorded."
+    CollectSharedPacks "collect-shared-packs" "Garbage collection keeps only the packs that a referenced checkpoint wrote itself."
+    AttachNotExclusive "attach-not-exclusive" "A volume that is attached to one sandbox can be attached to another."
 }
 
 impl std::str::FromStr for Bug {

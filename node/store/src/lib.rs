@@ -1,0 +1,1 @@
+//! Checkpoints of disk images in an object store.
