@@ -7,12 +7,14 @@ use prost::Message;
 use prost_types::field_descriptor_proto::Type;
 use prost_types::{EnumDescriptorProto, FileDescriptorSet};
 
-const FILES: [&str; 8] = [
+const FILES: [&str; 10] = [
     "sandkeeper/v1/common.proto",
     "sandkeeper/v1/exec.proto",
+    "sandkeeper/v1/volume.proto",
     "sandkeeper/v1/sandbox.proto",
     "sandkeeper/v1/event.proto",
     "sandkeeper/v1/fleet.proto",
+    "sandkeeper/v1/agent_volume.proto",
     "sandkeeper/v1/agent.proto",
     "sandkeeper/v1/cluster.proto",
     "sandkeeper/internal/v1/peer.proto",
