@@ -129,6 +129,10 @@ fn signs_of(bug: Bug) -> (&'static [&'static str], &'static [Invariant]) {
         Bug::MinRevisionIgnored => (&["delay", "pause-node", "partition-one-way"], &[Linearizable]),
         Bug::RecoveryWithoutLease => (&["kill-agent", "cut-agent"], &[SingleLife]),
         Bug::AgentFromZero => (&["kill-agent"], &[SingleLife, Convergence]),
+        Bug::CheckpointWithoutFreeze | Bug::UnpinnedBeforeUpload | Bug::CollectSharedPacks => {
+            (&["kill-agent"], &[Durable])
+        }
+        Bug::AttachNotExclusive => (&["transfer"], &[SingleLife]),
     }
 }
 

@@ -86,7 +86,12 @@ impl Liar {
         v1::Hello {
             agent_id: LIAR.to_owned(),
             incarnation: Some(v1::Incarnation { ledger_id: self.ledger_id.clone(), start: 1 }),
-            capacity: Some(v1::Capacity { slots: SLOTS, cpu_millis: 64_000, memory_bytes: 64 << 30 }),
+            capacity: Some(v1::Capacity {
+                slots: SLOTS,
+                cpu_millis: 64_000,
+                memory_bytes: 64 << 30,
+                disk_bytes: 0,
+            }),
             pool: LIES.to_owned(),
             runtime: "simulated".to_owned(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
