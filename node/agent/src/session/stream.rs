@@ -188,7 +188,8 @@ impl SessionStream<'_> {
         self.unacknowledged.push_back((self.heartbeats, self.last_heartbeat));
         let used = wire::capacity(self.sessions.agent_status.borrow().used);
         let (image_digest, images) = self.images();
-        let heartbeat = v1::Heartbeat { number: self.heartbeats, used: Some(used), image_digest, images };
+        let heartbeat =
+            v1::Heartbeat { number: self.heartbeats, used: Some(used), image_digest, images, volumes: None };
         self.outbound
             .try_send(wire::message(Up::Heartbeat(heartbeat)))
             .map_err(|_| End::Lost("the control node is not reading messages".to_owned()))

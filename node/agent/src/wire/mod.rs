@@ -27,6 +27,7 @@ pub(crate) fn capacity(capacity: Capacity) -> v1::Capacity {
         slots: capacity.slots,
         cpu_millis: capacity.cpu_millis,
         memory_bytes: capacity.memory_bytes,
+        disk_bytes: 0,
     }
 }
 
@@ -64,6 +65,7 @@ pub(crate) fn command(
         | Wire::HeartbeatAck(_)
         | Wire::OpenTunnel(_)
         | Wire::Goodbye(_)
+        | Wire::VolumePlan(_)
         | Wire::Members(_) => return None,
     };
     let incarnation = message.incarnation.unwrap_or_default();
