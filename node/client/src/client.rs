@@ -23,6 +23,9 @@ pub(crate) const SHARE_OF_ONE_TRY: u32 = 3;
 /// The minimum time for an attempt, deadline permitting, because an fsync on a busy disk is slow.
 pub(crate) const SHORTEST_TRY: Duration = Duration::from_secs(1);
 
+/// The default time limit for a call that waits for a checkpoint to be uploaded.
+pub const DEFAULT_UPLOAD_DEADLINE: Duration = Duration::from_mins(30);
+
 /// Which server a call tries first.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Selection {
@@ -47,6 +50,7 @@ pub struct Client {
     /// The server that the next call begins with (modulo their number).
     preferred: Arc<AtomicUsize>,
     deadline: Duration,
+    upload_deadline: Duration,
     pub(crate) selection: Selection,
     unreachable_after: Option<Duration>,
 }
@@ -107,12 +111,35 @@ impl Client {
         unreachable_after: Option<Duration>,
     ) -> Self {
         let preferred = Arc::new(AtomicUsize::new(0));
-        Self { servers: servers.into(), preferred, deadline, selection, unreachable_after }
+        Self {
+            servers: servers.into(),
+            preferred,
+            deadline,
+            upload_deadline: DEFAULT_UPLOAD_DEADLINE,
+            selection,
+            unreachable_after,
+        }
     }
 
     /// Returns a clone with a different deadline for its calls.
     pub fn with_deadline(&self, deadline: Duration) -> Self {
         Self { deadline, ..self.clone() }
+    }
+
+    /// Returns a clone with a different deadline for the calls that wait for a checkpoint to be uploaded:
+    /// [`Self::checkpoint_volume`], [`Self::create_volume_snapshot`] and [`Self::fork`]. These calls get the longer of
+    /// this deadline and the ordinary one. The default is [`DEFAULT_UPLOAD_DEADLINE`].
+    pub fn with_upload_deadline(&self, upload_deadline: Duration) -> Self {
+        Self { upload_deadline, ..self.clone() }
+    }
+
+    /// Returns the client and the policy for a call that may wait for an upload.
+    pub(crate) fn for_upload(&self, waits: bool) -> (Self, Kind) {
+        if waits {
+            (self.with_deadline(self.deadline.max(self.upload_deadline)), Kind::LONG)
+        } else {
+            (self.clone(), Kind::SHORT)
+        }
     }
 
     /// The time limit for a call, including retries.
@@ -132,7 +159,7 @@ impl Client {
 
     /// A client for one server, without failover.
     pub(crate) fn only(&self, server: &Server) -> Self {
-        Self::new(vec![server.clone()], self.deadline, self.selection, self.unreachable_after)
+        Self { servers: Arc::new([server.clone()]), preferred: Arc::default(), ..self.clone() }
     }
 
     /// Returns a client that fails immediately if no server accepts a connection.

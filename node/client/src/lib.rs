@@ -40,7 +40,7 @@ mod tests;
 pub use backup::BackupStream;
 pub use builder::{ClientBuilder, DEFAULT_DEADLINE};
 pub use bytes::Bytes;
-pub use client::{Client, Selection};
+pub use client::{Client, DEFAULT_UPLOAD_DEADLINE, Selection};
 pub use create_stream::{CreateAnswer, CreateAnswers, CreateSender, CreateStream};
 pub use error::{ClientError, ConfigError, FieldViolation, Refusal, ServerFailure, ServerFailureKind};
 pub use exec::{Exec, ExecEvent, ExecInput, ExecOutput, ExecTask};

@@ -4,6 +4,7 @@ use sandkeeper_proto::v1::cluster_service_client::ClusterServiceClient;
 use sandkeeper_proto::v1::event_service_client::EventServiceClient;
 use sandkeeper_proto::v1::fleet_service_client::FleetServiceClient;
 use sandkeeper_proto::v1::sandbox_service_client::SandboxServiceClient;
+use sandkeeper_proto::v1::volume_service_client::VolumeServiceClient;
 use tonic::transport::Channel;
 
 /// The largest accepted response in bytes: a page of 5,000 average sandboxes, with a margin.
@@ -11,6 +12,10 @@ const MAX_RESPONSE_BYTES: usize = 64 * 1024 * 1024;
 
 pub(crate) fn sandbox(channel: Channel) -> SandboxServiceClient<Channel> {
     SandboxServiceClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES)
+}
+
+pub(crate) fn volume(channel: Channel) -> VolumeServiceClient<Channel> {
+    VolumeServiceClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES)
 }
 
 pub(crate) fn event(channel: Channel) -> EventServiceClient<Channel> {

@@ -4,6 +4,7 @@ mod cluster;
 mod event;
 mod fleet;
 mod sandbox;
+mod volume;
 
 use uuid::Uuid;
 

@@ -110,6 +110,32 @@ impl Client {
         change!(self, sandbox, reset_sandbox, Kind::SHORT, request)
     }
 
+    /// Stops a sandbox. It keeps its name, ID, specification and volumes. The call does not wait for STOPPED.
+    pub async fn stop(
+        &self,
+        request: v1::StopSandboxRequest,
+    ) -> Result<v1::StopSandboxResponse, ClientError> {
+        change!(self, sandbox, stop_sandbox, Kind::SHORT, request)
+    }
+
+    /// Starts a stopped or failed sandbox as its next generation. The call does not wait for RUNNING.
+    pub async fn start(
+        &self,
+        request: v1::StartSandboxRequest,
+    ) -> Result<v1::StartSandboxResponse, ClientError> {
+        change!(self, sandbox, start_sandbox, Kind::SHORT, request)
+    }
+
+    /// Creates a sandbox from checkpoints of another one's home and disk. Unless `from_last_checkpoint` is set, the
+    /// call waits for new checkpoints; see [`Client::with_upload_deadline`].
+    pub async fn fork(
+        &self,
+        request: v1::ForkSandboxRequest,
+    ) -> Result<v1::ForkSandboxResponse, ClientError> {
+        let (client, kind) = self.for_upload(!request.from_last_checkpoint);
+        change!(client, sandbox, fork_sandbox, kind, request)
+    }
+
     /// Terminates a sandbox. Its name can be reused as soon as this returns.
     pub async fn terminate(
         &self,

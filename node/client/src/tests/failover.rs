@@ -9,7 +9,7 @@ use tokio::net::TcpListener;
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
 
-use super::fake::{Answer, Fake, nobody};
+use super::fake::{Answer, FORK_DURATION, Fake, nobody};
 use crate::{Client, ClientError, ConfigError, Selection, ServerFailureKind};
 
 fn create(name: &str) -> v1::CreateSandboxRequest {
@@ -28,6 +28,19 @@ async fn a_dead_server_is_passed_over_and_the_working_one_is_kept() {
     assert_eq!(client.first_server(), 1, "the one that answered is asked first");
     client.create(create("b")).await.unwrap();
     assert_eq!(alive.script().creates.len(), 2);
+}
+
+#[tokio::test]
+async fn only_a_call_that_waits_for_an_upload_outlasts_the_ordinary_deadline() {
+    let fake = Fake::start().await;
+    let client = client(&[&fake.address]).with_deadline(FORK_DURATION / 3);
+    client.fork(v1::ForkSandboxRequest::default()).await.unwrap();
+
+    let no_upload = v1::ForkSandboxRequest { from_last_checkpoint: true, ..Default::default() };
+    assert!(matches!(client.fork(no_upload).await, Err(ClientError::Deadline { .. })));
+    let limited =
+        client.with_upload_deadline(FORK_DURATION / 2).fork(v1::ForkSandboxRequest::default()).await;
+    assert!(matches!(limited, Err(ClientError::Deadline { request_id: Some(_), .. })));
 }
 
 #[tokio::test]

@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
 
 use futures::{Stream, StreamExt, stream};
 use sandkeeper_proto::v1;
@@ -18,6 +19,9 @@ use tokio::task::JoinHandle;
 use tokio_stream::wrappers::{ReceiverStream, TcpListenerStream};
 use tonic::transport::Server;
 use tonic::{Request, Response, Status, Streaming};
+
+/// How long the simulated upload of a fork takes.
+pub(super) const FORK_DURATION: Duration = Duration::from_millis(300);
 
 /// What the next create comes to.
 pub(super) enum Answer {
@@ -260,6 +264,16 @@ impl SandboxService for Service {
     }
     async fn reset_sandbox(&self, _: Request<v1::ResetSandboxRequest>) -> Answered<v1::ResetSandboxResponse> {
         unused()
+    }
+    async fn stop_sandbox(&self, _: Request<v1::StopSandboxRequest>) -> Answered<v1::StopSandboxResponse> {
+        unused()
+    }
+    async fn start_sandbox(&self, _: Request<v1::StartSandboxRequest>) -> Answered<v1::StartSandboxResponse> {
+        unused()
+    }
+    async fn fork_sandbox(&self, _: Request<v1::ForkSandboxRequest>) -> Answered<v1::ForkSandboxResponse> {
+        tokio::time::sleep(FORK_DURATION).await;
+        Ok(Response::new(v1::ForkSandboxResponse::default()))
     }
     async fn terminate_sandbox(
         &self,

@@ -1,0 +1,109 @@
+//! `VolumeService`.
+
+use sandkeeper_proto::v1;
+
+use super::{change, unary};
+use crate::client::{Client, Kind};
+use crate::error::ClientError;
+
+impl Client {
+    /// Creates a named volume, empty or from a snapshot.
+    pub async fn create_volume(
+        &self,
+        request: v1::CreateVolumeRequest,
+    ) -> Result<v1::CreateVolumeResponse, ClientError> {
+        change!(self, volume, create_volume, Kind::SHORT, request)
+    }
+
+    /// Returns one volume.
+    pub async fn get_volume(
+        &self,
+        target: v1::VolumeRef,
+        read: v1::ReadOptions,
+    ) -> Result<v1::GetVolumeResponse, ClientError> {
+        let request = v1::GetVolumeRequest { r#ref: Some(target), read: Some(read) };
+        unary!(self, volume, get_volume, Kind::SHORT, request)
+    }
+
+    /// Lists volumes, reading every page. The header is the first page's. The deadline applies to each page.
+    pub async fn list_volumes(
+        &self,
+        request: v1::ListVolumesRequest,
+    ) -> Result<v1::ListVolumesResponse, ClientError> {
+        let mut all = unary!(self, volume, list_volumes, Kind::SHORT, request.clone())?;
+        while !all.next_page_token.is_empty() {
+            let next = v1::ListVolumesRequest { page_token: all.next_page_token, ..request.clone() };
+            let page = unary!(self, volume, list_volumes, Kind::SHORT, next)?;
+            all.volumes.extend(page.volumes);
+            all.next_page_token = page.next_page_token;
+        }
+        Ok(all)
+    }
+
+    /// Deletes a named volume that no sandbox holds.
+    pub async fn delete_volume(
+        &self,
+        request: v1::DeleteVolumeRequest,
+    ) -> Result<v1::DeleteVolumeResponse, ClientError> {
+        change!(self, volume, delete_volume, Kind::SHORT, request)
+    }
+
+    /// Grows a detached volume.
+    pub async fn resize_volume(
+        &self,
+        request: v1::ResizeVolumeRequest,
+    ) -> Result<v1::ResizeVolumeResponse, ClientError> {
+        change!(self, volume, resize_volume, Kind::SHORT, request)
+    }
+
+    /// Checkpoints a volume. Unless `no_wait` is set, the call waits until the checkpoint is recorded; see
+    /// [`Client::with_upload_deadline`].
+    pub async fn checkpoint_volume(
+        &self,
+        request: v1::CheckpointVolumeRequest,
+    ) -> Result<v1::CheckpointVolumeResponse, ClientError> {
+        let (client, kind) = self.for_upload(!request.no_wait);
+        unary!(client, volume, checkpoint_volume, kind, request)
+    }
+
+    /// Gives up the data of a detached volume that exists only on its agent.
+    pub async fn unpin_volume(
+        &self,
+        request: v1::UnpinVolumeRequest,
+    ) -> Result<v1::UnpinVolumeResponse, ClientError> {
+        change!(self, volume, unpin_volume, Kind::SHORT, request)
+    }
+
+    /// Creates a snapshot, or returns it if it exists. Unless `from_last_checkpoint` is set, the call waits for a new
+    /// checkpoint; see [`Client::with_upload_deadline`].
+    pub async fn create_volume_snapshot(
+        &self,
+        request: v1::CreateVolumeSnapshotRequest,
+    ) -> Result<v1::CreateVolumeSnapshotResponse, ClientError> {
+        let (client, kind) = self.for_upload(!request.from_last_checkpoint);
+        unary!(client, volume, create_volume_snapshot, kind, request)
+    }
+
+    /// Lists volume snapshots, reading every page. The header is the first page's. The deadline applies to each page.
+    pub async fn list_volume_snapshots(
+        &self,
+        request: v1::ListVolumeSnapshotsRequest,
+    ) -> Result<v1::ListVolumeSnapshotsResponse, ClientError> {
+        let mut all = unary!(self, volume, list_volume_snapshots, Kind::SHORT, request.clone())?;
+        while !all.next_page_token.is_empty() {
+            let next = v1::ListVolumeSnapshotsRequest { page_token: all.next_page_token, ..request.clone() };
+            let page = unary!(self, volume, list_volume_snapshots, Kind::SHORT, next)?;
+            all.snapshots.extend(page.snapshots);
+            all.next_page_token = page.next_page_token;
+        }
+        Ok(all)
+    }
+
+    /// Deletes a snapshot from which no existing volume was created.
+    pub async fn delete_volume_snapshot(
+        &self,
+        request: v1::DeleteVolumeSnapshotRequest,
+    ) -> Result<v1::DeleteVolumeSnapshotResponse, ClientError> {
+        change!(self, volume, delete_volume_snapshot, Kind::SHORT, request)
+    }
+}
