@@ -3,6 +3,7 @@
 mod options;
 mod processes;
 mod start;
+mod volumes;
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -10,12 +11,13 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::Signal;
 use sandkeeper_client::{Client, v1};
 use tempfile::TempDir;
+use test_disks::Leftovers;
 use test_ports::Ports;
 
-pub use self::options::{AgentOptions, ClusterOptions};
+pub use self::options::{AgentOptions, ClusterOptions, VolumeOptions, VolumeStore};
 pub use self::processes::{AgentProcess, NodeProcess};
 pub(crate) use self::start::log_of_agent;
-use crate::leftovers::kill_shims;
+use crate::leftovers::remove_leftovers;
 use crate::wait::{LONG, eventually};
 use crate::{Cut, Links, Proxy, by_id, get};
 
@@ -72,10 +74,16 @@ impl Cluster {
         for AgentOptions { name, flags } in options.all_agents() {
             let proxy = if options.proxies { Some(Proxy::start(&apis).await) } else { None };
             let data_dir = folder.path().join(&name);
-            agents.push(AgentProcess { name, data_dir, process: None, proxy, flags });
+            let environment = options.environment.clone();
+            agents.push(AgentProcess { name, data_dir, process: None, proxy, flags, environment });
         }
         let ports = vec![ports];
-        Self { nodes, agents, links, options, binary: None, folder: Some(folder), ports, kept: false }
+        let cluster =
+            Self { nodes, agents, links, options, binary: None, folder: Some(folder), ports, kept: false };
+        if cluster.options.volumes.as_ref().is_some_and(|volumes| volumes.store == VolumeStore::Directory) {
+            std::fs::create_dir(cluster.store_dir()).expect("the test's directory is writable");
+        }
+        cluster
     }
 
     /// Starts all nodes and agents of a prepared cluster, and waits until they are ready.
@@ -199,6 +207,11 @@ impl Cluster {
     pub fn log_of(&self, index: usize) -> String {
         let log = self.folder().join(format!("{}.log", self.nodes[index].name));
         std::fs::read_to_string(log).unwrap_or_default()
+    }
+
+    /// The log of an agent, across all its starts.
+    pub fn agent_log(&self, index: usize) -> String {
+        std::fs::read_to_string(self.folder().join(log_of_agent(index))).unwrap_or_default()
     }
 
     /// Asserts that no control node has logged a digest mismatch.
@@ -334,6 +347,8 @@ impl Cluster {
 
 impl Drop for Cluster {
     fn drop(&mut self) {
+        // An agent that waits for a frozen file system cannot exit.
+        Leftovers::under(self.folder()).thaw();
         // An agent's bridge and cgroups are outside the directory. It removes unused ones when it exits.
         for agent in self.agents.iter_mut().filter_map(|agent| agent.process.take()) {
             agent.end_within(AGENTS_GRACE);
@@ -342,7 +357,7 @@ impl Drop for Cluster {
             node.process = None;
         }
         let Some(folder) = self.folder.take() else { return };
-        kill_shims(folder.path());
+        remove_leftovers(folder.path());
         if self.kept || std::thread::panicking() {
             let kept = folder.keep();
             eprintln!("the cluster's logs and data are kept in {}", kept.display());

@@ -1,15 +1,24 @@
-//! What a cluster leaves running when its processes are gone.
+//! Removes the sandboxes and mounts that outlive a cluster's agents.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use test_disks::Leftovers;
 
 use crate::{LONG, alive};
 
-/// Kills what the agents left running, which is their duty: whatever names a path in the test's directory.
-pub(crate) fn kill_shims(folder: &Path) {
+/// Removes the processes, mounts and loop devices that agents left under a directory.
+pub(crate) fn remove_leftovers(folder: &Path) {
+    // Not even SIGKILL ends a process that waits for a frozen file system.
+    Leftovers::under(folder).thaw();
+    kill_shims(folder);
+    Leftovers::clear(folder);
+}
+
+/// Kills every process whose command line or environment names a path in the directory.
+fn kill_shims(folder: &Path) {
     let folder = folder.to_string_lossy().into_owned();
     let started = Instant::now();
     while started.elapsed() < LONG {

@@ -1,7 +1,7 @@
 //! The harness of the cluster tests: it runs the real binary on real sockets and disks.
 //!
 //! Tests wait for conditions ([`eventually`]), never for a fixed time. Dropping a [`Cluster`] kills its processes and
-//! removes its directory. The directory is kept if the test failed.
+//! removes its mounts and its directory. The directory is kept if the test failed.
 
 // This crate is test code, which fails by panicking.
 #![allow(clippy::missing_panics_doc, clippy::print_stderr)]
@@ -27,7 +27,9 @@ mod strace;
 mod wait;
 
 pub use binary::binary;
-pub use cluster::{AgentOptions, AgentProcess, Cluster, ClusterOptions, NodeProcess};
+pub use cluster::{
+    AgentOptions, AgentProcess, Cluster, ClusterOptions, NodeProcess, VolumeOptions, VolumeStore,
+};
 pub use ended::{Ended, run_program, run_to_end};
 pub use links::{Conditions, Counters, Link, LinkFault, Links, Party, Quality};
 pub use process::{

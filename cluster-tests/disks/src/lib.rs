@@ -6,6 +6,8 @@
 // All of this crate is test code: a panic is how it reports.
 #![allow(clippy::missing_panics_doc)]
 
+mod leftovers;
+
 use std::fs::{self, File};
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
@@ -15,6 +17,9 @@ use std::time::{Duration, Instant};
 use nix::fcntl::{FallocateFlags, fallocate};
 use nix::sys::statvfs::statvfs;
 use tempfile::TempDir;
+
+pub use crate::leftovers::{Leftovers, LoopDevice, Mount};
+use crate::leftovers::{mounts, thaw};
 
 /// Far longer than it takes until nobody holds a file system that was unmounted.
 const LONG: Duration = Duration::from_secs(120);
@@ -118,12 +123,7 @@ impl LoopDisk {
 
     /// What it is mounted from.
     fn device(&self) -> Option<PathBuf> {
-        let mounts = fs::read_to_string("/proc/self/mounts").ok()?;
-        mounts.lines().find_map(|line| {
-            let mut fields = line.split_whitespace();
-            let device = fields.next()?;
-            (Path::new(fields.next()?) == self.mount).then(|| PathBuf::from(device))
-        })
+        mounts().into_iter().find(|mount| mount.target == self.mount).map(|mount| mount.source)
     }
 
     /// Lets every write wait until the guard is dropped. Not even a SIGKILL ends a process that waits so, so drop the guard
@@ -198,11 +198,6 @@ impl Drop for Frozen {
     }
 }
 
-/// Does nothing if it is not frozen.
-fn thaw(mount: &Path) {
-    let _ = Command::new("fsfreeze").arg("-u").arg(mount).output();
-}
-
 /// What the kernel says of a loop device; nothing if it does not say that.
 fn told_of(device: &Path, what: &str) -> String {
     let name = device.file_name().unwrap_or_default();
@@ -262,7 +257,7 @@ mod tests {
         }
     }
 
-    fn wait_until(holds: impl Fn() -> bool) {
+    pub(crate) fn wait_until(holds: impl Fn() -> bool) {
         let start = Instant::now();
         while !holds() {
             assert!(start.elapsed() < LONG);

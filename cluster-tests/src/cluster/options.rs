@@ -1,6 +1,7 @@
 //! The configuration of a test cluster.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 /// The configuration of a test cluster.
 #[derive(Clone, Debug)]
@@ -27,6 +28,50 @@ pub struct ClusterOptions {
     pub links: bool,
     /// Whether each node's wall clock can be set with [`super::Cluster::set_clock`]. Needs libfaketime.
     pub clocks: bool,
+    /// The volume settings. `None` passes no volume flags.
+    pub volumes: Option<VolumeOptions>,
+    /// Extra environment variables for nodes and agents, such as the credentials of the volume store.
+    pub environment: Vec<(String, String)>,
+}
+
+/// The volume settings of a test cluster.
+#[derive(Clone, Debug)]
+pub struct VolumeOptions {
+    /// Where checkpoints go.
+    pub store: VolumeStore,
+    /// The `--disk` of each of the identical agents, in bytes.
+    pub disk_bytes: u64,
+    /// The time between periodic checkpoints.
+    pub checkpoint_interval: Duration,
+    /// How long unreferenced objects are kept.
+    pub retention: Duration,
+    /// The time between garbage collections.
+    pub gc_interval: Duration,
+}
+
+/// The volume store of a test cluster.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum VolumeStore {
+    /// The cluster has no store.
+    None,
+    /// [`super::Cluster::store_dir`].
+    Directory,
+    /// A store that the test runs.
+    Url(String),
+}
+
+impl Default for VolumeOptions {
+    /// A directory store, 1 GiB for each agent, and no periodic work during a test.
+    fn default() -> Self {
+        let hour = Duration::from_secs(3_600);
+        Self {
+            store: VolumeStore::Directory,
+            disk_bytes: 1 << 30,
+            checkpoint_interval: hour,
+            retention: hour,
+            gc_interval: hour,
+        }
+    }
 }
 
 /// The configuration of one agent.
@@ -53,6 +98,8 @@ impl Default for ClusterOptions {
             fleet: Vec::new(),
             links: false,
             clocks: false,
+            volumes: None,
+            environment: Vec::new(),
         }
     }
 }
@@ -62,6 +109,7 @@ impl ClusterOptions {
     pub(super) fn all_agents(&self) -> impl Iterator<Item = AgentOptions> {
         let words = format!("--slots {} --cpu 8 --memory 8GiB --terminate-grace 1s", self.slots);
         let mut flags: Vec<_> = words.split(' ').map(str::to_owned).collect();
+        flags.extend(self.volumes.iter().map(|volumes| format!("--disk={}MiB", volumes.disk_bytes >> 20)));
         flags.extend(self.agent_flags.iter().cloned());
         let alike = (0..self.agents)
             .map(move |index| AgentOptions { name: format!("a{index}"), flags: flags.clone() });

@@ -46,7 +46,10 @@ pub struct AgentProcess {
     pub process: Option<Process>,
     /// Its proxy to the control nodes, if `ClusterOptions::proxies` is set.
     pub proxy: Option<Proxy>,
-    pub(super) flags: Vec<String>,
+    /// Its flags. Changes apply to later starts.
+    pub flags: Vec<String>,
+    /// Its extra environment variables. Changes apply to later starts.
+    pub environment: Vec<(String, String)>,
 }
 
 impl NodeProcess {

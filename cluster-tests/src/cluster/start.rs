@@ -52,6 +52,7 @@ impl Cluster {
         let mut command = Command::new(self.binary());
         command.arg("agent").args(["--agent-id", &agent.name]).arg("--data-dir").arg(&agent.data_dir);
         command.args(["--servers", &servers.join(",")]).args(&agent.flags).env("RUST_BACKTRACE", "1");
+        command.envs(agent.environment.iter().cloned());
         let process = Process::start(command, &log);
         if let Some(links) = &self.links {
             links.introduce(process.pid(), Party::Agent(index));
@@ -104,7 +105,8 @@ impl Cluster {
         if let Some(election_ms) = self.options.election_ms {
             command.env("SANDKEEPER_ELECTION_MS", election_ms.to_string());
         }
-        command.env("RUST_BACKTRACE", "1");
+        command.args(self.volume_flags());
+        command.env("RUST_BACKTRACE", "1").envs(self.options.environment.iter().cloned());
         command
     }
 }

@@ -214,7 +214,7 @@ async fn says_hello(cluster: &Cluster, node: usize, agent_id: &str, heartbeats: 
     let hello = v1::Hello {
         agent_id: agent_id.into(),
         incarnation: Some(v1::Incarnation { ledger_id: uuid::Uuid::new_v4().to_string(), start: 1 }),
-        capacity: Some(v1::Capacity { slots: 1, cpu_millis: 1_000, memory_bytes: 1 << 30 }),
+        capacity: Some(v1::Capacity { slots: 1, cpu_millis: 1_000, memory_bytes: 1 << 30, disk_bytes: 0 }),
         runtime: "simulated".into(),
         host: "127.0.0.1".into(),
         session: 1,

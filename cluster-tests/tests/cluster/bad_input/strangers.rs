@@ -47,7 +47,7 @@ fn hello(agent_id: &str) -> v1::Hello {
     v1::Hello {
         agent_id: agent_id.into(),
         incarnation: Some(v1::Incarnation { ledger_id: uuid::Uuid::new_v4().to_string(), start: 1 }),
-        capacity: Some(v1::Capacity { slots: 100, cpu_millis: 1_000, memory_bytes: 1 << 30 }),
+        capacity: Some(v1::Capacity { slots: 100, cpu_millis: 1_000, memory_bytes: 1 << 30, disk_bytes: 0 }),
         runtime: "simulated".into(),
         host: "127.0.0.1".into(),
         session: 1,
@@ -112,7 +112,8 @@ pub async fn imposters_are_sent_away(cluster: &Cluster) {
     let nothing = v1::Capacity::default();
     let reason = farewell(&leader, v1::Hello { capacity: Some(nothing), ..hello("ghost") }).await;
     assert!(reason.contains("capacity.slots"), "{reason}");
-    let endless = v1::Capacity { slots: u64::MAX, cpu_millis: u64::MAX, memory_bytes: u64::MAX };
+    let endless =
+        v1::Capacity { slots: u64::MAX, cpu_millis: u64::MAX, memory_bytes: u64::MAX, disk_bytes: u64::MAX };
     let reason = farewell(&leader, v1::Hello { capacity: Some(endless), ..hello("ghost") }).await;
     for field in ["capacity.slots", "capacity.cpu_millis", "capacity.memory_bytes"] {
         assert!(reason.contains(field), "{reason}");
