@@ -199,6 +199,7 @@ async fn events(node: &Raw) {
         sandbox_id: "NOT AN ID".into(),
         agent_id: "NO".into(),
         types: vec![0, 99],
+        volume: String::new(),
     };
     let fields = [
         "filter.namespace",
