@@ -35,11 +35,12 @@ const ARROWS: [(&str, &[&str]); 12] = [
 ];
 
 /// Each test crate, and the product crates that it may depend on. The cluster tests see the product only from outside.
-const TEST_ARROWS: [(&str, &[&str]); 6] = [
+const TEST_ARROWS: [(&str, &[&str]); 7] = [
     ("cluster-tests", &["client", "containerd-api", "failpoints", "load", "proto", "store", "transport"]),
     ("test-containerd", &[]),
     ("test-disks", &[]),
     ("test-lives", &["statemachine"]),
+    ("test-minio", &[]),
     ("test-networks", &[]),
     ("test-ports", &[]),
 ];

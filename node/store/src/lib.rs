@@ -1,1 +1,37 @@
-//! Checkpoints of disk images in an object store.
+//! Incremental checkpoints of sparse disk images in an object store.
+//!
+//! An image is divided into fixed-size blocks. A checkpoint is a *manifest* that lists every non-zero block with its
+//! hash and its position in a *pack*, which is a sequence of compressed blocks. A checkpoint writes packs only for the
+//! blocks that differ from its parent, and shares the parent's other packs. Objects are immutable, and the manifest is
+//! written last. `docs/volume-store.md` describes the layout and the formats.
+//!
+//! This crate does not know which checkpoints are in use. The caller records them, and names them to
+//! [`Store::collect`].
+
+mod backend;
+mod checkpoint;
+mod collect;
+mod connect;
+mod directory;
+mod download;
+mod envelope;
+mod error;
+mod garbage;
+mod image;
+mod manifest;
+mod names;
+mod packer;
+mod progress;
+mod republish;
+mod store;
+mod store_url;
+mod upload;
+
+pub use checkpoint::{Checkpoint, CheckpointRef, Target};
+pub use collect::{Collection, Roots};
+pub use error::Error;
+pub use manifest::MAX_IMAGE_BYTES;
+pub use progress::Progress;
+pub use store::Store;
+pub use store_url::{InvalidUrl, StoreUrl};
+pub use upload::Upload;

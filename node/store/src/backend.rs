@@ -1,0 +1,162 @@
+//! Requests to the object store. Each has a deadline, and its error tells a missing object from an unavailable store.
+
+use std::error::Error as StdError;
+use std::fmt::Display;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::{StreamExt, stream};
+use object_store::path::Path;
+use object_store::{ObjectStore, ObjectStoreExt};
+use tokio::time::timeout;
+
+use crate::directory;
+use crate::error::{Error, blocking};
+use crate::store_url::StoreUrl;
+
+/// The deadline of a request is this, plus the time that its data takes at [`MIN_BYTES_PER_SECOND`].
+const BASE_DEADLINE: Duration = Duration::from_secs(20);
+const MIN_BYTES_PER_SECOND: u64 = 64 << 10;
+
+/// The deadline of the request that finds out whether a failed read was caused by a truncated object.
+const DIAGNOSIS_DEADLINE: Duration = Duration::from_secs(2);
+
+const DELETE_BATCH: usize = 500;
+
+#[derive(Clone)]
+pub(crate) struct Backend {
+    pub url: Arc<StoreUrl>,
+    pub client: Arc<dyn ObjectStore>,
+}
+
+impl Backend {
+    pub async fn put(&self, name: &str, bytes: Vec<u8>) -> Result<(), Error> {
+        self.require_root().await?;
+        let (path, length) = (Path::from(name), bytes.len() as u64);
+        let written = self.within_deadline(length, self.client.put(&path, bytes.into())).await?;
+        written.map(drop).map_err(|error| self.failed("write", name, &error))
+    }
+
+    /// Reads an object that must not be larger than `limit`.
+    pub async fn get(&self, name: &str, limit: usize) -> Result<Bytes, Error> {
+        let response = self.read(name, 0, self.client.get(&Path::from(name))).await?;
+        let size = response.meta.size;
+        if size > limit as u64 {
+            return Err(Error::damaged(name, format!("it has {size} bytes, but the limit is {limit}")));
+        }
+        self.read(name, size, response.bytes()).await
+    }
+
+    /// Reads a non-empty part of an object.
+    pub async fn get_range(&self, name: &str, range: Range<u64>) -> Result<Bytes, Error> {
+        let (path, length) = (Path::from(name), range.end - range.start);
+        let truncated = || Error::damaged(name, "it is truncated");
+        match self.read(name, length, self.client.get_range(&path, range.clone())).await {
+            Ok(bytes) if bytes.len() as u64 == length => Ok(bytes),
+            Ok(_) => Err(truncated()),
+            // A range that starts beyond the end fails like any other request.
+            Err(error @ Error::Unavailable { .. }) => {
+                match timeout(DIAGNOSIS_DEADLINE, self.client.head(&path)).await {
+                    Ok(Ok(object)) if object.size < range.end => Err(truncated()),
+                    _ => Err(error),
+                }
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    pub async fn exists(&self, name: &str) -> Result<bool, Error> {
+        match self.read(name, 0, self.client.head(&Path::from(name))).await {
+            Ok(_) => Ok(true),
+            Err(Error::Missing { .. }) => Ok(false),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Calls `visit` with the name and size of each object below `prefix`.
+    pub async fn list(&self, prefix: &str, mut visit: impl FnMut(&str, u64)) -> Result<(), Error> {
+        self.require_root().await?;
+        let mut objects = self.client.list(Some(&Path::from(prefix)));
+        while let Some(object) = self.within_deadline(0, objects.next()).await? {
+            let object = object.map_err(|error| self.failed("list", prefix, &error))?;
+            visit(object.location.as_ref(), object.size);
+        }
+        Ok(())
+    }
+
+    /// Deletes objects. One that does not exist is not an error.
+    pub async fn delete(&self, names: Vec<String>) -> Result<(), Error> {
+        for batch in names.chunks(DELETE_BATCH) {
+            let paths: Vec<_> = batch.iter().map(|name| Ok(Path::from(name.as_str()))).collect();
+            let mut results = self.client.delete_stream(stream::iter(paths).boxed());
+            while let Some(result) = self.within_deadline(0, results.next()).await? {
+                match result {
+                    Ok(_) | Err(object_store::Error::NotFound { .. }) => {}
+                    Err(error) => return Err(self.failed("delete", "objects", &error)),
+                }
+            }
+        }
+        Ok(())
+    }
+
+    pub fn unavailable(&self, reason: impl Display) -> Error {
+        Error::Unavailable { store: self.url.to_string(), reason: reason.to_string() }
+    }
+
+    async fn read<T>(
+        &self,
+        name: &str,
+        length: u64,
+        request: impl Future<Output = object_store::Result<T>>,
+    ) -> Result<T, Error> {
+        match self.within_deadline(length, request).await? {
+            Ok(value) => Ok(value),
+            Err(error @ object_store::Error::NotFound { .. }) if !is_missing_bucket(&error) => {
+                self.require_root().await?;
+                Err(Error::Missing { object: name.to_owned() })
+            }
+            Err(error) => Err(self.failed("read", name, &error)),
+        }
+    }
+
+    /// Fails if the store is a directory that is not mounted.
+    async fn require_root(&self) -> Result<(), Error> {
+        let Some(root) = self.url.as_directory().map(ToOwned::to_owned) else { return Ok(()) };
+        let marker = blocking(move || Ok(directory::require_marker(&root)));
+        self.within_deadline(0, marker).await??.map_err(|reason| self.unavailable(reason))
+    }
+
+    pub async fn within_deadline<T>(&self, bytes: u64, request: impl Future<Output = T>) -> Result<T, Error> {
+        let deadline = BASE_DEADLINE + Duration::from_secs(bytes / MIN_BYTES_PER_SECOND);
+        let expired =
+            |_| self.unavailable(format!("a request did not finish within {} s", deadline.as_secs()));
+        timeout(deadline, request).await.map_err(expired)
+    }
+
+    fn failed(&self, verb: &str, name: &str, error: &object_store::Error) -> Error {
+        self.unavailable(format!("cannot {verb} {name}: {}", cause(error)))
+    }
+}
+
+/// Services answer 404 both for a missing object and for a missing bucket. Only the body differs.
+fn is_missing_bucket(error: &object_store::Error) -> bool {
+    let text = error.to_string();
+    text.contains("NoSuchBucket") || text.contains("ContainerNotFound")
+}
+
+/// The innermost cause of an error, on one line. The outer ones repeat the URL and the retry settings.
+fn cause(error: &object_store::Error) -> String {
+    let mut innermost: &dyn StdError = error;
+    while let Some(source) = innermost.source() {
+        innermost = source;
+    }
+    let text = innermost.to_string();
+    // The rest of an XML error response can echo the request's credentials.
+    let element = |name: &str| Some(text.split_once(&format!("<{name}>"))?.1.split_once('<')?.0);
+    match (element("Code"), element("Message")) {
+        (Some(code), Some(message)) => format!("{code}: {}", message.lines().next().unwrap_or_default()),
+        _ => text.split_whitespace().collect::<Vec<_>>().join(" "),
+    }
+}

@@ -1,0 +1,94 @@
+//! Builds the client for a store URL.
+
+use std::error::Error as StdError;
+use std::str::FromStr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
+use object_store::azure::MicrosoftAzureBuilder;
+use object_store::gcp::GoogleCloudStorageBuilder;
+use object_store::local::LocalFileSystem;
+use object_store::path::Path;
+use object_store::prefix::PrefixStore;
+use object_store::{BackoffConfig, ClientOptions, ObjectStore, RetryConfig};
+
+use crate::store_url::{Location, Service};
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// No retry starts later than this after the first attempt. Callers retry for longer, and report errors meanwhile.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(4);
+const MAX_RETRIES: usize = 4;
+const MAX_BACKOFF: Duration = Duration::from_secs(1);
+
+type Client = Result<Arc<dyn ObjectStore>, Box<dyn StdError>>;
+
+/// Builds the client without contacting the store. Blocks while it reads certificates and credential files.
+pub(crate) fn client(location: &Location, environment: &[(String, String)]) -> Client {
+    match location {
+        Location::Directory(path) => {
+            let files = LocalFileSystem::new().with_fsync(true).with_automatic_cleanup(true);
+            Ok(Arc::new(PrefixStore::new(files, Path::from_absolute_path(path)?)))
+        }
+        Location::Bucket { service, bucket, prefix } => {
+            Ok(Arc::new(PrefixStore::new(bucket_client(service, bucket, environment)?, Path::parse(prefix)?)))
+        }
+    }
+}
+
+fn bucket_client(service: &Service, bucket: &str, environment: &[(String, String)]) -> Client {
+    // The TLS provider is process-wide. One that is already installed is fine.
+    #[expect(deprecated, reason = "the post-quantum provider needs cmake and minutes to build")]
+    let _ = rustls::crypto::ring::default_provider().install_default();
+    // The backend sets a deadline for each request that depends on its size.
+    let options = ClientOptions::new().with_connect_timeout(CONNECT_TIMEOUT).with_timeout_disabled();
+    let retry = RetryConfig {
+        backoff: BackoffConfig { max_backoff: MAX_BACKOFF, ..BackoffConfig::default() },
+        max_retries: MAX_RETRIES,
+        retry_timeout: RETRY_TIMEOUT,
+    };
+    match service {
+        Service::S3 { endpoint, region } => {
+            let plain = endpoint.as_ref().is_some_and(|endpoint| endpoint.starts_with("http://"));
+            // Plain HTTP must work on a machine without CA certificates.
+            let options = options.with_allow_http(plain).with_no_system_certificates(plain);
+            let builder = AmazonS3Builder::new().with_client_options(options).with_retry(retry);
+            let mut builder = configure(builder, AmazonS3Builder::with_config, "AWS_", environment);
+            if plain && builder.get_config_value(&AmazonS3ConfigKey::AccessKeyId).is_none() {
+                return Err("no credentials; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY".into());
+            }
+            if let Some(endpoint) = endpoint {
+                builder = builder.with_config(AmazonS3ConfigKey::S3Endpoint, endpoint);
+            }
+            if let Some(region) = region {
+                builder = builder.with_region(region);
+            }
+            Ok(Arc::new(builder.with_bucket_name(bucket).build()?))
+        }
+        Service::Google => {
+            let builder = GoogleCloudStorageBuilder::new().with_client_options(options).with_retry(retry);
+            let builder = configure(builder, GoogleCloudStorageBuilder::with_config, "GOOGLE_", environment);
+            Ok(Arc::new(builder.with_bucket_name(bucket).build()?))
+        }
+        Service::Azure => {
+            let builder = MicrosoftAzureBuilder::new().with_client_options(options).with_retry(retry);
+            let builder = configure(builder, MicrosoftAzureBuilder::with_config, "AZURE_", environment);
+            Ok(Arc::new(builder.with_container_name(bucket).build()?))
+        }
+    }
+}
+
+/// Applies the variables that start with `prefix` and that the builder knows.
+fn configure<B, K: FromStr>(
+    builder: B,
+    set: impl Fn(B, K, String) -> B,
+    prefix: &str,
+    environment: &[(String, String)],
+) -> B {
+    environment
+        .iter()
+        .filter(|(name, _)| name.starts_with(prefix))
+        .filter_map(|(name, value)| Some((name.to_ascii_lowercase().parse().ok()?, value.clone())))
+        .fold(builder, |builder, (key, value)| set(builder, key, value))
+}

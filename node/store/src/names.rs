@@ -1,0 +1,105 @@
+//! The names of objects.
+//!
+//! ```text
+//! clusters/<cluster>/volumes/<owner>/<sequence>-<random>/manifest
+//! clusters/<cluster>/volumes/<owner>/<sequence>-<random>/<random>.pack
+//! clusters/<cluster>/garbage/<Unix milliseconds>-<random>
+//! ```
+//!
+//! Parsing accepts only the exact text that this module writes, so that garbage collection ignores all other objects.
+
+use std::num::NonZeroU64;
+
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use crate::checkpoint::Target;
+
+/// The name of a manifest or pack, without its cluster. Stored formats use this type, so they cannot refer to the
+/// objects of another cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct ObjectId {
+    pub owner: Uuid,
+    pub sequence: u64,
+    /// Drawn for each attempt to upload.
+    pub attempt: u64,
+    /// `None` for the manifest.
+    pub pack: Option<NonZeroU64>,
+}
+
+impl ObjectId {
+    /// An unused name for a manifest.
+    pub fn new_manifest(target: Target) -> Self {
+        Self { owner: target.owner, sequence: target.sequence, attempt: random().get(), pack: None }
+    }
+
+    /// An unused name for a pack beside this object.
+    pub fn new_pack(self) -> Self {
+        Self { pack: Some(random()), ..self }
+    }
+
+    pub fn name(self, cluster: Uuid) -> String {
+        let Self { owner, sequence, attempt, pack } = self;
+        let file = pack.map_or_else(|| "manifest".to_owned(), |pack| format!("{pack:016x}.pack"));
+        format!("{}/{owner}/{sequence}-{attempt:016x}/{file}", volumes_prefix(cluster))
+    }
+
+    /// Returns the cluster and the object that `name` denotes.
+    pub fn parse(name: &str) -> Option<(Uuid, Self)> {
+        let ["clusters", cluster, "volumes", owner, upload, file] = name.split('/').collect::<Vec<_>>()[..]
+        else {
+            return None;
+        };
+        let (sequence, attempt) = parse_numbered(upload)?;
+        let pack = match file.strip_suffix(".pack") {
+            Some(pack) => NonZeroU64::new(u64::from_str_radix(pack, 16).ok()?),
+            None => None,
+        };
+        let (cluster, id) =
+            (cluster.parse().ok()?, Self { owner: owner.parse().ok()?, sequence, attempt, pack });
+        (id.name(cluster) == name).then_some((cluster, id))
+    }
+}
+
+/// The name of a garbage list, without its cluster. Lists sort by date.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct ListId {
+    /// When the list's objects were found unreferenced, in Unix milliseconds.
+    pub date: u64,
+    random: u64,
+}
+
+impl ListId {
+    pub fn new(date: u64) -> Self {
+        Self { date, random: random().get() }
+    }
+
+    pub fn name(self, cluster: Uuid) -> String {
+        format!("{}/{}-{:016x}", garbage_prefix(cluster), self.date, self.random)
+    }
+
+    pub fn parse(cluster: Uuid, name: &str) -> Option<Self> {
+        let (date, random) = parse_numbered(name.rsplit('/').next()?)?;
+        Some(Self { date, random }).filter(|id| id.name(cluster) == name)
+    }
+}
+
+pub(crate) fn volumes_prefix(cluster: Uuid) -> String {
+    format!("clusters/{cluster}/volumes")
+}
+
+pub(crate) fn garbage_prefix(cluster: Uuid) -> String {
+    format!("clusters/{cluster}/garbage")
+}
+
+/// Parses `<decimal>-<hex>`.
+fn parse_numbered(text: &str) -> Option<(u64, u64)> {
+    let (number, random) = text.split_once('-')?;
+    Some((number.parse().ok()?, u64::from_str_radix(random, 16).ok()?))
+}
+
+fn random() -> NonZeroU64 {
+    // The fixed bits of the two halves of a version 4 UUID do not overlap.
+    let (high, low) = Uuid::new_v4().as_u64_pair();
+    NonZeroU64::new(high ^ low).unwrap_or(NonZeroU64::MIN)
+}

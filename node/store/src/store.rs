@@ -1,0 +1,141 @@
+//! Opens a store, and reads and writes manifests. The transfers and garbage collection extend [`Store`] in their own
+//! modules.
+
+use std::fmt;
+use std::sync::Arc;
+
+use uuid::Uuid;
+
+use crate::backend::Backend;
+use crate::checkpoint::{Checkpoint, CheckpointRef};
+use crate::error::{Error, blocking};
+use crate::manifest::Manifest;
+use crate::names::ObjectId;
+use crate::store_url::StoreUrl;
+use crate::{connect, directory, envelope};
+
+/// A client of a volume store. Clones share their connections.
+///
+/// An operation on a store that refuses connections or drops packets fails within 10 seconds. A request to a store
+/// that hangs fails after 20 seconds plus 16 seconds for each MiB that it carries.
+#[derive(Clone)]
+pub struct Store {
+    pub(crate) backend: Backend,
+}
+
+impl fmt::Debug for Store {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Store({})", self.url())
+    }
+}
+
+impl Store {
+    /// Opens a store with the credentials in the environment of this process. Creates a directory store that does
+    /// not exist. Does not contact a remote store; see [`Self::check`].
+    pub async fn open(url: &StoreUrl) -> Result<Self, Error> {
+        Self::open_with(url, process_environment()).await
+    }
+
+    /// Like [`Self::open`], but with the given environment variables.
+    pub async fn open_with(url: &StoreUrl, environment: Vec<(String, String)>) -> Result<Self, Error> {
+        let store = Self::connect(url, environment).await?;
+        if let Some(root) = url.as_directory().map(ToOwned::to_owned) {
+            let created = blocking(move || Ok(directory::create(&root)));
+            let created = store.backend.within_deadline(0, created).await??;
+            created.map_err(|error| {
+                store.backend.unavailable(format!("cannot create the directory: {error}"))
+            })?;
+        }
+        Ok(store)
+    }
+
+    /// Like [`Self::open`], but never creates a directory store. Operations fail with [`Error::Unavailable`] while
+    /// the directory is not a store, for example because it is not mounted.
+    pub async fn open_existing(url: &StoreUrl) -> Result<Self, Error> {
+        Self::connect(url, process_environment()).await
+    }
+
+    async fn connect(url: &StoreUrl, environment: Vec<(String, String)>) -> Result<Self, Error> {
+        let url = Arc::new(url.clone());
+        blocking(move || match connect::client(&url.location, &environment) {
+            Ok(client) => Ok(Self { backend: Backend { url, client } }),
+            Err(error) => Err(Error::Invalid(format!("cannot open the volume store {url}: {error}"))),
+        })
+        .await
+    }
+
+    /// The URL that the store was opened with.
+    pub fn url(&self) -> &StoreUrl {
+        &self.backend.url
+    }
+
+    /// Checks that the store is reachable and writable, by writing, reading and deleting a small object.
+    pub async fn check(&self) -> Result<(), Error> {
+        let name = format!("check-{}", Uuid::new_v4());
+        self.backend.put(&name, name.clone().into_bytes()).await?;
+        let read = self.backend.get(&name, name.len()).await;
+        self.backend.delete(vec![name.clone()]).await?;
+        if read? == name { Ok(()) } else { Err(Error::damaged(&name, "it differs from what was written")) }
+    }
+
+    /// Whether the checkpoint's manifest exists. Takes one request, and verifies nothing.
+    pub async fn contains(&self, checkpoint: &CheckpointRef) -> Result<bool, Error> {
+        locate(checkpoint)?;
+        self.backend.exists(&checkpoint.name).await
+    }
+
+    /// Reads and verifies the checkpoint's manifest, but none of its blocks.
+    pub async fn describe(&self, checkpoint: &CheckpointRef) -> Result<Checkpoint, Error> {
+        Ok(summary(checkpoint.clone(), &self.read_manifest(checkpoint).await?, 0))
+    }
+
+    pub(crate) async fn read_manifest(&self, checkpoint: &CheckpointRef) -> Result<Manifest, Error> {
+        locate(checkpoint)?;
+        let bytes = self.backend.get(&checkpoint.name, envelope::MAX_BYTES).await?;
+        let CheckpointRef { name, digest } = checkpoint.clone();
+        blocking(move || {
+            if !blake3::hash(&bytes).to_hex().eq_ignore_ascii_case(&digest) {
+                return Err(Error::damaged(&name, "its digest differs from the recorded one"));
+            }
+            Manifest::decode(&bytes).map_err(|reason| Error::damaged(&name, reason))
+        })
+        .await
+    }
+
+    /// Completes a checkpoint whose new packs, of `pack_bytes` in total, are stored.
+    pub(crate) async fn write_manifest(
+        &self,
+        name: String,
+        mut manifest: Manifest,
+        pack_bytes: u64,
+    ) -> Result<Checkpoint, Error> {
+        let (bytes, checkpoint) = blocking(move || {
+            manifest.drop_unused_packs();
+            let bytes = manifest.encode()?;
+            let reference = CheckpointRef { name, digest: blake3::hash(&bytes).to_hex().to_string() };
+            let checkpoint = summary(reference, &manifest, pack_bytes + bytes.len() as u64);
+            Ok((bytes, checkpoint))
+        })
+        .await?;
+        self.backend.put(&checkpoint.reference.name, bytes).await?;
+        Ok(checkpoint)
+    }
+}
+
+/// The cluster that wrote a checkpoint, and the id of its manifest.
+pub(crate) fn locate(checkpoint: &CheckpointRef) -> Result<(Uuid, ObjectId), Error> {
+    ObjectId::parse(&checkpoint.name)
+        .filter(|(_, id)| id.pack.is_none())
+        .ok_or_else(|| Error::Invalid(format!("{:?} is not the name of a checkpoint", checkpoint.name)))
+}
+
+pub(crate) fn summary(reference: CheckpointRef, manifest: &Manifest, uploaded_bytes: u64) -> Checkpoint {
+    Checkpoint { reference, size: manifest.geometry.size, data_bytes: manifest.data_bytes(), uploaded_bytes }
+}
+
+fn process_environment() -> Vec<(String, String)> {
+    let variables = std::env::vars_os();
+    variables
+        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
+        .collect()
+}

@@ -1,0 +1,221 @@
+//! Uploads an image as a checkpoint.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::path::PathBuf;
+use std::pin::pin;
+use std::sync::Arc;
+
+use futures::{TryStreamExt, stream};
+use tracing::warn;
+
+use crate::checkpoint::{Checkpoint, CheckpointRef, Target};
+use crate::error::{Error, blocking};
+use crate::image::{Allocation, Image};
+use crate::manifest::{Block, Geometry, Manifest, Pack};
+use crate::names::ObjectId;
+use crate::packer::{NewPack, Packer, Step};
+use crate::progress::Progress;
+use crate::store::{Store, locate};
+use crate::store_url::StoreUrl;
+
+/// The most packs that one upload holds in memory, whether it is filling or sending them.
+const CONCURRENT_PACKS: usize = 4;
+
+/// A checkpoint may spend this many bytes on compaction, or half the size of its changes if that is more.
+const COMPACTION_BYTES: u64 = 8 << 20;
+
+/// The upload of one checkpoint. It remembers the packs that are stored, so that [`Store::upload`] resumes after a
+/// failure or cancellation.
+#[derive(Debug)]
+pub struct Upload {
+    target: Target,
+    image: PathBuf,
+    parent: Option<CheckpointRef>,
+    changed: Option<Vec<Range<u64>>>,
+    sent: Sent,
+}
+
+/// The packs that an upload has stored, and their blocks by index.
+#[derive(Debug, Default)]
+struct Sent {
+    store: Option<StoreUrl>,
+    packs: Vec<Pack>,
+    blocks: BTreeMap<u32, Block>,
+}
+
+impl Sent {
+    fn bytes(&self) -> u64 {
+        self.packs.iter().map(|pack| u64::from(pack.length)).sum()
+    }
+}
+
+impl Upload {
+    /// Prepares the upload of `image`, which must not change while this value is in use. `parent` must stay
+    /// referenced until the new checkpoint is, because the two share packs.
+    pub fn new(target: Target, image: impl Into<PathBuf>, parent: Option<CheckpointRef>) -> Self {
+        Self { target, image: image.into(), parent, changed: None, sent: Sent::default() }
+    }
+
+    /// Promises that the image equals the parent outside `ranges`, so that other blocks need not be read. Ranges
+    /// that have become holes may be omitted.
+    pub fn with_changed(self, ranges: Vec<Range<u64>>) -> Self {
+        Self { changed: Some(ranges), ..self }
+    }
+
+    /// Returns the blocks that must be read, and the parent's blocks that are known to be unchanged.
+    fn plan(
+        &self,
+        allocation: &[Allocation],
+        geometry: Geometry,
+        parent: Option<&Manifest>,
+    ) -> (Vec<u32>, Vec<Block>) {
+        let hint = self.changed.as_ref().filter(|_| parent.is_some_and(|parent| parent.geometry == geometry));
+        let mut suspect = vec![hint.is_none(); allocation.len()];
+        for index in hint.into_iter().flatten().flat_map(|range| geometry.overlapping(range)) {
+            suspect[index as usize] = true;
+        }
+        let (mut read, mut unchanged) = (Vec::new(), Vec::new());
+        for (index, allocation) in (0..).zip(allocation) {
+            match allocation {
+                _ if self.sent.blocks.contains_key(&index) => {}
+                Allocation::Hole => {}
+                Allocation::Full if !suspect[index as usize] => {
+                    unchanged.extend(parent.and_then(|parent| parent.block(index)));
+                }
+                // The hole in a partial block may be new.
+                Allocation::Full | Allocation::Partial => read.push(index),
+            }
+        }
+        (read, unchanged)
+    }
+}
+
+impl Store {
+    /// Stores the blocks that differ from the parent, and then the manifest. Returns `None`, and writes nothing, if
+    /// the image equals the parent.
+    ///
+    /// All blocks are stored if the parent belongs to another cluster, or its manifest is missing or damaged.
+    ///
+    /// An upload holds at most 4 packs of about 4 MiB (8 MiB for the largest images), and about 200 bytes for each block.
+    pub async fn upload(
+        &self,
+        upload: &mut Upload,
+        progress: &Progress,
+    ) -> Result<Option<Checkpoint>, Error> {
+        if upload.sent.store.as_ref() != Some(self.url()) {
+            upload.sent = Sent { store: Some(self.url().clone()), ..Sent::default() };
+        }
+        let path = upload.image.clone();
+        let (image, geometry, allocation) = blocking(move || {
+            let image = Image::open(&path)?;
+            let geometry = Geometry::new(image.size)?;
+            let allocation = image.allocation(geometry)?;
+            Ok((Arc::new(image), geometry, allocation))
+        })
+        .await?;
+        let parent = self.usable_parent(upload, geometry).await?.map(Arc::new);
+        let (read, mut unchanged) = upload.plan(&allocation, geometry, parent.as_deref());
+
+        let length = |index: &u32| geometry.length(*index);
+        let resumed = upload.sent.blocks.keys().map(length).sum::<u64>();
+        progress.start(resumed + read.iter().map(length).sum::<u64>());
+        progress.advance(resumed);
+
+        // Each attempt has its own directory, because a write that seemed to fail may have succeeded.
+        let id = ObjectId::new_manifest(upload.target);
+        let packer = Packer::new(image.clone(), geometry, parent.clone(), read, progress.clone());
+        unchanged.extend(self.send_packs(packer, id, upload, geometry, progress).await?);
+
+        let mut manifest = Manifest { blocks: unchanged, ..Manifest::blank(geometry) };
+        if let Some(parent) = parent {
+            let same_blocks = upload.sent.blocks.is_empty() && manifest.blocks.len() == parent.blocks.len();
+            if same_blocks && parent.geometry == geometry {
+                return Ok(None);
+            }
+            manifest.packs.clone_from(&parent.packs);
+        }
+
+        let moved = evacuate_sparse_packs(&mut manifest, COMPACTION_BYTES.max(upload.sent.bytes() / 2));
+        progress.extend(moved.iter().map(length).sum());
+        let packer = Packer::new(image, geometry, None, moved, progress.clone());
+        self.send_packs(packer, id, upload, geometry, progress).await?;
+
+        let first = manifest.packs.len() as u32;
+        manifest.packs.extend(&upload.sent.packs);
+        manifest
+            .blocks
+            .extend(upload.sent.blocks.values().map(|block| Block { pack: first + block.pack, ..*block }));
+        manifest.blocks.sort_by_key(|block| block.index);
+        self.write_manifest(id.name(upload.target.cluster), manifest, upload.sent.bytes()).await.map(Some)
+    }
+
+    /// The parent's manifest, if the new checkpoint can share its packs.
+    async fn usable_parent(&self, upload: &Upload, geometry: Geometry) -> Result<Option<Manifest>, Error> {
+        let Some(parent) = &upload.parent else { return Ok(None) };
+        if locate(parent)?.0 != upload.target.cluster {
+            return Ok(None);
+        }
+        match self.read_manifest(parent).await {
+            Ok(manifest) => Ok((manifest.geometry.block_size == geometry.block_size).then_some(manifest)),
+            Err(error) if error.is_damage() => {
+                warn!(%error, "cannot read the parent checkpoint; uploading the whole image");
+                Ok(None)
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Stores the packer's packs beside `manifest`, and records each in `upload`. Returns the unchanged blocks.
+    async fn send_packs(
+        &self,
+        packer: Packer,
+        manifest: ObjectId,
+        upload: &mut Upload,
+        geometry: Geometry,
+        progress: &Progress,
+    ) -> Result<Vec<Block>, Error> {
+        let cluster = upload.target.cluster;
+        let send = |Step { pack, unchanged }| async move {
+            let Some(NewPack { bytes, blocks }) = pack else { return Ok((None, unchanged)) };
+            let pack = Pack { id: manifest.new_pack(), length: bytes.len() as u32 };
+            self.backend.put(&pack.id.name(cluster), bytes).await?;
+            Ok((Some((pack, blocks)), unchanged))
+        };
+        let steps = stream::try_unfold(packer, Packer::next);
+        let mut steps = pin!(steps.map_ok(send).try_buffer_unordered(CONCURRENT_PACKS));
+        let mut all_unchanged = Vec::new();
+        while let Some((stored, unchanged)) = steps.try_next().await? {
+            all_unchanged.extend(unchanged);
+            let Some((pack, blocks)) = stored else { continue };
+            for block in blocks {
+                progress.advance(geometry.length(block.index));
+                upload
+                    .sent
+                    .blocks
+                    .insert(block.index, Block { pack: upload.sent.packs.len() as u32, ..block });
+            }
+            upload.sent.packs.push(pack);
+        }
+        Ok(all_unchanged)
+    }
+}
+
+/// Removes the blocks of packs that are more than half dead from `manifest`, and returns their indexes for uploading
+/// again. Otherwise one live block would keep a whole pack from being collected. The emptiest packs go first, until
+/// their live bytes would exceed `budget`.
+fn evacuate_sparse_packs(manifest: &mut Manifest, mut budget: u64) -> Vec<u32> {
+    let live = manifest.live_bytes();
+    let length = |pack: usize| u64::from(manifest.packs[pack].length);
+    let mut sparse: Vec<_> = (0..live.len()).filter(|&pack| live[pack] * 2 < length(pack)).collect();
+    sparse.sort_by_key(|&pack| live[pack] * 1000 / length(pack));
+    let mut evacuated = vec![false; live.len()];
+    for pack in sparse {
+        let Some(rest) = budget.checked_sub(live[pack]) else { break };
+        (budget, evacuated[pack]) = (rest, true);
+    }
+    let moved = manifest.blocks.extract_if(.., |block| evacuated[block.pack as usize]);
+    let mut moved: Vec<_> = moved.map(|block| block.index).collect();
+    moved.sort_unstable();
+    moved
+}
