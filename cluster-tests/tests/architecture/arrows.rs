@@ -3,7 +3,8 @@
 //! ```text
 //! sandkeeper -> control, agent, client, load, archive, proto
 //! control    -> statemachine, store, proto
-//! agent      -> archive, containerd-api, store, proto
+//! agent      -> archive, containerd-api, volumes, store, proto
+//! volumes    -> store, proto
 //! load       -> client -> proto -> transport
 //! ```
 //!
@@ -16,12 +17,12 @@ use cargo_metadata::{DependencyKind, Package};
 use crate::workspace::{directory, is_test_crate, package, packages, read, root, sources};
 
 /// Each product crate, and the product crates that it may depend on. Names omit the prefix `sandkeeper-`.
-const ARROWS: [(&str, &[&str]); 12] = [
+const ARROWS: [(&str, &[&str]); 13] = [
     (
         "sandkeeper",
         &["agent", "archive", "client", "control", "failpoints", "load", "proto", "store", "transport"],
     ),
-    ("agent", &["archive", "containerd-api", "failpoints", "proto", "store", "transport"]),
+    ("agent", &["archive", "containerd-api", "failpoints", "proto", "store", "transport", "volumes"]),
     ("archive", &[]),
     ("client", &["proto", "transport"]),
     ("containerd-api", &[]),
@@ -32,6 +33,7 @@ const ARROWS: [(&str, &[&str]); 12] = [
     ("statemachine", &["failpoints"]),
     ("store", &["failpoints"]),
     ("transport", &[]),
+    ("volumes", &["failpoints", "proto", "store"]),
 ];
 
 /// Each test crate, and the product crates that it may depend on. The cluster tests see the product only from outside.

@@ -1,0 +1,199 @@
+//! The steps that work on the image of a copy.
+//!
+//! Their order of writes keeps two invariants across a crash. An image exists, complete, before its record does.
+//! A record names a checkpoint in `matches` only while the image has exactly that data.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::time::{Duration, Instant, SystemTime};
+
+use anyhow::{Context, Result, bail, ensure};
+use nix::mount::MntFlags;
+use sandkeeper_failpoints::{Bug, planted};
+use uuid::Uuid;
+
+use super::ext4::{self, Superblock};
+use super::layout::{Host, commit, reflink, remove, sync};
+use super::storage::Space;
+use super::tools::LONG;
+use super::{freeze, loops};
+use crate::error::MountError;
+use crate::record::Record;
+use crate::step::{Capture, Mounted, Outcome, Snapshot, Source, Step};
+use crate::transfer::unix_nanos;
+
+/// How long the kernel gets to release the loop device after an unmount.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
+
+impl Host {
+    /// Executes a step that does not involve the store.
+    pub(crate) fn execute(&self, step: &Step) -> Result<Outcome> {
+        match step {
+            Step::Open => return self.open().map(Outcome::Opened),
+            Step::Measure(mounted) => return self.measure(mounted),
+            Step::Create(record, source) => return self.create(record, source),
+            Step::Mount(record) => return self.mount(record),
+            Step::Capture(capture) => return self.capture(capture),
+            Step::Prepare(digest) => {
+                let clone = self.temp_file();
+                reflink(&self.checkpoint_image(digest), clone.path())?;
+                sync(clone.path())?;
+                return Ok(Outcome::Prepared(clone));
+            }
+            Step::Close => self.close()?,
+            Step::Unmount(record) => self.unmount(record)?,
+            Step::Save(record) => self.save(record)?,
+            Step::Remove(record) => {
+                self.forget(record.copy_id)?;
+                remove(&self.image(record.copy_id))?;
+            }
+            Step::Evict(digest) => remove(&self.checkpoint_image(digest))?,
+            Step::Upload(_) | Step::Download(_) => bail!("a transfer needs the store"),
+        }
+        Ok(Outcome::Done)
+    }
+
+    fn forget(&self, copy_id: Uuid) -> Result<()> {
+        remove(&self.record(copy_id))?;
+        sync(&self.records())
+    }
+
+    fn measure(&self, mounted: &[Uuid]) -> Result<Outcome> {
+        let used = mounted.iter().filter_map(|id| Some((*id, Space::of(&self.data(*id)).ok()?.used)));
+        Ok(Outcome::Measured { shortfall: Space::of(&self.dir)?.shortfall(), used: used.collect() })
+    }
+
+    fn create(&self, record: &Record, source: &Source) -> Result<Outcome> {
+        let temp = self.temp_file();
+        let image = match source {
+            Source::Copy(id) => self.forget(*id).map(|()| self.image(*id))?,
+            Source::Clone(clone) => clone.path().to_owned(),
+            Source::Image(digest) => {
+                self.ensure_space(0)?;
+                reflink(&self.checkpoint_image(digest), temp.path())?;
+                temp.path().to_owned()
+            }
+            Source::Empty => {
+                self.ensure_space(0)?;
+                ext4::set_len(temp.path(), record.size_bytes)?;
+                temp.path().to_owned()
+            }
+        };
+        let is_blank = ext4::is_blank(&image)?;
+        if is_blank {
+            ext4::format(&self.tools, &image, record.size_bytes)?;
+        }
+        commit(&image, &self.image(record.copy_id))?;
+        Ok(if is_blank { Outcome::Formatted } else { Outcome::Done })
+    }
+
+    fn mount(&self, record: &Record) -> Result<Outcome> {
+        let (image, data) = (self.image(record.copy_id), self.data(record.copy_id));
+        if !image.try_exists()? || Superblock::read(&image)?.is_none() {
+            let (name, image) = (&record.name, image.display());
+            bail!(MountError::Volume(format!(
+                "the image {image} of volume {name} is missing or has no file system"
+            )));
+        }
+        self.save(&Record { matches: None, ..record.clone() })?;
+        let is_too_small = fs::metadata(&image)?.len() < record.size_bytes;
+        if is_too_small {
+            self.ensure_released(record)?;
+            let grown = self.temp_file();
+            reflink(&image, grown.path())?;
+            ext4::grow(&self.tools, grown.path(), record.size_bytes)?;
+            commit(grown.path(), &image)?;
+        }
+        let was_mounted = loops::is_mounted(&self.mount_point(record.copy_id))?;
+        self.mount_image(record)?;
+        let prepare = || {
+            if !data.try_exists()? {
+                fs::create_dir(&data)?;
+                fs::set_permissions(&data, fs::Permissions::from_mode(0o755))?;
+            }
+            ensure!(fs::symlink_metadata(&data)?.is_dir(), "it is not a directory");
+            let is_new = fs::read_dir(&data)?.next().is_none();
+            let is_unchanged = record.matches.is_some() && !is_too_small;
+            let clean_at = if is_unchanged { loops::sync_and_count(&data)? } else { None };
+            Ok(Outcome::Mounted { mounted: Mounted { path: data.clone(), is_new }, clean_at })
+        };
+        let prepared = prepare().with_context(|| format!("cannot prepare {}", data.display()));
+        if prepared.is_err() && !was_mounted {
+            loops::unmount(&self.mount_point(record.copy_id), MntFlags::MNT_DETACH)?;
+        }
+        prepared
+    }
+
+    /// Without `noatime` and `noinit_itable`, reads and the kernel's background work would count as changes.
+    pub(super) fn mount_image(&self, record: &Record) -> Result<()> {
+        let setuid = if record.allows_setuid { "suid" } else { "nosuid" };
+        let options = format!("discard,noatime,noinit_itable,errors=remount-ro,nodev,{setuid}");
+        loops::mount(
+            &self.tools,
+            &self.image(record.copy_id),
+            &self.mount_point(record.copy_id),
+            "ext4",
+            &options,
+        )
+    }
+
+    /// Fails, and leaves the copy mounted, if anything on the machine still uses its file system.
+    fn unmount(&self, record: &Record) -> Result<()> {
+        loops::unmount(&self.mount_point(record.copy_id), MntFlags::empty())?;
+        let deadline = Instant::now() + RELEASE_TIMEOUT;
+        while let Err(error) = self.ensure_released(record) {
+            if Instant::now() >= deadline {
+                // Checkpoints can continue only through a mount, which they need for the freeze.
+                self.mount_image(record)?;
+                return Err(error);
+            }
+            std::thread::sleep(Duration::from_millis(5));
+        }
+        Ok(())
+    }
+
+    fn ensure_released(&self, record: &Record) -> Result<()> {
+        ensure!(
+            !loops::is_attached(&self.image(record.copy_id))?,
+            "a process on the agent's machine still uses volume {}; the agent waits for it to exit",
+            record.name
+        );
+        Ok(())
+    }
+
+    fn capture(&self, capture: &Capture) -> Result<Outcome> {
+        let copy_id = capture.record.copy_id;
+        let (image, data) = (self.image(copy_id), self.data(copy_id));
+        let mut snapshot = Snapshot { file: self.temp_file(), ..Snapshot::default() };
+        let (clone, mut time) = (snapshot.file.path(), SystemTime::now());
+        if !capture.mounted {
+            self.ensure_released(&capture.record)?;
+            if capture.purpose.offer.is_none() {
+                time = fs::metadata(&image).and_then(|found| found.modified()).unwrap_or(time);
+            }
+            reflink(&image, clone)?;
+            // The copy must equal its checkpoint, so it gets the same repairs.
+            if ext4::make_consistent(&self.tools, clone)? {
+                let repaired = self.temp_file();
+                reflink(clone, repaired.path())?;
+                commit(repaired.path(), &image)?;
+            }
+        } else if planted(Bug::CheckpointWithoutFreeze) {
+            self.tools.run(LONG, &["cp", "--reflink=never", "--sparse=always"], &[&image, clone])?;
+        } else {
+            // The sync also leaves little for the freeze to write.
+            let counter = loops::sync_and_count(&data)?;
+            if counter.is_some() && counter == capture.clean_at {
+                return Ok(Outcome::Unchanged);
+            }
+            let began = Instant::now();
+            time = SystemTime::now();
+            snapshot.clean_at = freeze::clone_frozen(&self.tools, &data, &image, clone)?;
+            snapshot.frozen = began.elapsed();
+            ext4::make_consistent(&self.tools, clone)?;
+        }
+        snapshot.time = unix_nanos(time);
+        snapshot.used_bytes = Superblock::read(clone)?.map_or(0, |superblock| superblock.used_bytes);
+        Ok(Outcome::Captured(snapshot))
+    }
+}

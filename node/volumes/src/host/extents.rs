@@ -1,0 +1,113 @@
+//! Finds what changed between two reflinked images, without reading them.
+//!
+//! Neither image is written while it exists. If both map an offset to the same disk block, they have the same
+//! data there.
+
+use std::ops::Range;
+use std::path::Path;
+
+use super::layout::Host;
+use super::tools::SHORT;
+
+const BLOCK: u64 = 4096;
+
+/// Consecutive blocks of a file.
+#[derive(Debug, PartialEq, Eq)]
+struct Extent {
+    blocks: Range<u64>,
+    /// The distance to their blocks on the disk. `None` unless they are plain data that is shared.
+    shift: Option<u64>,
+}
+
+impl Host {
+    /// The byte ranges in which `snapshot` may differ from a checkpoint image. `None` if they are unknown.
+    pub(crate) fn changes(&self, digest: &str, snapshot: &Path) -> Option<Vec<Range<u64>>> {
+        let extents = |image: &Path| parse(&self.tools.run(SHORT, &["filefrag", "-esb4096"], &[image]).ok()?);
+        let base = self.checkpoint_image(digest);
+        base.exists().then_some(())?;
+        Some(differences(&extents(&base)?, &extents(snapshot)?))
+    }
+}
+
+/// Parses the output of `filefrag -e`. Anything unexpected gives `None`.
+fn parse(text: &str) -> Option<Vec<Extent>> {
+    let lines: Vec<_> =
+        text.lines().skip_while(|line| !line.trim_start().starts_with("ext:")).skip(1).collect();
+    let (summary, rows) = lines.split_last()?;
+    let mut extents: Vec<Extent> = Vec::new();
+    for (index, row) in rows.iter().enumerate() {
+        let fields: Vec<_> = row.split(':').map(str::trim).collect();
+        let start = |field: usize| fields.get(field)?.split("..").next()?.trim().parse::<u64>().ok();
+        let (number, logical, physical, length) = (start(0)?, start(1)?, start(2)?, start(3)?);
+        if number != index as u64 || extents.last().is_some_and(|last| last.blocks.end > logical) {
+            return None;
+        }
+        let flags = || fields[fields.len() - 1].split(',');
+        let is_plain = flags().all(|flag| ["shared", "last", "eof"].contains(&flag));
+        let is_shared = is_plain && flags().any(|flag| flag == "shared");
+        let shift = is_shared.then(|| physical.wrapping_sub(logical));
+        extents.push(Extent { blocks: logical..logical + length, shift });
+    }
+    (summary.ends_with(" found") && rows.last()?.contains("last")).then_some(extents)
+}
+
+/// The bytes that are not a hole in both files, and not the same disk block in both.
+fn differences(old: &[Extent], new: &[Extent]) -> Vec<Range<u64>> {
+    fn at(extents: &[Extent], block: u64) -> Option<&Extent> {
+        let index = extents.partition_point(|extent| extent.blocks.end <= block);
+        extents.get(index).filter(|extent| extent.blocks.contains(&block))
+    }
+    let mut edges: Vec<_> =
+        old.iter().chain(new).flat_map(|extent| [extent.blocks.start, extent.blocks.end]).collect();
+    edges.sort_unstable();
+    edges.dedup();
+    let mut changed: Vec<Range<u64>> = Vec::new();
+    for pair in edges.windows(2) {
+        let is_same = match (at(old, pair[0]), at(new, pair[0])) {
+            (None, None) => true,
+            (Some(old), Some(new)) => old.shift.is_some() && old.shift == new.shift,
+            _ => false,
+        };
+        let bytes = pair[0] * BLOCK..pair[1] * BLOCK;
+        match changed.last_mut() {
+            _ if is_same => {}
+            Some(last) if last.end == bytes.start => last.end = bytes.end,
+            _ => changed.push(bytes),
+        }
+    }
+    changed
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn listing(rows: &str) -> String {
+        format!(
+            "Filesystem type is: 58465342\nFile size of a is 409600 (100 blocks of 4096 bytes)\n \
+             ext:     logical_offset:        physical_offset: length:   expected: flags:\n{rows}\na: 3 extents found\n"
+        )
+    }
+
+    #[test]
+    fn rewritten_new_freed_and_unusual_blocks_count_as_changed() {
+        let old = listing(
+            "0: 0.. 9: 100.. 109: 10: shared\n1: 20.. 29: 200.. 209: 10: 120: \n\
+             2: 50.. 59: 500.. 509: 10: 230: last,encoded,shared",
+        );
+        let new = listing(
+            "0: 0.. 3: 100.. 103: 4: shared\n1: 4.. 4: 900.. 900: 1: 104:\n2: 5.. 9: 105.. 109: 5: 901: shared\n\
+             3: 40.. 41: 700.. 701: 2: 140:\n4: 50.. 59: 500.. 509: 10: 710: last,encoded,shared",
+        );
+        let changed = differences(&parse(&old).unwrap(), &parse(&new).unwrap());
+        let blocks: Vec<_> = changed.iter().map(|bytes| bytes.start / BLOCK..bytes.end / BLOCK).collect();
+        assert_eq!(blocks, [4..5, 20..30, 40..42, 50..60]);
+    }
+
+    #[test]
+    fn an_incomplete_listing_gives_no_hint() {
+        assert_eq!(parse(&listing("0: 0.. 9: 100.. 109: 10: shared")), None);
+        assert_eq!(parse(&listing("1: 0.. 9: 100.. 109: 10: last,shared")), None);
+        assert_eq!(parse("a: FIBMAP unsupported"), None);
+    }
+}

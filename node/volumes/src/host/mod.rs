@@ -1,0 +1,16 @@
+//! The files, mounts and tools on this machine. Everything here blocks.
+
+mod copies;
+mod ext4;
+mod extents;
+mod freeze;
+mod layout;
+mod loops;
+mod recovery;
+mod storage;
+mod tools;
+
+pub(crate) use layout::Host;
+pub use recovery::clean_up;
+pub use storage::default_capacity;
+pub use tools::supported;

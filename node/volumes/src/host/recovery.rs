@@ -1,0 +1,107 @@
+//! Cleans up after an agent that has exited or was killed.
+
+use std::path::Path;
+use std::{fs, io};
+
+use anyhow::{Context, Result};
+use nix::mount::MntFlags;
+
+use super::layout::{Host, list, remove, split_name};
+use super::{freeze, loops};
+use crate::record::Record;
+
+/// What the previous run has left.
+#[derive(Debug, Default)]
+pub(crate) struct Recovered {
+    /// Each copy, and whether it is mounted.
+    pub copies: Vec<(Record, bool)>,
+    /// The digests of the checkpoint images, if the image directory is open.
+    pub images: Option<Vec<String>>,
+}
+
+impl Host {
+    pub(crate) fn recover(&self) -> Result<Recovered> {
+        if !self.dir.try_exists()? {
+            return Ok(Recovered::default());
+        }
+        self.lock()?;
+        remove(&self.backing_file().with_extension("tmp"))?;
+        let records = self.read_records()?;
+        let attached = loops::backing_files()?;
+        let is_attached = |record: &Record| {
+            attached.iter().any(|file| file.file_name() == self.image(record.copy_id).file_name())
+        };
+        for at in list(&self.mounts())? {
+            if loops::is_mounted(&at)? {
+                freeze::thaw(&self.tools, &at)?;
+            } else if let Err(error) = loops::unmount(&at, MntFlags::empty()) {
+                tracing::warn!("{error:#}");
+            }
+        }
+
+        // An agent that cannot open its images still runs sandboxes without volumes, and tries again later.
+        let was_open = self.images().exists() || records.iter().any(is_attached);
+        let opened = was_open.then(|| self.open()).transpose();
+        let images = opened.inspect_err(|error| tracing::error!("cannot open the volume images: {error:#}"));
+
+        let mut copies = Vec::new();
+        for record in records {
+            // The file system can be alive without a mount here, for example in a sandbox's mount namespace.
+            let at = self.mount_point(record.copy_id);
+            if is_attached(&record) && record.matches.is_none() && !loops::is_mounted(&at)? {
+                match self.mount_image(&record) {
+                    Ok(()) => freeze::thaw(&self.tools, &at)?,
+                    Err(error) => {
+                        tracing::warn!(volume = record.name, "cannot mount the volume again: {error:#}")
+                    }
+                }
+            }
+            copies.push((record, loops::is_mounted(&at)?));
+        }
+        Ok(Recovered { copies, images: images.ok().flatten() })
+    }
+
+    /// A record that cannot be decoded is skipped. It stays on the disk, and so does its image.
+    fn read_records(&self) -> Result<Vec<Record>> {
+        let mut records = Vec::new();
+        for path in list(&self.records())? {
+            match split_name(&path).1 {
+                "tmp" => remove(&path)?,
+                "json" => {
+                    let bytes = fs::read(&path).with_context(|| format!("cannot read {}", path.display()))?;
+                    match Record::decode(&bytes) {
+                        Ok(record) => records.push(record),
+                        Err(error) => {
+                            tracing::error!("ignoring the volume copy {}: {error:#}", path.display())
+                        }
+                    }
+                }
+                _ => {}
+            }
+        }
+        Ok(records)
+    }
+
+    fn unmount_all(&self) -> Result<()> {
+        self.lock()?;
+        for at in list(&self.mounts())? {
+            if loops::is_mounted(&at)? {
+                freeze::thaw(&self.tools, &at)?;
+            }
+            loops::unmount(&at, MntFlags::MNT_DETACH)?;
+        }
+        if self.backing_file().try_exists()? {
+            loops::unmount(&self.images(), MntFlags::MNT_DETACH)?;
+        }
+        Ok(())
+    }
+}
+
+/// Thaws and unmounts everything in the volume directory of an agent that is not running. The data is kept. The
+/// call blocks, and does nothing if the directory does not exist.
+pub fn clean_up(dir: &Path) -> io::Result<()> {
+    if !dir.try_exists()? {
+        return Ok(());
+    }
+    Host::new(dir)?.unmount_all().map_err(|error| io::Error::other(format!("{error:#}")))
+}

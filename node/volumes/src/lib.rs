@@ -1,0 +1,28 @@
+//! The agent's volume manager. It follows the leader's `VolumePlan`: it mounts volumes for sandboxes, checkpoints
+//! them to the volume store, and reports its copies.
+//!
+//! A volume is a sparse ext4 image. A checkpoint freezes the file system, reflinks the image, thaws the file system,
+//! and then uploads the reflink.
+//!
+//! The module `plan` decides what to do and performs no I/O. `reconcile` runs its steps, either on real images
+//! (`disk` and `host`) or without any (`simulated`).
+
+mod config;
+mod disk;
+mod error;
+mod host;
+mod manager;
+mod plan;
+mod reconcile;
+mod record;
+mod simulated;
+mod step;
+mod temp_file;
+mod transfer;
+
+pub use config::Config;
+pub use error::{MountError, Unsupported};
+pub use host::{clean_up, default_capacity, supported};
+pub use manager::Volumes;
+pub use plan::Inventory;
+pub use step::Mounted;

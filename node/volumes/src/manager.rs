@@ -1,0 +1,168 @@
+//! The public handle of the volume manager.
+
+use std::io;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use sandkeeper_proto::v1::{VolumePlan, VolumeStatus};
+use tokio::sync::watch;
+use tokio::time::timeout;
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use crate::config::Config;
+use crate::error::MountError;
+use crate::host::{self, Host};
+use crate::plan::{Inventory, LocalCopy, State};
+use crate::reconcile::Shared;
+use crate::simulated;
+use crate::step::Mounted;
+use crate::transfer::Stores;
+
+/// A mount fails after this long without progress.
+const STALL_TIMEOUT: Duration = Duration::from_secs(600);
+/// How long a shutdown waits for running steps and unmounts.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A handle to the volume manager. The manager runs until `shutdown`, or until the last handle is dropped.
+#[derive(Clone)]
+pub struct Volumes {
+    shared: Arc<Shared>,
+    capacity: u64,
+    stop: CancellationToken,
+    _stop_on_drop: Arc<DropGuard>,
+}
+
+impl std::fmt::Debug for Volumes {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Volumes").field("capacity", &self.capacity).finish_non_exhaustive()
+    }
+}
+
+/// Withdraws a call of `mount` when its future is dropped.
+struct Ticket<'a>(&'a Shared, u64);
+
+impl Drop for Ticket<'_> {
+    fn drop(&mut self) {
+        self.0.update(|state| state.remove_waiter(self.1));
+    }
+}
+
+impl Volumes {
+    /// Starts the manager and recovers from its previous run. A volume that is found mounted counts as in use
+    /// until [`Self::recovered`] or [`Self::release`] says otherwise.
+    pub async fn open(config: Config) -> io::Result<Self> {
+        let Config { dir, capacity_bytes, store_url } = config;
+        let recover = move || {
+            let capacity = capacity_bytes.map_or_else(|| host::default_capacity(&dir), Ok)?;
+            let host = Host::new(&dir)?;
+            let found = host.recover().map_err(|error| io::Error::other(format!("{error:#}")))?;
+            Ok::<_, io::Error>((capacity, host, found))
+        };
+        let (capacity, host, found) = tokio::task::spawn_blocking(recover).await??;
+        let now = Instant::now();
+        let copies = found.copies.into_iter().map(|(record, mounted)| LocalCopy::new(record, mounted, now));
+        let state = State::new(capacity, copies.collect(), found.images, now);
+        Ok(Self::start(Shared::new(state, Some(Arc::new(host)), Stores::new(store_url)), capacity))
+    }
+
+    /// Starts a manager that needs neither root nor a disk. Its checkpoints are real, and repeat the data of their
+    /// parents. It must be called within a tokio runtime.
+    pub fn simulated(config: Config) -> Self {
+        let capacity = config.capacity_bytes.unwrap_or(simulated::DEFAULT_CAPACITY);
+        let state = State::new(capacity, Vec::new(), None, Instant::now());
+        Self::start(Shared::new(state, None, Stores::new(config.store_url)), capacity)
+    }
+
+    fn start(shared: Shared, capacity: u64) -> Self {
+        let (shared, stop) = (Arc::new(shared), CancellationToken::new());
+        tokio::spawn(shared.clone().reconcile(stop.clone()));
+        Self { shared, capacity, _stop_on_drop: Arc::new(stop.clone().drop_guard()), stop }
+    }
+
+    /// Names the volume ids and attachments that sandboxes from before the restart still use. The other volumes
+    /// that were found mounted are released.
+    pub fn recovered(&self, in_use: impl IntoIterator<Item = (String, i64)>) {
+        let in_use: Vec<_> = in_use.into_iter().collect();
+        self.shared.update(|state| state.recovered(&in_use));
+    }
+
+    /// The total size of the volumes that may be pinned to this agent, in bytes.
+    pub fn capacity(&self) -> u64 {
+        self.capacity
+    }
+
+    /// Replaces the plan. When this returns, the inventory has no offer that the plan has made obsolete.
+    pub fn apply(&self, cluster_id: &str, plan: VolumePlan) {
+        self.shared.update(|state| {
+            if self.shared.host.is_none() {
+                state.assume_expected_copies(cluster_id, &plan, Instant::now());
+            }
+            state.apply(cluster_id, plan);
+            self.shared.publish(state);
+        });
+    }
+
+    /// The copies and offers to report to the leader.
+    pub fn inventory(&self) -> watch::Receiver<Inventory> {
+        self.shared.inventory.subscribe()
+    }
+
+    /// The usage and the transfers to report to every control node.
+    pub fn status(&self) -> watch::Receiver<VolumeStatus> {
+        self.shared.status.subscribe()
+    }
+
+    /// Restores, creates or grows the volume's image, and mounts it. After a success, call [`Self::release`].
+    ///
+    /// The call is idempotent and can be cancelled. It waits for the first plan, for the release of an earlier
+    /// attachment and for an unreachable store, and fails after ten minutes without progress.
+    pub async fn mount(&self, volume_id: &str, attachment: i64) -> Result<Mounted, MountError> {
+        let shared = &*self.shared;
+        let mut passes = shared.passes.subscribe();
+        let ticket = Ticket(shared, shared.update(|state| state.add_waiter(volume_id, attachment)));
+        let (mut most_bytes, mut progressed) = (0, Instant::now());
+        loop {
+            {
+                let mut state = shared.state.lock();
+                if let Some(result) = state.take_result(ticket.1) {
+                    return result;
+                }
+                let (reason, bytes) = state.waits_for(volume_id).unwrap_or_default();
+                if bytes > most_bytes || state.is_working_for(volume_id) {
+                    (most_bytes, progressed) = (bytes.max(most_bytes), Instant::now());
+                } else if progressed.elapsed() >= STALL_TIMEOUT {
+                    return Err(MountError::Machine(format!("no progress for 10 minutes while {reason}")));
+                }
+            }
+            // The next round handles a timeout.
+            let _ = timeout(STALL_TIMEOUT, passes.changed()).await;
+        }
+    }
+
+    /// Describes what the mount of a volume waits for. `None` if no mount is waiting.
+    pub fn waits_for(&self, volume_id: &str) -> Option<String> {
+        self.shared.state.lock().waits_for(volume_id).map(|(reason, _)| reason)
+    }
+
+    /// Reports that the sandbox and its own mounts of the volume are gone. The call is idempotent.
+    pub fn release(&self, volume_id: &str, attachment: i64) {
+        self.shared.update(|state| state.release(volume_id, attachment));
+    }
+
+    /// Stops the transfers and unmounts what is not in use. Uploads resume at the next start.
+    pub async fn shutdown(&self) {
+        if self.stop.is_cancelled() {
+            return;
+        }
+        let mut passes = self.shared.passes.subscribe();
+        self.shared.update(State::stop);
+        let wait =
+            async { while !self.shared.state.lock().has_stopped() && passes.changed().await.is_ok() {} };
+        if timeout(SHUTDOWN_TIMEOUT, wait).await.is_err() {
+            tracing::warn!("some volumes are still busy; the next start of the agent cleans them up");
+        } else if let Some(host) = &self.shared.host {
+            host.unlock();
+        }
+        self.stop.cancel();
+    }
+}

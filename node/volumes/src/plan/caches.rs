@@ -1,0 +1,78 @@
+//! What the agent keeps beyond its assignments: cached copies, checkpoint images and ready pools.
+
+use std::collections::BTreeSet;
+
+use sandkeeper_proto::v1::CopyAction;
+
+use super::state::{Plan, State};
+use crate::record::reference;
+use crate::step::{Download, Source, Step};
+
+/// Cached copies are evicted while the agent has more copies than this.
+pub(super) const MAX_COPIES: usize = 768;
+
+impl Plan {
+    /// How many clones of a checkpoint the ready pools want. Several snapshots can name one checkpoint.
+    pub(super) fn wanted_clones(&self, digest: &str) -> usize {
+        let pools =
+            self.pools.iter().filter(|pool| pool.checkpoint.as_ref().is_some_and(|c| c.digest == digest));
+        pools.map(|pool| pool.clones as usize).sum()
+    }
+}
+
+impl State {
+    pub(super) fn pool_steps(&self, plan: &Plan) -> impl Iterator<Item = Step> {
+        let checkpoints = plan.pools.iter().filter_map(|pool| pool.checkpoint.as_ref());
+        checkpoints.filter_map(|checkpoint| match self.images.get(&checkpoint.digest) {
+            None => Some(Step::Download(Download {
+                checkpoint: reference(checkpoint),
+                base: None,
+                is_background: true,
+            })),
+            Some(clones) => (clones.len() < plan.wanted_clones(&checkpoint.digest))
+                .then(|| Step::Prepare(checkpoint.digest.clone())),
+        })
+    }
+
+    /// Removes the least recently attached cached copies until the rest fit.
+    pub(super) fn cache_evictions(&self, plan: &Plan) -> Vec<Step> {
+        let cached = self.copies.values().filter(|copy| plan.order_for(copy) == Some(CopyAction::Cache));
+        let mut cached: Vec<_> =
+            cached.map(|copy| &copy.record).filter(|record| record.matches.is_some()).collect();
+        cached.sort_by_key(|record| record.attachment);
+
+        let pinned = plan.assignments.values().map(|assignment| assignment.size_bytes);
+        let bytes = pinned.chain(cached.iter().map(|record| record.used_bytes)).fold(0, u64::saturating_add);
+        let mut excess_bytes = bytes.saturating_sub(self.capacity).max(self.shortfall);
+        let mut excess_copies = self.copies.len().saturating_sub(MAX_COPIES);
+        let mut steps = Vec::new();
+        for record in cached {
+            if excess_bytes == 0 && excess_copies == 0 {
+                break;
+            }
+            if !self.helps_start(plan, record) {
+                excess_bytes = excess_bytes.saturating_sub(record.used_bytes);
+                excess_copies = excess_copies.saturating_sub(1);
+                steps.push(Step::Remove(record.clone()));
+            }
+        }
+        steps
+    }
+
+    /// Deletes the checkpoint images that nothing refers to.
+    pub(super) fn image_evictions(&self, plan: &Plan) -> Vec<Step> {
+        let heads = plan.assignments.values().filter_map(|assignment| assignment.head.as_ref());
+        let pools = plan.pools.iter().filter_map(|pool| pool.checkpoint.as_ref());
+        let offered = self.copies.values().filter_map(|copy| copy.finished.as_ref()?.checkpoint.as_ref());
+        let mut needed: BTreeSet<_> = heads.chain(pools).chain(offered).map(|found| &found.digest).collect();
+        for copy in self.copies.values() {
+            needed.extend(copy.record.matches.as_ref().map(|checkpoint| &checkpoint.digest));
+            needed.extend(copy.origin.as_ref().filter(|_| self.shortfall == 0));
+        }
+        needed.extend(self.running.values().filter_map(|running| match &running.step {
+            Step::Create(_, Source::Image(digest)) => Some(digest),
+            _ => None,
+        }));
+        self.images.keys().filter(|digest| !needed.contains(digest)).cloned().map(Step::Evict).collect()
+    }
+}

@@ -1,0 +1,13 @@
+//! The manager's state and decisions. Nothing here performs I/O or reads a clock.
+
+mod caches;
+mod mounts;
+mod report;
+mod state;
+mod steps;
+#[cfg(test)]
+mod tests;
+mod transitions;
+
+pub use report::Inventory;
+pub(crate) use state::{LocalCopy, Running, State};

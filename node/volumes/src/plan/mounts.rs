@@ -1,0 +1,142 @@
+//! The calls of `mount` and `release`, and the steps that a mount needs.
+
+use sandkeeper_proto::v1::{CopyAction, VolumeAssignment};
+
+use super::state::{LocalCopy, Plan, State, User, Waiter};
+use crate::error::MountError;
+use crate::record::{Record, reference};
+use crate::step::{Download, Key, Mounted, Source, Step};
+
+impl State {
+    /// Registers a call of `mount` and returns its ticket.
+    pub(crate) fn add_waiter(&mut self, volume_id: &str, attachment: i64) -> u64 {
+        self.next_waiter += 1;
+        let waiter = Waiter { volume_id: volume_id.to_owned(), attachment, result: None };
+        self.waiters.insert(self.next_waiter, waiter);
+        // A new call gets a new attempt, whatever an earlier call found.
+        self.failures.remove(&Key::Attach(volume_id.to_owned()));
+        let assignment = self.plan.as_ref().and_then(|plan| plan.assignments.get(volume_id));
+        if let Some(head) = assignment.and_then(|assignment| assignment.head.as_ref()) {
+            self.failures.remove(&Key::Download(head.digest.clone()));
+        }
+        self.reject_waiters();
+        self.next_waiter
+    }
+
+    pub(crate) fn remove_waiter(&mut self, ticket: u64) {
+        self.waiters.remove(&ticket);
+    }
+
+    /// Takes the result of a call. After a success, the copy is in use until it is released.
+    pub(crate) fn take_result(&mut self, ticket: u64) -> Option<Result<Mounted, MountError>> {
+        let result = self.waiters.get_mut(&ticket)?.result.take()?;
+        self.waiters.remove(&ticket);
+        Some(result.map(|(copy_id, mounted)| {
+            self.copies.entry(copy_id).and_modify(|copy| copy.user = User::Sandbox);
+            mounted
+        }))
+    }
+
+    pub(crate) fn release(&mut self, volume_id: &str, attachment: i64) {
+        for copy in self.copies.values_mut() {
+            if copy.record.attachment == attachment && copy.record.volume_id == volume_id {
+                copy.user = User::None;
+            }
+        }
+    }
+
+    /// Releases the copies that were found mounted, except those that the runtime still uses.
+    pub(crate) fn recovered(&mut self, in_use: &[(String, i64)]) {
+        for copy in self.copies.values_mut().filter(|copy| copy.user == User::Unknown) {
+            let Record { volume_id, attachment, .. } = &copy.record;
+            let is_used = in_use.iter().any(|used| (&used.0, &used.1) == (volume_id, attachment));
+            copy.user = if is_used { User::Sandbox } else { User::None };
+        }
+    }
+
+    /// Fails the calls that the plan does not allow.
+    pub(super) fn reject_waiters(&mut self) {
+        let waiters = self.waiters.iter().filter(|(_, waiter)| !matches!(waiter.result, Some(Err(_))));
+        let rejected: Vec<_> =
+            waiters.filter_map(|(id, waiter)| Some((*id, self.rejection(waiter)?))).collect();
+        for (ticket, error) in rejected {
+            self.waiters.entry(ticket).and_modify(|waiter| waiter.result = Some(Err(error)));
+        }
+    }
+
+    fn rejection(&self, waiter: &Waiter) -> Option<MountError> {
+        if self.stopping {
+            return Some(MountError::Machine("the agent is shutting down".to_owned()));
+        }
+        let assignment = self.plan.as_ref()?.assignments.get(&waiter.volume_id);
+        let Some(assignment) =
+            assignment.filter(|found| found.attachment == waiter.attachment && !found.detached)
+        else {
+            let id = &waiter.volume_id;
+            return Some(MountError::NotAttached(format!(
+                "volume {id} is no longer attached to this sandbox"
+            )));
+        };
+        self.missing_copy(assignment).map(MountError::Volume)
+    }
+
+    /// The error for an assignment whose data should be on this agent and is not.
+    pub(super) fn missing_copy(&self, assignment: &VolumeAssignment) -> Option<String> {
+        (assignment.copy_expected && self.copy_for(assignment).is_none()).then(|| {
+            format!(
+                "the data of volume {name} is missing from its agent's disk; restore the agent's data directory, \
+                 or run `sandkeeper volume unpin {name}` to continue from the last checkpoint",
+                name = assignment.name
+            )
+        })
+    }
+
+    /// Whether a start of the copy's volume is due and can save its download, or part of it, by using this copy.
+    pub(super) fn helps_start(&self, plan: &Plan, record: &Record) -> bool {
+        let assignment = plan.assignments.get(&record.volume_id);
+        assignment
+            .is_some_and(|found| !found.detached && found.head.is_some() && self.copy_for(found).is_none())
+    }
+
+    /// The next step towards mounting an assignment. `None` while an earlier attachment uses the copy.
+    pub(super) fn mount_step(&self, plan: &Plan, assignment: &VolumeAssignment) -> Option<Step> {
+        let Some(copy) = self.copy_for(assignment) else {
+            return Some(self.create_step(plan, assignment));
+        };
+        let mut record = copy.record.clone();
+        if self.is_in_use(copy) {
+            return (record.attachment == assignment.attachment).then_some(Step::Mount(record));
+        }
+        if copy.mounted && record.size_bytes < assignment.size_bytes {
+            return Some(Step::Unmount(record));
+        }
+        record.attachment = assignment.attachment;
+        record.size_bytes = record.size_bytes.max(assignment.size_bytes);
+        Some(Step::Mount(record))
+    }
+
+    /// Creates a copy from the cheapest local source, or else downloads the head.
+    fn create_step(&self, plan: &Plan, assignment: &VolumeAssignment) -> Step {
+        let create = |source| Step::Create(Record::new(&plan.cluster_id, assignment), source);
+        let Some(head) = &assignment.head else {
+            return create(Source::Empty);
+        };
+        let older = || self.copies.values().filter(|copy| copy.record.volume_id == assignment.volume_id);
+        let is_reusable = |copy: &&LocalCopy| {
+            copy.record.matches_head(assignment)
+                && !copy.mounted
+                && plan.order_for(copy) != Some(CopyAction::Salvage)
+        };
+        if let Some(copy) = older().find(is_reusable) {
+            return create(Source::Copy(copy.record.copy_id));
+        }
+        if let Some(clones) = self.images.get(&head.digest) {
+            return create(
+                clones.last().cloned().map_or_else(|| Source::Image(head.digest.clone()), Source::Clone),
+            );
+        }
+        let base = older().filter(|copy| !copy.mounted).max_by_key(|copy| copy.record.pin);
+        let base = base.map(|copy| copy.record.copy_id);
+        Step::Download(Download { checkpoint: reference(head), base, is_background: false })
+    }
+}

@@ -1,0 +1,190 @@
+//! What the agent reports: its inventory and the status of its transfers.
+
+use prost::Message;
+use sandkeeper_proto::v1::{
+    Checkpoint, CheckpointOffer, CopyAction, Transfer, TransferDirection, VolumeActivity, VolumeAssignment,
+    VolumeCopy, VolumeStatus,
+};
+
+use super::state::{LocalCopy, Plan, State, unchanged_offer};
+use crate::step::{Key, Lane};
+
+/// The bound on an encoded inventory. A message may have 1 MiB.
+pub(super) const MAX_INVENTORY_BYTES: usize = 900 << 10;
+/// The bound on an error in a status, which has up to one for each assignment.
+const MAX_ERROR_CHARS: usize = 400;
+
+/// The volume data on an agent.
+#[derive(Clone, Debug, Default, PartialEq)]
+#[non_exhaustive]
+pub struct Inventory {
+    /// The local copies. If they do not fit into one message, some without an assignment are left out.
+    pub copies: Vec<VolumeCopy>,
+    /// The checkpoints that the leader should record.
+    pub offers: Vec<CheckpointOffer>,
+}
+
+impl State {
+    pub(crate) fn inventory(&self) -> Inventory {
+        let plan = self.plan.as_ref();
+        let offers =
+            plan.into_iter().flat_map(|plan| plan.assignments.values().filter_map(|a| self.offer(plan, a)));
+        let offers: Vec<_> = offers.collect();
+
+        let mut copies: Vec<_> = self.copies.values().collect();
+        copies.sort_by_cached_key(|copy| {
+            let is_assigned = plan.is_some_and(|plan| plan.assignment_of(&copy.record).is_some());
+            (!is_assigned, copy.upload.is_none() && copy.finished.is_none(), copy.record.matches.is_some())
+        });
+        // A field's tag and length take at most four bytes.
+        let mut bytes: usize = offers.iter().map(|offer| offer.encoded_len() + 4).sum();
+        let copies = copies.into_iter().map(describe).take_while(|copy| {
+            bytes += copy.encoded_len() + 4;
+            bytes <= MAX_INVENTORY_BYTES
+        });
+        Inventory { copies: copies.collect(), offers }
+    }
+
+    fn offer(&self, plan: &Plan, assignment: &VolumeAssignment) -> Option<CheckpointOffer> {
+        let is_requested = assignment.checkpoint_request != 0 && assignment.head.is_some();
+        let is_attaching = (self.running.get(&Lane::Volume(assignment.volume_id.clone())))
+            .is_some_and(|running| matches!(running.step.key(), Key::Attach(_)));
+        let is_unchanged = match self.copy_for(assignment) {
+            // Once the volume is unpinned, only the stored record shows that the copy needs no salvage.
+            Some(copy) if copy.unsaved => false,
+            Some(LocalCopy { finished: Some(finished), .. }) => {
+                let offer = finished.purpose.offer.clone()?;
+                return Some(CheckpointOffer { checkpoint: finished.checkpoint.clone(), ..offer });
+            }
+            Some(copy) => plan.has_store() && copy.record.matches_head(assignment),
+            None => !assignment.copy_expected,
+        };
+        (is_unchanged && !is_attaching && (assignment.detached || is_requested))
+            .then(|| unchanged_offer(assignment, false))
+    }
+
+    pub(crate) fn status(&self) -> VolumeStatus {
+        let Some(plan) = &self.plan else {
+            return VolumeStatus::default();
+        };
+        let mut activities = Vec::new();
+        for assignment in plan.assignments.values() {
+            let copy = self.copy_for(assignment);
+            let transfer = match (copy, self.missing_copy(assignment)) {
+                (Some(copy), _) => self.upload_of(copy),
+                (None, Some(error)) => Some(Transfer { error, ..idle(TransferDirection::Upload) }),
+                (None, None) => self.download_of(assignment.head.as_ref()),
+            };
+            let used_bytes = copy.and_then(|copy| copy.used_bytes);
+            activities.push(VolumeActivity {
+                id: assignment.volume_id.clone(),
+                used_bytes,
+                transfer,
+                prepared_clones: 0,
+            });
+        }
+        for pool in &plan.pools {
+            let clones = pool.checkpoint.as_ref().and_then(|checkpoint| self.images.get(&checkpoint.digest));
+            activities.push(VolumeActivity {
+                id: pool.snapshot_id.clone(),
+                used_bytes: None,
+                transfer: self.download_of(pool.checkpoint.as_ref()),
+                prepared_clones: pool.clones.min(clones.map_or(0, Vec::len) as u32),
+            });
+        }
+        for copy in self.copies.values().filter(|copy| plan.order_for(copy) == Some(CopyAction::Salvage)) {
+            let (id, used_bytes) = (copy.record.copy_id.to_string(), copy.used_bytes);
+            activities.push(VolumeActivity {
+                id,
+                used_bytes,
+                transfer: self.upload_of(copy),
+                prepared_clones: 0,
+            });
+        }
+        VolumeStatus { activities }
+    }
+
+    fn upload_of(&self, copy: &LocalCopy) -> Option<Transfer> {
+        let id = copy.record.copy_id;
+        let keys = [Key::Upload(id), Key::Capture(id), Key::Unmount(id), Key::Save(id), Key::Open];
+        self.transfer(TransferDirection::Upload, &Lane::Upload(id), &keys)
+            .or_else(|| copy.upload.is_some().then(|| idle(TransferDirection::Upload)))
+    }
+
+    fn download_of(&self, checkpoint: Option<&Checkpoint>) -> Option<Transfer> {
+        let digest =
+            checkpoint.map(|found| &found.digest).filter(|digest| !self.images.contains_key(*digest))?;
+        let keys = [Key::Download(digest.clone()), Key::Open];
+        self.transfer(TransferDirection::Download, &Lane::Image(digest.clone()), &keys)
+    }
+
+    /// The progress of the step in `lane`, with the error of the first of `keys` that has failed.
+    fn transfer(&self, direction: TransferDirection, lane: &Lane, keys: &[Key]) -> Option<Transfer> {
+        let failure = keys.iter().find_map(|key| self.failures.get(key));
+        let running =
+            self.running.get(lane).map(|running| (running.progress.done(), running.progress.total()));
+        let (done_bytes, total_bytes) = running.or(failure.map(|failure| failure.progress))?;
+        let error =
+            failure.map(|failure| failure.error.chars().take(MAX_ERROR_CHARS).collect()).unwrap_or_default();
+        Some(Transfer { done_bytes, total_bytes, error, ..idle(direction) })
+    }
+
+    /// What the mount of a volume waits for, and how many bytes it has downloaded.
+    pub(crate) fn waits_for(&self, volume_id: &str) -> Option<(String, u64)> {
+        self.waiters.values().find(|waiter| waiter.volume_id == volume_id && waiter.result.is_none())?;
+        let Some(assignment) = self.plan.as_ref().and_then(|plan| plan.assignments.get(volume_id)) else {
+            return Some(("waiting for the leader's volume plan".to_owned(), 0));
+        };
+        let name = &assignment.name;
+        let text = match (self.copy_for(assignment), self.download_of(assignment.head.as_ref())) {
+            (Some(copy), _) if self.is_in_use(copy) && copy.record.attachment != assignment.attachment => {
+                format!("waiting for the previous sandbox to release volume {name}")
+            }
+            (None, Some(Transfer { done_bytes, total_bytes, error, .. })) => {
+                let (done, total) = (done_bytes >> 20, total_bytes.div_ceil(1 << 20));
+                let error = if error.is_empty() { error } else { format!("; retrying after: {error}") };
+                return Some((
+                    format!("downloading volume {name}: {done} of {total} MiB{error}"),
+                    done_bytes,
+                ));
+            }
+            _ => format!("preparing volume {name}"),
+        };
+        Some((text, 0))
+    }
+
+    /// Whether the mount of a volume waits for work that has its own timeout: a step on the volume's image, or
+    /// the downloads that are ahead of it in the queue.
+    pub(crate) fn is_working_for(&self, volume_id: &str) -> bool {
+        let lane = self.running.get(&Lane::Volume(volume_id.to_owned()));
+        let assignment = self.plan.as_ref().and_then(|plan| plan.assignments.get(volume_id));
+        let is_queued = assignment.is_some_and(|found| {
+            self.copy_for(found).is_none() && self.download_of(found.head.as_ref()).is_none()
+        });
+        let is_healthy_download =
+            |key: Key| matches!(key, Key::Download(_)) && !self.failures.contains_key(&key);
+        lane.is_some_and(|running| matches!(running.step.key(), Key::Attach(_)))
+            || is_queued && self.running.values().any(|running| is_healthy_download(running.step.key()))
+    }
+}
+
+fn idle(direction: TransferDirection) -> Transfer {
+    Transfer { direction: direction.into(), ..Transfer::default() }
+}
+
+fn describe(copy: &LocalCopy) -> VolumeCopy {
+    let record = copy.record.clone();
+    let salvage = copy.finished.as_ref().filter(|finished| finished.purpose.offer.is_none());
+    VolumeCopy {
+        copy_id: record.copy_id.to_string(),
+        volume_id: record.volume_id,
+        namespace: record.namespace,
+        name: record.name,
+        cluster_id: record.cluster_id,
+        pin: record.pin,
+        size_bytes: record.size_bytes,
+        matches: record.matches.map(|checkpoint| checkpoint.name).unwrap_or_default(),
+        mounted: copy.mounted,
+        salvaged: salvage.and_then(|finished| finished.checkpoint.clone()),
+    }
+}

@@ -1,0 +1,256 @@
+//! What the manager knows: the plan, the local copies, and the work in progress.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use sandkeeper_proto::v1::{
+    Checkpoint, CheckpointOffer, CopyAction, CopyOrder, ReadyPool, VolumeAssignment, VolumePlan,
+};
+use sandkeeper_store::Progress;
+use tokio_util::sync::CancellationToken;
+use uuid::Uuid;
+
+use crate::error::MountError;
+use crate::record::{Record, reference};
+use crate::step::{Key, Lane, Mounted, Purpose, Step, Upload};
+use crate::temp_file::TempFile;
+
+/// The leader's plan, indexed.
+#[derive(Debug)]
+pub(super) struct Plan {
+    pub cluster_id: String,
+    pub store_url: String,
+    pub interval: Duration,
+    pub assignments: BTreeMap<String, VolumeAssignment>,
+    pub pools: Vec<ReadyPool>,
+    orders: BTreeMap<Uuid, CopyOrder>,
+}
+
+impl Plan {
+    pub(super) fn new(cluster_id: &str, plan: VolumePlan) -> Self {
+        let assignments = plan.assignments.into_iter().map(|found| (found.volume_id.clone(), found));
+        let orders = plan.orders.into_iter().filter_map(|order| Some((order.copy_id.parse().ok()?, order)));
+        Self {
+            cluster_id: cluster_id.to_owned(),
+            store_url: plan.store_url,
+            interval: Duration::from_millis(plan.checkpoint_interval_millis),
+            assignments: assignments.collect(),
+            pools: plan.pools,
+            orders: orders.collect(),
+        }
+    }
+
+    pub(super) fn has_store(&self) -> bool {
+        !self.store_url.is_empty()
+    }
+
+    pub(super) fn assignment_of(&self, record: &Record) -> Option<&VolumeAssignment> {
+        self.assignments.get(&record.volume_id).filter(|assignment| assignment.pin == record.pin)
+    }
+
+    /// The order that applies to a copy. None applies while the copy is assigned or mounted.
+    pub(super) fn order_for(&self, copy: &LocalCopy) -> Option<CopyAction> {
+        let order = self.orders.get(&copy.record.copy_id)?;
+        let applies =
+            order.pin == copy.record.pin && !copy.mounted && self.assignment_of(&copy.record).is_none();
+        applies.then(|| order.action())
+    }
+
+    /// What a snapshot of the copy would be uploaded as, if it were taken now.
+    pub(super) fn purpose_for(&self, copy: &LocalCopy) -> Option<Purpose> {
+        if !self.has_store() {
+            return None;
+        }
+        let cluster_id = self.cluster_id.clone();
+        let Some(assignment) = self.assignment_of(&copy.record) else {
+            let salvage = Purpose { cluster_id, sequence: 1, parent: None, offer: None };
+            return (self.order_for(copy) == Some(CopyAction::Salvage)).then_some(salvage);
+        };
+        Some(Purpose {
+            cluster_id,
+            sequence: assignment.next_sequence,
+            parent: assignment.head.as_ref().map(reference),
+            offer: Some(unchanged_offer(assignment, copy.mounted)),
+        })
+    }
+}
+
+/// The offer that says that a volume still has the data of its head.
+pub(super) fn unchanged_offer(assignment: &VolumeAssignment, mounted: bool) -> CheckpointOffer {
+    CheckpointOffer {
+        volume_id: assignment.volume_id.clone(),
+        pin: assignment.pin,
+        attachment: assignment.attachment,
+        parent: assignment.head.as_ref().map(|head| head.name.clone()).unwrap_or_default(),
+        checkpoint: None,
+        checkpoint_request: assignment.checkpoint_request,
+        is_final: assignment.detached && !mounted,
+    }
+}
+
+/// Who uses a mounted copy, under the attachment in its record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum User {
+    None,
+    /// The copy was mounted before the agent started, so a sandbox may still use it.
+    Unknown,
+    Sandbox,
+}
+
+/// A finished upload, or a finding that none is needed, that the leader has yet to record.
+#[derive(Debug)]
+pub(super) struct Finished {
+    pub purpose: Purpose,
+    pub checkpoint: Option<Checkpoint>,
+}
+
+/// An image of a volume on this agent.
+#[derive(Debug)]
+pub(crate) struct LocalCopy {
+    pub(super) record: Record,
+    /// `record` differs from the stored one.
+    pub(super) unsaved: bool,
+    pub(super) mounted: bool,
+    pub(super) user: User,
+    /// The mounted copy has the data of the checkpoint with this name while its write counter has this value.
+    pub(super) clean: Option<(String, u64)>,
+    /// When the copy was last examined for changes.
+    pub(super) examined: Instant,
+    pub(super) upload: Option<Arc<Upload>>,
+    /// The image still equals the snapshot of `upload`.
+    pub(super) equals_upload: bool,
+    pub(super) finished: Option<Finished>,
+    /// The digest of another volume's checkpoint from which the copy started. More clones of it are likely.
+    pub(super) origin: Option<String>,
+    pub(super) used_bytes: Option<u64>,
+}
+
+impl LocalCopy {
+    pub(crate) fn new(record: Record, mounted: bool, now: Instant) -> Self {
+        Self {
+            record,
+            unsaved: false,
+            mounted,
+            user: if mounted { User::Unknown } else { User::None },
+            clean: None,
+            examined: now,
+            upload: None,
+            equals_upload: false,
+            finished: None,
+            origin: None,
+            used_bytes: None,
+        }
+    }
+}
+
+/// A call of `mount` that has not returned.
+#[derive(Debug)]
+pub(super) struct Waiter {
+    pub volume_id: String,
+    pub attachment: i64,
+    pub result: Option<Result<(Uuid, Mounted), MountError>>,
+}
+
+/// A step that is being executed.
+#[derive(Clone)]
+pub(crate) struct Running {
+    pub step: Step,
+    pub store_url: String,
+    pub progress: Progress,
+    /// Only transfers can be cancelled.
+    pub cancel: CancellationToken,
+}
+
+/// The last failure of a step that has not succeeded since.
+#[derive(Debug)]
+pub(super) struct Failure {
+    pub error: String,
+    pub attempts: u32,
+    pub retry_at: Instant,
+    /// The bytes that the attempt had transferred, and the total.
+    pub progress: (u64, u64),
+}
+
+/// The state of a volume manager.
+pub(crate) struct State {
+    pub(super) capacity: u64,
+    /// `None` until the first plan arrives. Until then nothing is mounted, uploaded or deleted.
+    pub(super) plan: Option<Plan>,
+    pub(super) copies: BTreeMap<Uuid, LocalCopy>,
+    /// The checkpoint images by digest, each with its prepared clones.
+    pub(super) images: BTreeMap<String, Vec<Arc<TempFile>>>,
+    pub(super) waiters: BTreeMap<u64, Waiter>,
+    pub(super) next_waiter: u64,
+    pub(super) running: BTreeMap<Lane, Running>,
+    pub(super) failures: BTreeMap<Key, Failure>,
+    /// The image directory is available.
+    pub(super) is_open: bool,
+    pub(super) last_active: Instant,
+    pub(super) measured: Instant,
+    /// The bytes that the disk lacks to have its reserve free.
+    pub(super) shortfall: u64,
+    pub(super) stopping: bool,
+}
+
+impl State {
+    /// The state after recovery. `images` is `None` if the image directory is closed.
+    pub(crate) fn new(
+        capacity: u64,
+        copies: Vec<LocalCopy>,
+        images: Option<Vec<String>>,
+        now: Instant,
+    ) -> Self {
+        Self {
+            capacity,
+            plan: None,
+            copies: copies.into_iter().map(|copy| (copy.record.copy_id, copy)).collect(),
+            is_open: images.is_some(),
+            images: images.into_iter().flatten().map(|digest| (digest, Vec::new())).collect(),
+            waiters: BTreeMap::new(),
+            next_waiter: 0,
+            running: BTreeMap::new(),
+            failures: BTreeMap::new(),
+            last_active: now,
+            measured: now,
+            shortfall: 0,
+            stopping: false,
+        }
+    }
+
+    pub(super) fn copy_for(&self, assignment: &VolumeAssignment) -> Option<&LocalCopy> {
+        let mut copies = self.copies.values();
+        copies.find(|copy| copy.record.pin == assignment.pin && copy.record.volume_id == assignment.volume_id)
+    }
+
+    /// The assignments for which a call of `mount` still waits.
+    pub(super) fn awaited(&self) -> impl Iterator<Item = &VolumeAssignment> {
+        let waiting = self.waiters.values().filter(|waiter| waiter.result.is_none());
+        waiting.filter_map(|waiter| self.plan.as_ref()?.assignments.get(&waiter.volume_id))
+    }
+
+    /// Whether a sandbox uses the copy, or is about to.
+    pub(super) fn is_in_use(&self, copy: &LocalCopy) -> bool {
+        let is_granted =
+            |waiter: &Waiter| matches!(&waiter.result, Some(Ok((id, _))) if *id == copy.record.copy_id);
+        copy.user != User::None || self.waiters.values().any(is_granted)
+    }
+
+    /// Whether the passing of time alone can lead to a step.
+    pub(crate) fn needs_timer(&self) -> bool {
+        self.is_open || !self.copies.is_empty() || !self.failures.is_empty()
+    }
+
+    /// The earliest time after `now` at which a failed step may be retried.
+    pub(crate) fn next_retry(&self, now: Instant) -> Option<Instant> {
+        self.failures.values().map(|failure| failure.retry_at).filter(|at| *at > now).min()
+    }
+
+    /// Whether a shutdown has done all that it can.
+    pub(crate) fn has_stopped(&self) -> bool {
+        let mut mounted = self.copies.values().filter(|copy| copy.mounted).peekable();
+        let is_done =
+            if mounted.peek().is_some() { mounted.all(|copy| self.is_in_use(copy)) } else { !self.is_open };
+        self.stopping && self.running.is_empty() && is_done
+    }
+}

@@ -1,0 +1,182 @@
+//! Chooses the steps to run.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use sandkeeper_proto::v1::CopyAction;
+
+use super::state::{LocalCopy, Plan, Running, State};
+use crate::step::{Capture, Key, Lane, Step};
+
+const MEASURE_INTERVAL: Duration = Duration::from_secs(2);
+/// The image directory is closed after this long without a mounted copy or any work.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
+/// The same, if the directory holds nothing that would make a later start faster.
+const EMPTY_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Each class of steps has its own concurrency limit, so that no class delays another.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Class {
+    Mount,
+    Capture,
+    Housekeeping,
+    Download,
+    PoolDownload,
+    Upload,
+    PeriodicUpload,
+}
+
+impl Class {
+    fn of(step: &Step) -> Self {
+        match step {
+            Step::Create(..) | Step::Mount(_) | Step::Unmount(_) | Step::Save(_) => Self::Mount,
+            Step::Capture(_) => Self::Capture,
+            Step::Download(download) if download.is_background => Self::PoolDownload,
+            Step::Download(_) => Self::Download,
+            Step::Upload(upload) if upload.purpose.is_periodic() => Self::PeriodicUpload,
+            Step::Upload(_) => Self::Upload,
+            _ => Self::Housekeeping,
+        }
+    }
+
+    fn limit(self) -> usize {
+        match self {
+            Self::Mount => 16,
+            Self::Capture | Self::Housekeeping => 4,
+            Self::Download => 3,
+            Self::Upload | Self::PeriodicUpload => 2,
+            Self::PoolDownload => 1,
+        }
+    }
+}
+
+impl State {
+    /// Starts every step that can run now. The caller executes them and passes each result to `finish`.
+    pub(crate) fn start_steps(&mut self, now: Instant) -> Vec<Running> {
+        self.drop_obsolete();
+        if self.running.contains_key(&Lane::Storage) {
+            return Vec::new();
+        }
+        let mut wanted = self.wanted_steps(now);
+        self.forget_failures(&wanted, now);
+        let has_pools = !self.stopping && self.plan.as_ref().is_some_and(|plan| !plan.pools.is_empty());
+        let is_busy = self.running.keys().any(|lane| *lane != Lane::Measure);
+        if !wanted.is_empty() || is_busy || has_pools || self.copies.values().any(|copy| copy.mounted) {
+            self.last_active = now;
+        } else if self.is_open && self.running.is_empty() && now >= self.last_active + self.idle_timeout() {
+            wanted.push(Step::Close);
+        }
+        if !self.is_open && !wanted.is_empty() {
+            wanted = vec![Step::Open];
+        } else if self.is_measurement_due(now) && !matches!(wanted.last(), Some(Step::Close)) {
+            let mounted = self.copies.iter().filter(|(_, copy)| copy.mounted);
+            wanted.insert(0, Step::Measure(mounted.map(|(id, _)| *id).collect()));
+        }
+
+        let mut started = Vec::new();
+        for step in wanted {
+            if self.can_start(&step, now) {
+                started.extend(self.start(step, now));
+            }
+        }
+        started
+    }
+
+    fn idle_timeout(&self) -> Duration {
+        match (self.stopping, self.copies.is_empty()) {
+            (true, _) => Duration::ZERO,
+            (false, true) => EMPTY_TIMEOUT,
+            (false, false) => IDLE_TIMEOUT,
+        }
+    }
+
+    fn is_measurement_due(&self, now: Instant) -> bool {
+        !self.stopping && !self.copies.is_empty() && now >= self.measured + MEASURE_INTERVAL
+    }
+
+    fn can_start(&self, step: &Step, now: Instant) -> bool {
+        let class = Class::of(step);
+        !self.running.contains_key(&step.lane())
+            && self.failures.get(&step.key()).is_none_or(|failure| failure.retry_at <= now)
+            && self.running.values().filter(|running| Class::of(&running.step) == class).count()
+                < class.limit()
+    }
+
+    /// Forgets the failures of steps that are no longer wanted.
+    fn forget_failures(&mut self, wanted: &[Step], now: Instant) {
+        if self.failures.is_empty() {
+            return;
+        }
+        let running = self.running.values().map(|running| &running.step);
+        let mut keys: BTreeSet<_> = wanted.iter().chain(running).map(Step::key).collect();
+        if !self.is_open && !wanted.is_empty() {
+            keys.insert(Key::Open);
+        }
+        self.failures.retain(|key, failure| failure.retry_at > now || keys.contains(key));
+    }
+
+    /// The steps that would bring the agent closer to the plan, the most urgent first.
+    fn wanted_steps(&self, now: Instant) -> Vec<Step> {
+        let plan = self.plan.as_ref().filter(|_| !self.stopping);
+        let mut steps = Vec::new();
+        if let Some(plan) = plan {
+            steps.extend(self.awaited().filter_map(|assignment| self.mount_step(plan, assignment)));
+        }
+        // An attachment that waits for its mount must not lose the copy to other work.
+        let is_awaited = |copy: &&LocalCopy| {
+            self.awaited()
+                .any(|found| found.pin == copy.record.pin && found.volume_id == copy.record.volume_id)
+        };
+        for copy in self.copies.values().filter(|copy| !is_awaited(copy)) {
+            if copy.mounted && !self.is_in_use(copy) {
+                steps.push(Step::Unmount(copy.record.clone()));
+            }
+            if copy.unsaved {
+                steps.push(Step::Save(copy.record.clone()));
+            }
+        }
+        let Some(plan) = plan else {
+            return steps;
+        };
+
+        // The longest wait goes first, so that no volume starves.
+        let mut copies: Vec<_> = self.copies.values().collect();
+        copies.sort_by_key(|copy| {
+            let failure = self.failures.get(&Key::Upload(copy.record.copy_id));
+            failure.map_or(copy.examined, |failure| failure.retry_at)
+        });
+        for copy in copies {
+            if let Some(upload) = &copy.upload {
+                steps.push(Step::Upload(upload.clone()));
+            } else if plan.order_for(copy) == Some(CopyAction::Remove) {
+                steps.extend(
+                    (!self.helps_start(plan, &copy.record)).then(|| Step::Remove(copy.record.clone())),
+                );
+            } else if copy.mounted || !is_awaited(&copy) {
+                steps.extend(capture_step(plan, copy, now));
+            }
+        }
+        steps.extend(self.pool_steps(plan));
+        steps.extend(self.cache_evictions(plan));
+        steps.extend(self.image_evictions(plan));
+        steps
+    }
+}
+
+fn capture_step(plan: &Plan, copy: &LocalCopy, now: Instant) -> Option<Step> {
+    let purpose = plan.purpose_for(copy).filter(|_| copy.finished.is_none())?;
+    if plan.assignment_of(&copy.record).is_some_and(|assignment| copy.record.matches_head(assignment)) {
+        return None;
+    }
+    if purpose.is_periodic() && now.duration_since(copy.examined) < plan.interval {
+        return None;
+    }
+    let clean = copy.clean.as_ref().zip(purpose.parent.as_ref());
+    let clean_at = clean.filter(|((name, _), head)| *name == head.name).map(|((_, counter), _)| *counter);
+    Some(Step::Capture(Box::new(Capture {
+        record: copy.record.clone(),
+        mounted: copy.mounted,
+        clean_at,
+        purpose,
+    })))
+}

@@ -1,0 +1,265 @@
+//! How a new plan, and the start and the end of a step, change the state.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use sandkeeper_proto::v1::{Checkpoint, VolumePlan};
+use sandkeeper_store::Progress;
+use tokio_util::sync::CancellationToken;
+
+use super::state::{Failure, Finished, LocalCopy, Plan, Running, State};
+use crate::error::MountError;
+use crate::record::{Record, reference};
+use crate::step::{Fault, Lane, Outcome, Purpose, Source, Step, Upload};
+
+const FIRST_RETRY: Duration = Duration::from_millis(100);
+const MAX_RETRY: Duration = Duration::from_secs(5);
+/// The delay before a ready pool tries a damaged checkpoint again.
+const DAMAGE_RETRY: Duration = Duration::from_secs(60);
+
+/// Whether the leader would still record an upload that was captured for `old`, given what a capture would be
+/// for now.
+fn is_current(old: &Purpose, now: &Purpose) -> bool {
+    let attachment = |purpose: &Purpose| purpose.offer.as_ref().map(|offer| offer.attachment);
+    (&old.cluster_id, old.sequence, &old.parent) == (&now.cluster_id, now.sequence, &now.parent)
+        && attachment(old) == attachment(now)
+}
+
+impl State {
+    pub(crate) fn apply(&mut self, cluster_id: &str, plan: VolumePlan) {
+        self.plan = Some(Plan::new(cluster_id, plan));
+        self.drop_obsolete();
+    }
+
+    /// Invents the copies that the plan expects. A simulated manager has no disk to keep them across a restart.
+    pub(crate) fn assume_expected_copies(&mut self, cluster_id: &str, plan: &VolumePlan, now: Instant) {
+        for assignment in &plan.assignments {
+            if self.missing_copy(assignment).is_some() {
+                let record = Record::new(cluster_id, assignment);
+                self.copies.insert(record.copy_id, LocalCopy::new(record, false, now));
+            }
+        }
+    }
+
+    pub(crate) fn stop(&mut self) {
+        self.stopping = true;
+        self.drop_obsolete();
+    }
+
+    /// Drops the calls, offers, uploads and clones that the plan no longer wants.
+    pub(super) fn drop_obsolete(&mut self) {
+        self.reject_waiters();
+        let Some(plan) = &self.plan else { return };
+        for (id, copy) in &mut self.copies {
+            if plan.assignment_of(&copy.record).is_some() && copy.record.cluster_id != plan.cluster_id {
+                copy.record.cluster_id.clone_from(&plan.cluster_id);
+                copy.unsaved = true;
+            }
+            if copy.upload.is_none() && copy.finished.is_none() {
+                continue;
+            }
+            let now = plan.purpose_for(copy).filter(|_| !self.stopping);
+            // An upload that is not running gives way to a capture that also fulfils a newer request.
+            let is_running = self.running.contains_key(&Lane::Upload(*id));
+            let keeps = |purpose: &Purpose, has_value: bool| {
+                now.as_ref()
+                    .is_some_and(|now| if has_value { is_current(purpose, now) } else { purpose == now })
+            };
+            copy.upload.take_if(|upload| !keeps(&upload.purpose, is_running));
+            copy.finished.take_if(|finished| !keeps(&finished.purpose, finished.checkpoint.is_some()));
+        }
+        for (digest, clones) in &mut self.images {
+            clones.truncate(if self.stopping { 0 } else { plan.wanted_clones(digest) });
+        }
+        for running in self.running.values() {
+            let is_wanted = match &running.step {
+                Step::Upload(upload) => {
+                    self.copies.get(&upload.record.copy_id).is_some_and(|c| c.upload.is_some())
+                }
+                Step::Download(download) => {
+                    let heads = self.awaited().map(|assignment| &assignment.head);
+                    let mut wanted = heads.chain(plan.pools.iter().map(|pool| &pool.checkpoint)).flatten();
+                    !self.stopping && wanted.any(|found| found.digest == download.checkpoint.digest)
+                }
+                _ => true,
+            };
+            if !is_wanted {
+                running.cancel.cancel();
+            }
+        }
+    }
+
+    /// Marks a step as running. Returns `None` if an earlier step has taken what it needs.
+    pub(super) fn start(&mut self, mut step: Step, now: Instant) -> Option<Running> {
+        match &mut step {
+            Step::Measure(_) => self.measured = now,
+            Step::Create(_, Source::Copy(id)) => drop(self.copies.remove(id)?),
+            Step::Create(record, source @ Source::Clone(_)) => {
+                let digest = &record.matches.as_ref()?.digest;
+                *source =
+                    self.images.get_mut(digest)?.pop().map_or(Source::Image(digest.clone()), Source::Clone);
+            }
+            Step::Mount(record) => {
+                let copy = self.copies.get_mut(&record.copy_id)?;
+                copy.record.matches = None;
+                copy.equals_upload = false;
+            }
+            Step::Evict(digest) => drop(self.images.remove(digest)?),
+            _ => {}
+        }
+        let store_url = self.plan.as_ref().map(|plan| plan.store_url.clone()).unwrap_or_default();
+        let running =
+            Running { step, store_url, progress: Progress::default(), cancel: CancellationToken::new() };
+        self.running.insert(running.step.lane(), running.clone());
+        Some(running)
+    }
+
+    /// Records the result of a step. Returns the error if it differs from that of the previous attempt.
+    pub(crate) fn finish(
+        &mut self,
+        done: Running,
+        result: Result<Outcome, Fault>,
+        now: Instant,
+    ) -> Option<String> {
+        let (key, step) = (done.step.key(), done.step);
+        let previous = self.failures.remove(&key);
+        let attempts = previous.as_ref().map_or(0, |failure| failure.attempts);
+        let mut delay = (FIRST_RETRY * 2_u32.pow(attempts.min(8))).min(MAX_RETRY);
+        self.running.remove(&step.lane());
+        let error = match result {
+            Ok(outcome) => {
+                self.succeed(step, outcome, now);
+                None
+            }
+            Err(Fault::Cancelled) => None,
+            Err(Fault::Unavailable(error)) => Some(error),
+            Err(Fault::Failed(error)) => {
+                if matches!((&step, &error), (Step::Download(d), MountError::Volume(_)) if d.is_background) {
+                    delay = DAMAGE_RETRY;
+                }
+                self.fail_waiters(&step, &error);
+                Some(error.to_string())
+            }
+        };
+        if let Some(error) = error.clone() {
+            let progress = (done.progress.done(), done.progress.total());
+            self.failures
+                .insert(key, Failure { error, attempts: attempts + 1, retry_at: now + delay, progress });
+        }
+        self.drop_obsolete();
+        error.filter(|error| previous.is_none_or(|previous| previous.error != *error))
+    }
+
+    fn fail_waiters(&mut self, step: &Step, error: &MountError) {
+        let affected = self.awaited().filter(|assignment| match step {
+            Step::Open => true,
+            // The next attempt uses another source.
+            Step::Create(_, Source::Copy(_) | Source::Clone(_)) => false,
+            Step::Create(record, _) | Step::Mount(record) => {
+                record.volume_id == assignment.volume_id && record.attachment == assignment.attachment
+            }
+            Step::Download(download) => {
+                assignment.head.as_ref().is_some_and(|head| head.digest == download.checkpoint.digest)
+                    && self.copy_for(assignment).is_none()
+            }
+            _ => false,
+        });
+        let affected: Vec<_> = affected.map(|assignment| assignment.volume_id.clone()).collect();
+        for waiter in self.waiters.values_mut().filter(|waiter| affected.contains(&waiter.volume_id)) {
+            waiter.result.get_or_insert_with(|| Err(error.clone()));
+        }
+    }
+
+    fn succeed(&mut self, step: Step, outcome: Outcome, now: Instant) -> Option<()> {
+        match (step, outcome) {
+            (_, Outcome::Opened(digests)) => {
+                self.images = digests.into_iter().map(|digest| (digest, Vec::new())).collect();
+                self.is_open = true;
+            }
+            (Step::Close, _) => self.is_open = false,
+            (_, Outcome::Measured { shortfall, used }) => {
+                self.shortfall = shortfall;
+                for (id, bytes) in used {
+                    self.copies.entry(id).and_modify(|copy| copy.used_bytes = Some(bytes));
+                }
+            }
+            (Step::Create(mut record, _), outcome) => {
+                record.matches.take_if(|_| matches!(outcome, Outcome::Formatted));
+                let origin = record.matches.as_ref().filter(|head| !head.name.contains(&record.volume_id));
+                let origin = origin.map(|head| head.digest.clone());
+                let copy = LocalCopy { unsaved: true, origin, ..LocalCopy::new(record, false, now) };
+                self.copies.insert(copy.record.copy_id, copy);
+            }
+            (Step::Mount(mut record), Outcome::Mounted { mounted, clean_at }) => {
+                for waiter in self.waiters.values_mut() {
+                    if waiter.volume_id == record.volume_id && waiter.attachment == record.attachment {
+                        waiter.result.get_or_insert_with(|| Ok((record.copy_id, mounted.clone())));
+                    }
+                }
+                let copy = self.copies.get_mut(&record.copy_id)?;
+                let matched = record.matches.take();
+                if !copy.mounted {
+                    copy.clean = matched.map(|checkpoint| checkpoint.name).zip(clean_at);
+                }
+                (copy.record, copy.unsaved, copy.mounted) = (record, false, true);
+            }
+            (Step::Unmount(record), _) => {
+                let copy = self.copies.get_mut(&record.copy_id)?;
+                (copy.mounted, copy.clean) = (false, None);
+            }
+            (Step::Save(record), _) => {
+                let copy = self.copies.get_mut(&record.copy_id)?;
+                copy.unsaved = copy.record != record;
+            }
+            (Step::Remove(record), _) => {
+                self.shortfall = self.shortfall.saturating_sub(record.used_bytes);
+                self.copies.remove(&record.copy_id);
+            }
+            (Step::Capture(capture), outcome) => {
+                let copy = self.copies.get_mut(&capture.record.copy_id)?;
+                let (record, purpose) = (capture.record, capture.purpose);
+                copy.examined = now;
+                if let Outcome::Captured(snapshot) = outcome {
+                    copy.used_bytes = Some(snapshot.used_bytes);
+                    copy.equals_upload = !capture.mounted;
+                    copy.upload = Some(Arc::new(Upload { record, purpose, snapshot, resume: None.into() }));
+                } else if !purpose.is_periodic() {
+                    copy.finished = Some(Finished { purpose, checkpoint: None });
+                }
+            }
+            (Step::Upload(upload), Outcome::Uploaded { checkpoint, kept }) => {
+                if let Some(checkpoint) = checkpoint.as_ref().filter(|_| kept) {
+                    self.images.entry(checkpoint.digest.clone()).or_default();
+                }
+                self.copies.get_mut(&upload.record.copy_id)?.uploaded(&upload, checkpoint);
+            }
+            (Step::Download(download), _) => drop(self.images.insert(download.checkpoint.digest, Vec::new())),
+            (Step::Prepare(digest), Outcome::Prepared(file)) => {
+                self.images.get_mut(&digest)?.push(Arc::new(file))
+            }
+            _ => {}
+        }
+        Some(())
+    }
+}
+
+impl LocalCopy {
+    fn uploaded(&mut self, upload: &Arc<Upload>, checkpoint: Option<Checkpoint>) {
+        if self.upload.take_if(|current| Arc::ptr_eq(current, upload)).is_none() {
+            return;
+        }
+        let purpose = upload.purpose.clone();
+        if purpose.offer.is_some() {
+            let stored_as = checkpoint.as_ref().map(reference).or_else(|| purpose.parent.clone());
+            self.clean = stored_as.as_ref().map(|found| found.name.clone()).zip(upload.snapshot.clean_at);
+            if self.equals_upload {
+                self.record.matches = stored_as;
+                self.record.used_bytes = upload.snapshot.used_bytes;
+                self.unsaved = true;
+            }
+        }
+        if checkpoint.is_some() || !purpose.is_periodic() {
+            self.finished = Some(Finished { purpose, checkpoint });
+        }
+    }
+}

@@ -1,0 +1,99 @@
+//! The task that starts the planner's steps and feeds their results back.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use sandkeeper_proto::v1::VolumeStatus;
+use tokio::sync::{Notify, watch};
+use tokio_util::sync::CancellationToken;
+
+use crate::host::Host;
+use crate::plan::{Inventory, Running, State};
+use crate::step::Fault;
+use crate::transfer::Stores;
+use crate::{disk, simulated};
+
+/// How often the planner runs while the agent has volumes and nothing else happens.
+const TICK: Duration = Duration::from_millis(500);
+
+/// What the handles, the reconciler and the running steps share.
+pub(crate) struct Shared {
+    pub state: Mutex<State>,
+    /// `None` for a simulated manager.
+    pub host: Option<Arc<Host>>,
+    stores: Stores,
+    wake: Notify,
+    /// Signals each pass of the planner.
+    pub passes: watch::Sender<()>,
+    pub inventory: watch::Sender<Inventory>,
+    pub status: watch::Sender<VolumeStatus>,
+}
+
+impl Shared {
+    pub(crate) fn new(state: State, host: Option<Arc<Host>>, stores: Stores) -> Self {
+        Self {
+            inventory: watch::Sender::new(state.inventory()),
+            status: watch::Sender::default(),
+            passes: watch::Sender::new(()),
+            wake: Notify::new(),
+            state: Mutex::new(state),
+            host,
+            stores,
+        }
+    }
+
+    /// Changes the state and wakes the planner.
+    pub(crate) fn update<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
+        let result = change(&mut self.state.lock());
+        self.wake.notify_one();
+        result
+    }
+
+    /// The caller holds the lock, so that an older report never replaces a newer one.
+    pub(crate) fn publish(&self, state: &State) {
+        replace_if_changed(&self.inventory, state.inventory());
+        replace_if_changed(&self.status, state.status());
+    }
+
+    pub(crate) async fn reconcile(self: Arc<Self>, stop: CancellationToken) {
+        loop {
+            let now = Instant::now();
+            let deadline = {
+                let mut state = self.state.lock();
+                for running in state.start_steps(now) {
+                    tokio::spawn(self.clone().run(running));
+                }
+                self.publish(&state);
+                state.needs_timer().then(|| state.next_retry(now).map_or(now + TICK, |at| at.min(now + TICK)))
+            };
+            self.passes.send_replace(());
+            tokio::select! {
+                () = stop.cancelled() => return,
+                () = self.wake.notified() => {}
+                () = async { tokio::time::sleep_until(deadline.unwrap_or(now).into()).await }, if deadline.is_some() => {}
+            }
+        }
+    }
+
+    async fn run(self: Arc<Self>, running: Running) {
+        let result = if let Some(host) = &self.host {
+            disk::execute(host, &self.stores, &running).await
+        } else {
+            let step = simulated::execute(&self.stores, &running);
+            running.cancel.run_until_cancelled(step).await.unwrap_or(Err(Fault::Cancelled))
+        };
+        let step = running.step.key();
+        if let Some(error) = self.update(|state| state.finish(running, result, Instant::now())) {
+            tracing::warn!(?step, error, "a volume operation failed");
+        }
+    }
+}
+
+fn replace_if_changed<T: PartialEq>(sender: &watch::Sender<T>, new: T) {
+    sender.send_if_modified(|current| {
+        let has_changed = *current != new;
+        *current = new;
+        has_changed
+    });
+}

@@ -1,0 +1,98 @@
+//! The stored metadata of a copy.
+
+use anyhow::{Result, ensure};
+use sandkeeper_proto::v1::{Checkpoint, VolumeAssignment, VolumeKind};
+use sandkeeper_store::CheckpointRef;
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+const VERSION: u32 = 1;
+
+/// The metadata of one image of a volume. It is stored as JSON, and is durable before the image is mounted.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Record {
+    pub copy_id: Uuid,
+    pub volume_id: String,
+    pub namespace: String,
+    pub name: String,
+    pub cluster_id: String,
+    pub pin: i64,
+    /// The attachment for which the copy was last mounted.
+    pub attachment: i64,
+    /// A container's writable layer needs setuid programs. Other volumes are mounted with `nosuid`.
+    pub allows_setuid: bool,
+    /// The image is grown to this size before it is mounted.
+    pub size_bytes: u64,
+    /// The bytes in use at the last checkpoint.
+    pub used_bytes: u64,
+    /// The checkpoint that has exactly the image's data. It is cleared before the image can change.
+    pub matches: Option<CheckpointRef>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Versioned<T> {
+    version: u32,
+    copy: T,
+}
+
+impl Record {
+    /// The record of a new copy that starts from the assignment's head.
+    pub(crate) fn new(cluster_id: &str, assignment: &VolumeAssignment) -> Self {
+        Self {
+            copy_id: Uuid::new_v4(),
+            volume_id: assignment.volume_id.clone(),
+            namespace: assignment.namespace.clone(),
+            name: assignment.name.clone(),
+            cluster_id: cluster_id.to_owned(),
+            pin: assignment.pin,
+            attachment: assignment.attachment,
+            allows_setuid: assignment.kind() == VolumeKind::Disk,
+            size_bytes: assignment.size_bytes,
+            used_bytes: assignment.head.as_ref().map_or(0, |head| head.used_bytes),
+            matches: assignment.head.as_ref().map(reference),
+        }
+    }
+
+    /// Whether the image has exactly the data of the assignment's head.
+    pub(crate) fn matches_head(&self, assignment: &VolumeAssignment) -> bool {
+        self.matches.as_ref().zip(assignment.head.as_ref()).is_some_and(|(own, head)| own.name == head.name)
+    }
+
+    pub(crate) fn encode(&self) -> Result<String> {
+        Ok(serde_json::to_string_pretty(&Versioned { version: VERSION, copy: self })? + "\n")
+    }
+
+    pub(crate) fn decode(bytes: &[u8]) -> Result<Self> {
+        let Versioned { version, copy } = serde_json::from_slice::<Versioned<serde_json::Value>>(bytes)?;
+        ensure!(version == VERSION, "it has format version {version}, and this release reads {VERSION}");
+        Ok(serde_json::from_value(copy)?)
+    }
+}
+
+/// The store's name for a checkpoint.
+pub(crate) fn reference(checkpoint: &Checkpoint) -> CheckpointRef {
+    CheckpointRef { name: checkpoint.name.clone(), digest: checkpoint.digest.clone() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const GOLDEN: &str = include_str!("golden-copy-1.json");
+
+    #[test]
+    fn version_1_is_read_and_written_unchanged() {
+        let record = Record::decode(GOLDEN.as_bytes()).unwrap();
+        assert_eq!(
+            (record.name.as_str(), record.pin, record.size_bytes),
+            ("web.home", 1_700_000_000, 5 << 30)
+        );
+        assert_eq!(record.encode().unwrap(), GOLDEN);
+    }
+
+    #[test]
+    fn a_newer_version_is_refused() {
+        let error = Record::decode(br#"{"version": 2, "copy": {}}"#).unwrap_err();
+        assert!(error.to_string().contains("format version 2"), "{error}");
+    }
+}

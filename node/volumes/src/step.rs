@@ -1,0 +1,231 @@
+//! The steps that the planner issues, and their outcomes.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use sandkeeper_proto::v1::{Checkpoint, CheckpointOffer};
+use sandkeeper_store::CheckpointRef;
+use uuid::Uuid;
+
+use crate::error::MountError;
+use crate::record::Record;
+use crate::temp_file::TempFile;
+
+/// A volume that is ready for a sandbox.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Mounted {
+    /// The directory to bind into the sandbox. The simulated manager returns an empty path.
+    pub path: PathBuf,
+    /// The directory is empty, so the caller may change its owner to the sandbox's user.
+    pub is_new: bool,
+}
+
+/// A unit of work. A *copy* is a writable image of a volume. A *checkpoint image* is a read-only image with the
+/// data of a checkpoint, and is identified by the checkpoint's digest.
+#[derive(Clone, Debug)]
+pub(crate) enum Step {
+    /// Makes the image directory available.
+    Open,
+    Close,
+    /// Measures the free disk space and the usage of these mounted copies.
+    Measure(Vec<Uuid>),
+    /// Creates the image of a new copy. A later step stores the record.
+    Create(Record, Source),
+    /// Stores the record without `matches`, grows the image, and mounts it.
+    Mount(Record),
+    Unmount(Record),
+    Save(Record),
+    Remove(Record),
+    Capture(Box<Capture>),
+    Upload(Arc<Upload>),
+    Download(Download),
+    /// Clones a checkpoint image for a ready pool.
+    Prepare(String),
+    /// Deletes a checkpoint image.
+    Evict(String),
+}
+
+/// Where the data of a new copy comes from.
+#[derive(Clone, Debug)]
+pub(crate) enum Source {
+    Empty,
+    /// An older copy that matches the head. It is consumed.
+    Copy(Uuid),
+    /// A prepared clone. It is consumed.
+    Clone(Arc<TempFile>),
+    Image(String),
+}
+
+/// Takes a consistent snapshot of a copy.
+#[derive(Clone, Debug)]
+pub(crate) struct Capture {
+    pub record: Record,
+    pub mounted: bool,
+    /// The copy has not changed since the head if its write counter still has this value.
+    pub clean_at: Option<u64>,
+    pub purpose: Purpose,
+}
+
+/// What a snapshot is uploaded as.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct Purpose {
+    pub cluster_id: String,
+    pub sequence: u64,
+    pub parent: Option<CheckpointRef>,
+    /// The offer, still without its checkpoint. `None` for a salvage upload.
+    pub offer: Option<CheckpointOffer>,
+}
+
+impl Purpose {
+    /// Whether only the checkpoint interval caused this upload, so that nobody waits for it.
+    pub(crate) fn is_periodic(&self) -> bool {
+        self.offer.as_ref().is_some_and(|offer| !offer.is_final && offer.checkpoint_request == 0)
+    }
+}
+
+/// A consistent image of a copy at one time.
+#[derive(Debug, Default)]
+pub(crate) struct Snapshot {
+    pub file: TempFile,
+    /// In Unix nanoseconds.
+    pub time: i64,
+    pub used_bytes: u64,
+    /// The value that the write counter of a mounted copy keeps until the copy changes again.
+    pub clean_at: Option<u64>,
+    pub frozen: Duration,
+}
+
+/// A snapshot on its way to the store.
+pub(crate) struct Upload {
+    pub record: Record,
+    pub purpose: Purpose,
+    pub snapshot: Snapshot,
+    /// What earlier attempts have uploaded.
+    pub resume: tokio::sync::Mutex<Option<sandkeeper_store::Upload>>,
+}
+
+impl std::fmt::Debug for Upload {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Upload").field("purpose", &self.purpose).finish_non_exhaustive()
+    }
+}
+
+/// Fetches a checkpoint image.
+#[derive(Clone, Debug)]
+pub(crate) struct Download {
+    pub checkpoint: CheckpointRef,
+    /// An older copy of the same volume. Only the blocks that it lacks are downloaded.
+    pub base: Option<Uuid>,
+    /// No sandbox waits for it.
+    pub is_background: bool,
+}
+
+/// The result of a step that succeeded.
+#[derive(Debug)]
+pub(crate) enum Outcome {
+    Done,
+    /// The digests of the checkpoint images.
+    Opened(Vec<String>),
+    Measured {
+        /// The bytes that the disk lacks to have its reserve free.
+        shortfall: u64,
+        used: Vec<(Uuid, u64)>,
+    },
+    /// The image was empty and now has a new file system.
+    Formatted,
+    Mounted {
+        mounted: Mounted,
+        /// The write counter, if the mount left the data as it was.
+        clean_at: Option<u64>,
+    },
+    /// The copy has not changed since the head.
+    Unchanged,
+    Captured(Snapshot),
+    Uploaded {
+        /// `None` if the snapshot equals its parent.
+        checkpoint: Option<Checkpoint>,
+        /// The snapshot has become a checkpoint image.
+        kept: bool,
+    },
+    Prepared(TempFile),
+}
+
+/// Why a step failed.
+#[derive(Clone, Debug)]
+pub(crate) enum Fault {
+    /// The store is unreachable. A mount keeps waiting.
+    Unavailable(String),
+    /// A mount that depends on the step fails.
+    Failed(MountError),
+    Cancelled,
+}
+
+impl From<anyhow::Error> for Fault {
+    fn from(error: anyhow::Error) -> Self {
+        Self::Failed(error.into())
+    }
+}
+
+/// Identifies a step across its attempts.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Key {
+    Open,
+    Close,
+    Measure,
+    Attach(String),
+    Unmount(Uuid),
+    Save(Uuid),
+    Remove(Uuid),
+    Capture(Uuid),
+    Upload(Uuid),
+    Download(String),
+    Prepare(String),
+    Evict(String),
+}
+
+/// Steps in one lane run one at a time. Uploads have their own lane, so a mount never waits for one.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Lane {
+    Storage,
+    Measure,
+    Volume(String),
+    Upload(Uuid),
+    Image(String),
+}
+
+impl Step {
+    pub(crate) fn key(&self) -> Key {
+        match self {
+            Self::Open => Key::Open,
+            Self::Close => Key::Close,
+            Self::Measure(_) => Key::Measure,
+            Self::Create(record, _) | Self::Mount(record) => Key::Attach(record.volume_id.clone()),
+            Self::Unmount(record) => Key::Unmount(record.copy_id),
+            Self::Save(record) => Key::Save(record.copy_id),
+            Self::Remove(record) => Key::Remove(record.copy_id),
+            Self::Capture(capture) => Key::Capture(capture.record.copy_id),
+            Self::Upload(upload) => Key::Upload(upload.record.copy_id),
+            Self::Download(download) => Key::Download(download.checkpoint.digest.clone()),
+            Self::Prepare(digest) => Key::Prepare(digest.clone()),
+            Self::Evict(digest) => Key::Evict(digest.clone()),
+        }
+    }
+
+    pub(crate) fn lane(&self) -> Lane {
+        match self {
+            Self::Open | Self::Close => Lane::Storage,
+            Self::Measure(_) => Lane::Measure,
+            Self::Create(record, _)
+            | Self::Mount(record)
+            | Self::Unmount(record)
+            | Self::Save(record)
+            | Self::Remove(record) => Lane::Volume(record.volume_id.clone()),
+            Self::Capture(capture) => Lane::Volume(capture.record.volume_id.clone()),
+            Self::Upload(upload) => Lane::Upload(upload.record.copy_id),
+            Self::Download(download) => Lane::Image(download.checkpoint.digest.clone()),
+            Self::Prepare(digest) | Self::Evict(digest) => Lane::Image(digest.clone()),
+        }
+    }
+}

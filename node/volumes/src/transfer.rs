@@ -1,0 +1,77 @@
+//! Access to the volume store.
+
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use anyhow::{Context, anyhow};
+use sandkeeper_proto::v1::Checkpoint;
+use sandkeeper_store::{Error, Store, StoreUrl, Target};
+use tokio::sync::Mutex;
+
+use crate::error::MountError;
+use crate::step::{Fault, Upload};
+
+/// Opens the store when it is first needed, and again when its URL changes.
+pub(crate) struct Stores {
+    url_override: Option<String>,
+    opened: Mutex<Option<(String, Store)>>,
+}
+
+impl Stores {
+    pub(crate) fn new(url_override: Option<String>) -> Self {
+        Self { url_override, opened: Mutex::default() }
+    }
+
+    pub(crate) async fn get(&self, planned_url: &str) -> Result<Store, Fault> {
+        let url = self.url_override.as_deref().unwrap_or(planned_url);
+        if url.is_empty() {
+            return Err(
+                anyhow!("the cluster has no volume store; start its servers with --volume-store").into()
+            );
+        }
+        let mut opened = self.opened.lock().await;
+        if let Some((_, store)) = opened.as_ref().filter(|(opened, _)| opened == url) {
+            return Ok(store.clone());
+        }
+        let parsed: StoreUrl = url.parse().context("cannot use the volume store")?;
+        let store = Store::open_existing(&parsed).await?;
+        *opened = Some((url.to_owned(), store.clone()));
+        Ok(store)
+    }
+}
+
+impl From<Error> for Fault {
+    fn from(error: Error) -> Self {
+        match error {
+            Error::Unavailable { .. } => Self::Unavailable(error.to_string()),
+            _ if error.is_damage() => Self::Failed(MountError::Volume(error.to_string())),
+            _ => Self::Failed(MountError::Machine(error.to_string())),
+        }
+    }
+}
+
+impl Upload {
+    /// Where the objects go. A salvaged copy owns its objects itself.
+    pub(crate) fn target(&self) -> anyhow::Result<Target> {
+        let owner = match self.purpose.offer {
+            Some(_) => self.record.volume_id.parse().context("the volume id is not a UUID")?,
+            None => self.record.copy_id,
+        };
+        let cluster = self.purpose.cluster_id.parse().context("the cluster id is not a UUID")?;
+        Ok(Target { cluster, owner, sequence: self.purpose.sequence })
+    }
+
+    pub(crate) fn checkpoint(&self, stored: sandkeeper_store::Checkpoint) -> Checkpoint {
+        Checkpoint {
+            name: stored.reference.name,
+            digest: stored.reference.digest,
+            time: self.snapshot.time,
+            size_bytes: stored.size,
+            used_bytes: self.snapshot.used_bytes,
+            uploaded_bytes: stored.uploaded_bytes,
+        }
+    }
+}
+
+pub(crate) fn unix_nanos(time: SystemTime) -> i64 {
+    time.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_nanos() as i64)
+}
