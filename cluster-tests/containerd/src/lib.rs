@@ -17,6 +17,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
+use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use tempfile::TempDir;
 
 pub use archive::Archive;
@@ -46,6 +47,8 @@ pub struct Containerd {
     child: Option<Child>,
     /// What it sees of the mounts that others make later.
     propagation: &'static str,
+    /// The directories that [`Containerd::share`] has made mounts of.
+    shared: Vec<PathBuf>,
     /// Removed last.
     folder: TempDir,
 }
@@ -78,7 +81,7 @@ impl Containerd {
             fs::create_dir_all(own).and_then(|()| fs::create_dir_all(run)).expect("root can make them");
         }
         share_names();
-        let mut containerd = Self { child: None, propagation: "slave", folder };
+        let mut containerd = Self { child: None, propagation: "slave", shared: Vec::new(), folder };
         containerd.restart();
         containerd
     }
@@ -145,6 +148,17 @@ impl Containerd {
         }
     }
 
+    /// Restarts it so that it sees later mounts under `dir`, such as an agent's volumes. `dir` is a shared mount until this
+    /// is dropped.
+    pub fn share(&mut self, dir: &Path) {
+        let none: Option<&str> = None;
+        fs::create_dir_all(dir).expect("root can create it");
+        mount(Some(dir), dir, none, MsFlags::MS_BIND, none).expect("root can bind it");
+        self.shared.push(dir.to_owned());
+        mount(none, dir, none, MsFlags::MS_SHARED, none).expect("root can share it");
+        self.restart();
+    }
+
     /// Starts it again, blind to all that is mounted from then on.
     pub fn restart_blind(&mut self) {
         self.propagation = "private";
@@ -177,6 +191,10 @@ impl Drop for Containerd {
             let _ = child.wait();
         }
         leftovers::clear(self.folder.path());
+        for dir in &self.shared {
+            // The test's own clean-up may have unmounted it.
+            let _ = umount2(dir, MntFlags::MNT_DETACH);
+        }
     }
 }
 

@@ -60,6 +60,7 @@ pub(crate) async fn drive<R: Runtime>(
     let mut state = first_state(&config, &ledger);
     let marks = Marks::new(&config.data_dir);
     let probed = resume(&mut state.table, runtime.recover().await?, &marks).await?;
+    runtime.volumes().recovered();
     tracing::info!(
         agent_id = config.agent_id,
         start = state.fence.incarnation.start,
@@ -123,6 +124,9 @@ pub(crate) async fn drive<R: Runtime>(
             tracing::error!(%error, "the janitor failed");
         }
         runtime.release().await;
+        if let Some(volumes) = runtime.volumes().manager() {
+            volumes.shutdown().await;
+        }
     };
     if timeout(FINISH_DEADLINE, rest).await.is_err() {
         tracing::warn!("shutdown timed out before all background tasks finished; the disk may be hung");
@@ -219,6 +223,7 @@ impl<R: Runtime> Loop<R> {
                     }
                 }
                 Some(exited) = self.exited.recv() => self.handle_exit(exited).await?,
+                () = self.executor.volumes_changed() => {}
                 () = tokio::time::sleep(sleep.unwrap_or_default()), if sleep.is_some() => {
                     self.plan(Input::Tick, BootTime::now()).await?;
                 }

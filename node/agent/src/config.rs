@@ -51,6 +51,8 @@ pub struct AgentConfig {
     pub heartbeat_interval: Duration,
     /// The time between SIGTERM and SIGKILL when a sandbox is ended.
     pub terminate_grace: Duration,
+    /// The settings for volumes.
+    pub volumes: VolumesConfig,
 }
 
 impl AgentConfig {
@@ -69,8 +71,19 @@ impl AgentConfig {
             port_range: DEFAULT_PORT_RANGE,
             heartbeat_interval: DEFAULT_HEARTBEAT_INTERVAL,
             terminate_grace: DEFAULT_TERMINATE_GRACE,
+            volumes: VolumesConfig::default(),
         }
     }
+}
+
+/// An agent's settings for volumes.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct VolumesConfig {
+    /// The capacity for volumes, in bytes. `None`: a quarter of the data directory's file system.
+    pub disk_bytes: Option<u64>,
+    /// The URL under which this agent reaches the cluster's volume store. `None`: the URL that the leader sends.
+    pub store_url: Option<String>,
 }
 
 /// The runtime of an agent and its settings.

@@ -20,12 +20,13 @@ use crate::error::AgentError;
 use crate::files::FileFault;
 use crate::ledger::{Ledger, LedgerError};
 use crate::mailbox::{Link, Message};
-use crate::plan::{Action, Input, State};
+use crate::plan::{Action, Input, PlanSource, State};
 use crate::readiness::{self, Marks};
 use crate::runtime::{CreateError, Runtime, RuntimeFault};
 use crate::session::AgentStatus;
 use crate::table::{Order, Phase, StartFailure};
 use crate::tunnel::{self, Permits, Purpose, Source};
+use crate::volume_sync::VolumeSync;
 use crate::wire;
 
 /// How long runtime calls go on when the agent ends.
@@ -92,6 +93,7 @@ pub(crate) struct Executor<R> {
     /// For those that find out when a sandbox is ready: cancelled when nobody wants to know any more.
     probes: HashMap<String, CancellationToken>,
     marks: Marks,
+    volumes: Option<VolumeSync>,
     agent_status: watch::Sender<AgentStatus>,
     mailbox: mpsc::Sender<Message>,
     tasks: TaskTracker,
@@ -118,6 +120,7 @@ impl<R: Runtime> Executor<R> {
     pub(crate) fn new(parts: Parts<R>) -> Self {
         Self {
             state: parts.state,
+            volumes: parts.runtime.volumes().manager().cloned().map(VolumeSync::new),
             runtime: parts.runtime,
             ledger: Arc::new(Mutex::new(parts.ledger)),
             links: BTreeMap::new(),
@@ -247,6 +250,7 @@ impl<R: Runtime> Executor<R> {
                 let parts = wire::inventory(&self.state, processed, &self.host);
                 self.send(session, parts);
             }
+            Action::ApplyVolumePlan { source, plan } => self.apply_volume_plan(source, plan),
             Action::Track { .. }
             | Action::Welcomed { .. }
             | Action::Processed { .. }
@@ -278,6 +282,26 @@ impl<R: Runtime> Executor<R> {
             .map(|(id, generation)| wire::report(&self.state, id, *generation, &self.host))
             .collect();
         self.send(session, wire::reports(self.state.fence.term, processed, reports));
+        if let Some(inventory) = self.volumes.as_mut().and_then(|volumes| volumes.report(session)) {
+            self.send(session, vec![inventory]);
+        }
+    }
+
+    fn apply_volume_plan(&mut self, source: PlanSource, plan: v1::VolumePlan) {
+        // Only a welcomed session is obeyed, so the cluster is known.
+        let cluster_id = self.state.fence.cluster_id.as_deref().unwrap_or_default();
+        // Without a manager, the agent has not declared the capability and has nothing to report.
+        if let Some(volumes) = &mut self.volumes {
+            volumes.apply(source, cluster_id, plan);
+        }
+    }
+
+    /// Waits until the next [`Self::flush`] has a new volume inventory to send. Cancel-safe.
+    pub(crate) async fn volumes_changed(&mut self) {
+        match &mut self.volumes {
+            Some(volumes) => volumes.changed().await,
+            None => std::future::pending().await,
+        }
     }
 
     /// Remembers how to answer in a session.

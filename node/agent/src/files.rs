@@ -64,6 +64,11 @@ pub fn reserve(path: &Path) -> Result<(), FileFault> {
     open_for_content(&next).and_then(|mut file| file.write_all(b" ")).map_err(FileFault::of("create", &next))
 }
 
+/// Removes whatever has the name of the temporary file that [`replace`] writes, which may be a symbolic link.
+pub fn discard_replacement(path: &Path) -> Result<(), FileFault> {
+    remove(&beside(path, NEXT))
+}
+
 /// Replaces `path` by `content`: a reader sees the old content or the new one.
 pub fn replace(path: &Path, content: &[u8], durability: Durability) -> Result<(), FileFault> {
     let temporary = beside(path, NEXT);

@@ -37,12 +37,15 @@ mod spec;
 mod table;
 mod tunnel;
 mod validate;
+mod volume_sync;
 mod wire;
 
-pub use config::{AgentConfig, Capacity, ContainerdConfig, ProcessConfig, RuntimeConfig, SimulatedConfig};
+pub use config::{
+    AgentConfig, Capacity, ContainerdConfig, ProcessConfig, RuntimeConfig, SimulatedConfig, VolumesConfig,
+};
 pub use error::AgentError;
 pub use files::FileFault;
 pub use ledger::LedgerError;
 pub use network::NetworkFault;
 pub use run::run;
-pub use runtime::RuntimeFault;
+pub use runtime::{RuntimeFault, clean_up_volumes};

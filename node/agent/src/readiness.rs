@@ -157,7 +157,7 @@ mod tests {
     use tokio::net::{TcpListener, TcpStream};
 
     use super::*;
-    use crate::config::SimulatedConfig;
+    use crate::config::{SimulatedConfig, VolumesConfig};
     use crate::runtime::simulated::Simulated;
 
     fn probe(check: Check) -> Probe {
@@ -168,7 +168,7 @@ mod tests {
     /// One that is dialled on this machine.
     fn runtime() -> Simulated {
         let (exits, _) = tokio::sync::mpsc::channel(1);
-        Simulated::new(&SimulatedConfig::default(), 0, exits)
+        Simulated::new(&SimulatedConfig::default(), &VolumesConfig::default(), 0, exits)
     }
 
     /// Probes `path` once, on a server that reads one request and then calls `respond`. Returns the result and the request.

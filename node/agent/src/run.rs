@@ -28,19 +28,16 @@ pub fn run(config: AgentConfig, token: CancellationToken) -> BoxFuture<'static, 
 async fn serve(config: AgentConfig, token: CancellationToken) -> Result<(), AgentError> {
     validate::check(&config)?;
     let (exits, exited) = mpsc::channel(EXITS);
-    let (data_dir, agent_id, grace) = (&config.data_dir, &config.agent_id, config.terminate_grace);
     match config.runtime.clone() {
         RuntimeConfig::Simulated(_) => simulated::run(config, token).await,
         RuntimeConfig::Process(process) => {
             let ledger = open_ledger(&config).await?;
-            let runtime =
-                ProcessRuntime::open(data_dir, agent_id, process, &config.network, grace, exits).await?;
+            let runtime = ProcessRuntime::open(&config, process, exits).await?;
             run_one(config, ledger, runtime, exited, token).await
         }
         RuntimeConfig::Containerd(containerd) => {
             let ledger = open_ledger(&config).await?;
-            let opening =
-                ContainerdRuntime::open(data_dir, agent_id, containerd, &config.network, grace, exits);
+            let opening = ContainerdRuntime::open(&config, containerd, exits);
             // Opening waits for containerd, so it must be cancellable.
             let Some(runtime) = token.run_until_cancelled(opening).await.transpose()? else { return Ok(()) };
             run_one(config, ledger, runtime, exited, token).await

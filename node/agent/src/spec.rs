@@ -1,11 +1,14 @@
 //! What a sandbox is to be: the part of a create command that never changes.
 
+mod volume;
+
 use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+pub use self::volume::{HOME, VolumeKind, VolumeSpec, in_mount_order, is_reserved};
 use crate::capacity::Capacity;
 
 /// The longest sandbox id: a UUID has 36 characters, an adopted sandbox's name up to 63.
@@ -63,6 +66,9 @@ pub struct SandboxSpec {
     /// Its root file system can't be written.
     #[serde(default)]
     pub read_only_root: bool,
+    /// Its volumes, in mount order.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub volumes: Vec<VolumeSpec>,
 }
 
 /// How a sandbox is connected.
@@ -124,6 +130,16 @@ impl SandboxSpec {
     /// What it takes of the agent's capacity.
     pub fn needs(&self) -> Capacity {
         Capacity { slots: 1, cpu_millis: self.cpu_millis, memory_bytes: self.memory_bytes }
+    }
+
+    /// Its first volume of this kind.
+    pub fn volume(&self, kind: VolumeKind) -> Option<&VolumeSpec> {
+        self.volumes.iter().find(|volume| volume.kind == kind)
+    }
+
+    /// The path of its home, if it has one.
+    pub fn home(&self) -> Option<&'static str> {
+        self.volume(VolumeKind::Home).map(|_| HOME)
     }
 
     /// Its ports and where each is reached on the host. None if it has no network.

@@ -1,5 +1,7 @@
 //! Checks an agent's configuration before anything is written to its data directory.
 
+use sandkeeper_store::StoreUrl;
+
 use crate::config::{AgentConfig, RuntimeConfig};
 use crate::error::AgentError;
 use crate::network::unusable_subnet;
@@ -47,6 +49,9 @@ pub(crate) fn check(config: &AgentConfig) -> Result<(), AgentError> {
     }
     if config.heartbeat_interval.is_zero() {
         return bad("the heartbeat interval must not be zero".to_owned());
+    }
+    if let Some(Err(error)) = config.volumes.store_url.as_deref().map(str::parse::<StoreUrl>) {
+        return bad(format!("--volume-store: {error}"));
     }
     if let RuntimeConfig::Simulated(simulated) = &config.runtime {
         if simulated.count == 0 {

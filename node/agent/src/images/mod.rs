@@ -18,6 +18,7 @@ mod layers;
 mod listed;
 mod manifest;
 mod name;
+mod pin;
 mod progress;
 mod pull;
 mod registry;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use sandkeeper_failpoints::{Bug, planted};
 
-use super::{Action, Body, Command, Origin, Refusal, RefusalKind, State, admission};
+use super::{Action, Body, Command, Origin, PlanSource, Refusal, RefusalKind, State, admission};
 use crate::boottime::BootTime;
 use crate::lease::LeaseTerms;
 use crate::table::{Order, Phase, Sandbox};
@@ -97,6 +97,13 @@ fn obey(state: &State, command: &Command, now: BootTime) -> Vec<Action> {
         }
         Body::Adopt { sandbox_id, generation } => adopt(state, command, sandbox_id, *generation),
         Body::Inventory => vec![Action::Inventory { session: command.session }],
+        Body::VolumePlan(plan) => {
+            let Command { session, term, sequence, .. } = *command;
+            vec![Action::ApplyVolumePlan {
+                source: PlanSource { session, term, sequence },
+                plan: plan.clone(),
+            }]
+        }
     }
 }
 

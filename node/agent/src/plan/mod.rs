@@ -13,6 +13,8 @@ mod state;
 use std::fmt;
 use std::time::Duration;
 
+use sandkeeper_proto::v1::VolumePlan;
+
 use crate::boottime::BootTime;
 use crate::ended::Ended;
 use crate::lease::LeaseTerms;
@@ -159,10 +161,23 @@ pub enum Body {
     },
     /// Say what there is.
     Inventory,
+    /// Follow this plan for volumes. Only the volume manager interprets it.
+    VolumePlan(VolumePlan),
+}
+
+/// The command that delivered a volume plan.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PlanSource {
+    /// Its session.
+    pub session: u64,
+    /// The term of its sender.
+    pub term: u64,
+    /// Its sequence number.
+    pub sequence: u64,
 }
 
 impl Body {
-    /// What the command is about; an inventory is about no sandbox.
+    /// What the command is about; an inventory and a volume plan are about no sandbox.
     pub fn subject(&self) -> (&str, u64) {
         match self {
             Self::Create(order) => (&order.spec.sandbox_id, order.spec.generation),
@@ -170,7 +185,7 @@ impl Body {
             | Self::Terminate { sandbox_id, generation, .. }
             | Self::Update { sandbox_id, generation, .. }
             | Self::Adopt { sandbox_id, generation } => (sandbox_id, *generation),
-            Self::Inventory => ("", 0),
+            Self::Inventory | Self::VolumePlan(_) => ("", 0),
         }
     }
 
@@ -221,7 +236,7 @@ pub struct Refusal {
 }
 
 /// Something to do.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq)]
 pub enum Action {
     /// Remember the session.
     Track { session: u64 },
@@ -263,6 +278,8 @@ pub enum Action {
     Refuse(Refusal),
     /// Tell everything.
     Inventory { session: u64 },
+    /// Pass the plan to the volume manager, and send the volume inventory to its source from now on.
+    ApplyVolumePlan { source: PlanSource, plan: VolumePlan },
     /// End the session: its other side breaks the rules, or belongs to another cluster.
     Close { session: u64, reason: String },
 }
@@ -372,6 +389,9 @@ impl fmt::Display for Action {
                 refusal.reason
             ),
             Self::Inventory { session } => write!(f, "send the inventory to session {session}"),
+            Self::ApplyVolumePlan { source: PlanSource { session, term, sequence }, .. } => {
+                write!(f, "volumes: apply plan {sequence} of session {session} in term {term}")
+            }
             Self::Close { session, reason } => write!(f, "close session {session}: {reason}"),
         }
     }

@@ -117,6 +117,7 @@ impl State {
             | Action::Adopt { .. }
             | Action::Report { .. }
             | Action::Refuse(_)
+            | Action::ApplyVolumePlan { .. }
             | Action::Inventory { .. } => {}
         }
     }

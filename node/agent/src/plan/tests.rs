@@ -158,6 +158,7 @@ impl Script {
             "update" => Body::Update { sandbox_id: line.word(1), generation, expires_at, lease },
             "adopt" => Body::Adopt { sandbox_id: line.word(1), generation },
             "inventory" => Body::Inventory,
+            "volumes" => Body::VolumePlan(VolumePlan::default()),
             other => panic!("no such input: {other}"),
         };
         let incarnation = incarnation(line.number("start").unwrap_or(1));
@@ -223,6 +224,20 @@ macro_rules! script {
         }
     };
 }
+
+script!(
+    a_volume_plan_is_fenced_and_numbered_like_any_command,
+    "open 1
+     welcome 1 blue
+     open 2
+     welcome 2 blue
+     volumes via=1
+     volumes via=2 term=2
+     volumes via=1
+     volumes via=2 term=2 start=2
+     volumes via=1 term=2
+     volumes via=2 term=2 sequence=1"
+);
 
 script!(
     the_life_of_a_sandbox,

@@ -6,6 +6,8 @@ pub mod exec;
 mod guards;
 pub mod process;
 pub mod simulated;
+mod volumes;
+mod waiting;
 
 use std::future::Future;
 use std::net::Ipv4Addr;
@@ -17,6 +19,7 @@ use tokio::net::TcpStream;
 
 use self::exec::{Exec, ExecError, ExecSpec, FilesTask};
 pub use self::guards::Swept;
+pub use self::volumes::{SandboxVolumes, clean_up_volumes};
 use crate::boottime::BootTime;
 use crate::ended::Ended;
 use crate::files::FileFault;
@@ -115,7 +118,8 @@ impl Recovered {
 /// How an agent runs sandboxes.
 ///
 /// For one sandbox, `create` and `remove` never overlap, and `end`, `instruct` and `deliver` are called only after
-/// `create`. Exits go to the channel that the runtime was created with.
+/// `create`. Exits go to the channel that the runtime was created with. A sandbox's volumes are released before its
+/// exit is sent, before `create` fails with nothing left, and before `remove` returns.
 pub trait Runtime: Send + Sync + 'static {
     /// Rejects a spec that this runtime can never run. Looks only at the spec.
     fn admit(&self, spec: &SandboxSpec) -> Result<(), String>;
@@ -183,6 +187,9 @@ pub trait Runtime: Send + Sync + 'static {
 
     /// Where acknowledged heartbeats are recorded. `None`: this runtime enforces no leases.
     fn lease(&self) -> Option<Arc<LeaseFlusher>>;
+
+    /// The volumes of its sandboxes.
+    fn volumes(&self) -> &SandboxVolumes;
 
     /// The image store. `None`: this runtime has no images.
     fn images(&self) -> Option<Images> {

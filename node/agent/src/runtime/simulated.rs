@@ -11,9 +11,10 @@ use rand::{RngExt, SeedableRng};
 use tokio::sync::mpsc;
 
 use super::exec::{Exec, ExecError, ExecSpec, FilesTask};
-use super::{CreateError, Exited, Recovered, Runtime, RuntimeFault};
+use super::waiting::Waiting;
+use super::{CreateError, Exited, Recovered, Runtime, RuntimeFault, SandboxVolumes};
 use crate::boottime::BootTime;
-use crate::config::SimulatedConfig;
+use crate::config::{SimulatedConfig, VolumesConfig};
 use crate::ended::Ended;
 use crate::lease::{LeaseFlusher, LeaseTerms};
 use crate::spec::SandboxSpec;
@@ -26,17 +27,27 @@ pub struct Simulated {
     failure_rate: f64,
     rng: Mutex<StdRng>,
     running: Mutex<BTreeSet<String>>,
+    volumes: SandboxVolumes,
+    /// Only starts with volumes can be given up.
+    waiting: Waiting,
     exits: mpsc::Sender<Exited>,
 }
 
 impl Simulated {
     /// One agent's runtime. `index` tells the agents of one process apart, so that each has dice of its own.
-    pub fn new(config: &SimulatedConfig, index: u64, exits: mpsc::Sender<Exited>) -> Self {
+    pub fn new(
+        config: &SimulatedConfig,
+        volumes: &VolumesConfig,
+        index: u64,
+        exits: mpsc::Sender<Exited>,
+    ) -> Self {
         Self {
             start_time: config.start_time,
             failure_rate: config.failure_rate.clamp(0.0, 1.0),
             rng: Mutex::new(StdRng::seed_from_u64(config.seed.wrapping_add(index))),
             running: Mutex::default(),
+            volumes: SandboxVolumes::simulated(volumes),
+            waiting: Waiting::default(),
             exits,
         }
     }
@@ -56,6 +67,10 @@ impl Runtime for Simulated {
     }
 
     async fn create(&self, order: Order) -> Result<(), CreateError> {
+        if !order.spec.volumes.is_empty() {
+            let _entry = self.waiting.enter(&order.spec);
+            Box::pin(self.volumes.mount_all(&order.spec, &self.waiting)).await?;
+        }
         let fails = {
             let mut rng = self.rng.lock();
             rng.random_bool(self.failure_rate)
@@ -64,10 +79,29 @@ impl Runtime for Simulated {
             tokio::time::sleep(self.start_time).await;
         }
         if fails {
+            self.volumes.release(&order.spec.sandbox_id);
             return Err(CreateError::Start("the simulated start failed".to_owned()));
         }
         self.running().insert(order.spec.sandbox_id.clone());
         Ok(())
+    }
+
+    fn announce(&self, sandbox: &SandboxSpec) {
+        if !sandbox.volumes.is_empty() {
+            self.waiting.announce(sandbox);
+        }
+    }
+
+    fn give_up(&self, sandbox_id: &str) {
+        self.waiting.give_up(sandbox_id);
+    }
+
+    fn waits_for(&self, sandbox_id: &str) -> Option<String> {
+        self.volumes.waits_for(sandbox_id)
+    }
+
+    fn volumes(&self) -> &SandboxVolumes {
+        &self.volumes
     }
 
     fn runs_workloads(&self) -> bool {
@@ -78,6 +112,7 @@ impl Runtime for Simulated {
         if !self.running().remove(sandbox_id) {
             return Ok(());
         }
+        self.volumes.release(sandbox_id);
         let reason = "exited with code 0".to_owned();
         let exit = Ended { exit_code: Some(0), reason, ..Ended::default() };
         // The receiver is gone only when the agent is: then nobody waits for the exit.
@@ -87,6 +122,7 @@ impl Runtime for Simulated {
 
     async fn remove(&self, sandbox_id: &str, _grace: Duration) -> Result<(), RuntimeFault> {
         self.running().remove(sandbox_id);
+        self.volumes.release(sandbox_id);
         Ok(())
     }
 

@@ -14,6 +14,7 @@ use backon::{BackoffBuilder, ExponentialBuilder};
 use parking_lot::{Mutex, MutexGuard};
 use rand::RngExt;
 use sandkeeper_proto::v1;
+use sandkeeper_volumes::Volumes;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -68,6 +69,7 @@ pub(crate) struct Sessions {
     directory: Directory,
     lease: Option<Arc<LeaseFlusher>>,
     images: Option<watch::Receiver<Arc<ImageList>>>,
+    volume_status: Option<watch::Receiver<v1::VolumeStatus>>,
     /// The number of the last session. Numbers grow over all nodes, so the newest session with a node is the one with
     /// the highest number, also when two addresses lead to one node.
     last: AtomicU64,
@@ -93,10 +95,12 @@ impl Sessions {
         directory: Directory,
         runtime: &impl Runtime,
     ) -> Self {
+        let volumes = runtime.volumes().manager();
+        let disk_bytes = volumes.map_or(0, Volumes::capacity);
         let hello = v1::Hello {
             agent_id: config.agent_id.clone(),
             incarnation: Some(wire::incarnation(incarnation)),
-            capacity: Some(wire::capacity(config.capacity)),
+            capacity: Some(v1::Capacity { disk_bytes, ..wire::capacity(config.capacity) }),
             labels: config.labels.clone(),
             pool: config.pool.clone(),
             runtime: config.runtime.name().to_owned(),
@@ -107,7 +111,7 @@ impl Sessions {
                 first: (*config.port_range.start()).into(),
                 last: (*config.port_range.end()).into(),
             }),
-            capabilities: Some(wire::capabilities(&config.runtime)),
+            capabilities: Some(wire::capabilities(&config.runtime, volumes.is_some())),
             ..v1::Hello::default()
         };
         Self {
@@ -119,6 +123,7 @@ impl Sessions {
             directory,
             lease: runtime.lease(),
             images: runtime.images().map(|images| images.list()),
+            volume_status: volumes.map(Volumes::status),
             last: AtomicU64::new(0),
             nodes: Mutex::default(),
         }

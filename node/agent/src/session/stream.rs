@@ -8,7 +8,7 @@ use sandkeeper_failpoints::{Bug, planted};
 use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::agent_message::Body as Up;
 use sandkeeper_proto::v1::server_message::Body as Down;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
@@ -94,6 +94,7 @@ pub(super) async fn run(
         last_heartbeat: BootTime::default(),
         pace: Duration::ZERO,
         reported_images: String::new(),
+        volume_status: sessions.volume_status.clone(),
         unacknowledged: VecDeque::new(),
         heard: None,
     };
@@ -122,6 +123,8 @@ struct SessionStream<'a> {
     pace: Duration,
     /// The digest of the image list that was last sent to this node.
     reported_images: String,
+    /// Tracks which volume status was last sent to this node.
+    volume_status: Option<watch::Receiver<v1::VolumeStatus>>,
     /// The number and send time of each unacknowledged heartbeat.
     unacknowledged: VecDeque<(u64, BootTime)>,
     /// The send time of the newest acknowledged heartbeat.
@@ -187,12 +190,18 @@ impl SessionStream<'_> {
         self.last_heartbeat = BootTime::now();
         self.unacknowledged.push_back((self.heartbeats, self.last_heartbeat));
         let used = wire::capacity(self.sessions.agent_status.borrow().used);
-        let (image_digest, images) = self.images();
+        let ((image_digest, images), volumes) = (self.images(), self.volume_status());
         let heartbeat =
-            v1::Heartbeat { number: self.heartbeats, used: Some(used), image_digest, images, volumes: None };
+            v1::Heartbeat { number: self.heartbeats, used: Some(used), image_digest, images, volumes };
         self.outbound
             .try_send(wire::message(Up::Heartbeat(heartbeat)))
             .map_err(|_| End::Lost("the control node is not reading messages".to_owned()))
+    }
+
+    /// The volume status, unless this node already has it.
+    fn volume_status(&mut self) -> Option<v1::VolumeStatus> {
+        let status = self.volume_status.as_mut()?.borrow_and_update();
+        (self.heartbeats == 1 || status.has_changed()).then(|| status.clone())
     }
 
     /// The digest of the image list, and the list itself unless this node already has it.

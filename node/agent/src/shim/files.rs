@@ -59,6 +59,31 @@ pub struct ShimSpec {
     /// RLIMIT_DATA in bytes, where no control group limits the memory. (Named as in the records of shims that still run.)
     #[serde(rename = "address_space")]
     pub data: Option<u64>,
+    /// Its volume mounts. `None`: the agent has no volumes to mount or to hide.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub volumes: Option<VolumeMounts>,
+}
+
+/// The changes to a process sandbox's mount namespace for volumes.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VolumeMounts {
+    /// The directory with all volumes of the agent, which the sandbox must not see.
+    pub hidden: PathBuf,
+    /// A directory that may be covered while the mounts are prepared.
+    pub staging: PathBuf,
+    /// The sandbox's own volumes, in mount order.
+    pub binds: Vec<Bind>,
+}
+
+/// A bind mount of a volume.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Bind {
+    /// The volume's top directory on the host.
+    pub source: PathBuf,
+    /// The mount path in the sandbox.
+    pub target: PathBuf,
+    /// The sandbox cannot write to it.
+    pub read_only: bool,
 }
 
 /// `guard.json`: everything that the guard of a container has to know. Written once, by the agent, before the guard is started.
@@ -349,6 +374,17 @@ mod tests {
         assert_eq!((spec.sandbox.generation, spec.argv[0].as_str(), spec.groups.len()), (2, "sleep", 1));
         let exit = records.read_exit().unwrap().unwrap();
         assert_eq!((exit.outcome, exit.expired), (Outcome::Signalled(9), true));
+    }
+
+    #[test]
+    fn volumes_are_recorded_only_for_a_sandbox_that_has_them() {
+        let without: ShimSpec = serde_json::from_str(SPEC_1).unwrap();
+        assert!(!serde_json::to_string(&without).unwrap().contains("volumes"));
+        let golden = include_str!("golden-spec-1-volumes.json");
+        let written = serde_json::to_value(serde_json::from_str::<ShimSpec>(golden).unwrap()).unwrap();
+        let golden: serde_json::Value = serde_json::from_str(golden).unwrap();
+        assert_eq!(written["volumes"], golden["volumes"]);
+        assert_eq!(written["sandbox"]["volumes"], golden["sandbox"]["volumes"]);
     }
 
     #[test]

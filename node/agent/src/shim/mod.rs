@@ -26,6 +26,7 @@ mod fork_server;
 mod forward;
 mod guard;
 mod marked;
+mod mounts;
 mod output;
 mod second_stage;
 mod socket;
@@ -40,8 +41,8 @@ use std::process::ExitCode;
 use crate::files::FileFault;
 
 pub(crate) use files::{
-    ExitRecord, GuardSpec, Instructions, Outcome, SandboxDir, ShimProcess, ShimSpec, TaskRecord, VERSION,
-    read as read_record, write as write_record,
+    Bind, ExitRecord, GuardSpec, Instructions, Outcome, SandboxDir, ShimProcess, ShimSpec, TaskRecord,
+    VERSION, VolumeMounts, read as read_record, write as write_record,
 };
 pub(crate) use fork_server::{BEGUN, ForkResponse};
 pub(crate) use forward::Forwarding;

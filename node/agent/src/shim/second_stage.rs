@@ -17,7 +17,7 @@ use nix::unistd::{Pid, dup2_stderr, dup2_stdout, sethostname, setsid};
 use rustix::process::WaitOptions;
 
 use super::children::{detach_from_parent, next_ended};
-use super::{Outcome, ShimSpec, StageError};
+use super::{Outcome, ShimSpec, StageError, mounts};
 use crate::netns;
 
 /// How it is said that the workload could not begin, …
@@ -56,12 +56,15 @@ fn start(
     }
     limit(spec.open_files, spec.data)?;
     prctl::set_no_new_privs().map_err(StageError::of("cannot set no_new_privs"))?;
+    let volumes = spec.volumes.as_ref().filter(|_| spec.namespaces);
     if spec.namespaces {
         enter_namespaces(&spec.sandbox.name)?;
         enter_network(spec)?;
+        volumes.map(mounts::stage).transpose()?;
     }
     // From here on it is the sandbox's own fault.
     *error_kind = FAILED;
+    volumes.map(mounts::attach).transpose()?;
     let program = spec.argv.first().cloned().unwrap_or_default();
     if !spec.working_dir.is_dir() {
         let what = format!("working directory {}", spec.working_dir.display());

@@ -10,14 +10,22 @@ const IMAGES: &str = "images";
 const HOST_PROGRAMS: &str = "host-programs";
 /// The agent may be sent any runtime class.
 const ANY_RUNTIME_CLASS: &str = "any-runtime-class";
+/// The agent mounts named volumes and homes.
+const VOLUMES: &str = "volumes";
+/// The agent puts a container's writable layer on a volume.
+const DISKS: &str = "disks";
 
-/// The capabilities of an agent with this runtime.
-pub(crate) fn capabilities(runtime: &RuntimeConfig) -> v1::Capabilities {
-    let (features, classes) = match runtime {
+/// The capabilities of an agent with this runtime. `has_volumes`: it has a volume manager.
+pub(crate) fn capabilities(runtime: &RuntimeConfig, has_volumes: bool) -> v1::Capabilities {
+    let (mut features, classes) = match runtime {
         RuntimeConfig::Containerd(containerd) => (vec![IMAGES], containerd.class_names()),
         RuntimeConfig::Process(_) => (vec![HOST_PROGRAMS], Vec::new()),
         RuntimeConfig::Simulated(_) => (vec![IMAGES, HOST_PROGRAMS, ANY_RUNTIME_CLASS], Vec::new()),
     };
+    if has_volumes {
+        features.push(VOLUMES);
+        features.extend(features.contains(&IMAGES).then_some(DISKS));
+    }
     let owned = |names: Vec<&str>| names.into_iter().map(str::to_owned).collect();
     v1::Capabilities { features: owned(features), runtime_classes: owned(classes) }
 }
@@ -31,10 +39,10 @@ mod tests {
     fn containerd_declares_images_and_each_class_once() {
         let declared = |names: &[&str]| {
             let classes = names.iter().map(|name| ((*name).to_owned(), "crun".to_owned())).collect();
-            capabilities(&RuntimeConfig::Containerd(ContainerdConfig {
-                classes,
-                ..ContainerdConfig::default()
-            }))
+            capabilities(
+                &RuntimeConfig::Containerd(ContainerdConfig { classes, ..ContainerdConfig::default() }),
+                false,
+            )
         };
         assert_eq!(declared(&[]).features, ["images"]);
         assert_eq!(declared(&[]).runtime_classes, ["runc"]);
@@ -42,8 +50,18 @@ mod tests {
     }
 
     #[test]
+    fn only_a_runtime_with_images_declares_disks() {
+        let features = |runtime| capabilities(&runtime, true).features;
+        assert_eq!(features(RuntimeConfig::Process(ProcessConfig::default())), ["host-programs", "volumes"]);
+        assert_eq!(
+            features(RuntimeConfig::Containerd(ContainerdConfig::default())),
+            ["images", "volumes", "disks"]
+        );
+    }
+
+    #[test]
     fn process_declares_host_programs_and_no_class() {
-        let declared = capabilities(&RuntimeConfig::Process(ProcessConfig::default()));
+        let declared = capabilities(&RuntimeConfig::Process(ProcessConfig::default()), false);
         assert_eq!(declared.features, ["host-programs"]);
         assert!(declared.runtime_classes.is_empty());
     }

@@ -15,9 +15,11 @@ use crate::table::Order;
 
 mod capabilities;
 mod reports;
+mod volumes;
 
 pub(crate) use capabilities::capabilities;
 pub(crate) use reports::{inventory, message, refusal, report, reports};
+pub(crate) use volumes::volume_inventory;
 
 /// Between two tries of a probe, and for one, if a leader does not say.
 const DEFAULT_PROBE_TIME: Duration = Duration::from_secs(1);
@@ -61,11 +63,11 @@ pub(crate) fn command(
             lease: update.lease.map(terms),
         },
         Wire::InventoryRequest(v1::InventoryRequest {}) => Body::Inventory,
+        Wire::VolumePlan(plan) => Body::VolumePlan(plan),
         Wire::Welcome(_)
         | Wire::HeartbeatAck(_)
         | Wire::OpenTunnel(_)
         | Wire::Goodbye(_)
-        | Wire::VolumePlan(_)
         | Wire::Members(_) => return None,
     };
     let incarnation = message.incarnation.unwrap_or_default();
@@ -143,6 +145,7 @@ fn order(
             start_timeout: time("start_timeout", create.start_timeout)?,
             termination_grace: time("termination_grace", create.termination_grace)?,
             read_only_root: create.read_only_root,
+            volumes: volumes::attached(create.volumes)?,
         }),
     })
 }

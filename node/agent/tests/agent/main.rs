@@ -5,3 +5,4 @@ mod images;
 mod sessions;
 mod support;
 mod tunnels;
+mod volumes;

@@ -51,7 +51,7 @@ pub struct AgentArgs {
     /// Agent ID, unique in the cluster [default: the host name]
     #[arg(long, env = "SANDKEEPER_AGENT_ID", value_name = "ID", hide_env_values = true)]
     agent_id: Option<String>,
-    /// Directory for the agent's ledger and for sandbox records, working directories and logs
+    /// Directory for the agent's ledger and for sandbox records, working directories, logs and volumes
     #[arg(long, env = "SANDKEEPER_DATA_DIR", value_name = "DIR", hide_env_values = true)]
     data_dir: Option<PathBuf>,
     /// Runtime that runs the sandboxes [default: process]
@@ -66,6 +66,12 @@ pub struct AgentArgs {
     /// Memory available to sandboxes, such as 64MiB or 1GiB [default: all memory of this machine]
     #[arg(long, env = "SANDKEEPER_MEMORY", value_parser = parse::bytes, hide_env_values = true)]
     memory: Option<u64>,
+    /// Disk space available to volumes, such as 200GiB [default: a quarter of the data directory's file system]
+    #[arg(long, env = "SANDKEEPER_DISK", value_name = "SIZE", value_parser = parse::bytes, hide_env_values = true)]
+    disk: Option<u64>,
+    /// URL under which this agent reaches the cluster's volume store [default: the control nodes' --volume-store]
+    #[arg(long, env = "SANDKEEPER_VOLUME_STORE", value_name = "URL", hide_env_values = true)]
+    volume_store: Option<String>,
     /// Maximum number of processes and threads per sandbox [default: 4096]
     #[arg(long, env = "SANDKEEPER_PROCESSES", value_name = "N", value_parser = clap::value_parser!(u64).range(1..), hide_env_values = true)]
     processes: Option<u64>,
@@ -185,6 +191,9 @@ struct AgentFile {
     cpu: Option<u64>,
     #[serde(deserialize_with = "settings::bytes")]
     memory: Option<u64>,
+    #[serde(deserialize_with = "settings::bytes")]
+    disk: Option<u64>,
+    volume_store: Option<String>,
     processes: Option<u64>,
     labels: BTreeMap<String, String>,
     pool: Option<String>,
@@ -267,7 +276,9 @@ fn resolve(args: AgentArgs, globals: &Globals) -> Result<AgentConfig, CliError> 
         dns: if args.network_dns.is_empty() { file.network_dns } else { args.network_dns },
         allow: if args.network_allow.is_empty() { file.network_allow } else { args.network_allow },
     };
-    let defaults = AgentConfig::new(agent_id, data_dir, servers);
+    let mut defaults = AgentConfig::new(agent_id, data_dir, servers);
+    defaults.volumes.disk_bytes = args.disk.or(file.disk);
+    defaults.volumes.store_url = args.volume_store.or(file.volume_store);
     Ok(AgentConfig {
         runtime,
         capacity,
@@ -332,6 +343,19 @@ mod tests {
         assert_eq!(config.servers, ["c:3"]);
         assert!(!config.network.nat, "what the file switches on can be switched off");
         assert!(resolved(&["--data-dir", "d", "--network-nat"]).unwrap().network.nat);
+    }
+
+    #[test]
+    fn volume_settings_come_from_flags_before_the_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("agent.toml");
+        std::fs::write(&path, "data_dir = '/d'\ndisk = '2GiB'\nvolume_store = 's3://a'\n").unwrap();
+        let settings = |flags: &[&str]| {
+            let volumes = resolved(&[&["--config", path.to_str().unwrap()], flags].concat()).unwrap().volumes;
+            (volumes.disk_bytes.unwrap(), volumes.store_url.unwrap())
+        };
+        assert_eq!(settings(&[]), (2 << 30, "s3://a".to_owned()));
+        assert_eq!(settings(&["--disk", "1GiB", "--volume-store", "s3://b"]), (1 << 30, "s3://b".to_owned()));
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! The start of a container. What can be done side by side is: containerd makes the container while its network is made and its guard starts.
 
-use std::fs::{File, OpenOptions};
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::fs::{self, File, OpenOptions};
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, lchown};
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -16,7 +16,9 @@ use prost::{Message, Name};
 use prost_types::Any;
 use tonic::Code;
 
+use super::inputs::{self, Inputs};
 use super::spec::{Parts, oci_spec};
+use super::start_error::{DISK_FULL, StartError};
 use super::user::{self, User};
 use super::{
     CreateError, RUNC, RuntimeFault, Shared, call, mount_visibility, record, remove, stop_signal,
@@ -28,8 +30,9 @@ use crate::files::{self, FileFault};
 use crate::images::{ContainerdFault, Image, prepare_snapshot};
 use crate::network::Attached;
 use crate::runtime::guards::{self, Start};
+use crate::runtime::volumes::MountedVolume;
 use crate::shim::{self, GuardSpec, Instructions, TaskRecord};
-use crate::spec::{NetworkMode, SandboxSpec};
+use crate::spec::{NetworkMode, SandboxSpec, VolumeKind};
 use crate::table::Order;
 
 /// What containerd knows the spec by.
@@ -45,48 +48,8 @@ const KEEP: &str = "containerd.io/gc.root";
 /// others.
 const HELPER_DIED: &str = "can't get final child's PID from pipe";
 
-/// What everything says on a full disk.
-const DISK_FULL: &str = "no space left on device";
-
 /// How often a start is begun that breaks off: it may be the start that containerd can't stand.
 const STARTS: u32 = 3;
-
-/// Why a container did not start, for people.
-#[derive(Debug)]
-pub(super) enum StartError {
-    /// It would not the next time either.
-    Permanent(String),
-    /// This machine is at fault: another one may start it.
-    Here(String),
-    /// It may the next time: containerd went away in the middle, as it is restarted now and then, or runc broke off before it had
-    /// started anything.
-    Transient(String),
-}
-
-impl From<String> for StartError {
-    fn from(reason: String) -> Self {
-        Self::Permanent(reason)
-    }
-}
-
-impl From<ContainerdFault> for StartError {
-    fn from(fault: ContainerdFault) -> Self {
-        Self::from(&fault)
-    }
-}
-
-impl From<&ContainerdFault> for StartError {
-    fn from(fault: &ContainerdFault) -> Self {
-        let reason = fault.to_string();
-        match fault.unanswered {
-            true => Self::Transient(reason),
-            // An earlier generation, of another agent with the same containerd: its time is over, and what is left of it goes now.
-            false if fault.code == Code::AlreadyExists => Self::Transient(reason),
-            false if reason.contains(DISK_FULL) => Self::Here(reason),
-            false => Self::Permanent(reason),
-        }
-    }
-}
 
 pub(super) async fn create(shared: &Arc<Shared>, order: Order) -> Result<(), CreateError> {
     let id = &order.spec.sandbox_id;
@@ -174,17 +137,22 @@ struct Made {
 
 /// Does all for which the network need not be there yet.
 async fn make(shared: &Arc<Shared>, order: &Order, instructions: &Instructions) -> Result<Made, StartError> {
-    let image = shared.waiting.image(&shared.images, &order.spec).await?;
-    let output = prepare_dir(shared, &order.spec, &image, instructions).await.map_err(StartError::Here)?;
+    let inputs = inputs::obtain(shared, &order.spec).await?;
+    let output =
+        prepare_dir(shared, &order.spec, &inputs.image, instructions).await.map_err(StartError::Here)?;
     let network = shared.guards.networks.planned(&order.spec);
     let (rootfs, guard) = tokio::join!(
-        make_container(shared, order, &image, &network),
+        make_container(shared, order, &inputs, &network),
         start_guard(shared, &order.spec.sandbox_id)
     );
     let mut guard = guard.map_err(StartError::Here)?;
     // Whatever fails from here on: the guard has said who it is, and can be dismissed.
     guard.wait_for("ready").await.map_err(StartError::Here)?;
-    Ok(Made { output, guard, rootfs: rootfs? })
+    let rootfs = match &inputs.disk {
+        Some(disk) => disk.overlay(rootfs?)?,
+        None => rootfs?,
+    };
+    Ok(Made { output, guard, rootfs })
 }
 
 /// Makes the container's first process, which does not run yet. Gives its id.
@@ -296,14 +264,16 @@ pub(super) fn guard_spec(shared: &Shared, id: &str, stop_signal: i32) -> GuardSp
 async fn make_container(
     shared: &Arc<Shared>,
     order: &Order,
-    image: &Image,
+    inputs: &Inputs,
     attached: &Attached,
 ) -> Result<Vec<Mount>, StartError> {
+    let image = &*inputs.image;
     let named = image.config.config().as_ref().and_then(|config| config.user().clone()).unwrap_or_default();
     let known = if named.is_empty() { Some(User::root()) } else { shared.user(&image.chain_id, &named) };
     // Only the first container of an image has to wait for its files, to find its user.
     if let Some(user) = known {
-        let container = container(shared, order, image, &user, attached)?;
+        hand_over(&inputs.binds, &user).await?;
+        let container = container(shared, order, inputs, &user, attached)?;
         let (rootfs, created) =
             tokio::join!(prepare(shared, order, image), record_container(shared, container));
         created?;
@@ -318,8 +288,28 @@ async fn make_container(
     let user = user.await?;
     let key = (image.chain_id.clone(), named);
     shared.users.lock().insert(key, user.clone());
-    record_container(shared, container(shared, order, image, &user, attached)?).await?;
+    hand_over(&inputs.binds, &user).await?;
+    record_container(shared, container(shared, order, inputs, &user, attached)?).await?;
     Ok(rootfs)
+}
+
+/// Makes `user` the owner of the top directory of a home, and of each writable volume that is still empty.
+async fn hand_over(binds: &[MountedVolume], user: &User) -> Result<(), StartError> {
+    for volume in binds {
+        if volume.spec.read_only || !(volume.is_new || volume.spec.kind == VolumeKind::Home) {
+            continue;
+        }
+        let (dir, uid, gid) = (volume.source.clone(), user.uid, user.gid);
+        let changed = blocking(move || match fs::symlink_metadata(&dir)? {
+            // Any write would cause another checkpoint.
+            found if (found.uid(), found.gid()) == (uid, gid) => Ok(()),
+            _ => lchown(&dir, Some(uid), Some(gid)),
+        });
+        changed
+            .await
+            .map_err(|error| StartError::Here(format!("cannot set the owner of {}: {error}", volume.spec)))?;
+    }
+    Ok(())
 }
 
 async fn prepare(shared: &Shared, order: &Order, image: &Image) -> Result<Vec<Mount>, StartError> {
@@ -352,11 +342,11 @@ async fn record_container(shared: &Shared, container: Container) -> Result<(), C
 fn container(
     shared: &Shared,
     order: &Order,
-    image: &Image,
+    inputs: &Inputs,
     user: &User,
     attached: &Attached,
 ) -> Result<Container, String> {
-    let sandbox = &*order.spec;
+    let (sandbox, image) = (&*order.spec, &inputs.image);
     let mut files = vec![(shared.guards.dir(&sandbox.sandbox_id).path().join(HOSTS), "/etc/hosts")];
     let resolv_conf = PathBuf::from("/etc/resolv.conf");
     let shared_one = (sandbox.network == NetworkMode::Host && resolv_conf.exists()).then_some(resolv_conf);
@@ -368,6 +358,7 @@ fn container(
         user,
         cgroup: &shared.cgroup(&sandbox.sandbox_id),
         network: attached.namespace.clone(),
+        volumes: &inputs.binds,
         files,
         open_files: shared.config.open_files,
         processes: shared.config.processes,
@@ -408,7 +399,10 @@ fn classify(fault: ContainerdFault, spec: &SandboxSpec) -> StartError {
     match cause {
         Some(cause) if cause.contains(HELPER_DIED) => StartError::Transient(cause.to_owned()),
         Some(cause) if cause.contains(DISK_FULL) => StartError::Here(cause.to_owned()),
-        Some(cause) if cause.contains("executable file not found") || cause.contains("no such file") => {
+        Some(cause)
+            if cause.contains("executable file not found")
+                || (cause.contains("no such file") && !cause.contains("error mounting")) =>
+        {
             StartError::Permanent(format!("program not found in image {}: {cause}", spec.image))
         }
         Some(cause) => StartError::Permanent(format!("cannot start the container: {cause}")),

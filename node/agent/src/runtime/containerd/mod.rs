@@ -12,15 +12,17 @@
 
 mod cgroup_lock;
 mod create;
+mod disk;
 mod exec;
+mod inputs;
 mod mount_visibility;
 mod record;
 mod recover;
 mod remove;
 mod seccomp;
 mod spec;
+mod start_error;
 mod user;
-mod waiting;
 
 use std::collections::HashMap;
 use std::io;
@@ -41,13 +43,13 @@ use tonic::{Code, Response, Status};
 use self::cgroup_lock::CgroupLock;
 use self::record::Owner;
 use self::user::User;
-use self::waiting::Waiting;
 use super::exec::{Exec, ExecError, ExecSpec, FilesTask};
 use super::guards::{self, Guarded, Guards, Swept, Traces};
-use super::{CreateError, Exited, Recovered, Runtime, RuntimeFault};
+use super::waiting::Waiting;
+use super::{CreateError, Exited, Recovered, Runtime, RuntimeFault, SandboxVolumes};
 use crate::blocking::blocking;
 use crate::boottime::BootTime;
-use crate::config::{ContainerdConfig, DEFAULT_CLASS, NetworkConfig};
+use crate::config::{AgentConfig, ContainerdConfig, DEFAULT_CLASS};
 use crate::ended::Ended;
 use crate::images::{ContainerdFault, Images, NAMESPACE};
 use crate::lease::{LeaseFlusher, LeaseTerms};
@@ -80,6 +82,7 @@ struct Shared {
     owner: Owner,
     client: Client,
     images: Images,
+    volumes: SandboxVolumes,
     waiting: Waiting,
     hierarchy: Hierarchy,
     cgroup_lock: CgroupLock,
@@ -93,20 +96,17 @@ struct Shared {
 impl ContainerdRuntime {
     /// Makes the directories, and waits until containerd answers.
     pub async fn open(
-        data_dir: &Path,
-        agent_id: &str,
+        agent: &AgentConfig,
         config: ContainerdConfig,
-        network: &NetworkConfig,
-        grace: Duration,
         exits: mpsc::Sender<Exited>,
     ) -> Result<Self, RuntimeFault> {
-        let guards = Guards::open(data_dir, &[], config.guard_program.clone(), grace, network, exits).await?;
+        let guards = Guards::open(agent, &[], config.guard_program.clone(), exits).await?;
         let client = Client::new(&config.address, NAMESPACE).map_err(|error| RuntimeFault::NoContainerd {
             address: config.address.clone(),
             why: error.to_string(),
         })?;
         wait_for_containerd(&client, &config.address).await?;
-        let agent_group = agent_id.to_owned();
+        let agent_group = agent.agent_id.clone();
         let (cgroup_lock, hierarchy) = blocking(move || {
             let hierarchy = Hierarchy::find(&agent_group);
             (CgroupLock::find(&hierarchy), hierarchy)
@@ -120,9 +120,10 @@ impl ContainerdRuntime {
         }
         let shared = Shared {
             owner: Owner {
-                agent_id: agent_id.to_owned(),
+                agent_id: agent.agent_id.clone(),
                 data_dir: guards.data_dir.to_string_lossy().into_owned(),
             },
+            volumes: SandboxVolumes::open(&guards.data_dir, &agent.volumes).await,
             guards,
             images: Images::new(client.clone(), config.images.clone()),
             waiting: Waiting::default(),
@@ -225,6 +226,15 @@ impl Guarded for Shared {
         recover::guard_again(self, sandbox_id).await
     }
 
+    /// containerd keeps the root file system of an exited container mounted until its task is deleted.
+    async fn release_volumes(&self, sandbox_id: &str) -> Result<(), RuntimeFault> {
+        if self.volumes.are_held_by(sandbox_id) {
+            remove::delete_task(self, sandbox_id).await?;
+            self.volumes.release(sandbox_id);
+        }
+        Ok(())
+    }
+
     async fn traces(&self) -> Result<Traces, RuntimeFault> {
         recover::traces(self).await
     }
@@ -240,6 +250,7 @@ impl Runtime for ContainerdRuntime {
             return Err("the containerd runtime requires an image; set --image".to_owned());
         }
         self.shared.class(spec)?;
+        self.shared.volumes.admit(spec)?;
         super::validate_command(spec)
     }
 
@@ -271,7 +282,17 @@ impl Runtime for ContainerdRuntime {
     }
 
     fn waits_for(&self, sandbox_id: &str) -> Option<String> {
-        self.shared.waiting.waits_for(&self.shared.images, sandbox_id)
+        let Shared { volumes, waiting, images, .. } = &*self.shared;
+        let image = waiting.image(sandbox_id).and_then(|image| images.waits_for(&image));
+        volumes
+            .waits_for(sandbox_id)
+            .into_iter()
+            .chain(image)
+            .reduce(|volume, image| format!("{volume}; {image}"))
+    }
+
+    fn volumes(&self) -> &SandboxVolumes {
+        &self.shared.volumes
     }
 
     async fn end(&self, sandbox_id: &str, grace: Duration) -> Result<(), RuntimeFault> {

@@ -21,7 +21,7 @@ use crate::ended::Ended;
 use crate::files::{self, FileFault};
 use crate::images::{self, ContainerdFault};
 use crate::runtime::exec::ExecError;
-use crate::runtime::guards::{self, GuardHandle, Start, Traces};
+use crate::runtime::guards::{self, GuardHandle, Guarded, Start, Traces};
 use crate::shim::{self, ExitRecord, GuardSpec, Instructions, Outcome, SandboxDir, ShimProcess};
 use crate::table::{Order, Phase};
 
@@ -85,20 +85,23 @@ async fn recover_one(
     let instructions = seen.instructions.unwrap_or_else(|| shared.guards.instructions(expires_at, None));
     let (expires_at, lease) = (instructions.expires_at, instructions.lease);
     shared.labelled().insert(id.clone(), expires_at);
+    // This precedes the watcher, which releases them when the container exits.
+    shared.volumes.hold(&spec).keep();
     let order = Order { spec: Arc::new(spec), expires_at, lease, heard: None };
     let ended = match seen.guard {
         Some((alive, process)) => {
             let dir = shared.guards.dir(&id);
             let path = dir.alive();
             let alive = pipe::Receiver::from_file(alive).map_err(FileFault::of("watch", &path))?;
-            guards::resume(shared, GuardHandle::new(id, dir, process, instructions), alive).await;
+            guards::resume(shared, GuardHandle::new(id.clone(), dir, process, instructions.clone()), alive)
+                .await;
             None
         }
         None => match guards::recorded_end(shared.guards.dir(&id)).await? {
             Some(ended) => Some(ended),
             // containerd has just waited for its shim in vain.
             None if task.is_some_and(is_unclear) => {
-                guards::watch_orphan(shared, &id, instructions);
+                guards::watch_orphan(shared, &id, instructions.clone());
                 None
             }
             None => match guard_again(shared, &id).await {
@@ -110,16 +113,20 @@ async fn recover_one(
                         fault = fault.with_causes(),
                         "cannot start a guard for a container; retrying"
                     );
-                    guards::watch_orphan(shared, &id, instructions);
+                    guards::watch_orphan(shared, &id, instructions.clone());
                     None
                 }
             },
         },
     };
-    Ok(Some(match ended {
-        None => Recovered { order, phase: Phase::Running, expired: false, lease_over: false },
-        Some(ended) => Recovered::exited(order, &ended),
-    }))
+    if let Some(ended) = ended {
+        if shared.release_volumes(&id).await.is_ok() {
+            return Ok(Some(Recovered::exited(order, &ended)));
+        }
+        // The watcher retries, logs the error, and reports the exit after the release.
+        guards::watch_orphan(shared, &id, instructions);
+    }
+    Ok(Some(Recovered { order, phase: Phase::Running, expired: false, lease_over: false }))
 }
 
 async fn containers(shared: &Shared) -> Result<Vec<Container>, ContainerdFault> {
@@ -183,7 +190,15 @@ pub(super) async fn guard_again(shared: &Arc<Shared>, id: &str) -> Result<Option
         let groups = shared.hierarchy.memory_groups(id);
         let out_of_memory = blocking(move || groups.iter().any(shim::cgroup::Group::ran_out_of_memory)).await;
         let outcome = Outcome::of_container(task.exit_status);
-        return Ok(Some(guards::describe(&ExitRecord { out_of_memory, ..ExitRecord::now(outcome) })));
+        let record = ExitRecord { out_of_memory, ..ExitRecord::now(outcome) };
+        let (ended, dir) = (guards::describe(&record), shared.guards.dir(id));
+        // The exit status goes with the task, which is deleted when the container's volumes are released.
+        if shared.volumes.are_held_by(id)
+            && let Err(fault) = blocking(move || dir.write_exit(&record)).await
+        {
+            tracing::warn!(sandbox_id = id, %fault, source = %fault.source, "cannot record an exit status");
+        }
+        return Ok(Some(ended));
     }
     if is_unclear(&task) {
         return Err(fault(

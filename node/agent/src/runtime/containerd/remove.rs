@@ -51,6 +51,7 @@ pub(super) async fn clear(shared: &Arc<Shared>, sandbox_id: &str) -> Result<(), 
     if !is_foreign(shared, sandbox_id).await? {
         clear_container(shared, sandbox_id).await?;
     }
+    shared.volumes.release(sandbox_id);
     shared.guards.networks.detach(sandbox_id).await?;
     shared.labelled().remove(sandbox_id);
     let (shared, id) = (Arc::clone(shared), sandbox_id.to_owned());
@@ -99,7 +100,7 @@ async fn clear_container(shared: &Shared, sandbox_id: &str) -> Result<(), Runtim
 }
 
 /// Deletes the task of a container, and kills it if it still runs.
-async fn delete_task(shared: &Shared, sandbox_id: &str) -> Result<(), RuntimeFault> {
+pub(super) async fn delete_task(shared: &Shared, sandbox_id: &str) -> Result<(), RuntimeFault> {
     let begun = Instant::now();
     let mut tasks = shared.client.tasks();
     loop {

@@ -14,6 +14,7 @@ use oci_spec::runtime::{
 };
 
 use super::user::User;
+use crate::runtime::volumes::MountedVolume;
 use crate::shim::cgroup::cpu_quota;
 use crate::spec::{NetworkMode, SandboxSpec};
 
@@ -47,6 +48,8 @@ pub(super) struct Parts<'a> {
     pub(super) cgroup: &'a Path,
     /// A network namespace that is there; `None`: the host's, or a new one without a way out.
     pub(super) network: Option<PathBuf>,
+    /// The volumes to bind, in mount order.
+    pub(super) volumes: &'a [MountedVolume],
     /// Files of the agent's that it sees, and where.
     pub(super) files: Vec<(PathBuf, &'static str)>,
     pub(super) open_files: u64,
@@ -104,6 +107,10 @@ fn build(parts: &Parts<'_>, command: Vec<String>) -> Result<Spec, OciSpecError> 
         linux = linux.seccomp(seccomp.clone());
     }
     let mut mounts = get_default_mounts();
+    for volume in parts.volumes {
+        mounts.push(bind(volume)?);
+    }
+    // These come last, so that a volume at /etc does not hide them.
     for (source, destination) in &parts.files {
         mounts.push(file(source, destination)?);
     }
@@ -122,7 +129,7 @@ fn process(parts: &Parts<'_>, command: Vec<String>) -> Result<Process, OciSpecEr
     let config = parts.image.config().as_ref();
     let of_image = config.and_then(|config| config.working_dir().clone()).filter(|dir| !dir.is_empty());
     let working_dir = match sandbox.working_dir.as_str() {
-        "" => of_image.unwrap_or_else(|| "/".to_owned()),
+        "" => of_image.unwrap_or_else(|| sandbox.home().unwrap_or("/").to_owned()),
         given => given.to_owned(),
     };
     let limit = |kind, value: u64| PosixRlimitBuilder::default().typ(kind).soft(value).hard(value).build();
@@ -167,6 +174,7 @@ pub(super) fn capabilities(user: &User) -> Result<LinuxCapabilities, OciSpecErro
 /// The image's variables, the caller's over them, and who it is.
 fn environment(sandbox: &SandboxSpec, of_image: Vec<String>, user: &User) -> Vec<String> {
     let own_place = [PATH.to_owned(), format!("HOME={}", user.home), format!("HOSTNAME={}", sandbox.name)];
+    let home = sandbox.home().map(|home| format!("HOME={home}"));
     let own = sandbox.envs.iter().map(|(name, value)| format!("{name}={value}"));
     let generation = sandbox.generation.to_string();
     let who = [
@@ -176,7 +184,7 @@ fn environment(sandbox: &SandboxSpec, of_image: Vec<String>, user: &User) -> Vec
         ("SANDKEEPER_SANDBOX_NAME", &sandbox.name),
     ];
     let who = who.map(|(name, value)| format!("{name}={value}"));
-    let mut all: Vec<_> = own_place.into_iter().chain(of_image).chain(own).chain(who).collect();
+    let mut all: Vec<_> = own_place.into_iter().chain(of_image).chain(home).chain(own).chain(who).collect();
     // Of those with one name the last one counts.
     let mut names = HashSet::new();
     all.reverse();
@@ -210,6 +218,18 @@ fn resources(parts: &Parts<'_>) -> Result<LinuxResources, OciSpecError> {
     resources.build()
 }
 
+/// The OCI runtime resolves the destination inside the root file system, so a symbolic link cannot lead out of it.
+fn bind(volume: &MountedVolume) -> Result<Mount, OciSpecError> {
+    let access = if volume.spec.read_only { "ro" } else { "rw" };
+    let options = ["bind", "rprivate", access, "nosuid", "nodev"].map(str::to_owned);
+    MountBuilder::default()
+        .typ("bind")
+        .source(&volume.source)
+        .destination(&volume.spec.path)
+        .options(options)
+        .build()
+}
+
 /// One file of the agent's, to be read only.
 fn file(source: &Path, destination: &str) -> Result<Mount, OciSpecError> {
     let options = ["bind", "ro", "nosuid", "nodev", "noexec"].map(str::to_owned);
@@ -239,6 +259,7 @@ mod tests {
             user,
             cgroup: Path::new("/sandkeeper/a/s"),
             network: None,
+            volumes: &[],
             files: Vec::new(),
             open_files: 7,
             processes: 9,

@@ -2,6 +2,7 @@
 
 mod exec;
 mod recovery;
+mod volumes;
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -45,8 +46,8 @@ async fn agent_with(containerd: &Containerd, config: ContainerdConfig) -> Agent 
     // Tests run side by side on one machine: the agent's groups are told apart by this name.
     let id = containerd.folder().file_name().unwrap().to_string_lossy().into_owned();
     let data_dir = containerd.folder().join("agent");
-    let (network, grace) = (NetworkConfig::default(), Duration::from_secs(10));
-    let runtime = ContainerdRuntime::open(&data_dir, &id, config, &network, grace, exits).await.unwrap();
+    let agent = AgentConfig::new(id, data_dir, Vec::new());
+    let runtime = ContainerdRuntime::open(&agent, config, exits).await.unwrap();
     Agent { runtime, exited }
 }
 

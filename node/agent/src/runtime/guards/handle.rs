@@ -239,6 +239,7 @@ async fn watch_until_released<G: Guarded>(
             let exit = how_it_surely_ended(&shared, &id).await;
             if exit.is_some() {
                 surely_disconnect(guards, &id).await;
+                surely_release_volumes(&*shared, &id).await;
             }
             exit
         } => exit,
@@ -290,6 +291,15 @@ async fn surely_disconnect(guards: &Guards, sandbox_id: &str) {
     while let Err(fault) = guards.networks.detach(sandbox_id).await {
         let fault = with_causes(&fault);
         tracing::error!(sandbox_id, fault, "cannot remove the network of an exited sandbox; retrying");
+        tokio::time::sleep(LOOK_AGAIN).await;
+    }
+}
+
+/// Releases the volumes before the exit is reported, because the leader may then attach them to another sandbox.
+async fn surely_release_volumes(shared: &impl Guarded, sandbox_id: &str) {
+    while let Err(fault) = shared.release_volumes(sandbox_id).await {
+        let fault = fault.with_causes();
+        tracing::error!(sandbox_id, fault, "cannot release the volumes of an exited sandbox; retrying");
         tokio::time::sleep(LOOK_AGAIN).await;
     }
 }

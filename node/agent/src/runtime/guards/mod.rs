@@ -42,7 +42,7 @@ pub(super) use self::start::Start;
 use super::{CreateError, Exited, Recovered, RuntimeFault};
 use crate::blocking::blocking;
 use crate::boottime::BootTime;
-use crate::config::NetworkConfig;
+use crate::config::AgentConfig;
 use crate::ended::Ended;
 use crate::files::FileFault;
 use crate::lease::{LeaseFlusher, LeaseTerms};
@@ -88,6 +88,9 @@ pub(super) trait Guarded: Send + Sync + 'static {
         sandbox_id: &str,
     ) -> impl Future<Output = Result<Option<Ended>, RuntimeFault>> + Send;
 
+    /// Releases the volumes of a sandbox that has exited. Its record and log stay.
+    fn release_volumes(&self, sandbox_id: &str) -> impl Future<Output = Result<(), RuntimeFault>> + Send;
+
     /// All that bears the id of a sandbox of this agent, whether that is known or not.
     fn traces(&self) -> impl Future<Output = Result<Traces, RuntimeFault>> + Send;
 
@@ -104,14 +107,12 @@ impl Guards {
     /// Makes the directories that guards need, and those called `more`. `program`: what becomes guards when its first argument
     /// says so; `None`: this very program, also after its file was replaced by a newer one.
     pub(super) async fn open(
-        data_dir: &Path,
+        agent: &AgentConfig,
         more: &'static [&'static str],
         program: Option<PathBuf>,
-        grace: Duration,
-        network: &NetworkConfig,
         exits: mpsc::Sender<Exited>,
     ) -> Result<Self, RuntimeFault> {
-        let root = data_dir.to_owned();
+        let root = agent.data_dir.clone();
         let (data_dir, boot_id, lease) = blocking(move || -> Result<_, RuntimeFault> {
             for name in ["sandboxes", "logs"].iter().chain(more) {
                 let path = root.join(name);
@@ -131,14 +132,14 @@ impl Guards {
         .await?;
         let program = program.unwrap_or_else(|| PathBuf::from("/proc/self/exe"));
         Ok(Self {
-            networks: Networks::open(&data_dir, &boot_id, &program, network).await?,
+            networks: Networks::open(&data_dir, &boot_id, &program, &agent.network).await?,
             fork_client: Arc::new(ForkClient::new(program.clone(), data_dir.clone())),
             data_dir,
             boot_id,
             lease,
             claims: Claims::default(),
             program,
-            grace,
+            grace: agent.terminate_grace,
             exits,
             handles: Mutex::default(),
             watchers: TaskTracker::new(),

@@ -1,6 +1,7 @@
 //! The start of a sandbox: directory, shim, first words.
 
 use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::{CreateError, Shared, remove};
@@ -8,7 +9,8 @@ use crate::blocking::blocking;
 use crate::files::FileFault;
 use crate::network::Attached;
 use crate::runtime::guards::{self, Start, create_empty_dir};
-use crate::shim::{self, GENERATION_VARIABLE, ID_VARIABLE, Instructions, ShimSpec};
+use crate::runtime::volumes::{self, MountedVolume};
+use crate::shim::{self, Bind, GENERATION_VARIABLE, ID_VARIABLE, Instructions, ShimSpec, VolumeMounts};
 use crate::spec::SandboxSpec;
 use crate::table::Order;
 
@@ -27,6 +29,11 @@ pub(super) async fn create(shared: &Arc<Shared>, order: Order) -> Result<(), Cre
 /// Makes everything that the sandbox needs, and starts it.
 async fn start(shared: &Arc<Shared>, spec: Arc<SandboxSpec>, first: Instructions) -> Result<(), CreateError> {
     let failed = |fault: FileFault| CreateError::Here(format!("{fault}: {}", fault.source));
+    let mounted = shared.volumes.mount_all(&spec, &shared.waiting).await?;
+    if !mounted.is_empty() {
+        // A download may take longer than the lease lasts.
+        shared.guards.check_again(&first)?;
+    }
     let dir = shared.guards.dir(&spec.sandbox_id);
     let work = spec.working_dir.is_empty().then(|| shared.work(&spec.sandbox_id));
     let (prepared, instructions) = (dir.clone(), first.clone());
@@ -40,7 +47,7 @@ async fn start(shared: &Arc<Shared>, spec: Arc<SandboxSpec>, first: Instructions
     let id = spec.sandbox_id.clone();
     let starting = Arc::clone(shared);
     let start = move || {
-        dir.write_spec(&shim_spec(&starting, &spec, attached))?;
+        dir.write_spec(&shim_spec(&starting, &spec, attached, mounted))?;
         let spec = dir.spec();
         Start::new(&starting.guards, dir, shim::SHIM, &spec)
     };
@@ -57,20 +64,45 @@ async fn start(shared: &Arc<Shared>, spec: Arc<SandboxSpec>, first: Instructions
 /// Programs make sockets there, whose paths have at most 107 bytes.
 const LONGEST_TMPDIR: usize = 70;
 
-fn shim_spec(shared: &Shared, spec: &SandboxSpec, attached: Attached) -> ShimSpec {
+/// The volume mounts of a sandbox. `None`: the agent has no volumes to mount or to hide. Blocks.
+fn volume_mounts(shared: &Shared, sandbox_id: &str, mounted: Vec<MountedVolume>) -> Option<VolumeMounts> {
+    let hidden = shared.guards.data_dir.join(volumes::DIRECTORY);
+    if mounted.is_empty() && !(shared.namespaces && hidden.is_dir()) {
+        return None;
+    }
+    let bind = |MountedVolume { spec, source, .. }| Bind {
+        source,
+        target: spec.path.into(),
+        read_only: spec.read_only,
+    };
+    let staging = shared.guards.dir(sandbox_id).path().to_owned();
+    Some(VolumeMounts { hidden, staging, binds: mounted.into_iter().map(bind).collect() })
+}
+
+/// Blocks.
+fn shim_spec(
+    shared: &Shared,
+    spec: &SandboxSpec,
+    attached: Attached,
+    mounted: Vec<MountedVolume>,
+) -> ShimSpec {
+    // A volume at /tmp, for example, may cover the agent's data directory.
+    let is_visible = |work: &PathBuf| !spec.volumes.iter().any(|volume| work.starts_with(&volume.path));
+    let work =
+        Some(shared.work(&spec.sandbox_id)).filter(|work| spec.working_dir.is_empty() && is_visible(work));
     let working_dir = match spec.working_dir.as_str() {
-        "" => shared.work(&spec.sandbox_id),
+        "" => spec.home().map(Path::new).or(work.as_deref()).unwrap_or(Path::new("/")).to_owned(),
         given => given.into(),
     };
     let text = |text: &str| text.to_owned();
     let mut envs = BTreeMap::from([
         (text("PATH"), text(PATH)),
-        (text("HOME"), working_dir.to_string_lossy().into_owned()),
+        (text("HOME"), spec.home().map_or_else(|| working_dir.to_string_lossy().into_owned(), text)),
         (text("LANG"), text("C.UTF-8")),
     ]);
-    if spec.working_dir.is_empty() && working_dir.as_os_str().len() <= LONGEST_TMPDIR {
+    if let Some(work) = work.filter(|work| work.as_os_str().len() <= LONGEST_TMPDIR) {
         // What a killed compiler leaves there goes with the sandbox.
-        envs.insert(text("TMPDIR"), working_dir.to_string_lossy().into_owned());
+        envs.insert(text("TMPDIR"), work.to_string_lossy().into_owned());
     }
     envs.extend(spec.envs.clone());
     // The caller's variables do not hide who the sandbox is: leftovers are found by it.
@@ -93,6 +125,7 @@ fn shim_spec(shared: &Shared, spec: &SandboxSpec, attached: Attached) -> ShimSpe
         network: attached.namespace,
         resolv_conf: attached.resolv_conf,
         namespaces: shared.namespaces,
+        volumes: volume_mounts(shared, &spec.sandbox_id, mounted),
         groups: shared.hierarchy.groups(spec, shared.config.processes),
         open_files: shared.config.open_files,
         data: memory_limit.filter(|_| !shared.hierarchy.limits_memory()),

@@ -27,17 +27,18 @@ use tokio::sync::mpsc;
 
 use super::exec::{Exec, ExecError, ExecSpec, FilesTask};
 use super::guards::{self, Guarded, Guards, Swept, Traces};
-use super::{CreateError, Exited, Recovered, Runtime, RuntimeFault};
+use super::waiting::Waiting;
+use super::{CreateError, Exited, Recovered, Runtime, RuntimeFault, SandboxVolumes};
 use crate::blocking::blocking;
 use crate::boottime::BootTime;
-use crate::config::{NetworkConfig, ProcessConfig};
+use crate::config::{AgentConfig, ProcessConfig};
 use crate::ended::Ended;
 use crate::files::FileFault;
 use crate::lease::{LeaseFlusher, LeaseTerms};
 use crate::logs::Clock;
 use crate::shim;
 use crate::shim::cgroup::Hierarchy;
-use crate::spec::{NetworkMode, SandboxSpec};
+use crate::spec::{NetworkMode, SandboxSpec, VolumeKind};
 use crate::table::Order;
 
 /// How often it is looked whether a log has grown: the times of its lines are as exact.
@@ -61,19 +62,18 @@ struct Shared {
     namespaces: bool,
     /// Workloads write their logs themselves.
     clock: Arc<Clock>,
+    volumes: SandboxVolumes,
+    waiting: Waiting,
 }
 
 impl ProcessRuntime {
     /// Makes the directories and finds out what this machine allows.
     pub async fn open(
-        data_dir: &Path,
-        agent_id: &str,
+        agent: &AgentConfig,
         config: ProcessConfig,
-        network: &NetworkConfig,
-        grace: Duration,
         exits: mpsc::Sender<Exited>,
     ) -> Result<Self, RuntimeFault> {
-        Shared::open(data_dir, agent_id, config, network, grace, exits).await.map(Self::begin)
+        Shared::open(agent, config, exits).await.map(Self::begin)
     }
 
     fn begin(shared: Shared) -> Self {
@@ -85,35 +85,39 @@ impl ProcessRuntime {
 
 impl Shared {
     async fn open(
-        data_dir: &Path,
-        agent_id: &str,
+        agent: &AgentConfig,
         config: ProcessConfig,
-        network: &NetworkConfig,
-        grace: Duration,
         exits: mpsc::Sender<Exited>,
     ) -> Result<Self, RuntimeFault> {
-        let guards =
-            Guards::open(data_dir, &["work"], config.shim_program.clone(), grace, network, exits).await?;
-        let (agent, dir) = (agent_id.to_owned(), guards.data_dir.clone());
+        let guards = Guards::open(agent, &["work"], config.shim_program.clone(), exits).await?;
+        let (agent_id, dir) = (agent.agent_id.clone(), guards.data_dir.clone());
         let hierarchy =
-            blocking(move || Ok::<_, FileFault>(Hierarchy::find(&group_of(&agent, &dir)?))).await?;
+            blocking(move || Ok::<_, FileFault>(Hierarchy::find(&group_of(&agent_id, &dir)?))).await?;
         if let Hierarchy::Unavailable(reason) = &hierarchy {
             tracing::warn!(
                 reason,
                 "control groups are unavailable; CPU and process limits will not be enforced"
             );
         }
-        let namespaces = match probe(guards.program()).await {
-            Ok(()) => true,
+        let (namespaces, volumes) = match probe(guards.program()).await {
+            Ok(()) => (true, SandboxVolumes::open(&guards.data_dir, &agent.volumes).await),
             Err(reason) => {
                 tracing::warn!(
                     reason,
                     "namespaces are unavailable; sandboxes will see the host's processes and mounts"
                 );
-                false
+                (false, SandboxVolumes::unavailable(format!("volumes need a mount namespace: {reason}")))
             }
         };
-        Ok(Self { guards, config, hierarchy, namespaces, clock: Arc::default() })
+        Ok(Self {
+            guards,
+            config,
+            hierarchy,
+            namespaces,
+            clock: Arc::default(),
+            volumes,
+            waiting: Waiting::default(),
+        })
     }
 }
 
@@ -181,6 +185,12 @@ impl Guarded for Shared {
         Ok(Some(Ended { exit_code: None, reason, ..Ended::default() }))
     }
 
+    /// The sandbox's mounts went with its last process.
+    async fn release_volumes(&self, sandbox_id: &str) -> Result<(), RuntimeFault> {
+        self.volumes.release(sandbox_id);
+        Ok(())
+    }
+
     async fn traces(&self) -> Result<Traces, RuntimeFault> {
         let (mut traces, work) = (self.guards.traces().await?, self.guards.data_dir.join("work"));
         blocking(move || {
@@ -213,6 +223,10 @@ impl Runtime for ProcessRuntime {
         if spec.network != NetworkMode::Host && !self.shared.namespaces {
             return Err("this agent cannot create namespaces, so it supports only host networking".to_owned());
         }
+        if spec.volume(VolumeKind::Disk).is_some() {
+            return Err("the process runtime has no writable layer to put on a disk; use a home".to_owned());
+        }
+        self.shared.volumes.admit(spec)?;
         super::validate_command(spec)
     }
 
@@ -230,7 +244,24 @@ impl Runtime for ProcessRuntime {
 
     async fn create(&self, order: Order) -> Result<(), CreateError> {
         let id = order.spec.sandbox_id.clone();
+        let _entry = self.shared.waiting.enter(&order.spec);
         self.shared.guards.claims.while_made(&id, create::create(&self.shared, order)).await
+    }
+
+    fn announce(&self, sandbox: &SandboxSpec) {
+        self.shared.waiting.announce(sandbox);
+    }
+
+    fn give_up(&self, sandbox_id: &str) {
+        self.shared.waiting.give_up(sandbox_id);
+    }
+
+    fn waits_for(&self, sandbox_id: &str) -> Option<String> {
+        self.shared.volumes.waits_for(sandbox_id)
+    }
+
+    fn volumes(&self) -> &SandboxVolumes {
+        &self.shared.volumes
     }
 
     async fn end(&self, sandbox_id: &str, grace: Duration) -> Result<(), RuntimeFault> {

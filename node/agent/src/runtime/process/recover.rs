@@ -53,13 +53,19 @@ async fn recover_one(shared: &Arc<Shared>, id: &str) -> Result<Option<Recovered>
         return Ok(None);
     };
     let instructions = blocking(move || guards::instructions(&dir)).await;
+    // This precedes the watcher, which releases them when the sandbox exits.
+    shared.volumes.hold(&spec.sandbox).keep();
     let is_of_this_boot = spec.boot_id == shared.guards.boot_id;
     let order = |expires_at, lease| Order { spec: Arc::new(spec.sandbox), expires_at, lease, heard: None };
     let Some((file, process)) = alive else {
         // A power cut may have taken the instructions, and of what has ended they mean nothing any more.
         let instructions = instructions.unwrap_or_else(|_| shared.guards.instructions(None, None));
         let order = order(instructions.expires_at, instructions.lease);
-        return Ok(recover_dead(shared, id, is_of_this_boot, instructions).await?.map(|dead| dead.of(order)));
+        let dead = recover_dead(shared, id, is_of_this_boot, instructions).await?;
+        if matches!(dead, Some(Dead::Surely(_))) {
+            shared.volumes.release(id);
+        }
+        return Ok(dead.map(|dead| dead.of(order)));
     };
     let instructions = instructions?;
     let order = order(instructions.expires_at, instructions.lease);

@@ -50,6 +50,7 @@ pub(super) async fn clear(shared: &Arc<Shared>, sandbox_id: &str) -> Result<(), 
     if exit.map_err(FileFault::of("read", &exit_path))?.is_none() {
         leftovers::kill_all(shared, sandbox_id, dir).await?;
     }
+    shared.volumes.release(sandbox_id);
     shared.guards.networks.detach(sandbox_id).await?;
     let shared = Arc::clone(shared);
     let id = sandbox_id.to_owned();

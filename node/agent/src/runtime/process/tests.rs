@@ -5,6 +5,7 @@ mod leases;
 mod network;
 mod recovery;
 mod signals;
+mod volumes;
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -43,8 +44,8 @@ async fn agent_but(data_dir: &Path, change: impl FnOnce(&mut Shared)) -> Agent {
     let config = ProcessConfig { shim_program: Some(shim()), ..ProcessConfig::default() };
     // Tests run side by side on one machine: the agent's groups are told apart by this name.
     let id = format!("test-{}", data_dir.file_name().unwrap().to_string_lossy().trim_start_matches('.'));
-    let (network, grace) = (NetworkConfig::default(), Duration::from_secs(10));
-    let mut shared = Shared::open(data_dir, &id, config, &network, grace, exits).await.unwrap();
+    let agent = AgentConfig::new(id, data_dir.to_owned(), Vec::new());
+    let mut shared = Shared::open(&agent, config, exits).await.unwrap();
     change(&mut shared);
     Agent { runtime: ProcessRuntime::begin(shared), exited }
 }

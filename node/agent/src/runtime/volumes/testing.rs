@@ -1,0 +1,131 @@
+//! Plays the leader's part of the volume protocol for the tests of the runtimes.
+
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use sandkeeper_proto::v1;
+use test_disks::Leftovers;
+use tokio::io::AsyncReadExt;
+use uuid::Uuid;
+
+use super::DIRECTORY;
+use crate::runtime::Runtime;
+use crate::runtime::exec::{Exec, ExecSpec};
+use crate::spec::{HOME, VolumeKind, VolumeSpec};
+
+/// The size of every volume.
+const SIZE: u64 = 32 << 20;
+/// No test waits longer for anything.
+const TIMEOUT: Duration = Duration::from_secs(60);
+const CLUSTER: &str = "0b8f6c1d-3b0a-4e0e-8d5e-5b0c2c2e2e3f";
+
+/// The volume plan of one agent. Dropping it removes the agent's mounts and loop devices.
+pub(in crate::runtime) struct Leader {
+    dir: PathBuf,
+    pub(in crate::runtime) plan: v1::VolumePlan,
+}
+
+impl Leader {
+    pub(in crate::runtime) fn new(data_dir: &Path) -> Self {
+        let plan = v1::VolumePlan { checkpoint_interval_millis: 60_000, ..v1::VolumePlan::default() };
+        Self { dir: data_dir.join(DIRECTORY), plan }
+    }
+
+    /// Sends the plan.
+    pub(in crate::runtime) fn send(&self, runtime: &impl Runtime) {
+        runtime.volumes().manager().expect("this test needs volumes").apply(CLUSTER, self.plan.clone());
+    }
+
+    /// Attaches a new volume. The path selects its kind: a disk has none.
+    pub(in crate::runtime) fn attach(&mut self, runtime: &impl Runtime, path: &str) -> VolumeSpec {
+        let (kind, on_wire) = match path {
+            "" => (VolumeKind::Disk, v1::VolumeKind::Disk),
+            HOME => (VolumeKind::Home, v1::VolumeKind::Home),
+            _ => (VolumeKind::Named, v1::VolumeKind::Named),
+        };
+        let volume_id = Uuid::new_v4().to_string();
+        self.plan.assignments.push(v1::VolumeAssignment {
+            volume_id: volume_id.clone(),
+            namespace: "prod".to_owned(),
+            name: format!("volume-{}", self.plan.assignments.len()),
+            kind: on_wire.into(),
+            size_bytes: SIZE,
+            pin: 1,
+            attachment: 1,
+            next_sequence: 1,
+            ..v1::VolumeAssignment::default()
+        });
+        self.send(runtime);
+        VolumeSpec { volume_id, attachment: 1, kind, path: path.to_owned(), read_only: false }
+    }
+
+    /// Gives a volume its next attachment.
+    pub(in crate::runtime) fn attach_again(
+        &mut self,
+        runtime: &impl Runtime,
+        volume: &VolumeSpec,
+    ) -> VolumeSpec {
+        let assignment = self.assignment(volume);
+        (assignment.attachment, assignment.detached) = (assignment.attachment + 1, false);
+        let attachment = assignment.attachment;
+        self.send(runtime);
+        VolumeSpec { attachment, ..volume.clone() }
+    }
+
+    /// Detaches `volumes`, and waits until only `remaining` volumes have a mount or a loop device. A mount in any
+    /// namespace keeps the loop device.
+    pub(in crate::runtime) async fn detach(
+        &mut self,
+        runtime: &impl Runtime,
+        volumes: &[VolumeSpec],
+        remaining: usize,
+    ) {
+        for volume in volumes {
+            self.assignment(volume).detached = true;
+        }
+        self.send(runtime);
+        let begun = Instant::now();
+        loop {
+            let left = Leftovers::under(&self.dir).without_image_pool();
+            if (left.mounts.len(), left.loop_devices.len()) == (remaining, remaining) {
+                return;
+            }
+            assert!(begun.elapsed() < TIMEOUT, "expected {remaining} mounted volumes: {left:?}");
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    }
+
+    fn assignment(&mut self, volume: &VolumeSpec) -> &mut v1::VolumeAssignment {
+        self.plan.assignments.iter_mut().find(|assignment| assignment.volume_id == volume.volume_id).unwrap()
+    }
+}
+
+impl Drop for Leader {
+    fn drop(&mut self) {
+        Leftovers::clear(&self.dir);
+    }
+}
+
+/// Stops a runtime as the agent does when it shuts down.
+pub(in crate::runtime) async fn shut_down(runtime: &impl Runtime) {
+    runtime.release().await;
+    runtime.volumes().manager().unwrap().shutdown().await;
+}
+
+/// The standard output of a command that succeeds.
+pub(in crate::runtime) async fn output(exec: Exec) -> String {
+    let Exec { stdin, mut stdout, requests: _held, end, stderr: _open, .. } = exec;
+    drop(stdin);
+    let mut bytes = Vec::new();
+    let both = async { tokio::join!(stdout.read_to_end(&mut bytes), end).1 };
+    let end = tokio::time::timeout(TIMEOUT, both).await.unwrap();
+    let text = String::from_utf8_lossy(&bytes).into_owned();
+    assert_eq!(end, Ok(0), "{text}");
+    text
+}
+
+/// Runs a script in a sandbox, and returns its output and errors.
+pub(in crate::runtime) async fn run_in(runtime: &impl Runtime, sandbox_id: &str, script: &str) -> String {
+    let command = vec!["sh".to_owned(), "-c".to_owned(), format!("exec 2>&1; {script}")];
+    output(runtime.exec(sandbox_id, ExecSpec { command, ..ExecSpec::default() }).await.unwrap()).await
+}

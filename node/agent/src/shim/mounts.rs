@@ -1,0 +1,189 @@
+//! Mounts a process sandbox's volumes in its mount namespace, and hides all other volumes of the agent.
+//!
+//! The sandbox shares the host's file systems, so a missing mount point cannot simply be created. Its nearest existing
+//! ancestor is covered with a tmpfs, into which the ancestor's entries are bound, and the mount point is created there.
+//!
+//! Mounts are prepared on a staging tmpfs, which is the working directory throughout. Relative paths therefore reach it
+//! even after a volume has covered the agent's data directory.
+
+use std::env::set_current_dir;
+use std::ffi::OsString;
+use std::fs::{self, File};
+use std::io::{self, ErrorKind};
+use std::os::fd::AsRawFd;
+use std::os::unix::ffi::OsStringExt;
+use std::os::unix::fs::{MetadataExt, chroot, symlink};
+use std::path::{Path, PathBuf};
+
+use nix::errno::Errno;
+use nix::mount::{MntFlags, MsFlags, mount, umount2};
+use nix::sys::stat::{Mode, umask};
+
+use super::StageError;
+use super::files::{Bind, VolumeMounts};
+use crate::spec::is_reserved;
+
+const NONE: Option<&str> = None;
+/// The directory in the staging tmpfs where the cover for an ancestor is assembled.
+const COVER: &str = "cover";
+
+/// Binds the sandbox's volumes into the staging tmpfs, and hides the agent's volume directory. A failure is the host's
+/// fault.
+pub(super) fn stage(volumes: &VolumeMounts) -> Result<(), StageError> {
+    if !volumes.binds.is_empty() {
+        stage_binds(volumes).map_err(StageError::of("cannot prepare the volume mounts"))?;
+    }
+    hide(&volumes.hidden).map_err(StageError::of(format!("cannot hide {}", volumes.hidden.display())))
+}
+
+/// Moves the staged volumes to their mount paths. A failure is the sandbox's fault.
+pub(super) fn attach(volumes: &VolumeMounts) -> Result<(), StageError> {
+    if volumes.binds.is_empty() {
+        return Ok(());
+    }
+    let previous = umask(Mode::from_bits_truncate(0o022));
+    // The file systems in which mount points may be created.
+    let mut own_devices = Vec::new();
+    for (index, Bind { target, .. }) in volumes.binds.iter().enumerate() {
+        attach_one(&staged(index), target, &mut own_devices)
+            .map_err(StageError::of(format!("cannot mount a volume at {}", target.display())))?;
+    }
+    umask(previous);
+    umount2(".", MntFlags::MNT_DETACH).map_err(StageError::of("cannot unmount the staging directory"))?;
+    set_current_dir("/").map_err(StageError::of("cannot leave the staging directory"))
+}
+
+fn staged(index: usize) -> PathBuf {
+    PathBuf::from(index.to_string())
+}
+
+fn stage_binds(volumes: &VolumeMounts) -> io::Result<()> {
+    mount_tmpfs(&volumes.staging, MsFlags::empty(), "mode=700")?;
+    // A cover must not get a copy of it.
+    mount(NONE, &volumes.staging, NONE, MsFlags::MS_UNBINDABLE, NONE)?;
+    set_current_dir(&volumes.staging)?;
+    fs::create_dir(COVER)?;
+    for (index, bind) in volumes.binds.iter().enumerate() {
+        let staged = staged(index);
+        fs::create_dir(&staged)?;
+        mount(Some(&bind.source), &staged, NONE, MsFlags::MS_BIND, NONE)?;
+        let mut flags = MsFlags::MS_REMOUNT | MsFlags::MS_BIND | MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
+        flags.set(MsFlags::MS_RDONLY, bind.read_only);
+        mount(NONE, &staged, NONE, flags, NONE)?;
+    }
+    Ok(())
+}
+
+/// Detaches this namespace's copies of the mounts in `dir`, which would keep their file systems alive, and covers it.
+fn hide(dir: &Path) -> io::Result<()> {
+    let table = fs::read("/proc/self/mountinfo")?;
+    for path in mount_points(&table).filter(|path| path.starts_with(dir)) {
+        match umount2(&path, MntFlags::MNT_DETACH) {
+            // It went with its parent, or the agent has just unmounted it.
+            Ok(()) | Err(Errno::EINVAL | Errno::ENOENT) => {}
+            Err(error) => return Err(error.into()),
+        }
+    }
+    mount_tmpfs(dir, MsFlags::MS_RDONLY, "mode=700")
+}
+
+/// The mount points in a `mountinfo` table.
+fn mount_points(table: &[u8]) -> impl Iterator<Item = PathBuf> {
+    let fields =
+        table.split(|byte| *byte == b'\n').filter_map(|line| line.split(|byte| *byte == b' ').nth(4));
+    fields.map(|field| {
+        // The kernel writes white space and backslashes as a backslash and three octal digits.
+        let mut parts = field.split(|byte| *byte == b'\\');
+        let mut path = parts.next().unwrap_or_default().to_vec();
+        for (digits, rest) in parts.filter_map(|part| part.split_at_checked(3)) {
+            path.push(digits.iter().fold(0, |byte, digit| (byte << 3) | (digit & 7)));
+            path.extend(rest);
+        }
+        OsString::from_vec(path).into()
+    })
+}
+
+fn attach_one(staged: &Path, target: &Path, own_devices: &mut Vec<u64>) -> io::Result<()> {
+    let (ancestor, missing) = split_at_missing(target)?;
+    let resolved = ancestor.join(missing);
+    if is_reserved(&resolved) {
+        return Err(io::Error::other(format!("the path leads to {}", resolved.display())));
+    }
+    if !missing.as_os_str().is_empty() {
+        if !own_devices.contains(&fs::metadata(&ancestor)?.dev()) {
+            own_devices.push(cover(&ancestor)?);
+        }
+        fs::create_dir_all(&resolved)?;
+    }
+    if !resolved.is_dir() {
+        return Err(ErrorKind::NotADirectory.into());
+    }
+    own_devices.push(fs::metadata(staged)?.dev());
+    Ok(mount(Some(staged), &resolved, NONE, MsFlags::MS_MOVE, NONE)?)
+}
+
+/// The longest prefix of `path` that exists, with symbolic links resolved, and the rest of `path`.
+fn split_at_missing(path: &Path) -> io::Result<(PathBuf, &Path)> {
+    for ancestor in path.ancestors() {
+        match fs::canonicalize(ancestor) {
+            Err(error) if error.kind() == ErrorKind::NotFound => {}
+            found => return Ok((found?, path.strip_prefix(ancestor).map_err(io::Error::other)?)),
+        }
+    }
+    Err(ErrorKind::NotFound.into())
+}
+
+/// Covers `dir` with a tmpfs that has the same entries, and returns the device number of the tmpfs.
+fn cover(dir: &Path) -> io::Result<u64> {
+    let (original, cover) = (fs::metadata(dir)?, Path::new(COVER));
+    let options =
+        format!("mode={:o},uid={},gid={}", original.mode() & 0o7777, original.uid(), original.gid());
+    mount_tmpfs(cover, MsFlags::empty(), &options)?;
+    for entry in fs::read_dir(dir)? {
+        let entry = entry?;
+        match mirror(&entry, &cover.join(entry.file_name())) {
+            // The host has removed the entry in the meantime.
+            Err(error) if error.kind() == ErrorKind::NotFound => {}
+            mirrored => mirrored?,
+        }
+    }
+    let handle = File::open(cover)?;
+    mount(Some(cover), dir, NONE, MsFlags::MS_MOVE, NONE)?;
+    if dir == Path::new("/") {
+        // A mount on the root directory does not change the root of this process. A process that enters the namespace
+        // starts at the topmost mount.
+        chroot(format!("/proc/self/fd/{}", handle.as_raw_fd()))?;
+    }
+    Ok(handle.metadata()?.dev())
+}
+
+/// Makes `entry` appear at `copy`.
+fn mirror(entry: &fs::DirEntry, copy: &Path) -> io::Result<()> {
+    let kind = entry.file_type()?;
+    if kind.is_symlink() {
+        return symlink(fs::read_link(entry.path())?, copy);
+    }
+    if kind.is_dir() {
+        fs::create_dir(copy)?;
+    } else {
+        File::create_new(copy)?;
+    }
+    Ok(mount(Some(&entry.path()), copy, NONE, MsFlags::MS_BIND | MsFlags::MS_REC, NONE)?)
+}
+
+fn mount_tmpfs(dir: &Path, flags: MsFlags, options: &str) -> io::Result<()> {
+    let flags = flags | MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
+    Ok(mount(Some("tmpfs"), dir, Some("tmpfs"), flags, Some(options))?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn mount_points_are_unescaped() {
+        let table =
+            b"1 0 8:1 / / rw - ext4 /dev/sda1 rw\n2 1 7:0 / /my\\040data/a\\134b rw - ext4 /dev/loop0 rw\n";
+        assert!(mount_points(table).eq(["/", "/my data/a\\b"].map(PathBuf::from)));
+    }
+}

@@ -1,0 +1,62 @@
+//! Passes the leader's volume plans to the volume manager, and reports the manager's inventory to that leader.
+
+use std::future::pending;
+use std::time::Duration;
+
+use sandkeeper_proto::v1;
+use sandkeeper_volumes::{Inventory, Volumes};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep_until};
+
+use crate::plan::PlanSource;
+use crate::wire;
+
+/// The shortest time between an inventory and the next one that a change causes. Changes within it are coalesced.
+const INTERVAL: Duration = Duration::from_millis(20);
+
+/// The agent's side of the volume protocol.
+pub(crate) struct VolumeSync {
+    manager: Volumes,
+    inventory: watch::Receiver<Inventory>,
+    /// The command that delivered the newest plan. `None`: nobody expects an inventory.
+    source: Option<PlanSource>,
+    /// A plan or a change has not been reported.
+    is_due: bool,
+    not_before: Instant,
+}
+
+impl VolumeSync {
+    pub(crate) fn new(manager: Volumes) -> Self {
+        let inventory = manager.inventory();
+        Self { manager, inventory, source: None, is_due: false, not_before: Instant::now() }
+    }
+
+    /// Makes the manager follow `plan`.
+    pub(crate) fn apply(&mut self, source: PlanSource, cluster_id: &str, plan: v1::VolumePlan) {
+        self.manager.apply(cluster_id, plan);
+        (self.source, self.is_due) = (Some(source), true);
+    }
+
+    /// Waits for a change that has to be reported. Cancel-safe.
+    pub(crate) async fn changed(&mut self) {
+        if self.source.is_none() {
+            return pending().await;
+        }
+        if Instant::now() < self.not_before {
+            sleep_until(self.not_before).await;
+        }
+        if self.inventory.changed().await.is_err() {
+            return pending().await;
+        }
+        self.is_due = true;
+    }
+
+    /// The inventory for the leader's session, if one is due. A session that delivered no plan gets none.
+    pub(crate) fn report(&mut self, session: u64) -> Option<v1::AgentMessage> {
+        self.source.take_if(|source| source.session != session);
+        let source = self.source.filter(|_| std::mem::take(&mut self.is_due))?;
+        self.not_before = Instant::now() + INTERVAL;
+        let inventory = self.inventory.borrow_and_update().clone();
+        Some(wire::volume_inventory(source, inventory))
+    }
+}
