@@ -10,7 +10,7 @@ use crate::ids::{AgentId, Incarnation, Label};
 use crate::network::{NetworkMode, PortRange};
 use crate::resources::Capacity;
 use crate::text_map::Labels;
-use crate::version::TAGGED_FIELDS_SINCE;
+use crate::version::{TAGGED_FIELDS_SINCE, VOLUMES_SINCE};
 
 /// What an agent declares when it registers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -21,6 +21,9 @@ pub struct AgentSpec {
     pub incarnation: Incarnation,
     /// Its total capacity.
     pub capacity: Capacity,
+    /// Its disk space for volumes, in bytes. None: it has none.
+    #[serde(with = "tags::DiskBytes")]
+    pub disk_bytes: Option<u64>,
     /// Matched against a sandbox's agent selector.
     pub labels: Labels,
     /// The pool that it belongs to.
@@ -47,6 +50,7 @@ impl AgentSpec {
             agent_id,
             incarnation,
             capacity,
+            disk_bytes: None,
             labels: Labels::new(),
             pool: Label::default_name(),
             runtime: String::new(),
@@ -66,10 +70,10 @@ impl AgentSpec {
     /// What a cluster of this version records of it. A new agent may join an old cluster; it registers again after the
     /// upgrade.
     pub fn as_recorded(&self, cluster_version: u32) -> Cow<'_, Self> {
-        if cluster_version >= TAGGED_FIELDS_SINCE {
-            Cow::Borrowed(self)
-        } else {
-            Cow::Owned(Self { capabilities: None, ..self.clone() })
+        if cluster_version >= VOLUMES_SINCE {
+            return Cow::Borrowed(self);
         }
+        let capabilities = self.capabilities.clone().filter(|_| cluster_version >= TAGGED_FIELDS_SINCE);
+        Cow::Owned(Self { capabilities, disk_bytes: None, ..self.clone() })
     }
 }

@@ -5,6 +5,7 @@
 
 mod requests;
 mod status;
+mod volumes;
 
 use std::sync::Arc;
 
@@ -13,7 +14,7 @@ use smallvec::SmallVec;
 
 use self::status::{change_status, check_transition};
 use crate::entry::Entry;
-use crate::event::{Event, EventKind, Header, SandboxCreated};
+use crate::event::{EnvChange, Event, EventKind, Header, SandboxCreated, SandboxUpdate};
 use crate::ids::{AgentId, Generation, Revision, SandboxId, Term, Timestamp};
 use crate::resources::Capacity;
 use crate::state::digest::link;
@@ -138,6 +139,9 @@ impl State {
                 self.keep_stream(stream, *acknowledged_below, *ends);
             }
             EventKind::SandboxRemoved { released } => self.finish_sandbox(header, *released, time),
+            EventKind::VolumeStoreConfigured { url } => self.put_volume_store(url.clone()),
+            EventKind::Volume(event) => self.apply_to_volume(header, event, time),
+            EventKind::VolumeSnapshot(event) => self.apply_to_snapshot(header, event, time),
             kind => self.apply_to_sandbox(header, kind, time),
         }
         self.remember_request(event, time);
@@ -178,6 +182,7 @@ impl State {
                 self.revision
             );
             assert!(self.held_by(id).next().is_none(), "agent {id} is removed while it holds allocations");
+            assert!(self.volumes_pinned_to(id).next().is_none(), "agent {id} is removed with pinned volumes");
             self.remove_drain(id);
             self.remove_agent(id);
             return;
@@ -236,6 +241,7 @@ impl State {
 
     fn new_sandbox(&mut self, header: &Header, created: &SandboxCreated, time: Timestamp) -> Sandbox {
         let id = subject_sandbox(header).clone();
+        self.hold_volumes(&id, created.spec.template.mounts());
         let status = Status {
             phase: Phase::Pending,
             generation: 0,
@@ -266,11 +272,28 @@ impl State {
 
     fn apply_to_sandbox(&mut self, header: &Header, kind: &EventKind, time: Timestamp) {
         let (id, revision) = (subject_sandbox(header), self.revision);
+        let mut used = None;
         let found = self.change_sandbox(id, |sandbox| {
+            if matches!(kind, EventKind::SandboxRunning { .. }) {
+                used.clone_from(&sandbox.spec.template.volumes);
+            }
             check_transition(sandbox, kind, revision);
             change_status(&mut sandbox.record_mut().status, header, kind, revision, time);
         });
         assert!(found, "event {revision} refers to sandbox {id}, which does not exist");
+        self.mark_pins_used(used.as_deref().unwrap_or_default());
+        if let EventKind::SandboxUpdated(SandboxUpdate { envs: Some(change), .. }) = kind {
+            self.change_environment(id, change);
+        }
+    }
+
+    /// Replaces the whole record, because the indexes assume that a spec does not change in place.
+    fn change_environment(&mut self, id: &SandboxId, change: &EnvChange) {
+        let mut sandbox = self.remove_sandbox(id).expect("the caller has found the sandbox");
+        let mut spec = (*sandbox.spec).clone();
+        spec.template_mut().envs = change.applied_to(&spec.template.envs);
+        sandbox.record_mut().spec = Hashed::new(spec);
+        self.put_sandbox(sandbox);
     }
 
     fn finish_sandbox(&mut self, header: &Header, released: Option<Generation>, time: Timestamp) {
@@ -283,6 +306,7 @@ impl State {
             held.eq(released),
             "sandbox {id} is removed, but its allocations differ from the released ones"
         );
+        self.release_volumes(id, sandbox.spec.template.mounts());
         self.end_request_of(&sandbox, &header.reason, time);
     }
 }

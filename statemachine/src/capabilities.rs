@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
 use crate::template::Shape;
+use crate::volume::VolumeKind;
 
 /// What an agent declares that it can run.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -24,6 +25,8 @@ pub(crate) enum Missing<'a> {
     Images,
     HostPrograms,
     RuntimeClass(&'a str),
+    Volumes,
+    Disks,
 }
 
 impl Capabilities {
@@ -33,6 +36,10 @@ impl Capabilities {
     pub const HOST_PROGRAMS: &str = "host-programs";
     /// The agent may be sent any runtime class, and refuses those that it lacks.
     pub const ANY_RUNTIME_CLASS: &str = "any-runtime-class";
+    /// The agent mounts named volumes and homes.
+    pub const VOLUMES: &str = "volumes";
+    /// The agent puts a container's writable layer on a volume.
+    pub const DISKS: &str = "disks";
 
     /// Capabilities with these names.
     pub fn new<N: Into<SmolStr>>(
@@ -63,12 +70,15 @@ impl Capabilities {
     /// The first capability that a sandbox of this shape needs and the agent lacks.
     pub(crate) fn missing<'a>(&self, shape: &'a Shape) -> Option<Missing<'a>> {
         let has = |feature: &str| self.features.contains(feature);
+        let has_disk = || shape.mounts().iter().any(|mount| mount.kind == VolumeKind::Disk);
         match (shape.has_image, shape.runtime_class.as_deref()) {
             (true, _) if !has(Self::IMAGES) => Some(Missing::Images),
             (false, _) if !has(Self::HOST_PROGRAMS) => Some(Missing::HostPrograms),
             (_, Some(class)) if !self.runtime_classes.contains(class) && !has(Self::ANY_RUNTIME_CLASS) => {
                 Some(Missing::RuntimeClass(class))
             }
+            _ if shape.volumes.is_some() && !has(Self::VOLUMES) => Some(Missing::Volumes),
+            _ if has_disk() && !has(Self::DISKS) => Some(Missing::Disks),
             _ => None,
         }
     }

@@ -5,7 +5,7 @@ use uuid::Uuid;
 
 use crate::actor::Actor;
 use crate::agent_spec::AgentSpec;
-use crate::encoding::{digest_of, version_of_tags};
+use crate::encoding::{digest_of, tags, version_of_tags};
 use crate::event::SandboxUpdate;
 use crate::ids::{
     AgentId, Generation, Incarnation, Label, RequestId, Revision, SandboxId, SandboxName, StreamKey,
@@ -13,7 +13,8 @@ use crate::ids::{
 };
 use crate::spec::{FailurePolicy, SandboxSpec};
 use crate::text_map::Labels;
-use crate::version::DRAINS_SINCE;
+use crate::version::{DRAINS_SINCE, VOLUMES_SINCE};
+use crate::volume::{Fork, VolumeCommand, VolumeRequests};
 
 /// A command, and who gives it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,6 +34,11 @@ impl Request {
             // Never forwarded, and recorded without the fields that the cluster's version lacks.
             Command::RegisterAgent(_) => 0,
             Command::DrainAgent { .. } => DRAINS_SINCE.max(version_of_tags(self)),
+            Command::StopSandbox { .. }
+            | Command::StartSandbox { .. }
+            | Command::ForkSandbox { .. }
+            | Command::RemoveAgentDiscardingVolumes { .. }
+            | Command::Volume(_) => VOLUMES_SINCE.max(version_of_tags(self)),
             _ => version_of_tags(self),
         }
     }
@@ -189,6 +195,36 @@ pub enum Command {
         /// The version.
         version: u32,
     },
+    /// Stop a sandbox. It keeps its name and volumes.
+    StopSandbox {
+        /// The sandbox.
+        target: Target,
+        /// Between SIGTERM and SIGKILL, in nanoseconds. None: as its lifecycle says.
+        grace: Option<i64>,
+    },
+    /// Start a stopping, stopped or failed sandbox as its next generation.
+    StartSandbox {
+        /// The sandbox.
+        target: Target,
+        /// Queue it if no agent has capacity.
+        wait: bool,
+    },
+    /// Create a sandbox from another one's spec and the heads of its volumes.
+    ForkSandbox {
+        /// The source.
+        target: Target,
+        /// The new sandbox.
+        fork: Box<Fork>,
+    },
+    /// Like [`Command::RemoveAgent`], and break the pins of the agent's volumes.
+    RemoveAgentDiscardingVolumes {
+        /// The agent.
+        agent: AgentId,
+        /// The operator guarantees that it is shut down.
+        fenced: bool,
+    },
+    /// A command about a volume, a volume snapshot or the store.
+    Volume(Box<VolumeCommand>),
 }
 
 impl Command {
@@ -200,7 +236,12 @@ impl Command {
             | Self::CreateSandboxes(_)
             | Self::CreateInStream { .. }
             | Self::ResetSandbox(_)
+            | Self::StartSandbox { .. }
+            | Self::ForkSandbox { .. }
             | Self::AdoptSandboxes { .. } => true,
+            Self::Volume(command) => {
+                matches!(**command, VolumeCommand::Create { .. } | VolumeCommand::CreateSnapshot { .. })
+            }
             Self::CreateCluster { .. }
             | Self::UpdateSandbox { .. }
             | Self::TerminateSandbox { .. }
@@ -221,6 +262,8 @@ impl Command {
             | Self::RecoverAgent(_)
             | Self::DrainAgent { .. }
             | Self::OpenStream { .. }
+            | Self::StopSandbox { .. }
+            | Self::RemoveAgentDiscardingVolumes { .. }
             | Self::KeepStream { .. } => false,
         }
     }
@@ -240,6 +283,9 @@ pub struct StreamPosition {
 pub struct CreateSandbox {
     /// What it is.
     pub spec: SandboxSpec,
+    /// The volumes to mount or create. The spec's own list is ignored.
+    #[serde(with = "tags::VolumeRequests")]
+    pub volumes: Option<Box<VolumeRequests>>,
     /// See [`crate::event::SandboxCreated`].
     pub labels: Labels,
     /// When it ends by itself.
@@ -346,10 +392,14 @@ impl Command {
             }
             Self::UpdateSandbox { target, .. }
             | Self::ResetSandbox(target)
+            | Self::StopSandbox { target, .. }
+            | Self::StartSandbox { target, .. }
+            | Self::ForkSandbox { target, .. }
             | Self::TerminateSandbox { target, .. } => match &target.sandbox {
                 SandboxRef::Id { namespace, .. } => Some(namespace.clone()),
                 SandboxRef::Name(name) => Some(name.namespace.clone()),
             },
+            Self::Volume(command) => command.remembered_in().cloned(),
             _ => None,
         }
     }

@@ -1,5 +1,7 @@
 //! A draft: an entry in the making, and the working copy of the state that it is decided on.
 
+mod consequences;
+
 use std::collections::BTreeMap;
 
 use crate::actor::Actor;
@@ -212,6 +214,7 @@ impl Draft {
         // The record may be older than the last event of this draft about it.
         let previous = self.state.sandbox(&sandbox.id).map_or(0, |now| now.status.revision);
         self.push(cause, subject, previous, kind, reason.into());
+        self.push_consequences(cause, sandbox);
     }
 
     pub(crate) fn push_agent(

@@ -4,18 +4,20 @@
 //! cluster has the version that introduced it.
 
 use serde::{Deserialize, Serialize};
+use smol_str::SmolStr;
 use uuid::Uuid;
 
 use crate::actor::Actor;
 use crate::agent_spec::AgentSpec;
-use crate::encoding::version_of_tags;
+use crate::encoding::{tags, version_of_tags};
 use crate::ids::{
     AgentId, Generation, Label, RequestId, Revision, SandboxId, SandboxName, StreamKey, Timestamp,
 };
 use crate::network::Connection;
 use crate::spec::{FailurePolicy, SandboxSpec};
-use crate::text_map::Labels;
-use crate::version::DRAINS_SINCE;
+use crate::text_map::{Labels, TextMap};
+use crate::version::{DRAINS_SINCE, VOLUMES_SINCE};
+use crate::volume::{SnapshotEvent, VolumeEvent, VolumeSubject};
 
 /// One fact. Its revision and time follow from its place in the entry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,7 +46,7 @@ pub struct Header {
     pub request: Option<RequestRef>,
     /// What it is about.
     pub subject: Subject,
-    /// The revision of the event before this one about the same sandbox (or agent, if it is about no sandbox).
+    /// The revision of the previous event about the same volume or snapshot, or else sandbox, or else agent.
     pub previous: Revision,
 }
 
@@ -75,6 +77,9 @@ pub struct RequestMemory {
 pub struct Subject {
     /// The sandbox, with its name: the history is read by people, long after both are gone from the state.
     pub sandbox: Option<(SandboxId, SandboxName)>,
+    /// The volume or volume snapshot.
+    #[serde(with = "tags::VolumeSubject")]
+    pub volume: Option<Box<VolumeSubject>>,
     /// The agent.
     pub agent: Option<AgentId>,
 }
@@ -82,7 +87,12 @@ pub struct Subject {
 impl Subject {
     /// A sandbox, and the agent that the event concerns, if any.
     pub fn of_sandbox(id: &SandboxId, name: &SandboxName, agent: Option<AgentId>) -> Self {
-        Self { sandbox: Some((id.clone(), name.clone())), agent }
+        Self { sandbox: Some((id.clone(), name.clone())), volume: None, agent }
+    }
+
+    /// A volume or volume snapshot.
+    pub fn of_volume(volume: VolumeSubject) -> Self {
+        Self { volume: Some(Box::new(volume)), ..Self::default() }
     }
 
     /// An agent.
@@ -223,6 +233,24 @@ pub enum EventKind {
         /// The new version.
         cluster_version: u32,
     },
+    /// Its generations are to end. It keeps its name and volumes. If repeated, it shortens the grace period.
+    SandboxStopping {
+        /// Between SIGTERM and SIGKILL, in nanoseconds. None: as its lifecycle says.
+        grace: Option<i64>,
+    },
+    /// A stopping sandbox has no allocation left.
+    SandboxStopped,
+    /// A stopping, stopped or failed sandbox waits for its next generation.
+    SandboxStarted,
+    /// Checkpoints go to this store.
+    VolumeStoreConfigured {
+        /// Its URL.
+        url: String,
+    },
+    /// Something happened to a volume.
+    Volume(Box<VolumeEvent>),
+    /// Something happened to a volume snapshot.
+    VolumeSnapshot(Box<SnapshotEvent>),
 }
 
 impl EventKind {
@@ -243,6 +271,12 @@ impl EventKind {
                 *cluster_version
             }
             Self::AgentDraining { .. } => DRAINS_SINCE,
+            Self::SandboxStopping { .. }
+            | Self::SandboxStopped
+            | Self::SandboxStarted
+            | Self::VolumeStoreConfigured { .. }
+            | Self::Volume(_)
+            | Self::VolumeSnapshot(_) => VOLUMES_SINCE,
             Self::AgentRegistered(_)
             | Self::AgentLost
             | Self::AgentReturned
@@ -294,10 +328,30 @@ pub struct SandboxCreated {
 pub struct SandboxUpdate {
     /// `Some(None)`: never.
     pub expire_time: Option<Option<Timestamp>>,
+    /// Changes the environment of later generations.
+    #[serde(with = "tags::EnvChange")]
+    pub envs: Option<Box<EnvChange>>,
     /// Replaces all labels.
     pub labels: Option<Labels>,
     /// See [`FailurePolicy`].
     pub failure_policy: Option<FailurePolicy>,
     /// Seconds.
     pub recovery_timeout_seconds: Option<u32>,
+}
+
+/// A change of a sandbox's environment variables.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EnvChange {
+    /// The variables to set.
+    pub set: TextMap,
+    /// The names of the variables to remove.
+    pub unset: Vec<SmolStr>,
+}
+
+impl EnvChange {
+    /// The environment after the change.
+    pub(crate) fn applied_to(&self, envs: &TextMap) -> TextMap {
+        let kept = envs.iter().filter(|(name, _)| !self.unset.iter().any(|unset| unset == name));
+        kept.chain(self.set.iter()).collect()
+    }
 }

@@ -35,6 +35,7 @@ mod tests;
 mod text_map;
 mod unknown;
 mod version;
+mod volume;
 
 pub use actor::Actor;
 pub use agent_spec::AgentSpec;
@@ -47,12 +48,14 @@ pub use command::{
 #[doc(hidden)]
 pub use context::DecisionContext as Surroundings;
 pub use context::{DecisionContext, Placement};
-pub use decide::{Adoption, AgentExplained, Explanation, Outcome, check_cluster_version, decide};
+pub use decide::{
+    Adoption, AgentExplained, Explanation, Outcome, check_cluster_version, check_forkable, decide,
+};
 pub use draft::Draft;
 pub use encoding::{EncodingError, decode};
 pub use entry::{DecodeError, ENTRY_FORMAT, Entry, EntryHead, MAX_ENTRY_BYTES};
 pub use event::{
-    Event, EventKind, Header, RequestMemory, RequestRef, SandboxCreated, SandboxUpdate, Subject,
+    EnvChange, Event, EventKind, Header, RequestMemory, RequestRef, SandboxCreated, SandboxUpdate, Subject,
 };
 pub use ids::{
     AgentId, Digest, Generation, Incarnation, InvalidName, Label, MAX_LABEL_BYTES, MAX_REQUEST_ID_BYTES,
@@ -60,7 +63,7 @@ pub use ids::{
 };
 pub use lifecycle::{Check, Lifecycle, Probe};
 pub use network::{Connection, Network, NetworkMode, PortRange, PublishedPort};
-pub use placement::Shortage;
+pub use placement::{Shortage, VolumeShortage};
 pub use rejection::Rejection;
 pub use resources::{Capacity, Resources};
 pub use runtime_class::RUNTIME_CLASS_LABEL;
@@ -68,11 +71,17 @@ pub use snapshot::{MAX_CHUNK_BYTES, SnapshotError, SnapshotPiece};
 pub use spec::{FailurePolicy, Mode, SandboxSpec};
 pub use state::digest::{DIGEST_FORM, RecordSum, chain};
 pub use state::{
-    Agent, AgentStatus, BatchSandbox, Cluster, Drain, FleetCapacity, Hashed, Held, Impossible, NameIndex,
-    Phase, RememberedBatch, RequestKey, RequestRecord, RequestResult, Restored, Sandbox, SandboxRecord,
-    State, Status, StreamAnswer, StreamClient, TOGETHER_NANOS,
+    Agent, AgentStatus, BatchSandbox, Cluster, CopyVerdict, DiskCapacity, Drain, FleetCapacity, Hashed, Held,
+    Impossible, NameIndex, Phase, Pin, RememberedBatch, RequestKey, RequestRecord, RequestResult, Restored,
+    Sandbox, SandboxRecord, State, Status, StreamAnswer, StreamClient, TOGETHER_NANOS, Volume, VolumeKey,
+    VolumeSnapshot,
 };
 pub use template::{Shape, Template};
 pub use text_map::{Labels, TextMap};
 pub use unknown::{Adoptable, Origin, UnknownByAgent, UnknownSandbox};
-pub use version::{CLUSTER_VERSION, TAGGED_FIELDS_SINCE};
+pub use version::{CLUSTER_VERSION, TAGGED_FIELDS_SINCE, VOLUMES_SINCE};
+pub use volume::{
+    Checkpoint, CheckpointOffer, Fork, HOME_PATH, LocalCopy, Mount, MountRequest, OwnedVolume, SnapshotEvent,
+    SnapshotName, SnapshotOrigin, VolumeCommand, VolumeEvent, VolumeId, VolumeKind, VolumeName,
+    VolumeRequests, VolumeSubject,
+};

@@ -105,6 +105,11 @@ pub const MAX_PLACEMENT_CHECKS: usize = 200_000;
 /// How often a sandbox is moved because agents refuse it before it is called failed.
 pub const MAX_REFUSALS: u64 = 8;
 
+pub use crate::volume::{
+    DEFAULT_VOLUME_BYTES, MAX_BROKEN_PINS, MAX_DISK_BYTES, MAX_MOUNTS, MAX_PINNED_VOLUMES, MAX_READY_CLONES,
+    MAX_READY_SNAPSHOTS, MAX_VOLUME_BYTES, MAX_VOLUME_SNAPSHOTS, MAX_VOLUMES, MIN_VOLUME_BYTES,
+};
+
 /// A text of at most `most` bytes: cut at the end of a character, if it is longer.
 pub(crate) fn bounded(mut text: String, most: usize) -> String {
     text.truncate(text.floor_char_boundary(most));
@@ -314,7 +319,7 @@ pub fn check_program(
     check.done()
 }
 
-/// Checks the labels of an update.
+/// Checks the fields of an update.
 ///
 /// # Errors
 /// Every violation.
@@ -322,6 +327,14 @@ pub fn check_update(update: &crate::event::SandboxUpdate) -> Result<(), Vec<Viol
     let mut check = Checker(Vec::new());
     if let Some(labels) = &update.labels {
         check.labels("labels", labels);
+    }
+    if let Some(change) = &update.envs {
+        check.environment(change.set.iter());
+        check.at_most("unset_envs", "names", change.unset.len() as u64, MAX_ENVS as u64);
+        let bytes: usize = change.unset.iter().map(SmolStr::len).sum();
+        check.at_most("unset_envs", "bytes in total", bytes as u64, MAX_ENV_BYTES as u64);
+        let both = change.unset.iter().any(|name| change.set.get(name).is_some());
+        check.require(!both, "unset_envs", "must not name a variable that is also set");
     }
     if let Some(timeout) = update.recovery_timeout_seconds {
         check.recovery_timeout(timeout);
@@ -349,6 +362,7 @@ pub fn check_agent(agent: &AgentSpec) -> Result<(), Vec<Violation>> {
     check.at_most("capacity.slots", "slots", agent.capacity.slots, MAX_SLOTS);
     check.at_most("capacity.cpu_millis", "thousandths", agent.capacity.cpu_millis, MAX_CPU_MILLIS);
     check.at_most("capacity.memory_bytes", "bytes", agent.capacity.memory_bytes, MAX_MEMORY_BYTES);
+    check.at_most("capacity.disk_bytes", "bytes", agent.disk_bytes.unwrap_or(0), MAX_DISK_BYTES);
     check.labels("labels", &agent.labels);
     for (field, text) in [("runtime", &agent.runtime), ("version", &agent.version), ("host", &agent.host)] {
         check.at_most(field, "bytes", text.len() as u64, MAX_LABEL_TEXT_BYTES as u64);

@@ -6,12 +6,13 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::ids::{AgentId, RequestId, Revision, SandboxId, SandboxName};
+use crate::ids::{AgentId, Label, RequestId, Revision, SandboxId, SandboxName};
 use crate::limits::{
     MAX_AGENTS, MAX_KEPT_BYTES, MAX_REQUESTS, MAX_STREAM_CLIENTS, MAX_WAITING, MAX_WAITING_SHAPES,
     STREAM_WINDOW, Violation,
 };
 use crate::placement::Shortage;
+use crate::volume::{SnapshotName, VolumeName};
 
 /// Why a command was refused.
 ///
@@ -131,6 +132,57 @@ pub enum Rejection {
         MAX_KEPT_BYTES >> 20
     )]
     TooMuchKept,
+    /// There is no such volume.
+    #[error("there is no volume {0}")]
+    VolumeNotFound(VolumeName),
+    /// The name of a new volume is taken.
+    #[error("volume {0} already exists; delete it first or choose another name")]
+    VolumeExists(VolumeName),
+    /// A sandbox holds the volume.
+    #[error("volume {volume} is attached to sandbox {holder}, which is {holder_phase}; {advice}")]
+    VolumeInUse {
+        /// The volume.
+        volume: VolumeName,
+        /// The sandbox's name.
+        holder: Label,
+        /// The sandbox's id.
+        holder_id: SandboxId,
+        /// The sandbox's phase.
+        holder_phase: String,
+        /// What to do.
+        advice: String,
+    },
+    /// There is no such volume snapshot.
+    #[error("there is no volume snapshot {0}")]
+    SnapshotNotFound(SnapshotName),
+    /// The name of a new snapshot is taken by a snapshot of another volume.
+    #[error(
+        "snapshot {name} already exists and was taken from volume {volume}; delete it first or choose another name"
+    )]
+    SnapshotExists {
+        /// The snapshot.
+        name: SnapshotName,
+        /// The volume that it was taken from.
+        volume: String,
+    },
+    /// A volume that was created from the snapshot exists.
+    #[error(
+        "snapshot {name} is in use: volume {volume} was created from it; delete that volume or its sandbox first"
+    )]
+    SnapshotInUse {
+        /// The snapshot.
+        name: SnapshotName,
+        /// One of those volumes.
+        volume: String,
+    },
+    /// The command needs checkpoints, and the cluster has nowhere to keep them.
+    #[error(
+        "the cluster has no volume store, so it cannot keep checkpoints; start the control nodes with --volume-store URL"
+    )]
+    NoVolumeStore,
+    /// A limit on volumes or snapshots is reached.
+    #[error("the limit of {0} is reached; delete some")]
+    TooManyVolumes(String),
 }
 
 impl Rejection {
@@ -162,6 +214,14 @@ impl Rejection {
             Self::StreamWindowFull { .. } => "STREAM_WINDOW_FULL",
             Self::TooManyStreamClients => "TOO_MANY_STREAM_CLIENTS",
             Self::TooMuchKept => "TOO_MUCH_KEPT",
+            Self::VolumeNotFound(_) => "VOLUME_NOT_FOUND",
+            Self::VolumeExists(_) => "VOLUME_EXISTS",
+            Self::VolumeInUse { .. } => "VOLUME_IN_USE",
+            Self::SnapshotNotFound(_) => "SNAPSHOT_NOT_FOUND",
+            Self::SnapshotExists { .. } => "SNAPSHOT_EXISTS",
+            Self::SnapshotInUse { .. } => "SNAPSHOT_IN_USE",
+            Self::NoVolumeStore => "NO_VOLUME_STORE",
+            Self::TooManyVolumes(_) => "TOO_MANY_VOLUMES",
         }
     }
 }

@@ -11,7 +11,7 @@ use crate::ids::{AgentId, Digest, Revision, StreamKey, Timestamp};
 use crate::state::digest::{KeptSum, RecordSum};
 use crate::state::{
     Agent, Cluster, Drain, Impossible, Interner, RequestKey, RequestRecord, RequestResult, Sandbox, State,
-    StreamAnswer, StreamClient, packed,
+    StreamAnswer, StreamClient, Volume, VolumeSnapshot, packed, store_digest,
 };
 use crate::version::CLUSTER_VERSION;
 
@@ -32,6 +32,9 @@ enum Chunk {
     StreamAnswers(Vec<(StreamKey, u64, StreamAnswer)>),
     /// Not written if there are none: see `state/drain.rs`.
     Drains(Vec<(AgentId, Drain)>),
+    VolumeStore(String),
+    Volumes(Vec<Volume>),
+    VolumeSnapshots(Vec<VolumeSnapshot>),
 }
 
 impl Chunk {
@@ -45,7 +48,10 @@ impl Chunk {
             Self::Streams(_) => 4,
             Self::StreamAnswers(_) => 5,
             Self::Drains(_) => 6,
-            Self::End(_) => 7,
+            Self::VolumeStore(_) => 7,
+            Self::Volumes(_) => 8,
+            Self::VolumeSnapshots(_) => 9,
+            Self::End(_) => 10,
         }
     }
 
@@ -76,6 +82,9 @@ impl Chunk {
                 }
             }
             Self::Drains(drains) => drains.iter().for_each(|(agent, drain)| sum.add(drain.digest(agent))),
+            Self::VolumeStore(url) => sum.add(store_digest(url)),
+            Self::Volumes(volumes) => volumes.iter().for_each(|volume| sum.add(volume.digest())),
+            Self::VolumeSnapshots(all) => all.iter().for_each(|snapshot| sum.add(snapshot.digest())),
             Self::End(_) => {}
         }
         Some(sum)
@@ -167,6 +176,9 @@ impl State {
             .chain(Batches(streams).map(Chunk::Streams))
             .chain(Batches(answers).map(Chunk::StreamAnswers))
             .chain(Batches(drains).map(Chunk::Drains))
+            .chain(self.volume_store().map(|url| Chunk::VolumeStore(url.to_owned())))
+            .chain(Batches(self.volumes().cloned()).map(Chunk::Volumes))
+            .chain(Batches(self.volume_snapshots().cloned()).map(Chunk::VolumeSnapshots))
             .chain(std::iter::once(end))
             .map(|chunk| {
                 let mut encoded = Vec::new();
@@ -272,6 +284,19 @@ impl State {
                 for (agent, drain) in drains {
                     let first = self.agent(&agent).is_some() && self.drain(&agent).is_none();
                     first.then(|| self.put_drain(&agent, drain))?;
+                }
+            }
+            Chunk::VolumeStore(url) => self.volume_store().is_none().then(|| self.put_volume_store(url))?,
+            Chunk::Volumes(volumes) => {
+                for volume in volumes {
+                    self.volume(&volume.id).is_none().then(|| self.put_volume(volume))?;
+                }
+            }
+            Chunk::VolumeSnapshots(snapshots) => {
+                for snapshot in snapshots {
+                    self.volume_snapshot(&snapshot.id)
+                        .is_none()
+                        .then(|| self.put_volume_snapshot(snapshot))?;
                 }
             }
             Chunk::Head(_) | Chunk::End(_) => return None,

@@ -28,7 +28,7 @@ pub enum FailurePolicy {
     AutoRecreate,
 }
 
-/// What was asked for when a sandbox was created. Never changes.
+/// What was asked for when a sandbox was created. Only its environment can change later.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SandboxSpec {
     /// What people call it.
@@ -64,7 +64,8 @@ impl SandboxSpec {
         let texts = [image, working_dir].into_iter().chain(command).chain(args);
         let class = self.template.runtime_class.as_deref().map_or(0, str::len);
         let pairs = envs.text_bytes() + agent_selector.text_bytes();
-        (REST + texts.chain(probe).map(String::len).sum::<usize>() + pairs + class) as u64
+        let paths = self.template.mounts().iter().map(|mount| &mount.path);
+        (REST + texts.chain(probe).chain(paths).map(String::len).sum::<usize>() + pairs + class) as u64
     }
 
     /// Its template, to be changed: a copy of it, if others have it too.

@@ -1,5 +1,7 @@
 //! The part of a spec that many sandboxes have in common, and the part of that which placement looks at.
 
+use std::sync::Arc;
+
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
@@ -8,6 +10,7 @@ use crate::ids::Label;
 use crate::network::Network;
 use crate::resources::Resources;
 use crate::text_map::{Labels, TextMap};
+use crate::volume::Mount;
 
 /// What a sandbox runs, and where it may.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,6 +36,9 @@ pub struct Template {
     /// Only agents that have this runtime class. None: the agent's default.
     #[serde(with = "tags::RuntimeClass")]
     pub runtime_class: Option<SmolStr>,
+    /// Its volumes; never an empty list. The decider fills this in. Read it through [`Self::mounts`].
+    #[serde(with = "tags::Mounts")]
+    pub volumes: Option<Arc<[Mount]>>,
     /// Only agents that have all of these labels.
     pub agent_selector: Labels,
 }
@@ -51,12 +57,18 @@ impl Default for Template {
             resources: Resources::default(),
             pool: Label::default_name(),
             runtime_class: None,
+            volumes: None,
             agent_selector: Labels::new(),
         }
     }
 }
 
 impl Template {
+    /// Its volumes: the disk first, and parent directories before their children.
+    pub fn mounts(&self) -> &[Mount] {
+        self.volumes.as_deref().unwrap_or_default()
+    }
+
     /// What decides where it fits: sandboxes of one shape stand in one queue, in whatever order they name their ports.
     pub fn shape(&self) -> Shape {
         let mut ports = self.ports.clone();
@@ -68,6 +80,7 @@ impl Template {
             ports,
             network: self.network.clone(),
             runtime_class: self.runtime_class.clone(),
+            volumes: self.volumes.clone(),
             agent_selector: self.agent_selector.clone(),
         }
     }
@@ -89,11 +102,18 @@ pub struct Shape {
     /// Only agents that have this runtime class. None: the agent's default.
     #[serde(with = "tags::RuntimeClass")]
     pub runtime_class: Option<SmolStr>,
+    /// Its volumes. No two sandboxes share one, so a sandbox with volumes has a queue of its own and blocks nobody.
+    #[serde(with = "tags::Mounts")]
+    pub volumes: Option<Arc<[Mount]>>,
     /// Only agents that have all of these labels.
     pub agent_selector: Labels,
 }
 
 impl Shape {
+    pub(crate) fn mounts(&self) -> &[Mount] {
+        self.volumes.as_deref().unwrap_or_default()
+    }
+
     /// The first of all shapes of a pool, in their order.
     pub(crate) fn first_of(pool: Label) -> Self {
         Self { pool, ..Template::default().shape() }

@@ -4,10 +4,13 @@
 //! version is proposed or forwarded, so old and new nodes can run side by side.
 
 /// The newest cluster version that this program reads. A new cluster starts with it.
-pub const CLUSTER_VERSION: u32 = 4;
+pub const CLUSTER_VERSION: u32 = 5;
 
 /// The first version that has drains.
 pub(crate) const DRAINS_SINCE: u32 = 2;
 
 /// The first version that has tagged fields: capabilities and the runtime class.
 pub const TAGGED_FIELDS_SINCE: u32 = 4;
+
+/// The first version that has volumes, stop and start, and changes of the environment.
+pub const VOLUMES_SINCE: u32 = 5;

@@ -212,6 +212,7 @@ fn create(number: u64) -> CreateSandbox {
     };
     let spec = SandboxSpec::new(name(number), template, request_id(number, "create"));
     CreateSandbox {
+        volumes: None,
         spec,
         labels: TextMap::new(),
         expiry: None,

@@ -33,6 +33,9 @@ impl State {
 
     fn came_of(&self, event: &Event, time: Timestamp) -> RequestResult {
         let header = &event.header;
+        if let Some(volume) = &header.subject.volume {
+            return RequestResult::Volume(volume.id());
+        }
         match (&event.kind, &header.subject.sandbox) {
             (EventKind::BatchCreated { sandboxes }, _) => {
                 RequestResult::Batch(Box::new(self.batch_of(sandboxes)))

@@ -60,12 +60,24 @@ pub(super) fn change_status(
             assert_eq!(*generation, status.generation, "only the current generation is leased");
             status.lease = status.wanted_lease();
         }
-        EventKind::SandboxReset => {
+        EventKind::SandboxReset | EventKind::SandboxStarted => {
+            status.termination_grace = None;
             status.phase = Phase::Pending;
             status.queued = revision;
             status.wait_until = None;
             status.endpoints = Box::default();
             status.refusals = 0;
+        }
+        EventKind::SandboxStopping { grace } => {
+            status.phase = Phase::Stopping;
+            status.termination_grace = *grace;
+            status.wait_until = None;
+            status.endpoints = Box::default();
+        }
+        EventKind::SandboxStopped => {
+            assert!(status.held.is_empty(), "a stopped sandbox holds no allocation");
+            status.phase = Phase::Stopped;
+            status.termination_grace = None;
         }
         EventKind::SandboxTerminating { grace } => {
             status.phase = Phase::Terminating;
@@ -94,7 +106,7 @@ pub(super) fn change_status(
 
 /// Which events can follow in which phase: anything else is a corrupt history.
 pub(super) fn check_transition(sandbox: &Sandbox, kind: &EventKind, revision: Revision) {
-    use Phase::{Allocated, Failed, Lost, Pending, Running, Terminating};
+    use Phase::{Allocated, Failed, Lost, Pending, Running, Stopped, Stopping, Terminating};
     let from: &[Phase] = match kind {
         EventKind::SandboxAllocated { .. } | EventKind::SandboxFailed { released: None, .. } => &[Pending],
         EventKind::SandboxRunning { .. }
@@ -102,8 +114,11 @@ pub(super) fn check_transition(sandbox: &Sandbox, kind: &EventKind, revision: Re
         | EventKind::SandboxLeaseConfirmed { .. } => &[Allocated, Running, Lost],
         EventKind::SandboxLost => &[Allocated, Running],
         EventKind::SandboxReset => &[Allocated, Running, Failed],
-        EventKind::SandboxUpdated(_) => &[Pending, Allocated, Running, Failed, Lost],
-        _ => &[Pending, Allocated, Running, Terminating, Failed, Lost],
+        EventKind::SandboxUpdated(_) => &[Pending, Allocated, Running, Failed, Lost, Stopping, Stopped],
+        EventKind::SandboxStopping { .. } => &[Pending, Allocated, Running, Failed, Lost, Stopping],
+        EventKind::SandboxStopped => &[Stopping],
+        EventKind::SandboxStarted => &[Stopping, Stopped, Failed],
+        _ => &[Pending, Allocated, Running, Terminating, Failed, Lost, Stopping, Stopped],
     };
     let phase = sandbox.status.phase;
     let id = &sandbox.id;

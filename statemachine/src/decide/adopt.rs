@@ -188,6 +188,7 @@ fn as_asked_for(adoptable: &Adoptable, name: SandboxName, pool: Label) -> Create
     };
     CreateSandbox {
         spec,
+        volumes: None,
         labels: adoptable.labels.clone(),
         expiry: None,
         failure_policy: FailurePolicy::Manual,

@@ -51,6 +51,14 @@ impl Draft {
                 if held == 1 { "" } else { "es" }
             )));
         }
+        let pinned = self.state().disk_of(known).volumes;
+        if is.ledger != was.ledger && pinned > 0 {
+            return Err(Rejection::FailedPrecondition(format!(
+                "agent {id} is lost and still has {} under a different ledger; if its disk is gone, run `agents remove \
+                 {id} --discard-volumes`, or give this agent another --agent-id",
+                pinned_volumes(pinned)
+            )));
+        }
         if is.ledger == was.ledger && is.start < was.start {
             return Err(Rejection::FailedPrecondition(format!(
                 "a newer process of agent {id} has registered (start {}; this process is start {})",
@@ -66,8 +74,12 @@ impl Draft {
                 (false, _) => "registered with a new ledger",
                 (true, false) => "restarted",
                 // After a cluster upgrade. Nobody has touched the agent, so a cordon keeps its reason.
-                (true, true) if known.spec.capabilities.is_none() && spec.capabilities.is_some() => {
-                    if known.cordoned { &known.reason } else { "declared its capabilities" }
+                (true, true) if declares_more(spec, &known.spec) => {
+                    if known.cordoned {
+                        &known.reason
+                    } else {
+                        "declared its capabilities"
+                    }
                 }
                 (true, true) => "changed its configuration",
             };
@@ -148,6 +160,7 @@ impl Draft {
         cause: &mut Cause,
         id: &AgentId,
         fenced: bool,
+        discard_volumes: bool,
     ) -> Result<Outcome, Rejection> {
         let agent = self.agent_named(id)?;
         let held = self.held_now(id);
@@ -171,6 +184,14 @@ impl Draft {
                 if held.len() == 1 { "" } else { "es" }
             )));
         }
+        let pinned = self.state().disk_of(&agent).volumes;
+        if pinned > 0 && !discard_volumes {
+            return Err(Rejection::FailedPrecondition(format!(
+                "agent {id} has {} with data that no checkpoint may have (see `sandkeeper volume list -A`); bring the \
+                 agent back, or use --discard-volumes to continue from the last checkpoints",
+                pinned_volumes(pinned)
+            )));
+        }
         let released = held.len() as u64;
         let end = self.encoded_bytes() + MAX_BULK_BYTES;
         let reason = "its agent was removed as fenced";
@@ -180,6 +201,12 @@ impl Draft {
                 return self.answer_agent(id);
             }
             self.release_fenced(consequence, &sandbox.id, generation, reason);
+        }
+        for volume in self.state().volumes_pinned_to(id).cloned().collect::<Vec<_>>() {
+            if self.encoded_bytes() >= end {
+                return self.answer_agent(id);
+            }
+            self.break_pin(consequence, &volume, &format!("agent {id} was removed"));
         }
         let reason = match (fenced, &cause.actor) {
             (true, _) => "fenced",
@@ -211,4 +238,14 @@ impl Draft {
             }
         }
     }
+}
+
+/// Whether a registration has fields that the cluster could not record before an upgrade.
+fn declares_more(new: &AgentSpec, old: &AgentSpec) -> bool {
+    (old.capabilities.is_none() && new.capabilities.is_some())
+        || (old.disk_bytes.is_none() && new.disk_bytes.is_some())
+}
+
+fn pinned_volumes(count: usize) -> String {
+    format!("{count} pinned volume{}", if count == 1 { "" } else { "s" })
 }

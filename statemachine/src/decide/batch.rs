@@ -24,11 +24,16 @@ impl Draft {
         context: &mut dyn DecisionContext,
     ) -> Result<Outcome, Rejection> {
         check_batch(creates)?;
-        let revision = self.state().revision() + 1;
-        self.attempt_creates(|draft| draft.create_all(cause, creates, context)).map(|sandboxes| {
-            let at = self.state().revision();
-            Outcome::Batch { sandboxes: sandboxes.into(), revision, at, duplicate: false }
-        })
+        let create_all = |draft: &mut Self| draft.create_all(cause, creates, context);
+        let sandboxes = if creates.iter().any(|create| create.volumes.is_some()) {
+            self.attempt(create_all)?
+        } else {
+            self.attempt_creates(create_all)?
+        };
+        let at = self.state().revision();
+        let first = sandboxes.first().and_then(|first| self.state().sandbox(&first.id));
+        let revision = first.map_or(at, |first| first.status.queued);
+        Ok(Outcome::Batch { sandboxes: sandboxes.into(), revision, at, duplicate: false })
     }
 
     fn create_all(
@@ -46,9 +51,9 @@ impl Draft {
                 Rejection::Invalid(violations) => Rejection::Invalid(within(index, violations)),
                 why => Rejection::InBatch { index, name: name.clone(), why: Box::new(why) },
             };
-            let created = self.next_time();
             // The batch is remembered by its last event, which knows all of them.
             let id = self.make_sandbox(&mut cause.consequence(), create, context).map_err(refused)?;
+            let created = self.state().sandbox(&id).expect("the sandbox was just created").created;
             made.push(BatchSandbox { id, name: name.name.clone(), created });
             let bytes = self.encoded_bytes() - before;
             if bytes > most {

@@ -6,13 +6,14 @@ use crate::context::DecisionContext;
 use crate::decide::Outcome;
 use crate::draft::{Cause, Draft};
 use crate::event::{EventKind, SandboxCreated, Subject};
-use crate::ids::{SandboxId, Timestamp};
+use crate::ids::{SandboxId, SandboxName, Timestamp};
 use crate::limits::{MAX_KEPT_BYTES, MAX_WAITING, MAX_WAITING_SHAPES, check_create};
 use crate::placement::{Preference, place, shortage};
 use crate::rejection::Rejection;
 use crate::spec::Mode;
 use crate::state::Phase;
 use crate::template::Shape;
+use crate::volume::Mount;
 
 impl Draft {
     pub(super) fn create_sandbox(
@@ -21,29 +22,63 @@ impl Draft {
         create: &CreateSandbox,
         context: &mut dyn DecisionContext,
     ) -> Result<Outcome, Rejection> {
-        let (created, revision) = (self.next_time(), self.state().revision() + 1);
         let id = self.make_sandbox(cause, create, context)?;
-        Ok(self.answer_sandbox(&id, &create.spec.name, created, revision, false))
+        Ok(self.answer_created(&id))
     }
 
-    /// The next event makes it.
+    /// The response for a sandbox that this command has created.
+    pub(super) fn answer_created(&self, id: &SandboxId) -> Outcome {
+        let sandbox = self.state().sandbox(id).expect("the sandbox was just created");
+        // A new sandbox's place in the queue is the revision of its creation.
+        self.answer_about(sandbox, sandbox.status.queued)
+    }
+
+    /// Creates a sandbox with its home and disk, or nothing.
     pub(super) fn make_sandbox(
         &mut self,
         cause: &mut Cause,
         create: &CreateSandbox,
         context: &mut dyn DecisionContext,
     ) -> Result<SandboxId, Rejection> {
+        let Some(requests) = &create.volumes else {
+            return self.make_with_mounts(cause, create, Vec::new(), context);
+        };
+        // A repeated create should be told about its name, not about the volumes of its own first attempt.
+        self.require_free_name(&create.spec.name)?;
+        self.attempt(|draft| {
+            let mounts = draft.prepare_mounts(cause, &create.spec, requests, context)?;
+            draft.make_with_mounts(cause, create, mounts, context)
+        })
+    }
+
+    fn require_free_name(&self, name: &SandboxName) -> Result<(), Rejection> {
+        match self.state().sandbox_named(name) {
+            Some(holder) => Err(Rejection::NameTaken { name: name.clone(), holder: holder.id.clone() }),
+            None => Ok(()),
+        }
+    }
+
+    /// Creates a sandbox whose volumes exist and are free.
+    pub(super) fn make_with_mounts(
+        &mut self,
+        cause: &mut Cause,
+        create: &CreateSandbox,
+        mounts: Vec<Mount>,
+        context: &mut dyn DecisionContext,
+    ) -> Result<SandboxId, Rejection> {
         check_create(create).map_err(Rejection::Invalid)?;
-        let spec = &self.state().resolve_runtime_class(&create.spec, &create.labels)?;
+        let mut spec = self.state().resolve_runtime_class(&create.spec, &create.labels)?;
+        if spec.template.mounts() != mounts {
+            spec.template_mut().volumes = (!mounts.is_empty()).then(|| mounts.into());
+        }
+        let spec = &spec;
         if cause.request.as_ref().is_some_and(|request| request.id != spec.request_id) {
             return Err(Rejection::invalid(
                 "request_id",
                 "must be the id of the request that creates the sandbox",
             ));
         }
-        if let Some(holder) = self.state().sandbox_named(&spec.name) {
-            return Err(Rejection::NameTaken { name: spec.name.clone(), holder: holder.id.clone() });
-        }
+        self.require_free_name(&spec.name)?;
         if self.state().kept_bytes + spec.text_bytes() + create.labels.text_bytes() as u64 > MAX_KEPT_BYTES {
             return Err(Rejection::TooMuchKept);
         }
@@ -93,6 +128,10 @@ impl Draft {
             self.push_all([first, second]);
         } else {
             self.push_all([first]);
+        }
+        if spec.template.volumes.is_some() {
+            let sandbox = self.state().sandbox(&id).expect("the sandbox was just created").clone();
+            self.push_consequences(cause, &sandbox);
         }
         Ok(id)
     }

@@ -11,9 +11,9 @@ use crate::draft::{Cause, Draft};
 use crate::event::EventKind;
 use crate::ids::AgentId;
 use crate::limits::{MAX_DURATION_NANOS, MAX_PLACEMENT_CHECKS};
-use crate::placement::{Preference, place};
+use crate::placement::{Preference, fits_beside, place};
 use crate::rejection::Rejection;
-use crate::state::{Drain, Leave, Sandbox};
+use crate::state::{Drain, Leave, Phase, Sandbox};
 use crate::template::Shape;
 
 /// What is still allowed of one housekeeping.
@@ -88,8 +88,15 @@ impl Draft {
         context: &mut dyn DecisionContext,
     ) {
         let shape = sandbox.spec.template.shape();
-        let elsewhere = self.room_elsewhere(agent, sandbox, &shape, left, context);
-        if elsewhere.is_none() && !over {
+        // A sandbox with volumes is placed later, when its final checkpoints are recorded.
+        let (elsewhere, may_move) = if shape.volumes.is_some() {
+            (None, self.has_capacity_to_move(agent, &shape, left))
+        } else {
+            let elsewhere = self.room_elsewhere(agent, sandbox, &shape, left, context);
+            let found = elsewhere.is_some();
+            (elsewhere, found)
+        };
+        if !may_move && !over {
             left.full.insert(shape);
             return;
         }
@@ -98,6 +105,20 @@ impl Draft {
         if let Some(elsewhere) = elsewhere {
             self.allocate(cause, &sandbox.id, elsewhere, "");
         }
+    }
+
+    /// Whether a sandbox with volumes can expect a place, after the others that are already leaving this agent.
+    fn has_capacity_to_move(&self, agent: &AgentId, shape: &Shape, left: &mut Left) -> bool {
+        let state = self.state();
+        let checks =
+            left.checks.checked_sub(state.ready_count(&shape.pool) + state.volumes_pinned_to(agent).count());
+        let (Some(checks), Some(_)) = (checks, state.volume_store()) else { return false };
+        left.checks = checks;
+        let holders =
+            state.volumes_pinned_to(agent).filter_map(|volume| state.sandbox(volume.holder.as_ref()?));
+        let leaving: BTreeSet<_> =
+            holders.filter(|holder| holder.status.phase == Phase::Pending).map(|holder| &holder.id).collect();
+        fits_beside(state, shape, leaving.len() as u64)
     }
 
     fn room_elsewhere(

@@ -3,6 +3,8 @@
 //! It is asked of the leader like a command, and changes nothing: only the leader knows what agents say beside the state,
 //! and an answer without events is linearizable like a refusal.
 
+mod volumes;
+
 use serde::{Deserialize, Serialize};
 
 use crate::command::{SandboxRef, Target};
@@ -13,7 +15,7 @@ use crate::ids::{AgentId, Label, SandboxName};
 use crate::limits::MAX_AGENTS_EXPLAINED;
 use crate::placement::lacks;
 use crate::rejection::Rejection;
-use crate::state::{Agent, AgentStatus, Held, Phase, Sandbox, State};
+use crate::state::{Agent, Held, Phase, Sandbox, State};
 use crate::template::Shape;
 
 /// See the module.
@@ -65,7 +67,11 @@ impl Draft {
             agents = of_pool.take(MAX_AGENTS_EXPLAINED).map(explained).collect();
         }
         let said = match sandbox.status.phase {
-            Phase::Pending => pending(state, &sandbox, &shape),
+            Phase::Pending => {
+                volumes::pinned(state, &sandbox).unwrap_or_else(|| pending(state, &sandbox, &shape))
+            }
+            Phase::Stopping => stopping(state, &sandbox),
+            Phase::Stopped => volumes::stopped(state, &sandbox),
             Phase::Allocated => allocated(state, &sandbox, context.progress_of(&sandbox.id)),
             Phase::Running => running(state, &sandbox),
             Phase::Terminating => terminating(state, &sandbox),
@@ -86,7 +92,7 @@ fn pending(state: &State, sandbox: &Sandbox, shape: &Shape) -> Said {
     let status = &sandbox.status;
     let (name, pool) = (&sandbox.spec.name, &shape.pool);
     if let Some(older) = status.held.iter().min_by_key(|held| held.generation) {
-        let lost = is_lost(state, &older.agent);
+        let lost = state.is_lost(&older.agent);
         let why = if lost { ", which is lost" } else { "" };
         let summary = format!(
             "The sandbox is waiting for an agent for its next generation; generation {} is not yet confirmed stopped \
@@ -134,7 +140,7 @@ fn allocated(state: &State, sandbox: &Sandbox, progress: Option<String>) -> Said
             "agent {0} is lost; make sure that it is shut down, then run: sandkeeper agents remove {0} --fenced",
             older.agent
         );
-        return Said { summary, advice: if is_lost(state, &older.agent) { vec![off] } else { Vec::new() } };
+        return Said { summary, advice: if state.is_lost(&older.agent) { vec![off] } else { Vec::new() } };
     }
     if state.is_held_back(sandbox) {
         let summary =
@@ -160,6 +166,14 @@ fn running(state: &State, sandbox: &Sandbox) -> Said {
     };
     let drained = match status.agent.as_ref().and_then(|agent| state.drain(agent)) {
         None => "",
+        Some(_) if sandbox.spec.template.volumes.is_some() => match state.volume_store() {
+            Some(_) => {
+                " The agent is draining. The sandbox will move with its volumes when another agent has capacity."
+            }
+            None => {
+                " The agent is draining, but the sandbox cannot move, because the cluster has no volume store."
+            }
+        },
         Some(drain) if drain.terminate => {
             " The agent is draining. Sandboxes that remain at the deadline will be terminated."
         }
@@ -179,7 +193,7 @@ fn terminating(state: &State, sandbox: &Sandbox) -> Said {
         "The sandbox is terminating ({}) and is not yet confirmed stopped on agent {holders}.",
         status.reason
     );
-    let lost = status.held.iter().map(|held| &held.agent).find(|agent| is_lost(state, agent));
+    let lost = status.held.iter().map(|held| &held.agent).find(|agent| state.is_lost(agent));
     let advice = match lost {
         Some(agent) => gone_from(agent),
         None => {
@@ -187,6 +201,19 @@ fn terminating(state: &State, sandbox: &Sandbox) -> Said {
         }
     };
     Said { summary, advice: vec![advice] }
+}
+
+fn stopping(state: &State, sandbox: &Sandbox) -> Said {
+    let agents = sandbox.status.held.iter().map(|held| &held.agent);
+    let agent = agents.clone().next().map_or("?", |agent| agent.as_str());
+    let summary = format!("The sandbox is stopping and is not yet confirmed stopped on agent {agent}.");
+    let kill = || {
+        format!("if this takes too long, kill it: sandkeeper stop {} --grace 0s", named(&sandbox.spec.name))
+    };
+    let lost = agents.clone().find(|agent| state.is_lost(agent));
+    // `sandkeeper stop` terminates a sandbox without volumes.
+    let advice = lost.map(gone_from).or_else(|| sandbox.spec.template.volumes.is_some().then(kill));
+    Said { summary, advice: advice.into_iter().collect() }
 }
 
 fn failed(state: &State, sandbox: &Sandbox) -> Said {
@@ -210,7 +237,7 @@ fn failed(state: &State, sandbox: &Sandbox) -> Said {
     if status.is_recoverable() {
         let seconds = status.recovery_timeout_seconds;
         if let Some(Held { generation, agent, .. }) =
-            status.held.iter().find(|held| is_lost(state, &held.agent))
+            status.held.iter().find(|held| state.is_lost(&held.agent))
         {
             let anew = format!(
                 " It will restart when generation {generation} is confirmed stopped on agent {agent}."
@@ -221,6 +248,9 @@ fn failed(state: &State, sandbox: &Sandbox) -> Said {
             let anew = format!(" It will restart automatically {seconds} s after it stopped.");
             summary.push_str(&anew);
         }
+    } else if sandbox.spec.template.volumes.is_some() {
+        advice.push(format!("restart it with its volumes: sandkeeper start {name}"));
+        advice.push(format!("free its name, deleting its home and disk: sandkeeper terminate {name}"));
     } else {
         advice.push(format!("restart it, discarding the files that it wrote: sandkeeper reset {name}"));
         advice.push(format!("free its name: sandkeeper terminate {name}"));
@@ -232,12 +262,21 @@ fn lost(state: &State, sandbox: &Sandbox) -> Said {
     let (status, name) = (&sandbox.status, named(&sandbox.spec.name));
     let agent = status.agent.as_ref().map_or("?", |agent| agent.as_str());
     let back = format!("bring agent {agent} back: sandboxes that still run there return to RUNNING");
+    let discard = if sandbox.spec.template.volumes.is_some() { " --discard-volumes" } else { "" };
     let off = format!(
         "if the agent is permanently shut down, remove it and reset the sandbox: sandkeeper agents remove {agent} \
-         --fenced; sandkeeper reset {name}"
+         --fenced{discard}; sandkeeper reset {name}"
     );
     // Without a lease nobody there ends it, however long the agent is silent.
     let recreated = status.is_recoverable() && status.lease.is_some();
+    let unsaved = status.agent.as_ref().and_then(|agent| state.volume_without_fallback(sandbox, agent));
+    if let (true, Some(volume)) = (recreated, unsaved) {
+        let summary = format!(
+            "Agent {agent} is not sending heartbeats. Volume {} has no checkpoint, so the sandbox can restart only there.",
+            volume.name.short()
+        );
+        return Said { summary, advice: vec![back, off] };
+    }
     let paused = status.agent.as_ref().is_some_and(|agent| state.recovery_paused().contains(agent));
     let (then, advice) = match (recreated, paused) {
         (true, false) => {
@@ -258,7 +297,13 @@ fn lost(state: &State, sandbox: &Sandbox) -> Said {
             vec![back, off],
         ),
     };
-    Said { summary: format!("Agent {agent} is not sending heartbeats. {then}."), advice }
+    Said {
+        summary: format!(
+            "Agent {agent} is not sending heartbeats. {then}.{}",
+            volumes::fallbacks(state, sandbox)
+        ),
+        advice,
+    }
 }
 
 fn gone_from(agent: &AgentId) -> String {
@@ -266,10 +311,6 @@ fn gone_from(agent: &AgentId) -> String {
         "agent {agent} is lost; wait until it reconnects, or make sure that it is shut down and run: sandkeeper \
          agents remove {agent} --fenced"
     )
-}
-
-fn is_lost(state: &State, agent: &AgentId) -> bool {
-    state.agent(agent).is_none_or(|agent| agent.status == AgentStatus::Lost)
 }
 
 /// As the command line takes it.

@@ -21,12 +21,21 @@ impl Draft {
             left -= self.lose_sandboxes(cause, &agent, left);
         }
         let expired: Vec<Sandbox> = self.state().expired(now).take(left).cloned().collect();
-        left -= expired.len();
         for sandbox in expired {
+            if left == 0 {
+                break;
+            }
+            left = left.saturating_sub(sandbox.event_weight());
             self.terminate(cause, &sandbox, None, "expired");
         }
+        left = left.saturating_sub(self.recover_pinned(left));
         let over: Vec<Sandbox> = self.state().waited_too_long(now).take(left).cloned().collect();
+        let mut budget = left;
         for sandbox in over {
+            if budget == 0 {
+                break;
+            }
+            budget = budget.saturating_sub(sandbox.event_weight());
             let reason = format!("waited too long for capacity; {}", sandbox.status.reason);
             self.fail(cause, &sandbox, None, None, &reason);
         }

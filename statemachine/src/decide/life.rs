@@ -5,12 +5,12 @@ use crate::context::DecisionContext;
 use crate::decide::Outcome;
 use crate::decide::create::expire_time;
 use crate::draft::{Cause, Draft};
-use crate::event::{EventKind, SandboxUpdate};
+use crate::event::{EnvChange, EventKind, SandboxUpdate};
 use crate::limits::{MAX_KEPT_BYTES, check_grace, check_update};
 use crate::placement::{Preference, any_fits_after, place};
 use crate::rejection::Rejection;
 use crate::state::{Phase, Sandbox};
-use crate::text_map::Labels;
+use crate::text_map::{Labels, TextMap};
 
 impl Draft {
     /// The sandbox that a caller means.
@@ -39,6 +39,7 @@ impl Draft {
         cause: &mut Cause,
         target: &Target,
         update: &SandboxUpdate,
+        context: &mut dyn DecisionContext,
     ) -> Result<Outcome, Rejection> {
         check_update(update).map_err(Rejection::Invalid)?;
         let sandbox = self.target(target)?;
@@ -49,7 +50,11 @@ impl Draft {
             expire_time(Some(Expiry::At(time)), self.next_time())?;
         }
         let status = &sandbox.status;
-        let unchanged = update.expire_time.is_none_or(|time| time == status.expire_time)
+        let old_envs = &sandbox.spec.template.envs;
+        let new_envs = update.envs.as_ref().map(|change| change.applied_to(old_envs));
+        let new_envs = new_envs.filter(|envs| envs != old_envs);
+        let unchanged = new_envs.is_none()
+            && update.expire_time.is_none_or(|time| time == status.expire_time)
             && update.labels.as_ref().is_none_or(|labels| *labels == status.labels)
             && update.failure_policy.is_none_or(|policy| policy == status.failure_policy)
             && update
@@ -59,12 +64,39 @@ impl Draft {
             return Ok(self.answer_about(&sandbox, status.revision));
         }
         let labels = update.labels.as_ref().map_or(0, Labels::text_bytes);
-        let more = labels.saturating_sub(status.labels.text_bytes()) as u64;
+        let envs =
+            new_envs.as_ref().map_or(0, |envs| envs.text_bytes().saturating_sub(old_envs.text_bytes()));
+        let more = (labels.saturating_sub(status.labels.text_bytes()) + envs) as u64;
         if more > 0 && self.state().kept_bytes + more > MAX_KEPT_BYTES {
             return Err(Rejection::TooMuchKept);
         }
+        let restarts = new_envs.map_or(Ok(false), |envs| self.restarts_for(&sandbox, envs, context))?;
         self.push_sandbox(cause, &sandbox, EventKind::SandboxUpdated(update.clone()), "");
-        Ok(self.answer_about(&sandbox, self.state().revision()))
+        let revision = self.state().revision();
+        if restarts {
+            self.push_sandbox(cause, &sandbox, EventKind::SandboxReset, "its environment changed");
+            self.place_again(cause, &sandbox, None, context);
+        }
+        Ok(self.answer_about(&sandbox, revision))
+    }
+
+    /// Checks a new environment, and returns whether the sandbox must restart to get it.
+    fn restarts_for(
+        &self,
+        sandbox: &Sandbox,
+        envs: TextMap,
+        context: &dyn DecisionContext,
+    ) -> Result<bool, Rejection> {
+        let whole = Some(Box::new(EnvChange { set: envs, unset: Vec::new() }));
+        check_update(&SandboxUpdate { envs: whole, ..SandboxUpdate::default() })
+            .map_err(Rejection::Invalid)?;
+        // While an older generation is held, no agent has been told to start the current one.
+        let started = matches!(sandbox.status.phase, Phase::Allocated | Phase::Running | Phase::Lost)
+            && !sandbox.holds_older_generation();
+        if started {
+            self.check_reset(sandbox, context)?;
+        }
+        Ok(started)
     }
 
     pub(super) fn reset_sandbox(
@@ -74,9 +106,23 @@ impl Draft {
         context: &mut dyn DecisionContext,
     ) -> Result<Outcome, Rejection> {
         let sandbox = self.target(target)?;
+        self.check_reset(&sandbox, context)?;
+        self.push_sandbox(cause, &sandbox, EventKind::SandboxReset, "reset by the caller");
+        let revision = self.state().revision();
+        self.place_again(cause, &sandbox, None, context);
+        Ok(self.answer_about(&sandbox, revision))
+    }
+
+    fn check_reset(&self, sandbox: &Sandbox, context: &dyn DecisionContext) -> Result<(), Rejection> {
         match sandbox.status.phase {
             Phase::Allocated | Phase::Running | Phase::Failed => {}
-            Phase::Terminating => return Err(being_terminated(&sandbox)),
+            Phase::Terminating => return Err(being_terminated(sandbox)),
+            Phase::Stopping | Phase::Stopped => {
+                return Err(Rejection::FailedPrecondition(format!(
+                    "sandbox {} is stopped; start it with `sandkeeper start {}`",
+                    sandbox.id, sandbox.spec.name.name
+                )));
+            }
             Phase::Pending => {
                 return Err(Rejection::FailedPrecondition(format!(
                     "sandbox {} is already waiting for capacity, so there is nothing to reset",
@@ -99,17 +145,14 @@ impl Draft {
                 sandbox.id
             )));
         }
-        if sandbox.status.phase != Phase::Failed && self.would_lose_its_place(&sandbox, context) {
+        if sandbox.status.phase != Phase::Failed && self.would_lose_its_place(sandbox, context) {
             return Err(Rejection::FailedPrecondition(format!(
                 "cannot reset sandbox {}: no agent has free capacity, so it would lose its allocation to pending \
                  sandboxes and queue behind them; reset it when there is capacity",
                 sandbox.id
             )));
         }
-        self.push_sandbox(cause, &sandbox, EventKind::SandboxReset, "reset by the caller");
-        let revision = self.state().revision();
-        self.place_again(cause, &sandbox, None, context);
-        Ok(self.answer_about(&sandbox, revision))
+        Ok(())
     }
 
     /// Whether there is no room now, and somebody waits who would get that of this one.
@@ -118,7 +161,7 @@ impl Draft {
         let Some(holder) = sandbox.holder().and_then(|agent| state.agent(agent)) else { return false };
         // First what an index tells: there may be as many shapes as waiting sandboxes.
         place(state, &shape, Preference::of(context, &sandbox.spec.template.image), None).is_none()
-            && any_fits_after(holder, sandbox, state.shapes_without_a_place(&shape.pool))
+            && any_fits_after(state, holder, sandbox, state.shapes_without_a_place(&shape.pool))
     }
 
     pub(super) fn terminate_sandbox(
@@ -134,9 +177,7 @@ impl Draft {
             self.terminate(cause, &sandbox, grace, "terminated by the caller");
             return Ok(self.answer_about(&sandbox, revision));
         }
-        // It may be given less time than it was, and not more: it may be killed already.
-        let known = status.termination_grace.or(sandbox.spec.lifecycle.termination_grace);
-        if grace.is_some_and(|grace| known.is_none_or(|known| grace < known)) {
+        if sandbox.is_shorter_grace(grace) {
             self.push_sandbox(
                 cause,
                 &sandbox,
@@ -164,6 +205,6 @@ impl Draft {
     }
 }
 
-fn being_terminated(sandbox: &Sandbox) -> Rejection {
+pub(super) fn being_terminated(sandbox: &Sandbox) -> Rejection {
     Rejection::FailedPrecondition(format!("sandbox {} is being terminated", sandbox.id))
 }

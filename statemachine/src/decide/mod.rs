@@ -14,7 +14,9 @@ mod housekeeping;
 mod life;
 mod recovery;
 mod report;
+mod stop;
 mod stream;
+mod volumes;
 mod waiting;
 
 use std::collections::BTreeSet;
@@ -30,12 +32,14 @@ use crate::event::{Event, EventKind, RequestMemory, RequestRef};
 use crate::ids::{AgentId, Revision, SandboxId, SandboxName, Timestamp};
 use crate::limits::{MAX_ACTOR_BYTES, MAX_DURATION_NANOS, MAX_REQUESTS, RESERVED_REQUESTS, bounded};
 use crate::rejection::Rejection;
-use crate::state::{Agent, BatchSandbox, RequestKey, RequestResult, Sandbox, State};
+use crate::state::{Agent, BatchSandbox, RequestKey, RequestResult, Sandbox, State, Volume, VolumeSnapshot};
 use crate::unknown::UnknownSandbox;
+use crate::volume::VolumeEvent;
 
 pub use adopt::Adoption;
 pub use cluster::check_cluster_version;
 pub use explain::{AgentExplained, Explanation};
+pub use volumes::check_forkable;
 
 /// The answer to a command that was not refused.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -98,6 +102,15 @@ pub enum Outcome {
     Stream(StreamPosition),
     /// Why a sandbox is as it is.
     Explained(Box<Explanation>),
+    /// A volume, as the command left it. A repeated request gets [`Outcome::Done`] if the volume is gone by now.
+    Volume(Box<Volume>),
+    /// A volume snapshot, as the command left it.
+    VolumeSnapshot {
+        /// Its record.
+        snapshot: Box<VolumeSnapshot>,
+        /// Whether it existed before the command.
+        existed: bool,
+    },
 }
 
 /// Decides one command on a state: what [`Draft::decide`] does for many.
@@ -192,7 +205,7 @@ impl Draft {
                 Ok(Outcome::Done)
             }
             Command::CreateSandbox(create) => self.create_sandbox(cause, create, context),
-            Command::UpdateSandbox { target, update } => self.update_sandbox(cause, target, update),
+            Command::UpdateSandbox { target, update } => self.update_sandbox(cause, target, update, context),
             Command::ResetSandbox(target) => self.reset_sandbox(cause, target, context),
             Command::TerminateSandbox { target, grace } => self.terminate_sandbox(cause, target, *grace),
             Command::RegisterAgent(spec) => self.register_agent(cause, spec),
@@ -203,7 +216,14 @@ impl Draft {
             }
             Command::UncordonAgent(agent) => self.uncordon_agent(cause, agent),
             Command::RecoverAgent(agent) => self.recover_agent(cause, agent),
-            Command::RemoveAgent { agent, fenced } => self.drop_agent(cause, agent, *fenced),
+            Command::RemoveAgent { agent, fenced } => self.drop_agent(cause, agent, *fenced, false),
+            Command::RemoveAgentDiscardingVolumes { agent, fenced } => {
+                self.drop_agent(cause, agent, *fenced, true)
+            }
+            Command::StopSandbox { target, grace } => self.stop_sandbox(cause, target, *grace),
+            Command::StartSandbox { target, wait } => self.start_sandbox(cause, target, *wait, context),
+            Command::ForkSandbox { target, fork } => self.fork_sandbox(cause, target, fork, context),
+            Command::Volume(command) => self.decide_volume(cause, command, context),
             Command::RecoverSandbox { sandbox_id, generation } => {
                 Ok(self.recover_sandbox(cause, sandbox_id, *generation, context))
             }
@@ -246,6 +266,7 @@ impl Draft {
             }
             RequestResult::RolledBack { reason } => Err(Rejection::RolledBack { reason: reason.clone() }),
             RequestResult::Agent(id) => self.answer_agent(id),
+            RequestResult::Volume(id) => Ok(self.answer_volume(id)),
             RequestResult::AgentRemoved { released, .. } => Ok(Outcome::AgentRemoved { released: *released }),
             RequestResult::Batch(batch) => {
                 let (sandboxes, revision) = (Arc::clone(&batch.sandboxes), batch.revision);
@@ -288,7 +309,12 @@ fn is_callers(command: &Command) -> bool {
         | Command::UncordonAgent(_)
         | Command::RecoverAgent(_)
         | Command::DrainAgent { .. }
+        | Command::StopSandbox { .. }
+        | Command::StartSandbox { .. }
+        | Command::ForkSandbox { .. }
+        | Command::RemoveAgentDiscardingVolumes { .. }
         | Command::RemoveAgent { .. } => true,
+        Command::Volume(command) => command.remembered_in().is_some(),
         Command::CreateCluster { .. }
         | Command::RegisterAgent(_)
         | Command::LoseAgent { .. }
@@ -320,7 +346,9 @@ fn does_the_same_again(command: &Command) -> bool {
 /// Whether one more request can be remembered beside so many.
 fn room_for(command: &Command, remembered: usize) -> bool {
     match command {
-        Command::CreateSandbox(_) | Command::CreateInStream { .. } => remembered < MAX_REQUESTS,
+        Command::CreateSandbox(_) | Command::CreateInStream { .. } | Command::ForkSandbox { .. } => {
+            remembered < MAX_REQUESTS
+        }
         Command::CreateSandboxes(creates) => remembered + creates.len() <= MAX_REQUESTS,
         _ => remembered < MAX_REQUESTS + RESERVED_REQUESTS,
     }
@@ -344,6 +372,9 @@ fn freed_agents(events: &[Event]) -> BTreeSet<AgentId> {
         | EventKind::AllocationReleased { .. } => true,
         EventKind::SandboxFailed { released, .. } | EventKind::SandboxRemoved { released } => {
             released.is_some()
+        }
+        EventKind::Volume(event) => {
+            matches!(**event, VolumeEvent::Unpinned | VolumeEvent::PinBroken { .. } | VolumeEvent::Deleted)
         }
         _ => false,
     };

@@ -10,7 +10,8 @@ use crate::draft::{Cause, Draft};
 use crate::event::EventKind;
 use crate::ids::{AgentId, Generation, SandboxId};
 use crate::placement::{Preference, place};
-use crate::state::{AgentStatus, Phase, Sandbox};
+use crate::spec::FailurePolicy;
+use crate::state::{Phase, Sandbox};
 
 impl Draft {
     pub(super) fn recover_sandbox(
@@ -30,12 +31,12 @@ impl Draft {
         }
         match (status.phase, sandbox.holder(), status.lease) {
             (Phase::Lost, Some(agent), Some(seconds)) => {
-                let lost = self.state().agent(agent).is_none_or(|agent| agent.status == AgentStatus::Lost);
-                if !lost {
+                if !self.state().is_lost(agent) {
                     return Outcome::Done;
                 }
                 let reason = format!("agent {agent} is lost and the {seconds} s lease has expired");
                 self.push_sandbox(cause, &sandbox, EventKind::AllocationReleased { generation }, reason);
+                self.abandon_agent(cause, &sandbox, agent);
             }
             (Phase::Failed, _, _) if status.held.is_empty() => {
                 let reason = format!("recreated: {}", status.reason);
@@ -45,6 +46,38 @@ impl Draft {
         }
         self.place_again(cause, &sandbox, None, context);
         Outcome::Done
+    }
+
+    /// Frees PENDING AUTO_RECREATE sandboxes whose volumes are pinned to an agent that has been lost for their recovery
+    /// timeout. They hold no generation, so no lease has to expire. Returns how many events it added, about `most`.
+    pub(super) fn recover_pinned(&mut self, most: usize) -> usize {
+        let (state, now, before) = (self.state(), self.next_time(), self.len());
+        let lost_agent = |sandbox: &Sandbox| {
+            let timeout = i64::from(sandbox.status.recovery_timeout_seconds) * 1_000_000_000;
+            let due = |agent: &&AgentId| {
+                let since = state.agent(agent).and_then(|agent| agent.lost_since);
+                since.is_some_and(|since| since.plus(timeout) <= now)
+                    && state.volume_without_fallback(sandbox, agent).is_none()
+            };
+            state.volumes_of(sandbox).filter_map(|volume| volume.pinned_to()).find(due).cloned()
+        };
+        let stranded: Vec<(Sandbox, AgentId)> = state
+            .pending_with_volumes()
+            .filter(|sandbox| sandbox.status.failure_policy == FailurePolicy::AutoRecreate)
+            .filter(|sandbox| sandbox.status.held.is_empty() && state.unconfirmed_restore().is_none())
+            .filter_map(|sandbox| Some((sandbox.clone(), lost_agent(sandbox)?)))
+            .collect();
+        if stranded.is_empty() {
+            return 0;
+        }
+        let paused = state.recovery_paused();
+        for (sandbox, agent) in stranded.iter().filter(|(_, agent)| !paused.contains(agent)) {
+            if self.len() - before >= most {
+                break;
+            }
+            self.abandon_agent(&mut Cause::leader(), sandbox, agent);
+        }
+        self.len() - before
     }
 
     /// A sandbox that stands in the queue of its shape again may have an agent at once, if nobody stands before it; another

@@ -188,16 +188,25 @@ impl Draft {
             self.fail(cause, sandbox, Some(generation), None, &reason);
             return;
         }
+        // The pins of its volumes decide where it can go, so they have to end first.
+        let has_volumes = sandbox.spec.template.volumes.is_some();
+        if has_volumes {
+            self.push_sandbox(cause, sandbox, EventKind::AllocationReleased { generation }, &reason);
+            self.unpin_refused(cause, sandbox);
+        }
+        let unreleased = (!has_volumes).then_some(generation);
         let preferred = Preference::of(context, &sandbox.spec.template.image).after(sandbox.status.refusals);
         let refused_by = sandbox.status.agent.as_ref();
         let elsewhere = place(self.state(), &sandbox.spec.template.shape(), preferred, refused_by);
         let elsewhere = elsewhere.map(|agent| agent.spec.agent_id.clone());
         // Nobody waits for one that has run before.
         if elsewhere.is_none() && sandbox.spec.mode == Mode::Strong && !sandbox.status.ever_ran {
-            self.fail(cause, sandbox, Some(generation), None, &reason);
+            self.fail(cause, sandbox, unreleased, None, &reason);
             return;
         }
-        self.push_sandbox(cause, sandbox, EventKind::AllocationReleased { generation }, reason);
+        if let Some(generation) = unreleased {
+            self.push_sandbox(cause, sandbox, EventKind::AllocationReleased { generation }, reason);
+        }
         if let Some(agent) = elsewhere {
             self.allocate(cause, &sandbox.id, agent, "");
         }

@@ -98,7 +98,7 @@ impl Draft {
             let sandbox = self.state().sandbox(&id).expect("queued sandboxes are in the state").clone();
             if let Some(agent) = choose(self, &sandbox) {
                 self.allocate(&mut Cause::leader(), &id, agent, "");
-                left -= 1;
+                left = left.saturating_sub(sandbox.event_weight());
                 heads.extend(self.state().queue_head(&sandbox.spec.template.shape()).cloned());
             }
         }

@@ -22,6 +22,18 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 pub(crate) type Capabilities = Tag<4, 1>;
 /// [`crate::Template::runtime_class`].
 pub(crate) type RuntimeClass = Tag<4, 2>;
+/// [`crate::AgentSpec::disk_bytes`].
+pub(crate) type DiskBytes = Tag<5, 1>;
+/// [`crate::Template::volumes`].
+pub(crate) type Mounts = Tag<5, 2>;
+/// [`crate::CreateSandbox::volumes`].
+pub(crate) type VolumeRequests = Tag<5, 3>;
+/// [`crate::Subject::volume`].
+pub(crate) type VolumeSubject = Tag<5, 4>;
+/// [`crate::SandboxUpdate::envs`].
+pub(crate) type EnvChange = Tag<5, 5>;
+/// [`crate::Shortage::volumes`].
+pub(crate) type VolumeShortage = Tag<5, 6>;
 
 /// The first byte of a tag.
 pub(super) const MARKER: u8 = 0xFF;

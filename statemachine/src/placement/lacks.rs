@@ -1,9 +1,11 @@
 //! What an agent lacks to take a sandbox: everything, in words. Placement stops at the first thing; people want all.
 
 use super::ports::{Obstacle, connectable};
+use super::volumes;
 use crate::capabilities::Missing;
 use crate::state::{Agent, AgentStatus, State};
 use crate::template::Shape;
+use crate::volume::MAX_PINNED_VOLUMES;
 
 /// All that is missing for a sandbox of this shape; nothing if it fits.
 pub(crate) fn lacks(state: &State, agent: &Agent, shape: &Shape) -> Vec<String> {
@@ -30,6 +32,8 @@ pub(crate) fn lacks(state: &State, agent: &Agent, shape: &Shape) -> Vec<String> 
         Missing::Images => format!("its runtime, {runtime}, does not support images"),
         Missing::HostPrograms => format!("its runtime, {runtime}, requires an image"),
         Missing::RuntimeClass(class) => format!("it has no runtime class {class:?}"),
+        Missing::Volumes => "it does not support volumes, which need a root agent".to_owned(),
+        Missing::Disks => format!("its runtime, {runtime}, does not support disks"),
     }));
     let (free, wanted) = (agent.free(), shape.resources);
     if free.slots == 0 {
@@ -42,6 +46,17 @@ pub(crate) fn lacks(state: &State, agent: &Agent, shape: &Shape) -> Vec<String> 
         let mebibytes = |bytes: u64| bytes >> 20;
         let (wanted, free) = (wanted.memory_bytes.div_ceil(1 << 20), mebibytes(free.memory_bytes));
         lacks.push(format!("insufficient memory ({wanted} MiB requested, {free} MiB free)"));
+    }
+    if let Some(volume) = volumes::pinned_elsewhere(state, agent, shape) {
+        lacks.push(format!("volume {} is pinned to another agent", volume.name.short()));
+    }
+    if agent.spec.disk_bytes.is_some() && volumes::times_fitting(state, agent, shape) == 0 {
+        let (wanted, free) = (volumes::missing(state, agent, shape).0, state.disk_of(agent).free);
+        lacks.push(if free < wanted {
+            format!("insufficient disk capacity ({} MiB requested, {} MiB free)", wanted >> 20, free >> 20)
+        } else {
+            format!("it would exceed the limit of {MAX_PINNED_VOLUMES} volumes")
+        });
     }
     match connectable(agent, shape) {
         Ok(_) => {}

@@ -1,11 +1,12 @@
 //! Placement: which agent gets a sandbox.
 //!
 //! An agent fits if it is READY, not cordoned, of the pool, bears all labels of the selector, can run it, can connect it as it wants to
-//! be, and has a slot, the CPU, the memory and all host ports left. Of those that fit: one that has the image before one that has not, then as the
-//! leader's [`Placement`] says.
+//! be, and has a slot, the CPU, the memory the disk space and all host ports left. A pinned volume leaves only its own agent. Of those that fit, the
+//! one that has the volumes comes first, then one that has the image, and then the leader's [`Placement`] decides.
 
 mod lacks;
 mod ports;
+mod volumes;
 
 use std::fmt;
 
@@ -14,7 +15,9 @@ use serde::{Deserialize, Serialize};
 pub(crate) use self::lacks::lacks;
 use self::ports::Obstacle;
 pub(crate) use self::ports::{connect, connectable};
+use crate::capabilities::Missing;
 use crate::context::{DecisionContext, Placement};
+use crate::encoding::tags;
 use crate::ids::AgentId;
 use crate::resources::{Capacity, Resources};
 use crate::state::{Agent, Sandbox, State};
@@ -45,8 +48,23 @@ pub struct Shortage {
     pub network: usize,
     /// With one of the ports taken, or too few left.
     pub ports: usize,
+    /// That cannot take its volumes. None if no agent fails for that reason.
+    #[serde(with = "tags::VolumeShortage")]
+    pub volumes: Option<VolumeShortage>,
     /// Sandboxes of the same shape that wait already, and come first.
     pub waiting: usize,
+}
+
+/// How many agents cannot take a sandbox's volumes, by reason.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct VolumeShortage {
+    /// Without the capability.
+    pub unsupported: usize,
+    /// With too little disk capacity left.
+    pub disk: usize,
+    /// Ruled out because a volume is pinned to another agent.
+    pub pinned: usize,
 }
 
 impl fmt::Display for Shortage {
@@ -54,6 +72,7 @@ impl fmt::Display for Shortage {
         if self.agents == 0 {
             return write!(f, "pool {:?} has no agents", self.pool);
         }
+        let volumes = self.volumes.unwrap_or_default();
         let parts = [
             (self.unavailable, "lost or cordoned"),
             (self.labels, "without the requested labels"),
@@ -64,6 +83,9 @@ impl fmt::Display for Shortage {
             (self.memory, "with insufficient free memory"),
             (self.network, "without the requested network"),
             (self.ports, "with a port conflict"),
+            (volumes.unsupported, "without support for volumes (an agent needs root for them)"),
+            (volumes.disk, "with insufficient free disk capacity"),
+            (volumes.pinned, "ruled out because a volume is pinned to another agent"),
         ];
         write!(
             f,
@@ -94,9 +116,43 @@ enum Misfit {
     Memory,
     Network,
     Ports,
+    NoVolumes,
+    Disk,
+    Pinned,
 }
 
-fn fit(agent: &Agent, shape: &Shape) -> Result<(), Misfit> {
+fn fit(state: &State, agent: &Agent, shape: &Shape) -> Result<(), Misfit> {
+    fit_without_volumes(agent, shape)?;
+    if shape.volumes.is_none() {
+        Ok(())
+    } else if volumes::pinned_elsewhere(state, agent, shape).is_some() {
+        Err(Misfit::Pinned)
+    } else if volumes::times_fitting(state, agent, shape) == 0 {
+        Err(Misfit::Disk)
+    } else {
+        Ok(())
+    }
+}
+
+/// Whether more than `others` sandboxes of this shape would fit in its pool once their volumes are unpinned.
+pub(crate) fn fits_beside(state: &State, shape: &Shape, others: u64) -> bool {
+    let times = |agent: &Agent| {
+        let (free, Resources { cpu_millis, memory_bytes }) = (agent.free(), shape.resources);
+        let by_resources =
+            [free.cpu_millis.checked_div(cpu_millis), free.memory_bytes.checked_div(memory_bytes)];
+        by_resources
+            .into_iter()
+            .flatten()
+            .fold(free.slots.min(volumes::times_fitting(state, agent, shape)), u64::min)
+    };
+    let mut places = 0;
+    state.ready_agents(&shape.pool).filter(|agent| fit_without_volumes(agent, shape).is_ok()).any(|agent| {
+        places += times(agent);
+        places > others
+    })
+}
+
+fn fit_without_volumes(agent: &Agent, shape: &Shape) -> Result<(), Misfit> {
     let bears = |(key, value): (&str, &str)| agent.spec.labels.get(key) == Some(value);
     if !agent.schedulable() {
         Err(Misfit::Unavailable)
@@ -109,6 +165,7 @@ fn fit(agent: &Agent, shape: &Shape) -> Result<(), Misfit> {
 
 /// Whether one of these shapes fits on an agent once a sandbox has left it.
 pub(crate) fn any_fits_after<'a>(
+    state: &State,
     agent: &Agent,
     leaving: &Sandbox,
     mut shapes: impl Iterator<Item = &'a Shape>,
@@ -120,14 +177,14 @@ pub(crate) fn any_fits_after<'a>(
             agent.ports.remove(&published.host_port);
         }
     }
-    shapes.any(|shape| fit(&agent, shape).is_ok())
+    shapes.any(|shape| fit(state, &agent, shape).is_ok())
 }
 
 fn has_room(agent: &Agent, shape: &Shape) -> Result<(), Misfit> {
     let (free, all) = (agent.free(), agent.spec.capacity);
     let Resources { cpu_millis, memory_bytes } = shape.resources;
-    if agent.spec.effective_capabilities().missing(shape).is_some() {
-        Err(Misfit::Runtime)
+    if let Some(missing) = agent.spec.effective_capabilities().missing(shape) {
+        Err(if missing == Missing::Volumes { Misfit::NoVolumes } else { Misfit::Runtime })
     } else if all.cpu_millis < cpu_millis || all.memory_bytes < memory_bytes {
         Err(Misfit::Small)
     } else if free.slots == 0 {
@@ -148,14 +205,14 @@ fn has_room(agent: &Agent, shape: &Shape) -> Result<(), Misfit> {
 /// What an agent lacks to hold something of this shape, whether or not it gets new sandboxes: for people.
 pub(crate) fn lack_of_room(agent: &Agent, shape: &Shape) -> Option<&'static str> {
     match has_room(agent, shape) {
-        Err(Misfit::Runtime) => Some("no suitable runtime"),
+        Err(Misfit::Runtime | Misfit::NoVolumes) => Some("no suitable runtime"),
         Err(Misfit::Small) => Some("insufficient total capacity"),
         Err(Misfit::Slots) => Some("no free slot"),
         Err(Misfit::Cpu) => Some("insufficient free CPU"),
         Err(Misfit::Memory) => Some("insufficient free memory"),
         Err(Misfit::Network) => Some("no support for the sandbox's network"),
         Err(Misfit::Ports) => Some("a port conflict"),
-        Ok(()) | Err(Misfit::Unavailable | Misfit::Labels) => None,
+        Ok(()) | Err(Misfit::Unavailable | Misfit::Labels | Misfit::Disk | Misfit::Pinned) => None,
     }
 }
 
@@ -223,7 +280,11 @@ pub(crate) fn place<'a>(
     preferred: Preference<'_>,
     refused_by: Option<&AgentId>,
 ) -> Option<&'a Agent> {
-    let fits = |agent: &&Agent| Some(&agent.spec.agent_id) != refused_by && fit(agent, shape).is_ok();
+    let fits = |agent: &&Agent| Some(&agent.spec.agent_id) != refused_by && fit(state, agent, shape).is_ok();
+    let with_volumes = volumes::preferred(state, shape).and_then(|id| state.agent(id));
+    if let Some(agent) = with_volumes.filter(|agent| agent.spec.pool == shape.pool && fits(agent)) {
+        return Some(agent);
+    }
     let with_image = preferred.with_image.and_then(|with_image| {
         let preferred = Preference { with_image: None, ..preferred };
         let compared = || place_on(state, sample(with_image, state.revision()), shape, preferred, refused_by);
@@ -262,7 +323,7 @@ pub(crate) fn place_on<'a, 'i>(
         .into_iter()
         .filter(|id| Some(*id) != refused_by)
         .filter_map(|id| state.agent(id))
-        .filter(|agent| agent.spec.pool == shape.pool && fit(agent, shape).is_ok())
+        .filter(|agent| agent.spec.pool == shape.pool && fit(state, agent, shape).is_ok())
         .min_by_key(|agent| (lacks_it(&agent.spec.agent_id), preferred.rank(agent)))
 }
 
@@ -277,17 +338,17 @@ pub(crate) fn shortage(state: &State, shape: &Shape) -> Shortage {
         // fleet that is full there are none.
         shortage.unavailable = pool.unavailable;
         shortage.slots = pool.agents - pool.unavailable - state.ready_count(&shape.pool);
-        state.ready_agents(&shape.pool).for_each(|agent| shortage.count(agent, shape));
+        state.ready_agents(&shape.pool).for_each(|agent| shortage.count(state, agent, shape));
     } else {
         let of_pool = state.agents().filter(|agent| agent.spec.pool == shape.pool);
-        of_pool.for_each(|agent| shortage.count(agent, shape));
+        of_pool.for_each(|agent| shortage.count(state, agent, shape));
     }
     shortage
 }
 
 impl Shortage {
-    fn count(&mut self, agent: &Agent, shape: &Shape) {
-        match fit(agent, shape) {
+    fn count(&mut self, state: &State, agent: &Agent, shape: &Shape) {
+        match fit(state, agent, shape) {
             Ok(()) => {}
             Err(Misfit::Unavailable) => self.unavailable += 1,
             Err(Misfit::Labels) => self.labels += 1,
@@ -298,6 +359,9 @@ impl Shortage {
             Err(Misfit::Memory) => self.memory += 1,
             Err(Misfit::Network) => self.network += 1,
             Err(Misfit::Ports) => self.ports += 1,
+            Err(Misfit::NoVolumes) => self.volumes.get_or_insert_default().unsupported += 1,
+            Err(Misfit::Disk) => self.volumes.get_or_insert_default().disk += 1,
+            Err(Misfit::Pinned) => self.volumes.get_or_insert_default().pinned += 1,
         }
     }
 }

@@ -69,6 +69,7 @@ impl State {
             requests: self.requests,
             streams: self.streams,
             drains: self.drains,
+            volumes: self.volumes,
             request_ends: self.request_ends,
             stream_ends: self.stream_ends,
             remembered_more: self.remembered_more,

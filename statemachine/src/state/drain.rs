@@ -10,8 +10,8 @@ use crate::encoding::digest_of;
 use crate::ids::{AgentId, Digest, Timestamp};
 use crate::spec::FailurePolicy;
 
-/// An agent is drained: it gets nothing new, its AUTO_RECREATE sandboxes move as soon as others have room, and the rest is
-/// waited for, or ended at the deadline. Until somebody uncordons it, or it is removed.
+/// The drain of an agent. It gets no new sandboxes. Those with AUTO_RECREATE or volumes move as soon as other agents have
+/// capacity; the rest are waited for, or terminated at the deadline. The drain lasts until an uncordon or removal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Drain {
     /// Since when.
@@ -64,7 +64,9 @@ impl State {
         self.held_by(agent).filter_map(move |(sandbox, generation)| {
             let status = &sandbox.status;
             let current = generation == status.generation && !self.is_held_back(sandbox);
-            let recreated = status.failure_policy == FailurePolicy::AutoRecreate;
+            // A drain never terminates a sandbox with volumes.
+            let recreated = status.failure_policy == FailurePolicy::AutoRecreate
+                || sandbox.spec.template.volumes.is_some();
             match status.phase {
                 Phase::Allocated | Phase::Running if current && recreated => {
                     // What a lost agent ran is about to be called so, and recovered.

@@ -416,7 +416,7 @@ fn has_name(phase: Phase) -> bool {
     match phase {
         Phase::Terminating => planted(Bug::NameFreedTooLate),
         Phase::Failed | Phase::Lost => !planted(Bug::NameFreedTooEarly),
-        Phase::Pending | Phase::Allocated | Phase::Running => true,
+        Phase::Pending | Phase::Allocated | Phase::Running | Phase::Stopping | Phase::Stopped => true,
     }
 }
 

@@ -3,12 +3,13 @@
 //! Determinism contract: the state is a function of the entries applied, in order, and of nothing else. No clock,
 //! no randomness, no order of a hash table, no address. Two replicas at one revision are equal, record by record.
 //!
-//! Records (sandboxes, agents, requests, streams) are the truth. Everything else here but the interner is an index that follows from
+//! Records (sandboxes, agents, requests, streams, volumes) are the truth. Everything else here but the interner is an index that follows from
 //! them; each `put_*` keeps its indexes, so that none can be forgotten. Cloning is O(1): all maps are persistent (`imbl`).
 
 mod agent;
 mod bare;
 mod cluster;
+mod copies;
 #[cfg(debug_assertions)]
 mod corrupt;
 pub(crate) mod digest;
@@ -21,6 +22,8 @@ mod request;
 mod request_table;
 mod sandbox;
 mod stream;
+mod volume;
+mod volumes;
 
 use std::collections::BTreeSet;
 use std::ops::Bound;
@@ -30,6 +33,7 @@ pub use agent::{Agent, AgentStatus};
 pub(crate) use bare::packed;
 pub use bare::{Impossible, NameIndex};
 pub use cluster::{Cluster, Restored};
+pub use copies::CopyVerdict;
 pub use drain::Drain;
 pub(crate) use drain::Leave;
 pub use hashed::Hashed;
@@ -40,6 +44,10 @@ pub use request::{BatchSandbox, RememberedBatch, RequestKey, RequestRecord, Requ
 pub use sandbox::{Held, Phase, Sandbox, SandboxRecord, Status};
 pub(crate) use stream::Stream;
 pub use stream::{StreamAnswer, StreamClient};
+pub(crate) use volume::OfferEffect;
+pub use volume::{Pin, Volume, VolumeSnapshot};
+pub(crate) use volumes::store_digest;
+pub use volumes::{DiskCapacity, VolumeKey};
 
 use crate::ids::StreamKey;
 
@@ -48,6 +56,7 @@ use crate::resources::Capacity;
 use crate::template::Shape;
 use digest::{KeptSum, RecordSum};
 use request_table::RequestTable;
+use volumes::VolumeTable;
 
 /// See the module.
 #[derive(Clone, Debug, Default)]
@@ -63,6 +72,7 @@ pub struct State {
     pub(crate) requests: RequestTable,
     pub(crate) streams: OrdMap<StreamKey, Stream>,
     pub(crate) drains: OrdMap<AgentId, Drain>,
+    volumes: VolumeTable,
     // Indexes, kept by index.rs.
     names: OrdMap<NameKey, SandboxId>,
     leaving: OrdSet<(SandboxName, SandboxId)>,
@@ -137,6 +147,7 @@ impl State {
             self.requests.iter().for_each(|(key, record)| sum.add(record.digest(&key)));
             self.streams.iter().for_each(|(key, stream)| stream.add_to(&mut sum, key));
             self.drains.iter().for_each(|(agent, drain)| sum.add(drain.digest(agent)));
+            self.volumes.add_to(&mut sum);
             sum
         })
     }
@@ -196,6 +207,11 @@ impl State {
     /// An agent by its name.
     pub fn agent(&self, id: &AgentId) -> Option<&Agent> {
         self.agents.get(id)
+    }
+
+    /// Whether an agent is LOST or removed.
+    pub(crate) fn is_lost(&self, agent: &AgentId) -> bool {
+        self.agent(agent).is_none_or(|agent| agent.status == AgentStatus::Lost)
     }
 
     /// All agents, by name.
@@ -274,6 +290,12 @@ impl State {
     pub(crate) fn shapes_without_a_place(&self, pool: &Label) -> impl Iterator<Item = &Shape> {
         let has_none = |(_, id): &(Revision, SandboxId)| self.indexed_sandbox(id).status.held.is_empty();
         self.queues_of(pool).filter(move |(_, queue)| queue.iter().any(has_none)).map(|(shape, _)| shape)
+    }
+
+    /// The PENDING sandboxes that have volumes.
+    pub(crate) fn pending_with_volumes(&self) -> impl Iterator<Item = &Sandbox> {
+        let queues = self.queues.iter().filter(|(shape, _)| shape.volumes.is_some());
+        queues.flat_map(|(_, queue)| queue).map(|(_, id)| self.indexed_sandbox(id))
     }
 
     /// The head of a shape's queue.

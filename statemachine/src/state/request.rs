@@ -60,6 +60,8 @@ pub enum RequestResult {
     },
     /// It made all of these.
     Batch(Box<RememberedBatch>),
+    /// It was about the volume or volume snapshot with this id.
+    Volume(uuid::Uuid),
 }
 
 /// What is remembered of a batch of creates.
@@ -109,7 +111,7 @@ impl RequestResult {
                 let found = batch.sandboxes.binary_search_by_key(&sandbox.created, |one| one.created);
                 found.is_ok_and(|at| batch.sandboxes[at].id == sandbox.id)
             }
-            Self::RolledBack { .. } | Self::Agent(_) | Self::AgentRemoved { .. } => false,
+            Self::RolledBack { .. } | Self::Agent(_) | Self::AgentRemoved { .. } | Self::Volume(_) => false,
         }
     }
 

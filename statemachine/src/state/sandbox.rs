@@ -28,12 +28,24 @@ pub enum Phase {
     Failed,
     /// Its agent is gone; the allocation is kept.
     Lost,
+    /// Is being stopped; an allocation is not yet released.
+    Stopping,
+    /// Has no allocation, and keeps its name and volumes until it is started.
+    Stopped,
 }
 
 impl Phase {
     /// Every phase, in the order of the encoding. A new one goes at the end.
-    pub const ALL: &[Self] =
-        &[Self::Pending, Self::Allocated, Self::Running, Self::Terminating, Self::Failed, Self::Lost];
+    pub const ALL: &[Self] = &[
+        Self::Pending,
+        Self::Allocated,
+        Self::Running,
+        Self::Terminating,
+        Self::Failed,
+        Self::Lost,
+        Self::Stopping,
+        Self::Stopped,
+    ];
 
     /// The name that people and the API use.
     pub fn as_str(self) -> &'static str {
@@ -44,6 +56,8 @@ impl Phase {
             Self::Terminating => "TERMINATING",
             Self::Failed => "FAILED",
             Self::Lost => "LOST",
+            Self::Stopping => "STOPPING",
+            Self::Stopped => "STOPPED",
         }
     }
 }
@@ -132,7 +146,7 @@ pub struct Status {
     pub refusals: u64,
     /// How often it was started anew. That another agent is asked because one has refused it does not count.
     pub restarts: u32,
-    /// If it is TERMINATING, and was given another grace period than its own: that one, nanoseconds.
+    /// The grace period that a stop or terminate gave it instead of its own, in nanoseconds.
     pub termination_grace: Option<i64>,
     /// The revision of the last change.
     pub revision: Revision,
@@ -195,6 +209,17 @@ impl Sandbox {
     /// Whether an older generation is not known to be gone.
     pub fn holds_older_generation(&self) -> bool {
         self.status.held.iter().any(|held| held.generation < self.status.generation)
+    }
+
+    /// Whether this grace period shortens the one in force. A longer one cannot apply: it may be killed already.
+    pub(crate) fn is_shorter_grace(&self, grace: Option<i64>) -> bool {
+        let known = self.status.termination_grace.or(self.spec.lifecycle.termination_grace);
+        grace.is_some_and(|grace| known.is_none_or(|known| grace < known))
+    }
+
+    /// About how many events one change of its allocations produces. Bulk decisions count this against their budget.
+    pub(crate) fn event_weight(&self) -> usize {
+        1 + self.spec.template.mounts().len()
     }
 
     pub(crate) fn digest(&self) -> Digest {

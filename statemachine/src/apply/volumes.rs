@@ -1,0 +1,145 @@
+//! Applies events to volumes and volume snapshots.
+
+use sandkeeper_failpoints::{Bug, planted};
+
+use super::subject_agent;
+use crate::event::Header;
+use crate::ids::{SandboxId, Timestamp};
+use crate::state::{Pin, State, Volume, VolumeSnapshot};
+use crate::volume::{MAX_BROKEN_PINS, Mount, SnapshotEvent, VolumeEvent, VolumeSubject};
+
+impl State {
+    pub(super) fn apply_to_volume(&mut self, header: &Header, event: &VolumeEvent, time: Timestamp) {
+        let revision = self.revision;
+        let Some(VolumeSubject::Volume(id, name)) = header.subject.volume.as_deref() else {
+            panic!("event {revision} does not name its volume");
+        };
+        let mut volume = match (event, self.take_volume(id)) {
+            (VolumeEvent::Created { size_bytes, snapshot, head, cached_on }, None) => Volume {
+                id: *id,
+                name: name.clone(),
+                size_bytes: *size_bytes,
+                created: time,
+                snapshot: snapshot.clone(),
+                holder: None,
+                attached: None,
+                pin: None,
+                cached_on: cached_on.clone(),
+                head: head.clone(),
+                checkpoints: 0,
+                checkpoint_requested: Timestamp(0),
+                checkpoint_done: Timestamp(0),
+                broken_pins: Vec::new(),
+                revision,
+            },
+            (VolumeEvent::Created { .. }, Some(_)) => panic!("volume {id} is created twice"),
+            (_, Some(volume)) => volume,
+            (_, None) => panic!("event {revision} refers to volume {id}, which does not exist"),
+        };
+        match event {
+            VolumeEvent::Created { .. } => {}
+            VolumeEvent::Attached { generation } => {
+                let agent = subject_agent(header);
+                assert!(volume.attached.replace(*generation).is_none(), "volume {id} is attached twice");
+                let new = || Pin { agent: agent.clone(), since: time, attachment: time, used: false };
+                let pin = volume.pin.get_or_insert_with(new);
+                assert_eq!(pin.agent, *agent, "volume {id} is attached away from its pin");
+                pin.attachment = time;
+                volume.cached_on = Some(agent.clone());
+            }
+            VolumeEvent::Detached { generation } => {
+                assert_eq!(volume.attached.take(), Some(*generation), "volume {id} has another attachment");
+            }
+            VolumeEvent::CheckpointRequested => volume.checkpoint_requested = time,
+            VolumeEvent::Checkpointed { checkpoint, request } => {
+                volume.checkpoints += u64::from(checkpoint.is_some());
+                volume.head = checkpoint.clone().or(volume.head);
+                volume.checkpoint_done = volume.checkpoint_done.max(*request);
+            }
+            VolumeEvent::Unpinned => {
+                unpin(&mut volume);
+                volume.checkpoint_done = volume.checkpoint_requested;
+            }
+            VolumeEvent::PinBroken { .. } => {
+                let since = unpin(&mut volume).since;
+                if volume.broken_pins.len() == MAX_BROKEN_PINS {
+                    volume.broken_pins.remove(0);
+                }
+                volume.broken_pins.push(since);
+                volume.checkpoint_requested = volume.checkpoint_done;
+                volume.cached_on = None;
+            }
+            VolumeEvent::Resized { size_bytes } => volume.size_bytes = *size_bytes,
+            VolumeEvent::Deleted => {
+                assert!(volume.holder.is_none(), "volume {id} is deleted while a sandbox holds it");
+                return;
+            }
+        }
+        volume.revision = revision;
+        self.put_volume(volume);
+    }
+
+    pub(super) fn apply_to_snapshot(&mut self, header: &Header, event: &SnapshotEvent, time: Timestamp) {
+        let revision = self.revision;
+        let Some(VolumeSubject::Snapshot(id, name)) = header.subject.volume.as_deref() else {
+            panic!("event {revision} does not name its snapshot");
+        };
+        let snapshot = match (event.clone(), self.take_volume_snapshot(id)) {
+            (SnapshotEvent::Created { origin, checkpoint, ready }, None) => VolumeSnapshot {
+                id: *id,
+                name: name.clone(),
+                created: time,
+                origin,
+                checkpoint,
+                ready,
+                revision,
+            },
+            (SnapshotEvent::Created { .. }, Some(_)) => panic!("snapshot {id} is created twice"),
+            (SnapshotEvent::ReadyChanged { ready }, Some(old)) => VolumeSnapshot { ready, revision, ..old },
+            (SnapshotEvent::Salvaged(checkpoint), Some(old)) => {
+                if let Some(mut volume) = self.take_volume(&old.origin.volume) {
+                    volume.broken_pins.retain(|pin| Some(*pin) != old.origin.salvaged_pin);
+                    self.put_volume(volume);
+                }
+                VolumeSnapshot { checkpoint: Some(checkpoint), revision, ..old }
+            }
+            (SnapshotEvent::Deleted, Some(_)) => return,
+            (_, None) => panic!("event {revision} refers to snapshot {id}, which does not exist"),
+        };
+        self.put_volume_snapshot(snapshot);
+    }
+
+    /// A new sandbox holds its volumes.
+    pub(super) fn hold_volumes(&mut self, sandbox: &SandboxId, mounts: &[Mount]) {
+        self.change_volumes(mounts, |volume| {
+            let free = volume.holder.replace(sandbox.clone()).is_none();
+            assert!(free || planted(Bug::AttachNotExclusive), "volume {} is held twice", volume.id);
+        });
+    }
+
+    /// A removed sandbox no longer holds its volumes.
+    pub(super) fn release_volumes(&mut self, sandbox: &SandboxId, mounts: &[Mount]) {
+        self.change_volumes(mounts, |volume| drop(volume.holder.take_if(|holder| holder == sandbox)));
+    }
+
+    /// A sandbox has run, so its agent has a copy of each of its volumes.
+    pub(super) fn mark_pins_used(&mut self, mounts: &[Mount]) {
+        self.change_volumes(mounts, |volume| volume.pin.iter_mut().for_each(|pin| pin.used = true));
+    }
+
+    fn change_volumes(&mut self, mounts: &[Mount], change: impl Fn(&mut Volume)) {
+        for Mount { volume: id, .. } in mounts {
+            let Some(mut volume) = self.take_volume(id) else {
+                assert!(planted(Bug::AttachNotExclusive), "a sandbox has volume {id}, which does not exist");
+                continue;
+            };
+            change(&mut volume);
+            self.put_volume(volume);
+        }
+    }
+}
+
+fn unpin(volume: &mut Volume) -> Pin {
+    assert!(volume.attached.is_none(), "volume {} is unpinned while it is attached", volume.id);
+    volume.pin.take().expect("only a pinned volume is unpinned")
+}

@@ -1,0 +1,100 @@
+//! Stopping a sandbox and starting it again.
+
+use crate::command::Target;
+use crate::context::DecisionContext;
+use crate::decide::Outcome;
+use crate::decide::life::being_terminated;
+use crate::draft::{Cause, Draft};
+use crate::event::EventKind;
+use crate::limits::{MAX_WAITING, check_grace};
+use crate::placement::{Preference, place, shortage};
+use crate::rejection::Rejection;
+use crate::state::{Phase, Sandbox};
+
+impl Draft {
+    pub(super) fn stop_sandbox(
+        &mut self,
+        cause: &mut Cause,
+        target: &Target,
+        grace: Option<i64>,
+    ) -> Result<Outcome, Rejection> {
+        check_grace(grace).map_err(Rejection::Invalid)?;
+        let sandbox = self.target(target)?;
+        let reason = match sandbox.status.phase {
+            Phase::Terminating => return Err(being_terminated(&sandbox)),
+            Phase::Stopping if sandbox.is_shorter_grace(grace) => &sandbox.status.reason,
+            Phase::Stopping | Phase::Stopped => {
+                return Ok(self.answer_about(&sandbox, sandbox.status.revision));
+            }
+            _ => "stopped by the caller",
+        };
+        let revision = self.state().revision() + 1;
+        self.push_sandbox(cause, &sandbox, EventKind::SandboxStopping { grace }, reason);
+        Ok(self.answer_about(&sandbox, revision))
+    }
+
+    pub(super) fn start_sandbox(
+        &mut self,
+        cause: &mut Cause,
+        target: &Target,
+        wait: bool,
+        context: &mut dyn DecisionContext,
+    ) -> Result<Outcome, Rejection> {
+        let sandbox = self.target(target)?;
+        let (state, status) = (self.state(), &sandbox.status);
+        if status.phase == Phase::Terminating {
+            return Err(being_terminated(&sandbox));
+        }
+        if let Some(agent) = status.held.iter().map(|held| &held.agent).find(|agent| state.is_lost(agent)) {
+            return Err(Rejection::FailedPrecondition(format!(
+                "cannot start {}: it may still be running on agent {agent}, which is lost; wait until the agent \
+                 reconnects, or make sure that it is shut down and run `sandkeeper agents remove {agent} --fenced`",
+                sandbox.spec.name
+            )));
+        }
+        if !matches!(status.phase, Phase::Stopping | Phase::Stopped | Phase::Failed) {
+            return Ok(self.answer_about(&sandbox, status.revision));
+        }
+        self.require_place_or_queue(&sandbox, wait, context)?;
+        let revision = self.state().revision() + 1;
+        self.push_sandbox(cause, &sandbox, EventKind::SandboxStarted, "started by the caller");
+        // A sandbox holds at most two generations. The release of an older one places it.
+        if sandbox.status.held.len() < 2 {
+            self.place_again(cause, &sandbox, None, context);
+        }
+        Ok(self.answer_about(&sandbox, revision))
+    }
+
+    /// Succeeds if the sandbox fits now, or may wait. It always may while its own stop or upload is in the way.
+    fn require_place_or_queue(
+        &self,
+        sandbox: &Sandbox,
+        wait: bool,
+        context: &dyn DecisionContext,
+    ) -> Result<(), Rejection> {
+        let (state, template) = (self.state(), &sandbox.spec.template);
+        let shape = template.shape();
+        let preferred = Preference::of(context, &template.image);
+        if state.queue_length(&shape) == 0 && place(state, &shape, preferred, None).is_some() {
+            return Ok(());
+        }
+        let mut pinned = state.volumes_of(sandbox).filter_map(|volume| Some((volume, volume.pinned_to()?)));
+        let stuck = pinned.clone().find(|(_, agent)| state.is_lost(agent));
+        if let (false, Some((volume, agent))) = (wait, stuck) {
+            return Err(Rejection::FailedPrecondition(format!(
+                "cannot start {}: volume {name} is pinned to agent {agent}, which is lost; wait until the agent \
+                 reconnects, or give up the data that only it has with `sandkeeper volume unpin {name}`",
+                sandbox.spec.name,
+                name = volume.name.short()
+            )));
+        }
+        let uploading = state.volume_store().is_some() && pinned.next().is_some();
+        if !wait && !uploading && sandbox.status.held.is_empty() {
+            return Err(Rejection::NoCapacity(shortage(state, &shape)));
+        }
+        if state.count_in(Phase::Pending) >= MAX_WAITING as u64 {
+            return Err(Rejection::QueueFull);
+        }
+        Ok(())
+    }
+}

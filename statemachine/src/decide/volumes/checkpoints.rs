@@ -1,0 +1,72 @@
+//! Requesting and recording checkpoints.
+
+use crate::context::DecisionContext;
+use crate::decide::Outcome;
+use crate::draft::{Cause, Draft};
+use crate::rejection::Rejection;
+use crate::state::{OfferEffect, Volume};
+use crate::volume::{Checkpoint, CheckpointOffer, VolumeEvent, VolumeName};
+
+impl Draft {
+    pub(super) fn request_checkpoint(
+        &mut self,
+        cause: &mut Cause,
+        name: &VolumeName,
+    ) -> Result<Outcome, Rejection> {
+        let volume = self.volume_named(name)?;
+        self.require_store()?;
+        // The head of an unpinned volume has all of its data.
+        if let Some(agent) = volume.pinned_to() {
+            if self.state().is_lost(agent) {
+                return Err(Rejection::FailedPrecondition(format!(
+                    "cannot checkpoint volume {name}: it is pinned to agent {agent}, which is lost; wait until the \
+                     agent reconnects"
+                )));
+            }
+            self.change_volume(cause, &volume, VolumeEvent::CheckpointRequested, "");
+        }
+        Ok(self.answer_volume(&volume.id))
+    }
+
+    pub(super) fn record_offer(
+        &mut self,
+        cause: &mut Cause,
+        offer: &CheckpointOffer,
+        context: &mut dyn DecisionContext,
+    ) -> Outcome {
+        let Some(volume) = self.state().volume(&offer.volume).cloned() else { return Outcome::Done };
+        let OfferEffect { checkpoint, request, unpins } = volume.effect_of(offer);
+        if checkpoint.is_some() || request.is_some() {
+            // The agent's clock may be wrong. The data is from after the attach, the request and the parent.
+            let earliest = [Some(offer.attachment), request, volume.head.as_ref().map(|head| head.time)];
+            let earliest = earliest.into_iter().flatten().max().unwrap_or_default();
+            let now = self.next_time();
+            let checkpoint =
+                checkpoint.map(|data| Checkpoint { time: data.time.max(earliest).min(now), ..data });
+            let event = VolumeEvent::Checkpointed { checkpoint, request: request.unwrap_or_default() };
+            match (offer.is_final, request) {
+                (true, _) => self.change_volume(cause, &volume, event, "final"),
+                (false, Some(_)) => self.change_volume(cause, &volume, event, "requested"),
+                (false, None) => self.push_volume(cause, &volume.id, None, None, event, "periodic"),
+            }
+        }
+        if unpins {
+            self.change_volume(cause, &volume, VolumeEvent::Unpinned, "");
+            self.place_holder(&volume, context);
+        }
+        Outcome::Done
+    }
+
+    /// The data for a snapshot or fork. None: the volume is empty.
+    pub(super) fn head_to_copy(&self, volume: &Volume) -> Result<Option<Checkpoint>, Rejection> {
+        self.require_store()?;
+        if volume.head.is_none() && volume.pin.as_ref().is_some_and(|pin| pin.used) {
+            return Err(Rejection::FailedPrecondition(format!(
+                "volume {} has no checkpoint yet; make one with `sandkeeper volume checkpoint {}`",
+                volume.name,
+                volume.name.short()
+            )));
+        }
+        Ok(volume.head.clone())
+    }
+}

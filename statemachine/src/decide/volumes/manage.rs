@@ -1,0 +1,165 @@
+//! Creating, resizing and deleting volumes.
+
+use crate::context::DecisionContext;
+use crate::decide::Outcome;
+use crate::draft::{Cause, Draft};
+use crate::event::{EventKind, Subject};
+use crate::ids::Label;
+use crate::rejection::Rejection;
+use crate::state::{Phase, Volume};
+use crate::volume::{
+    DEFAULT_VOLUME_BYTES, MAX_VOLUMES, SnapshotName, VolumeEvent, VolumeId, VolumeKind, VolumeName,
+    VolumeSubject, check_size, format_size,
+};
+
+impl Draft {
+    pub(super) fn create_volume(
+        &mut self,
+        cause: &mut Cause,
+        name: &VolumeName,
+        size_bytes: Option<u64>,
+        from: Option<&Label>,
+        context: &mut dyn DecisionContext,
+    ) -> Result<Outcome, Rejection> {
+        if name.kind != VolumeKind::Named {
+            return Err(Rejection::invalid(
+                "name",
+                "must not end in .home or .disk, which belong to sandboxes",
+            ));
+        }
+        if self.state().volume_named(name).is_some() {
+            return Err(Rejection::VolumeExists(name.clone()));
+        }
+        let created = self.new_volume(name, "size_bytes", size_bytes, from)?;
+        let id = self.push_new_volume(cause, name.clone(), created, String::new(), context)?;
+        Ok(self.answer_volume(&id))
+    }
+
+    /// The event that creates an empty volume, or one from a snapshot. `size_field` names the size in errors.
+    pub(super) fn new_volume(
+        &self,
+        name: &VolumeName,
+        size_field: &str,
+        size_bytes: Option<u64>,
+        from: Option<&Label>,
+    ) -> Result<VolumeEvent, Rejection> {
+        let size_bytes =
+            size_bytes.map(check_size).transpose().map_err(|why| Rejection::invalid(size_field, why))?;
+        let Some(from) = from else {
+            let size_bytes = size_bytes.unwrap_or(DEFAULT_VOLUME_BYTES);
+            return Ok(VolumeEvent::Created { size_bytes, snapshot: None, head: None, cached_on: None });
+        };
+        let snapshot =
+            self.snapshot_named(&SnapshotName { namespace: name.namespace.clone(), name: from.clone() })?;
+        if snapshot.is_uploading() {
+            return Err(Rejection::FailedPrecondition(format!(
+                "snapshot {} is still being uploaded; try again when `sandkeeper volume snapshot list` shows it complete",
+                snapshot.name
+            )));
+        }
+        let least = snapshot.origin.size_bytes;
+        if size_bytes.is_some_and(|size| size < least) {
+            let text = format!("must be at least {}, the size of snapshot {from}", format_size(least));
+            return Err(Rejection::invalid(size_field, text));
+        }
+        // Every agent has a ready snapshot, and none has an empty one.
+        let on_one_agent = snapshot.ready == 0 && snapshot.checkpoint.is_some();
+        Ok(VolumeEvent::Created {
+            size_bytes: size_bytes.unwrap_or(least),
+            snapshot: Some((snapshot.id, from.clone())),
+            head: snapshot.checkpoint,
+            cached_on: snapshot.origin.agent.filter(|_| on_one_agent),
+        })
+    }
+
+    pub(super) fn push_new_volume(
+        &mut self,
+        cause: &mut Cause,
+        name: VolumeName,
+        created: VolumeEvent,
+        reason: String,
+        context: &mut dyn DecisionContext,
+    ) -> Result<VolumeId, Rejection> {
+        if self.state().volume_count() >= MAX_VOLUMES {
+            return Err(Rejection::TooManyVolumes(format!("{MAX_VOLUMES} volumes")));
+        }
+        let id = context.new_uuid();
+        let subject = Subject::of_volume(VolumeSubject::Volume(id, name));
+        self.push(cause, subject, 0, EventKind::Volume(Box::new(created)), reason);
+        Ok(id)
+    }
+
+    pub(super) fn delete_volume(
+        &mut self,
+        cause: &mut Cause,
+        name: &VolumeName,
+    ) -> Result<Outcome, Rejection> {
+        let volume = self.volume_named(name)?;
+        self.require_free(&volume)?;
+        self.change_volume(cause, &volume, VolumeEvent::Deleted, "");
+        Ok(Outcome::Done)
+    }
+
+    /// Fails if a sandbox holds the volume.
+    pub(super) fn require_free(&self, volume: &Volume) -> Result<(), Rejection> {
+        let Some(holder) = self.holder_of(volume) else { return Ok(()) };
+        let name = &holder.spec.name.name;
+        let advice = match (holder.status.phase, volume.name.kind) {
+            (Phase::Terminating, _) => format!("wait until {name} is gone"),
+            (_, VolumeKind::Named) => format!("terminate {name} first"),
+            _ => format!("it is deleted when {name} is terminated"),
+        };
+        Err(Self::in_use(volume, &holder, advice))
+    }
+
+    /// Fails if a generation may write to the volume.
+    pub(super) fn require_detached(&self, volume: &Volume) -> Result<(), Rejection> {
+        let Some(holder) = self.holder_of(volume).filter(|_| volume.attached.is_some()) else {
+            return Ok(());
+        };
+        let name = &holder.spec.name.name;
+        let advice = match (
+            volume.pinned_to().filter(|agent| self.state().is_lost(agent)),
+            holder.status.phase,
+        ) {
+            (Some(agent), _) => format!(
+                "it may still run on agent {agent}, which is lost; make sure that the agent is shut down and run \
+                 `sandkeeper agents remove {agent} --fenced --discard-volumes`"
+            ),
+            (None, Phase::Stopping | Phase::Terminating) => format!("wait until {name} has stopped"),
+            (None, _) => format!("stop {name} first"),
+        };
+        Err(Self::in_use(volume, &holder, advice))
+    }
+
+    pub(super) fn resize_volume(
+        &mut self,
+        cause: &mut Cause,
+        name: &VolumeName,
+        size_bytes: u64,
+    ) -> Result<Outcome, Rejection> {
+        let size_bytes = check_size(size_bytes).map_err(|why| Rejection::invalid("size_bytes", why))?;
+        let volume = self.volume_named(name)?;
+        let Some(growth) = size_bytes.checked_sub(volume.size_bytes) else {
+            let (old, new) = (format_size(volume.size_bytes), format_size(size_bytes));
+            let text = format!("volume {name} has {old} and cannot shrink to {new}");
+            return Err(Rejection::invalid("size_bytes", text));
+        };
+        if growth == 0 {
+            return Ok(self.answer_volume(&volume.id));
+        }
+        self.require_detached(&volume)?;
+        if let Some(agent) = volume.pinned_to().and_then(|agent| self.state().agent(agent))
+            && self.state().disk_of(agent).free < growth
+        {
+            return Err(Rejection::FailedPrecondition(format!(
+                "volume {name} is pinned to agent {}, which has only {} MiB of free disk capacity; free some there, or \
+                 wait until the volume is unpinned",
+                agent.spec.agent_id,
+                self.state().disk_of(agent).free >> 20
+            )));
+        }
+        self.change_volume(cause, &volume, VolumeEvent::Resized { size_bytes }, "");
+        Ok(self.answer_volume(&volume.id))
+    }
+}

@@ -1,0 +1,91 @@
+//! Decisions about volumes.
+
+mod checkpoints;
+mod manage;
+mod mounts;
+mod pins;
+mod snapshots;
+
+pub use self::mounts::check_forkable;
+use crate::context::DecisionContext;
+use crate::decide::Outcome;
+use crate::draft::{Cause, Draft};
+use crate::event::{EventKind, Subject};
+use crate::limits::MAX_TEXT_BYTES;
+use crate::rejection::Rejection;
+use crate::state::{Sandbox, Volume};
+use crate::volume::{VolumeCommand, VolumeEvent, VolumeId, VolumeName};
+
+impl Draft {
+    pub(super) fn decide_volume(
+        &mut self,
+        cause: &mut Cause,
+        command: &VolumeCommand,
+        context: &mut dyn DecisionContext,
+    ) -> Result<Outcome, Rejection> {
+        match command {
+            VolumeCommand::Create { name, size_bytes, from } => {
+                self.create_volume(cause, name, *size_bytes, from.as_ref(), context)
+            }
+            VolumeCommand::Delete(name) => self.delete_volume(cause, name),
+            VolumeCommand::Resize { name, size_bytes } => self.resize_volume(cause, name, *size_bytes),
+            VolumeCommand::RequestCheckpoint(name) => self.request_checkpoint(cause, name),
+            VolumeCommand::Unpin(name) => self.unpin_volume(cause, name, context),
+            VolumeCommand::CreateSnapshot { volume, name, ready } => {
+                self.create_snapshot(cause, volume, name, *ready, context)
+            }
+            VolumeCommand::DeleteSnapshot(name) => self.delete_snapshot(cause, name),
+            VolumeCommand::ConfigureStore { url } => self.configure_store(cause, url),
+            VolumeCommand::Offer(offer) => Ok(self.record_offer(cause, offer, context)),
+            VolumeCommand::StartSalvage { agent, copy } => Ok(self.start_salvage(cause, agent, copy)),
+            VolumeCommand::FinishSalvage { agent, copy, checkpoint } => {
+                Ok(self.finish_salvage(cause, agent, copy, checkpoint))
+            }
+        }
+    }
+
+    /// The volume as it is now, or [`Outcome::Done`] if it no longer exists.
+    pub(super) fn answer_volume(&self, id: &VolumeId) -> Outcome {
+        self.state().volume(id).map_or(Outcome::Done, |volume| Outcome::Volume(Box::new(volume.clone())))
+    }
+
+    fn configure_store(&mut self, cause: &mut Cause, url: &str) -> Result<Outcome, Rejection> {
+        if !(1..=MAX_TEXT_BYTES).contains(&url.len()) {
+            return Err(Rejection::invalid("volume_store", format!("must have 1 to {MAX_TEXT_BYTES} bytes")));
+        }
+        if self.state().volume_store() != Some(url) {
+            let kind = EventKind::VolumeStoreConfigured { url: url.to_owned() };
+            self.push(cause, Subject::default(), 0, kind, String::new());
+        }
+        Ok(Outcome::Done)
+    }
+
+    fn require_store(&self) -> Result<(), Rejection> {
+        self.state().volume_store().map(drop).ok_or(Rejection::NoVolumeStore)
+    }
+
+    fn volume_named(&self, name: &VolumeName) -> Result<Volume, Rejection> {
+        self.state().volume_named(name).cloned().ok_or_else(|| Rejection::VolumeNotFound(name.clone()))
+    }
+
+    fn holder_of(&self, volume: &Volume) -> Option<Sandbox> {
+        self.state().sandbox(volume.holder.as_ref()?).cloned()
+    }
+
+    /// Rejects a command because a sandbox holds the volume.
+    fn in_use(volume: &Volume, holder: &Sandbox, advice: String) -> Rejection {
+        Rejection::VolumeInUse {
+            volume: volume.name.clone(),
+            holder: holder.spec.name.name.clone(),
+            holder_id: holder.id.clone(),
+            holder_phase: holder.status.phase.as_str().to_owned(),
+            advice,
+        }
+    }
+
+    /// Adds an event that appears in the history of the volume and of its holder.
+    fn change_volume(&mut self, cause: &mut Cause, volume: &Volume, event: VolumeEvent, reason: &str) {
+        let holder = self.holder_of(volume);
+        self.push_volume(cause, &volume.id, holder.as_ref(), None, event, reason);
+    }
+}

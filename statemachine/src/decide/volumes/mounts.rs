@@ -1,0 +1,180 @@
+//! The volumes of a new sandbox, for a create and for a fork.
+
+use std::collections::BTreeSet;
+
+use sandkeeper_failpoints::{Bug, planted};
+
+use crate::command::{CreateSandbox, Expiry, Target};
+use crate::context::DecisionContext;
+use crate::decide::Outcome;
+use crate::draft::{Cause, Draft};
+use crate::ids::SandboxName;
+use crate::limits::Violation;
+use crate::rejection::Rejection;
+use crate::runtime_class::RUNTIME_CLASS_LABEL;
+use crate::spec::{Mode, SandboxSpec};
+use crate::state::{Phase, Sandbox};
+use crate::volume::{
+    Fork, HOME_PATH, MAX_MOUNTS, Mount, VolumeEvent, VolumeKind, VolumeName, VolumeRequests, check_path,
+};
+
+impl Draft {
+    /// Looks up the named volumes of a create, and creates its home and disk. May fail after it has added events.
+    pub(in crate::decide) fn prepare_mounts(
+        &mut self,
+        cause: &Cause,
+        spec: &SandboxSpec,
+        requests: &VolumeRequests,
+        context: &mut dyn DecisionContext,
+    ) -> Result<Vec<Mount>, Rejection> {
+        let paths = check_requests(spec, requests)?;
+        let namespace = &spec.name.namespace;
+        let mut mounts = Vec::new();
+        for (request, path) in requests.mounts.iter().zip(paths) {
+            let (base, kind) = (request.volume.clone(), VolumeKind::Named);
+            let volume =
+                self.volume_named(&VolumeName { namespace: namespace.clone(), base: base.clone(), kind })?;
+            if !planted(Bug::AttachNotExclusive) {
+                self.require_free(&volume)?;
+            }
+            mounts.push(Mount { volume: volume.id, base, kind, path, read_only: request.read_only });
+        }
+        for (kind, size_field, request) in [
+            (VolumeKind::Home, "home.size_bytes", &requests.home),
+            (VolumeKind::Disk, "disk.size_bytes", &requests.disk),
+        ] {
+            let Some(request) = request else { continue };
+            let name = owned_name(&spec.name, kind);
+            let created = self.new_volume(&name, size_field, request.size_bytes, request.from.as_ref())?;
+            mounts.push(self.create_owned(cause, name, created, String::new(), context)?);
+        }
+        // A disk comes first, and a parent directory before its children.
+        mounts.sort_by(|a, b| a.path.cmp(&b.path));
+        Ok(mounts)
+    }
+
+    fn create_owned(
+        &mut self,
+        cause: &Cause,
+        name: VolumeName,
+        created: VolumeEvent,
+        reason: String,
+        context: &mut dyn DecisionContext,
+    ) -> Result<Mount, Rejection> {
+        let (base, kind) = (name.base.clone(), name.kind);
+        // The request is remembered by the event that creates the sandbox.
+        let volume = self.push_new_volume(&mut cause.consequence(), name, created, reason, context)?;
+        let path = if kind == VolumeKind::Home { HOME_PATH } else { "" };
+        Ok(Mount { volume, base, kind, path: path.to_owned(), read_only: false })
+    }
+
+    pub(in crate::decide) fn fork_sandbox(
+        &mut self,
+        cause: &mut Cause,
+        source: &Target,
+        fork: &Fork,
+        context: &mut dyn DecisionContext,
+    ) -> Result<Outcome, Rejection> {
+        let source = self.target(source)?;
+        check_forkable(&source)?;
+        let (spec, status) = (&*source.spec, &source.status);
+        let name = SandboxName { namespace: spec.name.namespace.clone(), name: fork.name.clone() };
+        // A label that was changed after the source's creation must not give the fork another runtime class.
+        let has_class_label =
+            status.labels.get(RUNTIME_CLASS_LABEL).is_some() && !spec.template.image.is_empty();
+        let labels =
+            if has_class_label { self.state().labels_for_agent(&source) } else { status.labels.clone() };
+        let create = CreateSandbox {
+            spec: SandboxSpec { name, mode: Mode::Fast, request_id: fork.request_id.clone(), ..spec.clone() },
+            volumes: None,
+            labels,
+            expiry: fork.ttl.map(Expiry::After).or(status.expire_time.map(Expiry::At)),
+            failure_policy: status.failure_policy,
+            recovery_timeout_seconds: status.recovery_timeout_seconds,
+            wait: fork.wait,
+        };
+        let id = self.attempt(|draft| {
+            let mut mounts = Vec::new();
+            for volume in draft.state().volumes_of(&source).cloned().collect::<Vec<_>>() {
+                let head = draft.head_to_copy(&volume)?;
+                let created = VolumeEvent::Created {
+                    size_bytes: volume.size_bytes,
+                    snapshot: None,
+                    head,
+                    cached_on: volume.cached_on,
+                };
+                let name = owned_name(&create.spec.name, volume.name.kind);
+                let reason = format!("forked from {}", volume.name.short());
+                mounts.push(draft.create_owned(cause, name, created, reason, context)?);
+            }
+            draft.make_with_mounts(cause, &create, mounts, context)
+        })?;
+        Ok(self.answer_created(&id))
+    }
+}
+
+fn owned_name(sandbox: &SandboxName, kind: VolumeKind) -> VolumeName {
+    VolumeName { namespace: sandbox.namespace.clone(), base: sandbox.name.clone(), kind }
+}
+
+/// Checks that a sandbox can be forked, apart from its checkpoints.
+///
+/// # Errors
+/// If it cannot.
+pub fn check_forkable(source: &Sandbox) -> Result<(), Rejection> {
+    let template = &source.spec.template;
+    let why = match template.mounts().iter().find(|mount| mount.kind == VolumeKind::Named) {
+        _ if source.status.phase == Phase::Terminating => "it is being terminated".to_owned(),
+        _ if template.mounts().is_empty() => {
+            "it has no home or disk to copy; create it with --home or --disk".to_owned()
+        }
+        Some(named) => format!(
+            "it has the named volume {}, which only one sandbox can hold; create the new sandbox from snapshots instead",
+            named.base
+        ),
+        None if !template.network.host_ports.is_empty() => {
+            "it has fixed host ports, which the new sandbox would compete for".to_owned()
+        }
+        None => return Ok(()),
+    };
+    Err(Rejection::FailedPrecondition(format!("cannot fork {}: {why}", source.spec.name)))
+}
+
+/// Returns the normalized path of each named volume, or every violation.
+fn check_requests(spec: &SandboxSpec, requests: &VolumeRequests) -> Result<Vec<String>, Rejection> {
+    if requests.mounts.len() > MAX_MOUNTS {
+        let text = format!("must have at most {MAX_MOUNTS} volumes, has {}", requests.mounts.len());
+        return Err(Rejection::invalid("volumes", text));
+    }
+    let mut violations = Vec::new();
+    let (mut paths, mut names) = (Vec::new(), BTreeSet::new());
+    for (index, request) in requests.mounts.iter().enumerate() {
+        let mut violated =
+            |field: &str, text| violations.push(Violation::new(format!("volumes[{index}].{field}"), text));
+        if !names.insert(&request.volume) {
+            violated("volume", format!("{} is listed twice", request.volume));
+        }
+        match check_path(&request.path) {
+            Ok(path) if paths.contains(&path) => violated("path", format!("{path} is listed twice")),
+            Ok(path) if requests.home.is_some() && (path == HOME_PATH || path == "/home") => {
+                violated("path", format!("{path} conflicts with the home at {HOME_PATH}"));
+            }
+            Ok(path) => paths.push(path),
+            Err(why) => violated("path", why),
+        }
+    }
+    if let Some(disk) = &requests.disk {
+        let problems = [
+            (
+                spec.template.image.is_empty(),
+                "requires an image, because it holds a container's writable layer",
+            ),
+            (spec.read_only_root, "cannot be combined with a read-only root file system"),
+            (disk.from.is_some(), "cannot start from a snapshot; fork a sandbox that has a disk instead"),
+        ];
+        violations.extend(
+            problems.iter().filter(|(found, _)| *found).map(|(_, text)| Violation::new("disk", *text)),
+        );
+    }
+    if violations.is_empty() { Ok(paths) } else { Err(Rejection::Invalid(violations)) }
+}

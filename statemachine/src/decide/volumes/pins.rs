@@ -1,0 +1,61 @@
+//! Ending a pin without a final checkpoint.
+
+use crate::context::DecisionContext;
+use crate::decide::Outcome;
+use crate::draft::{Cause, Draft};
+use crate::ids::AgentId;
+use crate::rejection::Rejection;
+use crate::state::{Phase, Sandbox, Volume};
+use crate::volume::{VolumeEvent, VolumeName};
+
+impl Draft {
+    pub(super) fn unpin_volume(
+        &mut self,
+        cause: &mut Cause,
+        name: &VolumeName,
+        context: &mut dyn DecisionContext,
+    ) -> Result<Outcome, Rejection> {
+        let volume = self.volume_named(name)?;
+        self.require_detached(&volume)?;
+        if volume.pin.is_some() {
+            self.break_pin(cause, &volume, "unpinned by the caller");
+            self.place_holder(&volume, context);
+        }
+        Ok(self.answer_volume(&volume.id))
+    }
+
+    /// The volume continues from its head. Its agent's copy is salvaged if the agent ever reports it.
+    pub(in crate::decide) fn break_pin(&mut self, cause: &mut Cause, volume: &Volume, why: &str) {
+        let event = VolumeEvent::PinBroken { data_from: volume.head.as_ref().map(|head| head.time) };
+        self.change_volume(cause, volume, event, &format!("{why}; {}", volume.fallback()));
+    }
+
+    /// A holder that waited for the pin may now fit on another agent.
+    pub(super) fn place_holder(&mut self, volume: &Volume, context: &mut dyn DecisionContext) {
+        if let Some(holder) = self.holder_of(volume).filter(|holder| holder.status.phase == Phase::Pending) {
+            self.place_again(&mut Cause::leader(), &holder, None, context);
+        }
+    }
+
+    /// Breaks the pins that tie an AUTO_RECREATE sandbox to a lost agent, if it can do without that agent.
+    pub(in crate::decide) fn abandon_agent(&mut self, cause: &mut Cause, sandbox: &Sandbox, agent: &AgentId) {
+        if self.state().volume_without_fallback(sandbox, agent).is_some() {
+            return;
+        }
+        let there = self.state().volumes_of(sandbox).filter(|volume| volume.pinned_to() == Some(agent));
+        for volume in there.cloned().collect::<Vec<_>>() {
+            self.break_pin(cause, &volume, &format!("agent {agent} is lost"));
+        }
+    }
+
+    /// Ends the pins that began with a generation that its agent refused. Nothing was written under them.
+    pub(in crate::decide) fn unpin_refused(&mut self, cause: &mut Cause, sandbox: &Sandbox) {
+        let untouched = |volume: &&Volume| {
+            volume.attached.is_none()
+                && volume.pin.as_ref().is_some_and(|pin| pin.since == pin.attachment && !pin.used)
+        };
+        for volume in self.state().volumes_of(sandbox).filter(untouched).cloned().collect::<Vec<_>>() {
+            self.change_volume(cause, &volume, VolumeEvent::Unpinned, "its agent refused the sandbox");
+        }
+    }
+}

@@ -1,0 +1,167 @@
+//! Volume snapshots, including those that salvage an agent's copy.
+
+use uuid::Uuid;
+
+use crate::context::DecisionContext;
+use crate::decide::Outcome;
+use crate::draft::{Cause, Draft};
+use crate::event::{EventKind, Subject};
+use crate::ids::{AgentId, Label, MAX_LABEL_BYTES};
+use crate::rejection::Rejection;
+use crate::state::{CopyVerdict, VolumeSnapshot};
+use crate::volume::{
+    Checkpoint, LocalCopy, MAX_READY_CLONES, MAX_READY_SNAPSHOTS, MAX_VOLUME_BYTES, MAX_VOLUME_SNAPSHOTS,
+    MIN_VOLUME_BYTES, SnapshotEvent, SnapshotName, SnapshotOrigin, VolumeName, VolumeSubject,
+};
+
+impl Draft {
+    pub(super) fn snapshot_named(&self, name: &SnapshotName) -> Result<VolumeSnapshot, Rejection> {
+        let found = self.state().volume_snapshot_named(name);
+        found.cloned().ok_or_else(|| Rejection::SnapshotNotFound(name.clone()))
+    }
+
+    fn push_snapshot(
+        &mut self,
+        cause: &mut Cause,
+        (id, name): (Uuid, &SnapshotName),
+        agent: Option<&AgentId>,
+        event: SnapshotEvent,
+        reason: String,
+    ) {
+        let previous = self.state().volume_snapshot(&id).map_or(0, |snapshot| snapshot.revision);
+        let subject = Subject::of_volume(VolumeSubject::Snapshot(id, name.clone()));
+        let subject = Subject { agent: agent.cloned(), ..subject };
+        self.push(cause, subject, previous, EventKind::VolumeSnapshot(Box::new(event)), reason);
+    }
+
+    pub(super) fn create_snapshot(
+        &mut self,
+        cause: &mut Cause,
+        volume: &VolumeName,
+        name: &Label,
+        ready: Option<u32>,
+        context: &mut dyn DecisionContext,
+    ) -> Result<Outcome, Rejection> {
+        let name = SnapshotName { namespace: volume.namespace.clone(), name: name.clone() };
+        let existing = self.state().volume_snapshot_named(&name).cloned();
+        if let Some(ready) = ready.filter(|ready| *ready > 0) {
+            if ready > MAX_READY_CLONES {
+                return Err(Rejection::invalid(
+                    "ready",
+                    format!("must be at most {MAX_READY_CLONES}, is {ready}"),
+                ));
+            }
+            if self.state().ready_snapshots().filter(|other| other.name != name).count()
+                >= MAX_READY_SNAPSHOTS
+            {
+                return Err(Rejection::TooManyVolumes(format!(
+                    "{MAX_READY_SNAPSHOTS} snapshots with ready clones"
+                )));
+            }
+        }
+        if let Some(existing) = &existing {
+            if existing.origin.volume_name != *volume {
+                return Err(Rejection::SnapshotExists { name, volume: existing.origin.volume_name.short() });
+            }
+            if let Some(ready) = ready.filter(|ready| *ready != existing.ready) {
+                let event = SnapshotEvent::ReadyChanged { ready };
+                self.push_snapshot(cause, (existing.id, &name), None, event, String::new());
+            }
+        } else {
+            let volume = self.volume_named(volume)?;
+            let checkpoint = self.head_to_copy(&volume)?;
+            if self.state().volume_snapshot_count() >= MAX_VOLUME_SNAPSHOTS {
+                return Err(Rejection::TooManyVolumes(format!("{MAX_VOLUME_SNAPSHOTS} volume snapshots")));
+            }
+            let origin = SnapshotOrigin {
+                volume: volume.id,
+                volume_name: volume.name,
+                size_bytes: volume.size_bytes,
+                agent: volume.cached_on,
+                salvaged_pin: None,
+            };
+            let event = SnapshotEvent::Created { origin, checkpoint, ready: ready.unwrap_or(0) };
+            self.push_snapshot(cause, (context.new_uuid(), &name), None, event, String::new());
+        }
+        Ok(Outcome::VolumeSnapshot {
+            snapshot: Box::new(self.snapshot_named(&name)?),
+            existed: existing.is_some(),
+        })
+    }
+
+    pub(super) fn delete_snapshot(
+        &mut self,
+        cause: &mut Cause,
+        name: &SnapshotName,
+    ) -> Result<Outcome, Rejection> {
+        let snapshot = self.snapshot_named(name)?;
+        if let Some(volume) = self.state().volumes_derived_from(snapshot.id).next() {
+            return Err(Rejection::SnapshotInUse { name: name.clone(), volume: volume.name.short() });
+        }
+        // A live agent would offer the copy again at once.
+        let uploader = snapshot.origin.agent.as_ref().filter(|_| snapshot.is_uploading());
+        if let Some(agent) = uploader.filter(|agent| !self.state().is_lost(agent)) {
+            return Err(Rejection::FailedPrecondition(format!(
+                "agent {agent} is still uploading snapshot {name}; delete it when the upload is complete"
+            )));
+        }
+        self.push_snapshot(cause, (snapshot.id, name), uploader, SnapshotEvent::Deleted, String::new());
+        Ok(Outcome::Done)
+    }
+
+    pub(super) fn start_salvage(&mut self, cause: &mut Cause, agent: &AgentId, copy: &LocalCopy) -> Outcome {
+        let state = self.state();
+        let due = state.copy_verdict(agent, copy) == CopyVerdict::StartSalvage
+            && state.volume_snapshot_count() < MAX_VOLUME_SNAPSHOTS;
+        if let Some(name) =
+            salvage_name(copy).filter(|name| due && state.volume_snapshot_named(name).is_none())
+        {
+            let origin = SnapshotOrigin {
+                volume: copy.volume,
+                volume_name: copy.name.clone(),
+                size_bytes: copy.size_bytes.clamp(MIN_VOLUME_BYTES, MAX_VOLUME_BYTES),
+                agent: Some(agent.clone()),
+                salvaged_pin: Some(copy.pin),
+            };
+            let reason =
+                format!("agent {agent} has a copy of volume {} with unsaved data", copy.name.short());
+            let event = SnapshotEvent::Created { origin, checkpoint: None, ready: 0 };
+            self.push_snapshot(cause, (copy.id, &name), Some(agent), event, reason);
+        }
+        Outcome::Done
+    }
+
+    pub(super) fn finish_salvage(
+        &mut self,
+        cause: &mut Cause,
+        agent: &AgentId,
+        copy: &Uuid,
+        checkpoint: &Checkpoint,
+    ) -> Outcome {
+        let awaited = |snapshot: &&VolumeSnapshot| {
+            snapshot.is_uploading()
+                && snapshot.origin.agent.as_ref() == Some(agent)
+                && checkpoint.is_bounded()
+        };
+        if let Some(name) = self.state().volume_snapshot(copy).filter(awaited).map(|found| found.name.clone())
+        {
+            let checkpoint = Checkpoint { time: checkpoint.time.min(self.next_time()), ..checkpoint.clone() };
+            self.push_snapshot(
+                cause,
+                (*copy, &name),
+                Some(agent),
+                SnapshotEvent::Salvaged(checkpoint),
+                String::new(),
+            );
+        }
+        Outcome::Done
+    }
+}
+
+/// `salvage-VOLUME-xxxxxxxx`, with the volume's name shortened to fit.
+fn salvage_name(copy: &LocalCopy) -> Option<SnapshotName> {
+    let mut name = format!("salvage-{}", copy.name.short().replace('.', "-"));
+    name.truncate(MAX_LABEL_BYTES - 9);
+    let name = format!("{name}-{:08x}", copy.id.as_fields().0).parse().ok()?;
+    Some(SnapshotName { namespace: copy.name.namespace.clone(), name })
+}

@@ -1,0 +1,73 @@
+//! Events that follow from every change of a sandbox: its volumes follow its allocations, and a stop completes.
+//!
+//! They are added in one place, so no decision can release a generation and leave its volumes attached.
+
+use sandkeeper_failpoints::{Bug, planted};
+
+use super::{Cause, Draft};
+use crate::event::{EventKind, Subject};
+use crate::ids::AgentId;
+use crate::state::{Phase, Sandbox, Volume};
+use crate::volume::{VolumeEvent, VolumeId, VolumeKind, VolumeSubject};
+
+impl Draft {
+    /// Adds what follows from the last event about a sandbox. `sandbox` may be an older record of it.
+    pub(crate) fn push_consequences(&mut self, cause: &Cause, sandbox: &Sandbox) {
+        for mount in sandbox.spec.template.mounts() {
+            self.follow_holder(&mut cause.consequence(), sandbox, &mount.volume);
+        }
+        if self.state.count_in(Phase::Stopping) > 0
+            && let Some(now) = self.state.sandbox(&sandbox.id)
+            && now.status.phase == Phase::Stopping
+            && now.status.held.is_empty()
+        {
+            let reason = now.status.reason.clone();
+            self.push_sandbox(&mut cause.consequence(), sandbox, EventKind::SandboxStopped, reason);
+        }
+    }
+
+    /// Attaches a volume to the oldest unreleased generation of its holder. The next generation therefore gets the
+    /// volume only when the previous one is proven gone. A home or disk is deleted with its sandbox.
+    fn follow_holder(&mut self, cause: &mut Cause, sandbox: &Sandbox, id: &VolumeId) {
+        let ours = |volume: &&Volume| volume.holder.as_ref().is_none_or(|holder| *holder == sandbox.id);
+        let Some(volume) = self.state.volume(id).filter(ours) else { return };
+        let (attached, kind) = (volume.attached, volume.name.kind);
+        let now = self.state.sandbox(&sandbox.id);
+        let gone = now.is_none();
+        let writer = now.and_then(|now| now.status.held.iter().min_by_key(|held| held.generation)).cloned();
+        let holder = Some(sandbox);
+        if attached != writer.as_ref().map(|held| held.generation) {
+            if let Some(generation) = attached {
+                self.push_volume(cause, id, holder, None, VolumeEvent::Detached { generation }, "");
+            }
+            if let Some(held) = writer {
+                let event = VolumeEvent::Attached { generation: held.generation };
+                self.push_volume(cause, id, holder, Some(held.agent), event, "");
+            } else if planted(Bug::UnpinnedBeforeUpload) {
+                self.push_volume(cause, id, holder, None, VolumeEvent::Unpinned, "");
+            }
+        }
+        if gone && kind != VolumeKind::Named {
+            self.push_volume(cause, id, holder, None, VolumeEvent::Deleted, "its sandbox is gone");
+        }
+    }
+
+    /// Adds an event about an existing volume. `agent` defaults to the one to which it is pinned.
+    pub(crate) fn push_volume(
+        &mut self,
+        cause: &mut Cause,
+        id: &VolumeId,
+        holder: Option<&Sandbox>,
+        agent: Option<AgentId>,
+        event: VolumeEvent,
+        reason: impl Into<String>,
+    ) {
+        let volume = self.state.volume(id).expect("a decision looks a volume up before it changes it");
+        let subject = Subject {
+            sandbox: holder.map(|holder| (holder.id.clone(), holder.spec.name.clone())),
+            agent: agent.or_else(|| volume.pinned_to().cloned()),
+            ..Subject::of_volume(VolumeSubject::Volume(*id, volume.name.clone()))
+        };
+        self.push(cause, subject, volume.revision, EventKind::Volume(Box::new(event)), reason.into());
+    }
+}

@@ -1,0 +1,39 @@
+//! What a sandbox's volumes require of an agent.
+
+use crate::ids::AgentId;
+use crate::state::{Agent, State, Volume};
+use crate::template::Shape;
+use crate::volume::MAX_PINNED_VOLUMES;
+
+fn volumes<'a>(state: &'a State, shape: &Shape) -> impl Iterator<Item = &'a Volume> {
+    shape.mounts().iter().filter_map(|mount| state.volume(&mount.volume))
+}
+
+/// A volume of the shape that is pinned to another agent.
+pub(super) fn pinned_elsewhere<'a>(state: &'a State, agent: &Agent, shape: &Shape) -> Option<&'a Volume> {
+    volumes(state, shape).find(|volume| volume.pinned_to().is_some_and(|to| *to != agent.spec.agent_id))
+}
+
+/// The bytes and the number of the shape's volumes that the agent does not have yet.
+pub(super) fn missing(state: &State, agent: &Agent, shape: &Shape) -> (u64, usize) {
+    volumes(state, shape)
+        .filter(|volume| volume.pinned_to() != Some(&agent.spec.agent_id))
+        .fold((0, 0), |(bytes, count), volume| (bytes + volume.size_bytes, count + 1))
+}
+
+/// How many times the shape's volumes fit on the agent.
+pub(super) fn times_fitting(state: &State, agent: &Agent, shape: &Shape) -> u64 {
+    let (bytes, count) = missing(state, agent, shape);
+    if count == 0 {
+        return u64::MAX;
+    }
+    let disk = state.disk_of(agent);
+    (disk.free / bytes.max(1)).min((MAX_PINNED_VOLUMES.saturating_sub(disk.volumes) / count) as u64)
+}
+
+/// The agent that has most of the data, if any has some.
+pub(super) fn preferred<'a>(state: &'a State, shape: &Shape) -> Option<&'a AgentId> {
+    let used = |volume: &Volume| volume.head.as_ref().map(|head| head.used_bytes);
+    let cached = volumes(state, shape).filter(|volume| volume.cached_on.is_some());
+    cached.max_by_key(|volume| (volume.pin.is_some(), used(volume)))?.cached_on.as_ref()
+}

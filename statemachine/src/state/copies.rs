@@ -1,0 +1,49 @@
+//! What becomes of the images of volumes that an agent reports.
+
+use super::State;
+use crate::ids::AgentId;
+use crate::volume::LocalCopy;
+
+/// What to do with a copy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CopyVerdict {
+    /// Leave it alone.
+    Keep,
+    /// The store has its data, so the agent may evict it.
+    Cache,
+    /// It is obsolete.
+    Remove,
+    /// It may have data that nothing else has. The leader proposes [`crate::VolumeCommand::StartSalvage`].
+    StartSalvage,
+    /// Its salvage snapshot exists and waits for the upload.
+    Upload,
+}
+
+impl State {
+    /// Decides what to do with a copy on an agent.
+    pub fn copy_verdict(&self, agent: &AgentId, copy: &LocalCopy) -> CopyVerdict {
+        let volume = self.volume(&copy.volume);
+        let pin = volume.and_then(|volume| volume.pin.as_ref());
+        let assigned = pin.is_some_and(|pin| pin.agent == *agent && pin.since == copy.pin);
+        if assigned || copy.mounted || self.unconfirmed_restore().is_some() {
+            return CopyVerdict::Keep;
+        }
+        if let Some(snapshot) = self.volume_snapshot(&copy.id) {
+            return if snapshot.is_uploading() { CopyVerdict::Upload } else { CopyVerdict::Remove };
+        }
+        let head = volume.and_then(|volume| volume.head.as_ref());
+        let stored =
+            |name: &str| head.is_some_and(|head| head.name == name) || self.is_snapshot_checkpoint(name);
+        if copy.matches.as_deref().is_some_and(stored) {
+            return CopyVerdict::Cache;
+        }
+        // A copy from before a restore may be newer than the backup, or of a volume that the backup does not know.
+        let foreign = self.cluster().is_none_or(|cluster| cluster.id != copy.cluster);
+        let unsaved = foreign || volume.is_some_and(|volume| volume.broken_pins.contains(&copy.pin));
+        match (unsaved, self.volume_store()) {
+            (false, _) => CopyVerdict::Remove,
+            (true, Some(_)) => CopyVerdict::StartSalvage,
+            (true, None) => CopyVerdict::Keep,
+        }
+    }
+}

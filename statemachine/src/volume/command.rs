@@ -1,0 +1,174 @@
+//! Commands about volumes. Variants are append-only.
+
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use super::{Checkpoint, SnapshotName, VolumeId, VolumeName};
+use crate::ids::{AgentId, Label, RequestId, Timestamp};
+
+/// What is asked about a volume, a snapshot or the store.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum VolumeCommand {
+    /// Create a named volume.
+    Create {
+        /// Its name.
+        name: VolumeName,
+        /// None: the snapshot's size, or else the default.
+        size_bytes: Option<u64>,
+        /// The snapshot to start from.
+        from: Option<Label>,
+    },
+    /// Delete a named volume that no sandbox holds.
+    Delete(VolumeName),
+    /// Grow a detached volume.
+    Resize {
+        /// The volume.
+        name: VolumeName,
+        /// The new size.
+        size_bytes: u64,
+    },
+    /// Ask the volume's agent for a checkpoint. It is done once [`crate::Volume::checkpoint_done`] has reached the
+    /// [`crate::Volume::checkpoint_requested`] of the outcome.
+    RequestCheckpoint(VolumeName),
+    /// Break the pin of a detached volume.
+    Unpin(VolumeName),
+    /// Name the volume's newest checkpoint.
+    CreateSnapshot {
+        /// The volume. The snapshot is created in its namespace.
+        volume: VolumeName,
+        /// The snapshot's name.
+        name: Label,
+        /// Clones to keep prepared on each agent. None: 0, or unchanged if the snapshot exists.
+        ready: Option<u32>,
+    },
+    /// Delete a snapshot from which no volume derives.
+    DeleteSnapshot(SnapshotName),
+    /// From the leader: use this volume store.
+    ConfigureStore {
+        /// Its URL.
+        url: String,
+    },
+    /// From an agent: record a checkpoint. An obsolete offer changes nothing.
+    Offer(CheckpointOffer),
+    /// From the leader: create the snapshot that will preserve a copy. See [`crate::CopyVerdict::StartSalvage`].
+    StartSalvage {
+        /// The agent that has the copy.
+        agent: AgentId,
+        /// The copy.
+        copy: LocalCopy,
+    },
+    /// From an agent: the copy is uploaded.
+    FinishSalvage {
+        /// The agent that has the copy.
+        agent: AgentId,
+        /// The id of the copy, and of its snapshot.
+        copy: Uuid,
+        /// The upload.
+        checkpoint: Checkpoint,
+    },
+}
+
+impl VolumeCommand {
+    /// The namespace in which its request id is remembered. None: it is safe to repeat, and is not remembered.
+    pub(crate) fn remembered_in(&self) -> Option<&Label> {
+        match self {
+            Self::Create { name, .. }
+            | Self::Delete(name)
+            | Self::Resize { name, .. }
+            | Self::Unpin(name) => Some(&name.namespace),
+            Self::DeleteSnapshot(name) => Some(&name.namespace),
+            Self::RequestCheckpoint(_)
+            | Self::CreateSnapshot { .. }
+            | Self::ConfigureStore { .. }
+            | Self::Offer(_)
+            | Self::StartSalvage { .. }
+            | Self::FinishSalvage { .. } => None,
+        }
+    }
+}
+
+/// The volumes that a create asks for.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VolumeRequests {
+    /// Named volumes.
+    pub mounts: Vec<MountRequest>,
+    /// A home.
+    pub home: Option<OwnedVolume>,
+    /// A disk.
+    pub disk: Option<OwnedVolume>,
+}
+
+/// A named volume to mount.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MountRequest {
+    /// Its name in the sandbox's namespace.
+    pub volume: Label,
+    /// Where to mount it.
+    pub path: String,
+    /// Whether the sandbox cannot write to it.
+    pub read_only: bool,
+}
+
+/// A home or disk to create with a sandbox.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OwnedVolume {
+    /// None: the snapshot's size, or else the default.
+    pub size_bytes: Option<u64>,
+    /// The snapshot to start from.
+    pub from: Option<Label>,
+}
+
+/// The new sandbox of a fork. It starts from the newest checkpoints of the source's home and disk.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Fork {
+    /// Its name in the source's namespace.
+    pub name: Label,
+    /// The id of the request.
+    pub request_id: RequestId,
+    /// Its lifetime in nanoseconds. None: it expires with the source.
+    pub ttl: Option<i64>,
+    /// See [`crate::CreateSandbox::wait`].
+    pub wait: Option<i64>,
+}
+
+/// A checkpoint that an agent has uploaded, or its statement that a volume is unchanged.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CheckpointOffer {
+    /// The agent.
+    pub agent: AgentId,
+    /// The volume.
+    pub volume: VolumeId,
+    /// Must be the volume's [`crate::Pin::since`].
+    pub pin: Timestamp,
+    /// The newest attachment that the agent knew when it captured the data.
+    pub attachment: Timestamp,
+    /// Must be the name of the volume's head.
+    pub parent: Option<String>,
+    /// None: the data has not changed since `parent`.
+    pub checkpoint: Option<Checkpoint>,
+    /// The newest request that the agent knew before it captured the data; 0 if none.
+    pub request: Timestamp,
+    /// The attachment had ended, and the volume was unmounted.
+    pub is_final: bool,
+}
+
+/// An image of a volume, as its agent reports it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LocalCopy {
+    /// Drawn by the agent.
+    pub id: Uuid,
+    /// The volume, which may no longer exist.
+    pub volume: VolumeId,
+    /// The volume's name.
+    pub name: VolumeName,
+    /// The cluster that last assigned it.
+    pub cluster: Uuid,
+    /// The pin under which it was last assigned.
+    pub pin: Timestamp,
+    /// The size of the image.
+    pub size_bytes: u64,
+    /// The name of the checkpoint that has exactly its data.
+    pub matches: Option<String>,
+    /// Whether it is mounted.
+    pub mounted: bool,
+}

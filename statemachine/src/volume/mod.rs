@@ -1,0 +1,71 @@
+//! Value types for volumes: names, mounts, checkpoints, and the commands and events about them.
+
+mod command;
+mod event;
+mod names;
+mod rules;
+
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+pub use self::command::{
+    CheckpointOffer, Fork, LocalCopy, MountRequest, OwnedVolume, VolumeCommand, VolumeRequests,
+};
+pub use self::event::{SnapshotEvent, SnapshotOrigin, VolumeEvent, VolumeSubject};
+pub use self::names::{SnapshotName, VolumeKind, VolumeName};
+pub use self::rules::{
+    DEFAULT_VOLUME_BYTES, HOME_PATH, MAX_BROKEN_PINS, MAX_DISK_BYTES, MAX_MOUNTS, MAX_PINNED_VOLUMES,
+    MAX_READY_CLONES, MAX_READY_SNAPSHOTS, MAX_VOLUME_BYTES, MAX_VOLUME_SNAPSHOTS, MAX_VOLUMES,
+    MIN_VOLUME_BYTES,
+};
+pub(crate) use self::rules::{check_path, check_size, format_size, format_time};
+use crate::ids::{Label, Timestamp};
+
+/// Identifies a volume. Names are reused; ids are not.
+pub type VolumeId = Uuid;
+
+/// A consistent copy of a volume in the volume store.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Checkpoint {
+    /// The name of its manifest in the store.
+    pub name: String,
+    /// The digest of the manifest, in hex.
+    pub digest: String,
+    /// The time of the data.
+    pub time: Timestamp,
+    /// The size of the image.
+    pub size_bytes: u64,
+    /// The bytes in use in the image's file system.
+    pub used_bytes: u64,
+    /// The bytes that it added to the store.
+    pub uploaded_bytes: u64,
+}
+
+impl Checkpoint {
+    /// Whether its texts are short enough to be recorded.
+    pub(crate) fn is_bounded(&self) -> bool {
+        (1..=256).contains(&self.name.len()) && self.digest.len() <= 128
+    }
+}
+
+/// A volume in a sandbox.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Mount {
+    /// The volume.
+    pub volume: VolumeId,
+    /// The name of a named volume, or else of the sandbox.
+    pub base: Label,
+    /// Whether it is a named volume, a home or a disk.
+    pub kind: VolumeKind,
+    /// Where it is mounted. Empty for a disk.
+    pub path: String,
+    /// Whether the sandbox cannot write to it.
+    pub read_only: bool,
+}
+
+impl Mount {
+    /// The volume's name, given the sandbox's namespace.
+    pub fn name(&self, namespace: &Label) -> VolumeName {
+        VolumeName { namespace: namespace.clone(), base: self.base.clone(), kind: self.kind }
+    }
+}
