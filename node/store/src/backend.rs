@@ -2,16 +2,18 @@
 
 use std::error::Error as StdError;
 use std::fmt::Display;
+use std::io::{self, Read, Seek, SeekFrom};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::{StreamExt, stream};
+use futures::{StreamExt, TryStreamExt, stream};
 use object_store::path::Path;
-use object_store::{ObjectStore, ObjectStoreExt};
+use object_store::{GetOptions, GetResultPayload, ObjectStore, ObjectStoreExt};
 use tokio::time::timeout;
 
+use crate::buffers::{Buffer, Pool};
 use crate::directory;
 use crate::error::{Error, blocking};
 use crate::store_url::StoreUrl;
@@ -19,6 +21,9 @@ use crate::store_url::StoreUrl;
 /// The deadline of a request is this, plus the time that its data takes at [`MIN_BYTES_PER_SECOND`].
 const BASE_DEADLINE: Duration = Duration::from_secs(20);
 const MIN_BYTES_PER_SECOND: u64 = 64 << 10;
+
+/// For the deadline of a directory walk, each file counts as this much data.
+const BYTES_PER_FILE: u64 = 1 << 10;
 
 /// The deadline of the request that finds out whether a failed read was caused by a truncated object.
 const DIAGNOSIS_DEADLINE: Duration = Duration::from_secs(2);
@@ -29,10 +34,12 @@ const DELETE_BATCH: usize = 500;
 pub(crate) struct Backend {
     pub url: Arc<StoreUrl>,
     pub client: Arc<dyn ObjectStore>,
+    pub buffers: Pool,
 }
 
 impl Backend {
-    pub async fn put(&self, name: &str, bytes: Vec<u8>) -> Result<(), Error> {
+    pub async fn put(&self, name: &str, bytes: impl AsRef<[u8]> + Send + 'static) -> Result<(), Error> {
+        let bytes = Bytes::from_owner(bytes);
         self.require_root().await?;
         let (path, length) = (Path::from(name), bytes.len() as u64);
         let written = self.within_deadline(length, self.client.put(&path, bytes.into())).await?;
@@ -50,11 +57,12 @@ impl Backend {
     }
 
     /// Reads a non-empty part of an object.
-    pub async fn get_range(&self, name: &str, range: Range<u64>) -> Result<Bytes, Error> {
+    pub async fn get_range(&self, name: &str, range: Range<u64>) -> Result<Buffer, Error> {
         let (path, length) = (Path::from(name), range.end - range.start);
         let truncated = || Error::damaged(name, "it is truncated");
-        match self.read(name, length, self.client.get_range(&path, range.clone())).await {
-            Ok(bytes) if bytes.len() as u64 == length => Ok(bytes),
+        let buffer = self.buffers.take().await?;
+        match self.read(name, length, self.fill(buffer, &path, range.clone())).await {
+            Ok(buffer) if buffer.bytes.len() as u64 == length => Ok(buffer),
             Ok(_) => Err(truncated()),
             // A range that starts beyond the end fails like any other request.
             Err(error @ Error::Unavailable { .. }) => {
@@ -101,7 +109,7 @@ impl Backend {
         Ok(())
     }
 
-    pub fn unavailable(&self, reason: impl Display) -> Error {
+    fn unavailable(&self, reason: impl Display) -> Error {
         Error::Unavailable { store: self.url.to_string(), reason: reason.to_string() }
     }
 
@@ -121,14 +129,48 @@ impl Backend {
         }
     }
 
-    /// Fails if the store is a directory that is not mounted.
-    async fn require_root(&self) -> Result<(), Error> {
-        let Some(root) = self.url.as_directory().map(ToOwned::to_owned) else { return Ok(()) };
-        let marker = blocking(move || Ok(directory::require_marker(&root)));
-        self.within_deadline(0, marker).await??.map_err(|reason| self.unavailable(reason))
+    async fn fill(&self, mut buffer: Buffer, path: &Path, range: Range<u64>) -> object_store::Result<Buffer> {
+        let options = GetOptions::new().with_range(Some(range.clone()));
+        let length = range.end - range.start;
+        match self.client.get_opts(path, options).await?.payload {
+            GetResultPayload::File(mut file, _) => {
+                let read = tokio::task::spawn_blocking(move || {
+                    file.seek(SeekFrom::Start(range.start))?;
+                    file.take(length).read_to_end(&mut buffer.bytes).map(|_| buffer)
+                });
+                read.await?
+                    .map_err(|error| object_store::Error::Generic { store: "file", source: error.into() })
+            }
+            GetResultPayload::Stream(mut chunks) => {
+                while buffer.bytes.len() as u64 <= length
+                    && let Some(chunk) = chunks.try_next().await?
+                {
+                    buffer.bytes.extend_from_slice(&chunk);
+                }
+                Ok(buffer)
+            }
+        }
     }
 
-    pub async fn within_deadline<T>(&self, bytes: u64, request: impl Future<Output = T>) -> Result<T, Error> {
+    /// Fails if the store is a directory that is not mounted.
+    async fn require_root(&self) -> Result<(), Error> {
+        self.in_directory("use the directory", 0, directory::require_marker).await
+    }
+
+    /// Runs `work` on a blocking thread if the store is a directory. Its deadline allows for visiting `files` files.
+    pub async fn in_directory<T: Default + Send + 'static>(
+        &self,
+        action: &str,
+        files: u64,
+        work: impl FnOnce(&std::path::Path) -> io::Result<T> + Send + 'static,
+    ) -> Result<T, Error> {
+        let Some(root) = self.url.as_directory().map(ToOwned::to_owned) else { return Ok(T::default()) };
+        let result =
+            self.within_deadline(files * BYTES_PER_FILE, blocking(move || Ok(work(&root)))).await??;
+        result.map_err(|error| self.unavailable(format!("cannot {action}: {error}")))
+    }
+
+    async fn within_deadline<T>(&self, bytes: u64, request: impl Future<Output = T>) -> Result<T, Error> {
         let deadline = BASE_DEADLINE + Duration::from_secs(bytes / MIN_BYTES_PER_SECOND);
         let expired =
             |_| self.unavailable(format!("a request did not finish within {} s", deadline.as_secs()));

@@ -9,6 +9,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
+use std::path::Path;
 use std::pin::pin;
 use std::time::{Duration, Instant, SystemTime};
 
@@ -85,8 +86,9 @@ impl Store {
         let mut objects = Objects::new();
         let add = |name: &str, size| objects.extend(ObjectId::parse(name).map(|(_, id)| (id, size)));
         self.backend.list(&volumes_prefix(cluster), add).await?;
-        let temporary = self.temporary_files(cluster).await?;
         let (listed, listed_bytes) = (objects.len() as u64, objects.values().sum::<u64>());
+        let walk = move |root: &Path| directory::temporary_files(root, &volumes_prefix(cluster));
+        let temporary = self.backend.in_directory("list temporary files", listed, walk).await?;
 
         let mut roots = roots().await.map_err(|error| Error::Roots(error.to_string()))?;
         let date = unix_millis(now + started.elapsed());
@@ -109,22 +111,15 @@ impl Store {
             self.write_list(cluster, date, objects.to_vec()).await?;
         }
 
-        let abandoned = temporary.into_iter().filter(move |(_, object)| !roots.is_open(object));
-        blocking(move || {
-            Ok(abandoned.map(|(file, _)| file).try_for_each(|file| directory::remove_temporary(&file)))
-        })
-        .await?
-        .map_err(|error| self.backend.unavailable(format!("cannot delete a temporary file: {error}")))?;
+        let abandoned = temporary
+            .into_iter()
+            .filter(|(_, name)| ObjectId::parse(name).is_some_and(|(_, object)| !roots.is_open(&object)));
+        for (file, _) in abandoned.collect::<Vec<_>>() {
+            self.backend
+                .in_directory("delete a file", 0, move |_| directory::remove_temporary(&file))
+                .await?;
+        }
         Ok(result)
-    }
-
-    /// The files that unfinished writes have in a directory store, and the objects that they were to become.
-    async fn temporary_files(&self, cluster: Uuid) -> Result<Vec<(std::path::PathBuf, ObjectId)>, Error> {
-        let Some(root) = self.url().as_directory().map(ToOwned::to_owned) else { return Ok(Vec::new()) };
-        let files = blocking(move || Ok(directory::temporary_files(&root, &volumes_prefix(cluster))))
-            .await?
-            .map_err(|error| self.backend.unavailable(format!("cannot list temporary files: {error}")))?;
-        Ok(files.into_iter().filter_map(|(file, name)| Some((file, ObjectId::parse(&name)?.1))).collect())
     }
 
     /// Removes the manifests and packs of `checkpoints` from `objects`.

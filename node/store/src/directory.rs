@@ -23,15 +23,14 @@ pub(crate) fn create(root: &Path) -> io::Result<()> {
     File::open(parent)?.sync_all()
 }
 
-/// Returns why `root` is not a store, if it is not.
-pub(crate) fn require_marker(root: &Path) -> Result<(), String> {
-    match root.join(MARKER).try_exists() {
-        Ok(true) => Ok(()),
-        Ok(false) => Err(format!(
-            "the file {MARKER} is missing; check that the directory is mounted and shared with the control nodes"
-        )),
-        Err(error) => Err(format!("cannot access the directory: {error}")),
+/// Fails if `root` is not a store.
+pub(crate) fn require_marker(root: &Path) -> io::Result<()> {
+    if root.join(MARKER).try_exists()? {
+        return Ok(());
     }
+    Err(io::Error::other(format!(
+        "it lacks the file {MARKER}; check that it is mounted, and shared with the control nodes"
+    )))
 }
 
 /// Lists the temporary files below `root/prefix`, each with the name of the object that it was to become.

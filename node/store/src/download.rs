@@ -26,7 +26,7 @@ impl Store {
     /// Blocks that the local image `base` has at the same position are not fetched. They are verified too, so any
     /// image is a safe base, including `destination`. It must not change during the call.
     ///
-    /// A download holds at most 4 packs, and about 150 bytes for each block.
+    /// Besides the store's buffers, a download holds about 150 bytes for each block.
     pub async fn download(
         &self,
         checkpoint: &CheckpointRef,
@@ -80,7 +80,8 @@ impl Store {
                 let start = u64::from(run[0].offset);
                 let length: u64 = run.iter().map(|block| u64::from(block.length)).sum();
                 let frames = self.backend.get_range(&name, start..start + length).await?;
-                blocking(move || unpack(&name, &frames, &run, geometry, image.as_deref(), &progress)).await
+                blocking(move || unpack(&name, &frames.bytes, &run, geometry, image.as_deref(), &progress))
+                    .await
             }
         };
         stream::iter(runs).map(fetch_run).buffer_unordered(CONCURRENT_READS).try_collect().await

@@ -9,6 +9,7 @@
 //! [`Store::collect`].
 
 mod backend;
+mod buffers;
 mod checkpoint;
 mod collect;
 mod connect;
@@ -25,6 +26,8 @@ mod progress;
 mod republish;
 mod store;
 mod store_url;
+#[cfg(test)]
+mod tests;
 mod upload;
 
 pub use checkpoint::{Checkpoint, CheckpointRef, Target};

@@ -27,7 +27,7 @@ impl Store {
             for pack in &mut manifest.packs {
                 let bytes = self.backend.get_range(&pack.id.name(source), 0..pack.length.into()).await?;
                 pack.id = id.new_pack();
-                self.backend.put(&pack.id.name(target.cluster), bytes.into()).await?;
+                self.backend.put(&pack.id.name(target.cluster), bytes).await?;
                 copied += u64::from(pack.length);
             }
         }

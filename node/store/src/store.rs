@@ -7,6 +7,7 @@ use std::sync::Arc;
 use uuid::Uuid;
 
 use crate::backend::Backend;
+use crate::buffers::Pool;
 use crate::checkpoint::{Checkpoint, CheckpointRef};
 use crate::error::{Error, blocking};
 use crate::manifest::Manifest;
@@ -14,7 +15,8 @@ use crate::names::ObjectId;
 use crate::store_url::StoreUrl;
 use crate::{connect, directory, envelope};
 
-/// A client of a volume store. Clones share their connections.
+/// A client of a volume store. Clones share their connections, and 8 buffers for pack data. A buffer takes about
+/// 4 MiB, or 8 MiB with the largest images.
 ///
 /// An operation on a store that refuses connections or drops packets fails within 10 seconds. A request to a store
 /// that hangs fails after 20 seconds plus 16 seconds for each MiB that it carries.
@@ -39,13 +41,7 @@ impl Store {
     /// Like [`Self::open`], but with the given environment variables.
     pub async fn open_with(url: &StoreUrl, environment: Vec<(String, String)>) -> Result<Self, Error> {
         let store = Self::connect(url, environment).await?;
-        if let Some(root) = url.as_directory().map(ToOwned::to_owned) {
-            let created = blocking(move || Ok(directory::create(&root)));
-            let created = store.backend.within_deadline(0, created).await??;
-            created.map_err(|error| {
-                store.backend.unavailable(format!("cannot create the directory: {error}"))
-            })?;
-        }
+        store.backend.in_directory("create the directory", 0, directory::create).await?;
         Ok(store)
     }
 
@@ -58,7 +54,7 @@ impl Store {
     async fn connect(url: &StoreUrl, environment: Vec<(String, String)>) -> Result<Self, Error> {
         let url = Arc::new(url.clone());
         blocking(move || match connect::client(&url.location, &environment) {
-            Ok(client) => Ok(Self { backend: Backend { url, client } }),
+            Ok(client) => Ok(Self { backend: Backend { url, client, buffers: Pool::new() } }),
             Err(error) => Err(Error::Invalid(format!("cannot open the volume store {url}: {error}"))),
         })
         .await

@@ -14,12 +14,12 @@ use crate::error::{Error, blocking};
 use crate::image::{Allocation, Image};
 use crate::manifest::{Block, Geometry, Manifest, Pack};
 use crate::names::ObjectId;
-use crate::packer::{NewPack, Packer, Step};
+use crate::packer::{Packer, Step};
 use crate::progress::Progress;
 use crate::store::{Store, locate};
 use crate::store_url::StoreUrl;
 
-/// The most packs that one upload holds in memory, whether it is filling or sending them.
+/// The most packs that one upload fills or sends at a time.
 const CONCURRENT_PACKS: usize = 4;
 
 /// A checkpoint may spend this many bytes on compaction, or half the size of its changes if that is more.
@@ -97,7 +97,7 @@ impl Store {
     ///
     /// All blocks are stored if the parent belongs to another cluster, or its manifest is missing or damaged.
     ///
-    /// An upload holds at most 4 packs of about 4 MiB (8 MiB for the largest images), and about 200 bytes for each block.
+    /// Besides the store's buffers, an upload holds about 200 bytes for each block.
     pub async fn upload(
         &self,
         upload: &mut Upload,
@@ -124,8 +124,15 @@ impl Store {
 
         // Each attempt has its own directory, because a write that seemed to fail may have succeeded.
         let id = ObjectId::new_manifest(upload.target);
-        let packer = Packer::new(image.clone(), geometry, parent.clone(), read, progress.clone());
-        unchanged.extend(self.send_packs(packer, id, upload, geometry, progress).await?);
+        let packer = |parent, indexes: Vec<u32>| Packer {
+            image: image.clone(),
+            geometry,
+            parent,
+            remaining: indexes.into_iter(),
+            buffers: self.backend.buffers.clone(),
+            progress: progress.clone(),
+        };
+        unchanged.extend(self.send_packs(packer(parent.clone(), read), id, upload).await?);
 
         let mut manifest = Manifest { blocks: unchanged, ..Manifest::blank(geometry) };
         if let Some(parent) = parent {
@@ -138,8 +145,7 @@ impl Store {
 
         let moved = evacuate_sparse_packs(&mut manifest, COMPACTION_BYTES.max(upload.sent.bytes() / 2));
         progress.extend(moved.iter().map(length).sum());
-        let packer = Packer::new(image, geometry, None, moved, progress.clone());
-        self.send_packs(packer, id, upload, geometry, progress).await?;
+        self.send_packs(packer(None, moved), id, upload).await?;
 
         let first = manifest.packs.len() as u32;
         manifest.packs.extend(&upload.sent.packs);
@@ -172,15 +178,15 @@ impl Store {
         packer: Packer,
         manifest: ObjectId,
         upload: &mut Upload,
-        geometry: Geometry,
-        progress: &Progress,
     ) -> Result<Vec<Block>, Error> {
-        let cluster = upload.target.cluster;
-        let send = |Step { pack, unchanged }| async move {
-            let Some(NewPack { bytes, blocks }) = pack else { return Ok((None, unchanged)) };
-            let pack = Pack { id: manifest.new_pack(), length: bytes.len() as u32 };
-            self.backend.put(&pack.id.name(cluster), bytes).await?;
-            Ok((Some((pack, blocks)), unchanged))
+        let (cluster, geometry, progress) = (upload.target.cluster, packer.geometry, packer.progress.clone());
+        let send = |Step { pack: buffer, packed, unchanged }| async move {
+            if packed.is_empty() {
+                return Ok((None, unchanged));
+            }
+            let pack = Pack { id: manifest.new_pack(), length: buffer.bytes.len() as u32 };
+            self.backend.put(&pack.id.name(cluster), buffer).await?;
+            Ok((Some((pack, packed)), unchanged))
         };
         let steps = stream::try_unfold(packer, Packer::next);
         let mut steps = pin!(steps.map_ok(send).try_buffer_unordered(CONCURRENT_PACKS));

@@ -1,0 +1,55 @@
+//! The buffers for pack data, shared by all transfers of a store.
+//!
+//! The pool bounds memory however many transfers run. It also avoids allocating a large buffer on one thread and
+//! freeing it on another: the allocator reclaims those so late that four downloads held over 1 GiB.
+
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use crate::error::Error;
+
+const BUFFERS: usize = 8;
+
+/// Enough for a pack of the largest blocks. Pages that are never written take no memory.
+const CAPACITY: usize = 9 << 20;
+
+#[derive(Clone)]
+pub(crate) struct Pool {
+    permits: Arc<Semaphore>,
+    idle: Arc<Mutex<Vec<Vec<u8>>>>,
+}
+
+/// A buffer that returns to its pool when it is dropped.
+pub(crate) struct Buffer {
+    pub bytes: Vec<u8>,
+    pool: Pool,
+    _permit: OwnedSemaphorePermit,
+}
+
+impl Pool {
+    pub fn new() -> Self {
+        Self { permits: Arc::new(Semaphore::new(BUFFERS)), idle: Arc::default() }
+    }
+
+    /// Waits for an empty buffer, in order of arrival. A holder keeps one for a single request, which has a deadline.
+    pub async fn take(&self) -> Result<Buffer, Error> {
+        let permit = self.permits.clone().acquire_owned().await.map_err(|_| Error::Shutdown)?;
+        let bytes = self.idle.lock().pop().unwrap_or_else(|| Vec::with_capacity(CAPACITY));
+        Ok(Buffer { bytes, pool: self.clone(), _permit: permit })
+    }
+}
+
+impl AsRef<[u8]> for Buffer {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
+impl Drop for Buffer {
+    fn drop(&mut self) {
+        self.bytes.clear();
+        self.pool.idle.lock().push(std::mem::take(&mut self.bytes));
+    }
+}
