@@ -13,7 +13,7 @@ use sandkeeper_failpoints::{Bug, planted};
 use uuid::Uuid;
 
 use super::ext4::{self, Superblock};
-use super::layout::{Host, commit, reflink, remove, sync};
+use super::layout::{Host, commit, reflink, remove, sync, unnamed_file};
 use super::storage::Space;
 use super::tools::LONG;
 use super::{freeze, loops};
@@ -114,7 +114,7 @@ impl Host {
             ensure!(fs::symlink_metadata(&data)?.is_dir(), "it is not a directory");
             let is_new = fs::read_dir(&data)?.next().is_none();
             let is_unchanged = record.matches.is_some() && !is_too_small;
-            let clean_at = if is_unchanged { loops::sync_and_count(&data)? } else { None };
+            let clean_at = if is_unchanged { self.baseline(record.copy_id)? } else { None };
             Ok(Outcome::Mounted { mounted: Mounted { path: data.clone(), is_new }, clean_at })
         };
         let prepared = prepare().with_context(|| format!("cannot prepare {}", data.display()));
@@ -122,6 +122,14 @@ impl Host {
             loops::unmount(&self.mount_point(record.copy_id), MntFlags::MNT_DETACH)?;
         }
         prepared
+    }
+
+    /// The write counter of a copy that was just mounted.
+    fn baseline(&self, copy_id: Uuid) -> Result<Option<u64>> {
+        // The first open of a file makes ext4 store the mount point in its superblock. That must not count as a
+        // change. If the volume is too full for this file, it only gets one needless checkpoint.
+        drop(unnamed_file(&self.mount_point(copy_id)));
+        loops::sync_and_count(&self.data(copy_id))
     }
 
     /// Without `noatime` and `noinit_itable`, reads and the kernel's background work would count as changes.

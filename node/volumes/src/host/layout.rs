@@ -16,6 +16,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
+use rustix::fs::{Mode, OFlags};
 use uuid::Uuid;
 
 use super::tools::Tools;
@@ -123,6 +124,11 @@ pub(super) fn reflink(from: &Path, to: &Path) -> Result<()> {
     clone().with_context(|| format!("cannot reflink {}", from.display()))
 }
 
+/// Creates a file in `dir` that has no name, and ends when it is closed.
+pub(super) fn unnamed_file(dir: &Path) -> rustix::io::Result<File> {
+    rustix::fs::open(dir, OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC, Mode::RUSR).map(File::from)
+}
+
 /// Deletes a file if it exists.
 pub(super) fn remove(path: &Path) -> Result<()> {
     match fs::remove_file(path) {
@@ -140,7 +146,7 @@ pub(super) fn list(dir: &Path) -> Result<Vec<PathBuf>> {
     }
 }
 
-/// The name of a file without and with only its extension.
+/// Splits the name of a file at its first dot.
 pub(super) fn split_name(path: &Path) -> (&str, &str) {
     let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
     name.split_once('.').unwrap_or((name, ""))

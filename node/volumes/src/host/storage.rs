@@ -1,14 +1,13 @@
 //! The image directory, which needs reflinks, and the disk space below it.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 use nix::mount::MntFlags;
-use rustix::fs::{Mode, OFlags};
 
-use super::layout::{Host, commit, list, remove, split_name, sync};
+use super::layout::{Host, commit, list, remove, split_name, sync, unnamed_file};
 use super::tools::SHORT;
 use super::{ext4, loops};
 
@@ -54,10 +53,7 @@ pub fn default_capacity(dir: &Path) -> io::Result<u64> {
 }
 
 fn has_reflinks(dir: &Path) -> bool {
-    let unnamed = || {
-        rustix::fs::open(dir, OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC, Mode::RUSR).map(File::from)
-    };
-    unnamed().and_then(|source| rustix::fs::ioctl_ficlone(unnamed()?, source)).is_ok()
+    unnamed_file(dir).and_then(|source| rustix::fs::ioctl_ficlone(unnamed_file(dir)?, source)).is_ok()
 }
 
 impl Host {

@@ -1,1 +1,359 @@
+use std::time::{Duration, Instant};
 
+use prost::Message;
+use sandkeeper_proto::v1::{
+    Checkpoint, CheckpointOffer, CopyAction, CopyOrder, ReadyPool, VolumeAssignment, VolumeInventory,
+    VolumePlan,
+};
+
+use super::caches::MAX_COPIES;
+use super::{LocalCopy, Running, State};
+use crate::error::MountError;
+use crate::record::Record;
+use crate::step::{Fault, Mounted, Outcome, Snapshot, Source, Step};
+use crate::temp_file::TempFile;
+
+const CLUSTER: &str = "cluster";
+const INTERVAL: Duration = Duration::from_secs(60);
+
+fn checkpoint(name: &str) -> Checkpoint {
+    Checkpoint {
+        name: name.to_owned(),
+        digest: format!("digest of {name}"),
+        used_bytes: 10,
+        ..Checkpoint::default()
+    }
+}
+
+fn assignment(id: &str) -> VolumeAssignment {
+    let (volume_id, name) = (id.to_owned(), id.to_owned());
+    VolumeAssignment {
+        volume_id,
+        name,
+        size_bytes: 100,
+        pin: 1,
+        attachment: 1,
+        ..VolumeAssignment::default()
+    }
+}
+
+fn with_head(id: &str, head: &str) -> VolumeAssignment {
+    VolumeAssignment { head: Some(checkpoint(head)), ..assignment(id) }
+}
+
+fn record(assignment: &VolumeAssignment) -> Record {
+    Record::new(CLUSTER, assignment)
+}
+
+fn order(record: &Record, action: CopyAction) -> CopyOrder {
+    CopyOrder { copy_id: record.copy_id.to_string(), pin: record.pin, action: action.into() }
+}
+
+/// A planner whose local steps succeed at once, and whose transfers end when the test says so.
+struct Bench {
+    state: State,
+    plan: VolumePlan,
+    now: Instant,
+    transfers: Vec<Running>,
+}
+
+impl Bench {
+    fn new(copies: &[Record], mounted: bool) -> Self {
+        let now = Instant::now();
+        let copies = copies.iter().map(|record| LocalCopy::new(record.clone(), mounted, now)).collect();
+        let plan = VolumePlan {
+            store_url: "file:///store".to_owned(),
+            checkpoint_interval_millis: INTERVAL.as_millis() as u64,
+            ..VolumePlan::default()
+        };
+        Self { state: State::new(1 << 40, copies, Some(Vec::new()), now), plan, now, transfers: Vec::new() }
+    }
+
+    /// A bench on which a sandbox uses the new volume "a".
+    fn attached() -> Self {
+        let mut bench = Self::new(&[], false);
+        bench.change(|plan| plan.assignments.push(assignment("a")));
+        assert!(bench.mount("a", 1).unwrap().is_ok());
+        bench
+    }
+
+    fn change(&mut self, change: impl FnOnce(&mut VolumePlan)) -> Vec<Step> {
+        change(&mut self.plan);
+        self.state.apply(CLUSTER, self.plan.clone());
+        self.run()
+    }
+
+    fn wait(&mut self, time: Duration) -> Vec<Step> {
+        self.now += time;
+        self.run()
+    }
+
+    /// Runs until nothing more starts. Returns the steps, except measurements.
+    fn run(&mut self) -> Vec<Step> {
+        let mut steps = Vec::new();
+        loop {
+            let started = self.state.start_steps(self.now);
+            if started.is_empty() {
+                steps.retain(|step| !matches!(step, Step::Measure(_)));
+                return steps;
+            }
+            for running in started {
+                steps.push(running.step.clone());
+                let outcome = match &running.step {
+                    Step::Upload(_) | Step::Download(_) => {
+                        self.transfers.push(running);
+                        continue;
+                    }
+                    Step::Open => Outcome::Opened(Vec::new()),
+                    Step::Mount(_) => Outcome::Mounted { mounted: Mounted::default(), clean_at: Some(0) },
+                    Step::Capture(capture) if capture.clean_at.is_some() => Outcome::Unchanged,
+                    Step::Capture(capture) => Outcome::Captured(Snapshot {
+                        clean_at: capture.mounted.then_some(0),
+                        ..Snapshot::default()
+                    }),
+                    Step::Prepare(_) => Outcome::Prepared(TempFile::default()),
+                    _ => Outcome::Done,
+                };
+                self.state.finish(running, Ok(outcome), self.now);
+            }
+        }
+    }
+
+    fn mount(&mut self, id: &str, attachment: i64) -> Option<Result<Mounted, MountError>> {
+        let ticket = self.state.add_waiter(id, attachment);
+        self.run();
+        self.state.take_result(ticket)
+    }
+
+    fn detach(&mut self) -> Vec<Step> {
+        self.state.release("a", self.plan.assignments[0].attachment);
+        self.change(|plan| plan.assignments[0].detached = true)
+    }
+
+    fn end_transfer(&mut self, result: Result<Outcome, Fault>) {
+        self.state.finish(self.transfers.remove(0), result, self.now);
+    }
+
+    fn uploaded(&mut self, name: &str) {
+        self.end_transfer(Ok(Outcome::Uploaded { checkpoint: Some(checkpoint(name)), kept: true }));
+    }
+
+    fn offers(&self) -> Vec<CheckpointOffer> {
+        self.state.inventory().offers
+    }
+}
+
+#[test]
+fn no_plan_is_not_an_empty_plan() {
+    let mut bench = Bench::new(&[record(&assignment("a"))], true);
+    bench.state.images.insert("unreferenced".to_owned(), Vec::new());
+    let ticket = bench.state.add_waiter("b", 1);
+    assert!(bench.wait(INTERVAL).is_empty());
+    assert_eq!(bench.state.take_result(ticket), None);
+
+    assert!(matches!(bench.change(|_| {})[..], [Step::Evict(_)]));
+    assert!(matches!(bench.state.take_result(ticket), Some(Err(MountError::NotAttached(_)))));
+    bench.state.recovered(&[]);
+    assert!(matches!(bench.run()[..], [Step::Unmount(_)]));
+    assert_eq!(bench.state.inventory().copies.len(), 1);
+}
+
+#[test]
+fn a_final_checkpoint_follows_the_unmount_and_is_offered_after_its_record_is_stored() {
+    let mut bench = Bench::attached();
+    assert!(bench.change(|plan| plan.assignments[0].detached = true).is_empty(), "the sandbox still uses it");
+    assert!(matches!(bench.detach()[..], [Step::Unmount(_), Step::Capture(_), Step::Upload(_)]));
+    bench.uploaded("c1");
+    assert_eq!(bench.offers(), []);
+    assert!(matches!(&bench.run()[..], [Step::Save(record)] if record.matches.is_some()));
+    assert!(
+        matches!(&bench.offers()[..], [offer] if offer.is_final && offer.checkpoint == Some(checkpoint("c1")))
+    );
+    assert!(bench.wait(INTERVAL).is_empty(), "no upload starts while an offer is open");
+}
+
+#[test]
+fn the_next_attachment_does_not_wait_for_the_upload_and_the_copy_no_longer_matches() {
+    let mut bench = Bench::attached();
+    bench.detach();
+    bench.change(|plan| plan.assignments[0] = VolumeAssignment { attachment: 2, ..assignment("a") });
+    assert!(bench.mount("a", 2).unwrap().is_ok());
+    assert!(bench.transfers[0].cancel.is_cancelled());
+    bench.uploaded("late");
+    bench.run();
+    assert_eq!(bench.offers(), []);
+    assert_eq!(bench.state.inventory().copies[0].matches, "");
+}
+
+#[test]
+fn the_next_attachment_waits_for_the_release_of_the_previous_one() {
+    let mut bench = Bench::attached();
+    bench.change(|plan| plan.assignments[0].attachment = 2);
+    let ticket = bench.state.add_waiter("a", 2);
+    assert!(bench.run().is_empty());
+    assert!(bench.state.waits_for("a").unwrap().0.contains("previous sandbox"));
+    bench.state.release("a", 1);
+    bench.run();
+    assert!(bench.state.take_result(ticket).unwrap().is_ok());
+}
+
+#[test]
+fn a_cancelled_mount_is_unmounted() {
+    let mut bench = Bench::new(&[], false);
+    bench.change(|plan| plan.assignments.push(assignment("a")));
+    let ticket = bench.state.add_waiter("a", 1);
+    assert!(matches!(bench.run()[..], [Step::Create(_, Source::Empty), Step::Mount(_)]));
+    bench.state.remove_waiter(ticket);
+    assert!(matches!(bench.run()[..], [Step::Unmount(_)]));
+}
+
+#[test]
+fn a_copy_is_clean_only_while_its_checkpoint_is_the_head() {
+    let mut bench = Bench::attached();
+    bench.wait(INTERVAL);
+    bench.uploaded("c1");
+    bench.change(|plan| plan.assignments[0].head = Some(checkpoint("c1")));
+    assert!(matches!(bench.wait(INTERVAL)[..], [Step::Capture(_)]));
+    assert_eq!(bench.offers(), []);
+
+    // A restore brings back an older head.
+    bench.change(|plan| plan.assignments[0].head = Some(checkpoint("c0")));
+    let steps = bench.wait(INTERVAL);
+    assert!(
+        matches!(&steps[..], [_, Step::Upload(upload)] if upload.purpose.parent.as_ref().unwrap().name == "c0")
+    );
+}
+
+#[test]
+fn a_request_is_not_fulfilled_by_an_earlier_capture() {
+    let mut bench = Bench::attached();
+    bench.wait(INTERVAL);
+    bench.change(|plan| plan.assignments[0].checkpoint_request = 7);
+    bench.uploaded("c1");
+    assert_eq!(bench.offers()[0].checkpoint_request, 0);
+    bench.change(|plan| plan.assignments[0].head = Some(checkpoint("c1")));
+    assert!(matches!(&bench.offers()[..], [offer] if offer.checkpoint_request == 7 && offer.parent == "c1"));
+    bench.change(|plan| plan.assignments[0].checkpoint_request = 0);
+    assert_eq!(bench.offers(), []);
+}
+
+#[test]
+fn a_failed_upload_shows_its_error_and_is_retried_within_five_seconds() {
+    let mut bench = Bench::attached();
+    bench.detach();
+    for _ in 0..40 {
+        bench.end_transfer(Err(Fault::Unavailable("down".to_owned())));
+        assert!(bench.run().is_empty());
+        assert!(matches!(bench.wait(Duration::from_secs(5))[..], [Step::Upload(_)]));
+        assert_eq!(bench.state.status().activities[0].transfer.as_ref().unwrap().error, "down");
+    }
+}
+
+#[test]
+fn without_a_store_only_a_volume_that_was_never_mounted_is_released() {
+    let mut bench = Bench::attached();
+    bench.change(|plan| plan.store_url.clear());
+    bench.plan.assignments.push(VolumeAssignment { detached: true, ..assignment("b") });
+    assert!(matches!(bench.detach()[..], [Step::Unmount(_)]));
+    assert!(matches!(&bench.offers()[..], [offer] if offer.volume_id == "b" && offer.is_final));
+}
+
+#[test]
+fn a_missing_copy_is_neither_mounted_nor_released() {
+    let mut bench = Bench::new(&[], false);
+    bench.change(|plan| {
+        plan.assignments.push(VolumeAssignment { copy_expected: true, ..with_head("a", "c1") })
+    });
+    assert!(
+        matches!(bench.mount("a", 1), Some(Err(MountError::Volume(text))) if text.contains("volume unpin a"))
+    );
+    assert!(bench.detach().is_empty());
+    assert_eq!(bench.offers(), []);
+}
+
+#[test]
+fn an_order_applies_only_to_an_unassigned_and_unmounted_copy_with_its_pin() {
+    let records = ["assigned", "mounted", "repinned", "obsolete"].map(|id| record(&with_head(id, "c1")));
+    let mut bench = Bench::new(&records, false);
+    bench.state.copies.insert(records[1].copy_id, LocalCopy::new(records[1].clone(), true, bench.now));
+    let steps = bench.change(|plan| {
+        plan.assignments.push(with_head("assigned", "c1"));
+        plan.orders = records.iter().map(|record| order(record, CopyAction::Remove)).collect();
+        plan.orders[2].pin = 9;
+    });
+    assert!(matches!(&steps[..], [Step::Remove(record)] if record.volume_id == "obsolete"), "{steps:?}");
+}
+
+#[test]
+fn a_new_pin_reuses_only_a_copy_that_matches_the_head() {
+    let (matching, stale) = (record(&with_head("a", "c2")), record(&with_head("b", "c1")));
+    let mut bench = Bench::new(&[matching.clone(), stale.clone()], false);
+    bench.change(|plan| {
+        plan.assignments = ["a", "b"].map(|id| VolumeAssignment { pin: 2, ..with_head(id, "c2") }).into();
+        plan.orders.push(order(&stale, CopyAction::Remove));
+    });
+    assert!(bench.mount("a", 1).unwrap().is_ok());
+    assert!(!bench.state.copies.contains_key(&matching.copy_id), "the copy has a new id");
+    assert_eq!(bench.mount("b", 1), None);
+    assert!(
+        matches!(&bench.transfers[0].step, Step::Download(download) if download.base == Some(stale.copy_id))
+    );
+    bench.end_transfer(Ok(Outcome::Done));
+    assert!(matches!(bench.run().last(), Some(Step::Remove(record)) if *record == stale));
+}
+
+#[test]
+fn periodic_uploads_do_not_delay_a_download_or_a_final_upload() {
+    let mut bench = Bench::attached();
+    for id in ["b", "c", "d", "e"] {
+        bench.change(|plan| plan.assignments.push(assignment(id)));
+        bench.mount(id, 1).unwrap().unwrap();
+    }
+    bench.change(|plan| plan.assignments[0].detached = true);
+    bench.state.copies.values_mut().find(|copy| copy.record.volume_id == "a").unwrap().examined += INTERVAL;
+    bench.wait(INTERVAL);
+    assert_eq!(bench.transfers.len(), 2);
+    bench.detach();
+    bench.change(|plan| plan.assignments.push(with_head("f", "c1")));
+    bench.mount("f", 1);
+    assert_eq!(bench.transfers.len(), 4);
+}
+
+#[test]
+fn a_ready_pool_is_downloaded_once_and_refilled() {
+    let mut bench = Bench::new(&[], false);
+    let pool = ReadyPool { snapshot_id: "s".to_owned(), checkpoint: Some(checkpoint("c1")), clones: 2 };
+    bench.change(|plan| (plan.pools, plan.assignments) = (vec![pool], vec![with_head("a", "c1")]));
+    bench.end_transfer(Ok(Outcome::Done));
+    assert!(matches!(bench.run()[..], [Step::Prepare(_), Step::Prepare(_)]));
+    bench.state.add_waiter("a", 1);
+    assert!(matches!(bench.run()[..], [Step::Create(_, Source::Clone(_)), Step::Mount(_), Step::Prepare(_)]));
+    assert_eq!(bench.state.status().activities[1].prepared_clones, 2);
+}
+
+#[test]
+fn only_cached_copies_are_evicted_and_the_oldest_goes_first() {
+    let records =
+        [1, 3, 2].map(|attachment| record(&VolumeAssignment { attachment, ..with_head("a", "c1") }));
+    let mut bench = Bench::new(&records, false);
+    bench.state.capacity = 15;
+    let steps =
+        bench.change(|plan| plan.orders = records[1..].iter().map(|r| order(r, CopyAction::Cache)).collect());
+    assert!(matches!(&steps[..], [Step::Remove(record)] if record.attachment == 2));
+    bench.state.shortfall = 1 << 30;
+    assert!(matches!(&bench.run()[..], [Step::Remove(record)] if record.attachment == 3));
+}
+
+#[test]
+fn an_inventory_fits_into_a_message_and_has_every_assigned_copy() {
+    let long = |index: usize| with_head(&format!("{index:0>68}"), &"c".repeat(150));
+    let records: Vec<_> = (0..5 * MAX_COPIES).map(|index| record(&long(index))).collect();
+    let mut bench = Bench::new(&records, false);
+    bench.plan.assignments =
+        (0..512).map(|index| VolumeAssignment { detached: true, ..long(index) }).collect();
+    bench.state.apply(CLUSTER, bench.plan.clone());
+    let super::Inventory { copies, offers } = bench.state.inventory();
+    assert!(copies.len() < records.len() && offers.len() == 512);
+    assert!(offers.iter().all(|offer| copies[..512].iter().any(|copy| copy.volume_id == offer.volume_id)));
+    assert!(VolumeInventory { copies, offers, ..VolumeInventory::default() }.encoded_len() < 1 << 20);
+}

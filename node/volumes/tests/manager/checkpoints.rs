@@ -1,0 +1,140 @@
+//! Checkpoints of a mounted volume.
+
+use std::fs::{self, File};
+use std::io::{ErrorKind, Write};
+use std::os::unix::fs::FileExt;
+use std::process::{Command, Stdio};
+
+use nix::mount::{MntFlags, umount2};
+
+use crate::fixture::{Fixture, SIZE, eventually, noise, run};
+
+#[tokio::test]
+#[ignore = "needs root and a loop device"]
+async fn checkpoints_contain_every_change_and_an_idle_volume_has_none() {
+    let mut fixture = Fixture::real().await;
+    assert!(!fixture.path("a").exists(), "an agent without volumes creates nothing");
+    let dir = fixture.mount().await;
+    assert_eq!(fs::read_dir(&dir).unwrap().count(), 0);
+
+    let mut content = noise(8 << 20);
+    fs::write(dir.join("file"), &content).unwrap();
+    // An open file without a name makes a frozen image fail e2fsck until it is freed.
+    let mut unnamed = tempfile::tempfile_in(&dir).unwrap();
+    unnamed.write_all(b"temporary").unwrap();
+    let first = fixture.checkpoint().await.unwrap();
+    assert!(first.used_bytes >= 8 << 20 && first.used_bytes < 10 << 20, "{first:?}");
+    assert!(fixture.read(&first, "file").await == content);
+
+    fs::read(dir.join("file")).unwrap();
+    assert_eq!(fixture.checkpoint().await, None);
+
+    let file = File::options().write(true).open(dir.join("file")).unwrap();
+    for offset in [5 << 20, 0, (8 << 20) - 1] {
+        content[offset] ^= 1;
+        file.write_all_at(&content[offset..=offset], offset as u64).unwrap();
+        let next = fixture.checkpoint().await.unwrap();
+        assert!(next.uploaded_bytes < 4 << 20, "{next:?}");
+        assert!(fixture.read(&next, "file").await == content);
+    }
+
+    drop((file, unnamed));
+    fs::write(dir.join("later"), "unsynced").unwrap();
+    fixture.plan.checkpoint_interval_millis = 1;
+    fixture.send();
+    let periodic = fixture.record().await.checkpoint.unwrap();
+    assert_eq!(fixture.read(&periodic, "later").await, b"unsynced");
+    fixture.detach();
+    fixture.finish().await;
+}
+
+#[tokio::test]
+#[ignore = "needs root, a loop device and sqlite3"]
+async fn a_database_that_is_written_without_pause_is_intact_in_every_checkpoint() {
+    let mut fixture = Fixture::real().await;
+    let database = fixture.mount().await.join("db");
+    run(Command::new("sqlite3")
+        .arg(&database)
+        .arg("create table t(k integer primary key, v); create index i on t(v)"));
+    let mut writer = Command::new("sqlite3").arg(&database).stdin(Stdio::piped()).spawn().unwrap();
+    let mut input = writer.stdin.take().unwrap();
+    let feeder = std::thread::spawn(move || {
+        while input.write_all(b"replace into t values(abs(random()) % 2000, randomblob(500));\n").is_ok() {}
+    });
+    for _ in 0..5 {
+        let checkpoint = loop {
+            if let Some(checkpoint) = fixture.checkpoint().await {
+                break checkpoint;
+            }
+        };
+        let copy = fixture.extract(&checkpoint, "db").await;
+        let journal = fixture.extract(&checkpoint, "db-journal").await;
+        if journal.exists() {
+            fs::rename(journal, format!("{}-journal", copy.display())).unwrap();
+        }
+        assert_eq!(run(Command::new("sqlite3").arg(&copy).arg("pragma integrity_check")), "ok\n");
+    }
+    writer.kill().unwrap();
+    writer.wait().unwrap();
+    feeder.join().unwrap();
+    fixture.stop().await;
+    fixture.finish().await;
+}
+
+#[tokio::test]
+#[ignore = "needs root and a loop device"]
+async fn a_full_volume_is_checkpointed_and_grown() {
+    let mut fixture = Fixture::real().await;
+    let dir = fixture.mount().await;
+    let too_much = vec![1; SIZE as usize];
+    assert_eq!(fs::write(dir.join("first"), &too_much).unwrap_err().kind(), ErrorKind::StorageFull);
+    let written = fs::metadata(dir.join("first")).unwrap().len();
+    fixture.stop().await;
+
+    fixture.volume().size_bytes = 8 * SIZE;
+    fs::write(fixture.mount().await.join("second"), &too_much).unwrap();
+    let grown = fixture.stop().await;
+    assert_eq!(grown.size_bytes, 8 * SIZE);
+    assert!(fixture.read(&grown, "first").await == too_much[..written as usize]);
+    assert!(fixture.read(&grown, "second").await == too_much);
+    fixture.finish().await;
+}
+
+#[tokio::test]
+#[ignore = "needs root and a loop device"]
+async fn the_final_checkpoint_waits_for_the_last_user_of_the_file_system() {
+    let mut fixture = Fixture::real().await;
+    let dir = fixture.mount().await;
+    let other = fixture.path("other");
+    fs::create_dir(&other).unwrap();
+    run(Command::new("mount").arg("--bind").args([&dir, &other]));
+    fixture.detach();
+    assert!(fixture.transfer_error().await.contains("still uses volume data"));
+
+    fs::write(other.join("file"), "early").unwrap();
+    let meanwhile = fixture.checkpoint().await.unwrap();
+    assert!(fixture.volume().detached, "that checkpoint was not final");
+    assert_eq!(fixture.read(&meanwhile, "file").await, b"early");
+
+    fs::write(other.join("file"), "late").unwrap();
+    umount2(&other, MntFlags::MNT_DETACH).unwrap();
+    let last = fixture.stop().await;
+    assert_eq!(fixture.read(&last, "file").await, b"late");
+    eventually("the unmount", || fixture.leftovers().without_image_pool().is_empty().then_some(())).await;
+    fixture.finish().await;
+}
+
+#[tokio::test]
+#[ignore = "needs root and a loop device"]
+async fn the_mount_namespace_of_another_process_does_not_delay_the_final_checkpoint() {
+    let mut fixture = Fixture::real().await;
+    fs::write(fixture.mount().await.join("file"), "data").unwrap();
+    // The process exits when its input is closed, also if the test fails.
+    let mut other = Command::new("unshare").args(["--mount", "cat"]).stdin(Stdio::piped()).spawn().unwrap();
+    let name = format!("/proc/{}/comm", other.id());
+    eventually("the namespace", || fs::read_to_string(&name).ok().filter(|name| name == "cat\n")).await;
+    let last = fixture.stop().await;
+    assert_eq!(fixture.read(&last, "file").await, b"data");
+    fixture.finish().await;
+    other.wait().unwrap();
+}

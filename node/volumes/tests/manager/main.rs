@@ -1,0 +1,6 @@
+//! Tests of the volume manager, with a real store and a leader that the test plays.
+
+mod checkpoints;
+mod crashes;
+mod fixture;
+mod moves;
