@@ -133,6 +133,8 @@ pub(crate) enum Outcome {
         shortfall: u64,
         used: Vec<(Uuid, u64)>,
     },
+    /// The file system of the image directory has shut down, for example because the disk below it was full.
+    StorageFailed,
     /// The image was empty and now has a new file system.
     Formatted,
     Mounted {

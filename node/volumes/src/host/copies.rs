@@ -59,6 +59,13 @@ impl Host {
     }
 
     fn measure(&self, mounted: &[Uuid]) -> Result<Outcome> {
+        if self.has_failed() {
+            tracing::error!(
+                "the file system on {} has shut down; it is mounted again once no sandbox uses a volume",
+                self.images().display()
+            );
+            return Ok(Outcome::StorageFailed);
+        }
         let used = mounted.iter().filter_map(|id| Some((*id, Space::of(&self.data(*id)).ok()?.used)));
         Ok(Outcome::Measured { shortfall: Space::of(&self.dir)?.shortfall(), used: used.collect() })
     }

@@ -40,7 +40,7 @@ impl Host {
         }
 
         // An agent that cannot open its images still runs sandboxes without volumes, and tries again later.
-        let was_open = self.images().exists() || records.iter().any(is_attached);
+        let was_open = !matches!(self.images().try_exists(), Ok(false)) || records.iter().any(is_attached);
         let opened = was_open.then(|| self.open()).transpose();
         let images = opened.inspect_err(|error| tracing::error!("cannot open the volume images: {error:#}"));
 

@@ -6,6 +6,7 @@ use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 use nix::mount::MntFlags;
+use rustix::io::Errno;
 
 use super::layout::{Host, commit, list, remove, split_name, sync, unnamed_file};
 use super::tools::SHORT;
@@ -70,8 +71,19 @@ impl Host {
         self.sweep()
     }
 
+    /// Whether XFS has shut down after a write error. It then fails every call until it is mounted again.
+    pub(super) fn has_failed(&self) -> bool {
+        fs::metadata(self.images()).is_err_and(|error| Errno::from_io_error(&error) == Some(Errno::IO))
+    }
+
     fn mount_xfs(&self) -> Result<()> {
         let (file, images) = (self.backing_file(), self.images());
+        if self.has_failed() {
+            loops::unmount(&images, MntFlags::empty()).context(
+                "the file system for volume images has shut down; free some disk space, and stop the agent's \
+                 sandboxes that have volumes",
+            )?;
+        }
         if loops::is_mounted(&images)? {
             return Ok(());
         }

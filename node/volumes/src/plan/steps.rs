@@ -67,7 +67,9 @@ impl State {
             wanted.push(Step::Close);
         }
         if !self.is_open && !wanted.is_empty() {
-            wanted = vec![Step::Open];
+            // An unmount needs no image, and a failed image directory cannot be reopened before it.
+            wanted.retain(|step| matches!(step, Step::Unmount(_)));
+            wanted.push(Step::Open);
         } else if self.is_measurement_due(now) && !matches!(wanted.last(), Some(Step::Close)) {
             let mounted = self.copies.iter().filter(|(_, copy)| copy.mounted);
             wanted.insert(0, Step::Measure(mounted.map(|(id, _)| *id).collect()));
@@ -91,12 +93,13 @@ impl State {
     }
 
     fn is_measurement_due(&self, now: Instant) -> bool {
-        !self.stopping && !self.copies.is_empty() && now >= self.measured + MEASURE_INTERVAL
+        self.is_open && !self.stopping && !self.copies.is_empty() && now >= self.measured + MEASURE_INTERVAL
     }
 
     fn can_start(&self, step: &Step, now: Instant) -> bool {
         let class = Class::of(step);
         !self.running.contains_key(&step.lane())
+            && (step.lane() != Lane::Storage || self.running.is_empty())
             && self.failures.get(&step.key()).is_none_or(|failure| failure.retry_at <= now)
             && self.running.values().filter(|running| Class::of(&running.step) == class).count()
                 < class.limit()

@@ -175,8 +175,10 @@ impl State {
             (_, Outcome::Opened(digests)) => {
                 self.images = digests.into_iter().map(|digest| (digest, Vec::new())).collect();
                 self.is_open = true;
+                // Opening deletes any snapshots from before a failure.
+                self.copies.values_mut().for_each(|copy| copy.upload = None);
             }
-            (Step::Close, _) => self.is_open = false,
+            (Step::Close, _) | (_, Outcome::StorageFailed) => self.is_open = false,
             (_, Outcome::Measured { shortfall, used }) => {
                 self.shortfall = shortfall;
                 for (id, bytes) in used {

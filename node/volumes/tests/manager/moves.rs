@@ -140,6 +140,6 @@ async fn the_copy_of_a_broken_pin_is_salvaged_and_then_removed() {
 
     fixture.plan.orders[0].set_action(CopyAction::Remove);
     fixture.send();
+    eventually("the removal", || fixture.inventory().copies.is_empty().then_some(())).await;
     eventually("the idle agent to unmount everything", || fixture.leftovers().is_empty().then_some(())).await;
-    assert_eq!(fixture.inventory().copies, []);
 }
