@@ -118,8 +118,8 @@ pub(crate) struct LocalCopy {
     /// When the copy was last examined for changes.
     pub(super) examined: Instant,
     pub(super) upload: Option<Arc<Upload>>,
-    /// The image still equals the snapshot of `upload`.
-    pub(super) equals_upload: bool,
+    /// The copy has been neither mounted nor unmounted since the snapshot of `upload` was taken.
+    pub(super) is_undisturbed: bool,
     pub(super) finished: Option<Finished>,
     /// The digest of another volume's checkpoint from which the copy started. More clones of it are likely.
     pub(super) origin: Option<String>,
@@ -136,7 +136,7 @@ impl LocalCopy {
             clean: None,
             examined: now,
             upload: None,
-            equals_upload: false,
+            is_undisturbed: false,
             finished: None,
             origin: None,
             used_bytes: None,

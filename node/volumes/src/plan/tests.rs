@@ -178,10 +178,32 @@ fn the_next_attachment_does_not_wait_for_the_upload_and_the_copy_no_longer_match
     bench.detach();
     bench.change(|plan| plan.assignments[0] = VolumeAssignment { attachment: 2, ..assignment("a") });
     assert!(bench.mount("a", 2).unwrap().is_ok());
-    assert!(bench.transfers[0].cancel.is_cancelled());
+    assert!(!bench.transfers[0].cancel.is_cancelled());
     bench.uploaded("late");
     bench.run();
-    assert_eq!(bench.offers(), []);
+    assert_eq!(bench.offers()[0].attachment, 1);
+    assert_eq!(bench.state.inventory().copies[0].matches, "");
+}
+
+#[test]
+fn the_write_counter_of_an_earlier_mount_does_not_make_a_copy_clean() {
+    let mut bench = Bench::attached();
+    bench.wait(INTERVAL);
+    bench.state.release("a", 1);
+    bench.run();
+    bench.mount("a", 1).unwrap().unwrap();
+    bench.uploaded("c1");
+    bench.change(|plan| plan.assignments[0].head = Some(checkpoint("c1")));
+    assert!(matches!(bench.wait(INTERVAL)[..], [Step::Capture(_), Step::Upload(_)]));
+}
+
+#[test]
+fn a_broken_pin_cancels_the_upload() {
+    let mut bench = Bench::attached();
+    bench.detach();
+    bench.change(|plan| plan.assignments.clear());
+    assert!(bench.transfers[0].cancel.is_cancelled());
+    bench.uploaded("late");
     assert_eq!(bench.state.inventory().copies[0].matches, "");
 }
 

@@ -18,11 +18,10 @@ const MAX_RETRY: Duration = Duration::from_secs(5);
 const DAMAGE_RETRY: Duration = Duration::from_secs(60);
 
 /// Whether the leader would still record an upload that was captured for `old`, given what a capture would be
-/// for now.
+/// for now. It records an upload from an earlier attachment, but does not unpin the volume for it.
 fn is_current(old: &Purpose, now: &Purpose) -> bool {
-    let attachment = |purpose: &Purpose| purpose.offer.as_ref().map(|offer| offer.attachment);
-    (&old.cluster_id, old.sequence, &old.parent) == (&now.cluster_id, now.sequence, &now.parent)
-        && attachment(old) == attachment(now)
+    (&old.cluster_id, old.sequence, &old.parent, old.offer.is_some())
+        == (&now.cluster_id, now.sequence, &now.parent, now.offer.is_some())
 }
 
 impl State {
@@ -102,7 +101,12 @@ impl State {
             Step::Mount(record) => {
                 let copy = self.copies.get_mut(&record.copy_id)?;
                 copy.record.matches = None;
-                copy.equals_upload = false;
+                copy.is_undisturbed = false;
+            }
+            Step::Unmount(record) => {
+                // The next mount may have another loop device, and with it another write counter.
+                let copy = self.copies.get_mut(&record.copy_id)?;
+                (copy.clean, copy.is_undisturbed) = (None, false);
             }
             Step::Evict(digest) => drop(self.images.remove(digest)?),
             _ => {}
@@ -205,10 +209,7 @@ impl State {
                 }
                 (copy.record, copy.unsaved, copy.mounted) = (record, false, true);
             }
-            (Step::Unmount(record), _) => {
-                let copy = self.copies.get_mut(&record.copy_id)?;
-                (copy.mounted, copy.clean) = (false, None);
-            }
+            (Step::Unmount(record), _) => self.copies.get_mut(&record.copy_id)?.mounted = false,
             (Step::Save(record), _) => {
                 let copy = self.copies.get_mut(&record.copy_id)?;
                 copy.unsaved = copy.record != record;
@@ -223,7 +224,7 @@ impl State {
                 copy.examined = now;
                 if let Outcome::Captured(snapshot) = outcome {
                     copy.used_bytes = Some(snapshot.used_bytes);
-                    copy.equals_upload = !capture.mounted;
+                    copy.is_undisturbed = true;
                     copy.upload = Some(Arc::new(Upload { record, purpose, snapshot, resume: None.into() }));
                 } else if !purpose.is_periodic() {
                     copy.finished = Some(Finished { purpose, checkpoint: None });
@@ -251,10 +252,11 @@ impl LocalCopy {
             return;
         }
         let purpose = upload.purpose.clone();
-        if purpose.offer.is_some() {
+        if purpose.offer.is_some() && self.is_undisturbed {
             let stored_as = checkpoint.as_ref().map(reference).or_else(|| purpose.parent.clone());
-            self.clean = stored_as.as_ref().map(|found| found.name.clone()).zip(upload.snapshot.clean_at);
-            if self.equals_upload {
+            if self.mounted {
+                self.clean = stored_as.as_ref().map(|found| found.name.clone()).zip(upload.snapshot.clean_at);
+            } else {
                 self.record.matches = stored_as;
                 self.record.used_bytes = upload.snapshot.used_bytes;
                 self.unsaved = true;
