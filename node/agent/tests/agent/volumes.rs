@@ -116,6 +116,8 @@ async fn a_start_that_waits_for_a_volume_ends_with_a_terminate_or_its_timeout() 
     // Without a plan, a mount waits.
     leader.command(create_with_volume("s1", "/data")).await;
     leader.report("s1", SandboxState::Creating).await;
+    let (_, progress) = leader.report("s1", SandboxState::Creating).await;
+    assert!(progress.reason.starts_with("the volume at /data: "), "{}", progress.reason);
     leader.terminate("s1").await;
     leader.report("s1", SandboxState::Absent).await;
 

@@ -32,12 +32,22 @@ impl Leader {
     }
 
     /// Sends the plan.
-    pub(in crate::runtime) fn send(&self, runtime: &impl Runtime) {
+    fn send(&self, runtime: &impl Runtime) {
         runtime.volumes().manager().expect("this test needs volumes").apply(CLUSTER, self.plan.clone());
     }
 
     /// Attaches a new volume. The path selects its kind: a disk has none.
     pub(in crate::runtime) fn attach(&mut self, runtime: &impl Runtime, path: &str) -> VolumeSpec {
+        self.attach_from(runtime, path, None)
+    }
+
+    /// Attaches a volume whose newest checkpoint is `head`.
+    pub(in crate::runtime) fn attach_from(
+        &mut self,
+        runtime: &impl Runtime,
+        path: &str,
+        head: Option<v1::Checkpoint>,
+    ) -> VolumeSpec {
         let (kind, on_wire) = match path {
             "" => (VolumeKind::Disk, v1::VolumeKind::Disk),
             HOME => (VolumeKind::Home, v1::VolumeKind::Home),
@@ -52,6 +62,7 @@ impl Leader {
             size_bytes: SIZE,
             pin: 1,
             attachment: 1,
+            head,
             next_sequence: 1,
             ..v1::VolumeAssignment::default()
         });
