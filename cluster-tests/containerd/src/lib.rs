@@ -155,7 +155,10 @@ impl Containerd {
         fs::create_dir_all(dir).expect("root can create it");
         mount(Some(dir), dir, none, MsFlags::MS_BIND, none).expect("root can bind it");
         self.shared.push(dir.to_owned());
-        mount(none, dir, none, MsFlags::MS_SHARED, none).expect("root can share it");
+        // Below a shared mount, it first has to leave that mount's peer group, or every later mount would appear twice.
+        for propagation in [MsFlags::MS_PRIVATE, MsFlags::MS_SHARED] {
+            mount(none, dir, none, propagation, none).expect("root can share it");
+        }
         self.restart();
     }
 
