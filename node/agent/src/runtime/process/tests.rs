@@ -114,6 +114,15 @@ fn fresh_id() -> String {
 impl Drop for Agent {
     /// Control groups are not in the test's temporary directory.
     fn drop(&mut self) {
+        let guards = &self.runtime.shared.guards;
+        if std::thread::panicking() {
+            // The sandboxes of a failed test would keep its volumes mounted.
+            guards
+                .living()
+                .iter()
+                .filter_map(|id| guards.handle(id))
+                .for_each(|shim| shim.signal(Signal::SIGKILL));
+        }
         for id in fs::read_dir(self.runtime.shared.guards.data_dir.join("sandboxes")).unwrap().flatten() {
             let spec = order(&id.file_name().to_string_lossy(), "").spec;
             for group in self.runtime.shared.hierarchy.groups(&spec, 1) {

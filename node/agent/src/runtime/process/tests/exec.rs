@@ -105,6 +105,7 @@ async fn input_goes_in_and_ends_and_binary_data_stays_as_it_is() {
     let ((), read, end) = timeout(TIMEOUT, all).await.unwrap();
     assert_eq!((read.unwrap(), end), (sent.len(), Ok(0)));
     assert!(received == sent);
+    agent.runtime.remove(&id, Duration::ZERO).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -141,6 +142,7 @@ async fn a_terminal_has_its_size_and_passes_keys_on() {
     };
     let ((), end) = tokio::join!(typed, end);
     assert_eq!(end, Ok(6));
+    agent.runtime.remove(&id, Duration::ZERO).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -202,6 +204,7 @@ async fn what_can_not_be_run_says_why() {
     assert!(matches!(&error, ExecError::CanNotStart(why) if why.contains("/no/such")), "{error:?}");
     let error = refused(ExecSpec { user: "nobody".to_owned(), ..sh("true") }).await;
     assert!(matches!(error, ExecError::NotSupported(_)), "{error:?}");
+    agent.runtime.remove(&id, Duration::ZERO).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]

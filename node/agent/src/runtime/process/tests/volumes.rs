@@ -7,11 +7,10 @@ use super::*;
 use crate::runtime::volumes::testing::{Leader, output, run_in, shut_down};
 use crate::spec::{HOME, VolumeSpec};
 
-/// The sandbox expires, so that a failed test leaves no process.
 fn with_volumes(id: &str, script: &str, volumes: &[VolumeSpec]) -> Order {
     let mut order = order(id, script);
     Arc::make_mut(&mut order.spec).volumes = volumes.to_vec();
-    Order { expires_at: Some(BootTime::now().after(Duration::from_mins(5))), ..order }
+    order
 }
 
 async fn started(data_dir: &Path) -> (Agent, Vec<Recovered>) {
