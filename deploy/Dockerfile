@@ -12,9 +12,10 @@ RUN --mount=type=cache,target=/usr/local/cargo/registry \
     && cp target/release/sandkeeper /usr/local/bin/sandkeeper
 
 FROM debian:bookworm-slim
-# curl is for health checks. procps provides ps for sandboxes and operators.
+# curl is for health checks. procps provides ps for sandboxes and operators. Agents need e2fsprogs and xfsprogs for
+# volumes.
 RUN apt-get update \
-    && apt-get install -y --no-install-recommends ca-certificates curl procps \
+    && apt-get install -y --no-install-recommends ca-certificates curl e2fsprogs procps xfsprogs \
     && rm -rf /var/lib/apt/lists/* \
     && groupadd --gid 10001 sandkeeper \
     && useradd --uid 10001 --gid sandkeeper --no-create-home --home-dir /data --shell /usr/sbin/nologin sandkeeper \

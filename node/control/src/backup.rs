@@ -70,6 +70,12 @@ pub struct BackupInfo {
     pub sandboxes: usize,
     /// Agents in it.
     pub agents: usize,
+    /// Volumes in it, including homes and disks.
+    pub volumes: usize,
+    /// Volume snapshots in it.
+    pub volume_snapshots: usize,
+    /// The URL of the store that has their data.
+    pub volume_store: Option<String>,
     /// The length of the file.
     pub bytes: u64,
 }
@@ -144,6 +150,9 @@ fn info(file: &SnapshotFile, state: &State) -> BackupInfo {
         last_event_nanos: state.last_time().0,
         sandboxes: state.sandbox_count(),
         agents: state.agent_count(),
+        volumes: state.volume_count(),
+        volume_snapshots: state.volume_snapshot_count(),
+        volume_store: state.volume_store().map(str::to_owned),
         bytes: file.length(),
     }
 }

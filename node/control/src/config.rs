@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 pub use sandkeeper_statemachine::{CLUSTER_VERSION, Placement};
+use sandkeeper_store::StoreUrl;
 
 /// Clients and agents (gRPC).
 pub const DEFAULT_API_PORT: u16 = 7600;
@@ -37,6 +38,12 @@ pub const DEFAULT_ORPHAN_GRACE: Duration = Duration::from_secs(60);
 pub const DEFAULT_REQUEST_RETENTION: Duration = Duration::from_secs(600);
 /// The same for ids that the server made: only a retry inside the cluster can bring them again.
 pub const DEFAULT_SERVER_REQUEST_RETENTION: Duration = Duration::from_secs(60);
+/// How often an attached volume is checkpointed while it changes. This bounds the writes that are lost with an agent.
+pub const DEFAULT_CHECKPOINT_INTERVAL: Duration = Duration::from_secs(60);
+/// How long unreferenced objects stay in the volume store, and so how long the volumes of a backup can be restored.
+pub const DEFAULT_VOLUME_RETENTION: Duration = Duration::from_hours(7 * 24);
+/// How often the leader collects garbage in the volume store. Each run lists all of the cluster's objects.
+pub const DEFAULT_VOLUME_GC_INTERVAL: Duration = Duration::from_hours(1);
 
 /// Everything that a control node is told.
 #[derive(Clone, Debug)]
@@ -86,6 +93,14 @@ pub struct Config {
     pub request_retention: Duration,
     /// See [`DEFAULT_SERVER_REQUEST_RETENTION`].
     pub server_request_retention: Duration,
+    /// The volume store that this node records in the state when it leads. `None` keeps the recorded one.
+    pub volume_store: Option<StoreUrl>,
+    /// See [`DEFAULT_CHECKPOINT_INTERVAL`].
+    pub checkpoint_interval: Duration,
+    /// See [`DEFAULT_VOLUME_RETENTION`].
+    pub volume_retention: Duration,
+    /// See [`DEFAULT_VOLUME_GC_INTERVAL`].
+    pub volume_gc_interval: Duration,
 }
 
 impl Config {
@@ -115,6 +130,10 @@ impl Config {
             orphan_grace: DEFAULT_ORPHAN_GRACE,
             request_retention: DEFAULT_REQUEST_RETENTION,
             server_request_retention: DEFAULT_SERVER_REQUEST_RETENTION,
+            volume_store: None,
+            checkpoint_interval: DEFAULT_CHECKPOINT_INTERVAL,
+            volume_retention: DEFAULT_VOLUME_RETENTION,
+            volume_gc_interval: DEFAULT_VOLUME_GC_INTERVAL,
         }
     }
 }

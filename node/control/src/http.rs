@@ -21,6 +21,7 @@ use crate::metrics::{Metrics, Sources};
 use crate::raft::{REMOVED, RaftNode, ReadError};
 use crate::sessions::Sessions;
 use crate::storage::log::LogStore;
+use crate::wall_clock::wall;
 
 /// What `/readyz` may take: orchestrators use timeouts of a second or more.
 const READY_TIMEOUT: Duration = Duration::from_secs(1);
@@ -96,6 +97,8 @@ async fn metrics(Shared(pages): Shared<Pages>) -> impl IntoResponse {
         status: &status,
         state: &state,
         sessions: pages.sessions.count(),
+        failing_transfers: pages.sessions.failing_transfers(),
+        now: wall(),
         queue: pages.queue.len(),
         log: pages.log.stats(),
         log_unfinished: pages.log.unfinished_for().unwrap_or_default(),

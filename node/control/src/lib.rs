@@ -13,6 +13,7 @@
 //! | `clock`, `disk`, `verification` | surveys of the peers: time, disk space, digests |
 //! | `decider` | turns commands into log entries, on the leader |
 //! | `commands`, `versions` | routes commands to the leader; raises the cluster version |
+//! | `volume_store` | records the volume store and collects its garbage, on the leader |
 //! | `sessions` | the registry of connected agents, and their tunnels |
 //! | `applier` | reconciles agents with the state, on the leader |
 //! | `agents`, `api`, `http` | the services for agents, clients and monitoring |
@@ -43,6 +44,7 @@ mod sessions;
 pub mod storage;
 mod verification;
 mod versions;
+mod volume_store;
 mod waiters;
 mod wall_clock;
 mod wire;

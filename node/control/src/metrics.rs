@@ -1,7 +1,9 @@
-//! All metrics of a control node: every name stands in this file.
+//! All metrics of a control node: every name stands in this file or in `volumes`.
 //!
 //! Counters and histograms are typed handles that others take by `Arc<Metrics>`. Gauges that follow from the state, from
 //! Raft or from the log are computed when they are scraped, so that nobody has to keep them.
+
+mod volumes;
 
 use std::fmt::{self, Write};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,8 +16,9 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::Registry;
-use sandkeeper_statemachine::{AgentStatus, Capacity, Phase, State};
+use sandkeeper_statemachine::{AgentStatus, Capacity, Phase, State, Timestamp};
 
+use self::volumes::VolumeMetrics;
 use crate::raft::node::{NodeStatus, Role};
 use crate::storage::log::LogStats;
 use crate::storage::space::DiskUsage;
@@ -108,6 +111,7 @@ pub struct Metrics {
     pub digest_disagreements: Counter,
     /// How far this node's clock was ahead of the agreed time when it led last and asked last, seconds.
     pub clock_skew_seconds: Gauge<f64, AtomicU64>,
+    pub(crate) volumes: VolumeMetrics,
     registry: Registry,
     scraped: Scraped,
     /// One scrape at a time, so that none sees the numbers of another.
@@ -160,6 +164,10 @@ pub struct Sources<'a> {
     pub state: &'a State,
     /// Agents that have a session with this node.
     pub sessions: usize,
+    /// Their volume transfers whose last attempt failed.
+    pub failing_transfers: usize,
+    /// The time of the scrape.
+    pub now: Timestamp,
     /// Commands that wait for the decider.
     pub queue: usize,
     /// The log.
@@ -204,6 +212,7 @@ impl Metrics {
             digest_confirmed_revision: Number::default(),
             digest_disagreements: Counter::default(),
             clock_skew_seconds: Gauge::default(),
+            volumes: VolumeMetrics::default(),
             registry: Registry::with_prefix(PREFIX),
             scraped: Scraped::default(),
             scrape: Mutex::default(),
@@ -255,6 +264,7 @@ impl Metrics {
             "Offset of this node's clock ahead of the agreed time, as last measured by the leader",
             self.clock_skew_seconds.clone(),
         );
+        self.volumes.register(to);
         self.scraped.register(to);
     }
 
@@ -265,6 +275,7 @@ impl Metrics {
     pub fn scrape(&self, sources: &Sources<'_>) -> Result<String, fmt::Error> {
         let _one = self.scrape.lock();
         self.scraped.compute(sources);
+        self.volumes.compute(sources.state, sources.now, sources.failing_transfers);
         let mut text = String::new();
         prometheus_client::encoding::text::encode(&mut text, &self.registry)?;
         Ok(text)
@@ -395,19 +406,17 @@ impl Scraped {
 
     fn compute_state(&self, state: &State) {
         self.revision.set(state.revision());
-        for phase in
-            [Phase::Pending, Phase::Allocated, Phase::Running, Phase::Terminating, Phase::Failed, Phase::Lost]
-        {
+        for &phase in Phase::ALL {
             set(&self.sandboxes, "phase", phase.as_str(), state.count_in(phase));
         }
         let lost = state.agents().filter(|agent| agent.status == AgentStatus::Lost).count() as u64;
         set(&self.agents, "status", "READY", state.agent_count() as u64 - lost);
         set(&self.agents, "status", "LOST", lost);
         self.agents_cordoned.set(state.agents().filter(|agent| agent.cordoned).count() as u64);
-        let capacity = state.capacity();
-        set_capacity(&self.capacity_total, capacity.total);
-        set_capacity(&self.capacity_allocated, capacity.allocated);
-        set_capacity(&self.capacity_free, capacity.free);
+        let (capacity, disk) = (state.capacity(), state.disk_capacity());
+        set_capacity(&self.capacity_total, capacity.total, disk.total);
+        set_capacity(&self.capacity_allocated, capacity.allocated, disk.allocated);
+        set_capacity(&self.capacity_free, capacity.free, disk.free);
         self.requests.set(state.request_count() as u64);
     }
 }
@@ -416,10 +425,11 @@ fn set(family: &Numbers, name: &'static str, value: &'static str, number: u64) {
     family.get_or_create(&OneLabel { name, value }).set(number);
 }
 
-fn set_capacity(family: &Numbers, capacity: Capacity) {
+fn set_capacity(family: &Numbers, capacity: Capacity, disk_bytes: u64) {
     set(family, "resource", "slots", capacity.slots);
     set(family, "resource", "cpu_millis", capacity.cpu_millis);
     set(family, "resource", "memory_bytes", capacity.memory_bytes);
+    set(family, "resource", "disk_bytes", disk_bytes);
 }
 
 #[cfg(test)]
@@ -465,6 +475,8 @@ mod tests {
             serves: true,
             state: &world.state,
             sessions: 2,
+            failing_transfers: 3,
+            now: world.state.last_time(),
             queue: 5,
             log,
             log_unfinished: Duration::from_millis(250),
@@ -491,6 +503,8 @@ mod tests {
             "sandkeeper_disk_free_bytes 70",
             "sandkeeper_disk_low_water_bytes 80",
             "sandkeeper_disk_low 1",
+            "sandkeeper_sandboxes{phase=\"STOPPED\"} 0",
+            "sandkeeper_volume_transfers_failing 3",
         ];
         for line in expected {
             assert!(text.lines().any(|found| found == line), "{line} is missing in:\n{text}");

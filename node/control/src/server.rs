@@ -37,6 +37,7 @@ use crate::storage::lock::DataDirLock;
 use crate::storage::log::{LogOptions, LogStore};
 use crate::storage::snapshot::SnapshotStore;
 use crate::storage::space::DiskSpace;
+use crate::volume_store::StoreTasks;
 use crate::waiters::Waiters;
 use crate::{verification, versions};
 
@@ -268,15 +269,18 @@ impl Parts {
             lost_after: config.lost_after,
             clocks: clocks.clone(),
             orphan_grace: config.orphan_grace,
+            checkpoint_interval: config.checkpoint_interval,
             turns: Turns::default(),
             stop: stop_api.clone(),
             tasks: tasks.clone(),
         };
         let (replica, waiters) = (raft.replica().clone(), Waiters::default());
+        let volume_waiters = Waiters::default();
         let wakes = dispatch::Wakes {
             sessions: sessions.clone(),
             leads: raft.leadership(),
             waiters: waiters.clone(),
+            volume_waiters: volume_waiters.clone(),
             metrics: Arc::clone(&metrics),
         };
         let follows = dispatch::run(raft.history().clone(), replica.clone(), wakes, stop_api.clone());
@@ -293,6 +297,14 @@ impl Parts {
             stop_api.clone(),
         );
         tasks.spawn_on(losses, threads);
+        let store_tasks = StoreTasks {
+            raft: raft.clone(),
+            commands: commands.clone(),
+            clocks: clocks.clone(),
+            metrics: Arc::clone(&metrics),
+            config: config.clone(),
+        };
+        tasks.spawn_on(store_tasks.run(stop_api.clone()), threads);
 
         let api = Api::new(api::Parts {
             raft: raft.clone(),
@@ -304,8 +316,10 @@ impl Parts {
                 caller: config.request_retention,
                 server: config.server_request_retention,
             },
+            volume_retention: config.volume_retention,
             searcher,
             waiters,
+            volume_waiters,
             stop: stop_api.clone(),
         });
         let served = api::serve(listeners.api, api, gate, stop_api.clone());

@@ -1,6 +1,7 @@
-//! Who waits for one sandbox to change. Thousands may, and each is woken when its own sandbox changes, not with every entry.
+//! Calls that wait for one sandbox or volume to change. Each is woken only by events about its own subject.
 
 use std::collections::HashMap;
+use std::hash::Hash;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
@@ -10,27 +11,33 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::replica::{Replica, View};
 
-type BySandbox = HashMap<SandboxId, Vec<Arc<Notify>>>;
+type ById<Id> = HashMap<Id, Vec<Arc<Notify>>>;
 
 /// See the module. Cheap to clone.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Waiters {
-    by_sandbox: Arc<Mutex<BySandbox>>,
+#[derive(Clone, Debug)]
+pub(crate) struct Waiters<Id = SandboxId> {
+    by_id: Arc<Mutex<ById<Id>>>,
+}
+
+impl<Id> Default for Waiters<Id> {
+    fn default() -> Self {
+        Self { by_id: Arc::default() }
+    }
 }
 
 /// One that waits; it is forgotten with this.
-struct Place<'a> {
-    waiters: &'a Waiters,
-    id: &'a SandboxId,
+struct Place<'a, Id: Hash + Eq> {
+    waiters: &'a Waiters<Id>,
+    id: &'a Id,
     woken: Arc<Notify>,
 }
 
-impl Waiters {
-    /// Looks at the newest view, and again after each change of the sandbox, until `look` finds what it wants. `None`: it has not by
+impl<Id: Clone + Hash + Eq> Waiters<Id> {
+    /// Looks at the newest view, and again after each change of the subject, until `look` finds what it wants. `None`: it has not by
     /// `deadline`.
     pub(crate) async fn until<T>(
         &self,
-        id: &SandboxId,
+        id: &Id,
         replica: &Replica,
         deadline: Instant,
         mut look: impl FnMut(&View) -> Option<T>,
@@ -46,9 +53,9 @@ impl Waiters {
         }
     }
 
-    /// After an event about the sandbox was published.
-    pub(crate) fn wake(&self, id: &SandboxId) {
-        if let Some(waiting) = self.by_sandbox.lock().get(id) {
+    /// After an event about the subject was published.
+    pub(crate) fn wake(&self, id: &Id) {
+        if let Some(waiting) = self.by_id.lock().get(id) {
             for woken in waiting {
                 woken.notify_one();
             }
@@ -57,25 +64,25 @@ impl Waiters {
 
     /// After events that are not known one by one.
     pub(crate) fn wake_all(&self) {
-        for woken in self.by_sandbox.lock().values().flatten() {
+        for woken in self.by_id.lock().values().flatten() {
             woken.notify_one();
         }
     }
 
-    fn take_place<'a>(&'a self, id: &'a SandboxId) -> Place<'a> {
+    fn take_place<'a>(&'a self, id: &'a Id) -> Place<'a, Id> {
         let woken = Arc::new(Notify::new());
-        self.by_sandbox.lock().entry(id.clone()).or_default().push(Arc::clone(&woken));
+        self.by_id.lock().entry(id.clone()).or_default().push(Arc::clone(&woken));
         Place { waiters: self, id, woken }
     }
 }
 
-impl Drop for Place<'_> {
+impl<Id: Hash + Eq> Drop for Place<'_, Id> {
     fn drop(&mut self) {
-        let mut by_sandbox = self.waiters.by_sandbox.lock();
-        let Some(waiting) = by_sandbox.get_mut(self.id) else { return };
+        let mut by_id = self.waiters.by_id.lock();
+        let Some(waiting) = by_id.get_mut(self.id) else { return };
         waiting.retain(|woken| !Arc::ptr_eq(woken, &self.woken));
         if waiting.is_empty() {
-            by_sandbox.remove(self.id);
+            by_id.remove(self.id);
         }
     }
 }
@@ -118,7 +125,7 @@ mod tests {
         waiters.wake(&web);
         assert!(wait.await.unwrap());
         assert_eq!(*looks.lock(), 2);
-        assert!(waiters.by_sandbox.lock().is_empty());
+        assert!(waiters.by_id.lock().is_empty());
     }
 
     #[tokio::test(start_paused = true)]
@@ -130,6 +137,6 @@ mod tests {
         let (waiters, deadline) = (Waiters::default(), Instant::now() + Duration::from_secs(1));
         let found = waiters.until(&web, &replica, deadline, |_| None::<()>).await;
         assert!(found.is_none());
-        assert!(waiters.by_sandbox.lock().is_empty());
+        assert!(waiters.by_id.lock().is_empty());
     }
 }

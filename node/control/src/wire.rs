@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 
 use prost_types::Duration as WireDuration;
 use sandkeeper_proto::v1::{self, probe::Check as WireCheck};
-use sandkeeper_statemachine::{Check, Connection, InvalidName, NetworkMode, Probe, Resources};
+use sandkeeper_statemachine::{
+    Check, Checkpoint, Connection, InvalidName, NetworkMode, Probe, Resources, VolumeKind,
+};
 
 pub(crate) const NANOS_PER_SECOND: i64 = 1_000_000_000;
 
@@ -62,6 +64,21 @@ pub(crate) fn wire_probe(probe: &Probe) -> v1::Probe {
         timeout: Some(duration(probe.timeout)),
         failure_threshold: probe.failure_threshold,
     }
+}
+
+/// Encodes the kind of a volume.
+pub(crate) fn volume_kind(kind: VolumeKind) -> v1::VolumeKind {
+    match kind {
+        VolumeKind::Named => v1::VolumeKind::Named,
+        VolumeKind::Home => v1::VolumeKind::Home,
+        VolumeKind::Disk => v1::VolumeKind::Disk,
+    }
+}
+
+/// Encodes a checkpoint.
+pub(crate) fn checkpoint(checkpoint: &Checkpoint) -> v1::Checkpoint {
+    let Checkpoint { name, digest, time, size_bytes, used_bytes, uploaded_bytes } = checkpoint.clone();
+    v1::Checkpoint { name, digest, time: time.0, size_bytes, used_bytes, uploaded_bytes }
 }
 
 /// Prefixes the error of a parsed name with its field.

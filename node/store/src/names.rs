@@ -13,7 +13,7 @@ use std::num::NonZeroU64;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::checkpoint::Target;
+use crate::checkpoint::{CheckpointRef, Target};
 
 /// The name of a manifest or pack, without its cluster. Stored formats use this type, so they cannot refer to the
 /// objects of another cluster.
@@ -58,6 +58,14 @@ impl ObjectId {
         let (cluster, id) =
             (cluster.parse().ok()?, Self { owner: owner.parse().ok()?, sequence, attempt, pack });
         (id.name(cluster) == name).then_some((cluster, id))
+    }
+}
+
+impl CheckpointRef {
+    /// Where the checkpoint was written. `None` if its name is not that of a manifest.
+    pub fn target(&self) -> Option<Target> {
+        let (cluster, ObjectId { owner, sequence, pack, .. }) = ObjectId::parse(&self.name)?;
+        pack.is_none().then_some(Target { cluster, owner, sequence })
     }
 }
 

@@ -41,6 +41,8 @@ pub struct AgentGate {
     pub clocks: Clocks,
     /// How long an orphan may stay on an agent.
     pub orphan_grace: Duration,
+    /// How often agents checkpoint attached volumes.
+    pub checkpoint_interval: Duration,
     /// Limits how many agents register at once.
     pub turns: Turns,
     /// Ends all sessions.
@@ -58,8 +60,10 @@ impl AgentGate {
             clock: self.clocks.of(term, self.replica.look(|view| view.state.last_time())),
             knowledge: self.knowledge.clone(),
             turns: self.turns.clone(),
+            copies: self.sessions.copies.clone(),
             lost_after: self.lost_after,
             orphan_grace: self.orphan_grace,
+            checkpoint_interval: self.checkpoint_interval,
         }
     }
 }

@@ -26,6 +26,7 @@ pub(super) fn agent_spec(hello: &v1::Hello) -> Result<AgentSpec, String> {
             cpu_millis: capacity.cpu_millis,
             memory_bytes: capacity.memory_bytes,
         },
+        disk_bytes: (capacity.disk_bytes > 0).then_some(capacity.disk_bytes),
         labels: hello.labels.clone().into(),
         pool,
         runtime: hello.runtime.clone(),

@@ -19,7 +19,7 @@ use super::gate::AgentGate;
 use super::goodbye::{farewell, goodbye, not_yet, superseded};
 use super::hello::agent_spec;
 use super::session;
-use crate::sessions::{Dirty, NotEntered, OUTBOX, Session};
+use crate::sessions::{NotEntered, OUTBOX, Session, VolumeActivities};
 
 /// How long an agent may take to say hello, and a new cluster to be created.
 const HELLO: Duration = Duration::from_secs(10);
@@ -159,9 +159,10 @@ impl AgentService for AgentGate {
             number: hello.session,
             connection_id,
             outbox,
-            dirty: Dirty::default(),
+            dirty: Arc::default(),
             ended: CancellationToken::new(),
             heard: Mutex::new(Instant::now()),
+            volumes: VolumeActivities::default(),
         });
         if let Err(refused) = self.sessions.enter(Arc::clone(&session), self.lost_after / 2) {
             send_first(&session.outbox, not_entered(refused, &session.spec));

@@ -177,6 +177,9 @@ fn hear(
                 gate.knowledge.set_images(&session.spec.agent_id, reporter(session), heartbeat.images);
                 *reported_images = heartbeat.image_digest;
             }
+            if let Some(status) = heartbeat.volumes {
+                session.volumes.replace(status);
+            }
             if let Some(worker) = worker {
                 worker.beat(heartbeat.number);
             }

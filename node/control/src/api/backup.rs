@@ -32,6 +32,7 @@ impl Api {
             history_digest: digests.history.to_string(),
             state_digest: digests.state.to_string(),
             bytes: file.length(),
+            volume_retention_seconds: parts.volume_retention.as_secs(),
         };
         let first = v1::BackupResponse { header: Some(header), data: Vec::new() };
         Ok(stream::once(async { Ok(first) }).chain(bytes(file, parts.stop.clone())).boxed())

@@ -14,6 +14,8 @@ use super::status::rejected;
 pub const DEFAULT_DEADLINE: Duration = Duration::from_secs(10);
 /// The same for requests that wait for an agent: STRONG creates, WaitSandbox.
 pub const DEFAULT_LONG_DEADLINE: Duration = Duration::from_mins(1);
+/// The same for requests that wait for a checkpoint.
+pub(super) const DEFAULT_CHECKPOINT_DEADLINE: Duration = Duration::from_mins(10);
 /// The longest that a request may ask for.
 pub const MAX_DEADLINE: Duration = Duration::from_hours(24);
 /// The metadata key with which a gateway says for whom it asks.

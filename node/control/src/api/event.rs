@@ -3,6 +3,7 @@
 use futures::stream::BoxStream;
 use sandkeeper_proto::encoded::event_service_server::EventService;
 use sandkeeper_proto::{encoded, v1};
+use sandkeeper_statemachine::VOLUMES_SINCE;
 use tonic::{Request, Response, Status};
 
 use super::Api;
@@ -34,6 +35,11 @@ impl EventService for Api {
         let filter = Filter::of_list(request.filter.as_ref()).map_err(|rejection| rejected(&rejection))?;
         let limit = list_limit(request.limit).map_err(|rejection| rejected(&rejection))?;
         let read = self.read(request.read, call.deadline).await?;
+        if filter.volume.is_some() && read.state.cluster_version() < VOLUMES_SINCE {
+            // There are no such events yet, and an older peer would ignore this part of the filter.
+            let header = Some(self.header(&read));
+            return Ok(Response::new(v1::ListEventsResponse { header, ..v1::ListEventsResponse::default() }));
+        }
         let newest = read.state.revision();
         let newest =
             if request.before_revision == 0 { newest } else { newest.min(request.before_revision - 1) };

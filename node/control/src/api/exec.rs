@@ -127,6 +127,7 @@ fn agent_of_running(sandbox: &Sandbox) -> Result<&AgentId, Status> {
     let name = is.as_str();
     let advice = match is {
         Phase::Pending | Phase::Allocated => "wait until it runs (`sandkeeper wait`)",
+        Phase::Stopping | Phase::Stopped => "start it first (`sandkeeper start`)",
         _ => "`sandkeeper explain` shows why; `sandkeeper reset` restarts it without its files",
     };
     let text =

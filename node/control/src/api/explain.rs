@@ -53,7 +53,8 @@ impl Api {
         read: &Read,
         call: &Call,
     ) -> Result<v1::ExplainSandboxResponse, Status> {
-        let Explanation { sandbox, summary, agents, pool_agents, advice } = explained;
+        let Explanation { sandbox, mut summary, agents, pool_agents, advice } = explained;
+        summary.extend(self.awaited_transfers(&read.state, &sandbox));
         let filter = Filter { sandbox: Some(sandbox.id.clone()), ..Filter::default() };
         // They only say since when, which need not be known.
         let events = self.newest_events(&filter, read, call).await.unwrap_or_default();
@@ -125,7 +126,7 @@ impl Api {
         }))
     }
 
-    /// Oldest first.
+    /// Oldest first, without the events about volumes.
     async fn newest_events(
         &self,
         filter: &Filter,
@@ -134,7 +135,7 @@ impl Api {
     ) -> Result<Vec<v1::Event>, Status> {
         let found = self.parts().searcher.events(read.state.revision(), filter, EVENTS, call.deadline);
         let found = self.unless_stopped(found).await?.map_err(|error| history_status(&error))?;
-        Ok(found.events)
+        Ok(found.events.into_iter().filter(|event| event.volume.is_none()).collect())
     }
 }
 
@@ -146,6 +147,8 @@ fn phase_after(event: &v1::Event) -> Option<v1::Phase> {
         EventType::SandboxFailed => Some(v1::Phase::Failed),
         EventType::SandboxLost => Some(v1::Phase::Lost),
         EventType::SandboxTerminating => Some(v1::Phase::Terminating),
+        EventType::SandboxStopping => Some(v1::Phase::Stopping),
+        EventType::SandboxStopped => Some(v1::Phase::Stopped),
         _ => None,
     }
 }

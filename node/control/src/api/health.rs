@@ -12,12 +12,13 @@ use tonic_health::server::HealthReporter;
 use super::{Api, WITHOUT_LEADER};
 
 /// The services that clients and agents may know of. Health is told for each of them, and for "" (all).
-pub const PUBLIC_SERVICES: [&str; 5] = [
+pub const PUBLIC_SERVICES: [&str; 6] = [
     "sandkeeper.v1.SandboxService",
     "sandkeeper.v1.EventService",
     "sandkeeper.v1.FleetService",
     "sandkeeper.v1.AgentService",
     "sandkeeper.v1.ClusterService",
+    "sandkeeper.v1.VolumeService",
 ];
 
 /// What peers say among themselves is nobody else's business.

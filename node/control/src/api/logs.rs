@@ -6,6 +6,7 @@ use futures::stream::BoxStream;
 use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::exec_output::Output;
 use sandkeeper_proto::v1::open_tunnel::Kind;
+use sandkeeper_statemachine::Phase;
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
@@ -23,6 +24,14 @@ impl Api {
         let wanted = only_sandbox_ref(wire.r#ref.as_ref()).map_err(|rejection| rejected(&rejection))?;
         let read = self.read(None, deadline).await?;
         let sandbox = find(&read.state, &wanted).map_err(|rejection| rejected(&rejection))?;
+        if sandbox.status.phase == Phase::Stopped {
+            let text = format!(
+                "sandbox {} is STOPPED, and a stopped sandbox keeps no log; start it with `sandkeeper start`",
+                sandbox.spec.name
+            );
+            let problem = Problem::new(Code::FailedPrecondition, "NOT_RUNNING", text);
+            return Err(problem.with("phase", &Phase::Stopped.as_str()).status());
+        }
         let Some(agent) = &sandbox.status.agent else {
             let text =
                 format!("sandbox {} has not been assigned to an agent yet, so it has no output", sandbox.id);

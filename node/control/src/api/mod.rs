@@ -5,6 +5,7 @@
 //! | `convert` | wire types to core types and back: the only place where both are known |
 //! | `status`, `call` | refusals as gRPC says them; deadlines and actors |
 //! | `sandbox`, `batch`, `create_stream`, `wait`, `list`, `pages`, `logs`, `explain`, `exec`, `tunnel` | `SandboxService` |
+//! | `volume`, `checkpoint`, `activity` | `VolumeService`, waits for checkpoints, and what agents report about transfers |
 //! | `event`, `watch`, `scan` | `EventService` |
 //! | `fleet` | `FleetService` |
 //! | `cluster` | `ClusterService` |
@@ -13,9 +14,11 @@
 //! Architecture invariants: nothing here changes the state but through [`Commands`]. Every wait has a deadline and ends
 //! at shutdown. No request holds the node up: what is slow is cut off, what is long is cut into pieces.
 
+mod activity;
 mod backup;
 mod batch;
 mod call;
+mod checkpoint;
 mod cluster;
 pub mod convert;
 mod create_stream;
@@ -37,6 +40,7 @@ pub(crate) mod testing;
 mod tests;
 mod tunnel;
 mod unknown;
+mod volume;
 mod wait;
 mod watch;
 
@@ -45,7 +49,7 @@ use std::time::Duration;
 
 use sandkeeper_failpoints::{Bug, planted};
 use sandkeeper_proto::v1;
-use sandkeeper_statemachine::{Command, Outcome, Request, Revision, State};
+use sandkeeper_statemachine::{Command, Outcome, Request, Revision, State, VolumeCommand, VolumeId};
 use tokio::sync::Semaphore;
 use tokio::sync::watch::Sender;
 use tokio::time::{Instant, interval, timeout};
@@ -110,10 +114,14 @@ pub struct Parts {
     pub metrics: Arc<Metrics>,
     /// How long requests are remembered.
     pub retention: Retention,
+    /// How long unreferenced checkpoints stay in the volume store.
+    pub volume_retention: Duration,
     /// Finds events.
     pub searcher: Searcher,
     /// Who waits for a sandbox is woken here.
     pub(crate) waiters: Waiters,
+    /// Wakes calls that wait for a checkpoint.
+    pub(crate) volume_waiters: Waiters<VolumeId>,
     /// Ends all streams and waits.
     pub stop: CancellationToken,
 }
@@ -262,7 +270,23 @@ fn kind_of(command: &Command) -> &'static str {
         Command::UncordonAgent(_) => "uncordon_agent",
         Command::DrainAgent { .. } => "drain_agent",
         Command::RecoverAgent(_) => "recover_agent",
-        Command::RemoveAgent { .. } => "remove_agent",
+        Command::RemoveAgent { .. } | Command::RemoveAgentDiscardingVolumes { .. } => "remove_agent",
+        Command::StopSandbox { .. } => "stop_sandbox",
+        Command::StartSandbox { .. } => "start_sandbox",
+        Command::ForkSandbox { .. } => "fork_sandbox",
+        Command::Volume(command) => match **command {
+            VolumeCommand::Create { .. } => "create_volume",
+            VolumeCommand::Delete(_) => "delete_volume",
+            VolumeCommand::Resize { .. } => "resize_volume",
+            VolumeCommand::RequestCheckpoint(_) => "checkpoint_volume",
+            VolumeCommand::Unpin(_) => "unpin_volume",
+            VolumeCommand::CreateSnapshot { .. } => "create_volume_snapshot",
+            VolumeCommand::DeleteSnapshot(_) => "delete_volume_snapshot",
+            VolumeCommand::ConfigureStore { .. }
+            | VolumeCommand::Offer(_)
+            | VolumeCommand::StartSalvage { .. }
+            | VolumeCommand::FinishSalvage { .. } => "internal",
+        },
         Command::ConfirmRestore => "confirm_restore",
         Command::RehomeAgents { .. } => "rehome_agents",
         Command::ListUnknown { .. } => "list_unknown",

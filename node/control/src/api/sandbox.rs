@@ -11,7 +11,7 @@ use sandkeeper_statemachine::{
 use tokio::time::Instant;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::call::{Call, DEFAULT_DEADLINE, DEFAULT_LONG_DEADLINE};
+use super::call::{Call, DEFAULT_CHECKPOINT_DEADLINE, DEFAULT_DEADLINE, DEFAULT_LONG_DEADLINE};
 use super::convert::target::{find, only_sandbox_ref};
 use super::convert::{Retention, create, sandbox as convert};
 use super::status::{fault, rejected};
@@ -67,7 +67,7 @@ impl Api {
     }
 
     /// The call of a request that changes something, and the command that it asks for.
-    fn command<T>(
+    pub(super) fn command<T>(
         &self,
         request: Request<T>,
         convert: impl FnOnce(T, Actor, &Retention) -> Result<CoreRequest, Rejection>,
@@ -185,6 +185,40 @@ impl SandboxService for Api {
         let Written { sandbox, at, .. } = self.change(command, deadline).await?;
         let header = Some(self.header_written(at));
         Ok(Response::new(v1::ResetSandboxResponse { header, sandbox: Some(sandbox) }))
+    }
+
+    async fn stop_sandbox(
+        &self,
+        request: Request<v1::StopSandboxRequest>,
+    ) -> Answer<v1::StopSandboxResponse> {
+        let (command, deadline) = self.command(request, convert::stop)?;
+        let Written { sandbox, at, .. } = self.change(command, deadline).await?;
+        let header = Some(self.header_written(at));
+        Ok(Response::new(v1::StopSandboxResponse { header, sandbox: Some(sandbox) }))
+    }
+
+    async fn start_sandbox(
+        &self,
+        request: Request<v1::StartSandboxRequest>,
+    ) -> Answer<v1::StartSandboxResponse> {
+        let (command, deadline) = self.command(request, convert::start)?;
+        let Written { sandbox, at, .. } = self.change(command, deadline).await?;
+        let header = Some(self.header_written(at));
+        Ok(Response::new(v1::StartSandboxResponse { header, sandbox: Some(sandbox) }))
+    }
+
+    async fn fork_sandbox(
+        &self,
+        request: Request<v1::ForkSandboxRequest>,
+    ) -> Answer<v1::ForkSandboxResponse> {
+        let call = Call::of(&request, DEFAULT_CHECKPOINT_DEADLINE)?;
+        let wire = request.into_inner();
+        let command = convert::fork(&wire, call.actor.clone(), &self.parts().retention);
+        let command = command.map_err(|rejection| rejected(&rejection))?;
+        let outcome = self.submit_copy(command, wire.from_last_checkpoint, &call).await?;
+        let Written { sandbox, at, .. } = self.written(outcome, call.deadline).await?;
+        let header = Some(self.header_written(at));
+        Ok(Response::new(v1::ForkSandboxResponse { header, sandbox: Some(sandbox) }))
     }
 
     async fn terminate_sandbox(

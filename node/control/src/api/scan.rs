@@ -110,7 +110,10 @@ impl Collected<'_> {
     fn is_first(&self, event: &Event) -> bool {
         let id =
             |wanted: &SandboxId| event.header.subject.sandbox.as_ref().is_some_and(|(id, _)| id == wanted);
-        event.header.previous == 0 && self.filter.sandbox.as_ref().is_some_and(id)
+        // The `previous` of an event about a volume refers to that volume.
+        event.header.previous == 0
+            && event.header.subject.volume.is_none()
+            && self.filter.sandbox.as_ref().is_some_and(id)
     }
 }
 
@@ -118,7 +121,9 @@ impl Collected<'_> {
 fn key_of(filter: &Filter) -> Option<Key> {
     let name = filter.namespace.as_ref().zip(filter.name.as_ref());
     let namespace = filter.namespace.as_ref();
+    let volume = namespace.zip(filter.volume.as_ref());
     (filter.sandbox.as_ref().map(Key::sandbox))
+        .or(volume.map(|(namespace, volume)| Key::volume(namespace, &volume.base, volume.kind)))
         .or(name.map(|(namespace, name)| Key::name(namespace, name)))
         .or(filter.agent.as_ref().map(Key::agent))
         .or(namespace.map(Key::namespace))

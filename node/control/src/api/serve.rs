@@ -14,6 +14,7 @@ use sandkeeper_proto::v1::agent_service_server::{AgentService, AgentServiceServe
 use sandkeeper_proto::v1::cluster_service_server::ClusterServiceServer;
 use sandkeeper_proto::v1::fleet_service_server::FleetServiceServer;
 use sandkeeper_proto::v1::sandbox_service_server::SandboxServiceServer;
+use sandkeeper_proto::v1::volume_service_server::VolumeServiceServer;
 use sandkeeper_transport::{CoalescingSocket, Http2Limits, Keepalive, grpc_server};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
@@ -100,6 +101,7 @@ pub async fn serve<A: AgentService>(
         .add_service(SandboxServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(EventServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(FleetServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
+        .add_service(VolumeServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(ClusterServiceServer::new(api).max_decoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(AgentServiceServer::new(agents).max_decoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(health)

@@ -98,21 +98,30 @@ fn clip(text: &str, most: usize) -> String {
 fn code_of(rejection: &Rejection) -> Code {
     match rejection {
         Rejection::Invalid(_) => Code::InvalidArgument,
-        Rejection::SandboxNotFound(_) | Rejection::AgentNotFound(_) => Code::NotFound,
-        Rejection::NameTaken { .. } | Rejection::RequestIdReused(_) | Rejection::StreamClientExists(_) => {
-            Code::AlreadyExists
-        }
+        Rejection::SandboxNotFound(_)
+        | Rejection::AgentNotFound(_)
+        | Rejection::VolumeNotFound(_)
+        | Rejection::SnapshotNotFound(_) => Code::NotFound,
+        Rejection::NameTaken { .. }
+        | Rejection::RequestIdReused(_)
+        | Rejection::StreamClientExists(_)
+        | Rejection::VolumeExists(_)
+        | Rejection::SnapshotExists { .. } => Code::AlreadyExists,
         Rejection::NoCapacity(_)
         | Rejection::QueueFull
         | Rejection::TooManyRequests
         | Rejection::TooMuchKept
         | Rejection::TooManyAgents
         | Rejection::TooManyStreamClients
+        | Rejection::TooManyVolumes(_)
         | Rejection::StreamWindowFull { .. } => Code::ResourceExhausted,
         Rejection::RevisionMoved { .. } | Rejection::StreamSuperseded(_) => Code::Aborted,
         Rejection::RolledBack { .. }
         | Rejection::FailedPrecondition(_)
         | Rejection::StreamForgotten(_)
+        | Rejection::VolumeInUse { .. }
+        | Rejection::SnapshotInUse { .. }
+        | Rejection::NoVolumeStore
         | Rejection::Acknowledged { .. } => Code::FailedPrecondition,
         Rejection::InBatch { why, .. } => code_of(why),
     }
@@ -152,6 +161,9 @@ fn describe(mut problem: Problem, rejection: &Rejection) -> Problem {
             .with("without_memory", &shortage.memory)
             .with("without_network", &shortage.network)
             .with("without_ports", &shortage.ports)
+            .with("without_volumes", &shortage.volumes.unwrap_or_default().unsupported)
+            .with("without_disk", &shortage.volumes.unwrap_or_default().disk)
+            .with("pinned_elsewhere", &shortage.volumes.unwrap_or_default().pinned)
             .with("waiting", &shortage.waiting),
         Rejection::RevisionMoved { sandbox_id, expected, actual } => problem
             .with("sandbox_id", sandbox_id)
@@ -165,7 +177,18 @@ fn describe(mut problem: Problem, rejection: &Rejection) -> Problem {
         | Rejection::StreamWindowFull { sequence, acknowledged_below } => {
             problem.with("sequence", sequence).with("acknowledged_below", acknowledged_below)
         }
+        Rejection::VolumeNotFound(volume) | Rejection::VolumeExists(volume) => problem.with("volume", volume),
+        Rejection::VolumeInUse { volume, holder, holder_id, holder_phase, .. } => problem
+            .with("volume", volume)
+            .with("holder", holder)
+            .with("holder_id", holder_id)
+            .with("holder_phase", holder_phase),
+        Rejection::SnapshotNotFound(name)
+        | Rejection::SnapshotExists { name, .. }
+        | Rejection::SnapshotInUse { name, .. } => problem.with("snapshot", name),
         Rejection::RolledBack { .. }
+        | Rejection::NoVolumeStore
+        | Rejection::TooManyVolumes(_)
         | Rejection::QueueFull
         | Rejection::TooManyRequests
         | Rejection::TooMuchKept

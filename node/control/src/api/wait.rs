@@ -26,6 +26,8 @@ enum Progress {
     RolledBack(String),
     /// Somebody ended it, or its time was over.
     Ended,
+    /// It was stopped before it ran.
+    Stopped,
 }
 
 /// What a state says of a STRONG create; `None`: not yet known. `made`: the sandbox as it was when the request was decided, which
@@ -44,6 +46,7 @@ fn progress(state: &State, made: &Sandbox, key: &RequestKey) -> Option<Progress>
         // A short program may be over before this replica's readers saw it run; a later generation may not run yet.
         _ if sandbox.status.ever_ran => Some(Progress::Ran),
         Phase::Terminating => Some(Progress::Ended),
+        Phase::Stopping | Phase::Stopped => Some(Progress::Stopped),
         // One that failed is rolled back as soon as nothing is held for it any more.
         Phase::Pending | Phase::Allocated | Phase::Running | Phase::Lost | Phase::Failed => None,
     }
@@ -79,6 +82,11 @@ impl Api {
                 Ok((sandbox, view.revision()))
             }
             Progress::RolledBack(reason) => Err(rejected(&Rejection::RolledBack { reason })),
+            Progress::Stopped => {
+                let text =
+                    format!("sandbox {id} was stopped before it was seen running; it can be started again");
+                Err(Problem::new(Code::FailedPrecondition, "STOPPED", text).with("sandbox_id", id).status())
+            }
             Progress::Ended => {
                 let text = format!("sandbox {id} was terminated before it was seen running");
                 Err(Problem::new(Code::FailedPrecondition, "TERMINATED", text)

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sandkeeper_failpoints::{Bug, planted};
-use sandkeeper_statemachine::{AgentId, Event, EventKind, SandboxId};
+use sandkeeper_statemachine::{AgentId, Event, EventKind, SandboxId, SnapshotEvent, VolumeId};
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -31,7 +31,9 @@ pub(crate) struct Wakes {
     pub(crate) leads: watch::Receiver<Option<LeaderTerm>>,
     /// Callers that wait for a sandbox.
     pub(crate) waiters: Waiters,
-    /// Counted here: what has ended.
+    /// Callers that wait for a checkpoint.
+    pub(crate) volume_waiters: Waiters<VolumeId>,
+    /// Counted here: sandboxes that have ended, checkpoints and broken pins.
     pub(crate) metrics: Arc<Metrics>,
 }
 
@@ -63,6 +65,14 @@ pub(crate) async fn run(history: History, replica: Replica, wakes: Wakes, stop: 
                     for (id, _) in events.iter().filter_map(|event| event.header.subject.sandbox.as_ref()) {
                         wakes.waiters.wake(id);
                     }
+                    for event in events {
+                        if let (Some(volume), EventKind::Volume(what)) =
+                            (&event.header.subject.volume, &event.kind)
+                        {
+                            wakes.metrics.volumes.count(what);
+                            wakes.volume_waiters.wake(&volume.id());
+                        }
+                    }
                     applied.count_as_work().await;
                 }
                 entries.last().map_or(at, crate::history::AppliedEntry::last_revision)
@@ -72,6 +82,7 @@ pub(crate) async fn run(history: History, replica: Replica, wakes: Wakes, stop: 
                 let revision = replica.revision();
                 wake_all(&wakes.sessions);
                 wakes.waiters.wake_all();
+                wakes.volume_waiters.wake_all();
                 revision
             }
         };
@@ -93,10 +104,36 @@ fn wake_all(sessions: &Sessions) {
     }
 }
 
+/// Wakes the workers whose volume plans an event may have changed.
+fn wake_for_volumes(event: &Event, sessions: &Sessions) {
+    let subject = &event.header.subject;
+    let concerns_all = match &event.kind {
+        EventKind::ClusterUpgraded { .. } | EventKind::VolumeStoreConfigured { .. } => true,
+        // Every agent has the ready pools, and any may cache the checkpoint of a deleted snapshot.
+        EventKind::VolumeSnapshot(event) => !matches!(**event, SnapshotEvent::Created { ready: 0, .. }),
+        _ => false,
+    };
+    if concerns_all {
+        sessions.all().iter().for_each(|session| session.dirty.mark_volumes());
+    } else if let Some(volume) = &subject.volume {
+        sessions.copies.wake(volume.id());
+        if let Some(session) = subject.agent.as_ref().and_then(|agent| sessions.get(agent)) {
+            session.dirty.mark_volumes();
+        }
+    }
+}
+
 fn wake(event: &Event, replica: &Replica, sessions: &Sessions) {
-    if event.kind == EventKind::RestoreConfirmed {
+    match event.kind {
         // What was left alone until now is on whatever agent.
-        wake_all(sessions);
+        EventKind::RestoreConfirmed => return wake_all(sessions),
+        EventKind::ClusterUpgraded { .. }
+        | EventKind::Volume(_)
+        | EventKind::VolumeSnapshot(_)
+        | EventKind::VolumeStoreConfigured { .. } => {
+            return wake_for_volumes(event, sessions);
+        }
+        _ => {}
     }
     let subject = &event.header.subject;
     let Some((id, _)) = &subject.sandbox else {
@@ -177,6 +214,7 @@ mod tests {
             sessions: Sessions::default(),
             leads,
             waiters: Waiters::default(),
+            volume_waiters: Waiters::default(),
             metrics: Arc::new(Metrics::new()),
         };
         let run = run(history, replica, wakes, CancellationToken::new());

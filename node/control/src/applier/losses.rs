@@ -111,7 +111,8 @@ fn forgotten(state: &State, now: Timestamp) -> Vec<&AgentId> {
     let lost = state.agents().filter(move |agent| {
         agent.status == AgentStatus::Lost && !agent.cordoned && agent.lost_since.is_some_and(is_over)
     });
-    let lost = lost.map(|agent| &agent.spec.agent_id);
+    // A pinned volume may have data that exists only on its agent.
+    let lost = lost.filter(|agent| state.disk_of(agent).volumes == 0).map(|agent| &agent.spec.agent_id);
     let mut idle: Vec<_> = lost.filter(|id| state.held_by(id).next().is_none()).collect();
     if !idle.is_empty() {
         let paused = state.recovery_paused();

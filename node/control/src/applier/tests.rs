@@ -47,6 +47,7 @@ impl World {
             Self { state: State::new(), view: AgentView::default(), id: SandboxId::Fast([0; 16]) };
         world.decide(Command::RegisterAgent(Box::new(spec)));
         let create = CreateSandbox {
+            volumes: None,
             spec: SandboxSpec::new(name, Template::default(), "r".parse().unwrap()),
             labels: sandkeeper_statemachine::TextMap::new(),
             expiry: None,

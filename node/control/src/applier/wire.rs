@@ -9,6 +9,7 @@ use sandkeeper_statemachine::{
 use uuid::Uuid;
 
 use super::reconcile::{Actual, Heard, Unmanaged};
+use super::volumes;
 use crate::wire::{allocated, duration, mode_of, named, resources, wire_probe};
 
 pub(super) fn incarnation(incarnation: Incarnation) -> v1::Incarnation {
@@ -47,6 +48,7 @@ pub(super) fn create_command(
         start_timeout: lifecycle.start_timeout.map(duration),
         termination_grace: lifecycle.termination_grace.map(duration),
         read_only_root: spec.read_only_root,
+        volumes: volumes::attached(state, sandbox),
     }
 }
 

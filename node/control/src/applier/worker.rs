@@ -6,6 +6,7 @@ mod progress;
 mod sending;
 mod turn;
 mod unknown;
+mod volumes;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -27,6 +28,7 @@ use self::progress::Progress;
 use self::sending::{REPORT_DEADLINE, SentSettings};
 use self::turn::Turn;
 use self::unknown::Unknown;
+use self::volumes::VolumeSync;
 use super::reconcile::{Actual, AgentView, Sent, SentKind, Step, reconcile};
 use super::wire;
 use crate::clock::LeaderClock;
@@ -35,7 +37,7 @@ use crate::decider::LeaderKnowledge;
 use crate::metrics::Metrics;
 use crate::raft::LeaderTerm;
 use crate::replica::Replica;
-use crate::sessions::{Marked, Session, Turns};
+use crate::sessions::{CopyIndex, Marked, Session, Turns};
 
 /// For so many sandboxes at most it is looked at the state where it stands, and the state machine waits meanwhile.
 const FEW: usize = 64;
@@ -61,6 +63,9 @@ pub(crate) struct WorkerContext {
     pub(crate) lost_after: Duration,
     /// How long an orphan may stay on an agent.
     pub(crate) orphan_grace: Duration,
+    /// How often agents checkpoint attached volumes.
+    pub(crate) checkpoint_interval: Duration,
+    pub(crate) copies: CopyIndex,
 }
 
 /// Reconciles one agent with the state, for one session and term.
@@ -87,6 +92,8 @@ pub(crate) struct Worker {
     knowledge: LeaderKnowledge,
     progress: Progress,
     unknown: Unknown,
+    /// `None` if the agent does not support volumes.
+    volumes: Option<Box<VolumeSync>>,
     reporting: BTreeSet<SandboxId>,
     /// Reconciled again when the outbox has capacity.
     wants_outbox: BTreeSet<SandboxId>,
@@ -110,7 +117,12 @@ pub(crate) struct Worker {
 
 impl Worker {
     pub(crate) fn new(term: Term, session: Arc<Session>, context: WorkerContext, sequence: u64) -> Self {
-        let WorkerContext { commands, metrics, clock, knowledge, turns, lost_after, orphan_grace } = context;
+        let WorkerContext { commands, metrics, clock, knowledge, turns, lost_after, orphan_grace, .. } =
+            context;
+        let volumes = session.supports_volumes().then(|| {
+            let subscription = context.copies.subscribe(Arc::clone(&session.dirty));
+            Box::new(VolumeSync::new(context.checkpoint_interval, subscription))
+        });
         Self {
             term,
             session,
@@ -129,6 +141,7 @@ impl Worker {
             knowledge: knowledge.clone(),
             progress: Progress::new(knowledge),
             unknown: Unknown::default(),
+            volumes,
             reporting: BTreeSet::new(),
             wants_outbox: BTreeSet::new(),
             wants_report: BTreeSet::new(),
@@ -150,7 +163,11 @@ impl Worker {
 
     /// Whether commands wait for capacity in the outbox.
     pub(crate) fn waits_for_outbox(&self) -> bool {
-        !self.wants_outbox.is_empty()
+        !self.wants_outbox.is_empty() || self.plan_waits_for_outbox()
+    }
+
+    fn plan_waits_for_outbox(&self) -> bool {
+        self.volumes.as_ref().is_some_and(|volumes| volumes.wants_outbox())
     }
 
     /// Does some work on so many sandboxes with the newest state.
@@ -164,6 +181,9 @@ impl Worker {
 
     /// Reconciles as many waiting sandboxes as the outbox has capacity for.
     pub(crate) fn go_on(&mut self, replica: &Replica) {
+        if self.plan_waits_for_outbox() {
+            self.sync_volumes_now(replica);
+        }
         for _ in 0..self.session.outbox.capacity() {
             let Some(id) = self.wants_outbox.pop_first() else { return };
             self.with_state(replica, 1, |worker, state| worker.reconcile(state, [id]));
@@ -180,6 +200,9 @@ impl Worker {
     pub(crate) fn look_after(&mut self, replica: &Replica) {
         let may_be_late = self.sent_at.len() + self.orphans.len() + self.undecided.len();
         self.with_state(replica, may_be_late, Self::look_after_in);
+        if self.volumes.as_ref().is_some_and(|volumes| volumes.is_retry_due()) {
+            self.sync_volumes_now(replica);
+        }
     }
 
     fn look_after_in(&mut self, state: &State) {
@@ -189,6 +212,7 @@ impl Worker {
             self.asked = None;
             if self.view.take().is_some() {
                 self.forget_unknown();
+                self.volumes.iter_mut().for_each(|volumes| volumes.reset());
             }
             // That it says hello does not mean that it hears the answer: its heart beats once it has.
             if self.heartbeat > 0 && self.lives() && !self.registering && self.has_turn() {
@@ -239,6 +263,9 @@ impl Worker {
                     .filter_map(|report| note(view, &mut self.progress, report))
                     .collect();
                 self.with_state(replica, ids.len(), |worker, state| worker.reconcile(state, ids));
+            }
+            Message::VolumeInventory(inventory) if inventory.term == self.term => {
+                self.hear_volume_inventory(inventory, replica);
             }
             Message::Refusal(refusal) if refusal.term == self.term => self.hear_refusal(&refusal, replica),
             Message::Refusal(refusal) => {
@@ -309,13 +336,19 @@ impl Worker {
             let state = replica.state();
             self.look_after_in(&state);
             self.reconcile_all(&state);
-        } else {
-            let ids = marked.sandboxes;
+            return;
+        }
+        if marked.volumes {
+            self.sync_volumes_now(replica);
+        }
+        let ids = marked.sandboxes;
+        if !ids.is_empty() {
             self.with_state(replica, ids.len(), |worker, state| worker.reconcile(state, ids));
         }
     }
 
     fn reconcile_all(&mut self, state: &State) {
+        self.sync_volumes(state);
         let Some(view) = &self.view else { return };
         let agent = &self.session.spec.agent_id;
         let mut ids: BTreeSet<_> = state.held_by(agent).map(|(sandbox, _)| sandbox.id.clone()).collect();
@@ -341,6 +374,12 @@ impl Worker {
                 self.take_step(state, &id, step);
             }
             self.note_unknown(state, &id);
+            // A sandbox that has run changes the assignments of its volumes, without an event about them.
+            if self.volumes.as_ref().is_some_and(|volumes| volumes.has_assignments())
+                && state.sandbox(&id).is_some_and(has_volumes)
+            {
+                self.sync_volumes(state);
+            }
         }
         self.publish_unknown();
     }
@@ -359,6 +398,16 @@ impl Worker {
                     self.undecided.insert(id.clone());
                     return;
                 };
+                // The agent can mount only what its plan assigns to it.
+                if has_volumes(sandbox) && !self.sync_volumes(state) {
+                    let retried = if self.plan_waits_for_outbox() {
+                        &mut self.wants_outbox
+                    } else {
+                        &mut self.undecided
+                    };
+                    retried.insert(id.clone());
+                    return;
+                }
                 let create = wire::create_command(state, sandbox, generation, remaining);
                 // An agent that hears a create for the second time keeps to what the first one said: it is told of changes then.
                 if self.command(id, generation, SentKind::Create, Body::Create(create))
@@ -434,6 +483,10 @@ impl Worker {
         again.append(&mut self.undecided);
         self.reconcile(state, again);
     }
+}
+
+fn has_volumes(sandbox: &Sandbox) -> bool {
+    sandbox.spec.template.volumes.is_some()
 }
 
 /// Notes what a report says of a sandbox; its id, if it makes sense.

@@ -163,7 +163,12 @@ fn weight_of(request: &Request) -> usize {
     let text = match &request.command {
         Command::CreateSandbox(create) | Command::CreateInStream { create, .. } => size_of_create(create),
         Command::CreateSandboxes(creates) => creates.iter().map(|create| size_of_create(create) + 256).sum(),
-        Command::UpdateSandbox { update, .. } => update.labels.as_ref().map_or(0, size_of_texts),
+        Command::UpdateSandbox { update, .. } => {
+            let envs = update.envs.as_deref().map_or(0, |envs| {
+                size_of_texts(&envs.set) + envs.unset.iter().map(|name| name.len()).sum::<usize>()
+            });
+            envs + update.labels.as_ref().map_or(0, size_of_texts)
+        }
         Command::AdoptSandboxes { ids, .. } => ids.len() * size_of::<SandboxId>() * 2,
         Command::RegisterAgent(spec) => size_of_texts(&spec.labels),
         _ => 0,
@@ -176,7 +181,9 @@ fn size_of_create(create: &CreateSandbox) -> usize {
     let pairs: usize =
         [&spec.template.envs, &create.labels, &spec.template.agent_selector].map(size_of_texts).iter().sum();
     let args: usize = spec.template.command.iter().chain(&spec.template.args).map(String::len).sum();
-    pairs + args + spec.template.image.len() + spec.template.working_dir.len()
+    let mounts = create.volumes.iter().flat_map(|volumes| &volumes.mounts);
+    let paths: usize = mounts.map(|mount| mount.path.len()).sum();
+    pairs + args + paths + spec.template.image.len() + spec.template.working_dir.len()
 }
 
 fn size_of_texts(texts: &TextMap) -> usize {

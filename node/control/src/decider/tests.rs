@@ -129,6 +129,7 @@ fn create(name: &str, request_id: &str) -> Request {
     let template = Template { command: vec!["true".into()], ..Template::default() };
     let spec = SandboxSpec::new(name, template, request_id.parse().unwrap());
     let create = CreateSandbox {
+        volumes: None,
         spec,
         labels: sandkeeper_statemachine::TextMap::new(),
         expiry: None,

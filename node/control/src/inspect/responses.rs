@@ -1,6 +1,7 @@
 //! The results of an inspection as API messages, so that scripts find the same fields as in a node's responses.
 
 use sandkeeper_proto::v1;
+use sandkeeper_statemachine::Label;
 
 use super::Inspection;
 use crate::api::convert;
@@ -20,14 +21,31 @@ impl Inspection {
     /// The sandboxes of one or all namespaces, as `ListSandboxes` returns them, on one page and ordered by namespace and name. A
     /// name appears twice while a terminating sandbox has a successor.
     pub fn list_sandboxes(&self, namespace: Option<&str>) -> v1::ListSandboxesResponse {
-        let wanted = |of: &str| namespace.is_none_or(|namespace| namespace == of);
-        let sandboxes = self.state.sandboxes().filter(|one| wanted(one.spec.name.namespace.as_str()));
+        let sandboxes = self.state.sandboxes().filter(|one| is_in(namespace, &one.spec.name.namespace));
         let mut sandboxes: Vec<_> =
             sandboxes.map(|one| convert::sandbox::sandbox(one, &self.state)).collect();
         sandboxes.sort_by(|a, b| {
             (&a.namespace, &a.name, a.create_timestamp).cmp(&(&b.namespace, &b.name, b.create_timestamp))
         });
         v1::ListSandboxesResponse { header: Some(self.header()), sandboxes, next_page_token: String::new() }
+    }
+
+    /// The volumes of one or all namespaces, as `ListVolumes` returns them, on one page.
+    pub fn list_volumes(&self, namespace: Option<&str>) -> v1::ListVolumesResponse {
+        let volumes = self.state.volumes().filter(|volume| is_in(namespace, &volume.name.namespace));
+        let volumes = volumes.map(|volume| convert::volume::volume(volume, &self.state)).collect();
+        v1::ListVolumesResponse { header: Some(self.header()), volumes, next_page_token: String::new() }
+    }
+
+    /// The volume snapshots of one or all namespaces, as `ListVolumeSnapshots` returns them, on one page.
+    pub fn list_volume_snapshots(&self, namespace: Option<&str>) -> v1::ListVolumeSnapshotsResponse {
+        let snapshots = self.state.volume_snapshots().filter(|one| is_in(namespace, &one.name.namespace));
+        let snapshots = snapshots.map(convert::volume::snapshot).collect();
+        v1::ListVolumeSnapshotsResponse {
+            header: Some(self.header()),
+            snapshots,
+            next_page_token: String::new(),
+        }
     }
 
     /// The control nodes, as `ListMembers` returns them.
@@ -42,6 +60,10 @@ impl Inspection {
             linearizable: false,
         }
     }
+}
+
+fn is_in(wanted: Option<&str>, namespace: &Label) -> bool {
+    wanted.is_none_or(|wanted| wanted == namespace.as_str())
 }
 
 /// The members, ordered by name. The log does not record who leads.

@@ -1,32 +1,37 @@
 //! The registry of the agents' sessions with this node. The agent service fills it; the applier and the API read it.
 
+mod copies;
 mod departed;
+mod dirty;
 mod tunnels;
 mod turns;
+mod volumes;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use sandkeeper_proto::v1;
-use sandkeeper_statemachine::{AgentId, AgentSpec, Incarnation, SandboxId};
-use tokio::sync::{Notify, mpsc};
+use sandkeeper_statemachine::{AgentId, AgentSpec, Capabilities, Incarnation};
+use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
+use uuid::Uuid;
 
+pub(crate) use copies::{CopyIndex, CopySubscription};
 use departed::Departed;
+pub use dirty::Dirty;
+pub(crate) use dirty::Marked;
 pub use tunnels::MAX_TUNNELS;
 use tunnels::Tunnels;
 pub(crate) use tunnels::{FromAgent, NotOpened, Tunnel};
 pub(crate) use turns::LONGEST_TURN;
 pub use turns::Turns;
+pub(crate) use volumes::{VolumeActivities, VolumeActivity};
 
 /// The capacity of one agent's outbox. Reconciliation pauses while it is full.
 pub(crate) const OUTBOX: usize = 1_024;
-
-/// The most sandboxes of one agent that are marked individually. Beyond it, all are marked.
-const MAX_DIRTY: usize = 8_192;
 
 /// The part of a session that is shared with other tasks.
 #[derive(Debug)]
@@ -38,9 +43,10 @@ pub struct Session {
     /// `{agent_id}-{host-and-port}`.
     pub connection_id: String,
     pub(crate) outbox: mpsc::Sender<Result<v1::ServerMessage, tonic::Status>>,
-    pub(crate) dirty: Dirty,
+    pub(crate) dirty: Arc<Dirty>,
     pub(crate) ended: CancellationToken,
     pub(crate) heard: Mutex<Instant>,
+    pub(crate) volumes: VolumeActivities,
 }
 
 impl Session {
@@ -49,51 +55,16 @@ impl Session {
         *self.heard.lock()
     }
 
+    /// Whether the agent has declared the capability.
+    pub(crate) fn supports_volumes(&self) -> bool {
+        self.spec
+            .capabilities
+            .as_ref()
+            .is_some_and(|declared| declared.features.contains(Capabilities::VOLUMES))
+    }
+
     pub(crate) fn hear(&self) {
         *self.heard.lock() = Instant::now();
-    }
-}
-
-/// The sandboxes of an agent that must be reconciled again. It carries no data: the woken worker reads the state.
-#[derive(Debug, Default)]
-pub struct Dirty {
-    marked: Mutex<Marked>,
-    wake: Notify,
-}
-
-#[derive(Debug, Default)]
-pub(crate) struct Marked {
-    pub(crate) all: bool,
-    pub(crate) sandboxes: BTreeSet<SandboxId>,
-}
-
-impl Dirty {
-    pub(crate) fn mark(&self, id: &SandboxId) {
-        let mut marked = self.marked.lock();
-        if marked.sandboxes.len() >= MAX_DIRTY {
-            marked.all = true;
-            marked.sandboxes.clear();
-        }
-        if !marked.all {
-            marked.sandboxes.insert(id.clone());
-        }
-        self.wake.notify_one();
-    }
-
-    pub(crate) fn mark_all(&self) {
-        self.marked.lock().all = true;
-        self.wake.notify_one();
-    }
-
-    /// Waits until something is marked, and takes it.
-    pub(crate) async fn take(&self) -> Marked {
-        loop {
-            let taken = std::mem::take(&mut *self.marked.lock());
-            if taken.all || !taken.sandboxes.is_empty() {
-                return taken;
-            }
-            self.wake.notified().await;
-        }
     }
 }
 
@@ -113,6 +84,7 @@ pub struct Sessions {
     /// When the agents of closed sessions were last heard from.
     departed: Arc<Mutex<Departed>>,
     pub(crate) tunnels: Tunnels,
+    pub(crate) copies: CopyIndex,
 }
 
 impl Sessions {
@@ -124,6 +96,16 @@ impl Sessions {
     /// The id of an agent's connection with this node.
     pub fn connection_id(&self, agent: &AgentId) -> Option<String> {
         self.get(agent).map(|session| session.connection_id.clone())
+    }
+
+    /// What an agent last reported to this node about a volume or snapshot.
+    pub(crate) fn volume_activity(&self, agent: &AgentId, id: Uuid) -> Option<VolumeActivity> {
+        self.get(agent)?.volumes.get(id)
+    }
+
+    /// How many volume transfers of the connected agents have failed in their last attempt.
+    pub(crate) fn failing_transfers(&self) -> usize {
+        self.all().iter().map(|session| session.volumes.failing()).sum()
     }
 
     /// How many agents have a session with this node.

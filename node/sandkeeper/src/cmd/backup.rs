@@ -30,6 +30,13 @@ struct ShownBackup {
     state_digest: String,
     sandboxes: usize,
     agents: usize,
+    volumes: usize,
+    volume_snapshots: usize,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    volume_store: Option<String>,
+    /// Until when the store keeps the backup's checkpoints at least. Known only when the backup is taken.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    volumes_usable_until: Option<String>,
 }
 
 impl ShownBackup {
@@ -44,11 +51,15 @@ impl ShownBackup {
             state_digest: info.digests.state.to_string(),
             sandboxes: info.sandboxes,
             agents: info.agents,
+            volumes: info.volumes,
+            volume_snapshots: info.volume_snapshots,
+            volume_store: info.volume_store.clone(),
+            volumes_usable_until: None,
         }
     }
 
     fn rows(&self) -> Vec<(&'static str, String)> {
-        vec![
+        let mut rows = vec![
             ("file", self.file.display().to_string()),
             ("size", human::bytes(self.bytes)),
             ("cluster", self.cluster_id.clone()),
@@ -58,7 +69,26 @@ impl ShownBackup {
             ("state digest", human::short(&self.state_digest)),
             ("sandboxes", self.sandboxes.to_string()),
             ("agents", self.agents.to_string()),
-        ]
+        ];
+        if self.volumes + self.volume_snapshots > 0 {
+            rows.push(("volumes", self.volumes.to_string()));
+            rows.push(("volume snapshots", self.volume_snapshots.to_string()));
+            rows.push(("volume data", self.volume_data()));
+        }
+        rows
+    }
+
+    /// Where the data of the volumes is, and for how long.
+    fn volume_data(&self) -> String {
+        match (&self.volume_store, &self.volumes_usable_until) {
+            (Some(store), Some(time)) => format!("not in this file; in {store} until at least {time}"),
+            (Some(store), None) => {
+                format!("not in this file; in {store} for at least --volume-retention after the backup")
+            }
+            (None, _) => {
+                "not in this file; only on the agents, because the cluster has no volume store".to_owned()
+            }
+        }
     }
 }
 
@@ -70,15 +100,19 @@ pub async fn back_up(file: PathBuf, client: Client, output: Output) -> Result<()
             file.display()
         )));
     }
+    let started = human::now_nanos();
     let stream = with_progress("waiting for a control node to take a snapshot", client.backup()).await?;
     let what = format!("downloading {} from {}", human::bytes(stream.header().bytes), stream.server());
+    let retention = i64::try_from(stream.header().volume_retention_seconds).unwrap_or(i64::MAX);
+    let usable_until = human::moment(started.saturating_add(retention.saturating_mul(1_000_000_000)));
     let part = part_of(&file)?;
     // Handle signals, so that an interrupted download removes its partial file.
     let mut interrupt = Interrupt::listen()?;
     interrupt.unless(with_progress(&what, fetch(stream, part.path()))).await?;
     let name = file.clone();
     let verified = with_progress("verifying the file", blocking(move || verify_and_name(part, &name)));
-    let shown = ShownBackup::of(&file, &verified.await?);
+    let mut shown = ShownBackup::of(&file, &verified.await?);
+    shown.volumes_usable_until = shown.volume_store.is_some().then_some(usable_until);
     if output.is_table() { output::text(&output::fields(shown.rows())) } else { output.value(&shown) }
 }
 
@@ -192,9 +226,8 @@ async fn blocking<T: Send + 'static>(
 mod tests {
     use super::*;
 
-    #[test]
-    fn a_restore_says_what_comes_next() {
-        let backup = ShownBackup {
+    fn backup() -> ShownBackup {
+        ShownBackup {
             file: "backup.sk".into(),
             bytes: 4096,
             cluster_id: "5f0c".into(),
@@ -204,7 +237,30 @@ mod tests {
             state_digest: "cd".repeat(32),
             sandboxes: 3,
             agents: 2,
-        };
+            volumes: 0,
+            volume_snapshots: 0,
+            volume_store: None,
+            volumes_usable_until: None,
+        }
+    }
+
+    #[test]
+    fn a_summary_says_where_the_volumes_are_and_for_how_long() {
+        let text = |backup: &ShownBackup| output::fields(backup.rows().split_off(9));
+        let mut backup = ShownBackup { volumes: 4, volume_snapshots: 1, ..backup() };
+        assert!(text(&backup).ends_with("the cluster has no volume store"));
+        backup.volume_store = Some("s3://bucket/prefix".into());
+        backup.volumes_usable_until = Some("2026-11-29 12:00:00.000Z".into());
+        insta::assert_snapshot!(text(&backup), @r"
+        volumes            4
+        volume snapshots   1
+        volume data        not in this file; in s3://bucket/prefix until at least 2026-11-29 12:00:00.000Z
+        ");
+    }
+
+    #[test]
+    fn a_restore_says_what_comes_next() {
+        let backup = backup();
         let (data_dir, name) = ("/var/lib/sandkeeper".into(), "node-1".into());
         let restored =
             ShownRestore { backup, data_dir, name, cluster_id: "9a11".into(), node_id: "1".into() };

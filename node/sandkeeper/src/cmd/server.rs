@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::Error;
 use clap::{Args, ValueEnum};
 use sandkeeper_control::config::{self, Config, DEFAULT_API_PORT, DEFAULT_HTTP_PORT, DEFAULT_PEER_PORT};
+use sandkeeper_store::StoreUrl;
 use serde::Deserialize;
 
 use super::service::{self, ServiceArgs};
@@ -16,6 +17,8 @@ use crate::parse;
 
 /// Two agent heartbeats. With less, one late heartbeat would mark an agent LOST.
 const SHORTEST_LOST_AFTER: Duration = Duration::from_secs(2);
+/// The lower limit of the volume intervals and of the retention.
+const SHORTEST_VOLUME_SETTING: Duration = Duration::from_secs(1);
 
 /// Run a control node
 ///
@@ -100,6 +103,20 @@ pub struct ServerArgs {
     /// How long to remember a request ID after its sandbox is removed [default: 10m]
     #[arg(long, env = "SANDKEEPER_REQUEST_RETENTION", value_name = "DURATION", value_parser = parse::duration, hide_env_values = true)]
     request_retention: Option<Duration>,
+    /// Object store for volume checkpoints, such as s3://BUCKET/PREFIX or file:///DIR. Set the same value on every
+    /// node. Credentials are read from the environment [default: the store that the cluster has recorded, if any]
+    #[arg(long, env = "SANDKEEPER_VOLUME_STORE", value_name = "URL", hide_env_values = true)]
+    volume_store: Option<String>,
+    /// Interval between checkpoints of an attached volume that has changed [default: 1m]
+    #[arg(long, env = "SANDKEEPER_CHECKPOINT_INTERVAL", value_name = "DURATION", value_parser = parse::duration, hide_env_values = true)]
+    checkpoint_interval: Option<Duration>,
+    /// How long unreferenced checkpoints stay in the volume store. The volumes of an older backup may not be restorable
+    /// [default: 7d]
+    #[arg(long, env = "SANDKEEPER_VOLUME_RETENTION", value_name = "DURATION", value_parser = parse::duration, hide_env_values = true)]
+    volume_retention: Option<Duration>,
+    /// Interval between garbage collections in the volume store [default: 1h]
+    #[arg(long, env = "SANDKEEPER_VOLUME_GC_INTERVAL", value_name = "DURATION", value_parser = parse::duration, hide_env_values = true)]
+    volume_gc_interval: Option<Duration>,
     /// Interval between leader heartbeats, in milliseconds [default: 50]
     #[arg(long, env = "SANDKEEPER_HEARTBEAT_MS", value_name = "MS", hide_env_values = true)]
     heartbeat_ms: Option<u64>,
@@ -157,6 +174,13 @@ struct ServerFile {
     orphan_grace: Option<Duration>,
     #[serde(deserialize_with = "settings::duration")]
     request_retention: Option<Duration>,
+    volume_store: Option<String>,
+    #[serde(deserialize_with = "settings::duration")]
+    checkpoint_interval: Option<Duration>,
+    #[serde(deserialize_with = "settings::duration")]
+    volume_retention: Option<Duration>,
+    #[serde(deserialize_with = "settings::duration")]
+    volume_gc_interval: Option<Duration>,
     heartbeat_ms: Option<u64>,
     election_ms: Option<u64>,
 }
@@ -245,7 +269,36 @@ fn resolve(args: ServerArgs) -> Result<Config, CliError> {
             .or(file.request_retention)
             .unwrap_or(config::DEFAULT_REQUEST_RETENTION),
         server_request_retention: config::DEFAULT_SERVER_REQUEST_RETENTION,
+        volume_store: args.volume_store.or(file.volume_store).as_deref().map(store_url).transpose()?,
+        checkpoint_interval: volume_setting(
+            "checkpoint_interval",
+            args.checkpoint_interval.or(file.checkpoint_interval),
+            config::DEFAULT_CHECKPOINT_INTERVAL,
+        )?,
+        volume_retention: volume_setting(
+            "volume_retention",
+            args.volume_retention.or(file.volume_retention),
+            config::DEFAULT_VOLUME_RETENTION,
+        )?,
+        volume_gc_interval: volume_setting(
+            "volume_gc_interval",
+            args.volume_gc_interval.or(file.volume_gc_interval),
+            config::DEFAULT_VOLUME_GC_INTERVAL,
+        )?,
     })
+}
+
+/// Parsed here and not by clap, whose error would repeat a URL that wrongly contains credentials.
+fn store_url(text: &str) -> Result<StoreUrl, CliError> {
+    text.parse().map_err(|error| CliError::Usage(format!("volume_store: {error}")))
+}
+
+fn volume_setting(key: &str, given: Option<Duration>, default: Duration) -> Result<Duration, CliError> {
+    let value = given.unwrap_or(default);
+    if value < SHORTEST_VOLUME_SETTING {
+        return Err(CliError::Usage(format!("{key} must be at least {SHORTEST_VOLUME_SETTING:?}")));
+    }
+    Ok(value)
 }
 
 /// The address to advertise: the configured one, or else one derived from the listen address.
@@ -369,6 +422,26 @@ mod tests {
             error.contains("server.toml") && error.contains("line 2") && error.contains("lost_after"),
             "{error}"
         );
+    }
+
+    #[test]
+    fn volume_settings_are_read_and_checked() {
+        let (_dir, path) = file(
+            "data_dir = 'd'\nvolume_store = 's3://bucket/prefix'\ncheckpoint_interval = '5s'\n\
+             volume_retention = '2d'\n",
+        );
+        let config = resolved(&["--config", &path, "--checkpoint-interval", "1s"]).unwrap();
+        assert_eq!(config.volume_store, Some("s3://bucket/prefix".parse().unwrap()));
+        assert_eq!(config.checkpoint_interval, Duration::from_secs(1));
+        assert_eq!(config.volume_retention, Duration::from_hours(48));
+        assert_eq!(config.volume_gc_interval, config::DEFAULT_VOLUME_GC_INTERVAL);
+        for flag in ["--checkpoint-interval", "--volume-retention", "--volume-gc-interval"] {
+            let error = message(&resolved(&["--data-dir", "d", flag, "10ms"]).unwrap_err());
+            assert!(error.ends_with("must be at least 1s"), "{error}");
+        }
+        let error = resolved(&["--data-dir", "d", "--volume-store", "s3://key:hunter2@bucket"]).unwrap_err();
+        let error = message(&error);
+        assert!(error.starts_with("volume_store: ") && !error.contains("hunter2"), "{error}");
     }
 
     #[test]

@@ -10,7 +10,7 @@ use sandkeeper_statemachine::{
 };
 
 use super::lifecycle::{lifecycle, nanos_of};
-use super::{Fields, Retention, network};
+use super::{Fields, Retention, network, volume_request};
 
 /// After which time a LOST sandbox is made anew, if the caller does not say, seconds. A machine that reboots is back
 /// in less.
@@ -46,6 +46,7 @@ pub(super) fn what(
     let lifecycle = lifecycle(fields, &mut wire);
     let failure_policy = failure_policy(fields, wire.failure_policy);
     let wait = wait(fields, &wire);
+    let volumes = volume_request::of_create(fields, &wire);
     let expiry = wire.expiry.and_then(|expiry| read_expiry(fields, expiry));
     let spec = SandboxSpec {
         name: SandboxName {
@@ -63,6 +64,7 @@ pub(super) fn what(
             resources: wanted_resources(fields, wire.resources),
             pool: fields.label_or_default("pool_ref", &wire.pool_ref),
             runtime_class: (!wire.runtime_class.is_empty()).then(|| wire.runtime_class.into()),
+            volumes: None,
             agent_selector: wire.agent_selector.into(),
         }
         .into(),
@@ -73,6 +75,7 @@ pub(super) fn what(
     };
     let create = CreateSandbox {
         spec,
+        volumes,
         labels: wire.labels.into(),
         expiry,
         failure_policy,

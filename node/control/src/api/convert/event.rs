@@ -1,9 +1,12 @@
 //! Events, and which of them are wanted.
 
 use sandkeeper_proto::v1;
-use sandkeeper_statemachine::{AgentId, Event, EventKind, Label, Rejection, Revision, SandboxId, Timestamp};
+use sandkeeper_statemachine::{
+    AgentId, Event, EventKind, Label, Rejection, Revision, SandboxId, Timestamp, VolumeName,
+};
 
-use super::{Fields, sandbox};
+use super::{Fields, sandbox, volume_event};
+use crate::history::index::volume_of;
 use crate::wire::allocated;
 
 /// Which events are wanted: those that match all that is set.
@@ -12,6 +15,8 @@ pub(crate) struct Filter {
     pub namespace: Option<Label>,
     pub name: Option<Label>,
     pub sandbox: Option<SandboxId>,
+    /// Matched without its namespace, which `namespace` selects.
+    pub volume: Option<VolumeName>,
     pub agent: Option<AgentId>,
     pub types: Vec<v1::EventType>,
 }
@@ -33,23 +38,18 @@ pub(crate) fn filter(wire: Option<&v1::EventFilter>) -> Result<Filter, Rejection
             _ => {}
         }
     }
+    let volume = (!wire.volume.is_empty())
+        .then(|| fields.volume_name("filter.volume", Label::default_name(), &wire.volume));
     let filter = Filter {
-        namespace: given(&mut fields, "filter.namespace", &wire.namespace),
-        name: given(&mut fields, "filter.name", &wire.name),
-        sandbox: given(&mut fields, "filter.sandbox_id", &wire.sandbox_id),
-        agent: given(&mut fields, "filter.agent_id", &wire.agent_id),
+        volume,
+        namespace: fields.optional("filter.namespace", &wire.namespace),
+        name: fields.optional("filter.name", &wire.name),
+        sandbox: fields.optional("filter.sandbox_id", &wire.sandbox_id),
+        agent: fields.optional("filter.agent_id", &wire.agent_id),
         types,
     };
     fields.done()?;
     Ok(filter)
-}
-
-fn given<T: std::str::FromStr<Err: std::fmt::Display>>(
-    fields: &mut Fields,
-    field: &str,
-    text: &str,
-) -> Option<T> {
-    if text.is_empty() { None } else { fields.parsed(field, text) }
 }
 
 impl Filter {
@@ -60,11 +60,12 @@ impl Filter {
     pub(crate) fn of_list(wire: Option<&v1::EventFilter>) -> Result<Self, Rejection> {
         let mut filter = filter(wire)?;
         let nothing = filter.sandbox.is_none() && filter.agent.is_none() && filter.namespace.is_none();
-        if nothing && filter.name.is_none() {
-            let whose = "must select a subject: sandbox_id, namespace and name, agent_id, or namespace";
+        let by_name = filter.name.is_some() || filter.volume.is_some();
+        if nothing && !by_name {
+            let whose = "must select a subject: sandbox_id, namespace and name, namespace and volume, agent_id, or namespace";
             return Err(super::invalid("filter", whose));
         }
-        if filter.name.is_some() {
+        if by_name {
             filter.namespace.get_or_insert_with(Label::default_name);
         }
         Ok(filter)
@@ -79,6 +80,7 @@ impl Filter {
             namespace: text(self.namespace.as_ref()),
             name: text(self.name.as_ref()),
             sandbox_id: text(self.sandbox.as_ref()),
+            volume: self.volume.as_ref().map(VolumeName::short).unwrap_or_default(),
             agent_id: text(self.agent.as_ref()),
             types: self.types.iter().map(|kind| (*kind).into()).collect(),
         }
@@ -90,10 +92,13 @@ impl Filter {
         let named = subject.sandbox.as_ref();
         let is = |wanted: bool, found: Option<bool>| !wanted || found == Some(true);
         is(self.sandbox.is_some(), named.map(|(id, _)| self.sandbox.as_ref() == Some(id)))
-            && is(
-                self.namespace.is_some(),
-                named.map(|(_, name)| self.namespace.as_ref() == Some(&name.namespace)),
-            )
+            && self.namespace.as_ref().is_none_or(|wanted| {
+                let of_volume = || subject.volume.as_ref().map(|volume| volume.namespace());
+                named.map(|(_, name)| &name.namespace).or_else(of_volume) == Some(wanted)
+            })
+            && self.volume.as_ref().is_none_or(|wanted| {
+                volume_of(event).is_some_and(|name| name.base == wanted.base && name.kind == wanted.kind)
+            })
             && is(self.name.is_some(), named.map(|(_, name)| self.name.as_ref() == Some(&name.name)))
             && is(self.agent.is_some(), Some(self.agent == subject.agent))
             && (self.types.is_empty() || self.types.contains(&event_type(&event.kind)))
@@ -131,6 +136,12 @@ pub(crate) fn event_type(kind: &EventKind) -> v1::EventType {
         EventKind::BatchCreated { .. } => v1::EventType::BatchCreated,
         EventKind::StreamOpened { .. } => v1::EventType::StreamOpened,
         EventKind::StreamKept { .. } => v1::EventType::StreamKept,
+        EventKind::SandboxStopping { .. } => v1::EventType::SandboxStopping,
+        EventKind::SandboxStopped => v1::EventType::SandboxStopped,
+        EventKind::SandboxStarted => v1::EventType::SandboxStarted,
+        EventKind::VolumeStoreConfigured { .. } => v1::EventType::VolumeStoreConfigured,
+        EventKind::Volume(event) => volume_event::volume_event_type(event),
+        EventKind::VolumeSnapshot(event) => volume_event::snapshot_event_type(event),
     }
 }
 
@@ -173,6 +184,8 @@ pub(crate) fn event(revision: Revision, time: Timestamp, event: &Event) -> v1::E
             let deadline = deadline.map_or(0, |time| time.0);
             wire.drain = Some(v1::Drain { since: 0, deadline, terminate: *terminate });
         }
+        EventKind::VolumeStoreConfigured { url } => wire.reason.clone_from(url),
+        EventKind::Volume(_) | EventKind::VolumeSnapshot(_) => volume_event::describe(event, &mut wire),
         _ => {}
     }
     if let Some((id, name)) = &subject.sandbox {
@@ -193,6 +206,9 @@ pub(crate) fn event(revision: Revision, time: Timestamp, event: &Event) -> v1::E
                 let (changed, values) = sandbox::updated(update);
                 wire.changed = changed;
                 wire.sandbox = Some(values);
+                if let Some(envs) = update.envs.as_ref().filter(|envs| !envs.unset.is_empty()) {
+                    wire.reason = format!("unset {}", envs.unset.join(", "));
+                }
             }
             _ => {}
         }

@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 use prost::Message;
 use sandkeeper_statemachine::limits::Violation;
-use sandkeeper_statemachine::{Label, Rejection};
+use sandkeeper_statemachine::{Label, Rejection, VolumeKind, VolumeName};
 
 use super::MAX_REQUEST_BYTES;
 
@@ -82,6 +82,19 @@ impl Fields {
     /// Parses a namespace or a pool: "default" if it is empty.
     pub(crate) fn label_or_default(&mut self, field: &str, text: &str) -> Label {
         if text.is_empty() { Label::default_name() } else { self.label(field, text) }
+    }
+
+    /// Parses a field that may be empty.
+    pub(crate) fn optional<T: FromStr<Err: Display>>(&mut self, field: &str, text: &str) -> Option<T> {
+        if text.is_empty() { None } else { self.parsed(field, text) }
+    }
+
+    /// Parses the name of a volume, home or disk. Like [`Self::label`], it replaces an invalid one.
+    pub(crate) fn volume_name(&mut self, field: &str, namespace: Label, text: &str) -> VolumeName {
+        VolumeName::parse(namespace.clone(), text).unwrap_or_else(|error| {
+            self.refuse(field, error.to_string());
+            VolumeName { namespace, base: Label::default_name(), kind: VolumeKind::Named }
+        })
     }
 
     /// Reads a port.

@@ -3,8 +3,8 @@
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::limits::MAX_TEXT_BYTES;
 use sandkeeper_statemachine::{
-    Actor, Agent, AgentId, AgentStatus, CallerId, Capacity, Command, Drain, Incarnation, Phase, Rejection,
-    Request, State,
+    Actor, Agent, AgentId, AgentStatus, CallerId, Capacity, Command, DiskCapacity, Drain, Incarnation, Phase,
+    Rejection, Request, State,
 };
 
 use super::create::duration;
@@ -90,7 +90,13 @@ pub(crate) fn remove(
     actor: Actor,
     retention: &Retention,
 ) -> Result<Request, Rejection> {
-    let command = |agent| Command::RemoveAgent { agent, fenced: wire.fenced };
+    let command = |agent| {
+        if wire.discard_volumes {
+            Command::RemoveAgentDiscardingVolumes { agent, fenced: wire.fenced }
+        } else {
+            Command::RemoveAgent { agent, fenced: wire.fenced }
+        }
+    };
     about_agent(Fields::default(), &wire.request_id, &wire.agent_id, actor, retention, command)
 }
 
@@ -119,9 +125,9 @@ pub(crate) fn only_agent_id(text: &str) -> Result<AgentId, Rejection> {
 }
 
 /// A capacity, as the wire tells it.
-pub(crate) fn capacity(capacity: Capacity) -> v1::Capacity {
+pub(crate) fn capacity(capacity: Capacity, disk_bytes: u64) -> v1::Capacity {
     let Capacity { slots, cpu_millis, memory_bytes } = capacity;
-    v1::Capacity { slots, cpu_millis, memory_bytes }
+    v1::Capacity { slots, cpu_millis, memory_bytes, disk_bytes }
 }
 
 fn incarnation(incarnation: Incarnation) -> v1::Incarnation {
@@ -139,7 +145,7 @@ pub(crate) fn agents<'a>(
     let encode = move |record: &Agent| {
         let id = &record.spec.agent_id;
         let drain = state.drain(id).map(drain_of);
-        v1::Agent { drain, ..agent(record, connection_id(id), paused.contains(id)) }
+        v1::Agent { drain, ..agent(record, state.disk_of(record), connection_id(id), paused.contains(id)) }
     };
     agents.into_iter().map(encode)
 }
@@ -149,7 +155,12 @@ fn drain_of(drain: &Drain) -> v1::Drain {
     v1::Drain { since: drain.since.0, deadline, terminate: drain.terminate }
 }
 
-fn agent(agent: &Agent, connection_id: Option<String>, recovery_paused: bool) -> v1::Agent {
+fn agent(
+    agent: &Agent,
+    disk: DiskCapacity,
+    connection_id: Option<String>,
+    recovery_paused: bool,
+) -> v1::Agent {
     let (spec, capabilities) = (&agent.spec, agent.spec.effective_capabilities());
     let status = match agent.status {
         AgentStatus::Ready => v1::AgentStatus::Ready,
@@ -160,9 +171,10 @@ fn agent(agent: &Agent, connection_id: Option<String>, recovery_paused: bool) ->
         status: status.into(),
         cordoned: agent.cordoned,
         incarnation: Some(incarnation(spec.incarnation)),
-        total: Some(capacity(spec.capacity)),
-        allocated: Some(capacity(agent.allocated)),
-        free: Some(capacity(agent.free())),
+        total: Some(capacity(spec.capacity, disk.total)),
+        allocated: Some(capacity(agent.allocated, disk.allocated)),
+        free: Some(capacity(agent.free(), disk.free)),
+        pinned_volumes: disk.volumes as u64,
         labels: (&spec.labels).into(),
         pool: spec.pool.to_string(),
         runtime: spec.runtime.clone(),
@@ -186,11 +198,11 @@ fn agent(agent: &Agent, connection_id: Option<String>, recovery_paused: bool) ->
 
 /// What all agents together have, as the wire tells it, without header and agents.
 pub(crate) fn fleet(state: &State) -> v1::GetCapacityResponse {
-    let fleet = state.capacity();
+    let (fleet, disk) = (state.capacity(), state.disk_capacity());
     v1::GetCapacityResponse {
-        total: Some(capacity(fleet.total)),
-        allocated: Some(capacity(fleet.allocated)),
-        free: Some(capacity(fleet.free)),
+        total: Some(capacity(fleet.total, disk.total)),
+        allocated: Some(capacity(fleet.allocated, disk.allocated)),
+        free: Some(capacity(fleet.free, disk.free)),
         revision: state.revision(),
         history_digest: state.history_digest().to_string(),
         state_digest: state.state_digest().to_string(),

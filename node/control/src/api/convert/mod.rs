@@ -20,6 +20,10 @@ pub(crate) mod sandbox;
 pub(crate) mod target;
 #[cfg(test)]
 mod tests;
+pub(crate) mod volume;
+mod volume_event;
+pub(crate) mod volume_list;
+pub(crate) mod volume_request;
 
 use std::time::Duration;
 

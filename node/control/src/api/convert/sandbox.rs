@@ -3,14 +3,15 @@
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::limits::{check_grace, check_update};
 use sandkeeper_statemachine::{
-    Actor, AgentId, CallerId, Command, FailurePolicy, Mode, Phase, Rejection, Request, Sandbox,
-    SandboxCreated, SandboxId, SandboxName, SandboxRef, SandboxSpec, SandboxUpdate, State, Timestamp,
+    Actor, AgentId, CallerId, Command, EnvChange, FailurePolicy, Fork, Mode, Phase, Rejection, Request,
+    Sandbox, SandboxCreated, SandboxId, SandboxName, SandboxRef, SandboxSpec, SandboxUpdate, State,
+    Timestamp,
 };
 
-use super::create::{failure_policy, recovery_timeout};
+use super::create::{self, DEFAULT_CAPACITY_TIMEOUT_NANOS, failure_policy, recovery_timeout};
 use super::lifecycle::time;
 use super::target::{sandbox_ref, target};
-use super::{Fields, Retention, invalid, network};
+use super::{Fields, Retention, invalid, network, volume};
 use crate::wire::{allocated, duration, resources, wire_probe};
 
 /// Reads an update.
@@ -28,18 +29,21 @@ pub(crate) fn update(
     let target = target(&mut fields, wire.r#ref.as_ref(), wire.expected_revision);
     let mut update = SandboxUpdate::default();
     let paths = wire.update_mask.unwrap_or_default().paths;
-    let known = "expire_time, labels, failure_policy, recovery_timeout_seconds";
+    let known = "expire_time, labels, failure_policy, recovery_timeout_seconds, envs";
     fields.require(
         !paths.is_empty(),
         "update_mask",
         format!("must list the fields to change: any of {known}"),
     );
     let mut labels = Some(wire.labels.into());
+    let unset = wire.unset_envs.into_iter().map(Into::into).collect();
+    let mut envs = Some(Box::new(EnvChange { set: wire.envs.into(), unset }));
     for path in &paths {
         match path.as_str() {
             "expire_time" => update.expire_time = Some(new_expire_time(&mut fields, wire.expire_time)),
             // Named twice, it is the same once.
             "labels" => update.labels = labels.take().or(update.labels),
+            "envs" => update.envs = envs.take().or(update.envs),
             "failure_policy" => {
                 update.failure_policy = Some(failure_policy(&mut fields, wire.failure_policy));
             }
@@ -90,10 +94,61 @@ pub(crate) fn terminate(
     let mut fields = Fields::default();
     let caller = retention.caller_id(&mut fields, &wire.request_id);
     let target = target(&mut fields, wire.r#ref.as_ref(), wire.expected_revision);
-    let grace = wire.termination_grace.and_then(|grace| time(&mut fields, "termination_grace", &grace));
-    fields.check(check_grace(grace));
+    let grace = grace(&mut fields, wire.termination_grace);
     fields.done()?;
     command(actor, caller, target.map(|target| Command::TerminateSandbox { target, grace }))
+}
+
+fn grace(fields: &mut Fields, wire: Option<prost_types::Duration>) -> Option<i64> {
+    let grace = wire.and_then(|grace| time(fields, "termination_grace", &grace));
+    fields.check(check_grace(grace));
+    grace
+}
+
+/// Decodes a stop.
+pub(crate) fn stop(
+    wire: v1::StopSandboxRequest,
+    actor: Actor,
+    retention: &Retention,
+) -> Result<Request, Rejection> {
+    let mut fields = Fields::default();
+    let grace = grace(&mut fields, wire.termination_grace);
+    let target = target(&mut fields, wire.r#ref.as_ref(), wire.expected_revision);
+    let stop = target.map(|target| Command::StopSandbox { target, grace });
+    let caller = retention.caller_id(&mut fields, &wire.request_id);
+    fields.done().and_then(|()| command(actor, caller, stop))
+}
+
+/// Decodes a start.
+pub(crate) fn start(
+    wire: v1::StartSandboxRequest,
+    actor: Actor,
+    retention: &Retention,
+) -> Result<Request, Rejection> {
+    let mut fields = Fields::default();
+    let target = target(&mut fields, wire.r#ref.as_ref(), wire.expected_revision);
+    let start = target.map(|target| Command::StartSandbox { target, wait: wire.wait_for_capacity });
+    let caller = retention.caller_id(&mut fields, &wire.request_id);
+    fields.done().and_then(|()| command(actor, caller, start))
+}
+
+/// Decodes a fork.
+pub(crate) fn fork(
+    wire: &v1::ForkSandboxRequest,
+    actor: Actor,
+    retention: &Retention,
+) -> Result<Request, Rejection> {
+    let mut fields = Fields::default();
+    let caller = retention.caller_id(&mut fields, &wire.request_id);
+    let target = target(&mut fields, wire.r#ref.as_ref(), 0);
+    let fork = Box::new(Fork {
+        name: fields.label("name", &wire.name),
+        request_id: caller.id.clone(),
+        ttl: wire.ttl.and_then(|ttl| create::duration(&mut fields, "ttl", &ttl)),
+        wait: wire.wait_for_capacity.then_some(DEFAULT_CAPACITY_TIMEOUT_NANOS),
+    });
+    fields.done()?;
+    command(actor, caller, target.map(|target| Command::ForkSandbox { target, fork }))
 }
 
 fn command(actor: Actor, caller: CallerId, command: Option<Command>) -> Result<Request, Rejection> {
@@ -138,6 +193,8 @@ pub(crate) fn phase(phase: Phase) -> v1::Phase {
         Phase::Terminating => v1::Phase::Terminating,
         Phase::Failed => v1::Phase::Failed,
         Phase::Lost => v1::Phase::Lost,
+        Phase::Stopping => v1::Phase::Stopping,
+        Phase::Stopped => v1::Phase::Stopped,
     }
 }
 
@@ -158,7 +215,7 @@ fn wire_failure_policy(policy: FailurePolicy) -> v1::FailurePolicy {
 /// The agent of the current generation, if it has one: also of one that has failed, whose log is there.
 pub(crate) fn agent_of(sandbox: &Sandbox) -> Option<&AgentId> {
     let status = &sandbox.status;
-    status.agent.as_ref().filter(|_| status.phase != Phase::Pending)
+    status.agent.as_ref().filter(|_| !matches!(status.phase, Phase::Pending | Phase::Stopped))
 }
 
 /// A sandbox, as the wire tells it. `agents` knows where its agent is reached.
@@ -257,7 +314,7 @@ pub(super) fn created(id: &SandboxId, created: &SandboxCreated, time: Timestamp)
 
 /// The fields that an update changed, and their new values.
 pub(super) fn updated(update: &SandboxUpdate) -> (Vec<String>, v1::Sandbox) {
-    let SandboxUpdate { expire_time, labels, failure_policy, recovery_timeout_seconds } = update;
+    let SandboxUpdate { expire_time, envs, labels, failure_policy, recovery_timeout_seconds } = update;
     let mut values = v1::Sandbox::default();
     let mut changed = Vec::new();
     if let Some(expire_time) = expire_time {
@@ -275,6 +332,10 @@ pub(super) fn updated(update: &SandboxUpdate) -> (Vec<String>, v1::Sandbox) {
     if let Some(seconds) = recovery_timeout_seconds {
         values.recovery_timeout_seconds = *seconds;
         changed.push("recovery_timeout_seconds".to_owned());
+    }
+    if let Some(envs) = envs {
+        values.envs = (&envs.set).into();
+        changed.push("envs".to_owned());
     }
     (changed, values)
 }
@@ -304,6 +365,12 @@ fn of_spec(id: &SandboxId, spec: &SandboxSpec, created: Timestamp) -> v1::Sandbo
         termination_grace: lifecycle.termination_grace.map(duration),
         read_only_root: spec.read_only_root,
         runtime_class: spec.template.runtime_class.as_deref().unwrap_or_default().to_owned(),
+        volumes: spec
+            .template
+            .mounts()
+            .iter()
+            .map(|mount| volume::mount(mount, &spec.name.namespace))
+            .collect(),
         ..v1::Sandbox::default()
     }
 }

@@ -31,7 +31,7 @@ fn hello(slots: u64) -> Up {
     Up::Hello(v1::Hello {
         agent_id: "a1".into(),
         incarnation: Some(v1::Incarnation { ledger_id: uuid::Uuid::from_u128(7).to_string(), start: 1 }),
-        capacity: Some(v1::Capacity { slots, cpu_millis: 1000, memory_bytes: 1 << 30 }),
+        capacity: Some(v1::Capacity { slots, cpu_millis: 1000, memory_bytes: 1 << 30, disk_bytes: 0 }),
         session: 1,
         host: "127.0.0.1".into(),
         ..Default::default()

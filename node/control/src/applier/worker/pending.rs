@@ -6,6 +6,7 @@ use futures::{FutureExt as _, StreamExt as _};
 use sandkeeper_statemachine::SandboxId;
 use tokio::sync::OwnedSemaphorePermit;
 use tracing::debug;
+use uuid::Uuid;
 
 use super::{Verdict, Worker};
 use crate::commands::SubmitError;
@@ -25,6 +26,8 @@ pub(super) enum Finished {
     /// Whether a quorum has confirmed this leader after the heartbeat of this number.
     Confirmed(u64, bool),
     Turn(OwnedSemaphorePermit),
+    /// Whether the command about this volume or copy was decided.
+    Proposed(Uuid, bool),
 }
 
 impl Worker {
@@ -37,7 +40,7 @@ impl Worker {
         let Some(all) = self.pending.by_ref().ready_chunks(AT_ONCE).next().await else {
             return std::future::pending().await;
         };
-        let mut ids = BTreeSet::new();
+        let (mut ids, mut proposed) = (BTreeSet::new(), false);
         for finished in all {
             match finished {
                 Finished::Registered(result) => {
@@ -54,11 +57,18 @@ impl Worker {
                 }
                 Finished::Turn(permit) => self.begin_turn(permit, replica),
                 Finished::Confirmed(number, by_quorum) => self.confirmed(number, by_quorum, replica),
+                Finished::Proposed(id, decided) => {
+                    self.proposed(id, decided);
+                    proposed = true;
+                }
                 Finished::Reported(id, decided) => {
                     self.reporting.remove(&id);
                     if decided { &mut ids } else { &mut self.undecided }.insert(id);
                 }
             }
+        }
+        if proposed {
+            self.sync_volumes_now(replica);
         }
         if self.pending.len() <= MAX_REPORTS / 2 {
             ids.append(&mut self.wants_report);

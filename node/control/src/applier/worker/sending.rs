@@ -16,9 +16,9 @@ use crate::applier::wire;
 use crate::metrics::CallLabels;
 
 /// A command that an agent has not answered after this time is sent again; the wait doubles up to [`MAX_RETRY`].
-const RETRY: Duration = Duration::from_secs(2);
+pub(super) const RETRY: Duration = Duration::from_secs(2);
 /// The longest wait before a command is sent again.
-const MAX_RETRY: Duration = Duration::from_secs(30);
+pub(super) const MAX_RETRY: Duration = Duration::from_secs(30);
 /// How long a report may wait for the decider; the next look makes it again.
 pub(super) const REPORT_DEADLINE: Duration = Duration::from_secs(10);
 
@@ -113,6 +113,7 @@ impl Worker {
             Body::Create(_) => "create",
             Body::Terminate(_) => "terminate",
             Body::Update(_) => "update",
+            Body::VolumePlan(_) => "volume_plan",
             _ => "inventory",
         };
         let message = v1::ServerMessage {

@@ -1,9 +1,23 @@
 //! What the index is asked by.
 
-use sandkeeper_statemachine::{AgentId, Label, MAX_LABEL_BYTES, SandboxId, SandboxName};
+use sandkeeper_statemachine::{
+    AgentId, Event, EventKind, Label, MAX_LABEL_BYTES, SandboxId, SandboxName, SnapshotEvent, VolumeKind,
+    VolumeName, VolumeSubject,
+};
 
 /// A word, and two names; the length of each before it.
 const LONGEST: usize = 3 * 8 + 16 + 2 * MAX_LABEL_BYTES;
+
+/// The volume in whose history an event appears. The creation of a snapshot appears in that of its origin.
+pub(crate) fn volume_of(event: &Event) -> Option<&VolumeName> {
+    match (event.header.subject.volume.as_deref()?, &event.kind) {
+        (VolumeSubject::Volume(_, name), _) => Some(name),
+        (_, EventKind::VolumeSnapshot(event)) if let SnapshotEvent::Created { origin, .. } = &**event => {
+            Some(&origin.volume_name)
+        }
+        _ => None,
+    }
+}
 
 /// A subject: 64 bits of a hash. Two may share one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -24,6 +38,16 @@ impl Key {
         Self::of(&[b"name", namespace.as_str().as_bytes(), name.as_str().as_bytes()])
     }
 
+    /// All volumes that ever had this name.
+    pub(crate) fn volume(namespace: &Label, base: &Label, kind: VolumeKind) -> Self {
+        let word: &[u8] = match kind {
+            VolumeKind::Named => b"volume",
+            VolumeKind::Home => b"home",
+            VolumeKind::Disk => b"disk",
+        };
+        Self::of(&[word, namespace.as_str().as_bytes(), base.as_str().as_bytes()])
+    }
+
     pub(crate) fn agent(id: &AgentId) -> Self {
         Self::of(&[b"agent", id.as_str().as_bytes()])
     }
@@ -32,7 +56,7 @@ impl Key {
         Self::of(&[b"namespace", namespace.as_str().as_bytes()])
     }
 
-    /// Hashed in one piece: many small ones take twice as long, and each event has up to four keys.
+    /// Hashed in one piece: many small ones take twice as long, and each event has up to five keys.
     fn of(parts: &[&[u8]]) -> Self {
         let (mut text, mut end) = ([0; LONGEST], 0);
         for part in parts {
@@ -50,11 +74,24 @@ impl Key {
         [Self::sandbox(id), Self::name(&name.namespace, &name.name), Self::namespace(&name.namespace)]
     }
 
+    /// The keys that an event has in addition because it is about a volume or a snapshot.
+    pub(super) fn of_volume(event: &Event) -> impl Iterator<Item = Self> {
+        let subject = &event.header.subject;
+        let volume = volume_of(event).map(|name| Self::volume(&name.namespace, &name.base, name.kind));
+        // The keys of a holder include the namespace.
+        let alone = subject.volume.as_ref().filter(|_| subject.sandbox.is_none());
+        volume.into_iter().chain(alone.map(|volume| Self::namespace(volume.namespace())))
+    }
+
     /// Under which keys an event is found.
     #[cfg(test)]
-    pub(crate) fn of_event(event: &sandkeeper_statemachine::Event) -> impl Iterator<Item = Self> {
+    pub(crate) fn of_event(event: &Event) -> impl Iterator<Item = Self> {
         let subject = &event.header.subject;
         let of_sandbox = subject.sandbox.as_ref().map(Self::of_sandbox);
-        of_sandbox.into_iter().flatten().chain(subject.agent.as_ref().map(Self::agent))
+        of_sandbox
+            .into_iter()
+            .flatten()
+            .chain(subject.agent.as_ref().map(Self::agent))
+            .chain(Self::of_volume(event))
     }
 }

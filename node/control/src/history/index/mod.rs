@@ -1,4 +1,5 @@
-//! Where in the log the events of one subject are: of a sandbox, of a name (with all its lives), of an agent, of a namespace.
+//! Where in the log the events of one subject are: of a sandbox, of a name (with all its lives), of a volume, of an agent, of a
+//! namespace.
 //!
 //! The index is cut into sections of [`SECTION_EVENTS`] events. The newest one grows in memory; the others are files in
 //! `DATA/index/` ([`section`]), which are removed with the part of the history that they are of. So what it takes is
@@ -25,7 +26,7 @@ use parking_lot::RwLock;
 use sandkeeper_statemachine::Revision;
 
 pub(crate) use builder::run;
-pub(crate) use key::Key;
+pub(crate) use key::{Key, volume_of};
 pub(crate) use section::check as check_section;
 use section::{Corrupt, Open, Section};
 
@@ -33,7 +34,7 @@ use crate::history::AppliedEntry;
 use crate::storage::StorageError;
 use crate::storage::files::{create_directory, failed};
 
-/// Events of one section. The one in memory has up to four places of 16 bytes for each: 4 MiB.
+/// Events of one section. The one in memory has up to five places of 16 bytes for each: 5 MiB.
 pub(crate) const SECTION_EVENTS: u64 = 65_536;
 /// Places that one lookup gives at most. Whoever wants more asks again.
 const MAX_PLACES: usize = 8_192;

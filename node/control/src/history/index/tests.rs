@@ -17,7 +17,8 @@ fn event(number: u8) -> Event {
         namespace: "default".parse().unwrap(),
         name: format!("n{}", number % 3).parse().unwrap(),
     };
-    let subject = Subject { sandbox: Some((id(number), name)), agent: Some("a1".parse().unwrap()) };
+    let subject =
+        Subject { volume: None, sandbox: Some((id(number), name)), agent: Some("a1".parse().unwrap()) };
     let header = Header { actor: Actor::Leader, reason: String::new(), request: None, subject, previous: 0 };
     Event { header, kind: EventKind::SandboxTerminating { grace: None } }
 }

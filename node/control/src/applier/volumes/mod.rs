@@ -1,0 +1,105 @@
+//! What an agent should do about volumes, and what the leader should record of its inventory. Pure.
+
+mod inventory;
+#[cfg(test)]
+mod tests;
+
+use std::time::Duration;
+
+use sandkeeper_proto::v1;
+use sandkeeper_statemachine::{
+    AgentId, CopyVerdict, LocalCopy, Sandbox, State, Volume, VolumeCommand, VolumeSnapshot,
+};
+use uuid::Uuid;
+
+pub(super) use self::inventory::Inventory;
+use crate::wire::{checkpoint, volume_kind};
+
+/// The plan for an agent, given its last inventory.
+pub(super) fn plan(
+    state: &State,
+    agent: &AgentId,
+    inventory: &Inventory,
+    checkpoint_interval: Duration,
+) -> v1::VolumePlan {
+    v1::VolumePlan {
+        store_url: state.volume_store().unwrap_or_default().to_owned(),
+        checkpoint_interval_millis: u64::try_from(checkpoint_interval.as_millis()).unwrap_or(u64::MAX),
+        assignments: state.volumes_pinned_to(agent).filter_map(assignment).collect(),
+        pools: state.ready_snapshots().filter_map(pool).collect(),
+        orders: inventory.copies.iter().filter_map(|(copy, _)| order(state, agent, copy)).collect(),
+    }
+}
+
+fn assignment(volume: &Volume) -> Option<v1::VolumeAssignment> {
+    let pin = volume.pin.as_ref()?;
+    Some(v1::VolumeAssignment {
+        volume_id: volume.id.to_string(),
+        namespace: volume.name.namespace.to_string(),
+        name: volume.name.short(),
+        kind: volume_kind(volume.name.kind).into(),
+        size_bytes: volume.size_bytes,
+        pin: pin.since.0,
+        copy_expected: pin.used,
+        attachment: pin.attachment.0,
+        detached: volume.attached.is_none(),
+        head: volume.head.as_ref().map(checkpoint),
+        next_sequence: volume.checkpoints + 1,
+        checkpoint_request: volume.open_request().map_or(0, |request| request.0),
+    })
+}
+
+/// `None` for a snapshot without data, which has nothing to prepare.
+fn pool(snapshot: &VolumeSnapshot) -> Option<v1::ReadyPool> {
+    let checkpoint = Some(checkpoint(snapshot.checkpoint.as_ref()?));
+    Some(v1::ReadyPool { snapshot_id: snapshot.id.to_string(), checkpoint, clones: snapshot.ready })
+}
+
+fn order(state: &State, agent: &AgentId, copy: &LocalCopy) -> Option<v1::CopyOrder> {
+    let action = match state.copy_verdict(agent, copy) {
+        CopyVerdict::Keep | CopyVerdict::StartSalvage => return None,
+        CopyVerdict::Cache => v1::CopyAction::Cache,
+        CopyVerdict::Remove => v1::CopyAction::Remove,
+        CopyVerdict::Upload => v1::CopyAction::Salvage,
+    };
+    Some(v1::CopyOrder { copy_id: copy.id.to_string(), pin: copy.pin.0, action: action.into() })
+}
+
+/// The commands that follow from an inventory and would change the state, each with the id of its volume or copy.
+pub(super) fn proposals(state: &State, agent: &AgentId, inventory: &Inventory) -> Vec<(Uuid, VolumeCommand)> {
+    let accepted = inventory
+        .offers
+        .iter()
+        .filter(|offer| state.volume(&offer.volume).is_some_and(|volume| volume.accepts(offer)));
+    let offers = accepted.map(|offer| (offer.volume, VolumeCommand::Offer(offer.clone())));
+    let salvages = inventory.copies.iter().filter_map(|(copy, salvaged)| {
+        let command = match state.copy_verdict(agent, copy) {
+            CopyVerdict::StartSalvage => {
+                VolumeCommand::StartSalvage { agent: agent.clone(), copy: copy.clone() }
+            }
+            CopyVerdict::Upload => {
+                let checkpoint = salvaged.clone()?;
+                VolumeCommand::FinishSalvage { agent: agent.clone(), copy: copy.id, checkpoint }
+            }
+            CopyVerdict::Keep | CopyVerdict::Cache | CopyVerdict::Remove => return None,
+        };
+        Some((copy.id, command))
+    });
+    offers.chain(salvages).collect()
+}
+
+/// The volumes of a sandbox, for the command that creates its oldest unreleased generation.
+pub(super) fn attached(state: &State, sandbox: &Sandbox) -> Vec<v1::AttachedVolume> {
+    let mounts = sandbox.spec.template.mounts().iter();
+    let attached = mounts.map(|mount| {
+        let pin = state.volume(&mount.volume).and_then(|volume| volume.pin.as_ref());
+        v1::AttachedVolume {
+            volume_id: mount.volume.to_string(),
+            attachment: pin.map_or(0, |pin| pin.attachment.0),
+            kind: volume_kind(mount.kind).into(),
+            path: mount.path.clone(),
+            read_only: mount.read_only,
+        }
+    });
+    attached.collect()
+}

@@ -1,0 +1,103 @@
+//! The metrics of volumes and of the volume store.
+
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::registry::Registry;
+use sandkeeper_statemachine::{AgentStatus, State, Timestamp, Volume, VolumeEvent, VolumeKind};
+
+use super::{Number, Numbers, set};
+use crate::wire::NANOS_PER_SECOND;
+
+#[derive(Default)]
+pub(crate) struct VolumeMetrics {
+    checkpoints: Counter,
+    pins_broken: Counter,
+    pub(crate) gc_runs: Counter,
+    pub(crate) gc_errors: Counter,
+    pub(crate) gc_deleted_objects: Counter,
+    pub(crate) gc_deleted_bytes: Counter,
+    pub(crate) store_bytes: Number,
+    // These are computed at each scrape.
+    volumes: Numbers,
+    size_bytes: Numbers,
+    pinned: Number,
+    unsaved: Number,
+    unsaved_seconds: Number,
+    snapshots: Number,
+    transfers_failing: Number,
+}
+
+impl VolumeMetrics {
+    pub(super) fn register(&self, to: &mut Registry) {
+        for (name, help, counter) in [
+            ("volume_checkpoints", "Checkpoints recorded", &self.checkpoints),
+            ("volume_pins_broken", "Volumes unpinned without a final checkpoint", &self.pins_broken),
+            ("volume_gc_runs", "Garbage collections in the volume store", &self.gc_runs),
+            ("volume_gc_errors", "Garbage collections that failed", &self.gc_errors),
+            ("volume_gc_deleted_objects", "Objects deleted from the volume store", &self.gc_deleted_objects),
+            ("volume_gc_deleted_bytes", "Bytes deleted from the volume store", &self.gc_deleted_bytes),
+        ] {
+            to.register(name, help, counter.clone());
+        }
+        for (name, help, gauge) in [
+            ("volume_store_bytes", "Size of the cluster's objects at the last collection", &self.store_bytes),
+            ("volumes_pinned", "Volumes that are pinned to an agent", &self.pinned),
+            ("volumes_unsaved", "Pinned volumes that are detached, or whose agent is lost", &self.unsaved),
+            (
+                "volume_unsaved_seconds",
+                "Age of the oldest checkpoint of an unsaved volume",
+                &self.unsaved_seconds,
+            ),
+            ("volume_snapshots", "Volume snapshots in the state", &self.snapshots),
+            ("volume_transfers_failing", "Transfers whose last attempt failed", &self.transfers_failing),
+        ] {
+            to.register(name, help, gauge.clone());
+        }
+        to.register("volumes", "Volumes in the state, by kind", self.volumes.clone());
+        to.register("volume_size_bytes", "Total size of the volumes, by kind", self.size_bytes.clone());
+    }
+
+    /// Counts an applied event.
+    pub(crate) fn count(&self, event: &VolumeEvent) {
+        let counter = match event {
+            VolumeEvent::Checkpointed { checkpoint: Some(_), .. } => &self.checkpoints,
+            VolumeEvent::PinBroken { .. } => &self.pins_broken,
+            _ => return,
+        };
+        counter.inc();
+    }
+
+    pub(super) fn compute(&self, state: &State, now: Timestamp, failing_transfers: usize) {
+        let mut kinds =
+            [(VolumeKind::Named, "named"), (VolumeKind::Home, "home"), (VolumeKind::Disk, "disk")]
+                .map(|(kind, label)| (kind, label, 0, 0));
+        let (mut pinned, mut unsaved, mut oldest) = (0, 0, now);
+        for volume in state.volumes() {
+            for (_, _, count, bytes) in kinds.iter_mut().filter(|(kind, ..)| *kind == volume.name.kind) {
+                *count += 1;
+                *bytes += volume.size_bytes;
+            }
+            pinned += u64::from(volume.pin.is_some());
+            if let Some(since) = unsaved_since(state, volume) {
+                unsaved += 1;
+                oldest = oldest.min(since);
+            }
+        }
+        for (_, label, count, bytes) in kinds {
+            set(&self.volumes, "kind", label, count);
+            set(&self.size_bytes, "kind", label, bytes);
+        }
+        self.pinned.set(pinned);
+        self.unsaved.set(unsaved);
+        self.unsaved_seconds.set((now.0.saturating_sub(oldest.0) / NANOS_PER_SECOND).unsigned_abs());
+        self.snapshots.set(state.volume_snapshot_count() as u64);
+        self.transfers_failing.set(failing_transfers as u64);
+    }
+}
+
+/// For a pinned volume that is detached or on a lost agent: the time since which the store may lack its writes.
+fn unsaved_since(state: &State, volume: &Volume) -> Option<Timestamp> {
+    let pin = volume.pin.as_ref().filter(|_| state.volume_store().is_some())?;
+    let is_lost = || state.agent(&pin.agent).is_none_or(|agent| agent.status == AgentStatus::Lost);
+    let since = volume.head.as_ref().map_or(pin.since, |head| head.time.max(pin.since));
+    (volume.attached.is_none() || is_lost()).then_some(since)
+}

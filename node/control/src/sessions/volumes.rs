@@ -1,0 +1,75 @@
+//! What an agent reports about its volumes in heartbeats. Every node receives it, and it is never replicated.
+
+use std::collections::HashMap;
+
+use parking_lot::Mutex;
+use sandkeeper_proto::v1;
+use uuid::Uuid;
+
+/// The most activities that are kept for one agent. It covers all of its volumes, pools and salvage uploads.
+const MAX_ACTIVITIES: usize = 4_096;
+/// The most bytes that are kept of a transfer's error.
+const MAX_ERROR_BYTES: usize = 512;
+
+/// The newest report of one agent.
+#[derive(Debug, Default)]
+pub(crate) struct VolumeActivities {
+    by_id: Mutex<HashMap<Uuid, VolumeActivity>>,
+}
+
+/// The status of a volume, a ready pool or a salvage upload on one agent.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct VolumeActivity {
+    pub(crate) used_bytes: Option<u64>,
+    pub(crate) transfer: Option<v1::Transfer>,
+    pub(crate) prepared_clones: u32,
+}
+
+impl VolumeActivities {
+    /// Replaces the report. Activities without a valid id are dropped.
+    pub(crate) fn replace(&self, status: v1::VolumeStatus) {
+        let activities = status.activities.into_iter().take(MAX_ACTIVITIES).filter_map(|activity| {
+            let v1::VolumeActivity { id, used_bytes, transfer, prepared_clones } = activity;
+            let transfer = transfer.map(|transfer| {
+                let error = transfer.error[..transfer.error.floor_char_boundary(MAX_ERROR_BYTES)].to_owned();
+                v1::Transfer { error, ..transfer }
+            });
+            Some((Uuid::try_parse(&id).ok()?, VolumeActivity { used_bytes, transfer, prepared_clones }))
+        });
+        *self.by_id.lock() = activities.collect();
+    }
+
+    /// The status of the volume or snapshot with this id.
+    pub(crate) fn get(&self, id: Uuid) -> Option<VolumeActivity> {
+        self.by_id.lock().get(&id).cloned()
+    }
+
+    /// How many transfers have failed in their last attempt.
+    pub(crate) fn failing(&self) -> usize {
+        let activities = self.by_id.lock();
+        let transfers = activities.values().filter_map(|activity| activity.transfer.as_ref());
+        transfers.filter(|transfer| !transfer.error.is_empty()).count()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_report_is_bounded_and_replaces_the_previous_one() {
+        let transfer = v1::Transfer { error: "ü".repeat(MAX_ERROR_BYTES), ..v1::Transfer::default() };
+        let activity = |number| v1::VolumeActivity {
+            id: Uuid::from_u128(number).to_string(),
+            transfer: Some(transfer.clone()),
+            ..v1::VolumeActivity::default()
+        };
+        let activities = VolumeActivities::default();
+        activities.replace(v1::VolumeStatus { activities: (0..5_000).map(activity).collect() });
+        assert_eq!(activities.by_id.lock().len(), MAX_ACTIVITIES);
+        assert_eq!(activities.get(Uuid::nil()).unwrap().transfer.unwrap().error.len(), MAX_ERROR_BYTES);
+        let nameless = v1::VolumeActivity { id: "data".into(), ..activity(0) };
+        activities.replace(v1::VolumeStatus { activities: vec![nameless] });
+        assert!(activities.by_id.lock().is_empty());
+    }
+}

@@ -1,0 +1,82 @@
+//! Garbage collection in the recorded volume store.
+
+use std::error::Error;
+use std::time::{Duration, UNIX_EPOCH};
+
+use sandkeeper_statemachine::{State, Term};
+use sandkeeper_store::{Collection, Roots, Store};
+use tokio::time::{Instant, sleep};
+use tracing::{debug, error, info};
+use uuid::Uuid;
+
+use super::{StoreTasks, referenced};
+use crate::clock::LeaderClock;
+
+/// The longest delay before a new leader's first run. A full interval could starve collection if leaders change often.
+const FIRST_RUN: Duration = Duration::from_secs(60);
+/// How long the linearizable read of the roots may take.
+const READ_DEADLINE: Duration = Duration::from_secs(10);
+
+/// The cluster id and the store's URL. `None` without a store, or while a restore is unconfirmed.
+fn collectable(state: &State) -> Option<(Uuid, String)> {
+    let url = state.volume_store().filter(|_| state.unconfirmed_restore().is_none())?;
+    Some((state.cluster()?.id, url.to_owned()))
+}
+
+impl StoreTasks {
+    /// Runs until it is dropped, which also cancels a collection.
+    pub(super) async fn collect_periodically(&self, term: Term) {
+        let (replica, metrics) = (self.raft.replica(), &self.metrics.volumes);
+        let mut delay = self.config.volume_gc_interval.min(FIRST_RUN);
+        loop {
+            sleep(std::mem::replace(&mut delay, self.config.volume_gc_interval)).await;
+            let Some((cluster, url)) = replica.look(|view| collectable(&view.state)) else { continue };
+            // A wrong clock on this node must not shorten the retention.
+            let clock = self.clocks.of(term, replica.look(|view| view.state.last_time()));
+            clock.agreed().await;
+            let collected = self.collect(cluster, &url, &clock).await;
+            metrics.gc_runs.inc();
+            match collected {
+                Ok(Collection { listed, marked, deleted, deleted_bytes, stored_bytes, .. }) => {
+                    metrics.gc_deleted_objects.inc_by(deleted);
+                    metrics.gc_deleted_bytes.inc_by(deleted_bytes);
+                    metrics.store_bytes.set(stored_bytes);
+                    if marked + deleted > 0 {
+                        info!(
+                            listed,
+                            marked, deleted, deleted_bytes, "collected garbage in the volume store"
+                        );
+                    } else {
+                        debug!(listed, "found no new garbage in the volume store");
+                    }
+                }
+                Err(error) => {
+                    metrics.gc_errors.inc();
+                    error!(%url, %error, "garbage collection in the volume store failed; the next run tries again");
+                }
+            }
+        }
+    }
+
+    async fn collect(
+        &self,
+        cluster: Uuid,
+        url: &str,
+        clock: &LeaderClock,
+    ) -> Result<Collection, Box<dyn Error + Send + Sync>> {
+        let store = Store::open_existing(&url.parse()?).await?;
+        let now = UNIX_EPOCH + Duration::from_nanos(u64::try_from(clock.now().0)?);
+        Ok(store.collect(cluster, now, self.config.volume_retention, || self.roots(url)).await?)
+    }
+
+    /// The roots in a state that has everything that was committed before this call.
+    async fn roots(&self, url: &str) -> Result<Roots, String> {
+        let view =
+            self.raft.read_index(Instant::now() + READ_DEADLINE).await.map_err(|error| error.to_string())?;
+        let state = &view.state;
+        if state.volume_store() != Some(url) {
+            return Err("the volume store was replaced during the run".to_owned());
+        }
+        Ok(Roots { checkpoints: referenced(state).collect(), open_uploads: state.open_uploads().collect() })
+    }
+}
