@@ -45,7 +45,6 @@ impl State {
                 let pin = volume.pin.get_or_insert_with(new);
                 assert_eq!(pin.agent, *agent, "volume {id} is attached away from its pin");
                 pin.attachment = time;
-                volume.cached_on = Some(agent.clone());
             }
             VolumeEvent::Detached { generation } => {
                 assert_eq!(volume.attached.take(), Some(*generation), "volume {id} has another attachment");
@@ -124,7 +123,12 @@ impl State {
 
     /// A sandbox has run, so its agent has a copy of each of its volumes.
     pub(super) fn mark_pins_used(&mut self, mounts: &[Mount]) {
-        self.change_volumes(mounts, |volume| volume.pin.iter_mut().for_each(|pin| pin.used = true));
+        self.change_volumes(mounts, |volume| {
+            if let Some(pin) = &mut volume.pin {
+                pin.used = true;
+                volume.cached_on = Some(pin.agent.clone());
+            }
+        });
     }
 
     fn change_volumes(&mut self, mounts: &[Mount], change: impl Fn(&mut Volume)) {

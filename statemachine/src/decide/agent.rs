@@ -187,7 +187,7 @@ impl Draft {
         let pinned = self.state().disk_of(&agent).volumes;
         if pinned > 0 && !discard_volumes {
             return Err(Rejection::FailedPrecondition(format!(
-                "agent {id} has {} with data that no checkpoint may have (see `sandkeeper volume list -A`); bring the \
+                "agent {id} has {} whose newest data may exist only there (see `sandkeeper volume list -A`); bring the \
                  agent back, or use --discard-volumes to continue from the last checkpoints",
                 pinned_volumes(pinned)
             )));

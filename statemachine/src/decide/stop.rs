@@ -55,13 +55,16 @@ impl Draft {
         if !matches!(status.phase, Phase::Stopping | Phase::Stopped | Phase::Failed) {
             return Ok(self.answer_about(&sandbox, status.revision));
         }
+        if status.held.len() > 1 {
+            return Err(Rejection::FailedPrecondition(format!(
+                "cannot start {}: two of its generations are not yet confirmed stopped; try again when it is STOPPED",
+                sandbox.spec.name
+            )));
+        }
         self.require_place_or_queue(&sandbox, wait, context)?;
         let revision = self.state().revision() + 1;
         self.push_sandbox(cause, &sandbox, EventKind::SandboxStarted, "started by the caller");
-        // A sandbox holds at most two generations. The release of an older one places it.
-        if sandbox.status.held.len() < 2 {
-            self.place_again(cause, &sandbox, None, context);
-        }
+        self.place_again(cause, &sandbox, None, context);
         Ok(self.answer_about(&sandbox, revision))
     }
 

@@ -31,9 +31,10 @@ pub(super) fn times_fitting(state: &State, agent: &Agent, shape: &Shape) -> u64 
     (disk.free / bytes.max(1)).min((MAX_PINNED_VOLUMES.saturating_sub(disk.volumes) / count) as u64)
 }
 
-/// The agent that has most of the data, if any has some.
+/// The agent to which a volume is pinned, or else the one that has most of the data.
 pub(super) fn preferred<'a>(state: &'a State, shape: &Shape) -> Option<&'a AgentId> {
     let used = |volume: &Volume| volume.head.as_ref().map(|head| head.used_bytes);
     let cached = volumes(state, shape).filter(|volume| volume.cached_on.is_some());
-    cached.max_by_key(|volume| (volume.pin.is_some(), used(volume)))?.cached_on.as_ref()
+    let pinned = volumes(state, shape).find_map(Volume::pinned_to);
+    pinned.or_else(|| cached.max_by_key(|volume| used(volume))?.cached_on.as_ref())
 }

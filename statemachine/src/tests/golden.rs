@@ -25,7 +25,7 @@ const VERSION_4: &str = include_str!("golden/version-4.hex");
 /// The digests of the state in the snapshot, in [`DIGEST_FORM`] 2: the state's, and the history's.
 const DIGESTS: &str = include_str!("golden/digests-format-2.txt");
 
-fn hex(bytes: &[u8]) -> String {
+pub(super) fn hex(bytes: &[u8]) -> String {
     use std::fmt::Write as _;
     bytes.iter().fold(String::new(), |mut text, byte| {
         write!(text, "{byte:02x}").unwrap();
@@ -33,7 +33,7 @@ fn hex(bytes: &[u8]) -> String {
     })
 }
 
-fn unhex(text: &str) -> Vec<u8> {
+pub(super) fn unhex(text: &str) -> Vec<u8> {
     let text = text.trim();
     (0..text.len()).step_by(2).map(|at| u8::from_str_radix(&text[at..at + 2], 16).unwrap()).collect()
 }
@@ -80,6 +80,7 @@ pub fn every_kind() -> Entry {
     agent.networks = vec![NetworkMode::Bridge, NetworkMode::Host, NetworkMode::None];
     agent.labels = labels.clone();
     let update = SandboxUpdate {
+        envs: None,
         expire_time: Some(None),
         labels: Some(labels),
         failure_policy: Some(FailurePolicy::Manual),
@@ -156,6 +157,7 @@ fn header(index: usize) -> Header {
         reason: if index.is_multiple_of(2) { String::new() } else { format!("reason {index}") },
         request: (!index.is_multiple_of(5)).then_some(RequestRef { id: request_id, memory }),
         subject: Subject {
+            volume: None,
             sandbox: (!index.is_multiple_of(7)).then(|| (ids()[index % 3].clone(), name("prod/web"))),
             agent: (index.is_multiple_of(2)).then(|| agent_id("worker-1.example.com")),
         },
@@ -198,6 +200,12 @@ fn number(kind: &EventKind) -> u32 {
         EventKind::StreamKept { .. } => 25,
         EventKind::AgentDraining { .. } => 26,
         EventKind::ClusterUpgraded { .. } => 27,
+        EventKind::SandboxStopping { .. } => 28,
+        EventKind::SandboxStopped => 29,
+        EventKind::SandboxStarted => 30,
+        EventKind::VolumeStoreConfigured { .. } => 31,
+        EventKind::Volume(_) => 32,
+        EventKind::VolumeSnapshot(_) => 33,
     }
 }
 

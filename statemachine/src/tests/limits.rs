@@ -189,7 +189,7 @@ fn agents_are_limited_in_number() {
                 actor: Actor::Leader,
                 reason: String::new(),
                 request: None,
-                subject: Subject { sandbox: None, agent: Some(id) },
+                subject: Subject { volume: None, sandbox: None, agent: Some(id) },
                 previous: 0,
             },
             kind: EventKind::AgentRegistered(Box::new(spec)),

@@ -16,6 +16,7 @@ mod scenarios_of_life;
 mod scenarios_of_many;
 mod script;
 mod streams;
+mod volumes;
 pub(crate) mod world;
 
 /// A configuration under which a property test tries the same cases on every run.

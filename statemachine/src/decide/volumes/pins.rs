@@ -39,7 +39,9 @@ impl Draft {
 
     /// Breaks the pins that tie an AUTO_RECREATE sandbox to a lost agent, if it can do without that agent.
     pub(in crate::decide) fn abandon_agent(&mut self, cause: &mut Cause, sandbox: &Sandbox, agent: &AgentId) {
-        if self.state().volume_without_fallback(sandbox, agent).is_some() {
+        // An older generation may still run there.
+        let attached = self.state().volumes_of(sandbox).any(|volume| volume.attached.is_some());
+        if attached || self.state().volume_without_fallback(sandbox, agent).is_some() {
             return;
         }
         let there = self.state().volumes_of(sandbox).filter(|volume| volume.pinned_to() == Some(agent));

@@ -119,8 +119,10 @@ fn check_sandboxes(state: &State) {
         match status.phase {
             // The agent of the current generation holds it, and no other.
             Phase::Allocated | Phase::Running | Phase::Lost => assert_eq!(current, status.agent.as_ref()),
-            Phase::Failed => assert_eq!(current, None),
-            Phase::Terminating => assert!(!held.is_empty(), "what nobody holds is gone at once"),
+            Phase::Failed | Phase::Stopped => assert_eq!(current, None),
+            Phase::Terminating | Phase::Stopping => {
+                assert!(!held.is_empty(), "what nobody holds is gone at once")
+            }
             Phase::Pending => {}
         }
         let lost = |id| state.agent(id).is_some_and(|agent| agent.status == AgentStatus::Lost);

@@ -1,0 +1,188 @@
+//! Random commands and late offers, checked against a model of the data on the agents.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use proptest::prelude::*;
+
+use super::*;
+
+const SANDBOXES: [&str; 3] = ["s0", "s1", "s2"];
+const AGENTS: [&str; 2] = ["a1", "a2"];
+
+/// The data of a volume is a number that every write replaces. A checkpoint's name ends with it.
+#[derive(Default)]
+struct Model {
+    writes: u64,
+    /// What each volume must contain at its next start.
+    expected: BTreeMap<VolumeId, u64>,
+    /// What agents have under each pin.
+    copies: BTreeMap<(VolumeId, Timestamp), u64>,
+    /// Offers that were made. Each may arrive late, and more than once.
+    offers: Vec<CheckpointOffer>,
+    /// Checkpoints that garbage collection would have marked.
+    garbage: BTreeSet<String>,
+    /// Every upload, with its owner and sequence.
+    uploads: Vec<(String, VolumeId, u64)>,
+}
+
+fn data_of(checkpoint: Option<&Checkpoint>) -> u64 {
+    checkpoint.map_or(0, |checkpoint| checkpoint.name.rsplit('-').next().unwrap().parse().unwrap())
+}
+
+impl Model {
+    fn copy(&mut self, volume: &Volume) -> &mut u64 {
+        let key = (volume.id, volume.pin.as_ref().unwrap().since);
+        self.copies.entry(key).or_insert_with(|| data_of(volume.head.as_ref()))
+    }
+
+    /// A generation starts, reads its volumes and writes to them.
+    fn run(&mut self, state: &State, sandbox: &Sandbox, held: &Held) {
+        for volume in state.volumes_of(sandbox) {
+            assert_eq!((volume.attached, volume.pinned_to()), (Some(held.generation), Some(&held.agent)));
+            self.writes += 1;
+            let new = self.writes;
+            let found = std::mem::replace(self.copy(volume), new);
+            let expected = self.expected.insert(volume.id, new);
+            assert_eq!(Some(found), expected, "volume {} lost data", volume.name);
+        }
+    }
+
+    fn capture(&mut self, volume: &Volume, now: Timestamp) {
+        let name = format!("{}-{}", self.uploads.len(), self.copy(volume));
+        self.uploads.push((name.clone(), volume.id, volume.checkpoints + 1));
+        self.offers.push(offer_of(volume, Some(checkpoint(&name, now))));
+    }
+
+    fn command(&mut self, world: &mut World, (what, a, b): (u8, usize, usize)) -> Option<Command> {
+        let (text, id) = (SANDBOXES[a % SANDBOXES.len()], AGENTS[b % AGENTS.len()]);
+        let state = &world.state;
+        let sandbox = state.sandboxes().nth(a % state.sandbox_count().max(1));
+        let volume = state.volumes().nth(b % state.volume_count().max(1));
+        let policy = |create| if b % 3 == 0 { create } else { recreated(create) };
+        Some(match what {
+            0 | 1 => make(policy(with_home(text))),
+            2 => make(policy(CreateSandbox { wait: Some(SECOND), ..with_mount(text, "data", "/data") })),
+            3 => create_volume("data", None, (a % 2 == 0).then_some("golden")),
+            4 | 5 => stop(text),
+            6..=8 => Command::StartSandbox { target: by_name(text), wait: b % 2 == 0 },
+            9 => Command::ResetSandbox(by_name(text)),
+            10 => set_env(text, "K", id),
+            11 => terminate(by_name(text)),
+            12 => fork(text, SANDBOXES[b % SANDBOXES.len()]),
+            13 => lose(id),
+            14 | 15 => Command::RegisterAgent(Box::new(volume_agent(id, 4))),
+            16 => drain(id, a % 2 == 0),
+            17 | 18 => Command::UncordonAgent(agent_id(id)),
+            19 => Command::RemoveAgentDiscardingVolumes { agent: agent_id(id), fenced: true },
+            20 | 21 => Command::RecoverSandbox {
+                sandbox_id: sandbox?.id.clone(),
+                generation: sandbox?.status.generation,
+            },
+            22 => about_volume(VolumeCommand::Unpin(volume?.name.clone())),
+            23 => about_volume(VolumeCommand::Delete(volume?.name.clone())),
+            24 => about_volume(VolumeCommand::Resize {
+                name: volume?.name.clone(),
+                size_bytes: volume?.size_bytes + GIB,
+            }),
+            25 => about_volume(VolumeCommand::RequestCheckpoint(volume?.name.clone())),
+            26 => create_snapshot("golden", &volume?.name.short(), None),
+            27 => about_volume(VolumeCommand::DeleteSnapshot(snapshot_name("golden"))),
+            28 | 29 => {
+                world.now = world.now.plus(40 * SECOND);
+                Command::Housekeeping
+            }
+            30..=35 => {
+                self.capture(volume.filter(|volume| volume.pin.is_some())?, world.now);
+                about_volume(VolumeCommand::Offer(self.offers.last().filter(|_| what > 31)?.clone()))
+            }
+            36 | 37 => about_volume(VolumeCommand::Offer(self.offers.iter().rev().nth(a % 4)?.clone())),
+            _ => self.agent_acts(state, sandbox?, b)?,
+        })
+    }
+
+    /// The agent of a sandbox's oldest generation does what the state asks, or fails to.
+    fn agent_acts(&mut self, state: &State, sandbox: &Sandbox, dice: usize) -> Option<Command> {
+        let held = sandbox.status.held.first().filter(|held| !state.is_lost(&held.agent))?;
+        let phase = Some(sandbox.status.phase).filter(|_| held.generation == sandbox.status.generation);
+        let reported = match (phase, dice % 8) {
+            (Some(Phase::Allocated), 0) => ReportedState::AdmissionRefused { reason: "busy".into() },
+            (Some(Phase::Running), 0) => ReportedState::Exited {
+                exit_code: Some(1),
+                reason: String::new(),
+                expired: false,
+                lease_over: false,
+            },
+            (Some(Phase::Allocated | Phase::Running | Phase::Lost), _) => {
+                self.run(state, sandbox, held);
+                running()
+            }
+            _ => ReportedState::Absent,
+        };
+        Some(report(sandbox, held, reported))
+    }
+
+    /// Only a broken pin may set a volume back.
+    fn observe(&mut self, state: &State, entry: &Entry) {
+        for event in &entry.events {
+            let (EventKind::Volume(change), Some(subject)) = (&event.kind, &event.header.subject.volume)
+            else {
+                continue;
+            };
+            if let (VolumeEvent::Created { .. } | VolumeEvent::PinBroken { .. }, Some(volume)) =
+                (&**change, state.volume(&subject.id()))
+            {
+                self.expected.insert(volume.id, data_of(volume.head.as_ref()));
+            }
+        }
+        let roots: BTreeSet<_> = state.referenced_checkpoints().map(|root| root.name.clone()).collect();
+        assert!(roots.is_disjoint(&self.garbage), "a checkpoint is referenced after it was garbage");
+        let open: BTreeMap<_, _> = state.open_uploads().collect();
+        let dead = |(name, owner, sequence): &&(String, VolumeId, u64)| {
+            !roots.contains(name) && open.get(owner).is_none_or(|first| sequence < first)
+        };
+        self.garbage.extend(self.uploads.iter().filter(dead).map(|(name, ..)| name.clone()));
+    }
+}
+
+fn check_records(state: &State) {
+    for volume in state.volumes() {
+        let mounts_it =
+            |sandbox: &&Sandbox| sandbox.spec.template.mounts().iter().any(|mount| mount.volume == volume.id);
+        let users: Vec<_> = state.sandboxes().filter(mounts_it).collect();
+        assert!(users.iter().map(|user| &user.id).eq(&volume.holder), "{}", volume.name);
+        assert!(volume.holder.is_some() || volume.name.kind == VolumeKind::Named);
+        let held = users.first().map_or(&[][..], |user| &user.status.held);
+        assert_eq!(volume.attached, held.first().map(|held| held.generation));
+        assert!(held.len() <= 2 && held.iter().all(|held| Some(&held.agent) == volume.pinned_to()));
+        assert!(volume.pinned_to().is_none_or(|agent| state.agent(agent).is_some()));
+    }
+    for agent in state.agents() {
+        let there = state.volumes().filter(|volume| volume.pinned_to() == Some(&agent.spec.agent_id));
+        let disk = state.disk_of(agent);
+        assert_eq!(disk.allocated, there.map(|volume| volume.size_bytes).sum::<u64>());
+        assert!(disk.allocated <= disk.total);
+    }
+    for status in state.sandboxes().map(|sandbox| &sandbox.status) {
+        assert!(status.phase != Phase::Stopped || status.held.is_empty());
+        assert!(status.phase != Phase::Stopping || !status.held.is_empty());
+    }
+}
+
+proptest! {
+    #![proptest_config(tests::seeded(300))]
+
+    #[test]
+    fn a_volume_has_one_writer_and_loses_data_only_by_a_broken_pin(
+        steps in prop::collection::vec((0..52_u8, 0..24_usize, 0..24_usize), 50..200),
+    ) {
+        let (mut world, mut model) = (cluster(), Model::default());
+        for step in steps {
+            let Some(command) = model.command(&mut world, step) else { continue };
+            let (_, entry) = world.run(&Request { actor: Actor::Leader, id: None, command });
+            model.observe(&world.state, &entry);
+            check_records(&world.state);
+        }
+        let chunks = world.state.snapshot_chunks().map(Ok::<_, std::io::Error>);
+        prop_assert!(State::from_snapshot_chunks(chunks).unwrap() == world.state);
+    }
+}
