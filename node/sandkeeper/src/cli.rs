@@ -67,7 +67,10 @@ pub enum Command {
     List(cmd::list::ListArgs),
     Update(cmd::update::UpdateArgs),
     Reset(cmd::reset::ResetArgs),
-    #[command(visible_aliases = ["stop", "rm"], alias = "delete")]
+    Stop(cmd::stop::StopArgs),
+    Start(cmd::start::StartArgs),
+    Fork(cmd::fork::ForkArgs),
+    #[command(visible_alias = "rm", alias = "delete")]
     Terminate(cmd::terminate::TerminateArgs),
     Wait(cmd::wait::WaitArgs),
     Logs(cmd::logs::LogsArgs),
@@ -77,6 +80,8 @@ pub enum Command {
     Cp(cmd::cp::CpArgs),
     History(cmd::history::HistoryArgs),
     Watch(cmd::watch::WatchArgs),
+    #[command(alias = "volumes")]
+    Volume(cmd::volume::VolumeArgs),
     Agents(cmd::agents::AgentsArgs),
     Capacity(cmd::capacity::CapacityArgs),
     Cluster(cmd::cluster::ClusterArgs),
@@ -106,7 +111,7 @@ mod tests {
         };
         assert!(said(&["exec", "web", "ls"]).unwrap().ends_with("sandkeeper exec web -- sleep 60"));
         assert!(said(&["create", "web", "sleep", "60"]).is_some());
-        assert_eq!(said(&["create", "web", "--volume", "/tmp", "--", "env"]), None);
+        assert_eq!(said(&["create", "web", "--mount", "/tmp", "--", "env"]), None);
         assert_eq!(said(&["list", "web"]), None);
         assert_eq!(said(&["create", "web", "--cpu", "much"]), None);
     }

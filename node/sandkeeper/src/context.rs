@@ -28,7 +28,7 @@ pub struct Globals {
         hide_env_values = true
     )]
     pub servers: Vec<String>,
-    /// Namespace of the named sandboxes [default: default]
+    /// Namespace of the named sandboxes and volumes [default: default]
     #[arg(short, long, global = true, env = "SANDKEEPER_NAMESPACE", hide_env_values = true)]
     pub namespace: Option<String>,
     /// Output format: table, json or yaml. JSON and YAML have the API's fields in canonical protobuf form

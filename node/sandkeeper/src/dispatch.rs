@@ -6,9 +6,10 @@ use clap::{CommandFactory, FromArgMatches};
 use tokio::runtime::{Builder, Runtime};
 
 use crate::cli::{self, Cli, Command};
+use crate::cmd::version_check::explain_unimplemented;
 use crate::cmd::{
-    agent, agents, attach, bench, capacity, cluster, completion, cp, create, dev, exec, explain, get,
-    history, inspect, list, logs, reset, run, server, terminate, update, wait, watch,
+    agent, agents, attach, bench, capacity, cluster, completion, cp, create, dev, exec, explain, fork, get,
+    history, inspect, list, logs, reset, run, server, start, stop, terminate, update, volume, wait, watch,
 };
 use crate::context::{Context, Globals};
 use crate::error::CliError;
@@ -70,7 +71,17 @@ fn run_client_command(globals: Globals, command: Command) -> Result<(), CliError
             Command::List(args) => list::run(args, &context).await,
             Command::Update(args) => update::run(args, &context).await,
             Command::Reset(args) => reset::run(args, &context).await,
-            Command::Terminate(args) => terminate::run(args, &context).await,
+            Command::Stop(args) => stop::run(&args, &context).await,
+            Command::Start(args) => {
+                start::run(args, &context).await.map_err(|error| explain_unimplemented("start", error))
+            }
+            Command::Fork(args) => {
+                fork::run(args, &context).await.map_err(|error| explain_unimplemented("fork", error))
+            }
+            Command::Volume(args) => {
+                volume::run(args, &context).await.map_err(|error| explain_unimplemented("volume", error))
+            }
+            Command::Terminate(args) => terminate::run(&args, &context).await,
             Command::Wait(args) => wait::run(&args, &context).await,
             Command::Logs(args) => logs::run(&args, &context).await,
             Command::Attach(args) => attach::run(&args, &context).await,

@@ -96,6 +96,10 @@ fn advice(error: &ClientError) -> Option<&'static str> {
             Code::NotFound => Some(match refusal.reason.as_deref() {
                 Some("MEMBER_NOT_FOUND") => "List the control nodes with `sandkeeper cluster members`.",
                 Some("AGENT_NOT_FOUND") => "List the agents with `sandkeeper agents list`.",
+                Some("VOLUME_NOT_FOUND") => {
+                    "List the volumes with `sandkeeper volume list -A`, or create one with `sandkeeper volume create`."
+                }
+                Some("SNAPSHOT_NOT_FOUND") => "List the snapshots with `sandkeeper volume snapshot list -A`.",
                 Some("SANDBOX_NOT_FOUND") => {
                     "List the sandboxes with `sandkeeper list -A`. For a removed sandbox, run `sandkeeper explain NAME`."
                 }
@@ -113,8 +117,8 @@ fn advice(error: &ClientError) -> Option<&'static str> {
                  (see `sandkeeper agents list`).",
             ),
             Code::ResourceExhausted if refusal.reason.as_deref() == Some("NO_CAPACITY") => Some(
-                "Check the free capacity with `sandkeeper capacity`, or wait for capacity with `create \
-                 --wait-for-capacity`.",
+                "Check the free capacity with `sandkeeper capacity`, or add --wait-for-capacity to queue the \
+                 sandbox.",
             ),
             Code::Aborted if refusal.reason.as_deref() == Some("REVISION_MOVED") => {
                 Some("The sandbox has changed. Read it again and retry with its current revision.")

@@ -70,6 +70,11 @@ pub fn moment(nanos: i64) -> String {
         .map_or_else(|_| format!("{nanos}ns"), |time| time.strftime("%Y-%m-%d %H:%M:%S%.3fZ").to_string())
 }
 
+/// A moment with its age: `2023-11-14 22:13:20.123Z (3m12s ago)`.
+pub fn moment_and_age(nanos: i64, now: i64) -> String {
+    format!("{} ({} ago)", moment(nanos), age(nanos, now))
+}
+
 /// How far a clock is ahead, or behind: `+43.0ms`, `-3m12s`.
 pub fn skew(seconds: f64) -> String {
     // Beyond the range it is the largest that there is.

@@ -34,9 +34,14 @@ named!(
     AddMemberResponse,
     AdoptSandboxesResponse,
     BatchCreateSandboxesResponse,
+    CheckpointVolumeResponse,
     ConfirmRestoreResponse,
     CordonAgentResponse,
     CreateSandboxResponse,
+    CreateVolumeResponse,
+    CreateVolumeSnapshotResponse,
+    DeleteVolumeResponse,
+    DeleteVolumeSnapshotResponse,
     DrainAgentResponse,
     Event,
     ExplainSandboxResponse,
@@ -44,21 +49,25 @@ named!(
     GetCapacityResponse,
     GetSandboxResponse,
     GetStatusResponse,
+    GetVolumeResponse,
     ListAgentsResponse,
     ListEventsResponse,
     ListMembersResponse,
     ListSandboxesResponse,
     ListUnknownResponse,
+    ListVolumeSnapshotsResponse,
+    ListVolumesResponse,
     RehomeAgentsResponse,
     RemoveAgentResponse,
     RemoveMemberResponse,
     ResetSandboxResponse,
+    ResizeVolumeResponse,
     StreamedAnswer,
     TerminateSandboxResponse,
     TransferLeadershipResponse,
     TriggerSnapshotResponse,
     UncordonAgentResponse,
-    UpdateSandboxResponse,
+    UnpinVolumeResponse,
     VerifyResponse,
     WaitSandboxResponse,
 );
@@ -73,6 +82,7 @@ pub mod read {
     use serde_yaml_ng::Value;
 
     use super::POOL;
+    use crate::shorthand;
 
     const NAME: &str = "sandkeeper.v1.CreateSandboxRequest";
     /// What is written otherwise than on the command line.
@@ -80,14 +90,12 @@ pub mod read {
 
     /// One create, of a text of JSON.
     pub fn one(text: &str) -> Result<v1::CreateSandboxRequest> {
-        let mut deserializer = serde_json::Deserializer::from_str(text);
-        let create = create(&mut deserializer)?;
-        deserializer.end()?;
-        Ok(create)
+        create(serde_yaml_ng::to_value(serde_json::from_str::<serde_json::Value>(without_bom(text))?)?)
     }
 
     /// All creates of a text: a list, or one after another, as JSON or YAML.
     pub fn many(text: &str) -> Result<Vec<v1::CreateSandboxRequest>> {
+        let text = without_bom(text);
         let mut creates = Vec::new();
         let mut add = |value: Value| -> Result<()> {
             let at = creates.len();
@@ -114,16 +122,18 @@ pub mod read {
         Ok(creates)
     }
 
-    fn create<'de, D>(deserializer: D) -> Result<v1::CreateSandboxRequest>
-    where
-        D: serde::Deserializer<'de>,
-        D::Error: Send + Sync + 'static,
-    {
+    /// Windows tools start a UTF-8 file with a byte order mark.
+    fn without_bom(text: &str) -> &str {
+        text.trim_start_matches('\u{feff}')
+    }
+
+    fn create(mut value: Value) -> Result<v1::CreateSandboxRequest> {
+        shorthand::expand(&mut value)?;
         let descriptor = POOL
             .get_message_by_name(NAME)
             .with_context(|| format!("this build has no descriptor for {NAME}"))?;
         let mut track = Track::new();
-        let read = DynamicMessage::deserialize(descriptor, Deserializer::new(deserializer, &mut track));
+        let read = DynamicMessage::deserialize(descriptor, Deserializer::new(value, &mut track));
         // The message has forms of its own for some fields, and its errors don't say which field they are about.
         let read = read.map_err(|error| anyhow!("{}: {error} ({FORMS})", track.path()))?;
         Ok(read.transcode_to()?)
@@ -196,6 +206,24 @@ mod tests {
         let error = format!("{:#}", read::many("- {name: a, ttl: 10m}").unwrap_err());
         assert!(error.starts_with("creates[0]: ttl: ") && error.contains("600s"), "{error}");
         assert!(read::one("{\"name\": \"a\"} {\"name\": \"b\"}").is_err());
+    }
+
+    #[test]
+    fn volumes_are_read_in_short_and_in_canonical_form() {
+        let canonical = r#"{"name": "a", "home": {"sizeBytes": "1073741824", "from_snapshot": "base"},
+            "disk": {"size_bytes": 2000000000}, "volumes": [{"volume": "data", "path": "/data", "read_only": true}]}"#;
+        let short = "\u{feff}name: a\nhome: {size: 1 GiB, from_snapshot: base}\ndisk: 2GB\nvolumes: ['data:/data:ro']";
+        let create = read::one(canonical).unwrap();
+        assert_eq!(create.home, Some(v1::OwnedVolume { size_bytes: 1 << 30, from_snapshot: "base".into() }));
+        assert_eq!(read::many(short).unwrap(), [create]);
+        let home =
+            |text: &str| read::many(&format!("name: a\nhome: {text}")).map(|mut all| all.remove(0).home);
+        assert_eq!(home("true").unwrap(), Some(v1::OwnedVolume::default()));
+        assert_eq!(home("false").unwrap(), None);
+        for wrong in ["", "much", "-1", "1.5", "{size: 1GiB, size_bytes: 5}", "{sise: 1GiB}"] {
+            let error = format!("{:#}", home(wrong).unwrap_err());
+            assert!(error.starts_with("creates[0]: home"), "{error}");
+        }
     }
 
     #[test]

@@ -17,6 +17,7 @@ mod output;
 mod parse;
 #[cfg(test)]
 mod reference;
+mod shorthand;
 mod terminal;
 
 use std::process::ExitCode;

@@ -3,6 +3,8 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
+use sandkeeper_client::v1;
+
 /// Thousandths of a CPU, as `500m`, `0.5` or `2`.
 pub fn cpu(text: &str) -> Result<u64, String> {
     let wrong = || format!("`{text}` is not an amount of CPU; use millicores (500m) or CPUs (0.5, 2)");
@@ -37,6 +39,35 @@ pub fn bytes(text: &str) -> Result<u64, String> {
         _ => return Err(wrong()),
     };
     digits(number).and_then(|number| number.checked_mul(factor)).ok_or_else(wrong)
+}
+
+/// The size of a volume. The API reads 0 as the default size, so 0 is rejected here.
+pub fn volume_size(text: &str) -> Result<u64, String> {
+    match bytes(text)? {
+        0 => Err("a volume cannot be empty; use a size such as 5GiB".to_owned()),
+        size => Ok(size),
+    }
+}
+
+/// A named volume in a sandbox, as `NAME:/PATH`, `NAME:/PATH:ro` or `NAME:/PATH:rw`.
+pub fn mount(text: &str) -> Result<v1::VolumeMount, String> {
+    let (volume, path, read_only) = match text.split(':').collect::<Vec<_>>()[..] {
+        [volume, path] | [volume, path, "rw"] => (volume, path, false),
+        [volume, path, "ro"] => (volume, path, true),
+        _ => return Err(format!("`{text}` is not NAME:/PATH or NAME:/PATH:ro")),
+    };
+    if volume.is_empty() || volume.starts_with(['.', '~']) || volume.contains('/') {
+        return Err(format!(
+            "`{text}` does not start with a volume name; host directories cannot be mounted, so create a volume with \
+             `sandkeeper volume create NAME`"
+        ));
+    }
+    if !path.starts_with('/') {
+        return Err(format!(
+            "the mount path in `{text}` is not absolute; use a value such as {volume}:/data"
+        ));
+    }
+    Ok(v1::VolumeMount { volume: volume.to_owned(), path: path.to_owned(), read_only, ..Default::default() })
 }
 
 /// A duration, as `10m`, `1h 30m` or `500ms`.
@@ -132,6 +163,22 @@ mod tests {
         for text in ["", "MiB", "-1", "1.5GiB", "1PB", "64mib", "99999999TiB"] {
             assert!(bytes(text).is_err(), "{text}");
         }
+    }
+
+    #[test]
+    fn mounts_and_volume_sizes() {
+        let parts = |text| mount(text).map(|mount| (mount.volume, mount.path, mount.read_only));
+        assert_eq!(parts("data:/srv/a b"), Ok(("data".into(), "/srv/a b".into(), false)));
+        assert_eq!(parts("data:/srv:rw"), Ok(("data".into(), "/srv".into(), false)));
+        assert_eq!(parts("data:/srv:ro"), Ok(("data".into(), "/srv".into(), true)));
+        for text in ["", "data", "data:", "data:srv", ":/srv", "data:/srv:RO", "data:/srv:ro:z"] {
+            assert!(mount(text).is_err(), "{text}");
+        }
+        for text in ["/tmp:/srv", ".:/srv", "a/b:/srv"] {
+            assert!(mount(text).unwrap_err().contains("host directories"), "{text}");
+        }
+        assert_eq!(volume_size("5GiB"), Ok(5 << 30));
+        assert!(volume_size("0GiB").is_err());
     }
 
     #[test]

@@ -7,7 +7,7 @@ use crate::{human, output};
 /// READY or LOST, followed by the cordon, drain and recovery flags that apply.
 fn status(agent: &v1::Agent) -> String {
     let status = agent.status().as_str_name().trim_start_matches("AGENT_STATUS_");
-    let holds = agent.allocated.is_some_and(|allocated| allocated.slots > 0);
+    let holds = agent.allocated.is_some_and(|allocated| allocated.slots > 0) || agent.pinned_volumes > 0;
     let cordoned = match (&agent.drain, holds) {
         (Some(_), true) => ",DRAINING",
         (Some(_), false) => ",DRAINED",
@@ -20,9 +20,10 @@ fn status(agent: &v1::Agent) -> String {
 
 /// A table of agents with their allocated and total capacity.
 pub fn rows(agents: &[v1::Agent]) -> String {
+    let with_disk = agents.iter().any(|agent| agent.total.is_some_and(|total| total.disk_bytes > 0));
     let row = |agent: &v1::Agent| {
         let (total, used) = (agent.total.unwrap_or_default(), agent.allocated.unwrap_or_default());
-        vec![
+        let mut row = vec![
             agent.agent_id.clone(),
             status(agent),
             agent.pool.clone(),
@@ -30,11 +31,17 @@ pub fn rows(agents: &[v1::Agent]) -> String {
             format!("{}/{}", used.slots, total.slots),
             format!("{}/{}", human::cpu(used.cpu_millis), human::cpu(total.cpu_millis)),
             format!("{}/{}", human::bytes(used.memory_bytes), human::bytes(total.memory_bytes)),
-            human::pairs(&agent.labels),
-            agent.version.clone(),
-        ]
+        ];
+        row.extend(
+            with_disk
+                .then(|| format!("{}/{}", human::bytes(used.disk_bytes), human::bytes(total.disk_bytes))),
+        );
+        row.extend([human::pairs(&agent.labels), agent.version.clone()]);
+        row
     };
-    let header = ["AGENT", "STATUS", "POOL", "RUNTIME", "SLOTS", "CPU", "MEMORY", "LABELS", "VERSION"];
+    let mut header = vec!["AGENT", "STATUS", "POOL", "RUNTIME", "SLOTS", "CPU", "MEMORY"];
+    header.extend(with_disk.then_some("DISK"));
+    header.extend(["LABELS", "VERSION"]);
     output::table(&header, agents.iter().map(row))
 }
 
@@ -43,7 +50,11 @@ pub fn details(agent: &v1::Agent) -> String {
     let capacity = |capacity: Option<v1::Capacity>| {
         let capacity = capacity.unwrap_or_default();
         let (cpu, memory) = (human::cpu(capacity.cpu_millis), human::bytes(capacity.memory_bytes));
-        format!("{} slots, {cpu} CPU, {memory}", capacity.slots)
+        let disk = match agent.total.unwrap_or_default().disk_bytes {
+            0 => String::new(),
+            _ => format!(", {} disk", human::bytes(capacity.disk_bytes)),
+        };
+        format!("{} slots, {cpu} CPU, {memory}{disk}", capacity.slots)
     };
     let incarnation = agent.incarnation.clone().unwrap_or_default();
     let capabilities = agent.capabilities.clone().unwrap_or_default();
@@ -63,6 +74,7 @@ pub fn details(agent: &v1::Agent) -> String {
         ("total", capacity(agent.total)),
         ("allocated", capacity(agent.allocated)),
         ("free", capacity(agent.free)),
+        ("pinned volumes", human::number_or_none(agent.pinned_volumes)),
         ("version", agent.version.clone()),
         ("ledger", incarnation.ledger_id),
         ("start", incarnation.start.to_string()),
@@ -99,8 +111,13 @@ mod tests {
             agent_id: "agent-1".into(),
             status: v1::AgentStatus::Ready.into(),
             cordoned: true,
-            total: Some(v1::Capacity { slots: 4, cpu_millis: 2000, memory_bytes: 1 << 30 }),
-            allocated: Some(v1::Capacity { slots: 1, cpu_millis: 500, memory_bytes: 64 << 20 }),
+            total: Some(v1::Capacity { slots: 4, cpu_millis: 2000, memory_bytes: 1 << 30, disk_bytes: 0 }),
+            allocated: Some(v1::Capacity {
+                slots: 1,
+                cpu_millis: 500,
+                memory_bytes: 64 << 20,
+                disk_bytes: 0,
+            }),
             pool: "default".into(),
             runtime: "process".into(),
             version: "0.1.0".into(),
@@ -126,6 +143,9 @@ mod tests {
         assert!(details(&draining).contains("since 2023-11-14 22:13:20.000Z, no deadline"));
         let drained = v1::Agent { allocated: None, ..draining };
         assert!(rows(std::slice::from_ref(&drained)).contains("READY,DRAINED "));
+        let total = Some(v1::Capacity { disk_bytes: 8 << 30, ..Default::default() });
+        let uploading = rows(&[v1::Agent { pinned_volumes: 1, total, ..drained }]);
+        assert!(uploading.contains("READY,DRAINING ") && uploading.contains(" 0B/8GiB "), "{uploading}");
         assert!(!details(&agent).contains("lost since"));
         let lost = v1::Agent {
             status: v1::AgentStatus::Lost.into(),

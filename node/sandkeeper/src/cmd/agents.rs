@@ -55,15 +55,17 @@ enum AgentsCommand {
     },
     /// Cordon an agent, move the sandboxes that can move, and wait for the rest to finish
     ///
-    /// Sandboxes with the failure policy auto-recreate move as soon as another agent has capacity. Each is stopped,
-    /// and restarted elsewhere once it is confirmed gone. The drain waits for all other sandboxes.
+    /// Sandboxes with volumes or with the failure policy auto-recreate move as soon as another agent has capacity. Each
+    /// is stopped, and restarted elsewhere once it is confirmed gone. The drain waits for all other sandboxes, and for
+    /// the final checkpoints of the volumes that are pinned to the agent.
     ///
     /// --deadline limits how long this command waits (default: no limit). With --terminate, the sandboxes that remain
     /// at the deadline are stopped: those that can move wait for capacity elsewhere, and the others are terminated.
     /// While it waits, the command reports the remaining sandboxes on standard error.
     ///
     /// The cluster performs the drain. It continues after this command exits, and across leader changes, until `agents
-    /// uncordon` or `agents remove`. The exit code is 0 if the agent is empty and 1 if sandboxes remain.
+    /// uncordon` or `agents remove`. The exit code is 0 if the agent is empty and 1 if sandboxes or pinned volumes
+    /// remain.
     #[command(
         after_help = "Examples:\n  sandkeeper agents drain agent-1\n  sandkeeper agents drain agent-1 --deadline 10m --terminate\n  \
         sandkeeper agents drain agent-1 --no-wait --reason 'new disk'"
@@ -131,7 +133,8 @@ enum AgentsCommand {
     /// Remove an agent from the cluster
     ///
     /// Removal is refused while the agent has sandboxes, unless you confirm with --fenced that the agent and its
-    /// sandboxes are stopped.
+    /// sandboxes are stopped. It is also refused while volumes are pinned to the agent, unless you give up their
+    /// newest data with --discard-volumes.
     #[command(
         after_help = "Examples:\n  sandkeeper agents remove agent-2\n  sandkeeper agents remove agent-2 --fenced"
     )]
@@ -141,6 +144,10 @@ enum AgentsCommand {
         /// Confirm that the agent and all its sandboxes are stopped, and release its allocations
         #[arg(long)]
         fenced: bool,
+        /// Give up the data that exists only on this agent. Its pinned volumes continue from their last checkpoints, or
+        /// empty if they have none
+        #[arg(long)]
+        discard_volumes: bool,
         /// Idempotency key: repeating a request with the same ID has no further effect [default: generated]
         #[arg(long, value_name = "ID", default_value = "", hide_default_value = true)]
         request_id: String,
@@ -190,9 +197,11 @@ pub async fn run(args: AgentsArgs, context: &Context) -> Result<(), CliError> {
                 agents => rows(agents),
             })
         }
-        AgentsCommand::Remove { agent_id, fenced, request_id } => {
+        AgentsCommand::Remove { agent_id, fenced, discard_volumes, request_id } => {
             let removed = format!("Removed {agent_id}");
-            let answer = client.remove_agent(v1::RemoveAgentRequest { request_id, agent_id, fenced }).await?;
+            let answer = client
+                .remove_agent(v1::RemoveAgentRequest { request_id, agent_id, fenced, discard_volumes })
+                .await?;
             output.response(&answer, |answer| format!("{removed}; allocations released: {}", answer.released))
         }
     }

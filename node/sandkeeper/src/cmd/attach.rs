@@ -7,10 +7,11 @@ use sandkeeper_client::v1::{self, Phase};
 
 use super::logs::{copy, since_when};
 use super::target::Target;
+use super::{transfers, wait};
 use crate::context::Context;
 use crate::error::CliError;
 use crate::human;
-use crate::output::{self, note, with_progress};
+use crate::output::{self, note};
 
 /// How long to wait for the sandbox to start, unless `--deadline` is set.
 pub const START: Duration = Duration::from_mins(5);
@@ -59,7 +60,10 @@ pub async fn follow(
     let ended = [Phase::Failed, Phase::Lost, Phase::Gone];
     let began = [&ended[..], &[Phase::Running, Phase::Terminating]].concat();
     let client = context.client_with_deadline(timeout);
-    let begun = with_progress(&format!("waiting for {name}"), client.wait(this.clone(), began)).await?;
+    let what = format!("waiting for {name}");
+    let begun =
+        transfers::of_sandbox(&what, &context.client, &this, wait::or_stopped(&client, &this, &began))
+            .await?;
     let begun = begun.sandbox.unwrap_or_default();
     let logs = v1::StreamLogsRequest {
         r#ref: Some(this.clone()),
@@ -72,7 +76,7 @@ pub async fn follow(
     let (is_whole, report) = match shown {
         Ok(()) => (true, REPORT),
         // A sandbox that never started, or is gone, has no log. The reason is reported below.
-        Err(_) if begun.phase() == Phase::Gone => (true, REPORT),
+        Err(_) if matches!(begun.phase(), Phase::Gone | Phase::Stopped) => (true, REPORT),
         Err(_) if begun.phase() == Phase::Failed && begun.exit_code.is_none() => (true, REPORT),
         // A control node or the agent may have restarted. The sandbox keeps running.
         Err(error @ CliError::Client(_)) => {
@@ -85,7 +89,10 @@ pub async fn follow(
         // The local write failed.
         Err(error) => return Err(error),
     };
-    let sandbox = context.client_with_deadline(report).wait(this, ended).await?.sandbox.unwrap_or_default();
+    let sandbox = wait::or_stopped(&context.client_with_deadline(report), &this, &ended)
+        .await?
+        .sandbox
+        .unwrap_or_default();
     // The exit code does not give the cause, such as running out of memory.
     if sandbox.exit_code.is_some()
         && let Some((why, _)) = sandbox.reason.split_once(": ")

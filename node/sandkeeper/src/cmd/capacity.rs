@@ -45,13 +45,17 @@ pub async fn run(args: &CapacityArgs, context: &Context) -> Result<(), CliError>
 
 /// The capacity as tables: totals, agents and digests.
 pub fn summary(answer: &v1::GetCapacityResponse) -> String {
+    // Disk is shown only if some agent has disk space for volumes.
+    let columns = if answer.total.is_some_and(|total| total.disk_bytes > 0) { 5 } else { 4 };
     let row = |name: &str, capacity: Option<v1::Capacity>| {
         let capacity = capacity.unwrap_or_default();
         let (cpu, memory) = (human::cpu(capacity.cpu_millis), human::bytes(capacity.memory_bytes));
-        vec![name.to_owned(), capacity.slots.to_string(), cpu, memory]
+        [name.to_owned(), capacity.slots.to_string(), cpu, memory, human::bytes(capacity.disk_bytes)]
+            [..columns]
+            .to_vec()
     };
     let totals = output::table(
-        &["", "SLOTS", "CPU", "MEMORY"],
+        &["", "SLOTS", "CPU", "MEMORY", "DISK"][..columns],
         [row("total", answer.total), row("allocated", answer.allocated), row("free", answer.free)],
     );
     let mut agents =

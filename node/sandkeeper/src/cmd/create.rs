@@ -1,15 +1,17 @@
 //! `sandkeeper create`.
 
 use clap::Args;
+use sandkeeper_client::v1;
 
 use super::create_many::{self, ManyArgs};
 use super::lifecycle::LifecycleArgs;
-use super::runtime_class::ClassCheck;
+use super::mounts::{MountArgs, create_when_released};
 use super::spec::{Mode, STRONG_DEADLINE, SpecArgs, request};
-use super::target;
+use super::version_check::VersionCheck;
+use super::{target, transfers};
 use crate::context::Context;
 use crate::error::CliError;
-use crate::output::{note, with_progress};
+use crate::output::note;
 
 /// Create one or more sandboxes
 ///
@@ -17,7 +19,7 @@ use crate::output::{note, with_progress};
 /// the sandbox is running, or has failed and been rolled back.
 ///
 /// To create many sandboxes, describe them in a file with the fields of the API's CreateSandbox request (name, image,
-/// command, envs, resources, labels, mode, ttl, runtime_class and so on). --batch creates all of them or none,
+/// command, envs, resources, labels, mode, ttl, home, volumes and so on). --batch creates all of them or none,
 /// atomically. --stream creates them independently, as fast as the cluster allows, and exits with 1 if any is refused.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  \
@@ -25,6 +27,7 @@ use crate::output::{note, with_progress};
     sandkeeper create api --image registry/api:1 --port 8080 --cpu 500m --memory 64MiB -e LEVEL=debug\n  \
     sandkeeper create job --mode strong --ttl 10m --label team=a --request-id job-17 -- /srv/judge 17\n  \
     sandkeeper create site --image registry/site:1 --port 80:8080 --ready-http 8080/healthz --start-timeout 1m\n  \
+    sandkeeper create dev --home --volume data:/data:ro -- sleep infinity\n  \
     sandkeeper create late --wait-for-capacity --capacity-timeout 10m -- sleep 60\n  \
     sandkeeper create --batch fleet.yaml --request-id release-17\n  \
     printf '{\"name\": \"job-%d\", \"command\": [\"/srv/judge\"]}\\n' 1 2 3 | sandkeeper create --stream -")]
@@ -46,6 +49,8 @@ pub struct CreateArgs {
     #[command(flatten)]
     life: LifecycleArgs,
     #[command(flatten)]
+    mounts: MountArgs,
+    #[command(flatten)]
     many: ManyArgs,
     /// Idempotency key: repeating a request with the same ID returns the same sandbox [default: generated]
     #[arg(long, value_name = "ID", default_value = "", hide_default_value = true)]
@@ -54,7 +59,7 @@ pub struct CreateArgs {
 
 /// Creates the sandbox and prints it.
 pub async fn run(args: CreateArgs, context: &Context) -> Result<(), CliError> {
-    let CreateArgs { name, mode, spec, life, many, request_id } = args;
+    let CreateArgs { name, mode, spec, life, mounts, many, request_id } = args;
     match many {
         ManyArgs { batch: Some(file), .. } => return create_many::batch(&file, request_id, context).await,
         ManyArgs { stream: Some(file), .. } => return create_many::stream(&file, context).await,
@@ -64,10 +69,13 @@ pub async fn run(args: CreateArgs, context: &Context) -> Result<(), CliError> {
         Mode::Fast => context.client.clone(),
         Mode::Strong => context.client_with_deadline(STRONG_DEADLINE + spec.waits_for_capacity()),
     };
-    let request = request(name, mode, spec, life, request_id, context.namespace())?;
-    ClassCheck::new(&context.client).allow(&request).await?;
+    let request = request(name, mode, spec, life, mounts, request_id, context.namespace())?;
+    VersionCheck::new(&context.client).allow(&request).await?;
     let doing = format!("creating {}", request.name);
-    let answer = with_progress(&doing, client.create(request)).await?;
+    let named =
+        v1::SandboxRef { namespace: context.namespace(), name: request.name.clone(), ..Default::default() };
+    let create = Box::pin(create_when_released(&client, request));
+    let answer = transfers::of_sandbox(&doing, &context.client, &named, create).await?;
     if answer.duplicate {
         note("This request ID was already processed; showing the original response.");
     }
@@ -77,7 +85,6 @@ pub async fn run(args: CreateArgs, context: &Context) -> Result<(), CliError> {
 #[cfg(test)]
 mod tests {
     use clap::Parser;
-    use sandkeeper_client::v1;
 
     use super::*;
     use crate::cli::{Cli, Command};
@@ -85,7 +92,8 @@ mod tests {
     fn parsed(line: &[&str]) -> v1::CreateSandboxRequest {
         let cli = Cli::try_parse_from([&["sandkeeper", "create"], line].concat()).unwrap();
         let Command::Create(args) = cli.command else { panic!("not a create") };
-        request(args.name, args.mode, args.spec, args.life, args.request_id, "default".into()).unwrap()
+        request(args.name, args.mode, args.spec, args.life, args.mounts, args.request_id, "default".into())
+            .unwrap()
     }
 
     #[test]
@@ -154,10 +162,12 @@ mod tests {
         for good in [&["web"][..], &["--batch", "f", "--request-id", "r1"], &["--stream", "-"]] {
             assert!(create(good).is_ok(), "{good:?}");
         }
-        let both: [&[&str]; 9] = [
+        let both: [&[&str]; 11] = [
             &[],
             &["web", "--batch", "f"],
             &["--batch", "f", "--image", "i"],
+            &["--batch", "f", "--home"],
+            &["--stream", "f", "--volume", "data:/data"],
             &["--batch", "f", "--runtime-class", "gvisor"],
             &["web", "--runtime-class", ""],
             &["--stream", "f", "--", "sleep"],
@@ -168,6 +178,18 @@ mod tests {
         for wrong in both {
             assert!(create(wrong).is_err(), "{wrong:?}");
         }
+    }
+
+    #[test]
+    fn volume_flags_reach_the_request() {
+        let owned = |size_bytes, from: &str| Some(v1::OwnedVolume { size_bytes, from_snapshot: from.into() });
+        assert_eq!(parsed(&["web"]).home, None);
+        assert_eq!(parsed(&["web", "--home"]).home, owned(0, ""));
+        assert_eq!(parsed(&["web", "--home-size", "1GiB"]).home, owned(1 << 30, ""));
+        assert_eq!(parsed(&["web", "--home-from", "base"]).home, owned(0, "base"));
+        let request = parsed(&["web", "--disk", "2GiB", "--volume", "a:/a", "--volume", "b:/b:ro"]);
+        assert_eq!((request.home, request.disk), (None, owned(2 << 30, "")));
+        assert_eq!(request.volumes.iter().map(|mount| mount.read_only).collect::<Vec<_>>(), [false, true]);
     }
 
     #[test]

@@ -13,9 +13,9 @@ use sandkeeper_proto::MAX_MESSAGE_BYTES;
 use tokio::sync::mpsc;
 use tokio::time::{Interval, MissedTickBehavior, interval_at};
 
-use super::runtime_class::ClassCheck;
 use super::spec::{DEFAULT_CAPACITY_TIMEOUT, STRONG_DEADLINE};
 use super::target;
+use super::version_check::VersionCheck;
 use crate::context::Context;
 use crate::error::{BROKEN_PIPE, CliError};
 use crate::json::read;
@@ -34,7 +34,7 @@ const STDIN: &str = "-";
 
 /// The flags that create sandboxes from a file.
 #[derive(Args, Debug)]
-#[group(id = "many", multiple = false, conflicts_with_all = ["one", "life"])]
+#[group(id = "many", multiple = false, conflicts_with_all = ["one", "life", "mounts"])]
 pub struct ManyArgs {
     /// Create all sandboxes in FILE, or none. FILE is YAML (a list, or several documents) or JSON (a list, or
     /// consecutive objects); - reads standard input
@@ -63,9 +63,9 @@ pub async fn batch(file: &Path, request_id: String, context: &Context) -> Result
         let what = "exceeds the batch limit of 1 MiB; split it into several batches, or use --stream";
         return Err(CliError::Usage(format!("{} {what}", name(file))));
     }
-    let mut classes = ClassCheck::new(&context.client);
+    let mut versions = VersionCheck::new(&context.client);
     for create in &request.creates {
-        classes.allow(create).await?;
+        versions.allow(create).await?;
     }
     let answer = with_progress(&what, context.client.batch_create(request)).await?;
     if answer.duplicate {
@@ -85,7 +85,7 @@ pub async fn stream(file: &Path, context: &Context) -> Result<(), CliError> {
     // Any of the creates may be STRONG or wait for capacity.
     let client = context.client_with_deadline(STRONG_DEADLINE + DEFAULT_CAPACITY_TIMEOUT);
     let (sender, mut answers) = client.create_stream(&context.namespace()).split();
-    let mut sending = tokio::spawn(send(creates, sender, ClassCheck::new(&context.client)));
+    let mut sending = tokio::spawn(send(creates, sender, VersionCheck::new(&context.client)));
     let mut progress = Progress::new();
     loop {
         tokio::select! {
@@ -155,11 +155,11 @@ fn read_lines(mut input: impl BufRead, file: &str, lines: &mpsc::Sender<Line>) {
 async fn send(
     mut lines: mpsc::Receiver<Line>,
     mut sender: CreateSender,
-    mut classes: ClassCheck,
+    mut versions: VersionCheck,
 ) -> Result<(), CliError> {
     while let Some(create) = lines.recv().await {
         let create = create?;
-        classes.allow(&create).await?;
+        versions.allow(&create).await?;
         if sender.send(create).await.is_none() {
             break;
         }

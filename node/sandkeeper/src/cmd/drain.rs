@@ -48,7 +48,7 @@ pub async fn run(args: DrainArgs, context: &Context) -> Result<(), CliError> {
     let wire = deadline.map(|deadline| proto_duration("--deadline", deadline)).transpose()?;
     let request = v1::DrainAgentRequest { request_id, agent_id, reason, deadline: wire, terminate };
     let mut answer = client.drain_agent(request).await?;
-    let left = match answer.agent.take() {
+    let is_done = match answer.agent.take() {
         Some(agent) if !no_wait => {
             let timeout = match deadline {
                 Some(deadline) if terminate => {
@@ -57,20 +57,28 @@ pub async fn run(args: DrainArgs, context: &Context) -> Result<(), CliError> {
                 }
                 deadline => deadline,
             };
-            let (agent, left) = wait(&client, agent, timeout.map(|timeout| began + timeout)).await?;
-            answer.agent = Some(agent);
-            left
+            let agent = wait(&client, agent, timeout.map(|timeout| began + timeout)).await?;
+            is_empty(answer.agent.insert(agent))
         }
         agent => {
             answer.agent = agent;
-            0
+            true
         }
     };
     context.output.response(&answer, |answer| agent_view::rows(answer.agent.as_slice()))?;
-    if left == 0 {
+    if is_done {
         return Ok(());
     }
-    let id = answer.agent.map(|agent| agent.agent_id).unwrap_or_default();
+    let agent = answer.agent.unwrap_or_default();
+    let (id, left) = (&agent.agent_id, agent.allocated.unwrap_or_default().slots);
+    if left == 0 {
+        note(format!(
+            "error: {} still pinned to {id}. The drain continues: run `agents drain {id}` to keep waiting, or see \
+             `volume list -A --agent {id}`.",
+            volumes_are(agent.pinned_volumes)
+        ));
+        return Err(CliError::Shown);
+    }
     note(format!(
         "error: {} left on {id} at the deadline. The drain continues: run `agents drain {id}` to keep waiting, \
          add --terminate to stop the remaining sandboxes, or run `agents uncordon {id}` to cancel the drain.",
@@ -79,32 +87,35 @@ pub async fn run(args: DrainArgs, context: &Context) -> Result<(), CliError> {
     Err(CliError::Shown)
 }
 
-/// Polls the agent until it is empty or `until` passes. Returns the agent and its number of remaining sandboxes.
-async fn wait(
-    client: &Client,
-    mut agent: v1::Agent,
-    until: Option<Instant>,
-) -> Result<(v1::Agent, u64), CliError> {
+fn is_empty(agent: &v1::Agent) -> bool {
+    agent.allocated.unwrap_or_default().slots == 0 && agent.pinned_volumes == 0
+}
+
+/// Polls the agent until it is empty or `until` passes.
+async fn wait(client: &Client, mut agent: v1::Agent, until: Option<Instant>) -> Result<v1::Agent, CliError> {
     let mut told = String::new();
     loop {
         let left = agent.allocated.unwrap_or_default().slots;
-        if left == 0 {
-            return Ok((agent, 0));
+        if is_empty(&agent) {
+            return Ok(agent);
         }
         if agent.drain.is_none() {
             return Err(CliError::Failed(anyhow::anyhow!(
                 "the drain of {} was cancelled by another request; {} still on it",
                 agent.agent_id,
-                sandboxes_are(left)
+                if left == 0 { volumes_are(agent.pinned_volumes) } else { sandboxes_are(left) }
             )));
         }
-        let progress = progress(&agent, left, &on_agent(client, &agent.agent_id).await?);
+        let progress = match left {
+            0 => volume_progress(&agent, &pinned_to(client, &agent.agent_id).await?),
+            _ => progress(&agent, left, &on_agent(client, &agent.agent_id).await?),
+        };
         if progress != told {
             note(&progress);
             told = progress;
         }
         if until.is_some_and(|until| until <= Instant::now()) {
-            return Ok((agent, left));
+            return Ok(agent);
         }
         sleep(POLL_INTERVAL).await;
         let found = client.get_agent(agent.agent_id.clone(), v1::ReadOptions::default()).await?;
@@ -123,23 +134,58 @@ async fn on_agent(client: &Client, agent_id: &str) -> Result<Vec<v1::Sandbox>, C
     Ok(client.list(request).await?.sandboxes)
 }
 
+async fn pinned_to(client: &Client, agent_id: &str) -> Result<Vec<v1::Volume>, CliError> {
+    let request =
+        v1::ListVolumesRequest { agent_id: agent_id.to_owned(), ..v1::ListVolumesRequest::default() };
+    Ok(client.list_volumes(request).await?.volumes)
+}
+
+/// A progress report once only volumes are left: `agent-1: 1 volume is pinned: default/data (uploading, 40%)`
+fn volume_progress(agent: &v1::Agent, pinned: &[v1::Volume]) -> String {
+    let one = |volume: &v1::Volume| {
+        let why = match &volume.transfer {
+            _ if !volume.has_store => "cannot move without a volume store".to_owned(),
+            _ if agent.status() == v1::AgentStatus::Lost => "the agent is lost".to_owned(),
+            Some(transfer) if !transfer.error.is_empty() => {
+                format!("retrying the upload: {}", transfer.error)
+            }
+            // Steps of 10% keep the number of reports small.
+            Some(transfer) => {
+                format!("uploading, {}%", transfer.done_bytes * 10 / transfer.total_bytes.max(1) * 10)
+            }
+            None => "waiting for its final checkpoint".to_owned(),
+        };
+        format!("{}/{} ({why})", volume.namespace, volume.name)
+    };
+    format!(
+        "{}: {} pinned{}",
+        agent.agent_id,
+        volumes_are(agent.pinned_volumes),
+        first_names(pinned.iter().map(one))
+    )
+}
+
+/// `: a, b, …`, or nothing if there are no names.
+fn first_names(mut names: impl Iterator<Item = String>) -> String {
+    let mut shown: Vec<_> = names.by_ref().take(NAMED).collect();
+    shown.extend(names.next().map(|_| "…".to_owned()));
+    if shown.is_empty() { String::new() } else { format!(": {}", shown.join(", ")) }
+}
+
 /// A progress report: `agent-1: 5 sandboxes are left, 2 stopping: default/web (RUNNING), …`
 fn progress(agent: &v1::Agent, left: u64, here: &[v1::Sandbox]) -> String {
     let stays = |sandbox: &&v1::Sandbox| sandbox.phase() != v1::Phase::Terminating;
     let staying: Vec<_> = here.iter().filter(stays).collect();
     let one = |sandbox: &&v1::Sandbox| {
-        let waits = sandbox.failure_policy() == v1::FailurePolicy::AutoRecreate;
+        let waits =
+            sandbox.failure_policy() == v1::FailurePolicy::AutoRecreate || !sandbox.volumes.is_empty();
         let waits = if waits { ", waiting for capacity elsewhere" } else { "" };
         format!("{}/{} ({}{waits})", sandbox.namespace, sandbox.name, human::phase(sandbox))
     };
-    let mut names: Vec<_> = staying.iter().take(NAMED).map(one).collect();
-    if staying.len() > NAMED {
-        names.push("…".to_owned());
-    }
+    let names = first_names(staying.iter().map(one));
     // A sandbox that has moved, or is terminating, holds its slot until it is confirmed gone.
     let leaving = left.saturating_sub(staying.len() as u64);
     let leaving = if leaving > 0 { format!(", {leaving} stopping") } else { String::new() };
-    let names = if names.is_empty() { String::new() } else { format!(": {}", names.join(", ")) };
     format!("{}: {} left{leaving}{names}", agent.agent_id, sandboxes_are(left))
 }
 
@@ -147,9 +193,25 @@ fn sandboxes_are(count: u64) -> String {
     if count == 1 { "1 sandbox is".to_owned() } else { format!("{count} sandboxes are") }
 }
 
+fn volumes_are(count: u64) -> String {
+    if count == 1 { "1 volume is".to_owned() } else { format!("{count} volumes are") }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn it_says_why_volumes_are_still_pinned() {
+        let agent = v1::Agent { agent_id: "agent-1".into(), pinned_volumes: 2, ..Default::default() };
+        let local = v1::Volume { namespace: "default".into(), name: "data".into(), ..Default::default() };
+        let transfer = Some(v1::Transfer { done_bytes: 47, total_bytes: 100, ..Default::default() });
+        assert_eq!(
+            volume_progress(&agent, &[v1::Volume { has_store: true, transfer, ..local.clone() }, local]),
+            "agent-1: 2 volumes are pinned: default/data (uploading, 40%), default/data (cannot move without a volume \
+             store)"
+        );
+    }
 
     #[test]
     fn it_says_what_is_left() {

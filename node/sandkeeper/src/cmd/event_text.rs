@@ -4,6 +4,7 @@ use std::collections::HashMap;
 
 use sandkeeper_client::v1::{self, EventType};
 
+use super::volume_events;
 use crate::human;
 
 /// Describes events in order, oldest first. A description depends on the earlier events.
@@ -21,6 +22,8 @@ struct Since {
     running: i64,
     /// It started terminating.
     terminating: i64,
+    /// It started stopping.
+    stopping: i64,
     /// It started waiting for an agent.
     waiting: i64,
 }
@@ -31,16 +34,19 @@ impl EventDescriber {
         let known = self.since.entry(event.sandbox_id.clone()).or_default();
         let before = *known;
         match event.r#type() {
-            EventType::SandboxCreated | EventType::SandboxReset => {
+            EventType::SandboxCreated | EventType::SandboxReset | EventType::SandboxStarted => {
                 *known = Since { waiting: event.time, ..Since::default() };
             }
             EventType::SandboxAllocated => *known = Since { allocated: event.time, ..Since::default() },
             // Keep the first start time if it is reported running again, after a loss or with new endpoints.
             EventType::SandboxRunning if before.running == 0 => known.running = event.time,
             EventType::SandboxTerminating if before.terminating == 0 => known.terminating = event.time,
+            EventType::SandboxStopping => known.stopping = event.time,
             _ => {}
         }
-        let text = about_a_sandbox(event, before).unwrap_or_else(|| about_the_rest(event));
+        let text = about_a_sandbox(event, before)
+            .or_else(|| volume_events::describe(event))
+            .unwrap_or_else(|| about_the_rest(event));
         let why = reason(event);
         if why.is_empty() || says_why(event) { text } else { format!("{text}: {why}") }
     }
@@ -59,7 +65,8 @@ pub fn reason(event: &v1::Event) -> String {
 
 /// Whether the reason adds nothing to the description.
 fn says_why(event: &v1::Event) -> bool {
-    let own = ["terminated by the caller", "reset by the caller"];
+    let own =
+        ["terminated by the caller", "reset by the caller", "stopped by the caller", "started by the caller"];
     let gone = event.r#type() == EventType::SandboxRemoved && event.generation != 0;
     own.contains(&event.reason.as_str()) || gone
 }
@@ -104,6 +111,9 @@ fn about_a_sandbox(event: &v1::Event, before: Since) -> Option<String> {
         EventType::SandboxLost => format!("lost with {agent}{}", after(event, before.running)),
         EventType::SandboxUpdated => format!("updated: {}", event.changed.join(", ")),
         EventType::SandboxReset => "reset requested".to_owned(),
+        EventType::SandboxStopping => format!("stopping{}", after(event, before.running)),
+        EventType::SandboxStopped => format!("stopped{}", after(event, before.stopping)),
+        EventType::SandboxStarted => "start requested".to_owned(),
         EventType::SandboxTerminating if before.terminating != 0 => "grace period shortened".to_owned(),
         EventType::SandboxTerminating => format!("terminating{}", after(event, before.running)),
         EventType::AllocationReleased => format!("generation {generation} released from {agent}"),
@@ -163,7 +173,7 @@ mod tests {
         };
         let because = |event: v1::Event, reason: &str| v1::Event { reason: reason.into(), ..event };
         let sandbox = Some(v1::Sandbox { image: "busybox".into(), ..Default::default() });
-        let events = [
+        let events = vec![
             because(v1::Event { sandbox, ..at(0, EventType::SandboxCreated, 0) }, "no agent has room"),
             v1::Event { host_ports: [(80, 20_005)].into(), ..at(2_000, EventType::SandboxAllocated, 1) },
             v1::Event { endpoints: vec!["h:20005".into()], ..at(2_043, EventType::SandboxRunning, 1) },
@@ -173,6 +183,9 @@ mod tests {
             because(at(63_000, EventType::SandboxReset, 0), "reset by the caller"),
             at(63_000, EventType::SandboxAllocated, 2),
             because(at(63_010, EventType::SandboxFailed, 2), "no such image"),
+            at(64_000, EventType::SandboxStopping, 0),
+            at(64_500, EventType::SandboxStopped, 0),
+            at(65_000, EventType::SandboxStarted, 0),
             because(at(70_000, EventType::SandboxTerminating, 0), "terminated by the caller"),
             because(at(71_000, EventType::SandboxRemoved, 0), "terminated by the caller"),
             at(80_000, EventType::AgentLost, 0),
@@ -189,6 +202,9 @@ mod tests {
         reset requested
         generation 2 assigned to a1
         generation 2 failed to start on a1 after 10.0ms: no such image
+        stopping
+        stopped after 500.0ms
+        start requested
         terminating
         removed
         a1 lost

@@ -6,6 +6,7 @@ use clap::Args;
 use sandkeeper_client::v1;
 
 use super::target::Target;
+use super::transfers;
 use crate::context::Context;
 use crate::error::CliError;
 use crate::{human, output};
@@ -24,11 +25,21 @@ pub struct GetArgs {
 /// Reads the sandbox and shows it.
 pub async fn run(args: &GetArgs, context: &Context) -> Result<(), CliError> {
     let answer = context.client.get(args.target.to_ref(context.namespace()), context.read()).await?;
-    context.output.response(&answer, |answer| answer.sandbox.as_ref().map_or_else(String::new, details))
+    let sandbox = answer.sandbox.clone().unwrap_or_default();
+    let mut volumes = Vec::new();
+    if context.output.is_table() {
+        for volume in transfers::refs(&sandbox, |_| true) {
+            // The volume may have been deleted with its sandbox meanwhile. Its mount is shown regardless.
+            volumes.extend(
+                context.client.get_volume(volume, context.read()).await.ok().and_then(|found| found.volume),
+            );
+        }
+    }
+    context.output.response(&answer, |_| details(&sandbox, &volumes))
 }
 
 /// The fields of a sandbox that are set, one per line.
-fn details(sandbox: &v1::Sandbox) -> String {
+fn details(sandbox: &v1::Sandbox, volumes: &[v1::Volume]) -> String {
     let now = human::now_nanos();
     let resources = sandbox.resources.unwrap_or_default();
     let published = |port: &i32| match sandbox.host_ports.get(port) {
@@ -41,7 +52,7 @@ fn details(sandbox: &v1::Sandbox) -> String {
     };
     let moment = |nanos: i64| match nanos {
         0 => String::new(),
-        nanos => format!("{} ({} ago)", human::moment(nanos), human::age(nanos, now)),
+        nanos => human::moment_and_age(nanos, now),
     };
     let expires = match sandbox.expire_time {
         0 => "never".to_owned(),
@@ -76,6 +87,7 @@ fn details(sandbox: &v1::Sandbox) -> String {
         ("start timeout", time(sandbox.start_timeout)),
         ("grace", time(sandbox.termination_grace)),
         ("root", if sandbox.read_only_root { "read-only".to_owned() } else { String::new() }),
+        ("volumes", sandbox.volumes.iter().map(|one| mount(one, volumes)).collect::<Vec<_>>().join("\n")),
         ("cpu", amount(resources.cpu_millis, human::cpu)),
         ("memory", amount(resources.memory_bytes, human::bytes)),
         ("pool", sandbox.pool_ref.clone()),
@@ -90,6 +102,27 @@ fn details(sandbox: &v1::Sandbox) -> String {
         ("request id", sandbox.request_id.clone()),
     ];
     output::fields(rows.into_iter().filter(|(_, value)| !value.is_empty() && value != human::NONE))
+}
+
+/// `data at /data (read-only, 20MiB of 5GiB used, pinned to agent-1)`
+fn mount(mount: &v1::VolumeMount, volumes: &[v1::Volume]) -> String {
+    let place =
+        if mount.path.is_empty() { "as the writable layer".to_owned() } else { format!("at {}", mount.path) };
+    let mut facts = Vec::from_iter(mount.read_only.then(|| "read-only".to_owned()));
+    if let Some(volume) = volumes.iter().find(|volume| volume.volume_id == mount.volume_id) {
+        facts.push(format!(
+            "{} of {} used",
+            human::bytes(volume.used_bytes),
+            human::bytes(volume.size_bytes)
+        ));
+        facts.push(if volume.pinned {
+            format!("pinned to {}", volume.agent_id)
+        } else {
+            "not pinned".to_owned()
+        });
+    }
+    let facts = if facts.is_empty() { String::new() } else { format!(" ({})", facts.join(", ")) };
+    format!("{} {place}{facts}", mount.volume)
 }
 
 fn network(network: v1::NetworkMode) -> &'static str {
@@ -126,6 +159,21 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_mount_shows_its_usage_and_its_pin() {
+        let data = v1::VolumeMount {
+            volume: "data".into(),
+            path: "/data".into(),
+            read_only: true,
+            ..Default::default()
+        };
+        let volume =
+            v1::Volume { size_bytes: 1 << 30, pinned: true, agent_id: "a1".into(), ..Default::default() };
+        assert_eq!(mount(&data, &[volume]), "data at /data (read-only, 0B of 1GiB used, pinned to a1)");
+        let disk = v1::VolumeMount { volume: "web.disk".into(), ..Default::default() };
+        assert_eq!(mount(&disk, &[]), "web.disk as the writable layer");
+    }
+
+    #[test]
     fn only_what_is_set_is_shown() {
         let sandbox = v1::Sandbox {
             name: "web".into(),
@@ -148,7 +196,7 @@ mod tests {
             revision: 7,
             ..Default::default()
         };
-        insta::assert_snapshot!(details(&sandbox), @r"
+        insta::assert_snapshot!(details(&sandbox, &[]), @r"
         name             web
         namespace        default
         sandbox id       abc

@@ -4,18 +4,19 @@ use clap::Args;
 use sandkeeper_client::v1;
 
 use super::event_text::EventDescriber;
+use super::version_check::VersionCheck;
 use crate::context::Context;
 use crate::error::CliError;
 use crate::output::note;
 use crate::{human, output};
 
-/// Show the events of a sandbox, an agent or a namespace, with time, actor and reason
+/// Show the events of a sandbox, a volume, an agent or a namespace, with time, actor and reason
 ///
 /// Events are read from the replicated log, so removed sandboxes are included, as far back as the log is retained.
 #[derive(Args, Debug)]
 #[command(
     after_help = "Examples:\n  sandkeeper history web\n  sandkeeper history --id e4b85f2f7d8fb1918a47168a87c62761\n  \
-    sandkeeper history --agent agent-1 --limit 20\n  sandkeeper history -n prod -o json"
+    sandkeeper history --volume data\n  sandkeeper history --agent agent-1 --limit 20\n  sandkeeper history -n prod -o json"
 )]
 pub struct HistoryArgs {
     /// Show every sandbox that has had this name, in order [default: the whole namespace]
@@ -27,6 +28,9 @@ pub struct HistoryArgs {
     /// Show this agent and every sandbox that it ran
     #[arg(long, value_name = "AGENT_ID")]
     agent: Option<String>,
+    /// Show every volume that has had this name, such as data or dev.home
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["name", "sandbox_id", "agent"])]
+    volume: Option<String>,
     /// Show at most this many of the newest events, up to 5,000
     #[arg(long, default_value_t = 1000)]
     limit: u32,
@@ -37,6 +41,9 @@ pub struct HistoryArgs {
 
 /// Reads and prints the events.
 pub async fn run(args: HistoryArgs, context: &Context) -> Result<(), CliError> {
+    if args.volume.is_some() {
+        VersionCheck::new(&context.client).require_volumes("--volume").await?;
+    }
     let by_id = args.sandbox_id.is_some() || args.agent.is_some();
     let filter = v1::EventFilter {
         namespace: if by_id { String::new() } else { context.namespace() },
@@ -44,6 +51,7 @@ pub async fn run(args: HistoryArgs, context: &Context) -> Result<(), CliError> {
         sandbox_id: args.sandbox_id.unwrap_or_default(),
         agent_id: args.agent.unwrap_or_default(),
         types: Vec::new(),
+        volume: args.volume.unwrap_or_default(),
     };
     let one = !filter.sandbox_id.is_empty() || !filter.name.is_empty();
     let request = v1::ListEventsRequest {

@@ -38,6 +38,10 @@ pub enum Phase {
     Allocated,
     /// Running
     Running,
+    /// Being stopped
+    Stopping,
+    /// Stopped, with its volumes kept
+    Stopped,
     /// Being terminated
     Terminating,
     /// Exited, failed to start, or disappeared
@@ -56,6 +60,8 @@ impl Phase {
             Self::Pending => v1::Phase::Pending,
             Self::Allocated => v1::Phase::Allocated,
             Self::Running => v1::Phase::Running,
+            Self::Stopping => v1::Phase::Stopping,
+            Self::Stopped => v1::Phase::Stopped,
             Self::Terminating => v1::Phase::Terminating,
             Self::Failed => v1::Phase::Failed,
             Self::Lost => v1::Phase::Lost,

@@ -9,7 +9,8 @@ use crate::error::CliError;
 
 /// Restart a sandbox as its next generation, possibly on another agent
 ///
-/// Files that the sandbox has written are lost. Copy out any that you need first, while it runs (`sandkeeper cp`).
+/// The sandbox keeps its volumes. Files outside them are lost; copy out any that you need first, while it runs
+/// (`sandkeeper cp`).
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  sandkeeper reset web\n  sandkeeper reset web --expected-revision 17")]
 pub struct ResetArgs {

@@ -6,8 +6,9 @@ use uuid::Uuid;
 
 use super::attach::{START, follow};
 use super::lifecycle::LifecycleArgs;
-use super::runtime_class::ClassCheck;
+use super::mounts::{MountArgs, create_when_released};
 use super::spec::{self, Mode, SpecArgs};
+use super::version_check::VersionCheck;
 use crate::context::Context;
 use crate::error::{BROKEN_PIPE, CliError};
 use crate::interrupt::Interrupt;
@@ -21,6 +22,7 @@ use crate::output::{note, with_progress};
 #[command(after_help = "Examples:\n  \
     sandkeeper run -- sh -c 'echo hello; exit 3'\n  \
     sandkeeper run --image python:3 --ttl 10m -- python -c 'print(6 * 7)'\n  \
+    sandkeeper run --volume data:/data -- sh -c 'date >> /data/log'\n  \
     sandkeeper run build --keep --working-dir /srv/app -- make\n\n\
     Exit codes: the job's exit code, or 128 plus the number of the signal that killed it. 1: the job did not exit on \
     its own. 130: Ctrl-C. 141: the output pipe was closed. \
@@ -33,6 +35,8 @@ pub struct RunArgs {
     spec: SpecArgs,
     #[command(flatten)]
     life: LifecycleArgs,
+    #[command(flatten)]
+    mounts: MountArgs,
     /// Keep the sandbox, with its log and exit code, after the job exits
     #[arg(long)]
     keep: bool,
@@ -47,8 +51,15 @@ pub async fn run(args: RunArgs, context: &Context) -> Result<(), CliError> {
     };
     let timeout = START + args.spec.waits_for_capacity();
     let request_id = Uuid::new_v4().to_string();
-    let request =
-        spec::request(name.clone(), Mode::Fast, args.spec, args.life, request_id, context.namespace())?;
+    let request = spec::request(
+        name.clone(),
+        Mode::Fast,
+        args.spec,
+        args.life,
+        args.mounts,
+        request_id,
+        context.namespace(),
+    )?;
     let (sandbox_id, signal) = make(request, &mut interrupt, context).await?;
     let this = v1::SandboxRef { sandbox_id: sandbox_id.clone(), ..v1::SandboxRef::default() };
     let followed = if let Some(signal) = signal {
@@ -77,6 +88,14 @@ pub async fn run(args: RunArgs, context: &Context) -> Result<(), CliError> {
     if is_wanted {
         return ended;
     }
+    // Someone stopped the job in order to keep its volumes.
+    if ended.is_err() && is_stopped(&this, context).await {
+        note(format!(
+            "{name} was stopped and is kept; run `sandkeeper start {}` to start it again",
+            context.naming(&name)
+        ));
+        return ended;
+    }
     let terminate =
         v1::TerminateSandboxRequest { r#ref: Some(this), ..v1::TerminateSandboxRequest::default() };
     // The exit code is the job's, even if the removal fails.
@@ -89,16 +108,22 @@ pub async fn run(args: RunArgs, context: &Context) -> Result<(), CliError> {
     ended
 }
 
+async fn is_stopped(sandbox: &v1::SandboxRef, context: &Context) -> bool {
+    let found = context.default_client().get(sandbox.clone(), v1::ReadOptions::default()).await;
+    let phase = found.ok().and_then(|found| found.sandbox).map(|sandbox| sandbox.phase());
+    matches!(phase, Some(v1::Phase::Stopping | v1::Phase::Stopped))
+}
+
 /// Creates the sandbox. Returns its ID and any signal received meanwhile.
 async fn make(
     request: v1::CreateSandboxRequest,
     interrupt: &mut Interrupt,
     context: &Context,
 ) -> Result<(String, Option<u8>), CliError> {
-    ClassCheck::new(&context.client).allow(&request).await?;
+    VersionCheck::new(&context.client).allow(&request).await?;
     let (name, what) = (request.name.clone(), format!("creating {}", request.name));
     let answer = tokio::select! {
-        answer = with_progress(&what, context.client.create(request.clone())) => Ok(answer),
+        answer = with_progress(&what, Box::pin(create_when_released(&context.client, request.clone()))) => Ok(answer),
         signal = interrupt.received() => Err(signal),
     };
     let mut signal = answer.as_ref().err().copied();

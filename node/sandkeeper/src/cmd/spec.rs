@@ -8,6 +8,7 @@ use sandkeeper_client::v1;
 
 use super::durations::{proto_duration, whole_seconds};
 use super::lifecycle::LifecycleArgs;
+use super::mounts::MountArgs;
 use crate::error::CliError;
 use crate::parse;
 
@@ -112,6 +113,7 @@ pub fn request(
     mode: Mode,
     args: SpecArgs,
     life: LifecycleArgs,
+    mounts: MountArgs,
     request_id: String,
     namespace: String,
 ) -> Result<v1::CreateSandboxRequest, CliError> {
@@ -152,6 +154,7 @@ pub fn request(
         ..v1::CreateSandboxRequest::default()
     };
     life.fill(&mut request)?;
+    mounts.fill(&mut request);
     Ok(request)
 }
 

@@ -41,6 +41,19 @@ pub struct ChangeArgs {
     pub request_id: String,
 }
 
+/// The idempotency key of a command that changes something else than a sandbox.
+#[derive(Args, Clone, Debug)]
+pub struct RequestId {
+    /// Idempotency key: repeating a request with the same ID has no further effect [default: generated]
+    #[arg(long, value_name = "ID", default_value = "", hide_default_value = true)]
+    pub request_id: String,
+}
+
+/// Selects this sandbox, even after another one has taken its name.
+pub fn by_id(sandbox: &v1::Sandbox) -> v1::SandboxRef {
+    v1::SandboxRef { sandbox_id: sandbox.sandbox_id.clone(), ..Default::default() }
+}
+
 /// The sandbox's termination grace period.
 pub fn grace(sandbox: &v1::Sandbox) -> Duration {
     sandbox.termination_grace.and_then(|grace| grace.try_into().ok()).unwrap_or_default()

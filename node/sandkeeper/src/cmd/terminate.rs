@@ -1,4 +1,4 @@
-//! `sandkeeper terminate`.
+//! `sandkeeper terminate`, and the arguments and output that `stop` shares with it.
 
 use std::time::Duration;
 
@@ -7,32 +7,46 @@ use sandkeeper_client::{ClientError, v1};
 
 use super::durations::proto_duration;
 use super::target::{self, ChangeArgs};
+use super::transfers;
 use crate::context::Context;
 use crate::error::CliError;
-use crate::output::{self, with_progress};
+use crate::output::{self, note, with_progress};
 use crate::parse;
 
 /// How long `--wait` waits beyond the grace period.
 const GONE_DEADLINE: Duration = Duration::from_mins(2);
+/// The timeout for looking up a sandbox's volumes. They are only reported, so the command continues without them.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The response to a terminate. The response to a stop has the same fields.
+pub type Ended = v1::TerminateSandboxResponse;
 
 /// Terminate sandboxes
 ///
-/// A sandbox's name can be reused as soon as this command returns, while the old sandbox is still shutting down.
+/// A sandbox's name can be reused as soon as this command returns, while the old sandbox is still shutting down. Its
+/// home and disk are deleted with it; use `sandkeeper stop` to keep them. Named volumes are kept.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  sandkeeper terminate web\n  sandkeeper terminate web db --wait\n  \
     sandkeeper terminate web --grace 0s\n  \
     sandkeeper terminate --id e4b85f2f7d8fb1918a47168a87c62761\n  \
     sandkeeper terminate $(sandkeeper list --phase exited -o json | jq -r '.sandboxes[] | select(.exit_code == 0).name')")]
 pub struct TerminateArgs {
+    #[command(flatten)]
+    selection: Selection,
+    /// Wait until the sandboxes are gone
+    #[arg(long)]
+    wait: bool,
+}
+
+/// The sandboxes to shut down, and how.
+#[derive(Args, Debug)]
+pub struct Selection {
     /// Sandbox names
     #[arg(value_name = "NAME", required_unless_present = "sandbox_id")]
     names: Vec<String>,
     /// Select the sandbox by ID instead of by name and namespace
     #[arg(long = "id", value_name = "SANDBOX_ID", conflicts_with = "names")]
     sandbox_id: Option<String>,
-    /// Wait until the sandboxes are gone
-    #[arg(long)]
-    wait: bool,
     /// Time between SIGTERM and SIGKILL; 0s kills immediately [default: each sandbox's own grace period]
     #[arg(long, value_name = "DURATION", value_parser = parse::duration)]
     grace: Option<Duration>,
@@ -41,86 +55,128 @@ pub struct TerminateArgs {
 }
 
 /// Terminates the sandboxes and prints them.
-pub async fn run(args: TerminateArgs, context: &Context) -> Result<(), CliError> {
-    let guard = &args.guard;
-    if args.names.len() > 1 && (guard.expected_revision > 0 || !guard.request_id.is_empty()) {
-        let message = "--expected-revision and --request-id apply to a single sandbox; name only one";
-        return Err(CliError::Usage(message.to_owned()));
-    }
-    let named = |name: &String| v1::SandboxRef {
-        namespace: context.namespace(),
-        name: name.clone(),
-        ..v1::SandboxRef::default()
-    };
-    let by_id = args.sandbox_id.clone();
-    let by_id = by_id.map(|sandbox_id| v1::SandboxRef { sandbox_id, ..v1::SandboxRef::default() });
-    let targets: Vec<_> = by_id.into_iter().chain(args.names.iter().map(named)).collect();
-    let (only_one, mut answers, mut failed) = (targets.len() == 1, Vec::new(), false);
-    for target in targets {
-        match end(target, &args, context).await {
-            Ok(answer) => answers.push(answer),
-            Err(error @ CliError::Client(ClientError::Unreachable(_))) => return Err(error),
-            Err(error) if only_one => return Err(error),
-            // Continue with the other sandboxes.
-            Err(error) => {
-                output::report(&error);
-                failed = true;
+pub async fn run(args: &TerminateArgs, context: &Context) -> Result<(), CliError> {
+    let selection = &args.selection;
+    let wait = async |ended: &mut Ended| until_gone(ended, selection, context).await;
+    let terminate = async |target| terminate(target, selection, context).await;
+    selection.for_each(terminate, args.wait.then_some(wait), context).await
+}
+
+impl Selection {
+    /// Calls `end` for each sandbox, then `wait` for each, and prints the results.
+    pub async fn for_each(
+        &self,
+        end: impl AsyncFn(v1::SandboxRef) -> Result<Ended, CliError>,
+        wait: Option<impl AsyncFn(&mut Ended) -> Result<(), CliError>>,
+        context: &Context,
+    ) -> Result<(), CliError> {
+        let targets = self.targets(context)?;
+        let (only_one, mut answers, mut failed) = (targets.len() == 1, Vec::new(), false);
+        for target in targets {
+            match end(target).await {
+                Ok(answer) => answers.push(answer),
+                Err(error @ CliError::Client(ClientError::Unreachable(_))) => return Err(error),
+                Err(error) if only_one => return Err(error),
+                // Continue with the other sandboxes.
+                Err(error) => {
+                    output::report(&error);
+                    failed = true;
+                }
             }
         }
-    }
-    if args.wait {
-        for answer in &mut answers {
-            if let Err(error) = until_gone(answer, args.grace, context).await {
-                output::report(&error);
-                failed = true;
+        if let Some(wait) = wait {
+            for answer in &mut answers {
+                if let Err(error) = wait(answer).await {
+                    output::report(&error);
+                    failed = true;
+                }
             }
         }
+        print(answers, only_one, context)?;
+        if failed { Err(CliError::Shown) } else { Ok(()) }
     }
+
+    fn targets(&self, context: &Context) -> Result<Vec<v1::SandboxRef>, CliError> {
+        if self.names.len() > 1 && (self.guard.expected_revision > 0 || self.has_request_id()) {
+            let message = "--expected-revision and --request-id apply to a single sandbox; name only one";
+            return Err(CliError::Usage(message.to_owned()));
+        }
+        let named = |name: &String| v1::SandboxRef {
+            namespace: context.namespace(),
+            name: name.clone(),
+            ..v1::SandboxRef::default()
+        };
+        let by_id = self.sandbox_id.clone();
+        let by_id = by_id.map(|sandbox_id| v1::SandboxRef { sandbox_id, ..v1::SandboxRef::default() });
+        Ok(by_id.into_iter().chain(self.names.iter().map(named)).collect())
+    }
+
+    /// Whether the user set `--request-id`.
+    pub fn has_request_id(&self) -> bool {
+        !self.guard.request_id.is_empty()
+    }
+
+    /// The request for one sandbox.
+    pub fn request(&self, target: v1::SandboxRef) -> Result<v1::TerminateSandboxRequest, CliError> {
+        Ok(v1::TerminateSandboxRequest {
+            request_id: self.guard.request_id.clone(),
+            r#ref: Some(target),
+            expected_revision: self.guard.expected_revision,
+            termination_grace: self.grace.map(|grace| proto_duration("--grace", grace)).transpose()?,
+        })
+    }
+
+    /// How long `--wait` waits for the sandbox's processes to end, unless `--deadline` is set.
+    pub fn shutdown_timeout(&self, sandbox: &v1::Sandbox) -> Duration {
+        GONE_DEADLINE + self.grace.unwrap_or_else(|| target::grace(sandbox))
+    }
+}
+
+fn print(answers: Vec<Ended>, only_one: bool, context: &Context) -> Result<(), CliError> {
     if context.output.is_table() {
         let left: Vec<_> = answers.into_iter().filter_map(|answer| answer.sandbox).collect();
-        if !left.is_empty() {
-            output::text(&target::rows(&left, false))?;
-        }
-    } else {
-        match answers.as_slice() {
-            [only] if only_one => context.output.response(only, |_| String::new())?,
-            answers => {
-                answers.iter().try_for_each(|answer| context.output.item(answer, |_| String::new()))?
-            }
+        return if left.is_empty() { Ok(()) } else { output::text(&target::rows(&left, false)) };
+    }
+    match answers.as_slice() {
+        [only] if only_one => context.output.response(only, |_| String::new()),
+        answers => answers.iter().try_for_each(|answer| context.output.item(answer, |_| String::new())),
+    }
+}
+
+async fn terminate(
+    target: v1::SandboxRef,
+    selection: &Selection,
+    context: &Context,
+) -> Result<Ended, CliError> {
+    let request = selection.request(target.clone())?;
+    // A stopped sandbox is removed at once, and the response about a removed sandbox lists no volumes.
+    let before = context.client.with_deadline(LOOKUP_TIMEOUT).get(target, v1::ReadOptions::default()).await;
+    let ended = context.client.terminate(request).await?;
+    let id = ended.sandbox.as_ref().map(|sandbox| &sandbox.sandbox_id);
+    let before =
+        before.ok().and_then(|found| found.sandbox).filter(|sandbox| Some(&sandbox.sandbox_id) == id);
+    if let Some(sandbox) = before.as_ref().or(ended.sandbox.as_ref()) {
+        for volume in transfers::refs(sandbox, |kind| kind != v1::VolumeKind::Named) {
+            note(format!("Volume {} is deleted with {}.", volume.name, sandbox.name));
         }
     }
-    if failed { Err(CliError::Shown) } else { Ok(()) }
+    Ok(ended)
 }
 
-async fn end(
-    target: v1::SandboxRef,
-    args: &TerminateArgs,
-    context: &Context,
-) -> Result<v1::TerminateSandboxResponse, CliError> {
-    let request = v1::TerminateSandboxRequest {
-        request_id: args.guard.request_id.clone(),
-        r#ref: Some(target),
-        expected_revision: args.guard.expected_revision,
-        termination_grace: args.grace.map(|grace| proto_duration("--grace", grace)).transpose()?,
-    };
-    Ok(context.client.terminate(request).await?)
-}
-
-async fn until_gone(
-    answer: &mut v1::TerminateSandboxResponse,
-    grace: Option<Duration>,
+/// Waits until a terminated sandbox is gone.
+pub async fn until_gone(
+    answer: &mut Ended,
+    selection: &Selection,
     context: &Context,
 ) -> Result<(), CliError> {
     let sandbox = answer.sandbox.clone().unwrap_or_default();
     if sandbox.phase() == v1::Phase::Gone {
         return Ok(());
     }
-    let grace = grace.unwrap_or_else(|| target::grace(&sandbox));
-    // Use the ID: the name may already be reused.
-    let target = v1::SandboxRef { sandbox_id: sandbox.sandbox_id, ..Default::default() };
-    let client = context.client_with_deadline(GONE_DEADLINE + grace);
+    let client = context.client_with_deadline(selection.shutdown_timeout(&sandbox));
     let what = format!("waiting until {} is gone", sandbox.name);
-    let gone = with_progress(&what, client.wait(target, [v1::Phase::Gone])).await?;
+    // Use the ID: the name may already be reused.
+    let gone = with_progress(&what, client.wait(target::by_id(&sandbox), [v1::Phase::Gone])).await?;
     (answer.header, answer.sandbox) = (gone.header, gone.sandbox);
     Ok(())
 }

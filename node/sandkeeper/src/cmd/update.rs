@@ -8,20 +8,28 @@ use sandkeeper_client::v1;
 
 use super::durations::whole_seconds;
 use super::spec::FailurePolicy;
-use super::target::{self, ChangeArgs, Target};
+use super::target::{ChangeArgs, Target};
+use super::version_check::VersionCheck;
+use super::wait;
 use crate::context::Context;
 use crate::error::CliError;
+use crate::output::note;
 use crate::{human, parse};
 
-/// Change a sandbox's expiry, labels or failure policy
+/// Change a sandbox's expiry, labels, failure policy or environment
+///
+/// A change of the environment restarts a running sandbox as its next generation. The sandbox keeps its volumes, and
+/// files outside them are lost. A stopped sandbox gets the new environment at its next start.
 #[derive(Args, Debug)]
 #[command(
     after_help = "Examples:\n  sandkeeper update web --ttl 1h\n  sandkeeper update web --no-expiry\n  \
+    sandkeeper update web --env LEVEL=debug --unset-env TRACE --wait\n  \
     sandkeeper update web --label team=b --label tier=1\n  \
     sandkeeper update web --failure-policy auto-recreate --recovery-timeout 30s --expected-revision 17"
 )]
 #[command(group = ArgGroup::new("change").required(true).multiple(true)
-    .args(["ttl", "expire_time", "no_expiry", "labels", "no_labels", "failure_policy", "recovery_timeout"]))]
+    .args(["ttl", "expire_time", "no_expiry", "labels", "no_labels", "failure_policy", "recovery_timeout", "envs", "unset_envs"]))]
+#[command(group = ArgGroup::new("environment").multiple(true).args(["envs", "unset_envs"]))]
 #[command(group = ArgGroup::new("expiry").args(["ttl", "expire_time", "no_expiry"]))]
 pub struct UpdateArgs {
     #[command(flatten)]
@@ -48,15 +56,52 @@ pub struct UpdateArgs {
     /// With auto-recreate: time to wait before restarting the sandbox
     #[arg(long, value_name = "DURATION", value_parser = parse::duration)]
     recovery_timeout: Option<Duration>,
+    /// Set an environment variable, and restart the sandbox if it is running; repeatable
+    #[arg(long = "env", short = 'e', value_name = "KEY=VALUE", value_parser = parse::pair)]
+    envs: Vec<(String, String)>,
+    /// Remove an environment variable, and restart the sandbox if it is running; repeatable
+    #[arg(long = "unset-env", value_name = "KEY")]
+    unset_envs: Vec<String>,
+    /// With --env or --unset-env: wait until the restarted sandbox is running
+    #[arg(long, requires = "environment")]
+    wait: bool,
     #[command(flatten)]
     guard: ChangeArgs,
 }
 
 /// Changes the sandbox and shows it.
 pub async fn run(args: UpdateArgs, context: &Context) -> Result<(), CliError> {
+    let (target, wait) = (args.target.to_ref(context.namespace()), args.wait);
     let request = request(args, context.namespace(), human::now_nanos())?;
-    let answer = context.client.update(request).await?;
-    context.output.response(&answer, |answer| target::row_or_none(answer.sandbox.as_ref()))
+    let mut before = None;
+    if !request.envs.is_empty() || !request.unset_envs.is_empty() {
+        VersionCheck::new(&context.client).require_volumes("changing the environment").await?;
+        before =
+            context.client.get(target, v1::ReadOptions::default()).await.ok().and_then(|found| found.sandbox);
+    }
+    let v1::UpdateSandboxResponse { header, sandbox } = context.client.update(request).await?;
+    if let (Some(before), Some(after)) = (&before, &sandbox) {
+        note(effect(before, after));
+    }
+    let wait = wait && sandbox.as_ref().is_some_and(is_active);
+    wait::print_started(header, sandbox, wait, context).await
+}
+
+/// Whether the sandbox is running, or will be without another command.
+fn is_active(sandbox: &v1::Sandbox) -> bool {
+    matches!(sandbox.phase(), v1::Phase::Pending | v1::Phase::Allocated | v1::Phase::Running)
+}
+
+/// What a change of the environment did to the sandbox.
+fn effect(before: &v1::Sandbox, after: &v1::Sandbox) -> String {
+    let name = &after.name;
+    if before.envs == after.envs {
+        format!("The environment of {name} is unchanged.")
+    } else if is_active(after) && before.phase() != v1::Phase::Pending {
+        format!("Restarting {name} with the new environment; files outside its volumes are lost.")
+    } else {
+        format!("{name} gets the new environment at its next start.")
+    }
 }
 
 fn request(args: UpdateArgs, namespace: String, now: i64) -> Result<v1::UpdateSandboxRequest, CliError> {
@@ -70,6 +115,7 @@ fn request(args: UpdateArgs, namespace: String, now: i64) -> Result<v1::UpdateSa
     changes("labels", args.no_labels || !args.labels.is_empty());
     changes("failure_policy", args.failure_policy.is_some());
     changes("recovery_timeout_seconds", args.recovery_timeout.is_some());
+    changes("envs", !args.envs.is_empty() || !args.unset_envs.is_empty());
     let too_late = || CliError::Usage("the expiry time is too far in the future".to_owned());
     let expire_time = match (args.ttl, args.expire_time) {
         (Some(ttl), _) => {
@@ -87,6 +133,8 @@ fn request(args: UpdateArgs, namespace: String, now: i64) -> Result<v1::UpdateSa
         labels: args.labels.into_iter().collect(),
         failure_policy: args.failure_policy.map_or(0, |policy| policy.to_wire().into()),
         recovery_timeout_seconds: whole_seconds("--recovery-timeout", args.recovery_timeout)?,
+        envs: args.envs.into_iter().collect(),
+        unset_envs: args.unset_envs,
     })
 }
 
@@ -112,6 +160,22 @@ mod tests {
             ["labels", "recovery_timeout_seconds"]
         );
         assert_eq!(paths(&["--failure-policy", "manual"]), ["failure_policy"]);
+        assert_eq!(paths(&["--env", "A=1", "--wait"]), ["envs"]);
+        assert_eq!(paths(&["--unset-env", "A"]), ["envs"]);
+        assert!(parsed(&["--no-labels", "--wait"]).is_err());
+    }
+
+    #[test]
+    fn only_a_changed_environment_of_a_running_sandbox_reports_a_restart() {
+        let sandbox = |phase: v1::Phase, value: &str| v1::Sandbox {
+            phase: phase.into(),
+            envs: [("A".into(), value.into())].into(),
+            ..Default::default()
+        };
+        let (running, stopped) = (sandbox(v1::Phase::Running, "1"), sandbox(v1::Phase::Stopped, "1"));
+        assert!(effect(&running, &running).contains("unchanged"));
+        assert!(effect(&running, &sandbox(v1::Phase::Pending, "2")).starts_with("Restarting"));
+        assert!(effect(&stopped, &sandbox(v1::Phase::Stopped, "2")).contains("next start"));
     }
 
     #[test]

@@ -4,21 +4,22 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 use clap::Args;
-use sandkeeper_client::{ClientError, v1};
+use sandkeeper_client::{Client, ClientError, Code, v1};
 
 use super::list::Phase;
 use super::target::{self, Target};
+use super::transfers;
 use crate::context::Context;
 use crate::error::CliError;
 use crate::human;
-use crate::output::{note, with_progress};
+use crate::output::note;
 
 /// How long is waited when `--deadline` is not given.
 const DEADLINE: Duration = Duration::from_mins(5);
 
 /// Wait until a sandbox reaches one of the given phases
 ///
-/// The command exits with 1 if the sandbox becomes FAILED, LOST or gone and you did not ask for that phase, because
+/// The command exits with 1 if the sandbox becomes FAILED, LOST, STOPPED or gone and you did not ask for that phase, because
 /// the sandbox may then need intervention. A job that exited with code 0 counts as having reached RUNNING. To wait for
 /// a job to finish, use --for exited.
 #[derive(Args, Debug)]
@@ -37,19 +38,68 @@ pub struct WaitArgs {
 /// Waits, and shows what the sandbox came to.
 pub async fn run(args: &WaitArgs, context: &Context) -> Result<(), CliError> {
     let wanted: Vec<_> = args.phases.iter().map(|phase| phase.to_wire()).collect();
-    let mut phases = wanted.clone();
-    // Something that only ends is on its way to GONE through these; for all else they are dead ends.
-    if wanted != [v1::Phase::Gone] {
-        phases.extend([v1::Phase::Failed, v1::Phase::Lost, v1::Phase::Gone]);
-    }
-    let target = args.target.to_ref(context.namespace());
     let name = args.target.name.clone().or(args.target.sandbox_id.clone()).unwrap_or_default();
+    wait_and_print(&name, args.target.to_ref(context.namespace()), &wanted, context).await
+}
+
+/// Prints the response of a command that started a sandbox. With `wait`, waits until the sandbox is running first.
+pub async fn print_started(
+    header: Option<v1::ResponseHeader>,
+    sandbox: Option<v1::Sandbox>,
+    wait: bool,
+    context: &Context,
+) -> Result<(), CliError> {
+    match sandbox {
+        Some(sandbox) if wait => {
+            wait_and_print(&sandbox.name, target::by_id(&sandbox), &[v1::Phase::Running], context).await
+        }
+        // The responses of start, fork, update and wait have the same fields.
+        sandbox => print(&v1::WaitSandboxResponse { header, sandbox }, context),
+    }
+}
+
+/// Waits for one of `phases`, or for STOPPED if the server knows that phase.
+pub async fn or_stopped(
+    client: &Client,
+    target: &v1::SandboxRef,
+    phases: &[v1::Phase],
+) -> Result<v1::WaitSandboxResponse, ClientError> {
+    match client.wait(target.clone(), phases.iter().copied().chain([v1::Phase::Stopped])).await {
+        // A node of release 0.1.0 rejects the phase. Its cluster has no stopped sandboxes.
+        Err(error) if error.code() == Some(Code::InvalidArgument) => {
+            client.wait(target.clone(), phases.iter().copied()).await
+        }
+        answer => answer,
+    }
+}
+
+async fn wait_and_print(
+    name: &str,
+    target: v1::SandboxRef,
+    wanted: &[v1::Phase],
+    context: &Context,
+) -> Result<(), CliError> {
     let client = context.client_with_deadline(DEADLINE);
-    let answer = match with_progress(&format!("waiting for {name}"), client.wait(target, phases)).await {
+    let wait = async {
+        // A sandbox passes through the other phases on its way to GONE. For any other goal they are dead ends.
+        if wanted == [v1::Phase::Gone] {
+            return client.wait(target.clone(), [v1::Phase::Gone]).await;
+        }
+        or_stopped(
+            &client,
+            &target,
+            &[wanted, &[v1::Phase::Failed, v1::Phase::Lost, v1::Phase::Gone]].concat(),
+        )
+        .await
+    };
+    let answer = match transfers::of_sandbox(&format!("waiting for {name}"), &context.client, &target, wait)
+        .await
+    {
         Err(ClientError::Deadline { deadline, .. }) => {
-            let who = match &args.target.name {
-                None => format!("--id {name}"),
-                Some(name) => context.naming(name),
+            let who = if target.name.is_empty() {
+                format!("--id {}", target.sandbox_id)
+            } else {
+                context.naming(name)
             };
             let why = format!("run `sandkeeper explain {who}` for the reason, or raise --deadline");
             return Err(CliError::Failed(anyhow!("timed out after {deadline:?} waiting for {name}; {why}")));
@@ -61,7 +111,7 @@ pub async fn run(args: &WaitArgs, context: &Context) -> Result<(), CliError> {
         let why = "there is no sandbox with that name; list sandboxes with `sandkeeper list -A`";
         return Err(CliError::Failed(anyhow!("{name}: {why}")));
     }
-    context.output.response(&answer, |answer| target::row_or_none(answer.sandbox.as_ref()))?;
+    print(&answer, context)?;
     let sandbox = answer.sandbox.unwrap_or_default();
     let has_run = wanted.contains(&v1::Phase::Running) && sandbox.exit_code == Some(0);
     if wanted.contains(&sandbox.phase()) || has_run {
@@ -70,4 +120,8 @@ pub async fn run(args: &WaitArgs, context: &Context) -> Result<(), CliError> {
     let reason = if sandbox.reason.is_empty() { String::new() } else { format!(": {}", sandbox.reason) };
     note(format!("error: {name} is {}{reason}", human::phase(&sandbox)));
     Err(CliError::Shown)
+}
+
+fn print(answer: &v1::WaitSandboxResponse, context: &Context) -> Result<(), CliError> {
+    context.output.response(answer, |answer| target::row_or_none(answer.sandbox.as_ref()))
 }

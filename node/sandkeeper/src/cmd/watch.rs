@@ -4,6 +4,8 @@ use clap::Args;
 use sandkeeper_client::v1;
 
 use super::event_text::reason;
+use super::version_check::VersionCheck;
+use super::volume_events;
 use crate::context::Context;
 use crate::error::CliError;
 use crate::{human, output};
@@ -27,6 +29,9 @@ pub struct WatchArgs {
     /// Show only events of this agent
     #[arg(long, value_name = "AGENT_ID", default_value = "", hide_default_value = true)]
     agent: String,
+    /// Show only events of volumes with this name
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["name", "sandbox_id", "agent"])]
+    volume: Option<String>,
     /// Show only events of these types, such as sandbox-created or agent-lost
     #[arg(long = "type", value_delimiter = ',', value_name = "KIND", value_parser = event_type)]
     types: Vec<v1::EventType>,
@@ -34,6 +39,9 @@ pub struct WatchArgs {
 
 /// Prints events until it is stopped.
 pub async fn run(args: WatchArgs, context: &Context) -> Result<(), CliError> {
+    if args.volume.is_some() {
+        VersionCheck::new(&context.client).require_volumes("--volume").await?;
+    }
     let mut watch = context.client.watch(args.from, filter(&args, context));
     if context.output.is_table() {
         output::text(&line(["REVISION", "TIME", "EVENT", "SANDBOX", "AGENT", "GEN", "ACTOR", "REASON"]))?;
@@ -51,12 +59,13 @@ fn filter(args: &WatchArgs, context: &Context) -> v1::EventFilter {
         // Ids are the whole cluster's. Agents' events belong to no namespace: they are shown unless one was asked for.
         namespace: match context.chosen_namespace() {
             _ if by_id => String::new(),
-            None if args.name.is_empty() => String::new(),
+            None if args.name.is_empty() && args.volume.is_none() => String::new(),
             _ => context.namespace(),
         },
         name: args.name.clone(),
         sandbox_id: args.sandbox_id.clone(),
         agent_id: args.agent.clone(),
+        volume: args.volume.clone().unwrap_or_default(),
         types: args.types.iter().map(|kind| (*kind).into()).collect(),
     }
 }
@@ -64,6 +73,12 @@ fn filter(args: &WatchArgs, context: &Context) -> v1::EventFilter {
 fn event_line(event: &v1::Event) -> String {
     let subject =
         if event.name.is_empty() { String::new() } else { format!("{}/{}", event.namespace, event.name) };
+    // No column names a volume or a snapshot, so the last one describes such an event.
+    let details: Vec<_> = volume_events::describe(event)
+        .into_iter()
+        .chain([reason(event)])
+        .filter(|part| !part.is_empty())
+        .collect();
     line([
         &event.revision.to_string(),
         &human::moment(event.time),
@@ -72,7 +87,7 @@ fn event_line(event: &v1::Event) -> String {
         &human::or_none(&event.agent_id),
         &human::number_or_none(event.generation),
         &human::or_none(&event.actor),
-        &reason(event),
+        &details.join(": "),
     ])
 }
 
@@ -121,6 +136,7 @@ mod tests {
         assert_eq!(namespace(&["-n", "prod", "--id", "x"]), "");
         assert_eq!(namespace(&["web", "-n", "prod", "--agent", "a1"]), "prod");
         assert_eq!(namespace(&["web"]), "default");
+        assert_eq!(namespace(&["--volume", "data"]), "default");
         assert_eq!(namespace(&["web", "-n", ""]), "default", "an empty one is none");
         assert_eq!(namespace(&[]), "");
     }

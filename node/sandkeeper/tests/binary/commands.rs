@@ -34,8 +34,9 @@ type Answered<T> = Result<Response<T>, Status>;
 #[tonic::async_trait]
 impl FleetService for Fleet {
     async fn get_capacity(&self, _: Request<v1::GetCapacityRequest>) -> Answered<v1::GetCapacityResponse> {
-        let capacity =
-            |slots| Some(v1::Capacity { slots, cpu_millis: slots * 500, memory_bytes: slots << 30 });
+        let capacity = |slots| {
+            Some(v1::Capacity { slots, cpu_millis: slots * 500, memory_bytes: slots << 30, disk_bytes: 0 })
+        };
         Ok(Response::new(v1::GetCapacityResponse {
             header: Some(v1::ResponseHeader { node: "node-1".into(), revision: 7, linearizable: true }),
             total: capacity(8),

@@ -9,12 +9,14 @@ use futures::{StreamExt, stream};
 use indicatif::ProgressBar;
 use nix::sys::signal::Signal;
 use sandkeeper_client::{Client, ClientError, v1};
+use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
 use super::launcher::{Exit, Launcher};
 use super::layout::{Layout, NodeLayout};
 use super::processes::{self, Process};
 use super::ready::{self, Expected, NodeProbe};
+use super::volumes;
 use crate::error::CliError;
 use crate::human;
 use crate::output::{self, note};
@@ -228,9 +230,18 @@ impl Cluster {
         let (root, logs) = (layout.root().display(), layout.logs());
         let logs = logs.display();
         let image = layout.example_image();
-        let at_the_end = if layout.is_temporary() { "removes its data" } else { "keeps its data" };
+        let at_the_end = if layout.is_temporary() {
+            "removes its data"
+        } else {
+            "keeps its data. Sandboxes with volumes are only stopped"
+        };
+        let agents = self.client.list_agents(v1::ReadOptions::default()).await?.agents;
+        let volumes = match volumes::unavailable(&agents) {
+            Some(why) => format!("\n{why}"),
+            None => format!("store  {}", layout.store),
+        };
         Ok(format!(
-            "Ready in {}: {} control nodes, {}.\n\n{table}\n\ndata   {root}\nlogs   {logs}\n\nTry this in another terminal:\n\
+            "Ready in {}: {} control nodes, {}.\n\n{table}\n\ndata   {root}\nlogs   {logs}\n{volumes}\n\nTry this in another terminal:\n\
              {servers}  {program} create web{image} -- sh -c 'echo hello; sleep 600'\n  {program} logs web\n  \
              {program} capacity --every-node\n\nCtrl-C terminates the sandboxes, stops the cluster and {at_the_end}.",
             human::stopwatch(took),
@@ -253,7 +264,30 @@ impl Cluster {
         let agents = self.layout.agents.clone();
         self.launcher.stop(|name| agents.iter().any(|agent| agent == name)).await;
         self.launcher.stop(|_| true).await;
-        self.stop_leftovers().await
+        let stopped = self.stop_leftovers().await;
+        self.unmount_volumes().await.and(stopped)
+    }
+
+    /// Kills the control nodes and agents, and unmounts their volumes.
+    pub async fn kill(&mut self) -> Result<(), CliError> {
+        self.launcher.kill_all().await;
+        self.unmount_volumes().await
+    }
+
+    /// Removes the mounts and loop devices of the agents, which must have exited. The volumes' data stays.
+    async fn unmount_volumes(&mut self) -> Result<(), CliError> {
+        let mut result = Ok(());
+        for agent in &self.layout.agents {
+            let dir = self.layout.root().join(agent);
+            let unmounted = spawn_blocking(move || sandkeeper_agent::clean_up_volumes(&dir)).await;
+            let unmounted = unmounted.map_err(std::io::Error::other).and_then(|unmounted| unmounted);
+            result = result.and(unmounted.with_context(|| format!("cannot unmount the volumes of {agent}")));
+        }
+        if result.is_err() {
+            // Removing the directory would descend into the mounts.
+            self.keep_data();
+        }
+        Ok(result?)
     }
 
     /// Restarts stopped agents, because only an agent can remove its containers.
@@ -267,27 +301,38 @@ impl Cluster {
         }
     }
 
-    /// Terminates every sandbox through the cluster, and returns when all are gone. `deadline`: for each call.
+    /// Terminates every sandbox through the cluster, and returns when all are gone. If the cluster's data is kept,
+    /// sandboxes with volumes are stopped instead. `deadline` applies to each call.
     pub async fn terminate_sandboxes(&self, deadline: Duration) -> Result<(), ClientError> {
         let client = self.client.with_deadline(deadline);
+        let keeps_volumes = !self.layout.is_temporary();
         let terminates = stream::iter(self.sandboxes(&client).await?).map(|sandbox| {
             let target = v1::SandboxRef { sandbox_id: sandbox.sandbox_id, ..Default::default() };
-            let request = v1::TerminateSandboxRequest { r#ref: Some(target), ..Default::default() };
-            let client = &client;
-            async move { client.terminate(request).await }
+            let (client, r#ref) = (&client, Some(target));
+            async move {
+                if keeps_volumes && !sandbox.volumes.is_empty() {
+                    client.stop(v1::StopSandboxRequest { r#ref, ..Default::default() }).await.map(drop)
+                } else {
+                    client
+                        .terminate(v1::TerminateSandboxRequest { r#ref, ..Default::default() })
+                        .await
+                        .map(drop)
+                }
+            }
         });
         let answers: Vec<_> = terminates.buffer_unordered(CONCURRENT_TERMINATES).collect().await;
         for answer in answers {
             match answer {
                 // It is gone already, or going.
-                Err(ClientError::Refused(_)) | Ok(_) => {}
+                Err(ClientError::Refused(_)) | Ok(()) => {}
                 Err(error) => return Err(error),
             }
         }
         let gone = async {
             // A stopped agent cannot confirm that its sandboxes are gone; `stop_leftovers` handles those.
             let awaited = |sandbox: &v1::Sandbox| {
-                sandbox.agent_id.is_empty() || self.launcher.pid(&sandbox.agent_id).is_some()
+                sandbox.phase() != v1::Phase::Stopped
+                    && (sandbox.agent_id.is_empty() || self.launcher.pid(&sandbox.agent_id).is_some())
             };
             while self.sandboxes(&client).await?.iter().any(awaited) {
                 sleep(POLL_INTERVAL).await;

@@ -139,6 +139,13 @@ impl Launcher {
         self.until_gone(&[name.to_owned()]).await;
     }
 
+    /// Kills all children with SIGKILL, and returns when they are gone.
+    pub async fn kill_all(&mut self) {
+        for name in self.running.keys().cloned().collect::<Vec<_>>() {
+            self.kill(&name).await;
+        }
+    }
+
     /// Stops the children whose name `which` accepts, with SIGTERM and then SIGKILL.
     pub async fn stop(&mut self, which: impl Fn(&str) -> bool) {
         let names: Vec<_> = self.running.keys().filter(|name| which(name)).cloned().collect();

@@ -6,11 +6,13 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, anyhow};
 use ipnet::Ipv4Net;
+use sandkeeper_store::StoreUrl;
 use serde::{Deserialize, Serialize};
 use tempfile::TempDir;
 
 use super::DevArgs;
 use super::launcher::{EXIT_WITH_PARENT, Program};
+use super::volumes::{self, VolumeSettings};
 use crate::cmd::agent::Runtime;
 use crate::error::CliError;
 use crate::machine;
@@ -58,6 +60,9 @@ pub struct Layout {
     /// Each agent's sandbox subnet; empty without NAT.
     networks: Vec<Ipv4Net>,
     network_dns: Vec<Ipv4Addr>,
+    /// The volume store.
+    pub store: StoreUrl,
+    volumes: VolumeSettings,
     root: PathBuf,
     /// Removes the directory when it is dropped.
     temporary: Option<TempDir>,
@@ -68,11 +73,15 @@ pub struct Layout {
     log_level: String,
 }
 
-/// The settings that must not change between runs in one directory, because the nodes store each other's addresses.
+/// The settings that are kept between runs in one directory. The ports and the number of nodes must not change, because
+/// the nodes store each other's addresses.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct SavedLayout {
     base_port: u16,
     nodes: u16,
+    /// The value of `--volume-store`, if it was ever set. Without it, a later run would lose the checkpoints.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    volume_store: Option<String>,
 }
 
 impl Layout {
@@ -92,9 +101,14 @@ impl Layout {
         let root = fs::canonicalize(&root)?;
         let before = saved_layout(&root)?;
         let Ports { base: base_port, moved, guard } = find_ports(args, before.as_ref())?;
-        let now = SavedLayout { base_port, nodes: args.nodes };
-        let is_new = before.is_none();
-        if let Some(before) = before.filter(|before| *before != now) {
+        let volume_store =
+            args.volumes.volume_store.clone().or_else(|| before.as_ref()?.volume_store.clone());
+        let store = volumes::store(volume_store.as_deref(), &root)?;
+        let now = SavedLayout { base_port, nodes: args.nodes, volume_store };
+        let is_new = before.as_ref() != Some(&now);
+        if let Some(before) =
+            before.filter(|before| (before.base_port, before.nodes) != (base_port, args.nodes))
+        {
             return Err(CliError::Usage(format!(
                 "the cluster in {} was created with --nodes {} --base-port {}; use the same values, or another --data-dir",
                 root.display(),
@@ -122,6 +136,8 @@ impl Layout {
             containerd_address: args.containerd_address.clone(),
             networks: if args.network_nat { shares(args.network_subnet, processes)? } else { Vec::new() },
             network_dns: args.network_dns.clone(),
+            store,
+            volumes: args.volumes.clone(),
             root,
             temporary,
             moved_to: moved.then_some(base_port),
@@ -200,6 +216,7 @@ impl Layout {
         program.arg("--name", &node.name).arg("--data-dir", node.data_dir.display());
         program.arg("--listen-api", node.api).arg("--listen-peer", node.peer).arg("--listen-http", node.http);
         program.arg("--join", peers.join(",")).arg("--bootstrap-expect", self.nodes.len());
+        self.volumes.configure_server(program.arg("--volume-store", &self.store));
         self.common(program)
     }
 
@@ -236,6 +253,7 @@ impl Layout {
                 program.arg("--network-dns", server);
             }
         }
+        self.volumes.configure_agent(&mut program);
         if self.played > 1 {
             program.arg("--count", self.played);
         }
@@ -398,6 +416,24 @@ mod tests {
         let node = made.program("node-1").arguments();
         assert!(node.starts_with("server --name node-1 --data-dir '") && !node.contains("parent"), "{node}");
         assert!(made.program("agent-1").arguments().starts_with("agent --agent-id agent-1"));
+    }
+
+    #[test]
+    fn volume_settings_are_passed_on_and_the_store_is_remembered() {
+        let dir = tempfile::tempdir().unwrap();
+        let arguments = |line: &[&str], name: &str| {
+            let line = [&["--data-dir", dir.path().to_str().unwrap(), "--base-port", "32660"], line].concat();
+            layout(&line).unwrap().program(name).arguments()
+        };
+        let node = arguments(&["--checkpoint-interval", "5s"], "node-1");
+        assert!(
+            node.contains("--volume-store file://") && node.contains("--checkpoint-interval 5s"),
+            "{node}"
+        );
+        assert!(
+            arguments(&["--disk", "1KiB", "--volume-store", "s3://b/p"], "agent-1").contains("--disk 1024")
+        );
+        assert!(arguments(&[], "node-1").contains("--volume-store s3://b/p"));
     }
 
     #[test]

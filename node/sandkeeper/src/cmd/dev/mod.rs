@@ -7,6 +7,7 @@ mod layout;
 mod processes;
 mod ready;
 mod transcript;
+mod volumes;
 
 use std::io::ErrorKind;
 use std::net::Ipv4Addr;
@@ -22,6 +23,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 pub use self::cluster::Cluster;
 use self::layout::Layout;
 use self::transcript::Transcript;
+use self::volumes::VolumeSettings;
 use super::agent::Runtime;
 use super::service::DEFAULT_LOG_FILTER;
 use crate::error::CliError;
@@ -32,7 +34,8 @@ use crate::output::{self, note};
 ///
 /// With base port P, node i (0, 1, 2) listens on P+10i for clients and agents, on P+10i+1 for peers, and on P+10i+2
 /// for HTTP. If a process exits, `dev` reports it and prints the command that restarts it. The cluster keeps running
-/// while a majority of the control nodes is up. Ctrl-C terminates the sandboxes and stops all processes.
+/// while a majority of the control nodes is up. Ctrl-C terminates the sandboxes and stops all processes. With
+/// --data-dir, sandboxes that have volumes are stopped instead, so that they can be started in the next run.
 #[derive(Args, Debug)]
 #[command(
     after_help = "Examples:\n  sandkeeper dev\n  sandkeeper dev --data-dir ./cluster --base-port 8600\n  \
@@ -75,6 +78,8 @@ pub struct DevArgs {
     /// Log filter for the control nodes and agents, in RUST_LOG syntax
     #[arg(long, value_name = "FILTER", default_value = DEFAULT_LOG_FILTER)]
     log_level: String,
+    #[command(flatten)]
+    volumes: VolumeSettings,
 }
 
 /// Agents of a cluster for benchmarks.
@@ -97,6 +102,7 @@ pub async fn simulated(nodes: u16) -> Result<Cluster, CliError> {
         base_port: None,
         demo: false,
         log_level: "warn".to_owned(),
+        volumes: VolumeSettings::default(),
     };
     let mut cluster = Cluster::new(Layout::new(&args)?)?;
     note(cluster.layout().announcement());
@@ -139,7 +145,7 @@ pub async fn run(args: DevArgs) -> Result<(), CliError> {
         stopped = cluster.shut_down() => stopped,
         _ = interrupts.next() => {
             note("second signal received: exiting immediately; sandboxes may still be running");
-            Err(CliError::Shown)
+            cluster.kill().await.and(Err(CliError::Shown))
         }
     };
     told.and(stopped)?;
