@@ -58,7 +58,10 @@ pub async fn run(args: ForkArgs, context: &Context) -> Result<(), CliError> {
     if !args.from_last_checkpoint {
         let source =
             context.client.get(source, v1::ReadOptions::default()).await?.sandbox.unwrap_or_default();
-        checkpoints::make(&transfers::refs(&source, |kind| kind != v1::VolumeKind::Named), context).await?;
+        // The server rejects a source with named volumes, so its checkpoints would be wasted.
+        if source.volumes.iter().all(|mount| mount.kind() != v1::VolumeKind::Named) {
+            checkpoints::make(&transfers::refs(&source, |_| true), context).await?;
+        }
     }
     let v1::ForkSandboxResponse { header, sandbox } = context.client.fork(request).await?;
     wait::print_started(header, sandbox, args.wait, context).await
