@@ -14,8 +14,9 @@ use crate::human;
 
 /// The interval between checks of the volumes.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// How long an upload may keep failing before the wait ends. The agent retries meanwhile, and afterwards.
-const FAILING_FOR: Duration = Duration::from_secs(5);
+/// How long an upload may keep failing without progress before the wait ends. This is longer than the agent's
+/// longest pause between attempts, so an error from before the wait does not end it.
+const FAILING_FOR: Duration = Duration::from_secs(8);
 
 /// Why a checkpoint has not been recorded.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -67,12 +68,14 @@ pub async fn wait(
     let timeout = context.chosen_deadline().unwrap_or(DEFAULT_UPLOAD_DEADLINE);
     let began = Instant::now();
     let poll = async {
-        let mut healthy_at = began;
+        let (mut healthy_at, mut most_done) = (began, 0);
         loop {
             let mut left = transfers::read(&client, volumes).await?;
             left.retain(&pending);
-            if left.iter().all(|volume| upload_error(volume).is_none()) {
-                healthy_at = Instant::now();
+            let done =
+                left.iter().flat_map(|volume| &volume.transfer).map(|transfer| transfer.done_bytes).sum();
+            if done > most_done || left.iter().all(|volume| upload_error(volume).is_none()) {
+                (healthy_at, most_done) = (Instant::now(), u64::max(done, most_done));
             }
             let timed_out = (began.elapsed() >= timeout).then_some(Obstacle::TimedOut(timeout));
             let keeps_failing = healthy_at.elapsed() >= FAILING_FOR || timed_out.is_some();

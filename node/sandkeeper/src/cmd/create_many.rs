@@ -1,5 +1,6 @@
 //! `sandkeeper create --batch` and `--stream`: many sandboxes, described in a file.
 
+use std::collections::HashMap;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read};
 use std::path::{Path, PathBuf};
@@ -63,6 +64,9 @@ pub async fn batch(file: &Path, request_id: String, context: &Context) -> Result
         let what = "exceeds the batch limit of 1 MiB; split it into several batches, or use --stream";
         return Err(CliError::Usage(format!("{} {what}", name(file))));
     }
+    if let Some(conflict) = shared_volume(&request) {
+        return Err(CliError::Usage(format!("{}: {conflict}", name(file))));
+    }
     let mut versions = VersionCheck::new(&context.client);
     for create in &request.creates {
         versions.allow(create).await?;
@@ -72,6 +76,26 @@ pub async fn batch(file: &Path, request_id: String, context: &Context) -> Result
         note("This request ID was already processed; showing the original response.");
     }
     context.output.response(&answer, |answer| target::rows(&answer.sandboxes, false))
+}
+
+/// Describes the first volume that two sandboxes of a batch mount. The server would report it as held by a sandbox
+/// that never comes to exist.
+fn shared_volume(batch: &v1::BatchCreateSandboxesRequest) -> Option<String> {
+    let mut users = HashMap::new();
+    for create in &batch.creates {
+        for mount in &create.volumes {
+            let namespace = if create.namespace.is_empty() { &batch.namespace } else { &create.namespace };
+            let first = *users.entry((namespace, &mount.volume)).or_insert(&create.name);
+            if *first != create.name {
+                return Some(format!(
+                    "{first} and {} both mount volume {}, but only one sandbox can hold a volume; give each its own \
+                     volume or a home",
+                    create.name, mount.volume
+                ));
+            }
+        }
+    }
+    None
 }
 
 /// Creates the sandboxes in a file one at a time, and prints a line for each response.
@@ -255,6 +279,19 @@ mod tests {
             }
         }
         (names, error)
+    }
+
+    #[test]
+    fn two_sandboxes_of_a_batch_cannot_share_a_volume() {
+        let conflict = |text| {
+            shared_volume(&v1::BatchCreateSandboxesRequest {
+                creates: read::many(text).unwrap(),
+                ..Default::default()
+            })
+        };
+        assert_eq!(conflict("[{name: a, volumes: ['x:/d']}, {name: b, volumes: ['y:/d']}]"), None);
+        let shared = conflict("[{name: a, volumes: ['x:/d']}, {name: b, volumes: ['y:/d', 'x:/e:ro']}]");
+        assert!(shared.unwrap().starts_with("a and b both mount volume x"));
     }
 
     #[test]

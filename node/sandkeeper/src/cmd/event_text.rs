@@ -41,6 +41,7 @@ impl EventDescriber {
             // Keep the first start time if it is reported running again, after a loss or with new endpoints.
             EventType::SandboxRunning if before.running == 0 => known.running = event.time,
             EventType::SandboxTerminating if before.terminating == 0 => known.terminating = event.time,
+            EventType::SandboxStopped => *known = Since::default(),
             EventType::SandboxStopping => known.stopping = event.time,
             _ => {}
         }

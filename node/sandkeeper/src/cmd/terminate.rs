@@ -177,6 +177,8 @@ pub async fn until_gone(
     let what = format!("waiting until {} is gone", sandbox.name);
     // Use the ID: the name may already be reused.
     let gone = with_progress(&what, client.wait(target::by_id(&sandbox), [v1::Phase::Gone])).await?;
-    (answer.header, answer.sandbox) = (gone.header, gone.sandbox);
+    // If the sandbox was gone before the wait began, the server no longer knows its name.
+    let named = |gone| v1::Sandbox { name: sandbox.name, namespace: sandbox.namespace, ..gone };
+    (answer.header, answer.sandbox) = (gone.header, gone.sandbox.map(named));
     Ok(())
 }

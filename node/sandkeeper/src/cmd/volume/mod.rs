@@ -194,6 +194,12 @@ async fn unpin(target: v1::VolumeRef, force: bool, id: RequestId, context: &Cont
             .client
             .unpin_volume(v1::UnpinVolumeRequest { request_id: id.request_id, r#ref: Some(target) })
             .await?
+    } else if volume.attached_generation != 0 {
+        let v1::Volume { name, holder, .. } = &volume;
+        return Err(CliError::Failed(anyhow!(
+            "cannot unpin {name}: it is attached to {holder}; stop {holder} first, or see `sandkeeper explain {}`",
+            context.naming(holder)
+        )));
     } else if volume.pinned {
         return Err(CliError::Failed(anyhow!(
             "unpinning {} gives up {loss}; add --force to confirm",
