@@ -138,7 +138,7 @@ fn advice(error: &ClientError) -> Option<&'static str> {
 /// Whether no agent could run the sandbox even when empty.
 fn never_fits(refusal: &Refusal) -> bool {
     let count = |name: &str| refusal.details.get(name).and_then(|count| count.parse::<u64>().ok());
-    let unfit = ["too_small", "without_runtime", "without_labels", "without_network"];
+    let unfit = ["too_small", "without_runtime", "without_labels", "without_network", "without_volumes"];
     let unfit: u64 = unfit.into_iter().filter_map(count).sum();
     unfit > 0 && count("agents") == Some(unfit)
 }
