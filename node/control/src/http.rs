@@ -13,6 +13,7 @@ use axum::routing::get;
 use futures::FutureExt;
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
+use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
@@ -92,19 +93,23 @@ async fn metrics(Shared(pages): Shared<Pages>) -> impl IntoResponse {
     let (status, state) = (pages.raft.status(), pages.raft.replica().state());
     let confirmed = pages.raft.read_index(Instant::now() + READY_TIMEOUT).await;
     let serves = matches!(confirmed, Ok(_) | Err(ReadError::Behind { .. }));
-    let sources = Sources {
-        serves,
-        status: &status,
-        state: &state,
-        sessions: pages.sessions.count(),
-        failing_transfers: pages.sessions.failing_transfers(),
-        now: wall(),
-        queue: pages.queue.len(),
-        log: pages.log.stats(),
-        log_unfinished: pages.log.unfinished_for().unwrap_or_default(),
-        room: pages.raft.disk_space().room(),
+    // A scrape reads every agent and volume, which can take tens of milliseconds.
+    let scrape = move || {
+        let sources = Sources {
+            serves,
+            status: &status,
+            state: &state,
+            sessions: pages.sessions.count(),
+            failing_transfers: pages.sessions.failing_transfers(),
+            now: wall(),
+            queue: pages.queue.len(),
+            log: pages.log.stats(),
+            log_unfinished: pages.log.unfinished_for().unwrap_or_default(),
+            room: pages.raft.disk_space().room(),
+        };
+        pages.metrics.scrape(&sources).map_err(|error| error.to_string())
     };
-    let text = pages.metrics.scrape(&sources);
+    let text = spawn_blocking(scrape).await.map_err(|error| error.to_string()).flatten();
     text.map(|text| ([(header::CONTENT_TYPE, OPENMETRICS)], text))
         .map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, format!("cannot encode the metrics: {error}\n")))
 }

@@ -2,18 +2,17 @@
 
 use std::time::Duration;
 
+use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{
-    AgentId, AgentStatus, Checkpoint, CheckpointOffer, Command, DecisionContext, Draft, Outcome, Rejection,
-    Request, State, Timestamp, Volume, VolumeCommand, VolumeName,
+    AgentId, AgentStatus, Command, Outcome, Rejection, Request, State, Volume, VolumeCommand, VolumeName,
 };
 use tokio::time::Instant;
 use tonic::{Code, Status};
-use uuid::Uuid;
 
 use super::Api;
 use super::activity::describe_transfer;
 use super::call::Call;
-use super::convert::target::find;
+use super::dry_run::to_checkpoint;
 use super::status::{Problem, fault, rejected};
 use crate::replica::View;
 
@@ -29,6 +28,22 @@ enum Ended {
     Deleted,
     PinBroken,
     AgentLost,
+}
+
+/// Measures how long a transfer has failed without getting further than before.
+struct Stall {
+    furthest: u64,
+    since: Instant,
+}
+
+impl Stall {
+    fn observe(&mut self, transfer: Option<&v1::Transfer>, now: Instant) -> Duration {
+        if transfer.is_none_or(|transfer| transfer.error.is_empty() || transfer.done_bytes > self.furthest) {
+            self.since = now;
+        }
+        self.furthest = self.furthest.max(transfer.map_or(0, |transfer| transfer.done_bytes));
+        now - self.since
+    }
 }
 
 impl Api {
@@ -57,7 +72,7 @@ impl Api {
             let problem = Problem::new(code, reason, format!("volume {name} is not checkpointed: {why}"));
             Err(problem.with("volume", name).with("agent_id", agent).status())
         };
-        let (mut furthest, mut failing_since) = (0, Instant::now());
+        let mut stall = Stall { furthest: 0, since: Instant::now() };
         loop {
             let until = deadline.min(Instant::now() + CHECK_INTERVAL);
             let look = |view: &View| ended(&view.state, requested);
@@ -80,14 +95,9 @@ impl Api {
                 None => {}
             }
             let (now, transfer) = (Instant::now(), self.activity_of(requested).transfer);
-            match &transfer {
-                Some(failing) if !failing.error.is_empty() && failing.done_bytes <= furthest => {}
-                _ => failing_since = now,
-            }
-            furthest = furthest.max(transfer.as_ref().map_or(0, |transfer| transfer.done_bytes));
             let status =
                 transfer.as_ref().map_or_else(|| "no transfer is reported".to_owned(), describe_transfer);
-            if now >= failing_since + FAILING_FOR {
+            if stall.observe(transfer.as_ref(), now) >= FAILING_FOR {
                 let why = format!("on agent {agent}, {status}; check the volume store and try again");
                 return failed(Code::FailedPrecondition, "CHECKPOINT_FAILED", why);
             }
@@ -108,9 +118,10 @@ impl Api {
         call: &Call,
     ) -> Result<Outcome, Status> {
         if !from_last_checkpoint {
-            let state = self.read(None, call.deadline).await?.state;
+            // The state is dropped before the wait, because a held state forces copies.
+            let names = to_checkpoint(&self.read(None, call.deadline).await?.state, &request);
             let mut requested = Vec::new();
-            for name in to_checkpoint(state, &request).map_err(|rejection| rejected(&rejection))? {
+            for name in names.map_err(|rejection| rejected(&rejection))? {
                 requested.push(self.request_checkpoint(name, call).await?);
             }
             for volume in &requested {
@@ -137,58 +148,54 @@ fn ended(state: &State, requested: &Volume) -> Option<Ended> {
     }
 }
 
-/// The volumes that need a checkpoint before this snapshot or fork. None do if it repeats an earlier request.
-///
-/// The request is decided on a draft that is then discarded, so that a rejected request causes no checkpoint.
-fn to_checkpoint(state: State, request: &Request) -> Result<Vec<VolumeName>, Rejection> {
-    let sources: Vec<&Volume> = match &request.command {
-        Command::ForkSandbox { target, .. } => {
-            find(&state, &target.sandbox).map(|source| state.volumes_of(source).collect()).unwrap_or_default()
-        }
-        Command::Volume(command) if let VolumeCommand::CreateSnapshot { volume, .. } = &**command => {
-            state.volume_named(volume).into_iter().collect()
-        }
-        _ => Vec::new(),
-    };
-    let mut draft = Draft::new(state.clone(), state.last_time());
-    for command in sources.iter().filter_map(|volume| first_checkpoint(volume)) {
-        draft.decide(&Request { actor: request.actor.clone(), id: None, command }, &mut DryRun)?;
+#[cfg(test)]
+mod tests {
+    use sandkeeper_statemachine::{Actor, ReportedState};
+
+    use super::*;
+    use crate::api::testing::{World, agent, incarnation};
+
+    #[test]
+    fn a_request_ends_with_its_checkpoint_its_pin_or_its_agent() {
+        let mut world = World::with_volumes();
+        let (id, home) = world.run_with_home("web");
+        let before = world.state.clone();
+        let older = world.offer(&home, false);
+        world.run_volume(VolumeCommand::RequestCheckpoint(home.clone()));
+        let requested = world.volume(&home).clone();
+        assert_eq!(ended(&before, &requested), None, "this replica is behind");
+        world.run_volume(VolumeCommand::Offer(older));
+        assert_eq!(ended(&world.state, &requested), None, "that data is from before the request");
+
+        let after = |change: &dyn Fn(&mut World)| {
+            let mut world = world.clone();
+            change(&mut world);
+            ended(&world.state, &requested)
+        };
+        assert_eq!(after(&|world| world.checkpoint(&home, false)), Some(Ended::Recorded));
+        let lose = Command::LoseAgent { agent: agent(), incarnation: incarnation() };
+        assert_eq!(after(&|world| drop(world.run(lose.clone(), Actor::Leader))), Some(Ended::AgentLost));
+        let unpin = |world: &mut World| {
+            world.stop(&id);
+            world.run_volume(VolumeCommand::Unpin(home.clone()));
+        };
+        assert_eq!(after(&unpin), Some(Ended::PinBroken));
+        let terminate = |world: &mut World| {
+            world.terminate(&id);
+            world.report(&id, ReportedState::Absent);
+        };
+        assert_eq!(after(&terminate), Some(Ended::Deleted));
     }
-    Ok(match draft.decide(request, &mut DryRun)? {
-        Outcome::Sandbox { duplicate: false, .. } | Outcome::VolumeSnapshot { existed: false, .. } => {
-            sources.iter().filter(|volume| volume.pin.is_some()).map(|volume| volume.name.clone()).collect()
-        }
-        _ => Vec::new(),
-    })
-}
 
-/// For a dry run: records a placeholder as the first checkpoint of a pinned volume, which cannot be copied without one.
-fn first_checkpoint(volume: &Volume) -> Option<Command> {
-    let pin = volume.pin.as_ref().filter(|_| volume.head.is_none())?;
-    let placeholder = Checkpoint {
-        name: "placeholder".to_owned(),
-        digest: String::new(),
-        time: pin.attachment,
-        size_bytes: volume.size_bytes,
-        used_bytes: 0,
-        uploaded_bytes: 0,
-    };
-    Some(Command::Volume(Box::new(VolumeCommand::Offer(CheckpointOffer {
-        agent: pin.agent.clone(),
-        volume: volume.id,
-        pin: pin.since,
-        attachment: pin.attachment,
-        parent: None,
-        checkpoint: Some(placeholder),
-        request: Timestamp(0),
-        is_final: false,
-    }))))
-}
-
-struct DryRun;
-
-impl DecisionContext for DryRun {
-    fn new_uuid(&mut self) -> Uuid {
-        Uuid::new_v4()
+    #[test]
+    fn a_transfer_is_stalled_only_while_it_fails_without_progress() {
+        let start = Instant::now();
+        let mut stall = Stall { furthest: 0, since: start };
+        let steps = [(0, ""), (0, "refused"), (0, "refused"), (5, "refused"), (3, "refused"), (3, "")];
+        let stalled = (0..).zip(steps).map(|(second, (done_bytes, error))| {
+            let transfer = v1::Transfer { done_bytes, error: error.into(), ..v1::Transfer::default() };
+            stall.observe(Some(&transfer), start + Duration::from_secs(second)).as_secs()
+        });
+        assert_eq!(stalled.collect::<Vec<_>>(), [0, 1, 2, 0, 1, 0]);
     }
 }

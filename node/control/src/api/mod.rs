@@ -5,7 +5,7 @@
 //! | `convert` | wire types to core types and back: the only place where both are known |
 //! | `status`, `call` | refusals as gRPC says them; deadlines and actors |
 //! | `sandbox`, `batch`, `create_stream`, `wait`, `list`, `pages`, `logs`, `explain`, `exec`, `tunnel` | `SandboxService` |
-//! | `volume`, `checkpoint`, `activity` | `VolumeService`, waits for checkpoints, and what agents report about transfers |
+//! | `volume`, `checkpoint`, `dry_run`, `activity` | `VolumeService`, waits for checkpoints, and what agents report about transfers |
 //! | `event`, `watch`, `scan` | `EventService` |
 //! | `fleet` | `FleetService` |
 //! | `cluster` | `ClusterService` |
@@ -22,6 +22,7 @@ mod checkpoint;
 mod cluster;
 pub mod convert;
 mod create_stream;
+mod dry_run;
 mod event;
 mod exec;
 mod explain;

@@ -69,11 +69,11 @@ impl Api {
     /// The call of a request that changes something, and the command that it asks for.
     pub(super) fn command<T>(
         &self,
-        request: Request<T>,
-        convert: impl FnOnce(T, Actor, &Retention) -> Result<CoreRequest, Rejection>,
+        request: &Request<T>,
+        convert: impl FnOnce(&T, Actor, &Retention) -> Result<CoreRequest, Rejection>,
     ) -> Result<(CoreRequest, Instant), Status> {
-        let call = Call::of(&request, DEFAULT_DEADLINE)?;
-        let request = convert(request.into_inner(), call.actor, &self.parts().retention);
+        let call = Call::of(request, DEFAULT_DEADLINE)?;
+        let request = convert(request.get_ref(), call.actor, &self.parts().retention);
         Ok((request.map_err(|rejection| rejected(&rejection))?, call.deadline))
     }
 
@@ -170,7 +170,10 @@ impl SandboxService for Api {
         &self,
         request: Request<v1::UpdateSandboxRequest>,
     ) -> Answer<v1::UpdateSandboxResponse> {
-        let (command, deadline) = self.command(request, convert::update)?;
+        let update = |wire: &v1::UpdateSandboxRequest, actor, retention: &Retention| {
+            convert::update(wire.clone(), actor, retention)
+        };
+        let (command, deadline) = self.command(&request, update)?;
         let Written { sandbox, at, .. } = self.change(command, deadline).await?;
         let header = Some(self.header_written(at));
         Ok(Response::new(v1::UpdateSandboxResponse { header, sandbox: Some(sandbox) }))
@@ -180,8 +183,7 @@ impl SandboxService for Api {
         &self,
         request: Request<v1::ResetSandboxRequest>,
     ) -> Answer<v1::ResetSandboxResponse> {
-        let reset = |wire, actor, retention: &Retention| convert::reset(&wire, actor, retention);
-        let (command, deadline) = self.command(request, reset)?;
+        let (command, deadline) = self.command(&request, convert::reset)?;
         let Written { sandbox, at, .. } = self.change(command, deadline).await?;
         let header = Some(self.header_written(at));
         Ok(Response::new(v1::ResetSandboxResponse { header, sandbox: Some(sandbox) }))
@@ -191,7 +193,7 @@ impl SandboxService for Api {
         &self,
         request: Request<v1::StopSandboxRequest>,
     ) -> Answer<v1::StopSandboxResponse> {
-        let (command, deadline) = self.command(request, convert::stop)?;
+        let (command, deadline) = self.command(&request, convert::stop)?;
         let Written { sandbox, at, .. } = self.change(command, deadline).await?;
         let header = Some(self.header_written(at));
         Ok(Response::new(v1::StopSandboxResponse { header, sandbox: Some(sandbox) }))
@@ -201,7 +203,7 @@ impl SandboxService for Api {
         &self,
         request: Request<v1::StartSandboxRequest>,
     ) -> Answer<v1::StartSandboxResponse> {
-        let (command, deadline) = self.command(request, convert::start)?;
+        let (command, deadline) = self.command(&request, convert::start)?;
         let Written { sandbox, at, .. } = self.change(command, deadline).await?;
         let header = Some(self.header_written(at));
         Ok(Response::new(v1::StartSandboxResponse { header, sandbox: Some(sandbox) }))
@@ -225,8 +227,7 @@ impl SandboxService for Api {
         &self,
         request: Request<v1::TerminateSandboxRequest>,
     ) -> Answer<v1::TerminateSandboxResponse> {
-        let terminate = |wire, actor, retention: &Retention| convert::terminate(&wire, actor, retention);
-        let (command, deadline) = self.command(request, terminate)?;
+        let (command, deadline) = self.command(&request, convert::terminate)?;
         let Written { sandbox, at, .. } = self.change(command, deadline).await?;
         let header = Some(self.header_written(at));
         Ok(Response::new(v1::TerminateSandboxResponse { header, sandbox: Some(sandbox) }))

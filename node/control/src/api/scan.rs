@@ -261,6 +261,8 @@ async fn elsewhere(
 
 #[cfg(test)]
 mod tests {
+    use sandkeeper_statemachine::VolumeCommand;
+
     use super::*;
     use crate::api::testing::World;
 
@@ -287,6 +289,47 @@ mod tests {
         }
         assert_eq!(all.len(), 5, "created, allocated, terminating; created, allocated");
         (world, filter, all)
+    }
+
+    #[tokio::test]
+    async fn the_index_finds_the_events_of_volumes() {
+        use v1::EventType::{
+            SandboxAllocated, SandboxCreated, SandboxRunning, VolumeAttached, VolumeCheckpointed,
+            VolumeCreated, VolumeSnapshotCreated,
+        };
+        let mut world = World::with_volumes();
+        let (id, home) = world.run_with_home("web");
+        world.checkpoint(&home, false);
+        let name = "base".parse().unwrap();
+        world.run_volume(VolumeCommand::CreateSnapshot { volume: home, name, ready: None });
+        world.run_volume(VolumeCommand::Create {
+            name: World::volume_name("web"),
+            size_bytes: None,
+            from: None,
+        });
+        let (history, _publisher, _) = world.history(1);
+        let directory = tempfile::tempdir().unwrap();
+        let searcher = searcher(history, &directory);
+        searcher.index.fill_for_test(&world.applied, 4);
+        let types = async |wire| {
+            let filter = Filter::of_list(Some(&wire)).unwrap();
+            let found = searcher.events(world.state.revision(), &filter, 100, soon()).await.unwrap();
+            found.events.iter().map(v1::Event::r#type).collect::<Vec<_>>()
+        };
+        let of_volume = |name: &str| v1::EventFilter { volume: name.into(), ..Default::default() };
+        let of_home = [VolumeCreated, VolumeAttached, VolumeCheckpointed, VolumeSnapshotCreated];
+        assert_eq!(types(of_volume("web.home")).await, of_home);
+        assert_eq!(types(of_volume("web")).await, [VolumeCreated]);
+        let of_sandbox = v1::EventFilter { sandbox_id: id.to_string(), ..Default::default() };
+        assert_eq!(
+            types(of_sandbox).await,
+            [SandboxCreated, SandboxAllocated, VolumeAttached, SandboxRunning]
+        );
+        assert_eq!(
+            types(v1::EventFilter { namespace: "default".into(), ..Default::default() }).await.len(),
+            8
+        );
+        assert_eq!(types(v1::EventFilter { namespace: "other".into(), ..of_volume("web") }).await, []);
     }
 
     fn revisions(found: &Found) -> Vec<Revision> {

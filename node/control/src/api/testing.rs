@@ -1,5 +1,7 @@
 //! A small world for the tests of this directory: a state that is driven by commands, and its history.
 
+mod volumes;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;

@@ -4,6 +4,9 @@ mod agent;
 mod million;
 mod rig;
 mod streams;
+mod volume_agent;
+mod volume_store;
+mod volumes;
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -54,7 +54,7 @@ impl VolumeService for Api {
         &self,
         request: Request<v1::CreateVolumeRequest>,
     ) -> Answer<v1::CreateVolumeResponse> {
-        let (header, volume) = self.change_volume(self.command(request, convert::create)?).await?;
+        let (header, volume) = self.change_volume(self.command(&request, convert::create)?).await?;
         Ok(Response::new(v1::CreateVolumeResponse { header, volume }))
     }
 
@@ -90,7 +90,7 @@ impl VolumeService for Api {
         &self,
         request: Request<v1::DeleteVolumeRequest>,
     ) -> Answer<v1::DeleteVolumeResponse> {
-        let header = Some(self.delete(self.command(request, convert::delete)?).await?);
+        let header = Some(self.delete(self.command(&request, convert::delete)?).await?);
         Ok(Response::new(v1::DeleteVolumeResponse { header }))
     }
 
@@ -98,7 +98,7 @@ impl VolumeService for Api {
         &self,
         request: Request<v1::ResizeVolumeRequest>,
     ) -> Answer<v1::ResizeVolumeResponse> {
-        let (header, volume) = self.change_volume(self.command(request, convert::resize)?).await?;
+        let (header, volume) = self.change_volume(self.command(&request, convert::resize)?).await?;
         Ok(Response::new(v1::ResizeVolumeResponse { header, volume }))
     }
 
@@ -122,7 +122,7 @@ impl VolumeService for Api {
         &self,
         request: Request<v1::UnpinVolumeRequest>,
     ) -> Answer<v1::UnpinVolumeResponse> {
-        let (header, volume) = self.change_volume(self.command(request, convert::unpin)?).await?;
+        let (header, volume) = self.change_volume(self.command(&request, convert::unpin)?).await?;
         Ok(Response::new(v1::UnpinVolumeResponse { header, volume }))
     }
 
@@ -160,7 +160,7 @@ impl VolumeService for Api {
         &self,
         request: Request<v1::DeleteVolumeSnapshotRequest>,
     ) -> Answer<v1::DeleteVolumeSnapshotResponse> {
-        let header = Some(self.delete(self.command(request, convert::delete_snapshot)?).await?);
+        let header = Some(self.delete(self.command(&request, convert::delete_snapshot)?).await?);
         Ok(Response::new(v1::DeleteVolumeSnapshotResponse { header }))
     }
 }

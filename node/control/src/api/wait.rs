@@ -190,7 +190,7 @@ fn still(sandbox: &Sandbox, phases: &[v1::Phase]) -> Status {
 
 #[cfg(test)]
 mod tests {
-    use sandkeeper_statemachine::{ReportedState, Timestamp};
+    use sandkeeper_statemachine::{Actor, Command, ReportedState, Timestamp, VOLUMES_SINCE};
 
     use super::*;
     use crate::api::testing::World;
@@ -218,6 +218,10 @@ mod tests {
         ran.terminate(&id);
         assert!(ran.state.sandbox(&id).is_none());
         assert_eq!(progress(&ran.state, &asked_again, &key), Some(Progress::Ran), "the first answer again");
+        let mut stopped = world.clone();
+        stopped.run(Command::UpgradeCluster { version: VOLUMES_SINCE }, Actor::Leader);
+        stopped.stop(&id);
+        assert_eq!(progress(&stopped.state, &made, &key), Some(Progress::Stopped));
         let mut ended = world.clone();
         ended.terminate(&id);
         assert_eq!(progress(&ended.state, &made, &key), Some(Progress::Ended));

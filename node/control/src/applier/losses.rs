@@ -151,4 +151,19 @@ mod tests {
         world.run(cordon, Actor::Leader);
         assert_eq!(after(&world.state, 25), 0, "an operator waits for it");
     }
+
+    #[test]
+    fn an_agent_with_a_pinned_volume_is_not_forgotten() {
+        for (is_saved, expected) in [(false, 0), (true, 1)] {
+            let mut world = World::with_volumes();
+            let (id, home) = world.run_with_home("web");
+            world.stop(&id);
+            world.checkpoint(&home, is_saved);
+            let mut spare = (*world.state.agent(&agent()).unwrap().spec).clone();
+            spare.agent_id = "spare".parse().unwrap();
+            world.run(Command::RegisterAgent(Box::new(spare)), Actor::Leader);
+            world.run(Command::LoseAgent { agent: agent(), incarnation: incarnation() }, Actor::Leader);
+            assert_eq!(forgotten(&world.state, Timestamp(i64::MAX)).len(), expected);
+        }
+    }
 }

@@ -398,6 +398,11 @@ impl Worker {
                     self.undecided.insert(id.clone());
                     return;
                 };
+                if has_volumes(sandbox) && self.volumes.is_none() {
+                    // It has restarted without the capability. An older agent would run the sandbox without its volumes.
+                    let reason = "the agent no longer supports volumes".to_owned();
+                    return self.report(id, generation, ReportedState::AdmissionRefused { reason });
+                }
                 // The agent can mount only what its plan assigns to it.
                 if has_volumes(sandbox) && !self.sync_volumes(state) {
                     let retried = if self.plan_waits_for_outbox() {

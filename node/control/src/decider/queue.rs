@@ -165,7 +165,7 @@ fn weight_of(request: &Request) -> usize {
         Command::CreateSandboxes(creates) => creates.iter().map(|create| size_of_create(create) + 256).sum(),
         Command::UpdateSandbox { update, .. } => {
             let envs = update.envs.as_deref().map_or(0, |envs| {
-                size_of_texts(&envs.set) + envs.unset.iter().map(|name| name.len()).sum::<usize>()
+                size_of_texts(&envs.set) + envs.unset.iter().fold(0, |bytes, name| bytes + name.len())
             });
             envs + update.labels.as_ref().map_or(0, size_of_texts)
         }

@@ -101,3 +101,27 @@ fn unsaved_since(state: &State, volume: &Volume) -> Option<Timestamp> {
     let since = volume.head.as_ref().map_or(pin.since, |head| head.time.max(pin.since));
     (volume.attached.is_none() || is_lost()).then_some(since)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::testing::World;
+
+    #[test]
+    fn a_volume_is_unsaved_from_its_detach_until_its_final_checkpoint() {
+        let mut world = World::with_volumes();
+        let (id, home) = world.run_with_home("web");
+        world.checkpoint(&home, false);
+        let later = world.state.last_time().plus(90 * NANOS_PER_SECOND);
+        let gauges = |world: &World| {
+            let metrics = VolumeMetrics::default();
+            metrics.compute(&world.state, later, 0);
+            [metrics.pinned, metrics.unsaved, metrics.unsaved_seconds].map(|gauge| gauge.get())
+        };
+        assert_eq!(gauges(&world), [1, 0, 0]);
+        world.stop(&id);
+        assert_eq!(gauges(&world), [1, 1, 90]);
+        world.checkpoint(&home, true);
+        assert_eq!(gauges(&world), [0, 0, 0]);
+    }
+}

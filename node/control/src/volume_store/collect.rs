@@ -9,13 +9,11 @@ use tokio::time::{Instant, sleep};
 use tracing::{debug, error, info};
 use uuid::Uuid;
 
-use super::{StoreTasks, referenced};
+use super::{READ_DEADLINE, StoreTasks, referenced};
 use crate::clock::LeaderClock;
 
 /// The longest delay before a new leader's first run. A full interval could starve collection if leaders change often.
 const FIRST_RUN: Duration = Duration::from_secs(60);
-/// How long the linearizable read of the roots may take.
-const READ_DEADLINE: Duration = Duration::from_secs(10);
 
 /// The cluster id and the store's URL. `None` without a store, or while a restore is unconfirmed.
 fn collectable(state: &State) -> Option<(Uuid, String)> {
@@ -78,5 +76,24 @@ impl StoreTasks {
             return Err("the volume store was replaced during the run".to_owned());
         }
         Ok(Roots { checkpoints: referenced(state).collect(), open_uploads: state.open_uploads().collect() })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use sandkeeper_statemachine::{Actor, Command};
+
+    use super::*;
+    use crate::api::testing::World;
+
+    #[test]
+    fn a_restored_cluster_collects_only_once_confirmed_and_under_its_own_id() {
+        assert_eq!(collectable(&World::with_agent().state), None);
+        let mut world = World::with_volumes();
+        assert_eq!(collectable(&world.state), Some((Uuid::nil(), "s3://bucket".to_owned())));
+        world.run(Command::RestoreCluster { cluster_id: Uuid::max() }, Actor::Leader);
+        assert_eq!(collectable(&world.state), None);
+        world.run(Command::ConfirmRestore, Actor::Leader);
+        assert_eq!(collectable(&world.state), Some((Uuid::max(), "s3://bucket".to_owned())));
     }
 }

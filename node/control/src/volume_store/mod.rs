@@ -4,9 +4,11 @@ mod collect;
 mod record;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use sandkeeper_statemachine::State;
-use sandkeeper_store::{CheckpointRef, Store, StoreUrl};
+use sandkeeper_store::{CheckpointRef, Store};
+use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info};
 
@@ -15,6 +17,11 @@ use crate::commands::Commands;
 use crate::config::Config;
 use crate::metrics::Metrics;
 use crate::raft::{LeaderTerm, RaftNode};
+
+/// How long a linearizable read may take.
+const READ_DEADLINE: Duration = Duration::from_secs(10);
+/// The delay after a read or a command that found no leader.
+const RETRY: Duration = Duration::from_millis(200);
 
 /// What the tasks need from the rest of the node.
 pub(crate) struct StoreTasks {
@@ -28,12 +35,32 @@ pub(crate) struct StoreTasks {
 impl StoreTasks {
     /// Checks this node's store once, and runs the leader's tasks in each term in which the node leads, until `stop`.
     pub(crate) async fn run(self, stop: CancellationToken) {
-        let check = async {
-            if let Some(url) = &self.config.volume_store {
-                check(url).await;
+        stop.run_until_cancelled(Box::pin(async { tokio::join!(self.check(), self.follow_leadership()) }))
+            .await;
+    }
+
+    /// Logs whether this node's store works, once the node has caught up with its cluster. The node runs either way.
+    async fn check(&self) {
+        let Some(url) = &self.config.volume_store else { return };
+        let has_data = loop {
+            if let Ok(view) = self.raft.read_index(Instant::now() + READ_DEADLINE).await
+                && view.state.cluster().is_some()
+            {
+                let is_recorded = view.state.volume_store() == Some(&url.to_string());
+                break is_recorded && view.state.referenced_checkpoints().next().is_some();
             }
+            sleep(RETRY).await;
         };
-        stop.run_until_cancelled(async { tokio::join!(check, self.follow_leadership()) }).await;
+        // A directory that should have checkpoints is never created: its share may not be mounted.
+        let store = if has_data { Store::open_existing(url).await } else { Store::open(url).await };
+        match async { store?.check().await }.await {
+            Ok(()) => info!(%url, "the volume store is reachable and writable"),
+            Err(error) => error!(
+                %url,
+                %error,
+                "cannot use the volume store; check its URL, and the credentials in this node's environment"
+            ),
+        }
     }
 
     async fn follow_leadership(&self) {
@@ -51,18 +78,6 @@ impl StoreTasks {
                 () = lead => {}
             }
         }
-    }
-}
-
-/// Logs whether the store works. The node runs either way, because most of its work needs no store.
-async fn check(url: &StoreUrl) {
-    match async { Store::open(url).await?.check().await }.await {
-        Ok(()) => info!(%url, "the volume store is reachable and writable"),
-        Err(error) => error!(
-            %url,
-            %error,
-            "cannot use the volume store; check its URL, and the credentials in this node's environment"
-        ),
     }
 }
 

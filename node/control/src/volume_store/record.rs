@@ -9,14 +9,12 @@ use sandkeeper_store::{CheckpointRef, Store, StoreUrl};
 use tokio::time::{Instant, sleep};
 use tracing::{debug, error, info};
 
-use super::{StoreTasks, referenced};
+use super::{RETRY, StoreTasks, referenced};
 use crate::commands::SubmitError;
 use crate::replica::WaitError;
 
 /// How long a decision may take, and the length of one wait for the cluster version.
 const DEADLINE: Duration = Duration::from_secs(10);
-/// The delay after a command that was not decided.
-const RETRY: Duration = Duration::from_millis(200);
 /// The delay before a store that cannot replace the recorded one is checked again.
 const RECHECK: Duration = Duration::from_secs(60);
 /// The most requests to the new store at once.

@@ -107,7 +107,7 @@ fn grace(fields: &mut Fields, wire: Option<prost_types::Duration>) -> Option<i64
 
 /// Decodes a stop.
 pub(crate) fn stop(
-    wire: v1::StopSandboxRequest,
+    wire: &v1::StopSandboxRequest,
     actor: Actor,
     retention: &Retention,
 ) -> Result<Request, Rejection> {
@@ -121,7 +121,7 @@ pub(crate) fn stop(
 
 /// Decodes a start.
 pub(crate) fn start(
-    wire: v1::StartSandboxRequest,
+    wire: &v1::StartSandboxRequest,
     actor: Actor,
     retention: &Retention,
 ) -> Result<Request, Rejection> {

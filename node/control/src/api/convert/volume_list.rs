@@ -144,3 +144,92 @@ impl SnapshotQuery {
         self.paging.cut(snapshots, |last| last.name.to_string())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use sandkeeper_statemachine::VolumeCommand;
+
+    use super::*;
+    use crate::api::testing::World;
+
+    /// Each namespace has the volumes and snapshots `0` and `z`. `default` also has two pinned homes.
+    fn world() -> World {
+        let mut world = World::with_volumes();
+        for namespace in ["a", "default", "x"] {
+            for name in ["z", "0"] {
+                let volume = VolumeName::parse(namespace.parse().unwrap(), name).unwrap();
+                world.run_volume(VolumeCommand::Create {
+                    name: volume.clone(),
+                    size_bytes: None,
+                    from: None,
+                });
+                world.run_volume(VolumeCommand::CreateSnapshot {
+                    name: volume.base.clone(),
+                    volume,
+                    ready: None,
+                });
+            }
+        }
+        world.run_with_home("web");
+        world.run_with_home("db");
+        world
+    }
+
+    /// Follows the tokens, and returns the names of all pages.
+    fn all_pages(page: impl Fn(String) -> (Vec<String>, String)) -> Vec<String> {
+        let (mut names, mut token) = page(String::new());
+        while !token.is_empty() {
+            let (more, next) = page(token);
+            assert!(!more.is_empty(), "the last page must have no token");
+            names.extend(more);
+            token = next;
+        }
+        names
+    }
+
+    #[test]
+    fn pages_of_volumes_cover_their_filter_once_and_in_order() {
+        let world = world();
+        let list = |namespace: &str, agent: &str, page_size| {
+            all_pages(|page_token| {
+                let (namespace, agent_id) = (namespace.into(), agent.into());
+                let wire = v1::ListVolumesRequest { namespace, agent_id, page_size, page_token, read: None };
+                let (page, token) = VolumeQuery::decode(&wire).unwrap().page(&world.state);
+                (page.iter().map(|volume| volume.name.short()).collect(), token)
+            })
+        };
+        for size in 0..4 {
+            assert_eq!(list("", "", size), ["0", "z", "0", "db.home", "web.home", "z", "0", "z"]);
+            assert_eq!(list("default", "", size), ["0", "db.home", "web.home", "z"]);
+            assert_eq!(list("", "a1", size), ["db.home", "web.home"]);
+            assert!(list("a", "a1", size).is_empty() && list("b", "", size).is_empty());
+        }
+    }
+
+    #[test]
+    fn pages_of_snapshots_cover_their_filter_once_and_in_order() {
+        let world = world();
+        let list = |namespace: &str, name: &str| {
+            all_pages(|page_token| {
+                let (namespace, name) = (namespace.into(), name.into());
+                let wire =
+                    v1::ListVolumeSnapshotsRequest { namespace, name, page_size: 1, page_token, read: None };
+                let (page, token) = SnapshotQuery::decode(&wire).unwrap().page(&world.state);
+                (page.iter().map(|snapshot| snapshot.name.to_string()).collect(), token)
+            })
+        };
+        assert_eq!(list("default", ""), ["default/0", "default/z"]);
+        assert_eq!(list("", "z"), ["a/z", "default/z", "x/z"]);
+    }
+
+    #[test]
+    fn every_invalid_field_is_named() {
+        let (namespace, agent_id, page_token) = ("NO".into(), "NO".into(), "default/data".into());
+        let wire = v1::ListVolumesRequest { namespace, agent_id, page_size: 1_001, page_token, read: None };
+        let Err(Rejection::Invalid(violations)) = VolumeQuery::decode(&wire) else {
+            panic!("it is accepted")
+        };
+        let fields: Vec<&str> = violations.iter().map(|violation| violation.field.as_str()).collect();
+        assert_eq!(fields, ["page_size", "page_token", "namespace", "agent_id"]);
+    }
+}

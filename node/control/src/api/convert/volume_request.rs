@@ -37,7 +37,7 @@ fn remembered(
 }
 
 pub(crate) fn create(
-    wire: v1::CreateVolumeRequest,
+    wire: &v1::CreateVolumeRequest,
     actor: Actor,
     retention: &Retention,
 ) -> Result<Request, Rejection> {
@@ -52,7 +52,7 @@ pub(crate) fn create(
 }
 
 pub(crate) fn delete(
-    wire: v1::DeleteVolumeRequest,
+    wire: &v1::DeleteVolumeRequest,
     actor: Actor,
     retention: &Retention,
 ) -> Result<Request, Rejection> {
@@ -62,7 +62,7 @@ pub(crate) fn delete(
 }
 
 pub(crate) fn resize(
-    wire: v1::ResizeVolumeRequest,
+    wire: &v1::ResizeVolumeRequest,
     actor: Actor,
     retention: &Retention,
 ) -> Result<Request, Rejection> {
@@ -73,7 +73,7 @@ pub(crate) fn resize(
 }
 
 pub(crate) fn unpin(
-    wire: v1::UnpinVolumeRequest,
+    wire: &v1::UnpinVolumeRequest,
     actor: Actor,
     retention: &Retention,
 ) -> Result<Request, Rejection> {
@@ -95,7 +95,7 @@ pub(crate) fn create_snapshot(
 }
 
 pub(crate) fn delete_snapshot(
-    wire: v1::DeleteVolumeSnapshotRequest,
+    wire: &v1::DeleteVolumeSnapshotRequest,
     actor: Actor,
     retention: &Retention,
 ) -> Result<Request, Rejection> {

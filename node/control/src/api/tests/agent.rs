@@ -27,15 +27,15 @@ pub(super) const MISSING: &str = "missing";
 /// The state of each sandbox that it has.
 type Table = BTreeMap<String, v1::SandboxReport>;
 
-fn hello(slots: u64) -> Up {
-    Up::Hello(v1::Hello {
+pub(super) fn hello(slots: u64) -> v1::Hello {
+    v1::Hello {
         agent_id: "a1".into(),
         incarnation: Some(v1::Incarnation { ledger_id: uuid::Uuid::from_u128(7).to_string(), start: 1 }),
         capacity: Some(v1::Capacity { slots, cpu_millis: 1000, memory_bytes: 1 << 30, disk_bytes: 0 }),
         session: 1,
         host: "127.0.0.1".into(),
         ..Default::default()
-    })
+    }
 }
 
 fn started(create: &v1::CreateCommand) -> v1::SandboxReport {
@@ -54,14 +54,24 @@ fn started(create: &v1::CreateCommand) -> v1::SandboxReport {
 }
 
 /// Obeys until the session ends.
-pub(super) async fn run(mut client: AgentServiceClient<Channel>, slots: u64) {
-    let (up, messages) = mpsc::channel(64);
+pub(super) async fn run(client: AgentServiceClient<Channel>, slots: u64) {
+    run_observed(client, hello(slots), mpsc::channel(64), |_| {}).await;
+}
+
+/// Like [`run`]. The caller sees each message that the agent receives, and can send its own through the channel.
+pub(super) async fn run_observed(
+    mut client: AgentServiceClient<Channel>,
+    hello: v1::Hello,
+    (up, messages): (mpsc::Sender<v1::AgentMessage>, mpsc::Receiver<v1::AgentMessage>),
+    observe: impl Fn(&v1::ServerMessage),
+) {
     let send = async |body| up.send(v1::AgentMessage { body: Some(body) }).await.unwrap();
-    send(hello(slots)).await;
+    send(Up::Hello(hello)).await;
     let mut down = client.connect(ReceiverStream::new(messages)).await.unwrap().into_inner();
     let mut table = Table::new();
     let mut processed = 0;
     while let Ok(Some(message)) = down.message().await {
+        observe(&message);
         processed = processed.max(message.sequence);
         let reports = |reports| {
             Up::Reports(v1::SandboxReports { term: message.term, processed_sequence: processed, reports })

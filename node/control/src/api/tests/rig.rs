@@ -1,6 +1,5 @@
 //! A node on free ports, and clients for it.
 
-use std::net::SocketAddr;
 use std::time::Duration;
 
 use sandkeeper_proto::v1;
@@ -9,12 +8,13 @@ use sandkeeper_proto::v1::cluster_service_client::ClusterServiceClient;
 use sandkeeper_proto::v1::event_service_client::EventServiceClient;
 use sandkeeper_proto::v1::fleet_service_client::FleetServiceClient;
 use sandkeeper_proto::v1::sandbox_service_client::SandboxServiceClient;
+use sandkeeper_proto::v1::volume_service_client::VolumeServiceClient;
 use tempfile::TempDir;
 use test_ports::Ports;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::task::JoinHandle;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tokio_stream::StreamExt;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::{Channel, Endpoint};
@@ -34,11 +34,10 @@ const LONG: Duration = Duration::from_secs(30);
 
 pub(super) struct Rig {
     channel: Channel,
-    http: SocketAddr,
+    config: Config,
     cancel: CancellationToken,
     node: JoinHandle<Result<(), server::ServerError>>,
-    _data: TempDir,
-    _ports: Ports,
+    resources: (TempDir, Ports),
 }
 
 impl Rig {
@@ -49,10 +48,15 @@ impl Rig {
 
     /// The same, with another retention of requests that the server named.
     pub(super) async fn start_with(server_request_retention: Duration) -> Self {
+        Self::start_configured(|config| config.server_request_retention = server_request_retention).await
+    }
+
+    /// The same, with other settings.
+    pub(super) async fn start_configured(change: impl FnOnce(&mut Config)) -> Self {
         let data = TempDir::new().unwrap();
         let ports = Ports::take(3);
         let (api, peer, http) = (ports.socket(0), ports.socket(1), ports.socket(2));
-        let config = Config {
+        let mut config = Config {
             listen_api: api,
             listen_peer: peer,
             listen_http: http,
@@ -61,13 +65,25 @@ impl Rig {
             bootstrap_expect: Some(1),
             // The agent that is played here says little.
             lost_after: Duration::from_mins(10),
-            server_request_retention,
             ..Config::local("n1", data.path(), 1)
         };
-        let cancel = CancellationToken::new();
-        let node = tokio::spawn(server::run(config, cancel.clone()));
+        change(&mut config);
+        Self::launch(config, (data, ports)).await
+    }
+
+    /// Stops the node, and starts it again with other settings.
+    pub(super) async fn restart(mut self, change: impl FnOnce(&mut Config)) -> Self {
+        self.cancel.cancel();
+        self.node.await.unwrap().unwrap();
+        change(&mut self.config);
+        Self::launch(self.config, self.resources).await
+    }
+
+    async fn launch(config: Config, resources: (TempDir, Ports)) -> Self {
+        let (api, cancel) = (config.listen_api, CancellationToken::new());
+        let node = tokio::spawn(server::run(config.clone(), cancel.clone()));
         let channel = Endpoint::from_shared(format!("http://{api}")).unwrap().connect_lazy();
-        let rig = Self { channel, http, cancel, node, _data: data, _ports: ports };
+        let rig = Self { channel, config, cancel, node, resources };
         let connected = async {
             // The listener is there before anything else of the node; until then, dialling is refused.
             while TcpStream::connect(api).await.is_err() {
@@ -81,14 +97,26 @@ impl Rig {
 
     /// An agent a1 with a session, registered.
     pub(super) async fn agent(&self, slots: u64) -> JoinHandle<()> {
-        let agent = tokio::spawn(agent::run(AgentServiceClient::new(self.channel.clone()), slots));
-        let filter =
-            v1::EventFilter { types: vec![v1::EventType::AgentRegistered.into()], ..Default::default() };
+        let agent = tokio::spawn(agent::run(self.agents(), slots));
+        self.until_event(v1::EventType::AgentRegistered).await;
+        agent
+    }
+
+    /// Waits until the history has an event of this type.
+    pub(super) async fn until_event(&self, kind: v1::EventType) {
+        let filter = v1::EventFilter { types: vec![kind.into()], ..Default::default() };
         let watch = v1::WatchEventsRequest { from_revision: 1, filter: Some(filter), ..Default::default() };
         let mut watch = self.events().watch_events(watch).await.unwrap().into_inner();
-        let registered = async { while watch.message().await.unwrap().unwrap().events.is_empty() {} };
-        timeout(LONG, registered).await.unwrap();
-        agent
+        let seen = async { while watch.message().await.unwrap().unwrap().events.is_empty() {} };
+        timeout(LONG, seen).await.unwrap();
+    }
+
+    pub(super) fn agents(&self) -> AgentServiceClient<Channel> {
+        AgentServiceClient::new(self.channel.clone())
+    }
+
+    pub(super) fn volumes(&self) -> VolumeServiceClient<Channel> {
+        VolumeServiceClient::new(self.channel.clone())
     }
 
     pub(super) fn sandboxes(&self) -> SandboxServiceClient<Channel> {
@@ -129,13 +157,23 @@ impl Rig {
 
     /// Status and body of an HTTP page.
     pub(super) async fn http(&self, path: &str) -> (u16, String) {
-        let mut stream = TcpStream::connect(self.http).await.unwrap();
+        let mut stream = TcpStream::connect(self.config.listen_http).await.unwrap();
         let request = format!("GET {path} HTTP/1.1\r\nhost: n1\r\nconnection: close\r\n\r\n");
         stream.write_all(request.as_bytes()).await.unwrap();
         let mut answer = String::new();
         timeout(LONG, stream.read_to_string(&mut answer)).await.unwrap().unwrap();
         let status = answer.split(' ').nth(1).unwrap().parse().unwrap();
         (status, answer)
+    }
+
+    /// Waits until the metrics have this line.
+    pub(super) async fn until_metric(&self, line: &str) {
+        let shown = async {
+            while !self.http("/metrics").await.1.lines().any(|found| found == line) {
+                sleep(Duration::from_millis(20)).await;
+            }
+        };
+        timeout(LONG, shown).await.unwrap_or_else(|_| panic!("the metrics lack {line}"));
     }
 
     /// Stops the node.
