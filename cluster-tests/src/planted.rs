@@ -48,6 +48,8 @@ pub struct Options {
     pub without: Duration,
     /// Where what the campaigns have seen is kept; None: nowhere.
     pub keep: Option<PathBuf>,
+    /// A directory with `campaign` and a `sandkeeper` that has the feature `planted-bugs`. `None` builds them.
+    pub programs: Option<PathBuf>,
 }
 
 /// What has come of one bug, or of none.
@@ -95,7 +97,8 @@ struct Violation {
 /// machine that takes its time) is no proof that it was found.
 fn signs_of(bug: Bug) -> (&'static [&'static str], &'static [Invariant]) {
     use Invariant::{
-        Capacity, Convergence, Digests, Durable, Linearizable, Progress, RequestIds, SingleLife, Watches,
+        Capacity, Convergence, Digests, Durable, Images, Linearizable, OneWriter, Progress, RequestIds,
+        SingleLife, VolumeData, Watches,
     };
     match bug {
         Bug::NoFence => (&["late-leader"], &[SingleLife, Convergence]),
@@ -129,10 +132,10 @@ fn signs_of(bug: Bug) -> (&'static [&'static str], &'static [Invariant]) {
         Bug::MinRevisionIgnored => (&["delay", "pause-node", "partition-one-way"], &[Linearizable]),
         Bug::RecoveryWithoutLease => (&["kill-agent", "cut-agent"], &[SingleLife]),
         Bug::AgentFromZero => (&["kill-agent"], &[SingleLife, Convergence]),
-        Bug::CheckpointWithoutFreeze | Bug::UnpinnedBeforeUpload | Bug::CollectSharedPacks => {
-            (&["kill-agent"], &[Durable])
-        }
-        Bug::AttachNotExclusive => (&["transfer"], &[SingleLife]),
+        Bug::CheckpointWithoutFreeze => (&["transfer"], &[Images]),
+        Bug::UnpinnedBeforeUpload => (&["store-outage", "kill-uploading"], &[VolumeData]),
+        Bug::CollectSharedPacks => (&["transfer"], &[VolumeData]),
+        Bug::AttachNotExclusive => (&["transfer"], &[OneWriter]),
     }
 }
 
@@ -141,7 +144,11 @@ fn signs_of(bug: Bug) -> (&'static [&'static str], &'static [Invariant]) {
 /// # Errors
 /// If a program can't be built or started.
 pub fn hunt(options: &Options, tell: impl Fn(&Hunt)) -> anyhow::Result<Vec<Hunt>> {
-    let programs = Programs::build(options.keep.clone());
+    let keep = options.keep.clone();
+    let programs = match &options.programs {
+        Some(built) => Programs { broken: built.join("sandkeeper"), campaign: built.join("campaign"), keep },
+        None => Programs::build(keep),
+    };
     let mut hunts = Vec::new();
     let mut done = |hunt: Hunt| {
         tell(&hunt);

@@ -18,7 +18,7 @@ use tokio::signal::unix::{SignalKind, signal};
 /// Inject faults into a cluster under load and check its invariants
 ///
 /// Control nodes and agents run as local processes. As root, each node gets its own file system, which can fill up, hang
-/// or lose power, and fsync can be delayed or made to fail. Without root these faults are skipped and listed in the report.
+/// or lose power, and fsync can be delayed or made to fail. Volumes need root too. The report lists what was skipped.
 #[derive(Debug, Parser)]
 #[command(name = "campaign")]
 struct Args {
@@ -46,7 +46,7 @@ struct Args {
     /// Stop only at a violation of one of these invariants [default: any]
     #[arg(long, value_delimiter = ',', value_name = "I1,…")]
     stop_at: Vec<Invariant>,
-    /// Skip the faults that need root
+    /// Skip volumes and the faults that need root
     #[arg(long)]
     without_root: bool,
     /// Print JSON instead of tables

@@ -38,6 +38,9 @@ struct Args {
     /// Directory for the logs and data of the campaigns
     #[arg(long, value_name = "DIR")]
     keep: Option<PathBuf>,
+    /// Build nothing, and use `sandkeeper` and `campaign` from this directory. `sandkeeper` needs the feature `planted-bugs`
+    #[arg(long, value_name = "DIR")]
+    programs: Option<PathBuf>,
     /// Print one JSON object per bug instead of tables
     #[arg(long)]
     json: bool,
@@ -53,6 +56,7 @@ fn main() -> anyhow::Result<ExitCode> {
         all_faults: args.all_faults,
         without: args.without,
         keep: args.keep,
+        programs: args.programs,
     };
     let tell = |hunt: &Hunt| {
         let line = if args.json { serde_json::to_string(hunt).unwrap_or_default() } else { hunt.to_string() };

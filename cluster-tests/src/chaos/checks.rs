@@ -11,11 +11,11 @@ use sandkeeper_client::{Client, Code};
 use tokio::time::{Instant, sleep};
 
 use super::invariants::convergence::{ByAgent, compare};
-use super::invariants::{progress, single_life};
+use super::invariants::{leftovers, progress, single_life};
 use super::oracle::Oracle;
 use super::record::LIVES;
 use super::report::Calm;
-use super::rig::Rig;
+use super::rig::{REAL_AGENTS, Rig};
 use super::violation::{Breach, Invariant};
 use super::workload::{QUIET, REAL};
 use crate::{alive, by_id, liveness_log};
@@ -154,11 +154,21 @@ pub async fn all_is_well(rig: &mut Rig, within: Duration) -> Calm {
         Breach::of(Invariant::Convergence, format!("{:?} after the last fault: {why}", CONVERGED.max(within)))
     };
     rig.oracle.checked(Invariant::Convergence, converged.map_err(breach));
+    if rig.write_logs().is_some() {
+        nothing_is_mounted(rig, Instant::now() + CONVERGED.max(within)).await;
+    }
     read_to_the_end(rig).await;
     Calm { digests_equal_seconds, agents_converged_seconds }
 }
 
-async fn until(deadline: Instant, look: impl AsyncFn() -> Result<(), String>) -> Result<(), String> {
+async fn nothing_is_mounted(rig: &Rig, deadline: Instant) {
+    for agent in &rig.cluster.agents[..REAL_AGENTS] {
+        let result = until(deadline, async || leftovers::none_mounted(&agent.data_dir)).await;
+        rig.oracle.checked(Invariant::Leftovers, result.and(leftovers::none_frozen(&agent.data_dir)));
+    }
+}
+
+async fn until<E>(deadline: Instant, look: impl AsyncFn() -> Result<(), E>) -> Result<(), E> {
     loop {
         match look().await {
             Err(why) if Instant::now() > deadline => return Err(why),
@@ -210,7 +220,7 @@ async fn converged(rig: &Rig) -> Result<(), String> {
                 Phase::Running if seen.pool_ref == REAL => {
                     said.entry(seen.agent_id.clone()).or_default().insert(seen.sandbox_id.clone());
                 }
-                Phase::Allocated | Phase::Terminating | Phase::Lost => {
+                Phase::Allocated | Phase::Stopping | Phase::Terminating | Phase::Lost => {
                     open.push((seen.sandbox_id.clone(), seen.phase().as_str_name(), seen.agent_id.clone()));
                 }
                 _ => {}
@@ -219,6 +229,14 @@ async fn converged(rig: &Rig) -> Result<(), String> {
     });
     if !open.is_empty() {
         return Err(format!("{} sandboxes are still in transition: {open:?}", open.len()));
+    }
+    // The workload has stopped every sandbox with a volume.
+    let pinned: Vec<_> = rig.oracle.with_fold(|fold| {
+        let volumes = fold.volumes().volumes.iter();
+        volumes.filter_map(|(id, volume)| Some((id.clone(), volume.pin.clone()?))).collect()
+    });
+    if !pinned.is_empty() {
+        return Err(format!("volumes are still pinned: {pinned:?}"));
     }
     compare(&said, &running(rig.cluster.folder())).map_err(|breach| breach.what)?;
     let unknown = rig.ask_all(RUNS).list_unknown("").await;

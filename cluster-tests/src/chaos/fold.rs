@@ -7,6 +7,7 @@ use sandkeeper_client::v1::{self, EventType, Phase};
 
 use super::versions::{At, Versions};
 use super::violation::{Breach, Invariant};
+use super::volumes::model::Model;
 
 /// Revisions that are kept behind the newest: more than a call can be late.
 const KEPT: u64 = 40_000;
@@ -33,6 +34,8 @@ pub struct Load {
     pub cpu_millis: i64,
     /// Bytes.
     pub memory_bytes: i64,
+    /// The total size of the pinned volumes.
+    pub disk_bytes: i64,
 }
 
 /// The state, as far as the model follows it, at every revision that is not long ago.
@@ -51,12 +54,18 @@ pub struct Fold {
     given: HashMap<String, Vec<String>>,
     /// Gone, and when.
     gone: VecDeque<(u64, String)>,
+    volumes: Model,
 }
 
 impl Fold {
     /// The newest revision.
     pub fn head(&self) -> u64 {
         self.head
+    }
+
+    /// The volumes at the newest revision.
+    pub fn volumes(&self) -> &Model {
+        &self.volumes
     }
 
     /// A sandbox at a revision.
@@ -144,13 +153,35 @@ impl Fold {
     /// If it can't happen.
     pub fn apply(&mut self, event: &v1::Event) -> Result<(), Breach> {
         self.head = event.revision;
-        let done = match event.r#type() {
-            EventType::SandboxCreated => self.create(event),
+        let done = match (&event.volume, &event.volume_snapshot) {
+            (Some(volume), _) => self.change_volume(event, volume),
+            (_, Some(snapshot)) => {
+                self.volumes.apply_snapshot(event, snapshot);
+                Ok(())
+            }
+            _ if event.r#type() == EventType::SandboxCreated => self.create(event),
             _ if !event.sandbox_id.is_empty() => self.change(event),
             _ => Ok(()),
         };
         if self.head.is_multiple_of(FORGET_EVERY) {
             self.forget(self.head.saturating_sub(KEPT));
+        }
+        done
+    }
+
+    fn change_volume(&mut self, event: &v1::Event, volume: &v1::Volume) -> Result<(), Breach> {
+        let holds = |id: &str, generation| {
+            let record = self.sandboxes.get(id).and_then(|versions| versions.last()?.as_ref());
+            record.is_some_and(|record| record.held.iter().any(|(held, _)| *held == generation))
+        };
+        let before = self.volumes.pinned(&volume.volume_id);
+        let done = self.volumes.apply(event, volume, holds);
+        for (pin, sign) in [(before, -1), (self.volumes.pinned(&volume.volume_id), 1)] {
+            let Some((agent, bytes)) = pin else { continue };
+            let versions = self.agents.entry(agent).or_default();
+            let mut load = versions.last().copied().unwrap_or_default();
+            load.disk_bytes += sign * bytes.cast_signed();
+            versions.push(event.revision, load);
         }
         done
     }
@@ -165,18 +196,32 @@ impl Fold {
         let names = self.names.entry(name).or_default();
         let before = names.last().cloned().flatten();
         names.push(event.revision, Some(id.clone()));
+        let exclusive = self.volumes_are_free(event, &seen);
         let asked = (seen.network, seen.host_ports.clone());
         let record = Record { seen, held: Vec::new(), asked };
         self.spaces.entry(event.namespace.clone()).or_default().insert(id.clone());
         self.put(event.revision, &id, Some(record));
         self.count.push(event.revision, self.count.last().copied().unwrap_or(0) + 1);
         match before {
-            None => Ok(()),
+            None => exclusive,
             Some(other) => {
                 let what = format!("its name is in use by {other}");
                 Err(Breach::new(Invariant::Durable, event, what))
             }
         }
+    }
+
+    /// A sandbox holds its volumes from its creation until it is gone.
+    fn volumes_are_free(&self, event: &v1::Event, new: &v1::Sandbox) -> Result<(), Breach> {
+        for v1::VolumeMount { volume_id, .. } in &new.volumes {
+            let holds =
+                |other: &&Arc<Record>| other.seen.volumes.iter().any(|mount| mount.volume_id == *volume_id);
+            if let Some(holder) = self.live().find(holds) {
+                let what = format!("its volume {volume_id} is held by {}", holder.seen.sandbox_id);
+                return Err(Breach::new(Invariant::OneWriter, event, what));
+            }
+        }
+        Ok(())
     }
 
     fn put(&mut self, revision: u64, id: &str, record: Option<Record>) {
@@ -224,7 +269,15 @@ impl Fold {
                 return self.release(event, record);
             }
             EventType::SandboxLost => record.seen.set_phase(Phase::Lost),
-            EventType::SandboxReset => record.seen.set_phase(Phase::Pending),
+            EventType::SandboxReset | EventType::SandboxStarted => record.seen.set_phase(Phase::Pending),
+            EventType::SandboxStopping => record.seen.set_phase(Phase::Stopping),
+            EventType::SandboxStopped => {
+                record.seen.set_phase(Phase::Stopped);
+                if !record.held.is_empty() {
+                    let what = format!("the sandbox is stopped but still holds {:?}", record.held);
+                    return Err(Breach::new(Invariant::Capacity, event, what));
+                }
+            }
             EventType::SandboxTerminating => {
                 self.free_name(event, record);
                 record.seen.set_phase(Phase::Terminating);
@@ -328,7 +381,7 @@ impl Record {
     /// Whether an answer tells the same of a sandbox; if not, what differs.
     pub fn differs(&self, told: &v1::Sandbox) -> Option<String> {
         let mut expected = self.seen.clone();
-        if expected.phase() == Phase::Pending {
+        if matches!(expected.phase(), Phase::Pending | Phase::Stopped) {
             expected.agent_id.clear();
         }
         // What the model does not follow.
@@ -347,6 +400,7 @@ fn update(seen: &mut v1::Sandbox, event: &v1::Event) {
     for field in &event.changed {
         match field.as_str() {
             "expire_time" => seen.expire_time = values.expire_time,
+            "envs" => seen.envs.extend(values.envs.clone()),
             "labels" => seen.labels.clone_from(&values.labels),
             "failure_policy" => seen.failure_policy = values.failure_policy,
             "recovery_timeout_seconds" => seen.recovery_timeout_seconds = values.recovery_timeout_seconds,

@@ -4,6 +4,7 @@
 //! [`oracle`] folds the history by a model of its own and compares with it all that anybody was told; [`invariants`] say what
 //! must hold.
 
+pub mod audit;
 pub mod checks;
 pub mod faults;
 pub mod fold;
@@ -17,6 +18,7 @@ pub mod schedule;
 pub mod timeline;
 pub mod versions;
 pub mod violation;
+pub mod volumes;
 pub mod workload;
 
 use std::collections::BTreeMap;
@@ -25,14 +27,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
-use tokio::sync::watch;
+use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep};
 
+use audit::Audit;
 use checks::{Lives, all_is_well};
 use oracle::Oracle;
 use progress::Progress;
-use report::{Calm, Failover, Report};
-use rig::{Environment, Rig, RigOptions};
+use report::{Activity, Calm, Failover, Report};
+use rig::{Environment, REAL_AGENTS, Rig, RigOptions};
 use schedule::{Drawn, Schedule, choose};
 use timeline::Timeline;
 use violation::{Breach, Invariant, Violation};
@@ -84,13 +87,22 @@ pub async fn run(options: &Options) -> anyhow::Result<Report> {
     let target = Target {
         apis: rig.cluster.nodes[..rig.nodes].iter().map(|node| node.api.clone()).collect(),
         liveness_logs: rig.liveness_logs(),
+        write_logs: rig.write_logs(),
+        real_agents: rig.cluster.agents[..REAL_AGENTS].iter().map(|agent| agent.name.clone()).collect(),
         seed: options.seed,
     };
-    let workload = Workload::start(&target, &rig.oracle);
+    let mut workload = Workload::start(&target, &rig.oracle);
+    let mut audit = None;
+    if let Some(write_logs) = target.write_logs {
+        let (oracle, client) = (Arc::clone(&rig.oracle), rig.ask_all(options.within));
+        let new = Audit::new(oracle, client, rig.cluster.store_dir(), write_logs).await?;
+        workload.observe(Audit::run(Arc::clone(audit.insert(Arc::new(Mutex::new(new))))));
+    }
     let progress = Progress::start(&rig.oracle, options.duration, options.quiet);
     let mut campaign = Campaign {
         schedule: Schedule::new(options.seed, &kinds),
         workload,
+        audit,
         progress,
         agents: None,
         faults: BTreeMap::new(),
@@ -108,9 +120,13 @@ pub async fn run(options: &Options) -> anyhow::Result<Report> {
         let what = format!("the cluster did not recover: {error:#}");
         rig.oracle.checked(Invariant::Progress, Err(Breach::of(Invariant::Progress, what)));
     }
+    let volumes = match &campaign.audit {
+        Some(audit) => Some(audit.lock().await.activity()),
+        None => None,
+    };
     let kept =
         if rig.oracle.violations().is_empty() { None } else { Some(Campaign::keep(&mut rig, options)?) };
-    Ok(campaign.report(&rig, options, &skipped, kept))
+    Ok(campaign.report(&rig, options, &skipped, volumes, kept))
 }
 
 /// Waits for a violation that ends the campaign: of one of these invariants, or, if there are none, of any.
@@ -137,6 +153,8 @@ struct Ongoing {
 struct Campaign {
     schedule: Schedule,
     workload: Workload,
+    /// `None` if the campaign has no volumes.
+    audit: Option<Arc<Mutex<Audit>>>,
     progress: Progress,
     agents: Option<Ongoing>,
     faults: BTreeMap<String, u64>,
@@ -175,6 +193,9 @@ impl Campaign {
         rig.sweep();
         self.calm = all_is_well(rig, self.within).await;
         self.lives.look(&rig.oracle, &rig.liveness_logs());
+        if let Some(audit) = &self.audit {
+            audit.lock().await.round(true).await;
+        }
         rig.oracle.close();
         self.workload.assert_sighted()
     }
@@ -255,7 +276,14 @@ impl Campaign {
         Ok(keep.clone())
     }
 
-    fn report(&self, rig: &Rig, options: &Options, skipped: &[&str], kept: Option<PathBuf>) -> Report {
+    fn report(
+        &self,
+        rig: &Rig,
+        options: &Options,
+        skipped: &[&str],
+        volumes: Option<Activity>,
+        kept: Option<PathBuf>,
+    ) -> Report {
         let violations = rig.oracle.violations();
         let counts = rig.oracle.counts();
         Report {
@@ -270,7 +298,8 @@ impl Campaign {
             faults: self.faults.clone(),
             faults_without_proof: self.in_vain.clone(),
             skipped: skipped.iter().map(|name| (*name).to_owned()).collect(),
-            invariants: report::checks(&rig.oracle.checks(), &violations),
+            volumes,
+            invariants: report::checks(&rig.oracle.checks(), &violations, volumes.is_some()),
             failover: Failover::of(rig.failovers.clone()),
             calm: self.calm,
             violations,

@@ -18,6 +18,7 @@ use super::invariants::{linearizable, single_life};
 use super::record::{LIVES, Operation, Outcome};
 use super::timeline::Timeline;
 use super::violation::{Breach, Invariant, Violation};
+use super::volumes::notes::Notes;
 use crate::liveness_log;
 
 /// A refusal is judged this long after it came, when everything that it may rest on is known.
@@ -45,6 +46,7 @@ pub struct Oracle {
     /// The highest revision that anybody was told.
     floor: AtomicU64,
     inner: Mutex<Inner>,
+    notes: Mutex<Notes>,
     violated: watch::Sender<usize>,
 }
 
@@ -96,11 +98,22 @@ impl Oracle {
             alive: HashSet::new(),
         };
         let violated = watch::channel(0).0;
-        Self { began: Instant::now(), floor: AtomicU64::new(0), inner: Mutex::new(inner), violated }
+        Self {
+            began: Instant::now(),
+            floor: AtomicU64::new(0),
+            inner: Mutex::new(inner),
+            notes: Mutex::default(),
+            violated,
+        }
     }
 
     fn inner(&self) -> MutexGuard<'_, Inner> {
         self.inner.lock()
+    }
+
+    /// What clients and faults report to the volume audit.
+    pub fn notes(&self) -> MutexGuard<'_, Notes> {
+        self.notes.lock()
     }
 
     /// Since the campaign's start.
@@ -323,6 +336,7 @@ impl Inner {
         }
         self.count(Invariant::Capacity, 1);
         self.count(Invariant::RequestIds, 1);
+        self.count(Invariant::OneWriter, u64::from(event.volume.is_some()));
         let fooled =
             single_life::released(event, |id, generation| self.alive.contains(&(id.to_owned(), generation)));
         for breach in [folded, fits, made, fooled].into_iter().filter_map(Result::err) {

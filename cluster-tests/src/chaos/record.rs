@@ -48,12 +48,19 @@ pub enum Action {
         /// Of the whole batch.
         request_id: String,
     },
-    /// `TerminateSandbox`, `UpdateSandbox` or `ResetSandbox`.
+    /// A call that changes or forks a sandbox.
     Change {
-        /// Which of them.
+        /// The name of the call.
         call: &'static str,
         /// Of which sandbox.
         sandbox_id: String,
+    },
+    /// A call that changes a volume, a snapshot or an agent.
+    Other {
+        /// The name of the call.
+        call: &'static str,
+        /// The name of its target.
+        target: String,
     },
     /// `GetSandbox`.
     Get {
@@ -120,6 +127,11 @@ pub enum Outcome {
         /// Of the answer.
         at: u64,
     },
+    /// The call succeeded.
+    Done {
+        /// The revision of the response.
+        at: u64,
+    },
     /// Capacity and digests.
     Capacity(Box<v1::GetCapacityResponse>),
     /// The cluster said no.
@@ -146,6 +158,7 @@ impl Outcome {
             Self::Created { at, .. }
             | Self::CreatedAll { at, .. }
             | Self::Sandbox { at, .. }
+            | Self::Done { at }
             | Self::Listed { at, .. } => Some(*at),
             Self::Capacity(answer) => Some(answer.revision),
             Self::Refused(_) | Self::Unknown(_) => None,
@@ -164,7 +177,9 @@ impl Operation {
         let fresh = |read: &v1::ReadOptions| read.consistency() != v1::Consistency::Local;
         match &self.action {
             Action::Get { read, .. } | Action::List { read, .. } | Action::Capacity { read } => fresh(read),
-            Action::Create { .. } | Action::Batch { .. } | Action::Change { .. } => true,
+            Action::Create { .. } | Action::Batch { .. } | Action::Change { .. } | Action::Other { .. } => {
+                true
+            }
         }
     }
 
@@ -197,6 +212,7 @@ impl fmt::Display for Operation {
                 write!(f, "batch of {count} in {namespace} as {request_id}")
             }
             Action::Change { call, sandbox_id } => write!(f, "{call} {sandbox_id}"),
+            Action::Other { call, target } => write!(f, "{call} {target}"),
             Action::Get { wanted: Wanted::Id(id), read } => write!(f, "get {id} {}", freshness(read)),
             Action::Get { wanted: Wanted::Name(namespace, name), read } => {
                 write!(f, "get {namespace}/{name} {}", freshness(read))
@@ -220,6 +236,7 @@ impl fmt::Display for Operation {
                 )
             }
             Outcome::Listed { sandboxes, at } => write!(f, " -> {} at {at}", sandboxes.len()),
+            Outcome::Done { at } => write!(f, " -> done at {at}"),
             Outcome::Capacity(answer) => write!(f, " -> at {}", answer.revision),
             Outcome::Refused(refused) => write!(f, " -> refused: {} {}", refused.reason, refused.message),
             Outcome::Unknown(why) => write!(f, " -> unknown: {}", why.replace('\n', " ")),

@@ -10,6 +10,9 @@ use serde::Serialize;
 use super::violation::{Invariant, Violation};
 use crate::quantile;
 
+/// A shorter campaign may end before the first move or the first collected object.
+const FULL_ACTIVITY_SECONDS: f64 = 60.0;
+
 /// All of it.
 #[derive(Clone, Debug, Serialize)]
 pub struct Report {
@@ -35,6 +38,8 @@ pub struct Report {
     pub faults_without_proof: BTreeMap<String, u64>,
     /// What this machine can't do.
     pub skipped: Vec<String>,
+    /// What the volumes did. `None` if the campaign had no volumes.
+    pub volumes: Option<Activity>,
     /// Each invariant, in the order of their numbers.
     pub invariants: Vec<Checks>,
     /// From the kill of a leader to the next acknowledged create.
@@ -50,7 +55,7 @@ pub struct Report {
 /// How an invariant has fared.
 #[derive(Clone, Debug, Serialize)]
 pub struct Checks {
-    /// `I1` to `I9`, and what it says.
+    /// `I1` to `I13`, and what it says.
     pub invariant: String,
     /// How often it was checked.
     pub checks: u64,
@@ -65,6 +70,51 @@ pub struct Calm {
     pub digests_equal_seconds: Option<f64>,
     /// Until agents ran what the state says, and nothing else.
     pub agents_converged_seconds: Option<f64>,
+}
+
+/// What the volumes of a campaign did.
+#[derive(Clone, Copy, Debug, Default, Serialize)]
+pub struct Activity {
+    /// Records that sandboxes wrote and synced.
+    pub records: u64,
+    /// Checkpoints that the history recorded.
+    pub checkpoints: u64,
+    /// Attachments on another agent than the volume's previous one.
+    pub moves: u64,
+    /// Volumes that were created from a snapshot or by a fork.
+    pub clones: u64,
+    /// Pins that were broken.
+    pub broken_pins: u64,
+    /// Checkpoints that the campaign restored and checked.
+    pub restores: u64,
+    /// Objects that garbage collection deleted.
+    pub collected_objects: u64,
+}
+
+impl Activity {
+    fn counts(&self) -> [(&'static str, u64); 7] {
+        [
+            ("records", self.records),
+            ("checkpoints", self.checkpoints),
+            ("restores", self.restores),
+            ("moves", self.moves),
+            ("collected objects", self.collected_objects),
+            ("clones", self.clones),
+            ("broken pins", self.broken_pins),
+        ]
+    }
+
+    /// What a campaign of this length must have seen, but did not.
+    fn missing(&self, seconds: f64) -> impl Iterator<Item = &'static str> {
+        let required = if seconds < FULL_ACTIVITY_SECONDS { 3 } else { 5 };
+        self.counts().into_iter().take(required).filter(|(_, count)| *count == 0).map(|(name, _)| name)
+    }
+
+    fn table(&self) -> Table {
+        let mut table = table(self.counts().map(|(name, _)| name));
+        table.add_row(self.counts().map(|(_, count)| count));
+        table
+    }
 }
 
 /// Milliseconds.
@@ -91,20 +141,24 @@ impl Failover {
     }
 }
 
-/// Each invariant's line.
-pub fn checks(counts: &BTreeMap<Invariant, u64>, violations: &[Violation]) -> Vec<Checks> {
+/// The line of each invariant that the campaign can check.
+pub fn checks(counts: &BTreeMap<Invariant, u64>, violations: &[Violation], has_volumes: bool) -> Vec<Checks> {
     let line = |invariant: &Invariant| Checks {
         invariant: invariant.title().to_owned(),
         checks: counts.get(invariant).copied().unwrap_or(0),
         violations: violations.iter().filter(|violation| violation.invariant == *invariant).count(),
     };
-    Invariant::ALL.iter().map(line).collect()
+    Invariant::ALL.iter().filter(|invariant| has_volumes || !invariant.needs_volumes()).map(line).collect()
 }
 
 impl Report {
-    /// Whether every invariant was checked, and held.
+    /// Whether every invariant was checked and held, and the volumes were in use.
     pub fn is_proof(&self) -> bool {
-        self.violations.is_empty() && self.unchecked().next().is_none()
+        self.violations.is_empty() && self.unchecked().next().is_none() && self.idle().next().is_none()
+    }
+
+    fn idle(&self) -> impl Iterator<Item = &'static str> {
+        self.volumes.iter().flat_map(|activity| activity.missing(self.seconds))
     }
 
     fn unchecked(&self) -> impl Iterator<Item = &str> {
@@ -114,6 +168,7 @@ impl Report {
     /// For people.
     pub fn show(&self) -> String {
         let mut parts = vec![self.operations().to_string(), self.fault_counts().to_string()];
+        parts.extend(self.volumes.map(|activity| activity.table().to_string()));
         parts.push(self.invariant_counts().to_string());
         if let (Some(equal), Some(converged)) =
             (self.calm.digests_equal_seconds, self.calm.agents_converged_seconds)
@@ -124,6 +179,12 @@ impl Report {
         }
         for skipped in &self.skipped {
             parts.push(format!("SKIPPED: {skipped} (not root, or a tool is missing)"));
+        }
+        if self.volumes.is_none() {
+            parts.push("SKIPPED: volumes, drains and the invariants I10 to I13 (not root)".to_owned());
+        }
+        for what in self.idle() {
+            parts.push(format!("VOLUMES WERE IDLE: no {what}"));
         }
         for invariant in self.unchecked() {
             parts.push(format!("NEVER CHECKED: {invariant}"));
@@ -203,6 +264,15 @@ fn table<const N: usize>(header: [&str; N]) -> Table {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn idle_volumes_are_reported() {
+        let missing = |activity: Activity, seconds| activity.missing(seconds).collect::<Vec<_>>();
+        assert_eq!(missing(Activity::default(), 10.0), ["records", "checkpoints", "restores"]);
+        let some = Activity { records: 9, checkpoints: 1, restores: 1, ..Activity::default() };
+        assert!(missing(some, 10.0).is_empty());
+        assert_eq!(missing(some, 120.0), ["moves", "collected objects"]);
+    }
 
     #[test]
     fn quantiles_are_of_the_nearest_rank() {

@@ -19,12 +19,13 @@ use tokio::time::{Instant, sleep};
 
 use super::oracle::Oracle;
 use super::violation::{Breach, Invariant};
+use super::volumes::settings::{CHECKPOINT_INTERVAL, GC_INTERVAL, RETENTION};
 use super::workload::{QUIET, REAL, ROOMY, TIGHT};
 use crate::cluster::log_of_agent;
-use crate::{AgentOptions, Cluster, ClusterOptions, Links, Process, Raw, faketime};
+use crate::{AgentOptions, Cluster, ClusterOptions, Links, Process, Raw, VolumeOptions, faketime};
 
 /// Agents that run processes.
-const REAL_AGENTS: usize = 3;
+pub const REAL_AGENTS: usize = 3;
 /// Of a node's disk. It is a file with holes.
 const DISK_BYTES: u64 = 2 << 30;
 /// Between two looks.
@@ -110,10 +111,17 @@ impl Rig {
             links: true,
             clocks: options.environment.faketime,
             data_dirs: data_dirs.as_ref().map(|folder| folder.path().to_owned()),
+            volumes: options.environment.root.then(|| VolumeOptions {
+                checkpoint_interval: CHECKPOINT_INTERVAL,
+                retention: RETENTION,
+                gc_interval: GC_INTERVAL,
+                ..VolumeOptions::default()
+            }),
             ..ClusterOptions::default()
         })
         .await;
         std::fs::create_dir(cluster.folder().join("liveness-logs"))?;
+        std::fs::create_dir(cluster.folder().join("write-logs"))?;
         let oracle = Arc::new(oracle(cluster.folder())?);
         Ok(Self {
             cluster,
@@ -138,6 +146,11 @@ impl Rig {
     /// Where sandboxes write down their lives.
     pub fn liveness_logs(&self) -> PathBuf {
         self.cluster.folder().join("liveness-logs")
+    }
+
+    /// Where sandboxes log what they write to volumes. `None` if the campaign has no volumes.
+    pub fn write_logs(&self) -> Option<PathBuf> {
+        self.environment.root.then(|| self.cluster.folder().join("write-logs"))
     }
 
     /// A time within bounds, by the dice.
@@ -336,8 +349,8 @@ fn fleet(seed: u64) -> Vec<AgentOptions> {
             .map(str::to_owned)
             .collect(),
     };
-    let real =
-        (0..REAL_AGENTS).map(|index| agent(&format!("a{index}"), REAL, "--slots 12 --cpu 8".to_owned()));
+    let real = (0..REAL_AGENTS)
+        .map(|index| agent(&format!("a{index}"), REAL, "--slots 16 --cpu 8 --disk 160MiB".to_owned()));
     let simulated = |count: usize, slots: usize, cpu: usize, more: &str| {
         format!("--runtime simulated --count {count} --slots {slots} --cpu {cpu} --seed {seed} {more}")
             .trim_end()

@@ -112,6 +112,16 @@ fn describe(event: &v1::Event) -> String {
     if !sandbox_id.is_empty() {
         let _ = write!(text, " {namespace}/{name} {sandbox_id}");
     }
+    if let Some(volume) = &event.volume {
+        let _ = write!(text, " volume {} {}", volume.name, volume.volume_id);
+    }
+    if let Some(snapshot) = &event.volume_snapshot {
+        let _ = write!(text, " snapshot {}", snapshot.name);
+    }
+    let of_volume = event.volume.as_ref().and_then(|volume| volume.last_checkpoint.as_ref());
+    if let Some(checkpoint) = of_volume.or_else(|| event.volume_snapshot.as_ref()?.checkpoint.as_ref()) {
+        let _ = write!(text, " checkpoint {}", checkpoint.name);
+    }
     for (what, value) in [("agent", agent_id), ("request", request_id), ("by", &event.actor)] {
         if !value.is_empty() {
             let _ = write!(text, " {what} {value}");

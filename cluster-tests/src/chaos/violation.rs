@@ -28,11 +28,19 @@ pub enum Invariant {
     Progress,
     /// I9: watches are without gaps, and in order, across reconnects.
     Watches,
+    /// I10: a volume never has two writers.
+    OneWriter,
+    /// I11: no recorded checkpoint is lost, and no synced data unless a pin is broken.
+    VolumeData,
+    /// I12: every restored image has a consistent file system.
+    Images,
+    /// I13: no mount, loop device or frozen file system is left.
+    Leftovers,
 }
 
 impl Invariant {
     /// All of them.
-    pub const ALL: [Self; 9] = [
+    pub const ALL: [Self; 13] = [
         Self::Durable,
         Self::SingleLife,
         Self::Capacity,
@@ -42,9 +50,18 @@ impl Invariant {
         Self::Linearizable,
         Self::Progress,
         Self::Watches,
+        Self::OneWriter,
+        Self::VolumeData,
+        Self::Images,
+        Self::Leftovers,
     ];
 
-    /// I1 to I9.
+    /// Whether only a campaign with volumes checks it.
+    pub fn needs_volumes(self) -> bool {
+        matches!(self, Self::OneWriter | Self::VolumeData | Self::Images | Self::Leftovers)
+    }
+
+    /// I1 to I13.
     pub fn number(self) -> &'static str {
         self.title().split_once(' ').map_or("", |(number, _)| number)
     }
@@ -61,6 +78,10 @@ impl Invariant {
             Self::Linearizable => "I7 linearizable reads",
             Self::Progress => "I8 progress after faults",
             Self::Watches => "I9 watches without gaps",
+            Self::OneWriter => "I10 one writer per volume",
+            Self::VolumeData => "I11 no volume data is lost",
+            Self::Images => "I12 images pass e2fsck",
+            Self::Leftovers => "I13 no mounts are left",
         }
     }
 }
@@ -70,7 +91,7 @@ impl FromStr for Invariant {
 
     fn from_str(number: &str) -> Result<Self, String> {
         let found = Self::ALL.into_iter().find(|invariant| invariant.number() == number);
-        found.ok_or_else(|| format!("unknown invariant `{number}`; use I1 to I9"))
+        found.ok_or_else(|| format!("unknown invariant `{number}`; use I1 to I13"))
     }
 }
 
@@ -79,6 +100,9 @@ impl fmt::Display for Invariant {
         f.write_str(self.title())
     }
 }
+
+/// The subject and the result of a check that may be repeated. The subject tells it from other checks.
+pub type Check = (String, Result<(), Breach>);
 
 /// An invariant that does not hold.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -89,7 +113,7 @@ pub struct Breach {
     pub what: String,
     /// Around which revision; 0: around none.
     pub revision: u64,
-    /// About which sandbox; empty: about none.
+    /// About which sandbox or volume; empty: about none.
     pub sandbox_id: String,
 }
 
@@ -97,8 +121,9 @@ impl Breach {
     /// An event that can't be.
     pub fn new(invariant: Invariant, event: &v1::Event, what: impl fmt::Display) -> Self {
         let (revision, kind) = (event.revision, event.r#type().as_str_name());
-        let what = format!("event {revision}, {kind} of {}: {what}", event.sandbox_id);
-        Self { invariant, what, revision, sandbox_id: event.sandbox_id.clone() }
+        let subject = event.volume.as_ref().map_or(&event.sandbox_id, |volume| &volume.volume_id);
+        let what = format!("event {revision}, {kind} of {subject}: {what}");
+        Self { invariant, what, revision, sandbox_id: subject.clone() }
     }
 
     /// Something else.
@@ -111,7 +136,7 @@ impl Breach {
         Self { revision, ..self }
     }
 
-    /// The same, about a sandbox.
+    /// The same, about a sandbox or a volume.
     pub fn about(self, sandbox_id: &str) -> Self {
         Self { sandbox_id: sandbox_id.to_owned(), ..self }
     }
@@ -126,7 +151,7 @@ pub struct Violation {
     pub what: String,
     /// Around which revision; 0: around none.
     pub revision: u64,
-    /// About which sandbox; empty: about none.
+    /// About which sandbox or volume; empty: about none.
     pub sandbox_id: String,
     /// When it was noticed, since the campaign's start.
     pub seconds: f64,

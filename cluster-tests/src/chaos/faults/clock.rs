@@ -38,6 +38,7 @@ impl Fault for Jump {
             let node = if rig.rng.random_bool(0.5) { rig.leader().await } else { rig.some_node() };
             self.node = Some(node);
             let by = self.direction * rig.rng.random_range(5..7_200);
+            rig.oracle.notes().clock_shifted_until = Duration::MAX;
             rig.cluster.set_clock(node, by);
             tokio::time::sleep(NOTICED).await;
             let shown = faketime::shown(&rig.cluster.clock_of(node)).map_err(|error| anyhow!(error))?;
@@ -50,6 +51,7 @@ impl Fault for Jump {
     fn heal<'a>(&'a mut self, rig: &'a mut Rig) -> LocalBoxFuture<'a, anyhow::Result<bool>> {
         if let Some(node) = self.node {
             rig.cluster.set_clock(node, 0);
+            rig.oracle.notes().clock_shifted_until = rig.oracle.now() + NOTICED;
         }
         futures::future::ready(Ok(self.seen)).boxed_local()
     }

@@ -1,6 +1,7 @@
 //! What is done to the cluster, one file each. A fault counts only if it is proved that it happened.
 
 mod agents;
+mod aimed_kill;
 mod clock;
 mod degraded_links;
 mod disk;
@@ -14,11 +15,13 @@ mod partition;
 mod pause;
 mod rolling;
 mod snapshot;
+mod store;
 
 use std::time::Duration;
 
 use futures::future::LocalBoxFuture;
 
+use self::aimed_kill::{AimedKill, Moment};
 use super::rig::{Environment, Rig};
 
 /// What a fault needs of the machine.
@@ -46,7 +49,7 @@ impl Needs {
 /// Which part of the cluster a fault is about: one of each part can be at a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Part {
-    /// Control nodes.
+    /// Control nodes, and the volume store.
     Nodes,
     /// Agents.
     Agents,
@@ -119,6 +122,8 @@ pub const KINDS: &[Kind] = &[
     kind!("late-leader", Nodes, Nothing, late_leader::LateLeader::default()),
     kind!("snapshot", Nodes, Nothing, snapshot::SnapshotAndKill::default()),
     kind!("rolling-restart", Nodes, Nothing, rolling::Rolling::default()),
+    kind!("store-outage", Nodes, Root, store::Outage::default()),
+    kind!("kill-collector", Nodes, Root, store::KillCollector::default()),
     kind!("kill-agent", Agents, Nothing, agents::Kill::default()),
     kind!("pause-agent", Agents, Nothing, agents::Pause::default()),
     kind!("cut-agent", Agents, Nothing, agents::Cut::of(agents::Way::Both)),
@@ -126,6 +131,9 @@ pub const KINDS: &[Kind] = &[
     kind!("deaf-agent", Agents, Nothing, agents::Cut::of(agents::Way::ToAgent)),
     kind!("late-agent", Agents, Nothing, agents::Late::default()),
     kind!("agent-storm", Agents, Nothing, agents::Storm),
+    kind!("kill-attaching", Agents, Root, AimedKill::at(Moment::Attach)),
+    kind!("kill-freezing", Agents, Root, AimedKill::at(Moment::Freeze)),
+    kind!("kill-uploading", Agents, Root, AimedKill::at(Moment::Upload)),
 ];
 
 /// How long a process is asleep: mostly for a moment, at times for half a minute.

@@ -1,4 +1,4 @@
-//! I3: allocated is the sum of the unreleased allocations, on every replica, and never over capacity.
+//! I3: allocated is the sum of the unreleased allocations and pinned volumes, on every replica, and never over capacity.
 
 use std::collections::HashMap;
 
@@ -20,7 +20,7 @@ impl Totals {
     /// # Errors
     /// If it does not.
     pub fn fits(&self, fold: &Fold, event: &v1::Event) -> Result<(), Breach> {
-        if event.r#type() != EventType::SandboxAllocated {
+        if !matches!(event.r#type(), EventType::SandboxAllocated | EventType::VolumeAttached) {
             return Ok(());
         }
         let Some(total) = self.totals.get(&event.agent_id) else { return Ok(()) };
@@ -53,7 +53,7 @@ impl Totals {
                 && expected != allocated
             {
                 breaches.push(breach(format!(
-                    "{id} has allocated {allocated:?}, and its unreleased allocations are {expected:?}"
+                    "{id} has allocated {allocated:?}, and its unreleased allocations and pinned volumes are {expected:?}"
                 )));
             }
         }
@@ -80,6 +80,7 @@ impl Load {
             slots: number(wire.slots),
             cpu_millis: number(wire.cpu_millis),
             memory_bytes: number(wire.memory_bytes),
+            disk_bytes: number(wire.disk_bytes),
         })
     }
 
@@ -88,6 +89,7 @@ impl Load {
             slots: self.slots + other.slots,
             cpu_millis: self.cpu_millis + other.cpu_millis,
             memory_bytes: self.memory_bytes + other.memory_bytes,
+            disk_bytes: self.disk_bytes + other.disk_bytes,
         }
     }
 
@@ -95,13 +97,16 @@ impl Load {
         self.slots <= total.slots
             && self.cpu_millis <= total.cpu_millis
             && self.memory_bytes <= total.memory_bytes
+            && self.disk_bytes <= total.disk_bytes
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::chaos::invariants::testing::{allocated, created, fold, removed};
+    use crate::chaos::invariants::testing::{
+        allocated, attached_volume, created, event, fold, of_volume, removed,
+    };
 
     fn answer(revision: u64, slots: u64, sandboxes: u64) -> v1::GetCapacityResponse {
         let allocated = Some(v1::Capacity { slots, ..v1::Capacity::default() });
@@ -123,6 +128,25 @@ mod tests {
             2,
             "more than there is, and than was given"
         );
+    }
+
+    #[test]
+    fn a_volume_takes_disk_space_for_as_long_as_it_is_pinned() {
+        let released = v1::Event { generation: 1, ..event(5, EventType::AllocationReleased, "x") };
+        let later =
+            [released, of_volume(6, EventType::VolumeDetached), of_volume(7, EventType::VolumeUnpinned)];
+        let fold = fold(&[&attached_volume(), &later[..]].concat());
+        let breaches = |revision, disk_bytes, total| {
+            let [allocated, total] = [disk_bytes, total]
+                .map(|disk_bytes| Some(v1::Capacity { disk_bytes, ..v1::Capacity::default() }));
+            let agent = v1::Agent { agent_id: "a".into(), total, allocated, ..v1::Agent::default() };
+            let answer = v1::GetCapacityResponse { allocated, agents: vec![agent], ..answer(revision, 0, 1) };
+            Totals::default().told(&fold, 0, &answer).len()
+        };
+        assert_eq!((breaches(6, 16, 16), breaches(7, 0, 16)), (0, 0));
+        assert_eq!(breaches(6, 0, 16), 1, "it is detached, but still pinned");
+        assert_eq!(breaches(7, 16, 16), 1, "it is unpinned");
+        assert_eq!(breaches(6, 16, 15), 1, "the disk is too small");
     }
 
     #[test]

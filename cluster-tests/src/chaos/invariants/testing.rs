@@ -6,6 +6,8 @@ use sandkeeper_client::v1::{self, EventType, Phase};
 
 use crate::chaos::fold::Fold;
 use crate::chaos::record::{Action, Operation, Outcome};
+use crate::chaos::volumes::model::{Model, Step};
+use crate::chaos::volumes::write_log::{Run, Runs};
 
 /// An event about sandbox `id`, named as its id in namespace "ns".
 pub fn event(revision: u64, kind: EventType, id: &str) -> v1::Event {
@@ -43,6 +45,43 @@ pub fn allocated(revision: u64, id: &str, generation: u64) -> v1::Event {
 /// The event that a sandbox is gone, and its generation released.
 pub fn removed(revision: u64, id: &str, generation: u64) -> v1::Event {
     v1::Event { generation, ..event(revision, EventType::SandboxRemoved, id) }
+}
+
+/// An event about volume "v", of 16 bytes, on agent "a" and generation 1 of sandbox "x".
+pub fn of_volume(revision: u64, kind: EventType) -> v1::Event {
+    let volume = v1::Volume { volume_id: "v".to_owned(), size_bytes: 16, ..v1::Volume::default() };
+    v1::Event { volume: Some(volume), agent_id: "a".to_owned(), generation: 1, ..event(revision, kind, "x") }
+}
+
+/// A history of four events in which volume "v" is attached to sandbox "x".
+pub fn attached_volume() -> Vec<v1::Event> {
+    let (volume, attached) =
+        (of_volume(1, EventType::VolumeCreated), of_volume(4, EventType::VolumeAttached));
+    vec![volume, created_with_volume(2, "x"), allocated(3, "x", 1), attached]
+}
+
+/// The event that creates a sandbox with volume "v".
+pub fn created_with_volume(revision: u64, id: &str) -> v1::Event {
+    let mut event = created(revision, id);
+    let mount = v1::VolumeMount { volume_id: "v".to_owned(), ..v1::VolumeMount::default() };
+    event.sandbox.get_or_insert_default().volumes.push(mount);
+    event
+}
+
+/// A model whose only volume, "v", has these steps.
+pub fn volume_with(steps: impl IntoIterator<Item = Step>) -> Model {
+    let mut model = Model::default();
+    model.volumes.entry("v".to_owned()).or_default().steps = (1..).zip(steps).collect();
+    model
+}
+
+/// The runs with these names and write logs.
+pub fn runs(logs: &[(&str, &str)]) -> Runs {
+    let mut runs = Runs::default();
+    for (name, log) in logs {
+        runs.by_name.insert((*name).to_owned(), Run::parse(name, log).expect("the log has a line"));
+    }
+    runs
 }
 
 /// The fold of a good history.

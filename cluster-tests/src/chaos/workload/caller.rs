@@ -52,7 +52,7 @@ impl Caller {
     ) -> Self {
         let client = |api: &String| {
             let client = Client::builder().servers([api.clone()]).deadline(DEADLINE).build();
-            client.expect("nodes of a campaign have good addresses")
+            client.expect("nodes of a campaign have good addresses").with_upload_deadline(DEADLINE)
         };
         let nodes = apis.iter().map(client).collect();
         Self { name, nodes, oracle, rng: StdRng::seed_from_u64(seed), stage, requests: 0 }
@@ -68,6 +68,11 @@ impl Caller {
             stage: self.stage.clone(),
             requests: 0,
         }
+    }
+
+    /// The oracle that records its calls.
+    pub fn oracle(&self) -> &Oracle {
+        &self.oracle
     }
 
     /// Whether it is to end.
@@ -124,6 +129,20 @@ impl Caller {
     }
 }
 
+/// Creates a sandbox, and retries until the outcome is known.
+pub async fn create(caller: &mut Caller, request: v1::CreateSandboxRequest) -> Outcome {
+    let action = Action::Create {
+        namespace: request.namespace.clone(),
+        name: request.name.clone(),
+        request_id: request.request_id.clone(),
+    };
+    let call = |client: Client| {
+        let request = request.clone();
+        async move { client.create(request).await.map(created) }
+    };
+    caller.until_known(action, call).await
+}
+
 /// What is known after an error: refusals speak of the state, all else leaves it open.
 pub fn outcome_of(error: &ClientError) -> Outcome {
     use Code::{
@@ -167,6 +186,11 @@ pub fn created_all(answer: v1::BatchCreateSandboxesResponse) -> Outcome {
 /// A sandbox that was changed or read.
 pub fn sandbox(header: Option<v1::ResponseHeader>, sandbox: Option<v1::Sandbox>) -> Outcome {
     Outcome::Sandbox { sandbox: Box::new(sandbox.unwrap_or_default()), at: revision(header) }
+}
+
+/// A response of which only the revision matters.
+pub fn done(header: Option<v1::ResponseHeader>) -> Outcome {
+    Outcome::Done { at: revision(header) }
 }
 
 /// The revision that an answer is of.

@@ -1,13 +1,16 @@
 //! What the cluster is kept busy with, and what looks at it meanwhile.
 
 pub mod caller;
+mod drains;
 mod liar;
 mod polls;
 mod streams;
 mod tails;
+mod volume_calls;
 mod watchers;
 mod witnesses;
 mod workers;
+mod writers;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -39,6 +42,8 @@ const WORKERS: usize = 16;
 const IN_TIGHT: usize = 6;
 /// Clients whose sandboxes write down their lives.
 const WITNESSES: usize = 2;
+/// Clients whose sandboxes write to volumes.
+const WRITERS: usize = 3;
 /// Clients of create streams.
 const STREAMS: usize = 1;
 /// After the last fault everything that is open becomes known within this time.
@@ -59,6 +64,10 @@ pub struct Target {
     pub apis: Vec<String>,
     /// Where sandboxes write down their lives.
     pub liveness_logs: PathBuf,
+    /// Where sandboxes log what they write to volumes. `None` leaves out volumes and drains.
+    pub write_logs: Option<PathBuf>,
+    /// The names of the agents that run processes.
+    pub real_agents: Vec<String>,
     /// All choices follow from it.
     pub seed: u64,
 }
@@ -81,6 +90,13 @@ impl Workload {
         for index in 0..WITNESSES {
             let caller = caller(format!("d{index}"), 100 + index as u64);
             workers.spawn(witnesses::work(caller, target.liveness_logs.clone()));
+        }
+        if let Some(write_logs) = &target.write_logs {
+            for index in 0..WRITERS {
+                let caller = caller(format!("v{index}"), 400 + index as u64);
+                workers.spawn(writers::work(caller, REAL, write_logs.clone()));
+            }
+            workers.spawn(drains::work(caller("operator".to_owned(), 500), target.real_agents.clone()));
         }
         for index in 0..STREAMS {
             let namespace = format!("stream{index}");
@@ -113,6 +129,11 @@ impl Workload {
             ));
         }
         Self { stage, workers, observers }
+    }
+
+    /// Adds a task that runs until the workload is dropped.
+    pub fn observe(&mut self, task: impl Future<Output = ()> + Send + 'static) {
+        self.observers.spawn(task);
     }
 
     /// Ends the work, when everything is known that was asked; those that watch go on.

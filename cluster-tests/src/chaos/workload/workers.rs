@@ -6,7 +6,7 @@ use std::time::Duration;
 use rand::RngExt;
 use sandkeeper_client::v1;
 
-use super::caller::{Caller, created, created_all, revision, sandbox};
+use super::caller::{Caller, create, created_all, revision, sandbox};
 use crate::by_id;
 use crate::chaos::record::{Action, Outcome, Wanted};
 
@@ -281,17 +281,4 @@ impl Worker {
             _ => {}
         }
     }
-}
-
-async fn create(caller: &mut Caller, request: v1::CreateSandboxRequest) -> Outcome {
-    let action = Action::Create {
-        namespace: request.namespace.clone(),
-        name: request.name.clone(),
-        request_id: request.request_id.clone(),
-    };
-    let call = |client: sandkeeper_client::Client| {
-        let request = request.clone();
-        async move { client.create(request).await.map(created) }
-    };
-    caller.until_known(action, call).await
 }
