@@ -1,5 +1,6 @@
 //! A cluster of real processes in a temporary directory.
 
+mod cli;
 mod options;
 mod processes;
 mod start;

@@ -20,10 +20,18 @@ impl Strace {
     /// # Panics
     /// If strace can't be started, or does not come to it.
     pub async fn inject(pid: u32, inject: &str, log: &Path) -> Self {
+        Self::inject_on(pid, inject, &[], log).await
+    }
+
+    /// Like [`Strace::inject`], but only for the calls that access one of `paths`, if there are any.
+    pub async fn inject_on(pid: u32, inject: &str, paths: &[&Path], log: &Path) -> Self {
         let calls = inject.split(':').next().unwrap_or_default();
         let mut command = Command::new("strace");
         command.args(["-f", "-q", "-p", &pid.to_string(), "-e", &format!("trace={calls}")]);
         command.args(["-e", &format!("inject={inject}")]);
+        for path in paths {
+            command.arg("-P").arg(path);
+        }
         let mut strace = Self { process: Process::start(command, log) };
         eventually("strace is attached", || {
             let (ended, untraced) = (strace.process.has_ended(), untraced(pid));

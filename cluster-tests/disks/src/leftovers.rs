@@ -60,9 +60,11 @@ impl Leftovers {
         self.mounts.is_empty() && self.loop_devices.is_empty()
     }
 
-    /// Thaws the file systems, and returns the devices of those that were frozen.
+    /// Thaws the file systems on loop devices, and returns the devices of those that were frozen.
     pub fn thaw(&self) -> Vec<PathBuf> {
-        let mounted = self.mounts.iter().filter(|mount| thaw(&mount.target)).map(|mount| &mount.source);
+        let on_loop =
+            self.mounts.iter().filter(|mount| mount.source.to_string_lossy().starts_with("/dev/loop"));
+        let mounted = on_loop.filter(|mount| thaw(&mount.target)).map(|mount| &mount.source);
         let devices = self.loop_devices.iter().map(|found| &found.device);
         let unmounted = devices.filter(|device| self.mounts.iter().all(|mount| mount.source != **device));
         mounted.chain(unmounted.filter(|device| thaw_device(device))).cloned().collect()

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use test_disks::Leftovers;
 
-use super::{Cluster, VolumeStore};
+use super::{Cluster, VolumeOptions, VolumeStore};
 use crate::eventually;
 use crate::leftovers::remove_leftovers;
 
@@ -21,6 +21,11 @@ impl Cluster {
             VolumeStore::Directory => Some(format!("file://{}", self.store_dir().display())),
             VolumeStore::Url(url) => Some(url.clone()),
         }
+    }
+
+    /// The volume options. Changes apply to later starts of control nodes.
+    pub fn volume_options(&mut self) -> &mut VolumeOptions {
+        self.options.volumes.as_mut().expect("the cluster has volume options")
     }
 
     /// The flags of `server` for the volume options.

@@ -1,4 +1,4 @@
-//! Disks that fail, hang, fill up, become read-only or lose power.
+//! Volumes, and disks that fail, hang, fill up, become read-only or lose power.
 //!
 //! These tests have their own binary because cargo runs test binaries one at a time: a frozen or failed file system
 //! cannot stall other tests or be copied into their mount namespaces. Most need root:
@@ -16,6 +16,7 @@ mod load;
 mod power;
 mod read_only;
 mod rebuild;
+mod volumes;
 
 use std::fs::create_dir;
 use std::os::unix::fs::symlink;

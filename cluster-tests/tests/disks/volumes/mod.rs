@@ -1,0 +1,14 @@
+//! Persistent volumes, driven through the command line.
+
+mod agent_loss;
+mod containers;
+mod kills;
+mod life_cycle;
+mod named;
+mod objects;
+mod restore;
+mod s3;
+mod simulated;
+mod snapshots;
+mod steps;
+mod store_faults;
