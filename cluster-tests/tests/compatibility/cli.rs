@@ -12,20 +12,9 @@ pub async fn run(program: impl AsRef<Path>, arguments: &[&str]) -> String {
     ended.stdout
 }
 
-/// Runs a command of the cluster's binary against the cluster. Text after ` -- ` is a shell script for the sandbox.
-pub async fn sandkeeper(cluster: &Cluster, line: &str) -> String {
-    let servers: Vec<_> = cluster.nodes.iter().map(|node| node.api.as_str()).collect();
-    let servers = servers.join(",");
-    let (words, script) = line.split_once(" -- ").map_or((line, None), |(words, rest)| (words, Some(rest)));
-    let mut arguments = vec!["--servers", &servers];
-    arguments.extend(words.split_whitespace());
-    arguments.extend(script.into_iter().flat_map(|script| ["--", "sh", "-c", script]));
-    run(cluster.binary(), &arguments).await
-}
-
-/// Like [`sandkeeper`], with JSON output.
+/// Like [`Cluster::cli`], with JSON output.
 pub async fn json(cluster: &Cluster, line: &str) -> Value {
-    serde_json::from_str(&sandkeeper(cluster, &format!("-o json {line}")).await).unwrap()
+    serde_json::from_str(&cluster.cli(&format!("-o json {line}")).await).unwrap()
 }
 
 /// Splits flags at whitespace.

@@ -2,7 +2,7 @@
 
 use cluster_tests::{Cluster, ClusterOptions, eventually};
 
-use crate::cli::{flags, sandkeeper};
+use crate::cli::flags;
 
 /// Waits until every running node is at the newest cluster version that it supports, and returns that version.
 pub async fn wait_newest(cluster: &Cluster) -> u64 {
@@ -52,7 +52,7 @@ async fn the_version_rises_only_after_the_last_node_is_upgraded() {
     cluster.make_leader(0).await;
     wait_logged(&cluster, 0, &["n2", "version 2"]).await;
     assert_eq!(cluster.client_of(&[0]).status().await.unwrap().cluster_version, 2);
-    let status = sandkeeper(&cluster, "cluster status").await;
+    let status = cluster.cli("cluster status").await;
     assert!(mentions(&status, &["upgrade", "n2"]), "{status}");
 
     cluster.kill_node(2);

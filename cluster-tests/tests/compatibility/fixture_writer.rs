@@ -12,7 +12,7 @@ use nix::sys::signal::Signal;
 use sandkeeper_client::v1;
 use serde_json::{Value, json};
 
-use crate::cli::{self, flags, run, sandkeeper, text};
+use crate::cli::{self, flags, run, text};
 use crate::fixture::{self, AGENT_DIR, KEEP_AGENTS};
 use crate::{release, retries};
 
@@ -80,10 +80,10 @@ async fn manual_write_fixture() {
     // A backup takes a snapshot, so it comes after the copy of the node's directory.
     restart(&mut cluster, KEEP_AGENTS).await;
     let backup = cluster.folder().join("backup.sk");
-    sandkeeper(&cluster, &format!("cluster backup {}", text(&backup))).await;
+    cluster.cli(&format!("cluster backup {}", text(&backup))).await;
     fs::copy(backup, output.join("backup.sk")).unwrap();
     cluster.start_agent(0);
-    sandkeeper(&cluster, "terminate running exits --grace 0s --wait").await;
+    cluster.cli("terminate running exits --grace 0s --wait").await;
     cluster.stop_agent(0);
 
     cluster.stop_node(0);
@@ -238,7 +238,7 @@ async fn restart(cluster: &mut Cluster, server_flags: &str) {
 
 async fn run_all(cluster: &Cluster, namespace: &str, lines: &[&str]) {
     for line in lines {
-        sandkeeper(cluster, &format!("-n {namespace} {line}")).await;
+        cluster.cli(&format!("-n {namespace} {line}")).await;
     }
 }
 

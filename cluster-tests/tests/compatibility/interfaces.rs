@@ -8,7 +8,7 @@ use std::fs;
 use cluster_tests::{Cluster, ClusterOptions, Ended, eventually, http_get, run_to_end};
 use futures::{StreamExt, stream};
 
-use crate::cli::{sandkeeper, text};
+use crate::cli::text;
 
 const COMMAND_LINE: &[&str] = &["command", "alias", "internal", "switch", "option", "value", "variable"];
 const SETTINGS: &[&str] = &["setting"];
@@ -54,6 +54,10 @@ async fn commands_flags_and_variables_exist() {
         stream::iter(released(COMMAND_LINE)).map(|line| async { accepts(&line).await.then_some(line) });
     let found: Vec<_> = probes.buffer_unordered(4).collect().await;
     assert_released(COMMAND_LINE, &found.into_iter().flatten().collect());
+    for flag in released(&["switch", "option"]).iter().filter(|flag| flag.contains(" terminate : ")) {
+        let of_stop = flag.replace(" terminate : ", " stop : ");
+        assert!(accepts(&of_stop).await, "`stop` was an alias of `terminate`; restore: {of_stop}");
+    }
 }
 
 /// Probes one line of the form `KIND COMMAND... : DETAIL...`. No probe runs a command.
@@ -68,6 +72,8 @@ async fn accepts(line: &str) -> bool {
     let succeeded = |ended: &Ended| ended.code == Some(0);
     match (kind, &details[..]) {
         ("command", []) => succeeded(&help(command).await),
+        // `stop` is now a command. Its flags are checked above, and its effect in the module `volumes`.
+        ("alias", ["terminate"]) if command == ["stop"] => succeeded(&help(command).await),
         ("alias", target) => {
             let alias = help(command).await;
             succeeded(&alias) && alias.stdout == help(target).await.stdout
@@ -157,7 +163,7 @@ async fn routes_metrics_and_sandbox_variables_exist() {
         Cluster::start_with(ClusterOptions { nodes: 1, agents: 1, ..ClusterOptions::default() }).await;
     let address = &cluster.nodes[0].http;
     // Some metrics have no samples until a sandbox has run and exited.
-    let environment = sandkeeper(&cluster, "run job -- env").await;
+    let environment = cluster.cli("run job -- env").await;
     let names = environment.lines().filter_map(|line| Some(line.split_once('=')?.0));
     let variables: BTreeSet<_> = names.map(|name| format!("sandbox-variable {name}")).collect();
     eventually("all released routes, metrics and variables are found", || async {

@@ -15,3 +15,4 @@ mod release;
 mod retries;
 mod rolling_upgrade;
 mod stored_data;
+mod volumes;

@@ -11,7 +11,7 @@ use sandkeeper_client::v1;
 use sandkeeper_client::v1::create_sandboxes_request::Message as Request;
 use sandkeeper_client::v1::create_sandboxes_response::Message as Response;
 
-use crate::cli::{json, sandkeeper};
+use crate::cli::json;
 
 /// The sandbox ids that the creates returned, by sandbox name.
 pub type SandboxIds = BTreeMap<String, String>;
@@ -60,7 +60,7 @@ async fn send_all(cluster: &Cluster, namespace: &str, retry: bool) -> SandboxIds
         "reset batch-2 --request-id reset",
         "wait batch-2",
     ] {
-        sandkeeper(cluster, &format!("-n {namespace} {line}")).await;
+        cluster.cli(&format!("-n {namespace} {line}")).await;
     }
     ids
 }

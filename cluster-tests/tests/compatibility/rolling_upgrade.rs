@@ -6,14 +6,14 @@ use std::fs;
 use cluster_tests::{AgentOptions, Cluster, ClusterOptions, binary, children_of, eventually};
 use sandkeeper_client::v1;
 
-use crate::cli::{flags, json, sandkeeper};
+use crate::cli::{flags, json};
 use crate::cluster_version::{wait_logged, wait_newest};
 use crate::load::{self, Load};
-use crate::{history, release, retries};
+use crate::{history, release, retries, volumes};
 
 /// The process agents `a0` to `a2` are started on the release. The reference agent follows them.
 const AGENTS: usize = 3;
-/// The index of the agent for [`retries`]. It is never upgraded, because simulated sandboxes end with their agent.
+/// The index of the agent for [`retries`]. It is upgraded last, because simulated sandboxes end with their agent.
 const SIMULATED: usize = AGENTS;
 
 /// The process id and start time of each long-running workload, by sandbox id.
@@ -54,6 +54,10 @@ async fn manual_rolling_upgrade() {
     check(&cluster, "n0 upgraded, with a snapshot from the release").await;
     cluster.make_leader(0).await;
     check(&cluster, "n0 leads two nodes of the release").await;
+    // A node of the release would ignore the fields for volumes, so the client must not let it create the sandbox.
+    for node in [0, 1] {
+        volumes::assert_refused(&cluster, node).await;
+    }
 
     cluster.stop_node(1);
     cluster.start_node(1);
@@ -79,6 +83,7 @@ async fn manual_rolling_upgrade() {
     cluster.start_node(2);
     let version = wait_newest(&cluster).await;
     check(&cluster, &format!("n2 upgraded, cluster version {version}")).await;
+    volumes::assert_not_placed(&cluster, "simulated").await;
 
     for agent in 1..AGENTS {
         restart_agent(&mut cluster, agent);
@@ -98,6 +103,18 @@ async fn manual_rolling_upgrade() {
     cluster.assert_nobody_diverged();
     eprintln!("{} acknowledged operations are in the history of every node", acknowledged.len());
     cluster.terminate_all().await;
+    restart_agent(&mut cluster, SIMULATED);
+    eventually("the upgraded agent has declared its disk", || async {
+        let agents = cluster.wait_identical().await.agents;
+        let simulated = agents.into_iter().find(|agent| agent.agent_id == "simulated").unwrap();
+        if simulated.total.is_some_and(|all| all.disk_bytes > 0) {
+            Ok(())
+        } else {
+            Err(format!("{simulated:?}"))
+        }
+    })
+    .await;
+    volumes::assert_usable(&cluster, "simulated").await;
 
     assert!(version > release::CLUSTER_VERSION, "the cluster version did not rise");
 }
@@ -198,7 +215,7 @@ async fn assert_workloads(cluster: &Cluster, workloads: &Workloads) {
         let sandbox = cluster.wait_phase(id, v1::Phase::Running).await;
         assert_eq!((sandbox.generation, workload_of(id).as_ref()), (1, Some(process)), "{}", sandbox.name);
         for command in [format!("exec {} -- cat id", sandbox.name), format!("logs {}", sandbox.name)] {
-            assert_eq!(sandkeeper(cluster, &command).await, format!("{id}\n"), "{command}");
+            assert_eq!(cluster.cli(&command).await, format!("{id}\n"), "{command}");
         }
     }
 }

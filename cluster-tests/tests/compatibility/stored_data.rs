@@ -6,7 +6,7 @@ use cluster_tests::Cluster;
 use sandkeeper_client::v1;
 use serde_json::Value;
 
-use crate::cli::{flags, json, sandkeeper};
+use crate::cli::{flags, json};
 use crate::cluster_version::wait_newest;
 use crate::fixture::{self, KEEP_AGENTS};
 use crate::{release, retries};
@@ -100,20 +100,20 @@ async fn the_agent_keeps_its_identity_records_and_logs() {
     cluster.start_agent(0);
 
     // `exits` exited while the agent was down: only the agent's directory holds its exit code.
-    sandkeeper(&cluster, "wait exits --for failed").await;
+    cluster.cli("wait exits --for failed").await;
     assert_eq!(json(&cluster, "get exits").await["sandbox"]["exit_code"], 7);
     assert_eq!(incarnation().await, v1::Incarnation { start: before.start + 1, ..before });
     // The directory is from an earlier boot, so the process of `running` is gone.
-    sandkeeper(&cluster, "wait running --for failed").await;
+    cluster.cli("wait running --for failed").await;
     for (sandbox, log) in
         [("exits", "started\ndone\n"), ("running", "hello\n"), ("failed -n in-snapshot", "failed\n")]
     {
-        assert_eq!(sandkeeper(&cluster, &format!("logs {sandbox}")).await, log, "{sandbox}");
+        assert_eq!(cluster.cli(&format!("logs {sandbox}")).await, log, "{sandbox}");
     }
     assert_eq!(client.list_unknown("a0").await.unwrap().sandboxes, []);
 
-    sandkeeper(&cluster, "terminate running exits --wait").await;
-    assert_eq!(sandkeeper(&cluster, "run new -- echo new").await, "new\n");
+    cluster.cli("terminate running exits --wait").await;
+    assert_eq!(cluster.cli("run new -- echo new").await, "new\n");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -126,7 +126,7 @@ async fn the_runtime_class_label_becomes_a_field_that_relabelling_does_not_chang
     };
     for (namespace, labels) in [("in-snapshot", "--label runtime-class=kata"), ("in-log", "--no-labels")] {
         assert_eq!(class(&cluster, namespace).await, "gvisor");
-        sandkeeper(&cluster, &format!("update labelled -n {namespace} {labels}")).await;
+        cluster.cli(&format!("update labelled -n {namespace} {labels}")).await;
         assert_eq!(class(&cluster, namespace).await, "gvisor");
         restart_at_newest_version(&mut cluster).await;
         assert_eq!(class(&cluster, namespace).await, "gvisor");
