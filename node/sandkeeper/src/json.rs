@@ -69,6 +69,7 @@ named!(
     UncordonAgentResponse,
     UnpinVolumeResponse,
     VerifyResponse,
+    VolumeSnapshot,
     WaitSandboxResponse,
 );
 

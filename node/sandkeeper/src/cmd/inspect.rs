@@ -5,10 +5,12 @@ use std::path::{Path, PathBuf};
 use anyhow::anyhow;
 use clap::Args;
 use sandkeeper_control::inspect::{InspectError, InspectedSnapshot, Inspection, inspect};
+use sandkeeper_proto::v1;
 use serde::Serialize;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
+use super::volume::view;
 use super::{capacity, target, verification};
 use crate::context::Globals;
 use crate::error::CliError;
@@ -21,7 +23,7 @@ use crate::{human, output};
 /// The state is rebuilt from the newest snapshot at or before the revision, plus the later log entries that this
 /// directory records as committed. The data directory is not modified: the log is read from a temporary copy in TMPDIR
 /// (default /tmp), which is removed afterwards. Stop the node first, or inspect a copy of its data directory.
-/// Sandboxes of all namespaces are shown unless you set --namespace.
+/// Sandboxes and volumes of all namespaces are shown unless you set --namespace.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  sandkeeper inspect /var/lib/sandkeeper\n  \
     sandkeeper inspect /var/lib/sandkeeper --at 4711 -n prod\n  \
@@ -103,6 +105,11 @@ struct ShownInspection {
     /// As `list`.
     #[serde(flatten)]
     sandboxes: Shown,
+    /// As `volume list`.
+    #[serde(flatten)]
+    volumes: Shown,
+    /// As `volume snapshot list`. The key `snapshots` has the snapshots of the state.
+    volume_snapshots: Vec<Shown>,
 }
 
 #[derive(Serialize)]
@@ -144,6 +151,8 @@ impl ShownInspection {
         // The header stands once, as the fields around.
         let (mut members, mut sandboxes) = (found.list_members(), found.list_sandboxes(namespace));
         (members.header, sandboxes.header) = (None, None);
+        let volumes = v1::ListVolumesResponse { header: None, ..found.list_volumes(namespace) };
+        let volume_snapshots = found.list_volume_snapshots(namespace).snapshots;
         Ok(Self {
             data_dir: data_dir.display().to_string(),
             name: found.identity.name.clone(),
@@ -168,6 +177,8 @@ impl ShownInspection {
             members: Shown::new(&members)?,
             capacity: Shown::new(&found.get_capacity())?,
             sandboxes: Shown::new(&sandboxes)?,
+            volumes: Shown::new(&volumes)?,
+            volume_snapshots: volume_snapshots.iter().map(Shown::new).collect::<Result<_, _>>()?,
         })
     }
 }
@@ -184,7 +195,18 @@ fn render(found: &Inspection, data_dir: &Path, namespace: Option<&str>) -> Strin
     if found.history_digest.is_none() {
         "none: this revision lies within a log entry".clone_into(&mut capacity.history_digest);
     }
-    format!("{}\n\n{}\n\n{sandboxes}", whose(found, data_dir), capacity::summary(&capacity))
+    let mut parts = vec![whose(found, data_dir), capacity::summary(&capacity), sandboxes];
+    let (volumes, snapshots) =
+        (found.list_volumes(namespace).volumes, found.list_volume_snapshots(namespace).snapshots);
+    // Ages count back from the revision that is shown.
+    let time = found.state.last_time().0;
+    if !volumes.is_empty() {
+        parts.push(format!("Volumes:\n{}", view::rows(&volumes, true, time)));
+    }
+    if !snapshots.is_empty() {
+        parts.push(format!("Volume snapshots:\n{}", view::snapshot_rows(&snapshots, true, time)));
+    }
+    parts.join("\n\n")
 }
 
 /// Whose data it is, and how far it reaches.
@@ -310,6 +332,7 @@ mod tests {
         );
         assert_eq!(value["sandboxes"], serde_json::json!([]));
         assert_eq!(value["members"], serde_json::json!([]));
+        assert_eq!([&value["volumes"], &value["volume_snapshots"]], [&serde_json::json!([]); 2]);
         assert_eq!(value["capacity"]["total"]["slots"], "0");
         assert_eq!(value["log"]["not_known_committed"], "0");
         assert!(value["log"].get("last_index").is_none(), "there is no entry");

@@ -1,7 +1,7 @@
 //! `sandkeeper volume`.
 
 mod snapshot;
-mod view;
+pub(super) mod view;
 
 use anyhow::anyhow;
 use clap::builder::NonEmptyStringValueParser;
