@@ -35,6 +35,7 @@ impl Request {
             Command::RegisterAgent(_) => 0,
             Command::DrainAgent { .. } => DRAINS_SINCE.max(version_of_tags(self)),
             Command::StopSandbox { .. }
+            | Command::TerminateWithoutVolumes { .. }
             | Command::StartSandbox { .. }
             | Command::ForkSandbox { .. }
             | Command::RemoveAgentDiscardingVolumes { .. }
@@ -225,6 +226,13 @@ pub enum Command {
     },
     /// A command about a volume, a volume snapshot or the store.
     Volume(Box<VolumeCommand>),
+    /// Like [`Command::TerminateSandbox`], but rejected if the sandbox has volumes. Either repeats the other's request.
+    TerminateWithoutVolumes {
+        /// The sandbox.
+        target: Target,
+        /// Between SIGTERM and SIGKILL, in nanoseconds. None: as its lifecycle says.
+        grace: Option<i64>,
+    },
 }
 
 impl Command {
@@ -263,6 +271,7 @@ impl Command {
             | Self::DrainAgent { .. }
             | Self::OpenStream { .. }
             | Self::StopSandbox { .. }
+            | Self::TerminateWithoutVolumes { .. }
             | Self::RemoveAgentDiscardingVolumes { .. }
             | Self::KeepStream { .. } => false,
         }
@@ -393,6 +402,7 @@ impl Command {
             Self::UpdateSandbox { target, .. }
             | Self::ResetSandbox(target)
             | Self::StopSandbox { target, .. }
+            | Self::TerminateWithoutVolumes { target, .. }
             | Self::StartSandbox { target, .. }
             | Self::ForkSandbox { target, .. }
             | Self::TerminateSandbox { target, .. } => match &target.sandbox {
@@ -412,6 +422,9 @@ impl Command {
     pub fn digest(&self) -> [u8; 16] {
         let digest = match self {
             Self::CreateInStream { create, .. } => digest_of(create),
+            Self::TerminateWithoutVolumes { target, grace } => {
+                digest_of(&Self::TerminateSandbox { target: target.clone(), grace: *grace })
+            }
             other => digest_of(other),
         };
         *digest.0.first_chunk().expect("a digest has 32 bytes")

@@ -157,12 +157,12 @@ pub enum Rejection {
     SnapshotNotFound(SnapshotName),
     /// The name of a new snapshot is taken by a snapshot of another volume.
     #[error(
-        "snapshot {name} already exists and was taken from volume {volume}; delete it first or choose another name"
+        "snapshot {name} already exists and was taken from {volume}; delete it first or choose another name"
     )]
     SnapshotExists {
         /// The snapshot.
         name: SnapshotName,
-        /// The volume that it was taken from.
+        /// Describes the volume that it was taken from.
         volume: String,
     },
     /// A volume that was created from the snapshot exists.

@@ -51,6 +51,10 @@ impl State {
             }
             VolumeEvent::CheckpointRequested => volume.checkpoint_requested = time,
             VolumeEvent::Checkpointed { checkpoint, request } => {
+                // A sandbox may write before it is ready, and so before it is reported as running.
+                if let (Some(pin), Some(_)) = (&mut volume.pin, checkpoint) {
+                    pin.used = true;
+                }
                 volume.checkpoints += u64::from(checkpoint.is_some());
                 volume.head = checkpoint.clone().or(volume.head);
                 volume.checkpoint_done = volume.checkpoint_done.max(*request);

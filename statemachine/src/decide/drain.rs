@@ -3,17 +3,17 @@
 //! The command only says so. What leaves is found by housekeeping, five times a second and a bounded number at once, so that
 //! a new leader goes on where the old one stopped, and what finds no room now moves when there is some.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::context::DecisionContext;
 use crate::decide::Outcome;
 use crate::draft::{Cause, Draft};
 use crate::event::EventKind;
-use crate::ids::AgentId;
+use crate::ids::{AgentId, Label};
 use crate::limits::{MAX_DURATION_NANOS, MAX_PLACEMENT_CHECKS};
 use crate::placement::{Preference, fits_beside, place};
 use crate::rejection::Rejection;
-use crate::state::{Drain, Leave, Phase, Sandbox};
+use crate::state::{Drain, Leave, Sandbox, Volume};
 use crate::template::Shape;
 
 /// What is still allowed of one housekeeping.
@@ -22,6 +22,8 @@ struct Left {
     checks: usize,
     /// Shapes that found no room: room only shrinks meanwhile.
     full: BTreeSet<Shape>,
+    /// See [`Draft::moving_with_volumes`]. Other moves must not take their places.
+    moving: BTreeMap<Label, u64>,
 }
 
 impl Draft {
@@ -55,7 +57,12 @@ impl Draft {
         let now = self.next_time();
         let drains = self.state().drains().map(|(agent, drain)| (agent.clone(), *drain));
         let drains: Vec<(AgentId, Drain)> = drains.collect();
-        let mut left = Left { events, checks: MAX_PLACEMENT_CHECKS, full: BTreeSet::new() };
+        let mut left = Left {
+            events,
+            checks: MAX_PLACEMENT_CHECKS,
+            full: BTreeSet::new(),
+            moving: self.moving_with_volumes(),
+        };
         for (agent, drain) in drains {
             let over = drain.ends_all_at().is_some_and(|end| end <= now);
             let leaving = self.state().leaving(&agent).filter(|(_, leave)| over || *leave == Leave::Move);
@@ -90,7 +97,7 @@ impl Draft {
         let shape = sandbox.spec.template.shape();
         // A sandbox with volumes is placed later, when its final checkpoints are recorded.
         let (elsewhere, may_move) = if shape.volumes.is_some() {
-            (None, self.has_capacity_to_move(agent, &shape, left))
+            (None, self.state().volume_store().is_some() && self.fits_beside_moving(&shape, left))
         } else {
             let elsewhere = self.room_elsewhere(agent, sandbox, &shape, left, context);
             let found = elsewhere.is_some();
@@ -100,6 +107,9 @@ impl Draft {
             left.full.insert(shape);
             return;
         }
+        if shape.volumes.is_some() && may_move {
+            *left.moving.entry(shape.pool).or_default() += 1;
+        }
         let cause = &mut Cause::leader();
         self.push_sandbox(cause, sandbox, EventKind::SandboxReset, format!("agent {agent} is draining"));
         if let Some(elsewhere) = elsewhere {
@@ -107,18 +117,27 @@ impl Draft {
         }
     }
 
-    /// Whether a sandbox with volumes can expect a place, after the others that are already leaving this agent.
-    fn has_capacity_to_move(&self, agent: &AgentId, shape: &Shape, left: &mut Left) -> bool {
-        let state = self.state();
-        let checks =
-            left.checks.checked_sub(state.ready_count(&shape.pool) + state.volumes_pinned_to(agent).count());
-        let (Some(checks), Some(_)) = (checks, state.volume_store()) else { return false };
+    /// Whether the shape fits in its pool beside the sandboxes that drains have stopped and not yet placed.
+    fn fits_beside_moving(&self, shape: &Shape, left: &mut Left) -> bool {
+        let moving = left.moving.get(&shape.pool).copied().unwrap_or(0);
+        let Some(checks) = left.checks.checked_sub(self.state().ready_count(&shape.pool)) else {
+            return false;
+        };
         left.checks = checks;
-        let holders =
-            state.volumes_pinned_to(agent).filter_map(|volume| state.sandbox(volume.holder.as_ref()?));
-        let leaving: BTreeSet<_> =
-            holders.filter(|holder| holder.status.phase == Phase::Pending).map(|holder| &holder.id).collect();
-        fits_beside(state, shape, leaving.len() as u64)
+        fits_beside(self.state(), shape, moving)
+    }
+
+    /// Counts, by pool, the sandboxes that wait for their final checkpoints on a draining agent.
+    fn moving_with_volumes(&self) -> BTreeMap<Label, u64> {
+        let state = self.state();
+        let draining = |agent: &AgentId| state.drain(agent).is_some() && !state.is_lost(agent);
+        let mut moving = BTreeMap::new();
+        for sandbox in state.pending_with_volumes().filter(|_| state.volume_store().is_some()) {
+            if state.volumes_of(sandbox).filter_map(Volume::pinned_to).any(draining) {
+                *moving.entry(sandbox.spec.template.pool.clone()).or_default() += 1;
+            }
+        }
+        moving
     }
 
     fn room_elsewhere(
@@ -130,6 +149,9 @@ impl Draft {
         context: &mut dyn DecisionContext,
     ) -> Option<AgentId> {
         if left.full.contains(shape) || self.state().queue_length(shape) > 0 {
+            return None;
+        }
+        if left.moving.contains_key(&shape.pool) && !self.fits_beside_moving(shape, left) {
             return None;
         }
         left.checks = left.checks.checked_sub(self.state().ready_count(&shape.pool))?;

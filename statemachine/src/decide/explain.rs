@@ -100,8 +100,9 @@ fn pending(state: &State, sandbox: &Sandbox, shape: &Shape) -> Said {
             older.generation, older.agent
         );
         let off = format!(
-            "make sure that agent {0} is shut down, then run: sandkeeper agents remove {0} --fenced",
-            older.agent
+            "make sure that agent {0} is shut down, then run: sandkeeper agents remove {0} {1}",
+            older.agent,
+            state.removal_flags(&older.agent)
         );
         return Said { summary, advice: if lost { vec![off] } else { Vec::new() } };
     }
@@ -125,7 +126,12 @@ fn pending(state: &State, sandbox: &Sandbox, shape: &Shape) -> Said {
     let room =
         format!("free capacity in pool {pool}: add an agent, or terminate sandboxes that are not needed");
     let end = format!("or cancel it: sandkeeper terminate {}", named(name));
-    Said { summary: summary + &before, advice: vec![room, elsewhere.to_owned(), end] }
+    let advice = if sandbox.spec.template.volumes.is_some() {
+        vec![room, format!("or stop it, which keeps its volumes: sandkeeper stop {}", named(name))]
+    } else {
+        vec![room, elsewhere.to_owned(), end]
+    };
+    Said { summary: summary + &before, advice }
 }
 
 fn allocated(state: &State, sandbox: &Sandbox, progress: Option<String>) -> Said {
@@ -137,8 +143,9 @@ fn allocated(state: &State, sandbox: &Sandbox, progress: Option<String>) -> Said
             status.generation, older.generation, older.agent
         );
         let off = format!(
-            "agent {0} is lost; make sure that it is shut down, then run: sandkeeper agents remove {0} --fenced",
-            older.agent
+            "agent {0} is lost; make sure that it is shut down, then run: sandkeeper agents remove {0} {1}",
+            older.agent,
+            state.removal_flags(&older.agent)
         );
         return Said { summary, advice: if state.is_lost(&older.agent) { vec![off] } else { Vec::new() } };
     }
@@ -195,7 +202,7 @@ fn terminating(state: &State, sandbox: &Sandbox) -> Said {
     );
     let lost = status.held.iter().map(|held| &held.agent).find(|agent| state.is_lost(agent));
     let advice = match lost {
-        Some(agent) => gone_from(agent),
+        Some(agent) => gone_from(state, agent),
         None => {
             format!("if this takes too long, kill it: sandkeeper terminate --id {} --grace 0s", sandbox.id)
         }
@@ -212,7 +219,9 @@ fn stopping(state: &State, sandbox: &Sandbox) -> Said {
     };
     let lost = agents.clone().find(|agent| state.is_lost(agent));
     // `sandkeeper stop` terminates a sandbox without volumes.
-    let advice = lost.map(gone_from).or_else(|| sandbox.spec.template.volumes.is_some().then(kill));
+    let advice = lost
+        .map(|agent| gone_from(state, agent))
+        .or_else(|| sandbox.spec.template.volumes.is_some().then(kill));
     Said { summary, advice: advice.into_iter().collect() }
 }
 
@@ -243,7 +252,7 @@ fn failed(state: &State, sandbox: &Sandbox) -> Said {
                 " It will restart when generation {generation} is confirmed stopped on agent {agent}."
             );
             summary.push_str(&anew);
-            advice.push(gone_from(agent));
+            advice.push(gone_from(state, agent));
         } else {
             let anew = format!(" It will restart automatically {seconds} s after it stopped.");
             summary.push_str(&anew);
@@ -262,10 +271,10 @@ fn lost(state: &State, sandbox: &Sandbox) -> Said {
     let (status, name) = (&sandbox.status, named(&sandbox.spec.name));
     let agent = status.agent.as_ref().map_or("?", |agent| agent.as_str());
     let back = format!("bring agent {agent} back: sandboxes that still run there return to RUNNING");
-    let discard = if sandbox.spec.template.volumes.is_some() { " --discard-volumes" } else { "" };
+    let flags = status.agent.as_ref().map_or("--fenced", |agent| state.removal_flags(agent));
     let off = format!(
         "if the agent is permanently shut down, remove it and reset the sandbox: sandkeeper agents remove {agent} \
-         --fenced{discard}; sandkeeper reset {name}"
+         {flags}; sandkeeper reset {name}"
     );
     // Without a lease nobody there ends it, however long the agent is silent.
     let recreated = status.is_recoverable() && status.lease.is_some();
@@ -306,10 +315,11 @@ fn lost(state: &State, sandbox: &Sandbox) -> Said {
     }
 }
 
-fn gone_from(agent: &AgentId) -> String {
+fn gone_from(state: &State, agent: &AgentId) -> String {
+    let flags = state.removal_flags(agent);
     format!(
         "agent {agent} is lost; wait until it reconnects, or make sure that it is shut down and run: sandkeeper \
-         agents remove {agent} --fenced"
+         agents remove {agent} {flags}"
     )
 }
 

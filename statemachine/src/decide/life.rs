@@ -131,9 +131,10 @@ impl Draft {
             }
             Phase::Lost => {
                 let agent = sandbox.holder().map_or("?", |agent| agent.as_str());
+                let flags = sandbox.holder().map_or("--fenced", |agent| self.state().removal_flags(agent));
                 return Err(Rejection::FailedPrecondition(format!(
                     "sandbox {} may still be running on agent {agent}, which is lost; wait until the agent \
-                     reconnects, or make sure that it is shut down and run `agents remove {agent} --fenced`",
+                     reconnects, or make sure that it is shut down and run `agents remove {agent} {flags}`",
                     sandbox.id
                 )));
             }
@@ -162,6 +163,22 @@ impl Draft {
         // First what an index tells: there may be as many shapes as waiting sandboxes.
         place(state, &shape, Preference::of(context, &sandbox.spec.template.image), None).is_none()
             && any_fits_after(state, holder, sandbox, state.shapes_without_a_place(&shape.pool))
+    }
+
+    pub(super) fn terminate_without_volumes(
+        &mut self,
+        cause: &mut Cause,
+        target: &Target,
+        grace: Option<i64>,
+    ) -> Result<Outcome, Rejection> {
+        let sandbox = self.target(target)?;
+        if sandbox.spec.template.volumes.is_some() && sandbox.status.phase != Phase::Terminating {
+            let name = &sandbox.spec.name;
+            return Err(Rejection::FailedPrecondition(format!(
+                "{name} has volumes, so it was not terminated"
+            )));
+        }
+        self.terminate_sandbox(cause, target, grace)
     }
 
     pub(super) fn terminate_sandbox(

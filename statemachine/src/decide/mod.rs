@@ -220,6 +220,9 @@ impl Draft {
             Command::RemoveAgentDiscardingVolumes { agent, fenced } => {
                 self.drop_agent(cause, agent, *fenced, true)
             }
+            Command::TerminateWithoutVolumes { target, grace } => {
+                self.terminate_without_volumes(cause, target, *grace)
+            }
             Command::StopSandbox { target, grace } => self.stop_sandbox(cause, target, *grace),
             Command::StartSandbox { target, wait } => self.start_sandbox(cause, target, *wait, context),
             Command::ForkSandbox { target, fork } => self.fork_sandbox(cause, target, fork, context),
@@ -310,6 +313,7 @@ fn is_callers(command: &Command) -> bool {
         | Command::RecoverAgent(_)
         | Command::DrainAgent { .. }
         | Command::StopSandbox { .. }
+        | Command::TerminateWithoutVolumes { .. }
         | Command::StartSandbox { .. }
         | Command::ForkSandbox { .. }
         | Command::RemoveAgentDiscardingVolumes { .. }
@@ -337,7 +341,9 @@ fn is_callers(command: &Command) -> bool {
 /// room that it makes.
 fn does_the_same_again(command: &Command) -> bool {
     match command {
-        Command::TerminateSandbox { target, .. } => matches!(target.sandbox, SandboxRef::Id { .. }),
+        Command::TerminateSandbox { target, .. } | Command::TerminateWithoutVolumes { target, .. } => {
+            matches!(target.sandbox, SandboxRef::Id { .. })
+        }
         Command::CordonAgent { .. } | Command::RemoveAgent { fenced: false, .. } => true,
         _ => false,
     }

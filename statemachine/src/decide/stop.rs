@@ -6,7 +6,7 @@ use crate::decide::Outcome;
 use crate::decide::life::being_terminated;
 use crate::draft::{Cause, Draft};
 use crate::event::EventKind;
-use crate::limits::{MAX_WAITING, check_grace};
+use crate::limits::{MAX_WAITING, MAX_WAITING_SHAPES, check_grace};
 use crate::placement::{Preference, place, shortage};
 use crate::rejection::Rejection;
 use crate::state::{Phase, Sandbox};
@@ -48,8 +48,9 @@ impl Draft {
         if let Some(agent) = status.held.iter().map(|held| &held.agent).find(|agent| state.is_lost(agent)) {
             return Err(Rejection::FailedPrecondition(format!(
                 "cannot start {}: it may still be running on agent {agent}, which is lost; wait until the agent \
-                 reconnects, or make sure that it is shut down and run `sandkeeper agents remove {agent} --fenced`",
-                sandbox.spec.name
+                 reconnects, or make sure that it is shut down and run `sandkeeper agents remove {agent} {}`",
+                sandbox.spec.name,
+                state.removal_flags(agent)
             )));
         }
         if !matches!(status.phase, Phase::Stopping | Phase::Stopped | Phase::Failed) {
@@ -86,7 +87,7 @@ impl Draft {
         if let (false, Some((volume, agent))) = (wait, stuck) {
             return Err(Rejection::FailedPrecondition(format!(
                 "cannot start {}: volume {name} is pinned to agent {agent}, which is lost; wait until the agent \
-                 reconnects, or give up the data that only it has with `sandkeeper volume unpin {name}`",
+                 reconnects, or give up the data that only it has with `sandkeeper volume unpin {name} --force`",
                 sandbox.spec.name,
                 name = volume.name.short()
             )));
@@ -95,7 +96,10 @@ impl Draft {
         if !wait && !uploading && sandbox.status.held.is_empty() {
             return Err(Rejection::NoCapacity(shortage(state, &shape)));
         }
-        if state.count_in(Phase::Pending) >= MAX_WAITING as u64 {
+        let new_queue = state.queue_length(&shape) == 0;
+        if state.count_in(Phase::Pending) >= MAX_WAITING as u64
+            || (new_queue && state.queue_count() >= MAX_WAITING_SHAPES)
+        {
             return Err(Rejection::QueueFull);
         }
         Ok(())

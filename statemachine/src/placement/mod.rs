@@ -127,6 +127,8 @@ fn fit(state: &State, agent: &Agent, shape: &Shape) -> Result<(), Misfit> {
         Ok(())
     } else if volumes::pinned_elsewhere(state, agent, shape).is_some() {
         Err(Misfit::Pinned)
+    } else if agent.spec.disk_bytes.is_some_and(|total| total < volumes::missing(state, agent, shape).0) {
+        Err(Misfit::Small)
     } else if volumes::times_fitting(state, agent, shape) == 0 {
         Err(Misfit::Disk)
     } else {

@@ -24,12 +24,17 @@ impl State {
     pub fn copy_verdict(&self, agent: &AgentId, copy: &LocalCopy) -> CopyVerdict {
         let volume = self.volume(&copy.volume);
         let pin = volume.and_then(|volume| volume.pin.as_ref());
-        let assigned = pin.is_some_and(|pin| pin.agent == *agent && pin.since == copy.pin);
+        // On whichever agent: an operator may have moved the data directory of a dead one.
+        let assigned = pin.is_some_and(|pin| pin.since == copy.pin);
         if assigned || copy.mounted || self.unconfirmed_restore().is_some() {
             return CopyVerdict::Keep;
         }
         if let Some(snapshot) = self.volume_snapshot(&copy.id) {
-            return if snapshot.is_uploading() { CopyVerdict::Upload } else { CopyVerdict::Remove };
+            return match (snapshot.is_uploading(), snapshot.origin.agent.as_ref() == Some(agent)) {
+                (true, true) => CopyVerdict::Upload,
+                (true, false) => CopyVerdict::Keep,
+                (false, _) => CopyVerdict::Remove,
+            };
         }
         let head = volume.and_then(|volume| volume.head.as_ref());
         let stored =

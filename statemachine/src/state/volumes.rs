@@ -118,6 +118,11 @@ impl State {
         ids.filter_map(|id| self.volume(id))
     }
 
+    /// The flags that `agents remove` needs for a lost agent that holds sandboxes, for advice.
+    pub(crate) fn removal_flags(&self, agent: &AgentId) -> &'static str {
+        if self.volumes.pinned.contains_key(agent) { "--fenced --discard-volumes" } else { "--fenced" }
+    }
+
     /// The volumes that were created from a snapshot.
     pub(crate) fn volumes_derived_from(&self, snapshot: Uuid) -> impl Iterator<Item = &Volume> {
         let all = (snapshot, Uuid::nil())..=(snapshot, Uuid::max());

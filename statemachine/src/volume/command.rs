@@ -150,6 +150,8 @@ pub struct CheckpointOffer {
     pub request: Timestamp,
     /// The attachment had ended, and the volume was unmounted.
     pub is_final: bool,
+    /// The agent had to repair the file system, which may have lost or moved files.
+    pub repaired: bool,
 }
 
 /// An image of a volume, as its agent reports it.

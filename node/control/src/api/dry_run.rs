@@ -45,6 +45,7 @@ fn first_checkpoint(volume: &Volume) -> Option<Command> {
         uploaded_bytes: 0,
     };
     Some(Command::Volume(Box::new(VolumeCommand::Offer(CheckpointOffer {
+        repaired: false,
         agent: pin.agent.clone(),
         volume: volume.id,
         pin: pin.since,

@@ -266,7 +266,7 @@ fn kind_of(command: &Command) -> &'static str {
         Command::KeepStream { .. } => "keep_stream",
         Command::UpdateSandbox { .. } => "update_sandbox",
         Command::ResetSandbox(_) => "reset_sandbox",
-        Command::TerminateSandbox { .. } => "terminate_sandbox",
+        Command::TerminateSandbox { .. } | Command::TerminateWithoutVolumes { .. } => "terminate_sandbox",
         Command::CordonAgent { .. } => "cordon_agent",
         Command::UncordonAgent(_) => "uncordon_agent",
         Command::DrainAgent { .. } => "drain_agent",

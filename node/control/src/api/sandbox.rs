@@ -7,6 +7,7 @@ use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::sandbox_service_server::SandboxService;
 use sandkeeper_statemachine::{
     Actor, Command, Mode, Outcome, Rejection, Request as CoreRequest, RequestKey, Revision, Sandbox,
+    VOLUMES_SINCE,
 };
 use tokio::time::Instant;
 use tonic::{Request, Response, Status, Streaming};
@@ -225,8 +226,14 @@ impl SandboxService for Api {
 
     async fn terminate_sandbox(
         &self,
-        request: Request<v1::TerminateSandboxRequest>,
+        mut request: Request<v1::TerminateSandboxRequest>,
     ) -> Answer<v1::TerminateSandboxResponse> {
+        // An older cluster has no volumes, and its leader may not know the guarded command.
+        if request.get_ref().only_without_volumes {
+            let deadline = Call::of(&request, DEFAULT_DEADLINE)?.deadline;
+            let version = self.read(None, deadline).await?.state.cluster_version();
+            request.get_mut().only_without_volumes = version >= VOLUMES_SINCE;
+        }
         let (command, deadline) = self.command(&request, convert::terminate)?;
         let Written { sandbox, at, .. } = self.change(command, deadline).await?;
         let header = Some(self.header_written(at));

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use anyhow::anyhow;
+use futures::future::try_join_all;
 use sandkeeper_client::{Client, ClientError, DEFAULT_UPLOAD_DEADLINE, v1};
 use tokio::time::{Instant, sleep};
 
@@ -44,18 +44,19 @@ impl fmt::Display for Obstacle {
 
 /// Checkpoints the volumes, and returns when everything that was written before the call is in the store.
 pub async fn make(volumes: &[v1::VolumeRef], context: &Context) -> Result<(), CliError> {
-    for volume in volumes {
-        let request = v1::CheckpointVolumeRequest { r#ref: Some(volume.clone()), no_wait: true };
-        context.client.checkpoint_volume(request).await?;
-    }
-    match wait(volumes, |volume| volume.checkpoint_pending, context).await?.first() {
-        None => Ok(()),
-        Some((volume, obstacle)) => Err(CliError::Failed(anyhow!(
-            "cannot checkpoint volume {} on {}: {obstacle}",
-            volume.name,
-            volume.agent_id
-        ))),
-    }
+    let timeout = context.chosen_deadline().unwrap_or(DEFAULT_UPLOAD_DEADLINE);
+    let client = context.client.with_upload_deadline(timeout);
+    let checkpoint = |volume: &v1::VolumeRef| {
+        client.checkpoint_volume(v1::CheckpointVolumeRequest { r#ref: Some(volume.clone()), no_wait: false })
+    };
+    let all = try_join_all(volumes.iter().map(checkpoint));
+    transfers::of_volumes(&label(volumes), &context.default_client(), volumes, all).await?;
+    Ok(())
+}
+
+fn label(volumes: &[v1::VolumeRef]) -> String {
+    let names: Vec<_> = volumes.iter().map(|volume| volume.name.as_str()).collect();
+    format!("checkpointing {}", names.join(", "))
 }
 
 /// Waits until each volume is no longer `pending` or has an obstacle. Returns the volumes that have one.
@@ -90,8 +91,7 @@ pub async fn wait(
             sleep(POLL_INTERVAL).await;
         }
     };
-    let names: Vec<_> = volumes.iter().map(|volume| volume.name.as_str()).collect();
-    transfers::of_volumes(&format!("checkpointing {}", names.join(", ")), &client, volumes, poll).await
+    transfers::of_volumes(&label(volumes), &client, volumes, poll).await
 }
 
 /// Whether the agent is LOST. An agent that was removed is not.

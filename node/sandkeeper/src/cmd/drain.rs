@@ -108,7 +108,11 @@ async fn wait(client: &Client, mut agent: v1::Agent, until: Option<Instant>) -> 
         }
         let progress = match left {
             0 => volume_progress(&agent, &pinned_to(client, &agent.agent_id).await?),
-            _ => progress(&agent, left, &on_agent(client, &agent.agent_id).await?),
+            _ => {
+                let storeless = agent.pinned_volumes > 0
+                    && pinned_to(client, &agent.agent_id).await?.iter().any(|volume| !volume.has_store);
+                progress(&agent, left, &on_agent(client, &agent.agent_id).await?, storeless)
+            }
         };
         if progress != told {
             note(&progress);
@@ -173,13 +177,17 @@ fn first_names(mut names: impl Iterator<Item = String>) -> String {
 }
 
 /// A progress report: `agent-1: 5 sandboxes are left, 2 stopping: default/web (RUNNING), …`
-fn progress(agent: &v1::Agent, left: u64, here: &[v1::Sandbox]) -> String {
+fn progress(agent: &v1::Agent, left: u64, here: &[v1::Sandbox], storeless: bool) -> String {
     let stays = |sandbox: &&v1::Sandbox| sandbox.phase() != v1::Phase::Terminating;
     let staying: Vec<_> = here.iter().filter(stays).collect();
     let one = |sandbox: &&v1::Sandbox| {
         let waits =
             sandbox.failure_policy() == v1::FailurePolicy::AutoRecreate || !sandbox.volumes.is_empty();
-        let waits = if waits { ", waiting for capacity elsewhere" } else { "" };
+        let waits = match waits {
+            true if storeless && !sandbox.volumes.is_empty() => ", cannot move without a volume store",
+            true => ", waiting for capacity elsewhere",
+            false => "",
+        };
         format!("{}/{} ({}{waits})", sandbox.namespace, sandbox.name, human::phase(sandbox))
     };
     let names = first_names(staying.iter().map(one));
@@ -228,11 +236,15 @@ mod tests {
         let web = sandbox("web", v1::Phase::Running, manual);
         let moves = sandbox("db", v1::Phase::Running, v1::FailurePolicy::AutoRecreate);
         assert_eq!(
-            progress(&agent, 4, &[ends.clone(), web.clone(), moves]),
+            progress(&agent, 4, &[ends.clone(), web.clone(), moves], false),
             "agent-1: 4 sandboxes are left, 2 stopping: default/web (RUNNING), default/db (RUNNING, waiting for \
              capacity elsewhere)"
         );
-        assert_eq!(progress(&agent, 1, &[ends]), "agent-1: 1 sandbox is left, 1 stopping");
-        assert!(progress(&agent, 6, &vec![web; 6]).ends_with(", …"));
+        assert_eq!(progress(&agent, 1, &[ends], false), "agent-1: 1 sandbox is left, 1 stopping");
+        let home = v1::Sandbox { volumes: vec![v1::VolumeMount::default()], ..web.clone() };
+        assert!(
+            progress(&agent, 1, &[home], true).ends_with("(RUNNING, cannot move without a volume store)")
+        );
+        assert!(progress(&agent, 6, &vec![web; 6], false).ends_with(", …"));
     }
 }

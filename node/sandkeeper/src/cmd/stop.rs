@@ -45,26 +45,25 @@ pub async fn run(args: &StopArgs, context: &Context) -> Result<(), CliError> {
     selection.for_each(stop, args.wait.then_some(wait), context).await
 }
 
-/// Stops or terminates one sandbox. The call names it by ID, because another sandbox may take its name meanwhile.
+/// Stops or terminates one sandbox.
 async fn stop(target: v1::SandboxRef, selection: &Selection, context: &Context) -> Result<Ended, CliError> {
     let client = &context.client;
-    let sandbox = match client.get(target.clone(), v1::ReadOptions::default()).await {
-        Ok(found) => found.sandbox.unwrap_or_default(),
+    let has_volumes = match client.get(target.clone(), v1::ReadOptions::default()).await {
+        Ok(found) => found
+            .sandbox
+            .is_some_and(|found| !found.volumes.is_empty() && found.phase() != v1::Phase::Terminating),
         // This may be the retry of a request that terminated the sandbox. The cluster then repeats its response.
-        Err(error) if error.code() == Some(Code::NotFound) && selection.has_request_id() => {
-            if target.name.is_empty() {
-                return Ok(client.terminate(selection.request(target)?).await?);
-            }
-            client.explain(target.clone()).await.ok().and_then(|last| last.sandbox).ok_or(error)?
-        }
+        Err(error) if error.code() == Some(Code::NotFound) && selection.has_request_id() => false,
         Err(error) => return Err(error.into()),
     };
-    let by_id = v1::SandboxRef { sandbox_id: sandbox.sandbox_id.clone(), name: String::new(), ..target };
-    let request = selection.request(by_id)?;
-    if sandbox.volumes.is_empty() || matches!(sandbox.phase(), v1::Phase::Terminating | v1::Phase::Gone) {
-        return Ok(client.terminate(request).await?);
+    let request = selection.request(target)?;
+    if !has_volumes {
+        // A sandbox with volumes may have taken the name since the lookup.
+        return Ok(client
+            .terminate(v1::TerminateSandboxRequest { only_without_volumes: true, ..request })
+            .await?);
     }
-    let v1::TerminateSandboxRequest { request_id, r#ref, expected_revision, termination_grace } = request;
+    let v1::TerminateSandboxRequest { request_id, r#ref, expected_revision, termination_grace, .. } = request;
     let request = v1::StopSandboxRequest { request_id, r#ref, expected_revision, termination_grace };
     let v1::StopSandboxResponse { header, sandbox } = client.stop(request).await?;
     Ok(Ended { header, sandbox })
@@ -77,6 +76,7 @@ async fn until_checkpointed(
     context: &Context,
 ) -> Result<(), CliError> {
     let name = ended.sandbox.as_ref().map(|sandbox| sandbox.name.clone()).unwrap_or_default();
+    let since = ended.header.as_ref().map_or(0, |header| header.revision);
     let what = format!("waiting until {name} is stopped");
     let sandbox = with_progress(&what, until_stopped(ended, selection, context)).await?;
     let volumes = transfers::refs(&sandbox, |_| true);
@@ -105,6 +105,22 @@ async fn until_checkpointed(
     };
     for (volume, obstacle) in pinned {
         note(format!("warning: volume {} stays pinned to {}: {obstacle}", volume.name, volume.agent_id));
+    }
+    warn_of_broken_pins(&sandbox, since, context).await
+}
+
+/// A broken pin also ends the wait, but without a final checkpoint.
+async fn warn_of_broken_pins(sandbox: &v1::Sandbox, since: u64, context: &Context) -> Result<(), CliError> {
+    let filter = v1::EventFilter {
+        sandbox_id: sandbox.sandbox_id.clone(),
+        types: vec![v1::EventType::VolumePinBroken.into()],
+        ..v1::EventFilter::default()
+    };
+    let request = v1::ListEventsRequest { filter: Some(filter), ..v1::ListEventsRequest::default() };
+    for event in
+        context.default_client().events(request).await?.events.iter().filter(|event| event.revision > since)
+    {
+        note(format!("warning: no final checkpoint was recorded: {}", event.reason));
     }
     Ok(())
 }

@@ -121,6 +121,7 @@ impl Selection {
         Ok(v1::TerminateSandboxRequest {
             request_id: self.guard.request_id.clone(),
             r#ref: Some(target),
+            only_without_volumes: false,
             expected_revision: self.guard.expected_revision,
             termination_grace: self.grace.map(|grace| proto_duration("--grace", grace)).transpose()?,
         })

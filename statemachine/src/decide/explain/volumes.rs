@@ -49,8 +49,10 @@ fn why_pinned(state: &State, volume: &Volume, agent: &AgentId) -> (String, Vec<S
     let namespace = &volume.name.namespace;
     let flag = if *namespace == Label::default_name() { String::new() } else { format!(" -n {namespace}") };
     if state.is_lost(agent) {
-        let unpin =
-            format!("or give up its copy ({}): sandkeeper volume unpin {name}{flag}", volume.fallback());
+        let unpin = format!(
+            "or give up its copy ({}): sandkeeper volume unpin {name}{flag} --force",
+            volume.fallback()
+        );
         (format!("{pinned}, which is lost."), vec![format!("bring agent {agent} back"), unpin])
     } else if state.volume_store().is_none() {
         let advice = "to let volumes move, start the control nodes with --volume-store URL".to_owned();

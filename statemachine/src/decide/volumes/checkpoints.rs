@@ -7,6 +7,9 @@ use crate::rejection::Rejection;
 use crate::state::{OfferEffect, Volume};
 use crate::volume::{Checkpoint, CheckpointOffer, VolumeEvent, VolumeName};
 
+const REPAIRED: &str =
+    "its file system was damaged and has been repaired; files may be missing or in lost+found";
+
 impl Draft {
     pub(super) fn request_checkpoint(
         &mut self,
@@ -45,6 +48,7 @@ impl Draft {
                 checkpoint.map(|data| Checkpoint { time: data.time.max(earliest).min(now), ..data });
             let event = VolumeEvent::Checkpointed { checkpoint, request: request.unwrap_or_default() };
             match (offer.is_final, request) {
+                _ if offer.repaired => self.change_volume(cause, &volume, event, REPAIRED),
                 (true, _) => self.change_volume(cause, &volume, event, "final"),
                 (false, Some(_)) => self.change_volume(cause, &volume, event, "requested"),
                 (false, None) => self.push_volume(cause, &volume.id, None, None, event, "periodic"),

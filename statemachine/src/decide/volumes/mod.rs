@@ -53,7 +53,16 @@ impl Draft {
         if !(1..=MAX_TEXT_BYTES).contains(&url.len()) {
             return Err(Rejection::invalid("volume_store", format!("must have 1 to {MAX_TEXT_BYTES} bytes")));
         }
-        if self.state().volume_store() != Some(url) {
+        let recorded = self.state().volume_store();
+        if recorded != Some(url) {
+            // An upload to the old store could be recorded afterwards, and would be missing from the new one.
+            if recorded.is_some() && self.state().open_uploads().next().is_some() {
+                return Err(Rejection::FailedPrecondition(
+                    "agents may still upload to the recorded store; stop the sandboxes that have volumes, and wait \
+                     until no volume is pinned"
+                        .to_owned(),
+                ));
+            }
             let kind = EventKind::VolumeStoreConfigured { url: url.to_owned() };
             self.push(cause, Subject::default(), 0, kind, String::new());
         }

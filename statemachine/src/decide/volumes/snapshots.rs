@@ -60,8 +60,15 @@ impl Draft {
             }
         }
         if let Some(existing) = &existing {
+            let origin = existing.origin.volume_name.short();
             if existing.origin.volume_name != *volume {
-                return Err(Rejection::SnapshotExists { name, volume: existing.origin.volume_name.short() });
+                return Err(Rejection::SnapshotExists { name, volume: format!("volume {origin}") });
+            }
+            if self.state().volume_named(volume).is_some_and(|now| now.id != existing.origin.volume) {
+                return Err(Rejection::SnapshotExists {
+                    name,
+                    volume: format!("an earlier volume named {origin}"),
+                });
             }
             if let Some(ready) = ready.filter(|ready| *ready != existing.ready) {
                 let event = SnapshotEvent::ReadyChanged { ready };

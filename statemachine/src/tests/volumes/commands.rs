@@ -162,3 +162,54 @@ fn volumes_need_cluster_version_5_and_an_agent_that_declares_them() {
     world.launch(with_home("web"));
     assert_eq!(world.place_of("web"), "RUNNING a1");
 }
+
+#[test]
+fn a_snapshot_of_an_earlier_volume_with_the_same_name_is_not_a_repeat() {
+    let mut world = cluster();
+    world.must(create_volume("data", None, None));
+    world.must(create_snapshot("golden", "data", None));
+    world.must(about_volume(VolumeCommand::Delete(volume_name("data"))));
+    world.must(create_snapshot("golden", "data", Some(1)));
+    world.must(create_volume("data", None, None));
+    assert!(world.rejects(create_snapshot("golden", "data", None)).contains("an earlier volume named data"));
+}
+
+#[test]
+fn the_store_is_replaced_only_while_nothing_can_be_uploaded_to_the_old_one() {
+    let mut world = cluster();
+    let replace = || about_volume(VolumeCommand::ConfigureStore { url: "file:///other".into() });
+    world.launch(with_home("web"));
+    world.must(stop("web"));
+    world.hear("web", ReportedState::Absent);
+    assert!(world.rejects(replace()).contains("may still upload"));
+    world.upload("web.home", "c1");
+    world.must(replace());
+    assert_eq!(world.state.volume_store(), Some("file:///other"));
+}
+
+#[test]
+fn a_guarded_terminate_spares_volumes_and_repeats_a_plain_one() {
+    let mut world = cluster();
+    let guarded = || Command::TerminateWithoutVolumes { target: by_name("web"), grace: None };
+    let id = Some(CallerId { id: "r1".parse().unwrap(), retention: SECOND });
+    let request = |command| Request { actor: Actor::Leader, id: id.clone(), command };
+    world.launch(create("web"));
+    world.run(&request(terminate(by_name("web")))).0.unwrap();
+    world.launch(with_home("web"));
+    assert!(matches!(world.run(&request(guarded())).0, Ok(Outcome::Sandbox { duplicate: true, .. })));
+    assert!(world.rejects(guarded()).contains("has volumes"));
+}
+
+#[test]
+fn a_repair_appears_in_the_history_of_the_sandbox() {
+    let mut world = cluster();
+    world.must(make(with_home("web")));
+    let offer = offer_of(&world.volume("web.home"), Some(checkpoint("c1", world.now)));
+    let command = about_volume(VolumeCommand::Offer(CheckpointOffer { repaired: true, ..offer }));
+    let header = &world.run(&Request { actor: Actor::Leader, id: None, command }).1.events[0].header;
+    assert!(header.reason.contains("repaired") && header.subject.sandbox.is_some());
+    assert!(
+        world.volume("web.home").pin.unwrap().used,
+        "the agent has data, although the sandbox is not ready"
+    );
+}

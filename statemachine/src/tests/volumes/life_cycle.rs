@@ -102,6 +102,7 @@ fn a_drain_moves_sandboxes_with_volumes_only_as_far_as_there_is_capacity_and_nev
     world.hear(left, ReportedState::Absent);
     world.upload(&format!("{left}.home"), "c2");
     assert_eq!(world.place_of(left), "PENDING -");
+    assert!(!world.explained(left).contains("sandkeeper terminate"), "that would delete its home");
     world.must(Command::UncordonAgent(agent_id("a2")));
     assert_eq!(world.place_of(left), "ALLOCATED a2");
 }
@@ -114,6 +115,7 @@ fn auto_recreate_continues_from_the_last_checkpoint_and_the_old_copy_is_salvaged
     let before = world.volume("web.home");
     let copy = copy_of(&world, &before);
     assert_eq!(world.state.copy_verdict(&agent_id("a1"), &copy), CopyVerdict::Keep);
+    assert_eq!(world.state.copy_verdict(&agent_id("a2"), &copy), CopyVerdict::Keep, "it was moved by hand");
     world.must(lose("a1"));
     let command = Command::RecoverSandbox { sandbox_id: world.sandbox("web").id.clone(), generation: 1 };
     let (_, entry) = world.run(&Request { actor: Actor::Leader, id: None, command });
@@ -253,4 +255,28 @@ fn after_a_restore_copies_that_the_backup_does_not_have_are_salvaged_once_it_is_
     assert_eq!(verdicts(&world), [CopyVerdict::Keep; 3]);
     world.must(Command::ConfirmRestore);
     assert_eq!(verdicts(&world), [CopyVerdict::Cache, CopyVerdict::StartSalvage, CopyVerdict::StartSalvage]);
+}
+
+#[test]
+fn a_drain_does_not_give_away_the_place_for_which_it_stopped_a_sandbox() {
+    let mut world = World::new();
+    world.must(about_volume(VolumeCommand::ConfigureStore { url: "file:///store".into() }));
+    world.must(Command::RegisterAgent(Box::new(volume_agent("a1", 4))));
+    world.launch(with_home("web"));
+    world.must(Command::RegisterAgent(Box::new(volume_agent("a2", 1))));
+    world.must(Command::CordonAgent { agent: agent_id("a2"), reason: String::new() });
+    world.launch(create("plain"));
+    world.must(Command::UncordonAgent(agent_id("a2")));
+    world.must(drain("a1", false));
+    world.keep_house();
+    let update =
+        SandboxUpdate { failure_policy: Some(FailurePolicy::AutoRecreate), ..SandboxUpdate::default() };
+    world.must(Command::UpdateSandbox { target: by_name("plain"), update });
+    world.keep_house();
+    world.hear("web", ReportedState::Absent);
+    world.upload("web.home", "c1");
+    assert_eq!(
+        (world.place_of("web"), world.place_of("plain")),
+        ("ALLOCATED a2".into(), "RUNNING a1".into())
+    );
 }

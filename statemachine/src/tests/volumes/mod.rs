@@ -152,6 +152,7 @@ fn offer_of(volume: &Volume, checkpoint: Option<Checkpoint>) -> CheckpointOffer 
         checkpoint,
         request: volume.open_request().unwrap_or_default(),
         is_final: volume.attached.is_none(),
+        repaired: false,
     }
 }
 

@@ -96,7 +96,14 @@ pub(crate) fn terminate(
     let target = target(&mut fields, wire.r#ref.as_ref(), wire.expected_revision);
     let grace = grace(&mut fields, wire.termination_grace);
     fields.done()?;
-    command(actor, caller, target.map(|target| Command::TerminateSandbox { target, grace }))
+    let terminate = |target| {
+        if wire.only_without_volumes {
+            Command::TerminateWithoutVolumes { target, grace }
+        } else {
+            Command::TerminateSandbox { target, grace }
+        }
+    };
+    command(actor, caller, target.map(terminate))
 }
 
 fn grace(fields: &mut Fields, wire: Option<prost_types::Duration>) -> Option<i64> {

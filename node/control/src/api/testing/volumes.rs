@@ -71,6 +71,7 @@ impl World {
             uploaded_bytes: 100,
         };
         CheckpointOffer {
+            repaired: false,
             agent: agent(),
             volume: volume.id,
             pin: pin.since,
