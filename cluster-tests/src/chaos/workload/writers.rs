@@ -16,8 +16,8 @@ use crate::chaos::volumes::settings::NAMESPACE;
 use crate::chaos::volumes::write_log;
 use crate::liveness_log;
 
-/// The most sandboxes that a client has, unless it wins a race for a named volume.
-const MOST: usize = 2;
+/// The usual number of sandboxes of a client. A fork, or a race for a named volume, can add one.
+const USUAL: usize = 2;
 /// The time between two steps, in milliseconds.
 const PAUSE: std::ops::Range<u64> = 200..1_500;
 /// The shortest recovery timeout that the API accepts.
@@ -57,6 +57,7 @@ impl Writer {
         };
         let mount = chosen.volumes.choose(&mut self.caller.rng);
         let volume = mount.map(|mount| mount.volume.clone()).unwrap_or_default();
+        let can_fork = chosen.volumes.iter().all(|mount| mount.kind() == v1::VolumeKind::Home);
         match self.caller.rng.random_range(0..100) {
             0..22 => self.stop_and_start(&chosen, &volume).await,
             22..30 => self.change("reset", &chosen).await,
@@ -66,12 +67,12 @@ impl Writer {
             42..56 => volume_calls::checkpoint(&mut self.caller, &volume).await,
             56..64 => volume_calls::snapshot(&mut self.caller, &volume).await,
             64..68 => volume_calls::replace_named(&mut self.caller).await,
-            68..76 if self.mine.len() <= MOST => self.create_with(false, true).await,
-            _ if self.mine.len() >= MOST => {
+            68..76 if self.mine.len() <= USUAL => self.create_with(false, true).await,
+            76..88 if can_fork && self.mine.len() <= USUAL => self.fork(&chosen).await,
+            _ if self.mine.len() >= USUAL => {
                 let oldest = self.mine.remove(0);
                 self.change("terminate", &oldest).await;
             }
-            76..88 => self.fork(&chosen).await,
             _ => self.create().await,
         }
     }
