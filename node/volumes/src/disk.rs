@@ -79,13 +79,18 @@ async fn download(
     running: &Running,
     step: Download,
 ) -> Result<Outcome, Fault> {
-    let Download { checkpoint, base, .. } = step;
-    let file = host.temp_file();
+    let Download { checkpoint, base, headroom } = step;
+    let file = Arc::new(host.temp_file());
     let base = base.map(|copy_id| host.image(copy_id));
     let transfer = async {
         let store = stores.get(&running.store_url).await?;
         let bytes = store.describe(&checkpoint).await?.data_bytes;
-        blocking(host, move |host| host.ensure_space(bytes)).await?;
+        let target = file.clone();
+        let reserved = blocking(host, move |host| host.reserve(&target, bytes, headroom)).await;
+        reserved.map_err(|error| match headroom {
+            Some(_) => Fault::NoSpace(format!("{error:#}")),
+            None => error.into(),
+        })?;
         Ok::<_, Fault>(store.download(&checkpoint, file.path(), base.as_deref(), &running.progress).await?)
     };
     running.cancel.run_until_cancelled(transfer).await.ok_or(Fault::Cancelled)??;

@@ -27,6 +27,9 @@ pub(crate) struct Record {
     pub used_bytes: u64,
     /// The checkpoint that has exactly the image's data. It is cleared before the image can change.
     pub matches: Option<CheckpointRef>,
+    /// The image was repaired, and no recorded checkpoint has reported that yet.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub repaired: bool,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -50,6 +53,7 @@ impl Record {
             size_bytes: assignment.size_bytes,
             used_bytes: assignment.head.as_ref().map_or(0, |head| head.used_bytes),
             matches: assignment.head.as_ref().map(reference),
+            repaired: false,
         }
     }
 

@@ -15,7 +15,9 @@ pub(crate) const DEFAULT_CAPACITY: u64 = 1 << 40;
 pub(crate) async fn execute(stores: &Stores, running: &Running) -> Result<Outcome, Fault> {
     Ok(match &running.step {
         Step::Open => Outcome::Opened(Vec::new()),
-        Step::Mount(_) => Outcome::Mounted { mounted: Mounted::default(), clean_at: Some(0) },
+        Step::Mount(_) => {
+            Outcome::Mounted { mounted: Mounted::default(), clean_at: Some(0), repaired: false }
+        }
         Step::Capture(capture) if capture.clean_at.is_some() => Outcome::Unchanged,
         Step::Capture(capture) => Outcome::Captured(Snapshot {
             time: unix_nanos(SystemTime::now()),

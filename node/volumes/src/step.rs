@@ -12,6 +12,9 @@ use crate::error::MountError;
 use crate::record::Record;
 use crate::temp_file::TempFile;
 
+/// A capture fails if it cannot clone the frozen image within this time.
+pub(crate) const FREEZE_TIMEOUT: Duration = Duration::from_secs(30);
+
 /// A volume that is ready for a sandbox.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
@@ -95,6 +98,8 @@ pub(crate) struct Snapshot {
     /// The value that the write counter of a mounted copy keeps until the copy changes again.
     pub clean_at: Option<u64>,
     pub frozen: Duration,
+    /// The file system was damaged and has been repaired since the last recorded checkpoint.
+    pub repaired: bool,
 }
 
 /// A snapshot on its way to the store.
@@ -118,8 +123,8 @@ pub(crate) struct Download {
     pub checkpoint: CheckpointRef,
     /// An older copy of the same volume. Only the blocks that it lacks are downloaded.
     pub base: Option<Uuid>,
-    /// No sandbox waits for it.
-    pub is_background: bool,
+    /// Set if the download is for a ready pool: the bytes that it must leave free for the pinned volumes to grow.
+    pub headroom: Option<u64>,
 }
 
 /// The result of a step that succeeded.
@@ -141,6 +146,8 @@ pub(crate) enum Outcome {
         mounted: Mounted,
         /// The write counter, if the mount left the data as it was.
         clean_at: Option<u64>,
+        /// The file system was damaged, and was repaired before it was grown.
+        repaired: bool,
     },
     /// The copy has not changed since the head.
     Unchanged,
@@ -159,6 +166,8 @@ pub(crate) enum Outcome {
 pub(crate) enum Fault {
     /// The store is unreachable. A mount keeps waiting.
     Unavailable(String),
+    /// The disk has no room for a ready pool. A mount of the same checkpoint makes its own attempt.
+    NoSpace(String),
     /// A mount that depends on the step fails.
     Failed(MountError),
     Cancelled,

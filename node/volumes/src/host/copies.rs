@@ -5,6 +5,7 @@
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context, Result, bail, ensure};
@@ -12,11 +13,11 @@ use nix::mount::MntFlags;
 use sandkeeper_failpoints::{Bug, planted};
 use uuid::Uuid;
 
-use super::ext4::{self, Superblock};
+use super::ext4::{self, Change, Superblock};
 use super::layout::{Host, commit, reflink, remove, sync, unnamed_file};
-use super::storage::Space;
+use super::space::Space;
 use super::tools::LONG;
-use super::{freeze, loops};
+use super::{freeze, loops, lost_files};
 use crate::error::MountError;
 use crate::record::Record;
 use crate::step::{Capture, Mounted, Outcome, Snapshot, Source, Step};
@@ -45,12 +46,18 @@ impl Host {
             Step::Save(record) => self.save(record)?,
             Step::Remove(record) => {
                 self.forget(record.copy_id)?;
-                remove(&self.image(record.copy_id))?;
+                self.remove_image(&self.image(record.copy_id))?;
             }
-            Step::Evict(digest) => remove(&self.checkpoint_image(digest))?,
+            Step::Evict(digest) => self.remove_image(&self.checkpoint_image(digest))?,
             Step::Upload(_) | Step::Download(_) => bail!("a transfer needs the store"),
         }
         Ok(Outcome::Done)
+    }
+
+    fn remove_image(&self, image: &Path) -> Result<()> {
+        remove(image)?;
+        self.ledger.lock().has_removed = true;
+        Ok(())
     }
 
     fn forget(&self, copy_id: Uuid) -> Result<()> {
@@ -67,7 +74,7 @@ impl Host {
             return Ok(Outcome::StorageFailed);
         }
         let used = mounted.iter().filter_map(|id| Some((*id, Space::of(&self.data(*id)).ok()?.used)));
-        Ok(Outcome::Measured { shortfall: Space::of(&self.dir)?.shortfall(), used: used.collect() })
+        Ok(Outcome::Measured { shortfall: self.space()?.shortfall(), used: used.collect() })
     }
 
     fn create(&self, record: &Record, source: &Source) -> Result<Outcome> {
@@ -104,11 +111,15 @@ impl Host {
         }
         self.save(&Record { matches: None, ..record.clone() })?;
         let is_too_small = fs::metadata(&image)?.len() < record.size_bytes;
+        let mut repaired = false;
         if is_too_small {
             self.ensure_released(record)?;
             let grown = self.temp_file();
             reflink(&image, grown.path())?;
-            ext4::grow(&self.tools, grown.path(), record.size_bytes)?;
+            repaired = ext4::grow(&self.tools, grown.path(), record.size_bytes)?;
+            if repaired {
+                self.save_repaired(record)?;
+            }
             commit(grown.path(), &image)?;
         }
         let was_mounted = loops::is_mounted(&self.mount_point(record.copy_id))?;
@@ -120,15 +131,22 @@ impl Host {
             }
             ensure!(fs::symlink_metadata(&data)?.is_dir(), "it is not a directory");
             let is_new = fs::read_dir(&data)?.next().is_none();
-            let is_unchanged = record.matches.is_some() && !is_too_small;
+            let has_moved =
+                !was_mounted && lost_files::expose(&self.mount_point(record.copy_id), &data, record);
+            let is_unchanged = record.matches.is_some() && !is_too_small && !has_moved;
             let clean_at = if is_unchanged { self.baseline(record.copy_id)? } else { None };
-            Ok(Outcome::Mounted { mounted: Mounted { path: data.clone(), is_new }, clean_at })
+            Ok(Outcome::Mounted { mounted: Mounted { path: data.clone(), is_new }, clean_at, repaired })
         };
         let prepared = prepare().with_context(|| format!("cannot prepare {}", data.display()));
         if prepared.is_err() && !was_mounted {
             loops::unmount(&self.mount_point(record.copy_id), MntFlags::MNT_DETACH)?;
         }
         prepared
+    }
+
+    /// Stores the fact of a repair before its result replaces the image, so that a restart cannot hide it.
+    fn save_repaired(&self, record: &Record) -> Result<()> {
+        self.save(&Record { matches: None, repaired: true, ..record.clone() })
     }
 
     /// The write counter of a copy that was just mounted.
@@ -179,7 +197,8 @@ impl Host {
     fn capture(&self, capture: &Capture) -> Result<Outcome> {
         let copy_id = capture.record.copy_id;
         let (image, data) = (self.image(copy_id), self.data(copy_id));
-        let mut snapshot = Snapshot { file: self.temp_file(), ..Snapshot::default() };
+        let mut snapshot =
+            Snapshot { file: self.temp_file(), repaired: capture.record.repaired, ..Snapshot::default() };
         let (clone, mut time) = (snapshot.file.path(), SystemTime::now());
         if !capture.mounted {
             self.ensure_released(&capture.record)?;
@@ -188,7 +207,12 @@ impl Host {
             }
             reflink(&image, clone)?;
             // The copy must equal its checkpoint, so it gets the same repairs.
-            if ext4::make_consistent(&self.tools, clone)? {
+            let change = ext4::make_consistent(&self.tools, clone)?;
+            if change == Change::Repaired {
+                self.save_repaired(&capture.record)?;
+                snapshot.repaired = true;
+            }
+            if change != Change::None {
                 let repaired = self.temp_file();
                 reflink(clone, repaired.path())?;
                 commit(repaired.path(), &image)?;
@@ -201,11 +225,12 @@ impl Host {
             if counter.is_some() && counter == capture.clean_at {
                 return Ok(Outcome::Unchanged);
             }
+            freeze::prepare(&self.tools, &image, clone)?;
             let began = Instant::now();
             time = SystemTime::now();
             snapshot.clean_at = freeze::clone_frozen(&self.tools, &data, &image, clone)?;
             snapshot.frozen = began.elapsed();
-            ext4::make_consistent(&self.tools, clone)?;
+            snapshot.repaired |= ext4::make_consistent(&self.tools, clone)? == Change::Repaired;
         }
         snapshot.time = unix_nanos(time);
         snapshot.used_bytes = Superblock::read(clone)?.map_or(0, |superblock| superblock.used_bytes);

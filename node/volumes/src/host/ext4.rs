@@ -73,16 +73,25 @@ fn check(tools: &Tools, image: &Path, options: &str) -> Result<bool> {
     }
 }
 
-/// Replays the journal that a crash left, and frees the deleted files that were still open. Returns whether the
-/// image has changed.
-pub(super) fn make_consistent(tools: &Tools, image: &Path) -> Result<bool> {
+/// What `make_consistent` has done to an image.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Change {
+    None,
+    /// Only what follows any crash.
+    Recovered,
+    /// The file system was damaged, and files may be lost.
+    Repaired,
+}
+
+/// Replays the journal that a crash left, and frees the deleted files that were still open.
+pub(super) fn make_consistent(tools: &Tools, image: &Path) -> Result<Change> {
     if Superblock::read(image)?.is_some_and(|superblock| superblock.is_clean) {
-        return Ok(false);
+        return Ok(Change::None);
     }
-    if !check(tools, image, "-p")? {
-        repair(tools, image)?;
+    if check(tools, image, "-p")? {
+        return Ok(Change::Recovered);
     }
-    Ok(true)
+    repair(tools, image).map(|()| Change::Repaired)
 }
 
 /// Makes every repair, including those that move damaged files to `lost+found`.
@@ -95,12 +104,13 @@ fn repair(tools: &Tools, image: &Path) -> Result<()> {
         .into())
 }
 
-/// Grows an image in place. An interruption can damage it, so pass a clone.
-pub(super) fn grow(tools: &Tools, image: &Path, size: u64) -> Result<()> {
-    if !check(tools, image, "-fp")? {
+/// Grows an image in place. An interruption can damage it, so pass a clone. Returns whether it needed a repair.
+pub(super) fn grow(tools: &Tools, image: &Path, size: u64) -> Result<bool> {
+    let is_damaged = !check(tools, image, "-fp")?;
+    if is_damaged {
         repair(tools, image)?;
     }
     set_len(image, size)?;
     // The check has just run. Without -f, resize2fs would compare its time with the clock of another machine.
-    tools.run(LONG, &["resize2fs", "-f"], &[image]).map(drop)
+    tools.run(LONG, &["resize2fs", "-f"], &[image]).map(|_| is_damaged)
 }

@@ -3,13 +3,17 @@
 //! Neither image is written while it exists. If both map an offset to the same disk block, they have the same
 //! data there.
 
+use std::io::Read;
 use std::ops::Range;
 use std::path::Path;
+use std::process::Stdio;
 
 use super::layout::Host;
-use super::tools::SHORT;
+use super::tools::{SHORT, Tools};
 
 const BLOCK: u64 = 4096;
+/// The most output of `filefrag` that is read, which is about 400,000 extents. An image with more gives no hint.
+const MAX_LISTING_BYTES: usize = 32 << 20;
 
 /// Consecutive blocks of a file.
 #[derive(Debug, PartialEq, Eq)]
@@ -22,11 +26,30 @@ struct Extent {
 impl Host {
     /// The byte ranges in which `snapshot` may differ from a checkpoint image. `None` if they are unknown.
     pub(crate) fn changes(&self, digest: &str, snapshot: &Path) -> Option<Vec<Range<u64>>> {
-        let extents = |image: &Path| parse(&self.tools.run(SHORT, &["filefrag", "-esb4096"], &[image]).ok()?);
+        let extents = |image: &Path| parse(&read_listing(&self.tools, image, MAX_LISTING_BYTES)?);
         let base = self.checkpoint_image(digest);
         base.exists().then_some(())?;
         Some(differences(&extents(&base)?, &extents(snapshot)?))
     }
+}
+
+/// Whether an image has about 1,000 extents or more. The total that `filefrag` prints cannot tell, because it counts
+/// extents as one if they are adjacent on the disk.
+pub(super) fn is_fragmented(tools: &Tools, image: &Path) -> bool {
+    const BYTES: usize = 64 << 10;
+    read_listing(tools, image, BYTES).is_some_and(|text| text.len() == BYTES)
+}
+
+/// The output of `filefrag`, cut off after `max_bytes`.
+fn read_listing(tools: &Tools, image: &Path, max_bytes: usize) -> Option<String> {
+    let mut command = tools.untimed("timeout").ok()?;
+    command.args(["--foreground", "--signal=KILL", &SHORT.as_secs().to_string(), "filefrag", "-esb4096"]);
+    let mut child = command.arg(image).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().ok()?;
+    // Closing the pipe ends a program that has more to write.
+    let mut text = String::new();
+    let read =
+        child.stdout.take().and_then(|pipe| pipe.take(max_bytes as u64).read_to_string(&mut text).ok());
+    (child.wait().ok()?.success() || read == Some(max_bytes)).then_some(text).filter(|_| read.is_some())
 }
 
 /// Parses the output of `filefrag -e`. Anything unexpected gives `None`.

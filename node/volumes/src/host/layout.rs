@@ -16,9 +16,11 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
+use parking_lot::Mutex;
 use rustix::fs::{Mode, OFlags};
 use uuid::Uuid;
 
+use super::ledger::Ledger;
 use super::tools::Tools;
 use crate::record::Record;
 use crate::temp_file::TempFile;
@@ -28,11 +30,12 @@ use crate::temp_file::TempFile;
 pub(crate) struct Host {
     pub(super) dir: PathBuf,
     pub(super) tools: Tools,
+    pub(super) ledger: Mutex<Ledger>,
 }
 
 impl Host {
     pub(crate) fn new(dir: &Path) -> io::Result<Self> {
-        Ok(Self { dir: std::path::absolute(dir)?, tools: Tools::default() })
+        Ok(Self { dir: std::path::absolute(dir)?, tools: Tools::default(), ledger: Mutex::default() })
     }
 
     /// Creates the directory, which only root may enter, and locks it.

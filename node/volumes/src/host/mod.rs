@@ -5,12 +5,15 @@ mod ext4;
 mod extents;
 mod freeze;
 mod layout;
+mod ledger;
 mod loops;
+mod lost_files;
 mod recovery;
+mod space;
 mod storage;
 mod tools;
 
 pub(crate) use layout::Host;
 pub use recovery::clean_up;
-pub use storage::default_capacity;
+pub use space::default_capacity;
 pub use tools::supported;

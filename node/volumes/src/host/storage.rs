@@ -1,57 +1,16 @@
-//! The image directory, which needs reflinks, and the disk space below it.
+//! The image directory, which needs reflinks.
 
 use std::fs;
-use std::io::{self, ErrorKind};
 use std::path::Path;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use nix::mount::MntFlags;
 use rustix::io::Errno;
 
 use super::layout::{Host, commit, list, remove, split_name, sync, unnamed_file};
+use super::space::Space;
 use super::tools::SHORT;
 use super::{ext4, loops};
-
-/// A volume can take three times its size: its image, its last checkpoint and a snapshot that is being uploaded.
-/// With a quarter of the disk as the capacity, that leaves a quarter for everything else.
-const CAPACITY_DIVISOR: u64 = 4;
-/// Caches are evicted while less than a tenth of the disk, and less than this, is free.
-const MAX_RESERVE: u64 = 10 << 30;
-/// No volume is created or downloaded if that would leave less than this free.
-const MIN_FREE: u64 = 64 << 20;
-
-/// The size of a file system and its free space, in bytes.
-pub(super) struct Space {
-    pub total: u64,
-    pub free: u64,
-    pub used: u64,
-}
-
-impl Space {
-    pub(super) fn of(path: &Path) -> io::Result<Self> {
-        let found = rustix::fs::statvfs(path)?;
-        let bytes = |blocks: u64| blocks.saturating_mul(found.f_frsize);
-        let used = bytes(found.f_blocks.saturating_sub(found.f_bfree));
-        Ok(Self { total: bytes(found.f_blocks), free: bytes(found.f_bavail), used })
-    }
-
-    /// The bytes that the file system lacks to have its reserve free.
-    pub(super) fn shortfall(&self) -> u64 {
-        (self.total / 10).min(MAX_RESERVE).saturating_sub(self.free)
-    }
-}
-
-/// The capacity for volumes in `dir` if none is configured: a quarter of its file system, in whole MiB. The
-/// directory need not exist.
-pub fn default_capacity(dir: &Path) -> io::Result<u64> {
-    for ancestor in std::path::absolute(dir)?.ancestors() {
-        match Space::of(ancestor) {
-            Err(error) if error.kind() == ErrorKind::NotFound => {}
-            space => return Ok((space?.total / CAPACITY_DIVISOR) >> 20 << 20),
-        }
-    }
-    Err(ErrorKind::NotFound.into())
-}
 
 fn has_reflinks(dir: &Path) -> bool {
     unnamed_file(dir).and_then(|source| rustix::fs::ioctl_ficlone(unnamed_file(dir)?, source)).is_ok()
@@ -99,8 +58,9 @@ impl Host {
         } else if fs::metadata(&file)?.len() < size {
             ext4::set_len(&file, size)?;
         }
-        // "nouuid" allows a copy of the directory on the same machine.
-        loops::mount(&self.tools, &file, &images, "xfs", "discard,noatime,nodev,nosuid,nouuid")?;
+        // "nouuid" allows a copy of the directory on the same machine. With "discard", deleting a fragmented image
+        // would stall the file system for minutes, so `trim` returns the free space instead.
+        loops::mount(&self.tools, &file, &images, "xfs", "noatime,nodev,nosuid,nouuid")?;
         if Space::of(&images)?.total < size / 10 * 9
             && let Err(error) = self.tools.run(SHORT, &["xfs_growfs", "-d"], &[&images])
         {
@@ -127,21 +87,9 @@ impl Host {
     pub(super) fn close(&self) -> Result<()> {
         self.sweep()?;
         if self.backing_file().try_exists()? {
+            self.trim();
             loops::unmount(&self.images(), MntFlags::empty())?;
         }
-        Ok(())
-    }
-
-    /// Fails unless the disk has room for `bytes` more.
-    pub(crate) fn ensure_space(&self, bytes: u64) -> Result<()> {
-        let (free, needed) = (Space::of(&self.dir)?.free, bytes.saturating_add(MIN_FREE));
-        ensure!(
-            free >= needed,
-            "the disk of {} has {} MiB free, and the volume needs {} MiB; free some space",
-            self.dir.display(),
-            free >> 20,
-            needed >> 20
-        );
         Ok(())
     }
 }

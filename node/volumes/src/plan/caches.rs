@@ -27,11 +27,35 @@ impl State {
             None => Some(Step::Download(Download {
                 checkpoint: reference(checkpoint),
                 base: None,
-                is_background: true,
+                headroom: Some(self.unallocated_bytes(plan)),
             })),
             Some(clones) => (clones.len() < plan.wanted_clones(&checkpoint.digest))
                 .then(|| Step::Prepare(checkpoint.digest.clone())),
         })
+    }
+
+    /// The bytes by which the pinned volumes can still grow on the disk.
+    fn unallocated_bytes(&self, plan: &Plan) -> u64 {
+        let unallocated = plan.assignments.values().map(|assignment| {
+            let used =
+                self.copy_for(assignment).map(|copy| copy.used_bytes.unwrap_or(copy.record.used_bytes));
+            assignment.size_bytes.saturating_sub(used.unwrap_or(0))
+        });
+        unallocated.fold(0, u64::saturating_add)
+    }
+
+    /// Cancels the downloads that no sandbox waits for.
+    pub(super) fn cancel_pool_downloads(&self) {
+        for running in self.running.values() {
+            if matches!(&running.step, Step::Download(download) if !self.is_awaited(download)) {
+                running.cancel.cancel();
+            }
+        }
+    }
+
+    pub(super) fn is_awaited(&self, download: &Download) -> bool {
+        let mut heads = self.awaited().filter_map(|assignment| assignment.head.as_ref());
+        heads.any(|head| head.digest == download.checkpoint.digest)
     }
 
     /// Removes the least recently attached cached copies until the rest fit.
@@ -59,12 +83,13 @@ impl State {
         steps
     }
 
-    /// Deletes the checkpoint images that nothing refers to.
+    /// Deletes the checkpoint images that nothing refers to. While the disk is short of space and no cached copy is
+    /// left to evict, it also deletes the images of ready pools, one at a time.
     pub(super) fn image_evictions(&self, plan: &Plan) -> Vec<Step> {
         let heads = plan.assignments.values().filter_map(|assignment| assignment.head.as_ref());
         let pools = plan.pools.iter().filter_map(|pool| pool.checkpoint.as_ref());
         let offered = self.copies.values().filter_map(|copy| copy.finished.as_ref()?.checkpoint.as_ref());
-        let mut needed: BTreeSet<_> = heads.chain(pools).chain(offered).map(|found| &found.digest).collect();
+        let mut needed: BTreeSet<_> = heads.chain(offered).map(|found| &found.digest).collect();
         for copy in self.copies.values() {
             needed.extend(copy.record.matches.as_ref().map(|checkpoint| &checkpoint.digest));
             needed.extend(copy.origin.as_ref().filter(|_| self.shortfall == 0));
@@ -73,6 +98,17 @@ impl State {
             Step::Create(_, Source::Image(digest)) => Some(digest),
             _ => None,
         }));
+        let mut pools: BTreeSet<_> = pools.map(|checkpoint| &checkpoint.digest).collect();
+        let is_evicting = self.running.values().any(|running| matches!(running.step, Step::Evict(_)));
+        if self.shortfall > 0
+            && !is_evicting
+            && self.cache_evictions(plan).is_empty()
+            && let Some(digest) =
+                self.images.keys().find(|digest| pools.contains(digest) && !needed.contains(digest))
+        {
+            pools.remove(digest);
+        }
+        needed.extend(pools);
         self.images.keys().filter(|digest| !needed.contains(digest)).cloned().map(Step::Evict).collect()
     }
 }

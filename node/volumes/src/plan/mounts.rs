@@ -137,6 +137,6 @@ impl State {
         }
         let base = older().filter(|copy| !copy.mounted).max_by_key(|copy| copy.record.pin);
         let base = base.map(|copy| copy.record.copy_id);
-        Step::Download(Download { checkpoint: reference(head), base, is_background: false })
+        Step::Download(Download { checkpoint: reference(head), base, headroom: None })
     }
 }

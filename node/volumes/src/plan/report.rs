@@ -54,7 +54,11 @@ impl State {
             Some(copy) if copy.unsaved => false,
             Some(LocalCopy { finished: Some(finished), .. }) => {
                 let offer = finished.purpose.offer.clone()?;
-                return Some(CheckpointOffer { checkpoint: finished.checkpoint.clone(), ..offer });
+                return Some(CheckpointOffer {
+                    checkpoint: finished.checkpoint.clone(),
+                    repaired: finished.repaired,
+                    ..offer
+                });
             }
             Some(copy) => plan.has_store() && copy.record.matches_head(assignment),
             None => !assignment.copy_expected,

@@ -86,6 +86,7 @@ pub(super) fn unchanged_offer(assignment: &VolumeAssignment, mounted: bool) -> C
         checkpoint: None,
         checkpoint_request: assignment.checkpoint_request,
         is_final: assignment.detached && !mounted,
+        repaired: false,
     }
 }
 
@@ -103,6 +104,7 @@ pub(super) enum User {
 pub(super) struct Finished {
     pub purpose: Purpose,
     pub checkpoint: Option<Checkpoint>,
+    pub repaired: bool,
 }
 
 /// An image of a volume on this agent.
@@ -117,6 +119,8 @@ pub(crate) struct LocalCopy {
     pub(super) clean: Option<(String, u64)>,
     /// When the copy was last examined for changes.
     pub(super) examined: Instant,
+    /// How long that froze the file system, or may have if it failed.
+    pub(super) frozen: Duration,
     pub(super) upload: Option<Arc<Upload>>,
     /// The copy has been neither mounted nor unmounted since the snapshot of `upload` was taken.
     pub(super) is_undisturbed: bool,
@@ -135,6 +139,7 @@ impl LocalCopy {
             user: if mounted { User::Unknown } else { User::None },
             clean: None,
             examined: now,
+            frozen: Duration::ZERO,
             upload: None,
             is_undisturbed: false,
             finished: None,
@@ -157,6 +162,7 @@ pub(super) struct Waiter {
 pub(crate) struct Running {
     pub step: Step,
     pub store_url: String,
+    pub began: Instant,
     pub progress: Progress,
     /// Only transfers can be cancelled.
     pub cancel: CancellationToken,

@@ -13,6 +13,8 @@ const MEASURE_INTERVAL: Duration = Duration::from_secs(2);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 /// The same, if the directory holds nothing that would make a later start faster.
 const EMPTY_TIMEOUT: Duration = Duration::from_secs(2);
+/// After a freeze, a volume runs for this many times as long before the agent freezes it again.
+const FREEZE_SPACING: u32 = 10;
 
 /// Each class of steps has its own concurrency limit, so that no class delays another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,6 +26,7 @@ enum Class {
     PoolDownload,
     Upload,
     PeriodicUpload,
+    SalvageUpload,
 }
 
 impl Class {
@@ -31,9 +34,10 @@ impl Class {
         match step {
             Step::Create(..) | Step::Mount(_) | Step::Unmount(_) | Step::Save(_) => Self::Mount,
             Step::Capture(_) => Self::Capture,
-            Step::Download(download) if download.is_background => Self::PoolDownload,
+            Step::Download(download) if download.headroom.is_some() => Self::PoolDownload,
             Step::Download(_) => Self::Download,
             Step::Upload(upload) if upload.purpose.is_periodic() => Self::PeriodicUpload,
+            Step::Upload(upload) if upload.purpose.offer.is_none() => Self::SalvageUpload,
             Step::Upload(_) => Self::Upload,
             _ => Self::Housekeeping,
         }
@@ -44,8 +48,8 @@ impl Class {
             Self::Mount => 16,
             Self::Capture | Self::Housekeeping => 4,
             Self::Download => 3,
-            Self::Upload | Self::PeriodicUpload => 2,
-            Self::PoolDownload => 1,
+            Self::Upload | Self::PeriodicUpload => 8,
+            Self::PoolDownload | Self::SalvageUpload => 1,
         }
     }
 }
@@ -93,7 +97,7 @@ impl State {
     }
 
     fn is_measurement_due(&self, now: Instant) -> bool {
-        self.is_open && !self.stopping && !self.copies.is_empty() && now >= self.measured + MEASURE_INTERVAL
+        self.is_open && !self.stopping && now >= self.measured + MEASURE_INTERVAL
     }
 
     fn can_start(&self, step: &Step, now: Instant) -> bool {
@@ -112,6 +116,8 @@ impl State {
         }
         let running = self.running.values().map(|running| &running.step);
         let mut keys: BTreeSet<_> = wanted.iter().chain(running).map(Step::key).collect();
+        // The status shows a failed capture until the next attempt.
+        keys.extend(self.copies.iter().filter(|(_, copy)| copy.mounted).map(|(id, _)| Key::Capture(*id)));
         if !self.is_open && !wanted.is_empty() {
             keys.insert(Key::Open);
         }
@@ -156,7 +162,8 @@ impl State {
                     (!self.helps_start(plan, &copy.record)).then(|| Step::Remove(copy.record.clone())),
                 );
             } else if copy.mounted || !is_awaited(&copy) {
-                steps.extend(capture_step(plan, copy, now));
+                let has_failed = self.failures.contains_key(&Key::Capture(copy.record.copy_id));
+                steps.extend(capture_step(plan, copy, has_failed, now));
             }
         }
         steps.extend(self.pool_steps(plan));
@@ -166,12 +173,15 @@ impl State {
     }
 }
 
-fn capture_step(plan: &Plan, copy: &LocalCopy, now: Instant) -> Option<Step> {
+fn capture_step(plan: &Plan, copy: &LocalCopy, has_failed: bool, now: Instant) -> Option<Step> {
     let purpose = plan.purpose_for(copy).filter(|_| copy.finished.is_none())?;
     if plan.assignment_of(&copy.record).is_some_and(|assignment| copy.record.matches_head(assignment)) {
         return None;
     }
-    if purpose.is_periodic() && now.duration_since(copy.examined) < plan.interval {
+    let (waited, spacing) = (now.duration_since(copy.examined), copy.frozen * FREEZE_SPACING);
+    if purpose.is_periodic() && waited < plan.interval.max(spacing)
+        || has_failed && copy.mounted && waited < spacing
+    {
         return None;
     }
     let clean = copy.clean.as_ref().zip(purpose.parent.as_ref());

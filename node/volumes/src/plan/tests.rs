@@ -105,7 +105,9 @@ impl Bench {
                         continue;
                     }
                     Step::Open => Outcome::Opened(Vec::new()),
-                    Step::Mount(_) => Outcome::Mounted { mounted: Mounted::default(), clean_at: Some(0) },
+                    Step::Mount(_) => {
+                        Outcome::Mounted { mounted: Mounted::default(), clean_at: Some(0), repaired: false }
+                    }
                     Step::Capture(capture) if capture.clean_at.is_some() => Outcome::Unchanged,
                     Step::Capture(capture) => Outcome::Captured(Snapshot {
                         clean_at: capture.mounted.then_some(0),
@@ -327,18 +329,18 @@ fn a_new_pin_reuses_only_a_copy_that_matches_the_head() {
 #[test]
 fn periodic_uploads_do_not_delay_a_download_or_a_final_upload() {
     let mut bench = Bench::attached();
-    for id in ["b", "c", "d", "e"] {
+    for id in ["b", "c", "d", "e", "g", "h", "i", "j", "k"] {
         bench.change(|plan| plan.assignments.push(assignment(id)));
         bench.mount(id, 1).unwrap().unwrap();
     }
     bench.change(|plan| plan.assignments[0].detached = true);
     bench.state.copies.values_mut().find(|copy| copy.record.volume_id == "a").unwrap().examined += INTERVAL;
     bench.wait(INTERVAL);
-    assert_eq!(bench.transfers.len(), 2);
+    assert_eq!(bench.transfers.len(), 8);
     bench.detach();
     bench.change(|plan| plan.assignments.push(with_head("f", "c1")));
     bench.mount("f", 1);
-    assert_eq!(bench.transfers.len(), 4);
+    assert_eq!(bench.transfers.len(), 10);
 }
 
 #[test]
@@ -378,4 +380,84 @@ fn an_inventory_fits_into_a_message_and_has_every_assigned_copy() {
     assert!(copies.len() < records.len() && offers.len() == 512);
     assert!(offers.iter().all(|offer| copies[..512].iter().any(|copy| copy.volume_id == offer.volume_id)));
     assert!(VolumeInventory { copies, offers, ..VolumeInventory::default() }.encoded_len() < 1 << 20);
+}
+
+#[test]
+fn salvage_uploads_run_one_at_a_time_and_do_not_delay_a_final_upload() {
+    let mut bench = Bench::attached();
+    for record in ["b", "c", "d"].map(|id| record(&assignment(id))) {
+        bench.plan.orders.push(order(&record, CopyAction::Salvage));
+        bench.state.copies.insert(record.copy_id, LocalCopy::new(record, false, bench.now));
+    }
+    bench.change(|_| {});
+    assert_eq!(bench.transfers.len(), 1);
+    assert!(matches!(bench.detach().last(), Some(Step::Upload(upload)) if upload.record.volume_id == "a"));
+}
+
+/// Lets the next periodic capture take 30 seconds and end with `result`.
+fn slow_capture(result: Result<Outcome, Fault>) -> Bench {
+    let mut bench = Bench::attached();
+    bench.now += INTERVAL;
+    let mut started = bench.state.start_steps(bench.now);
+    let capture = started.pop().unwrap();
+    assert!(matches!(capture.step, Step::Capture(_)));
+    bench.now += Duration::from_secs(30);
+    bench.state.finish(capture, result, bench.now);
+    bench
+}
+
+#[test]
+fn a_failed_capture_shows_its_error_and_delays_all_but_the_final_checkpoint() {
+    let failed = || slow_capture(Err(anyhow::anyhow!("timed out").into()));
+    let mut bench = failed();
+    bench.change(|plan| plan.assignments[0].checkpoint_request = 1);
+    assert!(bench.wait(Duration::from_secs(299)).is_empty());
+    assert_eq!(bench.state.status().activities[0].transfer.as_ref().unwrap().error, "timed out");
+    assert!(matches!(bench.wait(Duration::from_secs(1))[..], [Step::Capture(_), Step::Upload(_)]));
+
+    let mut bench = failed();
+    assert!(bench.wait(INTERVAL).is_empty());
+    assert!(matches!(bench.detach()[..], [Step::Unmount(_), Step::Capture(_), Step::Upload(_)]));
+}
+
+#[test]
+fn a_long_freeze_delays_only_the_next_periodic_checkpoint() {
+    for (request, seconds) in [(0, 200), (1, 0)] {
+        let snapshot = Snapshot { frozen: Duration::from_secs(20), ..Snapshot::default() };
+        let mut bench = slow_capture(Ok(Outcome::Captured(snapshot)));
+        bench.run();
+        bench.uploaded("c1");
+        bench.plan.assignments[0].checkpoint_request = request;
+        let mut steps = bench.change(|plan| plan.assignments[0].head = Some(checkpoint("c1")));
+        let mut waited = 0;
+        while steps.is_empty() && waited < 1_000 {
+            (steps, waited) = (bench.wait(Duration::from_secs(1)), waited + 1);
+        }
+        assert_eq!(waited, seconds);
+    }
+}
+
+#[test]
+fn a_shortfall_cancels_the_download_of_a_ready_pool_and_evicts_as_many_as_it_needs() {
+    let mut bench = Bench::new(&[], false);
+    let pool =
+        |id: &str| ReadyPool { snapshot_id: id.to_owned(), checkpoint: Some(checkpoint(id)), clones: 0 };
+    bench.change(|plan| {
+        (plan.pools, plan.assignments) = (["x", "y", "z"].map(pool).into(), vec![assignment("a")])
+    });
+    for _ in 0..2 {
+        assert!(
+            matches!(&bench.transfers[0].step, Step::Download(download) if download.headroom == Some(100))
+        );
+        bench.end_transfer(Ok(Outcome::Done));
+        bench.run();
+    }
+    bench.now += INTERVAL;
+    let measure = bench.state.start_steps(bench.now).remove(0);
+    bench.state.finish(measure, Ok(Outcome::Measured { shortfall: 5, used: Vec::new() }), bench.now);
+    assert!(bench.transfers[0].cancel.is_cancelled());
+    assert!(matches!(bench.run()[..], [Step::Evict(_)]));
+
+    bench.end_transfer(Err(Fault::NoSpace("full".to_owned())));
+    assert_eq!(bench.state.status().activities[3].transfer.as_ref().unwrap().error, "full");
 }

@@ -10,12 +10,12 @@ use tokio_util::sync::CancellationToken;
 use super::state::{Failure, Finished, LocalCopy, Plan, Running, State};
 use crate::error::MountError;
 use crate::record::{Record, reference};
-use crate::step::{Fault, Lane, Outcome, Purpose, Source, Step, Upload};
+use crate::step::{FREEZE_TIMEOUT, Fault, Lane, Outcome, Purpose, Source, Step, Upload};
 
 const FIRST_RETRY: Duration = Duration::from_millis(100);
 const MAX_RETRY: Duration = Duration::from_secs(5);
-/// The delay before a ready pool tries a damaged checkpoint again.
-const DAMAGE_RETRY: Duration = Duration::from_secs(60);
+/// The delay before a ready pool tries again after it found a damaged checkpoint or too little space.
+const POOL_RETRY: Duration = Duration::from_secs(60);
 
 /// Whether the leader would still record an upload that was captured for `old`, given what a capture would be
 /// for now. It records an upload from an earlier attachment, but does not unpin the volume for it.
@@ -56,6 +56,12 @@ impl State {
             }
             if copy.upload.is_none() && copy.finished.is_none() {
                 continue;
+            }
+            let head = plan.assignment_of(&copy.record).and_then(|assignment| assignment.head.as_ref());
+            let reported = copy.finished.as_ref().filter(|finished| finished.repaired);
+            let reported = reported.and_then(|finished| finished.checkpoint.as_ref());
+            if copy.record.repaired && reported.zip(head).is_some_and(|(own, head)| own.name == head.name) {
+                (copy.record.repaired, copy.unsaved) = (false, true);
             }
             let now = plan.purpose_for(copy).filter(|_| !self.stopping);
             // An upload that is not running gives way to a capture that also fulfils a newer request.
@@ -112,8 +118,13 @@ impl State {
             _ => {}
         }
         let store_url = self.plan.as_ref().map(|plan| plan.store_url.clone()).unwrap_or_default();
-        let running =
-            Running { step, store_url, progress: Progress::default(), cancel: CancellationToken::new() };
+        let running = Running {
+            step,
+            store_url,
+            began: now,
+            progress: Progress::default(),
+            cancel: CancellationToken::new(),
+        };
         self.running.insert(running.step.lane(), running.clone());
         Some(running)
     }
@@ -137,9 +148,21 @@ impl State {
             }
             Err(Fault::Cancelled) => None,
             Err(Fault::Unavailable(error)) => Some(error),
+            Err(Fault::NoSpace(error)) => {
+                if matches!(&step, Step::Download(download) if !self.is_awaited(download)) {
+                    delay = POOL_RETRY;
+                }
+                Some(error)
+            }
             Err(Fault::Failed(error)) => {
-                if matches!((&step, &error), (Step::Download(d), MountError::Volume(_)) if d.is_background) {
-                    delay = DAMAGE_RETRY;
+                if let Step::Capture(capture) = &step
+                    && let Some(copy) = self.copies.get_mut(&capture.record.copy_id)
+                {
+                    (copy.examined, copy.frozen) = (now, now.duration_since(done.began).min(FREEZE_TIMEOUT));
+                }
+                if matches!((&step, &error), (Step::Download(d), MountError::Volume(_)) if d.headroom.is_some())
+                {
+                    delay = POOL_RETRY;
                 }
                 self.fail_waiters(&step, &error);
                 Some(error.to_string())
@@ -185,6 +208,9 @@ impl State {
             (Step::Close, _) | (_, Outcome::StorageFailed) => self.is_open = false,
             (_, Outcome::Measured { shortfall, used }) => {
                 self.shortfall = shortfall;
+                if shortfall > 0 {
+                    self.cancel_pool_downloads();
+                }
                 for (id, bytes) in used {
                     self.copies.entry(id).and_modify(|copy| copy.used_bytes = Some(bytes));
                 }
@@ -196,7 +222,8 @@ impl State {
                 let copy = LocalCopy { unsaved: true, origin, ..LocalCopy::new(record, false, now) };
                 self.copies.insert(copy.record.copy_id, copy);
             }
-            (Step::Mount(mut record), Outcome::Mounted { mounted, clean_at }) => {
+            (Step::Mount(mut record), Outcome::Mounted { mounted, clean_at, repaired }) => {
+                record.repaired |= repaired;
                 for waiter in self.waiters.values_mut() {
                     if waiter.volume_id == record.volume_id && waiter.attachment == record.attachment {
                         waiter.result.get_or_insert_with(|| Ok((record.copy_id, mounted.clone())));
@@ -218,16 +245,23 @@ impl State {
                 self.shortfall = self.shortfall.saturating_sub(record.used_bytes);
                 self.copies.remove(&record.copy_id);
             }
+            (Step::Evict(digest), _) => {
+                let mut pools = self.plan.as_ref()?.pools.iter().filter_map(|pool| pool.checkpoint.as_ref());
+                let freed = pools.find(|checkpoint| checkpoint.digest == digest)?.used_bytes;
+                self.shortfall = self.shortfall.saturating_sub(freed);
+            }
             (Step::Capture(capture), outcome) => {
                 let copy = self.copies.get_mut(&capture.record.copy_id)?;
                 let (record, purpose) = (capture.record, capture.purpose);
-                copy.examined = now;
+                (copy.examined, copy.frozen) = (now, Duration::ZERO);
                 if let Outcome::Captured(snapshot) = outcome {
+                    copy.frozen = snapshot.frozen;
+                    copy.record.repaired |= snapshot.repaired && !capture.mounted;
                     copy.used_bytes = Some(snapshot.used_bytes);
                     copy.is_undisturbed = true;
                     copy.upload = Some(Arc::new(Upload { record, purpose, snapshot, resume: None.into() }));
                 } else if !purpose.is_periodic() {
-                    copy.finished = Some(Finished { purpose, checkpoint: None });
+                    copy.finished = Some(Finished { purpose, checkpoint: None, repaired: false });
                 }
             }
             (Step::Upload(upload), Outcome::Uploaded { checkpoint, kept }) => {
@@ -263,7 +297,7 @@ impl LocalCopy {
             }
         }
         if checkpoint.is_some() || !purpose.is_periodic() {
-            self.finished = Some(Finished { purpose, checkpoint });
+            self.finished = Some(Finished { purpose, checkpoint, repaired: upload.snapshot.repaired });
         }
     }
 }

@@ -4,6 +4,8 @@ use std::fs::{self, File};
 use std::io::{ErrorKind, Write};
 use std::os::unix::fs::FileExt;
 use std::process::{Command, Stdio};
+use std::sync::mpsc::RecvTimeoutError;
+use std::time::Duration;
 
 use nix::mount::{MntFlags, umount2};
 
@@ -137,4 +139,36 @@ async fn the_mount_namespace_of_another_process_does_not_delay_the_final_checkpo
     assert_eq!(fixture.read(&last, "file").await, b"data");
     fixture.finish().await;
     other.wait().unwrap();
+}
+
+#[tokio::test]
+#[ignore = "needs root and a loop device"]
+async fn a_fragmented_volume_is_checkpointed_while_it_is_written() {
+    const BLOCKS: u64 = 1_500;
+    let mut fixture = Fixture::real().await;
+    fixture.switch_to_small_disk().await;
+    let file = File::create(fixture.mount().await.join("file")).unwrap();
+    file.write_all_at(&vec![0; BLOCKS as usize * 8192], 0).unwrap();
+    fixture.checkpoint().await.unwrap();
+    let write = move |round: u64, block: u64| file.write_all_at(&round.to_be_bytes(), block * 8192).unwrap();
+    (0..BLOCKS).for_each(|block| write(1, block));
+
+    // The writer numbers its rounds, so at any instant the blocks have at most two values, the higher one first.
+    let (running, stopped) = std::sync::mpsc::channel::<()>();
+    let writer = std::thread::spawn(move || {
+        for index in 2 * BLOCKS.. {
+            if stopped.recv_timeout(Duration::from_micros(100)) == Err(RecvTimeoutError::Disconnected) {
+                break;
+            }
+            write(index / BLOCKS, index % BLOCKS);
+        }
+    });
+    let checkpoint = fixture.checkpoint().await.unwrap();
+    drop(running);
+    writer.join().unwrap();
+    let content = fixture.read(&checkpoint, "file").await;
+    let rounds: Vec<_> =
+        content.chunks(8192).map(|block| u64::from_be_bytes(block[..8].try_into().unwrap())).collect();
+    let last = rounds[BLOCKS as usize - 1];
+    assert!(last >= 1 && rounds[0] <= last + 1 && rounds.is_sorted_by(|a, b| a >= b), "{rounds:?}");
 }

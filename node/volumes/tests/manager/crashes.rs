@@ -138,18 +138,12 @@ async fn the_journal_that_a_power_cut_left_is_replayed_before_the_upload() {
 #[ignore = "needs root and a loop device"]
 async fn synced_data_survives_a_shutdown_of_the_file_system_for_images() {
     let mut fixture = Fixture::real().await;
-    // This ext4 file system has no reflinks, so the agent creates its own XFS on every machine.
-    let (disk, agent) = (fixture.path("disk"), fixture.path("ext4"));
-    File::create(&disk).unwrap().set_len(1 << 30).unwrap();
-    fs::create_dir(&agent).unwrap();
-    run(Command::new("mkfs.ext4").arg("-q").arg(&disk));
-    run(Command::new("mount").args(["-o", "loop,noinit_itable"]).args([&disk, &agent]));
-    fixture.switch_to("ext4/volumes").await;
+    let agent = fixture.switch_to_small_disk().await;
     let file = fixture.mount().await.join("file");
     fs::write(&file, "synced").unwrap();
     File::open(&file).unwrap().sync_all().unwrap();
 
-    run(Command::new("xfs_io").args(["-xc", "shutdown"]).arg(agent.join("volumes/images")));
+    run(Command::new("xfs_io").args(["-xc", "shutdown"]).arg(agent.join("images")));
     let last = fixture.stop().await;
     assert_eq!(fixture.read(&last, "file").await, b"synced");
 }

@@ -91,6 +91,18 @@ impl Fixture {
         self.volumes = Volumes::open(Config::new(self.path(agent))).await.expect("the manager starts");
     }
 
+    /// Switches to an agent on its own disk of 1 GiB, and returns its directory. The disk has no reflinks, so the
+    /// agent creates its own XFS on every machine.
+    pub async fn switch_to_small_disk(&mut self) -> PathBuf {
+        let (disk, at) = (self.path("disk"), self.path("ext4"));
+        std::fs::File::create(&disk).and_then(|file| file.set_len(1 << 30)).expect("a sparse file");
+        std::fs::create_dir(&at).expect("a mount point");
+        run(Command::new("mkfs.ext4").arg("-q").arg(&disk));
+        run(Command::new("mount").args(["-o", "loop,noinit_itable"]).args([&disk, &at]));
+        self.switch_to("ext4/volumes").await;
+        at.join("volumes")
+    }
+
     pub fn volume(&mut self) -> &mut VolumeAssignment {
         &mut self.plan.assignments[0]
     }

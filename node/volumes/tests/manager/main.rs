@@ -4,3 +4,5 @@ mod checkpoints;
 mod crashes;
 mod fixture;
 mod moves;
+mod repairs;
+mod space;

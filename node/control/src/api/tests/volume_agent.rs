@@ -138,6 +138,7 @@ impl VolumeAgent {
             checkpoint: Some(checkpoint.clone()),
             checkpoint_request: assignment.checkpoint_request,
             is_final: assignment.detached,
+            repaired: false,
         };
         self.send_inventory(vec![copy], vec![offer]).await;
         self.until_plan(|plan| (!plan.assignments.contains(&assignment)).then_some(())).await;

@@ -101,7 +101,7 @@ fn offer(
         checkpoint,
         request: Timestamp(wire.checkpoint_request),
         is_final: wire.is_final,
-        repaired: false,
+        repaired: wire.repaired,
     }))
 }
 

@@ -58,6 +58,7 @@ fn wire_offer(offer: CheckpointOffer) -> v1::CheckpointOffer {
         checkpoint: offer.checkpoint.as_ref().map(checkpoint),
         checkpoint_request: offer.request.0,
         is_final: offer.is_final,
+        repaired: offer.repaired,
     }
 }
 

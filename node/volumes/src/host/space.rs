@@ -1,0 +1,151 @@
+//! The space on the disk below the image directory.
+
+use std::io::{self, ErrorKind};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+
+use super::layout::Host;
+use super::loops;
+use crate::temp_file::TempFile;
+
+/// The time between two trims.
+const TRIM_INTERVAL: Duration = Duration::from_secs(60);
+/// The same after a removal, or while the disk is short of space.
+const URGENT_TRIM_INTERVAL: Duration = Duration::from_secs(10);
+/// The next trim does what one that reaches this limit has left.
+const TRIM_TIMEOUT: Duration = Duration::from_secs(5);
+/// A volume can take three times its size: its image, its last checkpoint and a snapshot that is being uploaded.
+/// With a quarter of the disk as the capacity, that leaves a quarter for everything else.
+const CAPACITY_DIVISOR: u64 = 4;
+/// Caches are evicted while less than a tenth of the disk, and less than this, is free.
+const MAX_RESERVE: u64 = 10 << 30;
+/// No volume is created or downloaded if that would leave less than this free.
+const MIN_FREE: u64 = 64 << 20;
+
+/// The size of a file system and its free space, in bytes.
+pub(super) struct Space {
+    pub total: u64,
+    pub free: u64,
+    pub used: u64,
+}
+
+impl Space {
+    pub(super) fn of(path: &Path) -> io::Result<Self> {
+        let found = rustix::fs::statvfs(path)?;
+        let bytes = |blocks: u64| blocks.saturating_mul(found.f_frsize);
+        let used = bytes(found.f_blocks.saturating_sub(found.f_bfree));
+        Ok(Self { total: bytes(found.f_blocks), free: bytes(found.f_bavail), used })
+    }
+
+    fn reserve(&self) -> u64 {
+        (self.total / 10).min(MAX_RESERVE)
+    }
+
+    /// The bytes that the file system lacks to have its reserve free.
+    pub(super) fn shortfall(&self) -> u64 {
+        self.reserve().saturating_sub(self.free)
+    }
+}
+
+/// The capacity for volumes in `dir` if none is configured: a quarter of its file system, in whole MiB. The
+/// directory need not exist.
+pub fn default_capacity(dir: &Path) -> io::Result<u64> {
+    for ancestor in std::path::absolute(dir)?.ancestors() {
+        match Space::of(ancestor) {
+            Err(error) if error.kind() == ErrorKind::NotFound => {}
+            space => return Ok((space?.total / CAPACITY_DIVISOR) >> 20 << 20),
+        }
+    }
+    Err(ErrorKind::NotFound.into())
+}
+
+impl Host {
+    /// Measures the disk, after a trim if one is due.
+    pub(super) fn space(&self) -> io::Result<Space> {
+        let space = Space::of(&self.dir)?;
+        let interval = match (self.ledger.lock().has_removed, space.shortfall() > 0) {
+            // A shortfall that ignored the last eviction would cause another one.
+            (true, true) => Duration::ZERO,
+            (false, false) => TRIM_INTERVAL,
+            _ => URGENT_TRIM_INTERVAL,
+        };
+        if self.ledger.lock().trimmed.get_or_insert_with(Instant::now).elapsed() < interval {
+            return Ok(space);
+        }
+        self.trim();
+        Space::of(&self.dir)
+    }
+
+    /// Returns the free space of the agent's own XFS to the disk. XFS keeps the ranges below 1 MiB, and reuses them.
+    pub(super) fn trim(&self) {
+        let mut ledger = self.ledger.lock();
+        (ledger.trimmed, ledger.has_removed) = (Some(Instant::now()), false);
+        drop(ledger);
+        // On any other directory, `fstrim` would trim the machine's own file system.
+        let images = self.images();
+        if self.backing_file().exists()
+            && loops::is_mounted(&images).unwrap_or(false)
+            && let Err(error) = self.tools.run(TRIM_TIMEOUT, &["fstrim", "--minimum", "1M"], &[&images])
+        {
+            tracing::warn!("cannot return all free space of {} to the disk: {error:#}", images.display());
+        }
+    }
+
+    /// Fails unless the disk has room for `bytes` more.
+    pub(super) fn ensure_space(&self, bytes: u64) -> Result<()> {
+        self.ensure_free(self.space()?.free, bytes)
+    }
+
+    fn ensure_free(&self, free: u64, bytes: u64) -> Result<()> {
+        let needed = bytes.saturating_add(MIN_FREE);
+        ensure!(
+            free >= needed,
+            "the disk of {} has {} MiB free, and the volume needs {} MiB; free some space",
+            self.dir.display(),
+            free >> 20,
+            needed >> 20
+        );
+        Ok(())
+    }
+
+    /// Sets `bytes` aside for a download, for as long as `file` exists. With a `headroom`, that much and the disk's
+    /// reserve must remain free.
+    pub(crate) fn reserve(&self, file: &Arc<TempFile>, bytes: u64, headroom: Option<u64>) -> Result<()> {
+        let space = self.space()?;
+        let mut ledger = self.ledger.lock();
+        let free = space.free.saturating_sub(ledger.promised());
+        if let Some(headroom) = headroom {
+            ensure!(
+                free.saturating_sub(headroom) >= bytes.saturating_add(space.reserve()),
+                "the disk of {} has too little free space for this snapshot ({} MiB), its reserve ({} MiB) and the \
+                 growth of its volumes; free some space, or keep fewer snapshots ready",
+                self.dir.display(),
+                bytes.div_ceil(1 << 20),
+                space.reserve() >> 20
+            );
+        }
+        self.ensure_free(free, bytes)?;
+        ledger.downloads.push((Arc::downgrade(file), bytes));
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn two_downloads_cannot_count_on_the_same_space() {
+        let dir = tempfile::tempdir().unwrap();
+        let host = Host::new(dir.path()).unwrap();
+        let most = Space::of(dir.path()).unwrap().free / 3 * 2;
+        let [first, second] = [(); 2].map(|()| Arc::new(host.temp_file()));
+        host.reserve(&first, most, None).unwrap();
+        assert!(host.reserve(&second, most, None).is_err());
+        drop(first);
+        host.reserve(&second, most, None).unwrap();
+    }
+}
