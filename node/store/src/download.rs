@@ -1,11 +1,15 @@
 //! Downloads and verifies checkpoints.
 
+use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::{StreamExt, TryStreamExt, stream};
+use tokio::time::{Instant, sleep};
 use tracing::warn;
 
+use crate::buffers::Buffer;
 use crate::checkpoint::{Checkpoint, CheckpointRef};
 use crate::error::{Error, blocking};
 use crate::image::Image;
@@ -19,12 +23,19 @@ const CONCURRENT_READS: usize = 4;
 /// The most blocks that one blocking call handles. A cancelled download stops at the end of that call.
 const STEP_BLOCKS: usize = 64;
 
+/// A range is retried for this long after its first failure. A download that fails loses everything it has fetched.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
+const FIRST_RETRY: Duration = Duration::from_millis(100);
+const MAX_RETRY: Duration = Duration::from_secs(2);
+
 impl Store {
     /// Writes a checkpoint to the sparse file `destination`, and verifies every block. The file appears, or is
     /// replaced, only when it is complete and synced.
     ///
     /// Blocks that the local image `base` has at the same position are not fetched. They are verified too, so any
     /// image is a safe base, including `destination`. It must not change during the call.
+    ///
+    /// Once it has read the manifest, a download waits up to a minute at a time for an unavailable store.
     ///
     /// Besides the store's buffers, a download holds about 150 bytes for each block.
     pub async fn download(
@@ -79,12 +90,31 @@ impl Store {
             async move {
                 let start = u64::from(run[0].offset);
                 let length: u64 = run.iter().map(|block| u64::from(block.length)).sum();
-                let frames = self.backend.get_range(&name, start..start + length).await?;
+                let frames = self.fetch_range(&name, start..start + length).await?;
                 blocking(move || unpack(&name, &frames.bytes, &run, geometry, image.as_deref(), &progress))
                     .await
             }
         };
         stream::iter(runs).map(fetch_run).buffer_unordered(CONCURRENT_READS).try_collect().await
+    }
+
+    async fn fetch_range(&self, pack: &str, range: Range<u64>) -> Result<Buffer, Error> {
+        let (mut failed_at, mut delay) = (None, FIRST_RETRY);
+        loop {
+            let error = match self.backend.get_range(pack, range.clone()).await {
+                Err(error @ Error::Unavailable { .. }) => error,
+                result => return result,
+            };
+            let failed_at = failed_at.get_or_insert_with(|| {
+                warn!(%error, "a download is interrupted; retrying");
+                Instant::now()
+            });
+            if failed_at.elapsed() >= RETRY_TIMEOUT {
+                return Err(error);
+            }
+            sleep(delay).await;
+            delay = (delay * 2).min(MAX_RETRY);
+        }
     }
 }
 

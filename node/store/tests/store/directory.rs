@@ -1,8 +1,9 @@
 //! What is particular to a directory store.
 
 use std::fs;
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{PermissionsExt, symlink};
 use std::pin::pin;
+use std::time::Duration;
 
 use sandkeeper_store::{Error, Progress, Roots, Store, StoreUrl};
 
@@ -74,4 +75,21 @@ async fn collection_removes_the_temporary_files_of_killed_uploads() {
     f.collect(0, Roots { open_uploads: [(f.target.owner, 2)].into(), ..Roots::default() }).await.unwrap();
     assert!(!closed.exists());
     assert_eq!(fs::read_dir(open).unwrap().count(), 1);
+}
+
+#[tokio::test]
+async fn a_download_outlasts_a_short_outage() {
+    let mut f = Fixture::directory().await;
+    let checkpoint = f.change(0..MIB, None).await;
+    let pack = f.store.url().as_directory().unwrap().join(f.only(".pack").await);
+    let away = f.directory.path().join("away");
+    fs::rename(&pack, &away).unwrap();
+    // A link to itself makes every read fail, but not as a missing file.
+    symlink(&pack, &pack).unwrap();
+
+    let mut download = pin!(f.restore(&checkpoint));
+    let early = tokio::time::timeout(Duration::from_millis(500), download.as_mut()).await;
+    assert!(early.is_err(), "{early:?}");
+    fs::rename(&away, &pack).unwrap();
+    assert_eq!(download.await.unwrap(), f.content());
 }
