@@ -109,7 +109,7 @@ impl Backend {
         Ok(())
     }
 
-    fn unavailable(&self, reason: impl Display) -> Error {
+    pub fn unavailable(&self, reason: impl Display) -> Error {
         Error::Unavailable { store: self.url.to_string(), reason: reason.to_string() }
     }
 

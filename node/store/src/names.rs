@@ -4,6 +4,7 @@
 //! clusters/<cluster>/volumes/<owner>/<sequence>-<random>/manifest
 //! clusters/<cluster>/volumes/<owner>/<sequence>-<random>/<random>.pack
 //! clusters/<cluster>/garbage/<Unix milliseconds>-<random>
+//! clusters/<cluster>/markers/<hash of the recorded URL>
 //! ```
 //!
 //! Parsing accepts only the exact text that this module writes, so that garbage collection ignores all other objects.
@@ -98,6 +99,11 @@ pub(crate) fn volumes_prefix(cluster: Uuid) -> String {
 
 pub(crate) fn garbage_prefix(cluster: Uuid) -> String {
     format!("clusters/{cluster}/garbage")
+}
+
+/// The name depends on the recorded URL, so the marker in a store that the cluster has left does not count.
+pub(crate) fn marker(cluster: Uuid, recorded_url: &str) -> String {
+    format!("clusters/{cluster}/markers/{}", &blake3::hash(recorded_url.as_bytes()).to_hex()[..16])
 }
 
 /// Parses `<decimal>-<hex>`.

@@ -47,7 +47,7 @@ async fn upload(
     };
     let upload = resume.insert(upload);
     let transfer = async {
-        let store = stores.get(&running.store_url).await?;
+        let store = stores.for_upload(&running.store_url, target).await?;
         Ok::<_, Fault>(store.upload(upload, &running.progress).await?)
     };
     let Some(stored) = running.cancel.run_until_cancelled(transfer).await.ok_or(Fault::Cancelled)?? else {

@@ -27,8 +27,9 @@ pub(crate) async fn execute(stores: &Stores, running: &Running) -> Result<Outcom
         }),
         Step::Upload(upload) => {
             let parent = upload.purpose.parent.as_ref().or(upload.record.matches.as_ref());
-            let store = stores.get(&running.store_url).await?;
-            let stored = store.republish(upload.target()?, parent, upload.record.size_bytes).await?;
+            let target = upload.target()?;
+            let store = stores.for_upload(&running.store_url, target).await?;
+            let stored = store.republish(target, parent, upload.record.size_bytes).await?;
             Outcome::Uploaded { checkpoint: Some(upload.checkpoint(stored)), kept: true }
         }
         Step::Download(download) => {

@@ -37,6 +37,13 @@ impl Stores {
         *opened = Some((url.to_owned(), store.clone()));
         Ok(store)
     }
+
+    /// The store, if the leader has marked it. No other agent could fetch a checkpoint from an unmarked one.
+    pub(crate) async fn for_upload(&self, planned_url: &str, target: Target) -> Result<Store, Fault> {
+        let store = self.get(planned_url).await?;
+        store.require_marker(target.cluster, planned_url).await?;
+        Ok(store)
+    }
 }
 
 impl From<Error> for Fault {

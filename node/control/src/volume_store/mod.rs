@@ -1,7 +1,9 @@
-//! The leader's tasks in the volume store: recording its URL in the state, and collecting garbage.
+//! The leader's tasks in the volume store: recording its URL in the state, marking it, and collecting garbage.
 
 mod collect;
+mod mark;
 mod record;
+mod replacement;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,6 +24,9 @@ use crate::raft::{LeaderTerm, RaftNode};
 const READ_DEADLINE: Duration = Duration::from_secs(10);
 /// The delay after a read or a command that found no leader.
 const RETRY: Duration = Duration::from_millis(200);
+
+/// The delay before a store is checked again.
+const RECHECK: Duration = Duration::from_secs(60);
 
 /// What the tasks need from the rest of the node.
 pub(crate) struct StoreTasks {
@@ -69,7 +74,7 @@ impl StoreTasks {
             let leadership = *leads.borrow_and_update();
             let lead = async {
                 if let Some(LeaderTerm { term }) = leadership {
-                    tokio::join!(self.record(term), self.collect_periodically(term));
+                    tokio::join!(self.record(term), self.keep_marked(), self.collect_periodically(term));
                 }
                 std::future::pending().await
             };

@@ -1,26 +1,17 @@
 //! Records the leader's `--volume-store` in the state.
 
-use std::collections::HashSet;
 use std::time::Duration;
 
-use futures::{StreamExt as _, TryStreamExt as _, stream};
-use sandkeeper_statemachine::{Actor, Command, Request, Term, VOLUMES_SINCE, VolumeCommand};
-use sandkeeper_store::{CheckpointRef, Store, StoreUrl};
+use sandkeeper_statemachine::{Actor, Command, Rejection, Request, Term, VOLUMES_SINCE, VolumeCommand};
 use tokio::time::{Instant, sleep};
-use tracing::{debug, error, info};
+use tracing::{debug, error, info, warn};
 
-use super::{RETRY, StoreTasks, referenced};
+use super::{RECHECK, RETRY, StoreTasks};
 use crate::commands::SubmitError;
 use crate::replica::WaitError;
 
 /// How long a decision may take, and the length of one wait for the cluster version.
 const DEADLINE: Duration = Duration::from_secs(10);
-/// The delay before a store that cannot replace the recorded one is checked again.
-const RECHECK: Duration = Duration::from_secs(60);
-/// The most requests to the new store at once.
-const CONCURRENT_REQUESTS: usize = 16;
-/// How often the checkpoints that were recorded during the check are checked in turn. A busy cluster always has some.
-const PASSES: usize = 3;
 
 impl StoreTasks {
     /// Returns once the state has this node's store, or at once if the node has none.
@@ -38,20 +29,25 @@ impl StoreTasks {
             if recorded.as_ref() == Some(&text) {
                 return;
             }
-            if let Some(recorded) = recorded
-                && let Err(why) = self.check_replacement(url).await
-            {
-                error!(
-                    "cannot replace the volume store {recorded} with {url}: {why}; copy all objects to the new store, \
-                     or set --volume-store to the recorded URL"
-                );
-                sleep(RECHECK).await;
-                continue;
+            if let Some(recorded) = recorded {
+                self.until_uploads_are_closed(&recorded, url).await;
+                if let Err(why) = self.check_replacement(url).await {
+                    error!(
+                        "cannot replace the volume store {recorded} with {url}: {why}; copy all objects to the new \
+                         store, or set --volume-store to the recorded URL"
+                    );
+                    sleep(RECHECK).await;
+                    continue;
+                }
             }
             let command = Command::Volume(Box::new(VolumeCommand::ConfigureStore { url: text.clone() }));
             let request = Request { actor: Actor::Leader, id: None, command };
             match self.commands.submit_in_term(term, request, Instant::now() + DEADLINE).await {
                 Ok(_) => return info!(%url, "recorded the volume store"),
+                // A volume was pinned during the check.
+                Err(SubmitError::Rejected(why @ Rejection::FailedPrecondition(_))) => {
+                    warn!(%url, %why, "cannot record the volume store yet; retrying");
+                }
                 Err(SubmitError::Rejected(why)) => {
                     return error!(%url, %why, "cannot record the volume store");
                 }
@@ -59,27 +55,5 @@ impl StoreTasks {
             }
             sleep(RETRY).await;
         }
-    }
-
-    /// Succeeds if the store has every checkpoint that the state refers to.
-    async fn check_replacement(&self, url: &StoreUrl) -> Result<(), String> {
-        let store = Store::open(url).await.map_err(|error| error.to_string())?;
-        let mut checked = HashSet::new();
-        for _ in 0..PASSES {
-            let state = self.raft.replica().state();
-            let new: Vec<_> = referenced(&state).filter(|found| checked.insert(found.name.clone())).collect();
-            drop(state);
-            let checks = stream::iter(new).map(|checkpoint| require(&store, checkpoint));
-            checks.buffer_unordered(CONCURRENT_REQUESTS).try_collect::<()>().await?;
-        }
-        Ok(())
-    }
-}
-
-async fn require(store: &Store, checkpoint: CheckpointRef) -> Result<(), String> {
-    match store.contains(&checkpoint).await {
-        Ok(true) => Ok(()),
-        Ok(false) => Err(format!("it lacks the checkpoint {}", checkpoint.name)),
-        Err(error) => Err(error.to_string()),
     }
 }

@@ -79,3 +79,22 @@ pub async fn a_damaged_garbage_list_restarts_the_retention(mut f: Fixture) {
     assert_eq!(f.collect(16, roots(&[])).await.unwrap().deleted, 2);
     assert!(f.objects("clusters/").await.is_empty());
 }
+
+pub async fn an_incomplete_copy_is_detected(mut f: Fixture) {
+    let first = f.change(0..2 * MIB, None).await;
+    let shared = f.only(".pack").await;
+    let second = f.change(0..10, Some(&first)).await;
+    f.target.cluster = uuid::Uuid::new_v4();
+    let restored = f.checkpoint(Some(&second)).await;
+    let check = || f.store.require_complete(vec![second.reference.clone(), restored.reference.clone()]);
+
+    for name in [&shared, &second.reference.name, &restored.reference.name] {
+        let intact = f.get(name).await;
+        f.put(name, &intact[1..]).await;
+        assert!(matches!(check().await, Err(Error::Damaged { object, .. }) if object == *name));
+        f.delete(name).await;
+        assert!(matches!(check().await, Err(Error::Missing { object }) if object == *name));
+        f.put(name, &intact).await;
+        check().await.unwrap();
+    }
+}

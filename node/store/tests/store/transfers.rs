@@ -189,3 +189,20 @@ pub async fn more_transfers_than_buffers_finish(mut f: Fixture) {
     };
     futures::future::join_all(uploads.into_iter().map(round_trip)).await;
 }
+
+pub async fn a_marker_is_for_one_cluster_and_url(f: Fixture) {
+    let cluster = f.target.cluster;
+    for _ in 0..2 {
+        f.store.mark(cluster, "abc").await.unwrap();
+    }
+    for day in [0, 8] {
+        f.collect(day, roots(&[])).await.unwrap();
+    }
+    // The name is a stored format. It ends with the start of the published BLAKE3 hash of "abc".
+    assert_eq!(f.only("clusters/").await, format!("clusters/{cluster}/markers/6437b3ac38465133"));
+    f.store.require_marker(cluster, "abc").await.unwrap();
+    for (cluster, url) in [(cluster, "moved"), (f.target.owner, "abc")] {
+        let error = f.store.require_marker(cluster, url).await.unwrap_err();
+        assert!(!error.is_damage() && error.to_string().contains("lacks this cluster's marker"), "{error}");
+    }
+}

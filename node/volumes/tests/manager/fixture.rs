@@ -70,6 +70,7 @@ impl Fixture {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let plan = plan_in(dir.path());
         let store = Store::open(&plan.store_url.parse().expect("a URL")).await.expect("the store opens");
+        store.mark(CLUSTER.parse().expect("a UUID"), &plan.store_url).await.expect("the store is writable");
         Self { volumes: Volumes::simulated(Config::new("")), plan, store, dir }
     }
 

@@ -6,3 +6,4 @@ mod fixture;
 mod moves;
 mod repairs;
 mod space;
+mod wrong_store;

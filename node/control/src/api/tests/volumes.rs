@@ -27,7 +27,7 @@ async fn until_phase(rig: &Rig, name: &str, phase: Phase) -> v1::Sandbox {
     rig.sandboxes().wait_sandbox(wait).await.unwrap().into_inner().sandbox.unwrap()
 }
 
-async fn stop(rig: &Rig, name: &str) -> v1::Sandbox {
+pub(super) async fn stop(rig: &Rig, name: &str) -> v1::Sandbox {
     rig.sandboxes().stop_sandbox(stop_request(name)).await.unwrap();
     until_phase(rig, name, Phase::Stopped).await
 }
