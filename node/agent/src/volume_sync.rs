@@ -51,12 +51,37 @@ impl VolumeSync {
         self.is_due = true;
     }
 
-    /// The inventory for the leader's session, if one is due. A session that delivered no plan gets none.
+    /// The inventory for the leader's session, if one is due. A session that delivered no plan gets none, and
+    /// none is reported before the manager has found its copies.
     pub(crate) fn report(&mut self, session: u64) -> Option<v1::AgentMessage> {
         self.source.take_if(|source| source.session != session);
+        if self.manager.is_recovering() {
+            return None;
+        }
         let source = self.source.filter(|_| std::mem::take(&mut self.is_due))?;
         self.not_before = Instant::now() + INTERVAL;
         let inventory = self.inventory.borrow_and_update().clone();
         Some(wire::volume_inventory(source, inventory))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use sandkeeper_volumes::Config;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn the_first_inventory_waits_for_the_recovery() {
+        let dir = tempfile::tempdir().unwrap();
+        let lock = std::fs::File::create(dir.path().join("lock")).unwrap();
+        lock.lock().unwrap();
+        let mut sync = VolumeSync::new(Volumes::open(Config::new(dir.path())).await.unwrap());
+        sync.apply(PlanSource { session: 1, term: 1, sequence: 1 }, "cluster", v1::VolumePlan::default());
+        assert_eq!(sync.report(1), None);
+
+        drop(lock);
+        tokio::time::timeout(Duration::from_secs(60), sync.changed()).await.unwrap();
+        assert!(sync.report(1).is_some());
     }
 }

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Config {
-    /// The directory for images, metadata and mount points. It is created when the first volume arrives.
+    /// The directory for images, metadata and mount points. The manager creates it when it starts.
     pub dir: PathBuf,
     /// The total size of the volumes that may be pinned to this agent. Defaults to a quarter of the file system
     /// that contains `dir`.

@@ -16,6 +16,7 @@ mod plan;
 mod reconcile;
 mod record;
 mod simulated;
+mod startup;
 mod step;
 mod temp_file;
 mod transfer;

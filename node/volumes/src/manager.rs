@@ -12,9 +12,10 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use crate::config::Config;
 use crate::error::MountError;
 use crate::host::{self, Host};
-use crate::plan::{Inventory, LocalCopy, State};
+use crate::plan::{Inventory, State};
 use crate::reconcile::Shared;
 use crate::simulated;
+use crate::startup::{self, Pending, Startup};
 use crate::step::Mounted;
 use crate::transfer::Stores;
 
@@ -27,6 +28,7 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Clone)]
 pub struct Volumes {
     shared: Arc<Shared>,
+    startup: Startup,
     capacity: u64,
     stop: CancellationToken,
     _stop_on_drop: Arc<DropGuard>,
@@ -50,19 +52,24 @@ impl Drop for Ticket<'_> {
 impl Volumes {
     /// Starts the manager and recovers from its previous run. A volume that is found mounted counts as in use
     /// until [`Self::recovered`] or [`Self::release`] says otherwise.
+    ///
+    /// A recovery that fails is retried in the background; see [`Self::is_recovering`].
     pub async fn open(config: Config) -> io::Result<Self> {
         let Config { dir, capacity_bytes, store_url } = config;
-        let recover = move || {
+        let prepare = move || {
             let capacity = capacity_bytes.map_or_else(|| host::default_capacity(&dir), Ok)?;
-            let host = Host::new(&dir)?;
-            let found = host.recover().map_err(|error| io::Error::other(format!("{error:#}")))?;
-            Ok::<_, io::Error>((capacity, host, found))
+            Ok::<_, io::Error>((capacity, Arc::new(Host::new(&dir)?)))
         };
-        let (capacity, host, found) = tokio::task::spawn_blocking(recover).await??;
-        let now = Instant::now();
-        let copies = found.copies.into_iter().map(|(record, mounted)| LocalCopy::new(record, mounted, now));
-        let state = State::new(capacity, copies.collect(), found.images, now);
-        Ok(Self::start(Shared::new(state, Some(Arc::new(host)), Stores::new(store_url)), capacity))
+        let (capacity, host) = tokio::task::spawn_blocking(prepare).await??;
+        let (state, pending) = match startup::recover(&host, capacity).await {
+            Ok(state) => (state, None),
+            Err(reason) => {
+                tracing::warn!(reason, "volumes are not ready yet; retrying in the background");
+                let empty = State::new(capacity, Vec::new(), None, Instant::now());
+                (empty, Some(Pending { reason, ..Pending::default() }))
+            }
+        };
+        Ok(Self::start(Shared::new(state, Some(host), Stores::new(store_url)), capacity, pending))
     }
 
     /// Starts a manager that needs neither root nor a disk. Its checkpoints are real, and repeat the data of their
@@ -70,20 +77,29 @@ impl Volumes {
     pub fn simulated(config: Config) -> Self {
         let capacity = config.capacity_bytes.unwrap_or(simulated::DEFAULT_CAPACITY);
         let state = State::new(capacity, Vec::new(), None, Instant::now());
-        Self::start(Shared::new(state, None, Stores::new(config.store_url)), capacity)
+        Self::start(Shared::new(state, None, Stores::new(config.store_url)), capacity, None)
     }
 
-    fn start(shared: Shared, capacity: u64) -> Self {
+    fn start(shared: Shared, capacity: u64, pending: Option<Pending>) -> Self {
         let (shared, stop) = (Arc::new(shared), CancellationToken::new());
-        tokio::spawn(shared.clone().reconcile(stop.clone()));
-        Self { shared, capacity, _stop_on_drop: Arc::new(stop.clone().drop_guard()), stop }
+        let startup = Startup::new(shared.clone(), pending);
+        tokio::spawn(startup.clone().run(capacity, stop.clone()));
+        Self { shared, startup, capacity, _stop_on_drop: Arc::new(stop.clone().drop_guard()), stop }
+    }
+
+    /// Whether the manager has yet to find its copies. Meanwhile plans and mounts wait, the status has the reason, and
+    /// the inventory must not be reported. The inventory signals a change when the recovery ends.
+    pub fn is_recovering(&self) -> bool {
+        self.startup.reason().is_some()
     }
 
     /// Names the volume ids and attachments that sandboxes from before the restart still use. The other volumes
     /// that were found mounted are released.
     pub fn recovered(&self, in_use: impl IntoIterator<Item = (String, i64)>) {
         let in_use: Vec<_> = in_use.into_iter().collect();
-        self.shared.update(|state| state.recovered(&in_use));
+        if !self.startup.defer(|pending| pending.in_use = Some(in_use.clone())) {
+            self.shared.update(|state| state.recovered(&in_use));
+        }
     }
 
     /// The total size of the volumes that may be pinned to this agent, in bytes.
@@ -93,6 +109,9 @@ impl Volumes {
 
     /// Replaces the plan. When this returns, the inventory has no offer that the plan has made obsolete.
     pub fn apply(&self, cluster_id: &str, plan: VolumePlan) {
+        if self.startup.defer(|pending| pending.plan = Some((cluster_id.to_owned(), plan.clone()))) {
+            return;
+        }
         self.shared.update(|state| {
             if self.shared.host.is_none() {
                 state.assume_expected_copies(cluster_id, &plan, Instant::now());
@@ -114,9 +133,13 @@ impl Volumes {
 
     /// Restores, creates or grows the volume's image, and mounts it. After a success, call [`Self::release`].
     ///
-    /// The call is idempotent and can be cancelled. It waits for the first plan, for the release of an earlier
-    /// attachment and for an unreachable store, and fails after ten minutes without progress.
+    /// The call is idempotent and can be cancelled. It waits for the recovery, the first plan, the release of an
+    /// earlier attachment and an unreachable store, and fails after ten minutes without progress.
     pub async fn mount(&self, volume_id: &str, attachment: i64) -> Result<Mounted, MountError> {
+        let _ = timeout(STALL_TIMEOUT, self.stop.run_until_cancelled(self.startup.finished())).await;
+        if let Some(reason) = self.startup.reason() {
+            return Err(MountError::Machine(format!("gave up while {reason}")));
+        }
         let shared = &*self.shared;
         let mut passes = shared.passes.subscribe();
         let ticket = Ticket(shared, shared.update(|state| state.add_waiter(volume_id, attachment)));
@@ -139,19 +162,26 @@ impl Volumes {
         }
     }
 
-    /// Describes what the mount of a volume waits for. `None` if no mount is waiting.
+    /// Describes what the mount of a volume waits for. `None` if nothing delays it.
     pub fn waits_for(&self, volume_id: &str) -> Option<String> {
-        self.shared.state.lock().waits_for(volume_id).map(|(reason, _)| reason)
+        self.startup.reason().or_else(|| Some(self.shared.state.lock().waits_for(volume_id)?.0))
     }
 
     /// Reports that the sandbox and its own mounts of the volume are gone. The call is idempotent.
     pub fn release(&self, volume_id: &str, attachment: i64) {
-        self.shared.update(|state| state.release(volume_id, attachment));
+        let forget = |pending: &mut Pending| {
+            if let Some(in_use) = &mut pending.in_use {
+                in_use.retain(|used| (used.0.as_str(), used.1) != (volume_id, attachment));
+            }
+        };
+        if !self.startup.defer(forget) {
+            self.shared.update(|state| state.release(volume_id, attachment));
+        }
     }
 
     /// Stops the transfers and unmounts what is not in use. Uploads resume at the next start.
     pub async fn shutdown(&self) {
-        if self.stop.is_cancelled() {
+        if self.stop.is_cancelled() || self.startup.defer(|_| self.stop.cancel()) {
             return;
         }
         let mut passes = self.shared.passes.subscribe();

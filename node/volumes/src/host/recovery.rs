@@ -1,14 +1,20 @@
 //! Cleans up after an agent that has exited or was killed.
 
+use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
+use std::time::{Duration, Instant};
 use std::{fs, io};
 
 use anyhow::{Context, Result};
 use nix::mount::MntFlags;
 
 use super::layout::{Host, list, remove, split_name};
+use super::tools::Locked;
 use super::{freeze, loops};
 use crate::record::Record;
+
+/// How long a clean-up waits for the programs that a killed agent left running.
+const CLEAN_UP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// What the previous run has left.
 #[derive(Debug, Default)]
@@ -20,8 +26,12 @@ pub(crate) struct Recovered {
 }
 
 impl Host {
+    /// Can be repeated after a failure.
     pub(crate) fn recover(&self) -> Result<Recovered> {
-        if !self.dir.try_exists()? {
+        // The directory can be hidden only from sandboxes that start after it exists.
+        let created = fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.dir);
+        created.with_context(|| format!("cannot create {}", self.dir.display()))?;
+        if list(&self.dir)?.is_empty() {
             return Ok(Recovered::default());
         }
         self.lock()?;
@@ -83,7 +93,15 @@ impl Host {
     }
 
     fn unmount_all(&self) -> Result<()> {
-        self.lock()?;
+        if list(&self.dir)?.is_empty() {
+            return Ok(());
+        }
+        let deadline = Instant::now() + CLEAN_UP_TIMEOUT;
+        while let Err(error) = self.lock() {
+            if !error.is::<Locked>() || Instant::now() >= deadline {
+                return Err(error);
+            }
+        }
         for at in list(&self.mounts())? {
             if loops::is_mounted(&at)? {
                 freeze::thaw(&self.tools, &at)?;
@@ -98,10 +116,7 @@ impl Host {
 }
 
 /// Thaws and unmounts everything in the volume directory of an agent that is not running. The data is kept. The
-/// call blocks, and does nothing if the directory does not exist.
+/// call blocks, and does nothing if the directory is missing or empty.
 pub fn clean_up(dir: &Path) -> io::Result<()> {
-    if !dir.try_exists()? {
-        return Ok(());
-    }
     Host::new(dir)?.unmount_all().map_err(|error| io::Error::other(format!("{error:#}")))
 }

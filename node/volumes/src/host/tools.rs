@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 use std::fs::{File, TryLockError};
 use std::os::unix::process::CommandExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::time::{Duration, Instant};
 
@@ -16,8 +16,8 @@ use crate::error::Unsupported;
 pub(super) const SHORT: Duration = Duration::from_secs(120);
 /// The timeout of a program that checks or grows a file system.
 pub(super) const LONG: Duration = Duration::from_secs(1800);
-/// How long a new agent waits for the programs that a killed one left running.
-const LOCK_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long one attempt to take the lock waits for the programs that a killed agent left running.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The programs that volumes need, and their usual packages.
 const REQUIRED: [(&str, &str); 9] = [
@@ -57,6 +57,11 @@ fn search_path() -> OsString {
     path
 }
 
+/// The error of [`Tools::lock`] while another process holds the lock.
+#[derive(Debug, thiserror::Error)]
+#[error("{} is locked by another agent, or by a program that one started; wait for it to exit", .0.display())]
+pub(super) struct Locked(PathBuf);
+
 /// Starts programs under the lock of the volume directory.
 ///
 /// Each program inherits the lock as its standard input. If the agent is killed, its programs finish their work,
@@ -80,10 +85,7 @@ impl Tools {
                 Err(TryLockError::WouldBlock) if Instant::now() < deadline => {
                     std::thread::sleep(Duration::from_millis(20));
                 }
-                Err(TryLockError::WouldBlock) => bail!(
-                    "{} is locked by another agent, or by a program that one started; wait for it to exit",
-                    path.display()
-                ),
+                Err(TryLockError::WouldBlock) => return Err(Locked(path.to_owned()).into()),
                 Err(TryLockError::Error(error)) => bail!("cannot lock {}: {error}", path.display()),
             }
         }

@@ -15,7 +15,7 @@ use crate::fixture::{Fixture, SIZE, eventually, noise, run};
 #[ignore = "needs root and a loop device"]
 async fn checkpoints_contain_every_change_and_an_idle_volume_has_none() {
     let mut fixture = Fixture::real().await;
-    assert!(!fixture.path("a").exists(), "an agent without volumes creates nothing");
+    assert_eq!(fs::read_dir(fixture.path("a")).unwrap().count(), 0, "an agent without volumes has no files");
     let dir = fixture.mount().await;
     assert_eq!(fs::read_dir(&dir).unwrap().count(), 0);
 

@@ -6,4 +6,5 @@ mod fixture;
 mod moves;
 mod repairs;
 mod space;
+mod startup;
 mod wrong_store;

@@ -77,6 +77,8 @@ async fn a_sandbox_sees_no_other_volume_and_no_variable_of_the_agent() {
     let dir = tempfile::tempdir().unwrap();
     let mut leader = Leader::new(dir.path());
     let (agent, _) = started(dir.path()).await;
+    let earliest = fresh_id();
+    agent.runtime.create(with_volumes(&earliest, "exec sleep 600", &[])).await.unwrap();
     // The second volume covers the agent's data directory.
     let volumes = ["/mnt", dir.path().to_str().unwrap()].map(|path| leader.attach(&agent.runtime, path));
     let ids = [fresh_id(), fresh_id(), fresh_id()];
@@ -89,7 +91,7 @@ async fn a_sandbox_sees_no_other_volume_and_no_variable_of_the_agent() {
         assert!(environments.contains("LANG=") && !environments.contains("CARGO"), "{environments}");
     }
     let all = dir.path().join("volumes").display().to_string();
-    for id in [&ids[0], &ids[2]] {
+    for id in [&earliest, &ids[0], &ids[2]] {
         assert_eq!(run_in(&agent.runtime, id, &format!("ls -A {all}")).await, "");
     }
     // The first sandbox may list mounts that the host has propagated to it since its start.
@@ -100,7 +102,7 @@ async fn a_sandbox_sees_no_other_volume_and_no_variable_of_the_agent() {
     // Neither an older nor a newer sandbox keeps a volume alive.
     agent.runtime.remove(&ids[1], Duration::ZERO).await.unwrap();
     leader.detach(&agent.runtime, &volumes[1..], 1).await;
-    for id in [&ids[0], &ids[2]] {
+    for id in [&earliest, &ids[0], &ids[2]] {
         agent.runtime.remove(id, Duration::ZERO).await.unwrap();
     }
     shut_down(&agent.runtime).await;

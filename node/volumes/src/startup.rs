@@ -1,0 +1,132 @@
+//! Recovers the volume directory when the manager starts, in the background if the first attempt fails.
+//!
+//! A program that a killed agent has left running can hold the directory's lock for half an hour. The agent must run
+//! its other sandboxes meanwhile. The planner must see no plan before it knows the copies, so the calls that would
+//! change its state are deferred.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use sandkeeper_proto::v1::{Transfer, TransferDirection, VolumeActivity, VolumePlan, VolumeStatus};
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+use crate::host::Host;
+use crate::plan::{LocalCopy, State};
+use crate::reconcile::Shared;
+
+/// The delay between attempts.
+const RETRY: Duration = Duration::from_secs(1);
+/// The bound on the error of an attempt. The status repeats it for each assignment.
+const MAX_ERROR_CHARS: usize = 350;
+
+/// A recovery that has not succeeded yet, and what the manager has been told meanwhile.
+#[derive(Default)]
+pub(crate) struct Pending {
+    /// What the volumes wait for.
+    pub reason: String,
+    /// The cluster id and the newest plan.
+    pub plan: Option<(String, VolumePlan)>,
+    /// The attachments that sandboxes use, once the runtime has named them.
+    pub in_use: Option<Vec<(String, i64)>>,
+}
+
+impl Pending {
+    fn status(&self) -> VolumeStatus {
+        let direction = TransferDirection::Upload.into();
+        let transfer = Transfer { direction, error: self.reason.clone(), ..Transfer::default() };
+        let assignments = self.plan.iter().flat_map(|(_, plan)| &plan.assignments);
+        let activities = assignments.map(|assignment| VolumeActivity {
+            id: assignment.volume_id.clone(),
+            transfer: Some(transfer.clone()),
+            ..VolumeActivity::default()
+        });
+        VolumeStatus { activities: activities.collect() }
+    }
+}
+
+/// Makes one attempt. Returns the planner's first state, or what the volumes wait for.
+pub(crate) async fn recover(host: &Arc<Host>, capacity: u64) -> Result<State, String> {
+    let host = host.clone();
+    let attempt = async { tokio::task::spawn_blocking(move || host.recover()).await? };
+    let found = attempt.await.map_err(|error| {
+        let error: String = format!("{error:#}").chars().take(MAX_ERROR_CHARS).collect();
+        format!("recovering the agent's volumes: {error}")
+    })?;
+    let now = Instant::now();
+    let copies = found.copies.into_iter().map(|(record, mounted)| LocalCopy::new(record, mounted, now));
+    Ok(State::new(capacity, copies.collect(), found.images, now))
+}
+
+/// The manager's pending recovery, if it has one.
+#[derive(Clone)]
+pub(crate) struct Startup {
+    shared: Arc<Shared>,
+    pending: watch::Sender<Option<Pending>>,
+}
+
+impl Startup {
+    pub(crate) fn new(shared: Arc<Shared>, pending: Option<Pending>) -> Self {
+        Self { shared, pending: watch::Sender::new(pending) }
+    }
+
+    /// What the volumes wait for. `None` once they are recovered.
+    pub(crate) fn reason(&self) -> Option<String> {
+        self.pending.borrow().as_ref().map(|pending| pending.reason.clone())
+    }
+
+    /// Waits until the volumes are recovered.
+    pub(crate) async fn finished(&self) {
+        // This handle keeps the channel open.
+        let _ = self.pending.subscribe().wait_for(Option::is_none).await;
+    }
+
+    /// Changes the pending recovery. Returns `false` if there is none.
+    pub(crate) fn defer(&self, change: impl FnOnce(&mut Pending)) -> bool {
+        self.pending.send_if_modified(|pending| {
+            let Some(pending) = pending else { return false };
+            change(pending);
+            self.shared.status.send_replace(pending.status());
+            true
+        })
+    }
+
+    /// Retries the recovery until it succeeds, and then runs the planner.
+    pub(crate) async fn run(self, capacity: u64, stop: CancellationToken) {
+        while let (Some(previous), Some(host)) = (self.reason(), &self.shared.host) {
+            if stop.run_until_cancelled(tokio::time::sleep(RETRY)).await.is_none() {
+                return host.unlock();
+            }
+            match recover(host, capacity).await {
+                Ok(state) => self.finish(state, &stop),
+                Err(reason) if reason != previous => {
+                    tracing::warn!(reason, "volumes are not ready yet; retrying");
+                    self.defer(|pending| pending.reason = reason);
+                }
+                Err(_) => {}
+            }
+        }
+        self.shared.reconcile(stop).await;
+    }
+
+    /// Gives the planner its first state, with the deferred calls, unless the manager has shut down.
+    fn finish(&self, mut recovered: State, stop: &CancellationToken) {
+        self.pending.send_modify(|pending| {
+            let Some(Pending { plan, in_use, .. }) = pending.take_if(|_| !stop.is_cancelled()) else {
+                return;
+            };
+            if let Some(in_use) = in_use {
+                recovered.recovered(&in_use);
+            }
+            if let Some((cluster_id, plan)) = plan {
+                recovered.apply(&cluster_id, plan);
+            }
+            let mut state = self.shared.state.lock();
+            *state = recovered;
+            self.shared.publish(&state);
+            // The inventory is due even if it is still empty.
+            self.shared.inventory.send_modify(|_| {});
+            tracing::info!("recovered the volumes");
+        });
+    }
+}
