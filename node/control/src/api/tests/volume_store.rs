@@ -34,8 +34,9 @@ async fn a_collection_keeps_the_head_and_open_uploads() {
     let store = tempfile::tempdir().unwrap();
     let (rig, mut agent) = with_store(store.path()).await;
     rig.sandboxes().create_sandbox(with_home("web")).await.unwrap();
+    // The start changes the assignment, which `save` would take for the answer to its offer.
+    let id = agent.until_assigned("web.home", |one| one.copy_expected).await.volume_id;
     let old = save(&rig, &mut agent).await;
-    let id = agent.until_assigned("web.home", |_| true).await.volume_id;
     let open = agent.upload(&id, 3).await.name;
     let head = save(&rig, &mut agent).await;
     until_exists(&store.path().join(old), false).await;
