@@ -106,13 +106,12 @@ async fn wait(client: &Client, mut agent: v1::Agent, until: Option<Instant>) -> 
                 if left == 0 { volumes_are(agent.pinned_volumes) } else { sandboxes_are(left) }
             )));
         }
-        let progress = match left {
-            0 => volume_progress(&agent, &pinned_to(client, &agent.agent_id).await?),
-            _ => {
-                let storeless = agent.pinned_volumes > 0
-                    && pinned_to(client, &agent.agent_id).await?.iter().any(|volume| !volume.has_store);
-                progress(&agent, left, &on_agent(client, &agent.agent_id).await?, storeless)
-            }
+        let progress = if left == 0 {
+            volume_progress(&agent, &pinned_to(client, &agent.agent_id).await?)
+        } else {
+            let storeless = agent.pinned_volumes > 0
+                && pinned_to(client, &agent.agent_id).await?.iter().any(|volume| !volume.has_store);
+            progress(&agent, left, &on_agent(client, &agent.agent_id).await?, storeless)
         };
         if progress != told {
             note(&progress);
