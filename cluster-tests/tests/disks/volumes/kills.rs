@@ -152,7 +152,9 @@ async fn an_agent_that_is_killed_during_a_freeze_leaves_nothing_frozen_and_loses
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root and strace, and loop devices"]
 async fn a_leader_that_is_killed_during_a_collection_loses_nothing_and_its_successor_finishes() {
-    let options = ClusterOptions { nodes: 3, volumes: Some(eager_collection()), ..options() };
+    // strace slows the leader down, and it must stay the leader until it is killed.
+    let options =
+        ClusterOptions { nodes: 3, election_ms: Some(6_000), volumes: Some(eager_collection()), ..options() };
     let mut cluster = Cluster::start_with(options).await;
     let kept = create(&cluster, "kept", HOME).await;
     let mut digests = Vec::new();
