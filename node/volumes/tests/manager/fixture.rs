@@ -143,7 +143,7 @@ impl Fixture {
             volume.checkpoint_request = 0;
         }
         if offer.is_final {
-            // The next plan with this volume pins it anew.
+            // The next plan with this volume gives it a new pin.
             (volume.pin, volume.attachment) = (volume.attachment + 1, volume.attachment + 1);
             (volume.detached, volume.copy_expected) = (false, false);
             self.volumes.apply(CLUSTER, VolumePlan { assignments: Vec::new(), ..self.plan.clone() });
