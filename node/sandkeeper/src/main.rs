@@ -18,7 +18,9 @@ mod parse;
 #[cfg(test)]
 mod reference;
 mod shorthand;
+mod suggest;
 mod terminal;
+mod text_file;
 
 use std::process::ExitCode;
 
