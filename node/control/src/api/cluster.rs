@@ -230,7 +230,7 @@ impl ClusterService for Api {
     ) -> Answer<v1::TriggerSnapshotResponse> {
         let call = Call::of(&request, SNAPSHOT_DEADLINE)?;
         let snapshot_index = self.unless_stopped(self.snapshot(call.deadline)).await??;
-        Ok(Response::new(v1::TriggerSnapshotResponse { snapshot_index }))
+        Ok(Response::new(v1::TriggerSnapshotResponse { snapshot_index, node: self.node_name() }))
     }
 
     async fn verify(&self, request: Request<v1::VerifyRequest>) -> Answer<v1::VerifyResponse> {
