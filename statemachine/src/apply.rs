@@ -21,7 +21,7 @@ use crate::state::digest::link;
 use crate::state::{
     Agent, AgentStatus, Cluster, Drain, Hashed, Phase, Restored, Sandbox, SandboxRecord, State, Status,
 };
-use crate::version::TAGGED_FIELDS_SINCE;
+use crate::version::{KEPT_SETTINGS_SINCE, TAGGED_FIELDS_SINCE};
 
 /// What became of an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -91,7 +91,14 @@ impl State {
         let time = time.plus(1);
         self.advance(time);
         let status = &mut sandbox.record_mut().status;
-        change_status(status, &allocation.header, &allocation.kind, self.revision, time);
+        change_status(
+            status,
+            &allocation.header,
+            &allocation.kind,
+            self.revision,
+            time,
+            self.cluster_version(),
+        );
         self.put_sandbox(sandbox);
         self.remember_request(allocation, time);
     }
@@ -228,13 +235,15 @@ impl State {
             }
             EventKind::AgentDraining { deadline, terminate } => {
                 agent.cordoned = true;
-                // Who asks again wants another deadline, or another end.
                 let since = self.drain(id).map_or(time, |known| known.since);
                 self.put_drain(id, Drain { since, deadline: *deadline, terminate: *terminate });
             }
             _ => unreachable!("apply_event passes only agent events here"),
         }
-        agent.reason.clone_from(&header.reason);
+        let is_operators = matches!(kind, EventKind::AgentCordoned | EventKind::AgentDraining { .. });
+        if is_operators || !agent.cordoned || self.cluster_version() < KEPT_SETTINGS_SINCE {
+            agent.reason.clone_from(&header.reason);
+        }
         agent.revision = self.revision;
         self.put_agent(agent);
     }
@@ -272,13 +281,13 @@ impl State {
 
     fn apply_to_sandbox(&mut self, header: &Header, kind: &EventKind, time: Timestamp) {
         let (id, revision) = (subject_sandbox(header), self.revision);
-        let mut used = None;
+        let (mut used, version) = (None, self.cluster_version());
         let found = self.change_sandbox(id, |sandbox| {
             if matches!(kind, EventKind::SandboxRunning { .. }) {
                 used.clone_from(&sandbox.spec.template.volumes);
             }
             check_transition(sandbox, kind, revision);
-            change_status(&mut sandbox.record_mut().status, header, kind, revision, time);
+            change_status(&mut sandbox.record_mut().status, header, kind, revision, time, version);
         });
         assert!(found, "event {revision} refers to sandbox {id}, which does not exist");
         self.mark_pins_used(used.as_deref().unwrap_or_default());

@@ -250,8 +250,9 @@ impl Command {
             Self::Volume(command) => {
                 matches!(**command, VolumeCommand::Create { .. } | VolumeCommand::CreateSnapshot { .. })
             }
+            // A new environment restarts the sandbox, as a reset does.
+            Self::UpdateSandbox { update, .. } => update.envs.is_some(),
             Self::CreateCluster { .. }
-            | Self::UpdateSandbox { .. }
             | Self::TerminateSandbox { .. }
             | Self::RegisterAgent(_)
             | Self::LoseAgent { .. }

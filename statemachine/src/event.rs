@@ -319,7 +319,7 @@ pub struct SandboxCreated {
     pub failure_policy: FailurePolicy,
     /// May change later.
     pub recovery_timeout_seconds: u32,
-    /// If it has to wait for room: until when.
+    /// The end of its capacity timeout.
     pub wait_until: Option<Timestamp>,
 }
 

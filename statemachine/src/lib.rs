@@ -79,7 +79,7 @@ pub use state::{
 pub use template::{Shape, Template};
 pub use text_map::{Labels, TextMap};
 pub use unknown::{Adoptable, Origin, UnknownByAgent, UnknownSandbox};
-pub use version::{CLUSTER_VERSION, TAGGED_FIELDS_SINCE, VOLUMES_SINCE};
+pub use version::{CLUSTER_VERSION, KEPT_SETTINGS_SINCE, TAGGED_FIELDS_SINCE, VOLUMES_SINCE};
 pub use volume::{
     Checkpoint, CheckpointOffer, Fork, HOME_PATH, LocalCopy, Mount, MountRequest, OwnedVolume, SnapshotEvent,
     SnapshotName, SnapshotOrigin, VolumeCommand, VolumeEvent, VolumeId, VolumeKind, VolumeName,

@@ -1,24 +1,29 @@
-//! What events make of a sandbox's status.
+//! How events change a sandbox's status.
 
 use super::subject_agent;
 use crate::event::{EventKind, Header};
 use crate::ids::{Generation, Revision, Timestamp};
 use crate::state::{Held, Phase, Sandbox, Status};
+use crate::version::KEPT_SETTINGS_SINCE;
 
-/// What an event makes of the part of a sandbox that changes.
+/// Applies an event to a sandbox's status, as the cluster version `version` does.
 pub(super) fn change_status(
     status: &mut Status,
     header: &Header,
     kind: &EventKind,
     revision: Revision,
     time: Timestamp,
+    version: u32,
 ) {
+    let kept_wait = status.wait_until.filter(|_| version >= KEPT_SETTINGS_SINCE);
     let mut new_reason =
         !matches!(kind, EventKind::SandboxUpdated(_) | EventKind::SandboxLeaseConfirmed { .. });
     match kind {
         EventKind::SandboxAllocated { generation, connection } => {
             let (agent, connection) = (subject_agent(header).clone(), connection.clone());
             allocate(status, Held { generation: *generation, agent, connection });
+            // The agent may refuse it, and it then waits again.
+            status.wait_until = kept_wait;
             status.lease = status.wanted_lease();
             status.lease_revision = revision;
         }
@@ -28,6 +33,7 @@ pub(super) fn change_status(
             status.endpoints = endpoints.as_slice().into();
             status.running_since = status.running_since.or(Some(time));
             status.ever_ran = true;
+            status.wait_until = None;
             status.refusals = 0;
         }
         EventKind::SandboxFailed { released, exit_code } => {
@@ -36,7 +42,8 @@ pub(super) fn change_status(
             }
             status.phase = Phase::Failed;
             status.exit_code = *exit_code;
-            status.wait_until = None;
+            // A timeout that has passed stays, so that AUTO_RECREATE does not start another wait.
+            status.wait_until = kept_wait.filter(|end| released.is_none() && *end <= time);
             status.endpoints = Box::default();
         }
         EventKind::SandboxLost => status.phase = Phase::Lost,
@@ -136,7 +143,6 @@ fn allocate(status: &mut Status, allocation: Held) {
     status.endpoints = Box::default();
     status.exit_code = None;
     status.running_since = None;
-    status.wait_until = None;
 }
 
 fn release(status: &mut Status, generation: Generation) {

@@ -6,7 +6,7 @@ use crate::decide::Outcome;
 use crate::draft::{Cause, Draft};
 use crate::event::EventKind;
 use crate::ids::{AgentId, Generation, Incarnation, SandboxId};
-use crate::limits::{MAX_AGENTS, MAX_BULK_BYTES, MAX_HOUSEKEEPING_EVENTS, check_agent};
+use crate::limits::{MAX_AGENTS, MAX_BULK_BYTES, MAX_HOUSEKEEPING_EVENTS, MAX_REASON_BYTES, check_agent};
 use crate::rejection::Rejection;
 use crate::state::{Agent, AgentStatus, Phase, Sandbox};
 
@@ -128,7 +128,8 @@ impl Draft {
         id: &AgentId,
         reason: &str,
     ) -> Result<Outcome, Rejection> {
-        if !self.agent_named(id)?.cordoned {
+        let agent = self.agent_named(id)?;
+        if !agent.cordoned || is_new_reason(&agent, reason) {
             self.push_agent(cause, id, EventKind::AgentCordoned, reason);
         }
         self.answer_agent(id)
@@ -238,6 +239,11 @@ impl Draft {
             }
         }
     }
+}
+
+/// Whether an operator has given a reason that the agent's record does not have yet.
+pub(super) fn is_new_reason(agent: &Agent, reason: &str) -> bool {
+    !reason.is_empty() && reason[..reason.floor_char_boundary(MAX_REASON_BYTES)] != agent.reason
 }
 
 /// Whether a registration has fields that the cluster could not record before an upgrade.

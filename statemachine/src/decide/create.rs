@@ -13,6 +13,7 @@ use crate::rejection::Rejection;
 use crate::spec::Mode;
 use crate::state::Phase;
 use crate::template::Shape;
+use crate::version::KEPT_SETTINGS_SINCE;
 use crate::volume::Mount;
 
 impl Draft {
@@ -111,13 +112,14 @@ impl Draft {
             )));
         }
         let reason = if agent.is_some() { String::new() } else { self.why_it_waits(&shape, ahead) };
+        let may_wait = agent.is_none() || self.state().cluster_version() >= KEPT_SETTINGS_SINCE;
         let kind = EventKind::SandboxCreated(Box::new(SandboxCreated {
             spec: spec.clone(),
             labels: create.labels.clone(),
             expire_time,
             failure_policy: create.failure_policy,
             recovery_timeout_seconds: create.recovery_timeout_seconds,
-            wait_until: create.wait.filter(|_| agent.is_none()).map(|nanos| created.plus(nanos)),
+            wait_until: create.wait.filter(|_| may_wait).map(|nanos| created.plus(nanos)),
         }));
         let subject = Subject::of_sandbox(&id, &spec.name, None);
         let revision = self.state().revision() + 1;

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::context::DecisionContext;
 use crate::decide::Outcome;
+use crate::decide::agent::is_new_reason;
 use crate::draft::{Cause, Draft};
 use crate::event::EventKind;
 use crate::ids::{AgentId, Label};
@@ -36,7 +37,7 @@ impl Draft {
         deadline: Option<i64>,
         terminate: bool,
     ) -> Result<Outcome, Rejection> {
-        self.agent_named(id)?;
+        let agent = self.agent_named(id)?;
         let good = deadline.is_none_or(|nanos| (0..=MAX_DURATION_NANOS).contains(&nanos));
         if !good {
             return Err(Rejection::invalid("deadline", "must be between 0 and ten years"));
@@ -44,9 +45,14 @@ impl Draft {
         if terminate && deadline.is_none() {
             return Err(Rejection::invalid("deadline", "is required with terminate; 0 means immediately"));
         }
-        let deadline = deadline.map(|nanos| self.next_time().plus(nanos));
-        let known = self.state().drain(id);
-        if known.is_none_or(|known| known.deadline != deadline || known.terminate != terminate) {
+        let known = self.state().drain(id).map(|known| (known.deadline, known.terminate));
+        // A request changes only what it names. One without a deadline joins the drain in progress.
+        let (deadline, terminate) = match deadline {
+            Some(nanos) => (Some(self.next_time().plus(nanos)), terminate),
+            None => known.unwrap_or_default(),
+        };
+        if known != Some((deadline, terminate)) || is_new_reason(&agent, reason) {
+            let reason = if reason.is_empty() && agent.cordoned { &agent.reason } else { reason };
             self.push_agent(cause, id, EventKind::AgentDraining { deadline, terminate }, reason);
         }
         self.answer_agent(id)

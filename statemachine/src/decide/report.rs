@@ -46,7 +46,7 @@ impl Draft {
                 self.hear_lease(cause, &sandbox, *lease_revision);
             }
             ReportedState::Exited { exit_code, reason, expired, lease_over } if wanted => {
-                // Its time may have been taken off, or prolonged, while the agent ended it.
+                // The expiry may have been removed or extended while the agent stopped the sandbox.
                 let latest = self.next_time().plus(CLOCKS_APART);
                 if *expired && sandbox.status.expire_time.is_some_and(|end| end <= latest) {
                     self.push_sandbox(
@@ -63,6 +63,8 @@ impl Draft {
                     if exit_code.is_some() {
                         self.catch_up_running(cause, &sandbox);
                     }
+                    let late = "expired before its agent learned of the new expiry time";
+                    let reason = if *expired { late } else { reason };
                     self.fail(cause, &sandbox, Some(generation), *exit_code, reason);
                 }
             }

@@ -124,7 +124,7 @@ pub struct Status {
     pub failure_policy: FailurePolicy,
     /// Seconds.
     pub recovery_timeout_seconds: u32,
-    /// While it waits for capacity: until when; None: without end.
+    /// The end of its capacity timeout, until it first runs. A FAILED sandbox has it only if that is why it failed.
     pub wait_until: Option<Timestamp>,
     /// While it waits for capacity: its place in the queue.
     pub queued: Revision,
@@ -163,12 +163,12 @@ impl Status {
         (self.failure_policy == FailurePolicy::AutoRecreate).then_some(self.recovery_timeout_seconds)
     }
 
-    /// Whether the leader has to find another place for it, once it may. (A workload that has ended well is done, and nobody
-    /// waits any more for one that never got a place.)
+    /// Whether the leader must recreate it. That excludes a workload that has succeeded, and a sandbox that waited too long
+    /// for capacity.
     pub(crate) fn is_recoverable(&self) -> bool {
         let down = match self.phase {
             Phase::Lost => true,
-            Phase::Failed => self.generation > 0 && self.exit_code != Some(0),
+            Phase::Failed => self.generation > 0 && self.exit_code != Some(0) && self.wait_until.is_none(),
             _ => false,
         };
         down && self.failure_policy == FailurePolicy::AutoRecreate

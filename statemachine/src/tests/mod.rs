@@ -4,6 +4,7 @@ mod bounds;
 mod bytes;
 mod capabilities;
 mod golden;
+mod kept_settings;
 mod known_failures;
 mod limits;
 mod mass_loss;

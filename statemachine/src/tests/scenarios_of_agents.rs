@@ -377,6 +377,19 @@ scenarios! {
         housekeeping
         show
     ";
+    a_drain_changes_only_what_it_names: "
+        agent a1
+        create web
+        drain a1 reason=new_disk for=5s terminate
+        # It joins the drain in progress.
+        drain a1
+        drain a1 reason=new_disk
+        drain a1 reason=new_fan
+        advance 6s
+        housekeeping
+        # A new deadline keeps the reason.
+        drain a1 for=60s
+    ";
     drains_refused: "
         agent a1 slots=4
         drain a2

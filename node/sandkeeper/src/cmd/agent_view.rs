@@ -84,7 +84,7 @@ pub fn details(agent: &v1::Agent) -> String {
     output::fields(rows.into_iter().filter(|(_, value)| !value.is_empty() && value != human::NONE))
 }
 
-fn describe_drain(drain: &v1::Drain) -> String {
+pub(super) fn describe_drain(drain: &v1::Drain) -> String {
     let since = human::moment(drain.since);
     let deadline = match (drain.deadline, drain.terminate) {
         (0, _) => "no deadline".to_owned(),

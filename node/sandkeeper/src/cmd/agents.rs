@@ -61,7 +61,8 @@ enum AgentsCommand {
     ///
     /// --deadline limits how long this command waits (default: no limit). With --terminate, the sandboxes that remain
     /// at the deadline are stopped: those that can move wait for capacity elsewhere, and the others are terminated.
-    /// While it waits, the command reports the remaining sandboxes on standard error.
+    /// While it waits, the command reports the remaining sandboxes on standard error. Without these two flags, it waits
+    /// for a drain in progress and leaves its deadline in force.
     ///
     /// The cluster performs the drain. It continues after this command exits, and across leader changes, until `agents
     /// uncordon` or `agents remove`. The exit code is 0 if the agent is empty and 1 if sandboxes or pinned volumes

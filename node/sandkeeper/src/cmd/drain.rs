@@ -46,8 +46,15 @@ pub async fn run(args: DrainArgs, context: &Context) -> Result<(), CliError> {
     let began = Instant::now();
     let client = context.default_client();
     let wire = deadline.map(|deadline| proto_duration("--deadline", deadline)).transpose()?;
+    let before = client.get_agent(agent_id.clone(), v1::ReadOptions::default()).await;
+    let before = before.ok().and_then(|found| found.agent?.drain);
     let request = v1::DrainAgentRequest { request_id, agent_id, reason, deadline: wire, terminate };
     let mut answer = client.drain_agent(request).await?;
+    if let Some(before) = before.filter(|before| before.deadline != 0) {
+        let is_kept = answer.agent.as_ref().is_some_and(|agent| agent.drain == Some(before));
+        let effect = if is_kept { "Joining" } else { "warning: this replaces the deadline of" };
+        note(format!("{effect} the drain in progress ({}).", agent_view::describe_drain(&before)));
+    }
     let is_done = match answer.agent.take() {
         Some(agent) if !no_wait => {
             let timeout = match deadline {
