@@ -3,6 +3,7 @@
 mod heartbeat;
 mod pending;
 mod progress;
+mod receiving;
 mod sending;
 mod turn;
 mod unknown;
@@ -21,7 +22,7 @@ use sandkeeper_statemachine::{
 };
 use tokio::sync::watch;
 use tokio::time::Instant;
-use tracing::{debug, info, warn};
+use tracing::warn;
 
 use self::pending::Finished;
 use self::progress::Progress;
@@ -247,89 +248,6 @@ impl Worker {
             .is_some_and(|record| *record.spec == *spec && record.status == AgentStatus::Ready)
     }
 
-    /// The agent said something. Only what it says to this term counts.
-    pub(crate) fn hear(&mut self, body: v1::agent_message::Body, replica: &Replica) {
-        use v1::agent_message::Body as Message;
-        match body {
-            Message::Inventory(inventory) if inventory.term == self.term => {
-                self.hear_inventory(inventory, replica);
-            }
-            Message::Reports(reports) if reports.term == self.term => {
-                let Some(view) = &mut self.view else { return };
-                view.processed = view.processed.max(reports.processed_sequence);
-                let ids: Vec<_> = reports
-                    .reports
-                    .iter()
-                    .filter_map(|report| note(view, &mut self.progress, report))
-                    .collect();
-                self.with_state(replica, ids.len(), |worker, state| worker.reconcile(state, ids));
-            }
-            Message::VolumeInventory(inventory) if inventory.term == self.term => {
-                self.hear_volume_inventory(inventory, replica);
-            }
-            Message::Refusal(refusal) if refusal.term == self.term => self.hear_refusal(&refusal, replica),
-            Message::Refusal(refusal) => {
-                debug!(agent = %self.session.spec.agent_id, reason = %refusal.reason, "ignoring a refusal from \
-                     another term");
-            }
-            _ => {}
-        }
-    }
-
-    fn hear_inventory(&mut self, inventory: v1::Inventory, replica: &Replica) {
-        let older = self.asked.is_none_or(|asked| inventory.processed_sequence < asked);
-        if older && !planted(Bug::OldInventoryAsProof) {
-            return; // it answers somebody else's question
-        }
-        let newer = self.view.as_ref().is_some_and(|view| view.is_newer_than(inventory.processed_sequence));
-        if newer && !planted(Bug::OldInventoryAsProof) {
-            debug!(agent = %self.session.spec.agent_id, "ignoring a stale inventory");
-            return;
-        }
-        if inventory.part == 0 {
-            self.parts.clear();
-        }
-        self.parts.extend(inventory.sandboxes);
-        if !inventory.last {
-            return;
-        }
-        let mut view = AgentView { processed: inventory.processed_sequence, ..AgentView::default() };
-        if let Some(known) = self.view.take() {
-            view.sent = known.sent;
-        }
-        for report in std::mem::take(&mut self.parts) {
-            // Of one without an end it is known what the agent was told. (How much of its time another is told to have
-            // left can't be compared exactly: it is told once more.)
-            if let Some(id) = note(&mut view, &mut self.progress, &report)
-                && !report.expires
-            {
-                let settings =
-                    SentSettings { generation: report.generation, expire_time: None, lease: report.lease };
-                self.settings.entry(id).or_insert(settings);
-            }
-        }
-        debug!(agent = %self.session.spec.agent_id, sandboxes = view.actual.len(), "inventory");
-        self.view = Some(view);
-        self.unknown = Unknown::of_new_inventory();
-        self.turn = Turn::None;
-        self.reconcile_all(&replica.state());
-    }
-
-    fn hear_refusal(&mut self, refusal: &v1::Refusal, replica: &Replica) {
-        let Some(view) = &mut self.view else { return };
-        view.processed = view.processed.max(refusal.processed_sequence);
-        let Ok(id) = refusal.sandbox_id.parse::<SandboxId>() else { return };
-        let newest = view.sent.get(&id).is_some_and(|sent| sent.sequence == refusal.sequence);
-        info!(agent = %self.session.spec.agent_id, %id, reason = %refusal.reason, "the agent refused a command");
-        // Nothing was started, and no later command about it is on its way: only this proves it.
-        if newest && refusal.kind() == v1::RefusalKind::Admission {
-            let reason = refusal.reason.clone();
-            self.report(&id, refusal.generation, ReportedState::AdmissionRefused { reason });
-        } else {
-            self.with_state(replica, 1, |worker, state| worker.reconcile(state, [id]));
-        }
-    }
-
     /// Looks at what was marked.
     pub(crate) fn look_at(&mut self, marked: Marked, replica: &Replica) {
         if marked.all {
@@ -492,19 +410,4 @@ impl Worker {
 
 fn has_volumes(sandbox: &Sandbox) -> bool {
     sandbox.spec.template.volumes.is_some()
-}
-
-/// Notes what a report says of a sandbox; its id, if it makes sense.
-fn note(view: &mut AgentView, progress: &mut Progress, report: &v1::SandboxReport) -> Option<SandboxId> {
-    match wire::heard(report) {
-        Ok((id, heard)) => {
-            progress.hear(&id, report);
-            view.note(&id, report.generation, heard);
-            Some(id)
-        }
-        Err(error) => {
-            warn!(%error, "invalid report from an agent");
-            None
-        }
-    }
 }
