@@ -254,7 +254,12 @@ impl<R: Runtime> Loop<R> {
                 self.plan(Input::Opened { session }, now).await
             }
             Message::Closed { session } => self.plan(Input::Closed { session }, now).await,
-            Message::SentAway { server, reason } => Err(AgentError::SentAway { server, reason }),
+            Message::SentAway { server, reason, duplicate } => {
+                if duplicate {
+                    self.executor.mark_duplicate(reason.clone()).await?;
+                }
+                Err(AgentError::SentAway { server, reason })
+            }
             Message::Runtime(input) => self.plan(input, now).await,
             Message::Server { session, message, received, heard } => {
                 self.handle_server_message(session, *message, received, heard).await
@@ -274,6 +279,10 @@ impl<R: Runtime> Loop<R> {
             Some(Body::Welcome(welcome)) => {
                 let v1::Welcome { cluster_id, predecessor_id, .. } = welcome;
                 self.plan(Input::Welcome { session, cluster_id, predecessor_id }, received).await
+            }
+            Some(Body::Ping(ping)) => {
+                self.executor.pong(session, &ping);
+                Ok(())
             }
             Some(Body::OpenTunnel(request)) => {
                 self.executor.open_tunnel(session, request);

@@ -309,6 +309,15 @@ impl<R: Runtime> Executor<R> {
         self.links.insert(session, link);
     }
 
+    pub(crate) fn pong(&mut self, session: u64, ping: &v1::Ping) {
+        let pong = wire::pong(ping.id, self.state.table.get(&ping.sandbox_id));
+        self.send(session, vec![pong]);
+    }
+
+    pub(crate) async fn mark_duplicate(&mut self, reason: String) -> Result<(), AgentError> {
+        self.write_ledger(move |ledger| ledger.mark_duplicate(&reason)).await
+    }
+
     /// The address of the control node at the other end.
     fn server(&self, session: u64) -> String {
         self.links

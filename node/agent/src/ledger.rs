@@ -23,6 +23,9 @@ const VERSION: u16 = 1;
 const HEADER: usize = 8 + 2 + 4 + 4;
 /// A ledger is some hundred bytes; whatever is larger is not one.
 const MAX_BYTES: usize = 64 * 1024;
+/// Marks a data directory that was rejected as a copy. Without it, a service manager would restart the copy until it
+/// found the original disconnected, and it would then take over.
+const DUPLICATE: &str = "DUPLICATE";
 
 /// Why the ledger can't be used.
 #[derive(Debug, thiserror::Error)]
@@ -48,6 +51,16 @@ pub enum LedgerError {
         theirs: String,
         /// Who asked.
         ours: String,
+    },
+    /// The cluster has rejected this data directory as a copy of a running agent's.
+    #[error(
+        "the cluster has rejected this data directory as a copy of another agent's (see {}); start with a new \
+         --agent-id and an empty --data-dir. If this is the original, stop the other agent and delete that file",
+        path.display()
+    )]
+    Duplicate {
+        /// The file that marks the directory.
+        path: PathBuf,
     },
     /// The content is not what was written.
     #[error("ledger {} is damaged: {what}", path.display())]
@@ -121,6 +134,10 @@ impl Ledger {
                 ours: agent_id.to_owned(),
             });
         }
+        let mark = data_dir.join(DUPLICATE);
+        if files::read_if_there(&mark)?.is_some() {
+            return Err(LedgerError::Duplicate { path: mark });
+        }
         record.start += 1;
         let mut ledger = Self { path, record: record.clone(), _lock: lock };
         ledger.write(record)?;
@@ -173,6 +190,12 @@ impl Ledger {
         let mut record = self.record.clone();
         record.terms.insert(cluster_id, term);
         self.write(record)
+    }
+
+    /// Durably marks the data directory as a copy, so that it does not open again.
+    pub(crate) fn mark_duplicate(&self, reason: &str) -> Result<(), LedgerError> {
+        let text = format!("{reason}\n");
+        Ok(files::swap(&self.path.with_file_name(DUPLICATE), text.as_bytes(), Durability::Durable)?)
     }
 
     fn write(&mut self, record: Record) -> Result<(), LedgerError> {

@@ -38,12 +38,14 @@ pub(crate) enum Message {
         /// When the newest heartbeat was sent that had been acknowledged in this session by then.
         heard: Option<BootTime>,
     },
-    /// A control node wants the agent never to come back as it is.
+    /// A control node has rejected the agent permanently.
     SentAway {
         /// Its address.
         server: String,
         /// Why.
         reason: String,
+        /// Another running process has the same ledger.
+        duplicate: bool,
     },
     /// A runtime call has ended.
     Runtime(Input),

@@ -14,8 +14,10 @@ use crate::spec::SandboxSpec;
 pub struct Order {
     /// What it is to be.
     pub spec: Arc<SandboxSpec>,
-    /// When its time is over; `None`: never.
+    /// When it expires, if ever.
     pub expires_at: Option<BootTime>,
+    /// The same as the cluster has recorded it. It is only reported, and is unknown after a restart.
+    pub expire_time: Option<i64>,
     /// When it has to be dead if no leader is heard of; `None`: it may run on.
     pub lease: Option<LeaseTerms>,
     /// When the newest heartbeat was sent that had been acknowledged, in the command's own session, before the command
@@ -301,6 +303,7 @@ mod tests {
                 ..SandboxSpec::default()
             }),
             expires_at: expires_at.map(BootTime),
+            expire_time: None,
             lease: None,
             heard: None,
         }

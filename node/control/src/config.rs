@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+pub use sandkeeper_statemachine::limits::MAX_DURATION_NANOS;
 pub use sandkeeper_statemachine::{CLUSTER_VERSION, Placement};
 use sandkeeper_store::StoreUrl;
 

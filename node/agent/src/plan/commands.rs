@@ -92,8 +92,8 @@ fn obey(state: &State, command: &Command, now: BootTime) -> Vec<Action> {
         Body::Terminate { sandbox_id, generation, grace } => {
             terminate(state, command, (sandbox_id, *generation), *grace)
         }
-        Body::Update { sandbox_id, generation, expires_at, lease } => {
-            update(state, command, (sandbox_id, *generation), *expires_at, *lease)
+        Body::Update { sandbox_id, generation, expires_at, expire_time, lease } => {
+            update(state, command, (sandbox_id, *generation), (*expires_at, *expire_time), *lease)
         }
         Body::Adopt { sandbox_id, generation } => adopt(state, command, sandbox_id, *generation),
         Body::Inventory => vec![Action::Inventory { session: command.session }],
@@ -230,7 +230,7 @@ fn update(
     state: &State,
     command: &Command,
     (id, generation): (&str, u64),
-    expires_at: Option<BootTime>,
+    (expires_at, expire_time): (Option<BootTime>, Option<i64>),
     lease: Option<LeaseTerms>,
 ) -> Vec<Action> {
     let report = Action::Report { sandbox_id: id.to_owned(), generation };
@@ -242,7 +242,7 @@ fn update(
     if let Phase::Stopping { next: Some(next), .. } = &mut changed.phase
         && next.spec.generation == generation
     {
-        (next.expires_at, next.lease) = (expires_at, lease);
+        (next.expires_at, next.expire_time, next.lease) = (expires_at, expire_time, lease);
         return vec![Action::Put(Box::new(changed)), report];
     }
     if generation < sandbox.generation {
@@ -251,7 +251,8 @@ fn update(
     if generation > sandbox.generation {
         return vec![report];
     }
-    (changed.order.expires_at, changed.order.lease) = (expires_at, lease);
+    let order = &mut changed.order;
+    (order.expires_at, order.expire_time, order.lease) = (expires_at, expire_time, lease);
     let mut actions = vec![Action::Put(Box::new(changed))];
     if matches!(sandbox.phase, Phase::Probing | Phase::Running) {
         actions.push(Action::Instruct { sandbox_id: id.to_owned(), expires_at, lease });

@@ -62,7 +62,13 @@ fn command(session: u64, term: u64, sequence: u64, body: Body) -> Input {
 fn create(id: &str) -> Body {
     let (sandbox_id, cluster_id) = (id.to_owned(), "blue".to_owned());
     let spec = SandboxSpec { sandbox_id, cluster_id, generation: 1, ..SandboxSpec::default() };
-    Body::Create(Order { spec: Arc::new(spec), expires_at: None, lease: None, heard: None })
+    Body::Create(Order {
+        spec: Arc::new(spec),
+        expires_at: None,
+        expire_time: None,
+        lease: None,
+        heard: None,
+    })
 }
 
 /// Calls `each` with every order of the messages of two sessions in which each session's own come one after the other.

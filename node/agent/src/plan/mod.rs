@@ -147,8 +147,10 @@ pub enum Body {
         sandbox_id: String,
         /// Which assignment of it.
         generation: u64,
-        /// When its time is over from now on.
+        /// The new expiry.
         expires_at: Option<BootTime>,
+        /// See [`Order::expire_time`].
+        expire_time: Option<i64>,
         /// When it has to be dead if no leader is heard of.
         lease: Option<LeaseTerms>,
     },

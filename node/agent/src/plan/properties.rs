@@ -54,6 +54,7 @@ fn any_order() -> impl Strategy<Value = Order> {
                 ..SandboxSpec::default()
             }),
             expires_at: expires_at.map(BootTime),
+            expire_time: None,
             lease: None,
             heard: None,
         },
@@ -66,7 +67,7 @@ fn any_body() -> impl Strategy<Value = Body> {
         4 => any_order().prop_map(Body::Create),
         3 => (id(), 1u64..5).prop_map(|(sandbox_id, generation)| Body::Terminate { sandbox_id, generation, grace: None }),
         1 => (id(), 1u64..5, proptest::option::of(0u64..50)).prop_map(|(sandbox_id, generation, expires_at)| {
-            Body::Update { sandbox_id, generation, expires_at: expires_at.map(BootTime), lease: Some(LeaseTerms { length: Duration::from_secs(5), revision: 7 }) }
+            Body::Update { sandbox_id, generation, expires_at: expires_at.map(BootTime), expire_time: None, lease: Some(LeaseTerms { length: Duration::from_secs(5), revision: 7 }) }
         }),
         1 => Just(Body::Inventory),
     ]

@@ -112,6 +112,7 @@ impl Sessions {
                 last: (*config.port_range.end()).into(),
             }),
             capabilities: Some(wire::capabilities(&config.runtime, volumes.is_some())),
+            process_id: uuid::Uuid::new_v4().to_string(),
             ..v1::Hello::default()
         };
         Self {

@@ -290,8 +290,8 @@ impl SessionStream<'_> {
             return End::Superseded;
         }
         if goodbye.fatal {
-            let message =
-                Message::SentAway { server: self.address.to_string(), reason: goodbye.reason.clone() };
+            let (server, reason) = (self.address.to_string(), goodbye.reason.clone());
+            let message = Message::SentAway { server, reason, duplicate: goodbye.duplicate };
             // This stops the loop, unless it has already stopped.
             let _ = self.sessions.mailbox.send(message).await;
         }

@@ -18,7 +18,7 @@ mod reports;
 mod volumes;
 
 pub(crate) use capabilities::capabilities;
-pub(crate) use reports::{inventory, message, refusal, report, reports};
+pub(crate) use reports::{inventory, message, pong, refusal, report, reports};
 pub(crate) use volumes::volume_inventory;
 
 /// Between two tries of a probe, and for one, if a leader does not say.
@@ -60,6 +60,7 @@ pub(crate) fn command(
             sandbox_id: update.sandbox_id,
             generation: update.generation,
             expires_at: update.expires_in_nanos.map(|nanos| now.after_nanos(nanos)),
+            expire_time: update.expire_time,
             lease: update.lease.map(terms),
         },
         Wire::InventoryRequest(v1::InventoryRequest {}) => Body::Inventory,
@@ -67,6 +68,7 @@ pub(crate) fn command(
         Wire::Welcome(_)
         | Wire::HeartbeatAck(_)
         | Wire::OpenTunnel(_)
+        | Wire::Ping(_)
         | Wire::Goodbye(_)
         | Wire::Members(_) => return None,
     };
@@ -121,6 +123,7 @@ fn order(
     let host_ports = host_ports.collect::<Result<_, String>>()?;
     Ok(Order {
         expires_at: create.expires_in_nanos.map(|nanos| now.after_nanos(nanos)),
+        expire_time: create.expire_time,
         lease: create.lease.map(terms),
         heard,
         spec: Arc::new(SandboxSpec {

@@ -4,6 +4,7 @@ use prost::Message as _;
 use sandkeeper_proto::v1;
 
 use super::network;
+use crate::lease::LeaseTerms;
 use crate::plan::{Fence, Origin, Refusal, RefusalKind, State};
 use crate::spec::SandboxSpec;
 use crate::table::{Phase, Sandbox};
@@ -37,6 +38,22 @@ pub(crate) fn report(state: &State, sandbox_id: &str, generation: u64, host: &st
     }
 }
 
+fn lease(terms: LeaseTerms) -> v1::Lease {
+    let length_millis = u64::try_from(terms.length.as_millis()).unwrap_or(u64::MAX);
+    v1::Lease { length_millis, revision: terms.revision }
+}
+
+/// The response to a ping about `sandbox`.
+pub(crate) fn pong(id: u64, sandbox: Option<&Sandbox>) -> v1::AgentMessage {
+    let terms = sandbox.map(|Sandbox { order, expired, lease_over, .. }| v1::SandboxTerms {
+        generation: order.spec.generation,
+        expire_time: order.expires_at.map_or(Some(0), |_| order.expire_time),
+        lease: order.lease.map(lease),
+        ended: *expired || *lease_over,
+    });
+    message(v1::agent_message::Body::Pong(v1::Pong { id, terms }))
+}
+
 fn describe(fence: &Fence, sandbox: &Sandbox, host: &str) -> v1::SandboxReport {
     let spec = &sandbox.order.spec;
     let (origin, adoptable) = match fence.origin(&spec.cluster_id) {
@@ -66,10 +83,7 @@ fn describe(fence: &Fence, sandbox: &Sandbox, host: &str) -> v1::SandboxReport {
         generation: sandbox.generation,
         state: state.into(),
         expires: sandbox.order.expires_at.is_some(),
-        lease: sandbox.guarded.map(|terms| v1::Lease {
-            length_millis: u64::try_from(terms.length.as_millis()).unwrap_or(u64::MAX),
-            revision: terms.revision,
-        }),
+        lease: sandbox.guarded.map(lease),
         lease_over: sandbox.lease_over,
         exit_code,
         reason: short(&reason),
@@ -224,7 +238,8 @@ mod tests {
                 cluster_id: "ours".to_owned(),
                 ..SandboxSpec::default()
             };
-            let order = Order { spec: Arc::new(spec), expires_at: None, lease: None, heard: None };
+            let order =
+                Order { spec: Arc::new(spec), expires_at: None, expire_time: None, lease: None, heard: None };
             let sandbox = Sandbox::creating(order).in_phase(phase.clone());
             table.put(Sandbox { generation: *generation, ..sandbox });
         }
@@ -283,7 +298,8 @@ mod tests {
                 args: vec!["x".repeat(60_000)],
                 ..SandboxSpec::default()
             };
-            let order = Order { spec: Arc::new(spec), expires_at: None, lease: None, heard: None };
+            let order =
+                Order { spec: Arc::new(spec), expires_at: None, expire_time: None, lease: None, heard: None };
             state.table.put(Sandbox::creating(order).in_phase(Phase::Running));
         }
         let parts = inventory(&state, 1, "h");

@@ -18,7 +18,19 @@ pub(super) fn not_yet(reason: &str) -> v1::ServerMessage {
 }
 
 pub(super) fn farewell(reason: &str, retry_after_millis: u32, fatal: bool) -> v1::ServerMessage {
-    message(v1::Goodbye { reason: reason.to_owned(), retry_after_millis, fatal, superseded: false })
+    message(v1::Goodbye { reason: reason.to_owned(), retry_after_millis, fatal, ..v1::Goodbye::default() })
+}
+
+/// Permanently rejects an agent that runs from a copy of another's data directory.
+pub(super) fn duplicate(reason: &str) -> v1::ServerMessage {
+    let reason = reason.to_owned();
+    message(v1::Goodbye {
+        reason,
+        retry_after_millis: NOT_YET_MILLIS,
+        fatal: true,
+        duplicate: true,
+        ..v1::Goodbye::default()
+    })
 }
 
 /// Ends a session that a newer one has replaced.

@@ -2,6 +2,7 @@
 //!
 //! Each connection has one task (`session`), which runs the applier's worker while this node leads.
 
+mod admission;
 mod gate;
 mod goodbye;
 mod hello;

@@ -16,26 +16,26 @@ use tracing::info;
 use uuid::Uuid;
 
 use super::gate::AgentGate;
-use super::goodbye::{farewell, goodbye, not_yet, superseded};
+use super::goodbye::{farewell, not_yet};
 use super::hello::agent_spec;
 use super::session;
-use crate::sessions::{NotEntered, OUTBOX, Session, VolumeActivities};
+use crate::sessions::{OUTBOX, Pings, Session, VolumeActivities};
 
-/// How long an agent may take to say hello, and a new cluster to be created.
+/// The timeout for an agent's hello, and for the creation of a new cluster.
 const HELLO: Duration = Duration::from_secs(10);
 
-/// Whose an agent is that says hello.
+/// Which cluster an agent belongs to.
 enum Belonging {
     Ours,
-    /// Of a cluster whose agents this one takes over.
+    /// A cluster whose agents this one takes over.
     Moves,
-    /// Of the cluster that this one was restored from: no operator has said yet that it is to move. Why it has to wait.
+    /// The cluster that this one was restored from, before `agents rehome`. Holds the reason for the agent.
     Waits(String),
-    /// Of another one.
+    /// An unrelated cluster.
     Elsewhere,
 }
 
-/// `theirs`: the cluster of the agent; empty: none yet.
+/// `theirs` is the agent's cluster id, or empty if it has none yet.
 fn belonging(cluster: &Cluster, theirs: &str) -> Belonging {
     let is = |id: Option<Uuid>| id.is_some_and(|id| id.to_string() == theirs);
     if theirs.is_empty() || is(Some(cluster.id)) {
@@ -71,21 +71,6 @@ fn send_first(outbox: &mpsc::Sender<Result<v1::ServerMessage, Status>>, message:
     let _ = outbox.try_send(Ok(message));
 }
 
-/// What an agent is told that is not let in.
-fn not_entered(refused: NotEntered, spec: &AgentSpec) -> v1::ServerMessage {
-    match refused {
-        NotEntered::Older => superseded("this agent already has a newer session"),
-        NotEntered::OtherLedger => {
-            let reason = format!(
-                "agent {} is already running with a different ledger; give this agent another --agent-id, or stop the \
-                 other agent and wait until it is LOST",
-                spec.agent_id
-            );
-            goodbye(&reason, true)
-        }
-    }
-}
-
 impl AgentGate {
     /// The cluster, which may be about to be created.
     async fn cluster(&self) -> Result<Cluster, Status> {
@@ -94,7 +79,7 @@ impl AgentGate {
         cluster.ok_or_else(|| Status::unavailable("the cluster has not been created yet: try again"))
     }
 
-    /// The answer to the hello of an agent that belongs to the cluster `theirs`, and whether a session begins with it.
+    /// The response to the hello of an agent of the cluster `theirs`, and whether it begins a session.
     fn answer(
         &self,
         cluster: &Cluster,
@@ -121,11 +106,11 @@ impl AgentGate {
                     (farewell(reason, retry_after_millis, false), false)
                 }
             },
-            // It changes over, and comes back as one of ours.
+            // The agent switches to this cluster and reconnects.
             Belonging::Moves => (welcome(theirs), false),
             Belonging::Waits(reason) => (not_yet(&reason), false),
-            // It finds out by itself, and knows what that means: it may have left this cluster for a restored one, whose nodes it
-            // reaches as well, and must not end because an old node is back.
+            // The agent decides what to do. It may have left this cluster for a restored one, and must not exit because an
+            // old node is back.
             Belonging::Elsewhere => (welcome(""), false),
         }
     }
@@ -153,21 +138,25 @@ impl AgentService for AgentGate {
         if !stays {
             return Ok(Response::new(outbound));
         }
-        info!(agent = %spec.agent_id, incarnation = %spec.incarnation, %peer, "agent session started");
         let session = Arc::new(Session {
             spec,
             number: hello.session,
             connection_id,
             outbox,
+            process_id: hello.process_id,
+            pings: Pings::default(),
             dirty: Arc::default(),
             ended: CancellationToken::new(),
             heard: Mutex::new(Instant::now()),
             volumes: VolumeActivities::default(),
         });
-        if let Err(refused) = self.sessions.enter(Arc::clone(&session), self.lost_after / 2) {
-            send_first(&session.outbox, not_entered(refused, &session.spec));
+        if let Err(goodbye) = self.admit(&session).await {
+            send_first(&session.outbox, goodbye);
             return Ok(Response::new(outbound));
         }
+        session.hear();
+        let AgentSpec { agent_id, incarnation, .. } = &session.spec;
+        info!(agent = %agent_id, %incarnation, %peer, "agent session started");
         let gate = self.clone();
         self.tasks.spawn(async move {
             session::run(Arc::clone(&session), inbound, gate.clone()).await;

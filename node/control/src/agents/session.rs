@@ -184,6 +184,7 @@ fn hear(
                 worker.beat(heartbeat.number);
             }
         }
+        Some(agent_message::Body::Pong(pong)) => session.pings.receive(pong),
         Some(agent_message::Body::Hello(_)) | None => {}
         Some(body) => {
             if let Some(worker) = worker {

@@ -4,7 +4,7 @@
 //! | --- | --- |
 //! | `convert` | wire types to core types and back: the only place where both are known |
 //! | `status`, `call` | refusals as gRPC says them; deadlines and actors |
-//! | `sandbox`, `batch`, `create_stream`, `wait`, `list`, `pages`, `logs`, `explain`, `exec`, `tunnel` | `SandboxService` |
+//! | `sandbox`, `agent_terms`, `batch`, `create_stream`, `wait`, `list`, `pages`, `logs`, `explain`, `exec`, `tunnel` | `SandboxService` |
 //! | `volume`, `checkpoint`, `dry_run`, `activity` | `VolumeService`, waits for checkpoints, and what agents report about transfers |
 //! | `event`, `watch`, `scan` | `EventService` |
 //! | `fleet` | `FleetService` |
@@ -15,6 +15,7 @@
 //! at shutdown. No request holds the node up: what is slow is cut off, what is long is cut into pieces.
 
 mod activity;
+mod agent_terms;
 mod backup;
 mod batch;
 mod call;

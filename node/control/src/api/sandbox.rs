@@ -175,9 +175,15 @@ impl SandboxService for Api {
             convert::update(wire.clone(), actor, retention)
         };
         let (command, deadline) = self.command(&request, update)?;
+        let changes_terms = matches!(&command.command, Command::UpdateSandbox { update, .. }
+            if update.expire_time.is_some() || update.failure_policy.is_some() || update.recovery_timeout_seconds.is_some());
         let Written { sandbox, at, .. } = self.change(command, deadline).await?;
+        let warning = match sandbox.sandbox_id.parse() {
+            Ok(id) if changes_terms => self.confirm_terms(&id, at, deadline).await.unwrap_or_default(),
+            _ => String::new(),
+        };
         let header = Some(self.header_written(at));
-        Ok(Response::new(v1::UpdateSandboxResponse { header, sandbox: Some(sandbox) }))
+        Ok(Response::new(v1::UpdateSandboxResponse { header, sandbox: Some(sandbox), warning }))
     }
 
     async fn reset_sandbox(

@@ -3,6 +3,7 @@
 mod copies;
 mod departed;
 mod dirty;
+mod pings;
 mod tunnels;
 mod turns;
 mod volumes;
@@ -23,6 +24,7 @@ pub(crate) use copies::{CopyIndex, CopySubscription};
 use departed::Departed;
 pub use dirty::Dirty;
 pub(crate) use dirty::Marked;
+pub(crate) use pings::Pings;
 pub use tunnels::MAX_TUNNELS;
 use tunnels::Tunnels;
 pub(crate) use tunnels::{FromAgent, NotOpened, Tunnel};
@@ -42,6 +44,9 @@ pub struct Session {
     pub number: u64,
     /// `{agent_id}-{host-and-port}`.
     pub connection_id: String,
+    /// The random id of the agent's process. Empty for an agent that does not respond to pings.
+    pub(crate) process_id: String,
+    pub(crate) pings: Pings,
     pub(crate) outbox: mpsc::Sender<Result<v1::ServerMessage, tonic::Status>>,
     pub(crate) dirty: Arc<Dirty>,
     pub(crate) ended: CancellationToken,
@@ -63,18 +68,34 @@ impl Session {
             .is_some_and(|declared| declared.features.contains(Capabilities::VOLUMES))
     }
 
+    /// Whether the session is open, and the agent has sent a message within `alive`.
+    pub(crate) fn is_alive(&self, alive: Duration) -> bool {
+        !self.ended.is_cancelled() && self.last_heard().elapsed() < alive
+    }
+
+    pub(crate) fn responds_to_pings(&self) -> bool {
+        !self.process_id.is_empty()
+    }
+
+    /// Pings the agent. Returns `None` if the session ends or the deadline passes first.
+    pub(crate) async fn ping(&self, sandbox_id: String, deadline: Instant) -> Option<v1::Pong> {
+        self.ended.run_until_cancelled(self.pings.send(&self.outbox, sandbox_id, deadline)).await.flatten()
+    }
+
     pub(crate) fn hear(&self) {
         *self.heard.lock() = Instant::now();
     }
 }
 
 /// Why a hello opens no session.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug)]
 pub(crate) enum NotEntered {
-    /// A newer session of the same agent is there.
+    /// The same agent has a newer session.
     Older,
-    /// Another ledger under the same name is alive.
-    OtherLedger,
+    /// An agent with the same id and another ledger has this session.
+    OtherLedger(Arc<Session>),
+    /// Another process with the same ledger has this session. It has either just died, or runs from a copy.
+    OtherProcess(Arc<Session>),
 }
 
 /// All sessions of this node. Cheap to clone.
@@ -130,17 +151,23 @@ impl Sessions {
     /// Adds a session, and closes the agent's older one. An agent counts as alive if it was heard from within `alive`.
     ///
     /// # Errors
-    /// If the agent has a newer session (a hello can be late when two addresses lead to one node), or is alive with another
-    /// ledger.
+    /// If the agent has a newer session (a hello can be late when two addresses lead to one node), or another process
+    /// is alive under its id.
     pub(crate) fn enter(&self, session: Arc<Session>, alive: Duration) -> Result<(), NotEntered> {
         let mut sessions = self.by_agent.lock();
         if let Some(old) = sessions.get(&session.spec.agent_id) {
             let (was, is) = (old.spec.incarnation, session.spec.incarnation);
-            let lives = !old.ended.is_cancelled() && old.last_heard().elapsed() < alive;
+            let lives = old.is_alive(alive);
             if was.ledger != is.ledger && lives {
-                return Err(NotEntered::OtherLedger);
+                return Err(NotEntered::OtherLedger(Arc::clone(old)));
             }
-            if was.ledger == is.ledger && (is.start, session.number) < (was.start, old.number) {
+            let is_other_process = old.responds_to_pings() && old.process_id != session.process_id;
+            if is_other_process && lives {
+                return Err(NotEntered::OtherProcess(Arc::clone(old)));
+            }
+            // Session numbers of different processes cannot be compared.
+            let is_older = (is.start, session.number) < (was.start, old.number);
+            if was.ledger == is.ledger && is_older && !is_other_process {
                 return Err(NotEntered::Older);
             }
             old.ended.cancel();
@@ -159,6 +186,7 @@ impl Sessions {
     pub(crate) fn leave(&self, session: &Arc<Session>) {
         // Record it before the removal, so that it is always visible in one of the two places.
         self.note_departed(session);
+        session.ended.cancel();
         let mut sessions = self.by_agent.lock();
         let id = &session.spec.agent_id;
         if sessions.get(id).is_some_and(|present| Arc::ptr_eq(present, session)) {

@@ -5,6 +5,7 @@ use std::time::Duration;
 use clap::{ArgGroup, Args};
 use jiff::Timestamp;
 use sandkeeper_client::v1;
+use sandkeeper_control::config::MAX_DURATION_NANOS;
 
 use super::durations::whole_seconds;
 use super::spec::FailurePolicy;
@@ -79,7 +80,10 @@ pub async fn run(args: UpdateArgs, context: &Context) -> Result<(), CliError> {
         before =
             context.client.get(target, v1::ReadOptions::default()).await.ok().and_then(|found| found.sandbox);
     }
-    let v1::UpdateSandboxResponse { header, sandbox } = context.client.update(request).await?;
+    let v1::UpdateSandboxResponse { header, sandbox, warning } = context.client.update(request).await?;
+    if !warning.is_empty() {
+        note(format!("warning: {warning}"));
+    }
     if let (Some(before), Some(after)) = (&before, &sandbox) {
         note(effect(before, after));
     }
@@ -118,8 +122,14 @@ fn request(args: UpdateArgs, namespace: String, now: i64) -> Result<v1::UpdateSa
     changes("envs", !args.envs.is_empty() || !args.unset_envs.is_empty());
     let too_late = || CliError::Usage("the expiry time is too far in the future".to_owned());
     let expire_time = match (args.ttl, args.expire_time) {
-        (Some(ttl), _) => {
-            i64::try_from(ttl.as_nanos()).ok().and_then(|ttl| now.checked_add(ttl)).ok_or_else(too_late)?
+        // The request carries a time, so the server cannot apply its limit for a TTL.
+        (Some(ttl), _) => match i64::try_from(ttl.as_nanos()) {
+            Ok(ttl @ 1..=MAX_DURATION_NANOS) => now.checked_add(ttl).ok_or_else(too_late)?,
+            _ => return Err(CliError::Usage("--ttl must be more than 0 and at most ten years".to_owned())),
+        },
+        // In the request, 0 means no expiry.
+        (None, Some(time)) if time <= Timestamp::UNIX_EPOCH => {
+            return Err(CliError::Usage("--expire-time must be in the future".to_owned()));
         }
         (None, Some(time)) => i64::try_from(time.as_nanosecond()).map_err(|_| too_late())?,
         (None, None) => 0,
@@ -184,6 +194,16 @@ mod tests {
         assert_eq!(parsed(&["--expire-time", "1970-01-01T00:00:01Z"]).unwrap().expire_time, 1_000_000_000);
         assert_eq!(parsed(&["--no-expiry"]).unwrap().expire_time, 0);
         assert!(parsed(&["--no-expiry", "--ttl", "1s"]).is_err());
+    }
+
+    #[test]
+    fn an_expiry_has_the_limits_that_it_has_in_a_create() {
+        for line in [["--ttl", "0s"], ["--ttl", "3651days"], ["--expire-time", "1970-01-01T00:00:00Z"]] {
+            let cli = Cli::try_parse_from([&["sandkeeper", "update", "web"], &line[..]].concat()).unwrap();
+            let Command::Update(args) = cli.command else { panic!("not an update") };
+            assert!(matches!(request(args, "default".into(), 1_000), Err(CliError::Usage(_))), "{line:?}");
+        }
+        assert_eq!(parsed(&["--ttl", "3650days"]).unwrap().expire_time, 1_000 + MAX_DURATION_NANOS);
     }
 
     #[test]

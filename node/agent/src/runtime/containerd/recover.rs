@@ -87,7 +87,7 @@ async fn recover_one(
     shared.labelled().insert(id.clone(), expires_at);
     // This precedes the watcher, which releases them when the container exits.
     shared.volumes.hold(&spec).keep();
-    let order = Order { spec: Arc::new(spec), expires_at, lease, heard: None };
+    let order = Order { spec: Arc::new(spec), expires_at, expire_time: None, lease, heard: None };
     let ended = match seen.guard {
         Some((alive, process)) => {
             let dir = shared.guards.dir(&id);

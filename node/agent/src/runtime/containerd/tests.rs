@@ -114,6 +114,7 @@ fn order(id: &str, script: &str) -> Order {
             ..SandboxSpec::default()
         }),
         expires_at: None,
+        expire_time: None,
         lease: None,
         heard: None,
     }

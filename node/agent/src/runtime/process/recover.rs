@@ -56,7 +56,13 @@ async fn recover_one(shared: &Arc<Shared>, id: &str) -> Result<Option<Recovered>
     // This precedes the watcher, which releases them when the sandbox exits.
     shared.volumes.hold(&spec.sandbox).keep();
     let is_of_this_boot = spec.boot_id == shared.guards.boot_id;
-    let order = |expires_at, lease| Order { spec: Arc::new(spec.sandbox), expires_at, lease, heard: None };
+    let order = |expires_at, lease| Order {
+        spec: Arc::new(spec.sandbox),
+        expires_at,
+        expire_time: None,
+        lease,
+        heard: None,
+    };
     let Some((file, process)) = alive else {
         // A power cut may have taken the instructions, and of what has ended they mean nothing any more.
         let instructions = instructions.unwrap_or_else(|_| shared.guards.instructions(None, None));

@@ -22,7 +22,7 @@ pub(super) const MAX_RETRY: Duration = Duration::from_secs(30);
 /// How long a report may wait for the decider; the next look makes it again.
 pub(super) const REPORT_DEADLINE: Duration = Duration::from_secs(10);
 
-/// It is not agreed yet what time it is, and by a wrong clock a sandbox would be ended early.
+/// The voters have not agreed on the time yet, and a wrong clock would expire a sandbox early.
 pub(super) struct NotAgreed;
 
 /// The mutable settings of a sandbox, as last sent to its agent.
@@ -53,7 +53,8 @@ impl Worker {
             return;
         };
         let sandbox_id = id.to_string();
-        let update = v1::UpdateCommand { sandbox_id, generation, expires_in_nanos, lease: settings.lease };
+        let (expire_time, lease) = (settings.expire_time.map(|time| time.0), settings.lease);
+        let update = v1::UpdateCommand { sandbox_id, generation, expires_in_nanos, lease, expire_time };
         if self.send(Body::Update(update)).is_some() {
             self.settings.insert(id.clone(), settings);
         } else {

@@ -278,6 +278,7 @@ impl RaftNode {
                  and that this is its peer address"
             ))
         })?;
+        self.refuse_copy(&described).await?;
         let one_at_a_time = self.inner.membership.lock().await;
         let (id, member) = self.admissible(address, described)?;
         let known = self.members().get(&id).cloned();
@@ -304,6 +305,29 @@ impl RaftNode {
         outcome(self.inner.raft.change_membership(promote, true).await)?;
         tracing::info!(node = %member, "promoted the node to voter");
         Ok(())
+    }
+
+    /// Refuses a member's new address while another process with its node id still responds at the old one.
+    async fn refuse_copy(&self, new: &DescribeResponse) -> Changed {
+        let moved = |known: &Member| known.peer_address != new.peer_address;
+        let Some(known) = self.members().remove(&new.node_id).filter(moved) else { return Ok(()) };
+        // A node that listens on both addresses advertises the new one at both.
+        match self.describe_peer(&known.peer_address).await {
+            Ok(old) if old.node_id == new.node_id && old.peer_address != new.peer_address => {
+                let (name, running, copy) = (known.name, known.peer_address, &new.peer_address);
+                tracing::error!(
+                    node = name,
+                    running,
+                    copy,
+                    "two nodes run from copies of the same data directory"
+                );
+                Err(MembershipError::Refused(format!(
+                    "node {name} is already running at {running}, and the node at {copy} has a copy of its data \
+                     directory; to add a node, start it with a new --name, an empty --data-dir and --join"
+                )))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Asks a node who it is.

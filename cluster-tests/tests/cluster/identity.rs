@@ -1,0 +1,96 @@
+//! Agents and control nodes that run from a copy of another's data directory.
+
+use std::path::Path;
+use std::process::Command;
+
+use cluster_tests::{Cluster, ClusterOptions, Cut, Ended, children_of, eventually, run_program};
+use sandkeeper_client::v1;
+use test_ports::Ports;
+
+fn copy(from: &Path, to: &Path) {
+    assert!(Command::new("cp").arg("-a").args([from, to]).status().unwrap().success());
+}
+
+async fn run_agent(cluster: &Cluster, data_dir: &Path) -> Ended {
+    let servers: Vec<_> = cluster.nodes.iter().map(|node| node.api.as_str()).collect();
+    let (servers, data_dir) = (servers.join(","), data_dir.to_str().unwrap());
+    run_program(
+        cluster.binary(),
+        ["agent", "--agent-id", "a0", "--data-dir", data_dir, "--servers", &servers],
+    )
+    .await
+}
+
+async fn wait_start(cluster: &Cluster, start: u64) {
+    eventually("the agent has registered again", || async {
+        let found = cluster.client().get_agent("a0", v1::ReadOptions::default()).await;
+        let incarnation = found.map_err(|error| error.to_string())?.agent.unwrap().incarnation.unwrap();
+        if incarnation.start == start { Ok(()) } else { Err(format!("{incarnation:?}")) }
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_copy_of_a_running_agent_is_rejected_and_stays_rejected() {
+    let mut cluster = Cluster::start_with(ClusterOptions { agents: 1, ..ClusterOptions::default() }).await;
+    let (original, clone) = (cluster.agents[0].data_dir.clone(), cluster.folder().join("clone"));
+    cluster.stop_agent(0);
+    copy(&original, &clone);
+    cluster.start_agent(0);
+    wait_start(&cluster, 2).await;
+    cluster.cli("create web --mode strong -- sleep 600").await;
+    let web = cluster.client().get(cluster_tests::by_name("web"), v1::ReadOptions::default()).await.unwrap();
+    let id = web.sandbox.unwrap().sandbox_id;
+    let processes = children_of(&id);
+
+    // The clone has the same start counter as the original, and then a higher one.
+    for _ in 0..2 {
+        run_agent(&cluster, &clone).await.failed_saying(&["copy of the same data directory", "--agent-id"]);
+        run_agent(&cluster, &clone).await.failed_saying(&["DUPLICATE", "empty --data-dir"]);
+        std::fs::remove_file(clone.join("DUPLICATE")).unwrap();
+    }
+    let logs: String = (0..3).map(|node| cluster.log_of(node)).collect();
+    assert!(logs.contains("two agents run from copies of the same data directory"), "{logs}");
+    wait_start(&cluster, 2).await;
+    assert_eq!(cluster.wait_phase(&id, v1::Phase::Running).await.generation, 1);
+    assert_eq!(children_of(&id), processes);
+    cluster.terminate_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_agent_may_restart_at_once_even_if_its_old_connections_stay_open() {
+    let options = ClusterOptions { agents: 1, proxies: true, ..ClusterOptions::default() };
+    let mut cluster = Cluster::start_with(options).await;
+    for start in 2..6 {
+        cluster.kill_agent(0);
+        cluster.start_agent(0);
+        wait_start(&cluster, start).await;
+    }
+    // As after a power cut, the nodes never learn that the old connections are dead.
+    cluster.cut(0, Cut::Both);
+    cluster.kill_agent(0);
+    let _old_connections = cluster.agents[0].proxy.take();
+    cluster.start_agent(0);
+    wait_start(&cluster, 6).await;
+    cluster.cli("run job -- true").await;
+    assert!(!cluster.agents[0].data_dir.join("DUPLICATE").exists());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_copy_of_a_running_control_node_is_rejected() {
+    let mut cluster = Cluster::start_with(ClusterOptions { agents: 0, ..ClusterOptions::default() }).await;
+    let (index, clone) = (cluster.follower().await, cluster.folder().join("clone"));
+    cluster.stop_node(index);
+    copy(&cluster.nodes[index].data_dir, &clone);
+    cluster.start_node(index);
+    cluster.wait_identical().await;
+
+    let (node, ports) = (&cluster.nodes[index], Ports::take(3));
+    let [api, peer, http] = [0, 1, 2].map(|index| ports.addresses()[index].clone());
+    let listen = ["--listen-api", &api, "--listen-peer", &peer, "--listen-http", &http];
+    let flags = ["server", "--name", &node.name, "--data-dir", clone.to_str().unwrap()];
+    let ended = run_program(cluster.binary(), flags.into_iter().chain(listen)).await;
+    ended.failed_saying(&["already running at", &node.peer, "copy of its data directory"]);
+    let status = cluster.cli("cluster status -o json").await;
+    assert!(status.contains(&node.peer) && !status.contains(&peer), "{status}");
+}

@@ -1,0 +1,56 @@
+//! A change takes effect, or its caller is told.
+
+use cluster_tests::{Cluster, ClusterOptions, Cut, eventually};
+
+const UNCONFIRMED: &str = "warning: the change is recorded, but agent a0 has not confirmed it";
+
+async fn warning_of(cluster: &Cluster, line: &str) -> String {
+    let ended = cluster.try_cli(line).await;
+    assert_eq!(ended.code, Some(0), "{ended:#?}");
+    ended.stderr
+}
+
+/// A node that has just lost or opened its session with the agent may still warn.
+async fn wait_confirmed(cluster: &Cluster, line: &str) {
+    eventually("the agent confirms the change", || async {
+        let warning = warning_of(cluster, line).await;
+        if warning.is_empty() { Ok(()) } else { Err(warning) }
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_update_warns_unless_the_agent_confirms_the_new_expiry_or_lease() {
+    let options = ClusterOptions { agents: 1, proxies: true, ..ClusterOptions::default() };
+    let mut cluster = Cluster::start_with(options).await;
+    cluster.cli("create web --mode strong --ttl 10m --failure-policy auto-recreate -- sleep 600").await;
+    for change in ["--ttl 1h", "--no-expiry", "--recovery-timeout 5m", "--ttl 20m"] {
+        wait_confirmed(&cluster, &format!("update web {change}")).await;
+    }
+    // The sessions are still open, but nothing arrives.
+    cluster.cut(0, Cut::Both);
+    assert!(warning_of(&cluster, "update web --ttl 2h").await.starts_with(UNCONFIRMED));
+    cluster.kill_agent(0);
+    assert!(warning_of(&cluster, "update web --failure-policy manual").await.starts_with(UNCONFIRMED));
+    assert_eq!(warning_of(&cluster, "update web --label a=b").await, "", "agents do not enforce labels");
+    cluster.cut(0, Cut::Nothing);
+    cluster.start_agent(0);
+    wait_confirmed(&cluster, "update web --failure-policy manual").await;
+    cluster.terminate_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_plain_drain_keeps_the_deadline_of_the_drain_in_progress() {
+    let cluster =
+        Cluster::start_with(ClusterOptions { nodes: 1, agents: 1, ..ClusterOptions::default() }).await;
+    cluster.cli("create web --mode strong -- sleep 600").await;
+    cluster.cli("agents drain a0 --deadline 1h --terminate --no-wait --reason disk").await;
+    assert!(
+        warning_of(&cluster, "agents drain a0 --no-wait").await.starts_with("Joining the drain in progress")
+    );
+    let agent = cluster.cli("agents get a0").await;
+    assert!(agent.contains("remaining sandboxes are stopped at") && agent.contains("disk"), "{agent}");
+    let replaced = warning_of(&cluster, "agents drain a0 --deadline 1s --terminate --no-wait").await;
+    assert!(replaced.starts_with("warning: this replaces the deadline"), "{replaced}");
+    assert!(cluster.cli("agents drain a0").await.contains("DRAINED"));
+}
