@@ -207,7 +207,8 @@ impl SandboxService for Service {
     }
 
     async fn stream_logs(&self, _: Request<v1::StreamLogsRequest>) -> Answered<Self::StreamLogsStream> {
-        let piece = |text: &str| Ok(v1::StreamLogsResponse { data: text.as_bytes().to_vec() });
+        let piece =
+            |text: &str| Ok(v1::StreamLogsResponse { data: text.as_bytes().to_vec(), ..Default::default() });
         let pieces = vec![piece("hello\n"), piece("world\n"), Err(Status::unavailable("the agent is gone"))];
         Ok(Response::new(stream::iter(pieces).boxed()))
     }

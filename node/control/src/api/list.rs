@@ -74,7 +74,12 @@ impl Api {
             self.inner.pages.keep(&read.state, Instant::now());
             PageToken { revision: read.state.revision(), filter: checksum, last }.encode()
         });
-        Ok(v1::ListSandboxesResponse { header: Some(self.header(&read)), sandboxes, next_page_token })
+        Ok(v1::ListSandboxesResponse {
+            header: Some(self.header(&read)),
+            sandboxes,
+            next_page_token,
+            selector: String::new(),
+        })
     }
 
     /// The state that the pages before were of.

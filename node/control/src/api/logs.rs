@@ -44,12 +44,13 @@ impl Api {
             tail_lines: wire.tail_lines,
             since_millis: since.map(|since| u64::try_from(since.as_millis()).unwrap_or(u64::MAX)),
             timestamps: wire.timestamps,
+            ..v1::LogsRequest::default()
         });
         let id = sandbox.id.to_string();
         // The output stays where it was written: nobody else has it.
         let tunnel = self.tunnel(&read.state, agent, id, kind, deadline, "the sandbox's log").await?;
         let piece = |output| match output {
-            Output::Stdout(data) => Some(v1::StreamLogsResponse { data: data.into() }),
+            Output::Stdout(data) => Some(v1::StreamLogsResponse { data: data.into(), ..Default::default() }),
             _ => None,
         };
         Ok(relay(tunnel, self.parts().stop.clone(), "LOGS_FAILED", v1::StreamLogsResponse::default, piece))

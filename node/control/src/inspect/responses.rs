@@ -27,7 +27,7 @@ impl Inspection {
         sandboxes.sort_by(|a, b| {
             (&a.namespace, &a.name, a.create_timestamp).cmp(&(&b.namespace, &b.name, b.create_timestamp))
         });
-        v1::ListSandboxesResponse { header: Some(self.header()), sandboxes, next_page_token: String::new() }
+        v1::ListSandboxesResponse { header: Some(self.header()), sandboxes, ..Default::default() }
     }
 
     /// The volumes of one or all namespaces, as `ListVolumes` returns them, on one page.

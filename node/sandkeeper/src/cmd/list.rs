@@ -78,9 +78,8 @@ pub async fn run(args: ListArgs, context: &Context) -> Result<(), CliError> {
         label_selector: args.labels.into_iter().collect(),
         phases: args.phases.into_iter().map(|phase| phase.to_wire().into()).collect(),
         agent_id: args.agent,
-        page_size: 0,
-        page_token: String::new(),
         read: Some(context.read()),
+        ..v1::ListSandboxesRequest::default()
     };
     let mut answer = context.client.list_all(request).await?;
     // The API sorts by ID, which is meaningless to readers.

@@ -48,6 +48,7 @@ pub async fn run(args: &LogsArgs, context: &Context) -> Result<(), CliError> {
         tail_lines: args.tail.unwrap_or_default(),
         since: since_when(args.tail, args.since)?,
         timestamps: args.timestamps,
+        position: Vec::new(),
     };
     copy(context.client.logs(request).await?).await
 }
