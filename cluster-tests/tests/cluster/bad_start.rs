@@ -170,7 +170,7 @@ async fn settings_that_can_not_be_read_are_named() {
             fs::write(&file, content).unwrap();
             run_to_end([command, "--config", &config]).await.failed_saying(&parts);
         }
-        fs::write(&file, [0xff, 0xfe]).unwrap();
+        fs::write(&file, b"name = '\xff'").unwrap();
         run_to_end([command, "--config", &config])
             .await
             .failed_saying(&[&config, "cannot read the settings file"]);

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use sandkeeper_transport::address::Address;
 use sandkeeper_transport::{Keepalive, endpoint};
 
 use crate::client::{Client, Selection, Server};
@@ -90,11 +91,7 @@ impl ClientBuilder {
 /// A server and its lazy connection.
 fn server(address: String) -> Result<Server, ConfigError> {
     let bad = |reason: &str| ConfigError::BadAddress { address: address.clone(), reason: reason.to_owned() };
-    let (host, port) = address.rsplit_once(':').ok_or_else(|| bad("the port is missing"))?;
-    if host.is_empty() || host.contains('/') {
-        return Err(bad("the host is missing, or the address is a URL"));
-    }
-    port.parse::<u16>().map_err(|_| bad("the port must be a number below 65536"))?;
+    address.parse::<Address>().map_err(|error| bad(&error.to_string()))?;
     let endpoint = endpoint(&address, KEEPALIVE)
         .map_err(|error| bad(&error.to_string()))?
         .initial_connection_window_size(CONNECTION_WINDOW);

@@ -1,9 +1,10 @@
-//! Backups, offline: looking at one, and making a data directory from one.
+//! Verifies a backup, or creates a data directory from one. Neither needs a running cluster.
 //!
-//! A backup is a snapshot file: what `Backup` streams. A restore makes the data directory of one node, whose cluster has
-//! that node alone, and **another cluster id**: peers and agents of the old cluster, which may still run, are not its own
-//! until an operator says so (`agents rehome`). The event that says so (`ClusterRestored`) is folded into the restored
-//! state before any node sees it.
+//! A backup is a snapshot file. A restore creates a one-node cluster with a **new cluster ID**, so nodes and agents of
+//! the old cluster do not belong to it until an operator runs `agents rehome`. The `ClusterRestored` event is applied
+//! to the state before any node sees it.
+
+mod source;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, DirEntry};
@@ -33,7 +34,7 @@ const FIRST_TERM: u64 = 1;
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
     /// The file is not one, or not whole.
-    #[error("{} is not a usable backup; use another one", path.display())]
+    #[error("{} is not a usable backup", path.display())]
     Unusable {
         /// The file.
         path: PathBuf,
@@ -100,7 +101,8 @@ pub fn verify(path: &Path) -> Result<BackupInfo, BackupError> {
     Ok(info(&file, &state))
 }
 
-/// Makes the data directory of a node named `name` from a backup. `now_nanos`: unix nanoseconds. Blocks.
+/// Creates the data directory of a node named `name` from a backup, which may be a pipe or `-` for standard input.
+/// `now_nanos` is the Unix time in nanoseconds. Blocks.
 ///
 /// # Errors
 /// If the backup can't be used, the directory is not empty, or the disk refuses. What was half made is taken away again.
@@ -110,6 +112,8 @@ pub fn restore(
     name: &str,
     now_nanos: i64,
 ) -> Result<RestoredInfo, BackupError> {
+    // A pipe can be read only once, so check the directory first. Check it again because reading can take minutes.
+    is_empty_directory(data_dir)?;
     let (file, state) = read(path)?;
     let backup = info(&file, &state);
     let existed = is_empty_directory(data_dir)?;
@@ -133,12 +137,14 @@ pub fn restore(
 }
 
 fn read(path: &Path) -> Result<(SnapshotFile, State), BackupError> {
-    // What is to be done about a node whose file is damaged is not what helps here.
+    let name = source::name(path);
+    // The advice for a node with a damaged file does not apply to a backup.
     let unusable = |error: io::Error| {
         let what = error.to_string().replace(&format!("; {REPLACE}"), "");
-        BackupError::Unusable { path: path.to_owned(), source: io::Error::new(error.kind(), what) }
+        BackupError::Unusable { path: name.to_owned(), source: io::Error::new(error.kind(), what) }
     };
-    let file = SnapshotFile::open(path).map_err(|error| unusable(error.into()))?;
+    let file = source::open(path).map_err(unusable)?;
+    let file = SnapshotFile::from_file(file, name).map_err(|error| unusable(error.into()))?;
     let (_, state) = load(&file).map_err(unusable)?;
     Ok((file, state))
 }

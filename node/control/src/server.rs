@@ -120,6 +120,13 @@ async fn listen(on: &Handle, address: SocketAddr, what: &'static str) -> Result<
     bound.map_err(io::Error::other).flatten().map_err(|source| ServerError::Listen { address, what, source })
 }
 
+/// Replaces port 0 in an advertised address with the port that the kernel chose for the listener.
+fn advertise_bound_port(advertised: &mut String, listener: &TcpListener) {
+    if let (Some(host), Ok(bound)) = (advertised.strip_suffix(":0"), listener.local_addr()) {
+        *advertised = format!("{host}:{}", bound.port());
+    }
+}
+
 fn open_disk(config: &Config) -> Result<(DataDirLock, Disk), ServerError> {
     let lock = DataDirLock::acquire(&config.data_dir)?;
     let identity = match NodeIdentity::load(&config.data_dir)? {
@@ -168,7 +175,7 @@ pub fn run(config: Config, cancel: CancellationToken) -> BoxFuture<'static, Resu
     Box::pin(serve(config, cancel))
 }
 
-async fn serve(config: Config, cancel: CancellationToken) -> Result<(), ServerError> {
+async fn serve(mut config: Config, cancel: CancellationToken) -> Result<(), ServerError> {
     let allowed = open_files().map_err(|error| ServerError::Fault(error.to_string()))?;
     if allowed < LEAST_FILES {
         return Err(ServerError::OpenFiles { allowed });
@@ -176,6 +183,8 @@ async fn serve(config: Config, cancel: CancellationToken) -> Result<(), ServerEr
     let api_runtime = ApiRuntime::start().map_err(ServerError::Threads)?;
     // The ports first: two nodes on one machine find out before they touch a disk.
     let listeners = Listeners::bind(&config, &api_runtime).await?;
+    advertise_bound_port(&mut config.advertise_api, &listeners.api);
+    advertise_bound_port(&mut config.advertise_peer, &listeners.peer);
     let starting = http::starting(&listeners.http, api_runtime.handle());
     let starting = starting.map_err(|source| ServerError::Listen {
         address: config.listen_http,

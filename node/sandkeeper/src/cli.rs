@@ -1,5 +1,8 @@
 //! The command tree. Each subcommand defines its own arguments in its file under `cmd`.
 
+use std::env;
+use std::ffi::OsStr;
+
 use clap::{CommandFactory, Parser, Subcommand};
 
 use crate::cmd;
@@ -29,6 +32,11 @@ const IGNORED_GLOBALS: [(&str, &[&str]); 6] = [
     ("completion", &["servers", "namespace", "output", "consistency", "deadline"]),
 ];
 
+/// Variables that count as set even when they are empty. An empty name or host is an error, because its default is
+/// unlikely to be what a script meant. An empty list overrides the settings file.
+const MEANINGFUL_WHEN_EMPTY: [&str; 5] =
+    ["SANDKEEPER_NAME", "SANDKEEPER_AGENT_ID", "SANDKEEPER_HOST", "SANDKEEPER_JOIN", "SANDKEEPER_PLAIN_HTTP"];
+
 /// The command tree, with ignored global options hidden.
 pub fn command() -> clap::Command {
     let mut root = Cli::command();
@@ -42,6 +50,17 @@ pub fn command() -> clap::Command {
     // Unlike `agent`, `agent image` prints results.
     let output = globals.into_iter().filter(|arg| arg.get_id() == "output");
     root.mut_subcommand("agent", |agent| agent.mut_subcommand("image", |image| image.args(output)))
+}
+
+/// Makes empty environment variables count as unset. Compose files and systemd units often define them that way.
+pub fn ignore_empty_variables(command: clap::Command) -> clap::Command {
+    let is_ignored = |name: &OsStr| {
+        env::var_os(name).is_some_and(|value| value.is_empty())
+            && !MEANINGFUL_WHEN_EMPTY.iter().any(|kept| name == *kept)
+    };
+    command
+        .mut_args(|arg| if arg.get_env().is_some_and(is_ignored) { arg.env(None) } else { arg })
+        .mut_subcommands(ignore_empty_variables)
 }
 
 /// A hint to print after clap's error about the command line `line`.

@@ -119,9 +119,13 @@ impl Context {
 }
 
 impl Globals {
-    /// The value of `--servers`, or the default.
+    /// The value of `--servers` without blanks and empty entries, or the default. The client checks the addresses.
     pub fn servers(&self) -> Vec<String> {
-        if self.servers.is_empty() { vec![DEFAULT_SERVER.to_owned()] } else { self.servers.clone() }
+        if self.servers.is_empty() {
+            return vec![DEFAULT_SERVER.to_owned()];
+        }
+        let trimmed = self.servers.iter().map(|server| server.trim());
+        trimmed.filter(|server| !server.is_empty()).map(str::to_owned).collect()
     }
 
     fn read(&self) -> v1::ReadOptions {

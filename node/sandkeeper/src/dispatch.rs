@@ -17,7 +17,7 @@ use crate::output::{self, note};
 
 /// Parses the command line, runs the subcommand and returns the exit code.
 pub fn run() -> ExitCode {
-    let matches = cli::command().try_get_matches().unwrap_or_else(|error| {
+    let matches = cli::ignore_empty_variables(cli::command()).try_get_matches().unwrap_or_else(|error| {
         // If the error cannot be printed, there is nowhere to report that.
         let _ = error.print();
         let line: Vec<_> = std::env::args_os().map(|word| word.to_string_lossy().into_owned()).collect();

@@ -1,9 +1,34 @@
-//! How people write amounts, times and pairs on the command line and in settings files.
+//! Parsers for the values of flags, environment variables and files. Each error says how to write the value.
 
+use std::net::SocketAddr;
 use std::ops::RangeInclusive;
+use std::path::{Path, PathBuf};
+use std::str::FromStr;
 use std::time::Duration;
 
+use clap::ValueEnum;
+use clap::builder::{PathBufValueParser, TypedValueParser};
 use sandkeeper_client::v1;
+use sandkeeper_transport::address::{Address, AddressError, Host};
+
+use crate::suggest;
+
+/// The smallest plausible amount of memory or disk space that is written as a number of bytes.
+const SMALLEST_BARE_SIZE: u64 = 1 << 20;
+
+/// The units of sizes. Each may be followed by `B`.
+const UNITS: [(&str, u64); 10] = [
+    ("", 1),
+    ("k", 1000),
+    ("K", 1000),
+    ("M", 1000_u64.pow(2)),
+    ("G", 1000_u64.pow(3)),
+    ("T", 1000_u64.pow(4)),
+    ("Ki", 1 << 10),
+    ("Mi", 1 << 20),
+    ("Gi", 1 << 30),
+    ("Ti", 1 << 40),
+];
 
 /// Thousandths of a CPU, as `500m`, `0.5` or `2`.
 pub fn cpu(text: &str) -> Result<u64, String> {
@@ -20,30 +45,49 @@ pub fn cpu(text: &str) -> Result<u64, String> {
     whole.checked_add(part).ok_or_else(wrong)
 }
 
-/// Bytes, as `64MiB`, `64Mi`, `64MB`, `64M` or `67108864`.
+/// Bytes, as `64MiB`, `23.5GiB`, `64Mi`, `64MB`, `64M` or `67108864`. A fraction of a byte is dropped.
 pub fn bytes(text: &str) -> Result<u64, String> {
     let wrong =
-        || format!("`{text}` is not a size; use a value such as 64MiB, 1GiB, 500MB or a number of bytes");
-    let end = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
-    let (number, unit) = text.split_at(end);
-    let factor: u64 = match unit.trim_start() {
-        "" | "B" => 1,
-        "k" | "K" | "kB" | "KB" => 1000,
-        "M" | "MB" => 1000_u64.pow(2),
-        "G" | "GB" => 1000_u64.pow(3),
-        "T" | "TB" => 1000_u64.pow(4),
-        "Ki" | "KiB" => 1 << 10,
-        "Mi" | "MiB" => 1 << 20,
-        "Gi" | "GiB" => 1 << 30,
-        "Ti" | "TiB" => 1 << 40,
-        _ => return Err(wrong()),
+        || format!("`{text}` is not a size; use a value such as 64MiB, 1.5GiB, 500MB or a number of bytes");
+    let trimmed = text.trim();
+    let (number, unit) =
+        trimmed.split_at(trimmed.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(trimmed.len()));
+    let unit = unit.trim_start();
+    let (whole, fraction) = number.split_once('.').unwrap_or((number, "0"));
+    let (whole, numerator) = digits(whole).zip(digits(fraction)).ok_or_else(wrong)?;
+    let Some(&(_, factor)) = UNITS.iter().find(|(name, _)| *name == unit.strip_suffix('B').unwrap_or(unit))
+    else {
+        // Docker reads `512m` as mebibytes, and Kubernetes as thousandths of a byte.
+        let prefix = unit.to_uppercase();
+        return Err(match prefix.trim_end_matches(['I', 'B']) {
+            prefix @ ("K" | "M" | "G" | "T") => {
+                format!("`{text}` is not a size; did you mean {number}{prefix}iB?")
+            }
+            _ => wrong(),
+        });
     };
-    digits(number).and_then(|number| number.checked_mul(factor)).ok_or_else(wrong)
+    if factor == 1 && numerator > 0 {
+        return Err(format!("`{text}` is not a whole number of bytes; add a unit, as in {number}GiB"));
+    }
+    let denominator = 10_u128.checked_pow(fraction.len() as u32).ok_or_else(wrong)?;
+    let part = (u128::from(numerator) * u128::from(factor) / denominator) as u64;
+    whole.checked_mul(factor).and_then(|whole| whole.checked_add(part)).ok_or_else(wrong)
+}
+
+/// An amount of memory or disk space. Like [`bytes`], but a small number without a unit is taken for a mistake.
+pub fn size(text: &str) -> Result<u64, String> {
+    match bytes(text)? {
+        size @ 1..SMALLEST_BARE_SIZE if text.trim_end().ends_with(|c: char| c.is_ascii_digit()) => {
+            let or_larger = if size < 1024 { format!(" or {size}GiB") } else { String::new() };
+            Err(format!("`{text}` has no unit and would be {size} bytes; did you mean {size}MiB{or_larger}?"))
+        }
+        size => Ok(size),
+    }
 }
 
 /// The size of a volume. The API reads 0 as the default size, so 0 is rejected here.
 pub fn volume_size(text: &str) -> Result<u64, String> {
-    match bytes(text)? {
+    match size(text)? {
         0 => Err("a volume cannot be empty; use a size such as 5GiB".to_owned()),
         size => Ok(size),
     }
@@ -70,9 +114,9 @@ pub fn mount(text: &str) -> Result<v1::VolumeMount, String> {
     Ok(v1::VolumeMount { volume: volume.to_owned(), path: path.to_owned(), read_only, ..Default::default() })
 }
 
-/// A duration, as `10m`, `1h 30m` or `500ms`.
+/// A duration, as `10m`, `1h 30m`, `1.5s` or `+500ms`.
 pub fn duration(text: &str) -> Result<Duration, String> {
-    humantime::parse_duration(text).map_err(|error| {
+    humantime::parse_duration(text.strip_prefix('+').unwrap_or(text)).map_err(|error| {
         format!("`{text}` is not a duration ({error}); use a value such as 30s, 10m or 1h 30m")
     })
 }
@@ -125,79 +169,91 @@ pub fn share(text: &str) -> Result<f64, String> {
     }
 }
 
+/// A whole number.
+pub fn number<T: FromStr>(text: &str) -> Result<T, String> {
+    typed(text, "a whole number in the range of this setting")
+}
+
+/// A value whose type has its own syntax. `expected` describes it.
+pub fn typed<T: FromStr>(text: &str, expected: &str) -> Result<T, String> {
+    text.trim().parse().map_err(|_| format!("`{text}` is not {expected}"))
+}
+
+/// A boolean, as `true`, `yes`, `on` or `1`, their opposites, or their initials.
+pub fn boolean(text: &str) -> Result<bool, String> {
+    match text.to_lowercase().as_str() {
+        "true" | "t" | "yes" | "y" | "on" | "1" => Ok(true),
+        "false" | "f" | "no" | "n" | "off" | "0" => Ok(false),
+        _ => Err(format!("`{text}` is not true or false")),
+    }
+}
+
+/// One of the values of a flag.
+pub fn choice<T: ValueEnum>(text: &str) -> Result<T, String> {
+    T::from_str(text, true).map_err(|_| {
+        let values: Vec<_> = T::value_variants().iter().filter_map(T::to_possible_value).collect();
+        let names = values.iter().map(clap::builder::PossibleValue::get_name);
+        format!("unknown value `{text}`; {}", suggest::did_you_mean(text, names))
+    })
+}
+
+/// An entry of a comma-separated list. It is `None` if it is blank, as after a trailing comma.
+pub type Entry<T> = Option<T>;
+
+/// A parser for the entries of a list, which ignores the blanks around each.
+pub fn entry<T>(parse: fn(&str) -> Result<T, String>) -> impl Fn(&str) -> Result<Entry<T>, String> + Clone {
+    move |text| Some(text.trim()).filter(|text| !text.is_empty()).map(parse).transpose()
+}
+
+/// Any text, for a value that is checked later.
+#[expect(clippy::unnecessary_wraps, reason = "every parser has this signature")]
+pub fn any(text: &str) -> Result<String, String> {
+    Ok(text.to_owned())
+}
+
+/// An address to dial, as `HOST:PORT`.
+pub fn address(text: &str) -> Result<String, String> {
+    let address = text.trim().parse::<Address>();
+    address.map(|address| address.to_string()).map_err(|error| format!("{error}; expected HOST:PORT"))
+}
+
+/// An address to listen on, as `IP:PORT`. Port 0 lets the kernel choose.
+pub fn listen_address(text: &str) -> Result<SocketAddr, String> {
+    text.trim().parse().map_err(|_| {
+        let why = text
+            .trim()
+            .parse::<Address>()
+            .map_or_else(|error| error.to_string(), |_| "the host must be an IP address".to_owned());
+        format!("cannot listen on `{text}`: {why}; use IP:PORT, such as 127.0.0.1:7600 or 0.0.0.0:7600")
+    })
+}
+
+/// An image registry, as `HOST` or `HOST:PORT`.
+pub fn registry(text: &str) -> Result<String, String> {
+    let checked = match text.parse::<Host>() {
+        Err(AddressError::UnexpectedPort) => text.parse::<Address>().map(drop),
+        host => host.map(drop),
+    };
+    checked.map(|()| text.to_owned()).map_err(|error| format!("`{text}` is not HOST or HOST:PORT: {error}"))
+}
+
+/// A parser for a path that cannot be standard input or output, such as a directory.
+pub fn path() -> impl TypedValueParser<Value = PathBuf> {
+    PathBufValueParser::new().try_map(not_stdin)
+}
+
+/// Rejects `-`, unless something of that name exists.
+pub fn not_stdin(path: PathBuf) -> Result<PathBuf, String> {
+    if path == Path::new("-") && !path.exists() {
+        return Err("standard input and output cannot be used here; give a path".to_owned());
+    }
+    Ok(path)
+}
+
 /// A whole number of nothing but digits: `parse` would take a sign.
 fn digits(text: &str) -> Option<u64> {
     if text.bytes().all(|byte| byte.is_ascii_digit()) { text.parse().ok() } else { None }
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn cpu_in_thousandths_and_in_cpus() {
-        for (text, millis) in
-            [("500m", 500), ("0.5", 500), ("2", 2000), ("1.25", 1250), ("0.001", 1), ("0", 0)]
-        {
-            assert_eq!(cpu(text), Ok(millis), "{text}");
-        }
-        for text in ["", "m", "-1", "+1", "1.2345", "1.", ".5", "one", "1e3", "0.-1", "18446744073709551615"]
-        {
-            assert!(cpu(text).is_err(), "{text}");
-        }
-    }
-
-    #[test]
-    fn memory_in_binary_and_decimal_units() {
-        for (text, value) in [
-            ("0", 0),
-            ("4096", 4096),
-            ("64MiB", 64 << 20),
-            ("64Mi", 64 << 20),
-            ("1GiB", 1 << 30),
-            ("1G", 1_000_000_000),
-            ("5 kB", 5000),
-        ] {
-            assert_eq!(bytes(text), Ok(value), "{text}");
-        }
-        for text in ["", "MiB", "-1", "1.5GiB", "1PB", "64mib", "99999999TiB"] {
-            assert!(bytes(text).is_err(), "{text}");
-        }
-    }
-
-    #[test]
-    fn mounts_and_volume_sizes() {
-        let parts = |text| mount(text).map(|mount| (mount.volume, mount.path, mount.read_only));
-        assert_eq!(parts("data:/srv/a b"), Ok(("data".into(), "/srv/a b".into(), false)));
-        assert_eq!(parts("data:/srv:rw"), Ok(("data".into(), "/srv".into(), false)));
-        assert_eq!(parts("data:/srv:ro"), Ok(("data".into(), "/srv".into(), true)));
-        for text in ["", "data", "data:", "data:srv", ":/srv", "data:/srv:RO", "data:/srv:ro:z"] {
-            assert!(mount(text).is_err(), "{text}");
-        }
-        for text in ["/tmp:/srv", ".:/srv", "a/b:/srv"] {
-            assert!(mount(text).unwrap_err().contains("host directories"), "{text}");
-        }
-        assert_eq!(volume_size("5GiB"), Ok(5 << 30));
-        assert!(volume_size("0GiB").is_err());
-    }
-
-    #[test]
-    fn durations_pairs_ports_and_ranges() {
-        assert_eq!(duration("1h 30m"), Ok(Duration::from_mins(90)));
-        assert!(duration("10").is_err(), "a number without a unit says nothing");
-        assert_eq!(pair("a=b=c"), Ok(("a".into(), "b=c".into())));
-        assert_eq!(pair("a="), Ok(("a".into(), String::new())));
-        assert!(pair("=a").is_err() && pair("a").is_err());
-        assert_eq!(port("8080"), Ok(8080));
-        assert!(port("0").is_err() && port("65536").is_err() && port("http").is_err());
-        assert_eq!(published_port("80:8080"), Ok((Some(80), 8080)));
-        assert_eq!(published_port("8080"), Ok((None, 8080)));
-        assert!(published_port("80:").is_err() && published_port("1.2.3.4:80:80").is_err());
-        assert_eq!(port_and_path("80/a/b?c"), Ok((80, "/a/b?c".into())));
-        assert_eq!(port_and_path("80"), Ok((80, String::new())));
-        assert_eq!(port_range("1-65535"), Ok(1..=65_535));
-        assert!(port_range("0-5").is_err() && port_range("6-5").is_err() && port_range("80").is_err());
-        assert_eq!(share("0.25"), Ok(0.25));
-        assert!(share("1.1").is_err() && share("NaN").is_err());
-    }
-}
+mod tests;

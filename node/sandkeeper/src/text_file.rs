@@ -3,6 +3,7 @@
 //! The text is UTF-8 or UTF-16, with or without a byte order mark. Windows PowerShell writes UTF-16 by default. All
 //! reads block, so call them outside the async runtime.
 
+use std::fmt;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Cursor, Read};
 use std::path::Path;
@@ -13,6 +14,16 @@ use indicatif::BinaryBytes;
 /// The file name for standard input.
 const STDIN: &str = "-";
 const BYTE_ORDER_MARK: char = '\u{feff}';
+
+/// The error of [`read`] for a file that exceeds the limit.
+#[derive(Debug)]
+pub struct TooLarge(String);
+
+impl fmt::Display for TooLarge {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
 
 /// The name of a file in messages.
 pub fn name(path: &Path) -> String {
@@ -32,7 +43,7 @@ pub fn read(path: &Path, max_bytes: u64) -> Result<String> {
     let (name, mut bytes) = (name(path), Vec::new());
     open(path)?.take(max_bytes + 1).read_to_end(&mut bytes).with_context(|| format!("cannot read {name}"))?;
     if bytes.len() as u64 > max_bytes {
-        bail!("{name} is larger than the file size limit of {}", limit(max_bytes));
+        bail!(TooLarge(format!("{name} is larger than the file size limit of {}", limit(max_bytes))));
     }
     let encoding = Encoding::detect(&bytes).with_context(|| name.clone())?;
     encoding.decode(&bytes).map_err(|line| anyhow!("{name}: line {line}: {}", encoding.invalid()))

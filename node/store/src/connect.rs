@@ -79,7 +79,7 @@ fn bucket_client(service: &Service, bucket: &str, environment: &[(String, String
     }
 }
 
-/// Applies the variables that start with `prefix` and that the builder knows.
+/// Applies the variables that start with `prefix` and that the builder knows. An empty variable counts as unset.
 fn configure<B, K: FromStr>(
     builder: B,
     set: impl Fn(B, K, String) -> B,
@@ -88,7 +88,7 @@ fn configure<B, K: FromStr>(
 ) -> B {
     environment
         .iter()
-        .filter(|(name, _)| name.starts_with(prefix))
+        .filter(|(name, value)| name.starts_with(prefix) && !value.is_empty())
         .filter_map(|(name, value)| Some((name.to_ascii_lowercase().parse().ok()?, value.clone())))
         .fold(builder, |builder, (key, value)| set(builder, key, value))
 }

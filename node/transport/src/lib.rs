@@ -4,6 +4,7 @@
 //! how connections are made (TLS, for one) is made once. Callers choose timeouts and window sizes. Connections into a
 //! sandbox are the agent's, because they are made inside the sandbox's network namespace.
 
+pub mod address;
 mod coalescing;
 mod dial;
 pub mod http;

@@ -70,6 +70,7 @@ async fn hellos(node: &Raw) {
         ("ledger_id", Up::Hello(v1::Hello { incarnation: Some(not_a_uuid), ..hello("ghost") })),
         ("agent_id", Up::Hello(hello(""))),
         ("agent_id", Up::Hello(hello("NOT AN AGENT"))),
+        ("host", Up::Hello(v1::Hello { host: "http://ghost".into(), ..hello("ghost") })),
         ("pool", Up::Hello(v1::Hello { pool: "NO".into(), ..hello("ghost") })),
     ];
     for (what, body) in bad {

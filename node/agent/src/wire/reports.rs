@@ -2,6 +2,7 @@
 
 use prost::Message as _;
 use sandkeeper_proto::v1;
+use sandkeeper_transport::address::join_host_port;
 
 use super::network;
 use crate::lease::LeaseTerms;
@@ -75,7 +76,7 @@ fn describe(fence: &Fence, sandbox: &Sandbox, host: &str) -> v1::SandboxReport {
         Phase::Failed(failure) => (v1::SandboxState::Failed, None, failure.reason.clone()),
     };
     let endpoints = match sandbox.phase {
-        Phase::Running => spec.published().map(|(_, port)| endpoint(host, port)).collect(),
+        Phase::Running => spec.published().map(|(_, port)| join_host_port(host, port)).collect(),
         _ => Vec::new(),
     };
     v1::SandboxReport {
@@ -121,13 +122,6 @@ fn create_command(spec: &SandboxSpec) -> v1::CreateCommand {
         read_only_root: spec.read_only_root,
         // It runs already, and nobody has set it an end.
         ..v1::CreateCommand::default()
-    }
-}
-
-fn endpoint(host: &str, port: u16) -> String {
-    match host.parse::<std::net::Ipv6Addr>() {
-        Ok(address) => format!("[{address}]:{port}"),
-        Err(_) => format!("{host}:{port}"),
     }
 }
 
@@ -284,9 +278,9 @@ mod tests {
 
     #[test]
     fn endpoints_are_host_and_port() {
-        assert_eq!(endpoint("10.0.0.1", 80), "10.0.0.1:80");
-        assert_eq!(endpoint("fe80::1", 80), "[fe80::1]:80");
-        assert_eq!(endpoint("worker", 80), "worker:80");
+        assert_eq!(join_host_port("10.0.0.1", 80), "10.0.0.1:80");
+        assert_eq!(join_host_port("fe80::1", 80), "[fe80::1]:80");
+        assert_eq!(join_host_port("worker", 80), "worker:80");
     }
 
     #[test]

@@ -2,8 +2,9 @@
 
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{
-    AgentSpec, Capabilities, Capacity, Incarnation, Label, NetworkMode, PortRange,
+    AgentSpec, Capabilities, Capacity, Incarnation, Label, NetworkMode, PortRange, State,
 };
+use sandkeeper_transport::address::Host;
 use uuid::Uuid;
 
 use crate::wire::{mode_of, named};
@@ -41,6 +42,17 @@ pub(super) fn agent_spec(hello: &v1::Hello) -> Result<AgentSpec, String> {
     })
 }
 
+/// Rejects a host that would give sandboxes endpoints that nobody can dial. Release 0.1.0 accepted any host, so an
+/// agent that has joined a cluster may keep the one it has.
+pub(super) fn check_host(spec: &AgentSpec, has_joined: bool, state: &State) -> Result<(), String> {
+    let Err(error) = spec.host.parse::<Host>() else { return Ok(()) };
+    // After a restore, or on a node that is catching up, the state may lack an agent that has joined.
+    if state.agent(&spec.agent_id).map_or(has_joined, |recorded| recorded.spec.host == spec.host) {
+        return Ok(());
+    }
+    Err(format!("hello.host: {error}; set the agent's --host to a host name or an IP address"))
+}
+
 /// An agent that lists no network modes supports only the host network.
 fn networks(hello: &v1::Hello) -> Result<Vec<NetworkMode>, String> {
     if hello.networks.is_empty() {
@@ -56,5 +68,26 @@ fn port_range(wire: Option<v1::PortRange>) -> Result<PortRange, String> {
     match (u16::try_from(first), u16::try_from(last)) {
         (Ok(first), Ok(last)) => Ok(PortRange { first, last }),
         _ => Err(format!("hello.port_range: {first} to {last} is not a valid port range")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use sandkeeper_statemachine::{Actor, Command};
+
+    use super::*;
+    use crate::api::testing::{World, agent};
+
+    #[test]
+    fn only_an_agent_that_has_joined_may_keep_an_invalid_host() {
+        let mut world = World::with_agent();
+        let valid = AgentSpec::clone(&world.state.agent(&agent()).unwrap().spec);
+        let invalid =
+            AgentSpec { host: "worker:80".into(), agent_id: "a2".parse().unwrap(), ..valid.clone() };
+        assert!(check_host(&invalid, false, &world.state).unwrap_err().contains("must not have a port"));
+        assert_eq!(check_host(&invalid, true, &world.state), Ok(()));
+        world.run(Command::RegisterAgent(Box::new(invalid.clone())), Actor::Agent(invalid.agent_id.clone()));
+        assert_eq!(check_host(&invalid, true, &world.state), Ok(()));
+        assert!(check_host(&AgentSpec { host: String::new(), ..valid }, true, &world.state).is_err());
     }
 }

@@ -17,7 +17,7 @@ use uuid::Uuid;
 
 use super::gate::AgentGate;
 use super::goodbye::{farewell, not_yet};
-use super::hello::agent_spec;
+use super::hello::{agent_spec, check_host};
 use super::session;
 use crate::sessions::{OUTBOX, Pings, Session, VolumeActivities};
 
@@ -130,6 +130,8 @@ impl AgentService for AgentGate {
         let hello = hello_of(&mut inbound).await?;
         let spec = agent_spec(&hello).map_err(Status::invalid_argument)?;
         let cluster = self.cluster().await?;
+        check_host(&spec, !hello.cluster_id.is_empty(), &self.replica.view().state)
+            .map_err(Status::invalid_argument)?;
         let (outbox, receiver) = mpsc::channel(OUTBOX);
         let outbound = ReceiverStream::new(receiver).boxed();
         let connection_id = format!("{}-{}", spec.agent_id, peer.replace(['.', ':'], "-"));

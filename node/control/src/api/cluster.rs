@@ -7,6 +7,7 @@ use futures::future::join_all;
 use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::cluster_service_server::ClusterService;
 use sandkeeper_statemachine::Revision;
+use sandkeeper_transport::address::Address;
 use tokio::time::{Instant, sleep};
 use tonic::{Code, Request, Response, Status};
 
@@ -176,12 +177,8 @@ impl ClusterService for Api {
     async fn add_member(&self, request: Request<v1::AddMemberRequest>) -> Answer<v1::AddMemberResponse> {
         let call = Call::of(&request, ADMIN_DEADLINE)?;
         let address = request.into_inner().peer_address;
-        let port = address
-            .rsplit_once(':')
-            .filter(|(host, _)| !host.is_empty())
-            .map(|(_, port)| port.parse::<u16>());
-        if !matches!(port, Some(Ok(port)) if port > 0) {
-            return Err(rejected(&invalid("peer_address", "must be host:port")));
+        if let Err(error) = address.parse::<Address>() {
+            return Err(rejected(&invalid("peer_address", format!("must be host:port, but {error}"))));
         }
         let added = self.unless_stopped(self.parts().raft.add_member(&address, call.deadline)).await?;
         added.map_err(|error| membership(&error))?;

@@ -17,6 +17,7 @@ use sandkeeper_proto::internal::{ChangeMembershipRequest, DescribeResponse};
 use tokio::net::lookup_host;
 use tokio::time::{sleep, timeout};
 
+use super::admission::check_claim;
 use super::local_node::LocalNode;
 use super::node::RaftNode;
 use super::node::membership::DESCRIBE_TIMEOUT;
@@ -86,7 +87,7 @@ pub enum Entered {
 struct Seen {
     /// The others that answered, by node id.
     nodes: BTreeMap<NodeId, DescribeResponse>,
-    /// Addresses where nobody did, and why not.
+    /// Addresses without a usable node, and the reason.
     silent: Vec<(String, String)>,
 }
 
@@ -332,13 +333,22 @@ async fn look(node: &RaftNode, join: &[String]) -> Seen {
         match answer {
             // An own address in the list is no other node.
             Ok(other) if other.node_id == node.local().node_id => {}
-            Ok(other) => {
-                seen.nodes.insert(other.node_id, other);
-            }
+            Ok(other) => match check_claim(&member_of(&other), None) {
+                Err(why) if !other.initialized => seen.silent.push((address, why)),
+                _ => drop(seen.nodes.insert(other.node_id, other)),
+            },
             Err(why) => seen.silent.push((address, why)),
         }
     }
     seen
+}
+
+fn member_of(described: &DescribeResponse) -> Member {
+    Member {
+        name: described.name.clone(),
+        peer_address: described.peer_address.clone(),
+        api_address: described.api_address.clone(),
+    }
 }
 
 /// Everybody, if exactly the expected nodes are here.
@@ -347,15 +357,8 @@ fn roll_call(
     expect: u64,
     seen: &Seen,
 ) -> Result<Option<BTreeMap<NodeId, Member>>, BootstrapError> {
-    let others = seen.nodes.values().filter(|other| other.bootstrap_expect == expect).map(|other| {
-        let member = Member {
-            name: other.name.clone(),
-            peer_address: other.peer_address.clone(),
-            api_address: other.api_address.clone(),
-        };
-        (other.node_id, member)
-    });
-    let mut members: BTreeMap<_, _> = others.collect();
+    let others = seen.nodes.values().filter(|other| other.bootstrap_expect == expect);
+    let mut members: BTreeMap<_, _> = others.map(|other| (other.node_id, member_of(other))).collect();
     members.insert(local.node_id, local.member.clone());
     check_names(&members)?;
     if members.len() as u64 > expect {

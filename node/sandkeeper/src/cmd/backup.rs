@@ -1,17 +1,17 @@
 //! `sandkeeper cluster backup`, `restore` and `confirm-restore`.
 
-use std::fs::{File, Permissions};
-use std::os::unix::fs::PermissionsExt as _;
+mod destination;
+
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Error, anyhow};
 use sandkeeper_client::{BackupStream, Client};
 use sandkeeper_control::backup::{self, BackupInfo, RestoredInfo};
 use serde::Serialize;
-use tempfile::NamedTempFile;
 use tokio::io::AsyncWriteExt as _;
 
-use super::server::host_name;
+use self::destination::Destination;
+use super::server::new_node_name;
 use crate::context::Context;
 use crate::error::CliError;
 use crate::interrupt::Interrupt;
@@ -92,49 +92,32 @@ impl ShownBackup {
     }
 }
 
-/// Downloads a backup to `file`, and verifies it by reading it back from disk.
+/// Downloads a backup, verifies it by reading it back from disk, and delivers it to `file`.
 pub async fn back_up(file: PathBuf, client: Client, output: Output) -> Result<(), CliError> {
-    if file.exists() {
-        return Err(CliError::Usage(format!(
-            "cannot write the backup: {} already exists; choose another file",
-            file.display()
-        )));
-    }
+    let destination = Destination::of(&file)?;
+    let is_stream = destination.is_stream();
     let started = human::now_nanos();
     let stream = with_progress("waiting for a control node to take a snapshot", client.backup()).await?;
     let what = format!("downloading {} from {}", human::bytes(stream.header().bytes), stream.server());
     let retention = i64::try_from(stream.header().volume_retention_seconds).unwrap_or(i64::MAX);
     let usable_until = human::moment(started.saturating_add(retention.saturating_mul(1_000_000_000)));
-    let part = part_of(&file)?;
+    let part = destination.temporary_file()?;
     // Handle signals, so that an interrupted download removes its partial file.
     let mut interrupt = Interrupt::listen()?;
     interrupt.unless(with_progress(&what, fetch(stream, part.path()))).await?;
-    let name = file.clone();
-    let verified = with_progress("verifying the file", blocking(move || verify_and_name(part, &name)));
-    let mut shown = ShownBackup::of(&file, &verified.await?);
+    let downloaded = part.path().to_owned();
+    let verified = with_progress("verifying the backup", blocking(move || Ok(backup::verify(&downloaded)?)));
+    let mut shown = ShownBackup::of(&file, &interrupt.unless(verified).await?);
+    interrupt
+        .unless(with_progress("writing the backup", blocking(move || destination.deliver(part))))
+        .await?;
     shown.volumes_usable_until = shown.volume_store.is_some().then_some(usable_until);
+    if is_stream {
+        // Standard output may be the backup itself.
+        output::note(output::fields(shown.rows()));
+        return Ok(());
+    }
     if output.is_table() { output::text(&output::fields(shown.rows())) } else { output.value(&shown) }
-}
-
-/// A unique temporary file next to `file`. It is removed unless it is renamed.
-fn part_of(file: &Path) -> Result<NamedTempFile, CliError> {
-    let prefix = format!("{}.", file.file_name().unwrap_or_default().to_string_lossy());
-    let mut builder = tempfile::Builder::new();
-    // The umask decides who may read it, as for any file.
-    let part = builder.permissions(Permissions::from_mode(0o666)).prefix(&prefix).suffix(".part");
-    Ok(part.tempfile_in(parent_dir(file)).with_context(|| format!("cannot write {}", file.display()))?)
-}
-
-fn parent_dir(file: &Path) -> &Path {
-    file.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."))
-}
-
-/// Verifies the download and renames it to `file`. Blocks.
-fn verify_and_name(part: NamedTempFile, file: &Path) -> Result<BackupInfo, Error> {
-    let info = backup::verify(part.path())?;
-    part.persist_noclobber(file).with_context(|| format!("cannot write {}", file.display()))?;
-    File::open(parent_dir(file)).and_then(|dir| dir.sync_all()).context("cannot sync the backup to disk")?;
-    Ok(info)
 }
 
 async fn fetch(mut stream: BackupStream, part: &Path) -> Result<(), CliError> {
@@ -170,10 +153,7 @@ pub async fn restore(
     name: Option<String>,
     output: Output,
 ) -> Result<(), CliError> {
-    let name = match name {
-        Some(name) => name,
-        None => host_name()?,
-    };
+    let name = new_node_name(name).map_err(|problem| CliError::Usage(format!("--name: {problem}")))?;
     let (from, to, called) = (file.clone(), data_dir.clone(), name.clone());
     let now = human::now_nanos();
     let restored = blocking(move || backup::restore(&from, &to, &called, now).map_err(Error::new));

@@ -48,7 +48,7 @@ enum ClusterCommand {
     #[command(after_help = "Examples:\n  sandkeeper cluster add 10.0.0.4:7601")]
     Add {
         /// Peer address of the new node, which must already be running
-        #[arg(value_name = "HOST:PORT")]
+        #[arg(value_name = "HOST:PORT", value_parser = crate::parse::address)]
         peer_address: String,
     },
     /// Remove a control node
@@ -79,9 +79,10 @@ enum ClusterCommand {
     ///
     /// The backup contains every write acknowledged before it began, but no earlier history. Any control node can
     /// serve it, and writes continue meanwhile. The file is verified after it is written.
-    #[command(after_help = "Examples:\n  sandkeeper cluster backup sandkeeper-$(date +%F).sk")]
+    #[command(after_help = "Examples:\n  sandkeeper cluster backup sandkeeper-$(date +%F).sk\n  \
+        sandkeeper cluster backup - | gzip > backup.sk.gz")]
     Backup {
-        /// File to write, which must not exist
+        /// File to write, which must not exist; a pipe, or - for standard output
         file: PathBuf,
     },
     /// Create the first data directory of a new cluster from a backup
@@ -94,10 +95,10 @@ enum ClusterCommand {
         sandkeeper server --name node-1 --data-dir /var/lib/sandkeeper"
     )]
     Restore {
-        /// Backup file written by `cluster backup`
+        /// Backup written by `cluster backup`: a file, a pipe, or - for standard input
         file: PathBuf,
         /// Data directory to create, which must be empty or not exist
-        #[arg(long, value_name = "DIR")]
+        #[arg(long, value_name = "DIR", value_parser = crate::parse::path())]
         data_dir: PathBuf,
         /// Name of the node that will use the data directory [default: the host name]
         #[arg(long)]

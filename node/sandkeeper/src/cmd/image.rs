@@ -1,5 +1,6 @@
 //! `sandkeeper agent image`: the images that this machine's containerd has for sandboxes.
 
+use std::io::{self, IsTerminal as _};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Error, anyhow};
@@ -9,10 +10,12 @@ use sandkeeper_agent::images::{
 };
 use serde::Serialize;
 
+use super::settings::SettingsFile;
 use crate::context::Globals;
 use crate::error::CliError;
-use crate::human;
 use crate::output::{self, Output, with_steps};
+use crate::parse::{self, Entry};
+use crate::{human, text_file};
 
 /// List, pull, import and remove this machine's container images
 ///
@@ -77,7 +80,7 @@ enum ImageCommand {
     #[command(after_help = "Examples:\n  docker save my-app:1 | sandkeeper agent image import -\n  \
         sandkeeper agent image import my-app.tar.gz --name my-app:1")]
     Import {
-        /// Archive to import, or - for standard input
+        /// Archive to import: a file, a pipe, or - for standard input
         #[arg(value_name = "FILE")]
         file: PathBuf,
         /// Name for the image, if the archive has none or to override it
@@ -98,24 +101,33 @@ enum ImageCommand {
 #[command(next_help_heading = "Registries")]
 pub struct RegistryArgs {
     /// Docker config file with registry credentials [default: the file that `docker login` writes]
-    #[arg(long, env = "SANDKEEPER_REGISTRY_CONFIG", value_name = "FILE", hide_env_values = true)]
+    #[arg(long, env = "SANDKEEPER_REGISTRY_CONFIG", value_name = "FILE", value_parser = parse::path(), hide_env_values = true)]
     pub registry_config: Option<PathBuf>,
     /// Registry to reach over plain HTTP; repeatable. Loopback registries do not need to be listed
     #[arg(
         long,
         env = "SANDKEEPER_PLAIN_HTTP",
         value_name = "HOST:PORT",
+        value_parser = parse::entry(parse::registry),
         value_delimiter = ',',
         hide_env_values = true
     )]
-    pub plain_http: Vec<String>,
+    pub plain_http: Vec<Entry<String>>,
 }
 
 impl RegistryArgs {
-    /// These flags, with `file` supplying the unset ones.
-    pub fn over(self, file: RegistryConfig) -> RegistryConfig {
-        let plain_http = if self.plain_http.is_empty() { file.plain_http } else { self.plain_http };
-        RegistryConfig { credentials: self.registry_config.or(file.credentials), plain_http }
+    /// Takes the unset settings from an agent's settings file.
+    pub fn fill_from(&mut self, file: &mut SettingsFile) {
+        file.path(&mut self.registry_config, "registry_config");
+        file.list(&mut self.plain_http, "plain_http", parse::registry);
+    }
+
+    /// The configuration that these settings describe.
+    pub fn config(self) -> RegistryConfig {
+        RegistryConfig {
+            credentials: self.registry_config,
+            plain_http: self.plain_http.into_iter().flatten().collect(),
+        }
     }
 }
 
@@ -188,7 +200,7 @@ pub async fn run(args: ImageArgs, globals: &Globals) -> Result<(), CliError> {
 }
 
 fn open(containerd: &ContainerdArgs, registries: Option<RegistryArgs>) -> Result<Images, CliError> {
-    let registries = registries.map(|args| args.over(RegistryConfig::default())).unwrap_or_default();
+    let registries = registries.map(RegistryArgs::config).unwrap_or_default();
     let config = ImagesConfig { registries, pull_deadline: None, ..ImagesConfig::default() };
     Images::at(&containerd.containerd_address, config).map_err(|error| CliError::Usage(error.to_string()))
 }
@@ -248,8 +260,13 @@ async fn import(
     name: Option<&str>,
     changes: &mut Changes,
 ) -> Result<(), CliError> {
+    if file == Path::new("-") && io::stdin().is_terminal() {
+        return Err(CliError::Usage(
+            "standard input is a terminal; pipe an archive into it, or name a file".to_owned(),
+        ));
+    }
     let progress = Progress::default();
-    let what = file.display().to_string();
+    let what = text_file::name(file);
     let step = step(&what, "reading", &progress);
     let imported = with_steps(step, images.import(file, name, &progress)).await.map_err(failed)?;
     imported.iter().try_for_each(|image| changes.brought(image))

@@ -16,7 +16,7 @@ use crate::context::Globals;
 use crate::error::CliError;
 use crate::json::Shown;
 use crate::output::{Output, note, with_progress};
-use crate::{human, output};
+use crate::{human, output, parse};
 
 /// Show the state in a stopped control node's data directory, optionally at an earlier revision
 ///
@@ -32,6 +32,7 @@ use crate::{human, output};
     sandkeeper inspect ./node-1 --verify -o json | jq .problems")]
 pub struct InspectArgs {
     /// Data directory of the control node
+    #[arg(value_parser = parse::path())]
     data_dir: PathBuf,
     /// Revision to show, as printed by `history` and `watch` [default: the newest known to be committed]
     #[arg(long, value_name = "REVISION")]
@@ -44,6 +45,13 @@ pub struct InspectArgs {
 
 /// Reads the data directory and shows what is in it; sandboxes of one namespace only if one was named.
 pub async fn run(args: &InspectArgs, globals: &Globals) -> Result<(), CliError> {
+    if args.data_dir.metadata().is_ok_and(|found| !found.is_dir()) {
+        return Err(CliError::Failed(anyhow!(
+            "{} is a file or a pipe, but `inspect` reads a data directory; to inspect a backup, first restore it \
+             with `sandkeeper cluster restore`",
+            args.data_dir.display()
+        )));
+    }
     if args.verify {
         return verification::run(&args.data_dir, globals).await;
     }

@@ -35,7 +35,7 @@ pub struct SpecArgs {
     #[arg(long, value_parser = parse::cpu)]
     cpu: Option<u64>,
     /// Memory limit, such as 64MiB or 1GiB [default: no limit]
-    #[arg(long, value_parser = parse::bytes)]
+    #[arg(long, value_parser = parse::size)]
     memory: Option<u64>,
     /// Terminate the sandbox this long after its creation, including time spent waiting for capacity or an image
     #[arg(long, value_name = "DURATION", value_parser = parse::duration)]

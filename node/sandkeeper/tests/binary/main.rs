@@ -3,4 +3,5 @@
 mod commands;
 mod dev;
 mod public_paths;
+mod settings;
 mod support;

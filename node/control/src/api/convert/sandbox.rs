@@ -7,6 +7,7 @@ use sandkeeper_statemachine::{
     Sandbox, SandboxCreated, SandboxId, SandboxName, SandboxRef, SandboxSpec, SandboxUpdate, State,
     Timestamp,
 };
+use sandkeeper_transport::address::join_host_port;
 
 use super::create::{self, DEFAULT_CAPACITY_TIMEOUT_NANOS, failure_policy, recovery_timeout};
 use super::lifecycle::time;
@@ -262,13 +263,11 @@ fn endpoints(sandbox: &Sandbox, agents: &State) -> Vec<String> {
     let allocation = sandbox.allocation(status.generation).filter(|_| status.phase == Phase::Allocated);
     let Some(held) = allocation else { return Vec::new() };
     let Some(agent) = agents.agent(&held.agent) else { return Vec::new() };
-    held.connection.ports.iter().map(|published| endpoint(&agent.spec.host, published.host_port)).collect()
-}
-
-/// `host:port`, with brackets around an IPv6 address.
-fn endpoint(host: &str, port: u16) -> String {
-    let brackets = host.contains(':') && !host.starts_with('[');
-    if brackets { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
+    held.connection
+        .ports
+        .iter()
+        .map(|published| join_host_port(&agent.spec.host, published.host_port))
+        .collect()
 }
 
 /// Whether the endpoints of a sandbox depend on an agent that this replica has not heard of yet.

@@ -16,6 +16,7 @@ use tonic::{Code, Request, Status};
 
 use super::RaftNode;
 use super::removal::REMOVED;
+use crate::raft::admission::check_claim;
 use crate::raft::local_node::readable_version;
 use crate::raft::peers::reason;
 use crate::raft_types::{Member, NodeId, TypeConfig};
@@ -368,7 +369,10 @@ impl RaftNode {
                 "the name {name:?} belongs to member {other}; if that node is permanently gone, remove it first"
             )));
         }
-        Ok((node_id, Member { name, peer_address, api_address }))
+        let member = Member { name, peer_address, api_address };
+        check_claim(&member, members.get(&node_id))
+            .map_err(|why| MembershipError::Refused(format!("cannot admit the node at {address}: {why}")))?;
+        Ok((node_id, member))
     }
 
     async fn wait_caught_up(&self, id: NodeId, deadline: Instant) -> Attempted {

@@ -75,6 +75,16 @@ async fn a_fourth_node_joins_through_any_member_and_leaves_again() {
     assert!(matches!(refused, Err(MembershipError::Refused(_))), "{refused:?}");
     twin.stop().await;
 
+    let mut no_brackets = Site::new("cn-4", None);
+    no_brackets.config.advertise_api = "::1:7600".into();
+    let undialable = no_brackets.start().await;
+    let refused = nodes[follower].node.add_member(&no_brackets.address().to_string(), soon()).await;
+    assert!(
+        matches!(&refused, Err(MembershipError::Refused(why)) if why.contains("brackets")),
+        "{refused:?}"
+    );
+    undialable.stop().await;
+
     let removed = nodes[follower].node.remove_member("nobody", soon()).await;
     let text = "no member has the name or id \"nobody\"".to_owned();
     assert_eq!(removed, Err(MembershipError::NotFound(text)));

@@ -24,7 +24,7 @@ pub(super) const FIXED_BYTES: usize = 32;
 /// Bytes of the end.
 pub(super) const END_BYTES: usize = 4 + 8 + 32;
 
-const MAGIC: [u8; 6] = *b"SKSNAP";
+pub(crate) const MAGIC: [u8; 6] = *b"SKSNAP";
 
 /// What the fixed bytes say.
 pub(super) struct Fixed {

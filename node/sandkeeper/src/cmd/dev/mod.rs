@@ -67,7 +67,7 @@ pub struct DevArgs {
     #[arg(long, value_name = "ADDRESS", requires = "network_nat")]
     network_dns: Vec<Ipv4Addr>,
     /// Keep the cluster's data in this directory [default: a temporary directory, removed on exit]
-    #[arg(long, value_name = "DIR")]
+    #[arg(long, value_name = "DIR", value_parser = crate::parse::path())]
     data_dir: Option<PathBuf>,
     /// First port to listen on [default: 7600, or a free range if those ports are in use]
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1024..=65000))]

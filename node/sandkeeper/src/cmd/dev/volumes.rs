@@ -31,7 +31,7 @@ pub struct VolumeSettings {
     #[arg(long, value_name = "DURATION", value_parser = interval, help_heading = "Volumes")]
     volume_gc_interval: Option<Duration>,
     /// Disk space for volumes on each agent [default: the agent's default]
-    #[arg(long, value_name = "SIZE", value_parser = parse::bytes, help_heading = "Volumes")]
+    #[arg(long, value_name = "SIZE", value_parser = parse::size, help_heading = "Volumes")]
     disk: Option<u64>,
 }
 
@@ -52,7 +52,7 @@ impl VolumeSettings {
     /// Adds the agents' flags.
     pub fn configure_agent(&self, agent: &mut Program) {
         if let Some(disk) = self.disk {
-            agent.arg("--disk", disk);
+            agent.arg("--disk", format!("{disk}B"));
         }
     }
 }

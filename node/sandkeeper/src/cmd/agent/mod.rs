@@ -1,0 +1,140 @@
+//! `sandkeeper agent`: runs an agent on this machine.
+
+mod args;
+#[cfg(test)]
+mod tests;
+
+use std::os::unix::fs::FileTypeExt as _;
+use std::path::Path;
+
+use anyhow::Error;
+use sandkeeper_agent::config::{
+    Capacity, DEFAULT_POOL, DEFAULT_PORT_RANGE, DEFAULT_PROCESSES, DEFAULT_SUBNET, DEFAULT_TERMINATE_GRACE,
+    NetworkConfig, default_agent_id,
+};
+use sandkeeper_agent::images::ImagesConfig;
+use sandkeeper_agent::{AgentConfig, ContainerdConfig, ProcessConfig, RuntimeConfig, SimulatedConfig};
+use sandkeeper_transport::address::Host;
+
+use self::args::AgentCommand;
+pub use self::args::{AgentArgs, Runtime};
+use super::settings::{self, Origins};
+use super::{image, service};
+use crate::context::Globals;
+use crate::error::CliError;
+use crate::machine;
+use crate::parse::Entry;
+
+/// Runs an agent until it receives a signal, or runs the subcommand.
+pub async fn run(mut args: AgentArgs, globals: &Globals) -> Result<(), CliError> {
+    if let Some(AgentCommand::Image(args)) = args.command.take() {
+        return image::run(args, globals).await;
+    }
+    let service_args = args.service.clone();
+    let config = resolve(args, globals)?;
+    let token = service::start(&service_args)?;
+    sandkeeper_agent::run(config, token).await.map_err(|error| CliError::Failed(Error::new(error)))
+}
+
+/// Builds the configuration: flags and variables override the file, which overrides defaults.
+fn resolve(mut args: AgentArgs, globals: &Globals) -> Result<AgentConfig, CliError> {
+    let mut servers: Vec<_> = globals.servers.iter().map(|server| Some(server.trim().to_owned())).collect();
+    let origins = settings::read(args.config.take().as_deref(), |file| args.fill_from(&mut servers, file))?;
+    let data_dir = settings::required(args.data_dir, "data_dir")?;
+    let agent_id = settings::required(args.agent_id.or_else(default_agent_id), "agent_id")?;
+    let servers = if servers.is_empty() { globals.servers() } else { checked_servers(servers, &origins)? };
+    let host = args.host.map(|host| checked_host(&host, &data_dir, &origins)).transpose()?;
+    let processes = args.processes.unwrap_or(DEFAULT_PROCESSES);
+    if processes == 0 {
+        return Err(origins.error("processes", "processes must be at least 1"));
+    }
+    let runtime = match args.runtime.unwrap_or_default() {
+        Runtime::Process => RuntimeConfig::Process(ProcessConfig { processes, ..ProcessConfig::default() }),
+        Runtime::Containerd => {
+            let defaults = ContainerdConfig::default();
+            let registries = args.registries.config();
+            if registries.credentials.as_deref().is_some_and(is_pipe) {
+                let problem =
+                    "a pipe cannot be used, because every pull reads the credentials again; use a file";
+                return Err(origins.error("registry_config", problem));
+            }
+            RuntimeConfig::Containerd(ContainerdConfig {
+                address: args.containerd_address.unwrap_or(defaults.address),
+                classes: args.runtime_classes.into_iter().flatten().collect(),
+                images: ImagesConfig { registries, ..defaults.images },
+                processes,
+                ..defaults
+            })
+        }
+        Runtime::Simulated => RuntimeConfig::Simulated(SimulatedConfig {
+            start_time: args.start_time,
+            failure_rate: args.failure_rate,
+            count: args.count,
+            seed: args.seed,
+        }),
+    };
+    let capacity = Capacity {
+        slots: args.slots.unwrap_or_else(machine::slots),
+        cpu_millis: args.cpu.unwrap_or_else(machine::cpu_millis),
+        memory_bytes: settings::required(args.memory.or_else(machine::memory_bytes), "memory")?,
+    };
+    let labels = args.labels.into_iter().flatten().collect();
+    let network = NetworkConfig {
+        subnet: args.network_subnet.unwrap_or(DEFAULT_SUBNET),
+        nat: args.network_nat.unwrap_or_default(),
+        dns: args.network_dns.into_iter().flatten().collect(),
+        allow: args.network_allow.into_iter().flatten().collect(),
+    };
+    let mut defaults = AgentConfig::new(agent_id, data_dir, servers);
+    defaults.volumes.disk_bytes = args.disk;
+    defaults.volumes.store_url = args.volume_store;
+    Ok(AgentConfig {
+        runtime,
+        capacity,
+        labels,
+        pool: args.pool.unwrap_or_else(|| DEFAULT_POOL.to_owned()),
+        host: host.unwrap_or_else(|| defaults.host.clone()),
+        network,
+        port_range: args.port_range.unwrap_or(DEFAULT_PORT_RANGE),
+        terminate_grace: args.terminate_grace.unwrap_or(DEFAULT_TERMINATE_GRACE),
+        ..defaults
+    })
+}
+
+fn checked_servers(servers: Vec<Entry<String>>, origins: &Origins) -> Result<Vec<String>, CliError> {
+    let check = |text: String| {
+        origins.dialable("servers", &text).map_err(|error| {
+            origins.error(
+                "servers",
+                format!("invalid control node address `{text}`: {error}; expected HOST:PORT"),
+            )
+        })
+    };
+    servers.into_iter().flatten().filter(|text| !text.is_empty()).map(check).collect()
+}
+
+/// Checks the host of the sandboxes' endpoints. Release 0.1.0 accepted any, so an agent that has run before only gets a
+/// warning. The control nodes reject it if the invalid host is not the one that they have recorded.
+fn checked_host(text: &str, data_dir: &Path, origins: &Origins) -> Result<String, CliError> {
+    const ADVICE: &str = "use the host name or IP address at which clients reach this machine";
+    match text.trim().parse::<Host>() {
+        Ok(host) => {
+            if host.is_wildcard() {
+                origins.warn("host", format!("other machines cannot connect to `{text}`; {ADVICE}"));
+            }
+            Ok(text.trim().to_owned())
+        }
+        Err(error) => {
+            let problem = format!("invalid host `{text}`: {error}; {ADVICE}");
+            if !data_dir.join("ledger").exists() {
+                return Err(origins.error("host", problem));
+            }
+            origins.warn("host", problem);
+            Ok(text.to_owned())
+        }
+    }
+}
+
+fn is_pipe(path: &Path) -> bool {
+    path.metadata().is_ok_and(|found| found.file_type().is_fifo())
+}

@@ -1,0 +1,159 @@
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::Parser;
+
+use super::*;
+use crate::cli::{Cli, Command};
+
+fn resolved(line: &[&str]) -> Result<AgentConfig, CliError> {
+    let cli = Cli::try_parse_from([&["sandkeeper", "agent"], line].concat()).unwrap();
+    let Command::Agent(args) = cli.command else { panic!("not an agent") };
+    resolve(args, &cli.globals)
+}
+
+#[test]
+fn defaults_are_what_the_machine_has() {
+    let config = resolved(&["--data-dir", "d"]).unwrap();
+    assert_eq!(config.servers, ["127.0.0.1:7600"]);
+    assert_eq!(config.capacity.cpu_millis, machine::cpu_millis());
+    assert!(config.capacity.memory_bytes > 0 && config.capacity.slots >= 4);
+    assert_eq!((config.pool.as_str(), config.runtime.name()), ("default", "process"));
+}
+
+#[test]
+fn a_flag_is_before_the_file_and_the_file_before_the_default() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("agent.toml");
+    std::fs::write(
+        &path,
+        "servers = ['a:1', 'b:2']\ndata_dir = '/d'\nslots = 3\ncpu = '1.5'\nmemory = '1GiB'\n\
+        runtime = 'process'\nprocesses = 64\npool = 'gpu'\nport_range = '30000-30999'\nnetwork_subnet = '10.9.0.0/24'\nnetwork_nat = true\nterminate_grace = '1s'\n[labels]\nzone = 'a'\n",
+    )
+    .unwrap();
+    let path = path.to_str().unwrap();
+    let config = resolved(&["--config", path, "--slots", "5"]).unwrap();
+    assert_eq!(config.servers, ["a:1", "b:2"]);
+    assert_eq!(config.capacity, Capacity { slots: 5, cpu_millis: 1500, memory_bytes: 1 << 30 });
+    assert_eq!(config.pool, "gpu");
+    let limit = |config: &AgentConfig| match &config.runtime {
+        RuntimeConfig::Process(process) => process.processes,
+        other => panic!("{other:?}"),
+    };
+    assert_eq!(limit(&config), 64);
+    assert_eq!(limit(&resolved(&["--config", path, "--processes", "1"]).unwrap()), 1);
+    assert_eq!((config.labels["zone"].as_str(), config.port_range), ("a", 30_000..=30_999));
+    assert_eq!((config.terminate_grace, config.data_dir), (Duration::from_secs(1), PathBuf::from("/d")));
+    let network = &config.network;
+    assert_eq!((network.subnet.to_string().as_str(), network.nat), ("10.9.0.0/24", true));
+    let config = resolved(&["--config", path, "--servers", "c:3", "--network-nat=false"]).unwrap();
+    assert_eq!(config.servers, ["c:3"]);
+    assert!(!config.network.nat, "what the file switches on can be switched off");
+    assert!(resolved(&["--data-dir", "d", "--network-nat"]).unwrap().network.nat);
+}
+
+#[test]
+fn volume_settings_come_from_flags_before_the_file() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("agent.toml");
+    std::fs::write(&path, "data_dir = '/d'\ndisk = '2GiB'\nvolume_store = 's3://a'\n").unwrap();
+    let settings = |flags: &[&str]| {
+        let volumes = resolved(&[&["--config", path.to_str().unwrap()], flags].concat()).unwrap().volumes;
+        (volumes.disk_bytes.unwrap(), volumes.store_url.unwrap())
+    };
+    assert_eq!(settings(&[]), (2 << 30, "s3://a".to_owned()));
+    assert_eq!(settings(&["--disk", "1GiB", "--volume-store", "s3://b"]), (1 << 30, "s3://b".to_owned()));
+}
+
+#[test]
+fn numbers_need_no_quotes() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("agent.toml");
+    let capacity = |text: &str| {
+        std::fs::write(&path, format!("data_dir = '/d'\nslots = 1\n{text}")).unwrap();
+        resolved(&["--config", path.to_str().unwrap()]).map(|config| config.capacity)
+    };
+    let wanted = |cpu_millis| Capacity { slots: 1, cpu_millis, memory_bytes: 1 << 20 };
+    assert_eq!(capacity("cpu = 2\nmemory = 1048576").unwrap(), wanted(2000));
+    assert_eq!(capacity("cpu = 0.5\nmemory = '1MiB'").unwrap(), wanted(500));
+    let Err(CliError::Failed(error)) = capacity("cpu = true") else { panic!("it is no amount") };
+    assert!(error.to_string().contains("key `cpu`: expected a string or a number"), "{error}");
+}
+
+#[test]
+fn containerd_is_where_the_operator_says() {
+    let line = ["--data-dir", "d", "--runtime", "containerd"];
+    let containerd = |more: &[&str]| match resolved(&[&line[..], more].concat()).unwrap().runtime {
+        RuntimeConfig::Containerd(containerd) => containerd,
+        other => panic!("{other:?}"),
+    };
+    assert_eq!(containerd(&[]).address, PathBuf::from("/run/containerd/containerd.sock"));
+    let other =
+        containerd(&["--containerd-address", "/x", "--runtime-class", "gvisor=io.containerd.runsc.v1"]);
+    assert_eq!(other.address, PathBuf::from("/x"));
+    assert_eq!(other.classes["gvisor"], "io.containerd.runsc.v1");
+}
+
+fn resolved_file(content: impl AsRef<[u8]>) -> Result<AgentConfig, String> {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, content).unwrap();
+    let path = file.path().to_str().unwrap();
+    resolved(&["--data-dir", "d", "--config", path])
+        .map_err(|error| error.message().unwrap().replace(path, "FILE"))
+}
+
+fn labels(config: &AgentConfig) -> String {
+    crate::human::pairs(&config.labels)
+}
+
+#[test]
+fn the_file_accepts_the_spellings_of_the_flags_in_any_encoding() {
+    let text = "\u{feff}servers = 'a:1, b:2,'\r\nslots = '3'\r\nmemory = '23.5GiB'\r\nnetwork-nat = 'yes'\r\n\
+                network_dns = '9.9.9.9'\r\nlabel = ['zone=\u{fc}']\r\n";
+    let utf16 = |bytes: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(bytes).collect::<Vec<_>>();
+    for content in [text.as_bytes().to_vec(), utf16(u16::to_le_bytes), utf16(u16::to_be_bytes)] {
+        let config = resolved_file(content).unwrap();
+        assert_eq!(config.servers, ["a:1", "b:2"]);
+        assert_eq!((config.capacity.slots, config.capacity.memory_bytes), (3, 25_232_932_864));
+        assert_eq!((config.network.nat, config.network.dns.len()), (true, 1));
+        assert_eq!(labels(&config), "zone=\u{fc}");
+    }
+}
+
+#[test]
+fn labels_keep_their_text() {
+    let config = resolved_file("[labels]\nversion = 1.10\ngpu = true\nnote = 'a, b=c '\npool = 'x'").unwrap();
+    assert_eq!(labels(&config), "gpu=true,note=a, b=c ,pool=x,version=1.10");
+    assert_eq!(labels(&resolved(&["--data-dir", "d", "--label", "a=1, b=2,"]).unwrap()), "a=1,b=2");
+}
+
+#[test]
+fn an_error_in_the_file_has_its_line_and_a_remedy() {
+    for (text, place, remedy) in [
+        ("memory = 8192", "FILE:1: key `memory`", "did you mean 8192MiB?"),
+        ("disk = '200'", "FILE:1: key `disk`", "200GiB?"),
+        ("\nhost = 'a:80'", "FILE:2: key `host`", "must not have a port"),
+        ("servers = ['http://a:1']", "FILE:1: key `servers`", "URL"),
+        ("network_dns = [\n'9.9.9.9',\n'9.9.9.9:53']", "FILE:3: key `network_dns[1]`", "without a port"),
+        ("[labels]\nzone = 'a'\nslots = 4", "FILE:3: key `slots`", "above the first table"),
+        ("[labels]\na.b = 'c'", "FILE:2: key `labels.a`", "in quotes"),
+    ] {
+        let error = resolved_file(text).unwrap_err();
+        assert!(error.contains(place) && error.contains(remedy), "{error}");
+    }
+}
+
+#[test]
+fn only_an_agent_that_has_run_may_keep_an_invalid_host() {
+    let dir = tempfile::tempdir().unwrap();
+    let host =
+        |host| resolved(&["--data-dir", dir.path().to_str().unwrap(), "--host", host]).map(|it| it.host);
+    for valid in ["worker", "::1", "[::1]", "0.0.0.0"] {
+        assert_eq!(host(valid).unwrap(), valid);
+    }
+    for invalid in ["", "http://worker", "worker:80"] {
+        assert!(matches!(host(invalid), Err(CliError::Usage(_))), "{invalid}");
+    }
+    std::fs::write(dir.path().join("ledger"), "").unwrap();
+    assert_eq!(host("").unwrap(), "");
+}

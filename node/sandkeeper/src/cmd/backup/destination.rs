@@ -1,0 +1,84 @@
+//! Where `cluster backup` writes. Nothing arrives there before the whole backup is verified.
+
+use std::fs::{File, Permissions};
+use std::io::{self, IsTerminal as _, Write as _};
+use std::os::unix::fs::{FileTypeExt as _, PermissionsExt as _};
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result};
+use tempfile::NamedTempFile;
+
+use crate::error::CliError;
+
+/// The names of standard output.
+const STDOUT: [&str; 4] = ["-", "/dev/stdout", "/dev/fd/1", "/proc/self/fd/1"];
+
+/// The destination of a backup.
+pub(super) enum Destination {
+    NewFile(PathBuf),
+    Pipe(PathBuf),
+    Stdout,
+}
+
+impl Destination {
+    pub(super) fn of(path: &Path) -> Result<Self, CliError> {
+        let refused = |why: &str| Err(CliError::Usage(format!("cannot write the backup: {why}")));
+        if STDOUT.iter().any(|name| path == Path::new(name)) {
+            if io::stdout().is_terminal() {
+                return refused("standard output is a terminal; redirect it, or name a file");
+            }
+            return Ok(Self::Stdout);
+        }
+        match path.metadata() {
+            Ok(found) if found.file_type().is_fifo() => Ok(Self::Pipe(path.to_owned())),
+            Ok(_) => refused(&format!("{} already exists; choose another file", path.display())),
+            Err(_) => Ok(Self::NewFile(path.to_owned())),
+        }
+    }
+
+    pub(super) fn is_stream(&self) -> bool {
+        !matches!(self, Self::NewFile(_))
+    }
+
+    /// A file for the download: next to a new file, or else a private one in `TMPDIR`. Dropping it removes it.
+    pub(super) fn temporary_file(&self) -> Result<NamedTempFile> {
+        let Self::NewFile(file) = self else {
+            return NamedTempFile::new().context("cannot create a temporary file; TMPDIR sets the directory");
+        };
+        let prefix = format!("{}.", file.file_name().unwrap_or_default().to_string_lossy());
+        let mut builder = tempfile::Builder::new();
+        // The umask decides who may read it, as for any file.
+        let part = builder.permissions(Permissions::from_mode(0o666)).prefix(&prefix).suffix(".part");
+        part.tempfile_in(parent_dir(file)).with_context(|| format!("cannot write {}", file.display()))
+    }
+
+    /// Renames or copies the verified download. Blocks. A reader that exits early is an error, as the backup is lost.
+    pub(super) fn deliver(self, part: NamedTempFile) -> Result<()> {
+        let failed = |path: &Path| format!("cannot write the backup to {}", path.display());
+        match self {
+            Self::NewFile(file) => {
+                part.persist_noclobber(&file).with_context(|| failed(&file))?;
+                let synced = File::open(parent_dir(&file)).and_then(|dir| dir.sync_all());
+                synced.context("cannot sync the backup to disk")
+            }
+            // `into_file` removes the name first, so nothing is left if the process is killed while it waits.
+            Self::Pipe(pipe) => {
+                let mut backup = part.into_file();
+                let opened = File::options().write(true).open(&pipe);
+                opened
+                    .and_then(|mut to| io::copy(&mut backup, &mut to))
+                    .map(drop)
+                    .with_context(|| failed(&pipe))
+            }
+            Self::Stdout => {
+                let mut to = io::stdout();
+                let copied = io::copy(&mut part.into_file(), &mut to).and_then(|_| to.flush());
+                copied.context("cannot write the backup to standard output")
+            }
+        }
+    }
+}
+
+fn parent_dir(file: &Path) -> &Path {
+    file.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."))
+}

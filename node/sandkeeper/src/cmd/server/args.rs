@@ -1,0 +1,170 @@
+//! The flags, environment variables and file keys of `sandkeeper server`.
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::{Args, ValueEnum};
+use sandkeeper_control::config;
+
+use crate::cmd::service::ServiceArgs;
+use crate::cmd::settings::SettingsFile;
+use crate::parse::{self, Entry};
+
+/// Run a control node
+///
+/// Settings are taken from flags, then `SANDKEEPER_*` variables, then the settings file, then defaults. The file is
+/// TOML. Its keys are the long flag names with `_` in place of `-`; the logging flags have no keys. `retain_entries`
+/// and `retain_bytes` go in the table `[history]`.
+#[derive(Args, Debug)]
+#[command(after_help = "Examples:\n  \
+    sandkeeper server --name node-1 --data-dir /var/lib/sandkeeper --bootstrap-expect 3 \\\n      \
+    --listen-api 0.0.0.0:7600 --listen-peer 0.0.0.0:7601 \\\n      \
+    --join node-1:7601,node-2:7601,node-3:7601\n  \
+    sandkeeper server --config /etc/sandkeeper/server.toml --log-format json\n\n\
+    A new node needs --bootstrap-expect or --join. With --bootstrap-expect, it waits until that many nodes can reach \
+    each other, and they form a cluster. With only --join, it joins the listed nodes' cluster automatically. With \
+    neither, it exits with an error. A node that already has data rejoins its cluster without either flag.")]
+pub struct ServerArgs {
+    /// Settings file, or - for standard input
+    #[arg(long, env = "SANDKEEPER_CONFIG", value_name = "FILE", hide_env_values = true)]
+    pub(super) config: Option<PathBuf>,
+    /// Node name, unique in the cluster [default: the host name]
+    #[arg(long, env = "SANDKEEPER_NAME", hide_env_values = true)]
+    pub(super) name: Option<String>,
+    /// Directory for the log, the snapshots and the node's identity
+    #[arg(long, env = "SANDKEEPER_DATA_DIR", value_name = "DIR", value_parser = parse::path(), hide_env_values = true)]
+    pub(super) data_dir: Option<PathBuf>,
+    /// Address to listen on for clients and agents [default: 127.0.0.1:7600]
+    #[arg(long, env = "SANDKEEPER_LISTEN_API", value_name = "IP:PORT", value_parser = parse::listen_address, hide_env_values = true)]
+    pub(super) listen_api: Option<SocketAddr>,
+    /// Address to listen on for other control nodes [default: 127.0.0.1:7601]
+    #[arg(long, env = "SANDKEEPER_LISTEN_PEER", value_name = "IP:PORT", value_parser = parse::listen_address, hide_env_values = true)]
+    pub(super) listen_peer: Option<SocketAddr>,
+    /// Address to listen on for /metrics, /healthz and /readyz [default: 127.0.0.1:7602]
+    #[arg(long, env = "SANDKEEPER_LISTEN_HTTP", value_name = "IP:PORT", value_parser = parse::listen_address, hide_env_values = true)]
+    pub(super) listen_http: Option<SocketAddr>,
+    /// Address to advertise to clients and agents [default: --listen-api, with the host name in place of 0.0.0.0]
+    #[arg(long, env = "SANDKEEPER_ADVERTISE_API", value_name = "HOST:PORT", hide_env_values = true)]
+    pub(super) advertise_api: Option<String>,
+    /// Address to advertise to other control nodes [default: --listen-peer, with the host name in place of 0.0.0.0]
+    #[arg(long, env = "SANDKEEPER_ADVERTISE_PEER", value_name = "HOST:PORT", hide_env_values = true)]
+    pub(super) advertise_peer: Option<String>,
+    /// Peer addresses of the control nodes to form a cluster with or to join, comma-separated
+    #[arg(
+        long,
+        env = "SANDKEEPER_JOIN",
+        value_name = "HOST:PORT",
+        value_parser = parse::entry(parse::any),
+        value_delimiter = ',',
+        hide_env_values = true
+    )]
+    pub(super) join: Vec<Entry<String>>,
+    /// Form a new cluster once this many nodes can reach each other
+    #[arg(long, env = "SANDKEEPER_BOOTSTRAP_EXPECT", value_name = "N", hide_env_values = true)]
+    pub(super) bootstrap_expect: Option<usize>,
+    /// Number of log entries before the snapshot to retain as history [default: 1000000]
+    #[arg(long, env = "SANDKEEPER_HISTORY_RETAIN_ENTRIES", value_name = "N", hide_env_values = true)]
+    pub(super) history_retain_entries: Option<u64>,
+    /// Disk space limit for the retained history, accurate to about 20 MiB [default: 4GiB]
+    #[arg(long, env = "SANDKEEPER_HISTORY_RETAIN_BYTES", value_name = "BYTES", value_parser = parse::bytes, hide_env_values = true)]
+    pub(super) history_retain_bytes: Option<u64>,
+    /// Number of retained entries that lagging nodes can catch up from; a node that is further behind gets a snapshot
+    /// [default: all]
+    #[arg(long, env = "SANDKEEPER_CATCH_UP_ENTRIES", value_name = "N", hide_env_values = true)]
+    pub(super) catch_up_entries: Option<u64>,
+    /// Take a snapshot after this much log has been written [default: 64MiB]
+    #[arg(long, env = "SANDKEEPER_SNAPSHOT_LOG_BYTES", value_name = "BYTES", value_parser = parse::bytes, hide_env_values = true)]
+    pub(super) snapshot_log_bytes: Option<u64>,
+    /// Refuse new work while the data disk has less free space than this; 0 disables the check [default: 512MiB, at
+    /// most a tenth of the disk]
+    #[arg(long, env = "SANDKEEPER_DISK_LOW_WATER", value_name = "BYTES", value_parser = parse::size, hide_env_values = true)]
+    pub(super) disk_low_water: Option<u64>,
+    /// Mark an agent LOST after this long without a heartbeat [default: 10s]
+    #[arg(long, env = "SANDKEEPER_LOST_AFTER", value_name = "DURATION", value_parser = parse::duration, hide_env_values = true)]
+    pub(super) lost_after: Option<Duration>,
+    /// Hold back the cluster version by advertising at most this version [default: the newest that this node supports]
+    #[arg(long, env = "SANDKEEPER_MAX_CLUSTER_VERSION", value_name = "VERSION", value_parser = clap::value_parser!(u32).range(1..), hide_env_values = true)]
+    pub(super) max_cluster_version: Option<u32>,
+    /// Placement strategy. Set the same value on every node, because the current leader's applies [default: spread]
+    #[arg(long, env = "SANDKEEPER_PLACEMENT", value_enum, hide_env_values = true)]
+    pub(super) placement: Option<Placement>,
+    /// Terminate orphans (sandboxes that an agent runs but the cluster state lacks) after this time [default: 1m]
+    #[arg(long, env = "SANDKEEPER_ORPHAN_GRACE", value_name = "DURATION", value_parser = parse::duration, hide_env_values = true)]
+    pub(super) orphan_grace: Option<Duration>,
+    /// How long to remember a request ID after its sandbox is removed [default: 10m]
+    #[arg(long, env = "SANDKEEPER_REQUEST_RETENTION", value_name = "DURATION", value_parser = parse::duration, hide_env_values = true)]
+    pub(super) request_retention: Option<Duration>,
+    /// Object store for volume checkpoints, such as s3://BUCKET/PREFIX or file:///DIR. Set the same value on every
+    /// node. Credentials are read from the environment [default: the store that the cluster has recorded, if any]
+    #[arg(long, env = "SANDKEEPER_VOLUME_STORE", value_name = "URL", hide_env_values = true)]
+    pub(super) volume_store: Option<String>,
+    /// Interval between checkpoints of an attached volume that has changed [default: 1m]
+    #[arg(long, env = "SANDKEEPER_CHECKPOINT_INTERVAL", value_name = "DURATION", value_parser = parse::duration, hide_env_values = true)]
+    pub(super) checkpoint_interval: Option<Duration>,
+    /// How long unreferenced checkpoints stay in the volume store. The volumes of an older backup may not be restorable
+    /// [default: 7d]
+    #[arg(long, env = "SANDKEEPER_VOLUME_RETENTION", value_name = "DURATION", value_parser = parse::duration, hide_env_values = true)]
+    pub(super) volume_retention: Option<Duration>,
+    /// Interval between garbage collections in the volume store [default: 1h]
+    #[arg(long, env = "SANDKEEPER_VOLUME_GC_INTERVAL", value_name = "DURATION", value_parser = parse::duration, hide_env_values = true)]
+    pub(super) volume_gc_interval: Option<Duration>,
+    /// Interval between leader heartbeats, in milliseconds [default: 50]
+    #[arg(long, env = "SANDKEEPER_HEARTBEAT_MS", value_name = "MS", hide_env_values = true)]
+    pub(super) heartbeat_ms: Option<u64>,
+    /// Election timeout in milliseconds: a leader that is silent for this long is replaced [default: 500]
+    #[arg(long, env = "SANDKEEPER_ELECTION_MS", value_name = "MS", hide_env_values = true)]
+    pub(super) election_ms: Option<u64>,
+    #[command(flatten)]
+    pub(super) service: ServiceArgs,
+}
+
+/// Which of the agents that fit gets a sandbox.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
+pub enum Placement {
+    /// Choose the least loaded agent
+    #[default]
+    Spread,
+    /// Choose the most loaded agent that has capacity
+    Binpack,
+}
+
+impl Placement {
+    pub(super) fn strategy(self) -> config::Placement {
+        match self {
+            Self::Spread => config::Placement::Spread,
+            Self::Binpack => config::Placement::Binpack,
+        }
+    }
+}
+
+impl ServerArgs {
+    /// Takes the unset settings from the settings file.
+    pub(super) fn fill_from(&mut self, file: &mut SettingsFile) {
+        file.text(&mut self.name, "name");
+        file.path(&mut self.data_dir, "data_dir");
+        file.value(&mut self.listen_api, "listen_api", parse::listen_address);
+        file.value(&mut self.listen_peer, "listen_peer", parse::listen_address);
+        file.value(&mut self.listen_http, "listen_http", parse::listen_address);
+        file.text(&mut self.advertise_api, "advertise_api");
+        file.text(&mut self.advertise_peer, "advertise_peer");
+        file.list(&mut self.join, "join", parse::any);
+        file.value(&mut self.bootstrap_expect, "bootstrap_expect", parse::number);
+        file.value(&mut self.history_retain_entries, "history.retain_entries", parse::number);
+        file.value(&mut self.history_retain_bytes, "history.retain_bytes", parse::bytes);
+        file.value(&mut self.catch_up_entries, "catch_up_entries", parse::number);
+        file.value(&mut self.snapshot_log_bytes, "snapshot_log_bytes", parse::bytes);
+        file.value(&mut self.disk_low_water, "disk_low_water", parse::size);
+        file.value(&mut self.lost_after, "lost_after", parse::duration);
+        file.value(&mut self.max_cluster_version, "max_cluster_version", parse::number);
+        file.value(&mut self.placement, "placement", parse::choice);
+        file.value(&mut self.orphan_grace, "orphan_grace", parse::duration);
+        file.value(&mut self.request_retention, "request_retention", parse::duration);
+        file.text(&mut self.volume_store, "volume_store");
+        file.value(&mut self.checkpoint_interval, "checkpoint_interval", parse::duration);
+        file.value(&mut self.volume_retention, "volume_retention", parse::duration);
+        file.value(&mut self.volume_gc_interval, "volume_gc_interval", parse::duration);
+        file.value(&mut self.heartbeat_ms, "heartbeat_ms", parse::number);
+        file.value(&mut self.election_ms, "election_ms", parse::number);
+    }
+}

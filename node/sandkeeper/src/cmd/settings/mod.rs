@@ -1,0 +1,99 @@
+//! The settings of `server` and `agent`. clap reads flags and variables, and the settings file fills in the rest.
+
+mod file;
+
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::path::Path;
+
+use anyhow::anyhow;
+use sandkeeper_transport::address::{Address, AddressError};
+use toml::de::DeTable;
+
+pub use self::file::SettingsFile;
+use crate::error::CliError;
+use crate::output::note;
+use crate::text_file::{self, TooLarge};
+
+/// The largest settings file. The parser can need 600 times as much memory.
+const MAX_BYTES: u64 = 256 << 10;
+/// The limit of the TOML parser on nested values and on the parts of a dotted key.
+const MAX_DEPTH: usize = 80;
+/// A syntax error quotes at most this many characters of its line.
+const QUOTED_CHARS: usize = 100;
+
+/// Reads a TOML settings file, and lets `fill` take its keys. A key that `fill` does not take is an error.
+///
+/// # Errors
+/// If the file is unreadable or invalid, or a usage error if it exceeds a limit.
+pub fn read(path: Option<&Path>, fill: impl FnOnce(&mut SettingsFile)) -> Result<Origins, CliError> {
+    let Some(path) = path else { return Ok(Origins::default()) };
+    let text = text_file::read(path, MAX_BYTES).map_err(|error| {
+        if error.is::<TooLarge>() {
+            return CliError::Usage(format!("the settings file {error}"));
+        }
+        let error = format!("{error:#}");
+        anyhow!("cannot read the settings file {}", error.trim_start_matches("cannot read ")).into()
+    })?;
+    let table = DeTable::parse(&text).map_err(|error| syntax_error(path, &text, &error))?;
+    let mut file = SettingsFile::new(path, &text, table.into_inner());
+    fill(&mut file);
+    Ok(Origins(file.finish().map_err(anyhow::Error::msg)?))
+}
+
+fn syntax_error(path: &Path, text: &str, error: &toml::de::Error) -> CliError {
+    let (name, problem) = (text_file::name(path), error.message());
+    if problem.contains("recurs") {
+        return CliError::Usage(format!(
+            "the settings file {name} exceeds the depth limit of {MAX_DEPTH} levels"
+        ));
+    }
+    let Some(span) = error.span() else { return anyhow!("{name}: invalid TOML: {problem}").into() };
+    let number = file::line_number(text, span.start);
+    let line: String = text.lines().nth(number - 1).unwrap_or_default().chars().take(QUOTED_CHARS).collect();
+    anyhow!("{name}: invalid TOML in line {number}: {problem}\n  {line}").into()
+}
+
+/// The file and line of each setting whose value came from the settings file.
+#[derive(Debug, Default)]
+pub struct Origins(BTreeMap<&'static str, String>);
+
+impl Origins {
+    /// A usage error about the setting `key`, which says where it was set.
+    pub fn error(&self, key: &str, problem: impl Display) -> CliError {
+        CliError::Usage(format!("{}: {problem}", self.of(key)))
+    }
+
+    /// Prints a warning about the setting `key`. Logging has not started yet.
+    pub fn warn(&self, key: &str, problem: impl Display) {
+        note(format!("warning: {}: {problem}", self.of(key)));
+    }
+
+    /// Checks an address of `join` or `servers`. These have always read `::1:7600` as `[::1]:7600`.
+    pub fn dialable(&self, key: &str, text: &str) -> Result<String, AddressError> {
+        match Address::without_brackets(text) {
+            Some(address) => {
+                self.warn(key, format!("reading `{text}` as {address}; put an IPv6 address in brackets"));
+                Ok(address.to_string())
+            }
+            None => text.parse::<Address>().map(|_| text.to_owned()),
+        }
+    }
+
+    fn of(&self, key: &str) -> String {
+        match self.0.get(key) {
+            Some(place) => format!("{place}: key `{key}`"),
+            None => format!("--{} or SANDKEEPER_{}", key.replace('_', "-"), key.to_uppercase()),
+        }
+    }
+}
+
+/// Fails if a setting without a default is unset.
+pub fn required<T>(value: Option<T>, name: &str) -> Result<T, CliError> {
+    value.ok_or_else(|| {
+        let (flag, env) = (name.replace('_', "-"), name.to_uppercase());
+        CliError::Usage(format!(
+            "`{name}` is not set; set --{flag}, SANDKEEPER_{env}, or `{name}` in the settings file"
+        ))
+    })
+}
