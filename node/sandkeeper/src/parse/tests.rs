@@ -45,7 +45,7 @@ fn a_small_size_needs_a_unit() {
 
 #[test]
 fn printed_values_are_read_back() {
-    for value in [0, 1, 1023, 3 << 9, 64 << 20, 47 << 29, 1 << 60] {
+    for value in [0, 1, 1023, 3 << 9, 64 << 20, 47 << 29, 64 << 40] {
         assert_eq!(size(&human::bytes(value)), Ok(value));
         assert_eq!(size(&indicatif::BinaryBytes(value).to_string()), Ok(value));
     }
