@@ -25,6 +25,7 @@ mod python;
 mod recovery;
 mod restore;
 mod runtime_classes;
+mod sandbox_files;
 mod streams;
 mod tutorial;
 mod updates;

@@ -6,10 +6,12 @@ mod cli;
 mod cmd;
 mod context;
 mod dispatch;
+mod document;
 mod error;
 #[cfg(feature = "planted-bugs")]
 mod failpoints;
 mod human;
+mod input;
 mod interrupt;
 mod json;
 mod machine;
@@ -17,7 +19,6 @@ mod output;
 mod parse;
 #[cfg(test)]
 mod reference;
-mod shorthand;
 mod suggest;
 mod terminal;
 mod text_file;

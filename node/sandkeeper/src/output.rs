@@ -12,6 +12,7 @@ use serde::Serialize;
 use tokio::task::spawn_blocking;
 use tokio::time::{interval, sleep};
 
+use crate::document::to_yaml;
 use crate::error::CliError;
 use crate::json::{Named, Shown};
 
@@ -34,19 +35,19 @@ pub enum Format {
     Yaml,
 }
 
-/// Prints results in the form that was asked for.
+/// Prints results in the selected format.
 #[derive(Clone, Copy, Debug)]
 pub struct Output {
     format: Format,
 }
 
 impl Output {
-    /// Results in this form.
+    /// Selects the format.
     pub fn new(format: Format) -> Self {
         Self { format }
     }
 
-    /// Whether results are for people.
+    /// Whether the format is the human-readable one.
     pub fn is_table(self) -> bool {
         self.format == Format::Table
     }
@@ -81,7 +82,7 @@ impl Output {
 
     fn render(self, value: &impl Serialize) -> Result<String, CliError> {
         let rendered = match self.format {
-            Format::Yaml => serde_yaml_ng::to_string(value).map_err(anyhow::Error::from)?,
+            Format::Yaml => to_yaml(value)?,
             Format::Json | Format::Table => {
                 serde_json::to_string_pretty(value).map_err(anyhow::Error::from)?
             }
@@ -117,7 +118,7 @@ pub enum Pipe {
 }
 
 impl Pipe {
-    /// Writes all of it, and returns when it is written.
+    /// Returns when all of `content` is written.
     pub async fn write(self, content: impl AsRef<[u8]> + Send + 'static) -> Result<(), CliError> {
         let written = spawn_blocking(move || match self {
             Self::Stdout => bytes(content.as_ref()),

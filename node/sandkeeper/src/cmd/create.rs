@@ -1,14 +1,15 @@
 //! `sandkeeper create`.
 
+use std::path::PathBuf;
+
 use clap::Args;
 use sandkeeper_client::v1;
 
-use super::create_many::{self, ManyArgs};
 use super::lifecycle::LifecycleArgs;
 use super::mounts::{MountArgs, create_when_released};
 use super::spec::{Mode, STRONG_DEADLINE, SpecArgs, request};
 use super::version_check::VersionCheck;
-use super::{target, transfers};
+use super::{create_batch, create_stream, target, transfers};
 use crate::context::Context;
 use crate::error::CliError;
 use crate::output::note;
@@ -18,9 +19,10 @@ use crate::output::note;
 /// A FAST create (the default) returns once the sandbox is durably assigned to an agent. A STRONG create returns once
 /// the sandbox is running, or has failed and been rolled back.
 ///
-/// To create many sandboxes, describe them in a file with the fields of the API's CreateSandbox request (name, image,
-/// command, envs, resources, labels, mode, ttl, home, volumes and so on). --batch creates all of them or none,
-/// atomically. --stream creates them independently, as fast as the cluster allows, and exits with 1 if any is refused.
+/// To create many sandboxes, describe them in a file. Its keys are the names of these flags, or the fields of the API's
+/// CreateSandbox request. The JSON or YAML output of `get` and `list` is also accepted. --batch creates all sandboxes
+/// or none, atomically. --stream creates them independently, as fast as the cluster allows, and exits with 1 if any is
+/// refused.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  \
     sandkeeper create web -- sh -c 'echo hello; sleep 600'\n  \
@@ -57,12 +59,26 @@ pub struct CreateArgs {
     request_id: String,
 }
 
+/// The flags that create sandboxes from a file.
+#[derive(Args, Debug)]
+#[group(id = "many", multiple = false, conflicts_with_all = ["one", "life", "mounts"])]
+struct ManyArgs {
+    /// Create all sandboxes in FILE, or none. FILE is YAML (a list, or several documents) or JSON (a list, or
+    /// consecutive objects); - reads standard input
+    #[arg(long, value_name = "FILE")]
+    batch: Option<PathBuf>,
+    /// Create the sandboxes in FILE one at a time, as they are read. Each line is a JSON object; - reads standard
+    /// input
+    #[arg(long, value_name = "FILE", conflicts_with = "request_id")]
+    stream: Option<PathBuf>,
+}
+
 /// Creates the sandbox and prints it.
 pub async fn run(args: CreateArgs, context: &Context) -> Result<(), CliError> {
     let CreateArgs { name, mode, spec, life, mounts, many, request_id } = args;
     match many {
-        ManyArgs { batch: Some(file), .. } => return create_many::batch(&file, request_id, context).await,
-        ManyArgs { stream: Some(file), .. } => return create_many::stream(&file, context).await,
+        ManyArgs { batch: Some(file), .. } => return create_batch::run(&file, request_id, context).await,
+        ManyArgs { stream: Some(file), .. } => return create_stream::run(&file, context).await,
         ManyArgs { batch: None, stream: None } => {}
     }
     let client = match mode {
@@ -154,6 +170,34 @@ mod tests {
             "sleep 600",
         ]);
         insta::assert_debug_snapshot!(request);
+    }
+
+    #[test]
+    fn every_flag_is_a_key_of_a_sandbox_file_with_the_same_meaning() {
+        let common = "image=i:1 runtime-class=gvisor env=A=b=c cpu=0.5 memory=512Mi ttl=10m label=a=1.10 pool=gpu \
+            agent-label=zone=b working-dir=/srv failure-policy=auto-recreate recovery-timeout=2m wait-for-capacity \
+            capacity-timeout=1500ms mode=strong port=8081:81 network=bridge read-only ready-delay=1s ready-period=2s \
+            ready-timeout=3s ready-failures=4 start-timeout=1h grace=0s volume=data:/data:ro home home-size=1GiB \
+            home-from=base disk=2GB request-id=r1 namespace=default";
+        let mut covered = vec!["batch", "stream"];
+        for probe in ["ready-tcp=80", "ready-http=80/healthz", "ready-command=true"] {
+            let (mut line, mut file) = (vec!["web".to_owned()], vec!["name: web".to_owned()]);
+            for flag in common.split(' ').chain([probe]) {
+                let (key, value) = flag.split_once('=').unwrap_or((flag, "true"));
+                line.push(format!("--{flag}"));
+                file.push(format!("{key}: {value}"));
+                covered.push(key);
+            }
+            let from_flags = parsed(&line.iter().map(String::as_str).collect::<Vec<_>>());
+            assert_eq!(crate::input::batch(&file.join("\n")).unwrap()[0].create, from_flags);
+        }
+        let command = CreateArgs::augment_args(clap::Command::new("create"));
+        for flag in command.get_arguments().filter_map(clap::Arg::get_long) {
+            assert!(
+                covered.contains(&flag),
+                "add --{flag} to this test, and to input/keys.rs if it is not a field"
+            );
+        }
     }
 
     #[test]

@@ -1,0 +1,45 @@
+//! Parses JSON and YAML into a tree that keeps line numbers and the text of every scalar, and prints YAML.
+
+mod budget;
+mod json;
+mod node;
+mod print;
+mod yaml;
+
+use budget::Budget;
+pub use node::{Error, Key, Node, Value};
+pub use print::to_yaml;
+
+/// Parses consecutive JSON values or YAML documents.
+pub fn parse(text: &str) -> Result<Vec<Node>, Error> {
+    let start = text.trim_start();
+    if !start.starts_with(['{', '[']) {
+        return yaml::parse(text, Budget::limited(), |_| true);
+    }
+    let json_error = match json::parse(text, Budget::limited()) {
+        Ok(documents) => return Ok(documents),
+        Err(json::Failure::Rejected(error)) => return Err(error),
+        Err(json::Failure::Syntax(error)) => error,
+    };
+    // YAML's flow style starts like JSON, but its keys rarely have double quotes.
+    let first_key = start.trim_start_matches(|c: char| matches!(c, '{' | '[') || c.is_whitespace());
+    if !first_key.starts_with(['"', '/']) {
+        yaml::parse(text, Budget::limited(), |_| true)
+    } else if start.starts_with('[') {
+        // Release 0.1.0 read every list as YAML, so a list may have trailing commas and `#` comments.
+        yaml::parse(text, Budget::limited(), |plain| !is_broken_json(plain)).map_err(|_| json_error)
+    } else {
+        Err(json_error)
+    }
+}
+
+/// Parses consecutive JSON values.
+pub fn parse_json(text: &str) -> Result<Vec<Node>, Error> {
+    json::parse(text, Budget::limited()).map_err(json::Failure::into_error)
+}
+
+/// YAML reads a `//` comment, or two values without a comma between them, as one unquoted string.
+fn is_broken_json(plain: &str) -> bool {
+    plain.contains('"')
+        || plain.split_whitespace().any(|word| word.starts_with("//") || word.starts_with("/*"))
+}

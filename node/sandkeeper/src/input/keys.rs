@@ -1,0 +1,129 @@
+//! The keys of a sandbox file: the fields of the API's messages, and the flags of `create` as aliases for them.
+
+use prost_reflect::MessageDescriptor;
+
+use super::scalars::integer;
+use crate::document::{Error, Key, Node, Value};
+use crate::parse;
+use crate::suggest::{did_you_mean, nearest};
+
+/// Rewrites a value from the form of a flag to the form of its field.
+type Convert = fn(&Node) -> Result<Node, Error>;
+/// A key, the path of the field that it sets, and the conversion of its value if it needs one.
+type Alias = (&'static str, &'static str, Option<Convert>);
+
+const OF_CREATE: &[Alias] = &[
+    ("agent_label", "agent_selector", None),
+    ("agent_labels", "agent_selector", None),
+    ("cpu", "resources.cpu_millis", Some(cpu)),
+    ("env", "envs", None),
+    ("grace", "termination_grace", None),
+    ("home_from", "home.from_snapshot", None),
+    ("home_size", "home.size_bytes", Some(volume_size)),
+    ("label", "labels", None),
+    ("memory", "resources.memory_bytes", Some(size)),
+    ("pool", "pool_ref", None),
+    ("port", "exposed_ports", None),
+    ("ports", "exposed_ports", None),
+    ("read_only", "read_only_root", None),
+    ("ready_command", "readiness.command.command", Some(shell_command)),
+    ("ready_delay", "readiness.initial_delay", None),
+    ("ready_failures", "readiness.failure_threshold", None),
+    ("ready_http", "readiness.http", Some(http_check)),
+    ("ready_period", "readiness.period", None),
+    ("ready_tcp", "readiness.tcp.port", None),
+    ("ready_timeout", "readiness.timeout", None),
+    ("recovery_timeout", "recovery_timeout_seconds", Some(seconds)),
+    ("volume", "volumes", None),
+];
+const OF_RESOURCES: &[Alias] = &[("cpu", "cpu_millis", Some(cpu)), ("memory", "memory_bytes", Some(size))];
+const OF_OWNED_VOLUME: &[Alias] = &[("size", "size_bytes", Some(size))];
+
+/// The path of the field that `key` sets in `message`, and the conversion for its value.
+pub fn resolve(message: &MessageDescriptor, key: &Key) -> Result<(String, Option<Convert>), Error> {
+    let name = snake_case(&key.text);
+    if message.get_field_by_name(&name).is_some() {
+        return Ok((name, None));
+    }
+    let aliases = match message.name() {
+        "CreateSandboxRequest" => OF_CREATE,
+        "Resources" => OF_RESOURCES,
+        "OwnedVolume" => OF_OWNED_VOLUME,
+        _ => &[],
+    };
+    if let Some((_, path, convert)) = aliases.iter().find(|(alias, ..)| *alias == name) {
+        return Ok(((*path).to_owned(), *convert));
+    }
+    let fields: Vec<_> = message.fields().collect();
+    let fields = || fields.iter().map(prost_reflect::FieldDescriptor::name);
+    let hint = match nearest(&key.text, fields().chain(aliases.iter().map(|(alias, ..)| *alias))) {
+        Some(name) => format!("did you mean `{name}`?"),
+        None => did_you_mean(&key.text, fields()),
+    };
+    Err(Error::new(key.line, format!("unknown key `{}`; {hint}", key.text)))
+}
+
+/// Converts `workingDir` and `working-dir` to `working_dir`.
+pub fn snake_case(key: &str) -> String {
+    let mut name = String::with_capacity(key.len());
+    for c in key.chars() {
+        match c {
+            '-' => name.push('_'),
+            'A'..='Z' => name.extend(['_', c.to_ascii_lowercase()]),
+            _ => name.push(c),
+        }
+    }
+    name
+}
+
+/// Expands `NAME:/PATH[:ro]` to the fields of a volume mount.
+pub fn mount(node: &Node) -> Result<Node, Error> {
+    let mount = parse::mount(node.text()?).map_err(|message| node.error(message))?;
+    Ok(mapping(
+        node,
+        [("volume", mount.volume), ("path", mount.path), ("read_only", mount.read_only.to_string())],
+    ))
+}
+
+fn cpu(node: &Node) -> Result<Node, Error> {
+    Ok(text(node, &node.parse(parse::cpu)?.to_string()))
+}
+
+/// Converts a size to bytes. Like the flags, it takes a small number without a unit for a mistake.
+pub fn size(node: &Node) -> Result<Node, Error> {
+    let bytes =
+        node.parse(|size| parse::size(&integer(size).map_or(size.to_owned(), |bytes| bytes.to_string())))?;
+    Ok(text(node, &bytes.to_string()))
+}
+
+fn volume_size(node: &Node) -> Result<Node, Error> {
+    Ok(text(node, &node.parse(parse::volume_size)?.to_string()))
+}
+
+/// The API reads 0 as the default, so 0 is rejected as it is for the flag.
+fn seconds(node: &Node) -> Result<Node, Error> {
+    let duration = node.parse(parse::duration)?;
+    if duration.is_zero() || duration.subsec_nanos() != 0 {
+        return Err(node.expected("a whole number of seconds, at least 1s"));
+    }
+    Ok(text(node, &duration.as_secs().to_string()))
+}
+
+fn shell_command(node: &Node) -> Result<Node, Error> {
+    let words = ["sh", "-c", node.text()?].map(|word| text(node, word));
+    Ok(Node { line: node.line, value: Value::List(words.into()) })
+}
+
+fn http_check(node: &Node) -> Result<Node, Error> {
+    let (port, path) = node.parse(parse::port_and_path)?;
+    Ok(mapping(node, [("port", port.to_string()), ("path", path)]))
+}
+
+fn text(at: &Node, text: &str) -> Node {
+    Node { line: at.line, value: Value::Text(text.into()) }
+}
+
+fn mapping<const N: usize>(at: &Node, fields: [(&str, String); N]) -> Node {
+    let entries = fields.map(|(key, value)| (Key { line: at.line, text: key.into() }, text(at, &value)));
+    Node { line: at.line, value: Value::Map(entries.into()) }
+}
