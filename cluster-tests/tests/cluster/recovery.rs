@@ -277,7 +277,11 @@ async fn what_was_lost_together_waits_until_an_operator_resumes_it() {
     let listed = cluster.client().list_agents(v1::ReadOptions::default()).await.unwrap().agents;
     let paused: Vec<_> = listed.iter().map(|agent| (agent.recovery_paused, agent.lost_since > 0)).collect();
     assert_eq!(paused, [(true, true), (true, true), (true, true), (false, false), (false, false)]);
-    assert!(cluster.log_of(leader).contains("sandkeeper agents recover --all"), "the log says what to do");
+    eventually("the log says what to do", || async {
+        let log = cluster.log_of(leader);
+        if log.contains("sandkeeper agents recover --all") { Ok(()) } else { Err(log) }
+    })
+    .await;
 
     let request = v1::RecoverAgentRequest { agent_id: "a1".into(), ..v1::RecoverAgentRequest::default() };
     let resumed = cluster.client().recover_agent(request).await.unwrap().agent.unwrap();

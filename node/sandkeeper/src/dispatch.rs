@@ -13,6 +13,7 @@ use crate::cmd::{
 };
 use crate::context::{Context, Globals};
 use crate::error::CliError;
+use crate::logging;
 use crate::output::{self, note};
 
 /// Parses the command line, runs the subcommand and returns the exit code.
@@ -28,10 +29,12 @@ pub fn run() -> ExitCode {
     });
     // clap has already validated the command line.
     let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
-    match dispatch(cli) {
+    let code = match dispatch(cli) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => output::report(&error),
-    }
+    };
+    logging::flush();
+    code
 }
 
 fn dispatch(Cli { globals, command }: Cli) -> Result<(), CliError> {
@@ -52,7 +55,13 @@ fn dispatch(Cli { globals, command }: Cli) -> Result<(), CliError> {
             runtime.shutdown_background();
             ended
         }
-        Command::Dev(args) => threaded()?.block_on(dev::run(args)),
+        Command::Dev(args) => {
+            let runtime = threaded()?;
+            let ended = runtime.block_on(dev::run(args));
+            // Do not wait for blocking tasks: a write to a stalled reader never returns.
+            runtime.shutdown_background();
+            ended
+        }
         Command::Bench(args) => threaded()?.block_on(bench::run(args, globals)),
         Command::Inspect(args) => threaded()?.block_on(inspect::run(&args, &globals)),
         command => run_client_command(globals, command),

@@ -14,6 +14,7 @@ mod human;
 mod input;
 mod interrupt;
 mod json;
+mod logging;
 mod machine;
 mod output;
 mod parse;

@@ -15,6 +15,7 @@ use tokio::time::{interval, sleep};
 use crate::document::to_yaml;
 use crate::error::CliError;
 use crate::json::{Named, Shown};
+use crate::logging;
 
 /// Progress is reported for work that takes longer than this.
 const PROGRESS_AFTER: Duration = Duration::from_secs(2);
@@ -130,7 +131,7 @@ impl Pipe {
 
 /// Writes a message to standard error, ignoring write errors.
 pub fn note(message: impl AsRef<str>) {
-    let _ = writeln!(io::stderr().lock(), "{}", printable(message.as_ref()));
+    logging::write_line(&printable(message.as_ref()));
 }
 
 /// Prints an error to standard error and returns its exit code.

@@ -4,7 +4,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
 use sandkeeper_statemachine::{AgentStatus, State, Timestamp, Volume, VolumeEvent, VolumeKind};
 
-use super::{Number, Numbers, set};
+use super::labels::{Number, Numbers, set};
 use crate::wire::NANOS_PER_SECOND;
 
 #[derive(Default)]

@@ -1,24 +1,20 @@
 //! Logging and signal handling for `server` and `agent`.
 
-use std::io;
 use std::time::Duration;
 
-use anyhow::Context;
-use clap::{Args, ValueEnum};
+use clap::Args;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::unistd::{Pid, getppid};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::interval;
 use tokio_util::sync::CancellationToken;
-use tracing_subscriber::EnvFilter;
 
 use crate::error::CliError;
+use crate::logging::{self, LogFormat, filter};
 
 /// Exit code of a program that was interrupted twice: 128 + SIGINT.
 const INTERRUPTED: i32 = 130;
-/// openraft's messages are meant for its developers. This program logs what operators need.
-pub const DEFAULT_LOG_FILTER: &str = "info,openraft=error";
-/// How often a child of `dev` looks whether its parent is still there.
+/// How often a child of `dev` checks that its parent is still running.
 const PARENT_CHECK: Duration = Duration::from_millis(500);
 
 /// Flags of long-running processes.
@@ -35,16 +31,6 @@ pub struct ServiceArgs {
     /// Stop when this process is no longer the parent, so that `dev` leaves no children behind
     #[arg(long, hide = true, value_name = "PID")]
     exit_with_parent: Option<i32>,
-}
-
-/// Form of log lines.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
-enum LogFormat {
-    /// Human-readable text
-    #[default]
-    Text,
-    /// One JSON object per line
-    Json,
 }
 
 /// Starts logging and signal handling. The token is cancelled when the process should stop.
@@ -66,6 +52,7 @@ pub fn start(args: &ServiceArgs) -> Result<CancellationToken, CliError> {
         stop.cancel();
         let name = next().await;
         tracing::warn!("received a second signal ({name}), exiting immediately");
+        logging::flush_briefly();
         std::process::exit(INTERRUPTED);
     });
     if let Some(parent) = args.exit_with_parent {
@@ -84,18 +71,11 @@ fn allow_open_files() {
 }
 
 fn init_logging(args: &ServiceArgs) -> Result<(), CliError> {
-    let directives = args.log_level.clone().or_else(|| std::env::var("RUST_LOG").ok());
-    let directives = directives.unwrap_or_else(|| DEFAULT_LOG_FILTER.to_owned());
-    let filter =
-        EnvFilter::try_new(&directives).with_context(|| format!("`{directives}` is not a log filter"))?;
-    // Standard error may be closed. Reporting that on standard error would panic in the task that logs.
-    let builder =
-        tracing_subscriber::fmt().with_env_filter(filter).with_writer(io::stderr).log_internal_errors(false);
-    match args.log_format {
-        LogFormat::Text => builder.with_ansi(io::IsTerminal::is_terminal(&io::stderr())).init(),
-        LogFormat::Json => builder.json().flatten_event(true).init(),
-    }
-    Ok(())
+    let (text, source) = match args.log_level.clone().filter(|text| !filter::is_blank(text)) {
+        Some(text) => (text, "--log-level or SANDKEEPER_LOG_LEVEL"),
+        None => (std::env::var("RUST_LOG").unwrap_or_default(), "RUST_LOG"),
+    };
+    Ok(logging::start(filter::parse(&text, source)?, args.log_format)?)
 }
 
 async fn follow_parent(parent: Pid, token: CancellationToken) {

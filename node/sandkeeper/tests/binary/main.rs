@@ -2,6 +2,7 @@
 
 mod commands;
 mod dev;
+mod logging;
 mod public_paths;
 mod settings;
 mod support;

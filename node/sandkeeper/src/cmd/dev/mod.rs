@@ -25,10 +25,10 @@ use self::layout::Layout;
 use self::transcript::Transcript;
 use self::volumes::VolumeSettings;
 use super::agent::Runtime;
-use super::service::DEFAULT_LOG_FILTER;
 use crate::error::CliError;
 use crate::interrupt::Hangup;
-use crate::output::{self, note};
+use crate::logging::{self, filter};
+use crate::output::{Pipe, note};
 
 /// Run a local cluster of control nodes and agents
 ///
@@ -76,7 +76,7 @@ pub struct DevArgs {
     #[arg(long)]
     demo: bool,
     /// Log filter for the control nodes and agents, in RUST_LOG syntax
-    #[arg(long, value_name = "FILTER", default_value = DEFAULT_LOG_FILTER)]
+    #[arg(long, value_name = "FILTER", default_value = filter::DEFAULT)]
     log_level: String,
     #[command(flatten)]
     volumes: VolumeSettings,
@@ -126,6 +126,8 @@ pub async fn run(args: DevArgs) -> Result<(), CliError> {
     if args.runtime == Runtime::Containerd {
         find_containerd(args.containerd_address.as_deref().unwrap_or(Path::new(DEFAULT_SOCKET)))?;
     }
+    filter::parse(&args.log_level, "--log-level")?;
+    logging::start_for_messages()?;
     let mut interrupts = Interrupts::new()?;
     let mut cluster = Cluster::new(Layout::new(&args)?)?;
     let mut transcript = Transcript::new();
@@ -177,7 +179,7 @@ async fn session(args: &DevArgs, cluster: &mut Cluster, transcript: &mut Transcr
     }
     note(cluster.layout().announcement());
     let took = cluster.start().await?;
-    output::text(&cluster.welcome(took).await?)?;
+    Pipe::Stdout.write(format!("{}\n", cluster.welcome(took).await?)).await?;
     loop {
         note(cluster.unexpected_exit().await?);
     }

@@ -1,0 +1,230 @@
+//! Metrics that are computed at each scrape from the state, Raft and the disk.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::registry::Registry;
+use sandkeeper_statemachine::{AgentStatus, Capacity, Phase, State, Timestamp};
+
+use super::labels::{Number, Numbers, set};
+use crate::raft::node::{NodeStatus, Role};
+use crate::storage::log::LogStats;
+use crate::storage::space::DiskUsage;
+
+/// The log lines that this process could not write. The program that sets up logging counts them here.
+pub static DROPPED_LOG_LINES: AtomicU64 = AtomicU64::new(0);
+
+/// The metrics that are computed at each scrape.
+#[derive(Default)]
+pub(super) struct Scraped {
+    term: Number,
+    is_leader: Number,
+    has_leader: Number,
+    revision: Number,
+    oldest_revision: Number,
+    history_missing: Number,
+    history_fetched: Counter,
+    history_thrown_away: Counter,
+    last_log_index: Number,
+    applied_index: Number,
+    snapshot_index: Number,
+    purged_index: Number,
+    members: Number,
+    sandboxes: Numbers,
+    agents: Numbers,
+    agents_cordoned: Number,
+    capacity_total: Numbers,
+    capacity_allocated: Numbers,
+    capacity_free: Numbers,
+    requests: Number,
+    sessions: Number,
+    queue: Number,
+    log_fsyncs: Counter,
+    log_fsync_seconds: Counter<f64, AtomicU64>,
+    log_groups: Counter,
+    log_entries: Counter,
+    log_bytes: Counter,
+    log_unfinished: Gauge<f64, AtomicU64>,
+    disk_free: Number,
+    disk_mark: Number,
+    disk_low: Number,
+    dropped_log_lines: Counter,
+}
+
+/// The inputs of a scrape.
+pub struct Sources<'a> {
+    /// Raft.
+    pub status: &'a NodeStatus,
+    /// Whether it reaches a leader that a majority follows.
+    pub serves: bool,
+    /// The state.
+    pub state: &'a State,
+    /// Agents that have a session with this node.
+    pub sessions: usize,
+    /// Their volume transfers whose last attempt failed.
+    pub failing_transfers: usize,
+    /// The time of the scrape.
+    pub now: Timestamp,
+    /// Commands that wait for the decider.
+    pub queue: usize,
+    /// The log.
+    pub log: LogStats,
+    /// How long pending log writes have made no progress.
+    pub log_unfinished: Duration,
+    /// The disk.
+    pub room: DiskUsage,
+}
+
+impl Scraped {
+    pub(super) fn register(&self, to: &mut Registry) {
+        to.register("raft_term", "Current Raft term", self.term.clone());
+        to.register(
+            "raft_is_leader",
+            "1 if this node is the leader and a majority follows it",
+            self.is_leader.clone(),
+        );
+        to.register(
+            "raft_has_leader",
+            "1 if this node can reach a leader that a majority follows",
+            self.has_leader.clone(),
+        );
+        to.register("raft_last_log_index", "Index of the last log entry", self.last_log_index.clone());
+        to.register("raft_applied_index", "Index of the last applied log entry", self.applied_index.clone());
+        to.register(
+            "raft_snapshot_index",
+            "Index of the last log entry in the newest snapshot",
+            self.snapshot_index.clone(),
+        );
+        to.register("raft_purged_index", "Index of the last purged log entry", self.purged_index.clone());
+        to.register("raft_members", "Members of the cluster", self.members.clone());
+        to.register("revision", "Current revision of the state", self.revision.clone());
+        to.register(
+            "oldest_revision",
+            "Oldest revision in the retained history",
+            self.oldest_revision.clone(),
+        );
+        to.register(
+            "history_missing_entries",
+            "History log entries still to be fetched from peers",
+            self.history_missing.clone(),
+        );
+        to.register(
+            "history_fetched_entries",
+            "History log entries fetched from peers",
+            self.history_fetched.clone(),
+        );
+        to.register(
+            "history_thrown_away",
+            "Times that history fetched from peers failed verification and was discarded",
+            self.history_thrown_away.clone(),
+        );
+        to.register("sandboxes", "Sandboxes in the state, by phase", self.sandboxes.clone());
+        to.register("agents", "Agents in the state, by status", self.agents.clone());
+        to.register(
+            "agents_cordoned",
+            "Cordoned agents, which receive no new sandboxes",
+            self.agents_cordoned.clone(),
+        );
+        to.register(
+            "capacity_total",
+            "Total capacity of all agents, by resource",
+            self.capacity_total.clone(),
+        );
+        to.register("capacity_allocated", "Allocated capacity, by resource", self.capacity_allocated.clone());
+        to.register(
+            "capacity_free",
+            "Capacity available to new sandboxes, by resource",
+            self.capacity_free.clone(),
+        );
+        to.register("requests_remembered", "Request ids retained for deduplication", self.requests.clone());
+        to.register("agent_sessions", "Agents that have a session with this node", self.sessions.clone());
+        to.register("decider_queue_commands", "Commands queued for the decider", self.queue.clone());
+        to.register("log_fsyncs", "Fsync calls on the log", self.log_fsyncs.clone());
+        to.register(
+            "log_fsync_seconds",
+            "Total time spent in fsync calls on the log",
+            self.log_fsync_seconds.clone(),
+        );
+        to.register("log_groups", "Groups of appends made durable together", self.log_groups.clone());
+        to.register("log_appended_entries", "Entries appended to the log", self.log_entries.clone());
+        to.register("log_appended_bytes", "Bytes appended to the log", self.log_bytes.clone());
+        to.register(
+            "log_unfinished_seconds",
+            "Time for which pending log writes have made no progress",
+            self.log_unfinished.clone(),
+        );
+        to.register("disk_free_bytes", "Free disk space for the data directory", self.disk_free.clone());
+        to.register(
+            "disk_low_water_bytes",
+            "Low-water mark: free space below which the disk counts as low",
+            self.disk_mark.clone(),
+        );
+        to.register("disk_low", "1 if free disk space is low", self.disk_low.clone());
+        to.register(
+            "dropped_log_lines",
+            "Log lines that standard error did not accept",
+            self.dropped_log_lines.clone(),
+        );
+    }
+
+    pub(super) fn compute(&self, sources: &Sources<'_>) {
+        self.compute_raft(sources.status, sources.serves);
+        self.compute_state(sources.state);
+        self.sessions.set(sources.sessions as u64);
+        self.queue.set(sources.queue as u64);
+        let log = sources.log;
+        self.log_fsyncs.inner().store(log.fsyncs, Ordering::Relaxed);
+        self.log_groups.inner().store(log.groups, Ordering::Relaxed);
+        self.log_entries.inner().store(log.appended_entries, Ordering::Relaxed);
+        self.log_bytes.inner().store(log.appended_bytes, Ordering::Relaxed);
+        let seconds = log.fsync_nanos as f64 / 1e9;
+        self.log_fsync_seconds.inner().store(seconds.to_bits(), Ordering::Relaxed);
+        self.log_unfinished.set(sources.log_unfinished.as_secs_f64());
+        self.disk_free.set(sources.room.free);
+        self.disk_mark.set(sources.room.mark);
+        self.disk_low.set(u64::from(sources.room.low));
+        self.dropped_log_lines.inner().store(DROPPED_LOG_LINES.load(Ordering::Relaxed), Ordering::Relaxed);
+    }
+
+    fn compute_raft(&self, status: &NodeStatus, serves: bool) {
+        let index = |id: Option<crate::raft_types::LogId>| id.map_or(0, |id| id.index());
+        self.term.set(status.term);
+        // Raft's own view is not enough: a leader keeps its role without a majority, and followers remember a dead one.
+        self.is_leader.set(u64::from(serves && status.role == Role::Leader));
+        self.has_leader.set(u64::from(serves));
+        self.last_log_index.set(status.last_log_index.unwrap_or(0));
+        self.applied_index.set(index(status.applied));
+        self.snapshot_index.set(index(status.snapshot));
+        self.purged_index.set(index(status.purged));
+        self.members.set(status.members.len() as u64);
+        self.oldest_revision.set(status.oldest_revision);
+        self.history_missing.set(status.fetching.missing_entries);
+        self.history_fetched.inner().store(status.fetching.fetched_entries, Ordering::Relaxed);
+        self.history_thrown_away.inner().store(status.fetching.thrown_away, Ordering::Relaxed);
+    }
+
+    fn compute_state(&self, state: &State) {
+        self.revision.set(state.revision());
+        for &phase in Phase::ALL {
+            set(&self.sandboxes, "phase", phase.as_str(), state.count_in(phase));
+        }
+        let lost = state.agents().filter(|agent| agent.status == AgentStatus::Lost).count() as u64;
+        set(&self.agents, "status", "READY", state.agent_count() as u64 - lost);
+        set(&self.agents, "status", "LOST", lost);
+        self.agents_cordoned.set(state.agents().filter(|agent| agent.cordoned).count() as u64);
+        let (capacity, disk) = (state.capacity(), state.disk_capacity());
+        set_capacity(&self.capacity_total, capacity.total, disk.total);
+        set_capacity(&self.capacity_allocated, capacity.allocated, disk.allocated);
+        set_capacity(&self.capacity_free, capacity.free, disk.free);
+        self.requests.set(state.request_count() as u64);
+    }
+}
+
+fn set_capacity(family: &Numbers, capacity: Capacity, disk_bytes: u64) {
+    set(family, "resource", "slots", capacity.slots);
+    set(family, "resource", "cpu_millis", capacity.cpu_millis);
+    set(family, "resource", "memory_bytes", capacity.memory_bytes);
+    set(family, "resource", "disk_bytes", disk_bytes);
+}

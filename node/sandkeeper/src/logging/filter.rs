@@ -1,0 +1,97 @@
+//! Log filters. `EnvFilter` reads any unknown word as a module name, so a misspelled level would turn logging off.
+
+use anyhow::{Result, anyhow, bail};
+use tracing::level_filters::LevelFilter;
+use tracing_subscriber::EnvFilter;
+
+/// openraft's messages are meant for its developers. This program logs what operators need.
+pub const DEFAULT: &str = "info,openraft=error";
+
+const EXPECTED: &str = "expected off, error, warn, info, debug or trace, or levels per module, such as \
+    info,sandkeeper_control=debug";
+
+/// The crates in this program that log and whose names are plain words.
+const CRATES: [&str; 13] = [
+    "sandkeeper",
+    "axum",
+    "h2",
+    "hyper",
+    "mio",
+    "openraft",
+    "reqwest",
+    "rtnetlink",
+    "rustls",
+    "sled",
+    "tokio",
+    "tonic",
+    "tower",
+];
+
+/// Whether `text` has no directive, and so counts as unset.
+pub fn is_blank(text: &str) -> bool {
+    directives(text).next().is_none()
+}
+
+/// Parses a filter in `RUST_LOG` syntax. A blank one is the default. `source` names the setting in errors.
+pub fn parse(text: &str, source: &str) -> Result<EnvFilter> {
+    let directives: Vec<_> = directives(if is_blank(text) { DEFAULT } else { text }).collect();
+    // Beside a level, an unknown word turns nothing off. It may be another program's module in a shared RUST_LOG.
+    let has_level = directives.iter().any(|directive| directive.parse::<LevelFilter>().is_ok());
+    if !has_level && let Some(word) = directives.iter().find(|directive| !names_module(directive)) {
+        bail!("{source}: `{word}` is not a log level; {EXPECTED}");
+    }
+    EnvFilter::try_new(directives.join(","))
+        .map_err(|_| anyhow!("{source}: `{text}` is not a log filter; {EXPECTED}"))
+}
+
+fn directives(text: &str) -> impl Iterator<Item = &str> {
+    text.split(',').map(str::trim).filter(|directive| !directive.is_empty())
+}
+
+fn names_module(directive: &str) -> bool {
+    directive.contains(['=', '[', ':', '_']) || CRATES.contains(&directive)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parsed(text: &str) -> String {
+        parse(text, "RUST_LOG").unwrap().to_string()
+    }
+
+    #[test]
+    fn real_filters_keep_their_meaning() {
+        for text in [
+            "off",
+            "WARN",
+            "4",
+            "info,openraft=error",
+            "sandkeeper",
+            "sandkeeper_control",
+            "sandkeeper_control::raft,h2",
+            "openraft::core",
+            "sandkeeper_agent=debug",
+            "[request]=debug",
+            "info,otherprogram",
+        ] {
+            assert_eq!(parsed(text), EnvFilter::try_new(text).unwrap().to_string());
+        }
+    }
+
+    #[test]
+    fn blanks_are_ignored_and_an_empty_filter_is_the_default() {
+        for text in ["", " ", ",", " info , openraft=error\n"] {
+            assert_eq!(parsed(text), parsed(DEFAULT), "{text:?}");
+        }
+    }
+
+    #[test]
+    fn a_misspelled_level_is_rejected_with_the_valid_ones() {
+        for text in ["warning", "verbose", "degub,openraft=error", "info,openraft=warning", "info debug", "6"]
+        {
+            let error = parse(text, "RUST_LOG").unwrap_err().to_string();
+            assert!(error.starts_with("RUST_LOG: `") && error.contains(EXPECTED), "{error}");
+        }
+    }
+}

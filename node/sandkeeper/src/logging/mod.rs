@@ -1,0 +1,92 @@
+//! Standard error of long-running commands. One thread writes it, so a stalled reader blocks nothing else.
+//!
+//! Helper processes that fork never start this thread: `main` runs them first.
+
+pub mod filter;
+mod queue;
+
+use std::backtrace::{Backtrace, BacktraceStatus};
+use std::io::{self, IsTerminal, Write};
+use std::panic::PanicHookInfo;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+use std::time::Duration;
+
+use clap::ValueEnum;
+use sandkeeper_control::metrics::DROPPED_LOG_LINES;
+use tracing_subscriber::EnvFilter;
+
+use self::queue::Queue;
+
+/// About 20,000 ordinary lines.
+const QUEUE_BYTES: usize = 4 << 20;
+/// How long an exiting process waits for its last lines to be written.
+const EXIT_FLUSH: Duration = Duration::from_secs(2);
+/// The same after a panic, which may abort the process, and after a second signal.
+const BRIEF_FLUSH: Duration = Duration::from_millis(200);
+
+static QUEUE: Queue<'static> = Queue::new(QUEUE_BYTES, &DROPPED_LOG_LINES);
+static STARTED: AtomicBool = AtomicBool::new(false);
+
+/// The format of log lines.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
+pub enum LogFormat {
+    /// Human-readable text
+    #[default]
+    Text,
+    /// One JSON object per line
+    Json,
+}
+
+/// Sends log events, messages and panics through the queue from now on. Call it at most once.
+pub fn start(filter: EnvFilter, format: LogFormat) -> io::Result<()> {
+    let report =
+        |lines: u64| tracing::error!(lines, "dropped log lines because standard error did not accept them");
+    thread::Builder::new()
+        .name("log-writer".to_owned())
+        .spawn(move || QUEUE.write_to(io::stderr(), report))?;
+    STARTED.store(true, Ordering::Relaxed);
+    std::panic::set_hook(Box::new(log_panic));
+    let builder =
+        tracing_subscriber::fmt().with_env_filter(filter).with_writer(|| &QUEUE).log_internal_errors(false);
+    match format {
+        LogFormat::Text => builder.with_ansi(io::stderr().is_terminal()).init(),
+        LogFormat::Json => builder.json().flatten_event(true).init(),
+    }
+    Ok(())
+}
+
+/// Like [`start`], for a command that prints messages but has no log.
+pub fn start_for_messages() -> io::Result<()> {
+    start(EnvFilter::new(module_path!()), LogFormat::Text)
+}
+
+/// Writes a line to standard error, through the queue if it has been started. Write errors are ignored.
+pub fn write_line(text: &str) {
+    let line = format!("{text}\n").into_bytes();
+    if STARTED.load(Ordering::Relaxed) {
+        QUEUE.push(line);
+    } else {
+        let _ = io::stderr().write_all(&line);
+    }
+}
+
+/// Waits a bounded time for the queued lines to be written. Call it before the process exits.
+pub fn flush() {
+    QUEUE.flush(EXIT_FLUSH);
+}
+
+/// Like [`flush`], when the process must not wait noticeably.
+pub fn flush_briefly() {
+    QUEUE.flush(BRIEF_FLUSH);
+}
+
+/// Replaces the default panic hook, which writes to standard error directly.
+fn log_panic(panic: &PanicHookInfo<'_>) {
+    write_line(&format!("thread '{}' {panic}", thread::current().name().unwrap_or("<unnamed>")));
+    let backtrace = Backtrace::capture();
+    if backtrace.status() == BacktraceStatus::Captured {
+        write_line(&format!("stack backtrace:\n{backtrace}"));
+    }
+    flush_briefly();
+}
