@@ -13,6 +13,7 @@ mod creates;
 mod divergence;
 mod drain;
 mod exec;
+mod health;
 mod history;
 mod identity;
 mod images;

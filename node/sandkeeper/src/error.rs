@@ -8,6 +8,9 @@ use sandkeeper_client::{ClientError, Code, ConfigError, Refusal};
 /// The exit code when work stops because the output pipe was closed, as for a process killed by SIGPIPE.
 pub const BROKEN_PIPE: u8 = 128 + 13;
 
+/// The exit code when no control node is reachable, or the cluster has no quorum.
+pub const UNAVAILABLE: u8 = 3;
+
 /// Why a command failed.
 #[derive(Debug)]
 pub enum CliError {
@@ -19,7 +22,7 @@ pub enum CliError {
     Failed(anyhow::Error),
     /// A failure that the output has already described.
     Shown,
-    /// The exit code of a command in a sandbox. There is nothing to print.
+    /// A specific exit code, such as that of a command in a sandbox. There is nothing to print.
     Exit(u8),
     /// Like `Exit`, but some of the command's output was not shown.
     Incomplete(u8),
@@ -71,7 +74,7 @@ impl CliError {
             Self::PipeClosed => 0,
             Self::Exit(code) | Self::Incomplete(code) => *code,
             Self::Usage(_) | Self::Client(ClientError::Config(_)) => 2,
-            Self::Client(ClientError::Unreachable(_)) => 3,
+            Self::Client(ClientError::Unreachable(_)) => UNAVAILABLE,
             Self::Shown | Self::Failed(_) | Self::Client(_) => 1,
         }
     }

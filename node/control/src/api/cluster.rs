@@ -19,14 +19,18 @@ use crate::history::Digests;
 use crate::raft::digests::NoDigests;
 use crate::raft::node::{NodeStatus, Role};
 
-/// A membership change includes that a node catches up.
+/// A membership change waits for the new node to catch up.
 const ADMIN_DEADLINE: Duration = Duration::from_mins(2);
 /// A snapshot of a million sandboxes takes half a minute, and a backup may have to wait for the one before.
 const SNAPSHOT_DEADLINE: Duration = Duration::from_mins(15);
-/// How often it is looked whether a snapshot is there: openraft tells nobody.
-const SNAPSHOT_LOOK: Duration = Duration::from_millis(50);
+/// The interval between checks for a finished snapshot. openraft sends no notification.
+const SNAPSHOT_POLL: Duration = Duration::from_millis(50);
 /// One comparison of the digests; a node that is far behind may need the next one.
 const COMPARE_TIMEOUT: Duration = Duration::from_secs(5);
+/// A member that sends nothing for this long is left out of a comparison.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// A leader whose health check fails has lost its quorum if no majority has responded for this long.
+const QUORUM_SILENCE: Duration = Duration::from_secs(1);
 /// How often the digests are compared at a new revision, when a node no longer knows those of the last.
 const COMPARISONS: usize = 8;
 
@@ -34,7 +38,18 @@ type Answer<T> = Result<Response<T>, Status>;
 
 impl Api {
     fn members(&self) -> Vec<v1::Member> {
-        self.members_of(&self.parts().raft.status())
+        self.members_of(&self.node_status())
+    }
+
+    /// This node's status. Raft keeps a leader without a majority in its role, but the status then names no leader.
+    fn node_status(&self) -> NodeStatus {
+        let mut status = self.parts().raft.status();
+        // The health check lags behind an election, so it does not decide alone.
+        let unheard = status.quorum_heard.is_none_or(|ago| ago > QUORUM_SILENCE);
+        if status.role == Role::Leader && unheard && !*self.inner.serves.borrow() {
+            status.leader = None;
+        }
+        status
     }
 
     fn members_of(&self, status: &NodeStatus) -> Vec<v1::Member> {
@@ -57,15 +72,15 @@ impl Api {
                 let text = "the snapshot is still being written";
                 return Err(Problem::new(Code::DeadlineExceeded, "SNAPSHOT_NOT_READY", text).status());
             }
-            sleep(SNAPSHOT_LOOK).await;
-            // One that was already being made when this was asked for may have less, and openraft heeds no wish meanwhile.
+            sleep(SNAPSHOT_POLL).await;
+            // A snapshot that was already in progress may be too old, and openraft ignores triggers meanwhile.
             if raft.lacks_snapshot(wanted) {
                 raft.trigger_snapshot().await.map_err(|error| membership(&error))?;
             }
         }
     }
 
-    /// Asks all members for their digests at one revision, and says whether it is worth to ask at another one.
+    /// Asks all members for their digests at one revision, and returns whether another revision is worth trying.
     async fn compare(&self, revision: Revision, deadline: Instant) -> (Vec<v1::verify_response::Node>, bool) {
         let status = self.parts().raft.status();
         let answers = join_all(status.members.iter().map(|member| async {
@@ -73,8 +88,13 @@ impl Api {
             let digests = if member.node_id == status.node_id {
                 raft.own_digests(revision, deadline).await
             } else {
-                let address = &member.member.peer_address;
-                raft.digests_of(member.node_id, address, revision, deadline).await
+                let (id, address) = (member.node_id, &member.member.peer_address);
+                // Revision 0 asks for the current digests, so even a member that lags behind responds at once.
+                let alive = raft.digests_of(id, address, 0, Instant::now() + RESPONSE_TIMEOUT);
+                tokio::select! {
+                    digests = raft.digests_of(id, address, revision, deadline) => digests,
+                    Err(why) = alive => Err(why),
+                }
             };
             (member.member.name.clone(), digests)
         }))
@@ -97,7 +117,7 @@ fn identical(nodes: &[v1::verify_response::Node], revision: Revision) -> bool {
     !nodes.is_empty() && nodes.iter().all(same)
 }
 
-/// Whether two nodes answered differently: which no retry fixes.
+/// Whether two nodes have different digests, which no retry can change.
 fn differ(nodes: &[v1::verify_response::Node]) -> bool {
     let mut answered = nodes.iter().filter(|node| node.error.is_empty());
     let Some(first) = answered.next() else { return false };
@@ -126,7 +146,7 @@ impl ClusterService for Api {
 
     async fn get_status(&self, _request: Request<v1::GetStatusRequest>) -> Answer<v1::GetStatusResponse> {
         let parts = self.parts();
-        let status = parts.raft.status();
+        let status = self.node_status();
         let leader = status.members.iter().find(|member| Some(member.node_id) == status.leader);
         let index = |id: Option<crate::raft_types::LogId>| id.map_or(0, |id| id.index());
         let cluster = parts.raft.replica().state().cluster();

@@ -3,15 +3,16 @@
 use std::time::Duration;
 
 use clap::Args;
-use sandkeeper_client::v1;
+use sandkeeper_client::{Client, v1};
 use serde::Serialize;
 use tokio::time::sleep;
 
 use super::agent_view;
 use super::comparison::{Comparison, Digests, Verdict};
-use super::nodes::{self, NodeResponse, ShownResponse};
+use super::nodes::problem::{self, Kind, Problem};
+use super::nodes::{self, NodeResponse, ShownResponse, Survey};
 use crate::context::Context;
-use crate::error::CliError;
+use crate::error::{CliError, UNAVAILABLE};
 use crate::output::note;
 use crate::{human, output};
 
@@ -77,47 +78,60 @@ pub fn summary(answer: &v1::GetCapacityResponse) -> String {
 struct SideBySide {
     /// Whether a majority responded, all with the same digests at the same revision.
     identical: bool,
+    problems: Vec<Problem>,
     nodes: Vec<ShownResponse>,
 }
 
 type Responses = Vec<NodeResponse<v1::GetCapacityResponse>>;
 
 async fn every_node(context: &Context) -> Result<(), CliError> {
-    let nodes = nodes::all(context).await?;
-    let read = context.read();
-    let question = |client: sandkeeper_client::Client| async move { client.capacity(read).await };
-    let mut answers = nodes::ask(&nodes, question).await;
+    let survey = Survey::take(context).await?;
+    let answers = at_one_revision(&survey, context).await;
+    let comparison = compare(&answers);
+    let failed = survey.nodes.iter().zip(&answers).filter_map(|(node, answer)| {
+        let why = answer.result.as_ref().err().filter(|_| node.result.is_ok())?;
+        Some(Problem::of_node(Kind::NotReady, &node.name, format!("{} sent no capacity: {why}.", node.name)))
+    });
+    let problems: Vec<_> =
+        comparison.problem().into_iter().chain(survey.problems.iter().cloned()).chain(failed).collect();
+    if context.output.is_table() {
+        output::text(&problem::above(&problems, &side_by_side(&answers)))?;
+        output::text(&comparison.sentence())?;
+    } else {
+        let identical = comparison.verdict == Verdict::Identical;
+        context.output.value(&SideBySide { identical, problems, nodes: nodes::shown(&answers)? })?;
+        if !identical {
+            note(comparison.sentence());
+        }
+    }
+    match comparison.verdict {
+        Verdict::NoneAnswered => Err(CliError::Exit(UNAVAILABLE)),
+        Verdict::Different | Verdict::Minority => Err(CliError::Shown),
+        Verdict::Identical | Verdict::DifferentRevisions => Ok(()),
+    }
+}
+
+/// Asks the nodes until they respond at one revision, or for [`ROUNDS`] rounds.
+async fn at_one_revision(survey: &Survey, context: &Context) -> Responses {
+    // The read may have to wait for an election.
+    let (read, deadline) = (context.read(), context.client.deadline());
+    let capacity = async |client: &Client| client.with_deadline(deadline).capacity(read).await;
+    let mut nodes = survey.nodes.clone();
+    let mut answers = nodes::ask(&nodes, survey.timeout, &capacity).await;
     for _ in 1..ROUNDS {
         if compare(&answers).verdict != Verdict::DifferentRevisions {
             break;
         }
         sleep(ROUND_PAUSE).await;
-        // Do not retry nodes that have already timed out.
-        let answered =
-            |server: &str| answers.iter().any(|known| known.server == server && known.result.is_ok());
-        let again: Vec<_> = nodes.iter().filter(|node| answered(&node.server)).cloned().collect();
-        for answer in nodes::ask(&again, question).await {
-            if let Some(known) = answers.iter_mut().find(|known| known.server == answer.server) {
-                *known = answer;
+        // Do not ask a node again after it has failed.
+        for (node, answer) in nodes.iter_mut().zip(answers) {
+            if let Err(why) = answer.result {
+                node.result = Err(why);
             }
         }
+        answers = nodes::ask(&nodes, survey.timeout, &capacity).await;
     }
-    let comparison = compare(&answers);
-    if context.output.is_table() {
-        output::text(&side_by_side(&answers))?;
-        output::text(&comparison.sentence())?;
-    } else {
-        let identical = comparison.verdict == Verdict::Identical;
-        context.output.value(&SideBySide { identical, nodes: nodes::shown(&answers)? })?;
-        if !identical {
-            note(comparison.sentence());
-        }
-    }
-    match (comparison.verdict, answers.into_iter().find_map(|answer| answer.result.err())) {
-        (Verdict::NoneAnswered, Some(error)) => Err(error.into()),
-        (Verdict::Different | Verdict::Minority, _) => Err(CliError::Shown),
-        _ => Ok(()),
-    }
+    answers
 }
 
 fn compare(answers: &Responses) -> Comparison {
@@ -142,7 +156,7 @@ fn side_by_side(answers: &Responses) -> String {
             }
             Err(error) => {
                 row.extend(std::iter::repeat_n(human::NONE.to_owned(), 4));
-                row.push(nodes::one_line(error));
+                row.push(error.clone());
             }
         }
         row
@@ -154,8 +168,6 @@ fn side_by_side(answers: &Responses) -> String {
 
 #[cfg(test)]
 mod tests {
-    use sandkeeper_client::ClientError;
-
     use super::*;
 
     fn answer(name: &str, revision: u64, digest: &str) -> NodeResponse<v1::GetCapacityResponse> {
@@ -172,7 +184,7 @@ mod tests {
     }
 
     fn silent(name: &str) -> NodeResponse<v1::GetCapacityResponse> {
-        let result = Err(ClientError::Unreachable(Vec::new()));
+        let result = Err("no control node could serve the request".to_owned());
         NodeResponse { server: format!("{name}:7600"), name: name.into(), result }
     }
 

@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::nodes::problem::{Kind, Problem};
+
 /// The digests of a node, at a revision.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Digests {
@@ -64,6 +66,18 @@ impl Comparison {
         };
         let revision = at_revision.keys().next_back().copied().unwrap_or_default();
         Self { verdict, nodes: count, silent, revision }
+    }
+
+    /// The problem, if the comparison failed.
+    pub fn problem(&self) -> Option<Problem> {
+        let (kind, message) = match self.verdict {
+            Verdict::Identical | Verdict::DifferentRevisions => return None,
+            Verdict::Different => (Kind::Diverged, "the nodes' digests differ; see docs/troubleshooting.md."),
+            Verdict::Minority | Verdict::NoneAnswered => {
+                (Kind::Inconclusive, "the comparison is inconclusive, because no majority sent digests.")
+            }
+        };
+        Some(Problem::of_cluster(kind, message))
     }
 
     /// The result as a sentence.

@@ -1,7 +1,10 @@
 //! Keeps an old control node from silently dropping a request field that it does not know.
 
+use std::time::{Duration, Instant};
+
 use anyhow::anyhow;
 use sandkeeper_client::{Client, ClientError, Code, v1};
+use tokio::time::sleep;
 
 use crate::error::CliError;
 
@@ -9,6 +12,8 @@ use crate::error::CliError;
 const RUNTIME_CLASSES: u64 = 4;
 /// The first cluster version in which every node knows volumes, stop, start and changes of the environment.
 const VOLUMES: u64 = 5;
+/// The pause before asking again after a node that lags behind has responded.
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 /// Checks the cluster version before a request with a new field is sent. A node of release 0.1.0 ignores such a field:
 /// it would run a sandbox without its volumes, or with less isolation than was asked for.
@@ -53,11 +58,30 @@ impl VersionCheck {
 
     async fn reaches(&mut self, version: u64) -> Result<bool, CliError> {
         if self.version < version {
-            // After a linearizable read, the node's status is current.
-            self.client.list_members(v1::ReadOptions::default()).await?;
-            self.version = self.client.status().await?.cluster_version;
+            self.version = self.version.max(self.current(version).await?);
         }
         Ok(self.version >= version)
+    }
+
+    /// The cluster version. A result below `wanted` is never stale.
+    async fn current(&self, wanted: u64) -> Result<u64, CliError> {
+        let read = self.client.list_members(v1::ReadOptions::default()).await?.header.unwrap_or_default();
+        let began = Instant::now();
+        loop {
+            // After a failover or through a balancer, another node responds, which may lag behind the read.
+            let status = self.client.status().await?;
+            let header = status.header.unwrap_or_default();
+            if status.cluster_version >= wanted || header.revision >= read.revision {
+                return Ok(status.cluster_version);
+            }
+            if began.elapsed() >= self.client.deadline() {
+                return Err(CliError::Failed(anyhow!(
+                    "cannot read the cluster version: {} lags behind the cluster; see `sandkeeper cluster status`",
+                    header.node
+                )));
+            }
+            sleep(RETRY_PAUSE).await;
+        }
     }
 }
 

@@ -62,6 +62,7 @@ pub(crate) fn state_name(status: &NodeStatus, stopping: bool) -> &'static str {
         Role::Learner => "learner",
         Role::Follower => "follower",
         Role::Candidate => "candidate",
+        Role::Leader if status.leader.is_none() => "no-quorum",
         Role::Leader => "leader",
     }
 }

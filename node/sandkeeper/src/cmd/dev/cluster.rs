@@ -5,6 +5,7 @@ use std::io::IsTerminal;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, anyhow};
+use futures::future::join_all;
 use futures::{StreamExt, stream};
 use indicatif::ProgressBar;
 use nix::sys::signal::Signal;
@@ -181,14 +182,14 @@ impl Cluster {
     }
 
     /// Each process's name, PID, address and role.
-    pub async fn rows(&self) -> Result<Vec<Vec<String>>, CliError> {
+    pub async fn rows(&self) -> Vec<Vec<String>> {
         let began = Instant::now();
         loop {
-            let rows = self.look().await?;
+            let rows = self.look().await;
             // On a busy machine, an election may be in progress.
             let leaders = rows.iter().filter(|row| row[3] == "leader").count();
             if leaders == 1 || began.elapsed() > ELECTION_TIMEOUT {
-                return Ok(rows);
+                return rows;
             }
             sleep(POLL_INTERVAL).await;
         }
@@ -196,28 +197,29 @@ impl Cluster {
 
     /// The name of the node that leads.
     pub async fn leader(&self) -> Result<String, CliError> {
-        let row = self.rows().await?.into_iter().find(|row| row[3] == "leader");
+        let row = self.rows().await.into_iter().find(|row| row[3] == "leader");
         Ok(row.context("the cluster has no leader")?.swap_remove(0))
     }
 
-    async fn look(&self) -> Result<Vec<Vec<String>>, CliError> {
+    async fn look(&self) -> Vec<Vec<String>> {
         let pid = |name: &str| {
             self.launcher.pid(name).map_or_else(|| human::NONE.to_owned(), |pid| pid.to_string())
         };
         let mut rows = Vec::new();
-        for (node, (name, client)) in self.layout.nodes.iter().zip(self.nodes()) {
-            let status = client.status().await?;
-            rows.push(vec![name.to_owned(), pid(name), node.api.to_string(), status.state]);
+        let statuses = join_all(self.nodes.iter().map(NodeProbe::status)).await;
+        for (node, status) in self.layout.nodes.iter().zip(statuses) {
+            let state = status.map_or_else(|_| "unreachable".to_owned(), |status| status.state);
+            rows.push(vec![node.name.clone(), pid(&node.name), node.api.to_string(), state]);
         }
         let agents = self.layout.agents.iter();
         rows.extend(agents.map(|id| vec![id.clone(), pid(id), human::NONE.to_owned(), "agent".to_owned()]));
-        Ok(rows)
+        rows
     }
 
     /// The banner of a running cluster.
     pub async fn welcome(&self, took: Duration) -> Result<String, CliError> {
         let layout = &self.layout;
-        let mut rows = self.rows().await?;
+        let mut rows = self.rows().await;
         for (row, node) in rows.iter_mut().zip(&layout.nodes) {
             row.push(format!("http://{}", node.http));
         }

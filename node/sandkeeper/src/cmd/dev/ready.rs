@@ -24,6 +24,19 @@ pub struct NodeProbe {
     pub http: SocketAddr,
 }
 
+impl NodeProbe {
+    /// The node's status, or why there is none.
+    pub async fn status(&self) -> Result<v1::GetStatusResponse, String> {
+        let name = &self.name;
+        let status = self.client.with_deadline(PROBE_TIMEOUT).status().await;
+        let status = status.map_err(|_| format!("{name} is not responding yet"))?;
+        match status.header.as_ref().map_or("", |header| &header.node) {
+            responder if responder == name => Ok(status),
+            responder => Err(format!("another node, {responder}, responds on the port of {name}")),
+        }
+    }
+}
+
 /// What a ready node must report.
 #[derive(Clone, Copy, Debug)]
 pub struct Expected {
@@ -52,7 +65,10 @@ pub async fn until_ready(nodes: &[NodeProbe], expected: Expected, mut progress: 
 async fn missing(node: &NodeProbe, expected: Expected) -> Option<String> {
     let name = &node.name;
     let client = node.client.with_deadline(PROBE_TIMEOUT);
-    let Ok(status) = client.status().await else { return Some(format!("{name} is not responding yet")) };
+    let status = match node.status().await {
+        Ok(status) => status,
+        Err(why) => return Some(why),
+    };
     if status.members.len() < expected.nodes {
         return Some(format!("{name} sees {} of {} nodes", status.members.len(), expected.nodes));
     }

@@ -53,7 +53,7 @@ async fn start(cluster: &mut Cluster, transcript: &mut Transcript) -> Result<(),
     let announcement = cluster.layout().announcement();
     say(announcement.lines().skip(1).collect::<Vec<_>>().join("\n"))?;
     let took = cluster.start().await?;
-    let mut rows = cluster.rows().await?;
+    let mut rows = cluster.rows().await;
     let nodes = cluster.layout().nodes.len();
     for row in rows.iter_mut().skip(nodes) {
         row.push(format!("connected to all {nodes} nodes"));

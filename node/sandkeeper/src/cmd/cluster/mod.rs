@@ -1,0 +1,177 @@
+//! `sandkeeper cluster`.
+
+mod health;
+mod status;
+mod verify;
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use sandkeeper_client::v1;
+
+use super::backup;
+use crate::context::Context;
+use crate::error::CliError;
+use crate::output::with_progress;
+use crate::{human, output};
+
+/// A new node must catch up before it can vote.
+const MEMBERSHIP_DEADLINE: Duration = Duration::from_mins(2);
+/// A snapshot of a million sandboxes takes half a minute, and a backup may have to wait for an earlier one.
+const SNAPSHOT_DEADLINE: Duration = Duration::from_mins(15);
+
+/// Inspect and manage the control nodes
+#[derive(Args, Debug)]
+#[command(after_help = "Examples:\n  sandkeeper cluster status\n  sandkeeper cluster add 10.0.0.4:7601\n  \
+    sandkeeper cluster transfer-leader node-2\n  sandkeeper cluster verify")]
+pub struct ClusterArgs {
+    #[command(subcommand)]
+    command: ClusterCommand,
+}
+
+#[derive(Debug, Subcommand)]
+enum ClusterCommand {
+    /// Show the status of every control node
+    ///
+    /// Problems are listed above the table. The exit code is 3 if the cluster has lost its quorum, and 0 if it is only
+    /// degraded. A node counts as unreachable after 2 s, or after a fifth of a --deadline above 10s.
+    ///
+    /// CLOCK is how far the node's clock is ahead of the time that the voters agree on.
+    #[command(
+        after_help = "Examples:\n  sandkeeper cluster status\n  sandkeeper cluster status -o json | jq -r .nodes[].answer.state"
+    )]
+    Status,
+    /// List control nodes
+    #[command(after_help = "Examples:\n  sandkeeper cluster members --consistency local")]
+    Members,
+    /// Add a control node, which joins as a learner and becomes a voter once it has caught up
+    #[command(after_help = "Examples:\n  sandkeeper cluster add 10.0.0.4:7601")]
+    Add {
+        /// Peer address of the new node, which must already be running
+        #[arg(value_name = "HOST:PORT", value_parser = crate::parse::address)]
+        peer_address: String,
+    },
+    /// Remove a control node
+    #[command(after_help = "Examples:\n  sandkeeper cluster remove node-4")]
+    Remove {
+        /// Node name or node ID
+        member: String,
+    },
+    /// Transfer leadership to another control node
+    #[command(
+        after_help = "Examples:\n  sandkeeper cluster transfer-leader\n  sandkeeper cluster transfer-leader node-2"
+    )]
+    TransferLeader {
+        /// Name or node ID of the new leader [default: the most up-to-date voter]
+        #[arg(value_name = "MEMBER", default_value = "", hide_default_value = true)]
+        to: String,
+    },
+    /// Compare the digests of all control nodes at one revision
+    ///
+    /// The exit code is 1 if two nodes differ, or if no majority responded and the check is inconclusive. It is 3 if
+    /// there is no leader.
+    #[command(after_help = "Examples:\n  sandkeeper cluster verify")]
+    Verify,
+    /// Make a control node write a snapshot of its state
+    #[command(after_help = "Examples:\n  sandkeeper cluster snapshot --servers 10.0.0.4:7600")]
+    Snapshot,
+    /// Back up the cluster state to a file
+    ///
+    /// The backup contains every write acknowledged before it began, but no earlier history. Any control node can
+    /// serve it, and writes continue meanwhile. The file is verified after it is written.
+    #[command(after_help = "Examples:\n  sandkeeper cluster backup sandkeeper-$(date +%F).sk\n  \
+        sandkeeper cluster backup - | gzip > backup.sk.gz")]
+    Backup {
+        /// File to write, which must not exist; a pipe, or - for standard output
+        file: PathBuf,
+    },
+    /// Create the first data directory of a new cluster from a backup
+    ///
+    /// This command works offline and changes no running cluster. The new cluster gets its own ID, so the old
+    /// cluster's nodes and agents cannot be mistaken for its own. Until you run `cluster confirm-restore`, no sandbox
+    /// is terminated for being absent from the backup, and no sandbox in the backup is started or recovered.
+    #[command(
+        after_help = "Examples:\n  sandkeeper cluster restore backup.sk --data-dir /var/lib/sandkeeper --name node-1\n  \
+        sandkeeper server --name node-1 --data-dir /var/lib/sandkeeper"
+    )]
+    Restore {
+        /// Backup written by `cluster backup`: a file, a pipe, or - for standard input
+        file: PathBuf,
+        /// Data directory to create, which must be empty or not exist
+        #[arg(long, value_name = "DIR", value_parser = crate::parse::path())]
+        data_dir: PathBuf,
+        /// Name of the node that will use the data directory [default: the host name]
+        #[arg(long)]
+        name: Option<String>,
+    },
+    /// Confirm a restore and resume normal operation
+    ///
+    /// Running sandboxes that are not in the restored state are terminated after the grace period. Sandboxes in the
+    /// restored state are started and recovered as usual. Run this once the agents have connected (`agents list`) and
+    /// you have reviewed `agents unknown`.
+    #[command(after_help = "Examples:\n  sandkeeper cluster confirm-restore")]
+    ConfirmRestore,
+}
+
+/// Runs the subcommand.
+pub async fn run(args: ClusterArgs, context: &Context) -> Result<(), CliError> {
+    let output = context.output;
+    match args.command {
+        ClusterCommand::Status => status::run(context).await,
+        ClusterCommand::Verify => verify::run(context).await,
+        ClusterCommand::Members => {
+            let answer = context.client.list_members(context.read()).await?;
+            output.response(&answer, |answer| rows(&answer.members))
+        }
+        ClusterCommand::Add { peer_address } => {
+            let client = context.client_with_deadline(MEMBERSHIP_DEADLINE);
+            let what = format!("waiting for {peer_address} to catch up");
+            let answer = with_progress(&what, client.add_member(peer_address)).await?;
+            output.response(&answer, |answer| rows(&answer.members))
+        }
+        ClusterCommand::Remove { member } => {
+            let client = context.client_with_deadline(MEMBERSHIP_DEADLINE);
+            let answer = with_progress("changing the membership", client.remove_member(member)).await?;
+            output.response(&answer, |answer| rows(&answer.members))
+        }
+        ClusterCommand::TransferLeader { to } => {
+            let answer = context.client.transfer_leadership(to).await?;
+            output.response(&answer, |answer| format!("{} is the leader", answer.leader))
+        }
+        ClusterCommand::Snapshot => {
+            let client = context.client_with_deadline(SNAPSHOT_DEADLINE);
+            let answer = with_progress("waiting for the snapshot", client.trigger_snapshot()).await?;
+            output.response(&answer, |answer| {
+                let taken = format!("took a snapshot up to log index {}", answer.snapshot_index);
+                if answer.node.is_empty() { taken } else { format!("{} {taken}", answer.node) }
+            })
+        }
+        ClusterCommand::Backup { file } => {
+            backup::back_up(file, context.client_with_deadline(SNAPSHOT_DEADLINE), output).await
+        }
+        ClusterCommand::Restore { file, data_dir, name } => {
+            backup::restore(file, data_dir, name, output).await
+        }
+        ClusterCommand::ConfirmRestore => backup::confirm(context).await,
+    }
+}
+
+fn rows(members: &[v1::Member]) -> String {
+    let mut members: Vec<_> = members.iter().collect();
+    members.sort_by(|a, b| a.name.cmp(&b.name));
+    let row = |member: &v1::Member| {
+        vec![
+            member.name.clone(),
+            member.role().as_str_name().trim_start_matches("MEMBER_ROLE_").to_owned(),
+            if member.leader { "yes" } else { human::NONE }.to_owned(),
+            member.api_address.clone(),
+            member.peer_address.clone(),
+            member.node_id.clone(),
+        ]
+    };
+    output::table(
+        &["NODE", "ROLE", "LEADER", "API ADDRESS", "PEER ADDRESS", "NODE ID"],
+        members.into_iter().map(row),
+    )
+}

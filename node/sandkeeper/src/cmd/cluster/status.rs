@@ -1,0 +1,178 @@
+//! `sandkeeper cluster status`.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use sandkeeper_client::v1;
+use serde::Serialize;
+
+use super::health::{Health, Status};
+use crate::cmd::nodes::problem::{self, Kind, Problem};
+use crate::cmd::nodes::{self, ShownResponse, Survey};
+use crate::context::Context;
+use crate::error::{CliError, UNAVAILABLE};
+use crate::{human, output};
+
+/// The JSON form of `cluster status`.
+#[derive(Serialize)]
+struct ShownHealth<'a> {
+    /// Whether there is no problem at all.
+    healthy: bool,
+    has_quorum: bool,
+    leader: &'a str,
+    problems: &'a [Problem],
+    nodes: Vec<ShownResponse>,
+}
+
+/// Prints what is wrong, and then every node's status. Fails if the cluster has lost its quorum.
+pub async fn run(context: &Context) -> Result<(), CliError> {
+    let Health { nodes, has_quorum, leader, problems } = Health::check(Survey::take(context).await?).await;
+    if context.output.is_table() {
+        let mut text = status_rows(&nodes);
+        text.extend(nodes.iter().find_map(|node| node.result.as_ref().ok()).and_then(restore_note));
+        output::text(&problem::above(&problems, &text))?;
+    } else {
+        let (healthy, nodes) = (problems.is_empty(), nodes::shown(&nodes)?);
+        let shown = ShownHealth { healthy, has_quorum, leader: &leader, problems: &problems, nodes };
+        context.output.value(&shown)?;
+    }
+    if problems.iter().any(|problem| problem.kind == Kind::NoQuorum) {
+        return Err(CliError::Exit(UNAVAILABLE));
+    }
+    Ok(())
+}
+
+/// Each node's clock skew, as measured by the leader.
+fn skews(answers: &[Status]) -> BTreeMap<&str, f64> {
+    let statuses = answers.iter().filter_map(|answer| answer.result.as_ref().ok());
+    // A deposed leader may not have noticed yet, so trust the highest term.
+    let newest = statuses.filter(|status| status.state == "leader").max_by_key(|status| status.term);
+    let members = newest.into_iter().flat_map(|status| &status.members);
+    members.filter_map(|member| Some((member.name.as_str(), member.clock_skew_seconds?))).collect()
+}
+
+fn status_rows(answers: &[Status]) -> String {
+    let skews = skews(answers);
+    let row = |answer: &Status| {
+        let mut row = vec![answer.name.clone(), answer.server.clone()];
+        match &answer.result {
+            Ok(status) => row.extend([
+                status.state.clone(),
+                human::or_none(&status.leader),
+                status.term.to_string(),
+                status.header.as_ref().map_or(0, |header| header.revision).to_string(),
+                status.applied_index.to_string(),
+                status.snapshot_index.to_string(),
+                status.agents_connected.to_string(),
+                skews
+                    .get(answer.name.as_str())
+                    .map_or_else(|| human::NONE.to_owned(), |skew| human::skew(*skew)),
+                human::duration(Duration::from_secs(status.uptime_seconds)),
+                status.version.clone(),
+            ]),
+            Err(error) => row.push(format!("unreachable: {error}")),
+        }
+        row
+    };
+    let header = [
+        "NODE", "ADDRESS", "STATE", "LEADER", "TERM", "REVISION", "APPLIED", "SNAPSHOT", "AGENTS", "CLOCK",
+        "UPTIME", "VERSION",
+    ];
+    let table = output::table(&header, answers.iter().map(row));
+    let fetching = answers.iter().filter_map(|answer| {
+        let missing = answer.result.as_ref().ok()?.history_missing_entries;
+        (missing > 0).then(|| {
+            format!(
+                "{} is fetching older history from its peers: {missing} log entries are missing.",
+                answer.name
+            )
+        })
+    });
+    std::iter::once(table).chain(fetching).chain(pending_upgrade(answers)).collect::<Vec<_>>().join("\n")
+}
+
+/// A note about an unfinished upgrade.
+fn pending_upgrade(answers: &[Status]) -> Option<String> {
+    let statuses = || answers.iter().filter_map(|answer| Some((&answer.name, answer.result.as_ref().ok()?)));
+    let current =
+        statuses().map(|(_, status)| status.cluster_version).max().filter(|version| *version > 0)?;
+    let newest = statuses().map(|(_, status)| status.reads_cluster_version).max()?;
+    let old = statuses().filter(|(_, status)| status.reads_cluster_version <= current);
+    let old: Vec<_> = old.map(|(name, _)| name.as_str()).collect();
+    let silent = answers.iter().filter(|answer| answer.result.is_err());
+    let silent: Vec<_> = silent.map(|answer| answer.name.as_str()).collect();
+    let what = match (old.as_slice(), silent.as_slice()) {
+        _ if newest <= current => return None,
+        // The leader raises the version within seconds.
+        ([], []) => return None,
+        ([], silent) => format!("restart or remove {}", silent.join(", ")),
+        (old, _) => format!("upgrade {}", old.join(", ")),
+    };
+    Some(format!(
+        "The cluster version is {current}. Features of version {newest} become available once every control node \
+         supports it: {what}."
+    ))
+}
+
+/// A note about an unconfirmed restore.
+fn restore_note(status: &v1::GetStatusResponse) -> Option<String> {
+    let restored = status.restored.as_ref().filter(|restored| !restored.confirmed)?;
+    let agents = if status.predecessor_id == restored.from_cluster_id {
+        "its agents switch over automatically"
+    } else {
+        "its agents switch over after `sandkeeper agents rehome`"
+    };
+    Some(format!(
+        "\nRestored at {} from a backup of cluster {} at revision {}; {agents}. Until you run `sandkeeper cluster \
+         confirm-restore`, unknown sandboxes are not terminated, and sandboxes from the backup are not started or \
+         recovered.",
+        human::moment(restored.time),
+        restored.from_cluster_id,
+        restored.revision
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_status_has_the_clocks_that_the_newest_leader_found() {
+        let member = |name: &str, skew| v1::Member {
+            name: name.into(),
+            clock_skew_seconds: skew,
+            ..v1::Member::default()
+        };
+        let answer = |name: &str, state: &str, term, members| Status {
+            server: format!("{name}:7600"),
+            name: name.to_owned(),
+            result: Ok(v1::GetStatusResponse {
+                state: state.into(),
+                term,
+                leader: "n2".into(),
+                members,
+                cluster_version: 2,
+                reads_cluster_version: if name == "n2" { 3 } else { 2 },
+                version: "0.1.0".into(),
+                ..v1::GetStatusResponse::default()
+            }),
+        };
+        let answers = [
+            answer("n1", "leader", 3, vec![member("n1", Some(7.0)), member("n2", Some(8.0))]),
+            answer(
+                "n2",
+                "leader",
+                4,
+                vec![member("n1", Some(-3_600.0)), member("n2", Some(0.0002)), member("n3", None)],
+            ),
+            answer("n3", "follower", 4, Vec::new()),
+        ];
+        insta::assert_snapshot!(status_rows(&answers), @r"
+        NODE   ADDRESS   STATE      LEADER   TERM   REVISION   APPLIED   SNAPSHOT   AGENTS   CLOCK    UPTIME   VERSION
+        n1     n1:7600   leader     n2       3      0          0         0          0        -1h      0ms      0.1.0
+        n2     n2:7600   leader     n2       4      0          0         0          0        +200µs   0ms      0.1.0
+        n3     n3:7600   follower   n2       4      0          0         0          0        -        0ms      0.1.0
+        The cluster version is 2. Features of version 3 become available once every control node supports it: upgrade n1, n3.
+        ");
+    }
+}

@@ -1,0 +1,102 @@
+//! `sandkeeper cluster verify`.
+
+use std::time::Duration;
+
+use sandkeeper_client::v1;
+use serde::Serialize;
+
+use crate::cmd::comparison::{Comparison, Digests, Verdict};
+use crate::cmd::nodes::Given;
+use crate::cmd::nodes::problem::{self, Kind, Problem};
+use crate::context::Context;
+use crate::error::CliError;
+use crate::json::Shown;
+use crate::output::with_progress;
+use crate::{human, output};
+
+/// Under heavy writes, several revisions are tried until all nodes report digests for the same one.
+const DEADLINE: Duration = Duration::from_mins(1);
+
+/// The JSON form of `cluster verify`.
+#[derive(Serialize)]
+struct ShownVerification {
+    #[serde(flatten)]
+    response: Shown,
+    problems: Vec<Problem>,
+}
+
+/// Has one node collect the digests of all members. The peer protocol checks each member's identity.
+pub async fn run(context: &Context) -> Result<(), CliError> {
+    // The call may take long, so it would not give up on a frozen node soon.
+    let given = Given::probe(context).await?;
+    let deadline = context.chosen_deadline().unwrap_or(DEADLINE);
+    let client = context.client_of(given.responsive())?.with_deadline(deadline);
+    let response = with_progress("comparing the digests", client.verify()).await?;
+    let comparison = comparison(&response);
+    let failed = response.nodes.iter().filter(|node| !node.error.is_empty()).map(|node| {
+        let message = format!("{} sent no digests: {}.", node.name, node.error);
+        Problem::of_node(Kind::Unreachable, &node.name, message)
+    });
+    let problems: Vec<_> = comparison.problem().into_iter().chain(given.foreign()).chain(failed).collect();
+    if context.output.is_table() {
+        context.output.response(&response, |response| problem::above(&problems, &verdict(response)))?;
+    } else {
+        context.output.value(&ShownVerification { response: Shown::new(&response)?, problems })?;
+    }
+    if comparison.verdict == Verdict::Identical { Ok(()) } else { Err(CliError::Shown) }
+}
+
+fn comparison(answer: &v1::VerifyResponse) -> Comparison {
+    Comparison::new(answer.nodes.iter().map(|node| {
+        let digests = (node.history_digest.clone(), node.state_digest.clone());
+        let digests = Digests { revision: node.revision, digests };
+        (node.name.clone(), node.error.is_empty().then_some(digests))
+    }))
+}
+
+fn verdict(answer: &v1::VerifyResponse) -> String {
+    let mut nodes: Vec<_> = answer.nodes.iter().collect();
+    nodes.sort_by(|a, b| a.name.cmp(&b.name));
+    let row = |node: &v1::verify_response::Node| {
+        let (history, state) = (human::short(&node.history_digest), human::short(&node.state_digest));
+        vec![node.name.clone(), human::number_or_none(node.revision), history, state, node.error.clone()]
+    };
+    let table = output::table(
+        &["NODE", "REVISION", "HISTORY DIGEST", "STATE DIGEST", "ERROR"],
+        nodes.into_iter().map(row),
+    );
+    format!("{table}\n{}", comparison(answer).sentence())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_verdict_names_those_that_did_not_answer() {
+        let node = |name: &str, digest: &str, error: &str| v1::verify_response::Node {
+            name: name.into(),
+            revision: if error.is_empty() { 7 } else { 0 },
+            history_digest: digest.into(),
+            state_digest: digest.into(),
+            error: error.into(),
+        };
+        let answer = v1::VerifyResponse {
+            revision: 7,
+            identical: false,
+            nodes: vec![
+                node("node-1", "aa", ""),
+                node("node-2", "", "connection refused"),
+                node("node-3", "aa", ""),
+            ],
+        };
+        assert_eq!(comparison(&answer).verdict, Verdict::Identical);
+        insta::assert_snapshot!(verdict(&answer), @r"
+        NODE     REVISION   HISTORY DIGEST   STATE DIGEST   ERROR
+        node-1   7          aa               aa
+        node-2   -          -                -              connection refused
+        node-3   7          aa               aa
+        Identical among 2 of 3 nodes, at revision 7; node-2 did not respond.
+        ");
+    }
+}

@@ -1,0 +1,101 @@
+//! Queries each control node separately, and checks which node responded.
+
+mod probe;
+pub mod problem;
+mod survey;
+
+use std::time::Duration;
+
+use futures::future::join_all;
+use sandkeeper_client::{Client, ClientError, v1};
+use serde::Serialize;
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+
+pub use self::probe::Given;
+use self::probe::{Responder, reason};
+pub use self::survey::{NodeResponse, Survey};
+use crate::error::CliError;
+use crate::json::{Named, Shown};
+
+/// A balancer may send each call to another node, so a call is repeated up to this many times to reach the right one.
+const BALANCER_TRIES: usize = 10;
+
+/// A response that names the node that sent it.
+pub trait Attributed {
+    fn header(&self) -> Option<&v1::ResponseHeader>;
+}
+
+macro_rules! attributed {
+    ($($message:ident),*) => {
+        $(impl Attributed for v1::$message {
+            fn header(&self) -> Option<&v1::ResponseHeader> {
+                self.header.as_ref()
+            }
+        })*
+    };
+}
+
+attributed!(GetCapacityResponse, GetStatusResponse, ListMembersResponse);
+
+/// Calls the reachable nodes concurrently, and returns the responses in the order of `nodes`. Once one node has
+/// responded, the others get `timeout` more.
+pub async fn ask<T: Attributed>(
+    nodes: &[NodeResponse<Responder>],
+    timeout: Duration,
+    call: impl AsyncFn(&Client) -> Result<T, ClientError>,
+) -> Vec<NodeResponse<T>> {
+    let first = CancellationToken::new();
+    let ask_one = async |node: &NodeResponse<Responder>| {
+        let too_late = async {
+            first.cancelled().await;
+            sleep(timeout).await;
+        };
+        let result = match &node.result {
+            Ok(node) => tokio::select! {
+                result = from(node, &call) => result.inspect(|_| first.cancel()),
+                () = too_late => Err(probe::no_response(timeout)),
+            },
+            Err(why) => Err(why.clone()),
+        };
+        NodeResponse { server: node.server.clone(), name: node.name.clone(), result }
+    };
+    join_all(nodes.iter().map(ask_one)).await
+}
+
+/// The response of `node` itself.
+async fn from<T: Attributed>(
+    node: &Responder,
+    call: &impl AsyncFn(&Client) -> Result<T, ClientError>,
+) -> Result<T, String> {
+    let mut responder = String::new();
+    for _ in 0..BALANCER_TRIES {
+        let response = call(&node.client).await.map_err(|error| reason(&error))?;
+        responder = response.header().map(|header| header.node.clone()).unwrap_or_default();
+        if responder == node.name() {
+            return Ok(response);
+        }
+    }
+    Err(format!("{responder} responded instead"))
+}
+
+/// The JSON form of a response.
+#[derive(Debug, Serialize)]
+pub struct ShownResponse {
+    node: String,
+    server: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    answer: Option<Shown>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    error: Option<String>,
+}
+
+/// The JSON form of the responses. Each has either an `answer` or an `error`.
+pub fn shown<M: Named>(responses: &[NodeResponse<M>]) -> Result<Vec<ShownResponse>, CliError> {
+    let one = |response: &NodeResponse<M>| {
+        let answer = response.result.as_ref().ok().map(Shown::new).transpose()?;
+        let error = response.result.as_ref().err().cloned();
+        Ok(ShownResponse { node: response.name.clone(), server: response.server.clone(), answer, error })
+    };
+    responses.iter().map(one).collect()
+}
