@@ -8,6 +8,7 @@ mod agents;
 mod bad_input;
 mod bad_start;
 mod clocks;
+mod connections;
 mod containers;
 mod creates;
 mod divergence;

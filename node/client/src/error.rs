@@ -308,6 +308,11 @@ impl Failure {
     }
 }
 
+/// Whether the request exceeded the size limit. Unlike other RESOURCE_EXHAUSTED errors, this one is permanent.
+pub(crate) fn is_too_large(status: &Status) -> bool {
+    reason(status).is_some_and(|reason| reason == "REQUEST_TOO_LARGE")
+}
+
 fn reason(status: &Status) -> Option<String> {
     status.get_details_error_info().map(|info| info.reason)
 }

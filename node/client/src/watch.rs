@@ -7,7 +7,7 @@ use tonic::{Code, Request, Streaming};
 
 use crate::client::{Attempts, Client, Retry, Span};
 use crate::connections::CallSlot;
-use crate::error::{ClientError, Failure, ServerFailureKind};
+use crate::error::{ClientError, Failure, ServerFailureKind, is_too_large};
 
 /// A stream of events from a given revision, without gaps or duplicates, even when it changes servers.
 #[derive(Debug)]
@@ -177,6 +177,7 @@ impl Watch {
 /// disconnects a slow watcher and expects it to reconnect.
 fn failure(server: &str, status: &tonic::Status) -> Failure {
     match status.code() {
+        _ if is_too_large(status) => Failure::of(server, status),
         Code::ResourceExhausted | Code::Aborted | Code::Internal | Code::Unknown => {
             Failure::transient(server, ServerFailureKind::Unavailable, status.message().to_owned())
         }

@@ -11,6 +11,7 @@ use tonic::transport::{Channel, Endpoint, Error};
 use tower::ServiceExt as _;
 
 use crate::coalescing::CoalescingSocket;
+use crate::resets::{MAX_STREAM_ERRORS, REMEMBERED_RESETS};
 
 /// HTTP/2 pings, which detect a peer that has gone silent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,6 +28,8 @@ pub struct Keepalive {
 /// If `address` is not a valid URI authority.
 pub fn endpoint(address: &str, keepalive: Keepalive) -> Result<Endpoint, Error> {
     Ok(Endpoint::from_shared(format!("http://{address}"))?
+        .http2_max_concurrent_reset_streams(REMEMBERED_RESETS)
+        .http2_max_local_error_reset_streams(MAX_STREAM_ERRORS)
         .http2_keep_alive_interval(keepalive.interval)
         .keep_alive_timeout(keepalive.timeout)
         .keep_alive_while_idle(true))

@@ -9,6 +9,7 @@ mod coalescing;
 mod dial;
 pub mod http;
 mod listen;
+mod resets;
 
 pub use coalescing::CoalescingSocket;
 pub use dial::{Keepalive, connect_lazy, connect_lazy_direct, endpoint, refuses_connections};

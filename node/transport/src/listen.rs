@@ -8,6 +8,7 @@ use tonic::transport::Server;
 use tonic::transport::server::TcpIncoming;
 
 use crate::dial::Keepalive;
+use crate::resets::{MAX_PENDING_RESETS, MAX_STREAM_ERRORS};
 
 /// What a gRPC server allows each connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,6 +40,8 @@ pub fn grpc_server(limits: Http2Limits, keepalive: Keepalive) -> Server {
         .max_concurrent_streams(limits.max_streams)
         .initial_stream_window_size(limits.stream_window)
         .initial_connection_window_size(limits.connection_window)
+        .http2_max_pending_accept_reset_streams(Some(MAX_PENDING_RESETS))
+        .http2_max_local_error_reset_streams(Some(MAX_STREAM_ERRORS))
         .http2_keepalive_interval(Some(keepalive.interval))
         .http2_keepalive_timeout(Some(keepalive.timeout))
 }

@@ -209,6 +209,5 @@ pub async fn refused_by(node: &Raw) {
     }
     let huge = v1::CreateSandboxRequest { image: "i".repeat(2 * MIB), ..good() };
     let refused = refused("a message of 2 MiB", node.sandboxes().create_sandbox(huge).await);
-    assert_eq!(refused.code, Code::OutOfRange, "{refused:?}");
-    refused.says("too large");
+    refused.is(Code::ResourceExhausted, "REQUEST_TOO_LARGE").says("too large");
 }

@@ -23,13 +23,13 @@ use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep, timeout, time
 use tonic::{Code, Status, Streaming};
 use tonic_types::StatusExt;
 
-use super::Api;
 use super::call::{DEFAULT_DEADLINE, DEFAULT_LONG_DEADLINE};
 use super::convert::many::{Opening, in_stream, opening};
 use super::convert::{Retention, invalid, nanos};
 use super::sandbox::strong_key;
 use super::status::{Problem, fault, refusal, rejected, shutting_down};
 use super::watch::outgoing;
+use super::{Api, oversized};
 
 /// The most streams of creates of one node: with [`STREAM_BYTES`] a bound for its memory.
 pub const MAX_CREATE_STREAMS: usize = 1_024;
@@ -107,7 +107,9 @@ async fn serve(
 ) -> Result<(), Status> {
     let deadline = Instant::now() + DEFAULT_DEADLINE;
     let opened = async {
-        let first = requests.next().await.transpose()?.and_then(|first| first.message);
+        let first =
+            requests.message().await.map_err(|status| oversized::translate(&status).unwrap_or(status))?;
+        let first = first.and_then(|first| first.message);
         let Some(Incoming::Open(open)) = first else {
             return Err(misuse("the first message of a stream must be `open`"));
         };
@@ -181,9 +183,9 @@ impl Server {
             tokio::select! {
                 request = requests.next(), if open && has_capacity => match request {
                     Some(Ok(request)) => self.take(request)?,
-                    // A message that is too long. (What a broken connection gives has a source.)
+                    // An oversized or malformed message. The error of a broken connection has a source.
                     Some(Err(status)) if std::error::Error::source(&status).is_none() => {
-                        return Err(misuse(status.message()));
+                        return Err(oversized::translate(&status).unwrap_or_else(|| misuse(status.message())));
                     }
                     // The client is gone; what it has sent is not for anybody any more.
                     Some(Err(_)) => return Ok(()),

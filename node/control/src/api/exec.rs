@@ -1,28 +1,29 @@
 //! A command in a sandbox: its caller and its agent, joined.
 
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 
 use futures::stream::BoxStream;
-use futures::{StreamExt, stream};
+use futures::{FutureExt, StreamExt, stream};
 use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::exec_input::Input;
 use sandkeeper_proto::v1::exec_output::Output;
 use sandkeeper_proto::v1::exec_sandbox_request::Message;
 use sandkeeper_proto::v1::open_tunnel::Kind;
 use sandkeeper_statemachine::{AgentId, Phase, Rejection, Sandbox, SandboxRef, State};
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status, Streaming};
 
-use super::Api;
 use super::call::DEFAULT_DEADLINE;
 use super::convert::exec::exec_task;
 use super::convert::invalid;
 use super::convert::target::{find, only_sandbox_ref};
 use super::status::{Problem, rejected};
 use super::tunnel::{failed, relay};
+use super::{Api, oversized};
 use crate::replica::View;
 
 /// How long a caller may take to say what it wants.
@@ -75,7 +76,9 @@ impl Api {
             Err(_) => return Err(broken("this node is shutting down, which stops the command")),
         };
         let capacity = Arc::new(Semaphore::new(INPUT_CAPACITY));
-        self.inner.tasks.spawn(hear(inbound, tunnel.down.clone(), tunnel.end.clone(), Arc::clone(&capacity)));
+        let (reject, rejection) = oneshot::channel();
+        let (down, end) = (tunnel.down.clone(), tunnel.end.clone());
+        self.inner.tasks.spawn(hear(inbound, down, end, Arc::clone(&capacity), reject));
         let stop = self.parts().stop.clone();
         let nothing = || answer(Output::StdinTaken(0));
         let answers = relay(tunnel, stop, EXEC_BROKEN, nothing, move |output| {
@@ -83,6 +86,15 @@ impl Api {
                 capacity.add_permits(permits_for(usize::try_from(*bytes).unwrap_or(usize::MAX)));
             }
             Some(answer(output))
+        });
+        let (mut answers, mut rejection) = (answers, rejection.fuse());
+        let answers = stream::poll_fn(move |context| {
+            let next = answers.poll_next_unpin(context);
+            // Rejected input also ends the tunnel. The caller gets the cause.
+            match rejection.poll_unpin(context) {
+                Poll::Ready(Ok(status)) => Poll::Ready(Some(Err(status))),
+                _ => next,
+            }
         });
         Ok(stream::iter([Ok(answer(begun))]).chain(answers).boxed())
     }
@@ -147,6 +159,7 @@ async fn hear(
     down: mpsc::Sender<v1::ExecInput>,
     end: CancellationToken,
     capacity: Arc<Semaphore>,
+    reject: oneshot::Sender<Status>,
 ) {
     let listen = async {
         loop {
@@ -155,7 +168,11 @@ async fn hear(
                 Ok(None) => (v1::ExecInput { input: Some(Input::EndOfStdin(v1::EndOfInput {})) }, true),
                 // A second start, or what a newer client says.
                 Ok(Some(_)) => continue,
-                Err(_) => {
+                Err(status) => {
+                    if let Some(status) = oversized::translate(&status) {
+                        // The caller may be gone.
+                        let _ = reject.send(status);
+                    }
                     end.cancel();
                     return;
                 }

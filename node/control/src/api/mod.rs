@@ -31,6 +31,7 @@ mod fleet;
 mod health;
 mod list;
 mod logs;
+mod oversized;
 mod pages;
 mod sandbox;
 mod scan;

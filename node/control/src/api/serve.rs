@@ -21,11 +21,12 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tonic_health::ServingStatus;
 use tonic_reflection::server::Builder;
+use tower::util::MapResponseLayer;
 
-use super::Api;
 use super::health::{public_descriptors, report_health, set_all};
+use super::{Api, oversized};
 
-/// Streams of one connection at once: beyond it, a client opens another connection.
+/// The most concurrent streams of one connection.
 pub const MAX_STREAMS: u32 = 1_024;
 /// The flow-control window of one stream, in bytes.
 const STREAM_WINDOW: u32 = 1024 * 1024;
@@ -39,14 +40,14 @@ const LIMITS: Http2Limits = Http2Limits {
 
 const KEEPALIVE: Keepalive =
     Keepalive { interval: Duration::from_secs(10), timeout: Duration::from_secs(10) };
-/// After all streams have been told to end, connections are closed, ready or not.
+/// How long streams may take to end at shutdown before their connections are closed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// So many open files are left to the log, to snapshots and to peers: a node that can't open another one for its log stops, and clients
-/// and agents have connections to all of them.
+/// File descriptors reserved for the log, snapshots and peers. A node stops if it cannot open a log file, and too many
+/// clients would stop every node at once.
 const RESERVED_FILES: RawFd = 256;
 
-/// With fewer there would be next to none for clients and agents.
+/// The lowest open file limit that leaves enough for clients and agents.
 pub(crate) const LEAST_FILES: RawFd = 2 * RESERVED_FILES;
 
 /// How many files this process may have open.
@@ -55,8 +56,7 @@ pub(crate) fn open_files() -> io::Result<RawFd> {
     Ok(RawFd::try_from(most).unwrap_or(RawFd::MAX))
 }
 
-/// The connections that are accepted, but for those that come when all but the reserved files are open: these are closed. (A new one has
-/// the lowest number that is free.)
+/// Closes new connections while only the reserved file descriptors are free. A new socket gets the lowest free number.
 fn within(
     incoming: impl Stream<Item = io::Result<TcpStream>>,
     open_files: RawFd,
@@ -77,7 +77,7 @@ fn within(
     })
 }
 
-/// Serves clients and agents at `listener` until `stop`, and then a moment longer for what is on its way.
+/// Serves clients and agents at `listener` until `stop`, and then briefly for the calls in progress.
 ///
 /// # Errors
 /// If accepting connections fails for good, or the descriptors of this build are not valid.
@@ -98,6 +98,7 @@ pub async fn serve<A: AgentService>(
             .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
     };
     let server = grpc_server(LIMITS, KEEPALIVE)
+        .layer(MapResponseLayer::new(oversized::translate_response))
         .add_service(SandboxServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(EventServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(FleetServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
@@ -117,7 +118,7 @@ pub async fn serve<A: AgentService>(
         () = stop.cancelled() => {}
     }
     tasks.close();
-    // Clients that hold on to their connections don't hold this node.
+    // Clients that keep their connections open must not delay the shutdown.
     let ends = async { tokio::join!(server, tasks.wait()).0 };
     timeout(STOP_TIMEOUT, ends).await.unwrap_or(Ok(())).map_err(io::Error::other)
 }

@@ -1,0 +1,34 @@
+//! The error for a request message that exceeds [`MAX_MESSAGE_BYTES`].
+//!
+//! tonic reports it as OUT_OF_RANGE. gRPC specifies RESOURCE_EXHAUSTED, and OUT_OF_RANGE tells a watcher that its
+//! revision is unavailable.
+
+use axum::http::Response;
+use sandkeeper_proto::MAX_MESSAGE_BYTES;
+use tonic::body::Body;
+use tonic::{Code, Status};
+
+use super::status::Problem;
+
+/// The API's error, if `status` is tonic's error for an oversized message.
+pub(super) fn translate(status: &Status) -> Option<Status> {
+    // The API's own OUT_OF_RANGE errors all have details.
+    let is_oversized = status.code() == Code::OutOfRange && status.details().is_empty();
+    is_oversized.then(|| {
+        let text = format!(
+            "the request is too large: a message may have at most {MAX_MESSAGE_BYTES} bytes; send less in each message"
+        );
+        Problem::new(Code::ResourceExhausted, "REQUEST_TOO_LARGE", text)
+            .with("limit_bytes", &MAX_MESSAGE_BYTES)
+            .status()
+    })
+}
+
+/// Translates the error of a call that failed before its response began. A handler that reads messages after that
+/// point calls [`translate`] itself.
+pub(super) fn translate_response(response: Response<Body>) -> Response<Body> {
+    match Status::from_header_map(response.headers()).as_ref().and_then(translate) {
+        Some(status) => status.into_http(),
+        None => response,
+    }
+}
