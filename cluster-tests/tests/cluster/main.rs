@@ -25,6 +25,7 @@ mod networks;
 mod ports;
 mod python;
 mod recovery;
+mod registries;
 mod restore;
 mod runtime_classes;
 mod sandbox_files;

@@ -183,26 +183,28 @@ fn keep(
     runtime: &Handle,
 ) -> Result<Blob, Failure> {
     let size = entry.size();
-    // What `blobs/sha256/…` has to be is in its name.
+    // The name of a blob is its digest, unless it has an extension, as Bazel's layers do.
     let expected_digest = name.strip_prefix("blobs/").map(|digest| digest.replacen('/', ":", 1));
+    let expected_digest = expected_digest.filter(|digest| !digest.contains('.'));
+    let mut magic = Vec::new();
+    entry.take(GZIP.len() as u64).read_to_end(&mut magic).map_err(Failure::Read)?;
+    let (gzip, mut entry) = (magic == GZIP, magic.as_slice().chain(entry));
     let expected = Expected { digest: expected_digest.clone().unwrap_or_default(), size };
     let reference = format!("sandkeeper-import-{}", uuid::Uuid::new_v4());
     let opened = runtime.block_on(Writer::open(&store.client, &reference, expected))?;
     let mut writer = match (opened, expected_digest) {
         (Opened::Writer(writer), _) => writer,
-        (Opened::There, Some(digest)) => return Ok(Blob { digest, size, gzip: false }),
+        (Opened::There, Some(digest)) => return Ok(Blob { digest, size, gzip }),
         _ => return Err(bad(format!("containerd did not accept {name}")).into()),
     };
-    // What another namespace of containerd has is there from the start: it is written anew, as its first bytes say what it is.
+    // A blob that another namespace has appears complete. It is rewritten, which verifies the archive's copy.
     writer.restart();
     let mut buffer = vec![0; PIECE];
-    let mut gzip = false;
     loop {
         let read = entry.read(&mut buffer).map_err(Failure::Read)?;
         if read == 0 {
             break;
         }
-        gzip |= writer.offset() == 0 && buffer[..read].starts_with(GZIP);
         runtime.block_on(writer.write(&buffer[..read]))?;
     }
     match runtime.block_on(writer.commit())? {

@@ -88,6 +88,19 @@ pub enum ImageError {
     Containerd(#[from] ContainerdFault),
 }
 
+impl ImageError {
+    /// The reason, if the source of the image is at fault and another source may do better.
+    pub(super) fn source_failure(&mut self) -> Option<&mut String> {
+        match self {
+            Self::Unusable { why, .. }
+            | Self::Refused { why, .. }
+            | Self::NoAccess { why, .. }
+            | Self::Interrupted { why, .. } => Some(why),
+            _ => None,
+        }
+    }
+}
+
 /// A failed call to containerd.
 #[derive(Debug, thiserror::Error)]
 #[error("containerd cannot {action}: {message}")]

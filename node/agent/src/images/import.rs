@@ -1,6 +1,6 @@
-//! Archives of images: the OCI's layout, and what `docker save` writes.
+//! Imports archives in the OCI layout or the format of `docker save`.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -14,6 +14,7 @@ use tokio::runtime::Handle;
 
 use super::archive::{self, Blob, Contents};
 use super::manifest::{Document, digest};
+use super::platform::Machine;
 use super::store::Store;
 use super::{Image, ImageError, ImageName, Images, Progress, lease_time};
 
@@ -131,8 +132,23 @@ fn names(found: Vec<Found>, name: Option<ImageName>) -> Result<Vec<(ImageName, T
 fn of_layout(index: &[u8]) -> Result<Vec<Found>, ImageError> {
     let index: ImageIndex = serde_json::from_slice(index)
         .map_err(|error| bad(format!("cannot parse index.json in the archive: {error}")))?;
-    let found = index.manifests().iter().map(|entry| Found { target: target(entry), names: names_of(entry) });
-    Ok(found.collect())
+    // A multi-platform image may have one entry per platform, all with the same name. Only the best one is imported.
+    let machine = Machine::this();
+    let mut best = HashMap::new();
+    for entry in index.manifests() {
+        if let Some(rank) = entry.platform().as_ref().and_then(|platform| machine.rank(platform)) {
+            let chosen = best.entry(names_of(entry)).or_insert((rank, entry.platform()));
+            if rank < chosen.0 {
+                *chosen = (rank, entry.platform());
+            }
+        }
+    }
+    let is_wanted = |entry: &&Descriptor| {
+        entry.platform().is_none()
+            || best.get(&names_of(entry)).is_none_or(|(_, best)| *best == entry.platform())
+    };
+    let wanted = index.manifests().iter().filter(is_wanted);
+    Ok(wanted.map(|entry| Found { target: target(entry), names: names_of(entry) }).collect())
 }
 
 fn target(descriptor: &Descriptor) -> Target {
@@ -190,13 +206,17 @@ fn descriptor(blob: &Blob, media_type: MediaType) -> Result<Descriptor, ImageErr
     DescriptorBuilder::default().media_type(media_type).digest(digest).size(blob.size).build().map_err(bad)
 }
 
-/// Labels an index or manifest, and the manifests that an index leads to, as far as they are there: an archive has often
-/// one platform of many.
+/// Labels an index or manifest and every document below it. Some may be missing, because an archive often contains one
+/// platform of many.
 async fn label_all(store: &Store, digest: &str) -> Result<(), ImageError> {
     let mut left = vec![digest.to_owned()];
+    let mut seen = HashSet::new();
     while let Some(digest) = left.pop() {
+        if !seen.insert(digest.clone()) {
+            continue;
+        }
         let Some(bytes) = store.document(&digest).await? else { continue };
-        // What is no image, as an attestation, keeps nothing.
+        // A document that is not an image, such as an attestation, protects nothing.
         let Ok(document) = Document::parse(&bytes) else { continue };
         store.label(&digest, document.labels()).await?;
         if let Document::Index(index) = document {

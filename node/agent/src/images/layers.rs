@@ -16,6 +16,9 @@ use super::error::is_response;
 use super::store::Store;
 use super::{ContainerdFault, Progress, Stage};
 
+/// The action of containerd that fails if a layer is malformed.
+pub(crate) const UNPACK: &str = "unpack a layer";
+
 /// One layer: the blob, and what it has to be when it is unpacked.
 #[derive(Clone, Debug)]
 pub(super) struct Layer {
@@ -151,5 +154,5 @@ pub(crate) async fn prepare_snapshot(
 }
 
 fn unpacking(status: Status) -> UnpackError {
-    ContainerdFault::of("unpack a layer")(status).into()
+    ContainerdFault::of(UNPACK)(status).into()
 }

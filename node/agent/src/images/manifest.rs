@@ -1,17 +1,20 @@
-//! What an image's JSON documents say: pure.
+//! Parses an image's index and manifest, and computes digests. Pure.
 
 use std::collections::HashMap;
 use std::fmt::Write as _;
 
-use oci_spec::image::{Arch, Descriptor, ImageConfiguration, ImageIndex, ImageManifest, MediaType, Os};
+use oci_spec::image::{Descriptor, ImageConfiguration, ImageIndex, ImageManifest, MediaType};
 use serde::Deserialize;
-use sha2::{Digest as _, Sha256};
+use sha2::{Digest as _, Sha256, Sha384, Sha512};
 
-/// Docker's own names of what became the OCI's types.
+/// The largest index, manifest or configuration that is read, in bytes. Most registries accept at most 4 MiB.
+pub(super) const MAX_DOCUMENT: usize = 8 * 1024 * 1024;
+
+/// Docker's equivalents of the OCI media types.
 const DOCKER_INDEX: &str = "application/vnd.docker.distribution.manifest.list.v2+json";
 const DOCKER_MANIFEST: &str = "application/vnd.docker.distribution.manifest.v2+json";
 
-/// What a registry is asked for, in its own words.
+/// The media types that are requested from registries.
 pub(super) const ACCEPTED: [&str; 4] = [
     "application/vnd.oci.image.index.v1+json",
     "application/vnd.oci.image.manifest.v1+json",
@@ -19,11 +22,11 @@ pub(super) const ACCEPTED: [&str; 4] = [
     DOCKER_MANIFEST,
 ];
 
-/// Labels by which containerd's collector follows what a blob refers to.
+/// The labels from which containerd's garbage collector learns a blob's references.
 const REFERS_TO_CONTENT: &str = "containerd.io/gc.ref.content";
 const REFERS_TO_SNAPSHOT: &str = "containerd.io/gc.ref.snapshot";
 
-/// What an image's name stands for.
+/// The target of an image's name.
 #[derive(Clone, Debug)]
 #[allow(clippy::large_enum_variant, reason = "there is one at a time, for a moment")]
 pub(super) enum Document {
@@ -33,7 +36,7 @@ pub(super) enum Document {
     Manifest(ImageManifest),
 }
 
-/// What tells a document's kind.
+/// The fields that identify a document's kind.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Shape {
@@ -46,7 +49,7 @@ impl Document {
     /// Parses an index or a manifest.
     ///
     /// # Errors
-    /// For people: what it is instead.
+    /// If it is neither. The message says what it is.
     pub(super) fn parse(bytes: &[u8]) -> Result<Self, String> {
         let shape: Shape =
             serde_json::from_slice(bytes).map_err(|error| format!("invalid manifest: {error}"))?;
@@ -65,7 +68,7 @@ impl Document {
         }
     }
 
-    /// The type that a descriptor of it names.
+    /// The media type for its descriptor.
     pub(super) fn media_type(&self) -> MediaType {
         match self {
             Self::Index(index) => index.media_type().clone().unwrap_or(MediaType::ImageIndex),
@@ -73,7 +76,7 @@ impl Document {
         }
     }
 
-    /// The labels that keep all that it refers to, for as long as it is kept itself.
+    /// The labels that protect its references from garbage collection.
     pub(super) fn labels(&self) -> HashMap<String, String> {
         match self {
             Self::Index(index) => numbered("m", index.manifests()).collect(),
@@ -96,31 +99,9 @@ pub(super) fn snapshot_label(snapshotter: &str, chain_id: &str) -> (String, Stri
     (format!("{REFERS_TO_SNAPSHOT}.{snapshotter}"), chain_id.to_owned())
 }
 
-/// The manifest of this machine's platform.
-///
-/// # Errors
-/// For people: which platforms there are instead.
-pub(super) fn choose(index: &ImageIndex) -> Result<&Descriptor, String> {
-    choose_for(index, &Os::Linux, &Arch::default())
-}
-
-fn choose_for<'a>(index: &'a ImageIndex, os: &Os, arch: &Arch) -> Result<&'a Descriptor, String> {
-    let fits = |manifest: &&Descriptor| match manifest.platform() {
-        Some(platform) => platform.os() == os && platform.architecture() == arch,
-        // An index of one image, as archives have it, often says nothing.
-        None => index.manifests().len() == 1,
-    };
-    index.manifests().iter().find(fits).ok_or_else(|| {
-        let others = index.manifests().iter().filter_map(|manifest| manifest.platform().as_ref());
-        let others = others.filter(|platform| !matches!(platform.os(), Os::Other(_)));
-        let others: Vec<_> =
-            others.map(|platform| format!("{}/{}", platform.os(), platform.architecture())).collect();
-        if others.is_empty() {
-            format!("no manifest for platform {os}/{arch}")
-        } else {
-            format!("no manifest for platform {os}/{arch} (available: {})", others.join(", "))
-        }
-    })
+/// Whether a descriptor of this type names an index.
+pub(super) fn is_index(media_type: &MediaType) -> bool {
+    matches!(media_type, MediaType::ImageIndex) || media_type.to_string() == DOCKER_INDEX
 }
 
 /// The chain ids of an image's layers, lowest first: each names a layer on top of all those below it
@@ -142,10 +123,23 @@ pub(super) fn digest(bytes: &[u8]) -> String {
     digest_of(Sha256::new_with_prefix(bytes))
 }
 
-/// The same of bytes that came one after the other.
+/// The digest of everything that `hash` was given.
 pub(super) fn digest_of(hash: Sha256) -> String {
-    hash.finalize().iter().fold("sha256:".to_owned(), |mut text, byte| {
-        // A string takes everything.
+    format_digest("sha256", &hash.finalize())
+}
+
+/// The digest of `bytes` by the algorithm of the digest `other`. The default is SHA-256.
+pub(super) fn digest_like(other: &str, bytes: &[u8]) -> String {
+    match other.split_once(':') {
+        Some(("sha384", _)) => format_digest("sha384", &Sha384::digest(bytes)),
+        Some(("sha512", _)) => format_digest("sha512", &Sha512::digest(bytes)),
+        _ => digest(bytes),
+    }
+}
+
+fn format_digest(algorithm: &str, hash: &[u8]) -> String {
+    hash.iter().fold(format!("{algorithm}:"), |mut text, byte| {
+        // Writing to a string cannot fail.
         let _ = write!(text, "{byte:02x}");
         text
     })
@@ -157,45 +151,13 @@ mod tests {
 
     use super::*;
 
-    fn descriptor(byte: &str, platform: Option<(&str, &str)>) -> serde_json::Value {
-        let mut value = json!({
+    fn descriptor(byte: &str) -> serde_json::Value {
+        json!({
             "mediaType": "application/vnd.oci.image.manifest.v1+json",
             "digest": format!("sha256:{}", byte.repeat(32)), "size": 1,
-        });
-        if let Some((os, architecture)) = platform {
-            value["platform"] = json!({"os": os, "architecture": architecture});
-        }
-        value
+        })
     }
 
-    fn index(manifests: &[serde_json::Value]) -> ImageIndex {
-        let text = json!({"schemaVersion": 2, "manifests": manifests}).to_string();
-        match Document::parse(text.as_bytes()).unwrap() {
-            Document::Index(index) => index,
-            Document::Manifest(_) => panic!("it has manifests"),
-        }
-    }
-
-    #[test]
-    fn the_platform_of_this_machine_is_chosen() {
-        let many = index(&[
-            descriptor("aa", Some(("windows", "amd64"))),
-            descriptor("bb", Some(("linux", "arm64"))),
-            descriptor("cc", Some(("linux", "amd64"))),
-            descriptor("dd", Some(("unknown", "unknown"))),
-        ]);
-        let chosen = choose_for(&many, &Os::Linux, &Arch::Amd64).unwrap();
-        assert!(chosen.digest().to_string().starts_with("sha256:cc"));
-        let missing = choose_for(&many, &Os::Linux, &Arch::RISCV64).unwrap_err();
-        assert_eq!(
-            missing,
-            "no manifest for platform linux/riscv64 (available: windows/amd64, linux/arm64, linux/amd64)"
-        );
-        assert!(choose(&index(&[descriptor("aa", None)])).is_ok());
-        assert!(choose(&index(&[descriptor("aa", None), descriptor("bb", None)])).is_err());
-    }
-
-    /// The first two are of the specification's own example of how they hang together.
     #[test]
     fn a_chain_id_hashes_the_one_below_and_the_layer() {
         let config: ImageConfiguration = serde_json::from_value(json!({
@@ -212,8 +174,8 @@ mod tests {
     #[test]
     fn labels_lead_to_all_that_is_referred_to() {
         let manifest = json!({
-            "schemaVersion": 2, "config": descriptor("aa", None),
-            "layers": [descriptor("bb", None), descriptor("cc", None)],
+            "schemaVersion": 2, "config": descriptor("aa"),
+            "layers": [descriptor("bb"), descriptor("cc")],
         });
         let labels = Document::parse(manifest.to_string().as_bytes()).unwrap().labels();
         let mut labels: Vec<_> = labels.iter().map(|(key, value)| format!("{key} {}", &value[..9])).collect();

@@ -1,14 +1,13 @@
-//! Images: what containerd has of them, brought there from registries and archives, and unpacked.
+//! Pulls, imports and unpacks images into containerd.
 //!
-//! [`Images::ensure`] is what runtimes call. An image that is there is used as it is: nobody asks a registry for a newer one.
-//! One that is missing is pulled once, however many wait for it; what stops it reaches just them.
+//! Runtimes call [`Images::ensure`]. An image that is present is used without contacting its registry. A missing image
+//! is pulled once for all callers, and a failure affects only them.
 //!
 //! Architecture invariants:
-//! - containerd is the only memory. What it has is asked for each time, so that other programs may add and remove images.
-//! - Nothing that containerd's collector may take is relied on: a lease keeps what is not named yet, and labels what is.
+//! - containerd holds all state. It is queried each time, so other programs may add and remove images.
+//! - Content is always protected from garbage collection: by a lease until it has a name, and then by labels.
 
 mod archive;
-mod credentials;
 mod disk_space;
 mod download_limits;
 mod error;
@@ -19,12 +18,15 @@ mod listed;
 mod manifest;
 mod name;
 mod pin;
+mod platform;
 mod progress;
 mod pull;
 mod registry;
 mod resolve;
 mod single_flight;
 mod store;
+#[cfg(test)]
+mod tests;
 mod writer;
 
 use std::collections::HashMap;
@@ -34,26 +36,29 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use containerd_api::Client;
+use containerd_api::types::Descriptor;
 use jiff::SignedDuration;
 use oci_spec::image::ImageConfiguration;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
+use tracing::Instrument;
 
-use self::disk_space::DiskSpace;
+use self::disk_space::{DiskSpace, Reservation};
 use self::download_limits::DownloadLimits;
 use self::layers::UnpackError;
 use self::pull::Pull;
+use self::registry::Registry;
 use self::resolve::Resolved;
 use self::single_flight::SingleFlight;
-use self::store::{PULLED, Store};
+use self::store::{Lease, PULLED, Store};
 
 pub use error::{ContainerdFault, ImageError};
 pub use heartbeat_list::ImageList;
-pub(crate) use layers::prepare_snapshot;
+pub(crate) use layers::{UNPACK, prepare_snapshot};
 pub use listed::ListedImage;
 pub use name::ImageName;
 pub use progress::{Progress, Stage};
-pub use registry::RegistryConfig;
+pub use registry::{InvalidMirror, Mirror, RegistryConfig};
 pub(crate) use store::containers;
 
 /// The namespace of containerd in which all of Sandkeeper's images and containers are.
@@ -67,11 +72,11 @@ pub const DEFAULT_PULL_DEADLINE: Duration = Duration::from_secs(15 * 60);
 
 /// How many images are unpacked at once: it is work for disk and CPU, which sandboxes want too.
 const UNPACKING: usize = 2;
-/// How long what has come of a pull that broke off is kept for the next attempt.
+/// How long the data of an interrupted pull is kept for the next attempt.
 const KEPT_FOR: SignedDuration = SignedDuration::from_hours(1);
-/// How long it is kept while a pull without a deadline goes on: containerd has to be told a time.
+/// The lease time of a pull without a deadline.
 const LONGEST_PULL: Duration = Duration::from_secs(24 * 60 * 60);
-/// How often a pull says in the log how far it is.
+/// How often a pull logs its progress.
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Settings of [`Images`].
@@ -79,7 +84,7 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 pub struct ImagesConfig {
     /// Which of containerd's snapshotters has the root file systems.
     pub snapshotter: String,
-    /// How registries are spoken to.
+    /// Access to registries.
     pub registries: RegistryConfig,
     /// How long a pull may take; `None`: as long as it brings something.
     pub pull_deadline: Option<Duration>,
@@ -224,15 +229,7 @@ impl Inner {
     ) -> Result<Arc<Image>, ImageError> {
         // If this breaks off, the lease keeps what has come for the next attempt.
         let (store, lease) = self.store.leased(lease_time(self.config.pull_deadline)).await?;
-        let pull = Pull {
-            images: self,
-            store: &store,
-            lease: &lease,
-            name,
-            progress,
-            download_limit: &self.downloads.of(name.registry()),
-        };
-        let pulled = pull.run().await;
+        let pulled = self.download(&store, &lease, name, progress).await;
         if let Err(error @ ImageError::NoRoom { .. }) = pulled {
             // Nothing has come, and what this holds of other images would be in the way of the next one.
             lease.end().await;
@@ -247,6 +244,34 @@ impl Inner {
         store.name(&name.to_string(), &target, labels).await?;
         lease.end().await;
         Ok(resolved.image(name))
+    }
+
+    /// Downloads the image from the first mirror that can provide it, or else from its registry.
+    async fn download(
+        &self,
+        store: &Store,
+        lease: &Lease,
+        name: &ImageName,
+        progress: &Progress,
+    ) -> Result<(Descriptor, Reservation), ImageError> {
+        let from = |registry: Registry| async move {
+            let (registry, download_limit) = (&registry, &self.downloads.of(registry.host()));
+            let pull = Pull { images: self, store, lease, name, registry, progress, download_limit };
+            pull.run().instrument(tracing::warn_span!("pull", image = %name)).await
+        };
+        let mut failures = Vec::new();
+        for mirror in Registry::mirrors(name, &self.config.registries) {
+            let host = mirror.host().to_owned();
+            let mut pulled = from(mirror).await;
+            let Some(why) = pulled.as_mut().err().and_then(ImageError::source_failure) else { return pulled };
+            tracing::warn!(image = %name, mirror = host, why = %why, "cannot pull from a mirror; trying the next source");
+            failures.push(format!(" (mirror {host} also failed: {why})"));
+        }
+        let mut pulled = from(Registry::origin(name, &self.config.registries)).await;
+        if let Some(why) = pulled.as_mut().err().and_then(ImageError::source_failure) {
+            why.extend(failures);
+        }
+        pulled
     }
 
     async fn unpack(
@@ -271,13 +296,13 @@ impl Inner {
     }
 }
 
-/// How long what a pull brings has to be kept by a lease.
+/// The duration of a pull's lease.
 fn lease_time(deadline: Option<Duration>) -> SignedDuration {
     let longest = SignedDuration::try_from(deadline.unwrap_or(LONGEST_PULL)).unwrap_or(SignedDuration::MAX);
     longest.saturating_add(KEPT_FOR)
 }
 
-/// Says in the log how far it is, for ever.
+/// Logs the progress until it is dropped.
 async fn report(name: &ImageName, progress: &Progress) -> Infallible {
     let stage = progress.subscribe();
     loop {

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use backon::{BackoffBuilder, ExponentialBackoff, ExponentialBuilder};
 use containerd_api::types::Descriptor;
 use futures::{StreamExt, TryStreamExt, stream};
 use oci_spec::image::Descriptor as Blob;
@@ -11,22 +10,16 @@ use tokio::time::Instant;
 use uuid::Uuid;
 
 use super::disk_space::Reservation;
-use super::manifest::{self, Document};
+use super::manifest::Document;
+use super::platform::{Machine, Search};
 use super::registry::{Registry, RegistryError};
 use super::resolve;
 use super::store::{Lease, Store};
 use super::writer::{Committed, Expected, Opened, Writer};
 use super::{ContainerdFault, ImageError, ImageName, Inner, Progress, Stage};
 
-/// The most consecutive attempts without progress. With backoff, a registry that refuses connections gets about ten
-/// seconds.
-const ATTEMPTS: usize = 6;
-const FIRST_PAUSE: Duration = Duration::from_millis(200);
-const LONGEST_PAUSE: Duration = Duration::from_secs(5);
 /// The most digest mismatches of one blob. The first may be a network error.
 const MISMATCHES: usize = 2;
-/// How many authorization failures count as final.
-const MAX_UNAUTHORIZED: usize = 3;
 /// The polling interval while another program writes a blob that this pull needs.
 const BUSY_PAUSE: Duration = Duration::from_millis(300);
 /// How long that blob may stop growing before this pull downloads it too. The other program may be suspended.
@@ -42,6 +35,8 @@ pub(super) struct Pull<'a> {
     /// Protects the downloads from garbage collection.
     pub(super) lease: &'a Lease,
     pub(super) name: &'a ImageName,
+    /// The image's registry, or a mirror.
+    pub(super) registry: &'a Registry,
     pub(super) progress: &'a Progress,
     /// The registry's download limit.
     pub(super) download_limit: &'a Semaphore,
@@ -73,61 +68,23 @@ fn expected(blob: &Blob) -> Expected {
     Expected { digest: blob.digest().to_string(), size: blob.size() }
 }
 
-/// The remaining retries of one request.
-struct Retries {
-    pauses: ExponentialBackoff,
-    /// The number of authorization failures so far.
-    unauthorized: usize,
-}
-
-impl Retries {
-    fn new() -> Self {
-        let pauses = ExponentialBuilder::default()
-            .with_jitter()
-            .with_min_delay(FIRST_PAUSE)
-            .with_max_delay(LONGEST_PAUSE)
-            .with_max_times(ATTEMPTS - 1);
-        Self { pauses: pauses.build(), unauthorized: 0 }
-    }
-
-    /// The reason for and delay before the next attempt, or the final error.
-    fn after(&mut self, registry_error: RegistryError) -> Result<(String, Duration), RegistryError> {
-        if matches!(registry_error, RegistryError::Unauthorized(_)) {
-            self.unauthorized += 1;
-        }
-        match registry_error {
-            RegistryError::Transient(why) | RegistryError::Unauthorized(why)
-                if self.unauthorized < MAX_UNAUTHORIZED =>
-            {
-                self.pauses.next().map(|pause| (why.clone(), pause)).ok_or(RegistryError::Transient(why))
-            }
-            registry_error => Err(registry_error),
-        }
-    }
-}
-
 impl Pull<'_> {
     /// Downloads what this host's platform needs of the image. Returns its descriptor, and the reservation for its
     /// unpacked files.
     pub(super) async fn run(&self) -> Result<(Descriptor, Reservation), ImageError> {
         self.progress.set(Stage::Resolving);
-        let registry = Registry::new(self.name, &self.images.config.registries).await;
-        let registry = registry.map_err(|registry_error| self.gives_up(registry_error))?;
-        let (target, document) = self.document(&registry, self.name).await?;
-        let manifest = match document {
-            Document::Manifest(manifest) => manifest,
-            Document::Index(index) => {
-                let chosen = manifest::choose(&index).map_err(|why| self.unusable(why))?;
-                let pinned = self.name.pinned(chosen.digest().as_ref());
-                match self.document(&registry, &pinned).await?.1 {
-                    Document::Manifest(manifest) => manifest,
-                    Document::Index(_) => {
-                        return Err(self.unusable("nested image indexes are not supported".to_owned()));
-                    }
-                }
+        let (target, mut document) = self.document(None).await?;
+        let mut search = Search::new(Machine::this());
+        let manifest = loop {
+            if let Some(manifest) = search.visit(document).map_err(|why| self.unusable(why))? {
+                break manifest;
             }
+            let digest = search.next().map_err(|why| self.unusable(why))?;
+            document = self.document(Some(&digest)).await?.1;
         };
-        self.keep_layers(&registry, &target, manifest.config()).await?;
+        // The cache may have another variant, from an archive that lacked this one.
+        self.images.known.lock().remove(&target.digest);
+        self.keep_layers(&target, manifest.config()).await?;
         let blobs: Vec<_> = [manifest.config()].into_iter().chain(manifest.layers()).collect();
         // Sizes from a registry are untrusted.
         let mut missing = 0_u64;
@@ -141,7 +98,7 @@ impl Pull<'_> {
         self.progress.set(Stage::Fetching { done: 0, total });
         let mut fetches = Vec::new();
         for blob in &blobs {
-            fetches.push(self.blob(&registry, expected(blob)));
+            fetches.push(self.blob(expected(blob)));
         }
         stream::iter(fetches).buffer_unordered(BLOBS_AT_ONCE).try_collect::<()>().await?;
         reservation.fetched(missing);
@@ -150,14 +107,9 @@ impl Pull<'_> {
 
     /// Adds layers that are already unpacked to the lease. They may be shared with an image that is removed to free
     /// space.
-    async fn keep_layers(
-        &self,
-        registry: &Registry,
-        target: &Descriptor,
-        config: &Blob,
-    ) -> Result<(), ImageError> {
+    async fn keep_layers(&self, target: &Descriptor, config: &Blob) -> Result<(), ImageError> {
         resolve::check_configuration(config.size()).map_err(|why| self.unusable(why))?;
-        self.blob(registry, expected(config)).await?;
+        self.blob(expected(config)).await?;
         let Some(image) = self.images.read(self.name, &target.digest).await? else { return Ok(()) };
         for layer in image.layers.iter().rev() {
             if self.store.is_unpacked(&layer.chain_id).await?
@@ -169,41 +121,31 @@ impl Pull<'_> {
         Ok(())
     }
 
-    /// Downloads and stores an index or manifest.
-    async fn document(
-        &self,
-        registry: &Registry,
-        name: &ImageName,
-    ) -> Result<(Descriptor, Document), ImageError> {
-        let mut retries = Retries::new();
-        let (bytes, digest) = loop {
-            match registry.document(name).await {
-                Ok(found) => break found,
-                Err(registry_error) => self.pause(retries.after(registry_error)).await?,
-            }
-        };
+    /// Downloads and stores the index or manifest with `digest`, or else the image's own.
+    async fn document(&self, digest: Option<&str>) -> Result<(Descriptor, Document), ImageError> {
+        let (bytes, digest) = self.registry.document(digest).await.map_err(|error| self.gives_up(error))?;
         let document = Document::parse(&bytes).map_err(|why| self.unusable(why))?;
         let target = self.store.keep(&document, &digest, &bytes).await?;
         Ok((target, document))
     }
 
     /// Downloads a blob, retrying for as long as attempts make progress.
-    async fn blob(&self, registry: &Registry, expected: Expected) -> Result<(), ImageError> {
-        let mut retries = Retries::new();
+    async fn blob(&self, expected: Expected) -> Result<(), ImageError> {
+        let mut retries = self.registry.retries();
         let mut mismatches = 0;
         let mut furthest = 0;
         // Pulls from one registry resume each other's partial blobs. A slow registry must not block the others.
-        let mut reference = format!("sandkeeper-{}-{}", self.name.registry(), expected.digest);
+        let mut reference = format!("sandkeeper-{}-{}", self.registry.host(), expected.digest);
         // Since when the other writer has been stalled, and at which offset.
         let mut standstill: Option<(Instant, i64)> = None;
         loop {
             let before = furthest;
-            let stop = match self.attempt(registry, &expected, &reference, &mut furthest).await {
+            let stop = match self.attempt(&expected, &reference, &mut furthest).await {
                 Ok(()) => return Ok(()),
                 Err(stop) => stop,
             };
             if furthest > before {
-                retries = Retries::new();
+                retries = self.registry.retries();
             }
             let registry_error = match stop {
                 AttemptError::Busy => {
@@ -226,7 +168,7 @@ impl Pull<'_> {
                     mismatches += 1;
                     let why = format!(
                         "{} sent content that does not match digest {}: {why}",
-                        self.name.registry(),
+                        self.registry.host(),
                         expected.digest
                     );
                     if mismatches == MISMATCHES {
@@ -236,14 +178,13 @@ impl Pull<'_> {
                     }
                 }
             };
-            self.pause(retries.after(registry_error)).await?;
+            retries.wait(registry_error).await.map_err(|error| self.gives_up(error))?;
         }
     }
 
     /// Downloads the rest of a blob. `furthest` is the highest offset reached so far.
     async fn attempt(
         &self,
-        registry: &Registry,
         expected: &Expected,
         reference: &str,
         furthest: &mut u64,
@@ -259,7 +200,7 @@ impl Pull<'_> {
         };
         self.count(writer.offset(), furthest);
         if writer.offset() < expected.size {
-            let mut pieces = registry.blob(&expected.digest, writer.offset()).await?;
+            let mut pieces = self.registry.blob(&expected.digest, writer.offset()).await?;
             if !pieces.continued {
                 writer.restart();
             }
@@ -268,9 +209,7 @@ impl Pull<'_> {
                     Ok(piece) => piece,
                     Err(error) => {
                         writer.flush().await?;
-                        let why =
-                            format!("the download from {} was interrupted: {error}", self.name.registry());
-                        return Err(RegistryError::Transient(why).into());
+                        return Err(error.into());
                     }
                 };
                 writer.write(&piece).await?;
@@ -281,7 +220,7 @@ impl Pull<'_> {
             }
             if writer.offset() < expected.size {
                 writer.flush().await?;
-                let why = format!("{} closed the connection in the middle of a layer", self.name.registry());
+                let why = format!("{} closed the connection in the middle of a layer", self.registry.host());
                 return Err(RegistryError::Transient(why).into());
             }
         }
@@ -299,14 +238,6 @@ impl Pull<'_> {
         *furthest = offset.max(*furthest);
     }
 
-    /// Waits for the next attempt, or returns the final error.
-    async fn pause(&self, next: Result<(String, Duration), RegistryError>) -> Result<(), ImageError> {
-        let (why, pause) = next.map_err(|registry_error| self.gives_up(registry_error))?;
-        tracing::warn!(image = %self.name, why, "retrying the pull in {pause:?}");
-        tokio::time::sleep(pause).await;
-        Ok(())
-    }
-
     fn unusable(&self, why: String) -> ImageError {
         ImageError::Unusable { name: self.name.to_string(), why }
     }
@@ -316,32 +247,9 @@ impl Pull<'_> {
         match registry_error {
             RegistryError::Permanent(why) => ImageError::Refused { name, why },
             RegistryError::Unauthorized(why) => ImageError::NoAccess { name, why },
-            RegistryError::Transient(why) | RegistryError::Local(why) => {
+            RegistryError::Transient(why) | RegistryError::Throttled(why, _) | RegistryError::Local(why) => {
                 ImageError::Interrupted { name, why }
             }
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn who_is_turned_away_asks_again_before_it_gives_up() {
-        let unauthorized = || RegistryError::Unauthorized("wants a login".to_owned());
-        let mut retries = Retries::new();
-        for _ in 1..MAX_UNAUTHORIZED {
-            assert!(retries.after(unauthorized()).is_ok());
-        }
-        assert!(matches!(retries.after(unauthorized()), Err(RegistryError::Unauthorized(_))));
-        let passing = || RegistryError::Transient("no connection".to_owned());
-        let mut retries = Retries::new();
-        for _ in 1..ATTEMPTS {
-            assert!(retries.after(passing()).is_ok());
-        }
-        assert!(matches!(retries.after(passing()), Err(RegistryError::Transient(_))));
-        assert!(Retries::new().after(RegistryError::Permanent("no such image".to_owned())).is_err());
-        assert!(Retries::new().after(RegistryError::Local("no such machine".to_owned())).is_err());
     }
 }

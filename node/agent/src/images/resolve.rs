@@ -1,21 +1,21 @@
-//! What a name stands for, as far as containerd has it.
+//! Resolves an image's name to its configuration and layers in containerd.
 
 use std::sync::Arc;
 
 use containerd_api::types::Descriptor;
-use oci_spec::image::ImageConfiguration;
+use oci_spec::image::{ImageConfiguration, ImageManifest};
 
 use super::layers::Layer;
 use super::manifest::{self, Document};
+use super::platform::{Machine, Search};
 use super::store::Store;
 use super::{ContainerdFault, Image, ImageError, ImageName, Inner};
 
 /// How many images are remembered. Reading one again takes a millisecond.
 const REMEMBERED: usize = 256;
-/// The largest configuration that is used, bytes. Real ones have some ten thousand; of environment and arguments together Linux gives a
-/// program two million.
+/// The largest configuration that is used, in bytes. Typical ones have about 10 KiB.
 const MAX_CONFIGURATION: u64 = 1 << 20;
-/// More than can be mounted over one another (docker: 127). They are remembered, and a stranger may have listed thousands.
+/// The most layers of an image. This is more than overlayfs can mount, and bounds the memory of the cache.
 const MAX_LAYERS: usize = 512;
 
 /// An image of this machine's platform, of which containerd has at least the documents.
@@ -90,24 +90,35 @@ impl Inner {
         Ok(Some(resolved))
     }
 
+    /// The first manifest for this machine that containerd has. An archive often contains one platform of many.
+    async fn read_manifest(
+        &self,
+        name: &ImageName,
+        digest: &str,
+    ) -> Result<Option<ImageManifest>, ImageError> {
+        let unusable = |why: String| ImageError::Unusable { name: name.to_string(), why };
+        let (mut search, mut digest, mut incomplete) =
+            (Search::new(Machine::this()), digest.to_owned(), false);
+        loop {
+            if let Some(bytes) = self.store.document(&digest).await? {
+                let found = Document::parse(&bytes).and_then(|document| search.visit(document));
+                if let Some(manifest) = found.map_err(unusable)? {
+                    return Ok(Some(manifest));
+                }
+            } else {
+                incomplete = true;
+            }
+            digest = match search.next() {
+                Ok(next) => next,
+                Err(_) if incomplete => return Ok(None),
+                Err(why) => return Err(unusable(why)),
+            };
+        }
+    }
+
     async fn read_documents(&self, name: &ImageName, digest: &str) -> Result<Option<Resolved>, ImageError> {
         let unusable = |why: String| ImageError::Unusable { name: name.to_string(), why };
-        let Some(bytes) = self.store.document(digest).await? else { return Ok(None) };
-        let manifest = match Document::parse(&bytes).map_err(unusable)? {
-            Document::Manifest(manifest) => manifest,
-            Document::Index(index) => {
-                let chosen = manifest::choose(&index).map_err(unusable)?;
-                let Some(bytes) = self.store.document(chosen.digest().as_ref()).await? else {
-                    return Ok(None);
-                };
-                match Document::parse(&bytes).map_err(unusable)? {
-                    Document::Manifest(manifest) => manifest,
-                    Document::Index(_) => {
-                        return Err(unusable("nested image indexes are not supported".to_owned()));
-                    }
-                }
-            }
-        };
+        let Some(manifest) = self.read_manifest(name, digest).await? else { return Ok(None) };
         let config_digest = manifest.config().digest().to_string();
         let Some(config) = self.store.document(&config_digest).await? else { return Ok(None) };
         check_configuration(config.len() as u64).map_err(unusable)?;

@@ -19,11 +19,8 @@ use tonic::{Code, Status};
 use uuid::Uuid;
 
 use super::ContainerdFault;
-use super::manifest::Document;
+use super::manifest::{Document, MAX_DOCUMENT};
 use super::writer::{Committed, Expected, Opened, Writer};
-
-/// The largest index, manifest or configuration that is read. The largest that registries take is 4 MiB.
-pub(super) const MAX_DOCUMENT: i64 = 8 * 1024 * 1024;
 
 /// The label of a name that was pulled because a sandbox wanted it, and not because a person did. It may go again.
 /// (containerd keeps no label without a value.)
@@ -124,7 +121,7 @@ impl Store {
     /// A small blob; `None` if it is not there.
     pub(super) async fn document(&self, digest: &str) -> Result<Option<Vec<u8>>, ContainerdFault> {
         let failed = || ContainerdFault::of("read a manifest");
-        let request = ReadContentRequest { digest: digest.to_owned(), offset: 0, size: MAX_DOCUMENT };
+        let request = ReadContentRequest { digest: digest.to_owned(), offset: 0, size: MAX_DOCUMENT as i64 };
         let Some(mut pieces) = found(self.client.content().read(request).await).map_err(failed())? else {
             return Ok(None);
         };

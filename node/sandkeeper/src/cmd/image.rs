@@ -6,7 +6,8 @@ use std::path::{Path, PathBuf};
 use anyhow::{Error, anyhow};
 use clap::{Args, Subcommand};
 use sandkeeper_agent::images::{
-    DEFAULT_SOCKET, Image, ImageError, Images, ImagesConfig, ListedImage, Progress, RegistryConfig, Stage,
+    DEFAULT_SOCKET, Image, ImageError, Images, ImagesConfig, ListedImage, Mirror, Progress, RegistryConfig,
+    Stage,
 };
 use serde::Serialize;
 
@@ -113,6 +114,20 @@ pub struct RegistryArgs {
         hide_env_values = true
     )]
     pub plain_http: Vec<Entry<String>>,
+    /// Mirror to try before a registry, such as docker.io=mirror.example.com; repeatable
+    #[arg(
+        long = "registry-mirror",
+        env = "SANDKEEPER_REGISTRY_MIRRORS",
+        value_name = "REGISTRY=MIRROR",
+        value_parser = parse::entry(mirror),
+        value_delimiter = ',',
+        hide_env_values = true
+    )]
+    pub registry_mirrors: Vec<Entry<Mirror>>,
+}
+
+fn mirror(text: &str) -> Result<Mirror, String> {
+    text.parse::<Mirror>().map_err(|error| error.to_string())
 }
 
 impl RegistryArgs {
@@ -120,6 +135,7 @@ impl RegistryArgs {
     pub fn fill_from(&mut self, file: &mut SettingsFile) {
         file.path(&mut self.registry_config, "registry_config");
         file.list(&mut self.plain_http, "plain_http", parse::registry);
+        file.list(&mut self.registry_mirrors, "registry_mirrors", mirror);
     }
 
     /// The configuration that these settings describe.
@@ -127,6 +143,7 @@ impl RegistryArgs {
         RegistryConfig {
             credentials: self.registry_config,
             plain_http: self.plain_http.into_iter().flatten().collect(),
+            mirrors: self.registry_mirrors.into_iter().flatten().collect(),
         }
     }
 }

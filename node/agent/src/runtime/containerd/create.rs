@@ -1,4 +1,4 @@
-//! The start of a container. What can be done side by side is: containerd makes the container while its network is made and its guard starts.
+//! Starts a container. containerd creates it while its network is set up and its guard starts.
 
 use std::fs::{self, File, OpenOptions};
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, lchown};
@@ -18,11 +18,11 @@ use tonic::Code;
 
 use super::inputs::{self, Inputs};
 use super::spec::{Parts, oci_spec};
-use super::start_error::{DISK_FULL, StartError};
+use super::start_error::{CREATE, StartError};
 use super::user::{self, User};
 use super::{
-    CreateError, RUNC, RuntimeFault, Shared, call, mount_visibility, record, remove, stop_signal,
-    wait_for_containerd,
+    CreateError, RUNC, RuntimeFault, Shared, architecture, call, mount_visibility, record, remove,
+    stop_signal, wait_for_containerd,
 };
 use crate::blocking::blocking;
 use crate::causes::with_causes;
@@ -35,20 +35,16 @@ use crate::shim::{self, GuardSpec, Instructions, TaskRecord};
 use crate::spec::{NetworkMode, SandboxSpec, VolumeKind};
 use crate::table::Order;
 
-/// What containerd knows the spec by.
+/// The type URL of an OCI runtime spec.
 const SPEC_TYPE: &str = "types.containerd.io/opencontainers/runtime-spec/1/Spec";
-/// What containerd is asked for, as its faults say it.
+/// The action in the errors of a start.
 const START: &str = "start the container";
 /// The container's /etc/hosts, in its directory.
 const HOSTS: &str = "hosts";
 /// Keeps a snapshot from the garbage collector before its container is there.
 const KEEP: &str = "containerd.io/gc.root";
 
-/// What runc says when a helper of its own has ended too early. Seen once in some hundred starts on a machine that was busy with as many
-/// others.
-const HELPER_DIED: &str = "can't get final child's PID from pipe";
-
-/// How often a start is begun that breaks off: it may be the start that containerd can't stand.
+/// The most attempts at an interrupted start. The start itself may be what crashes containerd.
 const STARTS: u32 = 3;
 
 pub(super) async fn create(shared: &Arc<Shared>, order: Order) -> Result<(), CreateError> {
@@ -59,7 +55,7 @@ pub(super) async fn create(shared: &Arc<Shared>, order: Order) -> Result<(), Cre
         begun += 1;
         let starting = Box::pin(start(shared, &order, instructions.clone()));
         let Err(start_error) = shared.cgroup_lock.primed_for(starting).await else { return Ok(()) };
-        // Whatever came into being is taken away again, so that "nothing is left" is true.
+        // A failed start leaves nothing behind.
         shared.guards.dismiss(id).await?;
         let wanted = match &start_error {
             StartError::Permanent(_) | StartError::Here(_) => false,
@@ -84,7 +80,7 @@ pub(super) async fn create(shared: &Arc<Shared>, order: Order) -> Result<(), Cre
     }
 }
 
-/// Takes away what is left of a start that has broken off. If containerd goes away meanwhile, once it is back.
+/// Removes the remains of a failed start. If containerd is down, this waits for it.
 async fn clear(shared: &Arc<Shared>, id: &str) -> Result<(), RuntimeFault> {
     for _ in 1..STARTS {
         match remove::clear(shared, id).await {
@@ -115,13 +111,15 @@ async fn start(shared: &Arc<Shared>, order: &Order, instructions: Instructions) 
         making.await?
     };
     attach_guard(shared, &id, pid, &mut guard).await.map_err(StartError::Here)?;
-    // To bring the image may have taken longer than the lease lasts.
+    // The pull may have outlasted the lease.
     shared.guards.check_again(&instructions).map_err(|over| StartError::Here(with_causes(&over)))?;
     // From now on containerd's shim and the guard hold the two ends.
     drop(output);
     let request = StartRequest { container_id: id.clone(), ..StartRequest::default() };
     let mut tasks = shared.client.tasks();
-    call(START, tasks.start(request)).await.map_err(|fault| classify(fault, &order.spec))?;
+    call(START, tasks.start(request))
+        .await
+        .map_err(|fault| StartError::of_task(&fault, &order.spec.image))?;
     shared.labelled().insert(id.clone(), order.expires_at);
     guard.watch(shared, &id, instructions).map_err(StartError::Here)
 }
@@ -148,9 +146,11 @@ async fn make(shared: &Arc<Shared>, order: &Order, instructions: &Instructions) 
     let mut guard = guard.map_err(StartError::Here)?;
     // Whatever fails from here on: the guard has said who it is, and can be dismissed.
     guard.wait_for("ready").await.map_err(StartError::Here)?;
+    let rootfs = rootfs?;
+    architecture::check(&inputs.image, &rootfs).await?;
     let rootfs = match &inputs.disk {
-        Some(disk) => disk.overlay(rootfs?)?,
-        None => rootfs?,
+        Some(disk) => disk.overlay(rootfs).map_err(StartError::Here)?,
+        None => rootfs,
     };
     Ok(Made { output, guard, rootfs })
 }
@@ -176,11 +176,11 @@ async fn make_task(
         Ok(task) => Ok(task.pid),
         Err(fault) => {
             let responded = !fault.unanswered;
-            Err(match (classify(fault, &order.spec), &attached.namespace) {
+            Err(match (StartError::of_task(&fault, &order.spec.image), &attached.namespace) {
                 (StartError::Transient(reason), Some(network)) if responded => {
                     let hidden_network =
                         mount_visibility::hidden_network(&shared.config.address, network).await;
-                    hidden_network.map_or(StartError::Transient(reason), StartError::Permanent)
+                    hidden_network.map_or(StartError::Transient(reason), StartError::Here)
                 }
                 (start_error, _) => start_error,
             })
@@ -260,7 +260,7 @@ pub(super) fn guard_spec(shared: &Shared, id: &str, stop_signal: i32) -> GuardSp
     }
 }
 
-/// Has containerd prepare the root file system and take down the container. Says how the file system is mounted.
+/// Prepares the root file system and records the container. Returns the mounts of the file system.
 async fn make_container(
     shared: &Arc<Shared>,
     order: &Order,
@@ -335,7 +335,7 @@ async fn prepare(shared: &Shared, order: &Order, image: &Image) -> Result<Vec<Mo
 
 async fn record_container(shared: &Shared, container: Container) -> Result<(), ContainerdFault> {
     let request = CreateContainerRequest { container: Some(container) };
-    let response = call("create a container", shared.client.containers().create(request)).await;
+    let response = call(CREATE, shared.client.containers().create(request)).await;
     response.map(drop)
 }
 
@@ -390,52 +390,9 @@ fn container_runtime(runtime: &str) -> ContainerRuntime {
     ContainerRuntime { name: RUNC.to_owned(), options: Some(options) }
 }
 
-/// Why a container did not start, for who asked for it. runc says first what it was doing, and last what went wrong.
-fn classify(fault: ContainerdFault, spec: &SandboxSpec) -> StartError {
-    let message = fault.message.trim_end_matches(": unknown");
-    let cause = ["unable to start container process: ", "OCI runtime create failed: "]
-        .iter()
-        .find_map(|intro| message.split_once(intro).map(|(_, cause)| cause));
-    match cause {
-        Some(cause) if cause.contains(HELPER_DIED) => StartError::Transient(cause.to_owned()),
-        Some(cause) if cause.contains(DISK_FULL) => StartError::Here(cause.to_owned()),
-        Some(cause)
-            if cause.contains("executable file not found")
-                || (cause.contains("no such file") && !cause.contains("error mounting")) =>
-        {
-            StartError::Permanent(format!("program not found in image {}: {cause}", spec.image))
-        }
-        Some(cause) => StartError::Permanent(format!("cannot start the container: {cause}")),
-        None => fault.into(),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_failed_start_says_what_is_wrong_with_the_command() {
-        let said = |message: &str| {
-            let spec = SandboxSpec { image: "busybox".to_owned(), ..SandboxSpec::default() };
-            match classify(ContainerdFault::of(START)(tonic::Status::unknown(message)), &spec) {
-                StartError::Permanent(reason) => reason,
-                start_error => panic!("it is its own fault: {start_error:?}"),
-            }
-        };
-        assert_eq!(
-            said(
-                "failed to create shim task: OCI runtime create failed: runc create failed: unable to start container \
-                 process: exec: \"serve\": executable file not found in $PATH: unknown"
-            ),
-            "program not found in image busybox: exec: \"serve\": executable file not found in $PATH"
-        );
-        assert_eq!(said("connection refused"), "containerd cannot start the container: connection refused");
-        let broke_off = "OCI runtime create failed: runc create failed: unable to start container process: can't get final child's \
-                         PID from pipe: EOF: unknown";
-        let fault = ContainerdFault::of(START)(tonic::Status::unknown(broke_off));
-        assert!(matches!(classify(fault, &SandboxSpec::default()), StartError::Transient(_)));
-    }
 
     #[test]
     fn a_class_is_a_shim_or_a_program() {

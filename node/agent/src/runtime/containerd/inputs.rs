@@ -118,11 +118,11 @@ mod tests {
     use tonic::Status;
 
     use super::*;
-    use crate::images::{ContainerdFault, ImagesConfig};
+    use crate::images::{ContainerdFault, ImagesConfig, UNPACK};
 
     #[test]
     fn what_is_wrong_with_this_machine_is_not_the_sandboxes_fault() {
-        let fault = |message: &str| ContainerdFault::of("unpack an image")(Status::unknown(message));
+        let fault = |message: &str| ContainerdFault::of(UNPACK)(Status::unknown(message));
         let (name, why) = (|| "busybox".to_owned(), || "because".to_owned());
         let lasting = |error| matches!(start_error(&error), StartError::Permanent(_));
         assert!(lasting(ImageError::Refused { name: name(), why: why() }));

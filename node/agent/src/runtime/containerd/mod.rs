@@ -10,6 +10,7 @@
 //!
 //! Architecture invariant: a container without our labels, or with another agent's, is never touched.
 
+mod architecture;
 mod cgroup_lock;
 mod create;
 mod disk;

@@ -1,22 +1,73 @@
-//! The ways in which the start of a container fails.
+//! Why a container did not start, and whether the sandbox or the host is at fault.
 
 use tonic::Code;
 
-use crate::images::ContainerdFault;
+use crate::images::{ContainerdFault, UNPACK};
 
-/// The part of an error message that indicates a full disk.
-pub(super) const DISK_FULL: &str = "no space left on device";
+/// The action of containerd that stores the sandbox's spec and labels.
+pub(super) const CREATE: &str = "create a container";
 
-/// Why a container did not start, for people.
+/// Errors that mean that the host is exhausted or broken, whatever it was doing.
+const HOST_ERRORS: [&str; 5] = [
+    "no space left on device",
+    "disk quota exceeded",
+    "input/output error",
+    "too many open files",
+    "structure needs cleaning",
+];
+/// Further errors of the host while it unpacks a layer.
+const HOST_UNPACK_ERRORS: [&str; 3] = ["read-only file system", "cannot allocate memory", "failed to mount"];
+/// Steps of runc that depend only on the host and the agent's settings.
+const HOST_STEPS: [&str; 4] =
+    ["unable to apply cgroup configuration", "error setting rlimit", "seccomp", "apparmor"];
+/// What containerd reports if the OCI runtime wrote no log, because it is missing or crashed.
+const NO_RUNTIME_LOG: &str = "unable to retrieve OCI runtime error";
+/// What runc reports if one of its helper processes exits early, which occasionally happens under load.
+const HELPER_DIED: &str = "can't get final child's PID from pipe";
+
+/// Why a container did not start.
 #[derive(Debug)]
 pub(super) enum StartError {
-    /// It would not the next time either.
+    /// The sandbox is at fault, so it would fail on any host.
     Permanent(String),
-    /// This machine is at fault: another one may start it.
+    /// This host is at fault, so another one may succeed.
     Here(String),
-    /// It may the next time: containerd went away in the middle, as it is restarted now and then, or runc broke off before it had
-    /// started anything.
+    /// A retry may succeed: containerd restarted, or runc failed before it started anything.
     Transient(String),
+}
+
+impl StartError {
+    /// Classifies a failure to create or start the process of a container of `image`.
+    pub(super) fn of_task(fault: &ContainerdFault, image: &str) -> Self {
+        let message = fault.message.trim_end_matches(": unknown");
+        // runc reports first what it was doing, and last what went wrong.
+        let cause = ["unable to start container process: ", "OCI runtime create failed: "]
+            .iter()
+            .find_map(|intro| message.split_once(intro).map(|(_, cause)| cause));
+        let Some(cause) = cause else { return fault.into() };
+        if cause.contains(HELPER_DIED) {
+            Self::Transient(cause.to_owned())
+        } else if cause.starts_with(NO_RUNTIME_LOG) {
+            let why = cause.split_once("): ").map_or(cause, |(_, why)| why);
+            Self::Here(format!(
+                "cannot run the container runtime: {why}; check that it is installed on this host"
+            ))
+        } else if contains_any(cause, &HOST_ERRORS)
+            || (contains_any(cause, &HOST_STEPS) && !cause.contains("exec: \""))
+        {
+            Self::Here(format!("cannot start the container: {cause}"))
+        } else if cause.contains("executable file not found")
+            || (cause.contains("no such file") && !cause.contains("error mounting"))
+        {
+            Self::Permanent(format!("program not found in image {image}: {cause}"))
+        } else {
+            Self::Permanent(format!("cannot start the container: {cause}"))
+        }
+    }
+}
+
+fn contains_any(text: &str, parts: &[&str]) -> bool {
+    parts.iter().any(|part| text.contains(part))
 }
 
 impl From<String> for StartError {
@@ -32,14 +83,79 @@ impl From<ContainerdFault> for StartError {
 }
 
 impl From<&ContainerdFault> for StartError {
+    /// A failure of containerd is the host's fault, unless containerd rejects the sandbox's layers or spec.
     fn from(fault: &ContainerdFault) -> Self {
         let reason = fault.to_string();
-        match fault.unanswered {
-            true => Self::Transient(reason),
-            // An earlier generation, of another agent with the same containerd: its time is over, and what is left of it goes now.
-            false if fault.code == Code::AlreadyExists => Self::Transient(reason),
-            false if reason.contains(DISK_FULL) => Self::Here(reason),
-            false => Self::Permanent(reason),
+        // AlreadyExists: another agent of this containerd left an earlier generation, which is removed before the retry.
+        if fault.unanswered || fault.code == Code::AlreadyExists {
+            return Self::Transient(reason);
+        }
+        let is_rejected = match fault.action {
+            UNPACK => !contains_any(&reason, &HOST_ERRORS) && !contains_any(&reason, &HOST_UNPACK_ERRORS),
+            CREATE => fault.code == Code::InvalidArgument,
+            _ => false,
+        };
+        if is_rejected { Self::Permanent(reason) } else { Self::Here(reason) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tonic::Status;
+
+    use super::*;
+
+    fn of_task(message: &str) -> String {
+        let fault = ContainerdFault::of("start the container")(Status::unknown(message));
+        format!("{:?}", StartError::of_task(&fault, "busybox"))
+    }
+
+    #[test]
+    fn runc_errors_are_attributed_to_the_sandbox_or_the_host() {
+        for (cause, expected) in [
+            (
+                r#"exec: "seccomp": executable file not found in $PATH"#,
+                r#"Permanent("program not found in image busybox: exec: \"seccomp\": executable file not found in $PATH")"#,
+            ),
+            (r#"exec: "/etc": permission denied"#, "Permanent"),
+            ("can't get final child's PID from pipe: EOF", "Transient"),
+            (
+                "unable to apply cgroup configuration: open /sys/fs/cgroup/x: no such file or directory",
+                "Here",
+            ),
+            ("error during container init: error setting rlimits for ready process: not permitted", "Here"),
+            ("error during container init: mkdir /data: no space left on device", "Here"),
+        ] {
+            let found = of_task(&format!(
+                "failed to create shim task: OCI runtime create failed: runc create failed: unable to start \
+                 container process: {cause}: unknown"
+            ));
+            assert!(found.starts_with(expected), "{found}");
+        }
+    }
+
+    #[test]
+    fn a_missing_runtime_is_the_hosts_fault() {
+        let runc = "failed to create shim task: OCI runtime create failed: unable to retrieve OCI runtime error (open \
+                    /run/log.json: no such file or directory): exec: \"runc\": executable file not found in $PATH: unknown";
+        assert!(of_task(runc).starts_with(r#"Here("cannot run the container runtime: exec: \"runc\""#));
+        let shim = "failed to start shim: failed to resolve runtime path: runtime \"io.containerd.runsc.v1\" binary \
+                    not installed \"containerd-shim-runsc-v1\": file does not exist";
+        assert!(of_task(shim).starts_with("Here"));
+    }
+
+    #[test]
+    fn containerd_errors_are_the_hosts_fault_unless_it_rejects_the_input() {
+        for (action, status, expected) in [
+            (UNPACK, Status::unknown("archive/tar: invalid tar header"), "Permanent"),
+            (UNPACK, Status::unknown("write /var/lib/x: input/output error"), "Here"),
+            (UNPACK, Status::unknown("mkdir /var/lib/x: read-only file system"), "Here"),
+            (CREATE, Status::invalid_argument("label key and value greater than maximum size"), "Permanent"),
+            ("look up a snapshot", Status::invalid_argument("snapshotter not loaded: overlayfs"), "Here"),
+            ("write a blob", Status::unknown("permission denied"), "Here"),
+        ] {
+            let found = format!("{:?}", StartError::from(ContainerdFault::of(action)(status)));
+            assert!(found.starts_with(expected), "{found}");
         }
     }
 }

@@ -243,7 +243,7 @@ async fn a_containerd_that_does_not_see_the_network_is_named() {
     containerd.restart_blind();
     let agent = agent(&containerd).await;
     let bridged = with(order("blind", "sleep 600"), |spec| spec.network = NetworkMode::Bridge);
-    let Err(CreateError::Start(reason)) = agent.runtime.create(bridged).await else {
+    let Err(CreateError::Here(reason)) = agent.runtime.create(bridged).await else {
         panic!("it can't be started")
     };
     assert!(reason.contains("cannot see the sandbox's network; share /run/netns"), "{reason}");

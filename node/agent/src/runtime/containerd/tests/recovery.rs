@@ -74,7 +74,7 @@ async fn a_start_goes_on_when_containerd_is_killed_in_the_middle() {
         match created {
             Ok(()) => assert_eq!(containerd.containers(), [id.as_str()]),
             // At one moment containerd leaves a directory of its own that it never takes away, and starts nothing under that id again.
-            Err(CreateError::Start(reason)) if reason.contains("failed to start shim: mkdir") => {}
+            Err(CreateError::Here(reason)) if reason.contains("failed to start shim: mkdir") => {}
             Err(error) => panic!("killed after {pause:?}: {error:?}"),
         }
         agent.runtime.remove(&id, Duration::ZERO).await.unwrap();

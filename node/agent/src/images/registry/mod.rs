@@ -1,0 +1,150 @@
+//! A client for the pull side of the OCI distribution API.
+//!
+//! Architecture invariant: a host's credentials go only to that host and to the token service that it names.
+
+mod auth;
+mod config;
+mod credentials;
+mod error;
+mod http;
+#[cfg(test)]
+pub(super) mod mock;
+mod retries;
+mod session;
+#[cfg(test)]
+mod tests;
+
+use bytes::Bytes;
+use futures::stream::BoxStream;
+use futures::{StreamExt, TryStreamExt};
+use reqwest::header::{ACCEPT, HeaderMap, HeaderValue, RANGE};
+use reqwest::{Response, StatusCode};
+
+use self::config::canonical_host;
+use self::retries::Retries;
+use self::session::Session;
+use super::ImageName;
+use super::manifest::{self, ACCEPTED, MAX_DOCUMENT};
+
+pub use config::{InvalidMirror, Mirror, RegistryConfig};
+pub(super) use error::RegistryError;
+
+/// One source of one image: its registry, or a mirror of it.
+pub(super) struct Registry {
+    session: Session,
+    name: ImageName,
+    is_mirror: bool,
+}
+
+/// The chunks of a blob.
+pub(super) struct Pieces {
+    /// The stream starts at the requested offset. Otherwise it starts at 0.
+    pub(super) continued: bool,
+    pub(super) stream: BoxStream<'static, Result<Bytes, RegistryError>>,
+}
+
+impl Registry {
+    /// The registry that `name` names.
+    pub(super) fn origin(name: &ImageName, config: &RegistryConfig) -> Self {
+        let hosts = (name.registry(), name.reference().resolve_registry());
+        let (scheme, repository) = (plain_http(config, hosts.0), name.reference().repository().to_owned());
+        let session = Session::new(hosts, scheme, repository, config.credentials.clone());
+        Self { session, name: name.clone(), is_mirror: false }
+    }
+
+    /// The mirrors of that registry, in order.
+    pub(super) fn mirrors(name: &ImageName, config: &RegistryConfig) -> Vec<Self> {
+        let origin = canonical_host(name.registry());
+        let source = |mirror: &Mirror| {
+            let scheme = mirror.scheme.or_else(|| plain_http(config, &mirror.host));
+            let repository = format!("{}{}", mirror.prefix, name.reference().repository());
+            let session =
+                Session::new((&mirror.host, &mirror.host), scheme, repository, config.credentials.clone());
+            Self { session, name: name.clone(), is_mirror: true }
+        };
+        config.mirrors.iter().filter(|mirror| mirror.origin == origin).map(source).collect()
+    }
+
+    /// `host` or `host:port`.
+    pub(super) fn host(&self) -> &str {
+        self.session.host()
+    }
+
+    /// The retries for one request.
+    pub(super) fn retries(&self) -> Retries {
+        Retries::new(self.is_mirror)
+    }
+
+    /// Downloads the index or manifest with `digest`, or else the image's own, with retries. Returns it with its
+    /// verified digest.
+    pub(super) async fn document(&self, digest: Option<&str>) -> Result<(Vec<u8>, String), RegistryError> {
+        let mut retries = self.retries();
+        loop {
+            match self.try_document(digest.or(self.name.digest())).await {
+                Ok(found) => return Ok(found),
+                Err(error) => retries.wait(error).await?,
+            }
+        }
+    }
+
+    async fn try_document(&self, digest: Option<&str>) -> Result<(Vec<u8>, String), RegistryError> {
+        let (host, reference) = (self.host(), digest.or(self.name.reference().tag()).unwrap_or("latest"));
+        let accept = ACCEPTED.into_iter().map(|kind| (ACCEPT, HeaderValue::from_static(kind))).collect();
+        let mut response = self.get(&format!("manifests/{reference}"), &accept).await?;
+        let bytes = http::body(&mut response, MAX_DOCUMENT).await?.ok_or_else(|| {
+            RegistryError::Permanent(format!("{host} sent a manifest of more than {MAX_DOCUMENT} bytes"))
+        })?;
+        let announced = response.headers().get("docker-content-digest").and_then(|value| value.to_str().ok());
+        let expected = digest.or(announced.filter(|digest| !digest.is_empty()));
+        let actual = manifest::digest_like(expected.unwrap_or_default(), &bytes);
+        match expected {
+            Some(expected) if expected != actual => Err(RegistryError::Transient(format!(
+                "{host} sent a manifest that does not match digest {expected}"
+            ))),
+            _ => Ok((bytes, actual)),
+        }
+    }
+
+    /// Streams a blob, from `offset` if the registry supports that. The content is not verified.
+    pub(super) async fn blob(&self, digest: &str, offset: u64) -> Result<Pieces, RegistryError> {
+        let range = HeaderValue::try_from(format!("bytes={offset}-")).ok().filter(|_| offset > 0);
+        let headers = range.into_iter().map(|range| (RANGE, range)).collect();
+        let response = self.get(&format!("blobs/{digest}"), &headers).await?;
+        let continued = offset == 0 || response.status() == StatusCode::PARTIAL_CONTENT;
+        let host = self.host().to_owned();
+        let stream = response.bytes_stream().map_err(move |error| http::interrupted(&host, error));
+        Ok(Pieces { continued, stream: stream.boxed() })
+    }
+
+    async fn get(&self, path: &str, headers: &HeaderMap) -> Result<Response, RegistryError> {
+        // `ns` tells a mirror of several registries which one is meant, as containerd does.
+        let query = if self.is_mirror { format!("?ns={}", self.name.registry()) } else { String::new() };
+        let mut response = self.session.get(&format!("{path}{query}"), headers).await?;
+        if response.status().is_success() {
+            return Ok(response);
+        }
+        let (host, status) = (self.host(), response.status());
+        let said = http::describe(&mut response).await;
+        // Some registries send these error codes with other statuses than the specification's.
+        let has_code = |code: &str| said.contains(&format!("\"{code}\""));
+        Err(if http::is_transient(&response) || has_code("TOOMANYREQUESTS") {
+            RegistryError::retry_later(format!("{host} returned {said}"), response.headers())
+        } else if matches!(status.as_u16(), 401 | 403) || has_code("UNAUTHORIZED") || has_code("DENIED") {
+            RegistryError::Unauthorized(self.session.denied().await)
+        } else if status == StatusCode::PROXY_AUTHENTICATION_REQUIRED {
+            RegistryError::Local(format!("the proxy for {host} requires a login; add it to the proxy's URL"))
+        } else if status == StatusCode::NOT_FOUND {
+            RegistryError::Permanent(format!(
+                "{host} has no image {}; check the name, or import a local image with `sandkeeper agent image \
+                 import` on the agent's host",
+                self.name
+            ))
+        } else {
+            RegistryError::Permanent(format!("{host} refused the request with {said}"))
+        })
+    }
+}
+
+fn plain_http(config: &RegistryConfig, host: &str) -> Option<&'static str> {
+    config.plain_http.iter().any(|plain| plain == host).then_some("http")
+}
