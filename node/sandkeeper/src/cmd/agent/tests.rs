@@ -136,6 +136,9 @@ fn an_error_in_the_file_has_its_line_and_a_remedy() {
         ("servers = ['http://a:1']", "FILE:1: key `servers`", "URL"),
         ("network_dns = [\n'9.9.9.9',\n'9.9.9.9:53']", "FILE:3: key `network_dns[1]`", "without a port"),
         ("[labels]\nzone = 'a'\nslots = 4", "FILE:3: key `slots`", "above the first table"),
+        ("slots = 1\rcpu = 1", "line 1", "LF or CRLF"),
+        ("\nslots =\u{a0}1", "line 2", "no-break space"),
+        ("```toml\nslots = 1\n```", "line 1", "Markdown"),
         ("[labels]\na.b = 'c'", "FILE:2: key `labels.a`", "in quotes"),
     ] {
         let error = resolved_file(text).unwrap_err();

@@ -51,6 +51,16 @@ fn syntax_error(path: &Path, text: &str, error: &toml::de::Error) -> CliError {
     let Some(span) = error.span() else { return anyhow!("{name}: invalid TOML: {problem}").into() };
     let number = file::line_number(text, span.start);
     let line: String = text.lines().nth(number - 1).unwrap_or_default().chars().take(QUOTED_CHARS).collect();
+    // The parser's message does not help with these, and the first two are invisible in an editor.
+    let problem = if line.contains('\r') {
+        "the line ends with CR alone; save the file with LF or CRLF line endings"
+    } else if line.contains('\u{a0}') {
+        "the line contains a no-break space; replace it with a normal space"
+    } else if line.starts_with("```") {
+        "this is a Markdown code fence; remove it"
+    } else {
+        problem
+    };
     anyhow!("{name}: invalid TOML in line {number}: {problem}\n  {line}").into()
 }
 
