@@ -17,18 +17,8 @@ pub struct BackupStream {
 }
 
 impl BackupStream {
-    /// Reads the header.
-    pub(crate) async fn open(
-        server: String,
-        mut stream: Streaming<BackupResponse>,
-    ) -> Result<Self, ClientError> {
-        let first = match stream.next().await {
-            Some(Ok(message)) => message,
-            Some(Err(status)) => return Err(broken(&server, &status)),
-            None => BackupResponse::default(),
-        };
-        let header = first.header.unwrap_or_default();
-        Ok(Self { server, header, received: 0, stream })
+    pub(crate) fn new(server: String, header: BackupHeader, stream: Streaming<BackupResponse>) -> Self {
+        Self { server, header, received: 0, stream }
     }
 
     /// Describes the backup.

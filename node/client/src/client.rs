@@ -1,7 +1,7 @@
 //! The client and its retry loop: failover, backoff and deadlines.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use backon::{BackoffBuilder, ExponentialBackoff, ExponentialBuilder};
@@ -10,7 +10,7 @@ use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
 use crate::connections::Connections;
-use crate::error::{ClientError, Failure, ServerFailure, ServerFailureKind};
+use crate::error::{AGENT_NOT_CONNECTED, ClientError, Failure, ServerFailure, ServerFailureKind};
 
 /// The pause after the first round over all servers; it doubles each round. It is short because an election takes a
 /// few hundred milliseconds, and the rest of the pause adds to the caller's latency.
@@ -49,6 +49,8 @@ pub struct Client {
     servers: Arc<[Server]>,
     /// The server that the next call begins with (modulo their number).
     preferred: Arc<AtomicUsize>,
+    /// Whether any server has ever responded. After that, refused connections suggest a restart.
+    reached: Arc<AtomicBool>,
     deadline: Duration,
     upload_deadline: Duration,
     pub(crate) selection: Selection,
@@ -99,7 +101,6 @@ impl Kind {
     pub(crate) const SHORT: Self = Self { retry: Retry::Always, span: Span::Short };
     pub(crate) const LONG: Self = Self { retry: Retry::Always, span: Span::Long };
     pub(crate) const ONCE: Self = Self { retry: Retry::NotSent, span: Span::Long };
-    pub(crate) const STREAM: Self = Self { retry: Retry::Always, span: Span::Stream };
     pub(crate) const SLOW_STREAM: Self = Self { retry: Retry::Always, span: Span::SlowStream };
 }
 
@@ -114,6 +115,7 @@ impl Client {
         Self {
             servers: servers.into(),
             preferred,
+            reached: Arc::default(),
             deadline,
             upload_deadline: DEFAULT_UPLOAD_DEADLINE,
             selection,
@@ -159,7 +161,12 @@ impl Client {
 
     /// A client for one server, without failover.
     pub(crate) fn only(&self, server: &Server) -> Self {
-        Self { servers: Arc::new([server.clone()]), preferred: Arc::default(), ..self.clone() }
+        Self {
+            servers: Arc::new([server.clone()]),
+            preferred: Arc::default(),
+            reached: Arc::default(),
+            ..self.clone()
+        }
     }
 
     /// Returns a client that fails immediately if no server accepts a connection.
@@ -223,11 +230,8 @@ impl Client {
             }
             let server = self.server(attempts.server);
             let mut message = Request::new(request.clone());
-            // The timeout runs until the response begins. A plain stream may stay silent indefinitely, so it gets
-            // none.
-            if kind.span != Span::Stream {
-                message.set_timeout(budget.min(LONGEST_TIMEOUT));
-            }
+            // The timeout runs until the response begins.
+            message.set_timeout(budget.min(LONGEST_TIMEOUT));
             let (channel, _slot) = if kind.span.is_stream() {
                 (server.connections.dedicated(), None)
             } else {
@@ -237,6 +241,7 @@ impl Client {
             let failure = match timeout(budget, send(channel, message)).await {
                 Ok(Ok(answer)) => {
                     self.prefer(attempts.server);
+                    self.reached.store(true, Ordering::Relaxed);
                     return Ok((attempts.server, answer.into_inner()));
                 }
                 Ok(Err(status)) => Failure::of(&server.address, &status),
@@ -248,7 +253,7 @@ impl Client {
 }
 
 /// How long to keep trying after a server was last reachable, because a restart takes seconds.
-const RESTART_ALLOWANCE: Duration = Duration::from_secs(30);
+pub(crate) const RESTART_ALLOWANCE: Duration = Duration::from_secs(30);
 
 /// The attempts of one call: the next server, the failures so far and the remaining time.
 pub(crate) struct Attempts<'a> {
@@ -266,6 +271,8 @@ pub(crate) struct Attempts<'a> {
     sent: bool,
     /// When this call last reached a server.
     connected: Option<Instant>,
+    /// Whether to keep trying while no server has a session with the agent.
+    awaits_agent: bool,
 }
 
 impl<'a> Attempts<'a> {
@@ -286,8 +293,14 @@ impl<'a> Attempts<'a> {
             failures: Vec::new(),
             refusal: None,
             sent: false,
-            connected: None,
+            connected: client.reached.load(Ordering::Relaxed).then(Instant::now),
+            awaits_agent: false,
         }
+    }
+
+    /// The attempts of a call that needs an agent, which takes a moment to reconnect after its own or a node's restart.
+    pub(crate) fn through_agent(client: &'a Client) -> Self {
+        Self { awaits_agent: true, ..Self::new(client) }
     }
 
     /// Clears the failures and restarts the deadline, keeping the same server.
@@ -344,7 +357,9 @@ impl<'a> Attempts<'a> {
         if self.in_round < self.client.server_count() && retry_after.is_none() {
             return Ok(());
         }
-        if self.refusal.is_some() || self.nobody_listens() {
+        let is_final =
+            |refusal: &ClientError| !self.awaits_agent || refusal.reason() != Some(AGENT_NOT_CONNECTED);
+        if self.refusal.as_ref().is_some_and(is_final) || self.nobody_listens() {
             return Err(self.give_up());
         }
         self.in_round = 0;

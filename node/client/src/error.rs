@@ -1,17 +1,20 @@
 //! Call errors: the cluster refused the request, no server was reachable, or the deadline passed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::error::Error;
 use std::fmt;
 use std::time::Duration;
 
 use sandkeeper_proto::v1;
 use tonic::{Code, ConnectError, Status, TimeoutExpired};
-use tonic_types::StatusExt;
+use tonic_types::{ErrorDetails, StatusExt};
 
-/// Reasons that apply to one server only: no session with the agent, too many tunnels, or no disk space for a
-/// snapshot.
-const ELSEWHERE: [&str; 3] = ["AGENT_NOT_CONNECTED", "TOO_MANY_TUNNELS", "NODE_DISK_LOW"];
+/// The reason of a server that has no session with the agent.
+pub(crate) const AGENT_NOT_CONNECTED: &str = "AGENT_NOT_CONNECTED";
+/// The reason that this client reports for a server that ignored a field of the request.
+pub(crate) const UPGRADE_REQUIRED: &str = "UPGRADE_REQUIRED";
+/// Reasons that apply to one server only.
+const ELSEWHERE: [&str; 4] = [AGENT_NOT_CONNECTED, "TOO_MANY_TUNNELS", "NODE_DISK_LOW", UPGRADE_REQUIRED];
 /// Reasons of a server that has too many streams. Another server may have fewer.
 const FULL: [&str; 2] = ["TOO_MANY_STREAMS", "TOO_MANY_WATCHERS"];
 
@@ -85,6 +88,11 @@ impl ClientError {
     /// Returns the gRPC code, if this error is a refusal.
     pub fn code(&self) -> Option<Code> {
         self.refusal().map(|refusal| refusal.code)
+    }
+
+    /// The machine-readable reason, if this error is a refusal that has one.
+    pub(crate) fn reason(&self) -> Option<&str> {
+        self.refusal()?.reason.as_deref()
     }
 
     /// Adds the call's request ID to a deadline error.
@@ -311,6 +319,12 @@ impl Failure {
 /// Whether the request exceeded the size limit. Unlike other RESOURCE_EXHAUSTED errors, this one is permanent.
 pub(crate) fn is_too_large(status: &Status) -> bool {
     reason(status).is_some_and(|reason| reason == "REQUEST_TOO_LARGE")
+}
+
+/// The status for a response which shows that the server ignored a field of the request.
+pub(crate) fn upgrade_required(message: &str) -> Status {
+    let details = ErrorDetails::with_error_info(UPGRADE_REQUIRED, "sandkeeper", HashMap::new());
+    Status::with_error_details(Code::Unimplemented, message, details)
 }
 
 fn reason(status: &Status) -> Option<String> {

@@ -73,7 +73,7 @@ impl Client {
         let task = Some(v1::ExecTask { task: Some(task) });
         let start = v1::ExecStart { r#ref: Some(target), task };
         self.find_server().await?;
-        let mut attempts = Attempts::new(self);
+        let mut attempts = Attempts::through_agent(self);
         loop {
             let budget = attempts.budget(Span::Long);
             if budget.is_zero() {

@@ -1,34 +1,196 @@
-//! Streaming a sandbox's output.
+//! A log stream that survives the failure of a node and the restart of an agent.
 
-use futures::StreamExt;
-use sandkeeper_proto::v1::StreamLogsResponse;
-use tonic::{Status, Streaming};
+use std::time::Duration;
 
-use crate::error::{ClientError, Failure};
+use sandkeeper_proto::v1::{StreamLogsRequest, StreamLogsResponse};
+use tokio::time::{Instant, sleep, timeout};
+use tonic::{Code, Status, Streaming};
 
-/// A sandbox's output, read in chunks. It cannot be resumed, because the protocol has no stream position.
+use crate::builder::DEFAULT_DEADLINE;
+use crate::client::{Attempts, Client, LONGEST_TIMEOUT, RESTART_ALLOWANCE, Retry, Span};
+use crate::error::{AGENT_NOT_CONNECTED, ClientError, Failure, UPGRADE_REQUIRED, upgrade_required};
+
+/// A stream with positions has a message every second. After this much silence, it moves to another server.
+const SILENCE: Duration = Duration::from_secs(4);
+/// The pause before resuming again, if a resumed stream fails without progress.
+const PAUSE: Duration = Duration::from_millis(250);
+
+/// A sandbox's output, read in chunks.
+///
+/// If the stream breaks, it resumes on any server without losing or repeating a byte. It keeps trying for 30 seconds,
+/// or for the client's deadline if that is longer. A stream through a node or an agent of release 0.1.0 has no
+/// position, so it fails instead.
 #[derive(Debug)]
 pub struct LogStream {
-    server: String,
+    client: Client,
+    /// The first request, with the position after the last chunk.
+    request: StreamLogsRequest,
+    began: Instant,
+    open: Option<Open>,
+    /// Whether the stream can start again without a position, and still return the same output.
+    repeatable: bool,
+    /// Why the stream broke, if it cannot be resumed.
+    lost: Option<(String, Status)>,
+    gaps: u64,
+}
+
+#[derive(Debug)]
+struct Open {
+    server: usize,
     stream: Streaming<StreamLogsResponse>,
+    /// The first message, if it was read to check that the server resumed.
+    first: Option<StreamLogsResponse>,
 }
 
 impl LogStream {
-    pub(crate) fn new(server: String, stream: Streaming<StreamLogsResponse>) -> Self {
-        Self { server, stream }
+    pub(crate) async fn open(client: Client, request: StreamLogsRequest) -> Result<Self, ClientError> {
+        let (began, repeatable) = (Instant::now(), request.tail_lines == 0);
+        let mut logs = Self { client, request, began, open: None, repeatable, lost: None, gaps: 0 };
+        logs.open = Some(logs.connect(&logs.client, None).await?);
+        Ok(logs)
     }
 
-    /// Returns the next chunk, or `None` at the end of the output.
+    /// How often output was missing so far, because the log was rotated or truncated before it was read.
+    pub fn gaps(&self) -> u64 {
+        self.gaps
+    }
+
+    /// Returns the next chunk, or `None` at the end of the output. The chunk may be empty after a gap; see
+    /// [`Self::gaps`]. Cancel safe.
     ///
     /// # Errors
-    /// If the server ends the stream with an error or the connection breaks.
+    /// If the stream breaks and cannot be resumed in time. Calling this again makes another attempt.
     pub async fn next(&mut self) -> Result<Option<Vec<u8>>, ClientError> {
-        match self.stream.next().await {
-            None => Ok(None),
-            Some(Ok(message)) => Ok(Some(message.data)),
-            Some(Err(status)) => Err(broken(&self.server, &status)),
+        if let Some((server, status)) = &self.lost {
+            return Err(broken(server, status));
+        }
+        // When to stop resuming. It is set at the first failure, and cleared once a stream makes progress.
+        let (mut until, mut failed_server) = (None, None);
+        loop {
+            let Some(open) = &mut self.open else {
+                let until = *until.get_or_insert_with(|| self.end_of_retries());
+                self.open = Some(self.reconnect(failed_server, until).await?);
+                continue;
+            };
+            let is_first = open.first.is_some();
+            let status = match open.receive(!self.request.position.is_empty()).await {
+                Ok(None) => return Ok(None),
+                Ok(Some(message)) => {
+                    until = until.filter(|_| is_first);
+                    match self.accept(message) {
+                        Some(data) => return Ok(Some(data)),
+                        None => continue,
+                    }
+                }
+                Err(status) => status,
+            };
+            let index = open.server;
+            (self.open, failed_server) = (None, Some(index));
+            let server = &self.client.server(index).address;
+            let transient = matches!(Failure::of(server, &status), Failure::Transient { .. });
+            let error = broken(server, &status);
+            if self.request.position.is_empty() && !(self.repeatable && transient) {
+                self.lost = Some((server.clone(), status));
+                return Err(error);
+            }
+            if !may_pass(&error) || until.is_some_and(|until| until <= Instant::now()) {
+                return Err(error);
+            }
+            tracing::debug!(%error, "log stream broke, resuming");
+            if until.is_some() {
+                sleep(PAUSE).await;
+            }
         }
     }
+
+    fn end_of_retries(&self) -> Instant {
+        Instant::now() + self.client.deadline().clamp(RESTART_ALLOWANCE, LONGEST_TIMEOUT)
+    }
+
+    /// Advances the position. Returns `None` for a message that has nothing for the caller.
+    fn accept(&mut self, message: StreamLogsResponse) -> Option<Vec<u8>> {
+        let StreamLogsResponse { data, position, gap } = message;
+        if !position.is_empty() || !data.is_empty() {
+            (self.request.position, self.repeatable) = (position, false);
+        }
+        self.gaps += u64::from(gap);
+        (gap || !data.is_empty()).then_some(data)
+    }
+
+    /// Opens the stream again. It also waits for an agent that is LOST, because a slow restart has that effect.
+    async fn reconnect(&self, failed_server: Option<usize>, until: Instant) -> Result<Open, ClientError> {
+        // Short rounds keep a frozen server from using up the time, whatever the caller's deadline is.
+        let client = self.client.with_deadline(DEFAULT_DEADLINE);
+        loop {
+            match self.connect(&client, failed_server).await {
+                Err(error) if may_pass(&error) && Instant::now() < until => sleep(PAUSE).await,
+                opened => return opened,
+            }
+        }
+    }
+
+    /// Opens the stream on any server, trying `failed_server` last.
+    async fn connect(&self, client: &Client, failed_server: Option<usize>) -> Result<Open, ClientError> {
+        let mut attempts = Attempts::through_agent(client);
+        if let Some(failed) = failed_server {
+            attempts.server = (failed + 1) % client.server_count();
+        }
+        loop {
+            let budget = attempts.budget(Span::Stream);
+            if budget.is_zero() {
+                return Err(attempts.give_up());
+            }
+            let address = &client.server(attempts.server).address;
+            let failure = match timeout(budget, self.call(attempts.server)).await {
+                Ok(Ok(open)) => {
+                    client.prefer(attempts.server);
+                    return Ok(open);
+                }
+                Ok(Err(status)) => Failure::of(address, &status),
+                Err(_) => Failure::timed_out(address, budget),
+            };
+            attempts.failed(failure, Retry::Always).await?;
+        }
+    }
+
+    async fn call(&self, server: usize) -> Result<Open, Status> {
+        let mut request = self.request.clone();
+        // `since` is an age, so it grows while the call is retried. An invalid one is left for the server to reject.
+        if let Some(Ok(since)) = request.since.map(Duration::try_from) {
+            request.since = since.saturating_add(self.began.elapsed()).try_into().ok();
+        }
+        let channel = self.client.server(server).connections.dedicated();
+        let mut stream = crate::stubs::sandbox(channel).stream_logs(request).await?.into_inner();
+        if self.request.position.is_empty() {
+            return Ok(Open { server, stream, first: None });
+        }
+        match stream.message().await? {
+            Some(first) if !first.position.is_empty() => Ok(Open { server, stream, first: Some(first) }),
+            _ => Err(upgrade_required("cannot resume the log: the control node or the agent is too old")),
+        }
+    }
+}
+
+impl Open {
+    async fn receive(&mut self, has_heartbeats: bool) -> Result<Option<StreamLogsResponse>, Status> {
+        if let Some(first) = self.first.take() {
+            return Ok(Some(first));
+        }
+        if !has_heartbeats {
+            return self.stream.message().await;
+        }
+        let silent =
+            |_| Status::unavailable(format!("the log stream was silent for {} s", SILENCE.as_secs()));
+        timeout(SILENCE, self.stream.message()).await.map_err(silent)?
+    }
+}
+
+/// Whether a later attempt may succeed. During an upgrade, the only node that can resume may be restarting.
+fn may_pass(error: &ClientError) -> bool {
+    let passing = [AGENT_NOT_CONNECTED, "AGENT_LOST", "LOGS_FAILED", "TOO_MANY_TUNNELS", UPGRADE_REQUIRED];
+    // A proxy reports a broken stream with one of these codes and no reason.
+    matches!(error.code(), None | Some(Code::Internal | Code::Unknown))
+        || error.reason().is_some_and(|reason| passing.contains(&reason))
 }
 
 /// The error for a broken stream that cannot be resumed.

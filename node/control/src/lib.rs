@@ -39,6 +39,7 @@ pub mod metrics;
 pub mod raft;
 pub mod raft_types;
 pub mod replica;
+pub mod selector;
 pub mod server;
 mod sessions;
 pub mod storage;

@@ -241,8 +241,6 @@ impl Parts {
         let forwarder = Arc::new(CommandForwarder::new(queue.clone(), stop_core.clone(), tasks.clone()));
         let searcher = api::Searcher::new(raft, threads.clone());
         let peers = PeerApi::new(raft.clone(), forwarder, Arc::new(searcher.clone()));
-        let peers = peers.serve(listeners.peer, stop_core.clone());
-        servers.spawn(async move { peers.await.map_err(|error| format!("serving peers failed: {error}")) });
         let context = decider::DeciderContext {
             knowledge: knowledge.clone(),
             metrics: Arc::clone(&metrics),
@@ -331,6 +329,9 @@ impl Parts {
             volume_waiters,
             stop: stop_api.clone(),
         });
+        let peers = peers.with_pages(Arc::new(api::PeerPages { api: api.clone(), threads: threads.clone() }));
+        let peers = peers.serve(listeners.peer, stop_core.clone());
+        servers.spawn(async move { peers.await.map_err(|error| format!("serving peers failed: {error}")) });
         let served = api::serve(listeners.api, api, gate, stop_api.clone());
         let served = async move { served.await.map_err(|error| format!("serving clients failed: {error}")) };
         servers.spawn_on(served, threads);

@@ -14,6 +14,7 @@ mod human;
 mod input;
 mod interrupt;
 mod json;
+mod labels;
 mod logging;
 mod machine;
 mod output;

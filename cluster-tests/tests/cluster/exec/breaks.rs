@@ -4,7 +4,7 @@ use std::process::Stdio;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use cluster_tests::{Cluster, by_id, children_of, eventually, shell};
+use cluster_tests::{Cluster, by_id, children_of, eventually};
 use futures::StreamExt;
 use sandkeeper_client::v1;
 use tokio::io::AsyncReadExt;
@@ -108,29 +108,4 @@ async fn a_command_ends_with_its_client_though_it_takes_no_input() {
     .await;
     client.shutdown_background();
     wait_for_commands(&id, 0).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn who_follows_a_log_hears_that_the_agent_stops_and_not_that_the_sandbox_has_ended() {
-    let mut cluster = Cluster::start().await;
-    let talks = shell("talks", "while :; do echo on; sleep 0.05; done");
-    let id = cluster.client().create(talks).await.unwrap().sandbox.unwrap().sandbox_id;
-    cluster.wait_phase(&id, v1::Phase::Running).await;
-    let request = v1::StreamLogsRequest { r#ref: Some(by_id(&id)), follow: true, ..Default::default() };
-    let mut log = cluster.client().logs(request).await.unwrap();
-    log.next().await.unwrap().expect("it says something");
-    let agent = cluster.agents[0].process.take().unwrap();
-    let stopped = tokio::task::spawn_blocking(move || {
-        let mut agent = agent;
-        agent.terminate()
-    });
-    let error = loop {
-        match log.next().await {
-            Ok(Some(_)) => {}
-            Ok(None) => panic!("the sandbox runs on"),
-            Err(error) => break error,
-        }
-    };
-    assert!(error.to_string().contains("agent is shutting down"), "{error}");
-    assert_eq!(stopped.await.unwrap(), Some(0));
 }

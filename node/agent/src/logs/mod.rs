@@ -8,12 +8,15 @@
 //! the agent looks once a second how long it has become ([`Clock`]).
 
 mod clock;
+mod part;
+mod position;
 mod reader;
 mod times;
 
 use std::path::{Path, PathBuf};
 
 pub(crate) use clock::Clock;
+pub(crate) use position::Position;
 pub(crate) use reader::{Reader, Wanted};
 pub(crate) use times::{Entry, RESOLUTION};
 

@@ -1,88 +1,124 @@
-//! The output of a sandbox.
+//! Streams a sandbox's log through a tunnel.
 
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use sandkeeper_proto::v1;
+use prost::Message;
 use sandkeeper_proto::v1::exec_output::Output;
+use sandkeeper_proto::v1::{self, TunnelFailureKind};
+use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use super::{Failure, Tunnel, Up};
+use super::{Failure, Gone, Tunnel, Up};
 use crate::blocking::blocking;
-use crate::logs::{Clock, Reader, Wanted};
+use crate::logs::{Clock, Position, Reader, Wanted};
 
-/// How often a followed log is looked at. Workloads write to it themselves, so nobody tells of it.
-const LOOK_INTERVAL: Duration = Duration::from_millis(100);
+/// How often a followed log is polled. Workloads write to it directly, so there is no notification.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How often an idle stream repeats its position. Clients detect a frozen node by its absence.
+const HEARTBEAT: Duration = Duration::from_secs(1);
 
-/// What a tunnel shows.
+/// The log that a tunnel streams.
 #[derive(Clone, Debug)]
 pub(crate) struct Source {
-    /// The log file. It may not be there yet.
+    /// The log file, which may not exist yet.
     pub(crate) path: PathBuf,
-    /// Who notes when it grows, if that is not who writes it.
+    /// Records timestamps, if the log's writer does not.
     pub(crate) clock: Option<Arc<Clock>>,
     /// Cancelled when nothing more will be written.
     pub(crate) ended: CancellationToken,
 }
 
-/// Passes on what was asked for, until there is no more or the caller has gone.
+/// Sends the requested output until it ends or the caller disconnects.
 pub(super) async fn show(
     tunnel: &mut Tunnel,
     source: Result<Source, String>,
     request: &v1::LogsRequest,
 ) -> Result<(), Failure> {
-    let failed = |reason| Failure::new(v1::TunnelFailureKind::Unspecified, reason);
-    let source = source.map_err(failed)?;
+    let source = source.map_err(|reason| no_log(request, reason))?;
     tokio::select! {
-        result = copy(&source, request, &tunnel.up) => result.map_err(failed),
+        result = copy(&source, request, &tunnel.up) => result,
         () = Tunnel::gone(&mut tunnel.down) => Ok(()),
     }
 }
 
-async fn copy(source: &Source, request: &v1::LogsRequest, up: &Up) -> Result<(), String> {
-    let failed = |error: io::Error| format!("cannot read the log: {error}");
+/// A log that was read before will not come back, so a client that resumes must not retry.
+fn no_log(request: &v1::LogsRequest, reason: impl Into<String>) -> Failure {
+    let resumes = !request.position.is_empty();
+    Failure::new(if resumes { TunnelFailureKind::NotRunning } else { TunnelFailureKind::Unspecified }, reason)
+}
+
+fn unreadable(error: &io::Error) -> Failure {
+    Failure::new(TunnelFailureKind::Unspecified, format!("cannot read the log: {error}"))
+}
+
+async fn open(source: &Source, request: &v1::LogsRequest) -> Result<Reader, Failure> {
+    let from = (!request.position.is_empty()).then(|| Position::decode(&*request.position)).transpose();
     let wanted = Wanted {
         lines: request.tail_lines,
         since: request.since_millis.map(Duration::from_millis),
         timestamps: request.timestamps,
         follow: request.follow,
+        from: from.map_err(|_| Failure::new(TunnelFailureKind::NotSupported, "invalid log position"))?,
     };
-    let opened = source.clone();
-    let opened = blocking(move || Reader::open(&opened.path, opened.clock, wanted)).await;
-    let Some(mut reader) = opened.map_err(failed)? else {
-        return Err(
-            "the sandbox has no log: it has written nothing, or the log was removed; run `sandkeeper \
-         explain` for its history"
-                .to_owned(),
-        );
-    };
+    let Source { path, clock, .. } = source.clone();
+    let reader = blocking(move || Reader::open(&path, clock, wanted)).await;
+    let missing = "the sandbox has no log: it has written nothing, or the log was removed; run `sandkeeper \
+                   explain` for its history";
+    reader.map_err(|error| unreadable(&error))?.ok_or_else(|| no_log(request, missing))
+}
+
+/// Reads the next chunk. Without `with_data`, it only reports the position.
+async fn read(mut reader: Reader, with_data: bool) -> Result<(Reader, v1::LogChunk), Failure> {
+    let read = blocking(move || {
+        let data = if with_data { reader.read()? } else { Vec::new() };
+        let (position, gap) = (reader.position()?.encode_to_vec(), reader.take_gap());
+        Ok((reader, v1::LogChunk { data, position, gap }))
+    });
+    read.await.map_err(|error| unreadable(&error))
+}
+
+async fn copy(source: &Source, request: &v1::LogsRequest, up: &Up) -> Result<(), Failure> {
+    let (mut reader, mut chunk) = read(open(source, request).await?, false).await?;
+    if send(chunk, request, up).await.is_err() {
+        return Ok(());
+    }
+    let mut sent = Instant::now();
     loop {
-        // Asked before reading, so that what was written before the end is read after it.
+        // Check before the read, so that the read includes all output from before the end.
         let last = !request.follow || source.ended.is_cancelled();
-        loop {
-            let read;
-            (reader, read) = blocking(move || {
-                let read = reader.read();
-                (reader, read)
-            })
-            .await;
-            let bytes = read.map_err(failed)?;
-            if bytes.is_empty() {
-                break;
-            }
-            if up.send(Output::Stdout(bytes.into())).await.is_err() {
+        (reader, chunk) = read(reader, true).await?;
+        let idle = chunk.data.is_empty();
+        if !idle || chunk.gap || sent.elapsed() >= HEARTBEAT {
+            if send(chunk, request, up).await.is_err() {
                 return Ok(());
             }
+            sent = Instant::now();
         }
-        if last {
-            return Ok(());
+        if idle && last {
+            break;
         }
-        tokio::select! {
-            () = source.ended.cancelled() => {}
-            () = tokio::time::sleep(LOOK_INTERVAL) => {}
+        if idle {
+            source.ended.run_until_cancelled(sleep(POLL_INTERVAL)).await;
         }
+    }
+    if request.positions {
+        // Mark the end, because a tunnel that is cancelled looks to the node like one that was closed.
+        let _ = up.send(Output::Exited(v1::ExecExited::default())).await;
+    }
+    Ok(())
+}
+
+/// Sends a chunk. A node of release 0.1.0 does not ask for positions, and gets only the data.
+async fn send(chunk: v1::LogChunk, request: &v1::LogsRequest, up: &Up) -> Result<(), Gone> {
+    if request.positions {
+        up.0.send(v1::TunnelUp { log: Some(chunk), ..v1::TunnelUp::default() }).await.map_err(|_| Gone)
+    } else if chunk.data.is_empty() {
+        Ok(())
+    } else {
+        up.send(Output::Stdout(chunk.data.into())).await
     }
 }
 
@@ -130,6 +166,6 @@ mod tests {
         let source = Source { path: "/nonexistent/log".into(), clock: None, ended: CancellationToken::new() };
         let (sender, _queue) = mpsc::channel(AHEAD);
         let error = copy(&source, &v1::LogsRequest::default(), &Up(sender)).await.unwrap_err();
-        assert!(error.contains("written nothing"), "{error}");
+        assert!(error.reason.contains("written nothing"), "{error:?}");
     }
 }

@@ -58,13 +58,14 @@ impl Client {
     /// Streams a backup that contains every write acknowledged before this call. The deadline applies to opening the
     /// stream, which includes taking a snapshot.
     pub async fn backup(&self) -> Result<BackupStream, ClientError> {
-        let (server, stream) = self
+        let (server, (first, stream)) = self
             .call_at(Kind::SLOW_STREAM, v1::BackupRequest {}, |channel, request| async move {
-                crate::stubs::cluster(channel).backup(request).await
+                let mut stream = crate::stubs::cluster(channel).backup(request).await?.into_inner();
+                Ok(tonic::Response::new((stream.message().await?, stream)))
             })
             .await?;
-        let server = self.server(server).address.clone();
-        BackupStream::open(server, stream).await
+        let header = first.and_then(|first| first.header).unwrap_or_default();
+        Ok(BackupStream::new(self.server(server).address.clone(), header, stream))
     }
 
     /// Confirms a restore. Running sandboxes that are not in the restored state are then terminated, and those in it

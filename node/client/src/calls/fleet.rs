@@ -2,7 +2,7 @@
 
 use sandkeeper_proto::v1;
 
-use super::{change, unary};
+use super::{change, not_older, unary};
 use crate::client::{Client, Kind};
 use crate::error::ClientError;
 
@@ -11,6 +11,7 @@ impl Client {
     pub async fn list_agents(&self, read: v1::ReadOptions) -> Result<v1::ListAgentsResponse, ClientError> {
         let mut all = self.page_of_agents(read, String::new()).await?;
         while !all.next_page_token.is_empty() {
+            let read = not_older(Some(read), all.header.as_ref());
             let page = self.page_of_agents(read, std::mem::take(&mut all.next_page_token)).await?;
             all.agents.extend(page.agents);
             all.next_page_token = page.next_page_token;

@@ -1,10 +1,12 @@
 //! `SandboxService`.
 
 use sandkeeper_proto::v1;
+use tonic::transport::Channel;
+use tonic::{Request, Response, Status};
 
 use super::{change, unary};
 use crate::client::{Client, Kind};
-use crate::error::ClientError;
+use crate::error::{ClientError, upgrade_required};
 use crate::logs::LogStream;
 
 /// How often a list is begun until it is given up.
@@ -45,12 +47,12 @@ impl Client {
         unary!(self, sandbox, get_sandbox, Kind::SHORT, request)
     }
 
-    /// Returns one page of sandboxes.
+    /// Returns one page of sandboxes. Fails with UNIMPLEMENTED if `selector` is set and no server supports it.
     pub async fn list(
         &self,
         request: v1::ListSandboxesRequest,
     ) -> Result<v1::ListSandboxesResponse, ClientError> {
-        unary!(self, sandbox, list_sandboxes, Kind::SHORT, request)
+        self.call(Kind::SHORT, request, list_page).await
     }
 
     /// Returns all pages, read at a single revision, as one response. The deadline applies to each page.
@@ -77,13 +79,9 @@ impl Client {
         &self,
         mut request: v1::ListSandboxesRequest,
     ) -> Result<v1::ListSandboxesResponse, Broken> {
-        let (server, mut all) = self
-            .call_at(Kind::SHORT, request.clone(), |channel, request| async move {
-                crate::stubs::sandbox(channel).list_sandboxes(request).await
-            })
-            .await
-            .map_err(Broken::First)?;
-        // Only the responding node keeps the state that the later pages are read from.
+        let (server, mut all) =
+            self.call_at(Kind::SHORT, request.clone(), list_page).await.map_err(Broken::First)?;
+        // Stay on the node that holds the view. Others would fetch each page from it, or fail in release 0.1.0.
         let there = self.only(self.server(server)).gives_up_at_once();
         while !all.next_page_token.is_empty() {
             request.page_token = std::mem::take(&mut all.next_page_token);
@@ -162,14 +160,21 @@ impl Client {
         unary!(self, sandbox, explain_sandbox, Kind::SHORT, request)
     }
 
-    /// Streams a sandbox's output. The deadline applies to opening the stream.
+    /// Streams a sandbox's output. The deadline applies to opening the stream. See [`LogStream`] for how it resumes.
     pub async fn logs(&self, request: v1::StreamLogsRequest) -> Result<LogStream, ClientError> {
-        let (server, stream) = self
-            .call_at(Kind::STREAM, request, |channel, request| async move {
-                crate::stubs::sandbox(channel).stream_logs(request).await
-            })
-            .await?;
-        let server = self.server(server).address.clone();
-        Ok(LogStream::new(server, stream))
+        LogStream::open(self.clone(), request).await
     }
+}
+
+/// Reads one page, and rejects it if the server ignored the selector.
+async fn list_page(
+    channel: Channel,
+    request: Request<v1::ListSandboxesRequest>,
+) -> Result<Response<v1::ListSandboxesResponse>, Status> {
+    let selector = request.get_ref().selector.clone();
+    let page = crate::stubs::sandbox(channel).list_sandboxes(request).await?;
+    if page.get_ref().selector != selector {
+        return Err(upgrade_required("this control node supports only KEY=VALUE selectors; upgrade it"));
+    }
+    Ok(page)
 }

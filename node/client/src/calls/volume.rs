@@ -2,7 +2,7 @@
 
 use sandkeeper_proto::v1;
 
-use super::{change, unary};
+use super::{change, not_older, unary};
 use crate::client::{Client, Kind};
 use crate::error::ClientError;
 
@@ -32,7 +32,8 @@ impl Client {
     ) -> Result<v1::ListVolumesResponse, ClientError> {
         let mut all = unary!(self, volume, list_volumes, Kind::SHORT, request.clone())?;
         while !all.next_page_token.is_empty() {
-            let next = v1::ListVolumesRequest { page_token: all.next_page_token, ..request.clone() };
+            let read = Some(not_older(request.read, all.header.as_ref()));
+            let next = v1::ListVolumesRequest { page_token: all.next_page_token, read, ..request.clone() };
             let page = unary!(self, volume, list_volumes, Kind::SHORT, next)?;
             all.volumes.extend(page.volumes);
             all.next_page_token = page.next_page_token;
@@ -91,7 +92,9 @@ impl Client {
     ) -> Result<v1::ListVolumeSnapshotsResponse, ClientError> {
         let mut all = unary!(self, volume, list_volume_snapshots, Kind::SHORT, request.clone())?;
         while !all.next_page_token.is_empty() {
-            let next = v1::ListVolumeSnapshotsRequest { page_token: all.next_page_token, ..request.clone() };
+            let read = Some(not_older(request.read, all.header.as_ref()));
+            let next =
+                v1::ListVolumeSnapshotsRequest { page_token: all.next_page_token, read, ..request.clone() };
             let page = unary!(self, volume, list_volume_snapshots, Kind::SHORT, next)?;
             all.snapshots.extend(page.snapshots);
             all.next_page_token = page.next_page_token;

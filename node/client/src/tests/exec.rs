@@ -61,6 +61,14 @@ async fn the_server_that_has_the_agent_is_found() {
 }
 
 #[tokio::test]
+async fn a_command_waits_for_the_agent_to_reconnect() {
+    let fake = Fake::start().await;
+    fake.script().answers.extend([elsewhere(), elsewhere()]);
+    exec(&[&fake.address]).await.unwrap();
+    assert_eq!(fake.script().execs, 3);
+}
+
+#[tokio::test]
 async fn it_is_tried_again_only_if_it_was_surely_not_started() {
     let (one, two) = (Fake::start().await, Fake::start().await);
     one.script().answers.push_back(says(Code::Unavailable, "UNAVAILABLE"));

@@ -300,13 +300,12 @@ async fn a_list_whose_state_is_forgotten_between_two_pages_begins_anew() {
 }
 
 #[tokio::test]
-async fn logs_end_with_the_error_of_the_server() {
+async fn a_page_that_ignores_the_selector_is_rejected() {
     let fake = Fake::start().await;
-    let mut logs = client(&[&fake.address]).logs(v1::StreamLogsRequest::default()).await.unwrap();
-    assert_eq!(logs.next().await.unwrap().unwrap(), b"hello\n");
-    assert_eq!(logs.next().await.unwrap().unwrap(), b"world\n");
-    let error = logs.next().await.unwrap_err().to_string();
-    assert!(error.contains("the agent is gone") && error.contains(&fake.address), "{error}");
+    let request = v1::ListSandboxesRequest { selector: "team!=a".into(), ..Default::default() };
+    let client = client(&[&fake.address]);
+    assert_eq!(client.list(request.clone()).await.unwrap_err().code(), Some(Code::Unimplemented));
+    assert_eq!(client.list_all(request).await.unwrap_err().code(), Some(Code::Unimplemented));
 }
 
 #[tokio::test]

@@ -43,6 +43,9 @@ pub(super) struct Script {
     /// The `grpc-timeout` of each create.
     pub(super) timeouts: Vec<Option<String>>,
     pub(super) watched_from: Vec<u64>,
+    /// The messages of each log stream, in the order in which the streams are opened.
+    pub(super) logs: VecDeque<Vec<Result<v1::StreamLogsResponse, Status>>>,
+    pub(super) log_requests: Vec<v1::StreamLogsRequest>,
     pub(super) execs: u32,
     /// So many lists are forgotten before their last page.
     pub(super) forgotten_lists: u32,
@@ -206,11 +209,12 @@ impl SandboxService for Service {
         unused()
     }
 
-    async fn stream_logs(&self, _: Request<v1::StreamLogsRequest>) -> Answered<Self::StreamLogsStream> {
-        let piece =
-            |text: &str| Ok(v1::StreamLogsResponse { data: text.as_bytes().to_vec(), ..Default::default() });
-        let pieces = vec![piece("hello\n"), piece("world\n"), Err(Status::unavailable("the agent is gone"))];
-        Ok(Response::new(stream::iter(pieces).boxed()))
+    async fn stream_logs(&self, request: Request<v1::StreamLogsRequest>) -> Answered<Self::StreamLogsStream> {
+        let mut script = self.script.lock().unwrap();
+        script.log_requests.push(request.into_inner());
+        let messages =
+            script.logs.pop_front().ok_or_else(|| Status::not_found("the script has no more logs"))?;
+        Ok(Response::new(stream::iter(messages).boxed()))
     }
 
     type ExecSandboxStream = Pin<Box<dyn Stream<Item = Result<v1::ExecSandboxResponse, Status>> + Send>>;

@@ -4,4 +4,5 @@ mod creating;
 mod exec;
 mod failover;
 mod fake;
+mod logs;
 mod watching;

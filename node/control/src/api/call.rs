@@ -23,6 +23,9 @@ pub const ACTOR_KEY: &str = "sandkeeper-actor";
 /// The most bytes of its value: it stands in every event that the request causes.
 pub const MAX_ACTOR_BYTES: usize = 128;
 
+/// The metadata key that marks a call from another node.
+pub(super) const FORWARDED_KEY: &str = "sandkeeper-forwarded";
+
 /// The answer has to be on its way before the caller's deadline, or the caller learns nothing.
 const MARGIN: Duration = Duration::from_millis(50);
 
@@ -33,6 +36,8 @@ pub(crate) struct Call {
     pub deadline: Instant,
     /// Who asks.
     pub actor: Actor,
+    /// Whether another node forwarded it, so that it must not be forwarded again.
+    pub forwarded: bool,
 }
 
 impl Call {
@@ -52,7 +57,8 @@ impl Call {
         let timeout = timeout.min(MAX_DEADLINE);
         let deadline = Instant::now() + timeout.saturating_sub(MARGIN.min(timeout / 10));
         let peer = request.remote_addr().map(|address| address.ip().to_string());
-        Ok(Self { deadline, actor: actor(request.metadata(), peer.as_deref())? })
+        let forwarded = request.metadata().contains_key(FORWARDED_KEY);
+        Ok(Self { deadline, forwarded, actor: actor(request.metadata(), peer.as_deref())? })
     }
 }
 

@@ -17,14 +17,15 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status, Streaming};
 
-use super::call::DEFAULT_DEADLINE;
+use super::call::{Call, DEFAULT_DEADLINE};
 use super::convert::exec::exec_task;
 use super::convert::invalid;
 use super::convert::target::{find, only_sandbox_ref};
 use super::status::{Problem, rejected};
-use super::tunnel::{failed, relay};
+use super::tunnel::{Route, failed, relay};
 use super::{Api, oversized};
 use crate::replica::View;
+use crate::sessions::Relayed;
 
 /// How long a caller may take to say what it wants.
 const FIRST_MESSAGE: Duration = Duration::from_secs(10);
@@ -49,7 +50,7 @@ impl Api {
     pub(super) async fn exec(
         &self,
         mut inbound: Streaming<v1::ExecSandboxRequest>,
-        deadline: Instant,
+        call: Call,
     ) -> Result<Outputs, Status> {
         let first = self.unless_stopped(timeout(FIRST_MESSAGE, inbound.message())).await?;
         let first =
@@ -57,23 +58,34 @@ impl Api {
         let Some(Message::Start(start)) = first.and_then(|first| first.message) else {
             return Err(rejected(&invalid("start", "must be the first message")));
         };
-        let task = exec_task(start.task).map_err(|rejection| rejected(&rejection))?;
+        let task = exec_task(start.task.clone()).map_err(|rejection| rejected(&rejection))?;
         let wanted = only_sandbox_ref(start.r#ref.as_ref()).map_err(|rejection| rejected(&rejection))?;
-        let (state, sandbox) = self.started(&wanted, deadline).await?;
+        let (state, sandbox) = self.started(&wanted, call.deadline).await?;
         let agent = agent_of_running(&sandbox)?;
-        let (id, kind) = (sandbox.id.to_string(), Kind::Exec(task));
-        // It has its own time once the sandbox runs.
-        let deadline = Instant::now() + DEFAULT_DEADLINE;
-        let mut tunnel = self.tunnel(&state, agent, id, kind, deadline, "the sandbox").await?;
-        let begun = self.unless_stopped(timeout(START, tunnel.up.recv())).await;
-        // The agent may have started it: UNAVAILABLE would say that it has not, and that it may be asked for again.
+        let id = sandbox.id.to_string();
+        // The agent may have started the command. UNAVAILABLE would invite a retry.
         let broken = |why: &str| Problem::new(Code::Aborted, EXEC_BROKEN, why).status();
-        let begun = match begun {
-            Ok(Ok(Some(Ok(output)))) => output,
+        let shutting_down = "this node is shutting down, which stops the command";
+        // The start has its own deadline once the sandbox runs.
+        let call = Call { deadline: Instant::now() + DEFAULT_DEADLINE, ..call };
+        let mut tunnel =
+            match self.route(&state, agent, id.clone(), Kind::Exec(task), &call, "the sandbox").await? {
+                Route::Direct(tunnel) => tunnel,
+                Route::Detour(detour) => {
+                    let r#ref = Some(v1::SandboxRef { sandbox_id: id, ..v1::SandboxRef::default() });
+                    let opened = detour.exec(v1::ExecStart { r#ref, ..start }, &self.inner.tasks, broken);
+                    self.unless_stopped(opened).await.map_err(|_| broken(shutting_down))??
+                }
+            };
+        let begun = match self.unless_stopped(timeout(START, tunnel.up.recv())).await {
+            Ok(Ok(Some(Ok(Relayed::Output(output))))) => output,
+            Ok(Ok(Some(Ok(Relayed::Log(_))))) => {
+                return Err(broken("the agent sent a log instead of output"));
+            }
             Ok(Ok(Some(Err(failure)))) => return Err(failed(failure, EXEC_BROKEN)),
             Ok(Ok(None)) => return Err(broken("the agent closed the tunnel")),
             Ok(Err(_)) => return Err(broken("the agent did not start the command in time")),
-            Err(_) => return Err(broken("this node is shutting down, which stops the command")),
+            Err(_) => return Err(broken(shutting_down)),
         };
         let capacity = Arc::new(Semaphore::new(INPUT_CAPACITY));
         let (reject, rejection) = oneshot::channel();
@@ -81,7 +93,8 @@ impl Api {
         self.inner.tasks.spawn(hear(inbound, down, end, Arc::clone(&capacity), reject));
         let stop = self.parts().stop.clone();
         let nothing = || answer(Output::StdinTaken(0));
-        let answers = relay(tunnel, stop, EXEC_BROKEN, nothing, move |output| {
+        let answers = relay(tunnel, stop, EXEC_BROKEN, nothing, move |relayed| {
+            let Relayed::Output(output) = relayed else { return None };
             if let Output::StdinTaken(bytes) = &output {
                 capacity.add_permits(permits_for(usize::try_from(*bytes).unwrap_or(usize::MAX)));
             }

@@ -1,22 +1,32 @@
-//! `ListSandboxes`: one page after the other.
+//! `ListSandboxes`. All pages of a list come from one revision, so a node that does not hold the view of that revision
+//! fetches the page from the node that does.
 
+use std::time::Duration;
+
+use futures::StreamExt;
+use futures::future::BoxFuture;
+use futures::stream::FuturesUnordered;
 use prost::Message;
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{SandboxId, State};
+use tokio::runtime::Handle;
 use tokio::task::yield_now;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 use tonic::{Code, Status};
 
 use super::convert::list::{Filter, checksum, page_size};
 use super::convert::sandbox as convert;
 use super::pages::PageToken;
-use super::status::{Problem, rejected};
+use super::status::{Problem, rejected, shutting_down};
 use super::{Api, Read};
+use crate::raft::page_service::PageReader;
 
 /// The most bytes of a page (and one sandbox more): what gRPC clients accept by default is 4 MiB.
 pub(super) const MAX_PAGE_BYTES: usize = 3 * 1024 * 1024;
 /// Records that are looked at before other requests get a turn: a fraction of a millisecond.
 const SCAN_STEP: usize = 2_048;
+/// How long the other nodes may take for a page. After that, the caller starts the list again.
+const PEER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// One page: its sandboxes, and the last of them if there may be more.
 async fn page(
@@ -54,51 +64,99 @@ async fn page(
 }
 
 impl Api {
-    /// One page of a list.
+    /// Returns one page of a list.
     pub(super) async fn list(
         &self,
         wire: v1::ListSandboxesRequest,
         deadline: Instant,
     ) -> Result<v1::ListSandboxesResponse, Status> {
         let filter = Filter::read(&wire).map_err(|rejection| rejected(&rejection))?;
-        let checksum = checksum(&wire);
-        let (read, after) = if wire.page_token.is_empty() {
-            (self.read(wire.read, deadline).await?, None)
-        } else {
-            let token =
-                PageToken::decode(&wire.page_token, checksum).map_err(|rejection| rejected(&rejection))?;
-            (self.go_on(&token)?, Some(token.last))
-        };
-        let (sandboxes, last) = page(&read.state, &filter, after, page_size(&wire)).await;
-        let next_page_token = last.map_or_else(String::new, |last| {
-            self.inner.pages.keep(&read.state, Instant::now());
-            PageToken { revision: read.state.revision(), filter: checksum, last }.encode()
-        });
-        Ok(v1::ListSandboxesResponse {
-            header: Some(self.header(&read)),
-            sandboxes,
-            next_page_token,
-            selector: String::new(),
-        })
+        if wire.page_token.is_empty() {
+            let read = self.read(wire.read, deadline).await?;
+            return Ok(self.page_of(&read, &wire, &filter, None).await);
+        }
+        match self.later_page(&wire, &filter).await {
+            Err(expired) if expired.code() == Code::Aborted => {
+                self.unless_stopped(self.page_from_peer(&wire, deadline)).await?.ok_or(expired)
+            }
+            page => page,
+        }
     }
 
-    /// The state that the pages before were of.
-    fn go_on(&self, token: &PageToken) -> Result<Read, Status> {
-        let current = self.parts().raft.replica().state();
-        let kept = if current.revision() == token.revision {
-            Some(current)
-        } else {
-            self.inner.pages.get(token.revision, Instant::now())
-        };
-        let state = kept.ok_or_else(|| {
-            let text = format!(
-                "the list at revision {} has expired on this node; start the list again",
-                token.revision
-            );
-            Problem::new(Code::Aborted, "LIST_EXPIRED", text).with("revision", &token.revision).status()
-        })?;
-        // Whatever the first page was, what follows is of the past.
-        Ok(Read { state, linearizable: false })
+    /// Returns the page after a token from this node's own view, or ABORTED if it does not hold that view.
+    async fn later_page(
+        &self,
+        wire: &v1::ListSandboxesRequest,
+        filter: &Filter,
+    ) -> Result<v1::ListSandboxesResponse, Status> {
+        let token =
+            PageToken::decode(&wire.page_token, checksum(wire)).map_err(|rejection| rejected(&rejection))?;
+        let current =
+            Some(self.parts().raft.replica().state()).filter(|state| state.revision() == token.revision);
+        let state =
+            current.or_else(|| self.inner.pages.get(token.revision, Instant::now())).ok_or_else(|| {
+                let text =
+                    format!("the list at revision {} has expired; start the list again", token.revision);
+                Problem::new(Code::Aborted, "LIST_EXPIRED", text).with("revision", &token.revision).status()
+            })?;
+        // Even if the first page was linearizable, later pages reflect the past.
+        Ok(self.page_of(&Read { state, linearizable: false }, wire, filter, Some(token.last)).await)
+    }
+
+    async fn page_of(
+        &self,
+        read: &Read,
+        wire: &v1::ListSandboxesRequest,
+        filter: &Filter,
+        after: Option<SandboxId>,
+    ) -> v1::ListSandboxesResponse {
+        let (sandboxes, last) = page(&read.state, filter, after, page_size(wire)).await;
+        let next_page_token = last.map_or_else(String::new, |last| {
+            self.inner.pages.keep(&read.state, Instant::now());
+            PageToken { revision: read.state.revision(), filter: checksum(wire), last }.encode()
+        });
+        let (header, selector) = (Some(self.header(read)), wire.selector.clone());
+        v1::ListSandboxesResponse { header, sandboxes, next_page_token, selector }
+    }
+
+    /// Asks all other nodes, because a token does not name its node: its format is shared with release 0.1.0.
+    async fn page_from_peer(
+        &self,
+        wire: &v1::ListSandboxesRequest,
+        deadline: Instant,
+    ) -> Option<v1::ListSandboxesResponse> {
+        let raft = &self.parts().raft;
+        let asked = raft.others().all().into_iter().map(|(id, member)| async move {
+            raft.peers().page_client(&member.peer_address, id).ok()?.read_page(wire.clone()).await.ok()
+        });
+        let mut answers: FuturesUnordered<_> = asked.collect();
+        let deadline = deadline.min(Instant::now() + PEER_TIMEOUT);
+        loop {
+            if let Some(page) = timeout_at(deadline, answers.next()).await.ok()?? {
+                return Some(page.into_inner());
+            }
+        }
+    }
+}
+
+/// Serves pages to other nodes.
+pub(crate) struct PeerPages {
+    pub(crate) api: Api,
+    /// The API's threads. Peer calls arrive on Raft's threads, which a scan must not occupy.
+    pub(crate) threads: Handle,
+}
+
+impl PageReader for PeerPages {
+    fn read(
+        &self,
+        wire: v1::ListSandboxesRequest,
+    ) -> BoxFuture<'static, Result<v1::ListSandboxesResponse, Status>> {
+        let api = self.api.clone();
+        let page = self.threads.spawn(async move {
+            let filter = Filter::read(&wire).map_err(|rejection| rejected(&rejection))?;
+            api.later_page(&wire, &filter).await
+        });
+        Box::pin(async move { page.await.map_err(|_| shutting_down())? })
     }
 }
 

@@ -1,29 +1,69 @@
-//! The output of a sandbox, through a tunnel that its agent dials.
+//! `StreamLogs`: relays a sandbox's log from its agent.
 
 use std::time::Duration;
 
 use futures::stream::BoxStream;
+use prost::Message;
 use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::exec_output::Output;
 use sandkeeper_proto::v1::open_tunnel::Kind;
 use sandkeeper_statemachine::Phase;
-use tokio::time::Instant;
 use tonic::{Code, Status};
 
 use super::Api;
+use super::call::Call;
 use super::convert::invalid;
 use super::convert::target::{find, only_sandbox_ref};
 use super::status::{Problem, rejected};
-use super::tunnel::relay;
+use super::tunnel::{Route, relay};
+use crate::sessions::Relayed;
 
 type Logs = BoxStream<'static, Result<v1::StreamLogsResponse, Status>>;
 
+/// The contents of a `position` token. Clients hold it across node upgrades, so the tags must not change.
+#[derive(Clone, PartialEq, Message)]
+struct Position {
+    #[prost(string, tag = "1")]
+    sandbox_id: String,
+    #[prost(uint64, tag = "2")]
+    generation: u64,
+    /// The agent's own token.
+    #[prost(bytes = "vec", tag = "3")]
+    in_log: Vec<u8>,
+}
+
+impl Position {
+    /// Returns `None` for an empty token.
+    fn read(token: &[u8]) -> Result<Option<Self>, Status> {
+        match Self::decode(token) {
+            _ if token.is_empty() => Ok(None),
+            Ok(position) if !position.sandbox_id.is_empty() && !position.in_log.is_empty() => {
+                Ok(Some(position))
+            }
+            _ => Err(rejected(&invalid("position", "is not a position returned by a log stream"))),
+        }
+    }
+}
+
 impl Api {
-    /// Asks the agent of a sandbox for its output.
-    pub(super) async fn logs(&self, wire: v1::StreamLogsRequest, deadline: Instant) -> Result<Logs, Status> {
+    /// Opens a sandbox's log, or resumes it at a position.
+    pub(super) async fn logs(&self, mut wire: v1::StreamLogsRequest, call: &Call) -> Result<Logs, Status> {
+        let from = Position::read(&wire.position)?;
+        if let Some(from) = &from {
+            // Another sandbox may have taken the name since the first request.
+            wire.r#ref = Some(v1::SandboxRef { sandbox_id: from.sandbox_id.clone(), ..Default::default() });
+        }
         let wanted = only_sandbox_ref(wire.r#ref.as_ref()).map_err(|rejection| rejected(&rejection))?;
-        let read = self.read(None, deadline).await?;
+        let read = self.read(None, call.deadline).await?;
         let sandbox = find(&read.state, &wanted).map_err(|rejection| rejected(&rejection))?;
+        let generation = sandbox.status.generation;
+        if from.as_ref().is_some_and(|from| from.generation != generation) {
+            let text = format!(
+                "sandbox {} has restarted, so the rest of its earlier log is gone; request the log again",
+                sandbox.spec.name
+            );
+            return Err(Problem::new(Code::FailedPrecondition, "LOG_REPLACED", text).status());
+        }
         if sandbox.status.phase == Phase::Stopped {
             let text = format!(
                 "sandbox {} is STOPPED, and a stopped sandbox keeps no log; start it with `sandkeeper start`",
@@ -44,15 +84,26 @@ impl Api {
             tail_lines: wire.tail_lines,
             since_millis: since.map(|since| u64::try_from(since.as_millis()).unwrap_or(u64::MAX)),
             timestamps: wire.timestamps,
-            ..v1::LogsRequest::default()
+            positions: true,
+            position: from.map(|from| from.in_log).unwrap_or_default(),
         });
-        let id = sandbox.id.to_string();
-        // The output stays where it was written: nobody else has it.
-        let tunnel = self.tunnel(&read.state, agent, id, kind, deadline, "the sandbox's log").await?;
-        let piece = |output| match output {
-            Output::Stdout(data) => Some(v1::StreamLogsResponse { data: data.into(), ..Default::default() }),
-            _ => None,
+        let (sandbox_id, stop) = (sandbox.id.to_string(), self.parts().stop.clone());
+        let route = self.route(&read.state, agent, sandbox_id.clone(), kind, call, "the sandbox's log");
+        let tunnel = match route.await? {
+            Route::Direct(tunnel) => tunnel,
+            Route::Detour(detour) => return self.unless_stopped(detour.logs(wire, stop)).await?,
         };
-        Ok(relay(tunnel, self.parts().stop.clone(), "LOGS_FAILED", v1::StreamLogsResponse::default, piece))
+        let response = move |relayed| match relayed {
+            Relayed::Log(v1::LogChunk { data, position, gap }) => {
+                let position = Position { sandbox_id: sandbox_id.clone(), generation, in_log: position };
+                Some(v1::StreamLogsResponse { data, position: position.encode_to_vec(), gap })
+            }
+            // An agent of release 0.1.0 sends no positions.
+            Relayed::Output(Output::Stdout(data)) => {
+                Some(v1::StreamLogsResponse { data: data.into(), ..Default::default() })
+            }
+            Relayed::Output(_) => None,
+        };
+        Ok(relay(tunnel, stop, "LOGS_FAILED", v1::StreamLogsResponse::default, response))
     }
 }

@@ -4,7 +4,7 @@
 //! | --- | --- |
 //! | `convert` | wire types to core types and back: the only place where both are known |
 //! | `status`, `call` | refusals as gRPC says them; deadlines and actors |
-//! | `sandbox`, `agent_terms`, `batch`, `create_stream`, `wait`, `list`, `pages`, `logs`, `explain`, `exec`, `tunnel` | `SandboxService` |
+//! | `sandbox`, `agent_terms`, `batch`, `create_stream`, `wait`, `list`, `pages`, `logs`, `explain`, `exec`, `tunnel`, `detour` | `SandboxService` |
 //! | `volume`, `checkpoint`, `dry_run`, `activity` | `VolumeService`, waits for checkpoints, and what agents report about transfers |
 //! | `event`, `watch`, `scan` | `EventService` |
 //! | `fleet` | `FleetService` |
@@ -23,6 +23,7 @@ mod checkpoint;
 mod cluster;
 pub mod convert;
 mod create_stream;
+mod detour;
 mod dry_run;
 mod event;
 mod exec;
@@ -64,6 +65,7 @@ pub use call::{ACTOR_KEY, DEFAULT_DEADLINE, DEFAULT_LONG_DEADLINE, MAX_ACTOR_BYT
 pub use convert::Retention;
 pub use create_stream::MAX_CREATE_STREAMS;
 pub use health::{PUBLIC_SERVICES, public_descriptors};
+pub(crate) use list::PeerPages;
 pub use scan::Searcher;
 pub(crate) use serve::{LEAST_FILES, open_files};
 pub use serve::{MAX_STREAMS, serve};
@@ -73,7 +75,7 @@ use crate::clock::Clocks;
 use crate::commands::Commands;
 use crate::metrics::{CommandLabels, Metrics};
 use crate::raft::RaftNode;
-use crate::sessions::Sessions;
+use crate::sessions::{MAX_TUNNELS, Sessions};
 use crate::waiters::Waiters;
 use convert::freshness;
 use pages::Pages;
@@ -97,6 +99,8 @@ struct Inner {
     pages: Pages,
     watchers: Arc<Semaphore>,
     create_streams: Arc<Semaphore>,
+    /// Bounds the streams that are forwarded to other nodes.
+    detours: Arc<Semaphore>,
     /// Whether a majority confirms the leader. It is looked at all the time.
     serves: Sender<bool>,
     /// Owns the tasks of streams.
@@ -144,6 +148,7 @@ impl Api {
             pages: Pages::default(),
             watchers: Arc::new(Semaphore::new(MAX_WATCHERS)),
             create_streams: Arc::new(Semaphore::new(MAX_CREATE_STREAMS)),
+            detours: Arc::new(Semaphore::new(MAX_TUNNELS)),
             serves: Sender::new(true),
             tasks: TaskTracker::new(),
         };

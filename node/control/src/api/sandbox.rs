@@ -266,7 +266,7 @@ impl SandboxService for Api {
 
     async fn stream_logs(&self, request: Request<v1::StreamLogsRequest>) -> Answer<Self::StreamLogsStream> {
         let call = Call::of(&request, DEFAULT_DEADLINE)?;
-        self.logs(request.into_inner(), call.deadline).await.map(Response::new)
+        self.logs(request.into_inner(), &call).await.map(Response::new)
     }
 
     type ExecSandboxStream = BoxStream<'static, Result<v1::ExecSandboxResponse, Status>>;
@@ -276,6 +276,6 @@ impl SandboxService for Api {
         request: Request<Streaming<v1::ExecSandboxRequest>>,
     ) -> Answer<Self::ExecSandboxStream> {
         let call = Call::of(&request, DEFAULT_DEADLINE)?;
-        self.exec(request.into_inner(), call.deadline).await.map(Response::new)
+        self.exec(request.into_inner(), call).await.map(Response::new)
     }
 }

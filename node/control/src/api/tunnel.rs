@@ -1,10 +1,9 @@
-//! The way of a caller to something of a sandbox, over the agent that has it.
+//! Connects a caller to a sandbox through a tunnel that the sandbox's agent dials.
 
 use std::time::Duration;
 
 use futures::stream::BoxStream;
 use futures::{StreamExt, stream};
-use sandkeeper_proto::v1::exec_output::Output;
 use sandkeeper_proto::v1::{TunnelFailure, TunnelFailureKind, open_tunnel};
 use sandkeeper_statemachine::{AgentId, AgentStatus, State};
 use tokio::time::{Instant, sleep};
@@ -12,33 +11,53 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
 
 use super::Api;
-use super::call::DEFAULT_DEADLINE;
+use super::call::{Call, DEFAULT_DEADLINE};
+use super::detour::{Detour, too_many_tunnels};
 use super::status::{Problem, shutting_down, unavailable};
-use crate::sessions::{FromAgent, MAX_TUNNELS, NotOpened, Tunnel};
+use crate::sessions::{FromAgent, NotOpened, Relayed, Tunnel};
 
-/// Another node may have the session that the one which was asked has not.
+/// The reason when this node has no session with the agent.
 pub const AGENT_NOT_CONNECTED: &str = "AGENT_NOT_CONNECTED";
+/// How long the agent may take to dial before other nodes are tried. The session may be dead without being closed.
+const FIRST_DIAL: Duration = Duration::from_secs(2);
+
+/// How a call reaches an agent.
+pub(super) enum Route {
+    /// Through this node's session.
+    Direct(Tunnel),
+    /// Through another node.
+    Detour(Detour),
+}
 
 impl Api {
-    /// Asks an agent for a tunnel. `missed`: what is on its machine, and nowhere else.
-    pub(super) async fn tunnel(
+    /// Asks an agent for a tunnel, or finds a node that can. `missed` names what is unreachable without the agent.
+    pub(super) async fn route(
         &self,
         state: &State,
         agent: &AgentId,
         sandbox_id: String,
         kind: open_tunnel::Kind,
-        deadline: Instant,
+        call: &Call,
         missed: &str,
-    ) -> Result<Tunnel, Status> {
-        // The tunnel may stay for hours; its agent has to answer sooner.
-        let deadline = deadline.min(Instant::now() + DEFAULT_DEADLINE);
-        let opened = self.parts().sessions.open_tunnel(agent, sandbox_id, kind, deadline);
-        self.unless_stopped(opened).await?.map_err(|why| match why {
-            NotOpened::TooMany => {
-                let text =
-                    format!("this node has reached its limit of {MAX_TUNNELS} tunnels; use another node");
-                Problem::new(Code::ResourceExhausted, "TOO_MANY_TUNNELS", text).status()
+    ) -> Result<Route, Status> {
+        // The tunnel may stay open for hours, but the agent must dial sooner.
+        let deadline = call.deadline.min(Instant::now() + DEFAULT_DEADLINE);
+        let open = |deadline| {
+            let sessions = &self.parts().sessions;
+            self.unless_stopped(sessions.open_tunnel(agent, sandbox_id.clone(), kind.clone(), deadline))
+        };
+        let first = if call.forwarded { deadline } else { deadline.min(Instant::now() + FIRST_DIAL) };
+        let mut opened = open(first).await?;
+        if !call.forwarded && matches!(opened, Err(NotOpened::Agent(_))) {
+            if let Some(detour) = self.unless_stopped(self.detour(agent, deadline)).await?? {
+                return Ok(Route::Detour(detour));
             }
+            if Instant::now() < deadline {
+                opened = open(deadline).await?;
+            }
+        }
+        opened.map(Route::Direct).map_err(|why| match why {
+            NotOpened::TooMany => too_many_tunnels(),
             NotOpened::Agent(why) => self.not_reached(state, agent, &why, missed),
         })
     }
@@ -58,17 +77,17 @@ impl Api {
     }
 }
 
-/// Proxies end streams on which nothing is sent, the first after a minute, and a command that says nothing for so long would go with its.
+/// The keepalive interval. Proxies close idle streams, some after a minute, which would stop a quiet command.
 const SILENCE: Duration = Duration::from_secs(20);
 
-/// What comes out of a tunnel, as the answers of a call, until it ends, the caller goes away (which drops the tunnel, and so
-/// ends it), or the node stops. `nothing`: what is said when nothing was said for a while. `answer`: `None` for what the caller is not told.
+/// Converts a tunnel's output to responses until it ends, the caller disconnects, or the node stops. `nothing` builds
+/// the keepalive message. `answer` returns `None` for output that the caller does not get.
 pub(super) fn relay<T: Send + 'static>(
     tunnel: Tunnel,
     stop: CancellationToken,
     broken: &'static str,
     nothing: impl Fn() -> T + Clone + Send + 'static,
-    answer: impl Fn(Output) -> Option<T> + Clone + Send + 'static,
+    answer: impl Fn(Relayed) -> Option<T> + Clone + Send + 'static,
 ) -> BoxStream<'static, Result<T, Status>> {
     let next = move |state: Option<(Tunnel, CancellationToken)>| {
         let (nothing, answer) = (nothing.clone(), answer.clone());
@@ -100,7 +119,7 @@ pub(super) fn relay<T: Send + 'static>(
     stream::unfold(Some((tunnel, stop)), next).boxed()
 }
 
-/// What an agent said of a tunnel without a good end. `broken`: the reason if it was a fault, and may not be one again.
+/// The status for a failed tunnel. `broken` is the reason for a failure that may be transient.
 pub(super) fn failed(failure: TunnelFailure, broken: &'static str) -> Status {
     let (code, reason) = match failure.kind() {
         TunnelFailureKind::Unspecified => (Code::Aborted, broken),
@@ -116,6 +135,7 @@ pub(super) fn failed(failure: TunnelFailure, broken: &'static str) -> Status {
 #[cfg(test)]
 pub(super) mod tests {
     use sandkeeper_proto::v1;
+    use sandkeeper_proto::v1::exec_output::Output;
     use tokio::sync::mpsc;
 
     use super::*;
@@ -127,16 +147,16 @@ pub(super) mod tests {
         (Tunnel::new(up, down), sender, receiver)
     }
 
-    fn bytes(output: Output) -> Option<Vec<u8>> {
-        if let Output::Stdout(data) = output { Some(data.into()) } else { None }
+    fn bytes(output: Relayed) -> Option<Vec<u8>> {
+        if let Relayed::Output(Output::Stdout(data)) = output { Some(data.into()) } else { None }
     }
 
     #[tokio::test]
     async fn what_comes_is_passed_on_and_the_end_has_a_reason() {
         let (tunnel, sender, down) = tunnel();
         let mut answers = relay(tunnel, CancellationToken::new(), "LOGS_FAILED", Vec::new, bytes);
-        sender.send(Ok(Output::StdinTaken(3))).await.unwrap();
-        sender.send(Ok(Output::Stdout("hello".into()))).await.unwrap();
+        sender.send(Ok(Relayed::Output(Output::StdinTaken(3)))).await.unwrap();
+        sender.send(Ok(Relayed::Output(Output::Stdout("hello".into())))).await.unwrap();
         assert_eq!(answers.next().await.unwrap().unwrap(), b"hello");
         let failure = TunnelFailure { reason: "the file is gone".into(), ..TunnelFailure::default() };
         sender.send(Err(failure)).await.unwrap();
@@ -153,7 +173,7 @@ pub(super) mod tests {
         for _ in 0..3 {
             assert_eq!(answers.next().await.unwrap().unwrap(), b"");
         }
-        sender.send(Ok(Output::Stdout("at last".into()))).await.unwrap();
+        sender.send(Ok(Relayed::Output(Output::Stdout("at last".into())))).await.unwrap();
         assert_eq!(answers.next().await.unwrap().unwrap(), b"at last");
     }
 

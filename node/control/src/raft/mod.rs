@@ -28,6 +28,7 @@ mod leadership;
 mod local_node;
 mod network;
 pub mod node;
+pub(crate) mod page_service;
 pub mod peer_service;
 pub mod peers;
 mod reads;

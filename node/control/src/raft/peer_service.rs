@@ -9,6 +9,7 @@ use futures::stream::BoxStream;
 use futures::{Stream, StreamExt, stream};
 use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest};
 use parking_lot::Mutex;
+use sandkeeper_proto::internal::page_service_server::PageServiceServer;
 use sandkeeper_proto::internal::peer_service_server::{PeerService, PeerServiceServer};
 use sandkeeper_proto::internal::{
     ChangeMembershipRequest, ChangeMembershipResponse, ClockRequest, ClockResponse, DescribeRequest,
@@ -30,6 +31,7 @@ use tonic::{Request, Response, Status, Streaming};
 use super::codec::{self, CodecError, MAX_MESSAGE_BYTES};
 use super::node::RaftNode;
 use super::node::membership::PASSED_ON;
+use super::page_service::{PageApi, PageReader};
 use super::peers::{Admit, CONNECTION_WINDOW, KEEPALIVE, STREAM_WINDOW, sender};
 use super::transfer::{self, Announcement, TransferError};
 use crate::raft_types::TypeConfig;
@@ -67,6 +69,7 @@ pub struct PeerApi {
     node: RaftNode,
     forwarder: Arc<dyn Forwarder>,
     finder: Arc<dyn EventFinder>,
+    pages: Option<Arc<dyn PageReader>>,
 }
 
 /// The service with its limits, and with the check of who may call.
@@ -75,7 +78,12 @@ pub type PeerServer = InterceptedService<PeerServiceServer<PeerApi>, Admit>;
 impl PeerApi {
     /// The service of `node`; commands go to `forwarder`, and `finder` looks for events.
     pub fn new(node: RaftNode, forwarder: Arc<dyn Forwarder>, finder: Arc<dyn EventFinder>) -> Self {
-        Self { node, forwarder, finder }
+        Self { node, forwarder, finder, pages: None }
+    }
+
+    /// Also serves the pages of lists that began on this node.
+    pub(crate) fn with_pages(self, pages: Arc<dyn PageReader>) -> Self {
+        Self { pages: Some(pages), ..self }
     }
 
     /// With limits and checks, ready to be served.
@@ -96,8 +104,13 @@ impl PeerApi {
         listener: TcpListener,
         cancel: CancellationToken,
     ) -> Result<(), tonic::transport::Error> {
-        let server =
-            grpc_server(LIMITS, KEEPALIVE).add_service(self.into_server()).serve_with_incoming_shutdown(
+        let admit = Admit::new(Arc::clone(self.node.local()));
+        let pages =
+            self.pages.clone().map(|pages| PageServiceServer::with_interceptor(PageApi(pages), admit));
+        let server = grpc_server(LIMITS, KEEPALIVE)
+            .add_service(self.into_server())
+            .add_optional_service(pages)
+            .serve_with_incoming_shutdown(
                 sandkeeper_transport::incoming(listener),
                 cancel.clone().cancelled_owned(),
             );

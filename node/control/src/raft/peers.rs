@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use sandkeeper_proto::internal::page_service_client::PageServiceClient;
 use sandkeeper_proto::internal::peer_service_client::PeerServiceClient;
 use sandkeeper_transport::{Keepalive, connect_lazy_direct, endpoint};
 use tokio::runtime::Handle;
@@ -85,18 +86,30 @@ impl Peers {
     /// # Errors
     /// If the address is none. Whether somebody is there shows with the first call.
     pub fn client(&self, address: &str, to: Option<NodeId>) -> Result<PeerClient, InvalidAddress> {
+        Ok(self.introduce(self.shared(address)?, to))
+    }
+
+    /// A client for the list pages that the member `to` holds.
+    pub(crate) fn page_client(
+        &self,
+        address: &str,
+        to: NodeId,
+    ) -> Result<PageServiceClient<InterceptedService<Channel, Introduce>>, InvalidAddress> {
+        let introduce = Introduce { local: Arc::clone(&self.local), to: Some(to) };
+        Ok(PageServiceClient::with_interceptor(self.shared(address)?, introduce))
+    }
+
+    fn shared(&self, address: &str) -> Result<Channel, InvalidAddress> {
         let mut channels = self.channels.lock();
-        let channel = if let Some(channel) = channels.get(address) {
-            channel.clone()
-        } else {
-            let channel = self.dial(address)?;
-            if channels.len() >= MAX_CHANNELS {
-                channels.clear();
-            }
-            channels.insert(address.to_owned(), channel.clone());
-            channel
-        };
-        Ok(self.introduce(channel, to))
+        if let Some(channel) = channels.get(address) {
+            return Ok(channel.clone());
+        }
+        let channel = self.dial(address)?;
+        if channels.len() >= MAX_CHANNELS {
+            channels.clear();
+        }
+        channels.insert(address.to_owned(), channel.clone());
+        Ok(channel)
     }
 
     /// Takes note of where a member is.

@@ -27,7 +27,7 @@ pub(crate) use dirty::Marked;
 pub(crate) use pings::Pings;
 pub use tunnels::MAX_TUNNELS;
 use tunnels::Tunnels;
-pub(crate) use tunnels::{FromAgent, NotOpened, Tunnel};
+pub(crate) use tunnels::{FromAgent, NotOpened, Relayed, Tunnel};
 pub(crate) use turns::LONGEST_TURN;
 pub use turns::Turns;
 pub(crate) use volumes::{VolumeActivities, VolumeActivity};

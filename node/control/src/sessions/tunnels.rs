@@ -23,7 +23,16 @@ pub const MAX_TUNNELS: usize = 1_024;
 const AHEAD: usize = 4;
 
 /// One item from the agent. A failure is the last item.
-pub(crate) type FromAgent = Result<Output, v1::TunnelFailure>;
+pub(crate) type FromAgent = Result<Relayed, v1::TunnelFailure>;
+
+/// What a tunnel carries from the agent.
+#[derive(Debug)]
+pub(crate) enum Relayed {
+    /// Output of a command, or log data without a position.
+    Output(Output),
+    /// Log data with its position.
+    Log(v1::LogChunk),
+}
 
 /// The client's end of a tunnel. When it is dropped, the agent stops what it started for the tunnel.
 #[derive(Debug)]
@@ -104,6 +113,8 @@ impl Tunnels {
         match timeout_at(deadline, asked).await {
             Ok(Ok(())) => Ok(Tunnel::new(from_agent, to_agent)),
             Ok(Err(why)) => Err(why),
+            // The agent dialled at the last moment and may start a command, so the call must not be repeated.
+            Err(_) if self.dialled(&tunnel_id).is_none() => Ok(Tunnel::new(from_agent, to_agent)),
             Err(_) => Err(NotOpened::Agent(format!("agent {agent} did not open the tunnel in time"))),
         }
     }
@@ -141,12 +152,25 @@ impl Expected {
 }
 
 async fn pass_on(mut inbound: Streaming<v1::TunnelUp>, up: &mpsc::Sender<FromAgent>) {
+    // A log with positions ends with `exited`. The end of the stream alone may also be a cancellation.
+    let mut unfinished = false;
     loop {
         let message = match inbound.message().await {
+            Ok(None) if unfinished => {
+                let reason = "the agent closed the tunnel before the end of the log".to_owned();
+                Err(v1::TunnelFailure { reason, ..v1::TunnelFailure::default() })
+            }
             Ok(None) => return,
+            Ok(Some(v1::TunnelUp { log: Some(chunk), .. })) => {
+                unfinished = true;
+                Ok(Relayed::Log(chunk))
+            }
             Ok(Some(v1::TunnelUp { failure: Some(failure), .. })) => Err(failure),
             Ok(Some(v1::TunnelUp { output, .. })) => match output.and_then(|output| output.output) {
-                Some(output) => Ok(output),
+                Some(output) => {
+                    unfinished &= !matches!(output, Output::Exited(_));
+                    Ok(Relayed::Output(output))
+                }
                 None => continue,
             },
             Err(status) => {

@@ -24,7 +24,8 @@ const REPORT: Duration = Duration::from_secs(30);
 ///
 /// Use this for jobs and for scripts that wait for them. If the sandbox has not started, the command waits for it. The
 /// sandbox's standard input is empty; for a shell, use `exec -it`. Ctrl-C detaches and leaves the sandbox running. If
-/// the sandbox is recreated on another agent, attach again to follow the new run.
+/// the sandbox is recreated on another agent, attach again to follow the new run. If a control node fails or the
+/// agent restarts, the output resumes where it stopped.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  sandkeeper create job -- /srv/backup.sh && sandkeeper attach job\n  \
     sandkeeper attach web --tail 100\n\n\
@@ -72,17 +73,18 @@ pub async fn follow(
         since: since_when(tail, None)?,
         ..v1::StreamLogsRequest::default()
     };
-    let shown = async { copy(context.client.logs(logs).await?).await }.await;
-    let (is_whole, report) = match shown {
+    let mut stream = None;
+    let shown = async { copy(stream.insert(context.client.logs(logs).await?)).await }.await;
+    let (mut is_whole, report) = match shown {
         Ok(()) => (true, REPORT),
         // A sandbox that never started, or is gone, has no log. The reason is reported below.
         Err(_) if matches!(begun.phase(), Phase::Gone | Phase::Stopped) => (true, REPORT),
         Err(_) if begun.phase() == Phase::Failed && begun.exit_code.is_none() => (true, REPORT),
-        // A control node or the agent may have restarted. The sandbox keeps running.
+        // The stream could not be resumed in time. The sandbox may still be running.
         Err(error @ CliError::Client(_)) => {
             output::report(&error);
             note(format!(
-                "lost the output stream of {name}; waiting for it to exit. Run `sandkeeper logs` for the missing output"
+                "lost the output stream of {name}; waiting for it to exit. Run `sandkeeper logs` to see its output meanwhile"
             ));
             (false, LONGEST)
         }
@@ -93,6 +95,13 @@ pub async fn follow(
         .await?
         .sandbox
         .unwrap_or_default();
+    if let Some(stream) = &mut stream {
+        // The agent has reported the exit, so it is reachable again.
+        if !is_whole && sandbox.exit_code.is_some() {
+            is_whole = copy(stream).await.is_ok();
+        }
+        is_whole &= stream.gaps() == 0;
+    }
     // The exit code does not give the cause, such as running out of memory.
     if sandbox.exit_code.is_some()
         && let Some((why, _)) = sandbox.reason.split_once(": ")

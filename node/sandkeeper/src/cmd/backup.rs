@@ -104,7 +104,7 @@ pub async fn back_up(file: PathBuf, client: Client, output: Output) -> Result<()
     let part = destination.temporary_file()?;
     // Handle signals, so that an interrupted download removes its partial file.
     let mut interrupt = Interrupt::listen()?;
-    interrupt.unless(with_progress(&what, fetch(stream, part.path()))).await?;
+    interrupt.unless(with_progress(&what, download(stream, &client, part.path()))).await?;
     let downloaded = part.path().to_owned();
     let verified = with_progress("verifying the backup", blocking(move || Ok(backup::verify(&downloaded)?)));
     let mut shown = ShownBackup::of(&file, &interrupt.unless(verified).await?);
@@ -120,13 +120,30 @@ pub async fn back_up(file: PathBuf, client: Client, output: Output) -> Result<()
     if output.is_table() { output::text(&output::fields(shown.rows())) } else { output.value(&shown) }
 }
 
+/// Downloads a backup. If its node fails, starts over with a new backup, at most twice.
+async fn download(mut stream: BackupStream, client: &Client, part: &Path) -> Result<(), CliError> {
+    for _ in 0..2 {
+        let server = stream.server().to_owned();
+        match fetch(stream, part).await {
+            Err(CliError::Client(error)) if error.refusal().is_none() => {
+                output::note(format!("warning: the download from {server} failed; starting again"));
+                stream = client.backup().await?;
+            }
+            done => return done,
+        }
+    }
+    fetch(stream, part).await
+}
+
 async fn fetch(mut stream: BackupStream, part: &Path) -> Result<(), CliError> {
     let failed = || format!("cannot write {}", part.display());
-    let mut file = tokio::fs::File::options().write(true).open(part).await.with_context(failed)?;
+    let mut file =
+        tokio::fs::File::options().write(true).truncate(true).open(part).await.with_context(failed)?;
     while let Some(piece) = stream.next().await? {
         file.write_all(&piece).await.with_context(failed)?;
+        // No write may be pending if the next read fails and the file is reused.
+        file.flush().await.with_context(failed)?;
     }
-    file.flush().await.with_context(failed)?;
     let (received, expected) = (stream.received(), stream.header().bytes);
     if received != expected {
         return Err(

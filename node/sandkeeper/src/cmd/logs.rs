@@ -9,10 +9,13 @@ use sandkeeper_client::{LogStream, v1};
 use super::target::Target;
 use crate::context::Context;
 use crate::error::CliError;
-use crate::output::Pipe;
+use crate::output::{Pipe, note};
 use crate::parse;
 
 /// Show a sandbox's standard output and standard error
+///
+/// If a control node fails or the agent restarts, the output resumes where it stopped. If output is rotated away before
+/// it can be shown, the command prints a warning, continues, and exits with 1.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  sandkeeper logs web\n  sandkeeper logs web -f --tail 20\n  \
     sandkeeper logs web --since 10m --timestamps\n  sandkeeper logs web --since 2026-12-17T09:30:00Z")]
@@ -50,7 +53,9 @@ pub async fn run(args: &LogsArgs, context: &Context) -> Result<(), CliError> {
         timestamps: args.timestamps,
         position: Vec::new(),
     };
-    copy(context.client.logs(request).await?).await
+    let mut logs = context.client.logs(request).await?;
+    copy(&mut logs).await?;
+    if logs.gaps() == 0 { Ok(()) } else { Err(CliError::Shown) }
 }
 
 /// The age of the oldest output to request. `--tail 0` maps to age zero, because the server reads 0 lines as all.
@@ -62,9 +67,13 @@ pub fn since_when(
     Ok(since.map(TryInto::try_into).transpose()?)
 }
 
-/// Copies what comes to standard output.
-pub async fn copy(mut logs: LogStream) -> Result<(), CliError> {
+/// Copies the rest of a log to standard output, and warns where output is missing.
+pub async fn copy(logs: &mut LogStream) -> Result<(), CliError> {
+    let mut gaps = logs.gaps();
     while let Some(piece) = logs.next().await? {
+        if std::mem::replace(&mut gaps, logs.gaps()) < logs.gaps() {
+            note("warning: some output is missing here: the log was rotated or truncated before it was read");
+        }
         Pipe::Stdout.write(piece).await?;
     }
     Ok(())

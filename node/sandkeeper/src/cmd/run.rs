@@ -76,7 +76,7 @@ pub async fn run(args: RunArgs, context: &Context) -> Result<(), CliError> {
         Ok(Err(CliError::PipeClosed)) => (Err(CliError::Exit(BROKEN_PIPE)), args.keep),
         Ok(ended @ (Ok(()) | Err(CliError::Exit(_) | CliError::Shown))) => (ended, args.keep),
         Ok(cut @ Err(CliError::Incomplete(_))) => {
-            note(format!("{name} is kept; run `sandkeeper logs --id {sandbox_id}` for its full output"));
+            note(format!("{name} is kept; run `sandkeeper logs --id {sandbox_id}` for its output"));
             (cut, true)
         }
         // Only the connection failed.

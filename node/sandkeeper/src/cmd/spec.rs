@@ -40,15 +40,15 @@ pub struct SpecArgs {
     /// Terminate the sandbox this long after its creation, including time spent waiting for capacity or an image
     #[arg(long, value_name = "DURATION", value_parser = parse::duration)]
     ttl: Option<Duration>,
-    /// Sandbox label; repeatable
-    #[arg(long = "label", short = 'l', value_name = "KEY=VALUE", value_parser = parse::pair)]
-    labels: Vec<(String, String)>,
+    /// Sandbox labels, separated by commas; repeatable
+    #[arg(long = "label", short = 'l', value_name = "KEY=VALUE")]
+    labels: Vec<String>,
     /// Agent pool to place the sandbox in [default: default]
     #[arg(long, default_value = "", hide_default_value = true)]
     pool: String,
-    /// Place the sandbox only on an agent with this label; repeatable
-    #[arg(long = "agent-label", value_name = "KEY=VALUE", value_parser = parse::pair)]
-    agent_labels: Vec<(String, String)>,
+    /// Place the sandbox only on an agent with these labels, separated by commas; repeatable
+    #[arg(long = "agent-label", value_name = "KEY=VALUE")]
+    agent_labels: Vec<String>,
     /// Working directory of the workload [default: the image's, or a new empty directory if there is no image]
     #[arg(long, value_name = "DIR", default_value = "", hide_default_value = true)]
     working_dir: String,
@@ -133,7 +133,7 @@ pub fn request(
         working_dir: args.working_dir,
         resources: Some(resources),
         pool_ref: args.pool,
-        labels: args.labels.into_iter().collect(),
+        labels: crate::labels::to_set("--label", &args.labels)?,
         mode: match mode {
             Mode::Fast => v1::Mode::Fast,
             Mode::Strong => v1::Mode::Strong,
@@ -142,7 +142,7 @@ pub fn request(
         failure_policy: args.failure_policy.to_wire().into(),
         recovery_timeout_seconds: whole_seconds("--recovery-timeout", args.recovery_timeout)?,
         wait_for_capacity: args.wait_for_capacity,
-        agent_selector: args.agent_labels.into_iter().collect(),
+        agent_selector: crate::labels::to_require("--agent-label", &args.agent_labels)?,
         capacity_timeout: args
             .capacity_timeout
             .map(|time| proto_duration("--capacity-timeout", time))

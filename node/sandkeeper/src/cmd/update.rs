@@ -45,9 +45,9 @@ pub struct UpdateArgs {
     /// Remove the expiry, so that the sandbox lives until it is terminated
     #[arg(long)]
     no_expiry: bool,
-    /// Replace all labels with these; repeatable
-    #[arg(long = "label", short = 'l', value_name = "KEY=VALUE", value_parser = parse::pair)]
-    labels: Vec<(String, String)>,
+    /// Replace all labels with these, separated by commas; repeatable
+    #[arg(long = "label", short = 'l', value_name = "KEY=VALUE")]
+    labels: Vec<String>,
     /// Remove all labels
     #[arg(long, conflicts_with = "labels")]
     no_labels: bool,
@@ -140,7 +140,7 @@ fn request(args: UpdateArgs, namespace: String, now: i64) -> Result<v1::UpdateSa
         expected_revision: args.guard.expected_revision,
         update_mask: Some(prost_types::FieldMask { paths }),
         expire_time,
-        labels: args.labels.into_iter().collect(),
+        labels: crate::labels::to_set("--label", &args.labels)?,
         failure_policy: args.failure_policy.map_or(0, |policy| policy.to_wire().into()),
         recovery_timeout_seconds: whole_seconds("--recovery-timeout", args.recovery_timeout)?,
         envs: args.envs.into_iter().collect(),

@@ -8,6 +8,7 @@ use sandkeeper_statemachine::{AgentId, Label, Rejection, Sandbox};
 
 use super::Fields;
 use super::sandbox::{agent_of, phase, phases};
+use crate::selector::Selector;
 
 /// Sandboxes of a page, if the caller does not say.
 pub const DEFAULT_PAGE_SIZE: u32 = 500;
@@ -23,6 +24,7 @@ pub(crate) fn page_size(wire: &v1::ListSandboxesRequest) -> usize {
 pub(crate) struct Filter {
     namespace: Option<Label>,
     labels: BTreeMap<String, String>,
+    selector: Selector,
     phases: Vec<v1::Phase>,
     agent: Option<AgentId>,
 }
@@ -43,6 +45,7 @@ impl Filter {
             text => fields.parsed("agent_id", text),
         };
         let phases = phases(&mut fields, &wire.phases);
+        let selector = fields.optional("selector", &wire.selector).unwrap_or_default();
         let size = wire.page_size;
         fields.require(
             size <= MAX_PAGE_SIZE,
@@ -50,7 +53,7 @@ impl Filter {
             format!("must be at most {MAX_PAGE_SIZE}, is {size}"),
         );
         fields.done()?;
-        Ok(Self { namespace, labels: wire.label_selector.clone(), phases, agent })
+        Ok(Self { namespace, labels: wire.label_selector.clone(), selector, phases, agent })
     }
 
     /// Whether a sandbox is wanted.
@@ -60,13 +63,20 @@ impl Filter {
             && (self.phases.is_empty() || self.phases.contains(&phase(status.phase)))
             && self.agent.as_ref().is_none_or(|agent| agent_of(sandbox) == Some(agent))
             && self.labels.iter().all(|(key, value)| status.labels.get(key) == Some(value))
+            && self.selector.matches(|key| status.labels.get(key))
     }
 }
 
-/// A checksum of what a list asks for, beside its place: its pages have to ask for the same.
+/// A checksum of a list's filter, which all of its pages must share. It omits `selector`, so that nodes of release
+/// 0.1.0 compute the same value.
 pub(crate) fn checksum(wire: &v1::ListSandboxesRequest) -> u32 {
-    let asked =
-        v1::ListSandboxesRequest { page_size: 0, page_token: String::new(), read: None, ..wire.clone() };
+    let asked = v1::ListSandboxesRequest {
+        page_size: 0,
+        page_token: String::new(),
+        read: None,
+        selector: String::new(),
+        ..wire.clone()
+    };
     crc32fast::hash(&asked.encode_to_vec())
 }
 
@@ -111,6 +121,7 @@ mod tests {
         let bad = [
             v1::ListSandboxesRequest { namespace: "NO".into(), ..request() },
             v1::ListSandboxesRequest { agent_id: "NO".into(), ..request() },
+            v1::ListSandboxesRequest { selector: "app in web".into(), ..request() },
             v1::ListSandboxesRequest { phases: vec![99], ..request() },
             v1::ListSandboxesRequest { phases: vec![0], ..request() },
             v1::ListSandboxesRequest { page_size: MAX_PAGE_SIZE + 1, ..request() },
