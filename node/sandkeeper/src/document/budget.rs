@@ -24,6 +24,7 @@ impl Size {
 }
 
 /// Counts what a parser has produced.
+#[derive(Clone, Copy)]
 pub struct Budget {
     used: Size,
     limited: bool,

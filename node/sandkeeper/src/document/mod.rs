@@ -2,6 +2,7 @@
 
 mod budget;
 mod json;
+mod lenient;
 mod node;
 mod print;
 mod yaml;

@@ -6,20 +6,33 @@ use std::rc::Rc;
 use granit_parser::{ErrorKind, Event, Options, Parser, ScalarStyle, ScanError, StrInput, Tag};
 
 use super::budget::{Budget, Size, too_deep};
+use super::lenient;
 use super::node::{Error, Key, Node, Value, check_unique};
+
+/// Each rewrite copies the text and restarts the parser. After this many bytes, the syntax error is reported instead.
+const MAX_REWRITTEN_BYTES: usize = 128 << 20;
 
 /// Parses all documents. Fails at an unquoted scalar that `allow_plain` rejects.
 pub fn parse(text: &str, budget: Budget, allow_plain: fn(&str) -> bool) -> Result<Vec<Node>, Error> {
-    let mut options = Options::default();
-    // As in libyaml and PyYAML.
-    options.block_scalar_eof_without_line_feed = true;
-    let parser = Parser::new_from_str_with_options(text, options);
-    let mut builder = Builder { parser, budget, anchors: HashMap::new(), allow_plain };
-    let mut documents = Vec::new();
-    while let Some(document) = builder.node(0, Role::Value)? {
-        documents.push(document);
+    let (mut text, mut rewritten_bytes) = (text.to_owned(), 0);
+    loop {
+        let (documents, syntax_error) = {
+            let mut options = Options::default();
+            // As in libyaml and PyYAML.
+            options.block_scalar_eof_without_line_feed = true;
+            let parser = Parser::new_from_str_with_options(&text, options);
+            let mut builder =
+                Builder { parser, budget, anchors: HashMap::new(), allow_plain, syntax_error: None };
+            let documents: Result<Vec<Node>, Error> =
+                std::iter::from_fn(|| builder.node(0, Role::Value).transpose()).collect();
+            (documents, builder.syntax_error)
+        };
+        rewritten_bytes += text.len();
+        match syntax_error.and_then(|error| lenient::rewrite(&text, &error)) {
+            Some(rewritten) if rewritten_bytes <= MAX_REWRITTEN_BYTES => text = rewritten,
+            _ => return documents,
+        }
     }
-    Ok(documents)
 }
 
 #[derive(Clone, Copy, PartialEq)]
@@ -35,13 +48,15 @@ struct Builder<'a> {
     /// The completed nodes that have an anchor, by the parser's ID of that anchor.
     anchors: HashMap<usize, (Node, Size)>,
     allow_plain: fn(&str) -> bool,
+    /// The error that stopped the parser.
+    syntax_error: Option<ScanError>,
 }
 
 impl Builder<'_> {
     /// The next node, or `None` at the end of the enclosing list, mapping or input.
     fn node(&mut self, depth: usize, role: Role) -> Result<Option<Node>, Error> {
         let (event, line) = loop {
-            match self.parser.next().transpose().map_err(|error| syntax(&error))? {
+            match self.parser.next().transpose().map_err(|error| syntax(self.syntax_error.insert(error)))? {
                 None | Some((Event::SequenceEnd { .. } | Event::MappingEnd { .. }, _)) => return Ok(None),
                 Some((event, span)) if event.is_node() => break (event, span.start.line()),
                 Some(_) => {}

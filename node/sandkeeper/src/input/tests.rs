@@ -55,6 +55,14 @@ fn text_arrives_as_it_was_typed() {
 }
 
 #[test]
+fn invalid_yaml_that_the_first_release_accepted_is_still_read() {
+    assert_eq!(one("args: [\u{fc}, -, a -, -]").args, ["\u{fc}", "-", "a -", "-"]);
+    assert_eq!(one("args: [\n\t'a',# one\n\t'b'# two\n]").args, ["a", "b"]);
+    assert_eq!(one("args:\n- |# script\n  a\n").args, ["a\n"]);
+    assert!(error("envs:\n  A: 'a'\n\tB: b").starts_with("line 3: invalid YAML"));
+}
+
+#[test]
 fn short_forms_equal_the_canonical_form() {
     let canonical = one(r#"{"ttl": "600s", "resources": {"cpuMillis": "500", "memory_bytes": 536870912},
         "failurePolicy": "FAILURE_POLICY_AUTO_RECREATE", "mode": 1, "recovery_timeout_seconds": 120,
