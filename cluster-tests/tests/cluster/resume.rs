@@ -3,15 +3,18 @@
 use std::fs;
 use std::path::PathBuf;
 use std::process::Stdio;
+use std::time::Duration;
 
 use cluster_tests::{
     Cluster, ClusterOptions, LONG, Party, Quality, binary, by_name, eventually, run_to_end, shell,
 };
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use sandkeeper_client::v1;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader, copy};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::process::{Child, ChildStdout, Command};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 /// A command line whose output is read as the test proceeds.
 struct Follower {
@@ -198,4 +201,20 @@ async fn a_backup_starts_again_if_its_connection_breaks() {
     let ended = run_to_end(["--servers", &proxy, "cluster", "backup", file.to_str().unwrap()]).await;
     assert!(ended.code == Some(0) && ended.stderr.contains("starting again"), "{ended:#?}");
     assert!(fs::metadata(file).unwrap().len() > 50_000);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_suspended_client_still_gets_the_output_of_a_sandbox_that_is_gone() {
+    let cluster = Cluster::start_with(ClusterOptions { nodes: 1, ..one_agent() }).await;
+    cluster.cli("create job --mode strong -- trap 'echo two; exit' TERM; echo one; sleep 600 & wait").await;
+    let mut logs = Follower::start(&cluster, &["logs", "job", "-f"]);
+    logs.read_until("one").await;
+    let pid = Pid::from_raw(logs.child.id().unwrap() as i32);
+    kill(pid, Signal::SIGSTOP).unwrap();
+    cluster.cli("terminate job --wait").await;
+    // Longer than the silence after which a client looks for another node.
+    sleep(Duration::from_secs(5)).await;
+    kill(pid, Signal::SIGCONT).unwrap();
+    let (code, output, errors) = logs.finish().await;
+    assert_eq!((code, output.as_str()), (Some(0), "one\ntwo\n"), "{errors}");
 }

@@ -27,6 +27,8 @@ pub struct LogStream {
     request: StreamLogsRequest,
     began: Instant,
     open: Option<Open>,
+    /// A stream that went silent. It may still deliver output that no other server has, if the sandbox is gone.
+    silent: Option<Open>,
     /// Whether the stream can start again without a position, and still return the same output.
     repeatable: bool,
     /// Why the stream broke, if it cannot be resumed.
@@ -45,12 +47,14 @@ struct Open {
 impl LogStream {
     pub(crate) async fn open(client: Client, request: StreamLogsRequest) -> Result<Self, ClientError> {
         let (began, repeatable) = (Instant::now(), request.tail_lines == 0);
-        let mut logs = Self { client, request, began, open: None, repeatable, lost: None, gaps: 0 };
+        let mut logs =
+            Self { client, request, began, open: None, silent: None, repeatable, lost: None, gaps: 0 };
         logs.open = Some(logs.connect(&logs.client, None).await?);
         Ok(logs)
     }
 
-    /// How often output was missing so far, because the log was rotated or truncated before it was read.
+    /// How often output was missing so far, because the log was rotated before it was read, or truncated while the
+    /// stream was interrupted.
     pub fn gaps(&self) -> u64 {
         self.gaps
     }
@@ -69,22 +73,28 @@ impl LogStream {
         loop {
             let Some(open) = &mut self.open else {
                 let until = *until.get_or_insert_with(|| self.end_of_retries());
-                self.open = Some(self.reconnect(failed_server, until).await?);
+                let resumed = self.reconnect(failed_server, until).await;
+                let silent = self.silent.take();
+                self.open = Some(resumed.or_else(|error| silent.ok_or(error))?);
                 continue;
             };
             let is_first = open.first.is_some();
+            let index = open.server;
             let status = match open.receive(!self.request.position.is_empty()).await {
-                Ok(None) => return Ok(None),
-                Ok(Some(message)) => {
+                Some(Ok(None)) => return Ok(None),
+                Some(Ok(Some(message))) => {
                     until = until.filter(|_| is_first);
                     match self.accept(message) {
                         Some(data) => return Ok(Some(data)),
                         None => continue,
                     }
                 }
-                Err(status) => status,
+                Some(Err(status)) => status,
+                None => {
+                    self.silent = self.open.take();
+                    Status::unavailable(format!("the log stream was silent for {} s", SILENCE.as_secs()))
+                }
             };
-            let index = open.server;
             (self.open, failed_server) = (None, Some(index));
             let server = &self.client.server(index).address;
             let transient = matches!(Failure::of(server, &status), Failure::Transient { .. });
@@ -172,16 +182,15 @@ impl LogStream {
 }
 
 impl Open {
-    async fn receive(&mut self, has_heartbeats: bool) -> Result<Option<StreamLogsResponse>, Status> {
+    /// The next message, or `None` if a stream with heartbeats stays silent.
+    async fn receive(&mut self, has_heartbeats: bool) -> Option<Result<Option<StreamLogsResponse>, Status>> {
         if let Some(first) = self.first.take() {
-            return Ok(Some(first));
+            return Some(Ok(Some(first)));
         }
         if !has_heartbeats {
-            return self.stream.message().await;
+            return Some(self.stream.message().await);
         }
-        let silent =
-            |_| Status::unavailable(format!("the log stream was silent for {} s", SILENCE.as_secs()));
-        timeout(SILENCE, self.stream.message()).await.map_err(silent)?
+        timeout(SILENCE, self.stream.message()).await.ok()
     }
 }
 
