@@ -1,10 +1,13 @@
 //! `sandkeeper agent image`: the images that this machine's containerd has for sandboxes.
 
+use std::ffi::OsStr;
 use std::io::{self, IsTerminal as _};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Error, anyhow};
-use clap::{Args, Subcommand};
+use clap::builder::TypedValueParser;
+use clap::error::ErrorKind;
+use clap::{Arg, Args, Command, Subcommand};
 use sandkeeper_agent::images::{
     DEFAULT_SOCKET, Image, ImageError, Images, ImagesConfig, ListedImage, Mirror, Progress, RegistryConfig,
     Stage,
@@ -119,7 +122,7 @@ pub struct RegistryArgs {
         long = "registry-mirror",
         env = "SANDKEEPER_REGISTRY_MIRRORS",
         value_name = "REGISTRY=MIRROR",
-        value_parser = parse::entry(mirror),
+        value_parser = MirrorParser,
         value_delimiter = ',',
         hide_env_values = true
     )]
@@ -128,6 +131,25 @@ pub struct RegistryArgs {
 
 fn mirror(text: &str) -> Result<Mirror, String> {
     text.parse::<Mirror>().map_err(|error| error.to_string())
+}
+
+/// Parses `--registry-mirror`. Unlike clap's own errors, its errors do not repeat the value, which may have a password.
+#[derive(Clone)]
+struct MirrorParser;
+
+impl TypedValueParser for MirrorParser {
+    type Value = Entry<Mirror>;
+
+    fn parse_ref(
+        &self,
+        command: &Command,
+        _: Option<&Arg>,
+        value: &OsStr,
+    ) -> Result<Self::Value, clap::Error> {
+        parse::entry(mirror)(&value.to_string_lossy()).map_err(|why| {
+            command.clone().error(ErrorKind::ValueValidation, format!("invalid --registry-mirror: {why}"))
+        })
+    }
 }
 
 impl RegistryArgs {

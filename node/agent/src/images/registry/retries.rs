@@ -13,7 +13,7 @@ const ATTEMPTS: usize = 6;
 const MIRROR_ATTEMPTS: usize = 2;
 const FIRST_PAUSE: Duration = Duration::from_millis(200);
 const LONGEST_PAUSE: Duration = Duration::from_secs(5);
-/// The cap on `Retry-After`. All pauses of a request then fit into the deadline of a pull.
+/// The longest `Retry-After` that is waited for. All pauses of a request then fit into the deadline of a pull.
 const LONGEST_RETRY_AFTER: Duration = Duration::from_secs(60);
 /// How many authorization failures count as final.
 const MAX_UNAUTHORIZED: usize = 3;
@@ -50,7 +50,9 @@ impl Retries {
             RegistryError::Permanent(_) | RegistryError::Local(_) => return None,
             // The next source is quicker.
             RegistryError::Throttled(_, delay) if self.is_mirror && *delay > LONGEST_PAUSE => return None,
-            RegistryError::Throttled(why, delay) => (why, LONGEST_RETRY_AFTER.min(*delay)),
+            // An earlier attempt would fail, and another agent may have the image.
+            RegistryError::Throttled(_, delay) if *delay > LONGEST_RETRY_AFTER => return None,
+            RegistryError::Throttled(why, delay) => (why, *delay),
             RegistryError::Transient(why) => (why, Duration::ZERO),
             RegistryError::Unauthorized(why) => {
                 self.unauthorized += 1;
@@ -90,9 +92,9 @@ mod tests {
 
     #[test]
     fn retry_after_is_honoured_up_to_a_minute() {
-        for (asked, waited) in [(15, 15), (60, 60), (u64::MAX, 60)] {
+        for (asked, retries) in [(15, 5), (60, 5), (61, 0), (u64::MAX, 0)] {
             let error = RegistryError::Throttled(String::new(), Duration::from_secs(asked));
-            assert_eq!(pauses(false, &error), [Duration::from_secs(waited); 5]);
+            assert_eq!(pauses(false, &error), vec![Duration::from_secs(asked); retries]);
         }
     }
 }

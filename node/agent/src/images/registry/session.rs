@@ -71,19 +71,39 @@ impl Session {
         let path = format!("{}/{path}", self.repository);
         let sent = self.grant.lock().await.header.clone();
         let response = self.send(&path, headers, sent.clone()).await?;
+        if response.status() == StatusCode::UNAUTHORIZED && !self.is_own(&response) {
+            return self.repeat_anonymously(response, headers).await;
+        }
         let Some(challenge) = self.challenge(&response, sent.is_some()).await else { return Ok(response) };
         match self.authorize(&challenge, sent.as_ref()).await? {
-            Some(header) => self.send(&path, headers, Some(header)).await,
-            None => Ok(response),
+            Some(header) if Some(&header) != sent.as_ref() => self.send(&path, headers, Some(header)).await,
+            _ => Ok(response),
         }
+    }
+
+    /// Meets the challenge of a redirect's target with an anonymous token. That host must not choose where this host's
+    /// credentials go.
+    async fn repeat_anonymously(
+        &self,
+        denied: Response,
+        headers: &HeaderMap,
+    ) -> Result<Response, RegistryError> {
+        let Some(challenge) = Challenge::of(denied.headers()) else { return Ok(denied) };
+        let host = http::authority(denied.url());
+        let header = challenge.respond(&self.http, &host, &self.repository, &Login::default()).await?;
+        let Some(header) = header else { return Ok(denied) };
+        let mut request = Request::new(Method::GET, denied.url().clone());
+        request.headers_mut().clone_from(headers);
+        request.headers_mut().insert(AUTHORIZATION, header);
+        self.http.send(request).await
     }
 
     /// The challenge to meet before the request is repeated.
     async fn challenge(&self, response: &Response, was_authorized: bool) -> Option<Challenge> {
         match response.status() {
             StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => {}
-            // Some registries hide private repositories.
-            StatusCode::NOT_FOUND if !was_authorized => {}
+            // Some registries hide private repositories, or limit anonymous clients.
+            StatusCode::NOT_FOUND | StatusCode::TOO_MANY_REQUESTS if !was_authorized => {}
             _ => return None,
         }
         if let Some(challenge) = self.own_challenge(response) {
@@ -93,10 +113,14 @@ impl Session {
         self.own_challenge(&self.send("", &HeaderMap::new(), None).await.ok()?)
     }
 
-    /// The target of a redirect must not choose where this host's credentials go.
     fn own_challenge(&self, response: &Response) -> Option<Challenge> {
-        let root = self.url(self.scheme.get()?, "").ok()?;
-        Challenge::of(response.headers()).filter(|_| response.url().origin() == root.origin())
+        Challenge::of(response.headers()).filter(|_| self.is_own(response))
+    }
+
+    /// Whether a response comes from this host, and not from the target of a redirect.
+    fn is_own(&self, response: &Response) -> bool {
+        let root = self.scheme.get().and_then(|scheme| self.url(scheme, "").ok());
+        root.is_some_and(|root| root.origin() == response.url().origin())
     }
 
     /// Replaces the `rejected` authorization, unless another request has done so.

@@ -77,7 +77,7 @@ async fn a_challenge_of_the_repository_or_of_the_root_is_followed() {
         _ => basic_challenge(),
     });
     client(&repository.await).assert_manifest().await;
-    for status in [401, 403, 404] {
+    for status in [401, 403, 404, 429] {
         let root = Mock::start(move |seen| match (&*seen.line, seen.header("authorization")) {
             (_, BASIC) => manifest(),
             ("GET /v2/", _) => basic_challenge(),
@@ -174,7 +174,7 @@ async fn credentials_do_not_follow_a_redirect_to_another_host() {
     .await;
     let client = client(&mock);
     assert!(client.registry.blob("sha256:1", 5).await.unwrap().continued);
-    // The challenge of the other host is not followed.
+    // The challenge of the other host gets no credentials.
     assert!(client.error().await.starts_with("Unauthorized"));
 
     let host = storage.host.clone();
@@ -182,8 +182,28 @@ async fn credentials_do_not_follow_a_redirect_to_another_host() {
     let error = client_with(&with_tokens(&tokens).await, &json!({"identitytoken": "secret"})).error().await;
     assert!(error.contains("redirected the login"), "{error}");
     for seen in storage.seen() {
-        assert!(seen.line == "GET /elsewhere" && is_anonymous(&seen), "{seen:?}");
+        assert!(is_anonymous(&seen) && !seen.line.starts_with("POST"), "{seen:?}");
     }
+}
+
+#[tokio::test]
+async fn the_target_of_a_redirect_gets_an_anonymous_token() {
+    let tokens = Mock::start(|_| Reply::new(200, r#"{"token": "public"}"#)).await;
+    let target = with_tokens(&tokens).await;
+    let host = target.host.clone();
+    client(&Mock::start(move |_| redirect(&host)).await).assert_manifest().await;
+    assert!(tokens.seen().iter().all(is_anonymous));
+    assert_eq!(target.seen()[1].header("authorization"), "Bearer public");
+}
+
+#[tokio::test]
+async fn a_rejected_password_is_sent_once_for_each_attempt() {
+    let mock = Mock::start(|_| basic_challenge()).await;
+    let client = client(&mock);
+    for _ in 0..3 {
+        assert!(client.error().await.starts_with("Unauthorized"));
+    }
+    assert_eq!(mock.seen().iter().filter(|seen| !is_anonymous(seen)).count(), 3);
 }
 
 #[tokio::test]

@@ -25,7 +25,8 @@ const COMPATIBLE: [(u16, u16); 2] = [(62, 3), (183, 40)];
 /// Fails if `image`, whose files are at `rootfs`, cannot run on this host.
 pub(super) async fn check(image: &Image, rootfs: &[Mount]) -> Result<(), String> {
     let (os, arch, host) = (image.config.os(), image.config.architecture(), Arch::default());
-    if *os == Os::Linux && *arch == host {
+    // A runtime class may run the image of another operating system, such as WebAssembly.
+    if *os != Os::Linux || *arch == host {
         return Ok(());
     }
     let layers: Vec<_> = rootfs.iter().flat_map(|mount| user::layers(&mount.options)).collect();
@@ -94,14 +95,16 @@ mod tests {
         let layer = tempfile::tempdir().unwrap();
         let rootfs =
             [Mount { options: vec![format!("lowerdir={}", layer.path().display())], ..Mount::default() }];
-        let image = |arch: &str| Image {
+        let image = |arch: &str| {
+            Image {
             name: ImageName::parse("localhost:1/app:1").unwrap(),
             digest: String::new(),
             chain_id: String::new(),
             config: serde_json::from_value(
-                json!({"os": "linux", "architecture": arch, "rootfs": {"type": "layers", "diff_ids": []}}),
+                json!({"os": if arch == "wasm" { "wasip1" } else { "linux" }, "architecture": arch, "rootfs": {"type": "layers", "diff_ids": []}}),
             )
             .unwrap(),
+        }
         };
         let program = |machine: u16| {
             let header = [&b"\x7fELF"[..], &[0; 14], &machine.to_le_bytes()].concat();
@@ -113,6 +116,7 @@ mod tests {
         let error = check(&image("s390x"), &rootfs).await.unwrap_err();
         assert!(error.contains("is built for linux/s390x, but this host is linux/"), "{error}");
         assert_eq!(check(&image(&Arch::default().to_string()), &rootfs).await, Ok(()));
+        assert_eq!(check(&image("wasm"), &rootfs).await, Ok(()));
         program(machine_types()[0]);
         assert_eq!(check(&image("s390x"), &rootfs).await, Ok(()));
     }
