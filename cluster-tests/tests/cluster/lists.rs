@@ -51,9 +51,13 @@ async fn list(cluster: &Cluster, flags: &[&str]) -> Ended {
 #[tokio::test(flavor = "multi_thread")]
 async fn selectors_are_understood_or_rejected() {
     let cluster = Cluster::start_with(options(1)).await;
-    cluster.cli("create one -l team=a,tier=web --agent-label zone==a,disk=ssd -- true").await;
+    cluster.cli("create one -l team=a -l tier=web --agent-label zone==a,disk=ssd -- true").await;
     cluster.cli("create two -l team=b -l tier=web -l gpu= -- true").await;
-    cluster.cli(r#"create odd -l zones=a,b -l note=hi! -l old="1,b=2" -- true"#).await;
+    let odd = cluster.try_cli("create odd -l zones=a,b -l note=no -l note=hi! -l old=1,b=2 -- true").await;
+    assert!(
+        odd.stderr.contains("the one label `old`") && odd.stderr.contains("`hi!` replaces `no`"),
+        "{odd:#?}"
+    );
     for (flags, expected) in [
         (&["team=a,tier=web"][..], "one"),
         (&["team==a"], "one"),
@@ -64,22 +68,22 @@ async fn selectors_are_understood_or_rejected() {
         (&["!tier"], "odd"),
         (&["zones=a,b", "note=hi!"], "odd"),
         (&["old=1,b=2"], "odd"),
+        (&["zones=a,b", "tier!=web", "note"], "odd"),
+        (&[r#"json={"a":1,"b":2}"#], ""),
         (&[r#"zones="a,b",!gpu"#], "odd"),
     ] {
         let ended = list(&cluster, flags).await;
         let names: Vec<_> = ended.stdout.lines().skip(1).filter_map(|row| row.split(' ').next()).collect();
         assert_eq!((ended.code, names.join(" ").as_str()), (Some(0), expected), "{flags:?}: {ended:#?}");
     }
-    cluster.cli("update two -l zones=a,b=1").await;
+    cluster.cli("update two -l zones=a -l b=1").await;
     for (flag, why) in
         [("zones=a,b", "ambiguous"), ("team=a,", "expected a label key"), ("team>=1", "invalid")]
     {
         let ended = list(&cluster, &[flag]).await;
         assert!(ended.code == Some(2) && ended.stderr.contains(why), "{flag}: {ended:#?}");
     }
-    for line in
-        ["create x --agent-label zone!=b -- true", "create x -l a=1 -l a=2 -- true", "update one -l a=1,a=2"]
-    {
+    for line in ["create x --agent-label zone!=b -- true", "create x --agent-label a=1,a=2 -- true"] {
         assert_eq!(cluster.try_cli(line).await.code, Some(2), "{line}");
     }
     let malformed = v1::ListSandboxesRequest { selector: "team in a".into(), ..Default::default() };

@@ -8,15 +8,40 @@ use std::collections::BTreeMap;
 use sandkeeper_control::selector::{Selector, Term, Test};
 
 use crate::error::CliError;
+use crate::output::note;
 use crate::parse;
 
 type Pair = (String, String);
 
 const QUOTES: &str = "put a value that contains special characters in double quotes, as in 'a=\"1,b=2\"'";
 
-/// Reads the flags that set labels. Each is `KEY=VALUE`, or several of those separated by commas.
+/// Reads the flags that set labels. Each is one literal `KEY=VALUE`.
 pub fn to_set(flag: &str, texts: &[String]) -> Result<BTreeMap<String, String>, CliError> {
-    collect(flag, texts, pairs)
+    let read = |text: &String| {
+        let (key, value) = parse::pair(text).map_err(|why| invalid(flag, text, &why))?;
+        if pairs(text).is_ok_and(|pairs| pairs.len() > 1) {
+            note(format!(
+                "warning: this sets the one label `{key}` to `{value}`; for several labels, repeat {flag}"
+            ));
+        }
+        Ok((key, value))
+    };
+    Ok(last_values(flag, texts.iter().map(read).collect::<Result<Vec<_>, CliError>>()?))
+}
+
+/// Collects labels. The last value of a key counts, with a warning.
+pub fn last_values(flag: &str, pairs: Vec<Pair>) -> BTreeMap<String, String> {
+    let mut labels = BTreeMap::new();
+    for (key, value) in pairs {
+        if let Some(other) = labels.insert(key.clone(), value.clone()).filter(|other| *other != value) {
+            note(format!("warning: {flag} gives `{key}` two values; `{value}` replaces `{other}`"));
+        }
+    }
+    labels
+}
+
+fn invalid(flag: &str, text: &str, why: &str) -> CliError {
+    CliError::Usage(format!("invalid {flag} `{text}`: {why}"))
 }
 
 /// Reads the flags of a selector that supports only equality.
@@ -40,7 +65,7 @@ pub fn to_require(flag: &str, texts: &[String]) -> Result<BTreeMap<String, Strin
 }
 
 /// Collects labels, and rejects a key that has two different values.
-pub fn unique(flag: &str, pairs: Vec<Pair>) -> Result<BTreeMap<String, String>, CliError> {
+fn unique(flag: &str, pairs: Vec<Pair>) -> Result<BTreeMap<String, String>, CliError> {
     let mut labels = BTreeMap::new();
     for (key, value) in pairs {
         if let Some(other) = labels.insert(key.clone(), value.clone()).filter(|other| *other != value) {
@@ -58,7 +83,7 @@ fn collect(
 ) -> Result<BTreeMap<String, String>, CliError> {
     let mut all = Vec::new();
     for text in texts {
-        all.extend(read(text).map_err(|why| CliError::Usage(format!("invalid {flag} `{text}`: {why}")))?);
+        all.extend(read(text).map_err(|why| invalid(flag, text, &why))?);
     }
     unique(flag, all)
 }
@@ -89,6 +114,12 @@ fn has_operator(text: &str) -> bool {
     text.split('=').next().is_some_and(|key| key.contains([',', '!', '<', '>', '(']))
 }
 
+/// Whether a text that is not a valid selector can only be one label, as `note=hi there!` and `json={"a":1,"b":2}` can.
+fn is_one_label(text: &str) -> bool {
+    let starts_as_selector = text.split_once(',').is_some_and(|(first, _)| first.parse::<Selector>().is_ok());
+    !has_operator(text) && !starts_as_selector
+}
+
 fn equalities(selector: &Selector) -> Option<Vec<Pair>> {
     let pair = |term: &Term| match &term.test {
         Test::Equals(value) => Some((term.key.clone(), value.clone())),
@@ -102,7 +133,7 @@ fn equalities(selector: &Selector) -> Option<Vec<Pair>> {
 pub struct Readings {
     /// The flags as selectors, or why they are invalid.
     pub selector: Result<Selector, CliError>,
-    /// Each flag as one literal `KEY=VALUE`, if that is possible and differs from `selector`.
+    /// The flags as literal `KEY=VALUE` labels, if that is possible and differs from `selector`.
     pub literal: Option<Selector>,
 }
 
@@ -113,13 +144,21 @@ impl Readings {
             |text: &str| parse::pair(text).map(|(key, value)| Term { key, test: Test::Equals(value) });
         let terms = |text: &String| match (text.parse::<Selector>(), literal(text)) {
             (Ok(selector), _) => Ok(selector.0),
-            // `note=hello world!` can only be one label.
-            (Err(_), Ok(term)) if !text.contains(',') && !has_operator(text) => Ok(vec![term]),
+            (Err(_), Ok(term)) if is_one_label(text) => Ok(vec![term]),
             (Err(why), _) => Err(CliError::Usage(format!("invalid selector `{text}`: {why}; {QUOTES}"))),
         };
         let selector =
             texts.iter().map(terms).collect::<Result<Vec<_>, _>>().map(|terms| Selector(terms.concat()));
-        let literal = texts.iter().map(|text| literal(text)).collect::<Result<_, _>>().ok().map(Selector);
+        // Beside a flag that has two readings, such as `zones=a,b`, the others keep their only sensible one.
+        let has_comma = texts.iter().any(|text| text.contains(','));
+        let as_label = |text: &String| match terms(text) {
+            Ok(terms) if has_comma && (!text.contains(',') || has_operator(text) || !text.contains('=')) => {
+                Some(terms)
+            }
+            _ => literal(text).ok().map(|term| vec![term]),
+        };
+        let literal =
+            texts.iter().map(as_label).collect::<Option<Vec<_>>>().map(|terms| Selector(terms.concat()));
         Self { literal: literal.filter(|literal| selector.as_ref().ok() != Some(literal)), selector }
     }
 }
@@ -137,23 +176,30 @@ mod tests {
 
     #[test]
     fn commas_separate_labels_only_where_each_part_is_one() {
-        for read in [to_set as Read, to_require] {
-            for (text, labels) in [
-                ("a=1,b=2", "[a|1][b|2]"),
-                ("a=1,a=1", "[a|1]"),
-                ("a=", "[a|]"),
-                ("zones=a,b", "[zones|a,b]"),
-                ("note=hello, world!", "[note|hello, world!]"),
-                ("options=a=1,b=2", "[options|a=1,b=2]"),
-                (r#"json={"a":1,"b":2}"#, r#"[json|{"a":1,"b":2}]"#),
-                (r#"a="1,b=2""#, "[a|1,b=2]"),
-            ] {
-                assert_eq!(shown(read, &[text]).as_deref(), Some(labels), "{text}");
-            }
-            for texts in [&["a=1", "a=2"][..], &["a=1,a=2"], &["a=1,b=2,c"], &["a=1,b!=2"], &["a"], &[""]] {
-                assert_eq!(shown(read, texts), None, "{texts:?}");
-            }
+        let read = to_require;
+        for (text, labels) in [
+            ("a=1,b=2", "[a|1][b|2]"),
+            ("a=1,a=1", "[a|1]"),
+            ("a=", "[a|]"),
+            ("zones=a,b", "[zones|a,b]"),
+            ("note=hello, world!", "[note|hello, world!]"),
+            ("options=a=1,b=2", "[options|a=1,b=2]"),
+            (r#"json={"a":1,"b":2}"#, r#"[json|{"a":1,"b":2}]"#),
+            (r#"a="1,b=2""#, "[a|1,b=2]"),
+        ] {
+            assert_eq!(shown(read, &[text]).as_deref(), Some(labels), "{text}");
         }
+        for texts in [&["a=1", "a=2"][..], &["a=1,a=2"], &["a=1,b=2,c"], &["a=1,b!=2"], &["a"], &[""]] {
+            assert_eq!(shown(read, texts), None, "{texts:?}");
+        }
+    }
+
+    #[test]
+    fn a_flag_sets_one_label_to_its_text() {
+        for value in ["1,b=2", "http://x/a,b=c", r#""a,b""#, "a b,c=d", ""] {
+            assert_eq!(shown(to_set, &["a=first", &format!("a={value}")]), Some(format!("[a|{value}]")));
+        }
+        assert_eq!(shown(to_set, &["a"]), None);
     }
 
     #[test]
@@ -174,6 +220,7 @@ mod tests {
             ("a=1,", None, Some(r#"a="1,""#)),
             ("a>=1", None, Some(r#""a>"=1"#)),
             ("a in (1", None, None),
+            ("url=x?a=1,b", Some(r#"url="x?a=1,b""#), None),
         ] {
             let readings = Readings::of(&[text.to_owned()]);
             let found = [readings.selector.ok(), readings.literal].map(|one| one.map(|one| one.to_string()));

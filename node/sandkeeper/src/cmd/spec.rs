@@ -40,7 +40,7 @@ pub struct SpecArgs {
     /// Terminate the sandbox this long after its creation, including time spent waiting for capacity or an image
     #[arg(long, value_name = "DURATION", value_parser = parse::duration)]
     ttl: Option<Duration>,
-    /// Sandbox labels, separated by commas; repeatable
+    /// Sandbox label; repeatable
     #[arg(long = "label", short = 'l', value_name = "KEY=VALUE")]
     labels: Vec<String>,
     /// Agent pool to place the sandbox in [default: default]

@@ -45,7 +45,7 @@ pub struct UpdateArgs {
     /// Remove the expiry, so that the sandbox lives until it is terminated
     #[arg(long)]
     no_expiry: bool,
-    /// Replace all labels with these, separated by commas; repeatable
+    /// Replace all labels with these; repeatable
     #[arg(long = "label", short = 'l', value_name = "KEY=VALUE")]
     labels: Vec<String>,
     /// Remove all labels

@@ -78,7 +78,7 @@ fn resolve(mut args: AgentArgs, globals: &Globals) -> Result<AgentConfig, CliErr
         cpu_millis: args.cpu.unwrap_or_else(machine::cpu_millis),
         memory_bytes: settings::required(args.memory.or_else(machine::memory_bytes), "memory")?,
     };
-    let labels = crate::labels::unique("--label", args.labels.into_iter().flatten().collect())?;
+    let labels = crate::labels::last_values("--label", args.labels.into_iter().flatten().collect());
     let network = NetworkConfig {
         subnet: args.network_subnet.unwrap_or(DEFAULT_SUBNET),
         nat: args.network_nat.unwrap_or_default(),
