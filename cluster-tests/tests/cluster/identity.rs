@@ -11,14 +11,11 @@ fn copy(from: &Path, to: &Path) {
     assert!(Command::new("cp").arg("-a").args([from, to]).status().unwrap().success());
 }
 
+/// Runs an agent that knows only the address of a follower.
 async fn run_agent(cluster: &Cluster, data_dir: &Path) -> Ended {
-    let servers: Vec<_> = cluster.nodes.iter().map(|node| node.api.as_str()).collect();
-    let (servers, data_dir) = (servers.join(","), data_dir.to_str().unwrap());
-    run_program(
-        cluster.binary(),
-        ["agent", "--agent-id", "a0", "--data-dir", data_dir, "--servers", &servers],
-    )
-    .await
+    let (servers, data_dir) = (&cluster.nodes[cluster.follower().await].api, data_dir.to_str().unwrap());
+    run_program(cluster.binary(), ["agent", "--agent-id", "a0", "--data-dir", data_dir, "--servers", servers])
+        .await
 }
 
 async fn wait_start(cluster: &Cluster, start: u64) {
@@ -49,6 +46,7 @@ async fn a_copy_of_a_running_agent_is_rejected_and_stays_rejected() {
         run_agent(&cluster, &clone).await.failed_saying(&["DUPLICATE", "empty --data-dir"]);
         std::fs::remove_file(clone.join("DUPLICATE")).unwrap();
     }
+    run_agent(&cluster, &cluster.folder().join("new")).await.failed_saying(&["different ledger"]);
     let logs: String = (0..3).map(|node| cluster.log_of(node)).collect();
     assert!(logs.contains("two agents run from copies of the same data directory"), "{logs}");
     wait_start(&cluster, 2).await;

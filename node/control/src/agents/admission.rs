@@ -17,7 +17,7 @@ use crate::sessions::{NotEntered, Session};
 /// The longest time that a hello waits for the previous process to respond. Agents wait twice as long for a welcome.
 const PING_TIMEOUT: Duration = Duration::from_secs(5);
 /// The reconnect delay of a process whose claim is not decided yet.
-const UNDECIDED_MILLIS: u32 = 500;
+const UNDECIDED_MILLIS: u32 = 1_000;
 
 impl AgentGate {
     /// Registers the session, or returns the goodbye that refuses it.
@@ -84,6 +84,8 @@ impl AgentGate {
 }
 
 fn undecided(holder: &Session) -> v1::ServerMessage {
+    let (agent, connected) = (&holder.spec.agent_id, &holder.connection_id);
+    warn!(%agent, connected, "a second process claims to be this agent; it has to wait for the leader's decision");
     let reason = format!("another process is connected as this agent (connection {})", holder.connection_id);
     farewell(&reason, UNDECIDED_MILLIS, false)
 }

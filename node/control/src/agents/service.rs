@@ -153,6 +153,8 @@ impl AgentService for AgentGate {
             volumes: VolumeActivities::default(),
         });
         if let Err(goodbye) = self.admit(&session).await {
+            // Only the leader rejects permanently, so the agent must learn its address.
+            session::send_members(&session, self.members.borrow().clone(), Duration::ZERO);
             send_first(&session.outbox, goodbye);
             return Ok(Response::new(outbound));
         }

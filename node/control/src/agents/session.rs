@@ -119,8 +119,8 @@ pub(super) async fn run(session: Arc<Session>, mut inbound: Streaming<v1::AgentM
     }
 }
 
-/// Says where all control nodes are, and how often this one wants to hear of the agent.
-fn send_members(session: &Session, servers: Vec<String>, pace: Duration) {
+/// Sends the addresses of all control nodes, and the heartbeat interval that this one wants.
+pub(super) fn send_members(session: &Session, servers: Vec<String>, pace: Duration) {
     let slower = if pace > pace::SHORTEST { pace } else { Duration::ZERO };
     let heartbeat_interval_millis = u64::try_from(slower.as_millis()).unwrap_or(u64::MAX);
     let body = Some(server_message::Body::Members(v1::Members { servers, heartbeat_interval_millis }));
