@@ -46,7 +46,10 @@ pub(super) fn change_status(
             status.wait_until = kept_wait.filter(|end| released.is_none() && *end <= time);
             status.endpoints = Box::default();
         }
-        EventKind::SandboxLost => status.phase = Phase::Lost,
+        EventKind::SandboxLost => {
+            status.phase = Phase::Lost;
+            status.wait_until = None;
+        }
         EventKind::SandboxUpdated(update) => {
             let wanted_before = status.wanted_lease();
             if let Some(labels) = &update.labels {

@@ -62,6 +62,16 @@ fn a_capacity_timeout_ends_when_the_sandbox_has_run() {
 }
 
 #[test]
+fn a_capacity_timeout_ends_when_the_sandbox_is_lost() {
+    let (mut world, id) = allocated(CLUSTER_VERSION, FailurePolicy::AutoRecreate);
+    let status = after_the_timeout(&mut world, &id, |world| {
+        world.must(Command::LoseAgent { agent: agent_id("a1"), incarnation: incarnation(1, 1) });
+        world.must(Command::RecoverSandbox { sandbox_id: id.clone(), generation: 1 });
+    });
+    assert_eq!(status.phase, Phase::Pending);
+}
+
+#[test]
 fn a_cordon_keeps_its_reason_through_a_reboot_and_takes_a_new_one() {
     let (mut world, a1) = (World::new(), agent_id("a1"));
     let reason_after = |world: &mut World, command| {
