@@ -1,6 +1,6 @@
 //! Every interface of release 0.1.0 still exists. `released/0.1.0.txt` lists them, one a line.
 //!
-//! The checks use exit codes and the messages of clap and serde. They do not depend on help text.
+//! The checks use exit codes and error messages. They do not depend on help text.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -101,15 +101,22 @@ async fn accepts(line: &str) -> bool {
 async fn settings_keys_exist() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("settings.toml");
-    let mut found = BTreeSet::new();
-    for (command, table) in [("server", ""), ("server", "history."), ("agent", "")] {
-        fs::write(&file, format!("{table}no_such_key = 1")).unwrap();
-        // The error lists the known keys.
+    // No setting takes this value, so a known key gets an error about the value.
+    let is_known = async |command: &str, key: &str| {
+        fs::write(&file, format!("{key} = [[[]]]")).unwrap();
         let error = run_to_end([command, "--config", text(&file)]).await.stderr;
-        let (_, known) =
-            error.split_once("expected").unwrap_or_else(|| panic!("no list of keys in: {error}"));
-        let words = known.split(|letter: char| !letter.is_alphanumeric() && letter != '_');
-        found.extend(words.map(|key| format!("setting {command} {table}{key}")));
+        assert!(error.contains(&format!("key `{key}")), "{error}");
+        !error.contains("unknown key")
+    };
+    assert!(!is_known("server", "history.no_such_key").await && !is_known("agent", "no_such_key").await);
+    let mut found = BTreeSet::new();
+    for line in released(SETTINGS) {
+        let words: Vec<_> = line.split(' ').collect();
+        if is_known(words[1], words[2]).await {
+            // A known key also proves its table.
+            found.extend(line.rsplit_once('.').map(|(table, _)| table.to_owned()));
+            found.insert(line);
+        }
     }
     assert_released(SETTINGS, &found);
 }
