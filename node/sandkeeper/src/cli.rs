@@ -32,10 +32,16 @@ const IGNORED_GLOBALS: [(&str, &[&str]); 6] = [
     ("completion", &["servers", "namespace", "output", "consistency", "deadline"]),
 ];
 
-/// Variables that count as set even when they are empty. An empty name or host is an error, because its default is
-/// unlikely to be what a script meant. An empty list overrides the settings file.
-const MEANINGFUL_WHEN_EMPTY: [&str; 5] =
-    ["SANDKEEPER_NAME", "SANDKEEPER_AGENT_ID", "SANDKEEPER_HOST", "SANDKEEPER_JOIN", "SANDKEEPER_PLAIN_HTTP"];
+/// Variables that count as set even when they are empty. An empty name, host or server list is an error, because its
+/// default is unlikely to be what a script meant. An empty list overrides the settings file.
+const MEANINGFUL_WHEN_EMPTY: [&str; 6] = [
+    "SANDKEEPER_SERVERS",
+    "SANDKEEPER_NAME",
+    "SANDKEEPER_AGENT_ID",
+    "SANDKEEPER_HOST",
+    "SANDKEEPER_JOIN",
+    "SANDKEEPER_PLAIN_HTTP",
+];
 
 /// The command tree, with ignored global options hidden.
 pub fn command() -> clap::Command {

@@ -46,10 +46,18 @@ pub async fn run(args: DrainArgs, context: &Context) -> Result<(), CliError> {
     let began = Instant::now();
     let client = context.default_client();
     let wire = deadline.map(|deadline| proto_duration("--deadline", deadline)).transpose()?;
-    let before = client.get_agent(agent_id.clone(), v1::ReadOptions::default()).await;
-    let before = before.ok().and_then(|found| found.agent?.drain);
-    let request = v1::DrainAgentRequest { request_id, agent_id, reason, deadline: wire, terminate };
-    let mut answer = client.drain_agent(request).await?;
+    // If the agent cannot be read, the drain request reports why.
+    let v1::GetAgentResponse { header, agent } =
+        client.get_agent(agent_id.clone(), v1::ReadOptions::default()).await.unwrap_or_default();
+    let before = agent.as_ref().and_then(|agent| agent.drain);
+    // A leader of release 0.1.0 would erase the deadline.
+    let mut answer = if before.is_some() && deadline.is_none() && reason.is_empty() && request_id.is_empty() {
+        v1::DrainAgentResponse { header, agent }
+    } else {
+        client
+            .drain_agent(v1::DrainAgentRequest { request_id, agent_id, reason, deadline: wire, terminate })
+            .await?
+    };
     if let Some(before) = before.filter(|before| before.deadline != 0) {
         let is_kept = answer.agent.as_ref().is_some_and(|agent| agent.drain == Some(before));
         let effect = if is_kept { "Joining" } else { "warning: this replaces the deadline of" };

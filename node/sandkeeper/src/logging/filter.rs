@@ -40,6 +40,11 @@ pub fn parse(text: &str, source: &str) -> Result<EnvFilter> {
     if !has_level && let Some(word) = directives.iter().find(|directive| !names_module(directive)) {
         bail!("{source}: `{word}` is not a log level; {EXPECTED}");
     }
+    let is_misspelled =
+        |directive: &&&str| directive.starts_with("sandkeeper-") || directive.starts_with("level=");
+    if !has_level && let Some(directive) = directives.iter().find(is_misspelled) {
+        bail!("{source}: `{directive}` names no module, so nothing would be logged; {EXPECTED}");
+    }
     EnvFilter::try_new(directives.join(","))
         .map_err(|_| anyhow!("{source}: `{text}` is not a log filter; {EXPECTED}"))
 }
@@ -88,8 +93,16 @@ mod tests {
 
     #[test]
     fn a_misspelled_level_is_rejected_with_the_valid_ones() {
-        for text in ["warning", "verbose", "degub,openraft=error", "info,openraft=warning", "info debug", "6"]
-        {
+        for text in [
+            "warning",
+            "verbose",
+            "degub,openraft=error",
+            "info,openraft=warning",
+            "info debug",
+            "6",
+            "sandkeeper-control=debug",
+            "level=debug",
+        ] {
             let error = parse(text, "RUST_LOG").unwrap_err().to_string();
             assert!(error.starts_with("RUST_LOG: `") && error.contains(EXPECTED), "{error}");
         }

@@ -140,7 +140,7 @@ fn invalid_paths_names_and_addresses_are_rejected_before_anything_is_written() {
 }
 
 #[test]
-fn an_empty_variable_counts_as_unset_unless_it_is_a_name_or_a_host() {
+fn an_empty_variable_counts_as_unset_unless_it_is_a_name_or_an_address() {
     let dir = tempfile::tempdir().unwrap();
     let run = |line: &str, empty: &str, settings: &str| {
         let mut command = command_in(dir.path(), line);
@@ -151,11 +151,30 @@ fn an_empty_variable_counts_as_unset_unless_it_is_a_name_or_a_host() {
     let empty = "DATA_DIR LISTEN_API LOST_AFTER PLACEMENT LOG_FORMAT ADVERTISE_API";
     let ended = run("server --config -", empty, "data_dir = 'd'\nadvertise_api = 'a'");
     assert_ends(&ended, 2, "standard input:2: key `advertise_api`");
-    let empty = "SERVERS SLOTS MEMORY LABELS NETWORK_NAT POOL REGISTRY_CONFIG";
+    let empty = "SLOTS MEMORY LABELS NETWORK_NAT POOL REGISTRY_CONFIG";
     let ended = run("agent --config - --data-dir d", empty, "servers = ['a']");
     assert_ends(&ended, 2, "standard input:1: key `servers`");
     assert_ends(&run("server --data-dir d", "CONFIG NAME", ""), 2, "SANDKEEPER_NAME: the node name is empty");
+    assert_ends(&run("list", "SERVERS", ""), 2, "--servers");
     assert_ends(&run("agent --data-dir d", "HOST", ""), 2, "SANDKEEPER_HOST: invalid host");
+}
+
+#[test]
+fn only_an_agent_that_has_run_before_skips_an_invalid_server() {
+    let dir = tempfile::tempdir().unwrap();
+    // The later error keeps the agent from starting.
+    let line = "agent --data-dir . --servers 127.0.0.1:1,nohost --runtime containerd --registry-config /dev/stdin";
+    assert_ends(
+        &run_with(command_in(dir.path(), line), b""),
+        2,
+        "error: --servers or SANDKEEPER_SERVERS: invalid node address",
+    );
+    fs::write(dir.path().join("ledger"), "").unwrap();
+    assert_ends(
+        &run_with(command_in(dir.path(), line), b""),
+        2,
+        "warning: --servers or SANDKEEPER_SERVERS: invalid node address",
+    );
 }
 
 #[test]

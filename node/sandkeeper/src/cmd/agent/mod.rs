@@ -42,7 +42,8 @@ fn resolve(mut args: AgentArgs, globals: &Globals) -> Result<AgentConfig, CliErr
     let origins = settings::read(args.config.take().as_deref(), |file| args.fill_from(&mut servers, file))?;
     let data_dir = settings::required(args.data_dir, "data_dir")?;
     let agent_id = settings::required(args.agent_id.or_else(default_agent_id), "agent_id")?;
-    let servers = if servers.is_empty() { globals.servers() } else { checked_servers(servers, &origins)? };
+    let servers =
+        if servers.is_empty() { globals.servers() } else { checked_servers(servers, &data_dir, &origins)? };
     let host = args.host.map(|host| checked_host(&host, &data_dir, &origins)).transpose()?;
     let processes = args.processes.unwrap_or(DEFAULT_PROCESSES);
     if processes == 0 {
@@ -101,16 +102,29 @@ fn resolve(mut args: AgentArgs, globals: &Globals) -> Result<AgentConfig, CliErr
     })
 }
 
-fn checked_servers(servers: Vec<Entry<String>>, origins: &Origins) -> Result<Vec<String>, CliError> {
-    let check = |text: String| {
-        origins.dialable("servers", &text).map_err(|error| {
-            origins.error(
-                "servers",
-                format!("invalid control node address `{text}`: {error}; expected HOST:PORT"),
-            )
-        })
-    };
-    servers.into_iter().flatten().filter(|text| !text.is_empty()).map(check).collect()
+/// Checks the control nodes' addresses. Release 0.1.0 skipped an invalid one, so an agent that has run before only gets a
+/// warning while another is valid.
+fn checked_servers(
+    servers: Vec<Entry<String>>,
+    data_dir: &Path,
+    origins: &Origins,
+) -> Result<Vec<String>, CliError> {
+    let (mut valid, mut problems) = (Vec::new(), Vec::new());
+    for text in servers.into_iter().flatten().filter(|text| !text.is_empty()) {
+        match origins.dialable("servers", &text) {
+            Ok(address) => valid.push(address),
+            Err(error) => {
+                problems.push(format!("invalid control node address `{text}`: {error}; expected HOST:PORT"))
+            }
+        }
+    }
+    for problem in problems {
+        if valid.is_empty() || !data_dir.join("ledger").exists() {
+            return Err(origins.error("servers", problem));
+        }
+        origins.warn("servers", problem);
+    }
+    Ok(valid)
 }
 
 /// Checks the host of the sandboxes' endpoints. Release 0.1.0 accepted any, so an agent that has run before only gets a

@@ -76,7 +76,8 @@ impl Survey {
 
     fn add_member(&mut self, member: &v1::Member, found: &Given) {
         let (name, address) = (&member.name, &member.api_address);
-        let reached = found.probes.iter().find_map(|probe| {
+        // The member's own address comes first, because a given one may be a balancer.
+        let reached = at(found, address).into_iter().chain(&found.probes).find_map(|probe| {
             let node = probe.result.as_ref().ok().filter(|node| is(node, member, found))?;
             Some((probe.address.clone(), Ok(node.clone())))
         });

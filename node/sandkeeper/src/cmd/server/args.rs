@@ -78,7 +78,7 @@ pub struct ServerArgs {
     pub(super) snapshot_log_bytes: Option<u64>,
     /// Refuse new work while the data disk has less free space than this; 0 disables the check [default: 512MiB, at
     /// most a tenth of the disk]
-    #[arg(long, env = "SANDKEEPER_DISK_LOW_WATER", value_name = "BYTES", value_parser = parse::size, hide_env_values = true)]
+    #[arg(long, env = "SANDKEEPER_DISK_LOW_WATER", value_name = "BYTES", value_parser = parse::bytes, hide_env_values = true)]
     pub(super) disk_low_water: Option<u64>,
     /// Mark an agent LOST after this long without a heartbeat [default: 10s]
     #[arg(long, env = "SANDKEEPER_LOST_AFTER", value_name = "DURATION", value_parser = parse::duration, hide_env_values = true)]
@@ -154,7 +154,7 @@ impl ServerArgs {
         file.value(&mut self.history_retain_bytes, "history.retain_bytes", parse::bytes);
         file.value(&mut self.catch_up_entries, "catch_up_entries", parse::number);
         file.value(&mut self.snapshot_log_bytes, "snapshot_log_bytes", parse::bytes);
-        file.value(&mut self.disk_low_water, "disk_low_water", parse::size);
+        file.value(&mut self.disk_low_water, "disk_low_water", parse::bytes);
         file.value(&mut self.lost_after, "lost_after", parse::duration);
         file.value(&mut self.max_cluster_version, "max_cluster_version", parse::number);
         file.value(&mut self.placement, "placement", parse::choice);

@@ -44,8 +44,8 @@ fn a_flag_is_before_the_file_and_the_file_before_the_default() {
     assert_eq!(config.history_retain_bytes, 3 << 30);
     assert_eq!(config.catch_up_entries, 9);
     assert_eq!(config.disk_low_water, Some(2 << 30));
-    let config = resolved(&["--config", &path, "--disk-low-water", "0"]).unwrap();
-    assert_eq!(config.disk_low_water, Some(0));
+    let config = resolved(&["--config", &path, "--disk-low-water", "1000000"]).unwrap();
+    assert_eq!(config.disk_low_water, Some(1_000_000));
     assert_eq!(config.orphan_grace, config::DEFAULT_ORPHAN_GRACE);
 }
 
@@ -155,7 +155,6 @@ fn an_error_in_the_file_has_its_line_and_a_remedy() {
         ("name = ' '", "FILE:2: key `name`", "unique in the cluster"),
         ("\nadvertise_api = '::1:7600'", "FILE:3: key `advertise_api`", "reach this node"),
         ("join = ['a:1', 'b']", "FILE:2: key `join`", "the port is missing; expected HOST:PORT"),
-        ("disk_low_water = 2048", "FILE:2: key `disk_low_water`", "did you mean 2048MiB?"),
         ("placement = 'bin-pack'", "FILE:2: key `placement`", "did you mean `binpack`?"),
         ("lost_after = '5s'\nlost-after = '6s'", "FILE:3: key `lost-after`", "sets this as `lost_after`"),
         ("[history]\nname = 'a'", "FILE:3: key `history.name`", "move it above the first table"),

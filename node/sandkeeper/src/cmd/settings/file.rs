@@ -137,7 +137,7 @@ impl<'a> SettingsFile<'a> {
             let offset = key.span().start;
             if self.valid_keys.contains(&key.get_ref().as_str()) {
                 let problem = format!("it is inside [{table}], so it is not the setting `{key}`");
-                let advice = "move a setting above the first table";
+                let advice = "if you meant the setting, move it above the first table";
                 if is_string {
                     note(format!("warning: {}: key `{key}`: {problem}; {advice}", self.place(offset)));
                 } else {
