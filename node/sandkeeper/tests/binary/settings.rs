@@ -167,13 +167,13 @@ fn only_an_agent_that_has_run_before_skips_an_invalid_server() {
     assert_ends(
         &run_with(command_in(dir.path(), line), b""),
         2,
-        "error: --servers or SANDKEEPER_SERVERS: invalid node address",
+        "error: --servers or SANDKEEPER_SERVERS: invalid control node address",
     );
     fs::write(dir.path().join("ledger"), "").unwrap();
     assert_ends(
         &run_with(command_in(dir.path(), line), b""),
         2,
-        "warning: --servers or SANDKEEPER_SERVERS: invalid node address",
+        "warning: --servers or SANDKEEPER_SERVERS: invalid control node address",
     );
 }
 
