@@ -39,6 +39,7 @@ mod dead_leader;
 mod elections;
 mod hand_over;
 mod hung_disk;
+mod joining;
 pub(super) mod membership;
 mod proposal;
 pub(super) mod removal;

@@ -163,7 +163,8 @@ fn an_empty_variable_counts_as_unset_unless_it_is_a_name_or_an_address() {
 fn only_an_agent_that_has_run_before_skips_an_invalid_server() {
     let dir = tempfile::tempdir().unwrap();
     // The later error keeps the agent from starting.
-    let line = "agent --data-dir . --servers 127.0.0.1:1,nohost --runtime containerd --registry-config /dev/stdin";
+    let line =
+        "agent --data-dir . --servers 127.0.0.1:1,nohost --runtime containerd --registry-config /dev/stdin";
     assert_ends(
         &run_with(command_in(dir.path(), line), b""),
         2,

@@ -16,8 +16,6 @@ use tonic::{Code, Request, Status};
 
 use super::RaftNode;
 use super::removal::REMOVED;
-use crate::raft::admission::check_claim;
-use crate::raft::local_node::readable_version;
 use crate::raft::peers::reason;
 use crate::raft_types::{Member, NodeId, TypeConfig};
 
@@ -308,29 +306,6 @@ impl RaftNode {
         Ok(())
     }
 
-    /// Refuses a member's new address while another process with its node id still responds at the old one.
-    async fn refuse_copy(&self, new: &DescribeResponse) -> Changed {
-        let moved = |known: &Member| known.peer_address != new.peer_address;
-        let Some(known) = self.members().remove(&new.node_id).filter(moved) else { return Ok(()) };
-        // A node that listens on both addresses advertises the new one at both.
-        match self.describe_peer(&known.peer_address).await {
-            Ok(old) if old.node_id == new.node_id && old.peer_address != new.peer_address => {
-                let (name, running, copy) = (known.name, known.peer_address, &new.peer_address);
-                tracing::error!(
-                    node = name,
-                    running,
-                    copy,
-                    "two nodes run from copies of the same data directory"
-                );
-                Err(MembershipError::Refused(format!(
-                    "node {name} is already running at {running}, and the node at {copy} has a copy of its data \
-                     directory; to add a node, start it with a new --name, an empty --data-dir and --join"
-                )))
-            }
-            _ => Ok(()),
-        }
-    }
-
     /// Asks a node who it is.
     pub(crate) async fn describe_peer(&self, address: &str) -> Result<DescribeResponse, String> {
         let mut client = self.inner.peers.client(address, None).map_err(|error| error.to_string())?;
@@ -339,40 +314,6 @@ impl RaftNode {
             Ok(Err(status)) => Err(reason(&status)),
             Err(_) => Err("timed out waiting for a response".to_owned()),
         }
-    }
-
-    /// The id and member record of a node, if it may join.
-    fn admissible(
-        &self,
-        address: &str,
-        described: DescribeResponse,
-    ) -> Result<(NodeId, Member), MembershipError> {
-        let DescribeResponse {
-            node_id, name, peer_address, api_address, cluster_id, cluster_version, ..
-        } = described;
-        let needed = self.replica().state().cluster().map_or(0, |cluster| cluster.version);
-        let reads = readable_version(cluster_version);
-        if reads < needed {
-            return Err(MembershipError::Refused(format!(
-                "the node at {address} supports cluster versions up to {reads}, but this cluster has version \
-                 {needed}; upgrade the node first"
-            )));
-        }
-        if !cluster_id.is_empty() {
-            self.inner.local.check_cluster_id(&cluster_id).map_err(|_| {
-                MembershipError::Refused(format!("{address} belongs to another cluster, {cluster_id}"))
-            })?;
-        }
-        let members = self.members();
-        if let Some((other, _)) = members.iter().find(|(id, member)| **id != node_id && member.name == name) {
-            return Err(MembershipError::Refused(format!(
-                "the name {name:?} belongs to member {other}; if that node is permanently gone, remove it first"
-            )));
-        }
-        let member = Member { name, peer_address, api_address };
-        check_claim(&member, members.get(&node_id))
-            .map_err(|why| MembershipError::Refused(format!("cannot admit the node at {address}: {why}")))?;
-        Ok((node_id, member))
     }
 
     async fn wait_caught_up(&self, id: NodeId, deadline: Instant) -> Attempted {

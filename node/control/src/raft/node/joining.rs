@@ -1,0 +1,68 @@
+//! The leader's checks of a node that joins or changes its address.
+
+use sandkeeper_proto::internal::DescribeResponse;
+
+use super::RaftNode;
+use super::membership::MembershipError;
+use crate::raft::admission::check_claim;
+use crate::raft::local_node::readable_version;
+use crate::raft_types::{Member, NodeId};
+
+impl RaftNode {
+    /// Refuses a member's new address while another process with its node id still responds at the old one.
+    pub(super) async fn refuse_copy(&self, new: &DescribeResponse) -> Result<(), MembershipError> {
+        let moved = |known: &Member| known.peer_address != new.peer_address;
+        let Some(known) = self.members().remove(&new.node_id).filter(moved) else { return Ok(()) };
+        // A node that listens on both addresses advertises the new one at both.
+        match self.describe_peer(&known.peer_address).await {
+            Ok(old) if old.node_id == new.node_id && old.peer_address != new.peer_address => {
+                let (name, running, copy) = (known.name, known.peer_address, &new.peer_address);
+                tracing::error!(
+                    node = name,
+                    running,
+                    copy,
+                    "two nodes run from copies of the same data directory"
+                );
+                Err(MembershipError::Refused(format!(
+                    "node {name} is already running at {running}, and the node at {copy} has a copy of its data \
+                     directory; to add a node, start it with a new --name, an empty --data-dir and --join"
+                )))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// The id and member record of a node, if it may join.
+    pub(super) fn admissible(
+        &self,
+        address: &str,
+        described: DescribeResponse,
+    ) -> Result<(NodeId, Member), MembershipError> {
+        let DescribeResponse {
+            node_id, name, peer_address, api_address, cluster_id, cluster_version, ..
+        } = described;
+        let needed = self.replica().state().cluster().map_or(0, |cluster| cluster.version);
+        let reads = readable_version(cluster_version);
+        if reads < needed {
+            return Err(MembershipError::Refused(format!(
+                "the node at {address} supports cluster versions up to {reads}, but this cluster has version \
+                 {needed}; upgrade the node first"
+            )));
+        }
+        if !cluster_id.is_empty() {
+            self.inner.local.check_cluster_id(&cluster_id).map_err(|_| {
+                MembershipError::Refused(format!("{address} belongs to another cluster, {cluster_id}"))
+            })?;
+        }
+        let members = self.members();
+        if let Some((other, _)) = members.iter().find(|(id, member)| **id != node_id && member.name == name) {
+            return Err(MembershipError::Refused(format!(
+                "the name {name:?} belongs to member {other}; if that node is permanently gone, remove it first"
+            )));
+        }
+        let member = Member { name, peer_address, api_address };
+        check_claim(&member, members.get(&node_id))
+            .map_err(|why| MembershipError::Refused(format!("cannot admit the node at {address}: {why}")))?;
+        Ok((node_id, member))
+    }
+}
