@@ -12,7 +12,12 @@ impl RaftNode {
     /// Refuses a member's new address while another process with its node id still responds at the old one.
     pub(super) async fn refuse_copy(&self, new: &DescribeResponse) -> Result<(), MembershipError> {
         let moved = |known: &Member| known.peer_address != new.peer_address;
-        let Some(known) = self.members().remove(&new.node_id).filter(moved) else { return Ok(()) };
+        let mut others = self.members();
+        let Some(known) = others.remove(&new.node_id).filter(moved) else { return Ok(()) };
+        // A copy of the only member shares no peers with the original, so it cannot disturb it.
+        if others.is_empty() {
+            return Ok(());
+        }
         // A node that listens on both addresses advertises the new one at both.
         match self.describe_peer(&known.peer_address).await {
             Ok(old) if old.node_id == new.node_id && old.peer_address != new.peer_address => {
