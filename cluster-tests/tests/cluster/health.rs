@@ -26,29 +26,31 @@ async fn reports(servers: &[&str], command: &str, code: i32, problems: &[&str]) 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_without_a_majority_is_not_reported_as_leader() {
     let mut cluster = Cluster::start_with(without_agents(3)).await;
-    cluster.make_leader(0).await;
-    let n0 = cluster.nodes[0].api.clone();
-    let healthy = reports(&[&n0], "cluster status", 0, &[]).await;
-    assert_eq!((&healthy["healthy"], &healthy["leader"]), (&true.into(), &"n0".into()));
+    let healthy = reports(&[&cluster.nodes[0].api], "cluster status", 0, &[]).await;
+    assert_eq!(healthy["healthy"], true);
+    let leader = cluster.nodes.iter().position(|node| healthy["leader"] == node.name).unwrap();
+    let followers: Vec<_> = (0..3).filter(|node| *node != leader).collect();
+    let [first, second] = [0, 1].map(|index| format!("UNREACHABLE n{}", followers[index]));
+    let server = cluster.nodes[leader].api.clone();
 
-    cluster.kill_node(1);
-    let degraded = reports(&[&n0], "cluster status", 0, &["UNREACHABLE n1"]).await;
+    cluster.kill_node(followers[0]);
+    let degraded = reports(&[&server], "cluster status", 0, &[&first]).await;
     assert_eq!((&degraded["healthy"], &degraded["has_quorum"]), (&false.into(), &true.into()));
 
-    cluster.kill_node(2);
-    let lost = reports(&[&n0], "cluster status", 3, &["NO_QUORUM", "UNREACHABLE n1", "UNREACHABLE n2"]).await;
+    cluster.kill_node(followers[1]);
+    let lost = reports(&[&server], "cluster status", 3, &["NO_QUORUM", &first, &second]).await;
     assert_eq!((&lost["has_quorum"], &lost["leader"]), (&false.into(), &"".into()));
-    assert_eq!(lost["nodes"][0]["answer"]["state"], "no-quorum");
+    assert_eq!(lost["nodes"][leader]["answer"]["state"], "no-quorum");
     let table = cluster.try_cli("cluster status").await.stdout;
     assert!(table.starts_with("error: the cluster has no quorum: 1 of 3 members responded"), "{table}");
 
     eventually("the API reports it too", || async {
-        let status = cluster.client_of(&[0]).status().await.map_err(|error| error.to_string())?;
+        let status = cluster.client_of(&[leader]).status().await.map_err(|error| error.to_string())?;
         let leads = !status.leader.is_empty() || status.members.iter().any(|member| member.leader);
         if status.state == "no-quorum" && !leads { Ok(()) } else { Err(format!("{status:?}")) }
     })
     .await;
-    let http = &cluster.nodes[0].http;
+    let http = &cluster.nodes[leader].http;
     let (ready, metrics) = tokio::join!(http_get(http, "/readyz"), scrape(http));
     assert_eq!(ready.unwrap().0, 503);
     let metrics = metrics.unwrap();
@@ -80,7 +82,13 @@ async fn an_advertised_address_does_not_decide_who_responded() {
     for (index, address) in [&unused.addresses()[0], &apis[0], &other.nodes[0].api].into_iter().enumerate() {
         cluster.start_node_with(index, &[("SANDKEEPER_ADVERTISE_API", address)]);
     }
-    cluster.wait_leader().await;
+    for client in [cluster.client_of(&[0]), other.client()] {
+        eventually("the node knows its cluster's id", || async {
+            let status = client.status().await.map_err(|error| error.to_string())?;
+            if status.cluster_id.is_empty() { Err(status.state) } else { Ok(()) }
+        })
+        .await;
+    }
     let wrong = ["WRONG_NODE n1", "WRONG_NODE n2"];
 
     let status = reports(&[&apis[0]], "cluster status", 0, &wrong).await;

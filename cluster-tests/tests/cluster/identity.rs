@@ -89,6 +89,6 @@ async fn a_copy_of_a_running_control_node_is_rejected() {
     let flags = ["server", "--name", &node.name, "--data-dir", clone.to_str().unwrap()];
     let ended = run_program(cluster.binary(), flags.into_iter().chain(listen)).await;
     ended.failed_saying(&["already running at", &node.peer, "copy of its data directory"]);
-    let status = cluster.cli("cluster status -o json").await;
-    assert!(status.contains(&node.peer) && !status.contains(&peer), "{status}");
+    let members = cluster.cli("cluster members -o json").await;
+    assert!(members.contains(&node.peer) && !members.contains(&peer), "{members}");
 }

@@ -121,7 +121,9 @@ async fn output_is_exact_through_every_failure_of_a_node_or_the_agent() {
     assert!(whole.ends_with(" end\n"), "{whole}");
     assert_eq!((run.0, &run.1), (Some(3), &whole), "{}", run.2);
     assert!(attach.0 == Some(3) && whole.ends_with(&attach.1), "{attach:?}");
-    assert_eq!((logs.0, logs.1), (Some(0), cluster.cli("logs job --timestamps").await), "{}", logs.2);
+    // Timestamps are approximate, so only the text after each one is compared.
+    let text: String = logs.1.split_inclusive('\n').map(|line| line.split_once("Z ").unwrap().1).collect();
+    assert_eq!((logs.0, text), (Some(0), whole), "{}", logs.2);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -158,7 +160,16 @@ async fn a_node_that_cannot_reach_the_agent_forwards_logs_and_commands() {
     let logs = async {
         let request =
             v1::StreamLogsRequest { r#ref: Some(by_name("web")), follow: true, ..Default::default() };
-        let mut logs = cluster.raw(node).sandboxes().stream_logs(request).await.unwrap().into_inner();
+        // The client library would retry during an election.
+        let opened = eventually("the node serves the log", || async {
+            cluster
+                .raw(node)
+                .sandboxes()
+                .stream_logs(request.clone())
+                .await
+                .map_err(|status| status.to_string())
+        });
+        let mut logs = opened.await.into_inner();
         loop {
             let message = logs.message().await.unwrap().unwrap();
             if !message.data.is_empty() {
