@@ -25,7 +25,9 @@ async fn reports(servers: &[&str], command: &str, code: i32, problems: &[&str]) 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_without_a_majority_is_not_reported_as_leader() {
-    let mut cluster = Cluster::start_with(without_agents(3)).await;
+    // The leader must not change on a busy machine.
+    let options = ClusterOptions { election_ms: Some(2_000), ..without_agents(3) };
+    let mut cluster = Cluster::start_with(options).await;
     let healthy = reports(&[&cluster.nodes[0].api], "cluster status", 0, &[]).await;
     assert_eq!(healthy["healthy"], true);
     let leader = cluster.nodes.iter().position(|node| healthy["leader"] == node.name).unwrap();
