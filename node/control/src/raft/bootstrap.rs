@@ -192,6 +192,10 @@ pub async fn announce_addresses(node: &RaftNode) -> Result<(), BootstrapError> {
             }
             return Ok(());
         }
+        // The leader checks this too, but a copy must stop before it stands for election under the original's id.
+        node.refuse_copy(members.clone(), local.node_id, &local.member.peer_address)
+            .await
+            .map_err(|error| BootstrapError::Refused(error.to_string()))?;
         // One that was removed while it was off does not come back by itself.
         if let Some(membership) = effective_index(node).await? {
             let others = members.iter().filter(|(id, _)| **id != local.node_id);

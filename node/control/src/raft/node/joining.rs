@@ -1,4 +1,6 @@
-//! The leader's checks of a node that joins or changes its address.
+//! Checks of a node that joins or changes its address.
+
+use std::collections::BTreeMap;
 
 use sandkeeper_proto::internal::DescribeResponse;
 
@@ -9,19 +11,24 @@ use crate::raft::local_node::readable_version;
 use crate::raft_types::{Member, NodeId};
 
 impl RaftNode {
-    /// Refuses a member's new address while another process with its node id still responds at the old one.
-    pub(super) async fn refuse_copy(&self, new: &DescribeResponse) -> Result<(), MembershipError> {
-        let moved = |known: &Member| known.peer_address != new.peer_address;
-        let mut others = self.members();
-        let Some(known) = others.remove(&new.node_id).filter(moved) else { return Ok(()) };
+    /// Refuses a member's new peer address while another process with its node id still responds at the old one.
+    pub(in crate::raft) async fn refuse_copy(
+        &self,
+        mut others: BTreeMap<NodeId, Member>,
+        id: NodeId,
+        address: &str,
+    ) -> Result<(), MembershipError> {
+        let Some(known) = others.remove(&id).filter(|known| known.peer_address != address) else {
+            return Ok(());
+        };
         // A copy of the only member shares no peers with the original, so it cannot disturb it.
         if others.is_empty() {
             return Ok(());
         }
         // A node that listens on both addresses advertises the new one at both.
         match self.describe_peer(&known.peer_address).await {
-            Ok(old) if old.node_id == new.node_id && old.peer_address != new.peer_address => {
-                let (name, running, copy) = (known.name, known.peer_address, &new.peer_address);
+            Ok(old) if old.node_id == id && old.peer_address != address => {
+                let (name, running, copy) = (known.name, known.peer_address, address);
                 tracing::error!(
                     node = name,
                     running,

@@ -277,7 +277,7 @@ impl RaftNode {
                  and that this is its peer address"
             ))
         })?;
-        self.refuse_copy(&described).await?;
+        self.refuse_copy(self.members(), described.node_id, &described.peer_address).await?;
         let one_at_a_time = self.inner.membership.lock().await;
         let (id, member) = self.admissible(address, described)?;
         let known = self.members().get(&id).cloned();
