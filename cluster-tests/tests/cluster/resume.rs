@@ -149,7 +149,9 @@ async fn output_that_is_gone_after_an_outage_is_reported() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_cannot_reach_the_agent_forwards_logs_and_commands() {
-    let cluster = Cluster::start_with(ClusterOptions { links: true, ..one_agent() }).await;
+    // The client has only one node, so a needless election on a busy machine would fail it.
+    let options = ClusterOptions { links: true, election_ms: Some(2_000), ..one_agent() };
+    let cluster = Cluster::start_with(options).await;
     let created = cluster.client().create(shell("web", "echo hello; sleep 600")).await.unwrap();
     cluster.wait_phase(&created.sandbox.unwrap().sandbox_id, v1::Phase::Running).await;
     let node = cluster.follower().await;
