@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use cluster_tests::{AgentOptions, Cluster, ClusterOptions, LONG, shell};
+use cluster_tests::{AgentOptions, Cluster, ClusterOptions, LONG, eventually, shell};
 use sandkeeper_client::v1;
 use test_containerd::{Archive, BUSYBOX, Containerd, Registry};
 use test_ports::Ports;
@@ -69,11 +69,14 @@ async fn a_sandbox_moves_to_another_agent_if_the_runtime_is_not_installed() {
     cluster.terminate_all().await;
 
     cluster.cli("agents uncordon b-installed").await;
-    // The first agent wins by name, and then by its lower load.
+    // The first agent wins by name, once the leader knows that both have the image.
     for class in ["program", "shim"] {
-        let sandbox = client.create(of_class(class)).await.unwrap().sandbox.unwrap();
-        assert_eq!((sandbox.phase(), &*sandbox.agent_id), (v1::Phase::Running, "b-installed"), "{class}");
-        assert!(sandbox.generation > 1, "{class} was not tried on the first agent");
+        eventually("the sandbox is tried on the first agent", || async {
+            let sandbox = client.create(of_class(class)).await.unwrap().sandbox.unwrap();
+            assert_eq!((sandbox.phase(), &*sandbox.agent_id), (v1::Phase::Running, "b-installed"), "{class}");
+            cluster.terminate_all().await;
+            if sandbox.generation > 1 { Ok(()) } else { Err(format!("{class} went to the second agent")) }
+        })
+        .await;
     }
-    cluster.terminate_all().await;
 }
