@@ -7,7 +7,7 @@ use prost::Message;
 use prost_types::field_descriptor_proto::Type;
 use prost_types::{EnumDescriptorProto, FileDescriptorSet};
 
-const FILES: [&str; 10] = [
+const FILES: [&str; 12] = [
     "sandkeeper/v1/common.proto",
     "sandkeeper/v1/exec.proto",
     "sandkeeper/v1/volume.proto",
@@ -17,6 +17,8 @@ const FILES: [&str; 10] = [
     "sandkeeper/v1/agent_volume.proto",
     "sandkeeper/v1/agent.proto",
     "sandkeeper/v1/cluster.proto",
+    "sandkeeper/v1/access.proto",
+    "sandkeeper/v1/certificate.proto",
     "sandkeeper/internal/v1/peer.proto",
 ];
 
