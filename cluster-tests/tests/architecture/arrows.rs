@@ -17,28 +17,43 @@ use cargo_metadata::{DependencyKind, Package};
 use crate::workspace::{directory, is_test_crate, package, packages, read, root, sources};
 
 /// Each product crate, and the product crates that it may depend on. Names omit the prefix `sandkeeper-`.
-const ARROWS: [(&str, &[&str]); 13] = [
+const ARROWS: [(&str, &[&str]); 14] = [
     (
         "sandkeeper",
-        &["agent", "archive", "client", "control", "failpoints", "load", "proto", "store", "transport"],
+        &[
+            "agent",
+            "archive",
+            "client",
+            "control",
+            "failpoints",
+            "load",
+            "pki",
+            "proto",
+            "store",
+            "transport",
+        ],
     ),
-    ("agent", &["archive", "containerd-api", "failpoints", "proto", "store", "transport", "volumes"]),
+    ("agent", &["archive", "containerd-api", "failpoints", "pki", "proto", "store", "transport", "volumes"]),
     ("archive", &[]),
-    ("client", &["proto", "transport"]),
+    ("client", &["pki", "proto", "transport"]),
     ("containerd-api", &[]),
-    ("control", &["failpoints", "proto", "statemachine", "store", "transport"]),
+    ("control", &["failpoints", "pki", "proto", "statemachine", "store", "transport"]),
     ("failpoints", &[]),
     ("load", &["client"]),
+    ("pki", &[]),
     ("proto", &["transport"]),
     ("statemachine", &["failpoints"]),
     ("store", &["failpoints"]),
-    ("transport", &[]),
+    ("transport", &["pki"]),
     ("volumes", &["failpoints", "proto", "store"]),
 ];
 
 /// Each test crate, and the product crates that it may depend on. The cluster tests see the product only from outside.
 const TEST_ARROWS: [(&str, &[&str]); 7] = [
-    ("cluster-tests", &["client", "containerd-api", "failpoints", "load", "proto", "store", "transport"]),
+    (
+        "cluster-tests",
+        &["client", "containerd-api", "failpoints", "load", "pki", "proto", "store", "transport"],
+    ),
     ("test-containerd", &[]),
     ("test-disks", &[]),
     ("test-lives", &["statemachine"]),

@@ -1,7 +1,7 @@
 //! Dialing and listening for control nodes, agents and clients.
 //!
 //! Architecture invariant: every gRPC channel and every listener of a control node is created here, so that a change to
-//! how connections are made (TLS, for one) is made once. Callers choose timeouts and window sizes. Connections into a
+//! how connections are made is made once. Callers choose timeouts and window sizes. Connections into a
 //! sandbox are the agent's, because they are made inside the sandbox's network namespace.
 
 pub mod address;
@@ -10,7 +10,9 @@ mod dial;
 pub mod http;
 mod listen;
 mod resets;
+pub mod tls;
 
 pub use coalescing::CoalescingSocket;
 pub use dial::{Keepalive, connect_lazy, connect_lazy_direct, endpoint, refuses_connections};
 pub use listen::{Http2Limits, bind, grpc_server, incoming};
+pub use tls::ConnectionInfo;

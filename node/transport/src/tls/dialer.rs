@@ -1,0 +1,210 @@
+//! Outgoing connections, with or without TLS.
+
+use std::error::Error as StdError;
+use std::io::{self, ErrorKind};
+use std::sync::Arc;
+use std::time::Duration;
+
+use hyper::Uri;
+use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::rt::TokioIo;
+use rustls::pki_types::ServerName;
+use rustls::{ClientConfig, RootCertStore};
+use sandkeeper_pki::{CertificateInfo, Error};
+use tokio::io::AsyncBufReadExt as _;
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+use tokio_rustls::TlsConnector;
+use tonic::transport::{Channel, Endpoint};
+use tower::{ServiceExt as _, service_fn};
+
+use super::config::{self, certified_key, parse_chain, root_store};
+use super::connection::{Connection, ConnectionInfo, Policy, Trust, socket};
+use super::credentials::Credentials;
+use super::failure::TlsFailure;
+use super::verify::{Servers, Side};
+use crate::dial;
+
+type BoxError = Box<dyn StdError + Send + Sync>;
+
+#[derive(Clone, Debug, Default)]
+enum Mode {
+    #[default]
+    Plain,
+    Member(Credentials),
+    Fixed(Arc<ClientConfig>),
+}
+
+/// How to connect to control nodes. The default is plain text.
+#[derive(Clone, Debug, Default)]
+pub struct Dialer {
+    mode: Mode,
+    plain_fallback: bool,
+    policy: Option<Policy>,
+}
+
+impl Dialer {
+    /// Mutual TLS for a control node or an agent. The server must be a control node of the same cluster, and its host
+    /// name does not matter. Each connection uses the current credentials.
+    pub fn member(credentials: Credentials) -> Self {
+        Self { mode: Mode::Member(credentials), ..Self::default() }
+    }
+
+    /// TLS for a client, optionally with a certificate and its key. All are PEM texts.
+    ///
+    /// With `ca`, the server must be a control node, or have the host name that was dialed. Without it, the system's
+    /// roots are read, which blocks, and the host name must match.
+    pub fn client(ca: Option<&str>, certificate_and_key: Option<(&str, &str)>) -> Result<Self, Error> {
+        let (mut key, mut cluster) = (None, None);
+        if let Some((certificate, private_key)) = certificate_and_key {
+            cluster = CertificateInfo::from_pem(certificate)?.cluster;
+            key = Some(certified_key(parse_chain(certificate)?, private_key)?);
+        }
+        let servers = match ca {
+            Some(ca) => Servers::NodesOrHost { roots: root_store(&parse_chain(ca)?)?, cluster },
+            None => Servers::Host { roots: system_roots() },
+        };
+        Self::fixed(config::client(Arc::new(servers), key))
+    }
+
+    /// TLS for joining. The server must be a control node below the CA with this fingerprint.
+    pub fn pinned(fingerprint: &str) -> Result<Self, Error> {
+        if fingerprint.len() != 64 || !fingerprint.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+            return Err(Error::invalid("a CA fingerprint must have 64 hexadecimal digits"));
+        }
+        let servers = Servers::Pinned { fingerprint: fingerprint.to_ascii_lowercase() };
+        Self::fixed(config::client(Arc::new(servers), None))
+    }
+
+    fn fixed(config: Result<Arc<ClientConfig>, rustls::Error>) -> Result<Self, Error> {
+        let config = config.map_err(|error| Error::Invalid(format!("cannot set up TLS: {error}")))?;
+        Ok(Self { mode: Mode::Fixed(config), ..Self::default() })
+    }
+
+    /// Connects again in plain text if the server does not speak TLS, unless the policy forbids plain text. Anybody on
+    /// the network path can cause that, so this is only for a cluster that is still open.
+    pub fn with_plain_fallback(self) -> Self {
+        Self { plain_fallback: true, ..self }
+    }
+
+    /// Makes and keeps only TLS or fallback connections that `policy` admits.
+    pub fn with_policy(self, policy: Policy) -> Self {
+        Self { policy: Some(policy), ..self }
+    }
+
+    /// Whether this dialer tries TLS.
+    pub fn uses_tls(&self) -> bool {
+        !matches!(self.mode, Mode::Plain)
+    }
+
+    /// Like [`crate::connect_lazy`]. `connect_timeout` bounds the TCP connection and the handshake, each.
+    ///
+    /// # Panics
+    /// Outside of a tokio runtime.
+    pub fn connect_lazy(&self, endpoint: &Endpoint, connect_timeout: Duration) -> Channel {
+        match self.mode {
+            Mode::Plain => dial::connect_lazy(endpoint, connect_timeout),
+            _ => self.channel(endpoint, connect_timeout, true),
+        }
+    }
+
+    /// Like [`crate::connect_lazy_direct`].
+    ///
+    /// # Panics
+    /// Outside of a tokio runtime.
+    pub fn connect_lazy_direct(&self, endpoint: Endpoint, connect_timeout: Duration) -> Channel {
+        match self.mode {
+            Mode::Plain => dial::connect_lazy_direct(endpoint, connect_timeout),
+            _ => self.channel(&endpoint, connect_timeout, false),
+        }
+    }
+
+    /// Makes one connection to `address` (`host:port`), and returns who is there.
+    pub async fn probe(&self, address: &str, limit: Duration) -> Result<ConnectionInfo, BoxError> {
+        Ok(self.connect(format!("http://{address}").parse()?, limit, false).await?.info().clone())
+    }
+
+    fn channel(&self, endpoint: &Endpoint, limit: Duration, coalesce: bool) -> Channel {
+        let dialer = self.clone();
+        endpoint.connect_with_connector_lazy(service_fn(move |uri| {
+            let dialer = dialer.clone();
+            async move { dialer.connect(uri, limit, coalesce).await.map(TokioIo::new) }
+        }))
+    }
+
+    async fn connect(&self, uri: Uri, limit: Duration, coalesce: bool) -> Result<Connection, BoxError> {
+        let handshake = self.handshake(&uri, tcp(&uri, limit).await?, coalesce);
+        let error = match timeout(limit, handshake).await.map_err(|_| "the TLS handshake timed out")? {
+            Ok(connection) => return Ok(connection),
+            Err(error) => error,
+        };
+        let failure = TlsFailure::of_handshake(&error);
+        // A server of release 0.1.0 may close the connection without a response.
+        let closed = matches!(error.kind(), ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset);
+        if self.plain_fallback
+            && (closed || failure == Some(TlsFailure::NoTls))
+            && Policy::admits(self.policy.as_ref(), &ConnectionInfo::default())
+        {
+            return Ok(self.plain(tcp(&uri, limit).await?, coalesce));
+        }
+        Err(match failure {
+            Some(failure) => failure.into(),
+            None if closed => {
+                "the server closed the connection in the TLS handshake; it may not use TLS".into()
+            }
+            None => error.into(),
+        })
+    }
+
+    fn plain(&self, stream: TcpStream, coalesce: bool) -> Connection {
+        let info = ConnectionInfo { remote: stream.peer_addr().ok(), ..ConnectionInfo::default() };
+        Connection::new(socket(stream, coalesce), info, None, self.policy.clone())
+    }
+
+    async fn handshake(&self, uri: &Uri, stream: TcpStream, coalesce: bool) -> io::Result<Connection> {
+        let (config, trusted) = match &self.mode {
+            Mode::Plain => return Ok(self.plain(stream, coalesce)),
+            Mode::Fixed(config) => (Arc::clone(config), None),
+            Mode::Member(credentials) => {
+                let loaded = credentials.for_handshake();
+                let roots = Arc::clone(&loaded.roots);
+                let servers =
+                    Servers::Nodes { roots: Arc::clone(&roots), cluster: loaded.identity.cluster.clone() };
+                let config = config::client(Arc::new(servers), Some(Arc::clone(&loaded.key)));
+                (config.map_err(io::Error::other)?, Some((credentials, roots)))
+            }
+        };
+        let remote = stream.peer_addr()?;
+        let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
+        let name = ServerName::try_from(host.to_owned()).unwrap_or_else(|_| remote.ip().into());
+        let mut tls = TlsConnector::from(config).connect(name, socket(stream, coalesce)).await?;
+        let (_, session) = tls.get_ref();
+        let info = ConnectionInfo::of_tls(Some(remote), session)?;
+        let trust =
+            trusted.and_then(|(credentials, roots)| Trust::new(credentials, roots, Side::Server, session));
+        if !Policy::admits(self.policy.as_ref(), &info) {
+            let denied = rustls::Error::from(rustls::CertificateError::ApplicationVerificationFailure);
+            return Err(io::Error::other(denied));
+        }
+        // In TLS 1.3 the server judges the client's certificate after the client's handshake has ended. A control node
+        // then sends either an alert or its HTTP/2 settings. Other servers may wait for the client to speak first.
+        if info.certificate.as_ref().is_some_and(|certificate| certificate.identity.is_some()) {
+            tls.fill_buf().await?;
+        }
+        Ok(Connection::new(Box::new(tls), info, trust, self.policy.clone()))
+    }
+}
+
+async fn tcp(uri: &Uri, limit: Duration) -> Result<TcpStream, BoxError> {
+    let mut connector = HttpConnector::new();
+    connector.enforce_http(false);
+    connector.set_nodelay(true);
+    connector.set_connect_timeout(Some(limit));
+    Ok(connector.oneshot(uri.clone()).await?.into_inner())
+}
+
+fn system_roots() -> Arc<RootCertStore> {
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+    Arc::new(roots)
+}
