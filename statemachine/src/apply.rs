@@ -3,6 +3,7 @@
 //! Never refuses a valid entry. Panics on an impossible one (an event about a sandbox that is not there, a release of
 //! what is not held): the history is corrupt or the program wrong, and a node must stop rather than guess.
 
+mod access;
 mod requests;
 mod status;
 mod volumes;
@@ -149,6 +150,7 @@ impl State {
             EventKind::VolumeStoreConfigured { url } => self.put_volume_store(url.clone()),
             EventKind::Volume(event) => self.apply_to_volume(header, event, time),
             EventKind::VolumeSnapshot(event) => self.apply_to_snapshot(header, event, time),
+            EventKind::Access(event) => self.apply_to_access(event, time),
             kind => self.apply_to_sandbox(header, kind, time),
         }
         self.remember_request(event, time);
@@ -300,7 +302,7 @@ impl State {
     fn change_environment(&mut self, id: &SandboxId, change: &EnvChange) {
         let mut sandbox = self.remove_sandbox(id).expect("the caller has found the sandbox");
         let mut spec = (*sandbox.spec).clone();
-        spec.template_mut().envs = change.applied_to(&spec.template.envs);
+        spec.template = change.applied_to(&spec.template).into();
         sandbox.record_mut().spec = Hashed::new(spec);
         self.put_sandbox(sandbox);
     }

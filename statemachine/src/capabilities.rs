@@ -27,6 +27,8 @@ pub(crate) enum Missing<'a> {
     RuntimeClass(&'a str),
     Volumes,
     Disks,
+    Isolation,
+    Secrets,
 }
 
 impl Capabilities {
@@ -40,6 +42,8 @@ impl Capabilities {
     pub const VOLUMES: &str = "volumes";
     /// The agent puts a container's writable layer on a volume.
     pub const DISKS: &str = "disks";
+    /// The agent passes secret variables to sandboxes, and never reports their values.
+    pub const SECRETS: &str = "secrets";
 
     /// Capabilities with these names.
     pub fn new<N: Into<SmolStr>>(
@@ -67,6 +71,15 @@ impl Capabilities {
         }
     }
 
+    /// Whether its sandboxes cannot see the host's files. An agent that runs images gives every sandbox a root of its own.
+    pub(crate) fn isolates(&self) -> bool {
+        self.features.contains(Self::IMAGES)
+    }
+
+    pub(crate) fn isolates_without_image(&self) -> bool {
+        self.isolates() && self.features.contains(Self::HOST_PROGRAMS)
+    }
+
     /// The first capability that a sandbox of this shape needs and the agent lacks.
     pub(crate) fn missing<'a>(&self, shape: &'a Shape) -> Option<Missing<'a>> {
         let has = |feature: &str| self.features.contains(feature);
@@ -79,6 +92,8 @@ impl Capabilities {
             }
             _ if shape.volumes.is_some() && !has(Self::VOLUMES) => Some(Missing::Volumes),
             _ if has_disk() && !has(Self::DISKS) => Some(Missing::Disks),
+            _ if shape.isolation.is_some() && !self.isolates() => Some(Missing::Isolation),
+            _ if shape.secrets.is_some() && !has(Self::SECRETS) => Some(Missing::Secrets),
             _ => None,
         }
     }

@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use crate::access::AccessCommand;
 use crate::actor::Actor;
 use crate::agent_spec::AgentSpec;
 use crate::encoding::{digest_of, tags, version_of_tags};
@@ -13,7 +14,7 @@ use crate::ids::{
 };
 use crate::spec::{FailurePolicy, SandboxSpec};
 use crate::text_map::Labels;
-use crate::version::{DRAINS_SINCE, VOLUMES_SINCE};
+use crate::version::{DRAINS_SINCE, SECURITY_SINCE, VOLUMES_SINCE};
 use crate::volume::{Fork, VolumeCommand, VolumeRequests};
 
 /// A command, and who gives it.
@@ -30,7 +31,7 @@ pub struct Request {
 impl Request {
     /// The oldest cluster version in which this request may be forwarded and decided.
     pub fn min_cluster_version(&self) -> u32 {
-        match &self.command {
+        let of_command = match &self.command {
             // Never forwarded, and recorded without the fields that the cluster's version lacks.
             Command::RegisterAgent(_) => 0,
             Command::DrainAgent { .. } => DRAINS_SINCE.max(version_of_tags(self)),
@@ -40,8 +41,10 @@ impl Request {
             | Command::ForkSandbox { .. }
             | Command::RemoveAgentDiscardingVolumes { .. }
             | Command::Volume(_) => VOLUMES_SINCE.max(version_of_tags(self)),
+            Command::Access(_) => SECURITY_SINCE.max(version_of_tags(self)),
             _ => version_of_tags(self),
-        }
+        };
+        of_command.max(self.actor.min_cluster_version())
     }
 }
 
@@ -233,6 +236,8 @@ pub enum Command {
         /// Between SIGTERM and SIGKILL, in nanoseconds. None: as its lifecycle says.
         grace: Option<i64>,
     },
+    /// A command about tokens, certificates or quotas.
+    Access(Box<AccessCommand>),
 }
 
 impl Command {
@@ -274,6 +279,7 @@ impl Command {
             | Self::StopSandbox { .. }
             | Self::TerminateWithoutVolumes { .. }
             | Self::RemoveAgentDiscardingVolumes { .. }
+            | Self::Access(_)
             | Self::KeepStream { .. } => false,
         }
     }

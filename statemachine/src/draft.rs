@@ -3,7 +3,9 @@
 mod consequences;
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
+use crate::access::Principal;
 use crate::actor::Actor;
 use crate::encoding::encode_into;
 use crate::entry::{Entry, FIXED_BYTES, MAX_ENTRY_BYTES};
@@ -26,6 +28,8 @@ pub struct Draft {
     events: Vec<Event>,
     body: Vec<u8>,
     no_room: NoRoom,
+    /// The principal of the command that is being decided.
+    pub(crate) principal: Option<Arc<Principal>>,
 }
 
 /// For which shapes no agent has room, as long as nothing has happened since that was found out: where a large fleet is full, each look
@@ -80,7 +84,15 @@ impl Draft {
         let base = state.revision();
         // Nobody asks for the digest of what is only decided on.
         let state = state.without_digest();
-        Self { state, base, time, events: Vec::new(), body: vec![0; FIXED_BYTES], no_room: NoRoom::default() }
+        Self {
+            state,
+            base,
+            time,
+            events: Vec::new(),
+            body: vec![0; FIXED_BYTES],
+            no_room: NoRoom::default(),
+            principal: None,
+        }
     }
 
     /// The working copy: the state as it is after all events so far.

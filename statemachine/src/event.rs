@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 use uuid::Uuid;
 
+use crate::access::AccessEvent;
 use crate::actor::Actor;
 use crate::agent_spec::AgentSpec;
 use crate::encoding::{tags, version_of_tags};
@@ -15,8 +16,9 @@ use crate::ids::{
 };
 use crate::network::Connection;
 use crate::spec::{FailurePolicy, SandboxSpec};
+use crate::template::Template;
 use crate::text_map::{Labels, TextMap};
-use crate::version::{DRAINS_SINCE, VOLUMES_SINCE};
+use crate::version::{DRAINS_SINCE, SECURITY_SINCE, VOLUMES_SINCE};
 use crate::volume::{SnapshotEvent, VolumeEvent, VolumeSubject};
 
 /// One fact. Its revision and time follow from its place in the entry.
@@ -31,7 +33,10 @@ pub struct Event {
 impl Event {
     /// The oldest cluster version whose members can all read this event.
     pub fn min_cluster_version(&self) -> u32 {
-        self.kind.min_cluster_version().max(version_of_tags(self))
+        self.kind
+            .min_cluster_version()
+            .max(self.header.actor.min_cluster_version())
+            .max(version_of_tags(self))
     }
 }
 
@@ -251,6 +256,8 @@ pub enum EventKind {
     Volume(Box<VolumeEvent>),
     /// Something happened to a volume snapshot.
     VolumeSnapshot(Box<SnapshotEvent>),
+    /// Something happened to a token, a certificate, a quota or the security mode.
+    Access(Box<AccessEvent>),
 }
 
 impl EventKind {
@@ -277,6 +284,7 @@ impl EventKind {
             | Self::VolumeStoreConfigured { .. }
             | Self::Volume(_)
             | Self::VolumeSnapshot(_) => VOLUMES_SINCE,
+            Self::Access(_) => SECURITY_SINCE,
             Self::AgentRegistered(_)
             | Self::AgentLost
             | Self::AgentReturned
@@ -342,6 +350,9 @@ pub struct SandboxUpdate {
 /// A change of a sandbox's environment variables.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EnvChange {
+    /// The secret variables to set. See [`crate::Template::secrets`].
+    #[serde(with = "tags::Secrets")]
+    pub secrets: Option<TextMap>,
     /// The variables to set.
     pub set: TextMap,
     /// The names of the variables to remove.
@@ -349,9 +360,18 @@ pub struct EnvChange {
 }
 
 impl EnvChange {
-    /// The environment after the change.
-    pub(crate) fn applied_to(&self, envs: &TextMap) -> TextMap {
-        let kept = envs.iter().filter(|(name, _)| !self.unset.iter().any(|unset| unset == name));
-        kept.chain(self.set.iter()).collect()
+    /// The template after the change. Setting a variable replaces both a plain and a secret one of its name.
+    pub(crate) fn applied_to(&self, template: &Template) -> Template {
+        let is_kept = |(name, _): &(&str, &str)| {
+            let is_set = self.set.get(name).or_else(|| self.secrets.as_ref()?.get(name)).is_some();
+            !is_set && !self.unset.iter().any(|unset| unset == name)
+        };
+        let envs = template.envs.iter().filter(is_kept).chain(self.set.iter()).collect();
+        let secrets: TextMap = template.sealed().filter(is_kept).chain(self.sealed()).collect();
+        Template { envs, secrets: (!secrets.is_empty()).then_some(secrets), ..template.clone() }
+    }
+
+    pub(crate) fn sealed(&self) -> impl Iterator<Item = (&str, &str)> + Clone {
+        self.secrets.iter().flat_map(TextMap::iter)
     }
 }

@@ -7,6 +7,7 @@
 //! Architecture invariant: nothing here reads a clock, does IO, draws a random number, starts a thread, or depends on
 //! the order of a hash table. `clippy.toml` beside this crate bans what would.
 
+mod access;
 mod actor;
 mod agent_spec;
 mod apply;
@@ -37,6 +38,10 @@ mod unknown;
 mod version;
 mod volume;
 
+pub use access::{
+    AccessCommand, AccessEvent, Credential, Grants, Isolation, JoinTerms, Joined, Principal, Quota,
+    QuotaChange, Role, Token, TokenProof, TokenSpec, TokenState, Usage,
+};
 pub use actor::Actor;
 pub use agent_spec::AgentSpec;
 pub use apply::Applied;
@@ -79,7 +84,7 @@ pub use state::{
 pub use template::{Shape, Template};
 pub use text_map::{Labels, TextMap};
 pub use unknown::{Adoptable, Origin, UnknownByAgent, UnknownSandbox};
-pub use version::{CLUSTER_VERSION, KEPT_SETTINGS_SINCE, TAGGED_FIELDS_SINCE, VOLUMES_SINCE};
+pub use version::{CLUSTER_VERSION, KEPT_SETTINGS_SINCE, SECURITY_SINCE, TAGGED_FIELDS_SINCE, VOLUMES_SINCE};
 pub use volume::{
     Checkpoint, CheckpointOffer, Fork, HOME_PATH, LocalCopy, Mount, MountRequest, OwnedVolume, SnapshotEvent,
     SnapshotName, SnapshotOrigin, VolumeCommand, VolumeEvent, VolumeId, VolumeKind, VolumeName,

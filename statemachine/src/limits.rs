@@ -10,7 +10,7 @@ use crate::command::CreateSandbox;
 use crate::lifecycle::{Check, Lifecycle};
 use crate::network::{Network, NetworkMode, PortRange};
 use crate::spec::SandboxSpec;
-use crate::text_map::Labels;
+use crate::text_map::{Labels, TextMap};
 
 /// The most environment variables of a sandbox.
 pub const MAX_ENVS: usize = 128;
@@ -104,6 +104,22 @@ pub const MAX_AGENTS_EXPLAINED: usize = 100;
 pub const MAX_PLACEMENT_CHECKS: usize = 200_000;
 /// How often a sandbox is moved because agents refuse it before it is called failed.
 pub const MAX_REFUSALS: u64 = 8;
+/// Tokens, including join tokens. One response lists them all.
+pub const MAX_TOKENS: usize = 10_000;
+/// Tokens that securing a cluster can keep. One event names them all.
+pub const MAX_KEPT_TOKENS: usize = 1_000;
+/// How long an expired token is kept at least, unless its name or its place is needed.
+pub const EXPIRED_TOKEN_RETENTION_NANOS: i64 = 24 * 3600 * 1_000_000_000;
+/// The lifetime of a join token. Whoever has one can become an agent or a control node.
+pub const MAX_JOIN_TTL_NANOS: i64 = 24 * 3600 * 1_000_000_000;
+/// The uses of one join token. Its record lists them, and a snapshot chunk holds 256 records.
+pub const MAX_JOIN_USES: u32 = 500;
+/// The bytes of a certificate's identity, or of the id in it.
+pub const MAX_IDENTITY_BYTES: usize = 320;
+/// Revoked identities. They are kept for good, because the cluster does not know when their certificates expire.
+pub const MAX_REVOCATIONS: usize = 100_000;
+/// Namespaces with a quota. One response lists them all.
+pub const MAX_QUOTAS: usize = 100_000;
 
 pub use crate::volume::{
     DEFAULT_VOLUME_BYTES, MAX_BROKEN_PINS, MAX_DISK_BYTES, MAX_MOUNTS, MAX_PINNED_VOLUMES, MAX_READY_CLONES,
@@ -176,6 +192,19 @@ impl Checker {
                 "a name must not be empty or contain '=', and names and values must not contain NUL",
             );
         }
+    }
+
+    /// Secrets count towards the limits of the environment, with their encrypted size.
+    fn environment_with_secrets(&mut self, envs: &TextMap, secrets: Option<&TextMap>) {
+        let sealed = secrets.into_iter().flat_map(TextMap::iter);
+        self.environment(envs.iter().chain(sealed.clone()));
+        let both = sealed.clone().any(|(name, _)| envs.get(name).is_some());
+        self.require(!both, "secret_envs", "must not name a variable that is also in envs");
+        self.require(
+            secrets.is_none_or(|secrets| !secrets.is_empty()),
+            "secret_envs",
+            "must not be empty if set",
+        );
     }
 
     /// `what`: which ones are counted together.
@@ -270,7 +299,7 @@ impl Checker {
 pub fn check_create(create: &CreateSandbox) -> Result<(), Vec<Violation>> {
     let mut check = Checker(Vec::new());
     let spec = &create.spec;
-    check.environment(spec.template.envs.iter());
+    check.environment_with_secrets(&spec.template.envs, spec.template.secrets.as_ref());
     check.arguments("args", "including command", || spec.template.command.iter().chain(&spec.template.args));
     check.at_most("image", "bytes", spec.template.image.len() as u64, MAX_TEXT_BYTES as u64);
     check.working_dir(&spec.template.working_dir);
@@ -329,11 +358,14 @@ pub fn check_update(update: &crate::event::SandboxUpdate) -> Result<(), Vec<Viol
         check.labels("labels", labels);
     }
     if let Some(change) = &update.envs {
-        check.environment(change.set.iter());
+        check.environment_with_secrets(&change.set, change.secrets.as_ref());
         check.at_most("unset_envs", "names", change.unset.len() as u64, MAX_ENVS as u64);
         let bytes: usize = change.unset.iter().map(SmolStr::len).sum();
         check.at_most("unset_envs", "bytes in total", bytes as u64, MAX_ENV_BYTES as u64);
-        let both = change.unset.iter().any(|name| change.set.get(name).is_some());
+        let both = change
+            .unset
+            .iter()
+            .any(|name| change.set.iter().chain(change.sealed()).any(|(set, _)| set == name));
         check.require(!both, "unset_envs", "must not name a variable that is also set");
     }
     if let Some(timeout) = update.recovery_timeout_seconds {

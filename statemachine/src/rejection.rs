@@ -183,6 +183,26 @@ pub enum Rejection {
     /// A limit on volumes or snapshots is reached.
     #[error("the limit of {0} is reached; delete some")]
     TooManyVolumes(String),
+    /// The request has no valid credential.
+    #[error("{0}")]
+    Unauthenticated(String),
+    /// The principal's role, namespace or grants do not allow the request.
+    #[error("{0}")]
+    PermissionDenied(String),
+    /// The request would take a namespace over its quota.
+    #[error("quota exceeded in namespace {namespace}: {why}")]
+    QuotaExceeded {
+        /// The namespace.
+        namespace: Label,
+        /// The limit, and what to do.
+        why: String,
+    },
+    /// There is no such token.
+    #[error("there is no token {0}")]
+    TokenNotFound(Label),
+    /// The name of a new token is taken.
+    #[error("token {0} already exists; revoke it first or choose another name")]
+    TokenExists(Label),
 }
 
 impl Rejection {
@@ -222,6 +242,11 @@ impl Rejection {
             Self::SnapshotInUse { .. } => "SNAPSHOT_IN_USE",
             Self::NoVolumeStore => "NO_VOLUME_STORE",
             Self::TooManyVolumes(_) => "TOO_MANY_VOLUMES",
+            Self::Unauthenticated(_) => "UNAUTHENTICATED",
+            Self::PermissionDenied(_) => "PERMISSION_DENIED",
+            Self::QuotaExceeded { .. } => "QUOTA_EXCEEDED",
+            Self::TokenNotFound(_) => "TOKEN_NOT_FOUND",
+            Self::TokenExists(_) => "TOKEN_EXISTS",
         }
     }
 }

@@ -10,8 +10,8 @@ use crate::encoding::{decode, encode_into};
 use crate::ids::{AgentId, Digest, Revision, StreamKey, Timestamp};
 use crate::state::digest::{KeptSum, RecordSum};
 use crate::state::{
-    Agent, Cluster, Drain, Impossible, Interner, RequestKey, RequestRecord, RequestResult, Sandbox, State,
-    StreamAnswer, StreamClient, Volume, VolumeSnapshot, packed, store_digest,
+    AccessRecord, Agent, Cluster, Drain, Impossible, Interner, RequestKey, RequestRecord, RequestResult,
+    Sandbox, State, StreamAnswer, StreamClient, Volume, VolumeSnapshot, packed, store_digest,
 };
 use crate::version::CLUSTER_VERSION;
 
@@ -35,6 +35,7 @@ enum Chunk {
     VolumeStore(String),
     Volumes(Vec<Volume>),
     VolumeSnapshots(Vec<VolumeSnapshot>),
+    Access(Vec<AccessRecord>),
 }
 
 impl Chunk {
@@ -51,7 +52,8 @@ impl Chunk {
             Self::VolumeStore(_) => 7,
             Self::Volumes(_) => 8,
             Self::VolumeSnapshots(_) => 9,
-            Self::End(_) => 10,
+            Self::Access(_) => 10,
+            Self::End(_) => 11,
         }
     }
 
@@ -85,6 +87,7 @@ impl Chunk {
             Self::VolumeStore(url) => sum.add(store_digest(url)),
             Self::Volumes(volumes) => volumes.iter().for_each(|volume| sum.add(volume.digest())),
             Self::VolumeSnapshots(all) => all.iter().for_each(|snapshot| sum.add(snapshot.digest())),
+            Self::Access(records) => records.iter().for_each(|record| sum.add(record.digest())),
             Self::End(_) => {}
         }
         Some(sum)
@@ -179,6 +182,7 @@ impl State {
             .chain(self.volume_store().map(|url| Chunk::VolumeStore(url.to_owned())))
             .chain(Batches(self.volumes().cloned()).map(Chunk::Volumes))
             .chain(Batches(self.volume_snapshots().cloned()).map(Chunk::VolumeSnapshots))
+            .chain(Batches(self.access.records()).map(Chunk::Access))
             .chain(std::iter::once(end))
             .map(|chunk| {
                 let mut encoded = Vec::new();
@@ -299,6 +303,7 @@ impl State {
                         .then(|| self.put_volume_snapshot(snapshot))?;
                 }
             }
+            Chunk::Access(records) => records.iter().all(|record| self.put_access(record)).then_some(())?,
             Chunk::Head(_) | Chunk::End(_) => return None,
         }
         Some(())

@@ -60,10 +60,10 @@ impl SandboxSpec {
             Some(Check::Http { path, .. }) => std::slice::from_ref(path),
             Some(Check::Tcp(_)) | None => &[],
         };
-        let Template { image, working_dir, command, args, envs, agent_selector, .. } = &*self.template;
+        let Template { image, working_dir, command, args, agent_selector, .. } = &*self.template;
         let texts = [image, working_dir].into_iter().chain(command).chain(args);
         let class = self.template.runtime_class.as_deref().map_or(0, str::len);
-        let pairs = envs.text_bytes() + agent_selector.text_bytes();
+        let pairs = self.template.environment_bytes() + agent_selector.text_bytes();
         let paths = self.template.mounts().iter().map(|mount| &mount.path);
         (REST + texts.chain(probe).chain(paths).map(String::len).sum::<usize>() + pairs + class) as u64
     }

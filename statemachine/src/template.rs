@@ -5,6 +5,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
+use crate::access::Isolation;
 use crate::encoding::tags;
 use crate::ids::Label;
 use crate::network::Network;
@@ -39,6 +40,12 @@ pub struct Template {
     /// Its volumes; never an empty list. The decider fills this in. Read it through [`Self::mounts`].
     #[serde(with = "tags::Mounts")]
     pub volumes: Option<Arc<[Mount]>>,
+    /// What its creator's grants demand of every placement. The decider fills this in.
+    #[serde(with = "tags::Isolation")]
+    pub isolation: Option<Isolation>,
+    /// Secret environment variables, with values that a control node has encrypted; never an empty map.
+    #[serde(with = "tags::Secrets")]
+    pub secrets: Option<TextMap>,
     /// Only agents that have all of these labels.
     pub agent_selector: Labels,
 }
@@ -58,6 +65,8 @@ impl Default for Template {
             pool: Label::default_name(),
             runtime_class: None,
             volumes: None,
+            isolation: None,
+            secrets: None,
             agent_selector: Labels::new(),
         }
     }
@@ -67,6 +76,16 @@ impl Template {
     /// Its volumes: the disk first, and parent directories before their children.
     pub fn mounts(&self) -> &[Mount] {
         self.volumes.as_deref().unwrap_or_default()
+    }
+
+    /// The names of its secret variables, with their encrypted values.
+    pub fn sealed(&self) -> impl Iterator<Item = (&str, &str)> + Clone {
+        self.secrets.iter().flat_map(TextMap::iter)
+    }
+
+    /// The bytes of its plain and secret variables.
+    pub(crate) fn environment_bytes(&self) -> usize {
+        self.envs.text_bytes() + self.secrets.as_ref().map_or(0, TextMap::text_bytes)
     }
 
     /// What decides where it fits: sandboxes of one shape stand in one queue, in whatever order they name their ports.
@@ -81,6 +100,8 @@ impl Template {
             network: self.network.clone(),
             runtime_class: self.runtime_class.clone(),
             volumes: self.volumes.clone(),
+            isolation: self.isolation,
+            secrets: self.secrets.as_ref().map(drop),
             agent_selector: self.agent_selector.clone(),
         }
     }
@@ -105,6 +126,12 @@ pub struct Shape {
     /// Its volumes. No two sandboxes share one, so a sandbox with volumes has a queue of its own and blocks nobody.
     #[serde(with = "tags::Mounts")]
     pub volumes: Option<Arc<[Mount]>>,
+    /// See [`Template::isolation`].
+    #[serde(with = "tags::Isolation")]
+    pub isolation: Option<Isolation>,
+    /// Set if it has secrets.
+    #[serde(with = "tags::Secrets")]
+    pub secrets: Option<()>,
     /// Only agents that have all of these labels.
     pub agent_selector: Labels,
 }

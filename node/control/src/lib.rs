@@ -20,6 +20,7 @@
 //! | `backup`, `inspect` | offline tools for backups and data directories |
 //! | `server` | starts and stops a whole node |
 
+mod access;
 pub mod agents;
 pub mod api;
 mod api_runtime;

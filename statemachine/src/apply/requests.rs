@@ -40,6 +40,7 @@ impl State {
             (EventKind::BatchCreated { sandboxes }, _) => {
                 RequestResult::Batch(Box::new(self.batch_of(sandboxes)))
             }
+            (EventKind::Access(_), _) => RequestResult::Done,
             (EventKind::AgentRemoved { released }, _) => {
                 RequestResult::AgentRemoved { agent: subject_agent(header).clone(), released: *released }
             }

@@ -72,6 +72,7 @@ impl Draft {
         if spec.template.mounts() != mounts {
             spec.template_mut().volumes = (!mounts.is_empty()).then(|| mounts.into());
         }
+        self.confine(&mut spec)?;
         let spec = &spec;
         if cause.request.as_ref().is_some_and(|request| request.id != spec.request_id) {
             return Err(Rejection::invalid(
@@ -142,6 +143,9 @@ impl Draft {
     fn why_it_waits(&self, shape: &Shape, ahead: usize) -> String {
         if ahead == 0 {
             return format!("no agent has room: {}", shortage(self.state(), shape));
+        }
+        if self.caller_is_confined() {
+            return "no agent has room".to_owned();
         }
         format!("no agent has room: {ahead} of the same shape wait already")
     }

@@ -58,7 +58,9 @@ impl Draft {
         let (state, shape) = (self.state(), sandbox.spec.template.shape());
         let waits = sandbox.status.phase == Phase::Pending;
         let mut agents = Vec::new();
-        if waits {
+        // What an agent lacks, and the length of a queue, show what other namespaces use.
+        let sees_all = !self.caller_is_confined();
+        if waits && sees_all {
             let of_pool = state.agents().filter(|agent| agent.spec.pool == shape.pool);
             let explained = |agent: &Agent| AgentExplained {
                 agent: agent.spec.agent_id.clone(),
@@ -68,7 +70,7 @@ impl Draft {
         }
         let said = match sandbox.status.phase {
             Phase::Pending => {
-                volumes::pinned(state, &sandbox).unwrap_or_else(|| pending(state, &sandbox, &shape))
+                volumes::pinned(state, &sandbox).unwrap_or_else(|| pending(state, &sandbox, &shape, sees_all))
             }
             Phase::Stopping => stopping(state, &sandbox),
             Phase::Stopped => volumes::stopped(state, &sandbox),
@@ -88,7 +90,7 @@ impl Draft {
     }
 }
 
-fn pending(state: &State, sandbox: &Sandbox, shape: &Shape) -> Said {
+fn pending(state: &State, sandbox: &Sandbox, shape: &Shape, sees_all: bool) -> Said {
     let status = &sandbox.status;
     let (name, pool) = (&sandbox.spec.name, &shape.pool);
     if let Some(older) = status.held.iter().min_by_key(|held| held.generation) {
@@ -109,6 +111,7 @@ fn pending(state: &State, sandbox: &Sandbox, shape: &Shape) -> Said {
     let ahead = state.place_in_queue(sandbox);
     let summary = match (state.pool(pool).agents, ahead) {
         (0, _) => format!("The sandbox is pending: pool {pool} has no agents."),
+        _ if !sees_all => "The sandbox is pending: no agent has capacity for it.".to_owned(),
         (_, 0) => {
             "The sandbox is pending: no agent has capacity for it. It is first in the queue of sandboxes with the \
              same requirements.".to_owned()

@@ -1,5 +1,6 @@
 //! Changing, resetting and ending a sandbox.
 
+use crate::capabilities::Capabilities;
 use crate::command::{Expiry, SandboxRef, Target};
 use crate::context::DecisionContext;
 use crate::decide::Outcome;
@@ -9,15 +10,18 @@ use crate::event::{EnvChange, EventKind, SandboxUpdate};
 use crate::limits::{MAX_KEPT_BYTES, check_grace, check_update};
 use crate::placement::{Preference, any_fits_after, place};
 use crate::rejection::Rejection;
-use crate::state::{Phase, Sandbox};
-use crate::text_map::{Labels, TextMap};
+use crate::state::{Agent, Phase, Sandbox};
+use crate::template::Template;
+use crate::text_map::Labels;
 
 impl Draft {
     /// The sandbox that a caller means.
     pub(super) fn target(&self, target: &Target) -> Result<Sandbox, Rejection> {
         let found = match &target.sandbox {
             SandboxRef::Id { id, .. } => {
-                self.state().sandbox(id).ok_or_else(|| Rejection::SandboxNotFound(id.to_string()))?
+                let visible =
+                    self.state().sandbox(id).filter(|found| self.caller_sees(&found.spec.name.namespace));
+                visible.ok_or_else(|| Rejection::SandboxNotFound(id.to_string()))?
             }
             SandboxRef::Name(name) => self
                 .state()
@@ -50,9 +54,12 @@ impl Draft {
             expire_time(Some(Expiry::At(time)), self.next_time())?;
         }
         let status = &sandbox.status;
-        let old_envs = &sandbox.spec.template.envs;
-        let new_envs = update.envs.as_ref().map(|change| change.applied_to(old_envs));
-        let new_envs = new_envs.filter(|envs| envs != old_envs);
+        if let (Some(principal), Some(_)) = (&self.principal, &update.envs) {
+            // Variables such as LD_PRELOAD decide what runs.
+            self.state().may_enter(principal, &sandbox)?;
+        }
+        let old = &*sandbox.spec.template;
+        let new_envs = update.envs.as_ref().map(|change| change.applied_to(old)).filter(|new| new != old);
         let unchanged = new_envs.is_none()
             && update.expire_time.is_none_or(|time| time == status.expire_time)
             && update.labels.as_ref().is_none_or(|labels| *labels == status.labels)
@@ -64,8 +71,9 @@ impl Draft {
             return Ok(self.answer_about(&sandbox, status.revision));
         }
         let labels = update.labels.as_ref().map_or(0, Labels::text_bytes);
-        let envs =
-            new_envs.as_ref().map_or(0, |envs| envs.text_bytes().saturating_sub(old_envs.text_bytes()));
+        let envs = new_envs
+            .as_ref()
+            .map_or(0, |new| new.environment_bytes().saturating_sub(old.environment_bytes()));
         let more = (labels.saturating_sub(status.labels.text_bytes()) + envs) as u64;
         if more > 0 && self.state().kept_bytes + more > MAX_KEPT_BYTES {
             return Err(Rejection::TooMuchKept);
@@ -84,10 +92,19 @@ impl Draft {
     fn restarts_for(
         &self,
         sandbox: &Sandbox,
-        envs: TextMap,
+        Template { envs, secrets, .. }: Template,
         context: &dyn DecisionContext,
     ) -> Result<bool, Rejection> {
-        let whole = Some(Box::new(EnvChange { set: envs, unset: Vec::new() }));
+        let takes_secrets =
+            |agent: &Agent| agent.spec.effective_capabilities().features.contains(Capabilities::SECRETS);
+        let holder = sandbox.holder().and_then(|agent| self.state().agent(agent));
+        if let Some(agent) = holder.filter(|agent| secrets.is_some() && !takes_secrets(agent)) {
+            return Err(Rejection::FailedPrecondition(format!(
+                "{} is on agent {}, which does not support secrets; upgrade the agent first",
+                sandbox.spec.name, agent.spec.agent_id
+            )));
+        }
+        let whole = Some(Box::new(EnvChange { secrets, set: envs, unset: Vec::new() }));
         check_update(&SandboxUpdate { envs: whole, ..SandboxUpdate::default() })
             .map_err(Rejection::Invalid)?;
         // While an older generation is held, no agent has been told to start the current one.

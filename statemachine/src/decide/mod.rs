@@ -3,6 +3,7 @@
 //! One file per noun. Every decision checks everything before it makes its first event, so a refusal leaves the draft
 //! as it was.
 
+mod access;
 mod adopt;
 mod agent;
 mod batch;
@@ -24,12 +25,13 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use crate::access::{AccessCommand, Token};
 use crate::actor::Actor;
 use crate::command::{Command, Request, SandboxRef, StreamPosition};
 use crate::context::DecisionContext;
 use crate::draft::{Cause, Draft};
 use crate::event::{Event, EventKind, RequestMemory, RequestRef};
-use crate::ids::{AgentId, Revision, SandboxId, SandboxName, Timestamp};
+use crate::ids::{AgentId, Label, Revision, SandboxId, SandboxName, Timestamp};
 use crate::limits::{MAX_ACTOR_BYTES, MAX_DURATION_NANOS, MAX_REQUESTS, RESERVED_REQUESTS, bounded};
 use crate::rejection::Rejection;
 use crate::state::{Agent, BatchSandbox, RequestKey, RequestResult, Sandbox, State, Volume, VolumeSnapshot};
@@ -111,6 +113,15 @@ pub enum Outcome {
         /// Whether it existed before the command.
         existed: bool,
     },
+    /// A token that was created.
+    Token(Box<Token>),
+    /// A join token was accepted.
+    Joined {
+        /// The enrolment time for the certificate. It is later than every revocation so far, and earlier than the next.
+        enrolled: Timestamp,
+    },
+    /// The cluster is secured, and this command has revoked these tokens.
+    TokensRevoked(Vec<Label>),
 }
 
 /// Decides one command on a state: what [`Draft::decide`] does for many.
@@ -170,6 +181,8 @@ impl Draft {
         context: &mut dyn DecisionContext,
     ) -> Result<Outcome, Rejection> {
         check_cluster_version(request, self.state().cluster_version())?;
+        self.authorize(request)?;
+        self.principal = request.actor.principal().cloned();
         let mut cause = Cause { actor: bounded_actor(&request.actor), request: None };
         let remembered = request.id.as_ref().filter(|_| is_callers(&request.command));
         if let Some(caller) = remembered {
@@ -198,8 +211,16 @@ impl Draft {
             let memory = has_room.then_some(memory);
             cause.request = Some(RequestRef { id: caller.id.clone(), memory });
         }
-        let cause = &mut cause;
-        match &request.command {
+        self.within_quota(&request.command, |draft| draft.dispatch(&mut cause, &request.command, context))
+    }
+
+    fn dispatch(
+        &mut self,
+        cause: &mut Cause,
+        command: &Command,
+        context: &mut dyn DecisionContext,
+    ) -> Result<Outcome, Rejection> {
+        match command {
             Command::CreateCluster { cluster_id, cluster_version } => {
                 self.create_cluster(cause, *cluster_id, *cluster_version);
                 Ok(Outcome::Done)
@@ -249,13 +270,16 @@ impl Draft {
             Command::CreateInStream { create, .. } => self.create_in_stream(cause, create, context),
             Command::UpgradeCluster { version } => Ok(self.upgrade_cluster(cause, *version)),
             Command::ExplainSandbox(sandbox) => self.explain_sandbox(sandbox, context),
+            Command::Access(command) => self.decide_access(cause, command),
         }
     }
 
     /// The answer to a request that was carried out before.
     fn first_answer_again(&self, key: &RequestKey, digest: [u8; 16]) -> Result<Option<Outcome>, Rejection> {
         let Some(record) = self.state().request(key) else { return Ok(None) };
-        if record.digest != digest {
+        // An operator may have used this namespace's request id for a sandbox of another one.
+        let is_foreign = matches!(&record.result, RequestResult::Sandbox { name, .. } if !self.caller_sees(&name.namespace));
+        if record.digest != digest || is_foreign {
             return Err(Rejection::RequestIdReused(key.id.clone()));
         }
         self.answer_of(&record.result).map(Some)
@@ -271,6 +295,7 @@ impl Draft {
             RequestResult::Agent(id) => self.answer_agent(id),
             RequestResult::Volume(id) => Ok(self.answer_volume(id)),
             RequestResult::AgentRemoved { released, .. } => Ok(Outcome::AgentRemoved { released: *released }),
+            RequestResult::Done => Ok(Outcome::Done),
             RequestResult::Batch(batch) => {
                 let (sandboxes, revision) = (Arc::clone(&batch.sandboxes), batch.revision);
                 Ok(Outcome::Batch { sandboxes, revision, at: self.state().revision(), duplicate: true })
@@ -319,6 +344,7 @@ fn is_callers(command: &Command) -> bool {
         | Command::RemoveAgentDiscardingVolumes { .. }
         | Command::RemoveAgent { .. } => true,
         Command::Volume(command) => command.remembered_in().is_some(),
+        Command::Access(command) => matches!(**command, AccessCommand::RevokeToken(_)),
         Command::CreateCluster { .. }
         | Command::RegisterAgent(_)
         | Command::LoseAgent { .. }
@@ -344,7 +370,7 @@ fn does_the_same_again(command: &Command) -> bool {
         Command::TerminateSandbox { target, .. } | Command::TerminateWithoutVolumes { target, .. } => {
             matches!(target.sandbox, SandboxRef::Id { .. })
         }
-        Command::CordonAgent { .. } | Command::RemoveAgent { fenced: false, .. } => true,
+        Command::CordonAgent { .. } | Command::RemoveAgent { fenced: false, .. } | Command::Access(_) => true,
         _ => false,
     }
 }
@@ -364,6 +390,9 @@ fn bounded_actor(actor: &Actor) -> Actor {
     match actor {
         Actor::Client(name) if name.len() > MAX_ACTOR_BYTES => {
             Actor::Client(bounded(name.to_string(), MAX_ACTOR_BYTES).into())
+        }
+        Actor::Principal(principal) => {
+            Actor::Authenticated(bounded(principal.to_string(), MAX_ACTOR_BYTES).into())
         }
         other => other.clone(),
     }

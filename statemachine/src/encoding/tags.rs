@@ -34,6 +34,10 @@ pub(crate) type VolumeSubject = Tag<5, 4>;
 pub(crate) type EnvChange = Tag<5, 5>;
 /// [`crate::Shortage::volumes`].
 pub(crate) type VolumeShortage = Tag<5, 6>;
+/// [`crate::Template::isolation`].
+pub(crate) type Isolation = Tag<7, 1>;
+/// [`crate::Template::secrets`] and [`crate::EnvChange::secrets`].
+pub(crate) type Secrets = Tag<7, 2>;
 
 /// The first byte of a tag.
 pub(super) const MARKER: u8 = 0xFF;

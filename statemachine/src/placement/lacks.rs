@@ -34,6 +34,8 @@ pub(crate) fn lacks(state: &State, agent: &Agent, shape: &Shape) -> Vec<String> 
         Missing::RuntimeClass(class) => format!("it has no runtime class {class:?}"),
         Missing::Volumes => "it does not support volumes, which need a root agent".to_owned(),
         Missing::Disks => format!("its runtime, {runtime}, does not support disks"),
+        Missing::Isolation => format!("its runtime, {runtime}, needs the grant `process`"),
+        Missing::Secrets => "it does not support secrets; upgrade it".to_owned(),
     }));
     let (free, wanted) = (agent.free(), shape.resources);
     if free.slots == 0 {

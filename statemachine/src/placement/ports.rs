@@ -1,5 +1,6 @@
 //! Whether an agent can connect a sandbox, and which host ports the sandbox gets.
 
+use crate::access::Isolation;
 use crate::network::{Connection, Network, NetworkMode, PublishedPort};
 use crate::state::Agent;
 use crate::template::Shape;
@@ -18,6 +19,9 @@ pub(crate) fn connectable(agent: &Agent, shape: &Shape) -> Result<NetworkMode, O
     let (wanted, offered) = (&shape.network, &agent.spec.networks);
     let mode = match wanted.mode {
         Some(mode) => offered.iter().copied().find(|offer| *offer == mode),
+        None if shape.isolation == Some(Isolation::RuntimeAndNetwork) => {
+            offered.iter().copied().find(|offer| *offer != NetworkMode::Host)
+        }
         None => offered.first().copied(),
     };
     let mode = mode.ok_or(Obstacle::Mode)?;

@@ -70,6 +70,7 @@ impl State {
             streams: self.streams,
             drains: self.drains,
             volumes: self.volumes,
+            access: self.access,
             request_ends: self.request_ends,
             stream_ends: self.stream_ends,
             remembered_more: self.remembered_more,

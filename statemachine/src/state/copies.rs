@@ -44,6 +44,10 @@ impl State {
         }
         // A copy from before a restore may be newer than the backup, or of a volume that the backup does not know.
         let foreign = self.cluster().is_none_or(|cluster| cluster.id != copy.cluster);
+        // Otherwise any agent could plant a snapshot in any namespace.
+        if foreign && self.is_secured() && self.cluster().is_some_and(|cluster| cluster.restored.is_none()) {
+            return CopyVerdict::Keep;
+        }
         let unsaved = foreign || volume.is_some_and(|volume| volume.broken_pins.contains(&copy.pin));
         match (unsaved, self.volume_store()) {
             (false, _) => CopyVerdict::Remove,

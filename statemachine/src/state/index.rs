@@ -13,6 +13,7 @@ use crate::resources::Capacity;
 use crate::spec::SandboxSpec;
 
 use super::bare::{Impossible, NameIndex, packed};
+use super::usage::Counted;
 use super::{Agent, Held, Phase, RequestKey, RequestRecord, Sandbox, State};
 
 /// What the indexes hold of a sandbox. The default: of none.
@@ -43,6 +44,7 @@ struct Marks {
     queued: Option<Revision>,
     wait_end: Option<Timestamp>,
     recoverable: bool,
+    counted: Counted,
     /// Of its labels, which may change.
     label_bytes: u64,
 }
@@ -59,6 +61,7 @@ impl Marks {
             queued: waits.then_some(status.queued),
             wait_end: status.wait_until.filter(|_| waits),
             recoverable: status.is_recoverable(),
+            counted: Counted::of(status),
             label_bytes: status.labels.text_bytes() as u64,
         }
     }
@@ -209,6 +212,7 @@ impl State {
             _ => {}
         }
         self.kept_bytes = self.kept_bytes + after.label_bytes - before.label_bytes;
+        self.recount(spec, before.counted, after.counted);
         move_in(&mut self.expiries, before.expiry, after.expiry, id);
         move_in(&mut self.wait_ends, before.wait_end, after.wait_end, id);
         let leaves = |marks: Marks| (marks.phase == Some(Phase::Terminating)).then(|| spec.name.clone());

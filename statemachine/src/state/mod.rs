@@ -6,6 +6,7 @@
 //! Records (sandboxes, agents, requests, streams, volumes) are the truth. Everything else here but the interner is an index that follows from
 //! them; each `put_*` keeps its indexes, so that none can be forgotten. Cloning is O(1): all maps are persistent (`imbl`).
 
+mod access;
 mod agent;
 mod bare;
 mod cluster;
@@ -22,6 +23,7 @@ mod request;
 mod request_table;
 mod sandbox;
 mod stream;
+mod usage;
 mod volume;
 mod volumes;
 
@@ -29,6 +31,7 @@ use std::collections::BTreeSet;
 use std::ops::Bound;
 use std::sync::Arc;
 
+pub(crate) use access::{AccessRecord, AccessTable};
 pub use agent::{Agent, AgentStatus};
 pub(crate) use bare::packed;
 pub use bare::{Impossible, NameIndex};
@@ -49,6 +52,7 @@ pub use volume::{Pin, Volume, VolumeSnapshot};
 pub(crate) use volumes::store_digest;
 pub use volumes::{DiskCapacity, VolumeKey};
 
+use crate::access::Usage;
 use crate::ids::StreamKey;
 
 use crate::ids::{AgentId, Digest, Generation, Label, NameKey, Revision, SandboxId, SandboxName, Timestamp};
@@ -73,6 +77,7 @@ pub struct State {
     pub(crate) streams: OrdMap<StreamKey, Stream>,
     pub(crate) drains: OrdMap<AgentId, Drain>,
     volumes: VolumeTable,
+    pub(crate) access: AccessTable,
     // Indexes, kept by index.rs.
     names: OrdMap<NameKey, SandboxId>,
     leaving: OrdSet<(SandboxName, SandboxId)>,
@@ -88,6 +93,8 @@ pub struct State {
     pools: OrdMap<Label, Pool>,
     unsettled: OrdSet<AgentId>,
     recoverable: OrdSet<SandboxId>,
+    /// What the sandboxes of each namespace use. The volume table counts storage.
+    usage: OrdMap<Label, Usage>,
     phases: [u64; Phase::ALL.len()],
     /// See [`crate::limits::MAX_KEPT_BYTES`].
     pub(crate) kept_bytes: u64,
@@ -148,6 +155,7 @@ impl State {
             self.streams.iter().for_each(|(key, stream)| stream.add_to(&mut sum, key));
             self.drains.iter().for_each(|(agent, drain)| sum.add(drain.digest(agent)));
             self.volumes.add_to(&mut sum);
+            self.access.add_to(&mut sum);
             sum
         })
     }

@@ -62,6 +62,8 @@ pub enum RequestResult {
     Batch(Box<RememberedBatch>),
     /// It was about the volume or volume snapshot with this id.
     Volume(uuid::Uuid),
+    /// It has no result to repeat.
+    Done,
 }
 
 /// What is remembered of a batch of creates.
@@ -111,7 +113,11 @@ impl RequestResult {
                 let found = batch.sandboxes.binary_search_by_key(&sandbox.created, |one| one.created);
                 found.is_ok_and(|at| batch.sandboxes[at].id == sandbox.id)
             }
-            Self::RolledBack { .. } | Self::Agent(_) | Self::AgentRemoved { .. } | Self::Volume(_) => false,
+            Self::RolledBack { .. }
+            | Self::Agent(_)
+            | Self::AgentRemoved { .. }
+            | Self::Volume(_)
+            | Self::Done => false,
         }
     }
 

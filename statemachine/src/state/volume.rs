@@ -145,6 +145,11 @@ impl VolumeSnapshot {
         self.origin.salvaged_pin.is_some() && self.checkpoint.is_none()
     }
 
+    /// What it counts towards a quota: its size, and the same again for each ready clone.
+    pub(crate) fn charged_bytes(&self) -> u64 {
+        self.origin.size_bytes.saturating_mul(1 + u64::from(self.ready))
+    }
+
     pub(crate) fn digest(&self) -> Digest {
         digest_of(&("volume snapshot", self))
     }

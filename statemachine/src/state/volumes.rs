@@ -9,7 +9,7 @@ use uuid::Uuid;
 use super::digest::RecordSum;
 use super::{Agent, Pin, Sandbox, State, Volume, VolumeSnapshot};
 use crate::encoding::digest_of;
-use crate::ids::{AgentId, Digest, Timestamp};
+use crate::ids::{AgentId, Digest, Label, Timestamp};
 use crate::volume::{Checkpoint, SnapshotName, VolumeId, VolumeName};
 
 /// The position of a volume in a listing. The home of a terminating sandbox shares its name with that of a successor.
@@ -29,6 +29,8 @@ pub(crate) struct VolumeTable {
     snapshot_names: OrdMap<SnapshotName, Uuid>,
     snapshot_checkpoints: OrdSet<(String, Uuid)>,
     ready: OrdSet<Uuid>,
+    /// The sizes of the volumes and snapshots of each namespace.
+    bytes: OrdMap<Label, u64>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -56,6 +58,18 @@ pub(crate) fn store_digest(url: &str) -> Digest {
 }
 
 impl VolumeTable {
+    pub(super) fn bytes_in(&self, namespace: &Label) -> u64 {
+        self.bytes.get(namespace).copied().unwrap_or(0)
+    }
+
+    /// Wraps, so that adding a negated size subtracts it.
+    fn add_bytes(&mut self, namespace: &Label, bytes: u64) {
+        match self.bytes_in(namespace).wrapping_add(bytes) {
+            0 => self.bytes.remove(namespace),
+            sum => self.bytes.insert(namespace.clone(), sum),
+        };
+    }
+
     pub(super) fn add_to(&self, sum: &mut RecordSum) {
         self.store.iter().for_each(|url| sum.add(store_digest(url)));
         self.volumes.values().for_each(|volume| sum.add(volume.digest()));
@@ -220,6 +234,7 @@ impl State {
             // A damaged snapshot may have any size. Its digest is checked after it is loaded.
             pinned.bytes = pinned.bytes.wrapping_add(volume.size_bytes);
         }
+        table.add_bytes(&volume.name.namespace, volume.size_bytes);
         table.volumes.insert(volume.id, Arc::new(volume));
     }
 
@@ -228,6 +243,7 @@ impl State {
         let table = &mut self.volumes;
         let old = Arc::unwrap_or_clone(table.volumes.remove(id)?);
         self.sum.remove(|| old.digest());
+        table.add_bytes(&old.name.namespace, old.size_bytes.wrapping_neg());
         table.volume_names.remove(&(old.name.clone(), old.created));
         if let Some((snapshot, _)) = &old.snapshot {
             table.derived.remove(&(*snapshot, *id));
@@ -252,6 +268,7 @@ impl State {
         table.snapshot_names.insert(snapshot.name.clone(), id);
         table.snapshot_checkpoints.extend(snapshot.checkpoint.as_ref().map(|data| (data.name.clone(), id)));
         table.ready.extend((snapshot.ready > 0).then_some(id));
+        table.add_bytes(&snapshot.name.namespace, snapshot.charged_bytes());
         table.snapshots.insert(id, Arc::new(snapshot));
     }
 
@@ -260,6 +277,7 @@ impl State {
         let table = &mut self.volumes;
         let old = Arc::unwrap_or_clone(table.snapshots.remove(id)?);
         self.sum.remove(|| old.digest());
+        table.add_bytes(&old.name.namespace, old.charged_bytes().wrapping_neg());
         table.snapshot_names.remove(&old.name);
         if let Some(checkpoint) = &old.checkpoint {
             table.snapshot_checkpoints.remove(&(checkpoint.name.clone(), *id));

@@ -206,6 +206,7 @@ fn number(kind: &EventKind) -> u32 {
         EventKind::VolumeStoreConfigured { .. } => 31,
         EventKind::Volume(_) => 32,
         EventKind::VolumeSnapshot(_) => 33,
+        EventKind::Access(_) => 34,
     }
 }
 

@@ -1,5 +1,6 @@
 //! Tests of the core as a whole: scripts for people to read, properties for the machine to search, golden bytes.
 
+mod access;
 mod bounds;
 mod bytes;
 mod capabilities;

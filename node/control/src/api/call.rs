@@ -3,12 +3,14 @@
 use std::time::Duration;
 
 use sandkeeper_statemachine::Actor;
+use sandkeeper_transport::ConnectionInfo;
 use tokio::time::Instant;
 use tonic::Request;
 use tonic::metadata::MetadataMap;
 
 use super::convert::invalid;
 use super::status::rejected;
+use crate::access::Caller;
 
 /// The deadline of a request that has none: longer than an election.
 pub const DEFAULT_DEADLINE: Duration = Duration::from_secs(10);
@@ -56,9 +58,16 @@ impl Call {
         };
         let timeout = timeout.min(MAX_DEADLINE);
         let deadline = Instant::now() + timeout.saturating_sub(MARGIN.min(timeout / 10));
-        let peer = request.remote_addr().map(|address| address.ip().to_string());
         let forwarded = request.metadata().contains_key(FORWARDED_KEY);
-        Ok(Self { deadline, forwarded, actor: actor(request.metadata(), peer.as_deref())? })
+        let actor = if let Caller::Client(principal) = Caller::of(request) {
+            Actor::Principal(principal)
+        } else {
+            let remote =
+                request.extensions().get::<ConnectionInfo>().and_then(|connection| connection.remote);
+            let peer = remote.or(request.remote_addr()).map(|address| address.ip().to_string());
+            actor(request.metadata(), peer.as_deref())?
+        };
+        Ok(Self { deadline, forwarded, actor })
     }
 }
 

@@ -180,6 +180,7 @@ impl ClusterService for Api {
             disk_free_bytes: usage.free,
             disk_low_water_bytes: usage.mark,
             disk_low: usage.low,
+            ..v1::GetStatusResponse::default()
         }))
     }
 

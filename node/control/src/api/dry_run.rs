@@ -1,7 +1,7 @@
 //! Finds out whether a snapshot or fork would succeed, before any checkpoint is made for it.
 
 use sandkeeper_statemachine::{
-    Checkpoint, CheckpointOffer, Command, DecisionContext, Draft, Outcome, Rejection, Request, State,
+    Actor, Checkpoint, CheckpointOffer, Command, DecisionContext, Draft, Outcome, Rejection, Request, State,
     Timestamp, Volume, VolumeCommand, VolumeName,
 };
 use uuid::Uuid;
@@ -23,7 +23,7 @@ pub(super) fn to_checkpoint(state: &State, request: &Request) -> Result<Vec<Volu
     };
     let mut draft = Draft::new(state.clone(), state.last_time());
     for command in sources.iter().filter_map(|volume| first_checkpoint(volume)) {
-        draft.decide(&Request { actor: request.actor.clone(), id: None, command }, &mut DryRun)?;
+        draft.decide(&Request { actor: Actor::Leader, id: None, command }, &mut DryRun)?;
     }
     Ok(match draft.decide(request, &mut DryRun)? {
         Outcome::Sandbox { duplicate: false, .. } | Outcome::VolumeSnapshot { existed: false, .. } => {

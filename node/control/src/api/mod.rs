@@ -53,7 +53,9 @@ use std::time::Duration;
 
 use sandkeeper_failpoints::{Bug, planted};
 use sandkeeper_proto::v1;
-use sandkeeper_statemachine::{Command, Outcome, Request, Revision, State, VolumeCommand, VolumeId};
+use sandkeeper_statemachine::{
+    AccessCommand, Command, Outcome, Request, Revision, State, VolumeCommand, VolumeId,
+};
 use tokio::sync::Semaphore;
 use tokio::sync::watch::Sender;
 use tokio::time::{Instant, interval, timeout};
@@ -294,6 +296,15 @@ fn kind_of(command: &Command) -> &'static str {
             | VolumeCommand::Offer(_)
             | VolumeCommand::StartSalvage { .. }
             | VolumeCommand::FinishSalvage { .. } => "internal",
+        },
+        Command::Access(command) => match **command {
+            AccessCommand::CreateToken { .. } => "create_token",
+            AccessCommand::RevokeToken(_) => "revoke_token",
+            AccessCommand::Join { .. } => "join",
+            AccessCommand::RevokeCertificates { .. } => "revoke_certificates",
+            AccessCommand::Secure { .. } => "secure_cluster",
+            AccessCommand::SetQuota { .. } => "set_quota",
+            _ => "internal",
         },
         Command::ConfirmRestore => "confirm_restore",
         Command::RehomeAgents { .. } => "rehome_agents",

@@ -101,11 +101,15 @@ fn code_of(rejection: &Rejection) -> Code {
         Rejection::SandboxNotFound(_)
         | Rejection::AgentNotFound(_)
         | Rejection::VolumeNotFound(_)
+        | Rejection::TokenNotFound(_)
         | Rejection::SnapshotNotFound(_) => Code::NotFound,
+        Rejection::Unauthenticated(_) => Code::Unauthenticated,
+        Rejection::PermissionDenied(_) => Code::PermissionDenied,
         Rejection::NameTaken { .. }
         | Rejection::RequestIdReused(_)
         | Rejection::StreamClientExists(_)
         | Rejection::VolumeExists(_)
+        | Rejection::TokenExists(_)
         | Rejection::SnapshotExists { .. } => Code::AlreadyExists,
         Rejection::NoCapacity(_)
         | Rejection::QueueFull
@@ -114,6 +118,7 @@ fn code_of(rejection: &Rejection) -> Code {
         | Rejection::TooManyAgents
         | Rejection::TooManyStreamClients
         | Rejection::TooManyVolumes(_)
+        | Rejection::QuotaExceeded { .. }
         | Rejection::StreamWindowFull { .. } => Code::ResourceExhausted,
         Rejection::RevisionMoved { .. } | Rejection::StreamSuperseded(_) => Code::Aborted,
         Rejection::RolledBack { .. }
@@ -186,7 +191,11 @@ fn describe(mut problem: Problem, rejection: &Rejection) -> Problem {
         Rejection::SnapshotNotFound(name)
         | Rejection::SnapshotExists { name, .. }
         | Rejection::SnapshotInUse { name, .. } => problem.with("snapshot", name),
+        Rejection::QuotaExceeded { namespace, .. } => problem.with("namespace", namespace),
+        Rejection::TokenNotFound(name) | Rejection::TokenExists(name) => problem.with("name", name),
         Rejection::RolledBack { .. }
+        | Rejection::Unauthenticated(_)
+        | Rejection::PermissionDenied(_)
         | Rejection::NoVolumeStore
         | Rejection::TooManyVolumes(_)
         | Rejection::QueueFull

@@ -145,6 +145,7 @@ fn request(args: UpdateArgs, namespace: String, now: i64) -> Result<v1::UpdateSa
         recovery_timeout_seconds: whole_seconds("--recovery-timeout", args.recovery_timeout)?,
         envs: args.envs.into_iter().collect(),
         unset_envs: args.unset_envs,
+        ..v1::UpdateSandboxRequest::default()
     })
 }
 

@@ -49,7 +49,11 @@ impl Stage {
     pub(super) fn outcome(&self, outcome: &Outcome) -> String {
         let again = |duplicate: &bool| if *duplicate { ", the first answer again" } else { "" };
         match outcome {
-            Outcome::Volume(_) | Outcome::VolumeSnapshot { .. } => format!("{outcome:?}"),
+            Outcome::Volume(_)
+            | Outcome::VolumeSnapshot { .. }
+            | Outcome::Token(_)
+            | Outcome::Joined { .. }
+            | Outcome::TokensRevoked(_) => format!("{outcome:?}"),
             Outcome::Sandbox { sandbox, revision, duplicate } => {
                 format!("{} (by revision {revision}{})", self.sandbox(sandbox), again(duplicate))
             }

@@ -20,5 +20,6 @@ fn version_5_is_read_and_written_as_ever() {
     let chunks = lines[1..].iter().map(|line| Ok::<_, std::io::Error>(unhex(line)));
     assert!(State::from_snapshot_chunks(chunks).unwrap() == state);
     let kinds = entry.events.iter().map(|event| format!("{:?}", event.kind)).collect::<Vec<_>>();
-    insta::assert_snapshot!(kinds.join("\n"));
+    // Fields of later versions are absent.
+    insta::assert_snapshot!(kinds.join("\n").replace("isolation: None, ", "").replace("secrets: None, ", ""));
 }

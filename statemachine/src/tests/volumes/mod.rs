@@ -94,7 +94,8 @@ fn fork(source: &str, new: &str) -> Command {
 }
 
 fn set_env(text: &str, key: &str, value: &str) -> Command {
-    let envs = Some(Box::new(EnvChange { set: [(key, value)].into(), unset: vec!["OLD".into()] }));
+    let envs =
+        Some(Box::new(EnvChange { secrets: None, set: [(key, value)].into(), unset: vec!["OLD".into()] }));
     Command::UpdateSandbox {
         target: by_name(text),
         update: SandboxUpdate { envs, ..SandboxUpdate::default() },

@@ -65,6 +65,8 @@ pub(super) fn what(
             pool: fields.label_or_default("pool_ref", &wire.pool_ref),
             runtime_class: (!wire.runtime_class.is_empty()).then(|| wire.runtime_class.into()),
             volumes: None,
+            isolation: None,
+            secrets: None,
             agent_selector: wire.agent_selector.into(),
         }
         .into(),

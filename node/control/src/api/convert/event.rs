@@ -2,7 +2,7 @@
 
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{
-    AgentId, Event, EventKind, Label, Rejection, Revision, SandboxId, Timestamp, VolumeName,
+    AccessEvent, AgentId, Event, EventKind, Label, Rejection, Revision, SandboxId, Timestamp, VolumeName,
 };
 
 use super::{Fields, sandbox, volume_event};
@@ -142,6 +142,15 @@ pub(crate) fn event_type(kind: &EventKind) -> v1::EventType {
         EventKind::VolumeStoreConfigured { .. } => v1::EventType::VolumeStoreConfigured,
         EventKind::Volume(event) => volume_event::volume_event_type(event),
         EventKind::VolumeSnapshot(event) => volume_event::snapshot_event_type(event),
+        EventKind::Access(event) => match **event {
+            AccessEvent::Secured { .. } => v1::EventType::ClusterSecured,
+            AccessEvent::TokenCreated { .. } => v1::EventType::TokenCreated,
+            AccessEvent::TokenRevoked(_) => v1::EventType::TokenRevoked,
+            AccessEvent::JoinTokenUsed { .. } => v1::EventType::JoinTokenUsed,
+            AccessEvent::CertificatesRevoked { .. } => v1::EventType::CertificatesRevoked,
+            AccessEvent::QuotaSet { .. } => v1::EventType::QuotaSet,
+            _ => v1::EventType::Unspecified,
+        },
     }
 }
 

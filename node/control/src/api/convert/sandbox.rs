@@ -38,7 +38,7 @@ pub(crate) fn update(
     );
     let mut labels = Some(wire.labels.into());
     let unset = wire.unset_envs.into_iter().map(Into::into).collect();
-    let mut envs = Some(Box::new(EnvChange { set: wire.envs.into(), unset }));
+    let mut envs = Some(Box::new(EnvChange { secrets: None, set: wire.envs.into(), unset }));
     for path in &paths {
         match path.as_str() {
             "expire_time" => update.expire_time = Some(new_expire_time(&mut fields, wire.expire_time)),

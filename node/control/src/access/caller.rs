@@ -1,0 +1,42 @@
+//! Who makes a call.
+
+use std::fmt;
+use std::sync::Arc;
+
+use sandkeeper_pki::CertificateInfo;
+use sandkeeper_statemachine::Principal;
+use tonic::Request;
+
+/// Who makes a call. The authorization layer puts one into the extensions of every request that it lets through.
+#[derive(Clone, Debug, Default)]
+pub(crate) enum Caller {
+    /// Somebody without credentials.
+    #[default]
+    Anonymous,
+    /// A person or program with a token or a client certificate.
+    Client(Arc<Principal>),
+    /// An agent. The certificate has an identity.
+    Agent(Arc<CertificateInfo>),
+    /// Another control node. The certificate has an identity.
+    Node(Arc<CertificateInfo>),
+}
+
+impl Caller {
+    /// The caller of a request.
+    pub(crate) fn of<T>(request: &Request<T>) -> Self {
+        request.extensions().get::<Self>().cloned().unwrap_or_default()
+    }
+}
+
+impl fmt::Display for Caller {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Anonymous => f.write_str("a caller without credentials"),
+            Self::Client(principal) => principal.fmt(f),
+            Self::Agent(certificate) | Self::Node(certificate) => match &certificate.identity {
+                Some(identity) => write!(f, "certificate {}", identity.path()),
+                None => f.write_str("a certificate"),
+            },
+        }
+    }
+}

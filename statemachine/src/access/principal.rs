@@ -1,0 +1,163 @@
+//! Principals, their roles and their grants.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+use smol_str::SmolStr;
+
+use crate::ids::{Digest, Label, Timestamp};
+
+/// What a principal may do. Variants are append-only.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum Role {
+    /// Everything.
+    Admin,
+    /// The fleet, the control nodes and all namespaces, but not tokens or backups.
+    Operator,
+    /// The sandboxes and volumes of one namespace.
+    User,
+    /// Reads, without environment values.
+    Viewer,
+    /// Nothing by itself. It acts as a [`Role::User`] of any namespace.
+    Gateway,
+    /// Obtains an agent's certificate.
+    JoinAgent,
+    /// Obtains a control node's certificate.
+    JoinNode,
+}
+
+impl Role {
+    /// Its name in messages.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Admin => "admin",
+            Self::Operator => "operator",
+            Self::User => "user",
+            Self::Viewer => "viewer",
+            Self::Gateway => "gateway",
+            Self::JoinAgent => "join-agent",
+            Self::JoinNode => "join-node",
+        }
+    }
+
+    /// For a join token, the kind of identity that it obtains.
+    pub fn joins_as(self) -> Option<&'static str> {
+        match self {
+            Self::JoinAgent => Some("agent"),
+            Self::JoinNode => Some("node"),
+            _ => None,
+        }
+    }
+}
+
+/// Rights that amount to root on an agent's machine.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Grants {
+    /// Sandboxes may share the host's network.
+    pub host_network: bool,
+    /// Sandboxes may choose their host ports.
+    pub host_ports: bool,
+    /// Sandboxes may run programs directly on the host. This includes `host_network`.
+    pub process: bool,
+}
+
+impl Grants {
+    /// An admin's grants.
+    pub const ALL: Self = Self { host_network: true, host_ports: true, process: true };
+
+    /// How sandboxes that are created with these grants must be isolated.
+    pub fn isolation(self) -> Option<Isolation> {
+        let isolation = if self.host_network { Isolation::Runtime } else { Isolation::RuntimeAndNetwork };
+        (!self.process).then_some(isolation)
+    }
+
+    /// The names of the grants, as the command line takes them.
+    pub(crate) fn names(self) -> impl Iterator<Item = &'static str> {
+        let all =
+            [(self.host_network, "host-network"), (self.host_ports, "host-ports"), (self.process, "process")];
+        all.into_iter().filter_map(|(has, name)| has.then_some(name))
+    }
+}
+
+/// What every placement of a sandbox must provide, because its creator lacked a grant. Variants are append-only.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum Isolation {
+    /// A runtime that hides the host's files.
+    Runtime,
+    /// Such a runtime, and a network other than the host's.
+    RuntimeAndNetwork,
+}
+
+/// How a principal has authenticated. Variants are append-only.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum Credential {
+    /// With a token.
+    Token(TokenProof),
+    /// With a client certificate.
+    Certificate {
+        /// The path of its identity, such as `admin/ops`.
+        identity: SmolStr,
+        /// When the identity was given the first certificate of this chain of renewals.
+        enrolled: Timestamp,
+    },
+}
+
+/// Shows that a node has seen a token's secret. It is the hash of the secret, and the state has the hash of the proof.
+/// The state therefore yields no proof, and a proof yields no secret.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TokenProof([u8; 32]);
+
+impl TokenProof {
+    /// The proof of a secret. Secrets are 256 random bits, so a fast hash is enough.
+    pub fn of(secret: &str) -> Self {
+        Self(*blake3::hash(secret.as_bytes()).as_bytes())
+    }
+
+    /// What the state records of the token.
+    pub fn hash(&self) -> Digest {
+        Digest(*blake3::hash(&self.0).as_bytes())
+    }
+}
+
+impl fmt::Debug for TokenProof {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("TokenProof(..)")
+    }
+}
+
+/// An authenticated client. It travels with a forwarded command, and is never stored.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Principal {
+    /// The name of the token, or the id in the certificate.
+    pub name: SmolStr,
+    /// How it has authenticated.
+    pub credential: Credential,
+    /// Its role in this call. A gateway that acts for someone is a [`Role::User`].
+    pub role: Role,
+    /// The only namespace that it may see. None: all.
+    pub namespace: Option<Label>,
+    /// Its grants.
+    pub grants: Grants,
+    /// Whom it says that it acts for.
+    pub on_behalf_of: Option<SmolStr>,
+}
+
+impl Principal {
+    /// Whether it may know of the things in a namespace.
+    pub fn sees(&self, namespace: &Label) -> bool {
+        self.namespace.as_ref().is_none_or(|own| own == namespace)
+    }
+}
+
+impl fmt::Display for Principal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.credential {
+            Credential::Token(_) => write!(f, "token {}", self.name)?,
+            Credential::Certificate { identity, .. } => write!(f, "certificate {identity}")?,
+        }
+        self.on_behalf_of.as_ref().map_or(Ok(()), |other| write!(f, " for {other}"))
+    }
+}

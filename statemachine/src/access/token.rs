@@ -1,0 +1,113 @@
+//! The record of a token.
+
+use serde::{Deserialize, Serialize};
+use smol_str::SmolStr;
+
+use super::principal::{Credential, Grants, Principal, Role, TokenProof};
+use crate::ids::{Digest, Label, Timestamp};
+
+/// What a token allows. It never changes.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TokenSpec {
+    /// Unique among the tokens.
+    pub name: Label,
+    /// See [`TokenProof::hash`].
+    pub hash: Digest,
+    /// Its role.
+    pub role: Role,
+    /// The only namespace that it may see.
+    pub namespace: Option<Label>,
+    /// Its explicit grants.
+    pub grants: Grants,
+    /// Set exactly for join tokens.
+    pub join: Option<JoinTerms>,
+}
+
+/// Who may join with a token.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JoinTerms {
+    /// How many agents or nodes.
+    pub max_uses: u32,
+    /// The only agent id or node name. None: any new one.
+    pub id: Option<SmolStr>,
+}
+
+/// One use of a join token.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Joined {
+    /// The agent id or node name.
+    pub id: SmolStr,
+    /// The digest of its public key, which tells a retry from another use.
+    pub key: Digest,
+}
+
+/// A token in the state.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Token {
+    /// What it allows.
+    pub spec: TokenSpec,
+    /// When it was created.
+    pub created: Timestamp,
+    /// When it expires.
+    pub expires: Option<Timestamp>,
+    /// The uses of a join token.
+    pub joined: Vec<Joined>,
+}
+
+/// Whether a token works.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum TokenState {
+    /// It works.
+    Active,
+    /// Its lifetime is over.
+    Expired,
+    /// A join token has no use left. Only retries of its uses work.
+    Used,
+    /// It comes from a backup whose restore is not confirmed.
+    Disabled,
+}
+
+impl TokenState {
+    /// Its name in the API.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Active => "active",
+            Self::Expired => "expired",
+            Self::Used => "used",
+            Self::Disabled => "disabled",
+        }
+    }
+}
+
+impl Token {
+    /// The principal of a caller who has presented this token.
+    pub fn principal(&self, proof: TokenProof) -> Principal {
+        let TokenSpec { name, role, namespace, .. } = &self.spec;
+        Principal {
+            name: name.as_str().into(),
+            credential: Credential::Token(proof),
+            role: *role,
+            namespace: namespace.clone(),
+            grants: self.grants(),
+            on_behalf_of: None,
+        }
+    }
+
+    /// Whether the holder of this token can be `principal`.
+    pub(crate) fn backs(&self, principal: &Principal) -> bool {
+        let spec = &self.spec;
+        let is_itself = principal.role == spec.role && principal.namespace == spec.namespace;
+        let acts = spec.role == Role::Gateway && principal.role == Role::User;
+        (is_itself || acts) && principal.name == spec.name.as_str() && principal.grants == self.grants()
+    }
+
+    pub(crate) fn is_used_up(&self) -> bool {
+        self.spec.join.as_ref().is_some_and(|terms| self.joined.len() >= terms.max_uses as usize)
+    }
+
+    fn grants(&self) -> Grants {
+        if self.spec.role == Role::Admin { Grants::ALL } else { self.spec.grants }
+    }
+}

@@ -1,0 +1,158 @@
+//! Checks a command's principal again. The node that received the call has checked it, but on an older state.
+
+use crate::access::{AccessCommand, Principal, Role};
+use crate::actor::Actor;
+use crate::command::{Command, Request, SandboxRef};
+use crate::draft::Draft;
+use crate::ids::Label;
+use crate::rejection::Rejection;
+use crate::volume::VolumeCommand;
+
+/// Who may give a command.
+pub(super) enum Needs<'a> {
+    /// Only the control plane and its offline tools.
+    ControlPlane,
+    Admin,
+    Operator,
+    /// Anybody who may read the whole cluster.
+    FleetReader,
+    JoinToken,
+    Writer(&'a Label),
+    Reader(&'a Label),
+}
+
+/// No wildcard: a new command has to name who may give it.
+pub(super) fn needs(command: &Command) -> Needs<'_> {
+    match command {
+        Command::CreateSandbox(create) | Command::CreateInStream { create, .. } => {
+            Needs::Writer(&create.spec.name.namespace)
+        }
+        // The decision rejects a batch that is empty or mixes namespaces.
+        Command::CreateSandboxes(creates) => {
+            creates.first().map_or(Needs::Operator, |create| Needs::Writer(&create.spec.name.namespace))
+        }
+        Command::UpdateSandbox { target, .. }
+        | Command::ResetSandbox(target)
+        | Command::TerminateSandbox { target, .. }
+        | Command::TerminateWithoutVolumes { target, .. }
+        | Command::StopSandbox { target, .. }
+        | Command::StartSandbox { target, .. }
+        | Command::ForkSandbox { target, .. } => Needs::Writer(namespace_of(&target.sandbox)),
+        Command::ExplainSandbox(sandbox) => Needs::Reader(namespace_of(sandbox)),
+        Command::OpenStream { stream, .. } | Command::KeepStream { stream, .. } => {
+            Needs::Writer(&stream.namespace)
+        }
+        Command::Volume(command) => match &**command {
+            VolumeCommand::Create { name, .. }
+            | VolumeCommand::Delete(name)
+            | VolumeCommand::Resize { name, .. }
+            | VolumeCommand::RequestCheckpoint(name)
+            | VolumeCommand::CreateSnapshot { volume: name, .. } => Needs::Writer(&name.namespace),
+            VolumeCommand::DeleteSnapshot(name) => Needs::Writer(&name.namespace),
+            VolumeCommand::Unpin(_) => Needs::Operator,
+            VolumeCommand::ConfigureStore { .. }
+            | VolumeCommand::Offer(_)
+            | VolumeCommand::StartSalvage { .. }
+            | VolumeCommand::FinishSalvage { .. } => Needs::ControlPlane,
+        },
+        Command::Access(command) => match **command {
+            AccessCommand::CreateToken { .. }
+            | AccessCommand::RevokeToken(_)
+            | AccessCommand::RevokeCertificates { .. }
+            | AccessCommand::Secure { .. } => Needs::Admin,
+            AccessCommand::SetQuota { .. } => Needs::Operator,
+            AccessCommand::Join { .. } => Needs::JoinToken,
+        },
+        // It enables the tokens of the backup.
+        Command::ConfirmRestore => Needs::Admin,
+        Command::ListUnknown { .. } => Needs::FleetReader,
+        Command::CordonAgent { .. }
+        | Command::UncordonAgent(_)
+        | Command::DrainAgent { .. }
+        | Command::RecoverAgent(_)
+        | Command::RemoveAgent { .. }
+        | Command::RemoveAgentDiscardingVolumes { .. }
+        | Command::RehomeAgents { .. }
+        | Command::AdoptSandboxes { .. } => Needs::Operator,
+        Command::CreateCluster { .. }
+        | Command::RegisterAgent(_)
+        | Command::LoseAgent { .. }
+        | Command::RecoverSandbox { .. }
+        | Command::Report(_)
+        | Command::Housekeeping
+        | Command::RestoreCluster { .. }
+        | Command::UpgradeCluster { .. } => Needs::ControlPlane,
+    }
+}
+
+fn namespace_of(sandbox: &SandboxRef) -> &Label {
+    match sandbox {
+        SandboxRef::Id { namespace, .. } => namespace,
+        SandboxRef::Name(name) => &name.namespace,
+    }
+}
+
+impl Needs<'_> {
+    fn is_met_by(&self, principal: &Principal) -> bool {
+        let role = principal.role;
+        let operates = matches!(role, Role::Admin | Role::Operator);
+        let uses = |namespace| role == Role::User && principal.namespace.as_ref() == Some(namespace);
+        match *self {
+            Self::ControlPlane => false,
+            Self::Admin => role == Role::Admin,
+            Self::Operator => operates,
+            Self::FleetReader => operates || (role == Role::Viewer && principal.namespace.is_none()),
+            Self::JoinToken => role.joins_as().is_some(),
+            Self::Writer(namespace) => operates || uses(namespace),
+            Self::Reader(namespace) => {
+                operates || uses(namespace) || (role == Role::Viewer && principal.sees(namespace))
+            }
+        }
+    }
+}
+
+impl Request {
+    /// Whether it is a client's request, which another node may forward. Only the leader speaks for itself and for agents.
+    pub fn is_forwardable(&self) -> bool {
+        matches!(self.actor, Actor::Client(_) | Actor::Principal(_))
+            && !matches!(needs(&self.command), Needs::ControlPlane)
+    }
+}
+
+impl Draft {
+    pub(in crate::decide) fn authorize(&self, request: &Request) -> Result<(), Rejection> {
+        let needs = needs(&request.command);
+        match &request.actor {
+            Actor::Leader | Actor::Agent(_) => Ok(()),
+            // The tool that restores a backup is a client, and its command is not forwardable.
+            Actor::Client(_) if !self.state().is_secured() || matches!(needs, Needs::ControlPlane) => Ok(()),
+            Actor::Client(_) | Actor::Authenticated(_) => Err(Rejection::Unauthenticated(
+                "the cluster is secured, and the request has no token or client certificate".to_owned(),
+            )),
+            Actor::Principal(principal) => {
+                self.state().check_principal(principal, self.next_time())?;
+                if needs.is_met_by(principal) {
+                    return Ok(());
+                }
+                Err(Rejection::PermissionDenied(match (needs, &principal.namespace) {
+                    (Needs::Writer(wanted) | Needs::Reader(wanted), Some(own)) if wanted != own => {
+                        format!("{principal} is limited to namespace {own}")
+                    }
+                    _ => {
+                        format!("{principal} has the role {}, which may not do this", principal.role.as_str())
+                    }
+                }))
+            }
+        }
+    }
+
+    /// Whether the caller of the current command is limited to one namespace.
+    pub(in crate::decide) fn caller_is_confined(&self) -> bool {
+        self.principal.as_ref().is_some_and(|principal| principal.namespace.is_some())
+    }
+
+    /// Whether the caller of the current command may know of the things in a namespace.
+    pub(in crate::decide) fn caller_sees(&self, namespace: &Label) -> bool {
+        self.principal.as_ref().is_none_or(|principal| principal.sees(namespace))
+    }
+}

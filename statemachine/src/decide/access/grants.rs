@@ -1,0 +1,43 @@
+//! Enforces grants when a sandbox is created.
+
+use crate::access::Isolation;
+use crate::draft::Draft;
+use crate::network::NetworkMode;
+use crate::rejection::Rejection;
+use crate::spec::SandboxSpec;
+use crate::state::Agent;
+
+impl Draft {
+    /// Rejects what the caller has no grant for, and records the isolation that later placements must keep.
+    pub(in crate::decide) fn confine(&self, spec: &mut SandboxSpec) -> Result<(), Rejection> {
+        let Some(principal) = &self.principal else { return Ok(()) };
+        let (template, isolation) = (&spec.template, principal.grants.isolation());
+        let needs_host_programs = || {
+            // Only simulated agents isolate a sandbox without an image.
+            let isolates = |agent: &Agent| agent.spec.effective_capabilities().isolates_without_image();
+            template.image.is_empty() && !self.state().agents().any(isolates)
+        };
+        let missing = if !template.network.host_ports.is_empty() && !principal.grants.host_ports {
+            Some(("a fixed host port", "host-ports", "let the cluster choose the port"))
+        } else if template.network.mode == Some(NetworkMode::Host)
+            && isolation == Some(Isolation::RuntimeAndNetwork)
+        {
+            Some(("host networking", "host-network", "choose another network"))
+        } else if isolation.is_some() && needs_host_programs() {
+            Some(("a sandbox without an image runs directly on its host, which", "process", "name an image"))
+        } else {
+            None
+        };
+        if let Some((what, grant, instead)) = missing {
+            return Err(Rejection::PermissionDenied(format!(
+                "{what} needs the grant `{grant}`, and {principal} lacks it; {instead}, or ask an admin for a token \
+                 with `--grant {grant}`"
+            )));
+        }
+        // A fork keeps the isolation of its source.
+        if isolation > template.isolation {
+            spec.template_mut().isolation = isolation;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,85 @@
+//! Decisions about access: who may give a command, grants, quotas, tokens and revocations.
+
+mod authorize;
+mod grants;
+mod quotas;
+mod tokens;
+
+use smol_str::SmolStr;
+
+use crate::access::{AccessCommand, AccessEvent, Credential};
+use crate::decide::Outcome;
+use crate::draft::{Cause, Draft};
+use crate::event::{EventKind, Subject};
+use crate::ids::{Label, Timestamp};
+use crate::limits::{MAX_IDENTITY_BYTES, MAX_KEPT_TOKENS, MAX_REVOCATIONS};
+use crate::rejection::Rejection;
+
+impl Draft {
+    pub(super) fn decide_access(
+        &mut self,
+        cause: &mut Cause,
+        command: &AccessCommand,
+    ) -> Result<Outcome, Rejection> {
+        match command {
+            AccessCommand::CreateToken { spec, ttl } => self.create_token(cause, spec, *ttl),
+            AccessCommand::RevokeToken(name) => self.revoke_token(cause, name),
+            AccessCommand::Join { id, key, is_member } => self.join(cause, id, *key, *is_member),
+            AccessCommand::RevokeCertificates { identity } => self.revoke_certificates(cause, identity),
+            AccessCommand::Secure { keep } => self.secure(cause, keep),
+            AccessCommand::SetQuota { namespace, change } => self.set_quota(cause, namespace, *change),
+        }
+    }
+
+    fn push_access(&mut self, cause: &mut Cause, event: AccessEvent, reason: String) {
+        self.push(cause, Subject::default(), 0, EventKind::Access(Box::new(event)), reason);
+    }
+
+    fn revoke_certificates(&mut self, cause: &mut Cause, identity: &SmolStr) -> Result<Outcome, Rejection> {
+        if identity.is_empty() || identity.len() > MAX_IDENTITY_BYTES {
+            return Err(Rejection::invalid("identity", format!("must have 1 to {MAX_IDENTITY_BYTES} bytes")));
+        }
+        let is_known = self.state().is_revoked(identity, Timestamp(i64::MIN));
+        if !is_known && self.state().revocations().len() >= MAX_REVOCATIONS {
+            return Err(Rejection::FailedPrecondition(format!(
+                "the limit of {MAX_REVOCATIONS} revoked identities is reached; rotate the CA instead"
+            )));
+        }
+        let event = AccessEvent::CertificatesRevoked { identity: identity.clone() };
+        self.push_access(cause, event, format!("certificates of {identity}"));
+        Ok(Outcome::Done)
+    }
+
+    fn secure(&mut self, cause: &mut Cause, keep: &[Label]) -> Result<Outcome, Rejection> {
+        if self.state().is_secured() {
+            return Ok(Outcome::TokensRevoked(Vec::new()));
+        }
+        if keep.len() > MAX_KEPT_TOKENS {
+            return Err(Rejection::invalid(
+                "keep_tokens",
+                format!("must have at most {MAX_KEPT_TOKENS} names"),
+            ));
+        }
+        if let Some(unknown) = keep.iter().find(|name| self.state().token(name).is_none()) {
+            return Err(Rejection::TokenNotFound(unknown.clone()));
+        }
+        if let Some(caller) = &self.principal
+            && matches!(caller.credential, Credential::Token(_))
+            && !keep.iter().any(|name| name.as_str() == caller.name)
+        {
+            return Err(Rejection::FailedPrecondition(format!(
+                "securing the cluster would revoke the token that you are using; add --keep-token {}, or use an admin \
+                 certificate",
+                caller.name
+            )));
+        }
+        let revoked = self.state().tokens_other_than(keep);
+        let reason = format!(
+            "tokens kept: {}, revoked: {}",
+            self.state().tokens().len() - revoked.len(),
+            revoked.len()
+        );
+        self.push_access(cause, AccessEvent::Secured { kept: keep.to_vec() }, reason);
+        Ok(Outcome::TokensRevoked(revoked))
+    }
+}

@@ -1,0 +1,187 @@
+//! Creates, revokes and redeems tokens.
+
+use std::fmt::Write as _;
+
+use smol_str::SmolStr;
+
+use crate::access::{AccessEvent, Credential, Grants, Joined, Role, Token, TokenSpec};
+use crate::decide::Outcome;
+use crate::draft::{Cause, Draft};
+use crate::ids::{AgentId, Digest, Label, Timestamp};
+use crate::limits::{
+    EXPIRED_TOKEN_RETENTION_NANOS, MAX_DURATION_NANOS, MAX_IDENTITY_BYTES, MAX_JOIN_TTL_NANOS, MAX_JOIN_USES,
+    MAX_TOKENS, Violation,
+};
+use crate::rejection::Rejection;
+use crate::volume::format_time;
+
+/// The most expired tokens that one create deletes. More than one, so that the table shrinks.
+const PRUNED_A_CREATE: usize = 8;
+
+impl Draft {
+    pub(super) fn create_token(
+        &mut self,
+        cause: &mut Cause,
+        spec: &TokenSpec,
+        ttl: Option<i64>,
+    ) -> Result<Outcome, Rejection> {
+        check_token(spec, ttl)?;
+        let (state, now) = (self.state(), self.next_time());
+        // Anybody can be an admin of an open cluster, and a certificate outlasts `cluster secure`.
+        let has_certificate = self
+            .principal
+            .as_ref()
+            .is_some_and(|caller| matches!(caller.credential, Credential::Certificate { .. }));
+        if spec.join.is_some() && !state.is_secured() && !has_certificate {
+            return Err(Rejection::PermissionDenied(
+                "in an open cluster, only the holder of an admin certificate may create a join token; see `sandkeeper \
+                 tls init`"
+                    .to_owned(),
+            ));
+        }
+        if let Some(known) = state.token_with_hash(&spec.hash) {
+            let is_retry = known.spec == *spec;
+            let reused = || Rejection::invalid("entropy", "was already used for a different token");
+            return is_retry.then(|| Outcome::Token(Box::new(known.clone()))).ok_or_else(reused);
+        }
+        let expired_by =
+            |token: &Token, time: Timestamp| token.expires.is_some_and(|expires| expires <= time);
+        if state.token(&spec.name).is_some_and(|holder| !expired_by(holder, now)) {
+            return Err(Rejection::TokenExists(spec.name.clone()));
+        }
+        // An expired token is kept for a while, so that its holder is told why it fails.
+        let is_full = state.tokens().len() >= MAX_TOKENS;
+        let cutoff = if is_full { now } else { now.plus(-EXPIRED_TOKEN_RETENTION_NANOS) };
+        let old = state.tokens().filter(|token| token.spec.name != spec.name && expired_by(token, cutoff));
+        let pruned = old.take(PRUNED_A_CREATE).chain(state.token(&spec.name));
+        let pruned: Vec<_> = pruned.map(|token| token.spec.name.clone()).collect();
+        if is_full && pruned.is_empty() {
+            return Err(Rejection::FailedPrecondition(format!(
+                "the limit of {MAX_TOKENS} tokens is reached; revoke some"
+            )));
+        }
+        for name in pruned {
+            let reason = format!("token {name} has expired");
+            self.push_access(&mut Cause::leader(), AccessEvent::TokenRevoked(name), reason);
+        }
+        let expires = ttl.map(|ttl| now.plus(ttl));
+        self.push_access(
+            cause,
+            AccessEvent::TokenCreated { spec: spec.clone(), expires },
+            describe(spec, expires),
+        );
+        let token = self.state().token(&spec.name).expect("the token was just created");
+        Ok(Outcome::Token(Box::new(token.clone())))
+    }
+
+    pub(super) fn revoke_token(&mut self, cause: &mut Cause, name: &Label) -> Result<Outcome, Rejection> {
+        self.state().token(name).ok_or_else(|| Rejection::TokenNotFound(name.clone()))?;
+        self.push_access(cause, AccessEvent::TokenRevoked(name.clone()), format!("token {name}"));
+        Ok(Outcome::Done)
+    }
+
+    pub(super) fn join(
+        &mut self,
+        cause: &mut Cause,
+        id: &SmolStr,
+        key: Digest,
+        is_member: bool,
+    ) -> Result<Outcome, Rejection> {
+        let (state, now) = (self.state(), self.next_time());
+        let no_token = || Rejection::Unauthenticated("joining needs a join token".to_owned());
+        let Some(Credential::Token(proof)) = self.principal.as_ref().map(|caller| &caller.credential) else {
+            return Err(no_token());
+        };
+        let token = state.authenticate(proof, now)?;
+        let (kind, terms) = token.spec.role.joins_as().zip(token.spec.join.as_ref()).ok_or_else(no_token)?;
+        if id.is_empty() || id.len() > MAX_IDENTITY_BYTES {
+            return Err(Rejection::invalid("id", format!("must have 1 to {MAX_IDENTITY_BYTES} bytes")));
+        }
+        let (name, identity) = (token.spec.name.clone(), format!("{kind}/{id}"));
+        if state.is_revoked(&identity, token.created) {
+            return Err(Rejection::PermissionDenied(format!(
+                "{identity} was revoked after join token {name} was created; ask an admin for a new token"
+            )));
+        }
+        let joined = Joined { id: id.clone(), key };
+        if token.joined.contains(&joined) {
+            return Ok(Outcome::Joined { enrolled: now });
+        }
+        if token.is_used_up() {
+            return Err(Rejection::Unauthenticated(format!(
+                "join token {name} has already been used; ask an admin for a new one"
+            )));
+        }
+        let exists = match token.spec.role {
+            Role::JoinAgent => id.parse::<AgentId>().is_ok_and(|agent| state.agent(&agent).is_some()),
+            _ => is_member,
+        };
+        // The agents and nodes of an open cluster join under the ids that they have.
+        let is_taken = (exists && state.is_secured()) || token.joined.iter().any(|other| other.id == *id);
+        match &terms.id {
+            Some(only) if only != id => {
+                return Err(Rejection::PermissionDenied(format!(
+                    "join token {name} is for {kind} {only}, not {id}"
+                )));
+            }
+            None if is_taken => {
+                return Err(Rejection::PermissionDenied(format!(
+                    "{kind} {id} already exists; to replace its certificate, use a token from `sandkeeper token join \
+                     --role {kind} --id {id}`"
+                )));
+            }
+            _ => {}
+        }
+        let reason = format!("{identity} joined with token {name}");
+        self.push_access(cause, AccessEvent::JoinTokenUsed { token: name, joined }, reason);
+        Ok(Outcome::Joined { enrolled: now })
+    }
+}
+
+fn check_token(spec: &TokenSpec, ttl: Option<i64>) -> Result<(), Rejection> {
+    let mut violations = Vec::new();
+    let mut require = |holds: bool, field: &str, rule: &str| {
+        violations.extend((!holds).then(|| Violation::new(field, rule)));
+    };
+    let (role, has_namespace) = (spec.role, spec.namespace.is_some());
+    require(has_namespace || role != Role::User, "namespace", "is required for the role user");
+    let may_have_namespace = matches!(role, Role::User | Role::Viewer);
+    require(
+        may_have_namespace || !has_namespace,
+        "namespace",
+        "is allowed only for the roles user and viewer",
+    );
+    let may_have_grants = matches!(role, Role::Operator | Role::User | Role::Gateway);
+    let rule = "are allowed only for the roles operator, user and gateway";
+    require(may_have_grants || spec.grants == Grants::default(), "grants", rule);
+    let rule = "max_uses and join_id are allowed only for a join token";
+    require(spec.join.is_some() == role.joins_as().is_some(), "role", rule);
+    if let Some(terms) = &spec.join {
+        let good = ttl.is_some_and(|ttl| (1..=MAX_JOIN_TTL_NANOS).contains(&ttl));
+        require(good, "ttl", "must be more than 0 and at most 24 hours for a join token");
+        require(
+            (1..=MAX_JOIN_USES).contains(&terms.max_uses),
+            "max_uses",
+            &format!("must be 1 to {MAX_JOIN_USES}"),
+        );
+        let good = terms.id.as_ref().is_none_or(|id| id.len() <= MAX_IDENTITY_BYTES);
+        require(good, "join_id", &format!("must have at most {MAX_IDENTITY_BYTES} bytes"));
+    } else {
+        let good = ttl.is_none_or(|ttl| (1..=MAX_DURATION_NANOS).contains(&ttl));
+        require(good, "ttl", "must be more than 0 and at most ten years");
+    }
+    if violations.is_empty() { Ok(()) } else { Err(Rejection::Invalid(violations)) }
+}
+
+/// The token as its event describes it.
+fn describe(spec: &TokenSpec, expires: Option<Timestamp>) -> String {
+    let mut text = format!("token {}: role {}", spec.name, spec.role.as_str());
+    let details = (spec.namespace.iter().map(|namespace| format!("namespace {namespace}")))
+        .chain(spec.grants.names().map(|grant| format!("grant {grant}")))
+        .chain(spec.join.iter().filter_map(|terms| Some(format!("id {}", terms.id.as_ref()?))))
+        .chain(expires.map(|time| format!("expires {}", format_time(time))));
+    for detail in details {
+        let _ = write!(text, ", {detail}");
+    }
+    text
+}

@@ -1,0 +1,57 @@
+//! The index of what each namespace uses.
+
+use super::{Phase, State, Status};
+use crate::access::Usage;
+use crate::ids::Label;
+use crate::spec::SandboxSpec;
+
+/// How a sandbox counts towards the usage of its namespace.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Counted {
+    #[default]
+    Absent,
+    /// It holds nothing, and gets nothing until a caller asks.
+    AtRest,
+    Active,
+}
+
+impl Counted {
+    pub(super) fn of(status: &Status) -> Self {
+        let is_down = matches!(status.phase, Phase::Stopped | Phase::Failed | Phase::Terminating);
+        if is_down && status.held.is_empty() && !status.is_recoverable() {
+            Self::AtRest
+        } else {
+            Self::Active
+        }
+    }
+}
+
+impl State {
+    /// What a namespace uses.
+    pub fn usage(&self, namespace: &Label) -> Usage {
+        let of_sandboxes = self.usage.get(namespace).copied().unwrap_or_default();
+        Usage { storage_bytes: self.volumes.bytes_in(namespace), ..of_sandboxes }
+    }
+
+    pub(super) fn recount(&mut self, spec: &SandboxSpec, before: Counted, after: Counted) {
+        if before == after {
+            return;
+        }
+        let (namespace, resources) = (&spec.name.namespace, spec.template.resources);
+        let usage = self.usage.entry(namespace.clone()).or_default();
+        // A damaged snapshot may have any amounts, so the sums wrap.
+        let count = |sum: &mut u64, amount: u64, counts: fn(Counted) -> bool| {
+            let part = |counted| if counts(counted) { amount } else { 0 };
+            *sum = sum.wrapping_sub(part(before)).wrapping_add(part(after));
+        };
+        let is_active = |counted| counted == Counted::Active;
+        count(&mut usage.sandboxes, 1, |counted| counted != Counted::Absent);
+        count(&mut usage.cpu_millis, resources.cpu_millis, is_active);
+        count(&mut usage.memory_bytes, resources.memory_bytes, is_active);
+        count(&mut usage.without_cpu, (resources.cpu_millis == 0).into(), is_active);
+        count(&mut usage.without_memory, (resources.memory_bytes == 0).into(), is_active);
+        if usage.sandboxes == 0 {
+            self.usage.remove(namespace);
+        }
+    }
+}
