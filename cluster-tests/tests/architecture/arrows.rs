@@ -17,7 +17,7 @@ use cargo_metadata::{DependencyKind, Package};
 use crate::workspace::{directory, is_test_crate, package, packages, read, root, sources};
 
 /// Each product crate, and the product crates that it may depend on. Names omit the prefix `sandkeeper-`.
-const ARROWS: [(&str, &[&str]); 14] = [
+const ARROWS: [(&str, &[&str]); 15] = [
     (
         "sandkeeper",
         &[
@@ -25,6 +25,7 @@ const ARROWS: [(&str, &[&str]); 14] = [
             "archive",
             "client",
             "control",
+            "enrolment",
             "failpoints",
             "load",
             "pki",
@@ -33,11 +34,15 @@ const ARROWS: [(&str, &[&str]); 14] = [
             "transport",
         ],
     ),
-    ("agent", &["archive", "containerd-api", "failpoints", "pki", "proto", "store", "transport", "volumes"]),
+    (
+        "agent",
+        &["archive", "containerd-api", "enrolment", "failpoints", "proto", "store", "transport", "volumes"],
+    ),
     ("archive", &[]),
     ("client", &["pki", "proto", "transport"]),
     ("containerd-api", &[]),
     ("control", &["failpoints", "pki", "proto", "statemachine", "store", "transport"]),
+    ("enrolment", &["pki", "proto", "transport"]),
     ("failpoints", &[]),
     ("load", &["client"]),
     ("pki", &[]),

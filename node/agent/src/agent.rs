@@ -12,6 +12,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::boottime::BootTime;
 use crate::config::AgentConfig;
+use crate::control_nodes::ControlNodes;
 use crate::error::AgentError;
 use crate::execute::{Executor, Parts};
 use crate::ledger::Ledger;
@@ -19,7 +20,7 @@ use crate::mailbox::{self, Message};
 use crate::plan::{Action, Fence, Input, State, plan};
 use crate::readiness::Marks;
 use crate::runtime::{Exited, Recovered, Runtime};
-use crate::session::{self, AgentStatus, Connections, Directory, Sessions};
+use crate::session::{self, AgentStatus, Sessions};
 use crate::table::{Phase, Sandbox, Table};
 use crate::wire;
 
@@ -31,13 +32,6 @@ const LONGEST_SLEEP: Duration = Duration::from_secs(1);
 const SWEEP_INTERVAL: Duration = Duration::from_mins(1);
 /// How long shutdown waits for runtime calls in progress.
 const FINISH_DEADLINE: Duration = Duration::from_secs(5);
-
-/// The addresses of and connections to control nodes, shared by all agents of a process.
-#[derive(Clone)]
-pub(crate) struct ControlNodes {
-    pub(crate) connections: Arc<Connections>,
-    pub(crate) directory: Directory,
-}
 
 pub(crate) async fn open_ledger(config: &AgentConfig) -> Result<Ledger, AgentError> {
     let (data_dir, agent_id) = (config.data_dir.clone(), config.agent_id.clone());

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use ipnet::Ipv4Net;
+pub use sandkeeper_enrolment::TokenSource;
 
 pub use crate::capacity::Capacity;
 use crate::images::{self, ImagesConfig};
@@ -53,6 +54,8 @@ pub struct AgentConfig {
     pub terminate_grace: Duration,
     /// The settings for volumes.
     pub volumes: VolumesConfig,
+    /// The agent's certificate, and how it gets one.
+    pub tls: TlsConfig,
 }
 
 impl AgentConfig {
@@ -72,6 +75,7 @@ impl AgentConfig {
             heartbeat_interval: DEFAULT_HEARTBEAT_INTERVAL,
             terminate_grace: DEFAULT_TERMINATE_GRACE,
             volumes: VolumesConfig::default(),
+            tls: TlsConfig::default(),
         }
     }
 }
@@ -84,6 +88,24 @@ pub struct VolumesConfig {
     pub disk_bytes: Option<u64>,
     /// The URL under which this agent reaches the cluster's volume store. `None`: the URL that the leader sends.
     pub store_url: Option<String>,
+}
+
+/// An agent's settings for TLS.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct TlsConfig {
+    /// The TLS directory. `None`: the agent connects in plain text.
+    pub dir: Option<PathBuf>,
+    /// The token that fills `dir` if it has no valid certificate.
+    pub join_token: Option<TokenSource>,
+}
+
+impl TlsConfig {
+    /// The files and directories that hold credentials.
+    pub(crate) fn paths(&self) -> Vec<PathBuf> {
+        let token = self.join_token.as_ref().and_then(TokenSource::path);
+        self.dir.as_deref().into_iter().chain(token).map(PathBuf::from).collect()
+    }
 }
 
 /// The runtime of an agent and its settings.

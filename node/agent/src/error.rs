@@ -16,6 +16,9 @@ pub enum AgentError {
     /// An operation in the data directory failed.
     #[error("cannot use the agent's data directory")]
     Files(#[from] FileFault),
+    /// The agent has no usable certificate.
+    #[error(transparent)]
+    Certificate(#[from] sandkeeper_enrolment::EnrolmentError),
     /// The runtime failed.
     #[error("the runtime failed")]
     Runtime(#[from] RuntimeFault),

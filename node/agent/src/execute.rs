@@ -455,7 +455,8 @@ impl<R: Runtime> Executor<R> {
     /// Opens the tunnel that a control node asked for.
     pub(crate) fn open_tunnel(&mut self, session: u64, request: v1::OpenTunnel) {
         use v1::open_tunnel::Kind;
-        let Some(server) = self.links.get(&session).map(|link| link.server) else { return };
+        let Some(link) = self.links.get(&session) else { return };
+        let (server, dialer) = (link.server, link.dialer.clone());
         let v1::OpenTunnel { tunnel_id, sandbox_id, kind } = request;
         let permit = self.tunnels.take(&sandbox_id);
         let purpose = match kind {
@@ -469,7 +470,7 @@ impl<R: Runtime> Executor<R> {
                 Ok(permit) => (Some(permit), Ok(purpose)),
                 Err(failure) => (None, Err(failure)),
             };
-            tunnel::run(server, tunnel_id, purpose, token).await;
+            tunnel::run(server, &dialer, tunnel_id, purpose, token).await;
         });
     }
 

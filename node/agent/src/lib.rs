@@ -15,6 +15,7 @@ mod boottime;
 mod capacity;
 mod causes;
 pub mod config;
+mod control_nodes;
 mod ended;
 mod error;
 mod execute;
@@ -41,7 +42,8 @@ mod volume_sync;
 mod wire;
 
 pub use config::{
-    AgentConfig, Capacity, ContainerdConfig, ProcessConfig, RuntimeConfig, SimulatedConfig, VolumesConfig,
+    AgentConfig, Capacity, ContainerdConfig, ProcessConfig, RuntimeConfig, SimulatedConfig, TlsConfig,
+    VolumesConfig,
 };
 pub use error::AgentError;
 pub use files::FileFault;

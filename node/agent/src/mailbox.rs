@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 
 use sandkeeper_proto::v1;
+use sandkeeper_transport::tls::Dialer;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
@@ -56,6 +57,8 @@ pub(crate) enum Message {
 pub(crate) struct Link {
     /// The address of the control node.
     pub(crate) server: SocketAddr,
+    /// Makes the connections of tunnels.
+    pub(crate) dialer: Dialer,
     /// What goes to it. Full when the node does not read: then the session is closed rather than waited for.
     pub(crate) outbound: mpsc::Sender<v1::AgentMessage>,
     /// Ends the session.

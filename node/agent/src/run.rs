@@ -1,19 +1,17 @@
 //! The entry point: opens the configured runtime and runs the agent on it.
 
-use std::sync::Arc;
-
 use futures::future::BoxFuture;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-use crate::agent::{ControlNodes, drive, open_ledger};
+use crate::agent::{drive, open_ledger};
 use crate::config::{AgentConfig, RuntimeConfig};
+use crate::control_nodes::ControlNodes;
 use crate::error::AgentError;
 use crate::ledger::Ledger;
 use crate::runtime::containerd::ContainerdRuntime;
 use crate::runtime::process::ProcessRuntime;
 use crate::runtime::{Exited, Runtime};
-use crate::session::{self, Connections, Directory};
 use crate::{simulated, validate};
 
 /// The most exit notifications that are queued for the event loop.
@@ -53,11 +51,6 @@ async fn run_one<R: Runtime>(
     exited: mpsc::Receiver<Exited>,
     token: CancellationToken,
 ) -> Result<(), AgentError> {
-    let (directory, look_up) = Directory::new(config.servers.clone(), token.child_token());
-    let looking = tokio::spawn(look_up);
-    let control_nodes =
-        ControlNodes { connections: Arc::new(Connections::new(session::STREAMS_PER_CONNECTION)), directory };
-    let result = drive(config, ledger, runtime, exited, control_nodes, token.child_token()).await;
-    looking.abort();
-    result
+    let Some((control_nodes, _tasks)) = ControlNodes::start(&config, &token).await? else { return Ok(()) };
+    drive(config, ledger, runtime, exited, control_nodes, token.child_token()).await
 }

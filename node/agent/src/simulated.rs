@@ -1,6 +1,5 @@
 //! Many simulated agents in one process, over shared connections: for capacity planning and load tests.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use rand::RngExt;
@@ -8,12 +7,11 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use crate::agent::{self, ControlNodes};
 use crate::config::{AgentConfig, RuntimeConfig};
+use crate::control_nodes::ControlNodes;
 use crate::error::AgentError;
 use crate::runtime::simulated::Simulated;
-use crate::session::{Connections, Directory, STREAMS_PER_CONNECTION};
-use crate::validate;
+use crate::{agent, validate};
 
 /// Exits of one simulated agent that wait at most for its loop.
 const EXITS: usize = 16;
@@ -30,10 +28,7 @@ pub async fn run(config: AgentConfig, token: CancellationToken) -> Result<(), Ag
         ));
     };
     let token = token.child_token();
-    let (directory, look_up) = Directory::new(config.servers.clone(), token.clone());
-    let looking = tokio::spawn(look_up);
-    let control_nodes =
-        ControlNodes { connections: Arc::new(Connections::new(STREAMS_PER_CONNECTION)), directory };
+    let Some((control_nodes, _tasks)) = ControlNodes::start(&config, &token).await? else { return Ok(()) };
     let mut agents = JoinSet::new();
     for index in 0..simulated.count {
         let (token, control_nodes, simulated) = (token.clone(), control_nodes.clone(), simulated.clone());
@@ -63,6 +58,5 @@ pub async fn run(config: AgentConfig, token: CancellationToken) -> Result<(), Ag
         token.cancel();
         first_error = first_error.and(result);
     }
-    looking.abort();
     first_error
 }

@@ -37,6 +37,9 @@ pub(crate) fn check(config: &AgentConfig) -> Result<(), AgentError> {
     if config.servers.is_empty() {
         return bad("no control node is configured; set --servers".to_owned());
     }
+    if config.tls.join_token.is_some() && config.tls.dir.is_none() {
+        return bad("a join token needs a TLS directory for the certificate; set --tls-dir".to_owned());
+    }
     if let Some(why) = unusable_subnet(config.network.subnet) {
         return bad(why);
     }
@@ -56,6 +59,13 @@ pub(crate) fn check(config: &AgentConfig) -> Result<(), AgentError> {
     if let RuntimeConfig::Simulated(simulated) = &config.runtime {
         if simulated.count == 0 {
             return bad("the number of simulated agents must be at least 1".to_owned());
+        }
+        if simulated.count > 1 && config.tls.join_token.is_some() {
+            return bad(format!(
+                "a join token gives a certificate to only one agent; for --count, issue a certificate for the agent \
+                 `{}-*` with `sandkeeper tls issue`",
+                config.agent_id
+            ));
         }
         if !(0.0..=1.0).contains(&simulated.failure_rate) {
             return bad(format!("failure rate {} must be between 0 and 1", simulated.failure_rate));

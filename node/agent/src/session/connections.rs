@@ -1,5 +1,4 @@
-//! HTTP/2 connections to control nodes, shared by the sessions of all agents of this process; and those of tunnels, which share
-//! none.
+//! HTTP/2 connections to control nodes. The sessions of all agents of a process share them, and each tunnel has its own.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -10,7 +9,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use sandkeeper_proto::MAX_MESSAGE_BYTES;
 use sandkeeper_proto::v1::agent_service_client::AgentServiceClient;
-use sandkeeper_transport::{Keepalive, connect_lazy};
+use sandkeeper_transport::Keepalive;
+use sandkeeper_transport::tls::{Credentials, Dialer};
 use tonic::transport::{Channel, Endpoint};
 
 /// Half of what a control node allows on one connection (design.md, "Limits").
@@ -25,12 +25,15 @@ const TUNNEL_WINDOW: u32 = 1024 * 1024;
 #[derive(Debug)]
 pub(crate) struct Connections {
     streams: usize,
+    credentials: Option<Credentials>,
     open: Mutex<HashMap<SocketAddr, Vec<Weak<Connection>>>>,
 }
 
 #[derive(Debug)]
 struct Connection {
     channel: Channel,
+    /// The fingerprint of the agent's certificate when the connection was made.
+    certificate: Option<String>,
     leases: AtomicUsize,
 }
 
@@ -39,25 +42,37 @@ struct Connection {
 pub(crate) struct Lease(Arc<Connection>);
 
 impl Connections {
-    /// `streams`: how many sessions share a connection at most.
-    pub(crate) fn new(streams: usize) -> Self {
-        Self { streams, open: Mutex::default() }
+    /// `streams`: the most sessions that share a connection. With `credentials`, every connection uses mutual TLS.
+    pub(crate) fn new(streams: usize, credentials: Option<Credentials>) -> Self {
+        Self { streams, credentials, open: Mutex::default() }
+    }
+
+    /// The dialer for all connections of this process.
+    pub(crate) fn dialer(&self) -> Dialer {
+        self.credentials.clone().map(Dialer::member).unwrap_or_default()
     }
 
     /// A connection with room for one more session. It is dialled when it is first used, and again after a loss.
     pub(crate) fn lease(&self, address: SocketAddr) -> Result<Lease, tonic::transport::Error> {
+        let certificate = self.credentials.as_ref().map(|current| current.certificate().fingerprint.clone());
         let mut open = self.open.lock();
         let connections = open.entry(address).or_default();
         connections.retain(|connection| connection.strong_count() > 0);
         let mut free = connections
             .iter()
             .filter_map(Weak::upgrade)
+            // An older certificate may have expired or been revoked.
+            .filter(|connection| connection.certificate == certificate)
             .filter(|connection| connection.leases.load(Ordering::Relaxed) < self.streams);
         let connection = if let Some(connection) = free.next() {
             connection
         } else {
-            let channel = connect_lazy(&endpoint(address)?, CONNECT_TIMEOUT);
-            let connection = Arc::new(Connection { channel, leases: AtomicUsize::new(0) });
+            let channel = self.dialer().connect_lazy(&endpoint(address)?, CONNECT_TIMEOUT);
+            let connection = Arc::new(Connection {
+                channel,
+                certificate: certificate.clone(),
+                leases: AtomicUsize::new(0),
+            });
             connections.push(Arc::downgrade(&connection));
             connection
         };
@@ -77,11 +92,12 @@ impl Lease {
 /// A client for one tunnel, on a connection of its own, which is closed with it.
 pub(crate) fn tunnel_client(
     address: SocketAddr,
+    dialer: &Dialer,
 ) -> Result<AgentServiceClient<Channel>, tonic::transport::Error> {
     let endpoint = endpoint(address)?
         .initial_stream_window_size(TUNNEL_WINDOW)
         .initial_connection_window_size(TUNNEL_WINDOW);
-    Ok(client(connect_lazy(&endpoint, CONNECT_TIMEOUT)))
+    Ok(client(dialer.connect_lazy(&endpoint, CONNECT_TIMEOUT)))
 }
 
 fn endpoint(address: SocketAddr) -> Result<Endpoint, tonic::transport::Error> {
@@ -106,7 +122,7 @@ mod tests {
 
     #[tokio::test]
     async fn leases_share_a_connection_up_to_its_streams() {
-        let connections = Connections::new(2);
+        let connections = Connections::new(2, None);
         let address = "127.0.0.1:1".parse().unwrap();
         let leases: Vec<_> = (0..3).map(|_| connections.lease(address).unwrap()).collect();
         assert!(Arc::ptr_eq(&leases[0].0, &leases[1].0));

@@ -37,6 +37,10 @@ pub(crate) use directory::Directory;
 /// can start nothing here until it is dialled.
 const FIRST_PAUSE: Duration = Duration::from_millis(100);
 const LONGEST_PAUSE: Duration = Duration::from_secs(2);
+/// The pause of an agent that a control node keeps rejecting.
+const REJECTED_PAUSE: Duration = Duration::from_secs(5);
+/// So many rejections in a row are retried as fast as other failures, because a new certificate may be on its way.
+const QUICK_RETRIES: u32 = 5;
 /// How often it is looked whether an address lacks a session.
 const LOOK_INTERVAL: Duration = Duration::from_secs(10);
 /// How often an address of a node that has a session by another address is looked at again.
@@ -194,6 +198,8 @@ async fn keep_one(sessions: Arc<Sessions>, address: SocketAddr, token: Cancellat
     };
     let mut backoff = pauses();
     let mut failures = 0u32;
+    // The cause of the last rejection, and the number of rejections since the last session.
+    let (mut rejection, mut rejections) = (String::new(), 0u32);
     while !token.is_cancelled() && sessions.directory.has(address) {
         if sessions.has_session_elsewhere(address) {
             tokio::select! {
@@ -216,6 +222,9 @@ async fn keep_one(sessions: Arc<Sessions>, address: SocketAddr, token: Cancellat
         if begun.elapsed() >= LASTED && !matches!(end, End::NotReached(_)) {
             backoff = pauses();
         }
+        if !matches!(end, End::Rejected { .. } | End::NotReached(_)) {
+            (rejection, rejections) = (String::new(), 0);
+        }
         let mut next_pause = || backoff.next().unwrap_or(LONGEST_PAUSE).min(LONGEST_PAUSE);
         let pause = match end {
             End::Cancelled => return,
@@ -225,6 +234,13 @@ async fn keep_one(sessions: Arc<Sessions>, address: SocketAddr, token: Cancellat
                     tracing::warn!(server = %address, error, "cannot reach control node; retrying");
                 }
                 next_pause()
+            }
+            End::Rejected { message, error } => {
+                if error != rejection {
+                    tracing::error!(server = %address, error, "{message}");
+                }
+                (rejection, rejections) = (error, rejections.saturating_add(1));
+                if rejections > QUICK_RETRIES { scattered(REJECTED_PAUSE) } else { next_pause() }
             }
             End::Lost(error) => {
                 tracing::warn!(server = %address, session = number, error, "session lost");

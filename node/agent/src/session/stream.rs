@@ -8,11 +8,12 @@ use sandkeeper_failpoints::{Bug, planted};
 use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::agent_message::Body as Up;
 use sandkeeper_proto::v1::server_message::Body as Down;
+use sandkeeper_transport::tls::TlsFailure;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
-use tonic::Streaming;
+use tonic::{Code, Status, Streaming};
 
 use super::Sessions;
 use crate::boottime::BootTime;
@@ -38,6 +39,13 @@ pub(super) enum End {
     Cancelled,
     /// No welcome arrived.
     NotReached(String),
+    /// TLS or authentication failed, which lasts until a certificate or a setting changes.
+    Rejected {
+        /// What failed, and what to do about it.
+        message: &'static str,
+        /// The cause.
+        error: String,
+    },
     /// The connection broke.
     Lost(String),
     /// The control node ended it.
@@ -73,12 +81,13 @@ pub(super) async fn run(
         () = token.cancelled() => return End::Cancelled,
         opened = opening => match opened {
             Err(_) => return End::NotReached(format!("no response within {OPENING_TIMEOUT:?}")),
-            Ok(Err(status)) => return End::NotReached(with_causes(&status)),
+            Ok(Err(status)) => return not_opened(&status),
             Ok(Ok(response)) => response.into_inner(),
         },
     };
     let close = token.child_token();
-    let link = Link { server: address, outbound: outbound.clone(), close: close.clone() };
+    let dialer = sessions.connections.dialer();
+    let link = Link { server: address, dialer, outbound: outbound.clone(), close: close.clone() };
     if sessions.mailbox.send(Message::Opened { session: number, link }).await.is_err() {
         return End::Cancelled;
     }
@@ -105,6 +114,29 @@ pub(super) async fn run(
         _ if token.is_cancelled() => End::Cancelled,
         End::Lost(error) if !stream.welcomed => End::NotReached(error),
         end => end,
+    }
+}
+
+/// Classifies the failure of a session's call.
+fn not_opened(status: &Status) -> End {
+    let failure = TlsFailure::find(status);
+    let message = match (&failure, status.code()) {
+        (Some(TlsFailure::TlsRequired), _) => {
+            "the control node rejected this agent; restart it with --join-token or --tls-dir"
+        }
+        (Some(TlsFailure::NoTls), _) => {
+            "TLS with the control node failed; an agent with a certificate needs nodes that run with --tls-dir"
+        }
+        (Some(TlsFailure::CertificateRejected(_)), _)
+        | (None, Code::Unauthenticated | Code::PermissionDenied) => {
+            "the control node rejected this agent; give it a new join token or certificate"
+        }
+        (Some(_), _) => "TLS with the control node failed; check --servers, and ca.crt in the TLS directory",
+        (None, _) => return End::NotReached(with_causes(status)),
+    };
+    End::Rejected {
+        message,
+        error: failure.map_or_else(|| status.message().to_owned(), |failure| failure.to_string()),
     }
 }
 

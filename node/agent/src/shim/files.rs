@@ -62,6 +62,9 @@ pub struct ShimSpec {
     /// Its volume mounts. `None`: the agent has no volumes to mount or to hide.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub volumes: Option<VolumeMounts>,
+    /// The agent's TLS directory and join token file, which a sandbox with a mount namespace must not see.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub credentials: Vec<PathBuf>,
 }
 
 /// The changes to a process sandbox's mount namespace for volumes.

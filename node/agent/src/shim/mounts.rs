@@ -1,4 +1,4 @@
-//! Mounts a process sandbox's volumes in its mount namespace, and hides all other volumes of the agent.
+//! Mounts a process sandbox's volumes in its mount namespace, and hides the agent's other volumes and credentials.
 //!
 //! The sandbox shares the host's file systems, so a missing mount point cannot simply be created. Its nearest existing
 //! ancestor is covered with a tmpfs, into which the ancestor's entries are bound, and the mount point is created there.
@@ -34,6 +34,18 @@ pub(super) fn stage(volumes: &VolumeMounts) -> Result<(), StageError> {
         stage_binds(volumes).map_err(StageError::of("cannot prepare the volume mounts"))?;
     }
     hide(&volumes.hidden).map_err(StageError::of(format!("cannot hide {}", volumes.hidden.display())))
+}
+
+/// Covers a directory or file of the agent with an empty one. A failure is the host's fault.
+pub(super) fn hide_credentials(path: &Path) -> Result<(), StageError> {
+    let hidden = if path.is_dir() {
+        mount_tmpfs(path, MsFlags::MS_RDONLY, "mode=700")
+    } else if path.is_file() {
+        mount(Some("/dev/null"), path, NONE, MsFlags::MS_BIND, NONE).map_err(io::Error::from)
+    } else {
+        Ok(())
+    };
+    hidden.map_err(StageError::of(format!("cannot hide {}", path.display())))
 }
 
 /// Moves the staged volumes to their mount paths. A failure is the sandbox's fault.

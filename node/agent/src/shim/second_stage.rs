@@ -61,6 +61,7 @@ fn start(
         enter_namespaces(&spec.sandbox.name)?;
         enter_network(spec)?;
         volumes.map(mounts::stage).transpose()?;
+        spec.credentials.iter().try_for_each(|path| mounts::hide_credentials(path))?;
     }
     // From here on it is the sandbox's own fault.
     *error_kind = FAILED;

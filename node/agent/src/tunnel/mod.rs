@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use sandkeeper_proto::v1::exec_output::Output;
 use sandkeeper_proto::v1::{self, TunnelFailureKind};
+use sandkeeper_transport::tls::Dialer;
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
@@ -106,11 +107,12 @@ impl Up {
 /// Then the caller is told so: an end without a reason would say that the sandbox has ended.
 pub(crate) async fn run<R: Runtime>(
     server: SocketAddr,
+    dialer: &Dialer,
     tunnel_id: String,
     purpose: Result<Purpose<R>, Failure>,
     stop: CancellationToken,
 ) {
-    let mut tunnel = match stop.run_until_cancelled(dial(server, &tunnel_id)).await {
+    let mut tunnel = match stop.run_until_cancelled(dial(server, dialer, &tunnel_id)).await {
         None => return,
         Some(Ok(tunnel)) => tunnel,
         Some(Err(error)) => {
@@ -141,11 +143,11 @@ pub(crate) async fn run<R: Runtime>(
     }
 }
 
-async fn dial(server: SocketAddr, tunnel_id: &str) -> Result<Tunnel, String> {
+async fn dial(server: SocketAddr, dialer: &Dialer, tunnel_id: &str) -> Result<Tunnel, String> {
     let (up, queue) = mpsc::channel(AHEAD);
     let first = v1::TunnelUp { tunnel_id: tunnel_id.to_owned(), ..v1::TunnelUp::default() };
     up.try_send(first).map_err(|error| error.to_string())?;
-    let mut client = tunnel_client(server).map_err(|error| error.to_string())?;
+    let mut client = tunnel_client(server, dialer).map_err(|error| error.to_string())?;
     match timeout(DIAL_TIMEOUT, client.tunnel(ReceiverStream::new(queue))).await {
         Ok(Ok(response)) => Ok(Tunnel { up: Up(up), down: response.into_inner() }),
         Ok(Err(status)) => Err(status.to_string()),

@@ -3,6 +3,7 @@
 //! Each connection has one task (`session`), which runs the applier's worker while this node leads.
 
 mod admission;
+mod claims;
 mod gate;
 mod goodbye;
 mod hello;

@@ -6,7 +6,8 @@ use std::time::Duration;
 use futures::stream::{BoxStream, StreamExt};
 use parking_lot::Mutex;
 use sandkeeper_proto::v1::{self, agent_service_server::AgentService};
-use sandkeeper_statemachine::{AgentSpec, Cluster};
+use sandkeeper_statemachine::{AgentId, AgentSpec, Cluster};
+use sandkeeper_transport::ConnectionInfo;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 use tokio_stream::wrappers::ReceiverStream;
@@ -18,7 +19,8 @@ use uuid::Uuid;
 use super::gate::AgentGate;
 use super::goodbye::{farewell, not_yet};
 use super::hello::{agent_spec, check_host};
-use super::session;
+use super::{claims, session};
+use crate::access::Caller;
 use crate::sessions::{OUTBOX, Pings, Session, VolumeActivities};
 
 /// The timeout for an agent's hello, and for the creation of a new cluster.
@@ -125,10 +127,13 @@ impl AgentService for AgentGate {
         &self,
         request: Request<Streaming<v1::AgentMessage>>,
     ) -> Result<Response<Outbound>, Status> {
-        let peer = request.remote_addr().map_or_else(|| "unknown".to_owned(), |address| address.to_string());
+        let peer = request.extensions().get::<ConnectionInfo>().and_then(|connection| connection.remote);
+        let peer = peer.map_or_else(|| "unknown".to_owned(), |address| address.to_string());
+        let caller = Caller::of(&request);
         let mut inbound = request.into_inner();
         let hello = hello_of(&mut inbound).await?;
         let spec = agent_spec(&hello).map_err(Status::invalid_argument)?;
+        let certified = claims::check(&caller, &spec.agent_id)?;
         let cluster = self.cluster().await?;
         check_host(&spec, !hello.cluster_id.is_empty(), &self.replica.view().state)
             .map_err(Status::invalid_argument)?;
@@ -144,6 +149,7 @@ impl AgentService for AgentGate {
             spec,
             number: hello.session,
             connection_id,
+            certified,
             outbox,
             process_id: hello.process_id,
             pings: Pings::default(),
@@ -160,7 +166,7 @@ impl AgentService for AgentGate {
         }
         session.hear();
         let AgentSpec { agent_id, incarnation, .. } = &session.spec;
-        info!(agent = %agent_id, %incarnation, %peer, "agent session started");
+        info!(agent = %agent_id, %incarnation, %peer, certified, "agent session started");
         let gate = self.clone();
         self.tasks.spawn(async move {
             session::run(Arc::clone(&session), inbound, gate.clone()).await;
@@ -173,6 +179,7 @@ impl AgentService for AgentGate {
         &self,
         request: Request<Streaming<v1::TunnelUp>>,
     ) -> Result<Response<Self::TunnelStream>, Status> {
+        let caller = Caller::of(&request);
         let mut inbound = request.into_inner();
         let first = timeout(HELLO, inbound.message()).await;
         let Ok(Some(first)) = first.map_err(|_| {
@@ -181,7 +188,8 @@ impl AgentService for AgentGate {
         else {
             return Err(Status::invalid_argument("the first message of a tunnel must contain the tunnel id"));
         };
-        let Some(expected) = self.sessions.tunnels.dialled(&first.tunnel_id) else {
+        let may_join = |agent: &AgentId, certified| claims::may_join(&caller, agent, certified);
+        let Some(expected) = self.sessions.tunnels.dialled(&first.tunnel_id, may_join) else {
             return Err(Status::not_found("no caller is waiting for this tunnel"));
         };
         let (to_agent, pass_on) = expected.join(inbound, self.stop.clone());

@@ -41,6 +41,8 @@ pub(super) async fn run(session: Arc<Session>, mut inbound: Streaming<v1::AgentM
             () = &mut stopped => break Some(goodbye("this control node is shutting down", false)),
             () = &mut ended => break Some(superseded("a newer session of this agent has taken over")),
             message = inbound.message() => match message {
+                // The response has ended, for example after a revocation, but the agent keeps sending.
+                Ok(Some(_)) if session.outbox.is_closed() => break None,
                 Ok(Some(message)) => {
                     session.hear();
                     look_is_due = matches!(message.body, Some(agent_message::Body::Heartbeat(_)));

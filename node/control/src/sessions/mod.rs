@@ -44,6 +44,8 @@ pub struct Session {
     pub number: u64,
     /// `{agent_id}-{host-and-port}`.
     pub connection_id: String,
+    /// Whether the agent has proven its id with a certificate.
+    pub certified: bool,
     /// The random id of the agent's process. Empty for an agent that does not respond to pings.
     pub(crate) process_id: String,
     pub(crate) pings: Pings,
@@ -132,6 +134,12 @@ impl Sessions {
     /// How many agents have a session with this node.
     pub fn count(&self) -> usize {
         self.by_agent.lock().len()
+    }
+
+    /// The agents that are connected without a certificate.
+    pub fn uncertified(&self) -> Vec<AgentId> {
+        let sessions = self.by_agent.lock();
+        sessions.iter().filter(|(_, session)| !session.certified).map(|(id, _)| id.clone()).collect()
     }
 
     /// All sessions.

@@ -7,6 +7,7 @@ use futures::stream::{BoxStream, StreamExt};
 use parking_lot::Mutex;
 use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::exec_output::Output;
+use sandkeeper_statemachine::AgentId;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
 use tokio_stream::wrappers::ReceiverStream;
@@ -54,6 +55,10 @@ impl Tunnel {
 /// The agent's end of a tunnel that waits for its agent to dial in.
 #[derive(Debug)]
 pub(crate) struct Expected {
+    /// The agent that was asked for the tunnel.
+    agent: AgentId,
+    /// Whether that agent's session has a certificate.
+    certified: bool,
     up: mpsc::Sender<FromAgent>,
     down: mpsc::Receiver<v1::ExecInput>,
     dialled: oneshot::Sender<()>,
@@ -97,7 +102,9 @@ impl Tunnels {
         let (up, from_agent) = mpsc::channel(AHEAD);
         let (to_agent, down) = mpsc::channel(AHEAD);
         let (dialled, dial) = oneshot::channel();
-        self.expected.lock().insert(tunnel_id.clone(), Expected { up, down, dialled, permit });
+        let expected =
+            Expected { agent: agent.clone(), certified: session.certified, up, down, dialled, permit };
+        self.expected.lock().insert(tunnel_id.clone(), expected);
         let open = v1::OpenTunnel { tunnel_id: tunnel_id.clone(), sandbox_id, kind: Some(kind) };
         let message = v1::ServerMessage {
             body: Some(v1::server_message::Body::OpenTunnel(open)),
@@ -114,14 +121,23 @@ impl Tunnels {
             Ok(Ok(())) => Ok(Tunnel::new(from_agent, to_agent)),
             Ok(Err(why)) => Err(why),
             // The agent dialled at the last moment and may start a command, so the call must not be repeated.
-            Err(_) if self.dialled(&tunnel_id).is_none() => Ok(Tunnel::new(from_agent, to_agent)),
+            Err(_) if self.expected.lock().remove(&tunnel_id).is_none() => {
+                Ok(Tunnel::new(from_agent, to_agent))
+            }
             Err(_) => Err(NotOpened::Agent(format!("agent {agent} did not open the tunnel in time"))),
         }
     }
 
-    /// Takes the agent's end of a tunnel. `None` if the tunnel is not expected.
-    pub(crate) fn dialled(&self, tunnel_id: &str) -> Option<Expected> {
-        self.expected.lock().remove(tunnel_id)
+    /// Takes the agent's end of a tunnel. `None` if the tunnel is not expected, or if `may_join` rejects its agent and
+    /// whether that agent's session has a certificate. The tunnel then keeps waiting.
+    pub(crate) fn dialled(
+        &self,
+        tunnel_id: &str,
+        may_join: impl FnOnce(&AgentId, bool) -> bool,
+    ) -> Option<Expected> {
+        let mut expected = self.expected.lock();
+        let waiting = expected.get(tunnel_id)?;
+        if may_join(&waiting.agent, waiting.certified) { expected.remove(tunnel_id) } else { None }
     }
 }
 
@@ -132,7 +148,7 @@ impl Expected {
         inbound: Streaming<v1::TunnelUp>,
         stop: CancellationToken,
     ) -> (BoxStream<'static, Result<v1::TunnelDown, Status>>, impl Future<Output = ()> + Send + 'static) {
-        let Self { up, down, dialled, permit } = self;
+        let Self { up, down, dialled, permit, .. } = self;
         // If the caller has given up, its end is gone, and the agent will find out.
         let _ = dialled.send(());
         let to_agent = ReceiverStream::new(down)

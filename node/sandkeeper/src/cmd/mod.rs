@@ -26,6 +26,7 @@ pub mod get;
 pub mod history;
 mod image;
 pub mod inspect;
+mod join_token;
 mod lifecycle;
 pub mod list;
 pub mod logs;

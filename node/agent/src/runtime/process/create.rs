@@ -79,6 +79,12 @@ fn volume_mounts(shared: &Shared, sandbox_id: &str, mounted: Vec<MountedVolume>)
     Some(VolumeMounts { hidden, staging, binds: mounted.into_iter().map(bind).collect() })
 }
 
+/// The agent's credentials, as absolute paths. A directory that contains the data directory cannot be hidden. Blocks.
+fn credentials(shared: &Shared) -> Vec<PathBuf> {
+    let existing = shared.credentials.iter().filter_map(|path| path.canonicalize().ok());
+    existing.filter(|path| !shared.guards.data_dir.starts_with(path)).collect()
+}
+
 /// Blocks.
 fn shim_spec(
     shared: &Shared,
@@ -126,6 +132,7 @@ fn shim_spec(
         resolv_conf: attached.resolv_conf,
         namespaces: shared.namespaces,
         volumes: volume_mounts(shared, &spec.sandbox_id, mounted),
+        credentials: credentials(shared),
         groups: shared.hierarchy.groups(spec, shared.config.processes),
         open_files: shared.config.open_files,
         data: memory_limit.filter(|_| !shared.hierarchy.limits_memory()),

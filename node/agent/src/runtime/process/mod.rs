@@ -63,6 +63,8 @@ struct Shared {
     /// Workloads write their logs themselves.
     clock: Arc<Clock>,
     volumes: SandboxVolumes,
+    /// The files and directories with the agent's credentials.
+    credentials: Vec<PathBuf>,
     waiting: Waiting,
 }
 
@@ -116,6 +118,7 @@ impl Shared {
             namespaces,
             clock: Arc::default(),
             volumes,
+            credentials: agent.tls.paths(),
             waiting: Waiting::default(),
         })
     }

@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 
 use sandkeeper_proto::v1;
-use sandkeeper_statemachine::SandboxId;
+use sandkeeper_statemachine::{AgentId, SandboxId};
 
 use crate::decider::LeaderKnowledge;
+use crate::replica::Replica;
 
 /// What one agent has said. It is forgotten with this.
 pub(super) struct Progress {
@@ -18,9 +19,17 @@ impl Progress {
         Self { knowledge, reported: BTreeMap::new() }
     }
 
-    /// Takes in what a report says of a sandbox.
-    pub(super) fn hear(&mut self, id: &SandboxId, report: &v1::SandboxReport) {
-        if report.state() == v1::SandboxState::Creating && !report.reason.is_empty() {
+    /// Records what a starting sandbox waits for, if `agent` holds that sandbox.
+    pub(super) fn hear(
+        &mut self,
+        agent: &AgentId,
+        id: &SandboxId,
+        report: &v1::SandboxReport,
+        replica: &Replica,
+    ) {
+        let is_held =
+            || replica.look(|view| view.state.sandbox(id).is_some_and(|found| found.holder() == Some(agent)));
+        if report.state() == v1::SandboxState::Creating && !report.reason.is_empty() && is_held() {
             if self.reported.get(id) != Some(&report.reason) {
                 self.reported.insert(id.clone(), report.reason.clone());
                 self.knowledge.set_progress(id, Some(report.reason.clone()));

@@ -2,7 +2,7 @@
 
 use sandkeeper_failpoints::{Bug, planted};
 use sandkeeper_proto::v1;
-use sandkeeper_statemachine::{ReportedState, SandboxId};
+use sandkeeper_statemachine::{AgentId, ReportedState, SandboxId};
 use tracing::{debug, info, warn};
 
 use super::Worker;
@@ -25,10 +25,11 @@ impl Worker {
             Message::Reports(reports) if reports.term == self.term => {
                 let Some(view) = &mut self.view else { return };
                 view.processed = view.processed.max(reports.processed_sequence);
+                let agent = &self.session.spec.agent_id;
                 let ids: Vec<_> = reports
                     .reports
                     .iter()
-                    .filter_map(|report| note(view, &mut self.progress, report))
+                    .filter_map(|report| note(view, &mut self.progress, agent, report, replica))
                     .collect();
                 self.with_state(replica, ids.len(), |worker, state| worker.reconcile(state, ids));
             }
@@ -67,7 +68,8 @@ impl Worker {
         }
         for report in std::mem::take(&mut self.parts) {
             // The settings of a sandbox without an expiry are known exactly. All others are sent again.
-            if let Some(id) = note(&mut view, &mut self.progress, &report)
+            if let Some(id) =
+                note(&mut view, &mut self.progress, &self.session.spec.agent_id, &report, replica)
                 && !report.expires
             {
                 let settings =
@@ -99,10 +101,16 @@ impl Worker {
 }
 
 /// Records a report in the view. Returns the sandbox's id, unless the report is invalid.
-fn note(view: &mut AgentView, progress: &mut Progress, report: &v1::SandboxReport) -> Option<SandboxId> {
+fn note(
+    view: &mut AgentView,
+    progress: &mut Progress,
+    agent: &AgentId,
+    report: &v1::SandboxReport,
+    replica: &Replica,
+) -> Option<SandboxId> {
     match wire::heard(report) {
         Ok((id, heard)) => {
-            progress.hear(&id, report);
+            progress.hear(agent, &id, report, replica);
             view.note(&id, report.generation, heard);
             Some(id)
         }

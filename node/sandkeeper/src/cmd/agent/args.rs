@@ -10,6 +10,7 @@ use clap::{Args, Subcommand, ValueEnum};
 use ipnet::Ipv4Net;
 
 use crate::cmd::image::{self, RegistryArgs};
+use crate::cmd::join_token::JoinTokenArgs;
 use crate::cmd::service::ServiceArgs;
 use crate::cmd::settings::SettingsFile;
 use crate::parse::{self, Entry};
@@ -26,6 +27,7 @@ use crate::parse::{self, Entry};
 #[command(after_help = "Examples:\n  \
     sandkeeper agent --data-dir /var/lib/sandkeeper-agent --slots 16 \\\n      \
     --servers node-1:7600,node-2:7600,node-3:7600\n  \
+    sandkeeper agent --data-dir D --servers node-1:7600 --join-token-file join-token\n  \
     sandkeeper agent --data-dir D --label zone=a --pool gpu --cpu 8 --memory 32GiB --host 10.0.0.9\n  \
     sandkeeper agent --data-dir D --runtime containerd --runtime-class gvisor=io.containerd.runsc.v1\n  \
     sandkeeper agent --data-dir D --runtime simulated --count 1000 --start-time 20ms\n\n\
@@ -43,6 +45,12 @@ pub struct AgentArgs {
     /// Directory for the agent's ledger and for sandbox records, working directories, logs and volumes
     #[arg(long, env = "SANDKEEPER_DATA_DIR", value_name = "DIR", value_parser = parse::path(), hide_env_values = true)]
     pub(super) data_dir: Option<PathBuf>,
+    /// Directory with the agent's ca.crt, tls.crt and tls.key. With it, the agent connects only with TLS [default:
+    /// DATA_DIR/tls if that has a certificate or there is a join token]
+    #[arg(long, env = "SANDKEEPER_TLS_DIR", value_name = "DIR", value_parser = parse::path(), hide_env_values = true)]
+    pub(super) tls_dir: Option<PathBuf>,
+    #[command(flatten)]
+    pub(super) join_token: JoinTokenArgs,
     /// Runtime that runs the sandboxes [default: process]
     #[arg(long, env = "SANDKEEPER_RUNTIME", value_enum, hide_env_values = true)]
     pub(super) runtime: Option<Runtime>,
@@ -169,6 +177,8 @@ impl AgentArgs {
     pub(super) fn fill_from(&mut self, servers: &mut Vec<Entry<String>>, file: &mut SettingsFile) {
         file.text(&mut self.agent_id, "agent_id");
         file.path(&mut self.data_dir, "data_dir");
+        file.path(&mut self.tls_dir, "tls_dir");
+        self.join_token.fill_from(file);
         file.list(servers, "servers", parse::any);
         file.value(&mut self.runtime, "runtime", parse::choice);
         file.value(&mut self.containerd_address, "containerd_address", |text| Ok(text.into()));

@@ -4,8 +4,9 @@ mod args;
 #[cfg(test)]
 mod tests;
 
+use std::io::ErrorKind;
 use std::os::unix::fs::FileTypeExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::Error;
 use sandkeeper_agent::config::{
@@ -87,6 +88,8 @@ fn resolve(mut args: AgentArgs, globals: &Globals) -> Result<AgentConfig, CliErr
         allow: args.network_allow.into_iter().flatten().collect(),
     };
     let mut defaults = AgentConfig::new(agent_id, data_dir, servers);
+    defaults.tls.join_token = args.join_token.source();
+    defaults.tls.dir = args.tls_dir.or_else(|| default_tls_dir(&defaults));
     defaults.volumes.disk_bytes = args.disk;
     defaults.volumes.store_url = args.volume_store;
     Ok(AgentConfig {
@@ -100,6 +103,16 @@ fn resolve(mut args: AgentArgs, globals: &Globals) -> Result<AgentConfig, CliErr
         terminate_grace: args.terminate_grace.unwrap_or(DEFAULT_TERMINATE_GRACE),
         ..defaults
     })
+}
+
+/// `DATA_DIR/tls`, if the agent has a certificate there or can obtain one.
+fn default_tls_dir(config: &AgentConfig) -> Option<PathBuf> {
+    let dir = config.data_dir.join("tls");
+    // An unreadable certificate must be an error, and not a reason to use plain text.
+    let found = dir.join(sandkeeper_pki::files::CERTIFICATE).symlink_metadata();
+    let is_absent =
+        found.is_err_and(|error| matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory));
+    (config.tls.join_token.is_some() || (!is_absent && dir.exists())).then_some(dir)
 }
 
 /// Checks the control nodes' addresses. Release 0.1.0 skipped an invalid one, so an agent that has run before only gets a

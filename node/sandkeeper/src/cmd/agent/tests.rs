@@ -66,6 +66,21 @@ fn volume_settings_come_from_flags_before_the_file() {
 }
 
 #[test]
+fn the_tls_directory_is_used_with_a_token_or_a_certificate() {
+    let dir = tempfile::tempdir().unwrap();
+    let (data, default) = (dir.path().to_str().unwrap(), dir.path().join("tls"));
+    let config = |flags: &[&str]| resolved(&[&["--data-dir", data], flags].concat()).unwrap();
+    std::fs::create_dir(&default).unwrap();
+    assert_eq!(config(&[]).tls.dir, None);
+    let joining = config(&["--join-token", "skj_hunter2"]);
+    assert!(!format!("{joining:?}").contains("hunter2"));
+    assert_eq!(joining.tls.dir.as_ref(), Some(&default));
+    std::fs::write(default.join("tls.crt"), "").unwrap();
+    assert_eq!(config(&[]).tls.dir, Some(default));
+    assert_eq!(config(&["--tls-dir", "/t"]).tls.dir, Some(PathBuf::from("/t")));
+}
+
+#[test]
 fn numbers_need_no_quotes() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("agent.toml");

@@ -1,0 +1,55 @@
+//! How the agents of one process reach the control nodes: addresses, credentials and connections.
+
+use std::sync::Arc;
+
+use sandkeeper_enrolment::{Enrolment, Renewal};
+use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
+
+use crate::config::{AgentConfig, RuntimeConfig};
+use crate::error::AgentError;
+use crate::session::{Connections, Directory, STREAMS_PER_CONNECTION};
+
+/// The addresses of and connections to control nodes, shared by all agents of a process.
+#[derive(Clone)]
+pub(crate) struct ControlNodes {
+    pub(crate) connections: Arc<Connections>,
+    pub(crate) directory: Directory,
+}
+
+impl ControlNodes {
+    /// Loads or obtains the certificate, and starts the tasks that keep it and the addresses current. They end when the
+    /// set is dropped. Returns `None` if `token` is cancelled first.
+    pub(crate) async fn start(
+        config: &AgentConfig,
+        token: &CancellationToken,
+    ) -> Result<Option<(Self, JoinSet<()>)>, AgentError> {
+        let mut tasks = JoinSet::new();
+        let (directory, look_up) = Directory::new(config.servers.clone(), token.child_token());
+        tasks.spawn(look_up);
+        let mut credentials = None;
+        if let Some(dir) = config.tls.dir.clone() {
+            let enrolment = Enrolment::agent(dir, first_id(config), config.tls.join_token.clone());
+            let loading = token.run_until_cancelled(enrolment.credentials(&config.servers));
+            let Some(loaded) = loading.await.transpose()? else { return Ok(None) };
+            let (mut addresses, renewal) = (directory.subscribe(), Renewal::new(enrolment, loaded.clone()));
+            tasks.spawn(async move {
+                if addresses.wait_for(|known| !known.is_empty()).await.is_ok() {
+                    renewal.run(move || addresses.borrow().iter().map(ToString::to_string).collect()).await;
+                }
+            });
+            tasks.spawn(loaded.clone().keep_reloading());
+            credentials = Some(loaded);
+        }
+        let connections = Arc::new(Connections::new(STREAMS_PER_CONNECTION, credentials));
+        Ok(Some((Self { connections, directory }, tasks)))
+    }
+}
+
+/// The ID of this process's first agent.
+fn first_id(config: &AgentConfig) -> String {
+    match &config.runtime {
+        RuntimeConfig::Simulated(simulated) if simulated.count > 1 => format!("{}-0", config.agent_id),
+        _ => config.agent_id.clone(),
+    }
+}

@@ -1,0 +1,194 @@
+//! Renews a certificate, follows the cluster's CA, and joins again if the certificate is rejected.
+
+use std::path::Path;
+use std::time::{Duration, SystemTime};
+
+use humantime::format_rfc3339_seconds;
+use rustix::fs::{Access, access};
+use sandkeeper_pki::{CertificateInfo, Error, KeyRequest, Kind, certificates_from_pem, files};
+use sandkeeper_proto::v1;
+use sandkeeper_transport::tls::{Credentials, Dialer};
+use tokio::time::sleep;
+use tonic::metadata::AsciiMetadataValue;
+use tracing::{info, warn};
+
+use crate::call::{Cause, Failure, blocking, client};
+use crate::join::{Enrolment, is_final};
+
+/// The time between two checks is a tenth of the certificate's lifetime, within these bounds.
+const SHORTEST_INTERVAL: Duration = Duration::from_millis(200);
+const LONGEST_INTERVAL: Duration = Duration::from_mins(1);
+/// The longest pause after a failed check.
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+/// A renewal is early by up to this share of the lifetime, so that a fleet does not renew all at once.
+const JITTER: f64 = 0.05;
+
+/// Keeps the certificate in a TLS directory current.
+#[derive(Debug)]
+pub struct Renewal {
+    enrolment: Enrolment,
+    credentials: Credentials,
+    /// The share of the lifetime by which this process renews early.
+    early: f64,
+    /// Selects the node that is asked first. It stays while that node responds, because nodes differ during a rotation.
+    first: usize,
+    /// The last token that was used or refused.
+    spent: Option<AsciiMetadataValue>,
+    /// The warnings that were logged since the last success. Each is logged once.
+    logged: Vec<&'static str>,
+}
+
+impl Renewal {
+    /// For the credentials that `enrolment` has returned.
+    pub fn new(enrolment: Enrolment, credentials: Credentials) -> Self {
+        let (early, first) = (rand::random_range(0.0..JITTER), rand::random::<u16>().into());
+        Self { enrolment, credentials, early, first, spent: None, logged: Vec::new() }
+    }
+
+    /// Never returns. `servers` gives the API addresses of the control nodes.
+    pub async fn run(mut self, servers: impl Fn() -> Vec<String>) {
+        loop {
+            let is_healthy = self.check(&servers()).await;
+            let interval =
+                (self.credentials.certificate().lifetime() / 10).clamp(SHORTEST_INTERVAL, LONGEST_INTERVAL);
+            sleep(if is_healthy { interval } else { interval.min(RETRY_INTERVAL) }).await;
+        }
+    }
+
+    /// Does what is due. Returns whether that has worked.
+    async fn check(&mut self, servers: &[String]) -> bool {
+        let credentials = self.credentials.clone();
+        // If the files cannot be loaded, somebody may be replacing them.
+        let is_ours = blocking(move || credentials.reload().is_ok() && is_renewable(&credentials)).await;
+        if !is_ours && self.enrolment.kind == Kind::Agent && self.is_due() {
+            let reason = "it is from another CA, or its directory is read-only or inconsistent";
+            self.warn("the certificate must be replaced by hand", reason);
+        }
+        if !is_ours && self.enrolment.token.is_none() {
+            return true;
+        }
+        let mut failures = Vec::new();
+        for _ in servers {
+            let server = &servers[self.first % servers.len()];
+            match self.check_with(server, is_ours).await {
+                Ok(()) if !is_ours => return true,
+                Ok(()) => {
+                    self.logged.clear();
+                    return true;
+                }
+                Err(failure) => failures.push(failure.at(server)),
+            }
+            self.first = self.first.wrapping_add(1);
+        }
+        let failure = Failure::most_telling(failures);
+        if is_ours && self.is_due() {
+            self.warn("cannot renew the certificate", &failure.to_string());
+        }
+        if failure.cause >= Cause::Untrusted || self.credentials.expires() <= SystemTime::now() {
+            self.join_again(servers).await;
+        }
+        false
+    }
+
+    fn is_due(&self) -> bool {
+        let certificate = self.credentials.certificate();
+        certificate.renew_at() <= SystemTime::now() + certificate.lifetime().mul_f64(self.early)
+    }
+
+    /// Checks that `server` accepts the certificate. If `is_ours`, also updates the directory.
+    async fn check_with(&self, server: &str, is_ours: bool) -> Result<(), Failure> {
+        let mut client = client(server, &Dialer::member(self.credentials.clone()))?;
+        let trust = client.get_trust(v1::GetTrustRequest {}).await?.into_inner();
+        if !is_ours {
+            return Ok(());
+        }
+        // The control nodes are the source of the CA bundle, so theirs is left to the operator.
+        if self.enrolment.kind == Kind::Agent && trust.ca != self.credentials.ca_pem() {
+            let credentials = self.credentials.clone();
+            blocking(move || replace(&credentials, files::CA, &credentials.ca_pem(), &trust.ca)).await?;
+            info!(server, "updated the CA certificates");
+        }
+        if !self.is_due() && !self.has_old_issuer(&trust.issuer)? {
+            return Ok(());
+        }
+        let (credentials, old) = (self.credentials.clone(), self.credentials.certificate_pem());
+        let dir = self.enrolment.dir.clone();
+        let key = blocking(move || KeyRequest::for_key(&files::read(&dir, files::KEY)?)).await?;
+        let request = v1::RenewCertificateRequest { certificate_request: key.request };
+        let new = client.renew_certificate(request).await?.into_inner().certificate;
+        credentials.verify(&new)?;
+        blocking(move || replace(&credentials, files::CERTIFICATE, &old, &new)).await?;
+        info!(server, expires = %format_rfc3339_seconds(self.credentials.expires()), "renewed the certificate");
+        Ok(())
+    }
+
+    /// Whether the cluster has moved to another root, or away from an intermediate that expires before the certificate.
+    fn has_old_issuer(&self, issuer: &str) -> Result<bool, Error> {
+        let certificate = self.credentials.certificate();
+        if issuer.is_empty() || CertificateInfo::from_pem(issuer)?.subject == certificate.issuer {
+            return Ok(false);
+        }
+        Ok(root_name(issuer)? != root_name(&self.credentials.certificate_pem())?
+            || self.credentials.expires() < certificate.not_after)
+    }
+
+    /// Joins with the token, unless it has been tried.
+    async fn join_again(&mut self, servers: &[String]) {
+        let Some(source) = self.enrolment.token.clone() else { return };
+        let token = match blocking(move || source.read()).await {
+            Ok(token) if self.spent.as_ref() == Some(&token.bearer) => return,
+            Ok(token) => token,
+            Err(error) => return self.warn("cannot join the cluster again", &error.to_string()),
+        };
+        match self.enrolment.try_join(&token, servers).await {
+            Ok(Ok(())) => self.spent = Some(token.bearer),
+            Ok(Err(failures)) if is_final(&failures) => {
+                self.spent = Some(token.bearer);
+                let error = Failure::most_telling(failures).to_string();
+                warn!(error, "the join token cannot replace the certificate; provide a new token");
+            }
+            Ok(Err(failures)) => {
+                self.warn(
+                    "cannot join the cluster yet; retrying",
+                    &Failure::most_telling(failures).to_string(),
+                );
+            }
+            Err(error) => self.warn("cannot store a new certificate", &error.to_string()),
+        }
+    }
+
+    fn warn(&mut self, message: &'static str, reason: &str) {
+        if !self.logged.contains(&message) {
+            self.logged.push(message);
+            warn!(reason, expires = %format_rfc3339_seconds(self.credentials.expires()), "{message}");
+        }
+    }
+}
+
+/// Whether the certificate is renewed here. A control node with the issuer's key signs its own. Blocks.
+fn is_renewable(credentials: &Credentials) -> bool {
+    let dir = credentials.dir();
+    let signs_its_own = credentials.identity().kind == Kind::Node && dir.join(files::ISSUER_KEY).exists();
+    credentials.certificate().issued_by_sandkeeper && is_writable(dir) && !signs_its_own
+}
+
+/// The mode counts for root too, so that an operator can opt out. Blocks.
+fn is_writable(dir: &Path) -> bool {
+    access(dir, Access::WRITE_OK).is_ok() && dir.metadata().is_ok_and(|found| !found.permissions().readonly())
+}
+
+/// Replaces one file and loads it. The old contents come back if the new ones cannot be used. Blocks.
+fn replace(credentials: &Credentials, name: &str, old: &str, new: &str) -> Result<(), Error> {
+    let dir = credentials.dir();
+    if credentials.reload()? || files::read(dir, name)? != old {
+        return Err(Error::invalid("somebody else is changing the files").in_file(dir));
+    }
+    files::write(dir, name, new)?;
+    credentials.reload().map(drop).or_else(|error| files::write(dir, name, old).and(Err(error)))
+}
+
+/// The name of the root that a chain leads to.
+fn root_name(chain: &str) -> Result<String, Error> {
+    let top = certificates_from_pem(chain)?.pop().unwrap_or_default();
+    Ok(CertificateInfo::parse(&top)?.issuer)
+}
