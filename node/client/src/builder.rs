@@ -1,13 +1,17 @@
 //! Building a [`Client`].
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use sandkeeper_transport::address::Address;
+use sandkeeper_transport::tls::Dialer;
 use sandkeeper_transport::{Keepalive, endpoint};
 
 use crate::client::{Client, Selection, Server};
 use crate::connections::Connections;
 use crate::error::ConfigError;
+use crate::metadata::Metadata;
+use crate::tls::{Pem, TlsSettings};
 
 /// The default time limit for a call, including retries. It covers an election (under a second) and a restart.
 pub const DEFAULT_DEADLINE: Duration = Duration::from_secs(10);
@@ -23,6 +27,20 @@ impl Client {
     pub fn builder() -> ClientBuilder {
         ClientBuilder::default()
     }
+
+    /// Returns a builder with this client's servers, deadline, TLS settings and credentials. Use it for a client of
+    /// other addresses. That client has its own connections.
+    pub fn to_builder(&self) -> ClientBuilder {
+        ClientBuilder {
+            servers: self.servers().map(str::to_owned).collect(),
+            deadline: self.deadline(),
+            selection: self.selection,
+            unreachable_after: self.unreachable_after,
+            dialer: self.server(0).connections.dialer().clone(),
+            tls: None,
+            metadata: Ok(self.metadata.clone()),
+        }
+    }
 }
 
 /// Builds a [`Client`]. See [`Client::builder`].
@@ -33,6 +51,10 @@ pub struct ClientBuilder {
     deadline: Duration,
     selection: Selection,
     unreachable_after: Option<Duration>,
+    dialer: Dialer,
+    /// Replaces `dialer`.
+    tls: Option<TlsSettings>,
+    metadata: Result<Metadata, ConfigError>,
 }
 
 impl Default for ClientBuilder {
@@ -42,6 +64,9 @@ impl Default for ClientBuilder {
             deadline: DEFAULT_DEADLINE,
             selection: Selection::default(),
             unreachable_after: None,
+            dialer: Dialer::default(),
+            tls: None,
+            metadata: Ok(Metadata::default()),
         }
     }
 }
@@ -72,10 +97,54 @@ impl ClientBuilder {
         self
     }
 
-    /// Builds the client. It connects on the first call.
+    /// Uses TLS. Unless a CA is set, the client trusts the system's root certificates.
+    pub fn tls(mut self) -> Self {
+        self.tls.get_or_insert_default();
+        self
+    }
+
+    /// Uses TLS, and trusts only the CA certificates in this PEM file.
+    pub fn ca_file(mut self, path: impl Into<PathBuf>) -> Self {
+        self.tls.get_or_insert_default().ca = Some(Pem::File(path.into()));
+        self
+    }
+
+    /// Uses TLS, and trusts only these CA certificates.
+    pub fn ca_pem(mut self, pem: impl Into<String>) -> Self {
+        self.tls.get_or_insert_default().ca = Some(Pem::Text(pem.into()));
+        self
+    }
+
+    /// Uses TLS, and authenticates with the client certificate and the key in these PEM files.
+    pub fn certificate_files(mut self, certificate: impl Into<PathBuf>, key: impl Into<PathBuf>) -> Self {
+        self.tls.get_or_insert_default().identity =
+            Some((Pem::File(certificate.into()), Pem::File(key.into())));
+        self
+    }
+
+    /// Uses TLS, and authenticates with this client certificate and key.
+    pub fn certificate_pem(mut self, certificate: impl Into<String>, key: impl Into<String>) -> Self {
+        self.tls.get_or_insert_default().identity =
+            Some((Pem::Text(certificate.into()), Pem::Text(key.into())));
+        self
+    }
+
+    /// Connects through this dialer, in place of the TLS settings so far.
+    pub fn dialer(self, dialer: Dialer) -> Self {
+        Self { dialer, tls: None, ..self }
+    }
+
+    /// Sends this bearer token with every call. It takes precedence over a client certificate. Without TLS, anybody on
+    /// the network path can read it.
+    pub fn token(mut self, token: impl AsRef<str>) -> Self {
+        self.metadata = self.metadata.unwrap_or_default().with_token(token.as_ref());
+        self
+    }
+
+    /// Builds the client. This reads the TLS files, once. The client connects on the first call.
     ///
     /// # Errors
-    /// If no server is set, or an address is not `host:port`.
+    /// If no server is set, an address is not `host:port`, or the token or a TLS setting is invalid.
     ///
     /// # Panics
     /// Outside a tokio runtime, whose tasks drive the connections.
@@ -83,17 +152,19 @@ impl ClientBuilder {
         if self.servers.is_empty() {
             return Err(ConfigError::NoServers);
         }
-        let servers = self.servers.into_iter().map(server).collect::<Result<Vec<_>, _>>()?;
-        Ok(Client::new(servers, self.deadline, self.selection, self.unreachable_after))
+        let dialer = self.tls.as_ref().map_or(Ok(self.dialer), TlsSettings::dialer)?;
+        let servers = self.servers.into_iter().map(|address| server(address, &dialer));
+        let servers = servers.collect::<Result<Vec<_>, _>>()?;
+        Ok(Client::new(servers, self.deadline, self.selection, self.unreachable_after, self.metadata?))
     }
 }
 
 /// A server and its lazy connection.
-fn server(address: String) -> Result<Server, ConfigError> {
+fn server(address: String, dialer: &Dialer) -> Result<Server, ConfigError> {
     let bad = |reason: &str| ConfigError::BadAddress { address: address.clone(), reason: reason.to_owned() };
     address.parse::<Address>().map_err(|error| bad(&error.to_string()))?;
     let endpoint = endpoint(&address, KEEPALIVE)
         .map_err(|error| bad(&error.to_string()))?
         .initial_connection_window_size(CONNECTION_WINDOW);
-    Ok(Server { connections: Connections::new(endpoint), address })
+    Ok(Server { connections: Connections::new(endpoint, dialer.clone()), address })
 }

@@ -1,27 +1,12 @@
-//! The client and its retry loop: failover, backoff and deadlines.
+//! The client, and the retry policies of its calls.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use backon::{BackoffBuilder, ExponentialBackoff, ExponentialBuilder};
-use tokio::time::{Instant, sleep, timeout};
-use tonic::transport::Channel;
-use tonic::{Request, Response, Status};
-
 use crate::connections::Connections;
-use crate::error::{AGENT_NOT_CONNECTED, ClientError, Failure, ServerFailure, ServerFailureKind};
-
-/// The pause after the first round over all servers; it doubles each round. It is short because an election takes a
-/// few hundred milliseconds, and the rest of the pause adds to the caller's latency.
-const BACKOFF_MIN: Duration = Duration::from_millis(10);
-/// The longest pause between rounds. Jitter adds up to as much again, so that callers do not all return at once after
-/// a long outage.
-const BACKOFF_MAX: Duration = Duration::from_millis(125);
-/// An attempt of a short call gets a third of the deadline, leaving the rest for other servers if one hangs.
-pub(crate) const SHARE_OF_ONE_TRY: u32 = 3;
-/// The minimum time for an attempt, deadline permitting, because an fsync on a busy disk is slow.
-pub(crate) const SHORTEST_TRY: Duration = Duration::from_secs(1);
+use crate::error::ConfigError;
+use crate::metadata::Metadata;
 
 /// The default time limit for a call that waits for a checkpoint to be uploaded.
 pub const DEFAULT_UPLOAD_DEADLINE: Duration = Duration::from_mins(30);
@@ -50,11 +35,12 @@ pub struct Client {
     /// The server that the next call begins with (modulo their number).
     preferred: Arc<AtomicUsize>,
     /// Whether any server has ever responded. After that, refused connections suggest a restart.
-    reached: Arc<AtomicBool>,
+    pub(crate) reached: Arc<AtomicBool>,
     deadline: Duration,
     upload_deadline: Duration,
     pub(crate) selection: Selection,
-    unreachable_after: Option<Duration>,
+    pub(crate) unreachable_after: Option<Duration>,
+    pub(crate) metadata: Metadata,
 }
 
 /// Whether a call that may have been received can be retried.
@@ -85,7 +71,7 @@ pub(crate) enum Span {
 }
 
 impl Span {
-    fn is_stream(self) -> bool {
+    pub(crate) fn is_stream(self) -> bool {
         matches!(self, Self::Stream | Self::SlowStream)
     }
 }
@@ -110,6 +96,7 @@ impl Client {
         deadline: Duration,
         selection: Selection,
         unreachable_after: Option<Duration>,
+        metadata: Metadata,
     ) -> Self {
         let preferred = Arc::new(AtomicUsize::new(0));
         Self {
@@ -120,7 +107,25 @@ impl Client {
             upload_deadline: DEFAULT_UPLOAD_DEADLINE,
             selection,
             unreachable_after,
+            metadata,
         }
+    }
+
+    /// Returns a clone whose calls carry this token instead. It shares this client's connections.
+    ///
+    /// # Errors
+    /// If the token is empty, or has a character that no token has.
+    pub fn with_token(&self, token: &str) -> Result<Self, ConfigError> {
+        Ok(Self { metadata: self.metadata.with_token(token)?, ..self.clone() })
+    }
+
+    /// Returns a clone that acts for `actor` as a user of `namespace`. It shares this client's connections, and needs
+    /// credentials with the role `gateway`. Events record both the gateway and the actor.
+    ///
+    /// # Errors
+    /// If `namespace` or `actor` is empty, or is not printable ASCII.
+    pub fn acting_for(&self, namespace: &str, actor: &str) -> Result<Self, ConfigError> {
+        Ok(Self { metadata: self.metadata.acting_for(namespace, actor)?, ..self.clone() })
     }
 
     /// Returns a clone with a different deadline for its calls.
@@ -192,222 +197,6 @@ impl Client {
     pub(crate) fn prefer(&self, index: usize) {
         if self.selection == Selection::Sticky {
             self.preferred.store(index % self.servers.len(), Ordering::Relaxed);
-        }
-    }
-
-    /// Sends `request` until it gets a response, is refused, or its deadline passes.
-    pub(crate) async fn call<Req, Resp, F, Fut>(
-        &self,
-        kind: Kind,
-        request: Req,
-        send: F,
-    ) -> Result<Resp, ClientError>
-    where
-        Req: Clone,
-        F: Fn(Channel, Request<Req>) -> Fut,
-        Fut: Future<Output = Result<Response<Resp>, Status>>,
-    {
-        self.call_at(kind, request, send).await.map(|(_, answer)| answer)
-    }
-
-    /// Like [`Self::call`], and also returns which server responded.
-    pub(crate) async fn call_at<Req, Resp, F, Fut>(
-        &self,
-        kind: Kind,
-        request: Req,
-        send: F,
-    ) -> Result<(usize, Resp), ClientError>
-    where
-        Req: Clone,
-        F: Fn(Channel, Request<Req>) -> Fut,
-        Fut: Future<Output = Result<Response<Resp>, Status>>,
-    {
-        let mut attempts = Attempts::new(self);
-        loop {
-            let budget = attempts.budget(kind.span);
-            if budget.is_zero() {
-                return Err(attempts.give_up());
-            }
-            let server = self.server(attempts.server);
-            let mut message = Request::new(request.clone());
-            // The timeout runs until the response begins.
-            message.set_timeout(budget.min(LONGEST_TIMEOUT));
-            let (channel, _slot) = if kind.span.is_stream() {
-                (server.connections.dedicated(), None)
-            } else {
-                let (channel, place) = server.connections.take();
-                (channel, Some(place))
-            };
-            let failure = match timeout(budget, send(channel, message)).await {
-                Ok(Ok(answer)) => {
-                    self.prefer(attempts.server);
-                    self.reached.store(true, Ordering::Relaxed);
-                    return Ok((attempts.server, answer.into_inner()));
-                }
-                Ok(Err(status)) => Failure::of(&server.address, &status),
-                Err(_) => Failure::timed_out(&server.address, budget),
-            };
-            attempts.failed(failure, kind.retry).await?;
-        }
-    }
-}
-
-/// How long to keep trying after a server was last reachable, because a restart takes seconds.
-pub(crate) const RESTART_ALLOWANCE: Duration = Duration::from_secs(30);
-
-/// The attempts of one call: the next server, the failures so far and the remaining time.
-pub(crate) struct Attempts<'a> {
-    client: &'a Client,
-    began: Instant,
-    pub(crate) server: usize,
-    /// Attempts since the last pause, which follows each round over all servers.
-    in_round: usize,
-    backoff: ExponentialBackoff,
-    /// The last failure of each server, in the order in which they first failed.
-    failures: Vec<ServerFailure>,
-    /// A refusal that applies only to one server. It is returned if no other server does better.
-    refusal: Option<ClientError>,
-    /// Whether some server may have executed the request.
-    sent: bool,
-    /// When this call last reached a server.
-    connected: Option<Instant>,
-    /// Whether to keep trying while no server has a session with the agent.
-    awaits_agent: bool,
-}
-
-impl<'a> Attempts<'a> {
-    pub(crate) fn new(client: &'a Client) -> Self {
-        let backoff = ExponentialBuilder::default()
-            .with_min_delay(BACKOFF_MIN)
-            .with_max_delay(BACKOFF_MAX)
-            .with_jitter()
-            .without_max_times()
-            .build();
-        let server = client.first_server();
-        Self {
-            client,
-            began: Instant::now(),
-            server,
-            in_round: 0,
-            backoff,
-            failures: Vec::new(),
-            refusal: None,
-            sent: false,
-            connected: client.reached.load(Ordering::Relaxed).then(Instant::now),
-            awaits_agent: false,
-        }
-    }
-
-    /// The attempts of a call that needs an agent, which takes a moment to reconnect after its own or a node's restart.
-    pub(crate) fn through_agent(client: &'a Client) -> Self {
-        Self { awaits_agent: true, ..Self::new(client) }
-    }
-
-    /// Clears the failures and restarts the deadline, keeping the same server.
-    pub(crate) fn restart(&mut self) {
-        let server = self.server;
-        *self = Self::new(self.client);
-        self.server = server;
-    }
-
-    fn left(&self) -> Duration {
-        self.client.deadline.saturating_sub(self.began.elapsed())
-    }
-
-    /// The time that the next try may take.
-    pub(crate) fn budget(&self, span: Span) -> Duration {
-        let left = self.left();
-        match span {
-            Span::Long | Span::SlowStream => left,
-            Span::Short | Span::Stream => left.min(SHORTEST_TRY.max(self.client.deadline / SHARE_OF_ONE_TRY)),
-        }
-    }
-
-    /// Records a failure and waits until the next attempt is due, or returns the final error.
-    pub(crate) async fn failed(&mut self, failure: Failure, retry: Retry) -> Result<(), ClientError> {
-        if !matches!(&failure, Failure::Transient { failure, .. } if failure.kind == ServerFailureKind::NotConnected)
-        {
-            self.connected = Some(Instant::now());
-        }
-        let retry_after = match failure {
-            Failure::Refused(error) => return Err(error),
-            Failure::Faulty(error) if retry == Retry::NotSent => return Err(error),
-            Failure::Elsewhere(error) | Failure::Faulty(error) => {
-                tracing::debug!(%error, "request refused, trying another server");
-                self.refusal = Some(error);
-                None
-            }
-            Failure::Transient { failure, retry_after } => {
-                let ServerFailure { server, kind, message } = &failure;
-                tracing::debug!(%server, ?kind, error = %message, "attempt failed");
-                let sent = *kind != ServerFailureKind::NotConnected;
-                self.note(failure);
-                self.sent |= sent && retry == Retry::SameId;
-                if sent && retry == Retry::NotSent {
-                    // Another server's refusal says nothing about what this server did.
-                    self.refusal = None;
-                    return Err(self.give_up());
-                }
-                retry_after
-            }
-        };
-        self.server = (self.server + 1) % self.client.server_count();
-        self.client.prefer(self.server);
-        self.in_round += 1;
-        if self.in_round < self.client.server_count() && retry_after.is_none() {
-            return Ok(());
-        }
-        let is_final =
-            |refusal: &ClientError| !self.awaits_agent || refusal.reason() != Some(AGENT_NOT_CONNECTED);
-        if self.refusal.as_ref().is_some_and(is_final) || self.nobody_listens() {
-            return Err(self.give_up());
-        }
-        self.in_round = 0;
-        // The backoff has no attempt limit, so there is always a next delay.
-        let delay = self.backoff.next().unwrap_or(BACKOFF_MAX).max(retry_after.unwrap_or_default());
-        if delay >= self.left() {
-            return Err(self.give_up());
-        }
-        sleep(delay).await;
-        Ok(())
-    }
-
-    fn note(&mut self, failure: ServerFailure) {
-        match self.failures.iter_mut().find(|known| known.server == failure.server) {
-            // Keep the server's earlier error, which is more informative than a timeout at the deadline.
-            Some(known)
-                if failure.is_silence()
-                    && !known.is_silence()
-                    && known.kind != ServerFailureKind::NotConnected => {}
-            Some(known) => *known = failure,
-            None => self.failures.push(failure),
-        }
-    }
-
-    /// Whether no server has accepted a connection for `unreachable_after`.
-    fn nobody_listens(&self) -> bool {
-        let refused = self.failures.len() == self.client.server_count()
-            && self.failures.iter().all(|failure| failure.kind == ServerFailureKind::NotConnected);
-        let Some(limit) = self.client.unreachable_after.filter(|_| refused) else { return false };
-        match self.connected {
-            None => self.began.elapsed() >= limit,
-            Some(connected) => connected.elapsed() >= limit.max(RESTART_ALLOWANCE),
-        }
-    }
-
-    pub(crate) fn give_up(&mut self) -> ClientError {
-        if let Some(refusal) = self.refusal.take() {
-            return refusal;
-        }
-        let failures = std::mem::take(&mut self.failures);
-        let silent = failures.iter().any(|failure| failure.kind == ServerFailureKind::TimedOut);
-        // An earlier attempt may have taken effect, even if no server accepts connections any more.
-        let forgotten =
-            self.sent && failures.iter().all(|failure| failure.kind == ServerFailureKind::NotConnected);
-        if silent || forgotten || failures.is_empty() {
-            ClientError::Deadline { deadline: self.client.deadline, failures, request_id: None }
-        } else {
-            ClientError::Unreachable(failures)
         }
     }
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use sandkeeper_transport::connect_lazy;
+use sandkeeper_transport::tls::Dialer;
 use tonic::transport::{Channel, Endpoint};
 
 /// A silent host is abandoned after this time, so that the next server is tried well within the default deadline.
@@ -22,6 +22,7 @@ const STREAM_PING_TIMEOUT: Duration = Duration::from_secs(20);
 #[derive(Clone, Debug)]
 pub(crate) struct Connections {
     endpoint: Endpoint,
+    dialer: Dialer,
     /// Never empty.
     shared: Arc<Mutex<Vec<Shared>>>,
 }
@@ -36,9 +37,13 @@ pub(crate) struct CallSlot(#[expect(dead_code, reason = "it is only counted")] A
 
 impl Connections {
     /// A pool that connects on first use.
-    pub(crate) fn new(endpoint: Endpoint) -> Self {
-        let first = (connect_lazy(&endpoint, CONNECT_TIMEOUT), Arc::new(()));
-        Self { endpoint, shared: Arc::new(Mutex::new(vec![first])) }
+    pub(crate) fn new(endpoint: Endpoint, dialer: Dialer) -> Self {
+        let first = (dialer.connect_lazy(&endpoint, CONNECT_TIMEOUT), Arc::new(()));
+        Self { endpoint, dialer, shared: Arc::new(Mutex::new(vec![first])) }
+    }
+
+    pub(crate) fn dialer(&self) -> &Dialer {
+        &self.dialer
     }
 
     /// A shared connection with a slot for one more call.
@@ -47,7 +52,7 @@ impl Connections {
         if let Some((channel, calls)) = shared.iter().find(|(_, calls)| Arc::strong_count(calls) <= CALLS) {
             return (channel.clone(), CallSlot(Arc::clone(calls)));
         }
-        let (channel, calls) = (connect_lazy(&self.endpoint, CONNECT_TIMEOUT), Arc::new(()));
+        let (channel, calls) = (self.dialer.connect_lazy(&self.endpoint, CONNECT_TIMEOUT), Arc::new(()));
         shared.push((channel.clone(), Arc::clone(&calls)));
         (channel, CallSlot(calls))
     }
@@ -55,7 +60,7 @@ impl Connections {
     /// A new connection for one stream, whose reader may stall indefinitely.
     pub(crate) fn dedicated(&self) -> Channel {
         let endpoint = self.endpoint.clone().http2_keep_alive_interval(STREAM_PING_INTERVAL);
-        connect_lazy(&endpoint.keep_alive_timeout(STREAM_PING_TIMEOUT), CONNECT_TIMEOUT)
+        self.dialer.connect_lazy(&endpoint.keep_alive_timeout(STREAM_PING_TIMEOUT), CONNECT_TIMEOUT)
     }
 }
 
@@ -65,7 +70,7 @@ mod tests {
 
     #[tokio::test]
     async fn there_is_another_one_when_the_first_has_no_place() {
-        let connections = Connections::new(Endpoint::from_static("http://127.0.0.1:1"));
+        let connections = Connections::new(Endpoint::from_static("http://127.0.0.1:1"), Dialer::default());
         let mut places: Vec<_> = (0..CALLS).map(|_| connections.take().1).collect();
         assert_eq!(connections.shared.lock().len(), 1);
         places.push(connections.take().1);

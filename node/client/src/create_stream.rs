@@ -46,7 +46,7 @@ pub struct CreateAnswer {
 }
 
 impl Client {
-    /// Opens a stream of creates in one namespace (empty: "default"). One stream carries many thousands of creates per
+    /// Opens a stream of creates in one namespace (empty: the caller's own, or "default"). One stream carries many thousands of creates per
     /// second.
     ///
     /// A create that gets no response within the client's deadline fails with [`ClientError::Deadline`].

@@ -1,31 +1,18 @@
 //! Call errors: the cluster refused the request, no server was reachable, or the deadline passed.
 
-use std::collections::{BTreeMap, HashMap};
-use std::error::Error;
+use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
 use sandkeeper_proto::v1;
-use tonic::{Code, ConnectError, Status, TimeoutExpired};
-use tonic_types::{ErrorDetails, StatusExt};
-
-/// The reason of a server that has no session with the agent.
-pub(crate) const AGENT_NOT_CONNECTED: &str = "AGENT_NOT_CONNECTED";
-/// The reason that this client reports for a server that ignored a field of the request.
-pub(crate) const UPGRADE_REQUIRED: &str = "UPGRADE_REQUIRED";
-/// Reasons that apply to one server only.
-const ELSEWHERE: [&str; 4] = [AGENT_NOT_CONNECTED, "TOO_MANY_TUNNELS", "NODE_DISK_LOW", UPGRADE_REQUIRED];
-/// Reasons of a server that has too many streams. Another server may have fewer.
-const FULL: [&str; 2] = ["TOO_MANY_STREAMS", "TOO_MANY_WATCHERS"];
+use tonic::{Code, Status};
+use tonic_types::StatusExt;
 
 /// The prefix of the message for a server that did not respond.
-const NO_RESPONSE: &str = "no response";
-
-/// A refusal with a longer retry delay is returned to the caller instead of being retried.
-pub(crate) const MAX_RETRY_DELAY: Duration = Duration::from_secs(10);
+pub(crate) const NO_RESPONSE: &str = "no response";
 
 /// Invalid client settings.
-#[derive(Debug, thiserror::Error, PartialEq, Eq)]
+#[derive(Clone, Debug, thiserror::Error, PartialEq, Eq)]
 pub enum ConfigError {
     /// The list of servers is empty.
     #[error("no control node address is set; give at least one as host:port")]
@@ -38,12 +25,30 @@ pub enum ConfigError {
         /// Why it is invalid.
         reason: String,
     },
+    /// The token cannot be one. The error does not contain it.
+    #[error("the token is empty, or contains a space or a character that is not ASCII")]
+    BadToken,
+    /// An argument of [`crate::Client::acting_for`] cannot be sent as metadata.
+    #[error("the {field} to act for must be printable ASCII, and must not be empty")]
+    BadActing {
+        /// `namespace` or `actor`.
+        field: &'static str,
+    },
+    /// A certificate or a key cannot be read or used.
+    #[error("invalid TLS settings: {reason}")]
+    BadTls {
+        /// What is wrong, and with which file.
+        reason: String,
+    },
 }
 
 /// Why a call failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
     /// The cluster refused the request. Repeating it would give the same result.
+    ///
+    /// If the TLS settings of the client and the servers do not match, the code is `UNAUTHENTICATED`, and the reason
+    /// starts with `TLS_`.
     #[error("{0}")]
     Refused(Box<Refusal>),
     /// No server was reachable, or no reachable server could serve the request (for example, without a leader).
@@ -231,126 +236,6 @@ impl fmt::Display for ServerFailure {
     }
 }
 
-/// The outcome of a failed attempt on one server.
-pub(crate) enum Failure {
-    /// A final refusal.
-    Refused(ClientError),
-    /// A refusal that applies only to this server. It is final unless another server does better.
-    Elsewhere(ClientError),
-    /// The server failed, possibly partway. Treated as [`Self::Elsewhere`] if the call can be retried.
-    Faulty(ClientError),
-    /// Another server, or a later attempt, may succeed.
-    Transient {
-        failure: ServerFailure,
-        /// The retry delay that the server suggested.
-        retry_after: Option<Duration>,
-    },
-}
-
-impl Failure {
-    pub(crate) fn timed_out(server: &str, after: Duration) -> Self {
-        let message = format!("{NO_RESPONSE} within {}", seconds(&after));
-        Self::transient(server, ServerFailureKind::TimedOut, message)
-    }
-
-    pub(crate) fn transient(server: &str, kind: ServerFailureKind, message: String) -> Self {
-        Self::Transient {
-            failure: ServerFailure { server: server.to_owned(), kind, message },
-            retry_after: None,
-        }
-    }
-
-    /// Classifies a status as a refusal or a transient failure.
-    pub(crate) fn of(server: &str, status: &Status) -> Self {
-        // Only local errors have a source. A status from a server has none.
-        if let Some(source) = status.source() {
-            if find::<ConnectError>(source).is_some() {
-                return Self::transient(server, ServerFailureKind::NotConnected, deepest(source));
-            }
-            if find::<TimeoutExpired>(source).is_some() {
-                return Self::transient(
-                    server,
-                    ServerFailureKind::TimedOut,
-                    format!("{NO_RESPONSE} in time"),
-                );
-            }
-            return Self::transient(server, ServerFailureKind::Unavailable, deepest(source));
-        }
-        let message = if status.message().is_empty() { code_name(status.code()) } else { status.message() };
-        let reason = reason(status).unwrap_or_default();
-        if ELSEWHERE.contains(&reason.as_str()) {
-            return Self::Elsewhere(ClientError::refused(server, status));
-        }
-        match status.code() {
-            // Ignore the retry delay: it is meant for clients with one server, and another server may respond at once.
-            // Cancelled means that the server is stopping, because this client never cancels a call that it is waiting
-            // for.
-            Code::Unavailable | Code::Cancelled => {
-                Self::transient(server, ServerFailureKind::Unavailable, message.to_owned())
-            }
-            // A fault of this server's disk, not a decision of the cluster.
-            Code::Internal if reason == "FAULT" => Self::Faulty(ClientError::refused(server, status)),
-            // The server enforced this client's deadline first.
-            Code::DeadlineExceeded => {
-                Self::transient(server, ServerFailureKind::TimedOut, message.to_owned())
-            }
-            Code::ResourceExhausted if FULL.contains(&reason.as_str()) => {
-                Self::transient(server, ServerFailureKind::Unavailable, message.to_owned())
-            }
-            // A full queue suggests a short retry delay. A lack of capacity or disk space does not.
-            Code::ResourceExhausted => {
-                match status.get_details_retry_info().and_then(|info| info.retry_delay) {
-                    Some(delay) if delay <= MAX_RETRY_DELAY => Self::Transient {
-                        failure: ServerFailure {
-                            server: server.to_owned(),
-                            kind: ServerFailureKind::Unavailable,
-                            message: message.to_owned(),
-                        },
-                        retry_after: Some(delay),
-                    },
-                    _ => Self::Refused(ClientError::refused(server, status)),
-                }
-            }
-            _ => Self::Refused(ClientError::refused(server, status)),
-        }
-    }
-}
-
-/// Whether the request exceeded the size limit. Unlike other RESOURCE_EXHAUSTED errors, this one is permanent.
-pub(crate) fn is_too_large(status: &Status) -> bool {
-    reason(status).is_some_and(|reason| reason == "REQUEST_TOO_LARGE")
-}
-
-/// The status for a response which shows that the server ignored a field of the request.
-pub(crate) fn upgrade_required(message: &str) -> Status {
-    let details = ErrorDetails::with_error_info(UPGRADE_REQUIRED, "sandkeeper", HashMap::new());
-    Status::with_error_details(Code::Unimplemented, message, details)
-}
-
-fn reason(status: &Status) -> Option<String> {
-    status.get_details_error_info().map(|info| info.reason)
-}
-
-fn find<'a, E: Error + 'static>(error: &'a (dyn Error + 'static)) -> Option<&'a E> {
-    let mut next = Some(error);
-    while let Some(error) = next {
-        if let Some(found) = error.downcast_ref::<E>() {
-            return Some(found);
-        }
-        next = error.source();
-    }
-    None
-}
-
-/// The innermost error has the cause ("Connection refused"); the outer ones say only "transport error".
-fn deepest(error: &(dyn Error + 'static)) -> String {
-    let mut last = error;
-    while let Some(source) = last.source() {
-        last = source;
-    }
-    last.to_string()
-}
-
 fn named(request_id: Option<&str>) -> String {
     request_id.map_or_else(String::new, |id| format!(" (request ID {id})"))
 }
@@ -364,12 +249,12 @@ fn tried(failures: &[ServerFailure]) -> String {
     text
 }
 
-fn seconds(duration: &Duration) -> String {
+pub(crate) fn seconds(duration: &Duration) -> String {
     let seconds = duration.as_secs_f64();
     if seconds >= 1.0 { format!("{seconds:.1} s") } else { format!("{:.0} ms", seconds * 1000.0) }
 }
 
-fn code_name(code: Code) -> &'static str {
+pub(crate) fn code_name(code: Code) -> &'static str {
     match code {
         Code::Ok => "OK",
         Code::Cancelled => "CANCELLED",

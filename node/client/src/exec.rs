@@ -14,8 +14,10 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Streaming};
 use tonic_types::StatusExt as _;
 
-use crate::client::{Attempts, Client, LONGEST_TIMEOUT, Retry, Server, Span};
-use crate::error::{ClientError, Failure, ServerFailure, ServerFailureKind};
+use crate::attempts::Attempts;
+use crate::client::{Client, LONGEST_TIMEOUT, Retry, Server, Span};
+use crate::error::{ClientError, ServerFailure, ServerFailureKind};
+use crate::failure::Failure;
 use crate::logs::broken;
 
 /// The most bytes of input in one message.
@@ -80,13 +82,13 @@ impl Client {
                 return Err(attempts.give_up());
             }
             let server = self.server(attempts.server);
-            let (failure, retry) = match timeout(budget, open(server, start.clone(), budget)).await {
+            let (failure, retry) = match timeout(budget, open(self, server, start.clone(), budget)).await {
                 Ok(Ok(exec)) => {
                     self.prefer(attempts.server);
                     return Ok(exec);
                 }
-                // The control node itself reported that it is unavailable, so nothing was started.
-                Ok(Err(status)) if status.code() == Code::Unavailable && is_said(&status) => {
+                // The control node itself reported that it is unavailable or busy, so nothing was started.
+                Ok(Err(status)) if is_declined(&status) => {
                     (Failure::of(&server.address, &status), Retry::Always)
                 }
                 Ok(Err(status)) => (Failure::of(&server.address, &status), Retry::NotSent),
@@ -97,12 +99,19 @@ impl Client {
     }
 }
 
-/// Whether the status came from a control node, not from the connection or a proxy.
-fn is_said(status: &tonic::Status) -> bool {
-    std::error::Error::source(status).is_none() && status.get_details_error_info().is_some()
+/// Whether a control node declined the call for now. A status from the connection or a proxy proves nothing.
+fn is_declined(status: &tonic::Status) -> bool {
+    matches!(status.code(), Code::Unavailable | Code::ResourceExhausted)
+        && std::error::Error::source(status).is_none()
+        && status.get_details_error_info().is_some()
 }
 
-async fn open(server: &Server, start: v1::ExecStart, budget: Duration) -> Result<Exec, tonic::Status> {
+async fn open(
+    client: &Client,
+    server: &Server,
+    start: v1::ExecStart,
+    budget: Duration,
+) -> Result<Exec, tonic::Status> {
     let (messages, queue) = mpsc::channel(AHEAD);
     let first = v1::ExecSandboxRequest { message: Some(Message::Start(start)) };
     // The queue is new, so it is not full.
@@ -110,8 +119,8 @@ async fn open(server: &Server, start: v1::ExecStart, budget: Duration) -> Result
     let mut request = Request::new(ReceiverStream::new(queue));
     // The timeout runs until the response begins, when the command has started.
     request.set_timeout(budget.min(LONGEST_TIMEOUT));
-    let stream =
-        crate::stubs::sandbox(server.connections.dedicated()).exec_sandbox(request).await?.into_inner();
+    let channel = client.metadata.attach(server.connections.dedicated());
+    let stream = crate::stubs::sandbox(channel).exec_sandbox(request).await?.into_inner();
     let window = Arc::new(Semaphore::new(0));
     let input = ExecInput { messages, window: Arc::clone(&window) };
     Ok(Exec { input, output: ExecOutput { server: server.address.clone(), stream, window } })

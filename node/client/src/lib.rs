@@ -19,9 +19,20 @@
 //! a response or its deadline passes. A mutation is retried with the *same* request ID, so it takes effect once. A
 //! refusal is final and is never retried.
 //!
+//! A secured cluster needs TLS, and a token or a client certificate:
+//!
+//! ```no_run
+//! # fn example(token: String) -> Result<(), sandkeeper_client::ConfigError> {
+//! let builder = sandkeeper_client::Client::builder().servers(["cn-1:7600"]);
+//! let client = builder.ca_file("/etc/sandkeeper/tls/ca.crt").token(token).build()?;
+//! # Ok(())
+//! # }
+//! ```
+//!
 //! Architecture invariant: the client depends only on the wire protocol. It knows nothing of the state machine, Raft
 //! or placement.
 
+mod attempts;
 mod backup;
 mod builder;
 mod calls;
@@ -30,8 +41,11 @@ mod connections;
 mod create_stream;
 mod error;
 mod exec;
+mod failure;
 mod logs;
+mod metadata;
 mod stubs;
+mod tls;
 mod watch;
 
 #[cfg(test)]
@@ -46,5 +60,6 @@ pub use error::{ClientError, ConfigError, FieldViolation, Refusal, ServerFailure
 pub use exec::{Exec, ExecEvent, ExecInput, ExecOutput, ExecTask};
 pub use logs::LogStream;
 pub use sandkeeper_proto::v1;
+pub use sandkeeper_transport::tls::Dialer;
 pub use tonic::Code;
 pub use watch::Watch;

@@ -6,9 +6,11 @@ use sandkeeper_proto::v1::{StreamLogsRequest, StreamLogsResponse};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Status, Streaming};
 
+use crate::attempts::{Attempts, RESTART_ALLOWANCE};
 use crate::builder::DEFAULT_DEADLINE;
-use crate::client::{Attempts, Client, LONGEST_TIMEOUT, RESTART_ALLOWANCE, Retry, Span};
-use crate::error::{AGENT_NOT_CONNECTED, ClientError, Failure, UPGRADE_REQUIRED, upgrade_required};
+use crate::client::{Client, LONGEST_TIMEOUT, Retry, Span};
+use crate::error::ClientError;
+use crate::failure::{AGENT_NOT_CONNECTED, Failure, UPGRADE_REQUIRED, upgrade_required};
 
 /// A stream with positions has a message every second. After this much silence, it moves to another server.
 const SILENCE: Duration = Duration::from_secs(4);
@@ -169,7 +171,7 @@ impl LogStream {
         if let Some(Ok(since)) = request.since.map(Duration::try_from) {
             request.since = since.saturating_add(self.began.elapsed()).try_into().ok();
         }
-        let channel = self.client.server(server).connections.dedicated();
+        let channel = self.client.metadata.attach(self.client.server(server).connections.dedicated());
         let mut stream = crate::stubs::sandbox(channel).stream_logs(request).await?.into_inner();
         if self.request.position.is_empty() {
             return Ok(Open { server, stream, first: None });
@@ -206,6 +208,7 @@ fn may_pass(error: &ClientError) -> bool {
 pub(crate) fn broken(server: &str, status: &Status) -> ClientError {
     match Failure::of(server, status) {
         Failure::Refused(error) | Failure::Elsewhere(error) | Failure::Faulty(error) => error,
+        Failure::Tls(refusal) => ClientError::Refused(refusal),
         Failure::Transient { failure, .. } => ClientError::Unreachable(vec![failure]),
     }
 }

@@ -1,31 +1,37 @@
 //! The generated gRPC clients, with this crate's response size limit.
 
+use sandkeeper_proto::v1::access_service_client::AccessServiceClient;
 use sandkeeper_proto::v1::cluster_service_client::ClusterServiceClient;
 use sandkeeper_proto::v1::event_service_client::EventServiceClient;
 use sandkeeper_proto::v1::fleet_service_client::FleetServiceClient;
 use sandkeeper_proto::v1::sandbox_service_client::SandboxServiceClient;
 use sandkeeper_proto::v1::volume_service_client::VolumeServiceClient;
-use tonic::transport::Channel;
+
+use crate::metadata::Transport;
 
 /// The largest accepted response in bytes: a page of 5,000 average sandboxes, with a margin.
 const MAX_RESPONSE_BYTES: usize = 64 * 1024 * 1024;
 
-pub(crate) fn sandbox(channel: Channel) -> SandboxServiceClient<Channel> {
+pub(crate) fn sandbox(channel: Transport) -> SandboxServiceClient<Transport> {
     SandboxServiceClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES)
 }
 
-pub(crate) fn volume(channel: Channel) -> VolumeServiceClient<Channel> {
+pub(crate) fn volume(channel: Transport) -> VolumeServiceClient<Transport> {
     VolumeServiceClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES)
 }
 
-pub(crate) fn event(channel: Channel) -> EventServiceClient<Channel> {
+pub(crate) fn event(channel: Transport) -> EventServiceClient<Transport> {
     EventServiceClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES)
 }
 
-pub(crate) fn fleet(channel: Channel) -> FleetServiceClient<Channel> {
+pub(crate) fn fleet(channel: Transport) -> FleetServiceClient<Transport> {
     FleetServiceClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES)
 }
 
-pub(crate) fn cluster(channel: Channel) -> ClusterServiceClient<Channel> {
+pub(crate) fn cluster(channel: Transport) -> ClusterServiceClient<Transport> {
     ClusterServiceClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES)
+}
+
+pub(crate) fn access(channel: Transport) -> AccessServiceClient<Transport> {
+    AccessServiceClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES)
 }

@@ -5,9 +5,11 @@ use sandkeeper_proto::v1;
 use tokio::time::timeout;
 use tonic::{Code, Request, Streaming};
 
-use crate::client::{Attempts, Client, Retry, Span};
+use crate::attempts::Attempts;
+use crate::client::{Client, Retry, Span};
 use crate::connections::CallSlot;
-use crate::error::{ClientError, Failure, ServerFailureKind, is_too_large};
+use crate::error::{ClientError, ServerFailureKind};
+use crate::failure::{Failure, is_limit};
 
 /// A stream of events from a given revision, without gaps or duplicates, even when it changes servers.
 #[derive(Debug)]
@@ -105,7 +107,7 @@ impl Watch {
         let request = v1::WatchEventsRequest { from_revision: from, filter, cluster_id };
         let budget = attempts.budget(Span::Stream);
         let (channel, place) = server.connections.take();
-        let mut events = crate::stubs::event(channel);
+        let mut events = crate::stubs::event(client.metadata.attach(channel));
         Ok(match timeout(budget, events.watch_events(Request::new(request))).await {
             Ok(Ok(answer)) => Ok(Open { server: attempts.server, stream: answer.into_inner(), _slot: place }),
             Ok(Err(status)) => Err(failure(&server.address, &status)),
@@ -115,9 +117,7 @@ impl Watch {
 
     /// Resolves "now" to a revision once, so that a failure before the first event loses nothing.
     async fn now(&mut self, client: &Client) -> Result<u64, ClientError> {
-        let read = v1::ReadOptions { consistency: v1::Consistency::Linearizable.into(), min_revision: 0 };
-        let header = client.list_members(read).await?.header.unwrap_or_default();
-        let next = header.revision + 1;
+        let next = client.revision().await? + 1;
         self.next = Some(next);
         Ok(next)
     }
@@ -177,7 +177,8 @@ impl Watch {
 /// disconnects a slow watcher and expects it to reconnect.
 fn failure(server: &str, status: &tonic::Status) -> Failure {
     match status.code() {
-        _ if is_too_large(status) => Failure::of(server, status),
+        // Only a local error has a source.
+        _ if is_limit(status) || std::error::Error::source(status).is_some() => Failure::of(server, status),
         Code::ResourceExhausted | Code::Aborted | Code::Internal | Code::Unknown => {
             Failure::transient(server, ServerFailureKind::Unavailable, status.message().to_owned())
         }

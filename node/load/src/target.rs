@@ -57,7 +57,7 @@ impl Target {
     /// If the cluster does not respond.
     pub async fn check(&self) -> Result<(), LoadError> {
         for client in &*self.clients {
-            client.capacity(v1::ReadOptions::default()).await?;
+            client.revision().await?;
         }
         Ok(())
     }

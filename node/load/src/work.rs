@@ -176,7 +176,7 @@ async fn one_stream(target: Target, caller: u16, end: Instant) -> Found {
 
 /// The callers watch; others write.
 async fn watches(target: Target, load: Load) -> Result<Found, LoadError> {
-    let now = target.client(0).capacity(v1::ReadOptions::default()).await?.revision;
+    let now = target.client(0).revision().await?;
     let filter = v1::EventFilter {
         namespace: target.namespace().to_owned(),
         types: vec![v1::EventType::SandboxCreated.into()],

@@ -1,6 +1,7 @@
 //! `EventService`. The watch itself is in `watch.rs`.
 
 use sandkeeper_proto::v1;
+use uuid::Uuid;
 
 use super::unary;
 use crate::client::{Client, Kind};
@@ -14,6 +15,14 @@ impl Client {
         request: v1::ListEventsRequest,
     ) -> Result<v1::ListEventsResponse, ClientError> {
         unary!(self, event, list_events, Kind::SHORT, request)
+    }
+
+    /// Returns the current revision, from a linearizable read that every role may make.
+    pub async fn revision(&self) -> Result<u64, ClientError> {
+        // A sandbox that never existed is already gone. Servers of every release respond to this at once.
+        let never = v1::SandboxRef { sandbox_id: Uuid::new_v4().simple().to_string(), ..Default::default() };
+        let request = v1::WaitSandboxRequest { r#ref: Some(never), phases: vec![v1::Phase::Gone.into()] };
+        Ok(unary!(self, sandbox, wait_sandbox, Kind::SHORT, request)?.header.unwrap_or_default().revision)
     }
 
     /// Watches the events that match `filter`, starting at revision `from` (0: now). After an error, the watch resumes

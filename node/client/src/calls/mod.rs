@@ -1,5 +1,6 @@
 //! The typed methods: one for each RPC, in a file for each service.
 
+mod access;
 mod cluster;
 mod event;
 mod fleet;
@@ -23,7 +24,7 @@ fn with_request_id(request_id: &mut String) -> String {
     request_id.clone()
 }
 
-/// A unary call, with the retries of `client.rs`.
+/// A unary call, with the retries of `attempts.rs`.
 macro_rules! unary {
     ($client:expr, $service:ident, $method:ident, $kind:expr, $request:expr) => {
         $client

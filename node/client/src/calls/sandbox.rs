@@ -1,13 +1,14 @@
 //! `SandboxService`.
 
 use sandkeeper_proto::v1;
-use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
 use super::{change, unary};
 use crate::client::{Client, Kind};
-use crate::error::{ClientError, upgrade_required};
+use crate::error::ClientError;
+use crate::failure::upgrade_required;
 use crate::logs::LogStream;
+use crate::metadata::Transport;
 
 /// How often a list is begun until it is given up.
 const LISTS: usize = 3;
@@ -168,7 +169,7 @@ impl Client {
 
 /// Reads one page, and rejects it if the server ignored the selector.
 async fn list_page(
-    channel: Channel,
+    channel: Transport,
     request: Request<v1::ListSandboxesRequest>,
 ) -> Result<Response<v1::ListSandboxesResponse>, Status> {
     let selector = request.get_ref().selector.clone();

@@ -15,9 +15,11 @@ use tonic::{Code, Streaming};
 use uuid::Uuid;
 
 use super::{CreateAnswer, QUEUE};
-use crate::client::{Attempts, Client, Retry, SHARE_OF_ONE_TRY, SHORTEST_TRY, Span};
+use crate::attempts::{Attempts, SHARE_OF_ONE_TRY, SHORTEST_TRY};
+use crate::client::{Client, Retry, Span};
 use crate::connections::CallSlot;
-use crate::error::{ClientError, Failure, MAX_RETRY_DELAY, Refusal, ServerFailure, ServerFailureKind};
+use crate::error::{ClientError, Refusal, ServerFailure, ServerFailureKind};
+use crate::failure::{Failure, MAX_RETRY_DELAY};
 
 /// The pause before an undecided create is resent, unless the server suggests one.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
@@ -244,6 +246,7 @@ impl Worker {
         };
         let open = v1::CreateSandboxesRequest { message: Some(Outgoing::Open(open)) };
         let (channel, place) = server.connections.take();
+        let channel = self.client.metadata.attach(channel);
         let opening = async {
             let _ = outbound.send(open).await;
             let requests = stream::poll_fn(move |context| receiver.poll_recv(context));

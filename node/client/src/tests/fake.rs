@@ -17,6 +17,8 @@ use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio_stream::wrappers::{ReceiverStream, TcpListenerStream};
+use tonic::metadata::MetadataMap;
+use tonic::service::InterceptorLayer;
 use tonic::transport::Server;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -55,6 +57,10 @@ pub(super) struct Script {
     pub(super) streamed: Vec<StreamedOut>,
     /// Of each stream that the client has ended: whether it said so, or was gone.
     pub(super) stream_ends: Vec<bool>,
+    /// The metadata of each call.
+    pub(super) metadata: Vec<MetadataMap>,
+    /// The statuses with which the next calls are rejected before they reach their handlers.
+    pub(super) rejections: VecDeque<Status>,
 }
 
 pub(super) struct Fake {
@@ -69,8 +75,15 @@ impl Fake {
         let address = listener.local_addr().unwrap().to_string();
         let script = Arc::new(Mutex::new(Script::default()));
         let service = Service { script: script.clone() };
+        let seen = script.clone();
+        let admit = move |request: Request<()>| {
+            let mut script = seen.lock().unwrap();
+            script.metadata.push(request.metadata().clone());
+            script.rejections.pop_front().map_or(Ok(request), Err)
+        };
         let task = tokio::spawn(async move {
             Server::builder()
+                .layer(InterceptorLayer::new(admit))
                 .add_service(SandboxServiceServer::new(service.clone()))
                 .add_service(EventServiceServer::new(service.clone()))
                 .add_service(ClusterServiceServer::new(service))
@@ -286,8 +299,16 @@ impl SandboxService for Service {
     ) -> Answered<v1::TerminateSandboxResponse> {
         unused()
     }
-    async fn wait_sandbox(&self, _: Request<v1::WaitSandboxRequest>) -> Answered<v1::WaitSandboxResponse> {
-        std::future::pending().await
+    async fn wait_sandbox(
+        &self,
+        request: Request<v1::WaitSandboxRequest>,
+    ) -> Answered<v1::WaitSandboxResponse> {
+        if request.get_ref().phases().ne([v1::Phase::Gone]) {
+            std::future::pending::<()>().await;
+        }
+        let revision = self.script.lock().unwrap().revision;
+        let header = v1::ResponseHeader { node: "fake".into(), revision, linearizable: true };
+        Ok(Response::new(v1::WaitSandboxResponse { header: Some(header), sandbox: None }))
     }
 }
 
@@ -315,9 +336,7 @@ impl EventService for Service {
 #[tonic::async_trait]
 impl ClusterService for Service {
     async fn list_members(&self, _: Request<v1::ListMembersRequest>) -> Answered<v1::ListMembersResponse> {
-        let revision = self.script.lock().unwrap().revision;
-        let header = v1::ResponseHeader { node: "fake".into(), revision, linearizable: true };
-        Ok(Response::new(v1::ListMembersResponse { header: Some(header), members: Vec::new() }))
+        unused()
     }
 
     async fn transfer_leadership(

@@ -1,6 +1,7 @@
 //! The client against in-process servers that fail on command.
 
 mod creating;
+mod credentials;
 mod exec;
 mod failover;
 mod fake;

@@ -1,0 +1,172 @@
+//! Classifies a failed attempt: whether another attempt may succeed, and on which server.
+
+use std::collections::HashMap;
+use std::error::Error;
+use std::time::Duration;
+
+use sandkeeper_transport::tls::TlsFailure;
+use tonic::{Code, ConnectError, Status, TimeoutExpired};
+use tonic_types::{ErrorDetails, StatusExt};
+
+use crate::error::{ClientError, NO_RESPONSE, Refusal, ServerFailure, ServerFailureKind, code_name, seconds};
+
+/// The reason of a server that has no session with the agent.
+pub(crate) const AGENT_NOT_CONNECTED: &str = "AGENT_NOT_CONNECTED";
+/// The reason that this client reports for a server that ignored a field of the request.
+pub(crate) const UPGRADE_REQUIRED: &str = "UPGRADE_REQUIRED";
+/// Reasons that apply to one server only.
+const ELSEWHERE: [&str; 4] = [AGENT_NOT_CONNECTED, "TOO_MANY_TUNNELS", "NODE_DISK_LOW", UPGRADE_REQUIRED];
+/// Reasons of a server that has too many streams. Another server may have fewer.
+const FULL: [&str; 2] = ["TOO_MANY_STREAMS", "TOO_MANY_WATCHERS"];
+
+/// A refusal with a longer retry delay is returned to the caller instead of being retried.
+pub(crate) const MAX_RETRY_DELAY: Duration = Duration::from_secs(10);
+
+/// The outcome of a failed attempt on one server.
+pub(crate) enum Failure {
+    /// A final refusal.
+    Refused(ClientError),
+    /// A refusal that applies only to this server. It is final unless another server does better.
+    Elsewhere(ClientError),
+    /// The server failed, possibly partway. Treated as [`Self::Elsewhere`] if the call can be retried.
+    Faulty(ClientError),
+    /// The TLS settings of the client and this server do not match, so the request was not processed.
+    Tls(Box<Refusal>),
+    /// Another server, or a later attempt, may succeed.
+    Transient {
+        failure: ServerFailure,
+        /// The retry delay that the server suggested.
+        retry_after: Option<Duration>,
+    },
+}
+
+impl Failure {
+    /// Whether the server may have received the request.
+    pub(crate) fn reached_server(&self) -> bool {
+        match self {
+            Self::Tls(_) => false,
+            Self::Transient { failure, .. } => failure.kind != ServerFailureKind::NotConnected,
+            Self::Refused(_) | Self::Elsewhere(_) | Self::Faulty(_) => true,
+        }
+    }
+
+    pub(crate) fn timed_out(server: &str, after: Duration) -> Self {
+        let message = format!("{NO_RESPONSE} within {}", seconds(&after));
+        Self::transient(server, ServerFailureKind::TimedOut, message)
+    }
+
+    pub(crate) fn transient(server: &str, kind: ServerFailureKind, message: String) -> Self {
+        Self::Transient {
+            failure: ServerFailure { server: server.to_owned(), kind, message },
+            retry_after: None,
+        }
+    }
+
+    /// Classifies a status as a refusal or a transient failure.
+    pub(crate) fn of(server: &str, status: &Status) -> Self {
+        if let Some(failure) = TlsFailure::find(status) {
+            return Self::Tls(Box::new(tls_refusal(server, &failure)));
+        }
+        // Only local errors have a source. A status from a server has none.
+        if let Some(source) = status.source() {
+            if find::<ConnectError>(source).is_some() {
+                return Self::transient(server, ServerFailureKind::NotConnected, deepest(source));
+            }
+            if find::<TimeoutExpired>(source).is_some() {
+                return Self::transient(
+                    server,
+                    ServerFailureKind::TimedOut,
+                    format!("{NO_RESPONSE} in time"),
+                );
+            }
+            return Self::transient(server, ServerFailureKind::Unavailable, deepest(source));
+        }
+        let message = if status.message().is_empty() { code_name(status.code()) } else { status.message() };
+        let reason = reason(status).unwrap_or_default();
+        if ELSEWHERE.contains(&reason.as_str()) {
+            return Self::Elsewhere(ClientError::refused(server, status));
+        }
+        match status.code() {
+            // Ignore the retry delay: it is meant for clients with one server, and another server may respond at once.
+            // Cancelled means that the server is stopping, because this client never cancels a call that it is waiting
+            // for.
+            Code::Unavailable | Code::Cancelled => {
+                Self::transient(server, ServerFailureKind::Unavailable, message.to_owned())
+            }
+            // A fault of this server's disk, not a decision of the cluster.
+            Code::Internal if reason == "FAULT" => Self::Faulty(ClientError::refused(server, status)),
+            // The server enforced this client's deadline first.
+            Code::DeadlineExceeded => {
+                Self::transient(server, ServerFailureKind::TimedOut, message.to_owned())
+            }
+            Code::ResourceExhausted if FULL.contains(&reason.as_str()) => {
+                Self::transient(server, ServerFailureKind::Unavailable, message.to_owned())
+            }
+            // A full queue suggests a short retry delay. A lack of capacity or disk space does not.
+            Code::ResourceExhausted => {
+                match status.get_details_retry_info().and_then(|info| info.retry_delay) {
+                    Some(delay) if delay <= MAX_RETRY_DELAY => Self::Transient {
+                        failure: ServerFailure {
+                            server: server.to_owned(),
+                            kind: ServerFailureKind::Unavailable,
+                            message: message.to_owned(),
+                        },
+                        retry_after: Some(delay),
+                    },
+                    _ => Self::Refused(ClientError::refused(server, status)),
+                }
+            }
+            _ => Self::Refused(ClientError::refused(server, status)),
+        }
+    }
+}
+
+/// Whether a RESOURCE_EXHAUSTED error is permanent, or says when to retry.
+pub(crate) fn is_limit(status: &Status) -> bool {
+    matches!(reason(status).as_deref(), Some("REQUEST_TOO_LARGE" | "QUOTA_EXCEEDED" | "RATE_LIMITED"))
+}
+
+/// The status for a response which shows that the server ignored a field of the request.
+pub(crate) fn upgrade_required(message: &str) -> Status {
+    let details = ErrorDetails::with_error_info(UPGRADE_REQUIRED, "sandkeeper", HashMap::new());
+    Status::with_error_details(Code::Unimplemented, message, details)
+}
+
+fn tls_refusal(server: &str, failure: &TlsFailure) -> Refusal {
+    let (reason, remedy) = match failure {
+        TlsFailure::TlsRequired => ("TLS_REQUIRED", "connect with the cluster's CA certificate"),
+        TlsFailure::NoTls => ("TLS_NOT_SUPPORTED", "give the server a certificate, or connect without TLS"),
+        TlsFailure::UntrustedCa => ("TLS_UNTRUSTED_CA", "use the CA certificate of this cluster"),
+        TlsFailure::CertificateRejected(_) => {
+            ("TLS_CERTIFICATE_REJECTED", "use another certificate, or a token")
+        }
+        _ => ("TLS_BAD_SERVER_CERTIFICATE", "check the address and the server's certificate"),
+    };
+    let message = format!("cannot connect to {server}: {failure}; {remedy}");
+    let details = ErrorDetails::with_error_info(reason, "sandkeeper", HashMap::new());
+    Refusal::new(server, &Status::with_error_details(Code::Unauthenticated, message, details))
+}
+
+fn reason(status: &Status) -> Option<String> {
+    status.get_details_error_info().map(|info| info.reason)
+}
+
+fn find<'a, E: Error + 'static>(error: &'a (dyn Error + 'static)) -> Option<&'a E> {
+    let mut next = Some(error);
+    while let Some(error) = next {
+        if let Some(found) = error.downcast_ref::<E>() {
+            return Some(found);
+        }
+        next = error.source();
+    }
+    None
+}
+
+/// The innermost error has the cause ("Connection refused"); the outer ones say only "transport error".
+fn deepest(error: &(dyn Error + 'static)) -> String {
+    let mut last = error;
+    while let Some(source) = last.source() {
+        last = source;
+    }
+    last.to_string()
+}

@@ -1,0 +1,63 @@
+//! The metadata that identifies the caller in every request.
+
+use tonic::metadata::AsciiMetadataValue;
+use tonic::service::Interceptor;
+use tonic::service::interceptor::InterceptedService;
+use tonic::transport::Channel;
+use tonic::{Request, Status};
+
+use crate::error::ConfigError;
+
+/// A channel that adds [`Metadata`] to each request. The stubs accept nothing else, so no call can omit it.
+pub(crate) type Transport = InterceptedService<Channel, Metadata>;
+
+/// A bearer token, and whom a gateway acts for.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Metadata {
+    /// Marked sensitive, which hides it from `Debug` and keeps it out of HTTP/2 header compression.
+    authorization: Option<AsciiMetadataValue>,
+    /// The namespace and the actor.
+    acting: Option<(AsciiMetadataValue, AsciiMetadataValue)>,
+}
+
+impl Metadata {
+    /// Replaces the token. Whitespace around it, such as the last line break of a file, is ignored.
+    pub(crate) fn with_token(&self, token: &str) -> Result<Self, ConfigError> {
+        let token = token.trim();
+        if token.is_empty() || !token.bytes().all(|byte| byte.is_ascii_graphic()) {
+            return Err(ConfigError::BadToken);
+        }
+        let mut value: AsciiMetadataValue =
+            format!("Bearer {token}").parse().map_err(|_| ConfigError::BadToken)?;
+        value.set_sensitive(true);
+        Ok(Self { authorization: Some(value), acting: self.acting.clone() })
+    }
+
+    /// Replaces whom the caller acts for.
+    pub(crate) fn acting_for(&self, namespace: &str, actor: &str) -> Result<Self, ConfigError> {
+        let value = |field, text: &str| {
+            let is_valid = !text.is_empty() && text.bytes().all(|byte| matches!(byte, b' '..=b'~'));
+            text.parse().ok().filter(|_| is_valid).ok_or(ConfigError::BadActing { field })
+        };
+        let acting = Some((value("namespace", namespace)?, value("actor", actor)?));
+        Ok(Self { authorization: self.authorization.clone(), acting })
+    }
+
+    pub(crate) fn attach(&self, channel: Channel) -> Transport {
+        InterceptedService::new(channel, self.clone())
+    }
+}
+
+impl Interceptor for Metadata {
+    fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
+        let metadata = request.metadata_mut();
+        if let Some(authorization) = &self.authorization {
+            metadata.insert("authorization", authorization.clone());
+        }
+        if let Some((namespace, actor)) = &self.acting {
+            metadata.insert("sandkeeper-acting-namespace", namespace.clone());
+            metadata.insert("sandkeeper-actor", actor.clone());
+        }
+        Ok(request)
+    }
+}
