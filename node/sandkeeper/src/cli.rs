@@ -7,6 +7,7 @@ use clap::{CommandFactory, Parser, Subcommand};
 
 use crate::cmd;
 use crate::context::Globals;
+use crate::credentials::Credentials;
 
 /// A control plane for sandboxes: control nodes replicate state with Raft, and agents run the workloads.
 #[derive(Debug, Parser)]
@@ -22,7 +23,8 @@ pub struct Cli {
     pub command: Command,
 }
 
-/// Global options that a subcommand ignores, and hides from its help.
+/// Global options that a subcommand ignores, and hides from its help. One that ignores `deadline` is not a client, and
+/// also ignores the client's credentials.
 const IGNORED_GLOBALS: [(&str, &[&str]); 6] = [
     ("dev", &["servers", "namespace", "output", "consistency", "deadline"]),
     ("server", &["servers", "namespace", "output", "consistency", "deadline"]),
@@ -48,6 +50,8 @@ pub fn command() -> clap::Command {
     let mut root = Cli::command();
     let globals: Vec<_> = root.get_arguments().filter(|arg| arg.is_global_set()).cloned().collect();
     for (name, ignored) in IGNORED_GLOBALS {
+        let credentials: &[&str] = if ignored.contains(&"deadline") { &Credentials::OPTIONS } else { &[] };
+        let ignored = [ignored, credentials].concat();
         let hidden = globals.iter().filter(|arg| ignored.contains(&arg.get_id().as_str()));
         // A subcommand's own copy of a global option overrides the inherited one.
         let hidden: Vec<_> = hidden.map(|arg| arg.clone().hide(true)).collect();
@@ -110,6 +114,11 @@ pub enum Command {
     Agents(cmd::agents::AgentsArgs),
     Capacity(cmd::capacity::CapacityArgs),
     Cluster(cmd::cluster::ClusterArgs),
+    #[command(alias = "tokens")]
+    Token(cmd::token::TokenArgs),
+    Whoami(cmd::whoami::WhoAmIArgs),
+    #[command(alias = "quotas")]
+    Quota(cmd::quota::QuotaArgs),
     Inspect(cmd::inspect::InspectArgs),
     Bench(cmd::bench::BenchArgs),
     Completion(cmd::completion::CompletionArgs),

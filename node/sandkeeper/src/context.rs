@@ -1,12 +1,15 @@
 //! Global options, and the context that commands build from them.
 
+use std::sync::{Once, OnceLock};
 use std::time::Duration;
 
-use clap::{Args, ValueEnum};
-use sandkeeper_client::{Client, DEFAULT_DEADLINE, v1};
+use clap::parser::ValueSource;
+use clap::{ArgMatches, Args, ValueEnum};
+use sandkeeper_client::{Client, Code, DEFAULT_DEADLINE, v1};
 
+use crate::credentials::Credentials;
 use crate::error::CliError;
-use crate::output::{Format, Output};
+use crate::output::{Format, Output, note};
 use crate::parse;
 
 /// The default API address of a local control node.
@@ -28,9 +31,12 @@ pub struct Globals {
         hide_env_values = true
     )]
     pub servers: Vec<String>,
-    /// Namespace of the named sandboxes and volumes [default: default]
+    /// Namespace of the named sandboxes and volumes [default: the namespace of your credentials, or default]
     #[arg(short, long, global = true, env = "SANDKEEPER_NAMESPACE", hide_env_values = true)]
     pub namespace: Option<String>,
+    /// Whether `namespace` comes from the command line, not from the environment.
+    #[arg(skip)]
+    pub namespace_is_flag: bool,
     /// Output format: table, json or yaml. JSON and YAML have the API's fields in canonical protobuf form
     #[arg(
         short,
@@ -48,6 +54,8 @@ pub struct Globals {
     /// Timeout for the whole command, including retries [default: 10s; longer for commands that wait]
     #[arg(long, global = true, value_name = "DURATION", value_parser = parse::duration)]
     pub deadline: Option<Duration>,
+    #[command(flatten)]
+    pub credentials: Credentials,
 }
 
 /// Read consistency.
@@ -67,13 +75,60 @@ pub struct Context {
     /// Prints results.
     pub output: Output,
     globals: Globals,
+    /// The namespace that the credentials are limited to. See [`Self::identify`].
+    own_namespace: OnceLock<String>,
 }
 
 impl Context {
     /// Must be called inside a tokio runtime.
     pub fn new(globals: Globals) -> Result<Self, CliError> {
-        let client = client(globals.servers(), globals.deadline.unwrap_or(DEFAULT_DEADLINE))?;
-        Ok(Self { client, output: Output::new(globals.output), globals })
+        let builder = Client::builder().servers(globals.servers()).unreachable_after(UNREACHABLE_AFTER);
+        let builder = builder.deadline(globals.deadline.unwrap_or(DEFAULT_DEADLINE));
+        let client = globals.credentials.apply(builder)?.build()?;
+        let context =
+            Self { client, output: Output::new(globals.output), globals, own_namespace: OnceLock::new() };
+        context.warn_of_plain_token(context.client.servers());
+        Ok(context)
+    }
+
+    /// Asks the cluster whether the credentials are limited to a namespace, which then is the default one. Without
+    /// credentials, this makes no call.
+    pub async fn identify(&self) -> Result<(), CliError> {
+        if !self.globals.credentials.authenticates() {
+            return Ok(());
+        }
+        match self.client.who_am_i().await {
+            Ok(me) if me.namespace.is_empty() => {}
+            Ok(me) => _ = self.own_namespace.set(me.namespace),
+            // A node of an earlier release ignores credentials.
+            Err(error) if error.code() == Some(Code::Unimplemented) => {}
+            Err(error) => return Err(error.into()),
+        }
+        Ok(())
+    }
+
+    /// Whether [`Self::identify`] found that the credentials are limited to a namespace. Such a caller cannot read
+    /// agents or members.
+    pub fn is_confined(&self) -> bool {
+        self.own_namespace.get().is_some()
+    }
+
+    /// Warns, once, if calls to one of these addresses send the token over the network in plain text.
+    pub fn warn_of_plain_token<'a>(&self, mut addresses: impl Iterator<Item = &'a str>) {
+        static WARNED: Once = Once::new();
+        if let Some(address) = addresses.find(|address| self.globals.credentials.exposes_token(address)) {
+            WARNED.call_once(|| {
+                note(format!(
+                    "warning: the token is sent to {address} without TLS, so others on the network can read it; set \
+                     --ca-file or SANDKEEPER_CA_FILE"
+                ));
+            });
+        }
+    }
+
+    /// The global options.
+    pub fn globals(&self) -> &Globals {
+        &self.globals
     }
 
     /// A client for a slow operation. `deadline` applies unless the user set `--deadline`.
@@ -91,9 +146,11 @@ impl Context {
         self.client.with_deadline(DEFAULT_DEADLINE)
     }
 
-    /// The namespace of named sandboxes.
+    /// The namespace of named sandboxes: `--namespace`, or that of the credentials, or `default`.
     pub fn namespace(&self) -> String {
-        self.chosen_namespace().unwrap_or_else(|| "default".to_owned())
+        self.chosen_namespace()
+            .or_else(|| self.own_namespace.get().cloned())
+            .unwrap_or_else(|| "default".to_owned())
     }
 
     /// The value of `--namespace`, if set. An empty value counts as unset: the API reads it as all namespaces, and a
@@ -112,13 +169,19 @@ impl Context {
         self.globals.read()
     }
 
-    /// A client for other addresses, with the same deadline.
+    /// A client for other addresses, with the same deadline and credentials.
     pub fn client_of(&self, servers: Vec<String>) -> Result<Client, CliError> {
-        client(servers, self.client.deadline())
+        Ok(self.client.to_builder().servers(servers).build()?)
     }
 }
 
 impl Globals {
+    /// Applies the rules that depend on whether a value comes from a flag or from the environment.
+    pub fn note_sources(&mut self, matches: &ArgMatches) {
+        self.namespace_is_flag = matches.value_source("namespace") == Some(ValueSource::CommandLine);
+        self.credentials.prefer_flags(matches);
+    }
+
     /// The value of `--servers` without blanks and empty entries, or the default. The client checks the addresses.
     pub fn servers(&self) -> Vec<String> {
         if self.servers.is_empty() {
@@ -135,9 +198,4 @@ impl Globals {
         };
         v1::ReadOptions { consistency: consistency.into(), min_revision: 0 }
     }
-}
-
-fn client(servers: Vec<String>, deadline: Duration) -> Result<Client, CliError> {
-    let builder = Client::builder().servers(servers).deadline(deadline);
-    Ok(builder.unreachable_after(UNREACHABLE_AFTER).build()?)
 }

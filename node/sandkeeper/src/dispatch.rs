@@ -6,10 +6,11 @@ use clap::{CommandFactory, FromArgMatches};
 use tokio::runtime::{Builder, Runtime};
 
 use crate::cli::{self, Cli, Command};
-use crate::cmd::version_check::explain_unimplemented;
+use crate::cmd::version_check::{explain_no_access_service, explain_unimplemented};
 use crate::cmd::{
     agent, agents, attach, bench, capacity, cluster, completion, cp, create, dev, exec, explain, fork, get,
-    history, inspect, list, logs, reset, run, server, start, stop, terminate, update, volume, wait, watch,
+    history, inspect, list, logs, quota, reset, run, server, start, stop, terminate, token, update, volume,
+    wait, watch, whoami,
 };
 use crate::context::{Context, Globals};
 use crate::error::CliError;
@@ -28,7 +29,8 @@ pub fn run() -> ExitCode {
         std::process::exit(error.exit_code())
     });
     // clap has already validated the command line.
-    let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+    let mut cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+    cli.globals.note_sources(&matches);
     let code = match dispatch(cli) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => output::report(&error),
@@ -73,6 +75,17 @@ fn run_client_command(globals: Globals, command: Command) -> Result<(), CliError
     let runtime = Builder::new_current_thread().enable_all().build()?;
     let ended = runtime.block_on(async {
         let context = Context::new(globals)?;
+        // These need no default namespace, except `exec`, which identifies the caller itself to set its exit code.
+        if !matches!(
+            command,
+            Command::Exec(_)
+                | Command::Cluster(_)
+                | Command::Capacity(_)
+                | Command::Token(_)
+                | Command::Whoami(_)
+        ) {
+            context.identify().await?;
+        }
         match command {
             Command::Create(args) => create::run(args, &context).await,
             Command::Run(args) => run::run(args, &context).await,
@@ -102,6 +115,15 @@ fn run_client_command(globals: Globals, command: Command) -> Result<(), CliError
             Command::Agents(args) => agents::run(args, &context).await,
             Command::Capacity(args) => capacity::run(&args, &context).await,
             Command::Cluster(args) => cluster::run(args, &context).await,
+            Command::Token(args) => {
+                token::run(args, &context).await.map_err(|error| explain_no_access_service("token", error))
+            }
+            Command::Whoami(_) => {
+                whoami::run(&context).await.map_err(|error| explain_no_access_service("whoami", error))
+            }
+            Command::Quota(args) => {
+                quota::run(args, &context).await.map_err(|error| explain_no_access_service("quota", error))
+            }
             Command::Completion(_)
             | Command::Server(_)
             | Command::Agent(_)

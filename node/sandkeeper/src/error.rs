@@ -92,12 +92,28 @@ fn advice(error: &ClientError) -> Option<&'static str> {
             "The change may still take effect. Check before you retry, or retry with the same --request-id. Raise \
              --deadline to wait longer.",
         ),
+        ClientError::Config(ConfigError::BadToken) => {
+            Some("Check --token (SANDKEEPER_TOKEN) or --token-file (SANDKEEPER_TOKEN_FILE).")
+        }
+        ClientError::Config(ConfigError::BadTls { .. }) => Some(
+            "Check --ca-file, --cert-file and --key-file, or SANDKEEPER_CA_FILE, SANDKEEPER_CERT_FILE and \
+             SANDKEEPER_KEY_FILE.",
+        ),
         ClientError::Config(_) => {
             Some("Set the control node addresses with --servers HOST:PORT,… or SANDKEEPER_SERVERS.")
         }
         ClientError::Refused(refusal) => match refusal.code {
+            Code::Unauthenticated => Some(authentication_advice(refusal)),
+            Code::PermissionDenied => Some(
+                "Run `sandkeeper whoami` to see your role, namespace and grants. An admin can create another token.",
+            ),
+            Code::ResourceExhausted if refusal.reason.as_deref() == Some("QUOTA_EXCEEDED") => Some(
+                "Check the usage with `sandkeeper quota get`. Remove sandboxes or volumes, or ask an admin to raise the \
+                 quota.",
+            ),
             Code::NotFound => Some(match refusal.reason.as_deref() {
                 Some("MEMBER_NOT_FOUND") => "List the control nodes with `sandkeeper cluster members`.",
+                Some("TOKEN_NOT_FOUND") => "List the tokens with `sandkeeper token list`.",
                 Some("AGENT_NOT_FOUND") => "List the agents with `sandkeeper agents list`.",
                 Some("VOLUME_NOT_FOUND") => {
                     "List the volumes with `sandkeeper volume list -A`, or create one with `sandkeeper volume create`."
@@ -135,6 +151,24 @@ fn advice(error: &ClientError) -> Option<&'static str> {
             ),
             _ => None,
         },
+    }
+}
+
+fn authentication_advice(refusal: &Refusal) -> &'static str {
+    match refusal.reason.as_deref() {
+        Some("TLS_REQUIRED") => {
+            "Set SANDKEEPER_CA_FILE (--ca-file) to the cluster's ca.crt, and SANDKEEPER_TOKEN (--token) to your token."
+        }
+        Some("TLS_UNTRUSTED_CA" | "TLS_BAD_SERVER_CERTIFICATE") => {
+            "Set SANDKEEPER_CA_FILE (--ca-file) to the ca.crt of the cluster at this address."
+        }
+        Some("TLS_NOT_SUPPORTED") => {
+            "Start the control node with --tls-dir, or unset SANDKEEPER_CA_FILE, SANDKEEPER_CERT_FILE and SANDKEEPER_TLS."
+        }
+        _ => {
+            "Set SANDKEEPER_TOKEN (--token) or SANDKEEPER_TOKEN_FILE to a valid token, or SANDKEEPER_CERT_FILE and \
+             SANDKEEPER_KEY_FILE to a valid certificate. An admin creates tokens with `sandkeeper token create`."
+        }
     }
 }
 

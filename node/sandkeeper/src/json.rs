@@ -38,6 +38,7 @@ named!(
     ConfirmRestoreResponse,
     CordonAgentResponse,
     CreateSandboxResponse,
+    CreateTokenResponse,
     CreateVolumeResponse,
     CreateVolumeSnapshotResponse,
     DeleteVolumeResponse,
@@ -47,6 +48,7 @@ named!(
     ExplainSandboxResponse,
     GetAgentResponse,
     GetCapacityResponse,
+    GetQuotaResponse,
     GetSandboxResponse,
     GetStatusResponse,
     GetVolumeResponse,
@@ -54,6 +56,7 @@ named!(
     ListEventsResponse,
     ListMembersResponse,
     ListSandboxesResponse,
+    ListTokensResponse,
     ListUnknownResponse,
     ListVolumeSnapshotsResponse,
     ListVolumesResponse,
@@ -62,6 +65,9 @@ named!(
     RemoveMemberResponse,
     ResetSandboxResponse,
     ResizeVolumeResponse,
+    RevokeTokenResponse,
+    SecureClusterResponse,
+    SetQuotaResponse,
     StreamedAnswer,
     TerminateSandboxResponse,
     TransferLeadershipResponse,
@@ -71,6 +77,7 @@ named!(
     VerifyResponse,
     VolumeSnapshot,
     WaitSandboxResponse,
+    WhoAmIResponse,
 );
 
 /// The descriptor of the message with this full name.

@@ -5,6 +5,7 @@
 mod cli;
 mod cmd;
 mod context;
+mod credentials;
 mod dispatch;
 mod document;
 mod error;

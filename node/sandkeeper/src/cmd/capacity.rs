@@ -86,6 +86,7 @@ type Responses = Vec<NodeResponse<v1::GetCapacityResponse>>;
 
 async fn every_node(context: &Context) -> Result<(), CliError> {
     let survey = Survey::take(context).await?;
+    survey.require_members(context).await?;
     let answers = at_one_revision(&survey, context).await;
     let comparison = compare(&answers);
     let failed = survey.nodes.iter().zip(&answers).filter_map(|(node, answer)| {

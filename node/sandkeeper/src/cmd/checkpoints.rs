@@ -4,7 +4,7 @@ use std::fmt;
 use std::time::Duration;
 
 use futures::future::try_join_all;
-use sandkeeper_client::{Client, ClientError, DEFAULT_UPLOAD_DEADLINE, v1};
+use sandkeeper_client::{ClientError, DEFAULT_UPLOAD_DEADLINE, v1};
 use tokio::time::{Instant, sleep};
 
 use super::transfers;
@@ -82,7 +82,7 @@ pub async fn wait(
             let keeps_failing = healthy_at.elapsed() >= FAILING_FOR || timed_out.is_some();
             let mut blocked = Vec::new();
             for volume in &left {
-                let obstacle = obstacle(volume, is_lost(&client, &volume.agent_id).await?, keeps_failing);
+                let obstacle = obstacle(volume, is_lost(context, &volume.agent_id).await?, keeps_failing);
                 blocked.extend(obstacle.or(timed_out.clone()).map(|obstacle| (volume.clone(), obstacle)));
             }
             if blocked.len() == left.len() {
@@ -94,9 +94,12 @@ pub async fn wait(
     transfers::of_volumes(&label(volumes), &client, volumes, poll).await
 }
 
-/// Whether the agent is LOST. An agent that was removed is not.
-pub async fn is_lost(client: &Client, agent_id: &str) -> Result<bool, ClientError> {
-    match client.get_agent(agent_id, v1::ReadOptions::default()).await {
+/// Whether the agent is LOST. An agent that was removed is not, and a caller with a namespace cannot tell.
+pub async fn is_lost(context: &Context, agent_id: &str) -> Result<bool, ClientError> {
+    if context.is_confined() {
+        return Ok(false);
+    }
+    match context.default_client().get_agent(agent_id, v1::ReadOptions::default()).await {
         Ok(found) => Ok(found.agent.is_some_and(|agent| agent.status() == v1::AgentStatus::Lost)),
         Err(ClientError::Refused(_)) => Ok(false),
         Err(error) => Err(error),

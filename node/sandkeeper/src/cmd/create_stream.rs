@@ -34,7 +34,7 @@ pub async fn run(file: &Path, context: &Context) -> Result<(), CliError> {
     // Read on a detached thread, because standard input may never end.
     std::thread::spawn(move || read_lines(input, &from, &lines));
     // Fail early if there is no leader: the stream itself has a very long deadline.
-    context.client.list_members(v1::ReadOptions::default()).await?;
+    context.client.revision().await?;
     // Any of the creates may be STRONG or wait for capacity.
     let client = context.client_with_deadline(STRONG_DEADLINE + DEFAULT_CAPACITY_TIMEOUT);
     let (sender, mut answers) = client.create_stream(&context.namespace()).split();

@@ -190,6 +190,7 @@ mod tests {
             because(at(70_000, EventType::SandboxTerminating, 0), "terminated by the caller"),
             because(at(71_000, EventType::SandboxRemoved, 0), "terminated by the caller"),
             at(80_000, EventType::AgentLost, 0),
+            because(at(90_000, EventType::QuotaSet, 0), "10 sandboxes"),
         ];
         let mut describer = EventDescriber::default();
         let story: Vec<_> = events.iter().map(|event| describer.describe(event)).collect();
@@ -209,6 +210,7 @@ mod tests {
         terminating
         removed
         a1 lost
+        quota set: 10 sandboxes
         ");
     }
 }

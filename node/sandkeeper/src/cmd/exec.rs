@@ -89,6 +89,7 @@ fn own_code(error: &CliError) -> u8 {
 }
 
 async fn exec(args: ExecArgs, context: &Context) -> Result<i32, CliError> {
+    context.identify().await?;
     let terminal = if args.tty { terminal::size() } else { None };
     if args.tty && terminal.is_none() {
         note("Standard input is not a terminal, so no terminal is allocated for the command.");

@@ -135,7 +135,7 @@ async fn until_stopped(
     let mut sandbox = ended.sandbox.clone().unwrap_or_default();
     let timeout = context.chosen_deadline().unwrap_or(selection.shutdown_timeout(&sandbox));
     let began = Instant::now();
-    while sandbox.phase() == v1::Phase::Stopping && !checkpoints::is_lost(&client, &sandbox.agent_id).await? {
+    while sandbox.phase() == v1::Phase::Stopping && !checkpoints::is_lost(context, &sandbox.agent_id).await? {
         if began.elapsed() >= timeout {
             return Err(CliError::Failed(anyhow!(
                 "{} is still STOPPING after {}; run `sandkeeper explain --id {}` for the reason, or raise --deadline",

@@ -12,6 +12,8 @@ use crate::error::CliError;
 const RUNTIME_CLASSES: u64 = 4;
 /// The first cluster version in which every node knows volumes, stop, start and changes of the environment.
 const VOLUMES: u64 = 5;
+/// The first cluster version with tokens, quotas and secured clusters.
+const SECURITY: u64 = 7;
 /// The pause before asking again after a node that lags behind has responded.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
@@ -65,13 +67,13 @@ impl VersionCheck {
 
     /// The cluster version. A result below `wanted` is never stale.
     async fn current(&self, wanted: u64) -> Result<u64, CliError> {
-        let read = self.client.list_members(v1::ReadOptions::default()).await?.header.unwrap_or_default();
+        let revision = self.client.revision().await?;
         let began = Instant::now();
         loop {
             // After a failover or through a balancer, another node responds, which may lag behind the read.
             let status = self.client.status().await?;
             let header = status.header.unwrap_or_default();
-            if status.cluster_version >= wanted || header.revision >= read.revision {
+            if status.cluster_version >= wanted || header.revision >= revision {
                 return Ok(status.cluster_version);
             }
             if began.elapsed() >= self.client.deadline() {
@@ -87,10 +89,19 @@ impl VersionCheck {
 
 /// Replaces the bare UNIMPLEMENTED of a node that predates `command`.
 pub fn explain_unimplemented(command: &str, error: CliError) -> CliError {
+    explain(command, VOLUMES, error)
+}
+
+/// Like [`explain_unimplemented`], for a command that calls `AccessService`.
+pub fn explain_no_access_service(command: &str, error: CliError) -> CliError {
+    explain(command, SECURITY, error)
+}
+
+fn explain(command: &str, version: u64, error: CliError) -> CliError {
     match error {
         CliError::Client(ClientError::Refused(refusal)) if refusal.code == Code::Unimplemented => {
             CliError::Failed(anyhow!(
-                "the server at {} does not support `sandkeeper {command}`, which needs cluster version {VOLUMES}; \
+                "the server at {} does not support `sandkeeper {command}`, which needs cluster version {version}; \
                  upgrade every control node, and check that this is an API port (--listen-api)",
                 refusal.server
             ))

@@ -110,7 +110,7 @@ fn event_type(text: &str) -> Result<v1::EventType, String> {
 }
 
 fn kinds() -> String {
-    let all = (1..=64).filter_map(|number| v1::EventType::try_from(number).ok());
+    let all = (1..=127).filter_map(|number| v1::EventType::try_from(number).ok());
     let name = |kind: v1::EventType| {
         kind.as_str_name().trim_start_matches("EVENT_TYPE_").to_lowercase().replace('_', "-")
     };

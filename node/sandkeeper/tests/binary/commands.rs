@@ -128,6 +128,32 @@ fn help_and_version_are_results() {
 }
 
 #[test]
+fn a_token_appears_in_neither_help_nor_errors() {
+    const SECRET: &str = "skt_not-a-real-secret";
+    for (args, expected) in [
+        (&["--help"][..], 0),
+        (&["list", "--help"], 0),
+        (&["list", "--token", &format!("{SECRET} x")], 2),
+        (&["list", "--token", SECRET, "--token-file", "/dev/null"], 2),
+        (&["list", "--token-file", SECRET], 2),
+        (&["list", "--token-file", "/dev/null"], 2),
+        (&["list", "--ca-file", "/dev/null"], 2),
+        (&["list", "--cert-file", "/dev/null"], 2),
+        (&["token", "revoke", SECRET], 2),
+        (&["cluster", "secure", "--keep-token", SECRET], 2),
+    ] {
+        // None of these connects. The address is reserved, so that a regression cannot reach another process.
+        let ports = Ports::take(1);
+        let mut command = command(args);
+        command.env("SANDKEEPER_TOKEN", SECRET).env("SANDKEEPER_SERVERS", &ports.addresses()[0]);
+        let output = command.output().expect("the binary can be run");
+        let printed = text(&output.stdout) + &text(&output.stderr);
+        assert_eq!(code(&output), expected, "{args:?}: {printed}");
+        assert!(!printed.contains(SECRET), "{args:?}: {printed}");
+    }
+}
+
+#[test]
 fn wrong_usage_is_2() {
     for args in [
         &["frobnicate"][..],

@@ -3,10 +3,11 @@
 //! A node's status names the last leader that it knew, which may be gone. Only a linearizable read proves that a
 //! majority follows a leader.
 
+use futures::future::join_all;
 use sandkeeper_client::{Client, v1};
 
 use crate::cmd::nodes::problem::{Kind, Problem};
-use crate::cmd::nodes::{self, NodeResponse, Survey};
+use crate::cmd::nodes::{self, NodeResponse, Responder, Survey};
 use crate::human;
 
 /// One node's status.
@@ -29,19 +30,14 @@ impl Health {
         let read = async |client: &Client| client.list_members(v1::ReadOptions::default()).await;
         let reads = if has_cluster { nodes::ask(&reached, timeout, read).await } else { Vec::new() };
         // The reads may have waited for an election, which the first statuses do not show.
-        let statuses = nodes::ask(&reached, timeout, async |client: &Client| client.status().await).await;
-        for (node, newer) in reached.iter_mut().zip(statuses) {
+        let latest = nodes::ask(&reached, timeout, async |client: &Client| client.status().await).await;
+        for (node, newer) in reached.iter_mut().zip(latest) {
             if let (Ok(node), Ok(status)) = (&mut node.result, newer.result) {
                 node.status = status;
             }
         }
-        let nodes = reached.into_iter().map(|NodeResponse { server, name, result }| Status {
-            server,
-            name,
-            result: result.map(|node| node.status),
-        });
         let reads: Vec<_> = reads.into_iter().map(|read| read.result.map(drop)).collect();
-        let mut health = Self::judge(nodes.collect(), &reads);
+        let mut health = Self::judge(statuses(reached), &reads);
         if has_cluster && !health.has_quorum {
             let responded = health.nodes.iter().filter(|node| node.result.is_ok()).count();
             let message = format!(
@@ -55,6 +51,20 @@ impl Health {
         health.problems.append(&mut problems);
         health.problems.sort_by_key(|problem| problem.kind);
         health
+    }
+
+    /// Like [`Self::check`], for a caller that sees only the nodes in `--servers`, and no members or leader.
+    pub async fn check_reduced(survey: Survey) -> Self {
+        let Survey { nodes, mut problems, timeout, .. } = survey;
+        problems.retain(|problem| problem.kind != Kind::NoCluster);
+        let reads = nodes.iter().flat_map(|node| &node.result).map(|node| node.client.revision());
+        let has_quorum = join_all(reads).await.iter().any(Result::is_ok);
+        if !has_quorum {
+            let message =
+                format!("no node in --servers could reach a majority within {}.", human::duration(timeout));
+            problems.insert(0, Problem::of_cluster(Kind::NoQuorum, message));
+        }
+        Self { nodes: statuses(nodes), has_quorum, leader: String::new(), problems }
     }
 
     /// `reads` has the outcome of each node's linearizable read.
@@ -79,6 +89,15 @@ impl Health {
         }
         Self { nodes, has_quorum, leader, problems }
     }
+}
+
+fn statuses(nodes: Vec<NodeResponse<Responder>>) -> Vec<Status> {
+    let status = |NodeResponse { server, name, result }: NodeResponse<Responder>| Status {
+        server,
+        name,
+        result: result.map(|node| node.status),
+    };
+    nodes.into_iter().map(status).collect()
 }
 
 /// Removes a node's claim about a leader that no majority confirmed.

@@ -1,6 +1,7 @@
 //! `sandkeeper cluster`.
 
 mod health;
+mod security;
 mod status;
 mod verify;
 
@@ -11,6 +12,7 @@ use clap::{Args, Subcommand};
 use sandkeeper_client::v1;
 
 use super::backup;
+use super::version_check::explain_no_access_service;
 use crate::context::Context;
 use crate::error::CliError;
 use crate::output::with_progress;
@@ -37,7 +39,9 @@ enum ClusterCommand {
     /// Problems are listed above the table. The exit code is 3 if the cluster has lost its quorum, and 0 if it is only
     /// degraded. A node counts as unreachable after 2 s, or after a fifth of a --deadline above 10s.
     ///
-    /// CLOCK is how far the node's clock is ahead of the time that the voters agree on.
+    /// CLOCK is how far the node's clock is ahead of the time that the voters agree on. SECURITY is secured, open, or
+    /// open+tls for a node that has a certificate but does not require it yet. A caller that is limited to a namespace
+    /// sees only the nodes in --servers, with fewer columns.
     #[command(
         after_help = "Examples:\n  sandkeeper cluster status\n  sandkeeper cluster status -o json | jq -r .nodes[].answer.state"
     )]
@@ -112,6 +116,7 @@ enum ClusterCommand {
     /// you have reviewed `agents unknown`.
     #[command(after_help = "Examples:\n  sandkeeper cluster confirm-restore")]
     ConfirmRestore,
+    Secure(security::SecureArgs),
 }
 
 /// Runs the subcommand.
@@ -154,6 +159,9 @@ pub async fn run(args: ClusterArgs, context: &Context) -> Result<(), CliError> {
             backup::restore(file, data_dir, name, output).await
         }
         ClusterCommand::ConfirmRestore => backup::confirm(context).await,
+        ClusterCommand::Secure(args) => security::secure(args, context)
+            .await
+            .map_err(|error| explain_no_access_service("cluster secure", error)),
     }
 }
 

@@ -7,6 +7,7 @@ use sandkeeper_client::v1;
 use serde::Serialize;
 
 use super::health::{Health, Status};
+use super::security;
 use crate::cmd::nodes::problem::{self, Kind, Problem};
 use crate::cmd::nodes::{self, ShownResponse, Survey};
 use crate::context::Context;
@@ -16,25 +17,39 @@ use crate::{human, output};
 /// The JSON form of `cluster status`.
 #[derive(Serialize)]
 struct ShownHealth<'a> {
-    /// Whether there is no problem at all.
+    /// Whether `problems` is empty.
     healthy: bool,
     has_quorum: bool,
     leader: &'a str,
+    /// Whether any node requires TLS and credentials.
+    secured: bool,
     problems: &'a [Problem],
+    /// Security risks, which do not keep the cluster from working.
+    warnings: &'a [Problem],
     nodes: Vec<ShownResponse>,
 }
 
 /// Prints what is wrong, and then every node's status. Fails if the cluster has lost its quorum.
 pub async fn run(context: &Context) -> Result<(), CliError> {
-    let Health { nodes, has_quorum, leader, problems } = Health::check(Survey::take(context).await?).await;
+    let survey = Survey::take(context).await?;
+    let is_reduced = survey.is_reduced(context).await;
+    let Health { nodes, has_quorum, leader, problems } =
+        if is_reduced { Health::check_reduced(survey).await } else { Health::check(survey).await };
+    let warnings = security::warnings(&nodes, human::now_nanos());
     if context.output.is_table() {
-        let mut text = status_rows(&nodes);
+        let mut text = if is_reduced { reduced_rows(&nodes) } else { status_rows(&nodes) };
         text.extend(nodes.iter().find_map(|node| node.result.as_ref().ok()).and_then(restore_note));
-        output::text(&problem::above(&problems, &text))?;
+        output::text(&problem::above(&[problems.clone(), warnings].concat(), &text))?;
     } else {
-        let (healthy, nodes) = (problems.is_empty(), nodes::shown(&nodes)?);
-        let shown = ShownHealth { healthy, has_quorum, leader: &leader, problems: &problems, nodes };
-        context.output.value(&shown)?;
+        context.output.value(&ShownHealth {
+            healthy: problems.is_empty(),
+            has_quorum,
+            leader: &leader,
+            secured: nodes.iter().flat_map(|node| &node.result).any(|status| status.secured),
+            problems: &problems,
+            warnings: &warnings,
+            nodes: nodes::shown(&nodes)?,
+        })?;
     }
     if problems.iter().any(|problem| problem.kind == Kind::NoQuorum) {
         return Err(CliError::Exit(UNAVAILABLE));
@@ -49,6 +64,15 @@ fn skews(answers: &[Status]) -> BTreeMap<&str, f64> {
     let newest = statuses.filter(|status| status.state == "leader").max_by_key(|status| status.term);
     let members = newest.into_iter().flat_map(|status| &status.members);
     members.filter_map(|member| Some((member.name.as_str(), member.clock_skew_seconds?))).collect()
+}
+
+/// What a caller that is limited to a namespace may see.
+fn reduced_rows(answers: &[Status]) -> String {
+    let row = |answer: &Status| match &answer.result {
+        Ok(status) => vec![answer.server.clone(), status.version.clone(), security::mode(status).to_owned()],
+        Err(error) => vec![answer.server.clone(), format!("unreachable: {error}")],
+    };
+    output::table(&["ADDRESS", "VERSION", "SECURITY"], answers.iter().map(row))
 }
 
 fn status_rows(answers: &[Status]) -> String {
@@ -69,6 +93,7 @@ fn status_rows(answers: &[Status]) -> String {
                     .map_or_else(|| human::NONE.to_owned(), |skew| human::skew(*skew)),
                 human::duration(Duration::from_secs(status.uptime_seconds)),
                 status.version.clone(),
+                security::mode(status).to_owned(),
             ]),
             Err(error) => row.push(format!("unreachable: {error}")),
         }
@@ -76,7 +101,7 @@ fn status_rows(answers: &[Status]) -> String {
     };
     let header = [
         "NODE", "ADDRESS", "STATE", "LEADER", "TERM", "REVISION", "APPLIED", "SNAPSHOT", "AGENTS", "CLOCK",
-        "UPTIME", "VERSION",
+        "UPTIME", "VERSION", "SECURITY",
     ];
     let table = output::table(&header, answers.iter().map(row));
     let fetching = answers.iter().filter_map(|answer| {
@@ -168,10 +193,10 @@ mod tests {
             answer("n3", "follower", 4, Vec::new()),
         ];
         insta::assert_snapshot!(status_rows(&answers), @r"
-        NODE   ADDRESS   STATE      LEADER   TERM   REVISION   APPLIED   SNAPSHOT   AGENTS   CLOCK    UPTIME   VERSION
-        n1     n1:7600   leader     n2       3      0          0         0          0        -1h      0ms      0.1.0
-        n2     n2:7600   leader     n2       4      0          0         0          0        +200µs   0ms      0.1.0
-        n3     n3:7600   follower   n2       4      0          0         0          0        -        0ms      0.1.0
+        NODE   ADDRESS   STATE      LEADER   TERM   REVISION   APPLIED   SNAPSHOT   AGENTS   CLOCK    UPTIME   VERSION   SECURITY
+        n1     n1:7600   leader     n2       3      0          0         0          0        -1h      0ms      0.1.0     open
+        n2     n2:7600   leader     n2       4      0          0         0          0        +200µs   0ms      0.1.0     open
+        n3     n3:7600   follower   n2       4      0          0         0          0        -        0ms      0.1.0     open
         The cluster version is 2. Features of version 3 become available once every control node supports it: upgrade n1, n3.
         ");
     }

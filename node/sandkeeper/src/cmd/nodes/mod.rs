@@ -12,8 +12,8 @@ use serde::Serialize;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-pub use self::probe::Given;
-use self::probe::{Responder, reason};
+use self::probe::reason;
+pub use self::probe::{Given, Responder};
 pub use self::survey::{NodeResponse, Survey};
 use crate::error::CliError;
 use crate::json::{Named, Shown};

@@ -70,14 +70,14 @@ impl Given {
         let (client, deadline) = (context.client.clone(), context.client.deadline());
         let mut timeout = (deadline / DEADLINE_SHARE).max(NODE_TIMEOUT).min(deadline);
         let patient = AbortOnDropHandle::new(tokio::spawn(async move { client.status().await }));
-        let mut probes = all(context.client.servers(), timeout).await;
+        let mut probes = all(&context.client, context.client.servers(), timeout).await;
         if probes.iter().all(|probe| probe.result.is_err()) {
             // The nodes may be starting, or the link may be slow. Wait for them as any other command would.
             patient.await.map_err(anyhow::Error::from)??;
             if probes.iter().any(|probe| matches!(probe.result, Err(ClientError::Deadline { .. }))) {
                 timeout = deadline;
             }
-            probes = all(context.client.servers(), timeout).await;
+            probes = all(&context.client, context.client.servers(), timeout).await;
         }
         if probes.iter().all(|probe| probe.result.is_err())
             && let Some(Probe { result: Err(error), .. }) = probes.pop()
@@ -113,10 +113,14 @@ pub fn stray(address: &str, node: &Responder, cluster_id: &str) -> Problem {
     Problem::of_node(Kind::WrongNode, address, message)
 }
 
-/// Asks the addresses concurrently. A refused connection fails at once.
-pub async fn all(addresses: impl IntoIterator<Item = &str>, timeout: Duration) -> Vec<Probe> {
+/// Asks the addresses concurrently, with the credentials of `client`. A refused connection fails at once.
+pub async fn all(
+    client: &Client,
+    addresses: impl IntoIterator<Item = &str>,
+    timeout: Duration,
+) -> Vec<Probe> {
     let status = async |address: &str| -> Result<Responder, ClientError> {
-        let builder = Client::builder().servers([address]).deadline(timeout);
+        let builder = client.to_builder().servers([address]).deadline(timeout);
         let client = builder.unreachable_after(Duration::ZERO).build()?;
         Ok(Responder { status: client.status().await?, client })
     };

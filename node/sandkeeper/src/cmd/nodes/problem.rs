@@ -24,6 +24,14 @@ pub enum Kind {
     NotReady,
     /// A node's disk is nearly full.
     DiskLow,
+    /// The cluster is open, and a node listens beyond loopback.
+    Exposed,
+    /// A node's certificate has expired, or will soon.
+    CertificateExpiring,
+    /// The nodes encrypt secrets with different keys.
+    SecretsKeysDiffer,
+    /// Agents without a certificate are connected to a node that has one.
+    AgentsWithoutCertificate,
 }
 
 /// One problem.

@@ -47,10 +47,24 @@ impl Survey {
         for _ in 0..ROUNDS {
             let addresses = members(&found).iter().map(|member| member.api_address.as_str());
             let unasked: BTreeSet<_> = addresses.filter(|address| at(&found, address).is_none()).collect();
-            let probes = probe::all(unasked, found.timeout).await;
+            context.warn_of_plain_token(unasked.iter().copied());
+            let probes = probe::all(&context.client, unasked, found.timeout).await;
             found.probes.extend(probes);
         }
         Ok(Self::of(&found, given))
+    }
+
+    /// Fails if the nodes named no members because the caller may not see them.
+    pub async fn require_members(&self, context: &Context) -> Result<(), CliError> {
+        if self.is_reduced(context).await {
+            context.client.list_members(v1::ReadOptions::default()).await?;
+        }
+        Ok(())
+    }
+
+    /// Whether the nodes sent a reduced status, because the caller is limited to a namespace.
+    pub async fn is_reduced(&self, context: &Context) -> bool {
+        !self.has_cluster && context.identify().await.is_ok() && context.is_confined()
     }
 
     /// The first `given` probes are those of `--servers`.
@@ -180,7 +194,8 @@ mod tests {
     #[tokio::test]
     async fn an_invalid_address_affects_only_its_member() {
         let mut probes = vec![response("a:1", "n1", 5, &[("n1", "a:1"), ("n2", "no port")])];
-        probes.extend(probe::all(["no port"], Duration::ZERO).await);
+        let client = Client::builder().servers(["a:1"]).build().unwrap();
+        probes.extend(probe::all(&client, ["no port"], Duration::ZERO).await);
         let (nodes, problems) = survey(probes);
         assert_eq!(nodes, [("n1".to_owned(), true), ("n2".to_owned(), false)]);
         assert_eq!(problems, [(Kind::InvalidAddress, "n2".to_owned())]);

@@ -1,0 +1,91 @@
+//! `sandkeeper token join`.
+
+use std::time::Duration;
+
+use clap::{Args, ValueEnum};
+use sandkeeper_client::v1;
+use uuid::Uuid;
+
+use crate::cmd::durations;
+use crate::context::Context;
+use crate::error::CliError;
+use crate::output::note;
+use crate::{human, parse};
+
+/// Create a join token, with which a new agent or control node gets its certificate
+///
+/// Standard output has nothing but the secret, and standard error has the command to run on the new machine. With
+/// -o json, the secret is the field `token`.
+#[derive(Args, Debug)]
+#[command(after_help = "Examples:\n  sandkeeper token join --role agent\n  \
+    sandkeeper token join --role agent --uses 20 --ttl 1h\n  sandkeeper token join --role node --id node-4")]
+pub struct JoinArgs {
+    /// What may join
+    #[arg(long, value_enum)]
+    role: Joiner,
+    /// Number of agents or control nodes that may join with the token
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
+    uses: u32,
+    /// Lifetime of the token, at most 24h [default: 15m]
+    #[arg(long, value_name = "DURATION", value_parser = parse::duration)]
+    ttl: Option<Duration>,
+    /// Allow only this agent ID or node name. Required to replace the certificate of one that the cluster knows
+    #[arg(long, value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    id: Option<String>,
+    /// Name of the token [default: generated]
+    #[arg(long)]
+    name: Option<String>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum Joiner {
+    /// An agent
+    Agent,
+    /// A control node, which also receives the cluster's issuer key and secrets key
+    Node,
+}
+
+/// Creates the token, and prints its secret and how to use it.
+pub async fn run(args: JoinArgs, context: &Context) -> Result<(), CliError> {
+    let generated = || format!("join-{}", &Uuid::new_v4().simple().to_string()[..8]);
+    let role = if args.role == Joiner::Agent { v1::Role::JoinAgent } else { v1::Role::JoinNode };
+    let request = v1::CreateTokenRequest {
+        name: args.name.unwrap_or_else(generated),
+        role: role.into(),
+        ttl: args.ttl.map(|ttl| durations::proto_duration("--ttl", ttl)).transpose()?,
+        max_uses: args.uses,
+        join_id: args.id.unwrap_or_default(),
+        ..Default::default()
+    };
+    // Read these first, so that a failure leaves no token behind.
+    let members = context.client.list_members(v1::ReadOptions::default()).await?.members;
+    let answer = context.client.create_token(request).await?;
+    context.output.response(&answer, |answer| answer.token.clone())?;
+    if let Some(token) = answer.info.as_ref().filter(|_| context.output.is_table()) {
+        note(format!(
+            "Created join token {}; uses: {}, expires: {}. On the new machine, run:\n  {}",
+            token.name,
+            token.max_uses,
+            human::until(token.expire_time, token.create_time),
+            command(args.role, &token.join_id, &members, &answer.token)
+        ));
+    }
+    Ok(())
+}
+
+/// The command that starts the new agent or control node.
+fn command(joiner: Joiner, id: &str, members: &[v1::Member], secret: &str) -> String {
+    let list = |address: fn(&v1::Member) -> &str| members.iter().map(address).collect::<Vec<_>>().join(",");
+    let named = |flag: &str| if id.is_empty() { String::new() } else { format!(" --{flag} {id}") };
+    let servers = list(|member| &member.api_address);
+    let start = match joiner {
+        Joiner::Agent => format!("agent{} --servers {servers}", named("agent-id")),
+        Joiner::Node => format!(
+            "server{} --listen-api 0.0.0.0:7600 --listen-peer 0.0.0.0:7601 --servers {servers} --join {} --tls-dir \
+             /etc/sandkeeper/tls",
+            named("name"),
+            list(|member| &member.peer_address)
+        ),
+    };
+    format!("sandkeeper {start} --data-dir /var/lib/sandkeeper --join-token {secret}")
+}

@@ -1,0 +1,41 @@
+//! `sandkeeper whoami`.
+
+use clap::Args;
+use sandkeeper_client::v1;
+
+use super::roles;
+use crate::context::Context;
+use crate::error::CliError;
+use crate::{human, output};
+
+/// Show the name, role and namespace that the cluster sees in your credentials
+#[derive(Args, Debug)]
+#[command(
+    after_help = "Examples:\n  sandkeeper whoami\n  sandkeeper whoami --token-file ci.token -o json | jq -r .role"
+)]
+pub struct WhoAmIArgs {}
+
+/// Prints the principal.
+pub async fn run(context: &Context) -> Result<(), CliError> {
+    context.output.response(&context.client.who_am_i().await?, describe)
+}
+
+fn describe(me: &v1::WhoAmIResponse) -> String {
+    let cluster = ("cluster", if me.secured { "secured" } else { "open" }.to_owned());
+    if me.credential == "none" {
+        return output::fields([
+            ("credential", "none".to_owned()),
+            ("role", "unrestricted".to_owned()),
+            cluster,
+        ]);
+    }
+    output::fields([
+        ("name", me.name.clone()),
+        ("credential", me.credential.clone()),
+        ("role", roles::role(me.role())),
+        ("namespace", human::or_none(&me.namespace)),
+        ("grants", roles::grants(me.grants())),
+        ("expires", human::until(me.expire_time, human::now_nanos())),
+        cluster,
+    ])
+}

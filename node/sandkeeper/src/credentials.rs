@@ -1,0 +1,154 @@
+//! The global options for TLS and authentication.
+
+use std::fmt;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+
+use clap::{ArgMatches, Args};
+use sandkeeper_client::ClientBuilder;
+
+use crate::error::CliError;
+use crate::{parse, text_file};
+
+/// The largest token file in bytes. A token has about a hundred.
+const MAX_TOKEN_FILE: u64 = 64 * 1024;
+
+/// How to connect and authenticate.
+#[derive(Args, Clone, Debug, Default)]
+pub struct Credentials {
+    /// Connect with TLS, and trust the CA certificates in this PEM file
+    #[arg(long, global = true, env = "SANDKEEPER_CA_FILE", value_name = "FILE", hide_env_values = true)]
+    ca_file: Option<PathBuf>,
+    /// Connect with TLS, and trust the system's root certificates unless --ca-file is set
+    #[arg(long, global = true, env = "SANDKEEPER_TLS", value_parser = parse::boolean, hide_env_values = true)]
+    tls: bool,
+    /// Authenticate with this token. Prefer the variable or --token-file, because other users can see arguments
+    #[arg(long, global = true, env = "SANDKEEPER_TOKEN", value_name = "TOKEN", hide_env_values = true)]
+    token: Option<Secret>,
+    /// Authenticate with the token in this file
+    #[arg(long, global = true, env = "SANDKEEPER_TOKEN_FILE", value_name = "FILE", hide_env_values = true)]
+    token_file: Option<PathBuf>,
+    /// Connect with TLS, and authenticate with the client certificate in this PEM file. A token takes precedence
+    #[arg(long, global = true, env = "SANDKEEPER_CERT_FILE", value_name = "FILE", hide_env_values = true)]
+    cert_file: Option<PathBuf>,
+    /// PEM file with the private key of --cert-file
+    #[arg(long, global = true, env = "SANDKEEPER_KEY_FILE", value_name = "FILE", hide_env_values = true)]
+    key_file: Option<PathBuf>,
+}
+
+/// A token, which `Debug` does not show.
+#[derive(Clone)]
+struct Secret(String);
+
+impl From<String> for Secret {
+    fn from(text: String) -> Self {
+        Self(text)
+    }
+}
+
+impl fmt::Debug for Secret {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Secret")
+    }
+}
+
+impl Credentials {
+    /// The IDs of the options.
+    pub const OPTIONS: [&str; 6] = ["ca_file", "tls", "token", "token_file", "cert_file", "key_file"];
+
+    /// Drops a token from the environment if the command line names another credential.
+    pub fn prefer_flags(&mut self, matches: &ArgMatches) {
+        let [token, token_file, cert_file] =
+            ["token", "token_file", "cert_file"].map(|id| matches.value_source(id));
+        // A flag ranks above a variable.
+        self.token.take_if(|_| token < token_file.max(cert_file));
+        self.token_file.take_if(|_| token_file < token.max(cert_file));
+    }
+
+    /// Whether calls carry a token or a client certificate.
+    pub fn authenticates(&self) -> bool {
+        self.has_token() || self.cert_file.is_some()
+    }
+
+    /// Whether connections use TLS.
+    pub fn uses_tls(&self) -> bool {
+        self.tls || self.ca_file.is_some() || self.cert_file.is_some()
+    }
+
+    /// Whether a call to `address` would send a token over the network in plain text.
+    pub fn exposes_token(&self, address: &str) -> bool {
+        self.has_token() && !self.uses_tls() && !is_loopback(address)
+    }
+
+    fn has_token(&self) -> bool {
+        self.token.is_some() || self.token_file.is_some()
+    }
+
+    /// Configures a client. This reads the token file.
+    pub fn apply(&self, mut builder: ClientBuilder) -> Result<ClientBuilder, CliError> {
+        let usage = |message: &str| Err(CliError::Usage(message.to_owned()));
+        let files = [&self.ca_file, &self.token_file, &self.cert_file, &self.key_file];
+        if files.into_iter().flatten().any(|path| is_token(&path.to_string_lossy()) && !path.exists()) {
+            return usage("a token was given in place of a file; pass it with --token or SANDKEEPER_TOKEN");
+        }
+        if self.tls {
+            builder = builder.tls();
+        }
+        if let Some(ca_file) = &self.ca_file {
+            builder = builder.ca_file(ca_file);
+        }
+        builder = match (&self.cert_file, &self.key_file) {
+            (Some(certificate), Some(key)) => builder.certificate_files(certificate, key),
+            (Some(_), None) => {
+                return usage("the client certificate has no key; set --key-file or SANDKEEPER_KEY_FILE");
+            }
+            (None, Some(_)) => {
+                return usage("the key has no certificate; set --cert-file or SANDKEEPER_CERT_FILE");
+            }
+            (None, None) => builder,
+        };
+        match (&self.token, &self.token_file) {
+            (Some(_), Some(_)) => usage(
+                "both a token and a token file are set; use only one of --token (SANDKEEPER_TOKEN) and --token-file \
+                 (SANDKEEPER_TOKEN_FILE)",
+            ),
+            (Some(Secret(token)), None) => Ok(builder.token(token)),
+            (None, Some(file)) => Ok(builder.token(read_token(file)?)),
+            (None, None) => Ok(builder),
+        }
+    }
+}
+
+/// Whether `text` has the prefix of a token's secret, and so must not be repeated in a message.
+pub fn is_token(text: &str) -> bool {
+    text.starts_with("skt_") || text.starts_with("skj_")
+}
+
+fn read_token(file: &Path) -> Result<String, CliError> {
+    text_file::read(file, MAX_TOKEN_FILE).map_err(|error| CliError::Usage(format!("token file: {error:#}")))
+}
+
+fn is_loopback(address: &str) -> bool {
+    let host = address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
+    host.eq_ignore_ascii_case("localhost")
+        || host.parse::<IpAddr>().is_ok_and(|ip| ip.to_canonical().is_loopback())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_token_is_exposed_without_tls_beyond_loopback() {
+        let plain = Credentials { token: Some(Secret("skt_abc".into())), ..Credentials::default() };
+        for address in ["127.0.0.1:1", "127.8.0.1:1", "[::1]:1", "[::ffff:127.0.0.1]:1", "localhost:1"] {
+            assert!(!plain.exposes_token(address), "{address}");
+        }
+        for address in ["192.0.2.1:1", "[2001:db8::1]:1", "localhost.example:1"] {
+            assert!(plain.exposes_token(address), "{address}");
+            assert!(!Credentials { tls: true, ..plain.clone() }.exposes_token(address));
+            assert!(!Credentials::default().exposes_token(address));
+        }
+        assert!(!format!("{plain:?}").contains("skt_abc"));
+    }
+}
