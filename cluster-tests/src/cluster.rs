@@ -1,8 +1,10 @@
 //! A cluster of real processes in a temporary directory.
 
+mod certificates;
 mod cli;
 mod options;
 mod processes;
+mod security;
 mod start;
 mod volumes;
 
@@ -11,16 +13,19 @@ use std::time::{Duration, Instant};
 
 use nix::sys::signal::Signal;
 use sandkeeper_client::{Client, v1};
+use sandkeeper_transport::tls::Dialer;
 use tempfile::TempDir;
 use test_disks::Leftovers;
 use test_ports::Ports;
 
-pub use self::options::{AgentOptions, ClusterOptions, VolumeOptions, VolumeStore};
+pub use self::certificates::CLUSTER_NAME;
+use self::certificates::Certificates;
+pub use self::options::{AgentOptions, ClusterOptions, Security, VolumeOptions, VolumeStore};
 pub use self::processes::{AgentProcess, NodeProcess};
 pub(crate) use self::start::log_of_agent;
 use crate::leftovers::remove_leftovers;
-use crate::wait::{LONG, eventually};
-use crate::{Cut, Links, Proxy, by_id, get};
+use crate::wait::{CLIENT_DEADLINE, LONG, eventually};
+use crate::{Api, Cut, Links, Proxy, by_id, get};
 
 /// How long an agent may take to clean up at the end of a test.
 const AGENTS_GRACE: Duration = Duration::from_secs(2);
@@ -41,6 +46,10 @@ pub struct Cluster {
     ports: Vec<Ports>,
     /// Whether logs and data are kept when the cluster is dropped.
     kept: bool,
+    /// `None` with [`Security::Open`].
+    certificates: Option<Certificates>,
+    /// Dials with the admin's certificate, once clients use TLS.
+    admin: Option<Dialer>,
 }
 
 impl Cluster {
@@ -65,10 +74,11 @@ impl Cluster {
         let mut address = || addresses.next().expect("as many as were asked for");
         let data_dirs = options.data_dirs.clone().unwrap_or_else(|| folder.path().to_owned());
         let mut links = options.links.then(Links::new);
+        let tls = options.security == Security::Secured;
         let mut nodes = Vec::new();
         for index in 0..options.nodes {
             let addresses = [address(), address(), address()];
-            nodes.push(NodeProcess::new(index, addresses, &data_dirs, links.as_mut()).await);
+            nodes.push(NodeProcess::new(index, addresses, &data_dirs, links.as_mut(), tls).await);
         }
         let apis: Vec<_> = nodes.iter().map(|node: &NodeProcess| node.api.clone()).collect();
         let mut agents = Vec::new();
@@ -76,11 +86,25 @@ impl Cluster {
             let proxy = if options.proxies { Some(Proxy::start(&apis).await) } else { None };
             let data_dir = folder.path().join(&name);
             let environment = options.environment.clone();
-            agents.push(AgentProcess { name, data_dir, process: None, proxy, flags, environment });
+            agents.push(AgentProcess { name, data_dir, process: None, proxy, flags, environment, tls });
         }
-        let ports = vec![ports];
-        let cluster =
-            Self { nodes, agents, links, options, binary: None, folder: Some(folder), ports, kept: false };
+        let certificates = (options.security != Security::Open)
+            .then(|| Certificates::new(folder.path().join("tls"), &nodes, &agents));
+        let mut cluster = Self {
+            nodes,
+            agents,
+            links,
+            options,
+            binary: None,
+            folder: Some(folder),
+            ports: vec![ports],
+            kept: false,
+            certificates,
+            admin: None,
+        };
+        if tls {
+            cluster.use_tls();
+        }
         if cluster.options.volumes.as_ref().is_some_and(|volumes| volumes.store == VolumeStore::Directory) {
             std::fs::create_dir(cluster.store_dir()).expect("the test's directory is writable");
         }
@@ -180,12 +204,7 @@ impl Cluster {
 
     /// A client of the given nodes.
     pub fn client_of(&self, nodes: &[usize]) -> Client {
-        let servers = nodes.iter().map(|index| self.nodes[*index].api.clone());
-        Client::builder()
-            .servers(servers)
-            .deadline(Duration::from_secs(20))
-            .build()
-            .expect("addresses are good")
+        Api::client(&nodes.iter().map(|index| self.api(*index)).collect::<Vec<_>>(), CLIENT_DEADLINE)
     }
 
     /// Waits until all running nodes know the leader, and all running agents are ready and connected to each node.

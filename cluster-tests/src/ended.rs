@@ -7,7 +7,7 @@ use std::process::Stdio;
 use tokio::process::Command;
 use tokio::time::timeout;
 
-use crate::{LONG, binary};
+use crate::{LONG, binary, command_of};
 
 /// How a program ended, and what it said.
 #[derive(Debug)]
@@ -50,8 +50,15 @@ pub async fn run_to_end<S: AsRef<OsStr>>(arguments: impl IntoIterator<Item = S>)
 /// # Panics
 /// If it can't be started, or has not ended after [`LONG`].
 pub async fn run_program<S: AsRef<OsStr>>(program: &Path, arguments: impl IntoIterator<Item = S>) -> Ended {
-    let mut command = Command::new(program);
-    command.args(arguments).kill_on_drop(true).stdin(Stdio::null());
+    let mut command = command_of(program);
+    command.args(arguments);
+    run_command(command).await
+}
+
+/// Like [`run_program`], for a prepared command.
+pub async fn run_command(command: std::process::Command) -> Ended {
+    let mut command = Command::from(command);
+    command.kill_on_drop(true).stdin(Stdio::null());
     let line = format!("{command:?}");
     let ended = timeout(LONG, command.output()).await;
     let output = ended.unwrap_or_else(|_| panic!("still running after {LONG:?}: {line}"));

@@ -6,6 +6,7 @@
 // This crate is test code, which fails by panicking.
 #![allow(clippy::missing_panics_doc, clippy::print_stderr)]
 
+mod api;
 mod binary;
 pub mod chaos;
 mod cluster;
@@ -26,19 +27,22 @@ mod status;
 mod strace;
 mod wait;
 
-pub use binary::binary;
+pub use api::Api;
+pub use binary::{binary, command_of};
 pub use cluster::{
-    AgentOptions, AgentProcess, Cluster, ClusterOptions, NodeProcess, VolumeOptions, VolumeStore,
+    AgentOptions, AgentProcess, CLUSTER_NAME, Cluster, ClusterOptions, NodeProcess, Security, VolumeOptions,
+    VolumeStore,
 };
-pub use ended::{Ended, run_program, run_to_end};
+pub use ended::{Ended, run_command, run_program, run_to_end};
 pub use links::{Conditions, Counters, Link, LinkFault, Links, Party, Quality};
 pub use process::{
     Process, alive, children_of, open_files, peak_resident_bytes, processor_time, resident_bytes,
 };
 pub use proxy::{Cut, Proxy};
 pub use quantile::quantile;
-pub use raw::{Raw, Refused, refused};
+pub use raw::{Metadata, Raw, RawChannel, Refused, refused};
 pub use requests::{by_id, by_name, get, shell};
+pub use sandkeeper_transport::tls::Dialer;
 pub use scrape::{http_get, scrape};
 pub use status::NodeStatus;
 pub use strace::Strace;

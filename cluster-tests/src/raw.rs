@@ -1,69 +1,131 @@
-//! The services of one node without the product's client in between: no failover, no retries, no request ids of its
-//! own. What a server really says is seen here.
+//! Calls to one node without the product's client, and so without failover, retries or generated request IDs.
 
 use std::collections::HashMap;
 use std::fmt::Debug;
+use std::time::Duration;
 
+use sandkeeper_client::v1::access_service_client::AccessServiceClient;
 use sandkeeper_client::v1::agent_service_client::AgentServiceClient;
+use sandkeeper_client::v1::certificate_service_client::CertificateServiceClient;
 use sandkeeper_client::v1::cluster_service_client::ClusterServiceClient;
 use sandkeeper_client::v1::event_service_client::EventServiceClient;
 use sandkeeper_client::v1::fleet_service_client::FleetServiceClient;
 use sandkeeper_client::v1::sandbox_service_client::SandboxServiceClient;
+use sandkeeper_client::v1::volume_service_client::VolumeServiceClient;
 use sandkeeper_proto::internal::peer_service_client::PeerServiceClient;
+use sandkeeper_transport::tls::Dialer;
+use tonic::metadata::AsciiMetadataValue;
+use tonic::service::Interceptor;
+use tonic::service::interceptor::InterceptedService;
 use tonic::transport::{Channel, Endpoint};
-use tonic::{Code, Response, Status};
+use tonic::{Code, Request, Response, Status};
 use tonic_types::StatusExt;
 
-use crate::Cluster;
+/// How long connecting may take.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The transport of the clients that [`Raw`] returns.
+pub type RawChannel = InterceptedService<Channel, Metadata>;
+
+/// The metadata that every call of a [`Raw`] carries.
+#[derive(Clone, Debug, Default)]
+pub struct Metadata(Vec<(&'static str, AsciiMetadataValue)>);
+
+impl Interceptor for Metadata {
+    fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
+        for (key, value) in &self.0 {
+            request.metadata_mut().insert(*key, value.clone());
+        }
+        Ok(request)
+    }
+}
 
 /// A connection to one port of one node.
 #[derive(Clone, Debug)]
 pub struct Raw {
     channel: Channel,
+    metadata: Metadata,
 }
 
 impl Raw {
-    /// Of `host:port`. Dialled at the first call.
+    /// A plain-text connection to `host:port`. It connects at the first call.
     pub fn new(address: &str) -> Self {
+        Self::dialed(address, &Dialer::default())
+    }
+
+    /// A connection to `host:port` through a dialer. It connects at the first call.
+    pub fn dialed(address: &str, dialer: &Dialer) -> Self {
         let endpoint = Endpoint::from_shared(format!("http://{address}")).expect("host:port makes a URI");
-        Self { channel: endpoint.connect_lazy() }
+        Self { channel: dialer.connect_lazy(&endpoint, CONNECT_TIMEOUT), metadata: Metadata::default() }
+    }
+
+    /// The same connection, whose calls carry a bearer token.
+    #[must_use]
+    pub fn with_token(&self, secret: &str) -> Self {
+        self.with_metadata("authorization", &format!("Bearer {secret}"))
+    }
+
+    /// The same connection, whose calls carry this metadata too.
+    #[must_use]
+    pub fn with_metadata(&self, key: &'static str, value: &str) -> Self {
+        let mut raw = self.clone();
+        raw.metadata.0.push((key, value.parse().expect("the value is valid metadata")));
+        raw
+    }
+
+    /// The connection, without the metadata.
+    pub fn channel(&self) -> Channel {
+        self.channel.clone()
+    }
+
+    /// The connection, with the metadata.
+    pub fn transport(&self) -> RawChannel {
+        InterceptedService::new(self.channel(), self.metadata.clone())
+    }
+
+    /// `AccessService`.
+    pub fn access(&self) -> AccessServiceClient<RawChannel> {
+        AccessServiceClient::new(self.transport())
+    }
+
+    /// `CertificateService`.
+    pub fn certificates(&self) -> CertificateServiceClient<RawChannel> {
+        CertificateServiceClient::new(self.transport())
+    }
+
+    /// `VolumeService`.
+    pub fn volumes(&self) -> VolumeServiceClient<RawChannel> {
+        VolumeServiceClient::new(self.transport())
     }
 
     /// `SandboxService`.
-    pub fn sandboxes(&self) -> SandboxServiceClient<Channel> {
-        SandboxServiceClient::new(self.channel.clone())
+    pub fn sandboxes(&self) -> SandboxServiceClient<RawChannel> {
+        SandboxServiceClient::new(self.transport())
     }
 
     /// `EventService`.
-    pub fn events(&self) -> EventServiceClient<Channel> {
-        EventServiceClient::new(self.channel.clone())
+    pub fn events(&self) -> EventServiceClient<RawChannel> {
+        EventServiceClient::new(self.transport())
     }
 
     /// `FleetService`.
-    pub fn fleet(&self) -> FleetServiceClient<Channel> {
-        FleetServiceClient::new(self.channel.clone())
+    pub fn fleet(&self) -> FleetServiceClient<RawChannel> {
+        FleetServiceClient::new(self.transport())
     }
 
     /// `ClusterService`.
-    pub fn cluster(&self) -> ClusterServiceClient<Channel> {
-        ClusterServiceClient::new(self.channel.clone())
+    pub fn cluster(&self) -> ClusterServiceClient<RawChannel> {
+        ClusterServiceClient::new(self.transport())
     }
 
     /// `AgentService`.
-    pub fn agents(&self) -> AgentServiceClient<Channel> {
-        AgentServiceClient::new(self.channel.clone())
+    pub fn agents(&self) -> AgentServiceClient<RawChannel> {
+        AgentServiceClient::new(self.transport())
     }
 
     /// `PeerService`.
-    pub fn peers(&self) -> PeerServiceClient<Channel> {
-        PeerServiceClient::new(self.channel.clone())
-    }
-}
-
-impl Cluster {
-    /// The API port of a node.
-    pub fn raw(&self, index: usize) -> Raw {
-        Raw::new(&self.nodes[index].api)
+    pub fn peers(&self) -> PeerServiceClient<RawChannel> {
+        PeerServiceClient::new(self.transport())
     }
 }
 

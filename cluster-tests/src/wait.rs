@@ -6,6 +6,9 @@ use std::time::{Duration, Instant};
 /// How long a condition may take before the test has failed: far longer than it ever takes, on a busy machine too.
 pub const LONG: Duration = Duration::from_secs(60);
 
+/// The deadline of the clients that a cluster hands out.
+pub(crate) const CLIENT_DEADLINE: Duration = Duration::from_secs(20);
+
 /// Between two looks.
 const LOOK: Duration = Duration::from_millis(20);
 

@@ -49,6 +49,9 @@ struct Args {
     /// Skip volumes and the faults that need root
     #[arg(long)]
     without_root: bool,
+    /// Secure the cluster: nodes and agents use mutual TLS, and the workload uses TLS and a token
+    #[arg(long)]
+    secure: bool,
     /// Print JSON instead of tables
     #[arg(long)]
     json: bool,
@@ -66,6 +69,7 @@ async fn main() -> anyhow::Result<ExitCode> {
         keep_going: args.keep_going,
         stop_at: args.stop_at,
         without_root: args.without_root,
+        secure: args.secure,
         within: args.within,
         quiet: args.json,
     };

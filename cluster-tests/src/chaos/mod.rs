@@ -67,6 +67,8 @@ pub struct Options {
     pub stop_at: Vec<Invariant>,
     /// Whether it does as if this were not root.
     pub without_root: bool,
+    /// Whether the cluster is secured, and the workload uses a token.
+    pub secure: bool,
     /// The cluster works again within this time after a fault.
     pub within: Duration,
     /// Whether no progress is shown.
@@ -81,11 +83,14 @@ pub async fn run(options: &Options) -> anyhow::Result<Report> {
     let mut environment = Environment::detect();
     environment.root &= !options.without_root;
     let (kinds, skipped) = choose(&options.faults, &environment)?;
-    let rig_options = RigOptions { nodes: options.nodes, seed: options.seed, environment };
+    let rig_options =
+        RigOptions { nodes: options.nodes, seed: options.seed, environment, secure: options.secure };
     let oracle = |folder: &Path| Ok(Oracle::new(Timeline::new(folder)?));
     let mut rig = Rig::start(&rig_options, oracle).await?;
+    let (apis, agent_apis) = rig.apis_of_workload().await;
     let target = Target {
-        apis: rig.cluster.nodes[..rig.nodes].iter().map(|node| node.api.clone()).collect(),
+        apis,
+        agent_apis,
         liveness_logs: rig.liveness_logs(),
         write_logs: rig.write_logs(),
         real_agents: rig.cluster.agents[..REAL_AGENTS].iter().map(|agent| agent.name.clone()).collect(),

@@ -20,9 +20,9 @@ use tokio::time::{Instant, sleep};
 use super::oracle::Oracle;
 use super::violation::{Breach, Invariant};
 use super::volumes::settings::{CHECKPOINT_INTERVAL, GC_INTERVAL, RETENTION};
-use super::workload::{QUIET, REAL, ROOMY, TIGHT};
+use super::workload::{LIAR, QUIET, REAL, ROOMY, TIGHT};
 use crate::cluster::log_of_agent;
-use crate::{AgentOptions, Cluster, ClusterOptions, Links, Process, Raw, VolumeOptions, faketime};
+use crate::{AgentOptions, Api, Cluster, ClusterOptions, Links, Process, Security, VolumeOptions, faketime};
 
 /// Agents that run processes.
 pub const REAL_AGENTS: usize = 3;
@@ -66,6 +66,7 @@ pub struct Rig {
     pub nodes: usize,
     /// From the kill of a leader to the next acknowledged create, milliseconds.
     pub failovers: Vec<f64>,
+    secure: bool,
 }
 
 /// How the rig is made.
@@ -77,6 +78,8 @@ pub struct RigOptions {
     pub seed: u64,
     /// Without disks of their own and fake clocks: what this machine can't, or nobody wants.
     pub environment: Environment,
+    /// Whether the cluster is secured.
+    pub secure: bool,
 }
 
 impl Rig {
@@ -109,6 +112,7 @@ impl Rig {
             server_flags: server_flags(&mut rng),
             fleet: fleet(options.seed),
             links: true,
+            security: if options.secure { Security::Secured } else { Security::Open },
             clocks: options.environment.faketime,
             data_dirs: data_dirs.as_ref().map(|folder| folder.path().to_owned()),
             volumes: options.environment.root.then(|| VolumeOptions {
@@ -132,7 +136,23 @@ impl Rig {
             environment: options.environment.clone(),
             nodes: options.nodes,
             failovers: Vec::new(),
+            secure: options.secure,
         })
+    }
+
+    /// How the workload's clients reach each node, and how its mock agent does. In a secured cluster, the clients have
+    /// an operator's token, and the agent has a certificate.
+    pub async fn apis_of_workload(&self) -> (Vec<Api>, Vec<Api>) {
+        let apis = (0..self.nodes).map(|node| self.cluster.api(node));
+        if !self.secure {
+            return (apis.clone().collect(), apis.collect());
+        }
+        let token = self.cluster.create_token("workload", v1::Role::Operator, "").await;
+        let dialer = self.cluster.dialer_of(&format!("agent/{LIAR}"));
+        (
+            (0..self.nodes).map(|node| self.cluster.api_with_token(node, &token)).collect(),
+            apis.map(|api| Api { dialer: dialer.clone(), ..api }).collect(),
+        )
     }
 
     /// All links between the parties.
@@ -213,7 +233,7 @@ impl Rig {
 
     async fn leader_as_seen_by(&self, node: usize) -> Option<usize> {
         // Not the product's client: nothing is retried, and there is no connection that waits.
-        let raw = Raw::new(&self.cluster.nodes[node].api);
+        let raw = self.cluster.raw(node);
         let mut cluster = raw.cluster();
         let answer = tokio::time::timeout(DEADLINE, cluster.get_status(v1::GetStatusRequest {})).await;
         let leader = answer.ok()?.ok()?.into_inner().leader;

@@ -32,6 +32,21 @@ pub struct ClusterOptions {
     pub volumes: Option<VolumeOptions>,
     /// Extra environment variables for nodes and agents, such as the credentials of the volume store.
     pub environment: Vec<(String, String)>,
+    /// Whether the cluster has certificates, and uses them.
+    pub security: Security,
+}
+
+/// Whether a test cluster has certificates, and uses them.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Security {
+    /// There are no certificates.
+    #[default]
+    Open,
+    /// Certificates are issued, but the cluster starts open and without them. Set `tls` of a node or an agent to pass
+    /// them at its next start, and call [`super::Cluster::use_tls`] for clients.
+    Tls,
+    /// Nodes, agents and clients use certificates from the start, so the cluster is created secured.
+    Secured,
 }
 
 /// The volume settings of a test cluster.
@@ -100,6 +115,7 @@ impl Default for ClusterOptions {
             clocks: false,
             volumes: None,
             environment: Vec::new(),
+            security: Security::Open,
         }
     }
 }

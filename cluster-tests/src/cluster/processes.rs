@@ -19,6 +19,8 @@ pub struct NodeProcess {
     pub data_dir: PathBuf,
     /// `None` while it is not running.
     pub process: Option<Process>,
+    /// Whether it gets `--tls-dir`. Changes apply to later starts.
+    pub tls: bool,
     /// The API and peer addresses that it advertises when it runs behind [`Links`].
     pub(super) doors: Option<(String, String)>,
 }
@@ -50,6 +52,8 @@ pub struct AgentProcess {
     pub flags: Vec<String>,
     /// Its extra environment variables. Changes apply to later starts.
     pub environment: Vec<(String, String)>,
+    /// Whether it gets `--tls-dir`. Changes apply to later starts.
+    pub tls: bool,
 }
 
 impl NodeProcess {
@@ -59,6 +63,7 @@ impl NodeProcess {
         addresses: [String; 3],
         data_dirs: &Path,
         links: Option<&mut Links>,
+        tls: bool,
     ) -> Self {
         let [api, peer, http] = addresses;
         let doors = match links {
@@ -66,6 +71,6 @@ impl NodeProcess {
             None => None,
         };
         let name = format!("n{index}");
-        Self { data_dir: data_dirs.join(&name), name, api, peer, http, process: None, doors }
+        Self { data_dir: data_dirs.join(&name), name, api, peer, http, process: None, tls, doors }
     }
 }

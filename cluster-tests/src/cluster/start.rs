@@ -6,7 +6,7 @@ use std::process::Command;
 use test_ports::Ports;
 
 use super::{Cluster, NodeProcess};
-use crate::{Party, Process, faketime};
+use crate::{Party, Process, command_of, faketime};
 
 /// The name of an agent's log file.
 pub(crate) fn log_of_agent(index: usize) -> String {
@@ -49,9 +49,12 @@ impl Cluster {
             None => self.nodes.iter().map(|node| node.advertised_api().to_owned()).collect(),
         };
         let log = self.folder().join(log_of_agent(index));
-        let mut command = Command::new(self.binary());
+        let mut command = command_of(self.binary());
         command.arg("agent").args(["--agent-id", &agent.name]).arg("--data-dir").arg(&agent.data_dir);
         command.args(["--servers", &servers.join(",")]).args(&agent.flags).env("RUST_BACKTRACE", "1");
+        if agent.tls {
+            command.arg("--tls-dir").arg(self.tls_dir_of_agent(index));
+        }
         command.envs(agent.environment.iter().cloned());
         let process = Process::start(command, &log);
         if let Some(links) = &self.links {
@@ -67,7 +70,12 @@ impl Cluster {
         self.ports.push(ports);
         let index = self.nodes.len();
         let data_dirs = self.options.data_dirs.as_deref().unwrap_or(self.folder()).to_owned();
-        self.nodes.push(NodeProcess::new(index, addresses, &data_dirs, self.links.as_mut()).await);
+        let tls = self.nodes.iter().all(|node| node.tls);
+        let node = NodeProcess::new(index, addresses, &data_dirs, self.links.as_mut(), tls).await;
+        if let Some(certificates) = &self.certificates {
+            certificates.write_for_node(&node.name);
+        }
+        self.nodes.push(node);
         self.join_node(index);
     }
 
@@ -93,11 +101,14 @@ impl Cluster {
 
     fn server_command(&self, index: usize) -> Command {
         let node = &self.nodes[index];
-        let mut command = Command::new(self.binary());
+        let mut command = command_of(self.binary());
         command.arg("server").args(["--name", &node.name]).arg("--data-dir").arg(&node.data_dir);
         command.args(["--listen-api", &node.api, "--listen-peer", &node.peer, "--listen-http", &node.http]);
         if let Some((api, peer)) = &node.doors {
             command.args(["--advertise-api", api, "--advertise-peer", peer]);
+        }
+        if node.tls {
+            command.arg("--tls-dir").arg(self.tls_dir_of_node(index));
         }
         if self.options.clocks {
             faketime::prepare(&mut command, &self.clock_of(index));

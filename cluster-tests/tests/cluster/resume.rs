@@ -6,7 +6,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use cluster_tests::{
-    Cluster, ClusterOptions, LONG, Party, Quality, binary, by_name, eventually, run_to_end, shell,
+    Cluster, ClusterOptions, LONG, Party, Quality, binary, by_name, command_of, eventually, run_to_end, shell,
 };
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -26,7 +26,7 @@ struct Follower {
 impl Follower {
     fn start(cluster: &Cluster, arguments: &[&str]) -> Self {
         let servers: Vec<_> = cluster.nodes.iter().map(|node| node.api.as_str()).collect();
-        let mut command = Command::new(binary());
+        let mut command = Command::from(command_of(binary()));
         command.args(["--servers", &servers.join(",")]).args(arguments).kill_on_drop(true);
         let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
         Self { stdout: BufReader::new(child.stdout.take().unwrap()), child, seen: String::new() }

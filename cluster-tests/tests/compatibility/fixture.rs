@@ -75,7 +75,7 @@ pub async fn report(cluster: &Cluster) -> Value {
 /// The events of a range of revisions, as `watch` prints them.
 pub async fn events(cluster: &Cluster, first: u64, last: u64) -> Vec<Value> {
     let output = tempfile::NamedTempFile::new_in(cluster.folder()).unwrap();
-    let mut watch = std::process::Command::new(cluster.binary());
+    let mut watch = cluster_tests::command_of(cluster.binary());
     watch.args(["watch", "-o", "json", "--from", &first.to_string(), "--servers", &cluster.nodes[0].api]);
     let _watch = Process::start(watch, output.path());
     let count = (last + 1 - first) as usize;

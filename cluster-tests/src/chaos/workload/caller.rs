@@ -9,6 +9,7 @@ use sandkeeper_client::{Client, ClientError, Code, v1};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
+use crate::Api;
 use crate::chaos::oracle::Oracle;
 use crate::chaos::record::{Action, Operation, Outcome, Refused};
 
@@ -46,14 +47,11 @@ impl Caller {
     pub fn new(
         name: String,
         seed: u64,
-        apis: &[String],
+        apis: &[Api],
         oracle: Arc<Oracle>,
         stage: watch::Receiver<Stage>,
     ) -> Self {
-        let client = |api: &String| {
-            let client = Client::builder().servers([api.clone()]).deadline(DEADLINE).build();
-            client.expect("nodes of a campaign have good addresses").with_upload_deadline(DEADLINE)
-        };
+        let client = |api| Api::client(std::slice::from_ref(api), DEADLINE).with_upload_deadline(DEADLINE);
         let nodes = apis.iter().map(client).collect();
         Self { name, nodes, oracle, rng: StdRng::seed_from_u64(seed), stage, requests: 0 }
     }

@@ -22,7 +22,7 @@ use tonic::Streaming;
 
 use super::LIES;
 use super::caller::Stage;
-use crate::Raw;
+use crate::Api;
 use crate::chaos::oracle::Oracle;
 
 /// Its name.
@@ -60,7 +60,7 @@ struct Liar {
 }
 
 /// Plays the agent until it is dropped. It lies until the work is to end.
-pub(super) async fn play(apis: Vec<String>, seed: u64, oracle: Arc<Oracle>, stage: watch::Receiver<Stage>) {
+pub(super) async fn play(apis: Vec<Api>, seed: u64, oracle: Arc<Oracle>, stage: watch::Receiver<Stage>) {
     let ledger_id = uuid::Uuid::new_v4().to_string();
     let liar = Arc::new(Liar { ledger_id, table: Mutex::default(), oracle });
     let mut sessions = JoinSet::new();
@@ -177,11 +177,11 @@ struct Session<'a> {
 }
 
 impl Session<'_> {
-    async fn run(liar: &Liar, api: &str, number: u64, rng: &mut StdRng, stage: &watch::Receiver<Stage>) {
+    async fn run(liar: &Liar, api: &Api, number: u64, rng: &mut StdRng, stage: &watch::Receiver<Stage>) {
         let (outbox, queue) = mpsc::channel(OUTBOX);
         let mut session = Session { liar, rng, outbox, processed: 0, given: VecDeque::new() };
         session.say(Up::Hello(liar.hello(number))).await;
-        let raw = Raw::new(api);
+        let raw = api.raw();
         let mut agents = raw.agents();
         let Ok(Ok(answer)) = timeout(OPENING, agents.connect(ReceiverStream::new(queue))).await else {
             return;

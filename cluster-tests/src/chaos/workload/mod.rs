@@ -22,7 +22,9 @@ use tokio::time::timeout;
 
 use super::oracle::Oracle;
 use super::violation::{Breach, Invariant};
+use crate::Api;
 use caller::{Caller, Stage};
+pub(super) use liar::LIAR;
 
 /// The pool of the agents that only seem to run sandboxes, with room for everything.
 pub const ROOMY: &str = "roomy";
@@ -60,8 +62,10 @@ pub struct Workload {
 /// Whom it is about.
 #[derive(Clone, Debug)]
 pub struct Target {
-    /// `host:port` of each node.
-    pub apis: Vec<String>,
+    /// Each node, with a client's credentials.
+    pub apis: Vec<Api>,
+    /// Each node, with the mock agent's credentials.
+    pub agent_apis: Vec<Api>,
     /// Where sandboxes write down their lives.
     pub liveness_logs: PathBuf,
     /// Where sandboxes log what they write to volumes. `None` leaves out volumes and drains.
@@ -109,7 +113,12 @@ impl Workload {
         }
         workers.spawn(workers::work(caller("w-lies".to_owned(), 300), "lies".to_owned(), LIES));
         let mut observers = JoinSet::new();
-        observers.spawn(liar::play(target.apis.clone(), target.seed, Arc::clone(oracle), listener.clone()));
+        observers.spawn(liar::play(
+            target.agent_apis.clone(),
+            target.seed,
+            Arc::clone(oracle),
+            listener.clone(),
+        ));
         for (node, api) in target.apis.iter().enumerate() {
             observers.spawn(tails::tail(node, api.clone(), Arc::clone(oracle)));
             observers.spawn(polls::poll(node, api.clone(), Arc::clone(oracle)));

@@ -3,10 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use sandkeeper_client::{Client, v1};
+use sandkeeper_client::v1;
 use tokio::time::sleep;
 
 use super::caller::outcome_of;
+use crate::Api;
 use crate::chaos::oracle::Oracle;
 use crate::chaos::record::{Action, Operation, Outcome};
 
@@ -17,14 +18,9 @@ const VERIFY: Duration = Duration::from_secs(2);
 /// How long an answer may take.
 const DEADLINE: Duration = Duration::from_secs(3);
 
-fn client(apis: &[String]) -> Client {
-    let client = Client::builder().servers(apis.iter().cloned()).deadline(DEADLINE).build();
-    client.expect("nodes of a campaign have good addresses")
-}
-
 /// Looks at one replica until it is dropped.
-pub(super) async fn poll(node: usize, api: String, oracle: Arc<Oracle>) {
-    let client = client(&[api]);
+pub(super) async fn poll(node: usize, api: Api, oracle: Arc<Oracle>) {
+    let client = Api::client(&[api], DEADLINE);
     let read = v1::ReadOptions { consistency: v1::Consistency::Local.into(), min_revision: 0 };
     loop {
         let (began, floor) = (oracle.now(), oracle.floor());
@@ -45,8 +41,8 @@ pub(super) async fn poll(node: usize, api: String, oracle: Arc<Oracle>) {
 }
 
 /// Lets the cluster compare its digests until it is dropped.
-pub(super) async fn verify(apis: Vec<String>, oracle: Arc<Oracle>) {
-    let client = client(&apis);
+pub(super) async fn verify(apis: Vec<Api>, oracle: Arc<Oracle>) {
+    let client = Api::client(&apis, DEADLINE);
     loop {
         sleep(VERIFY).await;
         // While there is no leader nobody can.

@@ -4,15 +4,15 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use sandkeeper_client::{Client, CreateStream, v1};
+use sandkeeper_client::{CreateStream, v1};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
 use super::ROOMY;
 use super::caller::{Stage, created, outcome_of};
-use crate::by_id;
 use crate::chaos::oracle::Oracle;
 use crate::chaos::record::{Action, Operation, Outcome};
+use crate::{Api, by_id};
 
 /// Creates that are on their way at once.
 const AT_ONCE: usize = 8;
@@ -27,13 +27,12 @@ const TTL_SECONDS: i64 = 20;
 
 /// Works until it is told to end.
 pub(super) async fn work(
-    apis: Vec<String>,
+    apis: Vec<Api>,
     namespace: String,
     oracle: Arc<Oracle>,
     stage: watch::Receiver<Stage>,
 ) {
-    let client = Client::builder().servers(apis).deadline(DEADLINE).build();
-    let client = client.expect("nodes of a campaign have good addresses");
+    let client = Api::client(&apis, DEADLINE);
     let mut number = 0;
     while *stage.borrow() == Stage::Work {
         let mut stream = client.create_stream(&namespace);

@@ -7,9 +7,9 @@ use sandkeeper_client::v1;
 use tokio::time::{sleep, timeout};
 use tonic::Code;
 
-use crate::Raw;
 use crate::chaos::invariants::durable::Heard;
 use crate::chaos::oracle::Oracle;
+use crate::{Api, Raw};
 
 /// After each reconnect so many events are read again: a replica that lost its memory tells others.
 const AGAIN: u64 = 200;
@@ -21,12 +21,12 @@ const OPENING: Duration = Duration::from_secs(3);
 const SILENCE: Duration = Duration::from_secs(10);
 
 /// Reads until it is dropped.
-pub(super) async fn tail(node: usize, api: String, oracle: Arc<Oracle>) {
+pub(super) async fn tail(node: usize, api: Api, oracle: Arc<Oracle>) {
     let mut next: u64 = 1;
     loop {
         let from = next.saturating_sub(AGAIN).max(1);
         // A connection of its own each time: one to a node that is gone would be waited for.
-        next = read(node, &Raw::new(&api), from, next, &oracle).await;
+        next = read(node, &api.raw(), from, next, &oracle).await;
         sleep(PAUSE).await;
     }
 }

@@ -9,9 +9,9 @@ use sandkeeper_client::v1;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::{Code, Status};
 
-use crate::Raw;
 use crate::chaos::invariants::watches::Watcher;
 use crate::chaos::oracle::Oracle;
+use crate::{Api, Raw};
 
 /// It stays with one replica for at most this long.
 const STAYS_MILLIS: u64 = 4_000;
@@ -25,7 +25,7 @@ pub(super) async fn watch(
     name: String,
     namespace: Option<String>,
     seed: u64,
-    apis: Vec<String>,
+    apis: Vec<Api>,
     oracle: Arc<Oracle>,
     looks_back: bool,
 ) {
@@ -39,7 +39,7 @@ pub(super) async fn watch(
         }
         let api = &apis[rng.random_range(0..apis.len())];
         let stays = Duration::from_millis(rng.random_range(0..STAYS_MILLIS));
-        if let Err(status) = stay(&Raw::new(api), &mut watcher, stays, &oracle).await
+        if let Err(status) = stay(&api.raw(), &mut watcher, stays, &oracle).await
             && status.code() == Code::OutOfRange
         {
             // It was away for longer than the history is kept, and is told so: it begins anew.

@@ -4,13 +4,13 @@ use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::Path;
 
-use cluster_tests::{Cluster, binary};
+use cluster_tests::{Cluster, binary, command_of};
 use tokio::process::Command;
 
 use super::{run, sandbox};
 
 fn cp(cluster: &Cluster, from: &str, to: &str) -> Command {
-    let mut command = Command::new(binary());
+    let mut command = Command::from(command_of(binary()));
     command.args(["cp", "--servers", &cluster.nodes[0].api, from, to]).kill_on_drop(true);
     command
 }

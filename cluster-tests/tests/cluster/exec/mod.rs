@@ -8,7 +8,7 @@ mod terminal;
 
 use std::process::Stdio;
 
-use cluster_tests::{Cluster, Ended, LONG, binary, shell};
+use cluster_tests::{Cluster, Ended, LONG, binary, command_of, shell};
 use sandkeeper_client::v1;
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
@@ -17,7 +17,7 @@ use tokio::time::timeout;
 /// `sandkeeper exec`, which asks these nodes first.
 fn exec(cluster: &Cluster, nodes: &[usize]) -> Command {
     let servers: Vec<_> = nodes.iter().map(|index| cluster.nodes[*index].api.clone()).collect();
-    let mut command = Command::new(binary());
+    let mut command = Command::from(command_of(binary()));
     command.args(["exec", "--servers", &servers.join(",")]).kill_on_drop(true);
     command
 }
