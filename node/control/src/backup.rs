@@ -21,6 +21,7 @@ use crate::history::{Digests, digests_of};
 use crate::raft::snapshots::{load, write};
 use crate::raft_types::{LogId, Member, NodeId, StoredMembership, Vote};
 use crate::replica::View;
+use crate::security::marker;
 use crate::storage::identity::NodeIdentity;
 use crate::storage::lock::DataDirLock;
 use crate::storage::log::{LogOptions, LogStore};
@@ -238,6 +239,9 @@ fn make(
     let membership = Membership::new(vec![BTreeSet::from([node_id])], nodes)
         .map_err(|error| BackupError::Refused(error.to_string()))?;
     let membership = StoredMembership::new(Some(applied), membership);
+    if state.is_secured() {
+        marker::write(data_dir)?;
+    }
     let view = View { state, applied: Some(applied), membership };
     let snapshots = SnapshotStore::open(&data_dir.join("snapshots"))?;
     write(&snapshots, &view, &crate::history::checkpoints::Checkpoints::default())?;

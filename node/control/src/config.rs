@@ -102,6 +102,8 @@ pub struct Config {
     pub volume_retention: Duration,
     /// See [`DEFAULT_VOLUME_GC_INTERVAL`].
     pub volume_gc_interval: Duration,
+    /// The directory with this node's certificates. A new node that has one is secured.
+    pub tls_dir: Option<PathBuf>,
 }
 
 impl Config {
@@ -135,6 +137,7 @@ impl Config {
             checkpoint_interval: DEFAULT_CHECKPOINT_INTERVAL,
             volume_retention: DEFAULT_VOLUME_RETENTION,
             volume_gc_interval: DEFAULT_VOLUME_GC_INTERVAL,
+            tls_dir: None,
         }
     }
 }

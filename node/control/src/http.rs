@@ -107,6 +107,7 @@ async fn metrics(Shared(pages): Shared<Pages>) -> impl IntoResponse {
             log_unfinished: pages.log.unfinished_for().unwrap_or_default(),
             room: pages.raft.disk_space().room(),
         };
+        pages.metrics.tls.compute(pages.raft.security());
         pages.metrics.scrape(&sources).map_err(|error| error.to_string())
     };
     let text = spawn_blocking(scrape).await.map_err(|error| error.to_string()).flatten();

@@ -8,6 +8,7 @@
 //! | `replica`, `waiters` | the applied state, and waiting for one sandbox to change |
 //! | `storage` | the log, snapshots, identity and free space of the data directory |
 //! | `history` | the log read back as events, and its index |
+//! | `security` | this node's certificates, and which connections it accepts and makes |
 //! | `raft` | consensus, membership and the peer protocol |
 //! | `metrics` | every metric |
 //! | `clock`, `disk`, `verification` | surveys of the peers: time, disk space, digests |
@@ -40,6 +41,7 @@ pub mod metrics;
 pub mod raft;
 pub mod raft_types;
 pub mod replica;
+pub mod security;
 pub mod selector;
 pub mod server;
 mod sessions;

@@ -5,6 +5,7 @@
 
 mod labels;
 mod scraped;
+mod tls;
 mod volumes;
 
 use std::fmt;
@@ -20,6 +21,7 @@ use prometheus_client::registry::Registry;
 pub use self::labels::{CallLabels, CommandLabels, Number, OneLabel};
 use self::scraped::Scraped;
 pub use self::scraped::{DROPPED_LOG_LINES, Sources};
+use self::tls::TlsMetrics;
 use self::volumes::VolumeMetrics;
 
 /// The prefix of every name.
@@ -54,6 +56,7 @@ pub struct Metrics {
     /// How far this node's clock was ahead of the agreed time at its last measurement as leader, seconds.
     pub clock_skew_seconds: Gauge<f64, AtomicU64>,
     pub(crate) volumes: VolumeMetrics,
+    pub(crate) tls: TlsMetrics,
     registry: Registry,
     scraped: Scraped,
     /// One scrape at a time, so that none sees the numbers of another.
@@ -95,6 +98,7 @@ impl Metrics {
             digest_disagreements: Counter::default(),
             clock_skew_seconds: Gauge::default(),
             volumes: VolumeMetrics::default(),
+            tls: TlsMetrics::default(),
             registry: Registry::with_prefix(PREFIX),
             scraped: Scraped::default(),
             scrape: Mutex::default(),
@@ -147,6 +151,7 @@ impl Metrics {
             self.clock_skew_seconds.clone(),
         );
         self.volumes.register(to);
+        self.tls.register(to);
         self.scraped.register(to);
     }
 

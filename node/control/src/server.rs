@@ -30,6 +30,7 @@ use crate::metrics::Metrics;
 use crate::raft::bootstrap::{self, BootstrapError};
 use crate::raft::node::{Disk, RaftNode, StartError};
 use crate::raft::peer_service::PeerApi;
+use crate::security::{NodeSecurity, SecurityError};
 use crate::sessions::{Sessions, Turns};
 use crate::storage::StorageError;
 use crate::storage::identity::{self, NodeIdentity};
@@ -86,6 +87,9 @@ pub enum ServerError {
         /// What was asked for.
         wanted: String,
     },
+    /// Its certificates are missing or unusable.
+    #[error(transparent)]
+    Security(#[from] SecurityError),
     /// Raft did not start.
     #[error("cannot start the node")]
     Start(#[from] StartError),
@@ -129,15 +133,11 @@ fn advertise_bound_port(advertised: &mut String, listener: &TcpListener) {
 
 fn open_disk(config: &Config) -> Result<(DataDirLock, Disk), ServerError> {
     let lock = DataDirLock::acquire(&config.data_dir)?;
-    let identity = match NodeIdentity::load(&config.data_dir)? {
+    let (identity, is_new) = match NodeIdentity::load(&config.data_dir)? {
         Some(identity) if identity.name != config.name => {
             return Err(ServerError::Name { found: identity.name, wanted: config.name.clone() });
         }
-        Some(identity) => {
-            // One of an older version gets its checksum.
-            identity.save(&config.data_dir)?;
-            identity
-        }
+        Some(identity) => (identity, false),
         // The identity is the first that a node writes, and the last that a restore does.
         None if LogStore::is_there(&config.data_dir.join("log")) => {
             let what = "it is missing, but a log exists: either a `cluster restore` was interrupted (empty the \
@@ -147,11 +147,13 @@ fn open_disk(config: &Config) -> Result<(DataDirLock, Disk), ServerError> {
         }
         None => {
             let node_id = rand::random_range(1..=u64::MAX);
-            let identity = NodeIdentity { node_id, cluster_id: None, name: config.name.clone() };
-            identity.save(&config.data_dir)?;
-            identity
+            (NodeIdentity { node_id, cluster_id: None, name: config.name.clone() }, true)
         }
     };
+    // The mode is written first, so that a crash cannot leave a new node open.
+    let security = NodeSecurity::open(config, is_new)?;
+    // This also adds the checksum to an identity of an older version.
+    identity.save(&config.data_dir)?;
     let log = config.data_dir.join("log");
     // What it has voted for and acknowledged is in there. Without it the node would take part as if it never had.
     if identity.cluster_id.is_some() && !LogStore::is_there(&log) {
@@ -163,7 +165,7 @@ fn open_disk(config: &Config) -> Result<(DataDirLock, Disk), ServerError> {
     let log = LogStore::open(&log, LogOptions::default())?;
     let snapshots = SnapshotStore::open(&config.data_dir.join("snapshots"))?;
     let space = DiskSpace::open(&config.name, &config.data_dir, config.disk_low_water)?;
-    Ok((lock, Disk { identity, log, snapshots, space }))
+    Ok((lock, Disk { identity, log, snapshots, space, security }))
 }
 
 /// Runs a control node until it is cancelled, or has to stop.
@@ -247,6 +249,7 @@ impl Parts {
             clocks: clocks.clone(),
             disk: raft.disk_space().clone(),
             cluster_version: raft.local().reads_version,
+            secured: raft.security().is_secured(),
         };
         tasks.spawn(clock::keep(raft.clone(), clocks.clone(), Arc::clone(&metrics), stop_core.clone()));
         let (decides, ended) =

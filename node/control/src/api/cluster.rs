@@ -152,6 +152,8 @@ impl ClusterService for Api {
         let cluster = parts.raft.replica().state().cluster();
         let version = cluster.map_or(0, |cluster| cluster.version.into());
         let usage = parts.raft.disk_space().room();
+        let security = parts.raft.security();
+        let secured = security.is_secured() || parts.raft.replica().look(|view| view.state.is_secured());
         let predecessor = cluster.and_then(|cluster| cluster.predecessor);
         Ok(Response::new(v1::GetStatusResponse {
             header: Some(self.header_at(status.digests.revision, false)),
@@ -180,6 +182,9 @@ impl ClusterService for Api {
             disk_free_bytes: usage.free,
             disk_low_water_bytes: usage.mark,
             disk_low: usage.low,
+            secured,
+            exposed: !secured && security.is_exposed(),
+            certificate_expire_time: security.expire_time(),
             ..v1::GetStatusResponse::default()
         }))
     }

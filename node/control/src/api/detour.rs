@@ -11,7 +11,8 @@ use sandkeeper_proto::v1::exec_sandbox_request::Message;
 use sandkeeper_proto::v1::fleet_service_client::FleetServiceClient;
 use sandkeeper_proto::v1::sandbox_service_client::SandboxServiceClient;
 use sandkeeper_statemachine::AgentId;
-use sandkeeper_transport::{Keepalive, connect_lazy, endpoint};
+use sandkeeper_transport::tls::Dialer;
+use sandkeeper_transport::{Keepalive, endpoint};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::time::{Instant, timeout_at};
 use tokio_stream::wrappers::ReceiverStream;
@@ -51,8 +52,9 @@ impl Api {
     pub(super) async fn detour(&self, agent: &AgentId, deadline: Instant) -> Result<Option<Detour>, Status> {
         let permit = Arc::clone(&self.inner.detours).try_acquire_owned().map_err(|_| too_many_tunnels())?;
         let others = self.parts().raft.others().all();
+        let dialer = self.parts().raft.security().dialer();
         let mut survey: FuturesUnordered<_> =
-            others.iter().map(|(_, member)| if_connected(&member.api_address, agent)).collect();
+            others.iter().map(|(_, member)| if_connected(&dialer, &member.api_address, agent)).collect();
         let until = deadline.min(Instant::now() + SURVEY_TIMEOUT);
         while let Ok(Some(answer)) = timeout_at(until, survey.next()).await {
             if let Some(channel) = answer {
@@ -64,8 +66,8 @@ impl Api {
 }
 
 /// A connection to the node at `address`, if that node has a session with `agent`.
-async fn if_connected(address: &str, agent: &AgentId) -> Option<Channel> {
-    let channel = connect_lazy(&endpoint(address, KEEPALIVE).ok()?, SURVEY_TIMEOUT);
+async fn if_connected(dialer: &Dialer, address: &str, agent: &AgentId) -> Option<Channel> {
+    let channel = dialer.connect_lazy(&endpoint(address, KEEPALIVE).ok()?, SURVEY_TIMEOUT);
     let read = Some(v1::ReadOptions { consistency: v1::Consistency::Local.into(), min_revision: 0 });
     let request = v1::GetAgentRequest { agent_id: agent.to_string(), read };
     let found = FleetServiceClient::new(channel.clone()).get_agent(request).await.ok()?.into_inner();

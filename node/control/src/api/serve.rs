@@ -6,7 +6,7 @@ use std::os::fd::{AsRawFd, RawFd};
 use std::sync::Once;
 use std::time::Duration;
 
-use futures::{Stream, StreamExt, TryStreamExt};
+use futures::{Stream, StreamExt};
 use nix::sys::resource::{Resource, getrlimit};
 use sandkeeper_proto::MAX_MESSAGE_BYTES;
 use sandkeeper_proto::encoded::event_service_server::EventServiceServer;
@@ -15,7 +15,7 @@ use sandkeeper_proto::v1::cluster_service_server::ClusterServiceServer;
 use sandkeeper_proto::v1::fleet_service_server::FleetServiceServer;
 use sandkeeper_proto::v1::sandbox_service_server::SandboxServiceServer;
 use sandkeeper_proto::v1::volume_service_server::VolumeServiceServer;
-use sandkeeper_transport::{CoalescingSocket, Http2Limits, Keepalive, grpc_server};
+use sandkeeper_transport::{Http2Limits, Keepalive, grpc_server};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -25,6 +25,7 @@ use tower::util::MapResponseLayer;
 
 use super::health::{public_descriptors, report_health, set_all};
 use super::{Api, oversized};
+use crate::security::Port;
 
 /// The most concurrent streams of one connection.
 pub const MAX_STREAMS: u32 = 1_024;
@@ -97,6 +98,7 @@ pub async fn serve<A: AgentService>(
             .register_file_descriptor_set(public_descriptors())
             .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
     };
+    let acceptor = api.parts().raft.security().acceptor(Port::Api);
     let server = grpc_server(LIMITS, KEEPALIVE)
         .layer(MapResponseLayer::new(oversized::translate_response))
         .add_service(SandboxServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
@@ -109,7 +111,7 @@ pub async fn serve<A: AgentService>(
         .add_service(reflection().build_v1().map_err(io::Error::other)?)
         .add_service(reflection().build_v1alpha().map_err(io::Error::other)?)
         .serve_with_incoming_shutdown(
-            within(sandkeeper_transport::incoming(listener), open_files()?).map_ok(CoalescingSocket::new),
+            acceptor.accept(within(sandkeeper_transport::incoming(listener), open_files()?)),
             stop.clone().cancelled_owned(),
         );
     tokio::pin!(server);

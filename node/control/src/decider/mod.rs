@@ -29,7 +29,9 @@ use std::time::Duration;
 use futures::future::{BoxFuture, OptionFuture};
 use futures::stream::{FuturesOrdered, StreamExt};
 use sandkeeper_failpoints::{Bug, planted};
-use sandkeeper_statemachine::{Actor, Command, Draft, Outcome, Rejection, Request, State, Term};
+use sandkeeper_statemachine::{
+    AccessCommand, Actor, Command, Draft, Outcome, Rejection, Request, State, Term,
+};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
@@ -118,6 +120,8 @@ pub struct DeciderContext {
     pub disk: DiskSpace,
     /// The version of a cluster that begins here.
     pub cluster_version: u32,
+    /// Whether a cluster that begins here is secured.
+    pub secured: bool,
 }
 
 /// Runs the decider of one term, until it is cancelled or something that it rests on fails. Commands that are left in
@@ -141,6 +145,7 @@ pub async fn run(
         clock,
         disk: context.disk,
         cluster_version: context.cluster_version,
+        secured: context.secured,
         in_flight: FuturesOrdered::new(),
         unanswered: 0,
         batching_delay: BatchingDelay::default(),
@@ -171,6 +176,7 @@ struct Decider {
     clock: LeaderClock,
     disk: DiskSpace,
     cluster_version: u32,
+    secured: bool,
     in_flight: FuturesOrdered<BoxFuture<'static, (Batch, Result<Applied, Undecided>)>>,
     /// Commands of the entries in flight.
     unanswered: usize,
@@ -188,7 +194,9 @@ impl Decider {
     async fn serve(&mut self, queue: &mut CommandQueue, stop: &CancellationToken) -> Result<(), Undecided> {
         if self.working.cluster().is_none() {
             let cluster_version = self.cluster_version;
-            self.decide_own([Command::CreateCluster { cluster_id: Uuid::new_v4(), cluster_version }]).await?;
+            let create = Command::CreateCluster { cluster_id: Uuid::new_v4(), cluster_version };
+            let secure = Command::Access(Box::new(AccessCommand::Secure { keep: Vec::new() }));
+            self.decide_own([create].into_iter().chain(self.secured.then_some(secure))).await?;
         }
         loop {
             let (may_propose, worth) = (self.in_flight.len() < MAX_IN_FLIGHT, self.worth());

@@ -81,6 +81,7 @@ impl Bench {
                 clocks: Clocks::default(),
                 disk,
                 cluster_version: 1,
+                secured: false,
             };
             run(TERM, state, &mut receiver, for_decider, around, for_stop).await;
         });

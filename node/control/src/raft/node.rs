@@ -28,6 +28,7 @@ use crate::history::index::{self, SubjectIndex};
 use crate::history::{Elsewhere, History, Recorder};
 use crate::raft_types::{Member, NodeId, TypeConfig};
 use crate::replica::{Replica, View};
+use crate::security::{NodeSecurity, SecurityError};
 use crate::storage::identity::NodeIdentity;
 use crate::storage::log::LogStore;
 use crate::storage::snapshot::{SnapshotFile, SnapshotStore};
@@ -73,6 +74,8 @@ pub struct Disk {
     pub snapshots: SnapshotStore,
     /// Its disk space.
     pub space: DiskSpace,
+    /// Its security mode and certificates.
+    pub security: NodeSecurity,
 }
 
 /// Why a node could not be started.
@@ -84,6 +87,9 @@ pub enum StartError {
     /// What is on the disk can't be used.
     #[error("cannot read this node's state")]
     State(#[source] io::Error),
+    /// The state is secured, but the node has no certificates.
+    #[error(transparent)]
+    Security(#[from] SecurityError),
     /// openraft did not start.
     #[error("Raft did not start: {0}")]
     Raft(String),
@@ -116,6 +122,7 @@ pub(super) struct Inner {
     pub(super) tasks: TaskTracker,
     pub(super) log: LogStore,
     pub(super) space: DiskSpace,
+    security: NodeSecurity,
     leadership: watch::Receiver<Option<LeaderTerm>>,
     fatal: watch::Sender<Option<String>>,
     /// See [`removal`].
@@ -136,11 +143,11 @@ impl RaftNode {
             peer_address: config.advertise_peer.clone(),
             api_address: config.advertise_api.clone(),
         };
-        let Disk { identity, log, snapshots: store, space } = disk;
+        let Disk { identity, log, snapshots: store, space, security } = disk;
         let expect = config.bootstrap_expect.unwrap_or(0) as u64;
         let local = LocalNode::new(identity.node_id, member, expect, identity.cluster_id.clone());
         let local = Arc::new(local.up_to_version(config.max_cluster_version));
-        let peers = Arc::new(Peers::new(Arc::clone(&local)));
+        let peers = Arc::new(Peers::new(Arc::clone(&local)).with_dialer(security.dialer()));
         let raft_config = raft_config(config)?;
 
         let (for_machine, for_store, reader) = (Arc::clone(&local), store.clone(), log.reader());
@@ -153,6 +160,7 @@ impl RaftNode {
         let ((machine, observers), index) = opened;
         let machine = replay(machine, &log).await.map_err(StartError::State)?;
         let Observers { replica, recorder, snapshots } = observers;
+        security.attach(&replica).await?;
         let others = Arc::new(OtherNodes::new(Arc::clone(&peers), replica.clone(), log.reader()));
         let history = History::new(recorder.clone(), replica.clone(), Arc::new(log.reader()))
             .with_elsewhere(Arc::clone(&others) as Arc<dyn Elsewhere>);
@@ -182,6 +190,7 @@ impl RaftNode {
             tasks,
             log,
             space,
+            security,
             leadership,
             fatal: watch::channel(None).0,
             transfer_target: transfer_target::TransferTarget::new(config.election),
@@ -221,6 +230,9 @@ impl RaftNode {
         tasks.spawn(async move { cancelled.run_until_cancelled(watched).await });
         let (watched, cancelled) = (elections::run(self.clone(), config.election), cancel.clone());
         tasks.spawn(async move { cancelled.run_until_cancelled(watched).await });
+        let secure = cancel.clone().run_until_cancelled_owned(self.security().clone().run(replica.clone()));
+        let reported = fatal.clone();
+        tasks.spawn(async move { secure.await.map(|error| report(&reported, error.to_string())) });
         if identity.cluster_id.is_none() {
             let keep = keep_cluster_id(replica.clone(), identity, config.data_dir.clone());
             let (cancel, fatal) = (cancel.clone(), fatal.clone());
@@ -297,6 +309,11 @@ impl RaftNode {
     /// Its disk space.
     pub fn disk_space(&self) -> &DiskSpace {
         &self.inner.space
+    }
+
+    /// Its security mode and certificates.
+    pub fn security(&self) -> &NodeSecurity {
+        &self.inner.security
     }
 
     /// Connections to the other nodes.

@@ -36,6 +36,7 @@ use super::peers::{Admit, CONNECTION_WINDOW, KEEPALIVE, STREAM_WINDOW, sender};
 use super::transfer::{self, Announcement, TransferError};
 use crate::raft_types::TypeConfig;
 use crate::replica::WaitError;
+use crate::security::Port;
 
 /// For a request that names no deadline: changing the membership includes catching up.
 const MEMBERSHIP_TIMEOUT: Duration = Duration::from_mins(10);
@@ -107,11 +108,12 @@ impl PeerApi {
         let admit = Admit::new(Arc::clone(self.node.local()));
         let pages =
             self.pages.clone().map(|pages| PageServiceServer::with_interceptor(PageApi(pages), admit));
+        let acceptor = self.node.security().acceptor(Port::Peer).direct();
         let server = grpc_server(LIMITS, KEEPALIVE)
             .add_service(self.into_server())
             .add_optional_service(pages)
             .serve_with_incoming_shutdown(
-                sandkeeper_transport::incoming(listener),
+                acceptor.accept(sandkeeper_transport::incoming(listener)),
                 cancel.clone().cancelled_owned(),
             );
         tokio::pin!(server);

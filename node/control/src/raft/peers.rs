@@ -11,7 +11,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use sandkeeper_proto::internal::page_service_client::PageServiceClient;
 use sandkeeper_proto::internal::peer_service_client::PeerServiceClient;
-use sandkeeper_transport::{Keepalive, connect_lazy_direct, endpoint};
+use sandkeeper_transport::tls::Dialer;
+use sandkeeper_transport::{Keepalive, endpoint};
 use tokio::runtime::Handle;
 use tonic::metadata::MetadataMap;
 use tonic::service::Interceptor;
@@ -62,6 +63,7 @@ pub struct Peers {
     local: Arc<LocalNode>,
     /// Where the connections are driven, whoever dials: Raft's, which callers can't keep busy.
     runtime: Handle,
+    dialer: Dialer,
     channels: Mutex<HashMap<String, Channel>>,
     /// Where members were found last. openraft keeps its links when a member's address changes.
     addresses: Mutex<HashMap<NodeId, String>>,
@@ -73,7 +75,18 @@ impl Peers {
     /// # Panics
     /// Outside of a runtime.
     pub fn new(local: Arc<LocalNode>) -> Self {
-        Self { local, runtime: Handle::current(), channels: Mutex::default(), addresses: Mutex::default() }
+        Self {
+            local,
+            runtime: Handle::current(),
+            channels: Mutex::default(),
+            addresses: Mutex::default(),
+            dialer: Dialer::default(),
+        }
+    }
+
+    /// Connects with `dialer` instead of plain text.
+    pub fn with_dialer(self, dialer: Dialer) -> Self {
+        Self { dialer, ..self }
     }
 
     /// This node.
@@ -147,7 +160,7 @@ impl Peers {
             .initial_stream_window_size(STREAM_WINDOW)
             .initial_connection_window_size(CONNECTION_WINDOW);
         let _runtime = self.runtime.enter();
-        Ok(connect_lazy_direct(endpoint, CONNECT_TIMEOUT))
+        Ok(self.dialer.connect_lazy_direct(endpoint, CONNECT_TIMEOUT))
     }
 }
 

@@ -33,7 +33,7 @@ pub(crate) fn create_directory(directory: &Path) -> Result<(), StorageError> {
 }
 
 /// Replaces a small file: afterwards it holds the old bytes or the new ones, never a mixture.
-pub(super) fn write_atomically(path: &Path, bytes: &[u8]) -> Result<(), StorageError> {
+pub(crate) fn write_atomically(path: &Path, bytes: &[u8]) -> Result<(), StorageError> {
     let temporary = path.with_extension("tmp");
     let mut file = File::create(&temporary).map_err(failed("create", &temporary))?;
     file.write_all(bytes).map_err(failed("write", &temporary))?;

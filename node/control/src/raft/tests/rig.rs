@@ -129,7 +129,8 @@ impl Site {
         let log = LogStore::open(&path.join("log"), self.log.clone()).unwrap();
         let snapshots = SnapshotStore::open(&path.join("snapshots")).unwrap();
         let space = DiskSpace::open(&self.config.name, path, self.config.disk_low_water).unwrap();
-        let disk = Disk { identity, log, snapshots, space };
+        let disk =
+            Disk { identity, log, snapshots, space, security: crate::security::NodeSecurity::default() };
         RaftNode::start(&self.config, disk).await
     }
 

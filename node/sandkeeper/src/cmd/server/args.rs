@@ -35,6 +35,10 @@ pub struct ServerArgs {
     /// Directory for the log, the snapshots and the node's identity
     #[arg(long, env = "SANDKEEPER_DATA_DIR", value_name = "DIR", value_parser = parse::path(), hide_env_values = true)]
     pub(super) data_dir: Option<PathBuf>,
+    /// Directory with this node's ca.crt, tls.crt and tls.key. A new node that has one is secured; an existing open node
+    /// also accepts plain text until `cluster secure`
+    #[arg(long, env = "SANDKEEPER_TLS_DIR", value_name = "DIR", value_parser = parse::path(), hide_env_values = true)]
+    pub(super) tls_dir: Option<PathBuf>,
     /// Address to listen on for clients and agents [default: 127.0.0.1:7600]
     #[arg(long, env = "SANDKEEPER_LISTEN_API", value_name = "IP:PORT", value_parser = parse::listen_address, hide_env_values = true)]
     pub(super) listen_api: Option<SocketAddr>,
@@ -143,6 +147,7 @@ impl ServerArgs {
     pub(super) fn fill_from(&mut self, file: &mut SettingsFile) {
         file.text(&mut self.name, "name");
         file.path(&mut self.data_dir, "data_dir");
+        file.path(&mut self.tls_dir, "tls_dir");
         file.value(&mut self.listen_api, "listen_api", parse::listen_address);
         file.value(&mut self.listen_peer, "listen_peer", parse::listen_address);
         file.value(&mut self.listen_http, "listen_http", parse::listen_address);

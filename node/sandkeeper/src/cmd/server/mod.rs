@@ -70,6 +70,7 @@ fn resolve(mut args: ServerArgs) -> Result<Config, CliError> {
     Ok(Config {
         name: checker.name(args.name)?,
         data_dir,
+        tls_dir: args.tls_dir,
         advertise_api: checker.advertised("advertise_api", args.advertise_api, listen_api)?,
         advertise_peer: checker.advertised("advertise_peer", args.advertise_peer, listen_peer)?,
         listen_api,

@@ -1,0 +1,19 @@
+//! `DATA/secured`: the file that makes a node demand TLS before it has read or received any state.
+
+use std::path::Path;
+
+use crate::storage::StorageError;
+use crate::storage::files::{create_directory, failed, write_atomically};
+
+const FILE: &str = "secured";
+const NOTE: &str = "This node belongs to a secured cluster and starts only with --tls-dir.\n";
+
+pub(super) fn exists(data_dir: &Path) -> Result<bool, StorageError> {
+    let path = data_dir.join(FILE);
+    path.try_exists().map_err(failed("read", &path))
+}
+
+pub(crate) fn write(data_dir: &Path) -> Result<(), StorageError> {
+    create_directory(data_dir)?;
+    write_atomically(&data_dir.join(FILE), NOTE.as_bytes())
+}
