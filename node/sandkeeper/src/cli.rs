@@ -119,6 +119,7 @@ pub enum Command {
     Whoami(cmd::whoami::WhoAmIArgs),
     #[command(alias = "quotas")]
     Quota(cmd::quota::QuotaArgs),
+    Tls(cmd::tls::TlsArgs),
     Inspect(cmd::inspect::InspectArgs),
     Bench(cmd::bench::BenchArgs),
     Completion(cmd::completion::CompletionArgs),

@@ -9,8 +9,8 @@ use crate::cli::{self, Cli, Command};
 use crate::cmd::version_check::{explain_no_access_service, explain_unimplemented};
 use crate::cmd::{
     agent, agents, attach, bench, capacity, cluster, completion, cp, create, dev, exec, explain, fork, get,
-    history, inspect, list, logs, quota, reset, run, server, start, stop, terminate, token, update, volume,
-    wait, watch, whoami,
+    history, inspect, list, logs, quota, reset, run, server, start, stop, terminate, tls, token, update,
+    volume, wait, watch, whoami,
 };
 use crate::context::{Context, Globals};
 use crate::error::CliError;
@@ -66,6 +66,7 @@ fn dispatch(Cli { globals, command }: Cli) -> Result<(), CliError> {
         }
         Command::Bench(args) => threaded()?.block_on(bench::run(args, globals)),
         Command::Inspect(args) => threaded()?.block_on(inspect::run(&args, &globals)),
+        Command::Tls(args) => threaded()?.block_on(tls::run(args, globals)),
         command => run_client_command(globals, command),
     }
 }
@@ -129,6 +130,7 @@ fn run_client_command(globals: Globals, command: Command) -> Result<(), CliError
             | Command::Agent(_)
             | Command::Dev(_)
             | Command::Inspect(_)
+            | Command::Tls(_)
             | Command::Bench(_) => unreachable!("dispatched before"),
         }
     });

@@ -143,7 +143,7 @@ pub fn report(error: &CliError) -> ExitCode {
 }
 
 /// Escapes terminal control characters, because names, commands and reasons come from other users.
-fn printable(text: &str) -> Cow<'_, str> {
+pub fn printable(text: &str) -> Cow<'_, str> {
     let steers = |c: char| c.is_control() && c != '\n' && c != '\t';
     if !text.contains(steers) {
         return text.into();

@@ -44,6 +44,7 @@ pub mod start;
 pub mod stop;
 mod target;
 pub mod terminate;
+pub mod tls;
 pub mod token;
 mod transfers;
 mod unknown;

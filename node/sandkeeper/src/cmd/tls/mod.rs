@@ -1,0 +1,122 @@
+//! `sandkeeper tls`.
+
+mod args;
+pub mod layout;
+mod show;
+
+use std::collections::HashSet;
+use std::path::{Path, PathBuf};
+
+use sandkeeper_client::v1;
+use sandkeeper_pki::{Identity, Profile, files};
+use serde_json::json;
+
+pub use self::args::TlsArgs;
+use self::args::{InitArgs, IssueArgs, Step, TlsCommand};
+use self::layout::{CLIENT_ENV, CaDirectory, relative_dir};
+use crate::context::{Context, Globals};
+use crate::error::CliError;
+use crate::human;
+use crate::output::{self, Output};
+
+/// Runs the subcommand. Those that work on files do not read the client's credentials, which may not exist yet.
+pub async fn run(args: TlsArgs, globals: Globals) -> Result<(), CliError> {
+    let output = Output::new(globals.output);
+    match args.command {
+        TlsCommand::Init(args) => init(&args, output),
+        TlsCommand::Issue(args) => issue(args, output),
+        TlsCommand::Show { path } => show::run(&path, output),
+        TlsCommand::Rotate { step, dir } => rotate(step, &dir, output),
+        TlsCommand::Revoke { identity } => {
+            let response = Context::new(globals)?.client.revoke_certificates(&identity).await?;
+            output.response(&response, |_| format!("revoked the certificates of {identity}"))
+        }
+        TlsCommand::Revocations => {
+            let context = Context::new(globals)?;
+            let response = context.client.list_revocations(context.read()).await?;
+            output.response(&response, |response| revocations(&response.revocations))
+        }
+    }
+}
+
+fn usage(error: impl std::fmt::Display) -> CliError {
+    CliError::Usage(error.to_string())
+}
+
+fn init(args: &InitArgs, output: Output) -> Result<(), CliError> {
+    let nodes = args.nodes.iter().map(|node| match node.split_once('=') {
+        Some((name, hosts)) => (format!("node/{name}"), hosts.split(',').collect()),
+        None => (format!("node/{node}"), Vec::new()),
+    });
+    // Check everything first, so that a mistake leaves no half-made directory.
+    let (mut profiles, mut paths) = (Vec::new(), HashSet::new());
+    for (path, hosts) in nodes.chain([("admin/admin".to_owned(), Vec::new())]) {
+        let identity = Identity::from_path(&args.cluster, &path).map_err(usage)?;
+        if !paths.insert(relative_dir(&identity).map_err(usage)?) {
+            return Err(usage(format!("--node {} is given twice", identity.id)));
+        }
+        let profile = Profile::new(identity).with_hosts(hosts).with_lifetime(args.lifetime.ttl);
+        profile.validate().map_err(usage)?;
+        profiles.push(profile);
+    }
+    let ca = CaDirectory::create(&args.dir, &args.cluster)?;
+    let dirs: Vec<_> = profiles.iter().map(|profile| ca.issue(profile, None)).collect::<Result<_, _>>()?;
+    let next = format!(
+        "Copy each node's directory to its machine, and pass it to `sandkeeper server` as --tls-dir.\n\
+         Keep {} off the nodes and back it up: it has the root key and the key for secrets.\n\
+         To act as the admin, run: . {}",
+        args.dir.display(),
+        args.dir.join("admin/admin").join(CLIENT_ENV).display(),
+    );
+    report(output, &args.dir, ("Created", &dirs), &next)
+}
+
+fn issue(args: IssueArgs, output: Output) -> Result<(), CliError> {
+    let ca = CaDirectory::open(&args.dir)?;
+    let profile = Profile::new(ca.identity(&args.identity).map_err(usage)?);
+    let profile = profile.with_hosts(args.hosts).with_lifetime(args.lifetime.ttl);
+    profile.validate().map_err(usage)?;
+    let dir = ca.issue(&profile, args.out.as_deref())?;
+    let next = match dir.join(CLIENT_ENV) {
+        script if script.exists() => format!("To use the certificate, run: . {}", script.display()),
+        _ => "Copy the directory to its machine, and pass it as --tls-dir.".to_owned(),
+    };
+    report(output, &args.dir, ("Created", &[dir]), &next)
+}
+
+fn rotate(step: Step, dir: &Path, output: Output) -> Result<(), CliError> {
+    let ca = CaDirectory::open(dir)?;
+    let (updated, next) = match step {
+        Step::Trust => (
+            ca.trust_next()?,
+            "Copy ca.crt to every control node and client. Wait 2 minutes for the agents to fetch it.\n\
+             Then run `sandkeeper tls rotate issue`.",
+        ),
+        Step::Issue => (
+            ca.switch_issuer()?,
+            "Copy issuer.crt and issuer.key to every control node, and tls.crt to the clients that have one.\n\
+             Wait 2 minutes for the nodes and agents to renew. Then run `sandkeeper tls rotate retire`.",
+        ),
+        Step::Retire => (ca.retire_previous()?, "Copy ca.crt to every control node and client."),
+    };
+    report(output, dir, ("Updated", &updated), next)
+}
+
+/// Prints the TLS directories that a command wrote, and what to do next.
+fn report(output: Output, ca: &Path, (verb, dirs): (&str, &[PathBuf]), next: &str) -> Result<(), CliError> {
+    let dirs: Vec<_> = dirs.iter().map(|dir| dir.display().to_string()).collect();
+    if !output.is_table() {
+        return output
+            .value(&json!({ "caFile": ca.join(files::CA).display().to_string(), "directories": dirs }));
+    }
+    let lines: Vec<_> = dirs.iter().map(|dir| format!("{verb} {dir}\n")).collect();
+    output::text(&format!("{}\n{next}", lines.concat()))
+}
+
+fn revocations(revocations: &[v1::Revocation]) -> String {
+    if revocations.is_empty() {
+        return "No revocations.".to_owned();
+    }
+    let row = |revoked: &v1::Revocation| vec![revoked.identity.clone(), human::moment(revoked.revoke_time)];
+    output::table(&["IDENTITY", "REVOKED"], revocations.iter().map(row))
+}
