@@ -207,13 +207,15 @@ impl RaftNode {
     fn start_tasks(&self, leads: watch::Sender<Option<LeaderTerm>>, config: &Config, identity: NodeIdentity) {
         let Inner { raft, replica, cancel, tasks, fatal, .. } = &*self.inner;
         let follow = leadership::follow(raft.clone(), replica.clone(), leads, cancel.clone());
-        let (stopped, reported) = (raft.clone(), fatal.clone());
+        let (stopped, reported, cancelled) = (raft.clone(), fatal.clone(), cancel.clone());
         tasks.spawn(async move {
             follow.await;
-            if let Err(error) = metrics(&stopped).running_state
-                && error != openraft::errors::Fatal::Stopped
-            {
-                report(&reported, format!("Raft stopped: {error}"));
+            match metrics(&stopped).running_state {
+                Err(openraft::errors::Fatal::Stopped) => {}
+                Err(error) => report(&reported, format!("Raft stopped: {error}")),
+                Ok(()) if cancelled.is_cancelled() => {}
+                // A panic closes openraft's channels without updating its metrics.
+                Ok(()) => report(&reported, "Raft stopped unexpectedly; see the panic in the log".to_owned()),
             }
         });
         let (raft, snapshots) = (raft.clone(), self.inner.snapshots.clone());

@@ -129,3 +129,12 @@ async fn a_new_node_without_bootstrap_settings_is_refused() {
         "connection refused"
     );
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_panic_in_raft_stops_the_node() {
+    let site = Site::new("panics", None);
+    let running = site.start().await;
+    running.node.inner.raft.with_raft_state(|_| -> u8 { panic!("planted by the test") }).await.unwrap_err();
+    let reason = tokio::time::timeout(Duration::from_secs(30), running.node.fatal()).await.unwrap();
+    assert!(reason.starts_with("Raft stopped"), "{reason}");
+}
