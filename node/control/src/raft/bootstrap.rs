@@ -7,6 +7,8 @@
 //! it. Nobody else initializes, so there are no two first entries (openraft #1535). More than N nodes are a mistake
 //! of configuration, in which two groups of N could form: they are refused.
 
+mod announce;
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -17,6 +19,7 @@ use sandkeeper_proto::internal::{ChangeMembershipRequest, DescribeResponse};
 use tokio::net::lookup_host;
 use tokio::time::{sleep, timeout};
 
+pub use self::announce::announce_addresses;
 use super::admission::check_claim;
 use super::local_node::LocalNode;
 use super::node::RaftNode;
@@ -172,89 +175,6 @@ pub async fn enter(node: &RaftNode, join: &[String]) -> Result<Entered, Bootstra
     }
 }
 
-/// Tells the cluster this node's addresses, if they are others than the membership has: after a restart under a new
-/// address. Tries until it succeeds.
-///
-/// # Errors
-/// If the cluster refuses.
-pub async fn announce_addresses(node: &RaftNode) -> Result<(), BootstrapError> {
-    let local = node.local();
-    let mut progress = Progress::default();
-    loop {
-        // Not from the metrics, which are empty in the first moments.
-        let members = effective_members(node).await?;
-        if members.get(&local.node_id).is_none_or(|known| *known == local.member) {
-            if progress.has_logged() {
-                tracing::info!(
-                    address = local.member.peer_address,
-                    "the cluster recorded this node's new address"
-                );
-            }
-            return Ok(());
-        }
-        // The leader checks this too, but a copy must stop before it stands for election under the original's id.
-        node.refuse_copy(members.clone(), local.node_id, &local.member.peer_address)
-            .await
-            .map_err(|error| BootstrapError::Refused(error.to_string()))?;
-        // One that was removed while it was off does not come back by itself.
-        if let Some(membership) = effective_index(node).await? {
-            let others = members.iter().filter(|(id, _)| **id != local.node_id);
-            let asked = others.map(|(_, member)| node.describe_peer(&member.peer_address));
-            let answers: Vec<_> = join_all(asked).await.into_iter().flatten().collect();
-            if is_missing(local, membership, answers.iter()) {
-                return Ok(());
-            }
-        }
-        // The leader does not reach this node where it was, so this node may not know who leads: it asks everybody.
-        let others = members.iter().filter(|(id, _)| **id != local.node_id);
-        let others = others.map(|(id, member)| (*id, &member.peer_address));
-        // It may lead already, or be a cluster alone, as a restored one begins; then nobody else can do it.
-        let itself =
-            (members.len() == 1 || node.leads()).then_some((local.node_id, &local.member.peer_address));
-        let (mut refused, mut maybe_later, mut notes) = (None, false, Vec::new());
-        for (id, address) in itself.into_iter().chain(others) {
-            let joined = tokio::select! {
-                joined = join_through(node, id, address) => joined,
-                // Nobody else reaches the leader then.
-                () = node.until_it_leads(), if id != local.node_id => {
-                    refused = None;
-                    break;
-                }
-            };
-            match joined {
-                // The next look finds it, unless the leader has met another node there.
-                Ok(()) => {
-                    notes = vec![format!(
-                        "reported this node's address {} to the cluster; waiting for confirmation. If none arrives, \
-                         the leader finds a different node at that address: check --advertise-peer",
-                        local.member.peer_address
-                    )];
-                    refused = None;
-                    break;
-                }
-                // It may be another cluster's node, at an address that was a member's.
-                Err(JoinError::Refused(why)) => {
-                    notes.push(format!("this node's new address was refused by {address}: {why}"));
-                    refused = Some(why);
-                }
-                Err(JoinError::NotNow(why)) => {
-                    maybe_later = true;
-                    notes.push(format!(
-                        "the cluster has not recorded this node's new address yet: {address}: {why}"
-                    ));
-                }
-            }
-        }
-        if !notes.is_empty() {
-            progress.log(notes.join("; "));
-        }
-        if let Some(why) = refused.filter(|_| !maybe_later) {
-            return Err(BootstrapError::Refused(why));
-        }
-        sleep(ROUND_PAUSE).await;
-    }
-}
-
 /// What a node is by its own log.
 enum JoinStatus {
     /// It was in no cluster.
@@ -300,23 +220,6 @@ async fn hears_of_cluster(node: &RaftNode) -> Result<bool, BootstrapError> {
         sleep(ROUND_PAUSE).await;
     }
     Ok(false)
-}
-
-/// The index of the newest membership that this node knows.
-async fn effective_index(node: &RaftNode) -> Result<Option<u64>, BootstrapError> {
-    let index = node
-        .inner
-        .raft
-        .with_raft_state(|state| state.membership_state.effective().log_id().map(|id| id.index()));
-    index.await.map_err(|fatal| BootstrapError::Stopped(fatal.to_string()))
-}
-
-async fn effective_members(node: &RaftNode) -> Result<BTreeMap<NodeId, Member>, BootstrapError> {
-    let members = node.inner.raft.with_raft_state(|state| {
-        let membership = state.membership_state.effective();
-        membership.nodes().map(|(id, member)| (*id, member.clone())).collect()
-    });
-    members.await.map_err(|fatal| BootstrapError::Stopped(fatal.to_string()))
 }
 
 /// Asks everybody at the addresses who they are. A DNS name may stand for several.

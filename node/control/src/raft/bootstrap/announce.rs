@@ -1,0 +1,110 @@
+//! Records a member's new addresses after a restart.
+
+use std::collections::BTreeMap;
+
+use futures::future::join_all;
+use tokio::time::sleep;
+
+use super::{BootstrapError, JoinError, Progress, ROUND_PAUSE, join_through};
+use crate::raft::node::RaftNode;
+use crate::raft::node::removal::is_missing;
+use crate::raft_types::{Member, NodeId};
+
+/// Reports this node's addresses if they differ from those in the membership. Retries until it succeeds.
+///
+/// # Errors
+/// If the cluster refuses.
+pub async fn announce_addresses(node: &RaftNode) -> Result<(), BootstrapError> {
+    let local = node.local();
+    let mut progress = Progress::default();
+    loop {
+        // Not from the metrics, which are empty in the first moments.
+        let members = effective_members(node).await?;
+        if members.get(&local.node_id).is_none_or(|known| *known == local.member) {
+            if progress.has_logged() {
+                tracing::info!(
+                    address = local.member.peer_address,
+                    "the cluster recorded this node's new address"
+                );
+            }
+            return Ok(());
+        }
+        // The leader checks this too, but a copy must stop before it stands for election under the original's id.
+        node.refuse_copy(members.clone(), local.node_id, &local.member.peer_address)
+            .await
+            .map_err(|error| BootstrapError::Refused(error.to_string()))?;
+        // A node that was removed while it was down does not rejoin by itself.
+        if let Some(membership) = effective_index(node).await? {
+            let others = members.iter().filter(|(id, _)| **id != local.node_id);
+            let asked = others.map(|(_, member)| node.describe_peer(&member.peer_address));
+            let answers: Vec<_> = join_all(asked).await.into_iter().flatten().collect();
+            if is_missing(local, membership, answers.iter()) {
+                return Ok(());
+            }
+        }
+        // The leader cannot reach this node at its old address, so this node may not know the leader and asks every member.
+        let others = members.iter().filter(|(id, _)| **id != local.node_id);
+        let others = others.map(|(id, member)| (*id, &member.peer_address));
+        // A leader, or the only node of a restored cluster, has to record the address itself.
+        let itself =
+            (members.len() == 1 || node.leads()).then_some((local.node_id, &local.member.peer_address));
+        let (mut refused, mut maybe_later, mut notes) = (None, false, Vec::new());
+        for (id, address) in itself.into_iter().chain(others) {
+            let joined = tokio::select! {
+                joined = join_through(node, id, address) => joined,
+                // If this node becomes the leader, no other node can reach it.
+                () = node.until_it_leads(), if id != local.node_id => {
+                    refused = None;
+                    break;
+                }
+            };
+            match joined {
+                // The next round sees the change, unless the leader has found another node at that address.
+                Ok(()) => {
+                    notes = vec![format!(
+                        "reported this node's address {} to the cluster; waiting for confirmation. If none arrives, \
+                         the leader finds a different node at that address: check --advertise-peer",
+                        local.member.peer_address
+                    )];
+                    refused = None;
+                    break;
+                }
+                // It may be another cluster's node, at an address that was a member's.
+                Err(JoinError::Refused(why)) => {
+                    notes.push(format!("this node's new address was refused by {address}: {why}"));
+                    refused = Some(why);
+                }
+                Err(JoinError::NotNow(why)) => {
+                    maybe_later = true;
+                    notes.push(format!(
+                        "the cluster has not recorded this node's new address yet: {address}: {why}"
+                    ));
+                }
+            }
+        }
+        if !notes.is_empty() {
+            progress.log(notes.join("; "));
+        }
+        if let Some(why) = refused.filter(|_| !maybe_later) {
+            return Err(BootstrapError::Refused(why));
+        }
+        sleep(ROUND_PAUSE).await;
+    }
+}
+
+/// The index of the newest membership that this node knows.
+async fn effective_index(node: &RaftNode) -> Result<Option<u64>, BootstrapError> {
+    let index = node
+        .inner
+        .raft
+        .with_raft_state(|state| state.membership_state.effective().log_id().map(|id| id.index()));
+    index.await.map_err(|fatal| BootstrapError::Stopped(fatal.to_string()))
+}
+
+async fn effective_members(node: &RaftNode) -> Result<BTreeMap<NodeId, Member>, BootstrapError> {
+    let members = node.inner.raft.with_raft_state(|state| {
+        let membership = state.membership_state.effective();
+        membership.nodes().map(|(id, member)| (*id, member.clone())).collect()
+    });
+    members.await.map_err(|fatal| BootstrapError::Stopped(fatal.to_string()))
+}
