@@ -55,6 +55,8 @@ pub struct Metrics {
     pub digest_disagreements: Counter,
     /// How far this node's clock was ahead of the agreed time at its last measurement as leader, seconds.
     pub clock_skew_seconds: Gauge<f64, AtomicU64>,
+    /// Calls that were denied or cut off for their credentials, by reason.
+    pub(crate) access_denied: Family<OneLabel, Counter>,
     pub(crate) volumes: VolumeMetrics,
     pub(crate) tls: TlsMetrics,
     registry: Registry,
@@ -97,6 +99,7 @@ impl Metrics {
             digest_confirmed_revision: Number::default(),
             digest_disagreements: Counter::default(),
             clock_skew_seconds: Gauge::default(),
+            access_denied: Family::default(),
             volumes: VolumeMetrics::default(),
             tls: TlsMetrics::default(),
             registry: Registry::with_prefix(PREFIX),
@@ -149,6 +152,11 @@ impl Metrics {
             "clock_skew_seconds",
             "Offset of this node's clock ahead of the agreed time, as last measured by the leader",
             self.clock_skew_seconds.clone(),
+        );
+        to.register(
+            "access_denied",
+            "Calls that were denied or cut off for their credentials",
+            self.access_denied.clone(),
         );
         self.volumes.register(to);
         self.tls.register(to);

@@ -1,6 +1,26 @@
 //! Authenticates and authorizes every call on the API port.
+//!
+//! | file | job |
+//! | --- | --- |
+//! | `caller` | Who makes a call. |
+//! | `presented` | Reads the credentials of a request. |
+//! | `policy` | The table of who may call which RPC. |
+//! | `authenticate` | Checks credentials against a state. Pure. |
+//! | `gate` | Decides with this node's state, and knows how fresh that is. |
+//! | `layer` | Applies the gate to each call, at its start and while it lasts. |
+//!
+//! Architecture invariant: an RPC without a row in the table is never served. The layer decides by role. Handlers and
+//! the decider confine a call to its namespace, because only they decode the request.
 
-#[allow(dead_code)]
+mod authenticate;
 mod caller;
+mod gate;
+mod layer;
+mod policy;
+mod presented;
 
 pub(crate) use caller::Caller;
+pub(crate) use gate::{Denial, Gate};
+pub(crate) use layer::AccessLayer;
+pub use presented::{ACTING_NAMESPACE_KEY, ACTOR_KEY, MAX_ACTOR_BYTES};
+pub(crate) use presented::{JOIN_TOKEN_PREFIX, TOKEN_PREFIX, actor_name};

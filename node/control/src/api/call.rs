@@ -10,7 +10,7 @@ use tonic::metadata::MetadataMap;
 
 use super::convert::invalid;
 use super::status::rejected;
-use crate::access::Caller;
+use crate::access::{ACTOR_KEY, Caller, actor_name};
 
 /// The deadline of a request that has none: longer than an election.
 pub const DEFAULT_DEADLINE: Duration = Duration::from_secs(10);
@@ -20,10 +20,6 @@ pub const DEFAULT_LONG_DEADLINE: Duration = Duration::from_mins(1);
 pub(super) const DEFAULT_CHECKPOINT_DEADLINE: Duration = Duration::from_mins(10);
 /// The longest that a request may ask for.
 pub const MAX_DEADLINE: Duration = Duration::from_hours(24);
-/// The metadata key with which a gateway says for whom it asks.
-pub const ACTOR_KEY: &str = "sandkeeper-actor";
-/// The most bytes of its value: it stands in every event that the request causes.
-pub const MAX_ACTOR_BYTES: usize = 128;
 
 /// The metadata key that marks a call from another node.
 pub(super) const FORWARDED_KEY: &str = "sandkeeper-forwarded";
@@ -67,7 +63,7 @@ impl Call {
             let peer = remote.or(request.remote_addr()).map(|address| address.ip().to_string());
             actor(request.metadata(), peer.as_deref())?
         };
-        Ok(Self { deadline, forwarded, actor })
+        Ok(Self { deadline, actor, forwarded })
     }
 }
 
@@ -75,14 +71,7 @@ fn actor(metadata: &MetadataMap, peer: Option<&str>) -> Result<Actor, tonic::Sta
     let Some(value) = metadata.get(ACTOR_KEY) else {
         return Ok(Actor::Client(peer.unwrap_or("unknown").into()));
     };
-    // HTTP/2 lets no control character through that `to_str` would take.
-    match value.to_str() {
-        Ok(name) if !name.is_empty() && name.len() <= MAX_ACTOR_BYTES => Ok(Actor::Client(name.into())),
-        _ => {
-            let rule = format!("must have 1 to {MAX_ACTOR_BYTES} printable ASCII characters");
-            Err(rejected(&invalid(ACTOR_KEY, rule)))
-        }
-    }
+    Ok(Actor::Client(actor_name(value.as_bytes()).map_err(|rejection| rejected(&rejection))?.into()))
 }
 
 /// At most eight digits and a unit, says the gRPC specification.

@@ -33,6 +33,8 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 const QUORUM_SILENCE: Duration = Duration::from_secs(1);
 /// How often the digests are compared at a new revision, when a node no longer knows those of the last.
 const COMPARISONS: usize = 8;
+/// The most agents without a certificate that a status names.
+const NAMED_AGENTS: usize = 10;
 
 type Answer<T> = Result<Response<T>, Status>;
 
@@ -155,6 +157,7 @@ impl ClusterService for Api {
         let security = parts.raft.security();
         let secured = security.is_secured() || parts.raft.replica().look(|view| view.state.is_secured());
         let predecessor = cluster.and_then(|cluster| cluster.predecessor);
+        let uncertified = self.parts().sessions.uncertified();
         Ok(Response::new(v1::GetStatusResponse {
             header: Some(self.header_at(status.digests.revision, false)),
             cluster_id: status.cluster_id.clone().unwrap_or_default(),
@@ -185,6 +188,7 @@ impl ClusterService for Api {
             secured,
             exposed: !secured && security.is_exposed(),
             certificate_expire_time: security.expire_time(),
+            unauthenticated_agents: uncertified.iter().take(NAMED_AGENTS).map(ToString::to_string).collect(),
             ..v1::GetStatusResponse::default()
         }))
     }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use prost::Message;
 use prost_types::FileDescriptorSet;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
@@ -12,13 +12,15 @@ use tonic_health::server::HealthReporter;
 use super::{Api, WITHOUT_LEADER};
 
 /// The services that clients and agents may know of. Health is told for each of them, and for "" (all).
-pub const PUBLIC_SERVICES: [&str; 6] = [
+pub const PUBLIC_SERVICES: [&str; 8] = [
     "sandkeeper.v1.SandboxService",
     "sandkeeper.v1.EventService",
     "sandkeeper.v1.FleetService",
     "sandkeeper.v1.AgentService",
     "sandkeeper.v1.ClusterService",
     "sandkeeper.v1.VolumeService",
+    "sandkeeper.v1.AccessService",
+    "sandkeeper.v1.CertificateService",
 ];
 
 /// What peers say among themselves is nobody else's business.
@@ -48,7 +50,7 @@ pub(super) async fn report_health(api: Api, reporter: HealthReporter, stop: Canc
         loop {
             // Once it is told, only the other way is news, and that may take as long as a read may.
             let timeout = if reported == Some(false) { WITHOUT_LEADER } else { CONFIRM };
-            let serves = raft.leader().is_some() && raft.read_index(Instant::now() + timeout).await.is_ok();
+            let serves = raft.leader().is_some() && api.inner.gate.confirm(timeout).await;
             if reported != Some(serves) {
                 reported = Some(serves);
                 api.inner.serves.send_replace(serves);

@@ -9,11 +9,13 @@
 //! | `event`, `watch`, `scan` | `EventService` |
 //! | `fleet` | `FleetService` |
 //! | `cluster` | `ClusterService` |
+//! | `access`, `securing` | `AccessService` |
 //! | `serve`, `health` | the server, its limits, health and reflection |
 //!
 //! Architecture invariants: nothing here changes the state but through [`Commands`]. Every wait has a deadline and ends
 //! at shutdown. No request holds the node up: what is slow is cut off, what is long is cut into pieces.
 
+mod access;
 mod activity;
 mod agent_terms;
 mod backup;
@@ -36,6 +38,7 @@ mod oversized;
 mod pages;
 mod sandbox;
 mod scan;
+mod securing;
 mod serve;
 pub mod status;
 #[cfg(test)]
@@ -63,7 +66,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::Status;
 
-pub use call::{ACTOR_KEY, DEFAULT_DEADLINE, DEFAULT_LONG_DEADLINE, MAX_ACTOR_BYTES, MAX_DEADLINE};
+pub use call::{DEFAULT_DEADLINE, DEFAULT_LONG_DEADLINE, MAX_DEADLINE};
 pub use convert::Retention;
 pub use create_stream::MAX_CREATE_STREAMS;
 pub use health::{PUBLIC_SERVICES, public_descriptors};
@@ -73,6 +76,8 @@ pub(crate) use serve::{LEAST_FILES, open_files};
 pub use serve::{MAX_STREAMS, serve};
 pub use watch::MAX_WATCHERS;
 
+use crate::access::Gate;
+pub use crate::access::{ACTING_NAMESPACE_KEY, ACTOR_KEY, MAX_ACTOR_BYTES};
 use crate::clock::Clocks;
 use crate::commands::Commands;
 use crate::metrics::{CommandLabels, Metrics};
@@ -98,6 +103,7 @@ pub struct Api {
 struct Inner {
     parts: Parts,
     started: Instant,
+    gate: Gate,
     pages: Pages,
     watchers: Arc<Semaphore>,
     create_streams: Arc<Semaphore>,
@@ -145,6 +151,7 @@ impl Api {
     /// The services of a node.
     pub fn new(parts: Parts) -> Self {
         let inner = Inner {
+            gate: Gate::new(parts.raft.clone(), Arc::clone(&parts.metrics)),
             parts,
             started: Instant::now(),
             pages: Pages::default(),

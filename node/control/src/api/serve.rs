@@ -10,6 +10,7 @@ use futures::{Stream, StreamExt};
 use nix::sys::resource::{Resource, getrlimit};
 use sandkeeper_proto::MAX_MESSAGE_BYTES;
 use sandkeeper_proto::encoded::event_service_server::EventServiceServer;
+use sandkeeper_proto::v1::access_service_server::AccessServiceServer;
 use sandkeeper_proto::v1::agent_service_server::{AgentService, AgentServiceServer};
 use sandkeeper_proto::v1::cluster_service_server::ClusterServiceServer;
 use sandkeeper_proto::v1::fleet_service_server::FleetServiceServer;
@@ -24,7 +25,8 @@ use tonic_reflection::server::Builder;
 use tower::util::MapResponseLayer;
 
 use super::health::{public_descriptors, report_health, set_all};
-use super::{Api, oversized};
+use super::{Api, oversized, status};
+use crate::access::AccessLayer;
 use crate::security::Port;
 
 /// The most concurrent streams of one connection.
@@ -101,6 +103,8 @@ pub async fn serve<A: AgentService>(
     let acceptor = api.parts().raft.security().acceptor(Port::Api);
     let server = grpc_server(LIMITS, KEEPALIVE)
         .layer(MapResponseLayer::new(oversized::translate_response))
+        .layer(AccessLayer { gate: api.inner.gate.clone(), status: status::denied })
+        .add_service(AccessServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(SandboxServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(EventServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(FleetServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))

@@ -12,6 +12,7 @@ use sandkeeper_statemachine::{Rejection, RequestId, Revision};
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, FieldViolation, StatusExt};
 
+use crate::access::Denial;
 use crate::commands::SubmitError;
 use crate::history::HistoryError;
 use crate::raft::MembershipError;
@@ -135,6 +136,17 @@ fn code_of(rejection: &Rejection) -> Code {
 /// A refusal by the core.
 pub(crate) fn rejected(rejection: &Rejection) -> Status {
     describe(Problem::new(code_of(rejection), rejection.code(), rejection.to_string()), rejection).status()
+}
+
+/// A call that the authorization layer does not let through.
+pub(super) fn denied(denial: &Denial) -> Status {
+    match denial {
+        Denial::Rejected(rejection) => rejected(rejection),
+        Denial::Stale => unavailable(
+            "this node cannot reach a quorum, so it cannot tell whether your credentials are valid; use another node, or \
+             an admin certificate",
+        ),
+    }
 }
 
 /// Adds what a program needs to know of a refusal.

@@ -81,6 +81,11 @@ async fn decide(request: ForwardRequest, queue: &QueueSender) -> ForwardResponse
     let deadline = Instant::now() + Duration::from_millis(request.deadline_millis).min(MAX_DEADLINE);
     let answer = match sandkeeper_statemachine::decode::<Request>(&request.command) {
         Err(error) => Forwarded::Undecided(format!("the leader cannot decode the command: {error}")),
+        Ok(command) if !command.is_forwardable() => {
+            tracing::warn!(actor = %command.actor, "access denied: a peer forwarded a command that only the leader gives");
+            let why = "only a client's command can be forwarded".to_owned();
+            Forwarded::Answered(Err(Rejection::PermissionDenied(why)))
+        }
         Ok(command) => match queue.push(command, deadline, None) {
             Ok(answer) => Forwarded::from(Ok(answer.await.unwrap_or_else(|_| Err(dropped())))),
             Err(full) => Forwarded::from(Err(full)),

@@ -6,6 +6,7 @@
 //!
 //! Architecture invariant: no clock and no randomness, but for the request id that the server makes.
 
+pub(crate) mod access;
 pub(crate) mod cluster;
 pub(crate) mod create;
 pub(crate) mod event;

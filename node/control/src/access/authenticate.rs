@@ -1,0 +1,95 @@
+//! Checks credentials against a state.
+
+use std::sync::Arc;
+use std::time::{Duration, UNIX_EPOCH};
+
+use sandkeeper_pki::{CertificateInfo, Kind};
+use sandkeeper_statemachine::{Credential, Grants, Principal, Rejection, Role, State, Timestamp};
+
+use super::caller::Caller;
+use super::presented::{ACTING_NAMESPACE_KEY, Presented};
+
+/// The caller behind what a request presents. A credential is enforced in an open cluster too, and a token takes
+/// precedence over a certificate.
+pub(super) fn authenticate(
+    presented: &Presented,
+    state: &State,
+    secured: bool,
+    now: Timestamp,
+) -> Result<Caller, Rejection> {
+    if secured && !presented.tls {
+        return Err(unauthenticated(
+            "the cluster is secured and requires TLS; set SANDKEEPER_CA_FILE or --ca-file",
+        ));
+    }
+    let caller = match (&presented.token, &presented.certificate) {
+        (Some(proof), _) => return acting(state.authenticate(proof, now)?.principal(*proof), presented),
+        (None, Some(certificate)) => return certified(certificate, presented, state, now),
+        (None, None) if secured => Err(unauthenticated(
+            "the cluster is secured, and the request has no token or client certificate; set SANDKEEPER_TOKEN",
+        )),
+        (None, None) => Ok(Caller::Anonymous),
+    };
+    // A gateway that has lost its token must not act with the rights of an anonymous caller.
+    caller.and_then(|caller| presented.acting_namespace.as_ref().map_or(Ok(caller), |_| Err(not_a_gateway())))
+}
+
+fn certified(
+    certificate: &Arc<CertificateInfo>,
+    presented: &Presented,
+    state: &State,
+    now: Timestamp,
+) -> Result<Caller, Rejection> {
+    let identity = certificate.identity.as_ref().ok_or_else(|| {
+        unauthenticated(
+            "the client certificate has no Sandkeeper identity (a URI such as spiffe://CLUSTER/admin/NAME)",
+        )
+    })?;
+    let (path, enrolled) = (identity.path(), Timestamp(certificate.enrolled_nanos()));
+    if state.is_revoked(&path, enrolled) {
+        return Err(unauthenticated(&format!("the certificate of {path} was revoked")));
+    }
+    let role = match identity.kind {
+        // Their connections outlive the certificates that they were made with, which they renew.
+        Kind::Agent => return Ok(Caller::Agent(Arc::clone(certificate))),
+        Kind::Node => return Ok(Caller::Node(Arc::clone(certificate))),
+        Kind::Admin => Role::Admin,
+        Kind::Operator => Role::Operator,
+        Kind::Viewer => Role::Viewer,
+        Kind::Gateway => Role::Gateway,
+        Kind::User => Role::User,
+    };
+    if certificate.not_after < UNIX_EPOCH + Duration::from_nanos(now.0.unsigned_abs()) {
+        return Err(unauthenticated(&format!("the certificate of {path} has expired")));
+    }
+    let namespace = identity.namespace.as_deref().map(str::parse).transpose();
+    let principal = Principal {
+        name: identity.id.as_str().into(),
+        namespace: namespace.map_err(|_| unauthenticated("the certificate names an invalid namespace"))?,
+        credential: Credential::Certificate { identity: path.into(), enrolled },
+        role,
+        grants: if role == Role::Admin { Grants::ALL } else { Grants::default() },
+        on_behalf_of: None,
+    };
+    acting(principal, presented)
+}
+
+/// Adds whom a principal acts for. A gateway that names a namespace becomes a user of it.
+fn acting(mut principal: Principal, presented: &Presented) -> Result<Caller, Rejection> {
+    principal.on_behalf_of = presented.actor.as_deref().map(Into::into);
+    if let Some(namespace) = &presented.acting_namespace {
+        if principal.role != Role::Gateway {
+            return Err(not_a_gateway());
+        }
+        (principal.role, principal.namespace) = (Role::User, Some(namespace.clone()));
+    }
+    Ok(Caller::Client(Arc::new(principal)))
+}
+
+fn unauthenticated(why: &str) -> Rejection {
+    Rejection::Unauthenticated(why.to_owned())
+}
+
+fn not_a_gateway() -> Rejection {
+    Rejection::PermissionDenied(format!("only the role gateway may send {ACTING_NAMESPACE_KEY}"))
+}

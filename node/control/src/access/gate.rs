@@ -1,0 +1,148 @@
+//! Decides on calls with this node's state, and knows how fresh that state is.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use sandkeeper_statemachine::{Credential, Rejection, Role};
+use tokio::time::Instant;
+use tonic::{Code, Status};
+
+use super::authenticate::authenticate;
+use super::caller::Caller;
+use super::policy::Rule;
+use super::presented::Presented;
+use crate::metrics::{Metrics, OneLabel};
+use crate::raft::RaftNode;
+use crate::wall_clock::wall;
+
+/// How long a node trusts its state after a quorum has confirmed it. With the interval at which open calls are checked,
+/// this ends the calls of a revoked credential within 5 s, also on a node that is cut off.
+const TRUST_FOR: Duration = Duration::from_secs(4);
+/// How long a call waits for that confirmation: longer than an election.
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(3);
+/// The most denials that are logged in a second. All are counted.
+const LOGGED_PER_SECOND: u32 = 20;
+
+/// Why a call is not served.
+#[derive(Debug)]
+pub(crate) enum Denial {
+    Rejected(Rejection),
+    /// The node cannot tell whether the credential is valid.
+    Stale,
+}
+
+/// See the module. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct Gate(Arc<Inner>);
+
+struct Inner {
+    raft: RaftNode,
+    metrics: Arc<Metrics>,
+    /// This node has applied everything that was committed before this time.
+    confirmed: Mutex<Option<Instant>>,
+    /// The start of the current second, and the denials in it.
+    logged: Mutex<(Instant, u32)>,
+}
+
+impl Gate {
+    pub(crate) fn new(raft: RaftNode, metrics: Arc<Metrics>) -> Self {
+        Self(Arc::new(Inner {
+            raft,
+            metrics,
+            confirmed: Mutex::default(),
+            logged: Mutex::new((Instant::now(), 0)),
+        }))
+    }
+
+    /// Catches up with a quorum, and returns whether that succeeded within `timeout`.
+    pub(crate) async fn confirm(&self, timeout: Duration) -> bool {
+        let began = Instant::now();
+        let confirmed = self.0.raft.read_index(began + timeout).await.is_ok();
+        if confirmed {
+            let mut latest = self.0.confirmed.lock();
+            *latest = Some(began).max(*latest);
+        }
+        confirmed
+    }
+
+    pub(super) fn is_secured(&self) -> bool {
+        self.0.raft.security().is_secured()
+    }
+
+    /// Decides on a new call. Before it rejects a token it catches up, because the token may have just been created.
+    pub(super) async fn admit(
+        &self,
+        presented: &Presented,
+        rule: Rule,
+        path: &str,
+    ) -> Result<Caller, Denial> {
+        let caller = match self.check(presented, rule) {
+            Err(Denial::Rejected(Rejection::Unauthenticated(_))) if presented.token.is_some() => None,
+            Err(Denial::Stale) => None,
+            decided => Some(decided?),
+        };
+        let caller = match caller {
+            Some(caller) => caller,
+            None if self.confirm(CONFIRM_TIMEOUT).await => self.check(presented, rule)?,
+            None => return Err(Denial::Stale),
+        };
+        rule.check(&caller, path).map_err(Denial::Rejected)?;
+        Ok(caller)
+    }
+
+    /// Whether the credentials are valid now.
+    pub(super) fn check(&self, presented: &Presented, rule: Rule) -> Result<Caller, Denial> {
+        let (secured, now) = (self.is_secured(), wall());
+        let caller = self
+            .0
+            .raft
+            .replica()
+            .look(|view| authenticate(presented, &view.state, secured || view.state.is_secured(), now));
+        let caller = caller.map_err(Denial::Rejected)?;
+        // Agents must keep their sessions for the next leader, and an admin's certificate is the way in during an outage.
+        let needs_quorum = matches!(&caller, Caller::Client(principal)
+            if principal.role != Role::Admin || matches!(principal.credential, Credential::Token(_)));
+        let is_fresh = || self.0.confirmed.lock().is_some_and(|at| at.elapsed() < TRUST_FOR);
+        if needs_quorum && !rule.works_without_quorum() && !is_fresh() {
+            return Err(Denial::Stale);
+        }
+        Ok(caller)
+    }
+
+    /// Counts and logs the status of a call, if it is a denial.
+    pub(super) fn record(
+        &self,
+        status: &Status,
+        path: &str,
+        caller: Option<&Caller>,
+        remote: Option<SocketAddr>,
+    ) {
+        let reason = match status.code() {
+            Code::Unauthenticated => "unauthenticated",
+            Code::PermissionDenied => "permission_denied",
+            _ => return,
+        };
+        self.0.metrics.access_denied.get_or_create(&OneLabel { name: "reason", value: reason }).inc();
+        let mut logged = self.0.logged.lock();
+        let mut unlogged = 0;
+        if logged.0.elapsed() >= Duration::from_secs(1) {
+            unlogged = logged.1.saturating_sub(LOGGED_PER_SECOND);
+            *logged = (Instant::now(), 0);
+        }
+        logged.1 = logged.1.saturating_add(1);
+        if logged.1 > LOGGED_PER_SECOND {
+            return;
+        }
+        drop(logged);
+        tracing::warn!(
+            method = path,
+            principal = caller.map(tracing::field::display),
+            remote = remote.map(tracing::field::display),
+            reason = status.message(),
+            unlogged = (unlogged > 0).then_some(unlogged),
+            "access denied"
+        );
+    }
+}

@@ -1,0 +1,212 @@
+//! The table of who may call which RPC.
+
+use std::collections::HashMap;
+use std::sync::LazyLock;
+
+use sandkeeper_statemachine::{Rejection, Role};
+
+use super::caller::Caller;
+use super::presented::ACTING_NAMESPACE_KEY;
+
+/// A set of kinds of caller, and flags.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Rule(u16);
+
+const ADMIN: u16 = 1;
+const OPERATOR: u16 = 1 << 1;
+const USER: u16 = 1 << 2;
+/// A viewer of the whole cluster.
+const VIEWER: u16 = 1 << 3;
+const NAMESPACE_VIEWER: u16 = 1 << 4;
+/// A gateway that names no namespace. One that does is a user.
+const GATEWAY: u16 = 1 << 5;
+const JOIN_TOKEN: u16 = 1 << 6;
+const AGENT: u16 = 1 << 7;
+const NODE: u16 = 1 << 8;
+/// Credentials are not looked at.
+const PUBLIC: u16 = 1 << 9;
+/// Also served by a node that may have missed a revocation, because it is needed when there is no quorum.
+const WITHOUT_QUORUM: u16 = 1 << 10;
+
+const OPERATORS: u16 = ADMIN | OPERATOR;
+const WRITERS: u16 = OPERATORS | USER;
+const FLEET_READERS: u16 = OPERATORS | VIEWER;
+const READERS: u16 = WRITERS | VIEWER | NAMESPACE_VIEWER;
+
+/// The methods of each service. A test checks that every RPC has a row.
+const TABLE: &[(&str, &[(&str, u16)])] = &[
+    (
+        "sandkeeper.v1.SandboxService",
+        &[
+            ("CreateSandbox", WRITERS),
+            ("CreateSandboxes", WRITERS),
+            ("BatchCreateSandboxes", WRITERS),
+            ("GetSandbox", READERS),
+            ("ListSandboxes", READERS),
+            ("UpdateSandbox", WRITERS),
+            ("ResetSandbox", WRITERS),
+            ("StopSandbox", WRITERS),
+            ("StartSandbox", WRITERS),
+            ("ForkSandbox", WRITERS),
+            ("TerminateSandbox", WRITERS),
+            ("WaitSandbox", READERS),
+            ("ExplainSandbox", READERS),
+            // A node without a session with the agent forwards these two, after it has authorized them.
+            ("StreamLogs", WRITERS | NODE),
+            ("ExecSandbox", WRITERS | NODE),
+        ],
+    ),
+    (
+        "sandkeeper.v1.VolumeService",
+        &[
+            ("CreateVolume", WRITERS),
+            ("GetVolume", READERS),
+            ("ListVolumes", READERS),
+            ("DeleteVolume", WRITERS),
+            ("ResizeVolume", WRITERS),
+            ("CheckpointVolume", WRITERS),
+            ("UnpinVolume", OPERATORS),
+            ("CreateVolumeSnapshot", WRITERS),
+            ("ListVolumeSnapshots", READERS),
+            ("DeleteVolumeSnapshot", WRITERS),
+        ],
+    ),
+    ("sandkeeper.v1.EventService", &[("WatchEvents", READERS), ("ListEvents", READERS)]),
+    (
+        "sandkeeper.v1.FleetService",
+        &[
+            ("ListAgents", FLEET_READERS),
+            ("GetAgent", FLEET_READERS | NODE),
+            ("GetCapacity", FLEET_READERS),
+            ("ListUnknown", FLEET_READERS),
+            ("CordonAgent", OPERATORS),
+            ("UncordonAgent", OPERATORS),
+            ("DrainAgent", OPERATORS),
+            ("RemoveAgent", OPERATORS),
+            ("AdoptSandboxes", OPERATORS),
+            ("RehomeAgents", OPERATORS),
+            ("RecoverAgent", OPERATORS),
+        ],
+    ),
+    (
+        "sandkeeper.v1.ClusterService",
+        &[
+            ("GetStatus", READERS | GATEWAY | NODE | WITHOUT_QUORUM),
+            ("ListMembers", FLEET_READERS),
+            ("Verify", FLEET_READERS),
+            ("AddMember", OPERATORS),
+            ("RemoveMember", OPERATORS),
+            ("TransferLeadership", OPERATORS),
+            ("TriggerSnapshot", OPERATORS | WITHOUT_QUORUM),
+            ("Backup", ADMIN),
+            ("ConfirmRestore", ADMIN),
+        ],
+    ),
+    (
+        "sandkeeper.v1.AccessService",
+        &[
+            ("WhoAmI", READERS | GATEWAY | JOIN_TOKEN | AGENT | NODE),
+            ("CreateToken", ADMIN),
+            ("ListTokens", ADMIN),
+            ("RevokeToken", ADMIN),
+            ("RevokeCertificates", ADMIN),
+            ("ListRevocations", OPERATORS),
+            ("SecureCluster", ADMIN),
+            ("SetQuota", OPERATORS),
+            ("GetQuota", READERS),
+        ],
+    ),
+    (
+        "sandkeeper.v1.CertificateService",
+        &[("GetTrust", PUBLIC), ("Join", JOIN_TOKEN), ("RenewCertificate", AGENT | NODE)],
+    ),
+    ("sandkeeper.v1.AgentService", &[("Connect", AGENT), ("Tunnel", AGENT)]),
+    ("grpc.health.v1.Health", &[("Check", PUBLIC), ("Watch", PUBLIC)]),
+    ("grpc.reflection.v1.ServerReflection", &[("ServerReflectionInfo", PUBLIC)]),
+    ("grpc.reflection.v1alpha.ServerReflection", &[("ServerReflectionInfo", PUBLIC)]),
+];
+
+static RULES: LazyLock<HashMap<String, Rule>> = LazyLock::new(|| {
+    let rows =
+        TABLE.iter().flat_map(|(service, methods)| methods.iter().map(move |method| (service, method)));
+    rows.map(|(service, (method, rule))| (format!("/{service}/{method}"), Rule(*rule))).collect()
+});
+
+impl Rule {
+    /// The rule for the path of a request, and that path. None: nobody may call it.
+    pub(super) fn of(path: &str) -> Option<(&'static str, Self)> {
+        RULES.get_key_value(path).map(|(path, rule)| (path.as_str(), *rule))
+    }
+
+    pub(super) fn is_public(self) -> bool {
+        self.0 & PUBLIC != 0
+    }
+
+    pub(super) fn works_without_quorum(self) -> bool {
+        self.0 & WITHOUT_QUORUM != 0
+    }
+
+    /// Checks an authenticated caller's role. An anonymous caller exists only in an open cluster, which allows everything.
+    pub(super) fn check(self, caller: &Caller, path: &str) -> Result<(), Rejection> {
+        let (kind, role) = match caller {
+            Caller::Anonymous => return Ok(()),
+            Caller::Agent(_) => (AGENT, "agent"),
+            Caller::Node(_) => (NODE, "node"),
+            Caller::Client(principal) => {
+                let kind = match principal.role {
+                    Role::Admin => ADMIN,
+                    Role::Operator => OPERATOR,
+                    Role::User => USER,
+                    Role::Viewer if principal.namespace.is_some() => NAMESPACE_VIEWER,
+                    Role::Viewer => VIEWER,
+                    Role::Gateway => GATEWAY,
+                    Role::JoinAgent | Role::JoinNode => JOIN_TOKEN,
+                    _ => 0,
+                };
+                (kind, principal.role.as_str())
+            }
+        };
+        if self.0 & kind != 0 {
+            return Ok(());
+        }
+        let method = path.rsplit('/').next().unwrap_or(path);
+        let hint = match kind {
+            GATEWAY if self.0 & USER != 0 => format!(" without the metadata {ACTING_NAMESPACE_KEY}"),
+            NAMESPACE_VIEWER if self.0 & VIEWER != 0 => " while it is limited to a namespace".to_owned(),
+            _ => String::new(),
+        };
+        Err(Rejection::PermissionDenied(format!(
+            "{caller} has the role {role}, which may not call {method}{hint}"
+        )))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use prost::Message;
+    use prost_types::FileDescriptorSet;
+
+    use super::*;
+
+    #[test]
+    fn every_rpc_of_the_api_port_has_a_row_and_every_row_an_rpc() {
+        let sets = [
+            sandkeeper_proto::FILE_DESCRIPTOR_SET,
+            tonic_health::pb::FILE_DESCRIPTOR_SET,
+            tonic_reflection::pb::v1::FILE_DESCRIPTOR_SET,
+            tonic_reflection::pb::v1alpha::FILE_DESCRIPTOR_SET,
+        ];
+        let mut paths = BTreeSet::new();
+        for file in sets.into_iter().flat_map(|set| FileDescriptorSet::decode(set).unwrap().file) {
+            // The peer port has one rule for all of its RPCs: a control node's certificate.
+            for service in file.service.iter().filter(|_| file.package() != "sandkeeper.internal.v1") {
+                let prefix = format!("/{}.{}", file.package(), service.name());
+                paths.extend(service.method.iter().map(|method| format!("{prefix}/{}", method.name())));
+            }
+        }
+        assert_eq!(paths, RULES.keys().cloned().collect());
+        assert_eq!(Rule::of("/sandkeeper.internal.v1.PeerService/Forward"), None);
+    }
+}

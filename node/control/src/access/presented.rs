@@ -1,0 +1,107 @@
+//! Reads the credentials of a request.
+
+use std::sync::Arc;
+
+use axum::http::HeaderMap;
+use axum::http::header::AUTHORIZATION;
+use sandkeeper_pki::CertificateInfo;
+use sandkeeper_statemachine::{Label, Rejection, TokenProof};
+use sandkeeper_transport::ConnectionInfo;
+
+/// The metadata key with which a caller names whom it acts for.
+pub const ACTOR_KEY: &str = "sandkeeper-actor";
+/// The most bytes of its value: it stands in every event that the request causes.
+pub const MAX_ACTOR_BYTES: usize = 128;
+/// The metadata key with which a gateway names the namespace that it acts in.
+pub const ACTING_NAMESPACE_KEY: &str = "sandkeeper-acting-namespace";
+
+/// The prefixes let secret scanners and people recognize tokens.
+pub(crate) const TOKEN_PREFIX: &str = "skt_";
+pub(crate) const JOIN_TOKEN_PREFIX: &str = "skj_";
+
+/// What a request presents. Only the certificate is verified, and only by the TLS handshake.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Presented {
+    pub tls: bool,
+    pub certificate: Option<Arc<CertificateInfo>>,
+    pub token: Option<TokenProof>,
+    pub acting_namespace: Option<Label>,
+    pub actor: Option<String>,
+}
+
+impl Presented {
+    pub(super) fn read(headers: &HeaderMap, connection: Option<&ConnectionInfo>) -> Result<Self, Rejection> {
+        let acting_namespace = headers.get(ACTING_NAMESPACE_KEY).map(|value| {
+            let namespace = value.to_str().ok().and_then(|text| text.parse().ok());
+            namespace
+                .ok_or_else(|| Rejection::invalid(ACTING_NAMESPACE_KEY, "must be the name of a namespace"))
+        });
+        Ok(Self {
+            tls: connection.is_some_and(|connection| connection.tls),
+            certificate: connection.and_then(|connection| connection.certificate.clone()),
+            token: headers.get_all(AUTHORIZATION).iter().find_map(|value| bearer(value.as_bytes())),
+            acting_namespace: acting_namespace.transpose()?,
+            actor: headers
+                .get(ACTOR_KEY)
+                .map(|value| actor_name(value.as_bytes()).map(str::to_owned))
+                .transpose()?,
+        })
+    }
+}
+
+/// The proof of a bearer token. A malformed token has a proof too, so that it is rejected and not ignored. Other schemes
+/// may be meant for a proxy.
+fn bearer(value: &[u8]) -> Option<TokenProof> {
+    let value = String::from_utf8_lossy(value);
+    let (scheme, token) = value.trim().split_once([' ', '\t']).unwrap_or((value.trim(), ""));
+    let lacks_scheme = [TOKEN_PREFIX, JOIN_TOKEN_PREFIX].iter().any(|prefix| scheme.starts_with(prefix));
+    let token =
+        if lacks_scheme { scheme } else { scheme.eq_ignore_ascii_case("bearer").then_some(token.trim())? };
+    // The CA's fingerprint, after the dot of a join token, is not part of the secret.
+    let fingerprinted = token.split_once('.').filter(|_| token.starts_with(JOIN_TOKEN_PREFIX));
+    Some(TokenProof::of(fingerprinted.map_or(token, |(secret, _)| secret)))
+}
+
+/// Checks the value of [`ACTOR_KEY`].
+pub(crate) fn actor_name(value: &[u8]) -> Result<&str, Rejection> {
+    let is_valid = |name: &&str| {
+        (1..=MAX_ACTOR_BYTES).contains(&name.len())
+            && name.bytes().all(|byte| matches!(byte, b' '..=b'~' | b'\t'))
+    };
+    str::from_utf8(value).ok().filter(is_valid).ok_or_else(|| {
+        Rejection::invalid(ACTOR_KEY, format!("must have 1 to {MAX_ACTOR_BYTES} printable ASCII characters"))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::http::HeaderValue;
+
+    use super::*;
+
+    #[test]
+    fn a_bearer_token_is_never_ignored() {
+        for value in ["Bearer skt_a", "bearer  skt_a ", "skt_a"] {
+            assert_eq!(bearer(value.as_bytes()), Some(TokenProof::of("skt_a")), "{value}");
+        }
+        assert_eq!(bearer(b"Bearer skj_a.00ff"), Some(TokenProof::of("skj_a")));
+        assert_eq!(bearer(b"Bearer skt_a.b"), Some(TokenProof::of("skt_a.b")));
+        assert!(bearer(b"Bearer").is_some() && bearer(b"Bearer \xff").is_some());
+        assert_eq!(bearer(b"Basic dXNlcg=="), None);
+    }
+
+    #[test]
+    fn fuzz_credentials() {
+        bolero::check!().with_type::<(bool, Vec<u8>)>().for_each(|(as_bearer, bytes)| {
+            let bytes: Vec<u8> = bytes.iter().copied().filter(|byte| !byte.is_ascii_control()).collect();
+            let value = [if *as_bearer { &b"Bearer "[..] } else { b"" }, &bytes].concat();
+            for key in ["authorization", ACTOR_KEY, ACTING_NAMESPACE_KEY] {
+                let mut headers = HeaderMap::new();
+                headers.insert(key, HeaderValue::from_bytes(&value).unwrap());
+                let Ok(presented) = Presented::read(&headers, None) else { continue };
+                assert!(presented.actor.is_none_or(|actor| actor.len() <= MAX_ACTOR_BYTES));
+                assert!(presented.token.is_some() || key != "authorization" || !as_bearer);
+            }
+        });
+    }
+}
