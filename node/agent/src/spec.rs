@@ -1,5 +1,6 @@
 //! What a sandbox is to be: the part of a create command that never changes.
 
+mod environment;
 mod volume;
 
 use std::collections::BTreeMap;
@@ -8,6 +9,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+pub use self::environment::Environment;
 pub use self::volume::{HOME, VolumeKind, VolumeSpec, in_mount_order, is_reserved};
 use crate::capacity::Capacity;
 
@@ -35,6 +37,9 @@ pub struct SandboxSpec {
     pub args: Vec<String>,
     /// Environment variables, beside those that every sandbox has.
     pub envs: BTreeMap<String, String>,
+    /// More variables, which are never reported. Only the environment of the workload is stored with them.
+    #[serde(skip)]
+    pub secret_envs: Environment,
     /// An absolute path, or empty for a directory of its own.
     pub working_dir: String,
     /// The ports that it listens on, and that are reached from outside.
@@ -132,6 +137,11 @@ impl SandboxSpec {
         Capacity { slots: 1, cpu_millis: self.cpu_millis, memory_bytes: self.memory_bytes }
     }
 
+    /// The caller's variables, including the secret ones.
+    pub fn variables(&self) -> impl Iterator<Item = (&String, &String)> {
+        self.envs.iter().chain(self.secret_envs.iter())
+    }
+
     /// Its first volume of this kind.
     pub fn volume(&self, kind: VolumeKind) -> Option<&VolumeSpec> {
         self.volumes.iter().find(|volume| volume.kind == kind)
@@ -161,6 +171,15 @@ pub fn is_usable_id(id: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn secrets_are_neither_stored_nor_printed_with_the_spec() {
+        let secret_envs = BTreeMap::from([("TOKEN".to_owned(), "hunter2".to_owned())]).into();
+        let spec = SandboxSpec { secret_envs, ..SandboxSpec::default() };
+        assert_eq!(serde_json::to_vec(&spec).unwrap(), serde_json::to_vec(&SandboxSpec::default()).unwrap());
+        let printed = format!("{spec:?}");
+        assert!(printed.contains("TOKEN") && !printed.contains("hunter2"), "{printed}");
+    }
 
     #[test]
     fn an_id_can_not_leave_its_folder() {

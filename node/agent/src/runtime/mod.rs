@@ -225,11 +225,11 @@ fn validate_command(spec: &SandboxSpec) -> Result<(), String> {
         return Err(format!("working directory {:?} is not an absolute path", spec.working_dir));
     }
     let words = spec.command.iter().chain(&spec.args);
-    let variables = spec.envs.iter().flat_map(|(name, value)| [name, value]);
+    let variables = spec.variables().flat_map(|(name, value)| [name, value]);
     if words.chain(variables).any(|text| text.contains('\0')) {
         return Err("the command or an environment variable contains a NUL byte".to_owned());
     }
-    match spec.envs.keys().find(|name| name.is_empty() || name.contains('=')) {
+    match spec.variables().map(|(name, _)| name).find(|name| name.is_empty() || name.contains('=')) {
         Some(name) => Err(format!("{name:?} is not a valid environment variable name")),
         None => Ok(()),
     }

@@ -1,6 +1,5 @@
 //! The files in a process sandbox's directory, which is all that agent and shim know of one another.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
@@ -15,7 +14,7 @@ use super::cgroup::Group;
 use crate::boottime::BootTime;
 use crate::files::{self, Durability, FileFault};
 use crate::lease::LeaseTerms;
-use crate::spec::SandboxSpec;
+use crate::spec::{Environment, SandboxSpec};
 
 /// The format of all records here. An agent reads those that an older one wrote: sandboxes outlive upgrades.
 pub const VERSION: u32 = 1;
@@ -36,7 +35,7 @@ pub struct ShimSpec {
     /// The program and its arguments; never empty.
     pub argv: Vec<String>,
     /// The whole environment.
-    pub envs: BTreeMap<String, String>,
+    pub envs: Environment,
     /// Where the workload starts.
     pub working_dir: PathBuf,
     /// Where its output goes.

@@ -75,7 +75,7 @@ fn start(
     workload
         .args(&spec.argv[1..])
         .env_clear()
-        .envs(&spec.envs)
+        .envs(spec.envs.iter())
         .current_dir(&spec.working_dir)
         .stdin(Stdio::null());
     if !spec.namespaces {

@@ -14,6 +14,8 @@ const ANY_RUNTIME_CLASS: &str = "any-runtime-class";
 const VOLUMES: &str = "volumes";
 /// The agent puts a container's writable layer on a volume.
 const DISKS: &str = "disks";
+/// The agent gives secret variables to its sandboxes, and never reports them.
+const SECRETS: &str = "secrets";
 
 /// The capabilities of an agent with this runtime. `has_volumes`: it has a volume manager.
 pub(crate) fn capabilities(runtime: &RuntimeConfig, has_volumes: bool) -> v1::Capabilities {
@@ -26,6 +28,7 @@ pub(crate) fn capabilities(runtime: &RuntimeConfig, has_volumes: bool) -> v1::Ca
         features.push(VOLUMES);
         features.extend(features.contains(&IMAGES).then_some(DISKS));
     }
+    features.push(SECRETS);
     let owned = |names: Vec<&str>| names.into_iter().map(str::to_owned).collect();
     v1::Capabilities { features: owned(features), runtime_classes: owned(classes) }
 }
@@ -44,7 +47,7 @@ mod tests {
                 false,
             )
         };
-        assert_eq!(declared(&[]).features, ["images"]);
+        assert_eq!(declared(&[]).features, ["images", "secrets"]);
         assert_eq!(declared(&[]).runtime_classes, ["runc"]);
         assert_eq!(declared(&["kata", "runc", "gvisor"]).runtime_classes, ["runc", "gvisor", "kata"]);
     }
@@ -52,17 +55,20 @@ mod tests {
     #[test]
     fn only_a_runtime_with_images_declares_disks() {
         let features = |runtime| capabilities(&runtime, true).features;
-        assert_eq!(features(RuntimeConfig::Process(ProcessConfig::default())), ["host-programs", "volumes"]);
+        assert_eq!(
+            features(RuntimeConfig::Process(ProcessConfig::default())),
+            ["host-programs", "volumes", "secrets"]
+        );
         assert_eq!(
             features(RuntimeConfig::Containerd(ContainerdConfig::default())),
-            ["images", "volumes", "disks"]
+            ["images", "volumes", "disks", "secrets"]
         );
     }
 
     #[test]
     fn process_declares_host_programs_and_no_class() {
         let declared = capabilities(&RuntimeConfig::Process(ProcessConfig::default()), false);
-        assert_eq!(declared.features, ["host-programs"]);
+        assert_eq!(declared.features, ["host-programs", "secrets"]);
         assert!(declared.runtime_classes.is_empty());
     }
 }

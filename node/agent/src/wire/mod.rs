@@ -139,6 +139,7 @@ fn order(
             command: create.command,
             args: create.args,
             envs: create.envs,
+            secret_envs: create.secret_envs.into(),
             working_dir: create.working_dir,
             labels: create.labels,
             cluster_id,

@@ -26,7 +26,10 @@ async fn the_hello_says_who_the_agent_is_and_heartbeats_go_to_every_node() {
     assert_eq!(hello.incarnation, of_b.hello.incarnation);
     assert_eq!(hello.capacity.unwrap().slots, 2);
     let capabilities = hello.capabilities.as_ref().unwrap();
-    assert_eq!(capabilities.features, ["images", "host-programs", "any-runtime-class", "volumes", "disks"]);
+    assert_eq!(
+        capabilities.features,
+        ["images", "host-programs", "any-runtime-class", "volumes", "disks", "secrets"]
+    );
     assert!(capabilities.runtime_classes.is_empty());
     assert_eq!((of_a.heartbeat().await.number, of_a.heartbeat().await.number), (1, 2));
     of_b.heartbeat().await;

@@ -175,7 +175,7 @@ pub(super) fn capabilities(user: &User) -> Result<LinuxCapabilities, OciSpecErro
 fn environment(sandbox: &SandboxSpec, of_image: Vec<String>, user: &User) -> Vec<String> {
     let own_place = [PATH.to_owned(), format!("HOME={}", user.home), format!("HOSTNAME={}", sandbox.name)];
     let home = sandbox.home().map(|home| format!("HOME={home}"));
-    let own = sandbox.envs.iter().map(|(name, value)| format!("{name}={value}"));
+    let own = sandbox.variables().map(|(name, value)| format!("{name}={value}"));
     let generation = sandbox.generation.to_string();
     let who = [
         (crate::shim::ID_VARIABLE, &sandbox.sandbox_id),
@@ -294,6 +294,7 @@ mod tests {
             sandbox_id: "s".to_owned(),
             name: "web".to_owned(),
             envs: BTreeMap::from([("A".to_owned(), "caller".to_owned())]),
+            secret_envs: BTreeMap::from([("TOKEN".to_owned(), "secret".to_owned())]).into(),
             cpu_millis: 1_500,
             memory_bytes: 64 << 20,
             read_only_root: true,
@@ -317,7 +318,7 @@ mod tests {
         let variables: Vec<&str> =
             spec["process"]["env"].as_array().unwrap().iter().map(|one| one.as_str().unwrap()).collect();
         assert_eq!(variables[..5], ["HOME=/root", "HOSTNAME=web", "PATH=/bin", "B=image", "A=caller"]);
-        assert!(variables.contains(&"SANDKEEPER_SANDBOX_ID=s"));
+        assert!(variables.contains(&"SANDKEEPER_SANDBOX_ID=s") && variables.contains(&"TOKEN=secret"));
         let kinds = |spec: &Value| {
             let all = spec["linux"]["namespaces"].as_array().unwrap().clone();
             all.iter().map(|one| one["type"].as_str().unwrap().to_owned()).collect::<Vec<_>>()

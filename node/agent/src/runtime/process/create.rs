@@ -110,7 +110,7 @@ fn shim_spec(
         // What a killed compiler leaves there goes with the sandbox.
         envs.insert(text("TMPDIR"), work.to_string_lossy().into_owned());
     }
-    envs.extend(spec.envs.clone());
+    envs.extend(spec.variables().map(|(name, value)| (name.clone(), value.clone())));
     // The caller's variables do not hide who the sandbox is: leftovers are found by it.
     envs.extend([
         (text(ID_VARIABLE), spec.sandbox_id.clone()),
@@ -125,7 +125,7 @@ fn shim_spec(
         boot_id: shared.guards.boot_id.clone(),
         lease_file: shared.guards.lease.path().to_owned(),
         argv: spec.command.iter().chain(&spec.args).cloned().collect(),
-        envs,
+        envs: envs.into(),
         working_dir,
         log: shared.guards.log(&spec.sandbox_id),
         network: attached.namespace,

@@ -55,7 +55,7 @@ fn order(sandbox: &ShimSpec, host: Host, task: Task) -> Order {
 }
 
 fn command(sandbox: &ShimSpec, spec: ExecSpec) -> Task {
-    let mut envs = sandbox.envs.clone();
+    let mut envs = (*sandbox.envs).clone();
     if spec.terminal.is_some() {
         envs.entry("TERM".to_owned()).or_insert_with(|| TERM.to_owned());
     }
@@ -68,5 +68,5 @@ fn command(sandbox: &ShimSpec, spec: ExecSpec) -> Task {
     } else {
         PathBuf::from(spec.working_dir)
     };
-    Task::Run { argv: spec.command, envs, working_dir, terminal: spec.terminal.is_some() }
+    Task::Run { argv: spec.command, envs: envs.into(), working_dir, terminal: spec.terminal.is_some() }
 }

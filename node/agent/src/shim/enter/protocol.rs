@@ -1,6 +1,5 @@
 //! The messages between the agent and the processes that enter a sandbox.
 
-use std::collections::BTreeMap;
 use std::io::Write;
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
@@ -9,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Host;
 use crate::shim::cgroup::Group;
+use crate::spec::Environment;
 
 /// A task, and the sandbox to run it in.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -33,7 +33,7 @@ pub enum Task {
         /// The program and its arguments; never empty.
         argv: Vec<String>,
         /// The whole environment.
-        envs: BTreeMap<String, String>,
+        envs: Environment,
         /// The working directory.
         working_dir: PathBuf,
         /// The standard streams are one terminal, which becomes the controlling terminal.
