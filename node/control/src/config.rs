@@ -104,6 +104,8 @@ pub struct Config {
     pub volume_gc_interval: Duration,
     /// The directory with this node's certificates. A new node that has one is secured.
     pub tls_dir: Option<PathBuf>,
+    /// The keys for secrets. `None` selects `secrets.key` in the TLS directory, whenever that file exists.
+    pub secrets_key_file: Option<PathBuf>,
 }
 
 impl Config {
@@ -138,6 +140,7 @@ impl Config {
             volume_retention: DEFAULT_VOLUME_RETENTION,
             volume_gc_interval: DEFAULT_VOLUME_GC_INTERVAL,
             tls_dir: None,
+            secrets_key_file: None,
         }
     }
 }

@@ -5,6 +5,7 @@
 //! | module | job |
 //! | --- | --- |
 //! | `config`, `raft_types`, `wall_clock`, `wire`, `api_runtime` | settings, shared types and conversions, the API's threads |
+//! | `secrets` | the keys that encrypt secret environment variables |
 //! | `replica`, `waiters` | the applied state, and waiting for one sandbox to change |
 //! | `storage` | the log, snapshots, identity and free space of the data directory |
 //! | `history` | the log read back as events, and its index |
@@ -41,6 +42,7 @@ pub mod metrics;
 pub mod raft;
 pub mod raft_types;
 pub mod replica;
+pub mod secrets;
 pub mod security;
 pub mod selector;
 pub mod server;

@@ -30,6 +30,7 @@ use crate::metrics::Metrics;
 use crate::raft::bootstrap::{self, BootstrapError};
 use crate::raft::node::{Disk, RaftNode, StartError};
 use crate::raft::peer_service::PeerApi;
+use crate::secrets::{KeyFileError, Secrets};
 use crate::security::{NodeSecurity, SecurityError};
 use crate::sessions::{Sessions, Turns};
 use crate::storage::StorageError;
@@ -96,6 +97,9 @@ pub enum ServerError {
     /// It can't come into its cluster.
     #[error("the node cannot join its cluster")]
     Bootstrap(#[from] BootstrapError),
+    /// The secrets key file is unreadable or invalid.
+    #[error(transparent)]
+    SecretsKey(#[from] KeyFileError),
     /// A fault while it ran.
     #[error("the node stopped because of a fault: {0}")]
     Fault(String),
@@ -193,6 +197,7 @@ async fn serve(mut config: Config, cancel: CancellationToken) -> Result<(), Serv
         what: "health",
         source,
     })?;
+    let secrets = Secrets::load(&config).await?;
     let for_disk = config.clone();
     let opened = spawn_blocking(move || open_disk(&for_disk)).await;
     let (lock, disk) = opened.map_err(|error| ServerError::Fault(error.to_string()))??;
@@ -201,7 +206,7 @@ async fn serve(mut config: Config, cancel: CancellationToken) -> Result<(), Serv
     info!(name = %config.name, node_id = raft.local().node_id, data_dir = %config.data_dir.display(), "started");
     drop(starting);
 
-    let parts = Parts::start(&config, &raft, listeners, log_stats, &api_runtime);
+    let parts = Parts::start(&config, &raft, listeners, log_stats, secrets, &api_runtime);
     let ended = parts.watch(&config, &raft, &cancel).await;
     info!("this node is shutting down");
     let stopped = parts.stop(&raft).await;
@@ -228,6 +233,7 @@ impl Parts {
         raft: &RaftNode,
         listeners: Listeners,
         log: LogStore,
+        secrets: Secrets,
         threads: &ApiRuntime,
     ) -> Self {
         let threads = threads.handle();
@@ -265,6 +271,7 @@ impl Parts {
         tasks.spawn(versions::keep(raft.clone(), commands.clone(), stop_core.clone()));
         tasks.spawn(verification::run(raft.clone(), Arc::clone(&metrics), stop_api.clone()));
 
+        tasks.spawn_on(secrets.clone().reload(stop_api.clone()), threads);
         let (members, following) = members::follow(raft.replica(), stop_api.clone());
         tasks.spawn_on(following, threads);
         let gate = AgentGate {
@@ -281,6 +288,7 @@ impl Parts {
             orphan_grace: config.orphan_grace,
             checkpoint_interval: config.checkpoint_interval,
             turns: Turns::default(),
+            secrets: secrets.clone(),
             stop: stop_api.clone(),
             tasks: tasks.clone(),
         };
@@ -327,6 +335,7 @@ impl Parts {
                 server: config.server_request_retention,
             },
             volume_retention: config.volume_retention,
+            secrets,
             searcher,
             waiters,
             volume_waiters,

@@ -14,6 +14,7 @@ use crate::decider::LeaderKnowledge;
 use crate::metrics::Metrics;
 use crate::raft::LeaderTerm;
 use crate::replica::Replica;
+use crate::secrets::Secrets;
 use crate::sessions::{Sessions, Turns};
 
 /// The agent service, with everything that its sessions need from this node. Cheap to clone.
@@ -45,6 +46,8 @@ pub struct AgentGate {
     pub checkpoint_interval: Duration,
     /// Limits how many agents register at once.
     pub turns: Turns,
+    /// Decrypts secrets for agents.
+    pub secrets: Secrets,
     /// Ends all sessions.
     pub stop: CancellationToken,
     /// Owns the sessions' tasks.
@@ -60,6 +63,7 @@ impl AgentGate {
             clock: self.clocks.of(term, self.replica.look(|view| view.state.last_time())),
             knowledge: self.knowledge.clone(),
             turns: self.turns.clone(),
+            secrets: self.secrets.clone(),
             copies: self.sessions.copies.clone(),
             lost_after: self.lost_after,
             orphan_grace: self.orphan_grace,

@@ -14,9 +14,10 @@ impl Api {
     /// Makes all sandboxes of a batch, or none.
     pub(super) async fn batch(
         &self,
-        wire: v1::BatchCreateSandboxesRequest,
+        mut wire: v1::BatchCreateSandboxesRequest,
         call: Call,
     ) -> Result<v1::BatchCreateSandboxesResponse, Status> {
+        self.seal_batch(&mut wire)?;
         let request = many::batch(wire, call.actor, &self.parts().retention)
             .map_err(|rejection| rejected(&rejection))?;
         let namespace = request.command.namespace().ok_or_else(|| fault("the batch has no namespace"))?;

@@ -120,8 +120,12 @@ impl Api {
         if !from_last_checkpoint {
             // The state is dropped before the wait, because a held state forces copies.
             let names = to_checkpoint(&self.read(None, call.deadline).await?.state, &request);
+            let names = names.map_err(|mut rejection| {
+                call.scope().redact_rejection(&mut rejection);
+                rejected(&rejection)
+            })?;
             let mut requested = Vec::new();
-            for name in names.map_err(|rejection| rejected(&rejection))? {
+            for name in names {
                 requested.push(self.request_checkpoint(name, call).await?);
             }
             for volume in &requested {

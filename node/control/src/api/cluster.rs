@@ -14,6 +14,7 @@ use tonic::{Code, Request, Response, Status};
 use super::Api;
 use super::call::{Call, DEFAULT_DEADLINE};
 use super::convert::{cluster as convert, invalid};
+use super::scope::Scope;
 use super::status::{Problem, membership, rejected, unavailable};
 use crate::history::Digests;
 use crate::raft::digests::NoDigests;
@@ -146,7 +147,8 @@ impl ClusterService for Api {
         self.confirm(call).await.map(Response::new)
     }
 
-    async fn get_status(&self, _request: Request<v1::GetStatusRequest>) -> Answer<v1::GetStatusResponse> {
+    async fn get_status(&self, request: Request<v1::GetStatusRequest>) -> Answer<v1::GetStatusResponse> {
+        let scope = Scope::of_request(&request);
         let parts = self.parts();
         let status = self.node_status();
         let leader = status.members.iter().find(|member| Some(member.node_id) == status.leader);
@@ -158,7 +160,7 @@ impl ClusterService for Api {
         let secured = security.is_secured() || parts.raft.replica().look(|view| view.state.is_secured());
         let predecessor = cluster.and_then(|cluster| cluster.predecessor);
         let uncertified = self.parts().sessions.uncertified();
-        Ok(Response::new(v1::GetStatusResponse {
+        Ok(Response::new(scope.status(v1::GetStatusResponse {
             header: Some(self.header_at(status.digests.revision, false)),
             cluster_id: status.cluster_id.clone().unwrap_or_default(),
             node_id: status.node_id.to_string(),
@@ -189,8 +191,8 @@ impl ClusterService for Api {
             exposed: !secured && security.is_exposed(),
             certificate_expire_time: security.expire_time(),
             unauthenticated_agents: uncertified.iter().take(NAMED_AGENTS).map(ToString::to_string).collect(),
-            ..v1::GetStatusResponse::default()
-        }))
+            secrets_key_id: parts.secrets.key_id(),
+        })))
     }
 
     async fn list_members(

@@ -27,6 +27,7 @@ use super::call::{DEFAULT_DEADLINE, DEFAULT_LONG_DEADLINE};
 use super::convert::many::{Opening, in_stream, opening};
 use super::convert::{Retention, invalid, nanos};
 use super::sandbox::strong_key;
+use super::scope::{Namespaced, Scope};
 use super::status::{Problem, fault, refusal, rejected, shutting_down};
 use super::watch::outgoing;
 use super::{Api, oversized};
@@ -110,9 +111,10 @@ async fn serve(
         let first =
             requests.message().await.map_err(|status| oversized::translate(&status).unwrap_or(status))?;
         let first = first.and_then(|first| first.message);
-        let Some(Incoming::Open(open)) = first else {
+        let Some(Incoming::Open(mut open)) = first else {
             return Err(misuse("the first message of a stream must be `open`"));
         };
+        open.confine(&Scope::of(&actor))?;
         let opening = opening(&open).map_err(|rejection| rejected(&rejection))?;
         open_stream(&api, opening, &actor, deadline).await
     };
@@ -231,14 +233,23 @@ impl Server {
         }
         self.position.acknowledged_below = self.position.acknowledged_below.max(create.acknowledged_below);
         let bytes = create.encoded_len();
-        match in_stream(create, &self.key, self.position, self.actor.clone()) {
+        match self.command(create) {
             Ok(request) => {
                 self.bytes += bytes;
                 self.work.push(make(self.api.clone(), Arc::new(request), sequence, bytes).boxed());
                 Ok(())
             }
-            Err(rejection) => self.answer(sequence, 0, Err(rejected(&rejection))),
+            Err(status) => self.answer(sequence, 0, Err(status)),
         }
+    }
+
+    fn command(&self, mut wire: v1::StreamedCreate) -> Result<CoreRequest, Status> {
+        if let Some(create) = &mut wire.create {
+            create.confine(&Scope::of(&self.actor))?;
+            self.api.seal_in_stream(create, &self.key, wire.sequence)?;
+        }
+        in_stream(wire, &self.key, self.position, self.actor.clone())
+            .map_err(|rejection| rejected(&rejection))
     }
 
     fn done(&mut self, done: Done) -> Result<(), Status> {

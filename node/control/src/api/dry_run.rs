@@ -6,7 +6,7 @@ use sandkeeper_statemachine::{
 };
 use uuid::Uuid;
 
-use super::convert::target::find;
+use super::scope::Scope;
 
 /// The volumes that need a checkpoint before this snapshot or fork. None do if it repeats an earlier request.
 ///
@@ -14,7 +14,8 @@ use super::convert::target::find;
 pub(super) fn to_checkpoint(state: &State, request: &Request) -> Result<Vec<VolumeName>, Rejection> {
     let sources: Vec<&Volume> = match &request.command {
         Command::ForkSandbox { target, .. } => {
-            find(state, &target.sandbox).map(|source| state.volumes_of(source).collect()).unwrap_or_default()
+            let source = Scope::of(&request.actor).find(state, &target.sandbox);
+            source.map(|source| state.volumes_of(source).collect()).unwrap_or_default()
         }
         Command::Volume(command) if let VolumeCommand::CreateSnapshot { volume, .. } = &**command => {
             state.volume_named(volume).into_iter().collect()

@@ -10,6 +10,7 @@ use super::Api;
 use super::call::{Call, DEFAULT_DEADLINE};
 use super::convert::event::{Filter, filter};
 use super::scan::list_limit;
+use super::scope::{Namespaced, Scope};
 use super::status::{history as history_status, rejected};
 
 #[tonic::async_trait]
@@ -20,18 +21,19 @@ impl EventService for Api {
         &self,
         request: Request<v1::WatchEventsRequest>,
     ) -> Result<Response<Self::WatchEventsStream>, Status> {
-        let request = request.into_inner();
+        let scope = Scope::of_request(&request);
+        let mut request = request.into_inner();
+        request.confine(&scope)?;
         let filter = filter(request.filter.as_ref()).map_err(|rejection| rejected(&rejection))?;
         self.check_cluster(&request.cluster_id)?;
-        self.watch(request.from_revision, filter).await.map(Response::new)
+        self.watch(request.from_revision, filter, scope).await.map(Response::new)
     }
 
     async fn list_events(
         &self,
         request: Request<v1::ListEventsRequest>,
     ) -> Result<Response<v1::ListEventsResponse>, Status> {
-        let call = Call::of(&request, DEFAULT_DEADLINE)?;
-        let request = request.into_inner();
+        let (call, request) = Call::confined(request, DEFAULT_DEADLINE)?;
         let filter = Filter::of_list(request.filter.as_ref()).map_err(|rejection| rejected(&rejection))?;
         let limit = list_limit(request.limit).map_err(|rejection| rejected(&rejection))?;
         let read = self.read(request.read, call.deadline).await?;
@@ -44,7 +46,8 @@ impl EventService for Api {
         let newest =
             if request.before_revision == 0 { newest } else { newest.min(request.before_revision - 1) };
         let found = self.inner.parts.searcher.events(newest, &filter, limit, call.deadline);
-        let found = self.unless_stopped(found).await?.map_err(|error| history_status(&error))?;
+        let mut found = self.unless_stopped(found).await?.map_err(|error| history_status(&error))?;
+        call.scope().redact(found.events.iter_mut().filter_map(|event| event.sandbox.as_mut()));
         let header = Some(self.header(&read));
         Ok(Response::new(v1::ListEventsResponse { header, events: found.events, truncated: found.truncated }))
     }

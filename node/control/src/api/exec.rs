@@ -20,7 +20,8 @@ use tonic::{Code, Status, Streaming};
 use super::call::{Call, DEFAULT_DEADLINE};
 use super::convert::exec::exec_task;
 use super::convert::invalid;
-use super::convert::target::{find, only_sandbox_ref};
+use super::convert::target::only_sandbox_ref;
+use super::scope::Namespaced;
 use super::status::{Problem, rejected};
 use super::tunnel::{Route, failed, relay};
 use super::{Api, oversized};
@@ -55,13 +56,17 @@ impl Api {
         let first = self.unless_stopped(timeout(FIRST_MESSAGE, inbound.message())).await?;
         let first =
             first.map_err(|_| Status::deadline_exceeded("timed out waiting for the first message"))??;
-        let Some(Message::Start(start)) = first.and_then(|first| first.message) else {
+        let Some(Message::Start(mut start)) = first.and_then(|first| first.message) else {
             return Err(rejected(&invalid("start", "must be the first message")));
         };
+        start.confine(&call.scope())?;
         let task = exec_task(start.task.clone()).map_err(|rejection| rejected(&rejection))?;
         let wanted = only_sandbox_ref(start.r#ref.as_ref()).map_err(|rejection| rejected(&rejection))?;
-        let (state, sandbox) = self.started(&wanted, call.deadline).await?;
+        let (state, sandbox) = self.started(&wanted, &call).await?;
         let agent = agent_of_running(&sandbox)?;
+        if let Some(principal) = call.actor.principal() {
+            state.may_enter(principal, &sandbox).map_err(|rejection| rejected(&rejection))?;
+        }
         let id = sandbox.id.to_string();
         // The agent may have started the command. UNAVAILABLE would invite a retry.
         let broken = |why: &str| Problem::new(Code::Aborted, EXEC_BROKEN, why).status();
@@ -72,6 +77,7 @@ impl Api {
             match self.route(&state, agent, id.clone(), Kind::Exec(task), &call, "the sandbox").await? {
                 Route::Direct(tunnel) => tunnel,
                 Route::Detour(detour) => {
+                    // The other node trusts this one, so it gets the id of the sandbox that was checked here.
                     let r#ref = Some(v1::SandboxRef { sandbox_id: id, ..v1::SandboxRef::default() });
                     let opened = detour.exec(v1::ExecStart { r#ref, ..start }, &self.inner.tasks, broken);
                     self.unless_stopped(opened).await.map_err(|_| broken(shutting_down))??
@@ -113,9 +119,9 @@ impl Api {
     }
 
     /// A sandbox that is there, and the state that it is in. One that is about to start is waited for, until the deadline.
-    async fn started(&self, wanted: &SandboxRef, deadline: Instant) -> Result<(State, Sandbox), Status> {
-        let read = self.read(None, deadline).await?;
-        let found = find(&read.state, wanted).map_err(|rejection| rejected(&rejection))?.clone();
+    async fn started(&self, wanted: &SandboxRef, call: &Call) -> Result<(State, Sandbox), Status> {
+        let read = self.read(None, call.deadline).await?;
+        let found = call.scope().find(&read.state, wanted).map_err(|rejection| rejected(&rejection))?.clone();
         if !starts(&found) {
             return Ok((read.state, found));
         }
@@ -126,7 +132,7 @@ impl Api {
             let now = view.state.sandbox(&found.id);
             now.is_none_or(|now| !starts(now)).then(|| now.cloned())
         };
-        let wait = self.parts().waiters.until(&found.id, replica, deadline - ANSWER, no_more);
+        let wait = self.parts().waiters.until(&found.id, replica, call.deadline - ANSWER, no_more);
         match self.unless_cut_off(wait).await? {
             Some((view, Some(now))) => Ok((view.state.clone(), now)),
             Some((_, None)) => Err(rejected(&Rejection::SandboxNotFound(found.spec.name.to_string()))),

@@ -20,13 +20,13 @@ impl Api {
     pub(super) async fn explain(
         &self,
         request: v1::ExplainSandboxRequest,
-        call: Call,
+        call: &Call,
     ) -> Result<v1::ExplainSandboxResponse, Status> {
         let wanted = only_sandbox_ref(request.r#ref.as_ref()).map_err(|rejection| rejected(&rejection))?;
-        let outcome = self.order(Command::ExplainSandbox(wanted.clone()), &call).await;
+        let outcome = self.order(Command::ExplainSandbox(wanted.clone()), call).await;
         let read = self.read(None, call.deadline).await?;
         match outcome {
-            Ok(Outcome::Explained(explained)) => self.explained(*explained, &read, &call).await,
+            Ok(Outcome::Explained(explained)) => self.explained(*explained, &read, call).await,
             Ok(_) => Err(fault("unexpected outcome for an explain request")),
             Err(unknown) if unknown.code() == Code::NotFound => {
                 // Its name is free as soon as it is to end. That may take long, and then it is what is asked about.
@@ -36,12 +36,12 @@ impl Api {
                         id: sandbox.id.clone(),
                     };
                     if let Ok(Outcome::Explained(explained)) =
-                        self.order(Command::ExplainSandbox(wanted), &call).await
+                        self.order(Command::ExplainSandbox(wanted), call).await
                     {
-                        return self.explained(*explained, &read, &call).await;
+                        return self.explained(*explained, &read, call).await;
                     }
                 }
-                self.explain_gone(&wanted, &read, &call).await?.ok_or(unknown)
+                self.explain_gone(&wanted, &read, call).await?.ok_or(unknown)
             }
             Err(status) => Err(status),
         }
@@ -55,7 +55,8 @@ impl Api {
     ) -> Result<v1::ExplainSandboxResponse, Status> {
         let Explanation { sandbox, mut summary, agents, pool_agents, advice } = explained;
         summary.extend(self.awaited_transfers(&read.state, &sandbox));
-        let filter = Filter { sandbox: Some(sandbox.id.clone()), ..Filter::default() };
+        let namespace = Some(sandbox.spec.name.namespace.clone());
+        let filter = Filter { sandbox: Some(sandbox.id.clone()), namespace, ..Filter::default() };
         // They only say since when, which need not be known.
         let events = self.newest_events(&filter, read, call).await.unwrap_or_default();
         // It waits since it has its place in the queue: more than one kind of event brings it there.
@@ -93,7 +94,11 @@ impl Api {
         call: &Call,
     ) -> Result<Option<v1::ExplainSandboxResponse>, Status> {
         let filter = match wanted {
-            SandboxRef::Id { id, .. } => Filter { sandbox: Some(id.clone()), ..Filter::default() },
+            SandboxRef::Id { id, .. } => Filter {
+                sandbox: Some(id.clone()),
+                namespace: call.scope().namespace().cloned(),
+                ..Filter::default()
+            },
             SandboxRef::Name(name) => Filter {
                 namespace: Some(name.namespace.clone()),
                 name: Some(name.name.clone()),

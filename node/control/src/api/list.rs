@@ -28,7 +28,7 @@ const SCAN_STEP: usize = 2_048;
 /// How long the other nodes may take for a page. After that, the caller starts the list again.
 const PEER_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// One page: its sandboxes, and the last of them if there may be more.
+/// One page: its sandboxes, and the last of them if more match. Sandboxes that do not match have no effect on it.
 async fn page(
     state: &State,
     filter: &Filter,
@@ -37,7 +37,7 @@ async fn page(
 ) -> (Vec<v1::Sandbox>, Option<SandboxId>) {
     let mut found = Vec::new();
     let mut bytes = 0;
-    let mut after = after;
+    let (mut after, mut last) = (after, None);
     loop {
         let mut seen = None;
         let mut count = 0;
@@ -47,13 +47,13 @@ async fn page(
             if !filter.matches(sandbox) {
                 continue;
             }
+            if found.len() >= size || bytes >= MAX_PAGE_BYTES {
+                return (found, last);
+            }
             let wire = convert::sandbox(sandbox, state);
             bytes += wire.encoded_len();
             found.push(wire);
-            if found.len() >= size || bytes >= MAX_PAGE_BYTES {
-                let more = state.sandboxes_after(seen).next().is_some();
-                return (found, seen.filter(|_| more).cloned());
-            }
+            last = Some(sandbox.id.clone());
         }
         if count < SCAN_STEP {
             return (found, None);

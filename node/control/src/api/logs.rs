@@ -13,7 +13,7 @@ use tonic::{Code, Status};
 use super::Api;
 use super::call::Call;
 use super::convert::invalid;
-use super::convert::target::{find, only_sandbox_ref};
+use super::convert::target::only_sandbox_ref;
 use super::status::{Problem, rejected};
 use super::tunnel::{Route, relay};
 use crate::sessions::Relayed;
@@ -55,7 +55,7 @@ impl Api {
         }
         let wanted = only_sandbox_ref(wire.r#ref.as_ref()).map_err(|rejection| rejected(&rejection))?;
         let read = self.read(None, call.deadline).await?;
-        let sandbox = find(&read.state, &wanted).map_err(|rejection| rejected(&rejection))?;
+        let sandbox = call.scope().find(&read.state, &wanted).map_err(|rejection| rejected(&rejection))?;
         let generation = sandbox.status.generation;
         if from.as_ref().is_some_and(|from| from.generation != generation) {
             let text = format!(
@@ -91,7 +91,11 @@ impl Api {
         let route = self.route(&read.state, agent, sandbox_id.clone(), kind, call, "the sandbox's log");
         let tunnel = match route.await? {
             Route::Direct(tunnel) => tunnel,
-            Route::Detour(detour) => return self.unless_stopped(detour.logs(wire, stop)).await?,
+            Route::Detour(detour) => {
+                // The other node trusts this one, so it gets the id of the sandbox that was checked here.
+                wire.r#ref = Some(v1::SandboxRef { sandbox_id, ..Default::default() });
+                return self.unless_stopped(detour.logs(wire, stop)).await?;
+            }
         };
         let response = move |relayed| match relayed {
             Relayed::Log(v1::LogChunk { data, position, gap }) => {

@@ -4,6 +4,7 @@
 //! | --- | --- |
 //! | `convert` | wire types to core types and back: the only place where both are known |
 //! | `status`, `call` | refusals as gRPC says them; deadlines and actors |
+//! | `scope`, `seal` | confining a caller to its namespace; encrypting a request's secrets |
 //! | `sandbox`, `agent_terms`, `batch`, `create_stream`, `wait`, `list`, `pages`, `logs`, `explain`, `exec`, `tunnel`, `detour` | `SandboxService` |
 //! | `volume`, `checkpoint`, `dry_run`, `activity` | `VolumeService`, waits for checkpoints, and what agents report about transfers |
 //! | `event`, `watch`, `scan` | `EventService` |
@@ -38,6 +39,8 @@ mod oversized;
 mod pages;
 mod sandbox;
 mod scan;
+mod scope;
+mod seal;
 mod securing;
 mod serve;
 pub mod status;
@@ -79,13 +82,15 @@ pub use watch::MAX_WATCHERS;
 use crate::access::Gate;
 pub use crate::access::{ACTING_NAMESPACE_KEY, ACTOR_KEY, MAX_ACTOR_BYTES};
 use crate::clock::Clocks;
-use crate::commands::Commands;
+use crate::commands::{Commands, SubmitError};
 use crate::metrics::{CommandLabels, Metrics};
 use crate::raft::RaftNode;
+use crate::secrets::Secrets;
 use crate::sessions::{MAX_TUNNELS, Sessions};
 use crate::waiters::Waiters;
 use convert::freshness;
 use pages::Pages;
+use scope::Scope;
 
 /// For so long a linearizable read waits for a leader, whatever its deadline, and a watch or a wait goes on without one: longer than an election takes. A node that is cut off from
 /// the others must not keep its caller from asking one of them.
@@ -131,6 +136,8 @@ pub struct Parts {
     pub retention: Retention,
     /// How long unreferenced checkpoints stay in the volume store.
     pub volume_retention: Duration,
+    /// The keys that encrypt secrets.
+    pub secrets: Secrets,
     /// Finds events.
     pub searcher: Searcher,
     /// Who waits for a sandbox is woken here.
@@ -224,13 +231,17 @@ impl Api {
         let id = request.id.as_ref().map(|caller| caller.id.clone());
         let deadline = deadline.min(Instant::now() + DEFAULT_DEADLINE);
         let kind = kind_of(&request.command);
+        let scope = Scope::of(&request.actor);
         let began = Instant::now();
         let outcome = self.parts().commands.submit(request, deadline).await;
         let result = outcome.as_ref().map_or_else(status::result_of, |_| "OK");
         let metrics = &self.parts().metrics;
         metrics.commands.get_or_create(&CommandLabels { kind, result }).inc();
         metrics.command_seconds.observe(began.elapsed().as_secs_f64());
-        outcome.map_err(|error| {
+        outcome.map_err(|mut error| {
+            if let SubmitError::Rejected(rejection) = &mut error {
+                scope.redact_rejection(rejection);
+            }
             if self.parts().stop.is_cancelled() {
                 return status::stops().of_request(id.as_ref()).status();
             }

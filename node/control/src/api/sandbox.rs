@@ -13,8 +13,9 @@ use tokio::time::Instant;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::call::{Call, DEFAULT_CHECKPOINT_DEADLINE, DEFAULT_DEADLINE, DEFAULT_LONG_DEADLINE};
-use super::convert::target::{find, only_sandbox_ref};
+use super::convert::target::only_sandbox_ref;
 use super::convert::{Retention, create, sandbox as convert};
+use super::scope::Namespaced;
 use super::status::{fault, rejected};
 use super::{Api, Read};
 
@@ -67,21 +68,23 @@ impl Api {
         replica.look(|view| convert::sandbox(sandbox, &view.state))
     }
 
-    /// The call of a request that changes something, and the command that it asks for.
-    pub(super) fn command<T>(
+    /// The command that a request asks for, and its deadline.
+    pub(super) fn command<T: Namespaced>(
         &self,
-        request: &Request<T>,
+        request: Request<T>,
         convert: impl FnOnce(&T, Actor, &Retention) -> Result<CoreRequest, Rejection>,
     ) -> Result<(CoreRequest, Instant), Status> {
-        let call = Call::of(request, DEFAULT_DEADLINE)?;
-        let request = convert(request.get_ref(), call.actor, &self.parts().retention);
+        let (call, wire) = Call::confined(request, DEFAULT_DEADLINE)?;
+        let request = convert(&wire, call.actor, &self.parts().retention);
         Ok((request.map_err(|rejection| rejected(&rejection))?, call.deadline))
     }
 
     async fn create(&self, request: Request<v1::CreateSandboxRequest>) -> Answer<v1::CreateSandboxResponse> {
         let strong = request.get_ref().mode == i32::from(v1::Mode::Strong);
-        let call = Call::of(&request, if strong { DEFAULT_LONG_DEADLINE } else { DEFAULT_DEADLINE })?;
-        let request = create::create(request.into_inner(), call.actor, &self.parts().retention)
+        let (call, mut wire) =
+            Call::confined(request, if strong { DEFAULT_LONG_DEADLINE } else { DEFAULT_DEADLINE })?;
+        self.seal_create(&mut wire)?;
+        let request = create::create(wire, call.actor, &self.parts().retention)
             .map_err(|rejection| rejected(&rejection))?;
         self.make(&Arc::new(request), call.deadline).await.map(Response::new)
     }
@@ -145,17 +148,18 @@ impl SandboxService for Api {
         &self,
         request: Request<v1::BatchCreateSandboxesRequest>,
     ) -> Answer<v1::BatchCreateSandboxesResponse> {
-        let call = Call::of(&request, DEFAULT_DEADLINE)?;
-        self.batch(request.into_inner(), call).await.map(Response::new)
+        let (call, wire) = Call::confined(request, DEFAULT_DEADLINE)?;
+        self.batch(wire, call).await.map(Response::new)
     }
 
     async fn get_sandbox(&self, request: Request<v1::GetSandboxRequest>) -> Answer<v1::GetSandboxResponse> {
-        let call = Call::of(&request, DEFAULT_DEADLINE)?;
-        let request = request.into_inner();
+        let (call, request) = Call::confined(request, DEFAULT_DEADLINE)?;
         let wanted = only_sandbox_ref(request.r#ref.as_ref()).map_err(|rejection| rejected(&rejection))?;
         let read: Read = self.read(request.read, call.deadline).await?;
-        let found = find(&read.state, &wanted).map_err(|rejection| rejected(&rejection))?;
-        let sandbox = Some(convert::sandbox(found, &read.state));
+        let scope = call.scope();
+        let found = scope.find(&read.state, &wanted).map_err(|rejection| rejected(&rejection))?;
+        let mut sandbox = Some(convert::sandbox(found, &read.state));
+        scope.redact(&mut sandbox);
         Ok(Response::new(v1::GetSandboxResponse { header: Some(self.header(&read)), sandbox }))
     }
 
@@ -163,18 +167,21 @@ impl SandboxService for Api {
         &self,
         request: Request<v1::ListSandboxesRequest>,
     ) -> Answer<v1::ListSandboxesResponse> {
-        let call = Call::of(&request, DEFAULT_DEADLINE)?;
-        self.list(request.into_inner(), call.deadline).await.map(Response::new)
+        let (call, wire) = Call::confined(request, DEFAULT_DEADLINE)?;
+        let mut page = self.list(wire, call.deadline).await?;
+        call.scope().redact(&mut page.sandboxes);
+        Ok(Response::new(page))
     }
 
     async fn update_sandbox(
         &self,
         request: Request<v1::UpdateSandboxRequest>,
     ) -> Answer<v1::UpdateSandboxResponse> {
-        let update = |wire: &v1::UpdateSandboxRequest, actor, retention: &Retention| {
-            convert::update(wire.clone(), actor, retention)
-        };
-        let (command, deadline) = self.command(&request, update)?;
+        let (call, mut wire) = Call::confined(request, DEFAULT_DEADLINE)?;
+        self.seal_update(&mut wire, &call).await?;
+        let Call { actor, deadline, .. } = call;
+        let command = convert::update(wire, actor, &self.parts().retention)
+            .map_err(|rejection| rejected(&rejection))?;
         let changes_terms = matches!(&command.command, Command::UpdateSandbox { update, .. }
             if update.expire_time.is_some() || update.failure_policy.is_some() || update.recovery_timeout_seconds.is_some());
         let Written { sandbox, at, .. } = self.change(command, deadline).await?;
@@ -190,7 +197,7 @@ impl SandboxService for Api {
         &self,
         request: Request<v1::ResetSandboxRequest>,
     ) -> Answer<v1::ResetSandboxResponse> {
-        let (command, deadline) = self.command(&request, convert::reset)?;
+        let (command, deadline) = self.command(request, convert::reset)?;
         let Written { sandbox, at, .. } = self.change(command, deadline).await?;
         let header = Some(self.header_written(at));
         Ok(Response::new(v1::ResetSandboxResponse { header, sandbox: Some(sandbox) }))
@@ -200,7 +207,7 @@ impl SandboxService for Api {
         &self,
         request: Request<v1::StopSandboxRequest>,
     ) -> Answer<v1::StopSandboxResponse> {
-        let (command, deadline) = self.command(&request, convert::stop)?;
+        let (command, deadline) = self.command(request, convert::stop)?;
         let Written { sandbox, at, .. } = self.change(command, deadline).await?;
         let header = Some(self.header_written(at));
         Ok(Response::new(v1::StopSandboxResponse { header, sandbox: Some(sandbox) }))
@@ -210,7 +217,7 @@ impl SandboxService for Api {
         &self,
         request: Request<v1::StartSandboxRequest>,
     ) -> Answer<v1::StartSandboxResponse> {
-        let (command, deadline) = self.command(&request, convert::start)?;
+        let (command, deadline) = self.command(request, convert::start)?;
         let Written { sandbox, at, .. } = self.change(command, deadline).await?;
         let header = Some(self.header_written(at));
         Ok(Response::new(v1::StartSandboxResponse { header, sandbox: Some(sandbox) }))
@@ -220,8 +227,7 @@ impl SandboxService for Api {
         &self,
         request: Request<v1::ForkSandboxRequest>,
     ) -> Answer<v1::ForkSandboxResponse> {
-        let call = Call::of(&request, DEFAULT_CHECKPOINT_DEADLINE)?;
-        let wire = request.into_inner();
+        let (call, wire) = Call::confined(request, DEFAULT_CHECKPOINT_DEADLINE)?;
         let command = convert::fork(&wire, call.actor.clone(), &self.parts().retention);
         let command = command.map_err(|rejection| rejected(&rejection))?;
         let outcome = self.submit_copy(command, wire.from_last_checkpoint, &call).await?;
@@ -240,7 +246,7 @@ impl SandboxService for Api {
             let version = self.read(None, deadline).await?.state.cluster_version();
             request.get_mut().only_without_volumes = version >= VOLUMES_SINCE;
         }
-        let (command, deadline) = self.command(&request, convert::terminate)?;
+        let (command, deadline) = self.command(request, convert::terminate)?;
         let Written { sandbox, at, .. } = self.change(command, deadline).await?;
         let header = Some(self.header_written(at));
         Ok(Response::new(v1::TerminateSandboxResponse { header, sandbox: Some(sandbox) }))
@@ -250,23 +256,27 @@ impl SandboxService for Api {
         &self,
         request: Request<v1::WaitSandboxRequest>,
     ) -> Answer<v1::WaitSandboxResponse> {
-        let call = Call::of(&request, DEFAULT_LONG_DEADLINE)?;
-        self.wait(&request.into_inner(), call.deadline).await.map(Response::new)
+        let (call, wire) = Call::confined(request, DEFAULT_LONG_DEADLINE)?;
+        let mut response = self.wait(&wire, &call).await?;
+        call.scope().redact(&mut response.sandbox);
+        Ok(Response::new(response))
     }
 
     async fn explain_sandbox(
         &self,
         request: Request<v1::ExplainSandboxRequest>,
     ) -> Answer<v1::ExplainSandboxResponse> {
-        let call = Call::of(&request, DEFAULT_DEADLINE)?;
-        self.explain(request.into_inner(), call).await.map(Response::new)
+        let (call, wire) = Call::confined(request, DEFAULT_DEADLINE)?;
+        let mut response = self.explain(wire, &call).await?;
+        call.scope().redact(&mut response.sandbox);
+        Ok(Response::new(response))
     }
 
     type StreamLogsStream = BoxStream<'static, Result<v1::StreamLogsResponse, Status>>;
 
     async fn stream_logs(&self, request: Request<v1::StreamLogsRequest>) -> Answer<Self::StreamLogsStream> {
-        let call = Call::of(&request, DEFAULT_DEADLINE)?;
-        self.logs(request.into_inner(), &call).await.map(Response::new)
+        let (call, wire) = Call::confined(request, DEFAULT_DEADLINE)?;
+        self.logs(wire, &call).await.map(Response::new)
     }
 
     type ExecSandboxStream = BoxStream<'static, Result<v1::ExecSandboxResponse, Status>>;

@@ -9,7 +9,7 @@ use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use sandkeeper_proto::internal::{FindEventsRequest, FindEventsResponse};
 use sandkeeper_proto::v1;
-use sandkeeper_statemachine::{Event, Rejection, Revision, SandboxId, Timestamp};
+use sandkeeper_statemachine::{Event, Rejection, Revision, SandboxId, SandboxName, Timestamp};
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
@@ -108,12 +108,15 @@ impl Sink for Collected<'_> {
 
 impl Collected<'_> {
     fn is_first(&self, event: &Event) -> bool {
-        let id =
-            |wanted: &SandboxId| event.header.subject.sandbox.as_ref().is_some_and(|(id, _)| id == wanted);
+        let Filter { sandbox, namespace, .. } = self.filter;
+        // A sandbox of another namespace must not end the search: `truncated` would reveal that its id exists.
+        let is_wanted = |(id, name): &(SandboxId, SandboxName)| {
+            sandbox.as_ref() == Some(id) && namespace.as_ref().is_none_or(|wanted| *wanted == name.namespace)
+        };
         // The `previous` of an event about a volume refers to that volume.
         event.header.previous == 0
             && event.header.subject.volume.is_none()
-            && self.filter.sandbox.as_ref().is_some_and(id)
+            && event.header.subject.sandbox.as_ref().is_some_and(is_wanted)
     }
 }
 
@@ -390,6 +393,9 @@ mod tests {
         let typed = Filter { types, ..filter.clone() };
         let found = begins_with_it.events(world.state.revision(), &typed, 10, soon()).await.unwrap();
         assert_eq!((revisions(&found), found.truncated), (all[4..].to_vec(), false));
+        let elsewhere = Filter { namespace: Some("other".parse().unwrap()), ..filter.clone() };
+        let found = begins_with_it.events(world.state.revision(), &elsewhere, 10, soon()).await.unwrap();
+        assert!(found.truncated && found.events.is_empty(), "as for an id that never existed");
         let later = searcher(world.history(all[4] + 1).0, &directory);
         let found = later.events(world.state.revision(), &filter, 10, soon()).await.unwrap();
         assert!(found.truncated && found.events.is_empty());

@@ -54,13 +54,12 @@ impl VolumeService for Api {
         &self,
         request: Request<v1::CreateVolumeRequest>,
     ) -> Answer<v1::CreateVolumeResponse> {
-        let (header, volume) = self.change_volume(self.command(&request, convert::create)?).await?;
+        let (header, volume) = self.change_volume(self.command(request, convert::create)?).await?;
         Ok(Response::new(v1::CreateVolumeResponse { header, volume }))
     }
 
     async fn get_volume(&self, request: Request<v1::GetVolumeRequest>) -> Answer<v1::GetVolumeResponse> {
-        let call = Call::of(&request, DEFAULT_DEADLINE)?;
-        let request = request.into_inner();
+        let (call, request) = Call::confined(request, DEFAULT_DEADLINE)?;
         let name =
             convert::only_volume_ref(request.r#ref.as_ref()).map_err(|rejection| rejected(&rejection))?;
         let read = self.read(request.read, call.deadline).await?;
@@ -74,9 +73,9 @@ impl VolumeService for Api {
         &self,
         request: Request<v1::ListVolumesRequest>,
     ) -> Answer<v1::ListVolumesResponse> {
-        let call = Call::of(&request, DEFAULT_DEADLINE)?;
-        let query = VolumeQuery::decode(request.get_ref()).map_err(|rejection| rejected(&rejection))?;
-        let read = self.read(request.get_ref().read, call.deadline).await?;
+        let (call, wire) = Call::confined(request, DEFAULT_DEADLINE)?;
+        let query = VolumeQuery::decode(&wire).map_err(|rejection| rejected(&rejection))?;
+        let read = self.read(wire.read, call.deadline).await?;
         let (page, next_page_token) = query.page(&read.state);
         let volumes = page.into_iter().map(|volume| self.describe_volume(volume, &read.state)).collect();
         Ok(Response::new(v1::ListVolumesResponse {
@@ -90,7 +89,7 @@ impl VolumeService for Api {
         &self,
         request: Request<v1::DeleteVolumeRequest>,
     ) -> Answer<v1::DeleteVolumeResponse> {
-        let header = Some(self.delete(self.command(&request, convert::delete)?).await?);
+        let header = Some(self.delete(self.command(request, convert::delete)?).await?);
         Ok(Response::new(v1::DeleteVolumeResponse { header }))
     }
 
@@ -98,7 +97,7 @@ impl VolumeService for Api {
         &self,
         request: Request<v1::ResizeVolumeRequest>,
     ) -> Answer<v1::ResizeVolumeResponse> {
-        let (header, volume) = self.change_volume(self.command(&request, convert::resize)?).await?;
+        let (header, volume) = self.change_volume(self.command(request, convert::resize)?).await?;
         Ok(Response::new(v1::ResizeVolumeResponse { header, volume }))
     }
 
@@ -106,8 +105,7 @@ impl VolumeService for Api {
         &self,
         request: Request<v1::CheckpointVolumeRequest>,
     ) -> Answer<v1::CheckpointVolumeResponse> {
-        let call = Call::of(&request, DEFAULT_CHECKPOINT_DEADLINE)?;
-        let request = request.into_inner();
+        let (call, request) = Call::confined(request, DEFAULT_CHECKPOINT_DEADLINE)?;
         let name =
             convert::only_volume_ref(request.r#ref.as_ref()).map_err(|rejection| rejected(&rejection))?;
         let requested = self.request_checkpoint(name, &call).await?;
@@ -122,7 +120,7 @@ impl VolumeService for Api {
         &self,
         request: Request<v1::UnpinVolumeRequest>,
     ) -> Answer<v1::UnpinVolumeResponse> {
-        let (header, volume) = self.change_volume(self.command(&request, convert::unpin)?).await?;
+        let (header, volume) = self.change_volume(self.command(request, convert::unpin)?).await?;
         Ok(Response::new(v1::UnpinVolumeResponse { header, volume }))
     }
 
@@ -130,8 +128,7 @@ impl VolumeService for Api {
         &self,
         request: Request<v1::CreateVolumeSnapshotRequest>,
     ) -> Answer<v1::CreateVolumeSnapshotResponse> {
-        let call = Call::of(&request, DEFAULT_CHECKPOINT_DEADLINE)?;
-        let wire = request.into_inner();
+        let (call, wire) = Call::confined(request, DEFAULT_CHECKPOINT_DEADLINE)?;
         let command =
             convert::create_snapshot(&wire, call.actor.clone()).map_err(|rejection| rejected(&rejection))?;
         let outcome = self.submit_copy(command, wire.from_last_checkpoint, &call).await?;
@@ -147,9 +144,9 @@ impl VolumeService for Api {
         &self,
         request: Request<v1::ListVolumeSnapshotsRequest>,
     ) -> Answer<v1::ListVolumeSnapshotsResponse> {
-        let call = Call::of(&request, DEFAULT_DEADLINE)?;
-        let query = SnapshotQuery::decode(request.get_ref()).map_err(|rejection| rejected(&rejection))?;
-        let read = self.read(request.get_ref().read, call.deadline).await?;
+        let (call, wire) = Call::confined(request, DEFAULT_DEADLINE)?;
+        let query = SnapshotQuery::decode(&wire).map_err(|rejection| rejected(&rejection))?;
+        let read = self.read(wire.read, call.deadline).await?;
         let (page, next_page_token) = query.page(&read.state);
         let snapshots = page.into_iter().map(|snapshot| self.describe_snapshot(snapshot)).collect();
         let header = Some(self.header(&read));
@@ -160,7 +157,7 @@ impl VolumeService for Api {
         &self,
         request: Request<v1::DeleteVolumeSnapshotRequest>,
     ) -> Answer<v1::DeleteVolumeSnapshotResponse> {
-        let header = Some(self.delete(self.command(&request, convert::delete_snapshot)?).await?);
+        let header = Some(self.delete(self.command(request, convert::delete_snapshot)?).await?);
         Ok(Response::new(v1::DeleteVolumeSnapshotResponse { header }))
     }
 }

@@ -11,8 +11,8 @@ use tokio::time::Instant;
 use tonic::{Code, Status};
 
 use super::Api;
+use super::call::Call;
 use super::convert::sandbox as convert;
-use super::convert::target::find;
 use super::status::{Problem, rejected};
 use crate::commands::how_to_repeat;
 use crate::replica::View;
@@ -110,11 +110,11 @@ impl Api {
     pub(super) async fn wait(
         &self,
         wire: &v1::WaitSandboxRequest,
-        deadline: Instant,
+        call: &Call,
     ) -> Result<v1::WaitSandboxResponse, Status> {
         let (wanted, phases) = convert::wait(wire).map_err(|rejection| rejected(&rejection))?;
-        let read = self.read(None, deadline).await?;
-        let found = match find(&read.state, &wanted) {
+        let read = self.read(None, call.deadline).await?;
+        let found = match call.scope().find(&read.state, &wanted) {
             Ok(found) => Some(found.clone()),
             Err(_) if phases.contains(&v1::Phase::Gone) => leaving(&read.state, &wanted).cloned(),
             Err(rejection) => return Err(rejected(&rejection)),
@@ -137,7 +137,7 @@ impl Api {
                 phases.contains(&convert::phase(now.status.phase)).then_some(())
             }
         };
-        let wait = self.parts().waiters.until(&id, replica, deadline, reached);
+        let wait = self.parts().waiters.until(&id, replica, call.deadline, reached);
         match self.unless_cut_off(wait).await? {
             Some((view, ())) => {
                 let sandbox = match view.state.sandbox(&id) {
@@ -193,6 +193,7 @@ mod tests {
     use sandkeeper_statemachine::{Actor, Command, ReportedState, Timestamp, VOLUMES_SINCE};
 
     use super::*;
+    use crate::api::convert::target::find;
     use crate::api::testing::World;
 
     #[test]

@@ -3,7 +3,7 @@
 //! Each watcher is a task that reads the history at its own pace and fills a small queue, which gRPC empties. A watcher
 //! whose queue stays full is cut off, with a clear status; it resumes from the last revision that it has seen.
 //!
-//! An event is encoded once, for all watchers of the node.
+//! An event is encoded once, for all watchers of the node. Viewers get their own copies of events with environment values.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use futures::{StreamExt, stream};
 use prost::Message;
 use sandkeeper_failpoints::{Bug, planted};
 use sandkeeper_proto::encoded::WatchEventsResponse;
-use sandkeeper_statemachine::Revision;
+use sandkeeper_statemachine::{EventKind, Revision};
 use tokio::sync::mpsc::error::SendTimeoutError;
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 use tokio::time::Instant;
@@ -22,6 +22,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status};
 
 use super::convert::event::{Filter, event};
+use super::scope::Scope;
 use super::status::{Problem, history as history_status, shutting_down, unavailable};
 use super::{Api, DEFAULT_DEADLINE};
 use crate::history::{AppliedEntry, History, HistoryError};
@@ -58,7 +59,7 @@ impl Drop for Counted {
 
 impl Api {
     /// Every event from `from` on (0: from now on) that the filter wants.
-    pub(super) async fn watch(&self, from: Revision, filter: Filter) -> Result<Watch, Status> {
+    pub(super) async fn watch(&self, from: Revision, filter: Filter, scope: Scope) -> Result<Watch, Status> {
         let parts = self.parts();
         if parts.stop.is_cancelled() {
             return Err(shutting_down());
@@ -90,7 +91,7 @@ impl Api {
         let (messages, receiver) = mpsc::channel(QUEUE);
         let (end, ended) = oneshot::channel();
         let cluster_id = self.cluster_id();
-        let watcher = Watcher { node: self.node_name(), cluster_id, history, filter, next, messages };
+        let watcher = Watcher { node: self.node_name(), cluster_id, history, filter, scope, next, messages };
         let api = self.clone();
         self.inner.tasks.spawn(async move {
             let why = api.unless_cut_off(watcher.run()).await;
@@ -195,6 +196,7 @@ struct Watcher {
     cluster_id: String,
     history: History,
     filter: Filter,
+    scope: Scope,
     /// The next revision that the caller has not been told of.
     next: Revision,
     messages: mpsc::Sender<WatchEventsResponse>,
@@ -203,7 +205,7 @@ struct Watcher {
 impl Watcher {
     async fn run(mut self) -> End {
         let mut last_sent = Instant::now();
-        let filter = std::mem::take(&mut self.filter);
+        let (filter, scope) = (std::mem::take(&mut self.filter), self.scope.clone());
         loop {
             let entries = match self.history.read(self.next, READ_BYTES).await {
                 Ok(entries) => entries,
@@ -226,7 +228,7 @@ impl Watcher {
                 }
                 continue;
             };
-            for (revision, events) in messages(&entries, self.next, &filter) {
+            for (revision, events) in messages(&entries, self.next, &filter, &scope) {
                 self.next = revision + 1;
                 if let Err(end) = self.send(events).await {
                     return end;
@@ -275,6 +277,7 @@ fn messages<'a>(
     entries: &'a [AppliedEntry],
     from: Revision,
     filter: &'a Filter,
+    scope: &'a Scope,
 ) -> impl Iterator<Item = (Revision, Vec<Bytes>)> + Send + 'a {
     let numbered = entries.iter().flat_map(|applied| {
         let numbered = (applied.first_revision..).zip(&applied.entry.events).enumerate();
@@ -284,12 +287,19 @@ fn messages<'a>(
     std::iter::from_fn(move || {
         let (mut events, mut bytes, mut last) = (Vec::new(), 0, None);
         while bytes < MESSAGE_BYTES
-            && let Some((revision, _, applied, at)) = wanted.next()
+            && let Some((revision, core, applied, at)) = wanted.next()
         {
-            // Only now: an entry of which nobody wants anything is never encoded.
-            let encoded = &applied.encoded(encode)[at];
+            let has_values = matches!(core.kind, EventKind::SandboxCreated(_) | EventKind::SandboxUpdated(_));
+            let encoded = if has_values && scope.hides_values() {
+                let mut wire = event(revision, applied.entry.time_of(at), core);
+                scope.redact(&mut wire.sandbox);
+                wire.encode_to_vec().into()
+            } else {
+                // An entry is encoded only if some watcher wants one of its events.
+                applied.encoded(encode)[at].clone()
+            };
             bytes += encoded.len();
-            events.push(encoded.clone());
+            events.push(encoded);
             last = Some(revision);
         }
         Some((last?, events))
@@ -332,7 +342,7 @@ mod tests {
     fn messages_have_no_gap_and_are_bounded() {
         let (entries, last) = entries();
         for from in 1..=last + 1 {
-            let all: Vec<_> = messages(&entries, from, &Filter::default()).collect();
+            let all: Vec<_> = messages(&entries, from, &Filter::default(), &Scope::default()).collect();
             let revisions: Vec<Revision> =
                 all.iter().flat_map(|(_, events)| decoded(events)).map(|event| event.revision).collect();
             assert_eq!(revisions, (from..=last).collect::<Vec<_>>());
@@ -348,8 +358,9 @@ mod tests {
     fn only_what_is_wanted_is_sent() {
         let (entries, _) = entries();
         let filter = Filter { name: Some("web".parse().unwrap()), ..Filter::default() };
-        let all: Vec<v1::Event> =
-            messages(&entries, 1, &filter).flat_map(|(_, events)| decoded(&events)).collect();
+        let all: Vec<v1::Event> = messages(&entries, 1, &filter, &Scope::default())
+            .flat_map(|(_, events)| decoded(&events))
+            .collect();
         let types: Vec<v1::EventType> = all.iter().map(v1::Event::r#type).collect();
         assert_eq!(types, [v1::EventType::SandboxCreated, v1::EventType::SandboxAllocated]);
         assert!(all.windows(2).all(|pair| pair[1].previous_revision == pair[0].revision));
@@ -358,7 +369,7 @@ mod tests {
     fn watcher(history: History, next: Revision) -> (Watcher, mpsc::Receiver<WatchEventsResponse>) {
         let (messages, receiver) = mpsc::channel(QUEUE);
         let (node, cluster_id, filter) = ("n1".into(), String::new(), Filter::default());
-        (Watcher { node, cluster_id, history, filter, next, messages }, receiver)
+        (Watcher { node, cluster_id, history, filter, scope: Scope::default(), next, messages }, receiver)
     }
 
     #[tokio::test(start_paused = true)]

@@ -1,5 +1,7 @@
 //! Encodes commands for agents, and decodes their reports.
 
+use std::collections::BTreeMap;
+
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::limits::{MAX_ENDPOINT_BYTES, MAX_PORTS};
 use sandkeeper_statemachine::{
@@ -22,6 +24,7 @@ pub(super) fn create_command(
     sandbox: &Sandbox,
     generation: Generation,
     remaining: Option<i64>,
+    secret_envs: BTreeMap<String, String>,
 ) -> v1::CreateCommand {
     let (spec, lifecycle) = (&sandbox.spec, &sandbox.spec.lifecycle);
     let (network, host_ports) =
@@ -36,6 +39,7 @@ pub(super) fn create_command(
         command: spec.template.command.clone(),
         args: spec.template.args.clone(),
         envs: (&spec.template.envs).into(),
+        secret_envs,
         working_dir: spec.template.working_dir.clone(),
         exposed_ports: spec.template.ports.iter().map(|port| i32::from(*port)).collect(),
         resources: Some(resources(spec.template.resources)),
@@ -50,7 +54,6 @@ pub(super) fn create_command(
         termination_grace: lifecycle.termination_grace.map(duration),
         read_only_root: spec.read_only_root,
         volumes: volumes::attached(state, sandbox),
-        ..v1::CreateCommand::default()
     }
 }
 

@@ -1,5 +1,6 @@
 //! One agent, one session, one term of this leader: what is known of the agent, and what is under way.
 
+mod create;
 mod heartbeat;
 mod pending;
 mod progress;
@@ -17,13 +18,12 @@ use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use sandkeeper_failpoints::{Bug, planted};
 use sandkeeper_proto::v1::{self, server_message::Body};
-use sandkeeper_statemachine::{
-    Actor, AgentStatus, Command, ReportedState, Request, Sandbox, SandboxId, State, Term,
-};
+use sandkeeper_statemachine::{Actor, AgentStatus, Command, Request, Sandbox, SandboxId, State, Term};
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tracing::warn;
 
+use self::create::has_volumes;
 use self::pending::Finished;
 use self::progress::Progress;
 use self::sending::{REPORT_DEADLINE, SentSettings};
@@ -38,6 +38,7 @@ use crate::decider::LeaderKnowledge;
 use crate::metrics::Metrics;
 use crate::raft::LeaderTerm;
 use crate::replica::Replica;
+use crate::secrets::Secrets;
 use crate::sessions::{CopyIndex, Marked, Session, Turns};
 
 /// For so many sandboxes at most it is looked at the state where it stands, and the state machine waits meanwhile.
@@ -67,6 +68,7 @@ pub(crate) struct WorkerContext {
     /// How often agents checkpoint attached volumes.
     pub(crate) checkpoint_interval: Duration,
     pub(crate) copies: CopyIndex,
+    pub(crate) secrets: Secrets,
 }
 
 /// Reconciles one agent with the state, for one session and term.
@@ -76,6 +78,7 @@ pub(crate) struct Worker {
     commands: Commands,
     metrics: Arc<Metrics>,
     clock: LeaderClock,
+    secrets: Secrets,
     /// An agent that was heard of within this time lives.
     alive: Duration,
     orphan_grace: Duration,
@@ -130,6 +133,7 @@ impl Worker {
             commands,
             metrics,
             clock,
+            secrets: context.secrets,
             alive: lost_after / 2,
             orphan_grace,
             sequence,
@@ -304,41 +308,7 @@ impl Worker {
 
     fn take_step(&mut self, state: &State, id: &SandboxId, step: Step) {
         match step {
-            Step::Create(generation) => {
-                let Some(sandbox) = state.sandbox(id) else { return };
-                // What the agent has said of it is being decided, and may send it elsewhere. It is looked at again after that.
-                if self.reporting.contains(id) {
-                    return;
-                }
-                // An agent starts nothing under a lease before a heartbeat of it was acknowledged.
-                let unleased = wire::lease(sandbox).is_none() || self.acknowledged > 0;
-                let (true, Ok(remaining)) = (unleased, self.remaining(sandbox)) else {
-                    self.undecided.insert(id.clone());
-                    return;
-                };
-                if has_volumes(sandbox) && self.volumes.is_none() {
-                    // It has restarted without the capability. An older agent would run the sandbox without its volumes.
-                    let reason = "the agent no longer supports volumes".to_owned();
-                    return self.report(id, generation, ReportedState::AdmissionRefused { reason });
-                }
-                // The agent can mount only what its plan assigns to it.
-                if has_volumes(sandbox) && !self.sync_volumes(state) {
-                    let retried = if self.plan_waits_for_outbox() {
-                        &mut self.wants_outbox
-                    } else {
-                        &mut self.undecided
-                    };
-                    retried.insert(id.clone());
-                    return;
-                }
-                let create = wire::create_command(state, sandbox, generation, remaining);
-                // An agent that hears a create for the second time keeps to what the first one said: it is told of changes then.
-                if self.command(id, generation, SentKind::Create, Body::Create(create))
-                    && self.settings.get(id).is_none_or(|settings| settings.generation != generation)
-                {
-                    self.settings.insert(id.clone(), SentSettings::of(sandbox, generation));
-                }
-            }
+            Step::Create(generation) => self.create(state, id, generation),
             Step::Terminate(generation) => {
                 let terminate = wire::terminate_command(id, state.sandbox(id), generation);
                 let grace = state.sandbox(id).and_then(|sandbox| sandbox.status.termination_grace);
@@ -406,8 +376,4 @@ impl Worker {
         again.append(&mut self.undecided);
         self.reconcile(state, again);
     }
-}
-
-fn has_volumes(sandbox: &Sandbox) -> bool {
-    sandbox.spec.template.volumes.is_some()
 }

@@ -1,16 +1,19 @@
 //! What a create asks for.
 
+use std::collections::BTreeMap;
+
 use prost_types::Duration as WireDuration;
 use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::create_sandbox_request::Expiry as WireExpiry;
 use sandkeeper_statemachine::limits::{MAX_DURATION_NANOS, check_create};
 use sandkeeper_statemachine::{
     Actor, Command, CreateSandbox, Expiry, FailurePolicy, Mode, Rejection, Request, RequestId, Resources,
-    SandboxName, SandboxSpec, Template, Timestamp,
+    SandboxName, SandboxSpec, Template, TextMap, Timestamp,
 };
 
 use super::lifecycle::{lifecycle, nanos_of};
 use super::{Fields, Retention, network, volume_request};
+use crate::secrets::is_sealed;
 
 /// After which time a LOST sandbox is made anew, if the caller does not say, seconds. A machine that reboots is back
 /// in less.
@@ -47,6 +50,7 @@ pub(super) fn what(
     let failure_policy = failure_policy(fields, wire.failure_policy);
     let wait = wait(fields, &wire);
     let volumes = volume_request::of_create(fields, &wire);
+    let secrets = sealed(fields, wire.secret_envs);
     let expiry = wire.expiry.and_then(|expiry| read_expiry(fields, expiry));
     let spec = SandboxSpec {
         name: SandboxName {
@@ -66,7 +70,7 @@ pub(super) fn what(
             runtime_class: (!wire.runtime_class.is_empty()).then(|| wire.runtime_class.into()),
             volumes: None,
             isolation: None,
-            secrets: None,
+            secrets,
             agent_selector: wire.agent_selector.into(),
         }
         .into(),
@@ -86,6 +90,17 @@ pub(super) fn what(
     };
     fields.check(check_create(&create));
     create
+}
+
+/// Reads secrets that `api/seal.rs` has sealed.
+pub(super) fn sealed(fields: &mut Fields, secrets: BTreeMap<String, String>) -> Option<TextMap> {
+    // A handler that forgets to seal must not put values into the log.
+    fields.require(
+        secrets.values().all(|text| is_sealed(text)),
+        "secret_envs",
+        "cannot be used in this call",
+    );
+    (!secrets.is_empty()).then(|| secrets.into())
 }
 
 fn mode(fields: &mut Fields, value: i32) -> Mode {

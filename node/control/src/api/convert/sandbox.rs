@@ -4,7 +4,7 @@ use sandkeeper_proto::v1;
 use sandkeeper_statemachine::limits::{check_grace, check_update};
 use sandkeeper_statemachine::{
     Actor, AgentId, CallerId, Command, EnvChange, FailurePolicy, Fork, Mode, Phase, Rejection, Request,
-    Sandbox, SandboxCreated, SandboxId, SandboxName, SandboxRef, SandboxSpec, SandboxUpdate, State,
+    Sandbox, SandboxCreated, SandboxId, SandboxName, SandboxRef, SandboxSpec, SandboxUpdate, State, TextMap,
     Timestamp,
 };
 use sandkeeper_transport::address::join_host_port;
@@ -30,21 +30,29 @@ pub(crate) fn update(
     let target = target(&mut fields, wire.r#ref.as_ref(), wire.expected_revision);
     let mut update = SandboxUpdate::default();
     let paths = wire.update_mask.unwrap_or_default().paths;
-    let known = "expire_time, labels, failure_policy, recovery_timeout_seconds, envs";
+    let known = "expire_time, labels, failure_policy, recovery_timeout_seconds, envs, secret_envs";
     fields.require(
         !paths.is_empty(),
         "update_mask",
         format!("must list the fields to change: any of {known}"),
     );
     let mut labels = Some(wire.labels.into());
-    let unset = wire.unset_envs.into_iter().map(Into::into).collect();
-    let mut envs = Some(Box::new(EnvChange { secrets: None, set: wire.envs.into(), unset }));
+    let is_masked = |field: &str| paths.iter().any(|path| path == field);
+    let mut envs = EnvChange::default();
+    if is_masked("secret_envs") {
+        envs.secrets = create::sealed(&mut fields, wire.secret_envs);
+    }
+    if is_masked("envs") {
+        envs.set = wire.envs.into();
+        envs.unset = wire.unset_envs.into_iter().map(Into::into).collect();
+    }
+    let mut envs = Some(Box::new(envs));
     for path in &paths {
         match path.as_str() {
             "expire_time" => update.expire_time = Some(new_expire_time(&mut fields, wire.expire_time)),
             // Named twice, it is the same once.
             "labels" => update.labels = labels.take().or(update.labels),
-            "envs" => update.envs = envs.take().or(update.envs),
+            "envs" | "secret_envs" => update.envs = envs.take().or(update.envs),
             "failure_policy" => {
                 update.failure_policy = Some(failure_policy(&mut fields, wire.failure_policy));
             }
@@ -341,9 +349,17 @@ pub(super) fn updated(update: &SandboxUpdate) -> (Vec<String>, v1::Sandbox) {
     }
     if let Some(envs) = envs {
         values.envs = (&envs.set).into();
-        changed.push("envs".to_owned());
+        values.secret_env_names = names(envs.secrets.as_ref());
+        if envs.secrets.is_none() || !envs.set.is_empty() || !envs.unset.is_empty() {
+            changed.push("envs".to_owned());
+        }
+        changed.extend(envs.secrets.is_some().then(|| "secret_env_names".to_owned()));
     }
     (changed, values)
+}
+
+fn names(secrets: Option<&TextMap>) -> Vec<String> {
+    secrets.into_iter().flat_map(TextMap::iter).map(|(name, _)| name.to_owned()).collect()
 }
 
 fn of_spec(id: &SandboxId, spec: &SandboxSpec, created: Timestamp) -> v1::Sandbox {
@@ -357,6 +373,7 @@ fn of_spec(id: &SandboxId, spec: &SandboxSpec, created: Timestamp) -> v1::Sandbo
         command: spec.template.command.clone(),
         args: spec.template.args.clone(),
         envs: (&spec.template.envs).into(),
+        secret_env_names: names(spec.template.secrets.as_ref()),
         working_dir: spec.template.working_dir.clone(),
         exposed_ports: spec.template.ports.iter().map(|port| i32::from(*port)).collect(),
         resources: Some(resources(spec.template.resources)),

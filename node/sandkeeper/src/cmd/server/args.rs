@@ -113,6 +113,10 @@ pub struct ServerArgs {
     /// Interval between garbage collections in the volume store [default: 1h]
     #[arg(long, env = "SANDKEEPER_VOLUME_GC_INTERVAL", value_name = "DURATION", value_parser = parse::duration, hide_env_values = true)]
     pub(super) volume_gc_interval: Option<Duration>,
+    /// File with the keys that encrypt secrets, one per line. Every node needs the same keys [default: secrets.key in
+    /// --tls-dir, if it exists]
+    #[arg(long, env = "SANDKEEPER_SECRETS_KEY_FILE", value_name = "FILE", value_parser = parse::path(), hide_env_values = true)]
+    pub(super) secrets_key_file: Option<PathBuf>,
     /// Interval between leader heartbeats, in milliseconds [default: 50]
     #[arg(long, env = "SANDKEEPER_HEARTBEAT_MS", value_name = "MS", hide_env_values = true)]
     pub(super) heartbeat_ms: Option<u64>,
@@ -169,6 +173,7 @@ impl ServerArgs {
         file.value(&mut self.checkpoint_interval, "checkpoint_interval", parse::duration);
         file.value(&mut self.volume_retention, "volume_retention", parse::duration);
         file.value(&mut self.volume_gc_interval, "volume_gc_interval", parse::duration);
+        file.path(&mut self.secrets_key_file, "secrets_key_file");
         file.value(&mut self.heartbeat_ms, "heartbeat_ms", parse::number);
         file.value(&mut self.election_ms, "election_ms", parse::number);
     }

@@ -92,6 +92,7 @@ fn resolve(mut args: ServerArgs) -> Result<Config, CliError> {
         request_retention: args.request_retention.unwrap_or(config::DEFAULT_REQUEST_RETENTION),
         server_request_retention: config::DEFAULT_SERVER_REQUEST_RETENTION,
         volume_store: args.volume_store.as_deref().map(store_url).transpose()?,
+        secrets_key_file: args.secrets_key_file,
         checkpoint_interval: volume_setting(
             "checkpoint_interval",
             args.checkpoint_interval,

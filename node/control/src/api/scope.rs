@@ -1,0 +1,137 @@
+//! What a principal may see: its own namespace if it has one, and no environment values if it is a viewer.
+//!
+//! Every handler of a namespaced request starts with [`Call::confined`] or [`Namespaced::confine`].
+//! The decider confines commands once more.
+
+mod requests;
+#[cfg(test)]
+mod tests;
+
+use std::time::Duration;
+
+use sandkeeper_proto::v1;
+use sandkeeper_statemachine::{Actor, Label, Principal, Rejection, Role, Sandbox, SandboxRef, State};
+use tonic::{Code, Request, Status};
+
+pub(super) use self::requests::Namespaced;
+use super::call::Call;
+use super::convert::target::find;
+use super::status::Problem;
+use crate::access::Caller;
+
+/// The part of the cluster that a caller may see. The default is all of it.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Scope {
+    namespace: Option<Label>,
+    is_viewer: bool,
+}
+
+impl Call {
+    /// Reads a call, and confines its message to the caller's namespace.
+    pub(super) fn confined<T: Namespaced>(
+        request: Request<T>,
+        default: Duration,
+    ) -> Result<(Self, T), Status> {
+        let call = Self::of(&request, default)?;
+        let mut message = request.into_inner();
+        message.confine(&call.scope())?;
+        Ok((call, message))
+    }
+
+    pub(super) fn scope(&self) -> Scope {
+        Scope::of(&self.actor)
+    }
+}
+
+impl Scope {
+    pub(super) fn of(actor: &Actor) -> Self {
+        actor.principal().map_or_else(Self::default, |principal| Self::of_principal(principal))
+    }
+
+    /// For the handlers that need no [`Call`].
+    pub(super) fn of_request<T>(request: &Request<T>) -> Self {
+        match Caller::of(request) {
+            Caller::Client(principal) => Self::of_principal(&principal),
+            Caller::Anonymous | Caller::Agent(_) | Caller::Node(_) => Self::default(),
+        }
+    }
+
+    fn of_principal(principal: &Principal) -> Self {
+        Self { namespace: principal.namespace.clone(), is_viewer: principal.role == Role::Viewer }
+    }
+
+    /// The only namespace that the caller may see, if there is such a limit.
+    pub(super) fn namespace(&self) -> Option<&Label> {
+        self.namespace.as_ref()
+    }
+
+    /// Sets an empty namespace field to the caller's namespace, and rejects any other namespace.
+    pub(super) fn claim(&self, field: &mut String) -> Result<(), Status> {
+        let Some(own) = &self.namespace else { return Ok(()) };
+        if field.is_empty() {
+            field.push_str(own.as_str());
+        }
+        if field == own.as_str() {
+            return Ok(());
+        }
+        let text = format!(
+            "the request names another namespace, but its credentials are limited to namespace {own}; name {own}, or \
+             no namespace"
+        );
+        Err(Problem::new(Code::PermissionDenied, "PERMISSION_DENIED", text).with("namespace", own).status())
+    }
+
+    /// Finds a sandbox. The id of another namespace's sandbox gives the error of an id that never existed.
+    pub(super) fn find<'a>(&self, state: &'a State, wanted: &SandboxRef) -> Result<&'a Sandbox, Rejection> {
+        let found = find(state, wanted)?;
+        if self.namespace().is_some_and(|own| *own != found.spec.name.namespace) {
+            return Err(Rejection::SandboxNotFound(found.id.to_string()));
+        }
+        Ok(found)
+    }
+
+    /// Whether the caller must not see environment values.
+    pub(super) fn hides_values(&self) -> bool {
+        self.is_viewer
+    }
+
+    /// Removes the environment values of these sandboxes if the caller must not see them.
+    pub(super) fn redact<'a>(&self, sandboxes: impl IntoIterator<Item = &'a mut v1::Sandbox>) {
+        if !self.hides_values() {
+            return;
+        }
+        for sandbox in sandboxes {
+            sandbox.envs.values_mut().for_each(String::clear);
+            sandbox.envs_redacted = !sandbox.envs.is_empty();
+        }
+    }
+
+    /// Removes the length of the queue from a rejection, because it counts the sandboxes of all namespaces.
+    pub(super) fn redact_rejection(&self, rejection: &mut Rejection) {
+        match rejection {
+            Rejection::NoCapacity(shortage) if self.namespace.is_some() => shortage.waiting = 0,
+            Rejection::InBatch { why, .. } => self.redact_rejection(why),
+            _ => {}
+        }
+    }
+
+    /// The part of a node's status that the caller may see.
+    pub(super) fn status(&self, status: v1::GetStatusResponse) -> v1::GetStatusResponse {
+        if self.namespace.is_none() {
+            return status;
+        }
+        v1::GetStatusResponse {
+            header: status.header,
+            cluster_id: status.cluster_id,
+            version: status.version,
+            state: status.state,
+            leader: status.leader,
+            leader_address: status.leader_address,
+            oldest_revision: status.oldest_revision,
+            cluster_version: status.cluster_version,
+            reads_cluster_version: status.reads_cluster_version,
+            secured: status.secured,
+            ..v1::GetStatusResponse::default()
+        }
+    }
+}

@@ -1,0 +1,80 @@
+//! Where each request names a namespace.
+
+use sandkeeper_proto::v1;
+use tonic::Status;
+
+use super::Scope;
+
+/// A message that selects a namespace.
+pub(in crate::api) trait Namespaced {
+    /// Passes each of its namespace fields to [`Scope::claim`].
+    fn confine(&mut self, scope: &Scope) -> Result<(), Status>;
+}
+
+impl Namespaced for String {
+    fn confine(&mut self, scope: &Scope) -> Result<(), Status> {
+        scope.claim(self)
+    }
+}
+
+/// A missing message is treated as an empty one, because a missing event filter would select all namespaces.
+impl<T: Namespaced + Default> Namespaced for Option<T> {
+    fn confine(&mut self, scope: &Scope) -> Result<(), Status> {
+        if scope.namespace().is_none() {
+            return Ok(());
+        }
+        self.get_or_insert_default().confine(scope)
+    }
+}
+
+impl<T: Namespaced> Namespaced for Vec<T> {
+    fn confine(&mut self, scope: &Scope) -> Result<(), Status> {
+        self.iter_mut().try_for_each(|item| item.confine(scope))
+    }
+}
+
+macro_rules! namespaced {
+    ($($message:ident: $($field:ident),+;)+) => {$(
+        impl Namespaced for v1::$message {
+            fn confine(&mut self, scope: &Scope) -> Result<(), Status> {
+                $(self.$field.confine(scope)?;)+
+                Ok(())
+            }
+        }
+    )+};
+}
+
+namespaced! {
+    SandboxRef: namespace;
+    CreateSandboxRequest: namespace;
+    BatchCreateSandboxesRequest: namespace, creates;
+    OpenCreateStream: namespace;
+    GetSandboxRequest: r#ref;
+    ListSandboxesRequest: namespace;
+    UpdateSandboxRequest: r#ref;
+    ResetSandboxRequest: r#ref;
+    StopSandboxRequest: r#ref;
+    StartSandboxRequest: r#ref;
+    ForkSandboxRequest: r#ref;
+    TerminateSandboxRequest: r#ref;
+    WaitSandboxRequest: r#ref;
+    ExplainSandboxRequest: r#ref;
+    StreamLogsRequest: r#ref;
+    ExecStart: r#ref;
+
+    EventFilter: namespace;
+    WatchEventsRequest: filter;
+    ListEventsRequest: filter;
+
+    VolumeRef: namespace;
+    CreateVolumeRequest: namespace;
+    GetVolumeRequest: r#ref;
+    ListVolumesRequest: namespace;
+    DeleteVolumeRequest: r#ref;
+    ResizeVolumeRequest: r#ref;
+    CheckpointVolumeRequest: r#ref;
+    UnpinVolumeRequest: r#ref;
+    CreateVolumeSnapshotRequest: volume;
+    ListVolumeSnapshotsRequest: namespace;
+    DeleteVolumeSnapshotRequest: namespace;
+}

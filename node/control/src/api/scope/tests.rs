@@ -1,0 +1,30 @@
+use sandkeeper_statemachine::{SandboxName, Shortage};
+
+use super::*;
+
+fn user() -> Scope {
+    Scope { namespace: Some("own".parse().unwrap()), is_viewer: false }
+}
+
+#[test]
+fn a_missing_filter_selects_the_own_namespace() {
+    let mut watch = v1::WatchEventsRequest::default();
+    watch.confine(&Scope::default()).unwrap();
+    assert_eq!(watch.filter, None);
+    watch.confine(&user()).unwrap();
+    assert_eq!(watch.filter.unwrap().namespace, "own");
+}
+
+#[test]
+fn a_rejected_batch_does_not_count_the_queue_of_other_namespaces() {
+    let rejection = |waiting| {
+        let shortage = Shortage { agents: 1, slots: 1, waiting, ..Shortage::default() };
+        let name = SandboxName { namespace: Label::default_name(), name: Label::default_name() };
+        Rejection::InBatch { index: 0, name, why: Box::new(Rejection::NoCapacity(shortage)) }
+    };
+    let mut redacted = rejection(7);
+    Scope::default().redact_rejection(&mut redacted);
+    assert_eq!(redacted, rejection(7));
+    user().redact_rejection(&mut redacted);
+    assert_eq!(redacted, rejection(0));
+}

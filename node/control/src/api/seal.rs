@@ -1,0 +1,108 @@
+//! Checks the secrets of a request and replaces them with sealed text, before the request becomes a command.
+
+use std::collections::BTreeMap;
+
+use sandkeeper_proto::v1;
+use sandkeeper_statemachine::limits::check_program;
+use sandkeeper_statemachine::{Label, SandboxRef, StreamKey};
+use tonic::{Code, Status};
+use uuid::Uuid;
+
+use super::Api;
+use super::call::Call;
+use super::convert::target::only_sandbox_ref;
+use super::convert::{Fields, MAX_REQUEST_BYTES, invalid};
+use super::status::{Problem, rejected};
+
+type Variables = BTreeMap<String, String>;
+
+impl Api {
+    pub(super) fn seal_create(&self, wire: &mut v1::CreateSandboxRequest) -> Result<(), Status> {
+        self.seal("secret_envs", &mut wire.secret_envs, &wire.namespace, &wire.request_id)
+    }
+
+    pub(super) fn seal_batch(&self, wire: &mut v1::BatchCreateSandboxesRequest) -> Result<(), Status> {
+        let mut sealed_bytes = 0;
+        let creates = wire.creates.iter_mut().enumerate();
+        for (index, create) in creates.filter(|(_, create)| !create.secret_envs.is_empty()) {
+            let field = format!("creates[{index}].secret_envs");
+            self.seal(&field, &mut create.secret_envs, &wire.namespace, &wire.request_id)?;
+            // Short secrets grow many times over, so this also bounds the work for one request.
+            sealed_bytes += create.secret_envs.values().map(String::len).sum::<usize>();
+            if sealed_bytes > MAX_REQUEST_BYTES {
+                let rule = format!("must have at most {MAX_REQUEST_BYTES} bytes with its secrets encrypted");
+                return Err(rejected(&invalid("request", rule)));
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn seal_in_stream(
+        &self,
+        create: &mut v1::CreateSandboxRequest,
+        stream: &StreamKey,
+        sequence: u64,
+    ) -> Result<(), Status> {
+        if create.secret_envs.is_empty() {
+            return Ok(());
+        }
+        let request = format!("{} {sequence}", stream.client);
+        self.seal("secret_envs", &mut create.secret_envs, stream.namespace.as_str(), &request)
+    }
+
+    pub(super) async fn seal_update(
+        &self,
+        wire: &mut v1::UpdateSandboxRequest,
+        call: &Call,
+    ) -> Result<(), Status> {
+        if wire.secret_envs.is_empty() {
+            return Ok(());
+        }
+        let wanted = only_sandbox_ref(wire.r#ref.as_ref()).map_err(|rejection| rejected(&rejection))?;
+        let namespace = match &wanted {
+            SandboxRef::Name(name) => name.namespace.clone(),
+            // The namespace beside an id need not be the sandbox's, but a secret opens only in the sandbox's.
+            SandboxRef::Id { namespace, .. } => {
+                let read = self.read(None, call.deadline).await?;
+                let found = call.scope().find(&read.state, &wanted);
+                found.map_or(namespace, |sandbox| &sandbox.spec.name.namespace).clone()
+            }
+        };
+        self.seal("secret_envs", &mut wire.secret_envs, namespace.as_str(), &wire.request_id)
+    }
+
+    fn seal(
+        &self,
+        field: &str,
+        secrets: &mut Variables,
+        namespace: &str,
+        request: &str,
+    ) -> Result<(), Status> {
+        if secrets.is_empty() {
+            return Ok(());
+        }
+        let mut fields = Fields::default();
+        for violation in check_program(&[], secrets, "").err().into_iter().flatten() {
+            fields.refuse(field, violation.description);
+        }
+        fields.done().map_err(|rejection| rejected(&rejection))?;
+        let keys = self.parts().secrets.keys().ok_or_else(|| self.no_key())?;
+        let default = Label::default_name();
+        let namespace = if namespace.is_empty() { default.as_str() } else { namespace };
+        // A request without an id cannot be retried, so its secrets need not match any others.
+        let request = if request.is_empty() { Uuid::new_v4().to_string() } else { request.to_owned() };
+        for (name, value) in secrets {
+            *value = keys.seal(namespace, &request, name, value);
+        }
+        Ok(())
+    }
+
+    fn no_key(&self) -> Status {
+        let text = format!(
+            "cannot encrypt secrets: control node {} has no secrets key; create one with `openssl rand -base64 32`, \
+             and give every control node a file with that key in --secrets-key-file",
+            self.node_name()
+        );
+        Problem::new(Code::FailedPrecondition, "NO_SECRETS_KEY", text).status()
+    }
+}

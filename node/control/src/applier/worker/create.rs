@@ -1,0 +1,60 @@
+//! Tells an agent to create a sandbox, once everything that the sandbox needs is in place.
+
+use sandkeeper_proto::v1::server_message::Body;
+use sandkeeper_statemachine::{Capabilities, Generation, ReportedState, Sandbox, SandboxId, State};
+
+use super::Worker;
+use super::sending::SentSettings;
+use crate::applier::reconcile::SentKind;
+use crate::applier::wire;
+
+impl Worker {
+    pub(super) fn create(&mut self, state: &State, id: &SandboxId, generation: Generation) {
+        let Some(sandbox) = state.sandbox(id) else { return };
+        // A report about it is being decided, and may move it. It is reconciled again after that.
+        if self.reporting.contains(id) {
+            return;
+        }
+        // An agent starts nothing under a lease before one of its heartbeats was acknowledged.
+        let unleased = wire::lease(sandbox).is_none() || self.acknowledged > 0;
+        let (true, Ok(remaining)) = (unleased, self.remaining(sandbox)) else {
+            self.undecided.insert(id.clone());
+            return;
+        };
+        if let Some(feature) = self.missing_feature(sandbox) {
+            let reason = format!("the agent no longer supports {feature}");
+            return self.report(id, generation, ReportedState::AdmissionRefused { reason });
+        }
+        // The agent can mount only what its plan assigns to it.
+        if has_volumes(sandbox) && !self.sync_volumes(state) {
+            let retried =
+                if self.plan_waits_for_outbox() { &mut self.wants_outbox } else { &mut self.undecided };
+            retried.insert(id.clone());
+            return;
+        }
+        let secret_envs = match self.secrets.open_all(&sandbox.spec) {
+            Ok(secret_envs) => secret_envs,
+            Err(reason) => return self.report(id, generation, ReportedState::StartFailed { reason }),
+        };
+        let create = wire::create_command(state, sandbox, generation, remaining, secret_envs);
+        // An agent ignores the settings of a repeated create, so it gets changes as an update.
+        if self.command(id, generation, SentKind::Create, Body::Create(create))
+            && self.settings.get(id).is_none_or(|settings| settings.generation != generation)
+        {
+            self.settings.insert(id.clone(), SentSettings::of(sandbox, generation));
+        }
+    }
+
+    /// A feature that the agent has lost in a restart since the allocation. It would run the sandbox without it.
+    fn missing_feature(&self, sandbox: &Sandbox) -> Option<&'static str> {
+        if has_volumes(sandbox) && self.volumes.is_none() {
+            return Some(Capabilities::VOLUMES);
+        }
+        let lacks = |feature: &&str| !self.session.spec.effective_capabilities().features.contains(*feature);
+        sandbox.spec.template.secrets.as_ref().map(|_| Capabilities::SECRETS).filter(lacks)
+    }
+}
+
+pub(super) fn has_volumes(sandbox: &Sandbox) -> bool {
+    sandbox.spec.template.volumes.is_some()
+}

@@ -1,0 +1,164 @@
+//! The keys that encrypt secret environment variables. They are in a file, never in the state or in a backup.
+//!
+//! The node that receives a request seals its secrets. The leader opens them only to send them to an agent.
+
+mod keys;
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{self, ErrorKind, Read};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::RwLock;
+use sandkeeper_pki::files::SECRETS_KEY;
+use sandkeeper_statemachine::SandboxSpec;
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+use tracing::{info, warn};
+
+pub(crate) use self::keys::is_sealed;
+use self::keys::{Keys, OpenError};
+use crate::config::Config;
+
+/// How often the key file is read again.
+const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
+/// The largest key file, which holds more than a thousand keys.
+const MAX_FILE_BYTES: u64 = 64 * 1024;
+
+/// The secrets key file is unreadable or invalid.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "cannot use the secrets key file {}: {reason}; it needs one key per line, as printed by `openssl rand -base64 32`",
+    path.display()
+)]
+pub struct KeyFileError {
+    path: PathBuf,
+    reason: String,
+    is_missing: bool,
+}
+
+/// This node's current keys, if it has any. Cheap to clone.
+#[derive(Clone)]
+pub struct Secrets {
+    node: Arc<str>,
+    file: Option<PathBuf>,
+    keys: Arc<RwLock<Option<Arc<Keys>>>>,
+}
+
+impl Secrets {
+    /// Reads the key file. Only the default file may be missing.
+    pub(crate) async fn load(config: &Config) -> Result<Self, KeyFileError> {
+        let default = || config.tls_dir.as_ref().map(|dir| dir.join(SECRETS_KEY));
+        let file = config.secrets_key_file.clone().or_else(default);
+        let secrets = Self { node: config.name.as_str().into(), file, keys: Arc::default() };
+        match secrets.refresh().await {
+            Err(error) if !error.is_missing || config.secrets_key_file.is_some() => Err(error),
+            _ => Ok(secrets),
+        }
+    }
+
+    /// Follows changes of the key file until `stop`. An unusable file leaves the previous keys in place.
+    pub(crate) async fn reload(self, stop: CancellationToken) {
+        let mut logged = None;
+        let follow = async {
+            while self.file.is_some() {
+                sleep(RELOAD_INTERVAL).await;
+                let error =
+                    self.refresh().await.err().filter(|error| !error.is_missing || self.keys().is_some());
+                if let Some(error) = error.as_ref().filter(|_| error != logged) {
+                    warn!(%error, "keeping the previous secrets keys");
+                }
+                logged = error;
+            }
+        };
+        stop.run_until_cancelled(follow).await;
+    }
+
+    async fn refresh(&self) -> Result<(), KeyFileError> {
+        let Some(path) = &self.file else { return Ok(()) };
+        let error = |reason, is_missing| KeyFileError { path: path.clone(), reason, is_missing };
+        let owned = path.clone();
+        let text = spawn_blocking(move || read(&owned)).await.map_err(io::Error::other).flatten();
+        let text = text.map_err(|cause| error(cause.to_string(), cause.kind() == ErrorKind::NotFound))?;
+        let keys: Keys = text.parse().map_err(|reason| error(reason, false))?;
+        if self.keys().is_none_or(|current| !current.ids().eq(keys.ids())) {
+            info!(ids = %keys.ids().collect::<Vec<_>>().join(","), "loaded the secrets keys");
+            *self.keys.write() = Some(Arc::new(keys));
+        }
+        Ok(())
+    }
+
+    pub(crate) fn keys(&self) -> Option<Arc<Keys>> {
+        self.keys.read().clone()
+    }
+
+    /// The id of the key that encrypts. Empty if there is none.
+    pub(crate) fn key_id(&self) -> String {
+        self.keys().and_then(|keys| keys.ids().next().map(str::to_owned)).unwrap_or_default()
+    }
+
+    /// Decrypts all secrets of a sandbox. The error is the reason why it cannot start.
+    pub(crate) fn open_all(&self, spec: &SandboxSpec) -> Result<BTreeMap<String, String>, String> {
+        let Some(secrets) = &spec.template.secrets else { return Ok(BTreeMap::new()) };
+        let (keys, node) = (self.keys(), &self.node);
+        let add = "add it to the secrets key file of every control node, then restart the sandbox";
+        let open = |(name, sealed): (&str, &str)| {
+            let why = match keys.as_ref().map(|keys| keys.open(spec.name.namespace.as_str(), name, sealed)) {
+                Some(Ok(value)) => return Ok((name.to_owned(), value)),
+                Some(Err(OpenError::UnknownKey(id))) => {
+                    format!("control node {node} lacks the key {id}; {add}")
+                }
+                Some(Err(OpenError::Invalid)) => {
+                    "it is damaged; set it with `sandkeeper update --secret-env`".to_owned()
+                }
+                None => format!("control node {node} lacks its key; {add}"),
+            };
+            Err(format!("cannot decrypt the secret {name}: {why}"))
+        };
+        secrets.iter().map(open).collect()
+    }
+}
+
+fn read(path: &Path) -> io::Result<String> {
+    let mut text = String::new();
+    if File::open(path)?.take(MAX_FILE_BYTES + 1).read_to_string(&mut text)? as u64 > MAX_FILE_BYTES {
+        return Err(io::Error::other(format!("it has more than {MAX_FILE_BYTES} bytes")));
+    }
+    Ok(text)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    const KEY: &str = "AQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQE=\n";
+
+    #[tokio::test]
+    async fn the_default_file_may_appear_later_and_a_broken_one_keeps_the_keys() {
+        let dir = tempfile::tempdir().unwrap();
+        let config = Config { tls_dir: Some(dir.path().into()), ..Config::local("n1", dir.path(), 1) };
+        let secrets = Secrets::load(&config).await.unwrap();
+        assert_eq!(secrets.key_id(), "");
+        fs::write(dir.path().join(SECRETS_KEY), KEY).unwrap();
+        secrets.refresh().await.unwrap();
+        let id = secrets.key_id();
+        assert_eq!(id.len(), 12);
+        fs::write(dir.path().join(SECRETS_KEY), &KEY[..20]).unwrap();
+        assert!(secrets.refresh().await.is_err());
+        assert_eq!(secrets.key_id(), id);
+        assert!(Secrets::load(&config).await.is_err());
+    }
+
+    #[tokio::test]
+    async fn a_named_file_must_exist() {
+        let dir = tempfile::tempdir().unwrap();
+        let secrets_key_file = Some(dir.path().join("absent.key"));
+        let error = Secrets::load(&Config { secrets_key_file, ..Config::local("n1", dir.path(), 1) }).await;
+        assert!(error.err().unwrap().to_string().contains("absent.key"));
+    }
+}
