@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 
 use crate::client::Client;
 use crate::error::ClientError;
-use worker::Worker;
+use worker::{Create, Worker};
 
 /// The buffer between the caller and the task, in each direction: enough to keep both busy.
 const QUEUE: usize = 256;
@@ -26,7 +26,9 @@ pub struct CreateStream {
 /// The sending half of a [`CreateStream`]. Dropping it ends the stream after the last response.
 #[derive(Debug)]
 pub struct CreateSender {
-    creates: mpsc::Sender<v1::CreateSandboxRequest>,
+    creates: mpsc::Sender<Create>,
+    /// Set until the cluster is known to support secrets.
+    unchecked: Option<Client>,
     sent: u64,
 }
 
@@ -59,7 +61,10 @@ impl Client {
         let worker = Worker::new(self.clone(), namespace.to_owned(), receiver, sender);
         // The task exits when the caller drops the receiving half.
         tokio::spawn(worker.run());
-        CreateStream { sender: CreateSender { creates, sent: 0 }, answers: CreateAnswers { answers } }
+        CreateStream {
+            sender: CreateSender { creates, unchecked: Some(self.clone()), sent: 0 },
+            answers: CreateAnswers { answers },
+        }
     }
 }
 
@@ -89,7 +94,12 @@ impl CreateSender {
     /// cluster's window of outstanding creates is full. Returns `None` if the stream has ended;
     /// [`CreateAnswers::next`] returns the reason.
     pub async fn send(&mut self, create: v1::CreateSandboxRequest) -> Option<u64> {
-        self.creates.send(create).await.ok()?;
+        let mut checked = Ok(());
+        if let Some(client) = self.unchecked.as_ref().filter(|_| !create.secret_envs.is_empty()) {
+            checked = client.check_secrets(std::slice::from_ref(&create)).await;
+            self.unchecked.take_if(|_| checked.is_ok());
+        }
+        self.creates.send(checked.map(|()| create)).await.ok()?;
         self.sent += 1;
         Some(self.sent)
     }

@@ -96,7 +96,7 @@ impl ClientError {
     }
 
     /// The machine-readable reason, if this error is a refusal that has one.
-    pub(crate) fn reason(&self) -> Option<&str> {
+    pub fn reason(&self) -> Option<&str> {
         self.refusal()?.reason.as_deref()
     }
 

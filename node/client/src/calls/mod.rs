@@ -5,6 +5,7 @@ mod cluster;
 mod event;
 mod fleet;
 mod sandbox;
+mod secrets;
 mod volume;
 
 use sandkeeper_proto::v1;

@@ -21,11 +21,12 @@ enum Broken {
 
 impl Client {
     /// Creates a sandbox. A FAST create returns once the allocation is committed, a STRONG create once the sandbox is
-    /// running.
+    /// running. A request with secrets fails with UNIMPLEMENTED until every control node supports them.
     pub async fn create(
         &self,
         request: v1::CreateSandboxRequest,
     ) -> Result<v1::CreateSandboxResponse, ClientError> {
+        self.check_secrets(std::slice::from_ref(&request)).await?;
         let kind = if request.mode() == v1::Mode::Strong { Kind::LONG } else { Kind::SHORT };
         change!(self, sandbox, create_sandbox, kind, request)
     }
@@ -35,6 +36,7 @@ impl Client {
         &self,
         request: v1::BatchCreateSandboxesRequest,
     ) -> Result<v1::BatchCreateSandboxesResponse, ClientError> {
+        self.check_secrets(&request.creates).await?;
         change!(self, sandbox, batch_create_sandboxes, Kind::SHORT, request)
     }
 

@@ -32,6 +32,9 @@ const SUPERSEDED: &str = "STREAM_SUPERSEDED";
 /// A server that is silent for this long may be partitioned, however long the caller's deadline is.
 const LONGEST_SILENCE: Duration = Duration::from_secs(15);
 
+/// A create from the caller, or why it must not be sent.
+pub(super) type Create = Result<v1::CreateSandboxRequest, ClientError>;
+
 /// A create without a response.
 struct Unanswered {
     create: v1::CreateSandboxRequest,
@@ -59,7 +62,7 @@ pub(super) struct Worker {
     client: Client,
     namespace: String,
     identity: Identity,
-    creates: mpsc::Receiver<v1::CreateSandboxRequest>,
+    creates: mpsc::Receiver<Create>,
     answers: mpsc::Sender<Result<CreateAnswer, ClientError>>,
     /// How many creates have come from the caller.
     received: u64,
@@ -113,7 +116,7 @@ impl Worker {
     pub(super) fn new(
         client: Client,
         namespace: String,
-        creates: mpsc::Receiver<v1::CreateSandboxRequest>,
+        creates: mpsc::Receiver<Create>,
         answers: mpsc::Sender<Result<CreateAnswer, ClientError>>,
     ) -> Self {
         Self {
@@ -206,16 +209,15 @@ impl Worker {
         true
     }
 
-    fn take(&mut self, create: v1::CreateSandboxRequest) -> u64 {
+    fn take(&mut self, create: Create) -> u64 {
         self.received += 1;
-        if create.encoded_len() > LONGEST_CREATE {
-            // Sending it would fail the stream, and every other create on it.
-            let status =
-                tonic::Status::invalid_argument(format!("a create must be at most {LONGEST_CREATE} bytes"));
-            let result = Err(ClientError::refused("the client", &status));
-            self.keep(CreateAnswer { sequence: self.received, result });
-            return self.received;
-        }
+        let create = match create.and_then(within_size_limit) {
+            Ok(create) => create,
+            Err(error) => {
+                self.keep(CreateAnswer { sequence: self.received, result: Err(error) });
+                return self.received;
+            }
+        };
         self.urgent += usize::from(is_urgent(&create));
         self.unanswered
             .insert(self.received, Unanswered { create, since: Instant::now(), unread: self.unread });
@@ -396,6 +398,15 @@ fn superseded_by_itself(failed: Failure) -> Failure {
     }
 }
 
+/// An oversized create would fail the stream, and every other create on it.
+fn within_size_limit(create: v1::CreateSandboxRequest) -> Create {
+    if create.encoded_len() <= LONGEST_CREATE {
+        return Ok(create);
+    }
+    let status = tonic::Status::invalid_argument(format!("a create must be at most {LONGEST_CREATE} bytes"));
+    Err(ClientError::refused("the client", &status))
+}
+
 /// Whether a create gets its response immediately, not once the sandbox runs.
 fn is_urgent(create: &v1::CreateSandboxRequest) -> bool {
     create.mode() != v1::Mode::Strong
@@ -442,9 +453,11 @@ mod tests {
         let client = Client::builder().servers(["n1:1"]).build().unwrap();
         let ((_creates, receiver), (answers, _receiver)) = (mpsc::channel(1), mpsc::channel(1));
         let mut worker = Worker::new(client, String::new(), receiver, answers);
-        worker
-            .take(v1::CreateSandboxRequest { args: vec!["x".repeat(LONGEST_CREATE)], ..Default::default() });
-        worker.take(v1::CreateSandboxRequest::default());
+        worker.take(Ok(v1::CreateSandboxRequest {
+            args: vec!["x".repeat(LONGEST_CREATE)],
+            ..Default::default()
+        }));
+        worker.take(Ok(v1::CreateSandboxRequest::default()));
         let refused = worker.ready.pop_front().unwrap();
         assert!(refused.sequence == 1 && refused.result.unwrap_err().to_string().contains("at most"));
         assert!(worker.message(1).is_none() && worker.message(2).is_some());
@@ -458,13 +471,13 @@ mod tests {
         let ((_creates, receiver), (answers, _receiver)) = (mpsc::channel(1), mpsc::channel(1));
         let mut worker = Worker::new(client, String::new(), receiver, answers);
         for number in 1..=3 {
-            worker.take(v1::CreateSandboxRequest::default());
+            worker.take(Ok(v1::CreateSandboxRequest::default()));
             assert!(worker.message(number).is_some());
         }
         let before = worker.identity.client_id;
         assert!(!worker.restart(&refused(FORGOTTEN)), "what was sent may have been made");
         worker.unanswered.clear();
-        worker.take(v1::CreateSandboxRequest::default());
+        worker.take(Ok(v1::CreateSandboxRequest::default()));
         assert!(!worker.restart(&refused(SUPERSEDED)));
         assert!(matches!(superseded_by_itself(refused(SUPERSEDED)), Failure::Transient { .. }));
         assert_eq!(worker.identity.client_id, before);

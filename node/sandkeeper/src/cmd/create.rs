@@ -7,6 +7,7 @@ use sandkeeper_client::v1;
 
 use super::lifecycle::LifecycleArgs;
 use super::mounts::{MountArgs, create_when_released};
+use super::secret_env::SecretArgs;
 use super::spec::{Mode, STRONG_DEADLINE, SpecArgs, request};
 use super::version_check::VersionCheck;
 use super::{create_batch, create_stream, target, transfers};
@@ -30,6 +31,7 @@ use crate::output::note;
     sandkeeper create job --mode strong --ttl 10m --label team=a --request-id job-17 -- /srv/judge 17\n  \
     sandkeeper create site --image registry/site:1 --port 80:8080 --ready-http 8080/healthz --start-timeout 1m\n  \
     sandkeeper create dev --home --volume data:/data:ro -- sleep infinity\n  \
+    sandkeeper create bot --secret-env API_KEY --secret-env-file bot.env -- /srv/bot\n  \
     sandkeeper create late --wait-for-capacity --capacity-timeout 10m -- sleep 60\n  \
     sandkeeper create --batch fleet.yaml --request-id release-17\n  \
     printf '{\"name\": \"job-%d\", \"command\": [\"/srv/judge\"]}\\n' 1 2 3 | sandkeeper create --stream -")]
@@ -53,6 +55,8 @@ pub struct CreateArgs {
     #[command(flatten)]
     mounts: MountArgs,
     #[command(flatten)]
+    secrets: SecretArgs,
+    #[command(flatten)]
     many: ManyArgs,
     /// Idempotency key: repeating a request with the same ID returns the same sandbox [default: generated]
     #[arg(long, value_name = "ID", default_value = "", hide_default_value = true)]
@@ -61,7 +65,7 @@ pub struct CreateArgs {
 
 /// The flags that create sandboxes from a file.
 #[derive(Args, Debug)]
-#[group(id = "many", multiple = false, conflicts_with_all = ["one", "life", "mounts"])]
+#[group(id = "many", multiple = false, conflicts_with_all = ["one", "life", "mounts", "secrets"])]
 struct ManyArgs {
     /// Create all sandboxes in FILE, or none. FILE is YAML (a list, or several documents) or JSON (a list, or
     /// consecutive objects); - reads standard input
@@ -75,7 +79,7 @@ struct ManyArgs {
 
 /// Creates the sandbox and prints it.
 pub async fn run(args: CreateArgs, context: &Context) -> Result<(), CliError> {
-    let CreateArgs { name, mode, spec, life, mounts, many, request_id } = args;
+    let CreateArgs { name, mode, spec, life, mounts, secrets, many, request_id } = args;
     match many {
         ManyArgs { batch: Some(file), .. } => return create_batch::run(&file, request_id, context).await,
         ManyArgs { stream: Some(file), .. } => return create_stream::run(&file, context).await,
@@ -85,7 +89,8 @@ pub async fn run(args: CreateArgs, context: &Context) -> Result<(), CliError> {
         Mode::Fast => context.client.clone(),
         Mode::Strong => context.client_with_deadline(STRONG_DEADLINE + spec.waits_for_capacity()),
     };
-    let request = request(name, mode, spec, life, mounts, request_id, context.namespace())?;
+    let mut request = request(name, mode, spec, life, mounts, request_id, context.namespace())?;
+    request.secret_envs = secrets.read().await?;
     VersionCheck::new(&context.client).allow(&request).await?;
     let doing = format!("creating {}", request.name);
     let named =

@@ -79,7 +79,8 @@ fn details(sandbox: &v1::Sandbox, volumes: &[v1::Volume]) -> String {
         ("image", sandbox.image.clone()),
         ("runtime class", sandbox.runtime_class.clone()),
         ("command", command(&sandbox.command, &sandbox.args)),
-        ("env", human::pairs(&sandbox.envs)),
+        ("env", environment(sandbox)),
+        ("secret env", sandbox.secret_env_names.join(", ")),
         ("working dir", sandbox.working_dir.clone()),
         ("network", network(sandbox.network()).to_owned()),
         ("ports", ports.join(", ")),
@@ -102,6 +103,14 @@ fn details(sandbox: &v1::Sandbox, volumes: &[v1::Volume]) -> String {
         ("request id", sandbox.request_id.clone()),
     ];
     output::fields(rows.into_iter().filter(|(_, value)| !value.is_empty() && value != human::NONE))
+}
+
+fn environment(sandbox: &v1::Sandbox) -> String {
+    if sandbox.envs_redacted {
+        let names: Vec<_> = sandbox.envs.keys().map(String::as_str).collect();
+        return format!("{} (values are hidden from viewers)", names.join(", "));
+    }
+    human::pairs(&sandbox.envs)
 }
 
 /// `data at /data (read-only, 20MiB of 5GiB used, pinned to agent-1)`

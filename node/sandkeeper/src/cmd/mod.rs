@@ -36,6 +36,7 @@ pub mod quota;
 pub mod reset;
 mod roles;
 pub mod run;
+mod secret_env;
 pub mod server;
 mod service;
 mod settings;

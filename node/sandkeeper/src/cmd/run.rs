@@ -7,6 +7,7 @@ use uuid::Uuid;
 use super::attach::{START, follow};
 use super::lifecycle::LifecycleArgs;
 use super::mounts::{MountArgs, create_when_released};
+use super::secret_env::SecretArgs;
 use super::spec::{self, Mode, SpecArgs};
 use super::version_check::VersionCheck;
 use crate::context::Context;
@@ -37,6 +38,8 @@ pub struct RunArgs {
     life: LifecycleArgs,
     #[command(flatten)]
     mounts: MountArgs,
+    #[command(flatten)]
+    secrets: SecretArgs,
     /// Keep the sandbox, with its log and exit code, after the job exits
     #[arg(long)]
     keep: bool,
@@ -44,6 +47,8 @@ pub struct RunArgs {
 
 /// Creates the sandbox, follows it until it exits, and removes it.
 pub async fn run(args: RunArgs, context: &Context) -> Result<(), CliError> {
+    // Before Ctrl-C is caught, because this may wait for standard input.
+    let secret_envs = args.secrets.read().await?;
     let mut interrupt = Interrupt::listen()?;
     let name = match args.name {
         name if name.is_empty() => format!("run-{}", &Uuid::new_v4().simple().to_string()[..12]),
@@ -60,6 +65,7 @@ pub async fn run(args: RunArgs, context: &Context) -> Result<(), CliError> {
         request_id,
         context.namespace(),
     )?;
+    let request = v1::CreateSandboxRequest { secret_envs, ..request };
     let (sandbox_id, signal) = make(request, &mut interrupt, context).await?;
     let this = v1::SandboxRef { sandbox_id: sandbox_id.clone(), ..v1::SandboxRef::default() };
     let followed = if let Some(signal) = signal {

@@ -1,5 +1,6 @@
 //! `sandkeeper update`.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use clap::{ArgGroup, Args};
@@ -8,6 +9,7 @@ use sandkeeper_client::v1;
 use sandkeeper_control::config::MAX_DURATION_NANOS;
 
 use super::durations::whole_seconds;
+use super::secret_env::SecretArgs;
 use super::spec::FailurePolicy;
 use super::target::{ChangeArgs, Target};
 use super::version_check::VersionCheck;
@@ -29,8 +31,9 @@ use crate::{human, parse};
     sandkeeper update web --failure-policy auto-recreate --recovery-timeout 30s --expected-revision 17"
 )]
 #[command(group = ArgGroup::new("change").required(true).multiple(true)
-    .args(["ttl", "expire_time", "no_expiry", "labels", "no_labels", "failure_policy", "recovery_timeout", "envs", "unset_envs"]))]
-#[command(group = ArgGroup::new("environment").multiple(true).args(["envs", "unset_envs"]))]
+    .args(["ttl", "expire_time", "no_expiry", "labels", "no_labels", "failure_policy", "recovery_timeout", "envs", "unset_envs",
+        "secret_envs", "secret_env_files"]))]
+#[command(group = ArgGroup::new("environment").multiple(true).args(["envs", "unset_envs", "secret_envs", "secret_env_files"]))]
 #[command(group = ArgGroup::new("expiry").args(["ttl", "expire_time", "no_expiry"]))]
 pub struct UpdateArgs {
     #[command(flatten)]
@@ -60,10 +63,12 @@ pub struct UpdateArgs {
     /// Set an environment variable, and restart the sandbox if it is running; repeatable
     #[arg(long = "env", short = 'e', value_name = "KEY=VALUE", value_parser = parse::pair)]
     envs: Vec<(String, String)>,
-    /// Remove an environment variable, and restart the sandbox if it is running; repeatable
+    #[command(flatten)]
+    secrets: SecretArgs,
+    /// Remove an environment variable or a secret, and restart the sandbox if it is running; repeatable
     #[arg(long = "unset-env", value_name = "KEY")]
     unset_envs: Vec<String>,
-    /// With --env or --unset-env: wait until the restarted sandbox is running
+    /// With a change of the environment: wait until the restarted sandbox is running
     #[arg(long, requires = "environment")]
     wait: bool,
     #[command(flatten)]
@@ -71,11 +76,13 @@ pub struct UpdateArgs {
 }
 
 /// Changes the sandbox and shows it.
-pub async fn run(args: UpdateArgs, context: &Context) -> Result<(), CliError> {
+pub async fn run(mut args: UpdateArgs, context: &Context) -> Result<(), CliError> {
     let (target, wait) = (args.target.to_ref(context.namespace()), args.wait);
-    let request = request(args, context.namespace(), human::now_nanos())?;
+    let secrets = std::mem::take(&mut args.secrets).read().await?;
+    let sets_secrets = !secrets.is_empty();
+    let request = request(args, secrets, context.namespace(), human::now_nanos())?;
     let mut before = None;
-    if !request.envs.is_empty() || !request.unset_envs.is_empty() {
+    if sets_secrets || !request.envs.is_empty() || !request.unset_envs.is_empty() {
         VersionCheck::new(&context.client).require_volumes("changing the environment").await?;
         before =
             context.client.get(target, v1::ReadOptions::default()).await.ok().and_then(|found| found.sandbox);
@@ -85,7 +92,7 @@ pub async fn run(args: UpdateArgs, context: &Context) -> Result<(), CliError> {
         note(format!("warning: {warning}"));
     }
     if let (Some(before), Some(after)) = (&before, &sandbox) {
-        note(effect(before, after));
+        note(effect(before, after, sets_secrets));
     }
     let wait = wait && sandbox.as_ref().is_some_and(is_active);
     wait::print_started(header, sandbox, wait, context).await
@@ -97,9 +104,12 @@ fn is_active(sandbox: &v1::Sandbox) -> bool {
 }
 
 /// What a change of the environment did to the sandbox.
-fn effect(before: &v1::Sandbox, after: &v1::Sandbox) -> String {
+fn effect(before: &v1::Sandbox, after: &v1::Sandbox, sets_secrets: bool) -> String {
     let name = &after.name;
-    if before.envs == after.envs {
+    // Only the revision shows that a secret has a new value.
+    let same_secrets = before.secret_env_names == after.secret_env_names
+        && (!sets_secrets || before.revision == after.revision);
+    if before.envs == after.envs && same_secrets {
         format!("The environment of {name} is unchanged.")
     } else if is_active(after) && before.phase() != v1::Phase::Pending {
         format!("Restarting {name} with the new environment; files outside its volumes are lost.")
@@ -108,7 +118,12 @@ fn effect(before: &v1::Sandbox, after: &v1::Sandbox) -> String {
     }
 }
 
-fn request(args: UpdateArgs, namespace: String, now: i64) -> Result<v1::UpdateSandboxRequest, CliError> {
+fn request(
+    args: UpdateArgs,
+    secret_envs: BTreeMap<String, String>,
+    namespace: String,
+    now: i64,
+) -> Result<v1::UpdateSandboxRequest, CliError> {
     let mut paths = Vec::new();
     let mut changes = |path: &str, changed: bool| {
         if changed {
@@ -120,6 +135,7 @@ fn request(args: UpdateArgs, namespace: String, now: i64) -> Result<v1::UpdateSa
     changes("failure_policy", args.failure_policy.is_some());
     changes("recovery_timeout_seconds", args.recovery_timeout.is_some());
     changes("envs", !args.envs.is_empty() || !args.unset_envs.is_empty());
+    changes("secret_envs", !secret_envs.is_empty());
     let too_late = || CliError::Usage("the expiry time is too far in the future".to_owned());
     let expire_time = match (args.ttl, args.expire_time) {
         // The request carries a time, so the server cannot apply its limit for a TTL.
@@ -145,7 +161,7 @@ fn request(args: UpdateArgs, namespace: String, now: i64) -> Result<v1::UpdateSa
         recovery_timeout_seconds: whole_seconds("--recovery-timeout", args.recovery_timeout)?,
         envs: args.envs.into_iter().collect(),
         unset_envs: args.unset_envs,
-        ..v1::UpdateSandboxRequest::default()
+        secret_envs,
     })
 }
 
@@ -159,7 +175,7 @@ mod tests {
     fn parsed(line: &[&str]) -> Result<v1::UpdateSandboxRequest, clap::Error> {
         let cli = Cli::try_parse_from([&["sandkeeper", "update", "web"], line].concat())?;
         let Command::Update(args) = cli.command else { panic!("not an update") };
-        Ok(request(args, "default".into(), 1_000).unwrap())
+        Ok(request(args, BTreeMap::new(), "default".into(), 1_000).unwrap())
     }
 
     #[test]
@@ -184,9 +200,12 @@ mod tests {
             ..Default::default()
         };
         let (running, stopped) = (sandbox(v1::Phase::Running, "1"), sandbox(v1::Phase::Stopped, "1"));
-        assert!(effect(&running, &running).contains("unchanged"));
-        assert!(effect(&running, &sandbox(v1::Phase::Pending, "2")).starts_with("Restarting"));
-        assert!(effect(&stopped, &sandbox(v1::Phase::Stopped, "2")).contains("next start"));
+        assert!(effect(&running, &running, false).contains("unchanged"));
+        assert!(effect(&running, &sandbox(v1::Phase::Pending, "2"), false).starts_with("Restarting"));
+        assert!(effect(&stopped, &sandbox(v1::Phase::Stopped, "2"), false).contains("next start"));
+        assert!(
+            effect(&stopped, &v1::Sandbox { revision: 9, ..stopped.clone() }, true).contains("next start")
+        );
     }
 
     #[test]
@@ -202,7 +221,10 @@ mod tests {
         for line in [["--ttl", "0s"], ["--ttl", "3651days"], ["--expire-time", "1970-01-01T00:00:00Z"]] {
             let cli = Cli::try_parse_from([&["sandkeeper", "update", "web"], &line[..]].concat()).unwrap();
             let Command::Update(args) = cli.command else { panic!("not an update") };
-            assert!(matches!(request(args, "default".into(), 1_000), Err(CliError::Usage(_))), "{line:?}");
+            assert!(
+                matches!(request(args, BTreeMap::new(), "default".into(), 1_000), Err(CliError::Usage(_))),
+                "{line:?}"
+            );
         }
         assert_eq!(parsed(&["--ttl", "3650days"]).unwrap().expire_time, 1_000 + MAX_DURATION_NANOS);
     }

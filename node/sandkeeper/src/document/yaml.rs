@@ -74,7 +74,7 @@ impl Builder<'_> {
         let tag = event.tag().map(|tag| standard_tag(tag, line)).transpose()?;
         let value = match &event {
             Event::Scalar { value, style: ScalarStyle::Plain { .. }, .. } if !(self.allow_plain)(value) => {
-                return Err(Error::new(line, format!("put `{value}` in quotes")));
+                return Err(Error::new(line, "put this value in quotes"));
             }
             // The parser reports an omitted value as `~`.
             Event::Scalar { style: ScalarStyle::Plain { implicit: true, .. }, .. } => {
@@ -128,8 +128,8 @@ fn standard_tag(tag: &Tag, line: usize) -> Result<&'static str, Error> {
     let name = tag.suffix_in_namespace("tag:yaml.org,2002:");
     let known = ["str", "int", "float", "bool", "null", "timestamp", "seq", "map", "merge"];
     known.into_iter().find(|known| name.as_deref() == Some(known)).ok_or_else(|| {
-        let tag = tag.original();
-        Error::new(line, format!("the tag `{tag}` is not supported; put text that starts with `!` in quotes"))
+        // The tag is not quoted, because it may be a secret that starts with `!`.
+        Error::new(line, "this tag is not supported; put text that starts with `!` in quotes")
     })
 }
 

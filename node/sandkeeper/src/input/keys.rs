@@ -34,6 +34,7 @@ const OF_CREATE: &[Alias] = &[
     ("ready_tcp", "readiness.tcp.port", None),
     ("ready_timeout", "readiness.timeout", None),
     ("recovery_timeout", "recovery_timeout_seconds", Some(seconds)),
+    ("secret_env", "secret_envs", None),
     ("volume", "volumes", None),
 ];
 const OF_RESOURCES: &[Alias] = &[("cpu", "cpu_millis", Some(cpu)), ("memory", "memory_bytes", Some(size))];

@@ -71,7 +71,7 @@ impl Filler {
             }
             (Kind::Message(entry), None) if field.is_map() => {
                 self.claim(name, key)?;
-                pairs(node)?.iter().try_for_each(|(key, value)| {
+                pairs(&field, node)?.iter().try_for_each(|(key, value)| {
                     insert(message, &field, &entry, key, value).map_err(|error| error.within(&key.text))
                 })
             }
@@ -181,10 +181,14 @@ fn push(message: &mut DynamicMessage, list: &FieldDescriptor, item: &Node) -> Re
 }
 
 /// The entries of a map field: a mapping, or one or more `KEY=VALUE` as the flags take them.
-fn pairs(node: &Node) -> Result<Vec<(Key, Node)>, Error> {
+fn pairs(field: &FieldDescriptor, node: &Node) -> Result<Vec<(Key, Node)>, Error> {
     let pair = |item: &Node| {
         let text = item.text().map_err(|_| item.expected("KEY=VALUE"))?;
-        let (key, value) = parse::pair(text).map_err(|message| item.error(message))?;
+        let (key, value) = parse::pair(text).map_err(|message| match field.name() {
+            // The message quotes the text, which may be a value.
+            "secret_envs" => item.error("expected KEY=VALUE"),
+            _ => item.error(message),
+        })?;
         let line = item.line;
         Ok((Key { line, text: key.into() }, Node { line, value: Value::Text(value.into()) }))
     };

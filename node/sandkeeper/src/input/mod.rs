@@ -69,7 +69,11 @@ fn sandboxes(documents: &[Node]) -> Result<Vec<Node>, Error> {
 
 fn entry(node: &Node) -> Result<Entry, Error> {
     let (create, warnings) = match printed::specification(node)? {
-        Some(specification) => printed::with_owned_volumes(message::create(&specification)?),
+        Some(specification) => {
+            let create = message::create(&specification)?;
+            printed::check_environment(node, &create)?;
+            printed::with_owned_volumes(create)
+        }
         None => (message::create(node)?, Vec::new()),
     };
     Ok(Entry { line: node.line, create, warnings })

@@ -3,6 +3,7 @@
 use sandkeeper_proto::v1;
 
 use super::keys::snake_case;
+use super::scalars::boolean;
 use crate::document::{Error, Key, Node, Value};
 use crate::json::descriptor;
 
@@ -53,6 +54,31 @@ pub fn specification(node: &Node) -> Result<Option<Node>, Error> {
         !(is_status || never_expires || OF_THE_CALL.contains(&name.as_str()))
     };
     Ok(Some(Node { line: node.line, value: Value::Map(entries.iter().filter(keep).cloned().collect()) }))
+}
+
+/// Fails if `create` lacks values that were withheld from `printed`: its secrets, or the environment for a viewer.
+pub fn check_environment(printed: &Node, create: &v1::CreateSandboxRequest) -> Result<(), Error> {
+    let sandbox = &create.name;
+    for (key, node) in printed.entries()? {
+        let problem = match (snake_case(&key.text).as_str(), &node.value) {
+            ("envs_redacted", _) if node.text().is_ok_and(|text| boolean(text) == Some(true)) => format!(
+                "{sandbox} was printed for a viewer, without its environment values; fill in `envs`, then remove `{}`",
+                key.text
+            ),
+            ("secret_env_names", Value::List(names)) => {
+                let mut names = names.iter().filter_map(|name| name.text().ok());
+                let Some(name) = names.find(|name| !create.secret_envs.contains_key(*name)) else { continue };
+                format!(
+                    "{sandbox} has the secret {name}, whose value is never printed; set it in `secret_envs`, or remove \
+                     it from `{}`",
+                    key.text
+                )
+            }
+            _ => continue,
+        };
+        return Err(Error::new(key.line, problem));
+    }
+    Ok(())
 }
 
 /// Moves the home and the disk from the printed list of volumes to their own fields. Returns a warning for each whose

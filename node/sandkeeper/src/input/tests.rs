@@ -113,7 +113,7 @@ fn errors_name_the_line_the_field_and_the_remedy() {
         ("home:", "line 1: creates[0].home: the value is empty"),
         ("home: much", "line 1: creates[0].home: `much` is not a size"),
         ("sandboxes: []\nttl: 1m", "line 2: the key `ttl` is not allowed beside `sandboxes`"),
-        ("image: !Ref base", "line 1: the tag `!Ref` is not supported"),
+        ("image: !Ref base", "line 1: this tag is not supported"),
         ("- &a [*a]", "line 1: an alias refers to a value that contains the alias"),
         ("name: a\n  image: b", "line 2: invalid YAML"),
         ("name: a\n\0\nimage: b", "line 2: invalid YAML"),
@@ -199,4 +199,29 @@ fn a_batch_with_more_values_than_a_request_can_hold_is_within_the_limits() {
     let text = format!("- &a {{args: [{}]}}\n{}", "'',".repeat(560), "- *a\n".repeat(MAX_BATCH - 1));
     let request = v1::BatchCreateSandboxesRequest { creates: creates(&text), ..Default::default() };
     assert!(prost::Message::encoded_len(&request) > sandkeeper_proto::MAX_MESSAGE_BYTES);
+}
+
+#[test]
+fn no_error_quotes_a_secret() {
+    assert_eq!(one("{name: a, secret-env: [A=1]}").secret_envs["A"], "1");
+    for secrets in [
+        " hunter2",
+        " [=hunter2]",
+        "\n  A: !hunter2",
+        "\n  A: *hunter2",
+        "\n  A: [hunter2]",
+        "\n  A: 'hunter2",
+    ] {
+        let error = error(&format!("name: a\nsecret_envs:{secrets}\n"));
+        assert!(!error.contains("hunter2"), "{error}");
+    }
+}
+
+#[test]
+fn a_printed_sandbox_needs_the_values_that_were_withheld() {
+    let printed = |rest: &str| format!("{{sandboxId: x, name: a, envs: {{A: ''}}, {rest}}}");
+    assert!(error(&printed("envsRedacted: true")).contains("printed for a viewer"));
+    assert!(error(&printed("secretEnvNames: [B, C], secret_envs: {B: b}")).contains("has the secret C"));
+    let complete = one(&printed("envsRedacted: false, secretEnvNames: [B], secret_envs: {B: b}"));
+    assert_eq!(complete.secret_envs["B"], "b");
 }
