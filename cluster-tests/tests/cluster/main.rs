@@ -31,6 +31,7 @@ mod restore;
 mod resume;
 mod runtime_classes;
 mod sandbox_files;
+mod security;
 mod streams;
 mod tutorial;
 mod updates;

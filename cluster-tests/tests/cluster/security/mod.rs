@@ -1,0 +1,5 @@
+//! TLS, tokens, roles, quotas, secrets and limits.
+
+mod grants;
+mod namespaces;
+mod secrets;

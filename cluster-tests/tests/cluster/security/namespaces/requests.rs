@@ -1,0 +1,177 @@
+//! A valid request for each RPC that a user may call, and the fields through which a request can name something.
+
+use prost_reflect::{FieldDescriptor, Kind, MessageDescriptor};
+use serde_json::{Value, json};
+use uuid::Uuid;
+
+/// What an RPC does if it succeeds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Effect {
+    Reads,
+    /// Reads, and returns environment variables.
+    ShowsEnvs,
+    /// Reads or runs something inside a sandbox.
+    Enters,
+    Changes,
+    /// Creates something under a name from the request.
+    Creates,
+}
+
+/// The RPCs that a user may call, with requests that succeed in this order in a [`super::tenant::Tenant`]. `prefix`
+/// selects the tenant's names.
+pub fn valid(prefix: &str) -> Vec<(&'static str, Effect, Vec<Value>)> {
+    use Effect::{Changes, Creates, Enters, Reads, ShowsEnvs};
+    let [job, dev, data, snap] =
+        ["job", "dev", "data", "snap"].map(|name| json!({"name": format!("{prefix}-{name}")}));
+    let new = Uuid::new_v4().to_string();
+    let create = |name: &str| json!({"name": format!("{name}-{new}"), "image": "image"});
+    let one = |request: Value| vec![request];
+    vec![
+        ("GetTrust", Reads, one(json!({}))),
+        ("WhoAmI", Reads, one(json!({}))),
+        ("GetStatus", Reads, one(json!({}))),
+        ("GetQuota", Reads, one(json!({}))),
+        ("GetSandbox", ShowsEnvs, one(json!({"ref": job}))),
+        ("ListSandboxes", ShowsEnvs, one(json!({}))),
+        ("WaitSandbox", ShowsEnvs, one(json!({"ref": job, "phases": ["PHASE_RUNNING", "PHASE_GONE"]}))),
+        ("ExplainSandbox", ShowsEnvs, one(json!({"ref": job}))),
+        ("ListEvents", ShowsEnvs, one(json!({}))),
+        ("WatchEvents", ShowsEnvs, one(json!({"from_revision": 1}))),
+        ("GetVolume", Reads, one(json!({"ref": data}))),
+        ("ListVolumes", Reads, one(json!({}))),
+        ("ListVolumeSnapshots", Reads, one(json!({}))),
+        ("StreamLogs", Enters, one(json!({"ref": job}))),
+        (
+            "ExecSandbox",
+            Enters,
+            one(json!({"start": {"ref": job, "task": {"command": {"command": ["true"]}}}})),
+        ),
+        ("UpdateSandbox", Changes, one(json!({"ref": job, "update_mask": "labels"}))),
+        ("ResetSandbox", Changes, one(json!({"ref": job}))),
+        ("TerminateSandbox", Changes, one(json!({"ref": job}))),
+        ("ResizeVolume", Changes, one(json!({"ref": data, "size_bytes": 32 << 20}))),
+        ("CheckpointVolume", Changes, one(json!({"ref": data}))),
+        ("DeleteVolumeSnapshot", Changes, one(snap)),
+        ("ForkSandbox", Changes, one(json!({"ref": dev, "name": format!("fork-{new}")}))),
+        ("StopSandbox", Changes, one(json!({"ref": dev}))),
+        ("StartSandbox", Changes, one(json!({"ref": dev}))),
+        (
+            "CreateVolumeSnapshot",
+            Changes,
+            one(json!({"volume": {"name": format!("{prefix}-dev.home")}, "name": new})),
+        ),
+        ("DeleteVolume", Changes, one(json!({"ref": data}))),
+        ("CreateSandbox", Creates, one(create("one"))),
+        ("BatchCreateSandboxes", Creates, one(json!({"creates": [create("batch")]}))),
+        (
+            "CreateSandboxes",
+            Creates,
+            vec![
+                json!({"open": {"client_id": new}}),
+                json!({"create": {"sequence": 1, "create": create("stream")}}),
+            ],
+        ),
+        ("CreateVolume", Creates, one(json!({"name": new}))),
+    ]
+}
+
+/// What a field names.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Named {
+    Namespace,
+    SandboxId,
+    Sandbox,
+    Volume,
+    Snapshot,
+    Agent,
+    RequestId,
+    StreamClient,
+    SandboxPage,
+    VolumePage,
+    SnapshotPage,
+    LogPosition,
+}
+
+/// The fields that describe what runs in a sandbox.
+const PROGRAM: [&str; 7] = ["image", "command", "args", "working_dir", "path", "user", "stdin"];
+
+/// Panics for a text field that is not listed, so that a new one cannot escape the test.
+fn named_by(field: &FieldDescriptor) -> Option<Named> {
+    Some(match (field.parent_message().name(), field.name()) {
+        (_, "namespace") => Named::Namespace,
+        (_, "sandbox_id") => Named::SandboxId,
+        ("SandboxRef" | "CreateSandboxRequest" | "ForkSandboxRequest" | "EventFilter", "name") => {
+            Named::Sandbox
+        }
+        ("VolumeRef" | "CreateVolumeRequest", "name") | (_, "volume") => Named::Volume,
+        (
+            "CreateVolumeSnapshotRequest" | "ListVolumeSnapshotsRequest" | "DeleteVolumeSnapshotRequest",
+            "name",
+        )
+        | (_, "from_snapshot") => Named::Snapshot,
+        (_, "agent_id") => Named::Agent,
+        (_, "request_id") => Named::RequestId,
+        (_, "client_id") => Named::StreamClient,
+        ("ListSandboxesRequest", "page_token") => Named::SandboxPage,
+        ("ListVolumesRequest", "page_token") => Named::VolumePage,
+        ("ListVolumeSnapshotsRequest", "page_token") => Named::SnapshotPage,
+        ("StreamLogsRequest", "position") => Named::LogPosition,
+        // The server ignores this output field, and a cluster id belongs to no namespace.
+        ("VolumeMount", "volume_id")
+        | (_, "cluster_id" | "pool_ref" | "runtime_class" | "selector" | "paths" | "unset_envs") => {
+            return None;
+        }
+        (_, name) if PROGRAM.contains(&name) => return None,
+        _ => panic!("add {} to this test: can it name something of another namespace?", field.full_name()),
+    })
+}
+
+/// A field of a request that names something, by its path.
+#[derive(Clone, Debug)]
+pub struct Slot {
+    path: Vec<FieldDescriptor>,
+    pub named: Named,
+}
+
+/// All slots of a message and of the messages in it.
+pub fn slots(message: &MessageDescriptor) -> Vec<Slot> {
+    let of_field = |field: FieldDescriptor| {
+        let mut found = match field.kind() {
+            Kind::Message(inner) if !field.is_map() => slots(&inner),
+            Kind::String | Kind::Bytes => {
+                Vec::from_iter(named_by(&field).map(|named| Slot { path: vec![], named }))
+            }
+            _ => Vec::new(),
+        };
+        for slot in &mut found {
+            slot.path.insert(0, field.clone());
+        }
+        found
+    };
+    message.fields().flat_map(of_field).collect()
+}
+
+impl Slot {
+    /// Sets the field in the one of `messages` that can have it.
+    pub fn set(&self, messages: &mut [Value], text: &str) {
+        let fits = |message: &&mut Value| {
+            self.path[0].containing_oneof().is_none() || message.get(self.path[0].name()).is_some()
+        };
+        let mut value = messages.iter_mut().find(fits).unwrap_or_else(|| panic!("no message has {self:?}"));
+        for field in &self.path {
+            match field.full_name() {
+                "sandkeeper.v1.SandboxRef.sandbox_id" => value["name"] = json!(""),
+                "sandkeeper.v1.VolumeMount.volume" => value["path"] = json!("/data"),
+                _ => {}
+            }
+            value = &mut value[field.name()];
+            if field.is_list() {
+                if value.is_null() {
+                    *value = json!([{}]);
+                }
+                value = &mut value[0];
+            }
+        }
+        *value = json!(text);
+    }
+}
