@@ -164,14 +164,7 @@ impl AccessService for Api {
     async fn get_quota(&self, request: Request<v1::GetQuotaRequest>) -> Answer<v1::GetQuotaResponse> {
         let (call, mut fields) = (Call::of(&request, DEFAULT_DEADLINE)?, Fields::default());
         let mut wire = request.into_inner();
-        if let Some(own) = call.actor.principal().and_then(|principal| principal.namespace.as_ref()) {
-            if !wire.namespace.is_empty() && wire.namespace != own.as_str() {
-                return Err(rejected(&Rejection::PermissionDenied(format!(
-                    "you are limited to namespace {own}"
-                ))));
-            }
-            wire.namespace = own.to_string();
-        }
+        call.scope().claim(&mut wire.namespace)?;
         let namespace: Option<Label> = fields.optional("namespace", &wire.namespace);
         fields.done().map_err(|rejection| rejected(&rejection))?;
         let read = self.read(wire.read, call.deadline).await?;
