@@ -54,10 +54,21 @@ const ARROWS: [(&str, &[&str]); 15] = [
 ];
 
 /// Each test crate, and the product crates that it may depend on. The cluster tests see the product only from outside.
+/// They use the state machine's types to forge a forwarded command.
 const TEST_ARROWS: [(&str, &[&str]); 7] = [
     (
         "cluster-tests",
-        &["client", "containerd-api", "failpoints", "load", "pki", "proto", "store", "transport"],
+        &[
+            "client",
+            "containerd-api",
+            "failpoints",
+            "load",
+            "pki",
+            "proto",
+            "statemachine",
+            "store",
+            "transport",
+        ],
     ),
     ("test-containerd", &[]),
     ("test-disks", &[]),

@@ -1,5 +1,6 @@
 //! TLS, tokens, roles, quotas, secrets and limits.
 
+mod forwarding;
 mod grants;
 mod namespaces;
 mod secrets;
