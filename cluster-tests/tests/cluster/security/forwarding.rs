@@ -19,7 +19,8 @@ async fn forward(peer: &Raw, actor: Actor, command: Command) -> String {
     let command = bincode::serde::encode_to_vec(&request, bincode::config::standard()).unwrap().into();
     let requests = futures::stream::iter([ForwardRequest { id: 1, command, deadline_millis: 10_000 }]);
     let requests = futures::StreamExt::chain(requests, futures::stream::pending());
-    let mut responses = PeerServiceClient::new(peer.transport()).forward(requests).await.unwrap().into_inner();
+    let mut responses =
+        PeerServiceClient::new(peer.transport()).forward(requests).await.unwrap().into_inner();
     String::from_utf8_lossy(&responses.message().await.unwrap().unwrap().outcome).into_owned()
 }
 
@@ -34,7 +35,9 @@ async fn a_forged_principal_on_a_forwarded_command_changes_nothing() {
     let as_admin = |name: &str, secret: &str| {
         let (name, credential) = (name.into(), Credential::Token(TokenProof::of(secret)));
         let (role, grants) = (Role::Admin, Grants::ALL);
-        Actor::Principal(Principal { name, credential, role, namespace: None, grants, on_behalf_of: None }.into())
+        Actor::Principal(
+            Principal { name, credential, role, namespace: None, grants, on_behalf_of: None }.into(),
+        )
     };
     let set_quota = || {
         let change = QuotaChange { sandboxes: Some(Some(1)), ..QuotaChange::default() };
@@ -66,12 +69,15 @@ async fn metadata_gives_a_client_no_other_identity() {
     let cluster = secured().await;
     let user = cluster.create_token("ci", v1::Role::User, "team").await;
     let raw = Raw::dialed(&cluster.nodes[0].api, &cluster.dialer());
-    let claiming = raw.with_metadata("sandkeeper-forwarded", "1").with_metadata("sandkeeper-actor", "token root");
+    let claiming =
+        raw.with_metadata("sandkeeper-forwarded", "1").with_metadata("sandkeeper-actor", "token root");
     let tokens = v1::ListTokensRequest::default();
-    refused("no token", claiming.access().list_tokens(tokens).await).is(Code::Unauthenticated, "UNAUTHENTICATED");
+    refused("no token", claiming.access().list_tokens(tokens).await)
+        .is(Code::Unauthenticated, "UNAUTHENTICATED");
 
     let claiming = claiming.with_token(&user);
-    refused("a user", claiming.access().list_tokens(tokens).await).is(Code::PermissionDenied, "PERMISSION_DENIED");
+    refused("a user", claiming.access().list_tokens(tokens).await)
+        .is(Code::PermissionDenied, "PERMISSION_DENIED");
     let acting = claiming.with_metadata("sandkeeper-acting-namespace", "other");
     let listed = acting.sandboxes().list_sandboxes(v1::ListSandboxesRequest::default()).await;
     refused("a user as a gateway", listed).is(Code::PermissionDenied, "PERMISSION_DENIED");

@@ -3,4 +3,6 @@
 mod forwarding;
 mod grants;
 mod namespaces;
+mod rotation;
 mod secrets;
+mod tls;

@@ -6,3 +6,4 @@ mod logging;
 mod public_paths;
 mod settings;
 mod support;
+mod tls;
