@@ -96,6 +96,8 @@ pub(crate) struct Attempts<'a> {
     failures: Vec<ServerFailure>,
     /// A refusal that applies only to one server. It is returned if no other server does better.
     refusal: Option<ClientError>,
+    /// The refusal of the last attempt, if that exceeded a limit on the caller.
+    throttled: Option<ClientError>,
     /// The servers whose last attempt failed because of the TLS settings, with the errors.
     misconfigured: Vec<(usize, ClientError)>,
     /// Whether some server may have executed the request.
@@ -123,6 +125,7 @@ impl<'a> Attempts<'a> {
             backoff,
             failures: Vec::new(),
             refusal: None,
+            throttled: None,
             misconfigured: Vec::new(),
             sent: false,
             connected: client.reached.load(Ordering::Relaxed).then(Instant::now),
@@ -163,6 +166,7 @@ impl<'a> Attempts<'a> {
             self.connected = Some(Instant::now());
         }
         self.misconfigured.retain(|(server, _)| *server != self.server);
+        self.throttled = None;
         let retry_after = match failure {
             Failure::Refused(error) => return Err(error),
             Failure::Faulty(error) if retry == Retry::NotSent => return Err(error),
@@ -170,6 +174,11 @@ impl<'a> Attempts<'a> {
                 tracing::debug!(%error, "request refused, trying another server");
                 self.refusal = Some(error);
                 None
+            }
+            Failure::Throttled(error, delay) => {
+                tracing::debug!(%error, ?delay, "request throttled");
+                self.throttled = Some(error);
+                Some(delay)
             }
             Failure::Tls(refusal) => {
                 tracing::debug!(server = %refusal.server, error = %refusal.message, "TLS failed");
@@ -247,7 +256,8 @@ impl<'a> Attempts<'a> {
     }
 
     pub(crate) fn give_up(&mut self) -> ClientError {
-        if let Some(refusal) = self.refusal.take() {
+        // A limit is the cause, unless an earlier attempt may have taken effect.
+        if let Some(refusal) = self.refusal.take().or(self.throttled.take_if(|_| !self.sent)) {
             return refusal;
         }
         let failures = std::mem::take(&mut self.failures);

@@ -19,6 +19,9 @@ const ELSEWHERE: [&str; 4] = [AGENT_NOT_CONNECTED, "TOO_MANY_TUNNELS", "NODE_DIS
 /// Reasons of a server that has too many streams. Another server may have fewer.
 const FULL: [&str; 2] = ["TOO_MANY_STREAMS", "TOO_MANY_WATCHERS"];
 
+/// Reasons of a server that declined a request unread, because the caller exceeded a rate or concurrency limit.
+pub(crate) const THROTTLED: [&str; 2] = ["RATE_LIMITED", "TOO_MANY_CALLS"];
+
 /// A refusal with a longer retry delay is returned to the caller instead of being retried.
 pub(crate) const MAX_RETRY_DELAY: Duration = Duration::from_secs(10);
 
@@ -32,6 +35,8 @@ pub(crate) enum Failure {
     Faulty(ClientError),
     /// The TLS settings of the client and this server do not match, so the request was not processed.
     Tls(Box<Refusal>),
+    /// The caller must wait this long. The request was not processed.
+    Throttled(ClientError, Duration),
     /// Another server, or a later attempt, may succeed.
     Transient {
         failure: ServerFailure,
@@ -46,7 +51,7 @@ impl Failure {
         match self {
             Self::Tls(_) => false,
             Self::Transient { failure, .. } => failure.kind != ServerFailureKind::NotConnected,
-            Self::Refused(_) | Self::Elsewhere(_) | Self::Faulty(_) => true,
+            Self::Refused(_) | Self::Elsewhere(_) | Self::Faulty(_) | Self::Throttled(..) => true,
         }
     }
 
@@ -105,6 +110,9 @@ impl Failure {
             // A full queue suggests a short retry delay. A lack of capacity or disk space does not.
             Code::ResourceExhausted => {
                 match status.get_details_retry_info().and_then(|info| info.retry_delay) {
+                    Some(delay) if delay <= MAX_RETRY_DELAY && THROTTLED.contains(&reason.as_str()) => {
+                        Self::Throttled(ClientError::refused(server, status), delay)
+                    }
                     Some(delay) if delay <= MAX_RETRY_DELAY => Self::Transient {
                         failure: ServerFailure {
                             server: server.to_owned(),
@@ -123,7 +131,8 @@ impl Failure {
 
 /// Whether a RESOURCE_EXHAUSTED error is permanent, or says when to retry.
 pub(crate) fn is_limit(status: &Status) -> bool {
-    matches!(reason(status).as_deref(), Some("REQUEST_TOO_LARGE" | "QUOTA_EXCEEDED" | "RATE_LIMITED"))
+    let reason = reason(status).unwrap_or_default();
+    ["REQUEST_TOO_LARGE", "QUOTA_EXCEEDED"].iter().chain(&THROTTLED).any(|known| reason == *known)
 }
 
 /// The status for a response which shows that the server ignored a field of the request.

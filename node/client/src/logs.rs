@@ -10,7 +10,7 @@ use crate::attempts::{Attempts, RESTART_ALLOWANCE};
 use crate::builder::DEFAULT_DEADLINE;
 use crate::client::{Client, LONGEST_TIMEOUT, Retry, Span};
 use crate::error::ClientError;
-use crate::failure::{AGENT_NOT_CONNECTED, Failure, UPGRADE_REQUIRED, upgrade_required};
+use crate::failure::{AGENT_NOT_CONNECTED, Failure, THROTTLED, UPGRADE_REQUIRED, upgrade_required};
 
 /// A stream with positions has a message every second. After this much silence, it moves to another server.
 const SILENCE: Duration = Duration::from_secs(4);
@@ -201,13 +201,16 @@ fn may_pass(error: &ClientError) -> bool {
     let passing = [AGENT_NOT_CONNECTED, "AGENT_LOST", "LOGS_FAILED", "TOO_MANY_TUNNELS", UPGRADE_REQUIRED];
     // A proxy reports a broken stream with one of these codes and no reason.
     matches!(error.code(), None | Some(Code::Internal | Code::Unknown))
-        || error.reason().is_some_and(|reason| passing.contains(&reason))
+        || error.reason().is_some_and(|reason| passing.contains(&reason) || THROTTLED.contains(&reason))
 }
 
 /// The error for a broken stream that cannot be resumed.
 pub(crate) fn broken(server: &str, status: &Status) -> ClientError {
     match Failure::of(server, status) {
-        Failure::Refused(error) | Failure::Elsewhere(error) | Failure::Faulty(error) => error,
+        Failure::Refused(error)
+        | Failure::Elsewhere(error)
+        | Failure::Faulty(error)
+        | Failure::Throttled(error, _) => error,
         Failure::Tls(refusal) => ClientError::Refused(refusal),
         Failure::Transient { failure, .. } => ClientError::Unreachable(vec![failure]),
     }

@@ -131,6 +131,11 @@ fn advice(error: &ClientError) -> Option<&'static str> {
             {
                 Some("Run `sandkeeper cluster status` to see which node is low on disk space.")
             }
+            Code::ResourceExhausted
+                if matches!(refusal.reason.as_deref(), Some("RATE_LIMITED" | "TOO_MANY_CALLS")) =>
+            {
+                Some("Send fewer requests, or raise --deadline to wait longer.")
+            }
             Code::ResourceExhausted if never_fits(refusal) => Some(
                 "No agent could run this sandbox even when empty. Request fewer resources or select other agents \
                  (see `sandkeeper agents list`).",

@@ -103,6 +103,17 @@ async fn a_rate_limit_is_retried_after_its_hint() {
     after_the_hint(Box::pin(async { watch.next().await.map(drop) })).await;
     after_the_hint(Box::pin(async { client.exec(v1::SandboxRef::default(), task).await.map(drop) })).await;
     assert_eq!(fake.script().metadata.len(), 6);
+
+    // A hint beyond the deadline is the caller's to follow.
+    fake.script().rejections.push_back(status(
+        Code::ResourceExhausted,
+        "RATE_LIMITED",
+        Some(Duration::from_secs(9)),
+    ));
+    let error =
+        client.with_deadline(Duration::from_secs(8)).create(v1::CreateSandboxRequest::default()).await;
+    let error = error.unwrap_err();
+    assert!(error.reason() == Some("RATE_LIMITED") && !error.may_have_taken_effect(), "{error}");
 }
 
 #[tokio::test]
