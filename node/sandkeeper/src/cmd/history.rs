@@ -10,13 +10,23 @@ use crate::error::CliError;
 use crate::output::note;
 use crate::{human, output};
 
+const ACCESS_EVENTS: [v1::EventType; 6] = [
+    v1::EventType::ClusterSecured,
+    v1::EventType::TokenCreated,
+    v1::EventType::TokenRevoked,
+    v1::EventType::JoinTokenUsed,
+    v1::EventType::CertificatesRevoked,
+    v1::EventType::QuotaSet,
+];
+
 /// Show the events of a sandbox, a volume, an agent or a namespace, with time, actor and reason
 ///
 /// Events are read from the replicated log, so removed sandboxes are included, as far back as the log is retained.
 #[derive(Args, Debug)]
 #[command(
     after_help = "Examples:\n  sandkeeper history web\n  sandkeeper history --id e4b85f2f7d8fb1918a47168a87c62761\n  \
-    sandkeeper history --volume data\n  sandkeeper history --agent agent-1 --limit 20\n  sandkeeper history -n prod -o json"
+    sandkeeper history --volume data\n  sandkeeper history --agent agent-1 --limit 20\n  sandkeeper history --access\n  \
+    sandkeeper history -n prod -o json"
 )]
 pub struct HistoryArgs {
     /// Show every sandbox that has had this name, in order [default: the whole namespace]
@@ -31,6 +41,9 @@ pub struct HistoryArgs {
     /// Show every volume that has had this name, such as data or dev.home
     #[arg(long, value_name = "NAME", conflicts_with_all = ["name", "sandbox_id", "agent"])]
     volume: Option<String>,
+    /// Show the changes to tokens, revocations, quotas and the cluster's security
+    #[arg(long, conflicts_with_all = ["name", "sandbox_id", "agent", "volume"])]
+    access: bool,
     /// Show at most this many of the newest events, up to 5,000
     #[arg(long, default_value_t = 1000)]
     limit: u32,
@@ -44,16 +57,19 @@ pub async fn run(args: HistoryArgs, context: &Context) -> Result<(), CliError> {
     if args.volume.is_some() {
         VersionCheck::new(&context.client).require_volumes("--volume").await?;
     }
-    let by_id = args.sandbox_id.is_some() || args.agent.is_some();
+    if args.access {
+        VersionCheck::new(&context.client).require_security("--access").await?;
+    }
+    let by_id = args.sandbox_id.is_some() || args.agent.is_some() || args.access;
     let filter = v1::EventFilter {
         namespace: if by_id { String::new() } else { context.namespace() },
         name: args.name.unwrap_or_default(),
         sandbox_id: args.sandbox_id.unwrap_or_default(),
         agent_id: args.agent.unwrap_or_default(),
-        types: Vec::new(),
+        types: if args.access { ACCESS_EVENTS.map(Into::into).to_vec() } else { Vec::new() },
         volume: args.volume.unwrap_or_default(),
     };
-    let one = !filter.sandbox_id.is_empty() || !filter.name.is_empty();
+    let one = !filter.sandbox_id.is_empty() || !filter.name.is_empty() || args.access;
     let request = v1::ListEventsRequest {
         filter: Some(filter),
         limit: args.limit,

@@ -49,11 +49,20 @@ impl VersionCheck {
 
     /// Fails unless the cluster supports volumes. `feature` is the subject of the error message.
     pub async fn require_volumes(&mut self, feature: &str) -> Result<(), CliError> {
-        if self.reaches(VOLUMES).await? {
+        self.require(VOLUMES, feature).await
+    }
+
+    /// Like [`Self::require_volumes`], for tokens and quotas.
+    pub async fn require_security(&mut self, feature: &str) -> Result<(), CliError> {
+        self.require(SECURITY, feature).await
+    }
+
+    async fn require(&mut self, version: u64, feature: &str) -> Result<(), CliError> {
+        if self.reaches(version).await? {
             return Ok(());
         }
         Err(CliError::Failed(anyhow!(
-            "{feature} needs cluster version {VOLUMES}, and the cluster is at version {}; upgrade every control node",
+            "{feature} needs cluster version {version}, and the cluster is at version {}; upgrade every control node",
             self.version
         )))
     }

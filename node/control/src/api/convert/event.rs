@@ -61,7 +61,10 @@ impl Filter {
         let mut filter = filter(wire)?;
         let nothing = filter.sandbox.is_none() && filter.agent.is_none() && filter.namespace.is_none();
         let by_name = filter.name.is_some() || filter.volume.is_some();
-        if nothing && !by_name {
+        // The events about access have no subject, so only their types can select them.
+        let access = v1::EventType::ClusterSecured..=v1::EventType::QuotaSet;
+        let of_access = !filter.types.is_empty() && filter.types.iter().all(|kind| access.contains(kind));
+        if nothing && !by_name && !of_access {
             let whose = "must select a subject: sandbox_id, namespace and name, namespace and volume, agent_id, or namespace";
             return Err(super::invalid("filter", whose));
         }

@@ -53,18 +53,20 @@ impl Health {
         health
     }
 
-    /// Like [`Self::check`], for a caller that sees only the nodes in `--servers`, and no members or leader.
+    /// Like [`Self::check`], for a caller that sees only the nodes in `--servers`, and no members.
     pub async fn check_reduced(survey: Survey) -> Self {
         let Survey { nodes, mut problems, timeout, .. } = survey;
         problems.retain(|problem| problem.kind != Kind::NoCluster);
-        let reads = nodes.iter().flat_map(|node| &node.result).map(|node| node.client.revision());
-        let has_quorum = join_all(reads).await.iter().any(Result::is_ok);
+        let read = async |node: &Responder| node.client.revision().await.map(|_| node.status.leader.clone());
+        let reads = nodes.iter().flat_map(|node| &node.result).map(|node| read(node));
+        let leader = join_all(reads).await.into_iter().flatten().next();
+        let has_quorum = leader.is_some();
         if !has_quorum {
             let message =
                 format!("no node in --servers could reach a majority within {}.", human::duration(timeout));
             problems.insert(0, Problem::of_cluster(Kind::NoQuorum, message));
         }
-        Self { nodes: statuses(nodes), has_quorum, leader: String::new(), problems }
+        Self { nodes: statuses(nodes), has_quorum, leader: leader.unwrap_or_default(), problems }
     }
 
     /// `reads` has the outcome of each node's linearizable read.

@@ -32,7 +32,7 @@ struct ShownHealth<'a> {
 /// Prints what is wrong, and then every node's status. Fails if the cluster has lost its quorum.
 pub async fn run(context: &Context) -> Result<(), CliError> {
     let survey = Survey::take(context).await?;
-    let is_reduced = survey.is_reduced(context).await;
+    let is_reduced = survey.is_reduced();
     let Health { nodes, has_quorum, leader, problems } =
         if is_reduced { Health::check_reduced(survey).await } else { Health::check(survey).await };
     let warnings = security::warnings(&nodes, human::now_nanos());

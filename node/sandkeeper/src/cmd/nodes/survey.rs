@@ -56,15 +56,15 @@ impl Survey {
 
     /// Fails if the nodes named no members because the caller may not see them.
     pub async fn require_members(&self, context: &Context) -> Result<(), CliError> {
-        if self.is_reduced(context).await {
+        if self.is_reduced() {
             context.client.list_members(v1::ReadOptions::default()).await?;
         }
         Ok(())
     }
 
-    /// Whether the nodes sent a reduced status, because the caller is limited to a namespace.
-    pub async fn is_reduced(&self, context: &Context) -> bool {
-        !self.has_cluster && context.identify().await.is_ok() && context.is_confined()
+    /// Whether the nodes sent a reduced status, without node IDs, because the caller is limited to a namespace.
+    pub fn is_reduced(&self) -> bool {
+        self.nodes.iter().flat_map(|node| &node.result).any(|node| node.status.node_id.is_empty())
     }
 
     /// The first `given` probes are those of `--servers`.

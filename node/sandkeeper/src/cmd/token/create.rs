@@ -39,9 +39,9 @@ pub struct CreateArgs {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Role {
-    /// Everything, including tokens, quotas and backups
+    /// Everything, including tokens and backups
     Admin,
-    /// Agents, control nodes and all namespaces, but not access or backups
+    /// Agents, control nodes, quotas and all namespaces, but not tokens or backups
     Operator,
     /// The sandboxes and volumes of one namespace
     User,

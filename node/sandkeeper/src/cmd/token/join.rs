@@ -14,6 +14,8 @@ use crate::{human, parse};
 
 /// Create a join token, with which a new agent or control node gets its certificate
 ///
+/// In an open cluster, this needs an admin's certificate.
+///
 /// Standard output has nothing but the secret, and standard error has the command to run on the new machine. With
 /// -o json, the secret is the field `token`.
 #[derive(Args, Debug)]

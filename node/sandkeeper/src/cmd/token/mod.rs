@@ -15,7 +15,7 @@ use crate::{human, output};
 
 /// Create, list and revoke tokens
 ///
-/// Only admins manage tokens. In an open cluster, so can any caller without credentials.
+/// Only admins manage tokens. In an open cluster, so can any caller without credentials, except for join tokens.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  sandkeeper token create ci --role user -n builds --ttl 30d\n  \
     sandkeeper token join --role agent\n  sandkeeper token list\n  sandkeeper token revoke ci")]
