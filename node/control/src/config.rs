@@ -31,6 +31,8 @@ pub const DEFAULT_RETAIN_BYTES: u64 = 4 << 30;
 pub const DEFAULT_CATCH_UP_ENTRIES: u64 = DEFAULT_RETAIN_ENTRIES;
 /// A snapshot is made when more log than this (and more than the last snapshot's size) was written since the last.
 pub const DEFAULT_SNAPSHOT_LOG_BYTES: u64 = 64 * 1024 * 1024;
+/// The lifetime of the certificates that a node issues for joins and renewals. They are renewed after two thirds of it.
+pub const DEFAULT_CERTIFICATE_TTL: Duration = Duration::from_hours(30 * 24);
 /// An agent that was not heard of for this long is lost: ten missed heartbeats.
 pub const DEFAULT_LOST_AFTER: Duration = Duration::from_secs(10);
 /// What an agent has and the state does not know is removed after this time.
@@ -86,6 +88,8 @@ pub struct Config {
     pub max_cluster_version: u32,
     /// Which of the agents that fit gets a sandbox, while this node leads.
     pub placement: Placement,
+    /// See [`DEFAULT_CERTIFICATE_TTL`].
+    pub certificate_ttl: Duration,
     /// See [`DEFAULT_LOST_AFTER`].
     pub lost_after: Duration,
     /// See [`DEFAULT_ORPHAN_GRACE`].
@@ -131,6 +135,7 @@ impl Config {
             election: DEFAULT_ELECTION,
             max_cluster_version: CLUSTER_VERSION,
             placement: Placement::default(),
+            certificate_ttl: DEFAULT_CERTIFICATE_TTL,
             lost_after: DEFAULT_LOST_AFTER,
             orphan_grace: DEFAULT_ORPHAN_GRACE,
             request_retention: DEFAULT_REQUEST_RETENTION,

@@ -336,6 +336,7 @@ impl Parts {
             },
             volume_retention: config.volume_retention,
             secrets,
+            issuing: api::Issuing::new(config),
             searcher,
             waiters,
             volume_waiters,

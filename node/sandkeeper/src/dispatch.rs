@@ -45,7 +45,7 @@ fn dispatch(Cli { globals, command }: Cli) -> Result<(), CliError> {
         Command::Server(args) => {
             let threads = sandkeeper_control::worker_threads();
             let runtime = Builder::new_multi_thread().worker_threads(threads).enable_all().build()?;
-            let ended = runtime.block_on(server::run(args));
+            let ended = runtime.block_on(server::run(args, &globals));
             // Do not wait for blocking tasks: a call on a hung disk never returns.
             runtime.shutdown_background();
             ended

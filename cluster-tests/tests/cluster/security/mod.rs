@@ -1,10 +1,13 @@
 //! TLS, tokens, roles, quotas, secrets and limits.
 
+mod agent_identity;
 mod command_line;
 mod forwarding;
 mod grants;
+mod joining;
 mod namespaces;
 mod quotas;
+mod restore;
 mod rotation;
 mod secrets;
 mod securing;

@@ -11,6 +11,7 @@
 //! | `fleet` | `FleetService` |
 //! | `cluster` | `ClusterService` |
 //! | `access`, `securing` | `AccessService` |
+//! | `certificate` | `CertificateService` |
 //! | `serve`, `health` | the server, its limits, health and reflection |
 //!
 //! Architecture invariants: nothing here changes the state but through [`Commands`]. Every wait has a deadline and ends
@@ -22,6 +23,7 @@ mod agent_terms;
 mod backup;
 mod batch;
 mod call;
+mod certificate;
 mod checkpoint;
 mod cluster;
 pub mod convert;
@@ -70,6 +72,7 @@ use tokio_util::task::TaskTracker;
 use tonic::Status;
 
 pub use call::{DEFAULT_DEADLINE, DEFAULT_LONG_DEADLINE, MAX_DEADLINE};
+pub(crate) use certificate::Issuing;
 pub use convert::Retention;
 pub use create_stream::MAX_CREATE_STREAMS;
 pub use health::{PUBLIC_SERVICES, public_descriptors};
@@ -138,6 +141,8 @@ pub struct Parts {
     pub volume_retention: Duration,
     /// The keys that encrypt secrets.
     pub secrets: Secrets,
+    /// The settings for issuing certificates.
+    pub(crate) issuing: Issuing,
     /// Finds events.
     pub searcher: Searcher,
     /// Who waits for a sandbox is woken here.

@@ -7,6 +7,7 @@ use std::time::Duration;
 use clap::{Args, ValueEnum};
 use sandkeeper_control::config;
 
+use crate::cmd::join_token::JoinTokenArgs;
 use crate::cmd::service::ServiceArgs;
 use crate::cmd::settings::SettingsFile;
 use crate::parse::{self, Entry};
@@ -67,6 +68,14 @@ pub struct ServerArgs {
     /// Form a new cluster once this many nodes can reach each other
     #[arg(long, env = "SANDKEEPER_BOOTSTRAP_EXPECT", value_name = "N", hide_env_values = true)]
     pub(super) bootstrap_expect: Option<usize>,
+    #[command(flatten)]
+    pub(super) join_token: JoinTokenArgs,
+    /// The global option `--servers`: where this node gets its certificate.
+    #[arg(skip)]
+    pub(super) api_servers: Vec<Entry<String>>,
+    /// Lifetime of the certificates that this node issues for joins and renewals [default: 30d]
+    #[arg(long, env = "SANDKEEPER_CERTIFICATE_TTL", value_name = "DURATION", value_parser = parse::duration, hide_env_values = true)]
+    pub(super) certificate_ttl: Option<Duration>,
     /// Number of log entries before the snapshot to retain as history [default: 1000000]
     #[arg(long, env = "SANDKEEPER_HISTORY_RETAIN_ENTRIES", value_name = "N", hide_env_values = true)]
     pub(super) history_retain_entries: Option<u64>,
@@ -159,6 +168,9 @@ impl ServerArgs {
         file.text(&mut self.advertise_peer, "advertise_peer");
         file.list(&mut self.join, "join", parse::any);
         file.value(&mut self.bootstrap_expect, "bootstrap_expect", parse::number);
+        self.join_token.fill_from(file);
+        file.list(&mut self.api_servers, "servers", parse::any);
+        file.value(&mut self.certificate_ttl, "certificate_ttl", parse::duration);
         file.value(&mut self.history_retain_entries, "history.retain_entries", parse::number);
         file.value(&mut self.history_retain_bytes, "history.retain_bytes", parse::bytes);
         file.value(&mut self.catch_up_entries, "catch_up_entries", parse::number);

@@ -2,6 +2,7 @@
 
 mod args;
 mod identity;
+mod joining;
 #[cfg(test)]
 mod tests;
 
@@ -15,7 +16,9 @@ use sandkeeper_store::StoreUrl;
 pub use self::args::ServerArgs;
 use self::identity::Checker;
 pub(super) use self::identity::new_node_name;
+use self::joining::Joining;
 use super::{service, settings};
+use crate::context::Globals;
 use crate::error::CliError;
 
 /// Two agent heartbeats. With less, one late heartbeat would mark an agent LOST.
@@ -24,16 +27,21 @@ const SHORTEST_LOST_AFTER: Duration = Duration::from_secs(2);
 const SHORTEST_VOLUME_SETTING: Duration = Duration::from_secs(1);
 
 /// Runs a control node until it receives a signal.
-pub async fn run(args: ServerArgs) -> Result<(), CliError> {
+pub async fn run(mut args: ServerArgs, globals: &Globals) -> Result<(), CliError> {
+    args.api_servers = globals.servers.iter().map(|server| Some(server.trim().to_owned())).collect();
     let service_args = args.service.clone();
-    let config = resolve(args)?;
+    let (config, joining) = resolve(args)?;
     let token = service::start(&service_args)?;
+    let Some(_renewal) = token.run_until_cancelled(joining.start(&config)).await.transpose()? else {
+        return Ok(());
+    };
     sandkeeper_control::server::run(config, token).await.map_err(|error| CliError::Failed(Error::new(error)))
 }
 
 /// Builds the configuration: flags and variables override the file, which overrides defaults.
-fn resolve(mut args: ServerArgs) -> Result<Config, CliError> {
+fn resolve(mut args: ServerArgs) -> Result<(Config, Joining), CliError> {
     let origins = settings::read(args.config.take().as_deref(), |file| args.fill_from(file))?;
+    let joining = Joining::new(&args, &origins)?;
     let local = |port| SocketAddr::from(([127, 0, 0, 1], port));
     let listen_api = args.listen_api.unwrap_or(local(DEFAULT_API_PORT));
     let listen_peer = args.listen_peer.unwrap_or(local(DEFAULT_PEER_PORT));
@@ -67,7 +75,7 @@ fn resolve(mut args: ServerArgs) -> Result<Config, CliError> {
     };
     let data_dir = settings::required(args.data_dir, "data_dir")?;
     let checker = Checker::new(&origins, &data_dir);
-    Ok(Config {
+    let config = Config {
         name: checker.name(args.name)?,
         data_dir,
         tls_dir: args.tls_dir,
@@ -78,6 +86,7 @@ fn resolve(mut args: ServerArgs) -> Result<Config, CliError> {
         listen_http,
         join: checker.join(args.join.into_iter().flatten())?,
         bootstrap_expect,
+        certificate_ttl: joining::certificate_ttl(args.certificate_ttl, &origins)?,
         history_retain_entries,
         history_retain_bytes: args.history_retain_bytes.unwrap_or(config::DEFAULT_RETAIN_BYTES),
         catch_up_entries: args.catch_up_entries.unwrap_or(history_retain_entries),
@@ -108,7 +117,8 @@ fn resolve(mut args: ServerArgs) -> Result<Config, CliError> {
             args.volume_gc_interval,
             config::DEFAULT_VOLUME_GC_INTERVAL,
         )?,
-    })
+    };
+    Ok((config, joining))
 }
 
 /// Parsed here and not by clap, whose error would repeat a URL that wrongly contains credentials.

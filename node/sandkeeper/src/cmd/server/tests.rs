@@ -8,7 +8,7 @@ use crate::cli::{Cli, Command};
 fn resolved(line: &[&str]) -> Result<Config, CliError> {
     let cli = Cli::try_parse_from([&["sandkeeper", "server"], line].concat()).unwrap();
     let Command::Server(args) = cli.command else { panic!("not a server") };
-    resolve(args)
+    resolve(args).map(|(config, _)| config)
 }
 
 fn file(text: &str) -> (tempfile::TempDir, String) {
