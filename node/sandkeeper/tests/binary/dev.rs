@@ -3,8 +3,9 @@
 use std::fs;
 use std::io::{BufRead, BufReader};
 use std::net::TcpListener;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
-use std::process::{Child, Output, Stdio};
+use std::process::{Child, Command, Output, Stdio};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -45,6 +46,44 @@ fn the_demo_holds() {
         assert!(story.contains(part), "{part:?} is missing in:\n{story}");
     }
     assert!(story.lines().last().is_some_and(|line| line.starts_with("All 9 steps passed")), "{story}");
+}
+
+#[test]
+fn a_secured_cluster_works_through_client_env_and_on_a_kept_directory() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let root = dir.path().join("it's; a cluster");
+    let (data, client_env) = (root.to_str().expect("a path of this test is text"), root.join("client.env"));
+    let secured = |flags: &[&str]| {
+        let mut dev = command(&[&["dev", "--secure", "--data-dir", data], flags].concat());
+        dev.env("SANDKEEPER_TOKEN", "skt_of_another_cluster").env("SANDKEEPER_CA_FILE", "/nonexistent");
+        dev
+    };
+    let story = succeed(&secured(&["--demo"]).output().expect("the binary can be run"));
+    assert!(story.contains("All 9 steps passed"), "{story}");
+    let first = fs::read_to_string(&client_env).expect("the demo has written it");
+
+    let mut dev = Dev(secured(&[]).stdout(Stdio::piped()).spawn().expect("the binary can be run"));
+    let lines =
+        BufReader::new(dev.0.stdout.take().expect("its output is piped")).lines().map_while(Result::ok);
+    let banner: Vec<_> = lines.take_while(|line| !line.starts_with("Ctrl-C")).collect();
+    assert!(banner.first().is_some_and(|line| line.starts_with("Ready in")), "{banner:?}");
+    assert_eq!(fs::read_to_string(&client_env).expect("it is kept"), first);
+    assert_eq!(fs::metadata(&client_env).expect("it is kept").permissions().mode() & 0o777, 0o600);
+    let source =
+        banner.iter().find(|line| line.ends_with("client.env'")).expect("the banner says how to source it");
+    let shell = |script: &str| {
+        let mut shell = Command::new("sh");
+        shell.args(["-ec", &format!("{source}\n{script}"), env!("CARGO_BIN_EXE_sandkeeper")]).env_clear();
+        shell.output().expect("sh can be run")
+    };
+    let output = succeed(&shell(r#""$0" whoami; "$0" run --secret-env K=hunter2 -- printenv K"#));
+    assert!(output.contains("dev-admin") && output.ends_with("hunter2\n"), "{output}");
+    let anonymous = shell(r#"unset SANDKEEPER_TOKEN; "$0" list"#);
+    assert!(!anonymous.status.success() && text(&anonymous.stderr).contains("token"), "{anonymous:?}");
+
+    kill(Pid::from_raw(dev.0.id().cast_signed()), Signal::SIGINT).expect("it can be signalled");
+    assert!(dev.0.wait().expect("it ends").success());
+    assert_eq!(processes_naming(dir.path()), Vec::<String>::new());
 }
 
 #[test]

@@ -72,7 +72,7 @@ pub async fn run(args: BenchArgs, globals: Globals) -> Result<(), CliError> {
     }
     // Handle signals from the start, so that the local cluster is always removed.
     let mut interrupt = Interrupt::listen()?;
-    let mut cluster = interrupt.unless(dev::simulated(args.nodes)).await?;
+    let mut cluster = interrupt.unless(dev::simulated(args.nodes, false)).await?;
     let servers: Vec<String> = cluster.layout().nodes.iter().map(|node| node.api.to_string()).collect();
     let measured = match Context::new(Globals { servers, ..globals }) {
         Ok(context) => tokio::select! {

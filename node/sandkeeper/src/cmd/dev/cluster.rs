@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::io::IsTerminal;
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, anyhow};
@@ -46,6 +47,8 @@ pub struct Cluster {
     /// A client of all its nodes.
     pub client: Client,
     nodes: Vec<NodeProbe>,
+    /// The admin's token, once a secured cluster has started.
+    token: Option<String>,
     was_ready: bool,
 }
 
@@ -53,7 +56,8 @@ impl Cluster {
     /// A cluster that has not started yet. Must be called inside a tokio runtime.
     pub fn new(layout: Layout) -> Result<Self, CliError> {
         let launcher = Launcher::new(layout.logs())?;
-        let client = Client::builder().servers(layout.servers()).build()?;
+        layout.security.prepare(layout.identities())?;
+        let client = layout.security.admin().servers(layout.servers()).build()?;
         let clients = client.on_each_server().into_iter();
         let watched = |(place, (_, client)): (&NodeLayout, (String, Client))| NodeProbe {
             name: place.name.clone(),
@@ -61,7 +65,7 @@ impl Cluster {
             http: place.http,
         };
         let nodes = layout.nodes.iter().zip(clients).map(watched).collect();
-        Ok(Self { layout, launcher, client, nodes, was_ready: false })
+        Ok(Self { layout, launcher, client, nodes, token: None, was_ready: false })
     }
 
     /// Where everything is.
@@ -90,7 +94,13 @@ impl Cluster {
             self.launcher.start(&self.layout.agent_program(agent))?;
         }
         self.until_ready().await?;
+        self.token = self.layout.security.write_client_env(&self.client).await?;
         Ok(began.elapsed())
+    }
+
+    /// The CA file and the admin's token of a secured cluster that has started.
+    pub fn credentials(&self) -> Option<(PathBuf, &str)> {
+        Some((self.layout.security.ca_file(), self.token.as_deref()?))
     }
 
     /// Starts a node that was killed, and returns when it is ready again.
@@ -225,10 +235,7 @@ impl Cluster {
         }
         let table = output::table(&["NAME", "PID", "ADDRESS", "ROLE", "HTTP (/metrics, /readyz)"], rows);
         let program = program_name();
-        let servers = match layout.servers() {
-            servers if servers[0].ends_with(":7600") => String::new(),
-            servers => format!("  export SANDKEEPER_SERVERS={}\n", servers.join(",")),
-        };
+        let setup = layout.security.shell_setup(&layout.servers());
         let (root, logs) = (layout.root().display(), layout.logs());
         let logs = logs.display();
         let image = layout.example_image();
@@ -244,7 +251,7 @@ impl Cluster {
         };
         Ok(format!(
             "Ready in {}: {} control nodes, {}.\n\n{table}\n\ndata   {root}\nlogs   {logs}\n{volumes}\n\nTry this in another terminal:\n\
-             {servers}  {program} create web{image} -- sh -c 'echo hello; sleep 600'\n  {program} logs web\n  \
+             {setup}  {program} create web{image} -- sh -c 'echo hello; sleep 600'\n  {program} logs web\n  \
              {program} capacity --every-node\n\nCtrl-C terminates the sandboxes, stops the cluster and {at_the_end}.",
             human::stopwatch(took),
             layout.nodes.len(),

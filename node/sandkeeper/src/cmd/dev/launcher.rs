@@ -54,12 +54,17 @@ impl Program {
     pub fn arguments(&self) -> String {
         let children_only = self.args.windows(2).position(|pair| pair[0] == EXIT_WITH_PARENT);
         let typed = children_only.map_or(self.args.as_slice(), |at| &self.args[..at]);
-        let special = |c: char| c.is_whitespace() || "'\"$`\\".contains(c);
-        let quoted = |arg: &String| {
-            if arg.contains(special) { format!("'{}'", arg.replace('\'', "'\\''")) } else { arg.clone() }
-        };
-        typed.iter().map(quoted).collect::<Vec<_>>().join(" ")
+        typed.iter().map(|argument| quoted(argument)).collect::<Vec<_>>().join(" ")
     }
+}
+
+/// `text` as one word of a POSIX shell.
+pub fn quoted(text: &str) -> String {
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "_-./:,=+@%".contains(c);
+    if !text.is_empty() && text.chars().all(is_plain) {
+        return text.to_owned();
+    }
+    format!("'{}'", text.replace('\'', "'\\''"))
 }
 
 /// A child that has exited.

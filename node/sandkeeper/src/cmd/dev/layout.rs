@@ -12,20 +12,15 @@ use tempfile::TempDir;
 
 use super::DevArgs;
 use super::launcher::{EXIT_WITH_PARENT, Program};
+use super::ports::{DEFAULT_BASE_PORT, PORTS_A_NODE, Ports, find_ports};
+use super::security::SecurityFiles;
 use super::volumes::{self, VolumeSettings};
 use crate::cmd::agent::Runtime;
 use crate::error::CliError;
 use crate::machine;
 
-/// The first node's default port.
-const DEFAULT_BASE_PORT: u16 = 7600;
-/// The distance between the first ports of consecutive nodes.
-const PORTS_A_NODE: u16 = 10;
 /// The largest network of one agent: a thousand addresses, more than a bridge has ports.
 const AGENTS_PREFIX: u8 = 22;
-/// When the default ports are taken, blocks of ports from here on are tried, below the range from which the kernel
-/// takes ports for outgoing connections.
-const OTHER_BASE_PORTS: std::ops::Range<u16> = 17_600..32_000;
 /// The file that holds the [`SavedLayout`] of a data directory.
 const SAVED_LAYOUT: &str = "dev.json";
 
@@ -63,12 +58,14 @@ pub struct Layout {
     /// The volume store.
     pub store: StoreUrl,
     volumes: VolumeSettings,
+    /// The keys, certificates and client settings.
+    pub security: SecurityFiles,
     root: PathBuf,
     /// Removes the directory when it is dropped.
     temporary: Option<TempDir>,
     /// Set if the default ports were taken.
     moved_to: Option<u16>,
-    /// See [`reserve`].
+    /// Keeps other `dev` clusters away from these ports.
     _guard: TcpListener,
     log_level: String,
 }
@@ -82,6 +79,9 @@ struct SavedLayout {
     /// The value of `--volume-store`, if it was ever set. Without it, a later run would lose the checkpoints.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     volume_store: Option<String>,
+    /// Whether the cluster was created with `--secure`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    secure: bool,
 }
 
 impl Layout {
@@ -100,11 +100,19 @@ impl Layout {
             .with_context(|| format!("cannot create the directory {}", root.display()))?;
         let root = fs::canonicalize(&root)?;
         let before = saved_layout(&root)?;
-        let Ports { base: base_port, moved, guard } = find_ports(args, before.as_ref())?;
+        if before.as_ref().is_some_and(|before| before.secure != args.secure) {
+            let (how, fix) = if args.secure { ("without", "remove") } else { ("with", "add") };
+            return Err(CliError::Usage(format!(
+                "the cluster in {} was created {how} --secure; {fix} that flag, or use another --data-dir",
+                root.display()
+            )));
+        }
+        let chosen = args.base_port.or(before.as_ref().map(|before| before.base_port));
+        let Ports { base: base_port, moved, guard } = find_ports(chosen, args.nodes)?;
         let volume_store =
             args.volumes.volume_store.clone().or_else(|| before.as_ref()?.volume_store.clone());
         let store = volumes::store(volume_store.as_deref(), &root)?;
-        let now = SavedLayout { base_port, nodes: args.nodes, volume_store };
+        let now = SavedLayout { base_port, nodes: args.nodes, volume_store, secure: args.secure };
         let is_new = before.as_ref() != Some(&now);
         if let Some(before) =
             before.filter(|before| (before.base_port, before.nodes) != (base_port, args.nodes))
@@ -138,6 +146,7 @@ impl Layout {
             network_dns: args.network_dns.clone(),
             store,
             volumes: args.volumes.clone(),
+            security: SecurityFiles::new(&root, args.secure),
             root,
             temporary,
             moved_to: moved.then_some(base_port),
@@ -183,6 +192,13 @@ impl Layout {
         self.agents.len() * usize::from(self.played)
     }
 
+    /// The name of each process, and the identity in its certificate.
+    pub fn identities(&self) -> impl Iterator<Item = (&str, String)> {
+        let nodes = self.nodes.iter().map(|node| (node.name.as_str(), format!("node/{}", node.name)));
+        let suffix = if self.played > 1 { "-*" } else { "" };
+        nodes.chain(self.agents.iter().map(move |name| (name.as_str(), format!("agent/{name}{suffix}"))))
+    }
+
     /// Slots of all agents.
     pub fn total_slots(&self) -> u64 {
         self.slots * self.agent_count() as u64
@@ -216,6 +232,7 @@ impl Layout {
         program.arg("--name", &node.name).arg("--data-dir", node.data_dir.display());
         program.arg("--listen-api", node.api).arg("--listen-peer", node.peer).arg("--listen-http", node.http);
         program.arg("--join", peers.join(",")).arg("--bootstrap-expect", self.nodes.len());
+        program.arg("--secrets-key-file", self.security.secrets_key().display());
         self.volumes.configure_server(program.arg("--volume-store", &self.store));
         self.common(program)
     }
@@ -265,6 +282,9 @@ impl Layout {
     }
 
     fn common(&self, mut program: Program) -> Program {
+        if let Some(dir) = self.security.tls_dir(&program.name) {
+            program.arg("--tls-dir", dir.display());
+        }
         program.arg("--log-level", &self.log_level).arg(EXIT_WITH_PARENT, std::process::id());
         program
     }
@@ -287,65 +307,6 @@ fn saved_layout(root: &Path) -> Result<Option<SavedLayout>, CliError> {
             Err(CliError::Failed(anyhow!(error).context(format!("cannot read {}", path.display()))))
         }
     }
-}
-
-/// The cluster's ports.
-struct Ports {
-    base: u16,
-    /// Whether the default ports were in use.
-    moved: bool,
-    guard: TcpListener,
-}
-
-/// Finds ports that are free.
-fn find_ports(args: &DevArgs, before: Option<&SavedLayout>) -> Result<Ports, CliError> {
-    if let Some(base) = args.base_port.or(before.map(|before| before.base_port)) {
-        return match reserve(base, args.nodes) {
-            Ok(guard) => Ok(Ports { base, moved: false, guard }),
-            // Only `dev` listens on the guard port.
-            Err(taken) if taken == base + PORTS_A_NODE - 1 && !is_free(base) => {
-                Err(CliError::Failed(anyhow!(
-                    "another `sandkeeper dev` is using --base-port {base}; connect to it with \
-                     SANDKEEPER_SERVERS=127.0.0.1:{base}, stop it, or choose another --base-port"
-                )))
-            }
-            Err(taken) => Err(CliError::Failed(anyhow!(
-                "--base-port {base} needs the ports {base} to {}, but {taken} is in use; stop the process that \
-                 listens on it, or choose another --base-port",
-                last_port(base, args.nodes)
-            ))),
-        };
-    }
-    // Start at an offset based on the PID, so that clusters that start concurrently rarely pick the same ports.
-    let blocks: Vec<u16> = OTHER_BASE_PORTS.step_by(100).collect();
-    let first = std::process::id() as usize % blocks.len();
-    let others = blocks.iter().copied().cycle().skip(first).take(blocks.len());
-    let ports = std::iter::once(DEFAULT_BASE_PORT).chain(others).find_map(|base| {
-        let guard = reserve(base, args.nodes).ok()?;
-        Some(Ports { base, moved: base != DEFAULT_BASE_PORT, guard })
-    });
-    Ok(ports.context("cannot find free ports; set --base-port")?)
-}
-
-/// Reserves a block of ports by listening on a guard port that no node uses, so that no other `dev` takes the block
-/// before the nodes start. The error is the first port that is in use.
-fn reserve(base: u16, nodes: u16) -> Result<TcpListener, u16> {
-    let listen = |port| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).map_err(|_| port);
-    let guard = listen(base + PORTS_A_NODE - 1)?;
-    let ports = (0..nodes).flat_map(|index| (0..3).map(move |offset| base + PORTS_A_NODE * index + offset));
-    for port in ports {
-        listen(port)?;
-    }
-    Ok(guard)
-}
-
-fn is_free(port: u16) -> bool {
-    TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok()
-}
-
-/// The last port that [`reserve`] looks at.
-fn last_port(base: u16, nodes: u16) -> u16 {
-    base + (PORTS_A_NODE * (nodes - 1) + 2).max(PORTS_A_NODE - 1)
 }
 
 fn count(number: usize, thing: &str) -> String {
@@ -434,6 +395,20 @@ mod tests {
             arguments(&["--disk", "1KiB", "--volume-store", "s3://b/p"], "agent-1").contains("--disk 1024")
         );
         assert!(arguments(&[], "node-1").contains("--volume-store s3://b/p"));
+    }
+
+    #[test]
+    fn a_directory_keeps_its_mode() {
+        let secure: &[&str] = &["--secure"];
+        for (first, second, advice) in
+            [(secure, &[][..], "add that flag"), (&[][..], secure, "remove that flag")]
+        {
+            let dir = tempfile::tempdir().unwrap();
+            let data = ["--data-dir", dir.path().to_str().unwrap()];
+            drop(layout(&[&data[..], first].concat()).unwrap());
+            let other = layout(&[&data[..], second].concat());
+            assert!(matches!(other, Err(CliError::Usage(message)) if message.contains(advice)));
+        }
     }
 
     #[test]

@@ -4,8 +4,10 @@ mod cluster;
 mod demo;
 mod launcher;
 mod layout;
+mod ports;
 mod processes;
 mod ready;
+mod security;
 mod transcript;
 mod volumes;
 
@@ -39,7 +41,7 @@ use crate::output::{Pipe, note};
 #[derive(Args, Debug)]
 #[command(
     after_help = "Examples:\n  sandkeeper dev\n  sandkeeper dev --data-dir ./cluster --base-port 8600\n  \
-    sandkeeper dev --runtime containerd --network-nat\n  sandkeeper dev --demo"
+    sandkeeper dev --runtime containerd --network-nat\n  sandkeeper dev --secure\n  sandkeeper dev --demo"
 )]
 pub struct DevArgs {
     /// Number of control nodes
@@ -72,6 +74,9 @@ pub struct DevArgs {
     /// First port to listen on [default: 7600, or a free range if those ports are in use]
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1024..=65000))]
     base_port: Option<u16>,
+    /// Require TLS and credentials, and write an admin's settings to client.env in the data directory
+    #[arg(long)]
+    secure: bool,
     /// Run a scripted demo that checks each step, then exit
     #[arg(long)]
     demo: bool,
@@ -88,7 +93,7 @@ const BENCH_AGENTS: u16 = 64;
 const MAX_SLOTS: u64 = 4096;
 
 /// Starts a benchmark cluster with capacity for a quarter of a million simulated sandboxes.
-pub async fn simulated(nodes: u16) -> Result<Cluster, CliError> {
+pub async fn simulated(nodes: u16, secure: bool) -> Result<Cluster, CliError> {
     let args = DevArgs {
         nodes,
         agents: BENCH_AGENTS,
@@ -100,6 +105,7 @@ pub async fn simulated(nodes: u16) -> Result<Cluster, CliError> {
         network_dns: Vec::new(),
         data_dir: None,
         base_port: None,
+        secure,
         demo: false,
         log_level: "warn".to_owned(),
         volumes: VolumeSettings::default(),

@@ -143,7 +143,7 @@ impl Demo<'_> {
         let (names, addresses): (Vec<_>, Vec<_>) = survivors
             .map(|(name, client)| (name, client.servers().next().unwrap_or_default().to_owned()))
             .unzip();
-        let client = Client::builder().servers(addresses).deadline(CALL_DEADLINE).build()?;
+        let client = self.client.to_builder().servers(addresses).deadline(CALL_DEADLINE).build()?;
         // Connect first, as a running service would have.
         client.status().await?;
         let began = Instant::now();
