@@ -1,18 +1,26 @@
 # Three control nodes and two agents on one machine, for evaluation and as an example.
 #   docker compose -f deploy/compose.yaml up --build --wait
 #   docker compose -f deploy/compose.yaml exec node-1 sandkeeper cluster status
-# There is no TLS or authentication, and API access gives root on this machine. Only node-1's HTTP port is
-# published, on loopback.
+# The cluster requires TLS and credentials. Only node-1's HTTP port is published, on loopback.
 name: sandkeeper
 
-# Only node-1 builds the image. Otherwise every service would build its own under the same name, concurrently.
+# Only the service tls builds the image. Otherwise every service would build its own under the same name, concurrently.
 x-image: &image
   image: sandkeeper
   pull_policy: never
   restart: unless-stopped
 
+x-tls-env: &tls-env
+  SANDKEEPER_TLS_DIR: /tls
+  # For the command line in the container.
+  SANDKEEPER_CA_FILE: /client/ca.crt
+  SANDKEEPER_CERT_FILE: /client/tls.crt
+  SANDKEEPER_KEY_FILE: /client/tls.key
+
 x-server: &server
   <<: *image
+  depends_on:
+    tls: { condition: service_completed_successfully }
   # A node transfers leadership and closes its log within 10 s.
   stop_grace_period: 30s
   ulimits:
@@ -29,6 +37,7 @@ x-server: &server
     start_period: 30s
 
 x-server-env: &server-env
+  <<: *tls-env
   SANDKEEPER_DATA_DIR: /data
   SANDKEEPER_LISTEN_API: 0.0.0.0:7600
   SANDKEEPER_LISTEN_PEER: 0.0.0.0:7601
@@ -63,6 +72,7 @@ x-agent: &agent
     start_period: 30s
 
 x-agent-env: &agent-env
+  <<: *tls-env
   SANDKEEPER_DATA_DIR: /data
   SANDKEEPER_SERVERS: node-1:7600,node-2:7600,node-3:7600
   SANDKEEPER_SLOTS: "4"
@@ -70,35 +80,65 @@ x-agent-env: &agent-env
   SANDKEEPER_MEMORY: 1GiB
 
 services:
-  node-1:
-    <<: *server
+  # Creates the CA and each missing certificate, and exits. Only this service sees the root key.
+  tls:
+    <<: *image
     build:
       context: ..
       dockerfile: deploy/Dockerfile
+    restart: "no"
+    user: root
+    network_mode: none
+    entrypoint: [sh, -ec]
+    command:
+      - |
+        [ -e /pki/ca.crt ] || sandkeeper tls init /pki
+        issue() {
+          dir=/out/$$1
+          shift
+          [ -e "$$dir/tls.crt" ] || sandkeeper tls issue /pki "$$@" --out "$$dir"
+          chmod 0700 "$$dir"
+          chown -R sandkeeper: "$$dir"
+        }
+        for name in node-1 node-2 node-3; do issue $$name node/$$name --host $$name,localhost; done
+        for name in agent-1 agent-2; do issue $$name agent/$$name; done
+        issue admin admin/compose --ttl 3650d
+        issue viewer viewer/health-check --ttl 3650d
+    volumes:
+      - pki:/pki
+      - node-1-tls:/out/node-1
+      - node-2-tls:/out/node-2
+      - node-3-tls:/out/node-3
+      - agent-1-tls:/out/agent-1
+      - agent-2-tls:/out/agent-2
+      - admin-tls:/out/admin
+      - viewer-tls:/out/viewer
+  node-1:
+    <<: *server
     command: [server]
     environment: { <<: *server-env, SANDKEEPER_NAME: node-1, SANDKEEPER_ADVERTISE_API: "node-1:7600", SANDKEEPER_ADVERTISE_PEER: "node-1:7601" }
-    volumes: ["node-1:/data"]
+    volumes: ["node-1:/data", "node-1-tls:/tls", "admin-tls:/client:ro"]
     ports: ["127.0.0.1:7602:7602"]
   node-2:
     <<: *server
     command: [server]
     environment: { <<: *server-env, SANDKEEPER_NAME: node-2, SANDKEEPER_ADVERTISE_API: "node-2:7600", SANDKEEPER_ADVERTISE_PEER: "node-2:7601" }
-    volumes: ["node-2:/data"]
+    volumes: ["node-2:/data", "node-2-tls:/tls", "admin-tls:/client:ro"]
   node-3:
     <<: *server
     command: [server]
     environment: { <<: *server-env, SANDKEEPER_NAME: node-3, SANDKEEPER_ADVERTISE_API: "node-3:7600", SANDKEEPER_ADVERTISE_PEER: "node-3:7601" }
-    volumes: ["node-3:/data"]
+    volumes: ["node-3:/data", "node-3-tls:/tls", "admin-tls:/client:ro"]
   agent-1:
     <<: *agent
     command: [agent]
     environment: { <<: *agent-env, SANDKEEPER_AGENT_ID: agent-1, SANDKEEPER_HOST: agent-1 }
-    volumes: ["agent-1:/data"]
+    volumes: ["agent-1:/data", "agent-1-tls:/tls", "viewer-tls:/client:ro"]
   agent-2:
     <<: *agent
     command: [agent]
     environment: { <<: *agent-env, SANDKEEPER_AGENT_ID: agent-2, SANDKEEPER_HOST: agent-2 }
-    volumes: ["agent-2:/data"]
+    volumes: ["agent-2:/data", "agent-2-tls:/tls", "viewer-tls:/client:ro"]
 
 volumes:
   node-1:
@@ -106,3 +146,11 @@ volumes:
   node-3:
   agent-1:
   agent-2:
+  pki:
+  node-1-tls:
+  node-2-tls:
+  node-3-tls:
+  agent-1-tls:
+  agent-2-tls:
+  admin-tls:
+  viewer-tls:
