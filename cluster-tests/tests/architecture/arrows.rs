@@ -55,7 +55,7 @@ const ARROWS: [(&str, &[&str]); 15] = [
 
 /// Each test crate, and the product crates that it may depend on. The cluster tests see the product only from outside.
 /// They use the state machine's types to forge a forwarded command.
-const TEST_ARROWS: [(&str, &[&str]); 7] = [
+const TEST_ARROWS: [(&str, &[&str]); 8] = [
     (
         "cluster-tests",
         &[
@@ -72,6 +72,7 @@ const TEST_ARROWS: [(&str, &[&str]); 7] = [
     ),
     ("test-containerd", &[]),
     ("test-disks", &[]),
+    ("test-fuzz", &[]),
     ("test-lives", &["statemachine"]),
     ("test-minio", &[]),
     ("test-networks", &[]),

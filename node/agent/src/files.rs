@@ -1,8 +1,8 @@
 //! Files that are there wholly or not at all.
 
-use std::fs::{self, File, OpenOptions, Permissions};
+use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
 use std::io::{self, ErrorKind, Write};
-use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{CWD, RenameFlags, renameat_with};
@@ -49,6 +49,13 @@ fn beside(path: &Path, end: &str) -> PathBuf {
 /// Opens a file for new content, which only the agent's user may see. What is there already keeps its place on a disk that may be full.
 fn open_for_content(path: &Path) -> io::Result<File> {
     OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(path)
+}
+
+/// Creates a directory that only the agent's user may enter, unless it exists. Missing parents get the default mode.
+pub(crate) fn create_private_directory(path: &Path) -> Result<(), FileFault> {
+    let parents = path.parent().map_or(Ok(()), fs::create_dir_all);
+    let created = parents.and_then(|()| DirBuilder::new().recursive(true).mode(0o700).create(path));
+    created.map_err(FileFault::of("create", path))
 }
 
 /// Writes a file that everybody may read, whatever the umask says: users of containers see it.

@@ -7,9 +7,9 @@
 //! session or term is obeyed and a leader orders its own commands.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File, OpenOptions, TryLockError};
+use std::fs::{File, OpenOptions, TryLockError};
 use std::io::Read;
-use std::os::unix::fs::FileExt as _;
+use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
@@ -114,7 +114,7 @@ pub struct Ledger {
 impl Ledger {
     /// Locks `data_dir`, reads or makes its ledger, and counts this start, durably.
     pub fn open(data_dir: &Path, agent_id: &str) -> Result<Self, LedgerError> {
-        fs::create_dir_all(data_dir).map_err(FileFault::of("create", data_dir))?;
+        files::create_private_directory(data_dir)?;
         let lock = lock(data_dir)?;
         let path = data_dir.join("ledger");
         let mut record = match files::read_if_there(&path)? {
@@ -212,6 +212,7 @@ fn lock(data_dir: &Path) -> Result<File, LedgerError> {
         .write(true)
         .create(true)
         .truncate(false)
+        .mode(0o600)
         .open(&path)
         .map_err(FileFault::of("open", &path))?;
     match file.try_lock() {

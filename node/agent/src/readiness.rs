@@ -118,7 +118,7 @@ impl Marks {
 
     /// Records that a generation has been ready. Blocks.
     pub(crate) fn set(&self, sandbox_id: &str, generation: u64) -> Result<(), FileFault> {
-        fs::create_dir_all(&self.0).map_err(FileFault::of("create", &self.0))?;
+        files::create_private_directory(&self.0)?;
         files::replace(&self.0.join(sandbox_id), generation.to_string().as_bytes(), Durability::UntilReboot)
     }
 

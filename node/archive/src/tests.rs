@@ -186,3 +186,35 @@ fn no_path_and_no_link_leads_out() {
     fs::File::open(inside.join("file")).unwrap().read_to_string(&mut written).unwrap();
     assert_eq!(written, "new");
 }
+
+/// Recomputes the checksum of every block that looks like a header, so that a changed header is read.
+fn with_valid_checksums(stream: &[u8]) -> Vec<u8> {
+    let mut stream = stream.to_vec();
+    for block in stream.chunks_exact_mut(512).filter(|block| block[257..].starts_with(b"ustar")) {
+        let mut header = Header::from_byte_slice(block).clone();
+        header.set_cksum();
+        block.copy_from_slice(header.as_bytes());
+    }
+    stream
+}
+
+#[test]
+fn fuzz_tar_streams() {
+    let source = tempfile::tempdir().unwrap();
+    fs::create_dir_all(source.path().join("tree/sub")).unwrap();
+    fs::write(source.path().join("tree/sub").join("n".repeat(120)), "text").unwrap();
+    fs::write(source.path().join("tree/file"), "text").unwrap();
+    fs::hard_link(source.path().join("tree/file"), source.path().join("tree/again")).unwrap();
+    symlink("../../beside", source.path().join("tree/sun")).unwrap();
+    let samples = ["tree", "tree/file"].map(|path| packed(&source.path().join(path)));
+    test_fuzz::fuzz!("tar streams", samples, |bytes: &[u8]| {
+        let root = tempfile::tempdir().unwrap();
+        let [inside, beside] = ["inside", "beside"].map(|name| root.path().join(name));
+        fs::create_dir(&inside).unwrap();
+        fs::create_dir(&beside).unwrap();
+        let unpacked = unpack(&with_valid_checksums(bytes)[..], Place::Into(&inside)).is_ok();
+        let entries = [root.path(), &beside].map(|directory| fs::read_dir(directory).unwrap().count());
+        assert_eq!(entries, [2, 0], "something was written outside the destination");
+        unpacked
+    });
+}

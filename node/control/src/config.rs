@@ -47,6 +47,29 @@ pub const DEFAULT_CHECKPOINT_INTERVAL: Duration = Duration::from_secs(60);
 pub const DEFAULT_VOLUME_RETENTION: Duration = Duration::from_hours(7 * 24);
 /// How often the leader collects garbage in the volume store. Each run lists all of the cluster's objects.
 pub const DEFAULT_VOLUME_GC_INTERVAL: Duration = Duration::from_hours(1);
+/// How long a client may take to send one request message. The largest needs a link of 20 kB/s.
+pub const DEFAULT_UPLOAD_TIMEOUT: Duration = Duration::from_mins(1);
+
+/// What each user, viewer and namespace behind a gateway may ask of one node. 0 is unlimited.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct UserLimits {
+    /// Sandboxes created per second.
+    pub create_rate: u32,
+    /// Other calls per second. Calls that free capacity have a second allowance of this size.
+    pub request_rate: u32,
+    /// Calls in progress, counted separately for creates, calls that free capacity, and the rest.
+    pub concurrency: u32,
+    /// Open watches, log streams, execs and create streams together.
+    pub streams: u32,
+}
+
+impl Default for UserLimits {
+    /// A small share of what a node with two CPUs serves, and a tenth of its slots for tunnels.
+    fn default() -> Self {
+        Self { create_rate: 500, request_rate: 1_000, concurrency: 512, streams: 100 }
+    }
+}
 
 /// Everything that a control node is told.
 #[derive(Clone, Debug)]
@@ -110,6 +133,10 @@ pub struct Config {
     pub tls_dir: Option<PathBuf>,
     /// The keys for secrets. `None` selects `secrets.key` in the TLS directory, whenever that file exists.
     pub secrets_key_file: Option<PathBuf>,
+    /// See [`DEFAULT_UPLOAD_TIMEOUT`].
+    pub upload_timeout: Duration,
+    /// The limits of each principal.
+    pub user_limits: UserLimits,
 }
 
 impl Config {
@@ -146,6 +173,8 @@ impl Config {
             volume_gc_interval: DEFAULT_VOLUME_GC_INTERVAL,
             tls_dir: None,
             secrets_key_file: None,
+            upload_timeout: DEFAULT_UPLOAD_TIMEOUT,
+            user_limits: UserLimits::default(),
         }
     }
 }

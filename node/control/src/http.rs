@@ -1,6 +1,7 @@
 //! The HTTP port: `/metrics`, `/healthz`, `/readyz`.
 
 use std::io;
+use std::net::SocketAddr;
 use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,14 +11,18 @@ use axum::extract::State as Shared;
 use axum::http::{StatusCode, header};
 use axum::response::IntoResponse;
 use axum::routing::get;
+use axum::serve::Listener;
 use futures::FutureExt;
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Handle;
+use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
+use crate::config::DEFAULT_UPLOAD_TIMEOUT;
 use crate::decider::QueueSender;
+use crate::ingress::{Bounds, Counters, Guarded, Ingress, Reserve, share_of_files};
 use crate::metrics::{Metrics, Sources};
 use crate::raft::{REMOVED, RaftNode, ReadError};
 use crate::sessions::Sessions;
@@ -28,6 +33,10 @@ use crate::wall_clock::wall;
 const READY_TIMEOUT: Duration = Duration::from_secs(1);
 /// After the stop, connections are closed, ready or not.
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
+/// The largest request, with its headers. The pages take no input.
+const MAX_REQUEST_BYTES: usize = 32 * 1024;
+/// The most connections. A new one replaces the one that has been without a response for longest.
+const MAX_CONNECTIONS: usize = 1_024;
 /// The content type of OpenMetrics.
 const OPENMETRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
@@ -44,6 +53,44 @@ pub struct Pages {
     pub queue: QueueSender,
     /// What is counted as it happens.
     pub metrics: Arc<Metrics>,
+    /// How long a client may take to send a request.
+    pub upload_timeout: Duration,
+}
+
+/// A listener whose connections are bounded in number, request size and time.
+struct Bounded {
+    listener: TcpListener,
+    ingress: Ingress,
+}
+
+impl Bounded {
+    fn new(listener: TcpListener, timeout: Duration, counters: Counters) -> Self {
+        let bounds = Bounds {
+            timeout,
+            max_message_bytes: MAX_REQUEST_BYTES,
+            stream_window: 0,
+            untrusted_connections: share_of_files(8, MAX_CONNECTIONS),
+        };
+        Self { listener, ingress: Ingress::new(bounds, counters) }
+    }
+}
+
+impl Listener for Bounded {
+    type Io = Guarded<TcpStream>;
+    type Addr = SocketAddr;
+
+    async fn accept(&mut self) -> (Self::Io, SocketAddr) {
+        loop {
+            let (socket, address) = Listener::accept(&mut self.listener).await;
+            if Reserve::HTTP.admits(&socket) {
+                return (self.ingress.http_socket(socket), address);
+            }
+        }
+    }
+
+    fn local_addr(&self) -> io::Result<SocketAddr> {
+        self.listener.local_addr()
+    }
 }
 
 /// Serves the HTTP port until `stop`.
@@ -51,6 +98,7 @@ pub struct Pages {
 /// # Errors
 /// If accepting connections fails for good.
 pub async fn serve(listener: TcpListener, pages: Pages, stop: CancellationToken) -> io::Result<()> {
+    let listener = Bounded::new(listener, pages.upload_timeout, pages.metrics.ingress.clone());
     let routes = Router::new()
         .route("/metrics", get(metrics))
         .route("/healthz", get(healthz))
@@ -77,7 +125,8 @@ pub fn starting(listener: &TcpListener, threads: &Handle) -> io::Result<DropGuar
     let stop = CancellationToken::new();
     let stopped = stop.clone();
     threads.spawn(async move {
-        let listener = TcpListener::from_std(listener)?;
+        let listener =
+            Bounded::new(TcpListener::from_std(listener)?, DEFAULT_UPLOAD_TIMEOUT, Counters::default());
         let routes = Router::new()
             .route("/healthz", get(async move || (once(), TEXT)))
             .fallback(async move || (StatusCode::SERVICE_UNAVAILABLE, once(), TEXT));
@@ -90,11 +139,15 @@ pub fn starting(listener: &TcpListener, threads: &Handle) -> io::Result<DropGuar
 }
 
 async fn metrics(Shared(pages): Shared<Pages>) -> impl IntoResponse {
+    // Scrapes run one at a time. The others wait here, where they hold no thread.
+    static TURN: Semaphore = Semaphore::const_new(1);
     let (status, state) = (pages.raft.status(), pages.raft.replica().state());
     let confirmed = pages.raft.read_index(Instant::now() + READY_TIMEOUT).await;
     let serves = matches!(confirmed, Ok(_) | Err(ReadError::Behind { .. }));
     // A scrape reads every agent and volume, which can take tens of milliseconds.
+    let turn = TURN.acquire().await;
     let scrape = move || {
+        let _turn = turn;
         let sources = Sources {
             serves,
             status: &status,
@@ -136,10 +189,7 @@ async fn readyz(Shared(pages): Shared<Pages>) -> (StatusCode, String) {
 
 #[cfg(test)]
 mod tests {
-    use std::net::SocketAddr;
-
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
-    use tokio::net::TcpStream;
 
     use super::*;
 

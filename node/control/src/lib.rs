@@ -6,6 +6,7 @@
 //! | --- | --- |
 //! | `config`, `raft_types`, `wall_clock`, `wire`, `api_runtime` | settings, shared types and conversions, the API's threads |
 //! | `secrets` | the keys that encrypt secret environment variables |
+//! | `ingress` | bounds on unfinished requests and on connections, for every port |
 //! | `replica`, `waiters` | the applied state, and waiting for one sandbox to change |
 //! | `storage` | the log, snapshots, identity and free space of the data directory |
 //! | `history` | the log read back as events, and its index |
@@ -18,6 +19,7 @@
 //! | `volume_store` | records the volume store and collects its garbage, on the leader |
 //! | `sessions` | the registry of connected agents, and their tunnels |
 //! | `applier` | reconciles agents with the state, on the leader |
+//! | `limits` | rate and concurrency limits for each principal |
 //! | `agents`, `api`, `http` | the services for agents, clients and monitoring |
 //! | `backup`, `inspect` | offline tools for backups and data directories |
 //! | `server` | starts and stops a whole node |
@@ -33,11 +35,11 @@ pub mod commands;
 pub mod config;
 pub mod decider;
 pub mod disk;
-#[cfg(test)]
-mod fuzz;
 pub mod history;
 pub mod http;
+mod ingress;
 pub mod inspect;
+mod limits;
 pub mod metrics;
 pub mod raft;
 pub mod raft_types;

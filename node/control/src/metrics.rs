@@ -23,6 +23,7 @@ use self::scraped::Scraped;
 pub use self::scraped::{DROPPED_LOG_LINES, Sources};
 use self::tls::TlsMetrics;
 use self::volumes::VolumeMetrics;
+use crate::ingress;
 
 /// The prefix of every name.
 const PREFIX: &str = "sandkeeper";
@@ -59,6 +60,9 @@ pub struct Metrics {
     pub(crate) access_denied: Family<OneLabel, Counter>,
     pub(crate) volumes: VolumeMetrics,
     pub(crate) tls: TlsMetrics,
+    /// Calls rejected by a rate or concurrency limit, by limit.
+    pub(crate) limited_calls: Family<OneLabel, Counter>,
+    pub(crate) ingress: ingress::Counters,
     registry: Registry,
     scraped: Scraped,
     /// One scrape at a time, so that none sees the numbers of another.
@@ -102,6 +106,8 @@ impl Metrics {
             access_denied: Family::default(),
             volumes: VolumeMetrics::default(),
             tls: TlsMetrics::default(),
+            limited_calls: Family::default(),
+            ingress: ingress::Counters::default(),
             registry: Registry::with_prefix(PREFIX),
             scraped: Scraped::default(),
             scrape: Mutex::default(),
@@ -158,6 +164,12 @@ impl Metrics {
             "Calls that were denied or cut off for their credentials",
             self.access_denied.clone(),
         );
+        to.register(
+            "limited_calls",
+            "Calls rejected by a rate or concurrency limit",
+            self.limited_calls.clone(),
+        );
+        self.ingress.register(to);
         self.volumes.register(to);
         self.tls.register(to);
         self.scraped.register(to);

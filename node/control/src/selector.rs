@@ -239,4 +239,14 @@ mod tests {
             prop_assert_eq!(selector.to_string().parse(), Ok(selector));
         }
     }
+
+    #[test]
+    fn fuzz_selectors() {
+        let samples = [r#"app=web,tier in (a, "b c"),!gpu"#, r#"zone!=eu,"a\"b" notin (x),team==ops"#];
+        test_fuzz::fuzz!("label selectors", samples.map(Vec::from), |bytes: &[u8]| {
+            let Ok(selector) = String::from_utf8_lossy(bytes).parse::<Selector>() else { return false };
+            assert_eq!(selector.to_string().parse(), Ok(selector));
+            true
+        });
+    }
 }

@@ -17,7 +17,7 @@ use tracing::{info, warn};
 
 use crate::agents::{AgentGate, members};
 use crate::api::convert::Retention;
-use crate::api::{self, Api, LEAST_FILES, open_files};
+use crate::api::{self, Api};
 use crate::api_runtime::ApiRuntime;
 use crate::applier::{dispatch, losses};
 use crate::clock::{self, Clocks};
@@ -26,6 +26,7 @@ use crate::config::Config;
 use crate::decider::{self, LeaderKnowledge};
 use crate::disk;
 use crate::http;
+use crate::ingress::{LEAST_FILES, open_files};
 use crate::metrics::Metrics;
 use crate::raft::bootstrap::{self, BootstrapError};
 use crate::raft::node::{Disk, RaftNode, StartError};
@@ -34,6 +35,7 @@ use crate::secrets::{KeyFileError, Secrets};
 use crate::security::{NodeSecurity, SecurityError};
 use crate::sessions::{Sessions, Turns};
 use crate::storage::StorageError;
+use crate::storage::files::warn_if_shared;
 use crate::storage::identity::{self, NodeIdentity};
 use crate::storage::lock::DataDirLock;
 use crate::storage::log::{LogOptions, LogStore};
@@ -137,6 +139,7 @@ fn advertise_bound_port(advertised: &mut String, listener: &TcpListener) {
 
 fn open_disk(config: &Config) -> Result<(DataDirLock, Disk), ServerError> {
     let lock = DataDirLock::acquire(&config.data_dir)?;
+    warn_if_shared(&config.data_dir);
     let (identity, is_new) = match NodeIdentity::load(&config.data_dir)? {
         Some(identity) if identity.name != config.name => {
             return Err(ServerError::Name { found: identity.name, wanted: config.name.clone() });
@@ -248,7 +251,8 @@ impl Parts {
 
         let forwarder = Arc::new(CommandForwarder::new(queue.clone(), stop_core.clone(), tasks.clone()));
         let searcher = api::Searcher::new(raft, threads.clone());
-        let peers = PeerApi::new(raft.clone(), forwarder, Arc::new(searcher.clone()));
+        let peers = PeerApi::new(raft.clone(), forwarder, Arc::new(searcher.clone()))
+            .with_bounds(config.upload_timeout, metrics.ingress.clone());
         let context = decider::DeciderContext {
             knowledge: knowledge.clone(),
             metrics: Arc::clone(&metrics),
@@ -337,6 +341,8 @@ impl Parts {
             volume_retention: config.volume_retention,
             secrets,
             issuing: api::Issuing::new(config),
+            upload_timeout: config.upload_timeout,
+            user_limits: config.user_limits,
             searcher,
             waiters,
             volume_waiters,
@@ -348,7 +354,14 @@ impl Parts {
         let served = api::serve(listeners.api, api, gate, stop_api.clone());
         let served = async move { served.await.map_err(|error| format!("serving clients failed: {error}")) };
         servers.spawn_on(served, threads);
-        let pages = http::Pages { raft: raft.clone(), sessions, metrics, log, queue };
+        let pages = http::Pages {
+            raft: raft.clone(),
+            sessions,
+            metrics,
+            log,
+            queue,
+            upload_timeout: config.upload_timeout,
+        };
         let served = http::serve(listeners.http, pages, stop_api.clone());
         let served = async move { served.await.map_err(|error| format!("serving HTTP failed: {error}")) };
         servers.spawn_on(served, threads);

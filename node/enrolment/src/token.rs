@@ -98,4 +98,13 @@ mod tests {
             assert!(shown.contains(why) && !shown.contains("hunter2"), "{shown}");
         }
     }
+
+    #[test]
+    fn fuzz_join_tokens() {
+        let sample = format!("skj_c2VjcmV0.{}", "0f".repeat(32));
+        test_fuzz::fuzz!("join tokens", [sample.into_bytes()], |bytes: &[u8]| {
+            let token = JoinToken::parse(&String::from_utf8_lossy(bytes));
+            token.inspect(|token| assert!(token.bearer.is_sensitive())).is_ok()
+        });
+    }
 }

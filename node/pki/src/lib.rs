@@ -7,6 +7,8 @@ mod authority;
 mod certificate;
 mod error;
 pub mod files;
+#[cfg(test)]
+mod fuzz;
 mod identity;
 mod keys;
 #[cfg(test)]

@@ -119,7 +119,7 @@ impl Store {
 }
 
 /// Decompresses and verifies the consecutive `frames` of `blocks`, and writes the blocks to `image`.
-fn unpack(
+pub(crate) fn unpack(
     pack: &str,
     mut frames: &[u8],
     blocks: &[Block],

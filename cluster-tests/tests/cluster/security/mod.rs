@@ -2,15 +2,18 @@
 
 mod agent_identity;
 mod command_line;
+mod file_modes;
 mod forwarding;
 mod grants;
 mod joining;
 mod namespaces;
 mod quotas;
+mod rate_limits;
 mod restore;
 mod rotation;
 mod secrets;
 mod securing;
+mod stalled;
 mod tls;
 mod token_streams;
 mod tokens;

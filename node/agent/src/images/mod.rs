@@ -11,6 +11,8 @@ mod archive;
 mod disk_space;
 mod download_limits;
 mod error;
+#[cfg(test)]
+mod fuzz;
 mod heartbeat_list;
 mod import;
 mod layers;

@@ -136,7 +136,7 @@ impl Networks {
         let mut addresses = Addresses::new(config.subnet);
         let (networks, boot) = (dir.clone(), boot_id.to_owned());
         let records = blocking(move || -> Result<_, FileFault> {
-            fs::create_dir_all(&networks).map_err(FileFault::of("create", &networks))?;
+            files::create_private_directory(&networks)?;
             let mut records = Vec::new();
             for id in ids(&networks)? {
                 let dir = networks.join(&id);

@@ -214,4 +214,44 @@ mod tests {
             assert!(reason.contains(says), "{reason}");
         }
     }
+
+    #[test]
+    fn fuzz_server_messages() {
+        use prost::Message as _;
+        use v1::server_message::Body as Wire;
+        let time = Some(prost_types::Duration { seconds: i64::MAX, nanos: 999_999_999 });
+        let lease = Some(v1::Lease { length_millis: u64::MAX, revision: 3 });
+        let check = v1::probe::Check::Http(v1::HttpCheck { port: 80, path: "/ready".into() });
+        let volume = v1::AttachedVolume {
+            volume_id: uuid::Uuid::max().to_string(),
+            kind: v1::VolumeKind::Named.into(),
+            path: "/data".into(),
+            ..Default::default()
+        };
+        let full = v1::CreateCommand {
+            exposed_ports: vec![80],
+            host_ports: [(80, 30_080)].into(),
+            resources: Some(v1::Resources { cpu_millis: Some(500), memory_bytes: Some(1 << 30) }),
+            expires_in_nanos: Some(i64::MAX),
+            lease,
+            readiness: Some(v1::Probe { check: Some(check), period: time, ..Default::default() }),
+            start_timeout: time,
+            volumes: vec![volume],
+            ..create("a")
+        };
+        let update = v1::UpdateCommand { expires_in_nanos: Some(i64::MIN), lease, ..Default::default() };
+        let terminate = v1::TerminateCommand { termination_grace: time, ..Default::default() };
+        let samples = [Wire::Create(full), Wire::Update(update), Wire::Terminate(terminate)]
+            .map(|body| v1::ServerMessage { body: Some(body), ..Default::default() }.encode_to_vec());
+        test_fuzz::fuzz!("server messages", samples, |bytes: &[u8]| {
+            let Ok(message) = v1::ServerMessage::decode(bytes) else { return false };
+            let Some(command) = command(1, message, BootTime::now(), None, String::new()) else {
+                return false;
+            };
+            if let Body::Create(order) = command.body {
+                assert!(is_usable_id(&order.spec.sandbox_id));
+            }
+            true
+        });
+    }
 }

@@ -92,16 +92,19 @@ mod tests {
 
     #[test]
     fn fuzz_credentials() {
-        bolero::check!().with_type::<(bool, Vec<u8>)>().for_each(|(as_bearer, bytes)| {
-            let bytes: Vec<u8> = bytes.iter().copied().filter(|byte| !byte.is_ascii_control()).collect();
-            let value = [if *as_bearer { &b"Bearer "[..] } else { b"" }, &bytes].concat();
+        let samples =
+            ["Bearer skt_c2VjcmV0", "skj_c2VjcmV0.00ff", "alice@example.com", "team-a"].map(Vec::from);
+        test_fuzz::fuzz!("credentials", samples, |bytes: &[u8]| {
+            let Ok(value) = HeaderValue::from_bytes(bytes) else { return false };
             for key in ["authorization", ACTOR_KEY, ACTING_NAMESPACE_KEY] {
                 let mut headers = HeaderMap::new();
-                headers.insert(key, HeaderValue::from_bytes(&value).unwrap());
+                headers.insert(key, value.clone());
                 let Ok(presented) = Presented::read(&headers, None) else { continue };
                 assert!(presented.actor.is_none_or(|actor| actor.len() <= MAX_ACTOR_BYTES));
-                assert!(presented.token.is_some() || key != "authorization" || !as_bearer);
+                let is_bearer = key == "authorization" && bytes.starts_with(b"Bearer ");
+                assert!(presented.token.is_some() || !is_bearer);
             }
+            true
         });
     }
 }

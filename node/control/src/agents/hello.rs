@@ -90,4 +90,34 @@ mod tests {
         assert_eq!(check_host(&invalid, true, &world.state), Ok(()));
         assert!(check_host(&AgentSpec { host: String::new(), ..valid }, true, &world.state).is_err());
     }
+
+    #[test]
+    fn fuzz_agent_hello() {
+        use prost::Message as _;
+        let hello = v1::Hello {
+            agent_id: "a2".into(),
+            incarnation: Some(v1::Incarnation { ledger_id: Uuid::max().to_string(), start: 1 }),
+            capacity: Some(v1::Capacity {
+                slots: 8,
+                cpu_millis: 8_000,
+                memory_bytes: 1 << 34,
+                disk_bytes: 1 << 40,
+            }),
+            labels: [("zone".into(), "a".into())].into(),
+            host: "worker.example".into(),
+            networks: vec![v1::NetworkMode::Bridge.into()],
+            port_range: Some(v1::PortRange { first: 30_000, last: 30_100 }),
+            capabilities: Some(v1::Capabilities { features: vec!["images".into()], runtime_classes: vec![] }),
+            ..v1::Hello::default()
+        };
+        let world = World::with_agent();
+        test_fuzz::fuzz!("agent hello", [hello.encode_to_vec()], |bytes: &[u8]| {
+            let Ok(Ok(spec)) = v1::Hello::decode(bytes).map(|hello| agent_spec(&hello)) else { return false };
+            let is_valid = check_host(&spec, false, &world.state).is_ok();
+            let (actor, command) =
+                (Actor::Agent(spec.agent_id.clone()), Command::RegisterAgent(Box::new(spec)));
+            is_valid
+                & world.clone().ask(&sandkeeper_statemachine::Request { actor, id: None, command }).is_ok()
+        });
+    }
 }

@@ -144,4 +144,19 @@ mod tests {
         let unnamed = Call::of(&Request::new(()), DEFAULT_DEADLINE).unwrap();
         assert_eq!(unnamed.actor, Actor::Client("unknown".into()));
     }
+
+    #[test]
+    fn fuzz_call_metadata() {
+        let samples = ["99999999H", "250m", "alice@example.com"].map(Vec::from);
+        test_fuzz::fuzz!("grpc-timeout and actors", samples, |bytes: &[u8]| {
+            let Ok(value) = tonic::metadata::MetadataValue::try_from(bytes) else { return false };
+            let accepted = ["grpc-timeout", ACTOR_KEY].map(|key| {
+                let mut request = Request::new(());
+                request.metadata_mut().insert(key, value.clone());
+                let call = Call::of(&request, DEFAULT_DEADLINE);
+                call.inspect(|call| assert!(call.deadline <= Instant::now() + MAX_DEADLINE)).is_ok()
+            });
+            accepted.contains(&true)
+        });
+    }
 }

@@ -20,7 +20,7 @@ use sandkeeper_statemachine::limits::STREAM_WINDOW;
 use sandkeeper_statemachine::{Actor, Command, Outcome, Request as CoreRequest, StreamKey, StreamPosition};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep, timeout, timeout_at};
-use tonic::{Code, Status, Streaming};
+use tonic::{Code, Status};
 use tonic_types::StatusExt;
 
 use super::call::{DEFAULT_DEADLINE, DEFAULT_LONG_DEADLINE};
@@ -49,15 +49,12 @@ const CANCELLED: Duration = Duration::from_millis(50);
 /// The reasons of refusals that are the end of a stream.
 const ENDS: [&str; 2] = ["STREAM_FORGOTTEN", "STREAM_SUPERSEDED"];
 
+type Requests = BoxStream<'static, Result<v1::CreateSandboxesRequest, Status>>;
 type Responses = BoxStream<'static, Result<v1::CreateSandboxesResponse, Status>>;
 
 impl Api {
     /// Serves a stream of creates.
-    pub(super) fn create_stream(
-        &self,
-        requests: Streaming<v1::CreateSandboxesRequest>,
-        actor: Actor,
-    ) -> Result<Responses, Status> {
+    pub(super) fn create_stream(&self, requests: Requests, actor: Actor) -> Result<Responses, Status> {
         let parts = self.parts();
         if parts.stop.is_cancelled() {
             return Err(shutting_down());
@@ -102,14 +99,14 @@ impl Memory {
 /// Serves one stream to its end. An error is what the client is told last.
 async fn serve(
     api: Api,
-    mut requests: Streaming<v1::CreateSandboxesRequest>,
+    mut requests: Requests,
     actor: Actor,
     answers: mpsc::Sender<v1::CreateSandboxesResponse>,
 ) -> Result<(), Status> {
     let deadline = Instant::now() + DEFAULT_DEADLINE;
     let opened = async {
-        let first =
-            requests.message().await.map_err(|status| oversized::translate(&status).unwrap_or(status))?;
+        let first = requests.next().await.transpose();
+        let first = first.map_err(|status| oversized::exceeded_limit(&status).unwrap_or(status))?;
         let first = first.and_then(|first| first.message);
         let Some(Incoming::Open(mut open)) = first else {
             return Err(misuse("the first message of a stream must be `open`"));
@@ -174,7 +171,7 @@ enum Done {
 }
 
 impl Server {
-    async fn run(mut self, mut requests: Streaming<v1::CreateSandboxesRequest>) -> Result<(), Status> {
+    async fn run(mut self, mut requests: Requests) -> Result<(), Status> {
         let Memory { retention, every } = Memory::of(&self.api.parts().retention);
         let mut keep = interval_at(Instant::now() + every, every);
         keep.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -185,12 +182,13 @@ impl Server {
             tokio::select! {
                 request = requests.next(), if open && has_capacity => match request {
                     Some(Ok(request)) => self.take(request)?,
-                    // An oversized or malformed message. The error of a broken connection has a source.
-                    Some(Err(status)) if std::error::Error::source(&status).is_none() => {
-                        return Err(oversized::translate(&status).unwrap_or_else(|| misuse(status.message())));
-                    }
-                    // The client is gone; what it has sent is not for anybody any more.
-                    Some(Err(_)) => return Ok(()),
+                    Some(Err(status)) => return match oversized::exceeded_limit(&status) {
+                        Some(status) => Err(status),
+                        // A malformed message. The error of a broken connection has a source.
+                        None if std::error::Error::source(&status).is_none() => Err(misuse(status.message())),
+                        // The client is gone, so nobody waits for its creates.
+                        None => Ok(()),
+                    },
                     None => (open, had_all) = (false, self.sequences.is_empty()),
                 },
                 Some(done) = self.work.next(), if !self.work.is_empty() => self.done(done)?,

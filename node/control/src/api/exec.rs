@@ -188,7 +188,7 @@ async fn hear(
                 // A second start, or what a newer client says.
                 Ok(Some(_)) => continue,
                 Err(status) => {
-                    if let Some(status) = oversized::translate(&status) {
+                    if let Some(status) = oversized::exceeded_limit(&status) {
                         // The caller may be gone.
                         let _ = reject.send(status);
                     }

@@ -78,7 +78,6 @@ pub use create_stream::MAX_CREATE_STREAMS;
 pub use health::{PUBLIC_SERVICES, public_descriptors};
 pub(crate) use list::PeerPages;
 pub use scan::Searcher;
-pub(crate) use serve::{LEAST_FILES, open_files};
 pub use serve::{MAX_STREAMS, serve};
 pub use watch::MAX_WATCHERS;
 
@@ -86,6 +85,7 @@ use crate::access::Gate;
 pub use crate::access::{ACTING_NAMESPACE_KEY, ACTOR_KEY, MAX_ACTOR_BYTES};
 use crate::clock::Clocks;
 use crate::commands::{Commands, SubmitError};
+use crate::config::UserLimits;
 use crate::metrics::{CommandLabels, Metrics};
 use crate::raft::RaftNode;
 use crate::secrets::Secrets;
@@ -143,6 +143,10 @@ pub struct Parts {
     pub secrets: Secrets,
     /// The settings for issuing certificates.
     pub(crate) issuing: Issuing,
+    /// How long a client may take to send one message.
+    pub upload_timeout: Duration,
+    /// The limits of each principal.
+    pub user_limits: UserLimits,
     /// Finds events.
     pub searcher: Searcher,
     /// Who waits for a sandbox is woken here.

@@ -11,7 +11,7 @@ use tonic::{Code, Status};
 use super::status::Problem;
 
 /// The API's error, if `status` is tonic's error for an oversized message.
-pub(super) fn translate(status: &Status) -> Option<Status> {
+fn translate(status: &Status) -> Option<Status> {
     // The API's own OUT_OF_RANGE errors all have details.
     let is_oversized = status.code() == Code::OutOfRange && status.details().is_empty();
     is_oversized.then(|| {
@@ -24,8 +24,14 @@ pub(super) fn translate(status: &Status) -> Option<Status> {
     })
 }
 
+/// The API's error, if a request stream failed with `status` because a message was oversized, stalled or evicted.
+pub(super) fn exceeded_limit(status: &Status) -> Option<Status> {
+    // Errors of the connection and of the decoder have no details.
+    if status.details().is_empty() { translate(status) } else { Some(status.clone()) }
+}
+
 /// Translates the error of a call that failed before its response began. A handler that reads messages after that
-/// point calls [`translate`] itself.
+/// point calls [`exceeded_limit`] itself.
 pub(super) fn translate_response(response: Response<Body>) -> Response<Body> {
     match Status::from_header_map(response.headers()).as_ref().and_then(translate) {
         Some(status) => status.into_http(),

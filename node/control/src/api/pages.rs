@@ -197,4 +197,18 @@ mod tests {
         pages.sweep(now + KEEP * 2);
         assert!(pages.states.lock().is_empty());
     }
+
+    #[test]
+    fn fuzz_page_tokens() {
+        let text = token().encode();
+        let without_checksum = unhex(&text[..text.len() - 8]).unwrap();
+        test_fuzz::fuzz!("page tokens", [without_checksum, text.into_bytes()], |bytes: &[u8]| {
+            let checked = bytes.iter().copied().chain(crc32fast::hash(bytes).to_be_bytes());
+            let hex = checked.map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().concat();
+            let token = PageToken::parse(&String::from_utf8_lossy(bytes)).or_else(|| PageToken::parse(&hex));
+            token
+                .inspect(|token| assert_eq!(PageToken::parse(&token.encode()).as_ref(), Some(token)))
+                .is_some()
+        });
+    }
 }

@@ -18,6 +18,7 @@ use super::convert::{Retention, create, sandbox as convert};
 use super::scope::Namespaced;
 use super::status::{fault, rejected};
 use super::{Api, Read};
+use crate::limits::CreateRate;
 
 type Answer<T> = Result<Response<T>, Status>;
 
@@ -141,13 +142,15 @@ impl SandboxService for Api {
         request: Request<Streaming<v1::CreateSandboxesRequest>>,
     ) -> Answer<Self::CreateSandboxesStream> {
         let call = Call::of(&request, DEFAULT_DEADLINE)?;
-        self.create_stream(request.into_inner(), call.actor).map(Response::new)
+        let creates = CreateRate::of(&request).pace(request.into_inner());
+        self.create_stream(creates, call.actor).map(Response::new)
     }
 
     async fn batch_create_sandboxes(
         &self,
         request: Request<v1::BatchCreateSandboxesRequest>,
     ) -> Answer<v1::BatchCreateSandboxesResponse> {
+        CreateRate::of(&request).take(request.get_ref().creates.len())?;
         let (call, wire) = Call::confined(request, DEFAULT_DEADLINE)?;
         self.batch(wire, call).await.map(Response::new)
     }

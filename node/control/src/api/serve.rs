@@ -1,13 +1,10 @@
 //! The server of the API port: all services, their limits, health and reflection.
 
-use std::future::ready;
 use std::io;
-use std::os::fd::{AsRawFd, RawFd};
-use std::sync::Once;
+use std::sync::Arc;
 use std::time::Duration;
 
-use futures::{Stream, StreamExt};
-use nix::sys::resource::{Resource, getrlimit};
+use futures::TryStreamExt;
 use sandkeeper_proto::MAX_MESSAGE_BYTES;
 use sandkeeper_proto::encoded::event_service_server::EventServiceServer;
 use sandkeeper_proto::v1::access_service_server::AccessServiceServer;
@@ -18,16 +15,18 @@ use sandkeeper_proto::v1::fleet_service_server::FleetServiceServer;
 use sandkeeper_proto::v1::sandbox_service_server::SandboxServiceServer;
 use sandkeeper_proto::v1::volume_service_server::VolumeServiceServer;
 use sandkeeper_transport::{Http2Limits, Keepalive, grpc_server};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpListener;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tonic_health::ServingStatus;
 use tonic_reflection::server::Builder;
-use tower::util::MapResponseLayer;
+use tower::util::{MapRequestLayer, MapResponseLayer};
 
 use super::health::{public_descriptors, report_health, set_all};
 use super::{Api, oversized, status};
 use crate::access::AccessLayer;
+use crate::ingress::{Bounds, Ingress, Reserve, share_of_files};
+use crate::limits::Limits;
 use crate::security::Port;
 
 /// The most concurrent streams of one connection.
@@ -47,39 +46,8 @@ const KEEPALIVE: Keepalive =
 /// How long streams may take to end at shutdown before their connections are closed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// File descriptors reserved for the log, snapshots and peers. A node stops if it cannot open a log file, and too many
-/// clients would stop every node at once.
-const RESERVED_FILES: RawFd = 256;
-
-/// The lowest open file limit that leaves enough for clients and agents.
-pub(crate) const LEAST_FILES: RawFd = 2 * RESERVED_FILES;
-
-/// How many files this process may have open.
-pub(crate) fn open_files() -> io::Result<RawFd> {
-    let (most, _) = getrlimit(Resource::RLIMIT_NOFILE)?;
-    Ok(RawFd::try_from(most).unwrap_or(RawFd::MAX))
-}
-
-/// Closes new connections while only the reserved file descriptors are free. A new socket gets the lowest free number.
-fn within(
-    incoming: impl Stream<Item = io::Result<TcpStream>>,
-    open_files: RawFd,
-) -> impl Stream<Item = io::Result<TcpStream>> {
-    incoming.filter(move |accepted| {
-        let fits = accepted.as_ref().map_or(true, |stream| stream.as_raw_fd() < open_files - RESERVED_FILES);
-        if !fits {
-            static LOGGED: Once = Once::new();
-            LOGGED.call_once(|| {
-                tracing::warn!(
-                    open_files,
-                    "refusing connections: this node has reached its open file limit (ulimit -n, or LimitNOFILE in \
-                     its systemd unit); this is logged only once"
-                );
-            });
-        }
-        ready(fits)
-    })
-}
+/// The most connections that have not made an authorized call yet.
+const UNTRUSTED_CONNECTIONS: usize = 4_096;
 
 /// Serves clients and agents at `listener` until `stop`, and then briefly for the calls in progress.
 ///
@@ -101,10 +69,21 @@ pub async fn serve<A: AgentService>(
             .register_file_descriptor_set(public_descriptors())
             .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
     };
-    let acceptor = api.parts().raft.security().acceptor(Port::Api);
+    let parts = api.parts();
+    let acceptor = parts.raft.security().acceptor(Port::Api);
+    let bounds = Bounds {
+        timeout: parts.upload_timeout,
+        max_message_bytes: MAX_MESSAGE_BYTES,
+        stream_window: STREAM_WINDOW as usize,
+        untrusted_connections: share_of_files(4, UNTRUSTED_CONNECTIONS),
+    };
+    let ingress = Ingress::new(bounds, parts.metrics.ingress.clone());
+    let connections = acceptor.accept(Reserve::API.incoming(listener)).map_ok(ingress.grpc_sockets());
     let server = grpc_server(LIMITS, KEEPALIVE)
+        .layer(MapRequestLayer::new(move |request| ingress.request(request)))
         .layer(MapResponseLayer::new(oversized::translate_response))
         .layer(AccessLayer { gate: api.inner.gate.clone(), status: status::denied })
+        .layer(Limits::new(parts.user_limits, Arc::clone(&parts.metrics)))
         .add_service(AccessServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(SandboxServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(EventServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
@@ -116,10 +95,7 @@ pub async fn serve<A: AgentService>(
         .add_service(health)
         .add_service(reflection().build_v1().map_err(io::Error::other)?)
         .add_service(reflection().build_v1alpha().map_err(io::Error::other)?)
-        .serve_with_incoming_shutdown(
-            acceptor.accept(within(sandkeeper_transport::incoming(listener), open_files()?)),
-            stop.clone().cancelled_owned(),
-        );
+        .serve_with_incoming_shutdown(connections, stop.clone().cancelled_owned());
     tokio::pin!(server);
     tokio::select! {
         served = &mut server => return served.map_err(io::Error::other),
@@ -129,31 +105,4 @@ pub async fn serve<A: AgentService>(
     // Clients that keep their connections open must not delay the shutdown.
     let ends = async { tokio::join!(server, tasks.wait()).0 };
     timeout(STOP_TIMEOUT, ends).await.unwrap_or(Ok(())).map_err(io::Error::other)
-}
-
-#[cfg(test)]
-mod tests {
-    use tokio::io::AsyncReadExt;
-
-    use super::*;
-
-    #[tokio::test]
-    async fn connections_leave_files_for_the_log() {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = listener.local_addr().unwrap();
-        let most = open_files().unwrap();
-        assert!(most > RESERVED_FILES);
-        let mut incoming = Box::pin(within(sandkeeper_transport::incoming(listener), most));
-        let (client, served) = tokio::join!(TcpStream::connect(address), incoming.next());
-        assert!(client.is_ok() && served.unwrap().is_ok());
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = listener.local_addr().unwrap();
-        // As if all others were open.
-        let mut incoming = Box::pin(within(sandkeeper_transport::incoming(listener), RESERVED_FILES));
-        let mut client = TcpStream::connect(address).await.unwrap();
-        tokio::select! {
-            served = incoming.next() => panic!("it is served: {served:?}"),
-            closed = client.read_u8() => assert!(closed.is_err()),
-        }
-    }
 }

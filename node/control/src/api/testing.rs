@@ -9,9 +9,9 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{
-    Actor, AgentId, AgentSpec, Capacity, Command, DecisionContext, Digest, Draft, Incarnation, Label,
-    Outcome, Rejection, Report, ReportedState, Request, RequestKey, Revision, SandboxId, SandboxName,
-    SandboxRef, State, Target, Timestamp,
+    Actor, AgentId, AgentSpec, Capacity, Command, Credential, DecisionContext, Digest, Draft, Grants,
+    Incarnation, Label, Outcome, Principal, Rejection, Report, ReportedState, Request, RequestKey, Revision,
+    Role, SandboxId, SandboxName, SandboxRef, State, Target, Timestamp, TokenProof,
 };
 use uuid::Uuid;
 
@@ -161,6 +161,17 @@ impl World {
         let sandbox = SandboxRef::Id { namespace: Label::default_name(), id: id.clone() };
         let target = Target { sandbox, expected_revision: None };
         self.run(Command::TerminateSandbox { target, grace: None }, Actor::Client("test".into()));
+    }
+}
+
+pub(crate) fn principal(role: Role, namespace: &str) -> Principal {
+    Principal {
+        name: "ci".into(),
+        credential: Credential::Token(TokenProof::of("secret")),
+        role,
+        namespace: Some(namespace.parse().unwrap()),
+        grants: Grants::default(),
+        on_behalf_of: None,
     }
 }
 

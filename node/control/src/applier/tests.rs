@@ -1,5 +1,6 @@
 //! What is to be done in each pairing of what the state says and what the agent has.
 
+mod fuzz;
 mod recovery;
 mod unmanaged;
 

@@ -18,6 +18,7 @@ mod images;
 mod knowledge;
 mod queue;
 mod reporter;
+mod shares;
 mod supervisor;
 #[cfg(test)]
 mod tests;

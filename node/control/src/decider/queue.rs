@@ -3,10 +3,11 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use sandkeeper_statemachine::{Command, CreateSandbox, Request, SandboxId, Term, TextMap};
+use sandkeeper_statemachine::{Command, CreateSandbox, Request, Role, SandboxId, Term, TextMap};
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::Instant;
 
+use super::shares::{Share, Shares};
 use super::{Answer, Undecided};
 
 /// The most commands that wait: a third of a second of work at full speed. Beyond it, waiting only makes late answers.
@@ -38,6 +39,8 @@ pub struct Queued {
     /// Where the answer goes.
     pub reply: oneshot::Sender<Answer>,
     bytes: usize,
+    /// For a user's new work, its part of the namespace's share.
+    _share: Option<Share>,
 }
 
 impl Queued {
@@ -52,6 +55,7 @@ impl Queued {
 #[derive(Clone, Debug)]
 pub struct QueueSender {
     sender: mpsc::Sender<Queued>,
+    shares: Shares,
     bytes: Arc<AtomicUsize>,
     wanted: Arc<Wanted>,
 }
@@ -76,7 +80,7 @@ pub fn queue() -> (QueueSender, CommandQueue) {
     let (sender, receiver) = mpsc::channel(MAX_QUEUED_COMMANDS);
     let (bytes, wanted) = (Arc::new(AtomicUsize::new(0)), Arc::<Wanted>::default());
     let queue = CommandQueue { receiver, bytes: Arc::clone(&bytes), wanted: Arc::clone(&wanted) };
-    (QueueSender { sender, bytes, wanted }, queue)
+    (QueueSender { sender, shares: Shares::default(), bytes, wanted }, queue)
 }
 
 impl QueueSender {
@@ -96,18 +100,28 @@ impl QueueSender {
         if request.command.is_new_work() {
             (most, most_bytes) = (MAX_QUEUED_NEW_WORK, most_bytes - most_bytes / RESERVED);
         }
+        let user = request.actor.principal().filter(|principal| principal.role == Role::User);
+        if user.is_some() {
+            // Even users' terminates stop below the limit for new work, which leaves room for operators.
+            (most, most_bytes) = (most - most / 4, most_bytes - most_bytes / 4);
+        }
         if self.len() >= most {
             return Err(Full);
         }
+        let namespace =
+            user.and_then(|user| user.namespace.as_ref()).filter(|_| request.command.is_new_work());
+        let share = namespace.map(|namespace| self.shares.take(namespace, bytes).ok_or(Full)).transpose()?;
         if self.bytes.fetch_add(bytes, Ordering::Relaxed) + bytes > most_bytes {
             self.bytes.fetch_sub(bytes, Ordering::Relaxed);
             return Err(Full);
         }
         let (reply, answer) = oneshot::channel();
-        self.sender.try_send(Queued { request, deadline, term, reply, bytes }).map_err(|_| {
-            self.bytes.fetch_sub(bytes, Ordering::Relaxed);
-            Full
-        })?;
+        self.sender.try_send(Queued { request, deadline, term, reply, bytes, _share: share }).map_err(
+            |_| {
+                self.bytes.fetch_sub(bytes, Ordering::Relaxed);
+                Full
+            },
+        )?;
         let wanted = self.wanted.commands.load(Ordering::SeqCst);
         if wanted > 1 && self.len() >= wanted {
             self.wanted.there.notify_one();
@@ -188,4 +202,34 @@ fn size_of_create(create: &CreateSandbox) -> usize {
 
 fn size_of_texts(texts: &TextMap) -> usize {
     texts.iter().map(|(name, text)| name.len() + text.len()).sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use sandkeeper_proto::v1;
+    use sandkeeper_statemachine::Actor;
+
+    use super::*;
+    use crate::api::convert::create::create;
+    use crate::api::testing::{RETENTION, principal};
+    use crate::decider::shares::SHARE_COMMANDS;
+
+    #[tokio::test]
+    async fn users_leave_room_for_each_other_and_for_operators() {
+        let (sender, mut queue) = queue();
+        let fill = |role, namespace, command: Option<Command>| {
+            let actor = Actor::Principal(principal(role, namespace).into());
+            let wire = v1::CreateSandboxRequest { name: "web".into(), ..Default::default() };
+            let create = create(wire, actor, &RETENTION).unwrap();
+            let request = Arc::new(Request { command: command.unwrap_or(create.command), ..create });
+            std::iter::from_fn(|| sender.push(Arc::clone(&request), Instant::now(), None).ok()).count()
+        };
+        assert_eq!(fill(Role::User, "a", None), SHARE_COMMANDS);
+        assert_eq!(fill(Role::User, "b", None), SHARE_COMMANDS);
+        assert_eq!(fill(Role::User, "c", None), 1_280);
+        assert_eq!(fill(Role::User, "a", Some(Command::Housekeeping)), 768);
+        assert_eq!(fill(Role::Operator, "a", None), 1_024);
+        queue.take(1, MAX_QUEUED_COMMANDS, MAX_QUEUED_BYTES).await.unwrap();
+        assert_eq!(fill(Role::User, "a", None), SHARE_COMMANDS);
+    }
 }

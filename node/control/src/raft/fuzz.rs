@@ -1,4 +1,4 @@
-//! What peers send, and what snapshots hold. See `crate::fuzz`.
+//! What peers send, and what snapshots hold.
 
 use std::convert::Infallible;
 use std::fmt::Debug;
@@ -9,15 +9,19 @@ use openraft::raft::{
     AppendEntriesRequest, StreamAppendError, StreamAppendResult, VoteRequest, VoteResponse,
 };
 use openraft::{EntryPayload, Membership, Vote};
-use sandkeeper_statemachine::{Actor, Command, Entry, Outcome, Rejection, ReportedState, Request, State};
+use sandkeeper_proto::v1;
+use sandkeeper_statemachine::{
+    Actor, Command, Entry, Outcome, Rejection, ReportedState, Request, Role, State,
+};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use test_fuzz::fuzz;
 
 use super::codec;
 use super::snapshots::write;
 use super::transfer::{Announcement, TransferHead};
-use crate::api::testing::World;
-use crate::fuzz::fuzz;
+use crate::api::convert;
+use crate::api::testing::{RETENTION, World, principal};
 use crate::history::checkpoints::Checkpoints;
 use crate::raft_types::{EntryData, LogEntry, LogId, Member, SnapshotMeta, StoredMembership, TypeConfig};
 use crate::replica::View;
@@ -134,7 +138,22 @@ fn forwarded<T: Serialize + DeserializeOwned + Debug + PartialEq>(bytes: &[u8]) 
 fn fuzz_forwarded_commands() {
     let command = Command::CreateCluster { cluster_id: uuid::Uuid::from_u128(7), cluster_version: 1 };
     let request = Request { actor: Actor::Client("a".into()), id: None, command };
-    let samples = vec![codec::encode(&request).to_vec(), vec![0; 40], (0..120).collect()];
+    // Its last fields are tagged.
+    let wire = v1::CreateSandboxRequest {
+        name: "api".into(),
+        runtime_class: "gvisor".into(),
+        home: Some(v1::OwnedVolume::default()),
+        ..Default::default()
+    };
+    let create =
+        convert::create::create(wire, Actor::Principal(principal(Role::User, "default").into()), &RETENTION)
+            .unwrap();
+    let mut world = world();
+    let plain = v1::CreateSandboxRequest { name: "plain".into(), ..Default::default() };
+    let plain = convert::create::create(plain, request.actor.clone(), &RETENTION).unwrap();
+    let outcomes = [&request, &create, &plain].map(|request| codec::encode(&world.ask(request)).to_vec());
+    let samples =
+        [[&request, &create, &plain].map(|request| codec::encode(request).to_vec()), outcomes].concat();
     fuzz!("forwarded commands", samples, |bytes: &[u8]| {
         forwarded::<Request>(bytes) | forwarded::<Result<Outcome, Rejection>>(bytes)
     });

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures::future::{BoxFuture, ready};
 use futures::stream::BoxStream;
-use futures::{Stream, StreamExt, stream};
+use futures::{Stream, StreamExt, TryStreamExt, stream};
 use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest};
 use parking_lot::Mutex;
 use sandkeeper_proto::internal::page_service_server::PageServiceServer;
@@ -27,6 +27,7 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tonic::service::interceptor::InterceptedService;
 use tonic::{Request, Response, Status, Streaming};
+use tower::util::MapRequestLayer;
 
 use super::codec::{self, CodecError, MAX_MESSAGE_BYTES};
 use super::node::RaftNode;
@@ -34,6 +35,8 @@ use super::node::membership::PASSED_ON;
 use super::page_service::{PageApi, PageReader};
 use super::peers::{Admit, CONNECTION_WINDOW, KEEPALIVE, STREAM_WINDOW, sender};
 use super::transfer::{self, Announcement, TransferError};
+use crate::config::DEFAULT_UPLOAD_TIMEOUT;
+use crate::ingress::{self, Bounds, Counters, Ingress, Reserve, share_of_files};
 use crate::raft_types::TypeConfig;
 use crate::replica::WaitError;
 use crate::security::Port;
@@ -49,6 +52,19 @@ const SERVER_STOP_TIMEOUT: Duration = Duration::from_secs(2);
 /// A peer needs a handful of streams, and one more for each pending membership change.
 const LIMITS: Http2Limits =
     Http2Limits { max_streams: 256, stream_window: STREAM_WINDOW, connection_window: CONNECTION_WINDOW };
+/// The most connections that have not made a call yet.
+const UNTRUSTED_CONNECTIONS: usize = 1_024;
+
+/// The bounds of the peer port. Its messages are up to twice as large as a client's in practice, and get twice the time.
+fn ingress(upload_timeout: Duration, counters: Counters) -> Ingress {
+    let bounds = Bounds {
+        timeout: 2 * upload_timeout,
+        max_message_bytes: MAX_MESSAGE_BYTES,
+        stream_window: STREAM_WINDOW as usize,
+        untrusted_connections: share_of_files(8, UNTRUSTED_CONNECTIONS),
+    };
+    Ingress::new(bounds, counters)
+}
 
 /// Takes commands that other nodes send to this one as the leader. The decider is one.
 pub trait Forwarder: Send + Sync + 'static {
@@ -71,6 +87,7 @@ pub struct PeerApi {
     forwarder: Arc<dyn Forwarder>,
     finder: Arc<dyn EventFinder>,
     pages: Option<Arc<dyn PageReader>>,
+    ingress: Ingress,
 }
 
 /// The service with its limits, and with the check of who may call.
@@ -79,7 +96,18 @@ pub type PeerServer = InterceptedService<PeerServiceServer<PeerApi>, Admit>;
 impl PeerApi {
     /// The service of `node`; commands go to `forwarder`, and `finder` looks for events.
     pub fn new(node: RaftNode, forwarder: Arc<dyn Forwarder>, finder: Arc<dyn EventFinder>) -> Self {
-        Self { node, forwarder, finder, pages: None }
+        Self {
+            node,
+            forwarder,
+            finder,
+            pages: None,
+            ingress: ingress(DEFAULT_UPLOAD_TIMEOUT, Counters::default()),
+        }
+    }
+
+    /// Uses the node's upload timeout and metrics.
+    pub(crate) fn with_bounds(self, upload_timeout: Duration, counters: Counters) -> Self {
+        Self { ingress: ingress(upload_timeout, counters), ..self }
     }
 
     /// Also serves the pages of lists that began on this node.
@@ -109,13 +137,18 @@ impl PeerApi {
         let pages =
             self.pages.clone().map(|pages| PageServiceServer::with_interceptor(PageApi(pages), admit));
         let acceptor = self.node.security().acceptor(Port::Peer).direct();
+        let ingress = self.ingress.clone();
+        let connections = acceptor.accept(Reserve::PEER.incoming(listener)).map_ok(ingress.grpc_sockets());
         let server = grpc_server(LIMITS, KEEPALIVE)
+            .layer(MapRequestLayer::new(move |request| {
+                let request = ingress.request(request);
+                // In a secured cluster, only nodes get past the acceptor.
+                ingress::trust(request.extensions());
+                request
+            }))
             .add_service(self.into_server())
             .add_optional_service(pages)
-            .serve_with_incoming_shutdown(
-                acceptor.accept(sandkeeper_transport::incoming(listener)),
-                cancel.clone().cancelled_owned(),
-            );
+            .serve_with_incoming_shutdown(connections, cancel.clone().cancelled_owned());
         tokio::pin!(server);
         tokio::select! {
             served = &mut server => return served,

@@ -207,4 +207,14 @@ mod tests {
         let text = format!("{}\n\n{}\n", STANDARD.encode([1; 32]), STANDARD.encode([1; 31]));
         assert_eq!(error(&text), "line 3 is not 32 bytes in base64");
     }
+
+    #[test]
+    fn fuzz_sealed_secrets() {
+        let keys = keys(&[1]);
+        let sealed = keys.seal("team", "request-1", "TOKEN", "hunter2");
+        test_fuzz::fuzz!("sealed secrets", [sealed.into_bytes()], |bytes: &[u8]| {
+            let opened = keys.open("team", "TOKEN", &String::from_utf8_lossy(bytes));
+            opened.inspect(|value| assert_eq!(value, "hunter2")).is_ok()
+        });
+    }
 }

@@ -1,11 +1,11 @@
 //! One process for a data directory.
 
-use std::fs::{File, OpenOptions, TryLockError};
+use std::fs::{File, TryLockError};
 use std::io::{Read as _, Seek as _, Write as _};
 use std::path::Path;
 
 use super::StorageError;
-use super::files::{create_directory, failed};
+use super::files::{create_directory, failed, private_file};
 
 const FILE: &str = "LOCK";
 
@@ -26,10 +26,9 @@ impl DataDirLock {
     pub fn acquire(data_dir: &Path) -> Result<Self, StorageError> {
         create_directory(data_dir)?;
         let path = data_dir.join(FILE);
-        let mut file = OpenOptions::new()
+        let mut file = private_file()
             .create(true)
             .read(true)
-            .write(true)
             .truncate(false)
             .open(&path)
             .map_err(failed("open", &path))?;

@@ -2,7 +2,6 @@
 
 use std::num::NonZeroU64;
 
-use proptest::prelude::*;
 use uuid::Uuid;
 
 use crate::manifest::{Block, Geometry, MAX_IMAGE_BYTES, Manifest, Pack};
@@ -118,20 +117,4 @@ fn the_largest_manifest_can_be_read() {
     manifest.blocks.push(Block { index: max, pack: max, offset: max, length: max, hash: [0; 32] });
     let per_block = manifest.encode().unwrap().len() - empty;
     assert!(empty + 8 + per_block * geometry.block_count() as usize <= envelope::MAX_BYTES);
-}
-
-proptest! {
-    /// Decoding neither panics nor allocates by a false length, even if the checksum is right.
-    #[test]
-    fn decoding_survives_any_body(changes in prop::collection::vec((12..MANIFEST_V1.len() - 32, any::<u8>()), 1..6)) {
-        let mut bytes = MANIFEST_V1[..MANIFEST_V1.len() - 32].to_vec();
-        for (position, byte) in changes {
-            bytes[position] = byte;
-        }
-        bytes.extend(*blake3::hash(&bytes).as_bytes());
-        if let Ok(manifest) = Manifest::decode(&bytes) {
-            prop_assert!(manifest.data_bytes() <= manifest.geometry.size);
-            prop_assert_eq!(manifest.live_bytes().len(), manifest.packs.len());
-        }
-    }
 }

@@ -82,11 +82,13 @@ mod tests {
     use super::*;
 
     /// Probes a server that has sent `response` before it gets the request.
-    async fn probe(response: &str, closes: bool) -> io::Result<u16> {
+    async fn probe(response: impl AsRef<[u8]>, closes: bool) -> io::Result<u16> {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        // Fuzzing must not fill the machine's ports with connections in TIME_WAIT.
+        client.set_zero_linger().unwrap();
         let (mut server, _) = listener.accept().await.unwrap();
-        server.write_all(response.as_bytes()).await.unwrap();
+        server.write_all(response.as_ref()).await.unwrap();
         if closes {
             server.shutdown().await.unwrap();
         }
@@ -107,5 +109,16 @@ mod tests {
         for response in ["", "HTTP/1.1 2", "SSH-2.0-x\r\n", "HTTP/1.1 100 Continue\r\n\r\n"] {
             assert!(probe(response, true).await.is_err(), "{response:?}");
         }
+    }
+
+    #[test]
+    fn fuzz_probe_responses() {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        let samples = ["HTTP/1.1 200 OK\r\nServer: x\r\n\r\nbody", "HTTP/1.0 503\n"].map(Vec::from);
+        test_fuzz::fuzz!("probe responses", samples, |bytes: &[u8]| {
+            let Ok(status) = runtime.block_on(probe(bytes, true)) else { return false };
+            assert!(String::from_utf8_lossy(bytes).contains(&status.to_string()));
+            true
+        });
     }
 }

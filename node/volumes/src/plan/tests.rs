@@ -461,3 +461,25 @@ fn a_shortfall_cancels_the_download_of_a_ready_pool_and_evicts_as_many_as_it_nee
     bench.end_transfer(Err(Fault::NoSpace("full".to_owned())));
     assert_eq!(bench.state.status().activities[3].transfer.as_ref().unwrap().error, "full");
 }
+
+#[test]
+fn fuzz_volume_plans() {
+    let copies = [record(&assignment("a")), record(&assignment("old"))];
+    let plan = VolumePlan {
+        assignments: vec![assignment("a"), with_head("b", "first")],
+        pools: vec![ReadyPool {
+            snapshot_id: "s".to_owned(),
+            checkpoint: Some(checkpoint("base")),
+            clones: 2,
+        }],
+        orders: vec![order(&copies[1], CopyAction::Salvage)],
+        ..Bench::new(&[], false).plan
+    };
+    test_fuzz::fuzz!("volume plans", [plan.encode_to_vec()], |bytes: &[u8]| {
+        let Ok(plan) = VolumePlan::decode(bytes) else { return false };
+        let Bench { mut state, now, .. } = Bench::new(&copies, false);
+        state.apply(CLUSTER, plan);
+        state.start_steps(now + INTERVAL);
+        true
+    });
+}

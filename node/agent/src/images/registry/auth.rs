@@ -159,4 +159,18 @@ mod tests {
         assert_eq!(of(&["Basic"]), Some(Challenge::Basic));
         assert_eq!(of(&[]), None);
     }
+
+    #[test]
+    fn fuzz_registry_headers() {
+        let challenge =
+            r#"Basic realm="x", Bearer realm="https://auth.example/token",service=registry,scope="a b""#;
+        let samples = [challenge, "Sun, 06 Nov 1994 08:49:37 GMT", "18446744073709551615"].map(Vec::from);
+        test_fuzz::fuzz!("registry challenges and Retry-After", samples, |bytes: &[u8]| {
+            let Ok(value) = HeaderValue::from_bytes(bytes) else { return false };
+            let names = [WWW_AUTHENTICATE, reqwest::header::RETRY_AFTER];
+            let headers = HeaderMap::from_iter(names.map(|name| (name, value.clone())));
+            matches!(Challenge::of(&headers), Some(Challenge::Bearer(_)))
+                | matches!(RegistryError::retry_later(String::new(), &headers), RegistryError::Throttled(..))
+        });
+    }
 }

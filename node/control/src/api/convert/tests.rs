@@ -1,4 +1,5 @@
 mod answers;
+mod fuzz;
 mod requests;
 
 use std::collections::BTreeMap;

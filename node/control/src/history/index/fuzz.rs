@@ -1,10 +1,10 @@
-//! See `crate::fuzz`.
+//! Fuzzes the stored sections of the history index.
 
 use std::fs;
+use test_fuzz::fuzz;
 
 use super::*;
 use crate::api::testing::World;
-use crate::fuzz::fuzz;
 
 #[test]
 fn fuzz_index_section() {

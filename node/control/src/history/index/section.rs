@@ -27,7 +27,7 @@ use sandkeeper_statemachine::{Revision, SandboxId, SandboxName};
 use super::key::Key;
 use super::{Place, SECTION_EVENTS};
 use crate::history::AppliedEntry;
-use crate::storage::files::failed;
+use crate::storage::files::{failed, private_file};
 use crate::storage::{StorageError, describe};
 
 const MAGIC: [u8; 4] = *b"SKHX";
@@ -140,7 +140,11 @@ impl Open {
     pub(super) fn write(&self, directory: &Path) -> Result<Section, StorageError> {
         let path = directory.join(format!("section-{:020}", self.from));
         let temporary = path.with_extension("tmp");
-        let mut file = File::create(&temporary).map_err(failed("create", &temporary))?;
+        let mut file = private_file()
+            .create(true)
+            .truncate(true)
+            .open(&temporary)
+            .map_err(failed("create", &temporary))?;
         let (bits, bytes) = self.encode();
         file.write_all(&bytes).map_err(failed("write", &temporary))?;
         fs::rename(&temporary, &path).map_err(failed("rename a new file to", &path))?;

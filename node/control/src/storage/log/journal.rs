@@ -14,7 +14,7 @@
 //! machine stopped, and nobody was told of it; unless a later one stands behind it, or `end` names an entry in it. Then it was
 //! durable, and is damaged (Protocol-Aware Recovery, FAST'18).
 
-use std::fs::{File, OpenOptions};
+use std::fs::File;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -27,7 +27,7 @@ use super::options::{ASIDE_BYTES, Hooks, LogOptions};
 use super::stats::Counters;
 use crate::raft_types::{LogEntry, LogId};
 use crate::storage::StorageError;
-use crate::storage::files::{failed, sync_directory, sync_file};
+use crate::storage::files::{failed, private_file, sync_directory, sync_file};
 
 pub(super) mod record;
 
@@ -82,7 +82,7 @@ impl Journal {
     ) -> Result<Self, StorageError> {
         let path = root.join(NAME);
         let is_new = !path.exists();
-        let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(&path);
+        let file = private_file().read(true).create(true).truncate(false).open(&path);
         let file = file.map_err(failed("open", &path))?;
         if is_new {
             sync_file(&path)?;

@@ -14,7 +14,7 @@ use sled::IVec;
 use super::options::Hooks;
 use super::stats::Counters;
 use crate::storage::StorageError;
-use crate::storage::files::{create_directory, failed, sync_directory, sync_file};
+use crate::storage::files::{create_directory, failed, make_entries_private, sync_directory, sync_file};
 
 /// sled's unit of allocation. Large, so that no page is ever more than a quarter of it (see
 /// [`MAX_VALUE_BYTES`](super::block::MAX_VALUE_BYTES)). It can't be changed for databases that exist.
@@ -148,6 +148,8 @@ impl SledDirectory {
             .cache_capacity(CACHE_BYTES)
             .flush_every_ms(None);
         let db = guarded(dir, || config.open().map_err(|source| sled_failed("open", dir, source)))?;
+        // sled creates its files only while it opens a database.
+        make_entries_private(dir);
         let file = File::open(&data).map_err(failed("open", &data))?;
         let directory = Self { dir: dir.to_owned(), blobs, db, file, hooks, counters };
         if let Err(error) = directory.make_durable() {

@@ -1,6 +1,6 @@
 //! Receiving a snapshot from a peer.
 
-use std::fs::{File, OpenOptions};
+use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use super::finished::FinishedFiles;
 use super::{SnapshotFile, SnapshotId};
 use crate::storage::StorageError;
-use crate::storage::files::failed;
+use crate::storage::files::{failed, private_file};
 
 /// Why a chunk, or the whole, was not taken.
 #[derive(Debug, thiserror::Error)]
@@ -83,8 +83,7 @@ impl SnapshotReceiver {
         digest: [u8; 32],
         (number, newest): (u64, Arc<Mutex<u64>>),
     ) -> Result<Self, StorageError> {
-        let mut options = OpenOptions::new();
-        let file = options.create(true).truncate(false).read(true).write(true).open(&path);
+        let file = private_file().create(true).truncate(false).read(true).open(&path);
         let file = file.map_err(failed("open", &path))?;
         let offset = file.metadata().map_err(failed("read the length of", &path))?.len();
         let inner = Inner { files, path, file, id, length, digest, number, newest };

@@ -9,7 +9,7 @@ use super::finished::FinishedFiles;
 use super::format::{self, CHUNK_BYTES, MAX_HEADER_BYTES};
 use super::{SnapshotFile, SnapshotId};
 use crate::storage::StorageError;
-use crate::storage::files::failed;
+use crate::storage::files::{failed, private_file};
 
 /// Writes a snapshot's body. It exists for others only after [`SnapshotWriter::finish`]; dropped before, it leaves
 /// nothing. Blocks: use it off the runtime.
@@ -33,7 +33,7 @@ impl SnapshotWriter {
             let source = io::Error::new(io::ErrorKind::InvalidInput, "the snapshot's header is too large");
             return Err(failed("write", &path)(source));
         }
-        let file = File::create_new(&path).map_err(failed("create", &path))?;
+        let file = private_file().create_new(true).read(true).open(&path).map_err(failed("create", &path))?;
         let temporary = Temporary(Some(path));
         let mut out = Hashed { file: BufWriter::new(file), hasher: blake3::Hasher::new() };
         out.write(&format::encode_start(id, header)).map_err(failed("write", temporary.path()))?;

@@ -47,8 +47,8 @@ impl Destination {
         };
         let prefix = format!("{}.", file.file_name().unwrap_or_default().to_string_lossy());
         let mut builder = tempfile::Builder::new();
-        // The umask decides who may read it, as for any file.
-        let part = builder.permissions(Permissions::from_mode(0o666)).prefix(&prefix).suffix(".part");
+        // A backup holds every sandbox's environment.
+        let part = builder.permissions(Permissions::from_mode(0o600)).prefix(&prefix).suffix(".part");
         part.tempfile_in(parent_dir(file)).with_context(|| format!("cannot write {}", file.display()))
     }
 

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::fs::{self, File};
 use std::io;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
@@ -112,7 +113,7 @@ impl Launcher {
     /// Starts a child, and gives its process id.
     pub fn start(&mut self, program: &Program) -> anyhow::Result<Pid> {
         let path = self.log(&program.name);
-        let log = File::options().create(true).append(true).open(&path);
+        let log = File::options().create(true).append(true).mode(0o600).open(&path);
         let log = log.with_context(|| format!("cannot write the log {}", path.display()))?;
         let mut command = Command::new(&self.program);
         command.args(&program.args).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);

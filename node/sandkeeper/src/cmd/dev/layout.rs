@@ -1,7 +1,9 @@
 //! The directories, ports and process arguments of a `dev` cluster.
 
-use std::fs;
+use std::fs::{self, DirBuilder, File, Permissions};
+use std::io::Write as _;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, anyhow};
@@ -89,14 +91,21 @@ impl Layout {
     pub fn new(args: &DevArgs) -> Result<Self, CliError> {
         let temporary = match args.data_dir {
             Some(_) => None,
-            None => Some(tempfile::Builder::new().prefix("sandkeeper-dev-").tempdir()?),
+            None => Some(
+                tempfile::Builder::new()
+                    .prefix("sandkeeper-dev-")
+                    .permissions(Permissions::from_mode(0o700))
+                    .tempdir()?,
+            ),
         };
         let root = match (&args.data_dir, &temporary) {
             (Some(root), _) => root.clone(),
             (None, Some(dir)) => dir.path().to_owned(),
             (None, None) => unreachable!("a temporary directory exists unless --data-dir is set"),
         };
-        fs::create_dir_all(root.join("logs"))
+        root.parent()
+            .map_or(Ok(()), fs::create_dir_all)
+            .and_then(|()| DirBuilder::new().recursive(true).mode(0o700).create(root.join("logs")))
             .with_context(|| format!("cannot create the directory {}", root.display()))?;
         let root = fs::canonicalize(&root)?;
         let before = saved_layout(&root)?;
@@ -128,7 +137,9 @@ impl Layout {
             let text = serde_json::to_string(&now).map_err(anyhow::Error::from)?;
             // Write atomically: without the ports, the nodes could not find each other.
             let (path, next) = (root.join(SAVED_LAYOUT), root.join("dev.json.new"));
-            let written = fs::write(&next, text).and_then(|()| fs::rename(&next, &path));
+            let file = File::options().write(true).create(true).truncate(true).mode(0o600).open(&next);
+            let written = file.and_then(|mut file| file.write_all(text.as_bytes()));
+            let written = written.and_then(|()| fs::rename(&next, &path));
             written.with_context(|| format!("cannot write {}", path.display()))?;
         }
         let nodes = (0..args.nodes).map(|index| node(&root, base_port, index)).collect();

@@ -126,6 +126,22 @@ pub struct ServerArgs {
     /// --tls-dir, if it exists]
     #[arg(long, env = "SANDKEEPER_SECRETS_KEY_FILE", value_name = "FILE", value_parser = parse::path(), hide_env_values = true)]
     pub(super) secrets_key_file: Option<PathBuf>,
+    /// Time that a client may take to send one request message [default: 1m]
+    #[arg(long, env = "SANDKEEPER_UPLOAD_TIMEOUT", value_name = "DURATION", value_parser = parse::duration, hide_env_values = true)]
+    pub(super) upload_timeout: Option<Duration>,
+    /// Sandboxes that each user may create per second through this node; 0 is unlimited [default: 500]
+    #[arg(long, env = "SANDKEEPER_USER_CREATE_RATE", value_name = "N", hide_env_values = true)]
+    pub(super) user_create_rate: Option<u32>,
+    /// Other calls that each user or viewer may make per second on this node; 0 is unlimited [default: 1000]
+    #[arg(long, env = "SANDKEEPER_USER_REQUEST_RATE", value_name = "N", hide_env_values = true)]
+    pub(super) user_request_rate: Option<u32>,
+    /// Calls that each user or viewer may have in progress on this node; 0 is unlimited [default: 512]
+    #[arg(long, env = "SANDKEEPER_USER_CONCURRENCY", value_name = "N", hide_env_values = true)]
+    pub(super) user_concurrency: Option<u32>,
+    /// Watches, log streams, execs and create streams that each user or viewer may have open on this node; 0 is
+    /// unlimited [default: 100]
+    #[arg(long, env = "SANDKEEPER_USER_STREAMS", value_name = "N", hide_env_values = true)]
+    pub(super) user_streams: Option<u32>,
     /// Interval between leader heartbeats, in milliseconds [default: 50]
     #[arg(long, env = "SANDKEEPER_HEARTBEAT_MS", value_name = "MS", hide_env_values = true)]
     pub(super) heartbeat_ms: Option<u64>,
@@ -186,6 +202,11 @@ impl ServerArgs {
         file.value(&mut self.volume_retention, "volume_retention", parse::duration);
         file.value(&mut self.volume_gc_interval, "volume_gc_interval", parse::duration);
         file.path(&mut self.secrets_key_file, "secrets_key_file");
+        file.value(&mut self.upload_timeout, "upload_timeout", parse::duration);
+        file.value(&mut self.user_create_rate, "user_create_rate", parse::number);
+        file.value(&mut self.user_request_rate, "user_request_rate", parse::number);
+        file.value(&mut self.user_concurrency, "user_concurrency", parse::number);
+        file.value(&mut self.user_streams, "user_streams", parse::number);
         file.value(&mut self.heartbeat_ms, "heartbeat_ms", parse::number);
         file.value(&mut self.election_ms, "election_ms", parse::number);
     }

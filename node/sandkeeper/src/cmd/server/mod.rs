@@ -73,6 +73,15 @@ fn resolve(mut args: ServerArgs) -> Result<(Config, Joining), CliError> {
         }
         value => Ok(value),
     };
+    let upload_timeout = args.upload_timeout.unwrap_or(config::DEFAULT_UPLOAD_TIMEOUT);
+    if !(Duration::from_secs(1)..=Duration::from_hours(24)).contains(&upload_timeout) {
+        return Err(origins.error("upload_timeout", "upload_timeout must be between 1s and 24h"));
+    }
+    let mut user_limits = config::UserLimits::default();
+    user_limits.create_rate = args.user_create_rate.unwrap_or(user_limits.create_rate);
+    user_limits.request_rate = args.user_request_rate.unwrap_or(user_limits.request_rate);
+    user_limits.concurrency = args.user_concurrency.unwrap_or(user_limits.concurrency);
+    user_limits.streams = args.user_streams.unwrap_or(user_limits.streams);
     let data_dir = settings::required(args.data_dir, "data_dir")?;
     let checker = Checker::new(&origins, &data_dir);
     let config = Config {
@@ -95,6 +104,8 @@ fn resolve(mut args: ServerArgs) -> Result<(Config, Joining), CliError> {
         heartbeat,
         election,
         lost_after,
+        upload_timeout,
+        user_limits,
         max_cluster_version: args.max_cluster_version.unwrap_or(config::CLUSTER_VERSION),
         placement: args.placement.unwrap_or_default().strategy(),
         orphan_grace: args.orphan_grace.unwrap_or(config::DEFAULT_ORPHAN_GRACE),

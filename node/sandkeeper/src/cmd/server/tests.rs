@@ -105,6 +105,21 @@ fn volume_settings_are_read_and_checked() {
 }
 
 #[test]
+fn limits_are_read_and_checked() {
+    let (_dir, path) =
+        file("data_dir = 'd'\nupload_timeout = '5s'\nuser_create_rate = 0\nuser_streams = 3\n");
+    let config = resolved(&["--config", &path, "--user-streams", "4", "--user-concurrency", "9"]).unwrap();
+    let limits = config.user_limits;
+    assert_eq!(
+        [limits.create_rate, limits.request_rate, limits.concurrency, limits.streams],
+        [0, 1_000, 9, 4]
+    );
+    assert_eq!(config.upload_timeout, Duration::from_secs(5));
+    let error = message(&resolved(&["--data-dir", "d", "--upload-timeout", "0s"]).unwrap_err());
+    assert!(error.ends_with("must be between 1s and 24h"), "{error}");
+}
+
+#[test]
 fn a_file_saved_on_windows_is_accepted() {
     let (_dir, path) =
         file("\u{feff}name = 'a'\r\ndata_dir = '/d'\r\n\r\n[history]\r\nretain_bytes = 1_024\r\n");

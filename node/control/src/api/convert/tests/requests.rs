@@ -11,7 +11,6 @@ use sandkeeper_statemachine::{Command, Expiry, Mode, Rejection, Request, Sandbox
 
 use super::{actor, cpu, good, one};
 use crate::api::convert::create::{DEFAULT_CAPACITY_TIMEOUT_NANOS, create};
-use crate::api::convert::event::Filter;
 use crate::api::convert::{fleet, freshness, sandbox};
 use crate::api::testing::{RETENTION, World, agent};
 
@@ -315,23 +314,6 @@ proptest! {
             let mut world = World::with_agent();
             let refused = world.ask(&request).err();
             prop_assert!(!matches!(refused, Some(Rejection::Invalid(_))), "{refused:?}");
-        }
-    }
-
-    #[test]
-    fn no_other_request_panics(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
-        let bytes = bytes.as_slice();
-        if let Ok(wire) = v1::UpdateSandboxRequest::decode(bytes) {
-            let _ = sandbox::update(wire, actor(), &RETENTION);
-        }
-        if let Ok(wire) = v1::TerminateSandboxRequest::decode(bytes) {
-            let _ = sandbox::terminate(&wire, actor(), &RETENTION);
-        }
-        if let Ok(wire) = v1::EventFilter::decode(bytes) {
-            let _ = Filter::of_list(Some(&wire));
-        }
-        if let Ok(wire) = v1::CordonAgentRequest::decode(bytes) {
-            let _ = fleet::cordon(wire, actor(), &RETENTION);
         }
     }
 }

@@ -1,4 +1,5 @@
-//! See `crate::fuzz`.
+//! Fuzzes the stored formats of the log.
+use test_fuzz::fuzz;
 
 use super::super::block::{self, Block, BlockBuilder, Kind};
 use super::super::end;
@@ -6,7 +7,6 @@ use super::super::journal::record::{self, Change, Header};
 use super::super::meta::fuzz_record;
 use super::super::places::Places;
 use super::*;
-use crate::fuzz::fuzz;
 
 /// One whose block is compressed.
 fn compressible(index: u64) -> LogEntry {

@@ -2,8 +2,11 @@
 //!
 //! ```text
 //! cargo run --release -p cluster-tests --bin storm
+//! cargo run --release -p cluster-tests --bin storm -- --flood 512   # a flood of creates instead
 //! ```
 #![allow(clippy::print_stdout, reason = "the program prints a report")]
+
+mod flood;
 
 use std::fs;
 use std::sync::Arc;
@@ -12,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use clap::Parser;
-use cluster_tests::{Cluster, ClusterOptions, by_id, eventually_for, scrape, shell};
+use cluster_tests::{Cluster, ClusterOptions, Security, by_id, eventually_for, scrape, shell};
 use comfy_table::Table;
 use comfy_table::presets::UTF8_BORDERS_ONLY;
 use nix::sys::signal::Signal;
@@ -32,6 +35,9 @@ struct Args {
     /// Number of simulated agents, all in one process
     #[arg(long, default_value_t = 1_000)]
     agents: u64,
+    /// Instead, flood a secured cluster with creates from this many callers, and measure another user's latency
+    #[arg(long, value_name = "CALLERS", conflicts_with = "agents")]
+    flood: Option<usize>,
     /// Print JSON instead of tables
     #[arg(long)]
     json: bool,
@@ -57,17 +63,12 @@ struct Storm {
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
     let args = Args::parse();
-    let options = ClusterOptions {
-        agents: 1,
-        slots: 16,
-        agent_flags: format!("--runtime simulated --count {}", args.agents)
-            .split(' ')
-            .map(Into::into)
-            .collect(),
-        ..ClusterOptions::default()
-    };
-    let mut cluster = Cluster::start_with(options).await;
-    whole(&cluster, args.agents).await;
+    if let Some(callers) = args.flood {
+        let report = flood::measure(&start(100, 4_096, Security::Secured).await, callers).await?;
+        println!("{}", if args.json { serde_json::to_string_pretty(&report)? } else { report.text() });
+        return Ok(());
+    }
+    let mut cluster = start(args.agents, 16, Security::Open).await;
     let mut storms = Vec::new();
     storms.push(measure(&mut cluster, args.agents, "idle for 5 s", Fault::Nothing).await?);
     let leader = cluster.wait_leader().await;
@@ -83,6 +84,15 @@ async fn main() -> anyhow::Result<()> {
         println!("{}", table(&storms));
     }
     Ok(())
+}
+
+/// Starts three nodes and simulated agents, and waits until all agents are connected.
+async fn start(agents: u64, slots: u64, security: Security) -> Cluster {
+    let agent_flags = format!("--runtime simulated --count {agents}").split(' ').map(Into::into).collect();
+    let options = ClusterOptions { agents: 1, slots, agent_flags, security, ..ClusterOptions::default() };
+    let cluster = Cluster::start_with(options).await;
+    whole(&cluster, agents).await;
+    cluster
 }
 
 /// What is done.

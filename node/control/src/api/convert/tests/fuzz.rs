@@ -1,0 +1,169 @@
+//! Fuzz targets for request conversion. A request that converts is also decided, and its events are converted back.
+
+use prost::Message;
+use prost_types::{Duration as WireDuration, FieldMask};
+use sandkeeper_proto::v1;
+use sandkeeper_statemachine::{Rejection, Request};
+use test_fuzz::fuzz;
+
+use super::{actor, cpu, good, one};
+use crate::api::convert::volume_list::{SnapshotQuery, VolumeQuery};
+use crate::api::convert::{create, event, exec, fleet, list, many, sandbox, volume_request};
+use crate::api::testing::{RETENTION, World};
+
+/// Whether `bytes` are an `M` that `convert` accepts.
+fn converts<M: Message + Default, T>(bytes: &[u8], convert: impl FnOnce(M) -> Result<T, Rejection>) -> bool {
+    M::decode(bytes).is_ok_and(|wire| convert(wire).is_ok())
+}
+
+/// Like [`converts`], and decides the request in a copy of `world`.
+fn decides<M: Message + Default>(
+    world: &World,
+    bytes: &[u8],
+    convert: impl FnOnce(M) -> Result<Request, Rejection>,
+) -> bool {
+    converts(bytes, |wire| {
+        let (request, mut world) = (convert(wire)?, world.clone());
+        let before = world.applied.len();
+        // A rejection by the decider is as good as an outcome.
+        let _ = world.ask(&request);
+        for applied in &world.applied[before..] {
+            for happened in &applied.entry.events {
+                event::event(1, applied.entry.time, happened);
+            }
+        }
+        Ok(())
+    })
+}
+
+fn world() -> World {
+    let mut world = World::with_agent();
+    world.create_strong("web");
+    world
+}
+
+fn web() -> v1::SandboxRef {
+    v1::SandboxRef { namespace: "default".into(), name: "web".into(), ..Default::default() }
+}
+
+fn full_create() -> v1::CreateSandboxRequest {
+    // The varint of this number is long, so one changed byte reaches extreme values.
+    let time = Some(WireDuration { seconds: 600, nanos: 999_999_999 });
+    let check = v1::probe::Check::Http(v1::HttpCheck { port: 80, path: "/ready".into() });
+    v1::CreateSandboxRequest {
+        name: "api".into(),
+        image: "registry.example/app:1".into(),
+        command: vec!["sh".into(), "-c".into()],
+        envs: one("KEY", "value"),
+        labels: one("app", "api"),
+        working_dir: "/srv".into(),
+        exposed_ports: vec![80, 8080],
+        host_ports: [(80, 30_080)].into(),
+        resources: Some(cpu(500)),
+        expiry: time.map(v1::create_sandbox_request::Expiry::Ttl),
+        wait_for_capacity: true,
+        capacity_timeout: time,
+        start_timeout: time,
+        termination_grace: time,
+        readiness: Some(v1::Probe { check: Some(check), period: time, ..Default::default() }),
+        ..good()
+    }
+}
+
+#[test]
+fn fuzz_create_requests() {
+    let with_volumes = v1::CreateSandboxRequest {
+        volumes: vec![v1::VolumeMount { volume: "data".into(), path: "/data".into(), ..Default::default() }],
+        home: Some(v1::OwnedVolume { size_bytes: 1 << 30, from_snapshot: "base".into() }),
+        ..good()
+    };
+    let unnamed = v1::CreateSandboxRequest { request_id: String::new(), ..full_create() };
+    let batch = v1::BatchCreateSandboxesRequest { creates: vec![unnamed], ..Default::default() };
+    let open = v1::OpenCreateStream { client_id: uuid::Uuid::max().to_string(), ..Default::default() };
+    let samples = [
+        full_create().encode_to_vec(),
+        with_volumes.encode_to_vec(),
+        batch.encode_to_vec(),
+        open.encode_to_vec(),
+    ];
+    let world = world();
+    fuzz!("create requests", samples, |bytes: &[u8]| {
+        decides(&world, bytes, |wire| create::create(wire, actor(), &RETENTION))
+            | decides(&world, bytes, |wire| many::batch(wire, actor(), &RETENTION))
+            | converts(bytes, |wire| many::opening(&wire))
+    });
+}
+
+#[test]
+fn fuzz_change_requests() {
+    let update = v1::UpdateSandboxRequest {
+        r#ref: Some(web()),
+        update_mask: Some(FieldMask { paths: ["labels", "envs", "expire_time"].map(Into::into).into() }),
+        labels: one("app", "web"),
+        envs: one("KEY", "value"),
+        expire_time: 1_700_000_100_000_000_000,
+        ..Default::default()
+    };
+    let volume = Some(v1::VolumeRef { namespace: "default".into(), name: "data".into() });
+    let samples = [
+        update.encode_to_vec(),
+        v1::TerminateSandboxRequest { r#ref: Some(web()), ..Default::default() }.encode_to_vec(),
+        v1::ForkSandboxRequest { name: "copy".into(), r#ref: Some(web()), ..Default::default() }
+            .encode_to_vec(),
+        v1::DrainAgentRequest { agent_id: "a1".into(), reason: "repair".into(), ..Default::default() }
+            .encode_to_vec(),
+        v1::CreateVolumeRequest { name: "data".into(), size_bytes: 1 << 30, ..Default::default() }
+            .encode_to_vec(),
+        v1::ResizeVolumeRequest { r#ref: volume, size_bytes: 1 << 31, ..Default::default() }.encode_to_vec(),
+    ];
+    let world = world();
+    fuzz!("requests that change something", samples, |bytes: &[u8]| {
+        decides(&world, bytes, |wire| sandbox::update(wire, actor(), &RETENTION))
+            | decides(&world, bytes, |wire| sandbox::reset(&wire, actor(), &RETENTION))
+            | decides(&world, bytes, |wire| sandbox::terminate(&wire, actor(), &RETENTION))
+            | decides(&world, bytes, |wire| sandbox::stop(&wire, actor(), &RETENTION))
+            | decides(&world, bytes, |wire| sandbox::start(&wire, actor(), &RETENTION))
+            | decides(&world, bytes, |wire| sandbox::fork(&wire, actor(), &RETENTION))
+            | decides(&world, bytes, |wire| fleet::cordon(wire, actor(), &RETENTION))
+            | decides(&world, bytes, |wire| fleet::drain(wire, actor(), &RETENTION))
+            | decides(&world, bytes, |wire| fleet::uncordon(&wire, actor(), &RETENTION))
+            | decides(&world, bytes, |wire| fleet::recover(&wire, actor(), &RETENTION))
+            | decides(&world, bytes, |wire| fleet::remove(&wire, actor(), &RETENTION))
+            | decides(&world, bytes, |wire| volume_request::create(&wire, actor(), &RETENTION))
+            | decides(&world, bytes, |wire| volume_request::delete(&wire, actor(), &RETENTION))
+            | decides(&world, bytes, |wire| volume_request::resize(&wire, actor(), &RETENTION))
+            | decides(&world, bytes, |wire| volume_request::unpin(&wire, actor(), &RETENTION))
+            | decides(&world, bytes, |wire| volume_request::create_snapshot(&wire, actor()))
+            | decides(&world, bytes, |wire| volume_request::delete_snapshot(&wire, actor(), &RETENTION))
+    });
+}
+
+#[test]
+fn fuzz_read_requests() {
+    let sandboxes = v1::ListSandboxesRequest {
+        namespace: "default".into(),
+        label_selector: one("app", "web"),
+        selector: "tier in (a,b)".into(),
+        phases: vec![v1::Phase::Running.into()],
+        ..Default::default()
+    };
+    let command = v1::ExecCommand { command: vec!["sh".into()], envs: one("A", "b"), ..Default::default() };
+    let samples = [
+        sandboxes.encode_to_vec(),
+        v1::ListVolumesRequest { page_size: 7, page_token: "default/data".into(), ..Default::default() }
+            .encode_to_vec(),
+        v1::EventFilter { namespace: "default".into(), name: "web".into(), ..Default::default() }
+            .encode_to_vec(),
+        v1::WaitSandboxRequest { r#ref: Some(web()), ..Default::default() }.encode_to_vec(),
+        v1::ExecTask { task: Some(v1::exec_task::Task::Command(command)) }.encode_to_vec(),
+    ];
+    let state = world().state;
+    fuzz!("lists, filters and exec tasks", samples, |bytes: &[u8]| {
+        converts(bytes, |wire| list::Filter::read(&wire))
+            | converts(bytes, |wire| VolumeQuery::decode(&wire).map(|query| query.page(&state)))
+            | converts(bytes, |wire| SnapshotQuery::decode(&wire).map(|query| query.page(&state)))
+            | converts(bytes, |wire| event::Filter::of_list(Some(&wire)))
+            | converts(bytes, |wire| sandbox::wait(&wire))
+            | converts(bytes, |wire| exec::exec_task(Some(wire)))
+    });
+}

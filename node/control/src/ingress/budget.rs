@@ -1,0 +1,128 @@
+//! A shared budget that makes room by evicting its oldest holders.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+
+use parking_lot::Mutex;
+
+/// Something that can give up what it holds.
+pub(super) trait Holder: Send + Sync {
+    /// Frees what the holder was charged for, and fails its work.
+    fn evict(&self);
+}
+
+/// A bound on the sum of all [`Charge`]s.
+pub(super) struct Budget {
+    capacity: usize,
+    charges: Mutex<Charges>,
+}
+
+#[derive(Default)]
+struct Charges {
+    total: usize,
+    last_ticket: u64,
+    /// Amounts and their holders, oldest first.
+    by_ticket: BTreeMap<u64, (usize, Weak<dyn Holder>)>,
+}
+
+impl Budget {
+    pub(super) fn new(capacity: usize) -> Arc<Self> {
+        Arc::new(Self { capacity, charges: Mutex::default() })
+    }
+
+    /// A charge of zero for `holder`.
+    pub(super) fn charge(self: &Arc<Self>, holder: Weak<dyn Holder>) -> Charge {
+        Charge { budget: Arc::clone(self), holder, ticket: 0, amount: 0 }
+    }
+
+    /// Evicts the oldest holders until the rest fit. The caller must not hold a lock that [`Holder::evict`] takes.
+    pub(super) fn enforce(&self) {
+        while let Some(oldest) = self.pop_excess() {
+            if let Some(holder) = oldest.upgrade() {
+                holder.evict();
+            }
+        }
+    }
+
+    fn pop_excess(&self) -> Option<Weak<dyn Holder>> {
+        let mut charges = self.charges.lock();
+        if charges.total <= self.capacity {
+            return None;
+        }
+        let (_, (amount, holder)) = charges.by_ticket.pop_first()?;
+        charges.total -= amount;
+        Some(holder)
+    }
+
+    #[cfg(test)]
+    pub(super) fn total(&self) -> usize {
+        self.charges.lock().total
+    }
+}
+
+/// One holder's part of a [`Budget`]. Its age counts from when it last rose from zero.
+pub(super) struct Charge {
+    budget: Arc<Budget>,
+    holder: Weak<dyn Holder>,
+    ticket: u64,
+    amount: usize,
+}
+
+impl Charge {
+    /// Changes the amount. Returns whether the budget is exceeded, so that [`Budget::enforce`] is due.
+    pub(super) fn set(&mut self, amount: usize) -> bool {
+        if amount == self.amount {
+            return false;
+        }
+        let mut charges = self.budget.charges.lock();
+        if self.amount == 0 {
+            charges.last_ticket += 1;
+            self.ticket = charges.last_ticket;
+        } else if let Some((previous, _)) = charges.by_ticket.remove(&self.ticket) {
+            charges.total -= previous;
+        }
+        if amount > 0 {
+            charges.by_ticket.insert(self.ticket, (amount, Weak::clone(&self.holder)));
+            charges.total += amount;
+        }
+        self.amount = amount;
+        charges.total > self.budget.capacity
+    }
+}
+
+impl Drop for Charge {
+    fn drop(&mut self) {
+        self.set(0);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicBool, Ordering};
+
+    use super::*;
+
+    impl Holder for AtomicBool {
+        fn evict(&self) {
+            self.store(true, Ordering::Relaxed);
+        }
+    }
+
+    #[test]
+    fn the_oldest_charge_is_evicted_even_if_it_grew_last() {
+        let budget = Budget::new(10);
+        let holders = [(); 3].map(|()| Arc::new(AtomicBool::new(false)));
+        let mut charges =
+            holders.each_ref().map(|holder| budget.charge(Arc::<AtomicBool>::downgrade(holder)));
+        assert!(charges.iter_mut().all(|charge| !charge.set(3)));
+        // The first starts again, so the second is now the oldest.
+        charges[0].set(0);
+        charges[0].set(3);
+        assert!(charges[1].set(5));
+        budget.enforce();
+        assert_eq!(holders.each_ref().map(|holder| holder.load(Ordering::Relaxed)), [false, true, false]);
+        assert_eq!(budget.total(), 6);
+        drop(charges);
+        assert_eq!(budget.total(), 0);
+    }
+}

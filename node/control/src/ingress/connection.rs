@@ -1,0 +1,90 @@
+//! What the calls of one connection share with its socket.
+
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Weak};
+use std::task::Context;
+
+use futures::task::AtomicWaker;
+use parking_lot::Mutex;
+use prometheus_client::metrics::counter::Counter;
+
+use super::budget::{Charge, Holder};
+use super::port::Port;
+
+/// This many paused streams can use up half of a connection's flow-control window, which may stop all of its streams.
+const BLOCKING_STREAMS: usize = 4;
+
+/// A connection is untrusted until it makes an authorized call. A port keeps only its newest untrusted connections.
+pub(super) struct Connection {
+    trusted: AtomicBool,
+    untrusted: Mutex<Charge>,
+    evicted: AtomicBool,
+    socket: AtomicWaker,
+    paused_streams: AtomicUsize,
+    dropped: Counter,
+}
+
+impl Connection {
+    pub(super) fn accept(port: &Port) -> Arc<Self> {
+        let connection = Arc::new_cyclic(|connection: &Weak<Self>| Self {
+            trusted: AtomicBool::new(false),
+            untrusted: Mutex::new(port.untrusted.charge(connection.clone())),
+            evicted: AtomicBool::new(false),
+            socket: AtomicWaker::new(),
+            paused_streams: AtomicUsize::new(0),
+            dropped: port.counters.connections_dropped.clone(),
+        });
+        connection.renew();
+        port.untrusted.enforce();
+        connection
+    }
+
+    /// Makes this the newest untrusted connection.
+    pub(super) fn renew(&self) {
+        let mut charge = self.untrusted.lock();
+        charge.set(0);
+        charge.set(1);
+    }
+
+    pub(super) fn trust(&self) {
+        if !self.trusted.load(Ordering::Relaxed) {
+            self.trusted.store(true, Ordering::Relaxed);
+            self.untrusted.lock().set(0);
+        }
+    }
+
+    /// Whether the socket must be closed. If not, the task is woken when that changes.
+    pub(super) fn poll_evicted(&self, cx: &Context<'_>) -> bool {
+        if self.trusted.load(Ordering::Relaxed) {
+            return false;
+        }
+        self.socket.register(cx.waker());
+        self.evicted.load(Ordering::Acquire)
+    }
+
+    /// Records that a stream was paused or resumed.
+    pub(super) fn count_paused(&self, paused: bool) {
+        if paused {
+            self.paused_streams.fetch_add(1, Ordering::Relaxed);
+        } else {
+            self.paused_streams.fetch_sub(1, Ordering::Relaxed);
+        }
+    }
+
+    /// Whether this node's backpressure may be what keeps the client from sending.
+    pub(super) fn may_be_blocked(&self) -> bool {
+        self.paused_streams.load(Ordering::Relaxed) >= BLOCKING_STREAMS
+    }
+
+    /// Counts the connection as closed by a limit.
+    pub(super) fn count_dropped(&self) {
+        self.dropped.inc();
+    }
+}
+
+impl Holder for Connection {
+    fn evict(&self) {
+        self.evicted.store(true, Ordering::Release);
+        self.socket.wake();
+    }
+}

@@ -1,0 +1,73 @@
+//! Keeps connections from taking the file descriptors that the log needs.
+//!
+//! A node stops if it cannot open a log file, and too many clients would stop every node at once.
+
+use std::future::ready;
+use std::io;
+use std::os::fd::{AsRawFd, RawFd};
+use std::sync::Once;
+
+use futures::{Stream, TryStreamExt};
+use nix::sys::resource::{Resource, getrlimit};
+use tokio::net::{TcpListener, TcpStream};
+
+/// The lowest open file limit that leaves enough for clients and agents.
+pub(crate) const LEAST_FILES: RawFd = 2 * Reserve::API.0;
+
+/// How many files this process may have open.
+pub(crate) fn open_files() -> io::Result<RawFd> {
+    let (most, _) = getrlimit(Resource::RLIMIT_NOFILE)?;
+    Ok(RawFd::try_from(most).unwrap_or(RawFd::MAX))
+}
+
+/// A number of connections: one in `parts` of the open file limit, but no more than `most`.
+pub(crate) fn share_of_files(parts: usize, most: usize) -> usize {
+    open_files().map_or(most, |files| most.min(files as usize / parts))
+}
+
+/// How many file descriptors a port leaves free. Health checks and peers still connect when clients no longer can.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Reserve(RawFd);
+
+impl Reserve {
+    pub(crate) const API: Self = Self(256);
+    pub(crate) const HTTP: Self = Self(224);
+    pub(crate) const PEER: Self = Self(192);
+
+    /// The sockets that `listener` accepts and that fit. The others are closed.
+    pub(crate) fn incoming(self, listener: TcpListener) -> impl Stream<Item = io::Result<TcpStream>> {
+        sandkeeper_transport::incoming(listener).try_filter(move |socket| ready(self.admits(socket)))
+    }
+
+    /// Whether a new connection may stay open. A new socket gets the lowest free number.
+    pub(crate) fn admits(self, socket: &TcpStream) -> bool {
+        let Ok(open_files) = open_files() else { return true };
+        let fits = socket.as_raw_fd() < open_files - self.0;
+        if !fits {
+            static LOGGED: Once = Once::new();
+            LOGGED.call_once(|| {
+                tracing::warn!(
+                    open_files,
+                    "refusing connections: this node has reached its open file limit (ulimit -n, or LimitNOFILE in \
+                     its systemd unit); this is logged only once"
+                );
+            });
+        }
+        fits
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn connections_leave_files_for_the_log() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let socket = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        assert!(Reserve::API.admits(&socket));
+        let free = open_files().unwrap() - socket.as_raw_fd() - 1;
+        assert!(Reserve(free).admits(&socket));
+        assert!(!Reserve(free + 1).admits(&socket));
+    }
+}

@@ -1,0 +1,89 @@
+//! Bounds what a port holds for requests that have not fully arrived, whoever sends them.
+//!
+//! | what | bound | module |
+//! | --- | --- | --- |
+//! | a message that is still arriving | a deadline, and a budget of bytes | `upload` |
+//! | input that a handler has not read | a second budget of bytes | `upload` |
+//! | a connection without an authorized call | a budget of connections | `connection` |
+//! | an HTTP/2 preface, an HTTP/1 request | a deadline and a size | `socket` |
+//! | all connections | the open file limit | `files` |
+//!
+//! A full budget evicts its oldest holder. Rejecting newcomers would let stalled clients lock out everyone else.
+
+mod budget;
+mod connection;
+mod files;
+mod framing;
+mod methods;
+mod port;
+mod receiver;
+mod rejection;
+mod socket;
+#[cfg(test)]
+mod tests;
+mod upload;
+
+use std::sync::Arc;
+
+use axum::http::{Extensions, HeaderMap, Request};
+use tonic::body::Body;
+
+pub(crate) use self::files::{LEAST_FILES, Reserve, open_files, share_of_files};
+use self::methods::Shape;
+pub(crate) use self::methods::is_standard_service;
+use self::port::Port;
+pub(crate) use self::port::{Bounds, Counters};
+use self::receiver::Receiver;
+pub(crate) use self::rejection::exhausted;
+pub(crate) use self::socket::Guarded;
+use self::socket::{Accepted, Protocol};
+
+/// About what a header costs in memory beside its name and value.
+const HEADER_OVERHEAD_BYTES: usize = 128;
+
+/// The bounds of one port. Clones share the budgets.
+#[derive(Clone)]
+pub(crate) struct Ingress(Arc<Port>);
+
+impl Ingress {
+    pub(crate) fn new(bounds: Bounds, counters: Counters) -> Self {
+        Self(Arc::new(Port::new(bounds, counters)))
+    }
+
+    /// A function that bounds connections to a gRPC port. Their requests must pass through [`Self::request`].
+    pub(crate) fn grpc_sockets<S>(&self) -> impl Fn(S) -> Guarded<S> + use<S> {
+        let port = Arc::clone(&self.0);
+        move |socket| Guarded::new(socket, Protocol::Http2, &port)
+    }
+
+    /// Bounds a connection to the HTTP port.
+    pub(crate) fn http_socket<S>(&self, socket: S) -> Guarded<S> {
+        Guarded::new(socket, Protocol::Http1, &self.0)
+    }
+
+    /// Bounds the body of a gRPC request, and adds the socket's `ConnectionInfo` to its extensions.
+    pub(crate) fn request(&self, request: Request<Body>) -> Request<Body> {
+        let (mut head, body) = request.into_parts();
+        let connection = head.extensions.get::<Accepted>().cloned().map(|Accepted { info, connection }| {
+            head.extensions.insert(info);
+            connection
+        });
+        let path = head.uri.path();
+        let max_message_bytes = methods::max_message_bytes(path, self.0.max_message_bytes);
+        let receiver = Receiver::new(body, Shape::of(path), max_message_bytes);
+        let body =
+            upload::bounded(receiver, || path.len() + size_of_headers(&head.headers), &self.0, connection);
+        Request::from_parts(head, body)
+    }
+}
+
+/// Exempts the connection of an authorized request from eviction.
+pub(crate) fn trust(extensions: &Extensions) {
+    if let Some(accepted) = extensions.get::<Accepted>() {
+        accepted.connection.trust();
+    }
+}
+
+fn size_of_headers(headers: &HeaderMap) -> usize {
+    headers.iter().map(|(name, value)| name.as_str().len() + value.len() + HEADER_OVERHEAD_BYTES).sum()
+}

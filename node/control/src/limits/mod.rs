@@ -1,0 +1,145 @@
+//! Rate and concurrency limits for each principal, applied after authorization.
+//!
+//! Users, viewers and each namespace that a gateway acts for are limited. Admins, operators, agents, nodes and the
+//! anonymous callers of an open cluster are not. Each node counts on its own.
+
+mod allowance;
+mod bucket;
+mod class;
+mod table;
+#[cfg(test)]
+mod tests;
+
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use axum::http::{Request, Response};
+use futures::future::{BoxFuture, Either, FutureExt, TryFutureExt, ready};
+use http_body_util::BodyExt;
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::time::sleep;
+use tonic::body::Body;
+use tower::{Layer, Service};
+
+pub(crate) use self::allowance::CreateRate;
+use self::allowance::Slots;
+use self::class::Class;
+use self::table::Table;
+use crate::access::Caller;
+use crate::config::UserLimits;
+use crate::ingress;
+use crate::metrics::{Metrics, OneLabel};
+
+/// How long a rejection is held back. A client that ignores retry hints would otherwise get rejections as fast as the
+/// node can produce them, and take its CPUs that way.
+const REJECTION_DELAY: Duration = Duration::from_millis(100);
+/// The most concurrent health and reflection calls without credentials. They need none, and may stay open.
+const MAX_ANONYMOUS_STANDARD_CALLS: usize = 4_096;
+
+/// The layer that applies the limits.
+#[derive(Clone)]
+pub(crate) struct Limits(Arc<Shared>);
+
+struct Shared {
+    table: Table,
+    standard_calls: Slots,
+    metrics: Arc<Metrics>,
+}
+
+impl Limits {
+    pub(crate) fn new(limits: UserLimits, metrics: Arc<Metrics>) -> Self {
+        let table = Table::new(limits, Arc::clone(&metrics));
+        Self(Arc::new(Shared { table, standard_calls: Slots::new(MAX_ANONYMOUS_STANDARD_CALLS), metrics }))
+    }
+
+    /// Admits a call, with a permit if it is limited, or returns its rejection.
+    fn admit(
+        &self,
+        request: &mut Request<Body>,
+    ) -> Result<Option<OwnedSemaphorePermit>, BoxFuture<'static, Response<Body>>> {
+        let path = request.uri().path();
+        let allowance = match request.extensions().get() {
+            None | Some(Caller::Anonymous) if ingress::is_standard_service(path) => {
+                return self.0.standard_calls.take().map(Some).ok_or_else(|| self.reject_standard_call());
+            }
+            // These calls need no credentials either, so they earn their connection no trust.
+            None | Some(Caller::Anonymous) if path.starts_with("/sandkeeper.v1.CertificateService/") => {
+                return Ok(None);
+            }
+            Some(Caller::Client(principal)) => self.0.table.allowance(principal),
+            _ => None,
+        };
+        ingress::trust(request.extensions());
+        let Some(allowance) = allowance else { return Ok(None) };
+        let permit = allowance.admit(Class::of(path)).map_err(|exceeded| {
+            let (status, delayed) = (allowance.reject(exceeded), allowance.delayed_rejections.take());
+            async move {
+                if delayed.is_some() {
+                    sleep(REJECTION_DELAY).await;
+                }
+                drop(delayed);
+                status.into_http()
+            }
+            .boxed()
+        })?;
+        request.extensions_mut().insert(CreateRate(Some(allowance)));
+        Ok(Some(permit))
+    }
+
+    fn reject_standard_call(&self) -> BoxFuture<'static, Response<Body>> {
+        self.0.metrics.limited_calls.get_or_create(&OneLabel { name: "limit", value: "anonymous" }).inc();
+        let message = format!(
+            "this node has reached its limit of {MAX_ANONYMOUS_STANDARD_CALLS} health and reflection calls without \
+             credentials; try again shortly"
+        );
+        ready(ingress::exhausted("TOO_MANY_CALLS", message, Duration::from_secs(1)).into_http()).boxed()
+    }
+}
+
+impl<S> Layer<S> for Limits {
+    type Service = Limited<S>;
+
+    fn layer(&self, inner: S) -> Limited<S> {
+        Limited { limits: self.clone(), inner }
+    }
+}
+
+/// A service behind [`Limits`].
+#[derive(Clone)]
+pub(crate) struct Limited<S> {
+    limits: Limits,
+    inner: S,
+}
+
+impl<S> Service<Request<Body>> for Limited<S>
+where
+    S: Service<Request<Body>, Response = Response<Body>, Future: Send + 'static, Error: 'static>,
+{
+    type Response = Response<Body>;
+    type Error = S::Error;
+    type Future = Either<S::Future, BoxFuture<'static, Result<Response<Body>, S::Error>>>;
+
+    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
+        self.inner.poll_ready(cx)
+    }
+
+    fn call(&mut self, mut request: Request<Body>) -> Self::Future {
+        match self.limits.admit(&mut request) {
+            Ok(None) => Either::Left(self.inner.call(request)),
+            Ok(Some(permit)) => {
+                let response = self.inner.call(request);
+                Either::Right(response.map_ok(|response| response.map(|body| holding(body, permit))).boxed())
+            }
+            Err(rejection) => Either::Right(rejection.map(Ok).boxed()),
+        }
+    }
+}
+
+/// Keeps `permit` until the response has been sent or its client is gone.
+fn holding(body: Body, permit: OwnedSemaphorePermit) -> Body {
+    Body::new(body.map_frame(move |frame| {
+        let _held = &permit;
+        frame
+    }))
+}
