@@ -1,13 +1,18 @@
 //! Calls any RPC by its descriptor, with messages in JSON.
 
+use std::sync::LazyLock;
+
 use cluster_tests::{LONG, Raw, Refused};
 use prost::Message;
-use prost_reflect::{DynamicMessage, MessageDescriptor, MethodDescriptor};
+use prost_reflect::{DescriptorPool, DynamicMessage, MessageDescriptor, MethodDescriptor};
 use serde_json::{Value, json};
 use tokio::time::timeout;
 use tonic::client::Grpc;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::{Request, Status};
+
+/// The descriptors of the API. Decoding them is slow.
+pub static POOL: LazyLock<DescriptorPool> = LazyLock::new(sandkeeper_proto::descriptor_pool);
 
 /// Everything that a call returned.
 #[derive(Debug)]

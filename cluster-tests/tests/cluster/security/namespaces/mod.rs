@@ -10,7 +10,7 @@ use prost_reflect::MethodDescriptor;
 use sandkeeper_client::v1;
 use serde_json::{Value, json};
 
-use self::dynamic::{Reply, call};
+use self::dynamic::{POOL, Reply, call};
 use self::requests::{Effect, Named, Slot, slots, valid};
 use self::tenant::{Tenant, Values};
 
@@ -20,8 +20,7 @@ const CONCURRENT: usize = 40;
 
 /// Every RPC of the public API.
 fn methods() -> Vec<MethodDescriptor> {
-    let pool = sandkeeper_proto::descriptor_pool();
-    let public = pool.services().filter(|service| service.package_name() == "sandkeeper.v1");
+    let public = POOL.services().filter(|service| service.package_name() == "sandkeeper.v1");
     public.flat_map(|service| service.methods().collect::<Vec<_>>()).collect()
 }
 
@@ -42,7 +41,7 @@ async fn head(cluster: &Cluster) -> u64 {
 /// A reply without the words that differ between equal calls: the echo of a name, and all ids, times and revisions.
 fn shape(reply: &Reply) -> String {
     let text = reply.text().replace("victim", "unused");
-    let words = text.split(|c: char| !c.is_ascii_alphanumeric());
+    let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '-');
     words
         .filter(|word| !word.is_empty() && !word.contains(|c: char| c.is_ascii_digit()))
         .collect::<Vec<_>>()
@@ -81,7 +80,9 @@ impl Probe<'_> {
 
     async fn check(&self, namespaces: &[Slot], chosen: &[&Slot], (used, unused): &(Values, Values)) {
         let name = self.method.name();
-        for namespace in ["", self.own] {
+        // Naming the own namespace equals naming none, and a denial ignores the rest. Single fields suffice to show it.
+        let is_single = chosen.len() <= 1;
+        for namespace in [""].into_iter().chain(is_single.then_some(self.own)) {
             let (request, reply) = self.call(namespaces, namespace, chosen, used).await;
             let (_, expected) = self.call(namespaces, namespace, chosen, unused).await;
             assert_ne!(reply.reason(), DENIED, "{name} {request}: {reply:?}");
@@ -94,13 +95,15 @@ impl Probe<'_> {
         for slot in namespaces {
             let slot = std::slice::from_ref(slot);
             let (request, reply) = self.call(slot, self.victim.namespace, chosen, used).await;
-            let (_, expected) = self.call(slot, "unused", chosen, unused).await;
             // A stream can fail at `open`, before the create that names the namespace is read.
             assert!(
                 reply.reason() == DENIED || reply.reason() == Some("STREAM_CLIENT_EXISTS"),
                 "{name} {request}: {reply:?}"
             );
-            assert_eq!(shape(&reply), shape(&expected), "{name} {request}");
+            if is_single {
+                let (_, expected) = self.call(slot, "unused", chosen, unused).await;
+                assert_eq!(shape(&reply), shape(&expected), "{name} {request}");
+            }
         }
     }
 

@@ -8,6 +8,7 @@ use prost_reflect::DynamicMessage;
 use sandkeeper_client::v1;
 use uuid::Uuid;
 
+use super::dynamic::POOL;
 use super::requests::Named;
 
 /// A value for each kind of field that names something.
@@ -157,8 +158,7 @@ impl Tenant {
 fn log_position(id: &str) -> String {
     let position = [&[0x0a, id.len() as u8], id.as_bytes(), &[0x10, 1, 0x1a, 1, 0]].concat();
     let request = v1::StreamLogsRequest { position, ..Default::default() }.encode_to_vec();
-    let descriptor =
-        sandkeeper_proto::descriptor_pool().get_message_by_name("sandkeeper.v1.StreamLogsRequest");
+    let descriptor = POOL.get_message_by_name("sandkeeper.v1.StreamLogsRequest");
     let json =
         serde_json::to_value(DynamicMessage::decode(descriptor.unwrap(), &request[..]).unwrap()).unwrap();
     json["position"].as_str().unwrap().to_owned()
