@@ -241,6 +241,19 @@ pub enum Command {
 }
 
 impl Command {
+    /// Whether it ends or deletes something, which frees capacity.
+    pub fn is_release(&self) -> bool {
+        match self {
+            Self::TerminateSandbox { .. }
+            | Self::TerminateWithoutVolumes { .. }
+            | Self::StopSandbox { .. } => true,
+            Self::Volume(command) => {
+                matches!(**command, VolumeCommand::Delete(_) | VolumeCommand::DeleteSnapshot(_))
+            }
+            _ => false,
+        }
+    }
+
     /// Whether it asks for more than there is: a sandbox, or the next generation of one. While there is no room for the
     /// history this waits; what ends something, what tells what is so, and the leader's own upkeep do not.
     pub fn is_new_work(&self) -> bool {

@@ -65,9 +65,9 @@ pub struct UserLimits {
 }
 
 impl Default for UserLimits {
-    /// A small share of what a node with two CPUs serves, and a tenth of its slots for tunnels.
+    /// A small share of what a node with two CPUs serves, and fewer streams on three nodes than an agent has tunnels.
     fn default() -> Self {
-        Self { create_rate: 500, request_rate: 1_000, concurrency: 512, streams: 100 }
+        Self { create_rate: 500, request_rate: 1_000, concurrency: 512, streams: 64 }
     }
 }
 

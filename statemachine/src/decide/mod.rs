@@ -211,6 +211,7 @@ impl Draft {
             let memory = has_room.then_some(memory);
             cause.request = Some(RequestRef { id: caller.id.clone(), memory });
         }
+        self.check_shares(&request.command, remembered.is_some() && !does_the_same_again(&request.command))?;
         self.within_quota(&request.command, |draft| draft.dispatch(&mut cause, &request.command, context))
     }
 

@@ -21,6 +21,10 @@ impl RequestTable {
         self.len
     }
 
+    pub(crate) fn len_in(&self, namespace: &Label) -> usize {
+        self.namespaces.get(&Some(namespace.clone())).map_or(0, OrdMap::len)
+    }
+
     pub(crate) fn get(&self, key: &RequestKey) -> Option<&RequestRecord> {
         Some(self.namespaces.get(&key.namespace)?.get(&key.id)?)
     }

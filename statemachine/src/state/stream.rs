@@ -3,10 +3,11 @@
 
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
+use uuid::Uuid;
 
 use super::{RequestResult, State};
 use crate::encoding::digest_of;
-use crate::ids::{Digest, Revision, StreamKey, Timestamp};
+use crate::ids::{Digest, Label, Revision, StreamKey, Timestamp};
 use crate::state::digest::RecordSum;
 
 /// What is remembered of a stream's client, beside answers.
@@ -66,6 +67,12 @@ impl State {
     /// The answer to a create in a stream, if it is remembered.
     pub fn stream_answer(&self, key: &StreamKey, sequence: u64) -> Option<&StreamAnswer> {
         self.streams.get(key).and_then(|stream| stream.answers.get(&sequence))
+    }
+
+    /// For each stream client of a namespace, how many answers it has.
+    pub(crate) fn stream_answers_in(&self, namespace: &Label) -> impl Iterator<Item = usize> {
+        let key = |client| StreamKey { namespace: namespace.clone(), client };
+        self.streams.range(key(Uuid::nil())..=key(Uuid::max())).map(|(_, stream)| stream.answers.len())
     }
 
     /// Whether any answer of a client is remembered.

@@ -31,6 +31,8 @@ pub(crate) enum Denial {
     Rejected(Rejection),
     /// The node cannot tell whether the credential is valid.
     Stale,
+    /// The same for an `exec` that was admitted, and may have started its command.
+    StaleExec,
 }
 
 /// See the module. Cheap to clone.

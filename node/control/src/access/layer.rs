@@ -2,16 +2,18 @@
 
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::{Arc, OnceLock};
-use std::task::{Context, Poll, ready};
+use std::sync::{Arc, OnceLock, Weak};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use axum::http::{HeaderMap, Request, Response};
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use futures::task::AtomicWaker;
 use http_body::{Body as HttpBody, Frame};
+use parking_lot::Mutex;
 use sandkeeper_transport::ConnectionInfo;
-use tokio::time::{Instant, Sleep, sleep, sleep_until};
+use tokio::time::{Instant, sleep};
 use tonic::Status;
 use tonic::body::Body;
 use tower::{Layer, Service};
@@ -73,14 +75,19 @@ where
                 Err(status) => return Ok(status.into_http()),
             };
             parts.extensions.insert(call.caller.clone());
-            let response = inner.call(Request::from_parts(parts, Guarded::wrap(body, &call, Side::Request)));
+            let streams = call.rule.streams();
+            if streams {
+                tokio::spawn(watch(Arc::downgrade(&call)));
+            }
+            let guard = |body, side| if streams { call.guard(body, side) } else { body };
+            let response = inner.call(Request::from_parts(parts, guard(body, Side::Request)));
             let response = tokio::select! {
                 biased;
                 response = response => response?,
                 status = call.ended() => return Ok(status.into_http()),
             };
             let Some(status) = Status::from_header_map(response.headers()) else {
-                return Ok(response.map(|body| Guarded::wrap(body, &call, Side::Response)));
+                return Ok(response.map(|body| guard(body, Side::Response)));
             };
             if call.cut.get().is_none() {
                 call.record(&status);
@@ -101,6 +108,8 @@ struct OpenCall {
     began: Instant,
     /// Why it was cut off.
     cut: OnceLock<Status>,
+    /// The request and response of a streaming call.
+    bodies: [Slot; 2],
 }
 
 impl OpenCall {
@@ -126,7 +135,17 @@ impl OpenCall {
             layer.gate.record(&status, path, None, remote);
             status
         })?;
-        Ok(Self { layer, path, rule, presented, caller, remote, began: Instant::now(), cut: OnceLock::new() })
+        Ok(Self {
+            layer,
+            path,
+            rule,
+            presented,
+            caller,
+            remote,
+            began: Instant::now(),
+            cut: OnceLock::new(),
+            bodies: Default::default(),
+        })
     }
 
     fn record(&self, status: &Status) {
@@ -144,12 +163,20 @@ impl OpenCall {
                 Status::unavailable("a call without credentials lasts at most one minute; call again")
             })?
         } else {
-            status(&gate.check(&self.presented, self.rule).err()?)
+            match gate.check(&self.presented, self.rule).err()? {
+                Denial::Stale if self.rule.is_at_most_once() => status(&Denial::StaleExec),
+                denial => status(&denial),
+            }
         };
         if self.cut.set(status.clone()).is_ok() {
             self.record(&status);
         }
         Some(status)
+    }
+
+    fn guard(self: &Arc<Self>, body: Body, side: Side) -> Body {
+        *self.bodies[side as usize].body.lock() = Some(body);
+        Body::new(Guarded { call: Arc::clone(self), side, has_ended: false })
     }
 
     /// Returns when the call may not go on.
@@ -163,33 +190,43 @@ impl OpenCall {
     }
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
+/// Drops the bodies of a streaming call when it may not go on. They are not polled while their client does not read.
+async fn watch(call: Weak<OpenCall>) {
+    loop {
+        sleep(RECHECK).await;
+        let Some(call) = call.upgrade() else { return };
+        if call.recheck().is_some() {
+            return call.bodies.iter().for_each(Slot::clear);
+        }
+    }
+}
+
+#[derive(Clone, Copy)]
 enum Side {
     Request,
     Response,
 }
 
-/// A body that ends when its call may not go on. Each side of a call has one, because either can outlast the other.
-struct Guarded {
-    /// None once it was cut off.
-    body: Option<Body>,
-    call: Arc<OpenCall>,
-    side: Side,
-    due: Instant,
-    /// Created only if the body has to wait, which those of most unary calls do not.
-    timer: Option<Pin<Box<Sleep>>>,
+#[derive(Default)]
+struct Slot {
+    body: Mutex<Option<Body>>,
+    reader: AtomicWaker,
 }
 
-impl Guarded {
-    fn wrap(body: Body, call: &Arc<OpenCall>, side: Side) -> Body {
-        Body::new(Self {
-            body: Some(body),
-            call: Arc::clone(call),
-            side,
-            due: call.began + RECHECK,
-            timer: None,
-        })
+impl Slot {
+    fn clear(&self) {
+        // A response can own its request, so it is dropped outside the lock.
+        let body = self.body.lock().take();
+        drop(body);
+        self.reader.wake();
     }
+}
+
+/// A body that ends with the call's status when the call is cut off.
+struct Guarded {
+    call: Arc<OpenCall>,
+    side: Side,
+    has_ended: bool,
 }
 
 impl HttpBody for Guarded {
@@ -200,32 +237,27 @@ impl HttpBody for Guarded {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        let this = &mut *self;
-        loop {
-            let Some(body) = &mut this.body else { return Poll::Ready(None) };
-            let now = Instant::now();
-            if now >= this.due || this.call.cut.get().is_some() {
-                if let Some(status) = this.call.recheck() {
-                    this.body = None;
-                    let mut trailers = HeaderMap::new();
-                    let frame = match this.side {
-                        Side::Request => Err(status),
-                        Side::Response => {
-                            status.add_header(&mut trailers).map(|()| Frame::trailers(trailers))
-                        }
-                    };
-                    return Poll::Ready(Some(frame));
-                }
-                (this.due, this.timer) = (now + RECHECK, None);
-            }
-            if let Poll::Ready(frame) = Pin::new(body).poll_frame(context) {
-                return Poll::Ready(frame);
-            }
-            ready!(this.timer.get_or_insert_with(|| Box::pin(sleep_until(this.due))).as_mut().poll(context));
+        if self.has_ended {
+            return Poll::Ready(None);
         }
+        let slot = &self.call.bodies[self.side as usize];
+        slot.reader.register(context.waker());
+        if self.call.cut.get().is_none()
+            && let Some(body) = slot.body.lock().as_mut()
+        {
+            return Pin::new(body).poll_frame(context);
+        }
+        self.has_ended = true;
+        let mut trailers = HeaderMap::new();
+        Poll::Ready(self.call.cut.get().map(|status| match self.side {
+            Side::Request => Err(status.clone()),
+            Side::Response => status.add_header(&mut trailers).map(|()| Frame::trailers(trailers)),
+        }))
     }
+}
 
-    fn is_end_stream(&self) -> bool {
-        self.body.as_ref().is_none_or(Body::is_end_stream)
+impl Drop for Guarded {
+    fn drop(&mut self) {
+        self.call.bodies[self.side as usize].clear();
     }
 }

@@ -27,6 +27,10 @@ const NODE: u16 = 1 << 8;
 const PUBLIC: u16 = 1 << 9;
 /// Also served by a node that may have missed a revocation, because it is needed when there is no quorum.
 const WITHOUT_QUORUM: u16 = 1 << 10;
+/// Its request or response is a stream, which can outlast a credential.
+const STREAMS: u16 = 1 << 11;
+/// Once admitted, it must not fail with a status that clients retry.
+const AT_MOST_ONCE: u16 = 1 << 12;
 
 const OPERATORS: u16 = ADMIN | OPERATOR;
 const WRITERS: u16 = OPERATORS | USER;
@@ -39,7 +43,7 @@ const TABLE: &[(&str, &[(&str, u16)])] = &[
         "sandkeeper.v1.SandboxService",
         &[
             ("CreateSandbox", WRITERS),
-            ("CreateSandboxes", WRITERS),
+            ("CreateSandboxes", WRITERS | STREAMS),
             ("BatchCreateSandboxes", WRITERS),
             ("GetSandbox", READERS),
             ("ListSandboxes", READERS),
@@ -52,8 +56,8 @@ const TABLE: &[(&str, &[(&str, u16)])] = &[
             ("WaitSandbox", READERS),
             ("ExplainSandbox", READERS),
             // A node without a session with the agent forwards these two, after it has authorized them.
-            ("StreamLogs", WRITERS | NODE),
-            ("ExecSandbox", WRITERS | NODE),
+            ("StreamLogs", WRITERS | NODE | STREAMS),
+            ("ExecSandbox", WRITERS | NODE | STREAMS | AT_MOST_ONCE),
         ],
     ),
     (
@@ -71,7 +75,7 @@ const TABLE: &[(&str, &[(&str, u16)])] = &[
             ("DeleteVolumeSnapshot", WRITERS),
         ],
     ),
-    ("sandkeeper.v1.EventService", &[("WatchEvents", READERS), ("ListEvents", READERS)]),
+    ("sandkeeper.v1.EventService", &[("WatchEvents", READERS | STREAMS), ("ListEvents", READERS)]),
     (
         "sandkeeper.v1.FleetService",
         &[
@@ -98,7 +102,7 @@ const TABLE: &[(&str, &[(&str, u16)])] = &[
             ("RemoveMember", OPERATORS),
             ("TransferLeadership", OPERATORS),
             ("TriggerSnapshot", OPERATORS | WITHOUT_QUORUM),
-            ("Backup", ADMIN),
+            ("Backup", ADMIN | STREAMS),
             ("ConfirmRestore", ADMIN),
         ],
     ),
@@ -120,10 +124,10 @@ const TABLE: &[(&str, &[(&str, u16)])] = &[
         "sandkeeper.v1.CertificateService",
         &[("GetTrust", PUBLIC), ("Join", JOIN_TOKEN), ("RenewCertificate", AGENT | NODE)],
     ),
-    ("sandkeeper.v1.AgentService", &[("Connect", AGENT), ("Tunnel", AGENT)]),
-    ("grpc.health.v1.Health", &[("Check", PUBLIC), ("Watch", PUBLIC)]),
-    ("grpc.reflection.v1.ServerReflection", &[("ServerReflectionInfo", PUBLIC)]),
-    ("grpc.reflection.v1alpha.ServerReflection", &[("ServerReflectionInfo", PUBLIC)]),
+    ("sandkeeper.v1.AgentService", &[("Connect", AGENT | STREAMS), ("Tunnel", AGENT | STREAMS)]),
+    ("grpc.health.v1.Health", &[("Check", PUBLIC), ("Watch", PUBLIC | STREAMS)]),
+    ("grpc.reflection.v1.ServerReflection", &[("ServerReflectionInfo", PUBLIC | STREAMS)]),
+    ("grpc.reflection.v1alpha.ServerReflection", &[("ServerReflectionInfo", PUBLIC | STREAMS)]),
 ];
 
 static RULES: LazyLock<HashMap<String, Rule>> = LazyLock::new(|| {
@@ -140,6 +144,14 @@ impl Rule {
 
     pub(super) fn is_public(self) -> bool {
         self.0 & PUBLIC != 0
+    }
+
+    pub(super) fn streams(self) -> bool {
+        self.0 & STREAMS != 0
+    }
+
+    pub(super) fn is_at_most_once(self) -> bool {
+        self.0 & AT_MOST_ONCE != 0
     }
 
     pub(super) fn works_without_quorum(self) -> bool {
@@ -203,10 +215,13 @@ mod tests {
             // The peer port has one rule for all of its RPCs: a control node's certificate.
             for service in file.service.iter().filter(|_| file.package() != "sandkeeper.internal.v1") {
                 let prefix = format!("/{}.{}", file.package(), service.name());
-                paths.extend(service.method.iter().map(|method| format!("{prefix}/{}", method.name())));
+                for method in &service.method {
+                    let streams = method.client_streaming() || method.server_streaming();
+                    paths.insert((format!("{prefix}/{}", method.name()), streams));
+                }
             }
         }
-        assert_eq!(paths, RULES.keys().cloned().collect());
+        assert_eq!(paths, RULES.iter().map(|(path, rule)| (path.clone(), rule.streams())).collect());
         assert_eq!(Rule::of("/sandkeeper.internal.v1.PeerService/Forward"), None);
     }
 }

@@ -120,8 +120,9 @@ impl Collected<'_> {
     }
 }
 
-/// By what the index is asked: the one of the filter's subjects that has the fewest events. `None`: it names none.
-fn key_of(filter: &Filter) -> Option<Key> {
+/// By what the index is asked: the one of the filter's subjects that has the fewest events. A list's filter without
+/// a subject selects changes to access.
+fn key_of(filter: &Filter) -> Key {
     let name = filter.namespace.as_ref().zip(filter.name.as_ref());
     let namespace = filter.namespace.as_ref();
     let volume = namespace.zip(filter.volume.as_ref());
@@ -130,6 +131,7 @@ fn key_of(filter: &Filter) -> Option<Key> {
         .or(name.map(|(namespace, name)| Key::name(namespace, name)))
         .or(filter.agent.as_ref().map(Key::agent))
         .or(namespace.map(Key::namespace))
+        .unwrap_or_else(Key::access)
 }
 
 /// Finds events in the history, for callers and for peers. Cheap to clone.
@@ -196,7 +198,7 @@ impl Searcher {
         collected: &mut Collected<'_>,
         deadline: Instant,
     ) -> Result<Ended, HistoryError> {
-        let Some(key) = key_of(filter) else { return Ok(Ended::Complete) };
+        let key = key_of(filter);
         let (history, index, scans) = (&self.history, &self.index, &self.scans);
         Search { history, index, scans, key, deadline }.run(newest, collected).await
     }

@@ -142,6 +142,10 @@ pub(crate) fn rejected(rejection: &Rejection) -> Status {
 pub(super) fn denied(denial: &Denial) -> Status {
     match denial {
         Denial::Rejected(rejection) => rejected(rejection),
+        Denial::StaleExec => {
+            let why = "this node cannot reach a quorum to check your credentials, which stops the command";
+            Problem::new(Code::Aborted, "EXEC_BROKEN", why).status()
+        }
         Denial::Stale => unavailable(
             "this node cannot reach a quorum, so it cannot tell whether your credentials are valid; use another node, or \
              an admin certificate",

@@ -109,7 +109,7 @@ impl QueueSender {
             return Err(Full);
         }
         let namespace =
-            user.and_then(|user| user.namespace.as_ref()).filter(|_| request.command.is_new_work());
+            user.and_then(|user| user.namespace.as_ref()).filter(|_| !request.command.is_release());
         let share = namespace.map(|namespace| self.shares.take(namespace, bytes).ok_or(Full)).transpose()?;
         if self.bytes.fetch_add(bytes, Ordering::Relaxed) + bytes > most_bytes {
             self.bytes.fetch_sub(bytes, Ordering::Relaxed);
@@ -179,7 +179,9 @@ fn weight_of(request: &Request) -> usize {
         Command::CreateSandboxes(creates) => creates.iter().map(|create| size_of_create(create) + 256).sum(),
         Command::UpdateSandbox { update, .. } => {
             let envs = update.envs.as_deref().map_or(0, |envs| {
-                size_of_texts(&envs.set) + envs.unset.iter().fold(0, |bytes, name| bytes + name.len())
+                size_of_texts(&envs.set)
+                    + envs.secrets.as_ref().map_or(0, size_of_texts)
+                    + envs.unset.iter().fold(0, |bytes, name| bytes + name.len())
             });
             envs + update.labels.as_ref().map_or(0, size_of_texts)
         }
@@ -197,7 +199,8 @@ fn size_of_create(create: &CreateSandbox) -> usize {
     let args: usize = spec.template.command.iter().chain(&spec.template.args).map(String::len).sum();
     let mounts = create.volumes.iter().flat_map(|volumes| &volumes.mounts);
     let paths: usize = mounts.map(|mount| mount.path.len()).sum();
-    pairs + args + paths + spec.template.image.len() + spec.template.working_dir.len()
+    let secrets = spec.template.secrets.as_ref().map_or(0, size_of_texts);
+    pairs + secrets + args + paths + spec.template.image.len() + spec.template.working_dir.len()
 }
 
 fn size_of_texts(texts: &TextMap) -> usize {

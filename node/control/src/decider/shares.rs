@@ -1,4 +1,4 @@
-//! Bounds how much of the decider's queue the new work of one namespace's users may take.
+//! Bounds how much of the decider's queue one namespace's users may take, except for terminates, stops and deletions.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;

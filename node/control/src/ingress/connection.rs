@@ -1,12 +1,13 @@
 //! What the calls of one connection share with its socket.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::task::Context;
 
 use futures::task::AtomicWaker;
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
+use tokio::sync::OwnedSemaphorePermit;
 
 use super::budget::{Charge, Holder};
 use super::port::Port;
@@ -17,6 +18,8 @@ const BLOCKING_STREAMS: usize = 4;
 /// A connection is untrusted until it makes an authorized call. A port keeps only its newest untrusted connections.
 pub(super) struct Connection {
     trusted: AtomicBool,
+    /// Counts the connection against the limited principal that made it trusted.
+    permit: OnceLock<OwnedSemaphorePermit>,
     untrusted: Mutex<Charge>,
     evicted: AtomicBool,
     socket: AtomicWaker,
@@ -28,6 +31,7 @@ impl Connection {
     pub(super) fn accept(port: &Port) -> Arc<Self> {
         let connection = Arc::new_cyclic(|connection: &Weak<Self>| Self {
             trusted: AtomicBool::new(false),
+            permit: OnceLock::new(),
             untrusted: Mutex::new(port.untrusted.charge(connection.clone())),
             evicted: AtomicBool::new(false),
             socket: AtomicWaker::new(),
@@ -50,6 +54,15 @@ impl Connection {
         if !self.trusted.load(Ordering::Relaxed) {
             self.trusted.store(true, Ordering::Relaxed);
             self.untrusted.lock().set(0);
+        }
+    }
+
+    pub(super) fn trust_within(&self, permit: impl FnOnce() -> Option<OwnedSemaphorePermit>) {
+        if !self.trusted.load(Ordering::Relaxed)
+            && let Some(permit) = permit()
+        {
+            self.permit.get_or_init(|| permit);
+            self.trust();
         }
     }
 

@@ -16,7 +16,7 @@ const CLIENT_STREAMING: [&str; 9] = [
     "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo",
 ];
 
-/// The largest message for health checks and reflection, which carry only a name.
+/// The largest message for public methods, which carry at most a name.
 const STANDARD_MESSAGE_BYTES: usize = 4 * 1024;
 
 /// The shape of a request body.
@@ -43,13 +43,18 @@ impl Shape {
 }
 
 /// Whether `path` belongs to gRPC's health checks or reflection.
-pub(crate) fn is_standard_service(path: &str) -> bool {
+fn is_standard_service(path: &str) -> bool {
     path.starts_with("/grpc.")
+}
+
+/// Whether anybody may call `path`, also in a secured cluster.
+pub(crate) fn is_public(path: &str) -> bool {
+    is_standard_service(path) || path == "/sandkeeper.v1.CertificateService/GetTrust"
 }
 
 /// The largest message of a method, on a port that allows `port_limit` bytes.
 pub(super) fn max_message_bytes(path: &str, port_limit: usize) -> usize {
-    if is_standard_service(path) { STANDARD_MESSAGE_BYTES } else { port_limit }
+    if is_public(path) { STANDARD_MESSAGE_BYTES } else { port_limit }
 }
 
 #[cfg(test)]

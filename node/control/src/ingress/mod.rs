@@ -26,11 +26,12 @@ mod upload;
 use std::sync::Arc;
 
 use axum::http::{Extensions, HeaderMap, Request};
+use tokio::sync::OwnedSemaphorePermit;
 use tonic::body::Body;
 
 pub(crate) use self::files::{LEAST_FILES, Reserve, open_files, share_of_files};
 use self::methods::Shape;
-pub(crate) use self::methods::is_standard_service;
+pub(crate) use self::methods::is_public;
 use self::port::Port;
 pub(crate) use self::port::{Bounds, Counters};
 use self::receiver::Receiver;
@@ -71,8 +72,8 @@ impl Ingress {
         let path = head.uri.path();
         let max_message_bytes = methods::max_message_bytes(path, self.0.max_message_bytes);
         let receiver = Receiver::new(body, Shape::of(path), max_message_bytes);
-        let body =
-            upload::bounded(receiver, || path.len() + size_of_headers(&head.headers), &self.0, connection);
+        let header_bytes = || path.len() + size_of_headers(&head.headers);
+        let body = upload::bounded(receiver, is_public(path), header_bytes, &self.0, connection);
         Request::from_parts(head, body)
     }
 }
@@ -81,6 +82,13 @@ impl Ingress {
 pub(crate) fn trust(extensions: &Extensions) {
     if let Some(accepted) = extensions.get::<Accepted>() {
         accepted.connection.trust();
+    }
+}
+
+/// Like [`trust`], if `permit` returns one. The connection holds it until it is closed.
+pub(crate) fn trust_within(extensions: &Extensions, permit: impl FnOnce() -> Option<OwnedSemaphorePermit>) {
+    if let Some(accepted) = extensions.get::<Accepted>() {
+        accepted.connection.trust_within(permit);
     }
 }
 

@@ -12,6 +12,8 @@ use super::budget::Budget;
 const UNFINISHED_BYTES: usize = 64 * 1024 * 1024;
 /// The most bytes of requests that wait for their handlers.
 const UNREAD_BYTES: usize = 128 * 1024 * 1024;
+/// The most bytes of both kinds for public methods, whose callers must not be able to evict others.
+const PUBLIC_BYTES: usize = 16 * 1024 * 1024;
 
 /// How often the bounds were enforced.
 #[derive(Clone, Debug, Default)]
@@ -57,6 +59,7 @@ pub(super) struct Port {
     pub(super) stream_window: usize,
     pub(super) unfinished: Arc<Budget>,
     pub(super) unread: Arc<Budget>,
+    pub(super) public: Arc<Budget>,
     pub(super) untrusted: Arc<Budget>,
     pub(super) counters: Counters,
 }
@@ -70,6 +73,7 @@ impl Port {
             stream_window,
             unfinished: Budget::new(UNFINISHED_BYTES),
             unread: Budget::new(UNREAD_BYTES),
+            public: Budget::new(PUBLIC_BYTES),
             untrusted: Budget::new(untrusted_connections),
             counters,
         }

@@ -30,6 +30,7 @@ const CALL_BYTES: usize = 8 * 1024;
 /// Returns a body that yields only complete messages, within the bounds of `port`.
 pub(super) fn bounded(
     mut receiver: Receiver,
+    is_public: bool,
     header_bytes: impl FnOnce() -> usize,
     port: &Arc<Port>,
     connection: Option<Arc<Connection>>,
@@ -39,11 +40,13 @@ pub(super) fn bounded(
     if let Some(whole) = receiver.take_whole() {
         return Body::new(Full::new(whole));
     }
+    let (unfinished, unread) =
+        if is_public { (&port.public, &port.public) } else { (&port.unfinished, &port.unread) };
     let upload = Arc::new_cyclic(|upload: &Weak<Upload>| Upload {
         state: Mutex::new(State {
             receiver,
-            unfinished: port.unfinished.charge(upload.clone()),
-            unread: port.unread.charge(upload.clone()),
+            unfinished: unfinished.charge(upload.clone()),
+            unread: unread.charge(upload.clone()),
             deadline: None,
             paused: false,
         }),
@@ -90,6 +93,7 @@ impl Upload {
         if exceeded {
             self.port.unfinished.enforce();
             self.port.unread.enforce();
+            self.port.public.enforce();
         }
         result
     }

@@ -22,6 +22,8 @@ const SHORTEST_RETRY: Duration = Duration::from_millis(100);
 const RETRY_STREAMS: Duration = Duration::from_secs(1);
 /// The most rejections of one principal that are delayed at a time. Further ones are sent at once.
 const MAX_DELAYED_REJECTIONS: usize = 2_048;
+/// The most connections of one principal that are exempt from eviction.
+const MAX_TRUSTED_CONNECTIONS: usize = 256;
 
 /// A limit that a call has reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,6 +68,7 @@ pub(super) struct Allowance {
     others: Lane,
     streams: Slots,
     pub(super) delayed_rejections: Slots,
+    pub(super) connections: Slots,
     metrics: Arc<Metrics>,
 }
 
@@ -79,6 +82,7 @@ impl Allowance {
             others: lane(limits.request_rate),
             streams: Slots::new(limits.streams as usize),
             delayed_rejections: Slots::new(MAX_DELAYED_REJECTIONS),
+            connections: Slots::new(MAX_TRUSTED_CONNECTIONS),
             metrics,
         }
     }
@@ -127,7 +131,9 @@ impl Allowance {
     /// Whether a new allowance would be the same.
     pub(super) fn is_unused(&self) -> bool {
         let lanes = [&self.creates, &self.releases, &self.others];
-        self.streams.are_free() && lanes.iter().all(|lane| lane.rate.is_full() && lane.calls.are_free())
+        self.streams.are_free()
+            && self.connections.are_free()
+            && lanes.iter().all(|lane| lane.rate.is_full() && lane.calls.are_free())
     }
 }
 
@@ -151,16 +157,18 @@ impl CreateRate {
         allowance.creates.rate.take(tokens).map_err(|wait| allowance.reject(Exceeded::CreateRate(wait)))
     }
 
-    /// Slows a stream of creates down to the rate.
+    /// Slows a create stream down to the rate. Its first message opens it, and is not delayed.
     pub(crate) fn pace<S>(self, creates: S) -> BoxStream<'static, S::Item>
     where
         S: Stream<Item: Send> + Send + 'static,
     {
         let Some(allowance) = self.0 else { return creates.boxed() };
-        let paced = creates.then(move |create| {
+        let paced = creates.enumerate().then(move |(index, create)| {
             let allowance = Arc::clone(&allowance);
             async move {
-                while let Err(wait) = allowance.creates.rate.take(1) {
+                while index > 0
+                    && let Err(wait) = allowance.creates.rate.take(1)
+                {
                     sleep(wait).await;
                 }
                 create

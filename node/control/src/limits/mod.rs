@@ -34,7 +34,7 @@ use crate::metrics::{Metrics, OneLabel};
 /// How long a rejection is held back. A client that ignores retry hints would otherwise get rejections as fast as the
 /// node can produce them, and take its CPUs that way.
 const REJECTION_DELAY: Duration = Duration::from_millis(100);
-/// The most concurrent health and reflection calls without credentials. They need none, and may stay open.
+/// The most concurrent health, reflection and `GetTrust` calls without credentials. They need none, and may stay open.
 const MAX_ANONYMOUS_STANDARD_CALLS: usize = 4_096;
 
 /// The layer that applies the limits.
@@ -60,18 +60,21 @@ impl Limits {
     ) -> Result<Option<OwnedSemaphorePermit>, BoxFuture<'static, Response<Body>>> {
         let path = request.uri().path();
         let allowance = match request.extensions().get() {
-            None | Some(Caller::Anonymous) if ingress::is_standard_service(path) => {
+            None | Some(Caller::Anonymous) if ingress::is_public(path) => {
                 return self.0.standard_calls.take().map(Some).ok_or_else(|| self.reject_standard_call());
             }
-            // These calls need no credentials either, so they earn their connection no trust.
+            // Without credentials these calls fail, so they earn their connection no trust.
             None | Some(Caller::Anonymous) if path.starts_with("/sandkeeper.v1.CertificateService/") => {
                 return Ok(None);
             }
             Some(Caller::Client(principal)) => self.0.table.allowance(principal),
             _ => None,
         };
-        ingress::trust(request.extensions());
-        let Some(allowance) = allowance else { return Ok(None) };
+        let Some(allowance) = allowance else {
+            ingress::trust(request.extensions());
+            return Ok(None);
+        };
+        ingress::trust_within(request.extensions(), || allowance.connections.take());
         let permit = allowance.admit(Class::of(path)).map_err(|exceeded| {
             let (status, delayed) = (allowance.reject(exceeded), allowance.delayed_rejections.take());
             async move {
@@ -90,7 +93,7 @@ impl Limits {
     fn reject_standard_call(&self) -> BoxFuture<'static, Response<Body>> {
         self.0.metrics.limited_calls.get_or_create(&OneLabel { name: "limit", value: "anonymous" }).inc();
         let message = format!(
-            "this node has reached its limit of {MAX_ANONYMOUS_STANDARD_CALLS} health and reflection calls without \
+            "this node has reached its limit of {MAX_ANONYMOUS_STANDARD_CALLS} calls without \
              credentials; try again shortly"
         );
         ready(ingress::exhausted("TOO_MANY_CALLS", message, Duration::from_secs(1)).into_http()).boxed()

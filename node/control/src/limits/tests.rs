@@ -82,7 +82,7 @@ async fn batches_and_streams_count_by_sandbox() {
     let hint = rate.take(1).unwrap_err().get_details_retry_info().unwrap().retry_delay;
     assert_eq!(hint, Some(Duration::from_secs(5)));
     let began = Instant::now();
-    assert_eq!(rate.pace(stream::iter(0..11)).count().await, 11);
+    assert_eq!(rate.pace(stream::iter(0..12)).count().await, 12);
     assert_eq!(began.elapsed().as_secs(), 10);
 }
 

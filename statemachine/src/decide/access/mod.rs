@@ -3,6 +3,7 @@
 mod authorize;
 mod grants;
 mod quotas;
+mod shares;
 mod tokens;
 
 use smol_str::SmolStr;

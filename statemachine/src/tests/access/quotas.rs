@@ -74,3 +74,19 @@ fn volumes_count_with_their_size() {
     world.must(volume(VolumeCommand::Delete(named("one"))));
     world.must(create("two", 3 * GIB));
 }
+
+#[test]
+fn one_namespace_cannot_take_all_stream_clients() {
+    let mut world = World::secured();
+    let (greedy, other) = (world.user("a"), world.user("b"));
+    let mut draft = Draft::new(world.state.clone(), world.now);
+    let mut open = |user: &Principal, client: u128| {
+        let stream =
+            StreamKey { namespace: user.namespace.clone().unwrap(), client: uuid::Uuid::from_u128(client) };
+        let command = Command::OpenStream { stream, resume: false, acknowledged_below: 0, retention: SECOND };
+        let request = Request { actor: Actor::Principal(user.clone().into()), id: None, command };
+        draft.decide(&request, &mut world.around).is_ok()
+    };
+    assert_eq!((0..1_100).filter(|client| open(&greedy, *client)).count(), 1_000);
+    assert!(open(&greedy, 0) && open(&other, 0));
+}

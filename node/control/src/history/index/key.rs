@@ -56,6 +56,15 @@ impl Key {
         Self::of(&[b"namespace", namespace.as_str().as_bytes()])
     }
 
+    /// All changes to tokens, revocations, quotas and the security mode.
+    pub(crate) fn access() -> Self {
+        Self::of(&[b"access"])
+    }
+
+    pub(super) fn of_access(event: &Event) -> Option<Self> {
+        matches!(event.kind, EventKind::Access(_)).then(Self::access)
+    }
+
     /// Hashed in one piece: many small ones take twice as long, and each event has up to five keys.
     fn of(parts: &[&[u8]]) -> Self {
         let (mut text, mut end) = ([0; LONGEST], 0);
@@ -93,5 +102,6 @@ impl Key {
             .flatten()
             .chain(subject.agent.as_ref().map(Self::agent))
             .chain(Self::of_volume(event))
+            .chain(Self::of_access(event))
     }
 }
