@@ -45,8 +45,23 @@ pub(crate) struct TlsSettings {
 }
 
 impl TlsSettings {
-    /// Reads and checks the certificates and the key.
+    /// Reads and checks the certificates and the key. Files are read again for each connection, so that a running
+    /// client follows a rotation.
     pub(crate) fn dialer(&self) -> Result<Dialer, ConfigError> {
+        let dialer = self.load()?;
+        let sources =
+            self.ca.iter().chain(self.identity.iter().flat_map(|(certificate, key)| [certificate, key]));
+        let files: Vec<_> =
+            sources.filter_map(|pem| if let Pem::File(path) = pem { Some(path) } else { None }).collect();
+        // A pipe can be read only once.
+        if files.is_empty() || !files.iter().all(|path| path.is_file()) {
+            return Ok(dialer);
+        }
+        let settings = self.clone();
+        Ok(dialer.reloading(move || settings.load().ok()))
+    }
+
+    fn load(&self) -> Result<Dialer, ConfigError> {
         let ca = self.ca.as_ref().map(Pem::read).transpose()?;
         // The CA is checked by itself first, so that an error names the right file.
         let anonymous = Dialer::client(ca.as_deref(), None).map_err(|error| match &self.ca {

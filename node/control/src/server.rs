@@ -140,11 +140,11 @@ fn advertise_bound_port(advertised: &mut String, listener: &TcpListener) {
 fn open_disk(config: &Config) -> Result<(DataDirLock, Disk), ServerError> {
     let lock = DataDirLock::acquire(&config.data_dir)?;
     warn_if_shared(&config.data_dir);
-    let (identity, is_new) = match NodeIdentity::load(&config.data_dir)? {
+    let identity = match NodeIdentity::load(&config.data_dir)? {
         Some(identity) if identity.name != config.name => {
             return Err(ServerError::Name { found: identity.name, wanted: config.name.clone() });
         }
-        Some(identity) => (identity, false),
+        Some(identity) => identity,
         // The identity is the first that a node writes, and the last that a restore does.
         None if LogStore::is_there(&config.data_dir.join("log")) => {
             let what = "it is missing, but a log exists: either a `cluster restore` was interrupted (empty the \
@@ -154,11 +154,9 @@ fn open_disk(config: &Config) -> Result<(DataDirLock, Disk), ServerError> {
         }
         None => {
             let node_id = rand::random_range(1..=u64::MAX);
-            (NodeIdentity { node_id, cluster_id: None, name: config.name.clone() }, true)
+            NodeIdentity { node_id, cluster_id: None, name: config.name.clone() }
         }
     };
-    // The mode is written first, so that a crash cannot leave a new node open.
-    let security = NodeSecurity::open(config, is_new)?;
     // This also adds the checksum to an identity of an older version.
     identity.save(&config.data_dir)?;
     let log = config.data_dir.join("log");
@@ -171,6 +169,9 @@ fn open_disk(config: &Config) -> Result<(DataDirLock, Disk), ServerError> {
     }
     let log = LogStore::open(&log, LogOptions::default())?;
     let snapshots = SnapshotStore::open(&config.data_dir.join("snapshots"))?;
+    // A node that has only waited for its peers is still new.
+    let is_new = identity.cluster_id.is_none() && log.reader().last_index().is_none();
+    let security = NodeSecurity::open(config, is_new)?;
     let space = DiskSpace::open(&config.name, &config.data_dir, config.disk_low_water)?;
     Ok((lock, Disk { identity, log, snapshots, space, security }))
 }

@@ -22,6 +22,8 @@ const LONGEST_INTERVAL: Duration = Duration::from_mins(1);
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// A renewal is early by up to this share of the lifetime, so that a fleet does not renew all at once.
 const JITTER: f64 = 0.05;
+/// How long a server may take to show its certificate.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Keeps the certificate in a TLS directory current.
 #[derive(Debug)]
@@ -67,6 +69,7 @@ impl Renewal {
         if !is_ours && self.enrolment.token.is_none() {
             return true;
         }
+        let servers = &self.without_itself(servers).await;
         let mut failures = Vec::new();
         for _ in servers {
             let server = &servers[self.first % servers.len()];
@@ -88,6 +91,21 @@ impl Renewal {
             self.join_again(servers).await;
         }
         false
+    }
+
+    /// A control node accepts its own certificate even if the others do not, so it asks them if there are any.
+    async fn without_itself(&self, servers: &[String]) -> Vec<String> {
+        let mut others = Vec::new();
+        if self.enrolment.kind == Kind::Node {
+            let (dialer, own) = (Dialer::member(self.credentials.clone()), self.credentials.certificate());
+            for server in servers {
+                let found = dialer.probe(server, PROBE_TIMEOUT).await.ok().and_then(|info| info.certificate);
+                if found.is_none_or(|found| found.identity != own.identity) {
+                    others.push(server.clone());
+                }
+            }
+        }
+        if others.is_empty() { servers.to_vec() } else { others }
     }
 
     fn is_due(&self) -> bool {

@@ -1,9 +1,10 @@
 //! `AccessService`: tokens, revocations and quotas.
 
+use futures::future::join_all;
 use sandkeeper_pki::{Identity, Kind};
 use sandkeeper_proto::v1::{self, access_service_server::AccessService};
 use sandkeeper_statemachine::{
-    AccessCommand, CallerId, Command, Credential, Label, Outcome, Rejection, State, Timestamp,
+    AccessCommand, CallerId, Command, Credential, Label, Outcome, Rejection, State,
 };
 use tonic::{Request, Response, Status};
 
@@ -30,20 +31,21 @@ impl Api {
         Ok((outcome, self.read(None, call.deadline).await?))
     }
 
-    /// Rejects the revocation of a voter if the others are no majority. They would refuse it, and could not remove it.
-    async fn check_quorum_without(&self, name: &str, call: &Call) -> Result<(), Status> {
-        let state = self.read(None, call.deadline).await?.state;
-        let members = self.parts().raft.status().members;
-        let voters: Vec<_> =
-            members.iter().filter(|member| member.voter).map(|voter| &voter.member.name).collect();
-        let was_revoked = |voter: &str| state.is_revoked(&format!("node/{voter}"), Timestamp(i64::MIN));
-        let remaining = voters.iter().filter(|voter| **voter != name && !was_revoked(voter)).count();
-        if remaining > voters.len() / 2 || voters.iter().all(|voter| *voter != name) {
+    /// Rejects the revocation of a voter unless a majority of other voters responds. Without it, they could not remove it.
+    async fn check_quorum_without(&self, name: &str) -> Result<(), Status> {
+        let raft = &self.parts().raft;
+        let voters: Vec<_> = raft.status().members.into_iter().filter(|member| member.voter).collect();
+        if voters.iter().all(|voter| voter.member.name != name) {
+            return Ok(());
+        }
+        let others = voters.iter().filter(|voter| voter.member.name != name);
+        let responses = join_all(others.map(|voter| raft.describe_peer(&voter.member.peer_address))).await;
+        if responses.iter().flatten().count() > voters.len() / 2 {
             return Ok(());
         }
         Err(rejected(&Rejection::FailedPrecondition(format!(
-            "revoking node {name} could leave the cluster without a quorum; remove it first with `sandkeeper cluster \
-             remove {name}`"
+            "revoking node {name} would leave the cluster without a quorum; restore the other nodes, or remove it first \
+             with `sandkeeper cluster remove {name}`"
         ))))
     }
 }
@@ -55,7 +57,7 @@ impl AccessService for Api {
         let state = raft.replica().state();
         Ok(Response::new(v1::WhoAmIResponse {
             header: Some(self.header_at(state.revision(), false)),
-            secured: raft.security().is_secured(),
+            secured: self.is_secured(),
             ..describe(&request, &state)
         }))
     }
@@ -113,7 +115,7 @@ impl AccessService for Api {
         let identity = Identity::from_path("cluster", &request.get_ref().identity)
             .map_err(|error| rejected(&invalid("identity", error.to_string())))?;
         if identity.kind == Kind::Node {
-            self.check_quorum_without(&identity.id, &call).await?;
+            self.check_quorum_without(&identity.id).await?;
         }
         let command = AccessCommand::RevokeCertificates { identity: identity.path().into() };
         let (_, read) = self.change_access(&call, None, command).await?;

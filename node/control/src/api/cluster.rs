@@ -40,6 +40,14 @@ const NAMED_AGENTS: usize = 10;
 type Answer<T> = Result<Response<T>, Status>;
 
 impl Api {
+    /// Whether the cluster is secured. A new node with certificates refuses plain text even if it has joined an open
+    /// cluster, which does not make that cluster secured.
+    pub(super) fn is_secured(&self) -> bool {
+        let raft = &self.parts().raft;
+        let recorded = raft.replica().look(|view| view.state.cluster().map(|_| view.state.is_secured()));
+        recorded.unwrap_or_else(|| raft.security().is_secured())
+    }
+
     fn members(&self) -> Vec<v1::Member> {
         self.members_of(&self.node_status())
     }
@@ -157,7 +165,7 @@ impl ClusterService for Api {
         let version = cluster.map_or(0, |cluster| cluster.version.into());
         let usage = parts.raft.disk_space().room();
         let security = parts.raft.security();
-        let secured = security.is_secured() || parts.raft.replica().look(|view| view.state.is_secured());
+        let secured = self.is_secured();
         let predecessor = cluster.and_then(|cluster| cluster.predecessor);
         let uncertified = self.parts().sessions.uncertified();
         Ok(Response::new(scope.status(v1::GetStatusResponse {
@@ -188,7 +196,7 @@ impl ClusterService for Api {
             disk_low_water_bytes: usage.mark,
             disk_low: usage.low,
             secured,
-            exposed: !secured && security.is_exposed(),
+            exposed: !secured && security.listens_beyond_loopback(),
             certificate_expire_time: security.expire_time(),
             unauthenticated_agents: uncertified.iter().take(NAMED_AGENTS).map(ToString::to_string).collect(),
             secrets_key_id: parts.secrets.key_id(),

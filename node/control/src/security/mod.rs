@@ -98,6 +98,10 @@ impl NodeSecurity {
         self.0.secured.load(Ordering::Acquire)
     }
 
+    pub(crate) fn listens_beyond_loopback(&self) -> bool {
+        self.0.beyond_loopback
+    }
+
     /// Whether this node is open and listens for clients or peers beyond loopback.
     pub fn is_exposed(&self) -> bool {
         self.0.beyond_loopback && !self.is_secured()

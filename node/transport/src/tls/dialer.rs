@@ -35,12 +35,23 @@ enum Mode {
     Fixed(Arc<ClientConfig>),
 }
 
+/// Builds a dialer from files that may have changed. It may block.
+#[derive(Clone)]
+struct Reload(Arc<dyn Fn() -> Option<Dialer> + Send + Sync>);
+
+impl std::fmt::Debug for Reload {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Reload")
+    }
+}
+
 /// How to connect to control nodes. The default is plain text.
 #[derive(Clone, Debug, Default)]
 pub struct Dialer {
     mode: Mode,
     plain_fallback: bool,
     policy: Option<Policy>,
+    reload: Option<Reload>,
 }
 
 impl Dialer {
@@ -52,7 +63,8 @@ impl Dialer {
 
     /// TLS for a client, optionally with a certificate and its key. All are PEM texts.
     ///
-    /// With `ca`, the server must be a control node, or have the host name that was dialed. Without it, the system's
+    /// With `ca`, the server must be a control node of the cluster that the certificate or the CA names. If neither names
+    /// one, or the server is a proxy, it must have the host name that was dialed. Without it, the system's
     /// roots are read, which blocks, and the host name must match.
     pub fn client(ca: Option<&str>, certificate_and_key: Option<(&str, &str)>) -> Result<Self, Error> {
         let (mut key, mut cluster) = (None, None);
@@ -61,7 +73,11 @@ impl Dialer {
             key = Some(certified_key(parse_chain(certificate)?, private_key)?);
         }
         let servers = match ca {
-            Some(ca) => Servers::NodesOrHost { roots: root_store(&parse_chain(ca)?)?, cluster },
+            Some(ca) => {
+                let roots = parse_chain(ca)?;
+                let named = || roots.iter().find_map(|root| CertificateInfo::parse(root).ok()?.cluster);
+                Servers::NodesOrHost { cluster: cluster.or_else(named), roots: root_store(&roots)? }
+            }
             None => Servers::Host { roots: system_roots() },
         };
         Self::fixed(config::client(Arc::new(servers), key))
@@ -85,6 +101,12 @@ impl Dialer {
     /// the network path can cause that, so this is only for a cluster that is still open.
     pub fn with_plain_fallback(self) -> Self {
         Self { plain_fallback: true, ..self }
+    }
+
+    /// Makes each connection of a channel with the dialer that `reload` returns, or with this one if it returns none.
+    /// `reload` may block.
+    pub fn reloading(self, reload: impl Fn() -> Option<Self> + Send + Sync + 'static) -> Self {
+        Self { reload: Some(Reload(Arc::new(reload))), ..self }
     }
 
     /// Makes and keeps only TLS or fallback connections that `policy` admits.
@@ -128,7 +150,15 @@ impl Dialer {
         let dialer = self.clone();
         endpoint.connect_with_connector_lazy(service_fn(move |uri| {
             let dialer = dialer.clone();
-            async move { dialer.connect(uri, limit, coalesce).await.map(TokioIo::new) }
+            async move {
+                let reloaded = match dialer.reload.clone() {
+                    Some(Reload(reload)) => {
+                        tokio::task::spawn_blocking(move || reload()).await.ok().flatten()
+                    }
+                    None => None,
+                };
+                reloaded.unwrap_or(dialer).connect(uri, limit, coalesce).await.map(TokioIo::new)
+            }
         }))
     }
 

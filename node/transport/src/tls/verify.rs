@@ -83,7 +83,7 @@ macro_rules! verify_signatures {
 pub(super) enum Servers {
     /// Control nodes of this cluster.
     Nodes { roots: Arc<RootCertStore>, cluster: String },
-    /// Control nodes, of `cluster` if it is known, and other servers such as proxies by their host name.
+    /// Control nodes of `cluster`. If it is unknown, and for proxies, the host name must match.
     NodesOrHost { roots: Arc<RootCertStore>, cluster: Option<String> },
     /// Servers whose certificate has the host name that was dialed.
     Host { roots: Arc<RootCertStore> },
@@ -122,7 +122,14 @@ impl ServerCertVerifier for Servers {
         match self {
             Self::Nodes { cluster, .. } => is_node_of(Some(cluster))?,
             Self::Pinned { .. } => is_node_of(None)?,
-            Self::NodesOrHost { cluster, .. } if identity.is_some() => is_node_of(cluster.as_ref())?,
+            Self::NodesOrHost { cluster: Some(cluster), .. } if identity.is_some() => {
+                is_node_of(Some(cluster))?
+            }
+            // A CA that names no cluster may serve several.
+            Self::NodesOrHost { .. } if identity.is_some() => {
+                is_node_of(None)?;
+                verify_server_name(&ParsedCertificate::try_from(leaf)?, name)?;
+            }
             Self::NodesOrHost { .. } | Self::Host { .. } => {
                 verify_server_name(&ParsedCertificate::try_from(leaf)?, name)?;
             }

@@ -221,7 +221,8 @@ fn client_env(dir: &Path) -> Result<String> {
     let dir = dir.to_str().with_context(|| format!("{} is not valid UTF-8", dir.display()))?;
     let quoted = dir.replace('\'', r"'\''");
     let variables = [("CA", files::CA), ("CERT", files::CERTIFICATE), ("KEY", files::KEY)];
-    Ok(variables
-        .map(|(variable, file)| format!("export SANDKEEPER_{variable}_FILE='{quoted}/{file}'\n"))
-        .concat())
+    let exports =
+        variables.map(|(variable, file)| format!("export SANDKEEPER_{variable}_FILE='{quoted}/{file}'\n"));
+    // A token would take precedence over the certificate.
+    Ok(exports.concat() + "unset SANDKEEPER_TOKEN SANDKEEPER_TOKEN_FILE\n")
 }

@@ -65,18 +65,18 @@ pub async fn run(args: JoinArgs, context: &Context) -> Result<(), CliError> {
     context.output.response(&answer, |answer| answer.token.clone())?;
     if let Some(token) = answer.info.as_ref().filter(|_| context.output.is_table()) {
         note(format!(
-            "Created join token {}; uses: {}, expires: {}. On the new machine, run:\n  {}",
+            "Created join token {}; uses: {}, expires: {}. On the new machine, save it in FILE and run:\n  {}",
             token.name,
             token.max_uses,
             human::until(token.expire_time, token.create_time),
-            command(args.role, &token.join_id, &members, &answer.token)
+            command(args.role, &token.join_id, &members)
         ));
     }
     Ok(())
 }
 
-/// The command that starts the new agent or control node.
-fn command(joiner: Joiner, id: &str, members: &[v1::Member], secret: &str) -> String {
+/// The command that starts the new agent or control node. It omits the secret, because standard error is often logged.
+fn command(joiner: Joiner, id: &str, members: &[v1::Member]) -> String {
     let list = |address: fn(&v1::Member) -> &str| members.iter().map(address).collect::<Vec<_>>().join(",");
     let named = |flag: &str| if id.is_empty() { String::new() } else { format!(" --{flag} {id}") };
     let servers = list(|member| &member.api_address);
@@ -89,5 +89,5 @@ fn command(joiner: Joiner, id: &str, members: &[v1::Member], secret: &str) -> St
             list(|member| &member.peer_address)
         ),
     };
-    format!("sandkeeper {start} --data-dir /var/lib/sandkeeper --join-token {secret}")
+    format!("sandkeeper {start} --data-dir /var/lib/sandkeeper --join-token-file FILE")
 }
