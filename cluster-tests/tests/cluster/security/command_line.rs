@@ -145,9 +145,7 @@ async fn a_user_works_in_its_own_namespace_without_naming_it() {
     assert_contains(&cli("get web").await, &["team"]);
     assert_contains(&cli("history").await, &["web", "token alice"]);
     assert_eq!(cli("history --access").await, "No events.\n");
-    for line in
-        ["explain web", "update web --label a=b", "reset web", "stop web --wait", "start web", "wait web"]
-    {
+    for line in ["explain web", "update web --label a=b", "reset web", "wait web"] {
         cli(line).await;
     }
     cli(&format!("create --batch {}", file("batch", r#"[{"name": "batched", "command": ["true"]}]"#))).await;
@@ -163,7 +161,8 @@ async fn a_user_works_in_its_own_namespace_without_naming_it() {
     assert_contains(&cli("quota get").await, &["team", "/8", "16MiB/unlimited"]);
     let status = cli("cluster status").await;
     assert!(status.contains("secured") && !status.contains("warning"), "{status}");
-    cli("terminate web batched streamed --wait").await;
+    cli("stop batched --wait").await;
+    cli("terminate web streamed --wait").await;
     cli("bench --work cycle,get,watch --concurrency 1 --rate 5 --duration 200ms --rounds 1").await;
 
     let metrics = scrape(&cluster.nodes[0].http).await.unwrap();

@@ -58,7 +58,7 @@ impl Health {
         let Survey { nodes, mut problems, timeout, .. } = survey;
         problems.retain(|problem| problem.kind != Kind::NoCluster);
         let read = async |node: &Responder| node.client.revision().await.map(|_| node.status.leader.clone());
-        let reads = nodes.iter().flat_map(|node| &node.result).map(|node| read(node));
+        let reads = nodes.iter().flat_map(|node| &node.result).map(read);
         let leader = join_all(reads).await.into_iter().flatten().next();
         let has_quorum = leader.is_some();
         if !has_quorum {
