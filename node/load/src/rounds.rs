@@ -60,9 +60,18 @@ impl Row {
         self.rounds.push(found);
     }
 
+    /// The median ratio of a round's throughput to that of the same round of `base`. Pairing the rounds cancels out
+    /// drift in the machine's speed. Returns `None` if `base` completed nothing.
+    pub fn ratio_to(&self, base: &Self) -> Option<f64> {
+        let pairs = self.rounds.iter().zip(&base.rounds).filter(|(_, base)| base.done > 0);
+        let mut ratios: Vec<_> = pairs.map(|(round, base)| per_second(round) / per_second(base)).collect();
+        ratios.sort_by(f64::total_cmp);
+        (!ratios.is_empty()).then(|| median(&ratios))
+    }
+
     /// The medians.
     pub fn summary(&self) -> Summary {
-        let speeds = self.sorted(|round| round.done as f64 / round.took.as_secs_f64());
+        let speeds = self.sorted(per_second);
         let millis = |quantile: f64| {
             median(&self.sorted(|round| round.latency.value_at_quantile(quantile) as f64 / 1e3))
         };
@@ -114,6 +123,10 @@ impl Row {
     }
 }
 
+fn per_second(round: &Found) -> f64 {
+    round.done as f64 / round.took.as_secs_f64()
+}
+
 impl Summary {
     /// For a table: done a second; the slowest and the quickest round; latency at p50, p99, p99.9 and at most, milliseconds.
     pub fn figures(&self) -> [String; 6] {
@@ -156,6 +169,11 @@ mod tests {
             (3, 200.0, 100.0, 400.0)
         );
         assert!((told.p50_ms - 2.0).abs() < 0.01, "{}", told.p50_ms);
+        let mut slower = Row::new("create", 16, round(100, 1_000));
+        slower.add(round(600, 1_000));
+        slower.add(round(400, 1_000));
+        assert_eq!(slower.ratio_to(&row), Some(0.75));
+        assert_eq!(row.ratio_to(&Row::new("create", 16, round(0, 1))), None);
         assert!(row.is("create", 16) && !row.is("create", 1) && !row.is("get", 16));
     }
 }

@@ -56,6 +56,11 @@ impl Credentials {
     /// The IDs of the options.
     pub const OPTIONS: [&str; 6] = ["ca_file", "tls", "token", "token_file", "cert_file", "key_file"];
 
+    /// TLS with this CA, and a token.
+    pub fn of_token(ca_file: PathBuf, token: String) -> Self {
+        Self { ca_file: Some(ca_file), token: Some(Secret(token)), ..Self::default() }
+    }
+
     /// Drops a token from the environment if the command line names another credential.
     pub fn prefer_flags(&mut self, matches: &ArgMatches) {
         let [token, token_file, cert_file] =

@@ -233,3 +233,18 @@ fn bench_brings_back_each_leader_that_it_kills() {
     let killed = said.lines().find_map(|line| line.strip_prefix("Leaders killed and restarted: "));
     assert_eq!(killed.map(|names| names.split(", ").count()), Some(2), "{said}");
 }
+
+#[test]
+fn bench_compares_a_secured_cluster_with_an_open_one() {
+    let line = "bench --dev --secure --compare-open --work create --concurrency 2 --duration 200ms --rounds 1 -o json";
+    let mut bench = command(&line.split(' ').collect::<Vec<_>>());
+    let output =
+        bench.env("SANDKEEPER_TOKEN", "skt_of-another-cluster").output().expect("the binary can be run");
+    let report: serde_json::Value = serde_json::from_str(&succeed(&output)).expect("it is JSON");
+    let rate = |cluster: &str| {
+        assert_eq!(report[cluster][0]["errors"], serde_json::json!({}), "{report}");
+        report[cluster][0]["per_second"].as_f64().expect("a rate")
+    };
+    let ratio = report["ratios"][0]["secured_to_open"].as_f64().expect("a ratio");
+    assert!((ratio - rate("secured") / rate("open")).abs() < 1e-9, "{report}");
+}

@@ -7,14 +7,14 @@ use std::time::Duration;
 
 use clap::Args;
 use sandkeeper_client::Client;
-use sandkeeper_load::{DEFAULT_BATCH, Load, LoadError, Row, Summary, Target, Work, connections};
+use sandkeeper_load::{DEFAULT_BATCH, Found, Load, LoadError, Row, Target, Work, connections};
 
-use self::report::{costs, table};
 use super::dev;
 use crate::context::{Context, Globals};
+use crate::credentials::Credentials;
 use crate::error::CliError;
 use crate::interrupt::Interrupt;
-use crate::output::{Output, note, text, with_progress};
+use crate::output::{Output, note, with_progress};
 use crate::parse;
 
 /// Measure a cluster's throughput and latency
@@ -31,6 +31,7 @@ use crate::parse;
 #[command(
     after_help = "Examples:\n  sandkeeper bench --dev\n  sandkeeper bench --dev --work batch,stream --concurrency 4 --rounds 5\n  \
     sandkeeper bench --dev --nodes 5 --failover --work create --concurrency 16\n  \
+    sandkeeper bench --dev --secure --compare-open --work create --concurrency 64\n  \
     sandkeeper bench --servers cn-1:7600,cn-2:7600 --work get --concurrency 64 --rate 5000 -o json"
 )]
 pub struct BenchArgs {
@@ -62,76 +63,130 @@ pub struct BenchArgs {
     /// leader
     #[arg(long, requires = "dev")]
     failover: bool,
+    /// Secure the local cluster, and call it with TLS and a token
+    #[arg(long, requires = "dev")]
+    secure: bool,
+    /// With --secure: also start an open cluster, measure the two in turns, and report the ratio of their throughputs
+    #[arg(long, requires = "secure")]
+    compare_open: bool,
+}
+
+/// A cluster that is measured, and its results so far.
+struct Subject<'a> {
+    target: Target,
+    /// The cluster's processes, if the benchmark started them.
+    own: Option<&'a mut dev::Cluster>,
+    rows: Vec<Row>,
+    /// The leaders that were killed.
+    killed: Vec<String>,
 }
 
 /// Runs the benchmark and prints the results.
 pub async fn run(args: BenchArgs, globals: Globals) -> Result<(), CliError> {
+    let output = Output::new(globals.output);
     if !args.dev {
-        let context = Context::new(globals)?;
-        return measure(&args, &context, None).await;
+        return measure(&args, vec![Subject::new(&args, globals, None).await?], output).await;
     }
-    // Handle signals from the start, so that the local cluster is always removed.
+    // Handle signals from the start, so that the local clusters are always removed.
     let mut interrupt = Interrupt::listen()?;
-    let mut cluster = interrupt.unless(dev::simulated(args.nodes, false)).await?;
-    let servers: Vec<String> = cluster.layout().nodes.iter().map(|node| node.api.to_string()).collect();
-    let measured = match Context::new(Globals { servers, ..globals }) {
-        Ok(context) => tokio::select! {
-            measured = measure(&args, &context, Some(&mut cluster)) => measured,
-            _ = interrupt.received() => Err(CliError::Shown),
-        },
-        Err(error) => Err(error),
+    let mut clusters = Vec::new();
+    let mut result = tokio::select! {
+        measured = Box::pin(measure_local(&args, globals, &mut clusters, output)) => measured,
+        _ = interrupt.received() => Err(CliError::Shown),
     };
-    let stopped = cluster.shut_down().await;
-    measured.and(stopped)
+    for cluster in &mut clusters {
+        result = result.and(cluster.shut_down().await);
+    }
+    result
 }
 
-async fn measure(
+/// Starts the local clusters and measures them. The caller shuts `clusters` down.
+async fn measure_local(
     args: &BenchArgs,
-    context: &Context,
-    mut own: Option<&mut dev::Cluster>,
+    globals: Globals,
+    clusters: &mut Vec<dev::Cluster>,
+    output: Output,
 ) -> Result<(), CliError> {
-    let target = Target::new(clients(args, context)?, context.namespace());
-    target.check().await?;
-    let mut rows: Vec<Row> = Vec::new();
-    let mut killed = Vec::new();
+    for secure in args.compare_open.then_some(false).into_iter().chain([args.secure]) {
+        clusters.push(dev::simulated(args.nodes, secure).await?);
+    }
+    let mut subjects = Vec::new();
+    for cluster in clusters {
+        let servers = cluster.layout().nodes.iter().map(|node| node.api.to_string()).collect();
+        // The caller's own credentials belong to another cluster.
+        let credentials =
+            cluster.credentials().map(|(ca, token)| Credentials::of_token(ca, token.to_owned()));
+        let globals = Globals { servers, credentials: credentials.unwrap_or_default(), ..globals.clone() };
+        subjects.push(Subject::new(args, globals, Some(cluster)).await?);
+    }
+    measure(args, subjects, output).await
+}
+
+/// Measures the subjects in turns, and prints the results. Of two subjects, the first is open and the second secured.
+async fn measure(args: &BenchArgs, mut subjects: Vec<Subject<'_>>, output: Output) -> Result<(), CliError> {
     let mut interrupt = Interrupt::listen()?;
     for round in 1..=args.rounds {
         for work in &args.work {
             for callers in &args.concurrency {
                 let what =
                     format!("round {round} of {}: {} at concurrency {callers}", args.rounds, work.name());
-                let load = Load { callers: *callers, duration: args.duration, rate: args.rate };
-                let running = Box::pin(work.run(&target, load, args.batch));
-                let measured = async {
-                    match own.as_deref_mut() {
-                        None => Ok(running.await?),
-                        Some(cluster) if args.failover => {
-                            let (found, leader) =
-                                local_cluster::with_failover(cluster, running, args.duration / 2).await?;
-                            killed.push(leader);
-                            Ok(found)
-                        }
-                        Some(cluster) => local_cluster::metered(cluster, running).await,
-                    }
-                };
-                let found = interrupt.unless(Box::pin(with_progress(&what, measured))).await;
-                // Clean up even if the round failed.
-                interrupt
-                    .unless(with_progress("terminating the benchmark's sandboxes", target.clean_up()))
-                    .await?;
-                let found = found?;
-                match rows.iter_mut().find(|row| row.is(work.name(), *callers)) {
-                    Some(row) => row.add(found),
-                    None => rows.push(Row::new(work.name(), *callers, found)),
+                for subject in &mut subjects {
+                    let found = subject.round(args, *work, *callers);
+                    let found = interrupt.unless(Box::pin(with_progress(&what, found))).await;
+                    // Clean up even if the round failed.
+                    let clean_up = subject.target.clean_up();
+                    interrupt
+                        .unless(with_progress("terminating the benchmark's sandboxes", clean_up))
+                        .await?;
+                    subject.record(*work, *callers, found?);
                 }
             }
         }
     }
+    let killed: Vec<_> = subjects.iter().flat_map(|subject| &subject.killed).map(String::as_str).collect();
     if !killed.is_empty() {
         note(format!("Leaders killed and restarted: {}", killed.join(", ")));
     }
-    let summaries: Vec<_> = rows.iter().map(Row::summary).collect();
-    show(&summaries, context.output)
+    match subjects.as_slice() {
+        [open, secured] => report::show_comparison(&open.rows, &secured.rows, output),
+        subjects => subjects.iter().try_for_each(|subject| report::show(&subject.rows, output)),
+    }
+}
+
+impl<'a> Subject<'a> {
+    async fn new(
+        args: &BenchArgs,
+        globals: Globals,
+        own: Option<&'a mut dev::Cluster>,
+    ) -> Result<Self, CliError> {
+        let context = Context::new(globals)?;
+        context.identify().await?;
+        let target = Target::new(clients(args, &context)?, context.namespace());
+        target.check().await?;
+        Ok(Self { target, own, rows: Vec::new(), killed: Vec::new() })
+    }
+
+    async fn round(&mut self, args: &BenchArgs, work: Work, callers: u16) -> Result<Found, CliError> {
+        let load = Load { callers, duration: args.duration, rate: args.rate };
+        let running = Box::pin(work.run(&self.target, load, args.batch));
+        match self.own.as_deref_mut() {
+            None => Ok(running.await?),
+            Some(cluster) if args.failover => {
+                let (found, leader) =
+                    local_cluster::with_failover(cluster, running, args.duration / 2).await?;
+                self.killed.push(leader);
+                Ok(found)
+            }
+            Some(cluster) => local_cluster::metered(cluster, running).await,
+        }
+    }
+
+    fn record(&mut self, work: Work, callers: u16, found: Found) {
+        match self.rows.iter_mut().find(|row| row.is(work.name(), callers)) {
+            Some(row) => row.add(found),
+            None => self.rows.push(Row::new(work.name(), callers, found)),
+        }
+    }
 }
 
 impl From<LoadError> for CliError {
@@ -142,20 +197,6 @@ impl From<LoadError> for CliError {
             other => Self::Failed(other.into()),
         }
     }
-}
-
-fn show(rows: &[Summary], output: Output) -> Result<(), CliError> {
-    if !output.is_table() {
-        return output.value(&rows);
-    }
-    text(&table(rows))?;
-    if let Some(costs) = costs(rows) {
-        text(&format!("\n{costs}"))?;
-    }
-    if rows.iter().any(|row| !row.errors.is_empty()) {
-        note("Some requests were refused or failed. Use -o json for counts by error code.");
-    }
-    Ok(())
 }
 
 /// Enough clients for the highest concurrency. Each prefers a different server.

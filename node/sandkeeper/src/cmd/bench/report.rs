@@ -1,11 +1,73 @@
 //! The result tables of `bench`.
 
-use sandkeeper_load::Summary;
+use sandkeeper_load::{Row, Summary};
+use serde::Serialize;
 
-use crate::output;
+use crate::error::CliError;
+use crate::human;
+use crate::output::{self, Output, note, text};
+
+/// The JSON form of a comparison.
+#[derive(Serialize)]
+struct Comparison {
+    open: Vec<Summary>,
+    secured: Vec<Summary>,
+    ratios: Vec<Ratio>,
+}
+
+#[derive(Serialize)]
+struct Ratio {
+    work: String,
+    concurrency: u16,
+    /// The secured cluster's throughput divided by the open cluster's. `None` if the open one completed nothing.
+    secured_to_open: Option<f64>,
+}
+
+/// Prints the results of one cluster.
+pub fn show(rows: &[Row], output: Output) -> Result<(), CliError> {
+    if output.is_table() { tables(&summaries(rows)) } else { output.value(&summaries(rows)) }
+}
+
+/// Prints the results of an open and a secured cluster, and the ratios of their throughputs.
+pub fn show_comparison(open: &[Row], secured: &[Row], output: Output) -> Result<(), CliError> {
+    let ratio = |(open, secured): (&Row, &Row)| {
+        let Summary { work, concurrency, .. } = open.summary();
+        Ratio { work, concurrency, secured_to_open: secured.ratio_to(open) }
+    };
+    let ratios = open.iter().zip(secured).map(ratio).collect();
+    let comparison = Comparison { open: summaries(open), secured: summaries(secured), ratios };
+    if !output.is_table() {
+        return output.value(&comparison);
+    }
+    text("Open cluster:")?;
+    tables(&comparison.open)?;
+    text("\nSecured cluster:")?;
+    tables(&comparison.secured)?;
+    let line = |Ratio { work, concurrency, secured_to_open }| {
+        let ratio = secured_to_open.map_or_else(|| human::NONE.to_owned(), |ratio| format!("{ratio:.2}"));
+        vec![work, concurrency.to_string(), ratio]
+    };
+    let lines = comparison.ratios.into_iter().map(line);
+    text(&format!("\n{}", output::table(&["WORK", "CALLERS", "SECURED/OPEN"], lines)))
+}
+
+fn summaries(rows: &[Row]) -> Vec<Summary> {
+    rows.iter().map(Row::summary).collect()
+}
+
+fn tables(rows: &[Summary]) -> Result<(), CliError> {
+    text(&table(rows))?;
+    if let Some(costs) = costs(rows) {
+        text(&format!("\n{costs}"))?;
+    }
+    if rows.iter().any(|row| !row.errors.is_empty()) {
+        note("Some requests were refused or failed. Use -o json for counts by error code.");
+    }
+    Ok(())
+}
 
 /// The throughput and latency table.
-pub fn table(rows: &[Summary]) -> String {
+fn table(rows: &[Summary]) -> String {
     let header = ["WORK", "CALLERS", "/S", "SLOWEST-QUICKEST", "P50 MS", "P99", "P99.9", "MAX", "ERRORS"];
     let lines = rows.iter().map(|told| {
         let errors = [told.errors.values().sum::<u64>().to_string()];
@@ -15,7 +77,7 @@ pub fn table(rows: &[Summary]) -> String {
 }
 
 /// The resource usage table, or `None` if the cluster is not local.
-pub fn costs(rows: &[Summary]) -> Option<String> {
+fn costs(rows: &[Summary]) -> Option<String> {
     let header = ["WORK", "CALLERS", "PROCESS", "CPU µS EACH", "DISK BYTES EACH", "MEMORY MIB"];
     let lines =
         rows.iter().flat_map(|told| told.costs.iter().map(|cost| name(told).chain(cost.figures()).collect()));
