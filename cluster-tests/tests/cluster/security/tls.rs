@@ -138,3 +138,36 @@ async fn a_revoked_node_is_cut_off_until_it_has_a_new_certificate() {
     assert!(cluster.wait_identical().await.revision > revision);
     assert!(cluster.cli("tls revocations").await.contains(&identity));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_that_has_only_waited_for_its_peers_counts_as_new() {
+    let mut cluster =
+        Cluster::prepare(ClusterOptions { agents: 0, security: Security::Secured, ..Default::default() })
+            .await;
+    let marker = cluster.nodes[0].data_dir.join("secured");
+    cluster.nodes[0].tls = false;
+    cluster.start_node(0);
+    let plain = Raw::new(&cluster.nodes[0].api);
+    eventually("the node serves", || async {
+        plain.cluster().get_status(v1::GetStatusRequest {}).await.map_err(|status| status.to_string())
+    })
+    .await;
+    block_in_place(|| cluster.stop_node(0));
+    cluster.nodes[0].tls = true;
+    cluster.start_node(0);
+    eventually("the node is secured", || async {
+        marker.exists().then_some(()).ok_or("no marker".to_owned())
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_voter_that_the_quorum_needs_is_not_revoked() {
+    let mut cluster = secured(3, 0).await;
+    let (leader, down) = (cluster.wait_leader().await, cluster.follower().await);
+    block_in_place(|| cluster.stop_node(down));
+    let identity = format!("node/{}", cluster.nodes[leader].name);
+    let refused =
+        cluster.raw(leader).access().revoke_certificates(v1::RevokeCertificatesRequest { identity }).await;
+    assert!(refused.unwrap_err().message().contains("without a quorum"));
+}
