@@ -112,7 +112,10 @@ async fn a_create_stream_is_slowed_and_holds_a_stream_slot() {
     let messages = std::iter::once(Sent::Open(open)).chain(creates);
     let messages =
         stream::iter(messages).map(|message| v1::CreateSandboxesRequest { message: Some(message) });
-    let responses = user.sandboxes().create_sandboxes(messages.chain(stream::pending())).await;
+    // A call stays open for as long as its request does, even if the responses are dropped.
+    let (request_open, request_closed) = tokio::sync::oneshot::channel::<()>();
+    let messages = messages.chain(stream::pending()).take_until(request_closed);
+    let responses = user.sandboxes().create_sandboxes(messages).await;
     let mut responses = responses.unwrap().into_inner();
     let mut times = Vec::new();
     while times.len() < 50 {
@@ -127,7 +130,7 @@ async fn a_create_stream_is_slowed_and_holds_a_stream_slot() {
     let watch = async |raw: &Raw| raw.events().watch_events(v1::WatchEventsRequest::default()).await;
     assert!(refused("a watch", watch(&user).await).is(Code::ResourceExhausted, "TOO_MANY_STREAMS").retry);
     watch(&connect(&cluster, 0, "other", v1::Role::Viewer, "ci").await).await.unwrap();
-    drop(responses);
+    drop((request_open, responses));
     eventually("the slot is free", || async { watch(&user).await.map_err(|status| status.to_string()) })
         .await;
 }
