@@ -14,6 +14,7 @@ mod apply;
 mod capabilities;
 mod command;
 mod context;
+mod credentials;
 mod decide;
 mod draft;
 mod encoding;

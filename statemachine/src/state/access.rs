@@ -6,13 +6,11 @@ use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
+use super::State;
 use super::digest::RecordSum;
-use super::{Sandbox, State};
-use crate::access::{Credential, Isolation, Principal, Quota, Token, TokenProof, TokenState};
+use crate::access::{Quota, Token, TokenState};
 use crate::encoding::digest_of;
 use crate::ids::{Digest, Label, Timestamp};
-use crate::network::NetworkMode;
-use crate::rejection::Rejection;
 
 #[derive(Clone, Debug, Default)]
 #[cfg_attr(test, derive(PartialEq))]
@@ -70,7 +68,7 @@ impl State {
         self.access.tokens.get(name).map(Arc::as_ref)
     }
 
-    /// A token by [the hash of its proof](TokenProof::hash).
+    /// A token by [the hash of its proof](crate::TokenProof::hash).
     pub(crate) fn token_with_hash(&self, hash: &Digest) -> Option<&Token> {
         self.access.token_hashes.get(&hash.0).map(Arc::as_ref)
     }
@@ -93,45 +91,6 @@ impl State {
         }
     }
 
-    /// The token that `proof` belongs to.
-    ///
-    /// # Errors
-    /// [`Rejection::Unauthenticated`] if there is none, or it does not work at `now`.
-    pub fn authenticate(&self, proof: &TokenProof, now: Timestamp) -> Result<&Token, Rejection> {
-        let why = match self.token_with_hash(&proof.hash()).map(|token| (token, self.token_state(token, now)))
-        {
-            Some((token, TokenState::Active | TokenState::Used)) => return Ok(token),
-            Some((token, TokenState::Expired)) => {
-                format!("token {} has expired; ask an admin for a new one", token.spec.name)
-            }
-            Some((token, TokenState::Disabled)) => format!(
-                "token {} comes from a backup, and is disabled until `sandkeeper cluster confirm-restore` is run with \
-                 an admin certificate",
-                token.spec.name
-            ),
-            None => {
-                "the token is unknown to this cluster, or was revoked; ask an admin for a new one".to_owned()
-            }
-        };
-        Err(Rejection::Unauthenticated(why))
-    }
-
-    /// Checks that a principal's credential is still valid at `now`, and that a token gives what the principal claims.
-    ///
-    /// # Errors
-    /// [`Rejection::Unauthenticated`].
-    pub fn check_principal(&self, principal: &Principal, now: Timestamp) -> Result<(), Rejection> {
-        let why = match &principal.credential {
-            Credential::Token(proof) if self.authenticate(proof, now)?.backs(principal) => return Ok(()),
-            Credential::Token(_) => "the principal does not match its token".to_owned(),
-            Credential::Certificate { identity, enrolled } if !self.is_revoked(identity, *enrolled) => {
-                return Ok(());
-            }
-            Credential::Certificate { identity, .. } => format!("the certificate of {identity} was revoked"),
-        };
-        Err(Rejection::Unauthenticated(why))
-    }
-
     /// Whether a certificate is revoked. `identity` is a path such as `agent/worker-1`.
     pub fn is_revoked(&self, identity: &str, enrolled: Timestamp) -> bool {
         self.access.revocations.get(identity).is_some_and(|revoked| enrolled <= *revoked)
@@ -150,29 +109,6 @@ impl State {
     /// All quotas, by namespace.
     pub fn quotas(&self) -> impl ExactSizeIterator<Item = (&Label, &Quota)> {
         self.access.quotas.iter()
-    }
-
-    /// Checks that a principal has the grants for running its own programs in a sandbox, which somebody else may have
-    /// created.
-    ///
-    /// # Errors
-    /// [`Rejection::PermissionDenied`].
-    pub fn may_enter(&self, principal: &Principal, sandbox: &Sandbox) -> Result<(), Rejection> {
-        let (template, held) = (&sandbox.spec.template, &sandbox.status.held);
-        let Some(needed) = principal.grants.isolation() else { return Ok(()) };
-        let on_host = template.isolation.is_none() && template.image.is_empty() && {
-            let mut agents = held.iter().filter_map(|held| self.agent(&held.agent));
-            held.is_empty() || agents.any(|agent| !agent.spec.effective_capabilities().isolates())
-        };
-        let on_host_network = template.network.mode == Some(NetworkMode::Host)
-            || held.iter().any(|held| held.connection.mode == NetworkMode::Host);
-        let (what, grant) = match needed {
-            _ if on_host => ("runs directly on its host", "process"),
-            Isolation::RuntimeAndNetwork if on_host_network => ("uses its host's network", "host-network"),
-            _ => return Ok(()),
-        };
-        let name = &sandbox.spec.name;
-        Err(Rejection::PermissionDenied(format!("{name} {what}, and {principal} lacks the grant `{grant}`")))
     }
 
     /// Inserts a record, or replaces the one with its key. Returns whether it is new.

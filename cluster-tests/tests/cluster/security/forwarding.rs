@@ -32,6 +32,9 @@ async fn a_forged_principal_on_a_forwarded_command_changes_nothing() {
     let leader = cluster.wait_leader().await;
     let follower = &cluster.nodes[cluster.follower().await].name;
     let peer = Raw::dialed(&cluster.nodes[leader].peer, &cluster.dialer_of(&format!("node/{follower}")));
+    let status =
+        cluster.raw(cluster.follower().await).cluster().get_status(v1::GetStatusRequest {}).await.unwrap();
+    let peer = peer.with_metadata("sandkeeper-from-node", &status.get_ref().node_id);
     let as_admin = |name: &str, secret: &str| {
         let (name, credential) = (name.into(), Credential::Token(TokenProof::of(secret)));
         let (role, grants) = (Role::Admin, Grants::ALL);

@@ -58,7 +58,7 @@ async fn open_streams(raw: &Raw) -> [BoxFuture<'static, Code>; 4] {
 async fn streams_end_on_every_node_even_if_it_is_cut_off() {
     let options =
         ClusterOptions { agents: 1, links: true, security: Security::Secured, ..Default::default() };
-    let cluster = Cluster::start_with(options).await;
+    let cluster = Cluster::start_with(ClusterOptions { election_ms: Some(2_000), ..options }).await;
     let token = cluster.create_token("alice", v1::Role::User, "team").await;
     let other = cluster.create_token("bob", v1::Role::User, "team").await;
     let web =
@@ -81,11 +81,9 @@ async fn streams_end_on_every_node_even_if_it_is_cut_off() {
     let ends = timeout(PROMISE, join_all(streams)).await.expect("a revoked token's stream is still open");
     for (node, codes) in ends.into_iter().enumerate() {
         // The isolated node cannot know of the revocation, so it stops trusting every token.
-        assert_eq!(
-            codes,
-            [if node == alone { Code::Unavailable } else { Code::Unauthenticated }; 4],
-            "n{node}"
-        );
+        // An exec ends with ABORTED, which clients do not retry.
+        let isolated = [Code::Unavailable, Code::Unavailable, Code::Aborted, Code::Unavailable];
+        assert_eq!(codes, if node == alone { isolated } else { [Code::Unauthenticated; 4] }, "n{node}");
     }
     let read = v1::ReadOptions { consistency: v1::Consistency::Local.into(), min_revision: 0 };
     let local = v1::ListSandboxesRequest { read: Some(read), ..Default::default() };
