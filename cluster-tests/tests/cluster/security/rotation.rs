@@ -63,10 +63,10 @@ async fn a_hundred_certificate_rotations_fail_no_request() {
             wait_serves(address, &dialer, |served| *served == new).await;
         }
     };
-    under_load(&apis, async {
+    let rotations = Box::pin(async {
         tokio::join!(rotate(0, 34), rotate(1, 33), rotate(2, 33));
-    })
-    .await;
+    });
+    under_load(&apis, rotations).await;
     cluster.wait_identical().await;
 }
 

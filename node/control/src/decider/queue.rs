@@ -210,7 +210,7 @@ fn size_of_texts(texts: &TextMap) -> usize {
 #[cfg(test)]
 mod tests {
     use sandkeeper_proto::v1;
-    use sandkeeper_statemachine::Actor;
+    use sandkeeper_statemachine::{Actor, SandboxName, SandboxRef, Target};
 
     use super::*;
     use crate::api::convert::create::create;
@@ -230,7 +230,10 @@ mod tests {
         assert_eq!(fill(Role::User, "a", None), SHARE_COMMANDS);
         assert_eq!(fill(Role::User, "b", None), SHARE_COMMANDS);
         assert_eq!(fill(Role::User, "c", None), 1_280);
-        assert_eq!(fill(Role::User, "a", Some(Command::Housekeeping)), 768);
+        assert_eq!(fill(Role::User, "a", Some(Command::Housekeeping)), 0);
+        let web = SandboxName { namespace: "a".parse().unwrap(), name: "web".parse().unwrap() };
+        let target = Target { sandbox: SandboxRef::Name(web), expected_revision: None };
+        assert_eq!(fill(Role::User, "a", Some(Command::TerminateSandbox { target, grace: None })), 768);
         assert_eq!(fill(Role::Operator, "a", None), 1_024);
         queue.take(1, MAX_QUEUED_COMMANDS, MAX_QUEUED_BYTES).await.unwrap();
         assert_eq!(fill(Role::User, "a", None), SHARE_COMMANDS);

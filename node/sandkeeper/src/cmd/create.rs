@@ -183,8 +183,8 @@ mod tests {
             agent-label=zone=b working-dir=/srv failure-policy=auto-recreate recovery-timeout=2m wait-for-capacity \
             capacity-timeout=1500ms mode=strong port=8081:81 network=bridge read-only ready-delay=1s ready-period=2s \
             ready-timeout=3s ready-failures=4 start-timeout=1h grace=0s volume=data:/data:ro home home-size=1GiB \
-            home-from=base disk=2GB request-id=r1 namespace=default";
-        let mut covered = vec!["batch", "stream"];
+            home-from=base secret-env=S=t disk=2GB request-id=r1 namespace=default";
+        let mut covered = vec!["batch", "stream", "secret-env-file"];
         for probe in ["ready-tcp=80", "ready-http=80/healthz", "ready-command=true"] {
             let (mut line, mut file) = (vec!["web".to_owned()], vec!["name: web".to_owned()]);
             for flag in common.split(' ').chain([probe]) {

@@ -106,9 +106,10 @@ async fn a_certificate_of_another_cluster_is_rejected() {
     let root = Authority::generate("prod").unwrap();
     let ((_a, node), (_b, other)) = (member(&root, "prod/node/a"), member(&root, "test/admin/a"));
     let address = serve(Acceptor::new(Some(node))).await;
-    // A dialer would refuse the server first, so this client checks no cluster name.
+    // A dialer would refuse the server first, so this client expects the server's cluster.
     let loaded = other.for_handshake();
-    let servers = verify::Servers::NodesOrHost { roots: Arc::clone(&loaded.roots), cluster: None };
+    let servers =
+        verify::Servers::NodesOrHost { roots: Arc::clone(&loaded.roots), cluster: Some("prod".into()) };
     let config = config::client(Arc::new(servers), Some(Arc::clone(&loaded.key))).unwrap();
     let stream = TcpStream::connect(address).await.unwrap();
     let connector = tokio_rustls::TlsConnector::from(config);

@@ -65,7 +65,9 @@ impl Probe<'_> {
         let has_ids = others.iter().any(|slot| slot.named == Named::SandboxId);
         let mut cases = Vec::new();
         for target in targets.iter().take(if has_ids { targets.len() } else { 1 }) {
-            for subset in 0..1_usize << others.len() {
+            // A gateway becomes a user before any handler runs, so single fields suffice for it.
+            let is_wanted = |subset: &usize| self.own != "zone" || subset.count_ones() <= 1;
+            for subset in (0..1_usize << others.len()).filter(is_wanted) {
                 let chosen = others.iter().enumerate().filter(|(index, _)| subset >> index & 1 == 1);
                 cases.push((target, chosen.map(|(_, slot)| slot).collect::<Vec<_>>()));
             }
