@@ -113,8 +113,17 @@ mod tests {
     fn parsed(line: &[&str]) -> v1::CreateSandboxRequest {
         let cli = Cli::try_parse_from([&["sandkeeper", "create"], line].concat()).unwrap();
         let Command::Create(args) = cli.command else { panic!("not a create") };
-        request(args.name, args.mode, args.spec, args.life, args.mounts, args.request_id, "default".into())
-            .unwrap()
+        let secret_envs = tokio::runtime::Runtime::new().unwrap().block_on(args.secrets.read()).unwrap();
+        let plain = request(
+            args.name,
+            args.mode,
+            args.spec,
+            args.life,
+            args.mounts,
+            args.request_id,
+            "default".into(),
+        );
+        v1::CreateSandboxRequest { secret_envs, ..plain.unwrap() }
     }
 
     #[test]
