@@ -7,11 +7,15 @@ use prost::Message;
 use prost_types::field_descriptor_proto::Type;
 use prost_types::{EnumDescriptorProto, FileDescriptorSet};
 
-const FILES: [&str; 12] = [
+const FILES: [&str; 16] = [
     "sandkeeper/v1/common.proto",
+    "sandkeeper/v1/task.proto",
     "sandkeeper/v1/exec.proto",
     "sandkeeper/v1/volume.proto",
     "sandkeeper/v1/sandbox.proto",
+    "sandkeeper/v1/process.proto",
+    "sandkeeper/v1/file.proto",
+    "sandkeeper/v1/template.proto",
     "sandkeeper/v1/event.proto",
     "sandkeeper/v1/fleet.proto",
     "sandkeeper/v1/agent_volume.proto",
@@ -35,6 +39,10 @@ fn main() -> Result<(), Box<dyn Error>> {
         .bytes(".sandkeeper.internal.v1")
         .bytes(".sandkeeper.v1.ExecInput")
         .bytes(".sandkeeper.v1.ExecOutput")
+        .bytes(".sandkeeper.v1.ReadFileResponse")
+        .bytes(".sandkeeper.v1.WriteFileRequest")
+        .bytes(".sandkeeper.v1.ForwardPortRequest")
+        .bytes(".sandkeeper.v1.ForwardPortResponse")
         .btree_map(".sandkeeper")
         // The generated `connect` of a transport would clash with AgentService.Connect; clients take a channel.
         .build_transport(false)

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
+use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
 pub use self::environment::Environment;
@@ -74,6 +75,15 @@ pub struct SandboxSpec {
     /// Its volumes, in mount order.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub volumes: Vec<VolumeSpec>,
+    /// The main command is process 1 of its container, instead of the supervisor.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub no_init: bool,
+    /// Setuid programs may gain privileges.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub allow_setuid: bool,
+    /// The only networks that it may connect to. `None`: all that the agent allows.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub egress: Option<Vec<IpNet>>,
 }
 
 /// How a sandbox is connected.

@@ -188,15 +188,15 @@ impl ExecOutput {
                 Err(status) => return Err(broken(&self.server, &status)),
             };
             match message.output.and_then(|output| output.output) {
-                Some(Output::Started(v1::ExecStarted { stdin_window })) => self.grow_window(stdin_window),
+                Some(Output::Started(v1::ExecStarted { stdin_window, .. })) => self.grow_window(stdin_window),
                 Some(Output::StdinTaken(bytes)) => self.grow_window(bytes),
                 Some(Output::Stdout(bytes)) => return Ok(ExecEvent::Stdout(bytes)),
                 Some(Output::Stderr(bytes)) => return Ok(ExecEvent::Stderr(bytes)),
-                Some(Output::Exited(v1::ExecExited { exit_code })) => {
+                Some(Output::Exited(v1::ExecExited { exit_code, .. })) => {
                     self.window.close();
                     return Ok(ExecEvent::Exited(exit_code));
                 }
-                None => {}
+                _ => {}
             }
         }
     }

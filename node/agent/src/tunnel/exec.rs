@@ -40,13 +40,13 @@ pub(super) async fn run<R: Runtime>(
     use v1::exec_task::Task;
     let exec = match task.task {
         Some(Task::Command(command)) => runtime.exec(sandbox_id, spec(command)).await?,
-        Some(Task::ReadFiles(v1::ReadFiles { path })) => {
+        Some(Task::ReadFiles(v1::ReadFiles { path, .. })) => {
             runtime.copy(sandbox_id, FilesTask::Read { path: path.into() }).await?
         }
-        Some(Task::WriteFiles(v1::WriteFiles { path, into_directory })) => {
+        Some(Task::WriteFiles(v1::WriteFiles { path, into_directory, .. })) => {
             runtime.copy(sandbox_id, FilesTask::Write { path: path.into(), into_directory }).await?
         }
-        None => return Err(Failure::too_old()),
+        _ => return Err(Failure::too_old()),
     };
     let Tunnel { up, down } = tunnel;
     join(up, down, exec).await
@@ -65,7 +65,7 @@ fn size(wire: v1::TerminalSize) -> Size {
 async fn join(up: &Up, down: &mut Streaming<v1::TunnelDown>, exec: Exec) -> Result<(), Failure> {
     let Exec { stdin, stdout, stderr, requests, end, silence } = exec;
     let is_terminal = stderr.is_none();
-    let started = v1::ExecStarted { stdin_window: STDIN_WINDOW as u64 };
+    let started = v1::ExecStarted { stdin_window: STDIN_WINDOW as u64, ..v1::ExecStarted::default() };
     if up.send(Output::Started(started)).await.is_err() {
         return Ok(());
     }
@@ -102,7 +102,7 @@ async fn join(up: &Up, down: &mut Streaming<v1::TunnelDown>, exec: Exec) -> Resu
     })?;
     if shown.is_ok() {
         // If the caller has gone, nobody wants to know.
-        let _ = up.send(Output::Exited(v1::ExecExited { exit_code })).await;
+        let _ = up.send(Output::Exited(v1::ExecExited { exit_code, usage: None })).await;
     }
     Ok(())
 }

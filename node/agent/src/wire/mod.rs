@@ -150,8 +150,16 @@ fn order(
             termination_grace: time("termination_grace", create.termination_grace)?,
             read_only_root: create.read_only_root,
             volumes: volumes::attached(create.volumes)?,
+            no_init: create.no_init,
+            allow_setuid: create.allow_setuid,
+            egress: create.egress.as_ref().map(egress).transpose()?,
         }),
     })
+}
+
+fn egress(egress: &v1::Egress) -> Result<Vec<ipnet::IpNet>, String> {
+    let network = |text: &String| text.parse().map_err(|_| format!("egress: {text:?} is not a network"));
+    egress.allow.iter().map(network).collect()
 }
 
 fn port(port: i32) -> Result<u16, String> {

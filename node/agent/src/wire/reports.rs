@@ -51,6 +51,7 @@ pub(crate) fn pong(id: u64, sandbox: Option<&Sandbox>) -> v1::AgentMessage {
         expire_time: order.expires_at.map_or(Some(0), |_| order.expire_time),
         lease: order.lease.map(lease),
         ended: *expired || *lease_over,
+        frozen: false,
     });
     message(v1::agent_message::Body::Pong(v1::Pong { id, terms }))
 }
@@ -95,6 +96,7 @@ fn describe(fence: &Fence, sandbox: &Sandbox, host: &str) -> v1::SandboxReport {
         origin: origin.into(),
         spec: adoptable,
         elsewhere: matches!(&sandbox.phase, Phase::Failed(failure) if failure.elsewhere),
+        ..v1::SandboxReport::default()
     }
 }
 

@@ -152,6 +152,7 @@ fn unused<T>() -> Answered<T> {
 #[tonic::async_trait]
 impl SandboxService for Service {
     type StreamLogsStream = BoxStream<v1::StreamLogsResponse>;
+    type ForwardPortStream = BoxStream<v1::ForwardPortResponse>;
     type CreateSandboxesStream = BoxStream<v1::CreateSandboxesResponse>;
 
     async fn create_sandboxes(
@@ -289,6 +290,30 @@ impl SandboxService for Service {
     async fn start_sandbox(&self, _: Request<v1::StartSandboxRequest>) -> Answered<v1::StartSandboxResponse> {
         unused()
     }
+    async fn suspend_sandbox(
+        &self,
+        _: Request<v1::SuspendSandboxRequest>,
+    ) -> Answered<v1::SuspendSandboxResponse> {
+        unused()
+    }
+    async fn resume_sandbox(
+        &self,
+        _: Request<v1::ResumeSandboxRequest>,
+    ) -> Answered<v1::ResumeSandboxResponse> {
+        unused()
+    }
+    async fn get_sandbox_stats(
+        &self,
+        _: Request<v1::GetSandboxStatsRequest>,
+    ) -> Answered<v1::GetSandboxStatsResponse> {
+        unused()
+    }
+    async fn forward_port(
+        &self,
+        _: Request<Streaming<v1::ForwardPortRequest>>,
+    ) -> Answered<Self::ForwardPortStream> {
+        unused()
+    }
     async fn fork_sandbox(&self, _: Request<v1::ForkSandboxRequest>) -> Answered<v1::ForkSandboxResponse> {
         tokio::time::sleep(FORK_DURATION).await;
         Ok(Response::new(v1::ForkSandboxResponse::default()))
@@ -390,7 +415,7 @@ async fn repeat(
         let output = Some(v1::ExecOutput { output: Some(output) });
         let _ = sender.send(Ok(v1::ExecSandboxResponse { output })).await;
     };
-    say(Output::Started(v1::ExecStarted { stdin_window: 10 })).await;
+    say(Output::Started(v1::ExecStarted { stdin_window: 10, ..Default::default() })).await;
     while let Ok(Some(v1::ExecSandboxRequest { message })) = requests.message().await {
         let Some(Message::Input(input)) = message else { continue };
         match input.input.unwrap() {
@@ -399,8 +424,10 @@ async fn repeat(
                 say(Output::Stdout(bytes)).await;
                 say(Output::StdinTaken(taken)).await;
             }
-            Input::Signal(number) => say(Output::Exited(v1::ExecExited { exit_code: 128 + number })).await,
-            Input::EndOfStdin(_) => say(Output::Exited(v1::ExecExited { exit_code: 3 })).await,
+            Input::Signal(number) => {
+                say(Output::Exited(v1::ExecExited { exit_code: 128 + number, usage: None })).await
+            }
+            Input::EndOfStdin(_) => say(Output::Exited(v1::ExecExited { exit_code: 3, usage: None })).await,
             Input::Resize(_) => {}
         }
     }

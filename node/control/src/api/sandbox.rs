@@ -226,6 +226,20 @@ impl SandboxService for Api {
         Ok(Response::new(v1::StartSandboxResponse { header, sandbox: Some(sandbox) }))
     }
 
+    async fn suspend_sandbox(
+        &self,
+        _: Request<v1::SuspendSandboxRequest>,
+    ) -> Answer<v1::SuspendSandboxResponse> {
+        Err(Status::unimplemented("SuspendSandbox"))
+    }
+
+    async fn resume_sandbox(
+        &self,
+        _: Request<v1::ResumeSandboxRequest>,
+    ) -> Answer<v1::ResumeSandboxResponse> {
+        Err(Status::unimplemented("ResumeSandbox"))
+    }
+
     async fn fork_sandbox(
         &self,
         request: Request<v1::ForkSandboxRequest>,
@@ -280,6 +294,22 @@ impl SandboxService for Api {
     async fn stream_logs(&self, request: Request<v1::StreamLogsRequest>) -> Answer<Self::StreamLogsStream> {
         let (call, wire) = Call::confined(request, DEFAULT_DEADLINE)?;
         self.logs(wire, &call).await.map(Response::new)
+    }
+
+    async fn get_sandbox_stats(
+        &self,
+        _: Request<v1::GetSandboxStatsRequest>,
+    ) -> Answer<v1::GetSandboxStatsResponse> {
+        Err(Status::unimplemented("GetSandboxStats"))
+    }
+
+    type ForwardPortStream = BoxStream<'static, Result<v1::ForwardPortResponse, Status>>;
+
+    async fn forward_port(
+        &self,
+        _: Request<Streaming<v1::ForwardPortRequest>>,
+    ) -> Answer<Self::ForwardPortStream> {
+        Err(Status::unimplemented("ForwardPort"))
     }
 
     type ExecSandboxStream = BoxStream<'static, Result<v1::ExecSandboxResponse, Status>>;

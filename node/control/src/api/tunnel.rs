@@ -128,6 +128,7 @@ pub(super) fn failed(failure: TunnelFailure, broken: &'static str) -> Status {
         TunnelFailureKind::ProgramNotFound => (Code::FailedPrecondition, "PROGRAM_NOT_FOUND"),
         TunnelFailureKind::CanNotStart => (Code::FailedPrecondition, "CAN_NOT_START"),
         TunnelFailureKind::TooMany => (Code::ResourceExhausted, "TOO_MANY_TUNNELS"),
+        _ => (Code::Aborted, broken),
     };
     Problem::new(code, reason, failure.reason).status()
 }

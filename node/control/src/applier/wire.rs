@@ -54,6 +54,7 @@ pub(super) fn create_command(
         termination_grace: lifecycle.termination_grace.map(duration),
         read_only_root: spec.read_only_root,
         volumes: volumes::attached(state, sandbox),
+        ..v1::CreateCommand::default()
     }
 }
 

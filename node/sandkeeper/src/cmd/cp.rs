@@ -76,12 +76,12 @@ pub async fn run(args: CpArgs, context: &Context) -> Result<(), CliError> {
     };
     match (end(&args.source), end(&args.destination)) {
         (End::Sandbox { name, path }, to @ (End::Here(_) | End::Stream)) => {
-            let exec = start(name, ExecTask::ReadFiles(v1::ReadFiles { path })).await?;
+            let exec = start(name, ExecTask::ReadFiles(v1::ReadFiles { path, ..Default::default() })).await?;
             with_bar(&what, seen, receive(exec, to, counted)).await
         }
         (from @ (End::Here(_) | End::Stream), End::Sandbox { name, path }) => {
             let into_directory = from == End::Stream;
-            let exec = start(name, ExecTask::WriteFiles(v1::WriteFiles { path, into_directory })).await?;
+            let exec = start(name, ExecTask::WriteFiles(v1::WriteFiles { path, into_directory, ..Default::default() })).await?;
             with_bar(&what, seen, send(exec, from, counted)).await
         }
         (End::Sandbox { .. }, End::Sandbox { .. }) => Err(CliError::Usage(

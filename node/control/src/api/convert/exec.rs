@@ -14,14 +14,14 @@ use super::Fields;
 pub(crate) fn exec_task(wire: Option<v1::ExecTask>) -> Result<v1::ExecTask, Rejection> {
     let mut fields = Fields::default();
     match wire.as_ref().and_then(|wire| wire.task.as_ref()) {
-        None => fields.refuse("start.task", "must be a command, read_files or write_files"),
         Some(Task::Command(command)) => check_command(&mut fields, command),
-        Some(Task::ReadFiles(v1::ReadFiles { path })) => {
+        Some(Task::ReadFiles(v1::ReadFiles { path, .. })) => {
             check_path(&mut fields, "start.task.read_files.path", path);
         }
         Some(Task::WriteFiles(v1::WriteFiles { path, .. })) => {
             check_path(&mut fields, "start.task.write_files.path", path);
         }
+        _ => fields.refuse("start.task", "must be a command, read_files or write_files"),
     }
     fields.done()?;
     Ok(wire.unwrap_or_default())

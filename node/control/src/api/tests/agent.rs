@@ -134,7 +134,7 @@ async fn tunnel(mut client: AgentServiceClient<Channel>, open: v1::OpenTunnel) {
             up.send(v1::TunnelUp { failure, ..v1::TunnelUp::default() }).await.unwrap();
         }
         Kind::Exec(_) => {
-            send(Output::Started(v1::ExecStarted { stdin_window: 1_024 })).await;
+            send(Output::Started(v1::ExecStarted { stdin_window: 1_024, ..Default::default() })).await;
             while let Some(v1::TunnelDown { input: Some(input) }) = down.message().await.unwrap() {
                 match input.input.unwrap() {
                     Input::Stdin(bytes) => send(Output::Stdout(bytes)).await,
@@ -142,7 +142,7 @@ async fn tunnel(mut client: AgentServiceClient<Channel>, open: v1::OpenTunnel) {
                     Input::Resize(_) | Input::Signal(_) => {}
                 }
             }
-            send(Output::Exited(v1::ExecExited { exit_code: 7 })).await;
+            send(Output::Exited(v1::ExecExited { exit_code: 7, usage: None })).await;
         }
     }
     drop(up);

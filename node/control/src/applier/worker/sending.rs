@@ -54,7 +54,14 @@ impl Worker {
         };
         let sandbox_id = id.to_string();
         let (expire_time, lease) = (settings.expire_time.map(|time| time.0), settings.lease);
-        let update = v1::UpdateCommand { sandbox_id, generation, expires_in_nanos, lease, expire_time };
+        let update = v1::UpdateCommand {
+            sandbox_id,
+            generation,
+            expires_in_nanos,
+            lease,
+            expire_time,
+            ..Default::default()
+        };
         if self.send(Body::Update(update)).is_some() {
             self.settings.insert(id.clone(), settings);
         } else {
