@@ -3,7 +3,8 @@
 //! ```text
 //! sandkeeper -> control, agent, client, load, archive, proto
 //! control    -> statemachine, store, proto
-//! agent      -> archive, containerd-api, volumes, store, proto
+//! agent      -> archive, containerd-api, guest, volumes, store, proto
+//! guest      -> archive, proto
 //! volumes    -> store, proto
 //! load       -> client -> proto -> transport
 //! ```
@@ -17,7 +18,7 @@ use cargo_metadata::{DependencyKind, Package};
 use crate::workspace::{directory, is_test_crate, package, packages, read, root, sources};
 
 /// Each product crate, and the product crates that it may depend on. Names omit the prefix `sandkeeper-`.
-const ARROWS: [(&str, &[&str]); 15] = [
+const ARROWS: [(&str, &[&str]); 16] = [
     (
         "sandkeeper",
         &[
@@ -27,6 +28,7 @@ const ARROWS: [(&str, &[&str]); 15] = [
             "control",
             "enrolment",
             "failpoints",
+            "guest",
             "load",
             "pki",
             "proto",
@@ -36,7 +38,17 @@ const ARROWS: [(&str, &[&str]); 15] = [
     ),
     (
         "agent",
-        &["archive", "containerd-api", "enrolment", "failpoints", "proto", "store", "transport", "volumes"],
+        &[
+            "archive",
+            "containerd-api",
+            "enrolment",
+            "failpoints",
+            "guest",
+            "proto",
+            "store",
+            "transport",
+            "volumes",
+        ],
     ),
     ("archive", &[]),
     ("client", &["pki", "proto", "transport"]),
@@ -44,6 +56,7 @@ const ARROWS: [(&str, &[&str]); 15] = [
     ("control", &["failpoints", "pki", "proto", "statemachine", "store", "transport"]),
     ("enrolment", &["pki", "proto", "transport"]),
     ("failpoints", &[]),
+    ("guest", &["archive", "proto"]),
     ("load", &["client"]),
     ("pki", &[]),
     ("proto", &["transport"]),

@@ -1,0 +1,35 @@
+//! What the agent tells a supervisor when it starts it.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use serde::{Deserialize, Serialize};
+
+use crate::user::User;
+
+/// The configuration of a supervisor. It contains the sandbox's environment, which may hold secrets, so it must not be
+/// passed in arguments.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct Config {
+    /// The program and arguments of the sandbox's main command. The supervisor forwards signals to it, and ends with it.
+    /// Without one, the supervisor only serves tasks, until it is killed with SIGKILL.
+    pub workload: Option<Vec<String>>,
+    /// The whole environment of the workload, and the base of every command's.
+    pub envs: BTreeMap<String, String>,
+    /// The names of the variables that a command cannot override.
+    pub protected_envs: Vec<String>,
+    /// The working directory of the workload, the default for commands, and the base of relative paths.
+    pub working_dir: PathBuf,
+    /// The user of the workload, and the default for tasks. If `None`, everything runs as the supervisor's own user, and
+    /// a task that names a user is refused.
+    pub user: Option<User>,
+    /// RLIMIT_DATA of the workload and of each command, in bytes.
+    pub data_limit: Option<u64>,
+    /// The workload's `oom_score_adj`. It should be above the supervisor's and well below 1000, which tasks get.
+    pub workload_oom_score_adj: Option<i32>,
+    /// Control group files with a line `oom_kill COUNT` for this sandbox. The first that has one is used to tell whether
+    /// a process was killed for lack of memory.
+    pub oom_counters: Vec<PathBuf>,
+}

@@ -1,0 +1,34 @@
+//! The supervisor: the part of Sandkeeper that runs inside a sandbox. See `docs/decisions/051-supervisor.md`.
+//!
+//! ```text
+//! agent ── one connection per task ──► server ─┬─► workload
+//!                                              ├─► monitor ──► command
+//!                                              └─► file task
+//! ```
+//!
+//! The server keeps the table of processes, and forks a child for each command and each file task. The child takes over
+//! the connection.
+//!
+//! Architecture invariant: every process here has one thread, so it may fork freely. Nothing uses a file or a library of
+//! the image, except for reading `/etc/passwd` and `/etc/group`.
+
+mod config;
+mod connection;
+mod control;
+mod files;
+pub mod frame;
+mod message;
+mod monitor;
+mod peer;
+mod server;
+mod spawn;
+mod system;
+#[cfg(test)]
+mod tests;
+mod tree;
+mod user;
+
+pub use config::Config;
+pub use message::STDIN_WINDOW;
+pub use server::{StartError, serve};
+pub use user::{Accounts, User};

@@ -1,0 +1,214 @@
+//! The life of a command and its descendants: start, timeout, kill and exit.
+
+use std::os::fd::AsFd;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant, SystemTime};
+
+use fork::Signal;
+use nix::sys::prctl;
+use nix::sys::resource::{UsageWho, getrusage};
+use nix::sys::time::TimeValLike;
+use nix::unistd::geteuid;
+use rustix::process::{WaitOptions, WaitStatus, wait};
+use sandkeeper_proto::v1::{self, ProcessLimit, TunnelFailureKind};
+
+use super::stdio::Stdio;
+use crate::config::Config;
+use crate::message::Failure;
+use crate::spawn::Program;
+use crate::system;
+use crate::tree::{self, Tree};
+use crate::user::User;
+
+/// How long a command may take to exit after its caller has disconnected.
+const GRACE: Duration = Duration::from_secs(3);
+/// How often a kill is repeated while descendants are left.
+const KILL_INTERVAL: Duration = Duration::from_millis(100);
+/// How long the exit of a timed-out command waits for its descendants to die.
+const KILL_TIMEOUT: Duration = Duration::from_secs(1);
+/// A timeout is cut to this, so that the deadline cannot overflow.
+const MAX_TIMEOUT: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
+
+pub(super) struct Command<'a> {
+    pid: i32,
+    started: Instant,
+    /// Whether orphans become children of this process. gVisor gives them to process 1.
+    adopts_orphans: bool,
+    /// When the whole tree is killed next.
+    kill_at: Option<Instant>,
+    /// When the command was still running at its deadline.
+    timed_out: Option<Instant>,
+    /// How and when the command itself has exited.
+    exit: Option<(WaitStatus, Instant)>,
+    has_children: bool,
+    oom_counters: &'a [PathBuf],
+    oom_kills_at_start: u64,
+}
+
+impl<'a> Command<'a> {
+    /// Starts the command, and completes its description in `process`.
+    pub(super) fn start(
+        task: v1::StartTask,
+        user_error: TunnelFailureKind,
+        config: &'a Config,
+        process: &mut v1::Process,
+    ) -> Result<(Self, Stdio), Failure> {
+        let spec = task.command.unwrap_or_default();
+        let timeout = task
+            .timeout
+            .map(Duration::try_from)
+            .transpose()
+            .map_err(|_| Failure::new(TunnelFailureKind::Invalid, "the timeout must not be negative"))?;
+        let user = User::resolve(&spec.user, config.user.as_ref()).map_err(|failure| match failure.kind {
+            TunnelFailureKind::NotFound => Failure::new(user_error, failure.reason),
+            _ => failure,
+        })?;
+
+        let mut envs = config.envs.clone();
+        if let Some(user) = user.as_ref().filter(|_| !spec.user.is_empty()) {
+            envs.insert("HOME".to_owned(), user.home.clone());
+        }
+        envs.extend(spec.envs.into_iter().filter(|(name, _)| !config.protected_envs.contains(name)));
+        let uid = user.as_ref().map(|user| user.uid);
+        let (stdio, streams) = if let Some(size) = spec.terminal {
+            envs.entry("TERM".to_owned()).or_insert_with(|| "xterm".to_owned());
+            Stdio::terminal(size, uid)
+                .map_err(|error| Failure::cannot_start("cannot open a terminal", error))?
+        } else {
+            Stdio::pipes(spec.stdin).map_err(|error| Failure::cannot_start("cannot create a pipe", error))?
+        };
+
+        let adopts_orphans = prctl::set_child_subreaper(true).is_ok();
+        let oom_kills_at_start = oom_kills(&config.oom_counters);
+        let (started, start_time) = (Instant::now(), SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default());
+        let pid = Program {
+            command: &spec.command,
+            envs: &envs,
+            working_dir: if spec.working_dir.is_empty() {
+                &config.working_dir
+            } else {
+                Path::new(&spec.working_dir)
+            },
+            user: user.as_ref(),
+            data_limit: config.data_limit,
+            oom_score_adj: Some(system::TASK_OOM_SCORE_ADJ),
+            stdio: streams.each_ref().map(AsFd::as_fd),
+            terminal: spec.terminal.is_some(),
+            close_inherited: false,
+        }
+        .spawn()?;
+
+        process.pid = pid;
+        process.uid = uid.unwrap_or_else(|| geteuid().as_raw());
+        process.start_time = start_time.as_nanos() as i64;
+        let command = Self {
+            pid,
+            started,
+            adopts_orphans,
+            kill_at: timeout
+                .filter(|timeout| !timeout.is_zero())
+                .map(|timeout| started + timeout.min(MAX_TIMEOUT)),
+            timed_out: None,
+            exit: None,
+            has_children: true,
+            oom_counters: &config.oom_counters,
+            oom_kills_at_start,
+        };
+        Ok((command, stdio))
+    }
+
+    fn tree(&self) -> Tree {
+        let session = (self.exit.is_none() || !self.adopts_orphans).then_some(self.pid);
+        Tree { monitor: Some(std::process::id() as i32), session }
+    }
+
+    fn has_descendants(&self) -> bool {
+        self.has_children || (!self.adopts_orphans && !self.tree().members().is_empty())
+    }
+
+    /// Sends a signal to the command's process group. An invalid number is ignored.
+    pub(super) fn signal(&self, number: i32) {
+        if let Some(signal) = tree::signal(number).filter(|_| self.exit.is_none()) {
+            tree::signal_group(self.pid, signal);
+        }
+    }
+
+    /// Asks the whole tree to exit, and kills it after a grace period. What an exited command has left keeps running.
+    pub(super) fn abandon(&mut self) {
+        if self.exit.is_none() {
+            self.tree().signal(Signal::HUP);
+            self.tree().signal(Signal::TERM);
+            let at = Instant::now() + GRACE;
+            self.kill_at = Some(self.kill_at.map_or(at, |deadline| deadline.min(at)));
+        }
+    }
+
+    /// When [`Self::update`] must be called even if no child exits. `None` once nothing is left to kill.
+    pub(super) fn kill_at(&self) -> Option<Instant> {
+        self.kill_at
+    }
+
+    /// Reaps children, and kills the tree when that is due.
+    pub(super) fn update(&mut self) {
+        let had_children = self.has_children;
+        while self.has_children {
+            match wait(WaitOptions::NOHANG) {
+                Ok(Some((pid, status))) if pid.as_raw_nonzero().get() == self.pid && self.exit.is_none() => {
+                    self.exit = Some((status, Instant::now()));
+                }
+                Ok(Some(_)) => {}
+                Ok(None) => break,
+                Err(_) => self.has_children = false,
+            }
+        }
+        let Some(kill_at) = self.kill_at else { return };
+        let now = Instant::now();
+        let is_due = kill_at <= now;
+        if (is_due || had_children) && !self.has_descendants() {
+            self.kill_at = None;
+        } else if is_due {
+            if self.exit.is_none() {
+                self.timed_out.get_or_insert(now);
+            }
+            self.tree().signal(Signal::KILL);
+            self.kill_at = Some(Instant::now() + KILL_INTERVAL);
+        }
+    }
+
+    /// The exit code and the usage, once the command has exited. After a timeout, they include the killed descendants.
+    pub(super) fn result(&self) -> Option<v1::ExecExited> {
+        let (status, exited) = self.exit?;
+        if self.kill_at.is_some() && self.timed_out.is_some_and(|at| at.elapsed() < KILL_TIMEOUT) {
+            return None;
+        }
+        let exit_code = system::exit_code(status);
+        // A shell exits with this code too if its child is killed.
+        let was_killed = exit_code == 128 + Signal::KILL.get();
+        let limit = if self.timed_out.is_some() {
+            ProcessLimit::Timeout
+        } else if was_killed && oom_kills(self.oom_counters) > self.oom_kills_at_start {
+            ProcessLimit::Memory
+        } else {
+            ProcessLimit::Unspecified
+        };
+        let used = getrusage(UsageWho::RUSAGE_CHILDREN).ok();
+        let cpu_micros = used.map_or(0, |used| (used.user_time() + used.system_time()).num_microseconds());
+        let usage = v1::ProcessUsage {
+            wall_time: prost_types::Duration::try_from(exited - self.started).ok(),
+            cpu_time: prost_types::Duration::try_from(Duration::from_micros(cpu_micros as u64)).ok(),
+            peak_memory_bytes: used.map_or(0, |used| used.max_rss() as u64 * 1024),
+            signal: status.terminating_signal().unwrap_or(0),
+            limit: limit.into(),
+        };
+        Some(v1::ExecExited { exit_code, usage: Some(usage) })
+    }
+}
+
+/// How many processes of the sandbox the kernel has killed for lack of memory. 0 if that is unknown.
+fn oom_kills(counters: &[PathBuf]) -> u64 {
+    let count = |path: &PathBuf| {
+        let text = std::fs::read_to_string(path).ok()?;
+        text.lines().find_map(|line| line.strip_prefix("oom_kill ")?.parse().ok())
+    };
+    counters.iter().find_map(count).unwrap_or(0)
+}

@@ -1,0 +1,112 @@
+//! A non-blocking connection to the agent.
+
+use std::io::{self, ErrorKind};
+use std::os::fd::{AsFd, BorrowedFd};
+use std::os::unix::net::UnixStream;
+
+use prost::Message;
+use rustix::event::{PollFd, PollFlags};
+use rustix::io::Errno;
+use rustix::net::{SendFlags, send};
+use sandkeeper_proto::v1;
+use sandkeeper_proto::v1::exec_output::Output;
+
+use crate::frame::{self, Decoder};
+use crate::message::{self, Failure};
+
+/// A connection with a queue of frames to send. Its owner bounds the queue.
+pub(crate) struct Peer {
+    stream: UnixStream,
+    decoder: Decoder,
+    queue: Vec<u8>,
+    /// How much of `queue` has been sent.
+    sent: usize,
+    gone: bool,
+}
+
+impl Peer {
+    pub(crate) fn new(stream: UnixStream) -> Self {
+        let gone = stream.set_nonblocking(true).is_err();
+        Self { stream, decoder: Decoder::default(), queue: Vec::new(), sent: 0, gone }
+    }
+
+    /// Gives up the connection. Nothing may be queued or partly received.
+    pub(crate) fn into_stream(self) -> UnixStream {
+        self.stream
+    }
+
+    /// Whether the agent has disconnected or sent an invalid frame.
+    pub(crate) fn is_gone(&self) -> bool {
+        self.gone
+    }
+
+    /// Treats the agent as gone, although its messages have not all been read.
+    pub(crate) fn disconnect(&mut self) {
+        self.gone = true;
+    }
+
+    /// The number of bytes that wait to be sent.
+    pub(crate) fn queued(&self) -> usize {
+        self.queue.len() - self.sent
+    }
+
+    /// What to poll for. A hangup is reported even if neither direction is of interest.
+    pub(crate) fn poll_fd(&self, read: bool) -> PollFd<'_> {
+        let mut flags = PollFlags::empty();
+        flags.set(PollFlags::IN, read);
+        flags.set(PollFlags::OUT, self.queued() > 0);
+        PollFd::new(&self.stream, flags)
+    }
+
+    /// Returns the next message, if all of it has arrived.
+    pub(crate) fn receive<M: Message + Default>(&mut self) -> Option<M> {
+        if self.gone {
+            return None;
+        }
+        match self.decoder.read(&mut self.stream).and_then(|body| body.map(frame::decode).transpose()) {
+            Ok(Some(message)) => return Some(message),
+            Err(error) if error.kind() == ErrorKind::WouldBlock => return None,
+            Err(error) if error.kind() == ErrorKind::InvalidData => {
+                self.fail(
+                    io::Error::other(format!("the supervisor received an invalid frame: {error}")).into(),
+                );
+                self.flush();
+            }
+            Ok(None) | Err(_) => {}
+        }
+        self.gone = true;
+        None
+    }
+
+    pub(crate) fn send(&mut self, output: Output) {
+        self.push(&message::output(output));
+    }
+
+    pub(crate) fn fail(&mut self, failure: Failure) {
+        self.push(&failure.into());
+    }
+
+    fn push(&mut self, message: &v1::TunnelUp) {
+        self.queue.drain(..std::mem::take(&mut self.sent));
+        frame::encode(message, &mut self.queue);
+    }
+
+    /// Sends as much as the socket takes, and returns how many bytes that was.
+    pub(crate) fn flush(&mut self) -> usize {
+        let before = self.sent;
+        while !self.gone && self.queued() > 0 {
+            match send(&self.stream, &self.queue[self.sent..], SendFlags::NOSIGNAL) {
+                Ok(count) => self.sent += count,
+                Err(Errno::AGAIN | Errno::INTR) => break,
+                Err(_) => self.gone = true,
+            }
+        }
+        self.sent - before
+    }
+}
+
+impl AsFd for Peer {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.stream.as_fd()
+    }
+}

@@ -1,0 +1,338 @@
+//! The server: the supervisor's first process.
+//!
+//! Its death ends the sandbox, so it does as little as possible. It never blocks, handles no output, and treats no
+//! error after the start as fatal.
+
+mod job;
+mod listener;
+mod table;
+
+use std::collections::{BTreeSet, VecDeque};
+use std::fs::File;
+use std::os::fd::{AsFd, AsRawFd};
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::{fmt, io};
+
+use fork::{Fork, Signal, fork};
+use nix::sys::prctl;
+use nix::sys::signal::{SigSet, Signal::SIGCHLD};
+use nix::sys::signalfd::SignalFd;
+use nix::unistd::dup2_stderr;
+use rustix::event::{PollFd, PollFlags};
+use rustix::process::{WaitOptions, wait};
+use sandkeeper_proto::v1::exec_output::Output;
+use sandkeeper_proto::v1::exec_task::Task;
+use sandkeeper_proto::v1::{self, TunnelFailureKind};
+
+use self::job::Job;
+use self::listener::Listener;
+use self::table::{Entry, State, Table};
+use crate::config::Config;
+use crate::control::Control;
+use crate::message::{self, Failure};
+use crate::peer::Peer;
+use crate::spawn::Program;
+use crate::{monitor, system, tree};
+
+/// How many connections may be sending their task or reading a response. One more closes the oldest.
+const MAX_CONNECTIONS: usize = 128;
+/// How many monitors and file tasks can exist at once.
+const MAX_CHILDREN: usize = 1024;
+/// How many signals and exits are handled before connections get a turn.
+const EVENTS_PER_TURN: usize = 256;
+const PROCESSES_PER_RESULT: usize = 64;
+
+/// Why a supervisor or its workload did not start.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct StartError {
+    /// The workload's program does not exist.
+    pub program_not_found: bool,
+    /// What failed, and why.
+    pub reason: String,
+}
+
+impl fmt::Display for StartError {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(&self.reason)
+    }
+}
+
+impl std::error::Error for StartError {}
+
+/// Starts the workload, calls `on_started`, and serves tasks until the workload exits. Returns its exit code, or 128 plus
+/// the number of the signal that killed it. Without a workload, it returns only an error.
+///
+/// The calling process must have one thread, and own no descriptor above standard error except `listener`: they are closed
+/// after `on_started`. The workload writes both of its streams to standard output. Standard error then becomes a copy of that.
+pub fn serve(config: Config, listener: UnixListener, on_started: impl FnOnce()) -> Result<u8, StartError> {
+    let started = start(&config, &listener, on_started).map_err(|Failure { kind, reason }| StartError {
+        program_not_found: kind == TunnelFailureKind::ProgramNotFound,
+        reason,
+    });
+    let (workload, signals) = started?;
+    let mut server = Server {
+        config,
+        workload,
+        signals,
+        listener: Listener::new(listener),
+        connections: VecDeque::new(),
+        table: Table::default(),
+        children: BTreeSet::new(),
+    };
+    match server.run() {
+        End::WorkloadExited(code) => Ok(code),
+        End::Forked(job, stream) => {
+            job.run(stream, &server.into_config());
+            std::process::exit(0)
+        }
+    }
+}
+
+/// Returns the workload's process id, and the descriptor that reports signals.
+fn start(
+    config: &Config,
+    listener: &UnixListener,
+    on_started: impl FnOnce(),
+) -> Result<(Option<i32>, SignalFd), Failure> {
+    let failed = |error: io::Error| Failure::cannot_start("cannot set up the supervisor", error);
+    system::block_signals().map_err(failed)?;
+    listener.set_nonblocking(true).map_err(failed)?;
+    // gVisor may lack both. Without users, the supervisor is not isolated from its tasks anyway.
+    let _ = prctl::set_child_subreaper(true);
+    if config.user.is_some() {
+        let _ = prctl::set_dumpable(false);
+    }
+    let spawn = |command: &[String]| {
+        let (stdin, stdout) = (system::null().map_err(failed)?, io::stdout());
+        let program = Program {
+            command,
+            envs: &config.envs,
+            working_dir: &config.working_dir,
+            user: config.user.as_ref(),
+            data_limit: config.data_limit,
+            oom_score_adj: config.workload_oom_score_adj,
+            stdio: [stdin.as_fd(), stdout.as_fd(), stdout.as_fd()],
+            terminal: false,
+            close_inherited: true,
+        };
+        program.spawn()
+    };
+    let workload = config.workload.as_deref().map(spawn).transpose()?;
+    on_started();
+    if workload.is_some() {
+        dup2_stderr(io::stdout()).map_err(io::Error::from).map_err(failed)?;
+    }
+    system::close_others(listener.as_raw_fd());
+    Ok((workload, system::signal_fd(&SigSet::all()).map_err(failed)?))
+}
+
+#[expect(clippy::large_enum_variant, reason = "a process ends its loop once")]
+enum End {
+    WorkloadExited(u8),
+    /// This process is a new child, and has a caller to serve.
+    Forked(Job, UnixStream),
+}
+
+struct Server {
+    config: Config,
+    workload: Option<i32>,
+    signals: SignalFd,
+    listener: Listener,
+    /// Oldest first. One with queued frames is reading its response; any other has not sent its task yet.
+    connections: VecDeque<Peer>,
+    table: Table,
+    /// The process ids of monitors and file tasks.
+    children: BTreeSet<i32>,
+}
+
+impl Server {
+    /// Closes all descriptors of the server.
+    fn into_config(self) -> Config {
+        self.config
+    }
+
+    fn run(&mut self) -> End {
+        let _ = self.listener.reserve();
+        let mut may_have_exits = true;
+        loop {
+            let deadline =
+                if may_have_exits { Some(std::time::Instant::now()) } else { self.listener.retry_at() };
+            let mut fds = vec![PollFd::new(&self.signals, PollFlags::IN), self.listener.poll_fd()];
+            fds.extend(self.connections.iter().map(|peer| peer.poll_fd(peer.queued() == 0)));
+            fds.extend(self.table.controls().map(|(_, control)| PollFd::new(control, PollFlags::IN)));
+            let events = system::wait(&mut fds, deadline);
+
+            let controls = self.table.controls().zip(&events[2 + self.connections.len()..]);
+            let ready: Vec<_> =
+                controls.filter(|(_, events)| !events.is_empty()).map(|((id, _), _)| id).collect();
+            for id in ready {
+                self.table.read_reports(id);
+            }
+            if !events[0].is_empty() || may_have_exits {
+                self.forward_signals();
+                match self.reap() {
+                    Ok(more) => may_have_exits = more,
+                    Err(code) => return End::WorkloadExited(code),
+                }
+            }
+            if (!events[1].is_empty() || self.listener.retry_at().is_some())
+                && let Some(stream) = self.listener.accept()
+            {
+                if self.connections.len() >= MAX_CONNECTIONS {
+                    self.connections.pop_front();
+                }
+                self.connections.push_back(Peer::new(stream));
+            }
+            if let Some((job, stream)) = self.serve_connections() {
+                return End::Forked(job, stream);
+            }
+        }
+    }
+
+    fn forward_signals(&self) {
+        for _ in 0..EVENTS_PER_TURN {
+            let Ok(Some(received)) = self.signals.read_signal() else { return };
+            let number = received.ssi_signo as i32;
+            if number != SIGCHLD as i32
+                && let (Some(workload), Some(signal)) = (self.workload, tree::signal(number))
+            {
+                tree::signal_process(workload, signal);
+            }
+        }
+    }
+
+    /// Reaps children. Returns whether more may have exited, or the workload's exit code as the error.
+    fn reap(&mut self) -> Result<bool, u8> {
+        for _ in 0..EVENTS_PER_TURN {
+            let Ok(Some((pid, status))) = wait(WaitOptions::NOHANG | WaitOptions::UNTRACED) else {
+                return Ok(false);
+            };
+            let pid = pid.as_raw_nonzero().get();
+            if status.stopped() {
+                // A stopped monitor would not enforce its timeout.
+                if self.children.contains(&pid) {
+                    tree::signal_process(pid, Signal::CONT);
+                }
+            } else if Some(pid) == self.workload {
+                return Err(system::exit_code(status) as u8);
+            } else {
+                self.children.remove(&pid);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Gives every connection a turn. Returns a job only in a new child.
+    fn serve_connections(&mut self) -> Option<(Job, UnixStream)> {
+        for _ in 0..self.connections.len() {
+            let mut peer = self.connections.pop_front()?;
+            if peer.queued() == 0 {
+                let Some(v1::ExecTask { task }) = peer.receive() else {
+                    if !peer.is_gone() {
+                        self.connections.push_back(peer);
+                    }
+                    continue;
+                };
+                match self.dispatch(task, &mut peer) {
+                    Ok(Some(job)) => return Some((job, peer.into_stream())),
+                    Ok(None) => {}
+                    Err(failure) => peer.fail(failure),
+                }
+            }
+            peer.flush();
+            if peer.queued() > 0 && !peer.is_gone() {
+                self.connections.push_back(peer);
+            }
+        }
+        None
+    }
+
+    /// Queues a response, or hands the connection to another process. Returns a job only in a new child.
+    fn dispatch(&mut self, task: Option<Task>, peer: &mut Peer) -> Result<Option<Job>, Failure> {
+        let processes = match task {
+            Some(Task::Command(command)) => {
+                let task = v1::StartTask { command: Some(command), ..Default::default() };
+                return self.start_command(task, TunnelFailureKind::CanNotStart);
+            }
+            Some(Task::Start(task)) => return self.start_command(task, TunnelFailureKind::NotFound),
+            Some(Task::Attach(task)) => return self.attach(&task, peer),
+            Some(task @ (Task::File(_) | Task::ReadFiles(_) | Task::WriteFiles(_))) => {
+                return Ok(self.fork()?.is_none().then_some(Job::Files(task)));
+            }
+            Some(Task::ListProcesses(_)) => self.table.list(),
+            Some(Task::Signal(task)) => {
+                self.listener.release();
+                let signalled = self.table.signal(&task);
+                let _ = self.listener.reserve();
+                vec![signalled?]
+            }
+            Some(Task::Connect(_) | Task::Stats(_)) | None => {
+                let reason = "the sandbox's supervisor does not support this request; restart the sandbox to upgrade it";
+                return Err(Failure::new(TunnelFailureKind::NotSupported, reason));
+            }
+        };
+        peer.send(message::started(None, 0));
+        for processes in processes.chunks(PROCESSES_PER_RESULT) {
+            peer.send(Output::Result(v1::TaskResult { processes: processes.to_vec(), ..Default::default() }));
+        }
+        peer.send(message::exited(0));
+        Ok(None)
+    }
+
+    fn start_command(
+        &mut self,
+        task: v1::StartTask,
+        user_error: TunnelFailureKind,
+    ) -> Result<Option<Job>, Failure> {
+        let process = self.table.admit(&task)?;
+        let pair = self.listener.reserve().and_then(|()| Control::pair());
+        let (ours, control) = pair.map_err(|error| Failure::cannot_start("cannot start a command", error))?;
+        let Some(monitor) = self.fork()? else {
+            return Ok(Some(Job::Command(monitor::Start { task, user_error, process, control })));
+        };
+        self.table.insert(process, monitor, ours);
+        Ok(None)
+    }
+
+    fn attach(&mut self, task: &v1::AttachTask, peer: &Peer) -> Result<Option<Job>, Failure> {
+        let failed = |error: io::Error| Failure::cannot_start("cannot attach", error);
+        let Entry { process, state } = self.table.find(task.process.as_ref())?;
+        if !process.detached {
+            let reason = format!("cannot attach to process {}: it is not detached", process.process_id);
+            return Err(Failure::new(TunnelFailureKind::Invalid, reason));
+        }
+        match state {
+            State::Monitored { control, .. } => {
+                control.send(task, Some(peer.as_fd())).map_err(|error| {
+                    Failure::new(TunnelFailureKind::TooMany, format!("cannot attach now: {error}"))
+                })?;
+                Ok(None)
+            }
+            State::Finished { output, output_bytes } => {
+                let job = Job::Replay {
+                    process: process.clone(),
+                    output: output.as_ref().map(File::try_clone).transpose().map_err(failed)?,
+                    output_bytes: *output_bytes,
+                    offset: task.offset,
+                };
+                Ok(self.fork()?.is_none().then_some(job))
+            }
+        }
+    }
+
+    /// Returns the child's process id, or `None` in the child.
+    fn fork(&mut self) -> Result<Option<i32>, Failure> {
+        if self.children.len() >= MAX_CHILDREN {
+            let reason = format!("the sandbox already runs {MAX_CHILDREN} commands; stop some first");
+            return Err(Failure::new(TunnelFailureKind::TooMany, reason));
+        }
+        match fork().map_err(|error| Failure::cannot_start("cannot create a process", error))? {
+            Fork::Parent(pid) => {
+                self.children.insert(pid);
+                Ok(Some(pid))
+            }
+            Fork::Child => Ok(None),
+        }
+    }
+}

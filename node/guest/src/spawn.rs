@@ -1,0 +1,125 @@
+//! Starts the workload and commands.
+
+use std::collections::BTreeMap;
+use std::io::{self, ErrorKind, Write};
+use std::os::fd::{AsRawFd, BorrowedFd};
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::{Command, exit};
+
+use fork::{Fork, fork};
+use nix::sys::resource::{Resource, setrlimit};
+use nix::sys::signal::SigSet;
+use nix::unistd::setsid;
+use rustix::process::ioctl_tiocsctty;
+use sandkeeper_proto::v1::{self, TunnelFailureKind};
+
+use crate::message::Failure;
+use crate::user::User;
+use crate::{frame, system};
+
+/// A program, and the conditions under which it runs.
+pub(crate) struct Program<'a> {
+    pub(crate) command: &'a [String],
+    pub(crate) envs: &'a BTreeMap<String, String>,
+    pub(crate) working_dir: &'a Path,
+    pub(crate) user: Option<&'a User>,
+    pub(crate) data_limit: Option<u64>,
+    pub(crate) oom_score_adj: Option<i32>,
+    pub(crate) stdio: [BorrowedFd<'a>; 3],
+    /// The standard streams are a terminal, which becomes the controlling terminal.
+    pub(crate) terminal: bool,
+    /// This process may hold inherited descriptors that an exec would not close.
+    pub(crate) close_inherited: bool,
+}
+
+impl Program<'_> {
+    /// Starts the program in a new session. Returns its process id once the exec has succeeded.
+    pub(crate) fn spawn(&self) -> Result<i32, Failure> {
+        let (mut reader, mut writer) =
+            io::pipe().map_err(|error| Failure::cannot_start("cannot create a pipe", error))?;
+        let pid = match fork().map_err(|error| Failure::cannot_start("cannot create a process", error))? {
+            Fork::Parent(pid) => pid,
+            Fork::Child => {
+                let Failure { kind, reason } = self.exec(writer.as_raw_fd());
+                let mut bytes = Vec::new();
+                frame::encode(&v1::TunnelFailure { kind: kind.into(), reason }, &mut bytes);
+                let _ = writer.write_all(&bytes);
+                exit(127)
+            }
+        };
+        drop(writer);
+        // A successful exec closes the pipe.
+        match frame::read::<v1::TunnelFailure>(&mut reader)? {
+            None => Ok(pid),
+            Some(failure) => {
+                let _ = fork::waitpid(pid);
+                Err(Failure::new(failure.kind(), failure.reason))
+            }
+        }
+    }
+
+    /// Returns only on failure. `report` stays open until then.
+    fn exec(&self, report: i32) -> Failure {
+        let Some((program, arguments)) = self.command.split_first() else {
+            return Failure::new(TunnelFailureKind::CanNotStart, "the command is empty");
+        };
+        if let Err(failure) = self.prepare(report) {
+            return failure;
+        }
+        let mut error = Command::new(program).args(arguments).env_clear().envs(self.envs).exec();
+        // The search also reports a directory of PATH that this user cannot enter.
+        if error.kind() == ErrorKind::PermissionDenied && !program.contains('/') && !self.is_in_path(program)
+        {
+            error = nix::errno::Errno::ENOENT.into();
+        }
+        if error.kind() == ErrorKind::NotFound {
+            return Failure::new(TunnelFailureKind::ProgramNotFound, format!("{program}: {error}"));
+        }
+        Failure::cannot_start(program, error)
+    }
+
+    fn prepare(&self, report: i32) -> Result<(), Failure> {
+        let failed = |what: &'static str| move |error: io::Error| Failure::cannot_start(what, error);
+        setsid().map_err(io::Error::from).map_err(failed("cannot create a session"))?;
+        system::redirect(self.stdio).map_err(failed("cannot redirect the standard streams"))?;
+        if self.terminal {
+            let controlled = ioctl_tiocsctty(self.stdio[0]);
+            controlled.map_err(io::Error::from).map_err(failed("cannot set the controlling terminal"))?;
+        }
+        if let Some(user) = self.user {
+            for stream in self.stdio {
+                system::give_pipe(stream, user.uid);
+            }
+        }
+        if self.close_inherited {
+            system::close_others(report);
+        }
+        if let Some(value) = self.oom_score_adj {
+            system::set_oom_score_adj(value);
+        }
+        // As with runc, it is enough that either root or the user can enter the directory.
+        let entered = std::env::set_current_dir(self.working_dir);
+        if let Some(user) = self.user {
+            let what = format!("cannot switch to user {}:{}", user.uid, user.gid);
+            user.assume().map_err(|error| Failure::cannot_start(what, error))?;
+        }
+        entered.or_else(|_| std::env::set_current_dir(self.working_dir)).map_err(|error| {
+            let what = format!("working directory {}", self.working_dir.display());
+            if error.kind() == ErrorKind::NotFound {
+                return Failure::new(TunnelFailureKind::CanNotStart, format!("{what}: no such directory"));
+            }
+            Failure::cannot_start(what, error)
+        })?;
+        if let Some(limit) = self.data_limit {
+            let limited = setrlimit(Resource::RLIMIT_DATA, limit, limit);
+            limited.map_err(io::Error::from).map_err(failed("cannot limit the memory"))?;
+        }
+        SigSet::empty().thread_set_mask().map_err(io::Error::from).map_err(failed("cannot unblock signals"))
+    }
+
+    fn is_in_path(&self, program: &str) -> bool {
+        let path = self.envs.get("PATH").map_or("/bin:/usr/bin", String::as_str);
+        path.split(':').any(|directory| Path::new(directory).join(program).exists())
+    }
+}

@@ -1,0 +1,122 @@
+//! Processes that outlive their callers.
+
+use sandkeeper_proto::v1::{ExecCommand, TunnelFailureKind as Kind};
+
+use super::exec::ESCAPE;
+use super::harness::{Supervisor, detached, exists, shell, wait_until};
+
+#[test]
+fn a_detached_process_is_listed_attached_and_replayed() {
+    let supervisor = Supervisor::start();
+    let command = ExecCommand { stdin: true, ..shell("echo $PPID; cat; echo bye >&2; exit 5") };
+    let mut first = supervisor.call(detached("job", command.clone()));
+    let (process, monitor) = (first.started().process.unwrap(), first.line());
+    drop(first);
+    assert_eq!(supervisor.list(), std::slice::from_ref(&process));
+    assert_eq!((process.process_id, process.detached, &process.command), (1, true, &command.command));
+    let failure = |name| supervisor.call(detached(name, shell("true"))).finish().failure().0;
+    assert_eq!((failure("job"), failure("1st")), (Kind::AlreadyExists, Kind::Invalid));
+    assert_eq!(supervisor.attach("other", None).finish().failure().0, Kind::NotFound);
+
+    let (mut all, mut new) = (supervisor.attach("job", Some(0)), supervisor.attach("job", None));
+    assert_eq!((all.started().offset, new.started().offset), (0, monitor.len() as u64 + 1));
+    new.stdin("hello\n");
+    new.end_stdin();
+    let (all, new) = (all.finish(), new.finish());
+    assert_eq!((all.text(), all.code(), all.taken.len()), (format!("{monitor}\nhello\n"), 5, 0));
+    assert_eq!((new.text().as_str(), new.code(), &new.taken[..]), ("hello\n", 5, &[6][..]));
+
+    wait_until("the monitor has exited", || !exists(&monitor));
+    let late = supervisor.attach("job", Some(monitor.len() as u64 + 3)).finish();
+    assert_eq!((late.text().as_str(), &late.stderr[..], late.exited), ("llo\n", &b"bye\n"[..], all.exited));
+    assert_eq!(supervisor.list()[0].exit_code, Some(5));
+    assert_eq!(supervisor.signal("job", 15, false).failure().0, Kind::Invalid);
+    assert_eq!(supervisor.call(detached("job", shell("exit 6"))).finish().code(), 6);
+    assert_eq!(supervisor.attach("job", None).finish().code(), 6, "a name selects the newest process");
+}
+
+#[test]
+fn a_stalled_caller_misses_output_and_the_process_goes_on() {
+    const BYTES: u64 = 8_000_000;
+    let supervisor = Supervisor::start();
+    let mut stalled = supervisor.call(detached("flood", shell(&format!("head -c {BYTES} /dev/zero"))));
+    stalled.started();
+    wait_until("the process has exited", || supervisor.list()[0].exit_code.is_some());
+    let stalled = stalled.finish();
+    assert!(stalled.skipped > 0);
+    assert_eq!(stalled.skipped + stalled.stdout.len() as u64, BYTES);
+
+    let late = supervisor.attach("flood", Some(0)).finish();
+    assert!((750_000..=1 << 20).contains(&late.stdout.len()));
+    assert_eq!(late.started.unwrap().offset + late.stdout.len() as u64, BYTES);
+}
+
+#[test]
+fn exited_processes_and_their_output_are_bounded() {
+    let supervisor = Supervisor::start();
+    for index in 0..70 {
+        let script =
+            if index < 60 { format!(": {}", "é".repeat(3000)) } else { "head -c 900000 /dev/zero".into() };
+        assert_eq!(supervisor.call(detached(&format!("p{index}"), shell(&script))).finish().code(), 0);
+    }
+    let processes = supervisor.list();
+    assert_eq!((processes.len(), processes[0].name.as_str()), (64, "p6"));
+    assert!(processes[0].command[2].len() < 1100 && processes[0].command[2].ends_with('…'));
+    let kept = |name| supervisor.attach(name, Some(0)).finish().stdout.len();
+    assert_eq!((kept("p65"), kept("p66")), (0, 900_000));
+}
+
+#[test]
+fn a_signal_reaches_the_group_or_the_whole_tree() {
+    let supervisor = Supervisor::start();
+    let mut call = supervisor.call(detached("tree", shell(ESCAPE)));
+    let escaped = call.line();
+    assert_eq!(supervisor.signal("tree", 65, false).failure().0, Kind::Invalid);
+    assert_eq!(supervisor.signal("tree", 10, true).results[0].processes[0].name, "tree");
+    assert_eq!(call.finish().code(), 128 + 10);
+    wait_until("the descendant is killed", || !exists(&escaped));
+
+    let mut call = supervisor.call(detached("group", shell(ESCAPE)));
+    let escaped = call.line();
+    supervisor.signal("group", 9, false);
+    assert_eq!(call.finish().code(), 137);
+    supervisor.output(shell(&format!("kill -9 {escaped}")));
+}
+
+#[test]
+fn a_command_does_not_outlive_its_monitor_or_its_supervisor() {
+    let supervisor = Supervisor::start();
+    let mut call = supervisor.call(detached("job", shell("kill -STOP $PPID; echo $PPID; sleep 100")));
+    let (pid, monitor) = (call.started().process.unwrap().pid, call.line());
+    supervisor.output(shell(&format!("kill -9 {monitor}")));
+    assert_eq!(call.finish().exited, None);
+    wait_until("the command is killed", || !exists(pid));
+    assert_eq!(supervisor.attach("job", Some(0)).finish().code(), 137);
+
+    let mut call = supervisor.call(detached("job", shell("sleep 100")));
+    call.started();
+    drop(supervisor);
+    assert_eq!(call.finish().code(), 128 + 1);
+}
+
+#[test]
+fn list_and_signal_work_with_a_full_table_of_descriptors() {
+    let supervisor = Supervisor::start_with(&["prlimit", "--nofile=32"], |_| {});
+    let mut count = 0;
+    let refusal = loop {
+        let mut call = supervisor.call(detached(&format!("p{count}"), shell("sleep 100")));
+        let first: sandkeeper_proto::v1::TunnelUp = crate::frame::read(&mut call.stream).unwrap().unwrap();
+        match first.failure {
+            Some(failure) => break failure,
+            None => count += 1,
+        }
+    };
+    assert_eq!(refusal.kind(), Kind::TooMany);
+    let silent = [(); 4].map(|()| supervisor.connect());
+    assert_eq!(supervisor.list().len(), count);
+    for index in 0..count {
+        assert_eq!(supervisor.signal(&format!("p{index}"), 9, true).code(), 0);
+    }
+    drop(silent);
+    wait_until("a command starts again", || supervisor.exec(shell("true")).finish().exited.is_some());
+}

@@ -1,0 +1,128 @@
+//! Signals to a command and its descendants.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::path::Path;
+
+use fork::{ProcessGroupId, ProcessId, Signal};
+
+/// The highest signal number of Linux.
+const MAX_SIGNAL: i32 = 64;
+/// How often a kill looks for new descendants. Its caller repeats it until none is left.
+const MAX_STOP_ROUNDS: usize = 8;
+
+/// Returns the signal with this number, including real-time signals.
+pub(crate) fn signal(number: i32) -> Option<Signal> {
+    Signal::new(number).filter(|_| number <= MAX_SIGNAL)
+}
+
+/// Sends a signal to a process, which may have exited.
+pub(crate) fn signal_process(pid: i32, signal: Signal) {
+    if let Some(pid) = ProcessId::new(pid) {
+        let _ = fork::signal_process(pid, signal);
+    }
+}
+
+/// Sends a signal to a process group, which may be empty.
+pub(crate) fn signal_group(leader: i32, signal: Signal) {
+    if let Some(group) = ProcessGroupId::new(leader) {
+        let _ = fork::signal_process_group(group, signal);
+    }
+}
+
+/// A command and all that it has started.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Tree {
+    /// The command's monitor. It adopts orphans, so they remain its descendants. `None` if it has died.
+    pub(crate) monitor: Option<i32>,
+    /// The command's process id, which is also that of its session. The session identifies orphans that the monitor
+    /// could not adopt. `None` if the id may have been reused.
+    pub(crate) session: Option<i32>,
+}
+
+impl Tree {
+    /// Sends a signal to every member once.
+    pub(crate) fn signal(self, signal: Signal) {
+        if signal == Signal::KILL {
+            return self.kill();
+        }
+        let members = self.members();
+        if let Some(leader) = self.session.filter(|_| members.is_empty()) {
+            // There may be no /proc.
+            signal_group(leader, signal);
+        }
+        for pid in members {
+            signal_process(pid, signal);
+        }
+    }
+
+    /// Stops all members before it kills any. Otherwise a fork bomb would refill each free slot.
+    fn kill(self) {
+        let signal_leader = |signal| self.session.into_iter().for_each(|leader| signal_group(leader, signal));
+        signal_leader(Signal::STOP);
+        let mut stopped = BTreeSet::new();
+        for _ in 0..MAX_STOP_ROUNDS {
+            let before = stopped.len();
+            for pid in self.members() {
+                if stopped.insert(pid) {
+                    signal_process(pid, Signal::STOP);
+                }
+            }
+            if stopped.len() == before {
+                break;
+            }
+        }
+        signal_leader(Signal::KILL);
+        for pid in stopped {
+            signal_process(pid, Signal::KILL);
+        }
+    }
+
+    /// The process ids of the members, without the monitor.
+    pub(crate) fn members(self) -> BTreeSet<i32> {
+        let mut children = BTreeMap::<i32, Vec<i32>>::new();
+        let mut found = Vec::new();
+        for (pid, parent, session) in processes() {
+            children.entry(parent).or_default().push(pid);
+            if Some(parent) == self.monitor || Some(session) == self.session {
+                found.push(pid);
+            }
+        }
+        let mut members = BTreeSet::new();
+        while let Some(pid) = found.pop() {
+            members.insert(pid);
+            found.extend(children.remove(&pid).unwrap_or_default());
+        }
+        members
+    }
+}
+
+/// The id, parent and session of every process.
+fn processes() -> impl Iterator<Item = (i32, i32, i32)> {
+    // The /proc of another PID namespace would name the wrong processes.
+    let own = std::process::id().to_string();
+    let is_ours = fs::read_link("/proc/self").is_ok_and(|link| link == Path::new(&own));
+    let entries = fs::read_dir("/proc").ok().filter(|_| is_ours).into_iter().flatten().flatten();
+    entries.filter_map(|entry| {
+        let pid = entry.file_name().to_str()?.parse().ok()?;
+        let (parent, session) = parse_stat(&fs::read(entry.path().join("stat")).ok()?)?;
+        Some((pid, parent, session))
+    })
+}
+
+/// Returns the parent and the session from `PID (NAME) STATE PARENT GROUP SESSION …`. A name can contain any byte.
+fn parse_stat(stat: &[u8]) -> Option<(i32, i32)> {
+    let rest = stat.rsplit(|byte| *byte == b')').next()?;
+    let mut fields = str::from_utf8(rest).ok()?.split_ascii_whitespace();
+    Some((fields.nth(1)?.parse().ok()?, fields.nth(1)?.parse().ok()?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_process_cannot_hide_behind_its_name() {
+        assert_eq!(parse_stat(b"9 (a) S 1 1 1 \xff) R 7 8 6 0 -1"), Some((7, 6)));
+    }
+}
