@@ -1,38 +1,22 @@
 //! Files as tar streams, on either side of a copy.
 //!
-//! The stream may come from somebody who means harm: a sandbox to a user's machine, or the other way round. So nothing is
-//! written outside of the directory that was named: no `..`, no absolute path, and no way through a link that the stream
-//! has brought, or that was there.
+//! A stream is untrusted, whether it goes from a sandbox to a user's machine or the other way. Extraction never writes
+//! outside its destination, and it changes the destination only after the whole stream has arrived.
 //!
-//! Architecture invariant: no threads and no async runtime. The agent does this in a process that has just entered a sandbox.
+//! Architecture invariant: no threads and no async runtime, because this code runs in forked processes.
 
+mod attributes;
+mod error;
+mod install;
 mod pack;
+mod staging;
 mod unpack;
 
-use std::io;
-use std::path::Path;
-
-pub use pack::pack;
-pub use unpack::{Place, unpack};
-
-/// What could not be packed or unpacked.
-#[derive(Debug, thiserror::Error)]
-#[error("{what}")]
-pub struct ArchiveError {
-    what: String,
-    source: io::Error,
-}
-
-impl ArchiveError {
-    fn of<E: Into<io::Error>>(action: &str, path: &Path) -> impl FnOnce(E) -> Self {
-        let what = format!("cannot {action} {}", path.display());
-        move |source| Self { what, source: source.into() }
-    }
-
-    fn new(what: String, why: &str) -> Self {
-        Self { what, source: io::Error::other(why.to_owned()) }
-    }
-}
+pub use attributes::Owner;
+pub use error::ArchiveError;
+pub use pack::{pack, top_level_name};
+pub use staging::{TEMPORARY_PREFIX, temporary_name};
+pub use unpack::{Place, UnpackOptions, unpack, unpack_with};
 
 #[cfg(test)]
 mod tests;

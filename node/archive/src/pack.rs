@@ -1,109 +1,214 @@
-//! From files to a stream.
+//! Writes files as a tar stream.
 
 use std::collections::HashMap;
+use std::ffi::{OsStr, OsString};
 use std::fs::{self, File, Metadata};
 use std::io::{self, ErrorKind, Read, Write};
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
-use nix::sys::statfs::{PROC_SUPER_MAGIC, SYSFS_MAGIC, statfs};
+use rustix::fs::{FsWord, Mode, OFlags, PROC_SUPER_MAGIC, open, statfs};
 use tar::{Builder, EntryType, Header};
 
-use crate::ArchiveError;
+use crate::error::ArchiveError;
 
-/// Writes what is at `path`, with everything in it, and the end of the stream. The last part of the path names the first
-/// entry; a path that ends with "/." gives what is in the directory. Links are kept as links, but for `path` itself. Sockets,
-/// pipes and devices are left out, as is what is removed meanwhile, and what is in `/proc` and `/sys`, unless `path` is there: that is
-/// no file of anybody's, and some of it cannot be read.
+const SYSFS_MAGIC: FsWord = 0x6265_6572;
+/// The size of the name and link fields of a tar header.
+const NAME_FIELD_BYTES: usize = 100;
+/// A file is sent as sparse if it has this many bytes of holes. Some versions of tar cannot read sparse entries.
+const MIN_HOLE_BYTES: u64 = 1024 * 1024;
+/// The most bytes of a file that does not report its size, such as those in /proc. It is read into memory.
+const MAX_UNSIZED_BYTES: u64 = 16 * 1024 * 1024;
+/// An append changes the modification time first, and the size within this time.
+const APPEND_DELAY: Duration = Duration::from_millis(20);
+
+/// Writes the file or directory tree at `path` as a tar stream, and flushes it.
+///
+/// [`top_level_name`] names the first entry. Links are kept as links, except for `path` itself. Sockets, pipes, devices
+/// and files that are removed meanwhile are skipped. So are the contents of `/proc` and `/sys`, unless `path` is in
+/// them. A file that grows is copied up to its size when it was opened.
 ///
 /// # Errors
-/// If something cannot be read, or the stream cannot be written.
+/// If a file cannot be read, shrinks or is overwritten while it is read, or the stream cannot be written. The stream
+/// then has no end marker, so it cannot be mistaken for a complete one.
 pub fn pack(path: &Path, to: impl Write) -> Result<(), ArchiveError> {
     let source = fs::canonicalize(path).map_err(ArchiveError::of("read", path))?;
-    let takes_kernel = is_kernel(&source);
-    let mut packer = Packer { stream: Builder::new(to), linked: HashMap::new(), takes_kernel };
-    let mut waiting = vec![(source, name_of(path))];
+    if !source.is_dir() && !source.is_file() {
+        return Err(ArchiveError::of("read", path)(io::Error::other(
+            "it is not a regular file or a directory",
+        )));
+    }
+    let stream = Builder::new(Sink(Some(to)));
+    let mut packer = Packer { stream, linked: HashMap::new(), takes_kernel: is_kernel(&source) };
+    let mut waiting = vec![(source.clone(), PathBuf::from(top_level_name(path).unwrap_or(OsStr::new("."))))];
     while let Some((path, name)) = waiting.pop() {
         match packer.add(&path, &name) {
             Ok(inside) => {
-                waiting.extend(inside.into_iter().map(|entry| (path.join(&entry), name.join(&entry))))
+                let name = name.strip_prefix(".").unwrap_or(&name);
+                waiting.extend(inside.iter().rev().map(|entry| (path.join(entry), name.join(entry))));
             }
-            Err(error) if error.kind() == ErrorKind::NotFound => {}
-            Err(error) => return Err(ArchiveError::of("read", &path)(error)),
+            Err(error) if error.kind() == ErrorKind::NotFound && path != source => {}
+            Err(error) => {
+                packer.stream.get_mut().0 = None;
+                return Err(ArchiveError::of("read", &path)(error));
+            }
         }
     }
-    packer.stream.finish().map_err(ArchiveError::of("write", Path::new("the stream")))
+    let finished = packer.stream.into_inner().and_then(|mut sink| sink.flush());
+    finished.map_err(ArchiveError::of("write", Path::new("the stream")))
 }
 
-/// The name of the first entry.
-fn name_of(path: &Path) -> PathBuf {
-    let whole = path.as_os_str().as_encoded_bytes();
-    let contents = whole == b"." || whole.ends_with(b"/.");
-    path.file_name().filter(|_| !contents).map_or_else(|| PathBuf::from("."), PathBuf::from)
+/// The name of the first entry in the stream of `path`. `None` if the stream holds the contents of a directory, as for
+/// a path that ends with "/.".
+pub fn top_level_name(path: &Path) -> Option<&OsStr> {
+    path.file_name().filter(|_| !path.as_os_str().as_bytes().ends_with(b"/."))
 }
 
-/// Whether a path is in a file system that shows what the kernel knows.
 fn is_kernel(path: &Path) -> bool {
-    statfs(path).is_ok_and(|found| [PROC_SUPER_MAGIC, SYSFS_MAGIC].contains(&found.filesystem_type()))
+    statfs(path).is_ok_and(|found| [PROC_SUPER_MAGIC, SYSFS_MAGIC].contains(&found.f_type))
+}
+
+/// A writer that can be closed. A [`Builder`] writes the end marker when it is dropped, even after an error.
+struct Sink<W>(Option<W>);
+
+impl<W: Write> Write for Sink<W> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0.as_mut().ok_or(ErrorKind::BrokenPipe)?.write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.0.as_mut().ok_or(ErrorKind::BrokenPipe)?.flush()
+    }
 }
 
 struct Packer<W: Write> {
     stream: Builder<W>,
-    /// Also what the kernel shows.
+    /// Whether the source is in /proc or /sys.
     takes_kernel: bool,
-    /// Files with several names, by device and inode, under the first of them.
+    /// The first name of each file that has several, by device and inode.
     linked: HashMap<(u64, u64), PathBuf>,
 }
 
 impl<W: Write> Packer<W> {
-    /// Adds one entry. If it is a directory: what is in it.
-    fn add(&mut self, path: &Path, name: &Path) -> io::Result<Vec<PathBuf>> {
+    /// Adds one entry. For a directory, it returns the sorted names in it.
+    fn add(&mut self, path: &Path, name: &Path) -> io::Result<Vec<OsString>> {
         let metadata = fs::symlink_metadata(path)?;
-        let mut header = Header::new_gnu();
-        header.set_metadata(&metadata);
-        let kind = metadata.file_type();
-        if kind.is_dir() {
-            // Listed first: if that fails, the stream goes on without it.
-            let inside = if self.takes_kernel || !is_kernel(path) {
-                fs::read_dir(path)?.map(|entry| Ok(entry?.file_name().into())).collect::<io::Result<_>>()?
+        let mut inside = Vec::new();
+        if metadata.is_dir() {
+            if self.takes_kernel || !is_kernel(path) {
+                inside =
+                    fs::read_dir(path)?.map(|entry| Ok(entry?.file_name())).collect::<io::Result<_>>()?;
+                inside.sort_unstable();
+            }
+            self.append(header_of(&metadata, 0), name, io::empty())?;
+        } else if metadata.is_symlink() {
+            self.append_link(header_of(&metadata, 0), name, &fs::read_link(path)?)?;
+        } else if metadata.is_file() {
+            let id = (metadata.dev(), metadata.ino());
+            if let Some(first) = self.linked.get(&id).cloned() {
+                let mut header = header_of(&metadata, 0);
+                header.set_entry_type(EntryType::Link);
+                self.append_link(header, name, &first)?;
             } else {
-                Vec::new()
-            };
-            self.stream.append_data(&mut header, name, io::empty())?;
-            return Ok(inside);
+                self.add_file(path, name)?;
+                if metadata.nlink() > 1 {
+                    self.linked.insert(id, name.to_owned());
+                }
+            }
         }
-        if kind.is_symlink() {
-            header.set_size(0);
-            self.stream.append_link(&mut header, name, fs::read_link(path)?)?;
-        } else if kind.is_file() {
-            self.add_file(path, name, header, &metadata)?;
-        }
-        Ok(Vec::new())
+        Ok(inside)
     }
 
-    fn add_file(
-        &mut self,
-        path: &Path,
-        name: &Path,
-        mut header: Header,
-        metadata: &Metadata,
-    ) -> io::Result<()> {
-        let id = (metadata.dev(), metadata.ino());
-        if let Some(first) = self.linked.get(&id) {
-            header.set_entry_type(EntryType::Link);
-            header.set_size(0);
-            return self.stream.append_link(&mut header, name, first);
+    fn add_file(&mut self, path: &Path, name: &Path) -> io::Result<()> {
+        // The file may have been replaced by a link or a pipe since it was listed.
+        let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
+        let mut file = File::from(open(path, flags, Mode::empty())?);
+        let before = file.metadata()?;
+        let size = before.len();
+        if !before.is_file() {
+            return Err(changed());
         }
-        let file = File::open(path)?;
-        let size = file.metadata()?.len();
-        header.set_size(size);
-        // The header has said how long it is: what it grows by is left out, and zeros take the place of what it loses.
-        self.stream.append_data(&mut header, name, file.chain(io::repeat(0)).take(size))?;
-        if metadata.nlink() > 1 {
-            self.linked.insert(id, name.to_owned());
+        if size == 0 || self.takes_kernel {
+            let mut content = Vec::new();
+            if file.take(MAX_UNSIZED_BYTES + 1).read_to_end(&mut content)? as u64 > MAX_UNSIZED_BYTES {
+                return Err(io::Error::other("it does not report its size, and is too large to buffer"));
+            }
+            return self.append(header_of(&before, content.len() as u64), name, &content[..]);
         }
-        Ok(())
+        let is_intact = if size.saturating_sub(before.blocks() * 512) >= MIN_HOLE_BYTES {
+            let is_long = self.append_long(EntryType::GNULongName, name)?;
+            self.stream.append_file(if is_long { Path::new("sparse") } else { name }, &mut file)?;
+            is_same(&before, &file.metadata()?)
+        } else {
+            let mut content = (&file).take(size);
+            self.append(header_of(&before, size), name, &mut content)?;
+            content.limit() == 0 && is_same_or_longer(&before, &file)?
+        };
+        if is_intact { Ok(()) } else { Err(changed()) }
     }
+
+    fn append_link(&mut self, mut header: Header, name: &Path, target: &Path) -> io::Result<()> {
+        self.append_long(EntryType::GNULongLink, target)?;
+        fill(&mut header.as_old_mut().linkname, target);
+        self.append(header, name, io::empty())
+    }
+
+    /// Names are written byte for byte. The tar crate normalizes link targets, and rejects some long names that are not
+    /// UTF-8.
+    fn append(&mut self, mut header: Header, name: &Path, content: impl Read) -> io::Result<()> {
+        self.append_long(EntryType::GNULongName, name)?;
+        fill(&mut header.as_old_mut().name, name);
+        header.set_cksum();
+        self.stream.append(&header, content)
+    }
+
+    /// Writes a GNU extension entry if `text` does not fit into a header, and returns whether it did.
+    fn append_long(&mut self, kind: EntryType, text: &Path) -> io::Result<bool> {
+        let text = text.as_os_str().as_bytes();
+        if text.len() < NAME_FIELD_BYTES {
+            return Ok(false);
+        }
+        let mut header = Header::new_gnu();
+        fill(&mut header.as_old_mut().name, Path::new("././@LongLink"));
+        header.set_entry_type(kind);
+        header.set_mode(0o644);
+        header.set_uid(0);
+        header.set_gid(0);
+        header.set_size(text.len() as u64 + 1);
+        header.set_cksum();
+        self.stream.append(&header, text.chain(&b"\0"[..]))?;
+        Ok(true)
+    }
+}
+
+fn header_of(metadata: &Metadata, size: u64) -> Header {
+    let mut header = Header::new_gnu();
+    header.set_metadata(metadata);
+    header.set_size(size);
+    header
+}
+
+fn fill(field: &mut [u8; NAME_FIELD_BYTES], text: &Path) {
+    field.iter_mut().zip(text.as_os_str().as_bytes()).for_each(|(slot, byte)| *slot = *byte);
+}
+
+fn is_same(before: &Metadata, after: &Metadata) -> bool {
+    (before.len(), before.mtime(), before.mtime_nsec()) == (after.len(), after.mtime(), after.mtime_nsec())
+}
+
+fn is_same_or_longer(before: &Metadata, file: &File) -> io::Result<bool> {
+    let after = file.metadata()?;
+    if is_same(before, &after) || after.len() > before.len() {
+        return Ok(true);
+    }
+    std::thread::sleep(APPEND_DELAY);
+    Ok(after.len() == before.len() && file.metadata()?.len() > before.len())
+}
+
+fn changed() -> io::Error {
+    io::Error::other("it changed while it was being copied; stop its writer or try again")
 }
 
 #[cfg(test)]
@@ -111,7 +216,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_the_kernel_shows_is_only_copied_by_itself() {
+    fn kernel_files_are_copied_only_when_named() {
         let random = Path::new("/proc/sys/kernel/random");
         for takes_kernel in [false, true] {
             let mut packer =
@@ -119,7 +224,9 @@ mod tests {
             assert_eq!(packer.add(random, Path::new("random")).unwrap().is_empty(), !takes_kernel);
         }
         let mut stream = Vec::new();
-        pack(random, &mut stream).unwrap();
-        assert!(tar::Archive::new(&stream[..]).entries().unwrap().count() > 1);
+        pack(&random.join("boot_id"), &mut stream).unwrap();
+        let mut archive = tar::Archive::new(&stream[..]);
+        let entry = archive.entries().unwrap().next().unwrap().unwrap();
+        assert_eq!(io::read_to_string(entry).unwrap(), fs::read_to_string(random.join("boot_id")).unwrap());
     }
 }

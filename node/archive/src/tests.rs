@@ -1,6 +1,12 @@
+mod atomicity;
+
+use std::error::Error as _;
+use std::ffi::OsStr;
 use std::fs;
 use std::io::Read;
-use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::{FileExt as _, MetadataExt, PermissionsExt, symlink};
+use std::path::Path;
 
 use tar::{Builder, EntryType, Header};
 
@@ -10,6 +16,10 @@ fn packed(path: &Path) -> Vec<u8> {
     let mut stream = Vec::new();
     pack(path, &mut stream).unwrap();
     stream
+}
+
+fn reason(result: Result<(), ArchiveError>) -> String {
+    result.unwrap_err().source().unwrap().to_string()
 }
 
 fn mode(path: &Path) -> u32 {
@@ -90,7 +100,7 @@ fn a_file_gets_the_name_that_it_is_given_and_a_named_link_is_followed() {
         (Place::At(&folder.path().join("no/")), "no directory"),
         (Place::Into(&folder.path().join("no")), "no directory"),
     ] {
-        let error = unpack(&stream[..], place).unwrap_err().source.to_string();
+        let error = reason(unpack(&stream[..], place));
         assert!(error.contains(missing), "{place:?}: {error}");
     }
     assert!(pack(&folder.path().join("none"), Vec::new()).unwrap_err().to_string().contains("none"));
@@ -132,19 +142,78 @@ fn no_device_and_no_pipe_is_replaced() {
     let _listener = std::os::unix::net::UnixListener::bind(&socket).unwrap();
     for special in [&socket, Path::new("/dev/stdout"), Path::new("/dev/null")] {
         let before = fs::symlink_metadata(special).unwrap().file_type();
-        let refused = unpack(&stream[..], Place::At(special)).unwrap_err();
-        assert!(refused.source.to_string().contains("device or a pipe"), "{refused}");
+        let refused = reason(unpack(&stream[..], Place::At(special)));
+        assert!(refused.contains("device or a pipe"), "{refused}");
         assert_eq!(fs::symlink_metadata(special).unwrap().file_type(), before);
     }
 }
 
 #[test]
-fn a_file_that_broke_off_is_not_left_in_a_directory() {
-    let folder = tempfile::tempdir().unwrap();
-    fs::write(folder.path().join("file"), "a".repeat(5_000)).unwrap();
-    let stream = packed(&folder.path().join("file"));
+fn unusual_names_link_targets_and_holes_are_kept() {
+    let [from, to] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let names = [1, 99, 100, 101, 255].map(|length| OsStr::from_bytes(&[0xff; 255][..length]));
+    let targets = ["a//b/./c/".to_owned(), "../x//".repeat(100)];
+    for name in &names[..4] {
+        fs::write(from.path().join(name), name.as_bytes()).unwrap();
+    }
+    for (index, target) in targets.iter().enumerate() {
+        symlink(target, from.path().join(index.to_string())).unwrap();
+    }
+    let sparse = fs::File::create(from.path().join(names[4])).unwrap();
+    sparse.set_len(1 << 32).unwrap();
+    sparse.write_all_at(b"middle", 1 << 31).unwrap();
+    sparse.set_modified(std::time::UNIX_EPOCH + std::time::Duration::from_secs(1_000)).unwrap();
+    fs::hard_link(from.path().join(names[3]), from.path().join(names[0]).with_extension("again")).unwrap();
+    let stream = packed(&from.path().join("."));
+    assert!(stream.len() < 1 << 22, "holes are not sent");
+    unpack(&stream[..], Place::Into(to.path())).unwrap();
+    for name in &names[..4] {
+        assert_eq!(fs::read(to.path().join(name)).unwrap(), name.as_bytes());
+    }
+    assert_eq!(fs::metadata(to.path().join(names[3])).unwrap().nlink(), 2);
+    for (index, target) in targets.iter().enumerate() {
+        assert_eq!(fs::read_link(to.path().join(index.to_string())).unwrap().as_os_str(), target.as_str());
+    }
+    let sparse = fs::File::open(to.path().join(names[4])).unwrap();
+    let (found, mut middle) = (sparse.metadata().unwrap(), [0; 6]);
+    sparse.read_exact_at(&mut middle, 1 << 31).unwrap();
+    assert_eq!((found.len(), found.mtime(), &middle), (1 << 32, 1_000, b"middle"));
+    assert!(found.blocks() < 1 << 13);
+}
+
+#[test]
+fn an_existing_link_is_followed_only_on_request_and_inside_the_destination() {
+    let [from, to, outside] = [(); 3].map(|()| tempfile::tempdir().unwrap());
+    fs::create_dir(from.path().join("lib")).unwrap();
+    fs::write(from.path().join("lib/a"), "a").unwrap();
+    let stream = packed(&from.path().join("."));
+    fs::create_dir_all(to.path().join("usr/lib")).unwrap();
+    symlink("usr/lib", to.path().join("lib")).unwrap();
+    let refused = reason(unpack_with(&stream[..], Place::Into(to.path()), &UnpackOptions::default()));
+    assert!(refused.contains("is a symbolic link") && !to.path().join("lib/a").exists(), "{refused}");
+    unpack(&stream[..], Place::Into(to.path())).unwrap();
+    assert!(to.path().join("usr/lib/a").exists() && to.path().join("lib").is_symlink());
+    fs::remove_file(to.path().join("lib")).unwrap();
+    symlink(outside.path(), to.path().join("lib")).unwrap();
+    assert!(reason(unpack(&stream[..], Place::Into(to.path()))).contains("leaves the destination"));
+    assert_eq!(fs::read_dir(outside.path()).unwrap().count(), 0);
+}
+
+#[test]
+fn unrequested_entries_and_oversized_headers_are_rejected() {
     let to = tempfile::tempdir().unwrap();
-    unpack(&stream[..2_000], Place::Into(to.path())).unwrap_err();
+    let mut stream = Builder::new(Vec::new());
+    entry(&mut stream, EntryType::Regular, "report", "", "wanted");
+    entry(&mut stream, EntryType::Regular, ".profile", "", "unwanted");
+    let options = UnpackOptions { only: Some("report".into()), ..UnpackOptions::default() };
+    let refused = reason(unpack_with(&stream.into_inner().unwrap()[..], Place::Into(to.path()), &options));
+    assert!(refused.contains("not one of the requested files"), "{refused}");
+    let mut header = Header::new_gnu();
+    header.set_entry_type(EntryType::GNULongName);
+    header.set_size(1 << 40);
+    header.set_cksum();
+    let endless = header.as_bytes().chain(std::io::repeat(b'n'));
+    assert!(reason(unpack(endless, Place::Into(to.path()))).contains("too large"));
     assert_eq!(fs::read_dir(to.path()).unwrap().count(), 0);
 }
 

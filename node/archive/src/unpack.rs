@@ -1,178 +1,240 @@
-//! From a stream to files.
+//! Extracts a tar stream.
 
-use std::fs::{self, Permissions};
-use std::io::{self, ErrorKind, Read};
-use std::os::unix::fs::PermissionsExt as _;
+use std::cell::Cell;
+use std::ffi::{OsStr, OsString};
+use std::fs::{self, File};
+use std::io::{self, BufWriter, ErrorKind, Read, Write as _};
+use std::os::fd::AsFd as _;
+use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Component, Path, PathBuf};
 
-use tar::{Archive, Entry, EntryType};
+use rustix::fs::{AtFlags, Mode, OFlags, linkat, openat, statat, symlinkat};
+use tar::{Archive, Entry, EntryType, Unpacked};
 
-use crate::ArchiveError;
+use crate::attributes::{Attributes, Owner};
+use crate::error::ArchiveError;
+use crate::staging::Staging;
 
-/// The owner may write.
-const OWNER_WRITES: u32 = 0o200;
+/// The most bytes of headers for one entry. The tar crate keeps long names and sparse maps in memory.
+const MAX_HEADER_BYTES: u64 = 16 * 1024 * 1024;
+/// The longest name of an entry, which is Linux's PATH_MAX.
+const MAX_NAME_BYTES: usize = 4096;
+/// The most bytes of one write to a file.
+const WRITE_BYTES: u64 = 128 * 1024;
 
-/// Where a stream goes.
+/// Where a stream is extracted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Place<'a> {
-    /// Into this directory, which must be there.
+    /// Into this directory, which must exist.
     Into(&'a Path),
-    /// Into this directory, if it is one. Else the one thing that the stream has gets this name, once all of it has come; a
-    /// file that had it is replaced. Of a stream that begins with `.`, the contents of a directory, that one thing is the directory.
+    /// Into this directory, if it is one. Otherwise the stream's single top-level entry gets this name, and replaces a
+    /// file that has it. If the stream begins with `.`, that entry is the directory itself.
     At(&'a Path),
 }
 
-/// Makes files of a stream. Times and permissions are kept, but for set-user-ID and the like; owners are not.
+/// How a stream is extracted.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct UnpackOptions {
+    /// Who owns the new files.
+    pub owner: Owner,
+    /// Keep the setuid and setgid bits of files.
+    pub keep_setuid: bool,
+    /// Follow existing links to directories inside the destination. Otherwise a directory on a link is an error.
+    pub follow_links: bool,
+    /// Reject entries outside the top-level entry of this name.
+    pub only: Option<OsString>,
+}
+
+/// Extracts a stream for the current user. It follows existing links that stay inside the destination.
 ///
 /// # Errors
-/// If the stream is damaged or ends early, has a path that leads out, or something cannot be written. What has been written
-/// into an existing directory stays.
+/// See [`unpack_with`].
 pub fn unpack(stream: impl Read, place: Place<'_>) -> Result<(), ArchiveError> {
+    unpack_with(stream, place, &UnpackOptions { follow_links: true, ..UnpackOptions::default() })
+}
+
+/// Extracts a stream. Modes and modification times are kept, whatever the umask. Devices and pipes are skipped.
+///
+/// # Errors
+/// If the stream is damaged or truncated, has a path that leaves the destination, or cannot be written. The destination
+/// is then unchanged.
+pub fn unpack_with(stream: impl Read, place: Place<'_>, options: &UnpackOptions) -> Result<(), ArchiveError> {
+    let (Place::Into(path) | Place::At(path)) = place;
+    let (directory, rename) = destination(place).map_err(ArchiveError::of("write to", path))?;
+    let staging = Staging::new(directory, options.owner, options.follow_links);
+    let staging = staging.map_err(ArchiveError::of("write to", path))?;
+    let mut extractor = Extractor { staging, options, rename, top: None };
+    let allowance = Cell::new(MAX_HEADER_BYTES);
+    let mut archive = Archive::new(Source { stream, allowance: &allowance });
+    for entry in archive.entries().map_err(ArchiveError::unreadable_stream)? {
+        let mut entry = entry.map_err(ArchiveError::unreadable_stream)?;
+        allowance.set(u64::MAX);
+        let name = name_of(&entry).map_err(ArchiveError::unreadable_stream)?;
+        extractor.extract(&mut entry, &name).map_err(ArchiveError::of("write", &name))?;
+        allowance.set(MAX_HEADER_BYTES);
+    }
+    // The sender may still report a failure after the end marker.
+    io::copy(&mut archive.into_inner().stream, &mut io::sink()).map_err(ArchiveError::unreadable_stream)?;
+    if rename.is_some() && extractor.top.is_none() {
+        return Err(ArchiveError::of("write to", path)(not_one_entry()));
+    }
+    extractor.staging.commit()
+}
+
+/// Returns the existing directory to write to, and the new name of the top-level entry if it gets one.
+fn destination(place: Place<'_>) -> io::Result<(&Path, Option<&OsStr>)> {
     let (Place::Into(path) | Place::At(path)) = place;
     if path.is_dir() {
-        let directory = fs::canonicalize(path).map_err(ArchiveError::of("write to", path))?;
-        return unpack_into(stream, &directory).map(drop);
+        return Ok((path, None));
     }
-    let names_directory = path.as_os_str().as_encoded_bytes().ends_with(b"/");
-    let parent = match path.parent() {
-        Some(parent) if parent.as_os_str().is_empty() => Path::new("."),
-        Some(parent) => parent,
-        None => Path::new("/"),
-    };
-    if matches!(place, Place::Into(_)) || names_directory || !parent.is_dir() {
-        let missing = if matches!(place, Place::Into(_)) || names_directory { path } else { parent };
-        return Err(ArchiveError::new(format!("cannot write to {}", path.display()), &no_directory(missing)));
+    let missing = |path: &Path| io::Error::other(format!("there is no directory {}", path.display()));
+    let text = path.as_os_str().as_bytes();
+    let needs_directory = matches!(place, Place::Into(_)) || text.ends_with(b"/") || text.ends_with(b"/.");
+    let name = path.file_name().filter(|_| !needs_directory).ok_or_else(|| missing(path))?;
+    let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    if !parent.is_dir() {
+        return Err(missing(parent));
     }
-    check_no_device(path, parent)?;
-    // Beside its place, so that it can be moved there in one step.
-    let temporary = tempfile::Builder::new().prefix(".sandkeeper-cp-").tempdir_in(parent);
-    let temporary = temporary.map_err(ArchiveError::of("write to", parent))?;
-    let inside = temporary.path().join("inside");
-    fs::create_dir(&inside).map_err(ArchiveError::of("write to", parent))?;
-    let written = match unpack_into(stream, &inside)? {
-        Some(mode) => fs::set_permissions(&inside, Permissions::from_mode(mode)).map(|()| inside),
-        None => only_entry(&inside),
-    };
-    move_to(&written.map_err(ArchiveError::of("write to", parent))?, path)
-        .map_err(ArchiveError::of("write", path))
+    // A file would replace the device or pipe for everybody who uses it.
+    let is_special = fs::metadata(path).is_ok_and(|found| !found.is_file());
+    if is_special || fs::canonicalize(parent).is_ok_and(|parent| parent == Path::new("/dev")) {
+        return Err(io::Error::other("it is a device or a pipe; use `-` to write a tar stream to it"));
+    }
+    Ok((parent, Some(name)))
 }
 
-/// A directory that cannot be written to cannot be moved elsewhere either, as its entry `..` changes.
-fn move_to(written: &Path, path: &Path) -> io::Result<()> {
-    let there = fs::symlink_metadata(written)?;
-    let closed = there.is_dir() && there.permissions().mode() & OWNER_WRITES == 0;
-    if !closed {
-        return fs::rename(written, path);
+fn name_of(entry: &Entry<'_, impl Read>) -> io::Result<PathBuf> {
+    let name = entry.path_bytes();
+    if name.len() > MAX_NAME_BYTES {
+        return Err(io::Error::other(format!("an entry's name is longer than {MAX_NAME_BYTES} bytes")));
     }
-    fs::set_permissions(written, Permissions::from_mode(there.permissions().mode() | OWNER_WRITES))?;
-    fs::rename(written, path)?;
-    fs::set_permissions(path, there.permissions())
+    Ok(OsStr::from_bytes(&name).into())
 }
 
-/// A file would take the place of a device or a pipe, for everybody who uses it.
-fn check_no_device(path: &Path, parent: &Path) -> Result<(), ArchiveError> {
-    let special = fs::metadata(path).is_ok_and(|there| !there.is_file() && !there.is_dir());
-    let in_dev = fs::canonicalize(parent).is_ok_and(|parent| parent == Path::new("/dev"));
-    if !special && !in_dev {
-        return Ok(());
-    }
-    Err(ArchiveError::new(
-        format!("cannot write to {}", path.display()),
-        "it is a device or a pipe; use `-` to write a tar stream to it",
-    ))
+fn not_one_entry() -> io::Error {
+    io::Error::other("the archive does not contain exactly one entry; copy it to an existing directory")
 }
 
-fn no_directory(path: &Path) -> String {
-    format!("there is no directory {}", path.display())
+struct Extractor<'a> {
+    staging: Staging,
+    options: &'a UnpackOptions,
+    /// The new name of the top-level entry.
+    rename: Option<&'a OsStr>,
+    /// The name of that entry in the stream. It is empty for `.`.
+    top: Option<PathBuf>,
 }
 
-/// What is to get the name: the one thing that is there.
-fn only_entry(directory: &Path) -> io::Result<PathBuf> {
-    let mut entries = fs::read_dir(directory)?;
-    match (entries.next(), entries.next()) {
-        (Some(only), None) => Ok(only?.path()),
-        _ => Err(io::Error::other(
-            "the archive does not contain exactly one entry; copy it to an existing directory",
-        )),
-    }
-}
-
-/// `directory`: without links in its path. The permissions of `.`, if the stream has it.
-fn unpack_into(stream: impl Read, directory: &Path) -> Result<Option<u32>, ArchiveError> {
-    let damaged = || ArchiveError::of("read", Path::new("the stream"));
-    let mut archive = Archive::new(Ending { stream, ended: false });
-    archive.set_overwrite(true);
-    let (mut directories, mut whole) = (Vec::new(), None);
-    for entry in archive.entries().map_err(damaged())? {
-        let entry = entry.map_err(damaged())?;
-        if entry.header().entry_type() == EntryType::Directory {
-            if entry.path().is_ok_and(|path| path.components().eq([Component::CurDir])) {
-                whole = Some(entry.header().mode().map_err(damaged())? & 0o777);
+impl Extractor<'_> {
+    fn extract(&mut self, entry: &mut Entry<'_, impl Read>, name: &Path) -> io::Result<()> {
+        let kind = entry.header().entry_type();
+        if matches!(kind, EntryType::Fifo | EntryType::Char | EntryType::Block | EntryType::XGlobalHeader) {
+            return Ok(());
+        }
+        let path = self.path_of(name)?;
+        // Old archives mark a directory only with a trailing slash.
+        let is_directory = kind.is_dir() || (kind.is_file() && name.as_os_str().as_bytes().ends_with(b"/"));
+        let mode_mask = match (self.options.keep_setuid, is_directory) {
+            (true, _) => 0o7777,
+            (false, true) => 0o3777,
+            (false, false) => 0o777,
+        };
+        let attributes = Attributes::of(entry.header(), self.options.owner, mode_mask)?;
+        match kind {
+            // The destination itself keeps its attributes.
+            _ if path.as_os_str().is_empty() => Ok(()),
+            _ if is_directory => self.staging.add_directory(&path, attributes),
+            EntryType::Symlink => {
+                let (directory, name) = self.staging.add_file(&path)?;
+                symlinkat(link_target(entry)?, &*directory.fd, &name)?;
+                attributes.apply_to_link(directory.fd.as_fd(), &name)
             }
-            directories.push(entry);
-        } else {
-            put(entry, directory)?;
+            EntryType::Link => {
+                let first = self.path_of(&link_target(entry)?)?;
+                let (from, first_name) = self.staging.find(&first)?;
+                // GNU tar stores a file that is named twice as a link to itself.
+                if first != path {
+                    let (to, name) = self.staging.add_file(&path)?;
+                    linkat(&*from.fd, &first_name, &*to.fd, &name, AtFlags::empty())?;
+                }
+                Ok(())
+            }
+            EntryType::GNUSparse => attributes.apply(&self.write_sparse(entry, &path)?),
+            EntryType::Regular | EntryType::Continuous => attributes.apply(&self.write(entry, &path)?),
+            _ => Err(io::Error::other("its type is not supported")),
         }
     }
-    // Afterwards, the innermost first: permissions of a directory must not keep out what belongs into it.
-    directories.sort_by(|a, b| b.path_bytes().cmp(&a.path_bytes()));
-    directories.into_iter().try_for_each(|entry| put(entry, directory))?;
-    let mut stream = archive.into_inner();
-    if stream.ended {
-        return Err(damaged()(io::Error::new(ErrorKind::UnexpectedEof, "the archive is truncated")));
-    }
-    // Whoever writes it is not cut off before its end.
-    io::copy(&mut stream, &mut io::sink()).map_err(damaged())?;
-    Ok(whole)
-}
 
-fn put<R: Read>(mut entry: Entry<'_, R>, directory: &Path) -> Result<(), ArchiveError> {
-    let name = entry.path().map_err(ArchiveError::of("read", Path::new("the stream")))?.into_owned();
-    match entry.header().entry_type() {
-        // They mean nothing elsewhere, and a stranger's device is no gift.
-        EntryType::Fifo | EntryType::Char | EntryType::Block => return Ok(()),
-        // The only kind that does not replace what is there.
-        EntryType::Link => make_room(directory, &name).map_err(ArchiveError::of("replace", &name))?,
-        _ => {}
-    }
-    let leads_out = || {
-        ArchiveError::new(
-            format!("cannot write {}", name.display()),
-            "its path leads outside the destination",
-        )
-    };
-    let is_file = entry.header().entry_type().is_file();
-    let inside = entry.unpack_in(directory).map_err(|error| {
-        if is_file {
-            // What is incomplete must not look complete.
-            let _ = make_room(directory, &name);
+    /// Converts a name in the stream to a path relative to the destination.
+    fn path_of(&mut self, name: &Path) -> io::Result<PathBuf> {
+        if name.components().any(|part| part == Component::ParentDir) {
+            return Err(io::Error::other("its path leads outside the destination"));
         }
-        ArchiveError::of("write", &name)(error)
-    })?;
-    if inside { Ok(()) } else { Err(leads_out()) }
-}
+        let path: PathBuf = name.components().filter(|part| matches!(part, Component::Normal(_))).collect();
+        if self.options.only.as_ref().is_some_and(|only| !path.starts_with(only)) {
+            return Err(io::Error::other("it is not one of the requested files"));
+        }
+        let Some(rename) = self.rename else { return Ok(path) };
+        let top = self.top.get_or_insert_with(|| path.iter().take(1).collect());
+        let rest = path.strip_prefix(top).map_err(|_| not_one_entry())?;
+        Ok([rename].into_iter().chain(rest).collect())
+    }
 
-/// Removes a file, unless the way to it leads out.
-fn make_room(directory: &Path, name: &Path) -> io::Result<()> {
-    let normal = name.components().filter(|part| matches!(part, Component::Normal(_) | Component::ParentDir));
-    let path = directory.join(normal.collect::<PathBuf>());
-    let parent = path.parent().map(fs::canonicalize);
-    match parent {
-        Some(Ok(parent)) if parent.starts_with(directory) && path.is_file() => fs::remove_file(&path),
-        _ => Ok(()),
+    fn write(&mut self, entry: &mut Entry<'_, impl Read>, path: &Path) -> io::Result<File> {
+        // The tar crate would extract the map and the data of such a file as its content.
+        if entry
+            .pax_extensions()?
+            .into_iter()
+            .flatten()
+            .flatten()
+            .any(|one| one.key_bytes().starts_with(b"GNU.sparse."))
+        {
+            return Err(io::Error::other("sparse files need the GNU tar format; use `tar --format=gnu`"));
+        }
+        let (directory, name) = self.staging.add_file(path)?;
+        let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
+        let file = File::from(openat(&*directory.fd, &name, flags, Mode::RUSR | Mode::WUSR)?);
+        let mut writer = BufWriter::with_capacity(entry.size().min(WRITE_BYTES) as usize, &file);
+        io::copy(entry, &mut writer)?;
+        writer.flush()?;
+        drop(writer);
+        Ok(file)
+    }
+
+    /// Only the tar crate knows where the holes are, and it creates files by path.
+    fn write_sparse(&mut self, entry: &mut Entry<'_, impl Read>, path: &Path) -> io::Result<File> {
+        let (directory, name) = self.staging.add_file(path)?;
+        let unpacked = entry.unpack(self.staging.absolute(&directory).join(&name)).map_err(|error| {
+            // The crate's own message names only the temporary file.
+            let cause = std::error::Error::source(&error).map(ToString::to_string);
+            cause.map_or(error, io::Error::other)
+        })?;
+        // This fails if somebody has redirected the path meanwhile.
+        statat(&*directory.fd, &name, AtFlags::SYMLINK_NOFOLLOW)?;
+        let Unpacked::File(file) = unpacked else { return Err(io::Error::other("it is not a file")) };
+        Ok(file)
     }
 }
 
-/// Records whether the reader reached end of file. A complete tar stream has an end marker before that.
-struct Ending<R> {
+fn link_target(entry: &Entry<'_, impl Read>) -> io::Result<PathBuf> {
+    Ok(entry.link_name()?.ok_or_else(|| io::Error::other("the link has no target"))?.into_owned())
+}
+
+/// The stream up to its end marker. The tar crate would accept a stream that stops between two entries.
+struct Source<'a, R> {
     stream: R,
-    ended: bool,
+    /// How many more bytes may be read.
+    allowance: &'a Cell<u64>,
 }
 
-impl<R: Read> Read for Ending<R> {
+impl<R: Read> Read for Source<'_, R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let read = self.stream.read(buffer)?;
-        self.ended |= read == 0 && !buffer.is_empty();
+        if read == 0 && !buffer.is_empty() {
+            return Err(io::Error::new(ErrorKind::UnexpectedEof, "the archive is truncated"));
+        }
+        let left = self.allowance.get().checked_sub(read as u64);
+        self.allowance.set(left.ok_or_else(|| io::Error::other("the headers of an entry are too large"))?);
         Ok(read)
     }
 }

@@ -1,0 +1,320 @@
+//! Holds the files of a copy under temporary names until all of them have arrived.
+//!
+//! Each file or directory that is added to an existing directory is created next to its final name, so it is on the
+//! right file system. A commit renames them all, and a drop removes what is left.
+//!
+//! The extracting process may be root while a less privileged user changes the destination. Directories are therefore
+//! opened one component at a time, without following links. All paths here are relative to the destination.
+
+use std::collections::BTreeMap;
+use std::ffi::{OsStr, OsString};
+use std::fs::{self, File, Permissions};
+use std::hash::{BuildHasher as _, RandomState};
+use std::io;
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+
+use rustix::fs::{AtFlags, CWD, FileType, Mode, OFlags, Stat, fstat, mkdirat, openat, statat, unlinkat};
+use rustix::io::Errno;
+use rustix::process::geteuid;
+
+use crate::attributes::{Attributes, Owner};
+use crate::error::ArchiveError;
+use crate::install::{Installed, Move};
+
+/// The names of all temporary files begin with this.
+pub const TEMPORARY_PREFIX: &str = ".sandkeeper-tmp-";
+
+/// The most memory for the directories and staged names of one copy: about a million of them.
+const MAX_TRACKED_BYTES: usize = 256 * 1024 * 1024;
+/// About what tracking a path costs beside its bytes.
+const TRACKING_OVERHEAD: usize = 160;
+
+const STICKY: u32 = 0o1000;
+const OWNER_ALL: u32 = 0o700;
+
+/// Returns a random name for a temporary file.
+pub fn temporary_name() -> String {
+    // Forked processes inherit their random state, so the process id tells them apart.
+    format!("{TEMPORARY_PREFIX}{:016x}", RandomState::new().hash_one(std::process::id()))
+}
+
+/// An open directory.
+#[derive(Clone)]
+pub(crate) struct Directory {
+    pub fd: Rc<OwnedFd>,
+    /// Its current path, without links.
+    path: PathBuf,
+    /// Whether this copy created it.
+    is_new: bool,
+}
+
+pub(crate) struct Staging {
+    /// The absolute path of the destination.
+    base: PathBuf,
+    root: Directory,
+    owner: Owner,
+    follow_links: bool,
+    prefix: String,
+    /// Final paths in existing directories, and their temporary names.
+    staged: BTreeMap<PathBuf, String>,
+    new_directories: BTreeMap<PathBuf, Attributes>,
+    /// The attributes that existing directories get after the commit.
+    merged_directories: BTreeMap<PathBuf, Attributes>,
+    /// Read-only directories that were made writable, and their modes.
+    unlocked: BTreeMap<PathBuf, u32>,
+    tracked_bytes: usize,
+    /// The directory that was entered last, by its name in the stream. The next entry is usually in it.
+    last: Option<(PathBuf, Directory)>,
+}
+
+impl Staging {
+    pub fn new(destination: &Path, owner: Owner, follow_links: bool) -> io::Result<Self> {
+        let base = fs::canonicalize(destination)?;
+        let fd = Rc::new(openat(CWD, &base, directory_flags(), Mode::empty())?);
+        Ok(Self {
+            base,
+            root: Directory { fd, path: PathBuf::new(), is_new: false },
+            owner,
+            follow_links,
+            prefix: temporary_name(),
+            staged: BTreeMap::new(),
+            new_directories: BTreeMap::new(),
+            merged_directories: BTreeMap::new(),
+            unlocked: BTreeMap::new(),
+            tracked_bytes: 0,
+            last: None,
+        })
+    }
+
+    pub fn absolute(&self, directory: &Directory) -> PathBuf {
+        self.base.join(&directory.path)
+    }
+
+    /// Adds a directory, or merges with an existing one.
+    pub fn add_directory(&mut self, path: &Path, attributes: Attributes) -> io::Result<()> {
+        let directory = self.enter(path)?;
+        if directory.is_new {
+            self.new_directories.insert(directory.path, attributes);
+            return Ok(());
+        }
+        self.track(&directory.path)?;
+        let found = fstat(&*directory.fd)?;
+        let me = geteuid();
+        if !me.is_root() && found.st_uid == me.as_raw() && found.st_mode & OWNER_ALL != OWNER_ALL {
+            fs::set_permissions(
+                self.absolute(&directory),
+                Permissions::from_mode(found.st_mode | OWNER_ALL),
+            )?;
+            self.unlocked.insert(directory.path.clone(), found.st_mode);
+        }
+        // A copy that merely passes through /home or /tmp must not lock their users out.
+        let new_uid = attributes.owner.map_or(me.as_raw(), |(uid, _)| uid);
+        let is_own = found.st_uid == new_uid && found.st_mode & STICKY == 0;
+        if directory.path == path && (is_own || self.owner == Owner::Recorded) {
+            let owner = attributes.owner.filter(|_| self.owner == Owner::Recorded);
+            self.merged_directories.insert(directory.path, Attributes { owner, ..attributes });
+        }
+        Ok(())
+    }
+
+    /// Returns the directory and the unused name under which to create a file or link.
+    pub fn add_file(&mut self, path: &Path) -> io::Result<(Directory, OsString)> {
+        let (parent, name) = split(path);
+        let directory = self.enter(parent)?;
+        let name = match self.new_name(&directory, name) {
+            Some(name) => name,
+            None if status(&directory, name)?.is_some_and(|found| kind(&found).is_dir()) => {
+                return Err(Errno::ISDIR.into());
+            }
+            None => self.stage(&directory, name)?,
+        };
+        // If a stream lists a path twice, the later entry wins.
+        match unlinkat(&*directory.fd, &name, AtFlags::empty()) {
+            Ok(()) | Err(Errno::NOENT) => Ok((directory, name)),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Returns where an earlier entry of this copy is now.
+    pub fn find(&mut self, path: &Path) -> io::Result<(Directory, OsString)> {
+        let (parent, name) = split(path);
+        let directory = self.enter(parent)?;
+        let name = self.new_name(&directory, name);
+        Ok((directory, name.ok_or_else(|| io::Error::other("it links to a file outside the archive"))?))
+    }
+
+    /// Gives everything its final name, or nothing.
+    pub fn commit(mut self) -> Result<(), ArchiveError> {
+        // Children come first, because the mode of a directory may deny access to them.
+        for (path, attributes) in self.new_directories.iter().rev() {
+            self.apply(path, attributes).map_err(ArchiveError::of("create a directory in", &self.base))?;
+        }
+        let mut done = Vec::new();
+        for (path, staged) in &self.staged {
+            let is_last = done.len() + 1 == self.staged.len();
+            match self.move_of(path, staged).and_then(|one| one.install(is_last)) {
+                Ok(how) => done.push(how),
+                Err(error) => {
+                    for ((path, staged), how) in self.staged.iter().zip(done) {
+                        // The first error is the one to report.
+                        let _ = self.move_of(path, staged).and_then(|one| one.undo(how));
+                    }
+                    return Err(ArchiveError::of("write", &self.base.join(path))(error));
+                }
+            }
+        }
+        for ((path, staged), how) in self.staged.iter().zip(&done) {
+            if !matches!(how, Installed::Renamed)
+                && let Ok(one) = self.move_of(path, staged)
+            {
+                one.remove_backup();
+            }
+        }
+        let mut outcomes = done.into_iter();
+        self.staged.retain(|_, _| matches!(outcomes.next(), Some(Installed::Overwritten)));
+        self.new_directories.clear();
+        self.remove_staged();
+        for (path, attributes) in self.merged_directories.iter().rev() {
+            // The files are in place. A directory that cannot be changed, such as a read-only mount, stays as it was.
+            if self.apply(path, attributes).is_ok() {
+                self.unlocked.remove(path);
+            }
+        }
+        Ok(())
+    }
+
+    /// Opens a directory by its name in the stream, and creates what is missing.
+    fn enter(&mut self, path: &Path) -> io::Result<Directory> {
+        let near = self.last.take().and_then(|(last, found)| Some((found, path.strip_prefix(last).ok()?)));
+        let (mut directory, rest) = near.unwrap_or_else(|| (self.root.clone(), path));
+        for name in rest {
+            directory = self.step(&directory, name)?;
+        }
+        self.last = Some((path.to_owned(), directory.clone()));
+        Ok(directory)
+    }
+
+    fn step(&mut self, parent: &Directory, name: &OsStr) -> io::Result<Directory> {
+        let name = match self.new_name(parent, name) {
+            Some(name) => name,
+            None => match status(parent, name)? {
+                Some(found) if kind(&found).is_symlink() => return self.follow(parent, name, found.st_uid),
+                Some(_) => return child(parent, name, false),
+                None => self.stage(parent, name)?,
+            },
+        };
+        let path = parent.path.join(&name);
+        if !self.new_directories.contains_key(&path) {
+            self.track(&path)?;
+            mkdirat(&*parent.fd, &name, Mode::RWXU)
+                .map_err(|error| if error == Errno::EXIST { Errno::NOTDIR } else { error })?;
+            self.new_directories.insert(path, Attributes::of_implied_directory(self.owner));
+        }
+        child(parent, &name, true)
+    }
+
+    /// Follows a link that existed before the copy, such as /lib on Debian.
+    fn follow(&self, parent: &Directory, name: &OsStr, link_owner: u32) -> io::Result<Directory> {
+        let link = self.absolute(parent).join(name);
+        let refused = |why: &str| io::Error::other(format!("{} is a symbolic link{why}", link.display()));
+        if !self.follow_links {
+            return Err(refused("; remove it, or copy to its target"));
+        }
+        let target = fs::canonicalize(&link).map_err(|_| refused(" without a target"))?;
+        let path = target.strip_prefix(&self.base).map_err(|_| refused(" that leaves the destination"))?;
+        let fd = self.open(path)?;
+        // As with fs.protected_symlinks, a user cannot redirect somebody else's copy.
+        if ![0, geteuid().as_raw(), fstat(&fd)?.st_uid].contains(&link_owner) {
+            return Err(refused(" whose owner does not own its target"));
+        }
+        Ok(Directory { fd: Rc::new(fd), path: path.to_owned(), is_new: false })
+    }
+
+    /// The current name of an entry that belongs to this copy.
+    fn new_name(&self, directory: &Directory, name: &OsStr) -> Option<OsString> {
+        if directory.is_new {
+            return Some(name.to_owned());
+        }
+        self.staged.get(&directory.path.join(name)).map(OsString::from)
+    }
+
+    fn stage(&mut self, directory: &Directory, name: &OsStr) -> io::Result<OsString> {
+        let path = directory.path.join(name);
+        self.track(&path)?;
+        let temporary = format!("{}-{}", self.prefix, self.staged.len());
+        self.staged.insert(path, temporary.clone());
+        Ok(temporary.into())
+    }
+
+    fn track(&mut self, path: &Path) -> io::Result<()> {
+        self.tracked_bytes += path.as_os_str().len() + TRACKING_OVERHEAD;
+        if self.tracked_bytes > MAX_TRACKED_BYTES {
+            return Err(io::Error::other("the copy has too many entries; copy it in parts"));
+        }
+        Ok(())
+    }
+
+    fn open(&self, path: &Path) -> io::Result<OwnedFd> {
+        let root = self.root.fd.try_clone()?;
+        Ok(path.iter().try_fold(root, |fd, name| openat(fd, name, directory_flags(), Mode::empty()))?)
+    }
+
+    fn apply(&self, path: &Path, attributes: &Attributes) -> io::Result<()> {
+        let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
+        attributes.apply(&File::from(openat(self.open(path)?, ".", flags, Mode::empty())?))
+    }
+
+    fn move_of<'a>(&self, path: &'a Path, staged: &'a str) -> io::Result<Move<'a>> {
+        let (parent, name) = split(path);
+        Ok(Move { directory: self.open(parent)?, staged, name })
+    }
+
+    /// Errors are ignored, because nothing more can be done about them.
+    fn remove_staged(&mut self) {
+        if !geteuid().is_root() {
+            for path in self.new_directories.keys() {
+                let _ = fs::set_permissions(self.base.join(path), Permissions::from_mode(OWNER_ALL));
+            }
+        }
+        for (path, staged) in std::mem::take(&mut self.staged) {
+            let path = self.base.join(path.with_file_name(staged));
+            let _ = fs::remove_file(&path).or_else(|_| fs::remove_dir_all(&path));
+        }
+    }
+}
+
+impl Drop for Staging {
+    fn drop(&mut self) {
+        self.remove_staged();
+        for (path, mode) in self.unlocked.iter().rev() {
+            let _ = fs::set_permissions(self.base.join(path), Permissions::from_mode(*mode));
+        }
+    }
+}
+
+fn directory_flags() -> OFlags {
+    OFlags::PATH | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC
+}
+
+fn child(parent: &Directory, name: &OsStr, is_new: bool) -> io::Result<Directory> {
+    let fd = Rc::new(openat(&*parent.fd, name, directory_flags(), Mode::empty())?);
+    Ok(Directory { fd, path: parent.path.join(name), is_new })
+}
+
+fn status(directory: &Directory, name: &OsStr) -> io::Result<Option<Stat>> {
+    match statat(&*directory.fd, name, AtFlags::SYMLINK_NOFOLLOW) {
+        Err(Errno::NOENT) => Ok(None),
+        other => Ok(Some(other?)),
+    }
+}
+
+fn kind(status: &Stat) -> FileType {
+    FileType::from_raw_mode(status.st_mode)
+}
+
+fn split(path: &Path) -> (&Path, &OsStr) {
+    (path.parent().unwrap_or(Path::new("")), path.file_name().unwrap_or_default())
+}
