@@ -6,6 +6,7 @@
 mod access;
 mod requests;
 mod status;
+mod templates;
 mod volumes;
 
 use std::sync::Arc;
@@ -151,6 +152,8 @@ impl State {
             EventKind::Volume(event) => self.apply_to_volume(header, event, time),
             EventKind::VolumeSnapshot(event) => self.apply_to_snapshot(header, event, time),
             EventKind::Access(event) => self.apply_to_access(event, time),
+            EventKind::Template(event) => self.apply_to_template(event, time),
+            EventKind::SandboxClaimed(claim) => self.apply_claim(event, claim, time),
             kind => self.apply_to_sandbox(header, kind, time),
         }
         self.remember_request(event, time);
@@ -164,6 +167,7 @@ impl State {
                 cluster.restored = Some(Restored { from, revision, time, confirmed: false });
                 cluster.id = *cluster_id;
                 cluster.predecessor = None;
+                self.outdate_all_instances();
             }
             EventKind::RestoreConfirmed => {
                 let restored = cluster.restored.as_mut();
@@ -253,6 +257,7 @@ impl State {
     fn new_sandbox(&mut self, header: &Header, created: &SandboxCreated, time: Timestamp) -> Sandbox {
         let id = subject_sandbox(header).clone();
         self.hold_volumes(&id, created.spec.template.mounts());
+        self.count_start(&created.spec, time);
         let status = Status {
             phase: Phase::Pending,
             generation: 0,
@@ -274,6 +279,7 @@ impl State {
             refusals: 0,
             restarts: 0,
             termination_grace: None,
+            suspension: None,
             revision: self.revision,
         };
         let mut record = SandboxRecord { id, created: time, spec: Hashed::new(created.spec.clone()), status };

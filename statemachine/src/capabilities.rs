@@ -6,6 +6,7 @@ use std::sync::LazyLock;
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
+use crate::options::IdleAction;
 use crate::template::Shape;
 use crate::volume::VolumeKind;
 
@@ -29,6 +30,7 @@ pub(crate) enum Missing<'a> {
     Disks,
     Isolation,
     Secrets,
+    Feature(&'static str),
 }
 
 impl Capabilities {
@@ -44,6 +46,14 @@ impl Capabilities {
     pub const DISKS: &str = "disks";
     /// The agent passes secret variables to sandboxes, and never reports their values.
     pub const SECRETS: &str = "secrets";
+    /// The agent lets setuid programs gain privileges in a sandbox that asks for it.
+    pub const SETUID: &str = "setuid";
+    /// The agent enforces a sandbox's egress rules.
+    pub const EGRESS_RULES: &str = "egress-rules";
+    /// The agent freezes and thaws sandboxes.
+    pub const FREEZE: &str = "freeze";
+    /// The agent reports sandboxes that nobody is connected to.
+    pub const IDLE_TIMEOUT: &str = "idle-timeout";
 
     /// Capabilities with these names.
     pub fn new<N: Into<SmolStr>>(
@@ -94,7 +104,21 @@ impl Capabilities {
             _ if has_disk() && !has(Self::DISKS) => Some(Missing::Disks),
             _ if shape.isolation.is_some() && !self.isolates() => Some(Missing::Isolation),
             _ if shape.secrets.is_some() && !has(Self::SECRETS) => Some(Missing::Secrets),
-            _ => None,
+            _ => self.missing_for_options(shape).map(Missing::Feature),
         }
+    }
+
+    /// The first feature that the options of a sandbox need and the agent lacks.
+    pub fn missing_for_options(&self, shape: &Shape) -> Option<&'static str> {
+        let needs = shape.needs?;
+        let features = [
+            (needs.setuid, Self::SETUID),
+            (needs.egress, Self::EGRESS_RULES),
+            (needs.idle.is_some(), Self::IDLE_TIMEOUT),
+            (needs.idle == Some(IdleAction::Suspend), Self::FREEZE),
+        ];
+        features
+            .into_iter()
+            .find_map(|(needed, name)| (needed && !self.features.contains(name)).then_some(name))
     }
 }

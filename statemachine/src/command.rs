@@ -12,9 +12,10 @@ use crate::ids::{
     AgentId, Generation, Incarnation, Label, RequestId, Revision, SandboxId, SandboxName, StreamKey,
     Timestamp,
 };
+use crate::named_template::{FromTemplate, TemplateAction, TemplateCommand};
 use crate::spec::{FailurePolicy, SandboxSpec};
 use crate::text_map::Labels;
-use crate::version::{DRAINS_SINCE, SECURITY_SINCE, VOLUMES_SINCE};
+use crate::version::{DRAINS_SINCE, SECURITY_SINCE, TEMPLATES_SINCE, VOLUMES_SINCE};
 use crate::volume::{Fork, VolumeCommand, VolumeRequests};
 
 /// A command, and who gives it.
@@ -42,6 +43,9 @@ impl Request {
             | Command::RemoveAgentDiscardingVolumes { .. }
             | Command::Volume(_) => VOLUMES_SINCE.max(version_of_tags(self)),
             Command::Access(_) => SECURITY_SINCE.max(version_of_tags(self)),
+            Command::SuspendSandbox(_) | Command::ResumeSandbox(_) | Command::Template(_) => {
+                TEMPLATES_SINCE.max(version_of_tags(self))
+            }
             _ => version_of_tags(self),
         };
         of_command.max(self.actor.min_cluster_version())
@@ -238,6 +242,12 @@ pub enum Command {
     },
     /// A command about tokens, certificates or quotas.
     Access(Box<AccessCommand>),
+    /// Freeze the processes of a running sandbox.
+    SuspendSandbox(Target),
+    /// Let a suspended sandbox continue.
+    ResumeSandbox(Target),
+    /// A command about a template.
+    Template(Box<TemplateCommand>),
 }
 
 impl Command {
@@ -250,6 +260,7 @@ impl Command {
             Self::Volume(command) => {
                 matches!(**command, VolumeCommand::Delete(_) | VolumeCommand::DeleteSnapshot(_))
             }
+            Self::Template(command) => command.action == TemplateAction::Delete,
             _ => false,
         }
     }
@@ -268,6 +279,7 @@ impl Command {
             Self::Volume(command) => {
                 matches!(**command, VolumeCommand::Create { .. } | VolumeCommand::CreateSnapshot { .. })
             }
+            Self::Template(command) => matches!(command.action, TemplateAction::Create { .. }),
             // A new environment restarts the sandbox, as a reset does.
             Self::UpdateSandbox { update, .. } => update.envs.is_some(),
             Self::CreateCluster { .. }
@@ -293,6 +305,8 @@ impl Command {
             | Self::TerminateWithoutVolumes { .. }
             | Self::RemoveAgentDiscardingVolumes { .. }
             | Self::Access(_)
+            | Self::SuspendSandbox(_)
+            | Self::ResumeSandbox(_)
             | Self::KeepStream { .. } => false,
         }
     }
@@ -315,6 +329,9 @@ pub struct CreateSandbox {
     /// The volumes to mount or create. The spec's own list is ignored.
     #[serde(with = "tags::VolumeRequests")]
     pub volumes: Option<Box<VolumeRequests>>,
+    /// The template that supplies what this create does not set.
+    #[serde(with = "tags::FromTemplate")]
+    pub from_template: Option<Box<FromTemplate>>,
     /// See [`crate::event::SandboxCreated`].
     pub labels: Labels,
     /// When it ends by itself.
@@ -407,6 +424,8 @@ pub enum ReportedState {
         /// Why, for people.
         reason: String,
     },
+    /// It runs, and nobody has been connected to it for its idle timeout.
+    Idle,
 }
 
 impl Command {
@@ -421,6 +440,8 @@ impl Command {
             }
             Self::UpdateSandbox { target, .. }
             | Self::ResetSandbox(target)
+            | Self::SuspendSandbox(target)
+            | Self::ResumeSandbox(target)
             | Self::StopSandbox { target, .. }
             | Self::TerminateWithoutVolumes { target, .. }
             | Self::StartSandbox { target, .. }
@@ -430,6 +451,7 @@ impl Command {
                 SandboxRef::Name(name) => Some(name.namespace.clone()),
             },
             Self::Volume(command) => command.remembered_in().cloned(),
+            Self::Template(command) => Some(command.name.namespace.clone()),
             _ => None,
         }
     }

@@ -25,6 +25,11 @@ pub trait DecisionContext {
         Placement::default()
     }
 
+    /// Whether an agent has a session with the leader. The state learns of a loss only seconds later.
+    fn is_connected(&self, _agent: &AgentId) -> bool {
+        true
+    }
+
     /// What the start of a sandbox waits for, as its agent says.
     fn progress_of(&self, _sandbox: &SandboxId) -> Option<String> {
         None

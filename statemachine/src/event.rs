@@ -14,11 +14,12 @@ use crate::encoding::{tags, version_of_tags};
 use crate::ids::{
     AgentId, Generation, Label, RequestId, Revision, SandboxId, SandboxName, StreamKey, Timestamp,
 };
+use crate::named_template::TemplateEvent;
 use crate::network::Connection;
 use crate::spec::{FailurePolicy, SandboxSpec};
 use crate::template::Template;
 use crate::text_map::{Labels, TextMap};
-use crate::version::{DRAINS_SINCE, SECURITY_SINCE, VOLUMES_SINCE};
+use crate::version::{DRAINS_SINCE, SECURITY_SINCE, TEMPLATES_SINCE, VOLUMES_SINCE};
 use crate::volume::{SnapshotEvent, VolumeEvent, VolumeSubject};
 
 /// One fact. Its revision and time follow from its place in the entry.
@@ -258,6 +259,14 @@ pub enum EventKind {
     VolumeSnapshot(Box<SnapshotEvent>),
     /// Something happened to a token, a certificate, a quota or the security mode.
     Access(Box<AccessEvent>),
+    /// The processes of its current generation are to be frozen.
+    SandboxSuspended,
+    /// A suspended sandbox is to continue.
+    SandboxResumed,
+    /// A create has claimed a warm instance, which gets this spec and these settings. The subject has its new name.
+    SandboxClaimed(Box<SandboxCreated>),
+    /// Something happened to a template.
+    Template(Box<TemplateEvent>),
 }
 
 impl EventKind {
@@ -285,6 +294,9 @@ impl EventKind {
             | Self::Volume(_)
             | Self::VolumeSnapshot(_) => VOLUMES_SINCE,
             Self::Access(_) => SECURITY_SINCE,
+            Self::SandboxSuspended | Self::SandboxResumed | Self::SandboxClaimed(_) | Self::Template(_) => {
+                TEMPLATES_SINCE
+            }
             Self::AgentRegistered(_)
             | Self::AgentLost
             | Self::AgentReturned

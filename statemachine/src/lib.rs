@@ -23,7 +23,9 @@ mod event;
 mod ids;
 mod lifecycle;
 pub mod limits;
+mod named_template;
 mod network;
+mod options;
 mod placement;
 mod rejection;
 mod resources;
@@ -55,7 +57,8 @@ pub use command::{
 pub use context::DecisionContext as Surroundings;
 pub use context::{DecisionContext, Placement};
 pub use decide::{
-    Adoption, AgentExplained, Explanation, Outcome, check_cluster_version, check_forkable, decide,
+    Adoption, AgentExplained, Explanation, Outcome, check_cluster_version, check_forkable, check_not_warm,
+    decide,
 };
 pub use draft::Draft;
 pub use encoding::{EncodingError, decode};
@@ -68,7 +71,12 @@ pub use ids::{
     RequestId, Revision, SandboxId, SandboxName, StreamKey, Term, Timestamp,
 };
 pub use lifecycle::{Check, Lifecycle, Probe};
+pub use named_template::{
+    Backoff, Blocked, FromTemplate, InstanceSpec, TemplateAction, TemplateChange, TemplateCommand,
+    TemplateEvent, TemplateName, TemplateSpec, WarmRange,
+};
 pub use network::{Connection, Network, NetworkMode, PortRange, PublishedPort};
+pub use options::{IdleAction, IdlePolicy, OptionNeeds, SandboxOptions};
 pub use placement::{Shortage, VolumeShortage};
 pub use rejection::Rejection;
 pub use resources::{Capacity, Resources};
@@ -78,14 +86,16 @@ pub use spec::{FailurePolicy, Mode, SandboxSpec};
 pub use state::digest::{DIGEST_FORM, RecordSum, chain};
 pub use state::{
     Agent, AgentStatus, BatchSandbox, Cluster, CopyVerdict, DiskCapacity, Drain, FleetCapacity, Hashed, Held,
-    Impossible, NameIndex, Phase, Pin, RememberedBatch, RequestKey, RequestRecord, RequestResult, Restored,
-    Sandbox, SandboxRecord, State, Status, StreamAnswer, StreamClient, TOGETHER_NANOS, Volume, VolumeKey,
-    VolumeSnapshot,
+    Impossible, NameIndex, NamedTemplate, Phase, Pin, PoolStatus, RememberedBatch, RequestKey, RequestRecord,
+    RequestResult, Restored, Sandbox, SandboxRecord, State, Status, StreamAnswer, StreamClient, Suspension,
+    TOGETHER_NANOS, Volume, VolumeKey, VolumeSnapshot,
 };
-pub use template::{Shape, Template};
+pub use template::{Shape, Template, TemplateOrigin, TemplateStart};
 pub use text_map::{Labels, TextMap};
 pub use unknown::{Adoptable, Origin, UnknownByAgent, UnknownSandbox};
-pub use version::{CLUSTER_VERSION, KEPT_SETTINGS_SINCE, SECURITY_SINCE, TAGGED_FIELDS_SINCE, VOLUMES_SINCE};
+pub use version::{
+    CLUSTER_VERSION, KEPT_SETTINGS_SINCE, SECURITY_SINCE, TAGGED_FIELDS_SINCE, TEMPLATES_SINCE, VOLUMES_SINCE,
+};
 pub use volume::{
     Checkpoint, CheckpointOffer, Fork, HOME_PATH, LocalCopy, Mount, MountRequest, OwnedVolume, SnapshotEvent,
     SnapshotName, SnapshotOrigin, VolumeCommand, VolumeEvent, VolumeId, VolumeKind, VolumeName,

@@ -10,6 +10,7 @@ use crate::command::CreateSandbox;
 use crate::lifecycle::{Check, Lifecycle};
 use crate::network::{Network, NetworkMode, PortRange};
 use crate::spec::SandboxSpec;
+use crate::template::Template;
 use crate::text_map::{Labels, TextMap};
 
 /// The most environment variables of a sandbox.
@@ -120,6 +121,20 @@ pub const MAX_IDENTITY_BYTES: usize = 320;
 pub const MAX_REVOCATIONS: usize = 100_000;
 /// Namespaces with a quota. One response lists them all.
 pub const MAX_QUOTAS: usize = 100_000;
+/// Templates. The leader looks at each of them five times a second.
+pub const MAX_TEMPLATES: usize = 4_096;
+/// The templates of a namespace, for callers who are limited to it.
+pub const MAX_TEMPLATES_OF_NAMESPACE: usize = 256;
+/// The bytes of a template's name. The names of its instances have a suffix.
+pub const MAX_TEMPLATE_NAME_BYTES: usize = 48;
+/// The warm instances of one template.
+pub const MAX_WARM_INSTANCES: u32 = 1_000;
+/// The networks that a sandbox's egress rules allow. Each becomes a firewall entry.
+pub const MAX_EGRESS_NETWORKS: usize = 64;
+/// The shortest idle timeout, in nanoseconds: one second.
+pub const MIN_IDLE_NANOS: i64 = 1_000_000_000;
+/// The longest idle timeout, in nanoseconds: 30 days.
+pub const MAX_IDLE_NANOS: i64 = 30 * 24 * 3600 * 1_000_000_000;
 
 pub use crate::volume::{
     DEFAULT_VOLUME_BYTES, MAX_BROKEN_PINS, MAX_DISK_BYTES, MAX_MOUNTS, MAX_PINNED_VOLUMES, MAX_READY_CLONES,
@@ -246,6 +261,19 @@ impl Checker {
         self.require(*mode != Some(NetworkMode::None) || !reached, "exposed_ports", description);
     }
 
+    fn options(&mut self, template: &Template) {
+        let options = template.options();
+        if let Some(networks) = &options.egress {
+            self.at_most("egress.allow", "networks", networks.len() as u64, MAX_EGRESS_NETWORKS as u64);
+            let longest = networks.iter().map(SmolStr::len).max().unwrap_or(0);
+            self.at_most("egress.allow", "bytes in a network", longest as u64, MAX_LABEL_TEXT_BYTES as u64);
+            let description = "cannot be enforced with network HOST; choose network BRIDGE";
+            self.require(template.network.mode != Some(NetworkMode::Host), "egress", description);
+        }
+        let good = options.idle.is_none_or(|idle| (MIN_IDLE_NANOS..=MAX_IDLE_NANOS).contains(&idle.timeout));
+        self.require(good, "idle.timeout", "must be between 1 second and 30 days");
+    }
+
     fn lifecycle(&mut self, lifecycle: &Lifecycle) {
         let within = |nanos: i64, least: i64, most: i64| (least..=most).contains(&nanos);
         let good = lifecycle.start_timeout.is_none_or(|nanos| within(nanos, 1, MAX_START_TIMEOUT_NANOS));
@@ -310,6 +338,7 @@ pub fn check_create(create: &CreateSandbox) -> Result<(), Vec<Violation>> {
     let twice = ports.windows(2).any(|pair| pair[0] == pair[1]);
     check.require(!twice, "exposed_ports", "a port must not be listed twice");
     check.network(spec);
+    check.options(&spec.template);
     check.lifecycle(&spec.lifecycle);
     check.at_most("resources.cpu_millis", "thousandths", spec.template.resources.cpu_millis, MAX_CPU_MILLIS);
     check.at_most("resources.memory_bytes", "bytes", spec.template.resources.memory_bytes, MAX_MEMORY_BYTES);

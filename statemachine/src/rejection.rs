@@ -203,6 +203,22 @@ pub enum Rejection {
     /// The name of a new token is taken.
     #[error("token {0} already exists; revoke it first or choose another name")]
     TokenExists(Label),
+    /// There is no such template.
+    #[error("there is no template {0}")]
+    TemplateNotFound(SandboxName),
+    /// The name of a new template is taken.
+    #[error("template {0} already exists; update it or choose another name")]
+    TemplateExists(SandboxName),
+    /// The template has changed.
+    #[error("template {name} is at revision {actual}, not {expected}: read it again")]
+    TemplateChanged {
+        /// The template.
+        name: SandboxName,
+        /// What the caller expected.
+        expected: Revision,
+        /// Its revision.
+        actual: Revision,
+    },
 }
 
 impl Rejection {
@@ -224,7 +240,7 @@ impl Rejection {
             Self::QueueFull => "QUEUE_FULL",
             Self::TooManyRequests => "TOO_MANY_REQUESTS",
             Self::TooManyAgents => "TOO_MANY_AGENTS",
-            Self::RevisionMoved { .. } => "REVISION_MOVED",
+            Self::RevisionMoved { .. } | Self::TemplateChanged { .. } => "REVISION_MOVED",
             Self::FailedPrecondition(_) => "FAILED_PRECONDITION",
             Self::InBatch { why, .. } => why.code(),
             Self::StreamForgotten(_) => "STREAM_FORGOTTEN",
@@ -247,6 +263,8 @@ impl Rejection {
             Self::QuotaExceeded { .. } => "QUOTA_EXCEEDED",
             Self::TokenNotFound(_) => "TOKEN_NOT_FOUND",
             Self::TokenExists(_) => "TOKEN_EXISTS",
+            Self::TemplateNotFound(_) => "TEMPLATE_NOT_FOUND",
+            Self::TemplateExists(_) => "TEMPLATE_EXISTS",
         }
     }
 }

@@ -10,8 +10,8 @@ use crate::encoding::{decode, encode_into};
 use crate::ids::{AgentId, Digest, Revision, StreamKey, Timestamp};
 use crate::state::digest::{KeptSum, RecordSum};
 use crate::state::{
-    AccessRecord, Agent, Cluster, Drain, Impossible, Interner, RequestKey, RequestRecord, RequestResult,
-    Sandbox, State, StreamAnswer, StreamClient, Volume, VolumeSnapshot, packed, store_digest,
+    AccessRecord, Agent, Cluster, Drain, Impossible, Interner, NamedTemplate, RequestKey, RequestRecord,
+    RequestResult, Sandbox, State, StreamAnswer, StreamClient, Volume, VolumeSnapshot, packed, store_digest,
 };
 use crate::version::CLUSTER_VERSION;
 
@@ -36,6 +36,7 @@ enum Chunk {
     Volumes(Vec<Volume>),
     VolumeSnapshots(Vec<VolumeSnapshot>),
     Access(Vec<AccessRecord>),
+    Templates(Vec<NamedTemplate>),
 }
 
 impl Chunk {
@@ -53,7 +54,8 @@ impl Chunk {
             Self::Volumes(_) => 8,
             Self::VolumeSnapshots(_) => 9,
             Self::Access(_) => 10,
-            Self::End(_) => 11,
+            Self::Templates(_) => 11,
+            Self::End(_) => 12,
         }
     }
 
@@ -88,6 +90,7 @@ impl Chunk {
             Self::Volumes(volumes) => volumes.iter().for_each(|volume| sum.add(volume.digest())),
             Self::VolumeSnapshots(all) => all.iter().for_each(|snapshot| sum.add(snapshot.digest())),
             Self::Access(records) => records.iter().for_each(|record| sum.add(record.digest())),
+            Self::Templates(all) => all.iter().for_each(|template| sum.add(template.digest())),
             Self::End(_) => {}
         }
         Some(sum)
@@ -183,6 +186,7 @@ impl State {
             .chain(Batches(self.volumes().cloned()).map(Chunk::Volumes))
             .chain(Batches(self.volume_snapshots().cloned()).map(Chunk::VolumeSnapshots))
             .chain(Batches(self.access.records()).map(Chunk::Access))
+            .chain(Batches(self.templates().cloned()).map(Chunk::Templates))
             .chain(std::iter::once(end))
             .map(|chunk| {
                 let mut encoded = Vec::new();
@@ -304,6 +308,11 @@ impl State {
                 }
             }
             Chunk::Access(records) => records.iter().all(|record| self.put_access(record)).then_some(())?,
+            Chunk::Templates(templates) => {
+                for template in templates {
+                    self.template(&template.name).is_none().then(|| self.put_template(template))?;
+                }
+            }
             Chunk::Head(_) | Chunk::End(_) => return None,
         }
         Some(())

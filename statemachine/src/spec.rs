@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+use smol_str::SmolStr;
 
 use crate::ids::{RequestId, SandboxName};
 use crate::lifecycle::{Check, Lifecycle};
@@ -28,7 +29,7 @@ pub enum FailurePolicy {
     AutoRecreate,
 }
 
-/// What was asked for when a sandbox was created. Only its environment can change later.
+/// What was asked for when a sandbox was created. Only a claim and a change of its environment replace it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SandboxSpec {
     /// What people call it.
@@ -64,8 +65,10 @@ impl SandboxSpec {
         let texts = [image, working_dir].into_iter().chain(command).chain(args);
         let class = self.template.runtime_class.as_deref().map_or(0, str::len);
         let pairs = self.template.environment_bytes() + agent_selector.text_bytes();
+        let egress: usize = self.template.options().egress.iter().flatten().map(SmolStr::len).sum();
         let paths = self.template.mounts().iter().map(|mount| &mount.path);
-        (REST + texts.chain(probe).chain(paths).map(String::len).sum::<usize>() + pairs + class) as u64
+        (REST + texts.chain(probe).chain(paths).map(String::len).sum::<usize>() + pairs + class + egress)
+            as u64
     }
 
     /// Its template, to be changed: a copy of it, if others have it too.

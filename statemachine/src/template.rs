@@ -7,13 +7,14 @@ use smol_str::SmolStr;
 
 use crate::access::Isolation;
 use crate::encoding::tags;
-use crate::ids::Label;
+use crate::ids::{Label, Revision};
 use crate::network::Network;
+use crate::options::{OptionNeeds, SandboxOptions};
 use crate::resources::Resources;
 use crate::text_map::{Labels, TextMap};
 use crate::volume::Mount;
 
-/// What a sandbox runs, and where it may.
+/// What a sandbox runs, and where it may run. The templates that users create are [`crate::NamedTemplate`]s.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Template {
     /// The image. A runtime that runs programs of its machine refuses a sandbox that has one.
@@ -46,8 +47,40 @@ pub struct Template {
     /// Secret environment variables, with values that a control node has encrypted; never an empty map.
     #[serde(with = "tags::Secrets")]
     pub secrets: Option<TextMap>,
+    /// Optional behaviour; never the default. Read it through [`Self::options`].
+    #[serde(with = "tags::Options")]
+    pub options: Option<Box<SandboxOptions>>,
+    /// The named template that it comes from. The decider fills this in.
+    #[serde(with = "tags::Origin")]
+    pub origin: Option<TemplateOrigin>,
     /// Only agents that have all of these labels.
     pub agent_selector: Labels,
+}
+
+/// How a sandbox comes from a [`crate::NamedTemplate`] of its namespace.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct TemplateOrigin {
+    /// The template's name.
+    pub name: Label,
+    /// See [`crate::NamedTemplate::version`].
+    pub version: Revision,
+    /// How the sandbox was started.
+    pub start: TemplateStart,
+}
+
+/// How a sandbox of a template was started.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum TemplateStart {
+    /// It is a warm instance that nobody has claimed.
+    Warm,
+    /// It was a warm instance.
+    Claimed,
+    /// It started cold, because no instance was ready.
+    Missed,
+    /// It started cold, because its create set something that an instance cannot take on.
+    Customized,
 }
 
 impl Default for Template {
@@ -67,12 +100,31 @@ impl Default for Template {
             volumes: None,
             isolation: None,
             secrets: None,
+            options: None,
+            origin: None,
             agent_selector: Labels::new(),
         }
     }
 }
 
 impl Template {
+    /// Its optional behaviour.
+    pub fn options(&self) -> &SandboxOptions {
+        static NONE: SandboxOptions =
+            SandboxOptions { no_init: false, allow_setuid: false, egress: None, idle: None };
+        self.options.as_deref().unwrap_or(&NONE)
+    }
+
+    /// Whether it is a warm instance that nobody has claimed.
+    pub fn is_warm(&self) -> bool {
+        self.origin.as_ref().is_some_and(|origin| origin.start == TemplateStart::Warm)
+    }
+
+    /// Whether it was a warm instance, and a create has claimed it.
+    pub fn is_claimed(&self) -> bool {
+        self.origin.as_ref().is_some_and(|origin| origin.start == TemplateStart::Claimed)
+    }
+
     /// Its volumes: the disk first, and parent directories before their children.
     pub fn mounts(&self) -> &[Mount] {
         self.volumes.as_deref().unwrap_or_default()
@@ -102,6 +154,7 @@ impl Template {
             volumes: self.volumes.clone(),
             isolation: self.isolation,
             secrets: self.secrets.as_ref().map(drop),
+            needs: self.options().needs(),
             agent_selector: self.agent_selector.clone(),
         }
     }
@@ -132,6 +185,9 @@ pub struct Shape {
     /// Set if it has secrets.
     #[serde(with = "tags::Secrets")]
     pub secrets: Option<()>,
+    /// What its options need of an agent.
+    #[serde(with = "tags::Options")]
+    pub needs: Option<OptionNeeds>,
     /// Only agents that have all of these labels.
     pub agent_selector: Labels,
 }

@@ -4,7 +4,7 @@
 //! version is proposed or forwarded, so old and new nodes can run side by side.
 
 /// The newest cluster version that this program reads. A new cluster starts with it.
-pub const CLUSTER_VERSION: u32 = 7;
+pub const CLUSTER_VERSION: u32 = 8;
 
 /// The first version that has drains.
 pub(crate) const DRAINS_SINCE: u32 = 2;
@@ -20,3 +20,6 @@ pub const KEPT_SETTINGS_SINCE: u32 = 6;
 
 /// The first version that has principals, tokens, quotas and secrets.
 pub const SECURITY_SINCE: u32 = 7;
+
+/// The first version that has templates, suspension and [`crate::SandboxOptions`].
+pub const TEMPLATES_SINCE: u32 = 8;

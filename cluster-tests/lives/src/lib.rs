@@ -213,6 +213,7 @@ fn create(number: u64) -> CreateSandbox {
     let spec = SandboxSpec::new(name(number), template, request_id(number, "create"));
     CreateSandbox {
         volumes: None,
+        from_template: None,
         spec,
         labels: TextMap::new(),
         expiry: None,

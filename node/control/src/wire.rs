@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use prost_types::Duration as WireDuration;
 use sandkeeper_proto::v1::{self, probe::Check as WireCheck};
 use sandkeeper_statemachine::{
-    Check, Checkpoint, Connection, InvalidName, NetworkMode, Probe, Resources, VolumeKind,
+    Check, Checkpoint, Connection, InvalidName, NetworkMode, Probe, Resources, SandboxOptions, VolumeKind,
 };
 
 pub(crate) const NANOS_PER_SECOND: i64 = 1_000_000_000;
@@ -46,6 +46,14 @@ pub(crate) fn duration(nanos: i64) -> WireDuration {
     let part =
         i32::try_from(nanos % NANOS_PER_SECOND).expect("less than a second has less than 2^31 nanoseconds");
     WireDuration { seconds: nanos / NANOS_PER_SECOND, nanos: part }
+}
+
+/// Encodes the egress rules of a sandbox, if it has any.
+pub(crate) fn egress(options: &SandboxOptions) -> Option<v1::Egress> {
+    options
+        .egress
+        .as_ref()
+        .map(|networks| v1::Egress { allow: networks.iter().map(ToString::to_string).collect() })
 }
 
 /// Encodes a probe.

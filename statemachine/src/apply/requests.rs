@@ -24,7 +24,10 @@ impl State {
             return;
         }
         // Sandboxes remember the request that made them; their end starts that request's retention.
-        let made_it = matches!(event.kind, EventKind::SandboxCreated(_) | EventKind::BatchCreated { .. });
+        let made_it = matches!(
+            event.kind,
+            EventKind::SandboxCreated(_) | EventKind::SandboxClaimed(_) | EventKind::BatchCreated { .. }
+        );
         let ends = (!made_it).then(|| time.plus(memory.retention));
         let key = RequestKey { namespace, id: request.id.clone() };
         let (digest, retention) = (memory.digest, memory.retention);
@@ -41,6 +44,7 @@ impl State {
                 RequestResult::Batch(Box::new(self.batch_of(sandboxes)))
             }
             (EventKind::Access(_), _) => RequestResult::Done,
+            (EventKind::Template(event), _) => RequestResult::Template(event.name.clone()),
             (EventKind::AgentRemoved { released }, _) => {
                 RequestResult::AgentRemoved { agent: subject_agent(header).clone(), released: *released }
             }

@@ -3,7 +3,7 @@
 use super::subject_agent;
 use crate::event::{EventKind, Header};
 use crate::ids::{Generation, Revision, Timestamp};
-use crate::state::{Held, Phase, Sandbox, Status};
+use crate::state::{Held, Phase, Sandbox, Status, Suspension};
 use crate::version::KEPT_SETTINGS_SINCE;
 
 /// Applies an event to a sandbox's status, as the cluster version `version` does.
@@ -106,7 +106,12 @@ pub(super) fn change_status(
                 status.queued = revision;
             }
         }
+        EventKind::SandboxSuspended => status.suspension = Some(Suspension::Frozen),
+        EventKind::SandboxResumed => status.suspension = None,
         _ => unreachable!("apply_event passes only sandbox events here"),
+    }
+    if !matches!(status.phase, Phase::Running | Phase::Lost) {
+        status.suspension = None;
     }
     if new_reason {
         status.reason.clone_from(&header.reason);
@@ -127,6 +132,7 @@ pub(super) fn check_transition(sandbox: &Sandbox, kind: &EventKind, revision: Re
         EventKind::SandboxUpdated(_) => &[Pending, Allocated, Running, Failed, Lost, Stopping, Stopped],
         EventKind::SandboxStopping { .. } => &[Pending, Allocated, Running, Failed, Lost, Stopping],
         EventKind::SandboxStopped => &[Stopping],
+        EventKind::SandboxSuspended | EventKind::SandboxResumed | EventKind::SandboxClaimed(_) => &[Running],
         EventKind::SandboxStarted => &[Stopping, Stopped, Failed],
         _ => &[Pending, Allocated, Running, Terminating, Failed, Lost, Stopping, Stopped],
     };

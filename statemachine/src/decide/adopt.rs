@@ -189,6 +189,7 @@ fn as_asked_for(adoptable: &Adoptable, name: SandboxName, pool: Label) -> Create
     CreateSandbox {
         spec,
         volumes: None,
+        from_template: None,
         labels: adoptable.labels.clone(),
         expiry: None,
         failure_policy: FailurePolicy::Manual,

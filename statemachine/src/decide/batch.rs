@@ -25,11 +25,12 @@ impl Draft {
     ) -> Result<Outcome, Rejection> {
         check_batch(creates)?;
         let create_all = |draft: &mut Self| draft.create_all(cause, creates, context);
-        let sandboxes = if creates.iter().any(|create| create.volumes.is_some()) {
-            self.attempt(create_all)?
-        } else {
-            self.attempt_creates(create_all)?
-        };
+        let sandboxes =
+            if self.state().has_warm_instances() || creates.iter().any(|create| create.volumes.is_some()) {
+                self.attempt(create_all)?
+            } else {
+                self.attempt_creates(create_all)?
+            };
         let at = self.state().revision();
         let first = sandboxes.first().and_then(|first| self.state().sandbox(&first.id));
         let revision = first.map_or(at, |first| first.status.queued);
@@ -96,7 +97,11 @@ fn check_batch(creates: &[CreateSandbox]) -> Result<(), Rejection> {
         if !names.insert(name) {
             violated(format!("creates[{index}].name"), "appears earlier in the batch");
         }
-        if create.spec.mode == Mode::Strong {
+        if create.from_template.is_some() {
+            let text = "a create from a template is STRONG, which a batch does not support; create the sandboxes one by \
+                 one or in a stream";
+            violated(format!("creates[{index}].template"), text);
+        } else if create.spec.mode == Mode::Strong {
             let text = "a batch is atomic and does not support STRONG; use FAST and wait for the sandboxes, or create \
                  them one by one";
             violated(format!("creates[{index}].mode"), text);

@@ -8,13 +8,17 @@ use crate::draft::{Cause, Draft};
 use crate::event::{EventKind, SandboxCreated, Subject};
 use crate::ids::{SandboxId, SandboxName, Timestamp};
 use crate::limits::{MAX_KEPT_BYTES, MAX_WAITING, MAX_WAITING_SHAPES, check_create};
-use crate::placement::{Preference, place, shortage};
+use crate::placement::{Preference, instances_to_evict, place, shortage};
 use crate::rejection::Rejection;
-use crate::spec::Mode;
+use crate::spec::{Mode, SandboxSpec};
 use crate::state::Phase;
 use crate::template::Shape;
+use crate::text_map::Labels;
 use crate::version::KEPT_SETTINGS_SINCE;
 use crate::volume::Mount;
+
+/// How long a create without a capacity timeout waits for the warm instances that give way to it, in nanoseconds.
+const EVICTION_TIMEOUT: i64 = 60_000_000_000;
 
 impl Draft {
     pub(super) fn create_sandbox(
@@ -23,6 +27,9 @@ impl Draft {
         create: &CreateSandbox,
         context: &mut dyn DecisionContext,
     ) -> Result<Outcome, Rejection> {
+        if let Some(from) = &create.from_template {
+            return self.create_from_template(cause, create, from, context);
+        }
         let id = self.make_sandbox(cause, create, context)?;
         Ok(self.answer_created(&id))
     }
@@ -59,6 +66,26 @@ impl Draft {
         }
     }
 
+    /// Checks what a new sandbox and a claimed one both need: their request id, a free name, and memory for the record.
+    pub(super) fn check_new_record(
+        &self,
+        cause: &Cause,
+        spec: &SandboxSpec,
+        labels: &Labels,
+    ) -> Result<(), Rejection> {
+        if cause.request.as_ref().is_some_and(|request| request.id != spec.request_id) {
+            return Err(Rejection::invalid(
+                "request_id",
+                "must be the id of the request that creates the sandbox",
+            ));
+        }
+        self.require_free_name(&spec.name)?;
+        if self.state().kept_bytes + spec.text_bytes() + labels.text_bytes() as u64 > MAX_KEPT_BYTES {
+            return Err(Rejection::TooMuchKept);
+        }
+        Ok(())
+    }
+
     /// Creates a sandbox whose volumes exist and are free.
     pub(super) fn make_with_mounts(
         &mut self,
@@ -74,16 +101,7 @@ impl Draft {
         }
         self.confine(&mut spec)?;
         let spec = &spec;
-        if cause.request.as_ref().is_some_and(|request| request.id != spec.request_id) {
-            return Err(Rejection::invalid(
-                "request_id",
-                "must be the id of the request that creates the sandbox",
-            ));
-        }
-        self.require_free_name(&spec.name)?;
-        if self.state().kept_bytes + spec.text_bytes() + create.labels.text_bytes() as u64 > MAX_KEPT_BYTES {
-            return Err(Rejection::TooMuchKept);
-        }
+        self.check_new_record(cause, spec, &create.labels)?;
         let created = self.next_time();
         let expire_time = expire_time(create.expiry, created)?;
         let shape = spec.template.shape();
@@ -95,7 +113,14 @@ impl Draft {
             let preferred = Preference::of(context, &spec.template.image);
             place(self.state(), &shape, preferred, None)
         };
-        if agent.is_none() && create.wait.is_none() {
+        if agent.is_none() && spec.template.is_warm() {
+            return Err(Rejection::NoCapacity(shortage(self.state(), &shape)));
+        }
+        let may_evict =
+            agent.is_none() && known_shortage.is_none() && self.state().unconfirmed_restore().is_none();
+        let victims = may_evict.then(|| instances_to_evict(self.state(), &shape, false)).flatten();
+        let wait = create.wait.or(victims.as_ref().map(|_| EVICTION_TIMEOUT));
+        if agent.is_none() && wait.is_none() {
             return Err(Rejection::NoCapacity(known_shortage.unwrap_or_else(|| self.find_shortage(&shape))));
         }
         let too_many = self.state().count_in(Phase::Pending) >= MAX_WAITING as u64
@@ -112,7 +137,11 @@ impl Draft {
                 "id {id} is already in use; send the request again"
             )));
         }
-        let reason = if agent.is_some() { String::new() } else { self.why_it_waits(&shape, ahead) };
+        let reason = match (agent, &victims) {
+            (Some(_), _) => String::new(),
+            (None, Some(_)) => "warm instances are giving way to it".to_owned(),
+            (None, None) => self.why_it_waits(&shape, ahead),
+        };
         let may_wait = agent.is_none() || self.state().cluster_version() >= KEPT_SETTINGS_SINCE;
         let kind = EventKind::SandboxCreated(Box::new(SandboxCreated {
             spec: spec.clone(),
@@ -120,7 +149,7 @@ impl Draft {
             expire_time,
             failure_policy: create.failure_policy,
             recovery_timeout_seconds: create.recovery_timeout_seconds,
-            wait_until: create.wait.filter(|_| may_wait).map(|nanos| created.plus(nanos)),
+            wait_until: wait.filter(|_| may_wait).map(|nanos| created.plus(nanos)),
         }));
         let subject = Subject::of_sandbox(&id, &spec.name, None);
         let revision = self.state().revision() + 1;
@@ -136,6 +165,7 @@ impl Draft {
             let sandbox = self.state().sandbox(&id).expect("the sandbox was just created").clone();
             self.push_consequences(cause, &sandbox);
         }
+        self.evict(&victims.unwrap_or_default());
         Ok(id)
     }
 

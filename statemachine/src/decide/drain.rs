@@ -12,7 +12,7 @@ use crate::draft::{Cause, Draft};
 use crate::event::EventKind;
 use crate::ids::{AgentId, Label};
 use crate::limits::{MAX_DURATION_NANOS, MAX_PLACEMENT_CHECKS};
-use crate::placement::{Preference, fits_beside, place};
+use crate::placement::{Preference, fits_beside, instances_to_evict, place};
 use crate::rejection::Rejection;
 use crate::state::{Drain, Leave, Sandbox, Volume};
 use crate::template::Shape;
@@ -106,7 +106,7 @@ impl Draft {
             (None, self.state().volume_store().is_some() && self.fits_beside_moving(&shape, left))
         } else {
             let elsewhere = self.room_elsewhere(agent, sandbox, &shape, left, context);
-            let found = elsewhere.is_some();
+            let found = elsewhere.is_some() || self.gets_room_of_instances(&shape, left);
             (elsewhere, found)
         };
         if !may_move && !over {
@@ -121,6 +121,14 @@ impl Draft {
         if let Some(elsewhere) = elsewhere {
             self.allocate(cause, &sandbox.id, elsewhere, "");
         }
+    }
+
+    /// Whether warm instances can give way to a sandbox of this shape, for which nobody else waits.
+    fn gets_room_of_instances(&self, shape: &Shape, left: &Left) -> bool {
+        let state = self.state();
+        !left.full.contains(shape)
+            && state.queue_length(shape) == 0
+            && instances_to_evict(state, shape, false).is_some()
     }
 
     /// Whether the shape fits in its pool beside the sandboxes that drains have stopped and not yet placed.

@@ -75,6 +75,7 @@ impl Draft {
             Phase::Stopping => stopping(state, &sandbox),
             Phase::Stopped => volumes::stopped(state, &sandbox),
             Phase::Allocated => allocated(state, &sandbox, context.progress_of(&sandbox.id)),
+            Phase::Running if sandbox.status.is_suspended() => suspended(&sandbox),
             Phase::Running => running(state, &sandbox),
             Phase::Terminating => terminating(state, &sandbox),
             Phase::Failed => failed(state, &sandbox),
@@ -164,6 +165,19 @@ fn allocated(state: &State, sandbox: &Sandbox, progress: Option<String>) -> Said
         None => format!("Agent {agent} is starting the sandbox."),
     };
     Said { summary, advice: Vec::new() }
+}
+
+fn suspended(sandbox: &Sandbox) -> Said {
+    let agent = sandbox.status.agent.as_ref().map_or("?", |agent| agent.as_str());
+    let summary = format!(
+        "The sandbox is suspended ({}). Its processes are frozen on agent {agent}, where it keeps its memory and its \
+         allocation.",
+        sandbox.status.reason
+    );
+    Said {
+        summary,
+        advice: vec![format!("let it continue: sandkeeper resume {}", named(&sandbox.spec.name))],
+    }
 }
 
 fn running(state: &State, sandbox: &Sandbox) -> Said {

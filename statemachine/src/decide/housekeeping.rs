@@ -1,7 +1,8 @@
-//! What time brings: expiry, waits that are over, requests that may be forgotten.
+//! What time brings: expiry, waits that are over, requests that may be forgotten, and warm pools.
 
 use crate::context::DecisionContext;
 use crate::decide::Outcome;
+use crate::decide::templates::Budget;
 use crate::draft::{Cause, Draft};
 use crate::event::{EventKind, Subject};
 use crate::ids::AgentId;
@@ -15,6 +16,7 @@ impl Draft {
     pub(super) fn keep_house(&mut self, context: &mut dyn DecisionContext) -> Outcome {
         let cause = &mut Cause::leader();
         let now = self.next_time();
+        let pool_budget = Budget::of(self);
         let mut left = MAX_HOUSEKEEPING_EVENTS;
         let lost: Vec<AgentId> = self.state().unsettled().take(left).cloned().collect();
         for agent in lost {
@@ -39,6 +41,7 @@ impl Draft {
             let reason = format!("waited too long for capacity; {}", sandbox.status.reason);
             self.fail(cause, &sandbox, None, None, &reason);
         }
+        self.remove_useless_instances(&pool_budget);
         if self.state().drains().next().is_some() {
             self.drain_further(left, context);
         }
@@ -50,6 +53,7 @@ impl Draft {
         if !self.state().nobody_waits() {
             self.allocate_left_over(context);
         }
+        self.adjust_pools(pool_budget, context);
         Outcome::Done
     }
 }

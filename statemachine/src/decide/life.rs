@@ -38,6 +38,12 @@ impl Draft {
         }
     }
 
+    /// The sandbox that a caller wants to change. A warm instance must stay as its template describes it.
+    pub(super) fn owned_target(&self, target: &Target) -> Result<Sandbox, Rejection> {
+        let sandbox = self.target(target)?;
+        check_not_warm(&sandbox).map(|()| sandbox)
+    }
+
     pub(super) fn update_sandbox(
         &mut self,
         cause: &mut Cause,
@@ -46,7 +52,7 @@ impl Draft {
         context: &mut dyn DecisionContext,
     ) -> Result<Outcome, Rejection> {
         check_update(update).map_err(Rejection::Invalid)?;
-        let sandbox = self.target(target)?;
+        let sandbox = self.owned_target(target)?;
         if sandbox.status.phase == Phase::Terminating {
             return Err(being_terminated(&sandbox));
         }
@@ -122,7 +128,7 @@ impl Draft {
         target: &Target,
         context: &mut dyn DecisionContext,
     ) -> Result<Outcome, Rejection> {
-        let sandbox = self.target(target)?;
+        let sandbox = self.owned_target(target)?;
         self.check_reset(&sandbox, context)?;
         self.push_sandbox(cause, &sandbox, EventKind::SandboxReset, "reset by the caller");
         let revision = self.state().revision();
@@ -236,6 +242,20 @@ impl Draft {
         if sandbox.status.held.is_empty() {
             self.push_sandbox(cause, sandbox, EventKind::SandboxRemoved { released: None }, reason);
         }
+    }
+}
+
+/// Checks that a sandbox may be changed or entered.
+///
+/// # Errors
+/// If it is a warm instance, which somebody else will claim.
+pub fn check_not_warm(sandbox: &Sandbox) -> Result<(), Rejection> {
+    match sandbox.spec.template.origin.as_ref().filter(|_| sandbox.spec.template.is_warm()) {
+        Some(origin) => Err(Rejection::FailedPrecondition(format!(
+            "{} is a warm instance that nobody has claimed; claim one with `sandkeeper create NAME --template {}`",
+            sandbox.spec.name, origin.name
+        ))),
+        None => Ok(()),
     }
 }
 

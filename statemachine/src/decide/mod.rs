@@ -17,6 +17,8 @@ mod recovery;
 mod report;
 mod stop;
 mod stream;
+mod suspend;
+mod templates;
 mod volumes;
 mod waiting;
 
@@ -34,13 +36,17 @@ use crate::event::{Event, EventKind, RequestMemory, RequestRef};
 use crate::ids::{AgentId, Label, Revision, SandboxId, SandboxName, Timestamp};
 use crate::limits::{MAX_ACTOR_BYTES, MAX_DURATION_NANOS, MAX_REQUESTS, RESERVED_REQUESTS, bounded};
 use crate::rejection::Rejection;
-use crate::state::{Agent, BatchSandbox, RequestKey, RequestResult, Sandbox, State, Volume, VolumeSnapshot};
+use crate::state::{
+    Agent, BatchSandbox, NamedTemplate, PoolStatus, RequestKey, RequestResult, Sandbox, State, Volume,
+    VolumeSnapshot,
+};
 use crate::unknown::UnknownSandbox;
 use crate::volume::VolumeEvent;
 
 pub use adopt::Adoption;
 pub use cluster::check_cluster_version;
 pub use explain::{AgentExplained, Explanation};
+pub use life::check_not_warm;
 pub use volumes::check_forkable;
 
 /// The answer to a command that was not refused.
@@ -122,6 +128,13 @@ pub enum Outcome {
     },
     /// The cluster is secured, and this command has revoked these tokens.
     TokensRevoked(Vec<Label>),
+    /// A template, as the command left it. A repeated request gets [`Outcome::Done`] if the template is gone by now.
+    Template {
+        /// Its record.
+        template: Box<NamedTemplate>,
+        /// The status of its warm pool.
+        pool: Box<PoolStatus>,
+    },
 }
 
 /// Decides one command on a state: what [`Draft::decide`] does for many.
@@ -272,6 +285,9 @@ impl Draft {
             Command::UpgradeCluster { version } => Ok(self.upgrade_cluster(cause, *version)),
             Command::ExplainSandbox(sandbox) => self.explain_sandbox(sandbox, context),
             Command::Access(command) => self.decide_access(cause, command),
+            Command::SuspendSandbox(target) => self.suspend_sandbox(cause, target),
+            Command::ResumeSandbox(target) => self.resume_sandbox(cause, target),
+            Command::Template(command) => self.decide_template(cause, command, context),
         }
     }
 
@@ -297,6 +313,7 @@ impl Draft {
             RequestResult::Volume(id) => Ok(self.answer_volume(id)),
             RequestResult::AgentRemoved { released, .. } => Ok(Outcome::AgentRemoved { released: *released }),
             RequestResult::Done => Ok(Outcome::Done),
+            RequestResult::Template(name) => Ok(self.answer_template(name)),
             RequestResult::Batch(batch) => {
                 let (sandboxes, revision) = (Arc::clone(&batch.sandboxes), batch.revision);
                 Ok(Outcome::Batch { sandboxes, revision, at: self.state().revision(), duplicate: true })
@@ -343,6 +360,9 @@ fn is_callers(command: &Command) -> bool {
         | Command::StartSandbox { .. }
         | Command::ForkSandbox { .. }
         | Command::RemoveAgentDiscardingVolumes { .. }
+        | Command::SuspendSandbox(_)
+        | Command::ResumeSandbox(_)
+        | Command::Template(_)
         | Command::RemoveAgent { .. } => true,
         Command::Volume(command) => command.remembered_in().is_some(),
         Command::Access(command) => matches!(**command, AccessCommand::RevokeToken(_)),

@@ -74,6 +74,7 @@ impl Draft {
             ReportedState::AdmissionRefused { reason } if current && phase == Phase::Allocated => {
                 self.move_on(cause, &sandbox, reason, context);
             }
+            ReportedState::Idle if wanted && heard_of => self.hear_idle(cause, &sandbox),
             ReportedState::Absent => self.absent(cause, &sandbox, generation, context),
             _ => {}
         }
@@ -124,6 +125,7 @@ impl Draft {
     ) {
         self.push_sandbox(cause, sandbox, EventKind::SandboxFailed { released, exit_code }, reason);
         self.roll_back(cause, &sandbox.id);
+        self.back_off(sandbox, reason);
     }
 
     /// Takes a STRONG create out that has failed without ever having run, once nothing is held for it any more.

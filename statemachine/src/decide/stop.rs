@@ -7,7 +7,7 @@ use crate::decide::life::being_terminated;
 use crate::draft::{Cause, Draft};
 use crate::event::EventKind;
 use crate::limits::{MAX_WAITING, MAX_WAITING_SHAPES, check_grace};
-use crate::placement::{Preference, place, shortage};
+use crate::placement::{Preference, instances_to_evict, place, shortage};
 use crate::rejection::Rejection;
 use crate::state::{Phase, Sandbox};
 
@@ -19,7 +19,7 @@ impl Draft {
         grace: Option<i64>,
     ) -> Result<Outcome, Rejection> {
         check_grace(grace).map_err(Rejection::Invalid)?;
-        let sandbox = self.target(target)?;
+        let sandbox = self.owned_target(target)?;
         let reason = match sandbox.status.phase {
             Phase::Terminating => return Err(being_terminated(&sandbox)),
             Phase::Stopping if sandbox.is_shorter_grace(grace) => &sandbox.status.reason,
@@ -40,7 +40,7 @@ impl Draft {
         wait: bool,
         context: &mut dyn DecisionContext,
     ) -> Result<Outcome, Rejection> {
-        let sandbox = self.target(target)?;
+        let sandbox = self.owned_target(target)?;
         let (state, status) = (self.state(), &sandbox.status);
         if status.phase == Phase::Terminating {
             return Err(being_terminated(&sandbox));
@@ -93,7 +93,8 @@ impl Draft {
             )));
         }
         let uploading = state.volume_store().is_some() && pinned.next().is_some();
-        if !wait && !uploading && sandbox.status.held.is_empty() {
+        let gets_room = || instances_to_evict(state, &shape, false).is_some();
+        if !wait && !uploading && sandbox.status.held.is_empty() && !gets_room() {
             return Err(Rejection::NoCapacity(shortage(state, &shape)));
         }
         let new_queue = state.queue_length(&shape) == 0;

@@ -38,6 +38,14 @@ pub(crate) type VolumeShortage = Tag<5, 6>;
 pub(crate) type Isolation = Tag<7, 1>;
 /// [`crate::Template::secrets`] and [`crate::EnvChange::secrets`].
 pub(crate) type Secrets = Tag<7, 2>;
+/// [`crate::Template::options`].
+pub(crate) type Options = Tag<8, 1>;
+/// [`crate::Template::origin`].
+pub(crate) type Origin = Tag<8, 2>;
+/// [`crate::CreateSandbox::from_template`].
+pub(crate) type FromTemplate = Tag<8, 3>;
+/// [`crate::Status::suspension`].
+pub(crate) type Suspension = Tag<8, 4>;
 
 /// The first byte of a tag.
 pub(super) const MARKER: u8 = 0xFF;

@@ -36,6 +36,7 @@ pub(crate) fn lacks(state: &State, agent: &Agent, shape: &Shape) -> Vec<String> 
         Missing::Disks => format!("its runtime, {runtime}, does not support disks"),
         Missing::Isolation => format!("its runtime, {runtime}, needs the grant `process`"),
         Missing::Secrets => "it does not support secrets; upgrade it".to_owned(),
+        Missing::Feature(name) => format!("it lacks the capability {name:?}"),
     }));
     let (free, wanted) = (agent.free(), shape.resources);
     if free.slots == 0 {

@@ -4,6 +4,7 @@
 //! be, and has a slot, the CPU, the memory the disk space and all host ports left. A pinned volume leaves only its own agent. Of those that fit, the
 //! one that has the volumes comes first, then one that has the image, and then the leader's [`Placement`] decides.
 
+mod eviction;
 mod lacks;
 mod ports;
 mod volumes;
@@ -12,6 +13,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+pub(crate) use self::eviction::{fits_after_evictions, instances_to_evict};
 pub(crate) use self::lacks::lacks;
 use self::ports::Obstacle;
 pub(crate) use self::ports::{connect, connectable};
@@ -19,7 +21,7 @@ use crate::capabilities::Missing;
 use crate::context::{DecisionContext, Placement};
 use crate::encoding::tags;
 use crate::ids::AgentId;
-use crate::resources::{Capacity, Resources};
+use crate::resources::Resources;
 use crate::state::{Agent, Sandbox, State};
 use crate::template::Shape;
 
@@ -173,12 +175,7 @@ pub(crate) fn any_fits_after<'a>(
     mut shapes: impl Iterator<Item = &'a Shape>,
 ) -> bool {
     let mut agent = agent.clone();
-    for held in leaving.status.held.iter().filter(|held| held.agent == agent.spec.agent_id) {
-        agent.allocated = agent.allocated.minus(Capacity::of(leaving.spec.template.resources));
-        for published in &held.connection.ports {
-            agent.ports.remove(&published.host_port);
-        }
-    }
+    eviction::release(&mut agent, leaving);
     shapes.any(|shape| fit(state, &agent, shape).is_ok())
 }
 

@@ -71,6 +71,7 @@ impl State {
             drains: self.drains,
             volumes: self.volumes,
             access: self.access,
+            templates: self.templates,
             request_ends: self.request_ends,
             stream_ends: self.stream_ends,
             remembered_more: self.remembered_more,

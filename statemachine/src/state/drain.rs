@@ -84,7 +84,8 @@ impl State {
     pub(crate) fn next_drain(&self) -> Option<Timestamp> {
         let of = |(agent, drain): (&AgentId, &Drain)| {
             let may_move = |(sandbox, leave): (&Sandbox, Leave)| {
-                leave == Leave::Move && self.ready_count(&sandbox.spec.template.pool) > 0
+                leave == Leave::Move
+                    && (self.ready_count(&sandbox.spec.template.pool) > 0 || self.has_warm_instances())
             };
             if self.leaving(agent).any(may_move) {
                 return Some(self.last_time);

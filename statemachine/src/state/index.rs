@@ -14,6 +14,7 @@ use crate::spec::SandboxSpec;
 
 use super::bare::{Impossible, NameIndex, packed};
 use super::usage::Counted;
+use super::warm::{WarmMark, warm_mark};
 use super::{Agent, Held, Phase, RequestKey, RequestRecord, Sandbox, State};
 
 /// What the indexes hold of a sandbox. The default: of none.
@@ -45,6 +46,8 @@ struct Marks {
     wait_end: Option<Timestamp>,
     recoverable: bool,
     counted: Counted,
+    suspended: bool,
+    warm: WarmMark,
     /// Of its labels, which may change.
     label_bytes: u64,
 }
@@ -62,6 +65,8 @@ impl Marks {
             wait_end: status.wait_until.filter(|_| waits),
             recoverable: status.is_recoverable(),
             counted: Counted::of(status),
+            suspended: status.is_suspended(),
+            warm: warm_mark(sandbox),
             label_bytes: status.labels.text_bytes() as u64,
         }
     }
@@ -124,6 +129,9 @@ impl State {
                         held.agent
                     ))
                 })?;
+                if sandbox.spec.template.is_warm() {
+                    self.warm.hold(&held.agent, (id.clone(), held.generation), true);
+                }
             }
             if let Some(agent) = sandbox.live_on() {
                 let holder = agents.get_mut(agent).filter(|_| sandbox.holder() == Some(agent));
@@ -175,6 +183,9 @@ impl State {
         }
         for held in before.held.iter().filter(|held| !after.held.contains(held)) {
             self.release(held, id);
+            if spec.template.is_warm() {
+                self.warm.hold(&held.agent, (id.clone(), held.generation), false);
+            }
             if !(planted(Bug::CapacityAtTerminating) && before.marks.phase == Some(Phase::Terminating)) {
                 self.charge(held, spec, false);
             }
@@ -187,6 +198,9 @@ impl State {
         }
         for held in after.held.iter().filter(|held| !before.held.contains(held)) {
             let allocation = (id.clone(), held.generation);
+            if spec.template.is_warm() {
+                self.warm.hold(&held.agent, allocation.clone(), true);
+            }
             // Not by `entry`, which searches twice.
             if let Some(of_agent) = self.held.get_mut(&held.agent) {
                 of_agent.insert(allocation);
@@ -213,6 +227,8 @@ impl State {
         }
         self.kept_bytes = self.kept_bytes + after.label_bytes - before.label_bytes;
         self.recount(spec, before.counted, after.counted);
+        self.suspended = self.suspended + u64::from(after.suspended) - u64::from(before.suspended);
+        self.warm.mark(id, spec, before.warm, after.warm);
         move_in(&mut self.expiries, before.expiry, after.expiry, id);
         move_in(&mut self.wait_ends, before.wait_end, after.wait_end, id);
         let leaves = |marks: Marks| (marks.phase == Some(Phase::Terminating)).then(|| spec.name.clone());

@@ -23,9 +23,11 @@ mod request;
 mod request_table;
 mod sandbox;
 mod stream;
+mod templates;
 mod usage;
 mod volume;
 mod volumes;
+mod warm;
 
 use std::collections::BTreeSet;
 use std::ops::Bound;
@@ -44,13 +46,17 @@ use imbl::{OrdMap, OrdSet};
 pub(crate) use interner::Interner;
 pub use mass_loss::TOGETHER_NANOS;
 pub use request::{BatchSandbox, RememberedBatch, RequestKey, RequestRecord, RequestResult};
-pub use sandbox::{Held, Phase, Sandbox, SandboxRecord, Status};
+pub use sandbox::{Held, Phase, Sandbox, SandboxRecord, Status, Suspension};
 pub(crate) use stream::Stream;
 pub use stream::{StreamAnswer, StreamClient};
+pub(crate) use templates::Demand;
+pub use templates::NamedTemplate;
 pub(crate) use volume::OfferEffect;
 pub use volume::{Pin, Volume, VolumeSnapshot};
 pub(crate) use volumes::store_digest;
 pub use volumes::{DiskCapacity, VolumeKey};
+pub use warm::PoolStatus;
+pub(crate) use warm::Readiness;
 
 use crate::access::Usage;
 use crate::ids::StreamKey;
@@ -61,6 +67,7 @@ use crate::template::Shape;
 use digest::{KeptSum, RecordSum};
 use request_table::RequestTable;
 use volumes::VolumeTable;
+use warm::WarmIndex;
 
 /// See the module.
 #[derive(Clone, Debug, Default)]
@@ -78,6 +85,7 @@ pub struct State {
     pub(crate) drains: OrdMap<AgentId, Drain>,
     volumes: VolumeTable,
     pub(crate) access: AccessTable,
+    templates: OrdMap<SandboxName, Arc<NamedTemplate>>,
     // Indexes, kept by index.rs.
     names: OrdMap<NameKey, SandboxId>,
     leaving: OrdSet<(SandboxName, SandboxId)>,
@@ -96,6 +104,8 @@ pub struct State {
     /// What the sandboxes of each namespace use. The volume table counts storage.
     usage: OrdMap<Label, Usage>,
     phases: [u64; Phase::ALL.len()],
+    suspended: u64,
+    warm: WarmIndex,
     /// See [`crate::limits::MAX_KEPT_BYTES`].
     pub(crate) kept_bytes: u64,
     /// See [`Self::bare`].
@@ -156,6 +166,7 @@ impl State {
             self.drains.iter().for_each(|(agent, drain)| sum.add(drain.digest(agent)));
             self.volumes.add_to(&mut sum);
             self.access.add_to(&mut sum);
+            self.templates().for_each(|template| sum.add(template.digest()));
             sum
         })
     }
@@ -210,6 +221,11 @@ impl State {
     /// How many sandboxes are in a phase.
     pub fn count_in(&self, phase: Phase) -> u64 {
         self.phases[phase as usize]
+    }
+
+    /// How many of the RUNNING sandboxes are suspended.
+    pub fn count_suspended(&self) -> u64 {
+        self.suspended
     }
 
     /// An agent by its name.
@@ -362,6 +378,7 @@ impl State {
             self.request_ends.get_min().map(|(time, _)| *time),
             self.stream_ends.get_min().map(|(time, _)| *time),
             self.next_drain(),
+            self.next_pool_change(),
         ];
         firsts.into_iter().flatten().min()
     }

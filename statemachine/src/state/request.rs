@@ -64,6 +64,8 @@ pub enum RequestResult {
     Volume(uuid::Uuid),
     /// It has no result to repeat.
     Done,
+    /// It was about this template.
+    Template(SandboxName),
 }
 
 /// What is remembered of a batch of creates.
@@ -117,6 +119,7 @@ impl RequestResult {
             | Self::Agent(_)
             | Self::AgentRemoved { .. }
             | Self::Volume(_)
+            | Self::Template(_)
             | Self::Done => false,
         }
     }

@@ -6,9 +6,10 @@ use std::sync::Arc;
 use serde::{Deserialize, Deserializer, Serialize};
 use smallvec::SmallVec;
 
-use crate::encoding::digest_of;
+use crate::encoding::{digest_of, tags};
 use crate::ids::{AgentId, Digest, Generation, Revision, SandboxId, Timestamp};
 use crate::network::Connection;
+use crate::options::IdlePolicy;
 use crate::spec::{FailurePolicy, SandboxSpec};
 use crate::state::Hashed;
 use crate::text_map::Labels;
@@ -60,6 +61,14 @@ impl Phase {
             Self::Stopped => "STOPPED",
         }
     }
+}
+
+/// How a suspended sandbox is kept.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum Suspension {
+    /// Its processes are frozen, and it keeps its allocation.
+    Frozen,
 }
 
 /// A sandbox, as it was at some revision. Clones share its record, and a tree of them moves and copies only pointers.
@@ -148,6 +157,10 @@ pub struct Status {
     pub restarts: u32,
     /// The grace period that a stop or terminate gave it instead of its own, in nanoseconds.
     pub termination_grace: Option<i64>,
+    /// Set while the current generation is to be suspended. Its phase stays RUNNING or LOST, because it keeps its
+    /// allocation, expiry and lease.
+    #[serde(with = "tags::Suspension")]
+    pub suspension: Option<Suspension>,
     /// The revision of the last change.
     pub revision: Revision,
 }
@@ -158,6 +171,16 @@ fn read_held<'de, D: Deserializer<'de>>(from: D) -> Result<SmallVec<[Held; 1]>, 
 }
 
 impl Status {
+    /// Whether the API shows the sandbox as SUSPENDED.
+    pub fn is_suspended(&self) -> bool {
+        self.suspension.is_some() && self.phase == Phase::Running
+    }
+
+    /// The name of the phase that the API shows.
+    pub fn phase_name(&self) -> &'static str {
+        if self.is_suspended() { "SUSPENDED" } else { self.phase.as_str() }
+    }
+
     /// The lease that the policy asks for, seconds.
     pub fn wanted_lease(&self) -> Option<u32> {
         (self.failure_policy == FailurePolicy::AutoRecreate).then_some(self.recovery_timeout_seconds)
@@ -204,6 +227,11 @@ impl Sandbox {
     /// What this generation holds; None: nothing.
     pub fn allocation(&self, generation: Generation) -> Option<&Held> {
         self.status.held.iter().find(|held| held.generation == generation)
+    }
+
+    /// The idle policy in force. That of a warm instance begins with its claim.
+    pub fn idle_policy(&self) -> Option<IdlePolicy> {
+        self.spec.template.options().idle.filter(|_| !self.spec.template.is_warm())
     }
 
     /// Whether an older generation is not known to be gone.

@@ -207,6 +207,10 @@ fn number(kind: &EventKind) -> u32 {
         EventKind::Volume(_) => 32,
         EventKind::VolumeSnapshot(_) => 33,
         EventKind::Access(_) => 34,
+        EventKind::SandboxSuspended => 35,
+        EventKind::SandboxResumed => 36,
+        EventKind::SandboxClaimed(_) => 37,
+        EventKind::Template(_) => 38,
     }
 }
 

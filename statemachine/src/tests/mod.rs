@@ -18,6 +18,7 @@ mod scenarios_of_life;
 mod scenarios_of_many;
 mod script;
 mod streams;
+mod templates;
 mod volumes;
 pub(crate) mod world;
 

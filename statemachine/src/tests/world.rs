@@ -134,6 +134,7 @@ pub fn agent(id: &str, slots: u64) -> AgentSpec {
 pub fn create(text: &str) -> CreateSandbox {
     CreateSandbox {
         volumes: None,
+        from_template: None,
         spec: SandboxSpec::new(name(text), Template::default(), "none".parse().unwrap()),
         labels: Labels::new(),
         expiry: None,

@@ -51,6 +51,8 @@ const TABLE: &[(&str, &[(&str, u16)])] = &[
             ("ResetSandbox", WRITERS),
             ("StopSandbox", WRITERS),
             ("StartSandbox", WRITERS),
+            ("SuspendSandbox", WRITERS),
+            ("ResumeSandbox", WRITERS),
             ("ForkSandbox", WRITERS),
             ("TerminateSandbox", WRITERS),
             ("WaitSandbox", READERS),

@@ -26,6 +26,7 @@ pub(super) async fn run(session: Arc<Session>, mut inbound: Streaming<v1::AgentM
     let mut worker = None;
     // The digest of the list of images that the agent has told in this session.
     let mut reported_images = String::new();
+    gate.knowledge.connect(&session.spec.agent_id, reporter(&session));
     lead(&mut worker, &mut sequence, &mut leads, &session, &gate);
     let mut members = gate.members.clone();
     members.mark_changed();
@@ -109,6 +110,7 @@ pub(super) async fn run(session: Arc<Session>, mut inbound: Streaming<v1::AgentM
         }
     };
     info!(agent = %session.spec.agent_id, connection = %session.connection_id, "agent session ended");
+    gate.knowledge.disconnect(&session.spec.agent_id, reporter(&session));
     if !reported_images.is_empty() {
         gate.knowledge.forget_images(&session.spec.agent_id, reporter(&session));
     }

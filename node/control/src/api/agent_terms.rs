@@ -1,6 +1,6 @@
-//! Checks that an agent has received a sandbox's new expiry and lease.
+//! Checks that an agent has received a sandbox's new expiry, lease and suspension.
 //!
-//! Agents enforce both on their own, so a change that has not reached the agent may come too late.
+//! Agents enforce these on their own, so a change that has not reached the agent may come too late.
 
 use std::time::Duration;
 
@@ -43,8 +43,8 @@ impl Api {
             }
             if session.is_none() || Instant::now() + pause >= deadline {
                 return Some(format!(
-                    "the change is recorded, but agent {agent} has not confirmed it; until it does, the previous expiry \
-                     and failure policy apply, and may stop {}",
+                    "the change is recorded, but agent {agent} has not confirmed it; until it does, the previous expiry, \
+                     failure policy and suspension apply, and may stop {}",
                     sandbox.spec.name.name
                 ));
             }
@@ -65,6 +65,7 @@ async fn has_terms(session: &Session, sandbox: &Sandbox, can_ask: bool, deadline
         Some(terms) => {
             let lease = terms.lease.map(|lease| lease.length_millis / 1_000);
             !terms.ended
+                && terms.frozen == status.suspension.is_some()
                 && terms.expire_time == Some(status.expire_time.map_or(0, |time| time.0))
                 && lease == status.wanted_lease().map(u64::from)
         }

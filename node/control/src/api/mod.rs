@@ -62,7 +62,7 @@ use std::time::Duration;
 use sandkeeper_failpoints::{Bug, planted};
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{
-    AccessCommand, Command, Outcome, Request, Revision, State, VolumeCommand, VolumeId,
+    AccessCommand, Command, Outcome, Request, Revision, State, TemplateAction, VolumeCommand, VolumeId,
 };
 use tokio::sync::Semaphore;
 use tokio::sync::watch::Sender;
@@ -310,6 +310,13 @@ fn kind_of(command: &Command) -> &'static str {
         Command::RemoveAgent { .. } | Command::RemoveAgentDiscardingVolumes { .. } => "remove_agent",
         Command::StopSandbox { .. } => "stop_sandbox",
         Command::StartSandbox { .. } => "start_sandbox",
+        Command::SuspendSandbox(_) => "suspend_sandbox",
+        Command::ResumeSandbox(_) => "resume_sandbox",
+        Command::Template(command) => match command.action {
+            TemplateAction::Create { .. } => "create_template",
+            TemplateAction::Delete => "delete_template",
+            _ => "update_template",
+        },
         Command::ForkSandbox { .. } => "fork_sandbox",
         Command::Volume(command) => match **command {
             VolumeCommand::Create { .. } => "create_volume",

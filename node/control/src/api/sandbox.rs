@@ -39,6 +39,20 @@ impl Api {
         self.written(outcome, deadline).await
     }
 
+    /// Like [`Self::change`], and waits for the sandbox's agent. The text is a warning if it has not confirmed the change.
+    async fn change_terms(
+        &self,
+        request: CoreRequest,
+        deadline: Instant,
+    ) -> Result<(Written, String), Status> {
+        let written = self.change(request, deadline).await?;
+        let warning = match written.sandbox.sandbox_id.parse() {
+            Ok(id) => self.confirm_terms(&id, written.at, deadline).await,
+            Err(_) => None,
+        };
+        Ok((written, warning.unwrap_or_default()))
+    }
+
     async fn written(&self, outcome: Outcome, deadline: Instant) -> Result<Written, Status> {
         match outcome {
             Outcome::Sandbox { sandbox, revision, duplicate } => {
@@ -81,7 +95,7 @@ impl Api {
     }
 
     async fn create(&self, request: Request<v1::CreateSandboxRequest>) -> Answer<v1::CreateSandboxResponse> {
-        let strong = request.get_ref().mode == i32::from(v1::Mode::Strong);
+        let strong = request.get_ref().mode() == v1::Mode::Strong || !request.get_ref().template.is_empty();
         let (call, mut wire) =
             Call::confined(request, if strong { DEFAULT_LONG_DEADLINE } else { DEFAULT_DEADLINE })?;
         self.seal_create(&mut wire)?;
@@ -187,10 +201,10 @@ impl SandboxService for Api {
             .map_err(|rejection| rejected(&rejection))?;
         let changes_terms = matches!(&command.command, Command::UpdateSandbox { update, .. }
             if update.expire_time.is_some() || update.failure_policy.is_some() || update.recovery_timeout_seconds.is_some());
-        let Written { sandbox, at, .. } = self.change(command, deadline).await?;
-        let warning = match sandbox.sandbox_id.parse() {
-            Ok(id) if changes_terms => self.confirm_terms(&id, at, deadline).await.unwrap_or_default(),
-            _ => String::new(),
+        let (Written { sandbox, at, .. }, warning) = if changes_terms {
+            self.change_terms(command, deadline).await?
+        } else {
+            (self.change(command, deadline).await?, String::new())
         };
         let header = Some(self.header_written(at));
         Ok(Response::new(v1::UpdateSandboxResponse { header, sandbox: Some(sandbox), warning }))
@@ -228,16 +242,22 @@ impl SandboxService for Api {
 
     async fn suspend_sandbox(
         &self,
-        _: Request<v1::SuspendSandboxRequest>,
+        request: Request<v1::SuspendSandboxRequest>,
     ) -> Answer<v1::SuspendSandboxResponse> {
-        Err(Status::unimplemented("SuspendSandbox"))
+        let (command, deadline) = self.command(request, convert::suspend)?;
+        let (Written { sandbox, at, .. }, warning) = self.change_terms(command, deadline).await?;
+        let header = Some(self.header_written(at));
+        Ok(Response::new(v1::SuspendSandboxResponse { header, sandbox: Some(sandbox), warning }))
     }
 
     async fn resume_sandbox(
         &self,
-        _: Request<v1::ResumeSandboxRequest>,
+        request: Request<v1::ResumeSandboxRequest>,
     ) -> Answer<v1::ResumeSandboxResponse> {
-        Err(Status::unimplemented("ResumeSandbox"))
+        let (command, deadline) = self.command(request, convert::resume)?;
+        let (Written { sandbox, at, .. }, warning) = self.change_terms(command, deadline).await?;
+        let header = Some(self.header_written(at));
+        Ok(Response::new(v1::ResumeSandboxResponse { header, sandbox: Some(sandbox), warning }))
     }
 
     async fn fork_sandbox(

@@ -103,6 +103,7 @@ fn code_of(rejection: &Rejection) -> Code {
         | Rejection::AgentNotFound(_)
         | Rejection::VolumeNotFound(_)
         | Rejection::TokenNotFound(_)
+        | Rejection::TemplateNotFound(_)
         | Rejection::SnapshotNotFound(_) => Code::NotFound,
         Rejection::Unauthenticated(_) => Code::Unauthenticated,
         Rejection::PermissionDenied(_) => Code::PermissionDenied,
@@ -111,6 +112,7 @@ fn code_of(rejection: &Rejection) -> Code {
         | Rejection::StreamClientExists(_)
         | Rejection::VolumeExists(_)
         | Rejection::TokenExists(_)
+        | Rejection::TemplateExists(_)
         | Rejection::SnapshotExists { .. } => Code::AlreadyExists,
         Rejection::NoCapacity(_)
         | Rejection::QueueFull
@@ -121,7 +123,9 @@ fn code_of(rejection: &Rejection) -> Code {
         | Rejection::TooManyVolumes(_)
         | Rejection::QuotaExceeded { .. }
         | Rejection::StreamWindowFull { .. } => Code::ResourceExhausted,
-        Rejection::RevisionMoved { .. } | Rejection::StreamSuperseded(_) => Code::Aborted,
+        Rejection::RevisionMoved { .. }
+        | Rejection::TemplateChanged { .. }
+        | Rejection::StreamSuperseded(_) => Code::Aborted,
         Rejection::RolledBack { .. }
         | Rejection::FailedPrecondition(_)
         | Rejection::StreamForgotten(_)
@@ -207,6 +211,10 @@ fn describe(mut problem: Problem, rejection: &Rejection) -> Problem {
         Rejection::SnapshotNotFound(name)
         | Rejection::SnapshotExists { name, .. }
         | Rejection::SnapshotInUse { name, .. } => problem.with("snapshot", name),
+        Rejection::TemplateNotFound(name) | Rejection::TemplateExists(name) => problem.with("template", name),
+        Rejection::TemplateChanged { name, expected, actual } => {
+            problem.with("template", name).with("expected_revision", expected).with("actual_revision", actual)
+        }
         Rejection::QuotaExceeded { namespace, .. } => problem.with("namespace", namespace),
         Rejection::TokenNotFound(name) | Rejection::TokenExists(name) => problem.with("name", name),
         Rejection::RolledBack { .. }

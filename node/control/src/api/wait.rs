@@ -134,7 +134,7 @@ impl Api {
             None => Some(()),
             Some(now) => {
                 last = now.clone();
-                phases.contains(&convert::phase(now.status.phase)).then_some(())
+                phases.contains(&convert::phase(now)).then_some(())
             }
         };
         let wait = self.parts().waiters.until(&id, replica, call.deadline, reached);
@@ -178,7 +178,7 @@ fn not_running_yet(sandbox: &Sandbox, key: &RequestKey) -> Status {
 }
 
 fn still(sandbox: &Sandbox, phases: &[v1::Phase]) -> Status {
-    let phase = sandbox.status.phase.as_str();
+    let phase = sandbox.status.phase_name();
     let wanted: Vec<&str> =
         phases.iter().map(|phase| phase.as_str_name().trim_start_matches("PHASE_")).collect();
     let text = format!("sandbox {} is still {phase}, not {}", sandbox.id, wanted.join(" or "));

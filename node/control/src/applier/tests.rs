@@ -49,6 +49,7 @@ impl World {
         world.decide(Command::RegisterAgent(Box::new(spec)));
         let create = CreateSandbox {
             volumes: None,
+            from_template: None,
             spec: SandboxSpec::new(name, Template::default(), "r".parse().unwrap()),
             labels: sandkeeper_statemachine::TextMap::new(),
             expiry: None,

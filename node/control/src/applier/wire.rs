@@ -12,7 +12,7 @@ use uuid::Uuid;
 
 use super::reconcile::{Actual, Heard, Unmanaged};
 use super::volumes;
-use crate::wire::{allocated, duration, mode_of, named, resources, wire_probe};
+use crate::wire::{allocated, duration, egress, mode_of, named, resources, wire_probe};
 
 pub(super) fn incarnation(incarnation: Incarnation) -> v1::Incarnation {
     v1::Incarnation { ledger_id: incarnation.ledger.to_string(), start: incarnation.start }
@@ -54,7 +54,10 @@ pub(super) fn create_command(
         termination_grace: lifecycle.termination_grace.map(duration),
         read_only_root: spec.read_only_root,
         volumes: volumes::attached(state, sandbox),
-        ..v1::CreateCommand::default()
+        no_init: spec.template.options().no_init,
+        allow_setuid: spec.template.options().allow_setuid,
+        egress: egress(spec.template.options()),
+        idle_timeout_millis: idle_timeout_millis(sandbox),
     }
 }
 
@@ -74,6 +77,11 @@ pub(super) fn lease(sandbox: &Sandbox) -> Option<v1::Lease> {
         length_millis: u64::from(seconds) * 1_000,
         revision: sandbox.status.lease_revision,
     })
+}
+
+/// The idle timeout that the agent must apply. 0 means none.
+pub(super) fn idle_timeout_millis(sandbox: &Sandbox) -> u64 {
+    sandbox.idle_policy().map_or(0, |idle| idle.timeout.unsigned_abs() / 1_000_000)
 }
 
 /// Decodes a report. Fails if it is malformed.

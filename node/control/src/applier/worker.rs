@@ -1,5 +1,6 @@
 //! One agent, one session, one term of this leader: what is known of the agent, and what is under way.
 
+mod activity;
 mod create;
 mod heartbeat;
 mod pending;
@@ -18,11 +19,14 @@ use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use sandkeeper_failpoints::{Bug, planted};
 use sandkeeper_proto::v1::{self, server_message::Body};
-use sandkeeper_statemachine::{Actor, AgentStatus, Command, Request, Sandbox, SandboxId, State, Term};
+use sandkeeper_statemachine::{
+    Actor, AgentStatus, Command, ReportedState, Request, Sandbox, SandboxId, State, Term,
+};
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tracing::warn;
 
+use self::activity::Activity;
 use self::create::has_volumes;
 use self::pending::Finished;
 use self::progress::Progress;
@@ -95,6 +99,9 @@ pub(crate) struct Worker {
     orphans: BTreeMap<SandboxId, Instant>,
     knowledge: LeaderKnowledge,
     progress: Progress,
+    activity: Activity,
+    /// Their agent has not reported the wanted suspension. It is sent again with the next heartbeat.
+    unconfirmed: BTreeSet<SandboxId>,
     unknown: Unknown,
     /// `None` if the agent does not support volumes.
     volumes: Option<Box<VolumeSync>>,
@@ -145,6 +152,8 @@ impl Worker {
             orphans: BTreeMap::new(),
             knowledge: knowledge.clone(),
             progress: Progress::new(knowledge),
+            activity: Activity::default(),
+            unconfirmed: BTreeSet::new(),
             unknown: Unknown::default(),
             volumes,
             reporting: BTreeSet::new(),
@@ -203,7 +212,8 @@ impl Worker {
     /// Sees to it that the state knows this incarnation, and that this term has an inventory. Called with each heartbeat,
     /// or when one is late, and when the agent's record may have changed.
     pub(crate) fn look_after(&mut self, replica: &Replica) {
-        let may_be_late = self.sent_at.len() + self.orphans.len() + self.undecided.len();
+        let may_be_late =
+            self.sent_at.len() + self.orphans.len() + self.undecided.len() + self.unconfirmed.len();
         self.with_state(replica, may_be_late, Self::look_after_in);
         if self.volumes.as_ref().is_some_and(|volumes| volumes.is_retry_due()) {
             self.sync_volumes_now(replica);
@@ -350,11 +360,19 @@ impl Worker {
                 self.orphans.remove(id);
             }
             // (After a restore an agent may have been told more than the backup knows.)
-            (Some(sandbox), Some((generation, Actual::Creating | Actual::Running { .. })))
+            (Some(sandbox), Some((generation, actual @ (Actual::Creating | Actual::Running { .. }))))
                 if *generation == sandbox.status.generation && !state.is_held_back(sandbox) =>
             {
-                let generation = *generation;
+                let (generation, runs) = (*generation, *actual != Actual::Creating);
                 self.send_update(sandbox, generation);
+                if runs && !self.activity.has_terms(sandbox) {
+                    self.unconfirmed.insert(id.clone());
+                } else {
+                    self.unconfirmed.remove(id);
+                }
+                if runs && self.activity.is_idle(sandbox) {
+                    self.report(id, generation, ReportedState::Idle);
+                }
             }
             _ => {}
         }
@@ -373,6 +391,10 @@ impl Worker {
             }
         }
         again.extend(self.orphans.keys().cloned());
+        for id in &self.unconfirmed {
+            self.settings.remove(id);
+        }
+        again.append(&mut self.unconfirmed);
         again.append(&mut self.undecided);
         self.reconcile(state, again);
     }

@@ -1,4 +1,4 @@
-//! What only the leader knows: which agents have which images, which unknown sandboxes they run, and what starting sandboxes
+//! What only the leader knows: which agents are connected and have which images, which unknown sandboxes they run, and what starting sandboxes
 //! wait for.
 
 use std::collections::BTreeMap;
@@ -20,6 +20,7 @@ pub struct LeaderKnowledge {
     images: Arc<RwLock<Images>>,
     unknown: Arc<RwLock<Unknown>>,
     progress: Arc<RwLock<OrdMap<SandboxId, String>>>,
+    connected: Arc<RwLock<OrdMap<AgentId, ReporterId>>>,
     strategy: Placement,
 }
 
@@ -49,6 +50,19 @@ impl LeaderKnowledge {
         if unknown.reported_by.get(agent) == Some(&reporter) {
             unknown.reported_by.remove(agent);
             unknown.sandboxes.remove(agent);
+        }
+    }
+
+    /// Records that an agent has a session with this node.
+    pub(crate) fn connect(&self, agent: &AgentId, reporter: ReporterId) {
+        self.connected.write().insert(agent.clone(), reporter);
+    }
+
+    /// Records the end of a session, unless the agent has a newer one.
+    pub(crate) fn disconnect(&self, agent: &AgentId, reporter: ReporterId) {
+        let mut connected = self.connected.write();
+        if connected.get(agent) == Some(&reporter) {
+            connected.remove(agent);
         }
     }
 
@@ -82,6 +96,7 @@ impl LeaderKnowledge {
             images: images.clone(),
             unknown: unknown.sandboxes.clone(),
             progress: progress.clone(),
+            connected: self.connected.read().clone(),
             strategy: self.strategy,
         }
     }
@@ -91,6 +106,7 @@ pub(crate) struct LeaderContext {
     images: Images,
     unknown: UnknownByAgent,
     progress: OrdMap<SandboxId, String>,
+    connected: OrdMap<AgentId, ReporterId>,
     strategy: Placement,
 }
 
@@ -109,6 +125,10 @@ impl DecisionContext for LeaderContext {
 
     fn strategy(&self) -> Placement {
         self.strategy
+    }
+
+    fn is_connected(&self, agent: &AgentId) -> bool {
+        self.connected.contains_key(agent)
     }
 
     fn progress_of(&self, sandbox: &SandboxId) -> Option<String> {

@@ -3,7 +3,9 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use sandkeeper_statemachine::{Command, CreateSandbox, Request, Role, SandboxId, Term, TextMap};
+use sandkeeper_statemachine::{
+    Command, CreateSandbox, Request, RequestId, Role, SandboxId, TemplateAction, Term, TextMap,
+};
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::Instant;
 
@@ -186,6 +188,13 @@ fn weight_of(request: &Request) -> usize {
             envs + update.labels.as_ref().map_or(0, size_of_texts)
         }
         Command::AdoptSandboxes { ids, .. } => ids.len() * size_of::<SandboxId>() * 2,
+        Command::Template(command) => match &command.action {
+            TemplateAction::Create { spec, .. } | TemplateAction::Update { spec: Some(spec), .. } => {
+                let spec = spec.instance.named(command.name.clone(), RequestId::Uuid(uuid::Uuid::nil()));
+                spec.text_bytes() as usize
+            }
+            _ => 0,
+        },
         Command::RegisterAgent(spec) => size_of_texts(&spec.labels),
         _ => 0,
     };

@@ -131,6 +131,7 @@ fn create(name: &str, request_id: &str) -> Request {
     let spec = SandboxSpec::new(name, template, request_id.parse().unwrap());
     let create = CreateSandbox {
         volumes: None,
+        from_template: None,
         spec,
         labels: sandkeeper_statemachine::TextMap::new(),
         expiry: None,

@@ -33,11 +33,14 @@ pub(super) fn needs(command: &Command) -> Needs<'_> {
         }
         Command::UpdateSandbox { target, .. }
         | Command::ResetSandbox(target)
+        | Command::SuspendSandbox(target)
+        | Command::ResumeSandbox(target)
         | Command::TerminateSandbox { target, .. }
         | Command::TerminateWithoutVolumes { target, .. }
         | Command::StopSandbox { target, .. }
         | Command::StartSandbox { target, .. }
         | Command::ForkSandbox { target, .. } => Needs::Writer(namespace_of(&target.sandbox)),
+        Command::Template(command) => Needs::Writer(&command.name.namespace),
         Command::ExplainSandbox(sandbox) => Needs::Reader(namespace_of(sandbox)),
         Command::OpenStream { stream, .. } | Command::KeepStream { stream, .. } => {
             Needs::Writer(&stream.namespace)

@@ -39,17 +39,24 @@ impl Draft {
         command: &Command,
         decide: impl FnOnce(&mut Self) -> Result<Outcome, Rejection>,
     ) -> Result<Outcome, Rejection> {
-        let charged = self.charged_namespace(command);
-        let Some((quota, namespace)) =
-            charged.and_then(|name| Some((self.state().quota(name)?, name.clone())))
-        else {
-            return decide(self);
-        };
-        let before = self.state().usage(&namespace);
+        match self.charged_namespace(command).cloned() {
+            Some(namespace) => self.charged_to(&namespace, decide),
+            None => decide(self),
+        }
+    }
+
+    /// Runs a decision, and undoes it if it takes this namespace over its quota.
+    pub(in crate::decide) fn charged_to<T>(
+        &mut self,
+        namespace: &Label,
+        decide: impl FnOnce(&mut Self) -> Result<T, Rejection>,
+    ) -> Result<T, Rejection> {
+        let Some(quota) = self.state().quota(namespace) else { return decide(self) };
+        let before = self.state().usage(namespace);
         self.attempt(|draft| {
             let outcome = decide(draft)?;
-            match quota.objection(&before, &draft.state().usage(&namespace)) {
-                Some(why) => Err(Rejection::QuotaExceeded { namespace, why }),
+            match quota.objection(&before, &draft.state().usage(namespace)) {
+                Some(why) => Err(Rejection::QuotaExceeded { namespace: namespace.clone(), why }),
                 None => Ok(outcome),
             }
         })

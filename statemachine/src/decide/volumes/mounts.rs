@@ -75,7 +75,7 @@ impl Draft {
         fork: &Fork,
         context: &mut dyn DecisionContext,
     ) -> Result<Outcome, Rejection> {
-        let source = self.target(source)?;
+        let source = self.owned_target(source)?;
         check_forkable(&source)?;
         let (spec, status) = (&*source.spec, &source.status);
         let name = SandboxName { namespace: spec.name.namespace.clone(), name: fork.name.clone() };
@@ -84,15 +84,19 @@ impl Draft {
             status.labels.get(RUNTIME_CLASS_LABEL).is_some() && !spec.template.image.is_empty();
         let labels =
             if has_class_label { self.state().labels_for_agent(&source) } else { status.labels.clone() };
-        let create = CreateSandbox {
+        let mut create = CreateSandbox {
             spec: SandboxSpec { name, mode: Mode::Fast, request_id: fork.request_id.clone(), ..spec.clone() },
             volumes: None,
+            from_template: None,
             labels,
             expiry: fork.ttl.map(Expiry::After).or(status.expire_time.map(Expiry::At)),
             failure_policy: status.failure_policy,
             recovery_timeout_seconds: status.recovery_timeout_seconds,
             wait: fork.wait,
         };
+        if spec.template.origin.is_some() {
+            create.spec.template_mut().origin = None;
+        }
         let id = self.attempt(|draft| {
             let mut mounts = Vec::new();
             for volume in draft.state().volumes_of(&source).cloned().collect::<Vec<_>>() {

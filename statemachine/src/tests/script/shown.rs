@@ -52,6 +52,7 @@ impl Stage {
             Outcome::Volume(_)
             | Outcome::VolumeSnapshot { .. }
             | Outcome::Token(_)
+            | Outcome::Template { .. }
             | Outcome::Joined { .. }
             | Outcome::TokensRevoked(_) => format!("{outcome:?}"),
             Outcome::Sandbox { sandbox, revision, duplicate } => {

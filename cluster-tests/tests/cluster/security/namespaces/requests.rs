@@ -47,6 +47,8 @@ pub fn valid(prefix: &str) -> Vec<(&'static str, Effect, Vec<Value>)> {
             one(json!({"start": {"ref": job, "task": {"command": {"command": ["true"]}}}})),
         ),
         ("UpdateSandbox", Changes, one(json!({"ref": job, "update_mask": "labels"}))),
+        ("SuspendSandbox", Changes, one(json!({"ref": job}))),
+        ("ResumeSandbox", Changes, one(json!({"ref": job}))),
         ("ResetSandbox", Changes, one(json!({"ref": job}))),
         ("TerminateSandbox", Changes, one(json!({"ref": job}))),
         ("ResizeVolume", Changes, one(json!({"ref": data, "size_bytes": 32 << 20}))),

@@ -7,12 +7,12 @@ use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::create_sandbox_request::Expiry as WireExpiry;
 use sandkeeper_statemachine::limits::{MAX_DURATION_NANOS, check_create};
 use sandkeeper_statemachine::{
-    Actor, Command, CreateSandbox, Expiry, FailurePolicy, Mode, Rejection, Request, RequestId, Resources,
-    SandboxName, SandboxSpec, Template, TextMap, Timestamp,
+    Actor, Command, CreateSandbox, Expiry, FailurePolicy, FromTemplate, Mode, NetworkMode, Rejection,
+    Request, RequestId, Resources, SandboxName, SandboxSpec, Template, TextMap, Timestamp,
 };
 
 use super::lifecycle::{lifecycle, nanos_of};
-use super::{Fields, Retention, network, volume_request};
+use super::{Fields, Retention, network, options, volume_request};
 use crate::secrets::is_sealed;
 
 /// After which time a LOST sandbox is made anew, if the caller does not say, seconds. A machine that reboots is back
@@ -50,9 +50,12 @@ pub(super) fn what(
     let failure_policy = failure_policy(fields, wire.failure_policy);
     let wait = wait(fields, &wire);
     let volumes = volume_request::of_create(fields, &wire);
+    let options = options::of_create(fields, &wire);
+    let from_template = from_template(fields, &wire);
+    let mode = if from_template.is_some() { Mode::Strong } else { mode(fields, wire.mode) };
     let secrets = sealed(fields, wire.secret_envs);
     let expiry = wire.expiry.and_then(|expiry| read_expiry(fields, expiry));
-    let spec = SandboxSpec {
+    let mut spec = SandboxSpec {
         name: SandboxName {
             namespace: fields.label_or_default("namespace", &wire.namespace),
             name: fields.label("name", &wire.name),
@@ -71,17 +74,24 @@ pub(super) fn what(
             volumes: None,
             isolation: None,
             secrets,
+            options: options.stored(),
+            origin: None,
             agent_selector: wire.agent_selector.into(),
         }
         .into(),
-        mode: mode(fields, wire.mode),
+        mode,
         request_id,
         lifecycle,
         read_only_root: wire.read_only_root,
     };
+    // The decider does this for a create from a template, which may name the network.
+    if spec.template.options().egress.is_some() && from_template.is_none() {
+        spec.template_mut().network.mode.get_or_insert(NetworkMode::Bridge);
+    }
     let create = CreateSandbox {
         spec,
         volumes,
+        from_template,
         labels: wire.labels.into(),
         expiry,
         failure_policy,
@@ -90,6 +100,18 @@ pub(super) fn what(
     };
     fields.check(check_create(&create));
     create
+}
+
+fn from_template(fields: &mut Fields, wire: &v1::CreateSandboxRequest) -> Option<Box<FromTemplate>> {
+    let name = fields.optional("template", &wire.template)?;
+    let is_strong = wire.mode == 0 || mode(fields, wire.mode) == Mode::Strong;
+    fields.require(is_strong, "mode", "must be STRONG or unset for a create from a template");
+    Some(Box::new(FromTemplate {
+        name,
+        sets_pool: !wire.pool_ref.is_empty(),
+        sets_failure_policy: wire.failure_policy != 0,
+        sets_recovery_timeout: wire.recovery_timeout_seconds != 0,
+    }))
 }
 
 /// Reads secrets that `api/seal.rs` has sealed.

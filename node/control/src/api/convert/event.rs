@@ -2,11 +2,12 @@
 
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{
-    AccessEvent, AgentId, Event, EventKind, Label, Rejection, Revision, SandboxId, Timestamp, VolumeName,
+    AccessEvent, AgentId, Event, EventKind, Label, Rejection, Revision, SandboxId, TemplateChange, Timestamp,
+    VolumeName,
 };
 
 use super::{Fields, sandbox, volume_event};
-use crate::history::index::volume_of;
+use crate::history::index::{template_of, volume_of};
 use crate::wire::allocated;
 
 /// Which events are wanted: those that match all that is set.
@@ -97,7 +98,8 @@ impl Filter {
         is(self.sandbox.is_some(), named.map(|(id, _)| self.sandbox.as_ref() == Some(id)))
             && self.namespace.as_ref().is_none_or(|wanted| {
                 let of_volume = || subject.volume.as_ref().map(|volume| volume.namespace());
-                named.map(|(_, name)| &name.namespace).or_else(of_volume) == Some(wanted)
+                let named = named.map(|(_, name)| name).or_else(|| template_of(event));
+                named.map(|name| &name.namespace).or_else(of_volume) == Some(wanted)
             })
             && self.volume.as_ref().is_none_or(|wanted| {
                 volume_of(event).is_some_and(|name| name.base == wanted.base && name.kind == wanted.kind)
@@ -145,6 +147,16 @@ pub(crate) fn event_type(kind: &EventKind) -> v1::EventType {
         EventKind::VolumeStoreConfigured { .. } => v1::EventType::VolumeStoreConfigured,
         EventKind::Volume(event) => volume_event::volume_event_type(event),
         EventKind::VolumeSnapshot(event) => volume_event::snapshot_event_type(event),
+        EventKind::SandboxSuspended => v1::EventType::SandboxSuspended,
+        EventKind::SandboxResumed => v1::EventType::SandboxResumed,
+        EventKind::SandboxClaimed(_) => v1::EventType::SandboxClaimed,
+        EventKind::Template(event) => match event.change {
+            TemplateChange::Created { .. } => v1::EventType::TemplateCreated,
+            TemplateChange::Updated { .. } => v1::EventType::TemplateUpdated,
+            TemplateChange::Deleted => v1::EventType::TemplateDeleted,
+            TemplateChange::InstanceFailed(_) | TemplateChange::Blocked(_) => v1::EventType::TemplateBackoff,
+            _ => v1::EventType::Unspecified,
+        },
         EventKind::Access(event) => match **event {
             AccessEvent::Secured { .. } => v1::EventType::ClusterSecured,
             AccessEvent::TokenCreated { .. } => v1::EventType::TokenCreated,
@@ -196,6 +208,7 @@ pub(crate) fn event(revision: Revision, time: Timestamp, event: &Event) -> v1::E
             let deadline = deadline.map_or(0, |time| time.0);
             wire.drain = Some(v1::Drain { since: 0, deadline, terminate: *terminate });
         }
+        EventKind::Template(event) => wire.namespace = event.name.namespace.to_string(),
         EventKind::VolumeStoreConfigured { url } => wire.reason.clone_from(url),
         EventKind::Volume(_) | EventKind::VolumeSnapshot(_) => volume_event::describe(event, &mut wire),
         _ => {}
@@ -212,6 +225,11 @@ pub(crate) fn event(revision: Revision, time: Timestamp, event: &Event) -> v1::E
                     ..sandbox::created(id, created, time)
                 };
                 wire.sandbox = Some(asked);
+            }
+            EventKind::SandboxClaimed(claim) => {
+                // The instance keeps its create timestamp, which this event does not record.
+                let asked = sandbox::created(id, claim, Timestamp(0));
+                wire.sandbox = Some(v1::Sandbox { revision, phase: v1::Phase::Running.into(), ..asked });
             }
             EventKind::SandboxRunning { endpoints, .. } => wire.endpoints.clone_from(endpoints),
             EventKind::SandboxUpdated(update) => {

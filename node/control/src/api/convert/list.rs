@@ -27,6 +27,7 @@ pub(crate) struct Filter {
     selector: Selector,
     phases: Vec<v1::Phase>,
     agent: Option<AgentId>,
+    include_warm: bool,
 }
 
 impl Filter {
@@ -53,14 +54,22 @@ impl Filter {
             format!("must be at most {MAX_PAGE_SIZE}, is {size}"),
         );
         fields.done()?;
-        Ok(Self { namespace, labels: wire.label_selector.clone(), selector, phases, agent })
+        Ok(Self {
+            namespace,
+            labels: wire.label_selector.clone(),
+            selector,
+            phases,
+            agent,
+            include_warm: wire.include_warm,
+        })
     }
 
     /// Whether a sandbox is wanted.
     pub(crate) fn matches(&self, sandbox: &Sandbox) -> bool {
         let status = &sandbox.status;
         self.namespace.as_ref().is_none_or(|namespace| *namespace == sandbox.spec.name.namespace)
-            && (self.phases.is_empty() || self.phases.contains(&phase(status.phase)))
+            && (self.phases.is_empty() || self.phases.contains(&phase(sandbox)))
+            && (self.include_warm || !sandbox.spec.template.is_warm())
             && self.agent.as_ref().is_none_or(|agent| agent_of(sandbox) == Some(agent))
             && self.labels.iter().all(|(key, value)| status.labels.get(key) == Some(value))
             && self.selector.matches(|key| status.labels.get(key))

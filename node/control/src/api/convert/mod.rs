@@ -17,6 +17,7 @@ pub(crate) mod lifecycle;
 pub(crate) mod list;
 pub(crate) mod many;
 pub(crate) mod network;
+mod options;
 pub(crate) mod sandbox;
 pub(crate) mod target;
 #[cfg(test)]

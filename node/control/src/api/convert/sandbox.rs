@@ -12,8 +12,8 @@ use sandkeeper_transport::address::join_host_port;
 use super::create::{self, DEFAULT_CAPACITY_TIMEOUT_NANOS, failure_policy, recovery_timeout};
 use super::lifecycle::time;
 use super::target::{sandbox_ref, target};
-use super::{Fields, Retention, invalid, network, volume};
-use crate::wire::{allocated, duration, resources, wire_probe};
+use super::{Fields, Retention, invalid, network, options, volume};
+use crate::wire::{allocated, duration, egress, resources, wire_probe};
 
 /// Reads an update.
 ///
@@ -148,6 +148,30 @@ pub(crate) fn start(
     fields.done().and_then(|()| command(actor, caller, start))
 }
 
+/// Decodes a suspend.
+pub(crate) fn suspend(
+    wire: &v1::SuspendSandboxRequest,
+    actor: Actor,
+    retention: &Retention,
+) -> Result<Request, Rejection> {
+    let mut fields = Fields::default();
+    let target = target(&mut fields, wire.r#ref.as_ref(), wire.expected_revision);
+    let caller = retention.caller_id(&mut fields, &wire.request_id);
+    fields.done().and_then(|()| command(actor, caller, target.map(Command::SuspendSandbox)))
+}
+
+/// Decodes a resume.
+pub(crate) fn resume(
+    wire: &v1::ResumeSandboxRequest,
+    actor: Actor,
+    retention: &Retention,
+) -> Result<Request, Rejection> {
+    let mut fields = Fields::default();
+    let target = target(&mut fields, wire.r#ref.as_ref(), wire.expected_revision);
+    let caller = retention.caller_id(&mut fields, &wire.request_id);
+    fields.done().and_then(|()| command(actor, caller, target.map(Command::ResumeSandbox)))
+}
+
 /// Decodes a fork.
 pub(crate) fn fork(
     wire: &v1::ForkSandboxRequest,
@@ -200,9 +224,10 @@ pub(super) fn phases(fields: &mut Fields, wire: &[i32]) -> Vec<v1::Phase> {
     phases
 }
 
-/// A phase, as the wire calls it.
-pub(crate) fn phase(phase: Phase) -> v1::Phase {
-    match phase {
+/// The phase that the API shows.
+pub(crate) fn phase(sandbox: &Sandbox) -> v1::Phase {
+    match sandbox.status.phase {
+        Phase::Running if sandbox.status.is_suspended() => v1::Phase::Suspended,
         Phase::Pending => v1::Phase::Pending,
         Phase::Allocated => v1::Phase::Allocated,
         Phase::Running => v1::Phase::Running,
@@ -242,7 +267,9 @@ pub(crate) fn sandbox(sandbox: &Sandbox, agents: &State) -> v1::Sandbox {
     let (network, host_ports) = allocation
         .map_or_else(|| (asked.network, asked.host_ports.clone()), |held| allocated(&held.connection));
     v1::Sandbox {
-        phase: phase(status.phase).into(),
+        phase: phase(sandbox).into(),
+        suspension: if status.is_suspended() { v1::Suspension::Frozen } else { v1::Suspension::Unspecified }
+            .into(),
         agent_id: agent_of(sandbox).map(ToString::to_string).unwrap_or_default(),
         generation: status.generation,
         endpoints: endpoints(sandbox, agents),
@@ -387,6 +414,13 @@ fn of_spec(id: &SandboxId, spec: &SandboxSpec, created: Timestamp) -> v1::Sandbo
         start_timeout: lifecycle.start_timeout.map(duration),
         termination_grace: lifecycle.termination_grace.map(duration),
         read_only_root: spec.read_only_root,
+        template: spec.template.origin.as_ref().map(|origin| origin.name.to_string()).unwrap_or_default(),
+        warm: spec.template.is_warm(),
+        claimed: spec.template.is_claimed(),
+        no_init: spec.template.options().no_init,
+        allow_setuid: spec.template.options().allow_setuid,
+        egress: egress(spec.template.options()),
+        idle: spec.template.options().idle.map(options::idle),
         runtime_class: spec.template.runtime_class.as_deref().unwrap_or_default().to_owned(),
         volumes: spec
             .template

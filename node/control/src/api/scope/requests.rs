@@ -54,6 +54,8 @@ namespaced! {
     UpdateSandboxRequest: r#ref;
     ResetSandboxRequest: r#ref;
     StopSandboxRequest: r#ref;
+    SuspendSandboxRequest: r#ref;
+    ResumeSandboxRequest: r#ref;
     StartSandboxRequest: r#ref;
     ForkSandboxRequest: r#ref;
     TerminateSandboxRequest: r#ref;

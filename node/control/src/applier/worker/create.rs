@@ -50,8 +50,11 @@ impl Worker {
         if has_volumes(sandbox) && self.volumes.is_none() {
             return Some(Capabilities::VOLUMES);
         }
-        let lacks = |feature: &&str| !self.session.spec.effective_capabilities().features.contains(*feature);
-        sandbox.spec.template.secrets.as_ref().map(|_| Capabilities::SECRETS).filter(lacks)
+        let (template, capabilities) = (&sandbox.spec.template, self.session.spec.effective_capabilities());
+        let secrets = template.secrets.as_ref().map(|_| Capabilities::SECRETS);
+        let of_options =
+            || template.options.as_ref().and_then(|_| capabilities.missing_for_options(&template.shape()));
+        secrets.filter(|feature| !capabilities.features.contains(*feature)).or_else(of_options)
     }
 }
 

@@ -6,6 +6,7 @@ use sandkeeper_statemachine::{AgentId, ReportedState, SandboxId};
 use tracing::{debug, info, warn};
 
 use super::Worker;
+use super::activity::{Activity, SuspensionTerms};
 use super::progress::Progress;
 use super::sending::SentSettings;
 use super::turn::Turn;
@@ -29,7 +30,9 @@ impl Worker {
                 let ids: Vec<_> = reports
                     .reports
                     .iter()
-                    .filter_map(|report| note(view, &mut self.progress, agent, report, replica))
+                    .filter_map(|report| {
+                        note(view, &mut self.progress, &mut self.activity, agent, report, replica)
+                    })
                     .collect();
                 self.with_state(replica, ids.len(), |worker, state| worker.reconcile(state, ids));
             }
@@ -66,14 +69,24 @@ impl Worker {
         if let Some(known) = self.view.take() {
             view.sent = known.sent;
         }
+        self.activity = Activity::default();
         for report in std::mem::take(&mut self.parts) {
             // The settings of a sandbox without an expiry are known exactly. All others are sent again.
-            if let Some(id) =
-                note(&mut view, &mut self.progress, &self.session.spec.agent_id, &report, replica)
-                && !report.expires
+            if let Some(id) = note(
+                &mut view,
+                &mut self.progress,
+                &mut self.activity,
+                &self.session.spec.agent_id,
+                &report,
+                replica,
+            ) && !report.expires
             {
-                let settings =
-                    SentSettings { generation: report.generation, expire_time: None, lease: report.lease };
+                let settings = SentSettings {
+                    generation: report.generation,
+                    expire_time: None,
+                    lease: report.lease,
+                    suspension: SuspensionTerms::reported(&report),
+                };
                 self.settings.entry(id).or_insert(settings);
             }
         }
@@ -104,6 +117,7 @@ impl Worker {
 fn note(
     view: &mut AgentView,
     progress: &mut Progress,
+    activity: &mut Activity,
     agent: &AgentId,
     report: &v1::SandboxReport,
     replica: &Replica,
@@ -112,6 +126,9 @@ fn note(
         Ok((id, heard)) => {
             progress.hear(agent, &id, report, replica);
             view.note(&id, report.generation, heard);
+            if view.actual.get(&id).is_none_or(|(generation, _)| *generation == report.generation) {
+                activity.hear(&id, report);
+            }
             Some(id)
         }
         Err(error) => {

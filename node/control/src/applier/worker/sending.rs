@@ -10,6 +10,7 @@ use tokio::time::Instant;
 use tracing::debug;
 
 use super::Worker;
+use super::activity::SuspensionTerms;
 use super::pending::{Finished, MAX_REPORTS};
 use crate::applier::reconcile::{Sent, SentKind};
 use crate::applier::wire;
@@ -31,11 +32,17 @@ pub(super) struct SentSettings {
     pub(super) generation: Generation,
     pub(super) expire_time: Option<Timestamp>,
     pub(super) lease: Option<v1::Lease>,
+    pub(super) suspension: SuspensionTerms,
 }
 
 impl SentSettings {
     pub(super) fn of(sandbox: &Sandbox, generation: Generation) -> Self {
-        Self { generation, expire_time: sandbox.status.expire_time, lease: wire::lease(sandbox) }
+        Self {
+            generation,
+            expire_time: sandbox.status.expire_time,
+            lease: wire::lease(sandbox),
+            suspension: SuspensionTerms::wanted(sandbox),
+        }
     }
 }
 
@@ -54,13 +61,15 @@ impl Worker {
         };
         let sandbox_id = id.to_string();
         let (expire_time, lease) = (settings.expire_time.map(|time| time.0), settings.lease);
+        let SuspensionTerms { frozen, idle_timeout_millis } = settings.suspension;
         let update = v1::UpdateCommand {
             sandbox_id,
             generation,
             expires_in_nanos,
             lease,
             expire_time,
-            ..Default::default()
+            frozen,
+            idle_timeout_millis,
         };
         if self.send(Body::Update(update)).is_some() {
             self.settings.insert(id.clone(), settings);

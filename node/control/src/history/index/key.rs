@@ -1,8 +1,8 @@
 //! What the index is asked by.
 
 use sandkeeper_statemachine::{
-    AgentId, Event, EventKind, Label, MAX_LABEL_BYTES, SandboxId, SandboxName, SnapshotEvent, VolumeKind,
-    VolumeName, VolumeSubject,
+    AgentId, Event, EventKind, Label, MAX_LABEL_BYTES, SandboxId, SandboxName, SnapshotEvent, TemplateName,
+    VolumeKind, VolumeName, VolumeSubject,
 };
 
 /// A word, and two names; the length of each before it.
@@ -17,6 +17,11 @@ pub(crate) fn volume_of(event: &Event) -> Option<&VolumeName> {
         }
         _ => None,
     }
+}
+
+/// The template that an event is about. Such an event appears in the history of its namespace.
+pub(crate) fn template_of(event: &Event) -> Option<&TemplateName> {
+    if let EventKind::Template(event) = &event.kind { Some(&event.name) } else { None }
 }
 
 /// A subject: 64 bits of a hash. Two may share one.
@@ -61,8 +66,10 @@ impl Key {
         Self::of(&[b"access"])
     }
 
-    pub(super) fn of_access(event: &Event) -> Option<Self> {
-        matches!(event.kind, EventKind::Access(_)).then(Self::access)
+    /// The key of an event whose header names no subject.
+    pub(super) fn of_kind(event: &Event) -> Option<Self> {
+        let of_template = || template_of(event).map(|name| Self::namespace(&name.namespace));
+        matches!(event.kind, EventKind::Access(_)).then(Self::access).or_else(of_template)
     }
 
     /// Hashed in one piece: many small ones take twice as long, and each event has up to five keys.
@@ -102,6 +109,6 @@ impl Key {
             .flatten()
             .chain(subject.agent.as_ref().map(Self::agent))
             .chain(Self::of_volume(event))
-            .chain(Self::of_access(event))
+            .chain(Self::of_kind(event))
     }
 }

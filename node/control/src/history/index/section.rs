@@ -121,7 +121,7 @@ impl Open {
                 self.entries.extend(keys.map(entry));
             }
             self.entries.extend(subject.agent.as_ref().map(Key::agent).map(entry));
-            self.entries.extend(Key::of_volume(event).chain(Key::of_access(event)).map(entry));
+            self.entries.extend(Key::of_volume(event).chain(Key::of_kind(event)).map(entry));
         }
         self.next = applied.last_revision() + 1;
     }

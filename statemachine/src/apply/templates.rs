@@ -1,0 +1,107 @@
+//! Applies events to templates, and claims to warm instances.
+
+use std::sync::Arc;
+
+use super::status::{change_status, check_transition};
+use super::subject_sandbox;
+use crate::event::{Event, EventKind, SandboxCreated, SandboxUpdate};
+use crate::ids::Timestamp;
+use crate::named_template::{TemplateChange, TemplateEvent, TemplateName};
+use crate::spec::SandboxSpec;
+use crate::state::{Demand, Hashed, NamedTemplate, State};
+use crate::template::TemplateStart;
+
+impl State {
+    pub(super) fn apply_to_template(
+        &mut self,
+        TemplateEvent { name, change }: &TemplateEvent,
+        time: Timestamp,
+    ) {
+        let revision = self.revision;
+        let mut template = match (change, self.take_template(name)) {
+            (TemplateChange::Created { spec, warm }, None) => NamedTemplate {
+                name: name.clone(),
+                created: time,
+                revision,
+                version: revision,
+                spec: Arc::clone(spec),
+                warm: *warm,
+                hits: 0,
+                misses: 0,
+                backoff: None,
+                blocked: None,
+                demand: Demand::default(),
+            },
+            (TemplateChange::Created { .. }, Some(_)) => panic!("template {name} is created twice"),
+            (_, Some(template)) => template,
+            (_, None) => panic!("event {revision} refers to template {name}, which does not exist"),
+        };
+        match change {
+            TemplateChange::Created { .. } => {}
+            TemplateChange::Updated { spec, warm } => {
+                if spec.as_ref().is_some_and(|spec| spec.instance != template.spec.instance) {
+                    template.version = revision;
+                }
+                template.spec = spec.clone().unwrap_or(template.spec);
+                (template.warm, template.revision) = (*warm, revision);
+                (template.backoff, template.blocked) = (None, None);
+            }
+            TemplateChange::Deleted => return,
+            TemplateChange::InstanceFailed(backoff) => template.backoff = Some(backoff.clone()),
+            TemplateChange::Blocked(blocked) => template.blocked = Some(blocked.clone()),
+        }
+        self.put_template(template);
+    }
+
+    /// Any instance of a backup may have been claimed since, so none of them may be claimed again.
+    pub(super) fn outdate_all_instances(&mut self) {
+        for template in self.templates().cloned().collect::<Vec<_>>() {
+            self.put_template(NamedTemplate { version: self.revision, ..template });
+        }
+    }
+
+    /// Counts a new or claimed sandbox in the record of its template.
+    pub(super) fn count_start(&mut self, spec: &SandboxSpec, time: Timestamp) {
+        let Some(origin) = &spec.template.origin else { return };
+        let name = TemplateName { namespace: spec.name.namespace.clone(), name: origin.name.clone() };
+        let mut template =
+            self.take_template(&name).expect("a sandbox is created only from a template that exists");
+        match origin.start {
+            TemplateStart::Warm => template.blocked = None,
+            TemplateStart::Claimed => template.hits += 1,
+            TemplateStart::Missed | TemplateStart::Customized => template.misses += 1,
+        }
+        if matches!(origin.start, TemplateStart::Claimed | TemplateStart::Missed) {
+            template.demand.count(time);
+        }
+        self.put_template(template);
+    }
+
+    pub(super) fn apply_claim(&mut self, event: &Event, claim: &SandboxCreated, time: Timestamp) {
+        let (id, revision) = (subject_sandbox(&event.header), self.revision);
+        // The indexes assume that a spec does not change in place.
+        let instance = self.remove_sandbox(id).filter(|sandbox| sandbox.spec.template.is_warm());
+        let mut sandbox =
+            instance.unwrap_or_else(|| panic!("event {revision} claims {id}, which is not a warm instance"));
+        check_transition(&sandbox, &event.kind, revision);
+        let update = EventKind::SandboxUpdated(SandboxUpdate {
+            expire_time: Some(claim.expire_time),
+            envs: None,
+            labels: Some(claim.labels.clone()),
+            failure_policy: Some(claim.failure_policy),
+            recovery_timeout_seconds: Some(claim.recovery_timeout_seconds),
+        });
+        let record = sandbox.record_mut();
+        change_status(&mut record.status, &event.header, &update, revision, time, self.cluster_version());
+        record.spec = Hashed::new(claim.spec.clone());
+        self.intern(record);
+        self.put_sandbox(sandbox);
+        for mount in claim.spec.template.mounts() {
+            let mut volume = self.take_volume(&mount.volume).expect("an instance has its volumes");
+            // The newest volume of a name wins over that of a terminating predecessor.
+            (volume.name.base, volume.created) = (mount.base.clone(), time);
+            self.put_volume(volume);
+        }
+        self.count_start(&claim.spec, time);
+    }
+}

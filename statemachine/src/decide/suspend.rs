@@ -1,0 +1,83 @@
+//! Suspending and resuming a sandbox, and what happens to an idle one.
+
+use std::time::Duration;
+
+use crate::capabilities::Capabilities;
+use crate::command::Target;
+use crate::decide::Outcome;
+use crate::draft::{Cause, Draft};
+use crate::event::EventKind;
+use crate::options::IdleAction;
+use crate::rejection::Rejection;
+use crate::state::{Phase, Sandbox};
+
+impl Draft {
+    pub(super) fn suspend_sandbox(
+        &mut self,
+        cause: &mut Cause,
+        target: &Target,
+    ) -> Result<Outcome, Rejection> {
+        let sandbox = self.running_target(target, "suspend")?;
+        if sandbox.status.is_suspended() {
+            return Ok(self.answer_about(&sandbox, sandbox.status.revision));
+        }
+        if !self.can_freeze(&sandbox) {
+            return Err(Rejection::FailedPrecondition(format!(
+                "cannot suspend {}: its agent lacks the capability {:?}; upgrade the agent, or stop the sandbox instead",
+                sandbox.spec.name,
+                Capabilities::FREEZE
+            )));
+        }
+        self.push_sandbox(cause, &sandbox, EventKind::SandboxSuspended, "suspended by the caller");
+        Ok(self.answer_about(&sandbox, self.state().revision()))
+    }
+
+    pub(super) fn resume_sandbox(
+        &mut self,
+        cause: &mut Cause,
+        target: &Target,
+    ) -> Result<Outcome, Rejection> {
+        let sandbox = self.running_target(target, "resume")?;
+        if !sandbox.status.is_suspended() {
+            return Ok(self.answer_about(&sandbox, sandbox.status.revision));
+        }
+        self.push_sandbox(cause, &sandbox, EventKind::SandboxResumed, "");
+        Ok(self.answer_about(&sandbox, self.state().revision()))
+    }
+
+    /// Applies the idle policy of a sandbox that its agent reports as idle.
+    pub(super) fn hear_idle(&mut self, cause: &mut Cause, sandbox: &Sandbox) {
+        let Some(idle) = sandbox.idle_policy() else { return };
+        if sandbox.status.phase != Phase::Running || sandbox.status.is_suspended() {
+            return;
+        }
+        let timeout = humantime::format_duration(Duration::from_nanos(idle.timeout.unsigned_abs()));
+        let kind = match idle.action {
+            IdleAction::Suspend => EventKind::SandboxSuspended,
+            IdleAction::Stop => EventKind::SandboxStopping { grace: None },
+        };
+        self.push_sandbox(cause, sandbox, kind, format!("idle for {timeout}"));
+    }
+
+    fn running_target(&self, target: &Target, verb: &str) -> Result<Sandbox, Rejection> {
+        let sandbox = self.owned_target(target)?;
+        let (name, phase) = (&sandbox.spec.name, sandbox.status.phase);
+        let advice = match phase {
+            Phase::Running => return Ok(sandbox),
+            Phase::Pending | Phase::Allocated => "wait until it is running",
+            Phase::Stopping | Phase::Stopped | Phase::Failed => {
+                "`sandkeeper start` starts its next generation"
+            }
+            Phase::Terminating | Phase::Lost => "`sandkeeper explain` shows why",
+        };
+        Err(Rejection::FailedPrecondition(format!(
+            "cannot {verb} {name}: it is {}; {advice}",
+            phase.as_str()
+        )))
+    }
+
+    fn can_freeze(&self, sandbox: &Sandbox) -> bool {
+        let agent = sandbox.holder().and_then(|agent| self.state().agent(agent));
+        agent.is_some_and(|agent| agent.spec.effective_capabilities().features.contains(Capabilities::FREEZE))
+    }
+}

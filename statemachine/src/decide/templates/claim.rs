@@ -1,0 +1,100 @@
+//! A create from a template: it claims a warm instance, or starts cold.
+
+use super::create_of;
+use super::overrides::{can_take_on, merged};
+use crate::command::CreateSandbox;
+use crate::context::DecisionContext;
+use crate::decide::Outcome;
+use crate::decide::create::expire_time;
+use crate::draft::{Cause, Draft};
+use crate::event::{EventKind, SandboxCreated, Subject};
+use crate::limits::check_create;
+use crate::named_template::{FromTemplate, TemplateName};
+use crate::rejection::Rejection;
+use crate::spec::SandboxSpec;
+use crate::state::{NamedTemplate, Readiness, Sandbox};
+use crate::template::{TemplateOrigin, TemplateStart};
+use crate::volume::Mount;
+
+impl Draft {
+    pub(in crate::decide) fn create_from_template(
+        &mut self,
+        cause: &mut Cause,
+        create: &CreateSandbox,
+        from: &FromTemplate,
+        context: &mut dyn DecisionContext,
+    ) -> Result<Outcome, Rejection> {
+        let name = TemplateName { namespace: create.spec.name.namespace.clone(), name: from.name.clone() };
+        let template = self.template_named(&name)?;
+        let base = create_of(&template.spec, name);
+        let mut create = merged(&base, create, from);
+        check_create(&create).map_err(Rejection::Invalid)?;
+        create.spec = self.state().resolve_runtime_class(&create.spec, &create.labels)?;
+        self.confine(&mut create.spec)?;
+        let (start, instance) = match can_take_on(&base, &create)
+            .then(|| self.ready_instance(&template, &create.spec, context))
+        {
+            Some(Some(instance)) => (TemplateStart::Claimed, Some(instance)),
+            Some(None) => (TemplateStart::Missed, None),
+            None => (TemplateStart::Customized, None),
+        };
+        create.spec.template_mut().origin =
+            Some(TemplateOrigin { name: from.name.clone(), version: template.version, start });
+        match instance {
+            Some(instance) => self.claim(cause, &instance, create),
+            None => self.make_sandbox(cause, &create, context).map(|id| self.answer_created(&id)),
+        }
+    }
+
+    /// The oldest instance that the caller may use, on an agent that supports what the create adds.
+    fn ready_instance(
+        &self,
+        template: &NamedTemplate,
+        spec: &SandboxSpec,
+        context: &dyn DecisionContext,
+    ) -> Option<Sandbox> {
+        let (state, shape) = (self.state(), spec.template.shape());
+        let is_usable = |instance: &&Sandbox| {
+            let agent = instance.holder().and_then(|agent| state.agent(agent));
+            agent.is_some_and(|agent| {
+                agent.schedulable()
+                    && context.is_connected(&agent.spec.agent_id)
+                    && agent.spec.effective_capabilities().missing(&shape).is_none()
+            }) && self.principal.as_ref().is_none_or(|principal| state.may_enter(principal, instance).is_ok())
+        };
+        state.instances(template, Readiness::Ready).find(is_usable).cloned()
+    }
+
+    fn claim(
+        &mut self,
+        cause: &mut Cause,
+        instance: &Sandbox,
+        create: CreateSandbox,
+    ) -> Result<Outcome, Rejection> {
+        self.check_new_record(cause, &create.spec, &create.labels)?;
+        let CreateSandbox { mut spec, labels, expiry, failure_policy, recovery_timeout_seconds, .. } = create;
+        let expire_time = expire_time(expiry, self.next_time())?;
+        let renamed = |mount: &Mount| Mount { base: spec.name.name.clone(), ..mount.clone() };
+        let mounts =
+            instance.spec.template.volumes.as_ref().map(|mounts| mounts.iter().map(renamed).collect());
+        spec.template_mut().volumes = mounts;
+        let subject = Subject::of_sandbox(&instance.id, &spec.name, instance.status.agent.clone());
+        let claim = SandboxCreated {
+            spec,
+            labels,
+            expire_time,
+            failure_policy,
+            recovery_timeout_seconds,
+            wait_until: None,
+        };
+        let reason = format!("was warm instance {}", instance.spec.name.name);
+        self.push(
+            cause,
+            subject,
+            instance.status.revision,
+            EventKind::SandboxClaimed(Box::new(claim)),
+            reason,
+        );
+        Ok(self.answer_about(instance, self.state().revision()))
+    }
+}

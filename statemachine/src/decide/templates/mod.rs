@@ -1,0 +1,189 @@
+//! Creating, updating and deleting templates.
+
+mod claim;
+mod overrides;
+mod pools;
+
+use std::sync::Arc;
+
+use smol_str::SmolStr;
+use uuid::Uuid;
+
+pub(super) use self::pools::Budget;
+use crate::command::{CreateSandbox, Expiry};
+use crate::context::DecisionContext;
+use crate::decide::Outcome;
+use crate::draft::{Cause, Draft};
+use crate::event::{EventKind, Subject};
+use crate::ids::{RequestId, SandboxName};
+use crate::limits::{
+    MAX_TEMPLATE_NAME_BYTES, MAX_TEMPLATES, MAX_TEMPLATES_OF_NAMESPACE, MAX_WARM_INSTANCES, check_create,
+};
+use crate::named_template::{
+    TemplateAction, TemplateChange, TemplateCommand, TemplateEvent, TemplateName, TemplateSpec, WarmRange,
+};
+use crate::rejection::Rejection;
+use crate::state::NamedTemplate;
+use crate::text_map::TextMap;
+use crate::volume::VolumeRequests;
+
+impl Draft {
+    pub(super) fn decide_template(
+        &mut self,
+        cause: &mut Cause,
+        TemplateCommand { name, action }: &TemplateCommand,
+        context: &mut dyn DecisionContext,
+    ) -> Result<Outcome, Rejection> {
+        let change = match action {
+            TemplateAction::Create { spec, warm } => {
+                self.check_new_template(name)?;
+                let warm = check_range(*warm)?;
+                TemplateChange::Created { spec: self.checked_spec(name, spec.clone(), context)?, warm }
+            }
+            TemplateAction::Update { expected_revision, spec, keep_secrets, warm_min, warm_max } => {
+                let old = self.template_named(name)?;
+                if let Some(expected) = expected_revision.filter(|expected| *expected != old.revision) {
+                    return Err(Rejection::TemplateChanged {
+                        name: name.clone(),
+                        expected,
+                        actual: old.revision,
+                    });
+                }
+                let min = warm_min.unwrap_or(old.warm.min);
+                let warm = check_range(WarmRange { min, max: warm_max.unwrap_or(old.warm.max.max(min)) })?;
+                let spec =
+                    spec.clone().map(|spec| with_kept_secrets(spec, &old, keep_secrets)).transpose()?;
+                let spec = spec.map(|spec| self.checked_spec(name, spec, context)).transpose()?;
+                let spec = spec.filter(|spec| *spec != old.spec);
+                if spec.is_none() && warm == old.warm {
+                    return Ok(self.answer_template(name));
+                }
+                TemplateChange::Updated { spec, warm }
+            }
+            TemplateAction::Delete => self.template_named(name).map(|_| TemplateChange::Deleted)?,
+        };
+        self.push_template(cause, name, change);
+        Ok(self.answer_template(name))
+    }
+
+    /// The template as it is now, or [`Outcome::Done`] if it no longer exists.
+    pub(super) fn answer_template(&self, name: &TemplateName) -> Outcome {
+        self.state().template(name).map_or(Outcome::Done, |template| Outcome::Template {
+            pool: Box::new(self.state().pool_status(template, self.next_time())),
+            template: Box::new(template.clone()),
+        })
+    }
+
+    fn template_named(&self, name: &TemplateName) -> Result<NamedTemplate, Rejection> {
+        self.state().template(name).cloned().ok_or_else(|| Rejection::TemplateNotFound(name.clone()))
+    }
+
+    fn push_template(&mut self, cause: &mut Cause, name: &TemplateName, change: TemplateChange) {
+        let detail = match &change {
+            TemplateChange::Created { warm, .. } | TemplateChange::Updated { warm, .. } => {
+                format!(": {} to {} warm instances", warm.min, warm.max)
+            }
+            TemplateChange::Deleted => String::new(),
+            TemplateChange::InstanceFailed(backoff) => format!(": {}", backoff.reason),
+            TemplateChange::Blocked(blocked) => format!(": {}", blocked.reason),
+        };
+        let kind = EventKind::Template(Box::new(TemplateEvent { name: name.clone(), change }));
+        self.push(cause, Subject::default(), 0, kind, format!("template {}{detail}", name.name));
+    }
+
+    fn check_new_template(&self, name: &TemplateName) -> Result<(), Rejection> {
+        if name.name.as_str().len() > MAX_TEMPLATE_NAME_BYTES {
+            return Err(Rejection::invalid(
+                "ref.name",
+                format!("must have at most {MAX_TEMPLATE_NAME_BYTES} characters"),
+            ));
+        }
+        if self.state().template(name).is_some() {
+            return Err(Rejection::TemplateExists(name.clone()));
+        }
+        if self.state().templates().len() >= MAX_TEMPLATES {
+            let text = format!("the limit of {MAX_TEMPLATES} templates is reached; delete some");
+            return Err(Rejection::FailedPrecondition(text));
+        }
+        let own = self.state().templates().filter(|other| other.name.namespace == name.namespace);
+        if self.caller_is_confined() && own.count() >= MAX_TEMPLATES_OF_NAMESPACE {
+            let why = format!("it has its share of {MAX_TEMPLATES_OF_NAMESPACE} templates; delete some");
+            return Err(Rejection::QuotaExceeded { namespace: name.namespace.clone(), why });
+        }
+        Ok(())
+    }
+
+    /// Checks a specification as a create would, and records its runtime class and the caller's isolation.
+    fn checked_spec(
+        &mut self,
+        name: &TemplateName,
+        mut spec: TemplateSpec,
+        context: &mut dyn DecisionContext,
+    ) -> Result<Arc<TemplateSpec>, Rejection> {
+        let create = create_of(&spec, name.clone());
+        check_create(&create).map_err(Rejection::Invalid)?;
+        let mut resolved = self.state().resolve_runtime_class(&create.spec, &create.labels)?;
+        self.confine(&mut resolved)?;
+        if let Some(volumes) = &create.volumes {
+            // A trial that is always undone.
+            let trial: Result<(), _> = self
+                .attempt(|draft| Err(draft.prepare_mounts(&Cause::leader(), &resolved, volumes, context)));
+            trial.or_else(|mounts| mounts.map(drop))?;
+        }
+        spec.instance.template = resolved.template;
+        Ok(Arc::new(spec))
+    }
+}
+
+/// The create of a sandbox that has nothing but a template's settings.
+fn create_of(spec: &TemplateSpec, name: SandboxName) -> CreateSandbox {
+    let (home, disk) = (spec.instance.home.clone(), spec.instance.disk.clone());
+    let has_volumes = home.is_some() || disk.is_some();
+    CreateSandbox {
+        spec: spec.instance.named(name, RequestId::Uuid(Uuid::nil())),
+        volumes: has_volumes.then(|| Box::new(VolumeRequests { mounts: Vec::new(), home, disk })),
+        from_template: None,
+        labels: spec.labels.clone(),
+        expiry: spec.ttl.map(Expiry::After),
+        failure_policy: spec.failure_policy,
+        recovery_timeout_seconds: spec.recovery_timeout_seconds,
+        wait: None,
+    }
+}
+
+fn check_range(warm: WarmRange) -> Result<WarmRange, Rejection> {
+    for (field, count) in [("warm_min", warm.min), ("warm_max", warm.max)] {
+        if count > MAX_WARM_INSTANCES {
+            return Err(Rejection::invalid(
+                field,
+                format!("must be at most {MAX_WARM_INSTANCES}, is {count}"),
+            ));
+        }
+    }
+    if warm.max < warm.min {
+        return Err(Rejection::invalid(
+            "warm_max",
+            format!("must be at least warm_min, which is {}", warm.min),
+        ));
+    }
+    Ok(warm)
+}
+
+fn with_kept_secrets(
+    mut spec: TemplateSpec,
+    old: &NamedTemplate,
+    keep: &[SmolStr],
+) -> Result<TemplateSpec, Rejection> {
+    let new = &spec.instance.template;
+    let mut kept = Vec::new();
+    for name in keep {
+        let found = old.spec.instance.template.sealed().find(|(known, _)| name == known);
+        kept.push(found.ok_or_else(|| {
+            Rejection::invalid("keep_secret_envs", "must name only secret variables that the template has")
+        })?);
+    }
+    kept.retain(|(name, _)| new.sealed().all(|(set, _)| set != *name));
+    let secrets: TextMap = kept.into_iter().chain(new.sealed()).collect();
+    Arc::make_mut(&mut spec.instance.template).secrets = (!secrets.is_empty()).then_some(secrets);
+    Ok(spec)
+}

@@ -1,0 +1,110 @@
+//! Combines a create with its template.
+
+use crate::command::CreateSandbox;
+use crate::event::EnvChange;
+use crate::lifecycle::Lifecycle;
+use crate::named_template::FromTemplate;
+use crate::network::{Network, NetworkMode};
+use crate::options::SandboxOptions;
+use crate::resources::Resources;
+use crate::spec::SandboxSpec;
+use crate::template::Template;
+use crate::text_map::TextMap;
+use crate::volume::VolumeRequests;
+
+/// `base`, which has a template's settings, with everything that `create` sets.
+pub(super) fn merged(base: &CreateSandbox, create: &CreateSandbox, from: &FromTemplate) -> CreateSandbox {
+    let (own, inherited) = (&create.spec.lifecycle, &base.spec.lifecycle);
+    let spec = SandboxSpec {
+        name: create.spec.name.clone(),
+        template: merged_template(&base.spec.template, &create.spec.template, from).into(),
+        mode: base.spec.mode,
+        request_id: create.spec.request_id.clone(),
+        lifecycle: Lifecycle {
+            readiness: or(&own.readiness, &inherited.readiness),
+            start_timeout: own.start_timeout.or(inherited.start_timeout),
+            termination_grace: own.termination_grace.or(inherited.termination_grace),
+        },
+        read_only_root: create.spec.read_only_root || base.spec.read_only_root,
+    };
+    let volumes = match (&create.volumes, &base.volumes) {
+        (Some(own), Some(inherited)) => Some(Box::new(VolumeRequests {
+            mounts: own.mounts.clone(),
+            home: or(&own.home, &inherited.home),
+            disk: or(&own.disk, &inherited.disk),
+        })),
+        (own, inherited) => or(own, inherited),
+    };
+    CreateSandbox {
+        spec,
+        volumes,
+        from_template: None,
+        labels: overlaid(&base.labels, &create.labels),
+        expiry: create.expiry.or(base.expiry),
+        failure_policy: if from.sets_failure_policy { create } else { base }.failure_policy,
+        recovery_timeout_seconds: if from.sets_recovery_timeout { create } else { base }
+            .recovery_timeout_seconds,
+        wait: create.wait,
+    }
+}
+
+/// Whether an instance that was started as `base` can become `merged` without a restart.
+pub(super) fn can_take_on(base: &CreateSandbox, merged: &CreateSandbox) -> bool {
+    let fixed = |template: &Template| Template {
+        envs: TextMap::new(),
+        secrets: None,
+        isolation: None,
+        options: SandboxOptions { idle: None, ..template.options().clone() }.stored(),
+        ..template.clone()
+    };
+    base.volumes == merged.volumes
+        && base.spec.lifecycle == merged.spec.lifecycle
+        && base.spec.read_only_root == merged.spec.read_only_root
+        && fixed(&base.spec.template) == fixed(&merged.spec.template)
+}
+
+fn merged_template(base: &Template, own: &Template, from: &FromTemplate) -> Template {
+    let variables = EnvChange { secrets: own.secrets.clone(), set: own.envs.clone(), unset: Vec::new() };
+    let Template { envs, secrets, .. } = variables.applied_to(base);
+    let (set, inherited) = (own.options(), base.options());
+    let options = SandboxOptions {
+        no_init: set.no_init || inherited.no_init,
+        allow_setuid: set.allow_setuid || inherited.allow_setuid,
+        egress: or(&set.egress, &inherited.egress),
+        idle: set.idle.or(inherited.idle),
+    };
+    let mode = own.network.mode.or(base.network.mode);
+    let mode = mode.or(options.egress.as_ref().map(|_| NetworkMode::Bridge));
+    // Host ports belong to the exposed ports beside them, and arguments to their command.
+    let with_ports = if own.ports.is_empty() { base } else { own };
+    Template {
+        image: or(&own.image, &base.image),
+        command: or(&own.command, &base.command),
+        args: if own.command.is_empty() { or(&own.args, &base.args) } else { own.args.clone() },
+        envs,
+        working_dir: or(&own.working_dir, &base.working_dir),
+        ports: with_ports.ports.clone(),
+        network: Network { mode, host_ports: with_ports.network.host_ports.clone() },
+        resources: Resources {
+            cpu_millis: or(&own.resources.cpu_millis, &base.resources.cpu_millis),
+            memory_bytes: or(&own.resources.memory_bytes, &base.resources.memory_bytes),
+        },
+        pool: if from.sets_pool { own } else { base }.pool.clone(),
+        runtime_class: or(&own.runtime_class, &base.runtime_class),
+        volumes: None,
+        isolation: base.isolation,
+        secrets,
+        options: options.stored(),
+        origin: None,
+        agent_selector: overlaid(&base.agent_selector, &own.agent_selector),
+    }
+}
+
+/// `own`, unless it is the default.
+fn or<T: Clone + Default + PartialEq>(own: &T, inherited: &T) -> T {
+    if *own == T::default() { inherited } else { own }.clone()
+}
+
+fn overlaid(base: &TextMap, own: &TextMap) -> TextMap {
+    base.iter().filter(|(key, _)| own.get(key).is_none()).chain(own.iter()).collect()
+}

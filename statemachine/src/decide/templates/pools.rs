@@ -1,0 +1,239 @@
+//! Keeps the warm pools at their targets, as part of housekeeping.
+
+use std::collections::BTreeSet;
+
+use super::create_of;
+use crate::context::DecisionContext;
+use crate::draft::{Cause, Draft};
+use crate::ids::{Label, SandboxName};
+use crate::limits::{
+    MAX_ADOPTION_BYTES, MAX_HOUSEKEEPING_EVENTS, MAX_PLACEMENT_CHECKS, MAX_REASON_BYTES, bounded,
+};
+use crate::named_template::{Backoff, Blocked, TemplateChange, TemplateName};
+use crate::placement::{fits_after_evictions, instances_to_evict};
+use crate::rejection::Rejection;
+use crate::spec::FailurePolicy;
+use crate::state::{NamedTemplate, Phase, Readiness, Sandbox};
+use crate::template::{TemplateOrigin, TemplateStart};
+use crate::text_map::Labels;
+
+const SECOND: i64 = 1_000_000_000;
+/// The most instances of one template that start at the same time.
+const MAX_STARTING: u32 = 32;
+/// The start timeout of an instance whose template has none. It turns a probe that never passes into a failure.
+const DEFAULT_START_TIMEOUT: i64 = 600 * SECOND;
+/// The back-off doubles from one second up to this.
+const MAX_BACKOFF: i64 = 300 * SECOND;
+/// Failures are no longer consecutive if this much time has passed since the last back-off.
+const FAILURES_FORGOTTEN: i64 = 900 * SECOND;
+/// How often another template or waiting sandbox is looked at first, in case one pass cannot reach all.
+const TURN: i64 = SECOND / 10;
+
+/// What one housekeeping command may still do.
+pub(in crate::decide) struct Budget {
+    max_events: usize,
+    max_bytes: usize,
+    checks: usize,
+}
+
+impl Budget {
+    /// For a command that begins with the draft as it is now.
+    pub(in crate::decide) fn of(draft: &Draft) -> Self {
+        Self {
+            max_events: draft.len() + MAX_HOUSEKEEPING_EVENTS,
+            max_bytes: draft.encoded_bytes() + MAX_ADOPTION_BYTES / 2,
+            checks: MAX_PLACEMENT_CHECKS / 10,
+        }
+    }
+
+    fn is_spent(&self, draft: &Draft) -> bool {
+        draft.len() >= self.max_events || draft.encoded_bytes() >= self.max_bytes
+    }
+}
+
+impl Draft {
+    /// Terminates the instances that can never be claimed.
+    pub(in crate::decide) fn remove_useless_instances(&mut self, budget: &Budget) {
+        while !budget.is_spent(self) && self.state().unconfirmed_restore().is_none() {
+            let useless = self.state().useless_instances().take(MAX_STARTING as usize);
+            let useless: Vec<_> = useless.map(|(instance, reason)| (instance.clone(), reason)).collect();
+            if useless.is_empty() {
+                return;
+            }
+            for (instance, reason) in &useless {
+                self.discard(instance, reason);
+            }
+        }
+    }
+
+    /// Makes room for waiting sandboxes, and then moves each pool towards its target.
+    pub(in crate::decide) fn adjust_pools(&mut self, mut budget: Budget, context: &mut dyn DecisionContext) {
+        if self.state().unconfirmed_restore().is_some() {
+            return;
+        }
+        let contested = self.give_way_to_waiting(&budget);
+        let (state, now) = (self.state(), self.next_time());
+        let is_off_target = |template: &&NamedTemplate| {
+            let (ready, starting) = state.pool_size(template);
+            ready + starting != template.target(now)
+        };
+        let due = state.templates().filter(is_off_target).map(|template| template.name.clone()).collect();
+        for name in self.in_turn(due) {
+            let Some(template) = self.state().template(&name).cloned() else { continue };
+            self.shrink(&template, &budget);
+            if !contested.contains(&template.spec.instance.template.pool) {
+                self.fill(&template, &mut budget, context);
+            }
+        }
+    }
+
+    /// Terminates instances for the waiting sandboxes that would fit without them. Returns the agent pools in which such
+    /// sandboxes wait, where new instances would take the freed capacity.
+    fn give_way_to_waiting(&mut self, budget: &Budget) -> BTreeSet<Label> {
+        let (state, mut contested) = (self.state(), BTreeSet::new());
+        if !state.has_warm_instances() {
+            return contested;
+        }
+        let pools = state.waiting_pools();
+        let heads =
+            pools.iter().flat_map(|pool| state.queue_heads(pool)).filter_map(|(_, id)| state.sandbox(id));
+        // A sandbox that was reset gets the capacity of its own previous generation.
+        let heads = heads.filter(|head| !head.spec.template.is_warm() && head.status.held.is_empty());
+        let shapes = heads.map(|head| head.spec.template.shape()).collect();
+        let cost = state.warm_allocation_count();
+        let mut checks = budget.checks;
+        for shape in self.in_turn(shapes) {
+            if checks == 0 || budget.is_spent(self) {
+                break;
+            }
+            checks = checks.saturating_sub(cost);
+            let head_is_served = fits_after_evictions(self.state(), &shape);
+            if !head_is_served {
+                let Some(victims) = instances_to_evict(self.state(), &shape, true) else { continue };
+                self.evict(&victims);
+            }
+            // Each terminating sandbox may make room for one more of the queue.
+            while self.state().queue_length(&shape) as u64 > self.state().count_in(Phase::Terminating)
+                && !budget.is_spent(self)
+                && let Some(victims) = instances_to_evict(self.state(), &shape, false)
+            {
+                self.evict(&victims);
+            }
+            contested.insert(shape.pool);
+        }
+        contested
+    }
+
+    /// Terminates instances whose capacity another sandbox needs.
+    pub(in crate::decide) fn evict(&mut self, instances: &[Sandbox]) {
+        for instance in instances {
+            self.discard(instance, "another sandbox needs its capacity");
+        }
+    }
+
+    /// Kills an instance at once, because it has nobody's data.
+    fn discard(&mut self, instance: &Sandbox, reason: &str) {
+        if self.state().sandbox(&instance.id).is_some_and(|now| now.status.phase != Phase::Terminating) {
+            self.terminate(&mut Cause::leader(), instance, Some(0), reason);
+        }
+    }
+
+    fn shrink(&mut self, template: &NamedTemplate, budget: &Budget) {
+        let (state, (ready, starting)) = (self.state(), self.state().pool_size(template));
+        let excess = (ready + starting).saturating_sub(template.target(self.next_time())) as usize;
+        let instances =
+            state.instances(template, Readiness::Starting).chain(state.instances(template, Readiness::Ready));
+        for instance in instances.take(excess).cloned().collect::<Vec<_>>() {
+            if !budget.is_spent(self) {
+                self.discard(&instance, "its pool has more instances than it needs");
+            }
+        }
+    }
+
+    fn fill(&mut self, template: &NamedTemplate, budget: &mut Budget, context: &mut dyn DecisionContext) {
+        let (now, (ready, starting)) = (self.next_time(), self.state().pool_size(template));
+        let at_once = match recent_backoff(template, self) {
+            Some(backoff) if now < backoff.until => return,
+            // After a failure, each instance that becomes ready allows one more.
+            Some(_) => MAX_STARTING.min(ready + 1),
+            None => MAX_STARTING,
+        };
+        let missing = template.target(now).saturating_sub(ready + starting);
+        for _ in 0..missing.min(at_once.saturating_sub(starting)) {
+            if budget.is_spent(self) || budget.checks == 0 {
+                return;
+            }
+            if let Err(rejection) = self.start_instance(template, context) {
+                budget.checks = budget.checks.saturating_sub(self.state().agent_count());
+                return self.record_blocked(&template.name, &rejection);
+            }
+        }
+    }
+
+    fn start_instance(
+        &mut self,
+        template: &NamedTemplate,
+        context: &mut dyn DecisionContext,
+    ) -> Result<(), Rejection> {
+        let TemplateName { namespace, name } = template.name.clone();
+        let own_name = format!("{name}-{:08x}", context.new_uuid().as_u128() as u32).parse();
+        let own_name =
+            own_name.map_err(|_| Rejection::invalid("ref.name", "is too long for the names of instances"))?;
+        let mut create =
+            create_of(&template.spec, SandboxName { namespace: namespace.clone(), name: own_name });
+        // These apply from the claim on.
+        (create.labels, create.expiry, create.failure_policy) = (Labels::new(), None, FailurePolicy::Manual);
+        create.spec.lifecycle.start_timeout.get_or_insert(DEFAULT_START_TIMEOUT);
+        create.spec.template_mut().origin =
+            Some(TemplateOrigin { name, version: template.version, start: TemplateStart::Warm });
+        self.charged_to(&namespace, |draft| draft.make_sandbox(&mut Cause::leader(), &create, context))
+            .map(drop)
+    }
+
+    /// Records why no instance can be created, unless the same kind of obstacle is recorded already.
+    fn record_blocked(&mut self, name: &TemplateName, rejection: &Rejection) {
+        let known = self.state().template(name).and_then(|template| template.blocked.as_ref());
+        if known.is_none_or(|known| known.code != rejection.code()) {
+            let reason = bounded(format!("cannot start a warm instance: {rejection}"), MAX_REASON_BYTES);
+            let blocked = Blocked { code: rejection.code().into(), reason };
+            self.push_template(&mut Cause::leader(), name, TemplateChange::Blocked(blocked));
+        }
+    }
+
+    /// Backs off if a sandbox that has failed is a current warm instance. Failures during a back-off count once.
+    pub(in crate::decide) fn back_off(&mut self, failed: &Sandbox, reason: &str) {
+        let Some(origin) = failed.spec.template.origin.as_ref().filter(|_| failed.spec.template.is_warm())
+        else {
+            return;
+        };
+        let name = TemplateName { namespace: failed.spec.name.namespace.clone(), name: origin.name.clone() };
+        let Some(template) = self.state().template(&name).filter(|now| now.version == origin.version) else {
+            return;
+        };
+        let now = self.next_time();
+        let failures = match recent_backoff(template, self) {
+            Some(backoff) if now < backoff.until => return,
+            Some(backoff) => backoff.failures.saturating_add(1),
+            None => 1,
+        };
+        let until = now.plus(MAX_BACKOFF.min(SECOND << (failures - 1).min(16)));
+        let what = if failed.status.ever_ran { "stopped running" } else { "failed" };
+        let reason = bounded(format!("a warm instance {what}: {reason}"), MAX_REASON_BYTES);
+        self.push_template(
+            &mut Cause::leader(),
+            &name,
+            TemplateChange::InstanceFailed(Backoff { failures, until, reason }),
+        );
+    }
+
+    /// Rotates a list by the time, so that a spent budget does not always hit the same items.
+    fn in_turn<T>(&self, mut items: Vec<T>) -> Vec<T> {
+        let turn = usize::try_from(self.next_time().0 / TURN).unwrap_or(0).checked_rem(items.len());
+        items.rotate_left(turn.unwrap_or(0));
+        items
+    }
+}
+
+fn recent_backoff<'a>(template: &'a NamedTemplate, draft: &Draft) -> Option<&'a Backoff> {
+    template.backoff.as_ref().filter(|backoff| draft.next_time() < backoff.until.plus(FAILURES_FORGOTTEN))
+}

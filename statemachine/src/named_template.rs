@@ -1,0 +1,178 @@
+//! Named templates: their specification, commands and events.
+
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use smol_str::SmolStr;
+
+use crate::ids::{Label, RequestId, Revision, SandboxName, Timestamp};
+use crate::lifecycle::Lifecycle;
+use crate::spec::{FailurePolicy, Mode, SandboxSpec};
+use crate::template::Template;
+use crate::text_map::Labels;
+use crate::volume::OwnedVolume;
+
+/// The name of a template, with its namespace.
+pub type TemplateName = SandboxName;
+
+/// What the sandboxes of a template run, and their defaults.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TemplateSpec {
+    /// What a warm instance is started with. A change replaces the instances.
+    pub instance: InstanceSpec,
+    /// Labels, to which a create adds its own.
+    pub labels: Labels,
+    /// The default lifetime from the create on, in nanoseconds.
+    pub ttl: Option<i64>,
+    /// The default failure policy.
+    pub failure_policy: FailurePolicy,
+    /// The default recovery timeout, in seconds.
+    pub recovery_timeout_seconds: u32,
+}
+
+/// What a sandbox of a template is started with.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct InstanceSpec {
+    /// What it runs, and where it may run.
+    pub template: Arc<Template>,
+    /// How it begins and ends.
+    pub lifecycle: Lifecycle,
+    /// Its root file system is read-only.
+    pub read_only_root: bool,
+    /// Its home.
+    pub home: Option<OwnedVolume>,
+    /// Its disk.
+    pub disk: Option<OwnedVolume>,
+}
+
+impl InstanceSpec {
+    /// The spec of a sandbox with this name.
+    pub fn named(&self, name: SandboxName, request_id: RequestId) -> SandboxSpec {
+        let (template, lifecycle) = (Arc::clone(&self.template), self.lifecycle.clone());
+        SandboxSpec {
+            name,
+            template,
+            mode: Mode::Strong,
+            request_id,
+            lifecycle,
+            read_only_root: self.read_only_root,
+        }
+    }
+}
+
+/// How many warm instances a template keeps.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WarmRange {
+    /// The number that is always kept.
+    pub min: u32,
+    /// The most that are kept while claims are frequent.
+    pub max: u32,
+}
+
+/// The template of a create. A field of the create overrides the template's if it differs from its own default, or is
+/// marked here.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FromTemplate {
+    /// The template's name in the sandbox's namespace.
+    pub name: Label,
+    /// The caller has set the pool.
+    pub sets_pool: bool,
+    /// The caller has set the failure policy.
+    pub sets_failure_policy: bool,
+    /// The caller has set the recovery timeout.
+    pub sets_recovery_timeout: bool,
+}
+
+/// A command about a template.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TemplateCommand {
+    /// The template.
+    pub name: TemplateName,
+    /// What to do.
+    pub action: TemplateAction,
+}
+
+/// See [`TemplateCommand`]. Variants are append-only.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum TemplateAction {
+    /// Create it.
+    Create {
+        /// Its specification.
+        spec: TemplateSpec,
+        /// The size of its pool.
+        warm: WarmRange,
+    },
+    /// Change the fields that are set.
+    Update {
+        /// Only if it is still at this revision.
+        expected_revision: Option<Revision>,
+        /// Replaces the specification.
+        spec: Option<TemplateSpec>,
+        /// The secret variables of the old specification that the new one keeps.
+        keep_secrets: Vec<SmolStr>,
+        /// The new minimum. It raises a lower maximum, unless that is set too.
+        warm_min: Option<u32>,
+        /// The new maximum.
+        warm_max: Option<u32>,
+    },
+    /// Delete it.
+    Delete,
+}
+
+/// An event about a template.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TemplateEvent {
+    /// The template.
+    pub name: TemplateName,
+    /// What happened.
+    pub change: TemplateChange,
+}
+
+/// See [`TemplateEvent`]. Variants are append-only.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum TemplateChange {
+    /// It was created.
+    Created {
+        /// Its specification.
+        spec: Arc<TemplateSpec>,
+        /// The size of its pool.
+        warm: WarmRange,
+    },
+    /// It was updated.
+    Updated {
+        /// Its new specification, if that has changed.
+        spec: Option<Arc<TemplateSpec>>,
+        /// The size of its pool.
+        warm: WarmRange,
+    },
+    /// It was deleted.
+    Deleted,
+    /// A warm instance failed.
+    InstanceFailed(Backoff),
+    /// No warm instance can be created.
+    Blocked(Blocked),
+}
+
+/// The recent failures of a template's instances.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Backoff {
+    /// The number of consecutive failures.
+    pub failures: u32,
+    /// No instance is started before this time.
+    pub until: Timestamp,
+    /// Why the last instance failed.
+    pub reason: String,
+}
+
+/// The rejection of a warm instance's create.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Blocked {
+    /// See [`crate::Rejection::code`].
+    pub code: SmolStr,
+    /// The rejection's message.
+    pub reason: String,
+}

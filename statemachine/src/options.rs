@@ -1,0 +1,58 @@
+//! Optional behaviour of a sandbox that its agent enforces.
+
+use serde::{Deserialize, Serialize};
+use smol_str::SmolStr;
+
+/// Optional behaviour of a sandbox. The default selects none of it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct SandboxOptions {
+    /// The main command is process 1 of its container.
+    pub no_init: bool,
+    /// Setuid programs may gain privileges.
+    pub allow_setuid: bool,
+    /// The only networks that it may connect to, in CIDR notation. None: all that its agent allows.
+    pub egress: Option<Vec<SmolStr>>,
+    /// What happens when nobody is connected to it.
+    pub idle: Option<IdlePolicy>,
+}
+
+/// What happens to a sandbox that nobody is connected to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct IdlePolicy {
+    /// After how long, in nanoseconds.
+    pub timeout: i64,
+    /// What happens.
+    pub action: IdleAction,
+}
+
+/// See [`IdlePolicy`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum IdleAction {
+    /// The sandbox is suspended.
+    Suspend,
+    /// The sandbox is stopped.
+    Stop,
+}
+
+/// The part of [`SandboxOptions`] that placement looks at.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct OptionNeeds {
+    pub(crate) setuid: bool,
+    pub(crate) egress: bool,
+    pub(crate) idle: Option<IdleAction>,
+}
+
+impl SandboxOptions {
+    /// The form that a spec stores, which has no bytes for the default.
+    pub fn stored(self) -> Option<Box<Self>> {
+        (self != Self::default()).then(|| Box::new(self))
+    }
+
+    pub(crate) fn needs(&self) -> Option<OptionNeeds> {
+        let (egress, idle) = (self.egress.is_some(), self.idle.map(|idle| idle.action));
+        Some(OptionNeeds { setuid: self.allow_setuid, egress, idle })
+            .filter(|needs| *needs != OptionNeeds::default())
+    }
+}

@@ -1,0 +1,81 @@
+//! Finds the warm instances that have to give way to a sandbox.
+
+use std::sync::Arc;
+
+use super::fit;
+use crate::resources::Capacity;
+use crate::state::{Agent, Phase, Sandbox, State};
+use crate::template::Shape;
+
+/// The most instances that are terminated for one sandbox at once. Housekeeping terminates the rest.
+const MAX_EVICTIONS: usize = 64;
+
+/// The warm instances of one agent without which the shape would fit there. `count_leaving`: the allocations of
+/// terminating instances count as free.
+pub(crate) fn instances_to_evict(state: &State, shape: &Shape, count_leaving: bool) -> Option<Vec<Sandbox>> {
+    candidates(state, shape).find_map(|agent| {
+        let (mut leaving, live): (Vec<_>, Vec<_>) =
+            state.instances_on(agent).partition(|one| is_leaving(one));
+        leaving.retain(|_| count_leaving);
+        let is_enough =
+            |victims: &[&Sandbox]| fits_without(state, agent, leaving.iter().chain(victims).copied(), shape);
+        if live.is_empty() || !is_enough(&live) {
+            return None;
+        }
+        let counts: Vec<usize> = (1..=live.len()).collect();
+        let needed = counts.partition_point(|count| !is_enough(&live[..*count])) + 1;
+        // The last one is needed. Some before it may not be, for example if it holds a port.
+        let mut victims = live[needed.saturating_sub(MAX_EVICTIONS)..needed].to_vec();
+        for index in (0..victims.len() - 1).rev() {
+            let spared = victims.remove(index);
+            if !is_enough(&victims) {
+                victims.insert(index, spared);
+            }
+        }
+        Some(victims.into_iter().cloned().collect())
+    })
+}
+
+/// Whether the shape will fit once the terminating instances of some agent are gone.
+pub(crate) fn fits_after_evictions(state: &State, shape: &Shape) -> bool {
+    candidates(state, shape).any(|agent| {
+        fits_without(state, agent, state.instances_on(agent).filter(|one| is_leaving(one)), shape)
+    })
+}
+
+fn candidates<'a>(state: &'a State, shape: &'a Shape) -> impl Iterator<Item = &'a Agent> {
+    state.agents_with_instances().filter(|agent| agent.spec.pool == shape.pool && agent.schedulable())
+}
+
+fn is_leaving(sandbox: &Sandbox) -> bool {
+    sandbox.status.phase == Phase::Terminating
+}
+
+fn fits_without<'a>(
+    state: &State,
+    agent: &Agent,
+    gone: impl Iterator<Item = &'a Sandbox>,
+    shape: &Shape,
+) -> bool {
+    let mut agent = agent.clone();
+    for sandbox in gone {
+        release(&mut agent, sandbox);
+        if shape.volumes.is_some() && sandbox.spec.template.volumes.is_some() {
+            // The state keeps the used disk space, so the freed space is added to the agent's total instead.
+            let freed: u64 = state.volumes_of(sandbox).map(|volume| volume.size_bytes).sum();
+            let disk_bytes = &mut Arc::make_mut(&mut agent.spec).disk_bytes;
+            *disk_bytes = disk_bytes.map(|bytes| bytes.saturating_add(freed));
+        }
+    }
+    fit(state, &agent, shape).is_ok()
+}
+
+/// Takes a sandbox's allocations off a copy of an agent's record.
+pub(super) fn release(agent: &mut Agent, sandbox: &Sandbox) {
+    for held in sandbox.status.held.iter().filter(|held| held.agent == agent.spec.agent_id) {
+        agent.allocated = agent.allocated.minus(Capacity::of(sandbox.spec.template.resources));
+        for published in &held.connection.ports {
+            agent.ports.remove(&published.host_port);
+        }
+    }
+}

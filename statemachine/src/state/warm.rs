@@ -1,0 +1,194 @@
+//! The indexes of warm instances, and the status of each template's pool.
+
+use imbl::{OrdMap, OrdSet};
+use serde::{Deserialize, Serialize};
+
+use super::{Agent, NamedTemplate, Phase, Sandbox, State};
+use crate::ids::{AgentId, Revision, SandboxId, Timestamp};
+use crate::named_template::TemplateName;
+use crate::spec::SandboxSpec;
+
+/// How long after its back-off a full pool still shows its last failure, in nanoseconds.
+const FAILURE_SHOWN: i64 = 10_000_000_000;
+
+#[derive(Clone, Debug, Default)]
+#[cfg_attr(test, derive(PartialEq))]
+pub(super) struct WarmIndex {
+    /// The instances that are not terminating, by template and version.
+    groups: OrdMap<(TemplateName, Revision), Instances>,
+    /// The instances that hold an allocation, once for each generation.
+    on_agents: OrdMap<AgentId, OrdSet<(SandboxId, u64)>>,
+}
+
+/// The instances of one version of a template, oldest first.
+#[derive(Clone, Debug, Default, PartialEq)]
+struct Instances([OrdSet<(Revision, SandboxId)>; 3]);
+
+/// The condition of a warm instance.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Readiness {
+    Ready,
+    Starting,
+    /// It will never be claimed.
+    Broken,
+}
+
+/// The position of a sandbox among the warm instances.
+pub(super) type WarmMark = Option<(Readiness, Revision)>;
+
+pub(super) fn warm_mark(sandbox: &Sandbox) -> WarmMark {
+    let readiness = match sandbox.status.phase {
+        _ if !sandbox.spec.template.is_warm() => return None,
+        Phase::Terminating => return None,
+        Phase::Running => Readiness::Ready,
+        Phase::Pending | Phase::Allocated => Readiness::Starting,
+        Phase::Failed | Phase::Lost | Phase::Stopping | Phase::Stopped => Readiness::Broken,
+    };
+    Some((readiness, sandbox.status.queued))
+}
+
+impl WarmIndex {
+    pub(super) fn mark(&mut self, id: &SandboxId, spec: &SandboxSpec, before: WarmMark, after: WarmMark) {
+        let Some(origin) = spec.template.origin.as_ref().filter(|_| before != after) else { return };
+        let name = TemplateName { namespace: spec.name.namespace.clone(), name: origin.name.clone() };
+        let key = (name, origin.version);
+        let mut group = self.groups.remove(&key).unwrap_or_default();
+        if let Some((readiness, age)) = before {
+            group.0[readiness as usize].remove(&(age, id.clone()));
+        }
+        if let Some((readiness, age)) = after {
+            group.0[readiness as usize].insert((age, id.clone()));
+        }
+        if group.0.iter().any(|instances| !instances.is_empty()) {
+            self.groups.insert(key, group);
+        }
+    }
+
+    /// Records that an instance has taken or released an allocation.
+    pub(super) fn hold(&mut self, agent: &AgentId, allocation: (SandboxId, u64), taken: bool) {
+        let mut held = self.on_agents.remove(agent).unwrap_or_default();
+        if taken {
+            held.insert(allocation);
+        } else {
+            held.remove(&allocation);
+        }
+        if !held.is_empty() {
+            self.on_agents.insert(agent.clone(), held);
+        }
+    }
+}
+
+/// The status of a template's warm pool.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct PoolStatus {
+    /// The number of instances that the leader aims for.
+    pub target: u32,
+    /// The instances that can be claimed.
+    pub ready: u32,
+    /// The instances that are not ready yet.
+    pub starting: u32,
+    /// The number of consecutive failures of instances.
+    pub failures: u32,
+    /// Why the pool is not being filled. Empty if nothing is wrong.
+    pub problem: String,
+    /// The end of the current back-off.
+    pub retry_at: Option<Timestamp>,
+}
+
+impl State {
+    /// The status of a template's pool at `now`.
+    pub fn pool_status(&self, template: &NamedTemplate, now: Timestamp) -> PoolStatus {
+        let (target, (ready, starting)) = (template.target(now), self.pool_size(template));
+        let backoff = template.backoff.as_ref();
+        let backoff = backoff.filter(|backoff| ready < target || now < backoff.until.plus(FAILURE_SHOWN));
+        let blocked = template.blocked.as_ref().filter(|_| ready + starting < target);
+        let problem = blocked.map(|blocked| &blocked.reason).or(backoff.map(|backoff| &backoff.reason));
+        PoolStatus {
+            target,
+            ready,
+            starting,
+            failures: backoff.map_or(0, |backoff| backoff.failures),
+            problem: problem.cloned().unwrap_or_default(),
+            retry_at: backoff.map(|backoff| backoff.until).filter(|until| *until > now),
+        }
+    }
+
+    /// How many instances of a template are ready, and how many are starting.
+    pub(crate) fn pool_size(&self, template: &NamedTemplate) -> (u32, u32) {
+        let group = self.warm.groups.get(&(template.name.clone(), template.version));
+        let count = |readiness: Readiness| group.map_or(0, |group| group.0[readiness as usize].len() as u32);
+        (count(Readiness::Ready), count(Readiness::Starting))
+    }
+
+    /// The instances of a template's current version that are in this condition, oldest first.
+    pub(crate) fn instances<'a>(
+        &'a self,
+        template: &NamedTemplate,
+        readiness: Readiness,
+    ) -> impl Iterator<Item = &'a Sandbox> + use<'a> {
+        let group = self.warm.groups.get(&(template.name.clone(), template.version));
+        let instances = group.into_iter().flat_map(move |group| &group.0[readiness as usize]);
+        instances.map(|(_, id)| self.indexed_sandbox(id))
+    }
+
+    /// The warm instances that must go, each with the reason. One may appear twice.
+    pub(crate) fn useless_instances(&self) -> impl Iterator<Item = (&Sandbox, &'static str)> {
+        let of_groups = self.warm.groups.iter().flat_map(move |((name, version), group)| {
+            let (instances, reason) = match self.template(name) {
+                None => (&group.0[..], "its template was deleted"),
+                Some(template) if template.version != *version => (&group.0[..], "it is outdated"),
+                Some(_) => (&group.0[Readiness::Broken as usize..], "it is no longer running"),
+            };
+            instances.iter().flatten().map(move |(_, id)| (self.indexed_sandbox(id), reason))
+        });
+        let closed = self.agents_with_instances().filter(|agent| !agent.schedulable());
+        let of_agents = closed.flat_map(move |agent| self.instances_on(agent));
+        let of_agents = of_agents.filter(|sandbox| sandbox.status.phase != Phase::Terminating);
+        of_groups.chain(of_agents.map(|sandbox| (sandbox, "its agent takes no new sandboxes")))
+    }
+
+    /// The agents on which warm instances hold allocations.
+    pub(crate) fn agents_with_instances(&self) -> impl Iterator<Item = &Agent> {
+        self.warm.on_agents.keys().filter_map(|agent| self.agent(agent))
+    }
+
+    /// The warm instances that hold an allocation on an agent, including terminating ones.
+    pub(crate) fn instances_on<'a>(&'a self, agent: &Agent) -> impl Iterator<Item = &'a Sandbox> + use<'a> {
+        let held = self.warm.on_agents.get(&agent.spec.agent_id).into_iter().flatten();
+        held.map(|(id, generation)| (self.indexed_sandbox(id), *generation))
+            .filter_map(|(sandbox, generation)| (generation == sandbox.status.generation).then_some(sandbox))
+    }
+
+    /// Whether any warm instance holds an allocation.
+    pub(crate) fn has_warm_instances(&self) -> bool {
+        !self.warm.on_agents.is_empty()
+    }
+
+    /// How many allocations the warm instances hold.
+    pub(crate) fn warm_allocation_count(&self) -> usize {
+        self.warm.on_agents.values().map(OrdSet::len).sum()
+    }
+
+    /// The earliest time at which a warm pool may need a change.
+    pub(super) fn next_pool_change(&self) -> Option<Timestamp> {
+        let now = self.last_time;
+        if self.unconfirmed_restore().is_some() {
+            return None;
+        }
+        if self.useless_instances().next().is_some() || (self.has_warm_instances() && !self.nobody_waits()) {
+            return Some(now);
+        }
+        let of = |template: &NamedTemplate| {
+            let (ready, starting) = self.pool_size(template);
+            match (ready + starting).cmp(&template.target(now)) {
+                std::cmp::Ordering::Less => {
+                    Some(template.backoff.as_ref().map_or(now, |backoff| backoff.until))
+                }
+                std::cmp::Ordering::Equal => template.next_decay(now),
+                std::cmp::Ordering::Greater => Some(now),
+            }
+        };
+        self.templates().filter_map(of).min()
+    }
+}
