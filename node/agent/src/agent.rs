@@ -90,6 +90,10 @@ pub(crate) async fn drive<R: Runtime>(
         marks,
     });
     executor.perform(probed).await?;
+    for sandbox_id in runtime.frozen().await {
+        let actions = plan(&executor.state, &Input::FoundFrozen { sandbox_id }, BootTime::now());
+        executor.perform(actions).await?;
+    }
     let session_manager = tokio::spawn(session::keep(sessions, token.clone()));
     let lease = runtime.lease().map(|lease| tokio::spawn(lease.keep(token.clone())));
     let janitor = tokio::spawn(sweep(Arc::clone(&runtime), token.clone()));

@@ -5,6 +5,9 @@
 //! only then, and because one workload must not be able to stop the agent of all others. What goes to control nodes never
 //! waits: a session whose queue is full is closed, and the inventory that its successor is asked for says everything again.
 
+mod create;
+mod suspend;
+
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,6 +18,7 @@ use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use self::suspend::Tracked;
 use crate::boottime::BootTime;
 use crate::error::AgentError;
 use crate::files::FileFault;
@@ -22,9 +26,9 @@ use crate::ledger::{Ledger, LedgerError};
 use crate::mailbox::{Link, Message};
 use crate::plan::{Action, Input, PlanSource, State};
 use crate::readiness::{self, Marks};
-use crate::runtime::{CreateError, Runtime, RuntimeFault};
+use crate::runtime::{Runtime, RuntimeFault};
 use crate::session::AgentStatus;
-use crate::table::{Order, Phase, StartFailure};
+use crate::table::{Order, Phase};
 use crate::tunnel::{self, Permits, Purpose, Source};
 use crate::volume_sync::VolumeSync;
 use crate::wire;
@@ -34,9 +38,6 @@ const LATE_CALLS: Duration = Duration::from_secs(4);
 /// The first and the longest pause before a runtime call that failed is tried again.
 const FIRST_PAUSE: Duration = Duration::from_millis(200);
 const LONGEST_PAUSE: Duration = Duration::from_secs(10);
-
-/// How often a runtime is asked what a start waits for.
-const PROGRESS: Duration = Duration::from_secs(1);
 
 /// Does `call` until it succeeds.
 async fn retry<F: Future<Output = Result<(), RuntimeFault>>>(
@@ -49,27 +50,6 @@ async fn retry<F: Future<Output = Result<(), RuntimeFault>>>(
         tracing::error!(sandbox_id, fault = fault.with_causes(), "cannot {what}; retrying in {pause:?}");
         tokio::time::sleep(pause).await;
         pause = (pause * 2).min(LONGEST_PAUSE);
-    }
-}
-
-/// Tells the loop what the start of a sandbox waits for, when that changes.
-async fn report_progress<R: Runtime>(
-    runtime: &R,
-    order: &Order,
-    mailbox: &mpsc::Sender<Message>,
-) -> std::convert::Infallible {
-    let (sandbox_id, generation) = (&order.spec.sandbox_id, order.spec.generation);
-    let mut reported = None;
-    loop {
-        tokio::time::sleep(PROGRESS).await;
-        let waits_for = runtime.waits_for(sandbox_id);
-        if waits_for != reported {
-            reported.clone_from(&waits_for);
-            let waits_for = waits_for.unwrap_or_default();
-            let waits = Input::Waits { sandbox_id: sandbox_id.clone(), generation, waits_for };
-            // Only for people: it is not waited for.
-            let _ = mailbox.try_send(Message::Runtime(waits));
-        }
     }
 }
 
@@ -92,6 +72,7 @@ pub(crate) struct Executor<R> {
     endings: HashMap<String, CancellationToken>,
     /// For those that find out when a sandbox is ready: cancelled when nobody wants to know any more.
     probes: HashMap<String, CancellationToken>,
+    tracked: HashMap<String, Tracked>,
     marks: Marks,
     volumes: Option<VolumeSync>,
     agent_status: watch::Sender<AgentStatus>,
@@ -127,6 +108,7 @@ impl<R: Runtime> Executor<R> {
             unreported: BTreeSet::new(),
             endings: HashMap::new(),
             probes: HashMap::new(),
+            tracked: HashMap::new(),
             marks: parts.marks,
             agent_status: parts.agent_status,
             mailbox: parts.mailbox,
@@ -174,6 +156,7 @@ impl<R: Runtime> Executor<R> {
                 self.close(session);
             }
             Action::Put(sandbox) => {
+                self.publish_frozen(&sandbox);
                 let sandbox_id = &sandbox.order.spec.sandbox_id;
                 if matches!(sandbox.phase, Phase::Exited { .. } | Phase::Failed(_)) {
                     self.end_reading(sandbox_id);
@@ -185,6 +168,7 @@ impl<R: Runtime> Executor<R> {
             Action::Drop { sandbox_id } => {
                 self.end_reading(&sandbox_id);
                 self.end_probing(&sandbox_id);
+                self.tracked.remove(&sandbox_id);
             }
             Action::Create(order) => {
                 // What an earlier generation wrote is over.
@@ -225,6 +209,10 @@ impl<R: Runtime> Executor<R> {
                     Some(Input::Instructed { sandbox_id, lease })
                 });
             }
+            Action::SetFrozen { sandbox_id, generation, frozen } => {
+                self.set_frozen(sandbox_id, generation, frozen)
+            }
+            Action::CountIdle { sandbox_id, count } => self.count_idle(sandbox_id, count),
             Action::Adopt { sandbox_id, cluster_id } => {
                 let runtime = Arc::clone(&self.runtime);
                 self.spawn(async move {
@@ -359,31 +347,6 @@ impl<R: Runtime> Executor<R> {
         }
     }
 
-    fn create(&self, order: Order) {
-        let (runtime, mailbox) = (Arc::clone(&self.runtime), self.mailbox.clone());
-        // Now: it may be given up by the next action.
-        runtime.announce(&order.spec);
-        self.spawn(async move {
-            let id = &order.spec.sandbox_id;
-            let created = tokio::select! {
-                biased;
-                created = runtime.create(order.clone()) => created,
-                never = report_progress(&*runtime, &order, &mailbox) => match never {},
-            };
-            let result = match created {
-                Ok(()) => Ok(()),
-                Err(CreateError::Start(reason)) => Err(StartFailure { reason, elsewhere: false }),
-                Err(CreateError::Here(reason)) => Err(StartFailure { reason, elsewhere: true }),
-                Err(CreateError::Fault(fault)) => {
-                    // "Failed" means that nothing is left.
-                    retry("clean up after a failed start", id, || runtime.remove(id, Duration::ZERO)).await;
-                    Err(StartFailure { reason: fault.with_causes(), elsewhere: true })
-                }
-            };
-            Some(Input::Created { order, result })
-        });
-    }
-
     /// Finds out when a sandbox is ready.
     fn probe(&mut self, order: &Order, until: Option<BootTime>) {
         let Some(probe) = order.spec.readiness.clone() else { return };
@@ -458,6 +421,7 @@ impl<R: Runtime> Executor<R> {
         let Some(link) = self.links.get(&session) else { return };
         let (server, dialer) = (link.server, link.dialer.clone());
         let v1::OpenTunnel { tunnel_id, sandbox_id, kind } = request;
+        let in_use = self.use_sandbox(&sandbox_id, kind.as_ref());
         let permit = self.tunnels.take(&sandbox_id);
         let purpose = match kind {
             Some(Kind::Logs(logs)) => Purpose::Logs(self.log_source(&sandbox_id), logs),
@@ -469,6 +433,12 @@ impl<R: Runtime> Executor<R> {
             let (_held, purpose) = match permit {
                 Ok(permit) => (Some(permit), Ok(purpose)),
                 Err(failure) => (None, Err(failure)),
+            };
+            let purpose = match &in_use {
+                Some(in_use) if purpose.is_ok() && !in_use.is_thawed().await => {
+                    Err(tunnel::Failure::frozen())
+                }
+                _ => purpose,
             };
             tunnel::run(server, &dialer, tunnel_id, purpose, token).await;
         });

@@ -23,6 +23,9 @@ pub struct Order {
     /// When the newest heartbeat was sent that had been acknowledged, in the command's own session, before the command
     /// came; `None`: none had. A lease begins with it.
     pub heard: Option<BootTime>,
+    /// The sandbox is reported as idle when nobody has used it for this long. It is unknown after a restart, until
+    /// the leader sends it again.
+    pub idle_timeout: Option<Duration>,
 }
 
 /// A sandbox that the agent knows.
@@ -46,6 +49,39 @@ pub struct Sandbox {
     pub waits_for: String,
     /// Between SIGTERM and SIGKILL, if a terminate command said so.
     pub grace: Option<Duration>,
+    /// Whether its processes are frozen, or have to be.
+    pub freeze: Freeze,
+    /// The idle count in progress.
+    pub idle_count: Option<IdleCount>,
+    /// Nobody has used it for its idle timeout.
+    pub idle: bool,
+}
+
+/// The freeze state of a sandbox.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Freeze {
+    /// The leader wants it frozen.
+    pub wanted: bool,
+    /// The result of the last completed freeze or thaw.
+    pub frozen: bool,
+    /// The freeze (`true`) or thaw in progress. There is at most one.
+    pub pending: Option<bool>,
+}
+
+impl Freeze {
+    /// Whether any of its processes may be frozen now.
+    pub fn may_be_frozen(self) -> bool {
+        self.frozen || self.pending.is_some()
+    }
+}
+
+/// One count of a sandbox's idle time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct IdleCount {
+    /// When it started, which distinguishes it from earlier counts.
+    pub since: BootTime,
+    /// The idle timeout.
+    pub timeout: Duration,
 }
 
 /// Where a sandbox is in its life on this agent.
@@ -109,6 +145,9 @@ impl Sandbox {
             start_by: None,
             waits_for: String::new(),
             grace: None,
+            freeze: Freeze::default(),
+            idle_count: None,
+            idle: false,
         }
     }
 
@@ -121,6 +160,11 @@ impl Sandbox {
     /// The time between SIGTERM and SIGKILL; `None`: the agent's.
     pub fn grace(&self) -> Option<Duration> {
         self.grace.or(self.order.spec.termination_grace)
+    }
+
+    /// Whether it is running and all its processes are frozen.
+    pub fn is_frozen(&self) -> bool {
+        self.phase == Phase::Running && self.freeze.frozen
     }
 
     /// The same sandbox in another phase.
@@ -306,6 +350,7 @@ mod tests {
             expire_time: None,
             lease: None,
             heard: None,
+            idle_timeout: None,
         }
     }
 

@@ -14,6 +14,7 @@
 //! `DATA/network/<sandbox_id>/` has `network.json`, and the files of the forwarder. An agent that was killed at any point
 //! finds by them, and by the names of the namespaces, what to take up again and what to clear away.
 
+mod connections;
 mod forwarder;
 mod hub;
 mod links;
@@ -47,6 +48,7 @@ use crate::netns;
 use crate::shim::{Forwarding, VERSION, read_record, write_record};
 use crate::spec::{NetworkMode, SandboxSpec};
 
+pub use self::connections::Connection;
 pub(crate) use self::plan::unusable as unusable_subnet;
 
 /// How many namespaces are made or removed at once: the kernel does it one after the other.

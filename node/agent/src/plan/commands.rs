@@ -4,9 +4,8 @@ use std::time::Duration;
 
 use sandkeeper_failpoints::{Bug, planted};
 
-use super::{Action, Body, Command, Origin, PlanSource, Refusal, RefusalKind, State, admission};
+use super::{Action, Body, Command, Origin, PlanSource, Refusal, RefusalKind, State, Update, admission};
 use crate::boottime::BootTime;
-use crate::lease::LeaseTerms;
 use crate::table::{Order, Phase, Sandbox};
 
 /// What a command means.
@@ -92,9 +91,7 @@ fn obey(state: &State, command: &Command, now: BootTime) -> Vec<Action> {
         Body::Terminate { sandbox_id, generation, grace } => {
             terminate(state, command, (sandbox_id, *generation), *grace)
         }
-        Body::Update { sandbox_id, generation, expires_at, expire_time, lease } => {
-            update(state, command, (sandbox_id, *generation), (*expires_at, *expire_time), *lease)
-        }
+        Body::Update(terms) => update(state, command, terms),
         Body::Adopt { sandbox_id, generation } => adopt(state, command, sandbox_id, *generation),
         Body::Inventory => vec![Action::Inventory { session: command.session }],
         Body::VolumePlan(plan) => {
@@ -226,13 +223,13 @@ fn stop(sandbox: &Sandbox, generation: u64, next: Option<Order>, grace: Option<D
     actions
 }
 
-fn update(
-    state: &State,
-    command: &Command,
-    (id, generation): (&str, u64),
-    (expires_at, expire_time): (Option<BootTime>, Option<i64>),
-    lease: Option<LeaseTerms>,
-) -> Vec<Action> {
+fn update(state: &State, command: &Command, terms: &Update) -> Vec<Action> {
+    let Update { generation, expires_at, expire_time, lease, idle_timeout, frozen, .. } = *terms;
+    let id = terms.sandbox_id.as_str();
+    let apply = |order: &mut Order| {
+        (order.expires_at, order.expire_time) = (expires_at, expire_time);
+        (order.lease, order.idle_timeout) = (lease, idle_timeout);
+    };
     let report = Action::Report { sandbox_id: id.to_owned(), generation };
     let Some(sandbox) = state.table.get(id) else { return vec![report] };
     if let Some(refused) = not_ours(state, command, sandbox) {
@@ -242,7 +239,7 @@ fn update(
     if let Phase::Stopping { next: Some(next), .. } = &mut changed.phase
         && next.spec.generation == generation
     {
-        (next.expires_at, next.expire_time, next.lease) = (expires_at, expire_time, lease);
+        apply(next);
         return vec![Action::Put(Box::new(changed)), report];
     }
     if generation < sandbox.generation {
@@ -251,8 +248,8 @@ fn update(
     if generation > sandbox.generation {
         return vec![report];
     }
-    let order = &mut changed.order;
-    (order.expires_at, order.expire_time, order.lease) = (expires_at, expire_time, lease);
+    apply(&mut changed.order);
+    changed.freeze.wanted = frozen;
     let mut actions = vec![Action::Put(Box::new(changed))];
     if matches!(sandbox.phase, Phase::Probing | Phase::Running) {
         actions.push(Action::Instruct { sandbox_id: id.to_owned(), expires_at, lease });

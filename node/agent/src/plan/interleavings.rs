@@ -68,6 +68,7 @@ fn create(id: &str) -> Body {
         expire_time: None,
         lease: None,
         heard: None,
+        idle_timeout: None,
     })
 }
 

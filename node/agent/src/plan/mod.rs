@@ -7,10 +7,11 @@
 
 mod admission;
 mod commands;
+mod display;
 mod runtime;
 mod state;
+mod suspend;
 
-use std::fmt;
 use std::time::Duration;
 
 use sandkeeper_proto::v1::VolumePlan;
@@ -20,7 +21,7 @@ use crate::ended::Ended;
 use crate::lease::LeaseTerms;
 use crate::ledger::Incarnation;
 use crate::spec::SandboxSpec;
-use crate::table::{Order, Sandbox, StartFailure};
+use crate::table::{IdleCount, Order, Sandbox, StartFailure};
 
 pub use state::{Fence, Origin, State};
 
@@ -99,6 +100,29 @@ pub enum Input {
         /// Which.
         sandbox_id: String,
     },
+    /// The agent has just started, and the sandbox was frozen before.
+    FoundFrozen {
+        /// The sandbox.
+        sandbox_id: String,
+    },
+    /// A freeze or thaw has ended.
+    Frozen {
+        /// The sandbox.
+        sandbox_id: String,
+        /// Its generation.
+        generation: u64,
+        /// Whether it is frozen now. A failed freeze leaves it thawed.
+        frozen: bool,
+    },
+    /// A sandbox has become idle, or is used again.
+    Idle {
+        /// The sandbox.
+        sandbox_id: String,
+        /// The count that has found this.
+        count: IdleCount,
+        /// Whether it is idle.
+        idle: bool,
+    },
     /// Time has passed.
     Tick,
 }
@@ -141,19 +165,8 @@ pub enum Body {
         /// Between SIGTERM and SIGKILL, instead of its own.
         grace: Option<Duration>,
     },
-    /// Change its end and its lease.
-    Update {
-        /// Which.
-        sandbox_id: String,
-        /// Which assignment of it.
-        generation: u64,
-        /// The new expiry.
-        expires_at: Option<BootTime>,
-        /// See [`Order::expire_time`].
-        expire_time: Option<i64>,
-        /// When it has to be dead if no leader is heard of.
-        lease: Option<LeaseTerms>,
-    },
+    /// Change the terms under which it runs.
+    Update(Update),
     /// Label it as ours.
     Adopt {
         /// Which.
@@ -165,6 +178,25 @@ pub enum Body {
     Inventory,
     /// Follow this plan for volumes. Only the volume manager interprets it.
     VolumePlan(VolumePlan),
+}
+
+/// New terms for a sandbox. They replace the previous ones.
+#[derive(Clone, Debug, Default)]
+pub struct Update {
+    /// The sandbox.
+    pub sandbox_id: String,
+    /// Its generation.
+    pub generation: u64,
+    /// See [`Order::expires_at`].
+    pub expires_at: Option<BootTime>,
+    /// See [`Order::expire_time`].
+    pub expire_time: Option<i64>,
+    /// See [`Order::lease`].
+    pub lease: Option<LeaseTerms>,
+    /// See [`Order::idle_timeout`].
+    pub idle_timeout: Option<Duration>,
+    /// Whether its processes must be frozen.
+    pub frozen: bool,
 }
 
 /// The command that delivered a volume plan.
@@ -185,7 +217,7 @@ impl Body {
             Self::Create(order) => (&order.spec.sandbox_id, order.spec.generation),
             Self::Unusable { sandbox_id, generation, .. }
             | Self::Terminate { sandbox_id, generation, .. }
-            | Self::Update { sandbox_id, generation, .. }
+            | Self::Update(Update { sandbox_id, generation, .. })
             | Self::Adopt { sandbox_id, generation } => (sandbox_id, *generation),
             Self::Inventory | Self::VolumePlan(_) => ("", 0),
         }
@@ -272,6 +304,10 @@ pub enum Action {
     Remove { sandbox_id: String, grace: Option<Duration> },
     /// Tell whoever keeps watch over it about its new end and lease.
     Instruct { sandbox_id: String, expires_at: Option<BootTime>, lease: Option<LeaseTerms> },
+    /// Have the runtime freeze or thaw it.
+    SetFrozen { sandbox_id: String, generation: u64, frozen: bool },
+    /// Stop its idle count, and start this one.
+    CountIdle { sandbox_id: String, count: Option<IdleCount> },
     /// Have the runtime label it.
     Adopt { sandbox_id: String, cluster_id: String },
     /// Tell the leader how it is with this generation.
@@ -288,7 +324,7 @@ pub enum Action {
 
 /// What `input` means in `state`. `now` is the time at which the input was received.
 pub fn plan(state: &State, input: &Input, now: BootTime) -> Vec<Action> {
-    match input {
+    let actions = match input {
         Input::Opened { session } => vec![Action::Track { session: *session }],
         Input::Closed { session } => vec![Action::Forget { session: *session }],
         Input::Welcome { session, cluster_id, predecessor_id } => {
@@ -306,8 +342,14 @@ pub fn plan(state: &State, input: &Input, now: BootTime) -> Vec<Action> {
         Input::Instructed { sandbox_id, lease } => runtime::instructed(state, sandbox_id, *lease),
         Input::Adopted { sandbox_id, cluster_id } => runtime::adopted(state, sandbox_id, cluster_id),
         Input::Removed { sandbox_id } => runtime::removed(state, sandbox_id, now),
+        Input::FoundFrozen { sandbox_id } => suspend::found_frozen(state, sandbox_id),
+        Input::Frozen { sandbox_id, generation, frozen } => {
+            suspend::frozen(state, sandbox_id, *generation, *frozen)
+        }
+        Input::Idle { sandbox_id, count, idle } => suspend::idle(state, sandbox_id, *count, *idle),
         Input::Tick => runtime::tick(state, now),
-    }
+    };
+    suspend::reconcile(actions, now)
 }
 
 fn welcome(state: &State, session: u64, cluster_id: &str, predecessor_id: &str) -> Vec<Action> {
@@ -342,107 +384,6 @@ fn rehome(state: &State, cluster_id: &str) -> Vec<Action> {
     let mut actions = vec![Action::Rehome { cluster_id: cluster_id.to_owned() }];
     actions.extend(state.fence.sessions.keys().map(close));
     actions
-}
-
-impl fmt::Display for Action {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Track { session } => write!(f, "track session {session}"),
-            Self::Forget { session } => write!(f, "forget session {session}"),
-            Self::Welcomed { session } => write!(f, "session {session} is welcomed"),
-            Self::Processed { session, sequence } => {
-                write!(f, "session {session} is processed up to {sequence}")
-            }
-            Self::Join { cluster_id } => write!(f, "ledger: join cluster {cluster_id}"),
-            Self::Rehome { cluster_id } => write!(f, "ledger: move to cluster {cluster_id}"),
-            Self::RaiseTerm { term } => write!(f, "ledger: raise term to {term}"),
-            Self::Obey { session } => write!(f, "obey session {session}"),
-            Self::Put(sandbox) => write!(f, "table: put {sandbox}"),
-            Self::Drop { sandbox_id } => write!(f, "table: drop {sandbox_id}"),
-            Self::Create(order) => {
-                write!(f, "runtime: create {} generation {}", order.spec.sandbox_id, order.spec.generation)
-            }
-            Self::GiveUp { sandbox_id } => write!(f, "runtime: cancel the start of {sandbox_id}"),
-            Self::Probe { order, until } => {
-                let until = until.map_or("ready".to_owned(), |until| until.0.to_string());
-                write!(f, "probe {} until {until}", order.spec.sandbox_id)
-            }
-            Self::End { sandbox_id, grace } => write!(f, "runtime: end {sandbox_id}{}", Within(*grace)),
-            Self::Remove { sandbox_id, grace } => write!(f, "runtime: remove {sandbox_id}{}", Within(*grace)),
-            Self::Instruct { sandbox_id, expires_at, lease } => {
-                let end = expires_at.map_or("never".to_owned(), |at| at.0.to_string());
-                let lease = lease.map_or("no lease".to_owned(), |lease| lease.to_string());
-                write!(f, "runtime: instruct {sandbox_id}: expires {end}, {lease}")
-            }
-            Self::Adopt { sandbox_id, cluster_id } => {
-                write!(f, "runtime: label {sandbox_id} with cluster {cluster_id}")
-            }
-            Self::Report { sandbox_id, generation } => {
-                write!(f, "report {sandbox_id} generation {generation}")
-            }
-            Self::Refuse(refusal) => write!(
-                f,
-                "refuse command {} of session {} about {:?} generation {}: {:?}: {}",
-                refusal.sequence,
-                refusal.session,
-                refusal.sandbox_id,
-                refusal.generation,
-                refusal.kind,
-                refusal.reason
-            ),
-            Self::Inventory { session } => write!(f, "send the inventory to session {session}"),
-            Self::ApplyVolumePlan { source: PlanSource { session, term, sequence }, .. } => {
-                write!(f, "volumes: apply plan {sequence} of session {session} in term {term}")
-            }
-            Self::Close { session, reason } => write!(f, "close session {session}: {reason}"),
-        }
-    }
-}
-
-/// A grace period, if it is not the agent's own.
-struct Within(Option<Duration>);
-
-impl fmt::Display for Within {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.map_or(Ok(()), |grace| write!(f, " within {grace:?}"))
-    }
-}
-
-impl fmt::Display for Sandbox {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        use crate::table::Phase;
-        write!(f, "{} generation {} ", self.order.spec.sandbox_id, self.generation)?;
-        match &self.phase {
-            Phase::Creating { late: false } => write!(f, "CREATING"),
-            Phase::Creating { late: true } => write!(f, "CREATING (timed out)"),
-            Phase::Probing => write!(f, "PROBING"),
-            Phase::Running => write!(f, "RUNNING"),
-            Phase::Ending { failure: None } => write!(f, "ENDING"),
-            Phase::Ending { failure: Some(failure) } => write!(f, "ENDING ({failure})"),
-            Phase::Stopping { creating, next, .. } => {
-                write!(f, "STOPPING")?;
-                if *creating {
-                    write!(f, " after its start")?;
-                }
-                next.as_ref().map_or(Ok(()), |next| write!(f, ", then generation {}", next.spec.generation))
-            }
-            Phase::Exited { exit_code, reason } => {
-                let code = exit_code.map_or("unknown".to_owned(), |code| code.to_string());
-                write!(f, "EXITED with {code} ({reason})")
-            }
-            Phase::Failed(StartFailure { reason, elsewhere: false }) => write!(f, "FAILED ({reason})"),
-            Phase::Failed(StartFailure { reason, elsewhere: true }) => {
-                write!(f, "FAILED, and may start elsewhere ({reason})")
-            }
-        }?;
-        if let Some(lease) = self.guarded {
-            write!(f, ", under {lease}")?;
-        }
-        if !self.waits_for.is_empty() {
-            write!(f, ", waiting: {}", self.waits_for)?;
-        }
-        if self.expired { write!(f, ", expired") } else { Ok(()) }
-    }
 }
 
 #[cfg(test)]

@@ -57,6 +57,7 @@ fn any_order() -> impl Strategy<Value = Order> {
             expire_time: None,
             lease: None,
             heard: None,
+            idle_timeout: None,
         },
     )
 }
@@ -66,8 +67,9 @@ fn any_body() -> impl Strategy<Value = Body> {
     prop_oneof![
         4 => any_order().prop_map(Body::Create),
         3 => (id(), 1u64..5).prop_map(|(sandbox_id, generation)| Body::Terminate { sandbox_id, generation, grace: None }),
-        1 => (id(), 1u64..5, proptest::option::of(0u64..50)).prop_map(|(sandbox_id, generation, expires_at)| {
-            Body::Update { sandbox_id, generation, expires_at: expires_at.map(BootTime), expire_time: None, lease: Some(LeaseTerms { length: Duration::from_secs(5), revision: 7 }) }
+        1 => (id(), 1u64..5, proptest::option::of(0u64..50), any::<bool>()).prop_map(|(sandbox_id, generation, expires_at, frozen)| {
+            let lease = Some(LeaseTerms { length: Duration::from_secs(5), revision: 7 });
+            Body::Update(Update { sandbox_id, generation, expires_at: expires_at.map(BootTime), lease, frozen, ..Update::default() })
         }),
         1 => Just(Body::Inventory),
     ]
@@ -215,7 +217,7 @@ impl World {
                 };
                 self.real.insert(sandbox_id.clone(), Real::Removing(order));
             }
-            Action::End { sandbox_id, .. } => {
+            Action::End { sandbox_id, .. } | Action::SetFrozen { sandbox_id, frozen: true, .. } => {
                 assert!(matches!(self.real[sandbox_id], Real::Running(_)));
             }
             _ => {}

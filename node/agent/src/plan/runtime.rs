@@ -196,7 +196,8 @@ mod tests {
     /// What its agent reports of a start that has failed for its machine's fault.
     fn reported(late: bool) -> Phase {
         let spec = Arc::new(SandboxSpec { sandbox_id: "a".to_owned(), ..SandboxSpec::default() });
-        let order = Order { spec, expires_at: None, expire_time: None, lease: None, heard: None };
+        let order =
+            Order { spec, expires_at: None, expire_time: None, lease: None, heard: None, idle_timeout: None };
         let mut state = fresh_state(Capacity { slots: 1, cpu_millis: 0, memory_bytes: 0 });
         state.table.put(Sandbox::creating(order.clone()).in_phase(Phase::Creating { late }));
         let failure = StartFailure { reason: "the disk is full".to_owned(), elsewhere: true };

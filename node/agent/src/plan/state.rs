@@ -114,6 +114,8 @@ impl State {
             | Action::End { .. }
             | Action::Remove { .. }
             | Action::Instruct { .. }
+            | Action::SetFrozen { .. }
+            | Action::CountIdle { .. }
             | Action::Adopt { .. }
             | Action::Report { .. }
             | Action::Refuse(_)

@@ -52,6 +52,61 @@ script!(
 );
 
 script!(
+    freezes_and_thaws_never_overlap_and_are_reported_when_done,
+    "open 1
+     welcome 1 blue
+     create a via=1
+     update a frozen via=1
+     created a
+     update a via=1
+     frozen a
+     update a frozen via=1
+     thawed a
+     frozen a
+     terminate a via=1
+     thawed a
+     removed a"
+);
+
+script!(
+    a_failed_freeze_is_left_to_the_leader_and_expiry_thaws,
+    "open 1
+     welcome 1 blue
+     there a label=blue
+     found-frozen a
+     thawed a
+     update a frozen expires=10 via=1
+     tick 10
+     frozen a
+     exited a
+     thawed a"
+);
+
+script!(
+    the_idle_count_restarts_with_a_new_timeout_and_after_a_thaw,
+    "open 1
+     welcome 1 blue
+     create a probed idle=5 via=1
+     created a
+     tick 1
+     ready a
+     idle a since=1 after=5
+     used a since=1 after=5
+     tick 2
+     update a idle=5 via=1
+     update a idle=9 via=1
+     idle a since=1 after=5
+     idle a since=2 after=9
+     update a frozen idle=9 via=1
+     frozen a
+     tick 3
+     update a idle=9 via=1
+     thawed a
+     idle a since=2 after=9
+     exited a"
+);
+
+script!(
     the_life_of_a_sandbox,
     "open 1
      welcome 1 blue

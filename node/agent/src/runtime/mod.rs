@@ -9,6 +9,7 @@ pub mod simulated;
 mod volumes;
 mod waiting;
 
+use std::collections::BTreeSet;
 use std::future::Future;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
@@ -26,7 +27,7 @@ use crate::files::FileFault;
 use crate::images::{ContainerdFault, Images};
 use crate::lease::{LeaseFlusher, LeaseTerms};
 use crate::logs::Clock;
-use crate::network::NetworkFault;
+use crate::network::{Connection, NetworkFault};
 use crate::spec::SandboxSpec;
 use crate::table::{Order, Phase};
 
@@ -166,6 +167,36 @@ pub trait Runtime: Send + Sync + 'static {
         sandbox_id: &str,
         grace: Duration,
     ) -> impl Future<Output = Result<(), RuntimeFault>> + Send;
+
+    /// Whether [`Self::set_frozen`] works on this host.
+    fn can_freeze(&self) -> bool {
+        false
+    }
+
+    /// Freezes or thaws all processes of a running sandbox. Idempotent. After a failed freeze, the sandbox must be
+    /// thawed. Its expiry and lease hold while it is frozen, even if the agent dies.
+    fn set_frozen(
+        &self,
+        sandbox_id: &str,
+        frozen: bool,
+    ) -> impl Future<Output = Result<(), RuntimeFault>> + Send {
+        let what = "this runtime cannot freeze sandboxes".to_owned();
+        let unsupported = RuntimeFault::Processes { sandbox_id: sandbox_id.to_owned(), what };
+        std::future::ready(if frozen { Err(unsupported) } else { Ok(()) })
+    }
+
+    /// The recovered sandboxes that were frozen, or being frozen, when the previous agent ended.
+    fn frozen(&self) -> impl Future<Output = Vec<String>> + Send {
+        async { Vec::new() }
+    }
+
+    /// The open and recently closed TCP connections to a sandbox's published ports.
+    fn connections(
+        &self,
+        _sandbox: &SandboxSpec,
+    ) -> impl Future<Output = std::io::Result<BTreeSet<Connection>>> + Send {
+        async { Ok(BTreeSet::new()) }
+    }
 
     /// Records a new expiry and lease. The last call wins, and `deliver` passes it to the sandbox's guard.
     fn instruct(&self, sandbox_id: &str, expires_at: Option<BootTime>, lease: Option<LeaseTerms>);

@@ -126,6 +126,14 @@ impl Runtime for Simulated {
         Ok(())
     }
 
+    fn can_freeze(&self) -> bool {
+        true
+    }
+
+    async fn set_frozen(&self, _sandbox_id: &str, _frozen: bool) -> Result<(), RuntimeFault> {
+        Ok(())
+    }
+
     fn instruct(&self, _sandbox_id: &str, _expires_at: Option<BootTime>, _lease: Option<LeaseTerms>) {}
 
     async fn deliver(&self, _sandbox_id: &str) -> Result<(), RuntimeFault> {

@@ -115,7 +115,10 @@ impl Sessions {
                 first: (*config.port_range.start()).into(),
                 last: (*config.port_range.end()).into(),
             }),
-            capabilities: Some(wire::capabilities(&config.runtime, volumes.is_some())),
+            capabilities: Some(wire::with_suspension(
+                wire::capabilities(&config.runtime, volumes.is_some()),
+                runtime.can_freeze(),
+            )),
             process_id: uuid::Uuid::new_v4().to_string(),
             ..v1::Hello::default()
         };

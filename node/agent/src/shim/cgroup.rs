@@ -22,6 +22,9 @@ const CPU_QUOTA_MIN_MICROS: u64 = 1_000;
 const SWAP: &str = "memory.swap.max";
 /// Version 1 has a limit for both together, where the kernel counts them.
 const MEMORY_AND_SWAP: &str = "memory.memsw.limit_in_bytes";
+/// The control file of the version 1 freezer, and the state in which processes run.
+pub(super) const FREEZER_STATE: &str = "freezer.state";
+pub(super) const THAWED: &str = "THAWED";
 
 /// The CPU time that a sandbox may use in a period, and the period, in microseconds.
 pub fn cpu_quota(cpu_millis: u64) -> (u64, u64) {
@@ -58,6 +61,8 @@ pub enum Controller {
     Memory,
     /// The number of processes.
     Pids,
+    /// Freezing. Version 2 needs no controller for it.
+    Freezer,
 }
 
 const CONTROLLERS: [(Controller, &str); 3] =
@@ -83,7 +88,7 @@ impl Hierarchy {
             if mount.fs_type != "cgroup" {
                 continue;
             }
-            for (controller, name) in CONTROLLERS {
+            for (controller, name) in CONTROLLERS.into_iter().chain([(Controller::Freezer, "freezer")]) {
                 let missing = !v1.iter().any(|(known, _)| *known == controller);
                 if missing && mount.super_options.contains_key(name) {
                     let path = mount.mount_point.join(&own);
@@ -138,6 +143,7 @@ impl Hierarchy {
                             }
                             settings
                         }
+                        Controller::Freezer => vec![set(FREEZER_STATE, THAWED.to_owned())],
                         Controller::Cpu | Controller::Memory => return None,
                     };
                     Some(Group { path: parent.join(&spec.sandbox_id), settings })
@@ -202,6 +208,15 @@ impl Hierarchy {
         match self {
             Self::V2(parent) => parent.join(SWAP).exists(),
             Self::V1(parents) => parents.iter().any(|(_, path)| path.join(MEMORY_AND_SWAP).exists()),
+            Self::Unavailable(_) => false,
+        }
+    }
+
+    /// Whether it can freeze a group. Version 2 can since Linux 5.2.
+    pub fn has_freezer(&self) -> bool {
+        match self {
+            Self::V2(parent) => parent.join("cgroup.freeze").exists(),
+            Self::V1(parents) => parents.iter().any(|(controller, _)| *controller == Controller::Freezer),
             Self::Unavailable(_) => false,
         }
     }
@@ -313,7 +328,7 @@ fn processes(path: &Path) -> io::Result<Vec<Pid>> {
 }
 
 /// A group that is gone is as good as one that was removed. ENODEV: it was removed while it was open.
-fn absent_is_good(result: io::Result<()>) -> io::Result<()> {
+pub(super) fn absent_is_good(result: io::Result<()>) -> io::Result<()> {
     match result {
         Err(error)
             if error.kind() != io::ErrorKind::NotFound

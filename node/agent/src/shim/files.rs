@@ -150,6 +150,9 @@ pub struct ShimProcess {
     pub pid: i32,
     /// When it was started, in the kernel's ticks since boot: with the id, this names one process.
     pub start_ticks: u64,
+    /// It thaws a frozen sandbox when it ends it. Shims and guards of release 0.1.0 do not.
+    #[serde(default)]
+    pub thaws: bool,
 }
 
 /// `exit.json`: how it ended. Written by the shim as its last deed, when no process of the sandbox is left.
@@ -257,6 +260,21 @@ impl SandboxDir {
     /// The path of the FIFO that a container's output comes through.
     pub fn output(&self) -> PathBuf {
         self.0.join("output")
+    }
+
+    /// Creates or removes the empty file `frozen`.
+    pub fn mark_frozen(&self, frozen: bool) -> Result<(), FileFault> {
+        let path = self.0.join("frozen");
+        if frozen {
+            std::fs::write(&path, "").map_err(FileFault::of("create", &path))
+        } else {
+            files::remove(&path)
+        }
+    }
+
+    /// Whether the sandbox may be frozen.
+    pub fn is_marked_frozen(&self) -> bool {
+        self.0.join("frozen").exists()
     }
 
     /// Writes `guard.json`.

@@ -94,7 +94,7 @@ fn set_up_child(arguments: &[OsString], files: Vec<OwnedFd>) -> Result<(), Stage
 /// have been started.
 fn describe(pid: i32) -> ForkResponse {
     match Process::new(pid).and_then(|process| process.stat()) {
-        Ok(stat) => Ok(ShimProcess { version: VERSION, pid, start_ticks: stat.starttime }),
+        Ok(stat) => Ok(ShimProcess { version: VERSION, pid, start_ticks: stat.starttime, thaws: true }),
         Err(error) => {
             let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
             wait_for(pid);

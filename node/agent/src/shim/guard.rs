@@ -28,6 +28,7 @@ use rustix::process::{PidfdFlags, pidfd_open, pidfd_send_signal};
 use tonic::Code;
 
 use super::output::copy;
+use super::thawing::{self, Thawing};
 use super::watch::{Watch, Workload, notify_agent, there, this_process, wait_for_signal};
 use super::{ExitRecord, GuardSpec, Outcome, SandboxDir, StageError};
 
@@ -56,7 +57,8 @@ pub(super) fn run(spec_path: &Path) -> Result<(), StageError> {
     let copied = copy_output(&dir, &spec)?;
     let mut container = Container::new(pid, &spec)?;
     notify_agent("guarding");
-    let outcome = watch.attend(&mut container)?;
+    let thaw = |signal| thawing::container(&dir, &spec, pid, signal);
+    let outcome = watch.attend(&mut Thawing { workload: &mut container, thaw: &thaw })?;
     // Its end is waited for by the receiver's end too.
     let _ = copied.recv_timeout(LAST_OUTPUT);
     let out_of_memory = spec.groups.iter().any(super::cgroup::Group::ran_out_of_memory);

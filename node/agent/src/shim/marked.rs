@@ -5,7 +5,7 @@ use std::io;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use procfs::process::all_processes;
+use procfs::process::{Process, all_processes};
 
 use super::{GENERATION_VARIABLE, ID_VARIABLE, ShimSpec};
 
@@ -13,21 +13,23 @@ use super::{GENERATION_VARIABLE, ID_VARIABLE, ShimSpec};
 /// generation may run under another agent of this machine.)
 pub fn kill_marked(spec: &ShimSpec) -> io::Result<usize> {
     let mut found = 0;
-    // None: an older agent has started it.
-    let generation = spec.envs.get(GENERATION_VARIABLE);
     for process in all_processes().map_err(io::Error::other)?.flatten() {
-        // A process that has ended or is another user's can't be looked into; the agent starts none of another user.
-        let Ok(environment) = process.environ() else { continue };
-        let has = |name: &str, value: &str| {
-            environment.get(OsStr::new(name)).is_some_and(|found| **found == *value)
-        };
-        if has(ID_VARIABLE, &spec.sandbox.sandbox_id)
-            && generation.is_none_or(|generation| has(GENERATION_VARIABLE, generation))
-        {
+        if is_marked(&process, spec) {
             found += 1;
             // One that has ended in between is as good.
             let _ = kill(Pid::from_raw(process.pid()), Signal::SIGKILL);
         }
     }
     Ok(found)
+}
+
+/// Whether the process has the sandbox's id and generation in its environment.
+pub(super) fn is_marked(process: &Process, spec: &ShimSpec) -> bool {
+    // This fails for a process that has exited or belongs to another user. The agent starts none as another user.
+    let Ok(environment) = process.environ() else { return false };
+    let has =
+        |name: &str, value: &str| environment.get(OsStr::new(name)).is_some_and(|found| **found == *value);
+    // Older agents did not set the generation.
+    has(ID_VARIABLE, &spec.sandbox.sandbox_id)
+        && spec.envs.get(GENERATION_VARIABLE).is_none_or(|generation| has(GENERATION_VARIABLE, generation))
 }

@@ -24,6 +24,7 @@ pub(crate) mod enter;
 mod files;
 mod fork_server;
 mod forward;
+pub(crate) mod freezer;
 mod guard;
 mod marked;
 mod mounts;
@@ -31,6 +32,7 @@ mod output;
 mod second_stage;
 mod socket;
 mod supervise;
+mod thawing;
 mod watch;
 
 use std::ffi::OsString;

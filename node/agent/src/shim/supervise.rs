@@ -16,6 +16,7 @@ use rustix::process::WaitOptions;
 
 use super::children::next_ended;
 use super::second_stage::{self, FAILED, UNABLE};
+use super::thawing::{self, Thawing};
 use super::watch::{Watch, Workload, notify_agent, there, this_process};
 use super::{ExitRecord, Outcome, SandboxDir, ShimSpec, StageError, kill_marked};
 
@@ -43,7 +44,10 @@ pub(super) fn run(spec_path: &Path) -> Result<(), StageError> {
             }
             _ => {
                 notify_agent("started");
-                let ended = watch.attend(&mut sandbox)?;
+                let thaw = |signal| thawing::processes(&dir, &spec, signal);
+                let ended = watch.attend(&mut Thawing { workload: &mut sandbox, thaw: &thaw })?;
+                // The remaining processes are killed next.
+                thaw(Signal::SIGKILL);
                 sandbox.final_status()?.unwrap_or(ended)
             }
         },

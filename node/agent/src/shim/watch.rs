@@ -202,7 +202,7 @@ pub(super) fn this_process() -> Result<ShimProcess, StageError> {
     let stat = Process::myself()
         .and_then(|process| process.stat())
         .map_err(|error| StageError::of("cannot read /proc/self/stat")(io::Error::other(error)))?;
-    Ok(ShimProcess { version: VERSION, pid: stat.pid, start_ticks: stat.starttime })
+    Ok(ShimProcess { version: VERSION, pid: stat.pid, start_ticks: stat.starttime, thaws: true })
 }
 
 /// Writes a line into the FIFO, which is this process's standard input. The agent may be gone; then nobody waits.

@@ -63,6 +63,14 @@ impl Failure {
         Self::new(TunnelFailureKind::NotSupported, "the agent does not support this request; upgrade it")
     }
 
+    /// The sandbox's processes are frozen.
+    pub(crate) fn frozen() -> Self {
+        Self::new(
+            TunnelFailureKind::NotRunning,
+            "the sandbox is suspended; resume it with `sandkeeper resume`",
+        )
+    }
+
     /// So many are open already.
     pub(crate) fn too_many(reason: String) -> Self {
         Self::new(TunnelFailureKind::TooMany, reason)

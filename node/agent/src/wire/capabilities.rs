@@ -16,6 +16,10 @@ const VOLUMES: &str = "volumes";
 const DISKS: &str = "disks";
 /// The agent gives secret variables to its sandboxes, and never reports them.
 const SECRETS: &str = "secrets";
+/// The agent suspends sandboxes by freezing them.
+const FREEZE: &str = "freeze";
+/// The agent reports idle sandboxes.
+const IDLE_TIMEOUT: &str = "idle-timeout";
 
 /// The capabilities of an agent with this runtime. `has_volumes`: it has a volume manager.
 pub(crate) fn capabilities(runtime: &RuntimeConfig, has_volumes: bool) -> v1::Capabilities {
@@ -31,6 +35,13 @@ pub(crate) fn capabilities(runtime: &RuntimeConfig, has_volumes: bool) -> v1::Ca
     features.push(SECRETS);
     let owned = |names: Vec<&str>| names.into_iter().map(str::to_owned).collect();
     v1::Capabilities { features: owned(features), runtime_classes: owned(classes) }
+}
+
+/// Adds the features for suspending. Whether freezing works depends on the host.
+pub(crate) fn with_suspension(mut capabilities: v1::Capabilities, can_freeze: bool) -> v1::Capabilities {
+    capabilities.features.extend(can_freeze.then(|| FREEZE.to_owned()));
+    capabilities.features.push(IDLE_TIMEOUT.to_owned());
+    capabilities
 }
 
 #[cfg(test)]

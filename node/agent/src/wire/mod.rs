@@ -9,7 +9,7 @@ use crate::boottime::BootTime;
 use crate::capacity::Capacity;
 use crate::lease::LeaseTerms;
 use crate::ledger::Incarnation;
-use crate::plan::{Body, Command};
+use crate::plan::{Body, Command, Update};
 use crate::spec::{Check, NetworkMode, Probe, SandboxSpec, is_usable_id};
 use crate::table::Order;
 
@@ -17,7 +17,7 @@ mod capabilities;
 mod reports;
 mod volumes;
 
-pub(crate) use capabilities::capabilities;
+pub(crate) use capabilities::{capabilities, with_suspension};
 pub(crate) use reports::{inventory, message, pong, refusal, report, reports};
 pub(crate) use volumes::volume_inventory;
 
@@ -56,13 +56,15 @@ pub(crate) fn command(
             let grace = termination_grace.and_then(|grace| Duration::try_from(grace).ok());
             Body::Terminate { sandbox_id, generation, grace }
         }
-        Wire::Update(update) => Body::Update {
+        Wire::Update(update) => Body::Update(Update {
             sandbox_id: update.sandbox_id,
             generation: update.generation,
             expires_at: update.expires_in_nanos.map(|nanos| now.after_nanos(nanos)),
             expire_time: update.expire_time,
             lease: update.lease.map(terms),
-        },
+            idle_timeout: idle_timeout(update.idle_timeout_millis),
+            frozen: update.frozen,
+        }),
         Wire::InventoryRequest(v1::InventoryRequest {}) => Body::Inventory,
         Wire::VolumePlan(plan) => Body::VolumePlan(plan),
         Wire::Welcome(_)
@@ -93,6 +95,10 @@ fn create_body(
         Ok(order) => Body::Create(order),
         Err(reason) => Body::Unusable { sandbox_id, generation, reason },
     }
+}
+
+fn idle_timeout(millis: u64) -> Option<Duration> {
+    (millis > 0).then(|| Duration::from_millis(millis))
 }
 
 fn terms(lease: v1::Lease) -> LeaseTerms {
@@ -126,6 +132,7 @@ fn order(
         expire_time: create.expire_time,
         lease: create.lease.map(terms),
         heard,
+        idle_timeout: idle_timeout(create.idle_timeout_millis),
         spec: Arc::new(SandboxSpec {
             cpu_millis: amount("cpu_millis", resources.cpu_millis)?,
             memory_bytes: amount("memory_bytes", resources.memory_bytes)?,

@@ -1,5 +1,7 @@
 //! What the agent says of its sandboxes, as the wire has it.
 
+use std::time::Duration;
+
 use prost::Message as _;
 use sandkeeper_proto::v1;
 use sandkeeper_transport::address::join_host_port;
@@ -39,19 +41,23 @@ pub(crate) fn report(state: &State, sandbox_id: &str, generation: u64, host: &st
     }
 }
 
+fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
+
 fn lease(terms: LeaseTerms) -> v1::Lease {
-    let length_millis = u64::try_from(terms.length.as_millis()).unwrap_or(u64::MAX);
-    v1::Lease { length_millis, revision: terms.revision }
+    v1::Lease { length_millis: millis(terms.length), revision: terms.revision }
 }
 
 /// The response to a ping about `sandbox`.
 pub(crate) fn pong(id: u64, sandbox: Option<&Sandbox>) -> v1::AgentMessage {
+    let frozen = sandbox.is_some_and(Sandbox::is_frozen);
     let terms = sandbox.map(|Sandbox { order, expired, lease_over, .. }| v1::SandboxTerms {
         generation: order.spec.generation,
         expire_time: order.expires_at.map_or(Some(0), |_| order.expire_time),
         lease: order.lease.map(lease),
         ended: *expired || *lease_over,
-        frozen: false,
+        frozen,
     });
     message(v1::agent_message::Body::Pong(v1::Pong { id, terms }))
 }
@@ -96,7 +102,9 @@ fn describe(fence: &Fence, sandbox: &Sandbox, host: &str) -> v1::SandboxReport {
         origin: origin.into(),
         spec: adoptable,
         elsewhere: matches!(&sandbox.phase, Phase::Failed(failure) if failure.elsewhere),
-        ..v1::SandboxReport::default()
+        frozen: sandbox.is_frozen(),
+        idle_timeout_millis: sandbox.order.idle_timeout.map_or(0, millis),
+        idle: sandbox.idle,
     }
 }
 
@@ -234,8 +242,14 @@ mod tests {
                 cluster_id: "ours".to_owned(),
                 ..SandboxSpec::default()
             };
-            let order =
-                Order { spec: Arc::new(spec), expires_at: None, expire_time: None, lease: None, heard: None };
+            let order = Order {
+                spec: Arc::new(spec),
+                expires_at: None,
+                expire_time: None,
+                lease: None,
+                heard: None,
+                idle_timeout: None,
+            };
             let sandbox = Sandbox::creating(order).in_phase(phase.clone());
             table.put(Sandbox { generation: *generation, ..sandbox });
         }
@@ -294,8 +308,14 @@ mod tests {
                 args: vec!["x".repeat(60_000)],
                 ..SandboxSpec::default()
             };
-            let order =
-                Order { spec: Arc::new(spec), expires_at: None, expire_time: None, lease: None, heard: None };
+            let order = Order {
+                spec: Arc::new(spec),
+                expires_at: None,
+                expire_time: None,
+                lease: None,
+                heard: None,
+                idle_timeout: None,
+            };
             state.table.put(Sandbox::creating(order).in_phase(Phase::Running));
         }
         let parts = inventory(&state, 1, "h");

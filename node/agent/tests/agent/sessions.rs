@@ -28,7 +28,16 @@ async fn the_hello_says_who_the_agent_is_and_heartbeats_go_to_every_node() {
     let capabilities = hello.capabilities.as_ref().unwrap();
     assert_eq!(
         capabilities.features,
-        ["images", "host-programs", "any-runtime-class", "volumes", "disks", "secrets"]
+        [
+            "images",
+            "host-programs",
+            "any-runtime-class",
+            "volumes",
+            "disks",
+            "secrets",
+            "freeze",
+            "idle-timeout"
+        ]
     );
     assert!(capabilities.runtime_classes.is_empty());
     assert_eq!((of_a.heartbeat().await.number, of_a.heartbeat().await.number), (1, 2));

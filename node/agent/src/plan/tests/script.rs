@@ -86,6 +86,15 @@ impl Script {
                     .map(|revision| LeaseTerms { length: Duration::from_secs(5), revision });
                 Input::Instructed { sandbox_id: line.word(1), lease }
             }
+            "found-frozen" => Input::FoundFrozen { sandbox_id: line.word(1) },
+            word @ ("frozen" | "thawed") => {
+                Input::Frozen { sandbox_id: line.word(1), generation: 1, frozen: word == "frozen" }
+            }
+            word @ ("idle" | "used") => {
+                let timeout = Duration::from_secs(line.number("after").unwrap());
+                let count = IdleCount { since: BootTime(line.number("since").unwrap()), timeout };
+                Input::Idle { sandbox_id: line.word(1), count, idle: word == "idle" }
+            }
             "removed" => Input::Removed { sandbox_id: line.word(1) },
             "tick" => {
                 self.now = BootTime(line.words[1].parse().unwrap());
@@ -104,6 +113,7 @@ impl Script {
         let expires_at = line.number("expires").map(BootTime);
         let lease =
             line.number("lease").map(|revision| LeaseTerms { length: Duration::from_secs(5), revision });
+        let idle_timeout = line.number("idle").map(Duration::from_secs);
         let body = match line.words[0] {
             "create" => Body::Create(Order {
                 expire_time: None,
@@ -128,6 +138,7 @@ impl Script {
                 expires_at,
                 lease,
                 heard: None,
+                idle_timeout,
             }),
             "unusable" => Body::Unusable {
                 sandbox_id: line.word(1),
@@ -139,7 +150,16 @@ impl Script {
                 Body::Terminate { sandbox_id: line.word(1), generation, grace }
             }
             "update" => {
-                Body::Update { sandbox_id: line.word(1), generation, expires_at, expire_time: None, lease }
+                let (sandbox_id, frozen) = (line.word(1), line.words.contains(&"frozen"));
+                Body::Update(Update {
+                    sandbox_id,
+                    generation,
+                    expires_at,
+                    expire_time: None,
+                    lease,
+                    idle_timeout,
+                    frozen,
+                })
             }
             "adopt" => Body::Adopt { sandbox_id: line.word(1), generation },
             "inventory" => Body::Inventory,
@@ -157,8 +177,14 @@ impl Script {
             // What the agent found at its start.
             let (sandbox_id, cluster_id) = (line.word(1), line.text("label"));
             let spec = SandboxSpec { sandbox_id, cluster_id, generation: 1, ..SandboxSpec::default() };
-            let order =
-                Order { spec: Arc::new(spec), expires_at: None, expire_time: None, lease: None, heard: None };
+            let order = Order {
+                spec: Arc::new(spec),
+                expires_at: None,
+                expire_time: None,
+                lease: None,
+                heard: None,
+                idle_timeout: None,
+            };
             self.state.table.put(Sandbox::creating(order).in_phase(crate::table::Phase::Running));
             return;
         }

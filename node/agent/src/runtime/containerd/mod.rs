@@ -15,6 +15,7 @@ mod cgroup_lock;
 mod create;
 mod disk;
 mod exec;
+mod freeze;
 mod inputs;
 mod mount_visibility;
 mod record;
@@ -25,7 +26,7 @@ mod spec;
 mod start_error;
 mod user;
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -54,6 +55,7 @@ use crate::config::{AgentConfig, ContainerdConfig, DEFAULT_CLASS};
 use crate::ended::Ended;
 use crate::images::{ContainerdFault, Images, NAMESPACE};
 use crate::lease::{LeaseFlusher, LeaseTerms};
+use crate::network::Connection;
 use crate::shim::cgroup::Hierarchy;
 use crate::spec::SandboxSpec;
 use crate::table::Order;
@@ -304,6 +306,23 @@ impl Runtime for ContainerdRuntime {
         remove::remove(&self.shared, sandbox_id, grace).await?;
         self.shared.guards.claims.release(sandbox_id);
         Ok(())
+    }
+
+    fn can_freeze(&self) -> bool {
+        self.shared.hierarchy.has_freezer()
+    }
+
+    async fn set_frozen(&self, sandbox_id: &str, frozen: bool) -> Result<(), RuntimeFault> {
+        let change = freeze::set_frozen(&self.shared, sandbox_id, frozen);
+        self.shared.guards.set_frozen(sandbox_id, frozen, change).await
+    }
+
+    async fn frozen(&self) -> Vec<String> {
+        self.shared.guards.frozen().await
+    }
+
+    async fn connections(&self, sandbox: &SandboxSpec) -> io::Result<BTreeSet<Connection>> {
+        self.shared.guards.networks.connections(sandbox).await
     }
 
     fn instruct(&self, sandbox_id: &str, expires_at: Option<BootTime>, lease: Option<LeaseTerms>) {

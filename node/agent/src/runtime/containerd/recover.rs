@@ -87,7 +87,8 @@ async fn recover_one(
     shared.labelled().insert(id.clone(), expires_at);
     // This precedes the watcher, which releases them when the container exits.
     shared.volumes.hold(&spec).keep();
-    let order = Order { spec: Arc::new(spec), expires_at, expire_time: None, lease, heard: None };
+    let order =
+        Order { spec: Arc::new(spec), expires_at, expire_time: None, lease, heard: None, idle_timeout: None };
     let ended = match seen.guard {
         Some((alive, process)) => {
             let dir = shared.guards.dir(&id);
@@ -225,7 +226,7 @@ pub(super) async fn guard_again(shared: &Arc<Shared>, id: &str) -> Result<Option
 }
 
 /// What containerd knows of a container's processes; `None`: there are none. Waits for a shim that is slow to answer it.
-async fn task(shared: &Shared, id: &str) -> Result<Option<Process>, ContainerdFault> {
+pub(super) async fn task(shared: &Shared, id: &str) -> Result<Option<Process>, ContainerdFault> {
     let mut looks = 0;
     loop {
         looks += 1;

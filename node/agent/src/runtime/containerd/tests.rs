@@ -1,6 +1,7 @@
 //! Real containers of a containerd of the test's own, under the guard that `examples/shim.rs` is.
 
 mod exec;
+mod freeze;
 mod recovery;
 mod volumes;
 
@@ -117,6 +118,7 @@ fn order(id: &str, script: &str) -> Order {
         expire_time: None,
         lease: None,
         heard: None,
+        idle_timeout: None,
     }
 }
 

@@ -209,7 +209,7 @@ pub(in crate::runtime) fn watch_orphan<G: Guarded>(
     instructions: Instructions,
 ) {
     // No process has id 0, so signals go nowhere.
-    let nobody = ShimProcess { version: VERSION, pid: 0, start_ticks: 0 };
+    let nobody = ShimProcess { version: VERSION, pid: 0, start_ticks: 0, thaws: false };
     let handle =
         GuardHandle::new(sandbox_id.to_owned(), shared.guards().dir(sandbox_id), nobody, instructions);
     watch_from(shared, Arc::new(handle), std::future::ready(()));

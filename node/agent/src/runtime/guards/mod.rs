@@ -3,7 +3,7 @@
 //! nothing else:
 //!
 //! ```text
-//! DATA/sandboxes/<sandbox_id>/   instructions.json shim.json exit.json alive shim.err, and what the runtime adds
+//! DATA/sandboxes/<sandbox_id>/   instructions.json shim.json exit.json alive shim.err frozen, and what the runtime adds
 //! DATA/logs/<sandbox_id>.log     the output
 //! DATA/lease.json                when the newest acknowledged heartbeat was sent, and gaps before it
 //! ```
@@ -11,6 +11,7 @@
 mod claims;
 mod directories;
 mod fork_client;
+mod frozen;
 mod handle;
 mod janitor;
 mod start;

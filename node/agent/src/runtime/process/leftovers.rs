@@ -7,6 +7,7 @@ use std::time::Duration;
 use super::{RuntimeFault, Shared};
 use crate::blocking::blocking;
 use crate::files::FileFault;
+use crate::shim::freezer::Freezer;
 use crate::shim::{SandboxDir, ShimSpec, kill_marked};
 
 /// Between the first two looks at what was killed, and between later ones.
@@ -50,5 +51,6 @@ fn kill_once(spec: &ShimSpec) -> io::Result<usize> {
     for group in &spec.groups {
         found += group.kill()?;
     }
+    Freezer::among(&spec.groups).map_or(Ok(()), |freezer| freezer.thaw())?;
     Ok(found + kill_marked(spec)?)
 }

@@ -9,6 +9,7 @@
 
 mod create;
 mod exec;
+mod freeze;
 mod leftovers;
 mod recover;
 mod remove;
@@ -36,6 +37,7 @@ use crate::ended::Ended;
 use crate::files::FileFault;
 use crate::lease::{LeaseFlusher, LeaseTerms};
 use crate::logs::Clock;
+use crate::network::Connection;
 use crate::shim;
 use crate::shim::cgroup::Hierarchy;
 use crate::spec::{NetworkMode, SandboxSpec, VolumeKind};
@@ -275,6 +277,23 @@ impl Runtime for ProcessRuntime {
         remove::remove(&self.shared, sandbox_id, grace).await?;
         self.shared.guards.claims.release(sandbox_id);
         Ok(())
+    }
+
+    fn can_freeze(&self) -> bool {
+        true
+    }
+
+    async fn set_frozen(&self, sandbox_id: &str, frozen: bool) -> Result<(), RuntimeFault> {
+        let change = freeze::set_frozen(&self.shared, sandbox_id, frozen);
+        self.shared.guards.set_frozen(sandbox_id, frozen, change).await
+    }
+
+    async fn frozen(&self) -> Vec<String> {
+        self.shared.guards.frozen().await
+    }
+
+    async fn connections(&self, sandbox: &SandboxSpec) -> io::Result<BTreeSet<Connection>> {
+        self.shared.guards.networks.connections(sandbox).await
     }
 
     fn instruct(&self, sandbox_id: &str, expires_at: Option<BootTime>, lease: Option<LeaseTerms>) {

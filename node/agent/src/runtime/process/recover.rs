@@ -62,6 +62,7 @@ async fn recover_one(shared: &Arc<Shared>, id: &str) -> Result<Option<Recovered>
         expire_time: None,
         lease,
         heard: None,
+        idle_timeout: None,
     };
     let Some((file, process)) = alive else {
         // A power cut may have taken the instructions, and of what has ended they mean nothing any more.

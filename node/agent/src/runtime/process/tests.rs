@@ -1,6 +1,7 @@
 //! Real processes, under the shim that `examples/shim.rs` is.
 
 mod exec;
+mod freeze;
 mod leases;
 mod network;
 mod recovery;
@@ -104,6 +105,7 @@ fn order(id: &str, script: &str) -> Order {
         expire_time: None,
         lease: None,
         heard: None,
+        idle_timeout: None,
     }
 }
 

@@ -1,0 +1,63 @@
+//! Starts a sandbox, and reports what the start waits for.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::mpsc;
+
+use super::{Executor, retry};
+use crate::mailbox::Message;
+use crate::plan::Input;
+use crate::runtime::{CreateError, Runtime};
+use crate::table::{Order, StartFailure};
+
+/// How often a runtime is asked what a start waits for.
+const PROGRESS: Duration = Duration::from_secs(1);
+
+/// Tells the loop what the start of a sandbox waits for, when that changes.
+async fn report_progress<R: Runtime>(
+    runtime: &R,
+    order: &Order,
+    mailbox: &mpsc::Sender<Message>,
+) -> std::convert::Infallible {
+    let (sandbox_id, generation) = (&order.spec.sandbox_id, order.spec.generation);
+    let mut reported = None;
+    loop {
+        tokio::time::sleep(PROGRESS).await;
+        let waits_for = runtime.waits_for(sandbox_id);
+        if waits_for != reported {
+            reported.clone_from(&waits_for);
+            let waits_for = waits_for.unwrap_or_default();
+            let waits = Input::Waits { sandbox_id: sandbox_id.clone(), generation, waits_for };
+            // Only for people: it is not waited for.
+            let _ = mailbox.try_send(Message::Runtime(waits));
+        }
+    }
+}
+
+impl<R: Runtime> Executor<R> {
+    pub(super) fn create(&self, order: Order) {
+        let (runtime, mailbox) = (Arc::clone(&self.runtime), self.mailbox.clone());
+        // Now: it may be given up by the next action.
+        runtime.announce(&order.spec);
+        self.spawn(async move {
+            let id = &order.spec.sandbox_id;
+            let created = tokio::select! {
+                biased;
+                created = runtime.create(order.clone()) => created,
+                never = report_progress(&*runtime, &order, &mailbox) => match never {},
+            };
+            let result = match created {
+                Ok(()) => Ok(()),
+                Err(CreateError::Start(reason)) => Err(StartFailure { reason, elsewhere: false }),
+                Err(CreateError::Here(reason)) => Err(StartFailure { reason, elsewhere: true }),
+                Err(CreateError::Fault(fault)) => {
+                    // "Failed" means that nothing is left.
+                    retry("clean up after a failed start", id, || runtime.remove(id, Duration::ZERO)).await;
+                    Err(StartFailure { reason: fault.with_causes(), elsewhere: true })
+                }
+            };
+            Some(Input::Created { order, result })
+        });
+    }
+}

@@ -1,0 +1,96 @@
+//! Performs freezes and thaws, and runs the idle counts.
+
+use std::sync::Arc;
+
+use sandkeeper_proto::v1;
+use tokio_util::sync::DropGuard;
+
+use super::{Executor, retry};
+use crate::mailbox::Message;
+use crate::plan::Input;
+use crate::runtime::Runtime;
+use crate::table::{IdleCount, Sandbox};
+use crate::usage::{InUse, Usage};
+
+/// What the executor keeps for a sandbox that has had a tunnel or an idle timeout.
+#[derive(Debug, Default)]
+pub(super) struct Tracked {
+    usage: Usage,
+    /// Stops the idle count when it is dropped.
+    count: Option<DropGuard>,
+}
+
+impl<R: Runtime> Executor<R> {
+    pub(super) fn set_frozen(&self, sandbox_id: String, generation: u64, frozen: bool) {
+        let runtime = Arc::clone(&self.runtime);
+        self.spawn(async move {
+            if frozen {
+                match runtime.set_frozen(&sandbox_id, true).await {
+                    Ok(()) => return Some(Input::Frozen { sandbox_id, generation, frozen }),
+                    Err(fault) => {
+                        tracing::error!(sandbox_id, fault = fault.with_causes(), "cannot freeze a sandbox")
+                    }
+                }
+            }
+            // This also undoes a partial freeze.
+            retry("thaw a sandbox", &sandbox_id, || runtime.set_frozen(&sandbox_id, false)).await;
+            Some(Input::Frozen { sandbox_id, generation, frozen: false })
+        });
+    }
+
+    /// Replaces the sandbox's idle count. `None` only stops it.
+    pub(super) fn count_idle(&mut self, sandbox_id: String, count: Option<IdleCount>) {
+        let stop = self.token.child_token();
+        let Some(spec) = self.state.table.get(&sandbox_id).map(|sandbox| Arc::clone(&sandbox.order.spec))
+        else {
+            return;
+        };
+        let Some(tracked) = self.track(&sandbox_id) else { return };
+        tracked.count = count.map(|_| stop.clone().drop_guard());
+        let Some(count) = count else { return };
+        let usage = tracked.usage.clone();
+        let (runtime, mailbox) = (Arc::clone(&self.runtime), self.mailbox.clone());
+        self.tasks.spawn(async move {
+            let (runtime, spec, mailbox) = (&*runtime, &*spec, &mailbox);
+            let has_ports = spec.published().next().is_some();
+            let connections = has_ports.then_some(move || runtime.connections(spec));
+            let report = move |idle| {
+                let input = Input::Idle { sandbox_id: sandbox_id.clone(), count, idle };
+                async move {
+                    // The mailbox is closed only when the agent shuts down.
+                    let _ = mailbox.send(Message::Runtime(input)).await;
+                }
+            };
+            stop.run_until_cancelled(usage.watch(count.timeout, connections, report)).await;
+        });
+    }
+
+    /// Counts a tunnel as use of its sandbox. `None`: it only reads logs or statistics, or the sandbox is unknown.
+    pub(super) fn use_sandbox(
+        &mut self,
+        sandbox_id: &str,
+        kind: Option<&v1::open_tunnel::Kind>,
+    ) -> Option<InUse> {
+        match kind? {
+            v1::open_tunnel::Kind::Logs(_)
+            | v1::open_tunnel::Kind::Exec(v1::ExecTask {
+                task: Some(v1::exec_task::Task::Stats(_)), ..
+            }) => None,
+            v1::open_tunnel::Kind::Exec(_) => Some(self.track(sandbox_id)?.usage.enter()),
+        }
+    }
+
+    /// Tells waiting tunnels whether the sandbox is frozen.
+    pub(super) fn publish_frozen(&self, sandbox: &Sandbox) {
+        if let Some(tracked) = self.tracked.get(&sandbox.order.spec.sandbox_id) {
+            tracked.usage.set_frozen(sandbox.freeze.may_be_frozen());
+        }
+    }
+
+    fn track(&mut self, sandbox_id: &str) -> Option<&mut Tracked> {
+        let sandbox = self.state.table.get(sandbox_id)?;
+        let tracked = self.tracked.entry(sandbox_id.to_owned()).or_default();
+        tracked.usage.set_frozen(sandbox.freeze.may_be_frozen());
+        Some(tracked)
+    }
+}

@@ -1,0 +1,81 @@
+//! When a sandbox is frozen or thawed, and when its idle time is counted.
+
+use super::{Action, State};
+use crate::boottime::BootTime;
+use crate::table::{Freeze, IdleCount, Phase, Sandbox};
+
+/// Completes a plan: every sandbox that it changes is brought to the freeze state and the idle count that it needs.
+pub(super) fn reconcile(mut actions: Vec<Action>, now: BootTime) -> Vec<Action> {
+    let mut more = Vec::new();
+    for action in &mut actions {
+        if let Action::Put(sandbox) = action {
+            more.extend(reconcile_freeze(sandbox));
+            more.extend(reconcile_idle_count(sandbox, now));
+        }
+    }
+    actions.extend(more);
+    actions
+}
+
+/// A sandbox that is being stopped is thawed too, because a shim of release 0.1.0 does not do that.
+fn reconcile_freeze(sandbox: &mut Sandbox) -> Option<Action> {
+    if matches!(sandbox.phase, Phase::Exited { .. } | Phase::Failed(_)) {
+        sandbox.freeze = Freeze::default();
+        return None;
+    }
+    let frozen = sandbox.freeze.wanted && sandbox.phase == Phase::Running;
+    (sandbox.freeze.pending.is_none() && frozen != sandbox.freeze.frozen).then(|| begin(sandbox, frozen))
+}
+
+fn begin(sandbox: &mut Sandbox, frozen: bool) -> Action {
+    sandbox.freeze.pending = Some(frozen);
+    let spec = &sandbox.order.spec;
+    Action::SetFrozen { sandbox_id: spec.sandbox_id.clone(), generation: spec.generation, frozen }
+}
+
+fn reconcile_idle_count(sandbox: &mut Sandbox, now: BootTime) -> Option<Action> {
+    let counts = sandbox.phase == Phase::Running && !sandbox.freeze.may_be_frozen();
+    let timeout = sandbox.order.idle_timeout.filter(|_| counts);
+    if timeout == sandbox.idle_count.map(|count| count.timeout) {
+        return None;
+    }
+    sandbox.idle = false;
+    sandbox.idle_count = timeout.map(|timeout| IdleCount { since: now, timeout });
+    Some(Action::CountIdle { sandbox_id: sandbox.order.spec.sandbox_id.clone(), count: sandbox.idle_count })
+}
+
+/// The previous agent may have died during the freeze, so the freeze is repeated.
+pub(super) fn found_frozen(state: &State, id: &str) -> Vec<Action> {
+    let Some(mut sandbox) = state.table.get(id).cloned() else { return Vec::new() };
+    if !matches!(sandbox.phase, Phase::Probing | Phase::Running) {
+        return Vec::new();
+    }
+    (sandbox.freeze.wanted, sandbox.freeze.frozen) = (true, true);
+    let freeze = begin(&mut sandbox, true);
+    vec![Action::Put(Box::new(sandbox)), freeze]
+}
+
+pub(super) fn frozen(state: &State, id: &str, generation: u64, frozen: bool) -> Vec<Action> {
+    let found = state.table.get(id).filter(|sandbox| sandbox.order.spec.generation == generation);
+    let Some(sandbox) = found else { return Vec::new() };
+    let Some(asked) = sandbox.freeze.pending else { return Vec::new() };
+    // A failed freeze is not retried here. The leader asks again, with back-off.
+    let wanted = sandbox.freeze.wanted && asked == frozen;
+    put_and_report(Sandbox { freeze: Freeze { wanted, frozen, pending: None }, ..sandbox.clone() })
+}
+
+pub(super) fn idle(state: &State, id: &str, count: IdleCount, idle: bool) -> Vec<Action> {
+    match state.table.get(id) {
+        Some(sandbox) if sandbox.idle_count == Some(count) => {
+            put_and_report(Sandbox { idle, ..sandbox.clone() })
+        }
+        // The count was stopped or restarted meanwhile.
+        _ => Vec::new(),
+    }
+}
+
+fn put_and_report(sandbox: Sandbox) -> Vec<Action> {
+    let report =
+        Action::Report { sandbox_id: sandbox.order.spec.sandbox_id.clone(), generation: sandbox.generation };
+    vec![Action::Put(Box::new(sandbox)), report]
+}

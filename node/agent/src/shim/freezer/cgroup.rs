@@ -1,0 +1,73 @@
+//! The cgroup freezer. In version 1, a frozen process does not die of SIGKILL until it is thawed.
+
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use procfs::process::{MountInfo, Process};
+
+use crate::shim::cgroup::{FREEZER_STATE, Group, THAWED, absent_is_good};
+
+/// The control file of version 2.
+const FREEZE: &str = "cgroup.freeze";
+
+/// A control group that can freeze its processes, including those of nested groups.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Freezer {
+    V1(PathBuf),
+    V2(PathBuf),
+}
+
+impl Freezer {
+    fn at(path: &Path) -> Option<Self> {
+        if path.join(FREEZER_STATE).exists() {
+            return Some(Self::V1(path.to_owned()));
+        }
+        path.join(FREEZE).exists().then(|| Self::V2(path.to_owned()))
+    }
+
+    /// The freezer among a sandbox's groups.
+    pub(crate) fn among(groups: &[Group]) -> Option<Self> {
+        groups.iter().find_map(|group| Self::at(&group.path))
+    }
+
+    /// The freezer that contains this process and is named after its container. Version 1 is preferred, as by runc.
+    pub(in crate::shim) fn of_container(pid: i32, container_id: &str) -> Option<Self> {
+        let groups = Process::new(pid).and_then(|process| process.cgroups()).ok()?.0;
+        let mounts = Process::myself().and_then(|process| process.mountinfo()).ok()?.0;
+        let v1 = groups.iter().find(|group| group.controllers.iter().any(|name| name == "freezer"));
+        let group = v1.or_else(|| groups.iter().find(|group| group.hierarchy == 0))?;
+        let own = Path::new(&group.pathname).ancestors().find(|path| path.ends_with(container_id))?;
+        let is_its_hierarchy = |mount: &&MountInfo| match v1 {
+            Some(_) => mount.fs_type == "cgroup" && mount.super_options.contains_key("freezer"),
+            None => mount.fs_type == "cgroup2",
+        };
+        let mut mounts = mounts.iter().filter(is_its_hierarchy);
+        mounts.find_map(|mount| Self::at(&mount.mount_point.join(own.strip_prefix(&mount.root).ok()?)))
+    }
+
+    /// Starts the freeze. [`Self::is_frozen`] reports when it is complete.
+    pub(super) fn freeze(&self) -> io::Result<()> {
+        match self {
+            Self::V1(path) => fs::write(path.join(FREEZER_STATE), "FROZEN"),
+            Self::V2(path) => fs::write(path.join(FREEZE), "1"),
+        }
+    }
+
+    /// Whether all processes are frozen.
+    pub(super) fn is_frozen(&self) -> io::Result<bool> {
+        let (file, frozen) = match self {
+            Self::V1(path) => (path.join(FREEZER_STATE), "FROZEN"),
+            Self::V2(path) => (path.join("cgroup.events"), "frozen 1"),
+        };
+        Ok(fs::read_to_string(file)?.lines().any(|line| line == frozen))
+    }
+
+    /// Thaws the processes. A group that has been removed is not an error.
+    pub(crate) fn thaw(&self) -> io::Result<()> {
+        absent_is_good(match self {
+            Self::V1(path) => fs::write(path.join(FREEZER_STATE), THAWED),
+            Self::V2(path) => fs::write(path.join(FREEZE), "0"),
+        })
+    }
+}

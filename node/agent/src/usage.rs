@@ -1,0 +1,201 @@
+//! Tracks who uses a sandbox. This detects idle sandboxes, and holds back tunnels to frozen ones.
+
+use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::io;
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep_until, timeout};
+
+use crate::network::Connection;
+
+/// How long a new tunnel waits for a thaw. A control node may see a resume before the agent has received it.
+const THAW_WAIT: Duration = Duration::from_secs(3);
+/// Connections are sampled four times per idle timeout, and at least this often. The kernel remembers a closed
+/// connection for a minute.
+const LONGEST_SAMPLE_INTERVAL: Duration = Duration::from_secs(30);
+const SHORTEST_SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The use of one sandbox.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Usage {
+    /// The number of open tunnels that count as use.
+    tunnels: watch::Sender<usize>,
+    frozen: watch::Sender<bool>,
+}
+
+/// An open tunnel. The sandbox is in use until this is dropped.
+#[derive(Debug)]
+pub(crate) struct InUse(Usage);
+
+impl InUse {
+    /// Waits briefly for a thaw, and returns whether the sandbox can serve the tunnel.
+    pub(crate) async fn is_thawed(&self) -> bool {
+        timeout(THAW_WAIT, self.0.frozen.subscribe().wait_for(|frozen| !frozen)).await.is_ok()
+    }
+}
+
+impl Drop for InUse {
+    fn drop(&mut self) {
+        self.0.tunnels.send_modify(|open| *open -= 1);
+    }
+}
+
+impl Usage {
+    pub(crate) fn enter(&self) -> InUse {
+        self.tunnels.send_modify(|open| *open += 1);
+        InUse(self.clone())
+    }
+
+    pub(crate) fn set_frozen(&self, frozen: bool) {
+        self.frozen.send_replace(frozen);
+    }
+
+    /// Calls `report` whenever the sandbox becomes idle or is used again. The count starts now. `connections` lists
+    /// the connections to its published ports, if it has any.
+    pub(crate) async fn watch<C, R>(
+        &self,
+        idle_timeout: Duration,
+        connections: Option<impl Fn() -> C>,
+        report: impl Fn(bool) -> R,
+    ) -> Infallible
+    where
+        C: Future<Output = io::Result<BTreeSet<Connection>>>,
+        R: Future<Output = ()>,
+    {
+        let interval = (idle_timeout / 4).clamp(SHORTEST_SAMPLE_INTERVAL, LONGEST_SAMPLE_INTERVAL);
+        let mut tunnels = self.tunnels.subscribe();
+        let (mut last_use, mut was_idle, mut sampler) = (Instant::now(), false, Sampler::default());
+        loop {
+            let is_open = *tunnels.borrow_and_update() > 0;
+            // The decision is as of this moment, so that the sample covers the whole timeout.
+            let now = Instant::now();
+            if !is_open
+                && let Some(connections) = &connections
+                && sampler.shows_use(connections().await)
+            {
+                last_use = now;
+            }
+            let remaining = idle_timeout.saturating_sub(now - last_use);
+            let is_idle = !is_open && remaining.is_zero() && matches!(tunnels.has_changed(), Ok(false));
+            if is_idle != was_idle {
+                was_idle = is_idle;
+                report(is_idle).await;
+            }
+            let pause = [(!is_idle).then_some(remaining), connections.is_some().then_some(interval)];
+            let wake = pause
+                .into_iter()
+                .flatten()
+                .min()
+                .filter(|_| !is_open)
+                .and_then(|pause| now.checked_add(pause));
+            tokio::select! {
+                biased;
+                _ = tunnels.changed() => last_use = Instant::now(),
+                () = sleep_until(wake.unwrap_or(now)), if wake.is_some() => {}
+            }
+        }
+    }
+}
+
+/// Compares each list of connections with the previous one.
+#[derive(Debug, Default)]
+struct Sampler {
+    previous: BTreeSet<Connection>,
+    has_warned: bool,
+}
+
+impl Sampler {
+    /// Whether a connection was open at any time since the previous sample.
+    fn shows_use(&mut self, sample: io::Result<BTreeSet<Connection>>) -> bool {
+        match sample {
+            Ok(sample) => {
+                let was_open = self.previous.iter().any(|connection| connection.is_open);
+                let used = was_open || !sample.is_subset(&self.previous);
+                self.previous = sample;
+                used
+            }
+            Err(error) => {
+                if !std::mem::replace(&mut self.has_warned, true) {
+                    tracing::warn!(%error, "cannot list the connections of a sandbox; it counts as in use");
+                }
+                true
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use parking_lot::Mutex;
+    use tokio::time::sleep;
+
+    use super::*;
+
+    fn seconds(seconds: u64) -> Duration {
+        Duration::from_secs(seconds)
+    }
+
+    /// Runs `script` beside a watcher with a timeout of 40 s. Returns the reports, each with its second.
+    async fn reports(
+        usage: &Usage,
+        connections: Option<&Mutex<BTreeSet<Connection>>>,
+        script: impl Future<Output = ()>,
+    ) -> Vec<(u64, bool)> {
+        let (begun, reports) = (Instant::now(), Mutex::new(Vec::new()));
+        let connections = connections.map(|all| move || std::future::ready(Ok(all.lock().clone())));
+        let report = |idle| {
+            reports.lock().push((begun.elapsed().as_secs(), idle));
+            std::future::ready(())
+        };
+        tokio::select! {
+            never = usage.watch(seconds(40), connections, report) => match never {},
+            () = script => {}
+        }
+        reports.into_inner()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_count_starts_when_the_last_tunnel_closes() {
+        let usage = Usage::default();
+        let opened_before_the_count = usage.enter();
+        let script = async {
+            sleep(seconds(100)).await;
+            drop(opened_before_the_count);
+            sleep(seconds(100)).await;
+            drop(usage.enter());
+            sleep(seconds(100)).await;
+        };
+        assert_eq!(reports(&usage, None, script).await, [(140, true), (200, false), (240, true)]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn open_and_short_connections_count_as_use() {
+        let address = |port| std::net::SocketAddr::from(([127, 0, 0, 1], port));
+        let connection = |port, is_open| Connection { local: address(80), remote: address(port), is_open };
+        let connections = Mutex::new(BTreeSet::from([connection(1, true)]));
+        let script = async {
+            sleep(seconds(95)).await;
+            connections.lock().clear();
+            sleep(seconds(100)).await;
+            connections.lock().insert(connection(2, false));
+            sleep(seconds(100)).await;
+        };
+        let reports = reports(&Usage::default(), Some(&connections), script).await;
+        assert_eq!(reports, [(140, true), (200, false), (240, true)]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_tunnel_waits_briefly_for_a_thaw() {
+        let usage = Usage::default();
+        usage.set_frozen(true);
+        let tunnel = usage.enter();
+        assert!(!tunnel.is_thawed().await);
+        let thaw = async {
+            sleep(seconds(1)).await;
+            usage.set_frozen(false);
+        };
+        assert!(tokio::join!(tunnel.is_thawed(), thaw).0);
+    }
+}
