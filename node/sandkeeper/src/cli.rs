@@ -98,6 +98,8 @@ pub enum Command {
     Reset(cmd::reset::ResetArgs),
     Stop(cmd::stop::StopArgs),
     Start(cmd::start::StartArgs),
+    Suspend(cmd::suspend::SuspendArgs),
+    Resume(cmd::suspend::ResumeArgs),
     Fork(cmd::fork::ForkArgs),
     #[command(visible_alias = "rm", alias = "delete")]
     Terminate(cmd::terminate::TerminateArgs),

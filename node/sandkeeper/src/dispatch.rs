@@ -98,6 +98,8 @@ fn run_client_command(globals: Globals, command: Command) -> Result<(), CliError
             Command::Start(args) => {
                 start::run(args, &context).await.map_err(|error| explain_unimplemented("start", error))
             }
+            Command::Suspend(args) => crate::cmd::suspend::suspend(&args, &context).await,
+            Command::Resume(args) => crate::cmd::suspend::resume(&args, &context).await,
             Command::Fork(args) => {
                 fork::run(args, &context).await.map_err(|error| explain_unimplemented("fork", error))
             }

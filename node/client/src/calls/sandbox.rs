@@ -127,6 +127,22 @@ impl Client {
         change!(self, sandbox, start_sandbox, Kind::SHORT, request)
     }
 
+    /// Freezes a running sandbox. The response has a warning if its agent has not confirmed that yet.
+    pub async fn suspend(
+        &self,
+        request: v1::SuspendSandboxRequest,
+    ) -> Result<v1::SuspendSandboxResponse, ClientError> {
+        change!(self, sandbox, suspend_sandbox, Kind::SHORT, request)
+    }
+
+    /// Lets a suspended sandbox continue. The response has a warning if its agent has not confirmed that yet.
+    pub async fn resume(
+        &self,
+        request: v1::ResumeSandboxRequest,
+    ) -> Result<v1::ResumeSandboxResponse, ClientError> {
+        change!(self, sandbox, resume_sandbox, Kind::SHORT, request)
+    }
+
     /// Creates a sandbox from checkpoints of another one's home and disk. Unless `from_last_checkpoint` is set, the
     /// call waits for new checkpoints; see [`Client::with_upload_deadline`].
     pub async fn fork(

@@ -143,13 +143,20 @@ async fn wait(client: &Client, mut agent: v1::Agent, until: Option<Instant>) -> 
 
 /// The first sandboxes whose current generation is the agent's.
 async fn on_agent(client: &Client, agent_id: &str) -> Result<Vec<v1::Sandbox>, CliError> {
-    use v1::Phase::{Allocated, Lost, Running, Terminating};
-    let request = v1::ListSandboxesRequest {
+    use v1::Phase::{Allocated, Lost, Running, Suspended, Terminating};
+    let request = |phases: &[v1::Phase]| v1::ListSandboxesRequest {
         agent_id: agent_id.to_owned(),
-        phases: [Allocated, Running, Terminating, Lost].map(Into::into).to_vec(),
+        phases: phases.iter().copied().map(Into::into).collect(),
         ..v1::ListSandboxesRequest::default()
     };
-    Ok(client.list(request).await?.sandboxes)
+    let listed = match client.list(request(&[Allocated, Running, Terminating, Lost, Suspended])).await {
+        // An older node rejects SUSPENDED. Its cluster has no suspended sandboxes.
+        Err(error) if error.code() == Some(sandkeeper_client::Code::InvalidArgument) => {
+            client.list(request(&[Allocated, Running, Terminating, Lost])).await
+        }
+        listed => listed,
+    };
+    Ok(listed?.sandboxes)
 }
 
 async fn pinned_to(client: &Client, agent_id: &str) -> Result<Vec<v1::Volume>, CliError> {

@@ -66,8 +66,14 @@ pub fn reason(event: &v1::Event) -> String {
 
 /// Whether the reason adds nothing to the description.
 fn says_why(event: &v1::Event) -> bool {
-    let own =
-        ["terminated by the caller", "reset by the caller", "stopped by the caller", "started by the caller"];
+    let own = [
+        "terminated by the caller",
+        "reset by the caller",
+        "stopped by the caller",
+        "started by the caller",
+        "suspended by the caller",
+        "resumed by the caller",
+    ];
     let gone = event.r#type() == EventType::SandboxRemoved && event.generation != 0;
     own.contains(&event.reason.as_str()) || gone
 }
@@ -114,6 +120,8 @@ fn about_a_sandbox(event: &v1::Event, before: Since) -> Option<String> {
         EventType::SandboxReset => "reset requested".to_owned(),
         EventType::SandboxStopping => format!("stopping{}", after(event, before.running)),
         EventType::SandboxStopped => format!("stopped{}", after(event, before.stopping)),
+        EventType::SandboxSuspended => "suspended".to_owned(),
+        EventType::SandboxResumed => "resumed".to_owned(),
         EventType::SandboxStarted => "start requested".to_owned(),
         EventType::SandboxTerminating if before.terminating != 0 => "grace period shortened".to_owned(),
         EventType::SandboxTerminating => format!("terminating{}", after(event, before.running)),

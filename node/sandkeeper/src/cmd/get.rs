@@ -67,6 +67,7 @@ fn details(sandbox: &v1::Sandbox, volumes: &[v1::Volume]) -> String {
         ("namespace", sandbox.namespace.clone()),
         ("sandbox id", sandbox.sandbox_id.clone()),
         ("phase", human::phase(sandbox)),
+        ("suspension", suspension(sandbox).to_owned()),
         ("reason", sandbox.reason.clone()),
         ("exit code", sandbox.exit_code.map_or_else(String::new, |code| code.to_string())),
         ("agent", sandbox.agent_id.clone()),
@@ -103,6 +104,13 @@ fn details(sandbox: &v1::Sandbox, volumes: &[v1::Volume]) -> String {
         ("request id", sandbox.request_id.clone()),
     ];
     output::fields(rows.into_iter().filter(|(_, value)| !value.is_empty() && value != human::NONE))
+}
+
+fn suspension(sandbox: &v1::Sandbox) -> &'static str {
+    match sandbox.suspension() {
+        v1::Suspension::Unspecified => "",
+        v1::Suspension::Frozen => "frozen on its agent; it keeps its memory and its allocation",
+    }
 }
 
 fn environment(sandbox: &v1::Sandbox) -> String {

@@ -42,6 +42,8 @@ pub enum Phase {
     Allocated,
     /// Running
     Running,
+    /// Frozen until it is resumed
+    Suspended,
     /// Being stopped
     Stopping,
     /// Stopped, with its volumes kept
@@ -64,6 +66,7 @@ impl Phase {
             Self::Pending => v1::Phase::Pending,
             Self::Allocated => v1::Phase::Allocated,
             Self::Running => v1::Phase::Running,
+            Self::Suspended => v1::Phase::Suspended,
             Self::Stopping => v1::Phase::Stopping,
             Self::Stopped => v1::Phase::Stopped,
             Self::Terminating => v1::Phase::Terminating,

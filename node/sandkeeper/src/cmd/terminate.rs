@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use clap::Args;
-use sandkeeper_client::{ClientError, v1};
+use sandkeeper_client::v1;
 
 use super::durations::proto_duration;
 use super::target::{self, ChangeArgs};
+use super::targets::Targets;
 use super::transfers;
 use crate::context::Context;
 use crate::error::CliError;
@@ -41,12 +42,8 @@ pub struct TerminateArgs {
 /// The sandboxes to shut down, and how.
 #[derive(Args, Debug)]
 pub struct Selection {
-    /// Sandbox names
-    #[arg(value_name = "NAME", required_unless_present = "sandbox_id")]
-    names: Vec<String>,
-    /// Select the sandbox by ID instead of by name and namespace
-    #[arg(long = "id", value_name = "SANDBOX_ID", conflicts_with = "names")]
-    sandbox_id: Option<String>,
+    #[command(flatten)]
+    targets: Targets,
     /// Time between SIGTERM and SIGKILL; 0s kills immediately [default: each sandbox's own grace period]
     #[arg(long, value_name = "DURATION", value_parser = parse::duration)]
     grace: Option<Duration>,
@@ -70,45 +67,16 @@ impl Selection {
         wait: Option<impl AsyncFn(&mut Ended) -> Result<(), CliError>>,
         context: &Context,
     ) -> Result<(), CliError> {
-        let targets = self.targets(context)?;
-        let (only_one, mut answers, mut failed) = (targets.len() == 1, Vec::new(), false);
-        for target in targets {
-            match end(target).await {
-                Ok(answer) => answers.push(answer),
-                Err(error @ CliError::Client(ClientError::Unreachable(_))) => return Err(error),
-                Err(error) if only_one => return Err(error),
-                // Continue with the other sandboxes.
-                Err(error) => {
-                    output::report(&error);
-                    failed = true;
-                }
-            }
-        }
+        let mut changed = self.targets.change(&self.guard, end, context).await?;
         if let Some(wait) = wait {
-            for answer in &mut answers {
-                if let Err(error) = wait(answer).await {
+            for response in &mut changed.responses {
+                if let Err(error) = wait(response).await {
                     output::report(&error);
-                    failed = true;
+                    changed.failed = true;
                 }
             }
         }
-        print(answers, only_one, context)?;
-        if failed { Err(CliError::Shown) } else { Ok(()) }
-    }
-
-    fn targets(&self, context: &Context) -> Result<Vec<v1::SandboxRef>, CliError> {
-        if self.names.len() > 1 && (self.guard.expected_revision > 0 || self.has_request_id()) {
-            let message = "--expected-revision and --request-id apply to a single sandbox; name only one";
-            return Err(CliError::Usage(message.to_owned()));
-        }
-        let named = |name: &String| v1::SandboxRef {
-            namespace: context.namespace(),
-            name: name.clone(),
-            ..v1::SandboxRef::default()
-        };
-        let by_id = self.sandbox_id.clone();
-        let by_id = by_id.map(|sandbox_id| v1::SandboxRef { sandbox_id, ..v1::SandboxRef::default() });
-        Ok(by_id.into_iter().chain(self.names.iter().map(named)).collect())
+        changed.print(|response| response.sandbox, context)
     }
 
     /// Whether the user set `--request-id`.
@@ -130,17 +98,6 @@ impl Selection {
     /// How long `--wait` waits for the sandbox's processes to end, unless `--deadline` is set.
     pub fn shutdown_timeout(&self, sandbox: &v1::Sandbox) -> Duration {
         GONE_DEADLINE + self.grace.unwrap_or_else(|| target::grace(sandbox))
-    }
-}
-
-fn print(answers: Vec<Ended>, only_one: bool, context: &Context) -> Result<(), CliError> {
-    if context.output.is_table() {
-        let left: Vec<_> = answers.into_iter().filter_map(|answer| answer.sandbox).collect();
-        return if left.is_empty() { Ok(()) } else { output::text(&target::rows(&left, false)) };
-    }
-    match answers.as_slice() {
-        [only] if only_one => context.output.response(only, |_| String::new()),
-        answers => answers.iter().try_for_each(|answer| context.output.item(answer, |_| String::new())),
     }
 }
 

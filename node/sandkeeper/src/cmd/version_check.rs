@@ -12,6 +12,8 @@ use crate::error::CliError;
 const RUNTIME_CLASSES: u64 = 4;
 /// The first cluster version in which every node knows volumes, stop, start and changes of the environment.
 const VOLUMES: u64 = 5;
+/// The first cluster version with suspend and resume.
+const SUSPEND: u64 = 8;
 /// The first cluster version with tokens, quotas and secured clusters.
 const SECURITY: u64 = 7;
 /// The pause before asking again after a node that lags behind has responded.
@@ -99,6 +101,11 @@ impl VersionCheck {
 /// Replaces the bare UNIMPLEMENTED of a node that predates `command`.
 pub fn explain_unimplemented(command: &str, error: CliError) -> CliError {
     explain(command, VOLUMES, error)
+}
+
+/// Like [`explain_unimplemented`], for `suspend` and `resume`.
+pub fn explain_no_suspend(command: &str, error: CliError) -> CliError {
+    explain(command, SUSPEND, error)
 }
 
 /// Like [`explain_unimplemented`], for a command that calls `AccessService`.

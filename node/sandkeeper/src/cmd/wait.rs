@@ -20,8 +20,8 @@ const DEADLINE: Duration = Duration::from_mins(5);
 /// Wait until a sandbox reaches one of the given phases
 ///
 /// The command exits with 1 if the sandbox becomes FAILED, LOST, STOPPED or gone and you did not ask for that phase, because
-/// the sandbox may then need intervention. A job that exited with code 0 counts as having reached RUNNING. To wait for
-/// a job to finish, use --for exited.
+/// the sandbox may then need intervention. A wait for RUNNING also fails if the sandbox is SUSPENDED. A job that exited
+/// with code 0 counts as having reached RUNNING. To wait for a job to finish, use --for exited.
 #[derive(Args, Debug)]
 #[command(
     after_help = "Examples:\n  sandkeeper wait web\n  sandkeeper wait web --for gone --deadline 1m\n  \
@@ -58,14 +58,18 @@ pub async fn print_started(
     }
 }
 
-/// Waits for one of `phases`, or for STOPPED if the server knows that phase.
+/// Waits for one of `phases`, or for STOPPED if the server knows that phase. A wait for RUNNING also ends at SUSPENDED.
 pub async fn or_stopped(
     client: &Client,
     target: &v1::SandboxRef,
     phases: &[v1::Phase],
 ) -> Result<v1::WaitSandboxResponse, ClientError> {
-    match client.wait(target.clone(), phases.iter().copied().chain([v1::Phase::Stopped])).await {
-        // A node of release 0.1.0 rejects the phase. Its cluster has no stopped sandboxes.
+    let suspended = phases.contains(&v1::Phase::Running).then_some(v1::Phase::Suspended);
+    match client
+        .wait(target.clone(), phases.iter().copied().chain([v1::Phase::Stopped]).chain(suspended))
+        .await
+    {
+        // A node of release 0.1.0 rejects these phases. Its cluster has no stopped or suspended sandboxes.
         Err(error) if error.code() == Some(Code::InvalidArgument) => {
             client.wait(target.clone(), phases.iter().copied()).await
         }
