@@ -419,13 +419,18 @@ impl<R: Runtime> Executor<R> {
     pub(crate) fn open_tunnel(&mut self, session: u64, request: v1::OpenTunnel) {
         use v1::open_tunnel::Kind;
         let Some(link) = self.links.get(&session) else { return };
-        let (server, dialer) = (link.server, link.dialer.clone());
+        let (server, connections) = (link.server, link.tunnels.clone());
         let v1::OpenTunnel { tunnel_id, sandbox_id, kind } = request;
         let in_use = self.use_sandbox(&sandbox_id, kind.as_ref());
         let permit = self.tunnels.take(&sandbox_id);
         let purpose = match kind {
             Some(Kind::Logs(logs)) => Purpose::Logs(self.log_source(&sandbox_id), logs),
-            Some(Kind::Exec(command)) => Purpose::Exec(Arc::clone(&self.runtime), sandbox_id, command),
+            Some(Kind::Exec(task)) => Purpose::of_task(
+                Arc::clone(&self.runtime),
+                self.state.table.get(&sandbox_id),
+                sandbox_id,
+                task,
+            ),
             None => Purpose::Unknown,
         };
         let token = self.token.clone();
@@ -440,7 +445,7 @@ impl<R: Runtime> Executor<R> {
                 }
                 _ => purpose,
             };
-            tunnel::run(server, &dialer, tunnel_id, purpose, token).await;
+            tunnel::run(server, &connections, tunnel_id, purpose, token).await;
         });
     }
 

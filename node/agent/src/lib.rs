@@ -37,6 +37,7 @@ pub mod simulated;
 mod spec;
 mod table;
 mod tunnel;
+mod tunnel_connections;
 mod usage;
 mod validate;
 mod volume_sync;

@@ -3,12 +3,12 @@
 use std::net::SocketAddr;
 
 use sandkeeper_proto::v1;
-use sandkeeper_transport::tls::Dialer;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use crate::boottime::BootTime;
 use crate::plan::Input;
+use crate::tunnel_connections::TunnelConnections;
 
 /// How many messages wait at most. Sessions that bring more stop reading, and HTTP/2 stops their servers.
 pub(crate) const CAPACITY: usize = 1_024;
@@ -58,7 +58,7 @@ pub(crate) struct Link {
     /// The address of the control node.
     pub(crate) server: SocketAddr,
     /// Makes the connections of tunnels.
-    pub(crate) dialer: Dialer,
+    pub(crate) tunnels: TunnelConnections,
     /// What goes to it. Full when the node does not read: then the session is closed rather than waited for.
     pub(crate) outbound: mpsc::Sender<v1::AgentMessage>,
     /// Ends the session.

@@ -87,6 +87,7 @@ impl Kind {
     pub(crate) const SHORT: Self = Self { retry: Retry::Always, span: Span::Short };
     pub(crate) const LONG: Self = Self { retry: Retry::Always, span: Span::Long };
     pub(crate) const ONCE: Self = Self { retry: Retry::NotSent, span: Span::Long };
+    pub(crate) const STREAM_ONCE: Self = Self { retry: Retry::NotSent, span: Span::SlowStream };
     pub(crate) const SLOW_STREAM: Self = Self { retry: Retry::Always, span: Span::SlowStream };
 }
 

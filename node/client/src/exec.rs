@@ -1,31 +1,28 @@
 //! Running a command in a sandbox, with separate input and output halves.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
+use futures::{Stream, StreamExt as _, stream};
 use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::exec_input::Input;
 use sandkeeper_proto::v1::exec_output::Output;
-use sandkeeper_proto::v1::exec_sandbox_request::Message;
+use sandkeeper_proto::v1::{attach_process_request, exec_sandbox_request};
 use tokio::sync::{Semaphore, mpsc};
-use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Code, Request, Streaming};
-use tonic_types::StatusExt as _;
+use tonic::{Status, Streaming};
 
-use crate::attempts::Attempts;
-use crate::client::{Client, LONGEST_TIMEOUT, Retry, Server, Span};
+use crate::client::{Client, Kind};
 use crate::error::{ClientError, ServerFailure, ServerFailureKind};
-use crate::failure::Failure;
 use crate::logs::broken;
+use crate::stubs;
 
 /// The most bytes of input in one message.
-const CHUNK: usize = 32 * 1024;
+const CHUNK: usize = 64 * 1024;
 /// The most messages to the command that are buffered.
 const AHEAD: usize = 16;
 
-/// A running command. Dropping its [`ExecOutput`] terminates it.
+/// A running command. Dropping its [`ExecOutput`] terminates it, unless it is detached.
 #[derive(Debug)]
 pub struct Exec {
     input: ExecInput,
@@ -38,7 +35,7 @@ pub type ExecTask = v1::exec_task::Task;
 /// The input half of an [`Exec`]. Clones write to the same command.
 #[derive(Clone, Debug)]
 pub struct ExecInput {
-    messages: mpsc::Sender<v1::ExecSandboxRequest>,
+    messages: mpsc::Sender<v1::ExecInput>,
     /// The flow-control window for standard input, in bytes.
     window: Arc<Semaphore>,
 }
@@ -47,8 +44,18 @@ pub struct ExecInput {
 #[derive(Debug)]
 pub struct ExecOutput {
     server: String,
-    stream: Streaming<v1::ExecSandboxResponse>,
+    responses: Responses,
     window: Arc<Semaphore>,
+    process: Option<v1::Process>,
+    offset: u64,
+    skipped: u64,
+    usage: Option<v1::ProcessUsage>,
+}
+
+#[derive(Debug)]
+enum Responses {
+    Exec(Streaming<v1::ExecSandboxResponse>),
+    Attach(Streaming<v1::AttachProcessResponse>),
 }
 
 /// Output from a command, or its exit.
@@ -73,60 +80,90 @@ impl Client {
     /// `CAN_NOT_START`.
     pub async fn exec(&self, target: v1::SandboxRef, task: ExecTask) -> Result<Exec, ClientError> {
         let task = Some(v1::ExecTask { task: Some(task) });
-        let start = v1::ExecStart { r#ref: Some(target), task };
-        self.find_server().await?;
-        let mut attempts = Attempts::through_agent(self);
-        loop {
-            let budget = attempts.budget(Span::Long);
-            if budget.is_zero() {
-                return Err(attempts.give_up());
-            }
-            let server = self.server(attempts.server);
-            let (failure, retry) = match timeout(budget, open(self, server, start.clone(), budget)).await {
-                Ok(Ok(exec)) => {
-                    self.prefer(attempts.server);
-                    return Ok(exec);
-                }
-                // The control node itself reported that it is unavailable or busy, so nothing was started.
-                Ok(Err(status)) if is_declined(&status) => {
-                    (Failure::of(&server.address, &status), Retry::Always)
-                }
-                Ok(Err(status)) => (Failure::of(&server.address, &status), Retry::NotSent),
-                Err(_) => (Failure::timed_out(&server.address, budget), Retry::NotSent),
+        let start = &v1::ExecStart { r#ref: Some(target), task };
+        self.call_agent(Kind::STREAM_ONCE, |attempt| async move {
+            let (inputs, queue) = mpsc::channel(AHEAD);
+            let request = attempt.request(exec_requests(start.clone(), queue));
+            let responses = stubs::sandbox(attempt.transport()).exec_sandbox(request).await?.into_inner();
+            Ok(Exec::new(attempt.server, inputs, Responses::Exec(responses)))
+        })
+        .await
+    }
+
+    /// Attaches to a detached process. Dropping the result neither stops the process nor closes its input. If the
+    /// stream breaks, attach again at [`ExecOutput::offset`].
+    ///
+    /// # Errors
+    /// [`ClientError::Refused`] with a reason such as `NOT_FOUND_IN_SANDBOX` (the process) or `NOT_RUNNING` (the
+    /// sandbox).
+    pub async fn attach_process(
+        &self,
+        target: v1::SandboxRef,
+        attach: v1::AttachTask,
+    ) -> Result<Exec, ClientError> {
+        let wanted = attach.offset;
+        let open = &v1::OpenAttach { r#ref: Some(target), attach: Some(attach) };
+        self.call_agent(Kind::SLOW_STREAM, |attempt| async move {
+            let (inputs, queue) = mpsc::channel(AHEAD);
+            let request = attempt.request(attach_requests(open.clone(), queue));
+            let responses = stubs::process(attempt.transport()).attach_process(request).await?.into_inner();
+            let mut exec = Exec::new(attempt.server, inputs, Responses::Attach(responses));
+            let Some(Output::Started(started)) = exec.output.responses.next().await? else {
+                return Err(Status::unavailable("the stream ended before the process was attached"));
             };
-            attempts.failed(failure, retry).await?;
+            exec.output.skipped = wanted.map_or(0, |wanted| started.offset.saturating_sub(wanted));
+            exec.output.start(started);
+            Ok(exec)
+        })
+        .await
+    }
+}
+
+fn exec_requests(
+    start: v1::ExecStart,
+    inputs: mpsc::Receiver<v1::ExecInput>,
+) -> impl Stream<Item = v1::ExecSandboxRequest> + Send {
+    use exec_sandbox_request::Message;
+    let messages =
+        stream::iter([Message::Start(start)]).chain(ReceiverStream::new(inputs).map(Message::Input));
+    messages.map(|message| v1::ExecSandboxRequest { message: Some(message) })
+}
+
+fn attach_requests(
+    open: v1::OpenAttach,
+    inputs: mpsc::Receiver<v1::ExecInput>,
+) -> impl Stream<Item = v1::AttachProcessRequest> + Send {
+    use attach_process_request::Message;
+    let messages = stream::iter([Message::Open(open)]).chain(ReceiverStream::new(inputs).map(Message::Input));
+    messages.map(|message| v1::AttachProcessRequest { message: Some(message) })
+}
+
+impl Responses {
+    /// The next output that this client knows, or `None` at the end of the stream.
+    async fn next(&mut self) -> Result<Option<Output>, Status> {
+        loop {
+            let message = match self {
+                Self::Exec(stream) => stream.message().await?.map(|response| response.output),
+                Self::Attach(stream) => stream.message().await?.map(|response| response.output),
+            };
+            let Some(output) = message else { return Ok(None) };
+            if let Some(output) = output.and_then(|output| output.output) {
+                return Ok(Some(output));
+            }
         }
     }
 }
 
-/// Whether a control node declined the call for now. A status from the connection or a proxy proves nothing.
-fn is_declined(status: &tonic::Status) -> bool {
-    matches!(status.code(), Code::Unavailable | Code::ResourceExhausted)
-        && std::error::Error::source(status).is_none()
-        && status.get_details_error_info().is_some()
-}
-
-async fn open(
-    client: &Client,
-    server: &Server,
-    start: v1::ExecStart,
-    budget: Duration,
-) -> Result<Exec, tonic::Status> {
-    let (messages, queue) = mpsc::channel(AHEAD);
-    let first = v1::ExecSandboxRequest { message: Some(Message::Start(start)) };
-    // The queue is new, so it is not full.
-    let _ = messages.try_send(first);
-    let mut request = Request::new(ReceiverStream::new(queue));
-    // The timeout runs until the response begins, when the command has started.
-    request.set_timeout(budget.min(LONGEST_TIMEOUT));
-    let channel = client.metadata.attach(server.connections.dedicated());
-    let stream = crate::stubs::sandbox(channel).exec_sandbox(request).await?.into_inner();
-    let window = Arc::new(Semaphore::new(0));
-    let input = ExecInput { messages, window: Arc::clone(&window) };
-    Ok(Exec { input, output: ExecOutput { server: server.address.clone(), stream, window } })
-}
-
 impl Exec {
+    fn new(server: &str, messages: mpsc::Sender<v1::ExecInput>, responses: Responses) -> Self {
+        let window = Arc::new(Semaphore::new(0));
+        let input = ExecInput { messages, window: Arc::clone(&window) };
+        let server = server.to_owned();
+        let output =
+            ExecOutput { server, responses, window, process: None, offset: 0, skipped: 0, usage: None };
+        Self { input, output }
+    }
+
     /// Splits the command into halves for two tasks. A command may stop reading input until its output is read.
     pub fn split(self) -> (ExecInput, ExecOutput) {
         (self.input, self.output)
@@ -169,8 +206,7 @@ impl ExecInput {
     }
 
     async fn tell(&self, input: Input) -> bool {
-        let input = v1::ExecInput { input: Some(input) };
-        self.messages.send(v1::ExecSandboxRequest { message: Some(Message::Input(input)) }).await.is_ok()
+        self.messages.send(v1::ExecInput { input: Some(input) }).await.is_ok()
     }
 }
 
@@ -179,26 +215,59 @@ impl ExecOutput {
     /// input.
     ///
     /// # Errors
-    /// If the connection to the control node, or from there to the sandbox, breaks. The command is then terminated.
+    /// If the connection to the control node, or from there to the sandbox, breaks. The command is then terminated,
+    /// unless it is detached.
     pub async fn next(&mut self) -> Result<ExecEvent, ClientError> {
         loop {
-            let message = match self.stream.message().await {
-                Ok(Some(message)) => message,
-                Ok(None) => return Err(self.cut_off()),
-                Err(status) => return Err(broken(&self.server, &status)),
-            };
-            match message.output.and_then(|output| output.output) {
-                Some(Output::Started(v1::ExecStarted { stdin_window, .. })) => self.grow_window(stdin_window),
-                Some(Output::StdinTaken(bytes)) => self.grow_window(bytes),
-                Some(Output::Stdout(bytes)) => return Ok(ExecEvent::Stdout(bytes)),
-                Some(Output::Stderr(bytes)) => return Ok(ExecEvent::Stderr(bytes)),
-                Some(Output::Exited(v1::ExecExited { exit_code, .. })) => {
+            let output = self.responses.next().await.map_err(|status| broken(&self.server, &status))?;
+            match output.ok_or_else(|| self.cut_off())? {
+                Output::Started(started) => self.start(started),
+                Output::StdinTaken(bytes) => self.grow_window(bytes),
+                Output::Stdout(bytes) => return Ok(ExecEvent::Stdout(self.count(bytes))),
+                Output::Stderr(bytes) => return Ok(ExecEvent::Stderr(self.count(bytes))),
+                Output::Skipped(bytes) => {
+                    self.offset = self.offset.saturating_add(bytes);
+                    self.skipped = self.skipped.saturating_add(bytes);
+                }
+                Output::Exited(v1::ExecExited { exit_code, usage }) => {
                     self.window.close();
+                    self.usage = usage;
                     return Ok(ExecEvent::Exited(exit_code));
                 }
-                _ => {}
+                Output::Result(_) | Output::EndOfStdout(_) => {}
             }
         }
+    }
+
+    /// The process. It is known at once after an attach, and otherwise after the first event. A sandbox that release
+    /// 0.1.0 started does not report it.
+    pub fn process(&self) -> Option<&v1::Process> {
+        self.process.as_ref()
+    }
+
+    /// The position of the next byte in the process's output, counting standard output and standard error together.
+    pub fn offset(&self) -> u64 {
+        self.offset
+    }
+
+    /// How many bytes of output were missed so far, because the sandbox no longer kept them.
+    pub fn skipped(&self) -> u64 {
+        self.skipped
+    }
+
+    /// What the process consumed, once it has exited. A sandbox that release 0.1.0 started does not report it.
+    pub fn usage(&self) -> Option<&v1::ProcessUsage> {
+        self.usage.as_ref()
+    }
+
+    fn start(&mut self, started: v1::ExecStarted) {
+        self.grow_window(started.stdin_window);
+        (self.process, self.offset) = (started.process, started.offset);
+    }
+
+    fn count(&mut self, bytes: Bytes) -> Bytes {
+        self.offset = self.offset.saturating_add(bytes.len() as u64);
+        bytes
     }
 
     fn grow_window(&self, bytes: u64) {

@@ -32,6 +32,7 @@
 //! Architecture invariant: the client depends only on the wire protocol. It knows nothing of the state machine, Raft
 //! or placement.
 
+mod agent_call;
 mod attempts;
 mod backup;
 mod builder;
@@ -42,6 +43,7 @@ mod create_stream;
 mod error;
 mod exec;
 mod failure;
+mod forward;
 mod logs;
 mod metadata;
 mod stubs;
@@ -58,6 +60,7 @@ pub use client::{Client, DEFAULT_UPLOAD_DEADLINE, Selection};
 pub use create_stream::{CreateAnswer, CreateAnswers, CreateSender, CreateStream};
 pub use error::{ClientError, ConfigError, FieldViolation, Refusal, ServerFailure, ServerFailureKind};
 pub use exec::{Exec, ExecEvent, ExecInput, ExecOutput, ExecTask};
+pub use forward::{PortReader, PortWriter};
 pub use logs::LogStream;
 pub use sandkeeper_proto::v1;
 pub use sandkeeper_transport::tls::Dialer;

@@ -4,6 +4,7 @@ use sandkeeper_proto::v1::access_service_client::AccessServiceClient;
 use sandkeeper_proto::v1::cluster_service_client::ClusterServiceClient;
 use sandkeeper_proto::v1::event_service_client::EventServiceClient;
 use sandkeeper_proto::v1::fleet_service_client::FleetServiceClient;
+use sandkeeper_proto::v1::process_service_client::ProcessServiceClient;
 use sandkeeper_proto::v1::sandbox_service_client::SandboxServiceClient;
 use sandkeeper_proto::v1::volume_service_client::VolumeServiceClient;
 
@@ -14,6 +15,10 @@ const MAX_RESPONSE_BYTES: usize = 64 * 1024 * 1024;
 
 pub(crate) fn sandbox(channel: Transport) -> SandboxServiceClient<Transport> {
     SandboxServiceClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES)
+}
+
+pub(crate) fn process(channel: Transport) -> ProcessServiceClient<Transport> {
+    ProcessServiceClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES)
 }
 
 pub(crate) fn volume(channel: Transport) -> VolumeServiceClient<Transport> {

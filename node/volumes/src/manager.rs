@@ -1,6 +1,7 @@
 //! The public handle of the volume manager.
 
 use std::io;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -160,6 +161,12 @@ impl Volumes {
             // The next round handles a timeout.
             let _ = timeout(STALL_TIMEOUT, passes.changed()).await;
         }
+    }
+
+    /// The top directory of a volume, if this attachment of it is mounted.
+    pub fn mounted_at(&self, volume_id: &str, attachment: i64) -> Option<PathBuf> {
+        let copy_id = self.shared.state.lock().mounted_copy(volume_id, attachment)?;
+        Some(self.shared.host.as_ref()?.data(copy_id))
     }
 
     /// Describes what the mount of a volume waits for. `None` if nothing delays it.

@@ -24,7 +24,7 @@ mod plan;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io;
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -242,14 +242,20 @@ impl Networks {
             Some(address) => (self.hub.path.clone(), address),
             None => (own, Ipv4Addr::LOCALHOST),
         };
-        let socket = netns::on_a_thread(move || {
-            // One that is gone must not be taken for this machine's.
-            netns::enter(&from)?;
-            let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
-            socket.set_nonblocking(true)?;
-            Ok(socket)
-        });
-        TcpSocket::from_std_stream(socket.await?.into()).connect((address, port).into()).await
+        connect_from(from, (address, port).into()).await
+    }
+
+    /// Connects to a port on a sandbox's loopback interface, or else as [`Self::dial`] does.
+    pub(crate) async fn dial_inside(&self, sandbox: &SandboxSpec, port: u16) -> io::Result<TcpStream> {
+        if sandbox.network != NetworkMode::Host {
+            let own = netns::path(&self.names.of_sandbox(&sandbox.sandbox_id));
+            for loopback in [IpAddr::from(Ipv4Addr::LOCALHOST), Ipv6Addr::LOCALHOST.into()] {
+                if let Ok(connected) = connect_from(own.clone(), (loopback, port).into()).await {
+                    return Ok(connected);
+                }
+            }
+        }
+        self.dial(sandbox, port).await
     }
 
     /// Whose networks there are, known or not.
@@ -496,6 +502,18 @@ fn ids(dir: &Path) -> Result<Vec<String>, FileFault> {
         }
     }
     Ok(ids)
+}
+
+/// Connects to `address` from the network namespace at `from`.
+async fn connect_from(from: PathBuf, address: SocketAddr) -> io::Result<TcpStream> {
+    let socket = netns::on_a_thread(move || {
+        // A namespace that is gone is an error: the host's must not take its place.
+        netns::enter(&from)?;
+        let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
+        socket.set_nonblocking(true)?;
+        Ok(socket)
+    });
+    TcpSocket::from_std_stream(socket.await?.into()).connect(address).await
 }
 
 #[cfg(test)]

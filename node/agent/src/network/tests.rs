@@ -174,7 +174,7 @@ fn two_sandboxes_with_the_same_port_answer_on_ports_of_the_machine() {
         assert_eq!(ask(20_000, "hello").await.unwrap(), "red heard hello");
         assert_eq!(ask(20_001, &much).await.unwrap(), format!("red heard {much}"));
         assert_eq!(ask(8080, "").await.unwrap(), "blue heard ");
-        let v6 = blocking(|| response(TcpStream::connect((std::net::Ipv6Addr::LOCALHOST, 8080))?, "six"));
+        let v6 = blocking(|| response(TcpStream::connect((Ipv6Addr::LOCALHOST, 8080))?, "six"));
         assert_eq!(v6.await.unwrap(), "blue heard six");
         agent.networks.detach("red").await.unwrap();
         assert_eq!(ask(20_000, "hello").await.unwrap_err().kind(), io::ErrorKind::ConnectionRefused);

@@ -6,6 +6,7 @@ pub mod exec;
 mod guards;
 pub mod process;
 pub mod simulated;
+mod stats;
 mod volumes;
 mod waiting;
 
@@ -16,6 +17,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use sandkeeper_proto::v1::SandboxStats;
 use tokio::net::TcpStream;
 
 use self::exec::{Exec, ExecError, ExecSpec, FilesTask};
@@ -149,6 +151,20 @@ pub trait Runtime: Send + Sync + 'static {
         port: u16,
     ) -> impl Future<Output = std::io::Result<TcpStream>> + Send {
         TcpStream::connect((Ipv4Addr::LOCALHOST, port))
+    }
+
+    /// Like [`Self::dial`], but also reaches a program that listens only on the sandbox's own loopback interface.
+    fn dial_inside(
+        &self,
+        sandbox: &SandboxSpec,
+        port: u16,
+    ) -> impl Future<Output = std::io::Result<TcpStream>> + Send {
+        self.dial(sandbox, port)
+    }
+
+    /// Measures a running sandbox from outside.
+    fn stats(&self, _sandbox: &SandboxSpec) -> impl Future<Output = Result<SandboxStats, ExecError>> + Send {
+        async { Err(ExecError::NotSupported("this agent's runtime has no statistics".to_owned())) }
     }
 
     /// Whether its sandboxes have workloads. If not, every readiness probe succeeds without an attempt.

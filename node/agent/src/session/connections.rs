@@ -13,13 +13,13 @@ use sandkeeper_transport::Keepalive;
 use sandkeeper_transport::tls::{Credentials, Dialer};
 use tonic::transport::{Channel, Endpoint};
 
+use crate::tunnel_connections::TunnelConnections;
+
 /// Half of what a control node allows on one connection (design.md, "Limits").
 pub(crate) const STREAMS_PER_CONNECTION: usize = 500;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Detects a control node that has gone silent.
 const KEEPALIVE: Keepalive = Keepalive { interval: Duration::from_secs(2), timeout: Duration::from_secs(4) };
-/// What a control node may send into a tunnel before it is taken, bytes.
-const TUNNEL_WINDOW: u32 = 1024 * 1024;
 
 /// All connections of this process. A connection is closed when its last lease is dropped.
 #[derive(Debug)]
@@ -50,6 +50,14 @@ impl Connections {
     /// The dialer for all connections of this process.
     pub(crate) fn dialer(&self) -> Dialer {
         self.credentials.clone().map(Dialer::member).unwrap_or_default()
+    }
+
+    /// The source of connections for the tunnels of one session.
+    pub(crate) fn for_tunnels(
+        &self,
+        address: SocketAddr,
+    ) -> Result<TunnelConnections, tonic::transport::Error> {
+        Ok(TunnelConnections::new(endpoint(address)?, self.dialer()))
     }
 
     /// A connection with room for one more session. It is dialled when it is first used, and again after a loss.
@@ -87,17 +95,6 @@ impl Lease {
     pub(crate) fn client(&self) -> AgentServiceClient<Channel> {
         client(self.0.channel.clone())
     }
-}
-
-/// A client for one tunnel, on a connection of its own, which is closed with it.
-pub(crate) fn tunnel_client(
-    address: SocketAddr,
-    dialer: &Dialer,
-) -> Result<AgentServiceClient<Channel>, tonic::transport::Error> {
-    let endpoint = endpoint(address)?
-        .initial_stream_window_size(TUNNEL_WINDOW)
-        .initial_connection_window_size(TUNNEL_WINDOW);
-    Ok(client(dialer.connect_lazy(&endpoint, CONNECT_TIMEOUT)))
 }
 
 fn endpoint(address: SocketAddr) -> Result<Endpoint, tonic::transport::Error> {

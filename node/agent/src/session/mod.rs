@@ -30,7 +30,7 @@ use crate::mailbox::Message;
 use crate::runtime::Runtime;
 use crate::wire;
 
-pub(crate) use connections::{Connections, STREAMS_PER_CONNECTION, tunnel_client};
+pub(crate) use connections::{Connections, STREAMS_PER_CONNECTION};
 pub(crate) use directory::Directory;
 
 /// The first and the longest pause between two attempts to reach a control node. One that is back may lead a moment later, and

@@ -66,9 +66,10 @@ pub(super) async fn run(
     number: u64,
     token: &CancellationToken,
 ) -> End {
-    let lease = match sessions.connections.lease(address) {
-        Ok(lease) => lease,
-        Err(error) => return End::NotReached(with_causes(&error)),
+    let connections = &sessions.connections;
+    let (lease, tunnels) = match (connections.lease(address), connections.for_tunnels(address)) {
+        (Ok(lease), Ok(tunnels)) => (lease, tunnels),
+        (Err(error), _) | (_, Err(error)) => return End::NotReached(with_causes(&error)),
     };
     let (outbound, queue) = mpsc::channel(OUTBOUND);
     let hello = wire::message(Up::Hello(sessions.hello(number)));
@@ -86,8 +87,7 @@ pub(super) async fn run(
         },
     };
     let close = token.child_token();
-    let dialer = sessions.connections.dialer();
-    let link = Link { server: address, dialer, outbound: outbound.clone(), close: close.clone() };
+    let link = Link { server: address, tunnels, outbound: outbound.clone(), close: close.clone() };
     if sessions.mailbox.send(Message::Opened { session: number, link }).await.is_err() {
         return End::Cancelled;
     }

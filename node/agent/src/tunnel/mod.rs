@@ -1,20 +1,22 @@
 //! Tunnels: they join a caller of a control node with something of a sandbox. They change nothing that is replicated, so
 //! every node may ask for them.
 //!
-//! Each has a connection of its own. Streams of one HTTP/2 connection share its window, so a caller who stops reading
+//! Each has a connection to itself. Streams of one HTTP/2 connection share its window, so a caller who stops reading
 //! would hold up all others, and the heartbeats with them.
 
+mod connect;
 mod exec;
 mod logs;
 mod permits;
+mod stats;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use sandkeeper_proto::v1::exec_output::Output;
+use sandkeeper_proto::v1::exec_task::Task;
 use sandkeeper_proto::v1::{self, TunnelFailureKind};
-use sandkeeper_transport::tls::Dialer;
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
@@ -23,7 +25,9 @@ use tonic::Streaming;
 
 use crate::runtime::Runtime;
 use crate::runtime::exec::ExecError;
-use crate::session::tunnel_client;
+use crate::spec::SandboxSpec;
+use crate::table::{Phase, Sandbox};
+use crate::tunnel_connections::{TunnelConnection, TunnelConnections};
 
 pub(crate) use logs::Source;
 pub(crate) use permits::Permits;
@@ -42,8 +46,32 @@ pub(crate) enum Purpose<R> {
     Logs(Result<Source, String>, v1::LogsRequest),
     /// A command in a sandbox, or files.
     Exec(Arc<R>, String, v1::ExecTask),
+    /// A connection to a port of a sandbox.
+    Connect(Arc<R>, Arc<SandboxSpec>, v1::ConnectTask),
+    /// The statistics of a sandbox.
+    Stats(Arc<R>, Arc<SandboxSpec>),
+    /// A connection or statistics, but the sandbox is not running.
+    NotRunning,
     /// Nothing that this agent knows.
     Unknown,
+}
+
+impl<R> Purpose<R> {
+    /// Chooses who serves a task: the agent from outside, or the sandbox's supervisor.
+    pub(crate) fn of_task(
+        runtime: Arc<R>,
+        sandbox: Option<&Sandbox>,
+        sandbox_id: String,
+        task: v1::ExecTask,
+    ) -> Self {
+        let running = sandbox.filter(|sandbox| sandbox.phase == Phase::Running);
+        match (&task.task, running.map(|sandbox| Arc::clone(&sandbox.order.spec))) {
+            (Some(Task::Connect(connect)), Some(spec)) => Self::Connect(runtime, spec, *connect),
+            (Some(Task::Stats(_)), Some(spec)) => Self::Stats(runtime, spec),
+            (Some(Task::Connect(_) | Task::Stats(_)), None) => Self::NotRunning,
+            _ => Self::Exec(runtime, sandbox_id, task),
+        }
+    }
 }
 
 /// Why a tunnel has no good end.
@@ -115,14 +143,14 @@ impl Up {
 /// Then the caller is told so: an end without a reason would say that the sandbox has ended.
 pub(crate) async fn run<R: Runtime>(
     server: SocketAddr,
-    dialer: &Dialer,
+    connections: &TunnelConnections,
     tunnel_id: String,
     purpose: Result<Purpose<R>, Failure>,
     stop: CancellationToken,
 ) {
-    let mut tunnel = match stop.run_until_cancelled(dial(server, dialer, &tunnel_id)).await {
+    let (mut tunnel, connection) = match stop.run_until_cancelled(dial(connections, &tunnel_id)).await {
         None => return,
-        Some(Ok(tunnel)) => tunnel,
+        Some(Ok(dialled)) => dialled,
         Some(Err(error)) => {
             tracing::warn!(tunnel_id, %server, error, "cannot open a tunnel");
             return;
@@ -134,6 +162,11 @@ pub(crate) async fn run<R: Runtime>(
             Ok(Purpose::Exec(runtime, sandbox_id, task)) => {
                 exec::run(&mut tunnel, &*runtime, &sandbox_id, task).await
             }
+            Ok(Purpose::Connect(runtime, sandbox, task)) => {
+                connect::run(&mut tunnel, &*runtime, &sandbox, task).await
+            }
+            Ok(Purpose::Stats(runtime, sandbox)) => stats::run(&tunnel.up, &*runtime, &sandbox).await,
+            Ok(Purpose::NotRunning) => Err(ExecError::NotRunning.into()),
             Ok(Purpose::Unknown) => Err(Failure::too_old()),
             Err(failure) => Err(failure),
         }
@@ -146,18 +179,34 @@ pub(crate) async fn run<R: Runtime>(
         sleep(SHUTDOWN_TIMEOUT).await;
     };
     tokio::select! {
-        () = tunnel.finish(result) => {}
+        () = tunnel.finish(result) => connections.keep(connection),
         () = too_late => {}
     }
 }
 
-async fn dial(server: SocketAddr, dialer: &Dialer, tunnel_id: &str) -> Result<Tunnel, String> {
+/// Opens a tunnel on an idle connection, or else on a new one. A tunnel id works once, so a second attempt is safe.
+async fn dial(
+    connections: &TunnelConnections,
+    tunnel_id: &str,
+) -> Result<(Tunnel, TunnelConnection), String> {
+    if let Some(idle) = connections.take_idle()
+        && let Ok(opened) = open(idle, tunnel_id).await
+    {
+        return Ok(opened);
+    }
+    open(connections.connect(), tunnel_id).await
+}
+
+async fn open(
+    mut connection: TunnelConnection,
+    tunnel_id: &str,
+) -> Result<(Tunnel, TunnelConnection), String> {
     let (up, queue) = mpsc::channel(AHEAD);
     let first = v1::TunnelUp { tunnel_id: tunnel_id.to_owned(), ..v1::TunnelUp::default() };
     up.try_send(first).map_err(|error| error.to_string())?;
-    let mut client = tunnel_client(server, dialer).map_err(|error| error.to_string())?;
-    match timeout(DIAL_TIMEOUT, client.tunnel(ReceiverStream::new(queue))).await {
-        Ok(Ok(response)) => Ok(Tunnel { up: Up(up), down: response.into_inner() }),
+    let opened = timeout(DIAL_TIMEOUT, connection.client.tunnel(ReceiverStream::new(queue))).await;
+    match opened {
+        Ok(Ok(response)) => Ok((Tunnel { up: Up(up), down: response.into_inner() }, connection)),
         Ok(Err(status)) => Err(status.to_string()),
         Err(_) => Err(format!("no response within {DIAL_TIMEOUT:?}")),
     }

@@ -4,6 +4,7 @@ mod access;
 mod cluster;
 mod event;
 mod fleet;
+mod process;
 mod sandbox;
 mod secrets;
 mod volume;

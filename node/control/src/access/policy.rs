@@ -60,6 +60,17 @@ const TABLE: &[(&str, &[(&str, u16)])] = &[
             // A node without a session with the agent forwards these two, after it has authorized them.
             ("StreamLogs", WRITERS | NODE | STREAMS),
             ("ExecSandbox", WRITERS | NODE | STREAMS | AT_MOST_ONCE),
+            ("ForwardPort", WRITERS | STREAMS),
+            ("GetSandboxStats", READERS),
+        ],
+    ),
+    (
+        "sandkeeper.v1.ProcessService",
+        &[
+            ("StartProcess", WRITERS | AT_MOST_ONCE),
+            ("ListProcesses", WRITERS),
+            ("AttachProcess", WRITERS | STREAMS),
+            ("SignalProcess", WRITERS | AT_MOST_ONCE),
         ],
     ),
     (

@@ -24,6 +24,7 @@ use tonic::{Code, Request, Status};
 
 use super::Api;
 use super::call::FORWARDED_KEY;
+use super::failure::failure_of;
 use super::status::{Problem, shutting_down, unavailable};
 use crate::sessions::{MAX_TUNNELS, Relayed, Tunnel};
 
@@ -121,10 +122,7 @@ impl Detour {
                 let output = match response.map(|response| response.output.and_then(|output| output.output)) {
                     Ok(Some(output)) => Ok(Relayed::Output(output)),
                     Ok(None) => continue,
-                    Err(status) => {
-                        let reason = passed_on(status, broken).message().to_owned();
-                        Err(v1::TunnelFailure { reason, ..v1::TunnelFailure::default() })
-                    }
+                    Err(status) => Err(failure_of(&passed_on(status, broken))),
                 };
                 if outputs.send(output).await.is_err() {
                     return;

@@ -5,7 +5,9 @@
 //! | `convert` | wire types to core types and back: the only place where both are known |
 //! | `status`, `call` | refusals as gRPC says them; deadlines and actors |
 //! | `scope`, `seal` | confining a caller to its namespace; encrypting a request's secrets |
-//! | `sandbox`, `agent_terms`, `batch`, `create_stream`, `wait`, `list`, `pages`, `logs`, `explain`, `exec`, `tunnel`, `detour` | `SandboxService` |
+//! | `sandbox`, `agent_terms`, `batch`, `create_stream`, `wait`, `list`, `pages`, `logs`, `explain`, `exec`, `forward` | `SandboxService` |
+//! | `task`, `tunnel`, `detour`, `failure` | starting a task in a sandbox, and the way to its agent |
+//! | `process` | `ProcessService` |
 //! | `volume`, `checkpoint`, `dry_run`, `activity` | `VolumeService`, waits for checkpoints, and what agents report about transfers |
 //! | `event`, `watch`, `scan` | `EventService` |
 //! | `fleet` | `FleetService` |
@@ -33,12 +35,15 @@ mod dry_run;
 mod event;
 mod exec;
 mod explain;
+mod failure;
 mod fleet;
+mod forward;
 mod health;
 mod list;
 mod logs;
 mod oversized;
 mod pages;
+mod process;
 mod sandbox;
 mod scan;
 mod scope;
@@ -46,6 +51,7 @@ mod seal;
 mod securing;
 mod serve;
 pub mod status;
+mod task;
 #[cfg(test)]
 pub(crate) mod testing;
 #[cfg(test)]

@@ -318,18 +318,22 @@ impl SandboxService for Api {
 
     async fn get_sandbox_stats(
         &self,
-        _: Request<v1::GetSandboxStatsRequest>,
+        request: Request<v1::GetSandboxStatsRequest>,
     ) -> Answer<v1::GetSandboxStatsResponse> {
-        Err(Status::unimplemented("GetSandboxStats"))
+        let call = Call::of(&request, DEFAULT_DEADLINE)?;
+        let task = v1::exec_task::Task::Stats(v1::StatsTask {});
+        let stats = self.run_task(&call, request.into_inner().r#ref, task).await?.stats;
+        Ok(Response::new(v1::GetSandboxStatsResponse { stats }))
     }
 
     type ForwardPortStream = BoxStream<'static, Result<v1::ForwardPortResponse, Status>>;
 
     async fn forward_port(
         &self,
-        _: Request<Streaming<v1::ForwardPortRequest>>,
+        request: Request<Streaming<v1::ForwardPortRequest>>,
     ) -> Answer<Self::ForwardPortStream> {
-        Err(Status::unimplemented("ForwardPort"))
+        let call = Call::of(&request, DEFAULT_DEADLINE)?;
+        self.forward(request.into_inner(), &call).await.map(Response::new)
     }
 
     type ExecSandboxStream = BoxStream<'static, Result<v1::ExecSandboxResponse, Status>>;

@@ -12,6 +12,7 @@ use sandkeeper_proto::v1::agent_service_server::{AgentService, AgentServiceServe
 use sandkeeper_proto::v1::certificate_service_server::CertificateServiceServer;
 use sandkeeper_proto::v1::cluster_service_server::ClusterServiceServer;
 use sandkeeper_proto::v1::fleet_service_server::FleetServiceServer;
+use sandkeeper_proto::v1::process_service_server::ProcessServiceServer;
 use sandkeeper_proto::v1::sandbox_service_server::SandboxServiceServer;
 use sandkeeper_proto::v1::volume_service_server::VolumeServiceServer;
 use sandkeeper_transport::{Http2Limits, Keepalive, grpc_server};
@@ -86,6 +87,7 @@ pub async fn serve<A: AgentService>(
         .layer(Limits::new(parts.user_limits, Arc::clone(&parts.metrics)))
         .add_service(AccessServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(SandboxServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
+        .add_service(ProcessServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(EventServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(CertificateServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(FleetServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))

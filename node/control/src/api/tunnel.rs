@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures::stream::BoxStream;
 use futures::{StreamExt, stream};
-use sandkeeper_proto::v1::{TunnelFailure, TunnelFailureKind, open_tunnel};
+use sandkeeper_proto::v1::open_tunnel;
 use sandkeeper_statemachine::{AgentId, AgentStatus, State};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
@@ -13,6 +13,7 @@ use tonic::{Code, Status};
 use super::Api;
 use super::call::{Call, DEFAULT_DEADLINE};
 use super::detour::{Detour, too_many_tunnels};
+use super::failure::failed;
 use super::status::{Problem, shutting_down, unavailable};
 use crate::sessions::{FromAgent, NotOpened, Relayed, Tunnel};
 
@@ -119,20 +120,6 @@ pub(super) fn relay<T: Send + 'static>(
     stream::unfold(Some((tunnel, stop)), next).boxed()
 }
 
-/// The status for a failed tunnel. `broken` is the reason for a failure that may be transient.
-pub(super) fn failed(failure: TunnelFailure, broken: &'static str) -> Status {
-    let (code, reason) = match failure.kind() {
-        TunnelFailureKind::Unspecified => (Code::Aborted, broken),
-        TunnelFailureKind::NotRunning => (Code::FailedPrecondition, "NOT_RUNNING"),
-        TunnelFailureKind::NotSupported => (Code::FailedPrecondition, "NOT_SUPPORTED"),
-        TunnelFailureKind::ProgramNotFound => (Code::FailedPrecondition, "PROGRAM_NOT_FOUND"),
-        TunnelFailureKind::CanNotStart => (Code::FailedPrecondition, "CAN_NOT_START"),
-        TunnelFailureKind::TooMany => (Code::ResourceExhausted, "TOO_MANY_TUNNELS"),
-        _ => (Code::Aborted, broken),
-    };
-    Problem::new(code, reason, failure.reason).status()
-}
-
 #[cfg(test)]
 pub(super) mod tests {
     use sandkeeper_proto::v1;
@@ -159,7 +146,7 @@ pub(super) mod tests {
         sender.send(Ok(Relayed::Output(Output::StdinTaken(3)))).await.unwrap();
         sender.send(Ok(Relayed::Output(Output::Stdout("hello".into())))).await.unwrap();
         assert_eq!(answers.next().await.unwrap().unwrap(), b"hello");
-        let failure = TunnelFailure { reason: "the file is gone".into(), ..TunnelFailure::default() };
+        let failure = v1::TunnelFailure { reason: "the file is gone".into(), ..Default::default() };
         sender.send(Err(failure)).await.unwrap();
         let error = answers.next().await.unwrap().unwrap_err();
         assert_eq!((error.code(), error.message()), (Code::Aborted, "the file is gone"));

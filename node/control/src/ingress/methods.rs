@@ -4,9 +4,11 @@
 const TUNNEL: &str = "/sandkeeper.v1.AgentService/Tunnel";
 
 /// The methods whose request is a stream of messages.
-const CLIENT_STREAMING: [&str; 9] = [
+const CLIENT_STREAMING: [&str; 11] = [
     "/sandkeeper.v1.SandboxService/CreateSandboxes",
     "/sandkeeper.v1.SandboxService/ExecSandbox",
+    "/sandkeeper.v1.SandboxService/ForwardPort",
+    "/sandkeeper.v1.ProcessService/AttachProcess",
     "/sandkeeper.v1.AgentService/Connect",
     TUNNEL,
     "/sandkeeper.internal.v1.PeerService/Append",

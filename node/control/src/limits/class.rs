@@ -21,7 +21,8 @@ impl Class {
             "CreateSandbox" | "ForkSandbox" => Self::Create,
             "BatchCreateSandboxes" => Self::Batch,
             "TerminateSandbox" | "StopSandbox" | "DeleteVolume" | "DeleteVolumeSnapshot" => Self::Release,
-            "CreateSandboxes" | "ExecSandbox" | "StreamLogs" | "WatchEvents" => Self::Stream,
+            "CreateSandboxes" | "ExecSandbox" | "StreamLogs" | "WatchEvents" | "AttachProcess"
+            | "ForwardPort" => Self::Stream,
             _ => Self::Other,
         }
     }
@@ -35,7 +36,8 @@ mod tests {
     fn every_stream_that_a_user_can_open_counts_as_one() {
         let mut classified = 0;
         for service in sandkeeper_proto::descriptor_pool().services() {
-            let is_for_users = ["SandboxService", "EventService", "VolumeService"].contains(&service.name());
+            let is_for_users = ["SandboxService", "ProcessService", "EventService", "VolumeService"]
+                .contains(&service.name());
             for method in service.methods() {
                 let class = Class::of(&format!("/{}/{}", service.full_name(), method.name()));
                 assert_eq!(
@@ -46,6 +48,6 @@ mod tests {
                 classified += usize::from(class != Class::Other);
             }
         }
-        assert_eq!(classified, 11, "a method was renamed");
+        assert_eq!(classified, 13, "a method was renamed");
     }
 }

@@ -68,7 +68,7 @@ impl Host {
     }
 
     /// This directory exists only while the copy is mounted. Using it keeps `lost+found` out of the sandbox.
-    pub(super) fn data(&self, copy_id: Uuid) -> PathBuf {
+    pub(crate) fn data(&self, copy_id: Uuid) -> PathBuf {
         self.mount_point(copy_id).join("data")
     }
 

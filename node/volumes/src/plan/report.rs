@@ -133,6 +133,13 @@ impl State {
         Some(Transfer { done_bytes, total_bytes, error, ..idle(direction) })
     }
 
+    /// The copy that is mounted for this attachment of a volume.
+    pub(crate) fn mounted_copy(&self, volume_id: &str, attachment: i64) -> Option<uuid::Uuid> {
+        let mut records = self.copies.values().filter(|copy| copy.mounted).map(|copy| &copy.record);
+        let found = records.find(|record| record.volume_id == volume_id && record.attachment == attachment);
+        found.map(|record| record.copy_id)
+    }
+
     /// What the mount of a volume waits for, and how many bytes it has downloaded.
     pub(crate) fn waits_for(&self, volume_id: &str) -> Option<(String, u64)> {
         self.waiters.values().find(|waiter| waiter.volume_id == volume_id && waiter.result.is_none())?;

@@ -24,6 +24,7 @@ mod remove;
 mod seccomp;
 mod spec;
 mod start_error;
+mod stats;
 mod user;
 
 use std::collections::{BTreeSet, HashMap};
@@ -38,6 +39,7 @@ use nix::sys::signal::Signal;
 use oci_spec::runtime::LinuxSeccomp;
 use parking_lot::{Mutex, MutexGuard};
 use prost_types::FieldMask;
+use sandkeeper_proto::v1::SandboxStats;
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 use tonic::{Code, Response, Status};
@@ -47,6 +49,7 @@ use self::record::Owner;
 use self::user::User;
 use super::exec::{Exec, ExecError, ExecSpec, FilesTask};
 use super::guards::{self, Guarded, Guards, Swept, Traces};
+use super::stats::Scans;
 use super::waiting::Waiting;
 use super::{CreateError, Exited, Recovered, Runtime, RuntimeFault, SandboxVolumes};
 use crate::blocking::blocking;
@@ -87,6 +90,7 @@ struct Shared {
     images: Images,
     volumes: SandboxVolumes,
     waiting: Waiting,
+    scans: Scans,
     hierarchy: Hierarchy,
     cgroup_lock: CgroupLock,
     seccomp: LinuxSeccomp,
@@ -130,6 +134,7 @@ impl ContainerdRuntime {
             guards,
             images: Images::new(client.clone(), config.images.clone()),
             waiting: Waiting::default(),
+            scans: Scans::default(),
             client,
             hierarchy,
             cgroup_lock,
@@ -259,6 +264,14 @@ impl Runtime for ContainerdRuntime {
 
     async fn dial(&self, sandbox: &SandboxSpec, port: u16) -> io::Result<TcpStream> {
         self.shared.guards.networks.dial(sandbox, port).await
+    }
+
+    async fn dial_inside(&self, sandbox: &SandboxSpec, port: u16) -> io::Result<TcpStream> {
+        self.shared.guards.networks.dial_inside(sandbox, port).await
+    }
+
+    async fn stats(&self, sandbox: &SandboxSpec) -> Result<SandboxStats, ExecError> {
+        stats::stats(&self.shared, sandbox).await
     }
 
     async fn recover(&self) -> Result<Vec<Recovered>, RuntimeFault> {

@@ -13,6 +13,7 @@ mod freeze;
 mod leftovers;
 mod recover;
 mod remove;
+mod stats;
 
 use std::collections::BTreeSet;
 use std::io;
@@ -22,12 +23,14 @@ use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
+use sandkeeper_proto::v1::SandboxStats;
 use tokio::net::TcpStream;
 use tokio::process::Command;
 use tokio::sync::mpsc;
 
 use super::exec::{Exec, ExecError, ExecSpec, FilesTask};
 use super::guards::{self, Guarded, Guards, Swept, Traces};
+use super::stats::Scans;
 use super::waiting::Waiting;
 use super::{CreateError, Exited, Recovered, Runtime, RuntimeFault, SandboxVolumes};
 use crate::blocking::blocking;
@@ -68,6 +71,7 @@ struct Shared {
     /// The files and directories with the agent's credentials.
     credentials: Vec<PathBuf>,
     waiting: Waiting,
+    scans: Scans,
 }
 
 impl ProcessRuntime {
@@ -122,6 +126,7 @@ impl Shared {
             volumes,
             credentials: agent.tls.paths(),
             waiting: Waiting::default(),
+            scans: Scans::default(),
         })
     }
 }
@@ -237,6 +242,14 @@ impl Runtime for ProcessRuntime {
 
     async fn dial(&self, sandbox: &SandboxSpec, port: u16) -> io::Result<TcpStream> {
         self.shared.guards.networks.dial(sandbox, port).await
+    }
+
+    async fn dial_inside(&self, sandbox: &SandboxSpec, port: u16) -> io::Result<TcpStream> {
+        self.shared.guards.networks.dial_inside(sandbox, port).await
+    }
+
+    async fn stats(&self, sandbox: &SandboxSpec) -> Result<SandboxStats, ExecError> {
+        stats::stats(&self.shared, sandbox).await
     }
 
     async fn recover(&self) -> Result<Vec<Recovered>, RuntimeFault> {

@@ -1,44 +1,111 @@
-//! What is to run in a sandbox.
+//! Checks the tasks that run in a sandbox. Each `prefix` is the path of a message in its request, with a final dot.
+
+use std::time::Duration;
 
 use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::exec_task::Task;
+use sandkeeper_proto::v1::process_ref::Process;
 use sandkeeper_statemachine::Rejection;
 use sandkeeper_statemachine::limits::{MAX_LABEL_TEXT_BYTES, MAX_TEXT_BYTES, check_program};
 
-use super::Fields;
+use super::{Fields, invalid};
 
-/// Checks a task. Agents take it as the wire has it.
+const MAX_PROCESS_NAME_BYTES: usize = 63;
+/// The longest timeout of a process. It keeps deadlines far from overflow.
+const MAX_TIMEOUT: Duration = Duration::from_hours(365 * 24);
+/// SIGRTMAX.
+const MAX_SIGNAL: i32 = 64;
+
+/// Checks a task. Agents get it unchanged.
 ///
 /// # Errors
 /// Every violation.
 pub(crate) fn exec_task(wire: Option<v1::ExecTask>) -> Result<v1::ExecTask, Rejection> {
-    let mut fields = Fields::default();
-    match wire.as_ref().and_then(|wire| wire.task.as_ref()) {
-        Some(Task::Command(command)) => check_command(&mut fields, command),
-        Some(Task::ReadFiles(v1::ReadFiles { path, .. })) => {
-            check_path(&mut fields, "start.task.read_files.path", path);
+    let task = wire.and_then(|wire| wire.task).ok_or_else(no_task)?;
+    checked(|fields| match &task {
+        Task::Command(command) => check_command(fields, "start.task.command.", command),
+        Task::ReadFiles(v1::ReadFiles { path, user }) => {
+            check_path(fields, "start.task.read_files.path", path);
+            check_user(fields, "start.task.read_files.user", user);
         }
-        Some(Task::WriteFiles(v1::WriteFiles { path, .. })) => {
-            check_path(&mut fields, "start.task.write_files.path", path);
+        Task::WriteFiles(v1::WriteFiles { path, user, .. }) => {
+            check_path(fields, "start.task.write_files.path", path);
+            check_user(fields, "start.task.write_files.user", user);
         }
-        _ => fields.refuse("start.task", "must be a command, read_files or write_files"),
-    }
-    fields.done()?;
-    Ok(wire.unwrap_or_default())
+        Task::Start(start) => check_start(fields, "start.task.start.", start),
+        Task::Attach(attach) => check_process(fields, "start.task.attach.", attach.process.as_ref()),
+        Task::Signal(signal) => check_signal(fields, "start.task.signal.", signal),
+        Task::File(file) => check_path(fields, "start.task.file.path", &file.path),
+        Task::Connect(connect) => _ = fields.port("start.task.connect.port", connect.port),
+        Task::ListProcesses(_) | Task::Stats(_) => {}
+    })?;
+    Ok(v1::ExecTask { task: Some(task) })
 }
 
-fn check_command(fields: &mut Fields, command: &v1::ExecCommand) {
+/// The rejection of a task that is missing, or that only a later release knows.
+pub(crate) fn no_task() -> Rejection {
+    invalid("start.task", "must be set to a task that this node supports, such as command")
+}
+
+/// Collects the violations that `check` finds.
+pub(crate) fn checked(check: impl FnOnce(&mut Fields)) -> Result<(), Rejection> {
+    let mut fields = Fields::default();
+    check(&mut fields);
+    fields.done()
+}
+
+pub(crate) fn check_start(fields: &mut Fields, prefix: &str, start: &v1::StartTask) {
+    let missing = v1::ExecCommand::default();
+    check_command(fields, &format!("{prefix}command."), start.command.as_ref().unwrap_or(&missing));
+    if let Some(timeout) = start.timeout {
+        let is_valid = Duration::try_from(timeout).is_ok_and(|time| !time.is_zero() && time <= MAX_TIMEOUT);
+        fields.require(is_valid, &format!("{prefix}timeout"), "must be positive, and at most 365 days");
+    }
+    if !start.name.is_empty() {
+        check_process_name(fields, &format!("{prefix}name"), &start.name);
+    }
+}
+
+pub(crate) fn check_signal(fields: &mut Fields, prefix: &str, task: &v1::SignalTask) {
+    check_process(fields, prefix, task.process.as_ref());
+    let rule = format!("must be a signal number from 1 to {MAX_SIGNAL}");
+    fields.require((1..=MAX_SIGNAL).contains(&task.signal), &format!("{prefix}signal"), rule);
+}
+
+pub(crate) fn check_process(fields: &mut Fields, prefix: &str, process: Option<&v1::ProcessRef>) {
+    match process.and_then(|process| process.process.as_ref()) {
+        Some(Process::Name(name)) => check_process_name(fields, &format!("{prefix}process.name"), name),
+        Some(Process::ProcessId(1..) | Process::Pid(1..)) => {}
+        _ => fields.refuse(&format!("{prefix}process"), "must have a name, or a positive process_id or pid"),
+    }
+}
+
+fn check_process_name(fields: &mut Fields, field: &str, name: &str) {
+    let is_valid = name.len() <= MAX_PROCESS_NAME_BYTES
+        && name.starts_with(|c: char| c.is_ascii_alphabetic())
+        && name.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.'));
+    let rule = format!(
+        "must begin with a letter, and have at most {MAX_PROCESS_NAME_BYTES} letters, digits, '-', '_' and '.'"
+    );
+    fields.require(is_valid, field, rule);
+}
+
+fn check_command(fields: &mut Fields, prefix: &str, command: &v1::ExecCommand) {
     let mut part = Fields::default();
     part.require(!command.command.is_empty(), "command", "must have a program");
     part.check(check_program(&command.command, &command.envs, &command.working_dir));
-    let user = command.user.len() <= MAX_LABEL_TEXT_BYTES && !command.user.contains('\0');
-    part.require(user, "user", format!("must have at most {MAX_LABEL_TEXT_BYTES} bytes, without NUL"));
-    fields.take_in("start.task.command.", part);
+    check_user(&mut part, "user", &command.user);
+    fields.take_in(prefix, part);
 }
 
-fn check_path(fields: &mut Fields, field: &str, path: &str) {
-    let good = !path.is_empty() && path.len() <= MAX_TEXT_BYTES && !path.contains('\0');
-    fields.require(good, field, format!("must have 1 to {MAX_TEXT_BYTES} bytes, without NUL"));
+pub(super) fn check_user(fields: &mut Fields, field: &str, user: &str) {
+    let is_valid = user.len() <= MAX_LABEL_TEXT_BYTES && !user.contains('\0');
+    fields.require(is_valid, field, format!("must have at most {MAX_LABEL_TEXT_BYTES} bytes, without NUL"));
+}
+
+pub(super) fn check_path(fields: &mut Fields, field: &str, path: &str) {
+    let is_valid = !path.is_empty() && path.len() <= MAX_TEXT_BYTES && !path.contains('\0');
+    fields.require(is_valid, field, format!("must have 1 to {MAX_TEXT_BYTES} bytes, without NUL"));
 }
 
 #[cfg(test)]
@@ -72,5 +139,29 @@ mod tests {
         let good = v1::ExecCommand { command: vec!["true".into()], ..v1::ExecCommand::default() };
         let good = v1::ExecTask { task: Some(Task::Command(good)) };
         assert_eq!(exec_task(Some(good.clone())).unwrap(), good);
+    }
+
+    #[test]
+    fn process_tasks_are_checked_up_to_their_limits() {
+        let start = |name: String, timeout: Duration| {
+            let command = Some(v1::ExecCommand { command: vec!["true".into()], ..Default::default() });
+            Task::Start(v1::StartTask { command, detach: true, timeout: timeout.try_into().ok(), name })
+        };
+        let signal = |process, signal| {
+            let process = Some(v1::ProcessRef { process: Some(process) });
+            Task::Signal(v1::SignalTask { process, signal, tree: false })
+        };
+        for task in [start("n".repeat(63), MAX_TIMEOUT), signal(Process::Pid(1), 64)] {
+            exec_task(Some(v1::ExecTask { task: Some(task) })).unwrap();
+        }
+        for task in [start("n".repeat(64), MAX_TIMEOUT * 2), start("1st".into(), Duration::ZERO)] {
+            assert_eq!(refused(task), ["start.task.start.timeout", "start.task.start.name"]);
+        }
+        for task in [signal(Process::Pid(-1), 65), signal(Process::ProcessId(0), 0)] {
+            assert_eq!(refused(task), ["start.task.signal.process", "start.task.signal.signal"]);
+        }
+        assert_eq!(refused(Task::Start(v1::StartTask::default())), ["start.task.start.command.command"]);
+        assert_eq!(refused(Task::Attach(v1::AttachTask::default())), ["start.task.attach.process"]);
+        assert_eq!(refused(Task::Connect(v1::ConnectTask { port: 65_536 })), ["start.task.connect.port"]);
     }
 }

@@ -62,7 +62,6 @@ namespaced! {
     WaitSandboxRequest: r#ref;
     ExplainSandboxRequest: r#ref;
     StreamLogsRequest: r#ref;
-    ExecStart: r#ref;
 
     EventFilter: namespace;
     WatchEventsRequest: filter;

@@ -1,0 +1,34 @@
+//! The statistics of a container.
+
+use containerd_api::services::snapshots::v1::UsageRequest;
+use sandkeeper_proto::v1;
+use tokio::time::timeout;
+
+use super::Shared;
+use crate::blocking::blocking;
+use crate::runtime::exec::ExecError;
+use crate::runtime::stats::{SCAN_LIMIT, Subject, measure, volumes};
+use crate::spec::{SandboxSpec, VolumeKind};
+
+pub(super) async fn stats(shared: &Shared, sandbox: &SandboxSpec) -> Result<v1::SandboxStats, ExecError> {
+    let sandbox_id = &sandbox.sandbox_id;
+    let dir = shared.guards.dir(sandbox_id);
+    let task = blocking(move || dir.read_task()).await.ok().flatten().ok_or(ExecError::NotRunning)?;
+    let disks = async {
+        let layer = match sandbox.volume(VolumeKind::Disk) {
+            Some(_) => None,
+            None => shared.scans.usage(sandbox_id, "/".to_owned(), layer_bytes(shared, sandbox_id)).await,
+        };
+        let mounted = volumes(&shared.volumes, sandbox).await;
+        layer.into_iter().chain(mounted).collect()
+    };
+    measure(sandbox, Subject { member: task.pid, root: task.pid }, disks).await
+}
+
+/// The size of the writable layer. containerd stops its scan when the call is cancelled.
+async fn layer_bytes(shared: &Shared, sandbox_id: &str) -> Option<u64> {
+    let snapshotter = shared.config.images.snapshotter.clone();
+    let request = UsageRequest { snapshotter, key: sandbox_id.to_owned() };
+    let usage = timeout(SCAN_LIMIT, shared.client.snapshots().usage(request)).await.ok()?.ok()?;
+    usage.into_inner().size.try_into().ok()
+}

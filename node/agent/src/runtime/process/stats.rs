@@ -1,0 +1,24 @@
+//! The statistics of a process sandbox.
+
+use sandkeeper_proto::v1;
+
+use super::Shared;
+use crate::blocking::blocking;
+use crate::runtime::exec::ExecError;
+use crate::runtime::stats::{Subject, directory_bytes, measure, volumes};
+use crate::shim::enter::Host;
+use crate::spec::SandboxSpec;
+
+pub(super) async fn stats(shared: &Shared, sandbox: &SandboxSpec) -> Result<v1::SandboxStats, ExecError> {
+    let sandbox_id = &sandbox.sandbox_id;
+    let shim = shared.guards.handle(sandbox_id).ok_or(ExecError::NotRunning)?.process();
+    let first = blocking(move || Host::under(&shim)).await.ok().flatten().ok_or(ExecError::NotRunning)?;
+    let disks = async {
+        let work = shared.work(sandbox_id);
+        let path = work.to_string_lossy().into_owned();
+        let own = shared.scans.usage(sandbox_id, path, blocking(move || directory_bytes(work))).await;
+        let mounted = volumes(&shared.volumes, sandbox).await;
+        own.into_iter().chain(mounted).collect()
+    };
+    measure(sandbox, Subject { member: first.pid, root: shim.pid }, disks).await
+}

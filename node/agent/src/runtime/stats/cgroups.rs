@@ -1,0 +1,128 @@
+//! Reads the counters of a sandbox's control groups, in version 1 or 2.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use std::{fs, io};
+
+use procfs::process::{MountInfo, Process};
+use procfs::{ProcError, ProcessCGroup};
+
+use super::Sample;
+
+/// The directories of a sandbox's own groups: one in version 2, and one for each hierarchy in version 1.
+pub(super) struct Groups(Vec<PathBuf>);
+
+impl Groups {
+    /// Finds the groups through a process of the sandbox. A group that the sandbox shares with others is left out.
+    pub(super) fn of(pid: i32, sandbox_id: &str) -> io::Result<Self> {
+        let memberships = match Process::new(pid).map_err(io::Error::other)?.cgroups() {
+            Ok(memberships) => memberships.0,
+            // The kernel has no control groups.
+            Err(ProcError::NotFound(_)) => Vec::new(),
+            Err(error) => return Err(io::Error::other(error)),
+        };
+        let mounts = Process::myself().and_then(|this| this.mountinfo()).map_err(io::Error::other)?;
+        let directory = |group: &ProcessCGroup| {
+            let own = own_group(&group.pathname, sandbox_id)?;
+            let mut serving = mounts.iter().filter(|mount| serves(mount, group));
+            serving.find_map(|mount| Some(mount.mount_point.join(own.strip_prefix(&mount.root).ok()?)))
+        };
+        Ok(Self(memberships.iter().filter_map(directory).collect()))
+    }
+
+    pub(super) fn sample(&self) -> Sample {
+        let v1_cpu = self.number("cpuacct.usage").map(Duration::from_nanos);
+        let usage = self.number("memory.current").or_else(|| self.number("memory.usage_in_bytes"));
+        let cache = self
+            .field("memory.stat", "total_inactive_file")
+            .or_else(|| self.field("memory.stat", "inactive_file"));
+        Sample {
+            cpu_time: v1_cpu.or_else(|| self.field("cpu.stat", "usage_usec").map(Duration::from_micros)),
+            memory_bytes: usage.map(|usage| usage.saturating_sub(cache.unwrap_or(0))),
+            peak_memory_bytes: self
+                .number("memory.peak")
+                .or_else(|| self.number("memory.max_usage_in_bytes")),
+            tasks: self.number("pids.current"),
+            oom_kills: self
+                .field("memory.events", "oom_kill")
+                .or_else(|| self.field("memory.oom_control", "oom_kill")),
+        }
+    }
+
+    /// The content of a file in each group that has it.
+    fn read(&self, file: &str) -> impl Iterator<Item = String> {
+        self.0.iter().filter_map(move |group| fs::read_to_string(group.join(file)).ok())
+    }
+
+    fn number(&self, file: &str) -> Option<u64> {
+        self.read(file).find_map(|text| text.trim().parse().ok())
+    }
+
+    /// A value from a file whose lines are `KEY VALUE`.
+    fn field(&self, file: &str, key: &str) -> Option<u64> {
+        let value = |line: &str| line.strip_prefix(key)?.strip_prefix(' ')?.parse().ok();
+        self.read(file).find_map(|text| text.lines().find_map(value))
+    }
+}
+
+/// The outermost group on `path` that is named after the sandbox. Its processes may be in groups below that one.
+fn own_group<'a>(path: &'a str, sandbox_id: &str) -> Option<&'a Path> {
+    let is_own = |group: &&Path| group.file_name().is_some_and(|name| name == sandbox_id);
+    Path::new(path).ancestors().filter(is_own).last()
+}
+
+fn serves(mount: &MountInfo, group: &ProcessCGroup) -> bool {
+    if group.hierarchy == 0 {
+        return mount.fs_type == "cgroup2";
+    }
+    mount.fs_type == "cgroup" && group.controllers.iter().any(|name| mount.super_options.contains_key(name))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn sample_of(files: &[(&str, &str)]) -> Sample {
+        let dir = tempfile::tempdir().unwrap();
+        for (name, text) in files {
+            fs::write(dir.path().join(name), text).unwrap();
+        }
+        Groups(vec![dir.path().join("missing"), dir.path().to_owned()]).sample()
+    }
+
+    #[test]
+    fn both_versions_give_the_same_sample() {
+        let expected = Sample {
+            cpu_time: Some(Duration::from_millis(2)),
+            memory_bytes: Some(700),
+            peak_memory_bytes: Some(2_000),
+            tasks: Some(3),
+            oom_kills: Some(4),
+        };
+        let first = [
+            ("cpuacct.usage", "2000000\n"),
+            ("memory.usage_in_bytes", "1000\n"),
+            ("memory.stat", "inactive_file 1\ntotal_inactive_file 300\n"),
+            ("memory.max_usage_in_bytes", "2000\n"),
+            ("pids.current", "3\n"),
+            ("memory.oom_control", "oom_kill_disable 0\nunder_oom 0\noom_kill 4\n"),
+        ];
+        let second = [
+            ("cpu.stat", "usage_usec 2000\nuser_usec 1500\n"),
+            ("memory.current", "1000\n"),
+            ("memory.stat", "anon 1\ninactive_file 300\n"),
+            ("memory.peak", "2000\n"),
+            ("pids.current", "3\n"),
+            ("memory.events", "oom 9\noom_kill 4\n"),
+        ];
+        assert_eq!(sample_of(&first), expected);
+        assert_eq!(sample_of(&second), expected);
+        assert_eq!(sample_of(&[]), Sample::default());
+    }
+
+    #[test]
+    fn only_the_group_of_the_sandbox_counts() {
+        assert_eq!(own_group("/sandkeeper/a0/id/inner/id", "id"), Some(Path::new("/sandkeeper/a0/id")));
+        assert_eq!(own_group("/user.slice/session-1.scope", "id"), None);
+    }
+}

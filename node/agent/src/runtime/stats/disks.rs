@@ -1,0 +1,125 @@
+//! Measures the disk space that a sandbox uses, at a bounded cost.
+
+use std::collections::HashMap;
+use std::fs;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use sandkeeper_proto::v1;
+use tokio::time::timeout;
+
+use crate::blocking::blocking;
+use crate::runtime::volumes::SandboxVolumes;
+use crate::spec::{SandboxSpec, VolumeKind};
+
+/// The longest scan of a directory tree, and the longest wait for another one.
+pub(in crate::runtime) const SCAN_LIMIT: Duration = Duration::from_secs(2);
+/// The result of a scan is reused for this many times its duration, so one sandbox takes at most 5% of a CPU.
+const REUSE_FACTOR: u32 = 20;
+
+/// The scans of writable layers and working directories. One runs at a time.
+#[derive(Debug, Default)]
+pub(in crate::runtime) struct Scans {
+    /// By sandbox id: until when a result is reused, and the result.
+    results: Mutex<HashMap<String, (Instant, Option<u64>)>>,
+    turn: tokio::sync::Mutex<()>,
+}
+
+impl Scans {
+    /// The recent result for a sandbox, or else that of `scan`, as the usage of `path`. `None`: it took too long.
+    pub(in crate::runtime) async fn usage(
+        &self,
+        sandbox_id: &str,
+        path: String,
+        scan: impl Future<Output = Option<u64>>,
+    ) -> Option<v1::DiskUsage> {
+        let usage = |bytes: Option<u64>| Some(v1::DiskUsage { path, used_bytes: bytes?, size_bytes: None });
+        if let Some((_, bytes)) = self.recent(sandbox_id) {
+            return usage(bytes);
+        }
+        let _turn = timeout(SCAN_LIMIT, self.turn.lock()).await.ok()?;
+        if let Some((_, bytes)) = self.recent(sandbox_id) {
+            return usage(bytes);
+        }
+        let began = Instant::now();
+        let bytes = scan.await;
+        let until = Instant::now() + began.elapsed() * REUSE_FACTOR;
+        self.results.lock().insert(sandbox_id.to_owned(), (until, bytes));
+        usage(bytes)
+    }
+
+    fn recent(&self, sandbox_id: &str) -> Option<(Instant, Option<u64>)> {
+        let (mut results, now) = (self.results.lock(), Instant::now());
+        results.retain(|_, (until, _)| *until > now);
+        results.get(sandbox_id).copied()
+    }
+}
+
+/// The space below a directory, without other file systems and the targets of links. `None` if the directory is
+/// missing, or the scan exceeds [`SCAN_LIMIT`]. Blocks.
+pub(in crate::runtime) fn directory_bytes(top: PathBuf) -> Option<u64> {
+    let (began, device) = (Instant::now(), fs::symlink_metadata(&top).ok()?.dev());
+    let (mut bytes, mut pending) = (0, vec![top]);
+    while let Some(dir) = pending.pop() {
+        // The sandbox may remove files meanwhile.
+        for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
+            if began.elapsed() > SCAN_LIMIT {
+                return None;
+            }
+            match entry.metadata() {
+                Ok(found) if found.dev() != device => {}
+                Ok(found) if found.is_dir() => {
+                    bytes += found.blocks() * 512;
+                    pending.push(entry.path());
+                }
+                // Each hard link counts for its share.
+                Ok(found) => bytes += found.blocks() * 512 / found.nlink().max(1),
+                Err(_) => {}
+            }
+        }
+    }
+    Some(bytes)
+}
+
+/// The usage of a sandbox's volumes, the disk first.
+pub(in crate::runtime) async fn volumes(
+    volumes: &SandboxVolumes,
+    sandbox: &SandboxSpec,
+) -> Vec<v1::DiskUsage> {
+    let Some(manager) = volumes.manager().filter(|_| !sandbox.volumes.is_empty()) else { return Vec::new() };
+    let mut mounted = Vec::new();
+    for volume in &sandbox.volumes {
+        let Some(source) = manager.mounted_at(&volume.volume_id, volume.attachment) else { continue };
+        match volume.kind {
+            VolumeKind::Disk => mounted.insert(0, ("/".to_owned(), source)),
+            VolumeKind::Named | VolumeKind::Home => mounted.push((volume.path.clone(), source)),
+        }
+    }
+    let usage = |(path, source): (String, PathBuf)| {
+        let found = rustix::fs::statvfs(&source).ok()?;
+        let used_bytes = found.f_blocks.saturating_sub(found.f_bfree) * found.f_frsize;
+        Some(v1::DiskUsage { path, used_bytes, size_bytes: Some(found.f_blocks * found.f_frsize) })
+    };
+    blocking(move || mounted.into_iter().filter_map(usage).collect()).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn links_add_nothing_to_a_directory() {
+        let (dir, outside) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let content: Vec<u8> = std::iter::repeat_with(rand::random).take(1 << 18).collect();
+        fs::write(outside.path().join("file"), &content).unwrap();
+        fs::create_dir(dir.path().join("inner")).unwrap();
+        fs::write(dir.path().join("inner/file"), &content).unwrap();
+        fs::hard_link(dir.path().join("inner/file"), dir.path().join("hard")).unwrap();
+        std::os::unix::fs::symlink(outside.path(), dir.path().join("soft")).unwrap();
+        let bytes = directory_bytes(dir.path().to_owned()).unwrap();
+        assert!((1 << 18..1 << 19).contains(&bytes), "{bytes}");
+        assert_eq!(directory_bytes(dir.path().join("missing")), None);
+    }
+}

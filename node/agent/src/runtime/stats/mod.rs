@@ -1,0 +1,86 @@
+//! Measures a sandbox from outside, so that it works on a frozen sandbox and trusts nothing in it.
+
+mod cgroups;
+mod disks;
+mod processes;
+
+use std::io;
+use std::time::{Duration, Instant, SystemTime};
+
+use sandkeeper_proto::v1;
+
+use self::cgroups::Groups;
+pub(super) use self::disks::{SCAN_LIMIT, Scans, directory_bytes, volumes};
+use super::exec::ExecError;
+use crate::blocking::blocking;
+use crate::spec::SandboxSpec;
+
+/// The CPU usage is the average over this time.
+const CPU_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The processes that lead to a sandbox's counters.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Subject {
+    /// A process in the sandbox's control groups.
+    pub(super) member: i32,
+    /// The ancestor of all its processes.
+    pub(super) root: i32,
+}
+
+/// The counters at one moment. `None`: unknown.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct Sample {
+    cpu_time: Option<Duration>,
+    memory_bytes: Option<u64>,
+    peak_memory_bytes: Option<u64>,
+    tasks: Option<u64>,
+    oom_kills: Option<u64>,
+}
+
+/// Samples a sandbox twice, while `disks` is measured.
+pub(super) async fn measure(
+    sandbox: &SandboxSpec,
+    subject: Subject,
+    disks: impl Future<Output = Vec<v1::DiskUsage>>,
+) -> Result<v1::SandboxStats, ExecError> {
+    let take = || {
+        let sandbox_id = sandbox.sandbox_id.clone();
+        blocking(move || sample(&sandbox_id, subject).map(|sample| (sample, Instant::now())))
+    };
+    let samples = async {
+        let first = take().await?;
+        tokio::time::sleep(CPU_INTERVAL).await;
+        Ok::<_, io::Error>((first, take().await?))
+    };
+    let (samples, disks) = tokio::join!(samples, disks);
+    // The files of a process disappear when it exits.
+    let ((first, began), (last, ended)) = samples.map_err(|_| ExecError::NotRunning)?;
+    let used = last.cpu_time.zip(first.cpu_time).map(|(last, first)| last.saturating_sub(first));
+    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+    Ok(v1::SandboxStats {
+        time: i64::try_from(now.as_nanos()).unwrap_or(i64::MAX),
+        cpu_time: last.cpu_time.and_then(|time| time.try_into().ok()),
+        cpu_millis: used.map(|used| (used.div_duration_f64(ended - began) * 1_000.0).round() as u64),
+        memory_bytes: last.memory_bytes,
+        peak_memory_bytes: last.peak_memory_bytes,
+        memory_limit_bytes: Some(sandbox.memory_bytes).filter(|limit| *limit > 0),
+        tasks: last.tasks,
+        oom_kills: last.oom_kills,
+        disks,
+    })
+}
+
+/// Reads the control groups, and the processes for what the groups do not count. Blocks.
+fn sample(sandbox_id: &str, subject: Subject) -> io::Result<Sample> {
+    let counted = Groups::of(subject.member, sandbox_id)?.sample();
+    if counted.cpu_time.is_some() && counted.memory_bytes.is_some() && counted.tasks.is_some() {
+        return Ok(counted);
+    }
+    let summed = processes::sample(subject)?;
+    Ok(Sample {
+        cpu_time: counted.cpu_time.or(summed.cpu_time),
+        memory_bytes: counted.memory_bytes.or(summed.memory_bytes),
+        tasks: counted.tasks.or(summed.tasks),
+        ..counted
+    })
+}

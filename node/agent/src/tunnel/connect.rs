@@ -1,0 +1,172 @@
+//! Carries a TCP connection between a caller and a port of a sandbox.
+
+use std::io::{self, ErrorKind};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use sandkeeper_proto::v1::exec_input::Input;
+use sandkeeper_proto::v1::exec_output::Output;
+use sandkeeper_proto::v1::{self, TunnelFailureKind};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::net::tcp::{ReadHalf, WriteHalf};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::time::timeout;
+use tonic::Streaming;
+
+use super::{Failure, Gone, Tunnel, Up};
+use crate::runtime::Runtime;
+use crate::spec::{NetworkMode, SandboxSpec};
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The most bytes in one message to the caller.
+const READ_BYTES: usize = 64 * 1024;
+/// The most bytes that wait for the port to read them. A control node sends a little less before it waits, so this
+/// task always sees the end of its tunnel.
+const BUFFER_BYTES: usize = 2 * 1024 * 1024;
+/// About what a message costs beside its bytes, as control nodes count it.
+const MESSAGE_OVERHEAD: usize = 64;
+
+/// Why a connection ended before both sides had closed it.
+enum Broken {
+    Caller,
+    Port(io::Error),
+}
+
+impl From<Gone> for Broken {
+    fn from(_: Gone) -> Self {
+        Self::Caller
+    }
+}
+
+/// Connects, and relays until both directions are closed.
+pub(super) async fn run<R: Runtime>(
+    tunnel: &mut Tunnel,
+    runtime: &R,
+    sandbox: &SandboxSpec,
+    task: v1::ConnectTask,
+) -> Result<(), Failure> {
+    if !runtime.runs_workloads() {
+        return Err(Failure::new(TunnelFailureKind::NotSupported, "a simulated sandbox has no ports"));
+    }
+    let port = reachable_port(sandbox, task.port)?;
+    let connected = timeout(CONNECT_TIMEOUT, runtime.dial_inside(sandbox, port)).await;
+    let mut socket = connected.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into())).map_err(|error| {
+        let reason = format!(
+            "cannot connect to port {port} of sandbox {}: {error}; check that a program listens on it",
+            sandbox.name
+        );
+        Failure::new(TunnelFailureKind::ConnectionRefused, reason)
+    })?;
+    let Err(broken) = relay(tunnel, &mut socket).await else { return Ok(()) };
+    // A reset tells the program that its input is incomplete. If the socket has failed, it knows already.
+    let _ = socket.set_zero_linger();
+    match broken {
+        Broken::Caller => Ok(()),
+        Broken::Port(error) => Err(Failure::new(
+            TunnelFailureKind::Unspecified,
+            format!("the connection to port {port} failed: {error}"),
+        )),
+    }
+}
+
+/// Checks that a port belongs to the sandbox. On the host's network, other ports belong to the machine.
+fn reachable_port(sandbox: &SandboxSpec, port: i32) -> Result<u16, Failure> {
+    let is_own = |port: &u16| sandbox.network != NetworkMode::Host || sandbox.ports.contains(port);
+    u16::try_from(port).ok().filter(is_own).ok_or_else(|| {
+        let reason = format!(
+            "sandbox {} uses the host's network, and port {port} is not one of its ports; create it with --port \
+             {port}, or with a network of its own",
+            sandbox.name
+        );
+        Failure::new(TunnelFailureKind::PermissionDenied, reason)
+    })
+}
+
+async fn relay(tunnel: &mut Tunnel, socket: &mut TcpStream) -> Result<(), Broken> {
+    let Tunnel { up, down } = tunnel;
+    socket.set_nodelay(true).map_err(Broken::Port)?;
+    let started = v1::ExecStarted { stdin_window: BUFFER_BYTES as u64 / 2, ..v1::ExecStarted::default() };
+    up.send(Output::Started(started)).await?;
+    let (from_port, to_port) = socket.split();
+    let (queue, queued) = mpsc::unbounded_channel();
+    let both = async {
+        // A port that stops reading may have sent a response, so a failed write does not end the reading.
+        let written = async { Ok(write(queued, to_port, up).await) };
+        tokio::try_join!(written, read(from_port, up))?.0
+    };
+    tokio::select! {
+        relayed = both => relayed?,
+        () = receive(down, queue) => return Err(Broken::Caller),
+    }
+    // Everything is delivered, whether or not the caller is still there.
+    let _ = up.send(Output::Exited(v1::ExecExited::default())).await;
+    Ok(())
+}
+
+/// Bytes for the port, and their share of [`BUFFER_BYTES`].
+type Queued = (Bytes, OwnedSemaphorePermit);
+
+/// Queues the caller's bytes. Returns when the caller has gone.
+async fn receive(down: &mut Streaming<v1::TunnelDown>, queue: mpsc::UnboundedSender<Queued>) {
+    let (mut queue, capacity) = (Some(queue), Arc::new(Semaphore::new(BUFFER_BYTES)));
+    while let Ok(Some(message)) = down.message().await {
+        match (message.input.and_then(|input| input.input), &queue) {
+            (Some(Input::Stdin(bytes)), Some(open)) => {
+                let size = (bytes.len() + MESSAGE_OVERHEAD).min(BUFFER_BYTES) as u32;
+                if let Ok(share) = Arc::clone(&capacity).acquire_many_owned(size).await {
+                    // The receiver is closed after a failed write.
+                    let _ = open.send((bytes, share));
+                }
+            }
+            (Some(Input::EndOfStdin(_)), _) => queue = None,
+            _ => {}
+        }
+    }
+}
+
+async fn write(
+    mut queued: mpsc::UnboundedReceiver<Queued>,
+    mut port: WriteHalf<'_>,
+    up: &Up,
+) -> Result<(), Broken> {
+    while let Some((bytes, share)) = queued.recv().await {
+        port.write_all(&bytes).await.map_err(Broken::Port)?;
+        drop(share);
+        up.send(Output::StdinTaken(bytes.len() as u64)).await?;
+    }
+    // This fails only if the port has closed the connection already.
+    let _ = port.shutdown().await;
+    Ok(())
+}
+
+async fn read(mut port: ReadHalf<'_>, up: &Up) -> Result<(), Broken> {
+    let mut buffer = BytesMut::new();
+    loop {
+        // Small reads share one allocation.
+        if buffer.capacity() < READ_BYTES / 8 {
+            buffer.reserve(READ_BYTES);
+        }
+        if port.read_buf(&mut buffer).await.map_err(Broken::Port)? == 0 {
+            return Ok(up.send(Output::EndOfStdout(v1::EndOfOutput {})).await?);
+        }
+        up.send(Output::Stdout(buffer.split().freeze())).await?;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_its_own_ports_are_reachable_on_the_host_network() {
+        let reaches = |network, port| {
+            reachable_port(&SandboxSpec { network, ports: vec![8080], ..SandboxSpec::default() }, port)
+                .is_ok()
+        };
+        assert!(reaches(NetworkMode::Host, 8080));
+        assert!(!reaches(NetworkMode::Host, 8081) && !reaches(NetworkMode::Host, 8080 + 65_536));
+        assert!(reaches(NetworkMode::Bridge, 8081) && reaches(NetworkMode::None, 8081));
+    }
+}

@@ -1,0 +1,104 @@
+//! The retry loop of calls that need a sandbox's agent.
+
+use std::time::Duration;
+
+use sandkeeper_proto::v1;
+use tokio::time::timeout;
+use tonic::{Code, Request, Status};
+use tonic_types::StatusExt as _;
+
+use crate::attempts::Attempts;
+use crate::client::{Client, Kind, LONGEST_TIMEOUT, Retry, Selection, Span};
+use crate::error::ClientError;
+use crate::failure::Failure;
+use crate::metadata::Transport;
+use crate::stubs;
+
+/// One attempt of a call, on one server.
+pub(crate) struct Attempt<'a> {
+    /// The server's address.
+    pub(crate) server: &'a str,
+    transport: Transport,
+    budget: Duration,
+}
+
+impl Attempt<'_> {
+    pub(crate) fn transport(&self) -> Transport {
+        self.transport.clone()
+    }
+
+    /// A request whose timeout runs until the response begins.
+    pub(crate) fn request<T>(&self, message: T) -> Request<T> {
+        let mut request = Request::new(message);
+        request.set_timeout(self.budget.min(LONGEST_TIMEOUT));
+        request
+    }
+}
+
+impl Client {
+    /// Calls `send` until it succeeds, is refused, or the deadline passes. It waits for an agent that is reconnecting.
+    /// A stream gets a connection of its own.
+    pub(crate) async fn call_agent<'a, T, Fut>(
+        &'a self,
+        kind: Kind,
+        send: impl Fn(Attempt<'a>) -> Fut,
+    ) -> Result<T, ClientError>
+    where
+        Fut: Future<Output = Result<T, Status>>,
+    {
+        // A hung server would use up the deadline of a long attempt, and might start the task later.
+        let probes = matches!(kind.span, Span::Long | Span::SlowStream)
+            && self.server_count() > 1
+            && self.selection == Selection::Sticky;
+        let mut attempts = Attempts::through_agent(self);
+        loop {
+            if attempts.budget(kind.span).is_zero() {
+                return Err(attempts.give_up());
+            }
+            let server = self.server(attempts.server);
+            let (channel, _slot) = if kind.span.is_stream() {
+                (server.connections.dedicated(), None)
+            } else {
+                let (channel, slot) = server.connections.take();
+                (channel, Some(slot))
+            };
+            let (server, transport) = (server.address.as_str(), self.metadata.attach(channel));
+            if probes
+                && let Some(failure) = probe(server, transport.clone(), attempts.budget(Span::Short)).await
+            {
+                attempts.failed(failure, Retry::Always).await?;
+                continue;
+            }
+            let budget = attempts.budget(kind.span);
+            let (failure, retry) = match timeout(budget, send(Attempt { server, transport, budget })).await {
+                Ok(Ok(response)) => {
+                    self.prefer(attempts.server);
+                    return Ok(response);
+                }
+                Ok(Err(status)) if is_declined(&status) => (Failure::of(server, &status), Retry::Always),
+                Ok(Err(status)) => (Failure::of(server, &status), kind.retry),
+                Err(_) => (Failure::timed_out(server, budget), kind.retry),
+            };
+            attempts.failed(failure, retry).await?;
+        }
+    }
+}
+
+/// Checks that a server responds, on the connection that the call will use. A refusal counts as a response.
+async fn probe(server: &str, transport: Transport, budget: Duration) -> Option<Failure> {
+    match timeout(budget, stubs::cluster(transport).get_status(v1::GetStatusRequest {})).await {
+        Ok(Ok(_)) => None,
+        Ok(Err(status)) => {
+            Some(Failure::of(server, &status)).filter(|failure| matches!(failure, Failure::Transient { .. }))
+        }
+        Err(_) => Some(Failure::timed_out(server, budget)),
+    }
+}
+
+/// Whether a control node reported that it is unavailable or busy, so that nothing was started. A status from the
+/// connection or a proxy proves nothing.
+fn is_declined(status: &Status) -> bool {
+    matches!(status.code(), Code::Unavailable | Code::ResourceExhausted)
+        && std::error::Error::source(status).is_none()
+        && status.get_details_error_info().is_some()
+}

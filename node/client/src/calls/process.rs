@@ -1,0 +1,57 @@
+//! `ProcessService`, and the statistics of a sandbox. [`Client::attach_process`] is in `exec.rs`.
+
+use sandkeeper_proto::v1;
+use tonic::Response;
+
+use crate::client::{Client, Kind};
+use crate::error::ClientError;
+use crate::stubs;
+
+/// A unary call that needs the sandbox's agent.
+macro_rules! through_agent {
+    ($client:expr, $service:ident, $method:ident, $kind:expr, $request:expr) => {{
+        let request = &$request;
+        let response = $client.call_agent($kind, |attempt| async move {
+            stubs::$service(attempt.transport()).$method(attempt.request(request.clone())).await
+        });
+        response.await.map(Response::into_inner)
+    }};
+}
+
+impl Client {
+    /// Starts a process that outlives this client. It never starts twice: if the outcome is unknown, the call fails.
+    /// A named process can be started again safely, because that fails with `EXISTS_IN_SANDBOX` while it runs.
+    pub async fn start_process(
+        &self,
+        target: v1::SandboxRef,
+        start: v1::StartTask,
+    ) -> Result<v1::StartProcessResponse, ClientError> {
+        let request = v1::StartProcessRequest { r#ref: Some(target), start: Some(start) };
+        through_agent!(self, process, start_process, Kind::ONCE, request)
+    }
+
+    /// Lists the running processes that were started through the API, and the detached ones that exited last.
+    pub async fn list_processes(
+        &self,
+        target: v1::SandboxRef,
+    ) -> Result<v1::ListProcessesResponse, ClientError> {
+        let request = v1::ListProcessesRequest { r#ref: Some(target) };
+        through_agent!(self, process, list_processes, Kind::LONG, request)
+    }
+
+    /// Sends a signal to a process, at most once.
+    pub async fn signal_process(
+        &self,
+        target: v1::SandboxRef,
+        signal: v1::SignalTask,
+    ) -> Result<v1::SignalProcessResponse, ClientError> {
+        let request = v1::SignalProcessRequest { r#ref: Some(target), signal: Some(signal) };
+        through_agent!(self, process, signal_process, Kind::ONCE, request)
+    }
+
+    /// Measures what a running or suspended sandbox uses now.
+    pub async fn stats(&self, target: v1::SandboxRef) -> Result<v1::GetSandboxStatsResponse, ClientError> {
+        let request = v1::GetSandboxStatsRequest { r#ref: Some(target) };
+        through_agent!(self, sandbox, get_sandbox_stats, Kind::LONG, request)
+    }
+}

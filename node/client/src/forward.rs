@@ -1,0 +1,98 @@
+//! A TCP connection to a port of a sandbox, with separate halves.
+
+use bytes::Bytes;
+use futures::{StreamExt as _, stream};
+use sandkeeper_proto::v1;
+use sandkeeper_proto::v1::forward_port_request::Message;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Streaming;
+
+use crate::client::{Client, Kind};
+use crate::error::ClientError;
+use crate::logs::broken;
+use crate::stubs;
+
+/// The most bytes in one message.
+const CHUNK: usize = 64 * 1024;
+/// The most messages to the sandbox that are buffered.
+const AHEAD: usize = 4;
+
+/// The sending half of a connection. Dropping it closes that direction.
+#[derive(Debug)]
+pub struct PortWriter(mpsc::Sender<Message>);
+
+/// The receiving half of a connection. Dropping both halves aborts the connection.
+#[derive(Debug)]
+pub struct PortReader {
+    server: String,
+    responses: Streaming<v1::ForwardPortResponse>,
+}
+
+impl Client {
+    /// Connects to a TCP port of a running sandbox. The deadline applies only until the port has accepted.
+    ///
+    /// # Errors
+    /// [`ClientError::Refused`] with a reason such as `CONNECTION_REFUSED`, `DENIED_IN_SANDBOX` or `NOT_RUNNING`.
+    pub async fn forward_port(
+        &self,
+        target: v1::SandboxRef,
+        port: u16,
+    ) -> Result<(PortWriter, PortReader), ClientError> {
+        let open = &v1::OpenForward { r#ref: Some(target), port: port.into() };
+        self.call_agent(Kind::SLOW_STREAM, |attempt| async move {
+            let (writer, queue) = mpsc::channel(AHEAD);
+            let messages = stream::iter([Message::Open(open.clone())]).chain(ReceiverStream::new(queue));
+            let request = attempt.request(messages.map(request_with));
+            let responses = stubs::sandbox(attempt.transport()).forward_port(request).await?.into_inner();
+            Ok((PortWriter(writer), PortReader { server: attempt.server.to_owned(), responses }))
+        })
+        .await
+    }
+}
+
+fn request_with(message: Message) -> v1::ForwardPortRequest {
+    v1::ForwardPortRequest { message: Some(message) }
+}
+
+impl PortWriter {
+    /// Sends bytes, waiting while the sandbox is not reading. Returns `false` if the connection has ended. Sending
+    /// makes progress only while the [`PortReader`] is read.
+    pub async fn write(&self, mut bytes: Bytes) -> bool {
+        while !bytes.is_empty() {
+            let data = bytes.split_to(bytes.len().min(CHUNK));
+            if self.0.send(Message::Data(data)).await.is_err() {
+                return false;
+            }
+        }
+        true
+    }
+}
+
+impl PortReader {
+    /// Returns the next bytes, or `None` when the sandbox has closed its sending side. Then call [`Self::finish`].
+    ///
+    /// # Errors
+    /// If the connection is reset, or the way to the sandbox breaks.
+    pub async fn next(&mut self) -> Result<Option<Bytes>, ClientError> {
+        while let Some(v1::ForwardPortResponse { data, end: false }) = self.receive().await? {
+            if !data.is_empty() {
+                return Ok(Some(data));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Waits until the [`PortWriter`] has been dropped and its bytes are delivered. Unread bytes are discarded.
+    ///
+    /// # Errors
+    /// As for [`Self::next`].
+    pub async fn finish(mut self) -> Result<(), ClientError> {
+        while self.receive().await?.is_some() {}
+        Ok(())
+    }
+
+    async fn receive(&mut self) -> Result<Option<v1::ForwardPortResponse>, ClientError> {
+        self.responses.message().await.map_err(|status| broken(&self.server, &status))
+    }
+}
