@@ -1,13 +1,96 @@
-//! File tasks.
+//! File tasks. Each one runs in a process of its own, with blocking I/O.
+//!
+//! The sandbox's root directory confines every path. Only the magic links of `/proc` could lead outside it, so `paths`
+//! resolves links as text instead of letting the kernel follow them, and the process holds no descriptor except its
+//! connection.
 
-use sandkeeper_proto::v1::TunnelFailureKind;
+mod change;
+mod copy;
+mod error;
+mod info;
+mod paths;
+mod read;
+mod streams;
+#[cfg(test)]
+mod tests;
+mod watch;
+mod write;
+
+use rustix::fs::Mode;
 use sandkeeper_proto::v1::exec_task::Task;
+use sandkeeper_proto::v1::file_operation::Operation;
+use sandkeeper_proto::v1::{self, TunnelFailureKind};
 
+use self::error::cannot;
+use self::paths::Paths;
 use crate::config::Config;
 use crate::connection::Connection;
-use crate::message::Failure;
+use crate::message::{self, Failure};
+use crate::user::User;
 
-/// Serves a `File`, `ReadFiles` or `WriteFiles` task in a process of its own.
-pub(crate) fn serve(_connection: &mut Connection, _task: Task, _config: &Config) -> Result<(), Failure> {
-    Err(Failure::new(TunnelFailureKind::NotSupported, "this supervisor does not serve file tasks"))
+/// Serves a `File`, `ReadFiles` or `WriteFiles` task. It may change the user of the calling process.
+pub(crate) fn serve(connection: &mut Connection, task: Task, config: &Config) -> Result<(), Failure> {
+    rustix::process::umask(Mode::WGRP | Mode::WOTH);
+    let resolve = |name: &str| User::resolve(name, config.user.as_ref());
+    let exit_code = match task {
+        Task::File(v1::FileOperation { path, user, operation: Some(operation) }) => {
+            let user = resolve(&user)?;
+            assume(user.as_ref())?;
+            // A write reports its start once it has a file, so that a caller with slow input learns of errors at once.
+            if !matches!(operation, Operation::Write(_)) {
+                connection.send(message::started(None, 0))?;
+            }
+            operate(connection, &Paths::new(config, user.as_ref()), &path, operation)?;
+            0
+        }
+        Task::ReadFiles(task) => {
+            let user = resolve(&task.user)?;
+            assume(user.as_ref().filter(|_| !task.user.is_empty()))?;
+            connection.send(message::started(None, 0))?;
+            copy::read(connection, &Paths::new(config, user.as_ref()).absolute(&task.path))?
+        }
+        Task::WriteFiles(task) => {
+            let user = resolve(&task.user)?;
+            connection.send(message::started(None, 0))?;
+            let path = Paths::new(config, user.as_ref()).absolute(&task.path);
+            copy::write(connection, &path, &task, user.as_ref())?
+        }
+        _ => {
+            let reason = "this sandbox does not support the file operation; restart it on a newer agent";
+            return Err(Failure::new(TunnelFailureKind::NotSupported, reason));
+        }
+    };
+    Ok(connection.send(message::exited(exit_code))?)
+}
+
+fn assume(user: Option<&User>) -> Result<(), Failure> {
+    let Some(user) = user else { return Ok(()) };
+    user.assume().map_err(|error| Failure::cannot_start(format!("cannot become user {}", user.uid), error))
+}
+
+fn operate(
+    connection: &mut Connection,
+    paths: &Paths,
+    path: &str,
+    operation: Operation,
+) -> Result<(), Failure> {
+    let path = paths.absolute(path);
+    let (action, done) = match operation {
+        Operation::Read(options) => ("read", read::read(connection, &path, options)),
+        Operation::Write(options) => ("write", write::write(connection, &path, options)),
+        Operation::Stat(options) => ("access", info::stat(connection, &path, options.follow_links)),
+        Operation::List(options) => ("list", read::list(connection, &path, options.depth, read::MAX_ENTRIES)),
+        Operation::Remove(options) => ("remove", change::remove(&path, options.recursive)),
+        Operation::MakeDirectory(options) => ("create", change::make_directory(connection, &path, options)),
+        Operation::Watch(options) => {
+            ("watch", watch::watch(connection, &path, options.recursive, watch::MAX_DIRECTORIES))
+        }
+        Operation::Move(options) => {
+            let to = paths.absolute(&options.destination);
+            let moved = change::rename(connection, &path, &to, options.parents);
+            return moved
+                .map_err(|error| cannot(&format!("move {} to {}", path.display(), to.display()), &error));
+        }
+    };
+    done.map_err(|error| cannot(&format!("{action} {}", path.display()), &error))
 }
