@@ -7,6 +7,7 @@ use std::path::PathBuf;
 
 use ipnet::Ipv4Net;
 
+use super::host_forwarding::HostForwarding;
 use super::nat::Nat;
 use super::{links, plan};
 use crate::netns;
@@ -22,6 +23,7 @@ pub(super) struct Hub {
     pub uplink: String,
     /// `None`: sandboxes have no egress.
     pub nat: Option<Nat>,
+    pub host_forwarding: HostForwarding,
 }
 
 impl Hub {
@@ -39,24 +41,26 @@ impl Hub {
         if_there(set("/proc/sys/net/ipv4/conf/bridge/arp_notify", "1"))?;
         let gateway = plan::gateway(self.subnet);
         links::make_bridge(gateway, self.subnet.prefix_len())?;
-        forward(self.nat.is_some())?;
-        let outside = plan::machine(self.subnet);
         let Some(nat) = &self.nat else {
-            // Left by an agent that let its sandboxes call out.
-            return if links::remove(links::UPLINK)? { self.leave(&machine, Nat::remove) } else { Ok(()) };
+            forward(false)?;
+            // An earlier agent may have allowed egress.
+            return self.remove_uplink(&machine);
         };
         nat.restrict_sandboxes()?;
+        // A source route would carry a packet past the filter on its destination.
+        set("/proc/sys/net/ipv4/conf/all/accept_source_route", "0")?;
+        forward(true)?;
+        let outside = plan::machine(self.subnet);
         links::make_uplink(&machine, &self.uplink, outside)?;
-        self.leave(&machine, |uplink| {
-            links::route_back(uplink, outside, self.subnet, gateway)?;
-            forward(true)?;
-            nat.translate(uplink, self.subnet)
-        })
+        netns::enter_open(&machine)?;
+        links::route_back(&self.uplink, outside, self.subnet, gateway)?;
+        nat.translate(&self.uplink, self.subnet)?;
+        self.host_forwarding.enable()
     }
 
     /// Whether what it needs in the machine's network is as it was made.
     pub(super) fn is_whole(&self) -> io::Result<bool> {
-        if self.nat.is_some() { Nat::is_there(&self.uplink) } else { Ok(true) }
+        Ok(self.nat.is_none() || (Nat::is_there(&self.uplink)? && self.host_forwarding.is_whole()?))
     }
 
     /// Removes it; no sandbox hangs on it any more. That there is none is as good.
@@ -66,16 +70,18 @@ impl Hub {
         }
         let machine = File::open("/proc/thread-self/ns/net")?;
         netns::enter(&self.path)?;
-        if links::remove(links::UPLINK)? {
-            self.leave(&machine, Nat::remove)?;
-        }
+        self.remove_uplink(&machine)?;
         netns::remove(&self.path)
     }
 
-    /// Back to the machine's network, to do something there about the uplink.
-    fn leave(&self, machine: &File, work: impl FnOnce(&str) -> io::Result<()>) -> io::Result<()> {
+    /// From inside the agent's network: removes the uplink if there is one, and what the host's network has for it.
+    fn remove_uplink(&self, machine: &File) -> io::Result<()> {
+        if !links::remove(links::UPLINK)? {
+            return Ok(());
+        }
         netns::enter_open(machine)?;
-        work(&self.uplink)
+        Nat::remove(&self.uplink)?;
+        self.host_forwarding.disable()
     }
 }
 
@@ -94,6 +100,11 @@ pub(super) fn without_ipv6() -> io::Result<()> {
 /// rights.
 pub(super) fn open_low_ports() -> io::Result<()> {
     if_there(set("/proc/sys/net/ipv4/ip_unprivileged_port_start", "0"))
+}
+
+/// Lets every user of this thread's network open ICMP sockets, with which `ping` needs no capability.
+pub(super) fn allow_ping() -> io::Result<()> {
+    if_there(set("/proc/sys/net/ipv4/ping_group_range", "0\t2147483647"))
 }
 
 /// A kernel without IPv6 has nothing to be set for it, and neither has a bridge that is yet to be made.

@@ -13,6 +13,8 @@ use rtnetlink::packet_route::link::{InfoData, InfoVeth, LinkAttribute};
 use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute, RouteScope};
 use rtnetlink::{Error, Handle, LinkBridge, LinkBridgePort, LinkUnspec, LinkVeth, RouteMessageBuilder};
 
+use super::plan;
+
 /// The bridge, in the namespace that has nothing else.
 const BRIDGE: &str = "bridge";
 /// The bridge's way to the machine's network, where sandboxes have egress.
@@ -41,13 +43,13 @@ pub(super) fn begin() -> io::Result<()> {
 
 /// From inside of a sandbox's namespace: makes its link, whose other end appears in `hub` as `outside`. By it the sandbox reaches
 /// the gateway alone, and asks for nobody else's hardware address: the kernel remembers a thousand of these for the whole machine.
-/// `egress`: what is not near goes by the gateway.
+/// `routes` lead through the gateway. Connections to other networks fail at once.
 pub(super) fn connect(
     hub: &File,
     outside: &str,
     address: Ipv4Addr,
     gateway: Ipv4Addr,
-    egress: bool,
+    routes: &[Ipv4Net],
 ) -> io::Result<()> {
     talk(async |kernel| {
         let inside = make_pair(&kernel, INSIDE, hub, outside).await?;
@@ -57,10 +59,11 @@ pub(super) fn connect(
         let to = RouteMessageBuilder::<Ipv4Addr>::new().output_interface(inside);
         let near = to.clone().destination_prefix(gateway, 32).scope(RouteScope::Link).build();
         kernel.route().add(near).execute().await?;
-        if !egress {
-            return Ok(());
+        for network in routes {
+            let route = to.clone().destination_prefix(network.network(), network.prefix_len());
+            unless_there(kernel.route().add(route.gateway(gateway).build()).execute().await)?;
         }
-        kernel.route().add(to.gateway(gateway).build()).execute().await
+        Ok(())
     })
 }
 
@@ -177,7 +180,7 @@ async fn make_pair(kernel: &Handle, here: &str, other: &File, there: &str) -> Re
 
 /// Gives an interface the hardware address that belongs to an address.
 async fn set_hardware(kernel: &Handle, link: u32, address: Ipv4Addr) -> Result<(), Error> {
-    let hardware = [&[0x02, 0x53], &address.octets()[..]].concat();
+    let hardware = plan::hardware_address(address).to_vec();
     kernel.link().change(LinkUnspec::new_with_index(link).address(hardware).build()).execute().await
 }
 

@@ -16,10 +16,12 @@
 
 mod connections;
 mod forwarder;
+mod host_forwarding;
 mod hub;
 mod links;
 mod nat;
 mod plan;
+mod port_filter;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -37,6 +39,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use self::forwarder::{Files, Supervisor};
+use self::host_forwarding::HostForwarding;
 use self::hub::Hub;
 use self::nat::Nat;
 use self::plan::{Addresses, Names};
@@ -84,6 +87,8 @@ pub(crate) struct Attached {
     pub namespace: Option<PathBuf>,
     /// What it has to find as /etc/resolv.conf; `None`: the machine's, or the image's.
     pub resolv_conf: Option<PathBuf>,
+    /// A filter outside the sandbox drops its packets with a forged source or a forbidden destination.
+    pub is_filtered: bool,
 }
 
 /// `network.json`: what was made for a sandbox.
@@ -96,6 +101,9 @@ struct Record {
     address: Option<Ipv4Addr>,
     /// Whether it has a forwarder.
     published: bool,
+    /// Whether its port of the bridge has a filter.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    filtered: bool,
 }
 
 /// The networks of one agent's sandboxes.
@@ -107,6 +115,8 @@ pub(crate) struct Networks {
     /// What sandboxes that have egress find as theirs.
     resolv_conf: Option<PathBuf>,
     hub: Hub,
+    /// Whether this host can filter the ports of the bridge.
+    can_filter: bool,
     /// Whether the hub is known to be there. Locked while that is changed.
     hub_is_there: tokio::sync::Mutex<bool>,
     /// What becomes a forwarder when its first arguments say so.
@@ -159,7 +169,8 @@ impl Networks {
         let (path, subnet, uplink) = (netns::path(names.hub()), config.subnet, names.uplink());
         Ok(Self {
             resolv_conf: config.nat.then(|| data_dir.join(RESOLV_CONF)),
-            hub: Hub { path, subnet, uplink, nat },
+            hub: Hub { path, subnet, uplink, nat, host_forwarding: HostForwarding::new(data_dir, boot_id) },
+            can_filter: netns::on_a_thread(port_filter::probe).await.is_ok(),
             hub_is_there: tokio::sync::Mutex::new(false),
             names,
             dir,
@@ -176,7 +187,11 @@ impl Networks {
     /// What [`Self::attach`] is going to return.
     pub(crate) fn planned(&self, spec: &SandboxSpec) -> Attached {
         let own = || netns::path(&self.names.of_sandbox(&spec.sandbox_id));
+        // Egress rules need the filter only if there is egress. Setuid programs need it for raw sockets.
+        let needs_filter = spec.egress.is_some() && self.hub.nat.is_some();
+        let may_use_filter = (spec.egress.is_some() || spec.allow_setuid) && self.can_filter;
         Attached {
+            is_filtered: spec.network == NetworkMode::Bridge && (needs_filter || may_use_filter),
             namespace: (spec.network != NetworkMode::Host).then(own),
             resolv_conf: self.resolv_conf.clone().filter(|_| spec.network == NetworkMode::Bridge),
         }
@@ -186,6 +201,11 @@ impl Networks {
     /// there yet: see [`Self::connect`]. `until`: the FIFO that its guard is going to hold open; the forwarder of its ports ends with that.
     pub(crate) async fn attach(&self, spec: &SandboxSpec, until: &Path) -> Result<Attached, String> {
         if spec.network == NetworkMode::Host {
+            if spec.egress.is_some() {
+                return Err(
+                    "egress rules cannot be enforced on the host's network; use --network bridge".to_owned()
+                );
+            }
             return Ok(Attached::default());
         }
         let id = &spec.sandbox_id;
@@ -211,7 +231,7 @@ impl Networks {
         let id = &spec.sandbox_id;
         let shared = self.place(id);
         let mut place = shared.lock().await;
-        self.plug_in(id).await.map_err(|fault| format!("{fault}: {}", fault.source))?;
+        self.plug_in(spec).await.map_err(|fault| format!("{fault}: {}", fault.source))?;
         if !spec.ports.is_empty() {
             let files = Files::new(&self.dir.join(id), &self.program);
             files.start().await?;
@@ -340,7 +360,8 @@ impl Networks {
         let connected = spec.network == NetworkMode::Bridge;
         let address = if connected { Some(self.addresses().take(id)?) } else { None };
         let published = connected && !spec.ports.is_empty();
-        let record = Record { version: VERSION, boot_id: self.boot_id.clone(), address, published };
+        let filtered = self.planned(spec).is_filtered;
+        let record = Record { version: VERSION, boot_id: self.boot_id.clone(), address, published, filtered };
         let dir = self.dir.join(id);
         let files = Files::new(&dir, &self.program);
         let forwarding = address.filter(|_| published).map(|address| Forwarding {
@@ -366,6 +387,7 @@ impl Networks {
             netns::create(&named)?;
             hub::without_ipv6()?;
             hub::open_low_ports()?;
+            hub::allow_ping()?;
             links::begin()
         });
         made.await.map_err(|fault| format!("{fault}: {}", fault.source))?;
@@ -373,18 +395,25 @@ impl Networks {
     }
 
     /// Links a sandbox's network to the bridge.
-    async fn plug_in(&self, id: &str) -> Result<(), NetworkFault> {
+    async fn plug_in(&self, spec: &SandboxSpec) -> Result<(), NetworkFault> {
+        let (id, is_filtered) = (&spec.sandbox_id, self.planned(spec).is_filtered);
+        let destinations = port_filter::destinations(spec.egress.as_deref());
         self.make_hub().await?;
         let address = self.addresses().of(id);
         let (own, hub) = (netns::path(&self.names.of_sandbox(id)), self.hub.clone());
-        let alias = id.to_owned();
+        let alias = id.clone();
         self.change_networks("cannot connect the sandbox's network", move || {
             let address = address.ok_or(io::ErrorKind::NotFound)?;
             let bridge = File::open(&hub.path)?;
             netns::enter(&own)?;
-            let outside = plan::link_name(address);
-            links::connect(&bridge, &outside, address, plan::gateway(hub.subnet), hub.nat.is_some())?;
+            let (outside, gateway) = (plan::link_name(address), plan::gateway(hub.subnet));
+            let routes = if hub.nat.is_some() { &destinations[..] } else { &[] };
+            links::connect(&bridge, &outside, address, gateway, routes)?;
             netns::enter_open(&bridge)?;
+            // The link is down until it is plugged in.
+            if is_filtered {
+                port_filter::install(address, gateway, &destinations)?;
+            }
             links::plug_in(&outside, &alias)
         })
         .await
@@ -455,6 +484,7 @@ impl Networks {
         if blocking(move || looked.exists() || netns::is_named(&named)).await {
             Files::new(&dir, &self.program).end().await?;
             let (hub, address) = (self.hub.path.clone(), self.addresses().of(id));
+            let record = dir.join("network.json");
             self.change_networks("cannot remove the sandbox's network", move || {
                 if let Some(address) = address
                     && netns::exists(&hub)?
@@ -462,6 +492,9 @@ impl Networks {
                     // Or it would be there until the kernel gets to it, and its name with it.
                     netns::enter(&hub)?;
                     links::remove(&plan::link_name(address))?;
+                    if read_record::<Record>(&record).ok().flatten().is_some_and(|record| record.filtered) {
+                        port_filter::remove(address)?;
+                    }
                 }
                 netns::remove(&own)
             })

@@ -128,20 +128,27 @@ impl Nat {
 
     /// In the machine's network: whether the rules are there. A firewall that is loaded anew takes them away.
     pub(super) fn is_there(uplink: &str) -> io::Result<bool> {
-        let listed = Command::new("nft").args(["list", "table", "inet", &table(uplink)]).output()?;
-        Ok(listed.status.success())
+        exists(&table(uplink))
     }
 
     /// In the machine's network: takes the rules away.
     pub(super) fn remove(uplink: &str) -> io::Result<()> {
-        let table = table(uplink);
-        // One that is not there can't be deleted, so it is made first.
-        nft(&format!("table inet {table}\ndelete table inet {table}\n"))
+        delete(&table(uplink))
     }
 }
 
+/// Whether a table exists.
+pub(super) fn exists(table: &str) -> io::Result<bool> {
+    Ok(Command::new("nft").args(["list", "table", "inet", table]).output()?.status.success())
+}
+
+/// Deletes a table. A missing table cannot be deleted, so it is created first.
+pub(super) fn delete(table: &str) -> io::Result<()> {
+    nft(&format!("table inet {table}\ndelete table inet {table}\n"))
+}
+
 /// As the elements of a set.
-fn list(items: &[impl ToString]) -> String {
+pub(super) fn list(items: &[impl ToString]) -> String {
     items.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
 }
 
@@ -168,7 +175,7 @@ pub(super) fn check() -> io::Result<()> {
 }
 
 /// Runs a script of nft's, wholly or not at all, in the network of the calling thread.
-fn nft(script: &str) -> io::Result<()> {
+pub(super) fn nft(script: &str) -> io::Result<()> {
     let started = Command::new("nft")
         .args(["-f", "-"])
         .stdin(Stdio::piped())

@@ -42,6 +42,18 @@ pub(super) fn link_name(address: Ipv4Addr) -> String {
     format!("sb{:08x}", address.to_bits())
 }
 
+/// The hardware address of the interface that has `address`.
+pub(super) fn hardware_address(address: Ipv4Addr) -> [u8; 6] {
+    let [first, second, third, fourth] = address.octets();
+    [0x02, 0x53, first, second, third, fourth]
+}
+
+/// Whether an interface of the host is the uplink of some agent ([`Names::uplink`]).
+pub(super) fn is_uplink(name: &str) -> bool {
+    name.strip_prefix("sk")
+        .is_some_and(|tag| tag.len() == 8 && tag.bytes().all(|byte| byte.is_ascii_hexdigit()))
+}
+
 /// How an agent's network namespaces are called, among all of the machine: `sandkeeper-TAG` is that of its bridge,
 /// `sandkeeper-TAG-ID` that of a sandbox.
 #[derive(Clone, Debug)]

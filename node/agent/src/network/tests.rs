@@ -13,6 +13,7 @@ use test_networks::alone;
 
 use super::*;
 
+mod egress;
 mod leaks;
 
 /// No test waits longer for anything.
@@ -313,7 +314,7 @@ async fn make_world(machine: Ipv4Addr, world: Ipv4Addr) -> PathBuf {
     std::thread::spawn(move || {
         netns::create(&made).unwrap();
         links::begin().unwrap();
-        links::connect(&here, "world", world, machine, false).unwrap();
+        links::connect(&here, "world", world, machine, &[]).unwrap();
         let listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, 80)).unwrap();
         ready.send(()).unwrap();
         for connection in listener.incoming() {
