@@ -200,12 +200,19 @@ pub struct ContainerdConfig {
     pub classes: BTreeMap<String, String>,
     /// The program that becomes guards when its first argument is `shim-server`; `None`: this very program.
     pub guard_program: Option<PathBuf>,
-    /// The most open files of a process (RLIMIT_NOFILE).
+    /// The soft limit on the open files of a process (RLIMIT_NOFILE). A process may raise it.
     pub open_files: u64,
     /// The most processes and threads of a sandbox.
     pub processes: u64,
     /// How long a log gets before a new one is begun, bytes. The one before is kept.
     pub log_bytes: u64,
+    /// Containers run in a user namespace, so that their root is not the host's.
+    pub userns: bool,
+}
+
+/// Whether a runtime class names a shim of containerd. Anything else is a runc-compatible program.
+pub(crate) fn is_shim(runtime: &str) -> bool {
+    runtime.contains('.') && !runtime.contains('/')
 }
 
 impl ContainerdConfig {
@@ -227,6 +234,7 @@ impl Default for ContainerdConfig {
             open_files,
             processes,
             log_bytes: 16 << 20,
+            userns: false,
         }
     }
 }

@@ -39,6 +39,7 @@ mod table;
 mod tunnel;
 mod tunnel_connections;
 mod usage;
+mod userns;
 mod validate;
 mod volume_sync;
 mod wire;

@@ -2,7 +2,7 @@
 
 use sandkeeper_store::StoreUrl;
 
-use crate::config::{AgentConfig, RuntimeConfig};
+use crate::config::{AgentConfig, RuntimeConfig, is_shim};
 use crate::error::AgentError;
 use crate::network::unusable_subnet;
 
@@ -55,6 +55,16 @@ pub(crate) fn check(config: &AgentConfig) -> Result<(), AgentError> {
     }
     if let Some(Err(error)) = config.volumes.store_url.as_deref().map(str::parse::<StoreUrl>) {
         return bad(format!("--volume-store: {error}"));
+    }
+    if let RuntimeConfig::Containerd(containerd) = &config.runtime
+        && containerd.userns
+        && let Some((class, shim)) =
+            containerd.classes.iter().find(|(_, runtime)| is_shim(runtime) && !runtime.contains(".runc."))
+    {
+        return bad(format!(
+            "--userns needs runc-compatible runtimes, but class {class} uses {shim}; give that class an agent \
+             without --userns"
+        ));
     }
     if let RuntimeConfig::Simulated(simulated) = &config.runtime {
         if simulated.count == 0 {

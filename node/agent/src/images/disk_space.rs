@@ -13,7 +13,7 @@ use nix::sys::statvfs::statvfs;
 use parking_lot::{Mutex, MutexGuard};
 
 use super::store::{PULLED, Store, containers};
-use super::{ContainerdFault, Image, ImageError, ImageName, Inner};
+use super::{ContainerdFault, Image, ImageError, ImageName, Images, Inner};
 
 /// Disk space per downloaded byte: the byte itself, and about three more for the files of a gzip layer.
 const SPACE_PER_BYTE: u64 = 4;
@@ -80,6 +80,13 @@ struct Disk {
     path: PathBuf,
     free: u64,
     total: u64,
+}
+
+impl Images {
+    /// The snapshotter's directory, if that path exists for the agent.
+    pub(crate) async fn snapshots_dir(&self) -> Result<Option<PathBuf>, ContainerdFault> {
+        Ok(self.0.store.disk().await?.map(|disk| disk.path))
+    }
 }
 
 impl Inner {

@@ -1,6 +1,7 @@
 //! An image's layers as a root file system: containerd's snapshots.
 
 use std::collections::HashMap;
+use std::path::PathBuf;
 
 use containerd_api::Client;
 use containerd_api::services::diff::v1::ApplyRequest;
@@ -8,13 +9,15 @@ use containerd_api::services::snapshots::v1::{
     CommitSnapshotRequest, PrepareSnapshotRequest, PrepareSnapshotResponse, RemoveSnapshotRequest,
     StatSnapshotRequest, UsageRequest,
 };
-use containerd_api::types::Descriptor;
+use containerd_api::types::{Descriptor, Mount};
 use tonic::{Code, Response, Status};
 use uuid::Uuid;
 
 use super::error::is_response;
 use super::store::Store;
 use super::{ContainerdFault, Progress, Stage};
+use crate::blocking::blocking;
+use crate::userns::IdMap;
 
 /// The action of containerd that fails if a layer is malformed.
 pub(crate) const UNPACK: &str = "unpack a layer";
@@ -45,6 +48,11 @@ impl From<ContainerdFault> for UnpackError {
 }
 
 impl Store {
+    /// Adapts the name of a snapshot or of its label. Layers with shifted owners are separate snapshots.
+    pub(super) fn variant(&self, name: String) -> String {
+        if self.ids == IdMap::Shifted { name + "/userns" } else { name }
+    }
+
     /// Whether a snapshot is there, unpacked wholly.
     pub(super) async fn is_unpacked(&self, chain_id: &str) -> Result<bool, ContainerdFault> {
         let request = StatSnapshotRequest { snapshotter: self.snapshotter.clone(), key: chain_id.to_owned() };
@@ -103,11 +111,9 @@ impl Store {
         };
         let prepared = prepare_snapshot(&self.client, request).await;
         let prepared = prepared.map_err(ContainerdFault::of("prepare a snapshot"))?;
-        let request = ApplyRequest {
-            diff: Some(layer.blob.clone()),
-            mounts: prepared.into_inner().mounts,
-            ..ApplyRequest::default()
-        };
+        let mounts = prepared.into_inner().mounts;
+        let directory = writable_layer(&mounts);
+        let request = ApplyRequest { diff: Some(layer.blob.clone()), mounts, ..ApplyRequest::default() };
         let applied = self.client.diff().apply(request).await.map_err(unpacking)?.into_inner().applied;
         let digest = applied.unwrap_or_default().digest;
         if digest != layer.diff_id {
@@ -116,6 +122,11 @@ impl Store {
                 "layer {blob} unpacks to {digest}, but the image configuration expects {}",
                 layer.diff_id
             )));
+        }
+        if self.ids == IdMap::Shifted {
+            let shifted = blocking(move || IdMap::Shifted.convert(&directory.unwrap_or_default())).await;
+            let failed = ContainerdFault::of("prepare a layer for a user namespace");
+            shifted.map_err(|error| failed(Status::internal(error.to_string())))?;
         }
         let commit = CommitSnapshotRequest {
             snapshotter,
@@ -150,6 +161,18 @@ pub(crate) async fn prepare_snapshot(
         Ok(prepared) => Ok(prepared),
         Err(status) if is_response(&status) => snapshots.prepare(request).await,
         unanswered => unanswered,
+    }
+}
+
+/// The directory that receives the changes to an active snapshot of the overlayfs snapshotter.
+pub(crate) fn writable_layer(mounts: &[Mount]) -> Option<PathBuf> {
+    match mounts {
+        // A snapshot without a parent needs no overlay.
+        [mount] if mount.r#type == "bind" => Some(PathBuf::from(&mount.source)),
+        [mount] => {
+            mount.options.iter().find_map(|option| option.strip_prefix("upperdir=")).map(PathBuf::from)
+        }
+        _ => None,
     }
 }
 

@@ -53,10 +53,11 @@ use self::registry::Registry;
 use self::resolve::Resolved;
 use self::single_flight::SingleFlight;
 use self::store::{Lease, PULLED, Store};
+use crate::userns::IdMap;
 
 pub use error::{ContainerdFault, ImageError};
 pub use heartbeat_list::ImageList;
-pub(crate) use layers::{UNPACK, prepare_snapshot};
+pub(crate) use layers::{UNPACK, prepare_snapshot, writable_layer};
 pub use listed::ListedImage;
 pub use name::ImageName;
 pub use progress::{Progress, Stage};
@@ -135,7 +136,12 @@ struct Inner {
 impl Images {
     /// The images of the containerd and namespace that `client` speaks to.
     pub fn new(client: Client, config: ImagesConfig) -> Self {
-        let store = Store { client, snapshotter: config.snapshotter.clone() };
+        Self::with_ids(client, config, IdMap::Identity)
+    }
+
+    /// Like [`Self::new`], for containers whose ids are mapped by `ids`.
+    pub(crate) fn with_ids(client: Client, config: ImagesConfig, ids: IdMap) -> Self {
+        let store = Store { client, snapshotter: config.snapshotter.clone(), ids };
         Self(Arc::new(Inner {
             store,
             config,
@@ -292,8 +298,8 @@ impl Inner {
             }
         }
         // From now on the name keeps the layers too.
-        let label = manifest::snapshot_label(&store.snapshotter, resolved.chain_id());
-        store.label(&resolved.config_digest, HashMap::from([label])).await?;
+        let (label, snapshot) = manifest::snapshot_label(&store.snapshotter, resolved.chain_id());
+        store.label(&resolved.config_digest, HashMap::from([(store.variant(label), snapshot)])).await?;
         Ok(())
     }
 }

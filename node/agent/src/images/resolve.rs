@@ -143,7 +143,7 @@ impl Inner {
                 ..Descriptor::default()
             },
             diff_id: diff_id.clone(),
-            chain_id,
+            chain_id: self.store.variant(chain_id),
         });
         let layers = layers.collect();
         Ok(Some(Resolved { digest: digest.to_owned(), config_digest, config, layers }))

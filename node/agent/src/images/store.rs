@@ -21,6 +21,7 @@ use uuid::Uuid;
 use super::ContainerdFault;
 use super::manifest::{Document, MAX_DOCUMENT};
 use super::writer::{Committed, Expected, Opened, Writer};
+use crate::userns::IdMap;
 
 /// The label of a name that was pulled because a sandbox wanted it, and not because a person did. It may go again.
 /// (containerd keeps no label without a value.)
@@ -48,6 +49,8 @@ pub(super) struct Store {
     pub(super) client: Client,
     /// Which of containerd's snapshotters has the root file systems.
     pub(super) snapshotter: String,
+    /// The map under which layers are unpacked.
+    pub(super) ids: IdMap,
 }
 
 /// `None` for what is not there.
@@ -220,7 +223,7 @@ impl Store {
             Err(status) => Err(status),
         };
         let client = made.map_err(failed)?;
-        Ok((Self { client, snapshotter: self.snapshotter.clone() }, Lease { store: self.clone(), id }))
+        Ok((Self { client, ..self.clone() }, Lease { store: self.clone(), id }))
     }
 }
 

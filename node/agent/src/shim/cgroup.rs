@@ -11,6 +11,7 @@ use procfs::ProcessCGroup;
 use procfs::process::Process;
 use serde::{Deserialize, Serialize};
 
+use super::delegation;
 use crate::spec::SandboxSpec;
 
 /// The length of a CPU quota's period: the kernel's own default.
@@ -75,12 +76,14 @@ impl Hierarchy {
             Ok(mounts) => mounts,
             Err(error) => return Self::Unavailable(format!("cannot read the mount table: {error}")),
         };
+        let parent = delegation::parent_group();
+        delegation::warn_if_missing(&parent);
         let own = Path::new("sandkeeper").join(agent_id);
         let mut v1 = Vec::new();
         let mut reasons = Vec::new();
         for mount in &mounts {
             if mount.fs_type == "cgroup2" && v1.is_empty() && has_controllers(&mount.mount_point) {
-                match make_v2(&mount.mount_point, &own) {
+                match make_v2(&mount.mount_point.join(&parent), &own) {
                     Ok(path) => return Self::V2(path),
                     Err(error) => reasons.push(format!("{}: {error}", mount.mount_point.display())),
                 }
@@ -91,7 +94,7 @@ impl Hierarchy {
             for (controller, name) in CONTROLLERS.into_iter().chain([(Controller::Freezer, "freezer")]) {
                 let missing = !v1.iter().any(|(known, _)| *known == controller);
                 if missing && mount.super_options.contains_key(name) {
-                    let path = mount.mount_point.join(&own);
+                    let path = mount.mount_point.join(&parent).join(&own);
                     match fs::create_dir_all(&path) {
                         Ok(()) => v1.push((controller, path)),
                         Err(error) => reasons.push(format!("{}: {error}", path.display())),
@@ -173,8 +176,8 @@ impl Hierarchy {
         }
         let Ok(known) = Process::new(pid).and_then(|process| process.cgroups()) else { return Vec::new() };
         let mounts = self.memory_groups("");
-        // Each is a mount, `sandkeeper`, and the agent.
-        let mount = mounts.iter().find_map(|own| own.path.ancestors().nth(2));
+        let is_group = |path: &&Path| path.join("cgroup.procs").exists();
+        let mount = mounts.iter().find_map(|own| own.path.ancestors().take_while(is_group).last());
         let counts = |group: &&ProcessCGroup| match self {
             Self::V2(_) => group.hierarchy == 0,
             _ => group.controllers.iter().any(|controller| controller == "memory"),
@@ -239,8 +242,8 @@ fn has_controllers(mount: &Path) -> bool {
 }
 
 /// Version 2 hands controllers down only where each group above says so.
-fn make_v2(mount: &Path, own: &Path) -> io::Result<PathBuf> {
-    let mut path = mount.to_owned();
+fn make_v2(parent: &Path, own: &Path) -> io::Result<PathBuf> {
+    let mut path = parent.to_owned();
     hand_down(&path)?;
     for part in own {
         path.push(part);
@@ -275,12 +278,16 @@ impl Group {
 
     /// Whether the kernel killed something in it for lack of memory.
     pub fn ran_out_of_memory(&self) -> bool {
-        ["memory.oom_control", "memory.events"].iter().any(|name| {
-            fs::read_to_string(self.path.join(name)).is_ok_and(|text| {
-                text.lines()
-                    .any(|line| line.strip_prefix("oom_kill ").is_some_and(|count| count.trim() != "0"))
-            })
-        })
+        self.oom_kills() > 0
+    }
+
+    /// How many of its processes the kernel has killed for lack of memory.
+    pub fn oom_kills(&self) -> u64 {
+        let count = |name: &&str| {
+            let text = fs::read_to_string(self.path.join(name)).ok()?;
+            text.lines().find_map(|line| line.strip_prefix("oom_kill ")?.trim().parse::<u64>().ok())
+        };
+        ["memory.oom_control", "memory.events"].iter().filter_map(count).sum()
     }
 
     /// Sends SIGKILL to every process in it and in the groups that its processes made in it, and says how many there

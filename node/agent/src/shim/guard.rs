@@ -27,6 +27,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{PidfdFlags, pidfd_open, pidfd_send_signal};
 use tonic::Code;
 
+use super::oom::OomWatch;
 use super::output::copy;
 use super::thawing::{self, Thawing};
 use super::watch::{Watch, Workload, notify_agent, there, this_process, wait_for_signal};
@@ -56,12 +57,13 @@ pub(super) fn run(spec_path: &Path) -> Result<(), StageError> {
     let Some(pid) = wait_for_container(&dir)? else { return Ok(()) };
     let copied = copy_output(&dir, &spec)?;
     let mut container = Container::new(pid, &spec)?;
+    let oom = OomWatch::start(&spec.groups, pid);
     notify_agent("guarding");
     let thaw = |signal| thawing::container(&dir, &spec, pid, signal);
     let outcome = watch.attend(&mut Thawing { workload: &mut container, thaw: &thaw })?;
     // Its end is waited for by the receiver's end too.
     let _ = copied.recv_timeout(LAST_OUTPUT);
-    let out_of_memory = spec.groups.iter().any(super::cgroup::Group::ran_out_of_memory);
+    let out_of_memory = !watch.has_ended_it() && oom.was_fatal();
     let Watch { expired, lease_over, .. } = watch;
     dir.write_exit(&ExitRecord { expired, lease_over, out_of_memory, ..ExitRecord::now(outcome) })?;
     Ok(())
@@ -134,8 +136,8 @@ impl<'a> Container<'a> {
 
 /// Whether a process does anything about a signal. The first one of a namespace ignores those that it neither handles nor waits for; as
 /// `tini` and `dumb-init` do, which have no handlers.
-fn listens(pid: i32, signal: Signal) -> bool {
-    let bit = 1 << (signal as u64 - 1);
+fn listens(pid: i32, signal: i32) -> bool {
+    let bit = 1 << (signal.clamp(1, 64) - 1);
     let Ok(process) = Process::new(pid) else { return false };
     // While it waits for signals the kernel shows them as not blocked.
     let waits = || {
@@ -148,19 +150,22 @@ fn listens(pid: i32, signal: Signal) -> bool {
 impl Workload for Container<'_> {
     fn signal(&self, signal: Signal) {
         let Some(process) = &self.process else { return };
-        let polite = Signal::try_from(self.spec.stop_signal).unwrap_or(Signal::SIGTERM);
-        if signal != Signal::SIGKILL && self.spec.by_containerd {
+        let polite = self.spec.stop_signal;
+        // A process that ignores the stop signal would only waste the grace period.
+        let is_polite = signal != Signal::SIGKILL && (self.spec.by_containerd || listens(self.pid, polite));
+        let direct = if is_polite {
+            // Real-time signals have no name in rustix, so containerd sends those too.
+            rustix::process::Signal::from_named_raw(polite).filter(|_| !self.spec.by_containerd)
+        } else {
+            Some(rustix::process::Signal::KILL)
+        };
+        if let Some(signal) = direct {
+            // The process may have exited meanwhile.
+            let _ = pidfd_send_signal(process, signal);
+        } else {
             let spec = self.spec.clone();
             // The deadline runs meanwhile.
             std::thread::spawn(move || pass_on(&spec, polite));
-            return;
-        }
-        // To wait for one that does not listen would only waste the time of who wants it to end.
-        let signal =
-            if signal != Signal::SIGKILL && listens(self.pid, polite) { polite } else { Signal::SIGKILL };
-        if let Some(signal) = rustix::process::Signal::from_named_raw(signal as i32) {
-            // That it has ended in between is as good.
-            let _ = pidfd_send_signal(process, signal);
         }
     }
 
@@ -180,11 +185,11 @@ fn has_ended(process: &OwnedFd, timeout: Option<&Timespec>) -> bool {
 }
 
 /// Has containerd signal the container's first process. If it can't, the grace period ends it.
-fn pass_on(spec: &GuardSpec, signal: Signal) {
+fn pass_on(spec: &GuardSpec, signal: i32) {
     let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_all().build() else { return };
     let request = || KillRequest {
         container_id: spec.container_id.clone(),
-        signal: signal as u32,
+        signal: signal.unsigned_abs(),
         ..KillRequest::default()
     };
     let signalled = async {
@@ -249,7 +254,7 @@ mod tests {
                 assert!(Instant::now() < patience, "it does not begin");
                 std::thread::yield_now();
             }
-            assert_eq!(listens(pid, Signal::SIGTERM), expected);
+            assert_eq!(listens(pid, Signal::SIGTERM as i32), expected);
             child.kill().unwrap();
             child.wait().unwrap();
         }

@@ -20,6 +20,7 @@
 
 pub(crate) mod cgroup;
 mod children;
+pub(crate) mod delegation;
 pub(crate) mod enter;
 mod files;
 mod fork_server;
@@ -28,6 +29,7 @@ pub(crate) mod freezer;
 mod guard;
 mod marked;
 mod mounts;
+mod oom;
 mod output;
 mod second_stage;
 mod socket;

@@ -56,7 +56,8 @@ pub(super) fn run(spec_path: &Path) -> Result<(), StageError> {
     };
     clear()?;
     kill_exec_processes(&spec)?;
-    let out_of_memory = spec.groups.iter().any(super::cgroup::Group::ran_out_of_memory);
+    let out_of_memory =
+        !watch.has_ended_it() && spec.groups.iter().any(super::cgroup::Group::ran_out_of_memory);
     for group in &spec.groups {
         // The agent tries again when the sandbox is removed, and says so if that fails too.
         let _ = group.remove();

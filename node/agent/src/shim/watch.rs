@@ -78,6 +78,11 @@ impl<'a> Watch<'a> {
         self.lease_until.is_some_and(|at| at <= BootTime::now())
     }
 
+    /// Whether the workload was asked to end or was killed by this guard, which then explains a SIGKILL.
+    pub(super) fn has_ended_it(&self) -> bool {
+        self.kill_at.is_some()
+    }
+
     /// From the start of the workload to its end.
     pub(super) fn attend(&mut self, workload: &mut impl Workload) -> Result<Outcome, StageError> {
         let event = SigEvent::new(SigevNotify::SigevSignal { signal: Signal::SIGALRM, si_value: 0 });

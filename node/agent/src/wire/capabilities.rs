@@ -3,6 +3,7 @@
 use sandkeeper_proto::v1;
 
 use crate::config::RuntimeConfig;
+use crate::spec::NetworkMode;
 
 /// The agent runs sandboxes from an image.
 const IMAGES: &str = "images";
@@ -20,6 +21,10 @@ const SECRETS: &str = "secrets";
 const FREEZE: &str = "freeze";
 /// The agent reports idle sandboxes.
 const IDLE_TIMEOUT: &str = "idle-timeout";
+/// The agent lets setuid programs of a container gain privileges.
+const SETUID: &str = "setuid";
+/// The agent enforces a sandbox's egress rules.
+const EGRESS_RULES: &str = "egress-rules";
 
 /// The capabilities of an agent with this runtime. `has_volumes`: it has a volume manager.
 pub(crate) fn capabilities(runtime: &RuntimeConfig, has_volumes: bool) -> v1::Capabilities {
@@ -33,6 +38,9 @@ pub(crate) fn capabilities(runtime: &RuntimeConfig, has_volumes: bool) -> v1::Ca
         features.extend(features.contains(&IMAGES).then_some(DISKS));
     }
     features.push(SECRETS);
+    // The setuid programs of a process sandbox would be those of the host.
+    features.extend(features.contains(&IMAGES).then_some(SETUID));
+    features.extend(runtime.networks().contains(&NetworkMode::Bridge).then_some(EGRESS_RULES));
     let owned = |names: Vec<&str>| names.into_iter().map(str::to_owned).collect();
     v1::Capabilities { features: owned(features), runtime_classes: owned(classes) }
 }
@@ -58,7 +66,7 @@ mod tests {
                 false,
             )
         };
-        assert_eq!(declared(&[]).features, ["images", "secrets"]);
+        assert_eq!(declared(&[]).features, ["images", "secrets", "setuid", "egress-rules"]);
         assert_eq!(declared(&[]).runtime_classes, ["runc"]);
         assert_eq!(declared(&["kata", "runc", "gvisor"]).runtime_classes, ["runc", "gvisor", "kata"]);
     }
@@ -67,19 +75,22 @@ mod tests {
     fn only_a_runtime_with_images_declares_disks() {
         let features = |runtime| capabilities(&runtime, true).features;
         assert_eq!(
-            features(RuntimeConfig::Process(ProcessConfig::default())),
+            features(RuntimeConfig::Process(ProcessConfig::default()))[..3],
             ["host-programs", "volumes", "secrets"]
         );
         assert_eq!(
             features(RuntimeConfig::Containerd(ContainerdConfig::default())),
-            ["images", "volumes", "disks", "secrets"]
+            ["images", "volumes", "disks", "secrets", "setuid", "egress-rules"]
         );
     }
 
     #[test]
     fn process_declares_host_programs_and_no_class() {
         let declared = capabilities(&RuntimeConfig::Process(ProcessConfig::default()), false);
-        assert_eq!(declared.features, ["host-programs", "secrets"]);
+        let mut expected = vec!["host-programs", "secrets"];
+        // Only root can give a sandbox its own network.
+        expected.extend(nix::unistd::geteuid().is_root().then_some("egress-rules"));
+        assert_eq!(declared.features, expected);
         assert!(declared.runtime_classes.is_empty());
     }
 }

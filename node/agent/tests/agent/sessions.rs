@@ -35,6 +35,8 @@ async fn the_hello_says_who_the_agent_is_and_heartbeats_go_to_every_node() {
             "volumes",
             "disks",
             "secrets",
+            "setuid",
+            "egress-rules",
             "freeze",
             "idle-timeout"
         ]

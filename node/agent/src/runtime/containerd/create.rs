@@ -21,26 +21,26 @@ use super::spec::{Parts, oci_spec};
 use super::start_error::{CREATE, StartError};
 use super::user::{self, User};
 use super::{
-    CreateError, RUNC, RuntimeFault, Shared, architecture, call, mount_visibility, record, remove,
-    stop_signal, wait_for_containerd,
+    CreateError, RUNC, RuntimeFault, Shared, architecture, call, init_layer, mount_visibility, record,
+    remove, stop_signal, wait_for_containerd,
 };
 use crate::blocking::blocking;
 use crate::causes::with_causes;
-use crate::files::{self, FileFault};
+use crate::config::is_shim;
+use crate::files::FileFault;
 use crate::images::{ContainerdFault, Image, prepare_snapshot};
 use crate::network::Attached;
 use crate::runtime::guards::{self, Start};
 use crate::runtime::volumes::MountedVolume;
 use crate::shim::{self, GuardSpec, Instructions, TaskRecord};
-use crate::spec::{NetworkMode, SandboxSpec, VolumeKind};
+use crate::spec::{SandboxSpec, VolumeKind};
 use crate::table::Order;
+use crate::userns::IdMap;
 
 /// The type URL of an OCI runtime spec.
 const SPEC_TYPE: &str = "types.containerd.io/opencontainers/runtime-spec/1/Spec";
 /// The action in the errors of a start.
 const START: &str = "start the container";
-/// The container's /etc/hosts, in its directory.
-const HOSTS: &str = "hosts";
 /// Keeps a snapshot from the garbage collector before its container is there.
 const KEEP: &str = "containerd.io/gc.root";
 
@@ -152,6 +152,7 @@ async fn make(shared: &Arc<Shared>, order: &Order, instructions: &Instructions) 
         Some(disk) => disk.overlay(rootfs).map_err(StartError::Here)?,
         None => rootfs,
     };
+    init_layer::write(shared, &order.spec, &inputs.image, &rootfs).await.map_err(StartError::Here)?;
     Ok(Made { output, guard, rootfs })
 }
 
@@ -216,9 +217,9 @@ async fn prepare_dir(
     let signal = image.config.config().as_ref().and_then(|config| config.stop_signal().clone());
     let guard = GuardSpec {
         by_containerd: container_runtime(shared.class(spec)?).name != RUNC,
-        ..guard_spec(shared, &spec.sandbox_id, stop_signal(signal.as_deref()) as i32)
+        ..guard_spec(shared, &spec.sandbox_id, stop_signal(signal.as_deref()))
     };
-    let (dir, first, name) = (shared.guards.dir(&spec.sandbox_id), first.clone(), spec.name.clone());
+    let (dir, first) = (shared.guards.dir(&spec.sandbox_id), first.clone());
     let prepared = blocking(move || -> Result<_, FileFault> {
         guards::prepare(&dir, &first)?;
         guards::make_fifo(&dir.output())?;
@@ -226,9 +227,6 @@ async fn prepare_dir(
         // There from the beginning, so that who follows it can wait for what comes.
         let log = OpenOptions::new().append(true).create(true).mode(0o600).open(&guard.log);
         log.map_err(FileFault::of("create", &guard.log))?;
-        let hosts = dir.path().join(HOSTS);
-        let names = format!("127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost\n127.0.1.1\t{name}\n");
-        files::write_for_all(&hosts, names)?;
         let path = dir.output();
         OpenOptions::new().read(true).write(true).open(&path).map_err(FileFault::of("open", &path))
     });
@@ -269,10 +267,10 @@ async fn make_container(
 ) -> Result<Vec<Mount>, StartError> {
     let image = &*inputs.image;
     let named = image.config.config().as_ref().and_then(|config| config.user().clone()).unwrap_or_default();
-    let known = if named.is_empty() { Some(User::root()) } else { shared.user(&image.chain_id, &named) };
+    let known = shared.user(&image.chain_id, &named);
     // Only the first container of an image has to wait for its files, to find its user.
     if let Some(user) = known {
-        hand_over(&inputs.binds, &user).await?;
+        hand_over(&inputs.binds, &user, shared.ids).await?;
         let container = container(shared, order, inputs, &user, attached)?;
         let (rootfs, created) =
             tokio::join!(prepare(shared, order, image), record_container(shared, container));
@@ -288,18 +286,18 @@ async fn make_container(
     let user = user.await?;
     let key = (image.chain_id.clone(), named);
     shared.users.lock().insert(key, user.clone());
-    hand_over(&inputs.binds, &user).await?;
+    hand_over(&inputs.binds, &user, shared.ids).await?;
     record_container(shared, container(shared, order, inputs, &user, attached)?).await?;
     Ok(rootfs)
 }
 
 /// Makes `user` the owner of the top directory of a home, and of each writable volume that is still empty.
-async fn hand_over(binds: &[MountedVolume], user: &User) -> Result<(), StartError> {
+async fn hand_over(binds: &[MountedVolume], user: &User, ids: IdMap) -> Result<(), StartError> {
     for volume in binds {
         if volume.spec.read_only || !(volume.is_new || volume.spec.kind == VolumeKind::Home) {
             continue;
         }
-        let (dir, uid, gid) = (volume.source.clone(), user.uid, user.gid);
+        let (dir, uid, gid) = (volume.source.clone(), ids.host(user.uid), ids.host(user.gid));
         let changed = blocking(move || match fs::symlink_metadata(&dir)? {
             // Any write would cause another checkpoint.
             found if (found.uid(), found.gid()) == (uid, gid) => Ok(()),
@@ -347,10 +345,6 @@ fn container(
     attached: &Attached,
 ) -> Result<Container, String> {
     let (sandbox, image) = (&*order.spec, &inputs.image);
-    let mut files = vec![(shared.guards.dir(&sandbox.sandbox_id).path().join(HOSTS), "/etc/hosts")];
-    let resolv_conf = PathBuf::from("/etc/resolv.conf");
-    let shared_one = (sandbox.network == NetworkMode::Host && resolv_conf.exists()).then_some(resolv_conf);
-    files.extend(attached.resolv_conf.clone().or(shared_one).map(|file| (file, "/etc/resolv.conf")));
     let runtime = shared.class(sandbox)?;
     let spec = oci_spec(&Parts {
         sandbox,
@@ -359,7 +353,11 @@ fn container(
         cgroup: &shared.cgroup(&sandbox.sandbox_id),
         network: attached.namespace.clone(),
         volumes: &inputs.binds,
-        files,
+        files: init_layer::binds(shared, sandbox),
+        is_filtered: attached.is_filtered,
+        is_runc: container_runtime(runtime).name == RUNC,
+        ids: shared.ids,
+        host: &shared.host,
         open_files: shared.config.open_files,
         processes: shared.config.processes,
         limits_swap: shared.hierarchy.limits_swap(),
@@ -371,7 +369,7 @@ fn container(
         id: sandbox.sandbox_id.clone(),
         labels: record::labels(sandbox, &shared.owner, order.expires_at),
         image: image.name.to_string(),
-        runtime: Some(container_runtime(runtime)),
+        runtime: Some(with_pipe_owner(container_runtime(runtime), shared.ids)),
         spec: Some(Any { type_url: SPEC_TYPE.to_owned(), value: spec }),
         snapshotter: shared.config.images.snapshotter.clone(),
         snapshot_key: sandbox.sandbox_id.clone(),
@@ -382,12 +380,24 @@ fn container(
 
 /// A name with dots and without slashes is a shim of containerd's; everything else is a program that does what runc does.
 fn container_runtime(runtime: &str) -> ContainerRuntime {
-    if runtime.contains('.') && !runtime.contains('/') {
+    if is_shim(runtime) {
         return ContainerRuntime { name: runtime.to_owned(), options: None };
     }
     let options = Options { binary_name: runtime.to_owned(), ..Options::default() };
     let options = Any { type_url: Options::full_name(), value: options.encode_to_vec() };
     ContainerRuntime { name: RUNC.to_owned(), options: Some(options) }
+}
+
+/// Gives the output pipes to container root, which otherwise could not open `/dev/stdout` in a user namespace.
+fn with_pipe_owner(runtime: ContainerRuntime, ids: IdMap) -> ContainerRuntime {
+    if ids == IdMap::Identity {
+        return runtime;
+    }
+    let options =
+        runtime.options.and_then(|options| Options::decode(&*options.value).ok()).unwrap_or_default();
+    let options = Options { io_uid: ids.host(0), io_gid: ids.host(0), ..options };
+    let options = Some(Any { type_url: Options::full_name(), value: options.encode_to_vec() });
+    ContainerRuntime { options, ..runtime }
 }
 
 #[cfg(test)]

@@ -57,6 +57,11 @@ impl Disk {
         self.image.as_deref()
     }
 
+    /// The directory with the container's changes.
+    pub(super) fn upper(&self) -> PathBuf {
+        self.dir.join(UPPER)
+    }
+
     /// Records the image durably, unless one is recorded. Blocks.
     pub(super) fn record_image(self, image: String) -> Result<Self, String> {
         if self.image.is_some() {

@@ -1,5 +1,6 @@
 //! Obtains what a container is made from: its image and its volumes. Both may have to be downloaded.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use futures::future::try_join_all;
@@ -51,10 +52,24 @@ async fn mount(
                 if elsewhere { StartError::Here(reason) } else { StartError::Permanent(reason) }
             },
         )?;
-    match mount_visibility::hidden_volume(&shared.config.address, &mounted.source).await {
-        Some(reason) => Err(StartError::Here(reason)),
-        None => Ok(mounted),
+    if let Some(reason) = mount_visibility::hidden_volume(&shared.config.address, &mounted.source).await {
+        return Err(StartError::Here(reason));
     }
+    if !volume.read_only && volume.kind != VolumeKind::Disk {
+        adopt(shared, volume, mounted.source.clone()).await?;
+    }
+    Ok(mounted)
+}
+
+/// Converts the owners of a volume's files if it was last used with the other setting of `--userns`.
+async fn adopt(shared: &Shared, volume: &VolumeSpec, top: PathBuf) -> Result<(), StartError> {
+    let ids = shared.ids;
+    let adopted = blocking(move || ids.adopt(&top)).await;
+    adopted.map_err(|error| {
+        StartError::Here(format!(
+            "cannot adapt the file owners of {volume} to this agent's --userns setting: {error}"
+        ))
+    })
 }
 
 /// Mounts a disk, and then obtains the image that the disk names. The first start records that name.
@@ -65,6 +80,7 @@ async fn image_of_disk(
 ) -> Result<(Arc<Image>, Option<Disk>), StartError> {
     let dir = mount(shared, spec, volume).await?.source;
     let disk = blocking(move || Disk::open(dir)).await?;
+    adopt(shared, volume, disk.upper()).await?;
     let (waiting, images, id) = (&shared.waiting, &shared.images, &spec.sandbox_id);
     let image = match disk.image() {
         None => ensure(waiting, images, id, &spec.image).await?,

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! containerd, namespace `sandkeeper`     a container, its task and its snapshot, each called by the sandbox's id
-//! DATA/sandboxes/<sandbox_id>/           guard.json task.json output hosts, and what every guard has ([`super::guards`])
+//! DATA/sandboxes/<sandbox_id>/           guard.json task.json output, and what every guard has ([`super::guards`])
 //! DATA/logs/<sandbox_id>.log, .log.1     the output
 //! ```
 //! The container with its labels is the record ([`record`]). Its process is a child of containerd's own shim, so it survives
@@ -16,8 +16,10 @@ mod create;
 mod disk;
 mod exec;
 mod freeze;
+mod init_layer;
 mod inputs;
 mod mount_visibility;
+mod mounts;
 mod record;
 mod recover;
 mod remove;
@@ -25,6 +27,7 @@ mod seccomp;
 mod spec;
 mod start_error;
 mod stats;
+mod stop_signal;
 mod user;
 
 use std::collections::{BTreeSet, HashMap};
@@ -35,7 +38,6 @@ use std::time::Duration;
 
 use containerd_api::Client;
 use containerd_api::services::containers::v1::{Container, UpdateContainerRequest};
-use nix::sys::signal::Signal;
 use oci_spec::runtime::LinuxSeccomp;
 use parking_lot::{Mutex, MutexGuard};
 use prost_types::FieldMask;
@@ -46,6 +48,8 @@ use tonic::{Code, Response, Status};
 
 use self::cgroup_lock::CgroupLock;
 use self::record::Owner;
+use self::spec::Host;
+use self::stop_signal::stop_signal;
 use self::user::User;
 use super::exec::{Exec, ExecError, ExecSpec, FilesTask};
 use super::guards::{self, Guarded, Guards, Swept, Traces};
@@ -56,12 +60,15 @@ use crate::blocking::blocking;
 use crate::boottime::BootTime;
 use crate::config::{AgentConfig, ContainerdConfig, DEFAULT_CLASS};
 use crate::ended::Ended;
-use crate::images::{ContainerdFault, Images, NAMESPACE};
+use crate::files::FileFault;
+use crate::images::{ContainerdFault, DEFAULT_SNAPSHOTTER, Images, NAMESPACE};
 use crate::lease::{LeaseFlusher, LeaseTerms};
 use crate::network::Connection;
 use crate::shim::cgroup::Hierarchy;
+use crate::shim::delegation;
 use crate::spec::SandboxSpec;
 use crate::table::Order;
+use crate::userns::IdMap;
 
 /// The label of a sandbox that names the runtime class by which it is to be run.
 pub const RUNTIME_CLASS: &str = "runtime-class";
@@ -93,7 +100,13 @@ struct Shared {
     scans: Scans,
     hierarchy: Hierarchy,
     cgroup_lock: CgroupLock,
+    /// The control group below which the agent has its own.
+    parent_group: PathBuf,
     seccomp: LinuxSeccomp,
+    host: Host,
+    ids: IdMap,
+    /// The agent can write to the directories of overlayfs snapshots.
+    has_local_layers: bool,
     /// The end of their time that containers are labelled with.
     labelled: Mutex<HashMap<String, Option<BootTime>>>,
     /// Whom images name, by their layers and that name: both never change.
@@ -125,14 +138,35 @@ impl ContainerdRuntime {
                 "control groups are unavailable; out-of-memory kills will not be reported"
             );
         }
+        let ids = IdMap::new(config.userns);
+        let images = Images::with_ids(client.clone(), config.images.clone(), ids);
+        let has_local_layers = match images.snapshots_dir().await? {
+            Some(dir) if config.images.snapshotter == DEFAULT_SNAPSHOTTER => {
+                mount_visibility::hidden_volume(&config.address, &dir).await.is_none()
+            }
+            _ => false,
+        };
+        if config.userns && !has_local_layers {
+            let why =
+                "it needs the overlayfs snapshotter, and the agent must see the snapshotter's directory";
+            return Err(FileFault::of("use --userns with containerd at", &config.address)(io::Error::other(
+                why,
+            ))
+            .into());
+        }
+        let (parent_group, host) = blocking(|| (delegation::parent_group(), Host::find())).await;
         let shared = Shared {
+            parent_group,
+            host,
+            ids,
+            has_local_layers,
             owner: Owner {
                 agent_id: agent.agent_id.clone(),
                 data_dir: guards.data_dir.to_string_lossy().into_owned(),
             },
             volumes: SandboxVolumes::open(&guards.data_dir, &agent.volumes).await,
             guards,
-            images: Images::new(client.clone(), config.images.clone()),
+            images,
             waiting: Waiting::default(),
             scans: Scans::default(),
             client,
@@ -192,7 +226,7 @@ impl Shared {
 
     /// The control group of a sandbox, below the root of each hierarchy.
     fn cgroup(&self, sandbox_id: &str) -> PathBuf {
-        Path::new("/sandkeeper").join(&self.owner.agent_id).join(sandbox_id)
+        Path::new("/").join(&self.parent_group).join("sandkeeper").join(&self.owner.agent_id).join(sandbox_id)
     }
 
     /// What runs sandboxes of this class: a shim of containerd's, or a program that does what runc does.
@@ -388,20 +422,6 @@ impl Runtime for ContainerdRuntime {
         let shared = Arc::clone(&self.shared);
         blocking(move || shared.hierarchy.leave()).await;
     }
-}
-
-/// How a container is asked to end, if its image says so: by number, or by name with or without SIG.
-fn stop_signal(text: Option<&str>) -> Signal {
-    let by_name = |text: &str| {
-        let name = text.to_ascii_uppercase();
-        let name = if name.starts_with("SIG") { name } else { format!("SIG{name}") };
-        name.parse().ok()
-    };
-    let found = text.and_then(|text| match text.parse::<i32>() {
-        Ok(number) => Signal::try_from(number).ok(),
-        Err(_) => by_name(text),
-    });
-    found.unwrap_or(Signal::SIGTERM)
 }
 
 #[cfg(test)]

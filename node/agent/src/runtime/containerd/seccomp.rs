@@ -28,7 +28,7 @@ const ALLOWED: &[&str] = &[
      ppoll_time64 pselect6 pselect6_time64 select signalfd signalfd4",
     // sockets; `socket` itself is below
     "accept accept4 bind connect getpeername getsockname getsockopt listen recv recvfrom recvmmsg recvmmsg_time64 recvmsg send \
-     sendmmsg sendmsg sendto setsockopt shutdown socketcall socketpair",
+     sendmmsg sendmsg sendto setsockopt shutdown socketpair",
     // memory
     "brk cachestat madvise map_shadow_stack membarrier memfd_create memfd_secret mincore mlock mlock2 mlockall mmap mmap2 \
      mprotect mremap mseal msync munlock munlockall munmap pkey_alloc pkey_free pkey_mprotect process_mrelease remap_file_pages",
@@ -59,7 +59,7 @@ const ALLOWED: &[&str] = &[
     // confining itself further
     "chroot landlock_add_rule landlock_create_ruleset landlock_restrict_self seccomp",
     // the rest
-    "getrandom sysinfo uname",
+    "getrandom listmount riscv_hwprobe statmount sysinfo uname uretprobe",
 ];
 
 /// Also allowed, on the CPUs that know them.
@@ -73,11 +73,14 @@ const ARCH_SPECIFIC: &str = "";
 
 /// CLONE_NEW…: new namespaces would give a process rights over them, and the kernel a larger surface to it.
 const NEW_NAMESPACES: u64 = 0x7e02_0000;
-/// Its addresses are the hypervisor's, and belong to no network namespace.
-const AF_VSOCK: u64 = 40;
+/// The kernel's crypto API, a large attack surface that programs do not need. All address families below it are allowed.
+const AF_ALG: u64 = 38;
+/// The allowed families above it. AF_VSOCK (40) is missing, because its addresses belong to no network namespace. They are
+/// listed one by one, because the filter compares 64 bits and the kernel reads only 32.
+const LATER_FAMILIES: [u64; 6] = [39, 41, 42, 43, 44, 45];
 /// Linux, with addresses not at random, and System V or UNAME26 besides; and the question for what it is.
 const PERSONALITIES: [u64; 5] = [0x0, 0x8, 0x2_0000, 0x2_0008, 0xffff_ffff];
-/// libc goes on with `clone`, whose flags can be looked at.
+/// Makes a libc fall back to another call, whose arguments a filter can read.
 const ENOSYS: u32 = 38;
 
 /// The profile.
@@ -86,14 +89,19 @@ pub(super) fn profile() -> Result<LinuxSeccomp, OciSpecError> {
     let all: Vec<String> = names.map(str::to_owned).collect();
     let mut rules = vec![
         LinuxSyscallBuilder::default().names(all).action(LinuxSeccompAction::ScmpActAllow).build()?,
-        allow_if("socket", argument(LinuxSeccompOperator::ScmpCmpNe, AF_VSOCK, None)?)?,
-        allow_if("clone", argument(LinuxSeccompOperator::ScmpCmpMaskedEq, NEW_NAMESPACES, Some(0))?)?,
+        // The arguments of these are in memory. This rule precedes those for `socket`, from which libseccomp would derive
+        // one that allows every family through `socketcall`.
         LinuxSyscallBuilder::default()
-            .names(["clone3".to_owned()])
+            .names(["clone3", "socketcall"].map(str::to_owned))
             .action(LinuxSeccompAction::ScmpActErrno)
             .errno_ret(ENOSYS)
             .build()?,
+        allow_if("socket", argument(LinuxSeccompOperator::ScmpCmpLt, AF_ALG, None)?)?,
+        allow_if("clone", argument(LinuxSeccompOperator::ScmpCmpMaskedEq, NEW_NAMESPACES, Some(0))?)?,
     ];
+    for family in LATER_FAMILIES {
+        rules.push(allow_if("socket", argument(LinuxSeccompOperator::ScmpCmpEq, family, None)?)?);
+    }
     for personality in PERSONALITIES {
         let is_it = argument(LinuxSeccompOperator::ScmpCmpEq, personality, None)?;
         rules.push(allow_if("personality", is_it)?);
@@ -163,6 +171,7 @@ mod tests {
             "clone",
             "clone3",
             "socket",
+            "socketcall",
             "personality",
             "io_uring_setup",
         ] {

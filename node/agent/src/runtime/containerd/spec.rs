@@ -3,20 +3,23 @@
 use std::collections::HashSet;
 use std::path::{Path, PathBuf};
 
+use nix::sys::resource::{Resource, getrlimit};
 use oci_spec::OciSpecError;
 use oci_spec::image::ImageConfiguration;
 use oci_spec::runtime::{
     Capability, LinuxBuilder, LinuxCapabilities, LinuxCapabilitiesBuilder, LinuxCpuBuilder,
-    LinuxDeviceCgroupBuilder, LinuxMemoryBuilder, LinuxNamespaceBuilder, LinuxNamespaceType,
-    LinuxPidsBuilder, LinuxResources, LinuxResourcesBuilder, LinuxSeccomp, Mount, MountBuilder,
+    LinuxDeviceCgroupBuilder, LinuxIdMappingBuilder, LinuxMemoryBuilder, LinuxNamespaceBuilder,
+    LinuxNamespaceType, LinuxPidsBuilder, LinuxResources, LinuxResourcesBuilder, LinuxSeccomp, Mount,
     PosixRlimitBuilder, PosixRlimitType, Process, ProcessBuilder, RootBuilder, Spec, SpecBuilder,
-    get_default_maskedpaths, get_default_mounts, get_default_namespaces, get_default_readonly_paths,
+    get_default_maskedpaths, get_default_namespaces, get_default_readonly_paths,
 };
 
+use super::mounts;
 use super::user::User;
 use crate::runtime::volumes::MountedVolume;
 use crate::shim::cgroup::cpu_quota;
 use crate::spec::{NetworkMode, SandboxSpec};
+use crate::userns::{FIRST_HOST_ID, IdMap, MAPPED_IDS};
 
 /// The environment of a program whose image sets no path.
 const PATH: &str = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
@@ -38,6 +41,31 @@ const CAPABILITIES: [Capability; 12] = [
     Capability::SysChroot,
 ];
 
+/// The hard limit on open files, as under Docker and systemd.
+const MAX_OPEN_FILES: u64 = 524_288;
+
+/// What the spec needs to know about the host.
+#[derive(Debug, Default)]
+pub(super) struct Host {
+    /// The hard limit on open files. Raising it above the agent's own may need a capability that the host lacks.
+    max_open_files: u64,
+    /// The directories that count the thermal throttling of each CPU.
+    thermal: Vec<String>,
+}
+
+impl Host {
+    /// Blocks.
+    pub(super) fn find() -> Self {
+        let cpus = std::fs::read_dir("/sys/devices/system/cpu").into_iter().flatten().flatten();
+        let thermal = cpus.map(|cpu| cpu.path().join("thermal_throttle")).filter(|path| path.exists());
+        Self {
+            max_open_files: getrlimit(Resource::RLIMIT_NOFILE)
+                .map_or(0, |(_, hard)| hard.min(MAX_OPEN_FILES)),
+            thermal: thermal.map(|path| path.to_string_lossy().into_owned()).collect(),
+        }
+    }
+}
+
 /// What a container's spec is made of.
 #[derive(Debug)]
 pub(super) struct Parts<'a> {
@@ -52,6 +80,13 @@ pub(super) struct Parts<'a> {
     pub(super) volumes: &'a [MountedVolume],
     /// Files of the agent's that it sees, and where.
     pub(super) files: Vec<(PathBuf, &'static str)>,
+    /// Forged packets from its network are dropped.
+    pub(super) is_filtered: bool,
+    /// Its runtime is runc or a compatible program.
+    pub(super) is_runc: bool,
+    pub(super) ids: IdMap,
+    pub(super) host: &'a Host,
+    /// The soft limit.
     pub(super) open_files: u64,
     pub(super) processes: u64,
     /// Whether this machine can keep it from the swap space: else that is beyond its memory.
@@ -94,34 +129,59 @@ fn build(parts: &Parts<'_>, command: Vec<String>) -> Result<Spec, OciSpecError> 
     } else if sandbox.network != NetworkMode::Host {
         namespaces.push(LinuxNamespaceBuilder::default().typ(LinuxNamespaceType::Network).build()?);
     }
-    let mut masked = get_default_maskedpaths();
-    // By its power use it could guess what others compute.
-    masked.push("/sys/devices/virtual/powercap".to_owned());
     let mut linux = LinuxBuilder::default()
         .resources(resources(parts)?)
         .cgroups_path(parts.cgroup)
-        .namespaces(namespaces)
-        .masked_paths(masked)
+        .masked_paths(masked_paths(parts))
         .readonly_paths(get_default_readonly_paths());
+    if parts.ids == IdMap::Shifted {
+        namespaces.push(LinuxNamespaceBuilder::default().typ(LinuxNamespaceType::User).build()?);
+        let map =
+            LinuxIdMappingBuilder::default().container_id(0_u32).host_id(FIRST_HOST_ID).size(MAPPED_IDS);
+        let map = vec![map.build()?];
+        linux = linux.uid_mappings(map.clone()).gid_mappings(map);
+    }
     if let Some(seccomp) = parts.seccomp {
         linux = linux.seccomp(seccomp.clone());
-    }
-    let mut mounts = get_default_mounts();
-    for volume in parts.volumes {
-        mounts.push(bind(volume)?);
-    }
-    // These come last, so that a volume at /etc does not hide them.
-    for (source, destination) in &parts.files {
-        mounts.push(file(source, destination)?);
     }
     SpecBuilder::default()
         .version("1.0.2")
         .root(RootBuilder::default().path("rootfs").readonly(sandbox.read_only_root).build()?)
         .hostname(sandbox.name.clone())
         .process(process(parts, command)?)
-        .mounts(mounts)
-        .linux(linux.build()?)
+        .mounts(all_mounts(parts)?)
+        .linux(linux.namespaces(namespaces).build()?)
         .build()
+}
+
+fn masked_paths(parts: &Parts<'_>) -> Vec<String> {
+    let mut masked = get_default_maskedpaths();
+    // Power use, interrupts and temperature reveal what others compute.
+    masked.extend(["/sys/devices/virtual/powercap", "/proc/interrupts"].map(str::to_owned));
+    masked.extend(parts.host.thermal.iter().cloned());
+    if parts.ids == IdMap::Shifted && parts.sandbox.network != NetworkMode::Host {
+        // Its /sys is the host's, and would show the host's interfaces.
+        masked.extend(["/sys/class/net", "/sys/devices/virtual/net"].map(str::to_owned));
+    }
+    masked
+}
+
+fn all_mounts(parts: &Parts<'_>) -> Result<Vec<Mount>, OciSpecError> {
+    let sandbox = parts.sandbox;
+    let mut all = mounts::standard(sandbox, parts.ids)?;
+    if sandbox.read_only_root {
+        for path in mounts::image_volumes(sandbox, parts.image) {
+            all.push(mounts::scratch(&path, sandbox, parts.user, parts.is_runc)?);
+        }
+    }
+    for volume in parts.volumes {
+        all.push(mounts::volume(volume)?);
+    }
+    // These come last, so that a volume at /etc does not hide them.
+    for (source, destination) in &parts.files {
+        all.push(mounts::file(source, destination)?);
+    }
+    Ok(all)
 }
 
 fn process(parts: &Parts<'_>, command: Vec<String>) -> Result<Process, OciSpecError> {
@@ -132,22 +192,38 @@ fn process(parts: &Parts<'_>, command: Vec<String>) -> Result<Process, OciSpecEr
         "" => of_image.unwrap_or_else(|| sandbox.home().unwrap_or("/").to_owned()),
         given => given.to_owned(),
     };
-    let limit = |kind, value: u64| PosixRlimitBuilder::default().typ(kind).soft(value).hard(value).build();
+    let limit = |kind, soft: u64| PosixRlimitBuilder::default().typ(kind).soft(soft).hard(soft);
+    let max_open_files = parts.host.max_open_files.max(parts.open_files);
+    let mut capabilities = capabilities(user)?;
+    if may_list_raw_sockets(parts) {
+        let bounding = CAPABILITIES.into_iter().chain([Capability::NetRaw]).collect();
+        capabilities.set_bounding(Some(bounding));
+    }
     ProcessBuilder::default()
         .terminal(false)
         .user(user.oci()?)
         .args(command)
         .env(environment(sandbox, config.and_then(|config| config.env().clone()).unwrap_or_default(), user))
-        .cwd(working_dir)
-        .capabilities(capabilities(user)?)
+        .cwd(Path::new("/").join(working_dir))
+        .capabilities(capabilities)
         .rlimits([
-            limit(PosixRlimitType::RlimitNofile, parts.open_files)?,
-            limit(PosixRlimitType::RlimitCore, 0)?,
-            limit(PosixRlimitType::RlimitSigpending, crate::shim::timers_of_sandboxes())?,
+            limit(PosixRlimitType::RlimitNofile, parts.open_files).hard(max_open_files).build()?,
+            limit(PosixRlimitType::RlimitCore, 0).build()?,
+            limit(PosixRlimitType::RlimitSigpending, crate::shim::timers_of_sandboxes()).build()?,
         ])
         .oom_score_adj(oom_score())
-        .no_new_privileges(true)
+        .no_new_privileges(!sandbox.allow_setuid)
         .build()
+}
+
+/// Whether CAP_NET_RAW is in the bounding set. Without it, the kernel refuses to run a `ping` that has it as a file
+/// capability. A process can obtain it only with `allow_setuid`, and then forged packets must reach nobody.
+fn may_list_raw_sockets(parts: &Parts<'_>) -> bool {
+    match parts.sandbox.network {
+        NetworkMode::None => true,
+        NetworkMode::Bridge => parts.is_filtered || !parts.sandbox.allow_setuid,
+        NetworkMode::Host => false,
+    }
 }
 
 /// containerd's own is often -999, and would be a container's too: the kernel would kill all others before it. Nobody may go below what he was
@@ -218,24 +294,6 @@ fn resources(parts: &Parts<'_>) -> Result<LinuxResources, OciSpecError> {
     resources.build()
 }
 
-/// The OCI runtime resolves the destination inside the root file system, so a symbolic link cannot lead out of it.
-fn bind(volume: &MountedVolume) -> Result<Mount, OciSpecError> {
-    let access = if volume.spec.read_only { "ro" } else { "rw" };
-    let options = ["bind", "rprivate", access, "nosuid", "nodev"].map(str::to_owned);
-    MountBuilder::default()
-        .typ("bind")
-        .source(&volume.source)
-        .destination(&volume.spec.path)
-        .options(options)
-        .build()
-}
-
-/// One file of the agent's, to be read only.
-fn file(source: &Path, destination: &str) -> Result<Mount, OciSpecError> {
-    let options = ["bind", "ro", "nosuid", "nodev", "noexec"].map(str::to_owned);
-    MountBuilder::default().typ("bind").source(source).destination(destination).options(options).build()
-}
-
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
@@ -261,6 +319,10 @@ mod tests {
             network: None,
             volumes: &[],
             files: Vec::new(),
+            is_filtered: false,
+            is_runc: true,
+            ids: IdMap::Identity,
+            host: &Host::default(),
             open_files: 7,
             processes: 9,
             limits_swap: true,

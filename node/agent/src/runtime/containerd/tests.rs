@@ -1,5 +1,6 @@
 //! Real containers of a containerd of the test's own, under the guard that `examples/shim.rs` is.
 
+mod defaults;
 mod exec;
 mod freeze;
 mod recovery;
@@ -329,17 +330,4 @@ async fn a_log_makes_way_when_it_is_full() {
     );
     agent.runtime.remove("a", Duration::ZERO).await.unwrap();
     agent.nothing_is_left(&containerd);
-}
-
-#[test]
-fn images_name_their_stop_signal_as_they_like() {
-    for (text, signal) in [
-        (None, Signal::SIGTERM),
-        (Some("SIGQUIT"), Signal::SIGQUIT),
-        (Some("quit"), Signal::SIGQUIT),
-        (Some("3"), Signal::SIGQUIT),
-        (Some("SIGRTMIN+3"), Signal::SIGTERM),
-    ] {
-        assert_eq!(stop_signal(text), signal, "{text:?}");
-    }
 }

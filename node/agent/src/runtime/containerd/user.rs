@@ -28,7 +28,10 @@ impl User {
     }
 
     pub(super) fn oci(&self) -> Result<oci_spec::runtime::User, OciSpecError> {
-        UserBuilder::default().uid(self.uid).gid(self.gid).additional_gids(self.groups.clone()).build()
+        // Without its primary group here, a process could drop that group by running a setgid program.
+        let others = self.groups.iter().copied().filter(|group| *group != self.gid);
+        let groups: Vec<u32> = std::iter::once(self.gid).chain(others).collect();
+        UserBuilder::default().uid(self.uid).gid(self.gid).additional_gids(groups).build()
     }
 
     /// The user whom an image names: `USER`, `USER:GROUP`, each a name or a number. `passwd` and `group`: what the image's
@@ -38,6 +41,7 @@ impl User {
     /// For people: a name that stands nowhere.
     pub(super) fn find(named: &str, passwd: &str, group: &str) -> Result<Self, String> {
         let (user, group_named) = named.split_once(':').unwrap_or((named, ""));
+        let user = if user.is_empty() { "0" } else { user };
         let entry = passwd.lines().map(fields).find(|line| line[0] == user || line[2] == user);
         let number = |text: &str| text.parse::<u32>().ok();
         let nobody = |what: &str, name: &str, file: &str| {
@@ -48,7 +52,8 @@ impl User {
             None => (number(user), ""),
         };
         let uid = uid.ok_or_else(|| nobody("user", user, "/etc/passwd"))?;
-        let home = entry.as_ref().map_or("/", |line| line[5]).to_owned();
+        let default_home = if uid == 0 { Self::root().home } else { "/".to_owned() };
+        let home = entry.as_ref().map_or(default_home, |line| line[5].to_owned());
         if group_named.is_empty() {
             let gid = entry.as_ref().and_then(|line| number(line[3])).unwrap_or(0);
             let has_him =
@@ -93,6 +98,15 @@ pub(super) fn read_file(layers: &[PathBuf], path: &str) -> String {
     String::new()
 }
 
+/// Whether one of an image's `layers` has something at `path`. Blocks.
+pub(super) fn exists(layers: &[PathBuf], path: &Path) -> bool {
+    let flags = OFlags::PATH | OFlags::CLOEXEC;
+    layers.iter().any(|layer| {
+        let root = openat(CWD, layer, flags, Mode::empty());
+        root.and_then(|root| openat2(root, path, flags, Mode::empty(), ResolveFlags::IN_ROOT)).is_ok()
+    })
+}
+
 /// The directories of the layers below a snapshot, the uppermost first, as the options of its mount name them.
 pub(super) fn layers(options: &[String]) -> Vec<PathBuf> {
     let lower = options.iter().find_map(|option| option.strip_prefix("lowerdir="));
@@ -119,6 +133,8 @@ mod tests {
         assert!(find("app:nobody").unwrap_err().contains("group \"nobody\""));
         assert_eq!(User::find("app", PASSWD, GROUP).unwrap().home, "/srv");
         assert_eq!(User::find("0", PASSWD, GROUP).unwrap(), User::root());
+        assert_eq!(User::find("", "", "").unwrap(), User::root());
+        assert_eq!(User::find("", PASSWD, "wheel:x:10:root").unwrap().groups, [10]);
     }
 
     #[test]

@@ -136,6 +136,19 @@ pub struct AgentArgs {
     /// which is always defined]
     #[arg(long = "runtime-class", env = "SANDKEEPER_RUNTIME_CLASSES", value_name = "NAME=RUNTIME", value_parser = parse::entry(parse::pair), value_delimiter = ',', hide_env_values = true, help_heading = "Containerd runtime")]
     pub(super) runtime_classes: Vec<Entry<(String, String)>>,
+    /// Run containers in a user namespace, so that container root is not host root
+    #[arg(
+        long,
+        env = "SANDKEEPER_USERNS",
+        value_name = "BOOL",
+        value_parser = BoolishValueParser::new(),
+        num_args = 0..=1,
+        require_equals = true,
+        default_missing_value = "true",
+        hide_env_values = true,
+        help_heading = "Containerd runtime"
+    )]
+    pub(super) userns: Option<bool>,
     #[command(flatten)]
     pub(super) registries: RegistryArgs,
     /// Number of agents that this process simulates
@@ -183,6 +196,7 @@ impl AgentArgs {
         file.value(&mut self.runtime, "runtime", parse::choice);
         file.value(&mut self.containerd_address, "containerd_address", |text| Ok(text.into()));
         file.pairs(&mut self.runtime_classes, "runtime_classes", "runtime_class");
+        file.boolean(&mut self.userns, "userns");
         self.registries.fill_from(file);
         file.value(&mut self.slots, "slots", parse::number);
         file.value(&mut self.cpu, "cpu", parse::cpu);

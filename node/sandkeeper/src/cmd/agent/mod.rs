@@ -50,7 +50,13 @@ fn resolve(mut args: AgentArgs, globals: &Globals) -> Result<AgentConfig, CliErr
     if processes == 0 {
         return Err(origins.error("processes", "processes must be at least 1"));
     }
+    let userns = args.userns.unwrap_or_default();
     let runtime = match args.runtime.unwrap_or_default() {
+        Runtime::Process if userns => {
+            return Err(
+                origins.error("userns", "only containers have a user namespace; set --runtime containerd")
+            );
+        }
         Runtime::Process => RuntimeConfig::Process(ProcessConfig { processes, ..ProcessConfig::default() }),
         Runtime::Containerd => {
             let defaults = ContainerdConfig::default();
@@ -65,6 +71,7 @@ fn resolve(mut args: AgentArgs, globals: &Globals) -> Result<AgentConfig, CliErr
                 classes: args.runtime_classes.into_iter().flatten().collect(),
                 images: ImagesConfig { registries, ..defaults.images },
                 processes,
+                userns,
                 ..defaults
             })
         }

@@ -50,6 +50,10 @@ fn a_flag_is_before_the_file_and_the_file_before_the_default() {
     assert_eq!(config.servers, ["c:3"]);
     assert!(!config.network.nat, "what the file switches on can be switched off");
     assert!(resolved(&["--data-dir", "d", "--network-nat"]).unwrap().network.nat);
+    let config = resolved(&["--data-dir", "d", "--runtime", "containerd", "--userns"]).unwrap();
+    assert!(matches!(config.runtime, RuntimeConfig::Containerd(containerd) if containerd.userns));
+    let refused = resolved(&["--data-dir", "d", "--userns"]).unwrap_err();
+    assert!(matches!(refused, CliError::Usage(message) if message.contains("--runtime containerd")));
 }
 
 #[test]

@@ -54,6 +54,7 @@ pub struct Layout {
     pub slots: u64,
     runtime: Runtime,
     containerd_address: Option<PathBuf>,
+    userns: bool,
     /// Each agent's sandbox subnet; empty without NAT.
     networks: Vec<Ipv4Net>,
     network_dns: Vec<Ipv4Addr>,
@@ -154,6 +155,7 @@ impl Layout {
             runtime: args.runtime,
             containerd_address: args.containerd_address.clone(),
             networks: if args.network_nat { shares(args.network_subnet, processes)? } else { Vec::new() },
+            userns: args.userns,
             network_dns: args.network_dns.clone(),
             store,
             volumes: args.volumes.clone(),
@@ -272,6 +274,9 @@ impl Layout {
             .arg("--slots", self.slots);
         if let Some(address) = &self.containerd_address {
             program.arg("--containerd-address", address.display());
+        }
+        if self.userns {
+            program.flag("--userns");
         }
         let number = self.agents.iter().position(|agent| agent == agent_id);
         if let Some(network) = number.and_then(|number| self.networks.get(number)) {

@@ -59,6 +59,9 @@ pub struct DevArgs {
     /// With --runtime containerd: path of the containerd socket [default: /run/containerd/containerd.sock]
     #[arg(long, env = "SANDKEEPER_CONTAINERD_ADDRESS", value_name = "SOCKET", hide_env_values = true)]
     containerd_address: Option<PathBuf>,
+    /// With --runtime containerd: run containers in a user namespace (sets the agents' --userns)
+    #[arg(long)]
+    userns: bool,
     /// Allow egress from sandboxes on the bridge network, the default for containers (sets the agents' --network-nat)
     #[arg(long)]
     network_nat: bool,
@@ -100,6 +103,7 @@ pub async fn simulated(nodes: u16, secure: bool) -> Result<Cluster, CliError> {
         slots: MAX_SLOTS,
         runtime: Runtime::Simulated,
         containerd_address: None,
+        userns: false,
         network_nat: false,
         network_subnet: Ipv4Net::default(),
         network_dns: Vec::new(),

@@ -1,6 +1,6 @@
 //! What a new agent finds, and what goes on without agent, guard or containerd.
 
-use nix::sys::signal::kill;
+use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 use super::*;

@@ -1,0 +1,180 @@
+//! Adds what programs expect to a container's root file system: its files in `/etc`, and the image's `VOLUME` directories.
+//!
+//! They go into the overlay's upper directory before it is mounted. They are therefore ordinary files, which the container
+//! can edit or replace within the limits of its root file system. Where that is impossible, the files are bound read-only.
+//!
+//! Architecture invariant: images and disks are untrusted, so no symbolic link in them is followed.
+
+use std::fs::{self, Permissions};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, lchown, symlink};
+use std::path::{Path, PathBuf};
+
+use containerd_api::types::Mount;
+
+use super::{Shared, mounts, user};
+use crate::blocking::blocking;
+use crate::causes::with_causes;
+use crate::files::{self, FileFault};
+use crate::images::{Image, writable_layer};
+use crate::spec::{NetworkMode, SandboxSpec};
+
+const RESOLV_CONF: &str = "/etc/resolv.conf";
+/// The target of `/etc/mtab`.
+const MOUNTS: &str = "/proc/mounts";
+/// The files that every container gets.
+const FILES: [&str; 3] = ["/etc/hosts", "/etc/hostname", RESOLV_CONF];
+
+/// The files that must be bound into the container, with their paths there.
+pub(super) fn binds(shared: &Shared, sandbox: &SandboxSpec) -> Vec<(PathBuf, &'static str)> {
+    let is_hidden = sandbox.volumes.iter().any(|volume| Path::new(&volume.path) == Path::new("/etc"));
+    if shared.has_local_layers && !is_hidden {
+        return Vec::new();
+    }
+    let dir = shared.guards.dir(&sandbox.sandbox_id);
+    FILES.map(|path| (dir.path().join(name(path)), path)).to_vec()
+}
+
+/// Writes the files and directories. `rootfs` must not be mounted yet.
+pub(super) async fn write(
+    shared: &Shared,
+    sandbox: &SandboxSpec,
+    image: &Image,
+    rootfs: &[Mount],
+) -> Result<(), String> {
+    let resolv_conf = match sandbox.network {
+        NetworkMode::Host => Some(PathBuf::from(RESOLV_CONF)),
+        _ => shared.guards.networks.planned(sandbox).resolv_conf,
+    };
+    let layers = writable_layer(rootfs).filter(|_| shared.has_local_layers).map(|upper| Layers {
+        upper,
+        lower: rootfs.iter().flat_map(|mount| user::layers(&mount.options)).collect(),
+        root: shared.ids.host(0),
+    });
+    let (binds, volumes) = (binds(shared, sandbox), mounts::image_volumes(sandbox, &image.config));
+    let hostname = sandbox.name.clone();
+    let written = blocking(move || {
+        let name_servers = resolv_conf.and_then(|path| fs::read(path).ok()).unwrap_or_default();
+        let contents = [hosts(&hostname).into_bytes(), format!("{hostname}\n").into_bytes(), name_servers];
+        binds
+            .iter()
+            .zip(&contents)
+            .try_for_each(|((path, _), content)| files::write_for_all(path, content))?;
+        layers.map_or(Ok(()), |layers| layers.fill(&contents, &volumes))
+    });
+    match written.await {
+        // The sandbox must start, so that its user can free space.
+        Err(fault) if fault.source.kind() == ErrorKind::StorageFull => {
+            tracing::warn!(sandbox_id = sandbox.sandbox_id, %fault, "a container's disk is too full for its files in /etc");
+            Ok(())
+        }
+        written => written.map_err(|fault| with_causes(&fault)),
+    }
+}
+
+fn name(path: &str) -> &str {
+    path.trim_start_matches("/etc/")
+}
+
+fn hosts(hostname: &str) -> String {
+    format!(
+        "127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\nff02::1\tip6-allnodes\n\
+         ff02::2\tip6-allrouters\n127.0.1.1\t{hostname}\n"
+    )
+}
+
+/// The directories of an overlay that is not mounted.
+struct Layers {
+    upper: PathBuf,
+    /// The uppermost comes first.
+    lower: Vec<PathBuf>,
+    /// The host id of container root.
+    root: u32,
+}
+
+impl Layers {
+    /// `contents` are those of [`FILES`]. Blocks.
+    fn fill(&self, contents: &[Vec<u8>], volumes: &[PathBuf]) -> Result<(), FileFault> {
+        if let Some(etc) = self.directory(Path::new("/etc"))? {
+            for (path, content) in FILES.iter().zip(contents) {
+                let path = etc.join(name(path));
+                // An unchanged file is not rewritten, because the disk may be full.
+                let is_same_size =
+                    |found: fs::Metadata| found.is_file() && found.len() == content.len() as u64;
+                let is_same = fs::symlink_metadata(&path).is_ok_and(is_same_size)
+                    && fs::read(&path).is_ok_and(|found| found == *content);
+                if !is_same {
+                    self.replace(&path, |path| files::write_for_all(path, content))?;
+                }
+            }
+            let mtab = etc.join("mtab");
+            if !fs::read_link(&mtab).is_ok_and(|target| target == Path::new(MOUNTS)) {
+                self.replace(&mtab, |path| symlink(MOUNTS, path).map_err(FileFault::of("create", path)))?;
+            }
+        }
+        for path in volumes.iter().filter(|path| !user::exists(&self.lower, path)) {
+            self.directory(path)?;
+        }
+        Ok(())
+    }
+
+    fn replace(&self, path: &Path, create: impl Fn(&Path) -> Result<(), FileFault>) -> Result<(), FileFault> {
+        files::remove(path)?;
+        create(path)?;
+        lchown(path, Some(self.root), Some(self.root)).map_err(FileFault::of("set the owner of", path))
+    }
+
+    /// Creates a directory and its parents in the upper layer, with the owners and modes that the image gives them.
+    /// `None`: one of them is a link or a file.
+    fn directory(&self, path: &Path) -> Result<Option<PathBuf>, FileFault> {
+        let (mut upper, mut lower) = (self.upper.clone(), self.lower.clone());
+        for name in path.iter().skip(1) {
+            upper.push(name);
+            for layer in &mut lower {
+                layer.push(name);
+            }
+            let of_image = lower.iter().find_map(|layer| fs::symlink_metadata(layer).ok());
+            lower.retain(|layer| fs::symlink_metadata(layer).is_ok_and(|found| found.is_dir()));
+            let (mode, uid, gid) = match (fs::symlink_metadata(&upper), of_image) {
+                (Ok(found), _) if found.is_dir() => continue,
+                (Ok(_), _) => return Ok(None),
+                (_, Some(found)) if found.is_dir() => (found.mode(), found.uid(), found.gid()),
+                (_, Some(found)) if found.is_file() || found.is_symlink() => return Ok(None),
+                // It is missing, or a whiteout has deleted it.
+                _ => (0o755, self.root, self.root),
+            };
+            create_dir(&upper, mode, uid, gid).map_err(FileFault::of("create", &upper))?;
+        }
+        Ok(Some(upper))
+    }
+}
+
+fn create_dir(path: &Path, mode: u32, uid: u32, gid: u32) -> io::Result<()> {
+    fs::create_dir(path)?;
+    lchown(path, Some(uid), Some(gid))?;
+    fs::set_permissions(path, Permissions::from_mode(mode & 0o7777))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    #[ignore = "needs root"]
+    fn links_in_an_image_or_on_a_disk_are_not_followed() {
+        for link in ["upper/etc", "lower/etc", "upper/etc/hosts", "upper/var", "lower/var"] {
+            let dir = tempfile::tempdir().unwrap();
+            let [upper, lower, outside] = ["upper", "lower", "outside"].map(|name| dir.path().join(name));
+            let link = dir.path().join(link);
+            for path in [&upper, &lower, &outside, link.parent().unwrap()] {
+                fs::create_dir_all(path).unwrap();
+            }
+            symlink(if link.ends_with("hosts") { outside.join("file") } else { outside.clone() }, &link)
+                .unwrap();
+            let layers = Layers { upper, lower: vec![lower], root: 0 };
+            layers.fill(&[vec![1], vec![2], vec![3]], &["/var/data".into(), "/srv/data".into()]).unwrap();
+            assert_eq!(fs::read_dir(&outside).unwrap().count(), 0, "{}", link.display());
+            assert!(layers.upper.join("srv/data").is_dir());
+        }
+    }
+}

@@ -1,0 +1,80 @@
+//! Finds the control group that systemd has delegated to the agent's service.
+//!
+//! systemd owns the rest of the hierarchy, and may change or remove groups there.
+
+use std::path::{Path, PathBuf};
+
+use procfs::ProcessCGroup;
+use procfs::process::Process;
+
+/// The `DelegateSubgroup=` of the agent's unit.
+const SUBGROUP: &str = "agent";
+
+/// The group below which the agent creates its own, relative to the root of each hierarchy. Empty: the root. Blocks.
+pub(crate) fn parent_group() -> PathBuf {
+    let own = Process::myself().and_then(|process| process.cgroups()).map(|own| own.0).unwrap_or_default();
+    delegated(&own).unwrap_or_default()
+}
+
+/// Warns if the agent is a systemd service whose control groups are outside its unit. Blocks.
+pub(crate) fn warn_if_missing(parent: &Path) {
+    let is_service = std::env::var("SYSTEMD_EXEC_PID").is_ok_and(|pid| pid == std::process::id().to_string());
+    if is_service && parent.as_os_str().is_empty() {
+        tracing::warn!(
+            "creating control groups outside this service, because systemd has delegated none that the agent can \
+             use; set Delegate=yes, and with cgroup v2 also DelegateSubgroup={SUBGROUP} (systemd 254 or later)"
+        );
+    }
+}
+
+/// The service's group, if the agent's own `groups` show that it is delegated.
+fn delegated(groups: &[ProcessCGroup]) -> Option<PathBuf> {
+    let of = |controller: &str| {
+        let group = groups.iter().find(|group| group.controllers.iter().any(|name| name == controller));
+        group.map(|group| Path::new(&group.pathname))
+    };
+    let service = if let Some(own) = of("memory") {
+        // With version 1, delegation gives a service the same group under every controller.
+        let is_everywhere = ["cpu", "pids"].iter().all(|controller| of(controller) == Some(own));
+        without_subgroup(own).or(Some(own)).filter(|_| is_everywhere)?
+    } else {
+        // With version 2, a group that passes controllers to its children can have no processes. systemd could not
+        // restart an agent that runs in the service's own group.
+        without_subgroup(Path::new(&groups.iter().find(|group| group.hierarchy == 0)?.pathname))?
+    };
+    let is_service = service.extension().is_some_and(|kind| kind == "service");
+    let relative = service.strip_prefix("/").ok()?;
+    (is_service && !relative.starts_with("..")).then(|| relative.to_owned())
+}
+
+fn without_subgroup(group: &Path) -> Option<&Path> {
+    group.parent().filter(|_| group.ends_with(SUBGROUP))
+}
+
+#[cfg(test)]
+mod tests {
+    use procfs::{FromRead as _, ProcessCGroups};
+
+    use super::*;
+
+    #[test]
+    fn only_a_delegated_service_becomes_the_parent() {
+        const UNIT: &str = "system.slice/sandkeeper-agent.service";
+        for (groups, is_delegated) in [
+            ("0::/UNIT/agent", true),
+            ("0::/UNIT", false),
+            ("0::/../UNIT/agent", false),
+            ("0::/user.slice/user-0.slice/session-1.scope", false),
+            ("0::/agent", false),
+            ("0::/", false),
+            ("4:memory:/UNIT\n3:cpu,cpuacct:/UNIT\n2:pids:/UNIT\n0::/UNIT", true),
+            ("4:memory:/UNIT/agent\n3:cpu,cpuacct:/UNIT/agent\n2:pids:/UNIT/agent", true),
+            // Without delegation, a service has groups only for accounting.
+            ("4:memory:/UNIT\n3:cpu,cpuacct:/\n2:pids:/UNIT\n0::/UNIT/agent", false),
+            ("4:memory:/\n3:cpu:/\n2:pids:/", false),
+        ] {
+            let own = ProcessCGroups::from_read(groups.replace("UNIT", UNIT).as_bytes()).unwrap();
+            assert_eq!(delegated(&own.0), is_delegated.then(|| PathBuf::from(UNIT)), "{groups}");
+        }
+    }
+}

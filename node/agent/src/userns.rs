@@ -1,0 +1,131 @@
+//! Maps the user and group ids of containers to those of the host (`agent --userns`).
+//!
+//! Every agent uses the same range, so a volume keeps its owners when it moves between agents. The files of images and
+//! volumes are stored with host ids, because containerd 1.6 and runc 1.1 have no id-mapped mounts.
+
+use std::fs::{self, Metadata};
+use std::io;
+use std::os::unix::fs::{MetadataExt as _, lchown};
+use std::path::Path;
+
+use rustix::fs::{XattrFlags, lgetxattr, lsetxattr};
+
+/// The host id of container root. It is above the ranges of `/etc/subuid` and systemd.
+pub(crate) const FIRST_HOST_ID: u32 = 2_000_000_000;
+/// The number of ids that a container has.
+pub(crate) const MAPPED_IDS: u32 = 100_000_000;
+/// The extended attribute with a program's file capabilities.
+const CAPABILITIES: &str = "security.capability";
+/// The setuid and setgid bits of a mode.
+const SETID: u32 = 0o6000;
+
+/// How container ids relate to host ids.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum IdMap {
+    /// They are the same.
+    #[default]
+    Identity,
+    /// Containers have a user namespace whose ids start at [`FIRST_HOST_ID`].
+    Shifted,
+}
+
+impl IdMap {
+    pub(crate) fn new(userns: bool) -> Self {
+        if userns { Self::Shifted } else { Self::Identity }
+    }
+
+    /// The host id of a container's id. An id that has no mapping is returned unchanged.
+    pub(crate) fn host(self, id: u32) -> u32 {
+        match self {
+            Self::Shifted if id < MAPPED_IDS => FIRST_HOST_ID + id,
+            _ => id,
+        }
+    }
+
+    /// The owner that a file should have under this map, whichever map it was written under.
+    fn owner(self, file: &Metadata) -> (u32, u32) {
+        let convert = |id: u32| {
+            let inside = id.checked_sub(FIRST_HOST_ID).filter(|inside| *inside < MAPPED_IDS);
+            self.host(inside.unwrap_or(id))
+        };
+        (convert(file.uid()), convert(file.gid()))
+    }
+
+    /// Converts a tree if its top directory shows that it was written under the other map. Blocks.
+    pub(crate) fn adopt(self, top: &Path) -> io::Result<()> {
+        let found = fs::symlink_metadata(top)?;
+        if self.owner(&found).0 == found.uid() { Ok(()) } else { self.convert(top) }
+    }
+
+    /// Changes the owners of all files in a tree to this map. The top directory changes last, so [`Self::adopt`] resumes
+    /// an interrupted conversion. Links are not followed, and nothing else may change the tree meanwhile. Blocks.
+    pub(crate) fn convert(self, top: &Path) -> io::Result<()> {
+        let mut directories = vec![top.to_owned()];
+        while let Some(directory) = directories.pop() {
+            for entry in fs::read_dir(directory)? {
+                let entry = entry?;
+                let (path, found) = (entry.path(), entry.metadata()?);
+                self.convert_file(&path, &found)?;
+                if found.is_dir() {
+                    directories.push(path);
+                }
+            }
+        }
+        self.convert_file(top, &fs::symlink_metadata(top)?)
+    }
+
+    fn convert_file(self, path: &Path, found: &Metadata) -> io::Result<()> {
+        let (uid, gid) = self.owner(found);
+        if (uid, gid) == (found.uid(), found.gid()) {
+            return Ok(());
+        }
+        // The kernel clears a program's capabilities and setuid bits when its owner changes.
+        let mut capabilities = [0_u8; 64];
+        let length = found.is_file().then(|| lgetxattr(path, CAPABILITIES, &mut capabilities[..]).ok());
+        lchown(path, Some(uid), Some(gid))?;
+        if found.is_file() && found.mode() & SETID != 0 {
+            fs::set_permissions(path, found.permissions())?;
+        }
+        if let Some(length) = length.flatten() {
+            lsetxattr(path, CAPABILITIES, &capabilities[..length], XattrFlags::empty())?;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::{PermissionsExt as _, symlink};
+
+    use super::*;
+
+    #[test]
+    #[ignore = "needs root"]
+    fn a_tree_is_converted_both_ways_with_its_privileges_and_without_following_links() {
+        let dir = tempfile::tempdir().unwrap();
+        let (top, outside) = (dir.path().join("top"), dir.path().join("outside"));
+        let program = top.join("bin/program");
+        fs::create_dir_all(top.join("bin")).unwrap();
+        fs::create_dir(&outside).unwrap();
+        fs::write(outside.join("file"), "").unwrap();
+        symlink(&outside, top.join("link")).unwrap();
+        fs::write(&program, "").unwrap();
+        fs::hard_link(&program, top.join("same")).unwrap();
+        lchown(&program, Some(1000), Some(50)).unwrap();
+        fs::set_permissions(&program, fs::Permissions::from_mode(0o6755)).unwrap();
+        // cap_net_raw=ep
+        let net_raw = [[1, 0, 0, 2], [0, 0x20, 0, 0], [0; 4], [0; 4], [0; 4]].concat();
+        lsetxattr(&program, CAPABILITIES, &net_raw, XattrFlags::empty()).unwrap();
+        let owner = |path: &Path| fs::symlink_metadata(path).map(|found| (found.uid(), found.gid())).unwrap();
+        for (map, root) in [(IdMap::Shifted, FIRST_HOST_ID), (IdMap::Identity, 0)] {
+            map.adopt(&top).unwrap();
+            assert_eq!([owner(&top), owner(&top.join("link"))], [(root, root); 2]);
+            assert_eq!(owner(&program), (root + 1000, root + 50));
+            assert_eq!([owner(&outside), owner(&outside.join("file"))], [(0, 0); 2]);
+            assert_eq!(fs::metadata(&program).unwrap().mode() & 0o7777, 0o6755);
+            let mut kept = [0_u8; 64];
+            let length = lgetxattr(&program, CAPABILITIES, &mut kept[..]).unwrap();
+            assert_eq!(kept[..length], net_raw);
+        }
+    }
+}
