@@ -17,6 +17,8 @@ const CALLS: usize = 512;
 const STREAM_PING_INTERVAL: Duration = Duration::from_secs(10);
 /// The ping timeout on such a connection. A brief network outage must not end a long-lived shell.
 const STREAM_PING_TIMEOUT: Duration = Duration::from_secs(20);
+/// The largest HTTP/2 frame on such a connection. A frame that holds a whole message is written without a copy.
+const STREAM_FRAME_BYTES: u32 = 512 * 1024;
 
 /// A pool that starts with one connection and grows when all are full. Clones share the pool.
 #[derive(Clone, Debug)]
@@ -60,7 +62,8 @@ impl Connections {
     /// A new connection for one stream, whose reader may stall indefinitely.
     pub(crate) fn dedicated(&self) -> Channel {
         let endpoint = self.endpoint.clone().http2_keep_alive_interval(STREAM_PING_INTERVAL);
-        self.dialer.connect_lazy(&endpoint.keep_alive_timeout(STREAM_PING_TIMEOUT), CONNECT_TIMEOUT)
+        let endpoint = endpoint.keep_alive_timeout(STREAM_PING_TIMEOUT).max_frame_size(STREAM_FRAME_BYTES);
+        self.dialer.connect_lazy(&endpoint, CONNECT_TIMEOUT)
     }
 }
 

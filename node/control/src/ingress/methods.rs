@@ -28,7 +28,7 @@ pub(super) enum Shape {
     Single,
     /// Any number of messages, with pauses of any length between them.
     Stream,
-    /// A stream whose unread input is bounded by the number of tunnels, and is never evicted.
+    /// A stream whose input after the first message is bounded by the number of tunnels, and is never evicted.
     Tunnel,
 }
 

@@ -83,6 +83,14 @@ impl Receiver {
         if self.ready_bytes() > 0 { Some(Ok(self.messages.take())) } else { self.error.take().map(Err) }
     }
 
+    /// Gives up the rest of a tunnel's body once its first message is complete. The handler then either ends the call
+    /// or counts it as a tunnel, whose number bounds the memory. All bytes that were read become ready.
+    pub(super) fn hand_over(&mut self) -> Option<Body> {
+        let source = self.source.take_if(|_| self.shape == Shape::Tunnel && self.started)?;
+        self.messages.release_partial();
+        Some(source)
+    }
+
     /// The whole body, if it has ended without an error.
     pub(super) fn take_whole(&mut self) -> Option<Bytes> {
         (self.has_ended() && self.error.is_none()).then(|| self.messages.take())

@@ -162,6 +162,18 @@ async fn streams_that_nobody_reads_are_charged_for_their_windows_except_tunnels(
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_tunnel_is_passed_through_after_its_first_message() {
+    let ingress = ingress();
+    let mut tunnel = Call::open(&ingress, "/sandkeeper.v1.AgentService/Tunnel");
+    let bytes = [message(3), message(9)].concat();
+    for piece in [&bytes[..10], &bytes[10..12], &bytes[12..]] {
+        tunnel.send(piece).await;
+        assert_eq!(tunnel.next().await.unwrap(), piece);
+    }
+    assert_eq!(ingress.0.unfinished.total(), 0);
+}
+
+#[tokio::test(start_paused = true)]
 async fn malformed_bodies_end_at_once() {
     let ingress = ingress();
     let mut truncated = Call::open(&ingress, STREAM);

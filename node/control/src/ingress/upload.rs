@@ -58,7 +58,7 @@ pub(super) fn bounded(
     });
     upload.update(|_| ());
     tokio::spawn(read(Arc::clone(&upload)));
-    Body::new(BoundedBody(upload))
+    Body::new(BoundedBody { upload, rest: None })
 }
 
 struct Upload {
@@ -179,18 +179,28 @@ async fn read(upload: Arc<Upload>) {
 }
 
 /// The handler's end of an [`Upload`].
-struct BoundedBody(Arc<Upload>);
+struct BoundedBody {
+    upload: Arc<Upload>,
+    /// The rest of a tunnel's body, which the handler reads directly.
+    rest: Option<Body>,
+}
 
 impl http_body::Body for BoundedBody {
     type Data = Bytes;
     type Error = Status;
 
     fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        let upload = &self.0;
+        let Self { upload, rest } = self.get_mut();
+        if let Some(rest) = rest {
+            return Pin::new(rest).poll_frame(cx);
+        }
         upload.handler.register(cx.waker());
-        let (was_paused, next, ended) = upload
-            .update(|state| (state.receiver.is_paused(), state.receiver.take(), state.receiver.has_ended()));
-        if was_paused {
+        let (was_paused, next, ended) = upload.update(|state| {
+            let was_paused = state.receiver.is_paused();
+            *rest = state.receiver.hand_over();
+            (was_paused, state.receiver.take(), state.receiver.has_ended())
+        });
+        if was_paused || rest.is_some() {
             upload.reader.wake();
         }
         match next {
@@ -202,6 +212,6 @@ impl http_body::Body for BoundedBody {
 
 impl Drop for BoundedBody {
     fn drop(&mut self) {
-        self.0.abort(None);
+        self.upload.abort(None);
     }
 }
