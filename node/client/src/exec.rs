@@ -46,6 +46,8 @@ pub struct ExecOutput {
     server: String,
     responses: Responses,
     window: Arc<Semaphore>,
+    /// The size of the window while no input is in flight.
+    full_window: u64,
     process: Option<v1::Process>,
     offset: u64,
     skipped: u64,
@@ -159,8 +161,16 @@ impl Exec {
         let window = Arc::new(Semaphore::new(0));
         let input = ExecInput { messages, window: Arc::clone(&window) };
         let server = server.to_owned();
-        let output =
-            ExecOutput { server, responses, window, process: None, offset: 0, skipped: 0, usage: None };
+        let output = ExecOutput {
+            server,
+            responses,
+            window,
+            full_window: 0,
+            process: None,
+            offset: 0,
+            skipped: 0,
+            usage: None,
+        };
         Self { input, output }
     }
 
@@ -255,6 +265,11 @@ impl ExecOutput {
         self.skipped
     }
 
+    /// Whether input was written that the process has not confirmed. If the stream has broken, that input may be lost.
+    pub fn has_unconfirmed_input(&self) -> bool {
+        (self.window.available_permits() as u64) < self.full_window
+    }
+
     /// What the process consumed, once it has exited. A sandbox that release 0.1.0 started does not report it.
     pub fn usage(&self) -> Option<&v1::ProcessUsage> {
         self.usage.as_ref()
@@ -262,6 +277,7 @@ impl ExecOutput {
 
     fn start(&mut self, started: v1::ExecStarted) {
         self.grow_window(started.stdin_window);
+        self.full_window = started.stdin_window;
         (self.process, self.offset) = (started.process, started.offset);
     }
 

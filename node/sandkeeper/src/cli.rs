@@ -108,6 +108,10 @@ pub enum Command {
     Explain(cmd::explain::ExplainArgs),
     Attach(cmd::attach::AttachArgs),
     Exec(cmd::exec::ExecArgs),
+    #[command(alias = "processes")]
+    Process(cmd::process::ProcessArgs),
+    PortForward(cmd::port_forward::PortForwardArgs),
+    Stats(cmd::stats::StatsArgs),
     Cp(cmd::cp::CpArgs),
     History(cmd::history::HistoryArgs),
     Watch(cmd::watch::WatchArgs),

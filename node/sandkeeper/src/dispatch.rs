@@ -6,11 +6,11 @@ use clap::{CommandFactory, FromArgMatches};
 use tokio::runtime::{Builder, Runtime};
 
 use crate::cli::{self, Cli, Command};
-use crate::cmd::version_check::{explain_no_access_service, explain_unimplemented};
+use crate::cmd::version_check::{explain_no_access_service, explain_no_tasks, explain_unimplemented};
 use crate::cmd::{
     agent, agents, attach, bench, capacity, cluster, completion, cp, create, dev, exec, explain, fork, get,
-    history, inspect, list, logs, quota, reset, run, server, start, stop, terminate, tls, token, update,
-    volume, wait, watch, whoami,
+    history, inspect, list, logs, port_forward, process, quota, reset, run, server, start, stats, stop,
+    terminate, tls, token, update, volume, wait, watch, whoami,
 };
 use crate::context::{Context, Globals};
 use crate::error::CliError;
@@ -76,10 +76,11 @@ fn run_client_command(globals: Globals, command: Command) -> Result<(), CliError
     let runtime = Builder::new_current_thread().enable_all().build()?;
     let ended = runtime.block_on(async {
         let context = Context::new(globals)?;
-        // These need no default namespace, except `exec`, which identifies the caller itself to set its exit code.
+        // These need no default namespace, or leave it to the server.
         if !matches!(
             command,
             Command::Exec(_)
+                | Command::Process(_)
                 | Command::Cluster(_)
                 | Command::Capacity(_)
                 | Command::Token(_)
@@ -112,6 +113,11 @@ fn run_client_command(globals: Globals, command: Command) -> Result<(), CliError
             Command::Attach(args) => attach::run(&args, &context).await,
             Command::Explain(args) => explain::run(&args, &context).await,
             Command::Exec(args) => exec::run(args, &context).await,
+            Command::Process(args) => process::run(args, &context).await,
+            Command::PortForward(args) => port_forward::run(&args, &context).await,
+            Command::Stats(args) => {
+                stats::run(&args, &context).await.map_err(|error| explain_no_tasks("stats", error))
+            }
             Command::Cp(args) => cp::run(args, &context).await,
             Command::History(args) => history::run(args, &context).await,
             Command::Watch(args) => watch::run(args, &context).await,

@@ -102,6 +102,10 @@ fn advice(error: &ClientError) -> Option<&'static str> {
         ClientError::Config(_) => {
             Some("Set the control node addresses with --servers HOST:PORT,… or SANDKEEPER_SERVERS.")
         }
+        // The sandbox has refused, so neither the credentials nor the sandbox's name are at fault.
+        ClientError::Refused(_) if error.reason().is_some_and(|reason| reason.ends_with("_IN_SANDBOX")) => {
+            None
+        }
         ClientError::Refused(refusal) => match refusal.code {
             Code::Unauthenticated => Some(authentication_advice(refusal)),
             Code::PermissionDenied => Some(

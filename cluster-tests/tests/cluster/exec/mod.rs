@@ -2,6 +2,8 @@
 
 mod breaks;
 mod files;
+mod ports;
+mod processes;
 mod pty;
 mod slow;
 mod terminal;

@@ -1,43 +1,42 @@
 //! `sandkeeper exec`.
 
 use std::collections::BTreeMap;
-use std::io::{self, Read};
+use std::time::Duration;
 
 use clap::Args;
-use sandkeeper_client::{Bytes, ClientError, ExecEvent, ExecInput, ExecOutput, ExecTask, v1};
+use sandkeeper_client::{ClientError, ExecInput, ExecTask, v1};
 use tokio::signal::unix::{Signal, SignalKind, signal};
-use tokio::sync::mpsc;
 
+use super::process_io::{Typed, exit_with, read_input, report_exit, show};
 use super::target::Target;
+use super::version_check::explain_no_tasks;
 use crate::context::Context;
-use crate::error::{BROKEN_PIPE, CliError};
+use crate::error::CliError;
 use crate::interrupt::Hangup;
-use crate::output::{self, Pipe, note};
+use crate::output::note;
 use crate::parse;
 use crate::terminal::{self, RawMode};
 
-/// The most bytes that are read from standard input at once.
-const CHUNK: usize = 32 * 1024;
 /// This program exits at this many stop signals, because the command may ignore them or the connection may hang.
 const ENOUGH: u32 = 3;
-/// The command could not be run. This code and the next two follow docker and env(1).
-const FAILED: u8 = 125;
-/// The program exists but cannot be executed.
-const CAN_NOT_START: u8 = 126;
-/// The program was not found.
-const NOT_FOUND: u8 = 127;
+/// The terminal of a detached process that is started without one, until somebody attaches.
+const DEFAULT_SIZE: v1::TerminalSize = v1::TerminalSize { rows: 24, columns: 80 };
 
 /// Run a command in a running sandbox
 ///
 /// The command runs alongside the sandbox's main command, in the same environment and under the same limits. If
 /// `sandkeeper exec` is killed or loses its connection, the command is asked to stop, and is killed after 3 s.
-/// --deadline applies only to starting the command, which can then run indefinitely.
+/// --deadline applies only to starting the command, which can then run until its --timeout.
+///
+/// With --detach, the command keeps running on its own, and its process ID is printed. See `sandkeeper process`.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  \
     sandkeeper exec -it web -- bash\n  \
     sandkeeper exec web -- ls -l /tmp\n  \
     sandkeeper exec -i db -- psql < dump.sql\n  \
-    sandkeeper exec web -e LEVEL=debug --working-dir /srv -- ./check --all\n\n\
+    sandkeeper exec web -e LEVEL=debug --working-dir /srv -- ./check --all\n  \
+    sandkeeper exec web --timeout 30s --usage -- make test\n  \
+    sandkeeper exec web --detach --name build -- make all\n\n\
     Exit codes: the command's exit code, or 128 plus the number of the signal that killed it. 125: sandkeeper could \
     not run the command or lost the connection. 126: the program cannot be executed. 127: the program was not found. \
     Each of these three also prints an error to standard error. 141: the output pipe was closed.")]
@@ -59,6 +58,18 @@ pub struct ExecArgs {
     /// User to run as: NAME, UID or UID:GID (containers only) [default: that of the sandbox's main command]
     #[arg(long, short, value_name = "USER", default_value = "", hide_default_value = true)]
     user: String,
+    /// Start the command in the background. With -i, it reads the input of `sandkeeper process attach`
+    #[arg(short, long)]
+    detach: bool,
+    /// Name by which `sandkeeper process` finds the command
+    #[arg(long = "name", value_name = "PROCESS")]
+    process_name: Option<String>,
+    /// Kill the command and all of its descendants after this time
+    #[arg(long, value_name = "DURATION", value_parser = parse::duration)]
+    timeout: Option<Duration>,
+    /// Print the command's wall time, CPU time and peak memory to standard error when it exits; as JSON with -o json
+    #[arg(long, conflicts_with = "detach")]
+    usage: bool,
     /// Command to run, with its arguments
     #[arg(last = true, value_name = "CMD", required = true)]
     command: Vec<String>,
@@ -66,31 +77,11 @@ pub struct ExecArgs {
 
 /// Runs the command and returns its exit code.
 pub async fn run(args: ExecArgs, context: &Context) -> Result<(), CliError> {
-    let code = match exec(args, context).await {
-        Ok(code) => u8::try_from(code & 0xff).unwrap_or(FAILED),
-        // Closing the connection terminates the command, which may not have finished.
-        Err(CliError::PipeClosed) => BROKEN_PIPE,
-        Err(error) => {
-            output::report(&error);
-            own_code(&error)
-        }
-    };
-    if code == 0 { Ok(()) } else { Err(CliError::Exit(code)) }
-}
-
-/// The exit code of a failure that is not the command's.
-fn own_code(error: &CliError) -> u8 {
-    let refusal = if let CliError::Client(error) = error { error.refusal() } else { None };
-    match refusal.and_then(|refusal| refusal.reason.as_deref()) {
-        Some("PROGRAM_NOT_FOUND") => NOT_FOUND,
-        Some("CAN_NOT_START") => CAN_NOT_START,
-        _ => FAILED,
-    }
+    exit_with(exec(args, context).await)
 }
 
 async fn exec(args: ExecArgs, context: &Context) -> Result<i32, CliError> {
-    context.identify().await?;
-    let terminal = if args.tty { terminal::size() } else { None };
+    let terminal = if args.tty { terminal::size().or(args.detach.then_some(DEFAULT_SIZE)) } else { None };
     if args.tty && terminal.is_none() {
         note("Standard input is not a terminal, so no terminal is allocated for the command.");
     }
@@ -106,63 +97,65 @@ async fn exec(args: ExecArgs, context: &Context) -> Result<i32, CliError> {
         stdin: args.interactive,
         user: args.user,
     };
-    let target = args.target.to_ref(context.namespace());
-    let running = context.client.exec(target, ExecTask::Command(command)).await?;
-    let (input, output) = running.split();
+    let timeout = args.timeout.map(TryInto::try_into).transpose();
+    let timeout = timeout.map_err(|_| CliError::Usage("--timeout must be at most 365 days".to_owned()))?;
+    let name = args.process_name.unwrap_or_default();
+    // The server fills in the namespace of the credentials, which saves the call that would ask for it.
+    let target = args.target.to_ref(context.chosen_namespace().unwrap_or_default());
+    if args.detach {
+        let start = v1::StartTask { command: Some(command), detach: true, timeout, name };
+        return detach(target, start, context).await.map(|()| 0);
+    }
+    // Release 0.1.0 knows only the plain command.
+    let task = if timeout.is_none() && name.is_empty() {
+        ExecTask::Command(command)
+    } else {
+        ExecTask::Start(v1::StartTask { command: Some(command), detach: false, timeout, name })
+    };
+    let (input, mut output) = context.client.exec(target, task).await.map_err(explain_old_node)?.split();
     let signals = Signals::listen()?;
     // The terminal is restored on every return path.
-    let _raw = if terminal.is_some() && args.interactive { Some(RawMode::enter()?) } else { None };
+    let raw = if terminal.is_some() && args.interactive { Some(RawMode::enter()?) } else { None };
     let typed = args.interactive.then(read_input);
-    tokio::select! {
-        end = show(output) => end,
-        error = feed(typed, &input) => Err(error),
-        gave_up = signals.pass_on(&input, terminal.is_some()) => Err(gave_up),
+    let exit_code = tokio::select! {
+        end = show(&mut output) => end.map_err(explain_lost_connection)?,
+        error = feed(typed, &input) => return Err(error),
+        gave_up = signals.pass_on(&input, terminal.is_some()) => return Err(gave_up),
+    };
+    drop(raw);
+    report_exit(&v1::ExecExited { exit_code, usage: output.usage().copied() }, args.usage, context.output)?;
+    Ok(exit_code)
+}
+
+async fn detach(target: v1::SandboxRef, start: v1::StartTask, context: &Context) -> Result<(), CliError> {
+    let started = context.client.start_process(target, start).await;
+    let started = started.map_err(|error| explain_no_tasks("exec --detach", error.into()))?;
+    let id = started.process.as_ref().map_or(0, |process| process.process_id);
+    context.output.response(&started, |_| id.to_string())
+}
+
+/// A node of release 0.1.0 takes a task that it does not know for a missing one.
+fn explain_old_node(error: ClientError) -> CliError {
+    match error.refusal() {
+        Some(refusal) if refusal.violations.iter().any(|violation| violation.field == "start.task") => {
+            let server = &refusal.server;
+            anyhow::anyhow!(
+                "the server at {server} does not support --timeout and --name; upgrade every control node"
+            )
+            .into()
+        }
+        _ => error.into(),
     }
 }
 
-/// Prints the command's output until it exits.
-async fn show(mut output: ExecOutput) -> Result<i32, CliError> {
-    loop {
-        match output.next().await {
-            Ok(ExecEvent::Stdout(bytes)) => Pipe::Stdout.write(bytes).await?,
-            Ok(ExecEvent::Stderr(bytes)) => Pipe::Stderr.write(bytes).await?,
-            Ok(ExecEvent::Exited(code)) => return Ok(code),
-            Err(ClientError::Unreachable(failures)) => {
-                let why = failures.first().map(ToString::to_string).unwrap_or_default();
-                return Err(anyhow::anyhow!(
-                    "lost the connection to the command, which terminates it: {why}"
-                )
-                .into());
-            }
-            Err(error) => return Err(error.into()),
-        }
-    }
-}
-
-/// Reads standard input on a detached thread, because a blocking read cannot be cancelled.
-fn read_input() -> mpsc::Receiver<io::Result<Bytes>> {
-    let (sender, receiver) = mpsc::channel(1);
-    std::thread::spawn(move || {
-        let mut stdin = io::stdin().lock();
-        let mut buffer = vec![0; CHUNK];
-        loop {
-            let piece = match stdin.read(&mut buffer) {
-                Ok(0) => return,
-                Ok(read) => Ok(Bytes::copy_from_slice(&buffer[..read])),
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
-                Err(error) => Err(error),
-            };
-            let is_last = piece.is_err();
-            if sender.blocking_send(piece).is_err() || is_last {
-                return;
-            }
-        }
-    });
-    receiver
+fn explain_lost_connection(error: CliError) -> CliError {
+    let CliError::Client(ClientError::Unreachable(failures)) = error else { return error };
+    let why = failures.first().map(ToString::to_string).unwrap_or_default();
+    anyhow::anyhow!("lost the connection to the command, which terminates it: {why}").into()
 }
 
 /// Forwards standard input to the command. Returns only on a read error, so that partial input does not look complete.
-async fn feed(typed: Option<mpsc::Receiver<io::Result<Bytes>>>, input: &ExecInput) -> CliError {
+async fn feed(typed: Option<Typed>, input: &ExecInput) -> CliError {
     if let Some(mut typed) = typed {
         while let Some(piece) = typed.recv().await {
             match piece {
@@ -227,16 +220,5 @@ impl Signals {
             }
             input.signal(kind.as_raw_value()).await;
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn our_own_failures_have_codes_that_commands_rarely_use() {
-        assert_eq!(own_code(&CliError::Client(ClientError::Unreachable(Vec::new()))), 125);
-        assert_eq!(own_code(&CliError::Usage(String::new())), 125);
     }
 }

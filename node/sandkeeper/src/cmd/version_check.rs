@@ -113,6 +113,13 @@ pub fn explain_no_access_service(command: &str, error: CliError) -> CliError {
     explain(command, SECURITY, error)
 }
 
+/// Like [`explain_unimplemented`], for a command about the processes, ports or statistics of a sandbox.
+pub fn explain_no_tasks(command: &str, error: CliError) -> CliError {
+    /// The first cluster version with a supervisor in each sandbox.
+    const TASKS: u64 = 8;
+    explain(command, TASKS, error)
+}
+
 fn explain(command: &str, version: u64, error: CliError) -> CliError {
     match error {
         CliError::Client(ClientError::Refused(refusal)) if refusal.code == Code::Unimplemented => {

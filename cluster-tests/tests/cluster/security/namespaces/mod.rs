@@ -158,7 +158,9 @@ async fn probe_all(cluster: &Cluster, raw: &Raw, own: &'static str, victim: &Ten
     }
     for (name, effect, requests) in valid(own) {
         let reply = call(raw, &method(name), &requests, head).await;
-        assert_eq!(reply.reason(), None, "{name} in the own namespace: {reply:?}");
+        // The sandbox has no ports, which only its agent checks.
+        let expected = (name == "ForwardPort").then_some("DENIED_IN_SANDBOX");
+        assert_eq!(reply.reason(), expected, "{name} in the own namespace: {reply:?}");
         assert!(
             effect != Effect::ShowsEnvs || reply.text().contains(&format!("{own}-value")),
             "{name}: {reply:?}"

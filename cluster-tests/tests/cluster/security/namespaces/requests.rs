@@ -46,6 +46,24 @@ pub fn valid(prefix: &str) -> Vec<(&'static str, Effect, Vec<Value>)> {
             Enters,
             one(json!({"start": {"ref": job, "task": {"command": {"command": ["true"]}}}})),
         ),
+        ("GetSandboxStats", Reads, one(json!({"ref": job}))),
+        (
+            "StartProcess",
+            Enters,
+            one(json!({"ref": job, "start": {"name": "short", "command": {"command": ["sleep", "600"]}}})),
+        ),
+        ("ListProcesses", Enters, one(json!({"ref": job}))),
+        (
+            "SignalProcess",
+            Enters,
+            one(json!({"ref": job, "signal": {"process": {"name": "short"}, "signal": 9}})),
+        ),
+        (
+            "AttachProcess",
+            Enters,
+            one(json!({"open": {"ref": job, "attach": {"process": {"name": "short"}}}})),
+        ),
+        ("ForwardPort", Enters, one(json!({"open": {"ref": job, "port": 1}}))),
         ("UpdateSandbox", Changes, one(json!({"ref": job, "update_mask": "labels"}))),
         ("SuspendSandbox", Changes, one(json!({"ref": job}))),
         ("ResumeSandbox", Changes, one(json!({"ref": job}))),
@@ -120,6 +138,10 @@ fn named_by(field: &FieldDescriptor) -> Option<Named> {
         ("StreamLogsRequest", "position") => Named::LogPosition,
         // The server ignores this output field, and a cluster id belongs to no namespace.
         ("VolumeMount", "volume_id")
+        // These stay inside the sandbox.
+        | ("StartTask" | "ProcessRef", "name")
+        | ("ForwardPortRequest", "data")
+        | ("MoveOperation", "destination")
         | (_, "cluster_id" | "pool_ref" | "runtime_class" | "selector" | "paths" | "unset_envs") => {
             return None;
         }
