@@ -18,13 +18,20 @@ pub struct Archive {
     name: String,
     config: Value,
     files: Vec<(String, Vec<u8>)>,
+    is_scratch: bool,
 }
 
 impl Archive {
     /// The image [`crate::BUSYBOX`]: it runs `sh`, as root.
     pub fn busybox() -> Self {
         let config = json!({ "Cmd": ["sh"], "Env": ["PATH=/bin"] });
-        Self { name: crate::BUSYBOX.to_owned(), config, files: Vec::new() }
+        Self { name: crate::BUSYBOX.to_owned(), config, files: Vec::new(), is_scratch: false }
+    }
+
+    /// An image `FROM scratch`, whose only file is `/busybox`.
+    pub fn scratch() -> Self {
+        let program = fs::read(BUSYBOX_PROGRAM).expect("busybox is installed");
+        Self { is_scratch: true, ..Self::busybox() }.with_file("busybox", &program)
     }
 
     /// Another name (`registry/repository:tag`).
@@ -79,6 +86,15 @@ impl Archive {
     }
 
     fn layer(&self) -> Vec<u8> {
+        let mut layer = if self.is_scratch { Builder::new(Vec::new()) } else { Self::base() };
+        for (path, content) in &self.files {
+            add(&mut layer, path, content, 0o755);
+        }
+        layer.into_inner().expect("memory can be written")
+    }
+
+    /// The directories, programs and users of [`Archive::busybox`].
+    fn base() -> Builder<Vec<u8>> {
         let mut layer = Builder::new(Vec::new());
         for (folder, mode) in [
             ("bin", 0o755),
@@ -106,10 +122,7 @@ impl Archive {
             0o644,
         );
         add(&mut layer, "etc/group", b"root:x:0:\napp:x:1000:\nstaff:x:50:app\n", 0o644);
-        for (path, content) in &self.files {
-            add(&mut layer, path, content, 0o755);
-        }
-        layer.into_inner().expect("memory can be written")
+        layer
     }
 }
 

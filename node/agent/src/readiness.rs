@@ -10,6 +10,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use sandkeeper_proto::v1;
+use sandkeeper_proto::v1::exec_output::Output;
 use sandkeeper_transport::http::get_status_over;
 use tokio::io::copy;
 use tokio::time::{sleep, timeout};
@@ -79,6 +81,27 @@ pub(crate) async fn check<R: Runtime>(
 
 /// Runs a command in the sandbox and returns its exit code. Its output is drained, so that it never blocks.
 async fn run<R: Runtime>(runtime: &R, sandbox_id: &str, command: &[String]) -> Result<i32, String> {
+    let cannot_run = |reason: String| format!("cannot run {}: {reason}", command.join(" "));
+    let Some(connection) =
+        runtime.connect(sandbox_id).await.map_err(|error| cannot_run(error.to_string()))?
+    else {
+        return run_without_supervisor(runtime, sandbox_id, command).await;
+    };
+    let wanted = v1::ExecCommand { command: command.to_vec(), ..v1::ExecCommand::default() };
+    let wanted = v1::ExecTask { task: Some(v1::exec_task::Task::Command(wanted)) };
+    let mut task = connection.start(&wanted).await.map_err(|failure| cannot_run(failure.reason))?;
+    loop {
+        if let Output::Exited(exited) = task.outputs.next().await.map_err(|failure| failure.reason)? {
+            return Ok(exited.exit_code);
+        }
+    }
+}
+
+async fn run_without_supervisor<R: Runtime>(
+    runtime: &R,
+    sandbox_id: &str,
+    command: &[String],
+) -> Result<i32, String> {
     let spec = ExecSpec { command: command.to_vec(), ..ExecSpec::default() };
     let started = runtime.exec(sandbox_id, spec).await;
     let Exec { mut stdout, stderr, requests, end, .. } =

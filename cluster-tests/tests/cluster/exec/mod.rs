@@ -1,6 +1,7 @@
 //! Commands in sandboxes, by the real command line, through any control node.
 
 mod breaks;
+mod detached;
 mod files;
 mod ports;
 mod processes;

@@ -7,6 +7,7 @@ mod guards;
 pub mod process;
 pub mod simulated;
 mod stats;
+pub mod supervisor;
 mod volumes;
 mod waiting;
 
@@ -22,6 +23,7 @@ use tokio::net::TcpStream;
 
 use self::exec::{Exec, ExecError, ExecSpec, FilesTask};
 pub use self::guards::Swept;
+use self::supervisor::Channel;
 pub use self::volumes::{SandboxVolumes, clean_up_volumes};
 use crate::boottime::BootTime;
 use crate::ended::Ended;
@@ -251,19 +253,40 @@ pub trait Runtime: Send + Sync + 'static {
         None
     }
 
-    /// Runs a command in a running sandbox, with the same limits and environment as the workload.
-    fn exec(&self, sandbox_id: &str, spec: ExecSpec) -> impl Future<Output = Result<Exec, ExecError>> + Send;
+    /// Connects to the supervisor of a running sandbox, for one task. `None`: the sandbox cannot have one, and offers at
+    /// most `exec` and `copy`.
+    fn connect(&self, _sandbox_id: &str) -> impl Future<Output = Result<Option<Channel>, ExecError>> + Send {
+        async { Ok(None) }
+    }
 
-    /// Copies files into or out of a running sandbox, as a tar stream on the returned standard streams. This needs no
-    /// program in the sandbox.
+    /// Runs a command in a running sandbox that has no supervisor, with the same limits and environment as the workload.
+    fn exec(
+        &self,
+        _sandbox_id: &str,
+        _spec: ExecSpec,
+    ) -> impl Future<Output = Result<Exec, ExecError>> + Send {
+        async { Err(needs_supervisor()) }
+    }
+
+    /// Copies files into or out of a running sandbox that has no supervisor, as a tar stream on the returned standard
+    /// streams. This needs no program in the sandbox.
     fn copy(
         &self,
-        sandbox_id: &str,
-        files: FilesTask,
-    ) -> impl Future<Output = Result<Exec, ExecError>> + Send;
+        _sandbox_id: &str,
+        _files: FilesTask,
+    ) -> impl Future<Output = Result<Exec, ExecError>> + Send {
+        async { Err(needs_supervisor()) }
+    }
 
     /// Detaches from the running sandboxes without stopping them, and waits for the runtime's own tasks.
     fn release(&self) -> impl Future<Output = ()> + Send;
+}
+
+/// The error for a task that only a supervisor can run.
+pub fn needs_supervisor() -> ExecError {
+    let reason = "this sandbox has no supervisor, so it supports only plain exec and cp; if release 0.1.0 started it, \
+                  restart it with `sandkeeper reset`, which keeps only its volumes";
+    ExecError::NotSupported(reason.to_owned())
 }
 
 /// Rejects a working directory, command or environment that no runtime can use.

@@ -10,7 +10,8 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio::sync::mpsc;
 
-use super::exec::{Exec, ExecError, ExecSpec, FilesTask};
+use super::exec::ExecError;
+use super::supervisor::Channel;
 use super::waiting::Waiting;
 use super::{CreateError, Exited, Recovered, Runtime, RuntimeFault, SandboxVolumes};
 use crate::boottime::BootTime;
@@ -154,19 +155,10 @@ impl Runtime for Simulated {
         Err("the simulated runtime keeps no logs".to_owned())
     }
 
-    async fn exec(&self, _sandbox_id: &str, _spec: ExecSpec) -> Result<Exec, ExecError> {
-        Err(nothing_runs())
-    }
-
-    async fn copy(&self, _sandbox_id: &str, _files: FilesTask) -> Result<Exec, ExecError> {
-        Err(nothing_runs())
+    async fn connect(&self, _sandbox_id: &str) -> Result<Option<Channel>, ExecError> {
+        let reason = "the simulated runtime runs no processes, so it cannot run commands or copy files";
+        Err(ExecError::NotSupported(reason.to_owned()))
     }
 
     async fn release(&self) {}
-}
-
-fn nothing_runs() -> ExecError {
-    ExecError::NotSupported(
-        "the simulated runtime runs no processes, so it cannot run commands or copy files".to_owned(),
-    )
 }

@@ -27,6 +27,7 @@ mod fork_server;
 mod forward;
 pub(crate) mod freezer;
 mod guard;
+pub(crate) mod guest;
 mod marked;
 mod mounts;
 mod oom;
@@ -58,6 +59,8 @@ pub(crate) use socket::send;
 pub const SHIM: &str = "shim";
 /// The first argument of the program that starts something in a sandbox, and stays outside.
 pub(crate) const ENTER: &str = "shim-enter";
+/// The first argument of the stages that run inside a sandbox.
+pub(crate) const GUEST: &str = "shim-guest";
 /// The first argument of the program that becomes the others.
 pub const SERVER: &str = "shim-server";
 /// The first argument of the guard of a container.
@@ -92,18 +95,20 @@ impl StageError {
 }
 
 /// Runs a hidden subcommand, if `args` (with the program's name first) names one: `shim --spec FILE`,
-/// `shim-guard --spec FILE`, `shim-forward --spec FILE`, `shim-enter`, `shim-probe`, `shim-server DIR`.
+/// `shim-guard --spec FILE`, `shim-forward --spec FILE`, `shim-enter`, `shim-guest STAGE`,
+/// `shim-probe`, `shim-server DIR`.
 /// `None`: they are not for the shim.
 ///
 /// Call it first of all in `main`, before any thread is started.
 pub fn run(args: impl IntoIterator<Item = OsString>) -> Option<ExitCode> {
     let mut args = args.into_iter().skip(1);
     let stage = args.next()?;
-    let stages = [SHIM, GUARD, FORWARD, ENTER, PROBE, SERVER];
+    let stages = [SHIM, GUARD, FORWARD, ENTER, GUEST, PROBE, SERVER];
     let stage = stage.to_str().filter(|stage| stages.contains(stage))?;
     let result = match (stage, args.next(), args.next(), args.next()) {
         (PROBE, None, ..) => second_stage::probe().map(|()| ExitCode::SUCCESS),
         (ENTER, None, ..) => enter::run_outside().map(|()| ExitCode::SUCCESS),
+        (GUEST, Some(stage), None, None) => guest::run(&stage),
         (SERVER, Some(_), None, None) => match fork_server::run() {
             Ok(Some(copy)) => return run(copy).or(Some(ExitCode::FAILURE)),
             served => served.map(|_| ExitCode::SUCCESS),

@@ -1,218 +1,88 @@
-//! A command in a sandbox, and its caller.
+//! Relays a task between its caller and the sandbox's supervisor.
 
+use std::convert::Infallible;
 use std::sync::Arc;
-use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
+use sandkeeper_guest::STDIN_WINDOW;
 use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::exec_input::Input;
 use sandkeeper_proto::v1::exec_output::Output;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
-use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
 use tonic::Streaming;
 
-use super::{CHUNK, Failure, Gone, Tunnel, Up};
+use super::{Failure, Tunnel, Up, legacy};
 use crate::runtime::Runtime;
-use crate::runtime::exec::{Exec, ExecRequest, ExecSpec, FilesTask, Size};
+use crate::runtime::supervisor::{Inputs, Outputs, Task};
 
-/// What a caller may send before the command takes it: 20 MB/s at a round trip of 50 ms.
-const STDIN_WINDOW: usize = 1024 * 1024;
-/// What waits here at most for the command to take it, counted with [`OVERHEAD`] for each message: a caller who keeps to the
-/// window, and sends no crumbs, is never held back.
-const STDIN_BUFFER: usize = 2 * STDIN_WINDOW;
-/// About what a message costs beside its bytes.
+/// The most input that waits for the supervisor, counted with [`OVERHEAD`] for each message. A control node sends less
+/// unacknowledged input than this, so the end of the tunnel is never stuck behind it.
+const INPUT_BUFFER: usize = 2 * STDIN_WINDOW;
+/// About what a message costs beside its data.
 const OVERHEAD: usize = 64;
-/// After the command has ended, others that it has started may still hold its output. It is over when it was waited for long enough,
-/// in all, or when more has come than any pipe holds (fs.pipe-max-size).
-const MOST_OF_A_PIPE: usize = 1024 * 1024;
-/// What a terminal takes for the end of input: Ctrl-D.
-const END_OF_TRANSMISSION: Bytes = Bytes::from_static(b"\x04");
 
-/// Starts it, and stands between it and the caller until it ends. If the caller goes first, it is ended.
+/// A message that waits for the supervisor, and its share of [`INPUT_BUFFER`].
+type Queued = (v1::ExecInput, OwnedSemaphorePermit);
+
+/// Runs a task until it ends or its caller is gone. The supervisor learns of that when the connection closes.
 pub(super) async fn run<R: Runtime>(
     tunnel: &mut Tunnel,
     runtime: &R,
     sandbox_id: &str,
     task: v1::ExecTask,
 ) -> Result<(), Failure> {
-    use v1::exec_task::Task;
-    let exec = match task.task {
-        Some(Task::Command(command)) => runtime.exec(sandbox_id, spec(command)).await?,
-        Some(Task::ReadFiles(v1::ReadFiles { path, .. })) => {
-            runtime.copy(sandbox_id, FilesTask::Read { path: path.into() }).await?
-        }
-        Some(Task::WriteFiles(v1::WriteFiles { path, into_directory, .. })) => {
-            runtime.copy(sandbox_id, FilesTask::Write { path: path.into(), into_directory }).await?
-        }
-        _ => return Err(Failure::too_old()),
+    if task.task.is_none() {
+        return Err(Failure::too_old());
+    }
+    let Some(connection) = runtime.connect(sandbox_id).await? else {
+        return legacy::run(tunnel, runtime, sandbox_id, task).await;
     };
+    let Task { started, inputs, outputs } = connection.start(&task).await?;
     let Tunnel { up, down } = tunnel;
-    join(up, down, exec).await
-}
-
-fn spec(wire: v1::ExecCommand) -> ExecSpec {
-    let v1::ExecCommand { command, envs, working_dir, terminal, stdin, user } = wire;
-    ExecSpec { command, envs, working_dir, terminal: terminal.map(size), stdin, user }
-}
-
-fn size(wire: v1::TerminalSize) -> Size {
-    let most = |number: u32| u16::try_from(number).unwrap_or(u16::MAX);
-    Size { rows: most(wire.rows), columns: most(wire.columns) }
-}
-
-async fn join(up: &Up, down: &mut Streaming<v1::TunnelDown>, exec: Exec) -> Result<(), Failure> {
-    let Exec { stdin, stdout, stderr, requests, end, silence } = exec;
-    let is_terminal = stderr.is_none();
-    let started = v1::ExecStarted { stdin_window: STDIN_WINDOW as u64, ..v1::ExecStarted::default() };
-    if up.send(Output::Started(started)).await.is_err() {
-        return Ok(());
-    }
-    let (typed, waiting) = mpsc::unbounded_channel();
-    let buffer_space = Arc::new(Semaphore::new(STDIN_BUFFER));
-    let read_input = InputReader { typed: Some(typed), buffer_space, requests, is_terminal }.listen(down);
-    let ended = CancellationToken::new();
-    let work = async {
-        let end = async {
-            let end = end.await;
-            ended.cancel();
-            end
-        };
-        let stderr = async {
-            match stderr {
-                Some(stderr) => show(stderr, Output::Stderr, up, &ended, silence).await,
-                None => Ok(()),
-            }
-        };
-        let (end, out, err) = tokio::join!(end, show(stdout, Output::Stdout, up, &ended, silence), stderr);
-        (end, out.and(err))
-    };
-    let (end, shown) = tokio::select! {
-        done = work => done,
-        // What is dropped here ends the command.
-        () = read_input => return Ok(()),
-        () = feed(stdin, waiting, up) => return Ok(()),
-    };
-    let exit_code = end.map_err(|reason| {
-        Failure::new(
-            v1::TunnelFailureKind::Unspecified,
-            format!("cannot determine the command's exit status: {reason}"),
-        )
-    })?;
-    if shown.is_ok() {
-        // If the caller has gone, nobody wants to know.
-        let _ = up.send(Output::Exited(v1::ExecExited { exit_code, usage: None })).await;
-    }
-    Ok(())
-}
-
-/// What waits for the command to take it. Its room is free when it is dropped.
-type Typed = (Bytes, OwnedSemaphorePermit);
-
-/// Hears what the caller says to a command.
-struct InputReader {
-    /// `None` once its standard input has ended.
-    typed: Option<mpsc::UnboundedSender<Typed>>,
-    buffer_space: Arc<Semaphore>,
-    requests: mpsc::Sender<ExecRequest>,
-    is_terminal: bool,
-}
-
-impl InputReader {
-    /// Until the caller has gone.
-    async fn listen(mut self, down: &mut Streaming<v1::TunnelDown>) {
-        while let Ok(Some(message)) = down.message().await {
-            let request = match message.input.and_then(|input| input.input) {
-                Some(Input::Stdin(bytes)) => {
-                    self.take(bytes).await;
-                    continue;
-                }
-                Some(Input::EndOfStdin(_)) => {
-                    if self.is_terminal {
-                        self.take(END_OF_TRANSMISSION).await;
-                    }
-                    self.typed = None;
-                    continue;
-                }
-                Some(Input::Resize(wire)) => ExecRequest::Resize(size(wire)),
-                Some(Input::Signal(number)) => ExecRequest::Signal(number),
-                None => continue,
-            };
-            // It has ended if nobody takes it; then its exit is on its way.
-            let _ = self.requests.send(request).await;
-        }
-    }
-
-    /// Waits only for callers who don't keep to the window.
-    async fn take(&self, bytes: Bytes) {
-        let Some(typed) = &self.typed else { return };
-        let size = (bytes.len() + OVERHEAD).min(STDIN_BUFFER) as u32;
-        if let Ok(buffer_space) = Arc::clone(&self.buffer_space).acquire_many_owned(size).await {
-            // The other end lives as long as the command.
-            let _ = typed.send((bytes, buffer_space));
-        }
+    let (queue, queued) = mpsc::unbounded_channel();
+    tokio::select! {
+        biased;
+        never = forward_input(queued, inputs) => match never {},
+        () = read_input(down, &queue) => Ok(()),
+        () = up.0.closed() => Ok(()),
+        result = forward_output(started, outputs, up) => result,
     }
 }
 
-/// Gives a command its input. Never returns but when the caller has gone.
-async fn feed(
-    mut stdin: Option<Box<dyn AsyncWrite + Send + Unpin>>,
-    mut waiting: mpsc::UnboundedReceiver<Typed>,
-    up: &Up,
-) {
-    while let Some((bytes, buffer_space)) = waiting.recv().await {
-        if let Some(open) = &mut stdin
-            && open.write_all(&bytes).await.is_err()
-        {
-            // It has closed its input. What comes after that is for nobody, and nobody is held up by it.
-            stdin = None;
-        }
-        drop(buffer_space);
-        if up.send(Output::StdinTaken(bytes.len() as u64)).await.is_err() {
+/// Queues the caller's messages until the caller is gone.
+async fn read_input(down: &mut Streaming<v1::TunnelDown>, queue: &mpsc::UnboundedSender<Queued>) {
+    let space = Arc::new(Semaphore::new(INPUT_BUFFER));
+    while let Ok(Some(message)) = down.message().await {
+        let Some(input) = message.input else { continue };
+        let data = if let Some(Input::Stdin(data)) = &input.input { data.len() } else { 0 };
+        let size = (data + OVERHEAD).min(INPUT_BUFFER) as u32;
+        let Ok(permit) = Arc::clone(&space).acquire_many_owned(size).await else { return };
+        if queue.send((input, permit)).is_err() {
             return;
         }
     }
-    drop(stdin);
+}
+
+async fn forward_input(mut queued: mpsc::UnboundedReceiver<Queued>, mut inputs: Inputs) -> Infallible {
+    while let Some((input, _permit)) = queued.recv().await {
+        // The task has ended, and its last messages may still be unread.
+        let _ = inputs.send(&input).await;
+    }
     std::future::pending().await
 }
 
-/// Passes on what a command writes, to its end.
-async fn show(
-    mut from: impl AsyncRead + Unpin,
-    output: fn(Bytes) -> Output,
-    up: &Up,
-    ended: &CancellationToken,
-    silence: Duration,
-) -> Result<(), Gone> {
-    let mut buffer = BytesMut::new();
-    // Both are for all that comes after the end.
-    let (mut rest, mut drain_timeout) = (MOST_OF_A_PIPE, silence);
-    while rest > 0 {
-        // Small pieces share what was allocated for them.
-        if buffer.capacity() < CHUNK / 8 {
-            buffer.reserve(CHUNK);
+async fn forward_output(started: v1::ExecStarted, mut outputs: Outputs, up: &Up) -> Result<(), Failure> {
+    let mut output = Output::Started(started);
+    loop {
+        let is_last = matches!(output, Output::Exited(_));
+        if up.send(output).await.is_err() || is_last {
+            return Ok(());
         }
-        let (was_over, began) = (ended.is_cancelled(), Instant::now());
-        let silent = async {
-            ended.cancelled().await;
-            tokio::time::sleep(drain_timeout).await;
-        };
-        let read = tokio::select! {
-            biased;
-            read = from.read_buf(&mut buffer) => read,
-            () = silent => return Ok(()),
-        };
-        match read {
-            // An error means that there is nothing more to be read.
-            Ok(0) | Err(_) => return Ok(()),
-            Ok(read) if was_over => {
-                rest = rest.saturating_sub(read);
-                drain_timeout = drain_timeout.saturating_sub(began.elapsed());
-            }
-            Ok(_) => {}
-        }
-        up.send(output(buffer.split().freeze())).await?;
+        output = outputs.next().await?;
     }
-    Ok(())
+}
+
+impl From<v1::TunnelFailure> for Failure {
+    fn from(failure: v1::TunnelFailure) -> Self {
+        Self::new(failure.kind(), failure.reason)
+    }
 }

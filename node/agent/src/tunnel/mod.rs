@@ -6,6 +6,7 @@
 
 mod connect;
 mod exec;
+mod legacy;
 mod logs;
 mod permits;
 mod stats;

@@ -40,7 +40,7 @@ async fn a_command_is_joined_with_its_caller_and_ends_with_him() {
         said.contains(&Output::StdinTaken(5)) && said.contains(&Output::Stdout("hello".into())),
         "{said:?}"
     );
-    assert_eq!(said.last(), Some(&Output::Exited(v1::ExecExited { exit_code: 3, usage: None })));
+    assert!(matches!(said.last(), Some(Output::Exited(v1::ExecExited { exit_code: 3, .. }))), "{said:?}");
     drop(tunnel);
 
     leader.open_tunnel("t2", &id, exec("echo $$ > pid; sleep 600")).await;

@@ -19,6 +19,7 @@ use tonic::Code;
 use super::inputs::{self, Inputs};
 use super::spec::{Parts, oci_spec};
 use super::start_error::{CREATE, StartError};
+use super::supervisor::{StartReport, Supervision};
 use super::user::{self, User};
 use super::{
     CreateError, RUNC, RuntimeFault, Shared, architecture, call, init_layer, mount_visibility, record,
@@ -28,7 +29,7 @@ use crate::blocking::blocking;
 use crate::causes::with_causes;
 use crate::config::is_shim;
 use crate::files::FileFault;
-use crate::images::{ContainerdFault, Image, prepare_snapshot};
+use crate::images::{Image, prepare_snapshot};
 use crate::network::Attached;
 use crate::runtime::guards::{self, Start};
 use crate::runtime::volumes::MountedVolume;
@@ -98,14 +99,23 @@ async fn start(shared: &Arc<Shared>, order: &Order, instructions: Instructions) 
     // Both have ended before anything is cleared away.
     let (made, attached) =
         tokio::join!(make(shared, order, &instructions), shared.guards.attach(&order.spec));
-    let (Made { output, mut guard, rootfs }, attached) = (made?, attached.map_err(StartError::Here)?);
+    let (Made { output, mut guard, rootfs, supervision }, attached) =
+        (made?, attached.map_err(StartError::Here)?);
+    let report = match supervision {
+        Supervision::Init => Some(StartReport::open(shared.guards.dir(&id)).await?),
+        Supervision::Side | Supervision::None => None,
+    };
     let connecting = shared.guards.networks.connect(&order.spec);
-    let making = make_task(shared, order, rootfs, &attached);
+    let making = make_task(shared, order, rootfs, &attached, report.as_ref());
     // runc and its like don't look into the network. Shims of other kinds may, as that of Kata Containers does.
     let pid = if container_runtime(shared.class(&order.spec)?).name == RUNC {
         let (connected, made) = tokio::join!(connecting, making);
         connected.map_err(StartError::Here)?;
-        made?
+        let pid = made?;
+        if supervision != Supervision::None {
+            shared.supervisors.remember(&id, pid).await;
+        }
+        pid
     } else {
         connecting.await.map_err(StartError::Here)?;
         making.await?
@@ -120,6 +130,9 @@ async fn start(shared: &Arc<Shared>, order: &Order, instructions: Instructions) 
     call(START, tasks.start(request))
         .await
         .map_err(|fault| StartError::of_task(&fault, &order.spec.image))?;
+    if let Some(report) = report {
+        report.wait(&order.spec.image).await?;
+    }
     shared.labelled().insert(id.clone(), order.expires_at);
     guard.watch(shared, &id, instructions).map_err(StartError::Here)
 }
@@ -131,6 +144,7 @@ struct Made {
     guard: Start,
     /// How its file system is mounted.
     rootfs: Vec<Mount>,
+    supervision: Supervision,
 }
 
 /// Does all for which the network need not be there yet.
@@ -146,14 +160,14 @@ async fn make(shared: &Arc<Shared>, order: &Order, instructions: &Instructions) 
     let mut guard = guard.map_err(StartError::Here)?;
     // Whatever fails from here on: the guard has said who it is, and can be dismissed.
     guard.wait_for("ready").await.map_err(StartError::Here)?;
-    let rootfs = rootfs?;
+    let (rootfs, supervision) = rootfs?;
     architecture::check(&inputs.image, &rootfs).await?;
     let rootfs = match &inputs.disk {
         Some(disk) => disk.overlay(rootfs).map_err(StartError::Here)?,
         None => rootfs,
     };
     init_layer::write(shared, &order.spec, &inputs.image, &rootfs).await.map_err(StartError::Here)?;
-    Ok(Made { output, guard, rootfs })
+    Ok(Made { output, guard, rootfs, supervision })
 }
 
 /// Makes the container's first process, which does not run yet. Gives its id.
@@ -162,14 +176,15 @@ async fn make_task(
     order: &Order,
     rootfs: Vec<Mount>,
     attached: &Attached,
+    report: Option<&StartReport>,
 ) -> Result<u32, StartError> {
     let id = &order.spec.sandbox_id;
     let fifo = shared.guards.dir(id).output().to_string_lossy().into_owned();
     let request = CreateTaskRequest {
         container_id: id.clone(),
         rootfs,
-        stdout: fifo.clone(),
-        stderr: fifo,
+        stderr: report.map_or_else(|| fifo.clone(), |report| report.path.to_string_lossy().into_owned()),
+        stdout: fifo,
         ..CreateTaskRequest::default()
     };
     let mut tasks = shared.client.tasks();
@@ -264,7 +279,7 @@ async fn make_container(
     order: &Order,
     inputs: &Inputs,
     attached: &Attached,
-) -> Result<Vec<Mount>, StartError> {
+) -> Result<(Vec<Mount>, Supervision), StartError> {
     let image = &*inputs.image;
     let named = image.config.config().as_ref().and_then(|config| config.user().clone()).unwrap_or_default();
     let known = shared.user(&image.chain_id, &named);
@@ -273,9 +288,9 @@ async fn make_container(
         hand_over(&inputs.binds, &user, shared.ids).await?;
         let container = container(shared, order, inputs, &user, attached)?;
         let (rootfs, created) =
-            tokio::join!(prepare(shared, order, image), record_container(shared, container));
-        created?;
-        return rootfs;
+            tokio::join!(prepare(shared, order, image), record_container(shared, order, image, container));
+        let supervision = created?;
+        return Ok((rootfs?, supervision));
     }
     let rootfs = prepare(shared, order, image).await?;
     let (mounts, name) = (rootfs.clone(), named.clone());
@@ -287,8 +302,8 @@ async fn make_container(
     let key = (image.chain_id.clone(), named);
     shared.users.lock().insert(key, user.clone());
     hand_over(&inputs.binds, &user, shared.ids).await?;
-    record_container(shared, container(shared, order, inputs, &user, attached)?).await?;
-    Ok(rootfs)
+    let container = container(shared, order, inputs, &user, attached)?;
+    Ok((rootfs, record_container(shared, order, image, container).await?))
 }
 
 /// Makes `user` the owner of the top directory of a home, and of each writable volume that is still empty.
@@ -331,10 +346,16 @@ async fn prepare(shared: &Shared, order: &Order, image: &Image) -> Result<Vec<Mo
     }
 }
 
-async fn record_container(shared: &Shared, container: Container) -> Result<(), ContainerdFault> {
+async fn record_container(
+    shared: &Shared,
+    order: &Order,
+    image: &Image,
+    mut container: Container,
+) -> Result<Supervision, StartError> {
+    let supervision = shared.supervisors.add_to(&mut container, image, order.spec.no_init).await?;
     let request = CreateContainerRequest { container: Some(container) };
-    let response = call(CREATE, shared.client.containers().create(request)).await;
-    response.map(drop)
+    call(CREATE, shared.client.containers().create(request)).await?;
+    Ok(supervision)
 }
 
 fn container(

@@ -1,5 +1,6 @@
-//! Commands in a container, beside its own: containerd starts them as it started that one, with its limits, capabilities and
-//! seccomp profile. Their files are FIFOs in the sandbox's directory, `exec-<id>/`.
+//! Processes that containerd starts in a running container, with its limits, capabilities and seccomp profile: relays to
+//! its supervisor, or the commands of a container that has none. Their streams are FIFOs in the sandbox's directory,
+//! `exec-<id>/`.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -18,7 +19,6 @@ use containerd_api::services::tasks::v1::{
 use containerd_api::v1::types::Status as TaskStatus;
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
-use procfs::process::Process;
 use prost_types::Any;
 use serde_json::{Value, json};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -33,7 +33,9 @@ use super::user::{self, User};
 use super::{RUNC, Shared, call};
 use crate::blocking::blocking;
 use crate::images::ContainerdFault;
-use crate::runtime::exec::{Exec, ExecEnd, ExecError, ExecRequest, ExecSpec, FilesTask, REQUESTS, enter};
+use crate::runtime::exec::{
+    Exec, ExecEnd, ExecError, ExecRequest, ExecSpec, FilesTask, REQUESTS, start_copy,
+};
 use crate::runtime::guards::{self, make_fifo};
 use crate::shim::enter::{Host, Order, Task};
 
@@ -52,23 +54,37 @@ const PAUSE: Duration = Duration::from_millis(100);
 const START_DEADLINE: Duration = Duration::from_secs(10);
 
 pub(super) async fn exec(shared: &Arc<Shared>, id: &str, spec: ExecSpec) -> Result<Exec, ExecError> {
+    in_time(async {
+        let container = container(shared, id).await?;
+        let process = process(shared, &container, &spec).await?;
+        start(shared, &container, &process, spec.stdin).await
+    })
+    .await
+}
+
+/// Fails a start that takes longer than [`START_DEADLINE`].
+pub(super) async fn in_time<T>(start: impl Future<Output = Result<T, ExecError>>) -> Result<T, ExecError> {
     let late = |_| {
         Err(ExecError::CanNotStart(format!(
             "timed out after {START_DEADLINE:?} waiting for the process to start"
         )))
     };
-    tokio::time::timeout(START_DEADLINE, start(shared, id, spec)).await.unwrap_or_else(late)
+    tokio::time::timeout(START_DEADLINE, start).await.unwrap_or_else(late)
 }
 
-async fn start(shared: &Arc<Shared>, id: &str, spec: ExecSpec) -> Result<Exec, ExecError> {
-    let container = container(shared, id).await?;
-    let by_runc = is_run_by_runc(&container);
-    let process = process(shared, &container, &spec).await?;
+/// Starts the process of this OCI description.
+pub(super) async fn start(
+    shared: &Arc<Shared>,
+    container: &Container,
+    process: &Value,
+    stdin: bool,
+) -> Result<Exec, ExecError> {
+    let (id, by_runc) = (container.id.as_str(), is_run_by_runc(container));
     let exec_id = Uuid::new_v4().simple().to_string();
     let dir = shared.guards.dir(id).path().join(format!("{DIR_PREFIX}{exec_id}"));
-    let (terminal, stdin) = (spec.terminal.is_some(), spec.stdin || spec.terminal.is_some());
+    let terminal = process["terminal"] == true;
     let made = dir.clone();
-    let fifos = blocking(move || Fifos::make(made, stdin, terminal)).await;
+    let fifos = blocking(move || Fifos::make(made, stdin || terminal, terminal)).await;
     let fifos = fifos
         .map_err(|error| ExecError::CanNotStart(format!("cannot create the command's pipes: {error}")))?;
     // containerd hangs a terminal up when its input ends; for people it has no end but Ctrl-D.
@@ -92,7 +108,7 @@ async fn start(shared: &Arc<Shared>, id: &str, spec: ExecSpec) -> Result<Exec, E
         stdout: fifos.path("stdout"),
         stderr: if terminal { String::new() } else { fifos.path("stderr") },
         terminal,
-        spec: Some(Any { type_url: PROCESS_TYPE.to_owned(), value: process }),
+        spec: Some(Any { type_url: PROCESS_TYPE.to_owned(), value: process.to_string().into_bytes() }),
     };
     let failed =
         |error: io::Error| ExecError::CanNotStart(format!("cannot open the command's pipes: {error}"));
@@ -121,19 +137,16 @@ async fn start(shared: &Arc<Shared>, id: &str, spec: ExecSpec) -> Result<Exec, E
 
 /// By our own program, in the container's namespaces: its image may have no `tar`.
 pub(super) async fn copy(shared: &Arc<Shared>, id: &str, files: FilesTask) -> Result<Exec, ExecError> {
-    let handle = shared.guards.handle(id).ok_or(ExecError::NotRunning)?;
     let container = container(shared, id).await?;
     let (own, pid) = (own_process(&container)?, first_process(shared, &container).await?);
-    let host = blocking(move || Process::new(pid).and_then(|process| process.stat())).await;
-    let host = host.map_err(|_| ExecError::NotRunning)?;
+    let host = blocking(move || Host::of(pid)).await.ok_or(ExecError::NotRunning)?;
     let order = Order {
-        host: Some(Host { pid, start_ticks: host.starttime }),
+        host: Some(host),
         groups: shared.hierarchy.memory_groups_of(id, pid),
         open_files: shared.config.open_files,
-        data: None,
         task: Task::Copy { working_dir: own["cwd"].as_str().unwrap_or("/").into(), files },
     };
-    enter(Arc::clone(&shared.guards.fork_client), order, None, true, handle.end()).await
+    start_copy(Arc::clone(&shared.guards.fork_client), order).await
 }
 
 /// Its process id on this machine, by which its files are found. Only runc runs it here: that of a virtual machine's container is
@@ -159,7 +172,7 @@ pub(super) fn is_run_by_runc(container: &Container) -> bool {
 }
 
 /// How the container's own command is described.
-fn own_process(container: &Container) -> Result<Value, ExecError> {
+pub(super) fn own_process(container: &Container) -> Result<Value, ExecError> {
     let spec = container.spec.clone().unwrap_or_default();
     let mut spec: Value = serde_json::from_slice(&spec.value)
         .map_err(|error| ExecError::CanNotStart(format!("cannot parse the container spec: {error}")))?;
@@ -167,7 +180,7 @@ fn own_process(container: &Container) -> Result<Value, ExecError> {
 }
 
 /// The container's own command, but for what the caller wants otherwise.
-async fn process(shared: &Shared, container: &Container, spec: &ExecSpec) -> Result<Vec<u8>, ExecError> {
+async fn process(shared: &Shared, container: &Container, spec: &ExecSpec) -> Result<Value, ExecError> {
     let mut process = own_process(container)?;
     if !spec.user.is_empty() {
         let root = vec![PathBuf::from(format!("/proc/{}/root", first_process(shared, container).await?))];
@@ -182,7 +195,7 @@ async fn process(shared: &Shared, container: &Container, spec: &ExecSpec) -> Res
         set_env(&mut process, &format!("HOME={}", user.home));
     }
     change(&mut process, spec);
-    Ok(process.to_string().into_bytes())
+    Ok(process)
 }
 
 fn set_env(process: &mut Value, variable: &str) {
@@ -213,7 +226,7 @@ fn change(process: &mut Value, spec: &ExecSpec) {
 }
 
 /// Why a command did not start, for who asked for it.
-fn classify(fault: &ContainerdFault) -> ExecError {
+pub(super) fn classify(fault: &ContainerdFault) -> ExecError {
     let message = fault.message.trim_end_matches(": unknown");
     let cause = message.split_once("unable to start container process: ").map_or(message, |(_, cause)| cause);
     let no_file = cause.contains("executable file not found") || cause.contains("no such file or directory");

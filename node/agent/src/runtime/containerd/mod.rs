@@ -3,6 +3,7 @@
 //! ```text
 //! containerd, namespace `sandkeeper`     a container, its task and its snapshot, each called by the sandbox's id
 //! DATA/sandboxes/<sandbox_id>/           guard.json task.json output, and what every guard has ([`super::guards`])
+//! DATA/supervisors/                      the copies of this program that containers run ([`supervisor`])
 //! DATA/logs/<sandbox_id>.log, .log.1     the output
 //! ```
 //! The container with its labels is the record ([`record`]). Its process is a child of containerd's own shim, so it survives
@@ -28,6 +29,7 @@ mod spec;
 mod start_error;
 mod stats;
 mod stop_signal;
+mod supervisor;
 mod user;
 
 use std::collections::{BTreeSet, HashMap};
@@ -50,10 +52,12 @@ use self::cgroup_lock::CgroupLock;
 use self::record::Owner;
 use self::spec::Host;
 use self::stop_signal::stop_signal;
+use self::supervisor::Supervisors;
 use self::user::User;
 use super::exec::{Exec, ExecError, ExecSpec, FilesTask};
 use super::guards::{self, Guarded, Guards, Swept, Traces};
 use super::stats::Scans;
+use super::supervisor::Channel;
 use super::waiting::Waiting;
 use super::{CreateError, Exited, Recovered, Runtime, RuntimeFault, SandboxVolumes};
 use crate::blocking::blocking;
@@ -95,6 +99,7 @@ struct Shared {
     owner: Owner,
     client: Client,
     images: Images,
+    supervisors: Supervisors,
     volumes: SandboxVolumes,
     waiting: Waiting,
     scans: Scans,
@@ -165,6 +170,7 @@ impl ContainerdRuntime {
                 data_dir: guards.data_dir.to_string_lossy().into_owned(),
             },
             volumes: SandboxVolumes::open(&guards.data_dir, &agent.volumes).await,
+            supervisors: Supervisors::new(&guards),
             guards,
             images,
             waiting: Waiting::default(),
@@ -394,7 +400,9 @@ impl Runtime for ContainerdRuntime {
     }
 
     async fn sweep(&self) -> Result<Swept, RuntimeFault> {
-        guards::sweep(&self.shared).await
+        let swept = guards::sweep(&self.shared).await?;
+        supervisor::sweep(&self.shared).await?;
+        Ok(swept)
     }
 
     fn images(&self) -> Option<Images> {
@@ -407,6 +415,10 @@ impl Runtime for ContainerdRuntime {
 
     fn log(&self, sandbox_id: &str) -> Result<PathBuf, String> {
         Ok(self.shared.guards.log(sandbox_id))
+    }
+
+    async fn connect(&self, sandbox_id: &str) -> Result<Option<Channel>, ExecError> {
+        exec::in_time(Box::pin(supervisor::connect(&self.shared, sandbox_id))).await
     }
 
     async fn exec(&self, sandbox_id: &str, spec: ExecSpec) -> Result<Exec, ExecError> {

@@ -54,6 +54,7 @@ pub(super) async fn clear(shared: &Arc<Shared>, sandbox_id: &str) -> Result<(), 
     shared.volumes.release(sandbox_id);
     shared.guards.networks.detach(sandbox_id).await?;
     shared.labelled().remove(sandbox_id);
+    shared.supervisors.forget(sandbox_id);
     let (shared, id) = (Arc::clone(shared), sandbox_id.to_owned());
     blocking(move || {
         crate::logs::files(&shared.guards.log(&id)).iter().try_for_each(|file| files::remove(file))?;

@@ -4,6 +4,7 @@ mod defaults;
 mod exec;
 mod freeze;
 mod recovery;
+mod supervisor;
 mod volumes;
 
 use std::collections::BTreeMap;
@@ -127,6 +128,11 @@ fn order(id: &str, script: &str) -> Order {
 fn with(mut order: Order, change: impl FnOnce(&mut SandboxSpec)) -> Order {
     change(Arc::make_mut(&mut order.spec));
     order
+}
+
+/// Whether a sandbox's directory has files of a process that containerd has started in it.
+fn has_exec_files(dir: &Path) -> bool {
+    fs::read_dir(dir).unwrap().flatten().any(|entry| entry.file_name().to_string_lossy().starts_with("exec-"))
 }
 
 async fn until(what: &str, mut condition: impl FnMut() -> bool) {
@@ -280,9 +286,12 @@ async fn a_start_that_fails_leaves_nothing_and_says_why() {
     let no_program = with(order("a", ""), |spec| spec.command = vec!["serve".to_owned()]);
     let said = reason(no_program).await;
     assert!(
-        said.contains("program not found in image sandkeeper.test/busybox:latest: exec: \"serve\""),
+        said.contains("program not found in image sandkeeper.test/busybox:latest: serve: No such file"),
         "{said}"
     );
+    let not_a_program = with(order("a", ""), |spec| spec.command = vec!["/etc".to_owned()]);
+    let said = reason(not_a_program).await;
+    assert!(said.starts_with("cannot start the container: /etc: permission denied"), "{said}");
     agent.nothing_is_left(&containerd);
     let no_class = with(order("b", ""), |spec| {
         spec.labels.insert(RUNTIME_CLASS.to_owned(), "gvisor".to_owned());
@@ -297,7 +306,8 @@ async fn one_that_listens_is_asked_to_end_and_one_that_does_not_is_killed_at_onc
     let containerd = Containerd::busybox();
     let mut agent = agent(&containerd).await;
     let grace = Duration::from_secs(30);
-    agent.runtime.create(order("deaf", "echo up; sleep 600 & wait")).await.unwrap();
+    let deaf = with(order("deaf", "echo up; sleep 600 & wait"), |spec| spec.no_init = true);
+    agent.runtime.create(deaf).await.unwrap();
     // Until then the process is runc's, which listens.
     until("it runs", || agent.log("deaf") == "up\n").await;
     let begun = Instant::now();

@@ -1,22 +1,19 @@
-//! Starts what [`crate::shim::enter`] does, and stands by it on the agent's side.
+//! The agent's side of [`crate::shim::enter`].
 
 use std::ffi::OsStr;
-use std::io::{self, PipeReader, PipeWriter};
-use std::os::fd::{AsFd, OwnedFd};
-use std::os::unix::net::UnixStream as StdSocket;
+use std::io::{self, BufRead};
+use std::os::fd::{AsFd, BorrowedFd};
+use std::os::unix::net::{UnixListener, UnixStream as StdSocket};
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
+use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::net::UnixStream;
 use tokio::net::unix::pipe;
-use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
-use tokio_util::sync::CancellationToken;
 
-use super::terminal::Terminal;
-use super::{Exec, ExecEnd, ExecError, ExecRequest, REQUESTS, Size};
+use super::{Exec, ExecEnd, ExecError};
 use crate::blocking::blocking;
 use crate::runtime::guards::{ForkClient, nothing};
 use crate::shim;
@@ -24,164 +21,96 @@ use crate::shim::enter::{Order, Report};
 
 /// The longest that a start may take before it counts as failed.
 const START_DEADLINE: Duration = Duration::from_secs(10);
-/// What a command has written itself is in the pipe when it ends.
+/// What a copy has written is in the pipe when it exits.
 const SILENCE: Duration = Duration::from_millis(100);
 
-/// Does the order in its sandbox. `fork_client`: what starts the stages. `ended`: cancelled when the sandbox has ended.
-pub(in crate::runtime) async fn enter(
+/// Starts a supervisor on `listener`, and waits until it runs in the background. Blocks.
+pub(in crate::runtime) fn start_supervisor(
+    fork_client: &ForkClient,
+    order: &Order,
+    listener: UnixListener,
+) -> Result<(), ExecError> {
+    let started = nothing().map_err(|error| error.to_string()).and_then(|null| {
+        let socket = start(fork_client, order, [listener.as_fd(), null.as_fd(), null.as_fd()]);
+        drop(listener);
+        let mut reports = io::BufReader::new(socket.map_err(|error| error.to_string())?).lines();
+        has_started(reports.next())?;
+        exit_code(reports.next())
+    });
+    let reason = match started {
+        Ok(0) => return Ok(()),
+        Ok(code) => format!("it exited with code {code}"),
+        Err(reason) => reason,
+    };
+    Err(ExecError::CanNotStart(format!("cannot start the sandbox's supervisor: {reason}")))
+}
+
+/// Starts a copy of files in a container that has no supervisor.
+pub(in crate::runtime) async fn start_copy(
     fork_client: Arc<ForkClient>,
     order: Order,
-    terminal: Option<Size>,
-    stdin: bool,
-    ended: CancellationToken,
 ) -> Result<Exec, ExecError> {
-    let failed = |error: io::Error| ExecError::CanNotStart(format!("cannot start the command: {error}"));
-    let (files, ours) = Files::open(terminal, stdin).map_err(failed)?;
-    let started = blocking(move || start(&fork_client, &order, &files)).await;
-    let (reader, writer) = UnixStream::from_std(started.map_err(failed)?).map_err(failed)?.into_split();
-    let mut reports = BufReader::new(reader).lines();
-    match timeout(START_DEADLINE, next(&mut reports)).await {
-        Ok(Ok(Report::Started)) => {}
-        Ok(Ok(Report::NotFound(reason))) => return Err(ExecError::NotFound(reason)),
-        Ok(Ok(Report::Failed(reason)) | Err(reason)) => return Err(ExecError::CanNotStart(reason)),
-        Ok(Ok(report)) => {
-            return Err(ExecError::CanNotStart(format!("the command did not start: {report:?}")));
-        }
-        Err(_) => {
-            return Err(ExecError::CanNotStart(format!(
-                "timed out after {START_DEADLINE:?} waiting for the process to start"
-            )));
-        }
-    }
-    let (requests, queue) = mpsc::channel(REQUESTS);
-    let terminal = match &ours {
-        Ours::Terminal(terminal) => Some(terminal.clone()),
-        Ours::Pipes { .. } => None,
-    };
-    let running = RunningCommand { reports, writer: Some(writer), queue, terminal, ended };
-    let end = Box::pin(running.until_the_end());
-    Ok(match ours {
-        Ours::Terminal(terminal) => {
-            let stdin: Box<dyn tokio::io::AsyncWrite + Send + Unpin> = Box::new(terminal.clone());
-            Exec {
-                stdin: Some(stdin),
-                stdout: Box::new(terminal),
-                stderr: None,
-                requests,
-                end,
-                silence: SILENCE,
-            }
-        }
-        Ours::Pipes { stdin, stdout, stderr } => {
-            let stdin = stdin.map(|pipe| Box::new(pipe) as Box<dyn tokio::io::AsyncWrite + Send + Unpin>);
-            Exec {
-                stdin,
-                stdout: Box::new(stdout),
-                stderr: Some(Box::new(stderr)),
-                requests,
-                end,
-                silence: SILENCE,
-            }
-        }
+    let failed = |reason: String| ExecError::CanNotStart(format!("cannot start the copy: {reason}"));
+    let started = blocking(move || -> io::Result<_> {
+        let (stdin, stdout, stderr) = (io::pipe()?, io::pipe()?, io::pipe()?);
+        let socket = start(&fork_client, &order, [stdin.0.as_fd(), stdout.1.as_fd(), stderr.1.as_fd()])?;
+        socket.set_nonblocking(true)?;
+        Ok((
+            UnixStream::from_std(socket)?,
+            pipe::Sender::from_owned_fd(stdin.1.into())?,
+            pipe::Receiver::from_owned_fd(stdout.0.into())?,
+            pipe::Receiver::from_owned_fd(stderr.0.into())?,
+        ))
+    });
+    let (socket, stdin, stdout, stderr) = started.await.map_err(|error| failed(error.to_string()))?;
+    let mut reports = BufReader::new(socket).lines();
+    let first = timeout(START_DEADLINE, reports.next_line()).await;
+    let first = first.map_err(|_| failed(format!("timed out after {START_DEADLINE:?}")))?;
+    has_started(first.transpose()).map_err(failed)?;
+    Ok(Exec {
+        stdin: Some(Box::new(stdin)),
+        stdout: Box::new(stdout),
+        stderr: Some(Box::new(stderr)),
+        // A copy takes no signals.
+        requests: mpsc::channel(1).0,
+        end: Box::pin(async move { exit_code(reports.next_line().await.transpose()) }),
+        silence: SILENCE,
     })
 }
 
-/// The command's ends of its files, in their order; one stands for all.
-struct Files(Vec<OwnedFd>);
-
-/// The agent's ends of the command's files.
-enum Ours {
-    Terminal(Terminal),
-    Pipes { stdin: Option<pipe::Sender>, stdout: pipe::Receiver, stderr: pipe::Receiver },
-}
-
-impl Files {
-    fn open(terminal: Option<Size>, stdin: bool) -> io::Result<(Self, Ours)> {
-        if let Some(size) = terminal {
-            let (ours, theirs) = Terminal::open(size)?;
-            return Ok((Self(vec![theirs]), Ours::Terminal(ours)));
-        }
-        let (read_stdin, write_stdin): (OwnedFd, _) = if stdin {
-            let (reader, writer) = io::pipe()?;
-            (reader.into(), Some(sender(writer)?))
-        } else {
-            (std::fs::File::open("/dev/null")?.into(), None)
-        };
-        let ((stdout, write_stdout), (stderr, write_stderr)) = (io::pipe()?, io::pipe()?);
-        let ours = Ours::Pipes { stdin: write_stdin, stdout: receiver(stdout)?, stderr: receiver(stderr)? };
-        Ok((Self(vec![read_stdin, write_stdout.into(), write_stderr.into()]), ours))
-    }
-}
-
-fn sender(writer: PipeWriter) -> io::Result<pipe::Sender> {
-    pipe::Sender::from_owned_fd(writer.into())
-}
-
-fn receiver(reader: PipeReader) -> io::Result<pipe::Receiver> {
-    pipe::Receiver::from_owned_fd(reader.into())
-}
-
-/// Starts the stage that stays outside, and gives it its order. It ends the command when the socket does, and itself after it.
-fn start(fork_client: &ForkClient, order: &Order, files: &Files) -> io::Result<StdSocket> {
+/// Starts the stage that stays outside, with the task's standard streams. It ends the task when the socket closes.
+fn start(fork_client: &ForkClient, order: &Order, files: [BorrowedFd<'_>; 3]) -> io::Result<StdSocket> {
     let (socket, theirs) = StdSocket::pair()?;
     let nothing = nothing()?;
     let arguments = ["sandkeeper", shim::ENTER].map(OsStr::new);
     fork_client.start(&arguments, [theirs.as_fd(), nothing.as_fd(), nothing.as_fd()])?;
     drop(theirs);
     socket.set_write_timeout(Some(START_DEADLINE))?;
-    let borrowed: Vec<_> = files.0.iter().map(AsFd::as_fd).collect();
-    shim::send(&socket, order, &borrowed)?;
-    socket.set_nonblocking(true)?;
+    socket.set_read_timeout(Some(START_DEADLINE))?;
+    shim::send(&socket, order, &files)?;
     Ok(socket)
 }
 
-async fn next(reports: &mut Lines<BufReader<OwnedReadHalf>>) -> Result<Report, String> {
-    let gone = || "the command's supervisor was killed".to_owned();
-    let line = reports.next_line().await.map_err(|error| error.to_string())?.ok_or_else(gone)?;
-    serde_json::from_str(&line)
-        .map_err(|error| format!("invalid message {line:?} from the command's supervisor: {error}"))
-}
-
-/// Stands by a command that runs.
-struct RunningCommand {
-    reports: Lines<BufReader<OwnedReadHalf>>,
-    /// Signals go there. `None`: the command was told to end.
-    writer: Option<OwnedWriteHalf>,
-    queue: mpsc::Receiver<ExecRequest>,
-    terminal: Option<Terminal>,
-    ended: CancellationToken,
-}
-
-impl RunningCommand {
-    async fn until_the_end(mut self) -> ExecEnd {
-        loop {
-            tokio::select! {
-                report = next(&mut self.reports) => break match report? {
-                    Report::Exited(code) => Ok(code),
-                    Report::Signalled(number) => Ok(128 + number),
-                    report => Err(format!("unexpected message {report:?} from the command's supervisor")),
-                },
-                Some(request) = self.queue.recv() => self.send_request(request).await,
-                // Without namespaces it does not end with its sandbox by itself.
-                () = self.ended.cancelled(), if self.writer.is_some() => self.writer = None,
-            }
-        }
+fn has_started(line: Option<io::Result<String>>) -> Result<(), String> {
+    match report(line)? {
+        Report::Started => Ok(()),
+        report => Err(format!("unexpected message {report:?}")),
     }
+}
 
-    async fn send_request(&mut self, request: ExecRequest) {
-        match (request, &mut self.writer, &self.terminal) {
-            (ExecRequest::Signal(number), Some(writer), _) => {
-                if let Ok(number @ 1..) = u8::try_from(number) {
-                    // If it can't be told it has ended, which the next word says.
-                    let _ = writer.write_all(&[number]).await;
-                }
-            }
-            (ExecRequest::Resize(size), _, Some(terminal)) => {
-                if let Err(error) = terminal.resize(size) {
-                    tracing::debug!(%error, "cannot resize a terminal");
-                }
-            }
-            _ => {}
-        }
+fn exit_code(line: Option<io::Result<String>>) -> ExecEnd {
+    match report(line)? {
+        Report::Exited(code) => Ok(code),
+        Report::Signalled(number) => Ok(128 + number),
+        report => Err(format!("unexpected message {report:?}")),
+    }
+}
+
+fn report(line: Option<io::Result<String>>) -> Result<Report, String> {
+    let line = line.ok_or("the process that enters the sandbox was killed")?;
+    let line = line.map_err(|error| format!("no response: {error}"))?;
+    match serde_json::from_str(&line) {
+        Ok(Report::Failed(reason)) => Err(reason),
+        report => report.map_err(|error| format!("invalid message {line:?}: {error}")),
     }
 }

@@ -1,7 +1,6 @@
-//! A command that a caller runs in a sandbox, beside the sandbox's own.
+//! Processes that enter a sandbox from outside. Containers without a supervisor run their commands and copies this way.
 
 mod entered;
-mod terminal;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -12,7 +11,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc;
 
 pub(crate) use crate::shim::enter::FilesTask;
-pub(super) use entered::enter;
+pub(super) use entered::{start_copy, start_supervisor};
 
 /// Signals and new sizes that wait at most for the command's attendant.
 pub(super) const REQUESTS: usize = 16;

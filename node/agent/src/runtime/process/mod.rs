@@ -1,19 +1,19 @@
 //! The runtime `process`: real processes of this machine, each under a shim ([`crate::shim`]).
 //!
 //! ```text
-//! DATA/sandboxes/<sandbox_id>/   spec.json, and what every guard has ([`super::guards`])
+//! DATA/sandboxes/<sandbox_id>/   spec.json supervisor.sock, and what every guard has ([`super::guards`])
 //! DATA/work/<sandbox_id>/        the working directory
 //! ```
 //! The directory is the record: it is there before anything is started and the last thing to go. After a restart the agent
 //! knows of its sandboxes what these directories and the live shims say, and nothing else.
 
 mod create;
-mod exec;
 mod freeze;
 mod leftovers;
 mod recover;
 mod remove;
 mod stats;
+mod supervisor;
 
 use std::collections::BTreeSet;
 use std::io;
@@ -28,9 +28,10 @@ use tokio::net::TcpStream;
 use tokio::process::Command;
 use tokio::sync::mpsc;
 
-use super::exec::{Exec, ExecError, ExecSpec, FilesTask};
+use super::exec::ExecError;
 use super::guards::{self, Guarded, Guards, Swept, Traces};
 use super::stats::Scans;
+use super::supervisor::Channel;
 use super::waiting::Waiting;
 use super::{CreateError, Exited, Recovered, Runtime, RuntimeFault, SandboxVolumes};
 use crate::blocking::blocking;
@@ -333,12 +334,8 @@ impl Runtime for ProcessRuntime {
         Ok(self.shared.guards.log(sandbox_id))
     }
 
-    async fn exec(&self, sandbox_id: &str, spec: ExecSpec) -> Result<Exec, ExecError> {
-        exec::exec(&self.shared, sandbox_id, spec).await
-    }
-
-    async fn copy(&self, sandbox_id: &str, files: FilesTask) -> Result<Exec, ExecError> {
-        exec::copy(&self.shared, sandbox_id, files).await
+    async fn connect(&self, sandbox_id: &str) -> Result<Option<Channel>, ExecError> {
+        supervisor::connect(&self.shared, sandbox_id).await.map(Some)
     }
 
     fn log_clock(&self) -> Option<Arc<Clock>> {

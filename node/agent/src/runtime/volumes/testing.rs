@@ -5,12 +5,10 @@ use std::time::{Duration, Instant};
 
 use sandkeeper_proto::v1;
 use test_disks::Leftovers;
-use tokio::io::AsyncReadExt;
 use uuid::Uuid;
 
 use super::DIRECTORY;
 use crate::runtime::Runtime;
-use crate::runtime::exec::{Exec, ExecSpec};
 use crate::spec::{HOME, VolumeKind, VolumeSpec};
 
 /// The size of every volume.
@@ -121,22 +119,4 @@ impl Drop for Leader {
 pub(in crate::runtime) async fn shut_down(runtime: &impl Runtime) {
     runtime.release().await;
     runtime.volumes().manager().unwrap().shutdown().await;
-}
-
-/// The standard output of a command that succeeds.
-pub(in crate::runtime) async fn output(exec: Exec) -> String {
-    let Exec { stdin, mut stdout, requests: _held, end, stderr: _open, .. } = exec;
-    drop(stdin);
-    let mut bytes = Vec::new();
-    let both = async { tokio::join!(stdout.read_to_end(&mut bytes), end).1 };
-    let end = tokio::time::timeout(TIMEOUT, both).await.unwrap();
-    let text = String::from_utf8_lossy(&bytes).into_owned();
-    assert_eq!(end, Ok(0), "{text}");
-    text
-}
-
-/// Runs a script in a sandbox, and returns its output and errors.
-pub(in crate::runtime) async fn run_in(runtime: &impl Runtime, sandbox_id: &str, script: &str) -> String {
-    let command = vec!["sh".to_owned(), "-c".to_owned(), format!("exec 2>&1; {script}")];
-    output(runtime.exec(sandbox_id, ExecSpec { command, ..ExecSpec::default() }).await.unwrap()).await
 }

@@ -19,6 +19,22 @@ pub struct Host {
 }
 
 impl Host {
+    /// The process with this id; `None`: there is none. Reads /proc.
+    pub fn of(pid: i32) -> Option<Self> {
+        let stat = Process::new(pid).and_then(|process| process.stat()).ok()?;
+        Some(Self { pid, start_ticks: stat.starttime })
+    }
+
+    /// Opens the root directory of the process.
+    ///
+    /// # Errors
+    /// If the process has exited.
+    pub fn root(&self) -> io::Result<File> {
+        let root = File::open(format!("/proc/{}/root", self.pid))?;
+        // Checked afterwards, because the id may have been reused.
+        if Self::of(self.pid) == Some(*self) { Ok(root) } else { Err(io::ErrorKind::NotFound.into()) }
+    }
+
     /// The first process of the sandbox under a shim; `None`: there is none any more.
     ///
     /// # Errors
@@ -51,7 +67,6 @@ impl Host {
         let open = |name: &&str| File::open(PathBuf::from(format!("/proc/{}/ns/{name}", self.pid)));
         let opened = names.iter().map(open).collect::<Result<_, _>>().map_err(|_| gone())?;
         // Looked at after they were opened, so that they are this process's and not those of one with its number.
-        let stat = Process::new(self.pid).and_then(|process| process.stat()).map_err(|_| gone())?;
-        if stat.starttime == self.start_ticks { Ok(opened) } else { Err(gone()) }
+        if Self::of(self.pid) == Some(*self) { Ok(opened) } else { Err(gone()) }
     }
 }

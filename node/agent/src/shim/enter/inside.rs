@@ -1,22 +1,20 @@
-//! The stage that goes into the sandbox and becomes the command.
+//! The stage that goes into the sandbox.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
-use std::path::Path;
 use std::process::Command;
 
 use nix::sched::{CloneFlags, setns};
 use nix::sys::prctl;
 use nix::unistd::setsid;
-use rustix::process::ioctl_tiocsctty;
 
 use super::copy::copy;
 use super::protocol::{Order, Report, Task};
 use crate::shim::children::detach_from_parent;
-use crate::shim::{StageError, second_stage};
+use crate::shim::{GUEST, StageError, guest, second_stage};
 
 /// The namespaces that are entered, but for that of processes. That of mounts is the last, as the others' files are not
 /// seen from within.
@@ -27,14 +25,13 @@ const NAMESPACES: [(&str, CloneFlags); 4] = [
     ("mnt", CloneFlags::CLONE_NEWNS),
 ];
 
-/// Does all of it, as a copy of the stage outside, which listens at `outside`. When there is a command to become, it does not return. The
-/// result is the exit code.
+/// Runs the task as a child of the stage outside, which listens at `outside`. Returns the exit code.
 pub(super) fn run(order: Order, files: Vec<OwnedFd>, outside: &UnixStream) -> i32 {
-    let StageError { what, cause } = match enter(&order, outside).and_then(|()| standard(files)) {
+    let files = <[OwnedFd; 3]>::try_from(files)
+        .map_err(|_| StageError::of("expected 3 file descriptors")(io::ErrorKind::InvalidInput));
+    let error = match enter(&order, outside).and(files) {
         Ok(files) => match order.task {
-            Task::Run { argv, envs, working_dir, terminal } => {
-                become_command(&argv, &envs, &working_dir, terminal, files)
-            }
+            Task::Supervise { envs } => become_supervisor(&envs, files),
             Task::Copy { working_dir, files: task } => {
                 Report::Started.send(outside);
                 return i32::from(!copy(&working_dir, &task, files));
@@ -42,10 +39,7 @@ pub(super) fn run(order: Order, files: Vec<OwnedFd>, outside: &UnixStream) -> i3
         },
         Err(error) => error,
     };
-    let text = format!("{what}: {cause}");
-    let report =
-        if cause.kind() == io::ErrorKind::NotFound { Report::NotFound(text) } else { Report::Failed(text) };
-    report.send(outside);
+    Report::Failed(error.to_string()).send(outside);
     1
 }
 
@@ -58,7 +52,7 @@ fn enter(order: &Order, outside: &UnixStream) -> Result<(), StageError> {
             .join()
             .map_err(StageError::of(format!("cannot join control group {}", group.path.display())))?;
     }
-    second_stage::limit(order.open_files, order.data)?;
+    second_stage::limit(order.open_files, None)?;
     prctl::set_no_new_privs().map_err(StageError::of("cannot set no_new_privs"))?;
     let Some(host) = &order.host else { return Ok(()) };
     let namespaces = host.namespaces(&NAMESPACES.map(|(name, _)| name))?;
@@ -69,37 +63,11 @@ fn enter(order: &Order, outside: &UnixStream) -> Result<(), StageError> {
     Ok(())
 }
 
-/// Returns only if that fails.
-fn become_command(
-    argv: &[String],
-    envs: &BTreeMap<String, String>,
-    working_dir: &Path,
-    terminal: bool,
-    [stdin, stdout, stderr]: [OwnedFd; 3],
-) -> StageError {
-    if terminal && let Err(error) = ioctl_tiocsctty(&stdin) {
-        return StageError::of("cannot set the controlling terminal")(error);
-    }
-    if !working_dir.is_dir() {
-        let what = format!("working directory {}", working_dir.display());
-        return StageError { what, cause: io::Error::other("no such directory") };
-    }
-    let program = argv.first().cloned().unwrap_or_default();
-    let mut command = Command::new(&program);
-    command.args(argv.iter().skip(1)).env_clear().envs(envs).current_dir(working_dir);
-    let cause = command.stdin(stdin).stdout(stdout).stderr(stderr).exec();
-    StageError { what: program, cause }
-}
-
-/// Three files, or one that stands for all.
-fn standard(mut files: Vec<OwnedFd>) -> Result<[OwnedFd; 3], StageError> {
-    let failed = StageError::of("cannot duplicate the terminal");
-    while files.len() < 3 {
-        match files.first().map(OwnedFd::try_clone) {
-            Some(Ok(copy)) => files.push(copy),
-            Some(Err(error)) => return Err(failed(error)),
-            None => return Err(failed(io::Error::from(io::ErrorKind::InvalidInput))),
-        }
-    }
-    files.try_into().map_err(|_| failed(io::Error::from(io::ErrorKind::InvalidInput)))
+/// Returns only if that fails. Only a new program can have the sandbox's marks in `/proc/PID/environ`.
+fn become_supervisor(envs: &BTreeMap<String, String>, [stdin, stdout, stderr]: [OwnedFd; 3]) -> StageError {
+    let mut command = Command::new("/proc/self/exe");
+    command.arg0("sandkeeper").args([GUEST, guest::SIDE]).env_clear().envs(envs).current_dir("/");
+    StageError::of("cannot run this program in the sandbox")(
+        command.stdin(stdin).stdout(stdout).stderr(stderr).exec(),
+    )
 }

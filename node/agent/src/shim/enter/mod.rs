@@ -1,13 +1,13 @@
-//! What is started in a sandbox beside its own command.
+//! Enters a running sandbox, to start the supervisor of a process sandbox or to copy the files of a container that has
+//! no supervisor.
 //!
 //! ```text
-//! agent ──order, open files──► outside ──forks──► inside ──becomes──► command
-//!   ▲                            │  reaps, passes signals on
-//!   └────── words, in lines ─────┘
+//! agent ──order, open files──► outside ──forks──► inside
+//!   ▲                            │  reaps
+//!   └───── reports, in lines ────┘
 //! ```
-//! The first program stays outside of the sandbox, where nothing that happens there reaches it; a process namespace can be
-//! entered by children only. When the socket to the agent ends, whoever asked for the command has gone, or the agent has:
-//! it ends the command. If it is killed itself, the kernel kills the command.
+//! There are two processes because only a child can enter a PID namespace. The first stays outside, and ends the second
+//! when its socket to the agent closes. If the first is killed, the kernel kills the second.
 
 mod copy;
 mod host;

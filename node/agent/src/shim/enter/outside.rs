@@ -53,7 +53,7 @@ pub(in crate::shim) fn run() -> Result<(), StageError> {
     match started {
         Ok((command, Report::Started)) => {
             Report::Started.send(&agent);
-            Supervisor { agent, children, command, kill_at: None }.run()
+            Attendant { agent, children, command, kill_at: None }.run()
         }
         Ok((command, report)) => {
             // It ends by itself, and quickly.
@@ -96,8 +96,8 @@ fn parse_report(line: &str) -> Result<Report, StageError> {
         .map_err(|error| StageError::of("cannot parse the command's start status")(io::Error::from(error)))
 }
 
-/// Stands by a command that runs.
-struct Supervisor {
+/// Waits for a running task.
+struct Attendant {
     agent: UnixStream,
     children: SignalFd,
     command: Pid,
@@ -105,7 +105,7 @@ struct Supervisor {
     kill_at: Option<Instant>,
 }
 
-impl Supervisor {
+impl Attendant {
     fn run(&mut self) -> Result<(), StageError> {
         self.agent.set_nonblocking(true).map_err(StageError::of("cannot use the socket to the agent"))?;
         loop {
@@ -139,18 +139,10 @@ impl Supervisor {
         }
     }
 
-    /// Each byte from the agent is a signal for the command; the end means that nobody wants it any more.
+    /// The agent sends nothing more. The end of its socket means that nobody wants the task any more.
     fn read_input(&mut self) {
-        let mut numbers = [0u8; 64];
-        match self.agent.read(&mut numbers) {
-            Ok(read @ 1..) => {
-                for number in &numbers[..read] {
-                    if let Ok(signal) = Signal::try_from(i32::from(*number)) {
-                        // Its group, as a terminal does. That it has ended in between is as good.
-                        let _ = killpg(self.command, signal);
-                    }
-                }
-            }
+        match self.agent.read(&mut [0; 64]) {
+            Ok(1..) => {}
             Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => {}
             Ok(0) | Err(_) => {
                 let _ = killpg(self.command, Signal::SIGHUP);

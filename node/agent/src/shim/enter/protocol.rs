@@ -19,8 +19,6 @@ pub struct Order {
     pub groups: Vec<Group>,
     /// RLIMIT_NOFILE.
     pub open_files: u64,
-    /// RLIMIT_DATA in bytes, where no control group limits the memory.
-    pub data: Option<u64>,
     /// The task.
     pub task: Task,
 }
@@ -28,16 +26,10 @@ pub struct Order {
 /// What to do in a sandbox.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Task {
-    /// Run a command.
-    Run {
-        /// The program and its arguments; never empty.
-        argv: Vec<String>,
-        /// The whole environment.
+    /// Leave a supervisor in the background, which accepts connections from standard input.
+    Supervise {
+        /// The supervisor's whole environment.
         envs: Environment,
-        /// The working directory.
-        working_dir: PathBuf,
-        /// The standard streams are one terminal, which becomes the controlling terminal.
-        terminal: bool,
     },
     /// Copy files to standard output or from standard input. This needs no program in the sandbox.
     Copy {
@@ -71,8 +63,6 @@ pub enum FilesTask {
 pub enum Report {
     /// The task is running.
     Started,
-    /// The program was not found. Nothing is running.
-    NotFound(String),
     /// The task could not be started. Nothing is running.
     Failed(String),
     /// The task exited with this code.

@@ -3,7 +3,8 @@
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 
 use super::*;
-use crate::runtime::volumes::testing::{Leader, run_in, shut_down};
+use crate::runtime::supervisor::testing::run_in;
+use crate::runtime::volumes::testing::{Leader, shut_down};
 use crate::spec::{HOME, VolumeSpec};
 use crate::userns::FIRST_HOST_ID;
 

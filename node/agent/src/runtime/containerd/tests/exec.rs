@@ -1,4 +1,4 @@
-//! Commands in a container, beside its own, and files.
+//! Commands and copies in a container that has no supervisor.
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
@@ -7,6 +7,21 @@ use crate::runtime::exec::{Exec, ExecEnd, ExecError, Size};
 
 fn sh(script: &str) -> ExecSpec {
     ExecSpec { command: ["sh", "-c", script].map(str::to_owned).to_vec(), ..ExecSpec::default() }
+}
+
+/// An agent that has taken up the container `a`. As in release 0.1.0, its workload is process 1 and nothing of the agent's
+/// program is mounted.
+async fn upgraded_agent(containerd: &Containerd) -> Agent {
+    let agent = agent(containerd).await;
+    let labels = record::labels(&order("a", "").spec, &agent.runtime.shared.owner, None);
+    let labels: Vec<_> = labels.iter().map(|(key, value)| format!("--label={key}={value}")).collect();
+    let cgroup = format!("--cgroup={}", agent.runtime.shared.cgroup("a").display());
+    let mut arguments = vec!["run", "--detach", "--null-io", &cgroup];
+    arguments.extend(labels.iter().map(String::as_str).chain([BUSYBOX, "a", "sleep", "600"]));
+    containerd.ctr(&arguments);
+    assert_eq!(agent.runtime.recover().await.unwrap()[0].phase, Phase::Running);
+    assert!(agent.runtime.connect("a").await.unwrap().is_none());
+    agent
 }
 
 /// Gives it this input, and runs it to its end: its output, its errors, its exit code.
@@ -30,10 +45,9 @@ async fn to_its_end(exec: Exec, input: &[u8]) -> (Vec<u8>, String, ExecEnd) {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root and containerd"]
-async fn a_command_and_files_go_into_a_container() {
+async fn a_container_of_release_0_1_0_still_runs_commands_and_copies() {
     let containerd = Containerd::busybox();
-    let agent = agent(&containerd).await;
-    agent.runtime.create(order("a", "sleep 600")).await.unwrap();
+    let agent = upgraded_agent(&containerd).await;
     let spec = ExecSpec { stdin: true, ..sh("cat; echo oops >&2; exit 7") };
     let exec = agent.runtime.exec("a", spec).await.unwrap();
     assert_eq!(to_its_end(exec, b"hello").await, (b"hello".to_vec(), "oops\n".to_owned(), Ok(7)));
@@ -62,11 +76,7 @@ async fn a_command_and_files_go_into_a_container() {
     let exec = agent.runtime.exec("a", sh("trap '' HUP TERM; while :; do sleep 0.1; done")).await.unwrap();
     drop(exec);
     let dir = agent.runtime.shared.guards.dir("a").path().to_owned();
-    until("all files of commands are gone", || {
-        let names = fs::read_dir(&dir).unwrap().flatten().map(|entry| entry.file_name());
-        !names.into_iter().any(|name| name.to_string_lossy().starts_with("exec-"))
-    })
-    .await;
+    until("all files of commands are gone", || !has_exec_files(&dir)).await;
     agent.runtime.remove("a", Duration::ZERO).await.unwrap();
     agent.nothing_is_left(&containerd);
 }
@@ -76,8 +86,7 @@ async fn a_command_and_files_go_into_a_container() {
 #[ignore = "needs root and containerd"]
 async fn output_ends_with_its_command() {
     let containerd = Containerd::busybox();
-    let agent = agent(&containerd).await;
-    agent.runtime.create(order("a", "sleep 600")).await.unwrap();
+    let agent = upgraded_agent(&containerd).await;
     let exec = agent.runtime.exec("a", sh("echo done")).await.unwrap();
     let Exec { mut stdout, mut stderr, requests: _held, end, silence, .. } = exec;
     let (mut output, mut errors) = (Vec::new(), Vec::new());
@@ -97,9 +106,7 @@ async fn output_ends_with_its_command() {
 async fn what_is_read_late_is_not_lost() {
     const BYTES: usize = 100_000;
     let containerd = Containerd::busybox();
-    let agent = agent(&containerd).await;
-    agent.runtime.create(order("a", "sleep 600")).await.unwrap();
-    assert!(agent.runtime.log("a").unwrap().exists(), "who follows it can wait for its first line");
+    let agent = upgraded_agent(&containerd).await;
     let exec = agent.runtime.exec("a", sh(&format!("head -c {BYTES} /dev/zero"))).await.unwrap();
     let Exec { mut stdout, stderr: _held, requests: _also_held, end, .. } = exec;
     assert_eq!(end.await, Ok(0));

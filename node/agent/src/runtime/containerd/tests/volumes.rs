@@ -1,7 +1,8 @@
 //! Containers with real volumes.
 
 use super::*;
-use crate::runtime::volumes::testing::{Leader, output, run_in, shut_down};
+use crate::runtime::supervisor::testing::{read_files, run, run_in};
+use crate::runtime::volumes::testing::{Leader, shut_down};
 use crate::spec::{HOME, VolumeSpec};
 
 /// A containerd that sees the mounts in the agent's data directory.
@@ -43,8 +44,8 @@ async fn the_images_user_can_write_to_a_home_and_a_new_volume() {
     let script =
         "echo $(id -u) $HOME $PWD; cat old; echo home > f; echo data > /data/f; env | grep -c CARGO; true";
     assert_eq!(run_in(&agent.runtime, "a", script).await, "1000 /home/agent /home/agent\nroot\n0\n");
-    let copy = agent.runtime.copy("a", FilesTask::Read { path: "/data/f".into() }).await.unwrap();
-    assert!(output(copy).await.contains("data\n"));
+    let copy = run(&agent.runtime, "a", read_files("/data/f")).await;
+    assert!(copy.text().contains("data\n"));
     agent.runtime.remove("a", Duration::ZERO).await.unwrap();
     agent.exit("a").await;
     leader.detach(&agent.runtime, &volumes, 0).await;

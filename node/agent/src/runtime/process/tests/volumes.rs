@@ -4,7 +4,8 @@ use sandkeeper_proto::v1;
 use sandkeeper_store::{Store, StoreUrl};
 
 use super::*;
-use crate::runtime::volumes::testing::{Leader, output, run_in, shut_down};
+use crate::runtime::supervisor::testing::{read_files, run, run_in};
+use crate::runtime::volumes::testing::{Leader, shut_down};
 use crate::spec::{HOME, VolumeSpec};
 
 fn with_volumes(id: &str, script: &str, volumes: &[VolumeSpec]) -> Order {
@@ -51,8 +52,8 @@ async fn volumes_are_mounted_without_changing_the_host() {
         host.path().display()
     );
     assert_eq!(run_in(&agent.runtime, &id, &script).await, "host\n");
-    let copy = agent.runtime.copy(&id, FilesTask::Read { path: format!("{beside}/f").into() }).await.unwrap();
-    assert!(output(copy).await.contains("beside\n"));
+    let copy = run(&agent.runtime, &id, read_files(&format!("{beside}/f"))).await;
+    assert!(copy.text().contains("beside\n"));
     assert!(!Path::new(&top).exists() && !host.path().join("new").exists());
     assert_eq!(Path::new(HOME).exists(), had_home);
 

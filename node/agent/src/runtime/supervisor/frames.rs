@@ -1,0 +1,44 @@
+//! Reads the frames that a supervisor sends.
+
+use std::io;
+
+use bytes::{Buf, Bytes, BytesMut};
+use sandkeeper_guest::frame::{self, HEADER_BYTES};
+use tokio::io::AsyncReadExt;
+
+use super::Reader;
+
+/// How much to read beyond the current frame.
+const READ_AHEAD: usize = 8 * 1024;
+
+/// A stream of frames. It buffers at most about one frame.
+pub(super) struct Frames {
+    reader: Reader,
+    buffer: BytesMut,
+}
+
+impl Frames {
+    pub(super) fn new(reader: Reader) -> Self {
+        Self { reader, buffer: BytesMut::new() }
+    }
+
+    /// Returns the next frame's message, or an error if it is too large. `None`: the connection has closed, perhaps in
+    /// the middle of a frame. Cancel safe.
+    pub(super) async fn next(&mut self) -> io::Result<Option<Bytes>> {
+        loop {
+            let length = self.buffer.first_chunk().copied().map(frame::length).transpose()?;
+            let missing = (HEADER_BYTES + length.unwrap_or(0)).saturating_sub(self.buffer.len());
+            if let (Some(length), 0) = (length, missing) {
+                self.buffer.advance(HEADER_BYTES);
+                return Ok(Some(self.buffer.split_to(length).freeze()));
+            }
+            if self.buffer.capacity() - self.buffer.len() < missing.max(READ_AHEAD / 8) {
+                self.buffer.reserve(missing + READ_AHEAD);
+            }
+            // A peer that exits with unread input resets the connection.
+            if let Ok(0) | Err(_) = self.reader.read_buf(&mut self.buffer).await {
+                return Ok(None);
+            }
+        }
+    }
+}

@@ -1,0 +1,128 @@
+//! The messages of a task, with the deadlines and verdicts that the agent keeps outside the sandbox.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use nix::sys::signal::Signal;
+use sandkeeper_proto::v1::exec_output::Output;
+use sandkeeper_proto::v1::{self, TunnelFailure, TunnelFailureKind};
+use tokio::time::{Instant, timeout, timeout_at};
+use tokio_util::sync::CancellationToken;
+
+use super::frames::Frames;
+use super::oom::OomKills;
+use super::protocol::{Kind, Protocol, failure, violation};
+use crate::runtime::exec::ExecError;
+
+/// How long the sandbox's exit may take to become known after its supervisor has closed a connection.
+const EXIT_DELAY: Duration = Duration::from_secs(3);
+/// How long the agent waits for the supervisor after a process's timeout. Waiting for a slow caller does not count.
+const OVERTIME: Duration = Duration::from_secs(5);
+/// How much output may follow a process's timeout. This is more than the sandbox buffers.
+const OVERTIME_BYTES: usize = 16 << 20;
+
+/// Receives the messages of a task.
+pub struct Outputs {
+    frames: Frames,
+    protocol: Protocol,
+    ended: CancellationToken,
+    oom_kills: OomKills,
+    overtime: Option<Overtime>,
+}
+
+/// What is left for a supervisor to report the exit of a process whose timeout has passed.
+struct Overtime {
+    begins: Instant,
+    time: Duration,
+    bytes: usize,
+}
+
+impl Outputs {
+    pub(super) fn new(
+        frames: Frames,
+        protocol: Protocol,
+        ended: CancellationToken,
+        oom_kills: OomKills,
+    ) -> Self {
+        Self { frames, protocol, ended, oom_kills, overtime: None }
+    }
+
+    /// Waits for the first message.
+    pub(super) async fn started(&mut self) -> Result<v1::ExecStarted, TunnelFailure> {
+        let Some(Output::Started(started)) = self.receive().await? else { return Err(self.closed().await) };
+        let begins = self.protocol.timeout.and_then(|timeout| Instant::now().checked_add(timeout));
+        self.overtime = begins.map(|begins| Overtime { begins, time: OVERTIME, bytes: OVERTIME_BYTES });
+        Ok(started)
+    }
+
+    /// Returns the next message. The last one is `Exited`, or an error.
+    pub async fn next(&mut self) -> Result<Output, TunnelFailure> {
+        if let Some(output) = self.receive().await? {
+            return Ok(output);
+        }
+        // A command does not survive its connection, and no process survives its sandbox.
+        if self.protocol.kind != Kind::Command {
+            let closed = self.closed().await;
+            if self.protocol.kind == Kind::Operation || !self.ended.is_cancelled() {
+                return Err(closed);
+            }
+        }
+        let signal = Signal::SIGKILL as i32;
+        let usage = Some(v1::ProcessUsage { signal, ..v1::ProcessUsage::default() });
+        Ok(Output::Exited(v1::ExecExited { exit_code: 128 + signal, usage }))
+    }
+
+    /// `None`: the connection has closed.
+    async fn receive(&mut self) -> Result<Option<Output>, TunnelFailure> {
+        while let Some(frame) = self.frame().await? {
+            if let Some(mut output) = self.protocol.accept(frame)? {
+                let is_new = matches!(self.protocol.kind, Kind::Command | Kind::Detached);
+                for usage in usages(&mut output) {
+                    self.oom_kills.confirm(usage, is_new).await;
+                }
+                return Ok(Some(output));
+            }
+        }
+        Ok(None)
+    }
+
+    async fn frame(&mut self) -> Result<Option<Bytes>, TunnelFailure> {
+        let Some(overtime) = &mut self.overtime else { return self.frames.next().await.map_err(violation) };
+        let overdue = || {
+            let reason = "the process has reached its timeout, but the sandbox's supervisor has not ended it; \
+                          restart the sandbox";
+            failure(TunnelFailureKind::Unspecified, reason)
+        };
+        let counted_from = Instant::now().max(overtime.begins);
+        let frame = timeout_at(counted_from + overtime.time, self.frames.next()).await;
+        let frame = frame.map_err(|_| overdue())?.map_err(violation)?;
+        if let Some(waited) = Instant::now().checked_duration_since(counted_from) {
+            overtime.time = overtime.time.saturating_sub(waited);
+            overtime.bytes =
+                overtime.bytes.checked_sub(frame.as_ref().map_or(0, Bytes::len)).ok_or_else(overdue)?;
+        }
+        Ok(frame)
+    }
+
+    /// Why the connection has closed before the end of its task.
+    async fn closed(&mut self) -> TunnelFailure {
+        match timeout(EXIT_DELAY, self.ended.cancelled()).await {
+            Ok(()) => failure(TunnelFailureKind::NotRunning, ExecError::NotRunning.to_string()),
+            Err(_) => failure(
+                TunnelFailureKind::Unspecified,
+                "the sandbox's supervisor closed the connection; it may have been killed for lack of memory",
+            ),
+        }
+    }
+}
+
+/// The usage reports in a message.
+fn usages(output: &mut Output) -> Vec<&mut v1::ProcessUsage> {
+    let processes = match output {
+        Output::Exited(exited) => return exited.usage.iter_mut().collect(),
+        Output::Started(started) => started.process.as_mut_slice(),
+        Output::Result(result) => result.processes.as_mut_slice(),
+        _ => return Vec::new(),
+    };
+    processes.iter_mut().filter_map(|process| process.usage.as_mut()).collect()
+}

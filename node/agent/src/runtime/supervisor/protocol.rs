@@ -1,0 +1,191 @@
+//! The rules for a supervisor's messages. This module does no I/O.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use sandkeeper_guest::{STDIN_WINDOW, frame};
+use sandkeeper_proto::v1::exec_output::Output;
+use sandkeeper_proto::v1::exec_task::Task;
+use sandkeeper_proto::v1::{self, TunnelFailure, TunnelFailureKind};
+
+/// A longer failure text is truncated.
+const MAX_REASON_BYTES: usize = 2048;
+/// The most messages without content in one task.
+const MAX_EMPTY_MESSAGES: usize = 16;
+/// The most processes, files and events in one message. An entry of two bytes decodes to more than a hundred.
+const MAX_ENTRIES: usize = 16 * 1024;
+/// The most words in the commands of one message, for the same reason.
+const MAX_WORDS: usize = 64 * 1024;
+
+/// The standard input that was sent to a task and not yet acknowledged: messages and bytes.
+#[derive(Debug, Default)]
+pub(super) struct Unacknowledged(Mutex<(u64, u64)>);
+
+impl Unacknowledged {
+    pub(super) fn add(&self, bytes: u64) {
+        let mut open = self.0.lock();
+        *open = (open.0 + 1, open.1 + bytes);
+    }
+
+    /// `None`: that much was not sent.
+    fn acknowledge(&self, bytes: u64) -> Option<()> {
+        let mut open = self.0.lock();
+        *open = (open.0.checked_sub(1)?, open.1.checked_sub(bytes)?);
+        Some(())
+    }
+}
+
+/// What a task does, as far as it decides which messages are valid.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Kind {
+    /// Starts a process that ends with the connection.
+    Command,
+    /// Starts a process that outlives the connection.
+    Detached,
+    /// Attaches to a process.
+    Attach,
+    /// Runs no program.
+    Operation,
+}
+
+/// The state of one task's messages.
+#[derive(Debug)]
+pub(super) struct Protocol {
+    pub(super) kind: Kind,
+    /// The timeout of the process that the task starts.
+    pub(super) timeout: Option<Duration>,
+    has_started: bool,
+    empty_messages: usize,
+    unacknowledged: Arc<Unacknowledged>,
+}
+
+impl Protocol {
+    pub(super) fn new(task: &v1::ExecTask, unacknowledged: Arc<Unacknowledged>) -> Self {
+        let (kind, timeout) = match &task.task {
+            Some(Task::Command(_)) => (Kind::Command, None),
+            Some(Task::Start(start)) => {
+                (if start.detach { Kind::Detached } else { Kind::Command }, start.timeout)
+            }
+            Some(Task::Attach(_)) => (Kind::Attach, None),
+            _ => (Kind::Operation, None),
+        };
+        let timeout = timeout.and_then(|time| Duration::try_from(time).ok()).filter(|time| !time.is_zero());
+        Self { kind, timeout, has_started: false, empty_messages: 0, unacknowledged }
+    }
+
+    /// Decodes and checks the next message. `None`: it has nothing for the caller. An error ends the task: the supervisor
+    /// has reported a failure, or has broken a rule.
+    pub(super) fn accept(&mut self, frame: Bytes) -> Result<Option<Output>, TunnelFailure> {
+        let undecodable = |_| violation("a message cannot be decoded");
+        if frame::decode::<Outline>(frame.clone()).map_err(undecodable)?.entries() > MAX_ENTRIES {
+            return Err(violation("a message has too many entries"));
+        }
+        let message: v1::TunnelUp = frame::decode(frame).map_err(undecodable)?;
+        if let Some(reported) = message.failure {
+            return Err(failure(reported.kind(), printable(&reported.reason)));
+        }
+        let Some(mut output) = message.output.and_then(|output| output.output) else {
+            return self.count_empty().map(|()| None);
+        };
+        if std::mem::replace(&mut self.has_started, true) == matches!(output, Output::Started(_)) {
+            return Err(violation("messages are out of order"));
+        }
+        match &mut output {
+            Output::Started(started) => {
+                started.stdin_window = started.stdin_window.min(STDIN_WINDOW as u64);
+                check_commands(started.process.as_slice())?;
+            }
+            Output::Stdout(data) | Output::Stderr(data) if data.is_empty() => {
+                return self.count_empty().map(|()| None);
+            }
+            Output::Skipped(0) => return self.count_empty().map(|()| None),
+            Output::Stdout(_) | Output::Stderr(_) | Output::Exited(_) => {}
+            Output::Skipped(_) if matches!(self.kind, Kind::Detached | Kind::Attach) => {}
+            Output::StdinTaken(bytes) => {
+                let acknowledged = self.unacknowledged.acknowledge(*bytes);
+                acknowledged.ok_or_else(|| violation("it acknowledged input that was not sent"))?;
+            }
+            Output::Result(result) if self.kind == Kind::Operation && result.stats.is_none() => {
+                check_commands(&result.processes)?;
+                if result.processes.is_empty() && result.files.is_empty() && result.file_events.is_empty() {
+                    self.count_empty()?;
+                }
+            }
+            Output::Skipped(_) | Output::Result(_) | Output::EndOfStdout(_) => {
+                return Err(violation("a message does not belong to this task"));
+            }
+        }
+        Ok(Some(output))
+    }
+
+    fn count_empty(&mut self) -> Result<(), TunnelFailure> {
+        self.empty_messages += 1;
+        if self.empty_messages > MAX_EMPTY_MESSAGES {
+            return Err(violation("it sent too many empty messages"));
+        }
+        Ok(())
+    }
+}
+
+fn check_commands(processes: &[v1::Process]) -> Result<(), TunnelFailure> {
+    if processes.iter().map(|process| process.command.len()).sum::<usize>() > MAX_WORDS {
+        return Err(violation("a command has too many words"));
+    }
+    Ok(())
+}
+
+/// Truncates a text from the sandbox, and escapes its control characters.
+pub(in crate::runtime) fn printable(text: &str) -> String {
+    let mut printable = String::new();
+    for character in text.chars() {
+        if printable.len() >= MAX_REASON_BYTES {
+            break;
+        } else if character.is_control() {
+            printable.extend(character.escape_default());
+        } else {
+            printable.push(character);
+        }
+    }
+    printable
+}
+
+pub(super) fn failure(kind: TunnelFailureKind, reason: impl Into<String>) -> TunnelFailure {
+    TunnelFailure { kind: kind.into(), reason: reason.into() }
+}
+
+pub(super) fn violation(what: impl std::fmt::Display) -> TunnelFailure {
+    let reason = format!("invalid response from the sandbox's supervisor: {what}; restart the sandbox");
+    failure(TunnelFailureKind::Unspecified, reason)
+}
+
+/// A [`v1::TunnelUp`] of which only the entries of a result are counted. Decoding it allocates nothing.
+#[derive(prost::Message)]
+struct Outline {
+    #[prost(message, optional, tag = "2")]
+    output: Option<OutputOutline>,
+}
+
+#[derive(prost::Message)]
+struct OutputOutline {
+    #[prost(message, optional, tag = "6")]
+    result: Option<ResultOutline>,
+}
+
+#[derive(prost::Message)]
+struct ResultOutline {
+    #[prost(message, repeated, tag = "1")]
+    processes: Vec<()>,
+    #[prost(message, repeated, tag = "2")]
+    files: Vec<()>,
+    #[prost(message, repeated, tag = "3")]
+    file_events: Vec<()>,
+}
+
+impl Outline {
+    fn entries(&self) -> usize {
+        let result = self.output.as_ref().and_then(|output| output.result.as_ref());
+        result.map_or(0, |result| result.processes.len() + result.files.len() + result.file_events.len())
+    }
+}

@@ -1,0 +1,220 @@
+//! Commands and copies in a container that has no supervisor: one that release 0.1.0 started, or an adopted one.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use sandkeeper_proto::v1;
+use sandkeeper_proto::v1::exec_input::Input;
+use sandkeeper_proto::v1::exec_output::Output;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+use tonic::Streaming;
+
+use super::{CHUNK, Failure, Gone, Tunnel, Up};
+use crate::runtime::exec::{Exec, ExecRequest, ExecSpec, FilesTask, Size};
+use crate::runtime::{Runtime, needs_supervisor};
+
+/// What a caller may send before the command takes it: 20 MB/s at a round trip of 50 ms.
+const STDIN_WINDOW: usize = 1024 * 1024;
+/// What waits here at most for the command to take it, counted with [`OVERHEAD`] for each message: a caller who keeps to the
+/// window, and sends no crumbs, is never held back.
+const STDIN_BUFFER: usize = 2 * STDIN_WINDOW;
+/// About what a message costs beside its bytes.
+const OVERHEAD: usize = 64;
+/// After the command has ended, others that it has started may still hold its output. It is over when it was waited for long enough,
+/// in all, or when more has come than any pipe holds (fs.pipe-max-size).
+const MOST_OF_A_PIPE: usize = 1024 * 1024;
+/// What a terminal takes for the end of input: Ctrl-D.
+const END_OF_TRANSMISSION: Bytes = Bytes::from_static(b"\x04");
+
+/// Starts it, and stands between it and the caller until it ends. If the caller goes first, it is ended.
+pub(super) async fn run<R: Runtime>(
+    tunnel: &mut Tunnel,
+    runtime: &R,
+    sandbox_id: &str,
+    task: v1::ExecTask,
+) -> Result<(), Failure> {
+    use v1::exec_task::Task;
+    let exec = match task.task {
+        Some(Task::Command(command)) => runtime.exec(sandbox_id, spec(command)).await?,
+        Some(Task::ReadFiles(v1::ReadFiles { path, user })) if user.is_empty() => {
+            runtime.copy(sandbox_id, FilesTask::Read { path: path.into() }).await?
+        }
+        Some(Task::WriteFiles(v1::WriteFiles { path, into_directory, user, keep_owners: false }))
+            if user.is_empty() =>
+        {
+            runtime.copy(sandbox_id, FilesTask::Write { path: path.into(), into_directory }).await?
+        }
+        _ => return Err(needs_supervisor().into()),
+    };
+    let Tunnel { up, down } = tunnel;
+    join(up, down, exec).await
+}
+
+fn spec(wire: v1::ExecCommand) -> ExecSpec {
+    let v1::ExecCommand { command, envs, working_dir, terminal, stdin, user } = wire;
+    ExecSpec { command, envs, working_dir, terminal: terminal.map(size), stdin, user }
+}
+
+fn size(wire: v1::TerminalSize) -> Size {
+    let most = |number: u32| u16::try_from(number).unwrap_or(u16::MAX);
+    Size { rows: most(wire.rows), columns: most(wire.columns) }
+}
+
+async fn join(up: &Up, down: &mut Streaming<v1::TunnelDown>, exec: Exec) -> Result<(), Failure> {
+    let Exec { stdin, stdout, stderr, requests, end, silence } = exec;
+    let is_terminal = stderr.is_none();
+    let started = v1::ExecStarted { stdin_window: STDIN_WINDOW as u64, ..v1::ExecStarted::default() };
+    if up.send(Output::Started(started)).await.is_err() {
+        return Ok(());
+    }
+    let (typed, waiting) = mpsc::unbounded_channel();
+    let buffer_space = Arc::new(Semaphore::new(STDIN_BUFFER));
+    let read_input = InputReader { typed: Some(typed), buffer_space, requests, is_terminal }.listen(down);
+    let ended = CancellationToken::new();
+    let work = async {
+        let end = async {
+            let end = end.await;
+            ended.cancel();
+            end
+        };
+        let stderr = async {
+            match stderr {
+                Some(stderr) => show(stderr, Output::Stderr, up, &ended, silence).await,
+                None => Ok(()),
+            }
+        };
+        let (end, out, err) = tokio::join!(end, show(stdout, Output::Stdout, up, &ended, silence), stderr);
+        (end, out.and(err))
+    };
+    let (end, shown) = tokio::select! {
+        done = work => done,
+        // What is dropped here ends the command.
+        () = read_input => return Ok(()),
+        () = feed(stdin, waiting, up) => return Ok(()),
+    };
+    let exit_code = end.map_err(|reason| {
+        Failure::new(
+            v1::TunnelFailureKind::Unspecified,
+            format!("cannot determine the command's exit status: {reason}"),
+        )
+    })?;
+    if shown.is_ok() {
+        // If the caller has gone, nobody wants to know.
+        let _ = up.send(Output::Exited(v1::ExecExited { exit_code, usage: None })).await;
+    }
+    Ok(())
+}
+
+/// What waits for the command to take it. Its room is free when it is dropped.
+type Typed = (Bytes, OwnedSemaphorePermit);
+
+/// Hears what the caller says to a command.
+struct InputReader {
+    /// `None` once its standard input has ended.
+    typed: Option<mpsc::UnboundedSender<Typed>>,
+    buffer_space: Arc<Semaphore>,
+    requests: mpsc::Sender<ExecRequest>,
+    is_terminal: bool,
+}
+
+impl InputReader {
+    /// Until the caller has gone.
+    async fn listen(mut self, down: &mut Streaming<v1::TunnelDown>) {
+        while let Ok(Some(message)) = down.message().await {
+            let request = match message.input.and_then(|input| input.input) {
+                Some(Input::Stdin(bytes)) => {
+                    self.take(bytes).await;
+                    continue;
+                }
+                Some(Input::EndOfStdin(_)) => {
+                    if self.is_terminal {
+                        self.take(END_OF_TRANSMISSION).await;
+                    }
+                    self.typed = None;
+                    continue;
+                }
+                Some(Input::Resize(wire)) => ExecRequest::Resize(size(wire)),
+                Some(Input::Signal(number)) => ExecRequest::Signal(number),
+                None => continue,
+            };
+            // It has ended if nobody takes it; then its exit is on its way.
+            let _ = self.requests.send(request).await;
+        }
+    }
+
+    /// Waits only for callers who don't keep to the window.
+    async fn take(&self, bytes: Bytes) {
+        let Some(typed) = &self.typed else { return };
+        let size = (bytes.len() + OVERHEAD).min(STDIN_BUFFER) as u32;
+        if let Ok(buffer_space) = Arc::clone(&self.buffer_space).acquire_many_owned(size).await {
+            // The other end lives as long as the command.
+            let _ = typed.send((bytes, buffer_space));
+        }
+    }
+}
+
+/// Gives a command its input. Never returns but when the caller has gone.
+async fn feed(
+    mut stdin: Option<Box<dyn AsyncWrite + Send + Unpin>>,
+    mut waiting: mpsc::UnboundedReceiver<Typed>,
+    up: &Up,
+) {
+    while let Some((bytes, buffer_space)) = waiting.recv().await {
+        if let Some(open) = &mut stdin
+            && open.write_all(&bytes).await.is_err()
+        {
+            // It has closed its input. What comes after that is for nobody, and nobody is held up by it.
+            stdin = None;
+        }
+        drop(buffer_space);
+        if up.send(Output::StdinTaken(bytes.len() as u64)).await.is_err() {
+            return;
+        }
+    }
+    drop(stdin);
+    std::future::pending().await
+}
+
+/// Passes on what a command writes, to its end.
+async fn show(
+    mut from: impl AsyncRead + Unpin,
+    output: fn(Bytes) -> Output,
+    up: &Up,
+    ended: &CancellationToken,
+    silence: Duration,
+) -> Result<(), Gone> {
+    let mut buffer = BytesMut::new();
+    // Both are for all that comes after the end.
+    let (mut rest, mut drain_timeout) = (MOST_OF_A_PIPE, silence);
+    while rest > 0 {
+        // Small pieces share what was allocated for them.
+        if buffer.capacity() < CHUNK / 8 {
+            buffer.reserve(CHUNK);
+        }
+        let (was_over, began) = (ended.is_cancelled(), Instant::now());
+        let silent = async {
+            ended.cancelled().await;
+            tokio::time::sleep(drain_timeout).await;
+        };
+        let read = tokio::select! {
+            biased;
+            read = from.read_buf(&mut buffer) => read,
+            () = silent => return Ok(()),
+        };
+        match read {
+            // An error means that there is nothing more to be read.
+            Ok(0) | Err(_) => return Ok(()),
+            Ok(read) if was_over => {
+                rest = rest.saturating_sub(read);
+                drain_timeout = drain_timeout.saturating_sub(began.elapsed());
+            }
+            Ok(_) => {}
+        }
+        up.send(output(buffer.split().freeze())).await?;
+    }
+    Ok(())
+}
