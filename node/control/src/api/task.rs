@@ -1,5 +1,6 @@
 //! Starts a task in a sandbox, on behalf of any RPC: finds the sandbox, checks the caller, and opens a tunnel.
 
+mod claimed;
 mod running;
 
 use std::time::Duration;
@@ -9,7 +10,7 @@ use sandkeeper_proto::v1::exec_input::Input;
 use sandkeeper_proto::v1::exec_output::Output;
 use sandkeeper_proto::v1::exec_task::Task;
 use sandkeeper_proto::v1::open_tunnel::Kind;
-use sandkeeper_statemachine::{AgentId, Phase, Rejection, Sandbox, SandboxRef, State};
+use sandkeeper_statemachine::{AgentId, Phase, Rejection, Sandbox, SandboxRef, State, check_not_warm};
 use tokio::time::{Instant, timeout, timeout_at};
 use tonic::{Code, Status, Streaming};
 
@@ -56,11 +57,13 @@ impl Api {
             exec_task(Some(v1::ExecTask { task: Some(task) })).map_err(|rejection| rejected(&rejection))?;
         let wanted = only_sandbox_ref(sandbox.as_ref()).map_err(|rejection| rejected(&rejection))?;
         let (state, sandbox) = self.started(&wanted, call).await?;
-        let agent = agent_of_running(&sandbox)?;
-        if let Some(principal) = call.actor.principal().filter(|_| enters) {
-            state.may_enter(principal, &sandbox).map_err(|rejection| rejected(&rejection))?;
+        let agent = agent_of_running(&sandbox, enters)?;
+        if enters {
+            let allowed =
+                call.actor.principal().map_or(Ok(()), |principal| state.may_enter(principal, &sandbox));
+            allowed.and_then(|()| check_not_warm(&sandbox)).map_err(|rejection| rejected(&rejection))?;
         }
-        self.open_task(call, &state, agent, sandbox.id.to_string(), task).await
+        self.open_task(call, &state, agent, &sandbox, task).await
     }
 
     /// Runs a task that takes no input until the call's deadline, and returns its merged results.
@@ -92,12 +95,17 @@ impl Api {
         call: &Call,
         state: &State,
         agent: &AgentId,
-        sandbox_id: String,
+        sandbox: &Sandbox,
         task: v1::ExecTask,
     ) -> Result<RunningTask, Status> {
         // The start has its own deadline once the sandbox runs.
         let call = Call { deadline: Instant::now() + DEFAULT_DEADLINE, ..call.clone() };
-        let kind = Kind::Exec(task.clone());
+        let sandbox_id = sandbox.id.to_string();
+        // After a detour, the other node adds the variables.
+        let direct = claimed::with_variables(&task, &sandbox.spec, &self.parts().secrets);
+        let kind = Kind::Exec(
+            direct.map_err(|why| Problem::new(Code::FailedPrecondition, "CAN_NOT_START", why).status())?,
+        );
         let mut tunnel =
             match self.route(state, agent, sandbox_id.clone(), kind, &call, "the sandbox").await? {
                 Route::Direct(tunnel) => tunnel,
@@ -148,14 +156,17 @@ fn starts(sandbox: &Sandbox) -> bool {
     matches!(sandbox.status.phase, Phase::Pending | Phase::Allocated)
 }
 
-/// The agent of a running sandbox.
-fn agent_of_running(sandbox: &Sandbox) -> Result<&AgentId, Status> {
+/// The agent of a running sandbox. A task that does not enter the sandbox also works while it is suspended.
+fn agent_of_running(sandbox: &Sandbox, enters: bool) -> Result<&AgentId, Status> {
     let is = sandbox.status.phase;
-    if let (Phase::Running, Some(agent)) = (is, &sandbox.status.agent) {
+    if let (Phase::Running, Some(agent)) = (is, &sandbox.status.agent)
+        && !(enters && sandbox.status.is_suspended())
+    {
         return Ok(agent);
     }
-    let name = is.as_str();
+    let name = sandbox.status.phase_name();
     let advice = match is {
+        Phase::Running => "resume it first (`sandkeeper resume`)",
         Phase::Pending | Phase::Allocated => "wait until it runs (`sandkeeper wait`)",
         Phase::Stopping | Phase::Stopped => "start it first (`sandkeeper start`)",
         _ => "`sandkeeper explain` shows why; `sandkeeper reset` restarts it without its files",

@@ -30,7 +30,10 @@ fn step(world: &mut World, index: usize, (kind, pick): (u8, usize)) {
         (14, _) => Command::LoseAgent { agent: agent_id(agent), incarnation: incarnation(1, 1) },
         (15 | 16, _) => Command::RegisterAgent(Box::new(capable_agent(agent, 4))),
         (17, _) => return world.wait(20),
-        (18..=21, _) => return drop(world.report_all(Phase::Allocated, &running())),
+        (18..=21, _) => {
+            world.report_all(Phase::Allocated, &running());
+            return;
+        }
         _ => Command::Housekeeping,
     };
     // A rejection is a valid outcome.

@@ -1,0 +1,33 @@
+//! Gives the commands of a claimed sandbox the variables of its claim.
+//!
+//! The agent started the sandbox as a warm instance, so it knows only the template's variables and the instance's name.
+
+use std::collections::BTreeMap;
+
+use sandkeeper_proto::v1;
+use sandkeeper_proto::v1::exec_task::Task;
+use sandkeeper_statemachine::SandboxSpec;
+
+use crate::secrets::Secrets;
+
+/// The task with the sandbox's variables below its own. The error says which secret cannot be decrypted.
+pub(super) fn with_variables(
+    task: &v1::ExecTask,
+    spec: &SandboxSpec,
+    secrets: &Secrets,
+) -> Result<v1::ExecTask, String> {
+    let mut task = task.clone();
+    if spec.template.is_claimed()
+        && let Some(Task::Command(command) | Task::Start(v1::StartTask { command: Some(command), .. })) =
+            &mut task.task
+    {
+        let mut envs: BTreeMap<String, String> = (&spec.template.envs).into();
+        envs.append(&mut secrets.open_all(spec)?);
+        envs.insert("SANDKEEPER_SANDBOX_NAME".to_owned(), spec.name.name.to_string());
+        // A named user gets that user's home, as in any other sandbox.
+        envs.retain(|name, _| name != "HOME" || command.user.is_empty());
+        envs.append(&mut command.envs);
+        command.envs = envs;
+    }
+    Ok(task)
+}
