@@ -5,11 +5,19 @@ use std::fs;
 use std::path::Path;
 
 use fork::{ProcessGroupId, ProcessId, Signal};
+use nix::sys::prctl;
 
+/// Where monitors cannot adopt orphans, a command gets its id in this variable, and its descendants inherit it.
+pub(crate) const MARKER: &str = "SANDKEEPER_PROCESS_ID";
 /// The highest signal number of Linux.
 const MAX_SIGNAL: i32 = 64;
 /// How often a kill looks for new descendants. Its caller repeats it until none is left.
 const MAX_STOP_ROUNDS: usize = 8;
+
+/// Whether a monitor can adopt orphans. gVisor gives them all to process 1.
+fn can_adopt_orphans() -> bool {
+    prctl::get_child_subreaper().is_ok()
+}
 
 /// Returns the signal with this number, including real-time signals.
 pub(crate) fn signal(number: i32) -> Option<Signal> {
@@ -33,6 +41,8 @@ pub(crate) fn signal_group(leader: i32, signal: Signal) {
 /// A command and all that it has started.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Tree {
+    /// The command's id in the table of processes.
+    pub(crate) process_id: u64,
     /// The command's monitor. It adopts orphans, so they remain its descendants. `None` if it has died.
     pub(crate) monitor: Option<i32>,
     /// The command's process id, which is also that of its session. The session identifies orphans that the monitor
@@ -82,9 +92,11 @@ impl Tree {
     pub(crate) fn members(self) -> BTreeSet<i32> {
         let mut children = BTreeMap::<i32, Vec<i32>>::new();
         let mut found = Vec::new();
+        let marker = (!can_adopt_orphans()).then(|| format!("{MARKER}={}", self.process_id));
         for (pid, parent, session) in processes() {
             children.entry(parent).or_default().push(pid);
-            if Some(parent) == self.monitor || Some(session) == self.session {
+            let is_marked = || parent == 1 && marker.as_ref().is_some_and(|marker| has_variable(pid, marker));
+            if Some(parent) == self.monitor || Some(session) == self.session || is_marked() {
                 found.push(pid);
             }
         }
@@ -95,6 +107,11 @@ impl Tree {
         }
         members
     }
+}
+
+fn has_variable(pid: i32, variable: &str) -> bool {
+    let environment = fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
+    environment.split(|byte| *byte == 0).any(|entry| entry == variable.as_bytes())
 }
 
 /// The id, parent and session of every process.

@@ -30,9 +30,10 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_TIMEOUT: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 
 pub(super) struct Command<'a> {
+    process_id: u64,
     pid: i32,
     started: Instant,
-    /// Whether orphans become children of this process. gVisor gives them to process 1.
+    /// Whether orphans become children of this process.
     adopts_orphans: bool,
     /// When the whole tree is killed next.
     kill_at: Option<Instant>,
@@ -79,6 +80,9 @@ impl<'a> Command<'a> {
         };
 
         let adopts_orphans = prctl::set_child_subreaper(true).is_ok();
+        if !adopts_orphans {
+            envs.insert(tree::MARKER.to_owned(), process.process_id.to_string());
+        }
         let oom_kills_at_start = oom_kills(&config.oom_counters);
         let (started, start_time) = (Instant::now(), SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default());
         let pid = Program {
@@ -102,6 +106,7 @@ impl<'a> Command<'a> {
         process.uid = uid.unwrap_or_else(|| geteuid().as_raw());
         process.start_time = start_time.as_nanos() as i64;
         let command = Self {
+            process_id: process.process_id,
             pid,
             started,
             adopts_orphans,
@@ -119,7 +124,7 @@ impl<'a> Command<'a> {
 
     fn tree(&self) -> Tree {
         let session = (self.exit.is_none() || !self.adopts_orphans).then_some(self.pid);
-        Tree { monitor: Some(std::process::id() as i32), session }
+        Tree { process_id: self.process_id, monitor: Some(std::process::id() as i32), session }
     }
 
     fn has_descendants(&self) -> bool {

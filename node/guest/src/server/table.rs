@@ -195,7 +195,8 @@ impl Table {
         let Entry { process, state } = self.find(task.process.as_ref())?;
         match (state, process.exit_code) {
             (State::Monitored { monitor, .. }, None) if task.tree => {
-                Tree { monitor: Some(*monitor), session: Some(process.pid) }.signal(signal);
+                Tree { process_id: process.process_id, monitor: Some(*monitor), session: Some(process.pid) }
+                    .signal(signal);
             }
             (State::Monitored { .. }, None) => tree::signal_group(process.pid, signal),
             _ => return Err(invalid(format!("cannot signal process {}: it has exited", process.process_id))),
@@ -206,7 +207,7 @@ impl Table {
 
 /// Ends a command whose monitor was killed. Nobody reads its output or enforces its timeout any more.
 fn kill_unmonitored(process: &mut v1::Process) {
-    Tree { monitor: None, session: Some(process.pid) }.signal(Signal::KILL);
+    Tree { process_id: process.process_id, monitor: None, session: Some(process.pid) }.signal(Signal::KILL);
     process.exit_code = Some(128 + Signal::KILL.get());
     process.usage = Some(v1::ProcessUsage { signal: Signal::KILL.get(), ..Default::default() });
 }
