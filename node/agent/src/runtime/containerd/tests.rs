@@ -291,7 +291,7 @@ async fn a_start_that_fails_leaves_nothing_and_says_why() {
     );
     let not_a_program = with(order("a", ""), |spec| spec.command = vec!["/etc".to_owned()]);
     let said = reason(not_a_program).await;
-    assert!(said.starts_with("cannot start the container: /etc: permission denied"), "{said}");
+    assert!(said.starts_with("cannot start the container: /etc: Permission denied"), "{said}");
     agent.nothing_is_left(&containerd);
     let no_class = with(order("b", ""), |spec| {
         spec.labels.insert(RUNTIME_CLASS.to_owned(), "gvisor".to_owned());
