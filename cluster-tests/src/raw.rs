@@ -9,6 +9,7 @@ use sandkeeper_client::v1::agent_service_client::AgentServiceClient;
 use sandkeeper_client::v1::certificate_service_client::CertificateServiceClient;
 use sandkeeper_client::v1::cluster_service_client::ClusterServiceClient;
 use sandkeeper_client::v1::event_service_client::EventServiceClient;
+use sandkeeper_client::v1::file_service_client::FileServiceClient;
 use sandkeeper_client::v1::fleet_service_client::FleetServiceClient;
 use sandkeeper_client::v1::sandbox_service_client::SandboxServiceClient;
 use sandkeeper_client::v1::volume_service_client::VolumeServiceClient;
@@ -91,6 +92,11 @@ impl Raw {
     /// `CertificateService`.
     pub fn certificates(&self) -> CertificateServiceClient<RawChannel> {
         CertificateServiceClient::new(self.transport())
+    }
+
+    /// `FileService`.
+    pub fn files(&self) -> FileServiceClient<RawChannel> {
+        FileServiceClient::new(self.transport())
     }
 
     /// `VolumeService`.

@@ -52,6 +52,8 @@ pub struct ExecOutput {
     offset: u64,
     skipped: u64,
     usage: Option<v1::ProcessUsage>,
+    /// The file that a file task has described.
+    pub(crate) file: Option<v1::FileInfo>,
 }
 
 #[derive(Debug)]
@@ -170,6 +172,7 @@ impl Exec {
             offset: 0,
             skipped: 0,
             usage: None,
+            file: None,
         };
         Self { input, output }
     }
@@ -244,7 +247,8 @@ impl ExecOutput {
                     self.usage = usage;
                     return Ok(ExecEvent::Exited(exit_code));
                 }
-                Output::Result(_) | Output::EndOfStdout(_) => {}
+                Output::Result(mut result) => self.file = result.files.pop(),
+                Output::EndOfStdout(_) => {}
             }
         }
     }
@@ -291,7 +295,7 @@ impl ExecOutput {
         self.window.add_permits(usize::try_from(bytes).unwrap_or(most).min(most));
     }
 
-    fn cut_off(&self) -> ClientError {
+    pub(crate) fn cut_off(&self) -> ClientError {
         let message = "the stream closed before the command exited".to_owned();
         let kind = ServerFailureKind::Unavailable;
         ClientError::Unreachable(vec![ServerFailure { server: self.server.clone(), kind, message }])

@@ -3,6 +3,7 @@
 use sandkeeper_proto::v1::access_service_client::AccessServiceClient;
 use sandkeeper_proto::v1::cluster_service_client::ClusterServiceClient;
 use sandkeeper_proto::v1::event_service_client::EventServiceClient;
+use sandkeeper_proto::v1::file_service_client::FileServiceClient;
 use sandkeeper_proto::v1::fleet_service_client::FleetServiceClient;
 use sandkeeper_proto::v1::process_service_client::ProcessServiceClient;
 use sandkeeper_proto::v1::sandbox_service_client::SandboxServiceClient;
@@ -27,6 +28,10 @@ pub(crate) fn volume(channel: Transport) -> VolumeServiceClient<Transport> {
 
 pub(crate) fn event(channel: Transport) -> EventServiceClient<Transport> {
     EventServiceClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES)
+}
+
+pub(crate) fn file(channel: Transport) -> FileServiceClient<Transport> {
+    FileServiceClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES)
 }
 
 pub(crate) fn fleet(channel: Transport) -> FleetServiceClient<Transport> {

@@ -113,6 +113,8 @@ pub enum Command {
     PortForward(cmd::port_forward::PortForwardArgs),
     Stats(cmd::stats::StatsArgs),
     Cp(cmd::cp::CpArgs),
+    #[command(alias = "file")]
+    Files(cmd::files::FilesArgs),
     History(cmd::history::HistoryArgs),
     Watch(cmd::watch::WatchArgs),
     #[command(alias = "volumes")]

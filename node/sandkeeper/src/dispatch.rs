@@ -8,8 +8,8 @@ use tokio::runtime::{Builder, Runtime};
 use crate::cli::{self, Cli, Command};
 use crate::cmd::version_check::{explain_no_access_service, explain_no_tasks, explain_unimplemented};
 use crate::cmd::{
-    agent, agents, attach, bench, capacity, cluster, completion, cp, create, dev, exec, explain, fork, get,
-    history, inspect, list, logs, port_forward, process, quota, reset, run, server, start, stats, stop,
+    agent, agents, attach, bench, capacity, cluster, completion, cp, create, dev, exec, explain, files, fork,
+    get, history, inspect, list, logs, port_forward, process, quota, reset, run, server, start, stats, stop,
     terminate, tls, token, update, volume, wait, watch, whoami,
 };
 use crate::context::{Context, Globals};
@@ -119,6 +119,9 @@ fn run_client_command(globals: Globals, command: Command) -> Result<(), CliError
                 stats::run(&args, &context).await.map_err(|error| explain_no_tasks("stats", error))
             }
             Command::Cp(args) => cp::run(args, &context).await,
+            Command::Files(args) => {
+                files::run(args, &context).await.map_err(|error| explain_no_tasks("files", error))
+            }
             Command::History(args) => history::run(args, &context).await,
             Command::Watch(args) => watch::run(args, &context).await,
             Command::Agents(args) => agents::run(args, &context).await,

@@ -47,6 +47,7 @@ named!(
     Event,
     ExecExited,
     ExplainSandboxResponse,
+    FileEvent,
     GetAgentResponse,
     GetCapacityResponse,
     GetQuotaResponse,
@@ -56,6 +57,7 @@ named!(
     GetVolumeResponse,
     ListAgentsResponse,
     ListEventsResponse,
+    ListFilesResponse,
     ListMembersResponse,
     ListProcessesResponse,
     ListSandboxesResponse,
@@ -64,8 +66,11 @@ named!(
     ListUnknownResponse,
     ListVolumeSnapshotsResponse,
     ListVolumesResponse,
+    MakeDirectoryResponse,
+    MoveFileResponse,
     RehomeAgentsResponse,
     RemoveAgentResponse,
+    RemoveFileResponse,
     RemoveMemberResponse,
     ResetSandboxResponse,
     ResizeVolumeResponse,
@@ -76,6 +81,7 @@ named!(
     SetQuotaResponse,
     SignalProcessResponse,
     StartProcessResponse,
+    StatFileResponse,
     StreamedAnswer,
     SuspendSandboxResponse,
     TerminateSandboxResponse,
@@ -87,6 +93,7 @@ named!(
     VolumeSnapshot,
     WaitSandboxResponse,
     WhoAmIResponse,
+    WriteFileResponse,
 );
 
 /// The descriptor of the message with this full name.

@@ -1,5 +1,7 @@
 //! `cp`, both ways.
 
+mod service;
+
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::Path;

@@ -3,6 +3,7 @@
 mod access;
 mod cluster;
 mod event;
+mod file;
 mod fleet;
 mod process;
 mod sandbox;
@@ -48,3 +49,15 @@ macro_rules! change {
     }};
 }
 use change;
+
+/// A unary call that needs the sandbox's agent.
+macro_rules! through_agent {
+    ($client:expr, $service:ident, $method:ident, $kind:expr, $request:expr) => {{
+        let request = &$request;
+        let response = $client.call_agent($kind, |attempt| async move {
+            $crate::stubs::$service(attempt.transport()).$method(attempt.request(request.clone())).await
+        });
+        response.await.map(tonic::Response::into_inner)
+    }};
+}
+use through_agent;

@@ -1,22 +1,10 @@
 //! `ProcessService`, and the statistics of a sandbox. [`Client::attach_process`] is in `exec.rs`.
 
 use sandkeeper_proto::v1;
-use tonic::Response;
 
+use super::through_agent;
 use crate::client::{Client, Kind};
 use crate::error::ClientError;
-use crate::stubs;
-
-/// A unary call that needs the sandbox's agent.
-macro_rules! through_agent {
-    ($client:expr, $service:ident, $method:ident, $kind:expr, $request:expr) => {{
-        let request = &$request;
-        let response = $client.call_agent($kind, |attempt| async move {
-            stubs::$service(attempt.transport()).$method(attempt.request(request.clone())).await
-        });
-        response.await.map(Response::into_inner)
-    }};
-}
 
 impl Client {
     /// Starts a process that outlives this client. It never starts twice: if the outcome is unknown, the call fails.

@@ -74,6 +74,19 @@ const TABLE: &[(&str, &[(&str, u16)])] = &[
         ],
     ),
     (
+        "sandkeeper.v1.FileService",
+        &[
+            ("ReadFile", WRITERS | STREAMS),
+            ("WriteFile", WRITERS | STREAMS | AT_MOST_ONCE),
+            ("StatFile", WRITERS),
+            ("ListFiles", WRITERS | STREAMS),
+            ("MoveFile", WRITERS | AT_MOST_ONCE),
+            ("RemoveFile", WRITERS | AT_MOST_ONCE),
+            ("MakeDirectory", WRITERS | AT_MOST_ONCE),
+            ("WatchFiles", WRITERS | STREAMS),
+        ],
+    ),
+    (
         "sandkeeper.v1.VolumeService",
         &[
             ("CreateVolume", WRITERS),

@@ -12,7 +12,7 @@ use tonic_health::server::HealthReporter;
 use super::{Api, WITHOUT_LEADER};
 
 /// The services that clients and agents may know of. Health is told for each of them, and for "" (all).
-pub const PUBLIC_SERVICES: [&str; 9] = [
+pub const PUBLIC_SERVICES: [&str; 10] = [
     "sandkeeper.v1.SandboxService",
     "sandkeeper.v1.EventService",
     "sandkeeper.v1.FleetService",
@@ -22,6 +22,7 @@ pub const PUBLIC_SERVICES: [&str; 9] = [
     "sandkeeper.v1.AccessService",
     "sandkeeper.v1.CertificateService",
     "sandkeeper.v1.ProcessService",
+    "sandkeeper.v1.FileService",
 ];
 
 /// What peers say among themselves is nobody else's business.

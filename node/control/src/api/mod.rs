@@ -8,6 +8,7 @@
 //! | `sandbox`, `agent_terms`, `batch`, `create_stream`, `wait`, `list`, `pages`, `logs`, `explain`, `exec`, `forward` | `SandboxService` |
 //! | `task`, `tunnel`, `detour`, `failure` | starting a task in a sandbox, and the way to its agent |
 //! | `process` | `ProcessService` |
+//! | `file` | `FileService` |
 //! | `volume`, `checkpoint`, `dry_run`, `activity` | `VolumeService`, waits for checkpoints, and what agents report about transfers |
 //! | `event`, `watch`, `scan` | `EventService` |
 //! | `fleet` | `FleetService` |
@@ -36,6 +37,7 @@ mod event;
 mod exec;
 mod explain;
 mod failure;
+mod file;
 mod fleet;
 mod forward;
 mod health;

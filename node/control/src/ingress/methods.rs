@@ -4,11 +4,12 @@
 const TUNNEL: &str = "/sandkeeper.v1.AgentService/Tunnel";
 
 /// The methods whose request is a stream of messages.
-const CLIENT_STREAMING: [&str; 11] = [
+const CLIENT_STREAMING: [&str; 12] = [
     "/sandkeeper.v1.SandboxService/CreateSandboxes",
     "/sandkeeper.v1.SandboxService/ExecSandbox",
     "/sandkeeper.v1.SandboxService/ForwardPort",
     "/sandkeeper.v1.ProcessService/AttachProcess",
+    "/sandkeeper.v1.FileService/WriteFile",
     "/sandkeeper.v1.AgentService/Connect",
     TUNNEL,
     "/sandkeeper.internal.v1.PeerService/Append",

@@ -22,7 +22,7 @@ impl Class {
             "BatchCreateSandboxes" => Self::Batch,
             "TerminateSandbox" | "StopSandbox" | "DeleteVolume" | "DeleteVolumeSnapshot" => Self::Release,
             "CreateSandboxes" | "ExecSandbox" | "StreamLogs" | "WatchEvents" | "AttachProcess"
-            | "ForwardPort" => Self::Stream,
+            | "ForwardPort" | "ReadFile" | "WriteFile" | "ListFiles" | "WatchFiles" => Self::Stream,
             _ => Self::Other,
         }
     }
@@ -36,18 +36,19 @@ mod tests {
     fn every_stream_that_a_user_can_open_counts_as_one() {
         let mut classified = 0;
         for service in sandkeeper_proto::descriptor_pool().services() {
-            let is_for_users = ["SandboxService", "ProcessService", "EventService", "VolumeService"]
-                .contains(&service.name());
+            let is_for_users =
+                ["SandboxService", "ProcessService", "FileService", "EventService", "VolumeService"]
+                    .contains(&service.name());
             for method in service.methods() {
                 let class = Class::of(&format!("/{}/{}", service.full_name(), method.name()));
                 assert_eq!(
                     class == Class::Stream,
-                    is_for_users && method.is_server_streaming(),
+                    is_for_users && (method.is_server_streaming() || method.is_client_streaming()),
                     "{method:?}"
                 );
                 classified += usize::from(class != Class::Other);
             }
         }
-        assert_eq!(classified, 13, "a method was renamed");
+        assert_eq!(classified, 17, "a method was renamed");
     }
 }

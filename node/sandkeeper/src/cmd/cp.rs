@@ -6,32 +6,36 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use clap::Args;
-use sandkeeper_archive::{ArchiveError, Place, pack, unpack};
+use sandkeeper_archive::{Owner, Place, UnpackOptions, pack, top_level_name, unpack_with};
 use sandkeeper_client::{Bytes, Exec, ExecEvent, ExecOutput, ExecTask, v1};
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 
+use super::sandbox_path::SandboxPath;
 use crate::context::Context;
 use crate::error::CliError;
 use crate::interrupt::Interrupt;
 use crate::output::{Pipe, with_bar};
 
 /// The size of a stream's chunks, in bytes.
-const PIECE: usize = 32 * 1024;
+const PIECE: usize = 64 * 1024;
 /// The most chunks buffered between the network and the disk.
 const AHEAD: usize = 16;
+/// The most bytes of the sandbox's error message that are kept.
+const MAX_ERROR_BYTES: usize = 16 * 1024;
 
 /// Copy files to or from a running sandbox
 ///
 /// Directories are copied recursively. If the destination is an existing directory, the copy is placed inside it;
 /// otherwise the copy gets the destination's name. Relative paths in a sandbox are resolved from the directory where
-/// its command started. Timestamps and permissions are preserved, but ownership is not. Links are copied as links, and
-/// nothing is written through a link. The sandbox does not need tar.
+/// its command started. Timestamps and permissions are preserved, and links are copied as links. Files that are copied
+/// into a sandbox belong to its user. A copy that fails leaves the destination unchanged. The sandbox does not need tar.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  \
     sandkeeper cp app.toml web:/etc/app.toml\n  \
     sandkeeper cp web:/var/log .\n  \
     sandkeeper cp site/. web:/srv                 # the contents of site, not the directory\n  \
+    sandkeeper cp --user root nginx.conf web:/etc/nginx/\n  \
     tar c src | sandkeeper cp - web:/build        # a tar stream, into an existing directory\n  \
     sandkeeper cp web:/build/out - | tar tv")]
 pub struct CpArgs {
@@ -39,6 +43,12 @@ pub struct CpArgs {
     source: String,
     /// PATH or NAME:PATH to copy to, or - to write a tar stream to standard output
     destination: String,
+    /// Give copied-in files to USER, UID or UID:GID, or read copied-out files as that user; containers only
+    #[arg(short, long, value_name = "USER")]
+    user: Option<String>,
+    /// Keep the numeric owner and group of each file
+    #[arg(short, long, conflicts_with = "user")]
+    archive: bool,
 }
 
 /// One end of a copy.
@@ -53,16 +63,23 @@ enum End {
     },
 }
 
-/// Parses an argument. Sandbox names contain no `/`, so a `/` before the first `:` marks a local path.
 fn end(text: &str) -> End {
-    match text.split_once(':') {
-        _ if text == "-" => End::Stream,
-        Some((name, path)) if !name.is_empty() && !name.contains('/') => {
-            let path = if path.is_empty() { "." } else { path };
-            End::Sandbox { name: name.to_owned(), path: path.to_owned() }
-        }
-        _ => End::Here(text.into()),
+    match SandboxPath::split(text) {
+        Some(SandboxPath { name, path }) => End::Sandbox { name, path },
+        None if text == "-" => End::Stream,
+        None => End::Here(text.into()),
     }
+}
+
+/// How to extract what a sandbox sends for `path`. The sandbox may not add other names to the destination, follow links
+/// there, or create setuid files.
+fn local_options(path: &str, keep_owners: bool) -> UnpackOptions {
+    let mut options = UnpackOptions::default();
+    // Only the sandbox knows the name of its home.
+    options.only =
+        top_level_name(Path::new(path)).filter(|_| Path::new(path) != Path::new("~")).map(Into::into);
+    options.owner = if keep_owners { Owner::Recorded } else { Owner::Current };
+    options
 }
 
 /// Copies.
@@ -74,14 +91,17 @@ pub async fn run(args: CpArgs, context: &Context) -> Result<(), CliError> {
         let namespace = context.namespace();
         context.client.exec(v1::SandboxRef { namespace, name, ..Default::default() }, task).await
     };
+    let (user, keep_owners) = (args.user.unwrap_or_default(), args.archive);
     match (end(&args.source), end(&args.destination)) {
         (End::Sandbox { name, path }, to @ (End::Here(_) | End::Stream)) => {
-            let exec = start(name, ExecTask::ReadFiles(v1::ReadFiles { path, ..Default::default() })).await?;
-            with_bar(&what, seen, receive(exec, to, counted)).await
+            let options = local_options(&path, keep_owners);
+let exec = start(name, ExecTask::ReadFiles(v1::ReadFiles { path, user })).await?;
+            with_bar(&what, seen, receive(exec, to, options, counted)).await
         }
         (from @ (End::Here(_) | End::Stream), End::Sandbox { name, path }) => {
             let into_directory = from == End::Stream;
-            let exec = start(name, ExecTask::WriteFiles(v1::WriteFiles { path, into_directory, ..Default::default() })).await?;
+            let task = v1::WriteFiles { path, into_directory, user, keep_owners };
+let exec = start(name, ExecTask::WriteFiles(task)).await?;
             with_bar(&what, seen, send(exec, from, counted)).await
         }
         (End::Sandbox { .. }, End::Sandbox { .. }) => Err(CliError::Usage(
@@ -131,10 +151,14 @@ async fn the_end(mut output: ExecOutput) -> Result<(), CliError> {
     loop {
         match output.next().await? {
             ExecEvent::Stdout(_) => {}
-            ExecEvent::Stderr(bytes) => stderr.extend_from_slice(&bytes),
+            ExecEvent::Stderr(bytes) => keep_error(&mut stderr, &bytes),
             ExecEvent::Exited(code) => return verdict(code, &stderr),
         }
     }
+}
+
+fn keep_error(stderr: &mut Vec<u8>, bytes: &[u8]) {
+    stderr.extend(bytes.iter().take(MAX_ERROR_BYTES - stderr.len()));
 }
 
 fn verdict(code: i32, stderr: &[u8]) -> Result<(), CliError> {
@@ -147,11 +171,18 @@ fn verdict(code: i32, stderr: &[u8]) -> Result<(), CliError> {
 }
 
 /// Copies out of the sandbox.
-async fn receive(exec: Exec, to: End, copied: Arc<AtomicU64>) -> Result<(), CliError> {
+async fn receive(
+    exec: Exec,
+    to: End,
+    options: UnpackOptions,
+    copied: Arc<AtomicU64>,
+) -> Result<(), CliError> {
     let (_, output) = exec.split();
     let End::Here(path) = to else { return pass_on(output, copied).await };
     let (sender, pieces) = mpsc::channel(AHEAD);
-    let unpacking = spawn_blocking(move || write_files(pieces, &path));
+    let unpacking = spawn_blocking(move || {
+        unpack_with(Receiving { pieces, rest: Bytes::new() }, Place::At(&path), &options)
+    });
     let received = Interrupt::listen()?.unless(hear(output, &sender, &copied)).await;
     if let Err(error) = &received {
         // Fail the unpacker, so that a partial copy does not look complete.
@@ -161,10 +192,6 @@ async fn receive(exec: Exec, to: End, copied: Arc<AtomicU64>) -> Result<(), CliE
     let unpacked = unpacking.await.map_err(anyhow::Error::from)?;
     received?;
     Ok(unpacked.map_err(anyhow::Error::from)?)
-}
-
-fn write_files(pieces: mpsc::Receiver<io::Result<Bytes>>, path: &Path) -> Result<(), ArchiveError> {
-    unpack(Receiving { pieces, rest: Bytes::new() }, Place::At(path))
 }
 
 /// Forwards the stream to the unpacker until either side stops.
@@ -183,7 +210,7 @@ async fn hear(
                     return Ok(());
                 }
             }
-            ExecEvent::Stderr(bytes) => stderr.extend_from_slice(&bytes),
+            ExecEvent::Stderr(bytes) => keep_error(&mut stderr, &bytes),
             ExecEvent::Exited(code) => return verdict(code, &stderr),
         }
     }
@@ -198,7 +225,7 @@ async fn pass_on(mut output: ExecOutput, copied: Arc<AtomicU64>) -> Result<(), C
                 copied.fetch_add(bytes.len() as u64, Ordering::Relaxed);
                 Pipe::Stdout.write(bytes).await?;
             }
-            ExecEvent::Stderr(bytes) => stderr.extend_from_slice(&bytes),
+            ExecEvent::Stderr(bytes) => keep_error(&mut stderr, &bytes),
             ExecEvent::Exited(code) => return verdict(code, &stderr),
         }
     }

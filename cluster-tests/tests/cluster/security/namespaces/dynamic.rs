@@ -51,6 +51,9 @@ pub async fn call(raw: &Raw, method: &MethodDescriptor, requests: &[Value], head
             let response = serde_json::to_value(&response).unwrap();
             if method.name() != "WatchEvents" {
                 messages.push(response);
+                if method.name() == "WatchFiles" {
+                    break;
+                }
                 continue;
             }
             messages.extend(response["events"].as_array().into_iter().flatten().cloned());

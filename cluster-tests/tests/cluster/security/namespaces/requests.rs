@@ -25,6 +25,7 @@ pub fn valid(prefix: &str) -> Vec<(&'static str, Effect, Vec<Value>)> {
         ["job", "dev", "data", "snap"].map(|name| json!({"name": format!("{prefix}-{name}")}));
     let new = Uuid::new_v4().to_string();
     let create = |name: &str| json!({"name": format!("{name}-{new}"), "image": "image"});
+    let file = |path: &str| json!({"sandbox": job, "path": path});
     let one = |request: Value| vec![request];
     vec![
         ("GetTrust", Reads, one(json!({}))),
@@ -64,6 +65,14 @@ pub fn valid(prefix: &str) -> Vec<(&'static str, Effect, Vec<Value>)> {
             one(json!({"open": {"ref": job, "attach": {"process": {"name": "short"}}}})),
         ),
         ("ForwardPort", Enters, one(json!({"open": {"ref": job, "port": 1}}))),
+        ("MakeDirectory", Enters, one(json!({"file": file("directory")}))),
+        ("WriteFile", Enters, vec![json!({"open": {"file": file("file")}}), json!({"commit": {}})]),
+        ("ReadFile", Enters, one(json!({"file": file("file")}))),
+        ("StatFile", Enters, one(json!({"file": file("file")}))),
+        ("ListFiles", Enters, one(json!({"file": file("directory")}))),
+        ("WatchFiles", Enters, one(json!({"file": file("directory")}))),
+        ("MoveFile", Enters, one(json!({"file": file("file"), "destination": "moved"}))),
+        ("RemoveFile", Enters, one(json!({"file": file("moved")}))),
         ("UpdateSandbox", Changes, one(json!({"ref": job, "update_mask": "labels"}))),
         ("SuspendSandbox", Changes, one(json!({"ref": job}))),
         ("ResumeSandbox", Changes, one(json!({"ref": job}))),
@@ -145,6 +154,7 @@ fn named_by(field: &FieldDescriptor) -> Option<Named> {
         | (_, "cluster_id" | "pool_ref" | "runtime_class" | "selector" | "paths" | "unset_envs") => {
             return None;
         }
+        ("MoveFileRequest", "destination") | ("WriteFileRequest", "data") => return None,
         (_, name) if PROGRAM.contains(&name) => return None,
         _ => panic!("add {} to this test: can it name something of another namespace?", field.full_name()),
     })

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::exec_task::Task;
+use sandkeeper_proto::v1::file_operation::Operation;
 use sandkeeper_proto::v1::process_ref::Process;
 use sandkeeper_statemachine::Rejection;
 use sandkeeper_statemachine::limits::{MAX_LABEL_TEXT_BYTES, MAX_TEXT_BYTES, check_program};
@@ -35,7 +36,7 @@ pub(crate) fn exec_task(wire: Option<v1::ExecTask>) -> Result<v1::ExecTask, Reje
         Task::Start(start) => check_start(fields, "start.task.start.", start),
         Task::Attach(attach) => check_process(fields, "start.task.attach.", attach.process.as_ref()),
         Task::Signal(signal) => check_signal(fields, "start.task.signal.", signal),
-        Task::File(file) => check_path(fields, "start.task.file.path", &file.path),
+        Task::File(file) => check_file_operation(fields, "start.task.file.", "start.task.file.", file),
         Task::Connect(connect) => _ = fields.port("start.task.connect.port", connect.port),
         Task::ListProcesses(_) | Task::Stats(_) => {}
     })?;
@@ -80,6 +81,26 @@ pub(crate) fn check_process(fields: &mut Fields, prefix: &str, process: Option<&
     }
 }
 
+/// `file` is the prefix of the path and the user, and `options` that of the operation's own fields.
+pub(crate) fn check_file_operation(fields: &mut Fields, file: &str, options: &str, task: &v1::FileOperation) {
+    check_path(fields, &format!("{file}path"), &task.path);
+    check_user(fields, &format!("{file}user"), &task.user);
+    match &task.operation {
+        None => fields.refuse(&format!("{options}operation"), "must be set"),
+        Some(Operation::Move(operation)) => {
+            check_path(fields, &format!("{options}destination"), &operation.destination)
+        }
+        Some(
+            Operation::Write(v1::WriteOperation { mode, .. })
+            | Operation::MakeDirectory(v1::MakeDirectoryOperation { mode, .. }),
+        ) => {
+            let is_valid = mode.is_none_or(|mode| mode <= 0o7777);
+            fields.require(is_valid, &format!("{options}mode"), "must be at most octal 7777");
+        }
+        Some(_) => {}
+    }
+}
+
 fn check_process_name(fields: &mut Fields, field: &str, name: &str) {
     let is_valid = name.len() <= MAX_PROCESS_NAME_BYTES
         && name.starts_with(|c: char| c.is_ascii_alphabetic())
@@ -98,12 +119,12 @@ fn check_command(fields: &mut Fields, prefix: &str, command: &v1::ExecCommand) {
     fields.take_in(prefix, part);
 }
 
-pub(super) fn check_user(fields: &mut Fields, field: &str, user: &str) {
+fn check_user(fields: &mut Fields, field: &str, user: &str) {
     let is_valid = user.len() <= MAX_LABEL_TEXT_BYTES && !user.contains('\0');
     fields.require(is_valid, field, format!("must have at most {MAX_LABEL_TEXT_BYTES} bytes, without NUL"));
 }
 
-pub(super) fn check_path(fields: &mut Fields, field: &str, path: &str) {
+fn check_path(fields: &mut Fields, field: &str, path: &str) {
     let is_valid = !path.is_empty() && path.len() <= MAX_TEXT_BYTES && !path.contains('\0');
     fields.require(is_valid, field, format!("must have 1 to {MAX_TEXT_BYTES} bytes, without NUL"));
 }

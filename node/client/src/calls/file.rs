@@ -1,0 +1,66 @@
+//! `FileService`. Its open-ended streams are in `files.rs`.
+
+use prost::Message as _;
+use sandkeeper_proto::v1;
+
+use super::through_agent;
+use crate::client::{Client, Kind};
+use crate::error::ClientError;
+use crate::stubs;
+
+/// The most that one list collects. A sandbox is not trusted to keep to its own limit.
+const MAX_LIST_ENTRIES: usize = 100_000;
+const MAX_LIST_BYTES: usize = 256 * 1024 * 1024;
+
+impl Client {
+    /// Describes a file of a sandbox.
+    pub async fn stat_file(&self, request: v1::StatFileRequest) -> Result<v1::StatFileResponse, ClientError> {
+        through_agent!(self, file, stat_file, Kind::LONG, request)
+    }
+
+    /// Lists a directory of a sandbox, and merges the responses. Check `truncated`.
+    pub async fn list_files(
+        &self,
+        request: v1::ListFilesRequest,
+    ) -> Result<v1::ListFilesResponse, ClientError> {
+        let request = &request;
+        self.call_agent(Kind::LONG, |attempt| async move {
+            let response =
+                stubs::file(attempt.transport()).list_files(attempt.request(request.clone())).await?;
+            let (mut responses, mut all, mut bytes) =
+                (response.into_inner(), v1::ListFilesResponse::default(), 0);
+            while let Some(part) = responses.message().await? {
+                bytes += part.encoded_len();
+                if bytes > MAX_LIST_BYTES || all.files.len() + part.files.len() > MAX_LIST_ENTRIES {
+                    all.truncated = true;
+                    break;
+                }
+                all.files.extend(part.files);
+                all.truncated |= part.truncated;
+            }
+            Ok(all)
+        })
+        .await
+    }
+
+    /// Moves or renames a file or directory of a sandbox, at most once.
+    pub async fn move_file(&self, request: v1::MoveFileRequest) -> Result<v1::MoveFileResponse, ClientError> {
+        through_agent!(self, file, move_file, Kind::ONCE, request)
+    }
+
+    /// Removes a file or directory of a sandbox, at most once.
+    pub async fn remove_file(
+        &self,
+        request: v1::RemoveFileRequest,
+    ) -> Result<v1::RemoveFileResponse, ClientError> {
+        through_agent!(self, file, remove_file, Kind::ONCE, request)
+    }
+
+    /// Creates a directory in a sandbox, at most once.
+    pub async fn make_directory(
+        &self,
+        request: v1::MakeDirectoryRequest,
+    ) -> Result<v1::MakeDirectoryResponse, ClientError> {
+        through_agent!(self, file, make_directory, Kind::ONCE, request)
+    }
+}
