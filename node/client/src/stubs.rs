@@ -7,6 +7,7 @@ use sandkeeper_proto::v1::file_service_client::FileServiceClient;
 use sandkeeper_proto::v1::fleet_service_client::FleetServiceClient;
 use sandkeeper_proto::v1::process_service_client::ProcessServiceClient;
 use sandkeeper_proto::v1::sandbox_service_client::SandboxServiceClient;
+use sandkeeper_proto::v1::template_service_client::TemplateServiceClient;
 use sandkeeper_proto::v1::volume_service_client::VolumeServiceClient;
 
 use crate::metadata::Transport;
@@ -20,6 +21,10 @@ pub(crate) fn sandbox(channel: Transport) -> SandboxServiceClient<Transport> {
 
 pub(crate) fn process(channel: Transport) -> ProcessServiceClient<Transport> {
     ProcessServiceClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES)
+}
+
+pub(crate) fn template(channel: Transport) -> TemplateServiceClient<Transport> {
+    TemplateServiceClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES)
 }
 
 pub(crate) fn volume(channel: Transport) -> VolumeServiceClient<Transport> {

@@ -117,6 +117,8 @@ pub enum Command {
     Files(cmd::files::FilesArgs),
     History(cmd::history::HistoryArgs),
     Watch(cmd::watch::WatchArgs),
+    #[command(alias = "templates")]
+    Template(cmd::template::TemplateArgs),
     #[command(alias = "volumes")]
     Volume(cmd::volume::VolumeArgs),
     Agents(cmd::agents::AgentsArgs),

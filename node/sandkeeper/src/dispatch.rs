@@ -6,11 +6,13 @@ use clap::{CommandFactory, FromArgMatches};
 use tokio::runtime::{Builder, Runtime};
 
 use crate::cli::{self, Cli, Command};
-use crate::cmd::version_check::{explain_no_access_service, explain_no_tasks, explain_unimplemented};
+use crate::cmd::version_check::{
+    explain_no_access_service, explain_no_tasks, explain_no_templates, explain_unimplemented,
+};
 use crate::cmd::{
     agent, agents, attach, bench, capacity, cluster, completion, cp, create, dev, exec, explain, files, fork,
     get, history, inspect, list, logs, port_forward, process, quota, reset, run, server, start, stats, stop,
-    terminate, tls, token, update, volume, wait, watch, whoami,
+    template, terminate, tls, token, update, volume, wait, watch, whoami,
 };
 use crate::context::{Context, Globals};
 use crate::error::CliError;
@@ -90,7 +92,7 @@ fn run_client_command(globals: Globals, command: Command) -> Result<(), CliError
         }
         match command {
             Command::Create(args) => create::run(args, &context).await,
-            Command::Run(args) => run::run(args, &context).await,
+            Command::Run(args) => Box::pin(run::run(args, &context)).await,
             Command::Get(args) => get::run(&args, &context).await,
             Command::List(args) => list::run(args, &context).await,
             Command::Update(args) => update::run(args, &context).await,
@@ -104,6 +106,7 @@ fn run_client_command(globals: Globals, command: Command) -> Result<(), CliError
             Command::Fork(args) => {
                 fork::run(args, &context).await.map_err(|error| explain_unimplemented("fork", error))
             }
+            Command::Template(args) => template::run(args, &context).await.map_err(explain_no_templates),
             Command::Volume(args) => {
                 volume::run(args, &context).await.map_err(|error| explain_unimplemented("volume", error))
             }

@@ -117,6 +117,7 @@ fn advice(error: &ClientError) -> Option<&'static str> {
             ),
             Code::NotFound => Some(match refusal.reason.as_deref() {
                 Some("MEMBER_NOT_FOUND") => "List the control nodes with `sandkeeper cluster members`.",
+                Some("TEMPLATE_NOT_FOUND") => "List the templates with `sandkeeper template list -A`.",
                 Some("TOKEN_NOT_FOUND") => "List the tokens with `sandkeeper token list`.",
                 Some("AGENT_NOT_FOUND") => "List the agents with `sandkeeper agents list`.",
                 Some("VOLUME_NOT_FOUND") => {

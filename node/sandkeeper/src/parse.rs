@@ -161,6 +161,13 @@ pub fn port_range(text: &str) -> Result<RangeInclusive<u16>, String> {
     }
 }
 
+/// A network in CIDR notation, or one address. Returns it in CIDR notation.
+pub fn cidr(text: &str) -> Result<String, String> {
+    let host = text.parse::<std::net::IpAddr>().map(ipnet::IpNet::from);
+    let network = host.or_else(|_| typed(text, "a network such as 10.1.0.0/16, or an IP address"))?;
+    Ok(network.to_string())
+}
+
 /// A share, 0 to 1.
 pub fn share(text: &str) -> Result<f64, String> {
     match text.parse::<f64>() {

@@ -8,6 +8,7 @@ mod fleet;
 mod process;
 mod sandbox;
 mod secrets;
+mod template;
 mod volume;
 
 use sandkeeper_proto::v1;

@@ -21,14 +21,17 @@ enum Broken {
 
 impl Client {
     /// Creates a sandbox. A FAST create returns once the allocation is committed, a STRONG create once the sandbox is
-    /// running. A request with secrets fails with UNIMPLEMENTED until every control node supports them.
+    /// running. A create from a template is always STRONG. A request with secrets fails with UNIMPLEMENTED until every
+    /// control node supports them.
     pub async fn create(
         &self,
         request: v1::CreateSandboxRequest,
     ) -> Result<v1::CreateSandboxResponse, ClientError> {
         self.check_secrets(std::slice::from_ref(&request)).await?;
-        let kind = if request.mode() == v1::Mode::Strong { Kind::LONG } else { Kind::SHORT };
-        change!(self, sandbox, create_sandbox, kind, request)
+        let waits = request.mode() == v1::Mode::Strong || !request.template.is_empty();
+        let kind = if waits { Kind::LONG } else { Kind::SHORT };
+        // The request is large, and every caller's future would hold several copies of it.
+        Box::pin(async move { change!(self, sandbox, create_sandbox, kind, request) }).await
     }
 
     /// Creates all of the sandboxes or none. To create many independently, use [`Client::create_stream`].

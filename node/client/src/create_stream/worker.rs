@@ -409,7 +409,7 @@ fn within_size_limit(create: v1::CreateSandboxRequest) -> Create {
 
 /// Whether a create gets its response immediately, not once the sandbox runs.
 fn is_urgent(create: &v1::CreateSandboxRequest) -> bool {
-    create.mode() != v1::Mode::Strong
+    create.mode() != v1::Mode::Strong && create.template.is_empty()
 }
 
 /// Whether the same create may succeed shortly.

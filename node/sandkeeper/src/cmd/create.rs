@@ -8,7 +8,7 @@ use sandkeeper_client::v1;
 use super::lifecycle::LifecycleArgs;
 use super::mounts::{MountArgs, create_when_released};
 use super::secret_env::SecretArgs;
-use super::spec::{Mode, STRONG_DEADLINE, SpecArgs, request};
+use super::spec::{Mode, STRONG_DEADLINE, SpecArgs, origin, request};
 use super::version_check::VersionCheck;
 use super::{create_batch, create_stream, target, transfers};
 use crate::context::Context;
@@ -30,6 +30,7 @@ use crate::output::note;
     sandkeeper create api --image registry/api:1 --port 8080 --cpu 500m --memory 64MiB -e LEVEL=debug\n  \
     sandkeeper create job --mode strong --ttl 10m --label team=a --request-id job-17 -- /srv/judge 17\n  \
     sandkeeper create site --image registry/site:1 --port 80:8080 --ready-http 8080/healthz --start-timeout 1m\n  \
+    sandkeeper create session-17 --template python --ttl 1h --idle-timeout 10m\n  \
     sandkeeper create dev --home --volume data:/data:ro -- sleep infinity\n  \
     sandkeeper create bot --secret-env API_KEY --secret-env-file bot.env -- /srv/bot\n  \
     sandkeeper create late --wait-for-capacity --capacity-timeout 10m -- sleep 60\n  \
@@ -44,9 +45,9 @@ pub struct CreateArgs {
         hide_default_value = true
     )]
     name: String,
-    /// When the command returns
-    #[arg(long, value_enum, default_value_t, conflicts_with = "many")]
-    mode: Mode,
+    /// When the command returns [default: fast, or strong with --template]
+    #[arg(long, value_enum, conflicts_with = "many")]
+    mode: Option<Mode>,
     #[command(flatten)]
     spec: SpecArgs,
     // Not inside `SpecArgs`: clap leaves a struct's group empty if another struct is flattened into it.
@@ -85,6 +86,15 @@ pub async fn run(args: CreateArgs, context: &Context) -> Result<(), CliError> {
         ManyArgs { stream: Some(file), .. } => return create_stream::run(&file, context).await,
         ManyArgs { batch: None, stream: None } => {}
     }
+    let mode = match (mode, spec.has_template()) {
+        (Some(Mode::Fast), true) => {
+            return Err(CliError::Usage(
+                "a create from a template is always strong; remove --mode".to_owned(),
+            ));
+        }
+        (_, true) => Mode::Strong,
+        (mode, false) => mode.unwrap_or_default(),
+    };
     let client = match mode {
         Mode::Fast => context.client.clone(),
         Mode::Strong => context.client_with_deadline(STRONG_DEADLINE + spec.waits_for_capacity()),
@@ -99,6 +109,9 @@ pub async fn run(args: CreateArgs, context: &Context) -> Result<(), CliError> {
     let answer = transfers::of_sandbox(&doing, &context.client, &named, create).await?;
     if answer.duplicate {
         note("This request ID was already processed; showing the original response.");
+    }
+    if let Some(sandbox) = answer.sandbox.as_ref().filter(|sandbox| !sandbox.template.is_empty()) {
+        note(origin(sandbox));
     }
     context.output.response(&answer, |answer| target::row_or_none(answer.sandbox.as_ref()))
 }
@@ -116,7 +129,7 @@ mod tests {
         let secret_envs = tokio::runtime::Runtime::new().unwrap().block_on(args.secrets.read()).unwrap();
         let plain = request(
             args.name,
-            args.mode,
+            args.mode.unwrap_or_default(),
             args.spec,
             args.life,
             args.mounts,
@@ -192,11 +205,14 @@ mod tests {
             agent-label=zone=b working-dir=/srv failure-policy=auto-recreate recovery-timeout=2m wait-for-capacity \
             capacity-timeout=1500ms mode=strong port=8081:81 network=bridge read-only ready-delay=1s ready-period=2s \
             ready-timeout=3s ready-failures=4 start-timeout=1h grace=0s volume=data:/data:ro home home-size=1GiB \
-            home-from=base secret-env=S=t disk=2GB request-id=r1 namespace=default";
+            home-from=base secret-env=S=t disk=2GB request-id=r1 namespace=default template=t no-init allow-setuid \
+            idle-timeout=5m idle-action=stop";
         let mut covered = vec!["batch", "stream", "secret-env-file"];
-        for probe in ["ready-tcp=80", "ready-http=80/healthz", "ready-command=true"] {
+        for probe in
+            ["ready-tcp=80 no-egress", "ready-http=80/healthz egress-allow=10.0.0.1", "ready-command=true"]
+        {
             let (mut line, mut file) = (vec!["web".to_owned()], vec!["name: web".to_owned()]);
-            for flag in common.split(' ').chain([probe]) {
+            for flag in common.split(' ').chain(probe.split(' ')) {
                 let (key, value) = flag.split_once('=').unwrap_or((flag, "true"));
                 line.push(format!("--{flag}"));
                 file.push(format!("{key}: {value}"));
@@ -255,6 +271,32 @@ mod tests {
         let request = parsed(&["web"]);
         assert_eq!((request.mode(), request.failure_policy()), (v1::Mode::Fast, v1::FailurePolicy::Manual));
         assert!(request.command.is_empty() && request.expiry.is_none() && request.capacity_timeout.is_none());
+    }
+
+    #[test]
+    fn a_create_from_a_template_sets_only_what_is_given() {
+        let expected = v1::CreateSandboxRequest {
+            namespace: "default".into(),
+            name: "web".into(),
+            template: "t".into(),
+            mode: v1::Mode::Strong.into(),
+            ..Default::default()
+        };
+        assert_eq!(parsed(&["web", "--template", "t"]), expected);
+    }
+
+    #[test]
+    fn egress_is_never_left_open_by_mistake() {
+        let file = |keys: &str| crate::input::batch(keys).map(|mut entries| entries.remove(0).create.egress);
+        let allow = vec!["10.0.0.0/8".to_owned(), "192.0.2.1/32".to_owned()];
+        assert_eq!(file("egress-allow: [10.0.0.0/8, 192.0.2.1]").unwrap(), Some(v1::Egress { allow }));
+        assert_eq!(file("no-egress: true").unwrap(), Some(v1::Egress::default()));
+        assert_eq!(file("no-egress: false").unwrap(), None);
+        for wrong in
+            ["egress-allow:", "egress-allow: example.com", "no-egress: true\negress-allow: 10.0.0.0/8"]
+        {
+            assert!(file(wrong).is_err(), "{wrong}");
+        }
     }
 
     #[test]

@@ -120,9 +120,13 @@ fn about_a_sandbox(event: &v1::Event, before: Since) -> Option<String> {
         EventType::SandboxReset => "reset requested".to_owned(),
         EventType::SandboxStopping => format!("stopping{}", after(event, before.running)),
         EventType::SandboxStopped => format!("stopped{}", after(event, before.stopping)),
+        EventType::SandboxStarted => "start requested".to_owned(),
         EventType::SandboxSuspended => "suspended".to_owned(),
         EventType::SandboxResumed => "resumed".to_owned(),
-        EventType::SandboxStarted => "start requested".to_owned(),
+        EventType::SandboxClaimed => match &event.sandbox {
+            Some(sandbox) => format!("claimed from the warm pool of template {}", sandbox.template),
+            None => "claimed from a warm pool".to_owned(),
+        },
         EventType::SandboxTerminating if before.terminating != 0 => "grace period shortened".to_owned(),
         EventType::SandboxTerminating => format!("terminating{}", after(event, before.running)),
         EventType::AllocationReleased => format!("generation {generation} released from {agent}"),
@@ -136,6 +140,10 @@ fn about_a_sandbox(event: &v1::Event, before: Since) -> Option<String> {
 
 fn created(event: &v1::Event) -> String {
     let sandbox = event.sandbox.clone().unwrap_or_default();
+    if !sandbox.template.is_empty() {
+        let how = if sandbox.warm { "as a warm instance of" } else { "cold from" };
+        return format!("created {how} template {}", sandbox.template);
+    }
     let what = match (sandbox.image.as_str(), sandbox.command.first()) {
         ("", None) => String::new(),
         ("", Some(program)) => format!(" with command {program}"),
@@ -162,6 +170,7 @@ fn about_the_rest(event: &v1::Event) -> String {
         EventType::AgentDraining => format!("{agent} draining"),
         EventType::AgentRemoved => format!("{agent} removed"),
         EventType::AgentRecoveryResumed => format!("recovery resumed for {agent}"),
+        EventType::TemplateBackoff => "warm pool backs off".to_owned(),
         _ => human::event_type(event),
     }
 }

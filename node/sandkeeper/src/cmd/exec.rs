@@ -148,7 +148,7 @@ fn explain_old_node(error: ClientError) -> CliError {
     }
 }
 
-fn explain_lost_connection(error: CliError) -> CliError {
+pub(super) fn explain_lost_connection(error: CliError) -> CliError {
     let CliError::Client(ClientError::Unreachable(failures)) = error else { return error };
     let why = failures.first().map(ToString::to_string).unwrap_or_default();
     anyhow::anyhow!("lost the connection to the command, which terminates it: {why}").into()

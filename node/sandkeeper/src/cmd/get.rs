@@ -41,15 +41,6 @@ pub async fn run(args: &GetArgs, context: &Context) -> Result<(), CliError> {
 /// The fields of a sandbox that are set, one per line.
 fn details(sandbox: &v1::Sandbox, volumes: &[v1::Volume]) -> String {
     let now = human::now_nanos();
-    let resources = sandbox.resources.unwrap_or_default();
-    let published = |port: &i32| match sandbox.host_ports.get(port) {
-        Some(host_port) if host_port != port => format!("{port} (host {host_port})"),
-        _ => port.to_string(),
-    };
-    let ports: Vec<_> = sandbox.exposed_ports.iter().map(published).collect();
-    let time = |time: Option<prost_types::Duration>| {
-        time.and_then(|time| Duration::try_from(time).ok()).map_or_else(String::new, human::duration)
-    };
     let moment = |nanos: i64| match nanos {
         0 => String::new(),
         nanos => human::moment_and_age(nanos, now),
@@ -58,11 +49,13 @@ fn details(sandbox: &v1::Sandbox, volumes: &[v1::Volume]) -> String {
         0 => "never".to_owned(),
         nanos => format!("{} ({})", human::moment(nanos), human::until(nanos, now)),
     };
-    let enumerated = |name: &str, prefix: &str| name.trim_start_matches(prefix).to_owned();
-    let amount = |value: Option<i64>, show: fn(u64) -> String| {
-        value.and_then(|value| u64::try_from(value).ok()).map_or_else(String::new, show)
+    let origin = match (sandbox.template.as_str(), sandbox.warm, sandbox.claimed) {
+        ("", ..) => String::new(),
+        (template, true, _) => format!("{template} (warm instance, not claimed)"),
+        (template, _, true) => format!("{template} (claimed warm)"),
+        (template, ..) => format!("{template} (started cold)"),
     };
-    let rows = [
+    let mut rows = vec![
         ("name", sandbox.name.clone()),
         ("namespace", sandbox.namespace.clone()),
         ("sandbox id", sandbox.sandbox_id.clone()),
@@ -77,6 +70,44 @@ fn details(sandbox: &v1::Sandbox, volumes: &[v1::Volume]) -> String {
             if sandbox.restart_count == 0 { String::new() } else { sandbox.restart_count.to_string() },
         ),
         ("endpoints", sandbox.endpoints.join(", ")),
+        ("template", origin),
+    ];
+    rows.extend(specification(sandbox, volumes));
+    rows.extend([
+        ("created", moment(sandbox.create_timestamp)),
+        ("running since", moment(sandbox.running_timestamp)),
+        ("expires", expires),
+        ("revision", sandbox.revision.to_string()),
+        ("request id", sandbox.request_id.clone()),
+    ]);
+    fields_that_are_set(rows)
+}
+
+/// The rows that have a value, as a list.
+pub(super) fn fields_that_are_set(rows: Vec<(&'static str, String)>) -> String {
+    output::fields(rows.into_iter().filter(|(_, value)| !value.is_empty() && value != human::NONE))
+}
+
+/// The rows for what a sandbox was asked to be.
+pub(super) fn specification(sandbox: &v1::Sandbox, volumes: &[v1::Volume]) -> Vec<(&'static str, String)> {
+    let resources = sandbox.resources.unwrap_or_default();
+    let published = |port: &i32| match sandbox.host_ports.get(port) {
+        Some(host_port) if host_port != port => format!("{port} (host {host_port})"),
+        _ => port.to_string(),
+    };
+    let ports: Vec<_> = sandbox.exposed_ports.iter().map(published).collect();
+    let time = |time: Option<prost_types::Duration>| {
+        time.and_then(|time| Duration::try_from(time).ok()).map_or_else(String::new, human::duration)
+    };
+    let enumerated = |name: &str, prefix: &str| name.trim_start_matches(prefix).replace("UNSPECIFIED", "");
+    let amount = |value: Option<i64>, show: fn(u64) -> String| {
+        value.and_then(|value| u64::try_from(value).ok()).map_or_else(String::new, show)
+    };
+    let idle = |idle: v1::IdlePolicy| {
+        let action = if idle.action() == v1::IdleAction::Stop { "stop" } else { "suspend" };
+        format!("{action} after {}", time(idle.timeout))
+    };
+    vec![
         ("image", sandbox.image.clone()),
         ("runtime class", sandbox.runtime_class.clone()),
         ("command", command(&sandbox.command, &sandbox.args)),
@@ -85,9 +116,13 @@ fn details(sandbox: &v1::Sandbox, volumes: &[v1::Volume]) -> String {
         ("working dir", sandbox.working_dir.clone()),
         ("network", network(sandbox.network()).to_owned()),
         ("ports", ports.join(", ")),
+        ("egress", sandbox.egress.as_ref().map_or_else(String::new, egress)),
         ("ready when", sandbox.readiness.as_ref().map_or_else(String::new, readiness)),
         ("start timeout", time(sandbox.start_timeout)),
         ("grace", time(sandbox.termination_grace)),
+        ("when idle", sandbox.idle.map_or_else(String::new, idle)),
+        ("init", if sandbox.no_init { "none (the command is process 1)".to_owned() } else { String::new() }),
+        ("setuid", if sandbox.allow_setuid { "allowed".to_owned() } else { String::new() }),
         ("root", if sandbox.read_only_root { "read-only".to_owned() } else { String::new() }),
         ("volumes", sandbox.volumes.iter().map(|one| mount(one, volumes)).collect::<Vec<_>>().join("\n")),
         ("cpu", amount(resources.cpu_millis, human::cpu)),
@@ -97,13 +132,11 @@ fn details(sandbox: &v1::Sandbox, volumes: &[v1::Volume]) -> String {
         ("agent labels", human::pairs(&sandbox.agent_selector)),
         ("mode", enumerated(sandbox.mode().as_str_name(), "MODE_")),
         ("failure policy", enumerated(sandbox.failure_policy().as_str_name(), "FAILURE_POLICY_")),
-        ("created", moment(sandbox.create_timestamp)),
-        ("running since", moment(sandbox.running_timestamp)),
-        ("expires", expires),
-        ("revision", sandbox.revision.to_string()),
-        ("request id", sandbox.request_id.clone()),
-    ];
-    output::fields(rows.into_iter().filter(|(_, value)| !value.is_empty() && value != human::NONE))
+    ]
+}
+
+fn egress(egress: &v1::Egress) -> String {
+    if egress.allow.is_empty() { "none".to_owned() } else { format!("only to {}", egress.allow.join(", ")) }
 }
 
 fn suspension(sandbox: &v1::Sandbox) -> &'static str {

@@ -1,4 +1,4 @@
-//! The flags for a sandbox's network, startup and shutdown.
+//! The flags for a sandbox's network, privileges, startup and shutdown.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use super::durations::proto_duration;
 use crate::error::CliError;
 use crate::parse;
 
-/// The network, readiness and grace period flags.
+/// The network, privilege, readiness, grace period and idle flags.
 #[derive(Args, Debug)]
 #[group(id = "life", multiple = true)]
 pub struct LifecycleArgs {
@@ -20,6 +20,15 @@ pub struct LifecycleArgs {
     /// Network mode [default: the agent's, which is host for processes and bridge for containers]
     #[arg(long, value_enum)]
     network: Option<Network>,
+    /// Forbid all outgoing connections
+    #[arg(long, conflicts_with = "egress_allow")]
+    no_egress: bool,
+    /// Allow outgoing connections only to this network, such as 10.1.0.0/16, or to this address; repeatable
+    #[arg(long, value_name = "CIDR", value_parser = parse::cidr)]
+    egress_allow: Vec<String>,
+    /// Let setuid programs such as sudo gain privileges (containers only)
+    #[arg(long)]
+    allow_setuid: bool,
     /// Mount the root file system read-only (containers only)
     #[arg(long = "read-only")]
     read_only: bool,
@@ -50,6 +59,30 @@ pub struct LifecycleArgs {
     /// Time between SIGTERM and SIGKILL on termination [default: the agent's --terminate-grace]
     #[arg(long, value_name = "DURATION", value_parser = parse::duration, help_heading = "Startup and shutdown")]
     grace: Option<Duration>,
+    /// Run the command as process 1 of the container, for images with their own init system
+    #[arg(long, help_heading = "Startup and shutdown")]
+    no_init: bool,
+    /// Suspend or stop the sandbox when nobody has been connected to it for this long
+    #[arg(long, value_name = "DURATION", value_parser = parse::duration, help_heading = "Startup and shutdown")]
+    idle_timeout: Option<Duration>,
+    /// What to do after --idle-timeout [default: suspend]
+    #[arg(
+        long,
+        value_enum,
+        value_name = "ACTION",
+        requires = "idle_timeout",
+        help_heading = "Startup and shutdown"
+    )]
+    idle_action: Option<IdleAction>,
+}
+
+/// What happens to an idle sandbox.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum IdleAction {
+    /// Freeze its processes, and keep its memory
+    Suspend,
+    /// Stop it, and keep its volumes
+    Stop,
 }
 
 /// How a sandbox is connected.
@@ -82,6 +115,17 @@ impl LifecycleArgs {
         }
         .into();
         request.read_only_root = self.read_only;
+        request.no_init = self.no_init;
+        request.allow_setuid = self.allow_setuid;
+        let restricts_egress = self.no_egress || !self.egress_allow.is_empty();
+        request.egress = restricts_egress.then_some(v1::Egress { allow: self.egress_allow });
+        let action = match self.idle_action {
+            None => v1::IdleAction::Unspecified,
+            Some(IdleAction::Suspend) => v1::IdleAction::Suspend,
+            Some(IdleAction::Stop) => v1::IdleAction::Stop,
+        };
+        request.idle = time("--idle-timeout", self.idle_timeout)?
+            .map(|timeout| v1::IdlePolicy { timeout: Some(timeout), action: action.into() });
         Ok(())
     }
 

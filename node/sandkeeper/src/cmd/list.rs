@@ -31,6 +31,9 @@ pub struct ListArgs {
     /// Show only sandboxes on this agent
     #[arg(long, value_name = "AGENT_ID", default_value = "", hide_default_value = true)]
     agent: String,
+    /// Also show the warm instances of templates
+    #[arg(long)]
+    warm: bool,
 }
 
 /// The phases in the life of a sandbox.
@@ -84,6 +87,7 @@ pub async fn run(args: ListArgs, context: &Context) -> Result<(), CliError> {
         namespace,
         phases: args.phases.into_iter().map(|phase| phase.to_wire().into()).collect(),
         agent_id: args.agent,
+        include_warm: args.warm,
         read: Some(context.read()),
         ..v1::ListSandboxesRequest::default()
     };

@@ -52,6 +52,7 @@ pub mod stop;
 pub mod suspend;
 mod target;
 mod targets;
+pub mod template;
 pub mod terminate;
 pub mod tls;
 pub mod token;

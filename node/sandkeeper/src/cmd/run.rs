@@ -1,7 +1,12 @@
 //! `sandkeeper run`.
 
+mod in_template;
+
+use std::time::Duration;
+
 use clap::Args;
-use sandkeeper_client::{ClientError, Code, v1};
+use sandkeeper_client::{Client, ClientError, Code, v1};
+use tokio::time::sleep;
 use uuid::Uuid;
 
 use super::attach::{START, follow};
@@ -9,20 +14,29 @@ use super::lifecycle::LifecycleArgs;
 use super::mounts::{MountArgs, create_when_released};
 use super::secret_env::SecretArgs;
 use super::spec::{self, Mode, SpecArgs};
+use super::target;
 use super::version_check::VersionCheck;
 use crate::context::Context;
 use crate::error::{BROKEN_PIPE, CliError};
 use crate::interrupt::Interrupt;
 use crate::output::{note, with_progress};
 
+/// The interval at which an interrupted `run` looks for the sandbox that its create has made.
+const LOOKUP_INTERVAL: Duration = Duration::from_millis(100);
+
 /// Run a job in a new sandbox, stream its output, exit with its exit code, and remove it
 ///
 /// This combines `create`, `attach` and `terminate`. Ctrl-C also terminates the job. If `sandkeeper run` is killed,
 /// the job keeps running; set --ttl to limit it.
+///
+/// With --template and CMD, the command claims a warm instance and runs CMD in it as `exec` does, with the exit codes of
+/// `exec`. It prints a note if the sandbox has to start cold. If `sandkeeper run` is killed, CMD is stopped, and a
+/// sandbox without a TTL expires within an hour.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  \
     sandkeeper run -- sh -c 'echo hello; exit 3'\n  \
     sandkeeper run --image python:3 --ttl 10m -- python -c 'print(6 * 7)'\n  \
+    sandkeeper run --template python -- python -c 'print(6 * 7)'\n  \
     sandkeeper run --volume data:/data -- sh -c 'date >> /data/log'\n  \
     sandkeeper run build --keep --working-dir /srv/app -- make\n\n\
     Exit codes: the job's exit code, or 128 plus the number of the signal that killed it. 1: the job did not exit on \
@@ -65,14 +79,26 @@ pub async fn run(args: RunArgs, context: &Context) -> Result<(), CliError> {
         request_id,
         context.namespace(),
     )?;
-    let request = v1::CreateSandboxRequest { secret_envs, ..request };
-    let (sandbox_id, signal) = make(request, &mut interrupt, context).await?;
-    let this = v1::SandboxRef { sandbox_id: sandbox_id.clone(), ..v1::SandboxRef::default() };
+    let mut request = v1::CreateSandboxRequest { secret_envs, ..request };
+    let command = in_template::take_command(&mut request);
+    let waits_for_start = request.mode() == v1::Mode::Strong;
+    let client = if waits_for_start { context.client_with_deadline(timeout) } else { context.client.clone() };
+    let (sandbox, signal) = Box::pin(make(request, &client, &mut interrupt, context)).await?;
+    if signal.is_none() && !sandbox.template.is_empty() && !sandbox.claimed {
+        note(spec::origin(&sandbox));
+    }
+    let (this, sandbox_id) = (target::by_id(&sandbox), &sandbox.sandbox_id);
+    let job = async {
+        match command {
+            Some(command) => in_template::execute(command, &sandbox, args.keep, context).await,
+            None => follow(&name, this.clone(), None, timeout, context).await,
+        }
+    };
     let followed = if let Some(signal) = signal {
         Err(signal)
     } else {
         tokio::select! {
-            followed = follow(&name, this.clone(), None, timeout, context) => Ok(followed),
+            followed = Box::pin(job) => Ok(followed),
             signal = interrupt.received() => Err(signal),
         }
     };
@@ -103,7 +129,7 @@ pub async fn run(args: RunArgs, context: &Context) -> Result<(), CliError> {
         return ended;
     }
     let terminate =
-        v1::TerminateSandboxRequest { r#ref: Some(this), ..v1::TerminateSandboxRequest::default() };
+        v1::TerminateSandboxRequest { r#ref: Some(this.clone()), ..v1::TerminateSandboxRequest::default() };
     // The exit code is the job's, even if the removal fails.
     if let Err(error) = context.default_client().terminate(terminate).await
         // It expired, or someone else terminated it.
@@ -120,30 +146,34 @@ async fn is_stopped(sandbox: &v1::SandboxRef, context: &Context) -> bool {
     matches!(phase, Some(v1::Phase::Stopping | v1::Phase::Stopped))
 }
 
-/// Creates the sandbox. Returns its ID and any signal received meanwhile.
+/// Creates the sandbox. Returns it and any signal received meanwhile.
 async fn make(
     request: v1::CreateSandboxRequest,
+    client: &Client,
     interrupt: &mut Interrupt,
     context: &Context,
-) -> Result<(String, Option<u8>), CliError> {
+) -> Result<(v1::Sandbox, Option<u8>), CliError> {
     VersionCheck::new(&context.client).allow(&request).await?;
     let (name, what) = (request.name.clone(), format!("creating {}", request.name));
     let answer = tokio::select! {
-        answer = with_progress(&what, Box::pin(create_when_released(&context.client, request.clone()))) => Ok(answer),
+        answer = with_progress(&what, Box::pin(create_when_released(client, request.clone()))) => Ok(answer),
         signal = interrupt.received() => Err(signal),
     };
     let mut signal = answer.as_ref().err().copied();
     let is_certain =
         matches!(&answer, Ok(answer) if !answer.as_ref().is_err_and(ClientError::may_have_taken_effect));
     let made = match answer {
-        Ok(answer) if is_certain => answer?,
+        Ok(answer) if is_certain => answer?.sandbox.unwrap_or_default(),
         // The create may have taken effect. Repeat it to learn the ID, so that the sandbox can be terminated.
         _ => {
             let client = context.default_client();
-            let mut again = Box::pin(with_progress(&what, client.create(request)));
+            let is_strong = request.mode() == v1::Mode::Strong;
+            let mut again = Box::pin(with_progress(&what, client.create(request.clone())));
             let again = loop {
                 tokio::select! {
-                    made = &mut again => break made.map_err(CliError::from),
+                    made = &mut again => break made.map(|made| made.sandbox.unwrap_or_default()).map_err(CliError::from),
+                    // A STRONG create responds only when the sandbox runs, which may take minutes.
+                    found = Box::pin(find(&request, &client)), if is_strong && signal.is_some() => break Ok(found),
                     // Keep waiting after the first signal, so that the job can be terminated. Give up at the second.
                     next = interrupt.received() => match signal {
                         None => signal = Some(next),
@@ -162,7 +192,24 @@ async fn make(
             })?
         }
     };
-    Ok((made.sandbox.unwrap_or_default().sandbox_id, signal))
+    Ok((made, signal))
+}
+
+/// Waits until the sandbox that `request` creates exists.
+async fn find(request: &v1::CreateSandboxRequest, client: &Client) -> v1::Sandbox {
+    let named = v1::SandboxRef {
+        namespace: request.namespace.clone(),
+        name: request.name.clone(),
+        ..Default::default()
+    };
+    loop {
+        let found =
+            client.get(named.clone(), v1::ReadOptions::default()).await.ok().and_then(|found| found.sandbox);
+        if let Some(sandbox) = found.filter(|sandbox| sandbox.request_id == request.request_id) {
+            return sandbox;
+        }
+        sleep(LOOKUP_INTERVAL).await;
+    }
 }
 
 #[cfg(test)]

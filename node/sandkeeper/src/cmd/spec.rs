@@ -21,6 +21,10 @@ pub const DEFAULT_CAPACITY_TIMEOUT: Duration = Duration::from_hours(1);
 #[derive(Args, Debug)]
 #[group(id = "one", multiple = true)]
 pub struct SpecArgs {
+    /// Create the sandbox from this template; the other flags override it. A warm instance is claimed if they set only
+    /// labels, variables, the TTL, the failure policy and the idle timeout
+    #[arg(long, value_name = "NAME", value_parser = NonEmptyStringValueParser::new())]
+    template: Option<String>,
     /// Container image to run
     #[arg(long, default_value = "", hide_default_value = true)]
     image: String,
@@ -52,9 +56,9 @@ pub struct SpecArgs {
     /// Working directory of the workload [default: the image's, or a new empty directory if there is no image]
     #[arg(long, value_name = "DIR", default_value = "", hide_default_value = true)]
     working_dir: String,
-    /// What to do when the sandbox fails or its agent is lost
-    #[arg(long, value_enum, default_value_t)]
-    failure_policy: FailurePolicy,
+    /// What to do when the sandbox fails or its agent is lost [default: manual]
+    #[arg(long, value_enum)]
+    failure_policy: Option<FailurePolicy>,
     /// With auto-recreate: time to wait before restarting the sandbox [default: 60s]
     #[arg(long, value_name = "DURATION", value_parser = parse::duration)]
     recovery_timeout: Option<Duration>,
@@ -80,10 +84,9 @@ pub enum Mode {
 }
 
 /// What to do when a sandbox fails or its agent is lost.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum FailurePolicy {
     /// Leave the sandbox LOST or FAILED until you act
-    #[default]
     Manual,
     /// Restart the sandbox, including after a nonzero exit code, with no limit on restarts
     AutoRecreate,
@@ -100,6 +103,11 @@ impl FailurePolicy {
 }
 
 impl SpecArgs {
+    /// Whether the sandbox is created from a template.
+    pub fn has_template(&self) -> bool {
+        self.template.is_some()
+    }
+
     /// How long the sandbox may wait for capacity.
     pub fn waits_for_capacity(&self) -> Duration {
         let most = self.capacity_timeout.unwrap_or(DEFAULT_CAPACITY_TIMEOUT);
@@ -107,7 +115,7 @@ impl SpecArgs {
     }
 }
 
-/// Builds the create request.
+/// Builds the create request. A create from a template is always STRONG, and has no defaults of its own.
 pub fn request(
     name: String,
     mode: Mode,
@@ -117,29 +125,37 @@ pub fn request(
     request_id: String,
     namespace: String,
 ) -> Result<v1::CreateSandboxRequest, CliError> {
+    let mut request = v1::CreateSandboxRequest { request_id, namespace, name, ..given(args, life, mounts)? };
+    let is_plain = request.template.is_empty();
+    request.set_mode(if is_plain && mode == Mode::Fast { v1::Mode::Fast } else { v1::Mode::Strong });
+    if is_plain && request.failure_policy() == v1::FailurePolicy::Unspecified {
+        request.set_failure_policy(v1::FailurePolicy::Manual);
+    }
+    Ok(request)
+}
+
+/// A request with only the fields that the flags set.
+pub fn given(
+    args: SpecArgs,
+    life: LifecycleArgs,
+    mounts: MountArgs,
+) -> Result<v1::CreateSandboxRequest, CliError> {
     let resources = v1::Resources {
         cpu_millis: args.cpu.map(|millis| amount("--cpu", millis)).transpose()?,
         memory_bytes: args.memory.map(|bytes| amount("--memory", bytes)).transpose()?,
     };
     let mut request = v1::CreateSandboxRequest {
-        request_id,
-        namespace,
-        name,
+        template: args.template.unwrap_or_default(),
         image: args.image,
         runtime_class: args.runtime_class.unwrap_or_default(),
         command: args.command,
         args: Vec::new(),
         envs: args.envs.into_iter().collect(),
         working_dir: args.working_dir,
-        resources: Some(resources),
+        resources: (resources != v1::Resources::default()).then_some(resources),
         pool_ref: args.pool,
         labels: crate::labels::to_set("--label", &args.labels)?,
-        mode: match mode {
-            Mode::Fast => v1::Mode::Fast,
-            Mode::Strong => v1::Mode::Strong,
-        }
-        .into(),
-        failure_policy: args.failure_policy.to_wire().into(),
+        failure_policy: args.failure_policy.map_or(0, |policy| policy.to_wire().into()),
         recovery_timeout_seconds: whole_seconds("--recovery-timeout", args.recovery_timeout)?,
         wait_for_capacity: args.wait_for_capacity,
         agent_selector: crate::labels::to_require("--agent-label", &args.agent_labels)?,
@@ -156,6 +172,16 @@ pub fn request(
     life.fill(&mut request)?;
     mounts.fill(&mut request);
     Ok(request)
+}
+
+/// Says whether a sandbox from a template was warm.
+pub fn origin(sandbox: &v1::Sandbox) -> String {
+    let v1::Sandbox { name, template, .. } = sandbox;
+    if sandbox.claimed {
+        format!("{name} claimed a warm instance of template {template}.")
+    } else {
+        format!("{name} started cold from template {template}.")
+    }
 }
 
 fn amount(flag: &str, value: u64) -> Result<i64, CliError> {

@@ -75,6 +75,10 @@ pub fn rows(sandboxes: &[v1::Sandbox], with_namespace: bool) -> String {
     if some_end {
         header.push("EXPIRES");
     }
+    let some_warm = sandboxes.iter().any(|sandbox| sandbox.warm);
+    if some_warm {
+        header.push("WARM POOL");
+    }
     let row = |sandbox: &v1::Sandbox| {
         let mut row = vec![
             sandbox.name.clone(),
@@ -90,6 +94,9 @@ pub fn rows(sandboxes: &[v1::Sandbox], with_namespace: bool) -> String {
         }
         if some_end {
             row.push(human::until(sandbox.expire_time, now));
+        }
+        if some_warm {
+            row.push(human::or_none(if sandbox.warm { &sandbox.template } else { "" }));
         }
         row
     };

@@ -16,6 +16,8 @@ const VOLUMES: u64 = 5;
 const SUSPEND: u64 = 8;
 /// The first cluster version with tokens, quotas and secured clusters.
 const SECURITY: u64 = 7;
+/// The first cluster version with templates, egress rules, idle timeouts, `no_init` and `allow_setuid`.
+const TEMPLATES: u64 = 8;
 /// The pause before asking again after a node that lags behind has responded.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
@@ -34,6 +36,16 @@ impl VersionCheck {
 
     /// Call this before sending `create`.
     pub async fn allow(&mut self, create: &v1::CreateSandboxRequest) -> Result<(), CliError> {
+        let settings = [
+            ("a template", !create.template.is_empty()),
+            ("an egress rule", create.egress.is_some()),
+            ("an idle timeout", create.idle.is_some()),
+            ("--no-init", create.no_init),
+            ("--allow-setuid", create.allow_setuid),
+        ];
+        if let Some((setting, _)) = settings.iter().find(|(_, is_set)| *is_set) {
+            self.require(TEMPLATES, &format!("cannot create {}: {setting}", create.name)).await?;
+        }
         if !create.volumes.is_empty() || create.home.is_some() || create.disk.is_some() {
             self.require_volumes(&format!("cannot create {}: a volume", create.name)).await?;
         }
@@ -78,6 +90,11 @@ impl VersionCheck {
 
     /// The cluster version. A result below `wanted` is never stale.
     async fn current(&self, wanted: u64) -> Result<u64, CliError> {
+        // A version that is high enough needs no linearizable read.
+        let version = self.client.status().await?.cluster_version;
+        if version >= wanted {
+            return Ok(version);
+        }
         let revision = self.client.revision().await?;
         let began = Instant::now();
         loop {
@@ -118,6 +135,11 @@ pub fn explain_no_tasks(command: &str, error: CliError) -> CliError {
     /// The first cluster version with a supervisor in each sandbox.
     const TASKS: u64 = 8;
     explain(command, TASKS, error)
+}
+
+/// Like [`explain_unimplemented`], for `sandkeeper template`.
+pub fn explain_no_templates(error: CliError) -> CliError {
+    explain("template", TEMPLATES, error)
 }
 
 fn explain(command: &str, version: u64, error: CliError) -> CliError {

@@ -94,7 +94,7 @@ pub struct Error {
     pub line: usize,
     /// The path to the field, such as `volumes[0].path`. Empty if the error is not about a field.
     field: String,
-    message: String,
+    pub message: String,
 }
 
 impl Error {

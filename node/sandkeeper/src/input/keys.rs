@@ -2,7 +2,7 @@
 
 use prost_reflect::MessageDescriptor;
 
-use super::scalars::integer;
+use super::scalars::{boolean, integer};
 use crate::document::{Error, Key, Node, Value};
 use crate::parse;
 use crate::suggest::{did_you_mean, nearest};
@@ -16,12 +16,16 @@ const OF_CREATE: &[Alias] = &[
     ("agent_label", "agent_selector", None),
     ("agent_labels", "agent_selector", None),
     ("cpu", "resources.cpu_millis", Some(cpu)),
+    ("egress_allow", "egress.allow", Some(networks)),
     ("env", "envs", None),
     ("grace", "termination_grace", None),
     ("home_from", "home.from_snapshot", None),
     ("home_size", "home.size_bytes", Some(volume_size)),
+    ("idle_action", "idle.action", None),
+    ("idle_timeout", "idle.timeout", None),
     ("label", "labels", None),
     ("memory", "resources.memory_bytes", Some(size)),
+    ("no_egress", "egress.allow", Some(no_networks)),
     ("pool", "pool_ref", None),
     ("port", "exposed_ports", None),
     ("ports", "exposed_ports", None),
@@ -108,6 +112,20 @@ fn seconds(node: &Node) -> Result<Node, Error> {
         return Err(node.expected("a whole number of seconds, at least 1s"));
     }
     Ok(text(node, &duration.as_secs().to_string()))
+}
+
+/// Reads one network or a list of them.
+fn networks(node: &Node) -> Result<Node, Error> {
+    let items: &[Node] =
+        if let Value::List(items) = &node.value { items } else { std::slice::from_ref(node) };
+    let networks = items.iter().map(|item| Ok(text(item, &item.parse(parse::cidr)?)));
+    Ok(Node { line: node.line, value: Value::List(networks.collect::<Result<_, Error>>()?) })
+}
+
+/// `true` allows no network, and `false` sets nothing.
+fn no_networks(node: &Node) -> Result<Node, Error> {
+    let forbids = boolean(node.text()?).ok_or_else(|| node.expected("true or false"))?;
+    Ok(Node { line: node.line, value: if forbids { Value::List([].into()) } else { Value::Null } })
 }
 
 fn shell_command(node: &Node) -> Result<Node, Error> {

@@ -43,9 +43,16 @@ impl Filler {
                 (Value::Null, _) if matches!(path.as_str(), "home" | "disk") => {
                     Err(value.error("the value is empty; write true, false or a size such as 5GiB"))
                 }
+                // Leaving it unset would allow every connection.
+                (Value::Null, _) if path == "egress.allow" => Err(value.error(
+                    "the value is empty; list networks in `egress-allow`, or write `no-egress: true`",
+                )),
                 (Value::Null, _) => Ok(()),
                 (_, None) => self.set(message, &path, key, value),
-                (_, Some(convert)) => convert(value).and_then(|value| self.set(message, &path, key, &value)),
+                (_, Some(convert)) => convert(value).and_then(|value| match value.value {
+                    Value::Null => Ok(()),
+                    _ => self.set(message, &path, key, &value),
+                }),
             };
             result.map_err(|error| error.within(&key.text))?;
         }

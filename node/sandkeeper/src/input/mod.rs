@@ -1,5 +1,6 @@
 //! Reads sandbox files, which `docs/sandbox-files.md` describes, into create requests.
 
+mod edit;
 mod keys;
 mod message;
 mod printed;
@@ -9,6 +10,7 @@ mod tests;
 
 use sandkeeper_proto::v1;
 
+pub use self::edit::{overlay, unset};
 use crate::document::{self, Error, Node, Value};
 
 /// The most sandboxes that the server accepts in one batch.

@@ -11,8 +11,9 @@ use crate::json::descriptor;
 const CONTENT: [&str; 2] = ["sandbox", "sandboxes"];
 /// The responses whose other fields are ignored. Together they have all fields of the responses of `get` and batches.
 const RESPONSES: [&str; 2] = ["sandkeeper.v1.CreateSandboxResponse", "sandkeeper.v1.ListSandboxesResponse"];
-/// The fields that describe the original create call. A batch allows neither a request ID nor the mode STRONG.
-const OF_THE_CALL: [&str; 2] = ["request_id", "mode"];
+/// The fields that describe the original create call. A batch allows neither a request ID nor the mode STRONG, and a
+/// printed sandbox already has everything that it got from its template.
+const OF_THE_CALL: [&str; 3] = ["request_id", "mode", "template"];
 
 /// The sandbox or the list of sandboxes in a response. Any other node is its own content.
 pub fn content(node: &Node) -> Result<&Node, Error> {

@@ -1,0 +1,59 @@
+//! `TemplateService`. To create a sandbox from a template, set `template` in the request of [`Client::create`].
+
+use sandkeeper_proto::v1;
+
+use super::{change, not_older, unary};
+use crate::client::{Client, Kind};
+use crate::error::ClientError;
+
+impl Client {
+    /// Creates a template. The call does not wait for its warm instances.
+    pub async fn create_template(
+        &self,
+        request: v1::CreateTemplateRequest,
+    ) -> Result<v1::CreateTemplateResponse, ClientError> {
+        change!(self, template, create_template, Kind::SHORT, request)
+    }
+
+    /// Returns one template, with the status of its warm pool.
+    pub async fn get_template(
+        &self,
+        target: v1::TemplateRef,
+        read: v1::ReadOptions,
+    ) -> Result<v1::GetTemplateResponse, ClientError> {
+        let request = v1::GetTemplateRequest { r#ref: Some(target), read: Some(read) };
+        unary!(self, template, get_template, Kind::SHORT, request)
+    }
+
+    /// Lists templates, reading every page. The header is the first page's. The deadline applies to each page.
+    pub async fn list_templates(
+        &self,
+        request: v1::ListTemplatesRequest,
+    ) -> Result<v1::ListTemplatesResponse, ClientError> {
+        let mut all = unary!(self, template, list_templates, Kind::SHORT, request.clone())?;
+        while !all.next_page_token.is_empty() {
+            let read = Some(not_older(request.read, all.header.as_ref()));
+            let next = v1::ListTemplatesRequest { page_token: all.next_page_token, read, ..request.clone() };
+            let page = unary!(self, template, list_templates, Kind::SHORT, next)?;
+            all.templates.extend(page.templates);
+            all.next_page_token = page.next_page_token;
+        }
+        Ok(all)
+    }
+
+    /// Updates the fields that the request's mask names. A new specification replaces the warm instances.
+    pub async fn update_template(
+        &self,
+        request: v1::UpdateTemplateRequest,
+    ) -> Result<v1::UpdateTemplateResponse, ClientError> {
+        change!(self, template, update_template, Kind::SHORT, request)
+    }
+
+    /// Deletes a template and terminates its warm instances. Sandboxes that were created from it keep running.
+    pub async fn delete_template(
+        &self,
+        request: v1::DeleteTemplateRequest,
+    ) -> Result<v1::DeleteTemplateResponse, ClientError> {
+        change!(self, template, delete_template, Kind::SHORT, request)
+    }
+}

@@ -1,0 +1,165 @@
+//! `sandkeeper template`.
+
+mod update;
+mod view;
+
+use clap::{Args, Subcommand};
+use sandkeeper_client::v1;
+
+use super::lifecycle::LifecycleArgs;
+use super::mounts::MountArgs;
+use super::secret_env::SecretArgs;
+use super::spec::{self, SpecArgs};
+use super::target::RequestId;
+use crate::context::Context;
+use crate::error::CliError;
+use crate::human;
+
+/// The flags of `create` that a template does not take.
+const NOT_FOR_TEMPLATES: [&str; 4] = ["template", "volume", "wait-for-capacity", "capacity-timeout"];
+
+/// Manage templates and their warm instances
+///
+/// A template is a named sandbox specification. The cluster keeps warm instances of it running, so that `create
+/// --template` and `run --template` can claim one instead of starting a sandbox.
+#[derive(Args, Debug)]
+#[command(after_help = "Examples:\n  \
+    sandkeeper template create python --image python:3 --memory 512MiB --warm-min 2 -- sleep infinity\n  \
+    sandkeeper run --template python -- python -c 'print(6 * 7)'\n  \
+    sandkeeper create dev --template python --ttl 1h\n  sandkeeper template get python")]
+pub struct TemplateArgs {
+    #[command(subcommand)]
+    command: TemplateCommand,
+}
+
+#[derive(Debug, Subcommand)]
+enum TemplateCommand {
+    /// Create a template
+    ///
+    /// The flags are those of `create`. An instance is warm once it is RUNNING, so give the template a readiness probe
+    /// if it needs time to prepare, and a command that keeps running. The labels, the TTL, the failure policy and the
+    /// idle timeout apply from the claim. Warm instances hold capacity and count towards the quota.
+    #[command(after_help = "Examples:\n  \
+        sandkeeper template create python --image python:3 --warm-min 2 --warm-max 20 -- sleep infinity\n  \
+        sandkeeper template create api --image registry/api:1 --port 8080 --ready-http 8080/healthz --warm-min 1\n  \
+        sandkeeper template create dev --image debian:12 --home --ttl 8h --warm-min 5 -- sleep infinity")]
+    #[command(mut_args = hide_unsupported)]
+    Create(Box<CreateArgs>),
+    /// List templates with the state of their warm pools
+    #[command(visible_alias = "ls")]
+    #[command(after_help = "Examples:\n  sandkeeper template list\n  sandkeeper template list -A -o json")]
+    List {
+        /// List templates in all namespaces
+        #[arg(short = 'A', long)]
+        all_namespaces: bool,
+    },
+    /// Show a template, its warm pool, and why the pool is not being filled
+    #[command(after_help = "Examples:\n  sandkeeper template get python\n  \
+        sandkeeper template get python -o json | jq .template.pool.ready")]
+    Get {
+        /// Template name
+        name: String,
+    },
+    /// Change a template's specification or the size of its warm pool
+    ///
+    /// Only what you give changes. Variables, secrets and labels are added to the existing ones; ports, egress rules and
+    /// the command replace them. A new specification replaces the warm instances. Sandboxes that were created from the
+    /// template do not change.
+    #[command(after_help = "Examples:\n  sandkeeper template update python --warm-min 10 --warm-max 50\n  \
+        sandkeeper template update python --image python:3.13 --env LEVEL=debug\n  \
+        sandkeeper template update python --unset-env LEVEL --unset memory --unset egress")]
+    #[command(mut_args = hide_unsupported)]
+    Update(Box<update::UpdateArgs>),
+    /// Delete a template and terminate its warm instances
+    ///
+    /// Sandboxes that were created from the template keep running.
+    #[command(visible_alias = "rm", after_help = "Examples:\n  sandkeeper template delete python")]
+    Delete {
+        /// Template name
+        name: String,
+        #[command(flatten)]
+        id: RequestId,
+    },
+}
+
+#[derive(Args, Debug)]
+struct CreateArgs {
+    /// Template name, unique in the namespace: up to 48 characters from a-z, 0-9 and -
+    name: String,
+    /// Number of warm instances that are always kept
+    #[arg(long, value_name = "N", default_value_t = 0)]
+    warm_min: u32,
+    /// Most warm instances to keep while claims are frequent, up to 1,000 [default: --warm-min]
+    #[arg(long, value_name = "N")]
+    warm_max: Option<u32>,
+    #[command(flatten)]
+    spec: SpecArgs,
+    #[command(flatten)]
+    life: LifecycleArgs,
+    #[command(flatten)]
+    mounts: MountArgs,
+    #[command(flatten)]
+    secrets: SecretArgs,
+    #[command(flatten)]
+    id: RequestId,
+}
+
+/// These flags are still parsed, so that the server can say why a template does not take them.
+fn hide_unsupported(arg: clap::Arg) -> clap::Arg {
+    let hidden = arg.get_long().is_some_and(|long| NOT_FOR_TEMPLATES.contains(&long));
+    if hidden { arg.hide(true) } else { arg }
+}
+
+/// Runs the subcommand.
+pub async fn run(args: TemplateArgs, context: &Context) -> Result<(), CliError> {
+    let (client, output) = (&context.client, context.output);
+    let named = |name| v1::TemplateRef { namespace: context.namespace(), name };
+    match args.command {
+        TemplateCommand::Create(args) => {
+            let CreateArgs { name, warm_min, warm_max, spec, life, mounts, secrets, id } = *args;
+            // The API reads 0 as the default.
+            if warm_max.is_some_and(|warm_max| warm_max < warm_min) {
+                return Err(CliError::Usage("--warm-max must be at least --warm-min".to_owned()));
+            }
+            let given = spec::given(spec, life, mounts)?;
+            let request = v1::CreateTemplateRequest {
+                request_id: id.request_id,
+                r#ref: Some(named(name)),
+                spec: Some(v1::CreateSandboxRequest { secret_envs: secrets.read().await?, ..given }),
+                warm_min,
+                warm_max: warm_max.unwrap_or_default(),
+            };
+            let answer = Box::pin(client.create_template(request)).await?;
+            output
+                .response(&answer, |answer| view::rows(answer.template.as_slice(), false, human::now_nanos()))
+        }
+        TemplateCommand::List { all_namespaces } => {
+            let request = v1::ListTemplatesRequest {
+                namespace: if all_namespaces { String::new() } else { context.namespace() },
+                read: Some(context.read()),
+                ..Default::default()
+            };
+            output.response(&client.list_templates(request).await?, |answer| {
+                match answer.templates.as_slice() {
+                    [] => "No templates.".to_owned(),
+                    templates => view::rows(templates, all_namespaces, human::now_nanos()),
+                }
+            })
+        }
+        TemplateCommand::Get { name } => {
+            let answer = client.get_template(named(name), context.read()).await?;
+            let details = |template| view::details(template, human::now_nanos());
+            output.response(&answer, |_| answer.template.as_ref().map_or_else(String::new, details))
+        }
+        TemplateCommand::Update(args) => {
+            let answer = Box::pin(update::run(*args, context)).await?;
+            output
+                .response(&answer, |answer| view::rows(answer.template.as_slice(), false, human::now_nanos()))
+        }
+        TemplateCommand::Delete { name, id } => {
+            let deleted = format!("Deleted template {name}.");
+            let request = v1::DeleteTemplateRequest { request_id: id.request_id, r#ref: Some(named(name)) };
+            output.response(&client.delete_template(request).await?, |_| deleted)
+        }
+    }
+}

@@ -1,0 +1,159 @@
+//! `sandkeeper template update`: reads the template, applies the flags, and writes it back unless it has changed.
+
+use anyhow::anyhow;
+use clap::Args;
+use sandkeeper_client::v1;
+
+use crate::cmd::lifecycle::LifecycleArgs;
+use crate::cmd::mounts::MountArgs;
+use crate::cmd::secret_env::SecretArgs;
+use crate::cmd::spec::{self, SpecArgs};
+use crate::context::Context;
+use crate::error::CliError;
+use crate::input;
+
+#[derive(Args, Debug)]
+pub struct UpdateArgs {
+    /// Template name
+    name: String,
+    /// Number of warm instances that are always kept; raises --warm-max if that is lower
+    #[arg(long, value_name = "N")]
+    warm_min: Option<u32>,
+    /// Most warm instances to keep while claims are frequent, up to 1,000
+    #[arg(long, value_name = "N")]
+    warm_max: Option<u32>,
+    /// Remove an environment variable or a secret; repeatable
+    #[arg(long = "unset-env", value_name = "KEY")]
+    unset_envs: Vec<String>,
+    /// Reset a key of a sandbox file to its default, such as memory, label, ttl, readiness, idle or egress; repeatable
+    #[arg(long, value_name = "KEY")]
+    unset: Vec<String>,
+    /// Fail unless the template is still at this revision
+    #[arg(long, value_name = "REVISION")]
+    expected_revision: Option<u64>,
+    #[command(flatten)]
+    spec: SpecArgs,
+    #[command(flatten)]
+    life: LifecycleArgs,
+    #[command(flatten)]
+    mounts: MountArgs,
+    #[command(flatten)]
+    secrets: SecretArgs,
+}
+
+/// The changes to a specification. Removals apply first.
+#[derive(Default, PartialEq)]
+struct Changes {
+    unset: Vec<String>,
+    unset_envs: Vec<String>,
+    given: v1::CreateSandboxRequest,
+}
+
+/// Updates the template.
+pub async fn run(args: UpdateArgs, context: &Context) -> Result<v1::UpdateTemplateResponse, CliError> {
+    let mut given = spec::given(args.spec, args.life, args.mounts)?;
+    given.secret_envs = args.secrets.read().await?;
+    let changes = Changes { unset: args.unset, unset_envs: args.unset_envs, given };
+    let changes_spec = changes != Changes::default();
+    let fields = [
+        ("spec", changes_spec),
+        ("warm_min", args.warm_min.is_some()),
+        ("warm_max", args.warm_max.is_some()),
+    ];
+    let paths: Vec<_> =
+        fields.iter().filter(|(_, given)| *given).map(|(path, _)| (*path).to_owned()).collect();
+    if paths.is_empty() {
+        return Err(CliError::Usage(
+            "nothing to update; give a flag such as --warm-min or --image".to_owned(),
+        ));
+    }
+    let target = v1::TemplateRef { namespace: context.namespace(), name: args.name };
+    let mut request = v1::UpdateTemplateRequest {
+        r#ref: Some(target.clone()),
+        expected_revision: args.expected_revision.unwrap_or_default(),
+        update_mask: Some(prost_types::FieldMask { paths }),
+        warm_min: args.warm_min.unwrap_or_default(),
+        warm_max: args.warm_max.unwrap_or_default(),
+        ..Default::default()
+    };
+    if changes_spec {
+        let found = context.client.get_template(target, v1::ReadOptions::default()).await?;
+        let template = found.template.unwrap_or_default();
+        if request.expected_revision == 0 {
+            request.expected_revision = template.revision;
+        }
+        let (spec, kept_secrets) = changes.apply(template)?;
+        (request.spec, request.keep_secret_envs) = (Some(spec), kept_secrets);
+    }
+    Ok(context.client.update_template(request).await?)
+}
+
+impl Changes {
+    /// Returns the new specification, and the names of the secrets that keep their values.
+    fn apply(self, template: v1::Template) -> Result<(v1::CreateSandboxRequest, Vec<String>), CliError> {
+        let v1::Template { name, spec, secret_env_names: mut secrets, envs_redacted, .. } = template;
+        if envs_redacted {
+            return Err(anyhow!("cannot update template {name}: a viewer cannot change templates").into());
+        }
+        let mut spec = spec.unwrap_or_default();
+        for key in &self.unset {
+            let field =
+                input::unset(&mut spec, key).map_err(|why| CliError::Usage(format!("--unset: {why}")))?;
+            if field == "secret_envs" {
+                secrets.clear();
+            }
+        }
+        // A name is either a plain variable or a secret, so a new value of one kind replaces one of the other.
+        for key in self.unset_envs.iter().chain(self.given.envs.keys()).chain(self.given.secret_envs.keys()) {
+            spec.envs.remove(key);
+            secrets.retain(|secret| secret != key);
+        }
+        Ok((input::overlay(spec, &self.given)?, secrets))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn spec(keys: &str) -> v1::CreateSandboxRequest {
+        input::batch(&format!("{{{keys}}}")).unwrap().remove(0).create
+    }
+
+    fn updated(changes: Changes) -> Result<(v1::CreateSandboxRequest, Vec<String>), CliError> {
+        changes.apply(v1::Template {
+            spec: Some(spec(
+                "image: a, command: [sh], args: [x], env: [A=1, B=2, C=3], cpu: 1, memory: 1Gi, port: '80:8080', \
+                 grace: 1500ms, ready-tcp: 8080, ready-period: 5s, egress-allow: 10.0.0.0/8, read-only: true",
+            )),
+            secret_env_names: ["S", "T", "U", "V"].map(String::from).into(),
+            ..Default::default()
+        })
+    }
+
+    #[test]
+    fn only_what_is_given_changes() {
+        let given = spec(
+            "command: [bash], env: [A=4, T=5], secret-env: [B=6, U=7], cpu: 2, port: 81, grace: 0s, \
+             ready-command: 'true', no-egress: true",
+        );
+        let changes =
+            Changes { unset: vec!["read-only".into()], unset_envs: vec!["C".into(), "V".into()], given };
+        let expected = spec(
+            "image: a, command: [bash], env: [A=4, T=5], secret-env: [B=6, U=7], cpu: 2, memory: 1Gi, port: 81, \
+             grace: 0s, ready-command: 'true', ready-period: 5s, no-egress: true",
+        );
+        assert_eq!(updated(changes).unwrap(), (expected, vec!["S".to_owned()]));
+    }
+
+    #[test]
+    fn unset_takes_the_keys_of_a_sandbox_file() {
+        let unset = |keys: &str| {
+            updated(Changes { unset: keys.split(' ').map(String::from).collect(), ..Default::default() })
+        };
+        let left = unset("memory env secret-env port ready-tcp egress-allow command home-size idle-timeout");
+        assert_eq!(left.unwrap(), (spec("image: a, cpu: 1, grace: 1500ms, read-only: true"), Vec::new()));
+        let error = unset("memroy").unwrap_err().message().unwrap();
+        assert!(error.ends_with("did you mean `memory`?"), "{error}");
+    }
+}

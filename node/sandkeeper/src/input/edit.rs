@@ -1,0 +1,75 @@
+//! Changes single fields of a create request. The protobuf descriptors drive this, so a new field needs no code here.
+
+use prost_reflect::{DynamicMessage, ReflectMessage, Value as Wire};
+use sandkeeper_proto::v1;
+
+use super::keys;
+use crate::document::Key;
+use crate::json::descriptor;
+
+/// The messages whose fields have flags of their own. Any other message is replaced as a whole.
+const MERGED: [&str; 4] = ["Resources", "Probe", "OwnedVolume", "IdlePolicy"];
+/// The fields without which their message would be invalid, or would mean something else than the default.
+const ESSENTIAL: [&str; 5] =
+    ["egress.allow", "idle.timeout", "readiness.command.command", "readiness.http", "readiness.tcp.port"];
+
+/// Replaces the fields of `base` that are set in `given`. Maps are merged.
+pub fn overlay(
+    mut base: v1::CreateSandboxRequest,
+    given: &v1::CreateSandboxRequest,
+) -> anyhow::Result<v1::CreateSandboxRequest> {
+    if !given.command.is_empty() {
+        base.args.clear();
+    }
+    if !given.exposed_ports.is_empty() {
+        base.host_ports.clear();
+    }
+    let mut merged = dynamic(&base)?;
+    merge(&mut merged, &dynamic(given)?);
+    Ok(merged.transcode_to()?)
+}
+
+fn merge(base: &mut DynamicMessage, given: &DynamicMessage) {
+    for (field, value) in given.fields() {
+        match (base.get_field_mut(&field), value) {
+            (Wire::Map(base), Wire::Map(given)) => base.extend(given.clone()),
+            (Wire::Message(base), Wire::Message(given)) if MERGED.contains(&given.descriptor().name()) => {
+                merge(base, given);
+            }
+            (base, given) => *base = given.clone(),
+        }
+    }
+}
+
+/// Clears what the key of a sandbox file sets. Returns the path of the cleared field.
+pub fn unset(create: &mut v1::CreateSandboxRequest, key: &str) -> anyhow::Result<String> {
+    let mut message = dynamic(create)?;
+    let (mut path, _) = keys::resolve(&message.descriptor(), &Key { line: 0, text: key.into() })
+        .map_err(|error| anyhow::anyhow!(error.message))?;
+    if ESSENTIAL.contains(&path.as_str()) {
+        path.truncate(path.find('.').unwrap_or(path.len()));
+    }
+    clear(&mut message, &path);
+    *create = message.transcode_to()?;
+    match path.as_str() {
+        "command" => create.args.clear(),
+        "exposed_ports" => create.host_ports.clear(),
+        _ => {}
+    }
+    Ok(path)
+}
+
+fn clear(message: &mut DynamicMessage, path: &str) {
+    let Some((name, rest)) = path.split_once('.') else { return message.clear_field_by_name(path) };
+    if message.has_field_by_name(name)
+        && let Some(Wire::Message(inner)) = message.get_field_by_name_mut(name)
+    {
+        clear(inner, rest);
+    }
+}
+
+fn dynamic(create: &v1::CreateSandboxRequest) -> anyhow::Result<DynamicMessage> {
+    let mut message = DynamicMessage::new(descriptor("sandkeeper.v1.CreateSandboxRequest")?);
+    message.transcode_from(create)?;
+    Ok(message)
+}
