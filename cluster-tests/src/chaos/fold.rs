@@ -23,6 +23,8 @@ pub struct Record {
     pub held: Vec<(u64, String)>,
     /// The network and the host's ports that were asked for: told while its current generation has none.
     asked: (i32, BTreeMap<i32, i32>),
+    /// A suspension outlasts the loss of the agent, but not the generation.
+    suspended: bool,
 }
 
 /// What an agent has given away.
@@ -105,13 +107,13 @@ impl Fold {
         Some(found.into_iter().map(|holder| holder.cloned().flatten()).collect())
     }
 
-    /// All sandboxes of a namespace at a revision (those that can still be listed: the model forgets what is long gone).
+    /// The sandboxes of a namespace at a revision, without warm instances. `None` if the model has forgotten the revision.
     pub fn of_namespace(&self, namespace: &str, revision: u64) -> Option<Vec<Arc<Record>>> {
         let mut found = Vec::new();
         let ids = self.spaces.get(namespace).into_iter().flatten();
         for versions in ids.filter_map(|id| self.sandboxes.get(id)) {
             match versions.at(revision) {
-                At::Value(Some(record)) => found.push(record.clone()),
+                At::Value(Some(record)) if !record.seen.warm => found.push(record.clone()),
                 At::Forgotten => return None,
                 _ => {}
             }
@@ -192,23 +194,44 @@ impl Fold {
         if self.sandboxes.contains_key(&id) {
             return Err(Breach::new(Invariant::Durable, event, "a sandbox is created twice"));
         }
-        let name = (event.namespace.clone(), event.name.clone());
-        let names = self.names.entry(name).or_default();
-        let before = names.last().cloned().flatten();
-        names.push(event.revision, Some(id.clone()));
+        let named = self.take_name(event);
         let exclusive = self.volumes_are_free(event, &seen);
         let asked = (seen.network, seen.host_ports.clone());
-        let record = Record { seen, held: Vec::new(), asked };
+        let record = Record { seen, held: Vec::new(), asked, suspended: false };
         self.spaces.entry(event.namespace.clone()).or_default().insert(id.clone());
         self.put(event.revision, &id, Some(record));
         self.count.push(event.revision, self.count.last().copied().unwrap_or(0) + 1);
-        match before {
-            None => exclusive,
-            Some(other) => {
-                let what = format!("its name is in use by {other}");
-                Err(Breach::new(Invariant::Durable, event, what))
-            }
+        named.and(exclusive)
+    }
+
+    fn take_name(&mut self, event: &v1::Event) -> Result<(), Breach> {
+        let names = self.names.entry((event.namespace.clone(), event.name.clone())).or_default();
+        let before = names.last().cloned().flatten();
+        names.push(event.revision, Some(event.sandbox_id.clone()));
+        let Some(other) = before else { return Ok(()) };
+        Err(Breach::new(Invariant::Durable, event, format!("its name is in use by {other}")))
+    }
+
+    /// The instance keeps its ID, its creation time and its allocation, and takes the rest from the request.
+    fn claim(&mut self, event: &v1::Event, record: &mut Record) -> Result<(), Breach> {
+        self.free_name(event, record);
+        let named = self.take_name(event);
+        let instance = std::mem::take(&mut record.seen);
+        record.seen = v1::Sandbox {
+            phase: instance.phase,
+            agent_id: instance.agent_id,
+            generation: instance.generation,
+            create_timestamp: instance.create_timestamp,
+            network: instance.network,
+            host_ports: instance.host_ports,
+            warm: false,
+            claimed: true,
+            ..event.sandbox.clone().unwrap_or_default()
+        };
+        if record.seen.phase() == Phase::Running {
+            return named;
         }
+        Err(Breach::new(Invariant::OneOwner, event, "the instance is not running"))
     }
 
     /// A sandbox holds its volumes from its creation until it is gone.
@@ -237,6 +260,7 @@ impl Fold {
         let mut record = (*record).clone();
         record.seen.revision = event.revision;
         let done = self.transition(event, &mut record);
+        record.suspended &= matches!(record.seen.phase(), Phase::Running | Phase::Lost);
         if event.r#type() == EventType::SandboxRemoved {
             let left = std::mem::take(&mut record.held);
             self.free_name(event, &record);
@@ -268,6 +292,9 @@ impl Fold {
                 record.seen.set_phase(Phase::Failed);
                 return self.release(event, record);
             }
+            EventType::SandboxClaimed => return self.claim(event, record),
+            EventType::SandboxSuspended => record.suspended = true,
+            EventType::SandboxResumed => record.suspended = false,
             EventType::SandboxLost => record.seen.set_phase(Phase::Lost),
             EventType::SandboxReset | EventType::SandboxStarted => record.seen.set_phase(Phase::Pending),
             EventType::SandboxStopping => record.seen.set_phase(Phase::Stopping),
@@ -383,6 +410,10 @@ impl Record {
         let mut expected = self.seen.clone();
         if matches!(expected.phase(), Phase::Pending | Phase::Stopped) {
             expected.agent_id.clear();
+        }
+        if self.suspended && expected.phase() == Phase::Running {
+            expected.set_phase(Phase::Suspended);
+            expected.set_suspension(v1::Suspension::Frozen);
         }
         // What the model does not follow.
         expected.endpoints.clone_from(&told.endpoints);

@@ -10,6 +10,7 @@ use tokio::sync::watch;
 
 use super::fold::Fold;
 use super::invariants::capacity::Totals;
+use super::invariants::claims::Claims;
 use super::invariants::digests::Digests;
 use super::invariants::durable::{Durable, Heard, acknowledged};
 use super::invariants::request_ids::RequestIds;
@@ -57,6 +58,7 @@ struct Inner {
     totals: Totals,
     digests: Digests,
     request_ids: RequestIds,
+    claims: Claims,
     timeline: Timeline,
     /// Of which namespace each event is, as an index, and what these mean.
     spaces: Vec<u16>,
@@ -85,6 +87,7 @@ impl Oracle {
             totals: Totals::default(),
             digests: Digests::default(),
             request_ids: RequestIds::default(),
+            claims: Claims::default(),
             timeline,
             spaces: Vec::new(),
             names: Vec::new(),
@@ -331,6 +334,8 @@ impl Inner {
         let folded = self.fold.apply(event);
         let fits = self.totals.fits(&self.fold, event);
         let made = self.request_ids.event(event);
+        let owned = self.claims.event(event);
+        self.count(Invariant::OneOwner, u64::from(event.r#type() == v1::EventType::SandboxClaimed));
         if event.r#type() == v1::EventType::SandboxRemoved && event.namespace == LIVES {
             self.gone.insert(event.sandbox_id.clone(), liveness_log::now());
         }
@@ -339,7 +344,7 @@ impl Inner {
         self.count(Invariant::OneWriter, u64::from(event.volume.is_some()));
         let fooled =
             single_life::released(event, |id, generation| self.alive.contains(&(id.to_owned(), generation)));
-        for breach in [folded, fits, made, fooled].into_iter().filter_map(Result::err) {
+        for breach in [folded, fits, made, owned, fooled].into_iter().filter_map(Result::err) {
             self.violate(now, breach);
         }
     }
@@ -383,6 +388,7 @@ impl Inner {
         breaches.extend(acknowledged(&self.fold, operation).err());
         breaches.extend(linearizable::content(&self.fold, operation).err());
         breaches.extend(self.request_ids.answer(operation).err());
+        breaches.extend(self.claims.answer(operation).err());
         if let Outcome::Capacity(answer) = &operation.outcome {
             self.count(Invariant::Capacity, 1);
             breaches.extend(self.totals.told(&self.fold, operation.node, answer));

@@ -55,7 +55,7 @@ pub struct Report {
 /// How an invariant has fared.
 #[derive(Clone, Debug, Serialize)]
 pub struct Checks {
-    /// `I1` to `I13`, and what it says.
+    /// `I1` to `I14`, and what it says.
     pub invariant: String,
     /// How often it was checked.
     pub checks: u64,

@@ -36,11 +36,13 @@ pub enum Invariant {
     Images,
     /// I13: no mount, loop device or frozen file system is left.
     Leftovers,
+    /// I14: a warm instance has at most one owner, and never returns to the pool.
+    OneOwner,
 }
 
 impl Invariant {
     /// All of them.
-    pub const ALL: [Self; 13] = [
+    pub const ALL: [Self; 14] = [
         Self::Durable,
         Self::SingleLife,
         Self::Capacity,
@@ -54,6 +56,7 @@ impl Invariant {
         Self::VolumeData,
         Self::Images,
         Self::Leftovers,
+        Self::OneOwner,
     ];
 
     /// Whether only a campaign with volumes checks it.
@@ -61,7 +64,7 @@ impl Invariant {
         matches!(self, Self::OneWriter | Self::VolumeData | Self::Images | Self::Leftovers)
     }
 
-    /// I1 to I13.
+    /// I1 to I14.
     pub fn number(self) -> &'static str {
         self.title().split_once(' ').map_or("", |(number, _)| number)
     }
@@ -82,6 +85,7 @@ impl Invariant {
             Self::VolumeData => "I11 no volume data is lost",
             Self::Images => "I12 images pass e2fsck",
             Self::Leftovers => "I13 no mounts are left",
+            Self::OneOwner => "I14 one owner per warm instance",
         }
     }
 }
@@ -91,7 +95,7 @@ impl FromStr for Invariant {
 
     fn from_str(number: &str) -> Result<Self, String> {
         let found = Self::ALL.into_iter().find(|invariant| invariant.number() == number);
-        found.ok_or_else(|| format!("unknown invariant `{number}`; use I1 to I13"))
+        found.ok_or_else(|| format!("unknown invariant `{number}`; use I1 to I14"))
     }
 }
 

@@ -33,6 +33,7 @@ mod runtime_classes;
 mod sandbox_files;
 mod security;
 mod streams;
+mod templates;
 mod tutorial;
 mod updates;
 mod watch;

@@ -2,6 +2,7 @@
 
 pub mod capacity;
 pub mod checkpoints;
+pub mod claims;
 pub mod convergence;
 pub mod digests;
 pub mod durable;

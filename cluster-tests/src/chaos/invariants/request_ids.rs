@@ -41,7 +41,7 @@ impl RequestIds {
         let Some((id, revision)) = self.made.get(&(namespace.clone(), request_id.clone())) else {
             return Ok(());
         };
-        let as_new = matches!(refused.reason.as_str(), "NAME_TAKEN" | "NO_CAPACITY");
+        let as_new = matches!(refused.reason.as_str(), "NAME_TAKEN" | "NO_CAPACITY" | "TEMPLATE_NOT_FOUND");
         let known = as_new && *revision <= operation.floor;
         if !known && refused.holder.as_ref() != Some(id) {
             return Ok(());
@@ -55,7 +55,10 @@ impl RequestIds {
     /// # Errors
     /// If its request has made another sandbox before.
     pub fn event(&mut self, event: &v1::Event) -> Result<(), Breach> {
-        let made = event.r#type() == EventType::SandboxCreated && !event.request_id.is_empty();
+        // The leader creates warm instances without a caller's request.
+        let is_warm = event.sandbox.as_ref().is_some_and(|sandbox| sandbox.warm);
+        let creates = matches!(event.r#type(), EventType::SandboxCreated | EventType::SandboxClaimed);
+        let made = creates && !is_warm && !event.request_id.is_empty();
         if !made || event.request_id.starts_with(BATCH) {
             return Ok(());
         }

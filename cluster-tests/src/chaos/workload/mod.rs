@@ -6,6 +6,7 @@ mod liar;
 mod polls;
 mod streams;
 mod tails;
+mod templates;
 mod volume_calls;
 mod watchers;
 mod witnesses;
@@ -42,6 +43,8 @@ pub const LIES: &str = "lies";
 const WORKERS: usize = 16;
 /// Those of them that work with little room.
 const IN_TIGHT: usize = 6;
+/// Clients that create their sandboxes from a template.
+const CLAIMERS: usize = 3;
 /// Clients whose sandboxes write down their lives.
 const WITNESSES: usize = 2;
 /// Clients whose sandboxes write to volumes.
@@ -90,6 +93,11 @@ impl Workload {
             let namespace = format!("ns{}", index / 2);
             let caller = caller(format!("w{index}"), index as u64);
             workers.spawn(workers::work(caller, namespace, pool));
+        }
+        workers.spawn(templates::work(caller("templates".to_owned(), 600), ROOMY));
+        for index in 0..CLAIMERS {
+            let caller = caller(format!("c{index}"), 601 + index as u64);
+            workers.spawn(workers::work(caller, templates::NAMESPACE.to_owned(), ROOMY));
         }
         for index in 0..WITNESSES {
             let caller = caller(format!("d{index}"), 100 + index as u64);

@@ -7,6 +7,7 @@ use rand::RngExt;
 use sandkeeper_client::v1;
 
 use super::caller::{Caller, create, created_all, revision, sandbox};
+use super::templates;
 use crate::by_id;
 use crate::chaos::record::{Action, Outcome, Wanted};
 
@@ -31,7 +32,7 @@ struct Worker {
     told: u64,
 }
 
-/// Works until it is told to end.
+/// Works until it is told to end. In the namespace of the template, it claims warm instances and suspends sandboxes.
 pub(super) async fn work(caller: Caller, namespace: String, pool: &'static str) {
     let mut worker =
         Worker { caller, namespace, pool, mine: VecDeque::new(), asked: VecDeque::new(), told: 0 };
@@ -52,14 +53,34 @@ impl Worker {
             25..30 => self.create(v1::Mode::Strong).await,
             30..33 => self.batch().await,
             33..50 => self.terminate().await,
-            50..56 => self.update().await,
             56..60 if self.pool == super::LIES => self.reset().await,
+            54..56 if self.claims() => self.suspend_or_resume().await,
+            50..56 => self.update().await,
             56..58 => self.reset().await,
             58..62 => self.ask_again().await,
             62..74 => self.get_mine().await,
             74..85 => self.get_by_name().await,
             85..92 => self.list().await,
             _ => self.capacity().await,
+        }
+    }
+
+    fn claims(&self) -> bool {
+        self.namespace == templates::NAMESPACE
+    }
+
+    /// A create from the template. One in ten sets a limit, and so starts cold.
+    fn claim(&mut self, name: String) -> v1::CreateSandboxRequest {
+        let plain = self.request(name);
+        v1::CreateSandboxRequest {
+            template: templates::TEMPLATE.to_owned(),
+            labels: [("owner".to_owned(), plain.request_id.clone())].into(),
+            envs: [("OWNER".to_owned(), plain.request_id.clone())].into(),
+            resources: plain.resources.filter(|_| self.caller.rng.random_bool(0.1)),
+            request_id: plain.request_id,
+            namespace: plain.namespace,
+            name: plain.name,
+            ..v1::CreateSandboxRequest::default()
         }
     }
 
@@ -89,7 +110,11 @@ impl Worker {
     }
 
     async fn create_as(&mut self, name: String, mode: v1::Mode) {
-        let request = v1::CreateSandboxRequest { mode: mode.into(), ..self.request(name) };
+        let request = if self.claims() {
+            self.claim(name)
+        } else {
+            v1::CreateSandboxRequest { mode: mode.into(), ..self.request(name) }
+        };
         // A caller without patience asks at two nodes at once: it must be the same to both.
         let outcome = if self.caller.rng.random_bool(0.1) {
             let mut twin = self.caller.twin();
@@ -203,6 +228,27 @@ impl Worker {
                 expected_revision: 0,
             };
             async move { client.reset(request).await.map(|answer| sandbox(answer.header, answer.sandbox)) }
+        };
+        let outcome = self.caller.until_known(action, call).await;
+        self.learn(&outcome);
+    }
+
+    async fn suspend_or_resume(&mut self) {
+        let Some(id) = self.some_of_mine() else { return };
+        let (request_id, suspends) = (self.caller.request_id("c-"), self.caller.rng.random_bool(0.5));
+        let action =
+            Action::Change { call: if suspends { "suspend" } else { "resume" }, sandbox_id: id.clone() };
+        let call = |client: sandkeeper_client::Client| {
+            let (request_id, r#ref) = (request_id.clone(), Some(by_id(&id)));
+            async move {
+                if suspends {
+                    let request = v1::SuspendSandboxRequest { request_id, r#ref, expected_revision: 0 };
+                    client.suspend(request).await.map(|answer| sandbox(answer.header, answer.sandbox))
+                } else {
+                    let request = v1::ResumeSandboxRequest { request_id, r#ref, expected_revision: 0 };
+                    client.resume(request).await.map(|answer| sandbox(answer.header, answer.sandbox))
+                }
+            }
         };
         let outcome = self.caller.until_known(action, call).await;
         self.learn(&outcome);

@@ -12,3 +12,4 @@ mod simulated;
 mod snapshots;
 mod steps;
 mod store_faults;
+mod templates;
