@@ -1,10 +1,11 @@
 //! The metrics of a control node.
 //!
 //! This file has those that other modules update through `Arc<Metrics>`. `scraped` has those that are computed at each
-//! scrape, and `volumes` those of volumes.
+//! scrape, and `volumes` and `templates` those of their subjects.
 
 mod labels;
 mod scraped;
+mod templates;
 mod tls;
 mod volumes;
 
@@ -21,6 +22,7 @@ use prometheus_client::registry::Registry;
 pub use self::labels::{CallLabels, CommandLabels, Number, OneLabel};
 use self::scraped::Scraped;
 pub use self::scraped::{DROPPED_LOG_LINES, Sources};
+use self::templates::TemplateMetrics;
 use self::tls::TlsMetrics;
 use self::volumes::VolumeMetrics;
 use crate::ingress;
@@ -59,6 +61,7 @@ pub struct Metrics {
     /// Calls that were denied or cut off for their credentials, by reason.
     pub(crate) access_denied: Family<OneLabel, Counter>,
     pub(crate) volumes: VolumeMetrics,
+    pub(crate) templates: TemplateMetrics,
     pub(crate) tls: TlsMetrics,
     /// Calls rejected by a rate or concurrency limit, by limit.
     pub(crate) limited_calls: Family<OneLabel, Counter>,
@@ -105,6 +108,7 @@ impl Metrics {
             clock_skew_seconds: Gauge::default(),
             access_denied: Family::default(),
             volumes: VolumeMetrics::default(),
+            templates: TemplateMetrics::default(),
             tls: TlsMetrics::default(),
             limited_calls: Family::default(),
             ingress: ingress::Counters::default(),
@@ -171,6 +175,7 @@ impl Metrics {
         );
         self.ingress.register(to);
         self.volumes.register(to);
+        self.templates.register(to);
         self.tls.register(to);
         self.scraped.register(to);
     }
@@ -183,6 +188,7 @@ impl Metrics {
         let _one = self.scrape.lock();
         self.scraped.compute(sources);
         self.volumes.compute(sources.state, sources.now, sources.failing_transfers);
+        self.templates.compute(sources.state, sources.now);
         let mut text = String::new();
         prometheus_client::encoding::text::encode(&mut text, &self.registry)?;
         Ok(text)

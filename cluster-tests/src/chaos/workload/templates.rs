@@ -23,7 +23,7 @@ pub(super) async fn work(mut caller: Caller, pool: &'static str) {
         let pause = caller.rng.random_range(PAUSE);
         caller.rest(Duration::from_millis(pause)).await;
         if caller.rng.random_bool(0.8) {
-            update(&mut caller, pool).await;
+            Box::pin(update(&mut caller, pool)).await;
         } else {
             delete(&mut caller).await;
             create(&mut caller, pool).await;

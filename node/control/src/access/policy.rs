@@ -101,6 +101,16 @@ const TABLE: &[(&str, &[(&str, u16)])] = &[
             ("DeleteVolumeSnapshot", WRITERS),
         ],
     ),
+    (
+        "sandkeeper.v1.TemplateService",
+        &[
+            ("CreateTemplate", WRITERS),
+            ("GetTemplate", READERS),
+            ("ListTemplates", READERS),
+            ("UpdateTemplate", WRITERS),
+            ("DeleteTemplate", WRITERS),
+        ],
+    ),
     ("sandkeeper.v1.EventService", &[("WatchEvents", READERS | STREAMS), ("ListEvents", READERS)]),
     (
         "sandkeeper.v1.FleetService",

@@ -12,13 +12,14 @@ use tonic_health::server::HealthReporter;
 use super::{Api, WITHOUT_LEADER};
 
 /// The services that clients and agents may know of. Health is told for each of them, and for "" (all).
-pub const PUBLIC_SERVICES: [&str; 10] = [
+pub const PUBLIC_SERVICES: [&str; 11] = [
     "sandkeeper.v1.SandboxService",
     "sandkeeper.v1.EventService",
     "sandkeeper.v1.FleetService",
     "sandkeeper.v1.AgentService",
     "sandkeeper.v1.ClusterService",
     "sandkeeper.v1.VolumeService",
+    "sandkeeper.v1.TemplateService",
     "sandkeeper.v1.AccessService",
     "sandkeeper.v1.CertificateService",
     "sandkeeper.v1.ProcessService",

@@ -10,6 +10,7 @@
 //! | `process` | `ProcessService` |
 //! | `file` | `FileService` |
 //! | `volume`, `checkpoint`, `dry_run`, `activity` | `VolumeService`, waits for checkpoints, and what agents report about transfers |
+//! | `template` | `TemplateService` |
 //! | `event`, `watch`, `scan` | `EventService` |
 //! | `fleet` | `FleetService` |
 //! | `cluster` | `ClusterService` |
@@ -54,6 +55,7 @@ mod securing;
 mod serve;
 pub mod status;
 mod task;
+mod template;
 #[cfg(test)]
 pub(crate) mod testing;
 #[cfg(test)]

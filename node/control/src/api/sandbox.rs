@@ -110,7 +110,7 @@ impl Api {
         request: &Arc<CoreRequest>,
         deadline: Instant,
     ) -> Result<v1::CreateSandboxResponse, Status> {
-        let waits_for = strong_key(request);
+        let (waits_for, began) = (strong_key(request), Instant::now());
         let written = match (waits_for, self.submit(Arc::clone(request), deadline).await?) {
             (Some(key), Outcome::Sandbox { sandbox, revision, duplicate }) => {
                 let (sandbox, at) = self.until_it_runs(&sandbox, revision, &key, deadline).await?;
@@ -118,6 +118,9 @@ impl Api {
             }
             (_, outcome) => self.written(outcome, deadline).await?,
         };
+        if !written.sandbox.template.is_empty() && !written.duplicate {
+            self.parts().metrics.templates.observe(written.sandbox.claimed, began.elapsed());
+        }
         Ok(v1::CreateSandboxResponse {
             header: Some(self.header_written(written.at)),
             sandbox: Some(written.sandbox),

@@ -106,6 +106,15 @@ impl Scope {
         }
     }
 
+    /// Like [`Self::redact`], for templates.
+    pub(super) fn redact_templates<'a>(&self, templates: impl IntoIterator<Item = &'a mut v1::Template>) {
+        for template in templates.into_iter().filter(|_| self.hides_values()) {
+            let envs = &mut template.spec.get_or_insert_default().envs;
+            envs.values_mut().for_each(String::clear);
+            template.envs_redacted = !envs.is_empty();
+        }
+    }
+
     /// Removes the length of the queue from a rejection, because it counts the sandboxes of all namespaces.
     pub(super) fn redact_rejection(&self, rejection: &mut Rejection) {
         match rejection {

@@ -21,6 +21,18 @@ impl Api {
         self.seal("secret_envs", &mut wire.secret_envs, &wire.namespace, &wire.request_id)
     }
 
+    pub(super) fn seal_template(
+        &self,
+        spec: Option<&mut v1::CreateSandboxRequest>,
+        target: Option<&v1::TemplateRef>,
+        request_id: &str,
+    ) -> Result<(), Status> {
+        let namespace = target.map_or("", |target| &target.namespace);
+        spec.map_or(Ok(()), |spec| {
+            self.seal("spec.secret_envs", &mut spec.secret_envs, namespace, request_id)
+        })
+    }
+
     pub(super) fn seal_batch(&self, wire: &mut v1::BatchCreateSandboxesRequest) -> Result<(), Status> {
         let mut sealed_bytes = 0;
         let creates = wire.creates.iter_mut().enumerate();

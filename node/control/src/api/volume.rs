@@ -38,7 +38,7 @@ impl Api {
     }
 
     /// Submits a deletion, and returns the header of its response.
-    async fn delete(
+    pub(super) async fn delete(
         &self,
         (request, deadline): (CoreRequest, Instant),
     ) -> Result<v1::ResponseHeader, Status> {

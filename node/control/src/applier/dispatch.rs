@@ -66,6 +66,7 @@ pub(crate) async fn run(history: History, replica: Replica, wakes: Wakes, stop: 
                         wakes.waiters.wake(id);
                     }
                     for event in events {
+                        wakes.metrics.templates.count(&event.kind);
                         if let (Some(volume), EventKind::Volume(what)) =
                             (&event.header.subject.volume, &event.kind)
                         {

@@ -20,7 +20,11 @@ impl Class {
         match path.rsplit_once('/').map_or(path, |(_, method)| method) {
             "CreateSandbox" | "ForkSandbox" => Self::Create,
             "BatchCreateSandboxes" => Self::Batch,
-            "TerminateSandbox" | "StopSandbox" | "DeleteVolume" | "DeleteVolumeSnapshot" => Self::Release,
+            "TerminateSandbox"
+            | "StopSandbox"
+            | "DeleteVolume"
+            | "DeleteVolumeSnapshot"
+            | "DeleteTemplate" => Self::Release,
             "CreateSandboxes" | "ExecSandbox" | "StreamLogs" | "WatchEvents" | "AttachProcess"
             | "ForwardPort" | "ReadFile" | "WriteFile" | "ListFiles" | "WatchFiles" => Self::Stream,
             _ => Self::Other,
@@ -49,6 +53,6 @@ mod tests {
                 classified += usize::from(class != Class::Other);
             }
         }
-        assert_eq!(classified, 17, "a method was renamed");
+        assert_eq!(classified, 18, "a method was renamed");
     }
 }

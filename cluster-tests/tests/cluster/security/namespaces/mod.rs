@@ -69,7 +69,12 @@ impl Probe<'_> {
             let is_wanted = |subset: &usize| self.own != "zone" || subset.count_ones() <= 1;
             for subset in (0..1_usize << others.len()).filter(is_wanted) {
                 let chosen = others.iter().enumerate().filter(|(index, _)| subset >> index & 1 == 1);
-                cases.push((target, chosen.map(|(_, slot)| slot).collect::<Vec<_>>()));
+                let chosen: Vec<_> = chosen.map(|(_, slot)| slot).collect();
+                // A create fails at an unknown template before it looks at its other fields.
+                let has_template = chosen.iter().any(|slot| slot.named == Named::Template);
+                if chosen.len() == 1 || !has_template || !self.method.name().contains("Sandbox") {
+                    cases.push((target, chosen));
+                }
             }
         }
         // A create affects the next one with the same name, so the victim's and the unused ones must stay in step.

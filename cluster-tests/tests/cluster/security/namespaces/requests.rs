@@ -21,8 +21,8 @@ pub enum Effect {
 /// selects the tenant's names.
 pub fn valid(prefix: &str) -> Vec<(&'static str, Effect, Vec<Value>)> {
     use Effect::{Changes, Creates, Enters, Reads, ShowsEnvs};
-    let [job, dev, data, snap] =
-        ["job", "dev", "data", "snap"].map(|name| json!({"name": format!("{prefix}-{name}")}));
+    let [job, dev, data, snap, base] =
+        ["job", "dev", "data", "snap", "base"].map(|name| json!({"name": format!("{prefix}-{name}")}));
     let new = Uuid::new_v4().to_string();
     let create = |name: &str| json!({"name": format!("{name}-{new}"), "image": "image"});
     let file = |path: &str| json!({"sandbox": job, "path": path});
@@ -38,6 +38,8 @@ pub fn valid(prefix: &str) -> Vec<(&'static str, Effect, Vec<Value>)> {
         ("ExplainSandbox", ShowsEnvs, one(json!({"ref": job}))),
         ("ListEvents", ShowsEnvs, one(json!({}))),
         ("WatchEvents", ShowsEnvs, one(json!({"from_revision": 1}))),
+        ("GetTemplate", ShowsEnvs, one(json!({"ref": base}))),
+        ("ListTemplates", ShowsEnvs, one(json!({}))),
         ("GetVolume", Reads, one(json!({"ref": data}))),
         ("ListVolumes", Reads, one(json!({}))),
         ("ListVolumeSnapshots", Reads, one(json!({}))),
@@ -90,6 +92,12 @@ pub fn valid(prefix: &str) -> Vec<(&'static str, Effect, Vec<Value>)> {
             one(json!({"volume": {"name": format!("{prefix}-dev.home")}, "name": new})),
         ),
         ("DeleteVolume", Changes, one(json!({"ref": data}))),
+        (
+            "UpdateTemplate",
+            Changes,
+            one(json!({"ref": base, "update_mask": "spec", "spec": {"image": "image"}})),
+        ),
+        ("DeleteTemplate", Changes, one(json!({"ref": base}))),
         ("CreateSandbox", Creates, one(create("one"))),
         ("BatchCreateSandboxes", Creates, one(json!({"creates": [create("batch")]}))),
         (
@@ -101,6 +109,7 @@ pub fn valid(prefix: &str) -> Vec<(&'static str, Effect, Vec<Value>)> {
             ],
         ),
         ("CreateVolume", Creates, one(json!({"name": new}))),
+        ("CreateTemplate", Creates, one(json!({"ref": {"name": new}, "spec": {"image": "image"}}))),
     ]
 }
 
@@ -112,12 +121,14 @@ pub enum Named {
     Sandbox,
     Volume,
     Snapshot,
+    Template,
     Agent,
     RequestId,
     StreamClient,
     SandboxPage,
     VolumePage,
     SnapshotPage,
+    TemplatePage,
     LogPosition,
 }
 
@@ -138,15 +149,19 @@ fn named_by(field: &FieldDescriptor) -> Option<Named> {
             "name",
         )
         | (_, "from_snapshot") => Named::Snapshot,
+        ("TemplateRef", "name") | (_, "template") => Named::Template,
         (_, "agent_id") => Named::Agent,
         (_, "request_id") => Named::RequestId,
         (_, "client_id") => Named::StreamClient,
         ("ListSandboxesRequest", "page_token") => Named::SandboxPage,
         ("ListVolumesRequest", "page_token") => Named::VolumePage,
         ("ListVolumeSnapshotsRequest", "page_token") => Named::SnapshotPage,
+        ("ListTemplatesRequest", "page_token") => Named::TemplatePage,
         ("StreamLogsRequest", "position") => Named::LogPosition,
         // The server ignores this output field, and a cluster id belongs to no namespace.
         ("VolumeMount", "volume_id")
+        | ("Egress", "allow")
+        | ("UpdateTemplateRequest", "keep_secret_envs")
         // These stay inside the sandbox.
         | ("StartTask" | "ProcessRef", "name")
         | ("ForwardPortRequest", "data")
@@ -177,6 +192,8 @@ pub fn slots(message: &MessageDescriptor) -> Vec<Slot> {
             }
             _ => Vec::new(),
         };
+        // The specification of a template must not name anything but snapshots.
+        found.retain(|slot| field.name() != "spec" || slot.named == Named::Snapshot);
         for slot in &mut found {
             slot.path.insert(0, field.clone());
         }

@@ -88,6 +88,15 @@ impl Tenant {
         let snapshot = v1::CreateVolumeSnapshotRequest { volume, name: name("snap"), ..Default::default() };
         client.create_volume_snapshot(snapshot).await.unwrap();
 
+        let spec = v1::CreateSandboxRequest {
+            image: name("image"),
+            envs: [("A".into(), name("value"))].into(),
+            ..Default::default()
+        };
+        let base = Some(v1::TemplateRef { namespace: namespace.into(), name: name("base") });
+        let template = v1::CreateTemplateRequest { r#ref: base, spec: Some(spec), ..Default::default() };
+        Box::pin(client.create_template(template)).await.unwrap();
+
         let mut stream = client.create_stream(namespace);
         stream
             .send(v1::CreateSandboxRequest { request_id: String::new(), ..marked("streamed") })
@@ -113,8 +122,8 @@ impl Tenant {
     /// The texts that reveal something of it. Without `names`, only those that no other namespace can have too.
     pub fn markers(&self, names: bool) -> Vec<String> {
         let texts = ["value", "image", "label"].into_iter();
-        let texts =
-            texts.chain(["job", "dev", "old", "streamed", "data", "snap"].into_iter().filter(|_| names));
+        let texts = texts
+            .chain(["job", "dev", "old", "streamed", "data", "snap", "base"].into_iter().filter(|_| names));
         let texts = texts.map(|text| format!("{}-{text}", self.namespace));
         let namespace = [format!("\"{}\"", self.namespace), format!("{}/", self.namespace)];
         texts.chain(namespace).chain(self.sandbox_ids.clone()).collect()
@@ -134,6 +143,8 @@ impl Tenant {
                 (Named::Sandbox, format!("{prefix}-{short}")),
                 (Named::Volume, format!("{prefix}-data")),
                 (Named::Snapshot, format!("{prefix}-snap")),
+                (Named::Template, format!("{prefix}-base")),
+                (Named::TemplatePage, format!("{prefix}/a")),
                 (Named::Agent, "a0".to_owned()),
                 (Named::RequestId, format!("{prefix}-{short}")),
                 (Named::StreamClient, stream_client.to_owned()),

@@ -18,8 +18,10 @@ pub(crate) mod list;
 pub(crate) mod many;
 pub(crate) mod network;
 mod options;
+mod paging;
 pub(crate) mod sandbox;
 pub(crate) mod target;
+pub(crate) mod template;
 #[cfg(test)]
 mod tests;
 pub(crate) mod volume;

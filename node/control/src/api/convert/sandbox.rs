@@ -246,7 +246,7 @@ fn wire_mode(mode: Mode) -> v1::Mode {
     }
 }
 
-fn wire_failure_policy(policy: FailurePolicy) -> v1::FailurePolicy {
+pub(super) fn wire_failure_policy(policy: FailurePolicy) -> v1::FailurePolicy {
     match policy {
         FailurePolicy::Manual => v1::FailurePolicy::Manual,
         FailurePolicy::AutoRecreate => v1::FailurePolicy::AutoRecreate,

@@ -1,6 +1,7 @@
 mod answers;
 mod fuzz;
 mod requests;
+mod templates;
 
 use std::collections::BTreeMap;
 

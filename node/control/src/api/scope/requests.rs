@@ -67,6 +67,13 @@ namespaced! {
     WatchEventsRequest: filter;
     ListEventsRequest: filter;
 
+    TemplateRef: namespace;
+    CreateTemplateRequest: r#ref;
+    GetTemplateRequest: r#ref;
+    ListTemplatesRequest: namespace;
+    UpdateTemplateRequest: r#ref;
+    DeleteTemplateRequest: r#ref;
+
     VolumeRef: namespace;
     CreateVolumeRequest: namespace;
     GetVolumeRequest: r#ref;

@@ -6,9 +6,9 @@ use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{Rejection, Request};
 use test_fuzz::fuzz;
 
-use super::{actor, cpu, good, one};
+use super::{actor, cpu, good, one, templates};
 use crate::api::convert::volume_list::{SnapshotQuery, VolumeQuery};
-use crate::api::convert::{create, event, exec, fleet, list, many, sandbox, volume_request};
+use crate::api::convert::{create, event, exec, fleet, list, many, sandbox, template, volume_request};
 use crate::api::testing::{RETENTION, World};
 
 /// Whether `bytes` are an `M` that `convert` accepts.
@@ -136,6 +136,32 @@ fn fuzz_change_requests() {
             | decides(&world, bytes, |wire| volume_request::create_snapshot(&wire, actor()))
             | decides(&world, bytes, |wire| volume_request::delete_snapshot(&wire, actor(), &RETENTION))
     });
+}
+
+#[test]
+fn fuzz_template_requests() {
+    let create = templates::create("default", "base", templates::full_spec());
+    let update = v1::UpdateTemplateRequest {
+        r#ref: create.r#ref.clone(),
+        update_mask: Some(FieldMask { paths: ["spec", "warm_min"].map(Into::into).into() }),
+        spec: create.spec.clone(),
+        ..Default::default()
+    };
+    let list = v1::ListTemplatesRequest { page_token: "default/base".into(), ..Default::default() };
+    let world = world();
+    fuzz!(
+        "template requests",
+        [create.encode_to_vec(), update.encode_to_vec(), list.encode_to_vec()],
+        |bytes: &[u8]| {
+            let now = world.state.last_time();
+            decides(&world, bytes, |wire| template::create(&wire, actor(), &RETENTION))
+                | decides(&world, bytes, |wire| template::update(&wire, actor(), &RETENTION))
+                | decides(&world, bytes, |wire| template::delete(&wire, actor(), &RETENTION))
+                | converts(bytes, |wire| {
+                    template::TemplateQuery::decode(&wire).map(|query| query.page(&world.state, now))
+                })
+        }
+    );
 }
 
 #[test]
