@@ -98,11 +98,8 @@ fn start(
     let failed = |error: io::Error| Failure::cannot_start("cannot set up the supervisor", error);
     system::block_signals().map_err(failed)?;
     listener.set_nonblocking(true).map_err(failed)?;
-    // gVisor may lack both. Without users, the supervisor is not isolated from its tasks anyway.
+    // gVisor may lack this.
     let _ = prctl::set_child_subreaper(true);
-    if config.user.is_some() {
-        let _ = prctl::set_dumpable(false);
-    }
     let spawn = |command: &[String]| {
         let (stdin, stdout) = (system::null().map_err(failed)?, io::stdout());
         let program = Program {
