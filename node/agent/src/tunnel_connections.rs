@@ -46,9 +46,10 @@ impl TunnelConnections {
         Self(Arc::new(Shared { endpoint, dialer, idle: Mutex::default() }))
     }
 
-    /// A new connection, which is dialled when it is first used.
+    /// A new connection, which is dialled when it is first used. With one stream, it has no writes to coalesce.
     pub(crate) fn connect(&self) -> TunnelConnection {
-        let client = AgentServiceClient::new(self.0.dialer.connect_lazy(&self.0.endpoint, CONNECT_TIMEOUT))
+        let channel = self.0.dialer.connect_lazy_direct(self.0.endpoint.clone(), CONNECT_TIMEOUT);
+        let client = AgentServiceClient::new(channel)
             .max_decoding_message_size(MAX_MESSAGE_BYTES)
             .max_encoding_message_size(MAX_MESSAGE_BYTES);
         TunnelConnection { client, expires: Instant::now() + MAX_AGE }

@@ -73,7 +73,7 @@ async fn a_command_ends_as_it_would_here_through_every_node() {
         ("web -- no-such-program", 127, "no-such-program"),
         ("web -- /tmp", 126, "/tmp"),
         ("web --working-dir /no/such -- true", 126, "/no/such"),
-        ("web --user nobody -- true", 125, "another user"),
+        ("web --user nobody -- true", 125, "cannot select a user"),
         ("nobody -- true", 125, "SANDBOX_NOT_FOUND"),
     ] {
         let mut command = exec(&cluster, &all);
