@@ -37,3 +37,4 @@ mod templates;
 mod tutorial;
 mod updates;
 mod watch;
+mod workloads;

@@ -1,0 +1,114 @@
+//! Real programs in a Debian container.
+//!
+//! The root file system comes from `debootstrap`, unless `SANDKEEPER_TEST_DEBIAN_ROOT` names a directory that has
+//! [`PACKAGES`].
+#![allow(clippy::print_stdout, reason = "a manual test shows what the programs printed")]
+
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+
+use cluster_tests::{Cluster, ClusterOptions, shell};
+use sandkeeper_client::v1;
+use test_containerd::Containerd;
+
+const IMAGE: &str = "sandkeeper.test/debian:latest";
+/// debootstrap does not resolve virtual packages, so Chromium's session bus is named.
+const PACKAGES: &str = "python3,gcc,libc6-dev,git,chromium,dbus-x11,sudo,iputils-ping";
+/// Includes unpacking the image.
+const TIMEOUT: Duration = Duration::from_secs(300);
+
+/// Packs the root `$0` as the image `$1`, whose user is `nobody` and may use sudo.
+const PACK: &str = r#"
+    tar -C "$0" --xattrs --numeric-owner --exclude=./var/cache/apt --exclude=./usr/share/doc -cf 0.tar .
+    mkdir -p more/etc/sudoers.d
+    echo 'nobody ALL=(ALL) NOPASSWD: ALL' >more/etc/sudoers.d/nobody
+    tar -C more --mode=go-w,a+rX -cf 1.tar etc
+    printf '{"architecture":"%s","os":"linux","config":{"User":"nobody","Env":["HOME=/tmp"],"WorkingDir":"/tmp"},
+        "rootfs":{"type":"layers","diff_ids":["sha256:%s","sha256:%s"]}}' \
+        "$(dpkg --print-architecture)" $(sha256sum 0.tar 1.tar | cut -c-64) >config.json
+    printf '[{"Config":"config.json","RepoTags":["%s"],"Layers":["0.tar","1.tar"]}]' "$1" >manifest.json
+    tar --remove-files -cf image.tar manifest.json config.json 0.tar 1.tar"#;
+
+/// The sandbox, a script, and the last line that the script prints.
+const WORKLOADS: [(&str, &str, &str); 8] = [
+    (
+        "plain",
+        "python3 -c 'import multiprocessing as m; print(sum(m.Pool(4).map(abs, range(-1000, 0))))'",
+        "500500",
+    ),
+    (
+        "plain",
+        r#"printf '#include <stdio.h>\nint main(void) { puts("compiled"); }' >a.c && gcc -O2 a.c && ./a.out"#,
+        "compiled",
+    ),
+    (
+        "plain",
+        "git init -q -b main a && echo x >a/f && git -C a add f \
+         && git -C a -c user.name=a -c user.email=a@example.test commit -qm cloned \
+         && git clone -q a b && git -C b log --format=%s",
+        "cloned",
+    ),
+    (
+        "plain",
+        "echo '<script>document.write(\"<p>\" + 6 * 7 + \"</p>\")</script>' >page.html \
+         && chromium --headless --no-sandbox --dump-dom file:///tmp/page.html | grep -o '<p>42</p>'",
+        "<p>42</p>",
+    ),
+    ("plain", "ping -c1 127.0.0.1 | grep -o '1 received'", "1 received"),
+    ("plain", "sudo -n id -un || echo refused", "refused"),
+    ("setuid", "sudo -n id -un", "root"),
+    ("setuid", "ping -c1 127.0.0.1 | grep -o '1 received'", "1 received"),
+];
+
+fn run(command: &mut Command) {
+    assert!(command.status().unwrap().success(), "{command:?} failed");
+}
+
+fn debian_root(work: &Path) -> PathBuf {
+    if let Some(root) = std::env::var_os("SANDKEEPER_TEST_DEBIAN_ROOT") {
+        return fs::canonicalize(root).unwrap();
+    }
+    let (root, include) = (work.join("root"), format!("--include={PACKAGES}"));
+    run(Command::new("debootstrap").args(["--variant=minbase", &include, "bookworm"]).arg(&root));
+    root
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long form: needs root, containerd, and debootstrap or a Debian root"]
+async fn manual_real_workloads_run_in_a_debian_container() {
+    let (containerd, work) = (Containerd::new(), tempfile::tempdir().unwrap());
+    // Container root must reach containerd's state directory.
+    fs::set_permissions(containerd.folder(), Permissions::from_mode(0o711)).unwrap();
+    run(Command::new("sh").args(["-ec", PACK]).arg(debian_root(work.path())).arg(IMAGE).current_dir(&work));
+    containerd.import(&work.path().join("image.tar"));
+    for userns in ["--userns=false", "--userns=true"] {
+        let address = containerd.address().display().to_string();
+        let agent_flags =
+            ["--runtime", "containerd", "--containerd-address", &address, userns].map(str::to_owned).to_vec();
+        let cluster =
+            Cluster::start_with(ClusterOptions { agents: 1, agent_flags, ..ClusterOptions::default() }).await;
+        for name in ["plain", "setuid"] {
+            let request = v1::CreateSandboxRequest {
+                image: IMAGE.to_owned(),
+                mode: v1::Mode::Strong.into(),
+                network: v1::NetworkMode::None.into(),
+                resources: Some(v1::Resources { memory_bytes: Some(1 << 30), ..v1::Resources::default() }),
+                allow_setuid: name == "setuid",
+                ..shell(name, "exec sleep 6000")
+            };
+            cluster.client().with_deadline(TIMEOUT).create(request).await.unwrap();
+        }
+        for (name, script, expected) in WORKLOADS {
+            let mut exec =
+                tokio::process::Command::from(cluster.command(&format!("exec {name} -- {script}")));
+            let output = tokio::time::timeout(TIMEOUT, exec.output()).await.unwrap().unwrap();
+            let printed = String::from_utf8_lossy(&output.stdout);
+            println!("{userns} {name}: {script}\n{printed}");
+            assert_eq!(printed.trim_end(), expected, "{}", String::from_utf8_lossy(&output.stderr));
+        }
+        cluster.terminate_all().await;
+    }
+}
