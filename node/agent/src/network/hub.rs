@@ -11,6 +11,7 @@ use super::host_forwarding::HostForwarding;
 use super::nat::Nat;
 use super::{links, plan};
 use crate::netns;
+use crate::userns::{IdMap, MAPPED_IDS};
 
 /// What the agent wants to be there.
 #[derive(Clone, Debug)]
@@ -103,8 +104,10 @@ pub(super) fn open_low_ports() -> io::Result<()> {
 }
 
 /// Lets every user of this thread's network open ICMP sockets, with which `ping` needs no capability.
-pub(super) fn allow_ping() -> io::Result<()> {
-    if_there(set("/proc/sys/net/ipv4/ping_group_range", "0\t2147483647"))
+pub(super) fn allow_ping(ids: IdMap) -> io::Result<()> {
+    // A user namespace shows the range only if it maps both ends.
+    let last = if ids == IdMap::Shifted { ids.host(MAPPED_IDS - 1) } else { i32::MAX.unsigned_abs() };
+    if_there(set("/proc/sys/net/ipv4/ping_group_range", &format!("{}\t{last}", ids.host(0))))
 }
 
 /// A kernel without IPv6 has nothing to be set for it, and neither has a bridge that is yet to be made.

@@ -50,6 +50,7 @@ use crate::files::{self, Durability, FileFault};
 use crate::netns;
 use crate::shim::{Forwarding, VERSION, read_record, write_record};
 use crate::spec::{NetworkMode, SandboxSpec};
+use crate::userns::IdMap;
 
 pub use self::connections::Connection;
 pub(crate) use self::plan::unusable as unusable_subnet;
@@ -117,6 +118,7 @@ pub(crate) struct Networks {
     hub: Hub,
     /// Whether this host can filter the ports of the bridge.
     can_filter: bool,
+    ids: IdMap,
     /// Whether the hub is known to be there. Locked while that is changed.
     hub_is_there: tokio::sync::Mutex<bool>,
     /// What becomes a forwarder when its first arguments say so.
@@ -171,6 +173,7 @@ impl Networks {
             resolv_conf: config.nat.then(|| data_dir.join(RESOLV_CONF)),
             hub: Hub { path, subnet, uplink, nat, host_forwarding: HostForwarding::new(data_dir, boot_id) },
             can_filter: netns::on_a_thread(port_filter::probe).await.is_ok(),
+            ids: IdMap::Identity,
             hub_is_there: tokio::sync::Mutex::new(false),
             names,
             dir,
@@ -182,6 +185,11 @@ impl Networks {
             tasks: TaskTracker::new(),
             released: CancellationToken::new(),
         })
+    }
+
+    /// Sets how the ids of sandboxes map to the host's.
+    pub(crate) fn with_ids(self, ids: IdMap) -> Self {
+        Self { ids, ..self }
     }
 
     /// What [`Self::attach`] is going to return.
@@ -383,11 +391,12 @@ impl Networks {
         blocking(write).await.map_err(|fault| format!("{fault}: {}", fault.source))?;
         place.attached = true;
         let named = netns::path(&self.names.of_sandbox(id));
+        let ids = self.ids;
         let made = self.change_networks("cannot create the sandbox's network", move || {
             netns::create(&named)?;
             hub::without_ipv6()?;
             hub::open_low_ports()?;
-            hub::allow_ping()?;
+            hub::allow_ping(ids)?;
             links::begin()
         });
         made.await.map_err(|fault| format!("{fault}: {}", fault.source))?;

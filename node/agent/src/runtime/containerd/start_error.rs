@@ -52,6 +52,11 @@ impl StartError {
             Self::Here(format!(
                 "cannot run the container runtime: {why}; check that it is installed on this host"
             ))
+        } else if cause.contains("error preparing rootfs") && cause.ends_with("permission denied") {
+            Self::Here(format!(
+                "cannot start the container: {cause}; with --userns, every directory above containerd's state \
+                 directory must be searchable by all users (chmod o+x)"
+            ))
         } else if contains_any(cause, &HOST_ERRORS)
             || (contains_any(cause, &HOST_STEPS) && !cause.contains("exec: \""))
         {
@@ -124,6 +129,7 @@ mod tests {
                 "Here",
             ),
             ("error during container init: error setting rlimits for ready process: not permitted", "Here"),
+            ("error during container init: error preparing rootfs: mount /a:/a: permission denied", "Here"),
             ("error during container init: mkdir /data: no space left on device", "Here"),
         ] {
             let found = of_task(&format!(

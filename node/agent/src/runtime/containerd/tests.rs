@@ -49,7 +49,8 @@ async fn agent_with(containerd: &Containerd, config: ContainerdConfig) -> Agent 
     // Tests run side by side on one machine: the agent's groups are told apart by this name.
     let id = containerd.folder().file_name().unwrap().to_string_lossy().into_owned();
     let data_dir = containerd.folder().join("agent");
-    let agent = AgentConfig::new(id, data_dir, Vec::new());
+    let runtime = crate::RuntimeConfig::Containerd(config.clone());
+    let agent = AgentConfig { runtime, ..AgentConfig::new(id, data_dir, Vec::new()) };
     let runtime = ContainerdRuntime::open(&agent, config, exits).await.unwrap();
     Agent { runtime, exited }
 }

@@ -43,7 +43,7 @@ pub(super) use self::start::Start;
 use super::{CreateError, Exited, Recovered, RuntimeFault};
 use crate::blocking::blocking;
 use crate::boottime::BootTime;
-use crate::config::AgentConfig;
+use crate::config::{AgentConfig, RuntimeConfig};
 use crate::ended::Ended;
 use crate::files::FileFault;
 use crate::lease::{LeaseFlusher, LeaseTerms};
@@ -51,6 +51,7 @@ use crate::network::{Attached, Networks};
 use crate::shim::{Instructions, SandboxDir};
 use crate::spec::SandboxSpec;
 use crate::table::{Order, Phase};
+use crate::userns::IdMap;
 
 /// How long a start, and new terms of a lease, wait until what was acknowledged is written down: milliseconds.
 const LEASE_DEADLINE: Duration = Duration::from_secs(5);
@@ -132,8 +133,11 @@ impl Guards {
         })
         .await?;
         let program = program.unwrap_or_else(|| PathBuf::from("/proc/self/exe"));
+        let userns = matches!(&agent.runtime, RuntimeConfig::Containerd(containerd) if containerd.userns);
         Ok(Self {
-            networks: Networks::open(&data_dir, &boot_id, &program, &agent.network).await?,
+            networks: Networks::open(&data_dir, &boot_id, &program, &agent.network)
+                .await?
+                .with_ids(IdMap::new(userns)),
             fork_client: Arc::new(ForkClient::new(program.clone(), data_dir.clone())),
             data_dir,
             boot_id,

@@ -96,12 +96,13 @@ async fn root_in_a_user_namespace_is_not_host_root_and_keeps_its_files() {
         let written = format!("/proc/{pid}/root/{id}");
         let script = format!(
             "exec 2>&1; touch /{id}; for f in /f {HOME}/f; do echo {id} >>$f; done
-             cat /f {HOME}/f | xargs; stat -c %u:%g / /bin/busybox /etc/hosts /f {HOME} {HOME}/f | sort -u"
+             cat /f {HOME}/f | xargs; stat -c %u:%g / /bin/busybox /etc/hosts /f {HOME} {HOME}/f | sort -u
+             cut -f1 /proc/sys/net/ipv4/ping_group_range"
         );
         expected = format!("{expected}{id} ");
         assert_eq!(
             run_in(&agent.runtime, id, &script).await,
-            format!("{expected}{}\n0:0\n", expected.trim_end())
+            format!("{expected}{}\n0:0\n0\n", expected.trim_end())
         );
         assert_eq!(fs::metadata(written).unwrap().uid(), if userns { FIRST_HOST_ID } else { 0 });
         agent.runtime.remove(id, Duration::ZERO).await.unwrap();
