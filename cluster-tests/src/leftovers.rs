@@ -3,8 +3,7 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
+use test_containerd::kill_and_thaw;
 use test_disks::Leftovers;
 
 use crate::{LONG, alive};
@@ -34,10 +33,7 @@ fn kill_shims(folder: &Path) {
         if left.is_empty() {
             return;
         }
-        for pid in left {
-            // It may be gone by now.
-            let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
-        }
+        left.into_iter().for_each(kill_and_thaw);
         std::thread::sleep(Duration::from_millis(20));
     }
 }

@@ -20,9 +20,23 @@ pub(super) fn clear(folder: &Path) {
             break;
         }
         for pid in left {
-            let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
+            kill_and_thaw(pid);
         }
         std::thread::sleep(Duration::from_millis(5));
+    }
+}
+
+/// Kills a process that a test has left. On cgroup v1, a suspended sandbox dies only when it is thawed.
+pub fn kill_and_thaw(pid: i32) {
+    let groups =
+        Process::new(pid).and_then(|process| process.cgroups()).map(|groups| groups.0).unwrap_or_default();
+    // It may be gone by now.
+    let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
+    for group in groups {
+        if group.controllers == ["freezer"] && group.pathname.contains("/sandkeeper/") {
+            let _ =
+                std::fs::write(format!("/sys/fs/cgroup/freezer{}/freezer.state", group.pathname), "THAWED");
+        }
     }
 }
 

@@ -21,6 +21,7 @@ use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use tempfile::TempDir;
 
 pub use archive::Archive;
+pub use leftovers::kill_and_thaw;
 pub use registry::{LOGIN, Registry};
 
 /// Far longer than containerd takes to start (30 ms), also on a busy machine.

@@ -34,6 +34,7 @@ mod sandbox_files;
 mod security;
 mod streams;
 mod templates;
+mod suspend;
 mod tutorial;
 mod updates;
 mod watch;

@@ -72,7 +72,6 @@ fn says_why(event: &v1::Event) -> bool {
         "stopped by the caller",
         "started by the caller",
         "suspended by the caller",
-        "resumed by the caller",
     ];
     let gone = event.r#type() == EventType::SandboxRemoved && event.generation != 0;
     own.contains(&event.reason.as_str()) || gone

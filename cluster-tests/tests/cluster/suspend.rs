@@ -1,0 +1,105 @@
+//! Suspend, resume and idle timeouts, with real processes.
+
+use std::path::Path;
+use std::process::Stdio;
+
+use cluster_tests::{Cluster, ClusterOptions, eventually};
+use tokio::net::{TcpListener, TcpStream};
+
+fn size(path: &Path) -> u64 {
+    std::fs::metadata(path).map_or(0, |file| file.len())
+}
+
+async fn grows(path: &Path, beyond: u64) {
+    eventually("the file grows", || async {
+        if size(path) > beyond { Ok(()) } else { Err(format!("{beyond} bytes")) }
+    })
+    .await;
+}
+
+async fn reaches(cluster: &Cluster, name: &str, phase: &str) {
+    cluster.cli(&format!("wait {name} --for {phase} --deadline 1m")).await;
+}
+
+async fn suspended(cluster: &Cluster) -> Vec<String> {
+    let table = cluster.cli("list --phase suspended").await;
+    table.lines().skip(1).filter_map(|row| row.split(' ').next()).map(str::to_owned).collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_suspended_sandbox_stands_still_through_failures_until_it_is_resumed_or_expires() {
+    let mut cluster = Cluster::start_with(ClusterOptions { agents: 1, ..ClusterOptions::default() }).await;
+    let count = cluster.folder().join("count");
+    let script = format!("echo begun; while :; do echo >> {}; sleep 0.01; done", count.display());
+    cluster.cli(&format!("create counter -- {script}")).await;
+    cluster.cli("create brief -- sleep 600").await;
+    for name in ["counter", "brief"] {
+        reaches(&cluster, name, "running").await;
+    }
+    grows(&count, 0).await;
+
+    // The command warns until the agent has confirmed the freeze.
+    let table = eventually("both are frozen", || async {
+        let ended = cluster.try_cli("suspend counter brief").await;
+        if ended.stderr.is_empty() { Ok(ended.stdout) } else { Err(ended.stderr) }
+    })
+    .await;
+    assert_eq!(table.matches("SUSPENDED").count(), 2, "{table}");
+    let frozen_at = size(&count);
+    assert!(cluster.cli("get counter").await.contains("keeps its memory and its allocation"));
+    cluster.try_cli("exec counter -- true").await.failed_saying(&["resume"]);
+    cluster.try_cli("wait counter").await.failed_saying(&["counter is SUSPENDED"]);
+    cluster.try_cli("suspend missing counter").await.failed_saying(&["missing"]);
+
+    cluster.kill_agent(0);
+    let leader = cluster.wait_leader().await;
+    cluster.kill_node(leader);
+    cluster.start_agent(0);
+    cluster.wait_leader().await;
+    cluster.cli("update brief --ttl 1s").await;
+    reaches(&cluster, "brief", "gone").await;
+    assert_eq!(cluster.cli("logs counter").await, "begun\n");
+    assert_eq!(suspended(&cluster).await, ["counter"]);
+    assert_eq!(size(&count), frozen_at);
+
+    assert!(cluster.cli("resume counter").await.contains("RUNNING"));
+    assert_eq!(cluster.cli("exec counter -- echo awake").await, "awake\n");
+    grows(&count, frozen_at).await;
+    cluster.cli("suspend counter").await;
+    cluster.terminate_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_a_sandbox_that_nobody_is_connected_to_is_suspended_or_stopped() {
+    let cluster =
+        Cluster::start_with(ClusterOptions { nodes: 1, agents: 1, ..ClusterOptions::default() }).await;
+    // Processes share the host's network, so the test can listen in the sandbox's place.
+    let ports = test_ports::Ports::take(1);
+    let listener = TcpListener::bind(&ports.addresses()[0]).await.unwrap();
+    let address = listener.local_addr().unwrap();
+    let connection = TcpStream::connect(address).await.unwrap();
+    let port = address.port();
+    cluster
+        .cli(&format!("create busy --network host --port {port} --idle-timeout 1s -- sleep 600"))
+        .await;
+    cluster.cli("create unused --idle-timeout 1500ms -- sleep 600").await;
+    reaches(&cluster, "unused", "suspended").await;
+    assert_eq!(suspended(&cluster).await, ["unused"], "a connection to a published port is use");
+
+    let begun = cluster.folder().join("begun");
+    let mut exec = tokio::process::Command::from(
+        cluster.command(&format!("exec -i busy -- echo > {}; cat", begun.display())),
+    );
+    let mut exec = exec.stdin(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
+    grows(&begun, 0).await;
+    drop((connection, listener));
+    cluster.cli("resume unused").await;
+    cluster.cli("create stopping --idle-timeout 2s --idle-action stop -- sleep 600").await;
+    reaches(&cluster, "stopping", "stopped").await;
+    reaches(&cluster, "unused", "suspended").await;
+    assert_eq!(suspended(&cluster).await, ["unused"], "an open exec is use");
+
+    assert!(exec.wait().await.unwrap().success());
+    reaches(&cluster, "busy", "suspended").await;
+    cluster.terminate_all().await;
+}
