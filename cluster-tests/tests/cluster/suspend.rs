@@ -79,9 +79,7 @@ async fn only_a_sandbox_that_nobody_is_connected_to_is_suspended_or_stopped() {
     let address = listener.local_addr().unwrap();
     let connection = TcpStream::connect(address).await.unwrap();
     let port = address.port();
-    cluster
-        .cli(&format!("create busy --network host --port {port} --idle-timeout 1s -- sleep 600"))
-        .await;
+    cluster.cli(&format!("create busy --network host --port {port} --idle-timeout 1s -- sleep 600")).await;
     cluster.cli("create unused --idle-timeout 1500ms -- sleep 600").await;
     reaches(&cluster, "unused", "suspended").await;
     assert_eq!(suspended(&cluster).await, ["unused"], "a connection to a published port is use");

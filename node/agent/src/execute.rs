@@ -439,13 +439,7 @@ impl<R: Runtime> Executor<R> {
                 Ok(permit) => (Some(permit), Ok(purpose)),
                 Err(failure) => (None, Err(failure)),
             };
-            let purpose = match &in_use {
-                Some(in_use) if purpose.is_ok() && !in_use.is_thawed().await => {
-                    Err(tunnel::Failure::frozen())
-                }
-                _ => purpose,
-            };
-            tunnel::run(server, &connections, tunnel_id, purpose, token).await;
+            tunnel::run(server, &connections, tunnel_id, purpose, in_use, token).await;
         });
     }
 

@@ -162,9 +162,10 @@ impl Sandbox {
         self.grace.or(self.order.spec.termination_grace)
     }
 
-    /// Whether it is running and all its processes are frozen.
+    /// Whether it is reported as frozen. During a thaw, neither a resume nor a new suspend is confirmed.
     pub fn is_frozen(&self) -> bool {
-        self.phase == Phase::Running && self.freeze.frozen
+        let Freeze { wanted, frozen, pending } = self.freeze;
+        self.phase == Phase::Running && frozen && !(wanted && pending == Some(false))
     }
 
     /// The same sandbox in another phase.

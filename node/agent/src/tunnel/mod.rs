@@ -29,6 +29,7 @@ use crate::runtime::exec::ExecError;
 use crate::spec::SandboxSpec;
 use crate::table::{Phase, Sandbox};
 use crate::tunnel_connections::{TunnelConnection, TunnelConnections};
+use crate::usage::InUse;
 
 pub(crate) use logs::Source;
 pub(crate) use permits::Permits;
@@ -93,7 +94,7 @@ impl Failure {
     }
 
     /// The sandbox's processes are frozen.
-    pub(crate) fn frozen() -> Self {
+    fn frozen() -> Self {
         Self::new(
             TunnelFailureKind::NotRunning,
             "the sandbox is suspended; resume it with `sandkeeper resume`",
@@ -147,6 +148,7 @@ pub(crate) async fn run<R: Runtime>(
     connections: &TunnelConnections,
     tunnel_id: String,
     purpose: Result<Purpose<R>, Failure>,
+    in_use: Option<InUse>,
     stop: CancellationToken,
 ) {
     let (mut tunnel, connection) = match stop.run_until_cancelled(dial(connections, &tunnel_id)).await {
@@ -158,6 +160,12 @@ pub(crate) async fn run<R: Runtime>(
         }
     };
     let work = async {
+        // This follows the dial, for which the control node allows less time.
+        if let Some(in_use) = &in_use
+            && !in_use.is_thawed().await
+        {
+            return Err(Failure::frozen());
+        }
         match purpose {
             Ok(Purpose::Logs(source, request)) => logs::show(&mut tunnel, source, &request).await,
             Ok(Purpose::Exec(runtime, sandbox_id, task)) => {

@@ -71,3 +71,33 @@ impl Freezer {
         })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::process::Command;
+
+    use super::*;
+
+    /// The runtime tests use version 1 on a hybrid host, whose unified hierarchy can still freeze.
+    #[test]
+    #[ignore = "needs root"]
+    fn version_2_freezes_and_thaws() {
+        let mounts = Process::myself().unwrap().mountinfo().unwrap().0;
+        let mount = mounts.iter().find(|mount| mount.fs_type == "cgroup2").expect("cgroup v2 is mounted");
+        let path = mount.mount_point.join(format!("sandkeeper-test-{}", uuid::Uuid::new_v4()));
+        let groups = [Group { path: path.clone(), settings: Vec::new() }];
+        groups[0].make().unwrap();
+        let mut child = Command::new("sleep").arg("60").spawn().unwrap();
+        fs::write(path.join("cgroup.procs"), child.id().to_string()).unwrap();
+        let freezer = Freezer::among(&groups).unwrap();
+        let frozen = freezer.freeze().and_then(|()| crate::shim::freezer::wait_until(|| freezer.is_frozen()));
+        let thawed = freezer.thaw().and_then(|()| freezer.is_frozen());
+        child.kill().unwrap();
+        child.wait().unwrap();
+        groups[0].remove().unwrap();
+        assert_eq!(freezer, Freezer::V2(path));
+        frozen.unwrap();
+        assert!(!thawed.unwrap());
+        freezer.thaw().expect("a removed group counts as thawed");
+    }
+}
