@@ -3,7 +3,8 @@
 use std::path::Path;
 use std::process::Stdio;
 
-use cluster_tests::{Cluster, ClusterOptions, eventually};
+use cluster_tests::{Cluster, ClusterOptions, eventually, shell};
+use sandkeeper_client::v1;
 use tokio::net::{TcpListener, TcpStream};
 
 fn size(path: &Path) -> u64 {
@@ -15,6 +16,15 @@ async fn grows(path: &Path, beyond: u64) {
         if size(path) > beyond { Ok(()) } else { Err(format!("{beyond} bytes")) }
     })
     .await;
+}
+
+/// A sandbox with an idle timeout.
+fn sleeper(name: &str, seconds: i64, action: v1::IdleAction) -> v1::CreateSandboxRequest {
+    let timeout = Some(prost_types::Duration { seconds, nanos: 0 });
+    v1::CreateSandboxRequest {
+        idle: Some(v1::IdlePolicy { timeout, action: action.into() }),
+        ..shell(name, "sleep 600")
+    }
 }
 
 async fn reaches(cluster: &Cluster, name: &str, phase: &str) {
@@ -47,7 +57,8 @@ async fn a_suspended_sandbox_stands_still_through_failures_until_it_is_resumed_o
     assert_eq!(table.matches("SUSPENDED").count(), 2, "{table}");
     let frozen_at = size(&count);
     assert!(cluster.cli("get counter").await.contains("keeps its memory and its allocation"));
-    cluster.try_cli("exec counter -- true").await.failed_saying(&["resume"]);
+    let refused = cluster.try_cli("exec counter -- true").await;
+    assert!(refused.code == Some(125) && refused.stderr.contains("sandkeeper resume"), "{refused:?}");
     cluster.try_cli("wait counter").await.failed_saying(&["counter is SUSPENDED"]);
     cluster.try_cli("suspend missing counter").await.failed_saying(&["missing"]);
 
@@ -78,9 +89,15 @@ async fn only_a_sandbox_that_nobody_is_connected_to_is_suspended_or_stopped() {
     let listener = TcpListener::bind(&ports.addresses()[0]).await.unwrap();
     let address = listener.local_addr().unwrap();
     let connection = TcpStream::connect(address).await.unwrap();
-    let port = address.port();
-    cluster.cli(&format!("create busy --network host --port {port} --idle-timeout 1s -- sleep 600")).await;
-    cluster.cli("create unused --idle-timeout 1500ms -- sleep 600").await;
+    let busy = v1::CreateSandboxRequest {
+        network: v1::NetworkMode::Host.into(),
+        exposed_ports: vec![address.port().into()],
+        ..sleeper("busy", 1, v1::IdleAction::Suspend)
+    };
+    let client = cluster.client();
+    client.create(busy).await.unwrap();
+    reaches(&cluster, "busy", "running").await;
+    client.create(sleeper("unused", 2, v1::IdleAction::Unspecified)).await.unwrap();
     reaches(&cluster, "unused", "suspended").await;
     assert_eq!(suspended(&cluster).await, ["unused"], "a connection to a published port is use");
 
@@ -92,7 +109,7 @@ async fn only_a_sandbox_that_nobody_is_connected_to_is_suspended_or_stopped() {
     grows(&begun, 0).await;
     drop((connection, listener));
     cluster.cli("resume unused").await;
-    cluster.cli("create stopping --idle-timeout 2s --idle-action stop -- sleep 600").await;
+    client.create(sleeper("stopping", 2, v1::IdleAction::Stop)).await.unwrap();
     reaches(&cluster, "stopping", "stopped").await;
     reaches(&cluster, "unused", "suspended").await;
     assert_eq!(suspended(&cluster).await, ["unused"], "an open exec is use");

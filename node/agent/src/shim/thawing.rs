@@ -36,7 +36,7 @@ impl<W: Workload> Workload for Thawing<'_, W> {
 pub(super) fn processes(dir: &SandboxDir, spec: &ShimSpec, signal: Signal) {
     if signal == Signal::SIGKILL {
         // A stopped process dies of SIGKILL, so it must not be continued.
-        log_failure(Freezer::among(&spec.groups).map_or(Ok(()), |freezer| freezer.thaw()));
+        log_failure(Freezer::among(&spec.groups).map_or(Ok(()), |freezer| freezer.kill_and_thaw()));
     } else if dir.is_marked_frozen() {
         log_failure(this_process().map_err(io::Error::other).and_then(|shim| freezer::thaw(dir, spec, shim)));
     }
@@ -44,17 +44,17 @@ pub(super) fn processes(dir: &SandboxDir, spec: &ShimSpec, signal: Signal) {
 
 /// Thaws a container whose first process has been sent `signal`.
 pub(super) fn container(dir: &SandboxDir, spec: &GuardSpec, pid: i32, signal: Signal) {
-    let thaw =
-        move |id: &str| log_failure(Freezer::of_container(pid, id).map_or(Ok(()), |freezer| freezer.thaw()));
     if signal == Signal::SIGKILL {
-        thaw(&spec.container_id);
+        let freezer = Freezer::of_container(pid, &spec.container_id);
+        log_failure(freezer.map_or(Ok(()), |freezer| freezer.kill_and_thaw()));
     } else if dir.is_marked_frozen() {
         let spec = spec.clone();
         // gVisor and virtual machines pause inside their own kernel, which only containerd can reach. The deadlines
         // run meanwhile.
         std::thread::spawn(move || {
             resume(&spec);
-            thaw(&spec.container_id);
+            let freezer = Freezer::of_container(pid, &spec.container_id);
+            log_failure(freezer.map_or(Ok(()), |freezer| freezer.thaw()));
         });
     }
 }

@@ -63,6 +63,14 @@ impl Freezer {
         Ok(fs::read_to_string(file)?.lines().any(|line| line == frozen))
     }
 
+    /// Kills the processes if they are frozen, and thaws them so that they die. They run no more code.
+    pub(crate) fn kill_and_thaw(&self) -> io::Result<()> {
+        let (Self::V1(path) | Self::V2(path)) = self;
+        let group = Group { path: path.clone(), settings: Vec::new() };
+        let killed = if self.is_frozen().unwrap_or(false) { group.kill().map(drop) } else { Ok(()) };
+        self.thaw().and(killed)
+    }
+
     /// Thaws the processes. A group that has been removed is not an error.
     pub(crate) fn thaw(&self) -> io::Result<()> {
         absent_is_good(match self {

@@ -1,6 +1,7 @@
 //! Freezing, with a control group and with signals.
 
 use super::*;
+use crate::runtime::supervisor::testing::run_in;
 
 /// Writes from two process trees, one of which has left the session. Exits with 5 on SIGTERM.
 const COUNTER: &str = "trap 'exit 5' TERM; count='while :; do echo x; sleep 0.01; done'; \
@@ -18,6 +19,18 @@ async fn frozen_sandboxes_outlive_their_agent_and_end_without_one(open: impl Asy
     let ids @ [expiring, leased, orphaned] = &[fresh_id(), fresh_id(), fresh_id()];
     for id in ids {
         first.runtime.create(order(id, COUNTER)).await.unwrap();
+        if id == expiring {
+            // A daemon under the supervisor, which is no descendant of the shim.
+            let log = first.runtime.log(id).unwrap();
+            let daemon =
+                format!("setsid sh -c 'while :; do echo y; sleep 0.01; done' >> {} 2>&1 &", log.display());
+            run_in(
+                &first.runtime,
+                id,
+                &format!("{daemon} until grep -q y {}; do sleep 0.01; done", log.display()),
+            )
+            .await;
+        }
         until("it counts", || first.log(id).len() > 10).await;
         first.runtime.set_frozen(id, true).await.unwrap();
     }
