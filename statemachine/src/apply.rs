@@ -167,7 +167,7 @@ impl State {
                 cluster.restored = Some(Restored { from, revision, time, confirmed: false });
                 cluster.id = *cluster_id;
                 cluster.predecessor = None;
-                self.outdate_all_instances();
+                self.release_all_instances();
             }
             EventKind::RestoreConfirmed => {
                 let restored = cluster.restored.as_mut();
@@ -257,7 +257,7 @@ impl State {
     fn new_sandbox(&mut self, header: &Header, created: &SandboxCreated, time: Timestamp) -> Sandbox {
         let id = subject_sandbox(header).clone();
         self.hold_volumes(&id, created.spec.template.mounts());
-        self.count_start(&created.spec, time);
+        self.count_start(&created.spec, time, time);
         let status = Status {
             phase: Phase::Pending,
             generation: 0,

@@ -8,8 +8,11 @@ use crate::event::{Event, EventKind, SandboxCreated, SandboxUpdate};
 use crate::ids::Timestamp;
 use crate::named_template::{TemplateChange, TemplateEvent, TemplateName};
 use crate::spec::SandboxSpec;
-use crate::state::{Demand, Hashed, NamedTemplate, State};
+use crate::state::{Demand, Hashed, NamedTemplate, Phase, Sandbox, State};
 use crate::template::TemplateStart;
+
+/// Marks a sandbox that was a warm instance in a backup. Its value is the name of the template.
+const RESTORED_INSTANCE_LABEL: &str = "restored-instance-of";
 
 impl State {
     pub(super) fn apply_to_template(
@@ -53,22 +56,38 @@ impl State {
         self.put_template(template);
     }
 
-    /// Any instance of a backup may have been claimed since, so none of them may be claimed again.
-    pub(super) fn outdate_all_instances(&mut self) {
-        for template in self.templates().cloned().collect::<Vec<_>>() {
-            self.put_template(NamedTemplate { version: self.revision, ..template });
+    /// Turns the warm instances of a backup into ordinary sandboxes. Any of them may have been claimed after the backup,
+    /// so it must neither be claimed again nor be deleted with somebody's files.
+    pub(super) fn release_all_instances(&mut self) {
+        let is_instance = |sandbox: &&Sandbox| {
+            sandbox.spec.template.is_warm() && sandbox.status.phase != Phase::Terminating
+        };
+        for mut sandbox in self.sandboxes().filter(is_instance).cloned().collect::<Vec<_>>() {
+            self.remove_sandbox(&sandbox.id);
+            let mut spec = (*sandbox.spec).clone();
+            let template = spec.template_mut().origin.take().map(|origin| origin.name);
+            let record = sandbox.record_mut();
+            record.status.labels =
+                template.iter().map(|name| (RESTORED_INSTANCE_LABEL, name.as_str())).collect();
+            record.spec = Hashed::new(spec);
+            self.intern(record);
+            self.put_sandbox(sandbox);
         }
     }
 
     /// Counts a new or claimed sandbox in the record of its template.
-    pub(super) fn count_start(&mut self, spec: &SandboxSpec, time: Timestamp) {
+    pub(super) fn count_start(&mut self, spec: &SandboxSpec, created: Timestamp, time: Timestamp) {
         let Some(origin) = &spec.template.origin else { return };
         let name = TemplateName { namespace: spec.name.namespace.clone(), name: origin.name.clone() };
         let mut template =
             self.take_template(&name).expect("a sandbox is created only from a template that exists");
         match origin.start {
             TemplateStart::Warm => template.blocked = None,
-            TemplateStart::Claimed => template.hits += 1,
+            TemplateStart::Claimed => {
+                template.hits += 1;
+                // An instance from after the last failure has proven itself.
+                template.backoff.take_if(|backoff| backoff.until <= created);
+            }
             TemplateStart::Missed | TemplateStart::Customized => template.misses += 1,
         }
         if matches!(origin.start, TemplateStart::Claimed | TemplateStart::Missed) {
@@ -84,6 +103,7 @@ impl State {
         let mut sandbox =
             instance.unwrap_or_else(|| panic!("event {revision} claims {id}, which is not a warm instance"));
         check_transition(&sandbox, &event.kind, revision);
+        let started = sandbox.created;
         let update = EventKind::SandboxUpdated(SandboxUpdate {
             expire_time: Some(claim.expire_time),
             envs: None,
@@ -102,6 +122,6 @@ impl State {
             (volume.name.base, volume.created) = (mount.base.clone(), time);
             self.put_volume(volume);
         }
-        self.count_start(&claim.spec, time);
+        self.count_start(&claim.spec, started, time);
     }
 }

@@ -8,7 +8,7 @@ use crate::draft::{Cause, Draft};
 use crate::event::{EventKind, SandboxCreated, Subject};
 use crate::ids::{SandboxId, SandboxName, Timestamp};
 use crate::limits::{MAX_KEPT_BYTES, MAX_WAITING, MAX_WAITING_SHAPES, check_create};
-use crate::placement::{Preference, instances_to_evict, place, shortage};
+use crate::placement::{Preference, Shortage, instances_to_evict, place, shortage};
 use crate::rejection::Rejection;
 use crate::spec::{Mode, SandboxSpec};
 use crate::state::Phase;
@@ -114,10 +114,14 @@ impl Draft {
             place(self.state(), &shape, preferred, None)
         };
         if agent.is_none() && spec.template.is_warm() {
-            return Err(Rejection::NoCapacity(shortage(self.state(), &shape)));
+            // The template's users can read this, and the queue counts the sandboxes of all namespaces.
+            return Err(Rejection::NoCapacity(Shortage { waiting: 0, ..shortage(self.state(), &shape) }));
         }
-        let may_evict =
-            agent.is_none() && known_shortage.is_none() && self.state().unconfirmed_restore().is_none();
+        // Housekeeping evicts for a sandbox that joins a queue.
+        let may_evict = agent.is_none()
+            && (ahead == 0 || create.wait.is_none())
+            && known_shortage.is_none()
+            && self.state().unconfirmed_restore().is_none();
         let victims = may_evict.then(|| instances_to_evict(self.state(), &shape, false)).flatten();
         let wait = create.wait.or(victims.as_ref().map(|_| EVICTION_TIMEOUT));
         if agent.is_none() && wait.is_none() {

@@ -12,7 +12,7 @@ use crate::draft::{Cause, Draft};
 use crate::event::EventKind;
 use crate::ids::{AgentId, Label};
 use crate::limits::{MAX_DURATION_NANOS, MAX_PLACEMENT_CHECKS};
-use crate::placement::{Preference, fits_beside, instances_to_evict, place};
+use crate::placement::{Preference, fits_after_evictions, fits_beside, instances_to_evict, place};
 use crate::rejection::Rejection;
 use crate::state::{Drain, Leave, Sandbox, Volume};
 use crate::template::Shape;
@@ -25,6 +25,8 @@ struct Left {
     full: BTreeSet<Shape>,
     /// See [`Draft::moving_with_volumes`]. Other moves must not take their places.
     moving: BTreeMap<Label, u64>,
+    /// The pools in which warm instances are giving way.
+    contested: BTreeSet<Label>,
 }
 
 impl Draft {
@@ -58,8 +60,13 @@ impl Draft {
         self.answer_agent(id)
     }
 
-    /// Lets leave what may leave the agents that are drained, by at most about so many events.
-    pub(super) fn drain_further(&mut self, events: usize, context: &mut dyn DecisionContext) {
+    /// Lets leave what may leave the agents that are drained, by at most about so many events. Returns the pools in
+    /// which warm instances are giving way to a move.
+    pub(super) fn drain_further(
+        &mut self,
+        events: usize,
+        context: &mut dyn DecisionContext,
+    ) -> BTreeSet<Label> {
         let now = self.next_time();
         let drains = self.state().drains().map(|(agent, drain)| (agent.clone(), *drain));
         let drains: Vec<(AgentId, Drain)> = drains.collect();
@@ -68,6 +75,7 @@ impl Draft {
             checks: MAX_PLACEMENT_CHECKS,
             full: BTreeSet::new(),
             moving: self.moving_with_volumes(),
+            contested: BTreeSet::new(),
         };
         for (agent, drain) in drains {
             let over = drain.ends_all_at().is_some_and(|end| end <= now);
@@ -84,10 +92,11 @@ impl Draft {
                 }
                 left.events = left.events.saturating_sub(self.len() - before);
                 if left.events == 0 {
-                    return;
+                    return left.contested;
                 }
             }
         }
+        left.contested
     }
 
     /// Its next generation goes elsewhere, if there is room that nobody waits for; `over`: and if there is none it waits for
@@ -106,7 +115,10 @@ impl Draft {
             (None, self.state().volume_store().is_some() && self.fits_beside_moving(&shape, left))
         } else {
             let elsewhere = self.room_elsewhere(agent, sandbox, &shape, left, context);
-            let found = elsewhere.is_some() || self.gets_room_of_instances(&shape, left);
+            let found = elsewhere.is_some();
+            if !found && !over {
+                self.evict_for_move(&shape, left);
+            }
             (elsewhere, found)
         };
         if !may_move && !over {
@@ -123,12 +135,20 @@ impl Draft {
         }
     }
 
-    /// Whether warm instances can give way to a sandbox of this shape, for which nobody else waits.
-    fn gets_room_of_instances(&self, shape: &Shape, left: &Left) -> bool {
+    /// Terminates the warm instances that keep a sandbox from moving. It keeps running until they are gone.
+    fn evict_for_move(&mut self, shape: &Shape, left: &mut Left) {
         let state = self.state();
-        !left.full.contains(shape)
-            && state.queue_length(shape) == 0
-            && instances_to_evict(state, shape, false).is_some()
+        let has_other_obstacle = state.queue_length(shape) > 0 || left.moving.contains_key(&shape.pool);
+        if !state.has_warm_instances() || has_other_obstacle || left.full.contains(shape) || left.checks == 0
+        {
+            return;
+        }
+        left.checks = left.checks.saturating_sub(state.warm_allocation_count());
+        if !fits_after_evictions(state, shape) {
+            let Some(victims) = instances_to_evict(state, shape, true) else { return };
+            self.evict(&victims);
+        }
+        left.contested.insert(shape.pool.clone());
     }
 
     /// Whether the shape fits in its pool beside the sandboxes that drains have stopped and not yet placed.

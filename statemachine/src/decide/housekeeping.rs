@@ -1,5 +1,7 @@
 //! What time brings: expiry, waits that are over, requests that may be forgotten, and warm pools.
 
+use std::collections::BTreeSet;
+
 use crate::context::DecisionContext;
 use crate::decide::Outcome;
 use crate::decide::templates::Budget;
@@ -42,9 +44,8 @@ impl Draft {
             self.fail(cause, &sandbox, None, None, &reason);
         }
         self.remove_useless_instances(&pool_budget);
-        if self.state().drains().next().is_some() {
-            self.drain_further(left, context);
-        }
+        let is_draining = self.state().drains().next().is_some();
+        let contested = if is_draining { self.drain_further(left, context) } else { BTreeSet::new() };
         let state = self.state();
         if state.forgettable(now).next().is_some() || state.first_stream_over(now).is_some() {
             let kind = EventKind::RequestsPruned { until: now, limit: PRUNED_AT_ONCE };
@@ -53,7 +54,7 @@ impl Draft {
         if !self.state().nobody_waits() {
             self.allocate_left_over(context);
         }
-        self.adjust_pools(pool_budget, context);
+        self.adjust_pools(pool_budget, contested, context);
         Outcome::Done
     }
 }

@@ -289,7 +289,10 @@ fn messages<'a>(
         while bytes < MESSAGE_BYTES
             && let Some((revision, core, applied, at)) = wanted.next()
         {
-            let has_values = matches!(core.kind, EventKind::SandboxCreated(_) | EventKind::SandboxUpdated(_));
+            let has_values = matches!(
+                core.kind,
+                EventKind::SandboxCreated(_) | EventKind::SandboxUpdated(_) | EventKind::SandboxClaimed(_)
+            );
             let encoded = if has_values && scope.hides_values() {
                 let mut wire = event(revision, applied.entry.time_of(at), core);
                 scope.redact(&mut wire.sandbox);

@@ -53,7 +53,12 @@ impl Draft {
                 let warm = check_range(WarmRange { min, max: warm_max.unwrap_or(old.warm.max.max(min)) })?;
                 let spec =
                     spec.clone().map(|spec| with_kept_secrets(spec, &old, keep_secrets)).transpose()?;
+                let spec = spec.map(|spec| with_kept_isolation(spec, &old));
                 let spec = spec.map(|spec| self.checked_spec(name, spec, context)).transpose()?;
+                if spec.is_none() && (warm.min > old.warm.min || warm.max > old.warm.max) {
+                    // More instances need the grants that their create would.
+                    self.confine(&mut create_of(&old.spec, name.clone()).spec)?;
+                }
                 let spec = spec.filter(|spec| *spec != old.spec);
                 if spec.is_none() && warm == old.warm {
                     return Ok(self.answer_template(name));
@@ -167,6 +172,12 @@ fn check_range(warm: WarmRange) -> Result<WarmRange, Rejection> {
         ));
     }
     Ok(warm)
+}
+
+/// An update by a caller with more grants must not free the creator's program from its isolation.
+fn with_kept_isolation(mut spec: TemplateSpec, old: &NamedTemplate) -> TemplateSpec {
+    Arc::make_mut(&mut spec.instance.template).isolation = old.spec.instance.template.isolation;
+    spec
 }
 
 fn with_kept_secrets(

@@ -10,7 +10,7 @@ use crate::resources::Resources;
 use crate::spec::SandboxSpec;
 use crate::template::Template;
 use crate::text_map::TextMap;
-use crate::volume::VolumeRequests;
+use crate::volume::{OwnedVolume, VolumeRequests};
 
 /// `base`, which has a template's settings, with everything that `create` sets.
 pub(super) fn merged(base: &CreateSandbox, create: &CreateSandbox, from: &FromTemplate) -> CreateSandbox {
@@ -30,8 +30,8 @@ pub(super) fn merged(base: &CreateSandbox, create: &CreateSandbox, from: &FromTe
     let volumes = match (&create.volumes, &base.volumes) {
         (Some(own), Some(inherited)) => Some(Box::new(VolumeRequests {
             mounts: own.mounts.clone(),
-            home: or(&own.home, &inherited.home),
-            disk: or(&own.disk, &inherited.disk),
+            home: merged_volume(own.home.as_ref(), inherited.home.as_ref()),
+            disk: merged_volume(own.disk.as_ref(), inherited.disk.as_ref()),
         })),
         (own, inherited) => or(own, inherited),
     };
@@ -98,6 +98,14 @@ fn merged_template(base: &Template, own: &Template, from: &FromTemplate) -> Temp
         origin: None,
         agent_selector: overlaid(&base.agent_selector, &own.agent_selector),
     }
+}
+
+fn merged_volume(own: Option<&OwnedVolume>, inherited: Option<&OwnedVolume>) -> Option<OwnedVolume> {
+    let both = own.zip(inherited).map(|(own, inherited)| OwnedVolume {
+        size_bytes: own.size_bytes.or(inherited.size_bytes),
+        from: or(&own.from, &inherited.from),
+    });
+    both.or_else(|| own.or(inherited).cloned())
 }
 
 /// `own`, unless it is the default.

@@ -26,6 +26,8 @@ const DEFAULT_START_TIMEOUT: i64 = 600 * SECOND;
 const MAX_BACKOFF: i64 = 300 * SECOND;
 /// Failures are no longer consecutive if this much time has passed since the last back-off.
 const FAILURES_FORGOTTEN: i64 = 900 * SECOND;
+/// The failure of an instance that has run this long begins a new series.
+const HEALTHY: i64 = 60 * SECOND;
 /// How often another template or waiting sandbox is looked at first, in case one pass cannot reach all.
 const TURN: i64 = SECOND / 10;
 
@@ -66,12 +68,18 @@ impl Draft {
         }
     }
 
-    /// Makes room for waiting sandboxes, and then moves each pool towards its target.
-    pub(in crate::decide) fn adjust_pools(&mut self, mut budget: Budget, context: &mut dyn DecisionContext) {
+    /// Makes room for waiting sandboxes, and then moves each pool towards its target. Nothing is started in the
+    /// `contested` agent pools.
+    pub(in crate::decide) fn adjust_pools(
+        &mut self,
+        mut budget: Budget,
+        mut contested: BTreeSet<Label>,
+        context: &mut dyn DecisionContext,
+    ) {
         if self.state().unconfirmed_restore().is_some() {
             return;
         }
-        let contested = self.give_way_to_waiting(&budget);
+        contested.append(&mut self.give_way_to_waiting(&budget));
         let (state, now) = (self.state(), self.next_time());
         let is_off_target = |template: &&NamedTemplate| {
             let (ready, starting) = state.pool_size(template);
@@ -115,8 +123,10 @@ impl Draft {
             // Each terminating sandbox may make room for one more of the queue.
             while self.state().queue_length(&shape) as u64 > self.state().count_in(Phase::Terminating)
                 && !budget.is_spent(self)
+                && checks > 0
                 && let Some(victims) = instances_to_evict(self.state(), &shape, false)
             {
+                checks = checks.saturating_sub(cost);
                 self.evict(&victims);
             }
             contested.insert(shape.pool);
@@ -211,10 +221,11 @@ impl Draft {
             return;
         };
         let now = self.next_time();
+        let was_healthy = failed.status.running_since.is_some_and(|since| since.plus(HEALTHY) <= now);
         let failures = match recent_backoff(template, self) {
             Some(backoff) if now < backoff.until => return,
-            Some(backoff) => backoff.failures.saturating_add(1),
-            None => 1,
+            Some(backoff) if !was_healthy => backoff.failures.saturating_add(1),
+            _ => 1,
         };
         let until = now.plus(MAX_BACKOFF.min(SECOND << (failures - 1).min(16)));
         let what = if failed.status.ever_ran { "stopped running" } else { "failed" };

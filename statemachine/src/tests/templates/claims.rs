@@ -81,7 +81,7 @@ fn the_home_of_an_instance_follows_its_claim() {
 }
 
 #[test]
-fn the_instances_of_a_backup_are_never_claimed() {
+fn the_instances_of_a_backup_are_kept_and_never_claimed() {
     let mut world = with_pool(spec("serve"), 1);
     let old = world.in_phase(Phase::Running).remove(0);
     world.must(Command::RestoreCluster { cluster_id: uuid::Uuid::from_u128(0xc2) });
@@ -89,8 +89,50 @@ fn the_instances_of_a_backup_are_never_claimed() {
     assert_eq!(world.keep_house(), 0);
     world.must(Command::ConfirmRestore);
     world.settle();
-    assert!(world.state.sandbox(&old.id).is_none());
+    let kept = world.state.sandbox(&old.id).unwrap();
+    assert_eq!((kept.status.phase, kept.spec.template.is_warm()), (Phase::Running, false));
+    assert_eq!(kept.status.labels, [("restored-instance-of", "py")].into());
     assert_eq!(world.pool("py").ready, 1);
+}
+
+#[test]
+fn a_home_keeps_the_settings_that_the_create_leaves_open() {
+    let mut spec = spec("serve");
+    spec.instance.home = Some(OwnedVolume { size_bytes: Some(1 << 30), from: None });
+    let mut world = with_pool(spec, 1);
+    let home = VolumeRequests { home: Some(OwnedVolume::default()), ..VolumeRequests::default() };
+    let mine = world.created(CreateSandbox { volumes: Some(Box::new(home)), ..from("py", "mine") });
+    assert_eq!(start_of(&mine), TemplateStart::Claimed);
+}
+
+#[test]
+fn grants_hold_for_updates_of_a_template() {
+    let mut world = cluster(10);
+    let credential = Credential::Certificate { identity: "user/a".into(), enrolled: START };
+    let namespace = Some(Label::default_name());
+    let user = Principal {
+        name: "a".into(),
+        credential,
+        role: Role::User,
+        namespace,
+        grants: Grants::default(),
+        on_behalf_of: None,
+    };
+    let call = |world: &mut World, command| {
+        world.run(&Request { actor: Actor::Principal(user.clone().into()), id: None, command }).0
+    };
+    call(&mut world, define("own", spec("serve"), 0, 0)).unwrap();
+    world.must(update("own", Some(spec("changed by an admin")), None));
+    let isolation = world.state.template(&name("own")).unwrap().spec.instance.template.isolation;
+    assert_eq!(isolation, Some(Isolation::RuntimeAndNetwork));
+
+    let mut on_host = spec("serve");
+    std::sync::Arc::make_mut(&mut on_host.instance.template).network.mode = Some(NetworkMode::Host);
+    world.must(define("host", on_host, 1, 1));
+    world.settle();
+    for command in [update("host", None, Some(5)), Command::CreateSandbox(Box::new(from("host", "mine")))] {
+        assert_eq!(call(&mut world, command).unwrap_err().code(), "PERMISSION_DENIED");
+    }
 }
 
 #[test]

@@ -70,6 +70,12 @@ fn a_broken_template_backs_off_and_says_why() {
     world.report_all(Phase::Running, &exited);
     world.settle();
     assert_eq!((world.state.sandbox_count(), world.pool("py").failures), (0, 1));
+
+    // A claim of a later instance ends the series.
+    world.wait(2);
+    world.settle();
+    world.created(from("py", "mine"));
+    assert_eq!(world.pool("py").failures, 0);
 }
 
 #[test]
@@ -139,6 +145,9 @@ fn a_drain_moves_the_pool_and_a_sandbox_into_a_full_fleet() {
         deadline: None,
         terminate: false,
     });
+    world.keep_house();
+    assert_eq!(world.named("service").status.generation, 1, "it runs until its new capacity is free");
+    world.report_all(Phase::Terminating, &ReportedState::Absent);
     world.keep_house();
     world.must(report(&world.named("service"), ReportedState::Absent));
     world.settle();

@@ -18,7 +18,7 @@ use super::launcher::{Exit, Launcher};
 use super::layout::{Layout, NodeLayout};
 use super::processes::{self, Process};
 use super::ready::{self, Expected, NodeProbe};
-use super::volumes;
+use super::{volumes, warm_pools};
 use crate::error::CliError;
 use crate::human;
 use crate::output::{self, note};
@@ -94,6 +94,7 @@ impl Cluster {
             self.launcher.start(&self.layout.agent_program(agent))?;
         }
         self.until_ready().await?;
+        warm_pools::refill(&self.client).await?;
         self.token = self.layout.security.write_client_env(&self.client).await?;
         Ok(began.elapsed())
     }
@@ -314,6 +315,7 @@ impl Cluster {
     /// sandboxes with volumes are stopped instead. `deadline` applies to each call.
     pub async fn terminate_sandboxes(&self, deadline: Duration) -> Result<(), ClientError> {
         let client = self.client.with_deadline(deadline);
+        warm_pools::empty(&client).await?;
         let keeps_volumes = !self.layout.is_temporary();
         let terminates = stream::iter(self.sandboxes(&client).await?).map(|sandbox| {
             let target = v1::SandboxRef { sandbox_id: sandbox.sandbox_id, ..Default::default() };
@@ -353,9 +355,12 @@ impl Cluster {
         timeout(END_SANDBOXES_DEADLINE, gone).await.unwrap_or(Err(too_late))
     }
 
-    /// All sandboxes, including terminating ones.
+    /// All sandboxes, including terminating ones and warm instances.
     async fn sandboxes(&self, client: &Client) -> Result<Vec<v1::Sandbox>, ClientError> {
-        Ok(client.list_all(v1::ListSandboxesRequest::default()).await?.sandboxes)
+        Ok(client
+            .list_all(v1::ListSandboxesRequest { include_warm: true, ..Default::default() })
+            .await?
+            .sandboxes)
     }
 
     /// The running processes of this cluster and its sandboxes.

@@ -10,6 +10,7 @@ mod ready;
 mod security;
 mod transcript;
 mod volumes;
+mod warm_pools;
 
 use std::io::ErrorKind;
 use std::net::Ipv4Addr;
