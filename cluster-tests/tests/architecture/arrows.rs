@@ -71,17 +71,7 @@ const ARROWS: [(&str, &[&str]); 16] = [
 const TEST_ARROWS: [(&str, &[&str]); 8] = [
     (
         "cluster-tests",
-        &[
-            "client",
-            "containerd-api",
-            "failpoints",
-            "load",
-            "pki",
-            "proto",
-            "statemachine",
-            "store",
-            "transport",
-        ],
+        &["client", "failpoints", "load", "pki", "proto", "statemachine", "store", "transport"],
     ),
     ("test-containerd", &[]),
     ("test-disks", &[]),

@@ -1,0 +1,121 @@
+//! Times whole commands of `sandkeeper` and `ctr`, from their start to their exit.
+
+use std::io::Read as _;
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, ensure};
+use cluster_tests::{Cluster, eventually};
+use sandkeeper_client::v1;
+use test_containerd::{BUSYBOX, Containerd, NAMESPACE};
+
+use super::{WARM_UP, start_idle};
+
+/// The size of a stream.
+pub const STREAM_MIB: usize = 256;
+
+/// The times of `sandkeeper`, and those of `ctr`.
+pub type Turns = (Vec<Duration>, Vec<Duration>);
+
+/// The two programs, each with a running container called `target`.
+pub struct Programs<'a> {
+    cluster: &'a Cluster,
+    containerd: &'a Containerd,
+    secured: bool,
+}
+
+impl<'a> Programs<'a> {
+    pub async fn start(
+        cluster: &'a Cluster,
+        containerd: &'a Containerd,
+        secured: bool,
+    ) -> anyhow::Result<Self> {
+        start_idle(&cluster.client(), "target").await?;
+        let programs = Self { cluster, containerd, secured };
+        time(programs.ctr(&format!("run --detach --null-io {BUSYBOX} target sleep 6000")), 0)?;
+        Ok(programs)
+    }
+
+    pub async fn jobs(&self, rounds: usize) -> anyhow::Result<Turns> {
+        let ours = format!("run --image {BUSYBOX}");
+        self.in_turns(rounds, &ours, |round| format!("run --rm {BUSYBOX} job-{round}"), "echo hello", 6).await
+    }
+
+    pub async fn execs(&self, rounds: usize) -> anyhow::Result<Turns> {
+        let theirs = |round: usize| format!("task exec --exec-id exec-{round} target");
+        self.in_turns(rounds, "exec target", theirs, "echo hello", 6).await
+    }
+
+    pub async fn streams(&self, rounds: usize) -> anyhow::Result<Turns> {
+        let theirs = |round: usize| format!("task exec --exec-id stream-{round} target");
+        let program = format!("dd if=/dev/zero bs=1M count={STREAM_MIB}");
+        self.in_turns(rounds, "exec target", theirs, &program, STREAM_MIB << 20).await
+    }
+
+    /// Runs `program`, which writes so many bytes, alternately through both.
+    async fn in_turns(
+        &self,
+        rounds: usize,
+        ours: &str,
+        theirs: impl Fn(usize) -> String,
+        program: &str,
+        bytes: usize,
+    ) -> anyhow::Result<Turns> {
+        let mut turns = Turns::default();
+        for round in 0..WARM_UP + rounds {
+            let mut command = self.sandkeeper(ours);
+            command.arg("--").args(program.split(' '));
+            turns.0.push(time(command, bytes)?);
+            self.settle().await;
+            turns.1.push(time(self.ctr(&format!("{} {program}", theirs(round))), bytes)?);
+        }
+        Ok(turns)
+    }
+
+    /// Waits until a job is removed, so that its removal does not slow `ctr` down.
+    async fn settle(&self) {
+        let client = self.cluster.client();
+        eventually("only the target is left", || async {
+            let listed = client.list(v1::ListSandboxesRequest::default()).await;
+            let count = listed.map_err(|error| error.to_string())?.sandboxes.len();
+            if count == 1 { Ok(()) } else { Err(format!("{count} sandboxes")) }
+        })
+        .await;
+    }
+
+    fn sandkeeper(&self, line: &str) -> Command {
+        let mut command = self.cluster.command(line);
+        if self.secured {
+            let dir = self.cluster.tls_dir_of_admin();
+            command.env("SANDKEEPER_CA_FILE", self.cluster.ca_file());
+            command
+                .env("SANDKEEPER_CERT_FILE", dir.join("tls.crt"))
+                .env("SANDKEEPER_KEY_FILE", dir.join("tls.key"));
+        }
+        command
+    }
+
+    fn ctr(&self, line: &str) -> Command {
+        let mut command = Command::new("ctr");
+        command.arg("--address").arg(self.containerd.address()).args(["--namespace", NAMESPACE]);
+        command.args(line.split(' '));
+        command
+    }
+}
+
+/// Runs a command whose output goes into a pipe, and checks that it succeeds and writes so many bytes.
+fn time(mut command: Command, bytes: usize) -> anyhow::Result<Duration> {
+    let (mut buffer, mut received) = (vec![0; 1 << 16], 0);
+    let began = Instant::now();
+    let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
+    let mut stdout = child.stdout.take().context("the command has no output pipe")?;
+    while let read @ 1.. = stdout.read(&mut buffer)? {
+        received += read;
+    }
+    let ended = child.wait_with_output()?;
+    let took = began.elapsed();
+    let errors = String::from_utf8_lossy(&ended.stderr);
+    ensure!(ended.status.success(), "{command:?} failed with {}: {errors}", ended.status);
+    ensure!(received == bytes, "{command:?} wrote {received} bytes instead of {bytes}: {errors}");
+    Ok(took)
+}

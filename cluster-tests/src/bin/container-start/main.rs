@@ -1,0 +1,107 @@
+//! Measures containers as users feel them, in turns with containerd's own client `ctr`.
+//!
+//! ```text
+//! cargo run --release -p cluster-tests --bin container-start
+//! ```
+#![allow(clippy::print_stdout, reason = "the program prints a report")]
+
+mod claims;
+mod commands;
+mod memory;
+
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use clap::Parser;
+use cluster_tests::{Cluster, ClusterOptions, LONG, Security, quantile, shell};
+use comfy_table::Table;
+use comfy_table::presets::ASCII_MARKDOWN;
+use sandkeeper_client::{Client, v1};
+use test_containerd::{BUSYBOX, Containerd};
+
+use self::commands::{Programs, STREAM_MIB};
+
+/// The rounds that do not count, because they fill caches.
+const WARM_UP: usize = 2;
+
+/// Measure a cold job, exec, streaming, a warm claim and idle memory, in turns with ctr. Needs root and containerd
+#[derive(Debug, Parser)]
+#[command(name = "container-start")]
+struct Args {
+    /// Rounds of each latency measurement. Streaming takes a tenth as many
+    #[arg(long, default_value_t = 50)]
+    rounds: usize,
+    /// Use a secured cluster, in which every connection has mutual TLS
+    #[arg(long)]
+    secured: bool,
+}
+
+#[tokio::main]
+async fn main() -> anyhow::Result<()> {
+    let Args { rounds, secured } = Args::parse();
+    ensure!(rounds > 0, "--rounds must be at least 1");
+    let containerd = Containerd::busybox();
+    let address = containerd.address().display().to_string();
+    let agent_flags =
+        ["--runtime", "containerd", "--containerd-address", &address].map(str::to_owned).to_vec();
+    let security = if secured { Security::Secured } else { Security::Open };
+    let options = ClusterOptions { agents: 1, slots: 64, agent_flags, security, ..ClusterOptions::default() };
+    let cluster = Cluster::start_with(options).await;
+    let client = cluster.client().with_deadline(LONG);
+
+    let programs = Programs::start(&cluster, &containerd, secured).await?;
+    let jobs = programs.jobs(rounds).await?;
+    let execs = programs.execs(rounds).await?;
+    let streams = programs.streams(rounds.div_ceil(10)).await?;
+    let mut table = Table::new();
+    table.load_style(ASCII_MARKDOWN);
+    table.set_header(["Command", "p50 ms", "p90 ms", "ctr p50 ms", "ctr p90 ms", "Speedup at p50"]);
+    let streaming = format!("Streaming {STREAM_MIB} MiB");
+    for (name, (ours, theirs)) in [("Cold job", jobs), ("Exec", execs), (streaming.as_str(), streams)] {
+        let (ours, theirs) = (percentiles(&ours), percentiles(&theirs));
+        let cells = [ours[0], ours[1], theirs[0], theirs[1]].map(|millis| format!("{millis:.1}"));
+        table.add_row(
+            [name.to_owned()].into_iter().chain(cells).chain([format!("{:.2}", theirs[0] / ours[0])]),
+        );
+    }
+    println!("{table}\n");
+    println!("{}", memory::per_idle_sandbox(&client).await?);
+    let (claims, outputs) = claims::measure(&client, rounds).await?;
+    for (name, times) in [("Warm claim to its response", claims), ("Warm claim to the first output", outputs)]
+    {
+        let [p50, p90] = percentiles(&times);
+        println!("{name}: {p50:.1} ms at p50, {p90:.1} ms at p90.");
+    }
+    cluster.terminate_all().await;
+    Ok(())
+}
+
+/// The 50th and 90th percentiles in milliseconds, without the warm-up.
+fn percentiles(times: &[Duration]) -> [f64; 2] {
+    let mut millis: Vec<_> = times[WARM_UP..].iter().map(|time| time.as_secs_f64() * 1e3).collect();
+    millis.sort_unstable_by(f64::total_cmp);
+    [0.5, 0.9].map(|share| quantile(&millis, share))
+}
+
+/// A container that only sleeps.
+fn idle(name: &str) -> v1::CreateSandboxRequest {
+    v1::CreateSandboxRequest { image: BUSYBOX.to_owned(), ..shell(name, "exec sleep 6000") }
+}
+
+/// Starts an [`idle`] container, and returns its id once it runs.
+async fn start_idle(client: &Client, name: &str) -> anyhow::Result<String> {
+    let created =
+        client.create(v1::CreateSandboxRequest { mode: v1::Mode::Strong.into(), ..idle(name) }).await?;
+    Ok(created.sandbox.context("the create response has no sandbox")?.sandbox_id)
+}
+
+/// Removes a sandbox, and waits until it is gone.
+async fn remove(client: &Client, target: v1::SandboxRef) -> anyhow::Result<()> {
+    client
+        .terminate(v1::TerminateSandboxRequest { r#ref: Some(target.clone()), ..Default::default() })
+        .await?;
+    match client.wait(target, [v1::Phase::Gone]).await {
+        Err(error) if error.reason() != Some("SANDBOX_NOT_FOUND") => Err(error.into()),
+        _ => Ok(()),
+    }
+}
