@@ -48,7 +48,9 @@ async fn echo(listener: &TcpListener, connections: usize) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn ports_and_statistics_are_reached_through_any_node() {
-    let options = ClusterOptions { agents: 1, links: true, ..ClusterOptions::default() };
+    // A needless election on a busy machine could pick the node that cannot reach the agent.
+    let options =
+        ClusterOptions { agents: 1, links: true, election_ms: Some(2_000), ..ClusterOptions::default() };
     let mut cluster = Cluster::start_with(options).await;
     let ports = Ports::take(3);
     let [own, closed, foreign] = [0, 1, 2].map(|index| ports.socket(index));
@@ -103,7 +105,7 @@ async fn ports_and_statistics_are_reached_through_any_node() {
     let links = [(Party::Agent(0), Party::Node(1)), (Party::Node(1), Party::Agent(0))];
     let cut = links.map(|link| (link, Quality { cut: true, ..Quality::default() }));
     cluster.make_leader(2).await;
-    let _fault = cluster.links.as_ref().unwrap().impair(cut.into());
+    let fault = cluster.links.as_ref().unwrap().impair(cut.into());
     cluster.kill_node(0);
     let broken = timeout(LONG, open.read(&mut [0])).await.unwrap();
     assert_eq!(broken.unwrap_err().kind(), ErrorKind::ConnectionReset, "a break is no clean end");
@@ -112,6 +114,7 @@ async fn ports_and_statistics_are_reached_through_any_node() {
     assert_eq!(response.unwrap(), b"again");
     assert!(stats.contains("memory") && stats.contains("disk"), "{stats}");
 
+    drop(fault);
     cluster.terminate_all().await;
     exchange(&address, b"").await.unwrap_err();
     assert_eq!(timeout(LONG, forwarder.wait()).await.unwrap().unwrap().code(), Some(1));
