@@ -90,7 +90,11 @@ async fn no_instance_has_two_owners_while_leaders_are_killed() {
     let listed = client.list_all(v1::ListSandboxesRequest::default()).await.unwrap().sandboxes;
     assert_eq!(listed.into_iter().map(|one| (one.sandbox_id, one.name)).collect::<BTreeMap<_, _>>(), owners);
 
-    let filter = v1::EventFilter { types: vec![v1::EventType::SandboxClaimed.into()], ..Default::default() };
+    let filter = v1::EventFilter {
+        namespace: "default".into(),
+        types: vec![v1::EventType::SandboxClaimed.into()],
+        ..Default::default()
+    };
     let request = v1::ListEventsRequest { filter: Some(filter), limit: 1_000, ..Default::default() };
     let events = client.events(request).await.unwrap().events;
     let claimed: BTreeSet<_> =

@@ -200,10 +200,11 @@ async fn users_and_gateways_learn_and_change_nothing_of_another_namespace() {
 async fn viewers_see_no_environment_value_and_change_nothing() {
     let cluster = tenant::cluster().await;
     let victim = Box::pin(Tenant::create(&cluster, "victim")).await;
+    Box::pin(victim.claim(&cluster)).await;
     let (before, head) = (victim.records(&cluster).await, head(&cluster).await);
     // This leaves the encoded events, with their values, where watchers share them.
     let shared = call(&cluster.raw(0), &method("WatchEvents"), &[json!({"from_revision": 1})], head).await;
-    assert!(shared.text().contains("victim-value"));
+    assert!(shared.text().contains("victim-value") && shared.text().contains("SANDBOX_CLAIMED"));
     for (name, namespace) in [("all", ""), ("one", "victim")] {
         let token = cluster.create_token(name, v1::Role::Viewer, namespace).await;
         cluster.wait_identical().await;

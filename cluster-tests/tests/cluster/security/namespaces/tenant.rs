@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use cluster_tests::{AgentOptions, Cluster, ClusterOptions, Security, VolumeOptions, by_id, shell};
+use cluster_tests::{
+    AgentOptions, Cluster, ClusterOptions, Security, VolumeOptions, by_id, eventually, shell,
+};
 use prost::Message;
 use prost_reflect::DynamicMessage;
 use sandkeeper_client::v1;
@@ -107,6 +109,31 @@ impl Tenant {
         // The request id of a streamed create starts with the id of its client.
         let stream_client = Uuid::try_parse(&streamed.request_id[..36]).unwrap().to_string();
         Self { namespace, sandbox_ids: sandbox_ids.try_into().unwrap(), stream_client }
+    }
+
+    /// Claims a warm instance of its template, and empties the pool again.
+    pub async fn claim(&self, cluster: &Cluster) {
+        let namespace = self.namespace;
+        let pool_has = async |count: usize| {
+            cluster
+                .cli(&format!(
+                    "template update {namespace}-base -n {namespace} --warm-min {count} --warm-max {count}"
+                ))
+                .await;
+            let all = v1::ListSandboxesRequest { include_warm: true, ..Default::default() };
+            eventually("the pool has its size", || async {
+                let mut warm = cluster.client().list_all(all.clone()).await.unwrap().sandboxes;
+                warm.retain(|sandbox| sandbox.warm);
+                let is_done = warm.len() == count && warm.iter().all(|one| one.phase() == v1::Phase::Running);
+                if is_done { Ok(()) } else { Err(format!("{warm:?}")) }
+            })
+            .await;
+        };
+        pool_has(1).await;
+        let line =
+            format!("create claimed -n {namespace} --template {namespace}-base -e C={namespace}-value");
+        assert!(cluster.try_cli(&line).await.stderr.contains("claimed a warm instance"));
+        pool_has(0).await;
     }
 
     /// Its history and its sandboxes. Every change of a record is an event.
