@@ -49,6 +49,10 @@ impl EventDescriber {
             .or_else(|| volume_events::describe(event))
             .unwrap_or_else(|| about_the_rest(event));
         let why = reason(event);
+        // The reason of a template's event starts with "template NAME".
+        if let Some(verb) = text.strip_prefix("template ").filter(|_| !why.is_empty()) {
+            return format!("{verb} {why}");
+        }
         if why.is_empty() || says_why(event) { text } else { format!("{text}: {why}") }
     }
 }
@@ -207,6 +211,7 @@ mod tests {
             because(at(71_000, EventType::SandboxRemoved, 0), "terminated by the caller"),
             at(80_000, EventType::AgentLost, 0),
             because(at(90_000, EventType::QuotaSet, 0), "10 sandboxes"),
+            because(at(91_000, EventType::TemplateDeleted, 0), "template base"),
         ];
         let mut describer = EventDescriber::default();
         let story: Vec<_> = events.iter().map(|event| describer.describe(event)).collect();
@@ -227,6 +232,7 @@ mod tests {
         removed
         a1 lost
         quota set: 10 sandboxes
+        deleted template base
         ");
     }
 }

@@ -148,7 +148,8 @@ fn fuzz_template_requests() {
         ..Default::default()
     };
     let list = v1::ListTemplatesRequest { page_token: "default/base".into(), ..Default::default() };
-    let world = world();
+    let world = templates::world_with([create.clone()]);
+    let create = templates::create("default", "new", templates::full_spec());
     fuzz!(
         "template requests",
         [create.encode_to_vec(), update.encode_to_vec(), list.encode_to_vec()],

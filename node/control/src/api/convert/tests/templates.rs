@@ -2,7 +2,9 @@
 
 use prost_types::{Duration as WireDuration, FieldMask};
 use sandkeeper_proto::v1::{self, create_sandbox_request::Expiry};
-use sandkeeper_statemachine::{Command, Rejection, Request, TemplateAction, Timestamp};
+use sandkeeper_statemachine::{
+    Actor, Command, Rejection, Request, TEMPLATES_SINCE, TemplateAction, Timestamp,
+};
 
 use super::{actor, cpu, one};
 use crate::api::convert::template::{self, TemplateQuery};
@@ -56,8 +58,9 @@ pub(super) fn full_spec() -> v1::CreateSandboxRequest {
     }
 }
 
-fn world_with(templates: impl IntoIterator<Item = v1::CreateTemplateRequest>) -> World {
+pub(super) fn world_with(templates: impl IntoIterator<Item = v1::CreateTemplateRequest>) -> World {
     let mut world = World::with_volumes();
+    world.run(Command::UpgradeCluster { version: TEMPLATES_SINCE }, Actor::Leader);
     for wire in templates {
         world.ask(&template::create(&wire, actor(), &RETENTION).unwrap()).unwrap();
     }
