@@ -3,6 +3,7 @@
 use std::io::{self, ErrorKind};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::net::UnixStream;
+use std::time::Instant;
 
 use prost::Message;
 use rustix::event::{PollFd, PollFlags};
@@ -13,6 +14,7 @@ use sandkeeper_proto::v1::exec_output::Output;
 
 use crate::frame::{self, Decoder};
 use crate::message::{self, Failure};
+use crate::system;
 
 /// A connection with a queue of frames to send. Its owner bounds the queue.
 pub(crate) struct Peer {
@@ -38,6 +40,12 @@ impl Peer {
     /// Whether the agent has disconnected or sent an invalid frame.
     pub(crate) fn is_gone(&self) -> bool {
         self.gone
+    }
+
+    /// Whether the agent has closed the connection, although messages may still be unread.
+    pub(crate) fn has_hung_up(&self) -> bool {
+        let events = system::wait(&mut [self.poll_fd(false)], Some(Instant::now()));
+        events[0].contains(PollFlags::HUP)
     }
 
     /// Treats the agent as gone, although its messages have not all been read.

@@ -4,6 +4,7 @@
 pub mod containerd;
 pub mod exec;
 mod guards;
+mod liveness;
 pub mod process;
 pub mod simulated;
 mod stats;

@@ -40,7 +40,8 @@ const MAX_CONNECTIONS: usize = 128;
 const MAX_CHILDREN: usize = 1024;
 /// How many signals and exits are handled before connections get a turn.
 const EVENTS_PER_TURN: usize = 256;
-const PROCESSES_PER_RESULT: usize = 64;
+/// With all words of their commands, these stay within the agent's limit of entries in a message.
+const PROCESSES_PER_RESULT: usize = 32;
 
 /// Why a supervisor or its workload did not start.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -231,6 +232,10 @@ impl Server {
                     }
                     continue;
                 };
+                // The caller was told that the task failed, for example because the sandbox was frozen for too long.
+                if peer.has_hung_up() {
+                    continue;
+                }
                 match self.dispatch(task, &mut peer) {
                     Ok(Some(job)) => return Some((job, peer.into_stream())),
                     Ok(None) => {}

@@ -2,6 +2,9 @@
 
 use std::io::Write;
 
+use nix::sys::signal::{Signal, kill};
+use nix::sys::wait::{WaitPidFlag, waitpid};
+use nix::unistd::Pid;
 use sandkeeper_proto::v1::exec_input::Input;
 use sandkeeper_proto::v1::exec_task::Task;
 use sandkeeper_proto::v1::{self, ExecCommand, ProcessLimit, TunnelFailureKind as Kind};
@@ -116,6 +119,17 @@ fn an_abandoned_command_is_asked_to_exit_and_then_killed_with_its_descendants() 
     drop(call);
     wait_until("the descendant is killed", || !exists(&escaped));
     assert!(supervisor.path("asked").exists());
+}
+
+#[test]
+fn a_task_whose_caller_has_given_up_does_not_start() {
+    let supervisor = Supervisor::start();
+    let pid = Pid::from_raw(supervisor.child.id() as i32);
+    kill(pid, Signal::SIGSTOP).unwrap();
+    waitpid(pid, Some(WaitPidFlag::WUNTRACED)).unwrap();
+    supervisor.exec(shell("true")).shut_down();
+    kill(pid, Signal::SIGCONT).unwrap();
+    assert_eq!(supervisor.exec(shell("true")).started().process.unwrap().process_id, 1);
 }
 
 #[test]

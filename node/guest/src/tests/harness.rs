@@ -180,6 +180,11 @@ impl Call {
         self.send(Input::Stdin(data.into()));
     }
 
+    /// Closes the connection, even if a child that another test has just forked still holds it.
+    pub(crate) fn shut_down(self) {
+        self.stream.shutdown(std::net::Shutdown::Both).unwrap();
+    }
+
     pub(crate) fn end_stdin(&mut self) {
         self.send(Input::EndOfStdin(v1::EndOfInput {}));
     }

@@ -15,6 +15,7 @@ use crate::blocking::blocking;
 const REPLACEMENT_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) async fn set_frozen(shared: &Shared, id: &str, frozen: bool) -> Result<(), RuntimeFault> {
+    shared.guards.announce_frozen(id, frozen);
     let (mut tasks, container_id) = (shared.client.tasks(), id.to_owned());
     let changed = if frozen {
         ensure_guard_thaws(shared, id).await?;

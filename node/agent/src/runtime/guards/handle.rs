@@ -11,13 +11,13 @@ use nix::sys::signal::Signal;
 use parking_lot::Mutex;
 use tokio::io::AsyncReadExt;
 use tokio::net::unix::pipe;
-use tokio_util::sync::CancellationToken;
 
 use super::{Exited, Guarded, Guards, RuntimeFault};
 use crate::blocking::blocking;
 use crate::causes::with_causes;
 use crate::ended::Ended;
 use crate::files::FileFault;
+use crate::runtime::liveness::Liveness;
 use crate::shim::{ExitRecord, Instructions, Outcome, SandboxDir, ShimProcess, VERSION};
 
 /// The delay before a failed step after a sandbox's exit is retried.
@@ -37,7 +37,7 @@ pub(in crate::runtime) struct GuardHandle {
     wanted: Mutex<Instructions>,
     /// Held while instructions are written, so that an older set never replaces a newer one.
     delivering: tokio::sync::Mutex<()>,
-    ended: CancellationToken,
+    liveness: Liveness,
 }
 
 impl GuardHandle {
@@ -53,7 +53,7 @@ impl GuardHandle {
             process,
             wanted: Mutex::new(instructions),
             delivering: tokio::sync::Mutex::default(),
-            ended: CancellationToken::new(),
+            liveness: Liveness::default(),
         }
     }
 
@@ -74,7 +74,7 @@ impl GuardHandle {
         let handle = Arc::clone(self);
         blocking(move || {
             let wanted = handle.wanted();
-            if !handle.ended.is_cancelled() {
+            if !handle.liveness.ended.is_cancelled() {
                 match handle.dir.write_instructions(&wanted) {
                     Err(fault) if signal == Signal::SIGTERM => {
                         tracing::warn!(sandbox_id = handle.sandbox_id, %fault, source = %fault.source, "cannot write the shim's instructions; the sandbox stops with its previous \
@@ -103,19 +103,19 @@ impl GuardHandle {
         self.process
     }
 
-    /// A token that is cancelled when the guard has exited.
-    pub(in crate::runtime) fn end(&self) -> CancellationToken {
-        self.ended.clone()
+    /// Whether the sandbox has exited or is frozen.
+    pub(in crate::runtime) fn liveness(&self) -> Liveness {
+        self.liveness.clone()
     }
 
     /// Waits until the guard and all processes of the sandbox have exited.
     pub(in crate::runtime) async fn ended(&self) {
-        self.ended.cancelled().await;
+        self.liveness.ended.cancelled().await;
     }
 
     /// Signals the guard if it is still running. Reads /proc.
     pub(in crate::runtime) fn signal(&self, signal: Signal) {
-        if !self.ended.is_cancelled() {
+        if !self.liveness.ended.is_cancelled() {
             self.process.signal(signal);
         }
     }
@@ -246,11 +246,11 @@ async fn watch_until_released<G: Guarded>(
     };
     let Some(exit) = exit else {
         // A new guard has replaced this one.
-        handle.ended.cancel();
+        handle.liveness.ended.cancel();
         return;
     };
     guards.handles().remove(&id);
-    handle.ended.cancel();
+    handle.liveness.ended.cancel();
     tokio::select! {
         () = guards.released.cancelled() => {}
         // The receiver is closed only when the agent shuts down.

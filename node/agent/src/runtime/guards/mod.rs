@@ -187,6 +187,13 @@ impl Guards {
         self.handles().get(sandbox_id).cloned()
     }
 
+    /// Tells the open tasks of a sandbox that it is about to be frozen or thawed.
+    pub(super) fn announce_frozen(&self, sandbox_id: &str, frozen: bool) {
+        if let Some(handle) = self.handle(sandbox_id) {
+            handle.liveness().set_frozen(frozen);
+        }
+    }
+
     /// The sandboxes whose guards live.
     pub(super) fn living(&self) -> Vec<String> {
         self.handles().keys().cloned().collect()

@@ -6,6 +6,7 @@ use crate::shim::freezer;
 
 /// A shim of release 0.1.0 never thaws its sandbox. It has no version 1 freezer either, so its SIGKILL still works.
 pub(super) async fn set_frozen(shared: &Shared, sandbox_id: &str, frozen: bool) -> Result<(), RuntimeFault> {
+    shared.guards.announce_frozen(sandbox_id, frozen);
     let dir = shared.guards.dir(sandbox_id);
     let changed = blocking(move || match (dir.read_spec()?, dir.read_process()?) {
         (Some(spec), Some(shim)) if frozen => freezer::freeze(&spec, shim),

@@ -9,6 +9,7 @@ use std::io::{self, ErrorKind};
 use std::os::fd::AsFd;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use sandkeeper_guest::Config;
@@ -22,6 +23,8 @@ use crate::shim::{GENERATION_VARIABLE, ID_VARIABLE, ShimProcess, ShimSpec, guest
 
 /// The socket, in the sandbox's directory. Only the agent's user can enter that.
 const SOCKET: &str = "supervisor.sock";
+/// The most attempts to kill a supervisor that started too late.
+const KILL_PASSES: u32 = 200;
 
 /// Held while a socket is replaced, so that concurrent tasks start only one supervisor.
 static BINDING: Mutex<()> = Mutex::new(());
@@ -40,7 +43,7 @@ pub(super) async fn connect(shared: &Arc<Shared>, sandbox_id: &str) -> Result<Ch
         Ok((socket, OomKills::read(oom_counters(&spec.groups))))
     });
     let (socket, oom_kills) = connecting.await?;
-    Channel::direct(socket, handle.end(), oom_kills)
+    Channel::direct(socket, handle.liveness(), oom_kills)
 }
 
 /// Connects to the socket in `dir`. If nothing listens, creates the socket first, and also returns its listener.
@@ -82,8 +85,11 @@ fn start(
         return started;
     }
     // The sandbox has exited meanwhile, and its shim may have looked for marked processes before this one existed.
-    if !spec.namespaces {
-        kill_marked(spec).map_err(|error| cannot_reach(&error))?;
+    for _ in 0..KILL_PASSES {
+        if spec.namespaces || kill_marked(spec).map_err(|error| cannot_reach(&error))? == 0 {
+            break;
+        }
+        std::thread::sleep(Duration::from_millis(5));
     }
     Err(ExecError::NotRunning)
 }

@@ -27,7 +27,7 @@ use socket2::{Domain, SockAddr, Socket, Type};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::UnixStream;
 use tokio::time::timeout;
-use tokio_util::sync::{CancellationToken, DropGuard};
+use tokio_util::sync::DropGuard;
 
 use self::frames::Frames;
 pub(super) use self::oom::{OomKills, oom_counters};
@@ -35,6 +35,7 @@ pub use self::outputs::Outputs;
 pub(super) use self::protocol::printable;
 use self::protocol::{Protocol, Unacknowledged, failure};
 use super::exec::ExecError;
+use super::liveness::Liveness;
 
 /// How long a supervisor may take to start a task.
 const START_DEADLINE: Duration = Duration::from_secs(10);
@@ -46,8 +47,7 @@ type Writer = Box<dyn AsyncWrite + Send + Unpin>;
 pub struct Channel {
     reader: Reader,
     writer: Writer,
-    /// Cancelled when the sandbox has exited.
-    ended: CancellationToken,
+    liveness: Liveness,
     oom_kills: OomKills,
     /// Stops the relay that carries the connection, if there is one.
     relay: Option<DropGuard>,
@@ -81,30 +81,30 @@ impl Channel {
     /// A connection over the supervisor's socket.
     pub(super) fn direct(
         socket: StdStream,
-        ended: CancellationToken,
+        liveness: Liveness,
         oom_kills: OomKills,
     ) -> Result<Self, ExecError> {
         let (reader, writer) =
             UnixStream::from_std(socket).map_err(|error| cannot_reach(&error))?.into_split();
-        Ok(Self { reader: Box::new(reader), writer: Box::new(writer), ended, oom_kills, relay: None })
+        Ok(Self { reader: Box::new(reader), writer: Box::new(writer), liveness, oom_kills, relay: None })
     }
 
     /// A connection over the standard streams of a relay.
     pub(super) fn relayed(
         (reader, writer): (Reader, Writer),
         relay: DropGuard,
-        ended: CancellationToken,
+        liveness: Liveness,
         oom_kills: OomKills,
     ) -> Self {
-        Self { reader, writer, ended, oom_kills, relay: Some(relay) }
+        Self { reader, writer, liveness, oom_kills, relay: Some(relay) }
     }
 
     /// Sends the task, and waits until it has started.
     pub async fn start(self, task: &v1::ExecTask) -> Result<Task, TunnelFailure> {
-        let Self { reader, writer, ended, oom_kills, relay } = self;
+        let Self { reader, writer, liveness, oom_kills, relay } = self;
         let unacknowledged = Arc::new(Unacknowledged::default());
         let protocol = Protocol::new(task, Arc::clone(&unacknowledged));
-        let mut outputs = Outputs::new(Frames::new(reader), protocol, ended, oom_kills);
+        let mut outputs = Outputs::new(Frames::new(reader), protocol, liveness, oom_kills);
         let mut inputs = Inputs { writer, buffer: Vec::new(), unacknowledged, _relay: relay };
         let starting = async {
             // A supervisor that refuses the task may close the connection first. Its response says why.

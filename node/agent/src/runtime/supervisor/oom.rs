@@ -29,15 +29,21 @@ impl OomKills {
         Self { before: count(&counters), counters }
     }
 
-    /// Clears a memory limit that the supervisor reports, unless SIGKILL ended the process and the count has risen.
-    /// `is_new`: the process started after the count was read. For an older one, any kill in the sandbox counts.
-    pub(super) async fn confirm(&self, usage: &mut ProcessUsage, is_new: bool) {
-        if usage.limit() != ProcessLimit::Memory {
+    /// Clears the memory limits that the supervisor reports for these exit codes, unless the code is that of SIGKILL and
+    /// the count has risen. A shell passes that code on from its child.
+    ///
+    /// `is_new`: the processes started after the count was read. For older ones, any kill in the sandbox counts.
+    pub(super) async fn confirm(&self, mut exits: Vec<(i32, &mut ProcessUsage)>, is_new: bool) {
+        exits.retain(|(_, usage)| usage.limit() == ProcessLimit::Memory);
+        if exits.is_empty() {
             return;
         }
         let (counters, before) = (self.counters.clone(), if is_new { self.before } else { 0 });
-        if usage.signal != Signal::SIGKILL as i32 || blocking(move || count(&counters)).await <= before {
-            usage.set_limit(ProcessLimit::Unspecified);
+        let has_risen = blocking(move || count(&counters)).await > before;
+        for (exit_code, usage) in exits {
+            if !has_risen || exit_code != 128 + Signal::SIGKILL as i32 {
+                usage.set_limit(ProcessLimit::Unspecified);
+            }
         }
     }
 }

@@ -7,17 +7,20 @@ use nix::sys::signal::Signal;
 use sandkeeper_proto::v1::exec_output::Output;
 use sandkeeper_proto::v1::{self, TunnelFailure, TunnelFailureKind};
 use tokio::time::{Instant, timeout, timeout_at};
-use tokio_util::sync::CancellationToken;
 
 use super::frames::Frames;
 use super::oom::OomKills;
 use super::protocol::{Kind, Protocol, failure, violation};
 use crate::runtime::exec::ExecError;
+use crate::runtime::liveness::Liveness;
 
 /// How long the sandbox's exit may take to become known after its supervisor has closed a connection.
 const EXIT_DELAY: Duration = Duration::from_secs(3);
-/// How long the agent waits for the supervisor after a process's timeout. Waiting for a slow caller does not count.
+/// How long the agent waits for the supervisor after a process's timeout. The time that the agent waits for a
+/// slow caller, or that the sandbox is frozen, does not count.
 const OVERTIME: Duration = Duration::from_secs(5);
+/// How often the agent checks during that time whether the sandbox is frozen.
+const OVERTIME_STEP: Duration = Duration::from_millis(500);
 /// How much output may follow a process's timeout. This is more than the sandbox buffers.
 const OVERTIME_BYTES: usize = 16 << 20;
 
@@ -25,7 +28,7 @@ const OVERTIME_BYTES: usize = 16 << 20;
 pub struct Outputs {
     frames: Frames,
     protocol: Protocol,
-    ended: CancellationToken,
+    liveness: Liveness,
     oom_kills: OomKills,
     overtime: Option<Overtime>,
 }
@@ -38,13 +41,8 @@ struct Overtime {
 }
 
 impl Outputs {
-    pub(super) fn new(
-        frames: Frames,
-        protocol: Protocol,
-        ended: CancellationToken,
-        oom_kills: OomKills,
-    ) -> Self {
-        Self { frames, protocol, ended, oom_kills, overtime: None }
+    pub(super) fn new(frames: Frames, protocol: Protocol, liveness: Liveness, oom_kills: OomKills) -> Self {
+        Self { frames, protocol, liveness, oom_kills, overtime: None }
     }
 
     /// Waits for the first message.
@@ -63,7 +61,7 @@ impl Outputs {
         // A command does not survive its connection, and no process survives its sandbox.
         if self.protocol.kind != Kind::Command {
             let closed = self.closed().await;
-            if self.protocol.kind == Kind::Operation || !self.ended.is_cancelled() {
+            if self.protocol.kind == Kind::Operation || !self.liveness.ended.is_cancelled() {
                 return Err(closed);
             }
         }
@@ -77,9 +75,7 @@ impl Outputs {
         while let Some(frame) = self.frame().await? {
             if let Some(mut output) = self.protocol.accept(frame)? {
                 let is_new = matches!(self.protocol.kind, Kind::Command | Kind::Detached);
-                for usage in usages(&mut output) {
-                    self.oom_kills.confirm(usage, is_new).await;
-                }
+                self.oom_kills.confirm(exits(&mut output), is_new).await;
                 return Ok(Some(output));
             }
         }
@@ -93,20 +89,29 @@ impl Outputs {
                           restart the sandbox";
             failure(TunnelFailureKind::Unspecified, reason)
         };
-        let counted_from = Instant::now().max(overtime.begins);
-        let frame = timeout_at(counted_from + overtime.time, self.frames.next()).await;
-        let frame = frame.map_err(|_| overdue())?.map_err(violation)?;
-        if let Some(waited) = Instant::now().checked_duration_since(counted_from) {
-            overtime.time = overtime.time.saturating_sub(waited);
-            overtime.bytes =
-                overtime.bytes.checked_sub(frame.as_ref().map_or(0, Bytes::len)).ok_or_else(overdue)?;
+        loop {
+            let counted_from = Instant::now().max(overtime.begins);
+            let read = timeout_at(counted_from + overtime.time.min(OVERTIME_STEP), self.frames.next()).await;
+            let waited = Instant::now().checked_duration_since(counted_from);
+            if let Some(waited) = waited.filter(|_| !self.liveness.is_frozen()) {
+                overtime.time = overtime.time.saturating_sub(waited);
+            }
+            match read {
+                Ok(frame) => {
+                    let frame = frame.map_err(violation)?;
+                    let bytes = frame.as_ref().filter(|_| waited.is_some()).map_or(0, Bytes::len);
+                    overtime.bytes = overtime.bytes.checked_sub(bytes).ok_or_else(overdue)?;
+                    return Ok(frame);
+                }
+                Err(_) if overtime.time.is_zero() => return Err(overdue()),
+                Err(_) => {}
+            }
         }
-        Ok(frame)
     }
 
     /// Why the connection has closed before the end of its task.
     async fn closed(&mut self) -> TunnelFailure {
-        match timeout(EXIT_DELAY, self.ended.cancelled()).await {
+        match timeout(EXIT_DELAY, self.liveness.ended.cancelled()).await {
             Ok(()) => failure(TunnelFailureKind::NotRunning, ExecError::NotRunning.to_string()),
             Err(_) => failure(
                 TunnelFailureKind::Unspecified,
@@ -116,13 +121,13 @@ impl Outputs {
     }
 }
 
-/// The usage reports in a message.
-fn usages(output: &mut Output) -> Vec<&mut v1::ProcessUsage> {
+/// The exits that a message reports: each exit code with its usage.
+fn exits(output: &mut Output) -> Vec<(i32, &mut v1::ProcessUsage)> {
     let processes = match output {
-        Output::Exited(exited) => return exited.usage.iter_mut().collect(),
+        Output::Exited(v1::ExecExited { exit_code, usage: Some(usage) }) => return vec![(*exit_code, usage)],
         Output::Started(started) => started.process.as_mut_slice(),
         Output::Result(result) => result.processes.as_mut_slice(),
         _ => return Vec::new(),
     };
-    processes.iter_mut().filter_map(|process| process.usage.as_mut()).collect()
+    processes.iter_mut().filter_map(|process| Some((process.exit_code(), process.usage.as_mut()?))).collect()
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 use sandkeeper_guest::{STDIN_WINDOW, frame};
 use sandkeeper_proto::v1::exec_output::Output;
 use sandkeeper_proto::v1::exec_task::Task;
@@ -14,10 +15,18 @@ use sandkeeper_proto::v1::{self, TunnelFailure, TunnelFailureKind};
 const MAX_REASON_BYTES: usize = 2048;
 /// The most messages without content in one task.
 const MAX_EMPTY_MESSAGES: usize = 16;
-/// The most processes, files and events in one message. An entry of two bytes decodes to more than a hundred.
+/// The most processes, words of commands, files and events in one message. An entry of two bytes can decode to more than
+/// a hundred.
 const MAX_ENTRIES: usize = 16 * 1024;
-/// The most words in the commands of one message, for the same reason.
-const MAX_WORDS: usize = 64 * 1024;
+/// The messages inside a [`v1::TunnelUp`] that have lists or lead to them.
+const LISTS: Fields = {
+    const LEAF: Fields = Fields(&[]);
+    // ExecStarted.process; TaskResult.processes and TaskResult.stats.
+    const STARTED: Fields = Fields(&[(2, LEAF)]);
+    const RESULT: Fields = Fields(&[(1, LEAF), (4, LEAF)]);
+    const OUTPUT: Fields = Fields(&[(1, STARTED), (6, RESULT)]);
+    Fields(&[(2, OUTPUT)])
+};
 
 /// The standard input that was sent to a task and not yet acknowledged: messages and bytes.
 #[derive(Debug, Default)]
@@ -78,11 +87,11 @@ impl Protocol {
     /// Decodes and checks the next message. `None`: it has nothing for the caller. An error ends the task: the supervisor
     /// has reported a failure, or has broken a rule.
     pub(super) fn accept(&mut self, frame: Bytes) -> Result<Option<Output>, TunnelFailure> {
-        let undecodable = |_| violation("a message cannot be decoded");
-        if frame::decode::<Outline>(frame.clone()).map_err(undecodable)?.entries() > MAX_ENTRIES {
+        let undecodable = || violation("a message cannot be decoded");
+        if LISTS.count(&frame).ok_or_else(undecodable)? > MAX_ENTRIES {
             return Err(violation("a message has too many entries"));
         }
-        let message: v1::TunnelUp = frame::decode(frame).map_err(undecodable)?;
+        let message: v1::TunnelUp = frame::decode(frame).map_err(|_| undecodable())?;
         if let Some(reported) = message.failure {
             return Err(failure(reported.kind(), printable(&reported.reason)));
         }
@@ -95,7 +104,6 @@ impl Protocol {
         match &mut output {
             Output::Started(started) => {
                 started.stdin_window = started.stdin_window.min(STDIN_WINDOW as u64);
-                check_commands(started.process.as_slice())?;
             }
             Output::Stdout(data) | Output::Stderr(data) if data.is_empty() => {
                 return self.count_empty().map(|()| None);
@@ -108,7 +116,6 @@ impl Protocol {
                 acknowledged.ok_or_else(|| violation("it acknowledged input that was not sent"))?;
             }
             Output::Result(result) if self.kind == Kind::Operation && result.stats.is_none() => {
-                check_commands(&result.processes)?;
                 if result.processes.is_empty() && result.files.is_empty() && result.file_events.is_empty() {
                     self.count_empty()?;
                 }
@@ -127,13 +134,6 @@ impl Protocol {
         }
         Ok(())
     }
-}
-
-fn check_commands(processes: &[v1::Process]) -> Result<(), TunnelFailure> {
-    if processes.iter().map(|process| process.command.len()).sum::<usize>() > MAX_WORDS {
-        return Err(violation("a command has too many words"));
-    }
-    Ok(())
 }
 
 /// Truncates a text from the sandbox, and escapes its control characters.
@@ -160,32 +160,25 @@ pub(super) fn violation(what: impl std::fmt::Display) -> TunnelFailure {
     failure(TunnelFailureKind::Unspecified, reason)
 }
 
-/// A [`v1::TunnelUp`] of which only the entries of a result are counted. Decoding it allocates nothing.
-#[derive(prost::Message)]
-struct Outline {
-    #[prost(message, optional, tag = "2")]
-    output: Option<OutputOutline>,
-}
+/// Selects nested messages by their field numbers.
+struct Fields(&'static [(u32, Fields)]);
 
-#[derive(prost::Message)]
-struct OutputOutline {
-    #[prost(message, optional, tag = "6")]
-    result: Option<ResultOutline>,
-}
-
-#[derive(prost::Message)]
-struct ResultOutline {
-    #[prost(message, repeated, tag = "1")]
-    processes: Vec<()>,
-    #[prost(message, repeated, tag = "2")]
-    files: Vec<()>,
-    #[prost(message, repeated, tag = "3")]
-    file_events: Vec<()>,
-}
-
-impl Outline {
-    fn entries(&self) -> usize {
-        let result = self.output.as_ref().and_then(|output| output.result.as_ref());
-        result.map_or(0, |result| result.processes.len() + result.files.len() + result.file_events.len())
+impl Fields {
+    /// Counts the strings and messages in `message` and in the selected messages, without allocating. `None`: it is
+    /// malformed.
+    fn count(&self, mut message: &[u8]) -> Option<usize> {
+        let mut count = 0;
+        while !message.is_empty() {
+            let (number, wire_type) = decode_key(&mut message).ok()?;
+            if wire_type != WireType::LengthDelimited {
+                skip_field(wire_type, number, &mut message, DecodeContext::default()).ok()?;
+                continue;
+            }
+            let length = usize::try_from(decode_varint(&mut message).ok()?).ok()?;
+            let value = message.split_off(..length)?;
+            let selected = self.0.iter().find(|(selected, _)| *selected == number);
+            count += 1 + selected.map_or(Some(0), |(_, fields)| fields.count(value))?;
+        }
+        Some(count)
     }
 }

@@ -29,8 +29,8 @@ fn list() -> Wanted {
 /// A connection on which the supervisor sends `bytes`, and then `rest`.
 fn connection(bytes: Vec<u8>, rest: impl AsyncRead + Send + Unpin + 'static) -> Channel {
     let reader = Box::new(tokio::io::AsyncReadExt::chain(io::Cursor::new(bytes), rest));
-    let (ended, oom_kills) = (CancellationToken::new(), OomKills::default());
-    Channel { reader, writer: Box::new(tokio::io::sink()), ended, oom_kills, relay: None }
+    let (liveness, oom_kills) = (Liveness::default(), OomKills::default());
+    Channel { reader, writer: Box::new(tokio::io::sink()), liveness, oom_kills, relay: None }
 }
 
 /// Runs a task to its end, and sends it five bytes of input.
@@ -53,6 +53,8 @@ async fn a_message_that_breaks_a_rule_ends_the_task() {
     let after_start = |outputs: Vec<Output>| frames([started()].into_iter().chain(outputs));
     let files = vec![v1::FileInfo::default(); 100_000];
     let processes = vec![v1::Process { command: vec![String::new(); 100_000], ..Default::default() }];
+    let stats =
+        Some(v1::SandboxStats { disks: vec![v1::DiskUsage::default(); 100_000], ..Default::default() });
     let result = |result| after_start(vec![Output::Result(result)]);
     for (task, bytes, expected) in [
         (command(), u32::MAX.to_be_bytes().to_vec(), "exceeds the limit"),
@@ -71,7 +73,8 @@ async fn a_message_that_breaks_a_rule_ends_the_task() {
         (command(), result(v1::TaskResult::default()), "does not belong"),
         (command(), after_start(vec![Output::Skipped(1)]), "does not belong"),
         (list(), result(v1::TaskResult { files, ..Default::default() }), "too many entries"),
-        (list(), result(v1::TaskResult { processes, ..Default::default() }), "too many words"),
+        (list(), result(v1::TaskResult { processes, ..Default::default() }), "too many entries"),
+        (list(), result(v1::TaskResult { stats, ..Default::default() }), "too many entries"),
     ] {
         let reason = run(connection(bytes, tokio::io::empty()), task).await.unwrap_err();
         assert!(reason.starts_with("invalid response") && reason.contains(expected), "{expected}: {reason}");
@@ -90,13 +93,13 @@ async fn a_failure_text_is_bounded_and_has_no_control_characters() {
 async fn a_memory_limit_is_reported_only_if_the_kernel_confirms_it() {
     let dir = tempfile::tempdir().unwrap();
     let counter = dir.path().join("memory.events");
-    for (signal, kills_after, expected) in [
-        (9, 2, v1::ProcessLimit::Memory),
-        (9, 1, v1::ProcessLimit::Unspecified),
-        (15, 2, v1::ProcessLimit::Unspecified),
+    for (exit_code, kills_after, expected) in [
+        (137, 2, v1::ProcessLimit::Memory),
+        (137, 1, v1::ProcessLimit::Unspecified),
+        (143, 2, v1::ProcessLimit::Unspecified),
     ] {
-        let usage = v1::ProcessUsage { signal, limit: v1::ProcessLimit::Memory.into(), ..Default::default() };
-        let exited = Output::Exited(v1::ExecExited { exit_code: 128 + signal, usage: Some(usage) });
+        let usage = v1::ProcessUsage { limit: v1::ProcessLimit::Memory.into(), ..Default::default() };
+        let exited = Output::Exited(v1::ExecExited { exit_code, usage: Some(usage) });
         std::fs::write(&counter, "oom 5\noom_kill 1\n").unwrap();
         let mut connection = connection(frames([started(), exited]), tokio::io::empty());
         connection.oom_kills = OomKills::read(vec![dir.path().join("missing"), counter.clone()]);
@@ -109,7 +112,7 @@ async fn a_memory_limit_is_reported_only_if_the_kernel_confirms_it() {
 async fn a_closed_connection_ends_a_command_as_killed_and_fails_other_tasks() {
     let closed = || {
         let connection = connection([frames([started()]), vec![0, 0, 1]].concat(), tokio::io::empty());
-        connection.ended.cancel();
+        connection.liveness.ended.cancel();
         connection
     };
     assert_eq!(run(closed(), command()).await.unwrap().exit_code, 137);
@@ -124,10 +127,15 @@ async fn a_process_cannot_outlast_its_timeout_by_keeping_the_supervisor_busy_or_
     };
     let flood = frames([started()].into_iter().chain(vec![Output::Stdout(vec![0; 1 << 20].into()); 20]));
     let (silent, _open) = tokio::io::duplex(1);
-    let (busy, silent) = tokio::join!(
+    let (frozen, _also_open) = tokio::io::duplex(1);
+    let frozen = connection(frames([started()]), frozen);
+    frozen.liveness.set_frozen(true);
+    let (frozen, busy, silent) = tokio::join!(
+        timeout(Duration::from_secs(6), run(frozen, timed())),
         run(connection(flood, tokio::io::empty()), timed()),
         run(connection(frames([started()]), silent), timed())
     );
+    assert!(frozen.is_err(), "the time that a sandbox is frozen does not count: {frozen:?}");
     for reason in [busy.unwrap_err(), silent.unwrap_err()] {
         assert!(reason.contains("has reached its timeout"), "{reason}");
     }

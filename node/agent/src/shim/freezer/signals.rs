@@ -3,15 +3,15 @@
 //! Parents are stopped before their children and continued after them. A shell with job control would otherwise see
 //! its foreground job stop, and move it to the background.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 use std::io;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use procfs::process::{Stat, all_processes};
+use procfs::process::Stat;
 
 use crate::shim::files::{ShimProcess, ShimSpec};
-use crate::shim::marked::is_marked;
+use crate::shim::marked::members;
 
 /// Stops a sandbox one level of its process tree at a time.
 #[derive(Debug, Default)]
@@ -26,7 +26,7 @@ impl Stopper {
     /// running, because one pass can miss a process that is forked while /proc is listed.
     pub(super) fn advance(&mut self, spec: &ShimSpec, shim: ShimProcess) -> io::Result<bool> {
         let mut running = HashSet::new();
-        for Stat { pid, ppid, state, .. } in members(spec, shim)? {
+        for (Stat { pid, ppid, state, .. }, _) in members(spec, Some(shim))? {
             // A process in uninterruptible sleep, such as the parent of a vfork, stops before it returns to user
             // space. A zombie is signalled as well, because its other threads may still run.
             if self.signalled.contains(&pid) && matches!(state, 'T' | 't' | 'D' | 'Z' | 'X') {
@@ -46,34 +46,9 @@ impl Stopper {
 
 /// Sends SIGCONT to all processes of the sandbox.
 pub(super) fn continue_all(spec: &ShimSpec, shim: ShimProcess) -> io::Result<()> {
-    for member in members(spec, shim)?.iter().rev() {
+    for (member, _) in members(spec, Some(shim))?.iter().rev() {
         // It may have exited meanwhile.
         let _ = kill(Pid::from_raw(member.pid), Signal::SIGCONT);
     }
     Ok(())
-}
-
-/// The shim's descendants, the marked processes and their descendants. Parents precede their children.
-fn members(spec: &ShimSpec, shim: ShimProcess) -> io::Result<Vec<Stat>> {
-    let mut children: HashMap<i32, Vec<(Stat, bool)>> = HashMap::new();
-    let mut pids = HashSet::new();
-    for process in all_processes().map_err(io::Error::other)?.flatten() {
-        if let Ok(stat) = process.stat() {
-            pids.insert(stat.pid);
-            children.entry(stat.ppid).or_default().push((stat, is_marked(&process, spec)));
-        }
-    }
-    // Each entry is a parent, and whether all of its children belong to the sandbox.
-    let mut parents: Vec<_> =
-        children.keys().filter(|pid| !pids.contains(pid)).map(|pid| (*pid, false)).collect();
-    let mut members = Vec::new();
-    while let Some((parent, inherited)) = parents.pop() {
-        for (stat, marked) in children.remove(&parent).unwrap_or_default() {
-            let is_shim = (stat.pid, stat.starttime) == (shim.pid, shim.start_ticks);
-            let is_member = !is_shim && (inherited || marked);
-            parents.push((stat.pid, is_member || is_shim));
-            members.extend(is_member.then_some(stat));
-        }
-    }
-    Ok(members)
 }

@@ -33,6 +33,7 @@ use crate::causes::with_causes;
 use crate::images::{self, Image};
 use crate::runtime::exec::{Exec, ExecError};
 use crate::runtime::guards::Guards;
+use crate::runtime::liveness::Liveness;
 use crate::runtime::supervisor::{self, Channel, OomKills, oom_counters};
 use crate::shim::enter::Host;
 use crate::shim::guest::SOCKET;
@@ -116,7 +117,7 @@ pub(super) async fn sweep(shared: &Shared) -> Result<(), RuntimeFault> {
 
 /// See [`crate::runtime::Runtime::connect`].
 pub(super) async fn connect(shared: &Arc<Shared>, id: &str) -> Result<Option<Channel>, ExecError> {
-    let ended = shared.guards.handle(id).ok_or(ExecError::NotRunning)?.end();
+    let liveness = shared.guards.handle(id).ok_or(ExecError::NotRunning)?.liveness();
     let mut host = shared.supervisors.first_processes.lock().get(id).copied();
     let mut container = None;
     if host.is_none() {
@@ -131,7 +132,7 @@ pub(super) async fn connect(shared: &Arc<Shared>, id: &str) -> Result<Option<Cha
     let counters = oom_counters(&shared.hierarchy.memory_groups(id));
     let (socket, oom_kills) = blocking(move || (host.map(open_socket), OomKills::read(counters))).await;
     match socket {
-        Some(Ok(socket)) => return Channel::direct(socket, ended, oom_kills).map(Some),
+        Some(Ok(socket)) => return Channel::direct(socket, liveness, oom_kills).map(Some),
         Some(Err(error)) if error.kind() == ErrorKind::WouldBlock => {
             return Err(supervisor::cannot_reach(&error));
         }
@@ -142,7 +143,7 @@ pub(super) async fn connect(shared: &Arc<Shared>, id: &str) -> Result<Option<Cha
         Some(container) => container,
         None => exec::container(shared, id).await?,
     };
-    relay(shared, &container, ended, oom_kills).await.map(Some)
+    relay(shared, &container, liveness, oom_kills).await.map(Some)
 }
 
 async fn first_process(shared: &Shared, id: &str) -> Result<Host, ExecError> {
@@ -171,7 +172,7 @@ fn open_socket(host: Host) -> io::Result<UnixStream> {
 async fn relay(
     shared: &Arc<Shared>,
     container: &Container,
-    ended: CancellationToken,
+    liveness: Liveness,
     oom_kills: OomKills,
 ) -> Result<Channel, ExecError> {
     let name = container.labels.get(LABEL).ok_or(ExecError::NotRunning)?;
@@ -190,5 +191,5 @@ async fn relay(
             () = abandoned => {}
         }
     });
-    Ok(Channel::relayed((stdout, stdin), guard, ended, oom_kills))
+    Ok(Channel::relayed((stdout, stdin), guard, liveness, oom_kills))
 }

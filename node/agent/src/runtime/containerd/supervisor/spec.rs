@@ -12,6 +12,8 @@ use crate::shim::guest::{self, INIT, RELAY};
 
 /// Programs that refuse to run, or complain, unless they are process 1: s6-overlay's `/init`, systemd and others.
 const INIT_PROGRAMS: [&str; 5] = ["init", "systemd", "s6-svscan", "tini", "tini-static"];
+/// The usual places of a program named `init`.
+const INIT_PATHS: [&str; 3] = ["/init", "/sbin/init", "/usr/sbin/init"];
 /// How far the workload's `oom_score_adj` is above the supervisor's, whose death would end the sandbox.
 const WORKLOAD_OOM_SCORE: i64 = 200;
 /// The container's own counters of out-of-memory kills, in either version of control groups.
@@ -27,8 +29,7 @@ pub(super) fn add(spec: &mut Value, name: &str, path: &Path, no_init: bool) -> b
         mounts.push(mount);
     }
     let process = &mut spec["process"];
-    let file_name = program(process).rsplit('/').next().unwrap_or_default();
-    if no_init || INIT_PROGRAMS.contains(&file_name) {
+    if no_init || has_own_init(process) {
         return false;
     }
     supervise(process);
@@ -45,6 +46,18 @@ pub(super) fn relay(mut process: Value, name: &str) -> Value {
     // The workload may have removed its directory.
     process["cwd"] = json!("/");
     process
+}
+
+/// Whether the workload is an init program, or a wrapper that is likely to become one.
+fn has_own_init(process: &Value) -> bool {
+    let texts = |name: &str| process[name].as_array().into_iter().flatten().filter_map(Value::as_str);
+    let is_init = |path: &str| INIT_PROGRAMS.contains(&path.rsplit('/').next().unwrap_or_default());
+    // In a later argument or a script, `init` is an everyday word, as in `git init`.
+    let is_init_path = |word: &str| {
+        word.starts_with('/') && is_init(word) && (!word.ends_with("/init") || INIT_PATHS.contains(&word))
+    };
+    let mut words = texts("args").flat_map(|text| text.split([' ', '\t', '\n', ';', '&', '|', '"', '\'']));
+    is_init(program(process)) || words.any(is_init_path) || texts("env").any(|entry| entry.starts_with("S6_"))
 }
 
 fn program(process: &Value) -> &str {
@@ -91,6 +104,18 @@ mod tests {
             "user": { "uid": 7, "gid": 8, "additionalGids": [9] },
             "capabilities": { "effective": [] },
         }})
+    }
+
+    #[test]
+    fn an_init_program_is_recognized_behind_a_wrapper() {
+        for (args, env, expected) in [
+            (json!(["sh", "-c", "setup;exec /init"]), "A=b", true),
+            (json!(["/entrypoint.sh", "/lib/systemd/systemd", "--system"]), "A=b", true),
+            (json!(["/entrypoint.sh"]), "S6_KEEP_ENV=1", true),
+            (json!(["sh", "-c", "git init /data/init && apt-get install systemd"]), "A=S6_", false),
+        ] {
+            assert_eq!(has_own_init(&json!({ "args": args, "env": [env] })), expected, "{args}");
+        }
     }
 
     #[test]

@@ -151,10 +151,15 @@ async fn without_namespaces_commands_end_with_their_sandbox() {
     let mut order = order(&id, "exec sleep 600");
     Arc::make_mut(&mut order.spec).memory_bytes = 16 << 20;
     agent.runtime.create(order).await.unwrap();
-    let mut task = agent.exec(&id, sh("setsid sleep 600 & ulimit -d; sleep 600")).await;
+    let mut task =
+        agent.exec(&id, sh("(env -i setsid sleep 600 & echo $! > unmarked); ulimit -d; sleep 600")).await;
     assert_eq!(task.wait_for("\n").await, "16384\n", "without control groups, an rlimit bounds its memory");
+    let unmarked = fs::read_to_string(agent.runtime.shared.work(&id).join("unmarked")).unwrap();
+    let unmarked = procfs::process::Process::new(unmarked.trim().parse().unwrap()).unwrap();
+    until("it has no environment", || unmarked.cmdline().unwrap() == ["sleep", "600"]).await;
     agent.runtime.end(&id, TIMEOUT).await.unwrap();
     let (_, done) = tokio::join!(agent.exit(&id), task.finish());
     assert_eq!(done.exited.exit_code, 137);
     assert_eq!(processes(&id), BTreeSet::new(), "nothing is left when the exit is reported");
+    assert!(!unmarked.is_alive());
 }
