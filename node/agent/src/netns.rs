@@ -6,6 +6,7 @@
 
 use std::fs::{self, File};
 use std::io;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use nix::errno::Errno;
@@ -15,6 +16,8 @@ use nix::sys::statfs::{NSFS_MAGIC, statfs};
 
 /// The directory of named namespaces.
 pub(crate) const DIRECTORY: &str = "/run/netns";
+/// The calling thread's namespace.
+const OWN: &str = "/proc/thread-self/ns/net";
 
 /// The path of the namespace called `name`.
 pub(crate) fn path(name: &str) -> PathBuf {
@@ -35,12 +38,27 @@ pub(crate) async fn on_a_thread<T: Send + 'static>(
 
 /// Creates a namespace at `path` and moves the calling thread into it.
 pub(crate) fn create(path: &Path) -> io::Result<()> {
+    unshare(CloneFlags::CLONE_NEWNET)?;
+    name_own(path)
+}
+
+/// Gives the namespace of the process `pid` the name `path`, and moves the calling thread into it.
+pub(crate) fn adopt(pid: u32, path: &Path) -> io::Result<()> {
+    let namespace = File::open(format!("/proc/{pid}/ns/net"))?;
+    if namespace.metadata()?.ino() == fs::metadata(OWN)?.ino() {
+        return Err(io::Error::other(format!("process {pid} is in the host's network")));
+    }
+    enter_open(&namespace)?;
+    name_own(path)
+}
+
+/// Gives the calling thread's namespace the name `path`.
+fn name_own(path: &Path) -> io::Result<()> {
     prepare_dir()?;
     // An existing file belongs to someone else: callers remove their own first.
     File::create_new(path)?;
-    unshare(CloneFlags::CLONE_NEWNET)?;
     let none: Option<&str> = None;
-    Ok(mount(Some("/proc/thread-self/ns/net"), path, none, MsFlags::MS_BIND, none)?)
+    Ok(mount(Some(OWN), path, none, MsFlags::MS_BIND, none)?)
 }
 
 /// Moves the calling thread into the namespace at `path`.

@@ -58,11 +58,12 @@ pub(crate) fn check(config: &AgentConfig) -> Result<(), AgentError> {
     }
     if let RuntimeConfig::Containerd(containerd) = &config.runtime
         && containerd.userns
-        && let Some((class, shim)) =
-            containerd.classes.iter().find(|(_, runtime)| is_shim(runtime) && !runtime.contains(".runc."))
+        && let Some((class, runtime)) = containerd.classes.iter().find(|(_, runtime)| {
+            runtime.contains("runsc") || (is_shim(runtime) && !runtime.contains(".runc."))
+        })
     {
         return bad(format!(
-            "--userns needs runc-compatible runtimes, but class {class} uses {shim}; give that class an agent \
+            "--userns does not work with runtime class {class} ({runtime}); give that class an agent \
              without --userns"
         ));
     }

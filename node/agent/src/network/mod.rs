@@ -84,7 +84,7 @@ impl From<FileFault> for NetworkFault {
 /// A sandbox that is connected.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Attached {
-    /// The network namespace to start it in; `None`: the machine's.
+    /// The network namespace to start it in; `None`: the host's, or a new one ([`Networks::adopt`]).
     pub namespace: Option<PathBuf>,
     /// What it has to find as /etc/resolv.conf; `None`: the machine's, or the image's.
     pub resolv_conf: Option<PathBuf>,
@@ -200,7 +200,7 @@ impl Networks {
         let may_use_filter = (spec.egress.is_some() || spec.allow_setuid) && self.can_filter;
         Attached {
             is_filtered: spec.network == NetworkMode::Bridge && (needs_filter || may_use_filter),
-            namespace: (spec.network != NetworkMode::Host).then(own),
+            namespace: (spec.network != NetworkMode::Host && self.ids == IdMap::Identity).then(own),
             resolv_conf: self.resolv_conf.clone().filter(|_| spec.network == NetworkMode::Bridge),
         }
     }
@@ -390,17 +390,37 @@ impl Networks {
         };
         blocking(write).await.map_err(|fault| format!("{fault}: {}", fault.source))?;
         place.attached = true;
-        let named = netns::path(&self.names.of_sandbox(id));
-        let ids = self.ids;
+        if self.ids == IdMap::Identity {
+            self.set_up(id, netns::create).await?;
+        }
+        Ok(self.planned(spec))
+    }
+
+    /// Takes over the network namespace that the OCI runtime has created for the process `pid`, between [`Self::attach`]
+    /// and [`Self::connect`]. Only a sandbox with a user namespace needs this. That namespace must own its network, or
+    /// runc could neither mount its sysfs nor run further processes in it.
+    pub(crate) async fn adopt(&self, spec: &SandboxSpec, pid: u32) -> Result<(), String> {
+        if spec.network == NetworkMode::Host {
+            return Ok(());
+        }
+        self.set_up(&spec.sandbox_id, move |named| netns::adopt(pid, named)).await
+    }
+
+    /// Applies the settings of a sandbox's namespace. `enter` names it, and moves the calling thread into it.
+    async fn set_up(
+        &self,
+        id: &str,
+        enter: impl FnOnce(&Path) -> io::Result<()> + Send + 'static,
+    ) -> Result<(), String> {
+        let (named, ids) = (netns::path(&self.names.of_sandbox(id)), self.ids);
         let made = self.change_networks("cannot create the sandbox's network", move || {
-            netns::create(&named)?;
+            enter(&named)?;
             hub::without_ipv6()?;
             hub::open_low_ports()?;
             hub::allow_ping(ids)?;
             links::begin()
         });
-        made.await.map_err(|fault| format!("{fault}: {}", fault.source))?;
-        Ok(self.planned(spec))
+        made.await.map_err(|fault| format!("{fault}: {}", fault.source))
     }
 
     /// Links a sandbox's network to the bridge.

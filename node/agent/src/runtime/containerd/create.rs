@@ -109,7 +109,13 @@ async fn start(shared: &Arc<Shared>, order: &Order, instructions: Instructions) 
     let making = make_task(shared, order, rootfs, &attached, report.as_ref());
     // runc and its like don't look into the network. Shims of other kinds may, as that of Kata Containers does.
     let pid = if container_runtime(shared.class(&order.spec)?).name == RUNC {
-        let (connected, made) = tokio::join!(connecting, making);
+        let (connected, made) = if shared.ids == IdMap::Shifted {
+            let pid = making.await?;
+            shared.guards.networks.adopt(&order.spec, pid).await.map_err(StartError::Here)?;
+            (connecting.await, Ok(pid))
+        } else {
+            tokio::join!(connecting, making)
+        };
         connected.map_err(StartError::Here)?;
         let pid = made?;
         if supervision != Supervision::None {

@@ -9,7 +9,7 @@ use oci_spec::runtime::{Mount, MountBuilder, get_default_mounts};
 
 use super::user::User;
 use crate::runtime::volumes::MountedVolume;
-use crate::spec::{SandboxSpec, is_reserved};
+use crate::spec::{NetworkMode, SandboxSpec, is_reserved};
 use crate::userns::IdMap;
 
 /// The size of a memory-backed file system of a sandbox that has no memory limit.
@@ -23,8 +23,8 @@ pub(super) fn standard(sandbox: &SandboxSpec, ids: IdMap) -> Result<Vec<Mount>, 
         Some("/dev/shm") => {
             mount("tmpfs", "shm", "/dev/shm", &["nosuid", "noexec", "nodev", "mode=1777", &size(sandbox)])
         }
-        // Only the owner of a network namespace may mount sysfs, and the host owns the sandbox's.
-        Some("/sys") if ids == IdMap::Shifted => {
+        // Only the owner of a network namespace may mount sysfs.
+        Some("/sys") if ids == IdMap::Shifted && sandbox.network == NetworkMode::Host => {
             mount("bind", "/sys", "/sys", &["rbind", "rprivate", "ro", "nosuid", "noexec", "nodev"])
         }
         _ => Ok(default),

@@ -159,10 +159,6 @@ fn masked_paths(parts: &Parts<'_>) -> Vec<String> {
     // Power use, interrupts and temperature reveal what others compute.
     masked.extend(["/sys/devices/virtual/powercap", "/proc/interrupts"].map(str::to_owned));
     masked.extend(parts.host.thermal.iter().cloned());
-    if parts.ids == IdMap::Shifted && parts.sandbox.network != NetworkMode::Host {
-        // Its /sys is the host's, and would show the host's interfaces.
-        masked.extend(["/sys/class/net", "/sys/devices/virtual/net"].map(str::to_owned));
-    }
     masked
 }
 

@@ -89,6 +89,8 @@ async fn root_in_a_user_namespace_is_not_host_root_and_keeps_its_files() {
         };
         let order = with(order(id, "echo up >/dev/stdout; exec sleep 600"), |spec| {
             (spec.network, spec.volumes) = (NetworkMode::Bridge, volumes.clone());
+            // Commands then start through runc, which must be able to join every namespace.
+            spec.no_init = true;
         });
         agent.runtime.create(order).await.unwrap();
         until("it has reopened its output", || agent.log(id) == "up\n").await;
@@ -97,16 +99,17 @@ async fn root_in_a_user_namespace_is_not_host_root_and_keeps_its_files() {
         let script = format!(
             "exec 2>&1; touch /{id}; for f in /f {HOME}/f; do echo {id} >>$f; done
              cat /f {HOME}/f | xargs; stat -c %u:%g / /bin/busybox /etc/hosts /f {HOME} {HOME}/f | sort -u
-             cut -f1 /proc/sys/net/ipv4/ping_group_range"
+             cut -f1 /proc/sys/net/ipv4/ping_group_range; ls /sys/class/net | xargs"
         );
         expected = format!("{expected}{id} ");
         assert_eq!(
             run_in(&agent.runtime, id, &script).await,
-            format!("{expected}{}\n0:0\n0\n", expected.trim_end())
+            format!("{expected}{}\n0:0\n0\neth0 lo\n", expected.trim_end())
         );
         assert_eq!(fs::metadata(written).unwrap().uid(), if userns { FIRST_HOST_ID } else { 0 });
         agent.runtime.remove(id, Duration::ZERO).await.unwrap();
         agent.exit(id).await;
+        assert!(agent.runtime.shared.guards.networks.found().await.unwrap().is_empty());
         shut_down(&agent.runtime).await;
     }
 }
