@@ -8,7 +8,9 @@
 mod attributes;
 mod error;
 mod install;
+mod links;
 mod pack;
+mod sparse;
 mod staging;
 mod unpack;
 

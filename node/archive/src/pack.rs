@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, File, Metadata};
-use std::io::{self, ErrorKind, Read, Write};
+use std::io::{self, ErrorKind, Read, Seek as _, Write};
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -13,6 +13,7 @@ use rustix::fs::{FsWord, Mode, OFlags, PROC_SUPER_MAGIC, open, statfs};
 use tar::{Builder, EntryType, Header};
 
 use crate::error::ArchiveError;
+use crate::sparse;
 
 const SYSFS_MAGIC: FsWord = 0x6265_6572;
 /// The size of the name and link fields of a tar header.
@@ -137,16 +138,20 @@ impl<W: Write> Packer<W> {
             }
             return self.append(header_of(&before, content.len() as u64), name, &content[..]);
         }
-        let is_intact = if size.saturating_sub(before.blocks() * 512) >= MIN_HOLE_BYTES {
-            let is_long = self.append_long(EntryType::GNULongName, name)?;
-            self.stream.append_file(if is_long { Path::new("sparse") } else { name }, &mut file)?;
-            is_same(&before, &file.metadata()?)
+        let has_holes = size.saturating_sub(before.blocks() * 512) >= MIN_HOLE_BYTES;
+        let ranges = has_holes.then(|| sparse::data_ranges(&file, size)).flatten();
+        let mut header = header_of(&before, size);
+        // A compressed file also takes fewer blocks than its size.
+        let is_complete = if let Some(ranges) = ranges.filter(|ranges| ranges[0] != (0..size)) {
+            self.set_name(&mut header, name)?;
+            sparse::write(self.stream.get_mut(), header, &file, &ranges)?
         } else {
+            file.rewind()?;
             let mut content = (&file).take(size);
-            self.append(header_of(&before, size), name, &mut content)?;
-            content.limit() == 0 && is_same_or_longer(&before, &file)?
+            self.append(header, name, &mut content)?;
+            content.limit() == 0
         };
-        if is_intact { Ok(()) } else { Err(changed()) }
+        if is_complete && is_same_or_longer(&before, &file)? { Ok(()) } else { Err(changed()) }
     }
 
     fn append_link(&mut self, mut header: Header, name: &Path, target: &Path) -> io::Result<()> {
@@ -155,20 +160,24 @@ impl<W: Write> Packer<W> {
         self.append(header, name, io::empty())
     }
 
-    /// Names are written byte for byte. The tar crate normalizes link targets, and rejects some long names that are not
-    /// UTF-8.
     fn append(&mut self, mut header: Header, name: &Path, content: impl Read) -> io::Result<()> {
-        self.append_long(EntryType::GNULongName, name)?;
-        fill(&mut header.as_old_mut().name, name);
+        self.set_name(&mut header, name)?;
         header.set_cksum();
         self.stream.append(&header, content)
     }
 
-    /// Writes a GNU extension entry if `text` does not fit into a header, and returns whether it did.
-    fn append_long(&mut self, kind: EntryType, text: &Path) -> io::Result<bool> {
+    /// Names are written byte for byte. The tar crate normalizes link targets, and rejects some long names that are not
+    /// UTF-8.
+    fn set_name(&mut self, header: &mut Header, name: &Path) -> io::Result<()> {
+        fill(&mut header.as_old_mut().name, name);
+        self.append_long(EntryType::GNULongName, name)
+    }
+
+    /// Writes a GNU extension entry if `text` does not fit into a header.
+    fn append_long(&mut self, kind: EntryType, text: &Path) -> io::Result<()> {
         let text = text.as_os_str().as_bytes();
         if text.len() < NAME_FIELD_BYTES {
-            return Ok(false);
+            return Ok(());
         }
         let mut header = Header::new_gnu();
         fill(&mut header.as_old_mut().name, Path::new("././@LongLink"));
@@ -178,8 +187,7 @@ impl<W: Write> Packer<W> {
         header.set_gid(0);
         header.set_size(text.len() as u64 + 1);
         header.set_cksum();
-        self.stream.append(&header, text.chain(&b"\0"[..]))?;
-        Ok(true)
+        self.stream.append(&header, text.chain(&b"\0"[..]))
     }
 }
 

@@ -23,6 +23,7 @@ use rustix::process::geteuid;
 use crate::attributes::{Attributes, Owner};
 use crate::error::ArchiveError;
 use crate::install::{Installed, Move};
+use crate::links::resolve_trusted;
 
 /// The names of all temporary files begin with this.
 pub const TEMPORARY_PREFIX: &str = ".sandkeeper-tmp-";
@@ -72,8 +73,8 @@ pub(crate) struct Staging {
 
 impl Staging {
     pub fn new(destination: &Path, owner: Owner, follow_links: bool) -> io::Result<Self> {
-        let base = fs::canonicalize(destination)?;
-        let fd = Rc::new(openat(CWD, &base, directory_flags(), Mode::empty())?);
+        let base = if follow_links { resolve_trusted(destination)? } else { fs::canonicalize(destination)? };
+        let fd = Rc::new(descend(openat(CWD, "/", directory_flags(), Mode::empty())?, &base)?);
         Ok(Self {
             base,
             root: Directory { fd, path: PathBuf::new(), is_new: false },
@@ -201,7 +202,7 @@ impl Staging {
         let name = match self.new_name(parent, name) {
             Some(name) => name,
             None => match status(parent, name)? {
-                Some(found) if kind(&found).is_symlink() => return self.follow(parent, name, found.st_uid),
+                Some(found) if kind(&found).is_symlink() => return self.follow(parent, name),
                 Some(_) => return child(parent, name, false),
                 None => self.stage(parent, name)?,
             },
@@ -217,20 +218,18 @@ impl Staging {
     }
 
     /// Follows a link that existed before the copy, such as /lib on Debian.
-    fn follow(&self, parent: &Directory, name: &OsStr, link_owner: u32) -> io::Result<Directory> {
+    fn follow(&self, parent: &Directory, name: &OsStr) -> io::Result<Directory> {
         let link = self.absolute(parent).join(name);
         let refused = |why: &str| io::Error::other(format!("{} is a symbolic link{why}", link.display()));
         if !self.follow_links {
             return Err(refused("; remove it, or copy to its target"));
         }
-        let target = fs::canonicalize(&link).map_err(|_| refused(" without a target"))?;
+        let target = resolve_trusted(&link).map_err(|error| match error.kind() {
+            io::ErrorKind::NotFound => refused(" without a target"),
+            _ => error,
+        })?;
         let path = target.strip_prefix(&self.base).map_err(|_| refused(" that leaves the destination"))?;
-        let fd = self.open(path)?;
-        // As with fs.protected_symlinks, a user cannot redirect somebody else's copy.
-        if ![0, geteuid().as_raw(), fstat(&fd)?.st_uid].contains(&link_owner) {
-            return Err(refused(" whose owner does not own its target"));
-        }
-        Ok(Directory { fd: Rc::new(fd), path: path.to_owned(), is_new: false })
+        Ok(Directory { fd: Rc::new(self.open(path)?), path: path.to_owned(), is_new: false })
     }
 
     /// The current name of an entry that belongs to this copy.
@@ -258,8 +257,7 @@ impl Staging {
     }
 
     fn open(&self, path: &Path) -> io::Result<OwnedFd> {
-        let root = self.root.fd.try_clone()?;
-        Ok(path.iter().try_fold(root, |fd, name| openat(fd, name, directory_flags(), Mode::empty()))?)
+        descend(self.root.fd.try_clone()?, path)
     }
 
     fn apply(&self, path: &Path, attributes: &Attributes) -> io::Result<()> {
@@ -297,6 +295,11 @@ impl Drop for Staging {
 
 fn directory_flags() -> OFlags {
     OFlags::PATH | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC
+}
+
+/// Opens a directory below `start` without following any link.
+fn descend(start: OwnedFd, path: &Path) -> io::Result<OwnedFd> {
+    Ok(path.iter().try_fold(start, |fd, name| openat(fd, name, directory_flags(), Mode::empty()))?)
 }
 
 fn child(parent: &Directory, name: &OsStr, is_new: bool) -> io::Result<Directory> {

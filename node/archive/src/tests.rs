@@ -162,6 +162,9 @@ fn unusual_names_link_targets_and_holes_are_kept() {
     let sparse = fs::File::create(from.path().join(names[4])).unwrap();
     sparse.set_len(1 << 32).unwrap();
     sparse.write_all_at(b"middle", 1 << 31).unwrap();
+    for index in 1..40 {
+        sparse.write_all_at(b"more", index << 20).unwrap();
+    }
     sparse.set_modified(std::time::UNIX_EPOCH + std::time::Duration::from_secs(1_000)).unwrap();
     fs::hard_link(from.path().join(names[3]), from.path().join(names[0]).with_extension("again")).unwrap();
     let stream = packed(&from.path().join("."));
@@ -178,6 +181,8 @@ fn unusual_names_link_targets_and_holes_are_kept() {
     let (found, mut middle) = (sparse.metadata().unwrap(), [0; 6]);
     sparse.read_exact_at(&mut middle, 1 << 31).unwrap();
     assert_eq!((found.len(), found.mtime(), &middle), (1 << 32, 1_000, b"middle"));
+    sparse.read_exact_at(&mut middle, 39 << 20).unwrap();
+    assert_eq!(&middle, b"more\0\0");
     assert!(found.blocks() < 1 << 13);
 }
 

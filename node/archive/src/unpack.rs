@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, File};
 use std::io::{self, BufWriter, ErrorKind, Read, Write as _};
-use std::os::fd::AsFd as _;
+use std::os::fd::{AsFd as _, AsRawFd as _};
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Component, Path, PathBuf};
 
@@ -41,6 +41,7 @@ pub struct UnpackOptions {
     /// Keep the setuid and setgid bits of files.
     pub keep_setuid: bool,
     /// Follow existing links to directories inside the destination. Otherwise a directory on a link is an error.
+    /// These links, and those in the destination's path, must belong to root, this user or the owner of their target.
     pub follow_links: bool,
     /// Reject entries outside the top-level entry of this name.
     pub only: Option<OsString>,
@@ -204,12 +205,14 @@ impl Extractor<'_> {
     /// Only the tar crate knows where the holes are, and it creates files by path.
     fn write_sparse(&mut self, entry: &mut Entry<'_, impl Read>, path: &Path) -> io::Result<File> {
         let (directory, name) = self.staging.add_file(path)?;
-        let unpacked = entry.unpack(self.staging.absolute(&directory).join(&name)).map_err(|error| {
+        let by_descriptor = PathBuf::from(format!("/proc/self/fd/{}", directory.fd.as_raw_fd()));
+        let parent = if by_descriptor.is_dir() { by_descriptor } else { self.staging.absolute(&directory) };
+        let unpacked = entry.unpack(parent.join(&name)).map_err(|error| {
             // The crate's own message names only the temporary file.
             let cause = std::error::Error::source(&error).map(ToString::to_string);
             cause.map_or(error, io::Error::other)
         })?;
-        // This fails if somebody has redirected the path meanwhile.
+        // Without /proc, somebody could have redirected the path meanwhile.
         statat(&*directory.fd, &name, AtFlags::SYMLINK_NOFOLLOW)?;
         let Unpacked::File(file) = unpacked else { return Err(io::Error::other("it is not a file")) };
         Ok(file)

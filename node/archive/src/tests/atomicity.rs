@@ -88,20 +88,25 @@ fn a_conflict_during_the_commit_is_rolled_back() {
 
 #[test]
 fn a_file_may_grow_during_the_copy_but_not_shrink_or_change() {
-    type Change = fn(&fs::File) -> io::Result<()>;
+    type Change = fn(&fs::File, u64) -> io::Result<()>;
     let changes: [(Change, bool); 3] = [
-        (|file| file.write_all_at(b"more", 1024), true),
-        (|file| file.set_len(512), false),
-        (|file| file.write_all_at(b"other", 0), false),
+        (|file, size| file.write_all_at(b"more", size), true),
+        (|file, size| file.set_len(size - 512), false),
+        (|file, _| file.write_all_at(b"other", 0), false),
     ];
-    for (change, is_allowed) in changes {
-        let (from, to) = (tree(&["log"], &"a".repeat(1024)), tree(&[], ""));
-        let path = from.path().join("log");
-        let file = fs::File::options().write(true).open(&path).unwrap();
-        file.set_modified(UNIX_EPOCH).unwrap();
-        let mut stream = Hook(|| change(&file).unwrap(), Vec::new());
-        assert_eq!(pack(&path, &mut stream).is_ok(), is_allowed);
-        assert_eq!(unpack(&stream.1[..], Place::Into(to.path())).is_ok(), is_allowed);
-        assert_eq!(fs::read(to.path().join("log")).ok(), is_allowed.then(|| vec![b'a'; 1024]));
+    // A log that was truncated under its writer begins with a hole.
+    for hole in [0, 2 << 20] {
+        for (change, is_allowed) in changes {
+            let (from, to) = (tree(&[], ""), tree(&[], ""));
+            let path = from.path().join("log");
+            let file = fs::File::create(&path).unwrap();
+            file.write_all_at(&[b'a'; 1000], hole).unwrap();
+            file.set_modified(UNIX_EPOCH).unwrap();
+            let content = fs::read(&path).unwrap();
+            let mut stream = Hook(|| change(&file, hole + 1000).unwrap(), Vec::new());
+            assert_eq!(pack(&path, &mut stream).is_ok(), is_allowed);
+            assert_eq!(unpack(&stream.1[..], Place::Into(to.path())).is_ok(), is_allowed);
+            assert!(fs::read(to.path().join("log")).ok() == is_allowed.then_some(content));
+        }
     }
 }

@@ -1,19 +1,28 @@
 //! Moves and removes files, and creates directories.
 
+use std::ffi::OsStr;
 use std::fs::{self, DirBuilder, File, FileTimes, Metadata, Permissions};
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _, fchown, lchown, symlink};
+use std::os::fd::AsFd;
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _, fchown};
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{Access, Mode, OFlags, access};
+use rustix::fs::{
+    Access, AtFlags, CWD, Dir, FileType, Gid, Mode, OFlags, Uid, access, accessat, chownat, mkdirat, openat,
+    readlinkat, renameat, statat, symlinkat, syncfs,
+};
 use rustix::io::Errno;
 use sandkeeper_archive::temporary_name;
 use sandkeeper_proto::v1;
 
-use super::error::invalid;
+use super::error::{invalid, too_many};
 use super::info::stat;
-use super::paths::{create_parents, entry, names_directory, open_regular};
+use super::paths::{check_regular, create_parents, entry, names_directory};
 use crate::connection::Connection;
+
+/// The deepest tree that is moved to another file system. Each level holds three descriptors.
+const MAX_DEPTH: usize = 256;
 
 pub(super) fn make_directory(
     connection: &mut Connection,
@@ -25,11 +34,11 @@ pub(super) fn make_directory(
     }
     if !path.is_dir() {
         let resolved = entry(path)?;
-        match DirBuilder::new().mode(options.mode.unwrap_or(0o755)).create(&resolved) {
+        match DirBuilder::new().mode(options.mode.map_or(0o755, |_| 0o700)).create(&resolved) {
             // The umask must not reduce a mode that the caller chose.
-            Ok(()) => options
-                .mode
-                .map_or(Ok(()), |mode| fs::set_permissions(&resolved, Permissions::from_mode(mode)))?,
+            Ok(()) => options.mode.map_or(Ok(()), |mode| {
+                open_directory(CWD, resolved.as_os_str())?.set_permissions(Permissions::from_mode(mode))
+            })?,
             Err(_) if options.parents && resolved.is_dir() => {}
             Err(error) => return Err(error),
         }
@@ -76,50 +85,76 @@ fn existing(path: &Path) -> io::Result<(PathBuf, Metadata)> {
     Ok((resolved, found))
 }
 
-/// Moves to another file system, such as a volume. The source is removed only after the copy has its final name.
+/// Moves to another file system, such as a volume. The source is removed only after the copy is durable.
 fn move_across(source: &Path, destination: &Path) -> io::Result<()> {
     if destination.starts_with(source) {
         return Err(invalid("a directory cannot be moved into itself"));
     }
     access(source.with_file_name("."), Access::WRITE_OK)?;
-    let temporary = destination.with_file_name(temporary_name());
-    if let Err(error) = copy_tree(source, &temporary).and_then(|()| fs::rename(&temporary, destination)) {
+    let from = open_directory(CWD, source.with_file_name(".").as_os_str())?;
+    let to = open_directory(CWD, destination.with_file_name(".").as_os_str())?;
+    let temporary = temporary_name();
+    let copied = copy_tree((&from, source.file_name().unwrap_or_default()), (&to, OsStr::new(&temporary)), 0);
+    let name = destination.file_name().unwrap_or_default();
+    if let Err(error) = copied.and_then(|()| Ok(renameat(&to, &temporary, &to, name)?)) {
         // The first error is the one to report.
-        let _ = remove(&temporary, true);
+        let _ = remove(&destination.with_file_name(temporary), true);
         return Err(error);
     }
+    syncfs(&to)?;
     remove(source, true).map_err(|error| {
         io::Error::new(error.kind(), format!("it was copied, but the source could not be removed: {error}"))
     })
 }
 
-/// Keeps modes and modification times, and owners as far as the user may. The longest path bounds the recursion.
-fn copy_tree(from: &Path, to: &Path) -> io::Result<()> {
-    let found = fs::symlink_metadata(from)?;
-    let (uid, gid) = (Some(found.uid()), Some(found.gid()));
-    let copy = if found.is_symlink() {
-        symlink(fs::read_link(from)?, to)?;
-        let _ = lchown(to, uid, gid);
-        return Ok(());
-    } else if found.is_dir() {
-        // The source could not be removed afterwards.
-        access(from, Access::WRITE_OK)?;
-        DirBuilder::new().mode(0o700).create(to)?;
-        let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        let copy = File::from(rustix::fs::open(to, flags, Mode::empty())?);
-        for child in fs::read_dir(from)? {
-            let name = child?.file_name();
-            copy_tree(&from.join(&name), &to.join(&name))?;
+/// Keeps modes and modification times, and owners as far as the user may. Entries are named by their open directory, so
+/// a less privileged user cannot redirect the copy with a link.
+fn copy_tree((from, name): (&File, &OsStr), (to, new_name): (&File, &OsStr), depth: usize) -> io::Result<()> {
+    let status = statat(from, name, AtFlags::SYMLINK_NOFOLLOW)?;
+    let (source, copy) = match FileType::from_raw_mode(status.st_mode) {
+        FileType::Symlink => {
+            symlinkat(readlinkat(from, name, Vec::new())?, to, new_name)?;
+            let (uid, gid) = (Uid::from_raw(status.st_uid), Gid::from_raw(status.st_gid));
+            let _ = chownat(to, new_name, Some(uid), Some(gid), AtFlags::SYMLINK_NOFOLLOW);
+            return Ok(());
         }
-        copy
-    } else if found.is_file() {
-        let mut copy = open_regular(to, OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL, 0o600)?;
-        io::copy(&mut open_regular(from, OFlags::RDONLY, 0)?, &mut copy)?;
-        copy
-    } else {
-        return Err(invalid("a socket, pipe or device cannot be moved to another file system"));
+        FileType::Directory if depth == MAX_DEPTH => {
+            return Err(too_many(format!("it has more than {MAX_DEPTH} levels of directories")));
+        }
+        FileType::Directory => {
+            // Otherwise the source could not be removed afterwards.
+            accessat(from, name, Access::WRITE_OK, AtFlags::empty())?;
+            mkdirat(to, new_name, Mode::RWXU)?;
+            let (source, copy) = (open_directory(from, name)?, open_directory(to, new_name)?);
+            for child in Dir::read_from(&source)? {
+                let child = child?;
+                let name = OsStr::from_bytes(child.file_name().to_bytes());
+                if name != "." && name != ".." {
+                    copy_tree((&source, name), (&copy, name), depth + 1)?;
+                }
+            }
+            (source, copy)
+        }
+        FileType::RegularFile => {
+            let mut source = open_in(from, name, OFlags::RDONLY)?;
+            check_regular(&source.metadata()?)?;
+            let mut copy = open_in(to, new_name, OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL)?;
+            io::copy(&mut source, &mut copy)?;
+            (source, copy)
+        }
+        _ => return Err(invalid("a socket, pipe or device cannot be moved to another file system")),
     };
-    let kept_bits = if fchown(&copy, uid, gid).is_ok() { 0o7777 } else { 0o1777 };
+    let found = source.metadata()?;
+    let kept_bits = if fchown(&copy, Some(found.uid()), Some(found.gid())).is_ok() { 0o7777 } else { 0o1777 };
     copy.set_permissions(Permissions::from_mode(found.mode() & kept_bits))?;
     copy.set_times(FileTimes::new().set_modified(found.modified()?))
+}
+
+fn open_directory(directory: impl AsFd, name: &OsStr) -> io::Result<File> {
+    open_in(directory, name, OFlags::RDONLY | OFlags::DIRECTORY)
+}
+
+fn open_in(directory: impl AsFd, name: &OsStr, flags: OFlags) -> io::Result<File> {
+    let flags = flags | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
+    Ok(openat(directory, name, flags, Mode::RUSR | Mode::WUSR)?.into())
 }

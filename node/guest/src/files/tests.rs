@@ -231,7 +231,7 @@ fn a_watch_follows_new_and_moved_directories_until_it_ends() {
     fs::write(&path, "newer").unwrap();
     single.expect(FileEventType::Modified, &path);
     let paths = tree.expect(FileEventType::Modified, &path);
-    assert!(!paths.iter().any(|path| path.contains(".sandkeeper")), "{paths:?}");
+    assert!(!paths.iter().any(|path| path.contains(".sandkeeper") || path.contains('#')), "{paths:?}");
     drop(single.stream);
     drop(single.task.join().unwrap());
 

@@ -149,6 +149,13 @@ impl Watcher<'_> {
             None if !is_temporary(name) => directory.join(name),
             _ => return Ok(()),
         };
+        // The kernel reports changes to a file that has no name yet (O_TMPFILE) under "#INODE".
+        if matches!(kind, FileEventType::Modified | FileEventType::AttributesChanged)
+            && name.as_bytes().strip_prefix(b"#").is_some_and(|rest| rest.iter().all(u8::is_ascii_digit))
+            && !self.base.join(&path).exists()
+        {
+            return Ok(());
+        }
         self.report(kind, &path, is_directory)?;
         match kind {
             FileEventType::Created if is_directory => self.add_tree(path, true)?,

@@ -48,7 +48,8 @@ impl Cli<'_> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn files_are_read_changed_and_watched() {
-    let cluster = Cluster::start_with(ClusterOptions { agents: 1, ..ClusterOptions::default() }).await;
+    let cluster =
+        Cluster::start_with(ClusterOptions { nodes: 1, agents: 1, ..ClusterOptions::default() }).await;
     sandbox(&cluster, "web").await;
     let cli = Cli(&cluster);
     cli.ok("files mkdir web:site --mode 750").await;
@@ -149,7 +150,8 @@ async fn files_in_a_container_keep_their_owners_and_stay_inside() {
     let agent_flags =
         ["--runtime", "containerd", "--containerd-address", &address].map(str::to_owned).to_vec();
     let cluster =
-        Cluster::start_with(ClusterOptions { agents: 1, agent_flags, ..ClusterOptions::default() }).await;
+        Cluster::start_with(ClusterOptions { nodes: 1, agents: 1, agent_flags, ..ClusterOptions::default() })
+            .await;
     let create = v1::CreateSandboxRequest { image: BUSYBOX.to_owned(), ..shell("web", "exec sleep 600") };
     let id = cluster.client().create(create).await.unwrap().sandbox.unwrap().sandbox_id;
     cluster.wait_phase(&id, v1::Phase::Running).await;
@@ -190,6 +192,8 @@ async fn files_in_a_container_keep_their_owners_and_stay_inside() {
     assert_eq!(cli.ok("files read web:/etc/hosts").await, "from the host\n");
     assert_eq!(as_root("find /etc /opt /tmp -name '.sandkeeper-tmp*'").await, "");
 
+    cli.ok("exec web -- ln -s /etc trap").await;
+    cli.fails(&format!("cp {here}/back web:trap/passwd"), 1, "does not own its target").await;
     cli.fails("files write web:/etc/passwd", 1, "permission denied").await;
     cli.fails("files rm -f web:missing --user nobody", 1, "was not found").await;
     for path in

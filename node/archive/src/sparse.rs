@@ -1,0 +1,73 @@
+//! Writes files with holes in GNU tar's sparse format. Unlike the tar crate's writer, this one stops at a given size,
+//! so the file may grow meanwhile.
+
+use std::fs::File;
+use std::io::{self, Read as _, Seek as _, Write};
+use std::ops::Range;
+
+use rustix::fs::{SeekFrom, seek};
+use rustix::io::Errno;
+use tar::{EntryType, GnuExtSparseHeader, GnuSparseHeader, Header};
+
+/// The most ranges of one file. Later holes are sent as zeros.
+const MAX_RANGES: usize = 100_000;
+const BLOCK_BYTES: u64 = 512;
+
+/// The parts of the first `size` bytes that hold data, followed by an empty range at `size`. `None` if the file system
+/// does not report them. This moves the file's position.
+pub(crate) fn data_ranges(file: &File, size: u64) -> Option<Vec<Range<u64>>> {
+    let (mut ranges, mut position) = (Vec::new(), 0);
+    while position < size {
+        let start = match seek(file, SeekFrom::Data(position)) {
+            Ok(start) if start < size => (start - start % BLOCK_BYTES).max(position),
+            Ok(_) | Err(Errno::NXIO) => break,
+            Err(_) => return None,
+        };
+        let hole = if ranges.len() < MAX_RANGES { seek(file, SeekFrom::Hole(start)).ok()? } else { size };
+        // The format requires whole blocks.
+        position = hole.max(start + 1).next_multiple_of(BLOCK_BYTES).min(size);
+        ranges.push(start..position);
+    }
+    ranges.push(size..size);
+    Some(ranges)
+}
+
+/// Writes one entry, whose `header` has a name and the file's full size. Returns false if the file has shrunk.
+pub(crate) fn write(
+    to: &mut impl Write,
+    mut header: Header,
+    mut file: &File,
+    ranges: &[Range<u64>],
+) -> io::Result<bool> {
+    let (size, stored) = (header.entry_size()?, ranges.iter().map(|range| range.end - range.start).sum());
+    header.set_entry_type(EntryType::GNUSparse);
+    header.set_size(stored);
+    let gnu = header.as_gnu_mut().ok_or(io::ErrorKind::InvalidInput)?;
+    gnu.set_real_size(size);
+    let mut rest = fill(&mut gnu.sparse, ranges);
+    gnu.set_is_extended(!rest.is_empty());
+    header.set_cksum();
+    to.write_all(header.as_bytes())?;
+    while !rest.is_empty() {
+        let mut extension = GnuExtSparseHeader::new();
+        rest = fill(&mut extension.sparse, rest);
+        extension.set_is_extended(!rest.is_empty());
+        to.write_all(extension.as_bytes())?;
+    }
+    let mut copied: u64 = 0;
+    for range in ranges {
+        file.seek(io::SeekFrom::Start(range.start))?;
+        copied += io::copy(&mut file.take(range.end - range.start), to)?;
+    }
+    io::copy(&mut io::repeat(0).take(copied.next_multiple_of(BLOCK_BYTES) - copied), to)?;
+    Ok(copied == stored)
+}
+
+/// Returns the ranges that did not fit.
+fn fill<'a>(slots: &mut [GnuSparseHeader], ranges: &'a [Range<u64>]) -> &'a [Range<u64>] {
+    for (slot, range) in slots.iter_mut().zip(ranges) {
+        slot.set_offset(range.start);
+        slot.set_length(range.end - range.start);
+    }
+    &ranges[slots.len().min(ranges.len())..]
+}
