@@ -208,6 +208,8 @@ pub struct ContainerdConfig {
     pub log_bytes: u64,
     /// Containers run in a user namespace, so that their root is not the host's.
     pub userns: bool,
+    /// Containers may use `socketcall`, which bypasses the filter on socket families.
+    pub allow_socketcall: bool,
 }
 
 /// Whether a runtime class names a shim of containerd. Anything else is a runc-compatible program.
@@ -235,6 +237,7 @@ impl Default for ContainerdConfig {
             processes,
             log_bytes: 16 << 20,
             userns: false,
+            allow_socketcall: false,
         }
     }
 }

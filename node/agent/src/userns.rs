@@ -3,12 +3,14 @@
 //! Every agent uses the same range, so a volume keeps its owners when it moves between agents. The files of images and
 //! volumes are stored with host ids, because containerd 1.6 and runc 1.1 have no id-mapped mounts.
 
-use std::fs::{self, Metadata};
+use std::fs::{self, File, Metadata};
 use std::io;
+use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::{MetadataExt as _, lchown};
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
 
-use rustix::fs::{XattrFlags, lgetxattr, lsetxattr};
+use rustix::fs::{XattrFlags, lgetxattr, lremovexattr, lsetxattr};
 
 /// The host id of container root. It is above the ranges of `/etc/subuid` and systemd.
 pub(crate) const FIRST_HOST_ID: u32 = 2_000_000_000;
@@ -16,6 +18,8 @@ pub(crate) const FIRST_HOST_ID: u32 = 2_000_000_000;
 pub(crate) const MAPPED_IDS: u32 = 100_000_000;
 /// The extended attribute with a program's file capabilities.
 const CAPABILITIES: &str = "security.capability";
+/// The extended attribute of a top directory whose tree is being converted.
+const CONVERTING: &str = "trusted.sandkeeper.converting";
 /// The setuid and setgid bits of a mode.
 const SETID: u32 = 0o6000;
 
@@ -51,23 +55,32 @@ impl IdMap {
         (convert(file.uid()), convert(file.gid()))
     }
 
-    /// Converts a tree if its top directory shows that it was written under the other map. Blocks.
+    /// Converts a tree if its top directory shows that it was written under the other map, or that a conversion was
+    /// interrupted. Blocks.
     pub(crate) fn adopt(self, top: &Path) -> io::Result<()> {
         let found = fs::symlink_metadata(top)?;
-        if self.owner(&found).0 == found.uid() { Ok(()) } else { self.convert(top) }
+        let is_marked = lgetxattr(top, CONVERTING, &mut [0_u8; 1][..]).is_ok();
+        if !is_marked && self.owner(&found).0 == found.uid() {
+            return Ok(());
+        }
+        lsetxattr(top, CONVERTING, b"1", XattrFlags::empty())?;
+        self.convert(top)?;
+        Ok(lremovexattr(top, CONVERTING)?)
     }
 
-    /// Changes the owners of all files in a tree to this map. The top directory changes last, so [`Self::adopt`] resumes
-    /// an interrupted conversion. Links are not followed, and nothing else may change the tree meanwhile. Blocks.
+    /// Changes the owners of all files in a tree to this map. Links are not followed, and nothing else may change the
+    /// tree meanwhile. Blocks.
     pub(crate) fn convert(self, top: &Path) -> io::Result<()> {
-        let mut directories = vec![top.to_owned()];
-        while let Some(directory) = directories.pop() {
-            for entry in fs::read_dir(directory)? {
+        // Each path starts at its open parent, so the tree may be deeper than the longest path.
+        let mut directories: Vec<(Option<Rc<File>>, PathBuf)> = vec![(None, top.to_owned())];
+        while let Some((_parent, path)) = directories.pop() {
+            let directory = Rc::new(File::open(path)?);
+            for entry in fs::read_dir(format!("/proc/self/fd/{}", directory.as_raw_fd()))? {
                 let entry = entry?;
                 let (path, found) = (entry.path(), entry.metadata()?);
                 self.convert_file(&path, &found)?;
                 if found.is_dir() {
-                    directories.push(path);
+                    directories.push((Some(Rc::clone(&directory)), path));
                 }
             }
         }
@@ -127,5 +140,10 @@ mod tests {
             let length = lgetxattr(&program, CAPABILITIES, &mut kept[..]).unwrap();
             assert_eq!(kept[..length], net_raw);
         }
+        // A conversion to the other map was interrupted.
+        lsetxattr(&top, CONVERTING, b"1", XattrFlags::empty()).unwrap();
+        lchown(top.join("bin"), Some(FIRST_HOST_ID), None).unwrap();
+        IdMap::Identity.adopt(&top).unwrap();
+        assert_eq!(owner(&top.join("bin")), (0, 0));
     }
 }

@@ -15,17 +15,17 @@ use crate::netns;
 
 const SETTING: &str = "/proc/sys/net/ipv4/ip_forward";
 const TABLE: &str = "sandkeeper_forwarding";
-/// With `br_netfilter`, the hook also sees packets that stay on one bridge. They do not depend on the setting.
-const RULES: &str = "chain forward {
-    type filter hook forward priority filter;
-    meta iifkind \"bridge\" fib daddr . iif oif exists accept
-    meta nfproto ipv4 iifname != \"sk*\" oifname != \"sk*\" drop
-}";
+/// The settings of each interface.
+const INTERFACES: &str = "/proc/sys/net/ipv4/conf";
+/// With `br_netfilter`, the hook also sees packets that stay on one bridge. They do not depend on the setting. Linux
+/// accepts this rule since version 5.19.
+const BRIDGED: &str = "meta iifkind \"bridge\" fib daddr . iif oif exists accept";
 
 /// One agent's share in the host's forwarding.
 #[derive(Clone, Debug)]
 pub(super) struct HostForwarding {
-    /// Contains the id of the boot in which an agent turned forwarding on.
+    /// Contains the id of the boot in which an agent turned forwarding on, and then the interfaces that forwarded
+    /// before. Each is on its own line.
     marker: PathBuf,
     boot_id: String,
 }
@@ -38,21 +38,31 @@ impl HostForwarding {
     /// Makes the host forward the sandboxes' packets. The agent's uplink must exist.
     pub(super) fn enable(&self) -> io::Result<()> {
         let _lock = lock()?;
-        let is_on = fs::read_to_string(SETTING)?.trim() == "1";
-        if is_on && !self.is_ours()? {
-            return Ok(());
-        }
-        files::replace(&self.marker, self.boot_id.as_bytes(), Durability::UntilReboot)
-            .map_err(io::Error::other)?;
-        nat::replace(TABLE, RULES)?;
+        let is_on = is_set(Path::new(SETTING));
+        let kept = if is_on { self.kept()? } else { Some(forwarding_interfaces()?) };
+        let Some(kept) = kept else { return Ok(()) };
+        let marker = [std::slice::from_ref(&self.boot_id), &kept].concat().join("\n");
+        files::replace(&self.marker, marker.as_bytes(), Durability::UntilReboot).map_err(io::Error::other)?;
+        nat::replace(TABLE, &rules(&kept, BRIDGED)).or_else(|_| nat::replace(TABLE, &rules(&kept, "")))?;
+        tracing::warn!(
+            "the host forwards only the packets of sandboxes, and the nftables table {TABLE} drops all others; if it \
+             must also forward for Docker or a VPN, turn net.ipv4.ip_forward on before the agent starts"
+        );
         if is_on { Ok(()) } else { fs::write(SETTING, "1") }
     }
 
     /// Undoes [`Self::enable`], unless another agent still has an uplink. The agent's own must be gone.
     pub(super) fn disable(&self) -> io::Result<()> {
         let _lock = lock()?;
-        if self.is_ours()? && !has_uplinks()? {
+        if let Some(kept) = self.kept()?
+            && !has_uplinks()?
+        {
+            // This resets the setting of every interface.
             fs::write(SETTING, "0")?;
+            for name in kept {
+                // The interface may be gone.
+                let _ = fs::write(Path::new(INTERFACES).join(name).join("forwarding"), "1");
+            }
             nat::delete(TABLE)?;
         }
         files::remove(&self.marker).map_err(io::Error::other)
@@ -60,17 +70,51 @@ impl HostForwarding {
 
     /// Whether the table is in place, if one is needed.
     pub(super) fn is_whole(&self) -> io::Result<bool> {
-        Ok(!self.is_marked() || nat::exists(TABLE)?)
+        Ok(self.marked().is_none() || nat::exists(TABLE)?)
     }
 
-    /// Whether this agent or another one turned forwarding on.
-    fn is_ours(&self) -> io::Result<bool> {
-        Ok(self.is_marked() || nat::exists(TABLE)?)
+    /// The interfaces that forwarded before an agent turned forwarding on. `None`: no agent did.
+    fn kept(&self) -> io::Result<Option<Vec<String>>> {
+        match self.marked() {
+            None if nat::exists(TABLE)? => nat::interface_set(TABLE, "kept").map(Some),
+            marked => Ok(marked),
+        }
     }
 
-    fn is_marked(&self) -> bool {
-        fs::read_to_string(&self.marker).is_ok_and(|boot_id| boot_id == self.boot_id)
+    fn marked(&self) -> Option<Vec<String>> {
+        let marker = fs::read_to_string(&self.marker).ok()?;
+        let mut lines = marker.lines();
+        (lines.next()? == self.boot_id).then(|| lines.map(str::to_owned).collect())
     }
+}
+
+fn rules(kept: &[String], bridged: &str) -> String {
+    let elements =
+        if kept.is_empty() { String::new() } else { format!("elements = {{ \"{}\" }}", kept.join("\", \"")) };
+    format!(
+        "set kept {{
+            type ifname
+            {elements}
+        }}
+        chain forward {{
+            type filter hook forward priority filter;
+            iifname @kept accept
+            {bridged}
+            meta nfproto ipv4 iifname != \"sk*\" oifname != \"sk*\" drop
+        }}"
+    )
+}
+
+fn is_set(setting: &Path) -> bool {
+    fs::read_to_string(setting).is_ok_and(|value| value.trim() == "1")
+}
+
+/// The interfaces whose own setting forwards the packets that they receive.
+fn forwarding_interfaces() -> io::Result<Vec<String>> {
+    let entries =
+        fs::read_dir(INTERFACES)?.flatten().filter(|entry| is_set(&entry.path().join("forwarding")));
+    let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
+    Ok(names.filter(|name| name != "default" && !name.contains('"') && !plan::is_uplink(name)).collect())
 }
 
 /// Excludes the host's other agents until the file is closed.

@@ -142,6 +142,12 @@ pub(super) fn exists(table: &str) -> io::Result<bool> {
     Ok(Command::new("nft").args(["list", "table", "inet", table]).output()?.status.success())
 }
 
+/// The interface names in a set of a table. Empty if there is no such set.
+pub(super) fn interface_set(table: &str, set: &str) -> io::Result<Vec<String>> {
+    let listed = Command::new("nft").args(["list", "set", "inet", table, set]).output()?.stdout;
+    Ok(String::from_utf8_lossy(&listed).split('"').skip(1).step_by(2).map(str::to_owned).collect())
+}
+
 /// Deletes a table. A missing table cannot be deleted, so it is created first.
 pub(super) fn delete(table: &str) -> io::Result<()> {
     nft(&format!("table inet {table}\ndelete table inet {table}\n"))

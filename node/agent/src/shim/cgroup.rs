@@ -83,7 +83,16 @@ impl Hierarchy {
         let mut reasons = Vec::new();
         for mount in &mounts {
             if mount.fs_type == "cgroup2" && v1.is_empty() && has_controllers(&mount.mount_point) {
-                match make_v2(&mount.mount_point.join(&parent), &own) {
+                let unit = mount.mount_point.join(&parent);
+                let made = if unit == mount.mount_point {
+                    make_v2(&unit, &own)
+                } else {
+                    delegation::vacate(&unit).and_then(|()| make_v2(&unit, &own)).or_else(|error| {
+                        tracing::warn!(%error, "cannot use the service's control group; creating groups outside it");
+                        make_v2(&mount.mount_point, &own)
+                    })
+                };
+                match made {
                     Ok(path) => return Self::V2(path),
                     Err(error) => reasons.push(format!("{}: {error}", mount.mount_point.display())),
                 }
@@ -107,6 +116,12 @@ impl Hierarchy {
             (true, false) => Self::Unavailable(reasons.join("; ")),
             (true, true) => Self::Unavailable("no control group hierarchy is mounted".to_owned()),
         }
+    }
+
+    /// The agent's own group, relative to the root of each hierarchy. Blocks.
+    pub fn own_group(&self) -> Option<PathBuf> {
+        let own = self.memory_groups("").pop()?.path;
+        Some(own.strip_prefix(mount_of(&own)?).ok()?.to_owned())
     }
 
     /// The groups of one sandbox.
@@ -176,8 +191,7 @@ impl Hierarchy {
         }
         let Ok(known) = Process::new(pid).and_then(|process| process.cgroups()) else { return Vec::new() };
         let mounts = self.memory_groups("");
-        let is_group = |path: &&Path| path.join("cgroup.procs").exists();
-        let mount = mounts.iter().find_map(|own| own.path.ancestors().take_while(is_group).last());
+        let mount = mounts.iter().find_map(|own| mount_of(&own.path));
         let counts = |group: &&ProcessCGroup| match self {
             Self::V2(_) => group.hierarchy == 0,
             _ => group.controllers.iter().any(|controller| controller == "memory"),
@@ -232,6 +246,11 @@ impl Hierarchy {
             Self::Unavailable(_) => false,
         }
     }
+}
+
+/// The root of the hierarchy that contains `group`.
+fn mount_of(group: &Path) -> Option<&Path> {
+    group.ancestors().take_while(|path| path.join("cgroup.procs").exists()).last()
 }
 
 fn has_controllers(mount: &Path) -> bool {

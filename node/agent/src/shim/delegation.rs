@@ -3,6 +3,7 @@
 //! systemd owns the rest of the hierarchy, and may change or remove groups there.
 
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use procfs::ProcessCGroup;
 use procfs::process::Process;
@@ -11,13 +12,13 @@ use procfs::process::Process;
 const SUBGROUP: &str = "agent";
 
 /// The group below which the agent creates its own, relative to the root of each hierarchy. Empty: the root. Blocks.
-pub(crate) fn parent_group() -> PathBuf {
+pub(super) fn parent_group() -> PathBuf {
     let own = Process::myself().and_then(|process| process.cgroups()).map(|own| own.0).unwrap_or_default();
     delegated(&own).unwrap_or_default()
 }
 
 /// Warns if the agent is a systemd service whose control groups are outside its unit. Blocks.
-pub(crate) fn warn_if_missing(parent: &Path) {
+pub(super) fn warn_if_missing(parent: &Path) {
     let is_service = std::env::var("SYSTEMD_EXEC_PID").is_ok_and(|pid| pid == std::process::id().to_string());
     if is_service && parent.as_os_str().is_empty() {
         tracing::warn!(
@@ -25,6 +26,16 @@ pub(crate) fn warn_if_missing(parent: &Path) {
              use; set Delegate=yes, and with cgroup v2 also DelegateSubgroup={SUBGROUP} (systemd 254 or later)"
         );
     }
+}
+
+/// Moves the processes in the version 2 group `unit` to its subgroup, so that it can pass controllers to its children.
+/// The shims of an agent that ran without the subgroup are there. Blocks.
+pub(super) fn vacate(unit: &Path) -> io::Result<()> {
+    for pid in fs::read_to_string(unit.join("cgroup.procs"))?.lines() {
+        // It may have exited. If it remains, enabling the controllers fails.
+        let _ = fs::write(unit.join(SUBGROUP).join("cgroup.procs"), pid);
+    }
+    Ok(())
 }
 
 /// The service's group, if the agent's own `groups` show that it is delegated.

@@ -20,7 +20,7 @@
 
 pub(crate) mod cgroup;
 mod children;
-pub(crate) mod delegation;
+mod delegation;
 pub(crate) mod enter;
 mod files;
 mod fork_server;

@@ -54,10 +54,10 @@ fn watch(group: &Group, pid: i32, survived: &AtomicU64) -> io::Result<()> {
     let mut events = Events::open(group)?;
     // The kills may be older than this guard.
     if group.oom_kills() == 0 {
-        events.wait()?;
+        events.wait(survived)?;
     }
     while settle(group, &first, survived) {
-        events.wait()?;
+        events.wait(survived)?;
     }
     Ok(())
 }
@@ -128,15 +128,21 @@ impl Events {
         Ok(Self::Counter(counter))
     }
 
-    fn wait(&mut self) -> io::Result<()> {
+    fn wait(&mut self, survived: &AtomicU64) -> io::Result<()> {
         match self {
             Self::Counter(counter) => counter.read_exact(&mut [0; 8]),
-            Self::File(events) => {
-                rustix::io::retry_on_intr(|| poll(&mut [PollFd::new(&*events, PollFlags::PRI)], None))?;
+            // The file also changes whenever the group reclaims memory at its limit.
+            Self::File(events) => loop {
                 // Reading the file acknowledges the change.
+                let mut text = String::new();
                 events.rewind()?;
-                events.read_to_end(&mut Vec::new()).map(drop)
-            }
+                events.read_to_string(&mut text)?;
+                let kills = text.lines().find_map(|line| line.strip_prefix("oom_kill ")?.parse::<u64>().ok());
+                if kills > Some(survived.load(Ordering::Relaxed)) {
+                    return Ok(());
+                }
+                rustix::io::retry_on_intr(|| poll(&mut [PollFd::new(&*events, PollFlags::PRI)], None))?;
+            },
         }
     }
 }

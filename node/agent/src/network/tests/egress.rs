@@ -122,6 +122,9 @@ fn a_host_that_was_no_router_forwards_only_for_sandboxes() {
         let route = move || links::route_back("eth0", WORLD, Ipv4Net::from(address), HOST);
         in_namespace(world.clone(), route).await.unwrap();
         let server = listen(&world).await;
+        // One interface forwards by its own setting.
+        let own_setting = "/proc/sys/net/ipv4/conf/world/forwarding";
+        fs::write(own_setting, "1").unwrap();
 
         let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
         let first = with_nat(dirs[0].path(), "10.9.0.0/24").await;
@@ -141,6 +144,7 @@ fn a_host_that_was_no_router_forwards_only_for_sandboxes() {
             agent.networks.release().await;
         }
         assert_eq!((fs::read_to_string(FORWARDING).unwrap().trim(), rules().unwrap().as_str()), ("0", ""));
+        assert_eq!(fs::read_to_string(own_setting).unwrap().trim(), "1");
 
         // A host that is a router stays one.
         fs::write(FORWARDING, "1").unwrap();

@@ -22,8 +22,8 @@ use super::start_error::{CREATE, StartError};
 use super::supervisor::{StartReport, Supervision};
 use super::user::{self, User};
 use super::{
-    CreateError, RUNC, RuntimeFault, Shared, architecture, call, init_layer, mount_visibility, record,
-    remove, stop_signal, wait_for_containerd,
+    CreateError, RUNC, RuntimeFault, Shared, architecture, call, init_layer, mount_visibility, mounts,
+    record, remove, stop_signal, wait_for_containerd,
 };
 use crate::blocking::blocking;
 use crate::causes::with_causes;
@@ -279,6 +279,15 @@ pub(super) fn guard_spec(shared: &Shared, id: &str, stop_signal: i32) -> GuardSp
     }
 }
 
+/// The mounts that depend on an image's files.
+#[derive(Default)]
+struct Layout {
+    /// See [`init_layer::coverable`].
+    scratch: Vec<PathBuf>,
+    /// See [`init_layer::has_odd_etc`].
+    odd_etc: bool,
+}
+
 /// Prepares the root file system and records the container. Returns the mounts of the file system.
 async fn make_container(
     shared: &Arc<Shared>,
@@ -288,11 +297,14 @@ async fn make_container(
 ) -> Result<(Vec<Mount>, Supervision), StartError> {
     let image = &*inputs.image;
     let named = image.config.config().as_ref().and_then(|config| config.user().clone()).unwrap_or_default();
-    let known = shared.user(&image.chain_id, &named);
+    // A disk's files stay visible and read-only.
+    let may_cover = order.spec.read_only_root && inputs.disk.is_none() && shared.has_local_layers;
+    let volumes = if may_cover { mounts::image_volumes(&order.spec, &image.config) } else { Vec::new() };
+    let known = shared.user(&image.chain_id, &named).filter(|_| volumes.is_empty());
     // Only the first container of an image has to wait for its files, to find its user.
     if let Some(user) = known {
         hand_over(&inputs.binds, &user, shared.ids).await?;
-        let container = container(shared, order, inputs, &user, attached)?;
+        let container = container(shared, order, inputs, &user, attached, &Layout::default())?;
         let (rootfs, created) =
             tokio::join!(prepare(shared, order, image), record_container(shared, order, image, container));
         let supervision = created?;
@@ -300,15 +312,26 @@ async fn make_container(
     }
     let rootfs = prepare(shared, order, image).await?;
     let (mounts, name) = (rootfs.clone(), named.clone());
-    let user = blocking(move || {
+    let copies_up = shared.class(&order.spec)? == RUNC;
+    let inspected = blocking(move || {
         let layers: Vec<PathBuf> = mounts.iter().flat_map(|mount| user::layers(&mount.options)).collect();
-        User::find(&name, &user::read_file(&layers, "etc/passwd"), &user::read_file(&layers, "etc/group"))
+        let layout = Layout {
+            scratch: init_layer::coverable(&layers, volumes, copies_up),
+            odd_etc: init_layer::has_odd_etc(&layers),
+        };
+        let user = User::find(
+            &name,
+            &user::read_file(&layers, "etc/passwd"),
+            &user::read_file(&layers, "etc/group"),
+        );
+        user.map(|user| (user, layout))
     });
-    let user = user.await?;
-    let key = (image.chain_id.clone(), named);
-    shared.users.lock().insert(key, user.clone());
+    let (user, layout) = inspected.await?;
+    if !layout.odd_etc {
+        shared.users.lock().insert((image.chain_id.clone(), named), user.clone());
+    }
     hand_over(&inputs.binds, &user, shared.ids).await?;
-    let container = container(shared, order, inputs, &user, attached)?;
+    let container = container(shared, order, inputs, &user, attached, &layout)?;
     Ok((rootfs, record_container(shared, order, image, container).await?))
 }
 
@@ -370,6 +393,7 @@ fn container(
     inputs: &Inputs,
     user: &User,
     attached: &Attached,
+    layout: &Layout,
 ) -> Result<Container, String> {
     let (sandbox, image) = (&*order.spec, &inputs.image);
     let runtime = shared.class(sandbox)?;
@@ -380,9 +404,10 @@ fn container(
         cgroup: &shared.cgroup(&sandbox.sandbox_id),
         network: attached.namespace.clone(),
         volumes: &inputs.binds,
-        files: init_layer::binds(shared, sandbox),
+        files: init_layer::binds(shared, sandbox, layout.odd_etc),
+        scratch: &layout.scratch,
         is_filtered: attached.is_filtered,
-        is_runc: container_runtime(runtime).name == RUNC,
+        is_runc: runtime == RUNC,
         ids: shared.ids,
         host: &shared.host,
         open_files: shared.config.open_files,

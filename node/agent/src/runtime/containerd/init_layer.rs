@@ -7,6 +7,7 @@
 
 use std::fs::{self, Permissions};
 use std::io::{self, ErrorKind};
+use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, lchown, symlink};
 use std::path::{Path, PathBuf};
 
@@ -25,10 +26,46 @@ const MOUNTS: &str = "/proc/mounts";
 /// The files that every container gets.
 const FILES: [&str; 3] = ["/etc/hosts", "/etc/hostname", RESOLV_CONF];
 
-/// The files that must be bound into the container, with their paths there.
-pub(super) fn binds(shared: &Shared, sandbox: &SandboxSpec) -> Vec<(PathBuf, &'static str)> {
+/// The most memory that the image's files in one `VOLUME` path may take in a tmpfs.
+const MAX_COPIED_BYTES: u64 = 4 << 20;
+
+/// Whether the image's `/etc` is a link or a file, which a directory in the upper layer would hide. Blocks.
+pub(super) fn has_odd_etc(layers: &[PathBuf]) -> bool {
+    let etc = layers.iter().find_map(|layer| fs::symlink_metadata(layer.join("etc")).ok());
+    etc.is_some_and(|found| found.is_symlink() || found.is_file())
+}
+
+/// The `volumes` that a tmpfs can cover without hiding files or filling the memory. `copies_up`: the runtime fills a
+/// tmpfs with the image's files. Blocks.
+pub(super) fn coverable(layers: &[PathBuf], mut volumes: Vec<PathBuf>, copies_up: bool) -> Vec<PathBuf> {
+    let limit = if copies_up { MAX_COPIED_BYTES } else { 0 };
+    volumes.retain(|path| fits(layers, path, limit).unwrap_or(false));
+    volumes
+}
+
+fn fits(layers: &[PathBuf], path: &Path, limit: u64) -> io::Result<bool> {
+    const PAGE: u64 = 4_096;
+    let (tops, mut bytes) = (user::locate(layers, path), 0_u64);
+    let mut directories: Vec<PathBuf> =
+        tops.iter().map(|top| format!("/proc/self/fd/{}", top.as_raw_fd()).into()).collect();
+    while let Some(directory) = directories.pop() {
+        for entry in fs::read_dir(directory)? {
+            let entry = entry?;
+            let found = entry.metadata()?;
+            bytes = bytes.saturating_add(found.len().max(PAGE));
+            if bytes > limit {
+                return Ok(false);
+            }
+            directories.extend(found.is_dir().then(|| entry.path()));
+        }
+    }
+    Ok(true)
+}
+
+/// The files that must be bound into the container, with their paths there. `odd_etc`: see [`has_odd_etc`].
+pub(super) fn binds(shared: &Shared, sandbox: &SandboxSpec, odd_etc: bool) -> Vec<(PathBuf, &'static str)> {
     let is_hidden = sandbox.volumes.iter().any(|volume| Path::new(&volume.path) == Path::new("/etc"));
-    if shared.has_local_layers && !is_hidden {
+    if shared.has_local_layers && !is_hidden && !odd_etc {
         return Vec::new();
     }
     let dir = shared.guards.dir(&sandbox.sandbox_id);
@@ -51,9 +88,12 @@ pub(super) async fn write(
         lower: rootfs.iter().flat_map(|mount| user::layers(&mount.options)).collect(),
         root: shared.ids.host(0),
     });
-    let (binds, volumes) = (binds(shared, sandbox), mounts::image_volumes(sandbox, &image.config));
+    let (usual, all) = (binds(shared, sandbox, false), binds(shared, sandbox, true));
+    let volumes = mounts::image_volumes(sandbox, &image.config);
     let hostname = sandbox.name.clone();
     let written = blocking(move || {
+        let binds =
+            if layers.as_ref().is_some_and(|layers| has_odd_etc(&layers.lower)) { all } else { usual };
         let name_servers = resolv_conf.and_then(|path| fs::read(path).ok()).unwrap_or_default();
         let contents = [hosts(&hostname).into_bytes(), format!("{hostname}\n").into_bytes(), name_servers];
         binds
@@ -112,7 +152,7 @@ impl Layers {
                 self.replace(&mtab, |path| symlink(MOUNTS, path).map_err(FileFault::of("create", path)))?;
             }
         }
-        for path in volumes.iter().filter(|path| !user::exists(&self.lower, path)) {
+        for path in volumes.iter().filter(|path| user::locate(&self.lower, path).is_empty()) {
             self.directory(path)?;
         }
         Ok(())
@@ -158,6 +198,20 @@ fn create_dir(path: &Path, mode: u32, uid: u32, gid: u32) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_tmpfs_covers_only_volume_paths_whose_files_it_can_hold() {
+        let dir = tempfile::tempdir().unwrap();
+        for name in ["empty", "small", "big"] {
+            fs::create_dir(dir.path().join(name)).unwrap();
+        }
+        fs::write(dir.path().join("small/file"), "").unwrap();
+        fs::File::create(dir.path().join("big/file")).unwrap().set_len(MAX_COPIED_BYTES + 1).unwrap();
+        let volumes = ["/missing", "/empty", "/small", "/big"].map(PathBuf::from);
+        let layers = [dir.path().to_owned()];
+        assert_eq!(coverable(&layers, volumes.to_vec(), true), volumes[..3]);
+        assert_eq!(coverable(&layers, volumes.to_vec(), false), volumes[..2]);
+    }
 
     #[test]
     #[ignore = "needs root"]

@@ -69,7 +69,6 @@ use crate::images::{ContainerdFault, DEFAULT_SNAPSHOTTER, Images, NAMESPACE};
 use crate::lease::{LeaseFlusher, LeaseTerms};
 use crate::network::Connection;
 use crate::shim::cgroup::Hierarchy;
-use crate::shim::delegation;
 use crate::spec::SandboxSpec;
 use crate::table::Order;
 use crate::userns::IdMap;
@@ -105,8 +104,8 @@ struct Shared {
     scans: Scans,
     hierarchy: Hierarchy,
     cgroup_lock: CgroupLock,
-    /// The control group below which the agent has its own.
-    parent_group: PathBuf,
+    /// The agent's control group, relative to the root of each hierarchy.
+    own_group: PathBuf,
     seccomp: LinuxSeccomp,
     host: Host,
     ids: IdMap,
@@ -159,9 +158,10 @@ impl ContainerdRuntime {
             ))
             .into());
         }
-        let (parent_group, host) = blocking(|| (delegation::parent_group(), Host::find())).await;
+        let found = hierarchy.clone();
+        let (own_group, host) = blocking(move || (found.own_group(), Host::find())).await;
         let shared = Shared {
-            parent_group,
+            own_group: own_group.unwrap_or_else(|| Path::new("sandkeeper").join(&agent.agent_id)),
             host,
             ids,
             has_local_layers,
@@ -178,7 +178,8 @@ impl ContainerdRuntime {
             client,
             hierarchy,
             cgroup_lock,
-            seccomp: seccomp::profile().expect("the profile is complete: a test builds it"),
+            seccomp: seccomp::profile(config.allow_socketcall)
+                .expect("the profile is complete: a test builds it"),
             labelled: Mutex::default(),
             users: Mutex::default(),
             config,
@@ -232,7 +233,7 @@ impl Shared {
 
     /// The control group of a sandbox, below the root of each hierarchy.
     fn cgroup(&self, sandbox_id: &str) -> PathBuf {
-        Path::new("/").join(&self.parent_group).join("sandkeeper").join(&self.owner.agent_id).join(sandbox_id)
+        Path::new("/").join(&self.own_group).join(sandbox_id)
     }
 
     /// What runs sandboxes of this class: a shim of containerd's, or a program that does what runc does.

@@ -83,16 +83,18 @@ const PERSONALITIES: [u64; 5] = [0x0, 0x8, 0x2_0000, 0x2_0008, 0xffff_ffff];
 /// Makes a libc fall back to another call, whose arguments a filter can read.
 const ENOSYS: u32 = 38;
 
-/// The profile.
-pub(super) fn profile() -> Result<LinuxSeccomp, OciSpecError> {
-    let names = ALLOWED.iter().copied().chain([ARCH_SPECIFIC]).flat_map(str::split_whitespace);
+/// The profile. `allow_socketcall` gives 32-bit x86 programs their sockets, including those of the blocked families.
+pub(super) fn profile(allow_socketcall: bool) -> Result<LinuxSeccomp, OciSpecError> {
+    let (socketcall, unreadable) =
+        if allow_socketcall { ("socketcall", &["clone3"][..]) } else { ("", &["clone3", "socketcall"][..]) };
+    let names = ALLOWED.iter().copied().chain([ARCH_SPECIFIC, socketcall]).flat_map(str::split_whitespace);
     let all: Vec<String> = names.map(str::to_owned).collect();
     let mut rules = vec![
         LinuxSyscallBuilder::default().names(all).action(LinuxSeccompAction::ScmpActAllow).build()?,
         // The arguments of these are in memory. This rule precedes those for `socket`, from which libseccomp would derive
         // one that allows every family through `socketcall`.
         LinuxSyscallBuilder::default()
-            .names(["clone3", "socketcall"].map(str::to_owned))
+            .names(unreadable.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>())
             .action(LinuxSeccompAction::ScmpActErrno)
             .errno_ret(ENOSYS)
             .build()?,
@@ -152,7 +154,11 @@ mod tests {
 
     #[test]
     fn what_leads_out_of_a_container_is_not_allowed() {
-        let profile = profile().unwrap();
+        let relaxed = profile(true).unwrap().syscalls().clone().unwrap();
+        assert!(
+            relaxed[0].names().iter().any(|name| name == "socketcall") && *relaxed[1].names() == ["clone3"]
+        );
+        let profile = profile(false).unwrap();
         let rules = profile.syscalls().as_ref().unwrap();
         let free: BTreeSet<&str> = rules[0].names().iter().map(String::as_str).collect();
         assert_eq!(free.len(), rules[0].names().len(), "each stands there once");

@@ -82,7 +82,9 @@ pub(super) struct Parts<'a> {
     pub(super) files: Vec<(PathBuf, &'static str)>,
     /// Forged packets from its network are dropped.
     pub(super) is_filtered: bool,
-    /// Its runtime is runc or a compatible program.
+    /// The `VOLUME` paths that get a tmpfs.
+    pub(super) scratch: &'a [PathBuf],
+    /// Its runtime is runc itself.
     pub(super) is_runc: bool,
     pub(super) ids: IdMap,
     pub(super) host: &'a Host,
@@ -165,10 +167,8 @@ fn masked_paths(parts: &Parts<'_>) -> Vec<String> {
 fn all_mounts(parts: &Parts<'_>) -> Result<Vec<Mount>, OciSpecError> {
     let sandbox = parts.sandbox;
     let mut all = mounts::standard(sandbox, parts.ids)?;
-    if sandbox.read_only_root {
-        for path in mounts::image_volumes(sandbox, parts.image) {
-            all.push(mounts::scratch(&path, sandbox, parts.user, parts.is_runc)?);
-        }
+    for path in parts.scratch {
+        all.push(mounts::scratch(path, sandbox, parts.user, parts.is_runc)?);
     }
     for volume in parts.volumes {
         all.push(mounts::volume(volume)?);
@@ -316,6 +316,7 @@ mod tests {
             volumes: &[],
             files: Vec::new(),
             is_filtered: false,
+            scratch: &[],
             is_runc: true,
             ids: IdMap::Identity,
             host: &Host::default(),

@@ -2,6 +2,7 @@
 
 use std::fs::File;
 use std::io::Read;
+use std::os::unix::fs::FileTypeExt as _;
 use std::path::{Path, PathBuf};
 
 use oci_spec::OciSpecError;
@@ -98,13 +99,15 @@ pub(super) fn read_file(layers: &[PathBuf], path: &str) -> String {
     String::new()
 }
 
-/// Whether one of an image's `layers` has something at `path`. Blocks.
-pub(super) fn exists(layers: &[PathBuf], path: &Path) -> bool {
+/// Opens `path` in each of an image's `layers` that has it, down to a layer that deletes it. Blocks.
+pub(super) fn locate(layers: &[PathBuf], path: &Path) -> Vec<File> {
     let flags = OFlags::PATH | OFlags::CLOEXEC;
-    layers.iter().any(|layer| {
-        let root = openat(CWD, layer, flags, Mode::empty());
-        root.and_then(|root| openat2(root, path, flags, Mode::empty(), ResolveFlags::IN_ROOT)).is_ok()
-    })
+    let open = |layer: &PathBuf| {
+        let root = openat(CWD, layer, flags, Mode::empty()).ok()?;
+        openat2(root, path, flags, Mode::empty(), ResolveFlags::IN_ROOT).ok().map(File::from)
+    };
+    let is_whiteout = |file: &File| file.metadata().is_ok_and(|found| found.file_type().is_char_device());
+    layers.iter().filter_map(open).take_while(|file| !is_whiteout(file)).collect()
 }
 
 /// The directories of the layers below a snapshot, the uppermost first, as the options of its mount name them.

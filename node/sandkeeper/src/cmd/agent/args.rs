@@ -149,6 +149,10 @@ pub struct AgentArgs {
         help_heading = "Containerd runtime"
     )]
     pub(super) userns: Option<bool>,
+    /// Allow the socketcall system call, which 32-bit x86 programs need for sockets. It bypasses the block on AF_ALG
+    /// and AF_VSOCK
+    #[arg(long, env = "SANDKEEPER_ALLOW_SOCKETCALL", value_name = "BOOL", value_parser = BoolishValueParser::new(), num_args = 0..=1, require_equals = true, default_missing_value = "true", hide_env_values = true, help_heading = "Containerd runtime")]
+    pub(super) allow_socketcall: Option<bool>,
     #[command(flatten)]
     pub(super) registries: RegistryArgs,
     /// Number of agents that this process simulates
@@ -197,6 +201,7 @@ impl AgentArgs {
         file.value(&mut self.containerd_address, "containerd_address", |text| Ok(text.into()));
         file.pairs(&mut self.runtime_classes, "runtime_classes", "runtime_class");
         file.boolean(&mut self.userns, "userns");
+        file.boolean(&mut self.allow_socketcall, "allow_socketcall");
         self.registries.fill_from(file);
         file.value(&mut self.slots, "slots", parse::number);
         file.value(&mut self.cpu, "cpu", parse::cpu);

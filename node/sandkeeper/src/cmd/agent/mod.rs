@@ -72,6 +72,7 @@ fn resolve(mut args: AgentArgs, globals: &Globals) -> Result<AgentConfig, CliErr
                 images: ImagesConfig { registries, ..defaults.images },
                 processes,
                 userns,
+                allow_socketcall: args.allow_socketcall.unwrap_or_default(),
                 ..defaults
             })
         }
