@@ -66,7 +66,7 @@ async fn main() -> anyhow::Result<()> {
     }
     println!("{table}\n");
     println!("{}", memory::per_idle_sandbox(&client).await?);
-    let (claims, outputs) = claims::measure(&client, rounds).await?;
+    let (claims, outputs) = Box::pin(claims::measure(&client, rounds)).await?;
     for (name, times) in [("Warm claim to its response", claims), ("Warm claim to the first output", outputs)]
     {
         let [p50, p90] = percentiles(&times);

@@ -2,6 +2,7 @@
 
 use std::io::{self, ErrorKind};
 use std::process::Stdio;
+use std::time::Duration;
 
 use cluster_tests::{Cluster, ClusterOptions, LONG, Party, Quality, by_name, eventually, shell};
 use futures::future::join_all;
@@ -85,19 +86,7 @@ async fn ports_and_statistics_are_reached_through_any_node() {
         .failed_saying(&["not one of its ports"]);
     cluster.try_cli("port-forward missing :80").await.failed_saying(&["SANDBOX_NOT_FOUND"]);
     cluster.try_cli(&format!("port-forward web {}", own.port())).await.failed_saying(&["cannot listen"]);
-    eventually("the sandbox's file is counted", || async {
-        let stats = cluster.client().stats(by_name("web")).await.unwrap().stats.unwrap();
-        assert!(
-            stats.memory_bytes > Some(0) && stats.tasks > Some(0) && stats.cpu_millis.is_some(),
-            "{stats:?}"
-        );
-        if stats.disks.iter().any(|disk| disk.used_bytes >= 1 << 20) {
-            Ok(())
-        } else {
-            Err(format!("{stats:?}"))
-        }
-    })
-    .await;
+    statistics_count_files_and_commands(&cluster).await;
 
     // The node in use dies, and the next one can reach the agent only through the third.
     let mut open = TcpStream::connect(&address).await.unwrap();
@@ -118,6 +107,20 @@ async fn ports_and_statistics_are_reached_through_any_node() {
     cluster.terminate_all().await;
     exchange(&address, b"").await.unwrap_err();
     assert_eq!(timeout(LONG, forwarder.wait()).await.unwrap().unwrap().code(), Some(1));
+}
+
+async fn statistics_count_files_and_commands(cluster: &Cluster) {
+    cluster.cli("exec web --detach --name busy -- while :; do :; done").await;
+    eventually("the file and the command are counted", || async {
+        let stats = cluster.client().stats(by_name("web")).await.unwrap().stats.unwrap();
+        assert!(stats.memory_bytes > Some(0) && stats.tasks > Some(2), "{stats:?}");
+        let cpu_time = Duration::try_from(stats.cpu_time.unwrap()).unwrap();
+        let is_busy = cpu_time > Duration::from_millis(200) && stats.cpu_millis > Some(0);
+        let has_file = stats.disks.iter().any(|disk| disk.used_bytes >= 1 << 20);
+        if is_busy && has_file { Ok(()) } else { Err(format!("{stats:?}")) }
+    })
+    .await;
+    cluster.cli("process signal web busy").await;
 }
 
 async fn the_sandbox_may_close_first(address: &str, listener: &TcpListener) {

@@ -27,7 +27,7 @@ pub fn kill_marked(spec: &ShimSpec) -> io::Result<usize> {
 
 /// The marked processes, their descendants, and those of `shim`, each with whether it is marked. Parents precede their
 /// children.
-pub(super) fn members(spec: &ShimSpec, shim: Option<ShimProcess>) -> io::Result<Vec<(Stat, bool)>> {
+pub(crate) fn members(spec: &ShimSpec, shim: Option<ShimProcess>) -> io::Result<Vec<(Stat, bool)>> {
     let mut children: HashMap<i32, Vec<(Stat, bool)>> = HashMap::new();
     let mut pids = HashSet::new();
     for process in all_processes().map_err(io::Error::other)?.flatten() {

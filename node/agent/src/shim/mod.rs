@@ -52,6 +52,7 @@ pub(crate) use files::{
 pub(crate) use fork_server::{BEGUN, ForkResponse};
 pub(crate) use forward::Forwarding;
 pub(crate) use marked::kill_marked;
+pub(crate) use marked::members;
 pub(crate) use second_stage::timers_of_sandboxes;
 pub(crate) use socket::send;
 

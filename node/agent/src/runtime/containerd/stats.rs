@@ -22,7 +22,7 @@ pub(super) async fn stats(shared: &Shared, sandbox: &SandboxSpec) -> Result<v1::
         let mounted = volumes(&shared.volumes, sandbox).await;
         layer.into_iter().chain(mounted).collect()
     };
-    measure(sandbox, Subject { member: task.pid, root: task.pid }, disks).await
+    measure(sandbox, Subject { member: task.pid, shim: None }, disks).await
 }
 
 /// The size of the writable layer. containerd stops its scan when the call is cancelled.

@@ -1,5 +1,7 @@
 //! The statistics of a process sandbox.
 
+use std::sync::Arc;
+
 use sandkeeper_proto::v1;
 
 use super::Shared;
@@ -12,7 +14,9 @@ use crate::spec::SandboxSpec;
 pub(super) async fn stats(shared: &Shared, sandbox: &SandboxSpec) -> Result<v1::SandboxStats, ExecError> {
     let sandbox_id = &sandbox.sandbox_id;
     let shim = shared.guards.handle(sandbox_id).ok_or(ExecError::NotRunning)?.process();
-    let first = blocking(move || Host::under(&shim)).await.ok().flatten().ok_or(ExecError::NotRunning)?;
+    let dir = shared.guards.dir(sandbox_id);
+    let found = blocking(move || dir.read_spec().ok()?.zip(Host::under(&shim).ok()?));
+    let (spec, first) = found.await.ok_or(ExecError::NotRunning)?;
     let disks = async {
         let work = shared.work(sandbox_id);
         let path = work.to_string_lossy().into_owned();
@@ -20,5 +24,5 @@ pub(super) async fn stats(shared: &Shared, sandbox: &SandboxSpec) -> Result<v1::
         let mounted = volumes(&shared.volumes, sandbox).await;
         own.into_iter().chain(mounted).collect()
     };
-    measure(sandbox, Subject { member: first.pid, root: shim.pid }, disks).await
+    measure(sandbox, Subject { member: first.pid, shim: Some((Arc::new(spec), shim)) }, disks).await
 }

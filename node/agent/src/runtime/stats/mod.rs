@@ -5,6 +5,7 @@ mod disks;
 mod processes;
 
 use std::io;
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use sandkeeper_proto::v1;
@@ -13,18 +14,19 @@ use self::cgroups::Groups;
 pub(super) use self::disks::{SCAN_LIMIT, Scans, directory_bytes, volumes};
 use super::exec::ExecError;
 use crate::blocking::blocking;
+use crate::shim::{ShimProcess, ShimSpec};
 use crate::spec::SandboxSpec;
 
 /// The CPU usage is the average over this time.
 const CPU_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The processes that lead to a sandbox's counters.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone)]
 pub(super) struct Subject {
     /// A process in the sandbox's control groups.
     pub(super) member: i32,
-    /// The ancestor of all its processes.
-    pub(super) root: i32,
+    /// The shim of a process sandbox, whose groups may be missing.
+    pub(super) shim: Option<(Arc<ShimSpec>, ShimProcess)>,
 }
 
 /// The counters at one moment. `None`: unknown.
@@ -44,7 +46,7 @@ pub(super) async fn measure(
     disks: impl Future<Output = Vec<v1::DiskUsage>>,
 ) -> Result<v1::SandboxStats, ExecError> {
     let take = || {
-        let sandbox_id = sandbox.sandbox_id.clone();
+        let (sandbox_id, subject) = (sandbox.sandbox_id.clone(), subject.clone());
         blocking(move || sample(&sandbox_id, subject).map(|sample| (sample, Instant::now())))
     };
     let samples = async {
@@ -73,10 +75,9 @@ pub(super) async fn measure(
 /// Reads the control groups, and the processes for what the groups do not count. Blocks.
 fn sample(sandbox_id: &str, subject: Subject) -> io::Result<Sample> {
     let counted = Groups::of(subject.member, sandbox_id)?.sample();
-    if counted.cpu_time.is_some() && counted.memory_bytes.is_some() && counted.tasks.is_some() {
-        return Ok(counted);
-    }
-    let summed = processes::sample(subject)?;
+    let is_complete = counted.cpu_time.is_some() && counted.memory_bytes.is_some() && counted.tasks.is_some();
+    let Some((spec, shim)) = subject.shim.filter(|_| !is_complete) else { return Ok(counted) };
+    let summed = processes::sample(&spec, shim)?;
     Ok(Sample {
         cpu_time: counted.cpu_time.or(summed.cpu_time),
         memory_bytes: counted.memory_bytes.or(summed.memory_bytes),

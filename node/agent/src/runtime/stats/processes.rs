@@ -1,32 +1,23 @@
-//! Sums up the processes of a sandbox from /proc, where no control group counts for it.
+//! Sums up the processes of a process sandbox from /proc, where no control group counts for it.
 
-use std::collections::HashMap;
 use std::io;
 use std::time::Duration;
 
-use procfs::process::{Process, Stat, all_processes};
+use procfs::process::{Process, Stat};
 
-use super::{Sample, Subject};
+use super::Sample;
+use crate::shim::{ShimProcess, ShimSpec, members};
 
 /// Pages that processes share are counted for each of them. Blocks.
-pub(super) fn sample(subject: Subject) -> io::Result<Sample> {
-    let root = Process::new(subject.root).and_then(|root| root.stat()).map_err(io::Error::other)?;
-    let mut children: HashMap<i32, Vec<Stat>> = HashMap::new();
-    // A process that has exited meanwhile has no stat.
-    for stat in all_processes().map_err(io::Error::other)?.filter_map(|process| process.ok()?.stat().ok()) {
-        children.entry(stat.ppid).or_default().push(stat);
-    }
-    let (mut ticks, mut pages, mut tasks) = (0, 0, 0);
-    let mut pending = vec![root];
-    while let Some(stat) = pending.pop() {
-        ticks += (stat.cutime + stat.cstime) as u64;
-        // A shim collects the sandbox's orphans, but is no part of it.
-        if stat.pid != subject.root || stat.pid == subject.member {
-            ticks += stat.utime + stat.stime;
-            pages += stat.rss;
-            tasks += stat.num_threads as u64;
-        }
-        pending.extend(children.remove(&stat.pid).unwrap_or_default());
+pub(super) fn sample(spec: &ShimSpec, shim: ShimProcess) -> io::Result<Sample> {
+    let reaped = |stat: &Stat| (stat.cutime + stat.cstime) as u64;
+    // The shim reaps the sandbox's orphans, but is no part of it.
+    let mut ticks = reaped(&Process::new(shim.pid).and_then(|shim| shim.stat()).map_err(io::Error::other)?);
+    let (mut pages, mut tasks) = (0, 0);
+    for (stat, _) in members(spec, Some(shim))? {
+        ticks += stat.utime + stat.stime + reaped(&stat);
+        pages += stat.rss;
+        tasks += stat.num_threads as u64;
     }
     Ok(Sample {
         cpu_time: Some(Duration::from_millis(ticks * 1_000 / procfs::ticks_per_second())),
