@@ -5,6 +5,7 @@ use std::process::Stdio;
 
 use cluster_tests::{Cluster, ClusterOptions, eventually, shell};
 use sandkeeper_client::v1;
+use tokio::io::AsyncWriteExt as _;
 use tokio::net::{TcpListener, TcpStream};
 
 fn size(path: &Path) -> u64 {
@@ -88,7 +89,9 @@ async fn only_a_sandbox_that_nobody_is_connected_to_is_suspended_or_stopped() {
     let ports = test_ports::Ports::take(1);
     let listener = TcpListener::bind(&ports.addresses()[0]).await.unwrap();
     let address = listener.local_addr().unwrap();
-    let connection = TcpStream::connect(address).await.unwrap();
+    let mut connection = TcpStream::connect(address).await.unwrap();
+    // A client that has only closed its sending side is still connected.
+    connection.shutdown().await.unwrap();
     let busy = v1::CreateSandboxRequest {
         network: v1::NetworkMode::Host.into(),
         exposed_ports: vec![address.port().into()],

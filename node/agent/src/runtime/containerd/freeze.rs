@@ -1,24 +1,27 @@
 //! Freezes and thaws a container through containerd, so that each runtime class uses its own mechanism.
 
-use std::sync::Arc;
-use std::time::Duration;
+use std::{fs, io};
 
 use containerd_api::services::tasks::v1::{PauseTaskRequest, ResumeTaskRequest};
 use containerd_api::v1::types::Status;
-use nix::sys::signal::Signal;
-use tokio::time::timeout;
 
 use super::{RuntimeFault, Shared, call, recover};
 use crate::blocking::blocking;
-
-/// How long the replacement of a guard may take.
-const REPLACEMENT_TIMEOUT: Duration = Duration::from_secs(30);
+use crate::shim::SandboxDir;
+use crate::shim::freezer::{self, Freezer};
 
 pub(super) async fn set_frozen(shared: &Shared, id: &str, frozen: bool) -> Result<(), RuntimeFault> {
     shared.guards.announce_frozen(id, frozen);
+    let guard_thaws = shared.guards.handle(id).is_some_and(|guard| guard.process().thaws);
+    let (dir, named) = (shared.guards.dir(id), id.to_owned());
+    let signalled = blocking(move || set_stopped(&dir, &named, guard_thaws, frozen)).await;
+    if signalled
+        .map_err(|error| RuntimeFault::Processes { sandbox_id: id.to_owned(), what: error.to_string() })?
+    {
+        return Ok(());
+    }
     let (mut tasks, container_id) = (shared.client.tasks(), id.to_owned());
     let changed = if frozen {
-        ensure_guard_thaws(shared, id).await?;
         call("pause a container", tasks.pause(PauseTaskRequest { container_id })).await
     } else {
         call("resume a container", tasks.resume(ResumeTaskRequest { container_id })).await
@@ -31,17 +34,30 @@ pub(super) async fn set_frozen(shared: &Shared, id: &str, frozen: bool) -> Resul
     }
 }
 
-/// Replaces a guard of release 0.1.0, which could not kill a frozen container on cgroup v1.
-async fn ensure_guard_thaws(shared: &Shared, id: &str) -> Result<(), RuntimeFault> {
-    if let Some(old) = shared.guards.handle(id).filter(|guard| !guard.process().thaws) {
-        let killed = Arc::clone(&old);
-        blocking(move || killed.signal(Signal::SIGKILL)).await;
-        // Its watcher starts the new guard. The result is checked below.
-        let _ = timeout(REPLACEMENT_TIMEOUT, old.ended()).await;
+/// Freezes or thaws with signals if the container needs that, and returns whether it did. Blocks.
+///
+/// A guard of release 0.1.0 never thaws its container, so its SIGKILL would not work under the version 1 freezer. It
+/// does work on stopped processes, and under version 2.
+fn set_stopped(dir: &SandboxDir, id: &str, guard_thaws: bool, frozen: bool) -> io::Result<bool> {
+    // The guard may be replaced while the processes are stopped.
+    let mark = dir.path().join("stopped");
+    let is_stopped = mark.exists();
+    if !is_stopped && (guard_thaws || !frozen) {
+        return Ok(false);
     }
-    if shared.guards.handle(id).is_some_and(|guard| guard.process().thaws) {
-        return Ok(());
+    match (dir.read_task()?.and_then(|task| Freezer::of_container(task.pid, id)), frozen) {
+        (Some(Freezer::V1(group)), true) => {
+            fs::write(&mark, "")?;
+            freezer::set_stopped(&group, true)?;
+        }
+        (Some(Freezer::V1(group)), false) => {
+            freezer::set_stopped(&group, false)?;
+            fs::remove_file(&mark)?;
+        }
+        (Some(Freezer::V2(_)), _) | (None, false) => return Ok(false),
+        (None, true) => {
+            return Err(io::Error::other("its guard could not kill it while it is frozen; reset it first"));
+        }
     }
-    let what = "it has no guard that could stop it while it is frozen".to_owned();
-    Err(RuntimeFault::Processes { sandbox_id: id.to_owned(), what })
+    Ok(true)
 }

@@ -32,7 +32,7 @@ impl Freezer {
     }
 
     /// The freezer that contains this process and is named after its container. Version 1 is preferred, as by runc.
-    pub(in crate::shim) fn of_container(pid: i32, container_id: &str) -> Option<Self> {
+    pub(crate) fn of_container(pid: i32, container_id: &str) -> Option<Self> {
         let groups = Process::new(pid).and_then(|process| process.cgroups()).ok()?.0;
         let mounts = Process::myself().and_then(|process| process.mountinfo()).ok()?.0;
         let v1 = groups.iter().find(|group| group.controllers.iter().any(|name| name == "freezer"));

@@ -4,6 +4,7 @@ mod cgroup;
 mod signals;
 
 use std::io;
+use std::path::Path;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
@@ -24,16 +25,27 @@ pub(crate) fn freeze(spec: &ShimSpec, shim: ShimProcess) -> io::Result<()> {
         return wait_until(|| freezer.is_frozen());
     }
     let mut stopper = signals::Stopper::default();
-    wait_until(|| stopper.advance(spec, shim))
+    wait_until(|| Ok(stopper.advance(signals::of_sandbox(spec, shim)?)))
 }
 
 /// Thaws a process sandbox. Does nothing if it is not frozen.
 pub(crate) fn thaw(dir: &SandboxDir, spec: &ShimSpec, shim: ShimProcess) -> io::Result<()> {
     match Freezer::among(&spec.groups) {
         Some(freezer) => freezer.thaw(),
-        None if dir.is_marked_frozen() => signals::continue_all(spec, shim),
+        None if dir.is_marked_frozen() => {
+            signals::of_sandbox(spec, shim).map(|members| signals::continue_all(&members))
+        }
         None => Ok(()),
     }
+}
+
+/// Sends SIGSTOP or SIGCONT to the processes in a control group.
+pub(crate) fn set_stopped(group: &Path, stopped: bool) -> io::Result<()> {
+    if !stopped {
+        return signals::of_group(group).map(|members| signals::continue_all(&members));
+    }
+    let mut stopper = signals::Stopper::default();
+    wait_until(|| Ok(stopper.advance(signals::of_group(group)?)))
 }
 
 fn wait_until(mut is_frozen: impl FnMut() -> io::Result<bool>) -> io::Result<()> {

@@ -1,6 +1,7 @@
 //! Frozen containers.
 
 use super::*;
+use crate::shim::freezer::Freezer;
 use crate::shim::{Outcome, ShimProcess};
 
 #[tokio::test(flavor = "multi_thread")]
@@ -36,7 +37,16 @@ async fn frozen_containers_outlive_their_agent_and_end_without_one() {
     assert!(second.runtime.recover().await.unwrap().iter().all(|found| found.phase == Phase::Running));
     assert_eq!((second.runtime.frozen().await, paused()), (vec!["expiring".to_owned()], 1));
     second.runtime.set_frozen("leased", true).await.unwrap();
-    assert_ne!(records[1].read_process().unwrap().unwrap().pid, old.pid, "the old guard is replaced");
+    let task = records[1].read_task().unwrap().unwrap();
+    if let Freezer::V1(_) = Freezer::of_container(task.pid, "leased").unwrap() {
+        let state = procfs::process::Process::new(task.pid).unwrap().stat().unwrap().state;
+        assert_eq!((paused(), state), (1, 'T'), "the old guard could not kill it under this freezer");
+    }
+    second.runtime.set_frozen("leased", false).await.unwrap();
+    let before = second.log("leased").len();
+    until("it continues", || second.log("leased").len() > before + 10).await;
+    second.runtime.set_frozen("leased", true).await.unwrap();
+    assert_eq!(records[1].read_process().unwrap(), Some(old), "it is never without a guard");
     let soon = Duration::from_millis(200);
     second.runtime.instruct("expiring", Some(BootTime::now().after(soon)), None);
     second.runtime.instruct("leased", None, Some(LeaseTerms { length: soon, revision: 1 }));
