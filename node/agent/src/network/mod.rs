@@ -15,6 +15,7 @@
 //! finds by them, and by the names of the namespaces, what to take up again and what to clear away.
 
 mod connections;
+mod dial;
 mod forwarder;
 mod host_forwarding;
 mod hub;
@@ -22,18 +23,17 @@ mod links;
 mod nat;
 mod plan;
 mod port_filter;
+mod recovery;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
-use socket2::{Domain, Socket, Type};
-use tokio::net::{TcpSocket, TcpStream};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -259,64 +259,6 @@ impl Networks {
         result
     }
 
-    /// Connects to a port of a sandbox, whether it is published or not.
-    pub(crate) async fn dial(&self, sandbox: &SandboxSpec, port: u16) -> io::Result<TcpStream> {
-        if sandbox.network == NetworkMode::Host {
-            return TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await;
-        }
-        let sandbox_id = &sandbox.sandbox_id;
-        let address = self.addresses().of(sandbox_id);
-        let own = netns::path(&self.names.of_sandbox(sandbox_id));
-        // From the bridge as others do it; from inside where there is no other way.
-        let (from, address) = match address {
-            Some(address) => (self.hub.path.clone(), address),
-            None => (own, Ipv4Addr::LOCALHOST),
-        };
-        connect_from(from, (address, port).into()).await
-    }
-
-    /// Connects to a port on a sandbox's loopback interface, or else as [`Self::dial`] does.
-    pub(crate) async fn dial_inside(&self, sandbox: &SandboxSpec, port: u16) -> io::Result<TcpStream> {
-        if sandbox.network != NetworkMode::Host {
-            let own = netns::path(&self.names.of_sandbox(&sandbox.sandbox_id));
-            for loopback in [IpAddr::from(Ipv4Addr::LOCALHOST), Ipv6Addr::LOCALHOST.into()] {
-                if let Ok(connected) = connect_from(own.clone(), (loopback, port).into()).await {
-                    return Ok(connected);
-                }
-            }
-        }
-        self.dial(sandbox, port).await
-    }
-
-    /// Whose networks there are, known or not.
-    pub(crate) async fn found(&self) -> Result<BTreeSet<String>, NetworkFault> {
-        let (dir, names) = (self.dir.clone(), self.names.clone());
-        blocking(move || {
-            let named = netns::list(names.hub())
-                .map_err(NetworkFault::of(format!("cannot list the namespaces in {}", netns::DIRECTORY)))?;
-            let named = named.iter().filter_map(|name| names.sandbox(name)).map(str::to_owned);
-            Ok(ids(&dir)?.into_iter().chain(named).collect())
-        })
-        .await
-    }
-
-    /// After a restart of the agent: takes up the networks of these sandboxes, which run. All others are removed.
-    pub(crate) async fn recover(&self, running: &BTreeSet<&str>) -> Result<(), NetworkFault> {
-        for id in self.found().await? {
-            if running.contains(id.as_str()) {
-                let place = self.place(&id);
-                self.resume(&id, &mut *place.lock().await).await?;
-            } else {
-                self.detach(&id).await?;
-            }
-        }
-        if self.places().is_empty() {
-            return self.remove_hub().await;
-        }
-        // The agent may be told otherwise than before whether its sandboxes have egress.
-        self.make_hub().await
-    }
-
     /// Lets go of what is there, which goes on, and waits for what is under way. A bridge without sandboxes is removed.
     pub(crate) async fn release(&self) {
         self.released.cancel();
@@ -460,26 +402,6 @@ impl Networks {
         Ok(())
     }
 
-    /// Makes good what somebody else has taken away: a firewall that is loaded anew forgets what keeps sandboxes from this machine.
-    pub(crate) async fn repair(&self) -> Result<(), NetworkFault> {
-        let there = self.hub_is_there.lock().await;
-        if !*there {
-            return Ok(());
-        }
-        let hub = self.hub.clone();
-        self.change_networks("cannot restore the egress rules", move || {
-            if !hub.is_whole()? {
-                tracing::warn!(
-                    "restoring the egress rules, which are missing from the host's packet filter; the \
-                     firewall may have been reloaded"
-                );
-                hub.make()?;
-            }
-            Ok(())
-        })
-        .await
-    }
-
     /// Does what changes the kernel's networks on a thread of its own, a few at a time.
     async fn change_networks(
         &self,
@@ -488,20 +410,6 @@ impl Networks {
     ) -> Result<(), NetworkFault> {
         let _permit = self.permits.acquire().await.expect("the semaphore is never closed");
         netns::on_a_thread(work).await.map_err(NetworkFault::of(what))
-    }
-
-    /// Its namespace is there, and its ports are served, or will be.
-    async fn resume(&self, id: &str, place: &mut Place) -> Result<(), NetworkFault> {
-        let dir = self.dir.join(id);
-        let path = dir.join("network.json");
-        let read = path.clone();
-        let record = blocking(move || read_record::<Record>(&read)).await;
-        place.attached = true;
-        if record.map_err(FileFault::of("read", &path))?.is_some_and(|record| record.published) {
-            let files = Files::new(&dir, &self.program);
-            place.supervisor = Some(Supervisor::new(id, files, &self.released, &self.tasks));
-        }
-        Ok(())
     }
 
     /// Takes away what there is of a sandbox's network; what says where it is goes last.
@@ -566,18 +474,6 @@ fn ids(dir: &Path) -> Result<Vec<String>, FileFault> {
         }
     }
     Ok(ids)
-}
-
-/// Connects to `address` from the network namespace at `from`.
-async fn connect_from(from: PathBuf, address: SocketAddr) -> io::Result<TcpStream> {
-    let socket = netns::on_a_thread(move || {
-        // A namespace that is gone is an error: the host's must not take its place.
-        netns::enter(&from)?;
-        let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
-        socket.set_nonblocking(true)?;
-        Ok(socket)
-    });
-    TcpSocket::from_std_stream(socket.await?.into()).connect(address).await
 }
 
 #[cfg(test)]

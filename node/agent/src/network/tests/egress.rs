@@ -1,5 +1,9 @@
 //! Egress rules and the host's forwarding. The host and the world are namespaces of the test.
 
+use std::net::SocketAddr;
+
+use socket2::{Domain, Socket, Type};
+
 use super::*;
 
 const HOST: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 1);

@@ -2,7 +2,7 @@
 //! its supervisor, or the commands of a container that has none. Their streams are FIFOs in the sandbox's directory,
 //! `exec-<id>/`.
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
@@ -24,10 +24,11 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::unix::pipe;
 use tokio::sync::mpsc;
-use tokio_util::sync::{CancellationToken, DropGuard};
+use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
 use uuid::Uuid;
 
+use super::fifos::{Fifos, Stdin};
 use super::spec::capabilities;
 use super::user::{self, User};
 use super::{RUNC, Shared, call};
@@ -36,7 +37,7 @@ use crate::images::ContainerdFault;
 use crate::runtime::exec::{
     Exec, ExecEnd, ExecError, ExecRequest, ExecSpec, FilesTask, REQUESTS, start_copy,
 };
-use crate::runtime::guards::{self, make_fifo};
+use crate::runtime::guards;
 use crate::shim::enter::{Host, Order, Task};
 
 /// What containerd knows the description of a process by.
@@ -236,69 +237,6 @@ pub(super) fn classify(fault: &ContainerdFault) -> ExecError {
     match fault.code {
         Code::NotFound | Code::FailedPrecondition => ExecError::NotRunning,
         _ => ExecError::CanNotStart(cause.to_owned()),
-    }
-}
-
-/// The files of a command.
-struct Fifos {
-    dir: PathBuf,
-    terminal: bool,
-    /// Keeps the input from ending before the caller has opened it.
-    stdin: Option<File>,
-}
-
-impl Fifos {
-    fn make(dir: PathBuf, stdin: bool, terminal: bool) -> io::Result<Self> {
-        fs::create_dir(&dir)?;
-        let make = |name: &str| make_fifo(&dir.join(name)).map_err(|fault| fault.source);
-        make("stdout")?;
-        if !terminal {
-            make("stderr")?;
-        }
-        let stdin = if stdin {
-            make("stdin")?;
-            Some(OpenOptions::new().read(true).write(true).open(dir.join("stdin"))?)
-        } else {
-            None
-        };
-        Ok(Self { dir, terminal, stdin })
-    }
-
-    fn path(&self, name: &str) -> String {
-        self.dir.join(name).to_string_lossy().into_owned()
-    }
-
-    /// Before the start. They are read after it: until somebody writes there, they seem to have ended.
-    fn open_outputs(&self) -> io::Result<(pipe::Receiver, Option<pipe::Receiver>)> {
-        let open = |name: &str| pipe::OpenOptions::new().open_receiver(self.dir.join(name));
-        let stderr = if self.terminal { None } else { Some(open("stderr")?) };
-        Ok((open("stdout")?, stderr))
-    }
-
-    /// After the start: there is a reader now.
-    fn open_input(self) -> io::Result<Option<pipe::Sender>> {
-        let open = |_: &File| pipe::OpenOptions::new().open_sender(self.dir.join("stdin"));
-        self.stdin.as_ref().map(open).transpose()
-    }
-}
-
-/// The input of a command. containerd's shim holds it open too, and has to be told that it has ended.
-struct Stdin {
-    pipe: pipe::Sender,
-    _closed: DropGuard,
-}
-
-impl AsyncWrite for Stdin {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.pipe).poll_write(cx, bytes)
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.pipe).poll_flush(cx)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.pipe).poll_shutdown(cx)
     }
 }
 

@@ -16,6 +16,7 @@ mod cgroup_lock;
 mod create;
 mod disk;
 mod exec;
+mod fifos;
 mod freeze;
 mod init_layer;
 mod inputs;

@@ -1,0 +1,75 @@
+//! Recovers networks after a restart of the agent or a reload of the firewall.
+
+use std::collections::BTreeSet;
+
+use super::forwarder::{Files, Supervisor};
+use super::{NetworkFault, Networks, Place, Record, ids};
+use crate::blocking::blocking;
+use crate::files::FileFault;
+use crate::netns;
+use crate::shim::read_record;
+
+impl Networks {
+    /// The sandboxes that have a network on this host, including unknown ones.
+    pub(crate) async fn found(&self) -> Result<BTreeSet<String>, NetworkFault> {
+        let (dir, names) = (self.dir.clone(), self.names.clone());
+        blocking(move || {
+            let named = netns::list(names.hub())
+                .map_err(NetworkFault::of(format!("cannot list the namespaces in {}", netns::DIRECTORY)))?;
+            let named = named.iter().filter_map(|name| names.sandbox(name)).map(str::to_owned);
+            Ok(ids(&dir)?.into_iter().chain(named).collect())
+        })
+        .await
+    }
+
+    /// Resumes the networks of these running sandboxes after a restart of the agent, and removes all others.
+    pub(crate) async fn recover(&self, running: &BTreeSet<&str>) -> Result<(), NetworkFault> {
+        for id in self.found().await? {
+            if running.contains(id.as_str()) {
+                let place = self.place(&id);
+                self.resume(&id, &mut *place.lock().await).await?;
+            } else {
+                self.detach(&id).await?;
+            }
+        }
+        if self.places().is_empty() {
+            return self.remove_hub().await;
+        }
+        // The agent's egress setting may have changed.
+        self.make_hub().await
+    }
+
+    /// Restores the rules that keep sandboxes from this host. A reload of the firewall removes them.
+    pub(crate) async fn repair(&self) -> Result<(), NetworkFault> {
+        let there = self.hub_is_there.lock().await;
+        if !*there {
+            return Ok(());
+        }
+        let hub = self.hub.clone();
+        self.change_networks("cannot restore the egress rules", move || {
+            if !hub.is_whole()? {
+                tracing::warn!(
+                    "restoring the egress rules, which are missing from the host's packet filter; the \
+                     firewall may have been reloaded"
+                );
+                hub.make()?;
+            }
+            Ok(())
+        })
+        .await
+    }
+
+    /// Marks a sandbox's network as attached, and supervises the forwarder of its ports again.
+    async fn resume(&self, id: &str, place: &mut Place) -> Result<(), NetworkFault> {
+        let dir = self.dir.join(id);
+        let path = dir.join("network.json");
+        let read = path.clone();
+        let record = blocking(move || read_record::<Record>(&read)).await;
+        place.attached = true;
+        if record.map_err(FileFault::of("read", &path))?.is_some_and(|record| record.published) {
+            let files = Files::new(&dir, &self.program);
+            place.supervisor = Some(Supervisor::new(id, files, &self.released, &self.tasks));
+        }
+        Ok(())
+    }
+}

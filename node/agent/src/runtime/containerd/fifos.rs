@@ -1,0 +1,76 @@
+//! The standard streams of a process that containerd starts in a running container.
+
+use std::fs::{self, File, OpenOptions};
+use std::io;
+use std::path::PathBuf;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+use tokio::io::AsyncWrite;
+use tokio::net::unix::pipe;
+use tokio_util::sync::DropGuard;
+
+use crate::runtime::guards::make_fifo;
+
+/// The FIFOs of a process, in a directory of their own.
+pub(super) struct Fifos {
+    dir: PathBuf,
+    terminal: bool,
+    /// Keeps the input from ending before the caller has opened it.
+    pub(super) stdin: Option<File>,
+}
+
+impl Fifos {
+    pub(super) fn make(dir: PathBuf, stdin: bool, terminal: bool) -> io::Result<Self> {
+        fs::create_dir(&dir)?;
+        let make = |name: &str| make_fifo(&dir.join(name)).map_err(|fault| fault.source);
+        make("stdout")?;
+        if !terminal {
+            make("stderr")?;
+        }
+        let stdin = if stdin {
+            make("stdin")?;
+            Some(OpenOptions::new().read(true).write(true).open(dir.join("stdin"))?)
+        } else {
+            None
+        };
+        Ok(Self { dir, terminal, stdin })
+    }
+
+    pub(super) fn path(&self, name: &str) -> String {
+        self.dir.join(name).to_string_lossy().into_owned()
+    }
+
+    /// Call this before the start, and read only after it. A FIFO without a writer reads as ended.
+    pub(super) fn open_outputs(&self) -> io::Result<(pipe::Receiver, Option<pipe::Receiver>)> {
+        let open = |name: &str| pipe::OpenOptions::new().open_receiver(self.dir.join(name));
+        let stderr = if self.terminal { None } else { Some(open("stderr")?) };
+        Ok((open("stdout")?, stderr))
+    }
+
+    /// Call this after the start, when the FIFO has a reader.
+    pub(super) fn open_input(self) -> io::Result<Option<pipe::Sender>> {
+        let open = |_: &File| pipe::OpenOptions::new().open_sender(self.dir.join("stdin"));
+        self.stdin.as_ref().map(open).transpose()
+    }
+}
+
+/// The input of a command. containerd's shim holds it open too, and has to be told that it has ended.
+pub(super) struct Stdin {
+    pub(super) pipe: pipe::Sender,
+    pub(super) _closed: DropGuard,
+}
+
+impl AsyncWrite for Stdin {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.pipe).poll_write(cx, bytes)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.pipe).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.pipe).poll_shutdown(cx)
+    }
+}
