@@ -7,7 +7,7 @@ use prost::Message;
 use prost_types::field_descriptor_proto::Type;
 use prost_types::{EnumDescriptorProto, FileDescriptorSet};
 
-const FILES: [&str; 16] = [
+const FILES: [&str; 17] = [
     "sandkeeper/v1/common.proto",
     "sandkeeper/v1/task.proto",
     "sandkeeper/v1/exec.proto",
@@ -16,6 +16,7 @@ const FILES: [&str; 16] = [
     "sandkeeper/v1/process.proto",
     "sandkeeper/v1/file.proto",
     "sandkeeper/v1/template.proto",
+    "sandkeeper/v1/job.proto",
     "sandkeeper/v1/event.proto",
     "sandkeeper/v1/fleet.proto",
     "sandkeeper/v1/agent_volume.proto",
@@ -39,6 +40,9 @@ fn main() -> Result<(), Box<dyn Error>> {
         .bytes(".sandkeeper.internal.v1")
         .bytes(".sandkeeper.v1.ExecInput")
         .bytes(".sandkeeper.v1.ExecOutput")
+        .bytes(".sandkeeper.v1.JobTask")
+        .bytes(".sandkeeper.v1.JobFile")
+        .bytes(".sandkeeper.v1.JobResult")
         .bytes(".sandkeeper.v1.ReadFileResponse")
         .bytes(".sandkeeper.v1.WriteFileRequest")
         .bytes(".sandkeeper.v1.ForwardPortRequest")

@@ -5,6 +5,7 @@ use sandkeeper_proto::v1::cluster_service_client::ClusterServiceClient;
 use sandkeeper_proto::v1::event_service_client::EventServiceClient;
 use sandkeeper_proto::v1::file_service_client::FileServiceClient;
 use sandkeeper_proto::v1::fleet_service_client::FleetServiceClient;
+use sandkeeper_proto::v1::job_service_client::JobServiceClient;
 use sandkeeper_proto::v1::process_service_client::ProcessServiceClient;
 use sandkeeper_proto::v1::sandbox_service_client::SandboxServiceClient;
 use sandkeeper_proto::v1::template_service_client::TemplateServiceClient;
@@ -25,6 +26,10 @@ pub(crate) fn process(channel: Transport) -> ProcessServiceClient<Transport> {
 
 pub(crate) fn template(channel: Transport) -> TemplateServiceClient<Transport> {
     TemplateServiceClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES)
+}
+
+pub(crate) fn job(channel: Transport) -> JobServiceClient<Transport> {
+    JobServiceClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES)
 }
 
 pub(crate) fn volume(channel: Transport) -> VolumeServiceClient<Transport> {

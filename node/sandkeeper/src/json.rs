@@ -146,7 +146,8 @@ mod tests {
             exit_code: Some(0),
             ..Default::default()
         };
-        let shown = Shown::new(&v1::GetSandboxResponse { sandbox: Some(sandbox), header: None }).unwrap();
+        let shown =
+            Shown::new(&v1::GetSandboxResponse { sandbox: Some(sandbox), ..Default::default() }).unwrap();
         let value = serde_json::to_value(shown).unwrap();
         let sandbox = &value["sandbox"];
         assert_eq!(sandbox["sandbox_id"], "abc");

@@ -9,7 +9,7 @@ use crate::draft::{Cause, Draft};
 use crate::event::EventKind;
 use crate::options::IdleAction;
 use crate::rejection::Rejection;
-use crate::state::{Phase, Sandbox};
+use crate::state::{IDLE_REASON, Phase, Sandbox};
 
 impl Draft {
     pub(super) fn suspend_sandbox(
@@ -56,7 +56,7 @@ impl Draft {
             IdleAction::Suspend => EventKind::SandboxSuspended,
             IdleAction::Stop => EventKind::SandboxStopping { grace: None },
         };
-        self.push_sandbox(cause, sandbox, kind, format!("idle for {timeout}"));
+        self.push_sandbox(cause, sandbox, kind, format!("{IDLE_REASON} {timeout}"));
     }
 
     fn running_target(&self, target: &Target, verb: &str) -> Result<Sandbox, Rejection> {

@@ -46,6 +46,7 @@ use imbl::{OrdMap, OrdSet};
 pub(crate) use interner::Interner;
 pub use mass_loss::TOGETHER_NANOS;
 pub use request::{BatchSandbox, RememberedBatch, RequestKey, RequestRecord, RequestResult};
+pub(crate) use sandbox::IDLE_REASON;
 pub use sandbox::{Held, Phase, Sandbox, SandboxRecord, Status, Suspension};
 pub(crate) use stream::Stream;
 pub use stream::{StreamAnswer, StreamClient};

@@ -14,6 +14,9 @@ use crate::spec::{FailurePolicy, SandboxSpec};
 use crate::state::Hashed;
 use crate::text_map::Labels;
 
+/// Begins the reason of a sandbox that its idle policy has suspended or stopped. Stored states contain it.
+pub(crate) const IDLE_REASON: &str = "idle for";
+
 /// Where a sandbox is in its life.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Phase {
@@ -174,6 +177,12 @@ impl Status {
     /// Whether the API shows the sandbox as SUSPENDED.
     pub fn is_suspended(&self) -> bool {
         self.suspension.is_some() && self.phase == Phase::Running
+    }
+
+    /// Whether its idle policy has suspended or stopped it.
+    pub fn idle_timed_out(&self) -> bool {
+        let is_asleep = self.is_suspended() || matches!(self.phase, Phase::Stopping | Phase::Stopped);
+        is_asleep && self.reason.starts_with(IDLE_REASON)
     }
 
     /// The name of the phase that the API shows.

@@ -5,6 +5,7 @@ mod cluster;
 mod event;
 mod file;
 mod fleet;
+mod job;
 mod process;
 mod sandbox;
 mod secrets;

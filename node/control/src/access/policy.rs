@@ -45,7 +45,7 @@ const TABLE: &[(&str, &[(&str, u16)])] = &[
             ("CreateSandbox", WRITERS),
             ("CreateSandboxes", WRITERS | STREAMS),
             ("BatchCreateSandboxes", WRITERS),
-            ("GetSandbox", READERS),
+            ("GetSandbox", READERS | GATEWAY),
             ("ListSandboxes", READERS),
             ("UpdateSandbox", WRITERS),
             ("ResetSandbox", WRITERS),
@@ -84,6 +84,9 @@ const TABLE: &[(&str, &[(&str, u16)])] = &[
             ("RemoveFile", WRITERS | AT_MOST_ONCE),
             ("MakeDirectory", WRITERS | AT_MOST_ONCE),
             ("WatchFiles", WRITERS | STREAMS),
+            ("CreateWatcher", WRITERS | AT_MOST_ONCE),
+            ("PollWatcher", WRITERS | AT_MOST_ONCE),
+            ("RemoveWatcher", WRITERS | AT_MOST_ONCE),
         ],
     ),
     (
@@ -110,6 +113,10 @@ const TABLE: &[(&str, &[(&str, u16)])] = &[
             ("UpdateTemplate", WRITERS),
             ("DeleteTemplate", WRITERS),
         ],
+    ),
+    (
+        "sandkeeper.v1.JobService",
+        &[("SubmitJob", WRITERS), ("GetJob", WRITERS), ("DeleteJob", WRITERS), ("GetJobQueue", READERS)],
     ),
     ("sandkeeper.v1.EventService", &[("WatchEvents", READERS | STREAMS), ("ListEvents", READERS)]),
     (

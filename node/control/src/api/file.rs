@@ -145,6 +145,47 @@ impl FileService for Api {
         })
         .await
     }
+
+    async fn create_watcher(
+        &self,
+        request: Request<v1::CreateWatcherRequest>,
+    ) -> Result<Response<v1::CreateWatcherResponse>, Status> {
+        let call = Call::of(&request, DEFAULT_DEADLINE)?;
+        let v1::CreateWatcherRequest { file, recursive } = request.into_inner();
+        let operation = Operation::CreateWatcher(v1::WatchOperation { recursive });
+        let mut result = self.run_file_task(&call, file, operation).await?;
+        Ok(Response::new(v1::CreateWatcherResponse {
+            watcher_id: result.watcher_id,
+            file: result.files.pop(),
+        }))
+    }
+
+    async fn poll_watcher(
+        &self,
+        request: Request<v1::PollWatcherRequest>,
+    ) -> Result<Response<v1::PollWatcherResponse>, Status> {
+        let call = Call::of(&request, DEFAULT_DEADLINE)?;
+        let v1::PollWatcherRequest { sandbox, watcher_id } = request.into_inner();
+        let operation = Operation::PollWatcher(v1::WatcherRef { watcher_id });
+        let mut result = self.run_file_task(&call, Some(any_file(sandbox)), operation).await?;
+        Ok(Response::new(v1::PollWatcherResponse { events: result.file_events, file: result.files.pop() }))
+    }
+
+    async fn remove_watcher(
+        &self,
+        request: Request<v1::RemoveWatcherRequest>,
+    ) -> Result<Response<v1::RemoveWatcherResponse>, Status> {
+        let call = Call::of(&request, DEFAULT_DEADLINE)?;
+        let v1::RemoveWatcherRequest { sandbox, watcher_id } = request.into_inner();
+        let operation = Operation::RemoveWatcher(v1::WatcherRef { watcher_id });
+        self.run_file_task(&call, Some(any_file(sandbox)), operation).await?;
+        Ok(Response::new(v1::RemoveWatcherResponse {}))
+    }
+}
+
+/// For the operations that ignore their path.
+fn any_file(sandbox: Option<v1::SandboxRef>) -> v1::FileRef {
+    v1::FileRef { sandbox, path: "/".to_owned(), user: String::new() }
 }
 
 impl Api {

@@ -180,7 +180,10 @@ impl SandboxService for Api {
         let found = scope.find(&read.state, &wanted).map_err(|rejection| rejected(&rejection))?;
         let mut sandbox = Some(convert::sandbox(found, &read.state));
         scope.redact(&mut sandbox);
-        Ok(Response::new(v1::GetSandboxResponse { header: Some(self.header(&read)), sandbox }))
+        let has_grants =
+            call.actor.principal().is_none_or(|principal| read.state.may_enter(principal, found).is_ok());
+        let may_enter = has_grants && !scope.hides_values() && !found.spec.template.is_warm();
+        Ok(Response::new(v1::GetSandboxResponse { header: Some(self.header(&read)), sandbox, may_enter }))
     }
 
     async fn list_sandboxes(

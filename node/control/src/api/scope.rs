@@ -57,7 +57,9 @@ impl Scope {
     }
 
     fn of_principal(principal: &Principal) -> Self {
-        Self { namespace: principal.namespace.clone(), is_viewer: principal.role == Role::Viewer }
+        // A gateway that names a namespace has the role `user`.
+        let is_viewer = matches!(principal.role, Role::Viewer | Role::Gateway);
+        Self { namespace: principal.namespace.clone(), is_viewer }
     }
 
     /// The only namespace that the caller may see, if there is such a limit.

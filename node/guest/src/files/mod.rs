@@ -85,6 +85,9 @@ fn operate(
         Operation::Watch(options) => {
             ("watch", watch::watch(connection, &path, options.recursive, watch::MAX_DIRECTORIES))
         }
+        Operation::CreateWatcher(_) | Operation::PollWatcher(_) | Operation::RemoveWatcher(_) => {
+            return Err(Failure::new(TunnelFailureKind::NotSupported, "watchers are not supported"));
+        }
         Operation::Move(options) => {
             let to = paths.absolute(&options.destination);
             let moved = change::rename(connection, &path, &to, options.parents);

@@ -269,7 +269,7 @@ impl Server {
                 let _ = self.listener.reserve();
                 vec![signalled?]
             }
-            Some(Task::Connect(_) | Task::Stats(_)) | None => {
+            Some(Task::Connect(_) | Task::Stats(_) | Task::Job(_)) | None => {
                 let reason = "the sandbox's supervisor does not support this request; restart the sandbox to upgrade it";
                 return Err(Failure::new(TunnelFailureKind::NotSupported, reason));
             }

@@ -169,7 +169,11 @@ fn a_printed_sandbox_is_read_as_its_specification() {
     };
     let expected = one("{name: web, env: A=no, home: true, volume: 'data:/data'}");
     let list = v1::ListSandboxesResponse { sandboxes: vec![sandbox.clone()], ..Default::default() };
-    let get = v1::GetSandboxResponse { header: Some(v1::ResponseHeader::default()), sandbox: Some(sandbox) };
+    let get = v1::GetSandboxResponse {
+        header: Some(v1::ResponseHeader::default()),
+        sandbox: Some(sandbox),
+        may_enter: true,
+    };
     for shown in [Shown::new(&get).unwrap(), Shown::new(&list).unwrap()] {
         assert_eq!(one(&to_yaml(&shown).unwrap()), expected);
         let entry = line(&serde_json::to_string(&shown).unwrap()).unwrap();

@@ -285,6 +285,7 @@ pub(crate) fn sandbox(sandbox: &Sandbox, agents: &State) -> v1::Sandbox {
         host_ports,
         termination_grace: status.termination_grace.map(duration).or(asked.termination_grace),
         restart_count: status.restarts,
+        idle_timed_out: status.idle_timed_out(),
         ..asked
     }
 }

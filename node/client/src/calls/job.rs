@@ -1,0 +1,39 @@
+//! `JobService`: commands that run at most once, each in a sandbox of its own.
+
+use sandkeeper_proto::v1;
+
+use super::{change, unary};
+use crate::client::{Client, Kind};
+use crate::error::ClientError;
+
+impl Client {
+    /// Queues a job. The call does not wait for it to run.
+    pub async fn submit_job(
+        &self,
+        request: v1::SubmitJobRequest,
+    ) -> Result<v1::SubmitJobResponse, ClientError> {
+        change!(self, job, submit_job, Kind::SHORT, request)
+    }
+
+    /// Returns a job. With `wait`, the call returns when the job has finished, or else shortly before the deadline.
+    pub async fn get_job(&self, request: v1::GetJobRequest) -> Result<v1::GetJobResponse, ClientError> {
+        let kind = if request.wait { Kind::LONG } else { Kind::SHORT };
+        unary!(self, job, get_job, kind, request)
+    }
+
+    /// Deletes a job with its result, and cancels it if it has not finished.
+    pub async fn delete_job(
+        &self,
+        request: v1::DeleteJobRequest,
+    ) -> Result<v1::DeleteJobResponse, ClientError> {
+        change!(self, job, delete_job, Kind::SHORT, request)
+    }
+
+    /// Counts the unfinished jobs and the free capacity.
+    pub async fn job_queue(
+        &self,
+        request: v1::GetJobQueueRequest,
+    ) -> Result<v1::GetJobQueueResponse, ClientError> {
+        unary!(self, job, get_job_queue, Kind::SHORT, request)
+    }
+}
