@@ -1,11 +1,13 @@
 //! Dependencies between crates run one way, as `docs/architecture.md` shows:
 //!
 //! ```text
-//! sandkeeper -> control, agent, client, load, archive, proto
+//! sandkeeper -> control, agent, gateway, mcp, client, load, archive, proto
 //! control    -> statemachine, store, proto
 //! agent      -> archive, containerd-api, guest, volumes, store, proto
 //! guest      -> archive, proto
 //! volumes    -> store, proto
+//! gateway    -> client
+//! mcp        -> client
 //! load       -> client -> proto -> transport
 //! ```
 //!
@@ -18,7 +20,7 @@ use cargo_metadata::{DependencyKind, Package};
 use crate::workspace::{directory, is_test_crate, package, packages, read, root, sources};
 
 /// Each product crate, and the product crates that it may depend on. Names omit the prefix `sandkeeper-`.
-const ARROWS: [(&str, &[&str]); 16] = [
+const ARROWS: [(&str, &[&str]); 18] = [
     (
         "sandkeeper",
         &[
@@ -28,8 +30,10 @@ const ARROWS: [(&str, &[&str]); 16] = [
             "control",
             "enrolment",
             "failpoints",
+            "gateway",
             "guest",
             "load",
+            "mcp",
             "pki",
             "proto",
             "store",
@@ -56,8 +60,10 @@ const ARROWS: [(&str, &[&str]); 16] = [
     ("control", &["failpoints", "pki", "proto", "statemachine", "store", "transport"]),
     ("enrolment", &["pki", "proto", "transport"]),
     ("failpoints", &[]),
+    ("gateway", &["client", "transport"]),
     ("guest", &["archive", "proto"]),
     ("load", &["client"]),
+    ("mcp", &["client"]),
     ("pki", &[]),
     ("proto", &["transport"]),
     ("statemachine", &["failpoints"]),

@@ -1,0 +1,79 @@
+//! Authenticates a request by the token that it brings.
+//!
+//! Tokens are read only from headers, and the gateway sends no CORS headers. A page of another site therefore cannot make
+//! a browser send an authenticated request.
+
+use std::sync::Arc;
+
+use axum::extract::FromRequestParts;
+use axum::http::header::AUTHORIZATION;
+use axum::http::request::Parts;
+use axum::http::{HeaderMap, StatusCode};
+use sandkeeper_client::{Client, v1};
+
+use crate::error::ApiError;
+use crate::gateway::{Gateway, by_id};
+
+/// The header in which E2B's SDKs send a token.
+pub(crate) const API_KEY: &str = "x-api-key";
+
+/// The holder of a valid token of the cluster.
+#[derive(Clone)]
+pub(crate) struct Caller {
+    /// Presents the caller's token.
+    pub client: Client,
+    pub identity: Arc<v1::WhoAmIResponse>,
+}
+
+impl Caller {
+    pub(crate) async fn with_token(gateway: &Gateway, token: &str) -> Result<Self, ApiError> {
+        let client = gateway.own_client().with_token(token);
+        let client = client.map_err(|error| ApiError::unauthenticated(error.to_string()))?;
+        let identity = gateway.identities().of(token, &client).await?;
+        Ok(Self { client, identity })
+    }
+
+    /// The namespace for a request that names none: the token's, or else `default`.
+    pub(crate) fn namespace(&self) -> &str {
+        if self.identity.namespace.is_empty() { "default" } else { &self.identity.namespace }
+    }
+
+    /// Returns a sandbox if the caller may run commands in it. Call this before you issue a token for the sandbox, or act
+    /// on it with the gateway's own credentials.
+    pub(crate) async fn enter(&self, sandbox_id: &str) -> Result<v1::Sandbox, ApiError> {
+        let found = self.client.get(by_id(sandbox_id), v1::ReadOptions::default()).await?;
+        if !found.may_enter {
+            let message = format!("the token's role or grants do not allow it to enter sandbox {sandbox_id}");
+            return Err(ApiError::new(StatusCode::FORBIDDEN, "PERMISSION_DENIED", message));
+        }
+        Ok(found.sandbox.unwrap_or_default())
+    }
+}
+
+impl FromRequestParts<Gateway> for Caller {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, gateway: &Gateway) -> Result<Self, ApiError> {
+        let token = presented_token(&parts.headers).ok_or_else(|| {
+            ApiError::unauthenticated(
+                "the request has no token; send `Authorization: Bearer TOKEN` or `X-API-KEY: TOKEN`",
+            )
+        })?;
+        Self::with_token(gateway, token).await
+    }
+}
+
+/// The token in `X-API-KEY`, or else in `Authorization`.
+pub(crate) fn presented_token(headers: &HeaderMap) -> Option<&str> {
+    header(headers, API_KEY).filter(|key| !key.is_empty()).or_else(|| bearer_token(headers))
+}
+
+pub(crate) fn bearer_token(headers: &HeaderMap) -> Option<&str> {
+    let (scheme, token) = header(headers, AUTHORIZATION.as_str())?.split_once(' ')?;
+    scheme.eq_ignore_ascii_case("bearer").then_some(token.trim())
+}
+
+/// The value of a header, if it is printable ASCII.
+pub(crate) fn header<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
+    headers.get(name)?.to_str().ok()
+}

@@ -1,0 +1,4 @@
+//! The protocols of E2B's SDKs.
+
+pub(crate) mod api;
+pub(crate) mod envd;

@@ -1,0 +1,126 @@
+//! The error of every HTTP route, and its JSON form.
+
+use std::time::Duration;
+
+use axum::http::header::{RETRY_AFTER, WWW_AUTHENTICATE};
+use axum::http::{HeaderValue, StatusCode};
+use axum::response::{IntoResponse, Response};
+use sandkeeper_client::{ClientError, Code};
+use serde::Serialize;
+use utoipa::ToSchema;
+
+/// Why a request failed.
+#[derive(Clone, Debug)]
+pub(crate) struct ApiError {
+    pub status: StatusCode,
+    /// For programs, such as `NAME_TAKEN`.
+    pub reason: String,
+    /// For people.
+    pub message: String,
+    /// The invalid field, parameter or header.
+    pub field: Option<String>,
+    pub retry_after: Option<Duration>,
+    /// Repeating the request could repeat its effect. The response then has `Should-Retry: false`.
+    pub final_attempt: bool,
+}
+
+/// The body of every error response.
+#[derive(Serialize, ToSchema)]
+#[schema(as = Error)]
+pub(crate) struct ErrorBody {
+    /// The HTTP status code.
+    code: u16,
+    /// A stable name for the cause, such as `NAME_TAKEN`.
+    reason: String,
+    /// What failed, for people.
+    message: String,
+    /// The field, parameter or header that is invalid.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    field: Option<String>,
+}
+
+impl ApiError {
+    pub(crate) fn new(status: StatusCode, reason: &str, message: impl Into<String>) -> Self {
+        let (reason, message) = (reason.to_owned(), message.into());
+        Self { status, reason, message, field: None, retry_after: None, final_attempt: false }
+    }
+
+    /// An invalid field. `problem` continues its name, as in "must not be empty".
+    pub(crate) fn invalid(field: &str, problem: impl std::fmt::Display) -> Self {
+        let error = Self::new(StatusCode::BAD_REQUEST, "INVALID_ARGUMENT", format!("{field}: {problem}"));
+        Self { field: Some(field.to_owned()), ..error }
+    }
+
+    pub(crate) fn unauthenticated(message: impl Into<String>) -> Self {
+        Self::new(StatusCode::UNAUTHORIZED, "UNAUTHENTICATED", message)
+    }
+
+    pub(crate) fn not_found(message: impl Into<String>) -> Self {
+        Self::new(StatusCode::NOT_FOUND, "NOT_FOUND", message)
+    }
+
+    /// Tells clients not to repeat the request by themselves.
+    pub(crate) fn without_retry(self) -> Self {
+        Self { final_attempt: true, ..self }
+    }
+}
+
+impl From<ClientError> for ApiError {
+    fn from(error: ClientError) -> Self {
+        let Some(refusal) = error.refusal() else {
+            // The details name the control nodes, which are not the caller's business.
+            tracing::warn!(%error, "a call to the cluster failed");
+            let message = "the cluster did not respond in time; the request may still take effect";
+            return match error {
+                ClientError::Deadline { .. } => {
+                    Self::new(StatusCode::GATEWAY_TIMEOUT, "DEADLINE_EXCEEDED", message)
+                }
+                _ => Self::new(
+                    StatusCode::SERVICE_UNAVAILABLE,
+                    "UNAVAILABLE",
+                    "no control node could serve the request",
+                ),
+            };
+        };
+        let reason = refusal.reason.as_deref().unwrap_or_else(|| refusal.code_name());
+        let status = match refusal.code {
+            _ if reason == "REQUEST_TOO_LARGE" => StatusCode::PAYLOAD_TOO_LARGE,
+            // The gateway's own TLS settings are wrong, not the caller's token.
+            Code::Unauthenticated if reason.starts_with("TLS_") => StatusCode::BAD_GATEWAY,
+            Code::InvalidArgument | Code::OutOfRange => StatusCode::BAD_REQUEST,
+            Code::Unauthenticated => StatusCode::UNAUTHORIZED,
+            Code::PermissionDenied => StatusCode::FORBIDDEN,
+            Code::NotFound => StatusCode::NOT_FOUND,
+            Code::AlreadyExists | Code::FailedPrecondition | Code::Aborted => StatusCode::CONFLICT,
+            Code::ResourceExhausted => StatusCode::TOO_MANY_REQUESTS,
+            Code::Unimplemented => StatusCode::NOT_IMPLEMENTED,
+            Code::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
+            Code::DeadlineExceeded => StatusCode::GATEWAY_TIMEOUT,
+            _ => StatusCode::BAD_GATEWAY,
+        };
+        Self {
+            field: refusal.violations.first().map(|violation| violation.field.clone()),
+            retry_after: refusal.retry_after,
+            ..Self::new(status, reason, &refusal.message)
+        }
+    }
+}
+
+impl IntoResponse for ApiError {
+    fn into_response(self) -> Response {
+        let Self { status, reason, message, field, retry_after, final_attempt } = self;
+        let body = ErrorBody { code: status.as_u16(), reason, message, field };
+        let mut response = (status, axum::Json(body)).into_response();
+        let headers = response.headers_mut();
+        if let Some(delay) = retry_after {
+            headers.insert(RETRY_AFTER, (delay.as_secs_f64().ceil() as u64).into());
+        }
+        if final_attempt {
+            headers.insert("should-retry", HeaderValue::from_static("false"));
+        }
+        if status == StatusCode::UNAUTHORIZED {
+            headers.insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
+        }
+        response
+    }
+}

@@ -1,0 +1,121 @@
+//! What all routes share: the connection to the cluster, the settings and the signing key.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use axum::http::StatusCode;
+use parking_lot::Mutex;
+use sandkeeper_client::{Client, v1};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use crate::config::Config;
+use crate::error::ApiError;
+use crate::identities::Identities;
+use crate::signing::SigningKey;
+
+/// How many sandboxes' namespaces are cached. A full cache is emptied.
+const CACHED_NAMESPACES: usize = 65_536;
+
+/// A gateway. It is cheap to clone.
+#[derive(Clone)]
+pub struct Gateway(Arc<Shared>);
+
+struct Shared {
+    config: Config,
+    client: Client,
+    key: SigningKey,
+    identities: Identities,
+    /// By sandbox id. A sandbox never changes its namespace.
+    namespaces: Mutex<HashMap<String, String>>,
+    stopping: CancellationToken,
+    tasks: TaskTracker,
+}
+
+impl Gateway {
+    /// Creates a gateway. `client` must have credentials with the role `gateway`.
+    pub fn new(config: Config, client: Client, key: SigningKey) -> Self {
+        Self(Arc::new(Shared {
+            config,
+            client,
+            key,
+            identities: Identities::default(),
+            namespaces: Mutex::default(),
+            stopping: CancellationToken::new(),
+            tasks: TaskTracker::new(),
+        }))
+    }
+
+    pub(crate) fn config(&self) -> &Config {
+        &self.0.config
+    }
+
+    pub(crate) fn key(&self) -> &SigningKey {
+        &self.0.key
+    }
+
+    pub(crate) fn identities(&self) -> &Identities {
+        &self.0.identities
+    }
+
+    /// A client with the gateway's own credentials. Requests that bring a token must use that instead.
+    pub(crate) fn own_client(&self) -> &Client {
+        &self.0.client
+    }
+
+    /// Cancelled when the gateway shuts down. Endless responses and background tasks must end then.
+    pub(crate) fn stopping(&self) -> &CancellationToken {
+        &self.0.stopping
+    }
+
+    /// The owner of all background tasks.
+    pub(crate) fn tasks(&self) -> &TaskTracker {
+        &self.0.tasks
+    }
+
+    /// A client with a user's rights in `namespace`, for a request that the gateway has authorized itself. Events record
+    /// `actor`.
+    pub(crate) fn acting_for(&self, namespace: &str, actor: &str) -> Result<Client, ApiError> {
+        self.0.client.acting_for(namespace, actor).map_err(|error| ApiError::invalid("namespace", error))
+    }
+
+    /// Reads a sandbox of any namespace with the gateway's own credentials. Check the request's rights before you reveal
+    /// anything about it.
+    pub(crate) async fn look_up(&self, sandbox_id: &str) -> Result<v1::Sandbox, ApiError> {
+        let found = self.0.client.get(by_id(sandbox_id), v1::ReadOptions::default()).await;
+        let found = found.map_err(|error| match ApiError::from(error) {
+            error if matches!(error.status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) => {
+                tracing::error!(error = error.message, "the cluster rejects the gateway's own credentials");
+                let message = "the cluster rejects the gateway's own credentials; see the gateway's log";
+                ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "GATEWAY_UNAUTHENTICATED", message)
+            }
+            error => error,
+        })?;
+        let sandbox = found.sandbox.unwrap_or_default();
+        self.remember(&sandbox);
+        Ok(sandbox)
+    }
+
+    /// The namespace of a sandbox, which may no longer exist.
+    pub(crate) async fn namespace_of(&self, sandbox_id: &str) -> Result<String, ApiError> {
+        let cached = self.0.namespaces.lock().get(sandbox_id).cloned();
+        match cached {
+            Some(namespace) => Ok(namespace),
+            None => Ok(self.look_up(sandbox_id).await?.namespace),
+        }
+    }
+
+    /// Saves the first [`Self::namespace_of`] its call.
+    pub(crate) fn remember(&self, sandbox: &v1::Sandbox) {
+        let mut namespaces = self.0.namespaces.lock();
+        if namespaces.len() >= CACHED_NAMESPACES {
+            namespaces.clear();
+        }
+        namespaces.insert(sandbox.sandbox_id.clone(), sandbox.namespace.clone());
+    }
+}
+
+/// Refers to a sandbox by its id.
+pub(crate) fn by_id(sandbox_id: &str) -> v1::SandboxRef {
+    v1::SandboxRef { sandbox_id: sandbox_id.to_owned(), ..v1::SandboxRef::default() }
+}

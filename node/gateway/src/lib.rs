@@ -1,0 +1,25 @@
+//! The gateway: HTTP and DNS for users, gRPC to the control nodes.
+//!
+//! Architecture invariant: the gateway keeps no state that a request depends on, and uses only the public gRPC API. Any
+//! number of gateways can serve one cluster, and a caller may move between them with every request.
+
+#![allow(dead_code)] // Until every module is in place.
+
+mod auth;
+mod config;
+mod console;
+mod e2b;
+mod error;
+mod extract;
+mod gateway;
+mod host;
+mod identities;
+mod judge;
+mod preview;
+mod rest;
+mod router;
+mod signing;
+
+pub use config::Config;
+pub use gateway::Gateway;
+pub use signing::SigningKey;

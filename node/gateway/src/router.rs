@@ -1,0 +1,55 @@
+//! Sends each request to the gateway's own routes, to a sandbox's commands and files, or to a port of a sandbox.
+
+use axum::Router;
+use axum::extract::Request;
+use axum::http::{Method, StatusCode, Uri};
+use axum::response::{IntoResponse, Response};
+use tower::ServiceExt;
+
+use crate::error::ApiError;
+use crate::gateway::Gateway;
+use crate::host::{Addressed, ENVD_PORT};
+use crate::{console, e2b, judge, preview, rest};
+
+/// All routes of a gateway. It is cheap to clone.
+#[derive(Clone)]
+pub(crate) struct Routes {
+    gateway: Gateway,
+    own: Router,
+    envd: Router,
+}
+
+impl Routes {
+    pub(crate) fn new(gateway: &Gateway) -> Self {
+        let finish = |routes: Router<Gateway>| {
+            routes.fallback(no_route).method_not_allowed_fallback(wrong_method).with_state(gateway.clone())
+        };
+        let own = rest::routes(judge::routes()).merge(e2b::api::routes()).merge(console::routes());
+        Self { gateway: gateway.clone(), own: finish(own), envd: finish(e2b::envd::routes()) }
+    }
+
+    pub(crate) async fn serve(self, mut request: Request) -> Response {
+        let domain = self.gateway.config().domain.as_deref();
+        let routes = match Addressed::of(request.uri(), request.headers(), domain) {
+            Err(error) => return error.into_response(),
+            Ok(None) => self.own,
+            Ok(Some(addressed)) if addressed.port != ENVD_PORT => {
+                return preview::serve(self.gateway, addressed, request).await;
+            }
+            Ok(Some(addressed)) => {
+                request.extensions_mut().insert(addressed);
+                self.envd
+            }
+        };
+        routes.oneshot(request).await.into_response()
+    }
+}
+
+async fn no_route(method: Method, uri: Uri) -> ApiError {
+    ApiError::not_found(format!("there is no route {method} {}", uri.path()))
+}
+
+async fn wrong_method(method: Method, uri: Uri) -> ApiError {
+    let message = format!("{} does not support the method {method}", uri.path());
+    ApiError::new(StatusCode::METHOD_NOT_ALLOWED, "METHOD_NOT_ALLOWED", message)
+}

@@ -1,0 +1,1 @@
+//! A Model Context Protocol server that offers sandboxes as tools.
