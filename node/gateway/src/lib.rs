@@ -19,6 +19,7 @@ mod preview;
 mod rest;
 mod router;
 mod signing;
+mod wake;
 
 pub use config::Config;
 pub use gateway::Gateway;

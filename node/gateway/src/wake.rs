@@ -1,0 +1,110 @@
+//! Wakes a sandbox that its idle policy has suspended or stopped. One that its owner suspended or stopped is left alone.
+//!
+//! Each resume or start names the revision at which the sandbox was seen idle. Requests and gateways can therefore race
+//! with each other and with the owner: one change succeeds, and the others look again.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use sandkeeper_client::v1::Phase;
+use sandkeeper_client::{Client, ClientError, Code, v1};
+use tokio::time::{sleep, timeout};
+
+use crate::gateway::by_id;
+
+/// How long a request waits for its sandbox to run.
+pub(crate) const WAKE_TIMEOUT: Duration = Duration::from_secs(60);
+/// How often one call is repeated. A resume that overtakes the agent's freeze is followed by another suspend, because the
+/// agent still reports the sandbox as idle.
+const REPEATS: u32 = 5;
+/// The pause before the second repeat. Later pauses are multiples of it.
+const PAUSE: Duration = Duration::from_millis(50);
+/// The pauses before the checks of [`undo_late_suspend`].
+const LATE_CHECKS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(10)];
+/// Every phase but PENDING and ALLOCATED. A wait also ends when the sandbox is gone.
+const SETTLED: [Phase; 7] = [
+    Phase::Running,
+    Phase::Suspended,
+    Phase::Stopping,
+    Phase::Stopped,
+    Phase::Failed,
+    Phase::Lost,
+    Phase::Terminating,
+];
+
+/// Makes a call that needs a running sandbox. If it fails with `NOT_RUNNING` because the sandbox was idle, this wakes the
+/// sandbox and repeats the call. A running sandbox costs no further call.
+pub(crate) async fn retrying<T, F>(
+    client: &Client,
+    sandbox_id: &str,
+    call: impl Fn() -> F,
+) -> Result<T, ClientError>
+where
+    F: Future<Output = Result<T, ClientError>>,
+{
+    for repeat in 0..REPEATS {
+        match call().await {
+            Err(error) if error.reason() == Some("NOT_RUNNING") => {
+                sleep(PAUSE * repeat).await;
+                if wake(client, sandbox_id).await?.phase() != Phase::Running {
+                    return Err(error);
+                }
+            }
+            result => return result,
+        }
+    }
+    call().await
+}
+
+/// Wakes the sandbox if it timed out for being idle, and waits while it starts. Returns the sandbox, which is not RUNNING
+/// if it may not be woken or failed to start.
+pub(crate) async fn wake(client: &Client, sandbox_id: &str) -> Result<v1::Sandbox, ClientError> {
+    let timed_out = ClientError::Deadline { deadline: WAKE_TIMEOUT, failures: Vec::new(), request_id: None };
+    timeout(WAKE_TIMEOUT, Box::pin(settle(client, sandbox_id))).await.unwrap_or(Err(timed_out))
+}
+
+/// Run this beside a stream that was just opened. The stream may have arrived after the agent reported the sandbox as idle,
+/// but before the freeze, and would then hang.
+pub(crate) async fn undo_late_suspend(client: &Client, sandbox_id: &str) -> Infallible {
+    for pause in LATE_CHECKS {
+        sleep(pause).await;
+        if let Err(error) = wake(client, sandbox_id).await {
+            tracing::debug!(sandbox_id, %error, "cannot check whether a sandbox in use was suspended");
+        }
+    }
+    std::future::pending().await
+}
+
+async fn settle(client: &Client, sandbox_id: &str) -> Result<v1::Sandbox, ClientError> {
+    let mut pause = Duration::ZERO;
+    loop {
+        let found = client.get(by_id(sandbox_id), v1::ReadOptions::default()).await?;
+        let sandbox = found.sandbox.unwrap_or_default();
+        if sandbox.idle_timed_out {
+            match resume_or_start(client, &sandbox).await {
+                // Somebody else changed the sandbox first.
+                Err(error) if error.code() == Some(Code::Aborted) => {}
+                result => result?,
+            }
+        } else if matches!(sandbox.phase(), Phase::Pending | Phase::Allocated) {
+            client.with_deadline(WAKE_TIMEOUT).wait(by_id(sandbox_id), SETTLED).await?;
+        } else {
+            return Ok(sandbox);
+        }
+        if !pause.is_zero() {
+            sleep(pause).await;
+        }
+        pause = (pause + PAUSE).min(PAUSE * REPEATS);
+    }
+}
+
+async fn resume_or_start(client: &Client, sandbox: &v1::Sandbox) -> Result<(), ClientError> {
+    let target = v1::SandboxRef { namespace: sandbox.namespace.clone(), ..by_id(&sandbox.sandbox_id) };
+    let (r#ref, expected_revision) = (Some(target), sandbox.revision);
+    if sandbox.phase() == Phase::Suspended {
+        client.resume(v1::ResumeSandboxRequest { r#ref, expected_revision, ..Default::default() }).await?;
+    } else {
+        client.start(v1::StartSandboxRequest { r#ref, expected_revision, ..Default::default() }).await?;
+    }
+    Ok(())
+}
