@@ -6,6 +6,7 @@
 //! waits: a session whose queue is full is closed, and the inventory that its successor is asked for says everything again.
 
 mod create;
+mod job;
 mod suspend;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -18,6 +19,7 @@ use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use self::job::Job;
 use self::suspend::Tracked;
 use crate::boottime::BootTime;
 use crate::error::AgentError;
@@ -73,6 +75,7 @@ pub(crate) struct Executor<R> {
     /// For those that find out when a sandbox is ready: cancelled when nobody wants to know any more.
     probes: HashMap<String, CancellationToken>,
     tracked: HashMap<String, Tracked>,
+    jobs: HashMap<String, Job>,
     marks: Marks,
     volumes: Option<VolumeSync>,
     agent_status: watch::Sender<AgentStatus>,
@@ -109,6 +112,7 @@ impl<R: Runtime> Executor<R> {
             endings: HashMap::new(),
             probes: HashMap::new(),
             tracked: HashMap::new(),
+            jobs: HashMap::new(),
             marks: parts.marks,
             agent_status: parts.agent_status,
             mailbox: parts.mailbox,
@@ -169,6 +173,7 @@ impl<R: Runtime> Executor<R> {
                 self.end_reading(&sandbox_id);
                 self.end_probing(&sandbox_id);
                 self.tracked.remove(&sandbox_id);
+                self.jobs.remove(&sandbox_id);
             }
             Action::Create(order) => {
                 // What an earlier generation wrote is over.
@@ -425,6 +430,9 @@ impl<R: Runtime> Executor<R> {
         let permit = self.tunnels.take(&sandbox_id);
         let purpose = match kind {
             Some(Kind::Logs(logs)) => Purpose::Logs(self.log_source(&sandbox_id), logs),
+            Some(Kind::Exec(v1::ExecTask { task: Some(v1::exec_task::Task::Job(task)) })) => {
+                self.job(&sandbox_id, task).map_or(Purpose::NotRunning, Purpose::Job)
+            }
             Some(Kind::Exec(task)) => Purpose::of_task(
                 Arc::clone(&self.runtime),
                 self.state.table.get(&sandbox_id),

@@ -21,6 +21,7 @@ mod error;
 mod execute;
 mod files;
 pub mod images;
+mod job;
 mod lease;
 mod ledger;
 mod logs;

@@ -7,6 +7,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::user::User;
 
+/// A main command that runs no program. The sandbox waits, and exits with 0 on SIGTERM.
+pub const PAUSE: &str = ":pause";
+
 /// The configuration of a supervisor. It contains the sandbox's environment, which may hold secrets, so it must not be
 /// passed in arguments.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,4 +35,11 @@ pub struct Config {
     /// Control group files with a line `oom_kill COUNT` for this sandbox. The first that has one is used to tell whether
     /// a process was killed for lack of memory.
     pub oom_counters: Vec<PathBuf>,
+}
+
+impl Config {
+    /// Whether the workload is [`PAUSE`].
+    pub(crate) fn pauses(&self) -> bool {
+        self.workload.as_ref().is_some_and(|command| *command == [PAUSE])
+    }
 }

@@ -28,7 +28,7 @@ mod tests;
 mod tree;
 mod user;
 
-pub use config::Config;
+pub use config::{Config, PAUSE};
 pub use message::STDIN_WINDOW;
 pub use server::{StartError, serve};
 pub use user::{Accounts, User};

@@ -76,8 +76,13 @@ impl<R: Runtime> Executor<R> {
             | v1::open_tunnel::Kind::Exec(v1::ExecTask {
                 task: Some(v1::exec_task::Task::Stats(_)), ..
             }) => None,
-            v1::open_tunnel::Kind::Exec(_) => Some(self.track(sandbox_id)?.usage.enter()),
+            v1::open_tunnel::Kind::Exec(_) => self.enter(sandbox_id),
         }
+    }
+
+    /// Counts the sandbox as in use. `None`: it is unknown.
+    pub(super) fn enter(&mut self, sandbox_id: &str) -> Option<InUse> {
+        Some(self.track(sandbox_id)?.usage.enter())
     }
 
     /// Tells waiting tunnels whether the sandbox is frozen.

@@ -24,6 +24,7 @@ use tokio::net::TcpStream;
 
 use self::exec::{Exec, ExecError, ExecSpec, FilesTask};
 pub use self::guards::Swept;
+use self::stats::Meter;
 use self::supervisor::Channel;
 pub use self::volumes::{SandboxVolumes, clean_up_volumes};
 use crate::boottime::BootTime;
@@ -168,6 +169,16 @@ pub trait Runtime: Send + Sync + 'static {
     /// Measures a running sandbox from outside.
     fn stats(&self, _sandbox: &SandboxSpec) -> impl Future<Output = Result<SandboxStats, ExecError>> + Send {
         async { Err(ExecError::NotSupported("this agent's runtime has no statistics".to_owned())) }
+    }
+
+    /// Starts to measure a running sandbox from outside, for a job.
+    fn meter(&self, _sandbox: &SandboxSpec) -> impl Future<Output = Result<Meter, ExecError>> + Send {
+        async { Err(ExecError::NotSupported("this agent's runtime has no statistics".to_owned())) }
+    }
+
+    /// A directory that is removed with the sandbox's generation. `None`: this runtime keeps none.
+    fn directory(&self, _sandbox_id: &str) -> Option<PathBuf> {
+        None
     }
 
     /// Whether its sandboxes have workloads. If not, every readiness probe succeeds without an attempt.

@@ -9,6 +9,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use procfs::ProcessCGroup;
 use procfs::process::Process;
+use sandkeeper_guest::PAUSE;
 use serde::{Deserialize, Serialize};
 
 use super::delegation;
@@ -161,6 +162,8 @@ impl Hierarchy {
                             }
                             settings
                         }
+                        // The group measures the peak memory of a job.
+                        Controller::Memory if spec.command == [PAUSE] => Vec::new(),
                         Controller::Freezer => vec![set(FREEZER_STATE, THAWED.to_owned())],
                         Controller::Cpu | Controller::Memory => return None,
                     };

@@ -13,8 +13,10 @@ use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::prctl;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use nix::sys::signal::{SigSet, Signal};
 use nix::unistd::{Pid, dup2_stderr, dup2_stdout, sethostname, setsid};
 use rustix::process::WaitOptions;
+use sandkeeper_guest::PAUSE;
 
 use super::children::{detach_from_parent, next_ended};
 use super::{Outcome, ShimSpec, StageError, mounts};
@@ -71,6 +73,9 @@ fn start(
         let what = format!("working directory {}", spec.working_dir.display());
         return Err(StageError { what, cause: io::ErrorKind::NotFound.into() });
     }
+    if spec.argv == [PAUSE] {
+        return pause(status);
+    }
     let mut workload = Command::new(&program);
     workload
         .args(&spec.argv[1..])
@@ -91,6 +96,17 @@ fn start(
     send_status(status, "started")?;
     let line = reap_until(child.id() as i32)?;
     send_status(status, &line)
+}
+
+/// Stands in for the workload until SIGTERM arrives, and reaps the orphans of its namespace.
+fn pause(status: &mut PipeWriter) -> Result<(), StageError> {
+    let signals = SigSet::from_iter([Signal::SIGTERM, Signal::SIGCHLD]);
+    signals.thread_block().map_err(StageError::of("cannot block signals"))?;
+    send_status(status, "started")?;
+    while signals.wait().map_err(StageError::of("cannot wait for a signal"))? == Signal::SIGCHLD {
+        while let Ok(Some(_)) = next_ended(WaitOptions::NOHANG) {}
+    }
+    send_status(status, "exited 0")
 }
 
 /// In one write, so that the shim never reads half of a line.

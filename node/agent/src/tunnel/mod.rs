@@ -6,6 +6,7 @@
 
 mod connect;
 mod exec;
+mod job;
 mod legacy;
 mod logs;
 mod permits;
@@ -24,6 +25,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::Streaming;
 
+use crate::job::PendingResult;
 use crate::runtime::Runtime;
 use crate::runtime::exec::ExecError;
 use crate::spec::SandboxSpec;
@@ -52,7 +54,9 @@ pub(crate) enum Purpose<R> {
     Connect(Arc<R>, Arc<SandboxSpec>, v1::ConnectTask),
     /// The statistics of a sandbox.
     Stats(Arc<R>, Arc<SandboxSpec>),
-    /// A connection or statistics, but the sandbox is not running.
+    /// The result of a job.
+    Job(PendingResult),
+    /// A connection, statistics or a job, but the sandbox is not running.
     NotRunning,
     /// Nothing that this agent knows.
     Unknown,
@@ -175,6 +179,7 @@ pub(crate) async fn run<R: Runtime>(
                 connect::run(&mut tunnel, &*runtime, &sandbox, task).await
             }
             Ok(Purpose::Stats(runtime, sandbox)) => stats::run(&tunnel.up, &*runtime, &sandbox).await,
+            Ok(Purpose::Job(result)) => job::run(&mut tunnel, result).await,
             Ok(Purpose::NotRunning) => Err(ExecError::NotRunning.into()),
             Ok(Purpose::Unknown) => Err(Failure::too_old()),
             Err(failure) => Err(failure),

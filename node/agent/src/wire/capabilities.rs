@@ -25,6 +25,8 @@ const IDLE_TIMEOUT: &str = "idle-timeout";
 const SETUID: &str = "setuid";
 /// The agent enforces a sandbox's egress rules.
 const EGRESS_RULES: &str = "egress-rules";
+/// The agent runs jobs, and sandboxes whose command is [`sandkeeper_guest::PAUSE`].
+const JOBS: &str = "jobs";
 
 /// The capabilities of an agent with this runtime. `has_volumes`: it has a volume manager.
 pub(crate) fn capabilities(runtime: &RuntimeConfig, has_volumes: bool) -> v1::Capabilities {
@@ -41,6 +43,7 @@ pub(crate) fn capabilities(runtime: &RuntimeConfig, has_volumes: bool) -> v1::Ca
     // The setuid programs of a process sandbox would be those of the host.
     features.extend(features.contains(&IMAGES).then_some(SETUID));
     features.extend(runtime.networks().contains(&NetworkMode::Bridge).then_some(EGRESS_RULES));
+    features.extend((!matches!(runtime, RuntimeConfig::Simulated(_))).then_some(JOBS));
     let owned = |names: Vec<&str>| names.into_iter().map(str::to_owned).collect();
     v1::Capabilities { features: owned(features), runtime_classes: owned(classes) }
 }
@@ -66,7 +69,7 @@ mod tests {
                 false,
             )
         };
-        assert_eq!(declared(&[]).features, ["images", "secrets", "setuid", "egress-rules"]);
+        assert_eq!(declared(&[]).features, ["images", "secrets", "setuid", "egress-rules", "jobs"]);
         assert_eq!(declared(&[]).runtime_classes, ["runc"]);
         assert_eq!(declared(&["kata", "runc", "gvisor"]).runtime_classes, ["runc", "gvisor", "kata"]);
     }
@@ -80,7 +83,7 @@ mod tests {
         );
         assert_eq!(
             features(RuntimeConfig::Containerd(ContainerdConfig::default())),
-            ["images", "volumes", "disks", "secrets", "setuid", "egress-rules"]
+            ["images", "volumes", "disks", "secrets", "setuid", "egress-rules", "jobs"]
         );
     }
 
@@ -90,6 +93,7 @@ mod tests {
         let mut expected = vec!["host-programs", "secrets"];
         // Only root can give a sandbox its own network.
         expected.extend(nix::unistd::geteuid().is_root().then_some("egress-rules"));
+        expected.push("jobs");
         assert_eq!(declared.features, expected);
         assert!(declared.runtime_classes.is_empty());
     }

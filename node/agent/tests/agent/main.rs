@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, reason = "a panic is how a test reports")]
 
 mod images;
+mod jobs;
 mod sessions;
 mod support;
 mod tunnels;

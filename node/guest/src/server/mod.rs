@@ -15,7 +15,7 @@ use std::{fmt, io};
 
 use fork::{Fork, Signal, fork};
 use nix::sys::prctl;
-use nix::sys::signal::{SigSet, Signal::SIGCHLD};
+use nix::sys::signal::{SigSet, Signal::SIGCHLD, Signal::SIGTERM};
 use nix::sys::signalfd::SignalFd;
 use nix::unistd::dup2_stderr;
 use rustix::event::{PollFd, PollFlags};
@@ -116,9 +116,9 @@ fn start(
         };
         program.spawn()
     };
-    let workload = config.workload.as_deref().map(spawn).transpose()?;
+    let workload = config.workload.as_deref().filter(|_| !config.pauses()).map(spawn).transpose()?;
     on_started();
-    if workload.is_some() {
+    if config.workload.is_some() {
         dup2_stderr(io::stdout()).map_err(io::Error::from).map_err(failed)?;
     }
     system::close_others(listener.as_raw_fd());
@@ -168,8 +168,7 @@ impl Server {
                 self.table.read_reports(id);
             }
             if !events[0].is_empty() || may_have_exits {
-                self.forward_signals();
-                match self.reap() {
+                match self.forward_signals().and_then(|()| self.reap()) {
                     Ok(more) => may_have_exits = more,
                     Err(code) => return End::WorkloadExited(code),
                 }
@@ -188,16 +187,21 @@ impl Server {
         }
     }
 
-    fn forward_signals(&self) {
+    /// Returns an exit code as the error if a signal has ended [`crate::PAUSE`].
+    fn forward_signals(&self) -> Result<(), u8> {
         for _ in 0..EVENTS_PER_TURN {
-            let Ok(Some(received)) = self.signals.read_signal() else { return };
+            let Ok(Some(received)) = self.signals.read_signal() else { break };
             let number = received.ssi_signo as i32;
+            if number == SIGTERM as i32 && self.config.pauses() {
+                return Err(0);
+            }
             if number != SIGCHLD as i32
                 && let (Some(workload), Some(signal)) = (self.workload, tree::signal(number))
             {
                 tree::signal_process(workload, signal);
             }
         }
+        Ok(())
     }
 
     /// Reaps children. Returns whether more may have exited, or the workload's exit code as the error.

@@ -236,6 +236,7 @@ async fn prepare_dir(
     first: &Instructions,
 ) -> Result<File, String> {
     let signal = image.config.config().as_ref().and_then(|config| config.stop_signal().clone());
+    let signal = signal.filter(|_| spec.command != [sandkeeper_guest::PAUSE]);
     let guard = GuardSpec {
         by_containerd: container_runtime(shared.class(spec)?).name != RUNC,
         ..guard_spec(shared, &spec.sandbox_id, stop_signal(signal.as_deref()))

@@ -10,10 +10,15 @@ use crate::runtime::exec::ExecError;
 use crate::runtime::stats::{SCAN_LIMIT, Subject, measure, volumes};
 use crate::spec::{SandboxSpec, VolumeKind};
 
-pub(super) async fn stats(shared: &Shared, sandbox: &SandboxSpec) -> Result<v1::SandboxStats, ExecError> {
-    let sandbox_id = &sandbox.sandbox_id;
+pub(super) async fn subject(shared: &Shared, sandbox_id: &str) -> Result<Subject, ExecError> {
     let dir = shared.guards.dir(sandbox_id);
     let task = blocking(move || dir.read_task()).await.ok().flatten().ok_or(ExecError::NotRunning)?;
+    Ok(Subject { member: task.pid, shim: None })
+}
+
+pub(super) async fn stats(shared: &Shared, sandbox: &SandboxSpec) -> Result<v1::SandboxStats, ExecError> {
+    let sandbox_id = &sandbox.sandbox_id;
+    let subject = subject(shared, sandbox_id).await?;
     let disks = async {
         let layer = match sandbox.volume(VolumeKind::Disk) {
             Some(_) => None,
@@ -22,7 +27,7 @@ pub(super) async fn stats(shared: &Shared, sandbox: &SandboxSpec) -> Result<v1::
         let mounted = volumes(&shared.volumes, sandbox).await;
         layer.into_iter().chain(mounted).collect()
     };
-    measure(sandbox, Subject { member: task.pid, shim: None }, disks).await
+    measure(sandbox, subject, disks).await
 }
 
 /// The size of the writable layer. containerd stops its scan when the call is cancelled.

@@ -30,7 +30,7 @@ use tokio::sync::mpsc;
 
 use super::exec::ExecError;
 use super::guards::{self, Guarded, Guards, Swept, Traces};
-use super::stats::Scans;
+use super::stats::{Meter, Scans};
 use super::supervisor::Channel;
 use super::waiting::Waiting;
 use super::{CreateError, Exited, Recovered, Runtime, RuntimeFault, SandboxVolumes};
@@ -251,6 +251,14 @@ impl Runtime for ProcessRuntime {
 
     async fn stats(&self, sandbox: &SandboxSpec) -> Result<SandboxStats, ExecError> {
         stats::stats(&self.shared, sandbox).await
+    }
+
+    async fn meter(&self, sandbox: &SandboxSpec) -> Result<Meter, ExecError> {
+        Meter::start(&sandbox.sandbox_id, stats::subject(&self.shared, &sandbox.sandbox_id).await?).await
+    }
+
+    fn directory(&self, sandbox_id: &str) -> Option<PathBuf> {
+        Some(self.shared.guards.dir(sandbox_id).path().to_owned())
     }
 
     async fn recover(&self) -> Result<Vec<Recovered>, RuntimeFault> {

@@ -1,13 +1,17 @@
 //! Reads the counters of a sandbox's control groups, in version 1 or 2.
 
+use std::fs::{self, File};
+use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use std::{fs, io};
 
 use procfs::process::{MountInfo, Process};
 use procfs::{ProcError, ProcessCGroup};
 
 use super::Sample;
+
+/// The highest memory use, in version 2 and in version 1.
+const PEAK_FILES: [&str; 2] = ["memory.peak", "memory.max_usage_in_bytes"];
 
 /// The directories of a sandbox's own groups: one in version 2, and one for each hierarchy in version 1.
 pub(super) struct Groups(Vec<PathBuf>);
@@ -32,21 +36,31 @@ impl Groups {
 
     pub(super) fn sample(&self) -> Sample {
         let v1_cpu = self.number("cpuacct.usage").map(Duration::from_nanos);
-        let usage = self.number("memory.current").or_else(|| self.number("memory.usage_in_bytes"));
         let cache = self
             .field("memory.stat", "total_inactive_file")
             .or_else(|| self.field("memory.stat", "inactive_file"));
         Sample {
             cpu_time: v1_cpu.or_else(|| self.field("cpu.stat", "usage_usec").map(Duration::from_micros)),
-            memory_bytes: usage.map(|usage| usage.saturating_sub(cache.unwrap_or(0))),
-            peak_memory_bytes: self
-                .number("memory.peak")
-                .or_else(|| self.number("memory.max_usage_in_bytes")),
+            memory_bytes: self.charged_bytes().map(|usage| usage.saturating_sub(cache.unwrap_or(0))),
+            peak_memory_bytes: PEAK_FILES.iter().find_map(|file| self.number(file)),
             tasks: self.number("pids.current"),
             oom_kills: self
                 .field("memory.events", "oom_kill")
                 .or_else(|| self.field("memory.oom_control", "oom_kill")),
         }
+    }
+
+    /// The memory in use, including page cache.
+    pub(super) fn charged_bytes(&self) -> Option<u64> {
+        self.number("memory.current").or_else(|| self.number("memory.usage_in_bytes"))
+    }
+
+    /// Resets the peak to the current use, and returns the file that reports it. Version 2 supports this since Linux 6.12,
+    /// and only for reads from that open file.
+    pub(super) fn reset_peak(&self) -> Option<File> {
+        let mut paths = self.0.iter().flat_map(|group| PEAK_FILES.map(|name| group.join(name)));
+        let mut file = paths.find_map(|path| File::options().read(true).write(true).open(path).ok())?;
+        file.write_all(b"0").ok().map(|()| file)
     }
 
     /// The content of a file in each group that has it.

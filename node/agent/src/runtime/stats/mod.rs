@@ -2,6 +2,7 @@
 
 mod cgroups;
 mod disks;
+mod meter;
 mod processes;
 
 use std::io;
@@ -12,6 +13,7 @@ use sandkeeper_proto::v1;
 
 use self::cgroups::Groups;
 pub(super) use self::disks::{SCAN_LIMIT, Scans, directory_bytes, volumes};
+pub use self::meter::Meter;
 use super::exec::ExecError;
 use crate::blocking::blocking;
 use crate::shim::{ShimProcess, ShimSpec};

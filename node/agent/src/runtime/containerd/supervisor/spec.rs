@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use sandkeeper_guest::{Config, User};
+use sandkeeper_guest::{Config, PAUSE, User};
 use serde_json::{Value, json};
 
 use super::program::{MOUNT, command};
@@ -20,7 +20,7 @@ const WORKLOAD_OOM_SCORE: i64 = 200;
 const OOM_COUNTERS: [&str; 2] = ["/sys/fs/cgroup/memory.events", "/sys/fs/cgroup/memory/memory.oom_control"];
 
 /// Mounts the copy `name`, which is at `path`. Unless `no_init` is set or the workload is an init program, also makes
-/// the supervisor process 1, and returns true.
+/// the supervisor process 1, and returns true. [`PAUSE`] always needs that.
 pub(super) fn add(spec: &mut Value, name: &str, path: &Path, no_init: bool) -> bool {
     let options = ["bind", "rprivate", "ro", "nosuid", "nodev"];
     let mount =
@@ -29,7 +29,7 @@ pub(super) fn add(spec: &mut Value, name: &str, path: &Path, no_init: bool) -> b
         mounts.push(mount);
     }
     let process = &mut spec["process"];
-    if no_init || has_own_init(process) {
+    if process["args"] != json!([PAUSE]) && (no_init || has_own_init(process)) {
         return false;
     }
     supervise(process);
