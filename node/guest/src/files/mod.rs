@@ -22,7 +22,7 @@ use sandkeeper_proto::v1::file_operation::Operation;
 use sandkeeper_proto::v1::{self, TunnelFailureKind};
 
 use self::error::cannot;
-use self::paths::Paths;
+pub(crate) use self::paths::Paths;
 use crate::config::Config;
 use crate::connection::Connection;
 use crate::message::{self, Failure};

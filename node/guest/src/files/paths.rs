@@ -16,13 +16,13 @@ use crate::user::User;
 const MAX_LINKS: usize = 40;
 
 /// The bases of relative paths.
-pub(super) struct Paths {
+pub(crate) struct Paths {
     working_dir: PathBuf,
     home: PathBuf,
 }
 
 impl Paths {
-    pub(super) fn new(config: &Config, user: Option<&User>) -> Self {
+    pub(crate) fn new(config: &Config, user: Option<&User>) -> Self {
         // The workload's HOME wins for its own user, as it does in that user's shell.
         let variable = config.envs.get("HOME").filter(|_| user == config.user.as_ref());
         let home = variable.or(user.map(|user| &user.home));
@@ -31,7 +31,7 @@ impl Paths {
     }
 
     /// Keeps a trailing "/" or "/.".
-    pub(super) fn absolute(&self, path: &str) -> PathBuf {
+    pub(crate) fn absolute(&self, path: &str) -> PathBuf {
         match path.strip_prefix('~') {
             Some("") => self.home.clone(),
             Some(rest) if rest.starts_with('/') => self.home.join(rest.trim_start_matches('/')),

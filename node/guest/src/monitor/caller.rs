@@ -13,6 +13,8 @@ use crate::{frame, message};
 
 /// How long a caller that reads nothing can block a detached process. After that, it misses output.
 const STALL_TIMEOUT: Duration = Duration::from_secs(2);
+/// The id of the caller that started the process. It blocks the process for as long as it stays connected.
+const STARTER: u64 = 1;
 /// A caller's input is not read while this much waits to be sent to it, which bounds the acknowledgements.
 const MAX_QUEUED_BYTES: usize = 4 * frame::MAX_DATA_BYTES;
 
@@ -54,7 +56,7 @@ impl Caller {
 
     /// If more output would make this caller miss some: until when the process has to wait for it.
     pub(super) fn blocks_until(&self, tail: &Tail) -> Option<Instant> {
-        let until = self.progress + STALL_TIMEOUT;
+        let until = if self.id == STARTER { Instant::now() } else { self.progress } + STALL_TIMEOUT;
         (!tail.has_room_after(self.offset) && Instant::now() < until).then_some(until)
     }
 

@@ -1,5 +1,6 @@
 //! The life of a command and its descendants: start, timeout, kill and exit.
 
+use std::collections::BTreeMap;
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
@@ -14,11 +15,12 @@ use sandkeeper_proto::v1::{self, ProcessLimit, TunnelFailureKind};
 
 use super::stdio::Stdio;
 use crate::config::Config;
+use crate::files::Paths;
 use crate::message::Failure;
 use crate::spawn::Program;
 use crate::system;
 use crate::tree::{self, Tree};
-use crate::user::User;
+use crate::user::{Accounts, User};
 
 /// How long a command may take to exit after its caller has disconnected.
 const GRACE: Duration = Duration::from_secs(3);
@@ -37,6 +39,8 @@ pub(super) struct Command<'a> {
     adopts_orphans: bool,
     /// When the whole tree is killed next.
     kill_at: Option<Instant>,
+    /// The deadline does not apply to what the command leaves behind when it exits by itself.
+    spares_background: bool,
     /// When the command was still running at its deadline.
     timed_out: Option<Instant>,
     /// How and when the command itself has exited.
@@ -66,8 +70,8 @@ impl<'a> Command<'a> {
         })?;
 
         let mut envs = config.envs.clone();
-        if let Some(user) = user.as_ref().filter(|_| !spec.user.is_empty()) {
-            envs.insert("HOME".to_owned(), user.home.clone());
+        if let Some(user) = &user {
+            describe_user(&mut envs, user, !spec.user.is_empty());
         }
         envs.extend(spec.envs.into_iter().filter(|(name, _)| !config.protected_envs.contains(name)));
         let uid = user.as_ref().map(|user| user.uid);
@@ -88,11 +92,7 @@ impl<'a> Command<'a> {
         let pid = Program {
             command: &spec.command,
             envs: &envs,
-            working_dir: if spec.working_dir.is_empty() {
-                &config.working_dir
-            } else {
-                Path::new(&spec.working_dir)
-            },
+            working_dir: &working_dir(&spec.working_dir, config, user.as_ref()),
             user: user.as_ref(),
             data_limit: config.data_limit,
             oom_score_adj: Some(system::TASK_OOM_SCORE_ADJ),
@@ -113,6 +113,7 @@ impl<'a> Command<'a> {
             kill_at: timeout
                 .filter(|timeout| !timeout.is_zero())
                 .map(|timeout| started + timeout.min(MAX_TIMEOUT)),
+            spares_background: task.detach,
             timed_out: None,
             exit: None,
             has_children: true,
@@ -141,6 +142,7 @@ impl<'a> Command<'a> {
     /// Asks the whole tree to exit, and kills it after a grace period. What an exited command has left keeps running.
     pub(super) fn abandon(&mut self) {
         if self.exit.is_none() {
+            self.spares_background = false;
             self.tree().signal(Signal::HUP);
             self.tree().signal(Signal::TERM);
             let at = Instant::now() + GRACE;
@@ -165,6 +167,9 @@ impl<'a> Command<'a> {
                 Ok(None) => break,
                 Err(_) => self.has_children = false,
             }
+        }
+        if self.spares_background && self.exit.is_some() && self.timed_out.is_none() {
+            self.kill_at = None;
         }
         let Some(kill_at) = self.kill_at else { return };
         let now = Instant::now();
@@ -206,6 +211,32 @@ impl<'a> Command<'a> {
             limit: limit.into(),
         };
         Some(v1::ExecExited { exit_code, usage: Some(usage) })
+    }
+}
+
+/// Sets the variables that a login sets. For the sandbox's own user, the sandbox's values take precedence.
+fn describe_user(envs: &mut BTreeMap<String, String>, user: &User, is_named: bool) {
+    if is_named {
+        envs.insert("HOME".to_owned(), user.home.clone());
+    }
+    if let Some(name) = Accounts::load().user_name(user.uid) {
+        for variable in ["USER", "LOGNAME"] {
+            if is_named || !envs.contains_key(variable) {
+                envs.insert(variable.to_owned(), name.to_owned());
+            }
+        }
+    }
+}
+
+/// Resolves `~`. A relative path starts at the workload's directory, or at the user's home if that is the root.
+fn working_dir(path: &str, config: &Config, user: Option<&User>) -> PathBuf {
+    let paths = Paths::new(config, user);
+    if path.is_empty() {
+        config.working_dir.clone()
+    } else if config.working_dir == Path::new("/") && !path.starts_with('~') {
+        paths.absolute("~").join(path)
+    } else {
+        paths.absolute(path)
     }
 }
 

@@ -250,7 +250,10 @@ impl Monitor<'_> {
                 let Some(v1::ExecInput { input }) = caller.peer.receive() else { break };
                 match (input, &self.command) {
                     (Some(Input::Stdin(data)), _) => self.stdio.input.push(data, Some(caller.id)),
-                    (Some(Input::EndOfStdin(_)), _) => self.stdio.end_input(),
+                    (Some(Input::EndOfStdin(_)), _) => {
+                        self.stdio.end_input();
+                        self.process.stdin = self.process.terminal;
+                    }
                     (Some(Input::Resize(size)), _) => self.stdio.resize(size),
                     (Some(Input::Signal(number)), Some((command, _))) => command.signal(number),
                     (Some(Input::Signal(_)) | None, _) => {}

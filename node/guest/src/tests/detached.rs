@@ -39,8 +39,13 @@ fn a_detached_process_is_listed_attached_and_replayed() {
 fn a_stalled_caller_misses_output_and_the_process_goes_on() {
     const BYTES: u64 = 8_000_000;
     let supervisor = Supervisor::start();
-    let mut stalled = supervisor.call(detached("flood", shell(&format!("head -c {BYTES} /dev/zero"))));
+    let command = ExecCommand { stdin: true, ..shell(&format!("read go; head -c {BYTES} /dev/zero")) };
+    let mut starter = supervisor.call(detached("flood", command));
+    starter.started();
+    starter.shut_down();
+    let mut stalled = supervisor.attach("flood", Some(0));
     stalled.started();
+    stalled.stdin("\n");
     wait_until("the process has exited", || supervisor.list()[0].exit_code.is_some());
     let stalled = stalled.finish();
     assert!(stalled.skipped > 0);
@@ -49,6 +54,18 @@ fn a_stalled_caller_misses_output_and_the_process_goes_on() {
     let late = supervisor.attach("flood", Some(0)).finish();
     assert!((750_000..=1 << 20).contains(&late.stdout.len()));
     assert_eq!(late.started.unwrap().offset + late.stdout.len() as u64, BYTES);
+}
+
+#[test]
+fn the_starter_misses_no_output() {
+    let supervisor = Supervisor::start();
+    let mut starter = supervisor.call(detached("flood", shell("head -c 8000000 /dev/zero")));
+    starter.started();
+    // Longer than another caller may stall.
+    supervisor.output(shell("sleep 2.5"));
+    assert_eq!(supervisor.list()[0].exit_code, None);
+    let starter = starter.finish();
+    assert_eq!((starter.skipped, starter.stdout.len()), (0, 8_000_000));
 }
 
 #[test]

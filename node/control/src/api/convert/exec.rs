@@ -57,8 +57,12 @@ pub(crate) fn checked(check: impl FnOnce(&mut Fields)) -> Result<(), Rejection> 
 }
 
 pub(crate) fn check_start(fields: &mut Fields, prefix: &str, start: &v1::StartTask) {
-    let missing = v1::ExecCommand::default();
-    check_command(fields, &format!("{prefix}command."), start.command.as_ref().unwrap_or(&missing));
+    let mut command = start.command.clone().unwrap_or_default();
+    // The supervisor resolves a relative directory.
+    if !command.working_dir.starts_with('/') {
+        command.working_dir.insert(0, '/');
+    }
+    check_command(fields, &format!("{prefix}command."), &command);
     if let Some(timeout) = start.timeout {
         let is_valid = Duration::try_from(timeout).is_ok_and(|time| !time.is_zero() && time <= MAX_TIMEOUT);
         fields.require(is_valid, &format!("{prefix}timeout"), "must be positive, and at most 365 days");

@@ -90,7 +90,7 @@ pub async fn run(args: &AttachArgs, context: &Context) -> Result<i32, CliError> 
     if args.interactive && !process.stdin {
         let name = &args.selected.process;
         return Err(anyhow!(
-            "process {name} reads no input, because it was started without -i; attach without -i"
+            "process {name} reads no input, because it was started without -i or its input was closed; attach without -i"
         )
         .into());
     }
