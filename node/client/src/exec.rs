@@ -48,6 +48,8 @@ pub struct ExecOutput {
     window: Arc<Semaphore>,
     /// The size of the window while no input is in flight.
     full_window: u64,
+    /// An empty input was acknowledged, or the control node has sent a keepalive after a long silence.
+    empty_input_taken: bool,
     process: Option<v1::Process>,
     offset: u64,
     skipped: u64,
@@ -168,6 +170,7 @@ impl Exec {
             responses,
             window,
             full_window: 0,
+            empty_input_taken: false,
             process: None,
             offset: 0,
             skipped: 0,
@@ -180,6 +183,37 @@ impl Exec {
     /// Splits the command into halves for two tasks. A command may stop reading input until its output is read.
     pub fn split(self) -> (ExecInput, ExecOutput) {
         (self.input, self.output)
+    }
+
+    /// The process. See [`ExecOutput::process`].
+    pub fn process(&self) -> Option<&v1::Process> {
+        self.output.process()
+    }
+
+    /// Sends one input to an attached process, waits until it has arrived, and detaches. Input that is delivered later
+    /// therefore arrives later. Returns `false` if the process exited first.
+    pub async fn deliver(self, message: Input) -> Result<bool, ClientError> {
+        let Self { input, mut output } = self;
+        let (mut unsent, mut needs_marker) = (Bytes::new(), false);
+        if let Input::Stdin(bytes) = message {
+            unsent = bytes;
+        } else {
+            // Only standard input is acknowledged, so an empty one marks the position.
+            needs_marker = true;
+            input.tell(message).await;
+            input.tell(Input::Stdin(Bytes::new())).await;
+        }
+        loop {
+            input.write(unsent.split_to(unsent.len().min(input.window.available_permits()))).await;
+            let is_confirmed =
+                if needs_marker { output.empty_input_taken } else { !output.has_unconfirmed_input() };
+            if unsent.is_empty() && is_confirmed {
+                return Ok(true);
+            }
+            if let Some(ExecEvent::Exited(_)) = output.receive().await? {
+                return Ok(false);
+            }
+        }
     }
 }
 
@@ -232,25 +266,43 @@ impl ExecOutput {
     /// unless it is detached.
     pub async fn next(&mut self) -> Result<ExecEvent, ClientError> {
         loop {
-            let output = self.responses.next().await.map_err(|status| broken(&self.server, &status))?;
-            match output.ok_or_else(|| self.cut_off())? {
-                Output::Started(started) => self.start(started),
-                Output::StdinTaken(bytes) => self.grow_window(bytes),
-                Output::Stdout(bytes) => return Ok(ExecEvent::Stdout(self.count(bytes))),
-                Output::Stderr(bytes) => return Ok(ExecEvent::Stderr(self.count(bytes))),
-                Output::Skipped(bytes) => {
-                    self.offset = self.offset.saturating_add(bytes);
-                    self.skipped = self.skipped.saturating_add(bytes);
-                }
-                Output::Exited(v1::ExecExited { exit_code, usage }) => {
-                    self.window.close();
-                    self.usage = usage;
-                    return Ok(ExecEvent::Exited(exit_code));
-                }
-                Output::Result(mut result) => self.file = result.files.pop(),
-                Output::EndOfStdout(_) => {}
+            if let Some(event) = self.receive().await? {
+                return Ok(event);
             }
         }
+    }
+
+    /// Waits until the process is known. Call it before [`Self::next`]. A sandbox that release 0.1.0 started does not
+    /// report the process.
+    pub async fn started(&mut self) -> Result<Option<&v1::Process>, ClientError> {
+        if self.full_window == 0 {
+            self.receive().await?;
+        }
+        Ok(self.process())
+    }
+
+    /// Handles one message.
+    async fn receive(&mut self) -> Result<Option<ExecEvent>, ClientError> {
+        let output = self.responses.next().await.map_err(|status| broken(&self.server, &status))?;
+        match output.ok_or_else(|| self.cut_off())? {
+            Output::Started(started) => self.start(started),
+            Output::StdinTaken(0) => self.empty_input_taken = true,
+            Output::StdinTaken(bytes) => self.grow_window(bytes),
+            Output::Stdout(bytes) => return Ok(Some(ExecEvent::Stdout(self.count(bytes)))),
+            Output::Stderr(bytes) => return Ok(Some(ExecEvent::Stderr(self.count(bytes)))),
+            Output::Skipped(bytes) => {
+                self.offset = self.offset.saturating_add(bytes);
+                self.skipped = self.skipped.saturating_add(bytes);
+            }
+            Output::Exited(v1::ExecExited { exit_code, usage }) => {
+                self.window.close();
+                self.usage = usage;
+                return Ok(Some(ExecEvent::Exited(exit_code)));
+            }
+            Output::Result(mut result) => self.file = result.files.pop(),
+            Output::EndOfStdout(_) => {}
+        }
+        Ok(None)
     }
 
     /// The process. It is known at once after an attach, and otherwise after the first event. A sandbox that release

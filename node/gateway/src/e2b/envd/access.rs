@@ -6,7 +6,7 @@ use axum::http::header::AUTHORIZATION;
 use axum::http::request::Parts;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use sandkeeper_client::{Client, v1};
+use sandkeeper_client::{Client, ClientError, v1};
 
 use super::connect::EnvdError;
 use crate::auth::header;
@@ -14,6 +14,7 @@ use crate::error::ApiError;
 use crate::gateway::{Gateway, by_id};
 use crate::host::Addressed;
 use crate::signing::Purpose;
+use crate::wake;
 
 /// A request that has the access token of the sandbox that it is addressed to.
 #[derive(Clone)]
@@ -36,6 +37,14 @@ impl SandboxAccess {
         let client = gateway.acting_for(&namespace, &format!("sandbox {sandbox_id}"))?;
         Ok(Self { client, sandbox: by_id(sandbox_id), user })
     }
+
+    /// Makes a call that needs the sandbox to run. A sandbox that sleeps for being idle is woken first.
+    pub(super) async fn awake<T, F>(&self, call: impl Fn() -> F) -> Result<T, EnvdError>
+    where
+        F: Future<Output = Result<T, ClientError>>,
+    {
+        Ok(Box::pin(wake::retrying(&self.client, &self.sandbox.sandbox_id, call)).await?)
+    }
 }
 
 impl FromRequestParts<Gateway> for SandboxAccess {
@@ -48,13 +57,31 @@ impl FromRequestParts<Gateway> for SandboxAccess {
             let message = "X-Access-Token is missing, or is not this sandbox's access token; connect to the sandbox again";
             return Err(ApiError::unauthenticated(message).into());
         }
-        Self::granted(gateway, sandbox_id, basic_user(&parts.headers).unwrap_or_default()).await
+        Self::granted(gateway, sandbox_id, basic_user(&parts.headers)?).await
     }
 }
 
-/// The SDKs name a user as the user name of basic authentication.
-fn basic_user(headers: &HeaderMap) -> Option<String> {
-    let encoded = header(headers, AUTHORIZATION.as_str())?.strip_prefix("Basic ")?;
-    let decoded = String::from_utf8(STANDARD.decode(encoded).ok()?).ok()?;
-    Some(decoded.rsplit_once(':')?.0.to_owned())
+/// The SDKs name a user as the user name of basic authentication. Other schemes are for proxies, and name no user.
+fn basic_user(headers: &HeaderMap) -> Result<String, ApiError> {
+    let credentials = header(headers, AUTHORIZATION.as_str()).and_then(|value| value.split_once(' '));
+    let Some((_, encoded)) = credentials.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("basic")) else {
+        return Ok(String::new());
+    };
+    let decoded = STANDARD.decode(encoded.trim()).ok().and_then(|bytes| String::from_utf8(bytes).ok());
+    let user = decoded.as_deref().and_then(|text| text.rsplit_once(':')).map(|(user, _)| user.to_owned());
+    user.ok_or_else(|| ApiError::invalid("Authorization", "must be `Basic` and the base64 of `USER:`"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_malformed_user_is_not_taken_for_the_default_user() {
+        let user =
+            |value: &str| basic_user(&HeaderMap::from_iter([(AUTHORIZATION, value.parse().unwrap())])).ok();
+        assert_eq!(user("Basic cm9vdDo=").as_deref(), Some("root"));
+        assert_eq!(user("Bearer token").as_deref(), Some(""));
+        assert_eq!((user("Basic root:"), user("Basic cm9vdA==")), (None, None));
+    }
 }

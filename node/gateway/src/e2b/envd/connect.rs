@@ -1,11 +1,14 @@
 //! The Connect protocol with the JSON codec, and envd's errors.
 
 use std::convert::Infallible;
+use std::time::Duration;
 
-use axum::body::{Body, Bytes};
-use axum::extract::{FromRequest, Request};
-use axum::http::StatusCode;
+use axum::body::{Body, BodyDataStream};
+use axum::extract::{FromRequest, FromRequestParts, Request};
 use axum::http::header::CONTENT_TYPE;
+use axum::http::request::Parts;
+use axum::http::{HeaderMap, Method, StatusCode};
+use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use futures::{Stream, StreamExt};
 use sandkeeper_client::ClientError;
@@ -13,11 +16,20 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
+use super::envelope::{self, Decoder};
+use crate::auth::header;
 use crate::error::ApiError;
 use crate::extract::{MAX_BODY_BYTES, parse_json, read_body};
 
-/// The flag of the last message of a stream.
-const END_OF_STREAM: u8 = 2;
+/// How the paths of Connect calls begin.
+const SERVICES: [&str; 2] = ["/process.Process/", "/filesystem.Filesystem/"];
+const UNARY_TYPE: &str = "application/json";
+const STREAM_TYPE: &str = "application/connect+json";
+const DEFAULT_KEEPALIVE: Duration = Duration::from_secs(50);
+
+/// Marks a response as an [`EnvdError`].
+#[derive(Clone)]
+struct ErrorBody(Value);
 
 /// An error of an envd route. Its JSON has a Connect code, and its status is what the SDKs expect.
 #[derive(Debug)]
@@ -50,7 +62,8 @@ impl EnvdError {
             409 if self.0.reason.contains("EXISTS") => "already_exists",
             409 => "failed_precondition",
             413 | 429 | 507 => "resource_exhausted",
-            501 => "unimplemented",
+            500 if self.0.reason == "DATA_LOSS" => "data_loss",
+            415 | 501 => "unimplemented",
             502 | 503 => "unavailable",
             408 | 504 => "deadline_exceeded",
             _ => "unknown",
@@ -61,8 +74,10 @@ impl EnvdError {
 
 impl IntoResponse for EnvdError {
     fn into_response(self) -> Response {
-        let body = Body::from(self.body().to_string());
-        self.0.into_response().map(|_| body)
+        let body = self.body();
+        let mut response = self.0.into_response().map(|_| Body::from(body.to_string()));
+        response.extensions_mut().insert(ErrorBody(body));
+        response
     }
 }
 
@@ -84,16 +99,72 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for Enveloped<T> {
     type Rejection = EnvdError;
 
     async fn from_request(request: Request, _: &S) -> Result<Self, EnvdError> {
-        let body = read_body(request.into_body(), MAX_BODY_BYTES).await?;
-        match body.split_first_chunk() {
-            Some((&[0, a, b, c, d], message))
-                if u32::from_be_bytes([a, b, c, d]) as usize == message.len() =>
-            {
-                Ok(Self(parse_json(message)?))
-            }
-            _ => Err(ApiError::invalid("body", "must be one uncompressed Connect message").into()),
+        let mut decoder = Decoder::default();
+        decoder.push(&read_body(request.into_body(), MAX_BODY_BYTES).await?);
+        match decoder.next_message()? {
+            Some(message) if decoder.is_empty() => Ok(Self(parse_json(&message)?)),
+            _ => Err(ApiError::invalid("body", "must be exactly one enveloped Connect message").into()),
         }
     }
+}
+
+/// The messages of a call whose request is a stream.
+pub(super) struct Incoming {
+    body: BodyDataStream,
+    decoder: Decoder,
+}
+
+impl Incoming {
+    pub(super) fn new(body: Body) -> Self {
+        Self { body: body.into_data_stream(), decoder: Decoder::default() }
+    }
+
+    /// The next message, or `None` at the end of the request.
+    pub(super) async fn message<T: DeserializeOwned>(&mut self) -> Result<Option<T>, ApiError> {
+        loop {
+            if let Some(message) = self.decoder.next_message()? {
+                return parse_json(&message).map(Some);
+            }
+            match self.body.next().await {
+                Some(Ok(bytes)) => self.decoder.push(&bytes),
+                None if self.decoder.is_empty() => return Ok(None),
+                _ => return Err(ApiError::invalid("body", "ends in the middle of a message")),
+            }
+        }
+    }
+}
+
+/// The header `Connect-Timeout-Ms`. 0 counts as no timeout.
+pub(super) struct Timeout(pub Option<Duration>);
+
+impl<S: Send + Sync> FromRequestParts<S> for Timeout {
+    type Rejection = EnvdError;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, EnvdError> {
+        Ok(Self(positive(&parts.headers, "Connect-Timeout-Ms")?.map(Duration::from_millis)))
+    }
+}
+
+/// The header `Keepalive-Ping-Interval`: how long a stream may be silent.
+pub(super) struct KeepAlive(pub Duration);
+
+impl<S: Send + Sync> FromRequestParts<S> for KeepAlive {
+    type Rejection = EnvdError;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, EnvdError> {
+        let seconds = positive(&parts.headers, "Keepalive-Ping-Interval")?;
+        Ok(Self(seconds.map_or(DEFAULT_KEEPALIVE, Duration::from_secs)))
+    }
+}
+
+/// The number in a header, unless it is absent or 0.
+fn positive(headers: &HeaderMap, name: &str) -> Result<Option<u64>, ApiError> {
+    let Some(value) = headers.get(name) else { return Ok(None) };
+    let number =
+        value.to_str().ok().filter(|text| text.len() <= 10).and_then(|text| text.parse::<u64>().ok());
+    let number =
+        number.ok_or_else(|| ApiError::invalid(name, "must be a whole number of at most 10 digits"))?;
+    Ok((number > 0).then_some(number))
 }
 
 /// A response that streams `messages`. It ends with their first error.
@@ -104,21 +175,98 @@ pub(super) fn stream<T: Serialize + Send>(
         let mut messages = std::pin::pin!(messages);
         let end = loop {
             match messages.next().await {
-                Some(Ok(message)) => yield envelope(0, &message),
+                Some(Ok(message)) => yield envelope::message(&message),
                 Some(Err(error)) => break json!({ "error": error.body() }),
                 None => break json!({}),
             }
         };
-        yield envelope(END_OF_STREAM, &end);
+        yield envelope::end_of_stream(&end);
     };
-    ([(CONTENT_TYPE, "application/connect+json")], Body::from_stream(frames.map(Ok::<_, Infallible>)))
-        .into_response()
+    ([(CONTENT_TYPE, STREAM_TYPE)], Body::from_stream(frames.map(Ok::<_, Infallible>))).into_response()
 }
 
-fn envelope(flags: u8, message: &impl Serialize) -> Bytes {
-    let mut frame = vec![flags, 0, 0, 0, 0];
-    serde_json::to_writer(&mut frame, message).expect("messages have only text keys");
-    let length = (frame.len() - 5) as u32;
-    frame[1..5].copy_from_slice(&length.to_be_bytes());
-    frame.into()
+/// Rejects other codecs and compression. Also moves the error of a streaming call into an end-of-stream message, because
+/// the JavaScript SDK ignores the body of such a call unless its status is 200.
+pub(super) async fn enforce_protocol(request: Request, next: Next) -> Response {
+    let is_call = SERVICES.iter().any(|service| request.uri().path().starts_with(service));
+    if !is_call || request.method() != Method::POST {
+        return next.run(request).await;
+    }
+    let is_stream = media_type(request.headers()).eq_ignore_ascii_case(STREAM_TYPE);
+    let mut response = match check_encoding(request.headers()) {
+        Ok(()) => next.run(request).await,
+        Err(error) => EnvdError(error).into_response(),
+    };
+    match response.extensions_mut().remove::<ErrorBody>() {
+        Some(ErrorBody(error)) if is_stream => {
+            ([(CONTENT_TYPE, STREAM_TYPE)], envelope::end_of_stream(&json!({ "error": error })))
+                .into_response()
+        }
+        _ => response,
+    }
+}
+
+fn media_type(headers: &HeaderMap) -> &str {
+    let value = header(headers, CONTENT_TYPE.as_str()).unwrap_or_default();
+    value.split_once(';').map_or(value, |(media_type, _)| media_type).trim()
+}
+
+fn check_encoding(headers: &HeaderMap) -> Result<(), ApiError> {
+    if ![UNARY_TYPE, STREAM_TYPE].iter().any(|known| media_type(headers).eq_ignore_ascii_case(known)) {
+        let message = format!(
+            "only the JSON codec is supported; send Content-Type {UNARY_TYPE}, or {STREAM_TYPE} for a stream"
+        );
+        return Err(ApiError::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "UNSUPPORTED_MEDIA_TYPE", message));
+    }
+    for name in ["Content-Encoding", "Connect-Content-Encoding"] {
+        if headers.get(name).is_some_and(|encoding| encoding != "identity") {
+            let message = format!("compressed messages are not supported; omit {name}, or send `identity`");
+            return Err(ApiError::new(StatusCode::NOT_IMPLEMENTED, "NOT_SUPPORTED", message));
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::Router;
+    use axum::middleware::from_fn;
+    use axum::routing::post;
+    use tower::ServiceExt;
+
+    use super::*;
+
+    async fn echo(Timeout(_): Timeout, Enveloped(message): Enveloped<Value>) -> Response {
+        stream(futures::stream::iter([Ok(message), Err(ApiError::not_found("no more").into())]))
+    }
+
+    /// Returns the status and the body of the response.
+    async fn call(headers: &[(&str, &str)], body: &'static [u8]) -> (u16, String) {
+        let routes =
+            Router::new().route("/process.Process/Echo", post(echo)).layer(from_fn(enforce_protocol));
+        let request = Request::post("/process.Process/Echo");
+        let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
+        let response = routes.oneshot(request.body(Body::from(body)).unwrap()).await.unwrap();
+        let status = response.status().as_u16();
+        (status, String::from_utf8_lossy(&read_body(response.into_body(), 1024).await.unwrap()).into_owned())
+    }
+
+    #[tokio::test]
+    async fn every_error_of_a_stream_is_its_last_message() {
+        const JSON: (&str, &str) = ("content-type", "application/connect+json; charset=utf-8");
+        let (status, body) = call(&[JSON], b"\0\0\0\0\x02{}").await;
+        let end = r#"{"error":{"code":"not_found","message":"no more"}}"#;
+        assert_eq!((status, body), (200, format!("\0\0\0\0\x02{{}}\x02\0\0\0\x32{end}")));
+        for (header, request, expected) in [
+            (("connect-timeout-ms", "-1"), &b"\0\0\0\0\x02{}"[..], "Connect-Timeout-Ms: must be"),
+            (("connect-content-encoding", "gzip"), b"", "unimplemented"),
+            (("accept", "*/*"), b"\0\0\0\0\x02{}\0", "exactly one"),
+            (("accept", "*/*"), b"\0\0\0\0\x03{}", "exactly one"),
+        ] {
+            let (status, body) = call(&[JSON, header], request).await;
+            assert!(status == 200 && body.starts_with('\x02') && body.contains(expected), "{body}");
+        }
+        let (status, body) = call(&[("content-type", "application/connect+proto")], b"").await;
+        assert!(status == 415 && body.contains("only the JSON codec"), "{body}");
+    }
 }

@@ -2,13 +2,15 @@
 
 mod access;
 mod connect;
+mod envelope;
 mod files;
 mod process;
 
 use axum::Router;
+use axum::middleware::from_fn;
 
 use crate::gateway::Gateway;
 
 pub(crate) fn routes() -> Router<Gateway> {
-    process::routes().merge(files::routes())
+    process::routes().merge(files::routes()).layer(from_fn(connect::enforce_protocol))
 }

@@ -1,9 +1,136 @@
-//! Commands and terminals.
+//! Commands and terminals. Each is a detached process, so it outlives its connection and any gateway finds it by its pid.
+
+mod input;
+mod messages;
+mod output;
 
 use axum::Router;
+use axum::http::StatusCode;
+use axum::response::Response;
+use axum::routing::{get, post};
+use sandkeeper_client::{Exec, ExecTask, v1};
 
+use self::messages::{Empty, ListResponse, Selected, Selector, SendSignalRequest, StartRequest};
+use self::output::Streaming;
+use super::access::SandboxAccess;
+use super::connect::{EnvdError, Enveloped, Unary};
+use crate::error::ApiError;
+use crate::extract::Json;
 use crate::gateway::Gateway;
+use crate::wake;
 
 pub(super) fn routes() -> Router<Gateway> {
     Router::new()
+        .route("/health", get(health))
+        .route("/process.Process/Start", post(start))
+        .route("/process.Process/Connect", post(connect))
+        .route("/process.Process/List", post(list))
+        .route("/process.Process/SendSignal", post(send_signal))
+        .route("/process.Process/SendInput", post(input::send))
+        .route("/process.Process/StreamInput", post(input::stream))
+        .route("/process.Process/CloseStdin", post(input::close))
+        .route("/process.Process/Update", post(input::update))
+}
+
+async fn health(access: SandboxAccess) -> Result<StatusCode, EnvdError> {
+    match wake::wake(&access.client, &access.sandbox.sandbox_id).await?.phase() {
+        v1::Phase::Running => Ok(StatusCode::NO_CONTENT),
+        phase => {
+            let message = format!("it is {}", phase.as_str_name().trim_start_matches("PHASE_"));
+            Err(ApiError::new(StatusCode::CONFLICT, "NOT_RUNNING", message).into())
+        }
+    }
+}
+
+async fn start(
+    access: SandboxAccess,
+    streaming: Streaming,
+    Enveloped(request): Enveloped<StartRequest>,
+) -> Result<Response, EnvdError> {
+    let StartRequest { process, pty, tag, stdin } = request;
+    let command = v1::ExecCommand {
+        command: [process.cmd].into_iter().chain(process.args).collect(),
+        envs: process.envs,
+        working_dir: working_dir(process.cwd.unwrap_or_default()),
+        stdin: pty.is_some() || stdin.unwrap_or(true),
+        terminal: pty.map(Into::into),
+        user: access.user.clone(),
+    };
+    let task = ExecTask::Start(v1::StartTask {
+        command: Some(command),
+        detach: true,
+        timeout: streaming.timeout.and_then(|timeout| timeout.try_into().ok()),
+        name: tag.unwrap_or_default(),
+    });
+    let exec = access.awake(|| access.client.exec(access.sandbox.clone(), task.clone())).await;
+    Ok(streaming.respond(access, exec.map_err(start_error)?))
+}
+
+/// As in envd, a relative path starts at the user's home. The default is the image's directory, or else that home.
+fn working_dir(cwd: String) -> String {
+    if cwd.is_empty() {
+        ".".to_owned()
+    } else if cwd.starts_with('/') || cwd == "~" || cwd.starts_with("~/") {
+        cwd
+    } else {
+        format!("~/{cwd}")
+    }
+}
+
+/// Gives the failures of a start the codes that envd gives them.
+fn start_error(EnvdError(error): EnvdError) -> EnvdError {
+    let status = match error.reason.as_str() {
+        // The user is unknown.
+        "NOT_FOUND_IN_SANDBOX" => StatusCode::UNAUTHORIZED,
+        "PROGRAM_NOT_FOUND" | "CAN_NOT_START" => StatusCode::BAD_REQUEST,
+        _ => error.status,
+    };
+    EnvdError(ApiError { status, ..error })
+}
+
+async fn connect(
+    access: SandboxAccess,
+    streaming: Streaming,
+    Enveloped(request): Enveloped<Selected>,
+) -> Result<Response, EnvdError> {
+    let (exec, _) = attach(&access, &request.process).await?;
+    Ok(streaming.respond(access, exec))
+}
+
+async fn list(access: SandboxAccess, _: Unary<Empty>) -> Result<Json<ListResponse>, EnvdError> {
+    let all = access.awake(|| access.client.list_processes(access.sandbox.clone())).await?.processes;
+    let running = all.into_iter().filter(|process| process.detached && process.exit_code.is_none());
+    Ok(Json(ListResponse { processes: running.map(Into::into).collect() }))
+}
+
+async fn send_signal(
+    access: SandboxAccess,
+    Unary(SendSignalRequest { process, signal }): Unary<SendSignalRequest>,
+) -> Result<Json<Empty>, EnvdError> {
+    let signal = match (signal.as_str(), signal.as_i64()) {
+        (Some("SIGNAL_SIGKILL"), _) | (_, Some(9)) => 9,
+        (Some("SIGNAL_SIGTERM"), _) | (_, Some(15)) => 15,
+        _ => return Err(ApiError::invalid("signal", "must be SIGNAL_SIGTERM or SIGNAL_SIGKILL").into()),
+    };
+    let task = v1::SignalTask { process: Some(process.reference()), signal, tree: false };
+    let sent = access.awake(|| access.client.signal_process(access.sandbox.clone(), task.clone())).await;
+    sent.map_err(|error| selection_error(error, &process))?;
+    Ok(Json(Empty {}))
+}
+
+/// Attaches to a running process, from the current end of its output.
+async fn attach(access: &SandboxAccess, selector: &Selector) -> Result<(Exec, v1::Process), EnvdError> {
+    let task = v1::AttachTask { process: Some(selector.reference()), offset: None };
+    let exec = access.awake(|| access.client.attach_process(access.sandbox.clone(), task.clone())).await;
+    let exec = exec.map_err(|error| selection_error(error, selector))?;
+    let process = exec.process().filter(|process| process.exit_code.is_none()).cloned();
+    Ok((exec, process.ok_or_else(|| selector.not_found())?))
+}
+
+/// For envd, a process that has exited does not exist.
+fn selection_error(error: EnvdError, selector: &Selector) -> EnvdError {
+    match error.0.reason.as_str() {
+        "NOT_FOUND_IN_SANDBOX" | "INVALID_OPERATION" => selector.not_found().into(),
+        _ => error,
+    }
 }

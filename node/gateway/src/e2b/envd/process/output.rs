@@ -1,0 +1,163 @@
+//! Streams the events of a process. The output arrives whole, or the stream ends with an error.
+
+use std::pin::pin;
+use std::time::Duration;
+
+use async_stream::{stream, try_stream};
+use axum::extract::FromRequestParts;
+use axum::http::StatusCode;
+use axum::http::request::Parts;
+use axum::response::Response;
+use futures::{Stream, StreamExt};
+use sandkeeper_client::v1::process_ref::Process as Key;
+use sandkeeper_client::{Exec, ExecEvent, ExecOutput, v1};
+use tokio::time::{Instant, sleep, sleep_until};
+use tokio_util::sync::CancellationToken;
+
+use super::messages::{Base64, End, Event, EventResponse, Output};
+use crate::e2b::envd::access::SandboxAccess;
+use crate::e2b::envd::connect::{self, EnvdError, KeepAlive, Timeout};
+use crate::error::ApiError;
+use crate::gateway::Gateway;
+use crate::wake;
+
+/// How often a stream to the sandbox is reopened while one event is awaited.
+const MAX_REATTACHES: u32 = 10;
+/// The pause before the second such attempt. Later pauses are multiples of it.
+const REATTACH_PAUSE: Duration = Duration::from_millis(100);
+
+/// What a request says about its stream of events.
+pub(super) struct Streaming {
+    pub timeout: Option<Duration>,
+    received: Instant,
+    keepalive: Duration,
+    stopping: CancellationToken,
+}
+
+impl FromRequestParts<Gateway> for Streaming {
+    type Rejection = EnvdError;
+
+    async fn from_request_parts(parts: &mut Parts, gateway: &Gateway) -> Result<Self, EnvdError> {
+        let Timeout(timeout) = Timeout::from_request_parts(parts, gateway).await?;
+        let KeepAlive(keepalive) = KeepAlive::from_request_parts(parts, gateway).await?;
+        Ok(Self { timeout, received: Instant::now(), keepalive, stopping: gateway.stopping().clone() })
+    }
+}
+
+impl Streaming {
+    /// Responds with the events of `exec`, until it exits or the timeout passes.
+    pub(super) fn respond(self, access: SandboxAccess, exec: Exec) -> Response {
+        let Self { timeout, received, keepalive, stopping } = self;
+        connect::stream(stream! {
+            let mut events = Box::pin(events(&access, exec.split().1));
+            let mut stays_awake = Box::pin(wake::undo_late_suspend(&access.client, &access.sandbox.sandbox_id));
+            let limit = timeout.unwrap_or_default();
+            let mut deadline = pin!(sleep_until(received + limit));
+            loop {
+                let next = tokio::select! {
+                    // The deadline precedes the exit that it causes.
+                    biased;
+                    () = &mut deadline, if timeout.is_some() => Some(Err(timed_out("the command did not end", limit))),
+                    () = stopping.cancelled() => Some(Err(shutting_down())),
+                    never = &mut stays_awake => match never {},
+                    next = events.next() => next,
+                    () = sleep(keepalive) => Some(Ok(Event::Keepalive {})),
+                };
+                let Some(next) = next else { break };
+                let is_last = matches!(next, Ok(Event::End(_)));
+                yield next.map(|event| EventResponse { event });
+                if is_last {
+                    break;
+                }
+            }
+        })
+    }
+}
+
+fn events(
+    access: &SandboxAccess,
+    mut output: ExecOutput,
+) -> impl Stream<Item = Result<Event, EnvdError>> + Send {
+    try_stream! {
+        let process = output.started().await?.cloned().ok_or_else(disconnected)?;
+        yield Event::Start { pid: process.pid };
+        let exit_code = loop {
+            let data = match next_event(access, &process, &mut output).await? {
+                ExecEvent::Stdout(bytes) if process.terminal => Output::Pty(Base64(bytes)),
+                ExecEvent::Stdout(bytes) => Output::Stdout(Base64(bytes)),
+                ExecEvent::Stderr(bytes) => Output::Stderr(Base64(bytes)),
+                ExecEvent::Exited(exit_code) => break exit_code,
+            };
+            yield Event::Data(data);
+        };
+        let end = end(access, exit_code, output.usage().copied().unwrap_or_default()).await?;
+        yield Event::End(end);
+    }
+}
+
+/// Waits for output or the exit. If a control node fails or the agent restarts, this continues at the same byte.
+async fn next_event(
+    access: &SandboxAccess,
+    process: &v1::Process,
+    output: &mut ExecOutput,
+) -> Result<ExecEvent, EnvdError> {
+    for attempt in 0..MAX_REATTACHES {
+        let event = output.next().await;
+        if output.skipped() > 0 {
+            let message = format!(
+                "{} bytes of the command's output were lost, because they were not read in time; \
+                 redirect the output to a file",
+                output.skipped()
+            );
+            return Err(ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, "DATA_LOSS", message).into());
+        }
+        match event {
+            Ok(event) => return Ok(event),
+            Err(error) => tracing::debug!(%error, "the stream of a command broke"),
+        }
+        sleep(REATTACH_PAUSE * attempt).await;
+        let task = v1::AttachTask {
+            process: Some(v1::ProcessRef { process: Some(Key::ProcessId(process.process_id)) }),
+            offset: Some(output.offset()),
+        };
+        match access.client.attach_process(access.sandbox.clone(), task).await {
+            // A sandbox that has restarted uses the same ids again.
+            Ok(exec) if exec.process().is_some_and(|found| found.start_time == process.start_time) => {
+                *output = exec.split().1;
+            }
+            Err(error) if error.reason() == Some("EXEC_BROKEN") => {}
+            _ => break,
+        }
+    }
+    Err(disconnected())
+}
+
+async fn end(access: &SandboxAccess, exit_code: i32, usage: v1::ProcessUsage) -> Result<End, EnvdError> {
+    // A sandbox that ends may signal its commands first.
+    if usage.signal != 0 {
+        let has_ended = match access.client.get(access.sandbox.clone(), v1::ReadOptions::default()).await {
+            Ok(found) => found.sandbox.is_none_or(|sandbox| sandbox.phase() != v1::Phase::Running),
+            Err(error) => error.reason() == Some("SANDBOX_NOT_FOUND"),
+        };
+        if has_ended {
+            return Err(disconnected());
+        }
+    }
+    Ok(End::new(exit_code, &usage))
+}
+
+/// The SDKs respond to this error by checking whether the sandbox still runs.
+fn disconnected() -> EnvdError {
+    let message = "the connection to the sandbox ended before the command did";
+    ApiError::new(StatusCode::BAD_GATEWAY, "EXEC_BROKEN", message).into()
+}
+
+pub(super) fn shutting_down() -> EnvdError {
+    let message = "the gateway is shutting down; the command keeps running, so connect to it again";
+    ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "UNAVAILABLE", message).into()
+}
+
+pub(super) fn timed_out(what: &str, limit: Duration) -> EnvdError {
+    let message = format!("{what} within {}", humantime::format_duration(limit));
+    ApiError::new(StatusCode::GATEWAY_TIMEOUT, "DEADLINE_EXCEEDED", message).into()
+}
