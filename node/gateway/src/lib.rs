@@ -18,6 +18,7 @@ mod judge;
 mod preview;
 mod rest;
 mod router;
+mod server;
 mod signing;
 mod wake;
 

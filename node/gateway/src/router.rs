@@ -2,14 +2,19 @@
 
 use axum::Router;
 use axum::extract::Request;
-use axum::http::{Method, StatusCode, Uri};
+use axum::http::header::X_CONTENT_TYPE_OPTIONS;
+use axum::http::{HeaderValue, Method, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
+use axum::routing::get;
 use tower::ServiceExt;
 
 use crate::error::ApiError;
 use crate::gateway::Gateway;
 use crate::host::{Addressed, ENVD_PORT};
 use crate::{console, e2b, judge, preview, rest};
+
+/// Responds without a token, and without a call to the cluster, while the gateway serves.
+pub(crate) const HEALTH_PATH: &str = "/healthz";
 
 /// All routes of a gateway. It is cheap to clone.
 #[derive(Clone)]
@@ -25,13 +30,14 @@ impl Routes {
             routes.fallback(no_route).method_not_allowed_fallback(wrong_method).with_state(gateway.clone())
         };
         let own = rest::routes(judge::routes()).merge(e2b::api::routes()).merge(console::routes());
+        let own = own.route(HEALTH_PATH, get(|| async { "ok\n" }));
         Self { gateway: gateway.clone(), own: finish(own), envd: finish(e2b::envd::routes()) }
     }
 
     pub(crate) async fn serve(self, mut request: Request) -> Response {
         let domain = self.gateway.config().domain.as_deref();
         let routes = match Addressed::of(request.uri(), request.headers(), domain) {
-            Err(error) => return error.into_response(),
+            Err(error) => return without_sniffing(error.into_response()),
             Ok(None) => self.own,
             Ok(Some(addressed)) if addressed.port != ENVD_PORT => {
                 return preview::serve(self.gateway, addressed, request).await;
@@ -41,8 +47,14 @@ impl Routes {
                 self.envd
             }
         };
-        routes.oneshot(request).await.into_response()
+        without_sniffing(routes.oneshot(request).await.into_response())
     }
+}
+
+/// Keeps browsers from taking a log or a file for a page or a script.
+fn without_sniffing(mut response: Response) -> Response {
+    response.headers_mut().insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+    response
 }
 
 async fn no_route(method: Method, uri: Uri) -> ApiError {

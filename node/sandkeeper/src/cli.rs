@@ -24,11 +24,12 @@ pub struct Cli {
 }
 
 /// Global options that a subcommand ignores, and hides from its help. One that ignores `deadline` is not a client, and
-/// also ignores the client's credentials.
-const IGNORED_GLOBALS: [(&str, &[&str]); 6] = [
+/// also ignores the client's credentials, except for `gateway`.
+const IGNORED_GLOBALS: [(&str, &[&str]); 7] = [
     ("dev", &["servers", "namespace", "output", "consistency", "deadline"]),
     ("server", &["servers", "namespace", "output", "consistency", "deadline"]),
     ("agent", &["namespace", "output", "consistency", "deadline"]),
+    ("gateway", &["namespace", "output", "consistency", "deadline"]),
     ("inspect", &["servers", "consistency", "deadline"]),
     ("bench", &["consistency"]),
     ("completion", &["servers", "namespace", "output", "consistency", "deadline"]),
@@ -50,7 +51,8 @@ pub fn command() -> clap::Command {
     let mut root = Cli::command();
     let globals: Vec<_> = root.get_arguments().filter(|arg| arg.is_global_set()).cloned().collect();
     for (name, ignored) in IGNORED_GLOBALS {
-        let credentials: &[&str] = if ignored.contains(&"deadline") { &Credentials::OPTIONS } else { &[] };
+        let is_client = name == "gateway" || !ignored.contains(&"deadline");
+        let credentials: &[&str] = if is_client { &[] } else { &Credentials::OPTIONS };
         let ignored = [ignored, credentials].concat();
         let hidden = globals.iter().filter(|arg| ignored.contains(&arg.get_id().as_str()));
         // A subcommand's own copy of a global option overrides the inherited one.
@@ -88,6 +90,7 @@ pub enum Command {
     Dev(cmd::dev::DevArgs),
     Server(cmd::server::ServerArgs),
     Agent(cmd::agent::AgentArgs),
+    Gateway(cmd::gateway::GatewayArgs),
     Create(cmd::create::CreateArgs),
     Run(cmd::run::RunArgs),
     #[command(alias = "describe")]

@@ -18,22 +18,22 @@ const MAX_TOKEN_FILE: u64 = 64 * 1024;
 pub struct Credentials {
     /// Connect with TLS, and trust the CA certificates in this PEM file
     #[arg(long, global = true, env = "SANDKEEPER_CA_FILE", value_name = "FILE", hide_env_values = true)]
-    ca_file: Option<PathBuf>,
+    pub ca_file: Option<PathBuf>,
     /// Connect with TLS, and trust the system's root certificates unless --ca-file is set
     #[arg(long, global = true, env = "SANDKEEPER_TLS", value_parser = parse::boolean, hide_env_values = true)]
-    tls: bool,
+    pub tls: bool,
     /// Authenticate with this token. Prefer the variable or --token-file, because other users can see arguments
     #[arg(long, global = true, env = "SANDKEEPER_TOKEN", value_name = "TOKEN", hide_env_values = true)]
     token: Option<Secret>,
     /// Authenticate with the token in this file
     #[arg(long, global = true, env = "SANDKEEPER_TOKEN_FILE", value_name = "FILE", hide_env_values = true)]
-    token_file: Option<PathBuf>,
+    pub token_file: Option<PathBuf>,
     /// Connect with TLS, and authenticate with the client certificate in this PEM file. A token takes precedence
     #[arg(long, global = true, env = "SANDKEEPER_CERT_FILE", value_name = "FILE", hide_env_values = true)]
-    cert_file: Option<PathBuf>,
+    pub cert_file: Option<PathBuf>,
     /// PEM file with the private key of --cert-file
     #[arg(long, global = true, env = "SANDKEEPER_KEY_FILE", value_name = "FILE", hide_env_values = true)]
-    key_file: Option<PathBuf>,
+    pub key_file: Option<PathBuf>,
 }
 
 /// A token, which `Debug` does not show.
@@ -68,6 +68,27 @@ impl Credentials {
         // A flag ranks above a variable.
         self.token.take_if(|_| token < token_file.max(cert_file));
         self.token_file.take_if(|_| token_file < token.max(cert_file));
+    }
+
+    /// Takes from `other` what is not set here. A token or a certificate here replaces both of those in `other`.
+    pub fn fall_back_to(&mut self, other: Self) {
+        self.tls |= other.uses_tls();
+        if !self.authenticates() {
+            (self.token, self.token_file, self.cert_file) = (other.token, other.token_file, other.cert_file);
+        }
+        self.ca_file = self.ca_file.take().or(other.ca_file);
+        let needs_key = self.cert_file.is_some();
+        self.key_file = self.key_file.take().or(other.key_file.filter(|_| needs_key));
+    }
+
+    /// Returns the token. A token file is read now and not again, because it may be a pipe.
+    pub fn load_token(&mut self) -> Result<Option<String>, CliError> {
+        if let Some(file) =
+            self.token_file.take_if(|file| self.token.is_none() && !is_token(&file.to_string_lossy()))
+        {
+            self.token = Some(Secret(read_token(&file)?));
+        }
+        Ok(self.token.as_ref().map(|Secret(token)| token.clone()))
     }
 
     /// Whether calls carry a token or a client certificate.

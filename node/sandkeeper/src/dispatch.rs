@@ -11,8 +11,8 @@ use crate::cmd::version_check::{
 };
 use crate::cmd::{
     agent, agents, attach, bench, capacity, cluster, completion, cp, create, dev, exec, explain, files, fork,
-    get, history, inspect, list, logs, port_forward, process, quota, reset, run, server, start, stats, stop,
-    template, terminate, tls, token, update, volume, wait, watch, whoami,
+    gateway, get, history, inspect, list, logs, port_forward, process, quota, reset, run, server, start,
+    stats, stop, template, terminate, tls, token, update, volume, wait, watch, whoami,
 };
 use crate::context::{Context, Globals};
 use crate::error::CliError;
@@ -56,6 +56,13 @@ fn dispatch(Cli { globals, command }: Cli) -> Result<(), CliError> {
             let runtime = threaded()?;
             let ended = runtime.block_on(agent::run(args, &globals));
             // Do not wait for blocking tasks, such as removing a large directory or a stalled DNS lookup.
+            runtime.shutdown_background();
+            ended
+        }
+        Command::Gateway(args) => {
+            let runtime = threaded()?;
+            let ended = runtime.block_on(gateway::run(args, globals));
+            // Do not wait for blocking tasks, such as a stalled DNS lookup.
             runtime.shutdown_background();
             ended
         }
@@ -142,6 +149,7 @@ fn run_client_command(globals: Globals, command: Command) -> Result<(), CliError
             Command::Completion(_)
             | Command::Server(_)
             | Command::Agent(_)
+            | Command::Gateway(_)
             | Command::Dev(_)
             | Command::Inspect(_)
             | Command::Tls(_)

@@ -23,6 +23,7 @@ pub mod exec;
 pub mod explain;
 pub mod files;
 pub mod fork;
+pub mod gateway;
 pub mod get;
 pub mod history;
 mod image;

@@ -1,4 +1,4 @@
-//! Logging and signal handling for `server` and `agent`.
+//! Logging and signal handling for `server`, `agent` and `gateway`.
 
 use std::time::Duration;
 

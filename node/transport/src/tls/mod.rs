@@ -1,4 +1,4 @@
-//! TLS for gRPC connections.
+//! TLS for gRPC connections, and [`HttpsCertificate`] for the gateway.
 //!
 //! Control nodes and agents hold [`Credentials`], which follow the files of a TLS directory. A [`Dialer`] makes outgoing
 //! connections and an [`Acceptor`] takes incoming ones.
@@ -12,6 +12,7 @@ mod connection;
 mod credentials;
 mod dialer;
 mod failure;
+mod https;
 mod refusal;
 #[cfg(test)]
 mod tests;
@@ -22,3 +23,4 @@ pub use connection::{Connection, ConnectionInfo, Policy};
 pub use credentials::Credentials;
 pub use dialer::Dialer;
 pub use failure::TlsFailure;
+pub use https::HttpsCertificate;

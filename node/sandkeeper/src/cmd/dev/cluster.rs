@@ -18,7 +18,7 @@ use super::launcher::{Exit, Launcher};
 use super::layout::{Layout, NodeLayout};
 use super::processes::{self, Process};
 use super::ready::{self, Expected, NodeProbe};
-use super::{volumes, warm_pools};
+use super::{gateway, volumes, warm_pools};
 use crate::error::CliError;
 use crate::human;
 use crate::output::{self, note};
@@ -49,6 +49,8 @@ pub struct Cluster {
     nodes: Vec<NodeProbe>,
     /// The admin's token, once a secured cluster has started.
     token: Option<String>,
+    /// The token for the gateway's callers, once the gateway serves.
+    api_key: Option<String>,
     was_ready: bool,
 }
 
@@ -65,7 +67,7 @@ impl Cluster {
             http: place.http,
         };
         let nodes = layout.nodes.iter().zip(clients).map(watched).collect();
-        Ok(Self { layout, launcher, client, nodes, token: None, was_ready: false })
+        Ok(Self { layout, launcher, client, nodes, token: None, api_key: None, was_ready: false })
     }
 
     /// Where everything is.
@@ -96,6 +98,37 @@ impl Cluster {
         self.until_ready().await?;
         warm_pools::refill(&self.client).await?;
         self.token = self.layout.security.write_client_env(&self.client).await?;
+        Ok(began.elapsed())
+    }
+
+    /// Starts a gateway for a cluster that is ready, or says why there is none. Returns the time taken.
+    pub async fn start_gateway(&mut self) -> Result<Duration, CliError> {
+        let began = Instant::now();
+        let problem = match gateway::prepare(&self.layout, &self.client).await {
+            Ok(api_key) => {
+                self.launcher.start(&gateway::program(&self.layout))?;
+                let outcome = tokio::select! {
+                    ready = timeout(READY_DEADLINE, gateway::until_ready(&self.layout)) => ready.map_err(|_| None),
+                    exit = self.launcher.unexpected_exit() => Err(Some(exit)),
+                };
+                match outcome {
+                    Ok(()) => {
+                        self.api_key = Some(api_key);
+                        return Ok(began.elapsed());
+                    }
+                    Err(Some(exit)) if exit.name == gateway::NAME => self.exit_report(&exit),
+                    Err(Some(exit)) => return Err(self.died(&exit)),
+                    Err(None) => {
+                        self.launcher.kill(gateway::NAME).await;
+                        format!("it did not become ready; see {}", self.launcher.log(gateway::NAME).display())
+                    }
+                }
+            }
+            Err(CliError::Failed(error)) => format!("{error:#}"),
+            Err(CliError::Client(error)) => error.to_string(),
+            Err(error) => return Err(error),
+        };
+        note(format!("warning: continuing without a gateway: {problem}"));
         Ok(began.elapsed())
     }
 
@@ -156,7 +189,12 @@ impl Cluster {
                 "{died}\nthe cluster has lost its quorum: only {left} of {nodes} control nodes are running"
             )));
         }
-        let goes_on = if self.layout.agents.contains(&exit.name) {
+        let is_gateway = exit.name == gateway::NAME;
+        let program =
+            if is_gateway { gateway::program(&self.layout) } else { self.layout.program(&exit.name) };
+        let goes_on = if is_gateway {
+            "only HTTP clients and the console need the gateway".to_owned()
+        } else if self.layout.agents.contains(&exit.name) {
             "the agent's sandboxes keep running, and it reattaches to them when it restarts".to_owned()
         } else {
             format!("{left} of {nodes} control nodes are running, which is a majority")
@@ -166,7 +204,7 @@ impl Cluster {
             self.exit_report(&exit),
             exit.name,
             program_name(),
-            self.layout.program(&exit.name).arguments()
+            program.arguments()
         ))
     }
 
@@ -250,10 +288,12 @@ impl Cluster {
             Some(why) => format!("\n{why}"),
             None => format!("store  {}", layout.store),
         };
+        let gateway =
+            self.api_key.as_ref().map(|key| gateway::banner(layout, key, &program)).unwrap_or_default();
         Ok(format!(
             "Ready in {}: {} control nodes, {}.\n\n{table}\n\ndata   {root}\nlogs   {logs}\n{volumes}\n\nTry this in another terminal:\n\
              {setup}  {program} create web{image} -- sh -c 'echo hello; sleep 600'\n  {program} logs web\n  \
-             {program} capacity --every-node\n\nCtrl-C terminates the sandboxes, stops the cluster and {at_the_end}.",
+             {program} capacity --every-node\n\n{gateway}Ctrl-C terminates the sandboxes, stops the cluster and {at_the_end}.",
             human::stopwatch(took),
             layout.nodes.len(),
             layout.agents(),
@@ -262,6 +302,8 @@ impl Cluster {
 
     /// Terminates all sandboxes and stops all processes.
     pub async fn shut_down(&mut self) -> Result<(), CliError> {
+        // It has no state, and must not create sandboxes after they have been terminated.
+        self.launcher.kill(gateway::NAME).await;
         if self.was_ready && self.layout.has_containers() {
             self.restart_agents();
         }

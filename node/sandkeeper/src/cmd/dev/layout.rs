@@ -70,7 +70,8 @@ pub struct Layout {
     moved_to: Option<u16>,
     /// Keeps other `dev` clusters away from these ports.
     _guard: TcpListener,
-    log_level: String,
+    /// The log filter of every process.
+    pub log_level: String,
 }
 
 /// The settings that are kept between runs in one directory. The ports and the number of nodes must not change, because

@@ -2,6 +2,7 @@
 
 mod cluster;
 mod demo;
+mod gateway;
 mod launcher;
 mod layout;
 mod ports;
@@ -36,7 +37,10 @@ use crate::output::{Pipe, note};
 /// Run a local cluster of control nodes and agents
 ///
 /// With base port P, node i (0, 1, 2) listens on P+10i for clients and agents, on P+10i+1 for peers, and on P+10i+2
-/// for HTTP. If a process exits, `dev` reports it and prints the command that restarts it. The cluster keeps running
+/// for metrics. A gateway listens on P+3; `dev` prints its token, and writes the variables for E2B's SDKs to
+/// gateway.env in the data directory.
+///
+/// If a process exits, `dev` reports it and prints the command that restarts it. The cluster keeps running
 /// while a majority of the control nodes is up. Ctrl-C terminates the sandboxes and stops all processes. With
 /// --data-dir, sandboxes that have volumes are stopped instead, so that they can be started in the next run.
 #[derive(Args, Debug)]
@@ -84,7 +88,7 @@ pub struct DevArgs {
     /// Run a scripted demo that checks each step, then exit
     #[arg(long)]
     demo: bool,
-    /// Log filter for the control nodes and agents, in RUST_LOG syntax
+    /// Log filter for the control nodes, the agents and the gateway, in RUST_LOG syntax
     #[arg(long, value_name = "FILTER", default_value = filter::DEFAULT)]
     log_level: String,
     #[command(flatten)]
@@ -189,7 +193,7 @@ async fn session(args: &DevArgs, cluster: &mut Cluster, transcript: &mut Transcr
         return demo::run(cluster, transcript).await;
     }
     note(cluster.layout().announcement());
-    let took = cluster.start().await?;
+    let took = cluster.start().await? + cluster.start_gateway().await?;
     Pipe::Stdout.write(format!("{}\n", cluster.welcome(took).await?)).await?;
     loop {
         note(cluster.unexpected_exit().await?);

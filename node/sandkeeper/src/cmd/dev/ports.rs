@@ -65,7 +65,7 @@ fn reserve(base: u16, nodes: u16) -> Result<TcpListener, u16> {
     Ok(guard)
 }
 
-fn is_free(port: u16) -> bool {
+pub(super) fn is_free(port: u16) -> bool {
     TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok()
 }
 

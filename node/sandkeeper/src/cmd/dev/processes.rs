@@ -34,10 +34,10 @@ impl Process {
             && [SHIM, GUARD].contains(&self.name.as_str())
     }
 
-    /// Whether it is a node, an agent, or what stands beside a workload, in this directory. Whoever only looks at a file there is not.
+    /// Whether it is a node, an agent, a gateway, or what stands beside a workload, in this directory. Whoever only looks at a file there is not.
     fn works_in(&self, dir: &Path) -> bool {
         let works = |argument: &String| {
-            ["server", "agent"].contains(&argument.as_str()) || argument.starts_with(SHIM)
+            ["server", "agent", "gateway"].contains(&argument.as_str()) || argument.starts_with(SHIM)
         };
         self.command.get(1).is_some_and(works)
             && self.command.iter().any(|argument| Path::new(argument).starts_with(dir))

@@ -41,6 +41,11 @@ impl SecurityFiles {
         Self { root: root.to_owned(), secure }
     }
 
+    /// Whether the cluster requires TLS and credentials.
+    pub fn is_secure(&self) -> bool {
+        self.secure
+    }
+
     /// The key for secrets, which all nodes share.
     pub fn secrets_key(&self) -> PathBuf {
         self.root.join(files::SECRETS_KEY)
@@ -99,7 +104,12 @@ impl SecurityFiles {
         if !self.secure {
             return Ok(None);
         }
-        let token = self.admin_token(admin).await?;
+        let request = v1::CreateTokenRequest {
+            name: format!("dev-{ADMIN}"),
+            role: v1::Role::Admin.into(),
+            ..Default::default()
+        };
+        let token = kept_token(admin, &self.dir(ADMIN), TOKEN, request).await?;
         let variables = [
             ("SANDKEEPER_SERVERS", admin.servers().collect::<Vec<_>>().join(",")),
             ("SANDKEEPER_CA_FILE", self.ca_file().to_string_lossy().into_owned()),
@@ -108,29 +118,6 @@ impl SecurityFiles {
         let lines = variables.map(|(name, value)| format!("export {name}={}\n", quoted(&value)));
         files::write(&self.root, CLIENT_ENV, &lines.concat()).map_err(Error::new)?;
         Ok(Some(token))
-    }
-
-    /// The token of an earlier run if it still works, so that other shells keep working. Otherwise a new one.
-    async fn admin_token(&self, admin: &Client) -> Result<String, CliError> {
-        let dir = self.dir(ADMIN);
-        if let Some(kept) = files::read_optional(&dir, TOKEN).map_err(Error::new)?
-            && let Ok(client) = admin.with_token(&kept)
-        {
-            match client.who_am_i().await {
-                Ok(_) => return Ok(kept),
-                Err(error) if error.code() == Some(Code::Unauthenticated) => {}
-                Err(error) => return Err(error.into()),
-            }
-        }
-        let name = format!("dev-{ADMIN}");
-        match admin.revoke_token(v1::RevokeTokenRequest { name: name.clone(), ..Default::default() }).await {
-            Err(error) if error.code() != Some(Code::NotFound) => return Err(error.into()),
-            _ => {}
-        }
-        let request = v1::CreateTokenRequest { name, role: v1::Role::Admin.into(), ..Default::default() };
-        let token = admin.create_token(request).await?.token;
-        files::write(&dir, TOKEN, &token).map_err(Error::new)?;
-        Ok(token)
     }
 
     /// The indented commands that prepare a shell for this cluster, each on its own line.
@@ -151,6 +138,34 @@ impl SecurityFiles {
         }
         lines
     }
+}
+
+/// The token that an earlier run wrote to `file` if it still works, so that other shells keep working. Otherwise a new one.
+pub async fn kept_token(
+    admin: &Client,
+    dir: &Path,
+    file: &str,
+    request: v1::CreateTokenRequest,
+) -> Result<String, CliError> {
+    if let Some(kept) = files::read_optional(dir, file).map_err(Error::new)?
+        && let Ok(client) = admin.with_token(&kept)
+    {
+        match client.who_am_i().await {
+            Ok(_) => return Ok(kept),
+            Err(error) if error.code() == Some(Code::Unauthenticated) => {}
+            Err(error) => return Err(error.into()),
+        }
+    }
+    match admin
+        .revoke_token(v1::RevokeTokenRequest { name: request.name.clone(), ..Default::default() })
+        .await
+    {
+        Err(error) if error.code() != Some(Code::NotFound) => return Err(error.into()),
+        _ => {}
+    }
+    let token = admin.create_token(request).await?.token;
+    files::write(dir, file, &token).map_err(Error::new)?;
+    Ok(token)
 }
 
 /// Fills a TLS directory. Control nodes get the CA's key, so that they can serve joins and renewals.

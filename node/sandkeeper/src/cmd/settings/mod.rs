@@ -1,4 +1,4 @@
-//! The settings of `server` and `agent`. clap reads flags and variables, and the settings file fills in the rest.
+//! The settings of `server`, `agent` and `gateway`. clap reads flags and variables, and the settings file fills in the rest.
 
 mod file;
 

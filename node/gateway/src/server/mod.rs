@@ -1,0 +1,180 @@
+//! The HTTP listener: HTTP/1.1 with upgrades, HTTP/2, TLS and graceful shutdown.
+
+mod connections;
+mod socket;
+
+use std::convert::Infallible;
+use std::net::SocketAddr;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use axum::body::Body;
+use axum::extract::{ConnectInfo, Request};
+use axum::http::StatusCode;
+use axum::response::Response;
+use futures::StreamExt;
+use http_body_util::BodyExt;
+use hyper::body::Incoming;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::server::conn::auto::Builder;
+use sandkeeper_transport::tls::HttpsCertificate;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpListener;
+use tokio::time::{sleep, timeout};
+
+use self::connections::{Connection, Connections, FIRST_REQUEST_TIMEOUT};
+use self::socket::Socket;
+use crate::gateway::Gateway;
+use crate::router::{HEALTH_PATH, Routes};
+
+/// The most open connections.
+const MAX_CONNECTIONS: usize = 10_000;
+/// The largest request line with its headers.
+const MAX_HEADER_BYTES: u32 = 64 * 1024;
+/// The most concurrent requests on an HTTP/2 connection.
+const MAX_STREAMS: u32 = 256;
+/// The unread bytes of one HTTP/2 request, and of a connection. A few stalled uploads must not block the others.
+const STREAM_WINDOW: u32 = 512 * 1024;
+const CONNECTION_WINDOW: u32 = 8 * 1024 * 1024;
+/// The kernel probes a connection that has been silent for this long, so that vanished clients are noticed.
+const TCP_KEEPALIVE: Duration = Duration::from_mins(1);
+/// How long requests in progress may take to finish at shutdown.
+const SHUTDOWN_GRACE: Duration = Duration::from_secs(10);
+/// How long a closing connection without a request may take to send what it has buffered.
+const LINGER: Duration = Duration::from_secs(1);
+/// The pause after a failed accept. The usual cause, a lack of file descriptors, lasts a while.
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
+/// The most characters of a path in the request log.
+const LOGGED_PATH_CHARS: usize = 256;
+
+impl Gateway {
+    /// Serves HTTP on `listener`, or HTTPS if there is a `certificate`, until `stop` completes. Requests in progress then
+    /// have 10 seconds to finish.
+    pub async fn serve(
+        &self,
+        listener: TcpListener,
+        certificate: Option<HttpsCertificate>,
+        stop: impl Future<Output = ()>,
+    ) {
+        if let Some(certificate) = &certificate {
+            self.tasks().spawn(
+                self.stopping().clone().run_until_cancelled_owned(certificate.clone().keep_reloading()),
+            );
+        }
+        let server = Server { gateway: self.clone(), routes: Routes::new(self), certificate, http: http() };
+        tokio::select! {
+            () = Arc::new(server).accept(listener) => {}
+            () = stop => {}
+        }
+        self.stopping().cancel();
+        self.tasks().close();
+        if timeout(SHUTDOWN_GRACE, self.tasks().wait()).await.is_err() {
+            tracing::warn!(tasks = self.tasks().len(), "requests did not finish in time, and are aborted");
+        }
+    }
+}
+
+fn http() -> Builder<TokioExecutor> {
+    let mut builder = Builder::new(TokioExecutor::new());
+    // `Connection::expired` bounds the wait for headers, for both versions of HTTP.
+    builder.http1().max_buf_size(MAX_HEADER_BYTES as usize).header_read_timeout(None);
+    builder
+        .http2()
+        .timer(TokioTimer::new())
+        .max_header_list_size(MAX_HEADER_BYTES)
+        .max_concurrent_streams(MAX_STREAMS)
+        .initial_stream_window_size(STREAM_WINDOW)
+        .initial_connection_window_size(CONNECTION_WINDOW);
+    builder
+}
+
+struct Server {
+    gateway: Gateway,
+    routes: Routes,
+    certificate: Option<HttpsCertificate>,
+    http: Builder<TokioExecutor>,
+}
+
+impl Server {
+    async fn accept(self: Arc<Self>, listener: TcpListener) {
+        let connections = Connections::new(MAX_CONNECTIONS);
+        let mut incoming = sandkeeper_transport::incoming(listener).with_keepalive(Some(TCP_KEEPALIVE));
+        while let Some(accepted) = incoming.next().await {
+            let stream = match accepted {
+                Ok(stream) => stream,
+                Err(error) => {
+                    tracing::warn!(%error, "cannot accept a connection");
+                    connections.evict_idle();
+                    sleep(ACCEPT_BACKOFF).await;
+                    continue;
+                }
+            };
+            let Ok(remote) = stream.peer_addr() else { continue };
+            let Some(place) = connections.admit(remote) else { continue };
+            let (connection, server) = (place.connection(), Arc::clone(&self));
+            let served = server.handshake(Socket::new(stream, place), Arc::clone(&connection));
+            self.gateway.tasks().spawn(connection.evicted.clone().run_until_cancelled_owned(served));
+        }
+    }
+
+    async fn handshake(self: Arc<Self>, socket: Socket, connection: Arc<Connection>) {
+        let Some(certificate) = &self.certificate else { return self.serve(socket, connection).await };
+        let handshake = async { certificate.accept(socket.require_tls().await?).await };
+        match self.gateway.stopping().run_until_cancelled(timeout(FIRST_REQUEST_TIMEOUT, handshake)).await {
+            Some(Ok(Ok(stream))) => self.serve(stream, connection).await,
+            Some(Ok(Err(error))) => {
+                tracing::debug!(remote = %connection.remote, %error, "the TLS handshake failed")
+            }
+            Some(Err(_)) | None => {}
+        }
+    }
+
+    async fn serve(
+        &self,
+        stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+        connection: Arc<Connection>,
+    ) {
+        let (routes, of_requests) = (self.routes.clone(), Arc::clone(&connection));
+        let service = service_fn(move |request| respond(routes.clone(), Arc::clone(&of_requests), request));
+        let mut served = pin!(self.http.serve_connection_with_upgrades(TokioIo::new(stream), service));
+        tokio::select! {
+            // An error here is the client's: a reset, or a malformed request that hyper has responded to.
+            _ = served.as_mut() => return,
+            () = connection.expired() => {}
+            () = self.gateway.stopping().cancelled() => {}
+        }
+        served.as_mut().graceful_shutdown();
+        while timeout(LINGER, served.as_mut()).await.is_err() && connection.is_busy() {}
+    }
+}
+
+/// Serves one request, and logs it without its headers and query, which may hold tokens.
+async fn respond(
+    routes: Routes,
+    connection: Arc<Connection>,
+    request: Request<Incoming>,
+) -> Result<Response, Infallible> {
+    let (began, busy, remote) = (Instant::now(), connection.begin_request(), connection.remote);
+    let method = request.method().clone();
+    let path: String = request.uri().path().chars().take(LOGGED_PATH_CHARS).collect();
+    let mut request = request.map(Body::new);
+    request.extensions_mut().insert(ConnectInfo::<SocketAddr>(remote));
+    let response = routes.serve(request).await;
+    if path != HEALTH_PATH {
+        let (status, micros) = (response.status().as_u16(), began.elapsed().as_micros() as u64);
+        tracing::info!(target: "sandkeeper_gateway::requests", %remote, %method, path, status, micros, "request");
+    }
+    if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+        busy.keep();
+        return Ok(response);
+    }
+    // The request is in progress for as long as the body of its response exists.
+    Ok(response.map(|body| {
+        Body::new(body.map_err(move |error| {
+            let _held = &busy;
+            error
+        }))
+    }))
+}

@@ -1,0 +1,167 @@
+//! `sandkeeper gateway`: serves HTTP to users, and calls the control nodes for them.
+
+mod args;
+
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context as _, anyhow};
+use sandkeeper_client::{Client, Code, v1};
+use sandkeeper_gateway::{Config, Gateway, SigningKey};
+use sandkeeper_transport::tls::HttpsCertificate;
+use tokio::time::sleep;
+
+pub use self::args::GatewayArgs;
+use super::settings::{self, Origins};
+use super::{roles, service};
+use crate::context::Globals;
+use crate::credentials::Credentials;
+use crate::error::CliError;
+use crate::{parse, text_file};
+
+const DEFAULT_LISTEN: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 7603);
+/// The shortest secret in `--signing-key-file`, and the largest such file.
+const MIN_SECRET_CHARS: usize = 32;
+const MAX_SECRET_BYTES: u64 = 64 * 1024;
+/// The deadline of each attempt to reach the cluster at the start, and the pause after it.
+const ATTEMPT_DEADLINE: Duration = Duration::from_secs(3);
+const ATTEMPT_PAUSE: Duration = Duration::from_millis(200);
+const HOW_TO_AUTHENTICATE: &str = "create a token with `sandkeeper token create gateway --role gateway > gateway.token`, \
+    and pass it with --token-file";
+
+/// Runs a gateway until it receives a signal.
+pub async fn run(mut args: GatewayArgs, mut globals: Globals) -> Result<(), CliError> {
+    let origins = read_settings(&mut args, &mut globals)?;
+    let (client, key) = credentials(&args, &globals, &origins)?;
+    let certificate = certificate(&args, &origins)?;
+    let mut config = Config::default();
+    config.domain.clone_from(&args.domain);
+    config.https = certificate.is_some() || args.behind_tls_proxy == Some(true);
+    let stop = service::start(&args.service)?;
+
+    let address = args.listen.unwrap_or(DEFAULT_LISTEN);
+    let listener = sandkeeper_transport::bind(address).await.map_err(|error| {
+        anyhow!("cannot listen on {address}: {error}; choose another address with --listen")
+    })?;
+    let address = listener.local_addr()?;
+    if !config.https && !address.ip().to_canonical().is_loopback() {
+        tracing::warn!(
+            %address,
+            "serving plain HTTP beyond loopback, so others on the network can read tokens; set --https-cert-file, \
+             or --behind-tls-proxy"
+        );
+    }
+    if let Some(server) = client.servers().find(|server| globals.credentials.exposes_token(server)) {
+        tracing::warn!(server, "tokens are sent to the control nodes without TLS; set --ca-file");
+    }
+    let Some(identity) = stop.run_until_cancelled(authenticate(&client)).await else { return Ok(()) };
+    let identity = identity?;
+
+    let url = format!("{}://{address}", if certificate.is_some() { "https" } else { "http" });
+    tracing::info!(url, domain = config.domain.as_deref(), identity = identity.name, "the gateway is ready");
+    let gateway = Gateway::new(config, client, key);
+    gateway.serve(listener, certificate, stop.cancelled()).await;
+    Ok(())
+}
+
+/// Fills what no flag or variable has set from the settings file.
+fn read_settings(args: &mut GatewayArgs, globals: &mut Globals) -> Result<Origins, CliError> {
+    let mut servers: Vec<_> = globals.servers.drain(..).map(Some).collect();
+    let mut from_file = Credentials::default();
+    let origins = settings::read(args.config.take().as_deref(), |file| {
+        args.fill_from(file);
+        file.list(&mut servers, "servers", parse::address);
+        let mut tls = None;
+        file.boolean(&mut tls, "tls");
+        from_file.tls = tls.unwrap_or_default();
+        file.path(&mut from_file.ca_file, "ca_file");
+        file.path(&mut from_file.token_file, "token_file");
+        file.path(&mut from_file.cert_file, "cert_file");
+        file.path(&mut from_file.key_file, "key_file");
+    })?;
+    globals.servers = servers.into_iter().flatten().collect();
+    globals.credentials.fall_back_to(from_file);
+    Ok(origins)
+}
+
+/// The client with the gateway's own credentials, and the signing key.
+fn credentials(
+    args: &GatewayArgs,
+    globals: &Globals,
+    origins: &Origins,
+) -> Result<(Client, SigningKey), CliError> {
+    let mut credentials = globals.credentials.clone();
+    if !credentials.authenticates() {
+        return Err(CliError::Usage(format!("the gateway has no credentials; {HOW_TO_AUTHENTICATE}")));
+    }
+    let token = credentials.load_token()?;
+    let client = credentials.apply(Client::builder().servers(globals.servers()))?.build()?;
+    let secret = match (&args.signing_key_file, token) {
+        (Some(path), _) => read_secret(path),
+        (None, Some(token)) => Ok(token),
+        (None, None) => Err("a gateway that has a certificate and no token needs this file".to_owned()),
+    };
+    let secret = secret.map_err(|problem| {
+        let advice =
+            "create one with `head -c 32 /dev/urandom | base64 > signing.key`, and give it to all gateways";
+        origins.error("signing_key_file", format!("{problem}; {advice}"))
+    })?;
+    Ok((client, SigningKey::from_secret(secret.trim().as_bytes())))
+}
+
+fn read_secret(path: &Path) -> Result<String, String> {
+    let secret = text_file::read(path, MAX_SECRET_BYTES).map_err(|error| format!("{error:#}"))?;
+    if secret.trim().len() < MIN_SECRET_CHARS {
+        return Err(format!("{} has fewer than {MIN_SECRET_CHARS} characters", path.display()));
+    }
+    Ok(secret)
+}
+
+fn certificate(args: &GatewayArgs, origins: &Origins) -> Result<Option<HttpsCertificate>, CliError> {
+    match (&args.https_cert_file, &args.https_key_file) {
+        (Some(certificate), Some(key)) => {
+            Ok(Some(HttpsCertificate::load(certificate, key).context("cannot load the HTTPS certificate")?))
+        }
+        (Some(_), None) => {
+            Err(origins.error("https_cert_file", "the certificate has no key; set --https-key-file"))
+        }
+        (None, Some(_)) => {
+            Err(origins.error("https_key_file", "the key has no certificate; set --https-cert-file"))
+        }
+        (None, None) => Ok(None),
+    }
+}
+
+/// Waits for the cluster, and checks that the gateway's credentials have the role `gateway`. A stronger role is refused,
+/// because the process that faces the network must not hold it.
+async fn authenticate(client: &Client) -> Result<v1::WhoAmIResponse, CliError> {
+    let client = client.with_deadline(ATTEMPT_DEADLINE);
+    loop {
+        let error = match client.who_am_i().await {
+            Ok(identity) if identity.role() == v1::Role::Gateway => return Ok(identity),
+            Ok(identity) => {
+                return Err(CliError::Failed(anyhow!(
+                    "the {} {} has the role {}, but a gateway runs only with the role gateway; {HOW_TO_AUTHENTICATE}",
+                    identity.credential,
+                    identity.name,
+                    roles::role(identity.role())
+                )));
+            }
+            Err(error) => error,
+        };
+        match error.code() {
+            Some(Code::Unauthenticated)
+                if !error.reason().is_some_and(|reason| reason.starts_with("TLS_")) =>
+            {
+                return Err(anyhow!(
+                    "the cluster rejects the gateway's credentials: {error}; {HOW_TO_AUTHENTICATE}"
+                )
+                .into());
+            }
+            Some(Code::Unauthenticated | Code::PermissionDenied) => return Err(error.into()),
+            _ => tracing::warn!(%error, "waiting for the cluster"),
+        }
+        sleep(ATTEMPT_PAUSE).await;
+    }
+}
