@@ -18,6 +18,8 @@ pub struct Archive {
     name: String,
     config: Value,
     files: Vec<(String, Vec<u8>)>,
+    /// Paths and their owners.
+    directories: Vec<(String, u64)>,
     is_scratch: bool,
 }
 
@@ -25,7 +27,13 @@ impl Archive {
     /// The image [`crate::BUSYBOX`]: it runs `sh`, as root.
     pub fn busybox() -> Self {
         let config = json!({ "Cmd": ["sh"], "Env": ["PATH=/bin"] });
-        Self { name: crate::BUSYBOX.to_owned(), config, files: Vec::new(), is_scratch: false }
+        Self {
+            name: crate::BUSYBOX.to_owned(),
+            config,
+            files: Vec::new(),
+            directories: Vec::new(),
+            is_scratch: false,
+        }
     }
 
     /// An image `FROM scratch`, whose only file is `/busybox`.
@@ -47,6 +55,12 @@ impl Archive {
     /// One more file, in a folder that is there: `bin`, `etc`, `root`, `tmp`.
     pub fn with_file(mut self, path: &str, content: &[u8]) -> Self {
         self.files.push((path.to_owned(), content.to_vec()));
+        self
+    }
+
+    /// One more directory, which belongs to the user and the group `owner`.
+    pub fn with_directory(mut self, path: &str, owner: u64) -> Self {
+        self.directories.push((path.to_owned(), owner));
         self
     }
 
@@ -87,6 +101,12 @@ impl Archive {
 
     fn layer(&self) -> Vec<u8> {
         let mut layer = if self.is_scratch { Builder::new(Vec::new()) } else { Self::base() };
+        for (path, owner) in &self.directories {
+            let mut header = header(EntryType::Directory, 0, 0o755);
+            header.set_uid(*owner);
+            header.set_gid(*owner);
+            layer.append_data(&mut header, format!("{path}/"), &[][..]).expect("memory can be written");
+        }
         for (path, content) in &self.files {
             add(&mut layer, path, content, 0o755);
         }

@@ -14,6 +14,7 @@ mod creates;
 mod divergence;
 mod drain;
 mod exec;
+mod gateway;
 mod health;
 mod history;
 mod identity;

@@ -1,0 +1,11 @@
+//! Gateways in front of a test cluster, and clients for them.
+
+mod containers;
+mod gateways;
+mod http;
+mod scripts;
+
+pub use self::containers::{Containers, IMAGE};
+pub use self::gateways::Gateways;
+pub use self::http::{Http, Reply, client_builder};
+pub use self::scripts::Scripts;

@@ -1,0 +1,8 @@
+//! The gateway: E2B's SDKs, REST, judge jobs, previews, DNS and the console.
+
+#[allow(dead_code, unused_imports)] // Until every module is in place.
+mod harness;
+
+mod sdks;
+
+mod server;

@@ -1,0 +1,36 @@
+//! The Python and JavaScript tests that can share one cluster of containers.
+//!
+//! `SANDKEEPER_TEST_SCRIPTS` selects the files whose names contain its value.
+
+use super::harness::{Containers, Scripts};
+
+/// The files that another test runs, against a cluster that it prepares or disturbs.
+const RUN_ELSEWHERE: &[&str] = &[];
+
+/// The selected files of a directory.
+fn files(directory: &str, is_test: impl Fn(&str) -> bool) -> Vec<String> {
+    let selected = std::env::var("SANDKEEPER_TEST_SCRIPTS").unwrap_or_default();
+    let entries = std::fs::read_dir(Scripts::root().join(directory)).into_iter().flatten();
+    let names = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap());
+    let mut names: Vec<_> = names
+        .filter(|name| is_test(name) && name.contains(&selected) && !RUN_ELSEWHERE.contains(&name.as_str()))
+        .collect();
+    names.sort();
+    names
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, loop devices, containerd, bash-static, Python and Node.js with the pinned packages"]
+async fn the_sdks_work_against_containers() {
+    let python = files("python", |name| name.starts_with("test_"));
+    let javascript = files("javascript", |name| name.contains(".test."));
+    assert!(!python.is_empty() || !javascript.is_empty(), "no file is selected");
+    let containers = Containers::start().await;
+    let scripts = Scripts::new(&containers.cluster, &containers.gateways);
+    if !python.is_empty() {
+        scripts.pytest(&python.iter().map(String::as_str).collect::<Vec<_>>()).await;
+    }
+    for file in &javascript {
+        scripts.node_test(&[file]).await;
+    }
+}
