@@ -1,0 +1,10 @@
+// Run from the repository's root, so that the console's source is covered too:
+//   eslint -c cluster-tests/gateway/eslint.config.mjs cluster-tests/gateway node/gateway
+import js from "@eslint/js";
+import globals from "globals";
+
+export default [
+  js.configs.recommended,
+  { files: ["**/*.mjs"], languageOptions: { globals: globals.node } },
+  { files: ["node/gateway/**/*.js"], languageOptions: { globals: globals.browser } },
+];
