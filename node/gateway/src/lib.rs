@@ -20,6 +20,7 @@ mod rest;
 mod router;
 mod server;
 mod signing;
+mod transfer;
 mod wake;
 
 pub use config::Config;

@@ -1,0 +1,20 @@
+//! Streams content between an HTTP body and a file of a sandbox, in bounded memory.
+
+mod download;
+mod upload;
+
+use std::time::Duration;
+
+use axum::http::StatusCode;
+
+pub(crate) use self::download::download;
+pub(crate) use self::upload::{Content, content, discard, upload};
+use crate::error::ApiError;
+
+/// A transfer fails if the client or the sandbox makes no progress for this long.
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
+
+fn sandbox_stalled() -> ApiError {
+    let message = "the sandbox has stopped transferring the file; it may be suspended or overloaded";
+    ApiError::new(StatusCode::GATEWAY_TIMEOUT, "DEADLINE_EXCEEDED", message)
+}
