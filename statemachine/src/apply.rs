@@ -4,6 +4,7 @@
 //! what is not held): the history is corrupt or the program wrong, and a node must stop rather than guess.
 
 mod access;
+mod jobs;
 mod requests;
 mod status;
 mod templates;
@@ -154,6 +155,7 @@ impl State {
             EventKind::Access(event) => self.apply_to_access(event, time),
             EventKind::Template(event) => self.apply_to_template(event, time),
             EventKind::SandboxClaimed(claim) => self.apply_claim(event, claim, time),
+            EventKind::Job(event) => self.apply_to_job(header, event, time),
             kind => self.apply_to_sandbox(header, kind, time),
         }
         self.remember_request(event, time);
@@ -168,6 +170,7 @@ impl State {
                 cluster.id = *cluster_id;
                 cluster.predecessor = None;
                 self.release_all_instances();
+                self.fail_all_jobs(time);
             }
             EventKind::RestoreConfirmed => {
                 let restored = cluster.restored.as_mut();

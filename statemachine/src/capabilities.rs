@@ -54,6 +54,8 @@ impl Capabilities {
     pub const FREEZE: &str = "freeze";
     /// The agent reports sandboxes that nobody is connected to.
     pub const IDLE_TIMEOUT: &str = "idle-timeout";
+    /// The agent runs jobs.
+    pub const JOBS: &str = "jobs";
 
     /// Capabilities with these names.
     pub fn new<N: Into<SmolStr>>(
@@ -104,6 +106,7 @@ impl Capabilities {
             _ if has_disk() && !has(Self::DISKS) => Some(Missing::Disks),
             _ if shape.isolation.is_some() && !self.isolates() => Some(Missing::Isolation),
             _ if shape.secrets.is_some() && !has(Self::SECRETS) => Some(Missing::Secrets),
+            _ if shape.job.is_some() && !has(Self::JOBS) => Some(Missing::Feature(Self::JOBS)),
             _ => self.missing_for_options(shape).map(Missing::Feature),
         }
     }

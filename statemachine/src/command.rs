@@ -12,10 +12,11 @@ use crate::ids::{
     AgentId, Generation, Incarnation, Label, RequestId, Revision, SandboxId, SandboxName, StreamKey,
     Timestamp,
 };
+use crate::job::JobCommand;
 use crate::named_template::{FromTemplate, TemplateAction, TemplateCommand};
 use crate::spec::{FailurePolicy, SandboxSpec};
 use crate::text_map::Labels;
-use crate::version::{DRAINS_SINCE, SECURITY_SINCE, TEMPLATES_SINCE, VOLUMES_SINCE};
+use crate::version::{DRAINS_SINCE, JOBS_SINCE, SECURITY_SINCE, TEMPLATES_SINCE, VOLUMES_SINCE};
 use crate::volume::{Fork, VolumeCommand, VolumeRequests};
 
 /// A command, and who gives it.
@@ -46,6 +47,7 @@ impl Request {
             Command::SuspendSandbox(_) | Command::ResumeSandbox(_) | Command::Template(_) => {
                 TEMPLATES_SINCE.max(version_of_tags(self))
             }
+            Command::Job(_) => JOBS_SINCE.max(version_of_tags(self)),
             _ => version_of_tags(self),
         };
         of_command.max(self.actor.min_cluster_version())
@@ -248,6 +250,8 @@ pub enum Command {
     ResumeSandbox(Target),
     /// A command about a template.
     Template(Box<TemplateCommand>),
+    /// Submit, finish or delete a job.
+    Job(Box<JobCommand>),
 }
 
 impl Command {
@@ -261,6 +265,7 @@ impl Command {
                 matches!(**command, VolumeCommand::Delete(_) | VolumeCommand::DeleteSnapshot(_))
             }
             Self::Template(command) => command.action == TemplateAction::Delete,
+            Self::Job(command) => matches!(**command, JobCommand::Delete { .. }),
             _ => false,
         }
     }
@@ -280,6 +285,7 @@ impl Command {
                 matches!(**command, VolumeCommand::Create { .. } | VolumeCommand::CreateSnapshot { .. })
             }
             Self::Template(command) => matches!(command.action, TemplateAction::Create { .. }),
+            Self::Job(command) => matches!(**command, JobCommand::Submit { .. }),
             // A new environment restarts the sandbox, as a reset does.
             Self::UpdateSandbox { update, .. } => update.envs.is_some(),
             Self::CreateCluster { .. }
@@ -452,6 +458,7 @@ impl Command {
             },
             Self::Volume(command) => command.remembered_in().cloned(),
             Self::Template(command) => Some(command.name.namespace.clone()),
+            Self::Job(command) => command.namespace().cloned(),
             _ => None,
         }
     }

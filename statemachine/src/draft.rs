@@ -1,6 +1,7 @@
 //! A draft: an entry in the making, and the working copy of the state that it is decided on.
 
 mod consequences;
+mod jobs;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -14,12 +14,13 @@ use crate::encoding::{tags, version_of_tags};
 use crate::ids::{
     AgentId, Generation, Label, RequestId, Revision, SandboxId, SandboxName, StreamKey, Timestamp,
 };
+use crate::job::JobEvent;
 use crate::named_template::TemplateEvent;
 use crate::network::Connection;
 use crate::spec::{FailurePolicy, SandboxSpec};
 use crate::template::Template;
 use crate::text_map::{Labels, TextMap};
-use crate::version::{DRAINS_SINCE, SECURITY_SINCE, TEMPLATES_SINCE, VOLUMES_SINCE};
+use crate::version::{DRAINS_SINCE, JOBS_SINCE, SECURITY_SINCE, TEMPLATES_SINCE, VOLUMES_SINCE};
 use crate::volume::{SnapshotEvent, VolumeEvent, VolumeSubject};
 
 /// One fact. Its revision and time follow from its place in the entry.
@@ -267,6 +268,8 @@ pub enum EventKind {
     SandboxClaimed(Box<SandboxCreated>),
     /// Something happened to a template.
     Template(Box<TemplateEvent>),
+    /// Something happened to a job.
+    Job(JobEvent),
 }
 
 impl EventKind {
@@ -297,6 +300,7 @@ impl EventKind {
             Self::SandboxSuspended | Self::SandboxResumed | Self::SandboxClaimed(_) | Self::Template(_) => {
                 TEMPLATES_SINCE
             }
+            Self::Job(_) => JOBS_SINCE,
             Self::AgentRegistered(_)
             | Self::AgentLost
             | Self::AgentReturned

@@ -21,6 +21,7 @@ mod encoding;
 mod entry;
 mod event;
 mod ids;
+mod job;
 mod lifecycle;
 pub mod limits;
 mod named_template;
@@ -70,6 +71,10 @@ pub use ids::{
     AgentId, Digest, Generation, Incarnation, InvalidName, Label, MAX_LABEL_BYTES, MAX_REQUEST_ID_BYTES,
     RequestId, Revision, SandboxId, SandboxName, StreamKey, Term, Timestamp,
 };
+pub use job::{
+    Blob, JobCommand, JobEvent, JobFile, JobInput, JobResult, MAX_JOB_BYTES, MAX_JOB_FILES,
+    MAX_JOB_INPUT_BYTES, MAX_JOB_OUTPUT_BYTES, Verdict, check_job,
+};
 pub use lifecycle::{Check, Lifecycle, Probe};
 pub use named_template::{
     Backoff, Blocked, FromTemplate, InstanceSpec, TemplateAction, TemplateChange, TemplateCommand,
@@ -86,15 +91,16 @@ pub use spec::{FailurePolicy, Mode, SandboxSpec};
 pub use state::digest::{DIGEST_FORM, RecordSum, chain};
 pub use state::{
     Agent, AgentStatus, BatchSandbox, Cluster, CopyVerdict, DiskCapacity, Drain, FleetCapacity, Hashed, Held,
-    Impossible, NameIndex, NamedTemplate, Phase, Pin, PoolStatus, RememberedBatch, RequestKey, RequestRecord,
-    RequestResult, Restored, Sandbox, SandboxRecord, State, Status, StreamAnswer, StreamClient, Suspension,
-    TOGETHER_NANOS, Volume, VolumeKey, VolumeSnapshot,
+    Impossible, Job, JobProgress, JobQueue, NameIndex, NamedTemplate, Phase, Pin, PoolStatus,
+    RememberedBatch, RequestKey, RequestRecord, RequestResult, Restored, Sandbox, SandboxRecord, State,
+    Status, StreamAnswer, StreamClient, Suspension, TOGETHER_NANOS, Volume, VolumeKey, VolumeSnapshot,
 };
 pub use template::{Shape, Template, TemplateOrigin, TemplateStart};
 pub use text_map::{Labels, TextMap};
 pub use unknown::{Adoptable, Origin, UnknownByAgent, UnknownSandbox};
 pub use version::{
-    CLUSTER_VERSION, KEPT_SETTINGS_SINCE, SECURITY_SINCE, TAGGED_FIELDS_SINCE, TEMPLATES_SINCE, VOLUMES_SINCE,
+    CLUSTER_VERSION, JOBS_SINCE, KEPT_SETTINGS_SINCE, SECURITY_SINCE, TAGGED_FIELDS_SINCE, TEMPLATES_SINCE,
+    VOLUMES_SINCE,
 };
 pub use volume::{
     Checkpoint, CheckpointOffer, Fork, HOME_PATH, LocalCopy, Mount, MountRequest, OwnedVolume, SnapshotEvent,

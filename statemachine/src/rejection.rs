@@ -219,6 +219,14 @@ pub enum Rejection {
         /// Its revision.
         actual: Revision,
     },
+    /// There is no such job.
+    #[error("there is no job {0}; a finished job is deleted after its retention")]
+    JobNotFound(String),
+    /// The jobs take all the memory that they may.
+    #[error(
+        "the cluster's jobs have reached their limit of 1 GiB; wait for some to finish, or delete results"
+    )]
+    TooManyJobs,
 }
 
 impl Rejection {
@@ -265,6 +273,8 @@ impl Rejection {
             Self::TokenExists(_) => "TOKEN_EXISTS",
             Self::TemplateNotFound(_) => "TEMPLATE_NOT_FOUND",
             Self::TemplateExists(_) => "TEMPLATE_EXISTS",
+            Self::JobNotFound(_) => "JOB_NOT_FOUND",
+            Self::TooManyJobs => "TOO_MANY_JOBS",
         }
     }
 }

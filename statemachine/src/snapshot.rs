@@ -10,13 +10,15 @@ use crate::encoding::{decode, encode_into};
 use crate::ids::{AgentId, Digest, Revision, StreamKey, Timestamp};
 use crate::state::digest::{KeptSum, RecordSum};
 use crate::state::{
-    AccessRecord, Agent, Cluster, Drain, Impossible, Interner, NamedTemplate, RequestKey, RequestRecord,
+    AccessRecord, Agent, Cluster, Drain, Impossible, Interner, Job, NamedTemplate, RequestKey, RequestRecord,
     RequestResult, Sandbox, State, StreamAnswer, StreamClient, Volume, VolumeSnapshot, packed, store_digest,
 };
 use crate::version::CLUSTER_VERSION;
 
 /// Records in one chunk: some hundred kilobytes of usual ones, some megabytes at worst (64 KiB of env each).
 const RECORDS_A_CHUNK: usize = 256;
+/// Jobs in one chunk. Each may have half a megabyte.
+const JOBS_A_CHUNK: usize = 32;
 
 /// The largest chunk that is read, bytes: [`RECORDS_A_CHUNK`] of the largest records.
 pub const MAX_CHUNK_BYTES: usize = 64 * 1024 * 1024;
@@ -37,6 +39,7 @@ enum Chunk {
     VolumeSnapshots(Vec<VolumeSnapshot>),
     Access(Vec<AccessRecord>),
     Templates(Vec<NamedTemplate>),
+    Jobs(Vec<Job>),
 }
 
 impl Chunk {
@@ -55,7 +58,8 @@ impl Chunk {
             Self::VolumeSnapshots(_) => 9,
             Self::Access(_) => 10,
             Self::Templates(_) => 11,
-            Self::End(_) => 12,
+            Self::Jobs(_) => 12,
+            Self::End(_) => 13,
         }
     }
 
@@ -91,6 +95,7 @@ impl Chunk {
             Self::VolumeSnapshots(all) => all.iter().for_each(|snapshot| sum.add(snapshot.digest())),
             Self::Access(records) => records.iter().for_each(|record| sum.add(record.digest())),
             Self::Templates(all) => all.iter().for_each(|template| sum.add(template.digest())),
+            Self::Jobs(jobs) => jobs.iter().for_each(|job| sum.add(job.digest())),
             Self::End(_) => {}
         }
         Some(sum)
@@ -176,17 +181,18 @@ impl State {
         });
         let drains = self.drains.iter().map(|(agent, drain)| (agent.clone(), *drain));
         std::iter::once(Chunk::Head(head))
-            .chain(Batches(agents).map(Chunk::Agents))
-            .chain(Batches(self.sandboxes.values().cloned()).map(Chunk::Sandboxes))
-            .chain(Batches(requests).map(Chunk::Requests))
-            .chain(Batches(streams).map(Chunk::Streams))
-            .chain(Batches(answers).map(Chunk::StreamAnswers))
-            .chain(Batches(drains).map(Chunk::Drains))
+            .chain(batches(agents, RECORDS_A_CHUNK).map(Chunk::Agents))
+            .chain(batches(self.sandboxes.values().cloned(), RECORDS_A_CHUNK).map(Chunk::Sandboxes))
+            .chain(batches(requests, RECORDS_A_CHUNK).map(Chunk::Requests))
+            .chain(batches(streams, RECORDS_A_CHUNK).map(Chunk::Streams))
+            .chain(batches(answers, RECORDS_A_CHUNK).map(Chunk::StreamAnswers))
+            .chain(batches(drains, RECORDS_A_CHUNK).map(Chunk::Drains))
             .chain(self.volume_store().map(|url| Chunk::VolumeStore(url.to_owned())))
-            .chain(Batches(self.volumes().cloned()).map(Chunk::Volumes))
-            .chain(Batches(self.volume_snapshots().cloned()).map(Chunk::VolumeSnapshots))
-            .chain(Batches(self.access.records()).map(Chunk::Access))
-            .chain(Batches(self.templates().cloned()).map(Chunk::Templates))
+            .chain(batches(self.volumes().cloned(), RECORDS_A_CHUNK).map(Chunk::Volumes))
+            .chain(batches(self.volume_snapshots().cloned(), RECORDS_A_CHUNK).map(Chunk::VolumeSnapshots))
+            .chain(batches(self.access.records(), RECORDS_A_CHUNK).map(Chunk::Access))
+            .chain(batches(self.templates().cloned(), RECORDS_A_CHUNK).map(Chunk::Templates))
+            .chain(batches(self.jobs().cloned(), JOBS_A_CHUNK).map(Chunk::Jobs))
             .chain(std::iter::once(end))
             .map(|chunk| {
                 let mut encoded = Vec::new();
@@ -313,6 +319,11 @@ impl State {
                     self.template(&template.name).is_none().then(|| self.put_template(template))?;
                 }
             }
+            Chunk::Jobs(jobs) => {
+                for job in jobs {
+                    self.job(&job.id).is_none().then(|| self.put_job(job))?;
+                }
+            }
             Chunk::Head(_) | Chunk::End(_) => return None,
         }
         Some(())
@@ -356,14 +367,9 @@ impl SnapshotPiece {
     }
 }
 
-/// Gathers what an iterator yields into vectors of [`RECORDS_A_CHUNK`].
-struct Batches<I>(I);
-
-impl<I: Iterator> Iterator for Batches<I> {
-    type Item = Vec<I::Item>;
-
-    fn next(&mut self) -> Option<Self::Item> {
-        let batch: Vec<_> = self.0.by_ref().take(RECORDS_A_CHUNK).collect();
-        (!batch.is_empty()).then_some(batch)
-    }
+/// Gathers items into vectors of `size`.
+fn batches<T>(mut items: impl Iterator<Item = T>, size: usize) -> impl Iterator<Item = Vec<T>> {
+    std::iter::from_fn(move || {
+        Some(items.by_ref().take(size).collect::<Vec<_>>()).filter(|batch| !batch.is_empty())
+    })
 }

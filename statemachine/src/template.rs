@@ -53,6 +53,9 @@ pub struct Template {
     /// The named template that it comes from. The decider fills this in.
     #[serde(with = "tags::Origin")]
     pub origin: Option<TemplateOrigin>,
+    /// Set if it runs a job. The decider fills this in.
+    #[serde(with = "tags::Job")]
+    pub job: Option<()>,
     /// Only agents that have all of these labels.
     pub agent_selector: Labels,
 }
@@ -102,6 +105,7 @@ impl Default for Template {
             secrets: None,
             options: None,
             origin: None,
+            job: None,
             agent_selector: Labels::new(),
         }
     }
@@ -155,6 +159,7 @@ impl Template {
             isolation: self.isolation,
             secrets: self.secrets.as_ref().map(drop),
             needs: self.options().needs(),
+            job: self.job,
             agent_selector: self.agent_selector.clone(),
         }
     }
@@ -188,6 +193,9 @@ pub struct Shape {
     /// What its options need of an agent.
     #[serde(with = "tags::Options")]
     pub needs: Option<OptionNeeds>,
+    /// See [`Template::job`].
+    #[serde(with = "tags::Job")]
+    pub job: Option<()>,
     /// Only agents that have all of these labels.
     pub agent_selector: Labels,
 }

@@ -128,7 +128,10 @@ impl State {
     /// A sandbox is out of the state: that begins the retention of the request that made it, unless others that it made
     /// are still there. A STRONG create that failed is answered with that from now on.
     pub(super) fn end_request_of(&mut self, sandbox: &Sandbox, reason: &str, time: Timestamp) {
-        let rolled_back = sandbox.spec.mode == Mode::Strong && sandbox.status.phase == Phase::Failed;
+        // A repeated submit must find its job, which has the error.
+        let rolled_back = sandbox.spec.mode == Mode::Strong
+            && sandbox.status.phase == Phase::Failed
+            && sandbox.spec.template.job.is_none();
         let rolled_back = rolled_back.then(|| RequestResult::RolledBack { reason: reason.to_owned() });
         let namespace = sandbox.spec.name.namespace.clone();
         // An id may have come to stand for another request, if this sandbox's own was not remembered.

@@ -129,8 +129,9 @@ pub(super) fn check_transition(sandbox: &Sandbox, kind: &EventKind, revision: Re
         | EventKind::SandboxLeaseConfirmed { .. } => &[Allocated, Running, Lost],
         EventKind::SandboxLost => &[Allocated, Running],
         EventKind::SandboxReset => &[Allocated, Running, Failed],
-        EventKind::SandboxUpdated(_) => &[Pending, Allocated, Running, Failed, Lost, Stopping, Stopped],
-        EventKind::SandboxStopping { .. } => &[Pending, Allocated, Running, Failed, Lost, Stopping],
+        EventKind::SandboxUpdated(_) | EventKind::SandboxStopping { .. } => {
+            &[Pending, Allocated, Running, Failed, Lost, Stopping, Stopped]
+        }
         EventKind::SandboxStopped => &[Stopping],
         EventKind::SandboxSuspended | EventKind::SandboxResumed | EventKind::SandboxClaimed(_) => &[Running],
         EventKind::SandboxStarted => &[Stopping, Stopped, Failed],

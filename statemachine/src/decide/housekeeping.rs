@@ -1,4 +1,4 @@
-//! What time brings: expiry, waits that are over, requests that may be forgotten, and warm pools.
+//! What time brings: expiry, waits that are over, requests and results that may be forgotten, and warm pools.
 
 use std::collections::BTreeSet;
 
@@ -43,6 +43,7 @@ impl Draft {
             let reason = format!("waited too long for capacity; {}", sandbox.status.reason);
             self.fail(cause, &sandbox, None, None, &reason);
         }
+        self.delete_expired_jobs(now);
         self.remove_useless_instances(&pool_budget);
         let is_draining = self.state().drains().next().is_some();
         let contested = if is_draining { self.drain_further(left, context) } else { BTreeSet::new() };

@@ -12,6 +12,7 @@ mod create;
 mod drain;
 mod explain;
 mod housekeeping;
+mod jobs;
 mod life;
 mod recovery;
 mod report;
@@ -288,6 +289,7 @@ impl Draft {
             Command::SuspendSandbox(target) => self.suspend_sandbox(cause, target),
             Command::ResumeSandbox(target) => self.resume_sandbox(cause, target),
             Command::Template(command) => self.decide_template(cause, command, context),
+            Command::Job(command) => self.decide_job(cause, command, context),
         }
     }
 
@@ -365,6 +367,7 @@ fn is_callers(command: &Command) -> bool {
         | Command::Template(_)
         | Command::RemoveAgent { .. } => true,
         Command::Volume(command) => command.remembered_in().is_some(),
+        Command::Job(command) => command.namespace().is_some(),
         Command::Access(command) => matches!(**command, AccessCommand::RevokeToken(_)),
         Command::CreateCluster { .. }
         | Command::RegisterAgent(_)
@@ -402,6 +405,7 @@ fn room_for(command: &Command, remembered: usize) -> bool {
         Command::CreateSandbox(_) | Command::CreateInStream { .. } | Command::ForkSandbox { .. } => {
             remembered < MAX_REQUESTS
         }
+        Command::Job(_) if command.is_new_work() => remembered < MAX_REQUESTS,
         Command::CreateSandboxes(creates) => remembered + creates.len() <= MAX_REQUESTS,
         _ => remembered < MAX_REQUESTS + RESERVED_REQUESTS,
     }

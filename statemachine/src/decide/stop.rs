@@ -10,6 +10,7 @@ use crate::limits::{MAX_WAITING, MAX_WAITING_SHAPES, check_grace};
 use crate::placement::{Preference, instances_to_evict, place, shortage};
 use crate::rejection::Rejection;
 use crate::state::{Phase, Sandbox};
+use crate::version::JOBS_SINCE;
 
 impl Draft {
     pub(super) fn stop_sandbox(
@@ -22,6 +23,10 @@ impl Draft {
         let sandbox = self.owned_target(target)?;
         let reason = match sandbox.status.phase {
             Phase::Terminating => return Err(being_terminated(&sandbox)),
+            // The repeated event replaces the reason, so that nothing wakes the sandbox any more.
+            _ if sandbox.status.idle_timed_out() && self.state().cluster_version() >= JOBS_SINCE => {
+                "stopped by the caller"
+            }
             Phase::Stopping if sandbox.is_shorter_grace(grace) => &sandbox.status.reason,
             Phase::Stopping | Phase::Stopped => {
                 return Ok(self.answer_about(&sandbox, sandbox.status.revision));

@@ -18,7 +18,8 @@ impl Draft {
         target: &Target,
     ) -> Result<Outcome, Rejection> {
         let sandbox = self.running_target(target, "suspend")?;
-        if sandbox.status.is_suspended() {
+        // The repeated event replaces the reason, so that nothing wakes the sandbox any more.
+        if sandbox.status.is_suspended() && !sandbox.status.idle_timed_out() {
             return Ok(self.answer_about(&sandbox, sandbox.status.revision));
         }
         if !self.can_freeze(&sandbox) {

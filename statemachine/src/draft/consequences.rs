@@ -1,4 +1,5 @@
-//! Events that follow from every change of a sandbox: its volumes follow its allocations, and a stop completes.
+//! Events that follow from every change of a sandbox: its volumes follow its allocations, its job fails with it, and a
+//! stop completes.
 //!
 //! They are added in one place, so no decision can release a generation and leave its volumes attached.
 
@@ -16,6 +17,7 @@ impl Draft {
         for mount in sandbox.spec.template.mounts() {
             self.follow_holder(&mut cause.consequence(), sandbox, &mount.volume);
         }
+        self.fail_job_with_sandbox(cause, &sandbox.id);
         if self.state.count_in(Phase::Stopping) > 0
             && let Some(now) = self.state.sandbox(&sandbox.id)
             && now.status.phase == Phase::Stopping

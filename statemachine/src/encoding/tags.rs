@@ -46,6 +46,8 @@ pub(crate) type Origin = Tag<8, 2>;
 pub(crate) type FromTemplate = Tag<8, 3>;
 /// [`crate::Status::suspension`].
 pub(crate) type Suspension = Tag<8, 4>;
+/// [`crate::Template::job`].
+pub(crate) type Job = Tag<9, 1>;
 
 /// The first byte of a tag.
 pub(super) const MARKER: u8 = 0xFF;

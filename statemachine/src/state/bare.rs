@@ -72,6 +72,7 @@ impl State {
             volumes: self.volumes,
             access: self.access,
             templates: self.templates,
+            jobs: self.jobs,
             request_ends: self.request_ends,
             stream_ends: self.stream_ends,
             remembered_more: self.remembered_more,

@@ -18,6 +18,7 @@ mod drain;
 mod hashed;
 mod index;
 mod interner;
+mod jobs;
 mod mass_loss;
 mod request;
 mod request_table;
@@ -44,6 +45,7 @@ pub(crate) use drain::Leave;
 pub use hashed::Hashed;
 use imbl::{OrdMap, OrdSet};
 pub(crate) use interner::Interner;
+pub use jobs::{Job, JobProgress, JobQueue};
 pub use mass_loss::TOGETHER_NANOS;
 pub use request::{BatchSandbox, RememberedBatch, RequestKey, RequestRecord, RequestResult};
 pub(crate) use sandbox::IDLE_REASON;
@@ -66,6 +68,7 @@ use crate::ids::{AgentId, Digest, Generation, Label, NameKey, Revision, SandboxI
 use crate::resources::Capacity;
 use crate::template::Shape;
 use digest::{KeptSum, RecordSum};
+use jobs::JobTable;
 use request_table::RequestTable;
 use volumes::VolumeTable;
 use warm::WarmIndex;
@@ -87,6 +90,7 @@ pub struct State {
     volumes: VolumeTable,
     pub(crate) access: AccessTable,
     templates: OrdMap<SandboxName, Arc<NamedTemplate>>,
+    jobs: JobTable,
     // Indexes, kept by index.rs.
     names: OrdMap<NameKey, SandboxId>,
     leaving: OrdSet<(SandboxName, SandboxId)>,
@@ -168,6 +172,7 @@ impl State {
             self.volumes.add_to(&mut sum);
             self.access.add_to(&mut sum);
             self.templates().for_each(|template| sum.add(template.digest()));
+            self.jobs().for_each(|job| sum.add(job.digest()));
             sum
         })
     }
@@ -380,6 +385,7 @@ impl State {
             self.stream_ends.get_min().map(|(time, _)| *time),
             self.next_drain(),
             self.next_pool_change(),
+            self.next_job_expiry(),
         ];
         firsts.into_iter().flatten().min()
     }

@@ -256,7 +256,8 @@ impl Sandbox {
 
     /// About how many events one change of its allocations produces. Bulk decisions count this against their budget.
     pub(crate) fn event_weight(&self) -> usize {
-        1 + self.spec.template.mounts().len()
+        // The failure of a job repeats the reason.
+        1 + self.spec.template.mounts().len() + 2 * usize::from(self.spec.template.job.is_some())
     }
 
     pub(crate) fn digest(&self) -> Digest {

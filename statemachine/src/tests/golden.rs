@@ -211,6 +211,7 @@ fn number(kind: &EventKind) -> u32 {
         EventKind::SandboxResumed => 36,
         EventKind::SandboxClaimed(_) => 37,
         EventKind::Template(_) => 38,
+        EventKind::Job(_) => 39,
     }
 }
 

@@ -12,7 +12,7 @@ use tonic_health::server::HealthReporter;
 use super::{Api, WITHOUT_LEADER};
 
 /// The services that clients and agents may know of. Health is told for each of them, and for "" (all).
-pub const PUBLIC_SERVICES: [&str; 11] = [
+pub const PUBLIC_SERVICES: [&str; 12] = [
     "sandkeeper.v1.SandboxService",
     "sandkeeper.v1.EventService",
     "sandkeeper.v1.FleetService",
@@ -24,6 +24,7 @@ pub const PUBLIC_SERVICES: [&str; 11] = [
     "sandkeeper.v1.CertificateService",
     "sandkeeper.v1.ProcessService",
     "sandkeeper.v1.FileService",
+    "sandkeeper.v1.JobService",
 ];
 
 /// What peers say among themselves is nobody else's business.

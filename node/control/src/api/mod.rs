@@ -11,6 +11,7 @@
 //! | `file` | `FileService` |
 //! | `volume`, `checkpoint`, `dry_run`, `activity` | `VolumeService`, waits for checkpoints, and what agents report about transfers |
 //! | `template` | `TemplateService` |
+//! | `job`, `job_runner` | `JobService`, and the leader's task that has agents run jobs |
 //! | `event`, `watch`, `scan` | `EventService` |
 //! | `fleet` | `FleetService` |
 //! | `cluster` | `ClusterService` |
@@ -42,6 +43,8 @@ mod file;
 mod fleet;
 mod forward;
 mod health;
+mod job;
+mod job_runner;
 mod list;
 mod logs;
 mod oversized;
@@ -72,7 +75,8 @@ use std::time::Duration;
 use sandkeeper_failpoints::{Bug, planted};
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{
-    AccessCommand, Command, Outcome, Request, Revision, State, TemplateAction, VolumeCommand, VolumeId,
+    AccessCommand, Command, JobCommand, Outcome, Request, Revision, State, TemplateAction, VolumeCommand,
+    VolumeId,
 };
 use tokio::sync::Semaphore;
 use tokio::sync::watch::Sender;
@@ -326,6 +330,11 @@ fn kind_of(command: &Command) -> &'static str {
             TemplateAction::Create { .. } => "create_template",
             TemplateAction::Delete => "delete_template",
             _ => "update_template",
+        },
+        Command::Job(command) => match **command {
+            JobCommand::Submit { .. } => "submit_job",
+            JobCommand::Delete { .. } => "delete_job",
+            _ => "internal",
         },
         Command::ForkSandbox { .. } => "fork_sandbox",
         Command::Volume(command) => match **command {

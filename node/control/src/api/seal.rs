@@ -33,6 +33,11 @@ impl Api {
         })
     }
 
+    pub(super) fn seal_job(&self, wire: &mut v1::SubmitJobRequest) -> Result<(), Status> {
+        let secrets = &mut wire.sandbox.get_or_insert_default().secret_envs;
+        self.seal("sandbox.secret_envs", secrets, &wire.namespace, &wire.request_id)
+    }
+
     pub(super) fn seal_batch(&self, wire: &mut v1::BatchCreateSandboxesRequest) -> Result<(), Status> {
         let mut sealed_bytes = 0;
         let creates = wire.creates.iter_mut().enumerate();

@@ -13,6 +13,7 @@ use sandkeeper_proto::v1::certificate_service_server::CertificateServiceServer;
 use sandkeeper_proto::v1::cluster_service_server::ClusterServiceServer;
 use sandkeeper_proto::v1::file_service_server::FileServiceServer;
 use sandkeeper_proto::v1::fleet_service_server::FleetServiceServer;
+use sandkeeper_proto::v1::job_service_server::JobServiceServer;
 use sandkeeper_proto::v1::process_service_server::ProcessServiceServer;
 use sandkeeper_proto::v1::sandbox_service_server::SandboxServiceServer;
 use sandkeeper_proto::v1::template_service_server::TemplateServiceServer;
@@ -67,6 +68,7 @@ pub async fn serve<A: AgentService>(
     let tasks = api.inner.tasks.clone();
     tasks.spawn(report_health(api.clone(), reporter, stop.clone()));
     tasks.spawn(api.clone().sweep());
+    tasks.spawn(api.clone().run_jobs());
     let reflection = || {
         Builder::configure()
             .register_file_descriptor_set(public_descriptors())
@@ -95,6 +97,7 @@ pub async fn serve<A: AgentService>(
         .add_service(CertificateServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(FleetServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(TemplateServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
+        .add_service(JobServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(VolumeServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(ClusterServiceServer::new(api).max_decoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(AgentServiceServer::new(agents).max_decoding_message_size(MAX_MESSAGE_BYTES))

@@ -104,6 +104,7 @@ fn code_of(rejection: &Rejection) -> Code {
         | Rejection::VolumeNotFound(_)
         | Rejection::TokenNotFound(_)
         | Rejection::TemplateNotFound(_)
+        | Rejection::JobNotFound(_)
         | Rejection::SnapshotNotFound(_) => Code::NotFound,
         Rejection::Unauthenticated(_) => Code::Unauthenticated,
         Rejection::PermissionDenied(_) => Code::PermissionDenied,
@@ -121,6 +122,7 @@ fn code_of(rejection: &Rejection) -> Code {
         | Rejection::TooManyAgents
         | Rejection::TooManyStreamClients
         | Rejection::TooManyVolumes(_)
+        | Rejection::TooManyJobs
         | Rejection::QuotaExceeded { .. }
         | Rejection::StreamWindowFull { .. } => Code::ResourceExhausted,
         Rejection::RevisionMoved { .. }
@@ -215,6 +217,7 @@ fn describe(mut problem: Problem, rejection: &Rejection) -> Problem {
         Rejection::TemplateChanged { name, expected, actual } => {
             problem.with("template", name).with("expected_revision", expected).with("actual_revision", actual)
         }
+        Rejection::JobNotFound(id) => problem.with("job_id", id),
         Rejection::QuotaExceeded { namespace, .. } => problem.with("namespace", namespace),
         Rejection::TokenNotFound(name) | Rejection::TokenExists(name) => problem.with("name", name),
         Rejection::RolledBack { .. }
@@ -222,6 +225,7 @@ fn describe(mut problem: Problem, rejection: &Rejection) -> Problem {
         | Rejection::PermissionDenied(_)
         | Rejection::NoVolumeStore
         | Rejection::TooManyVolumes(_)
+        | Rejection::TooManyJobs
         | Rejection::QueueFull
         | Rejection::TooManyRequests
         | Rejection::TooMuchKept

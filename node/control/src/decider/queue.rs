@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use sandkeeper_statemachine::{
-    Command, CreateSandbox, Request, RequestId, Role, SandboxId, TemplateAction, Term, TextMap,
+    Command, CreateSandbox, JobCommand, Request, RequestId, Role, SandboxId, TemplateAction, Term, TextMap,
 };
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::Instant;
@@ -193,6 +193,11 @@ fn weight_of(request: &Request) -> usize {
                 let spec = spec.instance.named(command.name.clone(), RequestId::Uuid(uuid::Uuid::nil()));
                 spec.text_bytes() as usize
             }
+            _ => 0,
+        },
+        Command::Job(command) => match &**command {
+            JobCommand::Submit { sandbox, input, .. } => size_of_create(sandbox) + input.bytes(),
+            JobCommand::Finish { result, .. } => result.stdout.0.len() + result.stderr.0.len(),
             _ => 0,
         },
         Command::RegisterAgent(spec) => size_of_texts(&spec.labels),

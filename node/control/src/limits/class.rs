@@ -18,12 +18,13 @@ impl Class {
     /// Method names are unique across services.
     pub(super) fn of(path: &str) -> Self {
         match path.rsplit_once('/').map_or(path, |(_, method)| method) {
-            "CreateSandbox" | "ForkSandbox" => Self::Create,
+            "CreateSandbox" | "ForkSandbox" | "SubmitJob" => Self::Create,
             "BatchCreateSandboxes" => Self::Batch,
             "TerminateSandbox"
             | "StopSandbox"
             | "DeleteVolume"
             | "DeleteVolumeSnapshot"
+            | "DeleteJob"
             | "DeleteTemplate" => Self::Release,
             "CreateSandboxes" | "ExecSandbox" | "StreamLogs" | "WatchEvents" | "AttachProcess"
             | "ForwardPort" | "ReadFile" | "WriteFile" | "ListFiles" | "WatchFiles" => Self::Stream,
@@ -53,6 +54,6 @@ mod tests {
                 classified += usize::from(class != Class::Other);
             }
         }
-        assert_eq!(classified, 18, "a method was renamed");
+        assert_eq!(classified, 20, "a method was renamed");
     }
 }

@@ -28,6 +28,7 @@ pub(crate) type FromAgent = Result<Relayed, v1::TunnelFailure>;
 
 /// What a tunnel carries from the agent.
 #[derive(Debug)]
+#[expect(clippy::large_enum_variant, reason = "a box would cost an allocation for each piece of output")]
 pub(crate) enum Relayed {
     /// Output of a command, or log data without a position.
     Output(Output),

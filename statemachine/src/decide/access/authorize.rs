@@ -41,6 +41,7 @@ pub(super) fn needs(command: &Command) -> Needs<'_> {
         | Command::StartSandbox { target, .. }
         | Command::ForkSandbox { target, .. } => Needs::Writer(namespace_of(&target.sandbox)),
         Command::Template(command) => Needs::Writer(&command.name.namespace),
+        Command::Job(command) => command.namespace().map_or(Needs::ControlPlane, Needs::Writer),
         Command::ExplainSandbox(sandbox) => Needs::Reader(namespace_of(sandbox)),
         Command::OpenStream { stream, .. } | Command::KeepStream { stream, .. } => {
             Needs::Writer(&stream.namespace)

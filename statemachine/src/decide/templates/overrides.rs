@@ -54,10 +54,14 @@ pub(super) fn can_take_on(base: &CreateSandbox, merged: &CreateSandbox) -> bool 
         envs: TextMap::new(),
         secrets: None,
         isolation: None,
+        job: None,
         options: SandboxOptions { idle: None, ..template.options().clone() }.stored(),
         ..template.clone()
     };
-    base.volumes == merged.volumes
+    // A job's command gets the environment that its sandbox was started with.
+    let variables = |template: &Template| (template.envs.clone(), template.secrets.clone());
+    (merged.spec.template.job.is_none() || variables(&base.spec.template) == variables(&merged.spec.template))
+        && base.volumes == merged.volumes
         && base.spec.lifecycle == merged.spec.lifecycle
         && base.spec.read_only_root == merged.spec.read_only_root
         && fixed(&base.spec.template) == fixed(&merged.spec.template)
@@ -96,6 +100,7 @@ fn merged_template(base: &Template, own: &Template, from: &FromTemplate) -> Temp
         secrets,
         options: options.stored(),
         origin: None,
+        job: own.job,
         agent_selector: overlaid(&base.agent_selector, &own.agent_selector),
     }
 }

@@ -94,8 +94,9 @@ impl Draft {
             recovery_timeout_seconds: status.recovery_timeout_seconds,
             wait: fork.wait,
         };
-        if spec.template.origin.is_some() {
-            create.spec.template_mut().origin = None;
+        if spec.template.origin.is_some() || spec.template.job.is_some() {
+            let template = create.spec.template_mut();
+            (template.origin, template.job) = (None, None);
         }
         let id = self.attempt(|draft| {
             let mut mounts = Vec::new();

@@ -1,7 +1,8 @@
-//! Templates, warm pools and suspension.
+//! Templates, warm pools, suspension and jobs.
 
 mod claims;
 mod golden;
+mod jobs;
 mod pools;
 mod properties;
 mod suspension;

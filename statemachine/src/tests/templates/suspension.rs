@@ -72,3 +72,22 @@ fn an_agent_without_the_capability_gets_no_such_work() {
     let sleepy = with_options(from("py", "sleepy"), idle(IdleAction::Suspend));
     assert!(world.rejection(request(sleepy).command).starts_with("NO_CAPACITY"));
 }
+
+#[test]
+fn an_explicit_suspend_or_stop_overrides_an_idle_timeout() {
+    let stop = Command::StopSandbox { target: by_name("a"), grace: None };
+    for (action, command) in
+        [(IdleAction::Suspend, Command::SuspendSandbox(by_name("a"))), (IdleAction::Stop, stop)]
+    {
+        let mut world = cluster(1);
+        world.must(Command::CreateSandbox(Box::new(with_options(create("a"), idle(action)))));
+        world.settle();
+        world.must(report(&world.named("a"), ReportedState::Idle));
+        world.report_all(Phase::Stopping, &ReportedState::Absent);
+        let asleep = world.named("a").status.clone();
+        world.must(command);
+        let now = world.named("a").status.clone();
+        assert_eq!((asleep.idle_timed_out(), now.idle_timed_out()), (true, false));
+        assert_eq!(asleep.phase_name(), now.phase_name());
+    }
+}

@@ -163,8 +163,12 @@ async fn probe_all(cluster: &Cluster, raw: &Raw, own: &'static str, victim: &Ten
     }
     for (name, effect, requests) in valid(own) {
         let reply = call(raw, &method(name), &requests, head).await;
-        // The sandbox has no ports, which only its agent checks.
-        let expected = (name == "ForwardPort").then_some("DENIED_IN_SANDBOX");
+        let expected = match name {
+            // The sandbox has no ports, which only its agent checks.
+            "ForwardPort" => Some("DENIED_IN_SANDBOX"),
+            "GetJob" | "DeleteJob" => Some("JOB_NOT_FOUND"),
+            _ => None,
+        };
         assert_eq!(reply.reason(), expected, "{name} in the own namespace: {reply:?}");
         assert!(
             effect != Effect::ShowsEnvs || reply.text().contains(&format!("{own}-value")),

@@ -98,6 +98,10 @@ pub fn valid(prefix: &str) -> Vec<(&'static str, Effect, Vec<Value>)> {
             one(json!({"ref": base, "update_mask": "spec", "spec": {"image": "image"}})),
         ),
         ("DeleteTemplate", Changes, one(json!({"ref": base}))),
+        ("GetJobQueue", Reads, one(json!({}))),
+        ("GetJob", Enters, one(json!({"job_id": new}))),
+        ("DeleteJob", Changes, one(json!({"job_id": new}))),
+        ("SubmitJob", Creates, one(json!({"sandbox": {"image": "image"}, "task": {"command": ["true"]}}))),
         ("CreateSandbox", Creates, one(create("one"))),
         ("BatchCreateSandboxes", Creates, one(json!({"creates": [create("batch")]}))),
         (
@@ -118,6 +122,7 @@ pub fn valid(prefix: &str) -> Vec<(&'static str, Effect, Vec<Value>)> {
 pub enum Named {
     Namespace,
     SandboxId,
+    JobId,
     Sandbox,
     Volume,
     Snapshot,
@@ -140,6 +145,7 @@ fn named_by(field: &FieldDescriptor) -> Option<Named> {
     Some(match (field.parent_message().name(), field.name()) {
         (_, "namespace") => Named::Namespace,
         (_, "sandbox_id") => Named::SandboxId,
+        (_, "job_id") => Named::JobId,
         ("SandboxRef" | "CreateSandboxRequest" | "ForkSandboxRequest" | "EventFilter", "name") => {
             Named::Sandbox
         }
@@ -165,6 +171,8 @@ fn named_by(field: &FieldDescriptor) -> Option<Named> {
         // These stay inside the sandbox.
         | ("StartTask" | "ProcessRef", "name")
         | ("ForwardPortRequest", "data")
+        | ("JobFile", "content")
+        | ("GetJobQueueRequest", "pool")
         | ("MoveOperation", "destination")
         | (_, "cluster_id" | "pool_ref" | "runtime_class" | "selector" | "paths" | "unset_envs") => {
             return None;
@@ -194,6 +202,10 @@ pub fn slots(message: &MessageDescriptor) -> Vec<Slot> {
         };
         // The specification of a template must not name anything but snapshots.
         found.retain(|slot| field.name() != "spec" || slot.named == Named::Snapshot);
+        // The sandbox of a job has no name, namespace or request id of its own.
+        if field.full_name() == "sandkeeper.v1.SubmitJobRequest.sandbox" {
+            found.retain(|slot| matches!(slot.named, Named::Snapshot | Named::Volume | Named::Template));
+        }
         for slot in &mut found {
             slot.path.insert(0, field.clone());
         }

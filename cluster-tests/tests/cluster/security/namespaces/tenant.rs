@@ -40,6 +40,8 @@ pub struct Tenant {
     /// The ids of `job`, which is a process, of `dev`, which has a home, and of `old`, which was removed.
     sandbox_ids: [String; 3],
     stream_client: String,
+    /// A job that waits for an agent.
+    job_id: String,
 }
 
 impl Tenant {
@@ -108,7 +110,21 @@ impl Tenant {
         cluster.wait_phase(&streamed.sandbox_id, v1::Phase::Running).await;
         // The request id of a streamed create starts with the id of its client.
         let stream_client = Uuid::try_parse(&streamed.request_id[..36]).unwrap().to_string();
-        Self { namespace, sandbox_ids: sandbox_ids.try_into().unwrap(), stream_client }
+
+        let sandbox = v1::CreateSandboxRequest {
+            pool_ref: "nowhere".into(),
+            envs: [("A".into(), name("value"))].into(),
+            ..Default::default()
+        };
+        let task = Some(v1::JobTask { command: vec![name("value")], ..Default::default() });
+        let job = v1::SubmitJobRequest {
+            namespace: namespace.into(),
+            sandbox: Some(sandbox),
+            task,
+            ..Default::default()
+        };
+        let job_id = Box::pin(client.submit_job(job)).await.unwrap().job.unwrap().job_id;
+        Self { namespace, sandbox_ids: sandbox_ids.try_into().unwrap(), stream_client, job_id }
     }
 
     /// Claims a warm instance of its template, and empties the pool again.
@@ -153,7 +169,7 @@ impl Tenant {
             .chain(["job", "dev", "old", "streamed", "data", "snap", "base"].into_iter().filter(|_| names));
         let texts = texts.map(|text| format!("{}-{text}", self.namespace));
         let namespace = [format!("\"{}\"", self.namespace), format!("{}/", self.namespace)];
-        texts.chain(namespace).chain(self.sandbox_ids.clone()).collect()
+        texts.chain(namespace).chain(self.sandbox_ids.clone()).chain([self.job_id.clone()]).collect()
     }
 
     /// For each of its three sandboxes: values that name its things, and similar values that name nothing.
@@ -167,6 +183,7 @@ impl Tenant {
             Values::from([
                 (Named::Namespace, prefix.to_owned()),
                 (Named::SandboxId, id.to_owned()),
+                (Named::JobId, if prefix == namespace { &self.job_id } else { stream_client }.to_owned()),
                 (Named::Sandbox, format!("{prefix}-{short}")),
                 (Named::Volume, format!("{prefix}-data")),
                 (Named::Snapshot, format!("{prefix}-snap")),

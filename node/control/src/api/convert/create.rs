@@ -76,6 +76,7 @@ pub(super) fn what(
             secrets,
             options: options.stored(),
             origin: None,
+            job: None,
             agent_selector: wire.agent_selector.into(),
         }
         .into(),

@@ -2,8 +2,8 @@
 
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{
-    AccessEvent, AgentId, Event, EventKind, Label, Rejection, Revision, SandboxId, TemplateChange, Timestamp,
-    VolumeName,
+    AccessEvent, AgentId, Event, EventKind, JobEvent, Label, Rejection, Revision, SandboxId, TemplateChange,
+    Timestamp, VolumeName,
 };
 
 use super::{Fields, sandbox, volume_event};
@@ -155,6 +155,12 @@ pub(crate) fn event_type(kind: &EventKind) -> v1::EventType {
             TemplateChange::Updated { .. } => v1::EventType::TemplateUpdated,
             TemplateChange::Deleted => v1::EventType::TemplateDeleted,
             TemplateChange::InstanceFailed(_) | TemplateChange::Blocked(_) => v1::EventType::TemplateBackoff,
+            _ => v1::EventType::Unspecified,
+        },
+        EventKind::Job(event) => match event {
+            JobEvent::Submitted { .. } => v1::EventType::JobSubmitted,
+            JobEvent::Finished(_) => v1::EventType::JobFinished,
+            JobEvent::Deleted => v1::EventType::JobDeleted,
             _ => v1::EventType::Unspecified,
         },
         EventKind::Access(event) => match **event {

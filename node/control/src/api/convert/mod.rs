@@ -13,6 +13,7 @@ pub(crate) mod event;
 pub(crate) mod exec;
 mod fields;
 pub(crate) mod fleet;
+pub(crate) mod job;
 pub(crate) mod lifecycle;
 pub(crate) mod list;
 pub(crate) mod many;

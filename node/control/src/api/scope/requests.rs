@@ -74,6 +74,10 @@ namespaced! {
     UpdateTemplateRequest: r#ref;
     DeleteTemplateRequest: r#ref;
 
+    SubmitJobRequest: namespace;
+    DeleteJobRequest: namespace;
+    GetJobQueueRequest: namespace;
+
     VolumeRef: namespace;
     CreateVolumeRequest: namespace;
     GetVolumeRequest: r#ref;

@@ -1,0 +1,66 @@
+//! Events about jobs, and the rule that a job fails with its sandbox.
+
+use super::{Cause, Draft};
+use crate::event::{EventKind, Subject};
+use crate::ids::{SandboxId, SandboxName};
+use crate::job::{JobEvent, JobResult, Verdict};
+use crate::limits::{MAX_REASON_BYTES, bounded};
+use crate::state::{Job, Phase};
+
+/// Begins the reason of a sandbox that the kernel has killed for lack of memory. Agents report it.
+const OUT_OF_MEMORY: &str = "out of memory";
+
+impl Draft {
+    pub(crate) fn push_job(
+        &mut self,
+        cause: &mut Cause,
+        id: &SandboxId,
+        name: &SandboxName,
+        event: JobEvent,
+        reason: &str,
+    ) {
+        let previous = self.state.sandbox(id).map_or(0, |sandbox| sandbox.status.revision);
+        let subject = Subject::of_sandbox(id, name, None);
+        self.push(cause, subject, previous, EventKind::Job(event), reason.to_owned());
+    }
+
+    pub(crate) fn push_job_result(&mut self, cause: &mut Cause, job: &Job, mut result: JobResult) {
+        result.error = bounded(result.error, MAX_REASON_BYTES);
+        // Viewers read events, and an error may quote the job's input.
+        let reason = match (result.verdict, result.exit_code) {
+            (Verdict::Exited, Some(code)) => format!("exited with code {code}"),
+            (Verdict::Exited, None) => "exited".to_owned(),
+            (Verdict::TimeLimit, _) => "time limit exceeded".to_owned(),
+            (Verdict::MemoryLimit, _) => "memory limit exceeded".to_owned(),
+            (Verdict::Failed, _) => "failed".to_owned(),
+        };
+        self.push_job(cause, &job.id, &job.name, JobEvent::Finished(result.into()), &reason);
+    }
+
+    /// Fails the unfinished job of a sandbox that can no longer run it, or that would run it again.
+    pub(super) fn fail_job_with_sandbox(&mut self, cause: &Cause, id: &SandboxId) {
+        let Some(job) = self.state.job(id).filter(|job| job.input().is_some()).cloned() else { return };
+        let status = self.state.sandbox(id).map(|sandbox| &sandbox.status);
+        let Some(status) = status else {
+            return self.push_job_result(
+                &mut cause.consequence(),
+                &job,
+                JobResult::failed("its sandbox was removed"),
+            );
+        };
+        let what = match status.phase {
+            Phase::Running if status.is_suspended() => "was suspended",
+            Phase::Pending if status.ever_ran => "was restarted",
+            Phase::Pending | Phase::Allocated | Phase::Running => return,
+            Phase::Failed => "failed",
+            Phase::Lost => "is lost",
+            Phase::Terminating => "was terminated",
+            Phase::Stopping | Phase::Stopped => "was stopped",
+        };
+        let mut result = JobResult::failed(format!("its sandbox {what}: {}", status.reason));
+        if status.phase == Phase::Failed && status.ever_ran && status.reason.starts_with(OUT_OF_MEMORY) {
+            result.verdict = Verdict::MemoryLimit;
+        }
+        self.push_job_result(&mut cause.consequence(), &job, result);
+    }
+}

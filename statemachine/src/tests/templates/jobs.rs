@@ -1,0 +1,255 @@
+//! Jobs.
+
+use std::convert::Infallible;
+
+use bytes::Bytes;
+use proptest::prelude::*;
+
+use super::*;
+use crate::tests::golden::{hex, unhex};
+use crate::tests::seeded;
+
+/// One entry, and then the snapshot chunks of its state. Never regenerate it.
+const VERSION_9: &str = include_str!("../golden/version-9.hex");
+
+fn job_agent(id: &str, slots: u64) -> Command {
+    let mut agent = capable_agent(id, slots);
+    agent.capabilities.as_mut().unwrap().features.insert(Capabilities::JOBS.into());
+    Command::RegisterAgent(Box::new(agent))
+}
+
+fn judge(slots: u64) -> World {
+    let mut world = World::new();
+    world.must(job_agent("a1", slots));
+    world
+}
+
+fn input(stdin: usize) -> JobInput {
+    JobInput {
+        command: vec!["cat".into()],
+        stdin: Blob(vec![b'x'; stdin]),
+        files: vec![JobFile { path: "a".into(), content: Blob(vec![0xff]), executable: true }],
+        user: "judge".into(),
+        time_limit: SECOND,
+        output_limit: 4,
+    }
+}
+
+fn submit(mut sandbox: CreateSandbox, id: &str, input: JobInput) -> Request {
+    (sandbox.wait, sandbox.spec.request_id) = (Some(60 * SECOND), id.parse().unwrap());
+    let submit =
+        JobCommand::Submit { sandbox: sandbox.clone().into(), input: input.into(), retention: 600 * SECOND };
+    Request { command: Command::Job(submit.into()), ..request(sandbox) }
+}
+
+fn finish(id: &SandboxId, stdout: &str) -> Command {
+    let stdout = Blob(stdout.into());
+    let result = JobResult { verdict: Verdict::Exited, exit_code: Some(3), stdout, ..JobResult::default() };
+    Command::Job(JobCommand::Finish { id: id.clone(), result }.into())
+}
+
+fn delete(id: &SandboxId) -> Command {
+    Command::Job(JobCommand::Delete { namespace: label("default"), id: id.clone() }.into())
+}
+
+impl World {
+    fn submitted(&mut self, sandbox: CreateSandbox, id: &str) -> SandboxId {
+        match self.run(&submit(sandbox, id, input(3))).0.unwrap() {
+            Outcome::Sandbox { sandbox, .. } => sandbox.id.clone(),
+            Outcome::Gone { id, .. } => id,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn result(&self, id: &SandboxId) -> Option<JobResult> {
+        match &self.state.job(id).unwrap().progress {
+            JobProgress::Finished(_, result) => Some((**result).clone()),
+            JobProgress::Unfinished(_) => None,
+        }
+    }
+
+    fn queue(&self) -> [u64; 4] {
+        let queue = self.state.job_queue(Some(&label("default")), &label("default"));
+        [queue.waiting, queue.running, queue.available_slots, queue.slots]
+    }
+}
+
+#[test]
+fn jobs_run_in_order_keep_their_first_result_and_clean_up() {
+    let mut world = judge(1);
+    world.must(Command::RegisterAgent(Box::new(capable_agent("without-jobs", 9))));
+    let [first, second] = ["1", "2"].map(|id| world.submitted(create("job"), id));
+    world.settle();
+    assert_eq!(world.queue(), [1, 1, 0, 1]);
+    assert_eq!(world.state.job_queue(Some(&label("a")), &label("default")).waiting, 0);
+
+    world.must(finish(&first, "too long"));
+    world.must(finish(&first, "late"));
+    world.settle();
+    let result = world.result(&first).unwrap();
+    assert_eq!(
+        (&result.stdout.0[..], result.stdout_truncated, result.exit_code),
+        (&b"too "[..], true, Some(3))
+    );
+    assert_eq!(world.in_phase(Phase::Running)[0].id, second);
+    assert_eq!(world.submitted(create("job"), "1"), first, "a repeated submit finds its job");
+
+    world.must(delete(&second));
+    assert!(world.rejection(delete(&second)).starts_with("JOB_NOT_FOUND"));
+    world.wait(599);
+    world.settle();
+    assert_eq!((world.queue(), world.state.jobs().len()), ([0, 0, 1, 1], 1));
+    world.wait(2);
+    world.settle();
+    assert_eq!((world.state.sandbox_count(), world.state.job_bytes(&label("default"))), (0, (0, 0)));
+}
+
+#[test]
+fn a_job_fails_when_its_sandbox_cannot_finish_it() {
+    type Fault<'a> = &'a dyn Fn(&Sandbox) -> Command;
+    let exited = |reason: &str| ReportedState::Exited {
+        exit_code: Some(137),
+        reason: reason.into(),
+        expired: false,
+        lease_over: false,
+    };
+    let lose = Command::LoseAgent { agent: agent_id("a1"), incarnation: incarnation(1, 1) };
+    let restore = Command::RestoreCluster { cluster_id: uuid::Uuid::from_u128(2) };
+    let cases: [(&str, Fault); 8] = [
+        ("was restarted", &|sandbox| Command::ResetSandbox(by_id(&sandbox.id))),
+        ("was suspended", &|sandbox| Command::SuspendSandbox(by_id(&sandbox.id))),
+        ("was stopped", &|sandbox| Command::StopSandbox { target: by_id(&sandbox.id), grace: None }),
+        ("was terminated", &|sandbox| terminate(by_id(&sandbox.id))),
+        ("failed: killed", &|sandbox| report(sandbox, exited("killed"))),
+        ("out of memory", &|sandbox| report(sandbox, exited("out of memory (limit 8 MiB)"))),
+        ("is lost", &|_| lose.clone()),
+        ("restored from a backup", &|_| restore.clone()),
+    ];
+    for (error, fault) in cases {
+        let mut world = judge(2);
+        let id = world.submitted(create("job"), "1");
+        world.settle();
+        world.must(fault(&world.state.sandbox(&id).unwrap().clone()));
+        world.must(finish(&id, "late"));
+        let result = world.result(&id).unwrap();
+        assert!(result.error.contains(error), "{result:?}");
+        assert_eq!(result.verdict == Verdict::MemoryLimit, error == "out of memory");
+        drop(world.give(Command::ConfirmRestore));
+        world.keep_house();
+        assert!(world.state.sandboxes().all(|sandbox| sandbox.status.phase == Phase::Terminating), "{error}");
+    }
+}
+
+#[test]
+fn a_job_that_never_starts_is_found_by_a_repeated_submit() {
+    let mut world = judge(1);
+    let [broken, starved] = ["1", "2"].map(|id| world.submitted(create("job"), id));
+    world.wait(61);
+    world.keep_house();
+    world.report_all(Phase::Allocated, &ReportedState::StartFailed { reason: "no such image".into() });
+    assert!(world.result(&starved).unwrap().error.contains("waited too long"));
+    assert_eq!(world.result(&broken).unwrap().error, "its sandbox failed: no such image");
+    assert_eq!((world.submitted(create("job"), "1"), world.state.sandbox_count()), (broken, 0));
+}
+
+#[test]
+fn a_job_claims_an_instance_unless_it_sets_variables() {
+    let mut world = judge(4);
+    let restarting =
+        TemplateSpec { failure_policy: FailurePolicy::AutoRecreate, ttl: Some(1), ..spec("serve") };
+    world.must(define("py", restarting, 2, 2));
+    world.settle();
+    assert_eq!(world.queue(), [0, 0, 4, 4]);
+    let mut with_variable = from("py", "job");
+    with_variable.spec.template_mut().envs = [("B", "own")].into();
+    let ids = [world.submitted(from("py", "job"), "1"), world.submitted(with_variable, "2")];
+    world.wait(10);
+    world.settle();
+    let sandboxes = ids.map(|id| world.state.sandbox(&id).unwrap().clone());
+    assert_eq!(sandboxes.each_ref().map(|sandbox| sandbox.spec.template.is_claimed()), [true, false]);
+    assert!(sandboxes.iter().all(|sandbox| sandbox.status.failure_policy == FailurePolicy::Manual));
+}
+
+#[test]
+fn the_input_and_the_memory_of_jobs_are_bounded() {
+    let mut world = judge(1);
+    let largest = MAX_JOB_INPUT_BYTES - input(0).bytes();
+    let mut try_submit = |sandbox, id: &str, input| world.run(&submit(sandbox, id, input)).0;
+    assert!(try_submit(create("job"), "1", input(largest)).is_ok());
+    assert!(try_submit(create("job"), "2", input(largest + 1)).unwrap_err().to_string().contains("524288"));
+    let mut large = create("job");
+    large.spec.template_mut().args = vec!["x".repeat(65_000)];
+    large.spec.template_mut().envs = [("A", &*"x".repeat(65_000))].into();
+    large.spec.template_mut().working_dir = format!("/{}", "x".repeat(4_000));
+    assert!(try_submit(large, "3", input(largest)).unwrap_err().to_string().contains("together with"));
+    let greedy = || JobInput { output_limit: MAX_JOB_OUTPUT_BYTES, ..input(0) };
+    let rejected = (4..).find_map(|id| try_submit(create("job"), &id.to_string(), greedy()).err());
+    assert_eq!(rejected, Some(Rejection::TooManyJobs));
+    assert_eq!(world.state.jobs().len(), world.state.sandbox_count());
+}
+
+#[test]
+fn jobs_need_cluster_version_9() {
+    let submit = submit(create("job"), "1", input(0));
+    assert!(check_cluster_version(&submit, 8).is_err() && check_cluster_version(&submit, 9).is_ok());
+    assert!(submit.is_forwardable());
+    assert!(!Request { command: finish(&SandboxId::MIN, ""), ..submit }.is_forwardable());
+}
+
+#[test]
+fn version_9_is_applied_as_ever() {
+    let lines: Vec<_> = VERSION_9.lines().collect();
+    let mut state = State::new();
+    state.apply(&Entry::decode(&Bytes::from(unhex(lines[0]))).unwrap(), TERM);
+    assert_eq!(state.snapshot_chunks().map(|chunk| hex(&chunk)).collect::<Vec<_>>(), lines[1..]);
+    let loaded = State::from_snapshot_chunks(lines[1..].iter().map(|line| Ok::<_, Infallible>(unhex(line))));
+    assert!(loaded.unwrap() == state);
+    let inputs: Vec<_> = state.jobs().map(|job| job.input().map(|input| (**input).clone())).collect();
+    assert_eq!(inputs, [None, Some(input(3))]);
+}
+
+proptest! {
+    #![proptest_config(seeded(48))]
+
+    #[test]
+    fn a_job_runs_in_one_generation_and_leaves_nothing(steps in prop::collection::vec((0..18_u8, 0..64_usize), 20..80)) {
+        let mut world = judge(3);
+        world.must(define("py", spec("serve"), 1, 2));
+        let mut generations = std::collections::BTreeMap::new();
+        for (index, (kind, pick)) in steps.into_iter().enumerate() {
+            let held = world.state.sandboxes().filter(|sandbox| !sandbox.status.held.is_empty()).nth(pick % 3).cloned();
+            let command = match (kind, held) {
+                (0..=1, _) => submit(create("job"), &index.to_string(), input(1)).command,
+                (2..=3, _) => submit(from("py", "job"), &index.to_string(), input(1)).command,
+                (4, Some(held)) => finish(&held.id, "done"),
+                (5, Some(held)) => delete(&held.id),
+                (6, Some(held)) => Command::ResetSandbox(by_id(&held.id)),
+                (7, Some(held)) => report(&held, ReportedState::Absent),
+                (8, Some(held)) => report(&held, ReportedState::AdmissionRefused { reason: "full".into() }),
+                (9, _) => Command::LoseAgent { agent: agent_id("a1"), incarnation: incarnation(1, 1) },
+                (10, _) => Command::RemoveAgent { agent: agent_id("a1"), fenced: true },
+                (11 | 12, _) => job_agent(["a1", "a2"][pick % 2], 3),
+                (13..=16, Some(held)) => report(&held, running()),
+                _ => Command::Housekeeping,
+            };
+            drop(world.give(command));
+            for job in world.state.jobs().filter(|job| job.input().is_some()) {
+                let status = &world.state.sandbox(&job.id).unwrap().status;
+                prop_assert!(matches!(status.phase, Phase::Pending | Phase::Allocated | Phase::Running));
+                if status.phase == Phase::Running {
+                    prop_assert_eq!(*generations.entry(job.id.clone()).or_insert(status.generation), status.generation);
+                }
+            }
+        }
+        let loaded = State::from_snapshot_chunks(world.state.snapshot_chunks().map(Ok::<_, Infallible>)).unwrap();
+        prop_assert!(loaded == world.state, "the indexes differ from those of a snapshot");
+
+        world.must(job_agent("a1", 3));
+        for _ in 0..2 {
+            world.wait(4_000);
+            world.settle();
+        }
+        prop_assert_eq!(world.state.jobs().len(), 0);
+        prop_assert!(world.state.sandboxes().all(|sandbox| sandbox.spec.template.is_warm()));
+    }
+}
