@@ -159,6 +159,21 @@ impl ClientBuilder {
     }
 }
 
+impl Client {
+    /// Returns a client with the same credentials that calls only `address`, which need not be one of this client's
+    /// servers. Its calls fail at once if the connection is refused.
+    ///
+    /// # Errors
+    /// If the address is not `host:port`.
+    pub fn on_server(&self, address: &str) -> Result<Self, ConfigError> {
+        let server = match self.servers().position(|known| known == address) {
+            Some(index) => self.server(index).clone(),
+            None => server(address.to_owned(), self.server(0).connections.dialer())?,
+        };
+        Ok(self.only(&server).gives_up_at_once())
+    }
+}
+
 /// A server and its lazy connection.
 fn server(address: String, dialer: &Dialer) -> Result<Server, ConfigError> {
     let bad = |reason: &str| ConfigError::BadAddress { address: address.clone(), reason: reason.to_owned() };

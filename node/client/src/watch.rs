@@ -41,6 +41,16 @@ impl Watch {
         self.next
     }
 
+    /// Makes the watch fail with `CLUSTER_REPLACED` in any other cluster, such as one that was restored from a backup.
+    pub fn in_cluster(self, cluster_id: impl Into<String>) -> Self {
+        Self { cluster_id: cluster_id.into(), ..self }
+    }
+
+    /// The cluster that the revisions belong to. It is known after the first response.
+    pub fn cluster_id(&self) -> &str {
+        &self.cluster_id
+    }
+
     /// Returns the next events, or a bookmark: no events, and the revision up to which none matched. Cancel safe.
     ///
     /// # Errors
