@@ -16,6 +16,7 @@ use crate::gateway::{Gateway, by_id};
 
 /// The header in which E2B's SDKs send a token.
 pub(crate) const API_KEY: &str = "x-api-key";
+const MAX_TOKEN_BYTES: usize = 1024;
 
 /// The holder of a valid token of the cluster.
 #[derive(Clone)]
@@ -27,8 +28,7 @@ pub(crate) struct Caller {
 
 impl Caller {
     pub(crate) async fn with_token(gateway: &Gateway, token: &str) -> Result<Self, ApiError> {
-        let client = gateway.own_client().with_token(token);
-        let client = client.map_err(|error| ApiError::unauthenticated(error.to_string()))?;
+        let client = client_with_token(gateway, token)?;
         let identity = gateway.identities().of(token, &client).await?;
         Ok(Self { client, identity })
     }
@@ -54,13 +54,25 @@ impl FromRequestParts<Gateway> for Caller {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, gateway: &Gateway) -> Result<Self, ApiError> {
-        let token = presented_token(&parts.headers).ok_or_else(|| {
-            ApiError::unauthenticated(
-                "the request has no token; send `Authorization: Bearer TOKEN` or `X-API-KEY: TOKEN`",
-            )
-        })?;
-        Self::with_token(gateway, token).await
+        Self::with_token(gateway, required_token(&parts.headers)?).await
     }
+}
+
+/// A client that presents `token`, which is not checked until its first call.
+pub(crate) fn client_with_token(gateway: &Gateway, token: &str) -> Result<Client, ApiError> {
+    // A control node resets a call whose headers are too large, which would look like an outage.
+    if token.len() > MAX_TOKEN_BYTES {
+        return Err(ApiError::unauthenticated(format!("a token has at most {MAX_TOKEN_BYTES} bytes")));
+    }
+    gateway.own_client().with_token(token).map_err(|error| ApiError::unauthenticated(error.to_string()))
+}
+
+pub(crate) fn required_token(headers: &HeaderMap) -> Result<&str, ApiError> {
+    presented_token(headers).ok_or_else(|| {
+        ApiError::unauthenticated(
+            "the request has no token; send `Authorization: Bearer TOKEN` or `X-API-KEY: TOKEN`",
+        )
+    })
 }
 
 /// The token in `X-API-KEY`, or else in `Authorization`.

@@ -26,7 +26,9 @@ pub(crate) struct ApiError {
 
 /// The body of every error response.
 #[derive(Serialize, ToSchema)]
-#[schema(as = Error)]
+#[schema(as = Error, examples(json!({
+    "code": 400, "reason": "INVALID_ARGUMENT", "message": "ttl: must be positive", "field": "ttl"
+})))]
 pub(crate) struct ErrorBody {
     /// The HTTP status code.
     code: u16,
@@ -87,7 +89,9 @@ impl From<ClientError> for ApiError {
             _ if reason == "REQUEST_TOO_LARGE" => StatusCode::PAYLOAD_TOO_LARGE,
             // The gateway's own TLS settings are wrong, not the caller's token.
             Code::Unauthenticated if reason.starts_with("TLS_") => StatusCode::BAD_GATEWAY,
-            Code::InvalidArgument | Code::OutOfRange => StatusCode::BAD_REQUEST,
+            Code::InvalidArgument => StatusCode::BAD_REQUEST,
+            // The history has been compacted, or replaced by a restore.
+            Code::OutOfRange => StatusCode::GONE,
             Code::Unauthenticated => StatusCode::UNAUTHORIZED,
             Code::PermissionDenied => StatusCode::FORBIDDEN,
             Code::NotFound => StatusCode::NOT_FOUND,
@@ -98,19 +102,45 @@ impl From<ClientError> for ApiError {
             Code::DeadlineExceeded => StatusCode::GATEWAY_TIMEOUT,
             _ => StatusCode::BAD_GATEWAY,
         };
-        Self {
-            field: refusal.violations.first().map(|violation| violation.field.clone()),
-            retry_after: refusal.retry_after,
-            ..Self::new(status, reason, &refusal.message)
-        }
+        let error = Self { retry_after: refusal.retry_after, ..Self::new(status, reason, &refusal.message) };
+        let Some(first) = refusal.violations.first() else { return error };
+        let problems = refusal.violations.iter();
+        let problems = problems.map(|found| format!("{}: {}", http_field(&found.field), found.description));
+        let message = problems.collect::<Vec<_>>().join("; ");
+        Self { message, ..Self::invalid(&http_field(&first.field), "") }
+    }
+}
+
+/// The name that a field of a gRPC request has in an HTTP request, which nests fewer messages.
+fn http_field(field: &str) -> String {
+    const WRAPPERS: [&str; 10] = [
+        "start.task.start.command.",
+        "start.task.start.",
+        "start.task.file.",
+        "start.command.",
+        "start.",
+        "attach.",
+        "signal.",
+        "file.",
+        "filter.",
+        "ref.",
+    ];
+    match WRAPPERS.iter().find_map(|wrapper| field.strip_prefix(wrapper)).unwrap_or(field) {
+        field @ ("pool_ref" | "spec.pool_ref") => field.trim_end_matches("_ref").to_owned(),
+        field => field.to_owned(),
+    }
+}
+
+impl From<ApiError> for ErrorBody {
+    fn from(ApiError { status, reason, message, field, .. }: ApiError) -> Self {
+        Self { code: status.as_u16(), reason, message, field }
     }
 }
 
 impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
-        let Self { status, reason, message, field, retry_after, final_attempt } = self;
-        let body = ErrorBody { code: status.as_u16(), reason, message, field };
-        let mut response = (status, axum::Json(body)).into_response();
+        let Self { status, retry_after, final_attempt, .. } = self;
+        let mut response = (status, axum::Json(ErrorBody::from(self))).into_response();
         let headers = response.headers_mut();
         if let Some(delay) = retry_after {
             headers.insert(RETRY_AFTER, (delay.as_secs_f64().ceil() as u64).into());

@@ -8,8 +8,12 @@ use axum::http::StatusCode;
 use axum::http::request::Parts;
 use axum::response::{IntoResponse, Response};
 use http_body_util::{BodyExt, LengthLimitError, Limited};
-use serde::Serialize;
-use serde::de::DeserializeOwned;
+use serde::de::{DeserializeOwned, Error as _};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use utoipa::openapi::path::{Parameter, ParameterBuilder, ParameterIn};
+use utoipa::openapi::schema::{ObjectBuilder, SchemaType};
+use utoipa::openapi::{RefOr, Required, Schema, Type};
+use utoipa::{IntoParams, PartialSchema, ToSchema};
 
 use crate::error::ApiError;
 
@@ -17,6 +21,12 @@ use crate::error::ApiError;
 pub(crate) const MAX_BODY_BYTES: usize = 2 * 1024 * 1024;
 /// How long a client may take to send such a body.
 const BODY_TIMEOUT: Duration = Duration::from_secs(60);
+/// The cluster's limit for a request id.
+const MAX_KEY_BYTES: usize = 128;
+/// About 100 years. It keeps every deadline far from overflow.
+const MAX_DURATION: Duration = Duration::from_hours(100 * 365 * 24);
+
+pub(crate) const IDEMPOTENCY_KEY: &str = "Idempotency-Key";
 
 /// Reads a whole body of at most `limit` bytes.
 pub(crate) async fn read_body(body: Body, limit: usize) -> Result<Bytes, ApiError> {
@@ -36,12 +46,23 @@ pub(crate) async fn read_body(body: Body, limit: usize) -> Result<Bytes, ApiErro
     }
 }
 
-/// Parses JSON. No bytes count as `{}`.
+/// Parses a JSON object. No bytes count as `{}`.
 pub(crate) fn parse_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ApiError> {
+    // serde would fill a struct from an array, by position.
+    if bytes.trim_ascii_start().starts_with(b"[") {
+        return Err(ApiError::invalid("body", "must be a JSON object"));
+    }
     let mut parser = serde_json::Deserializer::from_slice(if bytes.is_empty() { b"{}" } else { bytes });
     let value = serde_path_to_error::deserialize(&mut parser).map_err(|error| named(&error, "body"))?;
     parser.end().map_err(|error| ApiError::invalid("body", error))?;
     Ok(value)
+}
+
+/// Parses a query string.
+pub(crate) fn parse_query<T: DeserializeOwned>(query: &str) -> Result<T, ApiError> {
+    let pairs = url::form_urlencoded::parse(query.as_bytes());
+    let parsed = serde_path_to_error::deserialize(serde_urlencoded::Deserializer::new(pairs));
+    parsed.map_err(|error| named(&error, "query"))
 }
 
 /// Names the field that an error is about, or else `whole`.
@@ -74,9 +95,7 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequestParts<S> for Query<T> {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, ApiError> {
-        let pairs = url::form_urlencoded::parse(parts.uri.query().unwrap_or_default().as_bytes());
-        let parsed = serde_path_to_error::deserialize(serde_urlencoded::Deserializer::new(pairs));
-        parsed.map(Self).map_err(|error| named(&error, "query"))
+        parse_query(parts.uri.query().unwrap_or_default()).map(Self)
     }
 }
 
@@ -89,5 +108,130 @@ impl<S: Send + Sync, T: DeserializeOwned + Send> FromRequestParts<S> for Path<T>
     async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, ApiError> {
         let parsed = axum::extract::Path::from_request_parts(parts, state).await;
         parsed.map(|path| Self(path.0)).map_err(|error| ApiError::invalid("path", error.body_text()))
+    }
+}
+
+/// The header `Idempotency-Key`, as the request id of a mutation. Empty if the header is absent.
+pub(crate) struct IdempotencyKey(pub String);
+
+impl<S: Send + Sync> FromRequestParts<S> for IdempotencyKey {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, ApiError> {
+        let Some(key) = parts.headers.get(IDEMPOTENCY_KEY) else { return Ok(Self(String::new())) };
+        let key = key.to_str().unwrap_or_default();
+        if !(1..=MAX_KEY_BYTES).contains(&key.len()) || !key.bytes().all(|byte| byte.is_ascii_graphic()) {
+            let rule = format!("must have 1 to {MAX_KEY_BYTES} printable ASCII characters, without spaces");
+            return Err(ApiError::invalid(IDEMPOTENCY_KEY, rule));
+        }
+        Ok(Self(key.to_owned()))
+    }
+}
+
+impl IntoParams for IdempotencyKey {
+    fn into_params(_: impl Fn() -> Option<ParameterIn>) -> Vec<Parameter> {
+        let parameter = ParameterBuilder::new()
+            .name(IDEMPOTENCY_KEY)
+            .parameter_in(ParameterIn::Header)
+            .required(Required::False)
+            .description(Some(
+                "Repeating the request with the same key, at any gateway, has no further effect.",
+            ))
+            .schema(Some(
+                ObjectBuilder::new()
+                    .schema_type(Type::String)
+                    .pattern(Some(format!("^[!-~]{{1,{MAX_KEY_BYTES}}}$"))),
+            ));
+        vec![parameter.build()]
+    }
+}
+
+/// A duration. It is written as a number of seconds, and also read from text such as `1h30m`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Seconds(pub Duration);
+
+impl Seconds {
+    /// None if the duration is unset or negative.
+    pub(crate) fn from_wire(wire: Option<prost_types::Duration>) -> Option<Self> {
+        wire?.try_into().ok().map(Self)
+    }
+}
+
+impl From<Seconds> for prost_types::Duration {
+    fn from(Seconds(duration): Seconds) -> Self {
+        Self { seconds: duration.as_secs() as i64, nanos: duration.subsec_nanos() as i32 }
+    }
+}
+
+impl Serialize for Seconds {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        match self.0.subsec_nanos() {
+            0 => serializer.serialize_u64(self.0.as_secs()),
+            _ => serializer.serialize_f64(self.0.as_secs_f64()),
+        }
+    }
+}
+
+impl<'de> Deserialize<'de> for Seconds {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let from_number = |seconds| Duration::try_from_secs_f64(seconds).ok();
+        let duration = match serde_json::Value::deserialize(deserializer)? {
+            serde_json::Value::String(text) => {
+                text.parse().map_or_else(|_| humantime::parse_duration(&text).ok(), from_number)
+            }
+            other => other.as_f64().and_then(from_number),
+        };
+        duration.filter(|duration| *duration <= MAX_DURATION).map(Self).ok_or_else(|| {
+            D::Error::custom("must be a number of seconds or a text such as \"1h30m\", from 0 to 100 years")
+        })
+    }
+}
+
+impl PartialSchema for Seconds {
+    fn schema() -> RefOr<Schema> {
+        ObjectBuilder::new()
+            .schema_type(SchemaType::from_iter([Type::Number, Type::String]))
+            .description(Some("A number of seconds. A request may also give a text such as `1h30m`."))
+            .minimum(Some(0))
+            .examples([90])
+            .into()
+    }
+}
+
+impl ToSchema for Seconds {}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[derive(Debug, Default, Deserialize)]
+    #[serde(default, deny_unknown_fields)]
+    struct Sample {
+        ttl: Seconds,
+        ports: Vec<u16>,
+    }
+
+    #[test]
+    fn errors_name_the_field() {
+        let field = |body: &str| parse_json::<Sample>(body.as_bytes()).unwrap_err().field.unwrap();
+        assert_eq!(field(r#"{"ports": [1, -1]}"#), "ports[1]");
+        assert_eq!(field(r#"{"port": 1}"#), "port");
+        for ttl in ["-1", "1e300", r#""NaN""#, r#""soon""#, r#""1000y""#, "true"] {
+            assert_eq!(field(&format!(r#"{{"ttl": {ttl}}}"#)), "ttl");
+        }
+        for body in ["{", "{} {}", " [1]", "null"] {
+            assert_eq!(field(body), "body");
+        }
+        assert_eq!(parse_query::<Sample>("ttl=x").unwrap_err().field.unwrap(), "ttl");
+    }
+
+    #[test]
+    fn a_duration_is_a_number_or_a_text() {
+        let expected = Seconds(Duration::from_millis(90_500));
+        for body in [r#"{"ttl": 90.5}"#, r#"{"ttl": "1m30s500ms"}"#] {
+            assert_eq!(parse_json::<Sample>(body.as_bytes()).unwrap().ttl, expected);
+        }
+        assert_eq!(parse_query::<Sample>("ttl=90.5").unwrap().ttl, expected);
+        assert!(parse_json::<Sample>(b"").unwrap().ports.is_empty());
     }
 }

@@ -1,11 +1,51 @@
 //! The REST API under `/v1`, and its OpenAPI document.
+//!
+//! A handler converts JSON to one gRPC call and back. The cluster validates the values and checks the caller's rights.
+
+#![allow(unused_qualifications, reason = "`utoipa::path` generates them for its parameters")]
+
+mod call;
+mod cluster;
+mod commands;
+mod events;
+mod files;
+mod fleet;
+mod inspect;
+mod lifecycle;
+mod openapi;
+mod output;
+mod processes;
+mod sandbox;
+mod sandboxes;
+mod spec;
+mod sse;
+mod templates;
+mod values;
+mod volumes;
 
 use axum::Router;
+use axum::body::Bytes;
+use axum::http::header::CONTENT_TYPE;
+use axum::routing::get;
 use utoipa_axum::router::OpenApiRouter;
 
 use crate::gateway::Gateway;
 
 /// The REST routes and `others`, with `/openapi.json` for both.
 pub(crate) fn routes(others: OpenApiRouter<Gateway>) -> Router<Gateway> {
-    others.split_for_parts().0
+    let (router, api) = sandboxes::routes()
+        .merge(lifecycle::routes())
+        .merge(inspect::routes())
+        .merge(commands::routes())
+        .merge(processes::routes())
+        .merge(files::routes())
+        .merge(volumes::routes())
+        .merge(templates::routes())
+        .merge(events::routes())
+        .merge(fleet::routes())
+        .merge(cluster::routes())
+        .merge(others)
+        .split_for_parts();
+    let document = Bytes::from(openapi::document(&api).to_string());
+    router.route("/openapi.json", get(([(CONTENT_TYPE, "application/json")], document)))
 }

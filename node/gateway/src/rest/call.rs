@@ -1,0 +1,96 @@
+//! What the handlers extract from a request, besides its body.
+
+use std::time::Duration;
+
+use axum::extract::FromRequestParts;
+use axum::http::request::Parts;
+use sandkeeper_client::{Client, v1};
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use utoipa::IntoParams;
+use uuid::Uuid;
+
+use crate::auth::Caller;
+use crate::error::ApiError;
+use crate::extract::{IDEMPOTENCY_KEY, parse_query};
+use crate::gateway::Gateway;
+
+/// Longer than the 10 s for which a control node waits for a starting sandbox, so that the caller learns the cause.
+const AGENT_DEADLINE: Duration = Duration::from_secs(30);
+
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub(super) struct Namespace {
+    /// Defaults to the token's namespace, or else `default`. In lists and events, `*` selects all that the token may read.
+    namespace: Option<String>,
+}
+
+/// The query of a route that has no parameters of its own.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct NoQuery {}
+
+/// An authenticated request about objects of a namespace.
+pub(super) struct Call<Q = NoQuery> {
+    pub caller: Caller,
+    pub namespace: String,
+    /// The other query parameters.
+    pub query: Q,
+}
+
+impl<Q: DeserializeOwned + Send> FromRequestParts<Gateway> for Call<Q> {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, gateway: &Gateway) -> Result<Self, ApiError> {
+        let caller = Caller::from_request_parts(parts, gateway).await?;
+        let query = parts.uri.query().unwrap_or_default();
+        let Namespace { namespace } = parse_query(query)?;
+        let namespace =
+            namespace.filter(|name| !name.is_empty()).unwrap_or_else(|| caller.namespace().to_owned());
+        let others: Vec<_> = query.split('&').filter(|pair| !pair.starts_with("namespace=")).collect();
+        Ok(Self { caller, namespace, query: parse_query(&others.join("&"))? })
+    }
+}
+
+impl<Q> Call<Q> {
+    pub(super) fn client(&self) -> &Client {
+        &self.caller.client
+    }
+
+    /// The client for calls that go to a sandbox's agent.
+    pub(super) fn agent_client(&self) -> Client {
+        self.client().with_deadline(AGENT_DEADLINE)
+    }
+
+    /// The namespace of a list, where an empty one means all.
+    pub(super) fn namespace_filter(&self) -> String {
+        if self.namespace == "*" { String::new() } else { self.namespace.clone() }
+    }
+
+    /// Refers to a sandbox by id if the text has the form of one, and otherwise by name.
+    pub(super) fn sandbox(&self, text: String) -> v1::SandboxRef {
+        let (sandbox_id, name) = if is_id(&text) { (text, String::new()) } else { (String::new(), text) };
+        v1::SandboxRef { sandbox_id, namespace: self.namespace.clone(), name }
+    }
+}
+
+/// Whether the text is a UUID, with or without hyphens.
+pub(super) fn is_id(text: &str) -> bool {
+    matches!(text.len(), 32 | 36) && Uuid::try_parse(text).is_ok()
+}
+
+/// Rejects `Idempotency-Key` on a route that cannot keep its promise.
+pub(super) struct NoIdempotencyKey;
+
+impl<S: Send + Sync> FromRequestParts<S> for NoIdempotencyKey {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, ApiError> {
+        if parts.headers.contains_key(IDEMPOTENCY_KEY) {
+            let problem =
+                "is not supported here, because the cluster does not record what happens inside a sandbox";
+            return Err(ApiError::invalid(IDEMPOTENCY_KEY, problem));
+        }
+        Ok(Self)
+    }
+}

@@ -1,0 +1,216 @@
+//! The files of a running sandbox.
+
+use axum::http::StatusCode;
+use sandkeeper_client::v1;
+use serde::{Deserialize, Serialize};
+use utoipa::{IntoParams, ToSchema};
+use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::routes;
+
+use super::call::{Call, Namespace, NoIdempotencyKey};
+use super::values::{Time, all, enumeration};
+use crate::error::ApiError;
+use crate::extract::{Json, Path};
+use crate::gateway::Gateway;
+
+pub(super) fn routes() -> OpenApiRouter<Gateway> {
+    OpenApiRouter::new()
+        .routes(routes!(remove_file))
+        .routes(routes!(stat_file))
+        .routes(routes!(list_files))
+        .routes(routes!(move_file))
+        .routes(routes!(make_directory))
+}
+
+enumeration! { FileType { File, Directory, Symlink, Other } }
+
+/// Describes a file.
+#[derive(Serialize, ToSchema)]
+struct FileInfo {
+    /// The absolute path inside the sandbox.
+    path: String,
+    name: String,
+    r#type: Option<FileType>,
+    size_bytes: u64,
+    /// The permission bits, in octal.
+    #[schema(examples("0644"))]
+    mode: String,
+    uid: u32,
+    gid: u32,
+    owner: String,
+    group: String,
+    modify_time: Time,
+    link_target: String,
+}
+
+impl From<v1::FileInfo> for FileInfo {
+    fn from(wire: v1::FileInfo) -> Self {
+        let (r#type, mode) = (FileType::of(wire.r#type()), format!("{:04o}", wire.mode));
+        let v1::FileInfo { path, name, size_bytes, uid, gid, owner, group, modify_time, link_target, .. } =
+            wire;
+        Self {
+            path,
+            name,
+            r#type,
+            size_bytes,
+            mode,
+            uid,
+            gid,
+            owner,
+            group,
+            modify_time: Time(modify_time),
+            link_target,
+        }
+    }
+}
+
+fn info(wire: Option<v1::FileInfo>) -> Json<FileInfo> {
+    Json(wire.unwrap_or_default().into())
+}
+
+fn file_ref<Q>(call: &Call<Q>, sandbox: String, path: &str, user: &str) -> v1::FileRef {
+    v1::FileRef { sandbox: Some(call.sandbox(sandbox)), path: path.to_owned(), user: user.to_owned() }
+}
+
+fn parse_mode(mode: Option<&str>) -> Result<Option<u32>, ApiError> {
+    let parsed = mode.map(|mode| u32::from_str_radix(mode, 8)).transpose();
+    parsed.map_err(|_| ApiError::invalid("mode", "must be an octal number, such as \"0644\""))
+}
+
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+struct RemoveQuery {
+    #[param(example = "/tmp/notes.txt")]
+    path: String,
+    #[serde(default)]
+    user: String,
+    /// Remove a directory with everything in it.
+    #[serde(default)]
+    recursive: bool,
+}
+
+/// Remove a file or directory
+#[utoipa::path(delete, path = "/v1/sandboxes/{sandbox}/files", tag = "files", params(Namespace, RemoveQuery),
+    responses((status = 204)))]
+async fn remove_file(
+    call: Call<RemoveQuery>,
+    Path(sandbox): Path<String>,
+    _key: NoIdempotencyKey,
+) -> Result<StatusCode, ApiError> {
+    let file = Some(file_ref(&call, sandbox, &call.query.path, &call.query.user));
+    call.agent_client().remove_file(v1::RemoveFileRequest { file, recursive: call.query.recursive }).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+struct StatQuery {
+    #[param(example = "/tmp")]
+    path: String,
+    #[serde(default)]
+    user: String,
+    /// Describe the target of a symbolic link instead of the link.
+    #[serde(default)]
+    follow_links: bool,
+}
+
+/// Describe a file
+#[utoipa::path(get, path = "/v1/sandboxes/{sandbox}/files/stat", tag = "files", params(Namespace, StatQuery),
+    responses((status = 200, body = FileInfo)))]
+async fn stat_file(call: Call<StatQuery>, Path(sandbox): Path<String>) -> Result<Json<FileInfo>, ApiError> {
+    let file = Some(file_ref(&call, sandbox, &call.query.path, &call.query.user));
+    let request = v1::StatFileRequest { file, follow_links: call.query.follow_links };
+    Ok(info(call.agent_client().stat_file(request).await?.file))
+}
+
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+struct ListQuery {
+    #[param(example = "/tmp")]
+    path: String,
+    #[serde(default)]
+    user: String,
+    /// How many levels to list. Defaults to 1.
+    #[serde(default)]
+    depth: u32,
+}
+
+#[derive(Serialize, ToSchema)]
+struct FileList {
+    files: Vec<FileInfo>,
+    /// The list has reached its limit of 100,000 entries.
+    truncated: bool,
+}
+
+/// List a directory
+#[utoipa::path(get, path = "/v1/sandboxes/{sandbox}/files/list", tag = "files", params(Namespace, ListQuery),
+    responses((status = 200, body = FileList)))]
+async fn list_files(call: Call<ListQuery>, Path(sandbox): Path<String>) -> Result<Json<FileList>, ApiError> {
+    let file = Some(file_ref(&call, sandbox, &call.query.path, &call.query.user));
+    let found =
+        call.agent_client().list_files(v1::ListFilesRequest { file, depth: call.query.depth }).await?;
+    Ok(Json(FileList { files: all(found.files), truncated: found.truncated }))
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[schema(examples(json!({"path": "/tmp/notes.txt", "destination": "/tmp/old/notes.txt", "parents": true})))]
+struct FileMove {
+    path: String,
+    /// An existing file or empty directory there is replaced.
+    destination: String,
+    #[serde(default)]
+    user: String,
+    /// Create missing parent directories.
+    #[serde(default)]
+    parents: bool,
+}
+
+/// Move or rename a file or directory
+#[utoipa::path(post, path = "/v1/sandboxes/{sandbox}/files/move", tag = "files", params(Namespace),
+    responses((status = 200, body = FileInfo)))]
+async fn move_file(
+    call: Call,
+    Path(sandbox): Path<String>,
+    _key: NoIdempotencyKey,
+    Json(request): Json<FileMove>,
+) -> Result<Json<FileInfo>, ApiError> {
+    let file = Some(file_ref(&call, sandbox, &request.path, &request.user));
+    let request = v1::MoveFileRequest { file, destination: request.destination, parents: request.parents };
+    Ok(info(call.agent_client().move_file(request).await?.file))
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[schema(examples(json!({"path": "/tmp/a/b", "mode": "0700", "parents": true})))]
+struct NewDirectory {
+    path: String,
+    #[serde(default)]
+    user: String,
+    /// The permission bits, in octal. Defaults to `0755`.
+    mode: Option<String>,
+    /// Create missing parent directories, and accept an existing directory.
+    #[serde(default)]
+    parents: bool,
+}
+
+/// Create a directory
+#[utoipa::path(post, path = "/v1/sandboxes/{sandbox}/files/mkdir", tag = "files", params(Namespace),
+    responses((status = 200, body = FileInfo)))]
+async fn make_directory(
+    call: Call,
+    Path(sandbox): Path<String>,
+    _key: NoIdempotencyKey,
+    Json(request): Json<NewDirectory>,
+) -> Result<Json<FileInfo>, ApiError> {
+    let file = Some(file_ref(&call, sandbox, &request.path, &request.user));
+    let request = v1::MakeDirectoryRequest {
+        file,
+        mode: parse_mode(request.mode.as_deref())?,
+        parents: request.parents,
+    };
+    Ok(info(call.agent_client().make_directory(request).await?.file))
+}

@@ -1,0 +1,154 @@
+//! A sandbox's explanation, statistics and log.
+
+use std::io;
+
+use axum::body::Body;
+use axum::extract::State;
+use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
+use axum::response::IntoResponse;
+use futures::stream;
+use sandkeeper_client::{LogStream, v1};
+use serde::{Deserialize, Serialize};
+use tokio_util::sync::CancellationToken;
+use utoipa::{IntoParams, ToSchema};
+use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::routes;
+
+use super::call::{Call, Namespace};
+use super::sandbox::Sandbox;
+use super::values::Time;
+use crate::error::ApiError;
+use crate::extract::{Json, Path, Seconds};
+use crate::gateway::Gateway;
+
+const GAP_NOTICE: &[u8] = b"\n[sandkeeper: output is missing here, because the log was rotated]\n";
+
+pub(super) fn routes() -> OpenApiRouter<Gateway> {
+    OpenApiRouter::new().routes(routes!(explain_sandbox)).routes(routes!(get_stats)).routes(routes!(get_logs))
+}
+
+#[derive(Serialize, ToSchema)]
+struct Explanation {
+    sandbox: Sandbox,
+    summary: String,
+    /// When the sandbox entered its phase.
+    since: Option<Time>,
+    /// Suggested actions, best first.
+    advice: Vec<String>,
+    /// For a pending sandbox, what up to 100 agents of its pool lack.
+    agents: Vec<AgentShortage>,
+}
+
+#[derive(Serialize, ToSchema)]
+struct AgentShortage {
+    id: String,
+    lacks: Vec<String>,
+}
+
+/// Explain why a sandbox is in its phase
+///
+/// A sandbox that is gone is explained from the history.
+#[utoipa::path(get, path = "/v1/sandboxes/{sandbox}/explain", tag = "sandboxes", params(Namespace),
+    responses((status = 200, body = Explanation)))]
+async fn explain_sandbox(call: Call, Path(sandbox): Path<String>) -> Result<Json<Explanation>, ApiError> {
+    let found = call.client().explain(call.sandbox(sandbox)).await?;
+    let shortage = |v1::AgentExplained { agent_id, lacks }| AgentShortage { id: agent_id, lacks };
+    Ok(Json(Explanation {
+        sandbox: found.sandbox.unwrap_or_default().into(),
+        summary: found.summary,
+        since: Time::of(found.since),
+        advice: found.advice,
+        agents: found.agents.into_iter().map(shortage).collect(),
+    }))
+}
+
+/// What a sandbox uses now. A value that its agent cannot measure is null.
+#[derive(Serialize, ToSchema)]
+struct Stats {
+    time: Option<Time>,
+    /// Since the start of the current generation.
+    cpu_time: Option<Seconds>,
+    /// The recent usage, in thousandths of a CPU.
+    cpu_millis: Option<u64>,
+    memory_bytes: Option<u64>,
+    peak_memory_bytes: Option<u64>,
+    memory_limit_bytes: Option<u64>,
+    /// The number of processes and threads.
+    tasks: Option<u64>,
+    oom_kills: Option<u64>,
+    disks: Vec<DiskUsage>,
+}
+
+#[derive(Serialize, ToSchema)]
+struct DiskUsage {
+    path: String,
+    used_bytes: u64,
+    size_bytes: Option<u64>,
+}
+
+/// Measure a running or suspended sandbox
+#[utoipa::path(get, path = "/v1/sandboxes/{sandbox}/stats", tag = "sandboxes", params(Namespace),
+    responses((status = 200, body = Stats)))]
+async fn get_stats(call: Call, Path(sandbox): Path<String>) -> Result<Json<Stats>, ApiError> {
+    let stats = call.agent_client().stats(call.sandbox(sandbox)).await?.stats.unwrap_or_default();
+    let disk = |v1::DiskUsage { path, used_bytes, size_bytes }| DiskUsage { path, used_bytes, size_bytes };
+    Ok(Json(Stats {
+        time: Time::of(stats.time),
+        cpu_time: Seconds::from_wire(stats.cpu_time),
+        cpu_millis: stats.cpu_millis,
+        memory_bytes: stats.memory_bytes,
+        peak_memory_bytes: stats.peak_memory_bytes,
+        memory_limit_bytes: stats.memory_limit_bytes,
+        tasks: stats.tasks,
+        oom_kills: stats.oom_kills,
+        disks: stats.disks.into_iter().map(disk).collect(),
+    }))
+}
+
+#[derive(Default, Deserialize, IntoParams)]
+#[serde(default, deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+struct LogQuery {
+    /// Keep streaming until the sandbox stops.
+    follow: bool,
+    /// Only this many of the last lines. 0 means all.
+    tail_lines: u32,
+    /// Only output that is at most this old.
+    since: Option<Seconds>,
+    /// Begin each line with its time.
+    timestamps: bool,
+}
+
+/// Read the output of a sandbox's main command
+///
+/// If the log cannot be read to its end, the response is aborted.
+#[utoipa::path(get, path = "/v1/sandboxes/{sandbox}/logs", tag = "sandboxes", params(Namespace, LogQuery),
+    responses((status = 200, body = String, content_type = "text/plain")))]
+async fn get_logs(
+    State(gateway): State<Gateway>,
+    call: Call<LogQuery>,
+    Path(sandbox): Path<String>,
+) -> Result<impl IntoResponse, ApiError> {
+    let LogQuery { follow, tail_lines, since, timestamps } = call.query;
+    let (r#ref, since) = (Some(call.sandbox(sandbox)), since.map(Into::into));
+    let request =
+        v1::StreamLogsRequest { r#ref, follow, tail_lines, since, timestamps, position: Vec::new() };
+    let logs = call.agent_client().logs(request).await?;
+    let headers = [
+        (CONTENT_TYPE, "text/plain; charset=utf-8"),
+        (X_CONTENT_TYPE_OPTIONS, "nosniff"),
+        (CACHE_CONTROL, "no-store"),
+    ];
+    Ok((headers, Body::from_stream(stream::try_unfold((logs, gateway.stopping().clone()), next_chunk))))
+}
+
+type Reader = (LogStream, CancellationToken);
+
+async fn next_chunk((mut logs, stopping): Reader) -> io::Result<Option<(Vec<u8>, Reader)>> {
+    let gaps = logs.gaps();
+    let next = stopping.run_until_cancelled(logs.next()).await;
+    let next =
+        next.ok_or_else(|| io::Error::other("the gateway is shutting down"))?.map_err(io::Error::other)?;
+    let next = next.map(|data| if logs.gaps() > gaps { [GAP_NOTICE, &data].concat() } else { data });
+    Ok(next.map(|data| (data, (logs, stopping))))
+}

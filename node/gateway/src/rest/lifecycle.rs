@@ -1,0 +1,135 @@
+//! Terminates, stops, starts, suspends and resumes sandboxes. No call waits for the next phase.
+
+use sandkeeper_client::v1;
+use serde::Deserialize;
+use utoipa::{IntoParams, ToSchema};
+use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::routes;
+
+use super::call::{Call, Namespace};
+use super::sandbox::Sandbox;
+use crate::error::ApiError;
+use crate::extract::{IdempotencyKey, Json, Path, Seconds};
+use crate::gateway::Gateway;
+
+pub(super) fn routes() -> OpenApiRouter<Gateway> {
+    OpenApiRouter::new()
+        .routes(routes!(terminate_sandbox))
+        .routes(routes!(stop_sandbox))
+        .routes(routes!(start_sandbox))
+        .routes(routes!(suspend_sandbox))
+        .routes(routes!(resume_sandbox))
+}
+
+#[derive(Default, Deserialize, IntoParams, ToSchema)]
+#[serde(default, deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+struct StopOptions {
+    /// The time between SIGTERM and SIGKILL, at most one hour. Defaults to the sandbox's.
+    termination_grace: Option<Seconds>,
+    /// Fail with 409 unless the sandbox is still at this revision.
+    expected_revision: u64,
+}
+
+#[derive(Default, Deserialize, ToSchema)]
+#[serde(default, deny_unknown_fields)]
+struct StartOptions {
+    /// Queue the sandbox as `pending` if no agent has capacity.
+    wait_for_capacity: bool,
+    /// Fail with 409 unless the sandbox is still at this revision.
+    expected_revision: u64,
+}
+
+#[derive(Default, Deserialize, ToSchema)]
+#[serde(default, deny_unknown_fields)]
+struct Precondition {
+    /// Fail with 409 unless the sandbox is still at this revision.
+    expected_revision: u64,
+}
+
+/// Terminate a sandbox
+///
+/// Deletes its home and disk. Its name is free at once.
+#[utoipa::path(delete, path = "/v1/sandboxes/{sandbox}", tag = "sandboxes",
+    params(Namespace, StopOptions, IdempotencyKey), responses((status = 200, body = Sandbox)))]
+async fn terminate_sandbox(
+    call: Call<StopOptions>,
+    Path(sandbox): Path<String>,
+    IdempotencyKey(request_id): IdempotencyKey,
+) -> Result<Json<Sandbox>, ApiError> {
+    let request = v1::TerminateSandboxRequest {
+        request_id,
+        r#ref: Some(call.sandbox(sandbox)),
+        expected_revision: call.query.expected_revision,
+        termination_grace: call.query.termination_grace.map(Into::into),
+        only_without_volumes: false,
+    };
+    Ok(Sandbox::json(call.client().terminate(request).await?.sandbox))
+}
+
+/// Stop a sandbox
+///
+/// It keeps its name, id, specification and volumes, and releases its capacity.
+#[utoipa::path(post, path = "/v1/sandboxes/{sandbox}/stop", tag = "sandboxes", params(Namespace, IdempotencyKey),
+    responses((status = 200, body = Sandbox)))]
+async fn stop_sandbox(
+    call: Call,
+    Path(sandbox): Path<String>,
+    IdempotencyKey(request_id): IdempotencyKey,
+    Json(options): Json<StopOptions>,
+) -> Result<Json<Sandbox>, ApiError> {
+    let request = v1::StopSandboxRequest {
+        request_id,
+        r#ref: Some(call.sandbox(sandbox)),
+        expected_revision: options.expected_revision,
+        termination_grace: options.termination_grace.map(Into::into),
+    };
+    Ok(Sandbox::json(call.client().stop(request).await?.sandbox))
+}
+
+/// Start a stopped, exited or failed sandbox
+#[utoipa::path(post, path = "/v1/sandboxes/{sandbox}/start", tag = "sandboxes", params(Namespace, IdempotencyKey),
+    responses((status = 200, body = Sandbox)))]
+async fn start_sandbox(
+    call: Call,
+    Path(sandbox): Path<String>,
+    IdempotencyKey(request_id): IdempotencyKey,
+    Json(options): Json<StartOptions>,
+) -> Result<Json<Sandbox>, ApiError> {
+    let StartOptions { wait_for_capacity, expected_revision } = options;
+    let r#ref = Some(call.sandbox(sandbox));
+    let request = v1::StartSandboxRequest { request_id, r#ref, expected_revision, wait_for_capacity };
+    Ok(Sandbox::json(call.client().start(request).await?.sandbox))
+}
+
+/// Suspend a running sandbox
+///
+/// Its processes are frozen. It keeps its memory and its capacity, and still expires.
+#[utoipa::path(post, path = "/v1/sandboxes/{sandbox}/suspend", tag = "sandboxes", params(Namespace, IdempotencyKey),
+    responses((status = 200, body = Sandbox)))]
+async fn suspend_sandbox(
+    call: Call,
+    Path(sandbox): Path<String>,
+    IdempotencyKey(request_id): IdempotencyKey,
+    Json(options): Json<Precondition>,
+) -> Result<Json<Sandbox>, ApiError> {
+    let (r#ref, expected_revision) = (Some(call.sandbox(sandbox)), options.expected_revision);
+    let response =
+        call.client().suspend(v1::SuspendSandboxRequest { request_id, r#ref, expected_revision }).await?;
+    Ok(Sandbox::with_warning(response.sandbox, response.warning))
+}
+
+/// Resume a suspended sandbox
+#[utoipa::path(post, path = "/v1/sandboxes/{sandbox}/resume", tag = "sandboxes", params(Namespace, IdempotencyKey),
+    responses((status = 200, body = Sandbox)))]
+async fn resume_sandbox(
+    call: Call,
+    Path(sandbox): Path<String>,
+    IdempotencyKey(request_id): IdempotencyKey,
+    Json(options): Json<Precondition>,
+) -> Result<Json<Sandbox>, ApiError> {
+    let (r#ref, expected_revision) = (Some(call.sandbox(sandbox)), options.expected_revision);
+    let response =
+        call.client().resume(v1::ResumeSandboxRequest { request_id, r#ref, expected_revision }).await?;
+    Ok(Sandbox::with_warning(response.sandbox, response.warning))
+}

@@ -1,0 +1,169 @@
+//! Detached processes, which outlive their request.
+
+use std::collections::BTreeMap;
+
+use axum::body::Bytes;
+use axum::extract::State;
+use axum::http::{HeaderMap, StatusCode};
+use axum::response::Response;
+use sandkeeper_client::v1;
+use serde::{Deserialize, Serialize};
+use utoipa::{IntoParams, ToSchema};
+use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::routes;
+
+use super::call::{Call, Namespace, NoIdempotencyKey};
+use super::output::{Encoding, ProcessUsage, Running};
+use super::sse::{LAST_EVENT_ID, respond};
+use super::values::{Time, all};
+use crate::auth::header;
+use crate::error::ApiError;
+use crate::extract::{Json, Path, Seconds};
+use crate::gateway::Gateway;
+
+const SIGTERM: i32 = 15;
+
+pub(super) fn routes() -> OpenApiRouter<Gateway> {
+    OpenApiRouter::new()
+        .routes(routes!(start_process, list_processes))
+        .routes(routes!(signal_process))
+        .routes(routes!(get_process_output))
+}
+
+/// A process that was started through the API.
+#[derive(Serialize, ToSchema)]
+struct Process {
+    /// Counts from 1 in each generation of the sandbox.
+    id: u64,
+    name: String,
+    /// The process id inside the sandbox.
+    pid: i32,
+    command: Vec<String>,
+    uid: u32,
+    start_time: Option<Time>,
+    detached: bool,
+    /// Null while the process runs.
+    exit_code: Option<i32>,
+    usage: Option<ProcessUsage>,
+}
+
+impl From<v1::Process> for Process {
+    fn from(wire: v1::Process) -> Self {
+        let v1::Process { process_id: id, name, pid, command, uid, detached, exit_code, .. } = wire;
+        let (start_time, usage) = (Time::of(wire.start_time), wire.usage.map(Into::into));
+        Self { id, name, pid, command, uid, start_time, detached, exit_code, usage }
+    }
+}
+
+fn process_ref(text: String) -> v1::ProcessRef {
+    use v1::process_ref::Process::{Name, ProcessId};
+    v1::ProcessRef { process: Some(text.parse().map_or(Name(text), ProcessId)) }
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[schema(examples(json!({"name": "server", "command": ["python3", "-m", "http.server"]})))]
+struct NewProcess {
+    /// The program and its arguments. No shell is involved.
+    #[schema(min_items = 1)]
+    command: Vec<String>,
+    /// A name that no running process of the sandbox has. It makes a retry safe while the process runs.
+    #[serde(default)]
+    name: String,
+    #[serde(default)]
+    envs: BTreeMap<String, String>,
+    #[serde(default)]
+    working_dir: String,
+    #[serde(default)]
+    user: String,
+    /// Kills the process and its descendants after this time.
+    timeout: Option<Seconds>,
+}
+
+/// Start a detached process
+#[utoipa::path(post, path = "/v1/sandboxes/{sandbox}/processes", tag = "commands", params(Namespace),
+    responses((status = 201, body = Process)))]
+async fn start_process(
+    call: Call,
+    Path(sandbox): Path<String>,
+    _key: NoIdempotencyKey,
+    Json(request): Json<NewProcess>,
+) -> Result<(StatusCode, Json<Process>), ApiError> {
+    let NewProcess { command, name, envs, working_dir, user, timeout } = request;
+    let command = Some(v1::ExecCommand { command, envs, working_dir, user, ..Default::default() });
+    let task = v1::StartTask { command, detach: true, timeout: timeout.map(Into::into), name };
+    let started = call.agent_client().start_process(call.sandbox(sandbox), task).await?;
+    Ok((StatusCode::CREATED, Json(started.process.unwrap_or_default().into())))
+}
+
+#[derive(Serialize, ToSchema)]
+struct ProcessList {
+    /// Oldest first.
+    processes: Vec<Process>,
+}
+
+/// List the running processes, and the detached ones that exited last
+#[utoipa::path(get, path = "/v1/sandboxes/{sandbox}/processes", tag = "commands", params(Namespace),
+    responses((status = 200, body = ProcessList)))]
+async fn list_processes(call: Call, Path(sandbox): Path<String>) -> Result<Json<ProcessList>, ApiError> {
+    let found = call.agent_client().list_processes(call.sandbox(sandbox)).await?;
+    Ok(Json(ProcessList { processes: all(found.processes) }))
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct Signal {
+    /// A Linux signal number. Defaults to 15 (SIGTERM).
+    #[schema(minimum = 1, maximum = 64)]
+    signal: Option<i32>,
+    /// Signal all descendants, not only the process group.
+    #[serde(default)]
+    tree: bool,
+}
+
+/// Send a signal to a process and its process group
+#[utoipa::path(post, path = "/v1/sandboxes/{sandbox}/processes/{process}/signal", tag = "commands", params(Namespace),
+    responses((status = 200, body = Process)))]
+async fn signal_process(
+    call: Call,
+    Path((sandbox, process)): Path<(String, String)>,
+    _key: NoIdempotencyKey,
+    Json(request): Json<Signal>,
+) -> Result<Json<Process>, ApiError> {
+    let (process, signal) = (Some(process_ref(process)), request.signal.unwrap_or(SIGTERM));
+    let task = v1::SignalTask { process, signal, tree: request.tree };
+    let signalled = call.agent_client().signal_process(call.sandbox(sandbox), task).await?;
+    Ok(Json(signalled.process.unwrap_or_default().into()))
+}
+
+#[derive(Default, Deserialize, IntoParams)]
+#[serde(default, deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+struct OutputQuery {
+    /// Skip this many bytes, counting stdout and stderr together. `Last-Event-ID` takes precedence.
+    offset: u64,
+    #[param(inline)]
+    encoding: Encoding,
+}
+
+/// Stream the output of a detached process until it exits
+///
+/// The events are those of a streamed command. `skipped` reports the `bytes` of output that the sandbox no longer keeps.
+/// Disconnecting does not affect the process.
+#[utoipa::path(get, path = "/v1/sandboxes/{sandbox}/processes/{process}/output", tag = "commands", params(
+    Namespace, OutputQuery,
+    ("Last-Event-ID" = Option<u64>, Header, nullable = false, description = "Resume after the event with this `id`."),
+), responses((status = 200, body = String, content_type = "text/event-stream")))]
+async fn get_process_output(
+    State(gateway): State<Gateway>,
+    call: Call<OutputQuery>,
+    Path((sandbox, process)): Path<(String, String)>,
+    headers: HeaderMap,
+) -> Result<Response, ApiError> {
+    let offset = header(&headers, LAST_EVENT_ID).map_or(Ok(call.query.offset), str::parse);
+    let offset = offset
+        .map_err(|_| ApiError::invalid(LAST_EVENT_ID, "must be the id of an event, which is a number"))?;
+    let task = v1::AttachTask { process: Some(process_ref(process)), offset: Some(offset) };
+    let exec = call.agent_client().attach_process(call.sandbox(sandbox), task).await?;
+    Ok(respond(&gateway, Running::new(exec, Bytes::new()).into_events(call.query.encoding)))
+}

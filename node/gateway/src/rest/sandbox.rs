@@ -1,0 +1,189 @@
+//! The JSON form of a sandbox.
+
+use std::collections::BTreeMap;
+
+use sandkeeper_client::v1;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use super::spec::{Egress, FailurePolicy, IdlePolicy, Mode, Mount, NetworkMode, Probe, Resources};
+use super::values::{Time, all};
+use crate::extract::{Json, Seconds};
+
+/// The life cycle phase. A sandbox whose command ended with code 0 is `exited`, and with any other code `failed`.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Phase {
+    Pending,
+    Allocated,
+    Running,
+    Suspended,
+    Stopping,
+    Stopped,
+    Terminating,
+    Exited,
+    Failed,
+    Lost,
+    Gone,
+}
+
+impl Phase {
+    /// Each phase with its gRPC phase. `Failed` comes before `Exited`, which shares it.
+    const WIRE: [(Self, v1::Phase); 11] = [
+        (Self::Pending, v1::Phase::Pending),
+        (Self::Allocated, v1::Phase::Allocated),
+        (Self::Running, v1::Phase::Running),
+        (Self::Suspended, v1::Phase::Suspended),
+        (Self::Stopping, v1::Phase::Stopping),
+        (Self::Stopped, v1::Phase::Stopped),
+        (Self::Terminating, v1::Phase::Terminating),
+        (Self::Failed, v1::Phase::Failed),
+        (Self::Exited, v1::Phase::Failed),
+        (Self::Lost, v1::Phase::Lost),
+        (Self::Gone, v1::Phase::Gone),
+    ];
+
+    /// None for a phase that only a later release knows.
+    pub(super) fn of(sandbox: &v1::Sandbox) -> Option<Self> {
+        let (phase, _) = Self::WIRE.into_iter().find(|(_, wire)| *wire == sandbox.phase())?;
+        Some(if phase == Self::Failed && sandbox.exit_code == Some(0) { Self::Exited } else { phase })
+    }
+
+    /// The gRPC phases that include all of `phases`.
+    pub(super) fn to_wire(phases: &[Self]) -> Vec<i32> {
+        Self::WIRE
+            .into_iter()
+            .filter(|(phase, _)| phases.contains(phase))
+            .map(|(_, wire)| wire.into())
+            .collect()
+    }
+}
+
+/// A sandbox. `SandboxSpec` describes the fields that are set at creation.
+#[derive(Serialize, ToSchema)]
+pub(super) struct Sandbox {
+    id: String,
+    namespace: String,
+    name: String,
+    #[schema(required)]
+    phase: Option<Phase>,
+    /// Why the sandbox is in this phase.
+    reason: String,
+    exit_code: Option<i32>,
+    /// Present if a change is recorded, but the sandbox's agent has not confirmed it yet.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    warning: Option<String>,
+    /// The revision of the last change. See `expected_revision`.
+    revision: u64,
+    agent_id: String,
+    /// Counts the assignments to an agent.
+    generation: u64,
+    restart_count: u32,
+    /// The `host:port` address of each exposed port.
+    endpoints: Vec<String>,
+    create_time: Option<Time>,
+    /// When the current generation began to run.
+    start_time: Option<Time>,
+    expire_time: Option<Time>,
+    template: String,
+    /// A warm instance of the template that nobody has claimed.
+    warm: bool,
+    /// The create claimed a warm instance.
+    claimed: bool,
+    /// The idle policy has suspended or stopped the sandbox.
+    idle_timed_out: bool,
+    image: String,
+    command: Vec<String>,
+    args: Vec<String>,
+    envs: BTreeMap<String, String>,
+    /// The values of `envs` are empty, because the caller is a viewer.
+    envs_redacted: bool,
+    secret_env_names: Vec<String>,
+    working_dir: String,
+    labels: BTreeMap<String, String>,
+    resources: Resources,
+    mode: Option<Mode>,
+    failure_policy: Option<FailurePolicy>,
+    recovery_timeout_seconds: u32,
+    pool: String,
+    agent_selector: BTreeMap<String, String>,
+    runtime_class: String,
+    network: Option<NetworkMode>,
+    exposed_ports: Vec<i32>,
+    #[schema(value_type = BTreeMap<String, i32>)]
+    host_ports: BTreeMap<i32, i32>,
+    egress: Option<Egress>,
+    readiness: Option<Probe>,
+    start_timeout: Option<Seconds>,
+    termination_grace: Option<Seconds>,
+    idle: Option<IdlePolicy>,
+    read_only_root: bool,
+    no_init: bool,
+    allow_setuid: bool,
+    /// All volumes, including the home and the disk.
+    volumes: Vec<Mount>,
+}
+
+impl Sandbox {
+    /// The body for the sandbox of a response.
+    pub(super) fn json(wire: Option<v1::Sandbox>) -> Json<Self> {
+        Json(wire.unwrap_or_default().into())
+    }
+
+    pub(super) fn with_warning(wire: Option<v1::Sandbox>, warning: String) -> Json<Self> {
+        Json(Self { warning: Some(warning).filter(|text| !text.is_empty()), ..Self::json(wire).0 })
+    }
+}
+
+impl From<v1::Sandbox> for Sandbox {
+    fn from(wire: v1::Sandbox) -> Self {
+        Self {
+            phase: Phase::of(&wire),
+            mode: Mode::of(wire.mode()),
+            failure_policy: FailurePolicy::of(wire.failure_policy()),
+            network: NetworkMode::of(wire.network()),
+            id: wire.sandbox_id,
+            namespace: wire.namespace,
+            name: wire.name,
+            reason: wire.reason,
+            exit_code: wire.exit_code,
+            warning: None,
+            revision: wire.revision,
+            agent_id: wire.agent_id,
+            generation: wire.generation,
+            restart_count: wire.restart_count,
+            endpoints: wire.endpoints,
+            create_time: Time::of(wire.create_timestamp),
+            start_time: Time::of(wire.running_timestamp),
+            expire_time: Time::of(wire.expire_time),
+            template: wire.template,
+            warm: wire.warm,
+            claimed: wire.claimed,
+            idle_timed_out: wire.idle_timed_out,
+            image: wire.image,
+            command: wire.command,
+            args: wire.args,
+            envs: wire.envs,
+            envs_redacted: wire.envs_redacted,
+            secret_env_names: wire.secret_env_names,
+            working_dir: wire.working_dir,
+            labels: wire.labels,
+            resources: wire.resources.unwrap_or_default().into(),
+            recovery_timeout_seconds: wire.recovery_timeout_seconds,
+            pool: wire.pool_ref,
+            agent_selector: wire.agent_selector,
+            runtime_class: wire.runtime_class,
+            exposed_ports: wire.exposed_ports,
+            host_ports: wire.host_ports,
+            egress: wire.egress.map(|v1::Egress { allow }| Egress { allow }),
+            readiness: wire.readiness.map(Into::into),
+            start_timeout: Seconds::from_wire(wire.start_timeout),
+            termination_grace: Seconds::from_wire(wire.termination_grace),
+            idle: wire.idle.map(Into::into),
+            read_only_root: wire.read_only_root,
+            no_init: wire.no_init,
+            allow_setuid: wire.allow_setuid,
+            volumes: all(wire.volumes),
+        }
+    }
+}

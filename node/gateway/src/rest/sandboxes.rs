@@ -1,0 +1,227 @@
+//! Creates, lists, reads and updates sandboxes.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use axum::http::StatusCode;
+use jiff::Timestamp;
+use ring::digest::{SHA256, digest};
+use sandkeeper_client::{ClientError, v1};
+use serde::de::value::StrDeserializer;
+use serde::{Deserialize, Deserializer, Serialize};
+use utoipa::{IntoParams, ToSchema};
+use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::routes;
+use uuid::Uuid;
+
+use super::call::{Call, Namespace, is_id};
+use super::sandbox::{Phase, Sandbox};
+use super::spec::{FailurePolicy, SandboxSpec};
+use super::values::{Time, all, items, mask};
+use crate::error::ApiError;
+use crate::extract::{IdempotencyKey, Json, Path, Seconds};
+use crate::gateway::Gateway;
+
+const DEFAULT_CREATE_TIMEOUT: Duration = Duration::from_secs(60);
+const CREATE_TIMEOUTS: std::ops::RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_hours(1);
+
+pub(super) fn routes() -> OpenApiRouter<Gateway> {
+    OpenApiRouter::new()
+        .routes(routes!(create_sandbox, list_sandboxes))
+        .routes(routes!(get_sandbox, update_sandbox))
+}
+
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+struct CreateQuery {
+    /// How long a `strong` create waits for the sandbox to run: from 1 second to 1 hour. Defaults to 60 seconds.
+    timeout: Option<Seconds>,
+}
+
+/// Create a sandbox
+#[utoipa::path(post, path = "/v1/sandboxes", tag = "sandboxes", params(Namespace, CreateQuery, IdempotencyKey), responses(
+    (status = 201, body = Sandbox),
+    (status = 202, body = Sandbox, description = "A `strong` sandbox does not run yet. Its start continues."),
+))]
+async fn create_sandbox(
+    call: Call<CreateQuery>,
+    IdempotencyKey(key): IdempotencyKey,
+    Json(spec): Json<SandboxSpec>,
+) -> Result<(StatusCode, Json<Sandbox>), ApiError> {
+    let timeout = call.query.timeout.map_or(DEFAULT_CREATE_TIMEOUT, |timeout| timeout.0);
+    if !CREATE_TIMEOUTS.contains(&timeout) {
+        return Err(ApiError::invalid("timeout", "must be from 1 second to 1 hour"));
+    }
+    let mut request = spec.into_wire("")?;
+    if is_id(&request.name) {
+        return Err(ApiError::invalid("name", "must not have the form of a sandbox id"));
+    }
+    let request_id = if key.is_empty() { Uuid::new_v4().to_string() } else { key };
+    if request.name.is_empty() {
+        request.name = generated_name(&request_id);
+    }
+    request.request_id.clone_from(&request_id);
+    request.namespace.clone_from(&call.namespace);
+    let target = call.sandbox(request.name.clone());
+    let waits = request.mode() == v1::Mode::Strong || !request.template.is_empty();
+    let client = if waits { call.client().with_deadline(timeout) } else { call.client().clone() };
+    match client.create(request).await {
+        Ok(created) => Ok((StatusCode::CREATED, Sandbox::json(created.sandbox))),
+        // A slow start is no failure of the cluster.
+        Err(error @ ClientError::Deadline { .. }) if waits => {
+            let found = call.client().get(target, v1::ReadOptions::default()).await;
+            let ours =
+                found.ok().and_then(|found| found.sandbox).filter(|found| found.request_id == request_id);
+            Ok((StatusCode::ACCEPTED, Json(ours.ok_or(error)?.into())))
+        }
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// The name depends only on the request id, so that a retry at any gateway is the same request.
+fn generated_name(request_id: &str) -> String {
+    let hash = digest(&SHA256, request_id.as_bytes());
+    let number = hash.as_ref().iter().take(8).fold(0, |number, byte| number << 8 | u64::from(*byte));
+    format!("sandbox-{number:016x}")
+}
+
+#[derive(Default, Deserialize, IntoParams)]
+#[serde(default, deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+struct ListQuery {
+    /// A label selector, such as `team=a,tier in (web,db),!canary`.
+    selector: String,
+    /// Phases, separated by commas.
+    #[param(example = "running,suspended")]
+    phase: String,
+    agent_id: String,
+    /// Also list the warm instances of templates.
+    include_warm: bool,
+    /// Defaults to 500.
+    #[param(maximum = 5000)]
+    page_size: u32,
+    /// The `next_page_token` of the previous page. It is valid for one minute, at any gateway.
+    page_token: String,
+}
+
+#[derive(Serialize, ToSchema)]
+struct SandboxList {
+    /// Ordered by id. A page may be short, or empty, without being the last.
+    sandboxes: Vec<Sandbox>,
+    /// Empty on the last page.
+    next_page_token: String,
+    /// All pages reflect this revision. To follow changes, watch events from the next one.
+    revision: u64,
+}
+
+/// List sandboxes
+#[utoipa::path(get, path = "/v1/sandboxes", tag = "sandboxes", params(Namespace, ListQuery),
+    responses((status = 200, body = SandboxList)))]
+async fn list_sandboxes(call: Call<ListQuery>) -> Result<Json<SandboxList>, ApiError> {
+    let namespace = call.namespace_filter();
+    let ListQuery { selector, phase, agent_id, include_warm, page_size, page_token } = call.query;
+    let phases = items(&phase).map(|name| Phase::deserialize(StrDeserializer::new(name)));
+    let phases = phases.collect::<Result<Vec<_>, serde::de::value::Error>>();
+    let phases = phases.map_err(|error| ApiError::invalid("phase", error))?;
+    let request = v1::ListSandboxesRequest {
+        namespace,
+        selector,
+        phases: Phase::to_wire(&phases),
+        agent_id,
+        include_warm,
+        page_size,
+        page_token,
+        ..Default::default()
+    };
+    let mut page = call.caller.client.list(request).await?;
+    // The cluster does not distinguish `exited` from `failed`.
+    page.sandboxes
+        .retain(|found| phases.is_empty() || Phase::of(found).is_some_and(|it| phases.contains(&it)));
+    let revision = page.header.unwrap_or_default().revision;
+    Ok(Json(SandboxList { sandboxes: all(page.sandboxes), next_page_token: page.next_page_token, revision }))
+}
+
+/// Get a sandbox
+#[utoipa::path(get, path = "/v1/sandboxes/{sandbox}", tag = "sandboxes", params(Namespace),
+    responses((status = 200, body = Sandbox)))]
+async fn get_sandbox(call: Call, Path(sandbox): Path<String>) -> Result<Json<Sandbox>, ApiError> {
+    Ok(Sandbox::json(call.client().get(call.sandbox(sandbox), v1::ReadOptions::default()).await?.sandbox))
+}
+
+/// The fields to change. The others keep their values.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[schema(examples(json!({"ttl": "1h", "labels": {"team": "a"}})))]
+struct SandboxUpdate {
+    /// The remaining lifetime, from now. A retry would move the time, so use `expire_time` with `Idempotency-Key`.
+    ttl: Option<Seconds>,
+    /// `null` means never.
+    #[serde(default, deserialize_with = "present")]
+    #[schema(value_type = Option<Time>)]
+    #[expect(clippy::option_option, reason = "absent and null differ")]
+    expire_time: Option<Option<Time>>,
+    /// Replaces all labels.
+    labels: Option<BTreeMap<String, String>>,
+    failure_policy: Option<FailurePolicy>,
+    recovery_timeout_seconds: Option<u32>,
+    /// Variables to set. Any change of a variable restarts a running sandbox.
+    #[serde(default)]
+    envs: BTreeMap<String, String>,
+    #[serde(default)]
+    secret_envs: BTreeMap<String, String>,
+    /// Variables and secrets to remove.
+    #[serde(default)]
+    unset_envs: Vec<String>,
+    /// Fail with 409 unless the sandbox is still at this revision.
+    #[serde(default)]
+    expected_revision: u64,
+}
+
+fn present<'de, D: Deserializer<'de>, T: Deserialize<'de>>(deserializer: D) -> Result<Option<T>, D::Error> {
+    T::deserialize(deserializer).map(Some)
+}
+
+/// Update a sandbox
+#[utoipa::path(patch, path = "/v1/sandboxes/{sandbox}", tag = "sandboxes", params(Namespace, IdempotencyKey),
+    responses((status = 200, body = Sandbox)))]
+async fn update_sandbox(
+    call: Call,
+    Path(sandbox): Path<String>,
+    IdempotencyKey(request_id): IdempotencyKey,
+    Json(update): Json<SandboxUpdate>,
+) -> Result<Json<Sandbox>, ApiError> {
+    let expire_time = match (update.ttl, update.expire_time) {
+        (None, time) => time.map(|time| time.map_or(0, |time| time.0)),
+        (Some(_), Some(_)) => return Err(ApiError::invalid("expire_time", "conflicts with ttl")),
+        (Some(_), None) if !request_id.is_empty() => {
+            let problem = "counts from each attempt, so it conflicts with Idempotency-Key; send expire_time";
+            return Err(ApiError::invalid("ttl", problem));
+        }
+        (Some(ttl), None) if ttl.0.is_zero() => return Err(ApiError::invalid("ttl", "must be positive")),
+        (Some(ttl), None) => Some(Timestamp::now().as_nanosecond() as i64 + ttl.0.as_nanos() as i64),
+    };
+    let update_mask = mask(&[
+        ("expire_time", expire_time.is_some()),
+        ("labels", update.labels.is_some()),
+        ("failure_policy", update.failure_policy.is_some()),
+        ("recovery_timeout_seconds", update.recovery_timeout_seconds.is_some()),
+        ("envs", !update.envs.is_empty() || !update.unset_envs.is_empty()),
+        ("secret_envs", !update.secret_envs.is_empty()),
+    ])?;
+    let request = v1::UpdateSandboxRequest {
+        request_id,
+        r#ref: Some(call.sandbox(sandbox)),
+        expected_revision: update.expected_revision,
+        update_mask: Some(update_mask),
+        expire_time: expire_time.unwrap_or_default(),
+        labels: update.labels.unwrap_or_default(),
+        failure_policy: update.failure_policy.map_or(0, Into::into),
+        recovery_timeout_seconds: update.recovery_timeout_seconds.unwrap_or_default(),
+        envs: update.envs,
+        unset_envs: update.unset_envs,
+        secret_envs: update.secret_envs,
+    };
+    let updated = call.client().update(request).await?;
+    Ok(Sandbox::with_warning(updated.sandbox, updated.warning))
+}

@@ -1,0 +1,197 @@
+//! Templates and their warm pools.
+
+use axum::http::StatusCode;
+use sandkeeper_client::v1;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::routes;
+
+use super::call::{Call, Namespace};
+use super::spec::SandboxSpec;
+use super::values::{Time, all, mask};
+use crate::error::ApiError;
+use crate::extract::{IdempotencyKey, Json, Path};
+use crate::gateway::Gateway;
+
+pub(super) fn routes() -> OpenApiRouter<Gateway> {
+    OpenApiRouter::new().routes(routes!(create_template, list_templates)).routes(routes!(
+        get_template,
+        update_template,
+        delete_template
+    ))
+}
+
+/// A named sandbox specification, with a pool of warm instances.
+#[derive(Serialize, ToSchema)]
+struct Template {
+    namespace: String,
+    name: String,
+    spec: SandboxSpec,
+    secret_env_names: Vec<String>,
+    /// The values of `spec.envs` are empty, because the caller is a viewer.
+    envs_redacted: bool,
+    warm_min: u32,
+    warm_max: u32,
+    pool: WarmPool,
+    create_time: Option<Time>,
+    revision: u64,
+}
+
+#[derive(Serialize, ToSchema)]
+struct WarmPool {
+    /// The number of instances that the cluster aims for now.
+    target: u32,
+    ready: u32,
+    starting: u32,
+    /// The creates that claimed an instance.
+    hits: u64,
+    /// The creates that started cold.
+    misses: u64,
+    /// Why the pool is not being filled.
+    problem: String,
+    /// The number of consecutive failures to fill it.
+    failures: u32,
+    /// When the cluster tries again.
+    retry_time: Option<Time>,
+}
+
+impl From<v1::Template> for Template {
+    fn from(wire: v1::Template) -> Self {
+        let v1::WarmPoolStatus { target, ready, starting, hits, misses, problem, failures, retry_time } =
+            wire.pool.unwrap_or_default();
+        Self {
+            namespace: wire.namespace,
+            name: wire.name,
+            spec: wire.spec.unwrap_or_default().into(),
+            secret_env_names: wire.secret_env_names,
+            envs_redacted: wire.envs_redacted,
+            warm_min: wire.warm_min,
+            warm_max: wire.warm_max,
+            pool: WarmPool {
+                target,
+                ready,
+                starting,
+                hits,
+                misses,
+                problem,
+                failures,
+                retry_time: Time::of(retry_time),
+            },
+            create_time: Time::of(wire.create_timestamp),
+            revision: wire.revision,
+        }
+    }
+}
+
+fn template_ref(call: &Call, name: String) -> v1::TemplateRef {
+    v1::TemplateRef { namespace: call.namespace.clone(), name }
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[schema(examples(json!({"name": "base", "spec": {"image": "python:3.13", "command": ["sleep", "infinity"]}, "warm_min": 2})))]
+struct NewTemplate {
+    /// A DNS label of at most 48 characters.
+    name: String,
+    /// It must not set `name`, `template`, `mode`, `expire_time`, `volumes`, `wait_for_capacity` or `capacity_timeout`.
+    spec: SandboxSpec,
+    /// The number of warm instances that is always kept.
+    #[serde(default)]
+    warm_min: u32,
+    /// The most that are kept while claims are frequent. Defaults to `warm_min`.
+    #[serde(default)]
+    #[schema(maximum = 1000)]
+    warm_max: u32,
+}
+
+/// Create a template
+#[utoipa::path(post, path = "/v1/templates", tag = "templates", params(Namespace, IdempotencyKey),
+    responses((status = 201, body = Template)))]
+async fn create_template(
+    call: Call,
+    IdempotencyKey(request_id): IdempotencyKey,
+    Json(request): Json<NewTemplate>,
+) -> Result<(StatusCode, Json<Template>), ApiError> {
+    let NewTemplate { name, spec, warm_min, warm_max } = request;
+    let (r#ref, spec) = (Some(template_ref(&call, name)), Some(spec.into_wire("spec.")?));
+    let request = v1::CreateTemplateRequest { request_id, r#ref, spec, warm_min, warm_max };
+    let created = call.client().create_template(request).await?;
+    Ok((StatusCode::CREATED, Json(created.template.unwrap_or_default().into())))
+}
+
+#[derive(Serialize, ToSchema)]
+struct TemplateList {
+    templates: Vec<Template>,
+}
+
+/// List templates
+#[utoipa::path(get, path = "/v1/templates", tag = "templates", params(Namespace),
+    responses((status = 200, body = TemplateList)))]
+async fn list_templates(call: Call) -> Result<Json<TemplateList>, ApiError> {
+    let request = v1::ListTemplatesRequest { namespace: call.namespace_filter(), ..Default::default() };
+    Ok(Json(TemplateList { templates: all(call.client().list_templates(request).await?.templates) }))
+}
+
+/// Get a template
+#[utoipa::path(get, path = "/v1/templates/{template}", tag = "templates", params(Namespace),
+    responses((status = 200, body = Template)))]
+async fn get_template(call: Call, Path(template): Path<String>) -> Result<Json<Template>, ApiError> {
+    let found = call.client().get_template(template_ref(&call, template), v1::ReadOptions::default()).await?;
+    Ok(Json(found.template.unwrap_or_default().into()))
+}
+
+/// The fields to change. The others keep their values.
+#[derive(Default, Deserialize, ToSchema)]
+#[serde(default, deny_unknown_fields)]
+#[schema(examples(json!({"warm_min": 4})))]
+struct TemplateUpdate {
+    /// Replaces the whole specification, and the warm instances.
+    spec: Option<SandboxSpec>,
+    /// With `spec`, the existing secrets to keep.
+    keep_secret_envs: Vec<String>,
+    warm_min: Option<u32>,
+    warm_max: Option<u32>,
+    /// Fail with 409 unless the template is still at this revision.
+    expected_revision: u64,
+}
+
+/// Update a template
+#[utoipa::path(patch, path = "/v1/templates/{template}", tag = "templates", params(Namespace, IdempotencyKey),
+    responses((status = 200, body = Template)))]
+async fn update_template(
+    call: Call,
+    Path(template): Path<String>,
+    IdempotencyKey(request_id): IdempotencyKey,
+    Json(update): Json<TemplateUpdate>,
+) -> Result<Json<Template>, ApiError> {
+    let TemplateUpdate { spec, keep_secret_envs, warm_min, warm_max, expected_revision } = update;
+    let given =
+        [("spec", spec.is_some()), ("warm_min", warm_min.is_some()), ("warm_max", warm_max.is_some())];
+    let request = v1::UpdateTemplateRequest {
+        request_id,
+        r#ref: Some(template_ref(&call, template)),
+        expected_revision,
+        update_mask: Some(mask(&given)?),
+        spec: spec.map(|spec| spec.into_wire("spec.")).transpose()?,
+        keep_secret_envs,
+        warm_min: warm_min.unwrap_or_default(),
+        warm_max: warm_max.unwrap_or_default(),
+    };
+    Ok(Json(call.client().update_template(request).await?.template.unwrap_or_default().into()))
+}
+
+/// Delete a template and its warm instances
+///
+/// Sandboxes that were created from it keep running.
+#[utoipa::path(delete, path = "/v1/templates/{template}", tag = "templates", params(Namespace, IdempotencyKey),
+    responses((status = 204)))]
+async fn delete_template(
+    call: Call,
+    Path(template): Path<String>,
+    IdempotencyKey(request_id): IdempotencyKey,
+) -> Result<StatusCode, ApiError> {
+    let request = v1::DeleteTemplateRequest { request_id, r#ref: Some(template_ref(&call, template)) };
+    call.client().delete_template(request).await?;
+    Ok(StatusCode::NO_CONTENT)
+}

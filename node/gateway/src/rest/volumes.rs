@@ -1,0 +1,260 @@
+//! Volumes and their snapshots.
+
+use axum::http::StatusCode;
+use sandkeeper_client::v1;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::routes;
+
+use super::call::{Call, Namespace};
+use super::values::{Time, all, enumeration};
+use crate::error::ApiError;
+use crate::extract::{IdempotencyKey, Json, Path};
+use crate::gateway::Gateway;
+
+pub(super) fn routes() -> OpenApiRouter<Gateway> {
+    OpenApiRouter::new()
+        .routes(routes!(create_volume, list_volumes))
+        .routes(routes!(get_volume, resize_volume, delete_volume))
+        .routes(routes!(create_snapshot, list_snapshots))
+        .routes(routes!(get_snapshot, delete_snapshot))
+}
+
+enumeration! {
+    /// A `home` or a `disk` belongs to one sandbox, and is deleted with it.
+    VolumeKind { Named, Home, Disk }
+}
+
+/// A persistent disk.
+#[derive(Serialize, ToSchema)]
+struct Volume {
+    id: String,
+    namespace: String,
+    name: String,
+    kind: Option<VolumeKind>,
+    size_bytes: u64,
+    used_bytes: u64,
+    create_time: Option<Time>,
+    source_snapshot: String,
+    /// The name of the sandbox that holds the volume.
+    holder: String,
+    holder_id: String,
+    /// The agent that has the volume, or had it last.
+    agent_id: String,
+    /// That agent may have data that no checkpoint has.
+    pinned: bool,
+    /// The time of the data in the newest checkpoint.
+    checkpoint_time: Option<Time>,
+    /// False if the cluster has no volume store, so that the volume has no checkpoints.
+    has_store: bool,
+    revision: u64,
+}
+
+impl From<v1::Volume> for Volume {
+    fn from(wire: v1::Volume) -> Self {
+        Self {
+            kind: VolumeKind::of(wire.kind()),
+            id: wire.volume_id,
+            namespace: wire.namespace,
+            name: wire.name,
+            size_bytes: wire.size_bytes,
+            used_bytes: wire.used_bytes,
+            create_time: Time::of(wire.create_timestamp),
+            source_snapshot: wire.source_snapshot,
+            holder: wire.holder,
+            holder_id: wire.holder_id,
+            agent_id: wire.agent_id,
+            pinned: wire.pinned,
+            checkpoint_time: wire.last_checkpoint.and_then(|checkpoint| Time::of(checkpoint.time)),
+            has_store: wire.has_store,
+            revision: wire.revision,
+        }
+    }
+}
+
+fn volume_ref(call: &Call, name: String) -> v1::VolumeRef {
+    v1::VolumeRef { namespace: call.namespace.clone(), name }
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[schema(examples(json!({"name": "data", "size_bytes": 1_073_741_824})))]
+struct NewVolume {
+    /// A DNS label.
+    name: String,
+    /// From 16 MiB to 1 TiB. Defaults to the size of the snapshot, or else 5 GiB.
+    #[serde(default)]
+    size_bytes: u64,
+    #[serde(default)]
+    from_snapshot: String,
+}
+
+/// Create a volume
+#[utoipa::path(post, path = "/v1/volumes", tag = "volumes", params(Namespace, IdempotencyKey),
+    responses((status = 201, body = Volume)))]
+async fn create_volume(
+    call: Call,
+    IdempotencyKey(request_id): IdempotencyKey,
+    Json(request): Json<NewVolume>,
+) -> Result<(StatusCode, Json<Volume>), ApiError> {
+    let NewVolume { name, size_bytes, from_snapshot } = request;
+    let request =
+        v1::CreateVolumeRequest { request_id, namespace: call.namespace, name, size_bytes, from_snapshot };
+    let created = call.caller.client.create_volume(request).await?;
+    Ok((StatusCode::CREATED, Json(created.volume.unwrap_or_default().into())))
+}
+
+#[derive(Serialize, ToSchema)]
+struct VolumeList {
+    volumes: Vec<Volume>,
+}
+
+/// List volumes, including homes and disks
+#[utoipa::path(get, path = "/v1/volumes", tag = "volumes", params(Namespace),
+    responses((status = 200, body = VolumeList)))]
+async fn list_volumes(call: Call) -> Result<Json<VolumeList>, ApiError> {
+    let request = v1::ListVolumesRequest { namespace: call.namespace_filter(), ..Default::default() };
+    Ok(Json(VolumeList { volumes: all(call.client().list_volumes(request).await?.volumes) }))
+}
+
+/// Get a volume
+#[utoipa::path(get, path = "/v1/volumes/{volume}", tag = "volumes", params(Namespace),
+    responses((status = 200, body = Volume)))]
+async fn get_volume(call: Call, Path(volume): Path<String>) -> Result<Json<Volume>, ApiError> {
+    let found = call.client().get_volume(volume_ref(&call, volume), v1::ReadOptions::default()).await?;
+    Ok(Json(found.volume.unwrap_or_default().into()))
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct VolumeUpdate {
+    /// A volume cannot shrink.
+    size_bytes: u64,
+}
+
+/// Grow a volume that no running sandbox uses
+#[utoipa::path(patch, path = "/v1/volumes/{volume}", tag = "volumes", params(Namespace, IdempotencyKey),
+    responses((status = 200, body = Volume)))]
+async fn resize_volume(
+    call: Call,
+    Path(volume): Path<String>,
+    IdempotencyKey(request_id): IdempotencyKey,
+    Json(update): Json<VolumeUpdate>,
+) -> Result<Json<Volume>, ApiError> {
+    let r#ref = Some(volume_ref(&call, volume));
+    let request = v1::ResizeVolumeRequest { request_id, r#ref, size_bytes: update.size_bytes };
+    Ok(Json(call.client().resize_volume(request).await?.volume.unwrap_or_default().into()))
+}
+
+/// Delete a volume that no sandbox holds
+#[utoipa::path(delete, path = "/v1/volumes/{volume}", tag = "volumes", params(Namespace, IdempotencyKey),
+    responses((status = 204)))]
+async fn delete_volume(
+    call: Call,
+    Path(volume): Path<String>,
+    IdempotencyKey(request_id): IdempotencyKey,
+) -> Result<StatusCode, ApiError> {
+    let request = v1::DeleteVolumeRequest { request_id, r#ref: Some(volume_ref(&call, volume)) };
+    call.client().delete_volume(request).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// A named copy of a volume, from which volumes are created.
+#[derive(Serialize, ToSchema)]
+struct Snapshot {
+    id: String,
+    namespace: String,
+    name: String,
+    /// The volume that it was taken from.
+    volume: String,
+    size_bytes: u64,
+    create_time: Option<Time>,
+    /// How many clones each agent keeps prepared.
+    ready: u32,
+    /// For a salvage snapshot, the agent whose copy it preserves.
+    salvaged_from: String,
+    /// That agent is still uploading it, so it cannot be used yet.
+    uploading: bool,
+}
+
+impl From<v1::VolumeSnapshot> for Snapshot {
+    fn from(wire: v1::VolumeSnapshot) -> Self {
+        let v1::VolumeSnapshot {
+            namespace, name, volume, size_bytes, ready, salvaged_from, uploading, ..
+        } = wire;
+        let (id, create_time) = (wire.snapshot_id, Time::of(wire.create_timestamp));
+        Self { id, namespace, name, volume, size_bytes, create_time, ready, salvaged_from, uploading }
+    }
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[schema(examples(json!({"name": "golden", "volume": "data"})))]
+struct NewSnapshot {
+    /// A DNS label.
+    name: String,
+    volume: String,
+    /// How many clones each agent keeps prepared.
+    #[schema(maximum = 32)]
+    ready: Option<u32>,
+    /// Use the volume's newest checkpoint instead of waiting for a new one.
+    #[serde(default)]
+    from_last_checkpoint: bool,
+}
+
+/// Create a snapshot of a volume
+///
+/// Waits up to 30 minutes for the upload. Repeating the request is safe, so it needs no `Idempotency-Key`.
+#[utoipa::path(post, path = "/v1/snapshots", tag = "volumes", params(Namespace), responses(
+    (status = 201, body = Snapshot),
+    (status = 200, body = Snapshot, description = "This snapshot of this volume already exists."),
+))]
+async fn create_snapshot(
+    call: Call,
+    Json(request): Json<NewSnapshot>,
+) -> Result<(StatusCode, Json<Snapshot>), ApiError> {
+    let NewSnapshot { name, volume, ready, from_last_checkpoint } = request;
+    let volume = Some(volume_ref(&call, volume));
+    let request = v1::CreateVolumeSnapshotRequest { volume, name, ready, from_last_checkpoint };
+    let created = call.client().create_volume_snapshot(request).await?;
+    let status = if created.existed { StatusCode::OK } else { StatusCode::CREATED };
+    Ok((status, Json(created.snapshot.unwrap_or_default().into())))
+}
+
+#[derive(Serialize, ToSchema)]
+struct SnapshotList {
+    snapshots: Vec<Snapshot>,
+}
+
+/// List volume snapshots
+#[utoipa::path(get, path = "/v1/snapshots", tag = "volumes", params(Namespace),
+    responses((status = 200, body = SnapshotList)))]
+async fn list_snapshots(call: Call) -> Result<Json<SnapshotList>, ApiError> {
+    let request = v1::ListVolumeSnapshotsRequest { namespace: call.namespace_filter(), ..Default::default() };
+    Ok(Json(SnapshotList { snapshots: all(call.client().list_volume_snapshots(request).await?.snapshots) }))
+}
+
+/// Get a volume snapshot
+#[utoipa::path(get, path = "/v1/snapshots/{snapshot}", tag = "volumes", params(Namespace),
+    responses((status = 200, body = Snapshot)))]
+async fn get_snapshot(call: Call, Path(snapshot): Path<String>) -> Result<Json<Snapshot>, ApiError> {
+    let message = format!("there is no snapshot {}/{snapshot}", call.namespace);
+    let request =
+        v1::ListVolumeSnapshotsRequest { namespace: call.namespace, name: snapshot, ..Default::default() };
+    let found = call.caller.client.list_volume_snapshots(request).await?.snapshots.pop();
+    Ok(Json(found.ok_or_else(|| ApiError::new(StatusCode::NOT_FOUND, "SNAPSHOT_NOT_FOUND", message))?.into()))
+}
+
+/// Delete a snapshot from which no existing volume was created
+#[utoipa::path(delete, path = "/v1/snapshots/{snapshot}", tag = "volumes", params(Namespace, IdempotencyKey),
+    responses((status = 204)))]
+async fn delete_snapshot(
+    call: Call,
+    Path(snapshot): Path<String>,
+    IdempotencyKey(request_id): IdempotencyKey,
+) -> Result<StatusCode, ApiError> {
+    let request = v1::DeleteVolumeSnapshotRequest { request_id, namespace: call.namespace, name: snapshot };
+    call.caller.client.delete_volume_snapshot(request).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
