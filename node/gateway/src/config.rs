@@ -1,5 +1,7 @@
 //! The gateway's settings.
 
+use std::num::NonZeroU16;
+
 /// The settings of a [`crate::Gateway`].
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
@@ -8,4 +10,6 @@ pub struct Config {
     pub domain: Option<String>,
     /// Whether clients reach the gateway over HTTPS.
     pub https: bool,
+    /// The most connections that previews hold to the sandboxes of one namespace. `None`: 32.
+    pub preview_connections: Option<NonZeroU16>,
 }

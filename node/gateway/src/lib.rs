@@ -6,6 +6,7 @@
 #![allow(dead_code)] // Until every module is in place.
 
 mod auth;
+mod cache;
 mod config;
 mod console;
 mod e2b;

@@ -1,5 +1,7 @@
 //! Sends each request to the gateway's own routes, to a sandbox's commands and files, or to a port of a sandbox.
 
+use std::sync::Arc;
+
 use axum::Router;
 use axum::extract::Request;
 use axum::http::header::X_CONTENT_TYPE_OPTIONS;
@@ -11,7 +13,8 @@ use tower::ServiceExt;
 use crate::error::ApiError;
 use crate::gateway::Gateway;
 use crate::host::{Addressed, ENVD_PORT};
-use crate::{console, e2b, judge, preview, rest};
+use crate::preview::Previews;
+use crate::{console, e2b, judge, rest};
 
 /// Responds without a token, and without a call to the cluster, while the gateway serves.
 pub(crate) const HEALTH_PATH: &str = "/healthz";
@@ -22,6 +25,7 @@ pub(crate) struct Routes {
     gateway: Gateway,
     own: Router,
     envd: Router,
+    previews: Arc<Previews>,
 }
 
 impl Routes {
@@ -31,7 +35,8 @@ impl Routes {
         };
         let own = rest::routes(judge::routes()).merge(e2b::api::routes()).merge(console::routes());
         let own = own.route(HEALTH_PATH, get(|| async { "ok\n" }));
-        Self { gateway: gateway.clone(), own: finish(own), envd: finish(e2b::envd::routes()) }
+        let previews = Arc::new(Previews::new(gateway));
+        Self { gateway: gateway.clone(), previews, own: finish(own), envd: finish(e2b::envd::routes()) }
     }
 
     pub(crate) async fn serve(self, mut request: Request) -> Response {
@@ -40,7 +45,7 @@ impl Routes {
             Err(error) => return without_sniffing(error.into_response()),
             Ok(None) => self.own,
             Ok(Some(addressed)) if addressed.port != ENVD_PORT => {
-                return preview::serve(self.gateway, addressed, request).await;
+                return self.previews.serve(addressed, request).await;
             }
             Ok(Some(addressed)) => {
                 request.extensions_mut().insert(addressed);

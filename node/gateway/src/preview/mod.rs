@@ -1,13 +1,117 @@
 //! Proxies HTTP and WebSocket to a port of a sandbox.
+//!
+//! A request passes through [`credentials`], which takes the tokens out of it, [`access`], which decides whether they
+//! suffice, and [`pool`], which finds it a connection. Only the last step can wake a sandbox.
 
+mod access;
+mod connection;
+mod credentials;
+mod headers;
+mod pool;
+
+use std::sync::Arc;
+
+use axum::body::{Body, HttpBody};
 use axum::extract::Request;
+use axum::http::{Method, StatusCode};
 use axum::response::{IntoResponse, Response};
+use hyper::body::Incoming;
 
+use self::access::{Gatekeeper, Permit};
+use self::connection::{Connection, bad_gateway};
+use self::credentials::Credentials;
+pub(crate) use self::credentials::TOKEN_HEADER;
+use self::headers::Origin;
+use self::pool::{Pool, Pools};
+use crate::config::Config;
 use crate::error::ApiError;
 use crate::gateway::Gateway;
 use crate::host::Addressed;
 
-#[allow(clippy::unused_async)]
-pub(crate) async fn serve(_: Gateway, _: Addressed, _: Request) -> Response {
-    ApiError::not_found("previews are not available").into_response()
+/// The link with which a browser opens a preview. `None`: the gateway has no domain.
+pub(crate) fn url(config: &Config, sandbox_id: &str, port: u16, token: &str) -> Option<String> {
+    let (scheme, domain) = (headers::scheme(config.https), config.domain.as_ref()?);
+    Some(format!("{scheme}://{port}-{sandbox_id}.{domain}/?{}={token}", credentials::LINK_PARAMETER))
+}
+
+/// The proxy for all previews of a gateway.
+pub(crate) struct Previews {
+    gateway: Gateway,
+    gatekeeper: Arc<Gatekeeper>,
+    pools: Pools,
+}
+
+impl Previews {
+    pub(crate) fn new(gateway: &Gateway) -> Self {
+        Self {
+            gateway: gateway.clone(),
+            gatekeeper: Arc::new(Gatekeeper::new(gateway.clone())),
+            pools: Pools::new(gateway.config().preview_connections),
+        }
+    }
+
+    pub(crate) async fn serve(&self, addressed: Addressed, request: Request) -> Response {
+        Box::pin(self.proxy(addressed, request)).await.into_response()
+    }
+
+    async fn proxy(&self, addressed: Addressed, request: Request) -> Result<Response, ApiError> {
+        let (mut head, body) = request.into_parts();
+        if head.method == Method::CONNECT {
+            let message = "previews do not support CONNECT; open a WebSocket over HTTP/1.1";
+            return Err(ApiError::new(StatusCode::METHOD_NOT_ALLOWED, "METHOD_NOT_ALLOWED", message));
+        }
+        let origin = Origin::of(&head, self.gateway.config().https, addressed.by_host)?;
+        let credentials = Credentials::take(&mut head, &origin)?;
+        let upgrade = headers::take_websocket_upgrade(&mut head);
+        if let Some(token) = self.gatekeeper.valid_link(&addressed, &credentials)
+            && origin.is_own
+            && upgrade.is_none()
+            && matches!(head.method, Method::GET | Method::HEAD)
+        {
+            return Ok(credentials::exchange_for_cookie(token, &origin, &head.uri));
+        }
+        let permit = self.gatekeeper.admit(&addressed, &credentials).await?;
+
+        headers::for_application(&mut head, &origin, upgrade.is_some());
+        let pool = self.pools.of(&permit);
+        let (connection, mut response) = self.send(&pool, &permit, Request::from_parts(head, body)).await?;
+        let switches = response.status() == StatusCode::SWITCHING_PROTOCOLS;
+        headers::for_client(response.headers_mut(), &origin, switches);
+        // The version is that of the connection to the client, whatever the application speaks.
+        *response.version_mut() = axum::http::Version::default();
+        match upgrade {
+            Some(client) if switches => {
+                self.gateway.tasks().spawn(connection.relay(client, hyper::upgrade::on(&mut response)));
+                Ok(response.map(|_| Body::empty()))
+            }
+            None if switches => {
+                Err(bad_gateway("BAD_RESPONSE", "the application switched protocols unasked"))
+            }
+            _ => Ok(response.map(|body| pool.reuse_after(&self.gateway, connection, body))),
+        }
+    }
+
+    /// Sends a request and waits for the head of the response. If the application has just closed a reused connection, a
+    /// request that is safe to repeat goes to another one.
+    async fn send(
+        &self,
+        pool: &Arc<Pool>,
+        permit: &Permit,
+        mut request: Request,
+    ) -> Result<(Connection, Response<Incoming>), ApiError> {
+        loop {
+            let mut connection = pool.connection(&self.gateway, permit).await?;
+            let (head, body) = request.into_parts();
+            let is_repeatable = connection.is_reused && head.method.is_idempotent() && body.is_end_stream();
+            let copy = is_repeatable.then(|| Request::from_parts(head.clone(), Body::empty()));
+            let mut error = match connection.sender.try_send_request(Request::from_parts(head, body)).await {
+                Ok(response) => return Ok((connection, response)),
+                Err(error) => error,
+            };
+            request = error.take_message().or(copy).filter(|_| connection.is_reused).ok_or_else(|| {
+                let (port, error) = (permit.key.port, error.into_error());
+                bad_gateway("BAD_RESPONSE", format!("port {port} sent no valid HTTP/1.1 response: {error}"))
+            })?;
+        }
+    }
 }

@@ -1,0 +1,42 @@
+//! Keeps responses of the cluster for a moment, so that a burst of requests makes few calls.
+
+use std::collections::HashMap;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+
+/// A full cache is emptied.
+const ENTRIES: usize = 16_384;
+
+/// Values that expire.
+pub(crate) struct Cache<V> {
+    lifetime: Duration,
+    entries: Mutex<HashMap<String, (Instant, V)>>,
+}
+
+impl<V: Clone> Cache<V> {
+    pub(crate) fn new(lifetime: Duration) -> Self {
+        Self { lifetime, entries: Mutex::default() }
+    }
+
+    /// The cached value, or else the result of `read`. Its lifetime begins before the read. Errors are not cached.
+    pub(crate) async fn get_or<E>(
+        &self,
+        key: &str,
+        read: impl Future<Output = Result<V, E>>,
+    ) -> Result<V, E> {
+        let cached =
+            self.entries.lock().get(key).filter(|(since, _)| since.elapsed() < self.lifetime).cloned();
+        if let Some((_, value)) = cached {
+            return Ok(value);
+        }
+        let since = Instant::now();
+        let value = read.await?;
+        let mut entries = self.entries.lock();
+        if entries.len() >= ENTRIES {
+            entries.clear();
+        }
+        entries.insert(key.to_owned(), (since, value.clone()));
+        Ok(value)
+    }
+}

@@ -1,0 +1,186 @@
+//! An HTTP/1.1 connection to a port of a sandbox, carried by a stream of the cluster's API.
+
+use std::future::{pending, ready};
+use std::io;
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::http::StatusCode;
+use bytes::Bytes;
+use futures::{StreamExt, stream};
+use hyper::client::conn::http1::{SendRequest, handshake};
+use hyper::upgrade::OnUpgrade;
+use hyper_util::rt::TokioIo;
+use sandkeeper_client::{ClientError, PortReader, PortWriter, v1};
+use tokio::io::{DuplexStream, copy_bidirectional};
+use tokio::sync::{Notify, mpsc};
+use tokio::time::{Instant, sleep, timeout};
+use tokio_stream::wrappers::ReceiverStream;
+use tokio_util::io::{ReaderStream, StreamReader};
+use tokio_util::sync::CancellationToken;
+
+use super::access::{Key, Permit};
+use crate::error::ApiError;
+use crate::gateway::{Gateway, by_id};
+use crate::wake;
+
+const BUFFER_BYTES: usize = 64 * 1024;
+/// A connection that carries no byte in either direction for this long is closed.
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(600);
+/// How long the last bytes may take after one side has closed, or the gateway has begun to stop.
+const LINGER: Duration = Duration::from_secs(2);
+/// After a sandbox was started again, requests wait this long for its port to listen.
+const LISTEN_TIMEOUT: Duration = Duration::from_secs(15);
+const LISTEN_INTERVAL: Duration = Duration::from_millis(200);
+
+/// An open connection. Dropping it closes the connection after the current response.
+pub(super) struct Connection {
+    pub key: Key,
+    pub sender: SendRequest<Body>,
+    pub opened: Instant,
+    pub is_reused: bool,
+    /// Cancelled when the stream has ended.
+    ended: CancellationToken,
+}
+
+impl Connection {
+    /// Connects, and wakes the sandbox if it is idle. `slots` is dropped when the stream ends.
+    pub(super) async fn open(
+        gateway: &Gateway,
+        permit: &Permit,
+        slots: impl Send + 'static,
+    ) -> Result<Self, ApiError> {
+        let (writer, reader) = dial(permit).await.map_err(|error| explain(error, permit.key.port))?;
+        let (to_sandbox, outgoing) = tokio::io::duplex(BUFFER_BYTES);
+        let (incoming, from_sandbox) = mpsc::channel::<Bytes>(1);
+        // Only an empty chunk is a regular end. Otherwise a truncated response without a length would look complete.
+        let broken = stream::iter([Err(io::Error::other("the connection to the sandbox broke"))]);
+        let from_sandbox = ReceiverStream::new(from_sandbox).map(Ok).chain(broken);
+        let from_sandbox =
+            from_sandbox.take_while(|chunk| ready(!chunk.as_ref().is_ok_and(Bytes::is_empty))).boxed();
+        let io = TokioIo::new(tokio::io::join(StreamReader::new(from_sandbox), to_sandbox));
+        let (mut sender, driver) =
+            handshake(io).await.map_err(|error| bad_gateway("BAD_RESPONSE", error.to_string()))?;
+        // Its errors reach the request or the response's body.
+        gateway.tasks().spawn(driver.with_upgrades());
+
+        let ended = CancellationToken::new();
+        let held = (slots, ended.clone().drop_guard());
+        let (key, permit, stopping) = (permit.key.clone(), permit.clone(), gateway.stopping().clone());
+        gateway.tasks().spawn(async move {
+            tokio::select! {
+                () = carry(outgoing, writer, reader, incoming) => {}
+                () = permit.revoked() => {}
+                () = linger_after(stopping.cancelled()) => {}
+                never = wake::undo_late_suspend(&permit.client, &permit.key.sandbox_id) => match never {},
+            }
+            drop(held);
+        });
+        // If the application has closed the connection already, the request reports that.
+        let _ = sender.ready().await;
+        Ok(Self { key, sender, opened: Instant::now(), is_reused: false, ended })
+    }
+
+    /// Copies a WebSocket's bytes in both directions.
+    pub(super) async fn relay(self, client: OnUpgrade, application: OnUpgrade) {
+        let copy = async {
+            let (client, application) = tokio::try_join!(client, application).map_err(io::Error::other)?;
+            copy_bidirectional(&mut TokioIo::new(client), &mut TokioIo::new(application)).await
+        };
+        tokio::select! {
+            Err(error) = copy => tracing::debug!(sandbox_id = self.key.sandbox_id, %error, "a WebSocket broke"),
+            () = linger_after(self.ended.cancelled()) => {}
+        }
+    }
+}
+
+async fn linger_after(event: impl Future<Output = ()>) {
+    event.await;
+    sleep(LINGER).await;
+}
+
+/// Moves bytes between the HTTP client and the stream, until the stream has ended or is no longer used.
+async fn carry(
+    outgoing: DuplexStream,
+    writer: PortWriter,
+    mut reader: PortReader,
+    incoming: mpsc::Sender<Bytes>,
+) {
+    let moved = Notify::new();
+    let up = async {
+        let mut chunks = ReaderStream::with_capacity(outgoing, BUFFER_BYTES);
+        while let Some(Ok(chunk)) = chunks.next().await {
+            // An application may respond without reading the whole request, so a failed write ends nothing.
+            writer.write(chunk).await;
+            moved.notify_one();
+        }
+        drop(writer);
+        pending::<()>().await;
+    };
+    let down = async {
+        while let Some(chunk) = reader.next().await.ok()? {
+            incoming.send(chunk).await.ok()?;
+            moved.notify_one();
+        }
+        incoming.send(Bytes::new()).await.ok();
+        reader.finish().await.ok()
+    };
+    let silent = async { while timeout(SILENCE_TIMEOUT, moved.notified()).await.is_ok() {} };
+    tokio::select! {
+        () = up => {}
+        _ = down => {}
+        () = silent => {}
+        () = linger_after(incoming.closed()) => {}
+    }
+}
+
+async fn dial(permit: &Permit) -> Result<(PortWriter, PortReader), ClientError> {
+    let (client, id) = (&permit.client, permit.key.sandbox_id.as_str());
+    let mut listens_by = None;
+    loop {
+        let refused =
+            match wake::retrying(client, id, || client.forward_port(by_id(id), permit.key.port)).await {
+                Err(error) if error.reason() == Some("CONNECTION_REFUSED") => error,
+                result => return result,
+            };
+        if listens_by.is_none() {
+            let found = client.get(by_id(id), v1::ReadOptions::default()).await?;
+            listens_by = Some(Instant::now() + time_to_listen(&found.sandbox.unwrap_or_default()));
+        }
+        if listens_by <= Some(Instant::now()) {
+            return Err(refused);
+        }
+        sleep(LISTEN_INTERVAL).await;
+    }
+}
+
+/// What is left of [`LISTEN_TIMEOUT`]. It depends only on the sandbox, because another gateway may have started it.
+fn time_to_listen(sandbox: &v1::Sandbox) -> Duration {
+    let age = jiff::Timestamp::now().as_nanosecond() - i128::from(sandbox.running_timestamp);
+    let age = Duration::from_nanos(u64::try_from(age).unwrap_or(0));
+    if sandbox.generation > 1 { LISTEN_TIMEOUT.saturating_sub(age) } else { Duration::ZERO }
+}
+
+/// The caller is authorized by now, so no failure here is the fault of its request.
+fn explain(error: ClientError, port: u16) -> ApiError {
+    let error = ApiError::from(error);
+    match error.reason.as_str() {
+        "CONNECTION_REFUSED" => bad_gateway(
+            "CONNECTION_REFUSED",
+            format!(
+                "the sandbox is running, but nothing listens on port {port}; start a server on that port"
+            ),
+        ),
+        _ if matches!(error.status, StatusCode::CONFLICT | StatusCode::TOO_MANY_REQUESTS) => {
+            ApiError { status: StatusCode::SERVICE_UNAVAILABLE, ..error }
+        }
+        _ if matches!(error.status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) => {
+            ApiError { status: StatusCode::BAD_GATEWAY, ..error }
+        }
+        _ => error,
+    }
+}
+
+pub(super) fn bad_gateway(reason: &str, message: impl Into<String>) -> ApiError {
+    ApiError::new(StatusCode::BAD_GATEWAY, reason, message)
+}
