@@ -9,6 +9,7 @@ mod auth;
 mod cache;
 mod config;
 mod console;
+mod dns;
 mod e2b;
 mod error;
 mod extract;
@@ -25,5 +26,6 @@ mod transfer;
 mod wake;
 
 pub use config::Config;
+pub use dns::DnsListener;
 pub use gateway::Gateway;
 pub use signing::SigningKey;
