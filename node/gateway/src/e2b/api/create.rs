@@ -1,0 +1,169 @@
+//! Creates a sandbox from a template or a snapshot.
+
+use std::collections::BTreeMap;
+use std::num::NonZeroU32;
+
+use axum::extract::State;
+use axum::http::StatusCode;
+use sandkeeper_client::v1::create_sandbox_request::Expiry;
+use sandkeeper_client::{ClientError, v1};
+use serde::Deserialize;
+
+use super::creation::Creation;
+use super::network::{Allowed, NetworkOptions};
+use super::sandbox::{self, Change, Connection, MIB, RESERVED_PREFIX, RETENTION_LABEL, STARTED_LABEL};
+use super::unsupported::{self, OtherOptions};
+use super::volumes::holder;
+use super::{fork, snapshots};
+use crate::auth::Caller;
+use crate::error::ApiError;
+use crate::extract::Json;
+use crate::gateway::Gateway;
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct NewSandbox {
+    #[serde(rename = "templateID")]
+    template_id: String,
+    timeout: Option<NonZeroU32>,
+    cpu_count: Option<NonZeroU32>,
+    #[serde(rename = "memoryMB")]
+    memory_mb: Option<NonZeroU32>,
+    metadata: Option<BTreeMap<String, String>>,
+    env_vars: Option<BTreeMap<String, String>>,
+    volume_mounts: Option<Vec<Mount>>,
+    #[serde(rename = "allow_internet_access")]
+    allow_internet_access: Option<bool>,
+    network: Option<NetworkOptions>,
+    paused_retention_seconds: Option<u32>,
+    /// Older SDKs ask for an access token with this. Every sandbox has one.
+    #[serde(rename = "secure")]
+    _secure: Option<bool>,
+    #[serde(flatten)]
+    other: OtherOptions,
+}
+
+#[derive(Deserialize)]
+struct Mount {
+    name: String,
+    path: String,
+}
+
+pub(super) async fn create(
+    State(gateway): State<Gateway>,
+    caller: Caller,
+    creation: Creation,
+    Json(mut new): Json<NewSandbox>,
+) -> Result<(StatusCode, Json<Connection>), ApiError> {
+    new.other.reject()?;
+    let allowed = new.network.take().unwrap_or_default().allowed(new.allow_internet_access != Some(false))?;
+    let request = request(new, &caller, &creation)?;
+    let names = vec![request.name.clone()];
+    let work = Box::pin(start(caller.clone(), request, allowed));
+    let sandbox = creation.run(&gateway, &caller, names, work).await?;
+    Ok((StatusCode::CREATED, Json(Connection::to(&gateway, &sandbox))))
+}
+
+/// The request for the cluster. It sets only what the caller has set, because most fields prevent a warm start.
+fn request(
+    new: NewSandbox,
+    caller: &Caller,
+    creation: &Creation,
+) -> Result<v1::CreateSandboxRequest, ApiError> {
+    let mut labels = new.metadata.unwrap_or_default();
+    // The label `runtime-class` would select the sandbox's isolation.
+    if let Some(key) = labels.keys().find(|key| key.starts_with(RESERVED_PREFIX) || *key == "runtime-class") {
+        return Err(ApiError::invalid("metadata", format_args!("the key {key:?} is reserved")));
+    }
+    if new.paused_retention_seconds.is_some() {
+        labels.insert(RETENTION_LABEL.to_owned(), sandbox::retention_label(new.paused_retention_seconds)?);
+    }
+    // A repeated request must be identical, so it gets this label afterwards.
+    if !creation.repeatable {
+        labels.extend([sandbox::started_now()]);
+    }
+    let template = snapshots::without_default_tag(&new.template_id).to_owned();
+    if template.is_empty() {
+        return Err(ApiError::invalid("templateID", "must not be empty"));
+    }
+    let resources = v1::Resources {
+        cpu_millis: new.cpu_count.map(|count| i64::from(count.get()) * 1000),
+        memory_bytes: new.memory_mb.map(|size| i64::from(size.get()) * MIB as i64),
+    };
+    let mount = |Mount { name, path }| v1::VolumeMount { volume: name, path, ..Default::default() };
+    Ok(v1::CreateSandboxRequest {
+        request_id: creation.name("e2b-"),
+        namespace: caller.namespace().to_owned(),
+        name: creation.name("e2b-"),
+        template,
+        labels,
+        envs: new.env_vars.unwrap_or_default(),
+        expiry: sandbox::lifetime(new.timeout).try_into().ok().map(Expiry::Ttl),
+        resources: Some(resources).filter(|resources| *resources != v1::Resources::default()),
+        volumes: new.volume_mounts.into_iter().flatten().map(mount).collect(),
+        ..Default::default()
+    })
+}
+
+async fn start(
+    caller: Caller,
+    mut request: v1::CreateSandboxRequest,
+    allowed: Option<Allowed>,
+) -> Result<v1::Sandbox, ApiError> {
+    let restricted = allowed.is_some();
+    let created = match from_template(&caller, &mut request, allowed).await {
+        Err(error) if snapshots::is_missing_template(&error) => {
+            return from_snapshot(&caller, request, restricted).await;
+        }
+        created => created.map_err(sandbox::in_e2b_terms)?,
+    };
+    let mut created_sandbox = created.sandbox.unwrap_or_default();
+    if created.duplicate {
+        // Another token of the namespace may have sent the first request.
+        created_sandbox = sandbox::enter(&caller, &created_sandbox.sandbox_id).await?;
+    }
+    sandbox::update(&caller.client, created_sandbox, |sandbox| {
+        if sandbox.labels.contains_key(STARTED_LABEL) {
+            return Change::default();
+        }
+        Change::labels(sandbox.labels.clone().into_iter().chain([sandbox::started_now()]).collect())
+    })
+    .await
+}
+
+async fn from_template(
+    caller: &Caller,
+    request: &mut v1::CreateSandboxRequest,
+    allowed: Option<Allowed>,
+) -> Result<v1::CreateSandboxResponse, ClientError> {
+    if let Some(allowed) = allowed {
+        let spec = snapshots::template(caller, &request.template).await?.spec.unwrap_or_default();
+        request.egress = Some(allowed.within(spec.egress.as_ref()));
+    }
+    let client = caller.client.with_deadline(sandbox::START_DEADLINE);
+    holder::evicting(&client, || client.create(request.clone())).await
+}
+
+async fn from_snapshot(
+    caller: &Caller,
+    request: v1::CreateSandboxRequest,
+    restricted: bool,
+) -> Result<v1::Sandbox, ApiError> {
+    let v1::CreateSandboxRequest { name, template, mut labels, envs, expiry, resources, volumes, .. } =
+        request;
+    let Some(snapshot) = snapshots::named(caller, &template).await?.pop() else {
+        return Err(snapshots::no_template(caller, &template));
+    };
+    let overrides = [
+        ("cpuCount and memoryMB", resources.is_some()),
+        ("volumeMounts", !volumes.is_empty()),
+        ("network", restricted),
+    ];
+    if let Some((field, _)) = overrides.into_iter().find(|(_, set)| *set) {
+        return Err(unsupported::option(field, "a sandbox from a snapshot has the settings of its source"));
+    }
+    labels.insert(sandbox::TEMPLATE_LABEL.to_owned(), template);
+    let ttl = if let Some(Expiry::Ttl(ttl)) = expiry { Some(ttl) } else { None };
+    let forked = fork::copy(caller, &snapshot, &name, ttl, true).await?;
+    fork::finish(caller, forked, labels, envs).await
+}

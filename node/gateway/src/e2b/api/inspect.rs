@@ -1,0 +1,195 @@
+//! Describes and lists sandboxes, and reports their metrics.
+
+use std::collections::BTreeMap;
+
+use axum::extract;
+use axum::response::Response;
+use jiff::Timestamp;
+use percent_encoding::percent_decode_str;
+use sandkeeper_client::v1;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::paging::{MAX_LIMIT, Order, Paging};
+use super::sandbox::{self, Identity, MIB, RESERVED_PREFIX, State};
+use crate::auth::Caller;
+use crate::error::ApiError;
+use crate::extract::{Json, Path, Query};
+use crate::gateway::{Gateway, by_id};
+use crate::signing::Purpose;
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct Info {
+    #[serde(flatten)]
+    identity: Identity,
+    state: Option<State>,
+    metadata: BTreeMap<String, String>,
+    started_at: Timestamp,
+    end_at: Timestamp,
+    /// 0: no limit.
+    cpu_count: u64,
+    /// 0: no limit.
+    #[serde(rename = "memoryMB")]
+    memory_mb: u64,
+    /// The SDKs require this field, but do not show it. It would cost a call for each sandbox, so it is always 0.
+    #[serde(rename = "diskSizeMB")]
+    disk_size_mb: u64,
+    paused_retention_seconds: Option<u64>,
+    /// When a paused sandbox is terminated.
+    expires_at: Option<Timestamp>,
+    volume_mounts: Vec<Value>,
+    allow_internet_access: Option<bool>,
+    network: Value,
+    lifecycle: Value,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    envd_access_token: Option<String>,
+}
+
+impl Info {
+    fn of(gateway: &Gateway, sandbox: &v1::Sandbox) -> Self {
+        let state = State::of(sandbox);
+        let expiry = (sandbox.expire_time != 0).then(|| sandbox::timestamp(sandbox.expire_time));
+        let resources = sandbox.resources.unwrap_or_default();
+        let named = sandbox.volumes.iter().filter(|mount| mount.kind() == v1::VolumeKind::Named);
+        let mut network = json!({ "allowPublicTraffic": false });
+        if let Some(egress) = &sandbox.egress {
+            network["allowOut"] = json!(egress.allow);
+            network["denyOut"] = json!(["0.0.0.0/0"]);
+        }
+        Self {
+            identity: Identity::of(gateway, sandbox),
+            state,
+            metadata: sandbox::metadata(sandbox),
+            started_at: sandbox::started_at(sandbox),
+            end_at: expiry.unwrap_or_else(|| sandbox::timestamp(i64::MAX)),
+            cpu_count: cpu_millis(sandbox).div_ceil(1000),
+            memory_mb: resources.memory_bytes().unsigned_abs().div_ceil(MIB),
+            disk_size_mb: 0,
+            paused_retention_seconds: sandbox::paused_retention(sandbox).map(|retention| retention.as_secs()),
+            expires_at: expiry.filter(|_| state == Some(State::Paused)),
+            volume_mounts: named.map(|mount| json!({ "name": mount.volume, "path": mount.path })).collect(),
+            allow_internet_access: sandbox
+                .egress
+                .as_ref()
+                .and_then(|egress| egress.allow.is_empty().then_some(false)),
+            network,
+            lifecycle: json!({ "onTimeout": "kill", "autoResume": false }),
+            envd_access_token: None,
+        }
+    }
+}
+
+fn cpu_millis(sandbox: &v1::Sandbox) -> u64 {
+    sandbox.resources.unwrap_or_default().cpu_millis().unsigned_abs()
+}
+
+pub(super) async fn get(
+    extract::State(gateway): extract::State<Gateway>,
+    caller: Caller,
+    Path(id): Path<String>,
+) -> Result<Json<Info>, ApiError> {
+    let (sandbox, may_enter) = sandbox::find_live(&caller, &id).await?;
+    // Older SDKs connect with this call.
+    let envd_access_token = may_enter.then(|| gateway.key().sign(Purpose::Sandbox, &sandbox.sandbox_id));
+    Ok(Json(Info { envd_access_token, ..Info::of(&gateway, &sandbox) }))
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub(super) struct Filter {
+    metadata: Option<String>,
+    /// Separated by commas.
+    state: Option<String>,
+    template: Option<String>,
+    started_after: Option<Timestamp>,
+    #[serde(default)]
+    order: Order,
+    limit: Option<usize>,
+    next_token: Option<String>,
+}
+
+pub(super) async fn list(
+    extract::State(gateway): extract::State<Gateway>,
+    caller: Caller,
+    Query(filter): Query<Filter>,
+) -> Result<Response, ApiError> {
+    let state = |name: &str| match name {
+        "running" => Ok(State::Running),
+        "paused" => Ok(State::Paused),
+        _ => Err(ApiError::invalid("state", "must be running or paused")),
+    };
+    let names = filter.state.as_deref().filter(|names| !names.is_empty()).unwrap_or("running,paused");
+    let states = names.split(',').map(state).collect::<Result<Vec<_>, _>>()?;
+    let request = v1::ListSandboxesRequest {
+        namespace: caller.namespace().to_owned(),
+        label_selector: metadata_filter(filter.metadata.as_deref().unwrap_or_default())?,
+        ..Default::default()
+    };
+    let keep = |sandbox: &v1::Sandbox| {
+        State::of(sandbox).is_some_and(|state| states.contains(&state))
+            && filter.template.as_ref().is_none_or(|template| template == sandbox::template(sandbox))
+            && filter.started_after.is_none_or(|time| sandbox::started_at(sandbox) >= time)
+    };
+    let paging = Paging::new(filter.order, filter.limit, filter.next_token.as_deref())?;
+    Ok(paging.read(&caller.client, request, keep).await?.respond(|sandbox| Info::of(&gateway, sandbox)))
+}
+
+/// The list of older SDKs, which know neither paused sandboxes nor pages.
+pub(super) async fn list_running(
+    gateway: extract::State<Gateway>,
+    caller: Caller,
+    Query(filter): Query<Filter>,
+) -> Result<Response, ApiError> {
+    let filter =
+        Filter { state: Some("running".to_owned()), limit: filter.limit.or(Some(MAX_LIMIT)), ..filter };
+    list(gateway, caller, Query(filter)).await
+}
+
+/// The SDKs percent-encode each key and value, and then encode the pairs as a query of their own.
+fn metadata_filter(query: &str) -> Result<BTreeMap<String, String>, ApiError> {
+    let decode = |text: &str| percent_decode_str(text).decode_utf8_lossy().into_owned();
+    let pairs = url::form_urlencoded::parse(query.as_bytes());
+    let labels: BTreeMap<_, _> = pairs.map(|(key, value)| (decode(&key), decode(&value))).collect();
+    match labels.keys().find(|key| key.starts_with(RESERVED_PREFIX)) {
+        Some(key) => Err(ApiError::invalid("metadata", format_args!("the key {key:?} is reserved"))),
+        None => Ok(labels),
+    }
+}
+
+/// In Unix seconds.
+#[derive(Deserialize)]
+pub(super) struct Interval {
+    start: Option<i64>,
+    end: Option<i64>,
+}
+
+/// The cluster keeps no history of metrics, so the response has at most the current sample.
+pub(super) async fn metrics(
+    caller: Caller,
+    Path(id): Path<String>,
+    Query(interval): Query<Interval>,
+) -> Result<Json<Vec<Value>>, ApiError> {
+    let (sandbox, _) = sandbox::find_live(&caller, &id).await?;
+    if !matches!(sandbox.phase(), v1::Phase::Running | v1::Phase::Suspended) {
+        return Ok(Json(Vec::new()));
+    }
+    let stats = caller.client.stats(by_id(&id)).await?.stats.unwrap_or_default();
+    let time = sandbox::timestamp(stats.time);
+    if !(interval.start.unwrap_or(i64::MIN)..=interval.end.unwrap_or(i64::MAX)).contains(&time.as_second()) {
+        return Ok(Json(Vec::new()));
+    }
+    let limit = cpu_millis(&sandbox);
+    let disk = stats.disks.first().cloned().unwrap_or_default();
+    Ok(Json(vec![json!({
+        "timestamp": time,
+        "timestampUnix": time.as_second(),
+        "cpuCount": limit.div_ceil(1000),
+        "cpuUsedPct": stats.cpu_millis() as f64 * 100.0 / if limit == 0 { 1000.0 } else { limit as f64 },
+        "memUsed": stats.memory_bytes(),
+        "memTotal": stats.memory_limit_bytes(),
+        "memCache": 0,
+        "diskUsed": disk.used_bytes,
+        "diskTotal": disk.size_bytes(),
+    })]))
+}

@@ -1,0 +1,232 @@
+//! Connects to, pauses and kills a sandbox, and changes its timeout.
+//!
+//! A sandbox has one expiry time. While it runs, that is its timeout; while it is paused, the end of its retention.
+
+use std::num::NonZeroU32;
+use std::time::Duration;
+
+use axum::extract;
+use axum::http::StatusCode;
+use sandkeeper_client::Client;
+use sandkeeper_client::v1::{self, Phase};
+use serde::Deserialize;
+
+use super::creation::to_completion;
+use super::sandbox::{self, Change, Connection, RETENTION_LABEL, State};
+use super::unsupported::OtherOptions;
+use crate::auth::Caller;
+use crate::error::ApiError;
+use crate::extract::{Json, Path};
+use crate::gateway::{Gateway, by_id};
+
+/// Whether the sandbox's expiry is its retention. An idle timeout pauses a sandbox without changing its expiry.
+fn is_retained(sandbox: &v1::Sandbox) -> bool {
+    State::of(sandbox) == Some(State::Paused) && !sandbox.idle_timed_out
+}
+
+/// Postpones the expiry to `time`, unless it is later.
+fn extend(sandbox: &v1::Sandbox, time: i64) -> Change {
+    Change::expiry((sandbox.expire_time != 0 && sandbox.expire_time < time).then_some(time))
+}
+
+#[derive(Deserialize)]
+pub(super) struct ConnectRequest {
+    timeout: Option<NonZeroU32>,
+    /// False: restart a paused sandbox from its disk.
+    memory: Option<bool>,
+    #[serde(flatten)]
+    other: OtherOptions,
+}
+
+pub(super) async fn connect(
+    extract::State(gateway): extract::State<Gateway>,
+    caller: Caller,
+    Path(id): Path<String>,
+    Json(request): Json<ConnectRequest>,
+) -> Result<(StatusCode, Json<Connection>), ApiError> {
+    request.other.reject()?;
+    let sandbox = sandbox::enter(&caller, &id).await?;
+    let status =
+        if State::of(&sandbox) == Some(State::Paused) { StatusCode::CREATED } else { StatusCode::OK };
+    let work = Box::pin(run(
+        caller.client,
+        sandbox,
+        sandbox::lifetime(request.timeout),
+        request.memory == Some(false),
+    ));
+    let sandbox = to_completion(&gateway, work).await?;
+    Ok((status, Json(Connection::to(&gateway, &sandbox))))
+}
+
+/// The route with which older SDKs resume a sandbox. They take a 409 to mean that it is already running.
+pub(super) async fn resume(
+    gateway: extract::State<Gateway>,
+    caller: Caller,
+    Path(id): Path<String>,
+    request: Json<ConnectRequest>,
+) -> Result<(StatusCode, Json<Connection>), ApiError> {
+    if State::of(&sandbox::enter(&caller, &id).await?) == Some(State::Running) {
+        return Err(sandbox::conflict(format!("sandbox {id} is already running")));
+    }
+    connect(gateway, caller, Path(id), request).await
+}
+
+/// Makes a sandbox run for at least `timeout`.
+async fn run(
+    client: Client,
+    sandbox: v1::Sandbox,
+    timeout: Duration,
+    reboot: bool,
+) -> Result<v1::Sandbox, ApiError> {
+    // A sandbox that was created without an expiry does not get one.
+    let replaces =
+        is_retained(&sandbox) && (sandbox.expire_time != 0 || sandbox.labels.contains_key(RETENTION_LABEL));
+    let r#ref = Some(by_id(&sandbox.sandbox_id));
+    let starting = match sandbox.phase() {
+        Phase::Suspended if reboot => {
+            sandbox::require_disk(&sandbox, "reboot")?;
+            client.reset(v1::ResetSandboxRequest { r#ref, ..Default::default() }).await?.sandbox
+        }
+        Phase::Suspended => {
+            client.resume(v1::ResumeSandboxRequest { r#ref, ..Default::default() }).await?.sandbox
+        }
+        Phase::Stopping | Phase::Stopped => {
+            client.start(v1::StartSandboxRequest { r#ref, ..Default::default() }).await?.sandbox
+        }
+        _ => Some(sandbox),
+    };
+    // The expiry changes last, so that a sandbox that cannot start keeps its retention.
+    let running = sandbox::until_running(&client, starting.unwrap_or_default()).await?;
+    let time = sandbox::from_now(timeout);
+    sandbox::update(&client, running, |sandbox| {
+        if replaces && !is_retained(sandbox) { Change::expiry(Some(time)) } else { extend(sandbox, time) }
+    })
+    .await
+}
+
+#[derive(Deserialize)]
+pub(super) struct PauseRequest {
+    /// False: stop the sandbox, and keep only its disk.
+    memory: Option<bool>,
+    #[serde(flatten)]
+    other: OtherOptions,
+}
+
+pub(super) async fn pause(
+    extract::State(gateway): extract::State<Gateway>,
+    caller: Caller,
+    Path(id): Path<String>,
+    Json(request): Json<PauseRequest>,
+) -> Result<StatusCode, ApiError> {
+    request.other.reject()?;
+    let sandbox = sandbox::enter(&caller, &id).await?;
+    let was_paused = is_retained(&sandbox);
+    let work = Box::pin(async move {
+        let client = &caller.client;
+        let paused = match sandbox.phase() {
+            Phase::Stopping | Phase::Stopped => sandbox,
+            _ if was_paused => sandbox,
+            _ if request.memory == Some(false) => {
+                sandbox::require_disk(&sandbox, "keep the files of")?;
+                sandbox::stop(client, &sandbox.sandbox_id).await?
+            }
+            _ => {
+                let r#ref = Some(by_id(&sandbox.sandbox_id));
+                let suspended =
+                    client.suspend(v1::SuspendSandboxRequest { r#ref, ..Default::default() }).await?;
+                suspended.sandbox.unwrap_or_default()
+            }
+        };
+        // Also if it was already paused: this may be the retry of a pause that was interrupted here.
+        sandbox::update(client, paused, retain).await
+    });
+    match to_completion(&gateway, work).await {
+        Ok(_) if was_paused => Err(sandbox::conflict(format!("sandbox {id} is already paused"))),
+        Ok(_) => Ok(StatusCode::NO_CONTENT),
+        // The SDKs would take this status for success.
+        Err(error) if error.status == StatusCode::CONFLICT => {
+            Err(ApiError { status: StatusCode::BAD_REQUEST, ..error })
+        }
+        Err(error) => Err(error),
+    }
+}
+
+/// Starts the retention of a sandbox that is paused.
+fn retain(sandbox: &v1::Sandbox) -> Change {
+    let time = sandbox::paused_retention(sandbox).map_or(0, sandbox::from_now);
+    Change::expiry((State::of(sandbox) == Some(State::Paused)).then_some(time))
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub(super) struct RetentionRequest {
+    /// None: forever.
+    paused_retention_seconds: Option<u32>,
+}
+
+pub(super) async fn set_paused_retention(
+    caller: Caller,
+    Path(id): Path<String>,
+    Json(request): Json<RetentionRequest>,
+) -> Result<StatusCode, ApiError> {
+    let label = sandbox::retention_label(request.paused_retention_seconds)?;
+    let plan = |sandbox: &v1::Sandbox| {
+        let mut sandbox = sandbox.clone();
+        sandbox.labels.insert(RETENTION_LABEL.to_owned(), label.clone());
+        let expiry = if is_retained(&sandbox) { retain(&sandbox) } else { Change::default() };
+        Change { labels: Some(sandbox.labels), ..expiry }
+    };
+    sandbox::update(&caller.client, sandbox::enter(&caller, &id).await?, plan).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct TimeoutRequest {
+    timeout: u32,
+}
+
+pub(super) async fn set_timeout(
+    caller: Caller,
+    Path(id): Path<String>,
+    Json(TimeoutRequest { timeout }): Json<TimeoutRequest>,
+) -> Result<StatusCode, ApiError> {
+    let sandbox = sandbox::enter(&caller, &id).await?;
+    if is_retained(&sandbox) {
+        return Err(sandbox::conflict(format!(
+            "sandbox {id} is paused; give the timeout to connect, which resumes it"
+        )));
+    }
+    if timeout == 0 {
+        return kill(caller, Path(id)).await;
+    }
+    let timeout = Duration::from_secs(timeout.into());
+    let plan =
+        |sandbox: &v1::Sandbox| Change::expiry((!is_retained(sandbox)).then(|| sandbox::from_now(timeout)));
+    sandbox::update(&caller.client, sandbox, plan).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct RefreshRequest {
+    duration: Option<NonZeroU32>,
+}
+
+/// The route with which older SDKs keep a sandbox alive.
+pub(super) async fn refresh(
+    caller: Caller,
+    Path(id): Path<String>,
+    Json(request): Json<RefreshRequest>,
+) -> Result<StatusCode, ApiError> {
+    let time = sandbox::from_now(sandbox::lifetime(request.duration));
+    let sandbox = sandbox::enter(&caller, &id).await?;
+    sandbox::update(&caller.client, sandbox, |sandbox| extend(sandbox, time)).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+pub(super) async fn kill(caller: Caller, Path(id): Path<String>) -> Result<StatusCode, ApiError> {
+    sandbox::find(&caller, &id).await?;
+    sandbox::terminate(&caller.client, by_id(&id)).await?;
+    Ok(StatusCode::NO_CONTENT)
+}

@@ -1,0 +1,335 @@
+//! How a sandbox appears in E2B's API, and the labels that hold what only that API needs.
+
+use std::collections::BTreeMap;
+use std::num::NonZeroU32;
+use std::time::Duration;
+
+use axum::http::StatusCode;
+use jiff::Timestamp;
+use sandkeeper_client::v1::{self, Phase};
+use sandkeeper_client::{Client, ClientError, Code};
+use serde::Serialize;
+
+use crate::auth::Caller;
+use crate::error::ApiError;
+use crate::gateway::{Gateway, by_id};
+use crate::signing::Purpose;
+
+/// The SDKs decide from this version which features of commands and files they may use.
+pub(super) const ENVD_VERSION: &str = "0.5.7";
+
+/// Labels with this prefix are not metadata.
+pub(super) const RESERVED_PREFIX: &str = "sandkeeper/";
+/// When the owner got the sandbox, in RFC 3339. A warm instance was created earlier than that.
+pub(super) const STARTED_LABEL: &str = "sandkeeper/started-at";
+/// The template or snapshot of a fork, for which the cluster records no template.
+pub(super) const TEMPLATE_LABEL: &str = "sandkeeper/template";
+/// How many seconds the sandbox is kept while it is paused, or `forever`.
+pub(super) const RETENTION_LABEL: &str = "sandkeeper/paused-retention";
+
+/// The names of the sandboxes that implement snapshots and volume access. E2B's API does not show them as sandboxes.
+pub(super) const SNAPSHOT_PREFIX: &str = "e2b-snapshot-";
+pub(super) const HELPER_PREFIX: &str = "e2b-volume-";
+
+/// The lifetime of a sandbox whose request sets none.
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(300);
+/// A frozen sandbox holds its memory, so a forgotten one must not stay forever.
+const DEFAULT_RETENTION: Duration = Duration::from_hours(24);
+/// How long a request waits for a sandbox to start, which may include pulling its image.
+pub(super) const START_DEADLINE: Duration = Duration::from_mins(5);
+/// How often an update is attempted while other changes of the sandbox get in first.
+const UPDATE_ATTEMPTS: usize = 32;
+pub(super) const MIB: u64 = 1024 * 1024;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum State {
+    Running,
+    Paused,
+}
+
+impl State {
+    /// None: for the SDKs, the sandbox does not exist.
+    pub(super) fn of(sandbox: &v1::Sandbox) -> Option<Self> {
+        match sandbox.phase() {
+            _ if is_internal(sandbox) => None,
+            Phase::Pending | Phase::Allocated | Phase::Running | Phase::Lost => Some(Self::Running),
+            Phase::Suspended | Phase::Stopping | Phase::Stopped => Some(Self::Paused),
+            _ => None,
+        }
+    }
+}
+
+fn is_internal(sandbox: &v1::Sandbox) -> bool {
+    sandbox.warm || sandbox.name.starts_with(SNAPSHOT_PREFIX) || sandbox.name.starts_with(HELPER_PREFIX)
+}
+
+/// The response to a create or a connect. It has the sandbox's tokens, so the caller must be allowed to enter the sandbox.
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct Connection {
+    #[serde(flatten)]
+    identity: Identity,
+    envd_access_token: String,
+    traffic_access_token: String,
+}
+
+impl Connection {
+    pub(super) fn to(gateway: &Gateway, sandbox: &v1::Sandbox) -> Self {
+        gateway.remember(sandbox);
+        Self {
+            identity: Identity::of(gateway, sandbox),
+            envd_access_token: gateway.key().sign(Purpose::Sandbox, &sandbox.sandbox_id),
+            traffic_access_token: gateway.key().sign(Purpose::Preview, &sandbox.sandbox_id),
+        }
+    }
+}
+
+/// The fields that every description of a sandbox has.
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct Identity {
+    #[serde(rename = "sandboxID")]
+    sandbox_id: String,
+    #[serde(rename = "templateID")]
+    template_id: String,
+    alias: String,
+    /// Deprecated, but required by the SDKs.
+    #[serde(rename = "clientID")]
+    client_id: &'static str,
+    envd_version: &'static str,
+    domain: String,
+}
+
+impl Identity {
+    pub(super) fn of(gateway: &Gateway, sandbox: &v1::Sandbox) -> Self {
+        Self {
+            sandbox_id: sandbox.sandbox_id.clone(),
+            template_id: template(sandbox).to_owned(),
+            alias: template(sandbox).to_owned(),
+            client_id: "sandkeeper",
+            envd_version: ENVD_VERSION,
+            domain: domain(gateway),
+        }
+    }
+}
+
+/// The domain for the SDKs' URLs. Without one, they would send tokens and data to E2B's own service.
+pub(super) fn domain(gateway: &Gateway) -> String {
+    gateway.config().domain.clone().unwrap_or_else(|| "gateway-has-no-domain.invalid".to_owned())
+}
+
+pub(super) fn template(sandbox: &v1::Sandbox) -> &str {
+    sandbox.labels.get(TEMPLATE_LABEL).unwrap_or(&sandbox.template)
+}
+
+pub(super) fn metadata(sandbox: &v1::Sandbox) -> BTreeMap<String, String> {
+    let mut labels = sandbox.labels.clone();
+    labels.retain(|key, _| !key.starts_with(RESERVED_PREFIX));
+    labels
+}
+
+pub(super) fn started_at(sandbox: &v1::Sandbox) -> Timestamp {
+    let recorded = sandbox.labels.get(STARTED_LABEL).and_then(|time| time.parse().ok());
+    recorded.unwrap_or_else(|| timestamp(sandbox.create_timestamp))
+}
+
+/// The label that says that a sandbox starts now.
+pub(super) fn started_now() -> (String, String) {
+    (STARTED_LABEL.to_owned(), timestamp(from_now(Duration::ZERO)).to_string())
+}
+
+/// How long the sandbox is kept while it is paused. None: forever.
+pub(super) fn paused_retention(sandbox: &v1::Sandbox) -> Option<Duration> {
+    match sandbox.labels.get(RETENTION_LABEL) {
+        Some(seconds) => seconds.parse::<u32>().ok().map(|seconds| Duration::from_secs(seconds.into())),
+        None => (sandbox.expire_time != 0).then_some(DEFAULT_RETENTION),
+    }
+}
+
+/// The value of [`RETENTION_LABEL`] for the field `pausedRetentionSeconds`.
+pub(super) fn retention_label(seconds: Option<u32>) -> Result<String, ApiError> {
+    const TEN_YEARS: u32 = 10 * 365 * 24 * 3600;
+    match seconds {
+        None => Ok("forever".to_owned()),
+        Some(seconds @ 1..=TEN_YEARS) => Ok(seconds.to_string()),
+        Some(_) => Err(ApiError::invalid("pausedRetentionSeconds", "must be from 1 second to 10 years")),
+    }
+}
+
+pub(super) fn lifetime(timeout: Option<NonZeroU32>) -> Duration {
+    timeout.map_or(DEFAULT_TIMEOUT, |seconds| Duration::from_secs(seconds.get().into()))
+}
+
+/// Converts Unix nanoseconds. Python's times have only microseconds.
+pub(super) fn timestamp(nanos: i64) -> Timestamp {
+    Timestamp::from_microsecond(nanos / 1000).unwrap_or_default()
+}
+
+/// The time after `duration`, in Unix nanoseconds.
+pub(super) fn from_now(duration: Duration) -> i64 {
+    i64::try_from(Timestamp::now().as_nanosecond() + duration.as_nanos() as i128).unwrap_or(i64::MAX)
+}
+
+/// Reads a sandbox of the caller's namespace that is not being terminated. It may have exited.
+pub(super) async fn find(caller: &Caller, id: &str) -> Result<v1::GetSandboxResponse, ApiError> {
+    let is_visible = |sandbox: &v1::Sandbox| {
+        sandbox.namespace == caller.namespace()
+            && sandbox.phase() != Phase::Terminating
+            && !is_internal(sandbox)
+    };
+    match caller.client.get(by_id(id), v1::ReadOptions::default()).await {
+        Ok(found) if found.sandbox.as_ref().is_some_and(is_visible) => Ok(found),
+        Err(error) if !matches!(error.code(), Some(Code::NotFound | Code::InvalidArgument)) => {
+            Err(error.into())
+        }
+        _ => Err(not_found(id)),
+    }
+}
+
+/// Reads a running or paused sandbox of the caller's namespace, and whether the caller may enter it.
+pub(super) async fn find_live(caller: &Caller, id: &str) -> Result<(v1::Sandbox, bool), ApiError> {
+    let found = find(caller, id).await?;
+    let sandbox =
+        found.sandbox.filter(|sandbox| State::of(sandbox).is_some()).ok_or_else(|| not_found(id))?;
+    Ok((sandbox, found.may_enter))
+}
+
+/// Reads a running or paused sandbox that the caller may enter.
+pub(super) async fn enter(caller: &Caller, id: &str) -> Result<v1::Sandbox, ApiError> {
+    match find_live(caller, id).await? {
+        (sandbox, true) => Ok(sandbox),
+        (_, false) => caller.enter(id).await,
+    }
+}
+
+fn not_found(id: &str) -> ApiError {
+    ApiError::new(StatusCode::NOT_FOUND, "SANDBOX_NOT_FOUND", format!("sandbox {id} was not found"))
+}
+
+pub(super) fn conflict(message: impl Into<String>) -> ApiError {
+    ApiError::new(StatusCode::CONFLICT, "FAILED_PRECONDITION", message)
+}
+
+/// Fails unless the sandbox's root file system is on a volume. `action` is what needs that.
+pub(super) fn require_disk(sandbox: &v1::Sandbox, action: &str) -> Result<(), ApiError> {
+    if sandbox.volumes.iter().any(|mount| mount.kind() == v1::VolumeKind::Disk) {
+        return Ok(());
+    }
+    let template = Some(template(sandbox)).filter(|name| !name.is_empty()).unwrap_or("TEMPLATE");
+    let message = format!(
+        "cannot {action} sandbox {}: it has no disk; run `sandkeeper template update {template} --disk 10GiB`, and \
+         create a new sandbox",
+        sandbox.sandbox_id
+    );
+    // The SDKs take a 409 from a pause to mean that the sandbox is already paused.
+    Err(ApiError::new(StatusCode::BAD_REQUEST, "NO_DISK", message))
+}
+
+/// Waits until a sandbox has started.
+pub(super) async fn until_running(client: &Client, sandbox: v1::Sandbox) -> Result<v1::Sandbox, ApiError> {
+    if sandbox.phase() == Phase::Running {
+        return Ok(sandbox);
+    }
+    let phases = [Phase::Running, Phase::Suspended, Phase::Stopped, Phase::Failed, Phase::Lost, Phase::Gone];
+    let reached = client.with_deadline(START_DEADLINE).wait(by_id(&sandbox.sandbox_id), phases).await?;
+    let reached = reached.sandbox.unwrap_or_default();
+    match reached.phase() {
+        Phase::Running => Ok(reached),
+        Phase::Gone => Err(not_found(&sandbox.sandbox_id)),
+        phase => {
+            let phase = phase.as_str_name().trim_start_matches("PHASE_");
+            Err(conflict(format!("sandbox {} is {phase}: {}", sandbox.sandbox_id, reached.reason)))
+        }
+    }
+}
+
+/// The new values for a sandbox. The default changes nothing.
+#[derive(Default)]
+pub(super) struct Change {
+    /// In Unix nanoseconds. 0 means never.
+    pub expire_time: Option<i64>,
+    pub labels: Option<BTreeMap<String, String>>,
+    /// Setting a variable restarts the sandbox.
+    pub envs: BTreeMap<String, String>,
+}
+
+impl Change {
+    pub(super) fn expiry(expire_time: Option<i64>) -> Self {
+        Self { expire_time, ..Self::default() }
+    }
+
+    pub(super) fn labels(labels: BTreeMap<String, String>) -> Self {
+        Self { labels: Some(labels), ..Self::default() }
+    }
+}
+
+/// Applies the change that `plan` derives from a sandbox. If the sandbox has changed since, it is read and planned again.
+pub(super) async fn update(
+    client: &Client,
+    mut sandbox: v1::Sandbox,
+    plan: impl Fn(&v1::Sandbox) -> Change,
+) -> Result<v1::Sandbox, ApiError> {
+    for _ in 0..UPDATE_ATTEMPTS {
+        let Change { expire_time, labels, envs } = plan(&sandbox);
+        let fields = [
+            ("expire_time", expire_time.is_some()),
+            ("labels", labels.is_some()),
+            ("envs", !envs.is_empty()),
+        ];
+        let paths: Vec<_> =
+            fields.into_iter().filter(|(_, set)| *set).map(|(path, _)| path.to_owned()).collect();
+        if paths.is_empty() {
+            return Ok(sandbox);
+        }
+        let target = by_id(&sandbox.sandbox_id);
+        let request = v1::UpdateSandboxRequest {
+            r#ref: Some(target.clone()),
+            expected_revision: sandbox.revision,
+            update_mask: Some(prost_types::FieldMask { paths }),
+            expire_time: expire_time.unwrap_or_default(),
+            labels: labels.unwrap_or_default(),
+            envs,
+            ..Default::default()
+        };
+        match client.update(request).await {
+            Err(error) if error.reason() == Some("REVISION_MOVED") => {}
+            updated => return Ok(updated.map_err(in_e2b_terms)?.sandbox.unwrap_or_default()),
+        }
+        sandbox = client.get(target, v1::ReadOptions::default()).await?.sandbox.unwrap_or_default();
+    }
+    let message = format!("other requests keep changing sandbox {}; try again", sandbox.sandbox_id);
+    Err(ApiError::new(StatusCode::TOO_MANY_REQUESTS, "REVISION_MOVED", message))
+}
+
+/// Converts an error, and names an invalid field as E2B's API does.
+pub(super) fn in_e2b_terms(error: ClientError) -> ApiError {
+    let renamed = error.refusal().and_then(|refusal| refusal.violations.first()).and_then(|violation| {
+        let field = match violation.field.split(['.', '[']).next()? {
+            "labels" => "metadata",
+            "envs" => "envVars",
+            "ttl" | "expire_time" => "timeout",
+            "template" => "templateID",
+            "volumes" => "volumeMounts",
+            "egress" => "network",
+            _ => return None,
+        };
+        Some(ApiError::invalid(field, &violation.description))
+    });
+    renamed.unwrap_or_else(|| error.into())
+}
+
+/// Terminates a sandbox without a grace period.
+pub(super) async fn terminate(client: &Client, target: v1::SandboxRef) -> Result<(), ClientError> {
+    let termination_grace = Some(prost_types::Duration::default());
+    let request =
+        v1::TerminateSandboxRequest { r#ref: Some(target), termination_grace, ..Default::default() };
+    client.terminate(request).await.map(drop)
+}
+
+/// Stops a sandbox without a grace period.
+pub(super) async fn stop(client: &Client, id: &str) -> Result<v1::Sandbox, ClientError> {
+    let termination_grace = Some(prost_types::Duration::default());
+    let request = v1::StopSandboxRequest { r#ref: Some(by_id(id)), termination_grace, ..Default::default() };
+    Ok(client.stop(request).await?.sandbox.unwrap_or_default())
+}

@@ -1,0 +1,244 @@
+//! Snapshots, and the names that they share with templates.
+//!
+//! A disk is valid only with the image and specification of its sandbox, so a snapshot is a whole sandbox: a fork that is
+//! stopped at once and never expires. Sandboxes are created from it by forking it again.
+
+use std::collections::BTreeMap;
+
+use axum::extract::State;
+use axum::http::StatusCode;
+use axum::response::Response;
+use sandkeeper_client::{ClientError, v1};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::creation::{self, Creation};
+use super::paging::{MAX_LIMIT, Order, Paging};
+use super::sandbox::{self, Change, SNAPSHOT_PREFIX};
+use super::unsupported::{self, OtherOptions};
+use crate::auth::Caller;
+use crate::error::ApiError;
+use crate::extract::{Json, Path, Query};
+use crate::gateway::{Gateway, by_id};
+
+/// The snapshot's id in E2B's API: the name that it was given, or else its sandbox's name. It is set last.
+const ID_LABEL: &str = "sandkeeper/snapshot";
+/// The id of the sandbox that the snapshot was taken from.
+const SOURCE_LABEL: &str = "sandkeeper/snapshot-of";
+/// An unfinished snapshot expires after this time.
+const UNFINISHED_TTL: prost_types::Duration = prost_types::Duration { seconds: 600, nanos: 0 };
+const MAX_NAME_BYTES: usize = 128;
+
+#[derive(Serialize)]
+pub(super) struct Snapshot {
+    #[serde(rename = "snapshotID")]
+    id: String,
+    names: Vec<String>,
+}
+
+impl Snapshot {
+    fn of(sandbox: &v1::Sandbox) -> Self {
+        let id = sandbox.labels.get(ID_LABEL).cloned().unwrap_or_default();
+        Self { names: if id == sandbox.name { Vec::new() } else { vec![id.clone()] }, id }
+    }
+}
+
+#[derive(Deserialize)]
+pub(super) struct NewSnapshot {
+    name: Option<String>,
+    memory: Option<bool>,
+    #[serde(flatten)]
+    other: OtherOptions,
+}
+
+pub(super) async fn create(
+    State(gateway): State<Gateway>,
+    caller: Caller,
+    creation: Creation,
+    Path(id): Path<String>,
+    Json(new): Json<NewSnapshot>,
+) -> Result<(StatusCode, Json<Snapshot>), ApiError> {
+    new.other.reject()?;
+    if new.memory == Some(true) {
+        return Err(unsupported::option(
+            "memory",
+            "a snapshot has only files, so use the mode \"filesystem\"",
+        ));
+    }
+    let source = sandbox::enter(&caller, &id).await?;
+    sandbox::require_disk(&source, "take a snapshot of")?;
+    let name = creation.name(SNAPSHOT_PREFIX);
+    let snapshot_id = match &new.name {
+        Some(given) => checked_name(&caller, without_default_tag(given)).await?,
+        None => name.clone(),
+    };
+    // A snapshot is kept even if its client has disconnected: it can be listed, and may have replaced another.
+    let work = Box::pin(take(caller.clone(), source, name, snapshot_id));
+    let snapshot = creation.run(&gateway, &caller, Vec::new(), work).await?;
+    Ok((StatusCode::CREATED, Json(Snapshot::of(&snapshot))))
+}
+
+async fn checked_name(caller: &Caller, name: &str) -> Result<String, ApiError> {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.:".contains(&byte);
+    let is_valid = name.starts_with(char::is_alphanumeric) && name.bytes().all(is_allowed);
+    if !is_valid || name.len() > MAX_NAME_BYTES {
+        let rule = "letters, digits, '-', '_', '.' and ':', and begin with a letter or digit";
+        return Err(ApiError::invalid("name", format_args!("must have at most {MAX_NAME_BYTES} {rule}")));
+    }
+    if is_template(caller, name).await? {
+        return Err(sandbox::conflict(format!(
+            "{name} is the name of a template; choose another for the snapshot"
+        )));
+    }
+    Ok(name.to_owned())
+}
+
+async fn take(
+    caller: Caller,
+    source: v1::Sandbox,
+    name: String,
+    id: String,
+) -> Result<v1::Sandbox, ApiError> {
+    let client = &caller.client;
+    let request = v1::ForkSandboxRequest {
+        request_id: name.clone(),
+        r#ref: Some(v1::SandboxRef { namespace: source.namespace.clone(), ..by_id(&source.sandbox_id) }),
+        name: name.clone(),
+        ttl: Some(UNFINISHED_TTL),
+        // It does not have to run, so it needs no free capacity.
+        wait_for_capacity: true,
+        from_last_checkpoint: false,
+    };
+    let forked = client.fork(request).await?.sandbox.unwrap_or_default();
+    let stopped = match sandbox::stop(client, &forked.sandbox_id).await {
+        Ok(stopped) => stopped,
+        Err(error) => {
+            creation::discard(&caller, name).await;
+            return Err(error.into());
+        }
+    };
+    let labels =
+        BTreeMap::from([(ID_LABEL.to_owned(), id.clone()), (SOURCE_LABEL.to_owned(), source.sandbox_id)]);
+    let plan = |_: &v1::Sandbox| Change { expire_time: Some(0), ..Change::labels(labels.clone()) };
+    let snapshot = sandbox::update(client, stopped, plan).await?;
+    // The newest snapshot of a name replaces the others.
+    for older in named(&caller, &id).await?.iter().rev().skip(1) {
+        remove(&caller, older).await?;
+    }
+    Ok(snapshot)
+}
+
+/// The snapshots with this id, oldest first. There are several only while one replaces another.
+pub(super) async fn named(caller: &Caller, id: &str) -> Result<Vec<v1::Sandbox>, ApiError> {
+    if id.len() > MAX_NAME_BYTES {
+        return Ok(Vec::new());
+    }
+    let paging = Paging::new(Order::Asc, Some(MAX_LIMIT), None)?;
+    Ok(paging.read(&caller.client, matching(caller, Some(id), None), is_snapshot).await?.sandboxes)
+}
+
+fn matching(caller: &Caller, id: Option<&str>, source: Option<&str>) -> v1::ListSandboxesRequest {
+    let labels = [(ID_LABEL, id), (SOURCE_LABEL, source)].into_iter();
+    v1::ListSandboxesRequest {
+        namespace: caller.namespace().to_owned(),
+        selector: ID_LABEL.to_owned(),
+        label_selector: labels.filter_map(|(key, value)| Some((key.to_owned(), value?.to_owned()))).collect(),
+        ..Default::default()
+    }
+}
+
+/// The name decides, because a new fork of a snapshot briefly has its labels.
+fn is_snapshot(sandbox: &v1::Sandbox) -> bool {
+    sandbox.name.starts_with(SNAPSHOT_PREFIX) && sandbox.phase() != v1::Phase::Terminating
+}
+
+async fn remove(caller: &Caller, snapshot: &v1::Sandbox) -> Result<(), ClientError> {
+    match sandbox::terminate(&caller.client, by_id(&snapshot.sandbox_id)).await {
+        Err(error) if error.reason() == Some("SANDBOX_NOT_FOUND") => Ok(()),
+        result => result,
+    }
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub(super) struct Filter {
+    #[serde(rename = "sandboxID")]
+    sandbox_id: Option<String>,
+    name: Option<String>,
+    limit: Option<usize>,
+    next_token: Option<String>,
+}
+
+pub(super) async fn list(caller: Caller, Query(filter): Query<Filter>) -> Result<Response, ApiError> {
+    let paging = Paging::new(Order::Desc, filter.limit, filter.next_token.as_deref())?;
+    let request =
+        matching(&caller, filter.name.as_deref().map(without_default_tag), filter.sandbox_id.as_deref());
+    Ok(paging.read(&caller.client, request, is_snapshot).await?.respond(Snapshot::of))
+}
+
+pub(super) async fn delete(caller: Caller, Path(id): Path<String>) -> Result<StatusCode, ApiError> {
+    let id = without_default_tag(&id);
+    let snapshots = named(&caller, id).await?;
+    if snapshots.is_empty() {
+        if is_template(&caller, id).await? {
+            let message =
+                format!("{id} is a template, not a snapshot; use `sandkeeper template delete {id}`");
+            return Err(ApiError::new(StatusCode::NOT_IMPLEMENTED, "NOT_SUPPORTED", message));
+        }
+        return Err(ApiError::new(
+            StatusCode::NOT_FOUND,
+            "SNAPSHOT_NOT_FOUND",
+            format!("there is no snapshot {id:?}"),
+        ));
+    }
+    for snapshot in &snapshots {
+        remove(&caller, snapshot).await?;
+    }
+    Ok(StatusCode::NO_CONTENT)
+}
+
+pub(super) async fn template_exists(
+    caller: Caller,
+    Path(alias): Path<String>,
+) -> Result<Json<Value>, ApiError> {
+    let name = without_default_tag(&alias);
+    if !is_template(&caller, name).await? && named(&caller, name).await?.is_empty() {
+        return Err(no_template(&caller, name));
+    }
+    Ok(Json(json!({ "templateID": name, "public": false })))
+}
+
+/// In E2B's API, `NAME:default` is the same as `NAME`.
+pub(super) fn without_default_tag(name: &str) -> &str {
+    name.strip_suffix(":default").unwrap_or(name)
+}
+
+pub(super) async fn template(caller: &Caller, name: &str) -> Result<v1::Template, ClientError> {
+    let target = v1::TemplateRef { namespace: caller.namespace().to_owned(), name: name.to_owned() };
+    Ok(caller.client.get_template(target, v1::ReadOptions::default()).await?.template.unwrap_or_default())
+}
+
+async fn is_template(caller: &Caller, name: &str) -> Result<bool, ClientError> {
+    match template(caller, name).await {
+        Err(error) if is_missing_template(&error) => Ok(false),
+        found => found.map(|_| true),
+    }
+}
+
+/// Whether a call failed because there is no such template, or because no template can have that name.
+pub(super) fn is_missing_template(error: &ClientError) -> bool {
+    let is_name = |field: &str| matches!(field, "template" | "ref.name");
+    error.reason() == Some("TEMPLATE_NOT_FOUND")
+        || error.refusal().is_some_and(|refusal| refusal.violations.iter().any(|found| is_name(&found.field)))
+}
+
+pub(super) fn no_template(caller: &Caller, name: &str) -> ApiError {
+    let namespace = caller.namespace();
+    let is_label = name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-'));
+    let example = if is_label { name } else { "NAME" };
+    let message = format!(
+        "namespace {namespace} has no template or snapshot {name:?}; create the template with `sandkeeper template \
+         create {example} -n {namespace} --image IMAGE -- sleep infinity`, without --image for the process runtime"
+    );
+    ApiError::new(StatusCode::NOT_FOUND, "TEMPLATE_NOT_FOUND", message)
+}

@@ -1,0 +1,94 @@
+//! Errors for the parts of E2B's API that the gateway does not provide.
+
+use std::collections::BTreeMap;
+
+use axum::Router;
+use axum::http::StatusCode;
+use axum::routing::any;
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use crate::auth::Caller;
+use crate::error::ApiError;
+use crate::gateway::Gateway;
+
+const TEMPLATES: &str = "building and managing templates through E2B's API is not supported; build an image, and use \
+                         `sandkeeper template create NAME --image IMAGE -- sleep infinity`";
+const SECRETS: &str = "E2B's secrets are not supported; give the template secret variables with \
+                       `sandkeeper template update NAME --secret-env KEY`";
+const NETWORK: &str =
+    "changing the network rules of an existing sandbox is not supported; set them when you create it";
+const LOGS: &str = "reading logs through E2B's API is not supported; use `sandkeeper logs`";
+const METRICS: &str =
+    "reading the metrics of many sandboxes at once is not supported; read those of each sandbox";
+
+pub(super) fn routes() -> Router<Gateway> {
+    let routes = [
+        ("/default-templates", TEMPLATES),
+        ("/templates", TEMPLATES),
+        ("/templates/tags", TEMPLATES),
+        ("/templates/{id}/{*rest}", TEMPLATES),
+        ("/v2/templates", TEMPLATES),
+        ("/v2/templates/{*rest}", TEMPLATES),
+        ("/v3/templates", TEMPLATES),
+        ("/secrets", SECRETS),
+        ("/secrets/{id}", SECRETS),
+        ("/sandboxes/{id}/network", NETWORK),
+        ("/sandboxes/{id}/logs", LOGS),
+        ("/v2/sandboxes/{id}/logs", LOGS),
+        ("/sandboxes/metrics", METRICS),
+    ];
+    routes.into_iter().fold(Router::new(), |router, (path, message)| {
+        router.route(path, any(move |_: Caller| async move { not_implemented(message) }))
+    })
+}
+
+pub(super) async fn templates(_: Caller) -> ApiError {
+    not_implemented(TEMPLATES)
+}
+
+fn not_implemented(message: &str) -> ApiError {
+    ApiError::new(StatusCode::NOT_IMPLEMENTED, "NOT_SUPPORTED", message)
+}
+
+/// The error for an option that cannot be honored.
+pub(super) fn option(field: &str, advice: &str) -> ApiError {
+    let error = ApiError::invalid(field, format_args!("is not supported; {advice}"));
+    ApiError { reason: "NOT_SUPPORTED".to_owned(), ..error }
+}
+
+/// The fields of a request that the gateway does not implement. The SDKs send some of them even when they are turned off.
+#[derive(Default, Deserialize)]
+pub(super) struct OtherOptions(BTreeMap<String, Value>);
+
+impl OtherOptions {
+    /// Fails if any of them is turned on.
+    pub(super) fn reject(&self) -> Result<(), ApiError> {
+        match self.0.iter().find(|(_, value)| !is_off(value)) {
+            Some((field, _)) => Err(option(field, advice(field))),
+            None => Ok(()),
+        }
+    }
+}
+
+fn is_off(value: &Value) -> bool {
+    match value {
+        Value::Null | Value::Bool(false) => true,
+        Value::Array(items) => items.is_empty(),
+        Value::Object(fields) => fields.is_empty() || *value == json!({ "enabled": false }),
+        _ => false,
+    }
+}
+
+fn advice(field: &str) -> &'static str {
+    match field {
+        "autoPause" | "autoPauseMemory" | "autoResume" => {
+            "a timeout always terminates the sandbox; call pause, or give the template an --idle-timeout"
+        }
+        "allowPublicTraffic" => {
+            "send the traffic access token, or list ports in the template's label sandkeeper/public-ports"
+        }
+        "cpuCount" | "memoryMB" => "a sandbox keeps the size that it was created with",
+        _ => "remove it from the request",
+    }
+}

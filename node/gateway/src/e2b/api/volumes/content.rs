@@ -1,0 +1,291 @@
+//! The files of a volume, for the holder of its token.
+//!
+//! The operations run in the sandbox that holds the volume, as that sandbox's default user. They never follow a symbolic
+//! link, because it could lead out of the volume.
+
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::extract::FromRequestParts;
+use axum::http::StatusCode;
+use axum::http::header::{CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
+use axum::http::request::Parts;
+use axum::response::{IntoResponse, Response};
+use futures::StreamExt;
+use jiff::Timestamp;
+use sandkeeper_client::v1::{self, FileType};
+use sandkeeper_client::{Client, ClientError, ExecEvent, ExecTask};
+use serde::{Deserialize, Serialize};
+
+use super::holder::{self, Mounted};
+use super::id;
+use crate::auth::bearer_token;
+use crate::e2b::api::sandbox;
+use crate::error::ApiError;
+use crate::extract::{Json, Path, Query};
+use crate::gateway::{Gateway, by_id};
+use crate::signing::Purpose;
+
+/// How long an upload may send nothing, and how long `chown` and `chmod` may take.
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
+/// Each component costs a call.
+const MAX_COMPONENTS: usize = 64;
+const MAX_ERROR_BYTES: usize = 1024;
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Parameters {
+    path: String,
+    depth: Option<u32>,
+    force: Option<bool>,
+    uid: Option<u32>,
+    gid: Option<u32>,
+    mode: Option<u32>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Attributes {
+    uid: Option<u32>,
+    gid: Option<u32>,
+    mode: Option<u32>,
+}
+
+#[derive(Serialize)]
+pub(super) struct Entry {
+    name: String,
+    r#type: &'static str,
+    path: String,
+    size: u64,
+    mode: u32,
+    uid: u32,
+    gid: u32,
+    atime: Timestamp,
+    mtime: Timestamp,
+    ctime: Timestamp,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    target: String,
+}
+
+/// The path that an authorized request names.
+pub(super) struct Target {
+    client: Client,
+    mounted: Mounted,
+    parameters: Parameters,
+    /// The path in the sandbox.
+    path: String,
+    /// The file that is there now.
+    existing: Option<v1::FileInfo>,
+}
+
+impl FromRequestParts<Gateway> for Target {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, gateway: &Gateway) -> Result<Self, ApiError> {
+        let Path(id) = Path::<String>::from_request_parts(parts, gateway).await?;
+        if !gateway.key().verify(Purpose::Volume, &id, bearer_token(&parts.headers).unwrap_or_default()) {
+            return Err(ApiError::unauthenticated(
+                "the request lacks this volume's token; connect to the volume again",
+            ));
+        }
+        let Query(parameters) = Query::<Parameters>::from_request_parts(parts, gateway).await?;
+        let names = components(&parameters.path)?;
+        let client = gateway.acting_for(id::namespace(&id), "volume token")?;
+        let mounted = Box::pin(holder::mount(gateway, &client, &id)).await?;
+        let mut target = Self { client, path: mounted.path.clone(), mounted, parameters, existing: None };
+        target.existing = target.look().await?;
+        for name in names {
+            target.reject_link()?;
+            target.path = format!("{}/{name}", target.path);
+            if target.existing.is_some() {
+                target.existing = target.look().await?;
+            }
+        }
+        Ok(target)
+    }
+}
+
+fn components(path: &str) -> Result<Vec<String>, ApiError> {
+    let names = path.split('/').filter(|name| !matches!(*name, "" | "."));
+    let names: Vec<_> = names.take(MAX_COMPONENTS + 1).map(str::to_owned).collect();
+    if names.len() > MAX_COMPONENTS || names.iter().any(|name| name == "..") {
+        let rule = format!("must have at most {MAX_COMPONENTS} components, and none of them may be \"..\"");
+        return Err(ApiError::invalid("path", rule));
+    }
+    Ok(names)
+}
+
+impl Target {
+    #[expect(clippy::unnecessary_wraps, reason = "requests take an optional message")]
+    fn file(&self) -> Option<v1::FileRef> {
+        let sandbox = Some(by_id(&self.mounted.sandbox_id));
+        Some(v1::FileRef { sandbox, path: self.path.clone(), user: String::new() })
+    }
+
+    async fn look(&self) -> Result<Option<v1::FileInfo>, ApiError> {
+        match self.client.stat_file(v1::StatFileRequest { file: self.file(), follow_links: false }).await {
+            Err(error) if error.reason() == Some("NOT_FOUND_IN_SANDBOX") => Ok(None),
+            found => Ok(found.map_err(failed)?.file),
+        }
+    }
+
+    fn reject_link(&self) -> Result<(), ApiError> {
+        if self.existing.as_ref().is_some_and(|file| file.r#type() == FileType::Symlink) {
+            return Err(ApiError::invalid("path", "must not lead through a symbolic link"));
+        }
+        Ok(())
+    }
+
+    fn entry(&self, file: Option<v1::FileInfo>) -> Result<Entry, ApiError> {
+        let file =
+            file.ok_or_else(|| ApiError::not_found(format!("{} was not found", self.parameters.path)))?;
+        let below = file.path.strip_prefix(&self.mounted.path).unwrap_or(&file.path);
+        let time = sandbox::timestamp(file.modify_time);
+        Ok(Entry {
+            r#type: match file.r#type() {
+                FileType::File => "file",
+                FileType::Directory => "directory",
+                FileType::Symlink => "symlink",
+                _ => "unknown",
+            },
+            path: if below.is_empty() { "/" } else { below }.to_owned(),
+            name: if below.is_empty() { "/".to_owned() } else { file.name },
+            size: file.size_bytes,
+            mode: file.mode,
+            uid: file.uid,
+            gid: file.gid,
+            atime: time,
+            mtime: time,
+            ctime: time,
+            target: file.link_target,
+        })
+    }
+
+    /// Changes the owner and the mode, for which the file API has no call, and describes the result.
+    async fn apply(&self, Attributes { uid, gid, mode }: Attributes) -> Result<Json<Entry>, ApiError> {
+        if uid.or(gid).is_some() {
+            let (uid, gid) = (uid.map(|uid| uid.to_string()), gid.map(|gid| format!(":{gid}")));
+            self.run(&["chown", "-h", &format!("{}{}", uid.unwrap_or_default(), gid.unwrap_or_default())])
+                .await?;
+        }
+        if let Some(mode) = mode {
+            self.run(&["chmod", &format!("{mode:05o}")]).await?;
+        }
+        self.entry(self.look().await?).map(Json)
+    }
+
+    /// Applies the owner that a write asks for.
+    async fn created(&self) -> Result<(StatusCode, Json<Entry>), ApiError> {
+        let Parameters { uid, gid, .. } = self.parameters;
+        Ok((StatusCode::CREATED, self.apply(Attributes { uid, gid, mode: None }).await?))
+    }
+
+    async fn run(&self, program: &[&str]) -> Result<(), ApiError> {
+        let mut command: Vec<_> = program.iter().map(ToString::to_string).collect();
+        command.push(self.path.clone());
+        let task = ExecTask::Command(v1::ExecCommand { command, ..Default::default() });
+        let exec = self.client.exec(by_id(&self.mounted.sandbox_id), task).await.map_err(failed)?;
+        let (_input, mut output) = exec.split();
+        let (mut text, deadline) = (Vec::new(), tokio::time::Instant::now() + STALL_TIMEOUT);
+        while let Ok(event) = tokio::time::timeout_at(deadline, output.next()).await {
+            match event.map_err(failed)? {
+                ExecEvent::Exited(0) => return Ok(()),
+                ExecEvent::Exited(_) => break,
+                ExecEvent::Stdout(bytes) | ExecEvent::Stderr(bytes) => {
+                    text.extend(bytes.iter().take(MAX_ERROR_BYTES - text.len()));
+                }
+            }
+        }
+        Err(sandbox::conflict(format!("{} failed: {}", program[0], String::from_utf8_lossy(&text).trim())))
+    }
+}
+
+/// Keeps the SDKs from taking the loss of the holder for a missing file.
+fn failed(error: ClientError) -> ApiError {
+    match error.reason() {
+        Some("SANDBOX_NOT_FOUND" | "NOT_RUNNING") => ApiError::new(
+            StatusCode::SERVICE_UNAVAILABLE,
+            "UNAVAILABLE",
+            "the volume was unmounted; try again",
+        ),
+        _ => error.into(),
+    }
+}
+
+pub(super) async fn stat(target: Target) -> Result<Json<Entry>, ApiError> {
+    target.entry(target.existing.clone()).map(Json)
+}
+
+pub(super) async fn update(
+    target: Target,
+    Json(attributes): Json<Attributes>,
+) -> Result<Json<Entry>, ApiError> {
+    target.entry(target.existing.clone())?;
+    target.reject_link()?;
+    target.apply(attributes).await
+}
+
+pub(super) async fn remove(target: Target) -> Result<StatusCode, ApiError> {
+    if target.path == target.mounted.path {
+        return Err(ApiError::invalid("path", "must not be the root of the volume"));
+    }
+    let request = v1::RemoveFileRequest { file: target.file(), recursive: true };
+    target.client.remove_file(request).await.map_err(failed)?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+pub(super) async fn list(target: Target) -> Result<Json<Vec<Entry>>, ApiError> {
+    target.reject_link()?;
+    let request = v1::ListFilesRequest { file: target.file(), depth: target.parameters.depth.unwrap_or(1) };
+    let listed = target.client.list_files(request).await.map_err(failed)?;
+    if listed.truncated {
+        let message = format!("the list has more than {} entries; list a smaller depth", listed.files.len());
+        return Err(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "TOO_MANY_ENTRIES", message));
+    }
+    listed.files.into_iter().map(|file| target.entry(Some(file))).collect::<Result<_, _>>().map(Json)
+}
+
+pub(super) async fn make_directory(target: Target) -> Result<(StatusCode, Json<Entry>), ApiError> {
+    target.reject_link()?;
+    let Parameters { mode, force, .. } = target.parameters;
+    let request = v1::MakeDirectoryRequest { file: target.file(), mode, parents: force == Some(true) };
+    target.client.make_directory(request).await.map_err(failed)?;
+    target.created().await
+}
+
+pub(super) async fn read(target: Target) -> Result<Response, ApiError> {
+    target.reject_link()?;
+    let request = v1::ReadFileRequest { file: target.file(), ..Default::default() };
+    let reader = target.client.read_file(request).await.map_err(failed)?;
+    // The stream owns the mount, which keeps a helper alive.
+    let chunks = futures::stream::try_unfold((reader, target.mounted), |(mut reader, mounted)| async move {
+        Ok::<_, ClientError>(reader.next().await?.map(|chunk| (chunk, (reader, mounted))))
+    });
+    let headers = [(CONTENT_TYPE, "application/octet-stream"), (X_CONTENT_TYPE_OPTIONS, "nosniff")];
+    Ok((headers, Body::from_stream(chunks)).into_response())
+}
+
+pub(super) async fn write(target: Target, body: Body) -> Result<(StatusCode, Json<Entry>), ApiError> {
+    target.reject_link()?;
+    let Parameters { mode, force, .. } = target.parameters;
+    if force == Some(false) && target.existing.is_some() {
+        return Err(sandbox::conflict(format!(
+            "{} exists; set force to overwrite it",
+            target.parameters.path
+        )));
+    }
+    let open = v1::OpenWrite { file: target.file(), mode, parents: true, ..Default::default() };
+    let mut writer = target.client.write_file(open).await.map_err(failed)?;
+    let mut chunks = body.into_data_stream();
+    let stalled = |_| {
+        let message = format!("the upload sent nothing for {} s", STALL_TIMEOUT.as_secs());
+        ApiError::new(StatusCode::REQUEST_TIMEOUT, "UPLOAD_TIMEOUT", message)
+    };
+    while let Some(chunk) = tokio::time::timeout(STALL_TIMEOUT, chunks.next()).await.map_err(stalled)? {
+        let chunk =
+            chunk.map_err(|error| ApiError::invalid("body", format_args!("could not be read: {error}")))?;
+        writer.write(chunk).await.map_err(failed)?;
+    }
+    writer.commit().await.map_err(failed)?;
+    target.created().await
+}

@@ -1,0 +1,82 @@
+//! Creates, lists and deletes volumes.
+
+use axum::extract::State;
+use axum::http::StatusCode;
+use sandkeeper_client::v1::{self, Role};
+use serde::{Deserialize, Serialize};
+
+use super::{holder, id};
+use crate::auth::Caller;
+use crate::e2b::api::sandbox;
+use crate::error::ApiError;
+use crate::extract::{Json, Path};
+use crate::gateway::Gateway;
+use crate::signing::Purpose;
+
+#[derive(Serialize)]
+pub(super) struct Volume {
+    #[serde(rename = "volumeID")]
+    id: String,
+    name: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    token: Option<String>,
+    domain: String,
+}
+
+impl Volume {
+    fn of(gateway: &Gateway, volume: &v1::Volume) -> Self {
+        Self { id: id::of(volume), name: volume.name.clone(), token: None, domain: sandbox::domain(gateway) }
+    }
+
+    fn with_token(self, gateway: &Gateway) -> Self {
+        Self { token: Some(gateway.key().sign(Purpose::Volume, &self.id)), ..self }
+    }
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct NewVolume {
+    name: String,
+}
+
+pub(super) async fn create(
+    State(gateway): State<Gateway>,
+    caller: Caller,
+    Json(NewVolume { name }): Json<NewVolume>,
+) -> Result<(StatusCode, Json<Volume>), ApiError> {
+    let request =
+        v1::CreateVolumeRequest { namespace: caller.namespace().to_owned(), name, ..Default::default() };
+    let volume = caller.client.create_volume(request).await?.volume.unwrap_or_default();
+    Ok((StatusCode::CREATED, Json(Volume::of(&gateway, &volume).with_token(&gateway))))
+}
+
+pub(super) async fn get(
+    State(gateway): State<Gateway>,
+    caller: Caller,
+    Path(id): Path<String>,
+) -> Result<Json<Volume>, ApiError> {
+    if !matches!(caller.identity.role(), Role::Admin | Role::Operator | Role::User) {
+        let message = "the token's role does not allow it to access the files of a volume";
+        return Err(ApiError::new(StatusCode::FORBIDDEN, "PERMISSION_DENIED", message));
+    }
+    let volume = id::find(&caller.client, caller.namespace(), &id).await?;
+    Ok(Json(Volume::of(&gateway, &volume).with_token(&gateway)))
+}
+
+pub(super) async fn list(
+    State(gateway): State<Gateway>,
+    caller: Caller,
+) -> Result<Json<Vec<Volume>>, ApiError> {
+    let request = v1::ListVolumesRequest { namespace: caller.namespace().to_owned(), ..Default::default() };
+    let volumes = caller.client.list_volumes(request).await?.volumes;
+    let named = volumes.iter().filter(|volume| volume.kind() == v1::VolumeKind::Named);
+    Ok(Json(named.map(|volume| Volume::of(&gateway, volume)).collect()))
+}
+
+pub(super) async fn delete(caller: Caller, Path(id): Path<String>) -> Result<StatusCode, ApiError> {
+    let v1::Volume { namespace, name, .. } = id::find(&caller.client, caller.namespace(), &id).await?;
+    let request =
+        v1::DeleteVolumeRequest { r#ref: Some(v1::VolumeRef { namespace, name }), ..Default::default() };
+    holder::evicting(&caller.client, || caller.client.delete_volume(request.clone())).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
