@@ -9,6 +9,7 @@ use tonic_types::StatusExt as _;
 
 use crate::attempts::Attempts;
 use crate::client::{Client, Kind, LONGEST_TIMEOUT, Retry, Selection, Span};
+use crate::connections::Reusable;
 use crate::error::ClientError;
 use crate::failure::Failure;
 use crate::metadata::Transport;
@@ -18,6 +19,8 @@ use crate::stubs;
 pub(crate) struct Attempt<'a> {
     /// The server's address.
     pub(crate) server: &'a str,
+    /// The connection of a stream.
+    pub(crate) connection: Option<Reusable>,
     transport: Transport,
     budget: Duration,
 }
@@ -56,11 +59,12 @@ impl Client {
                 return Err(attempts.give_up());
             }
             let server = self.server(attempts.server);
-            let (channel, _slot) = if kind.span.is_stream() {
-                (server.connections.dedicated(), None)
+            let (channel, connection, _slot) = if kind.span.is_stream() {
+                let (channel, connection) = server.connections.reusable();
+                (channel, Some(connection), None)
             } else {
                 let (channel, slot) = server.connections.take();
-                (channel, Some(slot))
+                (channel, None, Some(slot))
             };
             let (server, transport) = (server.address.as_str(), self.metadata.attach(channel));
             if probes
@@ -70,7 +74,8 @@ impl Client {
                 continue;
             }
             let budget = attempts.budget(kind.span);
-            let (failure, retry) = match timeout(budget, send(Attempt { server, transport, budget })).await {
+            let attempt = Attempt { server, connection, transport, budget };
+            let (failure, retry) = match timeout(budget, send(attempt)).await {
                 Ok(Ok(response)) => {
                     self.prefer(attempts.server);
                     return Ok(response);

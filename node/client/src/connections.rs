@@ -20,6 +20,9 @@ const STREAM_PING_TIMEOUT: Duration = Duration::from_secs(20);
 /// The largest HTTP/2 frame on such a connection. A frame that holds a whole message is written without a copy.
 const STREAM_FRAME_BYTES: u32 = 512 * 1024;
 
+/// How many dedicated connections are kept after their streams have ended.
+const SPARE_CONNECTIONS: usize = 8;
+
 /// A pool that starts with one connection and grows when all are full. Clones share the pool.
 #[derive(Clone, Debug)]
 pub(crate) struct Connections {
@@ -27,6 +30,24 @@ pub(crate) struct Connections {
     dialer: Dialer,
     /// Never empty.
     shared: Arc<Mutex<Vec<Shared>>>,
+    spare: Arc<Mutex<Vec<Channel>>>,
+}
+
+/// A dedicated connection that can serve another stream later, which saves the handshakes.
+#[derive(Clone, Debug)]
+pub(crate) struct Reusable {
+    channel: Channel,
+    spare: Arc<Mutex<Vec<Channel>>>,
+}
+
+impl Reusable {
+    /// Keeps the connection. Call this only if its stream has ended well.
+    pub(crate) fn release(self) {
+        let mut spare = self.spare.lock();
+        if spare.len() < SPARE_CONNECTIONS {
+            spare.push(self.channel);
+        }
+    }
 }
 
 /// A connection, with a reference count of its calls.
@@ -41,7 +62,7 @@ impl Connections {
     /// A pool that connects on first use.
     pub(crate) fn new(endpoint: Endpoint, dialer: Dialer) -> Self {
         let first = (dialer.connect_lazy(&endpoint, CONNECT_TIMEOUT), Arc::new(()));
-        Self { endpoint, dialer, shared: Arc::new(Mutex::new(vec![first])) }
+        Self { endpoint, dialer, shared: Arc::new(Mutex::new(vec![first])), spare: Arc::default() }
     }
 
     pub(crate) fn dialer(&self) -> &Dialer {
@@ -57,6 +78,13 @@ impl Connections {
         let (channel, calls) = (self.dialer.connect_lazy(&self.endpoint, CONNECT_TIMEOUT), Arc::new(()));
         shared.push((channel.clone(), Arc::clone(&calls)));
         (channel, CallSlot(calls))
+    }
+
+    /// As [`Self::dedicated`], but prefers a connection that was released.
+    pub(crate) fn reusable(&self) -> (Channel, Reusable) {
+        let spare = self.spare.lock().pop();
+        let channel = spare.unwrap_or_else(|| self.dedicated());
+        (channel.clone(), Reusable { channel, spare: Arc::clone(&self.spare) })
     }
 
     /// A new connection for one stream, whose reader may stall indefinitely.

@@ -12,7 +12,9 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
+use crate::agent_call::Attempt;
 use crate::client::{Client, Kind};
+use crate::connections::Reusable;
 use crate::error::{ClientError, ServerFailure, ServerFailureKind};
 use crate::logs::broken;
 use crate::stubs;
@@ -44,6 +46,7 @@ pub struct ExecInput {
 #[derive(Debug)]
 pub struct ExecOutput {
     server: String,
+    connection: Option<Reusable>,
     responses: Responses,
     window: Arc<Semaphore>,
     /// The size of the window while no input is in flight.
@@ -91,7 +94,7 @@ impl Client {
             let (inputs, queue) = mpsc::channel(AHEAD);
             let request = attempt.request(exec_requests(start.clone(), queue));
             let responses = stubs::sandbox(attempt.transport()).exec_sandbox(request).await?.into_inner();
-            Ok(Exec::new(attempt.server, inputs, Responses::Exec(responses)))
+            Ok(Exec::new(attempt, inputs, Responses::Exec(responses)))
         })
         .await
     }
@@ -113,7 +116,7 @@ impl Client {
             let (inputs, queue) = mpsc::channel(AHEAD);
             let request = attempt.request(attach_requests(open.clone(), queue));
             let responses = stubs::process(attempt.transport()).attach_process(request).await?.into_inner();
-            let mut exec = Exec::new(attempt.server, inputs, Responses::Attach(responses));
+            let mut exec = Exec::new(attempt, inputs, Responses::Attach(responses));
             let Some(Output::Started(started)) = exec.output.responses.next().await? else {
                 return Err(Status::unavailable("the stream ended before the process was attached"));
             };
@@ -161,12 +164,12 @@ impl Responses {
 }
 
 impl Exec {
-    fn new(server: &str, messages: mpsc::Sender<v1::ExecInput>, responses: Responses) -> Self {
+    fn new(attempt: Attempt<'_>, messages: mpsc::Sender<v1::ExecInput>, responses: Responses) -> Self {
         let window = Arc::new(Semaphore::new(0));
         let input = ExecInput { messages, window: Arc::clone(&window) };
-        let server = server.to_owned();
         let output = ExecOutput {
-            server,
+            server: attempt.server.to_owned(),
+            connection: attempt.connection,
             responses,
             window,
             full_window: 0,
@@ -208,6 +211,7 @@ impl Exec {
             let is_confirmed =
                 if needs_marker { output.empty_input_taken } else { !output.has_unconfirmed_input() };
             if unsent.is_empty() && is_confirmed {
+                output.release_connection();
                 return Ok(true);
             }
             if let Some(ExecEvent::Exited(_)) = output.receive().await? {
@@ -297,6 +301,7 @@ impl ExecOutput {
             Output::Exited(v1::ExecExited { exit_code, usage }) => {
                 self.window.close();
                 self.usage = usage;
+                self.release_connection();
                 return Ok(Some(ExecEvent::Exited(exit_code)));
             }
             Output::Result(mut result) => self.file = result.files.pop(),
@@ -329,6 +334,12 @@ impl ExecOutput {
     /// What the process consumed, once it has exited. A sandbox that release 0.1.0 started does not report it.
     pub fn usage(&self) -> Option<&v1::ProcessUsage> {
         self.usage.as_ref()
+    }
+
+    fn release_connection(&mut self) {
+        if let Some(connection) = self.connection.take() {
+            connection.release();
+        }
     }
 
     fn start(&mut self, started: v1::ExecStarted) {
