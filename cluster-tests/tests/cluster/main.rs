@@ -23,6 +23,7 @@ mod interleavings;
 mod leaders;
 mod life;
 mod lists;
+mod mcp;
 mod networks;
 mod ports;
 mod python;

@@ -1,1 +1,15 @@
 //! A Model Context Protocol server that offers sandboxes as tools.
+//!
+//! Architecture invariant: every tool refers to a sandbox by its name in one namespace, never by its id. A model therefore
+//! cannot leave that namespace, whatever the credentials allow.
+
+mod commands;
+mod error;
+mod files;
+mod output;
+mod sandboxes;
+mod scope;
+mod server;
+
+pub use scope::{Config, DEFAULT_TTL};
+pub use server::{ServeError, serve_stdio};

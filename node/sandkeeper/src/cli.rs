@@ -124,6 +124,7 @@ pub enum Command {
     Template(cmd::template::TemplateArgs),
     #[command(alias = "volumes")]
     Volume(cmd::volume::VolumeArgs),
+    Mcp(cmd::mcp::McpArgs),
     Agents(cmd::agents::AgentsArgs),
     Capacity(cmd::capacity::CapacityArgs),
     Cluster(cmd::cluster::ClusterArgs),

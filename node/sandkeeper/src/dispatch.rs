@@ -134,6 +134,7 @@ fn run_client_command(globals: Globals, command: Command) -> Result<(), CliError
             }
             Command::History(args) => history::run(args, &context).await,
             Command::Watch(args) => watch::run(args, &context).await,
+            Command::Mcp(args) => crate::cmd::mcp::run(args, &context).await,
             Command::Agents(args) => agents::run(args, &context).await,
             Command::Capacity(args) => capacity::run(&args, &context).await,
             Command::Cluster(args) => cluster::run(args, &context).await,

@@ -32,6 +32,7 @@ mod join_token;
 mod lifecycle;
 pub mod list;
 pub mod logs;
+pub mod mcp;
 mod mounts;
 mod nodes;
 pub mod port_forward;

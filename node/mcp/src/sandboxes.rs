@@ -1,0 +1,211 @@
+//! The tools that create, list and terminate sandboxes, and list their templates.
+
+use std::collections::BTreeMap;
+
+use rmcp::handler::server::wrapper::{Json, Parameters};
+use rmcp::{schemars, tool, tool_router};
+use sandkeeper_client::v1;
+use serde::{Deserialize, Serialize};
+
+use crate::error::ToolError;
+use crate::scope::{CREATED_BY, START_DEADLINE, Scope, now};
+
+const PAGE_SIZE: u32 = 100;
+/// The main command of a sandbox from an image. Not every `sleep` knows `infinity`.
+const IDLE_COMMAND: [&str; 2] = ["sleep", "2147483647"];
+
+#[derive(Deserialize, schemars::JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct Create {
+    /// A name of at most 63 lower-case letters, digits and hyphens. Default: a generated name.
+    name: Option<String>,
+    /// A template from list_templates. Default: the server's default template, unless `image` is set.
+    template: Option<String>,
+    /// A container image that has `sh` and `sleep`, such as `python:3`. It starts more slowly than a template.
+    image: Option<String>,
+    /// Environment variables for all commands in the sandbox.
+    #[serde(default)]
+    env: BTreeMap<String, String>,
+    /// The CPU limit in thousandths of a CPU. Default: the template's.
+    #[schemars(range(min = 1))]
+    cpu_millis: Option<u32>,
+    /// The memory limit in MiB. Default: the template's.
+    #[schemars(range(min = 1))]
+    memory_mib: Option<u32>,
+}
+
+#[derive(Deserialize, schemars::JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct Terminate {
+    /// The name of the sandbox.
+    sandbox: String,
+}
+
+#[derive(Deserialize, schemars::JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct List {
+    /// `next_page_token` of the previous result. Default: the first page.
+    page_token: Option<String>,
+}
+
+#[derive(Serialize, schemars::JsonSchema)]
+#[schemars(inline)]
+struct Sandbox {
+    /// Pass this as `sandbox` to the other tools.
+    name: String,
+    /// Such as `running`, `stopped`, `failed` or `terminating`.
+    phase: String,
+    /// Why the sandbox is in this phase.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    reason: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    template: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    image: String,
+    /// When the sandbox is terminated unless it is used again. Null: never.
+    expires_in_seconds: Option<i64>,
+}
+
+#[derive(Serialize, schemars::JsonSchema)]
+struct Sandboxes {
+    sandboxes: Vec<Sandbox>,
+    /// Present if the list is truncated. Call again with this `page_token` for the next page.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    next_page_token: String,
+}
+
+#[derive(Serialize, schemars::JsonSchema)]
+#[schemars(inline)]
+struct Template {
+    name: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    image: String,
+    /// How many sandboxes can be created without waiting for a start.
+    ready: u32,
+}
+
+#[derive(Serialize, schemars::JsonSchema)]
+struct Templates {
+    templates: Vec<Template>,
+    /// The template that create_sandbox uses if it is given no template and no image.
+    default: Option<String>,
+}
+
+impl From<v1::Sandbox> for Sandbox {
+    fn from(sandbox: v1::Sandbox) -> Self {
+        let phase = match sandbox.phase() {
+            v1::Phase::Failed if sandbox.exit_code == Some(0) => "exited".to_owned(),
+            phase => phase.as_str_name().trim_start_matches("PHASE_").to_ascii_lowercase(),
+        };
+        let v1::Sandbox { name, reason, template, image, expire_time, .. } = sandbox;
+        let expires_in_seconds = (expire_time != 0).then(|| (expire_time - now()).max(0) / 1_000_000_000);
+        Self { name, phase, reason, template, image, expires_in_seconds }
+    }
+}
+
+#[tool_router(router = sandbox_tools, vis = "pub(crate)")]
+impl Scope {
+    #[tool(
+        title = "Create a sandbox",
+        description = "Create a Linux sandbox, and return its name once it is running. All arguments are optional if \
+            the server has a default template. Reuse one sandbox for related commands, and call terminate_sandbox when \
+            you are done. A sandbox that is not used expires with all of its files.",
+        annotations(
+            read_only_hint = false,
+            destructive_hint = false,
+            idempotent_hint = false,
+            open_world_hint = false
+        )
+    )]
+    async fn create_sandbox(
+        &self,
+        Parameters(create): Parameters<Create>,
+    ) -> Result<Json<Sandbox>, ToolError> {
+        let given = |text: Option<String>| text.filter(|text| !text.is_empty());
+        let random = uuid::Uuid::new_v4().as_fields().0;
+        let cpu_millis = create.cpu_millis.map(i64::from);
+        let memory_bytes = create.memory_mib.map(|mebibytes| i64::from(mebibytes) << 20);
+        let ttl =
+            self.config.ttl.try_into().map_err(|_| ToolError("The server's TTL is too long.".to_owned()))?;
+        let mut request = v1::CreateSandboxRequest {
+            namespace: self.config.namespace.clone(),
+            name: given(create.name).unwrap_or_else(|| format!("mcp-{random:08x}")),
+            envs: create.env,
+            resources: cpu_millis.or(memory_bytes).map(|_| v1::Resources { cpu_millis, memory_bytes }),
+            labels: [(CREATED_BY.0.to_owned(), CREATED_BY.1.to_owned())].into(),
+            mode: v1::Mode::Strong.into(),
+            expiry: Some(v1::create_sandbox_request::Expiry::Ttl(ttl)),
+            ..Default::default()
+        };
+        match (given(create.template), given(create.image)) {
+            (Some(_), Some(_)) => return Err(ToolError::invalid("image", "cannot be used with `template`")),
+            (None, Some(image)) => {
+                request.image = image;
+                request.command = IDLE_COMMAND.map(str::to_owned).into();
+            }
+            (template, None) => {
+                let problem =
+                    "or `image` is required, because this server has no default. Call list_templates";
+                let template = template.or_else(|| self.config.template.clone());
+                request.template = template.ok_or_else(|| ToolError::invalid("template", problem))?;
+            }
+        }
+        let created = self.client.with_deadline(START_DEADLINE).create(request).await?;
+        Ok(Json(created.sandbox.unwrap_or_default().into()))
+    }
+
+    #[tool(
+        title = "Terminate a sandbox",
+        description = "Terminate a sandbox. Its processes are stopped and its files are deleted, which cannot be \
+            undone. Read the files that you need first. Do not terminate a sandbox that you did not create unless the \
+            user asks for it.",
+        annotations(
+            read_only_hint = false,
+            destructive_hint = true,
+            idempotent_hint = true,
+            open_world_hint = false
+        )
+    )]
+    async fn terminate_sandbox(
+        &self,
+        Parameters(terminate): Parameters<Terminate>,
+    ) -> Result<Json<Sandbox>, ToolError> {
+        let r#ref = Some(self.by_name(&terminate.sandbox)?);
+        let terminated =
+            self.client.terminate(v1::TerminateSandboxRequest { r#ref, ..Default::default() }).await?;
+        Ok(Json(terminated.sandbox.unwrap_or_default().into()))
+    }
+
+    #[tool(
+        title = "List sandboxes",
+        description = "List the sandboxes that you can use, 100 at a time. This includes sandboxes that others created.",
+        annotations(read_only_hint = true, open_world_hint = false)
+    )]
+    async fn list_sandboxes(&self, Parameters(list): Parameters<List>) -> Result<Json<Sandboxes>, ToolError> {
+        let request = v1::ListSandboxesRequest {
+            namespace: self.config.namespace.clone(),
+            page_size: PAGE_SIZE,
+            page_token: list.page_token.unwrap_or_default(),
+            ..Default::default()
+        };
+        let v1::ListSandboxesResponse { sandboxes, next_page_token, .. } = self.client.list(request).await?;
+        Ok(Json(Sandboxes { sandboxes: sandboxes.into_iter().map(Into::into).collect(), next_page_token }))
+    }
+
+    #[tool(
+        title = "List templates",
+        description = "List the templates that create_sandbox accepts. A template is a prepared environment.",
+        annotations(read_only_hint = true, open_world_hint = false)
+    )]
+    async fn list_templates(&self) -> Result<Json<Templates>, ToolError> {
+        let request =
+            v1::ListTemplatesRequest { namespace: self.config.namespace.clone(), ..Default::default() };
+        let templates =
+            self.client.list_templates(request).await?.templates.into_iter().map(|template| Template {
+                name: template.name,
+                image: template.spec.unwrap_or_default().image,
+                ready: template.pool.unwrap_or_default().ready,
+            });
+        Ok(Json(Templates { templates: templates.collect(), default: self.config.template.clone() }))
+    }
+}

@@ -1,0 +1,118 @@
+//! What all tools share: the client, the namespace and the lifetime of sandboxes.
+
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use sandkeeper_client::{Client, v1};
+
+use crate::error::ToolError;
+
+/// How long a sandbox outlives its last use, unless [`Config::ttl`] is changed.
+pub const DEFAULT_TTL: Duration = Duration::from_hours(1);
+/// The key and value of the label on the sandboxes that this server creates.
+pub(crate) const CREATED_BY: (&str, &str) = ("sandkeeper/created-by", "mcp");
+/// How long a sandbox may take to start, which can include an image pull.
+pub(crate) const START_DEADLINE: Duration = Duration::from_mins(5);
+
+/// The settings of the server.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Config {
+    /// The only namespace that the tools use.
+    pub namespace: String,
+    /// The template for a create that names neither a template nor an image.
+    pub template: Option<String>,
+    /// How long a sandbox that the server has created outlives its last use.
+    pub ttl: Duration,
+    /// Whether sandboxes may lack isolation from their agent's machine. The model is told so.
+    pub reaches_host: bool,
+}
+
+impl Config {
+    /// The default settings for a namespace.
+    pub fn new(namespace: String) -> Self {
+        Self { namespace, template: None, ttl: DEFAULT_TTL, reaches_host: false }
+    }
+}
+
+/// The sandboxes of one namespace.
+pub(crate) struct Scope {
+    pub client: Client,
+    pub config: Config,
+}
+
+impl Scope {
+    pub(crate) fn by_name(&self, name: &str) -> Result<v1::SandboxRef, ToolError> {
+        if name.is_empty() {
+            return Err(ToolError::invalid("sandbox", "must be the name that create_sandbox returned"));
+        }
+        let namespace = self.config.namespace.clone();
+        Ok(v1::SandboxRef { namespace, name: name.to_owned(), ..Default::default() })
+    }
+
+    /// Prepares a sandbox for a call that takes up to `busy_for`: postpones its expiry, and wakes it if it was idle.
+    pub(crate) async fn enter(&self, name: &str, busy_for: Duration) -> Result<v1::SandboxRef, ToolError> {
+        let target = self.by_name(name)?;
+        let found = self.client.get(target.clone(), v1::ReadOptions::default()).await?;
+        let sandbox = found.sandbox.unwrap_or_default();
+        if let Some(expire_time) = postponed_expiry(&sandbox, now(), self.config.ttl, busy_for) {
+            let update = v1::UpdateSandboxRequest {
+                r#ref: Some(target.clone()),
+                update_mask: Some(prost_types::FieldMask { paths: vec!["expire_time".to_owned()] }),
+                expire_time,
+                ..Default::default()
+            };
+            self.client.update(update).await?;
+        }
+        if sandbox.idle_timed_out {
+            self.wake(&target, sandbox.phase()).await?;
+        }
+        Ok(target)
+    }
+
+    async fn wake(&self, target: &v1::SandboxRef, phase: v1::Phase) -> Result<(), ToolError> {
+        let r#ref = Some(target.clone());
+        if phase == v1::Phase::Suspended {
+            self.client.resume(v1::ResumeSandboxRequest { r#ref, ..Default::default() }).await?;
+        } else {
+            self.client.start(v1::StartSandboxRequest { r#ref, ..Default::default() }).await?;
+            let settled = [v1::Phase::Running, v1::Phase::Failed, v1::Phase::Gone];
+            self.client.with_deadline(START_DEADLINE).wait(target.clone(), settled).await?;
+        }
+        Ok(())
+    }
+}
+
+/// The current time in Unix nanoseconds.
+pub(crate) fn now() -> i64 {
+    nanos(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default())
+}
+
+fn nanos(duration: Duration) -> i64 {
+    i64::try_from(duration.as_nanos()).unwrap_or(i64::MAX)
+}
+
+/// The new expiry of a sandbox that this server has created. To save writes, it moves by at least a tenth of the TTL.
+fn postponed_expiry(sandbox: &v1::Sandbox, now: i64, ttl: Duration, busy_for: Duration) -> Option<i64> {
+    let is_ours = sandbox.labels.get(CREATED_BY.0).is_some_and(|creator| creator == CREATED_BY.1);
+    let wanted = now.saturating_add(nanos(ttl.saturating_add(busy_for)));
+    (is_ours && sandbox.expire_time != 0 && wanted - sandbox.expire_time >= nanos(ttl / 10)).then_some(wanted)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_expiry_of_an_own_sandbox_is_postponed() {
+        let (ttl, busy_for) = (Duration::from_nanos(1_000), Duration::from_nanos(50));
+        let labels = [(CREATED_BY.0.to_owned(), CREATED_BY.1.to_owned())].into();
+        let own = v1::Sandbox { labels, expire_time: 1_000, ..Default::default() };
+        assert_eq!(postponed_expiry(&own, 49, ttl, busy_for), None);
+        assert_eq!(postponed_expiry(&own, 50, ttl, busy_for), Some(1_100));
+        let permanent = v1::Sandbox { expire_time: 0, ..own };
+        let foreign = v1::Sandbox { expire_time: 1_000, ..Default::default() };
+        for sandbox in [permanent, foreign] {
+            assert_eq!(postponed_expiry(&sandbox, 900, ttl, busy_for), None);
+        }
+    }
+}
