@@ -3,6 +3,8 @@
 #[allow(dead_code, unused_imports)] // Until every module is in place.
 mod harness;
 
+mod console;
+
 mod sdks;
 
 mod server;

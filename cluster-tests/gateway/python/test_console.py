@@ -1,0 +1,286 @@
+"""The console in headless Chromium, against three control nodes and two `process` agents.
+
+The tests share one cluster. The last one kills it.
+"""
+
+import http.server
+import json
+import os
+import re
+import shutil
+import signal
+import subprocess
+import threading
+
+import pytest
+from playwright.sync_api import expect, sync_playwright
+
+URL = os.environ["E2B_API_URL"]
+MARKUP = "<img src=x onerror=alert(1)>"
+QUIET = ["--disable-quic", "--disable-background-networking", "--disable-component-update", "--disable-sync"]
+
+expect.set_options(timeout=60_000)
+
+
+def cli(line, script=None):
+    command = [os.environ["SANDKEEPER_TEST_BINARY"], *line.split(" ")]
+    command += ["--", "sh", "-c", script] if script else []
+    return subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True, timeout=60).stdout.strip()
+
+
+def kill(name):
+    pids = dict(entry.split("=") for entry in os.environ["SANDKEEPER_TEST_PIDS"].split(","))
+    os.kill(int(pids[name]), signal.SIGKILL)
+
+
+@pytest.fixture(scope="module")
+def admin():
+    """Creates the sandboxes that the tests share, and returns an admin's token."""
+    label = "note=<img/src=x/onerror=alert(1)>"
+    script = f"echo '{MARKUP}'; touch feed; exec tail -f feed"
+    cli(f"create web --mode strong --cpu 2 --label team=web --label {label}", script)
+    cli("create db -n team --mode strong --label team=data", "exec sleep 600")
+    return cli("token create admin --role admin")
+
+
+@pytest.fixture(scope="module")
+def browser():
+    chromium = shutil.which("chromium") or shutil.which("chromium-browser")
+    assert chromium, "chromium is not on PATH"
+    with sync_playwright() as playwright:
+        yield playwright.chromium.launch(executable_path=chromium, args=QUIET)
+
+
+@pytest.fixture
+def errors():
+    """What the page has logged as an error. A test removes the entries that it expects."""
+    logged = []
+    yield logged
+    assert logged == []
+
+
+@pytest.fixture
+def page(browser, errors):
+    page = browser.new_page()
+    page.set_default_timeout(60_000)
+    page.on("console", lambda message: message.type == "error" and errors.append(message.text))
+    page.on("pageerror", lambda error: errors.append(str(error)))
+    page.on("dialog", lambda dialog: errors.append(f"a script ran: {dialog.message}"))
+    yield page
+    page.close()
+
+
+def sign_in(page, token):
+    page.goto(f"{URL}/#token={token}")
+    expect(page.get_by_label("Connection")).to_have_text("Live")
+
+
+def region(page, name):
+    return page.get_by_role("region", name=name, exact=True)
+
+
+def click(page, name, role="button"):
+    page.get_by_role(role, name=name, exact=True).click()
+
+
+def open_sandbox(page, name):
+    page.get_by_role("navigation").get_by_text("Sandboxes").click()
+    expect(page.get_by_role("search")).to_be_visible()
+    click(page, name, "link")
+
+
+def names(page):
+    return page.locator("tbody td:first-child")
+
+
+def forgive(errors, pattern):
+    errors[:] = [error for error in errors if not re.search(pattern, error)]
+
+
+def test_sign_in_and_overview(page, admin, errors):
+    page.goto(URL)
+    page.get_by_label("Token").fill("skt_wrong")
+    click(page, "Sign in")
+    expect(page.get_by_role("alert")).to_contain_text("token")
+    forgive(errors, "status of 401")
+    page.get_by_label("Token").fill(admin)
+    click(page, "Sign in")
+
+    expect(region(page, "Problems")).to_have_text("No problems")
+    members = region(page, "Control nodes")
+    expect(members.get_by_role("cell", name="Leader")).to_have_count(1)
+    expect(members.get_by_role("cell", name="Follower")).to_have_count(2)
+    expect(members.locator("code")).to_have_text([re.compile("^[0-9a-f]{12}$")] * 6)
+    click(page, "Verify digests")
+    expect(members).to_contain_text("Identical at revision")
+    agent = json.loads(cli("get web -o json"))["sandbox"]["agentId"]
+    expect(page.get_by_role("meter", name=f"CPUs of {agent}")).to_have_attribute("aria-valuetext", "2 / 8")
+
+    page.set_viewport_size({"width": 360, "height": 740})
+    assert page.evaluate("() => document.documentElement.scrollWidth") <= 360
+    page.reload()
+    click(page, "Sign out")
+    expect(page.get_by_label("Token")).to_be_visible()
+    assert page.evaluate("() => sessionStorage.length + localStorage.length + document.cookie.length") == 0
+
+
+def test_filters(page, admin):
+    sign_in(page, admin)
+    assert admin not in page.url
+    click(page, "Sandboxes", "link")
+    expect(names(page)).to_have_text(["db", "web"])
+    for label, value, found in [
+        ("Name", "e", "web"),
+        ("Namespace", "team", "db"),
+        ("Labels", "team=web", "web"),
+    ]:
+        field = page.get_by_label(label, exact=True)
+        field.fill(value)
+        field.press("Enter")
+        expect(names(page)).to_have_text([found])
+        field.fill("")
+        field.press("Enter")
+        expect(names(page)).to_have_count(2)
+    expect(page.get_by_text("note=<img/src=x/onerror=alert(1)>")).to_be_visible()
+    page.get_by_label("Phase").select_option("stopped")
+    page.reload()
+    expect(page.get_by_text("No sandboxes match these filters.")).to_be_visible()
+
+
+def test_logs_and_commands_stay_text(page, admin):
+    sign_in(page, admin)
+    open_sandbox(page, "web")
+    logs, command = page.get_by_label("Log output"), page.get_by_label("Command", exact=True)
+    expect(logs).to_have_text(MARKUP)
+    command.fill("echo live-$((6 * 7)) >> feed; seq 100000; printf '<%s>' b; exit 3")
+    command.press("Enter")
+    expect(region(page, "Run a command")).to_contain_text("Exit code 3")
+    output = page.get_by_label("Command output")
+    expect(output).to_have_text(re.compile(r"^\[earlier output is omitted\].*100000\s<b>$", re.DOTALL))
+    assert len(output.text_content()) < 201_000
+    expect(logs).to_contain_text("live-42")
+    expect(region(page, "History")).to_contain_text("Sandbox running")
+    expect(page.locator("main img, main b")).to_have_count(0)
+
+
+def test_events_and_life_cycle(page, admin):
+    sign_in(page, admin)
+    click(page, "Events", "link")
+    page.get_by_label("Search").fill("sandbox running")
+    expect(page.locator("tbody tr")).to_have_count(2)
+    cli("create job", "exec sleep 600")
+    click(page, "job", "link")
+
+    phase, dialog = page.locator(".title .badge"), page.get_by_role("alertdialog")
+    click(page, "Terminate")
+    expect(dialog).to_contain_text("its home")
+    click(dialog, "Cancel")
+    click(page, "Stop")
+    click(dialog, "Stop")
+    expect(phase).to_have_text("Stopped")
+    click(page, "Start")
+    expect(phase).to_have_text("Running")
+    click(page, "Terminate")
+    click(dialog, "Terminate")
+    expect(phase).to_have_text("Gone")
+    assert "job" not in cli("list")
+
+
+def test_limited_tokens_see_what_they_may(page, admin):
+    sign_in(page, cli("token create ann --role user -n team --grant process"))
+    expect(region(page, "Templates")).to_contain_text("No templates")
+    expect(region(page, "Problems")).to_have_text("No problems")
+    expect(region(page, "Control nodes")).to_have_count(0)
+    click(page, "Sandboxes", "link")
+    expect(names(page)).to_have_text(["db"])
+
+    sign_in(page, cli("token create bob --role viewer"))
+    expect(page.get_by_role("banner")).to_contain_text("viewer")
+    open_sandbox(page, "web")
+    expect(region(page, "Logs")).to_contain_text("A viewer cannot")
+    expect(region(page, "History")).to_contain_text("Sandbox running")
+    expect(page.get_by_role("main").get_by_role("button")).to_have_count(0)
+
+
+class OtherSite(http.server.BaseHTTPRequestHandler):
+    def do_GET(self):
+        self.send_response(200)
+        self.send_header("Content-Type", "text/html")
+        self.end_headers()
+        self.wfile.write(f'<iframe src="{URL}/"></iframe>'.encode())
+
+
+def test_another_origin_cannot_drive_the_api(page, admin, errors):
+    sign_in(page, admin)
+    site = http.server.ThreadingHTTPServer(("127.0.0.1", 0), OtherSite)
+    threading.Thread(target=site.serve_forever, args=[0.05], daemon=True).start()
+    page.goto(f"http://127.0.0.1:{site.server_port}/")
+    site.shutdown()
+    attempts = """async ([url, token]) => {
+        const headers = { Authorization: `Bearer ${token}` };
+        const stop = (options) => fetch(url, { method: "POST", headers, ...options });
+        const opaque = await stop({ mode: "no-cors", credentials: "include" }).catch(() => ({ status: 0 }));
+        return [opaque.status, await stop({}).then(() => "sent", () => "blocked")];
+    }"""
+    assert page.evaluate(attempts, [f"{URL}/v1/sandboxes/web/stop", admin]) == [0, "blocked"]
+    assert json.loads(cli("get web -o json"))["sandbox"]["phase"] == "PHASE_RUNNING"
+    assert any("frame-ancestors 'none'" in error for error in errors), errors
+    assert any("CORS" in error for error in errors), errors
+    errors.clear()
+
+
+def test_slow_problems_are_reported(page, admin):
+    """Edits real responses to show the states that take a minute or a corrupted replica to reach."""
+
+    def edit(path, change):
+        def handle(route):
+            body = route.fetch().json()
+            change(body)
+            route.fulfill(json=body)
+
+        page.route(re.compile(f"/v1/{path}"), handle)
+
+    def diverge(cluster):
+        cluster["problems"].append({"kind": "diverged", "node": "", "message": MARKUP})
+        cluster["members"][0]["lag"] = 5000
+
+    waiting = {"id": "1", "name": "big", "phase": "pending", "reason": "", "generation": 0}
+    edit("cluster$", diverge)
+    edit("agents$", lambda body: body["agents"][0].update(status="lost"))
+    edit(
+        "sandboxes.*pending", lambda body: body["sandboxes"].append({**waiting, "create_time": "2020-01-01"})
+    )
+    sign_in(page, admin)
+    titles = ["digests differ", "is lagging", "Agent a0 is lost", "big has been pending"]
+    expect(region(page, "Problems").get_by_role("listitem")).to_contain_text(titles)
+    expect(region(page, "Problems")).to_contain_text(MARKUP)
+    page.unroute_all(behavior="ignoreErrors")
+
+
+def test_failures_stand_at_the_top(page, admin, errors):
+    cli("create crash", "exit 7")
+    cli("template create broken --warm-min 1", "exit 1")
+    sign_in(page, admin)
+    problems, members = region(page, "Problems"), region(page, "Control nodes")
+    expect(problems).to_contain_text("Sandbox crash has failed")
+    expect(problems).to_contain_text("Template broken is backing off")
+    assert errors == []
+
+    def name_of(role):
+        return members.get_by_role("row").filter(has_text=role).first.locator("strong").inner_text()
+
+    leader = name_of("Leader")
+    kill(leader)
+    expect(problems).to_contain_text(f"Control node {leader} is down")
+    expect(members.get_by_role("row", name=leader)).to_contain_text("Down")
+    expect(members.get_by_role("cell", name="Leader")).to_have_count(1)
+    cli("create later", "exec sleep 600")
+    expect(region(page, "Latest events")).to_contain_text("later")
+
+    kill(name_of("Leader"))
+    expect(problems.get_by_role("listitem").first).to_contain_text("The cluster has no leader")
+    kill("gateway")
+    expect(problems.get_by_role("listitem").first).to_contain_text("The gateway is unreachable")
+    expect(region(page, "Agents").get_by_role("link")).to_have_count(2)
+    page.close()
+    forgive(errors, "Failed to load resource")

@@ -1,0 +1,20 @@
+//! The console in headless Chromium. The checks are in `cluster-tests/gateway/python/test_console.py`.
+
+use cluster_tests::Cluster;
+
+use super::harness::{Gateways, Scripts};
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Chromium, and Python with the pinned packages"]
+async fn the_console_works_in_a_browser() {
+    let cluster = Cluster::start().await;
+    let gateways = Gateways::start(&cluster, 1).await;
+    // The script kills nodes and the gateway while a page is open.
+    let nodes =
+        cluster.nodes.iter().map(|node| format!("{}={}", node.name, node.process.as_ref().unwrap().pid()));
+    let pids: Vec<_> = nodes.chain([format!("gateway={}", gateways.pid(0))]).collect();
+    Scripts::new(&cluster, &gateways)
+        .env("SANDKEEPER_TEST_PIDS", pids.join(","))
+        .pytest(&["test_console.py"])
+        .await;
+}
