@@ -5,6 +5,8 @@ mod harness;
 
 mod console;
 
+mod dns;
+
 mod sdks;
 
 mod server;

@@ -64,6 +64,7 @@ impl Gateways {
         let mut command = command_of(&self.binary);
         command.args(["gateway", "--servers", &self.servers, "--listen", &self.address(index).to_string()]);
         command.args(&self.flags[index]).env("SANDKEEPER_TOKEN", &self.own_token);
+        command.env("SANDKEEPER_DNS_LISTEN", "off");
         command.envs(self.ca_file.iter().map(|file| ("SANDKEEPER_CA_FILE", file)));
         command
     }

@@ -18,8 +18,9 @@ use crate::error::CliError;
 
 /// The name of the process, of its log and of its directory.
 pub const NAME: &str = "gateway";
-/// The distance of the HTTP port from the base port.
+/// The distances of the ports from the base port.
 const HTTP_OFFSET: u16 = 3;
+const DNS_OFFSET: u16 = 5;
 /// The file in the cluster's directory that a shell sources to use the gateway.
 const ENV_FILE: &str = "gateway.env";
 /// The files in the gateway's directory with its own token, and with the one for its callers.
@@ -32,6 +33,10 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 fn address(layout: &Layout) -> SocketAddr {
     (Ipv4Addr::LOCALHOST, layout.nodes[0].api.port() + HTTP_OFFSET).into()
+}
+
+fn dns_address(layout: &Layout) -> SocketAddr {
+    (Ipv4Addr::LOCALHOST, layout.nodes[0].api.port() + DNS_OFFSET).into()
 }
 
 /// Browsers and curl resolve every name below `localhost` to loopback.
@@ -53,14 +58,15 @@ pub fn program(layout: &Layout) -> Program {
         program.arg("--ca-file", layout.security.ca_file().display());
     }
     program.arg("--listen", address(layout)).arg("--domain", domain(layout));
+    program.arg("--dns-listen", dns_address(layout));
     program.arg("--log-level", &layout.log_level).arg(EXIT_WITH_PARENT, std::process::id());
     program
 }
 
-/// Checks the port, creates the tokens that are missing, and writes [`ENV_FILE`]. Returns the token for callers.
+/// Checks the ports, creates the tokens that are missing, and writes [`ENV_FILE`]. Returns the token for callers.
 pub async fn prepare(layout: &Layout, admin: &Client) -> Result<String, CliError> {
-    let port = address(layout).port();
-    if !is_free(port) {
+    let ports = [address(layout).port(), dns_address(layout).port()];
+    if let Some(port) = ports.into_iter().find(|port| !is_free(*port)) {
         return Err(anyhow!(
             "its port {port} is in use; stop the process that listens on it, or choose another --base-port"
         )

@@ -1,6 +1,7 @@
 //! The flags, environment variables and file keys of `sandkeeper gateway`.
 
 use std::net::{IpAddr, SocketAddr};
+use std::num::NonZeroU16;
 use std::path::PathBuf;
 
 use clap::Args;
@@ -37,6 +38,12 @@ pub struct GatewayArgs {
     /// Serve each port of a sandbox at PORT-ID.DOMAIN. Add :PORT if clients need one to reach the gateway
     #[arg(long, env = "SANDKEEPER_DOMAIN", value_parser = domain, hide_env_values = true)]
     pub(super) domain: Option<String>,
+    /// Address to answer DNS queries on, over UDP and TCP, or `off`. DNS has no authentication [default: 127.0.0.1:7605]
+    #[arg(long, env = "SANDKEEPER_DNS_LISTEN", value_name = "IP:PORT", value_parser = dns_listen, hide_env_values = true)]
+    pub(super) dns_listen: Option<DnsListen>,
+    /// Connections that previews may hold to the sandboxes of one namespace; one sandbox gets three quarters [default: 32]
+    #[arg(long, env = "SANDKEEPER_PREVIEW_CONNECTIONS", value_name = "COUNT", value_parser = connections, hide_env_values = true)]
+    pub(super) preview_connections: Option<NonZeroU16>,
     /// Serve HTTPS with the certificate and intermediates in this PEM file, which is reloaded when it changes
     #[arg(long, env = "SANDKEEPER_HTTPS_CERT_FILE", value_name = "FILE", value_parser = parse::path(), hide_env_values = true)]
     pub(super) https_cert_file: Option<PathBuf>,
@@ -68,11 +75,28 @@ impl GatewayArgs {
     pub(super) fn fill_from(&mut self, file: &mut SettingsFile) {
         file.value(&mut self.listen, "listen", parse::listen_address);
         file.value(&mut self.domain, "domain", domain);
+        file.value(&mut self.dns_listen, "dns_listen", dns_listen);
+        file.value(&mut self.preview_connections, "preview_connections", connections);
         file.path(&mut self.https_cert_file, "https_cert_file");
         file.path(&mut self.https_key_file, "https_key_file");
         file.boolean(&mut self.behind_tls_proxy, "behind_tls_proxy");
         file.path(&mut self.signing_key_file, "signing_key_file");
     }
+}
+
+/// Where the DNS server listens.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum DnsListen {
+    Off,
+    At(SocketAddr),
+}
+
+fn dns_listen(text: &str) -> Result<DnsListen, String> {
+    if text == "off" { Ok(DnsListen::Off) } else { parse::listen_address(text).map(DnsListen::At) }
+}
+
+fn connections(text: &str) -> Result<NonZeroU16, String> {
+    parse::typed(text, "a number from 1 to 65535")
 }
 
 /// Parses `NAME` or `NAME:PORT`, and returns it in lower case and without a final dot.

@@ -8,10 +8,11 @@ use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
 use sandkeeper_client::{Client, Code, v1};
-use sandkeeper_gateway::{Config, Gateway, SigningKey};
+use sandkeeper_gateway::{Config, DnsListener, Gateway, SigningKey};
 use sandkeeper_transport::tls::HttpsCertificate;
 use tokio::time::sleep;
 
+use self::args::DnsListen;
 pub use self::args::GatewayArgs;
 use super::settings::{self, Origins};
 use super::{roles, service};
@@ -21,6 +22,7 @@ use crate::error::CliError;
 use crate::{parse, text_file};
 
 const DEFAULT_LISTEN: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 7603);
+const DEFAULT_DNS_LISTEN: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 7605);
 /// The shortest secret in `--signing-key-file`, and the largest such file.
 const MIN_SECRET_CHARS: usize = 32;
 const MAX_SECRET_BYTES: u64 = 64 * 1024;
@@ -38,6 +40,7 @@ pub async fn run(mut args: GatewayArgs, mut globals: Globals) -> Result<(), CliE
     let mut config = Config::default();
     config.domain.clone_from(&args.domain);
     config.https = certificate.is_some() || args.behind_tls_proxy == Some(true);
+    config.preview_connections = args.preview_connections;
     let stop = service::start(&args.service)?;
 
     let address = args.listen.unwrap_or(DEFAULT_LISTEN);
@@ -52,6 +55,7 @@ pub async fn run(mut args: GatewayArgs, mut globals: Globals) -> Result<(), CliE
              or --behind-tls-proxy"
         );
     }
+    let dns = bind_dns(args.dns_listen).await?;
     if let Some(server) = client.servers().find(|server| globals.credentials.exposes_token(server)) {
         tracing::warn!(server, "tokens are sent to the control nodes without TLS; set --ca-file");
     }
@@ -61,8 +65,34 @@ pub async fn run(mut args: GatewayArgs, mut globals: Globals) -> Result<(), CliE
     let url = format!("{}://{address}", if certificate.is_some() { "https" } else { "http" });
     tracing::info!(url, domain = config.domain.as_deref(), identity = identity.name, "the gateway is ready");
     let gateway = Gateway::new(config, client, key);
+    if let Some(dns) = dns {
+        dns.spawn(&gateway);
+    }
     gateway.serve(listener, certificate, stop.cancelled()).await;
     Ok(())
+}
+
+/// The default address may be in use, so that a second gateway on one machine needs no setting for it.
+async fn bind_dns(setting: Option<DnsListen>) -> Result<Option<DnsListener>, CliError> {
+    const ADVICE: &str = "set --dns-listen to another address, or to off";
+    let DnsListen::At(address) = setting.unwrap_or(DnsListen::At(DEFAULT_DNS_LISTEN)) else {
+        return Ok(None);
+    };
+    let listener = match DnsListener::bind(address).await {
+        Ok(listener) => listener,
+        Err(error) if setting.is_none() => {
+            tracing::warn!(%address, %error, "not serving DNS; {ADVICE}");
+            return Ok(None);
+        }
+        Err(error) => return Err(anyhow!("cannot serve DNS on {address}: {error}; {ADVICE}").into()),
+    };
+    let address = listener.address()?;
+    if address.ip().to_canonical().is_loopback() {
+        tracing::info!(%address, "serving DNS");
+    } else {
+        tracing::warn!(%address, "serving DNS beyond loopback; anybody who reaches it can look up sandboxes");
+    }
+    Ok(Some(listener))
 }
 
 /// Fills what no flag or variable has set from the settings file.
