@@ -20,6 +20,7 @@ mod logging;
 mod machine;
 mod output;
 mod parse;
+mod public_ports;
 #[cfg(test)]
 mod reference;
 mod suggest;

@@ -10,7 +10,7 @@ use super::durations::{proto_duration, whole_seconds};
 use super::lifecycle::LifecycleArgs;
 use super::mounts::MountArgs;
 use crate::error::CliError;
-use crate::parse;
+use crate::{parse, public_ports};
 
 /// A STRONG create waits for the workload to start, which may include pulling an image.
 pub const STRONG_DEADLINE: Duration = Duration::from_mins(2);
@@ -47,6 +47,9 @@ pub struct SpecArgs {
     /// Sandbox label; repeatable
     #[arg(long = "label", short = 'l', value_name = "KEY=VALUE")]
     labels: Vec<String>,
+    /// Let anybody open the preview of this port at a gateway, without a token; repeatable
+    #[arg(long = "public-port", value_name = "PORT", value_parser = public_ports::port)]
+    public_ports: Vec<i32>,
     /// Agent pool to place the sandbox in [default: default]
     #[arg(long, default_value = "", hide_default_value = true)]
     pool: String,
@@ -154,7 +157,7 @@ pub fn given(
         working_dir: args.working_dir,
         resources: (resources != v1::Resources::default()).then_some(resources),
         pool_ref: args.pool,
-        labels: crate::labels::to_set("--label", &args.labels)?,
+        labels: public_ports::add(crate::labels::to_set("--label", &args.labels)?, &args.public_ports)?,
         failure_policy: args.failure_policy.map_or(0, |policy| policy.to_wire().into()),
         recovery_timeout_seconds: whole_seconds("--recovery-timeout", args.recovery_timeout)?,
         wait_for_capacity: args.wait_for_capacity,

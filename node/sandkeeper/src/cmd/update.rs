@@ -17,9 +17,9 @@ use super::wait;
 use crate::context::Context;
 use crate::error::CliError;
 use crate::output::note;
-use crate::{human, parse};
+use crate::{human, parse, public_ports};
 
-/// Change a sandbox's expiry, labels, failure policy or environment
+/// Change a sandbox's expiry, labels, public ports, failure policy or environment
 ///
 /// A change of the environment restarts a running sandbox as its next generation. The sandbox keeps its volumes, and
 /// files outside them are lost. A stopped sandbox gets the new environment at its next start.
@@ -28,11 +28,12 @@ use crate::{human, parse};
     after_help = "Examples:\n  sandkeeper update web --ttl 1h\n  sandkeeper update web --no-expiry\n  \
     sandkeeper update web --env LEVEL=debug --unset-env TRACE --wait\n  \
     sandkeeper update web --label team=b --label tier=1\n  \
+    sandkeeper update web --public-port 3000\n  \
     sandkeeper update web --failure-policy auto-recreate --recovery-timeout 30s --expected-revision 17"
 )]
 #[command(group = ArgGroup::new("change").required(true).multiple(true)
     .args(["ttl", "expire_time", "no_expiry", "labels", "no_labels", "failure_policy", "recovery_timeout", "envs", "unset_envs",
-        "secret_envs", "secret_env_files"]))]
+        "secret_envs", "secret_env_files", "public_ports", "no_public_ports"]))]
 #[command(group = ArgGroup::new("environment").multiple(true).args(["envs", "unset_envs", "secret_envs", "secret_env_files"]))]
 #[command(group = ArgGroup::new("expiry").args(["ttl", "expire_time", "no_expiry"]))]
 pub struct UpdateArgs {
@@ -54,6 +55,12 @@ pub struct UpdateArgs {
     /// Remove all labels
     #[arg(long, conflicts_with = "labels")]
     no_labels: bool,
+    /// Make the previews of these ports public, and all others private; repeatable
+    #[arg(long = "public-port", value_name = "PORT", value_parser = public_ports::port)]
+    public_ports: Vec<i32>,
+    /// Make all previews private
+    #[arg(long, conflicts_with = "public_ports")]
+    no_public_ports: bool,
     /// What to do when the sandbox fails or its agent is lost
     #[arg(long, value_enum)]
     failure_policy: Option<FailurePolicy>,
@@ -75,12 +82,29 @@ pub struct UpdateArgs {
     guard: ChangeArgs,
 }
 
+impl UpdateArgs {
+    fn changes_public_ports(&self) -> bool {
+        self.no_public_ports || !self.public_ports.is_empty()
+    }
+}
+
 /// Changes the sandbox and shows it.
 pub async fn run(mut args: UpdateArgs, context: &Context) -> Result<(), CliError> {
     let (target, wait) = (args.target.to_ref(context.namespace()), args.wait);
     let secrets = std::mem::take(&mut args.secrets).read().await?;
     let sets_secrets = !secrets.is_empty();
-    let request = request(args, secrets, context.namespace(), human::now_nanos())?;
+    let keeps_other_labels = args.changes_public_ports() && !args.no_labels && args.labels.is_empty();
+    let mut request = request(args, secrets, context.namespace(), human::now_nanos())?;
+    if keeps_other_labels {
+        // The API replaces all labels. The revision keeps a concurrent change from being lost.
+        let found = context.client.get(target.clone(), v1::ReadOptions::default()).await?;
+        let v1::Sandbox { mut labels, revision, .. } = found.sandbox.unwrap_or_default();
+        labels.remove(public_ports::LABEL);
+        request.labels.extend(labels);
+        if request.expected_revision == 0 {
+            request.expected_revision = revision;
+        }
+    }
     let mut before = None;
     if sets_secrets || !request.envs.is_empty() || !request.unset_envs.is_empty() {
         VersionCheck::new(&context.client).require_volumes("changing the environment").await?;
@@ -131,7 +155,7 @@ fn request(
         }
     };
     changes("expire_time", args.ttl.is_some() || args.expire_time.is_some() || args.no_expiry);
-    changes("labels", args.no_labels || !args.labels.is_empty());
+    changes("labels", args.no_labels || !args.labels.is_empty() || args.changes_public_ports());
     changes("failure_policy", args.failure_policy.is_some());
     changes("recovery_timeout_seconds", args.recovery_timeout.is_some());
     changes("envs", !args.envs.is_empty() || !args.unset_envs.is_empty());
@@ -156,7 +180,7 @@ fn request(
         expected_revision: args.guard.expected_revision,
         update_mask: Some(prost_types::FieldMask { paths }),
         expire_time,
-        labels: crate::labels::to_set("--label", &args.labels)?,
+        labels: public_ports::add(crate::labels::to_set("--label", &args.labels)?, &args.public_ports)?,
         failure_policy: args.failure_policy.map_or(0, |policy| policy.to_wire().into()),
         recovery_timeout_seconds: whole_seconds("--recovery-timeout", args.recovery_timeout)?,
         envs: args.envs.into_iter().collect(),
@@ -190,6 +214,15 @@ mod tests {
         assert_eq!(paths(&["--env", "A=1", "--wait"]), ["envs"]);
         assert_eq!(paths(&["--unset-env", "A"]), ["envs"]);
         assert!(parsed(&["--no-labels", "--wait"]).is_err());
+    }
+
+    #[test]
+    fn public_ports_are_one_label() {
+        let request =
+            parsed(&["--public-port", "8080", "--public-port", "80", "--public-port", "80"]).unwrap();
+        assert_eq!(request.labels, [(public_ports::LABEL.to_owned(), "80,8080".to_owned())].into());
+        assert_eq!(parsed(&["--no-public-ports"]).unwrap().update_mask.unwrap().paths, ["labels"]);
+        assert!(parsed(&["--public-port", "49983"]).is_err());
     }
 
     #[test]

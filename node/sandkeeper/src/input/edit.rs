@@ -1,6 +1,6 @@
 //! Changes single fields of a create request. The protobuf descriptors drive this, so a new field needs no code here.
 
-use prost_reflect::{DynamicMessage, ReflectMessage, Value as Wire};
+use prost_reflect::{DynamicMessage, MapKey, ReflectMessage, Value as Wire};
 use sandkeeper_proto::v1;
 
 use super::keys;
@@ -61,10 +61,13 @@ pub fn unset(create: &mut v1::CreateSandboxRequest, key: &str) -> anyhow::Result
 
 fn clear(message: &mut DynamicMessage, path: &str) {
     let Some((name, rest)) = path.split_once('.') else { return message.clear_field_by_name(path) };
-    if message.has_field_by_name(name)
-        && let Some(Wire::Message(inner)) = message.get_field_by_name_mut(name)
-    {
-        clear(inner, rest);
+    if !message.has_field_by_name(name) {
+        return;
+    }
+    match message.get_field_by_name_mut(name) {
+        Some(Wire::Message(inner)) => clear(inner, rest),
+        Some(Wire::Map(entries)) => _ = entries.remove(&MapKey::String(rest.to_owned())),
+        _ => {}
     }
 }
 

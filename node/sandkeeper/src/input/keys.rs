@@ -4,14 +4,16 @@ use prost_reflect::MessageDescriptor;
 
 use super::scalars::{boolean, integer};
 use crate::document::{Error, Key, Node, Value};
-use crate::parse;
 use crate::suggest::{did_you_mean, nearest};
+use crate::{parse, public_ports};
 
 /// Rewrites a value from the form of a flag to the form of its field.
 type Convert = fn(&Node) -> Result<Node, Error>;
 /// A key, the path of the field that it sets, and the conversion of its value if it needs one.
 type Alias = (&'static str, &'static str, Option<Convert>);
 
+/// One entry of a map.
+const PUBLIC_PORTS: &str = "labels.sandkeeper/public-ports";
 const OF_CREATE: &[Alias] = &[
     ("agent_label", "agent_selector", None),
     ("agent_labels", "agent_selector", None),
@@ -29,6 +31,8 @@ const OF_CREATE: &[Alias] = &[
     ("pool", "pool_ref", None),
     ("port", "exposed_ports", None),
     ("ports", "exposed_ports", None),
+    ("public_port", PUBLIC_PORTS, Some(port_list)),
+    ("public_ports", PUBLIC_PORTS, Some(port_list)),
     ("read_only", "read_only_root", None),
     ("ready_command", "readiness.command.command", Some(shell_command)),
     ("ready_delay", "readiness.initial_delay", None),
@@ -114,11 +118,18 @@ fn seconds(node: &Node) -> Result<Node, Error> {
     Ok(text(node, &duration.as_secs().to_string()))
 }
 
-/// Reads one network or a list of them.
+/// The items of a list, or the one value that stands for it.
+fn items(node: &Node) -> &[Node] {
+    if let Value::List(items) = &node.value { items } else { std::slice::from_ref(node) }
+}
+
+fn port_list(node: &Node) -> Result<Node, Error> {
+    let ports = items(node).iter().map(|item| item.parse(public_ports::port));
+    Ok(text(node, &public_ports::value(&ports.collect::<Result<Vec<_>, _>>()?)))
+}
+
 fn networks(node: &Node) -> Result<Node, Error> {
-    let items: &[Node] =
-        if let Value::List(items) = &node.value { items } else { std::slice::from_ref(node) };
-    let networks = items.iter().map(|item| Ok(text(item, &item.parse(parse::cidr)?)));
+    let networks = items(node).iter().map(|item| Ok(text(item, &item.parse(parse::cidr)?)));
     Ok(Node { line: node.line, value: Value::List(networks.collect::<Result<_, Error>>()?) })
 }
 

@@ -73,6 +73,9 @@ impl Filler {
             ));
         }
         match (field.kind(), rest) {
+            (Kind::Message(entry), Some(rest)) if field.is_map() => {
+                insert(message, &field, &entry, &Key { line: key.line, text: rest.into() }, node)
+            }
             (_, Some(rest)) => {
                 self.inside(message, &field, node, |this, inner| this.set(inner, rest, key, node))
             }
