@@ -7,6 +7,8 @@ mod console;
 
 mod dns;
 
+mod e2b;
+
 mod sdks;
 
 mod server;
