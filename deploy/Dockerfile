@@ -1,5 +1,5 @@
 # syntax=docker/dockerfile:1
-# One image for control nodes and agents: run `docker build -f deploy/Dockerfile -t sandkeeper .` in the repository root.
+# One image for control nodes, agents and gateways: run `docker build -f deploy/Dockerfile -t sandkeeper .` in the repository root.
 
 FROM rust:1.95-slim-bookworm AS build
 # The base image provides Rust and the C compiler that some dependencies need.
@@ -25,7 +25,7 @@ COPY LICENSE /usr/share/doc/sandkeeper/LICENSE
 # A control node needs no privilege. An agent must run as root to create namespaces and cgroups (see compose.yaml).
 USER sandkeeper
 VOLUME /data
-EXPOSE 7600 7601 7602
+EXPOSE 7600 7601 7602 7603
 # There is no init process, because `server` starts no children. An agent needs one to reap orphaned shims: use
 # `docker run --init`, or `init: true` as in compose.yaml.
 STOPSIGNAL SIGTERM
