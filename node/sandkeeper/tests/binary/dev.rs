@@ -1,14 +1,15 @@
 //! `sandkeeper dev` and `bench --dev`: a local cluster that runs real programs and leaves nothing behind.
 
 use std::fs;
-use std::io::{BufRead, BufReader};
-use std::net::TcpListener;
+use std::io::{BufRead, BufReader, Write as _};
+use std::net::{TcpListener, TcpStream};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use test_ports::Ports;
 
 use crate::support::{command, text};
 
@@ -139,6 +140,54 @@ fn read_until(lines: &mut impl Iterator<Item = std::io::Result<String>>, wanted:
         }
     }
     panic!("{wanted:?} never came: {seen:?}");
+}
+
+#[test]
+fn the_gateway_keeps_its_token_and_is_left_out_if_its_port_is_taken() {
+    let (dir, ports) = (tempfile::tempdir().expect("a temporary directory"), Ports::consecutive(10));
+    let data = dir.path().to_str().expect("a path of this test is text");
+    let (base, gateway) = (ports.socket(0).port().to_string(), ports.socket(3));
+    // Returns the banner and the messages of a run during which `check` is called.
+    let run = |check: &dyn Fn()| {
+        let line =
+            ["dev", "--secure", "--nodes", "1", "--agents", "0", "--base-port", &base, "--data-dir", data];
+        let mut dev = command(&line);
+        let mut dev =
+            Dev(dev.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("the binary can be run"));
+        let mut out = BufReader::new(dev.0.stdout.take().expect("its output is piped")).lines();
+        let banner = read_until(&mut out, "Ctrl-C").join("\n");
+        check();
+        kill(Pid::from_raw(dev.0.id().cast_signed()), Signal::SIGINT).expect("it can be signalled");
+        assert!(dev.0.wait().expect("it ends").success());
+        assert_eq!(processes_naming(dir.path()), Vec::<String>::new());
+        let messages = std::io::read_to_string(dev.0.stderr.take().expect("its output is piped"));
+        (banner, messages.expect("its output is text"))
+    };
+    let exports = || fs::read_to_string(dir.path().join("gateway.env")).expect("dev has written it");
+    let token_works = || {
+        let exports = exports();
+        let token =
+            exports.lines().find_map(|line| line.strip_prefix("export E2B_API_KEY=")).expect("a token");
+        let mut stream = TcpStream::connect(gateway).expect("the gateway listens");
+        write!(stream, "GET /v1/agents HTTP/1.0\r\nx-api-key: {token}\r\n\r\n").expect("it reads");
+        let response = std::io::read_to_string(stream).expect("it responds");
+        assert!(response.starts_with("HTTP/1.0 200"), "{response}");
+    };
+
+    let (banner, _) = run(&token_works);
+    let first = exports();
+    assert!(first.contains(&format!("export E2B_VOLUME_API_URL=http://{gateway}\n")), "{first}");
+    assert!(first.lines().all(|line| line.starts_with("export E2B_") && banner.contains(line)), "{banner}");
+    run(&token_works);
+    assert_eq!(exports(), first);
+
+    let _taken = TcpListener::bind(gateway).expect("the port is this test's");
+    let (banner, messages) = run(&|| {});
+    assert!(banner.starts_with("Ready in") && !banner.contains("E2B_"), "{banner}");
+    assert!(
+        messages.contains(&format!("without a gateway: its port {} is in use", gateway.port())),
+        "{messages}"
+    );
 }
 
 #[test]
