@@ -47,7 +47,7 @@ function updateChildren(element, model) {
     const key = keyOf(child);
     const kept = key ? byKey.get(key) : next && !keyOf(next) && next.nodeName === child.nodeName && next;
     byKey.delete(key);
-    if (kept === next) next = kept.nextSibling;
+    if (next && kept === next) next = next.nextSibling;
     else element.insertBefore(kept || child, next);
     if (kept) updateNode(kept, child);
   }
