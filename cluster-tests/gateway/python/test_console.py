@@ -93,6 +93,17 @@ def names(page):
     return page.locator("tbody td:first-child")
 
 
+def edit(page, path, change):
+    """Changes the gateway's responses. While a page has a route, Playwright also disables CORS preflights."""
+
+    def handle(route):
+        body = route.fetch().json()
+        change(body)
+        route.fulfill(json=body)
+
+    page.route(re.compile(f"/v1/{path}"), handle)
+
+
 def forgive(errors, pattern):
     errors[:] = [error for error in errors if not re.search(pattern, error)]
 
@@ -113,7 +124,7 @@ def test_sign_in_and_overview(page, admin, errors):
     expect(members.locator("code")).to_have_text([re.compile("^[0-9a-f]{12}$")] * 6)
     click(page, "Verify digests")
     expect(members).to_contain_text("Identical at revision")
-    agent = json.loads(cli("get web -o json"))["sandbox"]["agentId"]
+    agent = json.loads(cli("get web -o json"))["sandbox"]["agent_id"]
     expect(page.get_by_role("meter", name=f"CPUs of {agent}")).to_have_attribute("aria-valuetext", "2 / 8")
 
     page.set_viewport_size({"width": 360, "height": 740})
@@ -229,24 +240,16 @@ def test_another_origin_cannot_drive_the_api(page, admin, errors):
     errors.clear()
 
 
-def test_slow_problems_are_reported(page, admin):
-    """Edits real responses to show the states that take a minute or a corrupted replica to reach."""
-
-    def edit(path, change):
-        def handle(route):
-            body = route.fetch().json()
-            change(body)
-            route.fulfill(json=body)
-
-        page.route(re.compile(f"/v1/{path}"), handle)
+def test_rare_problems_and_long_lists(page, admin):
+    """Edits real responses to show the states that are slow or hard to reach."""
 
     def diverge(cluster):
         cluster["problems"].append({"kind": "diverged", "node": "", "message": MARKUP})
         cluster["members"][0]["lag"] = 5000
 
     waiting = {"id": "1", "name": "big", "phase": "pending", "reason": "", "generation": 0}
-    edit("cluster$", diverge)
-    edit("agents$", lambda body: body["agents"][0].update(status="lost"))
+    edit(page, "cluster$", diverge)
+    edit(page, "agents$", lambda body: body["agents"][0].update(status="lost"))
     edit(
         "sandboxes.*pending", lambda body: body["sandboxes"].append({**waiting, "create_time": "2020-01-01"})
     )
@@ -254,6 +257,15 @@ def test_slow_problems_are_reported(page, admin):
     titles = ["digests differ", "is lagging", "Agent a0 is lost", "big has been pending"]
     expect(region(page, "Problems").get_by_role("listitem")).to_contain_text(titles)
     expect(region(page, "Problems")).to_contain_text(MARKUP)
+
+    def multiply(body):
+        body["sandboxes"] = [{**body["sandboxes"][0], "id": f"{n}", "name": f"s{n:02}"} for n in range(27)]
+
+    edit(page, "sandboxes.*page_size", multiply)
+    click(page, "Sandboxes", "link")
+    expect(names(page)).to_have_count(25)
+    click(page, "Next")
+    expect(names(page)).to_have_text(["s25", "s26"])
     page.unroute_all(behavior="ignoreErrors")
 
 

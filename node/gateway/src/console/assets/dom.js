@@ -11,12 +11,13 @@
  * @returns {HTMLElementTagNameMap[Tag]}
  */
 export function h(tag, attributes = {}, ...children) {
-  const element = document.createElement(tag);
-  for (const [name, value] of Object.entries(attributes)) {
-    if (value !== false && value !== undefined) element.setAttribute(name, value === true ? "" : String(value));
-  }
-  for (const child of children.flat()) if (child) element.append(child);
-  return element;
+    const element = document.createElement(tag);
+    for (const [name, value] of Object.entries(attributes)) {
+        if (value !== false && value !== undefined)
+            element.setAttribute(name, value === true ? "" : String(value));
+    }
+    for (const child of children.flat()) if (child) element.append(child);
+    return element;
 }
 
 /**
@@ -26,7 +27,7 @@ export function h(tag, attributes = {}, ...children) {
  * @param {(Child | Child[])[]} children
  */
 export function update(element, ...children) {
-  updateChildren(element, h("div", {}, ...children));
+    updateChildren(element, h("div", {}, ...children));
 }
 
 /** @param {Node} node */
@@ -34,34 +35,34 @@ const keyOf = (node) => (node instanceof HTMLElement ? node.dataset.key : undefi
 
 /** @param {Element} element @param {Element} model */
 function updateChildren(element, model) {
-  const wanted = [...model.childNodes];
-  const wantedKeys = new Set(wanted.map(keyOf));
-  const byKey = new Map();
-  for (const child of [...element.children]) {
-    const key = keyOf(child);
-    if (key && wantedKeys.has(key)) byKey.set(key, child);
-    else if (key) child.remove();
-  }
-  let next = element.firstChild;
-  for (const child of wanted) {
-    const key = keyOf(child);
-    const kept = key ? byKey.get(key) : next && !keyOf(next) && next.nodeName === child.nodeName && next;
-    byKey.delete(key);
-    if (next && kept === next) next = next.nextSibling;
-    else element.insertBefore(kept || child, next);
-    if (kept) updateNode(kept, child);
-  }
-  while (element.childNodes.length > wanted.length) element.lastChild?.remove();
+    const wanted = [...model.childNodes];
+    const wantedKeys = new Set(wanted.map(keyOf));
+    const byKey = new Map();
+    for (const child of [...element.children]) {
+        const key = keyOf(child);
+        if (key && wantedKeys.has(key)) byKey.set(key, child);
+        else if (key) child.remove();
+    }
+    let next = element.firstChild;
+    for (const child of wanted) {
+        const key = keyOf(child);
+        const kept = key ? byKey.get(key) : next && !keyOf(next) && next.nodeName === child.nodeName && next;
+        byKey.delete(key);
+        if (next && kept === next) next = next.nextSibling;
+        else element.insertBefore(kept || child, next);
+        if (kept) updateNode(kept, child);
+    }
+    while (element.childNodes.length > wanted.length) element.lastChild?.remove();
 }
 
 /** @param {Node} node @param {Node} model */
 function updateNode(node, model) {
-  if (node.isEqualNode(model)) return;
-  if (!(node instanceof Element && model instanceof Element)) {
-    node.nodeValue = model.nodeValue;
-    return;
-  }
-  for (const name of node.getAttributeNames()) if (!model.hasAttribute(name)) node.removeAttribute(name);
-  for (const { name, value } of model.attributes) node.setAttribute(name, value);
-  updateChildren(node, model);
+    if (node.isEqualNode(model)) return;
+    if (!(node instanceof Element && model instanceof Element)) {
+        node.nodeValue = model.nodeValue;
+        return;
+    }
+    for (const name of node.getAttributeNames()) if (!model.hasAttribute(name)) node.removeAttribute(name);
+    for (const { name, value } of model.attributes) node.setAttribute(name, value);
+    updateChildren(node, model);
 }

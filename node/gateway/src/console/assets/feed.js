@@ -12,71 +12,79 @@ const BACKLOG = 200;
 const SILENCE = 45_000;
 
 export class Feed {
-  /** The oldest event is first. @type {ClusterEvent[]} */
-  events = [];
-  /** @type {"connecting" | "live" | "reconnecting"} */
-  state = "connecting";
-  changes = new Changes(500);
-  #api;
-  #lastId = "";
-  #wantsBacklog = true;
-  #repeater;
+    /** The oldest event is first. @type {ClusterEvent[]} */
+    events = [];
+    /** @type {"connecting" | "live" | "reconnecting"} */
+    state = "connecting";
+    changes = new Changes(500);
+    #api;
+    #lastId = "";
+    #wantsBacklog = true;
+    #repeater;
 
-  /** @param {Api} api @param {AbortSignal} signal */
-  constructor(api, signal) {
-    this.#api = api;
-    this.#repeater = new Repeater((run) => this.#follow(run), { pause: 1000, signal, failed: (error) => this.#fail(error) });
-  }
-
-  /** @param {AbortSignal} signal */
-  async #follow(signal) {
-    const from_revision = this.#lastId || !this.#wantsBacklog ? "" : await this.#backlogStart(signal);
-    /** @type {Record<string, string>} */
-    const headers = this.#lastId ? { "Last-Event-ID": this.#lastId } : {};
-    const watch = () => setTimeout(() => this.#repeater.restart(), SILENCE);
-    let watchdog = watch();
-    try {
-      const chunks = await this.#api.stream("events", { query: { namespace: "*", from_revision }, headers, signal });
-      this.#setState("live");
-      for await (const { id, data } of serverSentEvents(chunks)) {
-        clearTimeout(watchdog);
-        watchdog = watch();
-        this.#lastId = id || this.#lastId;
-        if (data) this.#add(JSON.parse(data));
-      }
-    } finally {
-      clearTimeout(watchdog);
-      this.#setState("reconnecting");
+    /** @param {Api} api @param {AbortSignal} signal */
+    constructor(api, signal) {
+        this.#api = api;
+        this.#repeater = new Repeater((run) => this.#follow(run), {
+            pause: 1000,
+            signal,
+            failed: (error) => this.#fail(error),
+        });
     }
-  }
 
-  /** @param {AbortSignal} signal */
-  async #backlogStart(signal) {
-    /** @type {SandboxPage} */
-    const page = await this.#api.call("sandboxes", { query: { phase: "lost" }, signal });
-    return Math.max(1, page.revision - BACKLOG);
-  }
-
-  /** @param {ClusterEvent} event */
-  #add(event) {
-    if (this.events.push(event) > KEPT_EVENTS) this.events.shift();
-    this.changes.notify();
-  }
-
-  /** @param {unknown} error */
-  #fail(error) {
-    if (error instanceof ApiError && error.status === 410) {
-      // The history was compacted or restored. Start again, rather than show a list with a gap.
-      this.#wantsBacklog = Boolean(this.#lastId);
-      this.#lastId = "";
-      this.events = [];
+    /** @param {AbortSignal} signal */
+    async #follow(signal) {
+        const from_revision = this.#lastId || !this.#wantsBacklog ? "" : await this.#backlogStart(signal);
+        /** @type {Record<string, string>} */
+        const headers = this.#lastId ? { "Last-Event-ID": this.#lastId } : {};
+        const watch = () => setTimeout(() => this.#repeater.restart(), SILENCE);
+        let watchdog = watch();
+        try {
+            const chunks = await this.#api.stream("events", {
+                query: { namespace: "*", from_revision },
+                headers,
+                signal,
+            });
+            this.#setState("live");
+            for await (const { id, data } of serverSentEvents(chunks)) {
+                clearTimeout(watchdog);
+                watchdog = watch();
+                this.#lastId = id || this.#lastId;
+                if (data) this.#add(JSON.parse(data));
+            }
+        } finally {
+            clearTimeout(watchdog);
+            this.#setState("reconnecting");
+        }
     }
-    this.#setState("reconnecting");
-  }
 
-  /** @param {Feed["state"]} state */
-  #setState(state) {
-    this.state = state;
-    this.changes.notify();
-  }
+    /** @param {AbortSignal} signal */
+    async #backlogStart(signal) {
+        /** @type {SandboxPage} */
+        const page = await this.#api.call("sandboxes", { query: { phase: "lost" }, signal });
+        return Math.max(1, page.revision - BACKLOG);
+    }
+
+    /** @param {ClusterEvent} event */
+    #add(event) {
+        if (this.events.push(event) > KEPT_EVENTS) this.events.shift();
+        this.changes.notify();
+    }
+
+    /** @param {unknown} error */
+    #fail(error) {
+        if (error instanceof ApiError && error.status === 410) {
+            // The history was compacted or restored. Start again, rather than show a list with a gap.
+            this.#wantsBacklog = Boolean(this.#lastId);
+            this.#lastId = "";
+            this.events = [];
+        }
+        this.#setState("reconnecting");
+    }
+
+    /** @param {Feed["state"]} state */
+    #setState(state) {
+        this.state = state;
+        this.changes.notify();
+    }
 }

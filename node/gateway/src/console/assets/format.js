@@ -5,30 +5,30 @@ export const number = (value) => value.toLocaleString("en");
 
 /** @param {number} value @param {string} noun @param {string} plural */
 export const count = (value, noun, plural = `${noun}${noun.endsWith("x") ? "es" : "s"}`) =>
-  `${number(value)} ${value === 1 ? noun : plural}`;
+    `${number(value)} ${value === 1 ? noun : plural}`;
 
 /** @param {number} value */
 const rounded = (value) => number(Math.round(value * 10) / 10);
 
 /** @param {number} millis */
-export const cpus = (millis) => number(millis / 1000);
+export const cpus = (millis) => number(millis < 100 ? millis / 1000 : Math.round(millis / 10) / 100);
 
 /**
  * One or more sizes in the unit of the last, such as "0.5 / 8 GiB".
  * @param {number[]} values
  */
 export function bytes(...values) {
-  const power = Math.min(4, Math.floor(Math.log2(values.at(-1) || 1) / 10));
-  return `${values.map((value) => rounded(value / 1024 ** power)).join(" / ")} ${["B", "KiB", "MiB", "GiB", "TiB"][power]}`;
+    const power = Math.min(4, Math.floor(Math.log2(values.at(-1) || 1) / 10));
+    return `${values.map((value) => rounded(value / 1024 ** power)).join(" / ")} ${["B", "KiB", "MiB", "GiB", "TiB"][power]}`;
 }
 
 /** @param {number} seconds */
 export function duration(seconds) {
-  const whole = Math.max(0, Math.floor(seconds));
-  if (whole < 60) return `${whole}s`;
-  if (whole < 3600) return `${Math.floor(whole / 60)}m`;
-  if (whole < 86400) return `${Math.floor(whole / 3600)}h ${Math.floor(whole / 60) % 60}m`;
-  return `${Math.floor(whole / 86400)}d ${Math.floor(whole / 3600) % 24}h`;
+    const whole = Math.max(0, Math.floor(seconds));
+    if (whole < 60) return `${whole}s`;
+    if (whole < 3600) return `${Math.floor(whole / 60)}m`;
+    if (whole < 86400) return `${Math.floor(whole / 3600)}h ${Math.floor(whole / 60) % 60}m`;
+    return `${Math.floor(whole / 86400)}d ${Math.floor(whole / 3600) % 24}h`;
 }
 
 /** @param {string | null} time */
@@ -39,10 +39,10 @@ export const age = (time) => (time ? duration((Date.now() - Date.parse(time)) / 
  * @param {string} time
  */
 export function clock(time) {
-  const date = new Date(time);
-  const ofDay = date.toLocaleTimeString("en-GB");
-  if (date.toDateString() === new Date().toDateString()) return ofDay;
-  return `${date.toLocaleDateString("en-GB", { day: "numeric", month: "short" })} ${ofDay}`;
+    const date = new Date(time);
+    const ofDay = date.toLocaleTimeString("en-GB");
+    if (date.toDateString() === new Date().toDateString()) return ofDay;
+    return `${date.toLocaleDateString("en-GB", { day: "numeric", month: "short" })} ${ofDay}`;
 }
 
 /**
@@ -59,7 +59,7 @@ export const sentence = (text) => text.charAt(0).toUpperCase() + text.slice(1);
  * @param {string[]} names
  */
 export const some = (names) =>
-  names.slice(0, 3).join(", ") + (names.length > 3 ? ` and ${number(names.length - 3)} more` : "");
+    names.slice(0, 3).join(", ") + (names.length > 3 ? ` and ${number(names.length - 3)} more` : "");
 
 /** @param {unknown} error */
 export const message = (error) => sentence(error instanceof Error ? error.message : String(error));

@@ -5,12 +5,12 @@ export const sandboxLink = (id) => `#/sandboxes/${encodeURIComponent(id)}`;
 
 /** @param {Record<string, string>} filters Empty filters are left out. */
 export function listLink(filters = {}) {
-  const query = new URLSearchParams(Object.entries(filters).filter(([, value]) => value)).toString();
-  return `#/sandboxes${query && `?${query}`}`;
+    const query = new URLSearchParams(Object.entries(filters).filter(([, value]) => value)).toString();
+    return `#/sandboxes${query && `?${query}`}`;
 }
 
 /** The parts of the current address. */
 export function currentRoute() {
-  const [, page = "", id = "", query] = /^#\/(\w+)(?:\/([\w-]+))?(?:\?(.*))?$/.exec(location.hash) ?? [];
-  return { page, id, query: new URLSearchParams(query) };
+    const [, page = "", id = "", query] = /^#\/(\w+)(?:\/([\w-]+))?(?:\?(.*))?$/.exec(location.hash) ?? [];
+    return { page, id, query: new URLSearchParams(query) };
 }

@@ -11,76 +11,86 @@ const PENDING_LIMIT = 60_000;
 const LAG_LIMIT = 1000;
 
 export class Status {
-  /** @type {Cluster | undefined} */
-  cluster;
-  /** The names of the members that lag. @type {string[]} */
-  lagging = [];
-  /** @type {Agent[] | undefined} */
-  agents;
-  /** @type {Capacity | undefined} */
-  capacity;
-  /** @type {Template[] | undefined} */
-  templates;
-  /** One page of the sandboxes that are failed, lost or pending. @type {SandboxPage | undefined} */
-  troubled;
-  /** @type {Sandbox[]} */
-  overdue = [];
-  /** Why a part could not be read, by its path. @type {Map<string, unknown>} */
-  errors = new Map();
-  changes = new Changes(100);
-  /** @type {Map<string, number>} */
-  #pendingSince = new Map();
+    /** @type {Cluster | undefined} */
+    cluster;
+    /** The names of the members that lag. @type {string[]} */
+    lagging = [];
+    /** @type {Agent[] | undefined} */
+    agents;
+    /** @type {Capacity | undefined} */
+    capacity;
+    /** @type {Template[] | undefined} */
+    templates;
+    /** One page of the sandboxes that are failed, lost or pending. @type {SandboxPage | undefined} */
+    troubled;
+    /** @type {Sandbox[]} */
+    overdue = [];
+    /** Why a part could not be read, by its path. @type {Map<string, unknown>} */
+    errors = new Map();
+    changes = new Changes(100);
+    /** @type {Map<string, number>} */
+    #pendingSince = new Map();
 
-  /** @param {Api} api @param {boolean} seesFleet @param {AbortSignal} signal */
-  constructor(api, seesFleet, signal) {
-    /** @template T @param {string} path @param {Query} query @param {(response: T) => void} store */
-    const poll = (path, query, store) => {
-      /** @param {AbortSignal} run */
-      const read = async (run) => {
-        store(await api.call(path, { query, signal: run }));
-        this.errors.delete(path);
-        this.changes.notify();
-      };
-      /** @param {unknown} error */
-      const failed = (error) => {
-        this.errors.set(path, error);
-        this.changes.notify();
-      };
-      return new Repeater(read, { pause: POLL_PAUSE, signal, failed });
-    };
-    poll("cluster", {}, (/** @type {Cluster} */ cluster) => this.#setCluster(cluster));
-    poll("sandboxes", { namespace: "*", phase: "failed,lost,pending" }, (/** @type {SandboxPage} */ page) => this.#setTroubled(page));
-    poll("templates", { namespace: "*" }, (/** @type {{ templates: Template[] }} */ list) => (this.templates = list.templates));
-    if (seesFleet) {
-      poll("agents", {}, (/** @type {{ agents: Agent[] }} */ list) => (this.agents = list.agents));
-      poll("capacity", {}, (/** @type {Capacity} */ capacity) => (this.capacity = capacity));
+    /** @param {Api} api @param {boolean} seesFleet @param {AbortSignal} signal */
+    constructor(api, seesFleet, signal) {
+        /** @template T @param {string} path @param {Query} query @param {(response: T) => void} store */
+        const poll = (path, query, store) => {
+            /** @param {AbortSignal} run */
+            const read = async (run) => {
+                store(await api.call(path, { query, signal: run }));
+                this.errors.delete(path);
+                this.changes.notify();
+            };
+            /** @param {unknown} error */
+            const failed = (error) => {
+                this.errors.set(path, error);
+                this.changes.notify();
+            };
+            return new Repeater(read, { pause: POLL_PAUSE, signal, failed });
+        };
+        poll("cluster", {}, (/** @type {Cluster} */ cluster) => this.#setCluster(cluster));
+        poll(
+            "sandboxes",
+            { namespace: "*", phase: "failed,lost,pending" },
+            (/** @type {SandboxPage} */ page) => this.#setTroubled(page),
+        );
+        poll(
+            "templates",
+            { namespace: "*" },
+            (/** @type {{ templates: Template[] }} */ list) => (this.templates = list.templates),
+        );
+        if (seesFleet) {
+            poll("agents", {}, (/** @type {{ agents: Agent[] }} */ list) => (this.agents = list.agents));
+            poll("capacity", {}, (/** @type {Capacity} */ capacity) => (this.capacity = capacity));
+        }
     }
-  }
 
-  /** Whether the first read of everything that problems come from has ended. */
-  get isLoaded() {
-    return this.errors.size > 0 || Boolean(this.cluster && this.troubled && this.templates);
-  }
+    /** Whether the first read of everything that problems come from has ended. */
+    get isLoaded() {
+        return this.errors.size > 0 || Boolean(this.cluster && this.troubled && this.templates);
+    }
 
-  /** @param {Cluster} cluster */
-  #setCluster(cluster) {
-    const lagging = cluster.members.filter(({ name, lag, status }) => {
-      const before = this.cluster?.members.find((member) => member.name === name);
-      return lag && (lag >= LAG_LIMIT || (before?.lag && before.status?.revision === status?.revision));
-    });
-    this.lagging = lagging.map((member) => member.name);
-    this.cluster = cluster;
-  }
+    /** @param {Cluster} cluster */
+    #setCluster(cluster) {
+        const lagging = cluster.members.filter(({ name, lag, status }) => {
+            const before = this.cluster?.members.find((member) => member.name === name);
+            return lag && (lag >= LAG_LIMIT || (before?.lag && before.status?.revision === status?.revision));
+        });
+        this.lagging = lagging.map((member) => member.name);
+        this.cluster = cluster;
+    }
 
-  /** @param {SandboxPage} page */
-  #setTroubled(page) {
-    const pending = page.sandboxes.filter((sandbox) => sandbox.phase === "pending");
-    // A sandbox that has run before does not record since when it waits, so count from when it was first seen.
-    /** @param {Sandbox} sandbox */
-    const since = ({ id, generation, create_time }) =>
-      generation === 0 && create_time ? Date.parse(create_time) : (this.#pendingSince.get(id) ?? Date.now());
-    this.#pendingSince = new Map(pending.map((sandbox) => [sandbox.id, since(sandbox)]));
-    this.overdue = pending.filter((sandbox) => Date.now() - since(sandbox) >= PENDING_LIMIT);
-    this.troubled = page;
-  }
+    /** @param {SandboxPage} page */
+    #setTroubled(page) {
+        const pending = page.sandboxes.filter((sandbox) => sandbox.phase === "pending");
+        // A sandbox that has run before does not record since when it waits, so count from when it was first seen.
+        /** @param {Sandbox} sandbox */
+        const since = ({ id, generation, create_time }) =>
+            generation === 0 && create_time
+                ? Date.parse(create_time)
+                : (this.#pendingSince.get(id) ?? Date.now());
+        this.#pendingSince = new Map(pending.map((sandbox) => [sandbox.id, since(sandbox)]));
+        this.overdue = pending.filter((sandbox) => Date.now() - since(sandbox) >= PENDING_LIMIT);
+        this.troubled = page;
+    }
 }

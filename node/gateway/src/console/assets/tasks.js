@@ -7,80 +7,80 @@
  * @returns {Promise<void>}
  */
 function sleep(milliseconds, signal) {
-  return new Promise((resolve) => {
-    const wake = () => {
-      clearTimeout(timer);
-      signal.removeEventListener("abort", wake);
-      resolve();
-    };
-    const timer = setTimeout(wake, signal.aborted ? 0 : milliseconds);
-    signal.addEventListener("abort", wake);
-  });
+    return new Promise((resolve) => {
+        const wake = () => {
+            clearTimeout(timer);
+            signal.removeEventListener("abort", wake);
+            resolve();
+        };
+        const timer = setTimeout(wake, signal.aborted ? 0 : milliseconds);
+        signal.addEventListener("abort", wake);
+    });
 }
 
 /** Runs work again and again, with a pause after each run, until a signal is aborted. */
 export class Repeater {
-  #run = new AbortController();
-  #pause = new AbortController();
+    #run = new AbortController();
+    #pause = new AbortController();
 
-  /**
-   * @param {(signal: AbortSignal) => Promise<void>} work
-   * @param {{ pause: number, signal: AbortSignal, failed: (error: unknown) => void }} options
-   */
-  constructor(work, { pause, signal, failed }) {
-    document.addEventListener("visibilitychange", () => this.restart(), { signal });
-    signal.addEventListener("abort", () => this.restart());
-    void (async () => {
-      while (!signal.aborted) {
-        this.#run = new AbortController();
-        this.#pause = new AbortController();
-        try {
-          if (!document.hidden) await work(this.#run.signal);
-        } catch (error) {
-          if (!this.#run.signal.aborted) failed(error);
-        }
-        await sleep(pause, this.#pause.signal);
-      }
-    })();
-  }
+    /**
+     * @param {(signal: AbortSignal) => Promise<void>} work
+     * @param {{ pause: number, signal: AbortSignal, failed: (error: unknown) => void }} options
+     */
+    constructor(work, { pause, signal, failed }) {
+        document.addEventListener("visibilitychange", () => this.restart(), { signal });
+        signal.addEventListener("abort", () => this.restart());
+        void (async () => {
+            while (!signal.aborted) {
+                this.#run = new AbortController();
+                this.#pause = new AbortController();
+                try {
+                    if (!document.hidden) await work(this.#run.signal);
+                } catch (error) {
+                    if (!this.#run.signal.aborted) failed(error);
+                }
+                await sleep(pause, this.#pause.signal);
+            }
+        })();
+    }
 
-  /** Skips the current pause, or else the next one. */
-  hurry() {
-    this.#pause.abort();
-  }
+    /** Skips the current pause, or else the next one. */
+    hurry() {
+        this.#pause.abort();
+    }
 
-  /** Abandons the current run, and starts the next. */
-  restart() {
-    this.#run.abort();
-    this.hurry();
-  }
+    /** Abandons the current run, and starts the next. */
+    restart() {
+        this.#run.abort();
+        this.hurry();
+    }
 }
 
 /** Tells listeners that something has changed, at most once in an interval. */
 export class Changes {
-  #target = new EventTarget();
-  #isScheduled = false;
-  #last = 0;
-  #interval;
+    #target = new EventTarget();
+    #isScheduled = false;
+    #last = 0;
+    #interval;
 
-  /** @param {number} interval In milliseconds. */
-  constructor(interval) {
-    this.#interval = interval;
-  }
+    /** @param {number} interval In milliseconds. */
+    constructor(interval) {
+        this.#interval = interval;
+    }
 
-  /** @param {() => void} listener @param {AbortSignal} signal */
-  listen(listener, signal) {
-    this.#target.addEventListener("change", listener, { signal });
-  }
+    /** @param {() => void} listener @param {AbortSignal} signal */
+    listen(listener, signal) {
+        this.#target.addEventListener("change", listener, { signal });
+    }
 
-  notify() {
-    if (this.#isScheduled) return;
-    this.#isScheduled = true;
-    const send = () => {
-      this.#isScheduled = false;
-      this.#last = performance.now();
-      this.#target.dispatchEvent(new Event("change"));
-    };
-    setTimeout(send, this.#last + this.#interval - performance.now());
-  }
+    notify() {
+        if (this.#isScheduled) return;
+        this.#isScheduled = true;
+        const send = () => {
+            this.#isScheduled = false;
+            this.#last = performance.now();
+            this.#target.dispatchEvent(new Event("change"));
+        };
+        setTimeout(send, this.#last + this.#interval - performance.now());
+    }
 }

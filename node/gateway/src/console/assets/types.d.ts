@@ -1,125 +1,121 @@
 // The parts of the REST API's responses that the console reads. /openapi.json describes them all.
 
 export interface Identity {
-  name: string;
-  role: string;
-  namespace: string;
+    name: string;
+    role: string;
+    namespace: string;
 }
 
 export interface Member {
-  name: string;
-  api_address: string;
-  state: string;
-  error: string;
-  lag: number | null;
-  status: {
-    version: string;
-    term: number;
-    revision: number;
-    history_digest: string;
-    state_digest: string;
-    uptime: number;
-  } | null;
+    name: string;
+    api_address: string;
+    state: string;
+    error: string;
+    lag: number | null;
+    status: {
+        version: string;
+        revision: number;
+        history_digest: string;
+        state_digest: string;
+        uptime: number;
+    } | null;
 }
 
 export interface Cluster {
-  has_quorum: boolean;
-  leader: string;
-  problems: { kind: string; node: string; message: string }[];
-  members: Member[];
+    has_quorum: boolean;
+    problems: { kind: string; node: string; message: string }[];
+    members: Member[];
 }
 
 export interface Verification {
-  revision: number;
-  identical: boolean;
-  members: { name: string; history_digest: string; state_digest: string; error: string }[];
+    revision: number;
+    identical: boolean;
+    members: { name: string; history_digest: string; state_digest: string; error: string }[];
 }
 
 export interface Amount {
-  slots: number;
-  cpu_millis: number;
-  memory_bytes: number;
-  disk_bytes: number;
+    slots: number;
+    cpu_millis: number;
+    memory_bytes: number;
+    disk_bytes: number;
 }
 
 export interface Agent {
-  id: string;
-  status: string;
-  cordoned: boolean;
-  draining: boolean;
-  pool: string;
-  runtime: string;
-  lost_since: string | null;
-  total: Amount;
-  allocated: Amount;
+    id: string;
+    status: string;
+    cordoned: boolean;
+    draining: boolean;
+    pool: string;
+    runtime: string;
+    lost_since: string | null;
+    total: Amount;
+    allocated: Amount;
 }
 
 export interface Capacity {
-  total: Amount;
-  free: Amount;
-  sandboxes: number;
-  pending: number;
+    total: Amount;
+    free: Amount;
+    sandboxes: number;
 }
 
 export interface Template {
-  namespace: string;
-  name: string;
-  pool: { target: number; ready: number; hits: number; misses: number; problem: string };
+    namespace: string;
+    name: string;
+    pool: { target: number; ready: number; starting: number; hits: number; misses: number; problem: string };
 }
 
 export interface Sandbox {
-  id: string;
-  namespace: string;
-  name: string;
-  phase: string;
-  reason: string;
-  exit_code: number | null;
-  agent_id: string;
-  generation: number;
-  restart_count: number;
-  endpoints: string[];
-  create_time: string | null;
-  expire_time: string | null;
-  revision: number;
-  image: string;
-  template: string;
-  command: string[];
-  args: string[];
-  envs: Record<string, string>;
-  labels: Record<string, string>;
-  resources: { cpu_millis: number | null; memory_bytes: number | null };
-  volumes: { volume: string; path: string }[];
-  warm: boolean;
+    id: string;
+    namespace: string;
+    name: string;
+    phase: string;
+    reason: string;
+    exit_code: number | null;
+    agent_id: string;
+    generation: number;
+    restart_count: number;
+    endpoints: string[];
+    create_time: string | null;
+    expire_time: string | null;
+    image: string;
+    template: string;
+    command: string[];
+    args: string[];
+    envs: Record<string, string>;
+    labels: Record<string, string>;
+    resources: { cpu_millis: number | null; memory_bytes: number | null };
+    volumes: { volume: string; path: string }[];
+    warm: boolean;
 }
 
 export interface SandboxPage {
-  sandboxes: Sandbox[];
-  next_page_token: string;
-  revision: number;
+    sandboxes: Sandbox[];
+    next_page_token: string;
+    revision: number;
 }
 
 export interface Explanation {
-  sandbox: Sandbox;
-  summary: string;
-  advice: string[];
+    sandbox: Sandbox;
+    summary: string;
+    advice: string[];
 }
 
 export interface ClusterEvent {
-  revision: number;
-  time: string;
-  type: string;
-  actor: string;
-  reason: string;
-  namespace: string;
-  name: string;
-  sandbox_id: string;
-  agent_id: string;
-  exit_code: number | null;
-  volume: string;
-  snapshot: string;
+    revision: number;
+    time: string;
+    type: string;
+    actor: string;
+    reason: string;
+    namespace: string;
+    name: string;
+    sandbox_id: string;
+    agent_id: string;
+    exit_code: number | null;
+    volume: string;
+    snapshot: string;
 }
 
 export interface Exit {
-  exit_code: number;
-  usage: { wall_time: number; limit: string | null } | null;
+    exit_code: number;
+    usage: { limit: string | null } | null;
 }

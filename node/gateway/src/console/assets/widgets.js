@@ -8,16 +8,16 @@ import { words } from "./format.js";
 
 /** @type {Record<string, Tone>} */
 export const PHASES = {
-  running: "good",
-  pending: "warning",
-  allocated: "busy",
-  suspended: "neutral",
-  stopping: "busy",
-  stopped: "neutral",
-  exited: "neutral",
-  failed: "bad",
-  lost: "bad",
-  terminating: "busy",
+    running: "good",
+    pending: "warning",
+    allocated: "busy",
+    suspended: "neutral",
+    stopping: "busy",
+    stopped: "neutral",
+    exited: "neutral",
+    failed: "bad",
+    lost: "bad",
+    terminating: "busy",
 };
 
 /** A state, as a word with a shape and a colour. @param {Tone} tone @param {string} text */
@@ -34,24 +34,30 @@ export const empty = (...content) => h("p", { class: "empty" }, ...content);
 
 /** @param {Record<string, string>} labels */
 export const chips = (labels) =>
-  h("span", { class: "chips" }, Object.entries(labels).map(([key, value]) => h("code", { title: `${key}=${value}` }, `${key}=${value}`)));
+    h(
+        "span",
+        { class: "chips" },
+        Object.entries(labels).map(([key, value]) =>
+            h("code", { title: `${key}=${value}` }, `${key}=${value}`),
+        ),
+    );
 
 /** @param {string} text @param {() => void} clicked @param {string} [kind] */
 export function button(text, clicked, kind) {
-  const element = h("button", { type: "button", class: kind }, text);
-  element.addEventListener("click", clicked);
-  return element;
+    const element = h("button", { type: "button", class: kind }, text);
+    element.addEventListener("click", clicked);
+    return element;
 }
 
 /** @param {string} label @param {HTMLElement} control */
 export function field(label, control) {
-  control.id = `field-${label.toLowerCase().replaceAll(" ", "-")}`;
-  return h("div", { class: "field" }, h("label", { for: control.id }, label), control);
+    control.id = `field-${label.toLowerCase().replaceAll(" ", "-")}`;
+    return h("div", { class: "field" }, h("label", { for: control.id }, label), control);
 }
 
 /** @param {string} title @param {Child | Child[]} body @param {Child[]} tools Shown beside the title. */
 export const card = (title, body, ...tools) =>
-  h("section", { class: "card", "aria-label": title }, h("header", {}, h("h2", {}, title), tools), body);
+    h("section", { class: "card", "aria-label": title }, h("header", {}, h("h2", {}, title), tools), body);
 
 /**
  * A column's classes are `number` (aligned right), `wrap` (takes the remaining width) and `optional` (hidden on phones).
@@ -66,10 +72,18 @@ export const card = (title, body, ...tools) =>
  * @param {(Column<Row> | false)[]} columns
  */
 export function table(rows, key, columns) {
-  const shown = columns.filter((column) => column !== false);
-  const head = h("tr", {}, shown.map(([title, , classes]) => h("th", { scope: "col", class: classes }, title)));
-  const body = rows.map((row) =>
-    h("tr", { "data-key": key(row) }, shown.map(([, cell, classes]) => h("td", { class: classes }, cell(row)))),
-  );
-  return h("div", { class: "scroll" }, h("table", {}, h("thead", {}, head), h("tbody", {}, body)));
+    const shown = columns.filter((column) => column !== false);
+    const head = h(
+        "tr",
+        {},
+        shown.map(([title, , classes]) => h("th", { scope: "col", class: classes }, title)),
+    );
+    const body = rows.map((row) =>
+        h(
+            "tr",
+            { "data-key": key(row) },
+            shown.map(([, cell, classes]) => h("td", { class: classes }, cell(row))),
+        ),
+    );
+    return h("div", { class: "scroll" }, h("table", {}, h("thead", {}, head), h("tbody", {}, body)));
 }

@@ -12,47 +12,70 @@ const SHOWN_AGENTS = 100;
 
 /** @param {Status} status @param {AbortSignal} signal */
 export function agentsCard(status, signal) {
-  const body = h("div", { class: "agents" });
-  const draw = () => update(body, agentTable(status.agents));
-  status.changes.listen(draw, signal);
-  draw();
-  return card("Agents", body, muted("Allocated of total"));
+    const body = h("div", { class: "agents" });
+    const draw = () => update(body, agentTable(status.agents));
+    status.changes.listen(draw, signal);
+    draw();
+    return card("Agents", body, muted("Allocated of total"));
 }
 
 /** @param {Agent[] | undefined} agents */
 function agentTable(agents) {
-  if (!agents) return empty("Loading…");
-  if (agents.length === 0) return empty("No agents.");
-  /** @param {Agent} agent */
-  const urgency = ({ status, draining, cordoned }) => (status === "lost" ? 2 : Number(draining || cordoned));
-  const sorted = agents.toSorted((a, b) => urgency(b) - urgency(a));
-  return [
-    table(sorted.slice(0, SHOWN_AGENTS), ({ id }) => id, [
-      ["Name", ({ id }) => h("a", { href: listLink({ agent_id: id }) }, h("strong", {}, id))],
-      ["Status", statusBadge],
-      ["Pool", ({ pool }) => pool, "optional"],
-      ["Runtime", ({ runtime }) => runtime, "optional"],
-      ["Slots", (agent) => bar(agent, "slots", "Slots", (used, total) => `${number(used)} / ${number(total)}`)],
-      ["CPUs", (agent) => bar(agent, "cpu_millis", "CPUs", (used, total) => `${cpus(used)} / ${cpus(total)}`)],
-      ["Memory", (agent) => bar(agent, "memory_bytes", "Memory", bytes)],
-      agents.some(({ total }) => total.disk_bytes) && ["Disk", (agent) => bar(agent, "disk_bytes", "Disk", bytes)],
-    ]),
-    sorted.length > SHOWN_AGENTS && empty(`${number(sorted.length - SHOWN_AGENTS)} more are listed by `, h("code", {}, "sandkeeper agents"), "."),
-  ];
+    if (!agents) return empty("Loading…");
+    if (agents.length === 0) return empty("No agents.");
+    /** @param {Agent} agent */
+    const urgency = ({ status, draining, cordoned }) =>
+        status === "lost" ? 2 : Number(draining || cordoned);
+    const sorted = agents.toSorted((a, b) => urgency(b) - urgency(a));
+    return [
+        table(sorted.slice(0, SHOWN_AGENTS), ({ id }) => id, [
+            ["Name", ({ id }) => h("a", { href: listLink({ agent_id: id }) }, h("strong", {}, id))],
+            ["Status", statusBadge],
+            ["Pool", ({ pool }) => pool, "optional"],
+            ["Runtime", ({ runtime }) => runtime, "optional"],
+            [
+                "Slots",
+                (agent) =>
+                    bar(agent, "slots", "Slots", (used, total) => `${number(used)} / ${number(total)}`),
+            ],
+            [
+                "CPUs",
+                (agent) =>
+                    bar(agent, "cpu_millis", "CPUs", (used, total) => `${cpus(used)} / ${cpus(total)}`),
+            ],
+            ["Memory", (agent) => bar(agent, "memory_bytes", "Memory", bytes)],
+            agents.some(({ total }) => total.disk_bytes) && [
+                "Disk",
+                (agent) => bar(agent, "disk_bytes", "Disk", bytes),
+            ],
+        ]),
+        sorted.length > SHOWN_AGENTS &&
+            empty(
+                `${number(sorted.length - SHOWN_AGENTS)} more are listed by `,
+                h("code", {}, "sandkeeper agents"),
+                ".",
+            ),
+    ];
 }
 
 /** @param {Agent} agent */
 function statusBadge({ status, lost_since, draining, cordoned }) {
-  if (status === "lost") return badge("bad", `Lost for ${age(lost_since)}`);
-  if (draining) return badge("busy", "Draining");
-  return cordoned ? badge("warning", "Cordoned") : badge("good", "Ready");
+    if (status === "lost") return badge("bad", `Lost for ${age(lost_since)}`);
+    if (draining) return badge("busy", "Draining");
+    return cordoned ? badge("warning", "Cordoned") : badge("good", "Ready");
 }
 
 /** @param {Agent} agent @param {keyof Amount} kind @param {string} title @param {(used: number, total: number) => string} format */
 function bar({ id, allocated, total }, kind, title, format) {
-  const [value, max] = [allocated[kind], total[kind]];
-  if (!max) return "–";
-  const text = format(value, max);
-  const meter = h("meter", { max, value, class: value >= max * 0.9 && "full", "aria-label": `${title} of ${id}`, "aria-valuetext": text });
-  return h("div", { class: "bar", "data-title": title }, meter, h("span", { "aria-hidden": "true" }, text));
+    const [value, max] = [allocated[kind], total[kind]];
+    if (!max) return "–";
+    const text = format(value, max);
+    const meter = h("meter", {
+        max,
+        value,
+        class: value >= max * 0.9 && "full",
+        "aria-label": `${title} of ${id}`,
+        "aria-valuetext": text,
+    });
+    return h("div", { class: "bar", "data-title": title }, meter, h("span", { "aria-hidden": "true" }, text));
 }

@@ -12,55 +12,72 @@ const TIMEOUT_SECONDS = 600;
 
 /** @param {Api} api @param {string} id @param {AbortSignal} signal Leaving the page stops the command. */
 export function commandCard(api, id, signal) {
-  /** @type {AbortController | undefined} */
-  let running;
-  const output = new Output("Command output");
-  const state = h("span", { role: "status" });
-  const line = h("input", { "aria-label": "Command", required: true, autocomplete: "off", autocapitalize: "off", spellcheck: "false" });
-  const run = h("button", { class: "primary" }, "Run");
-  const cancel = button("Cancel", () => running?.abort());
-  const form = h("form", { class: "prompt" }, line, run, cancel);
-  output.element.hidden = cancel.hidden = true;
+    /** @type {AbortController | undefined} */
+    let running;
+    const output = new Output("Command output");
+    const state = h("span", { role: "status" });
+    const line = h("input", {
+        "aria-label": "Command",
+        required: true,
+        autocomplete: "off",
+        autocapitalize: "off",
+        spellcheck: "false",
+    });
+    const run = h("button", { class: "primary" }, "Run");
+    const cancel = button("Cancel", () => running?.abort());
+    const form = h("form", { class: "prompt" }, line, run, cancel);
+    output.element.hidden = cancel.hidden = true;
 
-  /** @param {string} script @param {AbortSignal} stop */
-  const execute = async (script, stop) => {
-    const body = { command: ["sh", "-c", script], timeout: TIMEOUT_SECONDS };
-    const chunks = await api.stream(sandboxPath(id, "exec/stream"), { method: "POST", body, signal: stop });
-    for await (const { event, data } of serverSentEvents(chunks)) {
-      if (data && event === "exit") return exitBadge(JSON.parse(data));
-      if (data) output.append(JSON.parse(data).data ?? "");
-    }
-    throw new Error("the connection closed before the command exited");
-  };
-  form.addEventListener("submit", async (event) => {
-    event.preventDefault();
-    if (running) return;
-    running = new AbortController();
-    [run.hidden, cancel.hidden, output.element.hidden] = [true, false, false];
-    output.clear();
-    output.append(`$ ${line.value}\n`);
-    update(state, badge("busy", "Running"));
-    line.select();
-    try {
-      update(state, await execute(line.value, AbortSignal.any([signal, running.signal])));
-    } catch (why) {
-      update(state, running.signal.aborted ? muted("Cancelled") : h("span", { class: "error" }, message(why)));
-    }
-    if (document.activeElement === cancel) line.focus();
-    [running, run.hidden, cancel.hidden] = [undefined, false, true];
-  });
+    /** @param {string} script @param {AbortSignal} stop */
+    const execute = async (script, stop) => {
+        const body = { command: ["sh", "-c", script], timeout: TIMEOUT_SECONDS };
+        const chunks = await api.stream(sandboxPath(id, "exec/stream"), {
+            method: "POST",
+            body,
+            signal: stop,
+        });
+        for await (const { event, data } of serverSentEvents(chunks)) {
+            if (data && event === "exit") return exitBadge(JSON.parse(data));
+            if (data) output.append(JSON.parse(data).data ?? "");
+        }
+        throw new Error("the connection closed before the command exited");
+    };
+    form.addEventListener("submit", async (event) => {
+        event.preventDefault();
+        if (running) return;
+        running = new AbortController();
+        [run.hidden, cancel.hidden, output.element.hidden] = [true, false, false];
+        output.clear();
+        output.append(`$ ${line.value}\n`);
+        update(state, badge("busy", "Running"));
+        line.select();
+        try {
+            update(state, await execute(line.value, AbortSignal.any([signal, running.signal])));
+        } catch (why) {
+            update(
+                state,
+                running.signal.aborted ? muted("Cancelled") : h("span", { class: "error" }, message(why)),
+            );
+        }
+        if (document.activeElement === cancel) line.focus();
+        [running, run.hidden, cancel.hidden] = [undefined, false, true];
+    });
 
-  /** @param {Sandbox} sandbox */
-  const show = ({ phase, warm }) => {
-    line.disabled = run.disabled = phase !== "running" || warm;
-    line.placeholder = line.disabled ? "Commands need a running, claimed sandbox" : "A shell command, such as ls -l";
-  };
-  return { element: card("Run a command", [form, output.element], state), show };
+    /** @param {Sandbox} sandbox */
+    const show = ({ phase, warm }) => {
+        line.disabled = run.disabled = phase !== "running" || warm;
+        line.placeholder = warm
+            ? "A warm instance cannot be entered"
+            : line.disabled
+              ? "The sandbox is not running"
+              : "A shell command, such as ls -l";
+    };
+    return { element: card("Run a command", [form, output.element], state), show };
 }
 
 /** @param {Exit} exit */
 function exitBadge({ exit_code, usage }) {
-  if (usage?.limit === "timeout") return badge("bad", `Timed out after ${duration(TIMEOUT_SECONDS)}`);
-  if (usage?.limit === "memory") return badge("bad", "Out of memory");
-  return badge(exit_code === 0 ? "good" : "bad", `Exit code ${exit_code}`);
+    if (usage?.limit === "timeout") return badge("bad", `Timed out after ${duration(TIMEOUT_SECONDS)}`);
+    if (usage?.limit === "memory") return badge("bad", "Out of memory");
+    return badge(exit_code === 0 ? "good" : "bad", `Exit code ${exit_code}`);
 }

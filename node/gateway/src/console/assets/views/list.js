@@ -10,110 +10,158 @@ import { PHASES, button, chips, empty, field, muted, phaseBadge, table } from ".
 
 const BATCH_SIZE = 1000;
 const PAGE_SIZE = 25;
+/** A list up to this size is reloaded after events. A larger one is only polled. */
+const LIVE_SIZE = 200;
 
 /** @param {Session} session @param {URLSearchParams} query @param {AbortSignal} signal */
 export function listPage({ api, feed, seesFleet }, query, signal) {
-  const form = filterForm(query, seesFleet);
-  const filters = () => Object.fromEntries([...new FormData(form)].map(([name, value]) => [name, String(value).trim()]));
-  /** The tokens of the batches up to the current one. */
-  let tokens = [""];
-  /** @type {SandboxPage | undefined} */
-  let batch;
-  let page = 0;
+    const form = filterForm(query, seesFleet);
+    const filters = () =>
+        Object.fromEntries([...new FormData(form)].map(([name, value]) => [name, String(value).trim()]));
+    let applied = filters();
+    /** The tokens of the batches up to the current one. */
+    let tokens = [""];
+    /** @type {SandboxPage | undefined} */
+    let batch;
+    let page = 0;
 
-  const body = h("div");
-  const error = h("p", { class: "error", role: "alert" });
-  const position = h("span", { class: "muted", role: "status" });
-  const matches = () => {
-    const wanted = filters().name.toLowerCase();
-    const found = batch?.sandboxes.filter(({ name, id }) => name.includes(wanted) || id === wanted) ?? [];
-    return found.sort((a, b) => Date.parse(b.create_time ?? "") - Date.parse(a.create_time ?? "") || a.name.localeCompare(b.name));
-  };
-  const lastPage = () => Math.max(0, Math.ceil(matches().length / PAGE_SIZE) - 1);
-  const draw = () => {
-    if (!batch) return;
-    const found = matches();
-    page = Math.min(page, lastPage());
-    const rows = found.slice(page * PAGE_SIZE, (page + 1) * PAGE_SIZE);
-    const none = Object.values(filters()).some(Boolean) ? "No sandboxes match these filters." : "No sandboxes.";
-    update(body, rows.length ? sandboxTable(rows, seesFleet) : empty(none));
-    const range = rows.length ? `${number(page * PAGE_SIZE + 1)}–${number(page * PAGE_SIZE + rows.length)} of ${number(found.length)}` : "";
-    const isPartial = tokens.length > 1 || batch.next_page_token;
-    update(position, range, isPartial && ` in batch ${tokens.length}. The order and the name filter apply within a batch of up to ${number(BATCH_SIZE)}.`);
-    previous.disabled = page === 0 && tokens.length === 1;
-    next.disabled = page === lastPage() && !batch.next_page_token;
-  };
+    const body = h("div");
+    const error = h("p", { class: "error", role: "alert" });
+    const position = h("span", { class: "muted", role: "status" });
+    const matches = () => {
+        const wanted = filters().name.toLowerCase();
+        const found = batch?.sandboxes.filter(({ name, id }) => name.includes(wanted) || id === wanted) ?? [];
+        return found.sort(
+            (a, b) =>
+                Date.parse(b.create_time ?? "") - Date.parse(a.create_time ?? "") ||
+                a.name.localeCompare(b.name),
+        );
+    };
+    const lastPage = () => Math.max(0, Math.ceil(matches().length / PAGE_SIZE) - 1);
+    const draw = () => {
+        if (!batch) return;
+        const found = matches();
+        page = Math.min(page, lastPage());
+        const rows = found.slice(page * PAGE_SIZE, (page + 1) * PAGE_SIZE);
+        const none = Object.values(filters()).some(Boolean)
+            ? "No sandboxes match these filters."
+            : "No sandboxes.";
+        update(body, rows.length ? sandboxTable(rows, seesFleet) : empty(none));
+        const range = rows.length
+            ? `${number(page * PAGE_SIZE + 1)}–${number(page * PAGE_SIZE + rows.length)} of ${number(found.length)}`
+            : "";
+        const isPartial = tokens.length > 1 || batch.next_page_token;
+        update(
+            position,
+            range,
+            isPartial &&
+                ` in batch ${tokens.length}. The order and the name filter apply within a batch of up to ${number(BATCH_SIZE)}.`,
+        );
+        previous.disabled = page === 0 && tokens.length === 1;
+        next.disabled = page === lastPage() && !batch.next_page_token;
+    };
 
-  /** @param {AbortSignal} run */
-  const load = async (run) => {
-    const { namespace, phase, agent_id, selector } = filters();
-    const page_token = tokens.at(-1) ?? "";
-    const wanted = { namespace: namespace || "*", phase, agent_id, selector, page_token, page_size: BATCH_SIZE };
-    batch = await api.call("sandboxes", { query: wanted, signal: run });
-    update(error);
-    draw();
-  };
-  /** @param {unknown} why */
-  const failed = (why) => {
-    // A page token expires.
-    tokens = [""];
-    update(error, message(why));
-  };
-  const loader = new Repeater(load, { pause: 5000, signal, failed });
-  /** @param {string[]} wanted @param {number} first The page to show. */
-  const loadBatch = (wanted, first) => {
-    [tokens, page, batch] = [wanted, first, undefined];
-    previous.disabled = next.disabled = true;
-    loader.restart();
-  };
-  /** @param {number} step */
-  const turn = (step) => {
-    page += step;
-    draw();
-  };
-  const previous = button("Previous", () => (page > 0 ? turn(-1) : loadBatch(tokens.slice(0, -1), Infinity)));
-  const next = button("Next", () => (page < lastPage() ? turn(1) : loadBatch([...tokens, batch?.next_page_token ?? ""], 0)));
+    /** @param {AbortSignal} run */
+    const load = async (run) => {
+        const { namespace, phase, agent_id, selector } = applied;
+        const page_token = tokens.at(-1) ?? "";
+        const wanted = {
+            namespace: namespace || "*",
+            phase,
+            agent_id,
+            selector,
+            page_token,
+            page_size: BATCH_SIZE,
+        };
+        batch = await api.call("sandboxes", { query: wanted, signal: run });
+        update(error);
+        draw();
+    };
+    /** @param {unknown} why */
+    const failed = (why) => {
+        // A page token expires.
+        tokens = [""];
+        if (!batch) for (const part of [body, position]) update(part);
+        update(error, message(why));
+    };
+    const loader = new Repeater(load, { pause: 5000, signal, failed });
+    /** @param {string[]} wanted @param {number} first The page to show. */
+    const loadBatch = (wanted, first) => {
+        [tokens, page, batch] = [wanted, first, undefined];
+        previous.disabled = next.disabled = true;
+        loader.restart();
+    };
+    /** @param {number} step */
+    const turn = (step) => {
+        page += step;
+        draw();
+    };
+    const previous = button("Previous", () =>
+        page > 0 ? turn(-1) : loadBatch(tokens.slice(0, -1), Infinity),
+    );
+    const next = button("Next", () =>
+        page < lastPage() ? turn(1) : loadBatch([...tokens, batch?.next_page_token ?? ""], 0),
+    );
 
-  form.addEventListener("input", ({ target }) => {
-    history.replaceState(null, "", listLink(filters()));
-    if (target instanceof HTMLInputElement && target.name === "name") turn(-page);
-  });
-  form.addEventListener("change", () => loadBatch([""], 0));
-  // A large list is reloaded only at its own pace.
-  feed.changes.listen(() => batch?.next_page_token || loader.hurry(), signal);
-  update(body, empty("Loading…"));
-  return [
-    h("header", {}, h("h1", {}, "Sandboxes")),
-    h("div", { class: "card" }, form, error, body, h("footer", {}, position, previous, next)),
-  ];
+    /** @param {EventTarget | null} control */
+    const isName = (control) => control === form.elements.namedItem("name");
+    form.addEventListener("input", ({ target }) => {
+        history.replaceState(null, "", listLink(filters()));
+        if (isName(target)) turn(-page);
+    });
+    form.addEventListener("change", ({ target }) => {
+        if (isName(target)) return;
+        applied = filters();
+        loadBatch([""], 0);
+    });
+    feed.changes.listen(() => (batch?.sandboxes.length ?? Infinity) <= LIVE_SIZE && loader.hurry(), signal);
+    update(body, empty("Loading…"));
+    return [
+        h("header", {}, h("h1", {}, "Sandboxes")),
+        h("div", { class: "card" }, form, error, body, h("footer", {}, position, previous, next)),
+    ];
 }
 
 /** @param {URLSearchParams} query @param {boolean} withNamespace */
 function filterForm(query, withNamespace) {
-  /** @param {string} name @param {string} placeholder */
-  const text = (name, placeholder) =>
-    h("input", { name, placeholder, value: query.get(name) ?? "", autocomplete: "off", autocapitalize: "off", spellcheck: "false" });
-  const phases = Object.keys(PHASES).map((phase) => h("option", { value: phase, selected: phase === query.get("phase") }, words(phase)));
-  return h(
-    "form",
-    { class: "filters", role: "search" },
-    field("Name", text("name", "Part of a name")),
-    field("Phase", h("select", { name: "phase" }, h("option", { value: "" }, "All"), phases)),
-    withNamespace && field("Namespace", text("namespace", "All")),
-    field("Agent", text("agent_id", "All")),
-    field("Labels", text("selector", "team=web,!canary")),
-  );
+    /** @param {string} name @param {string} placeholder */
+    const text = (name, placeholder) =>
+        h("input", {
+            name,
+            placeholder,
+            value: query.get(name) ?? "",
+            autocomplete: "off",
+            autocapitalize: "off",
+            spellcheck: "false",
+        });
+    const phases = Object.keys(PHASES).map((phase) =>
+        h("option", { value: phase, selected: phase === query.get("phase") }, words(phase)),
+    );
+    return h(
+        "form",
+        { class: "filters", role: "search" },
+        field("Name", text("name", "Part of a name")),
+        field("Phase", h("select", { name: "phase" }, h("option", { value: "" }, "All"), phases)),
+        withNamespace && field("Namespace", text("namespace", "All")),
+        field("Agent", text("agent_id", "All")),
+        field("Labels", text("selector", "A selector, such as team=web")),
+    );
 }
 
 /** @param {Sandbox[]} sandboxes @param {boolean} withNamespace */
 function sandboxTable(sandboxes, withNamespace) {
-  return table(sandboxes, ({ id }) => id, [
-    ["Name", ({ id, name }) => h("a", { href: sandboxLink(id) }, h("strong", {}, name))],
-    withNamespace && ["Namespace", ({ namespace }) => namespace, "optional"],
-    ["Phase", ({ phase, reason }) => h("span", { title: reason }, phaseBadge(phase))],
-    ["Runs", ({ template, image, command }) => h("span", { class: "clip" }, template || image || muted(command.join(" "))), "optional"],
-    ["Agent", ({ agent_id }) => agent_id || "–", "optional"],
-    ["Labels", ({ labels }) => chips(labels), "wrap optional"],
-    ["Age", ({ create_time }) => age(create_time), "number"],
-  ]);
+    return table(sandboxes, ({ id }) => id, [
+        ["Name", ({ id, name }) => h("a", { href: sandboxLink(id) }, h("strong", {}, name))],
+        withNamespace && ["Namespace", ({ namespace }) => namespace, "optional"],
+        ["Phase", ({ phase, reason }) => h("span", { title: reason }, phaseBadge(phase))],
+        [
+            "Template or image",
+            ({ template, image, command }) =>
+                h("span", { class: "clip" }, template || image || muted(command.join(" "))),
+            "optional",
+        ],
+        ["Agent", ({ agent_id }) => agent_id || "–", "optional"],
+        ["Labels", ({ labels }) => chips(labels), "wrap optional"],
+        ["Age", ({ create_time }) => age(create_time), "number"],
+    ]);
 }

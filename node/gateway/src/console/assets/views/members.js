@@ -10,52 +10,70 @@ const NONE = "–";
 
 /** @param {Session} session @param {AbortSignal} signal */
 export function membersCard({ api, status }, signal) {
-  const body = h("div");
-  const verdict = h("span", { role: "status" });
-  const verify = async () => {
-    update(verdict, muted("Comparing…"));
-    try {
-      update(verdict, verdictOf(await api.call("cluster/verify", { signal })));
-    } catch (error) {
-      update(verdict, h("span", { class: "error" }, message(error)));
-    }
-  };
-  const draw = () => update(body, status.cluster ? memberTable(status.cluster.members, status.lagging) : empty("Loading…"));
-  status.changes.listen(draw, signal);
-  draw();
-  return card("Control nodes", body, verdict, button("Verify digests", verify));
+    const body = h("div");
+    const verdict = h("span", { role: "status" });
+    const verify = async () => {
+        update(verdict, muted("Comparing…"));
+        try {
+            update(verdict, verdictOf(await api.call("cluster/verify", { signal })));
+        } catch (error) {
+            update(verdict, h("span", { class: "error" }, message(error)));
+        }
+    };
+    const draw = () =>
+        update(
+            body,
+            status.cluster ? memberTable(status.cluster.members, status.lagging) : empty("Loading…"),
+        );
+    status.changes.listen(draw, signal);
+    draw();
+    return card("Control nodes", body, verdict, button("Verify digests", verify));
 }
 
 /** @param {Member[]} members @param {string[]} lagging */
 function memberTable(members, lagging) {
-  /** @param {string | undefined} hex */
-  const digest = (hex) => (hex ? h("code", { title: hex }, hex.slice(0, 12)) : NONE);
-  return table(members.toSorted((a, b) => a.name.localeCompare(b.name)), ({ name }) => name, [
-    ["Name", ({ name }) => h("strong", {}, name)],
-    ["Role", roleBadge],
-    ["Address", ({ api_address }) => api_address, "optional"],
-    ["Version", ({ status }) => status?.version ?? NONE, "optional"],
-    ["Uptime", ({ status }) => (status ? duration(status.uptime) : NONE), "number optional"],
-    ["Revision", ({ status }) => (status ? number(status.revision) : NONE), "number optional"],
-    ["Lag", ({ name, lag }) => (lag === null ? NONE : lagging.includes(name) ? badge("warning", number(lag)) : number(lag)), "number"],
-    ["History digest", ({ status }) => digest(status?.history_digest), "optional"],
-    ["State digest", ({ status }) => digest(status?.state_digest)],
-  ]);
+    /** @param {string | undefined} hex */
+    const digest = (hex) => (hex ? h("code", { title: hex }, hex.slice(0, 12)) : NONE);
+    return table(
+        members.toSorted((a, b) => a.name.localeCompare(b.name)),
+        ({ name }) => name,
+        [
+            ["Name", ({ name }) => h("strong", {}, name)],
+            ["Role", roleBadge],
+            ["Address", ({ api_address }) => api_address, "optional"],
+            ["Version", ({ status }) => status?.version ?? NONE, "optional"],
+            ["Uptime", ({ status }) => (status ? duration(status.uptime) : NONE), "number optional"],
+            ["Revision", ({ status }) => (status ? number(status.revision) : NONE), "number optional"],
+            [
+                "Lag",
+                ({ name, lag }) =>
+                    lag === null
+                        ? NONE
+                        : lagging.includes(name)
+                          ? badge("warning", number(lag))
+                          : number(lag),
+                "number",
+            ],
+            ["History digest", ({ status }) => digest(status?.history_digest), "optional"],
+            ["State digest", ({ status }) => digest(status?.state_digest)],
+        ],
+    );
 }
 
 /** @param {Member} member */
 function roleBadge({ state, error }) {
-  if (state === "unreachable") return h("span", { title: error }, badge("bad", "Down"));
-  if (state === "leader") return badge("good", "Leader");
-  return badge(state === "follower" || state === "learner" ? "neutral" : "warning", words(state));
+    if (state === "unreachable") return h("span", { title: error }, badge("bad", "Down"));
+    if (state === "leader") return badge("good", "Leader");
+    return badge(state === "follower" || state === "learner" ? "neutral" : "warning", words(state));
 }
 
 /** @param {Verification} verification */
 function verdictOf({ identical, revision, members }) {
-  const at = `at revision ${number(revision)}`;
-  if (identical) return badge("good", `Identical ${at}`);
-  const compared = members.filter((member) => !member.error);
-  if (new Set(compared.map((member) => member.history_digest + member.state_digest)).size > 1) return badge("bad", `Different ${at}`);
-  const missing = members.filter((member) => member.error).map((member) => member.name);
-  return badge("warning", `No response from ${some(missing)}`);
+    const at = `at revision ${number(revision)}`;
+    if (identical) return badge("good", `Identical ${at}`);
+    const compared = members.filter((member) => !member.error);
+    if (new Set(compared.map((member) => member.history_digest + member.state_digest)).size > 1)
+        return badge("bad", `Different ${at}`);
+    const missing = members.filter((member) => member.error).map((member) => member.name);
+    return badge("warning", `No response from ${some(missing)}`);
 }

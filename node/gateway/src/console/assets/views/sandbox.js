@@ -18,76 +18,113 @@ const HISTORY_EVENTS = 100;
 
 /** @param {Session} session @param {string} id @param {AbortSignal} signal */
 export function sandboxPage({ api, feed, mayAct }, id, signal) {
-  const title = h("div", { class: "title" }, h("h1", {}, id));
-  const error = h("p", { class: "error", role: "alert" });
-  const summary = h("div", { class: "summary" });
-  const details = h("dl", { class: "details" });
-  const history = h("div", {}, empty("Loading…"));
-  const controls = mayAct ? actions(api, () => loader.restart()) : undefined;
-  const panels = mayAct ? [logsCard(api, id, signal), commandCard(api, id, signal)] : [];
-  const viewerNote = !mayAct && card("Logs", empty("A viewer cannot read logs or run commands."));
-  const body = h(
-    "div",
-    { class: "page", hidden: true },
-    h("div", { class: "split" }, card("Details", details), h("div", { class: "page" }, viewerNote, panels.map(({ element }) => element))),
-    card("History", history),
-  );
+    const title = h("div", { class: "title" }, h("h1", {}, id));
+    const error = h("p", { class: "error", role: "alert" });
+    const summary = h("div", { class: "summary" });
+    const details = h("dl", { class: "details" });
+    const history = h("div", {}, empty("Loading…"));
+    const controls = mayAct ? actions(api, () => loader.restart()) : undefined;
+    const panels = mayAct ? [logsCard(api, id, signal), commandCard(api, id, signal)] : [];
+    const viewerNote = !mayAct && card("Logs", empty("A viewer cannot read logs or run commands."));
+    const body = h(
+        "div",
+        { class: "page", hidden: true },
+        h(
+            "div",
+            { class: "split" },
+            card("Details", details),
+            h(
+                "div",
+                { class: "page" },
+                viewerNote,
+                panels.map(({ element }) => element),
+            ),
+        ),
+        card("History", history),
+    );
 
-  /** @param {AbortSignal} run */
-  const load = async (run) => {
-    // Unlike the sandbox itself, its explanation and its history can still be read once it is gone.
-    /** @type {Explanation} */
-    const { sandbox, summary: text, advice } = await api.call(sandboxPath(id, "explain"), { signal: run });
-    document.title = `${sandbox.name} · Sandkeeper`;
-    update(title, h("h1", {}, h("a", { href: listLink() }, "Sandboxes"), muted(" / "), sandbox.name), phaseBadge(sandbox.phase));
-    update(summary, h("p", {}, text), advice.length > 0 && h("ul", { class: "muted" }, advice.map((line) => h("li", {}, line))));
-    update(details, detailsOf(sandbox));
-    update(error);
-    body.hidden = false;
-    for (const part of [controls, ...panels]) part?.show(sandbox);
+    /** @param {AbortSignal} run */
+    const load = async (run) => {
+        // Unlike the sandbox itself, its explanation and its history can still be read once it is gone.
+        /** @type {Explanation} */
+        const {
+            sandbox,
+            summary: text,
+            advice,
+        } = await api.call(sandboxPath(id, "explain"), { signal: run });
+        document.title = `${sandbox.name} · Sandkeeper`;
+        update(
+            title,
+            h("h1", {}, h("a", { href: listLink() }, "Sandboxes"), muted(" / "), sandbox.name),
+            phaseBadge(sandbox.phase),
+        );
+        update(
+            summary,
+            h("p", {}, text),
+            advice.length > 0 &&
+                h(
+                    "ul",
+                    { class: "muted" },
+                    advice.map((line) => h("li", {}, line)),
+                ),
+        );
+        update(details, detailsOf(sandbox));
+        update(error);
+        body.hidden = false;
+        for (const part of [controls, ...panels]) part?.show(sandbox);
 
-    /** @type {{ events: ClusterEvent[], truncated: boolean }} */
-    const past = await api.call(sandboxPath(id, "history"), { query: { limit: HISTORY_EVENTS }, signal: run });
-    update(history, eventTable(past.events, "history"), past.truncated && empty("Earlier events are not shown."));
-  };
-  const loader = new Repeater(load, { pause: 5000, signal, failed: (why) => update(error, message(why)) });
-  let seen = feed.events.at(-1)?.revision ?? 0;
-  const reloadIfChanged = () => {
-    if (feed.events.some((event) => event.revision > seen && event.sandbox_id === id)) loader.hurry();
-    seen = feed.events.at(-1)?.revision ?? 0;
-  };
-  feed.changes.listen(reloadIfChanged, signal);
-  return [h("header", {}, title, controls?.element), error, summary, body];
+        /** @type {{ events: ClusterEvent[], truncated: boolean }} */
+        const past = await api.call(sandboxPath(id, "history"), {
+            query: { limit: HISTORY_EVENTS },
+            signal: run,
+        });
+        update(
+            history,
+            eventTable(past.events, "history"),
+            past.truncated && empty("Earlier events are not shown."),
+        );
+    };
+    const loader = new Repeater(load, { pause: 5000, signal, failed: (why) => update(error, message(why)) });
+    let seen = feed.events.at(-1)?.revision ?? 0;
+    const reloadIfChanged = () => {
+        if (feed.events.some((event) => event.revision > seen && event.sandbox_id === id)) loader.hurry();
+        seen = feed.events.at(-1)?.revision ?? 0;
+    };
+    feed.changes.listen(reloadIfChanged, signal);
+    return [h("header", {}, title, controls?.element), error, summary, body];
 }
 
 /** @param {Sandbox} sandbox */
 function detailsOf(sandbox) {
-  const { agent_id, create_time, expire_time, exit_code, resources, labels, generation, restart_count } = sandbox;
-  /** @param {string[]} items */
-  const lines = (items) => items.length > 0 && items.map((item) => h("code", { class: "line" }, item));
-  /** @param {string} word */
-  const quoted = (word) => (/^[\w@%+=:,./-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`);
-  const command = [...sandbox.command, ...sandbox.args].map(quoted).join(" ");
-  /** @type {[string, Child | Child[]][]} */
-  const rows = [
-    ["ID", h("code", {}, sandbox.id)],
-    ["Namespace", sandbox.namespace],
-    ["Agent", agent_id && h("a", { href: listLink({ agent_id }) }, agent_id)],
-    ["Template", sandbox.template && `${sandbox.template}${sandbox.warm ? " (warm instance)" : ""}`],
-    ["Image", sandbox.image],
-    ["Command", command && h("code", { class: "line" }, command)],
-    ["Exit code", exit_code !== null && String(exit_code)],
-    ["CPUs", resources.cpu_millis ? cpus(resources.cpu_millis) : ""],
-    ["Memory", resources.memory_bytes ? bytes(resources.memory_bytes) : ""],
-    ["Endpoints", lines(sandbox.endpoints)],
-    ["Volumes", lines(sandbox.volumes.map(({ volume, path }) => `${volume} at ${path}`))],
-    // Values are left out, because they often are credentials and screens are shared.
-    ["Variables", lines(Object.keys(sandbox.envs))],
-    ["Labels", Object.keys(labels).length > 0 && chips(labels)],
-    ["Generation", generation > 0 && number(generation)],
-    ["Restarts", restart_count > 0 && number(restart_count)],
-    ["Created", create_time && [clock(create_time), muted(` · ${age(create_time)} ago`)]],
-    ["Expires", expire_time && clock(expire_time)],
-  ];
-  return rows.filter(([, value]) => value).map(([name, value]) => h("div", { "data-key": name }, h("dt", {}, name), h("dd", {}, value)));
+    const { agent_id, create_time, expire_time, exit_code, resources, labels, generation, restart_count } =
+        sandbox;
+    /** @param {string[]} items */
+    const lines = (items) => items.length > 0 && items.map((item) => h("code", { class: "line" }, item));
+    /** @param {string} word */
+    const quoted = (word) => (/^[\w@%+=:,./-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`);
+    const command = [...sandbox.command, ...sandbox.args].map(quoted).join(" ");
+    /** @type {[string, Child | Child[]][]} */
+    const rows = [
+        ["ID", h("code", {}, sandbox.id)],
+        ["Namespace", sandbox.namespace],
+        ["Agent", agent_id && h("a", { href: listLink({ agent_id }) }, agent_id)],
+        ["Template", sandbox.template && `${sandbox.template}${sandbox.warm ? " (warm instance)" : ""}`],
+        ["Image", sandbox.image],
+        ["Command", command && h("code", { class: "line" }, command)],
+        ["Exit code", exit_code !== null && String(exit_code)],
+        ["CPUs", resources.cpu_millis ? cpus(resources.cpu_millis) : ""],
+        ["Memory", resources.memory_bytes ? bytes(resources.memory_bytes) : ""],
+        ["Endpoints", lines(sandbox.endpoints)],
+        ["Volumes", lines(sandbox.volumes.map(({ volume, path }) => `${volume} at ${path}`))],
+        // Values are left out, because they often are credentials and screens are shared.
+        ["Variables", lines(Object.keys(sandbox.envs))],
+        ["Labels", Object.keys(labels).length > 0 && chips(labels)],
+        ["Generation", generation > 0 && number(generation)],
+        ["Restarts", restart_count > 0 && number(restart_count)],
+        ["Created", create_time && [clock(create_time), muted(` · ${age(create_time)} ago`)]],
+        ["Expires", expire_time && clock(expire_time)],
+    ];
+    return rows
+        .filter(([, value]) => value)
+        .map(([name, value]) => h("div", { "data-key": name }, h("dt", {}, name), h("dd", {}, value)));
 }

@@ -15,59 +15,81 @@ const TABS = { "": "Overview", sandboxes: "Sandboxes", events: "Events" };
 
 /** @param {Session} session @param {() => void} signOut @param {AbortSignal} signal */
 export function shell(session, signOut, signal) {
-  const { identity, feed, status } = session;
-  const navigation = h("nav", { "aria-label": "Pages" });
-  const connection = h("span", { role: "status", "aria-label": "Connection" });
-  const problems = h("section", { class: "problems", "aria-label": "Problems", "aria-live": "polite" });
-  const content = h("div", { class: "page", tabindex: -1 });
-  const rights = identity.namespace ? `${identity.role} in ${identity.namespace}` : identity.role;
-  document.body.replaceChildren(
-    h(
-      "header",
-      { class: "top" },
-      h("a", { class: "brand", href: "#/" }, h("img", { src: "console/icon.svg", alt: "" }), "Sandkeeper"),
-      navigation,
-      h("div", { class: "account" }, connection, h("span", { class: "optional" }, identity.name, muted(` · ${rights}`)), button("Sign out", signOut)),
-    ),
-    h("main", {}, problems, content),
-  );
+    const { identity, feed, status } = session;
+    const navigation = h("nav", { "aria-label": "Pages" });
+    const connection = h("span", { role: "status", "aria-label": "Connection" });
+    const problems = h("section", { class: "problems", "aria-label": "Problems", "aria-live": "polite" });
+    const content = h("div", { class: "page", tabindex: -1 });
+    const rights = identity.namespace ? `${identity.role} in ${identity.namespace}` : identity.role;
+    document.body.replaceChildren(
+        h(
+            "header",
+            { class: "top" },
+            h(
+                "a",
+                { class: "brand", href: "#/" },
+                h("img", { src: "console/icon.svg", alt: "" }),
+                "Sandkeeper",
+            ),
+            navigation,
+            h(
+                "div",
+                { class: "account" },
+                connection,
+                h("span", { class: "optional" }, identity.name, muted(` · ${rights}`)),
+                button("Sign out", signOut),
+            ),
+        ),
+        h("main", {}, problems, content),
+    );
 
-  const drawConnection = () => update(connection, badge(feed.state === "live" ? "good" : "warning", words(feed.state)));
-  feed.changes.listen(drawConnection, signal);
-  drawConnection();
-  status.changes.listen(() => update(problems, problemList(session)), signal);
+    const drawConnection = () =>
+        update(connection, badge(feed.state === "live" ? "good" : "warning", words(feed.state)));
+    feed.changes.listen(drawConnection, signal);
+    drawConnection();
+    const drawProblems = () => {
+        update(problems, problemList(session));
+        content.classList.toggle("stale", status.errors.has("cluster"));
+    };
+    status.changes.listen(drawProblems, signal);
 
-  let visit = new AbortController();
-  const navigate = () => {
-    visit.abort();
-    visit = new AbortController();
-    const { page, id, query } = currentRoute();
-    const tabs = Object.entries(TABS);
-    update(navigation, tabs.map(([name, title]) => h("a", { href: `#/${name}`, "aria-current": name === page && "page" }, title)));
-    document.title = `${tabs.find(([name]) => name === page)?.[1] ?? "Overview"} · Sandkeeper`;
-    if (page === "sandboxes" && id) content.replaceChildren(...sandboxPage(session, id, visit.signal));
-    else if (page === "sandboxes") content.replaceChildren(...listPage(session, query, visit.signal));
-    else if (page === "events") content.replaceChildren(...eventsPage(session, visit.signal));
-    else content.replaceChildren(...overviewPage(session, visit.signal));
-    content.focus({ preventScroll: true });
-    scrollTo(0, 0);
-  };
-  addEventListener("hashchange", navigate, { signal });
-  signal.addEventListener("abort", () => visit.abort());
-  navigate();
+    let visit = new AbortController();
+    const navigate = () => {
+        visit.abort();
+        visit = new AbortController();
+        const { page, id, query } = currentRoute();
+        const tabs = Object.entries(TABS);
+        update(
+            navigation,
+            tabs.map(([name, title]) =>
+                h("a", { href: `#/${name}`, "aria-current": name === page && "page" }, title),
+            ),
+        );
+        document.title = `${tabs.find(([name]) => name === page)?.[1] ?? "Overview"} · Sandkeeper`;
+        if (page === "sandboxes" && id) content.replaceChildren(...sandboxPage(session, id, visit.signal));
+        else if (page === "sandboxes") content.replaceChildren(...listPage(session, query, visit.signal));
+        else if (page === "events") content.replaceChildren(...eventsPage(session, visit.signal));
+        else content.replaceChildren(...overviewPage(session, visit.signal));
+        content.focus({ preventScroll: true });
+        scrollTo(0, 0);
+    };
+    addEventListener("hashchange", navigate, { signal });
+    signal.addEventListener("abort", () => visit.abort());
+    navigate();
 }
 
 /** @param {Session} session */
 function problemList({ status }) {
-  const problems = problemsOf(status);
-  if (problems.length === 0) return status.isLoaded && h("p", { class: "healthy" }, badge("good", "No problems"));
-  const items = problems.map(({ critical, title, detail, href }) =>
-    h(
-      "li",
-      { class: critical ? "bad" : "warning", "data-key": title },
-      badge(critical ? "bad" : "warning", critical ? "Critical" : "Warning"),
-      h("p", {}, h("strong", {}, href ? h("a", { href }, title) : title), " ", h("span", {}, detail)),
-    ),
-  );
-  return h("ul", {}, items);
+    const problems = problemsOf(status);
+    if (problems.length === 0)
+        return status.isLoaded && h("p", { class: "healthy" }, badge("good", "No problems"));
+    const items = problems.map(({ critical, title, detail, href }) =>
+        h(
+            "li",
+            { class: critical ? "bad" : "warning", "data-key": title },
+            badge(critical ? "bad" : "warning", critical ? "Critical" : "Warning"),
+            h("p", {}, h("strong", {}, href ? h("a", { href }, title) : title), " ", h("span", {}, detail)),
+        ),
+    );
+    return h("ul", {}, items);
 }
