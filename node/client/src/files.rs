@@ -52,9 +52,9 @@ impl Client {
     /// Opens a file of a sandbox for writing. The deadline applies only until it is open.
     pub async fn write_file(&self, open: v1::OpenWrite) -> Result<FileWriter, ClientError> {
         // Unlike WriteFile, ExecSandbox confirms the start. Until then, the call can move to another server.
-        let v1::OpenWrite { file, mode, parents, append } = open;
+        let v1::OpenWrite { file, mode, parents, append, attributes } = open;
         let v1::FileRef { sandbox, path, user } = file.unwrap_or_default();
-        let operation = Some(Operation::Write(v1::WriteOperation { mode, parents, append }));
+        let operation = Some(Operation::Write(v1::WriteOperation { mode, parents, append, attributes }));
         let task = ExecTask::File(v1::FileOperation { path, user, operation });
         let (input, output) = self.exec(sandbox.unwrap_or_default(), task).await?.split();
         Ok(FileWriter { input, output })

@@ -2,6 +2,8 @@
 //!
 //! The server sends an `AttachTask` with the caller's connection. The monitor sends a [`Report`]. The server closes the
 //! socket after the last report, so a monitor that reads to the end misses no caller.
+//!
+//! A watcher has such a socket too. The server sends it a `WatcherRef` with the connection of each poll.
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;

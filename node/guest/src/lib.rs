@@ -3,11 +3,12 @@
 //! ```text
 //! agent ── one connection per task ──► server ─┬─► workload
 //!                                              ├─► monitor ──► command
-//!                                              └─► file task
+//!                                              ├─► file task
+//!                                              └─► watcher
 //! ```
 //!
-//! The server keeps the table of processes, and forks a child for each command and each file task. The child takes over
-//! the connection.
+//! The server keeps the table of processes, and forks a child for each command, file task and watcher. The child takes
+//! over the connection.
 //!
 //! Architecture invariant: every process here has one thread, so it may fork freely. Nothing uses a file or a library of
 //! the image, except for reading `/etc/passwd` and `/etc/group`.

@@ -135,7 +135,8 @@ impl Scope {
                 .map_err(|error| ToolError(format!("`content` is not valid base64: {error}")))?,
         };
         let file = Some(self.file(&write.sandbox, write.path).await?);
-        let open = v1::OpenWrite { file, mode: None, parents: true, append: write.append };
+        let open =
+            v1::OpenWrite { file, mode: None, parents: true, append: write.append, ..Default::default() };
         let written = transfer(async {
             let mut writer = self.client.write_file(open).await?;
             writer.write(bytes.into()).await?;

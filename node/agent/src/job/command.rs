@@ -40,7 +40,8 @@ pub(super) async fn prepare<R: Runtime>(
         }
         for file in &job.files {
             let mode = file.executable.then_some(0o755);
-            let operation = Some(Operation::Write(v1::WriteOperation { mode, parents: true, append: false }));
+            let operation =
+                Some(Operation::Write(v1::WriteOperation { mode, parents: true, ..Default::default() }));
             let write = v1::FileOperation { path: file.path.clone(), user: job.user.clone(), operation };
             operate(Task::File(write), file.content.clone()).await?;
         }

@@ -63,4 +63,28 @@ impl Client {
     ) -> Result<v1::MakeDirectoryResponse, ClientError> {
         through_agent!(self, file, make_directory, Kind::ONCE, request)
     }
+
+    /// Starts a watch whose events the sandbox keeps until they are polled, at most once.
+    pub async fn create_watcher(
+        &self,
+        request: v1::CreateWatcherRequest,
+    ) -> Result<v1::CreateWatcherResponse, ClientError> {
+        through_agent!(self, file, create_watcher, Kind::ONCE, request)
+    }
+
+    /// Returns a watcher's events since its last poll. If the call fails, those events may be lost.
+    pub async fn poll_watcher(
+        &self,
+        request: v1::PollWatcherRequest,
+    ) -> Result<v1::PollWatcherResponse, ClientError> {
+        through_agent!(self, file, poll_watcher, Kind::ONCE, request)
+    }
+
+    /// Stops a watcher, at most once.
+    pub async fn remove_watcher(
+        &self,
+        request: v1::RemoveWatcherRequest,
+    ) -> Result<v1::RemoveWatcherResponse, ClientError> {
+        through_agent!(self, file, remove_watcher, Kind::ONCE, request)
+    }
 }

@@ -53,9 +53,12 @@ impl FileService for Api {
         let Some(Message::Open(open)) = first.and_then(|first| first.message) else {
             return Err(rejected(&invalid("open", "must be the first message")));
         };
-        let v1::OpenWrite { file, mode, parents, append } = open;
-        let (sandbox, task) =
-            file_task("open.", file, Operation::Write(v1::WriteOperation { mode, parents, append }))?;
+        let v1::OpenWrite { file, mode, parents, append, attributes } = open;
+        let (sandbox, task) = file_task(
+            "open.",
+            file,
+            Operation::Write(v1::WriteOperation { mode, parents, append, attributes }),
+        )?;
         let task = self.start_task(&call, sandbox, task).await?;
         let mut is_committed = false;
         self.feed(inbound, task.input.clone(), move |request| match request.map(|request| request.message) {
@@ -138,8 +141,9 @@ impl FileService for Api {
         request: Request<v1::WatchFilesRequest>,
     ) -> Result<Response<Self::WatchFilesStream>, Status> {
         let call = Call::of(&request, DEFAULT_DEADLINE)?;
-        let v1::WatchFilesRequest { file, recursive } = request.into_inner();
-        self.stream_file_task(&call, file, Operation::Watch(v1::WatchOperation { recursive }), |output| {
+        let v1::WatchFilesRequest { file, recursive, describe } = request.into_inner();
+        let operation = Operation::Watch(v1::WatchOperation { recursive, describe });
+        self.stream_file_task(&call, file, operation, |output| {
             let Output::Result(result) = output else { return None };
             Some(v1::WatchFilesResponse { events: result.file_events })
         })
@@ -151,8 +155,8 @@ impl FileService for Api {
         request: Request<v1::CreateWatcherRequest>,
     ) -> Result<Response<v1::CreateWatcherResponse>, Status> {
         let call = Call::of(&request, DEFAULT_DEADLINE)?;
-        let v1::CreateWatcherRequest { file, recursive } = request.into_inner();
-        let operation = Operation::CreateWatcher(v1::WatchOperation { recursive });
+        let v1::CreateWatcherRequest { file, recursive, describe } = request.into_inner();
+        let operation = Operation::CreateWatcher(v1::WatchOperation { recursive, describe });
         let mut result = self.run_file_task(&call, file, operation).await?;
         Ok(Response::new(v1::CreateWatcherResponse {
             watcher_id: result.watcher_id,

@@ -16,6 +16,7 @@ use rustix::io::Errno;
 use sandkeeper_archive::temporary_name;
 use sandkeeper_proto::v1;
 
+use super::attributes;
 use super::error::{invalid, too_many};
 use super::info::stat;
 use super::paths::{check_regular, create_parents, entry, names_directory};
@@ -107,8 +108,8 @@ fn move_across(source: &Path, destination: &Path) -> io::Result<()> {
     })
 }
 
-/// Keeps modes and modification times, and owners as far as the user may. Entries are named by their open directory, so
-/// a less privileged user cannot redirect the copy with a link.
+/// Keeps modes, modification times and attributes, and owners as far as the user may. Entries are named by their open
+/// directory, so a less privileged user cannot redirect the copy with a link.
 fn copy_tree((from, name): (&File, &OsStr), (to, new_name): (&File, &OsStr), depth: usize) -> io::Result<()> {
     let status = statat(from, name, AtFlags::SYMLINK_NOFOLLOW)?;
     let (source, copy) = match FileType::from_raw_mode(status.st_mode) {
@@ -144,6 +145,7 @@ fn copy_tree((from, name): (&File, &OsStr), (to, new_name): (&File, &OsStr), dep
         }
         _ => return Err(invalid("a socket, pipe or device cannot be moved to another file system")),
     };
+    attributes::copy(&source, &copy)?;
     let found = source.metadata()?;
     let kept_bits = if fchown(&copy, Some(found.uid()), Some(found.gid())).is_ok() { 0o7777 } else { 0o1777 };
     copy.set_permissions(Permissions::from_mode(found.mode() & kept_bits))?;

@@ -6,8 +6,10 @@ use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
+use prost::Message as _;
 use sandkeeper_proto::v1::{self, FileType};
 
+use super::attributes;
 use super::paths::{entry, names_directory, shown};
 use super::streams::send_files;
 use crate::connection::Connection;
@@ -15,6 +17,8 @@ use crate::user::Accounts;
 
 /// A longer user or group name is truncated.
 const MAX_NAME_BYTES: usize = 256;
+/// What an attribute counts beside its bytes. It keeps a message within the agent's limit of entries.
+const ATTRIBUTE_OVERHEAD: usize = 16;
 
 /// Sends the description of one file.
 pub(super) fn stat(connection: &mut Connection, path: &Path, follow_links: bool) -> io::Result<()> {
@@ -44,18 +48,15 @@ impl Describer {
     }
 
     pub(super) fn describe(&mut self, shown: &Path, resolved: &Path, metadata: &Metadata) -> v1::FileInfo {
-        let kind = match metadata.file_type() {
-            kind if kind.is_file() => FileType::File,
-            kind if kind.is_dir() => FileType::Directory,
-            kind if kind.is_symlink() => FileType::Symlink,
-            _ => FileType::Other,
-        };
         let target = metadata.is_symlink().then(|| fs::read_link(resolved).ok()).flatten();
+        let end = target.as_ref().and_then(|_| fs::canonicalize(resolved).ok());
+        let end_type =
+            end.as_ref().and_then(|end| fs::symlink_metadata(end).ok()).map(|found| type_of(&found));
         let (uid, gid) = (metadata.uid(), metadata.gid());
         v1::FileInfo {
             path: shown.to_string_lossy().into_owned(),
             name: shown.file_name().unwrap_or(shown.as_os_str()).to_string_lossy().into_owned(),
-            r#type: kind.into(),
+            r#type: type_of(metadata).into(),
             size_bytes: metadata.len(),
             mode: metadata.mode() & 0o7777,
             uid,
@@ -64,7 +65,24 @@ impl Describer {
             group: self.groups.entry(gid).or_insert_with(|| bounded(self.accounts.group_name(gid))).clone(),
             modify_time: metadata.mtime().saturating_mul(1_000_000_000).saturating_add(metadata.mtime_nsec()),
             link_target: target.unwrap_or_default().to_string_lossy().into_owned(),
+            resolved_target: end.unwrap_or_default().to_string_lossy().into_owned(),
+            target_type: end_type.unwrap_or_default().into(),
+            attributes: attributes::read(resolved),
         }
+    }
+}
+
+/// What a description counts towards the size of a message.
+pub(super) fn cost(file: &v1::FileInfo) -> usize {
+    file.encoded_len() + file.attributes.len() * ATTRIBUTE_OVERHEAD
+}
+
+fn type_of(metadata: &Metadata) -> FileType {
+    match metadata.file_type() {
+        kind if kind.is_file() => FileType::File,
+        kind if kind.is_dir() => FileType::Directory,
+        kind if kind.is_symlink() => FileType::Symlink,
+        _ => FileType::Other,
     }
 }
 

@@ -2,11 +2,13 @@
 //!
 //! The sandbox's root directory confines every path. Only the magic links of `/proc` could lead outside it, so `paths`
 //! resolves links as text instead of letting the kernel follow them, and the process holds no descriptor except its
-//! connection.
+//! sockets.
 
+mod attributes;
 mod change;
 mod copy;
 mod error;
+mod events;
 mod info;
 mod paths;
 mod read;
@@ -22,9 +24,11 @@ use sandkeeper_proto::v1::file_operation::Operation;
 use sandkeeper_proto::v1::{self, TunnelFailureKind};
 
 use self::error::cannot;
+use self::events::{WATCHER_LIFETIME, Watcher};
 pub(crate) use self::paths::Paths;
 use crate::config::Config;
 use crate::connection::Connection;
+use crate::control::Control;
 use crate::message::{self, Failure};
 use crate::user::User;
 
@@ -55,12 +59,50 @@ pub(crate) fn serve(connection: &mut Connection, task: Task, config: &Config) ->
             let path = Paths::new(config, user.as_ref()).absolute(&task.path);
             copy::write(connection, &path, &task, user.as_ref())?
         }
-        _ => {
-            let reason = "this sandbox does not support the file operation; restart it on a newer agent";
-            return Err(Failure::new(TunnelFailureKind::NotSupported, reason));
-        }
+        _ => return Err(not_supported()),
     };
     Ok(connection.send(message::exited(exit_code))?)
+}
+
+/// A `CreateWatcher` operation that the server has admitted.
+pub(crate) struct NewWatcher {
+    pub(crate) id: String,
+    pub(crate) path: String,
+    pub(crate) user: String,
+    pub(crate) options: v1::WatchOperation,
+    /// The server passes on the connections of polls through this socket.
+    pub(crate) control: Control,
+}
+
+/// Starts a watcher, and serves its polls until it is removed or expires. It changes the user of the calling process.
+pub(crate) fn serve_watcher(mut connection: Connection, new: NewWatcher, config: &Config) {
+    let NewWatcher { id, path, user, options, control } = new;
+    let open = || -> Result<Watcher, Failure> {
+        let user = User::resolve(&user, config.user.as_ref())?;
+        assume(user.as_ref())?;
+        connection.send(message::started(None, 0))?;
+        let path = Paths::new(config, user.as_ref()).absolute(&path);
+        let watcher = Watcher::open(&mut connection, id, &path, options, watch::MAX_DIRECTORIES)
+            .map_err(|error| cannot(&format!("watch {}", path.display()), &error))?;
+        connection.send(message::exited(0))?;
+        Ok(watcher)
+    };
+    match open() {
+        Ok(watcher) => {
+            drop(connection);
+            watcher.run(&control, WATCHER_LIFETIME);
+        }
+        Err(failure) => {
+            // The server must not count this watcher once its caller knows of the failure.
+            drop(control);
+            let _ = connection.send_message(&failure.into());
+        }
+    }
+}
+
+fn not_supported() -> Failure {
+    let reason = "this sandbox does not support the file operation; restart it on a newer agent";
+    Failure::new(TunnelFailureKind::NotSupported, reason)
 }
 
 fn assume(user: Option<&User>) -> Result<(), Failure> {
@@ -77,16 +119,17 @@ fn operate(
     let path = paths.absolute(path);
     let (action, done) = match operation {
         Operation::Read(options) => ("read", read::read(connection, &path, options)),
-        Operation::Write(options) => ("write", write::write(connection, &path, options)),
+        Operation::Write(options) => ("write", write::write(connection, &path, &options)),
         Operation::Stat(options) => ("access", info::stat(connection, &path, options.follow_links)),
         Operation::List(options) => ("list", read::list(connection, &path, options.depth, read::MAX_ENTRIES)),
         Operation::Remove(options) => ("remove", change::remove(&path, options.recursive)),
         Operation::MakeDirectory(options) => ("create", change::make_directory(connection, &path, options)),
         Operation::Watch(options) => {
-            ("watch", watch::watch(connection, &path, options.recursive, watch::MAX_DIRECTORIES))
+            ("watch", events::stream(connection, &path, options, watch::MAX_DIRECTORIES))
         }
+        // The server handles these.
         Operation::CreateWatcher(_) | Operation::PollWatcher(_) | Operation::RemoveWatcher(_) => {
-            return Err(Failure::new(TunnelFailureKind::NotSupported, "watchers are not supported"));
+            return Err(not_supported());
         }
         Operation::Move(options) => {
             let to = paths.absolute(&options.destination);

@@ -6,12 +6,11 @@ use std::io::{self, BufReader, ErrorKind, Read as _, Seek as _, SeekFrom};
 use std::mem::take;
 use std::path::Path;
 
-use prost::Message as _;
 use rustix::fs::{Access, OFlags, access};
 use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::exec_output::Output;
 
-use super::info::{Describer, send_one};
+use super::info::{Describer, cost, send_one};
 use super::paths::{check_regular, open_regular, shown};
 use super::streams::{CHUNK_BYTES, Stdout, send_files};
 use crate::connection::Connection;
@@ -83,7 +82,7 @@ impl Lister<'_> {
                 Err(error) => return Err(error),
             };
             let file = self.describer.describe(&shown, &path, &metadata);
-            self.bytes += file.encoded_len();
+            self.bytes += cost(&file);
             self.result.files.push(file);
             if self.bytes >= CHUNK_BYTES {
                 self.bytes = 0;

@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::io::{self, Write as _};
+use std::os::fd::AsFd as _;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, symlink};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
@@ -16,9 +17,11 @@ use sandkeeper_proto::v1::file_operation::Operation;
 use sandkeeper_proto::v1::{self, FileEventType};
 
 use super::error::cannot;
+use super::events::{self, MAX_KEPT_EVENTS, Watcher};
 use super::{read, serve, watch};
 use crate::config::Config;
 use crate::connection::Connection;
+use crate::control::Control;
 use crate::frame;
 use crate::message::Failure;
 
@@ -87,8 +90,11 @@ impl Caller {
     }
 
     fn watch(directory: &Path, path: &str) -> Self {
-        let mut caller =
-            Self::start(directory, path, Operation::Watch(v1::WatchOperation { recursive: true }));
+        let mut caller = Self::start(
+            directory,
+            path,
+            Operation::Watch(v1::WatchOperation { recursive: true, describe: false }),
+        );
         assert!(matches!(caller.next(), Some(Output::Started(_))));
         assert_eq!(caller.next(), Some(Output::Result(v1::TaskResult::default())));
         caller
@@ -114,19 +120,22 @@ fn move_to(destination: &str) -> Operation {
 #[test]
 fn a_write_replaces_the_target_of_a_link_whole_or_not_at_all() {
     let temporary = tempfile::tempdir().unwrap();
-    let (root, plain) = (temporary.path(), v1::WriteOperation::default());
+    let (root, plain) = (temporary.path(), v1::WriteOperation::default);
     let content = || fs::read_to_string(root.join("a/file")).unwrap();
-    assert_eq!(write(root, "a/file", "", plain), Err(Kind::NotFound));
-    let options = v1::WriteOperation { mode: Some(0o762), parents: true, append: false };
+    assert_eq!(write(root, "a/file", "", plain()), Err(Kind::NotFound));
+    let options = v1::WriteOperation { mode: Some(0o762), parents: true, ..plain() };
     assert_eq!(write(root, "~/a/file", "first", options).unwrap().mode, 0o762);
     symlink("a/file", root.join("link")).unwrap();
     let open_before = fs::File::open(root.join("a/file")).unwrap();
-    assert_eq!(write(root, "link", "second", plain).unwrap().mode, 0o762);
+    assert_eq!(write(root, "link", "second", plain()).unwrap().mode, 0o762);
     assert_eq!(io::read_to_string(open_before).unwrap(), "first");
-    assert_eq!(write(root, "link", "!", v1::WriteOperation { append: true, ..plain }).unwrap().size_bytes, 7);
+    assert_eq!(
+        write(root, "link", "!", v1::WriteOperation { append: true, ..plain() }).unwrap().size_bytes,
+        7
+    );
     assert!(root.join("link").is_symlink());
 
-    let mut caller = Caller::start(root, "a/file", Operation::Write(plain));
+    let mut caller = Caller::start(root, "a/file", Operation::Write(plain()));
     caller.send(Input::Stdin("half".into()));
     while caller.next().unwrap() != Output::StdinTaken(4) {}
     drop(caller.stream);
@@ -134,11 +143,11 @@ fn a_write_replaces_the_target_of_a_link_whole_or_not_at_all() {
     assert_eq!((content().as_str(), fs::read_dir(root.join("a")).unwrap().count()), ("second!", 1));
 
     symlink("a/new", root.join("dangling")).unwrap();
-    assert_eq!(write(root, "dangling", "", plain).unwrap().mode, 0o644);
+    assert_eq!(write(root, "dangling", "", plain()).unwrap().mode, 0o644);
     assert!(root.join("a/new").is_file());
     symlink("loop", root.join("loop")).unwrap();
     for path in ["a", "b/", "loop", "a/file/below"] {
-        assert_eq!(write(root, path, "", plain), Err(Kind::Invalid), "{path}");
+        assert_eq!(write(root, path, "", plain()), Err(Kind::Invalid), "{path}");
     }
 }
 
@@ -237,10 +246,55 @@ fn a_watch_follows_new_and_moved_directories_until_it_ends() {
 
     let path = root.clone();
     let small = Caller::spawn(move |connection| {
-        watch::watch(connection, &path, true, 2).map_err(|error| cannot("watch", &error))
+        let options = v1::WatchOperation { recursive: true, describe: false };
+        events::stream(connection, &path, options, 2).map_err(|error| cannot("watch", &error))
     });
     assert_eq!(small.finish(), Err(Kind::TooMany));
     fs::remove_dir_all(&root).unwrap();
     let last = tree.finish().unwrap().0.file_events.pop().unwrap();
     assert_eq!((last.r#type(), Path::new(&last.path)), (FileEventType::Removed, root.as_path()));
+}
+
+#[test]
+fn a_watcher_reports_lost_events_and_expires() {
+    let temporary = tempfile::tempdir().unwrap();
+    let start = |lifetime| {
+        let (root, (server, control)) = (temporary.path().to_owned(), Control::pair().unwrap());
+        let mut caller = Caller::spawn(move |connection| {
+            let options = v1::WatchOperation::default();
+            Watcher::open(connection, "id".into(), &root, options, watch::MAX_DIRECTORIES)?
+                .run(&control, lifetime);
+            Ok(())
+        });
+        assert!(matches!(caller.next(), Some(Output::Result(result)) if result.watcher_id == "id"));
+        (server, caller)
+    };
+    let (server, watcher) = start(events::WATCHER_LIFETIME);
+    let poll = || {
+        let (mut stream, theirs) = UnixStream::pair().unwrap();
+        server.send(&v1::WatcherRef { watcher_id: "id".into() }, Some(theirs.as_fd())).unwrap();
+        let mut events = Vec::new();
+        loop {
+            match frame::read::<v1::TunnelUp>(&mut stream).unwrap().unwrap().output.unwrap().output.unwrap() {
+                Output::Result(result) => events.extend(result.file_events),
+                Output::Exited(_) => return events,
+                _ => {}
+            }
+        }
+    };
+    let files = ["a", "b"].map(|name| fs::File::create(temporary.path().join(name)).unwrap());
+    for mut file in files.iter().cycle().take(MAX_KEPT_EVENTS) {
+        file.write_all(b"x").unwrap();
+    }
+    let mut kept = poll();
+    assert_eq!(kept.pop().map(|last| last.r#type()), Some(FileEventType::Overflow));
+    assert!(kept.len() <= MAX_KEPT_EVENTS && kept[0].r#type() == FileEventType::Created);
+    write(temporary.path(), "c", "text", v1::WriteOperation::default()).unwrap();
+    let written: Vec<_> = poll().iter().map(|event| (event.r#type(), event.has_content)).collect();
+    assert_eq!(written, [(FileEventType::Created, true)]);
+    drop(server);
+    watcher.finish().unwrap();
+
+    let (_server, unpolled) = start(Duration::from_millis(1));
+    unpolled.finish().unwrap();
 }

@@ -4,28 +4,24 @@ use std::collections::HashMap;
 use std::ffi::{OsStr, OsString};
 use std::fs;
 use std::io;
-use std::mem::{MaybeUninit, take};
-use std::os::fd::OwnedFd;
+use std::mem::MaybeUninit;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
+use std::rc::Rc;
 
-use rustix::event::{PollFd, PollFlags, poll};
 use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
 use rustix::io::Errno;
 use sandkeeper_archive::TEMPORARY_PREFIX;
-use sandkeeper_proto::v1::exec_output::Output;
 use sandkeeper_proto::v1::{self, FileEventType};
 
 use super::error::too_many;
+use super::info::Describer;
 use super::paths::shown;
-use super::streams::CHUNK_BYTES;
-use crate::connection::Connection;
 
 /// The most directories of one recursive watch.
 pub(super) const MAX_DIRECTORIES: usize = 8192;
-/// About what an event costs in a message beside its path.
-const EVENT_OVERHEAD: usize = 16;
 
 const EVENT_TYPES: [(ReadFlags, FileEventType); 5] = [
     (ReadFlags::CREATE.union(ReadFlags::MOVED_TO), FileEventType::Created),
@@ -35,47 +31,20 @@ const EVENT_TYPES: [(ReadFlags, FileEventType); 5] = [
     (ReadFlags::ATTRIB, FileEventType::AttributesChanged),
 ];
 
-/// Sends events until the caller disconnects, or the watched directory is removed or moved.
-pub(super) fn watch(
-    connection: &mut Connection,
-    path: &Path,
-    recursive: bool,
-    limit: usize,
-) -> io::Result<()> {
-    let resolved = fs::canonicalize(path)?;
-    let found = fs::symlink_metadata(&resolved)?;
-    let inotify = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK).map_err(kernel_limit)?;
-    let mut watcher = Watcher {
-        connection,
-        inotify: &inotify,
-        shown: shown(path, &resolved),
-        base: resolved.clone(),
-        only: None,
-        is_directory: found.is_dir(),
-        recursive: recursive && found.is_dir(),
-        limit,
-        directories: HashMap::new(),
-        events: Vec::new(),
-        bytes: 0,
-    };
-    // A file is watched through its directory, so that the watch outlives a replacement. A mounted file's events do not
-    // reach that directory.
-    let parent = resolved.with_file_name(".");
-    if !found.is_dir() && fs::read_dir(&parent).is_ok() && fs::metadata(&parent)?.dev() == found.dev() {
-        (watcher.base, watcher.only) = (parent, resolved.file_name().map(OsStr::to_owned));
-    }
-    let top = inotify::add_watch(&inotify, &watcher.base, watch_flags()).map_err(kernel_limit)?;
-    watcher.directories.insert(top, PathBuf::new());
-    watcher.add_tree(PathBuf::new(), false)?;
-    watcher.flush()?;
-    watcher.run(top)
+/// Receives the events of a watch.
+pub(super) trait Sink {
+    fn push(&mut self, event: v1::FileEvent) -> io::Result<()>;
 }
 
-struct Watcher<'a> {
-    connection: &'a mut Connection,
-    inotify: &'a OwnedFd,
-    /// The watched path as it is reported.
+/// An active watch. Its descriptor is readable when [`Self::read`] has work.
+pub(super) struct Watch<S> {
+    pub(super) sink: S,
+    inotify: Rc<OwnedFd>,
+    /// The watch descriptor of `base`.
+    top: i32,
+    /// The watched path as it is reported, and without links.
     shown: PathBuf,
+    resolved: PathBuf,
     /// The resolved path of the top-level watch.
     base: PathBuf,
     /// The only name in `base` that is reported, if a file is watched through its directory.
@@ -83,25 +52,77 @@ struct Watcher<'a> {
     is_directory: bool,
     recursive: bool,
     limit: usize,
+    /// Set if events describe their files.
+    describer: Option<Describer>,
     /// Paths relative to `base`, by watch descriptor.
     directories: HashMap<i32, PathBuf>,
-    /// The events that have not been sent yet, and their size.
-    events: Vec<v1::FileEvent>,
-    bytes: usize,
+    /// The cookie of the last rename of a temporary file.
+    staged: Option<u32>,
+    has_ended: bool,
 }
 
-impl Watcher<'_> {
-    fn run(&mut self, top: i32) -> io::Result<()> {
+impl<S> AsFd for Watch<S> {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.inotify.as_fd()
+    }
+}
+
+impl<S: Sink> Watch<S> {
+    /// `limit` is the most directories of a recursive watch.
+    pub(super) fn open(path: &Path, options: v1::WatchOperation, limit: usize, sink: S) -> io::Result<Self> {
+        let resolved = fs::canonicalize(path)?;
+        let found = fs::symlink_metadata(&resolved)?;
+        let inotify = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK).map_err(kernel_limit)?;
+        // A file is watched through its directory, so that the watch outlives a replacement. A mounted file's events do
+        // not reach that directory.
+        let parent = resolved.with_file_name(".");
+        let (base, only) = if !found.is_dir()
+            && fs::read_dir(&parent).is_ok()
+            && fs::metadata(&parent)?.dev() == found.dev()
+        {
+            (parent, resolved.file_name().map(OsStr::to_owned))
+        } else {
+            (resolved.clone(), None)
+        };
+        let top = inotify::add_watch(&inotify, &base, watch_flags()).map_err(kernel_limit)?;
+        let mut watch = Self {
+            sink,
+            inotify: Rc::new(inotify),
+            top,
+            shown: shown(path, &resolved),
+            resolved,
+            base,
+            only,
+            is_directory: found.is_dir(),
+            recursive: options.recursive && found.is_dir(),
+            limit,
+            describer: options.describe.then(Describer::new),
+            directories: HashMap::from([(top, PathBuf::new())]),
+            staged: None,
+            has_ended: false,
+        };
+        watch.add_tree(PathBuf::new(), false)?;
+        Ok(watch)
+    }
+
+    /// Describes the watched file or directory.
+    pub(super) fn describe_top(&self) -> io::Result<v1::FileInfo> {
+        Ok(Describer::new().describe(&self.shown, &self.resolved, &fs::symlink_metadata(&self.resolved)?))
+    }
+
+    /// Whether the watched directory was removed or moved.
+    pub(super) fn has_ended(&self) -> bool {
+        self.has_ended
+    }
+
+    /// Passes one buffer of the kernel's events to the sink, without waiting. Returns false if there were none.
+    pub(super) fn read(&mut self) -> io::Result<bool> {
         let mut buffer = vec![MaybeUninit::uninit(); 64 * 1024];
-        let mut reader = inotify::Reader::new(self.inotify, &mut buffer);
-        let mut has_ended = false;
-        while !has_ended {
-            if reader.is_buffer_empty() && !self.wait()? {
-                return Ok(());
-            }
+        let mut reader = inotify::Reader::new(Rc::clone(&self.inotify), &mut buffer);
+        loop {
             let event = match reader.next() {
                 Ok(event) => event,
-                Err(Errno::AGAIN | Errno::INTR) => continue,
+                Err(Errno::AGAIN | Errno::INTR) => return Ok(false),
                 Err(error) => return Err(error.into()),
             };
             let (descriptor, flags) = (event.wd(), event.events());
@@ -109,37 +130,37 @@ impl Watcher<'_> {
             match name.filter(|name| !name.is_empty()) {
                 _ if flags.contains(ReadFlags::QUEUE_OVERFLOW) => {
                     self.add_tree(PathBuf::new(), false)?;
-                    self.report(FileEventType::Overflow, Path::new(""), self.is_directory)?;
+                    self.report(FileEventType::Overflow, Path::new(""), self.is_directory, false)?;
                 }
-                Some(name) => self.handle(descriptor, flags, name)?,
-                None if descriptor == top => {
-                    has_ended =
+                Some(name) if is_temporary(name) && flags.contains(ReadFlags::MOVED_FROM) => {
+                    self.staged = Some(event.cookie());
+                }
+                Some(name) => self.handle(descriptor, flags, name, self.staged == Some(event.cookie()))?,
+                None if descriptor == self.top => {
+                    self.has_ended =
                         flags.intersects(ReadFlags::DELETE_SELF | ReadFlags::MOVE_SELF | ReadFlags::IGNORED);
-                    if let Some(kind) = event_type(flags).filter(|_| has_ended || self.only.is_none()) {
-                        self.report(kind, Path::new(""), self.is_directory)?;
+                    if let Some(kind) = event_type(flags).filter(|_| self.has_ended || self.only.is_none()) {
+                        self.report(kind, Path::new(""), self.is_directory, false)?;
                     }
                 }
                 None if flags.contains(ReadFlags::IGNORED) => drop(self.directories.remove(&descriptor)),
                 // The parent of a subdirectory reports the same event.
                 None => {}
             }
+            if self.has_ended || reader.is_buffer_empty() {
+                return Ok(true);
+            }
         }
-        self.flush()
     }
 
-    /// Sends what is pending and waits. Returns false if the caller has disconnected.
-    fn wait(&mut self) -> io::Result<bool> {
-        if !self.events.is_empty() {
-            self.flush()?;
-        }
-        let mut waiting =
-            [PollFd::new(&*self.connection, PollFlags::IN), PollFd::new(self.inotify, PollFlags::IN)];
-        rustix::io::retry_on_intr(|| poll(&mut waiting, None))?;
-        let has_input = !waiting[0].revents().is_empty();
-        Ok(!has_input || self.connection.receive()?.is_some())
-    }
-
-    fn handle(&mut self, descriptor: i32, flags: ReadFlags, name: &OsStr) -> io::Result<()> {
+    /// `was_staged`: the event is the rename of a temporary file to its final name.
+    fn handle(
+        &mut self,
+        descriptor: i32,
+        flags: ReadFlags,
+        name: &OsStr,
+        was_staged: bool,
+    ) -> io::Result<()> {
         let (Some(directory), Some(kind)) = (self.directories.get(&descriptor), event_type(flags)) else {
             return Ok(());
         };
@@ -156,13 +177,13 @@ impl Watcher<'_> {
         {
             return Ok(());
         }
-        self.report(kind, &path, is_directory)?;
+        self.report(kind, &path, is_directory, was_staged && !is_directory)?;
         match kind {
             FileEventType::Created if is_directory => self.add_tree(path, true)?,
             FileEventType::Moved if is_directory && self.recursive => {
                 for (descriptor, _) in self.directories.extract_if(|_, watched| watched.starts_with(&path)) {
                     // The directory may have been removed since.
-                    let _ = inotify::remove_watch(self.inotify, descriptor);
+                    let _ = inotify::remove_watch(&self.inotify, descriptor);
                 }
             }
             _ => {}
@@ -176,7 +197,7 @@ impl Watcher<'_> {
         let mut waiting = if self.recursive { vec![top] } else { Vec::new() };
         while let Some(directory) = waiting.pop() {
             let path = self.base.join(&directory);
-            match inotify::add_watch(self.inotify, &path, watch_flags() | WatchFlags::ONLYDIR) {
+            match inotify::add_watch(&self.inotify, &path, watch_flags() | WatchFlags::ONLYDIR) {
                 Ok(descriptor) => drop(self.directories.insert(descriptor, directory.clone())),
                 Err(error @ (Errno::NOSPC | Errno::NOMEM)) => return Err(kernel_limit(error)),
                 // It is gone already, or the user may not read it.
@@ -189,7 +210,8 @@ impl Watcher<'_> {
                 let path = directory.join(entry.file_name());
                 let is_directory = entry.file_type().is_ok_and(|kind| kind.is_dir());
                 if is_new {
-                    self.report(FileEventType::Created, &path, is_directory)?;
+                    let has_content = entry.metadata().is_ok_and(|found| found.is_file() && found.len() > 0);
+                    self.report(FileEventType::Created, &path, is_directory, has_content)?;
                 }
                 waiting.extend(is_directory.then_some(path));
                 self.check_limit(waiting.len())?;
@@ -209,21 +231,22 @@ impl Watcher<'_> {
         Ok(())
     }
 
-    fn report(&mut self, kind: FileEventType, relative: &Path, is_directory: bool) -> io::Result<()> {
-        let path: PathBuf = self.shown.iter().chain(relative).collect();
-        let event =
-            v1::FileEvent { r#type: kind.into(), path: path.to_string_lossy().into_owned(), is_directory };
-        if self.events.last() != Some(&event) {
-            self.bytes += event.path.len() + EVENT_OVERHEAD;
-            self.events.push(event);
-        }
-        if self.bytes >= CHUNK_BYTES { self.flush() } else { Ok(()) }
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        self.bytes = 0;
-        let file_events = take(&mut self.events);
-        self.connection.send(Output::Result(v1::TaskResult { file_events, ..v1::TaskResult::default() }))
+    fn report(
+        &mut self,
+        kind: FileEventType,
+        relative: &Path,
+        is_directory: bool,
+        has_content: bool,
+    ) -> io::Result<()> {
+        let below = |top: &Path| top.iter().chain(relative).collect::<PathBuf>();
+        let (path, resolved) = (below(&self.shown), below(&self.resolved));
+        let is_there =
+            !matches!(kind, FileEventType::Removed | FileEventType::Moved | FileEventType::Overflow);
+        let file = self.describer.as_mut().filter(|_| is_there).and_then(|describer| {
+            Some(describer.describe(&path, &resolved, &fs::symlink_metadata(&resolved).ok()?))
+        });
+        let path = path.to_string_lossy().into_owned();
+        self.sink.push(v1::FileEvent { r#type: kind.into(), path, is_directory, has_content, file })
     }
 }
 

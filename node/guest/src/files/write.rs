@@ -13,6 +13,7 @@ use rustix::io::Errno;
 use sandkeeper_archive::temporary_name;
 use sandkeeper_proto::v1;
 
+use super::attributes;
 use super::error::too_many;
 use super::info::send_one;
 use super::paths::{create_parents, names_directory, open_regular, write_target};
@@ -24,7 +25,11 @@ const DEFAULT_MODE: u32 = 0o644;
 /// The most content that is held in memory for a file whose directory is not writable.
 const MAX_BUFFERED_BYTES: u64 = 64 * 1024 * 1024;
 
-pub(super) fn write(connection: &mut Connection, path: &Path, options: v1::WriteOperation) -> io::Result<()> {
+pub(super) fn write(
+    connection: &mut Connection,
+    path: &Path,
+    options: &v1::WriteOperation,
+) -> io::Result<()> {
     if options.parents && !names_directory(path) {
         create_parents(path)?;
     }
@@ -32,13 +37,15 @@ pub(super) fn write(connection: &mut Connection, path: &Path, options: v1::Write
     let written = if options.append {
         let flags = OFlags::WRONLY | OFlags::APPEND | OFlags::CREATE;
         let mut file = open_regular(&target, flags, options.mode.unwrap_or(DEFAULT_MODE))?;
+        attributes::set(&file, &options.attributes)?;
         set_mode(&file, options.mode)?;
         receive(connection, &mut file, u64::MAX)?;
         file.metadata()?
     } else if let Some(old) = old {
-        replace(connection, &target, &old, options.mode)?
+        replace(connection, &target, &old, options)?
     } else {
         let mut new = Temporary::beside(&target)?;
+        attributes::set(&new.file, &options.attributes)?;
         receive(connection, &mut new.file, u64::MAX)?;
         new.install(&target, options.mode.unwrap_or(DEFAULT_MODE))?
     };
@@ -50,7 +57,7 @@ fn replace(
     connection: &mut Connection,
     target: &Path,
     old: &Metadata,
-    mode: Option<u32>,
+    options: &v1::WriteOperation,
 ) -> io::Result<Metadata> {
     // A rename would ignore the file's own permissions.
     access(target, Access::WRITE_OK)?;
@@ -62,28 +69,31 @@ fn replace(
         Err(_) => {
             let mut buffer = File::from(memfd_create("content", MemfdFlags::CLOEXEC)?);
             receive(connection, &mut buffer, MAX_BUFFERED_BYTES)?;
-            return overwrite(target, &mut buffer, mode);
+            return overwrite(target, &mut buffer, options);
         }
     };
+    attributes::set(&new.file, &options.attributes)?;
     receive(connection, &mut new.file, u64::MAX)?;
     if fchown(&new.file, Some(old.uid()), Some(old.gid())).is_ok() {
-        match new.install(target, mode.unwrap_or(old.mode() & 0o7777)) {
+        match new.install(target, options.mode.unwrap_or(old.mode() & 0o7777)) {
             // The file is a mount point, as /etc/hosts is.
             Err(error) if matches!(error.kind(), ErrorKind::ResourceBusy | ErrorKind::CrossesDevices) => {}
             other => return other,
         }
     }
-    overwrite(target, &mut new.file, mode)
+    overwrite(target, &mut new.file, options)
 }
 
-fn overwrite(target: &Path, content: &mut File, mode: Option<u32>) -> io::Result<Metadata> {
+fn overwrite(target: &Path, content: &mut File, options: &v1::WriteOperation) -> io::Result<Metadata> {
     let mut file = open_regular(target, OFlags::WRONLY, 0)?;
     let size = content.metadata()?.len();
     // Where the file system can reserve space, a full disk leaves the old content.
     if let Err(error @ (Errno::NOSPC | Errno::DQUOT)) = fallocate(&file, FallocateFlags::KEEP_SIZE, 0, size) {
         return Err(error.into());
     }
-    set_mode(&file, mode)?;
+    attributes::clear(&file)?;
+    attributes::set(&file, &options.attributes)?;
+    set_mode(&file, options.mode)?;
     content.rewind()?;
     io::copy(content, &mut file)?;
     if file.metadata()?.len() > size {

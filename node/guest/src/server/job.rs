@@ -20,6 +20,7 @@ pub(super) enum Job {
         offset: Option<u64>,
     },
     Files(Task),
+    Watcher(files::NewWatcher),
 }
 
 impl Job {
@@ -35,6 +36,10 @@ impl Job {
             Self::Replay { process, output, output_bytes, offset } => {
                 system::set_oom_score_adj(system::TASK_OOM_SCORE_ADJ);
                 monitor::replay(process, output.as_ref(), output_bytes, offset, stream);
+            }
+            Self::Watcher(new) => {
+                system::set_oom_score_adj(system::TASK_OOM_SCORE_ADJ);
+                files::serve_watcher(Connection::new(stream), new, config);
             }
             Self::Files(task) => {
                 system::set_oom_score_adj(system::TASK_OOM_SCORE_ADJ);

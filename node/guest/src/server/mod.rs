@@ -6,6 +6,7 @@
 mod job;
 mod listener;
 mod table;
+mod watchers;
 
 use std::collections::{BTreeSet, VecDeque};
 use std::fs::File;
@@ -22,13 +23,16 @@ use rustix::event::{PollFd, PollFlags};
 use rustix::process::{WaitOptions, wait};
 use sandkeeper_proto::v1::exec_output::Output;
 use sandkeeper_proto::v1::exec_task::Task;
+use sandkeeper_proto::v1::file_operation::Operation;
 use sandkeeper_proto::v1::{self, TunnelFailureKind};
 
 use self::job::Job;
 use self::listener::Listener;
 use self::table::{Entry, State, Table};
+use self::watchers::Watchers;
 use crate::config::Config;
 use crate::control::Control;
+use crate::files::NewWatcher;
 use crate::message::{self, Failure};
 use crate::peer::Peer;
 use crate::spawn::Program;
@@ -79,6 +83,7 @@ pub fn serve(config: Config, listener: UnixListener, on_started: impl FnOnce()) 
         listener: Listener::new(listener),
         connections: VecDeque::new(),
         table: Table::default(),
+        watchers: Watchers::default(),
         children: BTreeSet::new(),
     };
     match server.run() {
@@ -140,6 +145,7 @@ struct Server {
     /// Oldest first. One with queued frames is reading its response; any other has not sent its task yet.
     connections: VecDeque<Peer>,
     table: Table,
+    watchers: Watchers,
     /// The process ids of monitors and file tasks.
     children: BTreeSet<i32>,
 }
@@ -263,6 +269,25 @@ impl Server {
             }
             Some(Task::Start(task)) => return self.start_command(task, TunnelFailureKind::NotFound),
             Some(Task::Attach(task)) => return self.attach(&task, peer),
+            Some(Task::File(v1::FileOperation {
+                path,
+                user,
+                operation: Some(Operation::CreateWatcher(options)),
+            })) => {
+                return self.start_watcher(path, user, options);
+            }
+            Some(Task::File(v1::FileOperation {
+                operation: Some(Operation::PollWatcher(watcher)), ..
+            })) => {
+                return self.watchers.poll(&watcher, peer).map(|()| None);
+            }
+            Some(Task::File(v1::FileOperation {
+                operation: Some(Operation::RemoveWatcher(watcher)),
+                ..
+            })) => {
+                self.watchers.remove(&watcher)?;
+                Vec::new()
+            }
             Some(task @ (Task::File(_) | Task::ReadFiles(_) | Task::WriteFiles(_))) => {
                 return Ok(self.fork()?.is_none().then_some(Job::Files(task)));
             }
@@ -298,6 +323,22 @@ impl Server {
             return Ok(Some(Job::Command(monitor::Start { task, user_error, process, control })));
         };
         self.table.insert(process, monitor, ours);
+        Ok(None)
+    }
+
+    fn start_watcher(
+        &mut self,
+        path: String,
+        user: String,
+        options: v1::WatchOperation,
+    ) -> Result<Option<Job>, Failure> {
+        let id = self.watchers.admit()?;
+        let pair = self.listener.reserve().and_then(|()| Control::pair());
+        let (ours, control) = pair.map_err(|error| Failure::cannot_start("cannot start a watcher", error))?;
+        if self.fork()?.is_none() {
+            return Ok(Some(Job::Watcher(NewWatcher { id, path, user, options, control })));
+        }
+        self.watchers.insert(id, ours);
         Ok(None)
     }
 

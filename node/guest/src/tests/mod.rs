@@ -4,3 +4,4 @@ mod detached;
 mod exec;
 pub(crate) mod harness;
 mod init;
+mod watchers;

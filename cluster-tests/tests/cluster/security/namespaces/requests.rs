@@ -73,6 +73,9 @@ pub fn valid(prefix: &str) -> Vec<(&'static str, Effect, Vec<Value>)> {
         ("StatFile", Enters, one(json!({"file": file("file")}))),
         ("ListFiles", Enters, one(json!({"file": file("directory")}))),
         ("WatchFiles", Enters, one(json!({"file": file("directory")}))),
+        ("CreateWatcher", Enters, one(json!({"file": file("directory")}))),
+        ("PollWatcher", Enters, one(json!({"sandbox": job, "watcher_id": "unknown"}))),
+        ("RemoveWatcher", Enters, one(json!({"sandbox": job, "watcher_id": "unknown"}))),
         ("MoveFile", Enters, one(json!({"file": file("file"), "destination": "moved"}))),
         ("RemoveFile", Enters, one(json!({"file": file("moved")}))),
         ("UpdateSandbox", Changes, one(json!({"ref": job, "update_mask": "labels"}))),
@@ -173,6 +176,7 @@ fn named_by(field: &FieldDescriptor) -> Option<Named> {
         | ("ForwardPortRequest", "data")
         | ("JobFile", "content")
         | ("GetJobQueueRequest", "pool")
+        | ("PollWatcherRequest" | "RemoveWatcherRequest" | "WatcherRef", "watcher_id")
         | ("MoveOperation", "destination")
         | (_, "cluster_id" | "pool_ref" | "runtime_class" | "selector" | "paths" | "unset_envs") => {
             return None;

@@ -15,17 +15,20 @@ use sandkeeper_proto::v1::{self, TunnelFailure, TunnelFailureKind};
 const MAX_REASON_BYTES: usize = 2048;
 /// The most messages without content in one task.
 const MAX_EMPTY_MESSAGES: usize = 16;
-/// The most processes, words of commands, files and events in one message. An entry of two bytes can decode to more than
-/// a hundred.
+/// The most processes, words of commands, files, attributes and events in one message. An entry of two bytes can decode
+/// to more than a hundred.
 const MAX_ENTRIES: usize = 16 * 1024;
 /// The messages inside a [`v1::TunnelUp`] that have lists or lead to them.
 const LISTS: Fields = {
-    const LEAF: Fields = Fields(&[]);
-    // ExecStarted.process; TaskResult.processes and TaskResult.stats.
-    const STARTED: Fields = Fields(&[(2, LEAF)]);
-    const RESULT: Fields = Fields(&[(1, LEAF), (4, LEAF)]);
-    const OUTPUT: Fields = Fields(&[(1, STARTED), (6, RESULT)]);
-    Fields(&[(2, OUTPUT)])
+    const LEAF: Fields = Fields::All(&[]);
+    // FileInfo.attributes; FileEvent.file.
+    const FILE: Fields = Fields::Only(&[(14, Fields::Only(&[]))]);
+    const EVENT: Fields = Fields::Only(&[(5, FILE)]);
+    // ExecStarted.process; TaskResult.processes, files, file_events and stats.
+    const STARTED: Fields = Fields::All(&[(2, LEAF)]);
+    const RESULT: Fields = Fields::All(&[(1, LEAF), (2, FILE), (3, EVENT), (4, LEAF)]);
+    const OUTPUT: Fields = Fields::All(&[(1, STARTED), (6, RESULT)]);
+    Fields::All(&[(2, OUTPUT)])
 };
 
 /// The standard input that was sent to a task and not yet acknowledged: messages and bytes.
@@ -161,12 +164,18 @@ pub(super) fn violation(what: impl std::fmt::Display) -> TunnelFailure {
 }
 
 /// Selects nested messages by their field numbers.
-struct Fields(&'static [(u32, Fields)]);
+enum Fields {
+    /// Every string and message counts.
+    All(&'static [(u32, Fields)]),
+    /// Only the selected messages count.
+    Only(&'static [(u32, Fields)]),
+}
 
 impl Fields {
     /// Counts the strings and messages in `message` and in the selected messages, without allocating. `None`: it is
     /// malformed.
     fn count(&self, mut message: &[u8]) -> Option<usize> {
+        let (Self::All(nested) | Self::Only(nested)) = self;
         let mut count = 0;
         while !message.is_empty() {
             let (number, wire_type) = decode_key(&mut message).ok()?;
@@ -176,8 +185,9 @@ impl Fields {
             }
             let length = usize::try_from(decode_varint(&mut message).ok()?).ok()?;
             let value = message.split_off(..length)?;
-            let selected = self.0.iter().find(|(selected, _)| *selected == number);
-            count += 1 + selected.map_or(Some(0), |(_, fields)| fields.count(value))?;
+            let selected = nested.iter().find(|(selected, _)| *selected == number);
+            count += usize::from(selected.is_some() || matches!(self, Self::All(_)));
+            count += selected.map_or(Some(0), |(_, fields)| fields.count(value))?;
         }
         Some(count)
     }

@@ -1,5 +1,6 @@
 //! Checks the tasks that run in a sandbox. Each `prefix` is the path of a message in its request, with a final dot.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use sandkeeper_proto::v1;
@@ -12,6 +13,11 @@ use sandkeeper_statemachine::limits::{MAX_LABEL_TEXT_BYTES, MAX_TEXT_BYTES, chec
 use super::{Fields, invalid};
 
 const MAX_PROCESS_NAME_BYTES: usize = 63;
+const MAX_WATCHER_ID_BYTES: usize = 64;
+/// The kernel's limit for the name of an extended attribute, less the prefix "user.".
+const MAX_ATTRIBUTE_NAME_BYTES: usize = 250;
+/// About what ext4 stores for one file. A supervisor reports no more.
+const MAX_ATTRIBUTES_BYTES: usize = 4096;
 /// The longest timeout of a process. It keeps deadlines far from overflow.
 const MAX_TIMEOUT: Duration = Duration::from_hours(365 * 24);
 /// SIGRTMAX.
@@ -95,15 +101,34 @@ pub(crate) fn check_file_operation(fields: &mut Fields, file: &str, options: &st
         Some(Operation::Move(operation)) => {
             check_path(fields, &format!("{options}destination"), &operation.destination)
         }
-        Some(
-            Operation::Write(v1::WriteOperation { mode, .. })
-            | Operation::MakeDirectory(v1::MakeDirectoryOperation { mode, .. }),
-        ) => {
-            let is_valid = mode.is_none_or(|mode| mode <= 0o7777);
-            fields.require(is_valid, &format!("{options}mode"), "must be at most octal 7777");
+        Some(Operation::Write(operation)) => {
+            check_mode(fields, &format!("{options}mode"), operation.mode);
+            check_attributes(fields, &format!("{options}attributes"), &operation.attributes);
+        }
+        Some(Operation::MakeDirectory(operation)) => {
+            check_mode(fields, &format!("{options}mode"), operation.mode)
+        }
+        Some(Operation::PollWatcher(watcher) | Operation::RemoveWatcher(watcher)) => {
+            let is_valid = (1..=MAX_WATCHER_ID_BYTES).contains(&watcher.watcher_id.len());
+            fields.require(is_valid, &format!("{options}watcher_id"), "must be an id from CreateWatcher");
         }
         Some(_) => {}
     }
+}
+
+fn check_mode(fields: &mut Fields, field: &str, mode: Option<u32>) {
+    fields.require(mode.is_none_or(|mode| mode <= 0o7777), field, "must be at most octal 7777");
+}
+
+fn check_attributes(fields: &mut Fields, field: &str, attributes: &BTreeMap<String, String>) {
+    let is_name =
+        |name: &String| (1..=MAX_ATTRIBUTE_NAME_BYTES).contains(&name.len()) && !name.contains('\0');
+    let rule = format!("must have names of 1 to {MAX_ATTRIBUTE_NAME_BYTES} bytes, without NUL");
+    fields.require(attributes.keys().all(is_name), field, rule);
+    let bytes: usize = attributes.iter().map(|(name, value)| "user.".len() + name.len() + value.len()).sum();
+    let rule =
+        format!("must have at most {MAX_ATTRIBUTES_BYTES} bytes, including \"user.\" before each name");
+    fields.require(bytes <= MAX_ATTRIBUTES_BYTES, field, rule);
 }
 
 fn check_process_name(fields: &mut Fields, field: &str, name: &str) {

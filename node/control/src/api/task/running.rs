@@ -100,10 +100,15 @@ impl RunningTask {
                     bytes += result.encoded_len();
                     merged.processes.extend(result.processes);
                     merged.files.extend(result.files);
+                    merged.file_events.extend(result.file_events);
+                    if !result.watcher_id.is_empty() {
+                        merged.watcher_id = result.watcher_id;
+                    }
                     merged.stats = result.stats.or(merged.stats);
                     merged.truncated |= result.truncated;
                     if bytes > MAX_RESULT_BYTES
-                        || merged.processes.len() + merged.files.len() > MAX_RESULT_ENTRIES
+                        || merged.processes.len() + merged.files.len() + merged.file_events.len()
+                            > MAX_RESULT_ENTRIES
                     {
                         return Err(broken("the sandbox's response is too large"));
                     }

@@ -43,7 +43,12 @@ pub async fn run(FilesArgs { command, user }: FilesArgs, context: &Context) -> R
             Ok(())
         }
         FilesCommand::Write { target, source, mode, parents, append } => {
-            write(context, source, v1::OpenWrite { file: file(target), mode, parents, append }).await
+            write(
+                context,
+                source,
+                v1::OpenWrite { file: file(target), mode, parents, append, ..Default::default() },
+            )
+            .await
         }
         FilesCommand::Stat { target, follow_links } => {
             let response = client.stat_file(v1::StatFileRequest { file: file(target), follow_links }).await?;
@@ -89,8 +94,9 @@ pub async fn run(FilesArgs { command, user }: FilesArgs, context: &Context) -> R
         }
         FilesCommand::Watch { target, recursive } => {
             let active = format!("Watching {}:{}", target.name, target.path);
-            let mut watch =
-                client.watch_files(v1::WatchFilesRequest { file: file(target), recursive }).await?;
+            let mut watch = client
+                .watch_files(v1::WatchFilesRequest { file: file(target), recursive, describe: false })
+                .await?;
             note(active);
             while let Some(events) = watch.next().await? {
                 let lines =
