@@ -34,7 +34,7 @@ impl Routes {
             routes.fallback(no_route).method_not_allowed_fallback(wrong_method).with_state(gateway.clone())
         };
         let own = rest::routes(judge::routes()).merge(e2b::api::routes()).merge(console::routes());
-        let own = own.route(HEALTH_PATH, get(|| async { "ok\n" }));
+        let own = own.merge(e2b::envd::unaddressed_routes()).route(HEALTH_PATH, get(|| async { "ok\n" }));
         let previews = Arc::new(Previews::new(gateway));
         Self { gateway: gateway.clone(), previews, own: finish(own), envd: finish(e2b::envd::routes()) }
     }

@@ -16,7 +16,7 @@ use crate::gateway::{Gateway, by_id};
 use crate::signing::Purpose;
 
 /// The SDKs decide from this version which features of commands and files they may use.
-pub(super) const ENVD_VERSION: &str = "0.5.7";
+pub(super) const ENVD_VERSION: &str = "0.6.4";
 
 /// Labels with this prefix are not metadata.
 pub(super) const RESERVED_PREFIX: &str = "sandkeeper/";

@@ -206,7 +206,7 @@ pub(super) async fn enforce_protocol(request: Request, next: Next) -> Response {
     }
 }
 
-fn media_type(headers: &HeaderMap) -> &str {
+pub(super) fn media_type(headers: &HeaderMap) -> &str {
     let value = header(headers, CONTENT_TYPE.as_str()).unwrap_or_default();
     value.split_once(';').map_or(value, |(media_type, _)| media_type).trim()
 }

@@ -9,6 +9,7 @@ mod process;
 use axum::Router;
 use axum::middleware::from_fn;
 
+pub(crate) use self::files::unaddressed_routes;
 use crate::gateway::Gateway;
 
 pub(crate) fn routes() -> Router<Gateway> {

@@ -1,0 +1,131 @@
+//! The calls that describe, list, create, move and remove files.
+
+use axum::http::StatusCode;
+use sandkeeper_client::v1;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::entry::Entry;
+use super::target::{call, directory, file, from_home, required};
+use crate::e2b::envd::access::SandboxAccess;
+use crate::e2b::envd::connect::{EnvdError, Unary};
+use crate::error::ApiError;
+use crate::extract::Json;
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct PathRequest {
+    path: String,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct ListRequest {
+    path: String,
+    depth: u32,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct MoveRequest {
+    source: String,
+    destination: String,
+}
+
+#[derive(Serialize)]
+pub(super) struct EntryResponse {
+    entry: Entry,
+}
+
+#[derive(Serialize)]
+pub(super) struct ListResponse {
+    entries: Vec<Entry>,
+}
+
+fn described(file: Option<v1::FileInfo>) -> Json<EntryResponse> {
+    Json(EntryResponse { entry: file.unwrap_or_default().into() })
+}
+
+/// Whether the path does not exist. That includes a path that leads through a regular file.
+fn is_missing(EnvdError(error): &EnvdError) -> bool {
+    error.status == StatusCode::NOT_FOUND
+        || (error.reason == "INVALID_OPERATION" && error.message.ends_with("not a directory"))
+}
+
+pub(super) async fn stat(
+    access: SandboxAccess,
+    Unary(request): Unary<PathRequest>,
+) -> Result<Json<EntryResponse>, EnvdError> {
+    let request = v1::StatFileRequest { file: Some(file(&access, &request.path)), follow_links: false };
+    match call(&access, || access.client.stat_file(request.clone())).await {
+        Ok(found) => Ok(described(found.file)),
+        Err(error) if is_missing(&error) => Err(ApiError::not_found(error.0.message).into()),
+        Err(error) => Err(error),
+    }
+}
+
+pub(super) async fn list(
+    access: SandboxAccess,
+    Unary(request): Unary<ListRequest>,
+) -> Result<Json<ListResponse>, EnvdError> {
+    let request =
+        v1::ListFilesRequest { file: Some(directory(&access, &request.path)), depth: request.depth };
+    let listed = call(&access, || access.client.list_files(request.clone())).await?;
+    if listed.truncated {
+        let problem =
+            format!("has more than {} entries; use a smaller depth or a subdirectory", listed.files.len());
+        return Err(ApiError::invalid("path", problem).into());
+    }
+    Ok(Json(ListResponse { entries: listed.files.into_iter().map(Entry::from).collect() }))
+}
+
+/// Creates missing parents, and reports a directory that exists.
+pub(super) async fn make_directory(
+    access: SandboxAccess,
+    Unary(request): Unary<PathRequest>,
+) -> Result<Json<EntryResponse>, EnvdError> {
+    let target = Some(file(&access, required("path", &request.path)?));
+    let make = |parents| {
+        access.client.make_directory(v1::MakeDirectoryRequest { file: target.clone(), mode: None, parents })
+    };
+    // With `parents`, FileService would accept an existing directory.
+    match call(&access, || make(false)).await {
+        Ok(made) => Ok(described(made.file)),
+        Err(error) if is_missing(&error) => Ok(described(call(&access, || make(true)).await?.file)),
+        Err(error) if error.0.reason == "EXISTS_IN_SANDBOX" => {
+            // The SDKs take this error for a success, so any other file in the way must give a different one.
+            let stat =
+                v1::StatFileRequest { file: Some(directory(&access, &request.path)), follow_links: true };
+            call(&access, || access.client.stat_file(stat.clone())).await?;
+            Err(error)
+        }
+        Err(error) => Err(error),
+    }
+}
+
+pub(super) async fn rename(
+    access: SandboxAccess,
+    Unary(request): Unary<MoveRequest>,
+) -> Result<Json<EntryResponse>, EnvdError> {
+    let request = v1::MoveFileRequest {
+        file: Some(file(&access, required("source", &request.source)?)),
+        destination: from_home(required("destination", &request.destination)?),
+        parents: true,
+    };
+    Ok(described(call(&access, || access.client.move_file(request.clone())).await?.file))
+}
+
+/// Removes recursively. A missing path is no error.
+pub(super) async fn remove(
+    access: SandboxAccess,
+    Unary(request): Unary<PathRequest>,
+) -> Result<Json<Value>, EnvdError> {
+    let request = v1::RemoveFileRequest {
+        file: Some(file(&access, required("path", &request.path)?)),
+        recursive: true,
+    };
+    match call(&access, || access.client.remove_file(request.clone())).await {
+        Err(error) if error.0.status != StatusCode::NOT_FOUND => Err(error),
+        _ => Ok(Json(json!({}))),
+    }
+}

@@ -1,0 +1,55 @@
+//! Translates envd's paths for `FileService`, and its errors for the SDKs.
+
+use axum::http::StatusCode;
+use sandkeeper_client::{ClientError, v1};
+
+use crate::e2b::envd::access::SandboxAccess;
+use crate::e2b::envd::connect::EnvdError;
+use crate::error::ApiError;
+
+/// A relative path starts at the user's home.
+pub(super) fn from_home(path: &str) -> String {
+    if path.starts_with('/') || path == "~" || path.starts_with("~/") {
+        path.to_owned()
+    } else {
+        format!("~/{path}")
+    }
+}
+
+/// An empty path would name the user's home, which no caller means to change.
+pub(super) fn required<'a>(field: &str, path: &'a str) -> Result<&'a str, ApiError> {
+    if path.is_empty() { Err(ApiError::invalid(field, "must not be empty")) } else { Ok(path) }
+}
+
+pub(super) fn file(access: &SandboxAccess, path: &str) -> v1::FileRef {
+    v1::FileRef { sandbox: Some(access.sandbox.clone()), path: from_home(path), user: access.user.clone() }
+}
+
+/// Like [`file`], but the operation fails unless the path is a directory.
+pub(super) fn directory(access: &SandboxAccess, path: &str) -> v1::FileRef {
+    let mut file = file(access, path);
+    file.path.push('/');
+    file
+}
+
+/// Calls `FileService`, and wakes the sandbox if it sleeps.
+pub(super) async fn call<T, F>(access: &SandboxAccess, call: impl Fn() -> F) -> Result<T, EnvdError>
+where
+    F: Future<Output = Result<T, ClientError>>,
+{
+    access.awake(call).await.map_err(|EnvdError(error)| EnvdError(with_envd_status(error)))
+}
+
+/// Gives an error from the sandbox the status by which the SDKs choose their exception.
+pub(super) fn with_envd_status(error: ApiError) -> ApiError {
+    let status = match error.reason.as_str() {
+        // An unknown user or group must not pass for a missing file.
+        "NOT_FOUND_IN_SANDBOX" if ["user ", "group "].iter().any(|word| error.message.starts_with(word)) => {
+            StatusCode::UNAUTHORIZED
+        }
+        "INVALID_OPERATION" => StatusCode::BAD_REQUEST,
+        "NO_SPACE_IN_SANDBOX" => StatusCode::INSUFFICIENT_STORAGE,
+        _ => error.status,
+    };
+    ApiError { status, ..error }
+}
