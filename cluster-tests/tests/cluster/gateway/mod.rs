@@ -4,6 +4,7 @@
 mod harness;
 
 mod console;
+mod files;
 
 mod dns;
 

@@ -2,6 +2,8 @@
 //!
 //! `SANDKEEPER_TEST_SCRIPTS` selects the files whose names contain its value.
 
+use cluster_tests::ClusterOptions;
+
 use super::harness::{Containers, Scripts};
 
 /// The files that another test runs, against a cluster that it prepares or disturbs.
@@ -25,7 +27,8 @@ async fn the_sdks_work_against_containers() {
     let python = files("python", |name| name.starts_with("test_"));
     let javascript = files("javascript", |name| name.contains(".test."));
     assert!(!python.is_empty() || !javascript.is_empty(), "no file is selected");
-    let containers = Containers::start().await;
+    let containers =
+        Containers::start_with(ClusterOptions { nodes: 1, slots: 64, ..ClusterOptions::default() }, 2).await;
     let scripts = Scripts::new(&containers.cluster, &containers.gateways);
     if !python.is_empty() {
         scripts.pytest(&python.iter().map(String::as_str).collect::<Vec<_>>()).await;
