@@ -10,6 +10,7 @@ mod dns;
 
 mod e2b;
 
+mod rest;
 mod sdks;
 
 mod server;
