@@ -14,3 +14,5 @@ mod rest;
 mod sdks;
 
 mod server;
+
+mod judge;

@@ -1,9 +1,167 @@
-//! Judge jobs under `/sandbox`.
+//! Judge jobs under `/sandbox`. The cluster keeps the queue and the results, so these routes only translate.
 
+#![allow(unused_qualifications, reason = "`utoipa::path` generates them for its parameters")]
+
+mod request;
+mod response;
+mod wait;
+
+use std::time::Duration;
+
+use axum::extract::State;
+use axum::http::StatusCode;
+use sandkeeper_client::v1;
+use serde::Deserialize;
+use utoipa::IntoParams;
 use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::routes;
+use uuid::Uuid;
 
+use self::request::{JobRequest, with_own_field_names};
+use self::response::{Job, JobQueue};
+use crate::auth::Caller;
+use crate::error::ApiError;
+use crate::extract::{IdempotencyKey, Json, Path, Query};
 use crate::gateway::Gateway;
 
+/// How long a submit is retried, for example during an election.
+const SUBMIT_DEADLINE: Duration = Duration::from_secs(30);
+
 pub(crate) fn routes() -> OpenApiRouter<Gateway> {
-    OpenApiRouter::new()
+    OpenApiRouter::new().routes(routes!(reserve)).routes(routes!(get, delete)).routes(routes!(status))
+}
+
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+struct JobQuery {
+    /// The job's namespace. A new job's defaults to that of the token, or else `default`.
+    namespace: Option<String>,
+    /// Waits until the job has finished. After 5 minutes, the job is returned as it is.
+    #[serde(default)]
+    wait: bool,
+}
+
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+struct DeleteQuery {
+    /// The job's namespace.
+    namespace: Option<String>,
+}
+
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+struct StatusQuery {
+    /// Counts the jobs of this namespace, or with `*`, of all. Defaults to that of the token, or else `default`.
+    namespace: Option<String>,
+    /// Counts the slots of this pool of agents. Defaults to `default`.
+    pool: Option<String>,
+}
+
+/// Queue a job
+///
+/// The job runs at most once, in a sandbox of its own, as soon as an agent has capacity.
+#[utoipa::path(
+    post, path = "/sandbox/reserve", tag = "jobs", operation_id = "reserve_job",
+    params(JobQuery, IdempotencyKey), request_body = JobRequest,
+    responses((status = 200, description = "The job is committed.", body = Job)),
+)]
+async fn reserve(
+    State(gateway): State<Gateway>,
+    caller: Caller,
+    Query(query): Query<JobQuery>,
+    IdempotencyKey(key): IdempotencyKey,
+    Json(request): Json<JobRequest>,
+) -> Result<Json<Job>, ApiError> {
+    let request_id = if key.is_empty() { Uuid::new_v4().to_string() } else { key.clone() };
+    let namespace = query.namespace.unwrap_or_else(|| caller.namespace().to_owned());
+    let request = request.into_submit(request_id.clone(), namespace)?;
+    let submitted = caller.client.with_deadline(SUBMIT_DEADLINE).submit_job(request).await.map_err(|error| {
+        if !error.may_have_taken_effect() {
+            return with_own_field_names(error.into());
+        }
+        let message = format!(
+            "the cluster did not confirm the job, which may still be queued; to learn its id, repeat the request with \
+             `Idempotency-Key: {request_id}`"
+        );
+        ApiError { message, final_attempt: key.is_empty(), ..error.into() }
+    })?;
+    let mut job = submitted.job.unwrap_or_default();
+    if query.wait {
+        job = wait::until_finished(&gateway, &caller.client, job).await?;
+    }
+    Ok(Json(job.into()))
+}
+
+/// Get a job
+#[utoipa::path(
+    get, path = "/sandbox/jobs/{id}", tag = "jobs", operation_id = "get_job",
+    params(("id" = String, Path, description = "The job's id."), JobQuery),
+    responses((status = 200, description = "The job, with its result if it has finished.", body = Job)),
+)]
+async fn get(
+    State(gateway): State<Gateway>,
+    caller: Caller,
+    Path(id): Path<String>,
+    Query(query): Query<JobQuery>,
+) -> Result<Json<Job>, ApiError> {
+    let mut job = find(&caller, id).await?;
+    if let Some(namespace) = query.namespace.filter(|namespace| *namespace != job.namespace) {
+        let message = format!("job {} was not found in namespace {namespace}", job.job_id);
+        return Err(ApiError::new(StatusCode::NOT_FOUND, "JOB_NOT_FOUND", message));
+    }
+    if query.wait {
+        job = wait::until_finished(&gateway, &caller.client, job).await?;
+    }
+    Ok(Json(job.into()))
+}
+
+/// Delete a job
+///
+/// A job that has not finished is cancelled.
+#[utoipa::path(
+    delete, path = "/sandbox/jobs/{id}", tag = "jobs", operation_id = "delete_job",
+    params(("id" = String, Path, description = "The job's id."), DeleteQuery, IdempotencyKey),
+    responses((status = 204, description = "The job and its result are deleted.")),
+)]
+async fn delete(
+    caller: Caller,
+    Path(id): Path<String>,
+    Query(query): Query<DeleteQuery>,
+    IdempotencyKey(request_id): IdempotencyKey,
+) -> Result<StatusCode, ApiError> {
+    let namespace = match query.namespace {
+        Some(namespace) => namespace,
+        None => match find(&caller, id.clone()).await {
+            Ok(job) => job.namespace,
+            // An earlier request with the same key may have deleted the job.
+            Err(error) if error.status == StatusCode::NOT_FOUND => caller.namespace().to_owned(),
+            Err(error) => return Err(error),
+        },
+    };
+    let deleted = caller.client.delete_job(v1::DeleteJobRequest { request_id, namespace, job_id: id }).await;
+    deleted.map_err(|error| with_own_field_names(error.into()))?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Count jobs and slots
+#[utoipa::path(
+    get, path = "/sandbox/status", tag = "jobs", operation_id = "get_job_queue",
+    params(StatusQuery),
+    responses((status = 200, description = "The counts, which are the same at every gateway.", body = JobQueue)),
+)]
+async fn status(caller: Caller, Query(query): Query<StatusQuery>) -> Result<Json<JobQueue>, ApiError> {
+    let namespace = match query.namespace.as_deref() {
+        Some("*") => caller.identity.namespace.clone(),
+        given => given.filter(|name| !name.is_empty()).unwrap_or(caller.namespace()).to_owned(),
+    };
+    let request = v1::GetJobQueueRequest { namespace, pool: query.pool.unwrap_or_default(), read: None };
+    Ok(Json(caller.client.job_queue(request).await?.into()))
+}
+
+async fn find(caller: &Caller, job_id: String) -> Result<v1::Job, ApiError> {
+    let found = caller.client.get_job(v1::GetJobRequest { job_id, wait: false, read: None }).await;
+    Ok(found.map_err(|error| with_own_field_names(error.into()))?.job.unwrap_or_default())
 }

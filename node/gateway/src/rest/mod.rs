@@ -29,6 +29,7 @@ use axum::http::header::CONTENT_TYPE;
 use axum::routing::get;
 use utoipa_axum::router::OpenApiRouter;
 
+pub(crate) use self::values::Time;
 use crate::gateway::Gateway;
 
 /// The REST routes and `others`, with `/openapi.json` for both.

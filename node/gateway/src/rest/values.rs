@@ -10,11 +10,11 @@ use crate::error::ApiError;
 /// A time in RFC 3339 form.
 #[derive(Clone, Copy, ToSchema)]
 #[schema(value_type = String, format = DateTime, examples("2030-01-02T15:04:05Z"))]
-pub(super) struct Time(pub i64);
+pub(crate) struct Time(pub i64);
 
 impl Time {
     /// The time of these Unix nanoseconds, where 0 means none.
-    pub(super) fn of(nanos: i64) -> Option<Self> {
+    pub(crate) fn of(nanos: i64) -> Option<Self> {
         (nanos != 0).then_some(Self(nanos))
     }
 }
