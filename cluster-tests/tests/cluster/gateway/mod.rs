@@ -10,7 +10,10 @@ mod dns;
 
 mod e2b;
 
+mod previews;
+
 mod rest;
+
 mod sdks;
 
 mod server;
