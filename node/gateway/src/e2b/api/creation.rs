@@ -4,10 +4,12 @@
 //! which the client retries through a change of the leader. The SDKs would retry under a new one, so they are told not to.
 
 use std::fmt::Write;
+use std::pin::pin;
 
 use axum::extract::FromRequestParts;
 use axum::http::StatusCode;
 use axum::http::request::Parts;
+use futures::future::join_all;
 use ring::digest::{SHA256, digest};
 use sandkeeper_client::{Code, v1};
 use tokio::sync::oneshot;
@@ -64,16 +66,23 @@ impl Creation {
         names: Vec<String>,
         work: impl Future<Output = Result<T, ApiError>> + Send + 'static,
     ) -> Result<T, ApiError> {
-        let (respond, response) = oneshot::channel();
+        let (mut respond, response) = oneshot::channel();
         let (caller, repeatable) = (caller.clone(), self.repeatable);
         gateway.tasks().spawn(async move {
-            let result = work.await;
+            let discard_all = || join_all(names.iter().map(|name| discard(&caller, name.clone())));
+            let mut work = pin!(work);
+            let result = tokio::select! {
+                result = &mut work => result,
+                () = respond.closed(), if !repeatable => {
+                    // This ends a slow start. A create that is not yet committed is discarded below.
+                    discard_all().await;
+                    work.await
+                }
+            };
             let failed = result.is_err();
             let disconnected = respond.send(result).is_err();
             if (failed || disconnected) && !repeatable {
-                for name in names {
-                    discard(&caller, name).await;
-                }
+                discard_all().await;
             }
         });
         let result = response.await.unwrap_or_else(|_| Err(interrupted()));

@@ -6,12 +6,11 @@
 use std::time::Duration;
 
 use axum::body::Body;
-use axum::extract::FromRequestParts;
-use axum::http::StatusCode;
-use axum::http::header::{CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
+use axum::extract::{FromRequestParts, State};
 use axum::http::request::Parts;
-use axum::response::{IntoResponse, Response};
-use futures::StreamExt;
+use axum::http::{HeaderMap, StatusCode};
+use axum::response::Response;
+use http_body_util::BodyExt;
 use jiff::Timestamp;
 use sandkeeper_client::v1::{self, FileType};
 use sandkeeper_client::{Client, ClientError, ExecEvent, ExecTask};
@@ -25,9 +24,10 @@ use crate::error::ApiError;
 use crate::extract::{Json, Path, Query};
 use crate::gateway::{Gateway, by_id};
 use crate::signing::Purpose;
+use crate::transfer;
 
-/// How long an upload may send nothing, and how long `chown` and `chmod` may take.
-const STALL_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long `chown` and `chmod` may take.
+const PROGRAM_TIMEOUT: Duration = Duration::from_secs(60);
 /// Each component costs a call.
 const MAX_COMPONENTS: usize = 64;
 const MAX_ERROR_BYTES: usize = 1024;
@@ -186,7 +186,7 @@ impl Target {
         let task = ExecTask::Command(v1::ExecCommand { command, ..Default::default() });
         let exec = self.client.exec(by_id(&self.mounted.sandbox_id), task).await.map_err(failed)?;
         let (_input, mut output) = exec.split();
-        let (mut text, deadline) = (Vec::new(), tokio::time::Instant::now() + STALL_TIMEOUT);
+        let (mut text, deadline) = (Vec::new(), tokio::time::Instant::now() + PROGRAM_TIMEOUT);
         while let Ok(event) = tokio::time::timeout_at(deadline, output.next()).await {
             match event.map_err(failed)? {
                 ExecEvent::Exited(0) => return Ok(()),
@@ -253,39 +253,45 @@ pub(super) async fn make_directory(target: Target) -> Result<(StatusCode, Json<E
     target.created().await
 }
 
-pub(super) async fn read(target: Target) -> Result<Response, ApiError> {
+pub(super) async fn read(
+    State(gateway): State<Gateway>,
+    target: Target,
+    headers: HeaderMap,
+) -> Result<Response, ApiError> {
     target.reject_link()?;
     let request = v1::ReadFileRequest { file: target.file(), ..Default::default() };
     let reader = target.client.read_file(request).await.map_err(failed)?;
-    // The stream owns the mount, which keeps a helper alive.
-    let chunks = futures::stream::try_unfold((reader, target.mounted), |(mut reader, mounted)| async move {
-        Ok::<_, ClientError>(reader.next().await?.map(|chunk| (chunk, (reader, mounted))))
-    });
-    let headers = [(CONTENT_TYPE, "application/octet-stream"), (X_CONTENT_TYPE_OPTIONS, "nosniff")];
-    Ok((headers, Body::from_stream(chunks)).into_response())
+    // The body owns the mount, which keeps a helper alive.
+    let keep_mounted = move |frame| {
+        let _mounted = &target;
+        frame
+    };
+    Ok(transfer::download(&gateway, &headers, reader)
+        .await?
+        .map(|body| Body::new(body.map_frame(keep_mounted))))
 }
 
-pub(super) async fn write(target: Target, body: Body) -> Result<(StatusCode, Json<Entry>), ApiError> {
-    target.reject_link()?;
-    let Parameters { mode, force, .. } = target.parameters;
-    if force == Some(false) && target.existing.is_some() {
-        return Err(sandbox::conflict(format!(
-            "{} exists; set force to overwrite it",
-            target.parameters.path
-        )));
-    }
-    let open = v1::OpenWrite { file: target.file(), mode, parents: true, ..Default::default() };
-    let mut writer = target.client.write_file(open).await.map_err(failed)?;
-    let mut chunks = body.into_data_stream();
-    let stalled = |_| {
-        let message = format!("the upload sent nothing for {} s", STALL_TIMEOUT.as_secs());
-        ApiError::new(StatusCode::REQUEST_TIMEOUT, "UPLOAD_TIMEOUT", message)
+pub(super) async fn write(
+    target: Target,
+    headers: HeaderMap,
+    body: Body,
+) -> Result<(StatusCode, Json<Entry>), ApiError> {
+    let mut content = transfer::content(&headers, body)?;
+    let written = async {
+        target.reject_link()?;
+        let Parameters { mode, force, .. } = target.parameters;
+        if force == Some(false) && target.existing.is_some() {
+            return Err(sandbox::conflict(format!(
+                "{} exists; set force to overwrite it",
+                target.parameters.path
+            )));
+        }
+        let open = v1::OpenWrite { file: target.file(), mode, parents: true, ..Default::default() };
+        transfer::upload(target.client.write_file(open).await.map_err(failed)?, &mut content).await
     };
-    while let Some(chunk) = tokio::time::timeout(STALL_TIMEOUT, chunks.next()).await.map_err(stalled)? {
-        let chunk =
-            chunk.map_err(|error| ApiError::invalid("body", format_args!("could not be read: {error}")))?;
-        writer.write(chunk).await.map_err(failed)?;
+    if let Err(error) = written.await {
+        transfer::discard(content).await;
+        return Err(error);
     }
-    writer.commit().await.map_err(failed)?;
     target.created().await
 }
