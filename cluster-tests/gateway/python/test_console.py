@@ -237,6 +237,7 @@ def test_another_origin_cannot_drive_the_api(page, admin, errors):
     assert json.loads(cli("get web -o json"))["sandbox"]["phase"] == "PHASE_RUNNING"
     assert any("frame-ancestors 'none'" in error for error in errors), errors
     assert any("CORS" in error for error in errors), errors
+    page.close()
     errors.clear()
 
 
@@ -251,7 +252,9 @@ def test_rare_problems_and_long_lists(page, admin):
     edit(page, "cluster$", diverge)
     edit(page, "agents$", lambda body: body["agents"][0].update(status="lost"))
     edit(
-        "sandboxes.*pending", lambda body: body["sandboxes"].append({**waiting, "create_time": "2020-01-01"})
+        page,
+        "sandboxes.*pending",
+        lambda body: body["sandboxes"].append({**waiting, "create_time": "2020-01-01"}),
     )
     sign_in(page, admin)
     titles = ["digests differ", "is lagging", "Agent a0 is lost", "big has been pending"]

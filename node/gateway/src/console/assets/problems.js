@@ -60,7 +60,7 @@ function reported({ kind, node, message: text }, cluster) {
             return {
                 critical: true,
                 title: "The cluster has no leader",
-                detail: `Sandboxes cannot be created or changed until most control nodes are back. ${STALE}`,
+                detail: `Sandboxes cannot be created or changed until a majority of the nodes is up. ${STALE}`,
             };
         case "diverged":
             return { critical: true, title: "The members' digests differ", detail: text };
@@ -68,11 +68,11 @@ function reported({ kind, node, message: text }, cluster) {
             const up = cluster.members.filter((member) => member.status).length;
             const effect =
                 cluster.has_quorum && up
-                    ? `The cluster keeps working with ${up} of ${cluster.members.length} nodes. `
+                    ? ` The cluster keeps working with ${up} of ${cluster.members.length} nodes.`
                     : "";
             return {
                 title: node ? `Control node ${node} is down` : "A control node is down",
-                detail: `${effect}The gateway gets no response from it.`,
+                detail: `The gateway gets no response from it.${effect}`,
             };
         }
         case "not_ready":

@@ -37,6 +37,8 @@ export class Status {
         const poll = (path, query, store) => {
             /** @param {AbortSignal} run */
             const read = async (run) => {
+                // Without a quorum, these reads would only occupy the browser's connections until their deadline.
+                if (path !== "cluster" && this.cluster?.has_quorum === false) return;
                 store(await api.call(path, { query, signal: run }));
                 this.errors.delete(path);
                 this.changes.notify();

@@ -43,8 +43,11 @@ export function shell(session, signOut, signal) {
         h("main", {}, problems, content),
     );
 
-    const drawConnection = () =>
-        update(connection, badge(feed.state === "live" ? "good" : "warning", words(feed.state)));
+    const drawConnection = () => {
+        const state = status.cluster?.has_quorum === false ? "waiting" : feed.state;
+        update(connection, badge(state === "live" ? "good" : "warning", words(state)));
+    };
+    status.changes.listen(drawConnection, signal);
     feed.changes.listen(drawConnection, signal);
     drawConnection();
     const drawProblems = () => {
