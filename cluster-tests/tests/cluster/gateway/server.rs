@@ -100,7 +100,12 @@ async fn every_route_family_demands_a_token_also_in_an_open_cluster() {
     let headers = |bytes| format!("GET /healthz HTTP/1.1\r\nhost: a\r\nx: {}", "a".repeat(bytes));
     let large = headers(60_000) + "\r\n\r\n";
     assert_eq!(status(&mut send(gateways.address(0), &large).await).await, "200");
-    assert_eq!(status(&mut send(gateways.address(0), &headers(64 << 10)).await).await, "431");
+    assert_eq!(status(&mut send(gateways.address(0), &headers(1 << 20)).await).await, "431");
+    // A client that reads only after it has sent its whole body still gets the error.
+    let body = "a".repeat(32 << 20);
+    let upload =
+        format!("POST /v1/sandboxes HTTP/1.1\r\nhost: a\r\ncontent-length: {}\r\n\r\n{body}", body.len());
+    assert_eq!(status(&mut send(gateways.address(0), &upload).await).await, "401");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -205,7 +210,7 @@ async fn it_serves_https_from_a_settings_file_and_reloads_its_certificate() {
     issue(cluster.authority(), "gateway/g0", &[], "own");
     let first_ca = renew_https();
     let settings = format!(
-        "servers = [\"{}\"]\nlisten = \"{address}\"\nca_file = \"own/ca.crt\"\ncert_file = \"own/tls.crt\"\n\
+        "servers = [\"{}\"]\nlisten = \"{address}\"\ndns_listen = \"off\"\nca_file = \"own/ca.crt\"\ncert_file = \"own/tls.crt\"\n\
          key_file = \"own/tls.key\"\nhttps_cert_file = \"https/tls.crt\"\nhttps_key_file = \"https/tls.key\"\n",
         cluster.nodes[0].api
     );

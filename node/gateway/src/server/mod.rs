@@ -25,7 +25,7 @@ use tokio::net::TcpListener;
 use tokio::time::{sleep, timeout};
 
 use self::connections::{Connection, Connections, FIRST_REQUEST_TIMEOUT};
-use self::socket::Socket;
+use self::socket::{Accepted, Socket};
 use crate::gateway::Gateway;
 use crate::router::{HEALTH_PATH, Routes};
 
@@ -114,12 +114,15 @@ impl Server {
             let Ok(remote) = stream.peer_addr() else { continue };
             let Some(place) = connections.admit(remote) else { continue };
             let (connection, server) = (place.connection(), Arc::clone(&self));
-            let served = server.handshake(Socket::new(stream, place), Arc::clone(&connection));
-            self.gateway.tasks().spawn(connection.evicted.clone().run_until_cancelled_owned(served));
+            let (evicted, accepted) = (connection.evicted.clone(), Accepted::new(stream, place));
+            self.gateway.tasks().spawn(evicted.run_until_cancelled_owned(async move {
+                server.handshake(accepted.socket().await, connection).await;
+                server.gateway.stopping().run_until_cancelled(accepted.drain()).await;
+            }));
         }
     }
 
-    async fn handshake(self: Arc<Self>, socket: Socket, connection: Arc<Connection>) {
+    async fn handshake(&self, socket: Socket, connection: Arc<Connection>) {
         let Some(certificate) = &self.certificate else { return self.serve(socket, connection).await };
         let handshake = async { certificate.accept(socket.require_tls().await?).await };
         match self.gateway.stopping().run_until_cancelled(timeout(FIRST_REQUEST_TIMEOUT, handshake)).await {

@@ -2,10 +2,14 @@
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::net::TcpStream;
+use tokio::sync::{Mutex, OwnedMutexGuard};
+use tokio::time::timeout;
 use tokio_util::sync::WaitForCancellationFutureOwned;
 
 use super::connections::Place;
@@ -14,22 +18,46 @@ use super::connections::Place;
 const TLS_HANDSHAKE_RECORD: u8 = 0x16;
 const USE_HTTPS: &str = "HTTP/1.1 400 Bad Request\r\nContent-Type: application/json\r\nConnection: close\r\n\r\n\
     {\"code\":400,\"reason\":\"HTTPS_REQUIRED\",\"message\":\"this port serves only HTTPS; use an https:// URL\"}";
-/// How much of a request in plain text is read before the socket is closed.
-const DRAINED_BYTES: u64 = 64 * 1024;
+/// How long a client may go on sending after the last response.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// An accepted TCP stream, which is lent to HTTP as a [`Socket`].
+pub(super) struct Accepted {
+    stream: Arc<Mutex<TcpStream>>,
+    place: Arc<Place>,
+}
+
+impl Accepted {
+    pub(super) fn new(stream: TcpStream, place: Place) -> Self {
+        Self { stream: Arc::new(Mutex::new(stream)), place: Arc::new(place) }
+    }
+
+    pub(super) async fn socket(&self) -> Socket {
+        let evicted = Box::pin(self.place.connection().evicted.clone().cancelled_owned());
+        Socket {
+            stream: Arc::clone(&self.stream).lock_owned().await,
+            evicted,
+            _place: Arc::clone(&self.place),
+        }
+    }
+
+    /// Discards what the client still sends, unless an upgrade has kept the socket. Closing with unread data resets the
+    /// connection, and a client that is still uploading would lose the response that says why it was rejected.
+    pub(super) async fn drain(self) {
+        let Ok(mut stream) = self.stream.try_lock() else { return };
+        let _ = stream.shutdown().await;
+        let _ = timeout(DRAIN_TIMEOUT, tokio::io::copy(&mut *stream, &mut tokio::io::sink())).await;
+    }
+}
 
 /// A TCP stream whose reads and writes fail, instead of waiting, once it is evicted.
 pub(super) struct Socket {
-    stream: TcpStream,
+    stream: OwnedMutexGuard<TcpStream>,
     evicted: Pin<Box<WaitForCancellationFutureOwned>>,
-    _place: Place,
+    _place: Arc<Place>,
 }
 
 impl Socket {
-    pub(super) fn new(stream: TcpStream, place: Place) -> Self {
-        let evicted = Box::pin(place.connection().evicted.clone().cancelled_owned());
-        Self { stream, evicted, _place: place }
-    }
-
     /// Fails, and tells the client why, if it sends plain text.
     pub(super) async fn require_tls(mut self) -> io::Result<Self> {
         let mut first = [TLS_HANDSHAKE_RECORD];
@@ -38,9 +66,6 @@ impl Socket {
             return Ok(self);
         }
         self.write_all(USE_HTTPS.as_bytes()).await?;
-        self.shutdown().await?;
-        // Closing with unread data would reset the connection, and discard the response.
-        tokio::io::copy(&mut self.take(DRAINED_BYTES), &mut tokio::io::sink()).await?;
         Err(io::Error::other("the client does not use TLS"))
     }
 
@@ -64,14 +89,14 @@ impl AsyncRead for Socket {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let polled = Pin::new(&mut self.stream).poll_read(cx, buf);
+        let polled = Pin::new(&mut *self.stream).poll_read(cx, buf);
         self.unless_evicted(cx, polled)
     }
 }
 
 impl AsyncWrite for Socket {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
-        let polled = Pin::new(&mut self.stream).poll_write(cx, buf);
+        let polled = Pin::new(&mut *self.stream).poll_write(cx, buf);
         self.unless_evicted(cx, polled)
     }
 
@@ -80,7 +105,7 @@ impl AsyncWrite for Socket {
         cx: &mut Context<'_>,
         bufs: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let polled = Pin::new(&mut self.stream).poll_write_vectored(cx, bufs);
+        let polled = Pin::new(&mut *self.stream).poll_write_vectored(cx, bufs);
         self.unless_evicted(cx, polled)
     }
 
@@ -89,10 +114,10 @@ impl AsyncWrite for Socket {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_flush(cx)
+        Pin::new(&mut *self.stream).poll_flush(cx)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_shutdown(cx)
+        Pin::new(&mut *self.stream).poll_shutdown(cx)
     }
 }

@@ -37,8 +37,8 @@ use crate::output::{Pipe, note};
 /// Run a local cluster of control nodes and agents
 ///
 /// With base port P, node i (0, 1, 2) listens on P+10i for clients and agents, on P+10i+1 for peers, and on P+10i+2
-/// for metrics. A gateway listens on P+3, and on P+5 for DNS; `dev` prints its token, and writes the variables for E2B's SDKs to
-/// gateway.env in the data directory.
+/// for metrics. A gateway listens on P+3, and on P+5 for DNS. `dev` prints a token for it, and writes the variables
+/// for E2B's SDKs to gateway.env in the data directory.
 ///
 /// If a process exits, `dev` reports it and prints the command that restarts it. The cluster keeps running
 /// while a majority of the control nodes is up. Ctrl-C terminates the sandboxes and stops all processes. With
