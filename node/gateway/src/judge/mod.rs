@@ -80,7 +80,7 @@ async fn reserve(
     let request = request.into_submit(request_id.clone(), namespace)?;
     let submitted = caller.client.with_deadline(SUBMIT_DEADLINE).submit_job(request).await.map_err(|error| {
         if !error.may_have_taken_effect() {
-            return with_own_field_names(error.into());
+            return with_own_field_names(error);
         }
         let message = format!(
             "the cluster did not confirm the job, which may still be queued; to learn its id, repeat the request with \
@@ -142,7 +142,7 @@ async fn delete(
         },
     };
     let deleted = caller.client.delete_job(v1::DeleteJobRequest { request_id, namespace, job_id: id }).await;
-    deleted.map_err(|error| with_own_field_names(error.into()))?;
+    deleted.map_err(with_own_field_names)?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -163,5 +163,5 @@ async fn status(caller: Caller, Query(query): Query<StatusQuery>) -> Result<Json
 
 async fn find(caller: &Caller, job_id: String) -> Result<v1::Job, ApiError> {
     let found = caller.client.get_job(v1::GetJobRequest { job_id, wait: false, read: None }).await;
-    Ok(found.map_err(|error| with_own_field_names(error.into()))?.job.unwrap_or_default())
+    Ok(found.map_err(with_own_field_names)?.job.unwrap_or_default())
 }

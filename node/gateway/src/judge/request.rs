@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use sandkeeper_client::{Bytes, parse_size, v1};
+use sandkeeper_client::{Bytes, ClientError, FieldViolation, parse_size, v1};
 use serde::Deserialize;
 use utoipa::ToSchema;
 
@@ -222,11 +222,17 @@ fn decode(field: &str, encoded: &str) -> Result<Bytes, ApiError> {
     decoded.map(Bytes::from).map_err(|error| ApiError::invalid(field, format_args!("is not base64: {error}")))
 }
 
-/// Makes an error of the cluster name the field as the caller wrote it.
-pub(super) fn with_own_field_names(error: ApiError) -> ApiError {
-    let Some(field) = &error.field else { return error };
+/// Converts an error of the cluster, and names its fields as the caller wrote them.
+pub(super) fn with_own_field_names(error: ClientError) -> ApiError {
+    let violations = error.refusal().map(|refusal| refusal.violations.clone()).unwrap_or_default();
+    let mut error = ApiError::from(error);
+    for FieldViolation { field, .. } in &violations {
+        error.message = error.message.replacen(&format!("{field}: "), &format!("{}: ", own_name(field)), 1);
+    }
+    ApiError { field: violations.first().map(|violation| own_name(&violation.field).to_owned()), ..error }
+}
+
+fn own_name(field: &str) -> &str {
     let bare = field.strip_prefix("sandbox.").or_else(|| field.strip_prefix("task.")).unwrap_or(field);
-    let own = RENAMED.iter().find(|(theirs, _)| *theirs == bare).map_or(bare, |(_, own)| own);
-    let (message, field) = (error.message.replacen(field.as_str(), own, 1), Some(own.to_owned()));
-    ApiError { message, field, ..error }
+    RENAMED.iter().find(|(theirs, _)| *theirs == bare).map_or(bare, |(_, own)| own)
 }

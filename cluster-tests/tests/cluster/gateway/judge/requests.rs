@@ -38,6 +38,8 @@ async fn requests_are_checked_and_jobs_clean_themselves_up() {
             "{field}: {error}"
         );
     }
+    let both = http.post("/sandbox/reserve", &json!({ "command": [], "time_limit": 0 })).await.json(400);
+    assert!(both["message"].as_str().unwrap().contains("; time_limit: "), "{both}");
     assert_eq!(http.get("/sandbox/status?wait=true").await.json(400)["field"], "wait");
     http.without_token().get("/sandbox/status").await.json(401);
 

@@ -1,5 +1,7 @@
 //! The verdicts and measurements of both runtimes.
 
+use cluster_tests::{Cluster, eventually};
+use sandkeeper_client::v1;
 use serde_json::{Value, json};
 use test_containerd::Archive;
 
@@ -67,11 +69,40 @@ async fn check_memory(http: &Http, place: &Value) {
     assert_has(&hidden, json!({ "status": "memory_limit", "exit_code": 0, "stdout": "fine\n" }));
 }
 
+/// The grace period is longer than the test waits, so the sandbox must exit on SIGTERM.
+async fn check_pause(cluster: &Cluster, image: &str) {
+    let request = v1::CreateSandboxRequest {
+        name: "pause".to_owned(),
+        image: image.to_owned(),
+        command: vec![":pause".to_owned()],
+        termination_grace: Some(prost_types::Duration { seconds: 3600, nanos: 0 }),
+        ..v1::CreateSandboxRequest::default()
+    };
+    let sandbox = cluster.client().create(request).await.unwrap().sandbox.unwrap();
+    cluster.wait_phase(&sandbox.sandbox_id, v1::Phase::Running).await;
+    cluster.terminate_all().await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn processes_get_their_verdicts() {
-    let (gateways, _cluster) = start(1, 1, 4, 1).await;
-    check_verdicts(&gateways.http(0), &json!({})).await;
-    wait_counts(&gateways.http(0), [4, 0, 0, 4]).await;
+    let (gateways, cluster) = start(1, 1, 4, 1).await;
+    let http = gateways.http(0);
+    check_verdicts(&http, &json!({})).await;
+    check_pause(&cluster, "").await;
+
+    cluster.cli("template create warm --warm-min 1 -- exec sleep 600").await;
+    let instance = eventually("an instance is warm", || async {
+        let request = v1::ListSandboxesRequest { include_warm: true, ..v1::ListSandboxesRequest::default() };
+        let mut found = cluster.client().list(request).await.unwrap().sandboxes;
+        found
+            .pop()
+            .filter(|one| one.phase() == v1::Phase::Running)
+            .ok_or_else(|| "none is running".to_owned())
+    })
+    .await;
+    let claimed = run(&http, &json!({ "template": "warm", "command": "echo warm" })).await;
+    assert_has(&claimed, json!({ "id": instance.sandbox_id, "stdout": "warm\n" }));
+    wait_counts(&http, [4, 0, 0, 4]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -102,6 +133,7 @@ async fn containers_get_their_verdicts() {
     let job = run(&http, &json!({ "image": bare, "command": ["/busybox", "echo", "bare"] })).await;
     assert_has(&job, json!({ "status": "exited", "stdout": "bare\n" }));
 
+    check_pause(&containers.cluster, bare).await;
     wait_counts(&http, [64, 0, 0, 64]).await;
     assert_eq!(containers.containerd.containers(), Vec::<String>::new());
 }
