@@ -31,7 +31,7 @@ TIMEOUT = 60
 
 @pytest.fixture(scope="module")
 def sandbox():
-    created = Sandbox.create("base", timeout=600)
+    created = Sandbox.create("disk", timeout=600)
     yield created
     created.kill()
 
@@ -77,7 +77,7 @@ def test_entries_are_described_moved_and_removed(sandbox):
     for user, mode in [("root", 755), ("user", 555)]:
         files.write("tree/b/moved", "old", metadata={"stale": "yes"})
         sandbox.commands.run(f"chmod {mode} tree/b")
-        files.write("tree/b/moved", "new", user=user, metadata={"by": user})
+        files.write("/home/user/tree/b/moved", "new", user=user, metadata={"by": user})
         info = files.get_info("tree/b/moved")
         assert (info.metadata, info.owner) == ({"by": user}, "user")
     assert not files.exists("tree/b/moved/below")
@@ -114,10 +114,12 @@ def test_errors_become_the_sdks_exceptions(sandbox):
 
 
 def test_a_full_disk_keeps_the_old_file(sandbox):
-    sandbox.files.write("/dev/shm/file", "old")
+    sandbox.files.write("full/file", "old")
+    sandbox.commands.run("dd if=/dev/zero of=full/filler bs=1M count=100; true")
     with pytest.raises(NotEnoughSpaceException):
-        sandbox.files.write("/dev/shm/file", bytes(70 << 20), gzip=True)
-    assert sandbox.files.read("/dev/shm/file") == "old"
+        sandbox.files.write("full/file", DATA * 4)
+    assert sandbox.files.read("full/file") == "old"
+    sandbox.files.remove("full")
 
 
 def test_a_watcher_is_polled_through_any_gateway(sandbox):
