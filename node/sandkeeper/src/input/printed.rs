@@ -9,8 +9,12 @@ use crate::json::descriptor;
 
 /// The keys of a response that hold its sandboxes.
 const CONTENT: [&str; 2] = ["sandbox", "sandboxes"];
-/// The responses whose other fields are ignored. Together they have all fields of the responses of `get` and batches.
-const RESPONSES: [&str; 2] = ["sandkeeper.v1.CreateSandboxResponse", "sandkeeper.v1.ListSandboxesResponse"];
+/// The responses whose other fields are ignored. Together they have all fields of the responses of batches.
+const RESPONSES: [&str; 3] = [
+    "sandkeeper.v1.CreateSandboxResponse",
+    "sandkeeper.v1.GetSandboxResponse",
+    "sandkeeper.v1.ListSandboxesResponse",
+];
 /// The fields that describe the original create call. A batch allows neither a request ID nor the mode STRONG, and a
 /// printed sandbox already has everything that it got from its template.
 const OF_THE_CALL: [&str; 3] = ["request_id", "mode", "template"];
