@@ -3,6 +3,9 @@
 #[allow(dead_code, unused_imports)] // Until every module is in place.
 mod harness;
 
+mod commands;
+mod latency;
+
 mod console;
 mod files;
 

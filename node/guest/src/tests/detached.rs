@@ -1,6 +1,7 @@
 //! Processes that outlive their callers.
 
-use sandkeeper_proto::v1::{ExecCommand, TunnelFailureKind as Kind};
+use sandkeeper_proto::v1::exec_task::Task;
+use sandkeeper_proto::v1::{ExecCommand, StartTask, TunnelFailureKind as Kind};
 
 use super::exec::ESCAPE;
 use super::harness::{Supervisor, detached, exists, shell, wait_until};
@@ -66,6 +67,19 @@ fn the_starter_misses_no_output() {
     assert_eq!(supervisor.list()[0].exit_code, None);
     let starter = starter.finish();
     assert_eq!((starter.skipped, starter.stdout.len()), (0, 8_000_000));
+}
+
+#[test]
+fn a_timeout_spares_what_a_finished_process_has_left() {
+    let supervisor = Supervisor::start();
+    let start = |script| {
+        let timeout = Some(prost_types::Duration { seconds: 2, nanos: 0 });
+        let task = StartTask { command: Some(shell(script)), detach: true, timeout, ..Default::default() };
+        supervisor.call(Task::Start(task)).finish()
+    };
+    let left = start("sleep 100 >/dev/null 2>&1 & echo $!").text();
+    assert_eq!(start("sleep 100").code(), 137);
+    supervisor.output(shell(&format!("kill {left}")));
 }
 
 #[test]

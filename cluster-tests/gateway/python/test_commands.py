@@ -1,0 +1,160 @@
+"""Commands and terminals through E2B's Python SDK."""
+
+import hashlib
+import json
+import os
+import subprocess
+import time
+from collections.abc import Callable, Iterator
+
+import pytest
+from e2b import (
+    AsyncSandbox,
+    AuthenticationException,
+    CommandExitException,
+    InvalidArgumentException,
+    NotFoundException,
+    PtySize,
+    Sandbox,
+    TimeoutException,
+)
+from e2b.exceptions import SandboxNotRunningException
+
+
+def cli(*arguments: str) -> str:
+    return subprocess.check_output([os.environ["SANDKEEPER_TEST_BINARY"], *arguments], text=True)
+
+
+def eventually(condition: Callable[[], object]) -> None:
+    deadline = time.monotonic() + 60
+    while not condition():
+        assert time.monotonic() < deadline, "the condition did not come true"
+        time.sleep(0.05)
+
+
+def describe(sandbox: Sandbox) -> dict:
+    return json.loads(cli("get", "--id", sandbox.sandbox_id, "-o", "json"))["sandbox"]
+
+
+@pytest.fixture(scope="module")
+def sandbox() -> Iterator[Sandbox]:
+    with Sandbox.create("base", envs={"FROM": "sandbox"}) as created:
+        yield created
+
+
+def test_output_and_exit_codes(sandbox: Sandbox) -> None:
+    result = sandbox.commands.run("echo héllo; echo oops >&2")
+    assert (result.stdout, result.stderr, result.exit_code, result.error) == ("héllo\n", "oops\n", 0, None)
+    for script, expected in [("exit 137", (137, "exit status 137")), ("kill -9 $$", (-1, "signal: killed"))]:
+        with pytest.raises(CommandExitException) as failed:
+            sandbox.commands.run(script)
+        assert (failed.value.exit_code, failed.value.error) == expected
+
+
+def test_user_directory_and_variables(sandbox: Sandbox) -> None:
+    run = sandbox.commands.run
+    script = "mkdir -p sub; echo $(id -un) $USER $LOGNAME $HOME $PWD $FROM"
+    assert run(script).stdout == "user user user /home/user /home/user sandbox\n"
+    as_root = run(script, user="root", cwd="~", envs={"FROM": "command"})
+    assert as_root.stdout == "root root root /root /root command\n"
+    for cwd in ["sub", "~/sub", "/home/user/sub"]:
+        assert run("pwd", cwd=cwd).stdout == "/home/user/sub\n"
+    with pytest.raises(InvalidArgumentException, match="/home/user/missing"):
+        run("true", cwd="missing")
+    with pytest.raises(AuthenticationException, match="nobody-here"):
+        run("true", user="nobody-here")
+
+
+def test_a_background_command_is_listed_connected_and_killed(sandbox: Sandbox) -> None:
+    started = sandbox.commands.run("sleep 600", background=True)
+    started.disconnect()
+    assert [(found.pid, found.args[-1]) for found in sandbox.commands.list()] == [(started.pid, "sleep 600")]
+    with pytest.raises(InvalidArgumentException, match="without stdin"):
+        started.send_stdin("lost")
+    connected = sandbox.commands.connect(started.pid)
+    assert started.kill()
+    with pytest.raises(CommandExitException) as failed:
+        connected.wait()
+    assert failed.value.exit_code == -1
+    assert (sandbox.commands.list(), started.kill()) == ([], False)
+    with pytest.raises(NotFoundException):
+        sandbox.commands.connect(started.pid)
+
+
+def test_input_arrives_in_order(sandbox: Sandbox) -> None:
+    command = sandbox.commands.run("sha256sum; sleep 600", background=True, stdin=True)
+    pieces = [os.urandom(size) for size in [1, 0, 1_400_000, 10, 70_000]]
+    for piece in pieces:
+        command.send_stdin(piece)
+    command.close_stdin()
+    with pytest.raises(InvalidArgumentException, match="closed"):
+        command.send_stdin("late")
+    assert next(iter(command))[0].startswith(hashlib.sha256(b"".join(pieces)).hexdigest())
+    assert command.kill()
+
+
+def test_a_timeout_kills_the_command(sandbox: Sandbox) -> None:
+    with pytest.raises(TimeoutException, match="timeout"):
+        sandbox.commands.run("sleep 600", timeout=0.5)
+    eventually(lambda: not sandbox.commands.list())
+
+
+def test_a_large_output_waits_for_its_reader(sandbox: Sandbox) -> None:
+    command = sandbox.commands.run("yes 123456789 | head -c 50000000", background=True, timeout=0)
+    # Longer than the sandbox waits for a reader that did not start the command.
+    sandbox.commands.run("sleep 3")
+    whole = command.wait().stdout == "123456789\n" * 5_000_000
+    assert whole
+
+
+def test_a_terminal_is_resized_and_reconnected(sandbox: Sandbox) -> None:
+    terminal = sandbox.pty.create(PtySize(rows=24, cols=80))
+    terminal.disconnect()
+    connected = sandbox.pty.connect(terminal.pid)
+    sandbox.pty.resize(terminal.pid, PtySize(rows=31, cols=97))
+    sandbox.pty.send_stdin(terminal.pid, b"echo $TERM $(stty size); exit\n")
+    shown = bytearray()
+    connected.wait(on_pty=shown.extend)
+    assert b"xterm-256color 31 97" in shown
+
+
+async def test_the_async_sdk(sandbox: Sandbox) -> None:
+    connected = await AsyncSandbox.connect(sandbox.sandbox_id)
+    command = await connected.commands.run("cat", background=True, stdin=True)
+    await command.send_stdin("typed")
+    await command.close_stdin()
+    assert (await command.wait()).stdout == "typed"
+    shown = bytearray()
+    terminal = await connected.pty.create(PtySize(rows=24, cols=80), on_data=shown.extend)
+    await connected.pty.send_stdin(terminal.pid, b"echo $((6 * 7)); exit\n")
+    await terminal.wait()
+    assert b"42" in shown
+
+
+def test_a_warm_sandbox_gets_its_variables_is_woken_and_ends() -> None:
+    flags = [
+        "--image",
+        os.environ["SANDKEEPER_TEST_IMAGE"],
+        "--warm-min=1",
+        "--idle-timeout=1s",
+        "--working-dir=/",
+    ]
+    cli("template", "create", "commands", *flags, "--", "sleep", "86400")
+    try:
+        eventually(
+            lambda: json.loads(cli("template", "get", "commands", "-o", "json"))["template"]["pool"]["ready"]
+        )
+        sandbox = Sandbox.create("commands", envs={"FROM": "claim"})
+    finally:
+        cli("template", "delete", "commands")
+    assert describe(sandbox)["claimed"]
+    eventually(lambda: describe(sandbox)["phase"] == "PHASE_SUSPENDED")
+    assert sandbox.commands.run("echo $FROM $PWD").stdout == "claim /home/user\n"
+    assert sandbox.is_running()
+
+    command = sandbox.commands.run("sleep 600", background=True)
+    sandbox.kill()
+    assert not sandbox.is_running()
+    for call in [command.wait, sandbox.commands.list, lambda: sandbox.commands.run("true")]:
+        with pytest.raises(SandboxNotRunningException):
+            call()

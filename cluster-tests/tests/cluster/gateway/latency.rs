@@ -1,0 +1,83 @@
+//! Measures the gateway's latency. Run it with a release build and `--nocapture`.
+
+use std::time::Instant;
+
+use cluster_tests::{ClusterOptions, by_id, quantile};
+use sandkeeper_client::{ExecEvent, ExecTask, v1};
+use serde_json::{Value, json};
+
+use super::commands::Envd;
+use super::harness::{Containers, IMAGE, Scripts};
+
+const WARMUP: usize = 20;
+const ROUNDS: usize = 500;
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "measurement: needs root, loop devices, containerd, bash-static and Python with the pinned packages"]
+async fn manual_gateway_latency() {
+    let containers =
+        Containers::start_with(ClusterOptions { slots: 64, ..ClusterOptions::default() }, 1).await;
+    create_and_run(&containers).await;
+
+    let Containers { cluster, gateways, .. } = &containers;
+    let envd = Envd::create(gateways.http(0), "base").await;
+    let (client, sandbox) = (cluster.client_with_token(&gateways.token), by_id(&envd.sandbox_id));
+    compare(
+        "List commands",
+        async || drop(client.list_processes(sandbox.clone()).await.unwrap()),
+        async || assert_eq!(envd.unary("List", &json!({})).await.status, 200),
+    )
+    .await;
+    let command = v1::ExecCommand { command: vec!["true".into()], ..Default::default() };
+    let task = ExecTask::Start(v1::StartTask { command: Some(command), detach: true, ..Default::default() });
+    let request = [json!({ "process": { "cmd": "true" }, "stdin": false })];
+    compare(
+        "Run `true`",
+        async || {
+            let (_, mut output) = client.exec(sandbox.clone(), task.clone()).await.unwrap().split();
+            assert_eq!(output.next().await.unwrap(), ExecEvent::Exited(0));
+        },
+        async || assert_eq!(envd.stream("Start", &request).await.error().await, Value::Null),
+    )
+    .await;
+}
+
+async fn create_and_run(Containers { cluster, gateways, .. }: &Containers) {
+    cluster.cli(&format!("template create warm --image {IMAGE} --warm-min 2 -- exec sleep 86400")).await;
+    let file = cluster.folder().join("samples.json");
+    Scripts::new(cluster, gateways)
+        .env("SANDKEEPER_TEST_SAMPLES", &file)
+        .pytest(&["manual_latency.py"])
+        .await;
+    let samples: Vec<(f64, f64)> = serde_json::from_slice(&std::fs::read(file).unwrap()).unwrap();
+    report("Python SDK, warm create", samples.iter().map(|(create, _)| *create).collect());
+    report("Python SDK, first command", samples.iter().map(|(_, run)| *run).collect());
+    report("Python SDK, both", samples.iter().map(|(create, run)| create + run).collect());
+    cluster.cli("template delete warm").await;
+}
+
+/// Makes the same call over gRPC and through the gateway, in turns.
+async fn compare(name: &str, grpc: impl AsyncFn(), gateway: impl AsyncFn()) {
+    let (mut direct, mut relayed) = (Vec::new(), Vec::new());
+    for _ in 0..WARMUP + ROUNDS {
+        direct.push(seconds(grpc()).await);
+        relayed.push(seconds(gateway()).await);
+    }
+    let direct = report(&format!("{name}, gRPC"), direct.split_off(WARMUP));
+    let relayed = report(&format!("{name}, gateway"), relayed.split_off(WARMUP));
+    println!("{name}: the gateway adds {:.2} ms at p50", relayed - direct);
+}
+
+async fn seconds(call: impl Future<Output = ()>) -> f64 {
+    let began = Instant::now();
+    call.await;
+    began.elapsed().as_secs_f64()
+}
+
+/// Prints the quantiles of times in seconds, and returns the median in milliseconds.
+fn report(name: &str, mut times: Vec<f64>) -> f64 {
+    times.sort_by(f64::total_cmp);
+    let [p50, p99] = [0.5, 0.99].map(|share| 1000.0 * quantile(&times, share));
+    println!("{name}: p50 {p50:.2} ms, p99 {p99:.2} ms, {} samples", times.len());
+    p50
+}
