@@ -105,6 +105,9 @@ def test_snapshots_and_forks():
 
         assert source.pause(mode="filesystem")
         assert source.connect().files.read("note") == "three"
+        source.commands.run("sleep 600", background=True, timeout=0).disconnect()
+        assert source.pause()
+        assert source.connect(on_resume="reboot").commands.list() == []
 
     assert Template.exists(name)
     with Sandbox.create(snapshot.snapshot_id, metadata={"own": "yes"}, envs={"A": "b"}) as restored:

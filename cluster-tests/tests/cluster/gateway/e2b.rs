@@ -142,6 +142,14 @@ async fn older_sdks_claim_warm_instances_and_tokens_keep_to_their_rights() {
     assert_eq!(http.get("/sandboxes").await.json(200), json!([]));
     assert_eq!(http.post(&format!("{path}/resume"), &json!({ "timeout": 60 })).await.json(201), created);
 
+    // Only a pause through this API replaces the timeout, so a connect does not shorten it after another suspend.
+    http.post(&format!("{path}/timeout"), &json!({ "timeout": 1_000_000 })).await.json(204);
+    let before = http.get(&path).await.json(200);
+    let name = until_count(&cluster, 1).await.remove(0).name;
+    cluster.cli(&format!("suspend {name}")).await;
+    http.post(&format!("{path}/connect"), &none).await.json(201);
+    assert_eq!(http.get(&path).await.json(200), before);
+
     let viewer = http.with_token(&cluster.create_token("viewer", v1::Role::Viewer, "default").await);
     let outsider = http.with_token(&cluster.create_token("outsider", v1::Role::User, "other").await);
     assert_eq!(viewer.get(&path).await.json(200).get("envdAccessToken"), None);

@@ -20,6 +20,9 @@ use crate::error::ApiError;
 use crate::extract::Json;
 use crate::gateway::Gateway;
 
+/// A sandbox has at most 64 labels, and the gateway needs some of them.
+const MAX_METADATA: usize = 56;
+
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct NewSandbox {
@@ -71,6 +74,9 @@ fn request(
     creation: &Creation,
 ) -> Result<v1::CreateSandboxRequest, ApiError> {
     let mut labels = new.metadata.unwrap_or_default();
+    if labels.len() > MAX_METADATA {
+        return Err(ApiError::invalid("metadata", format_args!("must have at most {MAX_METADATA} entries")));
+    }
     // The label `runtime-class` would select the sandbox's isolation.
     if let Some(key) = labels.keys().find(|key| key.starts_with(RESERVED_PREFIX) || *key == "runtime-class") {
         return Err(ApiError::invalid("metadata", format_args!("the key {key:?} is reserved")));

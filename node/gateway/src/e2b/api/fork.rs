@@ -10,7 +10,7 @@ use sandkeeper_client::v1;
 use serde::{Deserialize, Serialize};
 
 use super::creation::{self, Creation};
-use super::sandbox::{self, Change, Connection, STARTED_LABEL, TEMPLATE_LABEL};
+use super::sandbox::{self, Change, Connection, RETAINED_LABEL, TEMPLATE_LABEL};
 use super::unsupported::OtherOptions;
 use crate::auth::Caller;
 use crate::error::ApiError;
@@ -70,7 +70,7 @@ async fn fork_all(
     // The first fork makes the checkpoint, and the others use it.
     let mut first = Some(copy(&caller, &source, &names[0], ttl, false).await?);
     let mut labels = source.labels.clone();
-    labels.remove(STARTED_LABEL);
+    labels.remove(RETAINED_LABEL);
     labels.insert(TEMPLATE_LABEL.to_owned(), sandbox::template(&source).to_owned());
     let mut forks = Vec::new();
     for name in names {

@@ -12,16 +12,43 @@ use sandkeeper_client::v1::{self, Phase};
 use serde::Deserialize;
 
 use super::creation::to_completion;
-use super::sandbox::{self, Change, Connection, RETENTION_LABEL, State};
+use super::sandbox::{self, Change, Connection, RETAINED_LABEL, RETENTION_LABEL, State};
 use super::unsupported::OtherOptions;
 use crate::auth::Caller;
 use crate::error::ApiError;
 use crate::extract::{Json, Path};
 use crate::gateway::{Gateway, by_id};
 
-/// Whether the sandbox's expiry is its retention. An idle timeout pauses a sandbox without changing its expiry.
-fn is_retained(sandbox: &v1::Sandbox) -> bool {
+/// Whether somebody has paused the sandbox. One that is only idle wakes when it is used.
+fn is_paused(sandbox: &v1::Sandbox) -> bool {
     State::of(sandbox) == Some(State::Paused) && !sandbox.idle_timed_out
+}
+
+fn is_retained(sandbox: &v1::Sandbox) -> bool {
+    sandbox.labels.contains_key(RETAINED_LABEL)
+}
+
+/// Makes the expiry the end of the retention, if the sandbox is paused.
+fn retain(sandbox: &v1::Sandbox) -> Change {
+    let is_chosen = sandbox.labels.contains_key(RETENTION_LABEL);
+    if State::of(sandbox) != Some(State::Paused) || (sandbox.expire_time == 0 && !is_chosen) {
+        return Change::default();
+    }
+    let time = sandbox::paused_retention(sandbox).map_or(0, sandbox::from_now);
+    // The default retention never shortens a sandbox's life.
+    let time = if is_chosen { time } else { time.max(sandbox.expire_time) };
+    let mut labels = sandbox.labels.clone();
+    labels.insert(RETAINED_LABEL.to_owned(), "true".to_owned());
+    Change { expire_time: Some(time), ..Change::labels(labels) }
+}
+
+/// Makes the expiry a timeout at `time`, unless the sandbox has been paused meanwhile.
+fn expire_at(sandbox: &v1::Sandbox, time: i64) -> Change {
+    if is_paused(sandbox) {
+        return Change::default();
+    }
+    let mut labels = sandbox.labels.clone();
+    Change { labels: labels.remove(RETAINED_LABEL).map(|_| labels), ..Change::expiry(Some(time)) }
 }
 
 /// Postpones the expiry to `time`, unless it is later.
@@ -78,9 +105,6 @@ async fn run(
     timeout: Duration,
     reboot: bool,
 ) -> Result<v1::Sandbox, ApiError> {
-    // A sandbox that was created without an expiry does not get one.
-    let replaces =
-        is_retained(&sandbox) && (sandbox.expire_time != 0 || sandbox.labels.contains_key(RETENTION_LABEL));
     let r#ref = Some(by_id(&sandbox.sandbox_id));
     let starting = match sandbox.phase() {
         Phase::Suspended if reboot => {
@@ -99,7 +123,7 @@ async fn run(
     let running = sandbox::until_running(&client, starting.unwrap_or_default()).await?;
     let time = sandbox::from_now(timeout);
     sandbox::update(&client, running, |sandbox| {
-        if replaces && !is_retained(sandbox) { Change::expiry(Some(time)) } else { extend(sandbox, time) }
+        if is_retained(sandbox) { expire_at(sandbox, time) } else { extend(sandbox, time) }
     })
     .await
 }
@@ -120,12 +144,15 @@ pub(super) async fn pause(
 ) -> Result<StatusCode, ApiError> {
     request.other.reject()?;
     let sandbox = sandbox::enter(&caller, &id).await?;
-    let was_paused = is_retained(&sandbox);
+    let was_paused = is_paused(&sandbox);
     let work = Box::pin(async move {
         let client = &caller.client;
         let paused = match sandbox.phase() {
-            Phase::Stopping | Phase::Stopped => sandbox,
+            _ if was_paused && is_retained(&sandbox) => return Ok(sandbox),
+            // This may be the retry of a pause that was interrupted before the retention began.
             _ if was_paused => sandbox,
+            // This keeps an idle sandbox from being woken.
+            Phase::Stopping | Phase::Stopped => sandbox::stop(client, &sandbox.sandbox_id).await?,
             _ if request.memory == Some(false) => {
                 sandbox::require_disk(&sandbox, "keep the files of")?;
                 sandbox::stop(client, &sandbox.sandbox_id).await?
@@ -137,7 +164,6 @@ pub(super) async fn pause(
                 suspended.sandbox.unwrap_or_default()
             }
         };
-        // Also if it was already paused: this may be the retry of a pause that was interrupted here.
         sandbox::update(client, paused, retain).await
     });
     match to_completion(&gateway, work).await {
@@ -149,12 +175,6 @@ pub(super) async fn pause(
         }
         Err(error) => Err(error),
     }
-}
-
-/// Starts the retention of a sandbox that is paused.
-fn retain(sandbox: &v1::Sandbox) -> Change {
-    let time = sandbox::paused_retention(sandbox).map_or(0, sandbox::from_now);
-    Change::expiry((State::of(sandbox) == Some(State::Paused)).then_some(time))
 }
 
 #[derive(Deserialize)]
@@ -173,8 +193,7 @@ pub(super) async fn set_paused_retention(
     let plan = |sandbox: &v1::Sandbox| {
         let mut sandbox = sandbox.clone();
         sandbox.labels.insert(RETENTION_LABEL.to_owned(), label.clone());
-        let expiry = if is_retained(&sandbox) { retain(&sandbox) } else { Change::default() };
-        Change { labels: Some(sandbox.labels), ..expiry }
+        if is_paused(&sandbox) { retain(&sandbox) } else { Change::labels(sandbox.labels) }
     };
     sandbox::update(&caller.client, sandbox::enter(&caller, &id).await?, plan).await?;
     Ok(StatusCode::NO_CONTENT)
@@ -192,7 +211,7 @@ pub(super) async fn set_timeout(
     Json(TimeoutRequest { timeout }): Json<TimeoutRequest>,
 ) -> Result<StatusCode, ApiError> {
     let sandbox = sandbox::enter(&caller, &id).await?;
-    if is_retained(&sandbox) {
+    if is_paused(&sandbox) {
         return Err(sandbox::conflict(format!(
             "sandbox {id} is paused; give the timeout to connect, which resumes it"
         )));
@@ -200,10 +219,8 @@ pub(super) async fn set_timeout(
     if timeout == 0 {
         return kill(caller, Path(id)).await;
     }
-    let timeout = Duration::from_secs(timeout.into());
-    let plan =
-        |sandbox: &v1::Sandbox| Change::expiry((!is_retained(sandbox)).then(|| sandbox::from_now(timeout)));
-    sandbox::update(&caller.client, sandbox, plan).await?;
+    let time = sandbox::from_now(Duration::from_secs(timeout.into()));
+    sandbox::update(&caller.client, sandbox, |sandbox| expire_at(sandbox, time)).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 

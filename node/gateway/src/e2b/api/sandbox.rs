@@ -26,6 +26,8 @@ pub(super) const STARTED_LABEL: &str = "sandkeeper/started-at";
 pub(super) const TEMPLATE_LABEL: &str = "sandkeeper/template";
 /// How many seconds the sandbox is kept while it is paused, or `forever`.
 pub(super) const RETENTION_LABEL: &str = "sandkeeper/paused-retention";
+/// Present from a pause until the next timeout is set. The sandbox's expiry is then the end of its retention.
+pub(super) const RETAINED_LABEL: &str = "sandkeeper/retained";
 
 /// The names of the sandboxes that implement snapshots and volume access. E2B's API does not show them as sandboxes.
 pub(super) const SNAPSHOT_PREFIX: &str = "e2b-snapshot-";
