@@ -205,7 +205,7 @@ def test_a_websocket_carries_messages(web: Sandbox) -> None:
 def test_a_closed_port_is_explained(web: Sandbox) -> None:
     response = web.send(CLOSED, web.header)
     assert response.status_code == 502 and f"nothing listens on port {CLOSED}" in response.text
-    assert web.send(49983, web.header, "/process.Process/List", "POST").status_code == 401, (
+    assert web.send(49983, web.header, "/files?path=/x").status_code == 401, (
         "the port of E2B's SDKs is never forwarded"
     )
 
