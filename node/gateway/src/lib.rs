@@ -23,6 +23,7 @@ mod router;
 mod server;
 mod signing;
 mod transfer;
+mod unread_body;
 mod wake;
 
 pub use config::Config;

@@ -6,6 +6,7 @@ use axum::Router;
 use axum::extract::Request;
 use axum::http::header::X_CONTENT_TYPE_OPTIONS;
 use axum::http::{HeaderValue, Method, StatusCode, Uri};
+use axum::middleware::from_fn;
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use tower::ServiceExt;
@@ -14,6 +15,7 @@ use crate::error::ApiError;
 use crate::gateway::Gateway;
 use crate::host::{Addressed, ENVD_PORT};
 use crate::preview::Previews;
+use crate::unread_body::close_unless_read;
 use crate::{console, e2b, judge, rest};
 
 /// Responds without a token, and without a call to the cluster, while the gateway serves.
@@ -31,7 +33,8 @@ pub(crate) struct Routes {
 impl Routes {
     pub(crate) fn new(gateway: &Gateway) -> Self {
         let finish = |routes: Router<Gateway>| {
-            routes.fallback(no_route).method_not_allowed_fallback(wrong_method).with_state(gateway.clone())
+            let routes = routes.fallback(no_route).method_not_allowed_fallback(wrong_method);
+            routes.layer(from_fn(close_unless_read)).with_state(gateway.clone())
         };
         let own = rest::routes(judge::routes()).merge(e2b::api::routes()).merge(console::routes());
         let own = own.merge(e2b::envd::unaddressed_routes()).route(HEALTH_PATH, get(|| async { "ok\n" }));
