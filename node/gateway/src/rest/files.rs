@@ -1,6 +1,9 @@
 //! The files of a running sandbox.
 
-use axum::http::StatusCode;
+use axum::body::Body;
+use axum::extract::State;
+use axum::http::{HeaderMap, StatusCode};
+use axum::response::Response;
 use sandkeeper_client::v1;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
@@ -12,10 +15,11 @@ use super::values::{Time, all, enumeration};
 use crate::error::ApiError;
 use crate::extract::{Json, Path};
 use crate::gateway::Gateway;
+use crate::transfer;
 
 pub(super) fn routes() -> OpenApiRouter<Gateway> {
     OpenApiRouter::new()
-        .routes(routes!(remove_file))
+        .routes(routes!(read_file, write_file, remove_file))
         .routes(routes!(stat_file))
         .routes(routes!(list_files))
         .routes(routes!(move_file))
@@ -75,6 +79,90 @@ fn file_ref<Q>(call: &Call<Q>, sandbox: String, path: &str, user: &str) -> v1::F
 fn parse_mode(mode: Option<&str>) -> Result<Option<u32>, ApiError> {
     let parsed = mode.map(|mode| u32::from_str_radix(mode, 8)).transpose();
     parsed.map_err(|_| ApiError::invalid("mode", "must be an octal number, such as \"0644\""))
+}
+
+/// The bytes of a file.
+#[derive(ToSchema)]
+#[schema(value_type = String, format = Binary)]
+struct FileContent(#[expect(dead_code, reason = "it only describes a streamed body")] Vec<u8>);
+
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+struct ReadQuery {
+    /// An absolute path, one relative to the sandbox's working directory, or one that begins with `~`.
+    #[param(example = "/tmp/notes.txt")]
+    path: String,
+    /// `USER`, `UID` or `UID:GID` in a container. Defaults to the user of the main command.
+    #[serde(default)]
+    user: String,
+}
+
+/// Download a file
+///
+/// If the transfer fails midway, the response is aborted.
+#[utoipa::path(get, path = "/v1/sandboxes/{sandbox}/files", tag = "files", params(Namespace, ReadQuery),
+    responses((status = 200, body = FileContent, content_type = "application/octet-stream")))]
+async fn read_file(
+    State(gateway): State<Gateway>,
+    call: Call<ReadQuery>,
+    Path(sandbox): Path<String>,
+    headers: HeaderMap,
+) -> Result<Response, ApiError> {
+    let file = Some(file_ref(&call, sandbox, &call.query.path, &call.query.user));
+    let reader = call.agent_client().read_file(v1::ReadFileRequest { file, offset: 0, length: None }).await?;
+    transfer::download(&gateway, &headers, reader).await
+}
+
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+struct WriteQuery {
+    #[param(example = "/tmp/notes.txt")]
+    path: String,
+    #[serde(default)]
+    user: String,
+    /// The permission bits, in octal. Defaults to those of the existing file, or else `0644`.
+    mode: Option<String>,
+    /// Create missing parent directories.
+    #[serde(default)]
+    parents: bool,
+    /// Append to the file instead of replacing it.
+    #[serde(default)]
+    append: bool,
+}
+
+/// Upload a file
+///
+/// The body is streamed, and has no size limit. Unless the request appends, the file is replaced only when all of it has
+/// arrived.
+#[utoipa::path(put, path = "/v1/sandboxes/{sandbox}/files", tag = "files", params(Namespace, WriteQuery),
+    request_body(content = FileContent, content_type = "application/octet-stream"),
+    responses((status = 200, body = FileInfo)))]
+async fn write_file(
+    call: Call<WriteQuery>,
+    Path(sandbox): Path<String>,
+    _key: NoIdempotencyKey,
+    headers: HeaderMap,
+    body: Body,
+) -> Result<Json<FileInfo>, ApiError> {
+    let mut content = transfer::content(&headers, body)?;
+    let written = async {
+        let WriteQuery { path, user, mode, parents, append } = &call.query;
+        let open = v1::OpenWrite {
+            file: Some(file_ref(&call, sandbox, path, user)),
+            mode: parse_mode(mode.as_deref())?,
+            parents: *parents,
+            append: *append,
+            ..Default::default()
+        };
+        transfer::upload(call.agent_client().write_file(open).await?, &mut content).await
+    };
+    let written = written.await;
+    if written.is_err() {
+        transfer::discard(content).await;
+    }
+    Ok(Json(written?.into()))
 }
 
 #[derive(Deserialize, IntoParams)]

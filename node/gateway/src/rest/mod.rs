@@ -14,6 +14,7 @@ mod inspect;
 mod lifecycle;
 mod openapi;
 mod output;
+mod previews;
 mod processes;
 mod sandbox;
 mod sandboxes;
@@ -37,6 +38,7 @@ pub(crate) fn routes(others: OpenApiRouter<Gateway>) -> Router<Gateway> {
     let (router, api) = sandboxes::routes()
         .merge(lifecycle::routes())
         .merge(inspect::routes())
+        .merge(previews::routes())
         .merge(commands::routes())
         .merge(processes::routes())
         .merge(files::routes())
