@@ -59,7 +59,8 @@ async fn every_route_family_demands_a_token_also_in_an_open_cluster() {
     cluster.revoke_token("tester").await;
     assert_eq!(http.get("/v1/sandboxes/web").await.status, 401);
     eventually("the gateway has forgotten the token", || async {
-        let reply = http.get("/v1/whoami").await;
+        // An invalid body never reaches the cluster, so only the gateway can reject the token.
+        let reply = http.post("/v1/sandboxes/web/exec", &json!({})).await;
         if reply.status == 401 { Ok(()) } else { Err(reply.text) }
     })
     .await;
