@@ -88,7 +88,7 @@ def test_entries_are_described_moved_and_removed(sandbox):
 
 def test_errors_become_the_sdks_exceptions(sandbox):
     files = sandbox.files
-    files.write("plain", "text")
+    files.write("plain", "text", metadata={"k" * 246: ""})
     for exception, message, call in [
         (FileNotFoundException, "no such file", lambda: files.read("missing")),
         (FileNotFoundException, "no such file", lambda: files.list("missing")),
@@ -104,6 +104,7 @@ def test_errors_become_the_sdks_exceptions(sandbox):
             "4096 bytes",
             lambda: files.write("plain", "", metadata={"a": "b" * 4096}),
         ),
+        (InvalidArgumentException, "250 bytes", lambda: files.write("plain", "", metadata={"k" * 247: ""})),
         (AuthenticationException, "nobody", lambda: files.exists("plain", user="nobody")),
         (AuthenticationException, "nobody", lambda: files.read("plain", user="nobody")),
         (SandboxException, "permission denied", lambda: files.write("/etc/passwd", DATA * 8)),

@@ -55,6 +55,9 @@ async fn a_message_that_breaks_a_rule_ends_the_task() {
     let processes = vec![v1::Process { command: vec![String::new(); 100_000], ..Default::default() }];
     let stats =
         Some(v1::SandboxStats { disks: vec![v1::DiskUsage::default(); 100_000], ..Default::default() });
+    let attributes = (0..20_000).map(|name| (name.to_string(), String::new())).collect();
+    let file = Some(v1::FileInfo { attributes, ..Default::default() });
+    let file_events = vec![v1::FileEvent { file, ..Default::default() }];
     let result = |result| after_start(vec![Output::Result(result)]);
     for (task, bytes, expected) in [
         (command(), u32::MAX.to_be_bytes().to_vec(), "exceeds the limit"),
@@ -73,6 +76,7 @@ async fn a_message_that_breaks_a_rule_ends_the_task() {
         (command(), result(v1::TaskResult::default()), "does not belong"),
         (command(), after_start(vec![Output::Skipped(1)]), "does not belong"),
         (list(), result(v1::TaskResult { files, ..Default::default() }), "too many entries"),
+        (list(), result(v1::TaskResult { file_events, ..Default::default() }), "too many entries"),
         (list(), result(v1::TaskResult { processes, ..Default::default() }), "too many entries"),
         (list(), result(v1::TaskResult { stats, ..Default::default() }), "too many entries"),
     ] {
