@@ -3,8 +3,6 @@
 //! Architecture invariant: the gateway keeps no state that a request depends on, and uses only the public gRPC API. Any
 //! number of gateways can serve one cluster, and a caller may move between them with every request.
 
-#![allow(dead_code)] // Until every module is in place.
-
 mod auth;
 mod cache;
 mod config;
