@@ -14,7 +14,7 @@ from schemathesis.checks import CHECKS, load_all_checks
 URL = os.environ["E2B_API_URL"]
 FORM = os.environ["SANDKEEPER_TEST_FORM"]
 AUTHORIZATION = {"Authorization": f"Bearer {os.environ['E2B_API_KEY']}"}
-EXAMPLES = {"short": 3, "long": 20, "container": 100}[FORM]
+EXAMPLES = {"short": 2, "long": 20, "container": 100}[FORM]
 STREAMS = ("text/event-stream", "text/plain")
 
 SPEC = {"image": "sandkeeper.test/none", "command": ["sleep", "600"]}

@@ -1,15 +1,15 @@
 //! A sandbox's explanation, statistics and log.
 
 use std::io;
+use std::time::Duration;
 
 use axum::body::Body;
 use axum::extract::State;
-use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
+use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE};
 use axum::response::IntoResponse;
-use futures::stream;
-use sandkeeper_client::{LogStream, v1};
+use sandkeeper_client::{ClientError, LogStream, v1};
 use serde::{Deserialize, Serialize};
-use tokio_util::sync::CancellationToken;
+use tokio::time::timeout;
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
@@ -21,6 +21,8 @@ use crate::error::ApiError;
 use crate::extract::{Json, Path, Seconds};
 use crate::gateway::Gateway;
 
+/// How long the headers of a followed log wait for its first output.
+const FIRST_CHUNK_WAIT: Duration = Duration::from_millis(500);
 const GAP_NOTICE: &[u8] = b"\n[sandkeeper: output is missing here, because the log was rotated]\n";
 
 pub(super) fn routes() -> OpenApiRouter<Gateway> {
@@ -133,22 +135,29 @@ async fn get_logs(
     let (r#ref, since) = (Some(call.sandbox(sandbox)), since.map(Into::into));
     let request =
         v1::StreamLogsRequest { r#ref, follow, tail_lines, since, timestamps, position: Vec::new() };
-    let logs = call.agent_client().logs(request).await?;
-    let headers = [
-        (CONTENT_TYPE, "text/plain; charset=utf-8"),
-        (X_CONTENT_TYPE_OPTIONS, "nosniff"),
-        (CACHE_CONTROL, "no-store"),
-    ];
-    Ok((headers, Body::from_stream(stream::try_unfold((logs, gateway.stopping().clone()), next_chunk))))
+    let mut logs = call.agent_client().logs(request).await?;
+    // An agent that cannot read the log says so in its first message, and that error should have its own status.
+    let wait = if follow { FIRST_CHUNK_WAIT } else { Duration::MAX };
+    let first = timeout(wait, next_chunk(&mut logs)).await.unwrap_or(Ok(Some(Vec::new())))?;
+    let stopping = gateway.stopping().clone();
+    let chunks = async_stream::stream! {
+        let mut next = Some(Ok(first));
+        while let Some(Ok(Some(chunk))) = next {
+            yield Ok(chunk);
+            next = stopping.run_until_cancelled(next_chunk(&mut logs)).await;
+        }
+        if !matches!(next, Some(Ok(None))) {
+            // hyper discards what it has not sent when a body fails.
+            tokio::task::yield_now().await;
+            yield Err(io::Error::other("the log was not read to its end"));
+        }
+    };
+    let headers = [(CONTENT_TYPE, "text/plain; charset=utf-8"), (CACHE_CONTROL, "no-store")];
+    Ok((headers, Body::from_stream(chunks)))
 }
 
-type Reader = (LogStream, CancellationToken);
-
-async fn next_chunk((mut logs, stopping): Reader) -> io::Result<Option<(Vec<u8>, Reader)>> {
+async fn next_chunk(logs: &mut LogStream) -> Result<Option<Vec<u8>>, ClientError> {
     let gaps = logs.gaps();
-    let next = stopping.run_until_cancelled(logs.next()).await;
-    let next =
-        next.ok_or_else(|| io::Error::other("the gateway is shutting down"))?.map_err(io::Error::other)?;
-    let next = next.map(|data| if logs.gaps() > gaps { [GAP_NOTICE, &data].concat() } else { data });
-    Ok(next.map(|data| (data, (logs, stopping))))
+    let next = logs.next().await?;
+    Ok(next.map(|data| if logs.gaps() > gaps { [GAP_NOTICE, &data].concat() } else { data }))
 }

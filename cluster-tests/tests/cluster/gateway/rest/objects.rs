@@ -54,6 +54,7 @@ async fn life_cycle(http: &Http) {
     );
     assert!(patch(http, &by_id, &json!({"expire_time": null})).await.json(200)["expire_time"].is_null());
     assert!(patch(http, &by_id, &json!({"ttl": "1h"})).await.json(200)["expire_time"].is_string());
+    assert_eq!(http.get("/v1/sandboxes/web/logs").await.json(409)["reason"], "LOGS_FAILED");
     let stale = json!({"expected_revision": updated["revision"]});
     assert_eq!(http.post("/v1/sandboxes/web/stop", &stale).await.json(409)["reason"], "REVISION_MOVED");
 
