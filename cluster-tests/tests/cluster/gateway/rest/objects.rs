@@ -242,9 +242,9 @@ async fn bad_input(http: &Http) {
         assert_eq!(http.get(&format!("{SANDBOXES}?{query}")).await.json(400)["field"], field);
     }
     // The first exceeds the cluster's limit, and the second the gateway's.
-    for bytes in [3 << 19, 2 << 20] {
+    for (bytes, limit) in [(3 << 19, "1114112 bytes"), (2 << 20, "2097152 bytes")] {
         let error = http.post(SANDBOXES, &spec("image", json!("x".repeat(bytes)))).await.json(413);
-        assert!(error["message"].as_str().unwrap().contains("limit"), "{error}");
+        assert!(error["message"].as_str().unwrap().contains(limit), "{error}");
     }
     // A client must not reuse a connection on which its body is still unread.
     for (query, connection) in [("?unknown=1", "close"), ("", "")] {
