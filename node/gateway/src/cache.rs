@@ -19,6 +19,15 @@ impl<V: Clone> Cache<V> {
         Self { lifetime, entries: Mutex::default() }
     }
 
+    /// Whether the key has a value, which may have expired.
+    pub(crate) fn contains(&self, key: &str) -> bool {
+        self.entries.lock().contains_key(key)
+    }
+
+    pub(crate) fn remove(&self, key: &str) {
+        self.entries.lock().remove(key);
+    }
+
     /// The cached value, or else the result of `read`. Its lifetime begins before the read. Errors are not cached.
     pub(crate) async fn get_or<E>(
         &self,

@@ -12,6 +12,7 @@ use tokio_util::task::TaskTracker;
 use crate::config::Config;
 use crate::error::ApiError;
 use crate::identities::Identities;
+use crate::lookups::Lookups;
 use crate::signing::SigningKey;
 
 /// How many sandboxes' namespaces are cached. A full cache is emptied.
@@ -28,6 +29,7 @@ struct Shared {
     identities: Identities,
     /// By sandbox id. A sandbox never changes its namespace.
     namespaces: Mutex<HashMap<String, String>>,
+    lookups: Lookups,
     stopping: CancellationToken,
     tasks: TaskTracker,
 }
@@ -41,6 +43,7 @@ impl Gateway {
             key,
             identities: Identities::default(),
             namespaces: Mutex::default(),
+            lookups: Lookups::default(),
             stopping: CancellationToken::new(),
             tasks: TaskTracker::new(),
         }))
@@ -82,6 +85,12 @@ impl Gateway {
     /// Reads a sandbox of any namespace with the gateway's own credentials. Check the request's rights before you reveal
     /// anything about it.
     pub(crate) async fn look_up(&self, sandbox_id: &str) -> Result<v1::Sandbox, ApiError> {
+        let is_known = self.0.namespaces.lock().contains_key(sandbox_id);
+        let _turn = self.0.lookups.turn(is_known).await?;
+        self.read(sandbox_id).await
+    }
+
+    async fn read(&self, sandbox_id: &str) -> Result<v1::Sandbox, ApiError> {
         let found = self.0.client.get(by_id(sandbox_id), v1::ReadOptions::default()).await;
         let found = found.map_err(|error| match ApiError::from(error) {
             error if matches!(error.status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) => {
@@ -101,7 +110,7 @@ impl Gateway {
         let cached = self.0.namespaces.lock().get(sandbox_id).cloned();
         match cached {
             Some(namespace) => Ok(namespace),
-            None => Ok(self.look_up(sandbox_id).await?.namespace),
+            None => Ok(self.read(sandbox_id).await?.namespace),
         }
     }
 

@@ -15,6 +15,7 @@ mod gateway;
 mod host;
 mod identities;
 mod judge;
+mod lookups;
 mod preview;
 mod rest;
 mod router;

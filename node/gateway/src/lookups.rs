@@ -1,0 +1,55 @@
+//! Bounds the calls to the cluster that anybody can cause, by sending tokens or sandbox ids that the gateway has not seen.
+
+use std::time::Duration;
+
+use axum::http::StatusCode;
+use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::time::timeout;
+
+use crate::error::ApiError;
+
+const CONCURRENT: usize = 64;
+const LONGEST_WAIT: Duration = Duration::from_secs(5);
+
+/// The lookups in progress.
+pub(crate) struct Lookups(Semaphore);
+
+impl Default for Lookups {
+    fn default() -> Self {
+        Self(Semaphore::new(CONCURRENT))
+    }
+}
+
+impl Lookups {
+    /// Waits for a turn, which lasts until it is dropped. What `is_known` needs none, so that a flood of unknown tokens
+    /// does not delay established callers.
+    pub(crate) async fn turn(&self, is_known: bool) -> Result<Option<SemaphorePermit<'_>>, ApiError> {
+        if is_known {
+            return Ok(None);
+        }
+        let Ok(Ok(permit)) = timeout(LONGEST_WAIT, self.0.acquire()).await else {
+            let message =
+                "the gateway is waiting for the cluster to check too many tokens or sandboxes; try again";
+            let error = ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "OVERLOADED", message);
+            return Err(ApiError { retry_after: Some(Duration::from_secs(1)), ..error });
+        };
+        Ok(Some(permit))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_unknown_keys_wait_for_a_turn() {
+        let (lookups, mut turns) = (Lookups::default(), Vec::new());
+        for _ in 0..CONCURRENT {
+            turns.push(lookups.turn(false).await.unwrap());
+        }
+        assert_eq!(lookups.turn(false).await.unwrap_err().status, StatusCode::SERVICE_UNAVAILABLE);
+        assert!(lookups.turn(true).await.is_ok());
+        turns.pop();
+        assert!(lookups.turn(false).await.is_ok());
+    }
+}
