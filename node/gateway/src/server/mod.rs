@@ -1,6 +1,7 @@
 //! The HTTP listener: HTTP/1.1 with upgrades, HTTP/2, TLS and graceful shutdown.
 
 mod connections;
+mod request_body;
 mod socket;
 
 use std::convert::Infallible;
@@ -162,7 +163,7 @@ async fn respond(
     let (began, busy, remote) = (Instant::now(), connection.begin_request(), connection.remote);
     let method = request.method().clone();
     let path: String = request.uri().path().chars().take(LOGGED_PATH_CHARS).collect();
-    let mut request = request.map(Body::new);
+    let mut request = request_body::checked(request);
     request.extensions_mut().insert(ConnectInfo::<SocketAddr>(remote));
     let response = routes.serve(request).await;
     if path != HEALTH_PATH {

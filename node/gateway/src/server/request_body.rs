@@ -1,0 +1,106 @@
+//! Makes an HTTP/2 request body fail if it is cut short.
+//!
+//! hyper reports a reset with `NO_ERROR` as the regular end of a body. An aborted upload would then replace a file with a
+//! part of its content.
+
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use axum::body::{Body, Bytes};
+use axum::extract::Request;
+use axum::http::Version;
+use http_body::{Frame, SizeHint};
+use hyper::body::Incoming;
+
+/// The same request, with a body that ends without an error only if the client has sent all of it.
+pub(super) fn checked(request: Request<Incoming>) -> Request {
+    if request.version() == Version::HTTP_2 {
+        request.map(|body| Body::new(Http2Body(body)))
+    } else {
+        request.map(Body::new)
+    }
+}
+
+struct Http2Body(Incoming);
+
+impl http_body::Body for Http2Body {
+    type Data = Bytes;
+    type Error = axum::BoxError;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
+        Poll::Ready(match ready!(Pin::new(&mut self.0).poll_frame(context)) {
+            None if !self.0.is_end_stream() => Some(Err("the client has reset the stream".into())),
+            frame => frame.map(|frame| frame.map_err(Into::into)),
+        })
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.0.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.0.size_hint()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::convert::Infallible;
+    use std::future::pending;
+
+    use axum::response::Response;
+    use http_body_util::BodyExt;
+    use hyper::service::service_fn;
+    use hyper_util::rt::TokioIo;
+    use tokio::io::{AsyncWriteExt, duplex};
+    use tokio::sync::mpsc;
+
+    use super::*;
+
+    const DATA: u8 = 0;
+    const HEADERS: u8 = 1;
+    const RST_STREAM: u8 = 3;
+    const SETTINGS: u8 = 4;
+    const END_STREAM: u8 = 1;
+    const END_HEADERS: u8 = 4;
+
+    fn frame(kind: u8, flags: u8, stream: u8, payload: &[u8]) -> Vec<u8> {
+        [&[0, 0, payload.len().try_into().unwrap(), kind, flags, 0, 0, 0, stream], payload].concat()
+    }
+
+    /// Reads a body without a length that consists of "part" and then `ending`.
+    async fn received(ending: &[u8]) -> Result<Bytes, axum::Error> {
+        let ((mut client, server), (sender, mut requests)) = (duplex(4096), mpsc::channel(1));
+        let service = service_fn(move |request| {
+            sender.try_send(checked(request)).unwrap();
+            pending::<Result<Response, Infallible>>()
+        });
+        tokio::spawn(
+            async move { super::super::http().serve_connection(TokioIo::new(server), service).await },
+        );
+        let start = [
+            b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec(),
+            frame(SETTINGS, 0, 0, &[]),
+            // POST, http and / in HPACK's static table.
+            frame(HEADERS, END_HEADERS, 1, &[0x83, 0x86, 0x84]),
+            frame(DATA, 0, 1, b"part"),
+        ];
+        client.write_all(&start.concat()).await.unwrap();
+        let body = requests.recv().await.unwrap().into_body();
+        client.write_all(ending).await.unwrap();
+        Ok(body.collect().await?.to_bytes())
+    }
+
+    #[tokio::test]
+    async fn a_reset_without_an_error_code_is_not_the_end_of_a_body() {
+        let (end, reset) = (frame(DATA, END_STREAM, 1, &[]), frame(RST_STREAM, 0, 1, &[0; 4]));
+        assert_eq!(received(&reset).await.unwrap_err().to_string(), "the client has reset the stream");
+        let trailers = frame(HEADERS, END_HEADERS | END_STREAM, 1, b"\0\x01a\x01b");
+        for ending in [end.clone(), trailers, [end, reset].concat()] {
+            assert_eq!(received(&ending).await.unwrap(), "part");
+        }
+    }
+}
