@@ -11,6 +11,7 @@ use sandkeeper_client::{Code, v1};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
+use super::rate::LookupRate;
 use crate::cache::Cache;
 use crate::gateway::Gateway;
 
@@ -45,15 +46,22 @@ pub(super) trait Locate {
 pub(super) struct Directory {
     gateway: Gateway,
     locations: Cache<Option<Location>>,
+    rate: LookupRate,
     resolvers: Arc<Semaphore>,
 }
 
 impl Directory {
     pub(super) fn new(gateway: Gateway) -> Self {
-        Self { gateway, locations: Cache::new(CACHED_FOR), resolvers: Arc::new(Semaphore::new(RESOLVERS)) }
+        Self {
+            gateway,
+            locations: Cache::new(CACHED_FOR),
+            rate: LookupRate::default(),
+            resolvers: Arc::new(Semaphore::new(RESOLVERS)),
+        }
     }
 
     async fn read(&self, namespace: &str, name: &str) -> Result<Option<Location>, Failure> {
+        self.rate.admit(namespace)?;
         let client = self.gateway.own_client().acting_for(namespace, "dns")?;
         let target =
             v1::SandboxRef { namespace: namespace.to_owned(), name: name.to_owned(), ..Default::default() };

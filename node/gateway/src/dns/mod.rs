@@ -3,6 +3,7 @@
 //! hickory reads and writes the messages. Its server is not used, because it bounds neither queries nor connections.
 
 mod directory;
+mod rate;
 mod zone;
 
 use std::io;

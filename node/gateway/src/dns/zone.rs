@@ -8,6 +8,7 @@ use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
 use hickory_proto::serialize::binary::BinDecodable;
 
 use super::directory::{Failure, Locate, Location};
+use super::rate::RateExceeded;
 
 const ZONE: &str = "sandkeeper";
 /// For records and for negative answers, in seconds.
@@ -42,7 +43,9 @@ pub(super) async fn respond(bytes: &[u8], transport: Transport, directory: &impl
         _ if request.version() > 0 => ResponseCode::BADVERS,
         _ if asked.op_code != OpCode::Query => ResponseCode::NotImp,
         [query] => answer(query, directory, &mut response).await.unwrap_or_else(|error| {
-            tracing::warn!(name = query.name.to_ascii(), %error, "cannot answer a DNS query");
+            if !error.is::<RateExceeded>() {
+                tracing::warn!(name = query.name.to_ascii(), %error, "cannot answer a DNS query");
+            }
             ResponseCode::ServFail
         }),
         _ => ResponseCode::FormErr,
