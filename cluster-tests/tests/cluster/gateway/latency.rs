@@ -1,5 +1,7 @@
 //! Measures the gateway's latency. Run it with a release build and `--nocapture`.
 
+#![expect(clippy::print_stdout, reason = "a benchmark prints its results")]
+
 use std::time::Instant;
 
 use cluster_tests::{ClusterOptions, by_id, quantile};
