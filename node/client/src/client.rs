@@ -129,6 +129,13 @@ impl Client {
         Ok(Self { metadata: self.metadata.acting_for(namespace, actor)?, ..self.clone() })
     }
 
+    /// Returns a clone that keeps only those of the gateway's grants that `grants` also give. It never gains one. The
+    /// cluster rejects its calls unless it is also [acting for](Self::acting_for) somebody.
+    #[must_use]
+    pub fn with_acting_grants(&self, grants: impl IntoIterator<Item = crate::v1::Grant>) -> Self {
+        Self { metadata: self.metadata.with_acting_grants(grants), ..self.clone() }
+    }
+
     /// Returns a clone with a different deadline for its calls.
     pub fn with_deadline(&self, deadline: Duration) -> Self {
         Self { deadline, ..self.clone() }

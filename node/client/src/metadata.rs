@@ -7,6 +7,7 @@ use tonic::transport::Channel;
 use tonic::{Request, Status};
 
 use crate::error::ConfigError;
+use crate::v1;
 
 /// A channel that adds [`Metadata`] to each request. The stubs accept nothing else, so no call can omit it.
 pub(crate) type Transport = InterceptedService<Channel, Metadata>;
@@ -18,6 +19,8 @@ pub(crate) struct Metadata {
     authorization: Option<AsciiMetadataValue>,
     /// The namespace and the actor.
     acting: Option<(AsciiMetadataValue, AsciiMetadataValue)>,
+    /// The grants that a gateway keeps. `None`: all of its own.
+    grants: Option<AsciiMetadataValue>,
 }
 
 impl Metadata {
@@ -30,7 +33,7 @@ impl Metadata {
         let mut value: AsciiMetadataValue =
             format!("Bearer {token}").parse().map_err(|_| ConfigError::BadToken)?;
         value.set_sensitive(true);
-        Ok(Self { authorization: Some(value), acting: self.acting.clone() })
+        Ok(Self { authorization: Some(value), ..self.clone() })
     }
 
     /// Replaces whom the caller acts for.
@@ -40,7 +43,20 @@ impl Metadata {
             text.parse().ok().filter(|_| is_valid).ok_or(ConfigError::BadActing { field })
         };
         let acting = Some((value("namespace", namespace)?, value("actor", actor)?));
-        Ok(Self { authorization: self.authorization.clone(), acting })
+        Ok(Self { acting, ..self.clone() })
+    }
+
+    /// Replaces the grants that a gateway keeps.
+    pub(crate) fn with_acting_grants(&self, grants: impl IntoIterator<Item = v1::Grant>) -> Self {
+        let names: Vec<_> = grants
+            .into_iter()
+            .map(|grant| grant.as_str_name().trim_start_matches("GRANT_").to_lowercase().replace('_', "-"))
+            .collect();
+        let listed: Option<AsciiMetadataValue> = names.join(",").parse().ok().filter(|_| !names.is_empty());
+        Self {
+            grants: Some(listed.unwrap_or_else(|| AsciiMetadataValue::from_static("none"))),
+            ..self.clone()
+        }
     }
 
     pub(crate) fn attach(&self, channel: Channel) -> Transport {
@@ -57,6 +73,9 @@ impl Interceptor for Metadata {
         if let Some((namespace, actor)) = &self.acting {
             metadata.insert("sandkeeper-acting-namespace", namespace.clone());
             metadata.insert("sandkeeper-actor", actor.clone());
+        }
+        if let Some(grants) = &self.grants {
+            metadata.insert("sandkeeper-acting-grants", grants.clone());
         }
         Ok(request)
     }

@@ -13,6 +13,7 @@ use sandkeeper_client::{Client, v1};
 
 use crate::error::ApiError;
 use crate::gateway::{Gateway, by_id};
+use crate::signing::{Grants, Purpose};
 
 /// The header in which E2B's SDKs send a token.
 pub(crate) const API_KEY: &str = "x-api-key";
@@ -36,6 +37,11 @@ impl Caller {
     /// The namespace for a request that names none: the token's, or else `default`.
     pub(crate) fn namespace(&self) -> &str {
         if self.identity.namespace.is_empty() { "default" } else { &self.identity.namespace }
+    }
+
+    /// Issues a token that can use no grant that the caller lacks. Check first that the caller may use `subject`.
+    pub(crate) fn issue(&self, gateway: &Gateway, purpose: Purpose, subject: &str) -> String {
+        gateway.key().sign(purpose, subject, Grants::of(&self.identity))
     }
 
     /// Returns a sandbox if the caller may run commands in it. Call this before you issue a token for the sandbox, or act

@@ -13,7 +13,7 @@ use crate::config::Config;
 use crate::error::ApiError;
 use crate::identities::Identities;
 use crate::lookups::Lookups;
-use crate::signing::SigningKey;
+use crate::signing::{Grants, SigningKey};
 
 /// How many sandboxes' namespaces are cached. A full cache is emptied.
 const CACHED_NAMESPACES: usize = 65_536;
@@ -76,10 +76,19 @@ impl Gateway {
         &self.0.tasks
     }
 
-    /// A client with a user's rights in `namespace`, for a request that the gateway has authorized itself. Events record
-    /// `actor`.
-    pub(crate) fn acting_for(&self, namespace: &str, actor: &str) -> Result<Client, ApiError> {
-        self.0.client.acting_for(namespace, actor).map_err(|error| ApiError::invalid("namespace", error))
+    /// A client with a user's rights in `namespace`, for a request that the gateway has authorized itself. It has only
+    /// those of the gateway's grants that are also in `grants`. Events record `actor`.
+    pub(crate) fn acting_for(
+        &self,
+        namespace: &str,
+        actor: &str,
+        grants: Grants,
+    ) -> Result<Client, ApiError> {
+        self.0
+            .client
+            .with_acting_grants(grants.listed())
+            .acting_for(namespace, actor)
+            .map_err(|error| ApiError::invalid("namespace", error))
     }
 
     /// Reads a sandbox of any namespace with the gateway's own credentials. Check the request's rights before you reveal

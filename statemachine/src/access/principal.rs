@@ -72,6 +72,27 @@ impl Grants {
         (!self.process).then_some(isolation)
     }
 
+    /// The grants that both `self` and `limit` give.
+    #[must_use]
+    pub fn limited_to(self, limit: Self) -> Self {
+        Self {
+            host_network: self.allows_host_network() && limit.allows_host_network(),
+            host_ports: self.host_ports && limit.host_ports,
+            process: self.process && limit.process,
+        }
+    }
+
+    /// Whether these grants allow everything that `other` does.
+    pub(crate) fn includes(self, other: Self) -> bool {
+        (self.allows_host_network() || !other.host_network)
+            && (self.host_ports || !other.host_ports)
+            && (self.process || !other.process)
+    }
+
+    fn allows_host_network(self) -> bool {
+        self.host_network || self.process
+    }
+
     /// The names of the grants, as the command line takes them.
     pub(crate) fn names(self) -> impl Iterator<Item = &'static str> {
         let all =

@@ -95,12 +95,17 @@ impl Token {
         }
     }
 
-    /// Whether the holder of this token can be `principal`.
+    /// Whether the holder of this token can be `principal`. A gateway that acts as a user may give up grants.
     pub(crate) fn backs(&self, principal: &Principal) -> bool {
         let spec = &self.spec;
         let is_itself = principal.role == spec.role && principal.namespace == spec.namespace;
         let acts = spec.role == Role::Gateway && principal.role == Role::User;
-        (is_itself || acts) && principal.name == spec.name.as_str() && principal.grants == self.grants()
+        let is_backed = if acts {
+            self.grants().includes(principal.grants)
+        } else {
+            is_itself && principal.grants == self.grants()
+        };
+        is_backed && principal.name == spec.name.as_str()
     }
 
     pub(crate) fn is_used_up(&self) -> bool {

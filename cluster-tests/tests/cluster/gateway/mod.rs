@@ -5,6 +5,7 @@ mod console;
 mod dns;
 mod e2b;
 mod files;
+mod grants;
 mod harness;
 mod judge;
 mod latency;

@@ -74,7 +74,7 @@ fn certified(
     acting(principal, presented)
 }
 
-/// Adds whom a principal acts for. A gateway that names a namespace becomes a user of it.
+/// Adds whom a principal acts for. A gateway that names a namespace becomes a user of it, and may give up grants.
 fn acting(mut principal: Principal, presented: &Presented) -> Result<Caller, Rejection> {
     principal.on_behalf_of = presented.actor.as_deref().map(Into::into);
     if let Some(namespace) = &presented.acting_namespace {
@@ -82,6 +82,9 @@ fn acting(mut principal: Principal, presented: &Presented) -> Result<Caller, Rej
             return Err(not_a_gateway());
         }
         (principal.role, principal.namespace) = (Role::User, Some(namespace.clone()));
+        if let Some(limit) = presented.acting_grants {
+            principal.grants = principal.grants.limited_to(limit);
+        }
     }
     Ok(Caller::Client(Arc::new(principal)))
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use axum::http::HeaderMap;
 use axum::http::header::AUTHORIZATION;
 use sandkeeper_pki::CertificateInfo;
-use sandkeeper_statemachine::{Label, Rejection, TokenProof};
+use sandkeeper_statemachine::{Grants, Label, Rejection, TokenProof};
 use sandkeeper_transport::ConnectionInfo;
 
 /// The metadata key with which a caller names whom it acts for.
@@ -14,6 +14,8 @@ pub const ACTOR_KEY: &str = "sandkeeper-actor";
 pub const MAX_ACTOR_BYTES: usize = 128;
 /// The metadata key with which a gateway names the namespace that it acts in.
 pub const ACTING_NAMESPACE_KEY: &str = "sandkeeper-acting-namespace";
+/// The metadata key with which a gateway that acts in a namespace lists the grants that it keeps.
+const ACTING_GRANTS_KEY: &str = "sandkeeper-acting-grants";
 
 /// The prefixes let secret scanners and people recognize tokens.
 pub(crate) const TOKEN_PREFIX: &str = "skt_";
@@ -26,6 +28,8 @@ pub(super) struct Presented {
     pub certificate: Option<Arc<CertificateInfo>>,
     pub token: Option<TokenProof>,
     pub acting_namespace: Option<Label>,
+    /// Set only together with `acting_namespace`.
+    pub acting_grants: Option<Grants>,
     pub actor: Option<String>,
 }
 
@@ -36,11 +40,16 @@ impl Presented {
             namespace
                 .ok_or_else(|| Rejection::invalid(ACTING_NAMESPACE_KEY, "must be the name of a namespace"))
         });
+        let acting_grants = headers.get(ACTING_GRANTS_KEY).map(|value| grants(value.as_bytes()));
+        if acting_grants.is_some() && acting_namespace.is_none() {
+            return Err(Rejection::invalid(ACTING_GRANTS_KEY, format!("requires {ACTING_NAMESPACE_KEY}")));
+        }
         Ok(Self {
             tls: connection.is_some_and(|connection| connection.tls),
             certificate: connection.and_then(|connection| connection.certificate.clone()),
             token: headers.get_all(AUTHORIZATION).iter().find_map(|value| bearer(value.as_bytes())),
             acting_namespace: acting_namespace.transpose()?,
+            acting_grants: acting_grants.transpose()?,
             actor: headers
                 .get(ACTOR_KEY)
                 .map(|value| actor_name(value.as_bytes()).map(str::to_owned))
@@ -60,6 +69,26 @@ fn bearer(value: &[u8]) -> Option<TokenProof> {
     // The CA's fingerprint, after the dot of a join token, is not part of the secret.
     let fingerprinted = token.split_once('.').filter(|_| token.starts_with(JOIN_TOKEN_PREFIX));
     Some(TokenProof::of(fingerprinted.map_or(token, |(secret, _)| secret)))
+}
+
+/// Parses the value of [`ACTING_GRANTS_KEY`]. No grants are written as `none`, because a proxy may drop an empty value.
+fn grants(value: &[u8]) -> Result<Grants, Rejection> {
+    let mut grants = Grants::default();
+    if value == b"none" {
+        return Ok(grants);
+    }
+    for name in value.split(|byte| *byte == b',') {
+        match name.trim_ascii() {
+            b"host-network" => grants.host_network = true,
+            b"host-ports" => grants.host_ports = true,
+            b"process" => grants.process = true,
+            _ => {
+                let rule = "must be `none`, or any of `host-network`, `host-ports` and `process`, separated by commas";
+                return Err(Rejection::invalid(ACTING_GRANTS_KEY, rule));
+            }
+        }
+    }
+    Ok(grants)
 }
 
 /// Checks the value of [`ACTOR_KEY`].
@@ -93,9 +122,11 @@ mod tests {
     #[test]
     fn fuzz_credentials() {
         let samples =
-            ["Bearer skt_c2VjcmV0", "skj_c2VjcmV0.00ff", "alice@example.com", "team-a"].map(Vec::from);
+            ["Bearer skt_c2VjcmV0", "skj_c2VjcmV0.00ff", "alice@example.com", "team-a", "host-ports,process"]
+                .map(Vec::from);
         test_fuzz::fuzz!("credentials", samples, |bytes: &[u8]| {
             let Ok(value) = HeaderValue::from_bytes(bytes) else { return false };
+            assert!(grants(bytes).is_err() || bytes.is_ascii());
             for key in ["authorization", ACTOR_KEY, ACTING_NAMESPACE_KEY] {
                 let mut headers = HeaderMap::new();
                 headers.insert(key, value.clone());

@@ -12,7 +12,7 @@ use crate::cache::Cache;
 use crate::error::ApiError;
 use crate::gateway::Gateway;
 use crate::host::Addressed;
-use crate::signing::Purpose;
+use crate::signing::{Grants, Purpose};
 
 /// The label that lists a sandbox's public ports, such as `3000,8080`.
 const PUBLIC_PORTS_LABEL: &str = "sandkeeper/public-ports";
@@ -25,7 +25,7 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 #[derive(Clone, PartialEq, Eq)]
 enum Proof {
     PublicPort,
-    SignedToken,
+    SignedToken(Grants),
     ClusterToken(String),
 }
 
@@ -84,7 +84,7 @@ impl Gatekeeper {
         credentials
             .link
             .as_deref()
-            .filter(|token| self.gateway.key().verify(Purpose::Preview, &to.sandbox_id, token))
+            .filter(|token| self.gateway.key().verify(Purpose::Preview, &to.sandbox_id, token).is_some())
     }
 
     pub(super) async fn admit(
@@ -93,17 +93,14 @@ impl Gatekeeper {
         credentials: &Credentials,
     ) -> Result<Permit, ApiError> {
         let key = |proof| Key { sandbox_id: to.sandbox_id.clone(), port: to.port, proof };
-        let is_for = |purpose, token: &String| self.gateway.key().verify(purpose, &to.sandbox_id, token);
-        let has_cookie = credentials.cookies.iter().any(|token| is_for(Purpose::Preview, token));
-        let has_header = credentials
-            .headers
-            .iter()
-            .any(|token| is_for(Purpose::Preview, token) || is_for(Purpose::Sandbox, token));
-        if has_header
-            || self.valid_link(to, credentials).is_some()
-            || (has_cookie && !credentials.is_cross_origin)
-        {
-            return self.check(key(Proof::SignedToken)).await;
+        let grants_of = |purpose, token: &String| self.gateway.key().verify(purpose, &to.sandbox_id, token);
+        let link = credentials.link.as_ref().and_then(|token| grants_of(Purpose::Preview, token));
+        let cookie = credentials.cookies.iter().find_map(|token| grants_of(Purpose::Preview, token));
+        let header = credentials.headers.iter().find_map(|token| {
+            grants_of(Purpose::Preview, token).or_else(|| grants_of(Purpose::Sandbox, token))
+        });
+        if let Some(grants) = header.or(link).or(cookie.filter(|_| !credentials.is_cross_origin)) {
+            return self.check(key(Proof::SignedToken(grants))).await;
         }
         let denied = match self.check(key(Proof::PublicPort)).await {
             Err(error) if error.status == StatusCode::FORBIDDEN => error,
@@ -111,7 +108,7 @@ impl Gatekeeper {
         };
         match credentials.headers.iter().find(|token| token.starts_with(CLUSTER_TOKEN_PREFIX)) {
             Some(token) => self.check(key(Proof::ClusterToken(token.clone()))).await,
-            None if has_cookie => {
+            None if cookie.is_some() => {
                 let message =
                     "this preview is private, and its cookie does not apply to requests from other origins";
                 Err(ApiError::new(StatusCode::FORBIDDEN, "CROSS_ORIGIN_REQUEST", message))
@@ -134,7 +131,8 @@ impl Gatekeeper {
                 exposure.ok_or_else(|| ApiError::not_found(format!("sandbox {id} no longer exists")))?
             };
             let actor = format!("preview of port {}", key.port);
-            (exposure.namespace.clone(), self.gateway.acting_for(&exposure.namespace, &actor)?)
+            let grants = if let Proof::SignedToken(grants) = key.proof { grants } else { Grants::ALL };
+            (exposure.namespace.clone(), self.gateway.acting_for(&exposure.namespace, &actor, grants)?)
         };
         Ok(Permit { key, namespace, client, gatekeeper: Arc::clone(self) })
     }

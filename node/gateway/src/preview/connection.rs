@@ -161,10 +161,11 @@ fn time_to_listen(sandbox: &v1::Sandbox) -> Duration {
     if sandbox.generation > 1 { LISTEN_TIMEOUT.saturating_sub(age) } else { Duration::ZERO }
 }
 
-/// The caller is authorized by now, so no failure here is the fault of its request.
+/// The caller is authorized by now, so only a missing grant can be the fault of its request.
 fn explain(error: ClientError, port: u16) -> ApiError {
     let error = ApiError::from(error);
     match error.reason.as_str() {
+        "PERMISSION_DENIED" => error,
         "CONNECTION_REFUSED" => bad_gateway(
             "CONNECTION_REFUSED",
             format!(

@@ -57,7 +57,7 @@ async fn create_preview(
     }
     let found = call.client().get(call.sandbox(sandbox), v1::ReadOptions::default()).await?;
     let id = call.caller.enter(&found.sandbox.unwrap_or_default().sandbox_id).await?.sandbox_id;
-    let token = gateway.key().sign(Purpose::Preview, &id);
+    let token = call.caller.issue(&gateway, Purpose::Preview, &id);
     let url = preview::url(gateway.config(), &id, port, &token);
     let headers = [
         (SANDBOX_ID_HEADER, id),

@@ -64,7 +64,7 @@ pub(super) async fn create(
     let names = vec![request.name.clone()];
     let work = Box::pin(start(caller.clone(), request, allowed));
     let sandbox = creation.run(&gateway, &caller, names, work).await?;
-    Ok((StatusCode::CREATED, Json(Connection::to(&gateway, &sandbox))))
+    Ok((StatusCode::CREATED, Json(Connection::to(&gateway, &caller, &sandbox))))
 }
 
 /// The request for the cluster. It sets only what the caller has set, because most fields prevent a warm start.

@@ -54,7 +54,7 @@ pub(super) async fn fork(
     let ttl = sandbox::lifetime(request.timeout).try_into().ok();
     let work = Box::pin(fork_all(caller.clone(), source, names.clone(), ttl, creation.repeatable));
     let outcomes = creation.run(&gateway, &caller, names, work).await?.into_iter().map(|fork| match fork {
-        Ok(sandbox) => Outcome::Sandbox(Connection::to(&gateway, &sandbox)),
+        Ok(sandbox) => Outcome::Sandbox(Connection::to(&gateway, &caller, &sandbox)),
         Err(error) => Outcome::Error { code: error.status.as_u16(), message: error.message },
     });
     Ok((StatusCode::CREATED, Json(outcomes.collect())))

@@ -91,7 +91,7 @@ pub(super) async fn get(
 ) -> Result<Json<Info>, ApiError> {
     let (sandbox, may_enter) = sandbox::find_live(&caller, &id).await?;
     // Older SDKs connect with this call.
-    let envd_access_token = may_enter.then(|| gateway.key().sign(Purpose::Sandbox, &sandbox.sandbox_id));
+    let envd_access_token = may_enter.then(|| caller.issue(&gateway, Purpose::Sandbox, &sandbox.sandbox_id));
     Ok(Json(Info { envd_access_token, ..Info::of(&gateway, &sandbox) }))
 }
 

@@ -76,13 +76,13 @@ pub(super) async fn connect(
     let status =
         if State::of(&sandbox) == Some(State::Paused) { StatusCode::CREATED } else { StatusCode::OK };
     let work = Box::pin(run(
-        caller.client,
+        caller.client.clone(),
         sandbox,
         sandbox::lifetime(request.timeout),
         request.memory == Some(false),
     ));
     let sandbox = to_completion(&gateway, work).await?;
-    Ok((status, Json(Connection::to(&gateway, &sandbox))))
+    Ok((status, Json(Connection::to(&gateway, &caller, &sandbox))))
 }
 
 /// The route with which older SDKs resume a sandbox. They take a 409 to mean that it is already running.

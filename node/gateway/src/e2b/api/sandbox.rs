@@ -77,12 +77,12 @@ pub(super) struct Connection {
 }
 
 impl Connection {
-    pub(super) fn to(gateway: &Gateway, sandbox: &v1::Sandbox) -> Self {
+    pub(super) fn to(gateway: &Gateway, caller: &Caller, sandbox: &v1::Sandbox) -> Self {
         gateway.remember(sandbox);
         Self {
             identity: Identity::of(gateway, sandbox),
-            envd_access_token: gateway.key().sign(Purpose::Sandbox, &sandbox.sandbox_id),
-            traffic_access_token: gateway.key().sign(Purpose::Preview, &sandbox.sandbox_id),
+            envd_access_token: caller.issue(gateway, Purpose::Sandbox, &sandbox.sandbox_id),
+            traffic_access_token: caller.issue(gateway, Purpose::Preview, &sandbox.sandbox_id),
         }
     }
 }

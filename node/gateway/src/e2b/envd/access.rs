@@ -13,7 +13,7 @@ use crate::auth::header;
 use crate::error::ApiError;
 use crate::gateway::{Gateway, by_id};
 use crate::host::Addressed;
-use crate::signing::Purpose;
+use crate::signing::{Grants, Purpose};
 use crate::wake;
 
 /// A request that has the access token of the sandbox that it is addressed to.
@@ -31,10 +31,11 @@ impl SandboxAccess {
     pub(super) async fn granted(
         gateway: &Gateway,
         sandbox_id: &str,
+        grants: Grants,
         user: String,
     ) -> Result<Self, EnvdError> {
         let namespace = gateway.namespace_of(sandbox_id).await?;
-        let client = gateway.acting_for(&namespace, &format!("sandbox {sandbox_id}"))?;
+        let client = gateway.acting_for(&namespace, &format!("sandbox {sandbox_id}"), grants)?;
         Ok(Self { client, sandbox: by_id(sandbox_id), user })
     }
 
@@ -53,11 +54,11 @@ impl FromRequestParts<Gateway> for SandboxAccess {
     async fn from_request_parts(parts: &mut Parts, gateway: &Gateway) -> Result<Self, EnvdError> {
         let sandbox_id = parts.extensions.get::<Addressed>().map_or("", |addressed| &addressed.sandbox_id);
         let token = header(&parts.headers, "x-access-token").unwrap_or_default();
-        if !gateway.key().verify(Purpose::Sandbox, sandbox_id, token) {
+        let Some(grants) = gateway.key().verify(Purpose::Sandbox, sandbox_id, token) else {
             let message = "X-Access-Token is missing, or is not this sandbox's access token; connect to the sandbox again";
             return Err(ApiError::unauthenticated(message).into());
-        }
-        Self::granted(gateway, sandbox_id, basic_user(&parts.headers)?).await
+        };
+        Self::granted(gateway, sandbox_id, grants, basic_user(&parts.headers)?).await
     }
 }
 

@@ -24,7 +24,7 @@ use crate::error::ApiError;
 use crate::extract::{Json, Path, Query};
 use crate::gateway::{Gateway, by_id};
 use crate::signing::Purpose;
-use crate::transfer;
+use crate::{transfer, wake};
 
 /// How long `chown` and `chmod` may take.
 const PROGRAM_TIMEOUT: Duration = Duration::from_secs(60);
@@ -83,14 +83,15 @@ impl FromRequestParts<Gateway> for Target {
 
     async fn from_request_parts(parts: &mut Parts, gateway: &Gateway) -> Result<Self, ApiError> {
         let Path(id) = Path::<String>::from_request_parts(parts, gateway).await?;
-        if !gateway.key().verify(Purpose::Volume, &id, bearer_token(&parts.headers).unwrap_or_default()) {
+        let token = bearer_token(&parts.headers).unwrap_or_default();
+        let Some(grants) = gateway.key().verify(Purpose::Volume, &id, token) else {
             return Err(ApiError::unauthenticated(
                 "the request lacks this volume's token; connect to the volume again",
             ));
-        }
+        };
         let Query(parameters) = Query::<Parameters>::from_request_parts(parts, gateway).await?;
         let names = components(&parameters.path)?;
-        let client = gateway.acting_for(id::namespace(&id), "volume token")?;
+        let client = gateway.acting_for(id::namespace(&id), "volume token", grants)?;
         let mounted = Box::pin(holder::mount(gateway, &client, &id)).await?;
         let mut target = Self { client, path: mounted.path.clone(), mounted, parameters, existing: None };
         target.existing = target.look().await?;
@@ -123,7 +124,9 @@ impl Target {
     }
 
     async fn look(&self) -> Result<Option<v1::FileInfo>, ApiError> {
-        match self.client.stat_file(v1::StatFileRequest { file: self.file(), follow_links: false }).await {
+        let stat = || self.client.stat_file(v1::StatFileRequest { file: self.file(), follow_links: false });
+        // The holder may have become idle since it was found.
+        match Box::pin(wake::retrying(&self.client, &self.mounted.sandbox_id, stat)).await {
             Err(error) if error.reason() == Some("NOT_FOUND_IN_SANDBOX") => Ok(None),
             found => Ok(found.map_err(failed)?.file),
         }

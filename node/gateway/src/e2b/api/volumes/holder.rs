@@ -15,6 +15,7 @@ use super::id;
 use crate::e2b::api::sandbox::{self, Change, HELPER_PREFIX, START_DEADLINE};
 use crate::error::ApiError;
 use crate::gateway::{Gateway, by_id};
+use crate::wake::wake;
 
 const HELPER_TEMPLATE: &str = "base";
 const HELPER_MOUNT_PATH: &str = "/mnt/volume";
@@ -55,7 +56,7 @@ pub(in crate::e2b::api) async fn evicting<T, F: Future<Output = Result<T, Client
     call().await
 }
 
-/// Returns where the volume with this E2B id is mounted, and starts a helper if it is not.
+/// Returns where the volume with this E2B id is mounted, and starts a helper if it is not. An idle holder is woken.
 pub(super) async fn mount(gateway: &Gateway, client: &Client, id: &str) -> Result<Mounted, ApiError> {
     for _ in 0..ATTEMPTS {
         let volume = id::find(client, id::namespace(id), id).await?;
@@ -65,6 +66,13 @@ pub(super) async fn mount(gateway: &Gateway, client: &Client, id: &str) -> Resul
         }
         let Some(holder) = read(client, &volume.holder_id).await? else { continue };
         match holder.phase() {
+            _ if holder.idle_timed_out => {
+                if let Err(error) = wake(client, &volume.holder_id).await
+                    && error.reason() != Some("SANDBOX_NOT_FOUND")
+                {
+                    return Err(error.into());
+                }
+            }
             Phase::Running => {
                 let mount = holder.volumes.iter().find(|mount| mount.volume_id == volume.volume_id);
                 let Some(path) = mount.map(|mount| mount.path.clone()) else { continue };

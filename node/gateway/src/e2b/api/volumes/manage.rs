@@ -28,8 +28,8 @@ impl Volume {
         Self { id: id::of(volume), name: volume.name.clone(), token: None, domain: sandbox::domain(gateway) }
     }
 
-    fn with_token(self, gateway: &Gateway) -> Self {
-        Self { token: Some(gateway.key().sign(Purpose::Volume, &self.id)), ..self }
+    fn with_token(self, gateway: &Gateway, caller: &Caller) -> Self {
+        Self { token: Some(caller.issue(gateway, Purpose::Volume, &self.id)), ..self }
     }
 }
 
@@ -47,7 +47,7 @@ pub(super) async fn create(
     let request =
         v1::CreateVolumeRequest { namespace: caller.namespace().to_owned(), name, ..Default::default() };
     let volume = caller.client.create_volume(request).await?.volume.unwrap_or_default();
-    Ok((StatusCode::CREATED, Json(Volume::of(&gateway, &volume).with_token(&gateway))))
+    Ok((StatusCode::CREATED, Json(Volume::of(&gateway, &volume).with_token(&gateway, &caller))))
 }
 
 pub(super) async fn get(
@@ -60,7 +60,7 @@ pub(super) async fn get(
         return Err(ApiError::new(StatusCode::FORBIDDEN, "PERMISSION_DENIED", message));
     }
     let volume = id::find(&caller.client, caller.namespace(), &id).await?;
-    Ok(Json(Volume::of(&gateway, &volume).with_token(&gateway)))
+    Ok(Json(Volume::of(&gateway, &volume).with_token(&gateway, &caller)))
 }
 
 pub(super) async fn list(

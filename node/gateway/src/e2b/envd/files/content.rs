@@ -16,7 +16,7 @@ use serde_json::json;
 
 use super::entry::{METADATA_PREFIX, metadata};
 use super::multipart;
-use super::signature::Grant;
+use super::signature::SignedUrl;
 use super::target::{call, file, required, with_envd_status};
 use crate::e2b::envd::access::SandboxAccess;
 use crate::e2b::envd::connect::{EnvdError, media_type};
@@ -86,10 +86,10 @@ impl FromRequestParts<Gateway> for Authorized {
         };
         let sandbox_id = parts.extensions.get::<Addressed>().map_or("", |addressed| &addressed.sandbox_id);
         let operation = if parts.method == Method::POST { "write" } else { "read" };
-        let token = gateway.key().sign(Purpose::Sandbox, sandbox_id);
-        let grant = Grant { path: &path, operation, user: &username, expiration };
-        grant.verify(&signature, &token, jiff::Timestamp::now().as_second())?;
-        Ok(Self { access: SandboxAccess::granted(gateway, sandbox_id, username).await?, path })
+        let token = |grants| gateway.key().sign(Purpose::Sandbox, sandbox_id, grants);
+        let url = SignedUrl { path: &path, operation, user: &username, expiration };
+        let grants = url.verify(&signature, token, jiff::Timestamp::now().as_second())?;
+        Ok(Self { access: SandboxAccess::granted(gateway, sandbox_id, grants, username).await?, path })
     }
 }
 
