@@ -134,7 +134,7 @@ pub enum JobCommand {
     },
     /// Delete a job, and terminate its sandbox.
     Delete {
-        /// Where the request is remembered.
+        /// The job's namespace.
         namespace: Label,
         /// The job.
         id: SandboxId,

@@ -427,7 +427,10 @@ impl<R: Runtime> Executor<R> {
         let (server, connections) = (link.server, link.tunnels.clone());
         let v1::OpenTunnel { tunnel_id, sandbox_id, kind } = request;
         let in_use = self.use_sandbox(&sandbox_id, kind.as_ref());
-        let permit = self.tunnels.take(&sandbox_id);
+        // The leader bounds its tunnels for jobs. They last long, and must not crowd out those of users.
+        let is_job =
+            matches!(&kind, Some(Kind::Exec(v1::ExecTask { task: Some(v1::exec_task::Task::Job(_)) })));
+        let permit = (!is_job).then(|| self.tunnels.take(&sandbox_id)).transpose();
         let purpose = match kind {
             Some(Kind::Logs(logs)) => Purpose::Logs(self.log_source(&sandbox_id), logs),
             Some(Kind::Exec(v1::ExecTask { task: Some(v1::exec_task::Task::Job(task)) })) => {
@@ -444,7 +447,7 @@ impl<R: Runtime> Executor<R> {
         let token = self.token.clone();
         self.tasks.spawn(async move {
             let (_held, purpose) = match permit {
-                Ok(permit) => (Some(permit), Ok(purpose)),
+                Ok(permit) => (permit, Ok(purpose)),
                 Err(failure) => (None, Err(failure)),
             };
             tunnel::run(server, &connections, tunnel_id, purpose, in_use, token).await;

@@ -34,8 +34,8 @@ impl Draft {
                 self.attempt(|draft| draft.submit_job(cause, &create, input, *retention, context))
             }
             JobCommand::Finish { id, result } => Ok(self.finish_job(cause, id, result)),
-            JobCommand::Delete { id, .. } => {
-                let job = self.state().job(id).filter(|job| self.caller_sees(&job.name.namespace));
+            JobCommand::Delete { namespace, id } => {
+                let job = self.state().job(id).filter(|job| job.name.namespace == *namespace);
                 let name = job.ok_or_else(|| Rejection::JobNotFound(id.to_string()))?.name.clone();
                 self.push_job(cause, id, &name, JobEvent::Deleted, "deleted by the caller");
                 self.terminate_job_sandbox(cause, id, "its job was deleted");

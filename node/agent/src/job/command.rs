@@ -95,8 +95,8 @@ pub(super) async fn run<R: Runtime>(
     let (status, error) = match &exit {
         _ if used.ran_out_of_memory && sandbox.memory_bytes > 0 => (JobStatus::MemoryLimit, String::new()),
         Some(Ok(_)) if wall_time <= time_limit => (JobStatus::Exited, String::new()),
-        Some(Ok(_)) | None => (JobStatus::TimeLimit, String::new()),
-        Some(Err(error)) => (JobStatus::Failed, error.clone()),
+        Some(Err(error)) if wall_time <= time_limit => (JobStatus::Failed, error.clone()),
+        _ => (JobStatus::TimeLimit, String::new()),
     };
     let exit_code = exit.and_then(Result::ok);
     let result = v1::JobResult {

@@ -75,7 +75,8 @@ fn merged_template(base: &Template, own: &Template, from: &FromTemplate) -> Temp
         no_init: set.no_init || inherited.no_init,
         allow_setuid: set.allow_setuid || inherited.allow_setuid,
         egress: or(&set.egress, &inherited.egress),
-        idle: set.idle.or(inherited.idle),
+        // A job may have to wait in its sandbox for the leader.
+        idle: set.idle.or(inherited.idle).filter(|_| own.job.is_none()),
     };
     let mode = own.network.mode.or(base.network.mode);
     let mode = mode.or(options.egress.as_ref().map(|_| NetworkMode::Bridge));

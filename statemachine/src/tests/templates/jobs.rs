@@ -155,8 +155,10 @@ fn a_job_that_never_starts_is_found_by_a_repeated_submit() {
 #[test]
 fn a_job_claims_an_instance_unless_it_sets_variables() {
     let mut world = judge(4);
-    let restarting =
+    let mut restarting =
         TemplateSpec { failure_policy: FailurePolicy::AutoRecreate, ttl: Some(1), ..spec("serve") };
+    restarting.instance.template =
+        Template { options: idle(IdleAction::Stop).stored(), ..Template::default() }.into();
     world.must(define("py", restarting, 2, 2));
     world.settle();
     assert_eq!(world.queue(), [0, 0, 4, 4]);
@@ -168,6 +170,7 @@ fn a_job_claims_an_instance_unless_it_sets_variables() {
     let sandboxes = ids.map(|id| world.state.sandbox(&id).unwrap().clone());
     assert_eq!(sandboxes.each_ref().map(|sandbox| sandbox.spec.template.is_claimed()), [true, false]);
     assert!(sandboxes.iter().all(|sandbox| sandbox.status.failure_policy == FailurePolicy::Manual));
+    assert!(sandboxes.iter().all(|sandbox| sandbox.idle_policy().is_none()));
 }
 
 #[test]

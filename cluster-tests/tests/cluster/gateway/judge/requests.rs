@@ -66,6 +66,7 @@ async fn requests_are_checked_and_jobs_clean_themselves_up() {
     let theirs = format!("/sandbox/jobs/{}", theirs["id"].as_str().unwrap());
     let admin = http.with_token(&cluster.create_token("admin", v1::Role::Admin, "").await);
     admin.get(&format!("{theirs}?namespace=default")).await.json(404);
+    admin.delete(&format!("{theirs}?namespace=default")).await.json(404);
     admin.delete(&theirs).await.json(204);
     other.get(&theirs).await.json(404);
 

@@ -25,7 +25,7 @@ pub(crate) fn submit(
 ) -> Result<Request, Rejection> {
     let mut fields = Fields::default();
     fields.size(&wire);
-    let caller = retention.caller_id(&mut fields, &wire.request_id);
+    let mut caller = retention.caller_id(&mut fields, &wire.request_id);
     let namespace = fields.label_or_default("namespace", &wire.namespace);
     let mut own = Fields::default();
     let sandbox = sandbox(&mut own, wire.sandbox.unwrap_or_default());
@@ -35,6 +35,8 @@ pub(crate) fn submit(
     let input = input(wire.task.unwrap_or_default());
     let retention = nanos_or(wire.retention, DEFAULT_RETENTION);
     fields.check(check_job(&input, retention));
+    // A repeated request must find the job for as long as its result is kept.
+    caller.retention = caller.retention.max(retention);
     let command = JobCommand::Submit { sandbox, input: input.into(), retention };
     fields.done().map(|()| Request { actor, id: Some(caller), command: Command::Job(Box::new(command)) })
 }
@@ -174,5 +176,20 @@ pub(crate) fn job(job: &Job, state: &State) -> v1::Job {
         result: Some(result),
         finish_time: time.0,
         ..wire
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::testing::RETENTION;
+
+    #[test]
+    fn a_submit_is_remembered_for_as_long_as_its_result() {
+        let task = Some(v1::JobTask { command: vec!["true".into()], ..Default::default() });
+        let retention = Some(WireDuration { seconds: 86_400, nanos: 0 });
+        let wire = v1::SubmitJobRequest { request_id: "a".into(), task, retention, ..Default::default() };
+        let request = submit(wire, Actor::Leader, &RETENTION).unwrap();
+        assert_eq!(request.id.unwrap().retention, 86_400_000_000_000);
     }
 }
