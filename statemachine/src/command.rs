@@ -1,5 +1,7 @@
 //! Commands: what callers, agents and the leader's own reconcilers ask for. May be refused, never stored.
 
+use std::sync::Arc;
+
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
@@ -12,7 +14,7 @@ use crate::ids::{
     AgentId, Generation, Incarnation, Label, RequestId, Revision, SandboxId, SandboxName, StreamKey,
     Timestamp,
 };
-use crate::job::JobCommand;
+use crate::job::{JobInput, JobResult};
 use crate::named_template::{FromTemplate, TemplateAction, TemplateCommand};
 use crate::spec::{FailurePolicy, SandboxSpec};
 use crate::text_map::Labels;
@@ -314,6 +316,46 @@ impl Command {
             | Self::SuspendSandbox(_)
             | Self::ResumeSandbox(_)
             | Self::KeepStream { .. } => false,
+        }
+    }
+}
+
+/// A command about a job. Variants are append-only.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum JobCommand {
+    /// Create a job and its sandbox.
+    Submit {
+        /// Its sandbox. The decider chooses the name, the mode, the expiry and the failure policy.
+        sandbox: Box<CreateSandbox>,
+        /// What it runs.
+        input: Arc<JobInput>,
+        /// How long its result is kept, in nanoseconds.
+        retention: i64,
+    },
+    /// Record a job's result, and terminate its sandbox. Only the first result counts.
+    Finish {
+        /// The job.
+        id: SandboxId,
+        /// What its agent has reported.
+        result: JobResult,
+    },
+    /// Delete a job, and terminate its sandbox.
+    Delete {
+        /// The job's namespace.
+        namespace: Label,
+        /// The job.
+        id: SandboxId,
+    },
+}
+
+impl JobCommand {
+    /// The namespace of a caller's command. None: the command is the leader's.
+    pub(crate) fn namespace(&self) -> Option<&Label> {
+        match self {
+            Self::Submit { sandbox, .. } => Some(&sandbox.spec.name.namespace),
+            Self::Delete { namespace, .. } => Some(namespace),
+            Self::Finish { .. } => None,
         }
     }
 }

@@ -22,6 +22,7 @@ mod entry;
 mod event;
 mod ids;
 mod job;
+mod job_limits;
 mod lifecycle;
 pub mod limits;
 mod named_template;
@@ -51,8 +52,8 @@ pub use agent_spec::AgentSpec;
 pub use apply::Applied;
 pub use capabilities::Capabilities;
 pub use command::{
-    CallerId, Command, CreateSandbox, Expiry, Report, ReportedState, Request, SandboxRef, StreamPosition,
-    Target,
+    CallerId, Command, CreateSandbox, Expiry, JobCommand, Report, ReportedState, Request, SandboxRef,
+    StreamPosition, Target,
 };
 #[doc(hidden)]
 pub use context::DecisionContext as Surroundings;
@@ -71,10 +72,8 @@ pub use ids::{
     AgentId, Digest, Generation, Incarnation, InvalidName, Label, MAX_LABEL_BYTES, MAX_REQUEST_ID_BYTES,
     RequestId, Revision, SandboxId, SandboxName, StreamKey, Term, Timestamp,
 };
-pub use job::{
-    Blob, JobCommand, JobEvent, JobFile, JobInput, JobResult, MAX_JOB_BYTES, MAX_JOB_FILES,
-    MAX_JOB_INPUT_BYTES, MAX_JOB_OUTPUT_BYTES, Verdict, check_job,
-};
+pub use job::{Blob, JobEvent, JobFile, JobInput, JobResult, Verdict};
+pub use job_limits::{MAX_JOB_BYTES, MAX_JOB_FILES, MAX_JOB_INPUT_BYTES, MAX_JOB_OUTPUT_BYTES, check_job};
 pub use lifecycle::{Check, Lifecycle, Probe};
 pub use named_template::{
     Backoff, Blocked, FromTemplate, InstanceSpec, TemplateAction, TemplateChange, TemplateCommand,

@@ -205,7 +205,7 @@ def test_limited_tokens_see_what_they_may(page, admin):
     click(page, "Sandboxes", "link")
     expect(names(page)).to_have_text(["db"])
 
-    sign_in(page, cli("token create bob --role viewer"))
+    sign_in(page, cli("token create auditor --role viewer"))
     expect(page.get_by_role("banner")).to_contain_text("viewer")
     open_sandbox(page, "web")
     expect(region(page, "Logs")).to_contain_text("A viewer cannot")

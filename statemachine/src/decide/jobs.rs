@@ -2,12 +2,13 @@
 
 use std::sync::Arc;
 
-use crate::command::{CreateSandbox, Expiry};
+use crate::command::{CreateSandbox, Expiry, JobCommand};
 use crate::context::DecisionContext;
 use crate::decide::Outcome;
 use crate::draft::{Cause, Draft};
 use crate::ids::{Label, SandboxId, Timestamp};
-use crate::job::{JobCommand, JobEvent, JobInput, JobResult, MAX_JOB_BYTES, check_job};
+use crate::job::{JobEvent, JobInput, JobResult};
+use crate::job_limits::{MAX_JOB_BYTES, check_job};
 use crate::limits::{MAX_BULK_BYTES, MAX_DURATION_NANOS};
 use crate::rejection::Rejection;
 use crate::spec::{FailurePolicy, Mode};

@@ -1,0 +1,75 @@
+//! The limits of jobs.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use crate::job::JobInput;
+use crate::limits::{MAX_TEXT_BYTES, Violation, check_program};
+
+/// The most bytes of a job's command, stdin and files. They share one entry with the job's sandbox.
+pub const MAX_JOB_INPUT_BYTES: usize = 512 * 1024;
+/// The most files of a job. Its agent writes them one after the other.
+pub const MAX_JOB_FILES: usize = 64;
+/// The highest limit for a job's stdout, and for its stderr. Both share one entry.
+pub const MAX_JOB_OUTPUT_BYTES: u32 = 256 * 1024;
+/// The most bytes of all jobs, as [`crate::Job::bytes`] counts them. Every control node holds them in memory.
+pub const MAX_JOB_BYTES: u64 = 1 << 30;
+const MIN_TIME_LIMIT: i64 = 1_000_000;
+const MAX_TIME_LIMIT: i64 = 3_600_000_000_000;
+const MIN_RETENTION: i64 = 1_000_000_000;
+const MAX_RETENTION: i64 = 86_400_000_000_000;
+
+/// Checks what a job runs, and how long its result is kept.
+///
+/// # Errors
+/// Every violation.
+pub fn check_job(input: &JobInput, retention: i64) -> Result<(), Vec<Violation>> {
+    let program = check_program(&input.command, &BTreeMap::new(), "").err().into_iter().flatten();
+    let mut violations: Vec<_> =
+        program.map(|found| Violation::new("task.command", found.description)).collect();
+    let mut require = |holds: bool, field: &str, rule: fmt::Arguments<'_>| {
+        violations.extend((!holds).then(|| Violation::new(field, rule.to_string())));
+    };
+    let is_text = |text: &str| text.len() <= MAX_TEXT_BYTES && !text.contains('\0');
+    let has_program = input.command.first().is_some_and(|program| !program.is_empty());
+    require(has_program, "task.command", format_args!("must name a program"));
+    let bytes = input.bytes();
+    require(
+        bytes <= MAX_JOB_INPUT_BYTES,
+        "task",
+        format_args!(
+            "the command, stdin and files have {bytes} bytes, and the limit is {MAX_JOB_INPUT_BYTES}"
+        ),
+    );
+    require(
+        input.files.len() <= MAX_JOB_FILES,
+        "task.files",
+        format_args!("must have at most {MAX_JOB_FILES} files"),
+    );
+    require(
+        input.files.iter().all(|file| !file.path.is_empty() && is_text(&file.path)),
+        "task.files",
+        format_args!("a path must have 1 to {MAX_TEXT_BYTES} bytes, and no NUL"),
+    );
+    require(
+        is_text(&input.user),
+        "task.user",
+        format_args!("must have at most {MAX_TEXT_BYTES} bytes, and no NUL"),
+    );
+    require(
+        (MIN_TIME_LIMIT..=MAX_TIME_LIMIT).contains(&input.time_limit),
+        "task.time_limit",
+        format_args!("must be from 1 millisecond to 1 hour"),
+    );
+    require(
+        input.output_limit <= MAX_JOB_OUTPUT_BYTES,
+        "task.output_limit",
+        format_args!("must be at most {MAX_JOB_OUTPUT_BYTES} bytes"),
+    );
+    require(
+        (MIN_RETENTION..=MAX_RETENTION).contains(&retention),
+        "retention",
+        format_args!("must be from 1 second to 24 hours"),
+    );
+    if violations.is_empty() { Ok(()) } else { Err(violations) }
+}
