@@ -21,6 +21,7 @@ async fn sandboxes_volumes_and_templates_are_managed() {
     templates(&one).await;
     confinement(&cluster, &one).await;
     bad_input(&one).await;
+    every_operation_requires_a_token(&one).await;
 }
 
 async fn patch(http: &Http, path: &str, body: &Value) -> Reply {
@@ -219,6 +220,21 @@ async fn confinement(cluster: &Cluster, http: &Http) {
         for (http, status) in [(&neighbour, 404), (&viewer, 403), (&http.without_token(), 401)] {
             let reply = Reply::to(http.json_request(method, &format!("{own}{route}"), &body)).await;
             assert_eq!(reply.status, status, "{method} {route}: {}", reply.text);
+        }
+    }
+}
+
+async fn every_operation_requires_a_token(http: &Http) {
+    let anonymous = http.without_token();
+    let document = anonymous.get("/openapi.json").await.json(200);
+    let paths = document["paths"].as_object().unwrap();
+    assert!(paths.contains_key(SANDBOXES));
+    for (path, operations) in paths {
+        // Each parameter's name is also a valid value.
+        let path = path.replace(['{', '}'], "");
+        for method in operations.as_object().unwrap().keys() {
+            let reply = Reply::to(anonymous.request(&method.to_uppercase(), &path)).await;
+            assert_eq!(reply.status, 401, "{method} {path}: {}", reply.text);
         }
     }
 }
