@@ -73,7 +73,7 @@ impl Previews {
         let permit = self.gatekeeper.admit(&addressed, &credentials).await?;
 
         headers::for_application(&mut head, &origin, upgrade.is_some());
-        let pool = self.pools.of(&permit);
+        let pool = self.pools.of(&permit.namespace, &permit.key.sandbox_id);
         let (connection, mut response) = self.send(&pool, &permit, Request::from_parts(head, body)).await?;
         let switches = response.status() == StatusCode::SWITCHING_PROTOCOLS;
         headers::for_client(response.headers_mut(), &origin, switches);
@@ -91,6 +91,13 @@ impl Previews {
         }
     }
 
+    /// Whether a request without any token gets the same permit.
+    async fn is_public(&self, permit: &Permit) -> bool {
+        let to =
+            Addressed { sandbox_id: permit.key.sandbox_id.clone(), port: permit.key.port, by_host: true };
+        self.gatekeeper.admit(&to, &Credentials::default()).await.is_ok_and(|public| public.key == permit.key)
+    }
+
     /// Sends a request and waits for the head of the response. If the application has just closed a reused connection, a
     /// request that is safe to repeat goes to another one.
     async fn send(
@@ -99,8 +106,9 @@ impl Previews {
         permit: &Permit,
         mut request: Request,
     ) -> Result<(Connection, Response<Incoming>), ApiError> {
+        let is_public = self.is_public(permit).await;
         loop {
-            let mut connection = pool.connection(&self.gateway, permit).await?;
+            let mut connection = pool.connection(&self.gateway, permit, is_public).await?;
             let (head, body) = request.into_parts();
             let is_repeatable = connection.is_reused && head.method.is_idempotent() && body.is_end_stream();
             let copy = is_repeatable.then(|| Request::from_parts(head.clone(), Body::empty()));
