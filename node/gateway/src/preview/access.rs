@@ -37,6 +37,13 @@ pub(super) struct Key {
     proof: Proof,
 }
 
+impl Key {
+    /// Whether the request was admitted only because the port is public.
+    pub(super) fn is_public(&self) -> bool {
+        self.proof == Proof::PublicPort
+    }
+}
+
 /// An authorized request.
 #[derive(Clone)]
 pub(super) struct Permit {

@@ -91,13 +91,6 @@ impl Previews {
         }
     }
 
-    /// Whether a request without any token gets the same permit.
-    async fn is_public(&self, permit: &Permit) -> bool {
-        let to =
-            Addressed { sandbox_id: permit.key.sandbox_id.clone(), port: permit.key.port, by_host: true };
-        self.gatekeeper.admit(&to, &Credentials::default()).await.is_ok_and(|public| public.key == permit.key)
-    }
-
     /// Sends a request and waits for the head of the response. If the application has just closed a reused connection, a
     /// request that is safe to repeat goes to another one.
     async fn send(
@@ -106,9 +99,8 @@ impl Previews {
         permit: &Permit,
         mut request: Request,
     ) -> Result<(Connection, Response<Incoming>), ApiError> {
-        let is_public = self.is_public(permit).await;
         loop {
-            let mut connection = pool.connection(&self.gateway, permit, is_public).await?;
+            let mut connection = pool.connection(&self.gateway, permit, permit.key.is_public()).await?;
             let (head, body) = request.into_parts();
             let is_repeatable = connection.is_reused && head.method.is_idempotent() && body.is_end_stream();
             let copy = is_repeatable.then(|| Request::from_parts(head.clone(), Body::empty()));

@@ -69,11 +69,11 @@ fn events_record_the_principal_and_whom_a_gateway_acts_for() {
         world.run(&request).1.events[0].header.actor,
         Actor::Authenticated("token gw for box-7".into())
     );
-    let none = crate::Grants::default();
+    let none = Grants::default();
     for grants in [
-        crate::Grants { host_network: true, ..none },
-        crate::Grants { host_ports: true, ..none },
-        crate::Grants { process: true, ..none },
+        Grants { host_network: true, ..none },
+        Grants { host_ports: true, ..none },
+        Grants { process: true, ..none },
     ] {
         let with_more_grants = Principal { grants, ..acting.clone() };
         assert_eq!(world.denied(&with_more_grants, create_in("a/y")), "UNAUTHENTICATED");
