@@ -7,14 +7,15 @@ use pulldown_cmark::{Event, Options, Parser, Tag, TagEnd};
 
 use super::repository;
 
-/// The text files under `dir` with their contents, without Git's and Cargo's own directories.
+/// The text files under `dir` with their contents, without the directories of Git, Cargo and npm.
 fn text_files(dir: &Path) -> Vec<(PathBuf, String)> {
     let mut files = Vec::new();
     for entry in fs::read_dir(dir).unwrap().map(Result::unwrap) {
         let path = entry.path();
         if !entry.file_type().unwrap().is_dir() {
             files.extend(fs::read_to_string(&path).map(|text| (path, text)));
-        } else if !path.ends_with(".git") && !path.ends_with("target") && !path.join("CACHEDIR.TAG").exists()
+        } else if ![".git", "target", "node_modules"].iter().any(|name| path.ends_with(name))
+            && !path.join("CACHEDIR.TAG").exists()
         {
             files.extend(text_files(&path));
         }
