@@ -7,7 +7,7 @@ use prost::Message;
 use prost_types::field_descriptor_proto::Type;
 use prost_types::{EnumDescriptorProto, FileDescriptorSet};
 
-const FILES: [&str; 17] = [
+const FILES: [&str; 18] = [
     "sandkeeper/v1/common.proto",
     "sandkeeper/v1/task.proto",
     "sandkeeper/v1/exec.proto",
@@ -23,6 +23,7 @@ const FILES: [&str; 17] = [
     "sandkeeper/v1/agent.proto",
     "sandkeeper/v1/cluster.proto",
     "sandkeeper/v1/access.proto",
+    "sandkeeper/v1/ssh_key.proto",
     "sandkeeper/v1/certificate.proto",
     "sandkeeper/internal/v1/peer.proto",
 ];

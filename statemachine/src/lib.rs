@@ -98,8 +98,8 @@ pub use template::{Shape, Template, TemplateOrigin, TemplateStart};
 pub use text_map::{Labels, TextMap};
 pub use unknown::{Adoptable, Origin, UnknownByAgent, UnknownSandbox};
 pub use version::{
-    CLUSTER_VERSION, JOBS_SINCE, KEPT_SETTINGS_SINCE, SECURITY_SINCE, TAGGED_FIELDS_SINCE, TEMPLATES_SINCE,
-    VOLUMES_SINCE,
+    BOXES_SINCE, CLUSTER_VERSION, JOBS_SINCE, KEPT_SETTINGS_SINCE, SECURITY_SINCE, TAGGED_FIELDS_SINCE,
+    TEMPLATES_SINCE, VOLUMES_SINCE,
 };
 pub use volume::{
     Checkpoint, CheckpointOffer, Fork, HOME_PATH, LocalCopy, Mount, MountRequest, OwnedVolume, SnapshotEvent,

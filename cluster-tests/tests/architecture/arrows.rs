@@ -20,7 +20,7 @@ use cargo_metadata::{DependencyKind, Package};
 use crate::workspace::{directory, is_test_crate, package, packages, read, root, sources};
 
 /// Each product crate, and the product crates that it may depend on. Names omit the prefix `sandkeeper-`.
-const ARROWS: [(&str, &[&str]); 18] = [
+const ARROWS: [(&str, &[&str]); 19] = [
     (
         "sandkeeper",
         &[
@@ -51,6 +51,7 @@ const ARROWS: [(&str, &[&str]); 18] = [
             "proto",
             "store",
             "transport",
+            "vm",
             "volumes",
         ],
     ),
@@ -69,6 +70,7 @@ const ARROWS: [(&str, &[&str]); 18] = [
     ("statemachine", &["failpoints"]),
     ("store", &["failpoints"]),
     ("transport", &["pki"]),
+    ("vm", &["guest"]),
     ("volumes", &["failpoints", "proto", "store"]),
 ];
 

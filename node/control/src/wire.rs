@@ -86,7 +86,7 @@ pub(crate) fn volume_kind(kind: VolumeKind) -> v1::VolumeKind {
 /// Encodes a checkpoint.
 pub(crate) fn checkpoint(checkpoint: &Checkpoint) -> v1::Checkpoint {
     let Checkpoint { name, digest, time, size_bytes, used_bytes, uploaded_bytes } = checkpoint.clone();
-    v1::Checkpoint { name, digest, time: time.0, size_bytes, used_bytes, uploaded_bytes }
+    v1::Checkpoint { name, digest, time: time.0, size_bytes, used_bytes, uploaded_bytes, vm_written: false }
 }
 
 /// Prefixes the error of a parsed name with its field.

@@ -18,7 +18,7 @@ const PAUSE: std::ops::Range<u64> = 1_000..6_000;
 
 /// Works until it is told to end, and leaves the template in place.
 pub(super) async fn work(mut caller: Caller, pool: &'static str) {
-    create(&mut caller, pool).await;
+    Box::pin(create(&mut caller, pool)).await;
     while !caller.is_over() {
         let pause = caller.rng.random_range(PAUSE);
         caller.rest(Duration::from_millis(pause)).await;
@@ -26,7 +26,7 @@ pub(super) async fn work(mut caller: Caller, pool: &'static str) {
             Box::pin(update(&mut caller, pool)).await;
         } else {
             delete(&mut caller).await;
-            create(&mut caller, pool).await;
+            Box::pin(create(&mut caller, pool)).await;
         }
     }
 }
@@ -83,7 +83,7 @@ async fn update(caller: &mut Caller, pool: &str) {
         let request = request.clone();
         async move { client.update_template(request).await.map(|answer| done(answer.header)) }
     };
-    caller.until_known(action("update template"), call).await;
+    Box::pin(caller.until_known(action("update template"), call)).await;
 }
 
 async fn delete(caller: &mut Caller) {

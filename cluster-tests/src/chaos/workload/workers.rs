@@ -245,7 +245,12 @@ impl Worker {
                     let request = v1::SuspendSandboxRequest { request_id, r#ref, expected_revision: 0 };
                     client.suspend(request).await.map(|answer| sandbox(answer.header, answer.sandbox))
                 } else {
-                    let request = v1::ResumeSandboxRequest { request_id, r#ref, expected_revision: 0 };
+                    let request = v1::ResumeSandboxRequest {
+                        request_id,
+                        r#ref,
+                        expected_revision: 0,
+                        wait_for_capacity: false,
+                    };
                     client.resume(request).await.map(|answer| sandbox(answer.header, answer.sandbox))
                 }
             }

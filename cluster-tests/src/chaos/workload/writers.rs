@@ -180,6 +180,7 @@ impl Writer {
                         r#ref,
                         expected_revision: 0,
                         wait_for_capacity: true,
+                        cold: false,
                     };
                     client.start(request).await.map(|answer| sandbox(answer.header, answer.sandbox))
                 }

@@ -55,7 +55,7 @@ pub(super) async fn run<R: Runtime>(
 }
 
 fn spec(wire: v1::ExecCommand) -> ExecSpec {
-    let v1::ExecCommand { command, envs, working_dir, terminal, stdin, user } = wire;
+    let v1::ExecCommand { command, envs, working_dir, terminal, stdin, user, .. } = wire;
     ExecSpec { command, envs, working_dir, terminal: terminal.map(size), stdin, user }
 }
 

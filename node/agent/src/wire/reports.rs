@@ -105,6 +105,8 @@ fn describe(fence: &Fence, sandbox: &Sandbox, host: &str) -> v1::SandboxReport {
         frozen: sandbox.is_frozen(),
         idle_timeout_millis: sandbox.order.idle_timeout.map_or(0, millis),
         idle: sandbox.idle,
+        memory_lost: false,
+        saved_memory: None,
     }
 }
 

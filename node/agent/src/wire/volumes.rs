@@ -20,7 +20,7 @@ fn volume(volume: v1::AttachedVolume) -> Result<VolumeSpec, String> {
         v1::VolumeKind::Named => VolumeKind::Named,
         v1::VolumeKind::Home => VolumeKind::Home,
         v1::VolumeKind::Disk => VolumeKind::Disk,
-        v1::VolumeKind::Unspecified => {
+        v1::VolumeKind::Unspecified | v1::VolumeKind::Machine => {
             return Err(format!("volume {} has the unknown kind {}", volume.volume_id, volume.kind));
         }
     };

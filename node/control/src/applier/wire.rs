@@ -58,6 +58,7 @@ pub(super) fn create_command(
         allow_setuid: spec.template.options().allow_setuid,
         egress: egress(spec.template.options()),
         idle_timeout_millis: idle_timeout_millis(sandbox),
+        restore: None,
     }
 }
 

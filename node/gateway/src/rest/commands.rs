@@ -73,8 +73,15 @@ async fn start(call: Call, sandbox: String, request: ExecRequest) -> Result<Runn
     let stdin = encoding
         .decode(stdin)
         .map_err(|error| ApiError::invalid("stdin", format!("is not base64: {error}")))?;
-    let command =
-        v1::ExecCommand { command, envs, working_dir, user, stdin: !stdin.is_empty(), terminal: None };
+    let command = v1::ExecCommand {
+        command,
+        envs,
+        working_dir,
+        user,
+        stdin: !stdin.is_empty(),
+        terminal: None,
+        session: 0,
+    };
     let task =
         v1::StartTask { command: Some(command), timeout: timeout.map(Into::into), ..Default::default() };
     let exec = call.agent_client().exec(call.sandbox(sandbox), ExecTask::Start(task)).await?;

@@ -98,7 +98,8 @@ async fn start_sandbox(
 ) -> Result<Json<Sandbox>, ApiError> {
     let StartOptions { wait_for_capacity, expected_revision } = options;
     let r#ref = Some(call.sandbox(sandbox));
-    let request = v1::StartSandboxRequest { request_id, r#ref, expected_revision, wait_for_capacity };
+    let request =
+        v1::StartSandboxRequest { request_id, r#ref, expected_revision, wait_for_capacity, cold: false };
     Ok(Sandbox::json(call.client().start(request).await?.sandbox))
 }
 
@@ -129,7 +130,9 @@ async fn resume_sandbox(
     Json(options): Json<Precondition>,
 ) -> Result<Json<Sandbox>, ApiError> {
     let (r#ref, expected_revision) = (Some(call.sandbox(sandbox)), options.expected_revision);
-    let response =
-        call.client().resume(v1::ResumeSandboxRequest { request_id, r#ref, expected_revision }).await?;
+    let response = call
+        .client()
+        .resume(v1::ResumeSandboxRequest { request_id, r#ref, expected_revision, wait_for_capacity: false })
+        .await?;
     Ok(Sandbox::with_warning(response.sandbox, response.warning))
 }

@@ -218,6 +218,8 @@ impl SandboxSpec {
             volumes: self.volumes.into_iter().map(mount).collect(),
             home: self.home.map(owned),
             disk: self.disk.map(owned),
+            no_memory_snapshot: false,
+            template_namespace: String::new(),
         })
     }
 }

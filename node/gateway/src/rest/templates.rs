@@ -54,12 +54,23 @@ struct WarmPool {
     failures: u32,
     /// When the cluster tries again.
     retry_time: Option<Time>,
+    /// For a template of virtual machines, the state of its golden memory snapshot: `building` or `ready`.
+    memory_snapshot: String,
 }
 
 impl From<v1::Template> for Template {
     fn from(wire: v1::Template) -> Self {
-        let v1::WarmPoolStatus { target, ready, starting, hits, misses, problem, failures, retry_time } =
-            wire.pool.unwrap_or_default();
+        let v1::WarmPoolStatus {
+            target,
+            ready,
+            starting,
+            hits,
+            misses,
+            problem,
+            failures,
+            retry_time,
+            memory_snapshot,
+        } = wire.pool.unwrap_or_default();
         Self {
             namespace: wire.namespace,
             name: wire.name,
@@ -69,6 +80,7 @@ impl From<v1::Template> for Template {
             warm_min: wire.warm_min,
             warm_max: wire.warm_max,
             pool: WarmPool {
+                memory_snapshot,
                 target,
                 ready,
                 starting,

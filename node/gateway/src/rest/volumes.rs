@@ -22,8 +22,8 @@ pub(super) fn routes() -> OpenApiRouter<Gateway> {
 }
 
 enumeration! {
-    /// A `home` or a `disk` belongs to one sandbox, and is deleted with it.
-    VolumeKind { Named, Home, Disk }
+    /// A `home`, `disk` or `machine` belongs to one sandbox, and is deleted with it.
+    VolumeKind { Named, Home, Disk, Machine }
 }
 
 /// A persistent disk.

@@ -96,6 +96,7 @@ async fn exec(args: ExecArgs, context: &Context) -> Result<i32, CliError> {
         terminal,
         stdin: args.interactive,
         user: args.user,
+        session: 0,
     };
     let timeout = args.timeout.map(TryInto::try_into).transpose();
     let timeout = timeout.map_err(|_| CliError::Usage("--timeout must be at most 365 days".to_owned()))?;

@@ -35,6 +35,7 @@ pub async fn run(args: StartArgs, context: &Context) -> Result<(), CliError> {
         r#ref: Some(args.target.to_ref(context.namespace())),
         expected_revision: args.guard.expected_revision,
         wait_for_capacity: args.wait_for_capacity,
+        cold: false,
     };
     let v1::StartSandboxResponse { header, sandbox } = context.client.start(request).await?;
     wait::print_started(header, sandbox, args.wait, context).await

@@ -62,7 +62,12 @@ pub async fn suspend(
 pub async fn resume(ResumeArgs { targets, guard }: &ResumeArgs, context: &Context) -> Result<(), CliError> {
     let resume = async |target| -> Result<_, CliError> {
         let ChangeArgs { request_id, expected_revision } = guard.clone();
-        let request = v1::ResumeSandboxRequest { request_id, r#ref: Some(target), expected_revision };
+        let request = v1::ResumeSandboxRequest {
+            request_id,
+            r#ref: Some(target),
+            expected_revision,
+            wait_for_capacity: false,
+        };
         let response = context
             .client
             .resume(request)

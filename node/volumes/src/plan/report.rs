@@ -197,5 +197,6 @@ fn describe(copy: &LocalCopy) -> VolumeCopy {
         matches: record.matches.map(|checkpoint| checkpoint.name).unwrap_or_default(),
         mounted: copy.mounted,
         salvaged: salvage.and_then(|finished| finished.checkpoint.clone()),
+        vm_written: false,
     }
 }

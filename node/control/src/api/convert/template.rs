@@ -152,6 +152,7 @@ pub(crate) fn template(template: &NamedTemplate, pool: PoolStatus) -> v1::Templa
             failures: pool.failures,
             problem: pool.problem,
             retry_time: pool.retry_at.map_or(0, |time| time.0),
+            memory_snapshot: String::new(),
         }),
     }
 }

@@ -107,7 +107,7 @@ fn offer(
 
 /// Accepts only a checkpoint that was written to `target`, so that an agent cannot attach the data of another volume.
 fn checkpoint(wire: v1::Checkpoint, target: Target, max_size: u64) -> Result<Checkpoint, String> {
-    let v1::Checkpoint { name, digest, time, size_bytes, used_bytes, uploaded_bytes } = wire;
+    let v1::Checkpoint { name, digest, time, size_bytes, used_bytes, uploaded_bytes, .. } = wire;
     let reference = CheckpointRef { name, digest };
     let Target { owner, sequence, .. } = target;
     if reference.target() != Some(target) {

@@ -46,6 +46,7 @@ fn assignment(volume: &Volume) -> Option<v1::VolumeAssignment> {
         head: volume.head.as_ref().map(checkpoint),
         next_sequence: volume.checkpoints + 1,
         checkpoint_request: volume.open_request().map_or(0, |request| request.0),
+        vm_written: false,
     })
 }
 

@@ -55,6 +55,7 @@ async fn start(
         stdin: pty.is_some() || stdin.unwrap_or(true),
         terminal: pty.map(Into::into),
         user: access.user.clone(),
+        session: 0,
     };
     let task = ExecTask::Start(v1::StartTask {
         command: Some(command),
