@@ -8,6 +8,7 @@ use sandkeeper_proto::v1::fleet_service_client::FleetServiceClient;
 use sandkeeper_proto::v1::job_service_client::JobServiceClient;
 use sandkeeper_proto::v1::process_service_client::ProcessServiceClient;
 use sandkeeper_proto::v1::sandbox_service_client::SandboxServiceClient;
+use sandkeeper_proto::v1::ssh_key_service_client::SshKeyServiceClient;
 use sandkeeper_proto::v1::template_service_client::TemplateServiceClient;
 use sandkeeper_proto::v1::volume_service_client::VolumeServiceClient;
 
@@ -54,4 +55,8 @@ pub(crate) fn cluster(channel: Transport) -> ClusterServiceClient<Transport> {
 
 pub(crate) fn access(channel: Transport) -> AccessServiceClient<Transport> {
     AccessServiceClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES)
+}
+
+pub(crate) fn ssh_key(channel: Transport) -> SshKeyServiceClient<Transport> {
+    SshKeyServiceClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES)
 }

@@ -7,7 +7,7 @@ use crate::client::{Client, Kind, Retry};
 use crate::error::ClientError;
 
 /// A mutation without a request ID that has the same effect when it is repeated.
-const IDEMPOTENT: Kind = Kind { retry: Retry::SameId, ..Kind::SHORT };
+pub(super) const IDEMPOTENT: Kind = Kind { retry: Retry::SameId, ..Kind::SHORT };
 
 impl Client {
     /// Returns the principal that the cluster sees in this client's calls.

@@ -9,6 +9,7 @@ mod job;
 mod process;
 mod sandbox;
 mod secrets;
+mod ssh_key;
 mod template;
 mod volume;
 
