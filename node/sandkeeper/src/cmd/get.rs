@@ -143,6 +143,8 @@ fn suspension(sandbox: &v1::Sandbox) -> &'static str {
     match sandbox.suspension() {
         v1::Suspension::Unspecified => "",
         v1::Suspension::Frozen => "frozen on its agent; it keeps its memory and its allocation",
+        v1::Suspension::Saving => "paused while its agent saves its memory",
+        v1::Suspension::Saved => "its memory is saved with its volumes; it has no allocation",
     }
 }
 

@@ -94,6 +94,7 @@ pub fn with_owned_volumes(mut create: v1::CreateSandboxRequest) -> (v1::CreateSa
         let (key, owned) = match mount.kind() {
             v1::VolumeKind::Home => ("home", &mut create.home),
             v1::VolumeKind::Disk => ("disk", &mut create.disk),
+            v1::VolumeKind::Machine => continue,
             v1::VolumeKind::Named | v1::VolumeKind::Unspecified => {
                 create.volumes.push(v1::VolumeMount { volume_id: String::new(), kind: 0, ..mount });
                 continue;
