@@ -20,7 +20,7 @@ use cargo_metadata::{DependencyKind, Package};
 use crate::workspace::{directory, is_test_crate, package, packages, read, root, sources};
 
 /// Each product crate, and the product crates that it may depend on. Names omit the prefix `sandkeeper-`.
-const ARROWS: [(&str, &[&str]); 19] = [
+const ARROWS: [(&str, &[&str]); 20] = [
     (
         "sandkeeper",
         &[
@@ -48,6 +48,7 @@ const ARROWS: [(&str, &[&str]); 19] = [
             "enrolment",
             "failpoints",
             "guest",
+            "ioctls",
             "proto",
             "store",
             "transport",
@@ -63,6 +64,7 @@ const ARROWS: [(&str, &[&str]); 19] = [
     ("failpoints", &[]),
     ("gateway", &["client", "transport"]),
     ("guest", &["archive", "proto"]),
+    ("ioctls", &[]),
     ("load", &["client"]),
     ("mcp", &["client"]),
     ("pki", &[]),
@@ -70,7 +72,7 @@ const ARROWS: [(&str, &[&str]); 19] = [
     ("statemachine", &["failpoints"]),
     ("store", &["failpoints"]),
     ("transport", &["pki"]),
-    ("vm", &["guest"]),
+    ("vm", &["guest", "ioctls"]),
     ("volumes", &["failpoints", "proto", "store"]),
 ];
 

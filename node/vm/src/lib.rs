@@ -1,1 +1,4 @@
 //! Virtual machines.
+
+pub mod channel;
+pub mod protocol;
