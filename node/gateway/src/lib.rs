@@ -1,4 +1,4 @@
-//! The gateway: HTTP and DNS for users, gRPC to the control nodes.
+//! The gateway: HTTP, SSH and DNS for users, gRPC to the control nodes.
 //!
 //! Architecture invariant: the gateway keeps no state that a request depends on, and uses only the public gRPC API. Any
 //! number of gateways can serve one cluster, and a caller may move between them with every request.
@@ -21,6 +21,7 @@ mod rest;
 mod router;
 mod server;
 mod signing;
+mod ssh;
 mod transfer;
 mod unread_body;
 mod wake;
@@ -29,3 +30,4 @@ pub use config::Config;
 pub use dns::DnsListener;
 pub use gateway::Gateway;
 pub use signing::SigningKey;
+pub use ssh::{HostKey, HostKeyError, SshConfig, SshListener};

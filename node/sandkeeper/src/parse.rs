@@ -193,6 +193,13 @@ pub fn listen_address(text: &str) -> Result<SocketAddr, String> {
     })
 }
 
+/// Whether the text is one label of a DNS name.
+pub fn is_dns_label(label: &str) -> bool {
+    (1..=63).contains(&label.len())
+        && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
+        && label.trim_matches('-') == label
+}
+
 /// An image registry, as `HOST` or `HOST:PORT`.
 pub fn registry(text: &str) -> Result<String, String> {
     let checked = match text.parse::<Host>() {

@@ -121,7 +121,7 @@ impl Table {
 }
 
 /// An IPv4 address, or the /64 of an IPv6 address, since one machine may have all of that.
-fn client_of(remote: SocketAddr) -> IpAddr {
+pub(crate) fn client_of(remote: SocketAddr) -> IpAddr {
     match remote.ip().to_canonical() {
         IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() & !u128::from(u64::MAX)).into(),
         address @ IpAddr::V4(_) => address,

@@ -25,6 +25,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpListener;
 use tokio::time::{sleep, timeout};
 
+pub(crate) use self::connections::client_of;
 use self::connections::{Connection, Connections, FIRST_REQUEST_TIMEOUT};
 use self::socket::{Accepted, Socket};
 use crate::gateway::Gateway;

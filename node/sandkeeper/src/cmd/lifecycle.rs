@@ -78,7 +78,7 @@ pub struct LifecycleArgs {
 
 /// What happens to an idle sandbox.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-enum IdleAction {
+pub enum IdleAction {
     /// Freeze its processes, and keep its memory
     Suspend,
     /// Stop it, and keep its volumes

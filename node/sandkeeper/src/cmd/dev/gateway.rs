@@ -20,6 +20,7 @@ use crate::error::CliError;
 pub const NAME: &str = "gateway";
 /// The distances of the ports from the base port.
 const HTTP_OFFSET: u16 = 3;
+const SSH_OFFSET: u16 = 4;
 const DNS_OFFSET: u16 = 5;
 /// The file in the cluster's directory that a shell sources to use the gateway.
 const ENV_FILE: &str = "gateway.env";
@@ -37,6 +38,12 @@ fn address(layout: &Layout) -> SocketAddr {
 
 fn dns_address(layout: &Layout) -> SocketAddr {
     (Ipv4Addr::LOCALHOST, layout.nodes[0].api.port() + DNS_OFFSET).into()
+}
+
+/// `None`: SSH is off.
+fn ssh_address(layout: &Layout) -> Option<SocketAddr> {
+    let default = (Ipv4Addr::LOCALHOST, layout.nodes[0].api.port() + SSH_OFFSET).into();
+    layout.ssh.ssh_template.as_ref().map(|_| layout.ssh.ssh_listen.unwrap_or(default))
 }
 
 /// Browsers and curl resolve every name below `localhost` to loopback.
@@ -59,14 +66,19 @@ pub fn program(layout: &Layout) -> Program {
     }
     program.arg("--listen", address(layout)).arg("--domain", domain(layout));
     program.arg("--dns-listen", dns_address(layout));
+    let mut ssh = layout.ssh.clone();
+    ssh.ssh_listen = ssh_address(layout);
+    for (key, value) in ssh.settings() {
+        program.flag(&format!("--{}={value}", key.replace('_', "-")));
+    }
     program.arg("--log-level", &layout.log_level).arg(EXIT_WITH_PARENT, std::process::id());
     program
 }
 
 /// Checks the ports, creates the tokens that are missing, and writes [`ENV_FILE`]. Returns the token for callers.
 pub async fn prepare(layout: &Layout, admin: &Client) -> Result<String, CliError> {
-    let ports = [address(layout).port(), dns_address(layout).port()];
-    if let Some(port) = ports.into_iter().find(|port| !is_free(*port)) {
+    let ports = [address(layout), dns_address(layout)].into_iter().chain(ssh_address(layout));
+    if let Some(port) = ports.map(|address| address.port()).find(|port| !is_free(*port)) {
         return Err(anyhow!(
             "its port {port} is in use; stop the process that listens on it, or choose another --base-port"
         )
@@ -125,9 +137,30 @@ pub fn banner(layout: &Layout, api_key: &str, program: &str) -> String {
     format!(
         "Console and HTTP API: http://{}/\nToken: {api_key}\n\n\
          For E2B's SDKs, set these variables (also in {}) and create their default template:\n\
-         {}  {program} template create base{image} -- sleep infinity\n\n",
+         {}  {program} template create base{image} -- sleep infinity\n\n{}",
         address(layout),
         layout.root().join(ENV_FILE).display(),
         exports(layout, api_key, "  "),
+        ssh_banner(layout, program, image).unwrap_or_default(),
     )
+}
+
+fn ssh_banner(layout: &Layout, program: &str, image: &str) -> Option<String> {
+    let (v1::TemplateRef { namespace, name }, address) =
+        (layout.ssh.ssh_template.as_ref()?, ssh_address(layout)?);
+    let namespace = if namespace == "default" { String::new() } else { format!(" -n {namespace}") };
+    // Only root has volumes, and a virtual machine needs one to be saved.
+    let home = if image.is_empty() { "" } else { " --home 1GiB" };
+    let add_key = if layout.ssh.has_open_signup() {
+        String::new()
+    } else {
+        format!("  {program} ssh-key add ~/.ssh/id_ed25519.pub\n")
+    };
+    let host = if address.ip().is_unspecified() { Ipv4Addr::LOCALHOST.into() } else { address.ip() };
+    Some(format!(
+        "For a box of your own, create the template and log in:\n  \
+         {program} template create {name}{namespace}{image}{home} --warm-min 1 -- sleep infinity\n\
+         {add_key}  ssh -p {} {host}\n\n",
+        address.port()
+    ))
 }

@@ -18,6 +18,7 @@ use super::ports::{DEFAULT_BASE_PORT, PORTS_A_NODE, Ports, find_ports};
 use super::security::SecurityFiles;
 use super::volumes::{self, VolumeSettings};
 use crate::cmd::agent::Runtime;
+use crate::cmd::gateway::SshArgs;
 use crate::error::CliError;
 use crate::machine;
 
@@ -61,6 +62,8 @@ pub struct Layout {
     /// The volume store.
     pub store: StoreUrl,
     volumes: VolumeSettings,
+    /// The gateway's SSH settings.
+    pub ssh: SshArgs,
     /// The keys, certificates and client settings.
     pub security: SecurityFiles,
     root: PathBuf,
@@ -160,6 +163,7 @@ impl Layout {
             network_dns: args.network_dns.clone(),
             store,
             volumes: args.volumes.clone(),
+            ssh: args.ssh.clone(),
             security: SecurityFiles::new(&root, args.secure),
             root,
             temporary,

@@ -29,6 +29,8 @@ use self::layout::Layout;
 use self::transcript::Transcript;
 use self::volumes::VolumeSettings;
 use super::agent::Runtime;
+use super::gateway::SshArgs;
+use super::settings::Origins;
 use crate::error::CliError;
 use crate::interrupt::Hangup;
 use crate::logging::{self, filter};
@@ -37,8 +39,8 @@ use crate::output::{Pipe, note};
 /// Run a local cluster of control nodes and agents
 ///
 /// With base port P, node i (0, 1, 2) listens on P+10i for clients and agents, on P+10i+1 for peers, and on P+10i+2
-/// for metrics. A gateway listens on P+3, and on P+5 for DNS. `dev` prints a token for it, and writes the variables
-/// for E2B's SDKs to gateway.env in the data directory.
+/// for metrics. A gateway listens on P+3, on P+4 for SSH, and on P+5 for DNS. `dev` prints a token for it, and writes
+/// the variables for E2B's SDKs to gateway.env in the data directory.
 ///
 /// If a process exits, `dev` reports it and prints the command that restarts it. The cluster keeps running
 /// while a majority of the control nodes is up. Ctrl-C terminates the sandboxes and stops all processes. With
@@ -46,7 +48,8 @@ use crate::output::{Pipe, note};
 #[derive(Args, Debug)]
 #[command(
     after_help = "Examples:\n  sandkeeper dev\n  sandkeeper dev --data-dir ./cluster --base-port 8600\n  \
-    sandkeeper dev --runtime containerd --network-nat\n  sandkeeper dev --secure\n  sandkeeper dev --demo"
+    sandkeeper dev --runtime containerd --network-nat\n  sandkeeper dev --secure\n  \
+    sandkeeper dev --ssh-template box --ssh-open-signup\n  sandkeeper dev --demo"
 )]
 pub struct DevArgs {
     /// Number of control nodes
@@ -93,6 +96,8 @@ pub struct DevArgs {
     log_level: String,
     #[command(flatten)]
     volumes: VolumeSettings,
+    #[command(flatten)]
+    ssh: SshArgs,
 }
 
 /// Agents of a cluster for benchmarks.
@@ -118,6 +123,7 @@ pub async fn simulated(nodes: u16, secure: bool) -> Result<Cluster, CliError> {
         demo: false,
         log_level: "warn".to_owned(),
         volumes: VolumeSettings::default(),
+        ssh: SshArgs::default(),
     };
     let mut cluster = Cluster::new(Layout::new(&args)?)?;
     note(cluster.layout().announcement());
@@ -140,6 +146,9 @@ pub async fn run(args: DevArgs) -> Result<(), CliError> {
     }
     if args.runtime == Runtime::Containerd {
         find_containerd(args.containerd_address.as_deref().unwrap_or(Path::new(DEFAULT_SOCKET)))?;
+    }
+    if args.ssh.config(&Origins::default())?.is_some() && args.demo {
+        return Err(CliError::Usage("--demo starts no gateway, so it cannot serve SSH".to_owned()));
     }
     filter::parse(&args.log_level, "--log-level")?;
     logging::start_for_messages()?;

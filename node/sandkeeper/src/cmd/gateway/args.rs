@@ -6,6 +6,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 
+use super::ssh::SshArgs;
 use crate::cmd::service::ServiceArgs;
 use crate::cmd::settings::SettingsFile;
 use crate::parse;
@@ -13,7 +14,7 @@ use crate::parse;
 /// The longest domain. A DNS name has 253 characters, and a sandbox's label with its dot takes up to 64.
 const MAX_DOMAIN: usize = 189;
 
-/// Run a gateway, which serves E2B's SDKs, REST, judge jobs, previews and the console over HTTP
+/// Run a gateway, which serves E2B's SDKs, REST, judge jobs, previews and the console over HTTP, and boxes over SSH
 ///
 /// A gateway keeps no state, so any number of them can serve one cluster. It demands a token from its callers, also in
 /// front of an open cluster. It needs a token or a client certificate of its own, with the role `gateway`.
@@ -25,6 +26,7 @@ const MAX_DOMAIN: usize = 189;
 #[command(after_help = "Examples:\n  \
     sandkeeper token create gateway --role gateway > gateway.token\n  \
     sandkeeper gateway --token-file gateway.token --domain localhost:7603\n  \
+    sandkeeper gateway --token-file gateway.token --ssh-template box --idle-timeout 10m\n  \
     sandkeeper gateway --servers node-1:7600,node-2:7600,node-3:7600 --ca-file ca.crt \\\n      \
     --token-file gateway.token --listen 0.0.0.0:443 --domain sandboxes.example.com \\\n      \
     --https-cert-file fullchain.pem --https-key-file privkey.pem")]
@@ -67,6 +69,8 @@ pub struct GatewayArgs {
     #[arg(long, env = "SANDKEEPER_SIGNING_KEY_FILE", value_name = "FILE", value_parser = parse::path(), hide_env_values = true)]
     pub(super) signing_key_file: Option<PathBuf>,
     #[command(flatten)]
+    pub(super) ssh: SshArgs,
+    #[command(flatten)]
     pub(super) service: ServiceArgs,
 }
 
@@ -81,6 +85,7 @@ impl GatewayArgs {
         file.path(&mut self.https_key_file, "https_key_file");
         file.boolean(&mut self.behind_tls_proxy, "behind_tls_proxy");
         file.path(&mut self.signing_key_file, "signing_key_file");
+        self.ssh.fill_from(file);
     }
 }
 
@@ -107,12 +112,7 @@ fn domain(text: &str) -> Result<String, String> {
     if name.parse::<IpAddr>().is_ok() {
         return Err("an IP address has no subdomains; use a DNS name, such as localhost:7603".to_owned());
     }
-    let is_label = |label: &str| {
-        (1..=63).contains(&label.len())
-            && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
-            && label.trim_matches('-') == label
-    };
-    let is_name = name.len() <= MAX_DOMAIN && name.split('.').all(is_label);
+    let is_name = name.len() <= MAX_DOMAIN && name.split('.').all(parse::is_dns_label);
     match port.map(str::parse::<u16>) {
         None if is_name => Ok(name.to_owned()),
         Some(Ok(port @ 1..)) if is_name => Ok(format!("{name}:{port}")),

@@ -1,6 +1,7 @@
-//! `sandkeeper gateway`: serves HTTP to users, and calls the control nodes for them.
+//! `sandkeeper gateway`: serves HTTP and SSH to users, and calls the control nodes for them.
 
 mod args;
+mod ssh;
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
@@ -8,12 +9,13 @@ use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
 use sandkeeper_client::{Client, Code, v1};
-use sandkeeper_gateway::{Config, DnsListener, Gateway, SigningKey};
+use sandkeeper_gateway::{Config, DnsListener, Gateway, SigningKey, SshConfig, SshListener};
 use sandkeeper_transport::tls::HttpsCertificate;
 use tokio::time::sleep;
 
 use self::args::DnsListen;
 pub use self::args::GatewayArgs;
+pub use self::ssh::SshArgs;
 use super::settings::{self, Origins};
 use super::{roles, service};
 use crate::context::Globals;
@@ -41,6 +43,7 @@ pub async fn run(mut args: GatewayArgs, mut globals: Globals) -> Result<(), CliE
     config.domain.clone_from(&args.domain);
     config.https = certificate.is_some() || args.behind_tls_proxy == Some(true);
     config.preview_connections = args.preview_connections;
+    let ssh = args.ssh.config(&origins)?;
     let stop = service::start(&args.service)?;
 
     let address = args.listen.unwrap_or(DEFAULT_LISTEN);
@@ -56,6 +59,7 @@ pub async fn run(mut args: GatewayArgs, mut globals: Globals) -> Result<(), CliE
         );
     }
     let dns = bind_dns(args.dns_listen).await?;
+    let ssh = bind_ssh(ssh).await?;
     if let Some(server) = client.servers().find(|server| globals.credentials.exposes_token(server)) {
         tracing::warn!(server, "tokens are sent to the control nodes without TLS; set --ca-file");
     }
@@ -67,6 +71,9 @@ pub async fn run(mut args: GatewayArgs, mut globals: Globals) -> Result<(), CliE
     let gateway = Gateway::new(config, client, key);
     if let Some(dns) = dns {
         dns.spawn(&gateway);
+    }
+    if let Some(ssh) = ssh {
+        ssh.spawn(&gateway);
     }
     gateway.serve(listener, certificate, stop.cancelled()).await;
     Ok(())
@@ -92,6 +99,17 @@ async fn bind_dns(setting: Option<DnsListen>) -> Result<Option<DnsListener>, Cli
     } else {
         tracing::warn!(%address, "serving DNS beyond loopback; anybody who reaches it can look up sandboxes");
     }
+    Ok(Some(listener))
+}
+
+async fn bind_ssh(settings: Option<(SocketAddr, SshConfig)>) -> Result<Option<SshListener>, CliError> {
+    let Some((address, config)) = settings else { return Ok(None) };
+    let open_signup = config.signup_quota.is_some();
+    let listener = SshListener::bind(address, config).await.map_err(|error| {
+        anyhow!("cannot serve SSH on {address}: {error}; choose another address with --ssh-listen")
+    })?;
+    let address = listener.address()?;
+    tracing::info!(%address, open_signup, "serving SSH");
     Ok(Some(listener))
 }
 

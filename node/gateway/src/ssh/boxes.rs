@@ -1,0 +1,150 @@
+//! The boxes of one key, and the sandboxes behind them.
+//!
+//! Architecture invariant: a sandbox is reached only through [`Boxes::find`] or [`Boxes::list`], which check that both its
+//! name and its label contain the key's id. Keys that share a namespace therefore cannot reach each other's boxes.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use sandkeeper_client::{Client, ClientError, Code, v1};
+
+use super::commands::BoxName;
+use super::config::SshConfig;
+
+/// Its value is the id of the key that owns a box.
+const KEY_LABEL: &str = "sandkeeper/ssh-key";
+
+/// The boxes of one key.
+pub(super) struct Boxes {
+    client: Client,
+    key: v1::SshKey,
+    config: Arc<SshConfig>,
+}
+
+/// Why something failed. The text is for the user.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum BoxError {
+    #[error("you have no box named {0}; `list` shows your boxes, and `spinup {0}` creates it")]
+    NotFound(BoxName),
+    #[error("{}", describe(.0))]
+    Cluster(#[from] ClientError),
+    #[error("{0}")]
+    Other(String),
+}
+
+/// An error without the addresses of control nodes.
+pub(super) fn describe(error: &ClientError) -> String {
+    if let Some(refusal) = error.refusal() {
+        return refusal.message.clone();
+    }
+    tracing::warn!(%error, "a call to the cluster failed");
+    "the cluster did not respond; try again later".to_owned()
+}
+
+/// Refers to a sandbox of any namespace by its id.
+pub(super) fn reference(sandbox: &v1::Sandbox) -> v1::SandboxRef {
+    let (sandbox_id, namespace) = (sandbox.sandbox_id.clone(), sandbox.namespace.clone());
+    v1::SandboxRef { sandbox_id, namespace, name: String::new() }
+}
+
+impl Boxes {
+    /// `client` must act for `key`.
+    pub(super) fn new(client: Client, key: v1::SshKey, config: Arc<SshConfig>) -> Self {
+        Self { client, key, config }
+    }
+
+    pub(super) fn client(&self) -> &Client {
+        &self.client
+    }
+
+    pub(super) fn key(&self) -> &v1::SshKey {
+        &self.key
+    }
+
+    /// The start of the names of this key's sandboxes.
+    fn prefix(&self) -> String {
+        format!("box-{}-", self.key.id)
+    }
+
+    fn labels(&self) -> BTreeMap<String, String> {
+        [(KEY_LABEL.to_owned(), self.key.id.clone())].into()
+    }
+
+    /// `None`: the sandbox is not a box of this key.
+    fn name_of(&self, sandbox: &v1::Sandbox) -> Option<BoxName> {
+        let name = BoxName::parse(sandbox.name.strip_prefix(&self.prefix())?).ok()?;
+        (sandbox.labels.get(KEY_LABEL) == Some(&self.key.id)).then_some(name)
+    }
+
+    pub(super) async fn find(&self, name: &BoxName) -> Result<Option<v1::Sandbox>, BoxError> {
+        let (namespace, full_name) = (self.key.namespace.clone(), format!("{}{name}", self.prefix()));
+        let target = v1::SandboxRef { namespace, name: full_name, sandbox_id: String::new() };
+        let sandbox = match self.client.get(target, v1::ReadOptions::default()).await {
+            Ok(found) => found.sandbox.unwrap_or_default(),
+            Err(error) if error.code() == Some(Code::NotFound) => return Ok(None),
+            Err(error) => return Err(error.into()),
+        };
+        if matches!(sandbox.phase(), v1::Phase::Terminating | v1::Phase::Gone) {
+            return Ok(None);
+        }
+        if self.name_of(&sandbox).as_ref() != Some(name) {
+            return Err(BoxError::Other(format!(
+                "the sandbox {} is not your box, because it lacks the label {KEY_LABEL}={}; use another name",
+                sandbox.name, self.key.id
+            )));
+        }
+        Ok(Some(sandbox))
+    }
+
+    pub(super) async fn list(&self) -> Result<BTreeMap<BoxName, v1::Sandbox>, BoxError> {
+        let (namespace, label_selector) = (self.key.namespace.clone(), self.labels());
+        let request = v1::ListSandboxesRequest { namespace, label_selector, ..Default::default() };
+        let all = self.client.list_all(request).await?.sandboxes.into_iter();
+        let live = all.filter(|sandbox| sandbox.phase() != v1::Phase::Terminating);
+        Ok(live.filter_map(|sandbox| Some((self.name_of(&sandbox)?, sandbox))).collect())
+    }
+
+    /// Creates a box, and waits until it runs. `None`: another login has created it first, or the deadline has passed.
+    pub(super) async fn create(
+        &self,
+        name: &BoxName,
+        deadline: Duration,
+    ) -> Result<Option<v1::Sandbox>, BoxError> {
+        let SshConfig { template, idle_timeout, idle_action, .. } = &*self.config;
+        let timeout = (*idle_timeout).try_into().ok();
+        let request = v1::CreateSandboxRequest {
+            namespace: self.key.namespace.clone(),
+            name: format!("{}{name}", self.prefix()),
+            labels: self.labels(),
+            template: template.name.clone(),
+            template_namespace: template.namespace.clone(),
+            idle: Some(v1::IdlePolicy { timeout, action: (*idle_action).into() }),
+            wait_for_capacity: true,
+            ..Default::default()
+        };
+        match self.client.with_deadline(deadline).create(request).await {
+            Ok(created) => Ok(created.sandbox),
+            Err(error) => match error.reason() {
+                Some("NAME_TAKEN" | "NOT_RUNNING_YET") => Ok(None),
+                Some("TEMPLATE_NOT_FOUND") => Err(BoxError::Other(format!(
+                    "cannot create box {name}: the template {1} does not exist yet; ask the operator to run \
+                     `sandkeeper template create {1} -n {0}`",
+                    template.namespace, template.name
+                ))),
+                Some("QUOTA_EXCEEDED") => Err(BoxError::Other(format!(
+                    "cannot create box {name}: {}; `remove NAME` deletes a box",
+                    describe(&error)
+                ))),
+                _ => Err(BoxError::Other(format!("cannot create box {name}: {}", describe(&error)))),
+            },
+        }
+    }
+
+    pub(super) async fn remove(&self, name: &BoxName) -> Result<(), BoxError> {
+        let sandbox = self.find(name).await?.ok_or_else(|| BoxError::NotFound(name.clone()))?;
+        let request = v1::TerminateSandboxRequest { r#ref: Some(reference(&sandbox)), ..Default::default() };
+        self.client.terminate(request).await?;
+        Ok(())
+    }
+}

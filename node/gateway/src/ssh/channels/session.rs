@@ -1,0 +1,234 @@
+//! A `session` channel: a shell, a command or an SFTP server in a box.
+
+use bytes::BytesMut;
+use russh::server::{Handle, Msg};
+use russh::{Channel, ChannelMsg, ChannelReadHalf};
+use sandkeeper_client::v1::{Phase, SessionKind};
+use sandkeeper_client::{ClientError, ExecEvent, ExecInput, ExecOutput, ExecTask, v1};
+
+use super::output::{Exit, Output};
+use super::variables::Variables;
+use super::{Target, signals};
+
+/// The exit status of a session that has failed. It is also the one that `ssh` uses for its own errors.
+const BROKEN: u32 = 255;
+/// While a session waits for its box, the client is backpressured after this much input.
+const MAX_EARLY_INPUT_BYTES: usize = 64 * 1024;
+const CTRL_C: u8 = 3;
+
+/// What a client has asked a session to run.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(in crate::ssh) enum Request {
+    Shell,
+    Command(String),
+    Sftp,
+}
+
+/// A session whose client has made its request. It ends with [`Self::run`] or [`Self::exit`].
+pub(in crate::ssh) struct Session {
+    input: Input,
+    output: Output,
+    variables: Variables,
+}
+
+/// The receiving side of the channel.
+struct Input {
+    channel: ChannelReadHalf,
+    terminal: Option<v1::TerminalSize>,
+    /// What the client has sent before the command's start.
+    early: BytesMut,
+    has_ended: bool,
+}
+
+impl Session {
+    /// Waits for the client's request. Returns `None` if the channel has closed.
+    pub(in crate::ssh) async fn start(channel: Channel<Msg>, connection: Handle) -> Option<(Self, Request)> {
+        let (channel, sender) = channel.split();
+        let mut input = Input { channel, terminal: None, early: BytesMut::new(), has_ended: false };
+        let mut variables = Variables::default();
+        let request = loop {
+            match input.channel.wait().await? {
+                ChannelMsg::RequestPty { term, col_width, row_height, .. } => {
+                    input.terminal = Some(v1::TerminalSize { rows: row_height, columns: col_width });
+                    if !term.is_empty() {
+                        variables.set("TERM".to_owned(), term);
+                    }
+                }
+                ChannelMsg::SetEnv { variable_name, variable_value, .. } => {
+                    variables.set(variable_name, variable_value);
+                }
+                ChannelMsg::RequestShell { .. } => break Ok(Request::Shell),
+                ChannelMsg::Exec { command, .. } => {
+                    let command = String::from_utf8(command).map(Request::Command);
+                    break command.map_err(|_| "the command is not valid UTF-8");
+                }
+                ChannelMsg::RequestSubsystem { name, .. } if name == "sftp" => break Ok(Request::Sftp),
+                ChannelMsg::Close => return None,
+                _ if input.is_full() => break Err("the client sent too much input before its command"),
+                message => input.keep(message),
+            }
+        };
+        let output = Output::new(sender, connection, input.terminal.is_some());
+        match request {
+            Ok(request) => Some((Self { input, output, variables }, request)),
+            Err(reason) => {
+                output.finish(fail(&output, reason).await).await;
+                None
+            }
+        }
+    }
+
+    pub(in crate::ssh) fn has_terminal(&self) -> bool {
+        self.input.terminal.is_some()
+    }
+
+    pub(in crate::ssh) fn output(&self) -> Output {
+        self.output.clone()
+    }
+
+    /// Completes when the client closes the channel, sends a signal, or types Ctrl-C. Other input is kept for
+    /// [`Self::run`]. It is cancel safe.
+    pub(in crate::ssh) async fn interrupted(&mut self) {
+        let input = &mut self.input;
+        while !input.is_full() {
+            match input.channel.wait().await {
+                Some(ChannelMsg::Close | ChannelMsg::Signal { .. }) | None => return,
+                Some(ChannelMsg::Data { data }) if input.terminal.is_some() && data.contains(&CTRL_C) => {
+                    return;
+                }
+                Some(message) => input.keep(message),
+            }
+        }
+        std::future::pending().await
+    }
+
+    /// Runs the request in a box until it exits or the client leaves, and closes the channel.
+    ///
+    /// # Errors
+    /// If the command did not start. The session is then unchanged.
+    pub(in crate::ssh) async fn run(
+        &mut self,
+        target: &Target,
+        request: &Request,
+    ) -> Result<(), ClientError> {
+        let (session, command) = match request {
+            Request::Shell => (SessionKind::Shell, Vec::new()),
+            Request::Command(line) => (SessionKind::Shell, vec![line.clone()]),
+            Request::Sftp => {
+                self.input.terminal = None;
+                (SessionKind::Sftp, Vec::new())
+            }
+        };
+        let command = v1::ExecCommand {
+            command,
+            envs: self.variables.passed(),
+            terminal: self.input.terminal,
+            stdin: true,
+            session: session.into(),
+            ..v1::ExecCommand::default()
+        };
+        let exec = target.client.exec(target.sandbox.clone(), ExecTask::Command(command)).await?;
+        let (to_box, from_box) = exec.split();
+        let exit = tokio::select! {
+            exit = relay_output(from_box, &self.output, target) => exit,
+            () = self.input.relay(&to_box) => None,
+        };
+        if let Some(exit) = exit {
+            self.output.finish(exit).await;
+        }
+        Ok(())
+    }
+
+    /// Ends a session that the gateway has served itself.
+    pub(in crate::ssh) async fn exit(self, code: u32) {
+        let Self { input, output, .. } = self;
+        drop(input);
+        output.finish(Exit::Status(code)).await;
+    }
+}
+
+impl Input {
+    fn is_full(&self) -> bool {
+        self.early.len() >= MAX_EARLY_INPUT_BYTES
+    }
+
+    /// Remembers a message that arrives before the command's start.
+    fn keep(&mut self, message: ChannelMsg) {
+        match message {
+            ChannelMsg::Data { data } => self.early.extend_from_slice(&data),
+            ChannelMsg::Eof => self.has_ended = true,
+            ChannelMsg::WindowChange { col_width, row_height, .. } if self.terminal.is_some() => {
+                self.terminal = Some(v1::TerminalSize { rows: row_height, columns: col_width });
+            }
+            _ => {}
+        }
+    }
+
+    /// Passes input to the command until the channel closes. Input for a command that has exited is discarded.
+    async fn relay(&mut self, to_box: &ExecInput) {
+        let is_terminal = self.terminal.is_some();
+        to_box.write(std::mem::take(&mut self.early).freeze()).await;
+        let mut early_end = self.has_ended.then_some(ChannelMsg::Eof);
+        loop {
+            let message = if early_end.is_some() { early_end.take() } else { self.channel.wait().await };
+            match message {
+                Some(ChannelMsg::Data { data }) => _ = to_box.write(data).await,
+                // As with sshd, a terminal stays open.
+                Some(ChannelMsg::Eof) if !is_terminal => _ = to_box.end().await,
+                Some(ChannelMsg::WindowChange { col_width, row_height, .. }) if is_terminal => {
+                    to_box.resize(v1::TerminalSize { rows: row_height, columns: col_width }).await;
+                }
+                Some(ChannelMsg::Signal { signal }) => {
+                    if let Some(number) = signals::number(&signal) {
+                        to_box.signal(number).await;
+                    }
+                }
+                Some(ChannelMsg::Close) | None => return,
+                Some(_) => {}
+            }
+        }
+    }
+}
+
+/// Passes the command's output to the client. Returns `None` if the connection has closed.
+async fn relay_output(mut from_box: ExecOutput, output: &Output, target: &Target) -> Option<Exit> {
+    let code = loop {
+        let is_open = match from_box.next().await {
+            Ok(ExecEvent::Stdout(data)) => output.write_stdout(data).await,
+            Ok(ExecEvent::Stderr(data)) => output.write_stderr(data).await,
+            Ok(ExecEvent::Exited(code)) => break code,
+            Err(error) => {
+                return Some(fail(output, &format!("lost the connection to the box: {error}")).await);
+            }
+        };
+        if !is_open {
+            return None;
+        }
+    };
+    let Some(usage) = from_box.usage().filter(|usage| usage.signal != 0) else {
+        return Some(Exit::Status(code as u32));
+    };
+    // The agent reports a kill without a duration if the sandbox has ended under the command.
+    let could_be_stop = matches!(usage.signal, signals::HUP | signals::KILL | signals::TERM);
+    if usage.wall_time.is_none() || (could_be_stop && has_stopped(target).await) {
+        return Some(
+            fail(output, "the box has stopped, or is moving to another machine; log in again").await,
+        );
+    }
+    if usage.limit() == v1::ProcessLimit::Memory {
+        output.stderr("sandkeeper: the command was killed because the box ran out of memory\n").await;
+    }
+    Some(Exit::Signal(usage.signal))
+}
+
+async fn has_stopped(target: &Target) -> bool {
+    match target.client.get(target.sandbox.clone(), v1::ReadOptions::default()).await {
+        Ok(found) => found.sandbox.is_none_or(|sandbox| sandbox.phase() != Phase::Running),
+        Err(error) => error.code() == Some(sandkeeper_client::Code::NotFound),
+    }
+}
+
+async fn fail(output: &Output, reason: &str) -> Exit {
+    output.stderr(&format!("sandkeeper: {reason}\n")).await;
+    Exit::Status(BROKEN)
+}

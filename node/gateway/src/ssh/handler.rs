@@ -1,0 +1,284 @@
+//! Responds to the messages of one connection: first its login, then its channels.
+
+use std::collections::HashMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use russh::server::{Auth, ChannelOpenHandle, Msg, PublicKeyOffer, Session, VerifiedPublicKey};
+use russh::{Channel, ChannelId, Disconnect, Error, Pty, Sig};
+use sandkeeper_client::ClientError;
+use tokio::sync::oneshot;
+use tokio_util::sync::CancellationToken;
+
+use super::commands::BoxName;
+use super::logins::{Logins, Registration, acceptable};
+use super::user::User;
+
+/// The most failed attempts to log in on one connection, and the most keys that it may offer.
+pub(super) const ATTEMPTS: usize = 12;
+/// The longest name of a signal.
+const SIGNAL_BYTES: usize = 16;
+
+/// The state of one connection.
+pub(super) struct Handler {
+    logins: Arc<Logins>,
+    remote: SocketAddr,
+    /// Cancelled when the connection has closed.
+    closed: CancellationToken,
+    /// Whether the client has asked to log in. A health check does not.
+    has_tried: bool,
+    offers: usize,
+    /// The key that was accepted last, but has not signed yet.
+    offered: Option<(String, Result<Registration, ClientError>)>,
+    /// SSH cannot say why a login fails. So a key that is valid, but cannot be served now, is accepted and then
+    /// disconnected with this message.
+    refusal: Option<String>,
+    user: Option<Arc<User>>,
+    logged_in: Option<oneshot::Sender<Arc<User>>>,
+    channels: HashMap<ChannelId, OpenChannel>,
+}
+
+struct OpenChannel {
+    /// Cancelled when the client closes the channel, or its task ends.
+    closed: CancellationToken,
+    has_started: bool,
+}
+
+impl Handler {
+    pub(super) fn new(
+        logins: Arc<Logins>,
+        remote: SocketAddr,
+        closed: CancellationToken,
+        logged_in: oneshot::Sender<Arc<User>>,
+    ) -> Self {
+        Self {
+            logins,
+            remote,
+            closed,
+            has_tried: false,
+            offers: 0,
+            offered: None,
+            refusal: None,
+            user: None,
+            logged_in: Some(logged_in),
+            channels: HashMap::new(),
+        }
+    }
+
+    async fn log_in(
+        &self,
+        user_name: &str,
+        public_key: String,
+        registration: Result<Registration, ClientError>,
+    ) -> Result<User, String> {
+        let selected = BoxName::of_user(user_name)?;
+        let key = match registration {
+            Ok(Registration::Known(key)) => key,
+            Ok(Registration::Open) => Box::pin(self.logins.sign_up(&public_key, self.remote)).await?,
+            Ok(Registration::Denied) => return Err("your key is not registered".to_owned()),
+            Err(error) => {
+                tracing::warn!(%error, "cannot look up an SSH key");
+                return Err("the gateway cannot check your key now; try again later".to_owned());
+            }
+        };
+        Ok(User::new(self.logins.log_in(key, public_key)?, selected))
+    }
+
+    /// Returns the token that ends the new channel.
+    fn open(&mut self, id: ChannelId) -> CancellationToken {
+        self.channels.retain(|_, channel| !channel.closed.is_cancelled());
+        let closed = self.closed.child_token();
+        self.channels.insert(id, OpenChannel { closed: closed.clone(), has_started: false });
+        closed
+    }
+
+    /// Replies to a request that prepares or `starts` a session. Later ones end the connection, because they would queue up
+    /// behind the session's input.
+    fn reply(
+        &mut self,
+        id: ChannelId,
+        starts: bool,
+        accept: bool,
+        session: &mut Session,
+    ) -> Result<(), Error> {
+        match self.channels.get_mut(&id) {
+            Some(channel) if !channel.has_started => channel.has_started = starts,
+            _ => return Err(Error::Inconsistent),
+        }
+        if accept { session.channel_success(id) } else { session.channel_failure(id) }
+    }
+}
+
+impl Drop for Handler {
+    fn drop(&mut self) {
+        if self.has_tried && self.user.is_none() {
+            let reason = self.refusal.as_deref().unwrap_or("no registered key");
+            tracing::info!(remote = %self.remote, reason, "SSH login failed");
+            self.logins.count_failure(self.remote);
+        }
+    }
+}
+
+impl russh::server::Handler for Handler {
+    type Error = Error;
+
+    /// Called once, at the first attempt of any method.
+    async fn authentication_banner(&mut self) -> Result<Option<String>, Error> {
+        self.has_tried = true;
+        Ok(None)
+    }
+
+    async fn auth_publickey_offered(&mut self, _: &str, offer: PublicKeyOffer<'_>) -> Result<Auth, Error> {
+        self.offers += 1;
+        if self.offers > ATTEMPTS {
+            return Err(Error::NoAuthMethod);
+        }
+        let Some(public_key) = acceptable(offer.public_key, offer.algorithm) else {
+            return Ok(Auth::reject());
+        };
+        let registration = Box::pin(self.logins.look_up(&public_key)).await;
+        if matches!(registration, Ok(Registration::Denied)) {
+            return Ok(Auth::reject());
+        }
+        self.offered = Some((public_key, registration));
+        Ok(Auth::Accept)
+    }
+
+    async fn auth_publickey(&mut self, user_name: &str, key: VerifiedPublicKey<'_>) -> Result<Auth, Error> {
+        let signer = acceptable(key.public_key, key.algorithm);
+        let offered = self.offered.take().filter(|(offered, _)| Some(offered) == signer.as_ref());
+        let Some((public_key, registration)) = offered else { return Ok(Auth::reject()) };
+        match self.log_in(user_name, public_key, registration).await {
+            Ok(user) => self.user = Some(Arc::new(user)),
+            Err(refusal) => self.refusal = Some(refusal),
+        }
+        Ok(Auth::Accept)
+    }
+
+    async fn auth_succeeded(&mut self, session: &mut Session) -> Result<(), Error> {
+        let (Some(user), Some(logged_in)) = (&self.user, self.logged_in.take()) else {
+            return session.disconnect(
+                Disconnect::ByApplication,
+                self.refusal.as_deref().unwrap_or_default(),
+                "",
+            );
+        };
+        logged_in.send(Arc::clone(user)).map_err(|_| Error::Disconnect)
+    }
+
+    async fn channel_open_session(
+        &mut self,
+        channel: Channel<Msg>,
+        reply: ChannelOpenHandle,
+        session: &mut Session,
+    ) -> Result<(), Error> {
+        let user = self.user.clone().ok_or(Error::NotAuthenticated)?;
+        let (closed, connection) = (self.open(channel.id()), session.handle());
+        reply.accept().await;
+        self.logins.gateway().tasks().spawn(async move {
+            closed.run_until_cancelled(Box::pin(user.session(channel, connection))).await;
+            closed.cancel();
+        });
+        Ok(())
+    }
+
+    async fn channel_open_direct_tcpip(
+        &mut self,
+        channel: Channel<Msg>,
+        host: &str,
+        port: u32,
+        _: &str,
+        _: u32,
+        reply: ChannelOpenHandle,
+        _: &mut Session,
+    ) -> Result<(), Error> {
+        let user = self.user.clone().ok_or(Error::NotAuthenticated)?;
+        let (closed, destination) = (self.open(channel.id()), (host.to_owned(), port));
+        let gateway = self.logins.gateway();
+        // It outlives its channel briefly, to deliver what the client has sent.
+        gateway.tasks().spawn(gateway.stopping().clone().run_until_cancelled_owned(async move {
+            Box::pin(user.forward(channel, reply, destination, closed.clone())).await;
+            closed.cancel();
+        }));
+        Ok(())
+    }
+
+    async fn channel_close(&mut self, id: ChannelId, _: &mut Session) -> Result<(), Error> {
+        if let Some(channel) = self.channels.remove(&id) {
+            channel.closed.cancel();
+        }
+        Ok(())
+    }
+
+    async fn pty_request(
+        &mut self,
+        id: ChannelId,
+        _: &str,
+        _: u32,
+        _: u32,
+        _: u32,
+        _: u32,
+        _: &[(Pty, u32)],
+        session: &mut Session,
+    ) -> Result<(), Error> {
+        self.reply(id, false, true, session)
+    }
+
+    async fn env_request(
+        &mut self,
+        id: ChannelId,
+        _: &str,
+        _: &str,
+        session: &mut Session,
+    ) -> Result<(), Error> {
+        self.reply(id, false, true, session)
+    }
+
+    async fn x11_request(
+        &mut self,
+        id: ChannelId,
+        _: bool,
+        _: &str,
+        _: &str,
+        _: u32,
+        session: &mut Session,
+    ) -> Result<(), Error> {
+        self.reply(id, false, false, session)
+    }
+
+    async fn shell_request(&mut self, id: ChannelId, session: &mut Session) -> Result<(), Error> {
+        self.reply(id, true, true, session)
+    }
+
+    async fn exec_request(&mut self, id: ChannelId, _: &[u8], session: &mut Session) -> Result<(), Error> {
+        self.reply(id, true, true, session)
+    }
+
+    async fn subsystem_request(
+        &mut self,
+        id: ChannelId,
+        name: &str,
+        session: &mut Session,
+    ) -> Result<(), Error> {
+        self.reply(id, name == "sftp", name == "sftp", session)
+    }
+
+    async fn window_change_request(
+        &mut self,
+        id: ChannelId,
+        _: u32,
+        _: u32,
+        _: u32,
+        _: u32,
+        session: &mut Session,
+    ) -> Result<(), Error> {
+        session.channel_success(id)
+    }
+
+    async fn signal(&mut self, id: ChannelId, signal: Sig, session: &mut Session) -> Result<(), Error> {
+        if matches!(signal, Sig::Custom(name) if name.len() > SIGNAL_BYTES) {
+            return Err(Error::Inconsistent);
+        }
+        session.channel_success(id)
+    }
+}

@@ -1,0 +1,136 @@
+//! Bounds the rate of logins and the number of connections.
+
+use std::collections::HashMap;
+use std::hash::Hash;
+use std::net::IpAddr;
+use std::num::NonZeroU32;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+/// The most addresses that a [`Rate`] remembers.
+const ADDRESSES: usize = 65_536;
+
+/// Admits `count` events of each address at once, and as many again in each period.
+pub(super) struct Rate {
+    period: Duration,
+    /// The share of the period that one event uses.
+    cost: Duration,
+    /// When each address has its whole allowance again.
+    refilled: Mutex<HashMap<IpAddr, Instant>>,
+}
+
+impl Rate {
+    pub(super) fn new(count: NonZeroU32, period: Duration) -> Self {
+        Self { period, cost: period / count.get(), refilled: Mutex::default() }
+    }
+
+    /// Counts an event, unless that would exceed the rate.
+    pub(super) fn admit(&self, address: IpAddr) -> bool {
+        self.update(address, |used| Some(used + self.cost).filter(|used| *used <= self.period))
+    }
+
+    /// Counts events that have already happened, up to the whole allowance.
+    pub(super) fn charge(&self, address: IpAddr, events: u32) {
+        self.update(address, |used| Some(self.period.min(used + self.cost * events)));
+    }
+
+    fn update(&self, address: IpAddr, change: impl FnOnce(Duration) -> Option<Duration>) -> bool {
+        let (mut refilled, now) = (self.refilled.lock(), Instant::now());
+        let used = refilled.get(&address).map_or(Duration::ZERO, |time| time.saturating_duration_since(now));
+        let Some(used) = change(used) else { return false };
+        if refilled.len() >= ADDRESSES {
+            // Forget the lighter users. Freeing half of the table makes this rare.
+            let mut times: Vec<_> = refilled.values().copied().collect();
+            let median = *times.select_nth_unstable(ADDRESSES / 2).1;
+            refilled.retain(|_, time| *time > median);
+        }
+        refilled.insert(address, now + used);
+        true
+    }
+}
+
+/// Counts what is open, for each owner and in total.
+pub(super) struct Slots<K> {
+    per_owner: usize,
+    total: usize,
+    open: Arc<Mutex<Open<K>>>,
+}
+
+struct Open<K> {
+    total: usize,
+    by_owner: HashMap<K, usize>,
+}
+
+/// Is counted until it is dropped.
+pub(super) struct Slot<K: Eq + Hash> {
+    owner: K,
+    open: Arc<Mutex<Open<K>>>,
+}
+
+impl<K: Clone + Eq + Hash> Slots<K> {
+    pub(super) fn new(per_owner: usize, total: usize) -> Self {
+        Self { per_owner, total, open: Arc::new(Mutex::new(Open { total: 0, by_owner: HashMap::new() })) }
+    }
+
+    /// `None`: a limit is reached.
+    pub(super) fn take(&self, owner: K) -> Option<Slot<K>> {
+        let mut open = self.open.lock();
+        if open.total >= self.total || open.by_owner.get(&owner).is_some_and(|own| *own >= self.per_owner) {
+            return None;
+        }
+        open.total += 1;
+        *open.by_owner.entry(owner.clone()).or_default() += 1;
+        Some(Slot { owner, open: Arc::clone(&self.open) })
+    }
+}
+
+impl<K: Eq + Hash> Drop for Slot<K> {
+    fn drop(&mut self) {
+        let mut open = self.open.lock();
+        open.total -= 1;
+        match open.by_owner.get_mut(&self.owner) {
+            Some(own) if *own > 1 => *own -= 1,
+            _ => drop(open.by_owner.remove(&self.owner)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv4Addr;
+
+    use super::*;
+
+    fn address(number: usize) -> IpAddr {
+        Ipv4Addr::from_bits(number as u32).into()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn each_address_has_a_burst_that_refills() {
+        let rate = Rate::new(NonZeroU32::new(6).unwrap(), Duration::from_mins(1));
+        let admitted = |number| (0..100).filter(|_| rate.admit(address(number))).count();
+        assert_eq!((admitted(1), admitted(2)), (6, 6));
+        rate.charge(address(1), 100);
+        tokio::time::advance(Duration::from_secs(30)).await;
+        rate.charge(address(2), 2);
+        assert_eq!((admitted(1), admitted(2)), (3, 1));
+
+        assert!((3..2 * ADDRESSES).all(|number| rate.admit(address(number))));
+        assert!(rate.refilled.lock().len() <= ADDRESSES);
+        assert_eq!(admitted(1), 0);
+    }
+
+    #[test]
+    fn slots_are_limited_for_each_owner_and_in_total() {
+        let slots = Slots::new(2, 3);
+        let mut taken: Vec<_> = "aaabb".chars().map(|owner| slots.take(owner)).collect();
+        assert_eq!(taken.iter().map(Option::is_some).collect::<Vec<_>>(), [true, true, false, true, false]);
+        taken[0] = None;
+        assert!(slots.take('a').is_some());
+        drop(taken);
+        assert!(slots.open.lock().by_owner.is_empty());
+    }
+}

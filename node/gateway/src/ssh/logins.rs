@@ -1,0 +1,142 @@
+//! Decides who may log in.
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use russh::keys::{Algorithm, PublicKey};
+use sandkeeper_client::{ClientError, Code, v1};
+use tokio::time::sleep;
+
+use super::boxes::{Boxes, describe};
+use super::config::SshConfig;
+use super::limits::{Rate, Slot, Slots};
+use crate::gateway::Gateway;
+use crate::server::client_of;
+
+/// The most connections that have not logged in yet, from one address and in total.
+const HANDSHAKES_PER_ADDRESS: usize = 64;
+const HANDSHAKES: usize = 1_024;
+/// The most connections that have logged in, with one key and in total.
+const CONNECTIONS_PER_KEY: usize = 32;
+const CONNECTIONS: usize = 4_096;
+/// A connection that fails to log in counts as this many logins.
+const FAILURE_COST: u32 = 10;
+/// How often the key of an open connection is checked.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// What all connections of a listener share.
+pub(super) struct Logins {
+    gateway: Gateway,
+    config: Arc<SshConfig>,
+    login_rate: Rate,
+    signup_rate: Rate,
+    handshakes: Slots<IpAddr>,
+    connections: Slots<String>,
+}
+
+/// What the cluster knows about a key.
+pub(super) enum Registration {
+    Known(v1::SshKey),
+    /// The key is unknown, and may sign up.
+    Open,
+    Denied,
+}
+
+/// A connection's verified key.
+pub(super) struct Login {
+    pub(super) boxes: Boxes,
+    public_key: String,
+    _slot: Slot<String>,
+}
+
+/// The key in the format of a public key file. `None`: the signature algorithm is too weak.
+pub(super) fn acceptable(key: &PublicKey, algorithm: &Algorithm) -> Option<String> {
+    let is_weak = matches!(algorithm, Algorithm::Dsa | Algorithm::Rsa { hash: None });
+    key.to_openssh().ok().filter(|_| !is_weak)
+}
+
+impl Logins {
+    pub(super) fn new(gateway: Gateway, config: SshConfig) -> Self {
+        Self {
+            gateway,
+            login_rate: Rate::new(config.login_rate, Duration::from_mins(1)),
+            signup_rate: Rate::new(config.signup_rate, Duration::from_hours(1)),
+            handshakes: Slots::new(HANDSHAKES_PER_ADDRESS, HANDSHAKES),
+            connections: Slots::new(CONNECTIONS_PER_KEY, CONNECTIONS),
+            config: Arc::new(config),
+        }
+    }
+
+    pub(super) fn gateway(&self) -> &Gateway {
+        &self.gateway
+    }
+
+    /// Admits a new connection. The error is for its user.
+    pub(super) fn admit(&self, remote: SocketAddr) -> Result<Slot<IpAddr>, &'static str> {
+        let address = client_of(remote);
+        if !self.login_rate.admit(address) {
+            return Err("too many logins from your address; try again in a minute");
+        }
+        self.handshakes.take(address).ok_or("too many logins are in progress; try again")
+    }
+
+    pub(super) fn count_failure(&self, remote: SocketAddr) {
+        self.login_rate.charge(client_of(remote), FAILURE_COST - 1);
+    }
+
+    /// Looks a key up. This changes nothing, so it needs no signature.
+    pub(super) async fn look_up(&self, public_key: &str) -> Result<Registration, ClientError> {
+        let request = v1::ResolveSshKeyRequest { public_key: public_key.to_owned(), read: None };
+        match self.gateway.own_client().resolve_ssh_key(request).await {
+            Ok(response) => Ok(response.key.map_or(Registration::Denied, Registration::Known)),
+            Err(error) => match error.code() {
+                Some(Code::NotFound) if self.config.signup_quota.is_some() => Ok(Registration::Open),
+                Some(Code::NotFound | Code::InvalidArgument | Code::FailedPrecondition) => {
+                    Ok(Registration::Denied)
+                }
+                _ => Err(error),
+            },
+        }
+    }
+
+    /// Registers a key whose signature was verified. The error is for its user.
+    pub(super) async fn sign_up(&self, public_key: &str, remote: SocketAddr) -> Result<v1::SshKey, String> {
+        if !self.signup_rate.admit(client_of(remote)) {
+            return Err("too many new keys have signed up from your address; try again later".to_owned());
+        }
+        let request =
+            v1::SignUpSshKeyRequest { public_key: public_key.to_owned(), limits: self.config.signup_quota };
+        let response = self.gateway.own_client().sign_up_ssh_key(request).await;
+        Ok(response.map_err(|error| format!("cannot sign up: {}", describe(&error)))?.key.unwrap_or_default())
+    }
+
+    /// Logs in a key whose signature was verified. The error is for its user.
+    pub(super) fn log_in(&self, key: v1::SshKey, public_key: String) -> Result<Login, String> {
+        let slot = self.connections.take(key.id.clone()).ok_or_else(|| {
+            format!("too many connections (at most {CONNECTIONS_PER_KEY} for each key); close some, or try again later")
+        })?;
+        let client = self.gateway.own_client().with_acting_grants(key.grants());
+        let client = client
+            .acting_for(&key.namespace, &format!("ssh:{}", key.id))
+            .map_err(|error| error.to_string())?;
+        Ok(Login { boxes: Boxes::new(client, key, Arc::clone(&self.config)), public_key, _slot: slot })
+    }
+
+    /// Completes when the key is no longer registered as it was at the login.
+    pub(super) async fn revoked(&self, login: &Login) {
+        loop {
+            sleep(RECHECK_INTERVAL).await;
+            match self.look_up(&login.public_key).await {
+                Ok(Registration::Known(now)) => {
+                    let then = login.boxes.key();
+                    if (&now.namespace, &now.grants) != (&then.namespace, &then.grants) {
+                        return;
+                    }
+                }
+                Ok(Registration::Open | Registration::Denied) => return,
+                Err(error) => tracing::debug!(%error, "cannot check the key of an SSH connection"),
+            }
+        }
+    }
+}

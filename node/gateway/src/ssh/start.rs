@@ -1,0 +1,222 @@
+//! Brings a box from any phase to RUNNING, and reports the progress.
+//!
+//! Each change names the revision that it was decided at. Logins at several gateways can therefore race with each other and
+//! with the idle timeout: one change succeeds, and the others look again.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use sandkeeper_client::v1::Phase;
+use sandkeeper_client::{ClientError, Code, v1};
+use tokio::time::{Instant, sleep};
+
+use super::awake::{Awake, touch};
+use super::boxes::{BoxError, Boxes, describe, reference};
+use super::channels::Output;
+use super::commands::BoxName;
+
+/// How long a login waits for its box.
+const START_TIMEOUT: Duration = Duration::from_mins(5);
+/// A login that takes longer shows its progress, which is then checked this often.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+/// Unchanged progress is printed again after this time.
+const PROGRESS_REPEAT: Duration = Duration::from_secs(5);
+/// The pause after a race was lost.
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
+const PHASES: [Phase; 9] = [
+    Phase::Pending,
+    Phase::Allocated,
+    Phase::Running,
+    Phase::Suspended,
+    Phase::Stopping,
+    Phase::Stopped,
+    Phase::Failed,
+    Phase::Lost,
+    Phase::Terminating,
+];
+
+/// Prints a line to standard error. Reasons can quote a sandbox, so control characters are replaced.
+pub(super) async fn report(output: &Output, message: &str) {
+    output.stderr(&format!("sandkeeper: {}\n", message.replace(char::is_control, " "))).await;
+}
+
+/// A request for a running box.
+pub(super) struct Start<'a> {
+    pub(super) boxes: &'a Boxes,
+    pub(super) awake: &'a Awake,
+    pub(super) name: &'a BoxName,
+    /// Create the box if it does not exist.
+    pub(super) create: bool,
+    /// Discard its saved memory.
+    pub(super) cold: bool,
+    /// Where progress is printed.
+    pub(super) output: Option<&'a Output>,
+}
+
+/// What a [`Start`] has done so far.
+#[derive(Default)]
+struct Attempts {
+    /// It has seen the box being started, so a failure is a new one.
+    has_started: bool,
+    /// That start was to continue from saved memory.
+    was_restore: bool,
+}
+
+impl Start<'_> {
+    /// Returns the running box, which stays awake until the connection closes.
+    pub(super) async fn run(&self) -> Result<v1::Sandbox, BoxError> {
+        let sandbox = tokio::select! {
+            biased;
+            () = sleep(START_TIMEOUT) => return Err(BoxError::Other(format!(
+                "box {} is not running after {}; it keeps waiting, so log in again later",
+                self.name,
+                humantime::format_duration(START_TIMEOUT)
+            ))),
+            started = Box::pin(self.drive()) => started?,
+            never = Box::pin(self.show_progress()) => match never {},
+        };
+        self.awake.hold(&sandbox);
+        Ok(sandbox)
+    }
+
+    async fn drive(&self) -> Result<v1::Sandbox, BoxError> {
+        let (mut attempts, mut create) = (Attempts::default(), self.create);
+        loop {
+            let step = match self.boxes.find(self.name).await? {
+                Some(sandbox) => {
+                    // A box that is removed meanwhile stays removed.
+                    create = false;
+                    self.advance(sandbox, &mut attempts).await
+                }
+                None if create => self.boxes.create(self.name, START_TIMEOUT).await,
+                None => return Err(BoxError::NotFound(self.name.clone())),
+            };
+            match step {
+                Ok(Some(sandbox)) if sandbox.phase() == Phase::Running => return Ok(sandbox),
+                Ok(_) => {}
+                Err(BoxError::Cluster(error))
+                    if matches!(error.code(), Some(Code::Aborted | Code::NotFound)) =>
+                {
+                    sleep(RETRY_PAUSE).await;
+                }
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    /// Takes one step, and returns the sandbox as it is afterwards.
+    async fn advance(
+        &self,
+        sandbox: v1::Sandbox,
+        attempts: &mut Attempts,
+    ) -> Result<Option<v1::Sandbox>, BoxError> {
+        let (name, has_memory) = (self.name, !sandbox.saved_on_machine.is_empty());
+        match sandbox.phase() {
+            Phase::Running if attempts.has_started || self.awake.holds(&sandbox) => Ok(Some(sandbox)),
+            Phase::Running => {
+                // The agent may just have reported the box as idle. The touch withdraws that report, and the resume, which
+                // changes nothing, is decided after it. It fails with ABORTED if the report has suspended the box.
+                let _ = touch(self.boxes.client(), reference(&sandbox)).await;
+                Ok(self.resume(&sandbox).await?)
+            }
+            Phase::Suspended if !(self.cold && has_memory) => {
+                let resumed = self.resume(&sandbox).await.map_err(|error| self.refused(&sandbox, error))?;
+                let was_restore = has_memory || sandbox.suspension() == v1::Suspension::Saving;
+                *attempts = Attempts { has_started: true, was_restore };
+                Ok(resumed)
+            }
+            Phase::Failed if attempts.has_started && (has_memory || !attempts.was_restore) => {
+                let advice = if has_memory { self.cold_advice() } else { "log in again to retry".to_owned() };
+                Err(BoxError::Other(format!("box {name} failed to start: {}; {advice}", sandbox.reason)))
+            }
+            Phase::Suspended | Phase::Stopping | Phase::Stopped | Phase::Failed => {
+                let started = self.start(&sandbox).await.map_err(|error| self.refused(&sandbox, error))?;
+                if let (Phase::Failed, false, Some(output)) = (sandbox.phase(), has_memory, self.output) {
+                    let what = if attempts.was_restore { "has lost its memory" } else { "has failed" };
+                    let reason = &sandbox.reason;
+                    report(output, &format!("box {name} {what} ({reason}); restarting it with its volumes"))
+                        .await;
+                }
+                *attempts = Attempts { has_started: true, was_restore: has_memory && !self.cold };
+                Ok(started)
+            }
+            phase => {
+                if phase != Phase::Lost {
+                    attempts.has_started = true;
+                    attempts.was_restore |= has_memory;
+                }
+                let others = PHASES.into_iter().filter(|other| *other != phase);
+                let client = self.boxes.client().with_deadline(START_TIMEOUT);
+                Ok(client.wait(reference(&sandbox), others).await?.sandbox)
+            }
+        }
+    }
+
+    async fn resume(&self, sandbox: &v1::Sandbox) -> Result<Option<v1::Sandbox>, ClientError> {
+        let request = v1::ResumeSandboxRequest {
+            r#ref: Some(reference(sandbox)),
+            expected_revision: sandbox.revision,
+            wait_for_capacity: true,
+            ..Default::default()
+        };
+        Ok(self.boxes.client().resume(request).await?.sandbox)
+    }
+
+    async fn start(&self, sandbox: &v1::Sandbox) -> Result<Option<v1::Sandbox>, ClientError> {
+        let request = v1::StartSandboxRequest {
+            r#ref: Some(reference(sandbox)),
+            expected_revision: sandbox.revision,
+            wait_for_capacity: true,
+            cold: self.cold,
+            ..Default::default()
+        };
+        Ok(self.boxes.client().start(request).await?.sandbox)
+    }
+
+    fn refused(&self, sandbox: &v1::Sandbox, error: ClientError) -> BoxError {
+        if error.code() != Some(Code::FailedPrecondition) || sandbox.saved_on_machine.is_empty() || self.cold
+        {
+            return error.into();
+        }
+        // The cluster's advice, after the semicolon, is for its command line.
+        let message = describe(&error);
+        let cause = message.rsplit_once("; ").map_or(&*message, |(cause, _)| cause);
+        BoxError::Other(format!("{cause}; {}", self.cold_advice()))
+    }
+
+    fn cold_advice(&self) -> String {
+        format!(
+            "try again later, or run `spinup {} --cold`, which keeps its files and discards its memory",
+            self.name
+        )
+    }
+
+    async fn show_progress(&self) -> Infallible {
+        let Some(output) = self.output else { return std::future::pending().await };
+        let began = Instant::now();
+        let (mut shown, mut shown_at) = ("", began);
+        loop {
+            sleep(PROGRESS_INTERVAL).await;
+            let Ok(Some(sandbox)) = self.boxes.find(self.name).await else { continue };
+            let Some(status) = progress(&sandbox) else { continue };
+            if status != shown || shown_at.elapsed() >= PROGRESS_REPEAT {
+                (shown, shown_at) = (status, Instant::now());
+                let (waited, limit) = (began.elapsed().as_secs(), START_TIMEOUT.as_secs());
+                report(output, &format!("box {} {status} ({waited} s of at most {limit} s)", self.name))
+                    .await;
+            }
+        }
+    }
+}
+
+/// What a box that is not yet running waits for.
+fn progress(sandbox: &v1::Sandbox) -> Option<&'static str> {
+    Some(match sandbox.phase() {
+        Phase::Pending => "is waiting for capacity",
+        Phase::Allocated if sandbox.saved_on_machine.is_empty() => "is starting",
+        Phase::Allocated | Phase::Suspended => "is resuming",
+        Phase::Stopping => "is stopping, and then starts again",
+        Phase::Lost => "is on a machine that does not respond; waiting for it",
+        _ => return None,
+    })
+}

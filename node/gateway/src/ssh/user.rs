@@ -1,0 +1,250 @@
+//! Serves the channels of a connection that has logged in.
+
+use std::convert::Infallible;
+use std::fmt::Write as _;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use russh::server::{ChannelOpenHandle, Handle, Msg};
+use russh::{Channel, ChannelOpenFailure};
+use sandkeeper_client::v1::Phase;
+use sandkeeper_client::{PortReader, PortWriter, v1};
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+
+use super::awake::Awake;
+use super::boxes::{BoxError, Boxes, reference};
+use super::channels::{self, Output, Request, Session, Target};
+use super::commands::{BoxName, Command, HELP};
+use super::logins::Login;
+use super::start::{Start, report};
+
+/// The exit code of a failure of the gateway, as `ssh` has it for its own.
+const FAILED: u32 = 255;
+const USAGE: u32 = 2;
+const INTERRUPTED: u32 = 130;
+/// How often a box is woken for one channel, and the pause before each repeat.
+const WAKE_ATTEMPTS: u32 = 5;
+const WAKE_PAUSE: Duration = Duration::from_millis(100);
+/// A connection that opens no channel within this time, such as that of `ssh -N`, is for its selected box.
+const FIRST_CHANNEL_WAIT: Duration = Duration::from_millis(250);
+/// How often such a connection looks for a box that does not exist yet.
+const LOOK_INTERVAL: Duration = Duration::from_secs(10);
+/// The codes of RFC 4254 for a channel that is not opened.
+const PROHIBITED: u32 = 1;
+const CONNECT_FAILED: u32 = 2;
+
+/// The user of one connection.
+pub(super) struct User {
+    pub(super) login: Login,
+    /// The box that the user name selects.
+    selected: BoxName,
+    awake: Awake,
+    has_opened_channel: AtomicBool,
+}
+
+impl User {
+    pub(super) fn new(login: Login, selected: BoxName) -> Self {
+        Self { login, selected, awake: Awake::default(), has_opened_channel: AtomicBool::new(false) }
+    }
+
+    fn boxes(&self) -> &Boxes {
+        &self.login.boxes
+    }
+
+    /// Only the default box is created without `spinup`, so that a typo creates nothing.
+    fn start<'a>(&'a self, name: &'a BoxName, output: Option<&'a Output>) -> Start<'a> {
+        Start {
+            boxes: self.boxes(),
+            awake: &self.awake,
+            name,
+            create: name.is_default(),
+            cold: false,
+            output,
+        }
+    }
+
+    /// Run this for as long as the connection is open.
+    pub(super) async fn keep_boxes_awake(&self) -> Infallible {
+        let without_channel = async {
+            sleep(FIRST_CHANNEL_WAIT).await;
+            while !self.has_opened_channel.load(Ordering::Relaxed) {
+                if let Ok(Some(sandbox)) = self.boxes().find(&self.selected).await {
+                    return self.awake.hold(&sandbox);
+                }
+                sleep(LOOK_INTERVAL).await;
+            }
+        };
+        tokio::join!(self.awake.keep(self.boxes().client()), without_channel).0
+    }
+
+    /// Call this when the connection has closed.
+    pub(super) async fn release_boxes(&self) {
+        self.awake.release(self.boxes().client()).await;
+    }
+
+    /// Serves a session channel.
+    pub(super) async fn session(&self, channel: Channel<Msg>, connection: Handle) {
+        self.has_opened_channel.store(true, Ordering::Relaxed);
+        let Some((mut session, request)) = Session::start(channel, connection).await else { return };
+        let output = session.output();
+        let command = match &request {
+            Request::Command(line) => Command::parse(line),
+            Request::Shell | Request::Sftp => Ok(None),
+        };
+        let outcome = match command {
+            Ok(None) => self.enter(&mut session, &self.selected, &request).await,
+            Ok(Some(Command::Connect { name, command })) => {
+                if command.is_none() && !session.has_terminal() {
+                    report(&output, "this shell has no terminal and shows no prompt; use ssh -t for one")
+                        .await;
+                }
+                self.enter(&mut session, &name, &command.map_or(Request::Shell, Request::Command)).await
+            }
+            Ok(Some(Command::Spinup { name, cold })) => {
+                print(&mut session, self.spinup(&name, cold, &output)).await
+            }
+            Ok(Some(Command::Remove(name))) => print(&mut session, self.remove(&name)).await,
+            Ok(Some(Command::List)) => print(&mut session, self.list()).await,
+            Ok(Some(Command::Whoami)) => print(&mut session, async { Ok(self.whoami()) }).await,
+            Ok(Some(Command::Help)) => print(&mut session, async { Ok(HELP.to_owned()) }).await,
+            Err(problem) => {
+                report(&output, &problem).await;
+                Ok(Some(USAGE))
+            }
+        };
+        match outcome {
+            Ok(None) => {}
+            Ok(Some(code)) => session.exit(code).await,
+            Err(error) => {
+                report(&output, &error.to_string()).await;
+                session.exit(FAILED).await;
+            }
+        }
+    }
+
+    /// Runs a request in a box. Returns an exit code unless the session has ended.
+    async fn enter(
+        &self,
+        session: &mut Session,
+        name: &BoxName,
+        request: &Request,
+    ) -> Result<Option<u32>, BoxError> {
+        let (output, mut attempt) = (session.output(), 1);
+        let start = self.start(name, Some(&output));
+        loop {
+            let sandbox = tokio::select! {
+                sandbox = start.run() => sandbox?,
+                () = session.interrupted() => return Ok(Some(INTERRUPTED)),
+            };
+            let target = Target { client: self.boxes().client().clone(), sandbox: reference(&sandbox) };
+            match Box::pin(session.run(&target, request)).await {
+                Err(error) if error.reason() == Some("NOT_RUNNING") && attempt < WAKE_ATTEMPTS => {
+                    attempt += 1
+                }
+                ran => return Ok(ran.map(|()| None)?),
+            }
+            sleep(WAKE_PAUSE).await;
+        }
+    }
+
+    async fn spinup(&self, name: &BoxName, cold: bool, output: &Output) -> Result<String, BoxError> {
+        Start { create: true, cold, ..self.start(name, Some(output)) }.run().await?;
+        Ok(format!("Box {name} is running. For a shell: ssh -t HOST connect {name}\n"))
+    }
+
+    async fn remove(&self, name: &BoxName) -> Result<String, BoxError> {
+        self.boxes().remove(name).await?;
+        Ok(format!("Removed box {name}.\n"))
+    }
+
+    async fn list(&self) -> Result<String, BoxError> {
+        let boxes = self.boxes().list().await?;
+        let width = boxes.keys().map(|name| name.to_string().len()).fold("NAME".len(), usize::max);
+        let mut table = format!("{:width$}   {:9}   {:20}   SANDBOX\n", "NAME", "STATE", "CREATED");
+        for (name, sandbox) in boxes {
+            let created =
+                jiff::Timestamp::from_nanosecond(sandbox.create_timestamp.into()).unwrap_or_default();
+            let _ =
+                writeln!(table, "{name:width$}   {:9}   {created:.0}   {}", state(&sandbox), sandbox.name);
+        }
+        Ok(table)
+    }
+
+    fn whoami(&self) -> String {
+        let v1::SshKey { id, fingerprint, namespace, .. } = self.boxes().key();
+        format!("Key ID:       {id}\nFingerprint:  {fingerprint}\nNamespace:    {namespace}\n")
+    }
+
+    /// Serves a direct-tcpip channel. `closed` is cancelled when the client has closed it.
+    pub(super) async fn forward(
+        &self,
+        channel: Channel<Msg>,
+        reply: ChannelOpenHandle,
+        (host, port): (String, u32),
+        closed: CancellationToken,
+    ) {
+        self.has_opened_channel.store(true, Ordering::Relaxed);
+        let is_loopback =
+            ["localhost", "127.0.0.1", "::1"].iter().any(|name| host.eq_ignore_ascii_case(name));
+        let (true, Ok(port @ 1..)) = (is_loopback, u16::try_from(port)) else {
+            let reason = "forwarding reaches only your own box; use localhost and a port from 1 to 65535";
+            return reply
+                .reject(ChannelOpenFailure::Other { code: PROHIBITED, reason: reason.to_owned() })
+                .await;
+        };
+        match closed.run_until_cancelled(Box::pin(self.connect(port))).await {
+            Some(Ok(connection)) => {
+                reply.accept().await;
+                channels::forward(channel, connection, closed).await;
+            }
+            Some(Err(error)) => {
+                reply
+                    .reject(ChannelOpenFailure::Other { code: CONNECT_FAILED, reason: error.to_string() })
+                    .await;
+            }
+            None => {}
+        }
+    }
+
+    async fn connect(&self, port: u16) -> Result<(PortWriter, PortReader), BoxError> {
+        let (start, mut attempt) = (self.start(&self.selected, None), 1);
+        loop {
+            let target = reference(&start.run().await?);
+            match self.boxes().client().forward_port(target, port).await {
+                Err(error) if error.reason() == Some("NOT_RUNNING") && attempt < WAKE_ATTEMPTS => {
+                    attempt += 1
+                }
+                connected => return Ok(connected?),
+            }
+            sleep(WAKE_PAUSE).await;
+        }
+    }
+}
+
+/// Prints the result of one of the gateway's commands, and returns its exit code.
+async fn print(
+    session: &mut Session,
+    command: impl Future<Output = Result<String, BoxError>>,
+) -> Result<Option<u32>, BoxError> {
+    let text = tokio::select! {
+        text = Box::pin(command) => text?,
+        () = session.interrupted() => return Ok(Some(INTERRUPTED)),
+    };
+    session.output().stdout(&text).await;
+    Ok(Some(0))
+}
+
+fn state(sandbox: &v1::Sandbox) -> &'static str {
+    match sandbox.phase() {
+        Phase::Pending => "waiting",
+        Phase::Allocated => "starting",
+        Phase::Running => "running",
+        Phase::Suspended => "suspended",
+        Phase::Stopping => "stopping",
+        Phase::Stopped => "stopped",
+        Phase::Failed => "failed",
+        Phase::Lost => "lost",
+        Phase::Terminating | Phase::Gone | Phase::Unspecified => "unknown",
+    }
+}
