@@ -12,18 +12,13 @@ use jiff::Timestamp;
 use nix::sys::statvfs::statvfs;
 use parking_lot::{Mutex, MutexGuard};
 
+use super::free_space::{LEFT_TO_OTHERS, MIB, kept_free};
 use super::store::{PULLED, Store, containers};
 use super::{ContainerdFault, Image, ImageError, ImageName, Images, Inner};
+use crate::blocking::blocking;
 
 /// Disk space per downloaded byte: the byte itself, and about three more for the files of a gzip layer.
 const SPACE_PER_BYTE: u64 = 4;
-/// The bytes that must stay free. A full disk stops containers and the agent.
-const LEFT_TO_OTHERS: u64 = 256 * MIB;
-/// Sandboxes write to the same disk, so unused images are removed until one part in this many is free.
-const SHARE_KEPT_FREE: u64 = 10;
-/// The upper limit of that share, in bytes.
-const MOST_KEPT_FREE: u64 = 10 * 1024 * MIB;
-const MIB: u64 = 1024 * 1024;
 /// The most images whose last use is recorded. The others are ranked by pull time.
 const REMEMBERED: usize = 4096;
 
@@ -105,10 +100,16 @@ impl Inner {
         while let Some(Disk { path, free, total }) = self.store.disk().await? {
             let taken = self.disk_space.reserved.load(Ordering::Relaxed).saturating_add(needed);
             let lacking = taken.saturating_add(LEFT_TO_OTHERS).saturating_sub(free);
-            let wished = (total / SHARE_KEPT_FREE).clamp(LEFT_TO_OTHERS, MOST_KEPT_FREE);
-            let wished = taken.saturating_add(wished).saturating_sub(free);
+            let wished = taken.saturating_add(kept_free(total)).saturating_sub(free);
             if wished == 0 || (only_needed && lacking == 0) {
                 break;
+            }
+            // Root images go first, because they can be rebuilt without a download.
+            if let Some(cache) = self.root_images.get().cloned() {
+                let disk = path.clone();
+                if blocking(move || cache.evict_one_from(&disk)).await {
+                    continue;
+                }
             }
             let unused = if let Some(unused) = &mut unused {
                 unused

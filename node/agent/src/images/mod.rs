@@ -11,6 +11,7 @@ mod archive;
 mod disk_space;
 mod download_limits;
 mod error;
+mod free_space;
 #[cfg(test)]
 mod fuzz;
 mod heartbeat_list;
@@ -25,6 +26,7 @@ mod progress;
 mod pull;
 mod registry;
 mod resolve;
+mod root;
 mod single_flight;
 mod store;
 #[cfg(test)]
@@ -34,7 +36,7 @@ mod writer;
 use std::collections::HashMap;
 use std::convert::Infallible;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use containerd_api::Client;
@@ -62,6 +64,7 @@ pub use listed::ListedImage;
 pub use name::ImageName;
 pub use progress::{Progress, Stage};
 pub use registry::{InvalidMirror, Mirror, RegistryConfig};
+pub(crate) use root::{RootImageError, RootImages};
 pub(crate) use store::containers;
 
 /// The namespace of containerd in which all of Sandkeeper's images and containers are.
@@ -131,6 +134,8 @@ struct Inner {
     /// What has been read of images, by the digest that their names stand for: a digest never stands for anything else.
     known: Mutex<HashMap<String, Arc<Resolved>>>,
     list: watch::Sender<Arc<ImageList>>,
+    /// Set if the agent runs virtual machines.
+    root_images: OnceLock<root::cache::Cache>,
 }
 
 impl Images {
@@ -151,6 +156,7 @@ impl Images {
             unpacking: Semaphore::new(UNPACKING),
             known: Mutex::default(),
             list: watch::Sender::default(),
+            root_images: OnceLock::new(),
         }))
     }
 

@@ -12,6 +12,8 @@ use super::manifest::digest;
 use super::registry::mock::{Mock, Reply};
 use super::*;
 
+mod root;
+
 fn tar(files: &[(String, Vec<u8>)]) -> Vec<u8> {
     let mut archive = tar::Builder::new(Vec::new());
     for (path, content) in files {

@@ -20,7 +20,7 @@ const BRIDGE: &str = "bridge";
 /// The bridge's way to the machine's network, where sandboxes have egress.
 pub(super) const UPLINK: &str = "uplink";
 /// A sandbox's end of its link: what its programs expect.
-const INSIDE: &str = "eth0";
+pub(super) const INSIDE: &str = "eth0";
 /// The first interface of every namespace.
 const LOOPBACK: &str = "lo";
 
@@ -38,7 +38,12 @@ pub(super) fn make_bridge(gateway: Ipv4Addr, prefix: u8) -> io::Result<()> {
 
 /// Turns on the loopback interface, which is all that an unconnected sandbox has.
 pub(super) fn begin() -> io::Result<()> {
-    talk(async |kernel| up(&kernel, LOOPBACK).await)
+    turn_on(LOOPBACK)
+}
+
+/// Turns on an interface.
+pub(super) fn turn_on(name: &str) -> io::Result<()> {
+    talk(async |kernel| up(&kernel, name).await)
 }
 
 /// From inside of a sandbox's namespace: makes its link, whose other end appears in `hub` as `outside`. By it the sandbox reaches

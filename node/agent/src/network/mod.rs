@@ -24,6 +24,7 @@ mod nat;
 mod plan;
 mod port_filter;
 mod recovery;
+mod tap;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -54,6 +55,7 @@ use crate::userns::IdMap;
 
 pub use self::connections::Connection;
 pub(crate) use self::plan::unusable as unusable_subnet;
+pub(crate) use self::tap::{GuestNetwork, TAP};
 
 /// How many namespaces are made or removed at once: the kernel does it one after the other.
 const CONCURRENT_CHANGES: usize = 4;
@@ -118,6 +120,8 @@ pub(crate) struct Networks {
     hub: Hub,
     /// Whether this host can filter the ports of the bridge.
     can_filter: bool,
+    /// Whether sandboxes control their own kernels, so that every port needs a filter.
+    has_guests: bool,
     ids: IdMap,
     /// Whether the hub is known to be there. Locked while that is changed.
     hub_is_there: tokio::sync::Mutex<bool>,
@@ -174,6 +178,7 @@ impl Networks {
             resolv_conf: config.nat.then(|| data_dir.join(RESOLV_CONF)),
             hub: Hub { path, subnet, uplink, nat, host_forwarding: HostForwarding::new(data_dir, boot_id) },
             can_filter: netns::on_a_thread(port_filter::probe).await.is_ok(),
+            has_guests: false,
             ids: IdMap::Identity,
             hub_is_there: tokio::sync::Mutex::new(false),
             names,
@@ -198,7 +203,7 @@ impl Networks {
     pub(crate) fn planned(&self, spec: &SandboxSpec) -> Attached {
         let own = || netns::path(&self.names.of_sandbox(&spec.sandbox_id));
         // Egress rules need the filter only if there is egress. Setuid programs need it for raw sockets.
-        let needs_filter = spec.egress.is_some() && self.hub.nat.is_some();
+        let needs_filter = self.has_guests || (spec.egress.is_some() && self.hub.nat.is_some());
         let may_use_filter = (spec.egress.is_some() || spec.allow_setuid) && self.can_filter;
         Attached {
             is_filtered: spec.network == NetworkMode::Bridge && (needs_filter || may_use_filter),

@@ -16,6 +16,7 @@ use super::*;
 
 mod egress;
 mod leaks;
+mod tap;
 
 /// No test waits longer for anything.
 const TIMEOUT: Duration = Duration::from_secs(20);

@@ -6,10 +6,10 @@ use socket2::{Domain, Socket, Type};
 
 use super::*;
 
-const HOST: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 1);
-const WORLD: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 2);
+pub(super) const HOST: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 1);
+pub(super) const WORLD: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 2);
 /// More addresses of the world.
-const ALLOWED: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 7);
+pub(super) const ALLOWED: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 7);
 const PRIVATE: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 1);
 const FORWARDING: &str = "/proc/sys/net/ipv4/ip_forward";
 
@@ -29,7 +29,7 @@ async fn connects(from: &Path, to: Ipv4Addr) -> io::Result<()> {
         .await
 }
 
-async fn listen(namespace: &Path) -> std::net::UdpSocket {
+pub(super) async fn listen(namespace: &Path) -> std::net::UdpSocket {
     let bound = in_namespace(namespace.to_owned(), || std::net::UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 53)));
     let socket = bound.await.unwrap();
     socket.set_read_timeout(Some(TIMEOUT)).unwrap();
@@ -47,7 +47,7 @@ async fn send(from: &Path, source: Ipv4Addr, to: Ipv4Addr, text: &'static str) {
     sent.await.unwrap();
 }
 
-fn receive(socket: &std::net::UdpSocket) -> String {
+pub(super) fn receive(socket: &std::net::UdpSocket) -> String {
     let mut text = [0; 64];
     let length = socket.recv(&mut text).unwrap();
     String::from_utf8_lossy(&text[..length]).into_owned()
