@@ -1,6 +1,6 @@
 //! How a workload ended. Runtimes produce this, and the planner consumes it.
 
-use crate::spec::SandboxSpec;
+use crate::spec::{SandboxSpec, SavedMemory};
 
 const MIB: u64 = 1 << 20;
 
@@ -17,9 +17,16 @@ pub struct Ended {
     pub lease_over: bool,
     /// The kernel killed the workload because it ran out of memory.
     pub out_of_memory: bool,
+    /// The virtual machine was saved to its machine volume, and has not run since.
+    pub saved_memory: Option<SavedMemory>,
 }
 
 impl Ended {
+    /// The memory that the sandbox may continue from. A sandbox whose expiry or lease ended during its save has none.
+    pub fn memory_to_resume(&self) -> Option<SavedMemory> {
+        self.saved_memory.clone().filter(|_| !self.expired && !self.lease_over)
+    }
+
     /// The status reason of the sandbox with this spec: `reason`, and the memory limit if that was exceeded.
     pub fn status_reason(&self, spec: &SandboxSpec) -> String {
         match spec.memory_bytes {

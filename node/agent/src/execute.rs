@@ -74,6 +74,8 @@ pub(crate) struct Executor<R> {
     endings: HashMap<String, CancellationToken>,
     /// For those that find out when a sandbox is ready: cancelled when nobody wants to know any more.
     probes: HashMap<String, CancellationToken>,
+    /// The last save of each sandbox: cancelled when the call has returned.
+    saves: HashMap<String, CancellationToken>,
     tracked: HashMap<String, Tracked>,
     jobs: HashMap<String, Job>,
     marks: Marks,
@@ -111,6 +113,7 @@ impl<R: Runtime> Executor<R> {
             unreported: BTreeSet::new(),
             endings: HashMap::new(),
             probes: HashMap::new(),
+            saves: HashMap::new(),
             tracked: HashMap::new(),
             jobs: HashMap::new(),
             marks: parts.marks,
@@ -197,7 +200,13 @@ impl<R: Runtime> Executor<R> {
                     .get(&sandbox_id)
                     .is_none_or(|sandbox| sandbox.order.spec.readiness.is_some());
                 let marks = probed.then(|| self.marks.clone());
+                let save = self.saves.remove(&sandbox_id).filter(|returned| !returned.is_cancelled());
                 self.spawn(async move {
+                    // A save must not outlive its generation. Stopping the sandbox cuts it short.
+                    if let Some(returned) = save {
+                        retry("stop a sandbox", &sandbox_id, || runtime.end(&sandbox_id, grace)).await;
+                        returned.cancelled().await;
+                    }
                     retry("remove a sandbox", &sandbox_id, || runtime.remove(&sandbox_id, grace)).await;
                     if let Some(marks) = marks {
                         let id = sandbox_id.clone();
@@ -217,6 +226,7 @@ impl<R: Runtime> Executor<R> {
             Action::SetFrozen { sandbox_id, generation, frozen } => {
                 self.set_frozen(sandbox_id, generation, frozen)
             }
+            Action::Save { sandbox_id, generation } => self.save(sandbox_id, generation),
             Action::CountIdle { sandbox_id, count } => self.count_idle(sandbox_id, count),
             Action::Adopt { sandbox_id, cluster_id } => {
                 let runtime = Arc::clone(&self.runtime);

@@ -1,6 +1,7 @@
 //! What a sandbox is to be: the part of a create command that never changes.
 
 mod environment;
+mod saved_memory;
 mod volume;
 
 use std::collections::BTreeMap;
@@ -11,6 +12,7 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
 pub use self::environment::Environment;
+pub use self::saved_memory::SavedMemory;
 pub use self::volume::{HOME, VolumeKind, VolumeSpec, in_mount_order, is_reserved};
 use crate::capacity::Capacity;
 
@@ -84,6 +86,9 @@ pub struct SandboxSpec {
     /// The only networks that it may connect to. `None`: all that the agent allows.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub egress: Option<Vec<IpNet>>,
+    /// The memory that the virtual machine continues from, instead of booting. It is never stored or reported.
+    #[serde(skip)]
+    pub restore: Option<SavedMemory>,
 }
 
 /// How a sandbox is connected.
@@ -185,10 +190,12 @@ mod tests {
     #[test]
     fn secrets_are_neither_stored_nor_printed_with_the_spec() {
         let secret_envs = BTreeMap::from([("TOKEN".to_owned(), "hunter2".to_owned())]).into();
-        let spec = SandboxSpec { secret_envs, ..SandboxSpec::default() };
+        let restore = Some(SavedMemory { machine: "machine=m".to_owned(), key: [77; 32] });
+        let spec = SandboxSpec { secret_envs, restore, ..SandboxSpec::default() };
         assert_eq!(serde_json::to_vec(&spec).unwrap(), serde_json::to_vec(&SandboxSpec::default()).unwrap());
         let printed = format!("{spec:?}");
         assert!(printed.contains("TOKEN") && !printed.contains("hunter2"), "{printed}");
+        assert!(printed.contains("machine=m") && !printed.contains("77"), "{printed}");
     }
 
     #[test]

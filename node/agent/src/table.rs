@@ -7,7 +7,7 @@ use std::time::Duration;
 use crate::boottime::BootTime;
 use crate::capacity::Capacity;
 use crate::lease::LeaseTerms;
-use crate::spec::SandboxSpec;
+use crate::spec::{SandboxSpec, SavedMemory};
 
 /// What a create command asks for.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -51,6 +51,8 @@ pub struct Sandbox {
     pub grace: Option<Duration>,
     /// Whether its processes are frozen, or have to be.
     pub freeze: Freeze,
+    /// The progress of saving its memory, which follows a freeze if it has a machine volume.
+    pub save: Save,
     /// The idle count in progress.
     pub idle_count: Option<IdleCount>,
     /// Nobody has used it for its idle timeout.
@@ -72,6 +74,26 @@ impl Freeze {
     /// Whether any of its processes may be frozen now.
     pub fn may_be_frozen(self) -> bool {
         self.frozen || self.pending.is_some()
+    }
+}
+
+/// The progress of saving a frozen virtual machine.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum Save {
+    /// No save has begun since the last freeze.
+    #[default]
+    NotStarted,
+    /// The runtime is saving it, or has done so and will report the exit. It cannot be thawed meanwhile.
+    Started,
+    /// The save has failed for this reason. The sandbox stays frozen, and the next freeze tries again.
+    Failed(String),
+}
+
+impl Save {
+    /// The status reason after a failure.
+    pub fn failure(&self) -> Option<String> {
+        let Self::Failed(reason) = self else { return None };
+        Some(format!("cannot save the memory: {reason}"))
     }
 }
 
@@ -116,6 +138,8 @@ pub enum Phase {
         exit_code: Option<i32>,
         /// How it ended, for people.
         reason: String,
+        /// It is a virtual machine that has exited because it was saved.
+        saved_memory: Option<SavedMemory>,
     },
     /// It could not be started, and nothing of it is left. The record stays until it is terminated, so that every
     /// inventory repeats what happened.
@@ -123,12 +147,14 @@ pub enum Phase {
 }
 
 /// Why a sandbox could not be started.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StartFailure {
     /// For people.
     pub reason: String,
     /// This machine is at fault, and not the sandbox: another one may start it.
     pub elsewhere: bool,
+    /// The memory that it was to continue from is damaged, missing or used up.
+    pub memory_lost: bool,
 }
 
 impl Sandbox {
@@ -146,6 +172,7 @@ impl Sandbox {
             waits_for: String::new(),
             grace: None,
             freeze: Freeze::default(),
+            save: Save::NotStarted,
             idle_count: None,
             idle: false,
         }
@@ -367,8 +394,8 @@ mod tests {
                     3 => Phase::Stopping { creating: false, ended: false, next: None },
                     4 => Phase::Stopping { creating: true, ended: false, next: Some(next) },
                     5 => Phase::Stopping { creating: false, ended: true, next: None },
-                    6 => Phase::Exited { exit_code: Some(1), reason: String::new() },
-                    _ => Phase::Failed(StartFailure { reason: String::new(), elsewhere: false }),
+                    6 => Phase::Exited { exit_code: Some(1), reason: String::new(), saved_memory: None },
+                    _ => Phase::Failed(StartFailure::default()),
                 };
                 Sandbox { phase, ..Sandbox::creating(order(id, generation, port, expires_at)) }
             },

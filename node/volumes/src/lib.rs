@@ -4,12 +4,16 @@
 //! A volume is a sparse ext4 image. A checkpoint freezes the file system, reflinks the image, thaws the file system,
 //! and then uploads the reflink.
 //!
+//! A virtual machine gets the image itself, which marks the copy for good. Architecture invariant: the host never
+//! mounts, checks, resizes or parses the file system of a marked copy, because a guest controls every byte of it.
+//!
 //! The module `plan` decides what to do and performs no I/O. `reconcile` runs its steps, either on real images
 //! (`disk` and `host`) or without any (`simulated`).
 
 mod config;
 mod disk;
 mod error;
+mod guest_sync;
 mod host;
 mod manager;
 mod plan;

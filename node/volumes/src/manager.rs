@@ -13,7 +13,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use crate::config::Config;
 use crate::error::MountError;
 use crate::host::{self, Host};
-use crate::plan::{Inventory, State};
+use crate::plan::{Access, Inventory, State};
 use crate::reconcile::Shared;
 use crate::simulated;
 use crate::startup::{self, Pending, Startup};
@@ -137,13 +137,39 @@ impl Volumes {
     /// The call is idempotent and can be cancelled. It waits for the recovery, the first plan, the release of an
     /// earlier attachment and an unreachable store, and fails after ten minutes without progress.
     pub async fn mount(&self, volume_id: &str, attachment: i64) -> Result<Mounted, MountError> {
+        self.wait_for_volume(volume_id, attachment, Access::Mount).await
+    }
+
+    /// Like [`Self::mount`], for a volume that is assigned with `vm_written`. Returns the path of its image, which
+    /// nothing on the host may mount or parse. The image may be larger than its file system.
+    pub async fn attach_raw(&self, volume_id: &str, attachment: i64) -> Result<PathBuf, MountError> {
+        Ok(self.wait_for_volume(volume_id, attachment, Access::Raw).await?.path)
+    }
+
+    /// Sets the hook that runs, for at most five seconds, before an image that [`Self::attach_raw`] has returned is
+    /// checkpointed. It gets the volume id and the attachment. Only the first call has an effect.
+    pub fn on_checkpoint<F: Future<Output = ()> + Send + 'static>(
+        &self,
+        hook: impl Fn(&str, i64) -> F + Send + Sync + 'static,
+    ) {
+        self.shared
+            .guest_sync
+            .set(Box::new(move |volume_id, attachment| Box::pin(hook(volume_id, attachment))));
+    }
+
+    async fn wait_for_volume(
+        &self,
+        volume_id: &str,
+        attachment: i64,
+        access: Access,
+    ) -> Result<Mounted, MountError> {
         let _ = timeout(STALL_TIMEOUT, self.stop.run_until_cancelled(self.startup.finished())).await;
         if let Some(reason) = self.startup.reason() {
             return Err(MountError::Machine(format!("gave up while {reason}")));
         }
         let shared = &*self.shared;
         let mut passes = shared.passes.subscribe();
-        let ticket = Ticket(shared, shared.update(|state| state.add_waiter(volume_id, attachment)));
+        let ticket = Ticket(shared, shared.update(|state| state.add_waiter(volume_id, attachment, access)));
         let (mut most_bytes, mut progressed) = (0, Instant::now());
         loop {
             {
@@ -165,8 +191,16 @@ impl Volumes {
 
     /// The top directory of a volume, if this attachment of it is mounted.
     pub fn mounted_at(&self, volume_id: &str, attachment: i64) -> Option<PathBuf> {
-        let copy_id = self.shared.state.lock().mounted_copy(volume_id, attachment)?;
-        Some(self.shared.host.as_ref()?.data(copy_id))
+        let state = self.shared.state.lock();
+        let record = state.mounted_copy(volume_id, attachment).filter(|record| !record.vm_written)?;
+        Some(self.shared.host.as_ref()?.data(record.copy_id))
+    }
+
+    /// The image of a volume, if a virtual machine has this attachment of it.
+    pub fn raw_image(&self, volume_id: &str, attachment: i64) -> Option<PathBuf> {
+        let state = self.shared.state.lock();
+        let record = state.mounted_copy(volume_id, attachment).filter(|record| record.vm_written)?;
+        Some(self.shared.host.as_ref()?.image(record.copy_id))
     }
 
     /// Describes what the mount of a volume waits for. `None` if nothing delays it.

@@ -8,9 +8,10 @@ use sandkeeper_proto::v1::VolumeStatus;
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
+use crate::guest_sync::GuestSync;
 use crate::host::Host;
 use crate::plan::{Inventory, Running, State};
-use crate::step::Fault;
+use crate::step::{Fault, Step};
 use crate::transfer::Stores;
 use crate::{disk, simulated};
 
@@ -22,6 +23,7 @@ pub(crate) struct Shared {
     pub state: Mutex<State>,
     /// `None` for a simulated manager.
     pub host: Option<Arc<Host>>,
+    pub guest_sync: GuestSync,
     stores: Stores,
     wake: Notify,
     /// Signals each pass of the planner.
@@ -38,6 +40,7 @@ impl Shared {
             passes: watch::Sender::new(()),
             wake: Notify::new(),
             state: Mutex::new(state),
+            guest_sync: GuestSync::default(),
             host,
             stores,
         }
@@ -77,6 +80,11 @@ impl Shared {
     }
 
     async fn run(self: Arc<Self>, running: Running) {
+        if let Step::Capture(capture) = &running.step
+            && capture.has_guest()
+        {
+            self.guest_sync.run(&capture.record.volume_id, capture.record.attachment).await;
+        }
         let result = if let Some(host) = &self.host {
             disk::execute(host, &self.stores, &running).await
         } else {

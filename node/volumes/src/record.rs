@@ -7,6 +7,8 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 const VERSION: u32 = 1;
+/// The version of a marked record. A release that does not know the mark ignores the copy instead of mounting it.
+const MARKED_VERSION: u32 = 2;
 
 /// The metadata of one image of a volume. It is stored as JSON, and is durable before the image is mounted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -30,6 +32,12 @@ pub(crate) struct Record {
     /// The image was repaired, and no recorded checkpoint has reported that yet.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub repaired: bool,
+    /// A virtual machine has had the image, or its source. The mark is stored before one gets it, and is never cleared.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub vm_written: bool,
+    /// It is a machine volume, from which large files are deleted shortly before a checkpoint.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_machine: bool,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -54,6 +62,8 @@ impl Record {
             used_bytes: assignment.head.as_ref().map_or(0, |head| head.used_bytes),
             matches: assignment.head.as_ref().map(reference),
             repaired: false,
+            vm_written: is_marked(assignment),
+            is_machine: assignment.kind() == VolumeKind::Machine,
         }
     }
 
@@ -63,14 +73,23 @@ impl Record {
     }
 
     pub(crate) fn encode(&self) -> Result<String> {
-        Ok(serde_json::to_string_pretty(&Versioned { version: VERSION, copy: self })? + "\n")
+        let version = if self.vm_written { MARKED_VERSION } else { VERSION };
+        Ok(serde_json::to_string_pretty(&Versioned { version, copy: self })? + "\n")
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self> {
         let Versioned { version, copy } = serde_json::from_slice::<Versioned<serde_json::Value>>(bytes)?;
-        ensure!(version == VERSION, "it has format version {version}, and this release reads {VERSION}");
+        ensure!(
+            [VERSION, MARKED_VERSION].contains(&version),
+            "it has format version {version}, and this release reads {VERSION} and {MARKED_VERSION}"
+        );
         Ok(serde_json::from_value(copy)?)
     }
+}
+
+/// Whether a virtual machine has written the volume, or is about to.
+pub(crate) fn is_marked(assignment: &VolumeAssignment) -> bool {
+    assignment.vm_written || assignment.head.as_ref().is_some_and(|head| head.vm_written)
 }
 
 /// The store's name for a checkpoint.
@@ -95,8 +114,16 @@ mod tests {
     }
 
     #[test]
+    fn a_marked_record_has_a_version_that_older_releases_refuse() {
+        let record = Record { vm_written: true, ..Record::decode(GOLDEN.as_bytes()).unwrap() };
+        let text = record.encode().unwrap();
+        assert!(text.contains(r#""version": 2"#), "{text}");
+        assert_eq!(Record::decode(text.as_bytes()).unwrap(), record);
+    }
+
+    #[test]
     fn a_newer_version_is_refused() {
-        let error = Record::decode(br#"{"version": 2, "copy": {}}"#).unwrap_err();
-        assert!(error.to_string().contains("format version 2"), "{error}");
+        let error = Record::decode(br#"{"version": 3, "copy": {}}"#).unwrap_err();
+        assert!(error.to_string().contains("format version 3"), "{error}");
     }
 }

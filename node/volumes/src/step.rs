@@ -36,7 +36,8 @@ pub(crate) enum Step {
     Measure(Vec<Uuid>),
     /// Creates the image of a new copy. A later step stores the record.
     Create(Record, Source),
-    /// Stores the record without `matches`, grows the image, and mounts it.
+    /// Stores the record without `matches`, grows the image, and mounts it. The image of a marked copy is
+    /// only extended, and then counts as mounted.
     Mount(Record),
     Unmount(Record),
     Save(Record),
@@ -69,6 +70,13 @@ pub(crate) struct Capture {
     /// The copy has not changed since the head if its write counter still has this value.
     pub clean_at: Option<u64>,
     pub purpose: Purpose,
+}
+
+impl Capture {
+    /// Whether a virtual machine may be writing to the image.
+    pub(crate) fn has_guest(&self) -> bool {
+        self.mounted && self.record.vm_written
+    }
 }
 
 /// What a snapshot is uploaded as.

@@ -75,7 +75,7 @@ impl Upload {
             size_bytes: stored.size,
             used_bytes: self.snapshot.used_bytes,
             uploaded_bytes: stored.uploaded_bytes,
-            vm_written: false,
+            vm_written: self.record.vm_written,
         }
     }
 }

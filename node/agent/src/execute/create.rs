@@ -47,14 +47,19 @@ impl<R: Runtime> Executor<R> {
                 created = runtime.create(order.clone()) => created,
                 never = report_progress(&*runtime, &order, &mailbox) => match never {},
             };
+            let failure = |reason, elsewhere| StartFailure { reason, elsewhere, memory_lost: false };
             let result = match created {
                 Ok(()) => Ok(()),
-                Err(CreateError::Start(reason)) => Err(StartFailure { reason, elsewhere: false }),
-                Err(CreateError::Here(reason)) => Err(StartFailure { reason, elsewhere: true }),
+                Err(CreateError::Start(reason)) => Err(failure(reason, false)),
+                Err(CreateError::Here(reason)) => Err(failure(reason, true)),
+                Err(CreateError::MemoryLost(reason)) => {
+                    Err(StartFailure { memory_lost: true, ..failure(reason, false) })
+                }
                 Err(CreateError::Fault(fault)) => {
                     // "Failed" means that nothing is left.
                     retry("clean up after a failed start", id, || runtime.remove(id, Duration::ZERO)).await;
-                    Err(StartFailure { reason: fault.with_causes(), elsewhere: true })
+                    // A guest that was being restored may have run, so no other agent may try the same memory.
+                    Err(failure(fault.with_causes(), order.spec.restore.is_none()))
                 }
             };
             Some(Input::Created { order, result })

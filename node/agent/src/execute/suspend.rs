@@ -1,9 +1,9 @@
-//! Performs freezes and thaws, and runs the idle counts.
+//! Performs freezes, saves and thaws, and runs the idle counts.
 
 use std::sync::Arc;
 
 use sandkeeper_proto::v1;
-use tokio_util::sync::DropGuard;
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::{Executor, retry};
 use crate::mailbox::Message;
@@ -35,6 +35,17 @@ impl<R: Runtime> Executor<R> {
             // This also undoes a partial freeze.
             retry("thaw a sandbox", &sandbox_id, || runtime.set_frozen(&sandbox_id, false)).await;
             Some(Input::Frozen { sandbox_id, generation, frozen: false })
+        });
+    }
+
+    pub(super) fn save(&mut self, sandbox_id: String, generation: u64) {
+        let (runtime, returned) = (Arc::clone(&self.runtime), CancellationToken::new());
+        self.saves.insert(sandbox_id.clone(), returned.clone());
+        self.spawn(async move {
+            let _returned = returned.drop_guard();
+            let reason = runtime.save(&sandbox_id).await.err()?.with_causes();
+            tracing::error!(sandbox_id, reason, "cannot save a sandbox's memory");
+            Some(Input::SaveFailed { sandbox_id, generation, reason })
         });
     }
 

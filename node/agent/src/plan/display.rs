@@ -38,6 +38,7 @@ impl fmt::Display for Action {
             }
             Self::SetFrozen { sandbox_id, frozen: true, .. } => write!(f, "runtime: freeze {sandbox_id}"),
             Self::SetFrozen { sandbox_id, frozen: false, .. } => write!(f, "runtime: thaw {sandbox_id}"),
+            Self::Save { sandbox_id, .. } => write!(f, "runtime: save {sandbox_id}"),
             Self::CountIdle { sandbox_id, count: Some(count) } => {
                 write!(f, "count the idle time of {sandbox_id} up to {:?}", count.timeout)
             }
@@ -93,12 +94,13 @@ impl fmt::Display for Sandbox {
                 }
                 next.as_ref().map_or(Ok(()), |next| write!(f, ", then generation {}", next.spec.generation))
             }
-            Phase::Exited { exit_code, reason } => {
+            Phase::Exited { saved_memory: Some(_), .. } => write!(f, "EXITED with saved memory"),
+            Phase::Exited { exit_code, reason, .. } => {
                 let code = exit_code.map_or("unknown".to_owned(), |code| code.to_string());
                 write!(f, "EXITED with {code} ({reason})")
             }
-            Phase::Failed(StartFailure { reason, elsewhere: false }) => write!(f, "FAILED ({reason})"),
-            Phase::Failed(StartFailure { reason, elsewhere: true }) => {
+            Phase::Failed(StartFailure { reason, elsewhere: false, .. }) => write!(f, "FAILED ({reason})"),
+            Phase::Failed(StartFailure { reason, elsewhere: true, .. }) => {
                 write!(f, "FAILED, and may start elsewhere ({reason})")
             }
         }?;
@@ -110,6 +112,9 @@ impl fmt::Display for Sandbox {
         }
         if self.is_frozen() {
             write!(f, ", frozen")?;
+        }
+        if let Some(failure) = self.save.failure() {
+            write!(f, ", {failure}")?;
         }
         if self.idle {
             write!(f, ", idle")?;

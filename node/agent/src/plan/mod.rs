@@ -114,6 +114,15 @@ pub enum Input {
         /// Whether it is frozen now. A failed freeze leaves it thawed.
         frozen: bool,
     },
+    /// A save has failed, and the sandbox is still frozen. A save that succeeds is followed by an exit instead.
+    SaveFailed {
+        /// The sandbox.
+        sandbox_id: String,
+        /// Its generation.
+        generation: u64,
+        /// For users.
+        reason: String,
+    },
     /// A sandbox has become idle, or is used again.
     Idle {
         /// The sandbox.
@@ -306,6 +315,8 @@ pub enum Action {
     Instruct { sandbox_id: String, expires_at: Option<BootTime>, lease: Option<LeaseTerms> },
     /// Have the runtime freeze or thaw it.
     SetFrozen { sandbox_id: String, generation: u64, frozen: bool },
+    /// Have the runtime save its memory to its machine volume, and end it.
+    Save { sandbox_id: String, generation: u64 },
     /// Stop its idle count, and start this one.
     CountIdle { sandbox_id: String, count: Option<IdleCount> },
     /// Have the runtime label it.
@@ -345,6 +356,9 @@ pub fn plan(state: &State, input: &Input, now: BootTime) -> Vec<Action> {
         Input::FoundFrozen { sandbox_id } => suspend::found_frozen(state, sandbox_id),
         Input::Frozen { sandbox_id, generation, frozen } => {
             suspend::frozen(state, sandbox_id, *generation, *frozen)
+        }
+        Input::SaveFailed { sandbox_id, generation, reason } => {
+            suspend::save_failed(state, sandbox_id, *generation, reason)
         }
         Input::Idle { sandbox_id, count, idle } => suspend::idle(state, sandbox_id, *count, *idle),
         Input::Tick => runtime::tick(state, now),

@@ -1,6 +1,6 @@
 //! What holds for every sequence of inputs, checked against a model of the runtime.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use sandkeeper_proto::v1::SandboxState;
 use super::tests::{fresh_state, incarnation};
 use super::*;
 use crate::capacity::Capacity;
-use crate::spec::SandboxSpec;
+use crate::spec::{SandboxSpec, SavedMemory, VolumeKind, VolumeSpec};
 use crate::table::{Phase, StartFailure};
 use crate::wire;
 
@@ -36,9 +36,24 @@ enum Step {
     Ended {
         at: usize,
     },
+    /// The leader suspends or resumes the n-th sandbox.
+    Freeze {
+        at: usize,
+        frozen: bool,
+    },
+    /// The n-th freeze, thaw or save in progress ends.
+    Suspension {
+        at: usize,
+        well: bool,
+    },
     Tick {
         by: u64,
     },
+}
+
+fn machine_volume() -> VolumeSpec {
+    let (volume_id, path) = ("machine".to_owned(), String::new());
+    VolumeSpec { volume_id, attachment: 1, kind: VolumeKind::Machine, path, read_only: false }
 }
 
 fn any_order() -> impl Strategy<Value = Order> {
@@ -51,6 +66,7 @@ fn any_order() -> impl Strategy<Value = Order> {
                 cpu_millis: cpu,
                 memory_bytes: 8 - cpu,
                 ports: vec![80 + port],
+                volumes: if id == 0 { Vec::new() } else { vec![machine_volume()] },
                 ..SandboxSpec::default()
             }),
             expires_at: expires_at.map(BootTime),
@@ -82,6 +98,8 @@ fn any_step() -> impl Strategy<Value = Step> {
         1 => (0..SESSIONS).prop_map(|session| Step::Reopen { session }),
         6 => (any::<usize>(), prop::bool::weighted(0.8)).prop_map(|(at, well)| Step::ForkResponse { at, well }),
         2 => any::<usize>().prop_map(|at| Step::Ended { at }),
+        4 => (any::<usize>(), prop::bool::weighted(0.7)).prop_map(|(at, frozen)| Step::Freeze { at, frozen }),
+        5 => (any::<usize>(), prop::bool::weighted(0.7)).prop_map(|(at, well)| Step::Suspension { at, well }),
         1 => (0u64..20).prop_map(|by| Step::Tick { by }),
     ]
 }
@@ -96,7 +114,20 @@ enum Real {
     Removing(Order),
 }
 
+/// A call of the runtime that suspends or resumes a sandbox.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Call {
+    SetFrozen(bool),
+    Save,
+}
+
+/// A sandbox id and a generation.
+type Generation = (String, u64);
+
 struct World {
+    calls: BTreeMap<Generation, Call>,
+    frozen: BTreeSet<Generation>,
+    saved: BTreeSet<Generation>,
     state: State,
     real: BTreeMap<String, Real>,
     sequences: BTreeMap<u64, u64>,
@@ -110,6 +141,9 @@ impl World {
         let mut world = Self {
             state: fresh_state(CAPACITY),
             real: BTreeMap::new(),
+            calls: BTreeMap::new(),
+            frozen: BTreeSet::new(),
+            saved: BTreeSet::new(),
             sequences: BTreeMap::new(),
             sessions: [1, 2, 3],
             now: 0,
@@ -145,6 +179,15 @@ impl World {
                 let exit = Ended { exit_code: Some(1), reason: String::new(), ..Ended::default() };
                 self.feed(&Input::Exited { sandbox_id: id, exit });
             }
+            Step::Freeze { at, frozen } => {
+                let all: Vec<_> = self.state.table.iter().map(|(_, sandbox)| sandbox.order.clone()).collect();
+                let Some(Order { spec, expires_at, .. }) = pick(&all, at).cloned() else { return };
+                let (sandbox_id, generation) = (spec.sandbox_id.clone(), spec.generation);
+                let update = Update { sandbox_id, generation, expires_at, frozen, ..Update::default() };
+                let obeyed = self.sessions.iter().position(|session| *session == self.state.fence.obeyed);
+                self.command(obeyed.unwrap_or(0) as u64, self.state.fence.term, Body::Update(update));
+            }
+            Step::Suspension { at, well } => self.end_call(at, well),
             Step::Tick { by } => {
                 self.now += by;
                 self.feed(&Input::Tick);
@@ -177,7 +220,7 @@ impl World {
                 self.real.remove(id);
                 self.feed(&Input::Created {
                     order: order.clone(),
-                    result: Err(StartFailure { reason: "no".to_owned(), elsewhere: false }),
+                    result: Err(StartFailure { reason: "no".to_owned(), ..StartFailure::default() }),
                 });
             }
             Some((id, _)) => {
@@ -185,6 +228,31 @@ impl World {
                 self.feed(&Input::Removed { sandbox_id: id.clone() });
             }
             None => {}
+        }
+    }
+
+    fn end_call(&mut self, at: usize, well: bool) {
+        let Some(key) = pick(&self.calls.keys().cloned().collect::<Vec<_>>(), at).cloned() else { return };
+        let (sandbox_id, generation) = key.clone();
+        match (self.calls.remove(&key), self.real.get(&sandbox_id).cloned()) {
+            (Some(Call::SetFrozen(frozen)), _) => {
+                let frozen = frozen && well;
+                if frozen {
+                    self.frozen.insert(key);
+                }
+                self.feed(&Input::Frozen { sandbox_id, generation, frozen });
+            }
+            (_, Some(Real::Running(order))) if well => {
+                let is_ending = self.state.table.get(&sandbox_id).unwrap().phase != Phase::Running;
+                self.real.insert(sandbox_id.clone(), Real::Ended(order));
+                self.saved.insert(key);
+                let saved_memory = Some(SavedMemory { machine: "machine=m".to_owned(), key: [7; 32] });
+                let exit = Ended { saved_memory, ..Ended::default() };
+                self.feed(&Input::Exited { sandbox_id: sandbox_id.clone(), exit });
+                let report = wire::report(&self.state, &sandbox_id, generation, "host");
+                assert_eq!(report.saved_memory.is_none(), is_ending);
+            }
+            _ => self.feed(&Input::SaveFailed { sandbox_id, generation, reason: "no space".to_owned() }),
         }
     }
 
@@ -198,8 +266,32 @@ impl World {
         self.check(&before, input, &actions);
     }
 
+    /// Calls for one generation never overlap, and only a frozen sandbox is saved.
+    fn begin_call(&mut self, action: &Action) {
+        let (key, call) = match action.clone() {
+            Action::SetFrozen { sandbox_id, generation, frozen } => {
+                ((sandbox_id, generation), Call::SetFrozen(frozen))
+            }
+            Action::Save { sandbox_id, generation } => ((sandbox_id, generation), Call::Save),
+            Action::Create(order) => {
+                // The commands in this model may reuse the generation of a removed sandbox.
+                self.calls.retain(|(id, _), _| *id != order.spec.sandbox_id);
+                return;
+            }
+            _ => return,
+        };
+        if call == Call::Save {
+            assert!(self.frozen.remove(&key), "{key:?} is saved without a new freeze");
+            assert!(matches!(&self.real[&key.0], Real::Running(order) if !order.spec.volumes.is_empty()));
+        } else {
+            self.frozen.remove(&key);
+        }
+        assert_eq!(self.calls.insert(key, call), None, "{action} overlaps another call");
+    }
+
     /// The runtime, which insists on its contract.
     fn perform(&mut self, action: &Action) {
+        self.begin_call(action);
         match action {
             Action::Create(order) => {
                 let id = &order.spec.sandbox_id;
@@ -247,6 +339,13 @@ impl World {
             };
             assert!(knows, "{id} is {real:?}, and {phase:?} in the table");
         }
+        // A frozen sandbox that nothing is working on either cannot be saved, or reports why its save has failed.
+        for (id, sandbox) in self.state.table.iter().filter(|(_, sandbox)| sandbox.is_frozen()) {
+            let is_busy = self.calls.contains_key(&(id.to_owned(), sandbox.generation));
+            let reason = wire::report(&self.state, id, sandbox.generation, "host").reason;
+            assert!(is_busy || sandbox.freeze.wanted, "{id} is not thawed");
+            assert!(is_busy || sandbox.order.spec.volumes.is_empty() || reason.contains("no space"));
+        }
         for (id, sandbox) in before.table.iter() {
             if let Some(after) = self.state.table.get(id) {
                 assert!(after.generation >= sandbox.generation, "{id} went back in generations");
@@ -262,6 +361,7 @@ impl World {
     /// "Absent" is only said of what is not there.
     fn check_report(&self, id: &str, generation: u64) {
         let report = wire::report(&self.state, id, generation, "host");
+        assert!(report.saved_memory.is_none() || self.saved.contains(&(id.to_owned(), generation)));
         if report.state() != SandboxState::Absent {
             return;
         }

@@ -117,7 +117,9 @@ pub(super) fn exited(state: &State, id: &str, exit: &Ended) -> Vec<Action> {
         Phase::Stopping { .. } | Phase::Exited { .. } | Phase::Failed(_) => return Vec::new(),
     };
     let expired = sandbox.expired || exit.expired;
-    let phase = Phase::Exited { exit_code, reason };
+    // The agent was already stopping any other sandbox, so that one must not be resumed.
+    let saved_memory = exit.memory_to_resume().filter(|_| sandbox.phase == Phase::Running);
+    let phase = Phase::Exited { exit_code, reason, saved_memory };
     let exited = Sandbox { expired, lease_over: exit.lease_over, ..sandbox.in_phase(phase) };
     let report = Action::Report { sandbox_id: id.to_owned(), generation: sandbox.generation };
     vec![Action::Put(Box::new(exited)), report]
@@ -200,7 +202,8 @@ mod tests {
             Order { spec, expires_at: None, expire_time: None, lease: None, heard: None, idle_timeout: None };
         let mut state = fresh_state(Capacity { slots: 1, cpu_millis: 0, memory_bytes: 0 });
         state.table.put(Sandbox::creating(order.clone()).in_phase(Phase::Creating { late }));
-        let failure = StartFailure { reason: "the disk is full".to_owned(), elsewhere: true };
+        let failure =
+            StartFailure { reason: "the disk is full".to_owned(), elsewhere: true, memory_lost: false };
         match created(&state, &order, &Err(failure), BootTime(0)).remove(0) {
             Action::Put(sandbox) => sandbox.phase,
             other => panic!("{other}"),
@@ -209,8 +212,9 @@ mod tests {
 
     #[test]
     fn a_start_whose_time_is_over_is_not_begun_elsewhere() {
-        let failure =
-            |reason: &str, elsewhere| Phase::Failed(StartFailure { reason: reason.to_owned(), elsewhere });
+        let failure = |reason: &str, elsewhere| {
+            Phase::Failed(StartFailure { reason: reason.to_owned(), elsewhere, memory_lost: false })
+        };
         assert_eq!(reported(false), failure("the disk is full", true));
         assert_eq!(
             reported(true),

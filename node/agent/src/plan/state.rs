@@ -115,6 +115,7 @@ impl State {
             | Action::Remove { .. }
             | Action::Instruct { .. }
             | Action::SetFrozen { .. }
+            | Action::Save { .. }
             | Action::CountIdle { .. }
             | Action::Adopt { .. }
             | Action::Report { .. }

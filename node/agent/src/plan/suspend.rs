@@ -1,8 +1,9 @@
-//! When a sandbox is frozen or thawed, and when its idle time is counted.
+//! When a sandbox is frozen, saved or thawed, and when its idle time is counted.
 
 use super::{Action, State};
 use crate::boottime::BootTime;
-use crate::table::{Freeze, IdleCount, Phase, Sandbox};
+use crate::spec::VolumeKind;
+use crate::table::{Freeze, IdleCount, Phase, Sandbox, Save};
 
 /// Completes a plan: every sandbox that it changes is brought to the freeze state and the idle count that it needs.
 pub(super) fn reconcile(mut actions: Vec<Action>, now: BootTime) -> Vec<Action> {
@@ -10,6 +11,7 @@ pub(super) fn reconcile(mut actions: Vec<Action>, now: BootTime) -> Vec<Action> 
     for action in &mut actions {
         if let Action::Put(sandbox) = action {
             more.extend(reconcile_freeze(sandbox));
+            more.extend(reconcile_save(sandbox));
             more.extend(reconcile_idle_count(sandbox, now));
         }
     }
@@ -20,7 +22,11 @@ pub(super) fn reconcile(mut actions: Vec<Action>, now: BootTime) -> Vec<Action> 
 /// A sandbox that is being stopped is thawed too, because a shim of release 0.1.0 does not do that.
 fn reconcile_freeze(sandbox: &mut Sandbox) -> Option<Action> {
     if matches!(sandbox.phase, Phase::Exited { .. } | Phase::Failed(_)) {
-        sandbox.freeze = Freeze::default();
+        (sandbox.freeze, sandbox.save) = (Freeze::default(), Save::NotStarted);
+        return None;
+    }
+    // A guest that continued would change its disks, and the saved memory would no longer match them.
+    if sandbox.save == Save::Started {
         return None;
     }
     let frozen = sandbox.freeze.wanted && sandbox.phase == Phase::Running;
@@ -28,9 +34,21 @@ fn reconcile_freeze(sandbox: &mut Sandbox) -> Option<Action> {
 }
 
 fn begin(sandbox: &mut Sandbox, frozen: bool) -> Action {
-    sandbox.freeze.pending = Some(frozen);
+    (sandbox.freeze.pending, sandbox.save) = (Some(frozen), Save::NotStarted);
     let spec = &sandbox.order.spec;
     Action::SetFrozen { sandbox_id: spec.sandbox_id.clone(), generation: spec.generation, frozen }
+}
+
+fn reconcile_save(sandbox: &mut Sandbox) -> Option<Action> {
+    let spec = &sandbox.order.spec;
+    let is_due = sandbox.phase == Phase::Running
+        && sandbox.freeze == Freeze { wanted: true, frozen: true, pending: None }
+        && sandbox.save == Save::NotStarted
+        && spec.volume(VolumeKind::Machine).is_some();
+    is_due.then(|| {
+        sandbox.save = Save::Started;
+        Action::Save { sandbox_id: spec.sandbox_id.clone(), generation: spec.generation }
+    })
 }
 
 fn reconcile_idle_count(sandbox: &mut Sandbox, now: BootTime) -> Option<Action> {
@@ -62,6 +80,15 @@ pub(super) fn frozen(state: &State, id: &str, generation: u64, frozen: bool) -> 
     // A failed freeze is not retried here. The leader asks again, with back-off.
     let wanted = sandbox.freeze.wanted && asked == frozen;
     put_and_report(Sandbox { freeze: Freeze { wanted, frozen, pending: None }, ..sandbox.clone() })
+}
+
+pub(super) fn save_failed(state: &State, id: &str, generation: u64, reason: &str) -> Vec<Action> {
+    match state.table.get(id) {
+        Some(sandbox) if sandbox.order.spec.generation == generation && sandbox.save == Save::Started => {
+            put_and_report(Sandbox { save: Save::Failed(reason.to_owned()), ..sandbox.clone() })
+        }
+        _ => Vec::new(),
+    }
 }
 
 pub(super) fn idle(state: &State, id: &str, count: IdleCount, idle: bool) -> Vec<Action> {

@@ -87,6 +87,10 @@ pub enum CreateError {
     /// This host is at fault, so another one may succeed. Nothing of the sandbox is left.
     #[error("{0}")]
     Here(String),
+    /// The memory to restore is damaged or missing, or was deleted before the start failed. Nothing of the sandbox is
+    /// left.
+    #[error("{0}")]
+    MemoryLost(String),
     /// The start failed, and may have left something behind.
     #[error(transparent)]
     Fault(#[from] RuntimeFault),
@@ -117,7 +121,8 @@ pub struct Recovered {
 impl Recovered {
     /// A sandbox that ended while no agent was running.
     fn exited(order: Order, ended: &Ended) -> Self {
-        let phase = Phase::Exited { exit_code: ended.exit_code, reason: ended.status_reason(&order.spec) };
+        let (exit_code, reason) = (ended.exit_code, ended.status_reason(&order.spec));
+        let phase = Phase::Exited { exit_code, reason, saved_memory: ended.memory_to_resume() };
         Self { order, phase, expired: ended.expired, lease_over: ended.lease_over }
     }
 }
@@ -213,6 +218,15 @@ pub trait Runtime: Send + Sync + 'static {
         let what = "this runtime cannot freeze sandboxes".to_owned();
         let unsupported = RuntimeFault::Processes { sandbox_id: sandbox_id.to_owned(), what };
         std::future::ready(if frozen { Err(unsupported) } else { Ok(()) })
+    }
+
+    /// Saves a frozen sandbox to its machine volume, and ends it. After `Ok`, its exit is reported with
+    /// [`Ended::saved_memory`], and it never runs again. After an error, it is still frozen.
+    ///
+    /// `set_frozen` and `remove` are not called meanwhile. `end` may be, and makes this return soon.
+    fn save(&self, sandbox_id: &str) -> impl Future<Output = Result<(), RuntimeFault>> + Send {
+        let what = "this runtime cannot save memory".to_owned();
+        std::future::ready(Err(RuntimeFault::Processes { sandbox_id: sandbox_id.to_owned(), what }))
     }
 
     /// The recovered sandboxes that were frozen, or being frozen, when the previous agent ended.

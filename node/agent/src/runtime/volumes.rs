@@ -3,14 +3,18 @@
 //! Architecture invariant: a runtime releases a sandbox's volumes only after the sandbox's processes and mounts are
 //! gone, and before it reports the exit or the failed start. The manager takes the final checkpoint after the release.
 
+mod vm;
+
 use std::collections::HashMap;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use futures::future::try_join_all;
 use parking_lot::Mutex;
 use sandkeeper_volumes::{Config, MountError, Volumes};
 
+pub(super) use self::vm::{RawDisk, VmVolumes};
 use super::CreateError;
 use super::waiting::Waiting;
 use crate::blocking::blocking;
@@ -36,7 +40,7 @@ pub struct SandboxVolumes {
     /// The manager, or the reason why this agent has none.
     manager: Result<Volumes, String>,
     /// The volumes that each sandbox may have mounted, by sandbox id.
-    held: Mutex<HashMap<String, Vec<VolumeSpec>>>,
+    held: Arc<Mutex<HashMap<String, Vec<VolumeSpec>>>>,
 }
 
 /// A volume that is mounted on the host for a sandbox.
@@ -86,6 +90,18 @@ impl Drop for Hold<'_> {
     }
 }
 
+/// Converts the result of waiting for a volume. `None` means that the start was given up.
+fn outcome<T>(volume: &VolumeSpec, result: Option<Result<T, MountError>>) -> Result<T, MountFailure> {
+    let Some(result) = result else {
+        let reason = format!("the start was cancelled while waiting for {volume}");
+        return Err(MountFailure { reason, elsewhere: false });
+    };
+    result.map_err(|error| MountFailure {
+        reason: format!("cannot mount {volume}: {error}"),
+        elsewhere: !matches!(error, MountError::Volume(_)),
+    })
+}
+
 fn manager_config(dir: PathBuf, config: &VolumesConfig) -> Config {
     let mut manager = Config::new(dir);
     manager.capacity_bytes = config.disk_bytes;
@@ -102,7 +118,7 @@ impl SandboxVolumes {
         }
         let dir = data_dir.join(DIRECTORY);
         match Volumes::open(manager_config(dir.clone(), config)).await {
-            Ok(manager) => Self { manager: Ok(manager), held: Mutex::default() },
+            Ok(manager) => Self { manager: Ok(manager), held: Arc::default() },
             Err(error) => {
                 Self::unavailable(format!("cannot open {}: {}", dir.display(), with_causes(&error)))
             }
@@ -112,13 +128,13 @@ impl SandboxVolumes {
     /// Volumes that exist only as records.
     pub(super) fn simulated(config: &VolumesConfig) -> Self {
         let manager = Volumes::simulated(manager_config(PathBuf::new(), config));
-        Self { manager: Ok(manager), held: Mutex::default() }
+        Self { manager: Ok(manager), held: Arc::default() }
     }
 
     /// Logs why this agent has no volumes.
     pub(super) fn unavailable(reason: String) -> Self {
         tracing::warn!(reason, "volumes are unavailable; this agent runs only sandboxes without volumes");
-        Self { manager: Err(reason), held: Mutex::default() }
+        Self { manager: Err(reason), held: Arc::default() }
     }
 
     /// The manager. `None`: this agent does not support volumes.
@@ -180,19 +196,8 @@ impl SandboxVolumes {
     ) -> Result<MountedVolume, MountFailure> {
         let manager = self.required_manager().map_err(|reason| MountFailure { reason, elsewhere: true })?;
         let mounting = manager.mount(&volume.volume_id, volume.attachment);
-        match waiting.unless_given_up(sandbox_id, mounting).await {
-            Some(Ok(mounted)) => {
-                Ok(MountedVolume { spec: volume.clone(), source: mounted.path, is_new: mounted.is_new })
-            }
-            Some(Err(error)) => Err(MountFailure {
-                reason: format!("cannot mount {volume}: {error}"),
-                elsewhere: !matches!(error, MountError::Volume(_)),
-            }),
-            None => {
-                let reason = format!("the start was cancelled while waiting for {volume}");
-                Err(MountFailure { reason, elsewhere: false })
-            }
-        }
+        let mounted = outcome(volume, waiting.unless_given_up(sandbox_id, mounting).await)?;
+        Ok(MountedVolume { spec: volume.clone(), source: mounted.path, is_new: mounted.is_new })
     }
 
     /// The progress of the first volume that a sandbox is waiting for.

@@ -19,7 +19,7 @@ pub struct VolumeSpec {
     pub attachment: i64,
     /// What the sandbox uses it for.
     pub kind: VolumeKind,
-    /// The mount path. Empty for a disk.
+    /// The mount path. Empty for a disk and a machine volume.
     pub path: String,
     /// The sandbox cannot write to it.
     pub read_only: bool,
@@ -35,6 +35,8 @@ pub enum VolumeKind {
     Home,
     /// The writable layer of a container.
     Disk,
+    /// The saved memory and the temporary disks of a virtual machine.
+    Machine,
 }
 
 impl fmt::Display for VolumeSpec {
@@ -43,6 +45,7 @@ impl fmt::Display for VolumeSpec {
             VolumeKind::Named => write!(f, "the volume at {}", self.path),
             VolumeKind::Home => write!(f, "the home"),
             VolumeKind::Disk => write!(f, "the disk"),
+            VolumeKind::Machine => write!(f, "the machine volume"),
         }
     }
 }
@@ -60,9 +63,15 @@ pub fn in_mount_order(mut volumes: Vec<VolumeSpec>) -> Result<Vec<VolumeSpec>, S
             if earlier.volume_id == volume.volume_id {
                 return Err(format!("volume {} is attached twice", volume.volume_id));
             }
-            if Path::new(&earlier.path) == Path::new(&volume.path) {
+            let is_same_place = if volume.path.is_empty() {
+                earlier.kind == volume.kind
+            } else {
+                Path::new(&earlier.path) == Path::new(&volume.path)
+            };
+            if is_same_place {
                 return Err(match volume.kind {
                     VolumeKind::Disk => "a sandbox can have only one disk".to_owned(),
+                    VolumeKind::Machine => "a sandbox can have only one machine volume".to_owned(),
                     _ => format!("two volumes have the mount path {:?}", volume.path),
                 });
             }
@@ -75,8 +84,9 @@ pub fn in_mount_order(mut volumes: Vec<VolumeSpec>) -> Result<Vec<VolumeSpec>, S
 fn check_path(volume: &VolumeSpec) -> Result<(), String> {
     let path = volume.path.as_str();
     let rule = match volume.kind {
-        VolumeKind::Disk if path.is_empty() => return Ok(()),
+        VolumeKind::Disk | VolumeKind::Machine if path.is_empty() => return Ok(()),
         VolumeKind::Disk => "a disk has no mount path",
+        VolumeKind::Machine => "a machine volume has no mount path",
         VolumeKind::Home if path != HOME => "a home is mounted at /home/agent",
         _ if !path.starts_with('/') => "it must be absolute",
         _ if path.contains('\0') => "it must not contain a NUL byte",

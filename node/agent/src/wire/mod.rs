@@ -127,6 +127,7 @@ fn order(
     };
     let host_ports = create.host_ports.iter().map(|(inside, outside)| Ok((port(*inside)?, port(*outside)?)));
     let host_ports = host_ports.collect::<Result<_, String>>()?;
+    let volumes = volumes::attached(create.volumes)?;
     Ok(Order {
         expires_at: create.expires_in_nanos.map(|nanos| now.after_nanos(nanos)),
         expire_time: create.expire_time,
@@ -156,7 +157,8 @@ fn order(
             start_timeout: time("start_timeout", create.start_timeout)?,
             termination_grace: time("termination_grace", create.termination_grace)?,
             read_only_root: create.read_only_root,
-            volumes: volumes::attached(create.volumes)?,
+            restore: create.restore.map(|memory| volumes::restore(memory, &volumes)).transpose()?,
+            volumes,
             no_init: create.no_init,
             allow_setuid: create.allow_setuid,
             egress: create.egress.as_ref().map(egress).transpose()?,
@@ -216,6 +218,10 @@ mod tests {
         let resources = Some(v1::Resources { cpu_millis: Some(-5), memory_bytes: None });
         for (bad, says) in [
             (create("../etc"), "../etc"),
+            (
+                v1::CreateCommand { restore: Some(v1::SavedMemory::default()), ..create("a") },
+                "no machine volume",
+            ),
             (v1::CreateCommand { resources, ..create("a") }, "cpu_millis is -5"),
             (
                 v1::CreateCommand { exposed_ports: vec![80, 65_536], ..create("a") },

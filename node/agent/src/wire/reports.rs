@@ -73,14 +73,20 @@ fn describe(fence: &Fence, sandbox: &Sandbox, host: &str) -> v1::SandboxReport {
         Phase::Creating { .. } | Phase::Probing => {
             (v1::SandboxState::Creating, None, sandbox.waits_for.clone())
         }
-        Phase::Running => (v1::SandboxState::Running, None, String::new()),
+        Phase::Running => (v1::SandboxState::Running, None, sandbox.save.failure().unwrap_or_default()),
         Phase::Ending { failure } => {
             let why = failure.clone().unwrap_or_else(|| "expired".to_owned());
             (v1::SandboxState::Stopping, None, why)
         }
         Phase::Stopping { .. } => (v1::SandboxState::Stopping, None, String::new()),
-        Phase::Exited { exit_code, reason } => (v1::SandboxState::Exited, *exit_code, reason.clone()),
+        Phase::Exited { exit_code, reason, .. } => (v1::SandboxState::Exited, *exit_code, reason.clone()),
         Phase::Failed(failure) => (v1::SandboxState::Failed, None, failure.reason.clone()),
+    };
+    let saved_memory = match &sandbox.phase {
+        Phase::Exited { saved_memory: Some(memory), .. } => {
+            Some(v1::SavedMemory { machine: memory.machine.clone(), key: memory.key.to_vec() })
+        }
+        _ => None,
     };
     let endpoints = match sandbox.phase {
         Phase::Running => spec.published().map(|(_, port)| join_host_port(host, port)).collect(),
@@ -105,8 +111,8 @@ fn describe(fence: &Fence, sandbox: &Sandbox, host: &str) -> v1::SandboxReport {
         frozen: sandbox.is_frozen(),
         idle_timeout_millis: sandbox.order.idle_timeout.map_or(0, millis),
         idle: sandbox.idle,
-        memory_lost: false,
-        saved_memory: None,
+        memory_lost: matches!(&sandbox.phase, Phase::Failed(failure) if failure.memory_lost),
+        saved_memory,
     }
 }
 

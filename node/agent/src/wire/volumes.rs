@@ -5,7 +5,7 @@ use sandkeeper_volumes::Inventory;
 
 use super::reports::message;
 use crate::plan::PlanSource;
-use crate::spec::{VolumeKind, VolumeSpec, in_mount_order, is_usable_id};
+use crate::spec::{SavedMemory, VolumeKind, VolumeSpec, in_mount_order, is_usable_id};
 
 /// The validated volumes of a create command, in mount order.
 pub(super) fn attached(volumes: Vec<v1::AttachedVolume>) -> Result<Vec<VolumeSpec>, String> {
@@ -20,12 +20,23 @@ fn volume(volume: v1::AttachedVolume) -> Result<VolumeSpec, String> {
         v1::VolumeKind::Named => VolumeKind::Named,
         v1::VolumeKind::Home => VolumeKind::Home,
         v1::VolumeKind::Disk => VolumeKind::Disk,
-        v1::VolumeKind::Unspecified | v1::VolumeKind::Machine => {
+        v1::VolumeKind::Machine => VolumeKind::Machine,
+        v1::VolumeKind::Unspecified => {
             return Err(format!("volume {} has the unknown kind {}", volume.volume_id, volume.kind));
         }
     };
     let v1::AttachedVolume { volume_id, attachment, path, read_only, .. } = volume;
     Ok(VolumeSpec { volume_id, attachment, kind, path, read_only })
+}
+
+/// The memory that a create command restores from the machine volume among `volumes`.
+pub(super) fn restore(memory: v1::SavedMemory, volumes: &[VolumeSpec]) -> Result<SavedMemory, String> {
+    if !volumes.iter().any(|volume| volume.kind == VolumeKind::Machine) {
+        return Err("restore is set, but the sandbox has no machine volume".to_owned());
+    }
+    let key = memory.key[..].try_into();
+    let key = key.map_err(|_| format!("restore.key has {} bytes, but must have 32", memory.key.len()))?;
+    Ok(SavedMemory { machine: memory.machine, key })
 }
 
 /// The inventory that answers the plan from `source`.
@@ -40,7 +51,7 @@ pub(crate) fn volume_inventory(source: PlanSource, inventory: Inventory) -> v1::
 
 #[cfg(test)]
 mod tests {
-    use sandkeeper_proto::v1::VolumeKind::{Disk, Home, Named, Unspecified};
+    use sandkeeper_proto::v1::VolumeKind::{Disk, Home, Machine, Named, Unspecified};
 
     use super::*;
 
@@ -56,9 +67,10 @@ mod tests {
             at("home", Home, "/home/agent"),
             at("devices", Named, "/devices"),
             at("disk", Disk, ""),
+            at("machine", Machine, ""),
         ];
         let ids: Vec<_> = attached(given).unwrap().into_iter().map(|volume| volume.volume_id).collect();
-        assert_eq!(ids, ["disk", "devices", "home", "cache"]);
+        assert_eq!(ids, ["disk", "machine", "devices", "home", "cache"]);
     }
 
     #[test]

@@ -16,8 +16,8 @@ use uuid::Uuid;
 use super::ext4::{self, Change, Superblock};
 use super::layout::{Host, commit, reflink, remove, sync, unnamed_file};
 use super::space::Space;
-use super::tools::LONG;
-use super::{freeze, loops, lost_files};
+use super::tools::{LONG, SHORT};
+use super::{freeze, loops, lost_files, raw};
 use crate::error::MountError;
 use crate::record::Record;
 use crate::step::{Capture, Mounted, Outcome, Snapshot, Source, Step};
@@ -33,7 +33,9 @@ impl Host {
             Step::Open => return self.open().map(Outcome::Opened),
             Step::Measure(mounted) => return self.measure(mounted),
             Step::Create(record, source) => return self.create(record, source),
+            Step::Mount(record) if record.vm_written => return self.attach_raw(record),
             Step::Mount(record) => return self.mount(record),
+            Step::Capture(capture) if capture.record.vm_written => return self.capture_raw(capture),
             Step::Capture(capture) => return self.capture(capture),
             Step::Prepare(digest) => {
                 let clone = self.temp_file();
@@ -42,6 +44,7 @@ impl Host {
                 return Ok(Outcome::Prepared(clone));
             }
             Step::Close => self.close()?,
+            Step::Unmount(record) if record.vm_written => self.detach_raw(record)?,
             Step::Unmount(record) => self.unmount(record)?,
             Step::Save(record) => self.save(record)?,
             Step::Remove(record) => {
@@ -73,7 +76,12 @@ impl Host {
             );
             return Ok(Outcome::StorageFailed);
         }
-        let used = mounted.iter().filter_map(|id| Some((*id, Space::of(&self.data(*id)).ok()?.used)));
+        let used_bytes = |id: Uuid| match Space::of(&self.data(id)) {
+            Ok(space) => Some(space.used),
+            // A marked copy has no mount.
+            Err(_) => raw::allocated_bytes(&self.image(id)).ok(),
+        };
+        let used = mounted.iter().filter_map(|id| Some((*id, used_bytes(*id)?)));
         Ok(Outcome::Measured { shortfall: self.space()?.shortfall(), used: used.collect() })
     }
 
@@ -159,6 +167,11 @@ impl Host {
 
     /// Without `noatime` and `noinit_itable`, reads and the kernel's background work would count as changes.
     pub(super) fn mount_image(&self, record: &Record) -> Result<()> {
+        ensure!(
+            !record.vm_written,
+            "a virtual machine has used volume {}, so the host must not mount it",
+            record.name
+        );
         let setuid = if record.allows_setuid { "suid" } else { "nosuid" };
         let options = format!("discard,noatime,noinit_itable,errors=remount-ro,nodev,{setuid}");
         loops::mount(
@@ -172,6 +185,11 @@ impl Host {
 
     /// Fails, and leaves the copy mounted, if anything on the machine still uses its file system.
     fn unmount(&self, record: &Record) -> Result<()> {
+        if record.is_machine
+            && let Err(error) = self.discard_free_blocks(record.copy_id)
+        {
+            tracing::warn!(volume = record.name, "the checkpoint may include deleted files: {error:#}");
+        }
         loops::unmount(&self.mount_point(record.copy_id), MntFlags::empty())?;
         let deadline = Instant::now() + RELEASE_TIMEOUT;
         while let Err(error) = self.ensure_released(record) {
@@ -183,6 +201,14 @@ impl Host {
             std::thread::sleep(Duration::from_millis(5));
         }
         Ok(())
+    }
+
+    /// The mount option `discard` works in the background, and an unmount drops what it has not done yet.
+    fn discard_free_blocks(&self, copy_id: Uuid) -> Result<()> {
+        let data = self.data(copy_id);
+        // Blocks are free only once the journal has committed. This also fails if the copy is not mounted.
+        loops::sync_and_count(&data)?;
+        self.tools.run(SHORT, &["fstrim"], &[&data]).map(drop)
     }
 
     fn ensure_released(&self, record: &Record) -> Result<()> {

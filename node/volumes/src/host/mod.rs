@@ -8,6 +8,7 @@ mod layout;
 mod ledger;
 mod loops;
 mod lost_files;
+mod raw;
 mod recovery;
 mod space;
 mod storage;

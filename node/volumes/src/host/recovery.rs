@@ -56,6 +56,12 @@ impl Host {
 
         let mut copies = Vec::new();
         for record in records {
+            if record.vm_written {
+                // Only the runtime knows whether a virtual machine still has the image.
+                let may_be_in_use = was_open && record.matches.is_none();
+                copies.push((record, may_be_in_use));
+                continue;
+            }
             // The file system can be alive without a mount here, for example in a sandbox's mount namespace.
             let at = self.mount_point(record.copy_id);
             if is_attached(&record) && record.matches.is_none() && !loops::is_mounted(&at)? {

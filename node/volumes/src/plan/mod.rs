@@ -10,4 +10,4 @@ mod tests;
 mod transitions;
 
 pub use report::Inventory;
-pub(crate) use state::{LocalCopy, Running, State};
+pub(crate) use state::{Access, LocalCopy, Running, State};

@@ -2,16 +2,16 @@
 
 use sandkeeper_proto::v1::{CopyAction, VolumeAssignment};
 
-use super::state::{LocalCopy, Plan, State, User, Waiter};
+use super::state::{Access, LocalCopy, Plan, State, User, Waiter};
 use crate::error::MountError;
-use crate::record::{Record, reference};
+use crate::record::{Record, is_marked, reference};
 use crate::step::{Download, Key, Mounted, Source, Step};
 
 impl State {
     /// Registers a call of `mount` and returns its ticket.
-    pub(crate) fn add_waiter(&mut self, volume_id: &str, attachment: i64) -> u64 {
+    pub(crate) fn add_waiter(&mut self, volume_id: &str, attachment: i64, access: Access) -> u64 {
         self.next_waiter += 1;
-        let waiter = Waiter { volume_id: volume_id.to_owned(), attachment, result: None };
+        let waiter = Waiter { volume_id: volume_id.to_owned(), attachment, access, result: None };
         self.waiters.insert(self.next_waiter, waiter);
         // A new call gets a new attempt, whatever an earlier call found.
         self.failures.remove(&Key::Attach(volume_id.to_owned()));
@@ -77,7 +77,23 @@ impl State {
                 "volume {id} is no longer attached to this sandbox"
             )));
         };
-        self.missing_copy(assignment).map(MountError::Volume)
+        let wrong_access = || self.wrong_access(assignment, waiter.access);
+        self.missing_copy(assignment).or_else(wrong_access).map(MountError::Volume)
+    }
+
+    fn wrong_access(&self, assignment: &VolumeAssignment, access: Access) -> Option<String> {
+        let name = &assignment.name;
+        let is_marked =
+            is_marked(assignment) || self.copy_for(assignment).is_some_and(|copy| copy.record.vm_written);
+        match access {
+            Access::Mount if is_marked => {
+                Some(format!("a virtual machine has used volume {name}, so only virtual machines can use it"))
+            }
+            Access::Raw if !is_marked => {
+                Some(format!("the leader has not assigned volume {name} to a virtual machine"))
+            }
+            Access::Mount | Access::Raw => None,
+        }
     }
 
     /// The error for an assignment whose data should be on this agent and is not.
@@ -104,12 +120,15 @@ impl State {
             return Some(self.create_step(plan, assignment));
         };
         let mut record = copy.record.clone();
+        let gets_mark = is_marked(assignment) && !record.vm_written;
         if self.is_in_use(copy) {
-            return (record.attachment == assignment.attachment).then_some(Step::Mount(record));
+            return (record.attachment == assignment.attachment && !gets_mark).then_some(Step::Mount(record));
         }
-        if copy.mounted && record.size_bytes < assignment.size_bytes {
+        // For a marked copy, the unmount proves that the previous virtual machine has ended.
+        if copy.mounted && (record.size_bytes < assignment.size_bytes || gets_mark || record.vm_written) {
             return Some(Step::Unmount(record));
         }
+        record.vm_written |= gets_mark;
         record.attachment = assignment.attachment;
         record.size_bytes = record.size_bytes.max(assignment.size_bytes);
         Some(Step::Mount(record))

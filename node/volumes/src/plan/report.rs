@@ -7,6 +7,7 @@ use sandkeeper_proto::v1::{
 };
 
 use super::state::{LocalCopy, Plan, State, unchanged_offer};
+use crate::record::Record;
 use crate::step::{Key, Lane};
 
 /// The bound on an encoded inventory. A message may have 1 MiB.
@@ -134,10 +135,9 @@ impl State {
     }
 
     /// The copy that is mounted for this attachment of a volume.
-    pub(crate) fn mounted_copy(&self, volume_id: &str, attachment: i64) -> Option<uuid::Uuid> {
+    pub(crate) fn mounted_copy(&self, volume_id: &str, attachment: i64) -> Option<&Record> {
         let mut records = self.copies.values().filter(|copy| copy.mounted).map(|copy| &copy.record);
-        let found = records.find(|record| record.volume_id == volume_id && record.attachment == attachment);
-        found.map(|record| record.copy_id)
+        records.find(|record| record.volume_id == volume_id && record.attachment == attachment)
     }
 
     /// What the mount of a volume waits for, and how many bytes it has downloaded.
@@ -197,6 +197,6 @@ fn describe(copy: &LocalCopy) -> VolumeCopy {
         matches: record.matches.map(|checkpoint| checkpoint.name).unwrap_or_default(),
         mounted: copy.mounted,
         salvaged: salvage.and_then(|finished| finished.checkpoint.clone()),
-        vm_written: false,
+        vm_written: record.vm_written,
     }
 }

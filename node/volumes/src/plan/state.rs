@@ -113,6 +113,7 @@ pub(crate) struct LocalCopy {
     pub(super) record: Record,
     /// `record` differs from the stored one.
     pub(super) unsaved: bool,
+    /// For a marked copy, this means that a virtual machine may have its image.
     pub(super) mounted: bool,
     pub(super) user: User,
     /// The mounted copy has the data of the checkpoint with this name while its write counter has this value.
@@ -149,11 +150,21 @@ impl LocalCopy {
     }
 }
 
-/// A call of `mount` that has not returned.
+/// How a sandbox uses a volume.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Access {
+    /// The host mounts the file system.
+    Mount,
+    /// A virtual machine gets the image.
+    Raw,
+}
+
+/// A call of `mount` or `attach_raw` that has not returned.
 #[derive(Debug)]
 pub(super) struct Waiter {
     pub volume_id: String,
     pub attachment: i64,
+    pub access: Access,
     pub result: Option<Result<(Uuid, Mounted), MountError>>,
 }
 

@@ -21,6 +21,8 @@ const FREEZE_SPACING: u32 = 10;
 enum Class {
     Mount,
     Capture,
+    /// A capture that waits for a guest.
+    GuestCapture,
     Housekeeping,
     Download,
     PoolDownload,
@@ -33,6 +35,7 @@ impl Class {
     fn of(step: &Step) -> Self {
         match step {
             Step::Create(..) | Step::Mount(_) | Step::Unmount(_) | Step::Save(_) => Self::Mount,
+            Step::Capture(capture) if capture.has_guest() => Self::GuestCapture,
             Step::Capture(_) => Self::Capture,
             Step::Download(download) if download.headroom.is_some() => Self::PoolDownload,
             Step::Download(_) => Self::Download,
@@ -48,7 +51,7 @@ impl Class {
             Self::Mount => 16,
             Self::Capture | Self::Housekeeping => 4,
             Self::Download => 3,
-            Self::Upload | Self::PeriodicUpload => 8,
+            Self::GuestCapture | Self::Upload | Self::PeriodicUpload => 8,
             Self::PoolDownload | Self::SalvageUpload => 1,
         }
     }
@@ -179,7 +182,7 @@ fn capture_step(plan: &Plan, copy: &LocalCopy, has_failed: bool, now: Instant) -
         return None;
     }
     let (waited, spacing) = (now.duration_since(copy.examined), copy.frozen * FREEZE_SPACING);
-    if purpose.is_periodic() && waited < plan.interval.max(spacing)
+    if purpose.is_periodic() && (copy.record.is_machine || waited < plan.interval.max(spacing))
         || has_failed && copy.mounted && waited < spacing
     {
         return None;

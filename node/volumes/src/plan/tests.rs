@@ -7,7 +7,7 @@ use sandkeeper_proto::v1::{
 };
 
 use super::caches::MAX_COPIES;
-use super::{LocalCopy, Running, State};
+use super::{Access, LocalCopy, Running, State};
 use crate::error::MountError;
 use crate::record::Record;
 use crate::step::{Fault, Mounted, Outcome, Snapshot, Source, Step};
@@ -122,7 +122,7 @@ impl Bench {
     }
 
     fn mount(&mut self, id: &str, attachment: i64) -> Option<Result<Mounted, MountError>> {
-        let ticket = self.state.add_waiter(id, attachment);
+        let ticket = self.state.add_waiter(id, attachment, Access::Mount);
         self.run();
         self.state.take_result(ticket)
     }
@@ -149,7 +149,7 @@ impl Bench {
 fn no_plan_is_not_an_empty_plan() {
     let mut bench = Bench::new(&[record(&assignment("a"))], true);
     bench.state.images.insert("unreferenced".to_owned(), Vec::new());
-    let ticket = bench.state.add_waiter("b", 1);
+    let ticket = bench.state.add_waiter("b", 1, Access::Mount);
     assert!(bench.wait(INTERVAL).is_empty());
     assert_eq!(bench.state.take_result(ticket), None);
 
@@ -213,7 +213,7 @@ fn a_broken_pin_cancels_the_upload() {
 fn the_next_attachment_waits_for_the_release_of_the_previous_one() {
     let mut bench = Bench::attached();
     bench.change(|plan| plan.assignments[0].attachment = 2);
-    let ticket = bench.state.add_waiter("a", 2);
+    let ticket = bench.state.add_waiter("a", 2, Access::Mount);
     assert!(bench.run().is_empty());
     assert!(bench.state.waits_for("a").unwrap().0.contains("previous sandbox"));
     bench.state.release("a", 1);
@@ -225,7 +225,7 @@ fn the_next_attachment_waits_for_the_release_of_the_previous_one() {
 fn a_cancelled_mount_is_unmounted() {
     let mut bench = Bench::new(&[], false);
     bench.change(|plan| plan.assignments.push(assignment("a")));
-    let ticket = bench.state.add_waiter("a", 1);
+    let ticket = bench.state.add_waiter("a", 1, Access::Mount);
     assert!(matches!(bench.run()[..], [Step::Create(_, Source::Empty), Step::Mount(_)]));
     bench.state.remove_waiter(ticket);
     assert!(matches!(bench.run()[..], [Step::Unmount(_)]));
@@ -350,7 +350,7 @@ fn a_ready_pool_is_downloaded_once_and_refilled() {
     bench.change(|plan| (plan.pools, plan.assignments) = (vec![pool], vec![with_head("a", "c1")]));
     bench.end_transfer(Ok(Outcome::Done));
     assert!(matches!(bench.run()[..], [Step::Prepare(_), Step::Prepare(_)]));
-    bench.state.add_waiter("a", 1);
+    bench.state.add_waiter("a", 1, Access::Mount);
     assert!(matches!(bench.run()[..], [Step::Create(_, Source::Clone(_)), Step::Mount(_), Step::Prepare(_)]));
     assert_eq!(bench.state.status().activities[1].prepared_clones, 2);
 }
@@ -482,4 +482,14 @@ fn fuzz_volume_plans() {
         state.start_steps(now + INTERVAL);
         true
     });
+}
+
+#[test]
+fn a_machine_volume_is_checkpointed_only_when_it_is_detached() {
+    let mut bench = Bench::new(&[], false);
+    let kind = sandkeeper_proto::v1::VolumeKind::Machine.into();
+    bench.change(|plan| plan.assignments.push(VolumeAssignment { kind, ..assignment("a") }));
+    assert!(bench.mount("a", 1).unwrap().is_ok());
+    assert!(bench.wait(INTERVAL * 2).is_empty());
+    assert!(matches!(bench.detach()[..], [Step::Unmount(_), Step::Capture(_), Step::Upload(_)]));
 }

@@ -107,6 +107,8 @@ impl State {
             Step::Mount(record) => {
                 let copy = self.copies.get_mut(&record.copy_id)?;
                 copy.record.matches = None;
+                // The mark may be stored even if the step fails, and a later save must not clear it.
+                copy.record.vm_written |= record.vm_written;
                 copy.is_undisturbed = false;
             }
             Step::Unmount(record) => {

@@ -130,6 +130,16 @@ impl Fixture {
         mounted.path
     }
 
+    /// Assigns the volume to a virtual machine, and returns its image.
+    pub async fn attach_raw(&mut self) -> PathBuf {
+        self.volume().vm_written = true;
+        self.send();
+        let attachment = self.volume().attachment;
+        let image = self.volumes.attach_raw(VOLUME, attachment).await.expect("the volume attaches");
+        self.volume().copy_expected = true;
+        image
+    }
+
     /// Waits for an offer, and records it as the leader would.
     pub async fn record(&mut self) -> CheckpointOffer {
         let offer = eventually("an offer", || self.inventory().offers.pop()).await;

@@ -7,4 +7,5 @@ mod moves;
 mod repairs;
 mod space;
 mod startup;
+mod virtual_machines;
 mod wrong_store;

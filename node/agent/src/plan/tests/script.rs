@@ -59,7 +59,7 @@ impl Script {
             "created" => Input::Created { order: self.orders[line.words[1]].clone(), result: Ok(()) },
             "failed" => Input::Created {
                 order: self.orders[line.words[1]].clone(),
-                result: Err(StartFailure { reason: line.words[2..].join(" "), elsewhere: false }),
+                result: Err(StartFailure { reason: line.words[2..].join(" "), ..StartFailure::default() }),
             },
             "waits" => {
                 let waits_for = line.words[2..].join(" ");
@@ -71,13 +71,8 @@ impl Script {
                 Input::Probed { sandbox_id: line.word(1), generation: 1, result }
             }
             "exited" => {
-                let exit = Ended {
-                    exit_code: Some(0),
-                    reason: "exited with code 0".to_owned(),
-                    expired: false,
-                    lease_over: false,
-                    out_of_memory: false,
-                };
+                let exit =
+                    Ended { exit_code: Some(0), reason: "exited with code 0".to_owned(), ..Ended::default() };
                 Input::Exited { sandbox_id: line.word(1), exit }
             }
             "instructed" => {

@@ -336,7 +336,7 @@ pub(in crate::runtime) fn describe(record: &ExitRecord) -> Ended {
     } else {
         how
     };
-    Ended { exit_code, reason, expired, lease_over, out_of_memory }
+    Ended { exit_code, reason, expired, lease_over, out_of_memory, saved_memory: None }
 }
 
 #[cfg(test)]

@@ -91,13 +91,21 @@ pub(in crate::runtime) async fn volumes(
     let Some(manager) = volumes.manager().filter(|_| !sandbox.volumes.is_empty()) else { return Vec::new() };
     let mut mounted = Vec::new();
     for volume in &sandbox.volumes {
-        let Some(source) = manager.mounted_at(&volume.volume_id, volume.attachment) else { continue };
+        let (id, attachment) = (&volume.volume_id, volume.attachment);
+        let source = manager.mounted_at(id, attachment).or_else(|| manager.raw_image(id, attachment));
+        let Some(source) = source else { continue };
         match volume.kind {
             VolumeKind::Disk => mounted.insert(0, ("/".to_owned(), source)),
             VolumeKind::Named | VolumeKind::Home => mounted.push((volume.path.clone(), source)),
+            VolumeKind::Machine => {}
         }
     }
     let usage = |(path, source): (String, PathBuf)| {
+        // The host does not read the file system of a virtual machine, so the allocated part of its image counts.
+        if let Some(image) = fs::metadata(&source).ok().filter(fs::Metadata::is_file) {
+            let used_bytes = image.len().min(image.blocks() * 512);
+            return Some(v1::DiskUsage { path, used_bytes, size_bytes: Some(image.len()) });
+        }
         let found = rustix::fs::statvfs(&source).ok()?;
         let used_bytes = found.f_blocks.saturating_sub(found.f_bfree) * found.f_frsize;
         Some(v1::DiskUsage { path, used_bytes, size_bytes: Some(found.f_blocks * found.f_frsize) })

@@ -30,7 +30,8 @@ async fn containers_outlive_agent_and_containerd_and_are_taken_up_again() {
     let mut recovered = second.runtime.recover().await.unwrap();
     recovered.sort_by_key(|recovered| recovered.order.spec.sandbox_id != "runs");
     assert_eq!((&recovered[0].order, &recovered[0].phase), (&runs, &Phase::Running));
-    let exited = Phase::Exited { exit_code: Some(6), reason: "exited with code 6".to_owned() };
+    let exited =
+        Phase::Exited { exit_code: Some(6), reason: "exited with code 6".to_owned(), saved_memory: None };
     assert_eq!(recovered[1].phase, exited);
     for id in ["runs", "ends"] {
         second.runtime.remove(id, Duration::ZERO).await.unwrap();

@@ -34,7 +34,7 @@ async fn a_shim_ends_its_sandbox_by_itself_before_the_lease_is_over() {
     let recovered = second.runtime.recover().await.unwrap();
     assert!(recovered[0].lease_over);
     let reason = "lease expired without contact with a leader: killed by SIGKILL (9)".to_owned();
-    assert_eq!(recovered[0].phase, Phase::Exited { exit_code: Some(137), reason });
+    assert_eq!(recovered[0].phase, Phase::Exited { exit_code: Some(137), reason, saved_memory: None });
     second.runtime.remove(&id, Duration::ZERO).await.unwrap();
     second.nothing_is_left(&id);
 }

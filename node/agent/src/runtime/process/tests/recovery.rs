@@ -27,7 +27,8 @@ async fn sandboxes_outlive_the_agent_and_are_taken_up_again() {
     recovered.sort_by_key(|recovered| recovered.order.spec.sandbox_id != runs);
     assert_eq!(recovered[0].order, Order { expires_at, lease, ..running });
     assert_eq!(recovered[0].phase, Phase::Running);
-    let exited = Phase::Exited { exit_code: Some(6), reason: "exited with code 6".to_owned() };
+    let exited =
+        Phase::Exited { exit_code: Some(6), reason: "exited with code 6".to_owned(), saved_memory: None };
     assert_eq!(recovered[1].phase, exited);
     fs::write(go, "").unwrap();
     assert_eq!(second.exit(&runs).await.exit_code, Some(5));
