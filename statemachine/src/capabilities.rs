@@ -30,6 +30,8 @@ pub(crate) enum Missing<'a> {
     Disks,
     Isolation,
     Secrets,
+    /// The agent has only virtual machines, and the sandbox has volumes as a container.
+    Containers,
     Feature(&'static str),
 }
 
@@ -56,6 +58,8 @@ impl Capabilities {
     pub const IDLE_TIMEOUT: &str = "idle-timeout";
     /// The agent runs jobs.
     pub const JOBS: &str = "jobs";
+    /// Every sandbox of the agent is a virtual machine.
+    pub const VIRTUAL_MACHINES: &str = "virtual-machines";
 
     /// Capabilities with these names.
     pub fn new<N: Into<SmolStr>>(
@@ -95,7 +99,7 @@ impl Capabilities {
     /// The first capability that a sandbox of this shape needs and the agent lacks.
     pub(crate) fn missing<'a>(&self, shape: &'a Shape) -> Option<Missing<'a>> {
         let has = |feature: &str| self.features.contains(feature);
-        let has_disk = || shape.mounts().iter().any(|mount| mount.kind == VolumeKind::Disk);
+        let has_volume = |kind| shape.mounts().iter().any(|mount| mount.kind == kind);
         match (shape.has_image, shape.runtime_class.as_deref()) {
             (true, _) if !has(Self::IMAGES) => Some(Missing::Images),
             (false, _) if !has(Self::HOST_PROGRAMS) => Some(Missing::HostPrograms),
@@ -103,7 +107,16 @@ impl Capabilities {
                 Some(Missing::RuntimeClass(class))
             }
             _ if shape.volumes.is_some() && !has(Self::VOLUMES) => Some(Missing::Volumes),
-            _ if has_disk() && !has(Self::DISKS) => Some(Missing::Disks),
+            _ if shape.volumes.is_some()
+                && has_volume(VolumeKind::Machine) != has(Self::VIRTUAL_MACHINES) =>
+            {
+                Some(if has(Self::VIRTUAL_MACHINES) {
+                    Missing::Containers
+                } else {
+                    Missing::Feature(Self::VIRTUAL_MACHINES)
+                })
+            }
+            _ if has_volume(VolumeKind::Disk) && !has(Self::DISKS) => Some(Missing::Disks),
             _ if shape.isolation.is_some() && !self.isolates() => Some(Missing::Isolation),
             _ if shape.secrets.is_some() && !has(Self::SECRETS) => Some(Missing::Secrets),
             _ if shape.job.is_some() && !has(Self::JOBS) => Some(Missing::Feature(Self::JOBS)),

@@ -18,8 +18,8 @@ use crate::job::{JobInput, JobResult};
 use crate::named_template::{FromTemplate, TemplateAction, TemplateCommand};
 use crate::spec::{FailurePolicy, SandboxSpec};
 use crate::text_map::Labels;
-use crate::version::{DRAINS_SINCE, JOBS_SINCE, SECURITY_SINCE, TEMPLATES_SINCE, VOLUMES_SINCE};
-use crate::volume::{Fork, VolumeCommand, VolumeRequests};
+use crate::version::{BOXES_SINCE, DRAINS_SINCE, JOBS_SINCE, SECURITY_SINCE, TEMPLATES_SINCE, VOLUMES_SINCE};
+use crate::volume::{Fork, SavedMemory, VolumeCommand, VolumeRequests};
 
 /// A command, and who gives it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -38,6 +38,7 @@ impl Request {
         let of_command = match &self.command {
             // Never forwarded, and recorded without the fields that the cluster's version lacks.
             Command::RegisterAgent(_) => 0,
+            Command::Volume(command) if command.names_machine_volume() => BOXES_SINCE,
             Command::DrainAgent { .. } => DRAINS_SINCE.max(version_of_tags(self)),
             Command::StopSandbox { .. }
             | Command::TerminateWithoutVolumes { .. }
@@ -218,6 +219,9 @@ pub enum Command {
     StartSandbox {
         /// The sandbox.
         target: Target,
+        /// Discard its saved memory.
+        #[serde(with = "tags::ColdStart")]
+        cold: Option<()>,
         /// Queue it if no agent has capacity.
         wait: bool,
     },
@@ -474,6 +478,13 @@ pub enum ReportedState {
     },
     /// It runs, and nobody has been connected to it for its idle timeout.
     Idle,
+    /// The virtual machine has ended, and its memory is on its machine volume.
+    Saved(SavedMemory),
+    /// It could not be started, because its saved memory is damaged or missing.
+    MemoryLost {
+        /// Why, for people.
+        reason: String,
+    },
 }
 
 impl Command {

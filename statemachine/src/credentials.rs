@@ -1,6 +1,6 @@
 //! Checks credentials and grants against a state. The receiving node and the decider both use these.
 
-use crate::access::{Credential, Isolation, Principal, Token, TokenProof, TokenState};
+use crate::access::{Credential, Isolation, Principal, Role, Token, TokenProof, TokenState};
 use crate::ids::Timestamp;
 use crate::network::NetworkMode;
 use crate::rejection::Rejection;
@@ -44,6 +44,16 @@ impl State {
             Credential::Certificate { identity, .. } => format!("the certificate of {identity} was revoked"),
         };
         Err(Rejection::Unauthenticated(why))
+    }
+
+    /// Whether a valid principal is a gateway, even if it acts as a user.
+    pub(crate) fn is_gateway(&self, principal: &Principal) -> bool {
+        match &principal.credential {
+            Credential::Token(proof) => {
+                self.token_with_hash(&proof.hash()).is_some_and(|token| token.spec.role == Role::Gateway)
+            }
+            Credential::Certificate { identity, .. } => identity.starts_with("gateway/"),
+        }
     }
 
     /// Checks that a principal has the grants for running its own programs in a sandbox, which somebody else may have

@@ -20,7 +20,7 @@ use crate::network::Connection;
 use crate::spec::{FailurePolicy, SandboxSpec};
 use crate::template::Template;
 use crate::text_map::{Labels, TextMap};
-use crate::version::{DRAINS_SINCE, JOBS_SINCE, SECURITY_SINCE, TEMPLATES_SINCE, VOLUMES_SINCE};
+use crate::version::{BOXES_SINCE, DRAINS_SINCE, JOBS_SINCE, SECURITY_SINCE, TEMPLATES_SINCE, VOLUMES_SINCE};
 use crate::volume::{SnapshotEvent, VolumeEvent, VolumeSubject};
 
 /// One fact. Its revision and time follow from its place in the entry.
@@ -270,6 +270,11 @@ pub enum EventKind {
     Template(Box<TemplateEvent>),
     /// Something happened to a job.
     Job(JobEvent),
+    /// Its memory is saved, and its current generation is released. It is STOPPED.
+    SandboxSaved {
+        /// The generation.
+        generation: Generation,
+    },
 }
 
 impl EventKind {
@@ -288,6 +293,15 @@ impl EventKind {
         match self {
             Self::ClusterCreated { cluster_version, .. } | Self::ClusterUpgraded { cluster_version } => {
                 *cluster_version
+            }
+            Self::SandboxSaved { .. } => BOXES_SINCE,
+            Self::Volume(event)
+                if matches!(
+                    **event,
+                    VolumeEvent::MemorySaved(_) | VolumeEvent::MemoryDiscarded | VolumeEvent::Emptied
+                ) =>
+            {
+                BOXES_SINCE
             }
             Self::AgentDraining { .. } => DRAINS_SINCE,
             Self::SandboxStopping { .. }

@@ -90,7 +90,7 @@ pub use spec::{FailurePolicy, Mode, SandboxSpec};
 pub use state::digest::{DIGEST_FORM, RecordSum, chain};
 pub use state::{
     Agent, AgentStatus, BatchSandbox, Cluster, CopyVerdict, DiskCapacity, Drain, FleetCapacity, Hashed, Held,
-    Impossible, Job, JobProgress, JobQueue, NameIndex, NamedTemplate, Phase, Pin, PoolStatus,
+    Impossible, Job, JobProgress, JobQueue, MemorySnapshot, NameIndex, NamedTemplate, Phase, Pin, PoolStatus,
     RememberedBatch, RequestKey, RequestRecord, RequestResult, Restored, Sandbox, SandboxRecord, State,
     Status, StreamAnswer, StreamClient, Suspension, TOGETHER_NANOS, Volume, VolumeKey, VolumeSnapshot,
 };
@@ -102,7 +102,7 @@ pub use version::{
     TEMPLATES_SINCE, VOLUMES_SINCE,
 };
 pub use volume::{
-    Checkpoint, CheckpointOffer, Fork, HOME_PATH, LocalCopy, Mount, MountRequest, OwnedVolume, SnapshotEvent,
-    SnapshotName, SnapshotOrigin, VolumeCommand, VolumeEvent, VolumeId, VolumeKind, VolumeName,
-    VolumeRequests, VolumeSubject,
+    Checkpoint, CheckpointOffer, Fork, HOME_PATH, LocalCopy, Mount, MountRequest, OwnedVolume, SavedMemory,
+    SnapshotEvent, SnapshotName, SnapshotOrigin, VolumeCommand, VolumeEvent, VolumeId, VolumeKind,
+    VolumeName, VolumeRequests, VolumeSubject,
 };

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
+use crate::encoding::tags;
 use crate::ids::{Label, RequestId, Revision, SandboxName, Timestamp};
 use crate::lifecycle::Lifecycle;
 use crate::spec::{FailurePolicy, Mode, SandboxSpec};
@@ -73,8 +74,11 @@ pub struct WarmRange {
 /// marked here.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FromTemplate {
-    /// The template's name in the sandbox's namespace.
+    /// The template's name.
     pub name: Label,
+    /// The template's namespace, if it is not the sandbox's.
+    #[serde(with = "tags::TemplateNamespace")]
+    pub namespace: Option<Label>,
     /// The caller has set the pool.
     pub sets_pool: bool,
     /// The caller has set the failure policy.

@@ -3,6 +3,8 @@
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
+use crate::encoding::tags;
+
 /// Optional behaviour of a sandbox. The default selects none of it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
@@ -11,6 +13,9 @@ pub struct SandboxOptions {
     pub no_init: bool,
     /// Setuid programs may gain privileges.
     pub allow_setuid: bool,
+    /// As a virtual machine of a template, it boots instead of starting from a golden memory snapshot.
+    #[serde(with = "tags::NoMemorySnapshot")]
+    pub no_memory_snapshot: Option<()>,
     /// The only networks that it may connect to, in CIDR notation. None: all that its agent allows.
     pub egress: Option<Vec<SmolStr>>,
     /// What happens when nobody is connected to it.

@@ -7,12 +7,12 @@ use smol_str::SmolStr;
 
 use crate::access::Isolation;
 use crate::encoding::tags;
-use crate::ids::{Label, Revision};
+use crate::ids::{Label, Revision, SandboxName};
 use crate::network::Network;
 use crate::options::{OptionNeeds, SandboxOptions};
 use crate::resources::Resources;
 use crate::text_map::{Labels, TextMap};
-use crate::volume::Mount;
+use crate::volume::{Mount, VolumeKind};
 
 /// What a sandbox runs, and where it may run. The templates that users create are [`crate::NamedTemplate`]s.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -60,16 +60,27 @@ pub struct Template {
     pub agent_selector: Labels,
 }
 
-/// How a sandbox comes from a [`crate::NamedTemplate`] of its namespace.
+/// How a sandbox comes from a [`crate::NamedTemplate`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct TemplateOrigin {
     /// The template's name.
     pub name: Label,
+    /// The template's namespace, if it is not the sandbox's.
+    #[serde(with = "tags::TemplateNamespace")]
+    pub namespace: Option<Label>,
     /// See [`crate::NamedTemplate::version`].
     pub version: Revision,
     /// How the sandbox was started.
     pub start: TemplateStart,
+}
+
+impl TemplateOrigin {
+    /// The template's full name, given that of the sandbox.
+    pub(crate) fn template_name(&self, sandbox: &SandboxName) -> SandboxName {
+        let namespace = self.namespace.as_ref().unwrap_or(&sandbox.namespace).clone();
+        SandboxName { namespace, name: self.name.clone() }
+    }
 }
 
 /// How a sandbox of a template was started.
@@ -84,6 +95,8 @@ pub enum TemplateStart {
     Missed,
     /// It started cold, because its create set something that an instance cannot take on.
     Customized,
+    /// It boots once, and is then saved as the memory snapshot that the template's other sandboxes start from.
+    Golden,
 }
 
 impl Default for Template {
@@ -114,14 +127,31 @@ impl Default for Template {
 impl Template {
     /// Its optional behaviour.
     pub fn options(&self) -> &SandboxOptions {
-        static NONE: SandboxOptions =
-            SandboxOptions { no_init: false, allow_setuid: false, egress: None, idle: None };
+        static NONE: SandboxOptions = SandboxOptions {
+            no_init: false,
+            allow_setuid: false,
+            no_memory_snapshot: None,
+            egress: None,
+            idle: None,
+        };
         self.options.as_deref().unwrap_or(&NONE)
     }
 
-    /// Whether it is a warm instance that nobody has claimed.
+    /// Whether it belongs to its template: it is a warm instance that nobody has claimed, or the golden instance.
     pub fn is_warm(&self) -> bool {
-        self.origin.as_ref().is_some_and(|origin| origin.start == TemplateStart::Warm)
+        self.origin
+            .as_ref()
+            .is_some_and(|origin| matches!(origin.start, TemplateStart::Warm | TemplateStart::Golden))
+    }
+
+    /// Whether it provides its template's golden memory snapshot.
+    pub fn is_golden(&self) -> bool {
+        self.origin.as_ref().is_some_and(|origin| origin.start == TemplateStart::Golden)
+    }
+
+    /// Its machine volume. Only a virtual machine has one.
+    pub fn machine_mount(&self) -> Option<&Mount> {
+        self.mounts().iter().find(|mount| mount.kind == VolumeKind::Machine)
     }
 
     /// Whether it was a warm instance, and a create has claimed it.

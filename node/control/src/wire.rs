@@ -80,13 +80,23 @@ pub(crate) fn volume_kind(kind: VolumeKind) -> v1::VolumeKind {
         VolumeKind::Named => v1::VolumeKind::Named,
         VolumeKind::Home => v1::VolumeKind::Home,
         VolumeKind::Disk => v1::VolumeKind::Disk,
+        VolumeKind::Machine => v1::VolumeKind::Machine,
     }
 }
 
 /// Encodes a checkpoint.
 pub(crate) fn checkpoint(checkpoint: &Checkpoint) -> v1::Checkpoint {
-    let Checkpoint { name, digest, time, size_bytes, used_bytes, uploaded_bytes } = checkpoint.clone();
-    v1::Checkpoint { name, digest, time: time.0, size_bytes, used_bytes, uploaded_bytes, vm_written: false }
+    let Checkpoint { name, digest, vm_written, time, size_bytes, used_bytes, uploaded_bytes } =
+        checkpoint.clone();
+    v1::Checkpoint {
+        name,
+        digest,
+        time: time.0,
+        size_bytes,
+        used_bytes,
+        uploaded_bytes,
+        vm_written: vm_written.is_some(),
+    }
 }
 
 /// Prefixes the error of a parsed name with its field.

@@ -106,13 +106,20 @@ pub(super) fn change_status(
                 status.queued = revision;
             }
         }
-        EventKind::SandboxSuspended => status.suspension = Some(Suspension::Frozen),
+        EventKind::SandboxSuspended => status.suspension = status.suspension.or(Some(Suspension::Frozen)),
+        EventKind::SandboxSaved { generation } => {
+            release(status, *generation);
+            assert!(status.held.is_empty(), "a saved sandbox holds no allocation");
+            (status.phase, status.suspension) = (Phase::Stopped, Some(Suspension::Saved));
+            status.endpoints = Box::default();
+        }
         EventKind::SandboxResumed => status.suspension = None,
         _ => unreachable!("apply_event passes only sandbox events here"),
     }
-    if !matches!(status.phase, Phase::Running | Phase::Lost) {
-        status.suspension = None;
-    }
+    status.suspension = status.suspension.filter(|suspension| match suspension {
+        Suspension::Frozen => matches!(status.phase, Phase::Running | Phase::Lost),
+        Suspension::Saved => matches!(status.phase, Phase::Stopped | Phase::Pending),
+    });
     if new_reason {
         status.reason.clone_from(&header.reason);
     }
@@ -126,6 +133,7 @@ pub(super) fn check_transition(sandbox: &Sandbox, kind: &EventKind, revision: Re
         EventKind::SandboxAllocated { .. } | EventKind::SandboxFailed { released: None, .. } => &[Pending],
         EventKind::SandboxRunning { .. }
         | EventKind::SandboxFailed { .. }
+        | EventKind::SandboxSaved { .. }
         | EventKind::SandboxLeaseConfirmed { .. } => &[Allocated, Running, Lost],
         EventKind::SandboxLost => &[Allocated, Running],
         EventKind::SandboxReset => &[Allocated, Running, Failed],
@@ -133,6 +141,7 @@ pub(super) fn check_transition(sandbox: &Sandbox, kind: &EventKind, revision: Re
             &[Pending, Allocated, Running, Failed, Lost, Stopping, Stopped]
         }
         EventKind::SandboxStopped => &[Stopping],
+        EventKind::SandboxSuspended if sandbox.status.is_saved() => &[Stopped],
         EventKind::SandboxSuspended | EventKind::SandboxResumed | EventKind::SandboxClaimed(_) => &[Running],
         EventKind::SandboxStarted => &[Stopping, Stopped, Failed],
         _ => &[Pending, Allocated, Running, Terminating, Failed, Lost, Stopping, Stopped],
@@ -144,8 +153,9 @@ pub(super) fn check_transition(sandbox: &Sandbox, kind: &EventKind, revision: Re
 
 fn allocate(status: &mut Status, allocation: Held) {
     assert_eq!(allocation.generation, status.generation + 1, "generations increase by one");
-    // What an agent has refused was not started.
-    status.restarts += u32::from(status.generation > 0 && status.refusals == 0);
+    // Neither a refused generation nor a resume is a restart.
+    let resumes = status.suspension == Some(Suspension::Saved);
+    status.restarts += u32::from(status.generation > 0 && status.refusals == 0 && !resumes);
     status.phase = Phase::Allocated;
     status.generation = allocation.generation;
     status.agent = Some(allocation.agent.clone());

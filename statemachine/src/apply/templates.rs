@@ -6,7 +6,7 @@ use super::status::{change_status, check_transition};
 use super::subject_sandbox;
 use crate::event::{Event, EventKind, SandboxCreated, SandboxUpdate};
 use crate::ids::Timestamp;
-use crate::named_template::{TemplateChange, TemplateEvent, TemplateName};
+use crate::named_template::{TemplateChange, TemplateEvent};
 use crate::spec::SandboxSpec;
 use crate::state::{Demand, Hashed, NamedTemplate, Phase, Sandbox, State};
 use crate::template::TemplateStart;
@@ -60,7 +60,8 @@ impl State {
     /// so it must neither be claimed again nor be deleted with somebody's files.
     pub(super) fn release_all_instances(&mut self) {
         let is_instance = |sandbox: &&Sandbox| {
-            sandbox.spec.template.is_warm() && sandbox.status.phase != Phase::Terminating
+            let template = &sandbox.spec.template;
+            template.is_warm() && !template.is_golden() && sandbox.status.phase != Phase::Terminating
         };
         for mut sandbox in self.sandboxes().filter(is_instance).cloned().collect::<Vec<_>>() {
             self.remove_sandbox(&sandbox.id);
@@ -78,11 +79,11 @@ impl State {
     /// Counts a new or claimed sandbox in the record of its template.
     pub(super) fn count_start(&mut self, spec: &SandboxSpec, created: Timestamp, time: Timestamp) {
         let Some(origin) = &spec.template.origin else { return };
-        let name = TemplateName { namespace: spec.name.namespace.clone(), name: origin.name.clone() };
+        let name = origin.template_name(&spec.name);
         let mut template =
             self.take_template(&name).expect("a sandbox is created only from a template that exists");
         match origin.start {
-            TemplateStart::Warm => template.blocked = None,
+            TemplateStart::Warm | TemplateStart::Golden => template.blocked = None,
             TemplateStart::Claimed => {
                 template.hits += 1;
                 // An instance from after the last failure has proven itself.
@@ -119,7 +120,7 @@ impl State {
         for mount in claim.spec.template.mounts() {
             let mut volume = self.take_volume(&mount.volume).expect("an instance has its volumes");
             // The newest volume of a name wins over that of a terminating predecessor.
-            (volume.name.base, volume.created) = (mount.base.clone(), time);
+            (volume.name, volume.created) = (mount.name(&claim.spec.name.namespace), time);
             self.put_volume(volume);
         }
         self.count_start(&claim.spec, started, time);

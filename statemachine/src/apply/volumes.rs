@@ -6,7 +6,7 @@ use super::subject_agent;
 use crate::event::Header;
 use crate::ids::{SandboxId, Timestamp};
 use crate::state::{Pin, State, Volume, VolumeSnapshot};
-use crate::volume::{MAX_BROKEN_PINS, Mount, SnapshotEvent, VolumeEvent, VolumeSubject};
+use crate::volume::{MAX_BROKEN_PINS, Mount, SnapshotEvent, VolumeEvent, VolumeKind, VolumeSubject};
 
 impl State {
     pub(super) fn apply_to_volume(&mut self, header: &Header, event: &VolumeEvent, time: Timestamp) {
@@ -30,6 +30,8 @@ impl State {
                 checkpoint_requested: Timestamp(0),
                 checkpoint_done: Timestamp(0),
                 broken_pins: Vec::new(),
+                vm_written: head.as_ref().and_then(|head| head.vm_written),
+                memory: None,
                 revision,
             },
             (VolumeEvent::Created { .. }, Some(_)) => panic!("volume {id} is created twice"),
@@ -45,6 +47,12 @@ impl State {
                 let pin = volume.pin.get_or_insert_with(new);
                 assert_eq!(pin.agent, *agent, "volume {id} is attached away from its pin");
                 pin.attachment = time;
+                let holder = volume.holder.as_ref().and_then(|holder| self.sandbox(holder));
+                let is_vm = holder.is_some_and(|holder| holder.spec.template.machine_mount().is_some());
+                // The host writes the file system of a machine volume. The guest has only files in it.
+                if is_vm && volume.name.kind != VolumeKind::Machine {
+                    volume.vm_written = Some(());
+                }
             }
             VolumeEvent::Detached { generation } => {
                 assert_eq!(volume.attached.take(), Some(*generation), "volume {id} has another attachment");
@@ -73,6 +81,12 @@ impl State {
                 volume.cached_on = None;
             }
             VolumeEvent::Resized { size_bytes } => volume.size_bytes = *size_bytes,
+            VolumeEvent::MemorySaved(memory) => volume.memory = Some(memory.clone()),
+            VolumeEvent::MemoryDiscarded => volume.memory = None,
+            VolumeEvent::Emptied => {
+                assert!(volume.attached.is_none(), "volume {id} is emptied while it is attached");
+                (volume.pin, volume.head, volume.cached_on) = (None, None, None);
+            }
             VolumeEvent::Deleted => {
                 assert!(volume.holder.is_none(), "volume {id} is deleted while a sandbox holds it");
                 return;
@@ -125,9 +139,10 @@ impl State {
         self.change_volumes(mounts, |volume| drop(volume.holder.take_if(|holder| holder == sandbox)));
     }
 
-    /// A sandbox has run, so its agent has a copy of each of its volumes.
+    /// A sandbox has run, so its agent has a copy of each of its volumes, and saved memory no longer matches them.
     pub(super) fn mark_pins_used(&mut self, mounts: &[Mount]) {
         self.change_volumes(mounts, |volume| {
+            volume.memory = None;
             if let Some(pin) = &mut volume.pin {
                 pin.used = true;
                 volume.cached_on = Some(pin.agent.clone());

@@ -54,12 +54,13 @@ impl Draft {
         // A repeated create should be told about its name, not about the volumes of its own first attempt.
         self.require_free_name(&create.spec.name)?;
         self.attempt(|draft| {
-            let mounts = draft.prepare_mounts(cause, &create.spec, requests, context)?;
+            let spec = draft.state().resolve_runtime_class(&create.spec, &create.labels)?;
+            let mounts = draft.prepare_mounts(cause, &spec, requests, context)?;
             draft.make_with_mounts(cause, create, mounts, context)
         })
     }
 
-    fn require_free_name(&self, name: &SandboxName) -> Result<(), Rejection> {
+    pub(super) fn require_free_name(&self, name: &SandboxName) -> Result<(), Rejection> {
         match self.state().sandbox_named(name) {
             Some(holder) => Err(Rejection::NameTaken { name: name.clone(), holder: holder.id.clone() }),
             None => Ok(()),

@@ -109,6 +109,10 @@ impl Draft {
         left: &mut Left,
         context: &mut dyn DecisionContext,
     ) {
+        // A virtual machine that is being saved leaves by itself, and a reset would lose its memory.
+        if sandbox.status.is_suspended() && sandbox.spec.template.machine_mount().is_some() && !over {
+            return;
+        }
         let shape = sandbox.spec.template.shape();
         // A sandbox with volumes is placed later, when its final checkpoints are recorded.
         let (elsewhere, may_move) = if shape.volumes.is_some() {

@@ -84,9 +84,13 @@ impl Draft {
         if more > 0 && self.state().kept_bytes + more > MAX_KEPT_BYTES {
             return Err(Rejection::TooMuchKept);
         }
+        let changes_envs = new_envs.is_some();
         let restarts = new_envs.map_or(Ok(false), |envs| self.restarts_for(&sandbox, envs, context))?;
         self.push_sandbox(cause, &sandbox, EventKind::SandboxUpdated(update.clone()), "");
         let revision = self.state().revision();
+        if changes_envs {
+            self.invalidate_memory(cause, &sandbox, "its environment changed");
+        }
         if restarts {
             self.push_sandbox(cause, &sandbox, EventKind::SandboxReset, "its environment changed");
             self.place_again(cause, &sandbox, None, context);
@@ -130,6 +134,7 @@ impl Draft {
     ) -> Result<Outcome, Rejection> {
         let sandbox = self.owned_target(target)?;
         self.check_reset(&sandbox, context)?;
+        self.discard_memory(cause, &sandbox, "the sandbox was reset");
         self.push_sandbox(cause, &sandbox, EventKind::SandboxReset, "reset by the caller");
         let revision = self.state().revision();
         self.place_again(cause, &sandbox, None, context);
@@ -140,6 +145,12 @@ impl Draft {
         match sandbox.status.phase {
             Phase::Allocated | Phase::Running | Phase::Failed => {}
             Phase::Terminating => return Err(being_terminated(sandbox)),
+            Phase::Stopped if sandbox.status.is_saved() => {
+                return Err(Rejection::FailedPrecondition(format!(
+                    "sandbox {} is suspended; boot it again with `sandkeeper start {} --cold`",
+                    sandbox.id, sandbox.spec.name.name
+                )));
+            }
             Phase::Stopping | Phase::Stopped => {
                 return Err(Rejection::FailedPrecondition(format!(
                     "sandbox {} is stopped; start it with `sandkeeper start {}`",

@@ -14,6 +14,7 @@ mod explain;
 mod housekeeping;
 mod jobs;
 mod life;
+mod memory;
 mod recovery;
 mod report;
 mod stop;
@@ -260,7 +261,9 @@ impl Draft {
                 self.terminate_without_volumes(cause, target, *grace)
             }
             Command::StopSandbox { target, grace } => self.stop_sandbox(cause, target, *grace),
-            Command::StartSandbox { target, wait } => self.start_sandbox(cause, target, *wait, context),
+            Command::StartSandbox { target, cold, wait } => {
+                self.start_sandbox(cause, target, cold.is_some(), *wait, context)
+            }
             Command::ForkSandbox { target, fork } => self.fork_sandbox(cause, target, fork, context),
             Command::Volume(command) => self.decide_volume(cause, command, context),
             Command::RecoverSandbox { sandbox_id, generation } => {
@@ -287,7 +290,7 @@ impl Draft {
             Command::ExplainSandbox(sandbox) => self.explain_sandbox(sandbox, context),
             Command::Access(command) => self.decide_access(cause, command),
             Command::SuspendSandbox(target) => self.suspend_sandbox(cause, target),
-            Command::ResumeSandbox(target) => self.resume_sandbox(cause, target),
+            Command::ResumeSandbox(target) => self.resume_sandbox(cause, target, context),
             Command::Template(command) => self.decide_template(cause, command, context),
             Command::Job(command) => self.decide_job(cause, command, context),
         }
@@ -429,12 +432,19 @@ fn freed_agents(events: &[Event]) -> BTreeSet<AgentId> {
         EventKind::AgentRegistered(_)
         | EventKind::AgentReturned
         | EventKind::AgentUncordoned
+        | EventKind::SandboxSaved { .. }
         | EventKind::AllocationReleased { .. } => true,
         EventKind::SandboxFailed { released, .. } | EventKind::SandboxRemoved { released } => {
             released.is_some()
         }
         EventKind::Volume(event) => {
-            matches!(**event, VolumeEvent::Unpinned | VolumeEvent::PinBroken { .. } | VolumeEvent::Deleted)
+            matches!(
+                **event,
+                VolumeEvent::Unpinned
+                    | VolumeEvent::PinBroken { .. }
+                    | VolumeEvent::Emptied
+                    | VolumeEvent::Deleted
+            )
         }
         _ => false,
     };

@@ -46,6 +46,7 @@ impl Draft {
                 self.hear_lease(cause, &sandbox, *lease_revision);
             }
             ReportedState::Exited { exit_code, reason, expired, lease_over } if wanted => {
+                self.discard_memory(cause, &sandbox, "the sandbox has run");
                 // The expiry may have been removed or extended while the agent stopped the sandbox.
                 let latest = self.next_time().plus(CLOCKS_APART);
                 if *expired && sandbox.status.expire_time.is_some_and(|end| end <= latest) {
@@ -71,6 +72,8 @@ impl Draft {
             ReportedState::StartFailed { reason } if wanted => {
                 self.fail(cause, &sandbox, Some(generation), None, reason);
             }
+            ReportedState::Saved(memory) if wanted => self.hear_saved(cause, &sandbox, memory, context),
+            ReportedState::MemoryLost { reason } if wanted => self.hear_memory_lost(cause, &sandbox, reason),
             ReportedState::AdmissionRefused { reason } if current && phase == Phase::Allocated => {
                 self.move_on(cause, &sandbox, reason, context);
             }
@@ -92,6 +95,14 @@ impl Draft {
             if status.phase == Phase::Lost { "its agent reconnected and it is still running" } else { "" };
         let kind = EventKind::SandboxRunning { generation: status.generation, endpoints };
         self.push_sandbox(cause, sandbox, kind, reason);
+        if sandbox.spec.template.is_golden() && status.suspension.is_none() {
+            self.push_sandbox(
+                cause,
+                sandbox,
+                EventKind::SandboxSuspended,
+                "it is its template's golden memory snapshot",
+            );
+        }
     }
 
     /// An agent says what is, not what was: a short program is over before anybody has heard that it runs. It ran all the same, unless

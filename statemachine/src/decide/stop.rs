@@ -23,6 +23,7 @@ impl Draft {
         let sandbox = self.owned_target(target)?;
         let reason = match sandbox.status.phase {
             Phase::Terminating => return Err(being_terminated(&sandbox)),
+            _ if sandbox.status.is_saved() => "stopped by the caller",
             // The repeated event replaces the reason, so that nothing wakes the sandbox any more.
             _ if sandbox.status.idle_timed_out() && self.state().cluster_version() >= JOBS_SINCE => {
                 "stopped by the caller"
@@ -33,6 +34,7 @@ impl Draft {
             }
             _ => "stopped by the caller",
         };
+        self.discard_memory(cause, &sandbox, "the sandbox was stopped");
         let revision = self.state().revision() + 1;
         self.push_sandbox(cause, &sandbox, EventKind::SandboxStopping { grace }, reason);
         Ok(self.answer_about(&sandbox, revision))
@@ -42,13 +44,40 @@ impl Draft {
         &mut self,
         cause: &mut Cause,
         target: &Target,
+        cold: bool,
         wait: bool,
         context: &mut dyn DecisionContext,
     ) -> Result<Outcome, Rejection> {
         let sandbox = self.owned_target(target)?;
+        if !cold || self.state().saved_memory(&sandbox).is_none() {
+            return self.start(cause, &sandbox, wait, context);
+        }
+        if !sandbox.status.held.is_empty() {
+            return Err(Rejection::FailedPrecondition(format!(
+                "cannot start {} cold: its memory is being restored; stop it first",
+                sandbox.spec.name
+            )));
+        }
+        self.attempt(|draft| {
+            draft.invalidate_memory(cause, &sandbox, "the caller asked for a cold start");
+            if sandbox.status.phase == Phase::Pending {
+                draft.place_again(&mut cause.consequence(), &sandbox, None, context);
+            }
+            draft.start(cause, &sandbox, wait, context)
+        })
+    }
+
+    /// Starts a sandbox that is not running, from its saved memory if it has any.
+    pub(super) fn start(
+        &mut self,
+        cause: &mut Cause,
+        sandbox: &Sandbox,
+        wait: bool,
+        context: &mut dyn DecisionContext,
+    ) -> Result<Outcome, Rejection> {
         let (state, status) = (self.state(), &sandbox.status);
         if status.phase == Phase::Terminating {
-            return Err(being_terminated(&sandbox));
+            return Err(being_terminated(sandbox));
         }
         if let Some(agent) = status.held.iter().map(|held| &held.agent).find(|agent| state.is_lost(agent)) {
             return Err(Rejection::FailedPrecondition(format!(
@@ -59,7 +88,7 @@ impl Draft {
             )));
         }
         if !matches!(status.phase, Phase::Stopping | Phase::Stopped | Phase::Failed) {
-            return Ok(self.answer_about(&sandbox, status.revision));
+            return Ok(self.answer_about(sandbox, status.revision));
         }
         if status.held.len() > 1 {
             return Err(Rejection::FailedPrecondition(format!(
@@ -67,11 +96,14 @@ impl Draft {
                 sandbox.spec.name
             )));
         }
-        self.require_place_or_queue(&sandbox, wait, context)?;
+        self.require_compatible_agent(sandbox)?;
+        self.require_place_or_queue(sandbox, wait, context)?;
         let revision = self.state().revision() + 1;
-        self.push_sandbox(cause, &sandbox, EventKind::SandboxStarted, "started by the caller");
-        self.place_again(cause, &sandbox, None, context);
-        Ok(self.answer_about(&sandbox, revision))
+        let resumes = self.state().saved_memory(sandbox).is_some();
+        let reason = if resumes { "resumed by the caller" } else { "started by the caller" };
+        self.push_sandbox(cause, sandbox, EventKind::SandboxStarted, reason);
+        self.place_again(cause, sandbox, None, context);
+        Ok(self.answer_about(sandbox, revision))
     }
 
     /// Succeeds if the sandbox fits now, or may wait. It always may while its own stop or upload is in the way.

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use crate::capabilities::Capabilities;
 use crate::command::Target;
+use crate::context::DecisionContext;
 use crate::decide::Outcome;
 use crate::draft::{Cause, Draft};
 use crate::event::EventKind;
@@ -17,12 +18,16 @@ impl Draft {
         cause: &mut Cause,
         target: &Target,
     ) -> Result<Outcome, Rejection> {
-        let sandbox = self.running_target(target, "suspend")?;
+        let sandbox = self.owned_target(target)?;
+        let is_saved = sandbox.status.is_saved();
+        if !is_saved {
+            require_running(&sandbox, "suspend")?;
+        }
         // The repeated event replaces the reason, so that nothing wakes the sandbox any more.
-        if sandbox.status.is_suspended() && !sandbox.status.idle_timed_out() {
+        if (is_saved || sandbox.status.is_suspended()) && !sandbox.status.idle_timed_out() {
             return Ok(self.answer_about(&sandbox, sandbox.status.revision));
         }
-        if !self.can_freeze(&sandbox) {
+        if !is_saved && !self.can_freeze(&sandbox) {
             return Err(Rejection::FailedPrecondition(format!(
                 "cannot suspend {}: its agent lacks the capability {:?}; upgrade the agent, or stop the sandbox instead",
                 sandbox.spec.name,
@@ -37,8 +42,13 @@ impl Draft {
         &mut self,
         cause: &mut Cause,
         target: &Target,
+        context: &mut dyn DecisionContext,
     ) -> Result<Outcome, Rejection> {
-        let sandbox = self.running_target(target, "resume")?;
+        let sandbox = self.owned_target(target)?;
+        if self.state().saved_memory(&sandbox).is_some() {
+            return self.start(cause, &sandbox, false, context);
+        }
+        require_running(&sandbox, "resume")?;
         if !sandbox.status.is_suspended() {
             return Ok(self.answer_about(&sandbox, sandbox.status.revision));
         }
@@ -60,25 +70,19 @@ impl Draft {
         self.push_sandbox(cause, sandbox, kind, format!("{IDLE_REASON} {timeout}"));
     }
 
-    fn running_target(&self, target: &Target, verb: &str) -> Result<Sandbox, Rejection> {
-        let sandbox = self.owned_target(target)?;
-        let (name, phase) = (&sandbox.spec.name, sandbox.status.phase);
-        let advice = match phase {
-            Phase::Running => return Ok(sandbox),
-            Phase::Pending | Phase::Allocated => "wait until it is running",
-            Phase::Stopping | Phase::Stopped | Phase::Failed => {
-                "`sandkeeper start` starts its next generation"
-            }
-            Phase::Terminating | Phase::Lost => "`sandkeeper explain` shows why",
-        };
-        Err(Rejection::FailedPrecondition(format!(
-            "cannot {verb} {name}: it is {}; {advice}",
-            phase.as_str()
-        )))
-    }
-
     fn can_freeze(&self, sandbox: &Sandbox) -> bool {
         let agent = sandbox.holder().and_then(|agent| self.state().agent(agent));
         agent.is_some_and(|agent| agent.spec.effective_capabilities().features.contains(Capabilities::FREEZE))
     }
+}
+
+fn require_running(sandbox: &Sandbox, verb: &str) -> Result<(), Rejection> {
+    let (name, phase) = (&sandbox.spec.name, sandbox.status.phase);
+    let advice = match phase {
+        Phase::Running => return Ok(()),
+        Phase::Pending | Phase::Allocated => "wait until it is running",
+        Phase::Stopping | Phase::Stopped | Phase::Failed => "`sandkeeper start` starts its next generation",
+        Phase::Terminating | Phase::Lost => "`sandkeeper explain` shows why",
+    };
+    Err(Rejection::FailedPrecondition(format!("cannot {verb} {name}: it is {}; {advice}", phase.as_str())))
 }

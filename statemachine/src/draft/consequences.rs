@@ -38,10 +38,15 @@ impl Draft {
         let gone = now.is_none();
         let writer = now.and_then(|now| now.status.held.iter().min_by_key(|held| held.generation)).cloned();
         let holder = Some(sandbox);
-        if attached != writer.as_ref().map(|held| held.generation) {
-            if let Some(generation) = attached {
-                self.push_volume(cause, id, holder, None, VolumeEvent::Detached { generation }, "");
-            }
+        let changes = attached != writer.as_ref().map(|held| held.generation);
+        let ended = attached.filter(|_| changes);
+        if let Some(generation) = ended {
+            self.push_volume(cause, id, holder, None, VolumeEvent::Detached { generation }, "");
+        }
+        if kind == VolumeKind::Machine && !gone {
+            self.follow_machine(cause, sandbox, ended.is_some());
+        }
+        if changes {
             if let Some(held) = writer {
                 let event = VolumeEvent::Attached { generation: held.generation };
                 self.push_volume(cause, id, holder, Some(held.agent), event, "");
@@ -51,6 +56,33 @@ impl Draft {
         }
         if gone && kind != VolumeKind::Named {
             self.push_volume(cause, id, holder, None, VolumeEvent::Deleted, "its sandbox is gone");
+        }
+    }
+
+    /// Empties a detached machine volume that has no memory to continue from, so that it is never uploaded.
+    fn follow_machine(&mut self, cause: &mut Cause, sandbox: &Sandbox, generation_ended: bool) {
+        let Some(status) = self.state.sandbox(&sandbox.id).map(|now| &now.status) else { return };
+        // Memory outlasts a generation that has saved it, or that could not be started.
+        let never_started =
+            status.phase == Phase::Failed || (status.phase == Phase::Pending && status.refusals > 0);
+        if generation_ended && !status.is_saved() && !never_started {
+            self.discard_memory(cause, sandbox, "its generation has ended");
+        }
+        let is_useless = |volume: &&Volume| {
+            volume.attached.is_none()
+                && volume.memory.is_none()
+                && (volume.pin.is_some() || volume.head.is_some())
+        };
+        if let Some(id) = self.state.machine_volume(sandbox).filter(is_useless).map(|volume| volume.id) {
+            self.push_volume(cause, &id, Some(sandbox), None, VolumeEvent::Emptied, "");
+        }
+    }
+
+    /// Makes the next generation of a sandbox boot, if it has saved memory. An event about the sandbox must follow.
+    pub(crate) fn discard_memory(&mut self, cause: &Cause, sandbox: &Sandbox, reason: &str) {
+        if let Some(volume) = self.state.machine_volume(sandbox).filter(|volume| volume.memory.is_some()) {
+            let (id, event) = (volume.id, VolumeEvent::MemoryDiscarded);
+            self.push_volume(&mut cause.consequence(), &id, Some(sandbox), None, event, reason);
         }
     }
 

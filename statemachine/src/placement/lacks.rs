@@ -28,16 +28,25 @@ pub(crate) fn lacks(state: &State, agent: &Agent, shape: &Shape) -> Vec<String> 
         }
     }
     let runtime = &agent.spec.runtime;
-    lacks.extend(agent.spec.effective_capabilities().missing(shape).map(|missing| match missing {
-        Missing::Images => format!("its runtime, {runtime}, does not support images"),
-        Missing::HostPrograms => format!("its runtime, {runtime}, requires an image"),
-        Missing::RuntimeClass(class) => format!("it has no runtime class {class:?}"),
-        Missing::Volumes => "it does not support volumes, which need a root agent".to_owned(),
-        Missing::Disks => format!("its runtime, {runtime}, does not support disks"),
-        Missing::Isolation => format!("its runtime, {runtime}, needs the grant `process`"),
-        Missing::Secrets => "it does not support secrets; upgrade it".to_owned(),
-        Missing::Feature(name) => format!("it lacks the capability {name:?}"),
+    lacks.extend(agent.spec.effective_capabilities().missing(shape).map(|missing| {
+        match missing {
+            Missing::Images => format!("its runtime, {runtime}, does not support images"),
+            Missing::HostPrograms => format!("its runtime, {runtime}, requires an image"),
+            Missing::RuntimeClass(class) => format!("it has no runtime class {class:?}"),
+            Missing::Volumes => "it does not support volumes, which need a root agent".to_owned(),
+            Missing::Disks => format!("its runtime, {runtime}, does not support disks"),
+            Missing::Isolation => format!("its runtime, {runtime}, needs the grant `process`"),
+            Missing::Secrets => "it does not support secrets; upgrade it".to_owned(),
+            Missing::Containers => {
+                "it runs only virtual machines, and the sandbox was created with volumes as a container"
+                    .to_owned()
+            }
+            Missing::Feature(name) => format!("it lacks the capability {name:?}"),
+        }
     }));
+    if let Some(memory) = volumes::incompatible_memory(state, agent, shape) {
+        lacks.push(format!("it cannot restore memory that was saved on {}", memory.machine_name()));
+    }
     let (free, wanted) = (agent.free(), shape.resources);
     if free.slots == 0 {
         lacks.push(format!("all {} of its slots are in use", agent.spec.capacity.slots));

@@ -127,6 +127,8 @@ fn fit(state: &State, agent: &Agent, shape: &Shape) -> Result<(), Misfit> {
     fit_without_volumes(agent, shape)?;
     if shape.volumes.is_none() {
         Ok(())
+    } else if volumes::incompatible_memory(state, agent, shape).is_some() {
+        Err(Misfit::Runtime)
     } else if volumes::pinned_elsewhere(state, agent, shape).is_some() {
         Err(Misfit::Pinned)
     } else if agent.spec.disk_bytes.is_some_and(|total| total < volumes::missing(state, agent, shape).0) {

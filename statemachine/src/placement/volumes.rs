@@ -3,7 +3,7 @@
 use crate::ids::AgentId;
 use crate::state::{Agent, State, Volume};
 use crate::template::Shape;
-use crate::volume::MAX_PINNED_VOLUMES;
+use crate::volume::{MAX_PINNED_VOLUMES, SavedMemory};
 
 fn volumes<'a>(state: &'a State, shape: &Shape) -> impl Iterator<Item = &'a Volume> {
     shape.mounts().iter().filter_map(|mount| state.volume(&mount.volume))
@@ -12,6 +12,16 @@ fn volumes<'a>(state: &'a State, shape: &Shape) -> impl Iterator<Item = &'a Volu
 /// A volume of the shape that is pinned to another agent.
 pub(super) fn pinned_elsewhere<'a>(state: &'a State, agent: &Agent, shape: &Shape) -> Option<&'a Volume> {
     volumes(state, shape).find(|volume| volume.pinned_to().is_some_and(|to| *to != agent.spec.agent_id))
+}
+
+/// The shape's saved memory, if the agent has another kind of machine.
+pub(super) fn incompatible_memory<'a>(
+    state: &'a State,
+    agent: &Agent,
+    shape: &Shape,
+) -> Option<&'a SavedMemory> {
+    let memory = volumes(state, shape).find_map(|volume| volume.memory.as_ref())?;
+    (!agent.spec.effective_capabilities().features.contains(&memory.machine)).then_some(memory)
 }
 
 /// The bytes and the number of the shape's volumes that the agent does not have yet.

@@ -2,7 +2,7 @@
 
 use super::State;
 use crate::ids::AgentId;
-use crate::volume::LocalCopy;
+use crate::volume::{LocalCopy, VolumeKind};
 
 /// What to do with a copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,7 +49,7 @@ impl State {
             return CopyVerdict::Keep;
         }
         let unsaved = foreign || volume.is_some_and(|volume| volume.broken_pins.contains(&copy.pin));
-        match (unsaved, self.volume_store()) {
+        match (unsaved && copy.name.kind != VolumeKind::Machine, self.volume_store()) {
             (false, _) => CopyVerdict::Remove,
             (true, Some(_)) => CopyVerdict::StartSalvage,
             (true, None) => CopyVerdict::Keep,

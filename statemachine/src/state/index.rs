@@ -47,6 +47,7 @@ struct Marks {
     recoverable: bool,
     counted: Counted,
     suspended: bool,
+    saved: bool,
     warm: WarmMark,
     /// Of its labels, which may change.
     label_bytes: u64,
@@ -66,6 +67,7 @@ impl Marks {
             recoverable: status.is_recoverable(),
             counted: Counted::of(status),
             suspended: status.is_suspended(),
+            saved: status.is_saved(),
             warm: warm_mark(sandbox),
             label_bytes: status.labels.text_bytes() as u64,
         }
@@ -228,6 +230,7 @@ impl State {
         self.kept_bytes = self.kept_bytes + after.label_bytes - before.label_bytes;
         self.recount(spec, before.counted, after.counted);
         self.suspended = self.suspended + u64::from(after.suspended) - u64::from(before.suspended);
+        self.saved = self.saved + u64::from(after.saved) - u64::from(before.saved);
         self.warm.mark(id, spec, before.warm, after.warm);
         move_in(&mut self.expiries, before.expiry, after.expiry, id);
         move_in(&mut self.wait_ends, before.wait_end, after.wait_end, id);

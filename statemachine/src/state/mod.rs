@@ -19,6 +19,7 @@ mod hashed;
 mod index;
 mod interner;
 mod jobs;
+mod machines;
 mod mass_loss;
 mod request;
 mod request_table;
@@ -58,8 +59,8 @@ pub(crate) use volume::OfferEffect;
 pub use volume::{Pin, Volume, VolumeSnapshot};
 pub(crate) use volumes::store_digest;
 pub use volumes::{DiskCapacity, VolumeKey};
-pub use warm::PoolStatus;
 pub(crate) use warm::Readiness;
+pub use warm::{MemorySnapshot, PoolStatus};
 
 use crate::access::Usage;
 use crate::ids::StreamKey;
@@ -110,6 +111,8 @@ pub struct State {
     usage: OrdMap<Label, Usage>,
     phases: [u64; Phase::ALL.len()],
     suspended: u64,
+    /// The STOPPED sandboxes whose memory is saved.
+    saved: u64,
     warm: WarmIndex,
     /// See [`crate::limits::MAX_KEPT_BYTES`].
     pub(crate) kept_bytes: u64,
@@ -232,6 +235,11 @@ impl State {
     /// How many of the RUNNING sandboxes are suspended.
     pub fn count_suspended(&self) -> u64 {
         self.suspended
+    }
+
+    /// How many of the STOPPED sandboxes have saved memory.
+    pub fn count_saved(&self) -> u64 {
+        self.saved
     }
 
     /// An agent by its name.

@@ -72,6 +72,8 @@ impl Phase {
 pub enum Suspension {
     /// Its processes are frozen, and it keeps its allocation.
     Frozen,
+    /// Its memory is on its machine volume, and it has no allocation. Since version 10.
+    Saved,
 }
 
 /// A sandbox, as it was at some revision. Clones share its record, and a tree of them moves and copies only pointers.
@@ -161,7 +163,7 @@ pub struct Status {
     /// The grace period that a stop or terminate gave it instead of its own, in nanoseconds.
     pub termination_grace: Option<i64>,
     /// Set while the current generation is to be suspended. Its phase stays RUNNING or LOST, because it keeps its
-    /// allocation, expiry and lease.
+    /// allocation, expiry and lease. A saved sandbox is STOPPED, or PENDING once it is resumed.
     #[serde(with = "tags::Suspension")]
     pub suspension: Option<Suspension>,
     /// The revision of the last change.
@@ -174,9 +176,14 @@ fn read_held<'de, D: Deserializer<'de>>(from: D) -> Result<SmallVec<[Held; 1]>, 
 }
 
 impl Status {
-    /// Whether the API shows the sandbox as SUSPENDED.
+    /// Whether it is to be frozen on its agent. The API shows it as SUSPENDED.
     pub fn is_suspended(&self) -> bool {
         self.suspension.is_some() && self.phase == Phase::Running
+    }
+
+    /// Whether it is stopped with its memory saved. The API shows it as SUSPENDED.
+    pub fn is_saved(&self) -> bool {
+        self.suspension == Some(Suspension::Saved) && self.phase == Phase::Stopped
     }
 
     /// Whether its idle policy has suspended or stopped it.
@@ -187,7 +194,7 @@ impl Status {
 
     /// The name of the phase that the API shows.
     pub fn phase_name(&self) -> &'static str {
-        if self.is_suspended() { "SUSPENDED" } else { self.phase.as_str() }
+        if self.is_suspended() || self.is_saved() { "SUSPENDED" } else { self.phase.as_str() }
     }
 
     /// The lease that the policy asks for, seconds.
@@ -256,8 +263,10 @@ impl Sandbox {
 
     /// About how many events one change of its allocations produces. Bulk decisions count this against their budget.
     pub(crate) fn event_weight(&self) -> usize {
-        // The failure of a job repeats the reason.
-        1 + self.spec.template.mounts().len() + 2 * usize::from(self.spec.template.job.is_some())
+        let template = &self.spec.template;
+        // The failure of a job repeats the reason. A machine volume may lose its memory, and be emptied.
+        let extras = usize::from(template.job.is_some()) + usize::from(template.machine_mount().is_some());
+        1 + template.mounts().len() + 2 * extras
     }
 
     pub(crate) fn digest(&self) -> Digest {

@@ -3,10 +3,10 @@
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::encoding::digest_of;
+use crate::encoding::{digest_of, tags};
 use crate::ids::{AgentId, Digest, Generation, Label, Revision, SandboxId, Timestamp};
 use crate::volume::{
-    Checkpoint, CheckpointOffer, SnapshotName, SnapshotOrigin, VolumeId, VolumeName, format_time,
+    Checkpoint, CheckpointOffer, SavedMemory, SnapshotName, SnapshotOrigin, VolumeId, VolumeName, format_time,
 };
 
 /// A persistent disk.
@@ -41,6 +41,13 @@ pub struct Volume {
     pub checkpoint_done: Timestamp,
     /// Broken pins whose copies are not salvaged, oldest first.
     pub broken_pins: Vec<Timestamp>,
+    /// Set for good once it or its source was attached to a virtual machine. A hostile guest can corrupt a file system so
+    /// that it attacks the kernel that mounts it, so only virtual machines may use it from then on.
+    #[serde(with = "tags::VmWritten")]
+    pub vm_written: Option<()>,
+    /// Of a machine volume: the memory from which the holder's next generation continues.
+    #[serde(with = "tags::Memory")]
+    pub memory: Option<SavedMemory>,
     /// The revision of the last event about it.
     pub revision: Revision,
 }

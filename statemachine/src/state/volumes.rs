@@ -10,7 +10,7 @@ use super::digest::RecordSum;
 use super::{Agent, Pin, Sandbox, State, Volume, VolumeSnapshot};
 use crate::encoding::digest_of;
 use crate::ids::{AgentId, Digest, Label, Timestamp};
-use crate::volume::{Checkpoint, SnapshotName, VolumeId, VolumeName};
+use crate::volume::{Checkpoint, SnapshotName, VolumeId, VolumeKind, VolumeName};
 
 /// The position of a volume in a listing. The home of a terminating sandbox shares its name with that of a successor.
 pub type VolumeKey = (VolumeName, Timestamp);
@@ -123,6 +123,7 @@ impl State {
     ) -> Option<&'a Volume> {
         let needed = |pin: &Pin| pin.agent == *agent && (pin.used || self.volume_store().is_none());
         self.volumes_of(sandbox)
+            .filter(|volume| volume.name.kind != VolumeKind::Machine)
             .find(|volume| volume.head.is_none() && volume.pin.as_ref().is_some_and(needed))
     }
 

@@ -4,6 +4,7 @@ use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
 
 use super::{Agent, NamedTemplate, Phase, Sandbox, State};
+use crate::encoding::tags;
 use crate::ids::{AgentId, Revision, SandboxId, Timestamp};
 use crate::named_template::TemplateName;
 use crate::spec::SandboxSpec;
@@ -22,13 +23,15 @@ pub(super) struct WarmIndex {
 
 /// The instances of one version of a template, oldest first.
 #[derive(Clone, Debug, Default, PartialEq)]
-struct Instances([OrdSet<(Revision, SandboxId)>; 3]);
+struct Instances([OrdSet<(Revision, SandboxId)>; 4]);
 
 /// The condition of a warm instance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Readiness {
     Ready,
     Starting,
+    /// It provides the golden memory snapshot, or is about to.
+    Golden,
     /// It will never be claimed.
     Broken,
 }
@@ -37,9 +40,12 @@ pub(crate) enum Readiness {
 pub(super) type WarmMark = Option<(Readiness, Revision)>;
 
 pub(super) fn warm_mark(sandbox: &Sandbox) -> WarmMark {
+    let is_golden = sandbox.spec.template.is_golden();
     let readiness = match sandbox.status.phase {
         _ if !sandbox.spec.template.is_warm() => return None,
         Phase::Terminating => return None,
+        Phase::Pending | Phase::Allocated | Phase::Running if is_golden => Readiness::Golden,
+        Phase::Stopped if is_golden && sandbox.status.is_saved() => Readiness::Golden,
         Phase::Running => Readiness::Ready,
         Phase::Pending | Phase::Allocated => Readiness::Starting,
         Phase::Failed | Phase::Lost | Phase::Stopping | Phase::Stopped => Readiness::Broken,
@@ -78,6 +84,16 @@ impl WarmIndex {
     }
 }
 
+/// The condition of a template's golden memory snapshot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum MemorySnapshot {
+    /// Its instance is booting, or is being saved.
+    Building,
+    /// New instances are restored from it.
+    Ready,
+}
+
 /// The status of a template's warm pool.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
@@ -88,6 +104,9 @@ pub struct PoolStatus {
     pub ready: u32,
     /// The instances that are not ready yet.
     pub starting: u32,
+    /// None: its instances are not restored from memory.
+    #[serde(with = "tags::MemorySnapshot")]
+    pub memory_snapshot: Option<MemorySnapshot>,
     /// The number of consecutive failures of instances.
     pub failures: u32,
     /// Why the pool is not being filled. Empty if nothing is wrong.
@@ -101,13 +120,21 @@ impl State {
     pub fn pool_status(&self, template: &NamedTemplate, now: Timestamp) -> PoolStatus {
         let (target, (ready, starting)) = (template.target(now), self.pool_size(template));
         let backoff = template.backoff.as_ref();
-        let backoff = backoff.filter(|backoff| ready < target || now < backoff.until.plus(FAILURE_SHOWN));
-        let blocked = template.blocked.as_ref().filter(|_| ready + starting < target);
+        let memory_snapshot = match self.golden_instance(template) {
+            Some(golden) if self.is_saved_in_store(golden) => Some(MemorySnapshot::Ready),
+            None if !self.lacks_golden_instance(template) => None,
+            _ => Some(MemorySnapshot::Building),
+        };
+        let is_building = memory_snapshot == Some(MemorySnapshot::Building);
+        let backoff = backoff
+            .filter(|backoff| is_building || ready < target || now < backoff.until.plus(FAILURE_SHOWN));
+        let blocked = template.blocked.as_ref().filter(|_| is_building || ready + starting < target);
         let problem = blocked.map(|blocked| &blocked.reason).or(backoff.map(|backoff| &backoff.reason));
         PoolStatus {
             target,
             ready,
             starting,
+            memory_snapshot,
             failures: backoff.map_or(0, |backoff| backoff.failures),
             problem: problem.cloned().unwrap_or_default(),
             retry_at: backoff.map(|backoff| backoff.until).filter(|until| *until > now),
@@ -132,6 +159,29 @@ impl State {
         instances.map(|(_, id)| self.indexed_sandbox(id))
     }
 
+    /// The instance that has a template's golden memory snapshot, or is building it.
+    pub(crate) fn golden_instance(&self, template: &NamedTemplate) -> Option<&Sandbox> {
+        self.instances(template, Readiness::Golden).next()
+    }
+
+    /// Whether a golden instance should be started.
+    pub(crate) fn lacks_golden_instance(&self, template: &NamedTemplate) -> bool {
+        let instance = &template.spec.instance.template;
+        self.volume_store().is_some()
+            && instance.options().no_memory_snapshot.is_none()
+            && self.golden_instance(template).is_none()
+            && self.could_start_vm(instance)
+    }
+
+    /// Why a golden instance will never be of use.
+    fn golden_defect(&self, golden: &Sandbox) -> Option<&'static str> {
+        let mut pins = self.volumes_of(golden).filter_map(|volume| volume.pinned_to());
+        if pins.any(|agent| self.is_lost(agent)) {
+            return Some("its agent was lost before its memory snapshot was uploaded");
+        }
+        (!self.can_restore(self.saved_memory(golden)?)).then_some("no agent can restore its memory snapshot")
+    }
+
     /// The warm instances that must go, each with the reason. One may appear twice.
     pub(crate) fn useless_instances(&self) -> impl Iterator<Item = (&Sandbox, &'static str)> {
         let of_groups = self.warm.groups.iter().flat_map(move |((name, version), group)| {
@@ -145,7 +195,12 @@ impl State {
         let closed = self.agents_with_instances().filter(|agent| !agent.schedulable());
         let of_agents = closed.flat_map(move |agent| self.instances_on(agent));
         let of_agents = of_agents.filter(|sandbox| sandbox.status.phase != Phase::Terminating);
-        of_groups.chain(of_agents.map(|sandbox| (sandbox, "its agent takes no new sandboxes")))
+        let golden = self.warm.groups.values().flat_map(|group| &group.0[Readiness::Golden as usize]);
+        let golden = golden.map(|(_, id)| self.indexed_sandbox(id));
+        let defective = golden.filter_map(|golden| Some((golden, self.golden_defect(golden)?)));
+        of_groups
+            .chain(defective)
+            .chain(of_agents.map(|sandbox| (sandbox, "its agent takes no new sandboxes")))
     }
 
     /// The agents on which warm instances hold allocations.
@@ -181,10 +236,10 @@ impl State {
         }
         let of = |template: &NamedTemplate| {
             let (ready, starting) = self.pool_size(template);
+            let next_start = template.backoff.as_ref().map_or(now, |backoff| backoff.until);
             match (ready + starting).cmp(&template.target(now)) {
-                std::cmp::Ordering::Less => {
-                    Some(template.backoff.as_ref().map_or(now, |backoff| backoff.until))
-                }
+                std::cmp::Ordering::Less => Some(next_start),
+                std::cmp::Ordering::Equal if self.lacks_golden_instance(template) => Some(next_start),
                 std::cmp::Ordering::Equal => template.next_decay(now),
                 std::cmp::Ordering::Greater => Some(now),
             }

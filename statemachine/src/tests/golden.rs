@@ -212,6 +212,7 @@ fn number(kind: &EventKind) -> u32 {
         EventKind::SandboxClaimed(_) => 37,
         EventKind::Template(_) => 38,
         EventKind::Job(_) => 39,
+        EventKind::SandboxSaved { .. } => 40,
     }
 }
 

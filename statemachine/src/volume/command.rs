@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::{Checkpoint, SnapshotName, VolumeId, VolumeName};
+use super::{Checkpoint, SnapshotName, VolumeId, VolumeKind, VolumeName};
 use crate::ids::{AgentId, Label, RequestId, Timestamp};
 
 /// What is asked about a volume, a snapshot or the store.
@@ -69,6 +69,12 @@ pub enum VolumeCommand {
 }
 
 impl VolumeCommand {
+    /// Whether a caller's command names a machine volume, which older nodes cannot decode.
+    pub(crate) fn names_machine_volume(&self) -> bool {
+        matches!(self, Self::Create { name, .. } | Self::Delete(name) | Self::Resize { name, .. } | Self::RequestCheckpoint(name)
+            | Self::Unpin(name) | Self::CreateSnapshot { volume: name, .. } if name.kind == VolumeKind::Machine)
+    }
+
     /// The namespace in which its request id is remembered. None: it is safe to repeat, and is not remembered.
     pub(crate) fn remembered_in(&self) -> Option<&Label> {
         match self {

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::{Checkpoint, SnapshotName, VolumeId, VolumeName};
+use super::{Checkpoint, SavedMemory, SnapshotName, VolumeId, VolumeName};
 use crate::ids::{AgentId, Generation, Label, Timestamp};
 
 /// The volume or snapshot that an event is about.
@@ -80,6 +80,12 @@ pub enum VolumeEvent {
     },
     /// It no longer exists.
     Deleted,
+    /// A machine volume has a memory image. This and the following events came with version 10.
+    MemorySaved(SavedMemory),
+    /// Its memory image must not be used.
+    MemoryDiscarded,
+    /// A detached machine volume has neither data nor a pin any more.
+    Emptied,
 }
 
 /// What happened to a volume snapshot.

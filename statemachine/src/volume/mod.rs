@@ -2,6 +2,7 @@
 
 mod command;
 mod event;
+mod memory;
 mod names;
 mod rules;
 
@@ -12,6 +13,8 @@ pub use self::command::{
     CheckpointOffer, Fork, LocalCopy, MountRequest, OwnedVolume, VolumeCommand, VolumeRequests,
 };
 pub use self::event::{SnapshotEvent, SnapshotOrigin, VolumeEvent, VolumeSubject};
+pub use self::memory::SavedMemory;
+pub(crate) use self::memory::machine_volume_bytes;
 pub use self::names::{SnapshotName, VolumeKind, VolumeName};
 pub use self::rules::{
     DEFAULT_VOLUME_BYTES, HOME_PATH, MAX_BROKEN_PINS, MAX_DISK_BYTES, MAX_MOUNTS, MAX_PINNED_VOLUMES,
@@ -19,6 +22,7 @@ pub use self::rules::{
     MIN_VOLUME_BYTES,
 };
 pub(crate) use self::rules::{check_path, check_size, format_size, format_time};
+use crate::encoding::tags;
 use crate::ids::{Label, Timestamp};
 
 /// Identifies a volume. Names are reused; ids are not.
@@ -31,6 +35,9 @@ pub struct Checkpoint {
     pub name: String,
     /// The digest of the manifest, in hex.
     pub digest: String,
+    /// See [`crate::Volume::vm_written`]. Snapshots and new volumes inherit it from here.
+    #[serde(with = "tags::VmWritten")]
+    pub vm_written: Option<()>,
     /// The time of the data.
     pub time: Timestamp,
     /// The size of the image.
@@ -55,9 +62,9 @@ pub struct Mount {
     pub volume: VolumeId,
     /// The name of a named volume, or else of the sandbox.
     pub base: Label,
-    /// Whether it is a named volume, a home or a disk.
+    /// What the sandbox uses it for.
     pub kind: VolumeKind,
-    /// Where it is mounted. Empty for a disk.
+    /// Where it is mounted. Empty for a disk and a machine volume.
     pub path: String,
     /// Whether the sandbox cannot write to it.
     pub read_only: bool,

@@ -15,6 +15,8 @@ pub enum VolumeKind {
     Home,
     /// The writable layer of one container.
     Disk,
+    /// The saved memory and the temporary disks of one virtual machine. Since version 10.
+    Machine,
 }
 
 impl VolumeKind {
@@ -23,6 +25,7 @@ impl VolumeKind {
             Self::Named => "",
             Self::Home => ".home",
             Self::Disk => ".disk",
+            Self::Machine => ".machine",
         }
     }
 }
@@ -39,11 +42,13 @@ pub struct VolumeName {
 }
 
 impl VolumeName {
-    /// Parses `NAME`, `SANDBOX.home` or `SANDBOX.disk`.
+    /// Parses `NAME`, `SANDBOX.home`, `SANDBOX.disk` or `SANDBOX.machine`.
     pub fn parse(namespace: Label, text: &str) -> Result<Self, InvalidName> {
         let owned = |kind: VolumeKind| Some((text.strip_suffix(kind.suffix())?, kind));
-        let (base, kind) =
-            owned(VolumeKind::Home).or_else(|| owned(VolumeKind::Disk)).unwrap_or((text, VolumeKind::Named));
+        let (base, kind) = [VolumeKind::Home, VolumeKind::Disk, VolumeKind::Machine]
+            .into_iter()
+            .find_map(owned)
+            .unwrap_or((text, VolumeKind::Named));
         Ok(Self { namespace, base: base.parse()?, kind })
     }
 

@@ -110,6 +110,18 @@ impl Api {
         }
     }
 
+    /// Fails if a snapshot or fork would be rejected. See [`to_checkpoint`].
+    pub(super) async fn try_copy(
+        &self,
+        request: &Request,
+        call: &Call,
+    ) -> Result<Option<Vec<VolumeName>>, Status> {
+        to_checkpoint(&self.read(None, call.deadline).await?.state, request).map_err(|mut rejection| {
+            call.scope().redact_rejection(&mut rejection);
+            rejected(&rejection)
+        })
+    }
+
     /// Submits a snapshot or a fork, after making new checkpoints of its volumes unless `from_last_checkpoint` is set.
     pub(super) async fn submit_copy(
         &self,
@@ -118,14 +130,8 @@ impl Api {
         call: &Call,
     ) -> Result<Outcome, Status> {
         if !from_last_checkpoint {
-            // The state is dropped before the wait, because a held state forces copies.
-            let names = to_checkpoint(&self.read(None, call.deadline).await?.state, &request);
-            let names = names.map_err(|mut rejection| {
-                call.scope().redact_rejection(&mut rejection);
-                rejected(&rejection)
-            })?;
             let mut requested = Vec::new();
-            for name in names {
+            for name in self.try_copy(&request, call).await?.unwrap_or_default() {
                 requested.push(self.request_checkpoint(name, call).await?);
             }
             for volume in &requested {

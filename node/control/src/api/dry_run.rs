@@ -2,20 +2,21 @@
 
 use sandkeeper_statemachine::{
     Actor, Checkpoint, CheckpointOffer, Command, DecisionContext, Draft, Outcome, Rejection, Request, State,
-    Timestamp, Volume, VolumeCommand, VolumeName,
+    Timestamp, Volume, VolumeCommand, VolumeKind, VolumeName,
 };
 use uuid::Uuid;
 
 use super::scope::Scope;
 
-/// The volumes that need a checkpoint before this snapshot or fork. None do if it repeats an earlier request.
+/// The volumes that need a checkpoint before this snapshot or fork. `None` if it repeats an earlier request.
 ///
 /// The request is decided on a draft that is then discarded, so that a rejected request causes no checkpoint.
-pub(super) fn to_checkpoint(state: &State, request: &Request) -> Result<Vec<VolumeName>, Rejection> {
+pub(super) fn to_checkpoint(state: &State, request: &Request) -> Result<Option<Vec<VolumeName>>, Rejection> {
     let sources: Vec<&Volume> = match &request.command {
         Command::ForkSandbox { target, .. } => {
             let source = Scope::of(&request.actor).find(state, &target.sandbox);
-            source.map(|source| state.volumes_of(source).collect()).unwrap_or_default()
+            let has_files = |volume: &&Volume| volume.name.kind != VolumeKind::Machine;
+            source.map(|source| state.volumes_of(source).filter(has_files).collect()).unwrap_or_default()
         }
         Command::Volume(command) if let VolumeCommand::CreateSnapshot { volume, .. } = &**command => {
             state.volume_named(volume).into_iter().collect()
@@ -27,10 +28,10 @@ pub(super) fn to_checkpoint(state: &State, request: &Request) -> Result<Vec<Volu
         draft.decide(&Request { actor: Actor::Leader, id: None, command }, &mut DryRun)?;
     }
     Ok(match draft.decide(request, &mut DryRun)? {
-        Outcome::Sandbox { duplicate: false, .. } | Outcome::VolumeSnapshot { existed: false, .. } => {
-            sources.iter().filter(|volume| volume.pin.is_some()).map(|volume| volume.name.clone()).collect()
-        }
-        _ => Vec::new(),
+        Outcome::Sandbox { duplicate: false, .. } | Outcome::VolumeSnapshot { existed: false, .. } => Some(
+            sources.iter().filter(|volume| volume.pin.is_some()).map(|volume| volume.name.clone()).collect(),
+        ),
+        _ => None,
     })
 }
 
@@ -40,6 +41,7 @@ fn first_checkpoint(volume: &Volume) -> Option<Command> {
     let placeholder = Checkpoint {
         name: "placeholder".to_owned(),
         digest: String::new(),
+        vm_written: None,
         time: pin.attachment,
         size_bytes: volume.size_bytes,
         used_bytes: 0,

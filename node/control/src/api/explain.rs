@@ -149,7 +149,7 @@ fn phase_after(event: &v1::Event) -> Option<v1::Phase> {
     match event.r#type() {
         EventType::SandboxAllocated => Some(v1::Phase::Allocated),
         EventType::SandboxRunning | EventType::SandboxResumed => Some(v1::Phase::Running),
-        EventType::SandboxSuspended => Some(v1::Phase::Suspended),
+        EventType::SandboxSuspended | EventType::SandboxSaved => Some(v1::Phase::Suspended),
         EventType::SandboxFailed => Some(v1::Phase::Failed),
         EventType::SandboxLost => Some(v1::Phase::Lost),
         EventType::SandboxTerminating => Some(v1::Phase::Terminating),

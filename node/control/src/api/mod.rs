@@ -41,6 +41,7 @@ mod explain;
 mod failure;
 mod file;
 mod fleet;
+mod fork;
 mod forward;
 mod health;
 mod job;

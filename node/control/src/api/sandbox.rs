@@ -10,7 +10,7 @@ use sandkeeper_statemachine::{
     VOLUMES_SINCE,
 };
 use tokio::time::Instant;
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Code, Request, Response, Status, Streaming};
 
 use super::call::{Call, DEFAULT_CHECKPOINT_DEADLINE, DEFAULT_DEADLINE, DEFAULT_LONG_DEADLINE};
 use super::convert::target::only_sandbox_ref;
@@ -47,6 +47,8 @@ impl Api {
     ) -> Result<(Written, String), Status> {
         let written = self.change(request, deadline).await?;
         let warning = match written.sandbox.sandbox_id.parse() {
+            // Saving takes longer than a confirmation may, and the sandbox's status shows when it is done.
+            _ if written.sandbox.suspension() == v1::Suspension::Saving => None,
             Ok(id) => self.confirm_terms(&id, written.at, deadline).await,
             Err(_) => None,
         };
@@ -260,8 +262,23 @@ impl SandboxService for Api {
         &self,
         request: Request<v1::ResumeSandboxRequest>,
     ) -> Answer<v1::ResumeSandboxResponse> {
+        let may_wait = request.get_ref().wait_for_capacity;
         let (command, deadline) = self.command(request, convert::resume)?;
-        let (Written { sandbox, at, .. }, warning) = self.change_terms(command, deadline).await?;
+        let (Written { sandbox, at, .. }, warning) =
+            match (self.change_terms(command.clone(), deadline).await, command.command) {
+                // Only a saved sandbox needs capacity, and a start resumes it too.
+                (Err(status), Command::ResumeSandbox(target))
+                    if may_wait && status.code() == Code::ResourceExhausted =>
+                {
+                    let start = Command::StartSandbox { target, cold: None, wait: true };
+                    self.change_terms(
+                        CoreRequest { actor: command.actor, id: None, command: start },
+                        deadline,
+                    )
+                    .await?
+                }
+                (resumed, _) => resumed?,
+            };
         let header = Some(self.header_written(at));
         Ok(Response::new(v1::ResumeSandboxResponse { header, sandbox: Some(sandbox), warning }))
     }
@@ -273,8 +290,9 @@ impl SandboxService for Api {
         let (call, wire) = Call::confined(request, DEFAULT_CHECKPOINT_DEADLINE)?;
         let command = convert::fork(&wire, call.actor.clone(), &self.parts().retention);
         let command = command.map_err(|rejection| rejected(&rejection))?;
-        let outcome = self.submit_copy(command, wire.from_last_checkpoint, &call).await?;
-        let Written { sandbox, at, .. } = self.written(outcome, call.deadline).await?;
+        let deadline = call.deadline;
+        let outcome = self.fork(command, wire.from_last_checkpoint, call).await?;
+        let Written { sandbox, at, .. } = self.written(outcome, deadline).await?;
         let header = Some(self.header_written(at));
         Ok(Response::new(v1::ForkSandboxResponse { header, sandbox: Some(sandbox) }))
     }

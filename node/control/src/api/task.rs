@@ -166,6 +166,7 @@ fn agent_of_running(sandbox: &Sandbox, enters: bool) -> Result<&AgentId, Status>
     }
     let name = sandbox.status.phase_name();
     let advice = match is {
+        _ if sandbox.status.is_saved() => "resume it first (`sandkeeper resume`)",
         Phase::Running => "resume it first (`sandkeeper resume`)",
         Phase::Pending | Phase::Allocated => "wait until it runs (`sandkeeper wait`)",
         Phase::Stopping | Phase::Stopped => "start it first (`sandkeeper start`)",

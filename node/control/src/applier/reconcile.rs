@@ -7,7 +7,8 @@ use std::collections::{BTreeMap, HashMap};
 
 use sandkeeper_failpoints::{Bug, planted};
 use sandkeeper_statemachine::{
-    Adoptable, AgentId, Generation, Origin, Phase, ReportedState, Revision, Sandbox, SandboxId, State,
+    Adoptable, AgentId, Generation, Origin, Phase, ReportedState, Revision, Sandbox, SandboxId, SavedMemory,
+    State,
 };
 
 /// What an agent says of one generation that it has.
@@ -34,6 +35,13 @@ pub enum Actual {
         expired: bool,
         /// It was ended because its lease was over.
         lease_over: bool,
+    },
+    /// The virtual machine has saved its memory and ended; the record is kept. The key is not sealed yet.
+    Saved(SavedMemory),
+    /// It could not be restored; the record is kept.
+    MemoryLost {
+        /// Why, for people.
+        reason: String,
     },
     /// It could not be started; the record is kept.
     Failed {
@@ -243,6 +251,10 @@ fn reconcile_held(
             let exited = ReportedState::Exited { exit_code, reason, expired, lease_over };
             Some(Step::Report(generation, exited))
         }
+        Some(Actual::Saved(memory)) => Some(Step::Report(generation, ReportedState::Saved(memory.clone()))),
+        Some(Actual::MemoryLost { reason }) => {
+            Some(Step::Report(generation, ReportedState::MemoryLost { reason: reason.clone() }))
+        }
         // It has never run, so it can be somewhere else.
         Some(Actual::Failed { reason, elsewhere: true }) if status.phase == Phase::Allocated => {
             Some(Step::Report(generation, ReportedState::AdmissionRefused { reason: reason.clone() }))
@@ -265,7 +277,7 @@ fn reconcile_unheld(
     match (sandbox, actual) {
         (_, Actual::Stopping) => None,
         // A record of what has failed: its log and exit code are kept until it is terminated or reset.
-        (Some(sandbox), Actual::Exited { .. } | Actual::Failed { .. })
+        (Some(sandbox), Actual::Exited { .. } | Actual::Failed { .. } | Actual::MemoryLost { .. })
             if sandbox.status.phase == Phase::Failed
                 && sandbox.status.generation == generation
                 && sandbox.status.agent.as_ref() == Some(agent) =>
@@ -276,7 +288,10 @@ fn reconcile_unheld(
             terminate_once(view, &id_of(sandbox), generation, sandbox.status.termination_grace)
         }
         // Nothing of it runs, and nobody knows it: there is nothing to be careful about.
-        (None, Actual::Exited { .. } | Actual::Failed { .. }) => Some(Step::Terminate(generation)),
+        (
+            None,
+            Actual::Exited { .. } | Actual::Failed { .. } | Actual::Saved(_) | Actual::MemoryLost { .. },
+        ) => Some(Step::Terminate(generation)),
         (None, _) => Some(Step::Orphan(generation)),
     }
 }

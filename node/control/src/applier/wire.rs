@@ -12,6 +12,7 @@ use uuid::Uuid;
 
 use super::reconcile::{Actual, Heard, Unmanaged};
 use super::volumes;
+use crate::secrets::memory_keys;
 use crate::wire::{allocated, duration, egress, mode_of, named, resources, wire_probe};
 
 pub(super) fn incarnation(incarnation: Incarnation) -> v1::Incarnation {
@@ -25,6 +26,7 @@ pub(super) fn create_command(
     generation: Generation,
     remaining: Option<i64>,
     secret_envs: BTreeMap<String, String>,
+    restore: Option<v1::SavedMemory>,
 ) -> v1::CreateCommand {
     let (spec, lifecycle) = (&sandbox.spec, &sandbox.spec.lifecycle);
     let (network, host_ports) =
@@ -58,7 +60,7 @@ pub(super) fn create_command(
         allow_setuid: spec.template.options().allow_setuid,
         egress: egress(spec.template.options()),
         idle_timeout_millis: idle_timeout_millis(sandbox),
-        restore: None,
+        restore,
     }
 }
 
@@ -152,6 +154,10 @@ fn actual(report: &v1::SandboxReport) -> Result<Option<Actual>, String> {
             Some(Actual::Running { endpoints, lease_revision })
         }
         v1::SandboxState::Stopping => Some(Actual::Stopping),
+        v1::SandboxState::Exited if let Some(memory) = &report.saved_memory => {
+            Some(Actual::Saved(memory_keys::unsealed(memory)))
+        }
+        v1::SandboxState::Failed if report.memory_lost => Some(Actual::MemoryLost { reason: reason() }),
         v1::SandboxState::Exited => {
             let (exit_code, expired, lease_over) = (report.exit_code, report.expired, report.lease_over);
             Some(Actual::Exited { exit_code, reason: reason(), expired, lease_over })

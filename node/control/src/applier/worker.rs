@@ -328,6 +328,9 @@ impl Worker {
                 let adopt = v1::AdoptCommand { sandbox_id: id.to_string(), generation };
                 self.command(id, generation, SentKind::Adopt, Body::Adopt(adopt));
             }
+            Step::Report(generation, ReportedState::Saved(memory)) => {
+                self.report(id, generation, ReportedState::Saved(self.secrets.seal_memory(memory)));
+            }
             Step::Report(generation, reported) => self.report(id, generation, reported),
             Step::Orphan(generation) => {
                 let since = *self.orphans.entry(id.clone()).or_insert_with(Instant::now);

@@ -208,10 +208,14 @@ impl Scraped {
     fn compute_state(&self, state: &State) {
         self.revision.set(state.revision());
         for &phase in Phase::ALL {
-            let suspended = if phase == Phase::Running { state.count_suspended() } else { 0 };
+            let suspended = match phase {
+                Phase::Running => state.count_suspended(),
+                Phase::Stopped => state.count_saved(),
+                _ => 0,
+            };
             set(&self.sandboxes, "phase", phase.as_str(), state.count_in(phase) - suspended);
         }
-        set(&self.sandboxes, "phase", "SUSPENDED", state.count_suspended());
+        set(&self.sandboxes, "phase", "SUSPENDED", state.count_suspended() + state.count_saved());
         let lost = state.agents().filter(|agent| agent.status == AgentStatus::Lost).count() as u64;
         set(&self.agents, "status", "READY", state.agent_count() as u64 - lost);
         set(&self.agents, "status", "LOST", lost);

@@ -67,9 +67,13 @@ impl VolumeMetrics {
     }
 
     pub(super) fn compute(&self, state: &State, now: Timestamp, failing_transfers: usize) {
-        let mut kinds =
-            [(VolumeKind::Named, "named"), (VolumeKind::Home, "home"), (VolumeKind::Disk, "disk")]
-                .map(|(kind, label)| (kind, label, 0, 0));
+        let mut kinds = [
+            (VolumeKind::Named, "named"),
+            (VolumeKind::Home, "home"),
+            (VolumeKind::Disk, "disk"),
+            (VolumeKind::Machine, "machine"),
+        ]
+        .map(|(kind, label)| (kind, label, 0, 0));
         let (mut pinned, mut unsaved, mut oldest) = (0, 0, now);
         for volume in state.volumes() {
             for (_, _, count, bytes) in kinds.iter_mut().filter(|(kind, ..)| *kind == volume.name.kind) {

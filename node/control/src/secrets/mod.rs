@@ -3,6 +3,7 @@
 //! The node that receives a request seals its secrets. The leader opens them only to send them to an agent.
 
 mod keys;
+pub(crate) mod memory_keys;
 
 use std::collections::BTreeMap;
 use std::fs::File;

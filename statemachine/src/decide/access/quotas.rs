@@ -67,6 +67,7 @@ impl Draft {
         let target = match command {
             Command::UpdateSandbox { target, .. }
             | Command::ResetSandbox(target)
+            | Command::ResumeSandbox(target)
             | Command::StartSandbox { target, .. }
             | Command::ForkSandbox { target, .. } => Some(&target.sandbox),
             Command::Volume(volume) if matches!(**volume, VolumeCommand::Resize { .. }) => None,

@@ -4,6 +4,7 @@ use super::{Said, named};
 use crate::ids::{AgentId, Label};
 use crate::spec::FailurePolicy;
 use crate::state::{Sandbox, State, Volume};
+use crate::volume::VolumeKind;
 
 /// Explains a PENDING sandbox that only one agent can take. None if that is not what it waits for.
 pub(super) fn pinned(state: &State, sandbox: &Sandbox) -> Option<Said> {
@@ -17,24 +18,39 @@ pub(super) fn pinned(state: &State, sandbox: &Sandbox) -> Option<Said> {
 }
 
 pub(super) fn stopped(state: &State, sandbox: &Sandbox) -> Said {
-    let mut advice = vec![format!("start it: sandkeeper start {}", named(&sandbox.spec.name))];
+    let name = named(&sandbox.spec.name);
+    let (summary, mut advice) = match state.saved_memory(sandbox) {
+        Some(memory) => (
+            format!(
+                "The sandbox is suspended ({}). Its memory is saved for machine {}, and it has no allocation.",
+                sandbox.status.reason,
+                memory.machine_name()
+            ),
+            vec![
+                format!("let it continue: sandkeeper resume {name}"),
+                format!("or discard its memory and boot it: sandkeeper start {name} --cold"),
+            ],
+        ),
+        None => ("The sandbox is stopped.".to_owned(), vec![format!("start it: sandkeeper start {name}")]),
+    };
     let volumes = match first_pin(state, sandbox) {
         Some((volume, agent)) => {
             let (why, more) = why_pinned(state, volume, agent);
             advice.extend(more);
             format!(" {why}")
         }
-        None if sandbox.spec.template.volumes.is_some() => {
+        None if sandbox.spec.template.volumes.is_some() && !sandbox.status.is_saved() => {
             " Its volumes are saved, so it can start on any agent.".into()
         }
         None => String::new(),
     };
-    Said { summary: format!("The sandbox is stopped.{volumes}"), advice }
+    Said { summary: summary + &volumes, advice }
 }
 
 /// Says with which data the sandbox would continue on another agent. Empty if it has no volumes.
 pub(super) fn fallbacks(state: &State, sandbox: &Sandbox) -> String {
-    let each: Vec<String> = state.volumes_of(sandbox).map(Volume::fallback).collect();
+    let with_files = state.volumes_of(sandbox).filter(|volume| volume.name.kind != VolumeKind::Machine);
+    let each: Vec<String> = with_files.map(Volume::fallback).collect();
     if each.is_empty() { String::new() } else { format!(" On another agent, {}.", each.join(", and ")) }
 }
 

@@ -24,8 +24,15 @@ impl Draft {
         from: &FromTemplate,
         context: &mut dyn DecisionContext,
     ) -> Result<Outcome, Rejection> {
-        let name = TemplateName { namespace: create.spec.name.namespace.clone(), name: from.name.clone() };
-        let template = self.template_named(&name)?;
+        let own = &create.spec.name.namespace;
+        let foreign = from.namespace.clone().filter(|namespace| namespace != own);
+        let name =
+            TemplateName { namespace: foreign.as_ref().unwrap_or(own).clone(), name: from.name.clone() };
+        let template = if foreign.is_some() {
+            self.foreign_template(&name, create)?
+        } else {
+            self.template_named(&name)?
+        };
         let base = create_of(&template.spec, name);
         let mut create = merged(&base, create, from);
         check_create(&create).map_err(Rejection::Invalid)?;
@@ -38,12 +45,46 @@ impl Draft {
             Some(None) => (TemplateStart::Missed, None),
             None => (TemplateStart::Customized, None),
         };
-        create.spec.template_mut().origin =
-            Some(TemplateOrigin { name: from.name.clone(), version: template.version, start });
+        create.spec.template_mut().origin = Some(TemplateOrigin {
+            name: from.name.clone(),
+            namespace: foreign,
+            version: template.version,
+            start,
+        });
         match instance {
             Some(instance) => self.claim(cause, &instance, create),
+            None if start == TemplateStart::Missed => {
+                self.restore_or_boot(cause, &template, &create, context).map(|id| self.answer_created(&id))
+            }
             None => self.make_sandbox(cause, &create, context).map(|id| self.answer_created(&id)),
         }
+    }
+
+    /// A template for a sandbox of another namespace. A gateway may use any, since it may act in every namespace.
+    fn foreign_template(
+        &self,
+        name: &TemplateName,
+        create: &CreateSandbox,
+    ) -> Result<NamedTemplate, Rejection> {
+        if let Some(principal) = &self.principal
+            && !principal.sees(&name.namespace)
+            && !self.state().is_gateway(principal)
+        {
+            return Err(Rejection::PermissionDenied(format!(
+                "{principal} is limited to namespace {}, and cannot use the templates of another",
+                create.spec.name.namespace
+            )));
+        }
+        let template = self.template_named(name)?;
+        if template.spec.instance.template.secrets.is_some() {
+            return Err(Rejection::FailedPrecondition(format!(
+                "template {name} has secret variables, which never leave its namespace; use a template without them"
+            )));
+        }
+        if create.volumes.as_ref().is_some_and(|volumes| volumes.home.is_some() || volumes.disk.is_some()) {
+            return Err(Rejection::invalid("template_namespace", "cannot be combined with a home or a disk"));
+        }
+        Ok(template)
     }
 
     /// The oldest instance that the caller may use, on an agent that supports what the create adds.

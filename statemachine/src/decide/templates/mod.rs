@@ -1,6 +1,7 @@
 //! Creating, updating and deleting templates.
 
 mod claim;
+mod golden;
 mod overrides;
 mod pools;
 

@@ -74,6 +74,7 @@ fn merged_template(base: &Template, own: &Template, from: &FromTemplate) -> Temp
     let options = SandboxOptions {
         no_init: set.no_init || inherited.no_init,
         allow_setuid: set.allow_setuid || inherited.allow_setuid,
+        no_memory_snapshot: set.no_memory_snapshot.or(inherited.no_memory_snapshot),
         egress: or(&set.egress, &inherited.egress),
         // A job may have to wait in its sandbox for the leader.
         idle: set.idle.or(inherited.idle).filter(|_| own.job.is_none()),

@@ -83,7 +83,7 @@ impl Draft {
         let (state, now) = (self.state(), self.next_time());
         let is_off_target = |template: &&NamedTemplate| {
             let (ready, starting) = state.pool_size(template);
-            ready + starting != template.target(now)
+            ready + starting != template.target(now) || state.lacks_golden_instance(template)
         };
         let due = state.templates().filter(is_off_target).map(|template| template.name.clone()).collect();
         for name in self.in_turn(due) {
@@ -168,12 +168,23 @@ impl Draft {
             Some(_) => MAX_STARTING.min(ready + 1),
             None => MAX_STARTING,
         };
+        if self.state().lacks_golden_instance(template)
+            && !budget.is_spent(self)
+            && budget.checks > 0
+            && let Err(rejection) = self.start_instance(template, TemplateStart::Golden, context)
+        {
+            budget.checks = budget.checks.saturating_sub(self.state().agent_count());
+            self.record_blocked(&template.name, &rejection);
+        }
+        if self.waits_for_snapshot(template) {
+            return;
+        }
         let missing = template.target(now).saturating_sub(ready + starting);
         for _ in 0..missing.min(at_once.saturating_sub(starting)) {
             if budget.is_spent(self) || budget.checks == 0 {
                 return;
             }
-            if let Err(rejection) = self.start_instance(template, context) {
+            if let Err(rejection) = self.start_instance(template, TemplateStart::Warm, context) {
                 budget.checks = budget.checks.saturating_sub(self.state().agent_count());
                 return self.record_blocked(&template.name, &rejection);
             }
@@ -183,6 +194,7 @@ impl Draft {
     fn start_instance(
         &mut self,
         template: &NamedTemplate,
+        start: TemplateStart,
         context: &mut dyn DecisionContext,
     ) -> Result<(), Rejection> {
         let TemplateName { namespace, name } = template.name.clone();
@@ -195,9 +207,15 @@ impl Draft {
         (create.labels, create.expiry, create.failure_policy) = (Labels::new(), None, FailurePolicy::Manual);
         create.spec.lifecycle.start_timeout.get_or_insert(DEFAULT_START_TIMEOUT);
         create.spec.template_mut().origin =
-            Some(TemplateOrigin { name, version: template.version, start: TemplateStart::Warm });
-        self.charged_to(&namespace, |draft| draft.make_sandbox(&mut Cause::leader(), &create, context))
-            .map(drop)
+            Some(TemplateOrigin { name, namespace: None, version: template.version, start });
+        if start == TemplateStart::Golden {
+            // It needs a machine volume, even if it has no other.
+            create.volumes.get_or_insert_default();
+        }
+        self.charged_to(&namespace, |draft| {
+            draft.restore_or_boot(&mut Cause::leader(), template, &create, context)
+        })
+        .map(drop)
     }
 
     /// Records why no instance can be created, unless the same kind of obstacle is recorded already.
@@ -216,7 +234,7 @@ impl Draft {
         else {
             return;
         };
-        let name = TemplateName { namespace: failed.spec.name.namespace.clone(), name: origin.name.clone() };
+        let name = origin.template_name(&failed.spec.name);
         let Some(template) = self.state().template(&name).filter(|now| now.version == origin.version) else {
             return;
         };

@@ -44,8 +44,11 @@ impl Draft {
             let earliest = [Some(offer.attachment), request, volume.head.as_ref().map(|head| head.time)];
             let earliest = earliest.into_iter().flatten().max().unwrap_or_default();
             let now = self.next_time();
-            let checkpoint =
-                checkpoint.map(|data| Checkpoint { time: data.time.max(earliest).min(now), ..data });
+            let checkpoint = checkpoint.map(|data| Checkpoint {
+                time: data.time.max(earliest).min(now),
+                vm_written: volume.vm_written,
+                ..data
+            });
             let event = VolumeEvent::Checkpointed { checkpoint, request: request.unwrap_or_default() };
             match (offer.is_final, request) {
                 _ if offer.repaired => self.change_volume(cause, &volume, event, REPAIRED),

@@ -24,21 +24,21 @@ impl Draft {
         if name.kind != VolumeKind::Named {
             return Err(Rejection::invalid(
                 "name",
-                "must not end in .home or .disk, which belong to sandboxes",
+                "must not end in .home, .disk or .machine, which belong to sandboxes",
             ));
         }
         if self.state().volume_named(name).is_some() {
             return Err(Rejection::VolumeExists(name.clone()));
         }
-        let created = self.new_volume(name, "size_bytes", size_bytes, from)?;
+        let created = self.new_volume(&name.namespace, "size_bytes", size_bytes, from)?;
         let id = self.push_new_volume(cause, name.clone(), created, String::new(), context)?;
         Ok(self.answer_volume(&id))
     }
 
-    /// The event that creates an empty volume, or one from a snapshot. `size_field` names the size in errors.
+    /// The event that creates an empty volume, or one from a snapshot of `namespace`. `size_field` names the size in errors.
     pub(super) fn new_volume(
         &self,
-        name: &VolumeName,
+        namespace: &Label,
         size_field: &str,
         size_bytes: Option<u64>,
         from: Option<&Label>,
@@ -50,7 +50,7 @@ impl Draft {
             return Ok(VolumeEvent::Created { size_bytes, snapshot: None, head: None, cached_on: None });
         };
         let snapshot =
-            self.snapshot_named(&SnapshotName { namespace: name.namespace.clone(), name: from.clone() })?;
+            self.snapshot_named(&SnapshotName { namespace: namespace.clone(), name: from.clone() })?;
         if snapshot.is_uploading() {
             return Err(Rejection::FailedPrecondition(format!(
                 "snapshot {} is still being uploaded; try again when `sandkeeper volume snapshot list` shows it complete",
@@ -149,6 +149,15 @@ impl Draft {
             return Ok(self.answer_volume(&volume.id));
         }
         self.require_detached(&volume)?;
+        if let Some(holder) =
+            self.holder_of(&volume).filter(|holder| self.state().saved_memory(holder).is_some())
+        {
+            let advice = format!(
+                "its saved memory depends on the size; stop {} first, which discards the memory",
+                holder.spec.name.name
+            );
+            return Err(Self::in_use(&volume, &holder, advice));
+        }
         if let Some(agent) = volume.pinned_to().and_then(|agent| self.state().agent(agent))
             && self.state().disk_of(agent).free < growth
         {

@@ -14,7 +14,7 @@ use crate::event::{EventKind, Subject};
 use crate::limits::MAX_TEXT_BYTES;
 use crate::rejection::Rejection;
 use crate::state::{Sandbox, Volume};
-use crate::volume::{VolumeCommand, VolumeEvent, VolumeId, VolumeName};
+use crate::volume::{VolumeCommand, VolumeEvent, VolumeId, VolumeKind, VolumeName};
 
 impl Draft {
     pub(super) fn decide_volume(
@@ -23,6 +23,16 @@ impl Draft {
         command: &VolumeCommand,
         context: &mut dyn DecisionContext,
     ) -> Result<Outcome, Rejection> {
+        if let VolumeCommand::Resize { name, .. }
+        | VolumeCommand::RequestCheckpoint(name)
+        | VolumeCommand::CreateSnapshot { volume: name, .. } = command
+            && name.kind == VolumeKind::Machine
+        {
+            return Err(Rejection::FailedPrecondition(format!(
+                "volume {name} holds the memory of a virtual machine, and the cluster manages it; save the sandbox with \
+                 `sandkeeper suspend`, or copy it with `sandkeeper fork`"
+            )));
+        }
         match command {
             VolumeCommand::Create { name, size_bytes, from } => {
                 self.create_volume(cause, name, *size_bytes, from.as_ref(), context)

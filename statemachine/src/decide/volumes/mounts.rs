@@ -16,10 +16,11 @@ use crate::spec::{Mode, SandboxSpec};
 use crate::state::{Phase, Sandbox};
 use crate::volume::{
     Fork, HOME_PATH, MAX_MOUNTS, Mount, VolumeEvent, VolumeKind, VolumeName, VolumeRequests, check_path,
+    check_size, machine_volume_bytes,
 };
 
 impl Draft {
-    /// Looks up the named volumes of a create, and creates its home and disk. May fail after it has added events.
+    /// Looks up the named volumes of a create, and creates its own volumes. May fail after it has added events.
     pub(in crate::decide) fn prepare_mounts(
         &mut self,
         cause: &Cause,
@@ -39,17 +40,82 @@ impl Draft {
             }
             mounts.push(Mount { volume: volume.id, base, kind, path, read_only: request.read_only });
         }
+        // A home from another namespace's template starts from that namespace's snapshot.
+        let origin = spec.template.origin.as_ref();
+        let snapshots = origin.and_then(|origin| origin.namespace.as_ref()).unwrap_or(namespace);
         for (kind, size_field, request) in [
             (VolumeKind::Home, "home.size_bytes", &requests.home),
             (VolumeKind::Disk, "disk.size_bytes", &requests.disk),
         ] {
             let Some(request) = request else { continue };
             let name = owned_name(&spec.name, kind);
-            let created = self.new_volume(&name, size_field, request.size_bytes, request.from.as_ref())?;
+            let created =
+                self.new_volume(snapshots, size_field, request.size_bytes, request.from.as_ref())?;
             mounts.push(self.create_owned(cause, name, created, String::new(), context)?);
+        }
+        if self.state().runs_as_vm(&spec.template) {
+            let size_bytes =
+                machine_volume_bytes(spec.template.resources.memory_bytes, requests.disk.is_some());
+            let size_bytes = check_size(size_bytes).map_err(|_| {
+                Rejection::invalid("resources.memory_bytes", "is too large to be saved to a volume")
+            })?;
+            let created = VolumeEvent::Created { size_bytes, snapshot: None, head: None, cached_on: None };
+            let name = owned_name(&spec.name, VolumeKind::Machine);
+            mounts.push(self.create_owned(cause, name, created, String::new(), context)?);
+        } else {
+            self.require_unmarked(&mounts)?;
         }
         // A disk comes first, and a parent directory before its children.
         mounts.sort_by(|a, b| a.path.cmp(&b.path));
+        Ok(mounts)
+    }
+
+    /// Fails if the host must not mount one of these volumes.
+    fn require_unmarked(&self, mounts: &[Mount]) -> Result<(), Rejection> {
+        let mut volumes = mounts.iter().filter_map(|mount| self.state().volume(&mount.volume));
+        let Some(volume) = volumes.find(|volume| volume.vm_written.is_some()) else { return Ok(()) };
+        let what = match &volume.snapshot {
+            Some((_, snapshot)) if volume.name.kind != VolumeKind::Named => format!("snapshot {snapshot}"),
+            _ => format!("volume {}", volume.name.short()),
+        };
+        Err(Rejection::FailedPrecondition(format!(
+            "{what} was written by a virtual machine, so it is not safe to mount for a container or a process; use it with \
+             `--runtime-class qemu`, or copy its files out with `sandkeeper cp`"
+        )))
+    }
+
+    /// Creates copies of a sandbox's volumes for a new one, with its memory if that is saved in the store. May fail after
+    /// it has added events.
+    pub(in crate::decide) fn copy_volumes(
+        &mut self,
+        cause: &Cause,
+        source: &Sandbox,
+        copy: &SandboxName,
+        context: &mut dyn DecisionContext,
+    ) -> Result<Vec<Mount>, Rejection> {
+        let with_memory = self.state().is_saved_in_store(source);
+        let mut mounts = Vec::new();
+        for volume in self.state().volumes_of(source).cloned().collect::<Vec<_>>() {
+            let is_copied = with_memory || volume.name.kind != VolumeKind::Machine;
+            let head = if is_copied { self.head_to_copy(&volume)? } else { None };
+            let cached_on = volume.cached_on.filter(|_| is_copied);
+            let created =
+                VolumeEvent::Created { size_bytes: volume.size_bytes, snapshot: None, head, cached_on };
+            let reason = format!("forked from {}", volume.name.short());
+            let mount =
+                self.create_owned(cause, owned_name(copy, volume.name.kind), created, reason, context)?;
+            if let Some(memory) = volume.memory.filter(|_| with_memory) {
+                self.push_volume(
+                    &mut cause.consequence(),
+                    &mount.volume,
+                    None,
+                    None,
+                    VolumeEvent::MemorySaved(memory),
+                    "",
+                );
+            }
+            mounts.push(mount);
+        }
         Ok(mounts)
     }
 
@@ -99,19 +165,7 @@ impl Draft {
             (template.origin, template.job) = (None, None);
         }
         let id = self.attempt(|draft| {
-            let mut mounts = Vec::new();
-            for volume in draft.state().volumes_of(&source).cloned().collect::<Vec<_>>() {
-                let head = draft.head_to_copy(&volume)?;
-                let created = VolumeEvent::Created {
-                    size_bytes: volume.size_bytes,
-                    snapshot: None,
-                    head,
-                    cached_on: volume.cached_on,
-                };
-                let name = owned_name(&create.spec.name, volume.name.kind);
-                let reason = format!("forked from {}", volume.name.short());
-                mounts.push(draft.create_owned(cause, name, created, reason, context)?);
-            }
+            let mounts = draft.copy_volumes(cause, &source, &create.spec.name, context)?;
             draft.make_with_mounts(cause, &create, mounts, context)
         })?;
         Ok(self.answer_created(&id))

@@ -26,8 +26,16 @@ impl Draft {
 
     /// The volume continues from its head. Its agent's copy is salvaged if the agent ever reports it.
     pub(in crate::decide) fn break_pin(&mut self, cause: &mut Cause, volume: &Volume, why: &str) {
+        // Breaking another pin of its sandbox may have emptied a machine volume.
+        if self.state().volume(&volume.id).is_none_or(|now| now.pin.is_none()) {
+            return;
+        }
         let event = VolumeEvent::PinBroken { data_from: volume.head.as_ref().map(|head| head.time) };
         self.change_volume(cause, volume, event, &format!("{why}; {}", volume.fallback()));
+        if let Some(holder) = self.holder_of(volume) {
+            let why = format!("volume {} may have lost writes", volume.name.short());
+            self.invalidate_memory(cause, &holder, &why);
+        }
     }
 
     /// A holder that waited for the pin may now fit on another agent.

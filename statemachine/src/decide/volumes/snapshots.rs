@@ -150,9 +150,13 @@ impl Draft {
                 && snapshot.origin.agent.as_ref() == Some(agent)
                 && checkpoint.is_bounded()
         };
-        if let Some(name) = self.state().volume_snapshot(copy).filter(awaited).map(|found| found.name.clone())
+        if let Some(VolumeSnapshot { name, origin, .. }) =
+            self.state().volume_snapshot(copy).filter(awaited).cloned()
         {
-            let checkpoint = Checkpoint { time: checkpoint.time.min(self.next_time()), ..checkpoint.clone() };
+            let vm_written =
+                checkpoint.vm_written.or_else(|| self.state().volume(&origin.volume)?.vm_written);
+            let checkpoint =
+                Checkpoint { time: checkpoint.time.min(self.next_time()), vm_written, ..checkpoint.clone() };
             self.push_snapshot(
                 cause,
                 (*copy, &name),

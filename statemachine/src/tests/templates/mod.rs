@@ -84,6 +84,7 @@ fn from(template: &str, text: &str) -> CreateSandbox {
         sets_pool: false,
         sets_failure_policy: false,
         sets_recovery_timeout: false,
+        namespace: None,
     };
     let mut create = CreateSandbox { from_template: Some(Box::new(from)), ..create(text) };
     (create.spec.mode, create.spec.request_id) = (Mode::Strong, text.parse().unwrap());

@@ -21,7 +21,7 @@ fn version_5_is_read_and_written_as_ever() {
     assert!(State::from_snapshot_chunks(chunks).unwrap() == state);
     let kinds = entry.events.iter().map(|event| format!("{:?}", event.kind)).collect::<Vec<_>>();
     // Fields of later versions are absent.
-    let later = ["isolation", "secrets", "options", "origin", "job"];
+    let later = ["isolation", "secrets", "options", "origin", "job", "vm_written"];
     let text =
         later.iter().fold(kinds.join("\n"), |text, field| text.replace(&format!("{field}: None, "), ""));
     insta::assert_snapshot!(text);

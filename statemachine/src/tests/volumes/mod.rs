@@ -4,6 +4,8 @@ mod bounds;
 mod commands;
 mod golden;
 mod life_cycle;
+mod machines;
+mod memory_snapshots;
 mod properties;
 
 use uuid::Uuid;
@@ -22,6 +24,52 @@ fn volume_agent(id: &str, slots: u64) -> AgentSpec {
         disk_bytes: Some(20 * GIB),
         ..agent(id, slots)
     }
+}
+
+/// An agent that has virtual machines of this kind.
+fn vm_agent(id: &str, machine: &str) -> AgentSpec {
+    use Capabilities as C;
+    let machine = format!("machine={machine}");
+    let features =
+        [C::IMAGES, C::VOLUMES, C::DISKS, C::FREEZE, C::IDLE_TIMEOUT, C::VIRTUAL_MACHINES, &machine];
+    let networks = vec![NetworkMode::Bridge];
+    AgentSpec {
+        capabilities: Some(C::new(features, ["qemu"])),
+        disk_bytes: Some(100 * GIB),
+        networks,
+        ..agent(id, 4)
+    }
+}
+
+/// A cluster with a store, whose agents a1 and a2 have virtual machines of the kind q7.
+fn vm_cluster() -> World {
+    let mut world = World::new();
+    for id in ["a1", "a2"] {
+        world.must(Command::RegisterAgent(Box::new(vm_agent(id, "q7"))));
+    }
+    world.must(about_volume(VolumeCommand::ConfigureStore { url: "file:///store".into() }));
+    world
+}
+
+fn with_image(mut create: CreateSandbox) -> CreateSandbox {
+    create.spec.template_mut().image = "debian".into();
+    create
+}
+
+fn saved(key: &str) -> ReportedState {
+    ReportedState::Saved(SavedMemory { machine: "machine=q7".into(), key: key.into() })
+}
+
+fn suspend(text: &str) -> Command {
+    Command::SuspendSandbox(by_name(text))
+}
+
+fn resume(text: &str) -> Command {
+    Command::ResumeSandbox(by_name(text))
+}
+
+fn start_cold(text: &str) -> Command {
+    Command::StartSandbox { target: by_name(text), cold: Some(()), wait: false }
 }
 
 /// A cluster with the agents a1 and a2, and no store.
@@ -85,7 +133,7 @@ fn stop(text: &str) -> Command {
 }
 
 fn start(text: &str) -> Command {
-    Command::StartSandbox { target: by_name(text), wait: false }
+    Command::StartSandbox { target: by_name(text), wait: false, cold: None }
 }
 
 fn fork(source: &str, new: &str) -> Command {
@@ -123,6 +171,7 @@ fn checkpoint(text: &str, time: Timestamp) -> Checkpoint {
         size_bytes: 5 * GIB,
         used_bytes: 9,
         uploaded_bytes: 3,
+        vm_written: None,
     }
 }
 
@@ -202,6 +251,21 @@ impl World {
     fn upload(&mut self, volume: &str, text: &str) {
         let offer = offer_of(&self.volume(volume), Some(checkpoint(text, self.now)));
         self.must(about_volume(VolumeCommand::Offer(offer)));
+    }
+
+    /// The agent of a suspended virtual machine saves it with this key, and uploads its volumes.
+    fn save(&mut self, text: &str, key: &str) {
+        self.hear(text, saved(key));
+        let names: Vec<_> =
+            self.state.volumes_of(&self.sandbox(text)).map(|volume| volume.name.short()).collect();
+        for volume in names {
+            self.upload(&volume, &format!("{volume}-{key}"));
+        }
+    }
+
+    /// The key of the memory from which a sandbox continues.
+    fn memory_of(&self, text: &str) -> Option<String> {
+        self.state.saved_memory(&self.sandbox(text)).map(|memory| memory.key.clone())
     }
 
     /// The code and message of a command that must be rejected without any change.

@@ -12,6 +12,11 @@ const AGENTS: [&str; 2] = ["a1", "a2"];
 /// The data of a volume is a number that every write replaces. A checkpoint's name ends with it.
 #[derive(Default)]
 struct Model {
+    /// The sandboxes are virtual machines.
+    has_vms: bool,
+    /// For each memory image, the data of its sandbox's volumes when it was saved. The machine volume comes first.
+    images: BTreeMap<String, Vec<u64>>,
+    restores: usize,
     writes: u64,
     /// What each volume must contain at its next start.
     expected: BTreeMap<VolumeId, u64>,
@@ -43,8 +48,25 @@ impl Model {
             let new = self.writes;
             let found = std::mem::replace(self.copy(volume), new);
             let expected = self.expected.insert(volume.id, new);
-            assert_eq!(Some(found), expected, "volume {} lost data", volume.name);
+            assert!(
+                Some(found) == expected || volume.name.kind == VolumeKind::Machine,
+                "volume {} lost data",
+                volume.name
+            );
         }
+    }
+
+    fn data(&mut self, state: &State, sandbox: &Sandbox) -> Vec<u64> {
+        state.volumes_of(sandbox).map(|volume| *self.copy(volume)).collect()
+    }
+
+    /// Whether a starting generation finds the memory image that it needs. Its disks must then be those of the image.
+    fn finds_memory(&mut self, state: &State, sandbox: &Sandbox) -> bool {
+        let Some(memory) = state.saved_memory(sandbox) else { return true };
+        let (found, saved) = (self.data(state, sandbox), &self.images[&memory.key]);
+        assert!(found[0] != saved[0] || found == *saved, "memory is restored with other disks");
+        self.restores += usize::from(found == *saved);
+        found == *saved
     }
 
     fn capture(&mut self, volume: &Volume, now: Timestamp) {
@@ -58,19 +80,23 @@ impl Model {
         let state = &world.state;
         let sandbox = state.sandboxes().nth(a % state.sandbox_count().max(1));
         let volume = state.volumes().nth(b % state.volume_count().max(1));
-        let policy = |create| if b % 3 == 0 { create } else { recreated(create) };
+        let policy = |create| with_image(if b % 3 == 0 { create } else { recreated(create) });
         Some(match what {
             0 | 1 => make(policy(with_home(text))),
             2 => make(policy(CreateSandbox { wait: Some(SECOND), ..with_mount(text, "data", "/data") })),
             3 => create_volume("data", None, (a % 2 == 0).then_some("golden")),
             4 | 5 => stop(text),
-            6..=8 => Command::StartSandbox { target: by_name(text), wait: b % 2 == 0 },
+            6..=8 => Command::StartSandbox { target: by_name(text), wait: b % 2 == 0, cold: None },
             9 => Command::ResetSandbox(by_name(text)),
             10 => set_env(text, "K", id),
             11 => terminate(by_name(text)),
             12 => fork(text, SANDBOXES[b % SANDBOXES.len()]),
             13 => lose(id),
-            14 | 15 => Command::RegisterAgent(Box::new(volume_agent(id, 4))),
+            14 | 15 => Command::RegisterAgent(Box::new(if self.has_vms {
+                vm_agent(id, "q7")
+            } else {
+                volume_agent(id, 4)
+            })),
             16 => drain(id, a % 2 == 0),
             17 | 18 => Command::UncordonAgent(agent_id(id)),
             19 => Command::RemoveAgentDiscardingVolumes { agent: agent_id(id), fenced: true },
@@ -96,6 +122,9 @@ impl Model {
                 about_volume(VolumeCommand::Offer(self.offers.last().filter(|_| what > 31)?.clone()))
             }
             36 | 37 => about_volume(VolumeCommand::Offer(self.offers.iter().rev().nth(a % 4)?.clone())),
+            52..=59 => suspend(text),
+            60..=65 => resume(text),
+            66 => start_cold(text),
             _ => self.agent_acts(state, sandbox?, b)?,
         })
     }
@@ -105,6 +134,25 @@ impl Model {
         let held = sandbox.status.held.first().filter(|held| !state.is_lost(&held.agent))?;
         let phase = Some(sandbox.status.phase).filter(|_| held.generation == sandbox.status.generation);
         let reported = match (phase, dice % 8) {
+            (Some(Phase::Allocated), 1) if self.has_vms => {
+                ReportedState::StartFailed { reason: "no store".into() }
+            }
+            (Some(Phase::Allocated | Phase::Lost), _) if !self.finds_memory(state, sandbox) => {
+                ReportedState::MemoryLost { reason: "missing".into() }
+            }
+            // The guest continues, and the report does not arrive.
+            (Some(Phase::Allocated), 2) if state.saved_memory(sandbox).is_some() => {
+                self.run(state, sandbox, held);
+                return None;
+            }
+            (Some(Phase::Running), 1..)
+                if self.has_vms && (sandbox.status.is_suspended() || dice % 8 == 1) =>
+            {
+                self.run(state, sandbox, held);
+                let (key, data) = (self.writes.to_string(), self.data(state, sandbox));
+                self.images.insert(key.clone(), data);
+                saved(&key)
+            }
             (Some(Phase::Allocated), 0) => ReportedState::AdmissionRefused { reason: "busy".into() },
             (Some(Phase::Running), 0) => ReportedState::Exited {
                 exit_code: Some(1),
@@ -155,6 +203,12 @@ fn check_records(state: &State) {
         assert_eq!(volume.attached, held.first().map(|held| held.generation));
         assert!(held.len() <= 2 && held.iter().all(|held| Some(&held.agent) == volume.pinned_to()));
         assert!(volume.pinned_to().is_none_or(|agent| state.agent(agent).is_some()));
+        if volume.name.kind == VolumeKind::Machine && volume.attached.is_none() && volume.memory.is_none() {
+            assert_eq!((&volume.pin, &volume.head), (&None, &None));
+        }
+        assert!(
+            volume.head.as_ref().is_none_or(|head| head.vm_written.is_none() || volume.vm_written.is_some())
+        );
     }
     for agent in state.agents() {
         let there = state.volumes().filter(|volume| volume.pinned_to() == Some(&agent.spec.agent_id));
@@ -162,10 +216,35 @@ fn check_records(state: &State) {
         assert_eq!(disk.allocated, there.map(|volume| volume.size_bytes).sum::<u64>());
         assert!(disk.allocated <= disk.total);
     }
-    for status in state.sandboxes().map(|sandbox| &sandbox.status) {
+    for sandbox in state.sandboxes() {
+        let (status, has_memory) = (&sandbox.status, state.saved_memory(sandbox).is_some());
+        assert!(status.phase != Phase::Stopped || status.is_saved() == has_memory);
+        assert!(status.phase != Phase::Running || !has_memory);
         assert!(status.phase != Phase::Stopped || status.held.is_empty());
         assert!(status.phase != Phase::Stopping || !status.held.is_empty());
     }
+}
+
+fn follow(mut world: World, mut model: Model, steps: Vec<(u8, usize, usize)>) -> Model {
+    for step in steps {
+        let Some(command) = model.command(&mut world, step) else { continue };
+        let (_, entry) = world.run(&Request { actor: Actor::Leader, id: None, command });
+        model.observe(&world.state, &entry);
+        check_records(&world.state);
+    }
+    let chunks = world.state.snapshot_chunks().map(Ok::<_, std::io::Error>);
+    assert!(State::from_snapshot_chunks(chunks).unwrap() == world.state);
+    model
+}
+
+#[test]
+fn memory_is_restored_only_with_the_disks_that_it_was_saved_with() {
+    let restores = std::cell::Cell::new(0);
+    proptest!(tests::seeded(150), |(steps in prop::collection::vec((0..90_u8, 0..24_usize, 0..24_usize), 150..300))| {
+        let model = follow(vm_cluster(), Model { has_vms: true, ..Model::default() }, steps);
+        restores.set(restores.get() + model.restores);
+    });
+    assert!(restores.get() > 100, "only {} restores were checked", restores.get());
 }
 
 proptest! {
@@ -175,14 +254,6 @@ proptest! {
     fn a_volume_has_one_writer_and_loses_data_only_by_a_broken_pin(
         steps in prop::collection::vec((0..52_u8, 0..24_usize, 0..24_usize), 50..200),
     ) {
-        let (mut world, mut model) = (cluster(), Model::default());
-        for step in steps {
-            let Some(command) = model.command(&mut world, step) else { continue };
-            let (_, entry) = world.run(&Request { actor: Actor::Leader, id: None, command });
-            model.observe(&world.state, &entry);
-            check_records(&world.state);
-        }
-        let chunks = world.state.snapshot_chunks().map(Ok::<_, std::io::Error>);
-        prop_assert!(State::from_snapshot_chunks(chunks).unwrap() == world.state);
+        follow(cluster(), Model::default(), steps);
     }
 }

@@ -104,11 +104,17 @@ pub(super) fn what(
 }
 
 fn from_template(fields: &mut Fields, wire: &v1::CreateSandboxRequest) -> Option<Box<FromTemplate>> {
+    let has_template = wire.template_namespace.is_empty() || !wire.template.is_empty();
+    fields.require(has_template, "template_namespace", "requires template");
     let name = fields.optional("template", &wire.template)?;
     let is_strong = wire.mode == 0 || mode(fields, wire.mode) == Mode::Strong;
     fields.require(is_strong, "mode", "must be STRONG or unset for a create from a template");
     Some(Box::new(FromTemplate {
         name,
+        // Naming the sandbox's own namespace needs no newer cluster version.
+        namespace: fields
+            .optional("template_namespace", &wire.template_namespace)
+            .filter(|_| wire.template_namespace != wire.namespace),
         sets_pool: !wire.pool_ref.is_empty(),
         sets_failure_policy: wire.failure_policy != 0,
         sets_recovery_timeout: wire.recovery_timeout_seconds != 0,

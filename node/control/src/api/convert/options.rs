@@ -14,6 +14,7 @@ use crate::wire::duration;
 pub(super) fn of_create(fields: &mut Fields, wire: &v1::CreateSandboxRequest) -> SandboxOptions {
     let mut options = SandboxOptions::default();
     (options.no_init, options.allow_setuid) = (wire.no_init, wire.allow_setuid);
+    options.no_memory_snapshot = wire.no_memory_snapshot.then_some(());
     options.egress = wire.egress.as_ref().map(|egress| networks(fields, &egress.allow));
     options.idle = wire.idle.and_then(|idle| idle_policy(fields, idle));
     options

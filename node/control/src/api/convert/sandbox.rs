@@ -143,7 +143,11 @@ pub(crate) fn start(
 ) -> Result<Request, Rejection> {
     let mut fields = Fields::default();
     let target = target(&mut fields, wire.r#ref.as_ref(), wire.expected_revision);
-    let start = target.map(|target| Command::StartSandbox { target, wait: wire.wait_for_capacity });
+    let start = target.map(|target| Command::StartSandbox {
+        target,
+        cold: wire.cold.then_some(()),
+        wait: wire.wait_for_capacity,
+    });
     let caller = retention.caller_id(&mut fields, &wire.request_id);
     fields.done().and_then(|()| command(actor, caller, start))
 }
@@ -228,6 +232,7 @@ pub(super) fn phases(fields: &mut Fields, wire: &[i32]) -> Vec<v1::Phase> {
 pub(crate) fn phase(sandbox: &Sandbox) -> v1::Phase {
     match sandbox.status.phase {
         Phase::Running if sandbox.status.is_suspended() => v1::Phase::Suspended,
+        Phase::Stopped if sandbox.status.is_saved() => v1::Phase::Suspended,
         Phase::Pending => v1::Phase::Pending,
         Phase::Allocated => v1::Phase::Allocated,
         Phase::Running => v1::Phase::Running,
@@ -237,6 +242,24 @@ pub(crate) fn phase(sandbox: &Sandbox) -> v1::Phase {
         Phase::Stopping => v1::Phase::Stopping,
         Phase::Stopped => v1::Phase::Stopped,
     }
+}
+
+fn suspension(sandbox: &Sandbox) -> v1::Suspension {
+    match (sandbox.status.is_suspended(), sandbox.spec.template.machine_mount()) {
+        (true, Some(_)) => v1::Suspension::Saving,
+        (true, None) => v1::Suspension::Frozen,
+        _ if sandbox.status.is_saved() => v1::Suspension::Saved,
+        _ => v1::Suspension::Unspecified,
+    }
+}
+
+/// The name of a sandbox's template, with its namespace if that is another one.
+fn template_of(spec: &SandboxSpec) -> String {
+    let Some(origin) = &spec.template.origin else { return String::new() };
+    origin
+        .namespace
+        .as_ref()
+        .map_or_else(|| origin.name.to_string(), |namespace| format!("{namespace}/{}", origin.name))
 }
 
 fn wire_mode(mode: Mode) -> v1::Mode {
@@ -268,8 +291,11 @@ pub(crate) fn sandbox(sandbox: &Sandbox, agents: &State) -> v1::Sandbox {
         .map_or_else(|| (asked.network, asked.host_ports.clone()), |held| allocated(&held.connection));
     v1::Sandbox {
         phase: phase(sandbox).into(),
-        suspension: if status.is_suspended() { v1::Suspension::Frozen } else { v1::Suspension::Unspecified }
-            .into(),
+        suspension: suspension(sandbox).into(),
+        saved_on_machine: agents
+            .saved_memory(sandbox)
+            .map(|memory| memory.machine_name().to_owned())
+            .unwrap_or_default(),
         agent_id: agent_of(sandbox).map(ToString::to_string).unwrap_or_default(),
         generation: status.generation,
         endpoints: endpoints(sandbox, agents),
@@ -415,7 +441,9 @@ fn of_spec(id: &SandboxId, spec: &SandboxSpec, created: Timestamp) -> v1::Sandbo
         start_timeout: lifecycle.start_timeout.map(duration),
         termination_grace: lifecycle.termination_grace.map(duration),
         read_only_root: spec.read_only_root,
-        template: spec.template.origin.as_ref().map(|origin| origin.name.to_string()).unwrap_or_default(),
+        template: template_of(spec),
+        golden: spec.template.is_golden(),
+        no_memory_snapshot: spec.template.options().no_memory_snapshot.is_some(),
         warm: spec.template.is_warm(),
         claimed: spec.template.is_claimed(),
         no_init: spec.template.options().no_init,

@@ -3,9 +3,9 @@
 use prost::Message;
 use sandkeeper_proto::v1::{self, create_sandbox_request::Expiry as WireExpiry};
 use sandkeeper_statemachine::{
-    Actor, Command, Expiry, InstanceSpec, NamedTemplate, OwnedVolume, PoolStatus, Rejection, Request,
-    RequestId, State, TemplateAction, TemplateCommand, TemplateName, TemplateSpec, TextMap, Timestamp,
-    WarmRange,
+    Actor, Command, Expiry, InstanceSpec, MemorySnapshot, NamedTemplate, OwnedVolume, PoolStatus, Rejection,
+    Request, RequestId, State, TemplateAction, TemplateCommand, TemplateName, TemplateSpec, TextMap,
+    Timestamp, WarmRange,
 };
 use uuid::Uuid;
 
@@ -152,7 +152,12 @@ pub(crate) fn template(template: &NamedTemplate, pool: PoolStatus) -> v1::Templa
             failures: pool.failures,
             problem: pool.problem,
             retry_time: pool.retry_at.map_or(0, |time| time.0),
-            memory_snapshot: String::new(),
+            memory_snapshot: match pool.memory_snapshot {
+                None => "",
+                Some(MemorySnapshot::Ready) => "ready",
+                Some(_) => "building",
+            }
+            .to_owned(),
         }),
     }
 }
@@ -189,6 +194,7 @@ fn wire_spec(spec: &TemplateSpec) -> v1::CreateSandboxRequest {
         home: home.as_ref().map(owned),
         disk: disk.as_ref().map(owned),
         no_init: template.options().no_init,
+        no_memory_snapshot: template.options().no_memory_snapshot.is_some(),
         allow_setuid: template.options().allow_setuid,
         egress: egress(template.options()),
         idle: template.options().idle.map(options::idle),

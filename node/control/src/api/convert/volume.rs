@@ -41,6 +41,7 @@ pub(crate) fn volume(volume: &Volume, state: &State) -> v1::Volume {
         checkpoint_pending: volume.open_request().is_some(),
         has_store: state.volume_store().is_some(),
         revision: volume.revision,
+        vm_written: volume.vm_written.is_some(),
         ..named_volume(volume.id, &volume.name)
     }
 }

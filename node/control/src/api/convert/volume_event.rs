@@ -17,6 +17,9 @@ pub(super) fn volume_event_type(event: &VolumeEvent) -> EventType {
         VolumeEvent::PinBroken { .. } => EventType::VolumePinBroken,
         VolumeEvent::Resized { .. } => EventType::VolumeResized,
         VolumeEvent::Deleted => EventType::VolumeDeleted,
+        VolumeEvent::MemorySaved(_) | VolumeEvent::MemoryDiscarded | VolumeEvent::Emptied => {
+            EventType::VolumeUpdated
+        }
     }
 }
 
@@ -65,6 +68,9 @@ fn changed_volume(mut volume: v1::Volume, event: &VolumeEvent, wire: &mut v1::Ev
             volume.last_checkpoint = head.as_ref().map(checkpoint);
         }
         VolumeEvent::Resized { size_bytes } => volume.size_bytes = *size_bytes,
+        VolumeEvent::MemorySaved(_) => wire.changed.push("memory_saved".to_owned()),
+        VolumeEvent::MemoryDiscarded => wire.changed.push("memory_discarded".to_owned()),
+        VolumeEvent::Emptied => wire.changed.push("emptied".to_owned()),
         VolumeEvent::Unpinned | VolumeEvent::PinBroken { .. } | VolumeEvent::Deleted => {}
     }
     volume

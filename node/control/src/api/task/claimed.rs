@@ -24,6 +24,7 @@ pub(super) fn with_variables(
         let mut envs: BTreeMap<String, String> = (&spec.template.envs).into();
         envs.append(&mut secrets.open_all(spec)?);
         envs.insert("SANDKEEPER_SANDBOX_NAME".to_owned(), spec.name.name.to_string());
+        envs.insert("SANDKEEPER_SANDBOX_NAMESPACE".to_owned(), spec.name.namespace.to_string());
         // A named user gets that user's home, as in any other sandbox.
         envs.retain(|name, _| name != "HOME" || command.user.is_empty());
         envs.append(&mut command.envs);

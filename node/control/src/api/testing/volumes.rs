@@ -69,6 +69,7 @@ impl World {
             size_bytes: volume.size_bytes,
             used_bytes: 4_096,
             uploaded_bytes: 100,
+            vm_written: None,
         };
         CheckpointOffer {
             repaired: false,

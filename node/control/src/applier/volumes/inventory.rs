@@ -66,7 +66,9 @@ fn copy(wire: v1::VolumeCopy, cluster: Uuid) -> Result<(LocalCopy, Option<Checkp
         mounted: wire.mounted,
     };
     let target = Target { cluster, owner: id, sequence: 1 };
-    let salvaged = wire.salvaged.map(|salvaged| checkpoint(salvaged, target, MAX_VOLUME_BYTES));
+    let marked =
+        |data: v1::Checkpoint| v1::Checkpoint { vm_written: data.vm_written || wire.vm_written, ..data };
+    let salvaged = wire.salvaged.map(|salvaged| checkpoint(marked(salvaged), target, MAX_VOLUME_BYTES));
     Ok((copy, salvaged.transpose()?))
 }
 
@@ -107,7 +109,7 @@ fn offer(
 
 /// Accepts only a checkpoint that was written to `target`, so that an agent cannot attach the data of another volume.
 fn checkpoint(wire: v1::Checkpoint, target: Target, max_size: u64) -> Result<Checkpoint, String> {
-    let v1::Checkpoint { name, digest, time, size_bytes, used_bytes, uploaded_bytes, .. } = wire;
+    let v1::Checkpoint { name, digest, time, size_bytes, used_bytes, uploaded_bytes, vm_written } = wire;
     let reference = CheckpointRef { name, digest };
     let Target { owner, sequence, .. } = target;
     if reference.target() != Some(target) {
@@ -121,7 +123,15 @@ fn checkpoint(wire: v1::Checkpoint, target: Target, max_size: u64) -> Result<Che
         return Err(format!("checkpoint {name} has {size_bytes} bytes, but at most {max_size} are allowed"));
     }
     let used_bytes = used_bytes.min(size_bytes);
-    Ok(Checkpoint { name, digest, time: Timestamp(time), size_bytes, used_bytes, uploaded_bytes })
+    Ok(Checkpoint {
+        name,
+        digest,
+        vm_written: vm_written.then_some(()),
+        time: Timestamp(time),
+        size_bytes,
+        used_bytes,
+        uploaded_bytes,
+    })
 }
 
 fn uuid(field: &str, text: &str) -> Result<Uuid, String> {

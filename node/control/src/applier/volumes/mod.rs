@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{
-    AgentId, CopyVerdict, LocalCopy, Sandbox, State, Volume, VolumeCommand, VolumeSnapshot,
+    AgentId, Capabilities, CopyVerdict, LocalCopy, Sandbox, State, Volume, VolumeCommand, VolumeSnapshot,
 };
 use uuid::Uuid;
 
@@ -22,11 +22,16 @@ pub(super) fn plan(
     inventory: &Inventory,
     checkpoint_interval: Duration,
 ) -> v1::VolumePlan {
+    let features = state.agent(agent).map(|agent| &agent.spec.effective_capabilities().features);
+    let has_vms = features.is_some_and(|features| features.contains(Capabilities::VIRTUAL_MACHINES));
+    // An older agent would check the file system of a snapshot that a virtual machine has written.
+    let is_usable =
+        |pool: &v1::ReadyPool| has_vms || pool.checkpoint.as_ref().is_some_and(|data| !data.vm_written);
     v1::VolumePlan {
         store_url: state.volume_store().unwrap_or_default().to_owned(),
         checkpoint_interval_millis: u64::try_from(checkpoint_interval.as_millis()).unwrap_or(u64::MAX),
         assignments: state.volumes_pinned_to(agent).filter_map(assignment).collect(),
-        pools: state.ready_snapshots().filter_map(pool).collect(),
+        pools: state.ready_snapshots().filter_map(pool).filter(is_usable).collect(),
         orders: inventory.copies.iter().filter_map(|(copy, _)| order(state, agent, copy)).collect(),
     }
 }
@@ -46,7 +51,7 @@ fn assignment(volume: &Volume) -> Option<v1::VolumeAssignment> {
         head: volume.head.as_ref().map(checkpoint),
         next_sequence: volume.checkpoints + 1,
         checkpoint_request: volume.open_request().map_or(0, |request| request.0),
-        vm_written: false,
+        vm_written: volume.vm_written.is_some(),
     })
 }
 

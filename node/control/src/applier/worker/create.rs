@@ -21,7 +21,7 @@ impl Worker {
             self.undecided.insert(id.clone());
             return;
         };
-        if let Some(feature) = self.missing_feature(sandbox) {
+        if let Some(feature) = self.missing_feature(state, sandbox) {
             let reason = format!("the agent no longer supports {feature}");
             return self.report(id, generation, ReportedState::AdmissionRefused { reason });
         }
@@ -32,11 +32,14 @@ impl Worker {
             retried.insert(id.clone());
             return;
         }
-        let secret_envs = match self.secrets.open_all(&sandbox.spec) {
-            Ok(secret_envs) => secret_envs,
-            Err(reason) => return self.report(id, generation, ReportedState::StartFailed { reason }),
+        let restore = state.saved_memory(sandbox).map(|memory| self.secrets.open_memory(memory)).transpose();
+        let (secret_envs, restore) = match (self.secrets.open_all(&sandbox.spec), restore) {
+            (Ok(secret_envs), Ok(restore)) => (secret_envs, restore),
+            (Err(reason), _) | (_, Err(reason)) => {
+                return self.report(id, generation, ReportedState::StartFailed { reason });
+            }
         };
-        let create = wire::create_command(state, sandbox, generation, remaining, secret_envs);
+        let create = wire::create_command(state, sandbox, generation, remaining, secret_envs, restore);
         // An agent ignores the settings of a repeated create, so it gets changes as an update.
         if self.command(id, generation, SentKind::Create, Body::Create(create))
             && self.settings.get(id).is_none_or(|settings| settings.generation != generation)
@@ -46,7 +49,7 @@ impl Worker {
     }
 
     /// A feature that the agent has lost in a restart since the allocation. It would run the sandbox without it.
-    fn missing_feature(&self, sandbox: &Sandbox) -> Option<&'static str> {
+    fn missing_feature<'a>(&self, state: &'a State, sandbox: &Sandbox) -> Option<&'a str> {
         if has_volumes(sandbox) && self.volumes.is_none() {
             return Some(Capabilities::VOLUMES);
         }
@@ -54,7 +57,10 @@ impl Worker {
         let secrets = template.secrets.as_ref().map(|_| Capabilities::SECRETS);
         let of_options =
             || template.options.as_ref().and_then(|_| capabilities.missing_for_options(&template.shape()));
-        secrets.filter(|feature| !capabilities.features.contains(*feature)).or_else(of_options)
+        let vms = template.machine_mount().map(|_| Capabilities::VIRTUAL_MACHINES);
+        let machine = state.saved_memory(sandbox).map(|memory| memory.machine.as_str());
+        let mut needed = [secrets, vms, machine].into_iter().flatten();
+        needed.find(|feature| !capabilities.features.contains(*feature)).or_else(of_options)
     }
 }
 

@@ -49,6 +49,7 @@ impl Key {
             VolumeKind::Named => b"volume",
             VolumeKind::Home => b"home",
             VolumeKind::Disk => b"disk",
+            VolumeKind::Machine => b"machine",
         };
         Self::of(&[word, namespace.as_str().as_bytes(), base.as_str().as_bytes()])
     }

@@ -1,0 +1,142 @@
+//! Virtual machines: marked volumes, saved memory and forks.
+
+use super::*;
+
+/// The virtual machine `box`, which has a home and was saved on a1 with the key k1.
+fn with_saved_box() -> World {
+    let mut world = vm_cluster();
+    world.launch(with_image(with_home("box")));
+    world.must(suspend("box"));
+    world.save("box", "k1");
+    world
+}
+
+#[test]
+fn a_saved_machine_frees_its_slot_and_continues_on_another_agent() {
+    let mut world = with_saved_box();
+    assert_eq!((world.sandbox("box").status.phase_name(), world.state.count_saved()), ("SUSPENDED", 1));
+    assert_eq!(world.state.agent(&agent_id("a1")).unwrap().allocated.slots, 0);
+    assert!(world.explained("box").contains("saved for machine q7"));
+    world.must(drain("a1", false));
+    world.must(resume("box"));
+    world.must(resume("box"));
+    assert_eq!((world.place_of("box"), world.memory_of("box")), ("ALLOCATED a2".into(), Some("k1".into())));
+    world.hear("box", running());
+    assert_eq!((world.memory_of("box"), world.sandbox("box").status.restarts), (None, 0));
+
+    world.must(stop("box"));
+    world.hear("box", ReportedState::Absent);
+    let machine = world.volume("box.machine");
+    assert_eq!((machine.pin, machine.head), (None, None), "only saved memory is uploaded");
+}
+
+#[test]
+fn a_drain_lets_a_save_finish_and_a_late_resume_restores_it() {
+    let mut world = vm_cluster();
+    world.launch(with_image(with_home("box")));
+    world.must(suspend("box"));
+    world.must(drain("a1", false));
+    world.keep_house();
+    world.must(resume("box"));
+    world.save("box", "k1");
+    assert_eq!((world.place_of("box"), world.memory_of("box")), ("ALLOCATED a2".into(), Some("k1".into())));
+}
+
+#[test]
+fn memory_is_placed_only_on_its_kind_of_machine() {
+    let mut world = with_saved_box();
+    world.must(Command::RegisterAgent(Box::new(vm_agent("a1", "q10"))));
+    let mut other = world.clone();
+    other.must(resume("box"));
+    assert_eq!(other.place_of("box"), "ALLOCATED a2");
+
+    world.must(Command::RegisterAgent(Box::new(vm_agent("a2", "q10"))));
+    let why = world.rejects(resume("box"));
+    assert!(why.contains("saved on q7") && why.contains("start box --cold"), "{why}");
+    world.must(start_cold("box"));
+    assert_eq!((world.place_of("box"), world.memory_of("box")), ("ALLOCATED a1".into(), None));
+    assert_eq!(world.volume("box.home").head.unwrap().name, "box.home-k1");
+    assert_eq!(world.volume("box.machine").head, None);
+}
+
+#[test]
+fn a_failed_restore_keeps_the_memory_unless_it_is_lost() {
+    let mut world = with_saved_box();
+    world.must(resume("box"));
+    world.hear("box", ReportedState::StartFailed { reason: "the store is down".into() });
+    assert_eq!((world.place_of("box"), world.memory_of("box")), ("FAILED -".into(), Some("k1".into())));
+    world.must(resume("box"));
+    world.hear("box", ReportedState::MemoryLost { reason: "the image is damaged".into() });
+    assert!(world.sandbox("box").status.reason.starts_with("the image is damaged; `sandkeeper start`"));
+    world.must(start("box"));
+    assert_eq!((world.place_of("box"), world.memory_of("box")), ("ALLOCATED a1".into(), None));
+}
+
+#[test]
+fn whatever_changes_the_disks_or_the_environment_discards_the_memory() {
+    let unpin = about_volume(VolumeCommand::Unpin(volume_name("box.home")));
+    for command in [stop("box"), set_env("box", "K", "v"), unpin] {
+        let mut world = vm_cluster();
+        world.launch(with_image(with_home("box")));
+        world.must(suspend("box"));
+        world.hear("box", saved("k1"));
+        world.must(command);
+        assert_eq!((world.sandbox("box").status.phase_name(), world.memory_of("box")), ("STOPPED", None));
+        assert_eq!(world.volume("box.machine").pin, None);
+    }
+    let mut world = with_saved_box();
+    let resize = VolumeCommand::Resize { name: volume_name("box.home"), size_bytes: 6 * GIB };
+    assert!(world.rejects(about_volume(resize)).contains("stop box first"));
+    assert!(world.rejects(create_snapshot("s", "box.machine", None)).contains("the cluster manages it"));
+}
+
+#[test]
+fn a_fork_has_the_memory_only_if_all_of_it_is_in_the_store() {
+    let mut world = with_saved_box();
+    world.must(fork("box", "twin"));
+    assert_eq!(world.memory_of("twin"), Some("k1".into()));
+    assert_eq!(world.volume("twin.machine").head, world.volume("box.machine").head);
+    assert!(world.volume("twin.home").vm_written.is_some());
+
+    world.must(resume("box"));
+    world.must(fork("box", "cold"));
+    assert_eq!((world.memory_of("cold"), world.volume("cold.machine").head), (None, None));
+}
+
+#[test]
+fn what_a_machine_has_written_is_rejected_for_containers() {
+    let mut world = cluster();
+    world.must(Command::RegisterAgent(Box::new(vm_agent("a0", "q7"))));
+    world.must(create_volume("data", None, None));
+    let container = |volume| with_image(with_mount("box", volume, "/data"));
+    let mut other = world.clone();
+    other.launch(container("data"));
+    assert_eq!((other.place_of("box"), other.volume("data").vm_written), ("RUNNING a1".into(), None));
+
+    world.launch(CreateSandbox { labels: [(RUNTIME_CLASS_LABEL, "qemu")].into(), ..container("data") });
+    assert_eq!(world.place_of("box"), "RUNNING a0");
+    world.must(terminate(by_name("box")));
+    world.hear("box", ReportedState::Absent);
+    world.upload("data", "c1");
+    world.must(create_snapshot("snap", "data", None));
+    world.must(create_volume("copy", None, Some("snap")));
+    let home = Some(OwnedVolume { size_bytes: None, from: Some(label("snap")) });
+    let from_snapshot = with_volumes("box", VolumeRequests { home, ..VolumeRequests::default() });
+    for (create, what) in [
+        (container("data"), "volume data"),
+        (container("copy"), "volume copy"),
+        (from_snapshot, "snapshot snap"),
+    ] {
+        let why = world.rejects(make(create));
+        assert!(why.contains(&format!("{what} was written by a virtual machine")), "{why}");
+    }
+}
+
+#[test]
+fn an_older_cluster_has_no_machine_volumes() {
+    let mut world = World::of_version(JOBS_SINCE);
+    world.must(Command::RegisterAgent(Box::new(vm_agent("a1", "q7"))));
+    assert!(world.rejects(make(with_image(with_home("box")))).starts_with("NO_CAPACITY"));
+    world.launch(with_image(create("plain")));
+    assert!(world.rejects(start_cold("plain")).contains("version 10"));
+}

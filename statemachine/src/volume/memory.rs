@@ -1,0 +1,51 @@
+//! The machine volume of a virtual machine, and the memory that is saved on it.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+use smol_str::SmolStr;
+
+const MIB: u64 = 1 << 20;
+/// The memory of a virtual machine that requests no amount.
+const DEFAULT_MEMORY_BYTES: u64 = 512 * MIB;
+/// Space for the supervisor's disk and for the volume's own file system.
+const PROGRAM_BYTES: u64 = 512 * MIB;
+/// The writable layer of a virtual machine that has no disk.
+const SCRATCH_BYTES: u64 = 2048 * MIB;
+
+/// The memory image on a machine volume. It is valid only while no volume of its sandbox changes.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SavedMemory {
+    /// The feature that an agent needs to restore it.
+    pub machine: SmolStr,
+    /// The image's key, encrypted by a control node. Each image has its own, so no other image can take its place.
+    pub key: String,
+}
+
+impl SavedMemory {
+    /// Begins the feature by which an agent describes its virtual machines.
+    pub const MACHINE_PREFIX: &str = "machine=";
+
+    /// The QEMU version, machine type and CPU model, for people.
+    pub fn machine_name(&self) -> &str {
+        self.machine.strip_prefix(Self::MACHINE_PREFIX).unwrap_or(&self.machine)
+    }
+
+    /// Whether it is short enough to be recorded.
+    pub(crate) fn is_bounded(&self) -> bool {
+        self.machine.len() <= 256 && self.key.len() <= 256
+    }
+}
+
+impl fmt::Debug for SavedMemory {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("SavedMemory").field("machine", &self.machine).finish_non_exhaustive()
+    }
+}
+
+/// The size of a machine volume. Memory may not compress, and a file system needs a few percent for itself.
+pub(crate) fn machine_volume_bytes(memory_bytes: u64, has_disk: bool) -> u64 {
+    let memory = if memory_bytes == 0 { DEFAULT_MEMORY_BYTES } else { memory_bytes };
+    let scratch = if has_disk { 0 } else { SCRATCH_BYTES };
+    memory.saturating_add(memory / 16).saturating_add(PROGRAM_BYTES + scratch)
+}
