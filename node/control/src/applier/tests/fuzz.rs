@@ -21,7 +21,14 @@ fn fuzz_agent_reports() {
         state: v1::SandboxState::Running.into(),
         endpoints: vec!["host.example:80".into()],
         lease: Some(v1::Lease { length_millis: 60_000, revision: 3 }),
-        spec: Some(create_command(&state, state.sandbox(&id).unwrap(), 1, Some(i64::MAX), BTreeMap::new())),
+        spec: Some(create_command(
+            &state,
+            state.sandbox(&id).unwrap(),
+            1,
+            Some(i64::MAX),
+            BTreeMap::new(),
+            None,
+        )),
         ..Default::default()
     };
     let uuid = Uuid::from_u128(7).to_string();
