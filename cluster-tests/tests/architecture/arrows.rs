@@ -72,7 +72,7 @@ const ARROWS: [(&str, &[&str]); 20] = [
     ("statemachine", &["failpoints"]),
     ("store", &["failpoints"]),
     ("transport", &["pki"]),
-    ("vm", &["guest", "ioctls"]),
+    ("vm", &["guest", "ioctls", "proto"]),
     ("volumes", &["failpoints", "proto", "store"]),
 ];
 

@@ -35,9 +35,23 @@ pub struct Config {
     /// Control group files with a line `oom_kill COUNT` for this sandbox. The first that has one is used to tell whether
     /// a process was killed for lack of memory.
     pub oom_counters: Vec<PathBuf>,
+    /// A file of `NAME=VALUE` entries, each ended by NUL. Once it exists, it replaces `envs` for new tasks. They keep
+    /// `HOME` unless it sets another.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub envs_file: Option<PathBuf>,
 }
 
 impl Config {
+    /// Applies [`Self::envs_file`].
+    pub(crate) fn refreshed(mut self) -> Self {
+        if let Some(text) = self.envs_file.as_ref().and_then(|path| std::fs::read_to_string(path).ok()) {
+            self.envs.retain(|name, _| name == "HOME");
+            let entries = text.split('\0').filter_map(|entry| entry.split_once('='));
+            self.envs.extend(entries.map(|(name, value)| (name.to_owned(), value.to_owned())));
+        }
+        self
+    }
+
     /// Whether the workload is [`PAUSE`].
     pub(crate) fn pauses(&self) -> bool {
         self.workload.as_ref().is_some_and(|command| *command == [PAUSE])

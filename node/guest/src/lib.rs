@@ -21,6 +21,7 @@ pub mod frame;
 mod message;
 mod monitor;
 mod peer;
+pub mod program;
 mod server;
 mod spawn;
 mod system;

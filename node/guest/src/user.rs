@@ -48,7 +48,7 @@ impl User {
     }
 
     /// Makes the calling process this user for good. A user other than root loses all capabilities.
-    pub(crate) fn assume(&self) -> io::Result<()> {
+    pub fn assume(&self) -> io::Result<()> {
         let mut groups = vec![Gid::from_raw(self.gid)];
         let others = self.groups.iter().filter(|gid| **gid != self.gid).take(MAX_GROUPS - 1);
         groups.extend(others.map(|gid| Gid::from_raw(*gid)));

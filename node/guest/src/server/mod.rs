@@ -89,7 +89,7 @@ pub fn serve(config: Config, listener: UnixListener, on_started: impl FnOnce()) 
     match server.run() {
         End::WorkloadExited(code) => Ok(code),
         End::Forked(job, stream) => {
-            job.run(stream, &server.into_config());
+            job.run(stream, &server.into_config().refreshed());
             std::process::exit(0)
         }
     }

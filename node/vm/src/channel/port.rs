@@ -2,11 +2,11 @@
 
 use std::fs::File;
 use std::io::{self, ErrorKind, Read, Write};
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::time::Duration;
 
 use tokio::io::Interest;
-use tokio::io::unix::AsyncFd;
+use tokio::net::unix::pipe;
 
 /// How often the port is tried while no runner is connected. It cannot be polled then.
 const RETRY_DELAY: Duration = Duration::from_millis(10);
@@ -41,8 +41,12 @@ impl Port {
                 Ok(count @ 1..) => return Ok(count),
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {
                     // Each wait has its own registration, because tokio never forgets a hang-up.
-                    let ready =
-                        AsyncFd::with_interest(self.0.as_fd(), interest)?.ready(interest).await?.ready();
+                    let copy = self.0.try_clone()?;
+                    let ready = if interest.is_readable() {
+                        pipe::Receiver::from_file_unchecked(copy)?.ready(interest).await?
+                    } else {
+                        pipe::Sender::from_file_unchecked(copy)?.ready(interest).await?
+                    };
                     if !ready.is_read_closed() && !ready.is_write_closed() {
                         continue;
                     }

@@ -53,9 +53,8 @@ async fn send(mut socket: impl AsyncRead + Unpin, mut peer: impl AsyncWrite + Un
 
 /// Returns when the peer ends its direction or the socket accepts no more. Fails if the peer is gone.
 async fn receive(mut peer: impl AsyncRead + Unpin, mut socket: impl AsyncWrite + Unpin) -> io::Result<()> {
-    let mut chunk = Vec::new();
     loop {
-        chunk.resize(usize::from(peer.read_u16().await?), 0);
+        let mut chunk = vec![0; usize::from(peer.read_u16().await?)];
         peer.read_exact(&mut chunk).await?;
         if chunk.is_empty() || socket.write_all(&chunk).await.is_err() {
             let _ = socket.shutdown().await;

@@ -1,0 +1,64 @@
+//! Gives the guest its host name, its files in `/etc` and its environment.
+//!
+//! The originals of the files are in `/run`. The sandbox gets copies that it can edit or replace. Where that is
+//! impossible, the originals are bound instead.
+
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+
+use crate::context::Context;
+use crate::protocol::Identity;
+
+pub(super) const FILES: [&str; 3] = ["hosts", "hostname", "resolv.conf"];
+/// The environment after a restore. Process 1 and the sandbox share `/dev`.
+pub(super) const ENVS_FILE: &str = "/dev/.sandkeeper.env";
+/// The kernel's limit.
+const MAX_HOSTNAME_BYTES: usize = 64;
+
+/// Sets the host name, and writes the originals. Returns the names of those that have changed.
+pub(super) fn set(identity: &Identity) -> io::Result<Vec<&'static str>> {
+    let hostname = &identity.hostname[..identity.hostname.floor_char_boundary(MAX_HOSTNAME_BYTES)];
+    nix::unistd::sethostname(hostname).cannot("set the host name")?;
+    let mut changed = Vec::new();
+    for (name, content) in
+        FILES.into_iter().zip([&identity.hosts, &format!("{hostname}\n"), &identity.resolv_conf])
+    {
+        let path = Path::new("/run").join(name);
+        if !fs::read(&path).is_ok_and(|old| old == content.as_bytes()) {
+            fs::write(&path, content).cannot(format_args!("write {name}"))?;
+            changed.push(name);
+        }
+    }
+    Ok(changed)
+}
+
+/// Gives a restored sandbox, whose first process is `pid`, a new identity. It keeps its edits to unchanged files. Blocks.
+pub(super) fn replace(identity: &Identity, pid: i32) -> io::Result<()> {
+    for name in set(identity)? {
+        // This fails for a bound file, which is already up to date, and must not keep a sandbox with a full disk down.
+        let _ = copy(&Path::new("/run").join(name), format!("/proc/{pid}/root/etc/{name}").as_ref());
+    }
+    let entries: Vec<_> = identity.envs.iter().map(|(name, value)| format!("{name}={value}\0")).collect();
+    let new = format!("{ENVS_FILE}.new");
+    let file = File::options().write(true).create(true).truncate(true).mode(0o600).open(&new);
+    file.and_then(|mut file| file.write_all(entries.concat().as_bytes()))
+        .and_then(|()| fs::rename(&new, ENVS_FILE))
+        .cannot("replace the environment")
+}
+
+/// Replaces `target`, which may be a link, with a copy of `original`. A failure leaves it unchanged.
+pub(super) fn copy(original: &Path, target: &Path) -> io::Result<()> {
+    let (content, new) = (fs::read(original)?, target.with_file_name(".sandkeeper-new"));
+    let is_same_size = |found: fs::Metadata| found.is_file() && found.len() == content.len() as u64;
+    if fs::symlink_metadata(target).is_ok_and(is_same_size) && fs::read(target)? == content {
+        return Ok(());
+    }
+    match fs::remove_file(&new) {
+        Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
+        _ => {}
+    }
+    let written = File::create_new(&new).and_then(|mut file| file.write_all(&content));
+    written.and_then(|()| fs::rename(&new, target)).inspect_err(|_| drop(fs::remove_file(&new)))
+}

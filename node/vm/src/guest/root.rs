@@ -1,0 +1,179 @@
+//! Builds the sandbox's file system, in its own mount namespace.
+//!
+//! Disks are first mounted below `/run`. That stays the working directory after the root has changed, so a relative path
+//! names something of process 1, and an absolute path is resolved inside the sandbox.
+
+use std::fs::{self, File};
+use std::io::{self, Seek, SeekFrom, Write};
+use std::os::unix::fs::{MetadataExt, chown, chroot, symlink};
+use std::path::{Path, PathBuf};
+
+use nix::mount::MsFlags;
+use sandkeeper_guest::User;
+
+use super::{devices, identity};
+use crate::context::Context;
+use crate::protocol::{IMAGE_DISK, ROOT_DISK, Spec, Volume};
+
+const NONE: MsFlags = MsFlags::empty();
+const UNPRIVILEGED: MsFlags = MsFlags::MS_NOSUID.union(MsFlags::MS_NODEV);
+/// The layout is that of a container's disk. The options keep the layer independent of this copy of the image.
+const OVERLAY: &str = "lowerdir=image,upperdir=disk/data/upper,workdir=disk/data/work,index=off,metacopy=off";
+/// The kernel's file systems, with their paths and options.
+const KERNEL: [(&str, &str, &str); 7] = [
+    ("proc", "/proc", ""),
+    ("sysfs", "/sys", ""),
+    ("cgroup2", "/sys/fs/cgroup", ""),
+    ("devtmpfs", "/dev", ""),
+    ("devpts", "/dev/pts", "newinstance,ptmxmode=0666,mode=0620,gid=5"),
+    ("tmpfs", "/dev/shm", "mode=1777,size=100%"),
+    ("mqueue", "/dev/mqueue", ""),
+];
+const LINKS: [(&str, &str); 4] = [("fd", ""), ("stdin", "/0"), ("stdout", "/1"), ("stderr", "/2")];
+
+/// Mounts a file system, and creates its mount point if necessary.
+pub(super) fn mount(
+    kind: &str,
+    source: impl AsRef<Path>,
+    target: impl AsRef<Path>,
+    flags: MsFlags,
+    options: &str,
+) -> io::Result<()> {
+    let (source, target) = (source.as_ref(), target.as_ref());
+    create_dir(target)?;
+    nix::mount::mount(Some(source), target, Some(kind), flags, Some(options))
+        .cannot(format_args!("mount {kind} at {}", target.display()))
+}
+
+/// Makes the overlay the root of this process, with the kernel's file systems.
+pub(super) fn enter() -> io::Result<()> {
+    std::env::set_current_dir("/run")?;
+    let image =
+        devices::disk(IMAGE_DISK).and_then(|disk| mount("erofs", disk, "image", MsFlags::MS_RDONLY, ""));
+    image.cannot("use the root image")?;
+    mount_disk(ROOT_DISK, "disk".as_ref(), false, "/".as_ref())?;
+    for dir in ["disk/data/upper", "disk/data/work"] {
+        create_dir(dir.as_ref())?;
+    }
+    mount("overlay", "overlay", "root", NONE, OVERLAY)?;
+
+    // The initramfs cannot be pivoted. After a mere chroot, the kernel would refuse to create user namespaces.
+    let outside = File::open(".")?;
+    std::env::set_current_dir("root")?;
+    change(".".as_ref(), "/".as_ref(), MsFlags::MS_MOVE)?;
+    chroot(".").cannot("change the root")?;
+    nix::unistd::fchdir(outside)?;
+
+    for (kind, path, options) in KERNEL {
+        mount(kind, kind, path, MsFlags::MS_NOSUID, options)?;
+    }
+    LINKS.iter().try_for_each(|(name, fd)| symlink(format!("/proc/self/fd{fd}"), format!("/dev/{name}")))
+}
+
+/// Adds the volumes, the files in `/etc` and the working directory, and leaves `/run`.
+pub(super) fn complete(spec: &Spec, user: &User) -> io::Result<()> {
+    for path in &spec.scratch_paths {
+        create_dir(path)?;
+        if spec.read_only_root && fs::read_dir(path)?.next().is_none() {
+            mount("tmpfs", "tmpfs", path, UNPRIVILEGED, &format!("uid={},gid={}", user.uid, user.gid))?;
+        }
+    }
+    let mut volumes: Vec<_> = spec.volumes.iter().enumerate().collect();
+    volumes.sort_by_key(|(_, volume)| &volume.path);
+    for (index, volume) in volumes {
+        mount_volume(volume, &PathBuf::from(format!("volume-{index}")), user)?;
+    }
+    let is_bound = spec.read_only_root || spec.volumes.iter().any(|volume| volume.path == Path::new("/etc"));
+    if let Err(error) = add_files(is_bound) {
+        // A sandbox with a full disk must start, so that its user can free space.
+        warn(&error);
+    }
+    create_dir(&spec.working_dir)?;
+    if spec.read_only_root {
+        restrict("/".as_ref(), MsFlags::MS_RDONLY)?;
+    }
+    std::env::set_current_dir("/")
+}
+
+fn mount_volume(volume: &Volume, at: &Path, user: &User) -> io::Result<()> {
+    mount_disk(&volume.serial, at, volume.read_only, &volume.path)?;
+    let mut data = at.join("data");
+    if volume.read_only && !data.exists() {
+        data = "empty".into();
+    }
+    create_dir(&data)?;
+    // Any write would cause another checkpoint.
+    let is_owner = fs::metadata(&data).is_ok_and(|found| (found.uid(), found.gid()) == (user.uid, user.gid));
+    if !volume.read_only && !is_owner && (volume.home || fs::read_dir(&data)?.next().is_none()) {
+        let owned = chown(&data, Some(user.uid), Some(user.gid));
+        owned.cannot(format_args!("set the owner of {}", volume.path.display()))?;
+    }
+    create_dir(&volume.path)?;
+    change(&data, &volume.path, MsFlags::MS_BIND)?;
+    restrict(&volume.path, if volume.read_only { UNPRIVILEGED | MsFlags::MS_RDONLY } else { UNPRIVILEGED })
+}
+
+/// Mounts an ext4 disk, and grows its file system to the disk's size. The sandbox knows it as `path`.
+fn mount_disk(serial: &str, at: &Path, read_only: bool, path: &Path) -> io::Result<()> {
+    let path = path.display();
+    let disk = devices::disk(serial).cannot(format_args!("find the disk for {path}"))?;
+    create_dir(at)?;
+    let attempt = |flags, options| nix::mount::mount(Some(&disk), at, Some("ext4"), flags, Some(options));
+    let mounted = if read_only {
+        // The journal of a read-only disk cannot be replayed.
+        attempt(MsFlags::MS_RDONLY, "").or_else(|_| attempt(MsFlags::MS_RDONLY, "noload"))
+    } else {
+        // Holes read as zeros, so the inode tables need no initialization.
+        attempt(NONE, "noinit_itable,discard,errors=remount-ro")
+    };
+    mounted.map_err(|error| {
+        io::Error::other(format!(
+            "cannot mount the disk for {path}: its ext4 file system is missing or damaged ({error}); \
+             create a volume from a snapshot"
+        ))
+    })?;
+    if !read_only && let Err(error) = grow(&disk, at).cannot(format_args!("grow the file system of {path}")) {
+        warn(&error);
+    }
+    Ok(())
+}
+
+fn grow(disk: &Path, mounted: &Path) -> io::Result<()> {
+    let (bytes, top) = (File::open(disk)?.seek(SeekFrom::End(0))?, File::open(mounted)?);
+    Ok(rustix::fs::ext4_ioc_resize_fs(&top, bytes / rustix::fs::fstatvfs(&top)?.f_bsize)?)
+}
+
+fn add_files(is_bound: bool) -> io::Result<()> {
+    create_dir("/etc".as_ref())?;
+    for name in identity::FILES {
+        let (original, target) = (Path::new(name), Path::new("/etc").join(name));
+        // A bound file needs a mount point, which a copy also provides.
+        let is_in_place = (is_bound && target.is_file()) || identity::copy(original, &target).is_ok();
+        if is_bound || !is_in_place {
+            change(original, &target, MsFlags::MS_BIND)?;
+            restrict(&target, UNPRIVILEGED | MsFlags::MS_RDONLY)?;
+        }
+    }
+    // Most images have this link already.
+    let _ = symlink("/proc/mounts", "/etc/mtab");
+    Ok(())
+}
+
+/// Binds or moves a mount.
+fn change(source: &Path, target: &Path, flags: MsFlags) -> io::Result<()> {
+    nix::mount::mount(Some(source), target, None::<&str>, flags, None::<&str>)
+        .cannot(format_args!("mount {}", target.display()))
+}
+
+fn restrict(path: &Path, flags: MsFlags) -> io::Result<()> {
+    change(path, path, MsFlags::MS_REMOUNT | MsFlags::MS_BIND | flags)
+}
+
+fn create_dir(path: &Path) -> io::Result<()> {
+    fs::create_dir_all(path).cannot(format_args!("create the directory {}", path.display()))
+}
+
+/// Writes to the sandbox's log.
+fn warn(error: &io::Error) {
+    let _ = writeln!(io::stderr(), "sandkeeper: {error}");
+}
