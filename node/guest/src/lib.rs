@@ -23,6 +23,7 @@ mod monitor;
 mod peer;
 pub mod program;
 mod server;
+mod sftp;
 mod spawn;
 mod system;
 #[cfg(test)]

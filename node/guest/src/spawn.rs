@@ -1,8 +1,9 @@
 //! Starts the workload and commands.
 
 use std::collections::BTreeMap;
+use std::fs::File;
 use std::io::{self, ErrorKind, Write};
-use std::os::fd::{AsRawFd, BorrowedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, exit};
@@ -16,11 +17,22 @@ use sandkeeper_proto::v1::{self, TunnelFailureKind};
 
 use crate::message::Failure;
 use crate::user::User;
-use crate::{frame, system};
+use crate::{frame, sftp, system};
+
+/// How a program is started.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Launch {
+    Program,
+    /// The program's name gets a leading "-", which makes a shell read the user's profile.
+    LoginShell,
+    /// The new process serves SFTP on its standard streams, and executes nothing.
+    Sftp,
+}
 
 /// A program, and the conditions under which it runs.
 pub(crate) struct Program<'a> {
     pub(crate) command: &'a [String],
+    pub(crate) launch: Launch,
     pub(crate) envs: &'a BTreeMap<String, String>,
     pub(crate) working_dir: &'a Path,
     pub(crate) user: Option<&'a User>,
@@ -41,7 +53,14 @@ impl Program<'_> {
         let pid = match fork().map_err(|error| Failure::cannot_start("cannot create a process", error))? {
             Fork::Parent(pid) => pid,
             Fork::Child => {
-                let Failure { kind, reason } = self.exec(writer.as_raw_fd());
+                let Failure { kind, reason } = match self.prepare(writer.as_raw_fd()) {
+                    Ok(()) if self.launch == Launch::Sftp => {
+                        drop(writer);
+                        exit(self.serve_sftp())
+                    }
+                    Ok(()) => self.exec(),
+                    Err(failure) => failure,
+                };
                 let mut bytes = Vec::new();
                 frame::encode(&v1::TunnelFailure { kind: kind.into(), reason }, &mut bytes);
                 let _ = writer.write_all(&bytes);
@@ -59,15 +78,16 @@ impl Program<'_> {
         }
     }
 
-    /// Returns only on failure. `report` stays open until then.
-    fn exec(&self, report: i32) -> Failure {
+    /// Returns only on failure.
+    fn exec(&self) -> Failure {
         let Some((program, arguments)) = self.command.split_first() else {
             return Failure::new(TunnelFailureKind::CanNotStart, "the command is empty");
         };
-        if let Err(failure) = self.prepare(report) {
-            return failure;
+        let mut command = Command::new(program);
+        if self.launch == Launch::LoginShell {
+            command.arg0(format!("-{}", program.rsplit('/').next().unwrap_or(program)));
         }
-        let mut error = Command::new(program).args(arguments).env_clear().envs(self.envs).exec();
+        let mut error = command.args(arguments).env_clear().envs(self.envs).exec();
         // The search also reports a directory of PATH that this user cannot enter.
         if error.kind() == ErrorKind::PermissionDenied && !program.contains('/') && !self.is_in_path(program)
         {
@@ -79,6 +99,21 @@ impl Program<'_> {
         Failure::cannot_start(program, error)
     }
 
+    /// Returns the exit code.
+    fn serve_sftp(&self) -> i32 {
+        let home = self.envs.get("HOME").map_or(self.working_dir, Path::new);
+        // The standard library's own streams would split the output at line ends.
+        let unbuffered = |stream: BorrowedFd<'_>| stream.try_clone_to_owned().map(File::from);
+        let serve = || {
+            system::exit_on_signals()?;
+            sftp::serve(unbuffered(io::stdin().as_fd())?, unbuffered(io::stdout().as_fd())?, home)
+        };
+        let Err(error) = serve() else { return 0 };
+        let _ = writeln!(io::stderr(), "sftp: {error}");
+        1
+    }
+
+    /// `report` stays open.
     fn prepare(&self, report: i32) -> Result<(), Failure> {
         let failed = |what: &'static str| move |error: io::Error| Failure::cannot_start(what, error);
         setsid().map_err(io::Error::from).map_err(failed("cannot create a session"))?;
@@ -92,7 +127,7 @@ impl Program<'_> {
                 system::give_pipe(stream, user.uid);
             }
         }
-        if self.close_inherited {
+        if self.close_inherited || self.launch == Launch::Sftp {
             system::close_others(report);
         }
         if let Some(value) = self.oom_score_adj {
@@ -111,7 +146,8 @@ impl Program<'_> {
             }
             Failure::cannot_start(what, error)
         })?;
-        if let Some(limit) = self.data_limit {
+        // The SFTP server has the supervisor's heap, whose reserved size may already exceed the limit.
+        if let Some(limit) = self.data_limit.filter(|_| self.launch != Launch::Sftp) {
             let limited = setrlimit(Resource::RLIMIT_DATA, limit, limit);
             limited.map_err(io::Error::from).map_err(failed("cannot limit the memory"))?;
         }

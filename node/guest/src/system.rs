@@ -39,6 +39,14 @@ pub(crate) fn block_signals() -> io::Result<()> {
     Ok(())
 }
 
+/// Lets the signals that end a program end this process. A process that does not exec needs this after [`block_signals`].
+pub(crate) fn exit_on_signals() -> io::Result<()> {
+    for signal in [Signal::SIGHUP, Signal::SIGINT, Signal::SIGQUIT, Signal::SIGTERM] {
+        signal_hook::flag::register_conditional_default(signal as i32, Arc::new(AtomicBool::new(true)))?;
+    }
+    Ok(())
+}
+
 pub(crate) fn signal_fd(signals: &SigSet) -> io::Result<SignalFd> {
     Ok(SignalFd::with_flags(signals, SfdFlags::SFD_CLOEXEC | SfdFlags::SFD_NONBLOCK)?)
 }

@@ -112,6 +112,11 @@ impl Accounts {
         entries(&self.passwd).find(|entry| id(entry[2]) == Some(uid)).map(|entry| entry[0])
     }
 
+    /// The login shell of a user id.
+    pub(crate) fn shell(&self, uid: u32) -> Option<&str> {
+        find_entry(&self.passwd, &uid.to_string()).map(|entry| entry[6])
+    }
+
     /// The name of a group id.
     pub fn group_name(&self, gid: u32) -> Option<&str> {
         entries(&self.group).find(|entry| id(entry[2]) == Some(gid)).map(|entry| entry[0])

@@ -39,7 +39,9 @@ pub(super) async fn run<R: Runtime>(
 ) -> Result<(), Failure> {
     use v1::exec_task::Task;
     let exec = match task.task {
-        Some(Task::Command(command)) => runtime.exec(sandbox_id, spec(command)).await?,
+        Some(Task::Command(command)) if command.session == i32::from(v1::SessionKind::Unspecified) => {
+            runtime.exec(sandbox_id, spec(command)).await?
+        }
         Some(Task::ReadFiles(v1::ReadFiles { path, user })) if user.is_empty() => {
             runtime.copy(sandbox_id, FilesTask::Read { path: path.into() }).await?
         }

@@ -2,6 +2,7 @@
 
 mod claimed;
 mod running;
+mod session;
 
 use std::time::Duration;
 
@@ -102,7 +103,8 @@ impl Api {
         let call = Call { deadline: Instant::now() + DEFAULT_DEADLINE, ..call.clone() };
         let sandbox_id = sandbox.id.to_string();
         // After a detour, the other node adds the variables.
-        let direct = claimed::with_variables(&task, &sandbox.spec, &self.parts().secrets);
+        let direct =
+            claimed::with_variables(&task, &sandbox.spec, &self.parts().secrets).map(session::marked);
         let kind = Kind::Exec(
             direct.map_err(|why| Problem::new(Code::FailedPrecondition, "CAN_NOT_START", why).status())?,
         );
@@ -122,7 +124,7 @@ impl Api {
                 Ok(RunningTask::new(started, tunnel, self.parts().stop.clone()))
             }
             Ok(Ok(Some(Ok(_)))) => Err(broken("the agent sent output before it started the command")),
-            Ok(Ok(Some(Err(failure)))) => Err(failed(failure, EXEC_BROKEN)),
+            Ok(Ok(Some(Err(failure)))) => Err(failed(session::explained(failure), EXEC_BROKEN)),
             Ok(Ok(None)) => Err(broken("the agent closed the tunnel")),
             Ok(Err(_)) => Err(broken("the agent did not start the command in time")),
             Err(_) => Err(broken(SHUTTING_DOWN)),

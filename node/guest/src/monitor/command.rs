@@ -13,11 +13,12 @@ use nix::unistd::geteuid;
 use rustix::process::{WaitOptions, WaitStatus, wait};
 use sandkeeper_proto::v1::{self, ProcessLimit, TunnelFailureKind};
 
+use super::session::Session;
 use super::stdio::Stdio;
 use crate::config::Config;
 use crate::files::Paths;
 use crate::message::Failure;
-use crate::spawn::Program;
+use crate::spawn::{Launch, Program};
 use crate::system;
 use crate::tree::{self, Tree};
 use crate::user::{Accounts, User};
@@ -35,6 +36,7 @@ pub(super) struct Command<'a> {
     process_id: u64,
     pid: i32,
     started: Instant,
+    is_session: bool,
     /// Whether orphans become children of this process.
     adopts_orphans: bool,
     /// When the whole tree is killed next.
@@ -73,8 +75,20 @@ impl<'a> Command<'a> {
         if let Some(user) = &user {
             describe_user(&mut envs, user, !spec.user.is_empty());
         }
-        envs.extend(spec.envs.into_iter().filter(|(name, _)| !config.protected_envs.contains(name)));
         let uid = user.as_ref().map(|user| user.uid);
+        process.uid = uid.unwrap_or_else(|| geteuid().as_raw());
+        let home = Paths::new(config, user.as_ref()).absolute("~");
+        let session = Session::new(&spec, process.uid, &home, &mut envs)?;
+        envs.extend(spec.envs.into_iter().filter(|(name, _)| !config.protected_envs.contains(name)));
+        let working_dir = match envs.get("HOME").map(Path::new) {
+            Some(home) if session.is_some() && spec.working_dir.is_empty() && home.is_dir() => {
+                home.to_owned()
+            }
+            _ => working_dir(&spec.working_dir, config, user.as_ref()),
+        };
+        let is_session = session.is_some();
+        let (launch, words) =
+            session.map_or((Launch::Program, spec.command), |found| (found.launch, found.command));
         let (stdio, streams) = if let Some(size) = spec.terminal {
             envs.entry("TERM".to_owned()).or_insert_with(|| "xterm".to_owned());
             Stdio::terminal(size, uid)
@@ -90,9 +104,10 @@ impl<'a> Command<'a> {
         let oom_kills_at_start = oom_kills(&config.oom_counters);
         let (started, start_time) = (Instant::now(), SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default());
         let pid = Program {
-            command: &spec.command,
+            command: &words,
+            launch,
             envs: &envs,
-            working_dir: &working_dir(&spec.working_dir, config, user.as_ref()),
+            working_dir: &working_dir,
             user: user.as_ref(),
             data_limit: config.data_limit,
             oom_score_adj: Some(system::TASK_OOM_SCORE_ADJ),
@@ -103,12 +118,12 @@ impl<'a> Command<'a> {
         .spawn()?;
 
         process.pid = pid;
-        process.uid = uid.unwrap_or_else(|| geteuid().as_raw());
         process.start_time = start_time.as_nanos() as i64;
         let command = Self {
             process_id: process.process_id,
             pid,
             started,
+            is_session,
             adopts_orphans,
             kill_at: timeout
                 .filter(|timeout| !timeout.is_zero())
@@ -121,6 +136,10 @@ impl<'a> Command<'a> {
             oom_kills_at_start,
         };
         Ok((command, stdio))
+    }
+
+    pub(super) fn is_session(&self) -> bool {
+        self.is_session
     }
 
     fn tree(&self) -> Tree {
@@ -140,8 +159,12 @@ impl<'a> Command<'a> {
     }
 
     /// Asks the whole tree to exit, and kills it after a grace period. What an exited command has left keeps running.
+    /// A session only gets a hangup, which `nohup` and daemons survive.
     pub(super) fn abandon(&mut self) {
-        if self.exit.is_none() {
+        if self.is_session {
+            self.signal(Signal::HUP.get());
+            self.signal(Signal::CONT.get());
+        } else if self.exit.is_none() {
             self.spares_background = false;
             self.tree().signal(Signal::HUP);
             self.tree().signal(Signal::TERM);

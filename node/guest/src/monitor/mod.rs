@@ -4,6 +4,7 @@
 
 mod caller;
 mod command;
+mod session;
 mod stdio;
 mod tail;
 
@@ -235,6 +236,9 @@ impl Monitor<'_> {
     fn abandon(&mut self) {
         if let Some((command, _)) = &mut self.command {
             command.abandon();
+            if command.is_session() {
+                self.stdio.finish();
+            }
         }
     }
 
@@ -250,6 +254,9 @@ impl Monitor<'_> {
                 let Some(v1::ExecInput { input }) = caller.peer.receive() else { break };
                 match (input, &self.command) {
                     (Some(Input::Stdin(data)), _) => self.stdio.input.push(data, Some(caller.id)),
+                    // A lost caller also ends the input, and a Ctrl-D would submit the line that it was typing.
+                    (Some(Input::EndOfStdin(_)), Some((command, _)))
+                        if command.is_session() && self.process.terminal => {}
                     (Some(Input::EndOfStdin(_)), _) => {
                         self.stdio.end_input();
                         self.process.stdin = self.process.terminal;

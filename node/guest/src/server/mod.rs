@@ -35,7 +35,7 @@ use crate::control::Control;
 use crate::files::NewWatcher;
 use crate::message::{self, Failure};
 use crate::peer::Peer;
-use crate::spawn::Program;
+use crate::spawn::{Launch, Program};
 use crate::{monitor, system, tree};
 
 /// How many connections may be sending their task or reading a response. One more closes the oldest.
@@ -110,6 +110,7 @@ fn start(
         let (stdin, stdout) = (system::null().map_err(failed)?, io::stdout());
         let program = Program {
             command,
+            launch: Launch::Program,
             envs: &config.envs,
             working_dir: &config.working_dir,
             user: config.user.as_ref(),

@@ -4,4 +4,5 @@ mod detached;
 mod exec;
 pub(crate) mod harness;
 mod init;
+mod sessions;
 mod watchers;

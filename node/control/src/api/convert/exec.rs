@@ -143,7 +143,19 @@ fn check_process_name(fields: &mut Fields, field: &str, name: &str) {
 
 fn check_command(fields: &mut Fields, prefix: &str, command: &v1::ExecCommand) {
     let mut part = Fields::default();
-    part.require(!command.command.is_empty(), "command", "must have a program");
+    let words = command.command.len();
+    match v1::SessionKind::try_from(command.session) {
+        Ok(v1::SessionKind::Unspecified) => part.require(words > 0, "command", "must have a program"),
+        Ok(v1::SessionKind::Shell) => {
+            part.require(words <= 1, "command", "must be empty or one command line in a SHELL session");
+        }
+        Ok(v1::SessionKind::Sftp) => {
+            part.require(words == 0, "command", "must be empty in an SFTP session");
+            part.require(command.terminal.is_none(), "terminal", "must not be set in an SFTP session");
+            part.require(command.stdin, "stdin", "must be true in an SFTP session");
+        }
+        Err(_) => part.refuse("session", "must be a kind that this node supports"),
+    }
     part.check(check_program(&command.command, &command.envs, &command.working_dir));
     check_user(&mut part, "user", &command.user);
     fields.take_in(prefix, part);
@@ -190,6 +202,22 @@ mod tests {
         let good = v1::ExecCommand { command: vec!["true".into()], ..v1::ExecCommand::default() };
         let good = v1::ExecTask { task: Some(Task::Command(good)) };
         assert_eq!(exec_task(Some(good.clone())).unwrap(), good);
+    }
+
+    #[test]
+    fn sessions_are_checked_by_their_kind() {
+        let session = |session: i32, words: usize| {
+            Task::Command(v1::ExecCommand {
+                command: vec!["ls".into(); words],
+                session,
+                ..Default::default()
+            })
+        };
+        let (shell, sftp) = (v1::SessionKind::Shell.into(), v1::SessionKind::Sftp.into());
+        assert!(exec_task(Some(v1::ExecTask { task: Some(session(shell, 0)) })).is_ok());
+        assert_eq!(refused(session(shell, 2)), ["start.task.command.command"]);
+        assert_eq!(refused(session(sftp, 1)), ["start.task.command.command", "start.task.command.stdin"]);
+        assert_eq!(refused(session(99, 1)), ["start.task.command.session"]);
     }
 
     #[test]

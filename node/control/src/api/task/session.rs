@@ -1,0 +1,53 @@
+//! Keeps agents and supervisors that do not know `ExecCommand.session` from running a session's line as a program.
+//!
+//! They ignore the field, so the command gets a first word that names no program. A current supervisor skips that word.
+
+use sandkeeper_proto::v1::exec_task::Task;
+use sandkeeper_proto::v1::{self, SessionKind, TunnelFailure, TunnelFailureKind};
+
+const MARKER: &str = ":session";
+
+/// Marks the command of a session. Other tasks stay unchanged.
+pub(super) fn marked(mut task: v1::ExecTask) -> v1::ExecTask {
+    if let Some(Task::Command(command) | Task::Start(v1::StartTask { command: Some(command), .. })) =
+        &mut task.task
+        && command.session() != SessionKind::Unspecified
+    {
+        command.command.insert(0, MARKER.to_owned());
+    }
+    task
+}
+
+/// Explains the failure to run the marker as a program.
+pub(super) fn explained(failure: TunnelFailure) -> TunnelFailure {
+    let kinds = [TunnelFailureKind::ProgramNotFound, TunnelFailureKind::CanNotStart];
+    if !kinds.contains(&failure.kind()) || !failure.reason.contains(MARKER) {
+        return failure;
+    }
+    let reason =
+        "this sandbox does not support SSH sessions; upgrade its agent, and then restart the sandbox";
+    TunnelFailure { kind: TunnelFailureKind::NotSupported.into(), reason: reason.to_owned() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_old_agent_runs_nothing_and_the_caller_learns_why() {
+        let program = |session: SessionKind| {
+            let command = vec!["reboot".to_owned()];
+            let command = v1::ExecCommand { command, session: session.into(), ..Default::default() };
+            let task = marked(v1::ExecTask { task: Some(Task::Command(command)) });
+            let Some(Task::Command(sent)) = task.task else { panic!("it is a command") };
+            sent.command[0].clone()
+        };
+        let reported = |session| {
+            let reason = format!("{}: No such file or directory", program(session));
+            explained(TunnelFailure { kind: TunnelFailureKind::ProgramNotFound.into(), reason }).kind()
+        };
+        assert_eq!(program(SessionKind::Unspecified), "reboot");
+        assert_eq!(reported(SessionKind::Unspecified), TunnelFailureKind::ProgramNotFound);
+        assert_eq!(reported(SessionKind::Shell), TunnelFailureKind::NotSupported);
+    }
+}
