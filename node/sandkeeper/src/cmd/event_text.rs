@@ -41,7 +41,7 @@ impl EventDescriber {
             // Keep the first start time if it is reported running again, after a loss or with new endpoints.
             EventType::SandboxRunning if before.running == 0 => known.running = event.time,
             EventType::SandboxTerminating if before.terminating == 0 => known.terminating = event.time,
-            EventType::SandboxStopped => *known = Since::default(),
+            EventType::SandboxStopped | EventType::SandboxSaved => *known = Since::default(),
             EventType::SandboxStopping => known.stopping = event.time,
             _ => {}
         }
@@ -125,6 +125,7 @@ fn about_a_sandbox(event: &v1::Event, before: Since) -> Option<String> {
         EventType::SandboxStopped => format!("stopped{}", after(event, before.stopping)),
         EventType::SandboxStarted => "start requested".to_owned(),
         EventType::SandboxSuspended => "suspended".to_owned(),
+        EventType::SandboxSaved => format!("memory saved, and generation {generation} released from {agent}"),
         EventType::SandboxResumed => "resumed".to_owned(),
         EventType::SandboxClaimed => match &event.sandbox {
             Some(sandbox) => format!("claimed from the warm pool of template {}", sandbox.template),
@@ -144,7 +145,11 @@ fn about_a_sandbox(event: &v1::Event, before: Since) -> Option<String> {
 fn created(event: &v1::Event) -> String {
     let sandbox = event.sandbox.clone().unwrap_or_default();
     if !sandbox.template.is_empty() {
-        let how = if sandbox.warm { "as a warm instance of" } else { "cold from" };
+        let how = match (sandbox.golden, sandbox.warm) {
+            (true, _) => "as the golden instance of",
+            (_, true) => "as a warm instance of",
+            _ => "cold from",
+        };
         return format!("created {how} template {}", sandbox.template);
     }
     let what = match (sandbox.image.as_str(), sandbox.command.first()) {

@@ -33,6 +33,7 @@ fn of_volume(event: &v1::Event, volume: &v1::Volume) -> Option<String> {
         EventType::VolumeUnpinned => format!("unpinned{}", agent("from")),
         EventType::VolumePinBroken => format!("unpinned{} without a final checkpoint", agent("from")),
         EventType::VolumeResized => format!("resized to {size}"),
+        EventType::VolumeUpdated => event.changed.join(", ").replace('_', " "),
         EventType::VolumeDeleted => "deleted".to_owned(),
         _ => return None,
     })

@@ -182,6 +182,7 @@ fn generation(kind: &EventKind) -> u64 {
         EventKind::SandboxAllocated { generation, .. }
         | EventKind::SandboxRunning { generation, .. }
         | EventKind::AllocationReleased { generation }
+        | EventKind::SandboxSaved { generation }
         | EventKind::SandboxLeaseConfirmed { generation } => *generation,
         EventKind::SandboxFailed { released, .. } | EventKind::SandboxRemoved { released } => {
             released.unwrap_or(0)
