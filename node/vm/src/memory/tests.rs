@@ -1,0 +1,63 @@
+use super::*;
+
+fn image_of(stream: &[u8]) -> (Vec<u8>, Key) {
+    let mut image = Vec::new();
+    let key = write(stream, &mut image).unwrap();
+    (image, key)
+}
+
+fn stream_of(image: &[u8], key: &Key) -> Result<Vec<u8>, ReadError> {
+    let mut stream = Vec::new();
+    read(image, key, |chunk| stream.extend(chunk)).map(|()| stream)
+}
+
+#[track_caller]
+fn assert_damaged(image: &[u8], key: &Key) {
+    assert!(matches!(stream_of(image, key), Err(ReadError::Damaged(_))));
+}
+
+#[test]
+fn streams_round_trip_with_a_new_key_each() {
+    let mut random = vec![0; 2 * CHUNK_BYTES + 1];
+    SystemRandom::new().fill(&mut random).unwrap();
+    for length in [0, 1, CHUNK_BYTES, random.len()] {
+        let (image, key) = image_of(&random[..length]);
+        assert!(stream_of(&image, &key).unwrap() == random[..length], "{length}");
+    }
+    let ((image, key), (_, other)) = (image_of(b"secret"), image_of(b"secret"));
+    assert!(!image.windows(6).any(|window| window == b"secret"));
+    assert_damaged(&image, &other);
+    assert_eq!(format!("{key:?}"), "Key(..)");
+}
+
+#[test]
+fn every_changed_byte_and_every_truncation_is_detected() {
+    let (image, key) = image_of(b"some memory");
+    for index in 0..image.len() {
+        assert_damaged(&image[..index], &key);
+        let mut changed = image.clone();
+        changed[index] ^= 1;
+        assert_damaged(&changed, &key);
+    }
+    assert_damaged(&[&image[..], &[0]].concat(), &key);
+}
+
+#[test]
+fn chunks_cannot_be_reordered_or_left_out() {
+    let (image, key) = image_of(&[vec![1; CHUNK_BYTES], vec![2; CHUNK_BYTES]].concat());
+    let length = |bytes: &[u8]| 4 + u32::from_be_bytes(*bytes.first_chunk().unwrap()) as usize;
+    let chunks = &image[HEADER.len()..];
+    let (first, rest) = chunks.split_at(length(chunks));
+    let (second, end) = rest.split_at(length(rest));
+    assert!(stream_of(&[&HEADER, first, second, end].concat(), &key).is_ok());
+    assert_damaged(&[&HEADER, second, first, end].concat(), &key);
+    assert_damaged(&[&HEADER, first, end].concat(), &key);
+}
+
+#[test]
+fn fuzz_memory_images() {
+    let (image, key) = image_of(b"some memory");
+    test_fuzz::fuzz!("memory images", vec![image], |bytes: &[u8]| {
+        stream_of(bytes, &key).inspect(|stream| assert_eq!(stream, b"some memory")).is_ok()
+    });
+}
