@@ -1,4 +1,4 @@
-//! The gateway: E2B's SDKs, REST, judge jobs, previews, DNS and the console.
+//! The gateway: E2B's SDKs, REST, judge jobs, previews, DNS, SSH and the console.
 
 mod commands;
 mod console;
@@ -13,3 +13,4 @@ mod previews;
 mod rest;
 mod sdks;
 mod server;
+mod ssh;

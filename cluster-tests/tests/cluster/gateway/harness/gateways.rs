@@ -44,7 +44,7 @@ impl Gateways {
     pub async fn prepare(cluster: &Cluster, count: usize) -> Self {
         let own_token = cluster.create_token("gateway", v1::Role::Gateway, "").await;
         let token = cluster.create_token("tester", v1::Role::User, "default").await;
-        let ports = Ports::take(2 * count);
+        let ports = Ports::take(3 * count);
         let domain = |index| vec![format!("--domain=localhost:{}", ports.socket(index).port())];
         Self {
             token,
@@ -108,6 +108,23 @@ impl Gateways {
     /// A second reserved port, for `--dns-listen`.
     pub fn dns_address(&self, index: usize) -> SocketAddr {
         self.ports.socket(self.processes.len() + index)
+    }
+
+    /// A third reserved port, for `--ssh-listen`.
+    pub fn ssh_address(&self, index: usize) -> SocketAddr {
+        self.ports.socket(2 * self.processes.len() + index)
+    }
+
+    /// Starts or restarts all gateways with SSH and these further flags, which are split at whitespace.
+    pub async fn serve_ssh(&mut self, flags: &str) {
+        for index in 0..self.processes.len() {
+            let listen = format!("--ssh-listen={}", self.ssh_address(index));
+            self.flags[index].extend(flags.split_whitespace().map(str::to_owned).chain([listen]));
+            self.spawn(index);
+        }
+        for index in 0..self.processes.len() {
+            self.wait_ready(index).await;
+        }
     }
 
     /// `http://127.0.0.1:PORT`.

@@ -1,0 +1,109 @@
+//! Who may log in, and which boxes they get.
+
+use std::collections::BTreeSet;
+
+use cluster_tests::{Cluster, ClusterOptions};
+use futures::future::join_all;
+use sandkeeper_client::v1;
+
+use super::super::harness::Gateways;
+use super::harness::{Person, generate_key, read};
+
+async fn start(gateways: usize) -> (Cluster, Gateways) {
+    let options = ClusterOptions { nodes: 1, agents: 1, slots: 32, ..ClusterOptions::default() };
+    let cluster = Cluster::start_with(options).await;
+    let gateways = Gateways::prepare(&cluster, gateways).await;
+    (cluster, gateways)
+}
+
+async fn boxes(cluster: &Cluster) -> Vec<v1::Sandbox> {
+    cluster.client().list_all(v1::ListSandboxesRequest::default()).await.unwrap().sandboxes
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs OpenSSH"]
+async fn with_open_signup_each_key_gets_exactly_one_box() {
+    let (cluster, mut gateways) = start(2).await;
+    gateways
+        .serve_ssh("--ssh-template=shared/box --ssh-open-signup --ssh-signup-boxes=2 --ssh-signup-rate=12")
+        .await;
+    let ports = [0, 1].map(|index| gateways.ssh_address(index).port());
+    let person = async |name: String| Person::new(&cluster, &gateways, &name).await;
+    let ada = person("ada".into()).await;
+    ada.fails("", "true", 255, "the template box does not exist yet").await;
+    cluster.cli("template create box -n shared --warm-min 3 -- exec sleep 600").await;
+
+    let ten = join_all((0..10).map(|number| person(format!("key{number}")))).await;
+    join_all(
+        ten.iter().zip(0..).map(async |(person, number)| person.run(&format!("echo {number} > mine")).await),
+    )
+    .await;
+    let namespaces: BTreeSet<_> =
+        boxes(&cluster).await.into_iter().map(|sandbox| sandbox.namespace).collect();
+    assert_eq!((boxes(&cluster).await.len(), namespaces.len()), (10, 10));
+    let files = join_all(ten.iter().map(async |person| person.at(ports[1]).run("cat mine").await)).await;
+    assert_eq!(files.concat(), "0\n1\n2\n3\n4\n5\n6\n7\n8\n9\n");
+
+    // Simultaneous first logins, which also sign up, at two gateways.
+    let twin = person("twin".into()).await;
+    join_all(ports.map(async |port| twin.at(port).run("echo here >> visits").await)).await;
+    assert_eq!(twin.run("cat visits").await, "here\nhere\n");
+    assert_eq!(boxes(&cluster).await.len(), 11);
+    assert_eq!(read(&ada.known_hosts()).lines().collect::<BTreeSet<_>>().len(), 1, "there is one host key");
+
+    twin.run("spinup second").await;
+    twin.fails("", "spinup third", 255, "quota").await;
+
+    // The second gateway has signed up at most one key, and the first one 11 or 12.
+    person("last".into()).await.try_run("", "whoami").await;
+    person("late".into()).await.fails("", "whoami", 255, "too many new keys").await;
+    cluster.terminate_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs OpenSSH"]
+async fn only_registered_keys_log_in_and_they_reach_only_their_own_boxes() {
+    let (cluster, mut gateways) = start(2).await;
+    let host_key = generate_key(&cluster, "host", "ed25519").await;
+    gateways.flags[1].push("--ssh-login-rate=1".to_owned());
+    gateways.serve_ssh(&format!("--ssh-template=box --ssh-host-key-file={}", host_key.display())).await;
+    cluster.cli("template create box -- exec sleep 600").await;
+    let person = async |name| Person::registered(&cluster, &gateways, name).await;
+    let (ada, bob, gone) = tokio::join!(person("ada"), person("bob"), person("gone"));
+
+    let session = gone.spawn("", "echo ready; sleep 600");
+    session.prints("ready").await;
+    cluster.cli(&format!("ssh-key remove {}", gone.public_key().display())).await;
+    gone.fails("", "true", 255, "Permission denied (publickey)").await;
+    let public_host_key = read(&host_key.with_extension("key.pub"));
+    assert!(read(&ada.known_hosts()).contains(public_host_key.split(' ').nth(1).unwrap()));
+
+    let unknown = Person::new(&cluster, &gateways, "unknown").await;
+    unknown.fails("", "true", 255, "Permission denied (publickey)").await;
+    ada.fails("-oPreferredAuthentications=password", "true", 255, "Permission denied (publickey)").await;
+    let mut rsa = ada.clone();
+    rsa.key = generate_key(&cluster, "rsa", "rsa -b 2048").await;
+    rsa.register(&cluster).await;
+    rsa.run("help").await;
+    rsa.fails("-oPubkeyAcceptedAlgorithms=ssh-rsa", "help", 255, "Permission denied").await;
+
+    ada.run("spinup work").await;
+    let work = ada.sandbox(&cluster, "work").await;
+    cluster.cli("create plain -- exec sleep 600").await;
+    for name in ["work", &work.name, "plain"] {
+        bob.fails("", &format!("connect {name} true"), 255, "you have no box named").await;
+    }
+    bob.fails("", &format!("connect {} true", work.sandbox_id), 2, "not a valid box name").await;
+    bob.fails("", "remove work", 255, "you have no box named work").await;
+    bob.fails("-l box+work", "true", 255, "you have no box named work").await;
+    cluster.cli(&format!("create box-{}-planted -- exec sleep 600", bob.id().await)).await;
+    bob.fails("", "connect planted true", 255, "is not your box").await;
+    assert_eq!(bob.run("list").await.lines().count(), 1);
+
+    let limited = ada.at(gateways.ssh_address(1).port());
+    limited.run("help").await;
+    limited.fails("", "help", 255, "too many logins from your address").await;
+
+    session.prints("your key was removed").await;
+    cluster.terminate_all().await;
+}

@@ -1,0 +1,6 @@
+//! The gateway's SSH server, with OpenSSH's clients.
+
+mod boxes;
+mod harness;
+mod latency;
+mod logins;
