@@ -480,6 +480,11 @@ pub enum ReportedState {
     Idle,
     /// The virtual machine has ended, and its memory is on its machine volume.
     Saved(SavedMemory),
+    /// The virtual machine could not be saved, and stays frozen.
+    SaveFailed {
+        /// Why, for people.
+        reason: String,
+    },
     /// It could not be started, because its saved memory is damaged or missing.
     MemoryLost {
         /// Why, for people.

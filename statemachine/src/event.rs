@@ -275,6 +275,8 @@ pub enum EventKind {
         /// The generation.
         generation: Generation,
     },
+    /// A sandbox that is being saved is to continue afterwards.
+    SandboxResuming,
 }
 
 impl EventKind {
@@ -294,7 +296,7 @@ impl EventKind {
             Self::ClusterCreated { cluster_version, .. } | Self::ClusterUpgraded { cluster_version } => {
                 *cluster_version
             }
-            Self::SandboxSaved { .. } => BOXES_SINCE,
+            Self::SandboxSaved { .. } | Self::SandboxResuming => BOXES_SINCE,
             Self::Volume(event)
                 if matches!(
                     **event,

@@ -16,8 +16,10 @@ pub(super) fn change_status(
     version: u32,
 ) {
     let kept_wait = status.wait_until.filter(|_| version >= KEPT_SETTINGS_SINCE);
-    let mut new_reason =
-        !matches!(kind, EventKind::SandboxUpdated(_) | EventKind::SandboxLeaseConfirmed { .. });
+    let mut new_reason = !matches!(
+        kind,
+        EventKind::SandboxUpdated(_) | EventKind::SandboxLeaseConfirmed { .. } | EventKind::SandboxResuming
+    );
     match kind {
         EventKind::SandboxAllocated { generation, connection } => {
             let (agent, connection) = (subject_agent(header).clone(), connection.clone());
@@ -106,7 +108,9 @@ pub(super) fn change_status(
                 status.queued = revision;
             }
         }
-        EventKind::SandboxSuspended => status.suspension = status.suspension.or(Some(Suspension::Frozen)),
+        EventKind::SandboxSuspended if status.is_saved() => {}
+        EventKind::SandboxSuspended => status.suspension = Some(Suspension::Frozen),
+        EventKind::SandboxResuming => status.suspension = Some(Suspension::Resuming),
         EventKind::SandboxSaved { generation } => {
             release(status, *generation);
             assert!(status.held.is_empty(), "a saved sandbox holds no allocation");
@@ -117,7 +121,7 @@ pub(super) fn change_status(
         _ => unreachable!("apply_event passes only sandbox events here"),
     }
     status.suspension = status.suspension.filter(|suspension| match suspension {
-        Suspension::Frozen => matches!(status.phase, Phase::Running | Phase::Lost),
+        Suspension::Frozen | Suspension::Resuming => matches!(status.phase, Phase::Running | Phase::Lost),
         Suspension::Saved => matches!(status.phase, Phase::Stopped | Phase::Pending),
     });
     if new_reason {
@@ -142,7 +146,10 @@ pub(super) fn check_transition(sandbox: &Sandbox, kind: &EventKind, revision: Re
         }
         EventKind::SandboxStopped => &[Stopping],
         EventKind::SandboxSuspended if sandbox.status.is_saved() => &[Stopped],
-        EventKind::SandboxSuspended | EventKind::SandboxResumed | EventKind::SandboxClaimed(_) => &[Running],
+        EventKind::SandboxSuspended
+        | EventKind::SandboxResuming
+        | EventKind::SandboxResumed
+        | EventKind::SandboxClaimed(_) => &[Running],
         EventKind::SandboxStarted => &[Stopping, Stopped, Failed],
         _ => &[Pending, Allocated, Running, Terminating, Failed, Lost, Stopping, Stopped],
     };

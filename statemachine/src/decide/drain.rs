@@ -110,7 +110,7 @@ impl Draft {
         context: &mut dyn DecisionContext,
     ) {
         // A virtual machine that is being saved leaves by itself, and a reset would lose its memory.
-        if sandbox.status.is_suspended() && sandbox.spec.template.machine_mount().is_some() && !over {
+        if sandbox.is_saving() && !over {
             return;
         }
         let shape = sandbox.spec.template.shape();

@@ -169,9 +169,10 @@ fn allocated(state: &State, sandbox: &Sandbox, progress: Option<String>) -> Said
 
 fn suspended(sandbox: &Sandbox) -> Said {
     let agent = sandbox.status.agent.as_ref().map_or("?", |agent| agent.as_str());
-    let then = match sandbox.spec.template.machine_mount() {
-        Some(_) => "which releases its allocation once it has saved its memory",
-        None => "where it keeps its memory and its allocation",
+    let then = if sandbox.is_saving() {
+        "which is saving its memory"
+    } else {
+        "where it keeps its memory and its allocation"
     };
     let summary = format!(
         "The sandbox is suspended ({}). Its processes are frozen on agent {agent}, {then}.",

@@ -7,7 +7,7 @@ use crate::context::DecisionContext;
 use crate::draft::{Cause, Draft};
 use crate::event::EventKind;
 use crate::rejection::Rejection;
-use crate::state::{Phase, Sandbox};
+use crate::state::{Phase, SAVE_FAILED, Sandbox, Suspension};
 use crate::volume::{SavedMemory, VolumeEvent};
 
 impl Draft {
@@ -39,11 +39,30 @@ impl Draft {
             "",
         );
         // The reason says whether the idle policy has suspended it.
-        let reason = if status.is_suspended() { &status.reason } else { "its memory is saved" };
+        let reason = status
+            .reason
+            .split(SAVE_FAILED)
+            .next()
+            .filter(|_| status.is_suspended())
+            .unwrap_or("its memory is saved");
         self.push_sandbox(cause, sandbox, EventKind::SandboxSaved { generation }, reason);
-        if status.suspension.is_none() {
+        if status.suspension != Some(Suspension::Frozen) {
             self.push_sandbox(cause, sandbox, EventKind::SandboxStarted, "resumed while it was being saved");
             self.place_again(cause, sandbox, None, context);
+        }
+    }
+
+    /// Records why a virtual machine is only frozen.
+    pub(super) fn hear_save_failed(&mut self, cause: &mut Cause, sandbox: &Sandbox, why: &str) {
+        let why = why.strip_prefix(SAVE_FAILED.trim_start_matches("; ")).unwrap_or(why);
+        if sandbox.spec.template.is_golden() {
+            self.terminate(cause, sandbox, Some(0), why);
+            self.back_off(sandbox, &format!("its memory snapshot cannot be saved: {why}"));
+        } else if sandbox.status.suspension == Some(Suspension::Resuming) {
+            self.push_sandbox(cause, sandbox, EventKind::SandboxResumed, "");
+        } else {
+            let reason = format!("{}{SAVE_FAILED}{why}", sandbox.status.reason);
+            self.push_sandbox(cause, sandbox, EventKind::SandboxSuspended, reason);
         }
     }
 

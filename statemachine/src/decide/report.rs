@@ -73,6 +73,9 @@ impl Draft {
                 self.fail(cause, &sandbox, Some(generation), None, reason);
             }
             ReportedState::Saved(memory) if wanted => self.hear_saved(cause, &sandbox, memory, context),
+            ReportedState::SaveFailed { reason } if wanted && sandbox.is_saving() => {
+                self.hear_save_failed(cause, &sandbox, reason)
+            }
             ReportedState::MemoryLost { reason } if wanted => self.hear_memory_lost(cause, &sandbox, reason),
             ReportedState::AdmissionRefused { reason } if current && phase == Phase::Allocated => {
                 self.move_on(cause, &sandbox, reason, context);

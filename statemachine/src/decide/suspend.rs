@@ -10,7 +10,7 @@ use crate::draft::{Cause, Draft};
 use crate::event::EventKind;
 use crate::options::IdleAction;
 use crate::rejection::Rejection;
-use crate::state::{IDLE_REASON, Phase, Sandbox};
+use crate::state::{IDLE_REASON, Phase, Sandbox, Suspension};
 
 impl Draft {
     pub(super) fn suspend_sandbox(
@@ -24,7 +24,8 @@ impl Draft {
             require_running(&sandbox, "suspend")?;
         }
         // The repeated event replaces the reason, so that nothing wakes the sandbox any more.
-        if (is_saved || sandbox.status.is_suspended()) && !sandbox.status.idle_timed_out() {
+        let stays = matches!(sandbox.status.suspension, Some(Suspension::Frozen | Suspension::Saved));
+        if stays && !sandbox.status.idle_timed_out() {
             return Ok(self.answer_about(&sandbox, sandbox.status.revision));
         }
         if !is_saved && !self.can_freeze(&sandbox) {
@@ -49,10 +50,12 @@ impl Draft {
             return self.start(cause, &sandbox, false, context);
         }
         require_running(&sandbox, "resume")?;
-        if !sandbox.status.is_suspended() {
+        if sandbox.status.suspension != Some(Suspension::Frozen) {
             return Ok(self.answer_about(&sandbox, sandbox.status.revision));
         }
-        self.push_sandbox(cause, &sandbox, EventKind::SandboxResumed, "");
+        // A save cannot be cancelled, and the sandbox must not look RUNNING until it is restored.
+        let kind = if sandbox.is_saving() { EventKind::SandboxResuming } else { EventKind::SandboxResumed };
+        self.push_sandbox(cause, &sandbox, kind, "");
         Ok(self.answer_about(&sandbox, self.state().revision()))
     }
 

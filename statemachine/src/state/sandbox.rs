@@ -16,6 +16,8 @@ use crate::text_map::Labels;
 
 /// Begins the reason of a sandbox that its idle policy has suspended or stopped. Stored states contain it.
 pub(crate) const IDLE_REASON: &str = "idle for";
+/// Is added to the reason of a virtual machine that stays frozen. Stored states contain it.
+pub(crate) const SAVE_FAILED: &str = "; cannot save the memory: ";
 
 /// Where a sandbox is in its life.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -74,6 +76,8 @@ pub enum Suspension {
     Frozen,
     /// Its memory is on its machine volume, and it has no allocation. Since version 10.
     Saved,
+    /// It was resumed while its memory was being saved, and is restored once that is done. Since version 10.
+    Resuming,
 }
 
 /// A sandbox, as it was at some revision. Clones share its record, and a tree of them moves and copies only pointers.
@@ -243,6 +247,13 @@ impl Sandbox {
     /// What this generation holds; None: nothing.
     pub fn allocation(&self, generation: Generation) -> Option<&Held> {
         self.status.held.iter().find(|held| held.generation == generation)
+    }
+
+    /// Whether its agent is to save its memory, and has not failed to.
+    pub fn is_saving(&self) -> bool {
+        self.status.is_suspended()
+            && self.spec.template.machine_mount().is_some()
+            && !self.status.reason.contains(SAVE_FAILED)
     }
 
     /// The idle policy in force. That of a warm instance begins with its claim.

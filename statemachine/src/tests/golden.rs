@@ -213,6 +213,7 @@ fn number(kind: &EventKind) -> u32 {
         EventKind::Template(_) => 38,
         EventKind::Job(_) => 39,
         EventKind::SandboxSaved { .. } => 40,
+        EventKind::SandboxResuming => 41,
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use sandkeeper_statemachine::{Command, Outcome, Phase, Request, Sandbox, SandboxRef, Target};
+use sandkeeper_statemachine::{Command, Outcome, Phase, Request, Sandbox, SandboxRef, Suspension, Target};
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
@@ -48,7 +48,7 @@ impl Api {
     ) -> Result<Outcome, Status> {
         let sandbox = SandboxRef::Id { namespace: source.spec.name.namespace.clone(), id: source.id.clone() };
         let target = Target { sandbox, expected_revision: None };
-        let runs = source.status.suspension.is_none();
+        let runs = matches!(source.status.suspension, None | Some(Suspension::Resuming));
         let forked = async {
             let mut revision = source.status.revision;
             if runs
@@ -86,7 +86,7 @@ impl Api {
         let is_saved = |view: &View| match view.state.sandbox(&source.id) {
             _ if view.revision() < revision => None,
             Some(now) if view.state.is_saved_in_store(now) => Some(true),
-            Some(now) if now.status.is_suspended() || now.status.is_saved() => None,
+            Some(now) if now.is_saving() || now.status.is_saved() => None,
             _ => Some(false),
         };
         let (code, why) = loop {
@@ -94,7 +94,10 @@ impl Api {
             match parts.waiters.until(&source.id, parts.raft.replica(), until, is_saved).await {
                 Some((_, true)) => return Ok(()),
                 Some((_, false)) => {
-                    break (Code::FailedPrecondition, "it was resumed or ended meanwhile; try again");
+                    break (
+                        Code::FailedPrecondition,
+                        "the save has failed, or it was resumed or ended meanwhile; see `sandkeeper history`",
+                    );
                 }
                 None if Instant::now() >= deadline => {
                     break (Code::DeadlineExceeded, "the deadline has passed; try again with a longer one");

@@ -373,6 +373,9 @@ impl Worker {
                 } else {
                     self.unconfirmed.remove(id);
                 }
+                if let Some(reason) = self.activity.save_error(sandbox) {
+                    self.report(id, generation, ReportedState::SaveFailed { reason });
+                }
                 if runs && self.activity.is_idle(sandbox) {
                     self.report(id, generation, ReportedState::Idle);
                 }

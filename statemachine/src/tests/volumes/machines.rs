@@ -38,8 +38,33 @@ fn a_drain_lets_a_save_finish_and_a_late_resume_restores_it() {
     world.must(drain("a1", false));
     world.keep_house();
     world.must(resume("box"));
+    assert_eq!(world.sandbox("box").status.phase_name(), "SUSPENDED");
     world.save("box", "k1");
     assert_eq!((world.place_of("box"), world.memory_of("box")), ("ALLOCATED a2".into(), Some("k1".into())));
+}
+
+#[test]
+fn a_machine_that_cannot_be_saved_stays_frozen_and_says_why() {
+    let mut world = vm_cluster();
+    world.launch(with_image(with_home("box")));
+    world.must(suspend("box"));
+    let failed = || ReportedState::SaveFailed { reason: "cannot save the memory: disk full".into() };
+    let mut resumed = world.clone();
+    resumed.must(resume("box"));
+    resumed.hear("box", failed());
+    assert_eq!(resumed.sandbox("box").status.phase_name(), "RUNNING");
+
+    world.hear("box", failed());
+    world.hear("box", failed());
+    assert_eq!(
+        world.sandbox("box").status.reason,
+        "suspended by the caller; cannot save the memory: disk full"
+    );
+    world.must(resume("box"));
+    assert_eq!(
+        (world.sandbox("box").status.phase_name(), world.sandbox("box").status.generation),
+        ("RUNNING", 1)
+    );
 }
 
 #[test]

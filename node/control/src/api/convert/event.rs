@@ -149,7 +149,7 @@ pub(crate) fn event_type(kind: &EventKind) -> v1::EventType {
         EventKind::VolumeSnapshot(event) => volume_event::snapshot_event_type(event),
         EventKind::SandboxSuspended => v1::EventType::SandboxSuspended,
         EventKind::SandboxSaved { .. } => v1::EventType::SandboxSaved,
-        EventKind::SandboxResumed => v1::EventType::SandboxResumed,
+        EventKind::SandboxResumed | EventKind::SandboxResuming => v1::EventType::SandboxResumed,
         EventKind::SandboxClaimed(_) => v1::EventType::SandboxClaimed,
         EventKind::Template(event) => match event.change {
             TemplateChange::Created { .. } => v1::EventType::TemplateCreated,

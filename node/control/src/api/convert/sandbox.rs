@@ -245,10 +245,10 @@ pub(crate) fn phase(sandbox: &Sandbox) -> v1::Phase {
 }
 
 fn suspension(sandbox: &Sandbox) -> v1::Suspension {
-    match (sandbox.status.is_suspended(), sandbox.spec.template.machine_mount()) {
-        (true, Some(_)) => v1::Suspension::Saving,
-        (true, None) => v1::Suspension::Frozen,
-        _ if sandbox.status.is_saved() => v1::Suspension::Saved,
+    match sandbox.status.phase {
+        Phase::Running if sandbox.is_saving() => v1::Suspension::Saving,
+        Phase::Running if sandbox.status.is_suspended() => v1::Suspension::Frozen,
+        Phase::Stopped if sandbox.status.is_saved() => v1::Suspension::Saved,
         _ => v1::Suspension::Unspecified,
     }
 }

@@ -27,15 +27,24 @@ impl SuspensionTerms {
     }
 }
 
-/// The last report of each running sandbox that has such terms, and whether it was idle.
+/// The last report of each running sandbox that has such terms.
 #[derive(Default)]
-pub(super) struct Activity(HashMap<SandboxId, (SuspensionTerms, bool)>);
+pub(super) struct Activity(HashMap<SandboxId, Reported>);
+
+struct Reported {
+    terms: SuspensionTerms,
+    idle: bool,
+    /// Why a frozen virtual machine is not saved.
+    save_error: Option<String>,
+}
 
 impl Activity {
     pub(super) fn hear(&mut self, id: &SandboxId, report: &v1::SandboxReport) {
         let terms = SuspensionTerms::reported(report);
         if report.state() == v1::SandboxState::Running && terms != SuspensionTerms::default() {
-            self.0.insert(id.clone(), (terms, report.idle));
+            let save_error =
+                (terms.frozen && report.reason.starts_with("cannot save")).then(|| report.reason.clone());
+            self.0.insert(id.clone(), Reported { terms, idle: report.idle, save_error });
         } else {
             self.0.remove(id);
         }
@@ -43,13 +52,18 @@ impl Activity {
 
     /// Whether the agent has reported the terms that the state wants.
     pub(super) fn has_terms(&self, sandbox: &Sandbox) -> bool {
-        self.0.get(&sandbox.id).map(|(terms, _)| *terms).unwrap_or_default()
+        self.0.get(&sandbox.id).map(|reported| reported.terms).unwrap_or_default()
             == SuspensionTerms::wanted(sandbox)
+    }
+
+    /// Why the agent has not saved a sandbox that the state expects it to save.
+    pub(super) fn save_error(&self, sandbox: &Sandbox) -> Option<String> {
+        self.0.get(&sandbox.id).filter(|_| sandbox.is_saving())?.save_error.clone()
     }
 
     /// Whether the idle policy applies now. A report from before a resume or a claim has other terms.
     pub(super) fn is_idle(&self, sandbox: &Sandbox) -> bool {
-        let is_idle = |(terms, idle): &(SuspensionTerms, bool)| *idle && !terms.frozen;
+        let is_idle = |reported: &Reported| reported.idle && !reported.terms.frozen;
         self.0.get(&sandbox.id).is_some_and(is_idle)
             && self.has_terms(sandbox)
             && sandbox.status.phase == Phase::Running
