@@ -5,7 +5,7 @@ mod detached;
 mod files;
 mod ports;
 mod processes;
-mod pty;
+pub mod pty;
 mod slow;
 mod terminal;
 
@@ -26,7 +26,7 @@ fn exec(cluster: &Cluster, nodes: &[usize]) -> Command {
 }
 
 /// Runs a command with this input, to its end.
-async fn run(mut command: Command, input: &[u8]) -> (Ended, Vec<u8>) {
+pub async fn run(mut command: Command, input: &[u8]) -> (Ended, Vec<u8>) {
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().unwrap();
     let mut stdin = child.stdin.take().unwrap();

@@ -1,0 +1,75 @@
+//! Commands and files, in the sandbox `web`.
+
+use std::fs;
+use std::os::unix::fs::{PermissionsExt as _, symlink};
+use std::path::Path;
+
+use tokio::process::Command;
+
+use super::subject::{Runtime, Subject};
+use crate::exec::pty::Session;
+use crate::exec::run;
+
+/// Binary data that is larger than the buffers on its way.
+fn data() -> Vec<u8> {
+    (0..1_500_000u32).map(|index| (index.wrapping_mul(index) >> 9) as u8).collect()
+}
+
+fn command(subject: &Subject<'_>, line: &str) -> Command {
+    let mut command = Command::from(subject.command(line));
+    command.kill_on_drop(true);
+    command
+}
+
+pub async fn exec_has_streams_and_exit_codes(subject: &Subject<'_>) {
+    let line = "exec -i web -e A=b --working-dir /home/agent -- cat; echo $A $GREETING $PWD >&2; exit 3";
+    let (ended, output) = run(command(subject, line), &data()).await;
+    assert_eq!((ended.code, ended.stderr.as_str()), (Some(3), "b hello /home/agent\n"));
+    assert!(output == data(), "{} bytes came back", output.len());
+
+    assert_eq!(subject.try_cli("exec web -- kill -9 $$").await.code, Some(137));
+    assert_ne!(subject.try_cli("exec web --timeout 100ms -- sleep 600").await.code, Some(0));
+    let mut missing = command(subject, "exec web");
+    missing.args(["--", "no-such-program"]);
+    let (ended, _) = run(missing, b"").await;
+    assert!(ended.code == Some(127) && ended.stderr.contains("no-such-program"), "{ended:#?}");
+}
+
+pub async fn exec_has_a_terminal(subject: &Subject<'_>) {
+    let mut session = Session::start(&command(subject, "exec -it web -- exec sh"), 31, 97);
+    // The quotes tell the shell's output from the echo of the input.
+    session.type_in("echo it-\"runs\" $TERM $(stty size)\n");
+    session.until_shown("it-runs vt100 31 97").await;
+    session.resize(40, 120);
+    session.type_in("until stty size | grep -q '40 120'; do sleep 0.05; done; echo new-\"size\"\n");
+    session.until_shown("new-size").await;
+    session.type_in("exit 9\n");
+    assert_eq!(session.ended().await.code(), Some(9), "{}", session.shown());
+}
+
+pub async fn files_are_copied_both_ways(subject: &Subject<'_>) {
+    let [sent, received] = ["sent", "received"].map(|name| subject.folder().join(name));
+    fs::create_dir(&sent).unwrap();
+    fs::write(sent.join("data"), data()).unwrap();
+    fs::set_permissions(sent.join("data"), fs::Permissions::from_mode(0o750)).unwrap();
+    symlink("data", sent.join("link")).unwrap();
+    subject.cli(&format!("cp {} web:/home/agent/copy", sent.display())).await;
+    assert_eq!(subject.exec("web", "stat -Lc '%s %a' /home/agent/copy/link").await, "1500000 750");
+    let listing = subject.cli("files list web:/home/agent/copy").await;
+    assert!(listing.contains("data") && listing.contains("link"), "{listing}");
+
+    subject.cli(&format!("cp web:/home/agent/copy {}", received.display())).await;
+    assert!(fs::read(received.join("data")).unwrap() == data());
+    assert_eq!(fs::read_link(received.join("link")).unwrap(), Path::new("data"));
+    let missing = subject.try_cli(&format!("cp web:/home/agent/missing {}", received.display())).await;
+    missing.failed_saying(&["/home/agent/missing"]);
+}
+
+pub async fn exec_selects_a_user_only_with_an_image(subject: &Subject<'_>) {
+    let ended = subject.try_cli("exec web --user app -- id -u").await;
+    if subject.runtime == Runtime::Process {
+        assert!(ended.code == Some(125) && ended.stderr.contains("cannot select a user"), "{ended:#?}");
+    } else {
+        assert_eq!(ended.stdout, "1000\n", "{ended:#?}");
+    }
+}

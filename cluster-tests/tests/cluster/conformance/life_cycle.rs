@@ -1,0 +1,131 @@
+//! Starts, stops, limits and failures.
+
+use cluster_tests::eventually;
+use sandkeeper_client::v1::Phase;
+use tokio::net::TcpStream;
+
+use super::network::{ALLOWED, page};
+use super::subject::Subject;
+
+/// Serves its home, and becomes ready a second later. The file `allocate` makes it allocate 1 GiB.
+const WEB: &str = r#"
+    cd /home/agent; rm -f ready
+    trap 'echo graceful > stopped; exit 0' TERM
+    echo out; echo err >&2; echo started >> starts
+    busybox httpd -p 8080; busybox httpd -p 127.0.0.1:8081
+    sleep 1; echo ready > next; mv next ready
+    until [ -e allocate ]; do sleep 0.5; done
+    exec busybox awk 'BEGIN { s = "x"; for (i = 0; i < 20; i++) s = s s; for (i = 0; i < 1024; i++) a[i] = s i }'
+"#;
+
+pub async fn web_is_running_once_its_probe_passes(subject: &Subject<'_>) {
+    let flags = format!(
+        "--home-size 16MiB -e GREETING=hello -p 8080 --ready-http 8080/ready --ready-period 100ms --grace 50s \
+         --egress-allow {ALLOWED}"
+    );
+    subject.create("web", &flags, WEB).await;
+    assert_eq!(page(&subject.get("web").await.endpoints[0], "/ready").await.unwrap(), "ready\n");
+    assert_eq!(subject.cli("logs web").await, "out\nerr\n");
+}
+
+pub async fn web_survives_a_restart_of_the_agent(subject: &mut Subject<'_>) {
+    let before = subject.get("web").await;
+    subject.cli("exec web --detach --name sleeper -- exec sleep 600").await;
+    subject.cluster.kill_agent(0);
+    assert_eq!(page(&before.endpoints[0], "/starts").await.unwrap(), "started\n");
+    subject.cluster.start_agent(0);
+    let starts = eventually("the agent runs commands again", || async {
+        let ended = subject.try_cli("exec web -- cat /home/agent/starts").await;
+        if ended.code == Some(0) { Ok(ended.stdout) } else { Err(ended.stderr) }
+    })
+    .await;
+    assert_eq!(starts, "started\n");
+    assert_eq!(subject.reaches("web", Phase::Running).await.generation, before.generation);
+    assert!(subject.cli("process list web").await.contains("sleeper"));
+    assert_eq!(subject.cli("logs web").await, "out\nerr\n");
+}
+
+pub async fn a_stop_is_graceful_and_keeps_the_home(subject: &Subject<'_>) {
+    let full = subject.try_cli("exec web -- dd if=/dev/zero of=/home/agent/big bs=1M count=20").await;
+    assert!(full.stderr.contains("No space left on device"), "{full:#?}");
+    subject.exec("web", "rm /home/agent/big").await;
+
+    subject.cli("stop web --wait").await;
+    subject.cli("start web").await;
+    subject.reaches("web", Phase::Running).await;
+    let kept = subject.exec("web", "cd /home/agent; cat stopped starts; wc -c < copy/data").await;
+    assert_eq!(kept, "graceful\nstarted\nstarted\n1500000");
+}
+
+pub async fn the_memory_limit_holds(subject: &Subject<'_>) {
+    // The sandbox may end before this command does.
+    subject.try_cli("exec web -- touch /home/agent/allocate").await;
+    let failed = subject.reaches("web", Phase::Failed).await;
+    assert!(failed.reason.contains("out of memory") && failed.exit_code == Some(137), "{failed:#?}");
+}
+
+/// Starts two sandboxes without volumes, with the other kinds of probe.
+pub async fn start_counter_and_brief(subject: &Subject<'_>) {
+    let count = "busybox httpd -p 8080; i=0; while :; do echo $((i += 1)); sleep 0.2; done";
+    let probe = "--ready-period 100ms --ready-timeout 30s -p 8080";
+    let (by_port, by_command) =
+        (format!("{probe} --ready-tcp 8080"), format!("{probe} --ready-command true"));
+    tokio::join!(
+        subject.create("counter", &by_port, count),
+        subject.create("brief", &by_command, "exec busybox httpd -f -p 8080")
+    );
+}
+
+/// Returns the log of the frozen sandbox.
+pub async fn freeze_counter(subject: &Subject<'_>) -> String {
+    // The command warns until the agent has confirmed the freeze.
+    eventually("counter is frozen", || async {
+        let ended = subject.try_cli("suspend counter").await;
+        if ended.stderr.is_empty() { Ok(()) } else { Err(ended.stderr) }
+    })
+    .await;
+    let refused = subject.try_cli("exec counter -- true").await;
+    assert!(refused.code == Some(125) && refused.stderr.contains("sandkeeper resume"), "{refused:#?}");
+    subject.cli("logs counter").await
+}
+
+pub async fn a_job_without_a_network_has_its_exit_code(subject: &Subject<'_>) {
+    let script = "sleep 1; echo interfaces: $(busybox ip -o address | cut -d' ' -f2 | uniq); exit 7";
+    let ended = subject.try_cli(&format!("run {} --network none -- {script}", subject.flags())).await;
+    assert_eq!((ended.code, ended.stdout.as_str()), (Some(7), "interfaces: lo\n"), "{ended:#?}");
+}
+
+pub async fn counter_stood_still_and_continues(subject: &Subject<'_>, frozen_log: &str) {
+    assert_eq!(subject.cli("logs counter").await, frozen_log);
+    subject.cli("resume counter").await;
+    let log = eventually("counter continues", || async {
+        let log = subject.cli("logs counter").await;
+        if log.lines().count() > frozen_log.lines().count() + 1 { Ok(log) } else { Err(log) }
+    })
+    .await;
+    let complete = log.rsplit_once('\n').unwrap().0;
+    assert!(complete.lines().zip(1..).all(|(line, number)| line.parse() == Ok(number)), "{log}");
+}
+
+pub async fn expiry_and_leases_hold_without_the_agent(subject: &mut Subject<'_>) {
+    let sandboxes = [subject.get("counter").await, subject.get("brief").await];
+    // The command warns unless the agent has confirmed the update.
+    for update in ["counter --failure-policy auto-recreate --recovery-timeout 5s", "brief --ttl 5s"] {
+        eventually("the agent confirms the update", || async {
+            let ended = subject.try_cli(&format!("update {update}")).await;
+            if ended.stderr.is_empty() { Ok(()) } else { Err(ended.stderr) }
+        })
+        .await;
+    }
+    subject.cluster.kill_agent(0);
+    for sandbox in &sandboxes {
+        // A port stays open for as long as its sandbox exists.
+        eventually(&format!("{} has ended", sandbox.name), || async {
+            let connected = TcpStream::connect(&sandbox.endpoints[0]).await;
+            if connected.is_err() { Ok(()) } else { Err("its port is open".to_owned()) }
+        })
+        .await;
+    }
+    subject.cli("terminate counter").await;
+    subject.cluster.start_agent(0);
+}

@@ -1,0 +1,3 @@
+//! Sandboxes that are virtual machines.
+
+pub mod harness;
