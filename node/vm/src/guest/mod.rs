@@ -19,7 +19,7 @@ mod output;
 mod root;
 mod sandbox;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 
 use std::convert::Infallible;
 use std::ffi::OsString;

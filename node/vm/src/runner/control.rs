@@ -14,8 +14,8 @@ use super::image;
 use super::record::{End, Recorder};
 use super::server::Order;
 use super::start::Storage;
-use super::text::cannot;
 use super::wire::{Change, State};
+use crate::context::Context;
 use crate::memory::Key;
 use crate::protocol::Request;
 use crate::qemu::Qmp;
@@ -67,7 +67,7 @@ impl Control<'_> {
                         Change::Resume => self.resume().await,
                         Change::Save => match self.save().await {
                             Ok(key) => return key,
-                            Err(error) => Err(cannot("save the memory")(error)),
+                            Err(error) => Err(error).cannot("save the memory"),
                         },
                     };
                     let _ = caller.send(result);

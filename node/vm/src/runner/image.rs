@@ -18,7 +18,7 @@ use tokio::time::timeout;
 use super::launch::wide_pipe;
 use super::record::StartError;
 use super::spec::remove_if_present;
-use super::text::cannot;
+use crate::context::Context;
 use crate::memory::{self, Key, ReadError};
 use crate::qemu::{MIB, Qmp};
 
@@ -61,7 +61,7 @@ pub(super) async fn discard(path: &Path) -> io::Result<File> {
         File::open(path.parent().unwrap_or(Path::new("/")))?.sync_all()?;
         io::Result::Ok(file)
     };
-    spawn_blocking(replace).await?.map_err(cannot("delete the memory image"))
+    spawn_blocking(replace).await?.cannot("delete the memory image")
 }
 
 /// Writes the memory of a stopped VM, and makes it and the disks durable. After a failure, the VM is still stopped and

@@ -20,7 +20,7 @@ use nix::unistd::{Gid, Pid, Uid, chdir, chroot, pivot_root, setgroups, setresgid
 use rustix::io::{FdFlags, fcntl_setfd};
 
 use super::spec::Spec;
-use super::text::cannot;
+use crate::context::Context;
 use crate::qemu::{Accelerator, Arguments};
 
 /// Where QEMU finds the guest's kernel.
@@ -38,10 +38,10 @@ pub(super) fn exec_qemu(
     runner: Pid,
 ) -> io::Result<Infallible> {
     // Stop signals are sent to the runner's process group, and are meant for the workload.
-    setsid().map_err(cannot("create a session"))?;
+    setsid().cannot("create a session")?;
     unshare(CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWNET | CloneFlags::CLONE_NEWIPC)
-        .map_err(cannot("create namespaces for QEMU"))?;
-    enter_root(spec, &directory.join("vm-root")).map_err(cannot("prepare QEMU's root directory"))?;
+        .cannot("create namespaces for QEMU")?;
+    enter_root(spec, &directory.join("vm-root")).cannot("prepare QEMU's root directory")?;
     become_user(spec.uid)?;
     // Changing the user clears this, so it comes afterwards.
     prctl::set_pdeathsig(Signal::SIGKILL)?;
@@ -54,12 +54,12 @@ pub(super) fn exec_qemu(
     SigSet::empty().thread_set_mask()?;
     let program = &spec.machine.qemu.program;
     let error = Command::new(program).args(arguments.list()).env_clear().exec();
-    Err(cannot(format!("run {} as user {}", program.display(), spec.uid))(error))
+    Err(error).cannot(format!("run {} as user {}", program.display(), spec.uid))
 }
 
 /// Leaves the runner only the files that it has open. Its root becomes `directory`, which it may not read.
 pub(super) fn confine_runner(directory: &Path, uid: u32) -> io::Result<()> {
-    chroot(directory).and_then(|()| chdir("/")).map_err(cannot("change the runner's root directory"))?;
+    chroot(directory).and_then(|()| chdir("/")).cannot("change the runner's root directory")?;
     become_user(uid)?;
     Ok(prctl::set_dumpable(false)?)
 }
@@ -74,7 +74,7 @@ fn become_user(id: u32) -> io::Result<()> {
         .and_then(|()| setresgid(group, group, group))
         .and_then(|()| setresuid(user, user, user))
         .and_then(|()| prctl::set_no_new_privs())
-        .map_err(cannot(format!("switch to user {id}")))
+        .cannot(format!("switch to user {id}"))
 }
 
 fn enter_root(spec: &Spec, root: &Path) -> io::Result<()> {
@@ -84,11 +84,11 @@ fn enter_root(spec: &Spec, root: &Path) -> io::Result<()> {
     mount(Some("tmpfs"), root, Some("tmpfs"), MsFlags::MS_NOSUID, Some("mode=755"))?;
     let inside = |path: &Path| root.join(path.strip_prefix("/").unwrap_or(path));
     for path in visible_paths(&spec.machine.qemu.program).iter().filter(|path| path.exists()) {
-        bind(path, &inside(path)).map_err(cannot(format!("mount {}", path.display())))?;
+        bind(path, &inside(path)).cannot(format!("mount {}", path.display()))?;
     }
     for (source, target) in [(&spec.kernel, KERNEL), (&spec.initramfs, INITRAMFS)] {
         let target = inside(Path::new(target));
-        provide(source, &target).map_err(cannot(format!("read {}", source.display())))?;
+        provide(source, &target).cannot(format!("read {}", source.display()))?;
     }
     if spec.machine.accelerator() == Accelerator::Kvm {
         // A node of its own, so that QEMU needs no group of the host.

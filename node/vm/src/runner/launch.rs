@@ -11,8 +11,8 @@ use nix::unistd::{Pid, dup2_stderr, dup2_stdin, dup2_stdout};
 
 use super::jail;
 use super::spec::Spec;
-use super::text::cannot;
 use crate::boot::KERNEL_ARGUMENTS;
+use crate::context::Context;
 use crate::protocol::PORT_NAME;
 use crate::qemu::{Arguments, MAX_DISKS};
 
@@ -39,7 +39,7 @@ pub(super) fn launch(spec: &Spec, directory: &Path) -> io::Result<Launched> {
     let (arguments, ends) = prepare(spec)?;
     let ((console, stdout), (errors, stderr)) = (io::pipe()?, io::pipe()?);
     let (stdin, runner) = (File::open("/dev/null")?, Pid::this());
-    match fork().map_err(cannot("start QEMU"))? {
+    match fork().cannot("start QEMU")? {
         Fork::Parent(pid) => Ok(Launched { pid: Pid::from_raw(pid), console, errors, ends }),
         Fork::Child => {
             let redirected =
@@ -69,13 +69,13 @@ fn prepare(spec: &Spec) -> io::Result<(Arguments, Ends)> {
     let mut disks = Vec::new();
     for disk in &spec.disks {
         let file = File::options().read(true).write(!disk.read_only).open(&disk.path);
-        let file = file.map_err(cannot(format!("open {}", disk.path.display())))?;
+        let file = file.cannot(format!("open {}", disk.path.display()))?;
         disks.push(file.try_clone()?);
         arguments.disk(file.into(), disk.read_only, &disk.serial);
     }
     if let Some(tap) = &spec.tap {
         let device = sandkeeper_ioctls::open_tap(&tap.name);
-        arguments.network(device.map_err(cannot(format!("open the tap device {}", tap.name)))?, tap.mac);
+        arguments.network(device.cannot(format!("open the tap device {}", tap.name))?, tap.mac);
     }
     let mut incoming = None;
     if spec.restore.is_some() {

@@ -19,6 +19,8 @@ mod record;
 mod server;
 mod spec;
 mod start;
+#[cfg(test)]
+mod tests;
 mod text;
 pub(crate) mod wire;
 
@@ -46,8 +48,9 @@ pub use self::record::{End, Record, StartError};
 use self::server::Shared;
 pub use self::spec::{Disk, Spec, Tap};
 use self::start::{Failed, Vm};
-use self::text::{cannot, printable};
+use self::text::printable;
 use self::wire::State;
+use crate::context::Context;
 use crate::protocol::{Reply, Request};
 
 /// The runner's first argument. The second is the directory that [`Spec::write`] has prepared.
@@ -78,12 +81,12 @@ fn run_in(directory: &Path) -> io::Result<u8> {
     SigSet::all().thread_block()?;
     // This applies to one thread and is inherited, so it comes before the others start.
     prctl::set_no_new_privs()?;
-    let mut recorder = Recorder::create(directory).map_err(cannot("create the VM's record"))?;
+    let mut recorder = Recorder::create(directory).cannot("create the VM's record")?;
     let mut runtime = None;
     let mut server = None;
     let mut attempt = || {
-        let listener = listen(directory).map_err(cannot("create the runner's socket"))?;
-        let spec = Spec::take(directory).map_err(cannot("read the VM's spec"))?;
+        let listener = listen(directory).cannot("create the runner's socket")?;
+        let spec = Spec::take(directory).cannot("read the VM's spec")?;
         let launched = launch::launch(&spec, directory)?;
         let runtime = runtime.insert(tokio::runtime::Builder::new_current_thread().enable_all().build()?);
         runtime.block_on(async {

@@ -13,8 +13,9 @@ use super::guest::{Guest, unexpected};
 use super::launch::Ends;
 use super::record::{Recorder, StartError};
 use super::spec::Spec;
-use super::text::{cannot, printable};
+use super::text::printable;
 use super::{image, jail};
+use crate::context::Context;
 use crate::protocol::{Failure, Reply, Request};
 use crate::qemu::Qmp;
 
@@ -78,10 +79,7 @@ pub(super) async fn start(
 
     let host = |error: io::Error| Failed::Certain(StartError::Host(printable(error)));
     if restores {
-        recorder
-            .update(|record| record.memory_consumed = true)
-            .map_err(cannot("write the record"))
-            .map_err(host)?;
+        recorder.update(|record| record.memory_consumed = true).cannot("write the record").map_err(host)?;
     }
     let mut storage = None;
     if let Some(path) = &spec.memory_image {
@@ -110,7 +108,7 @@ pub(super) async fn start(
         }
     })
     .await?;
-    recorder.update(|record| record.started = true).map_err(cannot("write the record")).map_err(host)?;
+    recorder.update(|record| record.started = true).cannot("write the record").map_err(host)?;
     Ok(Vm { qmp, guest, storage })
 }
 

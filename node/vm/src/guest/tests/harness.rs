@@ -8,7 +8,7 @@ use std::time::{Duration, Instant, SystemTime};
 use sandkeeper_guest::frame;
 use sandkeeper_proto::v1::{self, exec_output::Output, exec_task::Task};
 use tempfile::TempDir;
-use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::net::UnixListener;
 
 use crate::boot::{self, KERNEL_ARGUMENTS, Kernel};
@@ -16,19 +16,26 @@ use crate::channel::{Session, Stream};
 use crate::protocol::{IMAGE_DISK, PORT_NAME, PROGRAM_DISK, ROOT_DISK, Reply, Request, Spec};
 
 /// The files of a VM, which outlast its boots.
-pub(super) struct Disks {
+pub(crate) struct Disks {
     dir: TempDir,
     /// The serial number and file of each, and whether it is read-only.
-    attached: Vec<(&'static str, PathBuf, bool)>,
+    pub(crate) attached: Vec<(&'static str, PathBuf, bool)>,
 }
 
-pub(super) fn run(command: &mut Command) {
+pub(crate) fn run(command: &mut Command) {
     let output = command.output().unwrap();
     assert!(output.status.success(), "{command:?}: {output:?}");
 }
 
+/// The program of the guest and the runner.
+pub(crate) fn example() -> PathBuf {
+    let program = std::env::current_exe().unwrap().parent().unwrap().with_file_name("examples/vm");
+    assert!(program.exists(), "run `cargo build -p sandkeeper-vm --example vm` first");
+    program
+}
+
 impl Disks {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let (files, image) = (dir.path().join("files"), dir.path().join("image"));
         let script = "mkdir -p $0/bin $0/etc $0/tmp; cd $0; chmod 1777 tmp; cp $(command -v busybox) bin/
@@ -36,9 +43,7 @@ impl Disks {
             printf 'root:x:0:0::/root:/bin/sh\\napp:x:1000:1001::/home/app:/bin/sh\\n' > etc/passwd";
         run(Command::new("sh").args(["-ec", script]).arg(&files));
         run(Command::new("mkfs.erofs").arg("--all-root").arg(&image).arg(&files));
-        let program = std::env::current_exe().unwrap().parent().unwrap().with_file_name("examples/vm");
-        assert!(program.exists(), "run `cargo build -p sandkeeper-vm --example vm` first");
-        let program = boot::program_disk(&program, dir.path()).unwrap();
+        let program = boot::program_disk(&example(), dir.path()).unwrap();
         let mut disks =
             Self { dir, attached: vec![(IMAGE_DISK, image, true), (PROGRAM_DISK, program, true)] };
         disks.add(ROOT_DISK, false);
@@ -54,7 +59,7 @@ impl Disks {
         path
     }
 
-    pub(super) fn path(&self, name: &str) -> PathBuf {
+    pub(crate) fn path(&self, name: &str) -> PathBuf {
         self.dir.path().join(name)
     }
 
@@ -149,26 +154,31 @@ impl Vm {
 
     /// Runs a script as a task, and returns its output.
     pub(super) async fn sh(&self, user: &str, script: &str) -> String {
-        let command = vec!["sh".to_owned(), "-c".to_owned(), format!("exec 2>&1; {script}")];
-        let command = v1::ExecCommand { command, user: user.to_owned(), ..Default::default() };
-        let mut bytes = Vec::new();
-        frame::encode(&v1::ExecTask { task: Some(Task::Command(command)) }, &mut bytes);
-        let (mut ours, theirs) = tokio::io::duplex(1 << 16);
+        let (ours, theirs) = tokio::io::duplex(1 << 16);
         tokio::spawn(self.session.task().await.unwrap().relay(theirs));
-        ours.write_all(&std::mem::take(&mut bytes)).await.unwrap();
-        ours.read_to_end(&mut bytes).await.unwrap();
-        let (mut frames, mut text) = (&bytes[..], String::new());
-        while let Some(v1::TunnelUp { output, failure, .. }) = frame::read(&mut frames).unwrap() {
-            assert_eq!(failure, None);
-            if let Some(Output::Stdout(bytes)) = output.and_then(|output| output.output) {
-                text += str::from_utf8(&bytes).unwrap();
-            }
-        }
-        text
+        sh(ours, user, script).await
     }
 
     pub(super) async fn power_off(mut self) {
         assert!(self.session.request(Request::PowerOff).await.is_err());
         assert!(self.qemu.wait().await.unwrap().success());
     }
+}
+
+/// Runs a script on a connection to the supervisor, and returns its output.
+pub(crate) async fn sh(mut task: impl AsyncRead + AsyncWrite + Unpin, user: &str, script: &str) -> String {
+    let command = vec!["sh".to_owned(), "-c".to_owned(), format!("exec 2>&1; {script}")];
+    let command = v1::ExecCommand { command, user: user.to_owned(), ..Default::default() };
+    let mut bytes = Vec::new();
+    frame::encode(&v1::ExecTask { task: Some(Task::Command(command)) }, &mut bytes);
+    task.write_all(&std::mem::take(&mut bytes)).await.unwrap();
+    task.read_to_end(&mut bytes).await.unwrap();
+    let (mut frames, mut text) = (&bytes[..], String::new());
+    while let Some(v1::TunnelUp { output, failure, .. }) = frame::read(&mut frames).unwrap() {
+        assert_eq!(failure, None);
+        if let Some(Output::Stdout(bytes)) = output.and_then(|output| output.output) {
+            text += str::from_utf8(&bytes).unwrap();
+        }
+    }
+    text
 }

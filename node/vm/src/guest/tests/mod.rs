@@ -1,6 +1,6 @@
 //! The guest in real VMs. A boot is slow, so each checks many things.
 
-mod harness;
+pub(crate) mod harness;
 
 use std::fs::{self, File};
 use std::process::Command;
