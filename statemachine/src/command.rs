@@ -5,7 +5,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::access::AccessCommand;
+use crate::access::{AccessCommand, SshCommand};
 use crate::actor::Actor;
 use crate::agent_spec::AgentSpec;
 use crate::encoding::{digest_of, tags, version_of_tags};
@@ -18,7 +18,7 @@ use crate::job::{JobInput, JobResult};
 use crate::named_template::{FromTemplate, TemplateAction, TemplateCommand};
 use crate::spec::{FailurePolicy, SandboxSpec};
 use crate::text_map::Labels;
-use crate::version::{BOXES_SINCE, DRAINS_SINCE, JOBS_SINCE, SECURITY_SINCE, TEMPLATES_SINCE, VOLUMES_SINCE};
+use crate::version::{BOXES_SINCE, DRAINS_SINCE, JOBS_SINCE, TEMPLATES_SINCE, VOLUMES_SINCE};
 use crate::volume::{Fork, SavedMemory, VolumeCommand, VolumeRequests};
 
 /// A command, and who gives it.
@@ -46,7 +46,7 @@ impl Request {
             | Command::ForkSandbox { .. }
             | Command::RemoveAgentDiscardingVolumes { .. }
             | Command::Volume(_) => VOLUMES_SINCE.max(version_of_tags(self)),
-            Command::Access(_) => SECURITY_SINCE.max(version_of_tags(self)),
+            Command::Access(command) => command.min_cluster_version().max(version_of_tags(self)),
             Command::SuspendSandbox(_) | Command::ResumeSandbox(_) | Command::Template(_) => {
                 TEMPLATES_SINCE.max(version_of_tags(self))
             }
@@ -272,6 +272,7 @@ impl Command {
             }
             Self::Template(command) => command.action == TemplateAction::Delete,
             Self::Job(command) => matches!(**command, JobCommand::Delete { .. }),
+            Self::Access(command) => matches!(**command, AccessCommand::Ssh(SshCommand::Remove { .. })),
             _ => false,
         }
     }
@@ -517,6 +518,7 @@ impl Command {
             Self::Volume(command) => command.remembered_in().cloned(),
             Self::Template(command) => Some(command.name.namespace.clone()),
             Self::Job(command) => command.namespace().cloned(),
+            Self::Access(command) => command.namespace().cloned(),
             _ => None,
         }
     }

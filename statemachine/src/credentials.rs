@@ -1,7 +1,7 @@
 //! Checks credentials and grants against a state. The receiving node and the decider both use these.
 
-use crate::access::{Credential, Isolation, Principal, Role, Token, TokenProof, TokenState};
-use crate::ids::Timestamp;
+use crate::access::{Credential, Isolation, Principal, Role, SshKey, SshKeyId, Token, TokenProof, TokenState};
+use crate::ids::{Digest, Timestamp};
 use crate::network::NetworkMode;
 use crate::rejection::Rejection;
 use crate::state::{Sandbox, State};
@@ -28,6 +28,22 @@ impl State {
             }
         };
         Err(Rejection::Unauthenticated(why))
+    }
+
+    /// The SSH key with this SHA-256.
+    ///
+    /// # Errors
+    /// [`Rejection::SshKeyNotFound`] if there is none at `now`, and [`Rejection::FailedPrecondition`] if it is disabled.
+    pub fn authenticate_ssh_key(&self, digest: &Digest, now: Timestamp) -> Result<&SshKey, Rejection> {
+        let id = SshKeyId::of(digest);
+        let key = self.ssh().key(id).filter(|key| key.public.digest == *digest && key.is_live(now));
+        let key = key.ok_or(Rejection::SshKeyNotFound(id))?;
+        if self.unconfirmed_restore().is_some_and(|restored| key.created <= restored.time) {
+            return Err(Rejection::FailedPrecondition(format!(
+                "SSH key {id} comes from a backup, and is disabled until `sandkeeper cluster confirm-restore` is run"
+            )));
+        }
+        Ok(key)
     }
 
     /// Checks that a principal's credential is still valid at `now`, and that a token gives what the principal claims.

@@ -20,7 +20,7 @@ use crate::network::Connection;
 use crate::spec::{FailurePolicy, SandboxSpec};
 use crate::template::Template;
 use crate::text_map::{Labels, TextMap};
-use crate::version::{BOXES_SINCE, DRAINS_SINCE, JOBS_SINCE, SECURITY_SINCE, TEMPLATES_SINCE, VOLUMES_SINCE};
+use crate::version::{BOXES_SINCE, DRAINS_SINCE, JOBS_SINCE, TEMPLATES_SINCE, VOLUMES_SINCE};
 use crate::volume::{SnapshotEvent, VolumeEvent, VolumeSubject};
 
 /// One fact. Its revision and time follow from its place in the entry.
@@ -312,7 +312,7 @@ impl EventKind {
             | Self::VolumeStoreConfigured { .. }
             | Self::Volume(_)
             | Self::VolumeSnapshot(_) => VOLUMES_SINCE,
-            Self::Access(_) => SECURITY_SINCE,
+            Self::Access(event) => event.min_cluster_version(),
             Self::SandboxSuspended | Self::SandboxResumed | Self::SandboxClaimed(_) | Self::Template(_) => {
                 TEMPLATES_SINCE
             }

@@ -45,7 +45,8 @@ mod volume;
 
 pub use access::{
     AccessCommand, AccessEvent, Credential, Grants, Isolation, JoinTerms, Joined, Principal, Quota,
-    QuotaChange, Role, Token, TokenProof, TokenSpec, TokenState, Usage,
+    QuotaChange, Role, SshCommand, SshEvent, SshHostKey, SshKey, SshKeyId, SshKeyOrigin, SshPublicKey, Token,
+    TokenProof, TokenSpec, TokenState, Usage,
 };
 pub use actor::Actor;
 pub use agent_spec::AgentSpec;

@@ -121,6 +121,14 @@ pub const MAX_IDENTITY_BYTES: usize = 320;
 pub const MAX_REVOCATIONS: usize = 100_000;
 /// Namespaces with a quota. One response lists them all.
 pub const MAX_QUOTAS: usize = 100_000;
+/// SSH keys, including those that have signed up.
+pub const MAX_SSH_KEYS: usize = 100_000;
+/// SSH keys of one namespace, so that one user cannot fill the table.
+pub const MAX_SSH_KEYS_PER_NAMESPACE: usize = 256;
+/// Namespaces that SSH keys have signed up for. Strangers can take only a tenth of the keys and quotas.
+pub const MAX_SSH_SIGNUPS: usize = 10_000;
+/// The bytes of an SSH key's comment.
+pub const MAX_SSH_COMMENT_BYTES: usize = 256;
 /// Templates. The leader looks at each of them five times a second.
 pub const MAX_TEMPLATES: usize = 4_096;
 /// The templates of a namespace, for callers who are limited to it.

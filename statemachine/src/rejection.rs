@@ -6,6 +6,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use crate::access::SshKeyId;
 use crate::ids::{AgentId, Label, RequestId, Revision, SandboxId, SandboxName};
 use crate::limits::{
     MAX_AGENTS, MAX_KEPT_BYTES, MAX_REQUESTS, MAX_STREAM_CLIENTS, MAX_WAITING, MAX_WAITING_SHAPES,
@@ -227,6 +228,12 @@ pub enum Rejection {
         "the cluster's jobs have reached their limit of 1 GiB; wait for some to finish, or delete results"
     )]
     TooManyJobs,
+    /// There is no such SSH key.
+    #[error("there is no SSH key {0}")]
+    SshKeyNotFound(SshKeyId),
+    /// The SSH key belongs to another namespace, which the caller may not know of.
+    #[error("SSH key {0} is registered for another namespace; have it removed there, or use another key")]
+    SshKeyExists(SshKeyId),
 }
 
 impl Rejection {
@@ -275,6 +282,8 @@ impl Rejection {
             Self::TemplateExists(_) => "TEMPLATE_EXISTS",
             Self::JobNotFound(_) => "JOB_NOT_FOUND",
             Self::TooManyJobs => "TOO_MANY_JOBS",
+            Self::SshKeyNotFound(_) => "SSH_KEY_NOT_FOUND",
+            Self::SshKeyExists(_) => "SSH_KEY_EXISTS",
         }
     }
 }

@@ -49,6 +49,7 @@ pub mod security;
 pub mod selector;
 pub mod server;
 mod sessions;
+pub mod ssh_key;
 pub mod storage;
 mod verification;
 mod versions;

@@ -130,6 +130,8 @@ pub enum Command {
     Cluster(cmd::cluster::ClusterArgs),
     #[command(alias = "tokens")]
     Token(cmd::token::TokenArgs),
+    #[command(alias = "ssh-keys")]
+    SshKey(cmd::ssh_key::SshKeyArgs),
     Whoami(cmd::whoami::WhoAmIArgs),
     #[command(alias = "quotas")]
     Quota(cmd::quota::QuotaArgs),

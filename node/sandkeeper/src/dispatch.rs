@@ -7,12 +7,13 @@ use tokio::runtime::{Builder, Runtime};
 
 use crate::cli::{self, Cli, Command};
 use crate::cmd::version_check::{
-    explain_no_access_service, explain_no_tasks, explain_no_templates, explain_unimplemented,
+    explain_no_access_service, explain_no_ssh_keys, explain_no_tasks, explain_no_templates,
+    explain_unimplemented,
 };
 use crate::cmd::{
     agent, agents, attach, bench, capacity, cluster, completion, cp, create, dev, exec, explain, files, fork,
-    gateway, get, history, inspect, list, logs, port_forward, process, quota, reset, run, server, start,
-    stats, stop, template, terminate, tls, token, update, volume, wait, watch, whoami,
+    gateway, get, history, inspect, list, logs, port_forward, process, quota, reset, run, server, ssh_key,
+    start, stats, stop, template, terminate, tls, token, update, volume, wait, watch, whoami,
 };
 use crate::context::{Context, Globals};
 use crate::error::CliError;
@@ -141,6 +142,7 @@ fn run_client_command(globals: Globals, command: Command) -> Result<(), CliError
             Command::Token(args) => {
                 token::run(args, &context).await.map_err(|error| explain_no_access_service("token", error))
             }
+            Command::SshKey(args) => ssh_key::run(args, &context).await.map_err(explain_no_ssh_keys),
             Command::Whoami(_) => {
                 whoami::run(&context).await.map_err(|error| explain_no_access_service("whoami", error))
             }

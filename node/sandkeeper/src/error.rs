@@ -119,6 +119,7 @@ fn advice(error: &ClientError) -> Option<&'static str> {
                 Some("MEMBER_NOT_FOUND") => "List the control nodes with `sandkeeper cluster members`.",
                 Some("TEMPLATE_NOT_FOUND") => "List the templates with `sandkeeper template list -A`.",
                 Some("TOKEN_NOT_FOUND") => "List the tokens with `sandkeeper token list`.",
+                Some("SSH_KEY_NOT_FOUND") => "List the keys with `sandkeeper ssh-key list -A`.",
                 Some("AGENT_NOT_FOUND") => "List the agents with `sandkeeper agents list`.",
                 Some("VOLUME_NOT_FOUND") => {
                     "List the volumes with `sandkeeper volume list -A`, or create one with `sandkeeper volume create`."

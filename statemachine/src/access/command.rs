@@ -4,8 +4,10 @@ use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
 use super::quota::{Quota, QuotaChange};
+use super::ssh::{SshCommand, SshEvent};
 use super::token::{Joined, TokenSpec};
 use crate::ids::{Digest, Label, Timestamp};
+use crate::version::{BOXES_SINCE, SECURITY_SINCE};
 
 /// What is asked about access.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -46,6 +48,8 @@ pub enum AccessCommand {
         /// The change.
         change: QuotaChange,
     },
+    /// A command about SSH keys.
+    Ssh(SshCommand),
 }
 
 /// What happened to access.
@@ -59,7 +63,7 @@ pub enum AccessEvent {
         /// When it expires.
         expires: Option<Timestamp>,
     },
-    /// A token is deleted.
+    /// A token is deleted, with the SSH keys that depend on it.
     TokenRevoked(Label),
     /// A join token has one use less.
     JoinTokenUsed {
@@ -68,12 +72,12 @@ pub enum AccessEvent {
         /// Who has used it.
         joined: Joined,
     },
-    /// The certificates of an identity that were enrolled up to this event are revoked.
+    /// The certificates of an identity that were enrolled up to this event are revoked, and its SSH keys removed.
     CertificatesRevoked {
         /// The path of the identity.
         identity: SmolStr,
     },
-    /// The cluster requires credentials.
+    /// The cluster requires credentials. All SSH keys and the host key are removed.
     Secured {
         /// The tokens that remain.
         kept: Vec<Label>,
@@ -85,4 +89,23 @@ pub enum AccessEvent {
         /// All of its limits.
         quota: Quota,
     },
+    /// An event about SSH keys.
+    Ssh(SshEvent),
+}
+
+impl AccessCommand {
+    /// The namespace in which the command's request id is remembered. None: among the requests about the cluster.
+    pub(crate) fn namespace(&self) -> Option<&Label> {
+        if let Self::Ssh(SshCommand::Remove { namespace, .. }) = self { namespace.as_ref() } else { None }
+    }
+
+    pub(crate) fn min_cluster_version(&self) -> u32 {
+        if matches!(self, Self::Ssh(_)) { BOXES_SINCE } else { SECURITY_SINCE }
+    }
+}
+
+impl AccessEvent {
+    pub(crate) fn min_cluster_version(&self) -> u32 {
+        if matches!(self, Self::Ssh(_)) { BOXES_SINCE } else { SECURITY_SINCE }
+    }
 }

@@ -1,11 +1,11 @@
-//! Folds events about tokens, revocations and quotas.
+//! Folds events about tokens, revocations, quotas and SSH keys.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use crate::access::{AccessEvent, Quota, Token};
+use crate::access::{AccessEvent, Quota, SshEvent, SshKeyId, SshKeyOrigin, Token};
 use crate::ids::{Label, Timestamp};
-use crate::state::{AccessRecord, State};
+use crate::state::{AccessRecord, SshRecord, SshTable, State};
 
 impl State {
     pub(super) fn apply_to_access(&mut self, event: &AccessEvent, time: Timestamp) {
@@ -16,25 +16,69 @@ impl State {
                     Token { spec: spec.clone(), created: time, expires: *expires, joined: Vec::new() };
                 AccessRecord::Token(token.into())
             }
-            AccessEvent::TokenRevoked(name) => return drop(self.existing_token(name)),
+            AccessEvent::TokenRevoked(name) => {
+                self.remove_ssh_keys(Some(&SshKeyOrigin::Token(name.as_str().into())));
+                return drop(self.existing_token(name));
+            }
             AccessEvent::JoinTokenUsed { token, joined } => {
                 let mut token = self.existing_token(token);
                 Arc::make_mut(&mut token).joined.push(joined.clone());
                 AccessRecord::Token(token)
             }
-            AccessEvent::CertificatesRevoked { identity } => AccessRecord::Revocation(identity.clone(), time),
+            AccessEvent::CertificatesRevoked { identity } => {
+                self.remove_ssh_keys(Some(&SshKeyOrigin::Certificate(identity.clone())));
+                AccessRecord::Revocation(identity.clone(), time)
+            }
             AccessEvent::Secured { kept } => {
                 for name in self.tokens_other_than(kept) {
                     self.take_token(&name);
                 }
+                self.remove_ssh_keys(None);
+                self.remove_ssh(SshTable::take_host_key);
                 AccessRecord::Secured
             }
             AccessEvent::QuotaSet { namespace, quota } if *quota == Quota::default() => {
                 return self.remove_quota(namespace);
             }
             AccessEvent::QuotaSet { namespace, quota } => AccessRecord::Quota(namespace.clone(), *quota),
+            AccessEvent::Ssh(event) => return self.apply_to_ssh(event),
         };
         self.put_access(&record);
+    }
+
+    fn apply_to_ssh(&mut self, event: &SshEvent) {
+        match event {
+            SshEvent::KeyAdded(key) => {
+                if key.origin == SshKeyOrigin::SignUp {
+                    self.put_access(&AccessRecord::Ssh(SshRecord::SignUp(key.public.digest)));
+                }
+                self.put_access(&AccessRecord::Ssh(SshRecord::Key(key.clone().into())));
+            }
+            SshEvent::KeyRemoved { id, .. } => self.remove_ssh_key(*id),
+            SshEvent::SignUpForgotten(id) => {
+                let existed = self.remove_ssh(|table| table.take_signup(*id));
+                assert!(
+                    existed,
+                    "event {} refers to the signup of {id}, which does not exist",
+                    self.revision
+                );
+            }
+            SshEvent::HostKeySet(key) => {
+                self.put_access(&AccessRecord::Ssh(SshRecord::HostKey(key.clone())));
+            }
+        }
+    }
+
+    /// Removes the SSH keys with this origin. None: all.
+    fn remove_ssh_keys(&mut self, origin: Option<&SshKeyOrigin>) {
+        for id in self.ssh_keys_from(origin) {
+            self.remove_ssh_key(id);
+        }
+    }
+
+    fn remove_ssh_key(&mut self, id: SshKeyId) {
+        let existed = self.remove_ssh(|table| table.take_key(id));
+        assert!(existed, "event {} refers to SSH key {id}, which does not exist", self.revision);
     }
 
     /// The names of the tokens that are not in `kept`.

@@ -29,7 +29,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::access::{AccessCommand, Token};
+use crate::access::{AccessCommand, SshCommand, Token};
 use crate::actor::Actor;
 use crate::command::{Command, Request, SandboxRef, StreamPosition};
 use crate::context::DecisionContext;
@@ -371,7 +371,9 @@ fn is_callers(command: &Command) -> bool {
         | Command::RemoveAgent { .. } => true,
         Command::Volume(command) => command.remembered_in().is_some(),
         Command::Job(command) => command.namespace().is_some(),
-        Command::Access(command) => matches!(**command, AccessCommand::RevokeToken(_)),
+        Command::Access(command) => {
+            matches!(**command, AccessCommand::RevokeToken(_) | AccessCommand::Ssh(SshCommand::Remove { .. }))
+        }
         Command::CreateCluster { .. }
         | Command::RegisterAgent(_)
         | Command::LoseAgent { .. }
@@ -397,7 +399,9 @@ fn does_the_same_again(command: &Command) -> bool {
         Command::TerminateSandbox { target, .. } | Command::TerminateWithoutVolumes { target, .. } => {
             matches!(target.sandbox, SandboxRef::Id { .. })
         }
-        Command::CordonAgent { .. } | Command::RemoveAgent { fenced: false, .. } | Command::Access(_) => true,
+        Command::CordonAgent { .. } | Command::RemoveAgent { fenced: false, .. } => true,
+        // A user's requests count towards the share of its namespace.
+        Command::Access(command) => command.namespace().is_none(),
         _ => false,
     }
 }

@@ -1,4 +1,4 @@
-//! The table of tokens, revocations and quotas. A bare state keeps its index too.
+//! The table of tokens, revocations, quotas and SSH keys. A bare state keeps its index too.
 
 use std::sync::Arc;
 
@@ -8,7 +8,8 @@ use smol_str::SmolStr;
 
 use super::State;
 use super::digest::RecordSum;
-use crate::access::{Quota, Token, TokenState};
+use super::ssh::{SshRecord, SshTable};
+use crate::access::{Quota, SshHostKey, SshKey, SshKeyId, SshKeyOrigin, Token, TokenState};
 use crate::encoding::digest_of;
 use crate::ids::{Digest, Label, Timestamp};
 
@@ -19,6 +20,7 @@ pub(crate) struct AccessTable {
     tokens: OrdMap<Label, Arc<Token>>,
     revocations: OrdMap<SmolStr, Timestamp>,
     quotas: OrdMap<Label, Quota>,
+    ssh: SshTable,
     token_hashes: OrdMap<[u8; 32], Arc<Token>>,
 }
 
@@ -29,6 +31,7 @@ pub(crate) enum AccessRecord {
     Token(Arc<Token>),
     Revocation(SmolStr, Timestamp),
     Quota(Label, Quota),
+    Ssh(SshRecord),
 }
 
 impl AccessRecord {
@@ -50,6 +53,7 @@ impl AccessTable {
             .chain(tokens)
             .chain(revocations)
             .chain(quotas)
+            .chain(self.ssh.records().map(AccessRecord::Ssh))
     }
 
     pub(super) fn add_to(&self, sum: &mut RecordSum) {
@@ -111,6 +115,38 @@ impl State {
         self.access.quotas.iter()
     }
 
+    /// The SSH keys of one namespace or of all that have not expired at `now`, by id, starting after `after`.
+    pub fn ssh_keys<'a>(
+        &'a self,
+        namespace: Option<&'a Label>,
+        after: Option<SshKeyId>,
+        now: Timestamp,
+    ) -> impl Iterator<Item = &'a SshKey> {
+        self.ssh().keys(namespace, after).filter(move |key| key.is_live(now))
+    }
+
+    /// The SSH keys with this origin. None: all.
+    pub(crate) fn ssh_keys_from(&self, origin: Option<&SshKeyOrigin>) -> Vec<SshKeyId> {
+        let keys =
+            self.ssh().keys(None, None).filter(|key| origin.is_none_or(|origin| *origin == key.origin));
+        keys.map(|key| key.public.id()).collect()
+    }
+
+    /// The SSH host key, if a gateway has asked for it.
+    pub fn ssh_host_key(&self) -> Option<&SshHostKey> {
+        self.ssh().host_key.as_ref()
+    }
+
+    pub(crate) fn ssh(&self) -> &SshTable {
+        &self.access.ssh
+    }
+
+    /// Removes the record that `take` takes out of the SSH table. Returns whether there was one.
+    pub(crate) fn remove_ssh(&mut self, take: impl FnOnce(&mut SshTable) -> Option<SshRecord>) -> bool {
+        let old = take(&mut self.access.ssh).map(AccessRecord::Ssh);
+        old.inspect(|old| self.sum.remove(|| old.digest())).is_some()
+    }
+
     /// Inserts a record, or replaces the one with its key. Returns whether it is new.
     pub(crate) fn put_access(&mut self, record: &AccessRecord) -> bool {
         self.sum.add(|| record.digest());
@@ -131,6 +167,7 @@ impl State {
                 .quotas
                 .insert(namespace.clone(), *quota)
                 .map(|old| AccessRecord::Quota(namespace.clone(), old)),
+            AccessRecord::Ssh(record) => table.ssh.put(record).map(AccessRecord::Ssh),
         };
         old.inspect(|old| self.sum.remove(|| old.digest())).is_none()
     }

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::State;
 use crate::encoding::digest_of;
-use crate::ids::{Digest, Revision, Timestamp};
+use crate::ids::{Digest, Label, Revision, Timestamp};
 use crate::named_template::{Backoff, Blocked, TemplateName, TemplateSpec, WarmRange};
 
 /// The length of the windows in which claims are counted, in nanoseconds.
@@ -93,6 +93,13 @@ impl State {
     /// The templates from a name onward.
     pub fn templates_from(&self, start: Bound<TemplateName>) -> impl Iterator<Item = &NamedTemplate> {
         self.templates.range((start, Bound::Unbounded)).map(|(_, template)| template.as_ref())
+    }
+
+    pub(crate) fn has_templates_in(&self, namespace: &Label) -> bool {
+        // "0" sorts before every other label.
+        let first = "0".parse().map(|name| TemplateName { namespace: namespace.clone(), name });
+        let first = first.ok().and_then(|first| self.templates_from(Bound::Included(first)).next());
+        first.is_some_and(|template| template.name.namespace == *namespace)
     }
 
     /// Inserts a template, or replaces the one with its name.

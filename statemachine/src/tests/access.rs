@@ -3,6 +3,7 @@
 mod golden;
 mod namespaces;
 mod quotas;
+pub(super) mod ssh;
 mod tokens;
 
 use super::world::*;

@@ -164,6 +164,17 @@ const TABLE: &[(&str, &[(&str, u16)])] = &[
         ],
     ),
     (
+        "sandkeeper.v1.SshKeyService",
+        &[
+            ("AddSshKey", WRITERS),
+            ("ListSshKeys", READERS),
+            ("RemoveSshKey", WRITERS),
+            ("ResolveSshKey", ADMIN | GATEWAY),
+            ("SignUpSshKey", ADMIN | GATEWAY),
+            ("GetSshHostKey", ADMIN | GATEWAY),
+        ],
+    ),
+    (
         "sandkeeper.v1.CertificateService",
         &[("GetTrust", PUBLIC), ("Join", JOIN_TOKEN), ("RenewCertificate", AGENT | NODE)],
     ),

@@ -19,7 +19,7 @@ type Answer<T> = Result<Response<T>, Status>;
 
 impl Api {
     /// Has a command decided, and returns its outcome with a state that includes it.
-    async fn change_access(
+    pub(super) async fn change_access(
         &self,
         call: &Call,
         id: Option<CallerId>,
@@ -178,17 +178,22 @@ impl AccessService for Api {
     }
 }
 
+/// When the client certificate of a request expires, in Unix nanoseconds.
+pub(super) fn certificate_expiry<T>(request: &Request<T>) -> Option<i64> {
+    let certificate =
+        request.extensions().get::<sandkeeper_transport::ConnectionInfo>()?.certificate.as_ref()?;
+    certificate.not_after.duration_since(std::time::UNIX_EPOCH).ok().map(crate::wall_clock::nanos)
+}
+
 /// The caller of a request, as `WhoAmI` reports it.
 fn describe<T>(request: &Request<T>, state: &State) -> v1::WhoAmIResponse {
     let connection = request.extensions().get::<sandkeeper_transport::ConnectionInfo>();
     let certificate = connection.and_then(|connection| connection.certificate.as_ref());
-    let not_after =
-        certificate.and_then(|certificate| certificate.not_after.duration_since(std::time::UNIX_EPOCH).ok());
     let certified = |role: v1::Role| v1::WhoAmIResponse {
         credential: "certificate".to_owned(),
         name: certificate.and_then(|found| Some(found.identity.as_ref()?.id.clone())).unwrap_or_default(),
         role: role.into(),
-        expire_time: not_after.map_or(0, crate::wall_clock::nanos),
+        expire_time: certificate_expiry(request).unwrap_or(0),
         ..v1::WhoAmIResponse::default()
     };
     let principal = match Caller::of(request) {

@@ -12,7 +12,7 @@ use tonic_health::server::HealthReporter;
 use super::{Api, WITHOUT_LEADER};
 
 /// The services that clients and agents may know of. Health is told for each of them, and for "" (all).
-pub const PUBLIC_SERVICES: [&str; 12] = [
+pub const PUBLIC_SERVICES: [&str; 13] = [
     "sandkeeper.v1.SandboxService",
     "sandkeeper.v1.EventService",
     "sandkeeper.v1.FleetService",
@@ -25,6 +25,7 @@ pub const PUBLIC_SERVICES: [&str; 12] = [
     "sandkeeper.v1.ProcessService",
     "sandkeeper.v1.FileService",
     "sandkeeper.v1.JobService",
+    "sandkeeper.v1.SshKeyService",
 ];
 
 /// What peers say among themselves is nobody else's business.

@@ -16,6 +16,7 @@
 //! | `fleet` | `FleetService` |
 //! | `cluster` | `ClusterService` |
 //! | `access`, `securing` | `AccessService` |
+//! | `ssh_key` | `SshKeyService` |
 //! | `certificate` | `CertificateService` |
 //! | `serve`, `health` | the server, its limits, health and reflection |
 //!
@@ -57,6 +58,7 @@ mod scope;
 mod seal;
 mod securing;
 mod serve;
+mod ssh_key;
 pub mod status;
 mod task;
 mod template;
@@ -76,8 +78,8 @@ use std::time::Duration;
 use sandkeeper_failpoints::{Bug, planted};
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{
-    AccessCommand, Command, JobCommand, Outcome, Request, Revision, State, TemplateAction, VolumeCommand,
-    VolumeId,
+    AccessCommand, Command, JobCommand, Outcome, Request, Revision, SshCommand, State, TemplateAction,
+    VolumeCommand, VolumeId,
 };
 use tokio::sync::Semaphore;
 use tokio::sync::watch::Sender;
@@ -358,6 +360,10 @@ fn kind_of(command: &Command) -> &'static str {
             AccessCommand::RevokeCertificates { .. } => "revoke_certificates",
             AccessCommand::Secure { .. } => "secure_cluster",
             AccessCommand::SetQuota { .. } => "set_quota",
+            AccessCommand::Ssh(SshCommand::Add { .. }) => "add_ssh_key",
+            AccessCommand::Ssh(SshCommand::Remove { .. }) => "remove_ssh_key",
+            AccessCommand::Ssh(SshCommand::SignUp { .. }) => "sign_up_ssh_key",
+            AccessCommand::Ssh(SshCommand::SetHostKey { .. }) => "set_ssh_host_key",
             _ => "internal",
         },
         Command::ConfirmRestore => "confirm_restore",

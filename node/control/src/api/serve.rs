@@ -16,6 +16,7 @@ use sandkeeper_proto::v1::fleet_service_server::FleetServiceServer;
 use sandkeeper_proto::v1::job_service_server::JobServiceServer;
 use sandkeeper_proto::v1::process_service_server::ProcessServiceServer;
 use sandkeeper_proto::v1::sandbox_service_server::SandboxServiceServer;
+use sandkeeper_proto::v1::ssh_key_service_server::SshKeyServiceServer;
 use sandkeeper_proto::v1::template_service_server::TemplateServiceServer;
 use sandkeeper_proto::v1::volume_service_server::VolumeServiceServer;
 use sandkeeper_transport::{Http2Limits, Keepalive, grpc_server};
@@ -97,6 +98,7 @@ pub async fn serve<A: AgentService>(
         .add_service(CertificateServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(FleetServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(TemplateServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
+        .add_service(SshKeyServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(JobServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(VolumeServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(ClusterServiceServer::new(api).max_decoding_message_size(MAX_MESSAGE_BYTES))

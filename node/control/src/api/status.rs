@@ -105,6 +105,7 @@ fn code_of(rejection: &Rejection) -> Code {
         | Rejection::TokenNotFound(_)
         | Rejection::TemplateNotFound(_)
         | Rejection::JobNotFound(_)
+        | Rejection::SshKeyNotFound(_)
         | Rejection::SnapshotNotFound(_) => Code::NotFound,
         Rejection::Unauthenticated(_) => Code::Unauthenticated,
         Rejection::PermissionDenied(_) => Code::PermissionDenied,
@@ -113,6 +114,7 @@ fn code_of(rejection: &Rejection) -> Code {
         | Rejection::StreamClientExists(_)
         | Rejection::VolumeExists(_)
         | Rejection::TokenExists(_)
+        | Rejection::SshKeyExists(_)
         | Rejection::TemplateExists(_)
         | Rejection::SnapshotExists { .. } => Code::AlreadyExists,
         Rejection::NoCapacity(_)
@@ -218,6 +220,7 @@ fn describe(mut problem: Problem, rejection: &Rejection) -> Problem {
             problem.with("template", name).with("expected_revision", expected).with("actual_revision", actual)
         }
         Rejection::JobNotFound(id) => problem.with("job_id", id),
+        Rejection::SshKeyNotFound(id) | Rejection::SshKeyExists(id) => problem.with("key_id", id),
         Rejection::QuotaExceeded { namespace, .. } => problem.with("namespace", namespace),
         Rejection::TokenNotFound(name) | Rejection::TokenExists(name) => problem.with("name", name),
         Rejection::RolledBack { .. }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use sandkeeper_statemachine::limits::MAX_SSH_COMMENT_BYTES;
 use sandkeeper_statemachine::{
     Command, CreateSandbox, JobCommand, Request, RequestId, Role, SandboxId, TemplateAction, Term, TextMap,
 };
@@ -201,6 +202,7 @@ fn weight_of(request: &Request) -> usize {
             _ => 0,
         },
         Command::RegisterAgent(spec) => size_of_texts(&spec.labels),
+        Command::Access(_) => MAX_SSH_COMMENT_BYTES,
         _ => 0,
     };
     text + 256

@@ -25,6 +25,7 @@ impl Class {
             | "DeleteVolume"
             | "DeleteVolumeSnapshot"
             | "DeleteJob"
+            | "RemoveSshKey"
             | "DeleteTemplate" => Self::Release,
             "CreateSandboxes" | "ExecSandbox" | "StreamLogs" | "WatchEvents" | "AttachProcess"
             | "ForwardPort" | "ReadFile" | "WriteFile" | "ListFiles" | "WatchFiles" => Self::Stream,
@@ -54,6 +55,6 @@ mod tests {
                 classified += usize::from(class != Class::Other);
             }
         }
-        assert_eq!(classified, 20, "a method was renamed");
+        assert_eq!(classified, 21, "a method was renamed");
     }
 }

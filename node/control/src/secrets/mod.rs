@@ -2,6 +2,7 @@
 //!
 //! The node that receives a request seals its secrets. The leader opens them only to send them to an agent.
 
+mod host_key;
 mod keys;
 pub(crate) mod memory_keys;
 

@@ -171,6 +171,9 @@ fn about_the_rest(event: &v1::Event) -> String {
     let agent = &event.agent_id;
     match event.r#type() {
         EventType::AgentRegistered => format!("{agent} registered"),
+        EventType::SshKeyAdded => "SSH key added".to_owned(),
+        EventType::SshKeyRemoved => "SSH key removed".to_owned(),
+        EventType::SshHostKeyCreated => "SSH host key stored".to_owned(),
         EventType::AgentLost => format!("{agent} lost"),
         EventType::AgentReturned => format!("{agent} returned"),
         EventType::AgentCordoned => format!("{agent} cordoned"),

@@ -18,6 +18,8 @@ const ACCESS_EVENTS: [v1::EventType; 6] = [
     v1::EventType::CertificatesRevoked,
     v1::EventType::QuotaSet,
 ];
+const SSH_EVENTS: [v1::EventType; 3] =
+    [v1::EventType::SshKeyAdded, v1::EventType::SshKeyRemoved, v1::EventType::SshHostKeyCreated];
 
 /// Show the events of a sandbox, a volume, an agent or a namespace, with time, actor and reason
 ///
@@ -41,7 +43,7 @@ pub struct HistoryArgs {
     /// Show every volume that has had this name, such as data or dev.home
     #[arg(long, value_name = "NAME", conflicts_with_all = ["name", "sandbox_id", "agent"])]
     volume: Option<String>,
-    /// Show the changes to tokens, revocations, quotas and the cluster's security
+    /// Show the changes to tokens, revocations, quotas, SSH keys and the cluster's security
     #[arg(long, conflicts_with_all = ["name", "sandbox_id", "agent", "volume"])]
     access: bool,
     /// Show at most this many of the newest events, up to 5,000
@@ -57,8 +59,14 @@ pub async fn run(args: HistoryArgs, context: &Context) -> Result<(), CliError> {
     if args.volume.is_some() {
         VersionCheck::new(&context.client).require_volumes("--volume").await?;
     }
+    let mut types = Vec::new();
     if args.access {
-        VersionCheck::new(&context.client).require_security("--access").await?;
+        let mut check = VersionCheck::new(&context.client);
+        check.require_security("--access").await?;
+        types.extend(ACCESS_EVENTS.map(i32::from));
+        if check.has_ssh_keys().await? {
+            types.extend(SSH_EVENTS.map(i32::from));
+        }
     }
     let by_id = args.sandbox_id.is_some() || args.agent.is_some() || args.access;
     let filter = v1::EventFilter {
@@ -66,7 +74,7 @@ pub async fn run(args: HistoryArgs, context: &Context) -> Result<(), CliError> {
         name: args.name.unwrap_or_default(),
         sandbox_id: args.sandbox_id.unwrap_or_default(),
         agent_id: args.agent.unwrap_or_default(),
-        types: if args.access { ACCESS_EVENTS.map(Into::into).to_vec() } else { Vec::new() },
+        types,
         volume: args.volume.unwrap_or_default(),
     };
     let one = !filter.sandbox_id.is_empty() || !filter.name.is_empty() || args.access;

@@ -48,6 +48,7 @@ pub mod server;
 mod service;
 mod settings;
 mod spec;
+pub mod ssh_key;
 pub mod start;
 pub mod stats;
 pub mod stop;

@@ -18,6 +18,8 @@ const SUSPEND: u64 = 8;
 const SECURITY: u64 = 7;
 /// The first cluster version with templates, egress rules, idle timeouts, `no_init` and `allow_setuid`.
 const TEMPLATES: u64 = 8;
+/// The first cluster version with SSH keys.
+const SSH_KEYS: u64 = 10;
 /// The pause before asking again after a node that lags behind has responded.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
@@ -69,6 +71,11 @@ impl VersionCheck {
     /// Like [`Self::require_volumes`], for tokens and quotas.
     pub async fn require_security(&mut self, feature: &str) -> Result<(), CliError> {
         self.require(SECURITY, feature).await
+    }
+
+    /// Whether every node knows SSH keys and their events.
+    pub async fn has_ssh_keys(&mut self) -> Result<bool, CliError> {
+        self.reaches(SSH_KEYS).await
     }
 
     async fn require(&mut self, version: u64, feature: &str) -> Result<(), CliError> {
@@ -140,6 +147,11 @@ pub fn explain_no_tasks(command: &str, error: CliError) -> CliError {
 /// Like [`explain_unimplemented`], for `sandkeeper template`.
 pub fn explain_no_templates(error: CliError) -> CliError {
     explain("template", TEMPLATES, error)
+}
+
+/// Like [`explain_unimplemented`], for `sandkeeper ssh-key`.
+pub fn explain_no_ssh_keys(error: CliError) -> CliError {
+    explain("ssh-key", SSH_KEYS, error)
 }
 
 fn explain(command: &str, version: u64, error: CliError) -> CliError {

@@ -1,6 +1,6 @@
 //! Checks a command's principal again. The node that received the call has checked it, but on an older state.
 
-use crate::access::{AccessCommand, Principal, Role};
+use crate::access::{AccessCommand, Principal, Role, SshCommand};
 use crate::actor::Actor;
 use crate::command::{Command, Request, SandboxRef};
 use crate::draft::Draft;
@@ -17,6 +17,8 @@ pub(super) enum Needs<'a> {
     /// Anybody who may read the whole cluster.
     FleetReader,
     JoinToken,
+    /// A gateway that names no namespace, or an admin.
+    Gateway,
     Writer(&'a Label),
     Reader(&'a Label),
 }
@@ -59,13 +61,18 @@ pub(super) fn needs(command: &Command) -> Needs<'_> {
             | VolumeCommand::StartSalvage { .. }
             | VolumeCommand::FinishSalvage { .. } => Needs::ControlPlane,
         },
-        Command::Access(command) => match **command {
+        Command::Access(command) => match &**command {
             AccessCommand::CreateToken { .. }
             | AccessCommand::RevokeToken(_)
             | AccessCommand::RevokeCertificates { .. }
             | AccessCommand::Secure { .. } => Needs::Admin,
             AccessCommand::SetQuota { .. } => Needs::Operator,
             AccessCommand::Join { .. } => Needs::JoinToken,
+            AccessCommand::Ssh(SshCommand::Add { namespace, .. }) => Needs::Writer(namespace),
+            AccessCommand::Ssh(SshCommand::Remove { namespace, .. }) => {
+                namespace.as_ref().map_or(Needs::Operator, Needs::Writer)
+            }
+            AccessCommand::Ssh(SshCommand::SignUp { .. } | SshCommand::SetHostKey { .. }) => Needs::Gateway,
         },
         // It enables the tokens of the backup.
         Command::ConfirmRestore => Needs::Admin,
@@ -107,6 +114,7 @@ impl Needs<'_> {
             Self::Operator => operates,
             Self::FleetReader => operates || (role == Role::Viewer && principal.namespace.is_none()),
             Self::JoinToken => role.joins_as().is_some(),
+            Self::Gateway => matches!(role, Role::Admin | Role::Gateway),
             Self::Writer(namespace) => operates || uses(namespace),
             Self::Reader(namespace) => {
                 operates || uses(namespace) || (role == Role::Viewer && principal.sees(namespace))

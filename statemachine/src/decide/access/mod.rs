@@ -1,14 +1,15 @@
-//! Decisions about access: who may give a command, grants, quotas, tokens and revocations.
+//! Decisions about access: who may give a command, grants, quotas, tokens, revocations and SSH keys.
 
 mod authorize;
 mod grants;
 mod quotas;
 mod shares;
+mod ssh;
 mod tokens;
 
 use smol_str::SmolStr;
 
-use crate::access::{AccessCommand, AccessEvent, Credential};
+use crate::access::{AccessCommand, AccessEvent, Credential, SshKeyOrigin};
 use crate::decide::Outcome;
 use crate::draft::{Cause, Draft};
 use crate::event::{EventKind, Subject};
@@ -29,6 +30,7 @@ impl Draft {
             AccessCommand::RevokeCertificates { identity } => self.revoke_certificates(cause, identity),
             AccessCommand::Secure { keep } => self.secure(cause, keep),
             AccessCommand::SetQuota { namespace, change } => self.set_quota(cause, namespace, *change),
+            AccessCommand::Ssh(command) => self.decide_ssh(cause, command),
         }
     }
 
@@ -47,7 +49,8 @@ impl Draft {
             )));
         }
         let event = AccessEvent::CertificatesRevoked { identity: identity.clone() };
-        self.push_access(cause, event, format!("certificates of {identity}"));
+        let keys = self.ssh_keys_removed_with(Some(&SshKeyOrigin::Certificate(identity.clone())));
+        self.push_access(cause, event, format!("certificates of {identity}{keys}"));
         Ok(Outcome::Done)
     }
 
@@ -76,9 +79,10 @@ impl Draft {
         }
         let revoked = self.state().tokens_other_than(keep);
         let reason = format!(
-            "tokens kept: {}, revoked: {}",
+            "tokens kept: {}, revoked: {}{}",
             self.state().tokens().len() - revoked.len(),
-            revoked.len()
+            revoked.len(),
+            self.ssh_keys_removed_with(None)
         );
         self.push_access(cause, AccessEvent::Secured { kept: keep.to_vec() }, reason);
         Ok(Outcome::TokensRevoked(revoked))

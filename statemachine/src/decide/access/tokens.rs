@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use smol_str::SmolStr;
 
-use crate::access::{AccessEvent, Credential, Grants, Joined, Role, Token, TokenSpec};
+use crate::access::{AccessEvent, Credential, Grants, Joined, Role, SshKeyOrigin, Token, TokenSpec};
 use crate::decide::Outcome;
 use crate::draft::{Cause, Draft};
 use crate::ids::{AgentId, Digest, Label, Timestamp};
@@ -76,7 +76,8 @@ impl Draft {
 
     pub(super) fn revoke_token(&mut self, cause: &mut Cause, name: &Label) -> Result<Outcome, Rejection> {
         self.state().token(name).ok_or_else(|| Rejection::TokenNotFound(name.clone()))?;
-        self.push_access(cause, AccessEvent::TokenRevoked(name.clone()), format!("token {name}"));
+        let keys = self.ssh_keys_removed_with(Some(&SshKeyOrigin::Token(name.as_str().into())));
+        self.push_access(cause, AccessEvent::TokenRevoked(name.clone()), format!("token {name}{keys}"));
         Ok(Outcome::Done)
     }
 

@@ -2,12 +2,12 @@
 
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{
-    AccessEvent, AgentId, Event, EventKind, JobEvent, Label, Rejection, Revision, SandboxId, TemplateChange,
-    Timestamp, VolumeName,
+    AccessEvent, AgentId, Event, EventKind, JobEvent, Label, Rejection, Revision, SandboxId, SshEvent,
+    TemplateChange, Timestamp, VolumeName,
 };
 
 use super::{Fields, sandbox, volume_event};
-use crate::history::index::{template_of, volume_of};
+use crate::history::index::{namespace_of_kind, volume_of};
 use crate::wire::allocated;
 
 /// Which events are wanted: those that match all that is set.
@@ -63,7 +63,7 @@ impl Filter {
         let nothing = filter.sandbox.is_none() && filter.agent.is_none() && filter.namespace.is_none();
         let by_name = filter.name.is_some() || filter.volume.is_some();
         // The events about access have no subject, so only their types can select them.
-        let access = v1::EventType::ClusterSecured..=v1::EventType::QuotaSet;
+        let access = v1::EventType::ClusterSecured..=v1::EventType::SshHostKeyCreated;
         let of_access = !filter.types.is_empty() && filter.types.iter().all(|kind| access.contains(kind));
         if nothing && !by_name && !of_access {
             let whose = "must select a subject: sandbox_id, namespace and name, namespace and volume, agent_id, or namespace";
@@ -98,8 +98,8 @@ impl Filter {
         is(self.sandbox.is_some(), named.map(|(id, _)| self.sandbox.as_ref() == Some(id)))
             && self.namespace.as_ref().is_none_or(|wanted| {
                 let of_volume = || subject.volume.as_ref().map(|volume| volume.namespace());
-                let named = named.map(|(_, name)| name).or_else(|| template_of(event));
-                named.map(|name| &name.namespace).or_else(of_volume) == Some(wanted)
+                let named = named.map(|(_, name)| &name.namespace).or_else(|| namespace_of_kind(event));
+                named.or_else(of_volume) == Some(wanted)
             })
             && self.volume.as_ref().is_none_or(|wanted| {
                 volume_of(event).is_some_and(|name| name.base == wanted.base && name.kind == wanted.kind)
@@ -171,6 +171,11 @@ pub(crate) fn event_type(kind: &EventKind) -> v1::EventType {
             AccessEvent::JoinTokenUsed { .. } => v1::EventType::JoinTokenUsed,
             AccessEvent::CertificatesRevoked { .. } => v1::EventType::CertificatesRevoked,
             AccessEvent::QuotaSet { .. } => v1::EventType::QuotaSet,
+            AccessEvent::Ssh(SshEvent::KeyAdded(_)) => v1::EventType::SshKeyAdded,
+            AccessEvent::Ssh(SshEvent::KeyRemoved { .. } | SshEvent::SignUpForgotten(_)) => {
+                v1::EventType::SshKeyRemoved
+            }
+            AccessEvent::Ssh(SshEvent::HostKeySet(_)) => v1::EventType::SshHostKeyCreated,
             _ => v1::EventType::Unspecified,
         },
     }
@@ -205,6 +210,7 @@ pub(crate) fn event(revision: Revision, time: Timestamp, event: &Event) -> v1::E
         agent_id: subject.agent.as_ref().map(ToString::to_string).unwrap_or_default(),
         generation: generation(&event.kind),
         previous_revision: header.previous,
+        namespace: namespace_of_kind(event).map(ToString::to_string).unwrap_or_default(),
         ..v1::Event::default()
     };
     match &event.kind {
@@ -216,7 +222,6 @@ pub(crate) fn event(revision: Revision, time: Timestamp, event: &Event) -> v1::E
             let deadline = deadline.map_or(0, |time| time.0);
             wire.drain = Some(v1::Drain { since: 0, deadline, terminate: *terminate });
         }
-        EventKind::Template(event) => wire.namespace = event.name.namespace.to_string(),
         EventKind::VolumeStoreConfigured { url } => wire.reason.clone_from(url),
         EventKind::Volume(_) | EventKind::VolumeSnapshot(_) => volume_event::describe(event, &mut wire),
         _ => {}

@@ -21,6 +21,7 @@ pub(crate) mod network;
 mod options;
 mod paging;
 pub(crate) mod sandbox;
+pub(crate) mod ssh_key;
 pub(crate) mod target;
 pub(crate) mod template;
 #[cfg(test)]

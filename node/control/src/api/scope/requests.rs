@@ -78,6 +78,10 @@ namespaced! {
     DeleteJobRequest: namespace;
     GetJobQueueRequest: namespace;
 
+    AddSshKeyRequest: namespace;
+    ListSshKeysRequest: namespace;
+    RemoveSshKeyRequest: namespace;
+
     VolumeRef: namespace;
     CreateVolumeRequest: namespace;
     GetVolumeRequest: r#ref;

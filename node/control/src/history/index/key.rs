@@ -1,7 +1,7 @@
 //! What the index is asked by.
 
 use sandkeeper_statemachine::{
-    AgentId, Event, EventKind, Label, MAX_LABEL_BYTES, SandboxId, SandboxName, SnapshotEvent, TemplateName,
+    AccessEvent, AgentId, Event, EventKind, Label, MAX_LABEL_BYTES, SandboxId, SandboxName, SnapshotEvent,
     VolumeKind, VolumeName, VolumeSubject,
 };
 
@@ -19,9 +19,13 @@ pub(crate) fn volume_of(event: &Event) -> Option<&VolumeName> {
     }
 }
 
-/// The template that an event is about. Such an event appears in the history of its namespace.
-pub(crate) fn template_of(event: &Event) -> Option<&TemplateName> {
-    if let EventKind::Template(event) = &event.kind { Some(&event.name) } else { None }
+/// The namespace of an event about a template or an SSH key, whose header names none.
+pub(crate) fn namespace_of_kind(event: &Event) -> Option<&Label> {
+    match &event.kind {
+        EventKind::Template(event) => Some(&event.name.namespace),
+        EventKind::Access(event) if let AccessEvent::Ssh(event) = &**event => event.namespace(),
+        _ => None,
+    }
 }
 
 /// A subject: 64 bits of a hash. Two may share one.
@@ -62,15 +66,15 @@ impl Key {
         Self::of(&[b"namespace", namespace.as_str().as_bytes()])
     }
 
-    /// All changes to tokens, revocations, quotas and the security mode.
+    /// All changes to tokens, revocations, quotas, SSH keys and the security mode.
     pub(crate) fn access() -> Self {
         Self::of(&[b"access"])
     }
 
-    /// The key of an event whose header names no subject.
-    pub(super) fn of_kind(event: &Event) -> Option<Self> {
-        let of_template = || template_of(event).map(|name| Self::namespace(&name.namespace));
-        matches!(event.kind, EventKind::Access(_)).then(Self::access).or_else(of_template)
+    /// The keys of an event whose header names no subject.
+    pub(super) fn of_kind(event: &Event) -> impl Iterator<Item = Self> {
+        let access = matches!(event.kind, EventKind::Access(_)).then(Self::access);
+        access.into_iter().chain(namespace_of_kind(event).map(Self::namespace))
     }
 
     /// Hashed in one piece: many small ones take twice as long, and each event has up to five keys.

@@ -26,7 +26,7 @@ use parking_lot::RwLock;
 use sandkeeper_statemachine::Revision;
 
 pub(crate) use builder::run;
-pub(crate) use key::{Key, template_of, volume_of};
+pub(crate) use key::{Key, namespace_of_kind, volume_of};
 pub(crate) use section::check as check_section;
 use section::{Corrupt, Open, Section};
 

@@ -12,6 +12,7 @@ use crate::context::Context;
 use crate::credentials::is_token;
 use crate::error::CliError;
 use crate::human;
+use crate::output::note;
 
 /// A certificate that expires within this time gets a warning.
 const EXPIRY_WARNING: Duration = Duration::from_hours(7 * 24);
@@ -22,7 +23,8 @@ const EXPIRY_WARNING: Duration = Duration::from_hours(7 * 24);
 /// and move the clients to TLS and tokens. Run this command over TLS, with an admin's certificate or with an admin
 /// token that you keep.
 ///
-/// Anybody could create tokens while the cluster was open, so all tokens that you do not name are revoked.
+/// Anybody could create tokens while the cluster was open, so all tokens that you do not name are revoked. All SSH keys
+/// are removed, and the gateways get a new SSH host key.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  \
     sandkeeper cluster secure --ca-file admin/ca.crt --cert-file admin/tls.crt --key-file admin/tls.key\n  \
@@ -45,7 +47,15 @@ pub async fn secure(
         let message = "--keep-token expects a token's name, but got a secret; see `sandkeeper token list`";
         return Err(CliError::Usage(message.to_owned()));
     }
+    let ssh_keys = async || {
+        let listed = context.client.list_ssh_keys(v1::ListSshKeysRequest::default()).await;
+        listed.map(|listed| listed.keys.len()).ok()
+    };
+    let before = ssh_keys().await.unwrap_or(0);
     let answer = context.client.secure_cluster(v1::SecureClusterRequest { keep_tokens, force }).await?;
+    if before > 0 && ssh_keys().await.is_some_and(|after| after < before) {
+        note(format!("SSH keys removed: {before}. Add those that you trust with `sandkeeper ssh-key add`."));
+    }
     context.output.response(&answer, |answer| match answer.revoked_tokens.as_slice() {
         [] => "The cluster is secured.".to_owned(),
         names => format!("The cluster is secured. Revoked tokens: {}", names.join(", ")),

@@ -1,0 +1,217 @@
+//! `sandkeeper ssh-key`.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, anyhow, bail};
+use clap::{Args, Subcommand};
+use sandkeeper_client::v1;
+use sandkeeper_control::ssh_key::{SshKeyId, check_format, id_of_fingerprint, parse};
+use tokio::task::spawn_blocking;
+
+use super::roles;
+use crate::context::Context;
+use crate::error::CliError;
+use crate::output::note;
+use crate::{human, output, text_file};
+
+/// The largest key file, which holds more keys than a namespace may have.
+const MAX_FILE_BYTES: u64 = 1024 * 1024;
+
+/// Add, list and remove the public keys that may log in over SSH
+///
+/// A key belongs to one namespace, and can use every sandbox in it through the gateway's SSH server.
+#[derive(Args, Debug)]
+#[command(after_help = "Examples:\n  sandkeeper ssh-key add ~/.ssh/id_ed25519.pub -n ada\n  \
+    sandkeeper ssh-key list -A\n  sandkeeper ssh-key remove ~/.ssh/id_ed25519.pub")]
+pub struct SshKeyArgs {
+    #[command(subcommand)]
+    command: SshKeyCommand,
+}
+
+#[derive(Debug, Subcommand)]
+enum SshKeyCommand {
+    /// Register the public keys in a file for a namespace
+    ///
+    /// Ed25519, ECDSA and RSA keys are accepted. A key gets your grants. Unless you are an admin, it stops working when
+    /// your token or certificate expires or is revoked; add it again with the new one to keep it.
+    #[command(after_help = "Examples:\n  sandkeeper ssh-key add ~/.ssh/id_ed25519.pub -n ada\n  \
+        ssh-add -L | sandkeeper ssh-key add -")]
+    Add {
+        /// File with one OpenSSH public key per line, or - for standard input
+        file: PathBuf,
+    },
+    /// List SSH keys
+    #[command(visible_alias = "ls")]
+    #[command(after_help = "Examples:\n  sandkeeper ssh-key list -A\n  \
+        sandkeeper ssh-key list -n ada -o json | jq -r .keys[].fingerprint")]
+    List {
+        /// List keys in all namespaces
+        #[arg(short = 'A', long)]
+        all_namespaces: bool,
+    },
+    /// Remove SSH keys; their boxes stay
+    ///
+    /// Without --namespace, a key is removed from whichever namespace it is in, if you may change that one.
+    #[command(visible_alias = "rm")]
+    #[command(after_help = "Examples:\n  sandkeeper ssh-key remove 3f9c2a71d04b86e5\n  \
+        sandkeeper ssh-key remove ~/.ssh/id_ed25519.pub")]
+    Remove {
+        /// Key ID, SHA256 fingerprint, file with public keys, or - for standard input
+        key: String,
+        /// Idempotency key: repeating a request with the same ID has no further effect [default: generated]
+        #[arg(long, value_name = "ID")]
+        request_id: Option<String>,
+    },
+}
+
+/// Runs the subcommand.
+pub async fn run(args: SshKeyArgs, context: &Context) -> Result<(), CliError> {
+    match args.command {
+        SshKeyCommand::Add { file } => add(file, context).await,
+        SshKeyCommand::List { all_namespaces } => {
+            let namespace = if all_namespaces { String::new() } else { context.namespace() };
+            let empty = match namespace.as_str() {
+                "" => "No SSH keys.".to_owned(),
+                namespace => format!("No SSH keys in namespace {namespace}."),
+            };
+            let request =
+                v1::ListSshKeysRequest { namespace, read: Some(context.read()), ..Default::default() };
+            let answer = context.client.list_ssh_keys(request).await?;
+            context
+                .output
+                .response(&answer, |answer| if answer.keys.is_empty() { empty } else { rows(&answer.keys) })
+        }
+        SshKeyCommand::Remove { key, request_id } => remove(key, request_id, context).await,
+    }
+}
+
+/// Prints the keys that were added, also if a later one fails.
+async fn add(file: PathBuf, context: &Context) -> Result<(), CliError> {
+    let (mut added, mut failure) = (v1::ListSshKeysResponse::default(), None);
+    for (_, public_key) in read_keys(file).await? {
+        match context
+            .client
+            .add_ssh_key(v1::AddSshKeyRequest { namespace: context.namespace(), public_key })
+            .await
+        {
+            Ok(answer) => {
+                added.header = answer.header;
+                added.keys.extend(answer.key);
+            }
+            Err(error) => {
+                failure = Some(error);
+                break;
+            }
+        }
+    }
+    if !added.keys.is_empty() {
+        context.output.response(&added, |added| rows(&added.keys))?;
+    }
+    if let Some(error) = failure {
+        return Err(error.into());
+    }
+    if let Ok(me) = context.client.who_am_i().await
+        && !matches!(me.role(), v1::Role::Admin | v1::Role::Unspecified)
+    {
+        let expiry = match me.expire_time {
+            0 => String::new(),
+            time => format!(", or expires at {}", human::moment(time)),
+        };
+        note(format!(
+            "A key that you add stops working when {} {} is revoked{expiry}.",
+            me.credential, me.name
+        ));
+    }
+    Ok(())
+}
+
+/// Removes every key that it can, and returns the last error.
+async fn remove(key: String, request_id: Option<String>, context: &Context) -> Result<(), CliError> {
+    let ids = match key.parse().ok().or_else(|| id_of_fingerprint(&key)) {
+        Some(id) => vec![id],
+        None if key == "-" || Path::new(&key).exists() => {
+            read_keys(key.into()).await?.into_iter().map(|(id, _)| id).collect()
+        }
+        // The argument is not repeated, because it may be a private key.
+        None => {
+            return Err(CliError::Usage(
+                "expected a key ID of 16 hex digits, a fingerprint that starts with SHA256:, or an existing file; see \
+                 `sandkeeper ssh-key list -A`"
+                    .to_owned(),
+            ));
+        }
+    };
+    let mut failure = None;
+    for id in &ids {
+        let request_id = match &request_id {
+            Some(chosen) if ids.len() > 1 => format!("{chosen}-{id}"),
+            chosen => chosen.clone().unwrap_or_default(),
+        };
+        let namespace = context.chosen_namespace().unwrap_or_default();
+        match context
+            .client
+            .remove_ssh_key(v1::RemoveSshKeyRequest { request_id, namespace, id: id.to_string() })
+            .await
+        {
+            Ok(answer) => context.output.item(&answer, |_| format!("removed SSH key {id}"))?,
+            Err(error) if error.reason() == Some("SSH_KEY_NOT_FOUND") => {
+                if let Some(earlier) = failure.replace(error) {
+                    note(format!("error: {earlier}"));
+                }
+            }
+            Err(error) => return Err(error.into()),
+        }
+    }
+    failure.map_or(Ok(()), |error| Err(error.into()))
+}
+
+async fn read_keys(file: PathBuf) -> Result<Vec<(SshKeyId, String)>, CliError> {
+    let read = move || {
+        let name = file.to_string_lossy();
+        if name.contains("PRIVATE KEY") || name.contains(" AAAA") {
+            bail!("expected a file, but got a key; give its file, or pipe the public key to `-`");
+        }
+        keys_in(&text_file::read(&file, MAX_FILE_BYTES)?, &text_file::name(&file))
+    };
+    let keys = spawn_blocking(read).await.context("cannot read the key file")?;
+    keys.map_err(|error| CliError::Usage(format!("{error:#}")))
+}
+
+/// The ids and lines of the distinct keys in a file. Any invalid line rejects the whole file.
+fn keys_in(text: &str, name: &str) -> anyhow::Result<Vec<(SshKeyId, String)>> {
+    check_format(text).map_err(|error| anyhow!("{name} {error}"))?;
+    let mut keys = Vec::new();
+    for (line, number) in text.lines().flat_map(|line| line.split('\r')).zip(1..) {
+        let line = line.trim_start_matches('\u{feff}').trim();
+        if line.is_empty() || line.starts_with('#') {
+            continue;
+        }
+        let id = parse(line).map_err(|error| anyhow!("{name}: line {number} {error}"))?.id();
+        if keys.iter().all(|(other, _)| *other != id) {
+            keys.push((id, line.to_owned()));
+        }
+    }
+    if keys.is_empty() {
+        bail!("{name} contains no public key");
+    }
+    Ok(keys)
+}
+
+fn rows(keys: &[v1::SshKey]) -> String {
+    let now = human::now_nanos();
+    let row = |key: &v1::SshKey| {
+        vec![
+            key.id.clone(),
+            key.namespace.clone(),
+            key.algorithm.clone(),
+            key.fingerprint.clone(),
+            roles::grants(key.grants()),
+            human::age(key.create_time, now),
+            if key.signed_up { "(signed up)".to_owned() } else { human::or_none(&key.comment) },
+        ]
+    };
+    output::table(
+        &["ID", "NAMESPACE", "ALGORITHM", "FINGERPRINT", "GRANTS", "AGE", "COMMENT"],
+        keys.iter().map(row),
+    )
+}

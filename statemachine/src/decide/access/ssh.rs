@@ -1,0 +1,240 @@
+//! Adds, signs up and removes SSH keys.
+
+use std::fmt::Write as _;
+
+use crate::access::{
+    AccessEvent, Credential, Grants, Quota, QuotaChange, Role, SshCommand, SshEvent, SshHostKey, SshKey,
+    SshKeyId, SshKeyOrigin, SshPublicKey, Usage,
+};
+use crate::decide::Outcome;
+use crate::draft::{Cause, Draft};
+use crate::ids::{Label, Timestamp};
+use crate::limits::{MAX_SSH_COMMENT_BYTES, MAX_SSH_KEYS, MAX_SSH_KEYS_PER_NAMESPACE, MAX_SSH_SIGNUPS};
+use crate::rejection::Rejection;
+use crate::state::State;
+use crate::volume::format_time;
+
+/// The most expired keys that one add deletes. More than one, so that the table shrinks.
+const PRUNED_AN_ADD: usize = 8;
+
+impl Draft {
+    pub(super) fn decide_ssh(
+        &mut self,
+        cause: &mut Cause,
+        command: &SshCommand,
+    ) -> Result<Outcome, Rejection> {
+        match command {
+            SshCommand::Add { namespace, key, certificate_expires } => {
+                self.add_ssh_key(cause, namespace, key, *certificate_expires)?;
+            }
+            SshCommand::Remove { namespace, id } => self.remove_ssh_key(cause, namespace.as_ref(), *id)?,
+            SshCommand::SignUp { key, quota } => self.attempt(|draft| draft.sign_up(cause, key, *quota))?,
+            SshCommand::SetHostKey { key, replaces } => self.set_host_key(cause, key, replaces.as_ref()),
+        }
+        Ok(Outcome::Done)
+    }
+
+    fn add_ssh_key(
+        &mut self,
+        cause: &mut Cause,
+        namespace: &Label,
+        public: &SshPublicKey,
+        certificate_expires: Option<Timestamp>,
+    ) -> Result<(), Rejection> {
+        let (state, now) = (self.state(), self.next_time());
+        let caller = self.principal.as_deref();
+        // Only admins create credentials that outlast their own.
+        let (origin, expires) = match caller.filter(|caller| caller.role != Role::Admin) {
+            None => (SshKeyOrigin::Admin, None),
+            Some(caller) => match &caller.credential {
+                Credential::Token(proof) => {
+                    (SshKeyOrigin::Token(caller.name.clone()), state.authenticate(proof, now)?.expires)
+                }
+                Credential::Certificate { identity, .. } => {
+                    (SshKeyOrigin::Certificate(identity.clone()), certificate_expires)
+                }
+            },
+        };
+        let grants = caller.map_or(Grants::ALL, |caller| caller.grants);
+        let key = SshKey {
+            public: public.clone(),
+            namespace: namespace.clone(),
+            grants,
+            origin,
+            created: now,
+            expires,
+        };
+        match self.known_ssh_key(public)? {
+            Some(known) if known.namespace != *namespace => return Err(Rejection::SshKeyExists(public.id())),
+            Some(known) => {
+                // Adding it with another credential moves it to that one, so that it survives a rotation.
+                let is_permanent = matches!(known.origin, SshKeyOrigin::Admin | SshKeyOrigin::SignUp);
+                if is_permanent || (known.origin == key.origin && known.expires == key.expires) {
+                    return Ok(());
+                }
+            }
+            None => self.make_room_for_ssh_key(namespace)?,
+        }
+        self.push_ssh_key(cause, key);
+        Ok(())
+    }
+
+    /// Validates a key, and returns its registration if it has one that has not expired.
+    fn known_ssh_key(&self, public: &SshPublicKey) -> Result<Option<&SshKey>, Rejection> {
+        if public.comment.len() > MAX_SSH_COMMENT_BYTES {
+            let rule = format!("must have a comment of at most {MAX_SSH_COMMENT_BYTES} bytes");
+            return Err(Rejection::invalid("public_key", rule));
+        }
+        match self.state().ssh().key(public.id()).filter(|known| known.is_live(self.next_time())) {
+            Some(known) if known.public.digest != public.digest => Err(id_is_taken(public.id())),
+            known => Ok(known),
+        }
+    }
+
+    /// Checks the limits for one more key, and deletes some expired keys.
+    fn make_room_for_ssh_key(&mut self, namespace: &Label) -> Result<(), Rejection> {
+        let (table, now) = (self.state().ssh(), self.next_time());
+        if table.keys(Some(namespace), None).filter(|key| key.is_live(now)).count()
+            >= MAX_SSH_KEYS_PER_NAMESPACE
+        {
+            return Err(Rejection::FailedPrecondition(format!(
+                "namespace {namespace} has reached its limit of {MAX_SSH_KEYS_PER_NAMESPACE} SSH keys; remove some"
+            )));
+        }
+        let is_full = table.key_count() >= MAX_SSH_KEYS;
+        let expired = table.keys((!is_full).then_some(namespace), None).filter(|key| !key.is_live(now));
+        let expired: Vec<_> =
+            expired.take(PRUNED_AN_ADD).map(|key| (key.namespace.clone(), key.public.id())).collect();
+        if is_full && expired.is_empty() {
+            return Err(Rejection::FailedPrecondition(format!(
+                "the limit of {MAX_SSH_KEYS} SSH keys is reached; remove some"
+            )));
+        }
+        for (namespace, id) in expired {
+            let reason = format!("key {id} has expired");
+            self.push_ssh(&mut Cause::leader(), SshEvent::KeyRemoved { namespace, id }, reason);
+        }
+        Ok(())
+    }
+
+    fn remove_ssh_key(
+        &mut self,
+        cause: &mut Cause,
+        namespace: Option<&Label>,
+        id: SshKeyId,
+    ) -> Result<(), Rejection> {
+        let key = self.state().ssh().key(id).filter(|key| namespace.is_none_or(|own| *own == key.namespace));
+        let namespace = key.ok_or(Rejection::SshKeyNotFound(id))?.namespace.clone();
+        let reason = format!("key {id}: namespace {namespace}");
+        self.push_ssh(cause, SshEvent::KeyRemoved { namespace, id }, reason);
+        Ok(())
+    }
+
+    /// May fail after it has made events.
+    fn sign_up(&mut self, cause: &mut Cause, public: &SshPublicKey, quota: Quota) -> Result<(), Rejection> {
+        if self.known_ssh_key(public)?.is_some() {
+            return Ok(());
+        }
+        let (state, id) = (self.state(), public.id());
+        let namespace = id.namespace();
+        let has_quota = state.quota(&namespace).is_some();
+        match state.ssh().signup(id) {
+            Some(owner) if *owner == public.digest => {}
+            Some(_) => return Err(id_is_taken(id)),
+            None => {
+                let has_token = state.tokens().any(|token| token.spec.namespace.as_ref() == Some(&namespace));
+                if has_token || has_quota || !is_empty(state, &namespace) {
+                    return Err(Rejection::FailedPrecondition(format!(
+                        "SSH key {id} cannot sign up, because namespace {namespace} is in use; ask an admin to add the key"
+                    )));
+                }
+                self.make_room_for_signup()?;
+            }
+        }
+        self.make_room_for_ssh_key(&namespace)?;
+        if !has_quota {
+            let change = QuotaChange {
+                sandboxes: Some(quota.sandboxes),
+                cpu_millis: Some(quota.cpu_millis),
+                memory_bytes: Some(quota.memory_bytes),
+                storage_bytes: Some(quota.storage_bytes),
+            };
+            self.set_quota(cause, &namespace, change)?;
+        }
+        // Anybody may run programs on the agents of an open cluster.
+        let grants = Grants { process: !self.state().is_secured(), ..Grants::default() };
+        let (public, origin, created) = (public.clone(), SshKeyOrigin::SignUp, self.next_time());
+        self.push_ssh_key(cause, SshKey { public, namespace, grants, origin, created, expires: None });
+        Ok(())
+    }
+
+    /// At the limit, forgets a signup whose key was removed and whose namespace is empty.
+    fn make_room_for_signup(&mut self) -> Result<(), Rejection> {
+        let (state, table) = (self.state(), self.state().ssh());
+        if table.signups().len() < MAX_SSH_SIGNUPS {
+            return Ok(());
+        }
+        let is_unused = |id: &SshKeyId| table.key(*id).is_none() && is_empty(state, &id.namespace());
+        let id = table.signups().find(is_unused).ok_or_else(|| {
+            Rejection::FailedPrecondition(format!(
+                "the limit of {MAX_SSH_SIGNUPS} SSH signups is reached; ask an admin to remove unused keys and their boxes"
+            ))
+        })?;
+        let (namespace, cause) = (id.namespace(), &mut Cause::leader());
+        let reason = format!("namespace {namespace} is empty, and is no longer reserved for key {id}");
+        self.push_ssh(cause, SshEvent::SignUpForgotten(id), reason);
+        let reason = format!("namespace {namespace}: {}", Quota::default());
+        self.push_access(cause, AccessEvent::QuotaSet { namespace, quota: Quota::default() }, reason);
+        Ok(())
+    }
+
+    fn set_host_key(&mut self, cause: &mut Cause, key: &SshHostKey, replaces: Option<&SshHostKey>) {
+        if self.state().ssh_host_key() != replaces {
+            return;
+        }
+        let reason = match (key, replaces) {
+            (SshHostKey::Plain(_), _) => "not encrypted, because the control node has no secrets key",
+            (SshHostKey::Sealed(_), None) => "encrypted with the secrets key",
+            (SshHostKey::Sealed(_), Some(_)) => "the same key, encrypted with the new secrets key",
+        };
+        self.push_ssh(cause, SshEvent::HostKeySet(key.clone()), reason.to_owned());
+    }
+
+    fn push_ssh_key(&mut self, cause: &mut Cause, key: SshKey) {
+        let mut reason = format!("key {}: namespace {}", key.public.id(), key.namespace);
+        let details = (key.origin == SshKeyOrigin::SignUp).then(|| "signed up".to_owned()).into_iter();
+        let details = details
+            .chain(key.grants.names().map(|grant| format!("grant {grant}")))
+            .chain(key.expires.map(|time| format!("expires {}", format_time(time))));
+        for detail in details {
+            let _ = write!(reason, ", {detail}");
+        }
+        self.push_ssh(cause, SshEvent::KeyAdded(key), reason);
+    }
+
+    fn push_ssh(&mut self, cause: &mut Cause, event: SshEvent, reason: String) {
+        self.push_access(cause, AccessEvent::Ssh(event), reason);
+    }
+
+    /// What the reason of a revocation says about the keys that go with it.
+    pub(super) fn ssh_keys_removed_with(&self, origin: Option<&SshKeyOrigin>) -> String {
+        match self.state().ssh_keys_from(origin).len() {
+            0 => String::new(),
+            count => format!(", SSH keys removed: {count}"),
+        }
+    }
+}
+
+/// Whether a namespace has no sandbox, volume, snapshot, template, job or SSH key.
+fn is_empty(state: &State, namespace: &Label) -> bool {
+    state.usage(namespace) == Usage::default()
+        && state.job_bytes(namespace).1 == 0
+        && state.ssh().keys(Some(namespace), None).next().is_none()
+        && !state.has_templates_in(namespace)
+}
+
+fn id_is_taken(id: SshKeyId) -> Rejection {
+    Rejection::FailedPrecondition(format!(
+        "a different SSH key has the id {id}; create a new key with ssh-keygen"
+    ))
+}
