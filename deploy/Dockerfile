@@ -25,7 +25,7 @@ COPY LICENSE /usr/share/doc/sandkeeper/LICENSE
 # A control node needs no privilege. An agent must run as root to create namespaces and cgroups (see compose.yaml).
 USER sandkeeper
 VOLUME /data
-EXPOSE 7600 7601 7602 7603
+EXPOSE 7600 7601 7602 7603 7604
 # There is no init process, because `server` starts no children. An agent needs one to reap orphaned shims: use
 # `docker run --init`, or `init: true` as in compose.yaml.
 STOPSIGNAL SIGTERM

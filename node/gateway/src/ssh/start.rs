@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use sandkeeper_client::v1::Phase;
 use sandkeeper_client::{ClientError, Code, v1};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::awake::{Awake, touch};
 use super::boxes::{BoxError, Boxes, describe, reference};
@@ -23,6 +23,8 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 const PROGRESS_REPEAT: Duration = Duration::from_secs(5);
 /// The pause after a race was lost.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
+/// A box that is waited for is read again this often.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(2);
 const PHASES: [Phase; 9] = [
     Phase::Pending,
     Phase::Allocated,
@@ -111,6 +113,7 @@ impl Start<'_> {
         attempts: &mut Attempts,
     ) -> Result<Option<v1::Sandbox>, BoxError> {
         let (name, has_memory) = (self.name, !sandbox.saved_on_machine.is_empty());
+        let discards_memory = self.cold && has_memory;
         match sandbox.phase() {
             Phase::Running if attempts.has_started || self.awake.holds(&sandbox) => Ok(Some(sandbox)),
             Phase::Running => {
@@ -119,37 +122,71 @@ impl Start<'_> {
                 let _ = touch(self.boxes.client(), reference(&sandbox)).await;
                 Ok(self.resume(&sandbox).await?)
             }
-            Phase::Suspended if !(self.cold && has_memory) => {
+            Phase::Suspended if !discards_memory => {
                 let resumed = self.resume(&sandbox).await.map_err(|error| self.refused(&sandbox, error))?;
                 let was_restore = has_memory || sandbox.suspension() == v1::Suspension::Saving;
                 *attempts = Attempts { has_started: true, was_restore };
+                // A save that has begun is completed first.
+                if resumed.as_ref().is_some_and(|resumed| resumed.phase() == Phase::Suspended) {
+                    self.await_change(&sandbox).await?;
+                    return Ok(None);
+                }
                 Ok(resumed)
             }
             Phase::Failed if attempts.has_started && (has_memory || !attempts.was_restore) => {
                 let advice = if has_memory { self.cold_advice() } else { "log in again to retry".to_owned() };
-                Err(BoxError::Other(format!("box {name} failed to start: {}; {advice}", sandbox.reason)))
+                Err(BoxError::Other(format!(
+                    "box {name} failed to start: {}; {advice}",
+                    cause(&sandbox.reason)
+                )))
+            }
+            Phase::Pending if discards_memory && !attempts.has_started => {
+                self.restart(&sandbox, attempts).await
             }
             Phase::Suspended | Phase::Stopping | Phase::Stopped | Phase::Failed => {
-                let started = self.start(&sandbox).await.map_err(|error| self.refused(&sandbox, error))?;
-                if let (Phase::Failed, false, Some(output)) = (sandbox.phase(), has_memory, self.output) {
-                    let what = if attempts.was_restore { "has lost its memory" } else { "has failed" };
-                    let reason = &sandbox.reason;
-                    report(output, &format!("box {name} {what} ({reason}); restarting it with its volumes"))
-                        .await;
-                }
-                *attempts = Attempts { has_started: true, was_restore: has_memory && !self.cold };
-                Ok(started)
+                self.restart(&sandbox, attempts).await
             }
             phase => {
                 if phase != Phase::Lost {
                     attempts.has_started = true;
                     attempts.was_restore |= has_memory;
                 }
-                let others = PHASES.into_iter().filter(|other| *other != phase);
-                let client = self.boxes.client().with_deadline(START_TIMEOUT);
-                Ok(client.wait(reference(&sandbox), others).await?.sandbox)
+                self.await_change(&sandbox).await?;
+                Ok(None)
             }
         }
+    }
+
+    /// Waits until the sandbox may have left its phase. It may also have returned to it, so the wait is short.
+    async fn await_change(&self, sandbox: &v1::Sandbox) -> Result<(), ClientError> {
+        let others = PHASES.into_iter().filter(|other| *other != sandbox.phase());
+        let waited = timeout(RECHECK_INTERVAL, self.boxes.client().wait(reference(sandbox), others)).await;
+        waited.map_or(Ok(()), |waited| waited.map(drop))
+    }
+
+    /// Starts the next generation, and tells the user if programs were lost unexpectedly.
+    async fn restart(
+        &self,
+        sandbox: &v1::Sandbox,
+        attempts: &mut Attempts,
+    ) -> Result<Option<v1::Sandbox>, BoxError> {
+        let started = self.start(sandbox).await.map_err(|error| self.refused(sandbox, error))?;
+        let has_memory = !sandbox.saved_on_machine.is_empty();
+        if let Some(output) = self.output.filter(|_| !has_memory && !sandbox.idle_timed_out) {
+            let what = match sandbox.phase() {
+                _ if attempts.was_restore => "has lost its memory",
+                Phase::Failed => "has failed",
+                _ => "was stopped",
+            };
+            let (name, cause) = (self.name, cause(&sandbox.reason));
+            report(
+                output,
+                &format!("box {name} {what} ({cause}); starting it with the files on its volumes"),
+            )
+            .await;
+        }
+        *attempts = Attempts { has_started: true, was_restore: has_memory && !self.cold };
+        Ok(started)
     }
 
     async fn resume(&self, sandbox: &v1::Sandbox) -> Result<Option<v1::Sandbox>, ClientError> {
@@ -178,10 +215,7 @@ impl Start<'_> {
         {
             return error.into();
         }
-        // The cluster's advice, after the semicolon, is for its command line.
-        let message = describe(&error);
-        let cause = message.rsplit_once("; ").map_or(&*message, |(cause, _)| cause);
-        BoxError::Other(format!("{cause}; {}", self.cold_advice()))
+        BoxError::Other(format!("{}; {}", cause(&describe(&error)), self.cold_advice()))
     }
 
     fn cold_advice(&self) -> String {
@@ -209,10 +243,19 @@ impl Start<'_> {
     }
 }
 
+/// A message of the cluster without its advice, which is for users of the command line.
+fn cause(message: &str) -> &str {
+    message
+        .rsplit_once("; ")
+        .filter(|(_, advice)| advice.contains("`sandkeeper "))
+        .map_or(message, |(cause, _)| cause)
+}
+
 /// What a box that is not yet running waits for.
 fn progress(sandbox: &v1::Sandbox) -> Option<&'static str> {
     Some(match sandbox.phase() {
-        Phase::Pending => "is waiting for capacity",
+        Phase::Pending if sandbox.generation == 0 => "is waiting for capacity",
+        Phase::Pending => "is waiting for capacity, or for its volumes to be saved",
         Phase::Allocated if sandbox.saved_on_machine.is_empty() => "is starting",
         Phase::Allocated | Phase::Suspended => "is resuming",
         Phase::Stopping => "is stopping, and then starts again",
