@@ -117,6 +117,8 @@ pub fn bytes(bytes: u64) -> String {
 pub fn phase(sandbox: &v1::Sandbox) -> String {
     match (sandbox.phase(), sandbox.exit_code) {
         (v1::Phase::Failed, Some(code)) => format!("EXITED({code})"),
+        _ if sandbox.suspension() == v1::Suspension::Saving => "SUSPENDED(saving)".to_owned(),
+        _ if sandbox.suspension() == v1::Suspension::Saved => "SUSPENDED(saved)".to_owned(),
         (phase, _) => phase.as_str_name().trim_start_matches("PHASE_").to_owned(),
     }
 }

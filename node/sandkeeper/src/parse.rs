@@ -227,5 +227,14 @@ fn digits(text: &str) -> Option<u64> {
     if text.bytes().all(|byte| byte.is_ascii_digit()) { text.parse().ok() } else { None }
 }
 
+/// Splits `[NAMESPACE/]NAME`. The namespace is empty if there is none.
+pub fn template(text: &str) -> Result<(String, String), String> {
+    let (namespace, name) = text.split_once('/').unwrap_or(("", text));
+    if name.is_empty() || name.contains('/') || text.starts_with('/') {
+        return Err("expected NAME or NAMESPACE/NAME".to_owned());
+    }
+    Ok((namespace.to_owned(), name.to_owned()))
+}
+
 #[cfg(test)]
 mod tests;

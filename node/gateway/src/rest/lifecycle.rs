@@ -36,6 +36,17 @@ struct StopOptions {
 struct StartOptions {
     /// Queue the sandbox as `pending` if no agent has capacity.
     wait_for_capacity: bool,
+    /// Discard the saved memory of a virtual machine, and boot it with the files on its volumes.
+    cold: bool,
+    /// Fail with 409 unless the sandbox is still at this revision.
+    expected_revision: u64,
+}
+
+#[derive(Default, Deserialize, ToSchema)]
+#[serde(default, deny_unknown_fields)]
+struct ResumeOptions {
+    /// Queue a saved virtual machine as `pending` if no agent has capacity.
+    wait_for_capacity: bool,
     /// Fail with 409 unless the sandbox is still at this revision.
     expected_revision: u64,
 }
@@ -96,16 +107,16 @@ async fn start_sandbox(
     IdempotencyKey(request_id): IdempotencyKey,
     Json(options): Json<StartOptions>,
 ) -> Result<Json<Sandbox>, ApiError> {
-    let StartOptions { wait_for_capacity, expected_revision } = options;
+    let StartOptions { wait_for_capacity, cold, expected_revision } = options;
     let r#ref = Some(call.sandbox(sandbox));
-    let request =
-        v1::StartSandboxRequest { request_id, r#ref, expected_revision, wait_for_capacity, cold: false };
+    let request = v1::StartSandboxRequest { request_id, r#ref, expected_revision, wait_for_capacity, cold };
     Ok(Sandbox::json(call.client().start(request).await?.sandbox))
 }
 
 /// Suspend a running sandbox
 ///
-/// Its processes are frozen. It keeps its memory and its capacity, and still expires.
+/// Its processes are frozen. It keeps its memory and its capacity, and still expires. A virtual machine with volumes
+/// is then saved to them, and releases its capacity; `suspension` shows when.
 #[utoipa::path(post, path = "/v1/sandboxes/{sandbox}/suspend", tag = "sandboxes", params(Namespace, IdempotencyKey),
     responses((status = 200, body = Sandbox)))]
 async fn suspend_sandbox(
@@ -121,18 +132,21 @@ async fn suspend_sandbox(
 }
 
 /// Resume a suspended sandbox
+///
+/// A saved virtual machine is `pending` or `allocated` before it is `running`.
 #[utoipa::path(post, path = "/v1/sandboxes/{sandbox}/resume", tag = "sandboxes", params(Namespace, IdempotencyKey),
     responses((status = 200, body = Sandbox)))]
 async fn resume_sandbox(
     call: Call,
     Path(sandbox): Path<String>,
     IdempotencyKey(request_id): IdempotencyKey,
-    Json(options): Json<Precondition>,
+    Json(options): Json<ResumeOptions>,
 ) -> Result<Json<Sandbox>, ApiError> {
-    let (r#ref, expected_revision) = (Some(call.sandbox(sandbox)), options.expected_revision);
+    let ResumeOptions { wait_for_capacity, expected_revision } = options;
+    let r#ref = Some(call.sandbox(sandbox));
     let response = call
         .client()
-        .resume(v1::ResumeSandboxRequest { request_id, r#ref, expected_revision, wait_for_capacity: false })
+        .resume(v1::ResumeSandboxRequest { request_id, r#ref, expected_revision, wait_for_capacity })
         .await?;
     Ok(Sandbox::with_warning(response.sandbox, response.warning))
 }

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::spec::{Egress, FailurePolicy, IdlePolicy, Mode, Mount, NetworkMode, Probe, Resources};
-use super::values::{Time, all};
+use super::values::{Time, all, enumeration};
 use crate::extract::{Json, Seconds};
 
 /// The life cycle phase. A sandbox whose command ended with code 0 is `exited`, and with any other code `failed`.
@@ -59,6 +59,11 @@ impl Phase {
     }
 }
 
+enumeration! {
+    /// A `frozen` sandbox stays on its agent. A virtual machine with volumes is `saving`, and then `saved` to them.
+    Suspension { Frozen, Saving, Saved }
+}
+
 /// A sandbox. `SandboxSpec` describes the fields that are set at creation.
 #[derive(Serialize, ToSchema)]
 pub(super) struct Sandbox {
@@ -70,6 +75,9 @@ pub(super) struct Sandbox {
     /// Why the sandbox is in this phase.
     reason: String,
     exit_code: Option<i32>,
+    suspension: Option<Suspension>,
+    /// While it has saved memory: the kind of machine that an agent needs to restore it.
+    saved_on_machine: String,
     /// Present if a change is recorded, but the sandbox's agent has not confirmed it yet.
     #[serde(skip_serializing_if = "Option::is_none")]
     warning: Option<String>,
@@ -88,6 +96,8 @@ pub(super) struct Sandbox {
     template: String,
     /// A warm instance of the template that nobody has claimed.
     warm: bool,
+    /// The instance of the template whose memory the other instances start from.
+    golden: bool,
     /// The create claimed a warm instance.
     claimed: bool,
     /// The idle policy has suspended or stopped the sandbox.
@@ -139,6 +149,7 @@ impl From<v1::Sandbox> for Sandbox {
     fn from(wire: v1::Sandbox) -> Self {
         Self {
             phase: Phase::of(&wire),
+            suspension: Suspension::of(wire.suspension()),
             mode: Mode::of(wire.mode()),
             failure_policy: FailurePolicy::of(wire.failure_policy()),
             network: NetworkMode::of(wire.network()),
@@ -147,6 +158,7 @@ impl From<v1::Sandbox> for Sandbox {
             name: wire.name,
             reason: wire.reason,
             exit_code: wire.exit_code,
+            saved_on_machine: wire.saved_on_machine,
             warning: None,
             revision: wire.revision,
             agent_id: wire.agent_id,
@@ -158,6 +170,7 @@ impl From<v1::Sandbox> for Sandbox {
             expire_time: Time::of(wire.expire_time),
             template: wire.template,
             warm: wire.warm,
+            golden: wire.golden,
             claimed: wire.claimed,
             idle_timed_out: wire.idle_timed_out,
             image: wire.image,

@@ -33,6 +33,8 @@ pub(super) struct SandboxSpec {
     name: String,
     /// The template to start from. The other fields override its values, and the create is `strong`.
     template: String,
+    /// The namespace of `template`, if it is not the sandbox's.
+    template_namespace: String,
     /// The container image. Without one, the command runs on an agent's host.
     image: String,
     /// The program and its arguments.
@@ -80,6 +82,8 @@ pub(super) struct SandboxSpec {
     no_init: bool,
     /// Let setuid programs such as sudo gain privileges.
     allow_setuid: bool,
+    /// For a template of virtual machines: boot every instance, instead of restoring a golden memory snapshot.
+    no_memory_snapshot: bool,
     /// At most 8 named volumes.
     volumes: Vec<Mount>,
     /// A volume at `/home/agent`.
@@ -218,8 +222,8 @@ impl SandboxSpec {
             volumes: self.volumes.into_iter().map(mount).collect(),
             home: self.home.map(owned),
             disk: self.disk.map(owned),
-            no_memory_snapshot: false,
-            template_namespace: String::new(),
+            no_memory_snapshot: self.no_memory_snapshot,
+            template_namespace: self.template_namespace,
         })
     }
 }
@@ -256,6 +260,7 @@ impl From<v1::CreateSandboxRequest> for SandboxSpec {
             read_only_root: wire.read_only_root,
             no_init: wire.no_init,
             allow_setuid: wire.allow_setuid,
+            no_memory_snapshot: wire.no_memory_snapshot,
             home: wire.home.map(owned),
             disk: wire.disk.map(owned),
             ..Self::default()

@@ -48,6 +48,8 @@ struct Volume {
     checkpoint_time: Option<Time>,
     /// False if the cluster has no volume store, so that the volume has no checkpoints.
     has_store: bool,
+    /// A virtual machine has used the volume or its source, so only virtual machines can use it.
+    vm_written: bool,
     revision: u64,
 }
 
@@ -68,6 +70,7 @@ impl From<v1::Volume> for Volume {
             pinned: wire.pinned,
             checkpoint_time: wire.last_checkpoint.and_then(|checkpoint| Time::of(checkpoint.time)),
             has_store: wire.has_store,
+            vm_written: wire.vm_written,
             revision: wire.revision,
         }
     }

@@ -205,7 +205,7 @@ mod tests {
             agent-label=zone=b working-dir=/srv failure-policy=auto-recreate recovery-timeout=2m wait-for-capacity \
             capacity-timeout=1500ms mode=strong port=8081:81 network=bridge read-only ready-delay=1s ready-period=2s \
             ready-timeout=3s ready-failures=4 start-timeout=1h grace=0s volume=data:/data:ro home home-size=1GiB \
-            home-from=base secret-env=S=t disk=2GB request-id=r1 namespace=default template=t no-init allow-setuid \
+            home-from=base secret-env=S=t disk=2GB request-id=r1 namespace=default template=shared/t no-init allow-setuid \
             idle-timeout=5m idle-action=stop public-port=81";
         let mut covered = vec!["batch", "stream", "secret-env-file"];
         for probe in
@@ -283,6 +283,8 @@ mod tests {
             ..Default::default()
         };
         assert_eq!(parsed(&["web", "--template", "t"]), expected);
+        let shared = v1::CreateSandboxRequest { template_namespace: "shared".into(), ..expected };
+        assert_eq!(parsed(&["web", "--template", "shared/t"]), shared);
     }
 
     #[test]

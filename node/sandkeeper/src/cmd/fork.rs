@@ -16,6 +16,9 @@ use crate::parse;
 /// The source keeps running. The new sandbox gets the source's specification, labels and failure policy, and its own
 /// copy of the files; its command starts from the beginning. The source must have a home or a disk, and no named
 /// volumes or fixed host ports. The cluster must have a volume store.
+///
+/// The fork of a virtual machine also gets its memory, so the same processes continue in both. A running source is
+/// suspended and resumed for that, which ends the commands that are connected to it.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  sandkeeper fork dev experiment --wait\n  \
     sandkeeper fork dev try-1 --ttl 1h --from-last-checkpoint")]
@@ -46,7 +49,7 @@ pub struct ForkArgs {
 /// Forks the sandbox and prints the new one.
 pub async fn run(args: ForkArgs, context: &Context) -> Result<(), CliError> {
     let source = v1::SandboxRef { namespace: context.namespace(), name: args.source, ..Default::default() };
-    let request = v1::ForkSandboxRequest {
+    let mut request = v1::ForkSandboxRequest {
         request_id: args.request_id,
         r#ref: Some(source.clone()),
         name: args.name,
@@ -57,12 +60,18 @@ pub async fn run(args: ForkArgs, context: &Context) -> Result<(), CliError> {
     };
     if !args.from_last_checkpoint {
         let source =
-            context.client.get(source, v1::ReadOptions::default()).await?.sandbox.unwrap_or_default();
-        // The server rejects a source with named volumes, so its checkpoints would be wasted.
-        if source.volumes.iter().all(|mount| mount.kind() != v1::VolumeKind::Named) {
+            context.client.get(source.clone(), v1::ReadOptions::default()).await?.sandbox.unwrap_or_default();
+        let has = |kind| source.volumes.iter().any(|mount| mount.kind() == kind);
+        // Only the server can save memory and disks as one unit. It rejects a source with named volumes, so the
+        // checkpoints of that would be wasted.
+        if has(v1::VolumeKind::Machine) {
+            request.from_last_checkpoint = false;
+        } else if !has(v1::VolumeKind::Named) {
             checkpoints::make(&transfers::refs(&source, |_| true), context).await?;
         }
     }
-    let v1::ForkSandboxResponse { header, sandbox } = context.client.fork(request).await?;
+    let (doing, fork) = (format!("forking {}", source.name), Box::pin(context.client.fork(request)));
+    let v1::ForkSandboxResponse { header, sandbox } =
+        transfers::of_sandbox(&doing, &context.client, &source, fork).await?;
     wait::print_started(header, sandbox, args.wait, context).await
 }

@@ -51,6 +51,9 @@ fn details(sandbox: &v1::Sandbox, volumes: &[v1::Volume]) -> String {
     };
     let origin = match (sandbox.template.as_str(), sandbox.warm, sandbox.claimed) {
         ("", ..) => String::new(),
+        (template, ..) if sandbox.golden => {
+            format!("{template} (golden instance; the others start from its memory)")
+        }
         (template, true, _) => format!("{template} (warm instance, not claimed)"),
         (template, _, true) => format!("{template} (claimed warm)"),
         (template, ..) => format!("{template} (started cold)"),
@@ -61,6 +64,7 @@ fn details(sandbox: &v1::Sandbox, volumes: &[v1::Volume]) -> String {
         ("sandbox id", sandbox.sandbox_id.clone()),
         ("phase", human::phase(sandbox)),
         ("suspension", suspension(sandbox).to_owned()),
+        ("saved on machine", sandbox.saved_on_machine.clone()),
         ("reason", sandbox.reason.clone()),
         ("exit code", sandbox.exit_code.map_or_else(String::new, |code| code.to_string())),
         ("agent", sandbox.agent_id.clone()),
@@ -158,8 +162,11 @@ fn environment(sandbox: &v1::Sandbox) -> String {
 
 /// `data at /data (read-only, 20MiB of 5GiB used, pinned to agent-1)`
 fn mount(mount: &v1::VolumeMount, volumes: &[v1::Volume]) -> String {
-    let place =
-        if mount.path.is_empty() { "as the writable layer".to_owned() } else { format!("at {}", mount.path) };
+    let place = match mount.path.as_str() {
+        _ if mount.kind() == v1::VolumeKind::Machine => "for the saved memory".to_owned(),
+        "" => "as the writable layer".to_owned(),
+        path => format!("at {path}"),
+    };
     let mut facts = Vec::from_iter(mount.read_only.then(|| "read-only".to_owned()));
     if let Some(volume) = volumes.iter().find(|volume| volume.volume_id == mount.volume_id) {
         facts.push(format!(

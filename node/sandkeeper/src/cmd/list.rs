@@ -45,7 +45,7 @@ pub enum Phase {
     Allocated,
     /// Running
     Running,
-    /// Frozen until it is resumed
+    /// Frozen or saved until it is resumed
     Suspended,
     /// Being stopped
     Stopping,

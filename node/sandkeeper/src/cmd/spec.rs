@@ -23,8 +23,8 @@ pub const DEFAULT_CAPACITY_TIMEOUT: Duration = Duration::from_hours(1);
 pub struct SpecArgs {
     /// Create the sandbox from this template; the other flags override it. A warm instance is claimed if they set only
     /// labels, variables, the TTL, the failure policy and the idle timeout
-    #[arg(long, value_name = "NAME", value_parser = NonEmptyStringValueParser::new())]
-    template: Option<String>,
+    #[arg(long, value_name = "[NAMESPACE/]NAME", value_parser = parse::template)]
+    template: Option<(String, String)>,
     /// Container image to run
     #[arg(long, default_value = "", hide_default_value = true)]
     image: String,
@@ -147,8 +147,10 @@ pub fn given(
         cpu_millis: args.cpu.map(|millis| amount("--cpu", millis)).transpose()?,
         memory_bytes: args.memory.map(|bytes| amount("--memory", bytes)).transpose()?,
     };
+    let (template_namespace, template) = args.template.unwrap_or_default();
     let mut request = v1::CreateSandboxRequest {
-        template: args.template.unwrap_or_default(),
+        template,
+        template_namespace,
         image: args.image,
         runtime_class: args.runtime_class.unwrap_or_default(),
         command: args.command,

@@ -11,10 +11,10 @@ use crate::error::CliError;
 /// Start a stopped or exited sandbox as its next generation, with its volumes
 ///
 /// The sandbox may start on another agent, unless one of its volumes is pinned. Starting a sandbox that is already
-/// running has no effect.
+/// running has no effect. A virtual machine with saved memory continues from that, unless you give --cold.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  sandkeeper start dev\n  sandkeeper start dev --wait\n  \
-    sandkeeper start dev --wait-for-capacity")]
+    sandkeeper start dev --wait-for-capacity\n  sandkeeper start box --cold")]
 pub struct StartArgs {
     #[command(flatten)]
     target: Target,
@@ -24,6 +24,9 @@ pub struct StartArgs {
     /// Queue the sandbox instead of failing when no agent has capacity
     #[arg(long)]
     wait_for_capacity: bool,
+    /// Discard a virtual machine's saved memory, and boot it with the files on its volumes
+    #[arg(long)]
+    cold: bool,
     #[command(flatten)]
     guard: ChangeArgs,
 }
@@ -35,7 +38,7 @@ pub async fn run(args: StartArgs, context: &Context) -> Result<(), CliError> {
         r#ref: Some(args.target.to_ref(context.namespace())),
         expected_revision: args.guard.expected_revision,
         wait_for_capacity: args.wait_for_capacity,
-        cold: false,
+        cold: args.cold,
     };
     let v1::StartSandboxResponse { header, sandbox } = context.client.start(request).await?;
     wait::print_started(header, sandbox, args.wait, context).await

@@ -75,7 +75,7 @@ pub fn rows(sandboxes: &[v1::Sandbox], with_namespace: bool) -> String {
     if some_end {
         header.push("EXPIRES");
     }
-    let some_warm = sandboxes.iter().any(|sandbox| sandbox.warm);
+    let some_warm = sandboxes.iter().any(|sandbox| sandbox.warm || sandbox.golden);
     if some_warm {
         header.push("WARM POOL");
     }
@@ -95,7 +95,9 @@ pub fn rows(sandboxes: &[v1::Sandbox], with_namespace: bool) -> String {
         if some_end {
             row.push(human::until(sandbox.expire_time, now));
         }
-        if some_warm {
+        if sandbox.golden {
+            row.push(format!("{} (golden)", sandbox.template));
+        } else if some_warm {
             row.push(human::or_none(if sandbox.warm { &sandbox.template } else { "" }));
         }
         row

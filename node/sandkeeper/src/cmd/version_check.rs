@@ -18,8 +18,8 @@ const SUSPEND: u64 = 8;
 const SECURITY: u64 = 7;
 /// The first cluster version with templates, egress rules, idle timeouts, `no_init` and `allow_setuid`.
 const TEMPLATES: u64 = 8;
-/// The first cluster version with SSH keys.
-const SSH_KEYS: u64 = 10;
+/// The first cluster version with SSH keys, saved memory and templates of other namespaces.
+const BOXES: u64 = 10;
 /// The pause before asking again after a node that lags behind has responded.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
@@ -38,6 +38,10 @@ impl VersionCheck {
 
     /// Call this before sending `create`.
     pub async fn allow(&mut self, create: &v1::CreateSandboxRequest) -> Result<(), CliError> {
+        if !create.template_namespace.is_empty() {
+            self.require(BOXES, &format!("cannot create {}: a template of another namespace", create.name))
+                .await?;
+        }
         let settings = [
             ("a template", !create.template.is_empty()),
             ("an egress rule", create.egress.is_some()),
@@ -68,6 +72,11 @@ impl VersionCheck {
         self.require(VOLUMES, feature).await
     }
 
+    /// Like [`Self::require_volumes`], for the memory of virtual machines.
+    pub async fn require_saved_memory(&mut self, feature: &str) -> Result<(), CliError> {
+        self.require(BOXES, feature).await
+    }
+
     /// Like [`Self::require_volumes`], for tokens and quotas.
     pub async fn require_security(&mut self, feature: &str) -> Result<(), CliError> {
         self.require(SECURITY, feature).await
@@ -75,7 +84,7 @@ impl VersionCheck {
 
     /// Whether every node knows SSH keys and their events.
     pub async fn has_ssh_keys(&mut self) -> Result<bool, CliError> {
-        self.reaches(SSH_KEYS).await
+        self.reaches(BOXES).await
     }
 
     async fn require(&mut self, version: u64, feature: &str) -> Result<(), CliError> {
@@ -151,7 +160,7 @@ pub fn explain_no_templates(error: CliError) -> CliError {
 
 /// Like [`explain_unimplemented`], for `sandkeeper ssh-key`.
 pub fn explain_no_ssh_keys(error: CliError) -> CliError {
-    explain("ssh-key", SSH_KEYS, error)
+    explain("ssh-key", BOXES, error)
 }
 
 fn explain(command: &str, version: u64, error: CliError) -> CliError {

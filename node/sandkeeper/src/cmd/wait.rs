@@ -15,7 +15,7 @@ use crate::human;
 use crate::output::note;
 
 /// How long is waited when `--deadline` is not given.
-const DEADLINE: Duration = Duration::from_mins(5);
+pub const DEADLINE: Duration = Duration::from_mins(5);
 
 /// Wait until a sandbox reaches one of the given phases
 ///
@@ -77,12 +77,13 @@ pub async fn or_stopped(
     }
 }
 
-async fn wait_and_print(
+/// Waits, with progress, until the sandbox is in a wanted phase or in one that it does not leave by itself.
+pub async fn until_settled(
     name: &str,
     target: v1::SandboxRef,
     wanted: &[v1::Phase],
     context: &Context,
-) -> Result<(), CliError> {
+) -> Result<v1::WaitSandboxResponse, CliError> {
     let client = context.client_with_deadline(DEADLINE);
     let wait = async {
         // A sandbox passes through the other phases on its way to GONE. For any other goal they are dead ends.
@@ -96,9 +97,7 @@ async fn wait_and_print(
         )
         .await
     };
-    let answer = match transfers::of_sandbox(&format!("waiting for {name}"), &context.client, &target, wait)
-        .await
-    {
+    match transfers::of_sandbox(&format!("waiting for {name}"), &context.client, &target, wait).await {
         Err(ClientError::Deadline { deadline, .. }) => {
             let who = if target.name.is_empty() {
                 format!("--id {}", target.sandbox_id)
@@ -106,10 +105,25 @@ async fn wait_and_print(
                 context.naming(name)
             };
             let why = format!("run `sandkeeper explain {who}` for the reason, or raise --deadline");
-            return Err(CliError::Failed(anyhow!("timed out after {deadline:?} waiting for {name}; {why}")));
+            Err(CliError::Failed(anyhow!("timed out after {deadline:?} waiting for {name}; {why}")))
         }
-        answer => answer?,
-    };
+        answer => Ok(answer?),
+    }
+}
+
+/// Describes a sandbox that is in an unwanted phase.
+pub fn phase_and_reason(name: &str, sandbox: &v1::Sandbox) -> String {
+    let reason = if sandbox.reason.is_empty() { String::new() } else { format!(": {}", sandbox.reason) };
+    format!("{name} is {}{reason}", human::phase(sandbox))
+}
+
+async fn wait_and_print(
+    name: &str,
+    target: v1::SandboxRef,
+    wanted: &[v1::Phase],
+    context: &Context,
+) -> Result<(), CliError> {
+    let answer = until_settled(name, target, wanted, context).await?;
     let never_was = answer.sandbox.as_ref().is_some_and(|sandbox| sandbox.sandbox_id.is_empty());
     if never_was && !wanted.contains(&v1::Phase::Gone) {
         let why = "there is no sandbox with that name; list sandboxes with `sandkeeper list -A`";
@@ -121,8 +135,7 @@ async fn wait_and_print(
     if wanted.contains(&sandbox.phase()) || has_run {
         return Ok(());
     }
-    let reason = if sandbox.reason.is_empty() { String::new() } else { format!(": {}", sandbox.reason) };
-    note(format!("error: {name} is {}{reason}", human::phase(&sandbox)));
+    note(format!("error: {}", phase_and_reason(name, &sandbox)));
     Err(CliError::Shown)
 }
 

@@ -70,7 +70,7 @@ fn sandboxes(documents: &[Node]) -> Result<Vec<Node>, Error> {
 }
 
 fn entry(node: &Node) -> Result<Entry, Error> {
-    let (create, warnings) = match printed::specification(node)? {
+    let (mut create, warnings) = match printed::specification(node)? {
         Some(specification) => {
             let create = message::create(&specification)?;
             printed::check_environment(node, &create)?;
@@ -78,5 +78,10 @@ fn entry(node: &Node) -> Result<Entry, Error> {
         }
         None => (message::create(node)?, Vec::new()),
     };
+    if create.template.contains('/') && create.template_namespace.is_empty() {
+        let split =
+            crate::parse::template(&create.template).map_err(|why| node.error(format!("template: {why}")));
+        (create.template_namespace, create.template) = split?;
+    }
     Ok(Entry { line: node.line, create, warnings })
 }

@@ -17,7 +17,7 @@ const RESPONSES: [&str; 3] = [
 ];
 /// The fields that describe the original create call. A batch allows neither a request ID nor the mode STRONG, and a
 /// printed sandbox already has everything that it got from its template.
-const OF_THE_CALL: [&str; 3] = ["request_id", "mode", "template"];
+const OF_THE_CALL: [&str; 4] = ["request_id", "mode", "template", "no_memory_snapshot"];
 
 /// The sandbox or the list of sandboxes in a response. Any other node is its own content.
 pub fn content(node: &Node) -> Result<&Node, Error> {

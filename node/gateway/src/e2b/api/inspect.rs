@@ -171,7 +171,8 @@ pub(super) async fn metrics(
     Query(interval): Query<Interval>,
 ) -> Result<Json<Vec<Value>>, ApiError> {
     let (sandbox, _) = sandbox::find_live(&caller, &id).await?;
-    if !matches!(sandbox.phase(), v1::Phase::Running | v1::Phase::Suspended) {
+    let is_saved = sandbox.suspension() == v1::Suspension::Saved;
+    if is_saved || !matches!(sandbox.phase(), v1::Phase::Running | v1::Phase::Suspended) {
         return Ok(Json(Vec::new()));
     }
     let stats = caller.client.stats(by_id(&id)).await?.stats.unwrap_or_default();

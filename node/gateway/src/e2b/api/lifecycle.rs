@@ -109,7 +109,14 @@ async fn run(
     let starting = match sandbox.phase() {
         Phase::Suspended if reboot => {
             sandbox::require_disk(&sandbox, "reboot")?;
-            client.reset(v1::ResetSandboxRequest { r#ref, ..Default::default() }).await?.sandbox
+            if sandbox.suspension() == v1::Suspension::Saved {
+                client
+                    .start(v1::StartSandboxRequest { r#ref, cold: true, ..Default::default() })
+                    .await?
+                    .sandbox
+            } else {
+                client.reset(v1::ResetSandboxRequest { r#ref, ..Default::default() }).await?.sandbox
+            }
         }
         Phase::Suspended => {
             client.resume(v1::ResumeSandboxRequest { r#ref, ..Default::default() }).await?.sandbox

@@ -11,6 +11,7 @@ use super::mounts::MountArgs;
 use super::secret_env::SecretArgs;
 use super::spec::{self, SpecArgs};
 use super::target::RequestId;
+use super::version_check::VersionCheck;
 use crate::context::Context;
 use crate::error::CliError;
 use crate::human;
@@ -92,6 +93,9 @@ struct CreateArgs {
     /// Most warm instances to keep while claims are frequent, up to 1,000 [default: --warm-min]
     #[arg(long, value_name = "N")]
     warm_max: Option<u32>,
+    /// Boot every virtual machine of this template, instead of restoring it from a golden memory snapshot
+    #[arg(long)]
+    no_memory_snapshot: bool,
     #[command(flatten)]
     spec: SpecArgs,
     #[command(flatten)]
@@ -116,12 +120,16 @@ pub async fn run(args: TemplateArgs, context: &Context) -> Result<(), CliError> 
     let named = |name| v1::TemplateRef { namespace: context.namespace(), name };
     match args.command {
         TemplateCommand::Create(args) => {
-            let CreateArgs { name, warm_min, warm_max, spec, life, mounts, secrets, id } = *args;
+            let CreateArgs { name, warm_min, warm_max, no_memory_snapshot, spec, life, mounts, secrets, id } =
+                *args;
             // The API reads 0 as the default.
             if warm_max.is_some_and(|warm_max| warm_max < warm_min) {
                 return Err(CliError::Usage("--warm-max must be at least --warm-min".to_owned()));
             }
-            let given = spec::given(spec, life, mounts)?;
+            let given = v1::CreateSandboxRequest { no_memory_snapshot, ..spec::given(spec, life, mounts)? };
+            if no_memory_snapshot {
+                VersionCheck::new(client).require_saved_memory("--no-memory-snapshot").await?;
+            }
             let request = v1::CreateTemplateRequest {
                 request_id: id.request_id,
                 r#ref: Some(named(name)),

@@ -53,6 +53,10 @@ pub fn details(template: &v1::Template, now: i64) -> String {
         ("namespace", template.namespace.clone()),
         ("status", status(&pool).to_owned()),
         ("instances", format!("{} ready, {} starting, {} wanted", pool.ready, pool.starting, pool.target)),
+        (
+            "memory snapshot",
+            if spec.no_memory_snapshot { "disabled".to_owned() } else { pool.memory_snapshot },
+        ),
         ("problem", pool.problem),
         ("failures", human::number_or_none(pool.failures.into())),
         ("next try", if pool.retry_time > now { human::until(pool.retry_time, now) } else { String::new() }),

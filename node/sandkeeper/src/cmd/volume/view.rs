@@ -42,6 +42,9 @@ pub fn snapshot_rows(snapshots: &[v1::VolumeSnapshot], with_namespace: bool, now
         if !snapshot.salvaged_from.is_empty() {
             status.push(format!("salvaged from {}", snapshot.salvaged_from));
         }
+        if snapshot.checkpoint.as_ref().is_some_and(|checkpoint| checkpoint.vm_written) {
+            status.push("virtual machines only".to_owned());
+        }
         status.extend(snapshot.transfer.as_ref().map(transfer));
         vec![
             snapshot.namespace.clone(),
@@ -94,6 +97,11 @@ pub fn details(volume: &v1::Volume, now: i64) -> String {
         ("size", human::bytes(volume.size_bytes)),
         ("used", human::bytes(volume.used_bytes)),
         ("from snapshot", volume.source_snapshot.clone()),
+        (
+            "usable by",
+            if volume.vm_written { "virtual machines only, because one has written it" } else { "" }
+                .to_owned(),
+        ),
         ("holder", holder),
         (if volume.pinned { "agent" } else { "last agent" }, volume.agent_id.clone()),
         ("pinned", pinned.to_owned()),
