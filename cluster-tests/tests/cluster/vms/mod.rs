@@ -1,3 +1,6 @@
 //! Sandboxes that are virtual machines.
 
+mod counter;
+mod crashes;
 pub mod harness;
+mod saving;
