@@ -17,9 +17,9 @@ pub use self::kernel::Kernel;
 pub use self::program::program_disk;
 
 /// The kernel's arguments that do not depend on the machine. Skipping the self-tests of ciphers and the setup of tracing
-/// saves a quarter of an emulated boot.
+/// saves a quarter of an emulated boot. A microvm has no PCI bus, and the search for one would print an error.
 pub const KERNEL_ARGUMENTS: &str = "quiet no_timer_check cryptomgr.notests \
-    initcall_blacklist=crypto_kdf108_init,init_blk_tracer,trace_eval_init,tracer_init_tracefs";
+    initcall_blacklist=crypto_kdf108_init,init_blk_tracer,pci_arch_init,trace_eval_init,tracer_init_tracefs";
 
 /// Returns an error for each thing that is missing in order to boot a guest. `kernel` is as for [`Kernel::find`].
 pub fn missing(kernel: Option<&std::path::Path>) -> Vec<std::io::Error> {

@@ -9,7 +9,7 @@ use sandkeeper_guest::frame;
 use sandkeeper_proto::v1::{self, exec_output::Output, exec_task::Task};
 use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
-use tokio::net::UnixListener;
+use tokio::net::UnixStream;
 
 use crate::boot::{self, KERNEL_ARGUMENTS, Kernel};
 use crate::channel::{Session, Stream};
@@ -68,13 +68,12 @@ impl Disks {
         let kernel = Kernel::find(kernel.as_deref().map(Path::new)).unwrap();
         let (socket, console) = (self.path("port"), self.path("console"));
         let _ = fs::remove_file(&socket);
-        let listener = UnixListener::bind(&socket).unwrap();
         let qemu = std::env::var_os("SANDKEEPER_TEST_QEMU").unwrap_or("qemu-system-x86_64".into());
         let mut qemu = tokio::process::Command::new(qemu);
         let options = format!(
             "-M microvm -accel tcg -cpu qemu64 -m 128 -nodefaults -no-user-config -display none -no-reboot \
-             -serial file:{} -chardev socket,id=port,path={},reconnect=1 -device virtio-serial-device,max_ports=2 \
-             -device virtserialport,chardev=port,name={PORT_NAME} \
+             -serial file:{} -chardev socket,id=port,path={},server=on,wait=off \
+             -device virtio-serial-device,max_ports=2 -device virtserialport,chardev=port,name={PORT_NAME} \
              -netdev hubport,id=net,hubid=0 -device virtio-net-device,netdev=net",
             console.display(),
             socket.display(),
@@ -95,8 +94,8 @@ impl Disks {
         }
         let qemu = qemu.stdin(Stdio::null()).kill_on_drop(true).spawn().unwrap();
         let console = Console(console);
-        let (session, output) = connect(&listener).await;
-        Vm { qemu, listener, session, output, _console: console }
+        let (session, output) = connect(&socket).await;
+        Vm { qemu, socket, session, output, _console: console }
     }
 }
 
@@ -106,8 +105,14 @@ fn counter_khz() -> u128 {
     u128::from(sandkeeper_ioctls::timestamp_counter() - first) * 1000 / start.elapsed().as_micros()
 }
 
-async fn connect(listener: &UnixListener) -> (Session, BufReader<Stream>) {
-    let session = Session::connect(listener.accept().await.unwrap().0).await.unwrap();
+async fn connect(socket: &Path) -> (Session, BufReader<Stream>) {
+    let port = loop {
+        match UnixStream::connect(socket).await {
+            Ok(port) => break port,
+            Err(_) => tokio::time::sleep(Duration::from_millis(10)).await,
+        }
+    };
+    let session = Session::connect(port).await.unwrap();
     let output = BufReader::new(session.output().await.unwrap());
     (session, output)
 }
@@ -123,7 +128,7 @@ impl Drop for Console {
 
 pub(super) struct Vm {
     qemu: tokio::process::Child,
-    listener: UnixListener,
+    socket: PathBuf,
     pub(super) session: Session,
     output: BufReader<Stream>,
     _console: Console,
@@ -141,7 +146,7 @@ impl Vm {
     /// Replaces the session, as a restore does.
     pub(super) async fn reconnect(self) -> Self {
         drop((self.session, self.output));
-        let (session, output) = connect(&self.listener).await;
+        let (session, output) = connect(&self.socket).await;
         Self { session, output, ..self }
     }
 

@@ -104,11 +104,12 @@ async fn first_boot(disks: &Disks, volumes: Vec<Volume>) {
     assert_eq!(vm.request(Request::Freeze).await, Reply::Frozen { output_bytes: 21 });
     let mut vm = vm.reconnect().await;
     let time = SystemTime::UNIX_EPOCH + Duration::from_secs(4_000_000_000);
-    assert_eq!(
-        vm.request(Request::Resume { time, identity: Some(Box::new(identity(2))) }).await,
-        Reply::Done
-    );
-    assert_eq!(vm.sh("", SHOW_IDENTITY).await, shown(2));
+    let resume = async {
+        assert_eq!(vm.request(Request::Sync).await, Reply::Done);
+        vm.request(Request::Resume { time, identity: Some(Box::new(identity(2))) }).await
+    };
+    // The task arrives first, and must not run before the guest has its new identity.
+    assert_eq!(tokio::join!(vm.sh("", SHOW_IDENTITY), resume), (shown(2), Reply::Done));
     assert_eq!(vm.sh("", "date +%Y").await, "2096\n");
 
     assert_eq!(vm.request(Request::Signal(15)).await, Reply::Done);
