@@ -4,8 +4,10 @@
 pub mod containerd;
 pub mod exec;
 mod guards;
+mod images;
 mod liveness;
 pub mod process;
+mod shims;
 pub mod simulated;
 mod stats;
 pub mod supervisor;
@@ -72,6 +74,15 @@ pub enum RuntimeFault {
 }
 
 impl RuntimeFault {
+    /// The data directory has a sandbox that only `runtime` can recover.
+    fn other_runtime(sandbox_id: &str, runtime: &str) -> Self {
+        let what = format!(
+            "it was started by the {runtime} runtime; start this agent with --runtime {runtime}, and terminate the \
+             sandbox before changing the runtime"
+        );
+        Self::Processes { sandbox_id: sandbox_id.to_owned(), what }
+    }
+
     /// The message with its causes, for logs and reports.
     pub fn with_causes(&self) -> String {
         crate::causes::with_causes(self)

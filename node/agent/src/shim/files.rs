@@ -64,6 +64,16 @@ pub struct ShimSpec {
     /// The agent's TLS directory and join token file, which a sandbox with a mount namespace must not see.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub credentials: Vec<PathBuf>,
+    /// The workload is the runner of a virtual machine.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub virtual_machine: bool,
+}
+
+impl ShimSpec {
+    /// The name of the runtime that wrote it.
+    pub fn runtime(&self) -> &'static str {
+        if self.virtual_machine { "qemu" } else { "process" }
+    }
 }
 
 /// The changes to a process sandbox's mount namespace for volumes.

@@ -18,7 +18,7 @@ use tonic::Code;
 
 use super::inputs::{self, Inputs};
 use super::spec::{Parts, oci_spec};
-use super::start_error::{CREATE, StartError};
+use crate::runtime::images::{CREATE, StartError, user_name};
 use super::supervisor::{StartReport, Supervision};
 use super::user::{self, User};
 use super::{
@@ -72,10 +72,7 @@ pub(super) async fn create(shared: &Arc<Shared>, order: Order) -> Result<(), Cre
         };
         clear(shared, id).await?;
         if !wanted || begun == STARTS {
-            return Err(match start_error {
-                StartError::Permanent(reason) => CreateError::Start(reason),
-                StartError::Here(reason) | StartError::Transient(reason) => CreateError::Here(reason),
-            });
+            return Err(start_error.into());
         }
         shared.guards.check_again(&instructions)?;
     }
@@ -235,11 +232,9 @@ async fn prepare_dir(
     image: &Image,
     first: &Instructions,
 ) -> Result<File, String> {
-    let signal = image.config.config().as_ref().and_then(|config| config.stop_signal().clone());
-    let signal = signal.filter(|_| spec.command != [sandkeeper_guest::PAUSE]);
     let guard = GuardSpec {
         by_containerd: container_runtime(shared.class(spec)?).name != RUNC,
-        ..guard_spec(shared, &spec.sandbox_id, stop_signal(signal.as_deref()))
+        ..guard_spec(shared, &spec.sandbox_id, stop_signal(spec, &image.config))
     };
     let (dir, first) = (shared.guards.dir(&spec.sandbox_id), first.clone());
     let prepared = blocking(move || -> Result<_, FileFault> {
@@ -297,7 +292,7 @@ async fn make_container(
     attached: &Attached,
 ) -> Result<(Vec<Mount>, Supervision), StartError> {
     let image = &*inputs.image;
-    let named = image.config.config().as_ref().and_then(|config| config.user().clone()).unwrap_or_default();
+    let named = user_name(&image.config);
     // A disk's files stay visible and read-only.
     let may_cover = order.spec.read_only_root && inputs.disk.is_none() && shared.has_local_layers;
     let volumes = if may_cover { mounts::image_volumes(&order.spec, &image.config) } else { Vec::new() };

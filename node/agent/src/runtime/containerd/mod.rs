@@ -27,9 +27,7 @@ mod recover;
 mod remove;
 mod seccomp;
 mod spec;
-mod start_error;
 mod stats;
-mod stop_signal;
 mod supervisor;
 mod user;
 
@@ -47,16 +45,16 @@ use prost_types::FieldMask;
 use sandkeeper_proto::v1::SandboxStats;
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
-use tonic::{Code, Response, Status};
+use tonic::Code;
 
 use self::cgroup_lock::CgroupLock;
 use self::record::Owner;
 use self::spec::Host;
-use self::stop_signal::stop_signal;
 use self::supervisor::Supervisors;
 use self::user::User;
 use super::exec::{Exec, ExecError, ExecSpec, FilesTask};
 use super::guards::{self, Guarded, Guards, Swept, Traces};
+use super::images::{self, call, stop_signal, wait_for_containerd};
 use super::stats::{Meter, Scans};
 use super::supervisor::Channel;
 use super::waiting::Waiting;
@@ -66,7 +64,7 @@ use crate::boottime::BootTime;
 use crate::config::{AgentConfig, ContainerdConfig, DEFAULT_CLASS};
 use crate::ended::Ended;
 use crate::files::FileFault;
-use crate::images::{ContainerdFault, DEFAULT_SNAPSHOTTER, Images, NAMESPACE};
+use crate::images::{DEFAULT_SNAPSHOTTER, Images};
 use crate::lease::{LeaseFlusher, LeaseTerms};
 use crate::network::Connection;
 use crate::shim::cgroup::Hierarchy;
@@ -78,13 +76,6 @@ use crate::userns::IdMap;
 pub const RUNTIME_CLASS: &str = "runtime-class";
 /// The containerd shim of the default class.
 const RUNC: &str = "io.containerd.runc.v2";
-/// How long an agent that starts waits for containerd, which may be starting too.
-const CONTAINERD_DEADLINE: Duration = Duration::from_secs(30);
-/// The longest that containerd may take for one thing. To make a task takes it 50 ms, on a busy machine seconds.
-const CALL_DEADLINE: Duration = Duration::from_secs(60);
-/// Between two tries.
-const PAUSE: Duration = Duration::from_millis(200);
-
 /// The runtime of one agent.
 #[derive(Debug)]
 pub struct ContainerdRuntime {
@@ -126,11 +117,7 @@ impl ContainerdRuntime {
         exits: mpsc::Sender<Exited>,
     ) -> Result<Self, RuntimeFault> {
         let guards = Guards::open(agent, &[], config.guard_program.clone(), exits).await?;
-        let client = Client::new(&config.address, NAMESPACE).map_err(|error| RuntimeFault::NoContainerd {
-            address: config.address.clone(),
-            why: error.to_string(),
-        })?;
-        wait_for_containerd(&client, &config.address).await?;
+        let client = images::connect(&config.address).await?;
         let agent_group = agent.agent_id.clone();
         let (cgroup_lock, hierarchy) = blocking(move || {
             let hierarchy = Hierarchy::find(&agent_group);
@@ -186,38 +173,6 @@ impl ContainerdRuntime {
             config,
         };
         Ok(Self { shared: Arc::new(shared) })
-    }
-}
-
-/// What containerd answers, if it does so in time.
-async fn call<T>(
-    action: &'static str,
-    response: impl Future<Output = Result<Response<T>, Status>>,
-) -> Result<T, ContainerdFault> {
-    match tokio::time::timeout(CALL_DEADLINE, response).await {
-        Ok(response) => response.map(Response::into_inner).map_err(ContainerdFault::of(action)),
-        Err(_) => Err(ContainerdFault::late(action, CALL_DEADLINE)),
-    }
-}
-
-async fn wait_for_containerd(client: &Client, address: &Path) -> Result<(), RuntimeFault> {
-    let begun = tokio::time::Instant::now();
-    let mut warned = false;
-    loop {
-        let fault = match call("report its version", client.version().version(())).await {
-            Ok(response) => {
-                tracing::info!(version = response.version, "connected to containerd");
-                return Ok(());
-            }
-            Err(fault) => fault,
-        };
-        if begun.elapsed() > CONTAINERD_DEADLINE {
-            return Err(RuntimeFault::NoContainerd { address: address.to_owned(), why: fault.message });
-        }
-        if !std::mem::replace(&mut warned, true) {
-            tracing::warn!(address = %address.display(), why = fault.message, "waiting for containerd");
-        }
-        tokio::time::sleep(PAUSE).await;
     }
 }
 
@@ -348,13 +303,8 @@ impl Runtime for ContainerdRuntime {
     }
 
     fn waits_for(&self, sandbox_id: &str) -> Option<String> {
-        let Shared { volumes, waiting, images, .. } = &*self.shared;
-        let image = waiting.image(sandbox_id).and_then(|image| images.waits_for(&image));
-        volumes
-            .waits_for(sandbox_id)
-            .into_iter()
-            .chain(image)
-            .reduce(|volume, image| format!("{volume}; {image}"))
+        let Shared { volumes, waiting, images: store, .. } = &*self.shared;
+        images::waits_for(volumes, waiting, store, sandbox_id)
     }
 
     fn volumes(&self) -> &SandboxVolumes {

@@ -49,11 +49,10 @@ pub(super) async fn recover(shared: &Arc<Shared>) -> Result<Vec<Recovered>, Runt
     }
     // The agent died before containerd had taken the container down, or somebody else has removed it.
     for id in without_container {
-        let spec = shared.guards.dir(&id).spec();
-        if blocking(move || spec.exists()).await {
-            let what = "it was started by the process runtime; start this agent with --runtime process, and \
-             terminate the sandbox before changing the runtime";
-            return Err(RuntimeFault::Processes { sandbox_id: id, what: what.to_owned() });
+        let dir = shared.guards.dir(&id);
+        if let Some(spec) = blocking(move || dir.spec().exists().then(|| dir.read_spec())).await {
+            let runtime = spec.ok().flatten().map_or("process", |spec| spec.runtime());
+            return Err(RuntimeFault::other_runtime(&id, runtime));
         }
         shared.guards.dismiss(&id).await?;
         remove::clear(shared, &id).await?;

@@ -16,13 +16,11 @@ use oci_spec::runtime::{
 
 use super::mounts;
 use super::user::User;
+use crate::runtime::images::{command_line, environment, working_dir};
 use crate::runtime::volumes::MountedVolume;
 use crate::shim::cgroup::cpu_quota;
 use crate::spec::{NetworkMode, SandboxSpec};
 use crate::userns::{FIRST_HOST_ID, IdMap, MAPPED_IDS};
-
-/// The environment of a program whose image sets no path.
-const PATH: &str = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// What root in a container may do: to its own files, processes and users. Docker's default, less the two by which it could
 /// make devices (CAP_MKNOD) and forge packets (CAP_NET_RAW).
@@ -97,25 +95,6 @@ pub(super) struct Parts<'a> {
     pub(super) seccomp: Option<&'a LinuxSeccomp>,
 }
 
-/// The program that is run, with its arguments: what the caller says over what the image says, as Kubernetes has it.
-///
-/// # Errors
-/// For people: neither says anything.
-pub(super) fn command_line(sandbox: &SandboxSpec, image: &ImageConfiguration) -> Result<Vec<String>, String> {
-    let config = image.config().as_ref();
-    let entrypoint = config.and_then(|config| config.entrypoint().clone()).unwrap_or_default();
-    let cmd = config.and_then(|config| config.cmd().clone()).unwrap_or_default();
-    let words: Vec<String> = match (sandbox.command.is_empty(), sandbox.args.is_empty()) {
-        (true, true) => [entrypoint, cmd].concat(),
-        (true, false) => [entrypoint, sandbox.args.clone()].concat(),
-        (false, _) => [sandbox.command.clone(), sandbox.args.clone()].concat(),
-    };
-    if words.is_empty() {
-        return Err("the image has no entrypoint or command; give a command after `--`".to_owned());
-    }
-    Ok(words)
-}
-
 pub(super) fn oci_spec(parts: &Parts<'_>) -> Result<Spec, String> {
     let command = command_line(parts.sandbox, parts.image)?;
     build(parts, command).map_err(|error| format!("cannot build the container spec: {error}"))
@@ -182,12 +161,6 @@ fn all_mounts(parts: &Parts<'_>) -> Result<Vec<Mount>, OciSpecError> {
 
 fn process(parts: &Parts<'_>, command: Vec<String>) -> Result<Process, OciSpecError> {
     let (sandbox, user) = (parts.sandbox, parts.user);
-    let config = parts.image.config().as_ref();
-    let of_image = config.and_then(|config| config.working_dir().clone()).filter(|dir| !dir.is_empty());
-    let working_dir = match sandbox.working_dir.as_str() {
-        "" => of_image.unwrap_or_else(|| sandbox.home().unwrap_or("/").to_owned()),
-        given => given.to_owned(),
-    };
     let limit = |kind, soft: u64| PosixRlimitBuilder::default().typ(kind).soft(soft).hard(soft);
     let max_open_files = parts.host.max_open_files.max(parts.open_files);
     let mut capabilities = capabilities(user)?;
@@ -199,8 +172,8 @@ fn process(parts: &Parts<'_>, command: Vec<String>) -> Result<Process, OciSpecEr
         .terminal(false)
         .user(user.oci()?)
         .args(command)
-        .env(environment(sandbox, config.and_then(|config| config.env().clone()).unwrap_or_default(), user))
-        .cwd(Path::new("/").join(working_dir))
+        .env(environment(sandbox, parts.image, Some(&user.home)))
+        .cwd(working_dir(sandbox, parts.image))
         .capabilities(capabilities)
         .rlimits([
             limit(PosixRlimitType::RlimitNofile, parts.open_files).hard(max_open_files).build()?,
@@ -241,28 +214,6 @@ pub(super) fn capabilities(user: &User) -> Result<LinuxCapabilities, OciSpecErro
         .inheritable(HashSet::new())
         .ambient(HashSet::new())
         .build()
-}
-
-/// The image's variables, the caller's over them, and who it is.
-fn environment(sandbox: &SandboxSpec, of_image: Vec<String>, user: &User) -> Vec<String> {
-    let own_place = [PATH.to_owned(), format!("HOME={}", user.home), format!("HOSTNAME={}", sandbox.name)];
-    let home = sandbox.home().map(|home| format!("HOME={home}"));
-    let own = sandbox.variables().map(|(name, value)| format!("{name}={value}"));
-    let generation = sandbox.generation.to_string();
-    let who = [
-        (crate::shim::ID_VARIABLE, &sandbox.sandbox_id),
-        (crate::shim::GENERATION_VARIABLE, &generation),
-        ("SANDKEEPER_SANDBOX_NAMESPACE", &sandbox.namespace),
-        ("SANDKEEPER_SANDBOX_NAME", &sandbox.name),
-    ];
-    let who = who.map(|(name, value)| format!("{name}={value}"));
-    let mut all: Vec<_> = own_place.into_iter().chain(of_image).chain(home).chain(own).chain(who).collect();
-    // Of those with one name the last one counts.
-    let mut names = HashSet::new();
-    all.reverse();
-    all.retain(|variable| names.insert(variable.split('=').next().unwrap_or_default().to_owned()));
-    all.reverse();
-    all
 }
 
 fn resources(parts: &Parts<'_>) -> Result<LinuxResources, OciSpecError> {

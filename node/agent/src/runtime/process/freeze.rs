@@ -1,13 +1,13 @@
 //! Freezes and thaws a process sandbox.
 
-use super::{RuntimeFault, Shared};
+use super::{RuntimeFault, Shims};
 use crate::blocking::blocking;
 use crate::shim::freezer;
 
 /// A shim of release 0.1.0 never thaws its sandbox. It has no version 1 freezer either, so its SIGKILL still works.
-pub(super) async fn set_frozen(shared: &Shared, sandbox_id: &str, frozen: bool) -> Result<(), RuntimeFault> {
-    shared.guards.announce_frozen(sandbox_id, frozen);
-    let dir = shared.guards.dir(sandbox_id);
+pub(super) async fn set_frozen(shims: &Shims, sandbox_id: &str, frozen: bool) -> Result<(), RuntimeFault> {
+    shims.guards.announce_frozen(sandbox_id, frozen);
+    let dir = shims.guards.dir(sandbox_id);
     let changed = blocking(move || match (dir.read_spec()?, dir.read_process()?) {
         (Some(spec), Some(shim)) if frozen => freezer::freeze(&spec, shim),
         (Some(spec), Some(shim)) => freezer::thaw(&dir, &spec, shim),

@@ -14,7 +14,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use sandkeeper_guest::Config;
 
-use super::Shared;
+use super::Shims;
 use crate::blocking::blocking;
 use crate::runtime::exec::{ExecError, start_supervisor};
 use crate::runtime::supervisor::{self, Channel, OomKills, cannot_reach, oom_counters};
@@ -30,15 +30,15 @@ const KILL_PASSES: u32 = 200;
 static BINDING: Mutex<()> = Mutex::new(());
 
 /// See [`crate::runtime::Runtime::connect`].
-pub(super) async fn connect(shared: &Arc<Shared>, sandbox_id: &str) -> Result<Channel, ExecError> {
-    let handle = shared.guards.handle(sandbox_id).ok_or(ExecError::NotRunning)?;
-    let (shared, dir, shim) = (Arc::clone(shared), shared.guards.dir(sandbox_id), handle.process());
+pub(super) async fn connect(shims: &Arc<Shims>, sandbox_id: &str) -> Result<Channel, ExecError> {
+    let handle = shims.guards.handle(sandbox_id).ok_or(ExecError::NotRunning)?;
+    let (shims, dir, shim) = (Arc::clone(shims), shims.guards.dir(sandbox_id), handle.process());
     let connecting = blocking(move || -> Result<_, ExecError> {
         let spec = dir.read_spec().map_err(|error| cannot_reach(&error))?.ok_or(ExecError::NotRunning)?;
         let opened = File::open(dir.path()).and_then(|dir| connect_or_bind(&dir));
         let (socket, listener) = opened.map_err(|error| cannot_reach(&error))?;
         if let Some(listener) = listener {
-            start(&shared, &spec, shim, listener)?;
+            start(&shims, &spec, shim, listener)?;
         }
         Ok((socket, OomKills::read(oom_counters(&spec.groups))))
     });
@@ -61,7 +61,7 @@ fn connect_or_bind(dir: &File) -> io::Result<(UnixStream, Option<UnixListener>)>
 
 /// Starts a supervisor that accepts connections from `listener`. Blocks.
 fn start(
-    shared: &Shared,
+    shims: &Shims,
     spec: &ShimSpec,
     shim: ShimProcess,
     listener: UnixListener,
@@ -80,7 +80,7 @@ fn start(
         open_files: spec.open_files,
         task: Task::Supervise { envs: guest::encode(config).into() },
     };
-    let started = start_supervisor(&shared.guards.fork_client, &order, listener);
+    let started = start_supervisor(&shims.guards.fork_client, &order, listener);
     if first_process()?.is_some() {
         return started;
     }

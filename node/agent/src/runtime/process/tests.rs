@@ -10,6 +10,7 @@ mod volumes;
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::path::Path;
 use std::time::Instant;
 
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
@@ -19,8 +20,11 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::*;
+use crate::blocking::blocking;
 use crate::ended::Ended;
 use crate::ledger::Ledger;
+use crate::shim;
+use crate::shim::cgroup::Hierarchy;
 use crate::table::Phase;
 
 /// No test waits longer for anything.
@@ -40,15 +44,15 @@ struct Agent {
 }
 
 /// An agent on a machine that allows everything that this one does, but for what `change` takes away.
-async fn agent_but(data_dir: &Path, change: impl FnOnce(&mut Shared)) -> Agent {
+async fn agent_but(data_dir: &Path, change: impl FnOnce(&mut Shims)) -> Agent {
     let (exits, exited) = mpsc::channel(16);
     let config = ProcessConfig { shim_program: Some(shim()), ..ProcessConfig::default() };
     // Tests run side by side on one machine: the agent's groups are told apart by this name.
     let id = format!("test-{}", data_dir.file_name().unwrap().to_string_lossy().trim_start_matches('.'));
     let agent = AgentConfig::new(id, data_dir.to_owned(), Vec::new());
-    let mut shared = Shared::open(&agent, config, exits).await.unwrap();
-    change(&mut shared);
-    Agent { runtime: ProcessRuntime::begin(shared), exited }
+    let mut shims = Shims::open(&agent, config.shim_program.clone(), exits).await.unwrap();
+    change(&mut shims);
+    Agent { runtime: ProcessRuntime { shims: shims.begin(), config }, exited }
 }
 
 async fn agent(data_dir: &Path) -> Agent {
@@ -58,16 +62,16 @@ async fn agent(data_dir: &Path) -> Agent {
 /// An agent with namespaces and control groups. Panics without them.
 async fn root_agent(data_dir: &Path) -> Agent {
     let agent = agent(data_dir).await;
-    let shared = &agent.runtime.shared;
-    assert!(shared.namespaces, "this test needs root, to create namespaces");
-    assert!(shared.hierarchy.limits_memory(), "this test needs control groups: {:?}", shared.hierarchy);
+    let shims = &agent.runtime.shims;
+    assert!(shims.namespaces, "this test needs root, to create namespaces");
+    assert!(shims.hierarchy.limits_memory(), "this test needs control groups: {:?}", shims.hierarchy);
     agent
 }
 
 impl Agent {
     /// A leader has acknowledged a heartbeat that is sent now.
     async fn acknowledge(&self) -> BootTime {
-        let lease = Arc::clone(&self.runtime.shared.guards.lease);
+        let lease = Arc::clone(&self.runtime.shims.guards.lease);
         let token = CancellationToken::new();
         let keeping = tokio::spawn(Arc::clone(&lease).keep(token.clone()));
         tokio::task::yield_now().await;
@@ -82,10 +86,10 @@ impl Agent {
 
 /// An agent on a machine that allows nothing: no namespaces, no control groups.
 async fn poor_agent(data_dir: &Path) -> Agent {
-    agent_but(data_dir, |shared| {
-        shared.namespaces = false;
-        shared.hierarchy.leave();
-        shared.hierarchy = Hierarchy::Unavailable("the test says so".to_owned());
+    agent_but(data_dir, |shims| {
+        shims.namespaces = false;
+        shims.hierarchy.leave();
+        shims.hierarchy = Hierarchy::Unavailable("the test says so".to_owned());
     })
     .await
 }
@@ -117,7 +121,7 @@ fn fresh_id() -> String {
 impl Drop for Agent {
     /// Control groups are not in the test's temporary directory.
     fn drop(&mut self) {
-        let guards = &self.runtime.shared.guards;
+        let guards = &self.runtime.shims.guards;
         if std::thread::panicking() {
             // The sandboxes of a failed test would keep its volumes mounted.
             guards
@@ -126,14 +130,14 @@ impl Drop for Agent {
                 .filter_map(|id| guards.handle(id))
                 .for_each(|shim| shim.signal(Signal::SIGKILL));
         }
-        for id in fs::read_dir(self.runtime.shared.guards.data_dir.join("sandboxes")).unwrap().flatten() {
+        for id in fs::read_dir(self.runtime.shims.guards.data_dir.join("sandboxes")).unwrap().flatten() {
             let spec = order(&id.file_name().to_string_lossy(), "").spec;
-            for group in self.runtime.shared.hierarchy.groups(&spec, 1) {
+            for group in self.runtime.shims.hierarchy.groups(&spec, 1) {
                 // It is busy when its sandbox runs on for the test's next agent.
                 let _ = group.remove();
             }
         }
-        self.runtime.shared.hierarchy.leave();
+        self.runtime.shims.hierarchy.leave();
     }
 }
 
@@ -154,12 +158,12 @@ impl Agent {
     }
 
     fn nothing_is_left(&self, id: &str) {
-        let shared = &self.runtime.shared;
+        let shims = &self.runtime.shims;
         assert_eq!(processes(id), BTreeSet::new());
-        for path in [shared.guards.dir(id).path().to_owned(), shared.work(id), shared.guards.log(id)] {
+        for path in [shims.guards.dir(id).path().to_owned(), shims.work(id), shims.guards.log(id)] {
             assert!(!path.exists(), "{} is left", path.display());
         }
-        for group in shared.hierarchy.groups(&order(id, "").spec, 1) {
+        for group in shims.hierarchy.groups(&order(id, "").spec, 1) {
             assert!(!group.path.exists(), "{} is left", group.path.display());
         }
     }
@@ -205,7 +209,7 @@ async fn it_runs_writes_and_exits_with_its_code() {
         Ended { exit_code: Some(3), reason: "exited with code 3".to_owned(), ..Ended::default() }
     );
     let log = agent.log(&id);
-    let work = agent.runtime.shared.work(&id);
+    let work = agent.runtime.shims.work(&id);
     assert!(log.starts_with(&format!("hello prod/web\n{}\n", work.display())), "{log}");
     // Nothing of the agent's own environment comes through.
     assert!(!log.contains("CARGO"), "{log}");
@@ -285,7 +289,7 @@ async fn a_new_end_is_delivered_to_the_shim() {
     // One that was to end after it ends, and it does not.
     agent.runtime.create(Order { expires_at: soon(), ..order(&other, "sleep 600") }).await.unwrap();
     assert!(agent.exit(&other).await.expired);
-    assert_eq!(agent.runtime.shared.guards.dir(&id).read_exit().unwrap(), None);
+    assert_eq!(agent.runtime.shims.guards.dir(&id).read_exit().unwrap(), None);
     agent.runtime.instruct(&id, None, None);
     agent.runtime.instruct(&id, Some(BootTime::now()), None);
     agent.runtime.deliver(&id).await.unwrap();
@@ -348,7 +352,7 @@ impl Drop for Mounted {
     }
 }
 
-/// As on a machine with systemd, where all mounts are shared.
+/// As on a machine with systemd, where all mounts are shims.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root and control groups"]
 async fn a_sandbox_does_not_hold_what_the_host_unmounts() {
@@ -412,9 +416,9 @@ async fn a_sandbox_ends_when_the_disk_is_full() {
 #[tokio::test(flavor = "multi_thread")]
 async fn what_the_machine_does_not_let_it_start_is_not_the_sandboxes_fault() {
     let dir = tempfile::tempdir().unwrap();
-    let agent = agent_but(dir.path(), |shared| {
-        shared.hierarchy.leave();
-        shared.hierarchy = Hierarchy::V2("/nonexistent/group".into());
+    let agent = agent_but(dir.path(), |shims| {
+        shims.hierarchy.leave();
+        shims.hierarchy = Hierarchy::V2("/nonexistent/group".into());
     })
     .await;
     let refused = agent.runtime.create(order(&fresh_id(), "true")).await.unwrap_err();
@@ -483,7 +487,7 @@ async fn without_namespaces_and_groups_a_killed_shim_leaves_nothing_behind() {
     let id = fresh_id();
     agent.runtime.create(order(&id, "setsid sleep 600 & sleep 600")).await.unwrap();
     until("all of it runs", || processes(&id).len() >= 3).await;
-    let shim = agent.runtime.shared.guards.dir(&id).read_process().unwrap().unwrap();
+    let shim = agent.runtime.shims.guards.dir(&id).read_process().unwrap().unwrap();
     nix::sys::signal::kill(nix::unistd::Pid::from_raw(shim.pid), Signal::SIGKILL).unwrap();
     assert!(agent.exit(&id).await.reason.starts_with("vanished"));
     assert_eq!(processes(&id), BTreeSet::new());

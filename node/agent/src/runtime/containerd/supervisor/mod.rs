@@ -26,7 +26,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::program::Copies;
 pub(super) use self::start::StartReport;
-use super::start_error::StartError;
+use crate::runtime::images::StartError;
 use super::{RuntimeFault, Shared, call, exec};
 use crate::blocking::blocking;
 use crate::causes::with_causes;

@@ -12,7 +12,7 @@ use tokio::time::timeout;
 
 use crate::blocking::blocking;
 use crate::causes::with_causes;
-use crate::runtime::containerd::start_error::StartError;
+use crate::runtime::images::StartError;
 use crate::runtime::guards::make_fifo;
 use crate::runtime::supervisor::printable;
 use crate::shim::SandboxDir;

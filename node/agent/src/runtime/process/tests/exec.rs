@@ -29,7 +29,7 @@ async fn a_command_runs_where_the_workload_does() {
     let mut order = order(&id, "echo > mine; sleep 600");
     Arc::make_mut(&mut order.spec).envs.insert("RUST_LOG".to_owned(), "info".to_owned());
     agent.runtime.create(order).await.unwrap();
-    until("it has begun", || agent.runtime.shared.work(&id).join("mine").exists()).await;
+    until("it has begun", || agent.runtime.shims.work(&id).join("mine").exists()).await;
     let mut spec =
         sh("ls; echo $RUST_LOG $EXTRA $SANDKEEPER_SANDBOX_ID; echo oops >&2; ulimit -c; cat; exit 7");
     spec.envs.extend(["EXTRA", shim::ID_VARIABLE].map(|name| (name.to_owned(), "more".to_owned())));
@@ -117,7 +117,7 @@ async fn one_supervisor_serves_all_tasks_and_agents_and_is_replaced_if_it_is_kil
     let supervisor = racing[0].trim().parse().unwrap();
     assert!(processes(&id).contains(&supervisor));
     nix::sys::signal::kill(nix::unistd::Pid::from_raw(supervisor), Signal::SIGKILL).unwrap();
-    let socket = second.runtime.shared.guards.dir(&id).path().join("supervisor.sock");
+    let socket = second.runtime.shims.guards.dir(&id).path().join("supervisor.sock");
     until("it is gone", || std::os::unix::net::UnixStream::connect(&socket).is_err()).await;
     assert_ne!(run_in(&second.runtime, &id, script).await, racing[0]);
     second.runtime.remove(&id, Duration::ZERO).await.unwrap();
@@ -154,7 +154,7 @@ async fn without_namespaces_commands_end_with_their_sandbox() {
     let mut task =
         agent.exec(&id, sh("(env -i setsid sleep 600 & echo $! > unmarked); ulimit -d; sleep 600")).await;
     assert_eq!(task.wait_for("\n").await, "16384\n", "without control groups, an rlimit bounds its memory");
-    let unmarked = fs::read_to_string(agent.runtime.shared.work(&id).join("unmarked")).unwrap();
+    let unmarked = fs::read_to_string(agent.runtime.shims.work(&id).join("unmarked")).unwrap();
     let unmarked = procfs::process::Process::new(unmarked.trim().parse().unwrap()).unwrap();
     until("it has no environment", || unmarked.cmdline().unwrap() == ["sleep", "600"]).await;
     agent.runtime.end(&id, TIMEOUT).await.unwrap();

@@ -48,7 +48,7 @@ async fn frozen_sandboxes_outlive_their_agent_and_end_without_one(open: impl Asy
     assert_eq!(BTreeSet::from_iter(&second.runtime.frozen().await), BTreeSet::from_iter(ids));
     second.runtime.set_frozen(expiring, true).await.unwrap();
     assert_stands_still(&second, expiring).await;
-    second.runtime.shared.guards.handle(orphaned).unwrap().signal(Signal::SIGKILL);
+    second.runtime.shims.guards.handle(orphaned).unwrap().signal(Signal::SIGKILL);
     assert!(second.exit(orphaned).await.reason.starts_with("vanished"));
     let soon = Duration::from_millis(200);
     second.runtime.instruct(expiring, Some(BootTime::now().after(soon)), None);
@@ -56,7 +56,7 @@ async fn frozen_sandboxes_outlive_their_agent_and_end_without_one(open: impl Asy
     for id in [expiring, leased] {
         second.runtime.deliver(id).await.unwrap();
     }
-    let records = [expiring, leased].map(|id| second.runtime.shared.guards.dir(id));
+    let records = [expiring, leased].map(|id| second.runtime.shims.guards.dir(id));
     second.kill().await;
     until("the shims end them", || records.iter().all(|dir| dir.read_exit().unwrap().is_some())).await;
     let [expired, killed] = records.map(|dir| dir.read_exit().unwrap().unwrap());
@@ -82,7 +82,7 @@ async fn signals_freeze_a_sandbox_without_control_groups() {
 async fn a_control_group_freezes_a_sandbox() {
     let open = async |dir: &Path| {
         let agent = root_agent(dir).await;
-        assert!(agent.runtime.shared.hierarchy.has_freezer());
+        assert!(agent.runtime.shims.hierarchy.has_freezer());
         agent
     };
     Box::pin(frozen_sandboxes_outlive_their_agent_and_end_without_one(open)).await;

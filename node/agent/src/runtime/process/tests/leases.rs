@@ -20,7 +20,7 @@ async fn a_shim_ends_its_sandbox_by_itself_before_the_lease_is_over() {
     let heard = agent.acknowledge().await;
     let acknowledged = SystemTime::now();
     agent.runtime.create(leased(&id, SHORT, heard)).await.unwrap();
-    let ended = agent.runtime.shared.guards.dir(&id);
+    let ended = agent.runtime.shims.guards.dir(&id);
     // Nobody is there to end it but its shim.
     agent.kill().await;
     until("the shim has ended it", || ended.read_exit().unwrap().is_some()).await;
@@ -52,7 +52,7 @@ async fn acknowledgements_prolong_a_lease_and_new_terms_replace_it() {
     agent.runtime.instruct(&freed, None, None);
     agent.runtime.deliver(&freed).await.unwrap();
     // For longer than the lease: a leader is heard of.
-    let dirs = [&runs, &freed].map(|id| agent.runtime.shared.guards.dir(id));
+    let dirs = [&runs, &freed].map(|id| agent.runtime.shims.guards.dir(id));
     while begun.until(BootTime::now()) < SHORT.length + Duration::from_secs(1) {
         agent.acknowledge().await;
         tokio::time::sleep(Duration::from_millis(200)).await;
@@ -77,7 +77,7 @@ async fn a_lease_holds_whose_instructions_were_written_by_an_agent_that_died() {
     let id = fresh_id();
     agent.runtime.create(order(&id, "sleep 600")).await.unwrap();
     agent.acknowledge().await;
-    let records = agent.runtime.shared.guards.dir(&id);
+    let records = agent.runtime.shims.guards.dir(&id);
     // It was killed before it could tell the shim.
     let mut instructions = records.read_instructions().unwrap().unwrap();
     (instructions.lease, instructions.leased_since) = (Some(SHORT), BootTime::now());
@@ -122,7 +122,7 @@ async fn a_shim_that_is_late_ends_what_another_agent_may_run_by_now() {
     agent.runtime.create(leased(&short, SHORT, heard)).await.unwrap();
     let hour = LeaseTerms { length: Duration::from_hours(1), ..SHORT };
     agent.runtime.create(leased(&long, hour, heard)).await.unwrap();
-    let dirs = [&short, &long].map(|id| agent.runtime.shared.guards.dir(id));
+    let dirs = [&short, &long].map(|id| agent.runtime.shims.guards.dir(id));
     let pid = dirs[0].read_process().unwrap().unwrap().pid;
     let pid = nix::unistd::Pid::from_raw(pid);
     // As a machine that is suspended: nobody sees the lease's end.
@@ -159,7 +159,7 @@ async fn new_terms_begin_when_they_are_given() {
     agent.runtime.instruct(&id, None, Some(SHORT));
     let lease_began = BootTime::now();
     agent.runtime.deliver(&id).await.unwrap();
-    let ended = agent.runtime.shared.guards.dir(&id);
+    let ended = agent.runtime.shims.guards.dir(&id);
     until("it is ended by its shim", || ended.read_exit().unwrap().is_some()).await;
     assert!(ended.read_exit().unwrap().unwrap().lease_over);
     let lived = lease_began.until(BootTime::now());

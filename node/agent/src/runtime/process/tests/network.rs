@@ -89,7 +89,7 @@ fn a_site_is_served_on_while_its_agent_is_gone_and_taken_up_by_the_next() {
         first.runtime.create(site(&stays, "stays", NetworkMode::Bridge, 20_000)).await.unwrap();
         first.runtime.create(site(&ends, "ends", NetworkMode::Bridge, 20_001)).await.unwrap();
         is_served(20_001, "ends").await;
-        let shim = first.runtime.shared.guards.dir(&ends).read_process().unwrap().unwrap();
+        let shim = first.runtime.shims.guards.dir(&ends).read_process().unwrap().unwrap();
         first.runtime.release().await;
         is_served(20_000, "stays").await;
         nix::sys::signal::kill(nix::unistd::Pid::from_raw(shim.pid), Signal::SIGTERM).unwrap();

@@ -14,9 +14,9 @@ async fn sandboxes_outlive_the_agent_and_are_taken_up_again() {
     let lease = Some(LeaseTerms { length: Duration::from_hours(1), revision: 3 });
     first.runtime.create(Order { expires_at, lease, heard, ..running.clone() }).await.unwrap();
     first.runtime.create(order(&ends, "while ! test -e go; do sleep 0.01; done; exit 6")).await.unwrap();
-    let work = |id: &str| first.runtime.shared.work(id);
+    let work = |id: &str| first.runtime.shims.work(id);
     let (go, go_now) = (work(&runs).join("go"), work(&ends).join("go"));
-    let dir_of_ended = first.runtime.shared.guards.dir(&ends);
+    let dir_of_ended = first.runtime.shims.guards.dir(&ends);
     first.kill().await;
     // While there is no agent, one of them exits.
     fs::write(go_now, "").unwrap();
@@ -49,7 +49,7 @@ async fn a_killed_shim_takes_its_sandbox_along() {
         until("all of it runs", || processes(id).len() >= 3).await;
     }
     let pid = |agent: &Agent, id: &str| {
-        nix::unistd::Pid::from_raw(agent.runtime.shared.guards.dir(id).read_process().unwrap().unwrap().pid)
+        nix::unistd::Pid::from_raw(agent.runtime.shims.guards.dir(id).read_process().unwrap().unwrap().pid)
     };
     nix::sys::signal::kill(pid(&first, &seen), Signal::SIGKILL).unwrap();
     let exit = first.exit(&seen).await;
@@ -81,7 +81,7 @@ async fn what_can_not_be_killed_keeps_no_agent_from_starting_and_its_place_until
     let first = agent(dir.path()).await;
     let id = fresh_id();
     first.runtime.create(order(&id, "exec sleep 600")).await.unwrap();
-    let records = first.runtime.shared.guards.dir(&id);
+    let records = first.runtime.shims.guards.dir(&id);
     // A control group whose one process never goes away.
     let stuck = dir.path().join("stuck");
     fs::create_dir(&stuck).unwrap();
@@ -116,7 +116,7 @@ async fn an_agent_that_comes_back_leaves_the_next_generation_of_another_one_alon
     let id = fresh_id();
     let old = agent(there.path()).await;
     old.runtime.create(order(&id, "exec sleep 600")).await.unwrap();
-    let process = old.runtime.shared.guards.dir(&id).read_process().unwrap().unwrap();
+    let process = old.runtime.shims.guards.dir(&id).read_process().unwrap().unwrap();
     old.kill().await;
     process.signal(Signal::SIGKILL);
     until("the shim is gone", || processes(&id).is_empty()).await;
@@ -138,7 +138,7 @@ async fn the_shim_alone_ends_what_has_expired() {
     let id = fresh_id();
     let deadline = BootTime::now().after(Duration::from_millis(400));
     first.runtime.create(Order { expires_at: Some(deadline), ..order(&id, "sleep 600") }).await.unwrap();
-    let records = first.runtime.shared.guards.dir(&id);
+    let records = first.runtime.shims.guards.dir(&id);
     first.kill().await;
     until("it is ended", || records.read_exit().unwrap().is_some()).await;
     assert!(BootTime::now() >= deadline, "not before its time");
@@ -152,7 +152,7 @@ async fn the_shim_alone_ends_what_has_expired() {
 async fn what_was_half_made_or_half_removed_is_cleared_away() {
     let dir = tempfile::tempdir().unwrap();
     let agent = agent(dir.path()).await;
-    let sandboxes = agent.runtime.shared.guards.data_dir.join("sandboxes");
+    let sandboxes = agent.runtime.shims.guards.data_dir.join("sandboxes");
     fs::create_dir(sandboxes.join("half-made")).unwrap();
     fs::create_dir(sandboxes.join(".gone-x")).unwrap();
     fs::create_dir(sandboxes.join("power-cut")).unwrap();
@@ -206,7 +206,7 @@ async fn what_starts_shims_may_be_killed_and_ends_with_the_agent() {
         let all = all_processes().unwrap().flatten();
         let in_dir = all.filter(|process| {
             let line = process.cmdline().unwrap_or_default();
-            line.iter().any(|word| Path::new(word) == first.runtime.shared.guards.data_dir)
+            line.iter().any(|word| Path::new(word) == first.runtime.shims.guards.data_dir)
         });
         let stats = in_dir.filter_map(|process| process.stat().ok());
         // The others are its children.
@@ -219,7 +219,7 @@ async fn what_starts_shims_may_be_killed_and_ends_with_the_agent() {
     assert!(servers().len() == 1 && servers() != [server]);
 
     // The one that it had started lives on, and is still watched.
-    fs::write(first.runtime.shared.work(&before).join("go"), "").unwrap();
+    fs::write(first.runtime.shims.work(&before).join("go"), "").unwrap();
     let mut exits = [first.exited.recv().await.unwrap(), first.exited.recv().await.unwrap()];
     exits.sort_by_key(|exited| exited.exit.exit_code);
     assert_eq!(

@@ -57,7 +57,7 @@ async fn check_that_a_real_time_signal_kills_only_its_target(mut agent: Agent) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_real_time_signal_kills_only_its_target_without_namespaces() {
     let dir = tempfile::tempdir().unwrap();
-    let agent = agent_but(dir.path(), |shared| shared.namespaces = false).await;
+    let agent = agent_but(dir.path(), |shims| shims.namespaces = false).await;
     check_that_a_real_time_signal_kills_only_its_target(agent).await;
 }
 

@@ -120,7 +120,7 @@ async fn a_restart_keeps_the_volumes_of_running_sandboxes_and_releases_the_other
     first.runtime.create(with_volumes(&running, "exec sleep 600", &homes[..1])).await.unwrap();
     first.runtime.create(with_volumes(&ending, "exec sleep 600", &homes[1..])).await.unwrap();
     run_in(&first.runtime, &running, "echo before > f").await;
-    let guards = &first.runtime.shared.guards;
+    let guards = &first.runtime.shims.guards;
     let (shim, record) = (guards.handle(&ending).unwrap().process(), guards.dir(&ending));
     shut_down(&first.runtime).await;
     drop(first);
@@ -175,7 +175,7 @@ async fn a_failed_start_says_why_and_releases_its_volumes() {
 async fn a_sandbox_is_not_admitted_with_a_disk_or_without_a_volume_manager() {
     let dir = tempfile::tempdir().unwrap();
     let agent =
-        agent_but(dir.path(), |shared| shared.volumes = SandboxVolumes::unavailable("no root".to_owned()))
+        agent_but(dir.path(), |shims| shims.volumes = SandboxVolumes::unavailable("no root".to_owned()))
             .await;
     let admit = |kind, path: &str| {
         let volume = VolumeSpec {

@@ -1,11 +1,11 @@
-//! What is really there when the agent starts.
+//! Finds the sandboxes that exist when the agent starts.
 
 use std::fs::File;
 use std::sync::Arc;
 
 use tokio::net::unix::pipe;
 
-use super::{Guarded, Recovered, RuntimeFault, Shared, remove};
+use super::{Guarded, Recovered, RuntimeFault, Shims, remove};
 use crate::blocking::blocking;
 use crate::ended::Ended;
 use crate::files::FileFault;
@@ -13,20 +13,23 @@ use crate::runtime::guards::{self, GuardHandle};
 use crate::shim::{Instructions, SandboxDir, ShimProcess, ShimSpec};
 use crate::table::{Order, Phase};
 
-pub(super) async fn recover(shared: &Arc<Shared>) -> Result<Vec<Recovered>, RuntimeFault> {
-    let parent = shared.guards.data_dir.join("sandboxes");
+pub(in crate::runtime) async fn recover(shims: &Arc<Shims>) -> Result<Vec<Recovered>, RuntimeFault> {
+    let parent = shims.guards.data_dir.join("sandboxes");
     let names = blocking(move || guards::names(&parent)).await?;
     let mut recovered = Vec::with_capacity(names.len());
     for id in names {
-        recovered.extend(recover_one(shared, &id).await?);
+        recovered.extend(recover_one(shims, &id).await?);
     }
-    shared.guards.recover_networks(&recovered).await?;
+    shims.guards.recover_networks(&recovered).await?;
+    for found in &recovered {
+        shims.guards.claims.take(&found.order.spec.sandbox_id).await;
+    }
     Ok(recovered)
 }
 
 /// Writes a cluster's label into the record of a sandbox that has none.
-pub(super) async fn label(shared: &Arc<Shared>, id: &str, cluster_id: &str) -> Result<(), RuntimeFault> {
-    let (dir, cluster_id) = (shared.guards.dir(id), cluster_id.to_owned());
+pub(in crate::runtime) async fn label(shims: &Arc<Shims>, id: &str, cluster_id: &str) -> Result<(), RuntimeFault> {
+    let (dir, cluster_id) = (shims.guards.dir(id), cluster_id.to_owned());
     blocking(move || {
         let Some(mut spec) = dir.read_spec().map_err(FileFault::of("read", &dir.spec()))? else {
             return Ok(()); // it is gone meanwhile, and will be reported so
@@ -38,24 +41,25 @@ pub(super) async fn label(shared: &Arc<Shared>, id: &str, cluster_id: &str) -> R
     .await
 }
 
-async fn recover_one(shared: &Arc<Shared>, id: &str) -> Result<Option<Recovered>, RuntimeFault> {
-    let dir = shared.guards.dir(id);
+async fn recover_one(shims: &Arc<Shims>, id: &str) -> Result<Option<Recovered>, RuntimeFault> {
+    let dir = shims.guards.dir(id);
     let looked_at = dir.clone();
     let Some((spec, alive)) = blocking(move || look(&looked_at)).await? else {
         let guard = dir.guard();
         if blocking(move || guard.exists()).await {
-            let what = "it was started by the containerd runtime; start this agent with --runtime containerd, \
-             and terminate the sandbox before changing the runtime";
-            return Err(RuntimeFault::Processes { sandbox_id: id.to_owned(), what: what.to_owned() });
+            return Err(RuntimeFault::other_runtime(id, "containerd"));
         }
         // The agent died before it started anything, or the power went before its record was on disk.
-        remove::clear(shared, id).await?;
+        remove::clear(shims, id).await?;
         return Ok(None);
     };
+    if spec.virtual_machine != shims.runs_virtual_machines {
+        return Err(RuntimeFault::other_runtime(id, spec.runtime()));
+    }
     let instructions = blocking(move || guards::instructions(&dir)).await;
     // This precedes the watcher, which releases them when the sandbox exits.
-    shared.volumes.hold(&spec.sandbox).keep();
-    let is_of_this_boot = spec.boot_id == shared.guards.boot_id;
+    shims.volumes.hold(&spec.sandbox).keep();
+    let is_of_this_boot = spec.boot_id == shims.guards.boot_id;
     let order = |expires_at, lease| Order {
         spec: Arc::new(spec.sandbox),
         expires_at,
@@ -66,20 +70,20 @@ async fn recover_one(shared: &Arc<Shared>, id: &str) -> Result<Option<Recovered>
     };
     let Some((file, process)) = alive else {
         // A power cut may have taken the instructions, and of what has ended they mean nothing any more.
-        let instructions = instructions.unwrap_or_else(|_| shared.guards.instructions(None, None));
+        let instructions = instructions.unwrap_or_else(|_| shims.guards.instructions(None, None));
         let order = order(instructions.expires_at, instructions.lease);
-        let dead = recover_dead(shared, id, is_of_this_boot, instructions).await?;
+        let dead = recover_dead(shims, id, is_of_this_boot, instructions).await?;
         if matches!(dead, Some(Dead::Surely(_))) {
-            shared.volumes.release(id);
+            shims.volumes.release(id);
         }
         return Ok(dead.map(|dead| dead.of(order)));
     };
     let instructions = instructions?;
     let order = order(instructions.expires_at, instructions.lease);
-    let path = shared.guards.dir(id).alive();
+    let path = shims.guards.dir(id).alive();
     let receiver = pipe::Receiver::from_file(file).map_err(FileFault::of("watch", &path))?;
-    let handle = GuardHandle::new(id.to_owned(), shared.guards.dir(id), process, instructions);
-    guards::resume(shared, handle, receiver).await;
+    let handle = GuardHandle::new(id.to_owned(), shims.guards.dir(id), process, instructions);
+    guards::resume(shims, handle, receiver).await;
     Ok(Some(Recovered { order, phase: Phase::Running, expired: false, lease_over: false }))
 }
 
@@ -104,16 +108,16 @@ impl Dead {
 
 /// `None`: it never began. Waits for nobody's death: that may take as long as a device does.
 async fn recover_dead(
-    shared: &Arc<Shared>,
+    shims: &Arc<Shims>,
     id: &str,
     is_of_this_boot: bool,
     instructions: Instructions,
 ) -> Result<Option<Dead>, RuntimeFault> {
     if !is_of_this_boot {
         // Nothing can be left.
-        return Ok(shared.how_it_ended(id).await?.map(Dead::Surely));
+        return Ok(shims.how_it_ended(id).await?.map(Dead::Surely));
     }
-    let dir = shared.guards.dir(id);
+    let dir = shims.guards.dir(id);
     if let Some(ended) = guards::recorded_end(dir.clone()).await? {
         return Ok(Some(Dead::Surely(ended)));
     }
@@ -121,10 +125,10 @@ async fn recover_dead(
     let process = blocking(move || dir.read_process()).await.map_err(FileFault::of("read", &path))?;
     if process.is_none() {
         // The shim writes that before it starts anything.
-        remove::clear(shared, id).await?;
+        remove::clear(shims, id).await?;
         return Ok(None);
     }
-    guards::watch_orphan(shared, id, instructions);
+    guards::watch_orphan(shims, id, instructions);
     Ok(Some(Dead::Ending))
 }
 

@@ -4,7 +4,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{RuntimeFault, Shared};
+use super::{RuntimeFault, Shims};
 use crate::blocking::blocking;
 use crate::files::FileFault;
 use crate::shim::freezer::Freezer;
@@ -18,14 +18,14 @@ pub(super) const DEADLINE: Duration = Duration::from_secs(10);
 
 /// Kills them until none is left, or says that some do not die. May be called again.
 pub(super) async fn kill_all(
-    shared: &Arc<Shared>,
+    shims: &Arc<Shims>,
     sandbox_id: &str,
     dir: SandboxDir,
 ) -> Result<(), RuntimeFault> {
     let spec_path = dir.spec();
     let spec = blocking(move || dir.read_spec()).await.map_err(FileFault::of("read", &spec_path))?;
     // After a restart of the machine nothing can be left, and process ids and groups are others'.
-    let Some(spec) = spec.filter(|spec| spec.boot_id == shared.guards.boot_id).map(Arc::new) else {
+    let Some(spec) = spec.filter(|spec| spec.boot_id == shims.guards.boot_id).map(Arc::new) else {
         return Ok(());
     };
     let fault = |what: String| RuntimeFault::Processes { sandbox_id: sandbox_id.to_owned(), what };

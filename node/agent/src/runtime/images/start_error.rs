@@ -1,11 +1,12 @@
-//! Why a container did not start, and whether the sandbox or the host is at fault.
+//! Why a sandbox with an image did not start, and whether the sandbox or the host is at fault.
 
 use tonic::Code;
 
 use crate::images::{ContainerdFault, UNPACK};
+use crate::runtime::CreateError;
 
 /// The action of containerd that stores the sandbox's spec and labels.
-pub(super) const CREATE: &str = "create a container";
+pub(in crate::runtime) const CREATE: &str = "create a container";
 
 /// Errors that mean that the host is exhausted or broken, whatever it was doing.
 const HOST_ERRORS: [&str; 5] = [
@@ -25,9 +26,9 @@ const NO_RUNTIME_LOG: &str = "unable to retrieve OCI runtime error";
 /// What runc reports if one of its helper processes exits early, which occasionally happens under load.
 const HELPER_DIED: &str = "can't get final child's PID from pipe";
 
-/// Why a container did not start.
+/// Why a sandbox with an image did not start.
 #[derive(Debug)]
-pub(super) enum StartError {
+pub(in crate::runtime) enum StartError {
     /// The sandbox is at fault, so it would fail on any host.
     Permanent(String),
     /// This host is at fault, so another one may succeed.
@@ -38,7 +39,7 @@ pub(super) enum StartError {
 
 impl StartError {
     /// Classifies a failure to create or start the process of a container of `image`.
-    pub(super) fn of_task(fault: &ContainerdFault, image: &str) -> Self {
+    pub(in crate::runtime) fn of_task(fault: &ContainerdFault, image: &str) -> Self {
         let message = fault.message.trim_end_matches(": unknown");
         // runc reports first what it was doing, and last what went wrong.
         let cause = ["unable to start container process: ", "OCI runtime create failed: "]
@@ -73,6 +74,15 @@ impl StartError {
 
 fn contains_any(text: &str, parts: &[&str]) -> bool {
     parts.iter().any(|part| text.contains(part))
+}
+
+impl From<StartError> for CreateError {
+    fn from(error: StartError) -> Self {
+        match error {
+            StartError::Permanent(reason) => Self::Start(reason),
+            StartError::Here(reason) | StartError::Transient(reason) => Self::Here(reason),
+        }
+    }
 }
 
 impl From<String> for StartError {

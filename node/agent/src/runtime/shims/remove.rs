@@ -8,7 +8,7 @@ use std::time::Duration;
 use nix::sys::signal::Signal;
 use tokio::time::timeout;
 
-use super::{RuntimeFault, Shared, leftovers};
+use super::{RuntimeFault, Shims, leftovers};
 use crate::blocking::blocking;
 use crate::files::{self, FileFault};
 use crate::runtime::guards::remove_sandbox_dir;
@@ -17,12 +17,12 @@ use crate::shim::cgroup::Group;
 /// What the shim gets beyond the grace period to kill, reap and write before it is killed itself.
 const SHIM_MARGIN: Duration = Duration::from_secs(5);
 
-pub(super) async fn remove(
-    shared: &Arc<Shared>,
+pub(in crate::runtime) async fn remove(
+    shims: &Arc<Shims>,
     sandbox_id: &str,
     grace: Duration,
 ) -> Result<(), RuntimeFault> {
-    if let Some(handle) = shared.guards.handle(sandbox_id) {
+    if let Some(handle) = shims.guards.handle(sandbox_id) {
         handle.want(|wanted| wanted.grace = grace);
         handle.deliver(Signal::SIGTERM).await?;
         if timeout(grace.saturating_add(SHIM_MARGIN), handle.ended()).await.is_err() {
@@ -39,32 +39,34 @@ pub(super) async fn remove(
             }
         }
     }
-    clear(shared, sandbox_id).await
+    clear(shims, sandbox_id).await?;
+    shims.guards.claims.release(sandbox_id);
+    Ok(())
 }
 
 /// Takes away what is left of a sandbox whose shim is gone.
-pub(super) async fn clear(shared: &Arc<Shared>, sandbox_id: &str) -> Result<(), RuntimeFault> {
-    let dir = shared.guards.dir(sandbox_id);
+pub(super) async fn clear(shims: &Arc<Shims>, sandbox_id: &str) -> Result<(), RuntimeFault> {
+    let dir = shims.guards.dir(sandbox_id);
     let exit_path = dir.path().join("exit.json");
     let (exit, dir) = blocking(move || (dir.read_exit(), dir)).await;
     if exit.map_err(FileFault::of("read", &exit_path))?.is_none() {
-        leftovers::kill_all(shared, sandbox_id, dir).await?;
+        leftovers::kill_all(shims, sandbox_id, dir).await?;
     }
-    shared.volumes.release(sandbox_id);
-    shared.guards.networks.detach(sandbox_id).await?;
-    let shared = Arc::clone(shared);
+    shims.volumes.release(sandbox_id);
+    shims.guards.networks.detach(sandbox_id).await?;
+    let shims = Arc::clone(shims);
     let id = sandbox_id.to_owned();
-    blocking(move || clear_files(&shared, &id)).await
+    blocking(move || clear_files(&shims, &id)).await
 }
 
-fn clear_files(shared: &Shared, id: &str) -> Result<(), RuntimeFault> {
-    let dir = shared.guards.dir(id);
+fn clear_files(shims: &Shims, id: &str) -> Result<(), RuntimeFault> {
+    let dir = shims.guards.dir(id);
     let spec_path = dir.spec();
     let spec = dir.read_spec().map_err(FileFault::of("read", &spec_path))?;
     let groups = spec.map(|spec| spec.groups).unwrap_or_default();
     groups.iter().try_for_each(remove_group)?;
-    files::remove(&shared.work(id))?;
-    shared.clock.remove(&shared.guards.log(id))?;
+    files::remove(&shims.work(id))?;
+    shims.clock.remove(&shims.guards.log(id))?;
     // The record goes last.
     Ok(remove_sandbox_dir(&dir)?)
 }

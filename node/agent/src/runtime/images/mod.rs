@@ -1,0 +1,133 @@
+//! What the runtimes `containerd` and `qemu` share: obtaining a sandbox's image, and deriving its workload from it.
+
+mod connection;
+mod start_error;
+mod stop_signal;
+mod workload;
+
+use std::sync::Arc;
+
+pub(super) use self::connection::{call, connect, wait_for_containerd};
+pub(super) use self::start_error::{CREATE, StartError};
+pub(super) use self::workload::{command_line, environment, stop_signal, user_name, working_dir};
+use super::SandboxVolumes;
+use super::waiting::Waiting;
+use crate::causes::with_causes;
+use crate::images::{Image, ImageError, Images};
+
+/// The image `name`, pulled if necessary. Fails once the start is given up.
+pub(super) async fn ensure(
+    waiting: &Waiting,
+    images: &Images,
+    sandbox_id: &str,
+    name: &str,
+) -> Result<Arc<Image>, StartError> {
+    let Some(image) = waiting.unless_given_up(sandbox_id, images.ensure(name)).await else {
+        return Err(StartError::Permanent(format!("the start was cancelled while waiting for image {name}")));
+    };
+    image.map_err(|error| start_error(&error))
+}
+
+/// Like [`ensure`], for the image that `user`, such as "the disk", was first started on.
+pub(super) async fn ensure_pinned(
+    waiting: &Waiting,
+    images: &Images,
+    sandbox_id: &str,
+    user: &str,
+    pinned: &str,
+) -> Result<Arc<Image>, StartError> {
+    waiting.set_image(sandbox_id, pinned);
+    ensure(waiting, images, sandbox_id, pinned).await.map_err(|error| match error {
+        // Another agent may have imported it.
+        StartError::Permanent(reason) | StartError::Here(reason) => StartError::Here(format!(
+            "{user} needs image {pinned}, on which it was first started; restore that image in its registry, or \
+             import it with `sandkeeper agent image import`: {reason}"
+        )),
+        transient @ StartError::Transient(_) => transient,
+    })
+}
+
+/// Names an image by its digest, so that it outlives a change of its tag.
+pub(super) async fn pin(images: &Images, image: &Image) -> Result<Arc<Image>, StartError> {
+    images.pin(image).await.map_err(|error| start_error(&error))
+}
+
+/// The progress of the volumes and the image that a start is waiting for.
+pub(super) fn waits_for(
+    volumes: &SandboxVolumes,
+    waiting: &Waiting,
+    images: &Images,
+    sandbox_id: &str,
+) -> Option<String> {
+    let image = waiting.image(sandbox_id).and_then(|image| images.waits_for(&image));
+    volumes.waits_for(sandbox_id).into_iter().chain(image).reduce(|volume, image| format!("{volume}; {image}"))
+}
+
+/// Classifies an image error. Another host may have the image, more disk space, or a better connection to the registry.
+fn start_error(error: &ImageError) -> StartError {
+    match error {
+        ImageError::Containerd(fault) => fault.into(),
+        ImageError::NoRoom { .. } | ImageError::NoAccess { .. } | ImageError::Interrupted { .. } => {
+            StartError::Here(with_causes(error))
+        }
+        error => StartError::Permanent(with_causes(error)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+    use std::time::Duration;
+
+    use tonic::Status;
+
+    use super::*;
+    use crate::images::{ContainerdFault, ImagesConfig, UNPACK};
+    use crate::spec::SandboxSpec;
+
+    #[test]
+    fn what_is_wrong_with_this_machine_is_not_the_sandboxes_fault() {
+        let fault = |message: &str| ContainerdFault::of(UNPACK)(Status::unknown(message));
+        let (name, why) = (|| "busybox".to_owned(), || "because".to_owned());
+        let lasting = |error| matches!(start_error(&error), StartError::Permanent(_));
+        assert!(lasting(ImageError::Refused { name: name(), why: why() }));
+        assert!(lasting(ImageError::Unusable { name: name(), why: why() }));
+        assert!(
+            !lasting(ImageError::NoAccess { name: name(), why: why() }),
+            "another agent may have a login"
+        );
+        assert!(lasting(fault("no such differ").into()));
+        let elsewhere = |error| matches!(start_error(&error), StartError::Here(_));
+        assert!(elsewhere(ImageError::Interrupted { name: name(), why: why() }));
+        assert!(elsewhere(fault("write /var/lib/x: no space left on device").into()));
+        let late = ContainerdFault::late("unpack an image", Duration::from_secs(60));
+        assert!(matches!(start_error(&late.into()), StartError::Transient(_)));
+    }
+
+    #[tokio::test]
+    async fn who_is_given_up_waits_no_longer() {
+        // Nobody answers there, so that the image never comes.
+        let dir = tempfile::tempdir().unwrap();
+        let socket = dir.path().join("socket");
+        let _silent = std::os::unix::net::UnixListener::bind(&socket).unwrap();
+        let images = Images::at(Path::new(&socket), ImagesConfig::default()).unwrap();
+        let (waiting, spec) =
+            (Waiting::default(), SandboxSpec { image: "busybox".into(), ..SandboxSpec::default() });
+        let entry = waiting.enter(&spec);
+        let image = ensure(&waiting, &images, &spec.sandbox_id, &spec.image);
+        let give_up = async {
+            tokio::task::yield_now().await;
+            waiting.give_up(&spec.sandbox_id);
+        };
+        let (image, ()) = tokio::join!(image, give_up);
+        let expected = "the start was cancelled while waiting for image busybox";
+        assert!(matches!(image, Err(StartError::Permanent(reason)) if reason == expected));
+        drop(entry);
+        assert_eq!(waiting.image(&spec.sandbox_id), None);
+        // Also before its creation has begun.
+        waiting.announce(&spec);
+        waiting.give_up(&spec.sandbox_id);
+        let _entry = waiting.enter(&spec);
+        assert!(ensure(&waiting, &images, &spec.sandbox_id, &spec.image).await.is_err());
+    }
+}
