@@ -115,6 +115,8 @@ pub enum RuntimeConfig {
     Process(ProcessConfig),
     /// Containers of a containerd on this machine, each under a guard.
     Containerd(ContainerdConfig),
+    /// Virtual machines, each under a shim.
+    Qemu(QemuConfig),
     /// No processes: for capacity planning and load tests.
     Simulated(SimulatedConfig),
 }
@@ -125,6 +127,7 @@ impl RuntimeConfig {
         match self {
             Self::Process(_) => "process",
             Self::Containerd(_) => "containerd",
+            Self::Qemu(_) => "qemu",
             Self::Simulated(_) => "simulated",
         }
     }
@@ -138,6 +141,7 @@ impl RuntimeConfig {
             }
             Self::Process(_) => vec![NetworkMode::Host],
             Self::Containerd(_) => vec![NetworkMode::Bridge, NetworkMode::Host, NetworkMode::None],
+            Self::Qemu(_) => vec![NetworkMode::Bridge, NetworkMode::None],
             // What has no workload is reached by nobody, however it is connected.
             Self::Simulated(_) => vec![NetworkMode::Host, NetworkMode::Bridge, NetworkMode::None],
         }
@@ -239,6 +243,34 @@ impl Default for ContainerdConfig {
             userns: false,
             allow_socketcall: false,
         }
+    }
+}
+
+/// The only runtime class of a `qemu` agent.
+pub(crate) const QEMU_CLASS: &str = "qemu";
+
+/// Settings of the runtime `qemu`.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct QemuConfig {
+    /// The socket of the containerd that stores the images.
+    pub containerd_address: PathBuf,
+    /// Where images come from, and which snapshotter has them.
+    pub images: ImagesConfig,
+    /// The QEMU program. `None`: `qemu-system-x86_64` in `PATH`.
+    pub qemu: Option<PathBuf>,
+    /// The guests' kernel. `None`: the newest in `/boot`, preferring cloud kernels.
+    pub kernel: Option<PathBuf>,
+    /// The soft limit on the open files of a process in a guest (RLIMIT_NOFILE).
+    pub open_files: u64,
+    /// The most processes and threads of a sandbox.
+    pub processes: u64,
+}
+
+impl Default for QemuConfig {
+    fn default() -> Self {
+        let ContainerdConfig { address, images, open_files, processes, .. } = ContainerdConfig::default();
+        Self { containerd_address: address, images, qemu: None, kernel: None, open_files, processes }
     }
 }
 

@@ -46,12 +46,13 @@ mod volume_sync;
 mod wire;
 
 pub use config::{
-    AgentConfig, Capacity, ContainerdConfig, ProcessConfig, RuntimeConfig, SimulatedConfig, TlsConfig,
-    VolumesConfig,
+    AgentConfig, Capacity, ContainerdConfig, ProcessConfig, QemuConfig, RuntimeConfig, SimulatedConfig,
+    TlsConfig, VolumesConfig,
 };
 pub use error::AgentError;
 pub use files::FileFault;
 pub use ledger::LedgerError;
 pub use network::NetworkFault;
 pub use run::run;
+pub use runtime::qemu::missing_for_qemu;
 pub use runtime::{RuntimeFault, clean_up_volumes};

@@ -11,6 +11,7 @@ use crate::error::AgentError;
 use crate::ledger::Ledger;
 use crate::runtime::containerd::ContainerdRuntime;
 use crate::runtime::process::ProcessRuntime;
+use crate::runtime::qemu::QemuRuntime;
 use crate::runtime::{Exited, Runtime};
 use crate::{simulated, validate};
 
@@ -37,6 +38,12 @@ async fn serve(config: AgentConfig, token: CancellationToken) -> Result<(), Agen
             let ledger = open_ledger(&config).await?;
             let opening = ContainerdRuntime::open(&config, containerd, exits);
             // Opening waits for containerd, so it must be cancellable.
+            let Some(runtime) = token.run_until_cancelled(opening).await.transpose()? else { return Ok(()) };
+            run_one(config, ledger, runtime, exited, token).await
+        }
+        RuntimeConfig::Qemu(qemu) => {
+            let ledger = open_ledger(&config).await?;
+            let opening = QemuRuntime::open(&config, qemu, exits);
             let Some(runtime) = token.run_until_cancelled(opening).await.transpose()? else { return Ok(()) };
             run_one(config, ledger, runtime, exited, token).await
         }

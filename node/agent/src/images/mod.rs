@@ -64,7 +64,7 @@ pub use listed::ListedImage;
 pub use name::ImageName;
 pub use progress::{Progress, Stage};
 pub use registry::{InvalidMirror, Mirror, RegistryConfig};
-pub(crate) use root::{RootImageError, RootImages};
+pub(crate) use root::RootImages;
 pub(crate) use store::containers;
 
 /// The namespace of containerd in which all of Sandkeeper's images and containers are.

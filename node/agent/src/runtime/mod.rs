@@ -1,5 +1,5 @@
-//! The [`Runtime`] trait and its implementations: `process`, `containerd` and `simulated`. The first two share
-//! `guards`.
+//! The [`Runtime`] trait and its implementations: `process`, `containerd`, `qemu` and `simulated`. The first three
+//! share `guards`, `process` and `qemu` share `shims`, and `containerd` and `qemu` share `images`.
 
 pub mod containerd;
 pub mod exec;
@@ -7,6 +7,7 @@ mod guards;
 mod images;
 mod liveness;
 pub mod process;
+pub mod qemu;
 mod shims;
 pub mod simulated;
 mod stats;
@@ -22,7 +23,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sandkeeper_proto::v1::SandboxStats;
-use tokio::net::TcpStream;
+use tokio::net::{TcpStream, UnixStream};
+use tokio_util::either::Either;
 
 use self::exec::{Exec, ExecError, ExecSpec, FilesTask};
 pub use self::guards::Swept;
@@ -60,6 +62,9 @@ pub enum RuntimeFault {
         /// What went wrong.
         why: String,
     },
+    /// This host lacks something that virtual machines need.
+    #[error("{0}")]
+    VirtualMachines(String),
     /// An operation on a sandbox's network failed.
     #[error(transparent)]
     Network(#[from] NetworkFault),
@@ -138,6 +143,9 @@ impl Recovered {
     }
 }
 
+/// A connection to a port of a sandbox: direct, or through the runner of a virtual machine.
+pub type PortStream = Either<TcpStream, UnixStream>;
+
 /// How an agent runs sandboxes.
 ///
 /// For one sandbox, `create` and `remove` never overlap, and `end`, `instruct` and `deliver` are called only after
@@ -146,6 +154,11 @@ impl Recovered {
 pub trait Runtime: Send + Sync + 'static {
     /// Rejects a spec that this runtime can never run. Looks only at the spec.
     fn admit(&self, spec: &SandboxSpec) -> Result<(), String>;
+
+    /// The features that depend on what the runtime has found on this host.
+    fn features(&self) -> Vec<String> {
+        Vec::new()
+    }
 
     /// Finds the sandboxes that are running or have exited on this host. Called once, first.
     fn recover(&self) -> impl Future<Output = Result<Vec<Recovered>, RuntimeFault>> + Send;
@@ -169,8 +182,8 @@ pub trait Runtime: Send + Sync + 'static {
         &self,
         _sandbox: &SandboxSpec,
         port: u16,
-    ) -> impl Future<Output = std::io::Result<TcpStream>> + Send {
-        TcpStream::connect((Ipv4Addr::LOCALHOST, port))
+    ) -> impl Future<Output = std::io::Result<PortStream>> + Send {
+        async move { TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await.map(PortStream::Left) }
     }
 
     /// Like [`Self::dial`], but also reaches a program that listens only on the sandbox's own loopback interface.
@@ -178,7 +191,7 @@ pub trait Runtime: Send + Sync + 'static {
         &self,
         sandbox: &SandboxSpec,
         port: u16,
-    ) -> impl Future<Output = std::io::Result<TcpStream>> + Send {
+    ) -> impl Future<Output = std::io::Result<PortStream>> + Send {
         self.dial(sandbox, port)
     }
 

@@ -15,6 +15,8 @@ pub(super) struct Waiting(Mutex<HashMap<String, Start>>);
 struct Start {
     /// The image that it needs.
     image: String,
+    /// What it is doing, for users.
+    step: Option<&'static str>,
     given_up: CancellationToken,
 }
 
@@ -34,7 +36,7 @@ impl Drop for Entry<'_> {
 impl Waiting {
     /// Registers a start that is about to begin, so that it can be given up.
     pub(super) fn announce(&self, spec: &SandboxSpec) {
-        let start = || Start { image: spec.image.clone(), given_up: CancellationToken::new() };
+        let start = || Start { image: spec.image.clone(), step: None, given_up: CancellationToken::new() };
         self.0.lock().entry(spec.sandbox_id.clone()).or_insert_with(start);
     }
 
@@ -61,6 +63,29 @@ impl Waiting {
         if let Some(start) = self.0.lock().get_mut(sandbox_id) {
             image.clone_into(&mut start.image);
         }
+    }
+
+    /// The step that a start is in, if it has named one.
+    pub(super) fn step(&self, sandbox_id: &str) -> Option<&'static str> {
+        self.0.lock().get(sandbox_id)?.step
+    }
+
+    /// Like [`Self::unless_given_up`], and names the step meanwhile.
+    pub(super) async fn during<T>(
+        &self,
+        sandbox_id: &str,
+        step: &'static str,
+        wait: impl Future<Output = T>,
+    ) -> Option<T> {
+        let set = |step| {
+            if let Some(start) = self.0.lock().get_mut(sandbox_id) {
+                start.step = step;
+            }
+        };
+        set(Some(step));
+        let result = self.unless_given_up(sandbox_id, wait).await;
+        set(None);
+        result
     }
 
     /// The result of `wait`. `None`: the start was given up.

@@ -101,6 +101,9 @@ impl Sessions {
     ) -> Self {
         let volumes = runtime.volumes().manager();
         let disk_bytes = volumes.map_or(0, Volumes::capacity);
+        let declared = wire::capabilities(&config.runtime, volumes.is_some());
+        let mut capabilities = wire::with_suspension(declared, runtime.can_freeze());
+        capabilities.features.extend(runtime.features());
         let hello = v1::Hello {
             agent_id: config.agent_id.clone(),
             incarnation: Some(wire::incarnation(incarnation)),
@@ -115,10 +118,7 @@ impl Sessions {
                 first: (*config.port_range.start()).into(),
                 last: (*config.port_range.end()).into(),
             }),
-            capabilities: Some(wire::with_suspension(
-                wire::capabilities(&config.runtime, volumes.is_some()),
-                runtime.can_freeze(),
-            )),
+            capabilities: Some(capabilities),
             process_id: uuid::Uuid::new_v4().to_string(),
             ..v1::Hello::default()
         };

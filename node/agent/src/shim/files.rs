@@ -64,15 +64,15 @@ pub struct ShimSpec {
     /// The agent's TLS directory and join token file, which a sandbox with a mount namespace must not see.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub credentials: Vec<PathBuf>,
-    /// The workload is the runner of a virtual machine.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub virtual_machine: bool,
+    /// Set if the workload is the runner of a virtual machine: the feature `machine=...` that the agent had at its start.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub machine: Option<String>,
 }
 
 impl ShimSpec {
     /// The name of the runtime that wrote it.
     pub fn runtime(&self) -> &'static str {
-        if self.virtual_machine { "qemu" } else { "process" }
+        if self.machine.is_some() { "qemu" } else { "process" }
     }
 }
 
@@ -85,6 +85,9 @@ pub struct VolumeMounts {
     pub staging: PathBuf,
     /// The sandbox's own volumes, in mount order.
     pub binds: Vec<Bind>,
+    /// The paths in `hidden` that the runner of a virtual machine opens. Their mounts stay, and `hidden` is not covered.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub needed: Vec<PathBuf>,
 }
 
 /// A bind mount of a volume.

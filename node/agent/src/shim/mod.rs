@@ -100,8 +100,16 @@ impl StageError {
 /// `shim-probe`, `shim-server DIR`.
 /// `None`: they are not for the shim.
 ///
+/// It also runs the runner of a virtual machine, and process 1 of its guest.
+///
 /// Call it first of all in `main`, before any thread is started.
 pub fn run(args: impl IntoIterator<Item = OsString>) -> Option<ExitCode> {
+    let args: Vec<OsString> = args.into_iter().collect();
+    if let Some(code) =
+        sandkeeper_vm::runner::run(args.clone()).or_else(|| sandkeeper_vm::guest::run(args.clone()))
+    {
+        return Some(code);
+    }
     let mut args = args.into_iter().skip(1);
     let stage = args.next()?;
     let stages = [SHIM, GUARD, FORWARD, ENTER, GUEST, PROBE, SERVER];

@@ -33,7 +33,8 @@ pub(super) fn stage(volumes: &VolumeMounts) -> Result<(), StageError> {
     if !volumes.binds.is_empty() {
         stage_binds(volumes).map_err(StageError::of("cannot prepare the volume mounts"))?;
     }
-    hide(&volumes.hidden).map_err(StageError::of(format!("cannot hide {}", volumes.hidden.display())))
+    hide(&volumes.hidden, &volumes.needed)
+        .map_err(StageError::of(format!("cannot hide {}", volumes.hidden.display())))
 }
 
 /// Covers a directory or file of the agent with an empty one. A failure is the host's fault.
@@ -87,16 +88,18 @@ fn stage_binds(volumes: &VolumeMounts) -> io::Result<()> {
 }
 
 /// Detaches this namespace's copies of the mounts in `dir`, which would keep their file systems alive, and covers it.
-fn hide(dir: &Path) -> io::Result<()> {
+/// The `needed` paths stay reachable.
+fn hide(dir: &Path, needed: &[PathBuf]) -> io::Result<()> {
     let table = fs::read("/proc/self/mountinfo")?;
-    for path in mount_points(&table).filter(|path| path.starts_with(dir)) {
+    let is_needed = |mount: &Path| needed.iter().any(|path| path.starts_with(mount));
+    for path in mount_points(&table).filter(|path| path.starts_with(dir) && !is_needed(path)) {
         match umount2(&path, MntFlags::MNT_DETACH) {
             // It went with its parent, or the agent has just unmounted it.
             Ok(()) | Err(Errno::EINVAL | Errno::ENOENT) => {}
             Err(error) => return Err(error.into()),
         }
     }
-    mount_tmpfs(dir, MsFlags::MS_RDONLY, "mode=700")
+    if needed.is_empty() { mount_tmpfs(dir, MsFlags::MS_RDONLY, "mode=700") } else { Ok(()) }
 }
 
 /// The mount points in a `mountinfo` table.

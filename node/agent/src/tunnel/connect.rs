@@ -8,15 +8,13 @@ use bytes::{Bytes, BytesMut};
 use sandkeeper_proto::v1::exec_input::Input;
 use sandkeeper_proto::v1::exec_output::Output;
 use sandkeeper_proto::v1::{self, TunnelFailureKind};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
-use tokio::net::tcp::{ReadHalf, WriteHalf};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::timeout;
 use tonic::Streaming;
 
 use super::{Failure, Gone, Tunnel, Up};
-use crate::runtime::Runtime;
+use crate::runtime::{PortStream, Runtime};
 use crate::spec::{NetworkMode, SandboxSpec};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -61,7 +59,9 @@ pub(super) async fn run<R: Runtime>(
     })?;
     let Err(broken) = relay(tunnel, &mut socket).await else { return Ok(()) };
     // A reset tells the program that its input is incomplete. If the socket has failed, it knows already.
-    let _ = socket.set_zero_linger();
+    if let PortStream::Left(socket) = &socket {
+        let _ = socket.set_zero_linger();
+    }
     match broken {
         Broken::Caller => Ok(()),
         Broken::Port(error) => Err(Failure::new(
@@ -84,12 +84,14 @@ fn reachable_port(sandbox: &SandboxSpec, port: i32) -> Result<u16, Failure> {
     })
 }
 
-async fn relay(tunnel: &mut Tunnel, socket: &mut TcpStream) -> Result<(), Broken> {
+async fn relay(tunnel: &mut Tunnel, socket: &mut PortStream) -> Result<(), Broken> {
     let Tunnel { up, down } = tunnel;
-    socket.set_nodelay(true).map_err(Broken::Port)?;
+    if let PortStream::Left(socket) = socket {
+        socket.set_nodelay(true).map_err(Broken::Port)?;
+    }
     let started = v1::ExecStarted { stdin_window: BUFFER_BYTES as u64 / 2, ..v1::ExecStarted::default() };
     up.send(Output::Started(started)).await?;
-    let (from_port, to_port) = socket.split();
+    let (from_port, to_port) = tokio::io::split(socket);
     let (queue, queued) = mpsc::unbounded_channel();
     let both = async {
         // A port that stops reading may have sent a response, so a failed write does not end the reading.
@@ -128,7 +130,7 @@ async fn receive(down: &mut Streaming<v1::TunnelDown>, queue: mpsc::UnboundedSen
 
 async fn write(
     mut queued: mpsc::UnboundedReceiver<Queued>,
-    mut port: WriteHalf<'_>,
+    mut port: impl AsyncWrite + Unpin,
     up: &Up,
 ) -> Result<(), Broken> {
     while let Some((bytes, share)) = queued.recv().await {
@@ -141,7 +143,7 @@ async fn write(
     Ok(())
 }
 
-async fn read(mut port: ReadHalf<'_>, up: &Up) -> Result<(), Broken> {
+async fn read(mut port: impl AsyncRead + Unpin, up: &Up) -> Result<(), Broken> {
     let mut buffer = BytesMut::new();
     loop {
         // Small reads share one allocation.

@@ -2,7 +2,7 @@
 
 use sandkeeper_proto::v1;
 
-use crate::config::RuntimeConfig;
+use crate::config::{QEMU_CLASS, RuntimeConfig};
 use crate::spec::NetworkMode;
 
 /// The agent runs sandboxes from an image.
@@ -27,11 +27,14 @@ const SETUID: &str = "setuid";
 const EGRESS_RULES: &str = "egress-rules";
 /// The agent runs jobs, and sandboxes whose command is [`sandkeeper_guest::PAUSE`].
 const JOBS: &str = "jobs";
+/// Each sandbox of the agent is a virtual machine.
+const VIRTUAL_MACHINES: &str = "virtual-machines";
 
 /// The capabilities of an agent with this runtime. `has_volumes`: it has a volume manager.
 pub(crate) fn capabilities(runtime: &RuntimeConfig, has_volumes: bool) -> v1::Capabilities {
     let (mut features, classes) = match runtime {
         RuntimeConfig::Containerd(containerd) => (vec![IMAGES], containerd.class_names()),
+        RuntimeConfig::Qemu(_) => (vec![IMAGES, VIRTUAL_MACHINES], vec![QEMU_CLASS]),
         RuntimeConfig::Process(_) => (vec![HOST_PROGRAMS], Vec::new()),
         RuntimeConfig::Simulated(_) => (vec![IMAGES, HOST_PROGRAMS, ANY_RUNTIME_CLASS], Vec::new()),
     };
@@ -43,7 +46,9 @@ pub(crate) fn capabilities(runtime: &RuntimeConfig, has_volumes: bool) -> v1::Ca
     // The setuid programs of a process sandbox would be those of the host.
     features.extend(features.contains(&IMAGES).then_some(SETUID));
     features.extend(runtime.networks().contains(&NetworkMode::Bridge).then_some(EGRESS_RULES));
-    features.extend((!matches!(runtime, RuntimeConfig::Simulated(_))).then_some(JOBS));
+    // The memory and the verdict of a job cannot be measured outside a virtual machine.
+    features
+        .extend(matches!(runtime, RuntimeConfig::Process(_) | RuntimeConfig::Containerd(_)).then_some(JOBS));
     let owned = |names: Vec<&str>| names.into_iter().map(str::to_owned).collect();
     v1::Capabilities { features: owned(features), runtime_classes: owned(classes) }
 }

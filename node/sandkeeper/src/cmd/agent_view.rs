@@ -4,6 +4,9 @@ use sandkeeper_client::v1;
 
 use crate::{human, output};
 
+/// Begins the feature that names the kind of virtual machine that an agent runs.
+const MACHINE: &str = "machine=";
+
 /// READY or LOST, followed by the cordon, drain and recovery flags that apply.
 fn status(agent: &v1::Agent) -> String {
     let status = agent.status().as_str_name().trim_start_matches("AGENT_STATUS_");
@@ -58,6 +61,14 @@ pub fn details(agent: &v1::Agent) -> String {
     };
     let incarnation = agent.incarnation.clone().unwrap_or_default();
     let capabilities = agent.capabilities.clone().unwrap_or_default();
+    let is_declared = |name: &str| capabilities.features.iter().any(|feature| feature == name);
+    let accelerator = match (is_declared("kvm"), is_declared("tcg")) {
+        (true, _) => "KVM",
+        (_, true) => "TCG (emulated; the agent's log says why KVM is unavailable)",
+        _ => "",
+    };
+    let (machine, features): (Vec<&str>, Vec<&str>) =
+        capabilities.features.iter().map(String::as_str).partition(|feature| feature.starts_with(MACHINE));
     let session = if agent.connected { agent.connection_id.clone() } else { "none".to_owned() };
     let rows = [
         ("agent", agent.agent_id.clone()),
@@ -68,7 +79,9 @@ pub fn details(agent: &v1::Agent) -> String {
         ("pool", agent.pool.clone()),
         ("labels", human::pairs(&agent.labels)),
         ("runtime", agent.runtime.clone()),
-        ("capabilities", capabilities.features.join(", ")),
+        ("accelerator", accelerator.to_owned()),
+        ("machine", machine.concat().replace(MACHINE, "")),
+        ("capabilities", features.join(", ")),
         ("runtime classes", capabilities.runtime_classes.join(", ")),
         ("host", agent.host.clone()),
         ("total", capacity(agent.total)),
@@ -137,6 +150,12 @@ mod tests {
             declared.contains("capabilities      images\nruntime classes   gvisor, runc\n"),
             "{declared}"
         );
+        let features = ["machine=qemu-7.2/microvm", "tcg"].map(String::from).to_vec();
+        let capabilities = Some(v1::Capabilities { features, ..Default::default() });
+        let emulating = details(&v1::Agent { capabilities, ..agent.clone() });
+        for expected in ["accelerator    TCG (", "machine        qemu-7.2/microvm\ncapabilities   tcg\n"] {
+            assert!(emulating.contains(expected), "{emulating}");
+        }
         let drain = v1::Drain { since: 1_700_000_000_000_000_000, deadline: 0, terminate: false };
         let draining = v1::Agent { drain: Some(drain), ..agent.clone() };
         assert!(rows(std::slice::from_ref(&draining)).contains("READY,DRAINING "));

@@ -8,6 +8,7 @@ use std::net::SocketAddr;
 use hyper::client::conn::http1;
 use hyper::{Request, header};
 use hyper_util::rt::TokioIo;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 
 use self::status_line::StatusLineOnly;
@@ -27,7 +28,11 @@ pub async fn get_status(address: SocketAddr, path: &str) -> io::Result<u16> {
 ///
 /// # Errors
 /// If `path` is not a valid request target, the connection breaks, or the response is not HTTP.
-pub async fn get_status_over(stream: TcpStream, host: &str, path: &str) -> io::Result<u16> {
+pub async fn get_status_over(
+    stream: impl AsyncRead + AsyncWrite + Unpin,
+    host: &str,
+    path: &str,
+) -> io::Result<u16> {
     let request = Request::get(path)
         .header(header::HOST, host)
         .header(header::USER_AGENT, "sandkeeper")

@@ -8,10 +8,9 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::TcpStream;
 
-pub(super) struct StatusLineOnly {
-    stream: TcpStream,
+pub(super) struct StatusLineOnly<S> {
+    stream: S,
     stage: Stage,
 }
 
@@ -24,13 +23,13 @@ enum Stage {
     End(&'static [u8]),
 }
 
-impl StatusLineOnly {
-    pub(super) fn new(stream: TcpStream) -> Self {
+impl<S> StatusLineOnly<S> {
+    pub(super) fn new(stream: S) -> Self {
         Self { stream, stage: Stage::Request }
     }
 }
 
-impl AsyncRead for StatusLineOnly {
+impl<S: AsyncRead + Unpin> AsyncRead for StatusLineOnly<S> {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let Self { stream, stage } = self.get_mut();
         match stage {
@@ -55,7 +54,7 @@ impl AsyncRead for StatusLineOnly {
     }
 }
 
-impl AsyncWrite for StatusLineOnly {
+impl<S: AsyncWrite + Unpin> AsyncWrite for StatusLineOnly<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         if self.stage == Stage::Request {
             self.stage = Stage::StatusLine;
@@ -76,7 +75,7 @@ impl AsyncWrite for StatusLineOnly {
 #[cfg(test)]
 mod tests {
     use tokio::io::AsyncWriteExt as _;
-    use tokio::net::TcpListener;
+    use tokio::net::{TcpListener, TcpStream};
 
     use super::super::get_status_over;
     use super::*;

@@ -18,12 +18,11 @@ use tonic::Code;
 
 use super::inputs::{self, Inputs};
 use super::spec::{Parts, oci_spec};
-use crate::runtime::images::{CREATE, StartError, user_name};
 use super::supervisor::{StartReport, Supervision};
 use super::user::{self, User};
 use super::{
-    CreateError, RUNC, RuntimeFault, Shared, architecture, call, init_layer, mount_visibility, mounts,
-    record, remove, stop_signal, wait_for_containerd,
+    CreateError, RUNC, RuntimeFault, Shared, architecture, call, init_layer, mount_visibility, record,
+    remove, stop_signal, wait_for_containerd,
 };
 use crate::blocking::blocking;
 use crate::causes::with_causes;
@@ -32,6 +31,7 @@ use crate::files::FileFault;
 use crate::images::{Image, prepare_snapshot};
 use crate::network::Attached;
 use crate::runtime::guards::{self, Start};
+use crate::runtime::images::{CREATE, StartError, image_volumes, user_name};
 use crate::runtime::volumes::MountedVolume;
 use crate::shim::{self, GuardSpec, Instructions, TaskRecord};
 use crate::spec::{SandboxSpec, VolumeKind};
@@ -295,7 +295,7 @@ async fn make_container(
     let named = user_name(&image.config);
     // A disk's files stay visible and read-only.
     let may_cover = order.spec.read_only_root && inputs.disk.is_none() && shared.has_local_layers;
-    let volumes = if may_cover { mounts::image_volumes(&order.spec, &image.config) } else { Vec::new() };
+    let volumes = if may_cover { image_volumes(&order.spec, &image.config) } else { Vec::new() };
     let known = shared.user(&image.chain_id, &named).filter(|_| volumes.is_empty());
     // Only the first container of an image has to wait for its files, to find its user.
     if let Some(user) = known {

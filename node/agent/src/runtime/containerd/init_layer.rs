@@ -13,11 +13,12 @@ use std::path::{Path, PathBuf};
 
 use containerd_api::types::Mount;
 
-use super::{Shared, mounts, user};
+use super::{Shared, user};
 use crate::blocking::blocking;
 use crate::causes::with_causes;
 use crate::files::{self, FileFault};
 use crate::images::{Image, writable_layer};
+use crate::runtime::images::{hosts, image_volumes};
 use crate::spec::{NetworkMode, SandboxSpec};
 
 const RESOLV_CONF: &str = "/etc/resolv.conf";
@@ -89,7 +90,7 @@ pub(super) async fn write(
         root: shared.ids.host(0),
     });
     let (usual, all) = (binds(shared, sandbox, false), binds(shared, sandbox, true));
-    let volumes = mounts::image_volumes(sandbox, &image.config);
+    let volumes = image_volumes(sandbox, &image.config);
     let hostname = sandbox.name.clone();
     let written = blocking(move || {
         let binds =
@@ -114,13 +115,6 @@ pub(super) async fn write(
 
 fn name(path: &str) -> &str {
     path.trim_start_matches("/etc/")
-}
-
-fn hosts(hostname: &str) -> String {
-    format!(
-        "127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\nff02::1\tip6-allnodes\n\
-         ff02::2\tip6-allrouters\n127.0.1.1\t{hostname}\n"
-    )
 }
 
 /// The directories of an overlay that is not mounted.

@@ -43,7 +43,6 @@ use oci_spec::runtime::LinuxSeccomp;
 use parking_lot::{Mutex, MutexGuard};
 use prost_types::FieldMask;
 use sandkeeper_proto::v1::SandboxStats;
-use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 use tonic::Code;
 
@@ -58,7 +57,7 @@ use super::images::{self, call, stop_signal, wait_for_containerd};
 use super::stats::{Meter, Scans};
 use super::supervisor::Channel;
 use super::waiting::Waiting;
-use super::{CreateError, Exited, Recovered, Runtime, RuntimeFault, SandboxVolumes};
+use super::{CreateError, Exited, PortStream, Recovered, Runtime, RuntimeFault, SandboxVolumes};
 use crate::blocking::blocking;
 use crate::boottime::BootTime;
 use crate::config::{AgentConfig, ContainerdConfig, DEFAULT_CLASS};
@@ -259,12 +258,12 @@ impl Runtime for ContainerdRuntime {
         super::validate_command(spec)
     }
 
-    async fn dial(&self, sandbox: &SandboxSpec, port: u16) -> io::Result<TcpStream> {
-        self.shared.guards.networks.dial(sandbox, port).await
+    async fn dial(&self, sandbox: &SandboxSpec, port: u16) -> io::Result<PortStream> {
+        self.shared.guards.networks.dial(sandbox, port).await.map(PortStream::Left)
     }
 
-    async fn dial_inside(&self, sandbox: &SandboxSpec, port: u16) -> io::Result<TcpStream> {
-        self.shared.guards.networks.dial_inside(sandbox, port).await
+    async fn dial_inside(&self, sandbox: &SandboxSpec, port: u16) -> io::Result<PortStream> {
+        self.shared.guards.networks.dial_inside(sandbox, port).await.map(PortStream::Left)
     }
 
     async fn stats(&self, sandbox: &SandboxSpec) -> Result<SandboxStats, ExecError> {

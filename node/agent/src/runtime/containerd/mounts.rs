@@ -1,21 +1,17 @@
 //! The mounts of a container. Pure.
 
-use std::collections::BTreeSet;
-use std::path::{Component, Path, PathBuf};
+use std::path::{Path, PathBuf};
 
 use oci_spec::OciSpecError;
-use oci_spec::image::ImageConfiguration;
 use oci_spec::runtime::{Mount, MountBuilder, get_default_mounts};
 
 use super::user::User;
 use crate::runtime::volumes::MountedVolume;
-use crate::spec::{NetworkMode, SandboxSpec, is_reserved};
+use crate::spec::{NetworkMode, SandboxSpec};
 use crate::userns::IdMap;
 
 /// The size of a memory-backed file system of a sandbox that has no memory limit.
 const DEFAULT_TMPFS_BYTES: u64 = 1 << 30;
-/// The most `VOLUME` paths of an image that take effect.
-const MAX_IMAGE_VOLUMES: usize = 64;
 
 /// The kernel's file systems: `/proc`, `/dev`, `/sys` and those inside them.
 pub(super) fn standard(sandbox: &SandboxSpec, ids: IdMap) -> Result<Vec<Mount>, OciSpecError> {
@@ -30,20 +26,6 @@ pub(super) fn standard(sandbox: &SandboxSpec, ids: IdMap) -> Result<Vec<Mount>, 
         _ => Ok(default),
     };
     get_default_mounts().into_iter().map(adapt).collect()
-}
-
-/// The image's `VOLUME` paths that no volume of the sandbox covers, parents first.
-pub(super) fn image_volumes(sandbox: &SandboxSpec, image: &ImageConfiguration) -> Vec<PathBuf> {
-    let declared = image.config().iter().flat_map(|config| config.volumes().iter().flatten());
-    let paths: BTreeSet<PathBuf> =
-        declared.map(|path| Path::new("/").join(path).components().collect()).collect();
-    // A disk has no path.
-    let is_covered = |path: &Path| {
-        sandbox.volumes.iter().any(|volume| volume.path.len() > 1 && path.starts_with(&volume.path))
-    };
-    let is_usable =
-        |path: &Path| !is_reserved(path) && path.components().all(|part| part != Component::ParentDir);
-    paths.into_iter().filter(|path| is_usable(path) && !is_covered(path)).take(MAX_IMAGE_VOLUMES).collect()
 }
 
 /// Keeps a `VOLUME` path writable under a read-only root. `copies_up`: the runtime can fill it with the image's files.
@@ -83,22 +65,4 @@ fn mount(
 ) -> Result<Mount, OciSpecError> {
     let options: Vec<String> = options.iter().map(|option| (*option).to_owned()).collect();
     MountBuilder::default().typ(kind).source(source).destination(destination).options(options).build()
-}
-
-#[cfg(test)]
-mod tests {
-    use serde_json::json;
-
-    use super::*;
-
-    #[test]
-    fn volume_paths_of_an_image_stay_inside_the_root_and_off_the_kernels_file_systems() {
-        let volumes = json!({ "/data/": {}, "data": {}, "/a/b": {}, "/a": {}, "/": {}, "/proc/1": {}, "/a/../../x": {} });
-        let image = json!({
-            "architecture": "amd64", "os": "linux", "config": { "Volumes": volumes },
-            "rootfs": { "type": "layers", "diff_ids": [] }
-        });
-        let paths = image_volumes(&SandboxSpec::default(), &serde_json::from_value(image).unwrap());
-        assert_eq!(paths, ["/a", "/a/b", "/data"].map(PathBuf::from));
-    }
 }

@@ -134,10 +134,12 @@ impl Guards {
         .await?;
         let program = program.unwrap_or_else(|| PathBuf::from("/proc/self/exe"));
         let userns = matches!(&agent.runtime, RuntimeConfig::Containerd(containerd) if containerd.userns);
+        let networks = Networks::open(&data_dir, &boot_id, &program, &agent.network).await?;
         Ok(Self {
-            networks: Networks::open(&data_dir, &boot_id, &program, &agent.network)
-                .await?
-                .with_ids(IdMap::new(userns)),
+            networks: match agent.runtime {
+                RuntimeConfig::Qemu(_) => networks.for_virtual_machines(),
+                _ => networks.with_ids(IdMap::new(userns)),
+            },
             fork_client: Arc::new(ForkClient::new(program.clone(), data_dir.clone())),
             data_dir,
             boot_id,

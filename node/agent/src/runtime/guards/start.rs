@@ -91,6 +91,14 @@ impl Start {
         }
     }
 
+    /// Waits until a guard that has confirmed its start has exited.
+    pub(in crate::runtime) async fn gone(&mut self) {
+        if let Some(fifo) = &mut self.fifo {
+            // After an error, it can no longer be watched either.
+            let _ = tokio::io::copy(fifo, &mut tokio::io::sink()).await;
+        }
+    }
+
     /// Has it look at what has been written for it since it was started.
     pub(in crate::runtime) async fn wake(&self) {
         let process = self.process;

@@ -18,8 +18,10 @@ const PAUSE: Duration = Duration::from_millis(200);
 
 /// Creates a client, and waits until containerd responds.
 pub(in crate::runtime) async fn connect(address: &Path) -> Result<Client, RuntimeFault> {
-    let client = Client::new(address, NAMESPACE)
-        .map_err(|error| RuntimeFault::NoContainerd { address: address.to_owned(), why: error.to_string() })?;
+    let client = Client::new(address, NAMESPACE).map_err(|error| RuntimeFault::NoContainerd {
+        address: address.to_owned(),
+        why: error.to_string(),
+    })?;
     wait_for_containerd(&client, address).await?;
     Ok(client)
 }
@@ -35,7 +37,10 @@ pub(in crate::runtime) async fn call<T>(
     }
 }
 
-pub(in crate::runtime) async fn wait_for_containerd(client: &Client, address: &Path) -> Result<(), RuntimeFault> {
+pub(in crate::runtime) async fn wait_for_containerd(
+    client: &Client,
+    address: &Path,
+) -> Result<(), RuntimeFault> {
     let begun = tokio::time::Instant::now();
     let mut warned = false;
     loop {

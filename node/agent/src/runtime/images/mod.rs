@@ -9,7 +9,9 @@ use std::sync::Arc;
 
 pub(super) use self::connection::{call, connect, wait_for_containerd};
 pub(super) use self::start_error::{CREATE, StartError};
-pub(super) use self::workload::{command_line, environment, stop_signal, user_name, working_dir};
+pub(super) use self::workload::{
+    command_line, environment, has_own_init, hosts, image_volumes, stop_signal, user_name, working_dir,
+};
 use super::SandboxVolumes;
 use super::waiting::Waiting;
 use crate::causes::with_causes;
@@ -60,7 +62,11 @@ pub(super) fn waits_for(
     sandbox_id: &str,
 ) -> Option<String> {
     let image = waiting.image(sandbox_id).and_then(|image| images.waits_for(&image));
-    volumes.waits_for(sandbox_id).into_iter().chain(image).reduce(|volume, image| format!("{volume}; {image}"))
+    volumes
+        .waits_for(sandbox_id)
+        .into_iter()
+        .chain(image)
+        .reduce(|volume, image| format!("{volume}; {image}"))
 }
 
 /// Classifies an image error. Another host may have the image, more disk space, or a better connection to the registry.

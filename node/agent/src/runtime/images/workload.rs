@@ -1,19 +1,28 @@
 //! Combines a sandbox's spec with the defaults of its image. This module does no I/O.
 
-use std::collections::HashSet;
-use std::path::{Path, PathBuf};
+use std::collections::{BTreeSet, HashSet};
+use std::path::{Component, Path, PathBuf};
 
 use oci_spec::image::ImageConfiguration;
 use sandkeeper_guest::PAUSE;
 
 use crate::shim::{GENERATION_VARIABLE, ID_VARIABLE};
-use crate::spec::SandboxSpec;
+use crate::spec::{SandboxSpec, is_reserved};
 
 /// The search path, unless the image or the caller sets one.
 const PATH: &str = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+/// The most `VOLUME` paths of an image that take effect.
+const MAX_IMAGE_VOLUMES: usize = 64;
+/// Programs that refuse to run, or complain, unless they are process 1: s6-overlay's `/init`, systemd and others.
+const INIT_PROGRAMS: [&str; 5] = ["init", "systemd", "s6-svscan", "tini", "tini-static"];
+/// The usual places of a program named `init`.
+const INIT_PATHS: [&str; 3] = ["/init", "/sbin/init", "/usr/sbin/init"];
 
 /// The program and its arguments. The caller's command replaces the entrypoint, as in Kubernetes.
-pub(in crate::runtime) fn command_line(sandbox: &SandboxSpec, image: &ImageConfiguration) -> Result<Vec<String>, String> {
+pub(in crate::runtime) fn command_line(
+    sandbox: &SandboxSpec,
+    image: &ImageConfiguration,
+) -> Result<Vec<String>, String> {
     let config = image.config().as_ref();
     let entrypoint = config.and_then(|config| config.entrypoint().clone()).unwrap_or_default();
     let cmd = config.and_then(|config| config.cmd().clone()).unwrap_or_default();
@@ -73,4 +82,57 @@ pub(in crate::runtime) fn environment(
     all.retain(|variable| names.insert(variable.split('=').next().unwrap_or_default().to_owned()));
     all.reverse();
     all
+}
+
+/// Whether the workload is an init program, or a wrapper that is likely to become one.
+pub(in crate::runtime) fn has_own_init(command: &[String], environment: &[String]) -> bool {
+    let is_init = |path: &str| INIT_PROGRAMS.contains(&path.rsplit('/').next().unwrap_or_default());
+    // In a later argument or a script, `init` is an everyday word, as in `git init`.
+    let is_init_path = |word: &str| {
+        word.starts_with('/') && is_init(word) && (!word.ends_with("/init") || INIT_PATHS.contains(&word))
+    };
+    let mut words = command.iter().flat_map(|text| text.split([' ', '\t', '\n', ';', '&', '|', '"', '\'']));
+    command.first().is_some_and(|program| is_init(program))
+        || words.any(is_init_path)
+        || environment.iter().any(|entry| entry.starts_with("S6_"))
+}
+
+/// The image's `VOLUME` paths that no volume of the sandbox covers, parents first.
+pub(in crate::runtime) fn image_volumes(sandbox: &SandboxSpec, image: &ImageConfiguration) -> Vec<PathBuf> {
+    let declared = image.config().iter().flat_map(|config| config.volumes().iter().flatten());
+    let paths: BTreeSet<PathBuf> =
+        declared.map(|path| Path::new("/").join(path).components().collect()).collect();
+    // A disk has no path.
+    let is_covered = |path: &Path| {
+        sandbox.volumes.iter().any(|volume| volume.path.len() > 1 && path.starts_with(&volume.path))
+    };
+    let is_usable =
+        |path: &Path| !is_reserved(path) && path.components().all(|part| part != Component::ParentDir);
+    paths.into_iter().filter(|path| is_usable(path) && !is_covered(path)).take(MAX_IMAGE_VOLUMES).collect()
+}
+
+/// The content of `/etc/hosts`.
+pub(in crate::runtime) fn hosts(hostname: &str) -> String {
+    format!(
+        "127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\nff02::1\tip6-allnodes\n\
+         ff02::2\tip6-allrouters\n127.0.1.1\t{hostname}\n"
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn volume_paths_of_an_image_stay_inside_the_root_and_off_the_kernels_file_systems() {
+        let volumes = json!({ "/data/": {}, "data": {}, "/a/b": {}, "/a": {}, "/": {}, "/proc/1": {}, "/a/../../x": {} });
+        let image = json!({
+            "architecture": "amd64", "os": "linux", "config": { "Volumes": volumes },
+            "rootfs": { "type": "layers", "diff_ids": [] }
+        });
+        let paths = image_volumes(&SandboxSpec::default(), &serde_json::from_value(image).unwrap());
+        assert_eq!(paths, ["/a", "/a/b", "/data"].map(PathBuf::from));
+    }
 }

@@ -17,7 +17,11 @@ use crate::table::Order;
 
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
-pub(super) async fn create(shims: &Arc<Shims>, config: &ProcessConfig, order: Order) -> Result<(), CreateError> {
+pub(super) async fn create(
+    shims: &Arc<Shims>,
+    config: &ProcessConfig,
+    order: Order,
+) -> Result<(), CreateError> {
     let instructions = shims.guards.first_instructions(&order).await?;
     let id = order.spec.sandbox_id.clone();
     let Err(error) = start(shims, config, order.spec, instructions).await else { return Ok(()) };
@@ -26,7 +30,12 @@ pub(super) async fn create(shims: &Arc<Shims>, config: &ProcessConfig, order: Or
 }
 
 /// Makes everything that the sandbox needs, and starts it.
-async fn start(shims: &Arc<Shims>, config: &ProcessConfig, spec: Arc<SandboxSpec>, first: Instructions) -> Result<(), CreateError> {
+async fn start(
+    shims: &Arc<Shims>,
+    config: &ProcessConfig,
+    spec: Arc<SandboxSpec>,
+    first: Instructions,
+) -> Result<(), CreateError> {
     let failed = |fault: FileFault| CreateError::Here(format!("{fault}: {}", fault.source));
     let mounted = shims.volumes.mount_all(&spec, &shims.waiting).await?;
     if !mounted.is_empty() {
@@ -64,7 +73,7 @@ fn volume_mounts(shims: &Shims, sandbox_id: &str, mounted: Vec<MountedVolume>) -
         read_only: spec.read_only,
     };
     let staging = shims.guards.dir(sandbox_id).path().to_owned();
-    Some(VolumeMounts { hidden, staging, binds: mounted.into_iter().map(bind).collect() })
+    Some(VolumeMounts { hidden, staging, binds: mounted.into_iter().map(bind).collect(), needed: Vec::new() })
 }
 
 /// Blocks.
@@ -116,7 +125,7 @@ fn shim_spec(
         namespaces: shims.namespaces,
         volumes: volume_mounts(shims, &spec.sandbox_id, mounted),
         credentials: shims.credentials(),
-        virtual_machine: false,
+        machine: None,
         groups: shims.hierarchy.groups(spec, config.processes),
         open_files: config.open_files,
         data: memory_limit.filter(|_| !shims.hierarchy.limits_memory()),

@@ -14,7 +14,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sandkeeper_proto::v1::SandboxStats;
-use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 
 use super::exec::ExecError;
@@ -22,7 +21,7 @@ use super::guards::{self, Swept};
 use super::shims::{self, Shims};
 use super::stats::Meter;
 use super::supervisor::Channel;
-use super::{CreateError, Exited, Recovered, Runtime, RuntimeFault, SandboxVolumes};
+use super::{CreateError, Exited, PortStream, Recovered, Runtime, RuntimeFault, SandboxVolumes};
 use crate::boottime::BootTime;
 use crate::config::{AgentConfig, ProcessConfig};
 use crate::lease::{LeaseFlusher, LeaseTerms};
@@ -75,12 +74,12 @@ impl Runtime for ProcessRuntime {
         super::validate_command(spec)
     }
 
-    async fn dial(&self, sandbox: &SandboxSpec, port: u16) -> io::Result<TcpStream> {
-        self.shims.guards.networks.dial(sandbox, port).await
+    async fn dial(&self, sandbox: &SandboxSpec, port: u16) -> io::Result<PortStream> {
+        self.shims.guards.networks.dial(sandbox, port).await.map(PortStream::Left)
     }
 
-    async fn dial_inside(&self, sandbox: &SandboxSpec, port: u16) -> io::Result<TcpStream> {
-        self.shims.guards.networks.dial_inside(sandbox, port).await
+    async fn dial_inside(&self, sandbox: &SandboxSpec, port: u16) -> io::Result<PortStream> {
+        self.shims.guards.networks.dial_inside(sandbox, port).await.map(PortStream::Left)
     }
 
     async fn stats(&self, sandbox: &SandboxSpec) -> Result<SandboxStats, ExecError> {

@@ -60,12 +60,7 @@ fn connect_or_bind(dir: &File) -> io::Result<(UnixStream, Option<UnixListener>)>
 }
 
 /// Starts a supervisor that accepts connections from `listener`. Blocks.
-fn start(
-    shims: &Shims,
-    spec: &ShimSpec,
-    shim: ShimProcess,
-    listener: UnixListener,
-) -> Result<(), ExecError> {
+fn start(shims: &Shims, spec: &ShimSpec, shim: ShimProcess, listener: UnixListener) -> Result<(), ExecError> {
     let first_process = || Host::under(&shim).map_err(|error| cannot_reach(&error));
     let host = first_process()?.ok_or(ExecError::NotRunning)?;
     let mut config = Config::default();

@@ -10,6 +10,7 @@
 mod leftovers;
 mod recover;
 mod remove;
+mod virtual_machine;
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt as _;
@@ -23,6 +24,7 @@ use tokio::sync::mpsc;
 
 pub(super) use self::recover::{label, recover};
 pub(super) use self::remove::remove;
+pub(super) use self::virtual_machine::vm_record;
 use super::exec::ExecError;
 use super::guards::{self, Guarded, Guards, Start, Traces};
 use super::stats::{Scans, Subject};
@@ -134,6 +136,20 @@ impl Shims {
         Err(if has_exit { CreateError::Start(reason) } else { CreateError::Here(reason) })
     }
 
+    /// Kills the shim and all processes of a sandbox whose start has failed, and waits until they are gone.
+    pub(super) async fn kill(self: &Arc<Self>, sandbox_id: &str) -> Result<(), RuntimeFault> {
+        self.guards.dismiss(sandbox_id).await?;
+        leftovers::kill_all(self, sandbox_id, self.guards.dir(sandbox_id)).await
+    }
+
+    /// Adds what only the workload knows to the shim's account of its end.
+    async fn complete(&self, sandbox_id: &str, ended: Ended) -> Result<Ended, RuntimeFault> {
+        if !self.runs_virtual_machines {
+            return Ok(ended);
+        }
+        virtual_machine::with_record(self.guards.dir(sandbox_id), ended).await
+    }
+
     /// Removes whatever a failed start has created.
     pub(super) async fn undo_start(self: &Arc<Self>, sandbox_id: &str) -> Result<(), RuntimeFault> {
         self.guards.dismiss(sandbox_id).await?;
@@ -208,11 +224,11 @@ impl Guarded for Shims {
             if let Err(error) = looked {
                 tracing::debug!(sandbox_id, %error, "cannot inspect the log of an exited sandbox");
             }
-            return Ok(Some(ended));
+            return self.complete(sandbox_id, ended).await.map(Some);
         }
         leftovers::kill_all(self, sandbox_id, dir).await?;
         let reason = "vanished: the shim was killed, or the host was restarted".to_owned();
-        Ok(Some(Ended { exit_code: None, reason, ..Ended::default() }))
+        self.complete(sandbox_id, Ended { exit_code: None, reason, ..Ended::default() }).await.map(Some)
     }
 
     /// The sandbox's mounts went with its last process.

@@ -3,9 +3,10 @@
 use std::fs::File;
 use std::sync::Arc;
 
+use sandkeeper_vm::runner::End;
 use tokio::net::unix::pipe;
 
-use super::{Guarded, Recovered, RuntimeFault, Shims, remove};
+use super::{Guarded, Recovered, RuntimeFault, Shims, remove, vm_record};
 use crate::blocking::blocking;
 use crate::ended::Ended;
 use crate::files::FileFault;
@@ -28,7 +29,11 @@ pub(in crate::runtime) async fn recover(shims: &Arc<Shims>) -> Result<Vec<Recove
 }
 
 /// Writes a cluster's label into the record of a sandbox that has none.
-pub(in crate::runtime) async fn label(shims: &Arc<Shims>, id: &str, cluster_id: &str) -> Result<(), RuntimeFault> {
+pub(in crate::runtime) async fn label(
+    shims: &Arc<Shims>,
+    id: &str,
+    cluster_id: &str,
+) -> Result<(), RuntimeFault> {
     let (dir, cluster_id) = (shims.guards.dir(id), cluster_id.to_owned());
     blocking(move || {
         let Some(mut spec) = dir.read_spec().map_err(FileFault::of("read", &dir.spec()))? else {
@@ -53,7 +58,7 @@ async fn recover_one(shims: &Arc<Shims>, id: &str) -> Result<Option<Recovered>, 
         remove::clear(shims, id).await?;
         return Ok(None);
     };
-    if spec.virtual_machine != shims.runs_virtual_machines {
+    if spec.machine.is_some() != shims.runs_virtual_machines {
         return Err(RuntimeFault::other_runtime(id, spec.runtime()));
     }
     let instructions = blocking(move || guards::instructions(&dir)).await;
@@ -119,7 +124,7 @@ async fn recover_dead(
     }
     let dir = shims.guards.dir(id);
     if let Some(ended) = guards::recorded_end(dir.clone()).await? {
-        return Ok(Some(Dead::Surely(ended)));
+        return Ok(Some(Dead::Surely(shims.complete(id, ended).await?)));
     }
     let path = dir.path().join("shim.json");
     let process = blocking(move || dir.read_process()).await.map_err(FileFault::of("read", &path))?;
@@ -127,6 +132,12 @@ async fn recover_dead(
         // The shim writes that before it starts anything.
         remove::clear(shims, id).await?;
         return Ok(None);
+    }
+    if shims.runs_virtual_machines
+        && matches!(vm_record(shims.guards.dir(id)).await?.end, Some(End::Saved(_)))
+    {
+        // The planner would take a sandbox that is ending for a failed one.
+        return Ok(shims.how_it_ended(id).await?.map(Dead::Surely));
     }
     guards::watch_orphan(shims, id, instructions);
     Ok(Some(Dead::Ending))

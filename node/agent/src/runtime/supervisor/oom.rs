@@ -21,12 +21,19 @@ pub(in crate::runtime) struct OomKills {
     counters: Vec<PathBuf>,
     /// The count before the task started.
     before: u64,
+    /// Only the guest's kernel counts them, so its report cannot be confirmed.
+    in_guest: bool,
 }
 
 impl OomKills {
     /// Reads the current count. Blocks.
     pub(in crate::runtime) fn read(counters: Vec<PathBuf>) -> Self {
-        Self { before: count(&counters), counters }
+        Self { before: count(&counters), counters, in_guest: false }
+    }
+
+    /// For a virtual machine.
+    pub(in crate::runtime) fn in_guest() -> Self {
+        Self { in_guest: true, ..Self::default() }
     }
 
     /// Clears the memory limits that the supervisor reports for these exit codes, unless the code is that of SIGKILL and
@@ -39,7 +46,7 @@ impl OomKills {
             return;
         }
         let (counters, before) = (self.counters.clone(), if is_new { self.before } else { 0 });
-        let has_risen = blocking(move || count(&counters)).await > before;
+        let has_risen = self.in_guest || blocking(move || count(&counters)).await > before;
         for (exit_code, usage) in exits {
             if !has_risen || exit_code != 128 + Signal::SIGKILL as i32 {
                 usage.set_limit(ProcessLimit::Unspecified);

@@ -8,6 +8,7 @@ use std::time::Duration;
 use clap::builder::BoolishValueParser;
 use clap::{Args, Subcommand, ValueEnum};
 use ipnet::Ipv4Net;
+use sandkeeper_agent::QemuConfig;
 
 use crate::cmd::image::{self, RegistryArgs};
 use crate::cmd::join_token::JoinTokenArgs;
@@ -30,6 +31,7 @@ use crate::parse::{self, Entry};
     sandkeeper agent --data-dir D --servers node-1:7600 --join-token-file join-token\n  \
     sandkeeper agent --data-dir D --label zone=a --pool gpu --cpu 8 --memory 32GiB --host 10.0.0.9\n  \
     sandkeeper agent --data-dir D --runtime containerd --runtime-class gvisor=io.containerd.runsc.v1\n  \
+    sandkeeper agent --data-dir D --runtime qemu --vm-kernel /boot/vmlinuz-6.1.0-59-cloud-amd64\n  \
     sandkeeper agent --data-dir D --runtime simulated --count 1000 --start-time 20ms\n\n\
     List every control node in --servers, so that the agent can connect while one is down.\n\
     Sandboxes keep running when the agent stops, and the agent reattaches to them when it restarts.")]
@@ -123,7 +125,7 @@ pub struct AgentArgs {
     /// Time between SIGTERM and SIGKILL for sandboxes that set no grace period [default: 10s]
     #[arg(long, env = "SANDKEEPER_TERMINATE_GRACE", value_name = "DURATION", value_parser = parse::duration, hide_env_values = true)]
     pub(super) terminate_grace: Option<Duration>,
-    /// Path of the containerd socket [default: /run/containerd/containerd.sock]
+    /// Path of the containerd socket. The qemu runtime keeps its images there too [default: /run/containerd/containerd.sock]
     #[arg(
         long,
         env = "SANDKEEPER_CONTAINERD_ADDRESS",
@@ -155,6 +157,8 @@ pub struct AgentArgs {
     pub(super) allow_socketcall: Option<bool>,
     #[command(flatten)]
     pub(super) registries: RegistryArgs,
+    #[command(flatten)]
+    pub(super) virtual_machines: QemuArgs,
     /// Number of agents that this process simulates
     #[arg(long, value_name = "N", default_value_t = 1, help_heading = "Simulated runtime")]
     pub(super) count: usize,
@@ -171,6 +175,34 @@ pub struct AgentArgs {
     pub(super) service: ServiceArgs,
 }
 
+/// The settings of the runtime `qemu`, which `dev` has too.
+#[derive(Args, Clone, Debug, Default)]
+pub struct QemuArgs {
+    /// QEMU program [default: qemu-system-x86_64 in PATH]
+    #[arg(long, env = "SANDKEEPER_QEMU", value_name = "PATH", value_parser = parse::path(), hide_env_values = true, help_heading = "QEMU runtime")]
+    pub qemu: Option<PathBuf>,
+    /// Kernel of the virtual machines. Its modules must be in ../lib/modules [default: the newest /boot/vmlinuz-*,
+    /// preferring cloud kernels]
+    #[arg(long, env = "SANDKEEPER_VM_KERNEL", value_name = "PATH", value_parser = parse::path(), hide_env_values = true, help_heading = "QEMU runtime")]
+    pub vm_kernel: Option<PathBuf>,
+}
+
+impl QemuArgs {
+    /// The runtime's configuration, with defaults for everything else.
+    pub fn config(&self) -> QemuConfig {
+        let mut config = QemuConfig::default();
+        config.qemu.clone_from(&self.qemu);
+        config.kernel.clone_from(&self.vm_kernel);
+        config
+    }
+
+    /// The key of a setting that is given although `runtime` would not use it.
+    pub fn unused_by(&self, runtime: Runtime) -> Option<&'static str> {
+        let given = self.qemu.as_ref().map(|_| "qemu").or(self.vm_kernel.as_ref().map(|_| "vm_kernel"));
+        given.filter(|_| runtime != Runtime::Qemu)
+    }
+}
+
 /// Subcommands that do not run an agent.
 #[derive(Debug, Subcommand)]
 pub(super) enum AgentCommand {
@@ -185,6 +217,8 @@ pub enum Runtime {
     Process,
     /// Run sandboxes as containers in this machine's containerd
     Containerd,
+    /// Run sandboxes as virtual machines, from the images in this machine's containerd
+    Qemu,
     /// Run nothing; for capacity planning and load tests
     Simulated,
 }
@@ -203,6 +237,8 @@ impl AgentArgs {
         file.boolean(&mut self.userns, "userns");
         file.boolean(&mut self.allow_socketcall, "allow_socketcall");
         self.registries.fill_from(file);
+        file.path(&mut self.virtual_machines.qemu, "qemu");
+        file.path(&mut self.virtual_machines.vm_kernel, "vm_kernel");
         file.value(&mut self.slots, "slots", parse::number);
         file.value(&mut self.cpu, "cpu", parse::cpu);
         file.value(&mut self.memory, "memory", parse::size);

@@ -18,7 +18,7 @@ use sandkeeper_agent::{AgentConfig, ContainerdConfig, ProcessConfig, RuntimeConf
 use sandkeeper_transport::address::Host;
 
 use self::args::AgentCommand;
-pub use self::args::{AgentArgs, Runtime};
+pub use self::args::{AgentArgs, QemuArgs, Runtime};
 use super::settings::{self, Origins};
 use super::{image, service};
 use crate::context::Globals;
@@ -51,8 +51,20 @@ fn resolve(mut args: AgentArgs, globals: &Globals) -> Result<AgentConfig, CliErr
         return Err(origins.error("processes", "processes must be at least 1"));
     }
     let userns = args.userns.unwrap_or_default();
-    let runtime = match args.runtime.unwrap_or_default() {
-        Runtime::Process if userns => {
+    let runtime = args.runtime.unwrap_or_default();
+    if let Some(key) = args.virtual_machines.unused_by(runtime) {
+        return Err(origins.error(key, "only virtual machines have this setting; set --runtime qemu"));
+    }
+    let images = || {
+        let registries = args.registries.config();
+        if registries.credentials.as_deref().is_some_and(is_pipe) {
+            let problem = "a pipe cannot be used, because every pull reads the credentials again; use a file";
+            return Err(origins.error("registry_config", problem));
+        }
+        Ok(ImagesConfig { registries, ..ImagesConfig::default() })
+    };
+    let runtime = match runtime {
+        Runtime::Process | Runtime::Qemu if userns => {
             return Err(
                 origins.error("userns", "only containers have a user namespace; set --runtime containerd")
             );
@@ -60,21 +72,26 @@ fn resolve(mut args: AgentArgs, globals: &Globals) -> Result<AgentConfig, CliErr
         Runtime::Process => RuntimeConfig::Process(ProcessConfig { processes, ..ProcessConfig::default() }),
         Runtime::Containerd => {
             let defaults = ContainerdConfig::default();
-            let registries = args.registries.config();
-            if registries.credentials.as_deref().is_some_and(is_pipe) {
-                let problem =
-                    "a pipe cannot be used, because every pull reads the credentials again; use a file";
-                return Err(origins.error("registry_config", problem));
-            }
             RuntimeConfig::Containerd(ContainerdConfig {
                 address: args.containerd_address.unwrap_or(defaults.address),
                 classes: args.runtime_classes.into_iter().flatten().collect(),
-                images: ImagesConfig { registries, ..defaults.images },
+                images: images()?,
                 processes,
                 userns,
                 allow_socketcall: args.allow_socketcall.unwrap_or_default(),
                 ..defaults
             })
+        }
+        Runtime::Qemu if args.runtime_classes.iter().flatten().next().is_some() => {
+            let problem = "the qemu runtime has only the class qemu; set --runtime containerd for others";
+            return Err(origins.error("runtime_classes", problem));
+        }
+        Runtime::Qemu => {
+            let mut config = args.virtual_machines.config();
+            config.containerd_address = args.containerd_address.unwrap_or(config.containerd_address);
+            config.images = images()?;
+            config.processes = processes;
+            RuntimeConfig::Qemu(config)
         }
         Runtime::Simulated => RuntimeConfig::Simulated(SimulatedConfig {
             start_time: args.start_time,

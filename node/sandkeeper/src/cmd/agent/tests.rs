@@ -57,6 +57,26 @@ fn a_flag_is_before_the_file_and_the_file_before_the_default() {
 }
 
 #[test]
+fn virtual_machine_settings_need_their_runtime() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("agent.toml");
+    std::fs::write(&path, "data_dir = '/d'\nruntime = 'qemu'\nqemu = '/q'\nvm_kernel = '/k'\n").unwrap();
+    let with = |flags: &[&str]| resolved(&[&["--config", path.to_str().unwrap()], flags].concat());
+    let RuntimeConfig::Qemu(config) = with(&["--vm-kernel", "/other"]).unwrap().runtime else {
+        panic!("not qemu")
+    };
+    assert_eq!((config.qemu, config.kernel), (Some("/q".into()), Some("/other".into())));
+    for (flag, expected) in [
+        ("--runtime=containerd", "set --runtime qemu"),
+        ("--userns", "set --runtime containerd"),
+        ("--runtime-class=crun=crun", "only the class qemu"),
+    ] {
+        let refused = with(&[flag]).unwrap_err().to_string();
+        assert!(refused.contains(expected), "{refused}");
+    }
+}
+
+#[test]
 fn volume_settings_come_from_flags_before_the_file() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("agent.toml");

@@ -304,7 +304,7 @@ impl Cluster {
     pub async fn shut_down(&mut self) -> Result<(), CliError> {
         // It has no state, and must not create sandboxes after they have been terminated.
         self.launcher.kill(gateway::NAME).await;
-        if self.was_ready && self.layout.has_containers() {
+        if self.was_ready && self.layout.has_images() {
             self.restart_agents();
         }
         // A cluster that never became ready was never announced, so it has no sandboxes.

@@ -133,7 +133,7 @@ fn exports(layout: &Layout, api_key: &str, indent: &str) -> String {
 
 /// The gateway's part of the banner, with an empty line at its end.
 pub fn banner(layout: &Layout, api_key: &str, program: &str) -> String {
-    let image = if layout.has_containers() { " --image python:3" } else { "" };
+    let image = if layout.has_images() { " --image python:3" } else { "" };
     format!(
         "Console and HTTP API: http://{}/\nToken: {api_key}\n\n\
          For E2B's SDKs, set these variables (also in {}) and create their default template:\n\

@@ -17,7 +17,7 @@ use super::launcher::{EXIT_WITH_PARENT, Program};
 use super::ports::{DEFAULT_BASE_PORT, PORTS_A_NODE, Ports, find_ports};
 use super::security::SecurityFiles;
 use super::volumes::{self, VolumeSettings};
-use crate::cmd::agent::Runtime;
+use crate::cmd::agent::{QemuArgs, Runtime};
 use crate::cmd::gateway::SshArgs;
 use crate::error::CliError;
 use crate::machine;
@@ -56,6 +56,7 @@ pub struct Layout {
     runtime: Runtime,
     containerd_address: Option<PathBuf>,
     userns: bool,
+    virtual_machines: QemuArgs,
     /// Each agent's sandbox subnet; empty without NAT.
     networks: Vec<Ipv4Net>,
     network_dns: Vec<Ipv4Addr>,
@@ -160,6 +161,7 @@ impl Layout {
             containerd_address: args.containerd_address.clone(),
             networks: if args.network_nat { shares(args.network_subnet, processes)? } else { Vec::new() },
             userns: args.userns,
+            virtual_machines: args.virtual_machines.clone(),
             network_dns: args.network_dns.clone(),
             store,
             volumes: args.volumes.clone(),
@@ -173,9 +175,9 @@ impl Layout {
         })
     }
 
-    /// Whether sandboxes are containers, which only their agents can end.
-    pub fn has_containers(&self) -> bool {
-        self.runtime == Runtime::Containerd
+    /// Whether sandboxes are containers or virtual machines, which only their agents can remove completely.
+    pub fn has_images(&self) -> bool {
+        matches!(self.runtime, Runtime::Containerd | Runtime::Qemu)
     }
 
     /// All data of this cluster is below this directory.
@@ -240,7 +242,7 @@ impl Layout {
 
     /// The extra arguments that an example create needs.
     pub fn example_image(&self) -> &'static str {
-        if self.runtime == Runtime::Containerd { " --image busybox" } else { "" }
+        if self.has_images() { " --image busybox" } else { "" }
     }
 
     /// The process of a control node.
@@ -269,6 +271,7 @@ impl Layout {
         let runtime = match self.runtime {
             Runtime::Process => "process",
             Runtime::Containerd => "containerd",
+            Runtime::Qemu => "qemu",
             Runtime::Simulated => "simulated",
         };
         let mut program = Program::new(agent_id, "agent");
@@ -279,6 +282,12 @@ impl Layout {
             .arg("--slots", self.slots);
         if let Some(address) = &self.containerd_address {
             program.arg("--containerd-address", address.display());
+        }
+        let QemuArgs { qemu, vm_kernel } = &self.virtual_machines;
+        for (flag, path) in [("--qemu", qemu), ("--vm-kernel", vm_kernel)] {
+            if let Some(path) = path {
+                program.arg(flag, path.display());
+            }
         }
         if self.userns {
             program.flag("--userns");

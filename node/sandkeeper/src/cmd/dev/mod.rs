@@ -28,7 +28,7 @@ pub use self::cluster::Cluster;
 use self::layout::Layout;
 use self::transcript::Transcript;
 use self::volumes::VolumeSettings;
-use super::agent::Runtime;
+use super::agent::{QemuArgs, Runtime};
 use super::gateway::SshArgs;
 use super::settings::Origins;
 use crate::error::CliError;
@@ -48,7 +48,7 @@ use crate::output::{Pipe, note};
 #[derive(Args, Debug)]
 #[command(
     after_help = "Examples:\n  sandkeeper dev\n  sandkeeper dev --data-dir ./cluster --base-port 8600\n  \
-    sandkeeper dev --runtime containerd --network-nat\n  sandkeeper dev --secure\n  \
+    sandkeeper dev --runtime containerd --network-nat\n  sandkeeper dev --runtime qemu\n  sandkeeper dev --secure\n  \
     sandkeeper dev --ssh-template box --ssh-open-signup\n  sandkeeper dev --demo"
 )]
 pub struct DevArgs {
@@ -64,7 +64,7 @@ pub struct DevArgs {
     /// Runtime that runs the sandboxes
     #[arg(long, value_enum, default_value_t)]
     runtime: Runtime,
-    /// With --runtime containerd: path of the containerd socket [default: /run/containerd/containerd.sock]
+    /// With --runtime containerd or qemu: path of the containerd socket [default: /run/containerd/containerd.sock]
     #[arg(long, env = "SANDKEEPER_CONTAINERD_ADDRESS", value_name = "SOCKET", hide_env_values = true)]
     containerd_address: Option<PathBuf>,
     /// With --runtime containerd: run containers in a user namespace (sets the agents' --userns)
@@ -98,6 +98,8 @@ pub struct DevArgs {
     volumes: VolumeSettings,
     #[command(flatten)]
     ssh: SshArgs,
+    #[command(flatten)]
+    virtual_machines: QemuArgs,
 }
 
 /// Agents of a cluster for benchmarks.
@@ -124,6 +126,7 @@ pub async fn simulated(nodes: u16, secure: bool) -> Result<Cluster, CliError> {
         log_level: "warn".to_owned(),
         volumes: VolumeSettings::default(),
         ssh: SshArgs::default(),
+        virtual_machines: QemuArgs::default(),
     };
     let mut cluster = Cluster::new(Layout::new(&args)?)?;
     note(cluster.layout().announcement());
@@ -144,9 +147,7 @@ pub async fn run(args: DevArgs) -> Result<(), CliError> {
         let message = "--demo needs at least 3 nodes, 2 agents, 3 slots, and the process runtime";
         return Err(CliError::Usage(message.to_owned()));
     }
-    if args.runtime == Runtime::Containerd {
-        find_containerd(args.containerd_address.as_deref().unwrap_or(Path::new(DEFAULT_SOCKET)))?;
-    }
+    check_runtime(&args)?;
     if args.ssh.config(&Origins::default())?.is_some() && args.demo {
         return Err(CliError::Usage("--demo starts no gateway, so it cannot serve SSH".to_owned()));
     }
@@ -176,6 +177,29 @@ pub async fn run(args: DevArgs) -> Result<(), CliError> {
     };
     told.and(stopped)?;
     if args.demo { transcript.end(&cluster) } else { Ok(()) }
+}
+
+/// Fails immediately if this host lacks something that the agents need.
+fn check_runtime(args: &DevArgs) -> Result<(), CliError> {
+    if args.virtual_machines.unused_by(args.runtime).is_some() {
+        return Err(CliError::Usage("--qemu and --vm-kernel need --runtime qemu".to_owned()));
+    }
+    let socket = args.containerd_address.as_deref().unwrap_or(Path::new(DEFAULT_SOCKET));
+    match args.runtime {
+        Runtime::Containerd => find_containerd(socket),
+        Runtime::Qemu => {
+            // The list names a lack of root by itself.
+            let error =
+                UnixStream::connect(socket).err().filter(|error| error.kind() != ErrorKind::PermissionDenied);
+            let containerd = error.map(|error| {
+                let socket = socket.display();
+                format!("cannot connect to containerd at {socket}: {error}; start it, or pass --containerd-address")
+            });
+            let missing = sandkeeper_agent::missing_for_qemu(&args.virtual_machines.config(), containerd);
+            missing.map_or(Ok(()), |missing| Err(CliError::Failed(anyhow!(missing))))
+        }
+        Runtime::Process | Runtime::Simulated => Ok(()),
+    }
 }
 
 /// Fails immediately if containerd is unreachable. Agents would wait for it, in case it is restarting.

@@ -26,13 +26,13 @@ use tokio_util::sync::CancellationToken;
 
 use self::program::Copies;
 pub(super) use self::start::StartReport;
-use crate::runtime::images::StartError;
 use super::{RuntimeFault, Shared, call, exec};
 use crate::blocking::blocking;
 use crate::causes::with_causes;
 use crate::images::{self, Image};
 use crate::runtime::exec::{Exec, ExecError};
 use crate::runtime::guards::Guards;
+use crate::runtime::images::StartError;
 use crate::runtime::liveness::Liveness;
 use crate::runtime::supervisor::{self, Channel, OomKills, oom_counters};
 use crate::shim::enter::Host;

@@ -8,12 +8,9 @@ use serde_json::{Value, json};
 use super::program::{MOUNT, command};
 use crate::runtime::containerd::spec::capabilities;
 use crate::runtime::containerd::user::User as ImageUser;
+use crate::runtime::images;
 use crate::shim::guest::{self, INIT, RELAY};
 
-/// Programs that refuse to run, or complain, unless they are process 1: s6-overlay's `/init`, systemd and others.
-const INIT_PROGRAMS: [&str; 5] = ["init", "systemd", "s6-svscan", "tini", "tini-static"];
-/// The usual places of a program named `init`.
-const INIT_PATHS: [&str; 3] = ["/init", "/sbin/init", "/usr/sbin/init"];
 /// How far the workload's `oom_score_adj` is above the supervisor's, whose death would end the sandbox.
 const WORKLOAD_OOM_SCORE: i64 = 200;
 /// The container's own counters of out-of-memory kills, in either version of control groups.
@@ -48,16 +45,12 @@ pub(super) fn relay(mut process: Value, name: &str) -> Value {
     process
 }
 
-/// Whether the workload is an init program, or a wrapper that is likely to become one.
 fn has_own_init(process: &Value) -> bool {
-    let texts = |name: &str| process[name].as_array().into_iter().flatten().filter_map(Value::as_str);
-    let is_init = |path: &str| INIT_PROGRAMS.contains(&path.rsplit('/').next().unwrap_or_default());
-    // In a later argument or a script, `init` is an everyday word, as in `git init`.
-    let is_init_path = |word: &str| {
-        word.starts_with('/') && is_init(word) && (!word.ends_with("/init") || INIT_PATHS.contains(&word))
-    };
-    let mut words = texts("args").flat_map(|text| text.split([' ', '\t', '\n', ';', '&', '|', '"', '\'']));
-    is_init(program(process)) || words.any(is_init_path) || texts("env").any(|entry| entry.starts_with("S6_"))
+    images::has_own_init(&strings(&process["args"]), &strings(&process["env"]))
+}
+
+fn strings(list: &Value) -> Vec<String> {
+    serde_json::from_value(list.clone()).unwrap_or_default()
 }
 
 fn program(process: &Value) -> &str {
@@ -66,7 +59,6 @@ fn program(process: &Value) -> &str {
 
 /// Turns the description of a workload into that of its supervisor, except for the arguments.
 fn supervise(process: &mut Value) {
-    let strings = |list: &Value| serde_json::from_value::<Vec<String>>(list.clone()).unwrap_or_default();
     let variable =
         |entry: &String| entry.split_once('=').map(|(name, value)| (name.to_owned(), value.to_owned()));
     let id = |value: &Value| value.as_u64().unwrap_or(0) as u32;

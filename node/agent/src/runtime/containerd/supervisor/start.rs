@@ -12,8 +12,8 @@ use tokio::time::timeout;
 
 use crate::blocking::blocking;
 use crate::causes::with_causes;
-use crate::runtime::images::StartError;
 use crate::runtime::guards::make_fifo;
+use crate::runtime::images::StartError;
 use crate::runtime::supervisor::printable;
 use crate::shim::SandboxDir;
 use crate::shim::guest::{FAILED, NOT_FOUND, STARTED};

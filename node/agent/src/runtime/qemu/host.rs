@@ -1,0 +1,138 @@
+//! What the host provides to all of its virtual machines.
+
+use std::collections::BTreeSet;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::{env, fs, io};
+
+use sandkeeper_vm::boot::{self, Kernel};
+use sandkeeper_vm::qemu::{Machine, Qemu};
+
+use crate::causes::with_causes;
+use crate::config::QemuConfig;
+use crate::files;
+use crate::userns::FIRST_HOST_ID;
+
+/// The user ids of virtual machines. Distributions assign none of them, and those of containers follow.
+const USER_IDS: std::ops::Range<u32> = 1_900_000_000..FIRST_HOST_ID;
+/// The programs that the agent itself runs, with their Debian packages.
+const TOOLS: [(&str, &str); 2] = [("mkfs.ext4", "e2fsprogs"), ("nft", "nftables")];
+/// The Debian packages that the runtime needs. The message about a missing one contains its name.
+const PACKAGES: [&str; 7] = [
+    "containerd",
+    "qemu-system-x86",
+    "linux-image-cloud-amd64",
+    "busybox-static",
+    "erofs-utils",
+    "e2fsprogs",
+    "nftables",
+];
+
+/// QEMU and the boot files.
+#[derive(Debug)]
+pub(super) struct Host {
+    pub(super) machine: Machine,
+    /// The agent's feature `machine=...`.
+    pub(super) feature: String,
+    pub(super) kernel: PathBuf,
+    pub(super) initramfs: PathBuf,
+    pub(super) program_disk: PathBuf,
+}
+
+impl Host {
+    /// Chooses the accelerator, and builds the boot files for `program` in `cache`. `builder` names the tool that builds
+    /// root images. Blocks.
+    pub(super) fn prepare(
+        config: &QemuConfig,
+        program: &Path,
+        cache: &Path,
+        builder: &str,
+    ) -> Result<Self, String> {
+        files::create_private_directory(cache).map_err(|fault| with_causes(&fault))?;
+        let text = |error: io::Error| error.to_string();
+        let kernel = Kernel::find(config.kernel.as_deref()).map_err(text)?;
+        let probed = Qemu::find(config.qemu.as_deref()).and_then(|qemu| qemu.probe(kernel.path(), cache));
+        let machine = probed.map_err(|error| error.to_string())?;
+        if let Some(reason) = machine.no_kvm_reason() {
+            tracing::warn!(
+                reason,
+                "KVM is unavailable; virtual machines are emulated, which is many times slower"
+            );
+        }
+        let feature = format!("machine={}/{builder}", machine.description());
+        tracing::info!(machine = machine.description(), kernel = kernel.release(), "found QEMU");
+        Ok(Self {
+            initramfs: boot::initramfs(&kernel, cache).map_err(text)?,
+            program_disk: boot::program_disk(program, cache).map_err(text)?,
+            kernel: kernel.path().to_owned(),
+            machine,
+            feature,
+        })
+    }
+}
+
+/// A message that lists everything that this host lacks for the runtime `qemu`, with the command that installs it.
+/// `None`: nothing is missing. `containerd_problem` is added to the list, if the caller has found one. Blocks.
+pub fn missing_for_qemu(config: &QemuConfig, containerd_problem: Option<String>) -> Option<String> {
+    let mut problems = Vec::new();
+    if !nix::unistd::geteuid().is_root() {
+        problems.push("root is required; run this command with sudo".to_owned());
+    }
+    problems.extend(containerd_problem);
+    problems.extend(Qemu::find(config.qemu.as_deref()).err().map(|error| error.to_string()));
+    problems.extend(boot::missing(config.kernel.as_deref()).iter().map(ToString::to_string));
+    for (tool, package) in TOOLS.into_iter().filter(|(tool, _)| !is_installed(tool)) {
+        problems.push(format!("{tool} was not found; install the package {package}"));
+    }
+    let is_named = |package: &&str| problems.iter().any(|problem| problem.contains(package));
+    let packages: Vec<_> = PACKAGES.into_iter().filter(is_named).collect();
+    if problems.is_empty() {
+        return None;
+    }
+    let mut message = format!("cannot run virtual machines on this host:\n  - {}", problems.join("\n  - "));
+    if !packages.is_empty() {
+        message +=
+            &format!("\nOn Debian, install what is missing with:\n  sudo apt install {}", packages.join(" "));
+    }
+    Some(message)
+}
+
+fn is_installed(tool: &str) -> bool {
+    let mut path = env::var_os("PATH").unwrap_or_default();
+    if !nix::unistd::geteuid().is_root() {
+        // The agent will run with root's search path.
+        path.push(":/usr/sbin:/sbin");
+    }
+    env::split_paths(&path).any(|dir| dir.join(tool).is_file())
+}
+
+/// A user id that no process has. It is random, so the agents of one host need no coordination. Blocks.
+pub(super) fn unused_user_id() -> u32 {
+    let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
+    let used: BTreeSet<u32> = processes.filter_map(|entry| Some(entry.metadata().ok()?.uid())).collect();
+    loop {
+        let id = rand::random_range(USER_IDS);
+        if !used.contains(&id) {
+            return id;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn everything_that_is_missing_is_named_at_once() {
+        let config = QemuConfig {
+            qemu: Some("/nonexistent/qemu".into()),
+            kernel: Some("/nonexistent/vmlinuz-1".into()),
+            ..QemuConfig::default()
+        };
+        let message = missing_for_qemu(&config, Some("no containerd".to_owned())).unwrap();
+        let install = "sudo apt install containerd qemu-system-x86";
+        for expected in ["- no containerd\n", "/nonexistent/qemu", "/nonexistent/vmlinuz-1", install] {
+            assert!(message.contains(expected), "{message}");
+        }
+    }
+}

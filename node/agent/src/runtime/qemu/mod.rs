@@ -1,0 +1,351 @@
+//! The runtime `qemu`: each sandbox is a virtual machine, whose runner ([`sandkeeper_vm::runner`]) is the workload of a
+//! shim.
+//!
+//! ```text
+//! DATA/sandboxes/<sandbox_id>/   what [`super::shims`] describes, the runner's files, and a link to the root image
+//! DATA/work/<sandbox_id>/        the machine's files ([`machine_files`]), unless it has a machine volume
+//! DATA/vm/                       the initramfs, the program disk, and the result of the KVM probe
+//! ```
+//! The runner saves and restores memory by itself, and records how far it got. An agent that dies in the middle of
+//! either therefore has nothing to complete.
+
+mod create;
+mod guest;
+mod host;
+mod machine_files;
+
+use std::collections::BTreeSet;
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use sandkeeper_proto::v1::SandboxStats;
+use sandkeeper_vm::client::{self, Client};
+use tokio::sync::mpsc;
+use tokio::time::timeout;
+
+use self::host::Host;
+pub use self::host::missing_for_qemu;
+use super::containerd::RUNTIME_CLASS;
+use super::exec::ExecError;
+use super::guards::{self, Swept};
+use super::shims::{self, Shims};
+use super::supervisor::{Channel, OomKills, cannot_reach};
+use super::{
+    CreateError, Exited, PortStream, Recovered, Runtime, RuntimeFault, SandboxVolumes, images, stats,
+};
+use crate::blocking::blocking;
+use crate::boottime::BootTime;
+use crate::config::{AgentConfig, QEMU_CLASS, QemuConfig};
+use crate::images::{Images, RootImages};
+use crate::lease::{LeaseFlusher, LeaseTerms};
+use crate::logs::Clock;
+use crate::network::Connection;
+use crate::spec::{NetworkMode, SandboxSpec, VolumeKind};
+use crate::table::Order;
+
+/// How long a guest with volumes has to write its changes before it is asked to stop.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The runtime of one agent.
+#[derive(Debug)]
+pub struct QemuRuntime {
+    shims: Arc<Shims>,
+    config: QemuConfig,
+    host: Arc<Host>,
+    images: Images,
+    root_images: RootImages,
+}
+
+impl QemuRuntime {
+    /// Checks the host, prepares the boot files, and waits until containerd responds.
+    pub async fn open(
+        agent: &AgentConfig,
+        config: QemuConfig,
+        exits: mpsc::Sender<Exited>,
+    ) -> Result<Self, RuntimeFault> {
+        let checked = config.clone();
+        if let Some(missing) = blocking(move || missing_for_qemu(&checked, None)).await {
+            return Err(RuntimeFault::VirtualMachines(missing));
+        }
+        let shims = Shims::open(agent, None, exits).await?;
+        if !shims.namespaces {
+            return Err(RuntimeFault::VirtualMachines("the qemu runtime needs namespaces".to_owned()));
+        }
+        shims.guards.networks.check_virtual_machines().map_err(RuntimeFault::VirtualMachines)?;
+        let images = Images::new(images::connect(&config.containerd_address).await?, config.images.clone());
+        let root_images = images.root_images(&shims.guards.data_dir).await;
+        let root_images = root_images.map_err(|error| RuntimeFault::VirtualMachines(error.to_string()))?;
+        let (settings, builder) = (config.clone(), root_images.tool().to_owned());
+        let (program, cache) = (shims.guards.program().to_owned(), shims.guards.data_dir.join("vm"));
+        let host = blocking(move || Host::prepare(&settings, &program, &cache, &builder)).await;
+        let host = Arc::new(host.map_err(RuntimeFault::VirtualMachines)?);
+
+        let shims = shims.begin();
+        let weak = Arc::downgrade(&shims);
+        shims.volumes.on_checkpoint(move |sandbox_id| {
+            let client = weak.upgrade().map(|shims| runner(&shims, &sandbox_id));
+            async move {
+                if let Some(client) = client {
+                    sync(&client, &sandbox_id).await;
+                }
+            }
+        });
+        Ok(Self { shims, config, host, images, root_images })
+    }
+
+    /// Makes a guest write its changes to its volumes, because killing QEMU would lose them.
+    async fn sync_before_stop(&self, sandbox_id: &str) {
+        let client = runner(&self.shims, sandbox_id);
+        if self.shims.volumes.are_held_by(sandbox_id)
+            && timeout(SYNC_TIMEOUT, sync(&client, sandbox_id)).await.is_err()
+        {
+            tracing::warn!(sandbox_id, "the guest did not sync its disks within {SYNC_TIMEOUT:?}");
+        }
+    }
+
+    /// Connects to a port on the guest's loopback interface.
+    async fn dial_loopback(&self, sandbox_id: &str, port: u16) -> io::Result<PortStream> {
+        match runner(&self.shims, sandbox_id).tcp(port).await {
+            Ok(stream) => Ok(PortStream::Right(stream)),
+            Err(client::Error::Refused(reason)) => {
+                Err(io::Error::new(io::ErrorKind::ConnectionRefused, reason))
+            }
+            Err(error) => Err(io::Error::other(error)),
+        }
+    }
+
+    /// The directory with a running machine's files.
+    fn machine_dir(&self, sandbox: &SandboxSpec) -> Option<PathBuf> {
+        match sandbox.volume(VolumeKind::Machine) {
+            Some(volume) => self.shims.volumes.manager()?.mounted_at(&volume.volume_id, volume.attachment),
+            None => Some(self.shims.work(&sandbox.sandbox_id)),
+        }
+    }
+}
+
+/// The client of a sandbox's runner.
+fn runner(shims: &Shims, sandbox_id: &str) -> Client {
+    Client::new(shims.guards.dir(sandbox_id).path().to_owned())
+}
+
+/// After a failure, the disks are as after a power cut.
+async fn sync(client: &Client, sandbox_id: &str) {
+    match client.sync().await {
+        Ok(()) | Err(client::Error::Gone) => {}
+        Err(error) => tracing::warn!(sandbox_id, %error, "the guest did not sync its disks"),
+    }
+}
+
+fn fault(sandbox_id: &str, error: &client::Error) -> RuntimeFault {
+    RuntimeFault::Processes { sandbox_id: sandbox_id.to_owned(), what: error.to_string() }
+}
+
+/// Rejects what no virtual machine can do.
+fn admit(spec: &SandboxSpec) -> Result<(), String> {
+    if spec.image.is_empty() {
+        return Err("the qemu runtime requires an image; set --image".to_owned());
+    }
+    if let Some(class) = spec.labels.get(RUNTIME_CLASS).filter(|class| *class != QEMU_CLASS) {
+        return Err(format!("this agent has no runtime class {class:?} (available: {QEMU_CLASS})"));
+    }
+    if spec.network == NetworkMode::Host {
+        return Err(
+            "a virtual machine cannot share the host's network; use --network bridge or none".to_owned()
+        );
+    }
+    if guest::ram_bytes(spec) < guest::MIN_RAM_BYTES {
+        let least = guest::MIN_RAM_BYTES >> 20;
+        return Err(format!("a virtual machine needs at least {least} MiB of memory; raise --memory"));
+    }
+    if spec.restore.is_some() && spec.volume(VolumeKind::Machine).is_none() {
+        return Err("saved memory cannot be restored without a machine volume".to_owned());
+    }
+    super::validate_command(spec)
+}
+
+impl Runtime for QemuRuntime {
+    fn admit(&self, spec: &SandboxSpec) -> Result<(), String> {
+        admit(spec)?;
+        self.shims.volumes.admit_vm(spec)
+    }
+
+    fn features(&self) -> Vec<String> {
+        vec![self.host.machine.accelerator().name().to_owned(), self.host.feature.clone()]
+    }
+
+    async fn recover(&self) -> Result<Vec<Recovered>, RuntimeFault> {
+        shims::recover(&self.shims).await
+    }
+
+    async fn create(&self, order: Order) -> Result<(), CreateError> {
+        let id = order.spec.sandbox_id.clone();
+        let _entry = self.shims.waiting.enter(&order.spec);
+        self.shims.guards.claims.while_made(&id, Box::pin(create::create(self, order))).await
+    }
+
+    fn give_up(&self, sandbox_id: &str) {
+        self.shims.waiting.give_up(sandbox_id);
+    }
+
+    fn announce(&self, sandbox: &SandboxSpec) {
+        self.shims.waiting.announce(sandbox);
+    }
+
+    fn waits_for(&self, sandbox_id: &str) -> Option<String> {
+        let Shims { volumes, waiting, .. } = &*self.shims;
+        let download = images::waits_for(volumes, waiting, &self.images, sandbox_id);
+        download.or_else(|| waiting.step(sandbox_id).map(str::to_owned))
+    }
+
+    async fn dial(&self, sandbox: &SandboxSpec, port: u16) -> io::Result<PortStream> {
+        if sandbox.network == NetworkMode::None {
+            return self.dial_loopback(&sandbox.sandbox_id, port).await;
+        }
+        self.shims.guards.networks.dial(sandbox, port).await.map(PortStream::Left)
+    }
+
+    async fn dial_inside(&self, sandbox: &SandboxSpec, port: u16) -> io::Result<PortStream> {
+        match self.dial_loopback(&sandbox.sandbox_id, port).await {
+            Err(_) if sandbox.network == NetworkMode::Bridge => self.dial(sandbox, port).await,
+            dialled => dialled,
+        }
+    }
+
+    async fn stats(&self, sandbox: &SandboxSpec) -> Result<SandboxStats, ExecError> {
+        let subject = self.shims.subject(&sandbox.sandbox_id).await?;
+        let disks = async {
+            let dir = self.machine_dir(sandbox);
+            let scratch = blocking(move || machine_files::scratch_usage(&dir?)).await;
+            scratch.into_iter().chain(stats::volumes(&self.shims.volumes, sandbox).await).collect()
+        };
+        // The control groups count QEMU's own memory and threads, and know nothing of the guest's processes.
+        let (measured, ram) = (stats::measure(sandbox, subject, disks).await?, guest::ram_bytes(sandbox));
+        Ok(SandboxStats {
+            memory_bytes: measured.memory_bytes.map(|bytes| bytes.min(ram)),
+            peak_memory_bytes: measured.peak_memory_bytes.map(|bytes| bytes.min(ram)),
+            memory_limit_bytes: Some(ram),
+            tasks: None,
+            oom_kills: None,
+            ..measured
+        })
+    }
+
+    async fn end(&self, sandbox_id: &str, grace: Duration) -> Result<(), RuntimeFault> {
+        self.sync_before_stop(sandbox_id).await;
+        self.shims.guards.end(sandbox_id, grace).await
+    }
+
+    async fn remove(&self, sandbox_id: &str, grace: Duration) -> Result<(), RuntimeFault> {
+        self.sync_before_stop(sandbox_id).await;
+        shims::remove(&self.shims, sandbox_id, grace).await
+    }
+
+    fn can_freeze(&self) -> bool {
+        true
+    }
+
+    async fn set_frozen(&self, sandbox_id: &str, frozen: bool) -> Result<(), RuntimeFault> {
+        let client = runner(&self.shims, sandbox_id);
+        let change = async {
+            self.shims.guards.announce_frozen(sandbox_id, frozen);
+            match if frozen { client.pause().await } else { client.resume().await } {
+                Err(client::Error::Gone) if !frozen => Ok(()),
+                changed => changed.map_err(|error| fault(sandbox_id, &error)),
+            }
+        };
+        self.shims.guards.set_frozen(sandbox_id, frozen, change).await
+    }
+
+    async fn save(&self, sandbox_id: &str) -> Result<(), RuntimeFault> {
+        // The key reaches the leader with the exit, from the runner's record.
+        runner(&self.shims, sandbox_id).save().await.map(drop).map_err(|error| fault(sandbox_id, &error))
+    }
+
+    async fn frozen(&self) -> Vec<String> {
+        self.shims.guards.frozen().await
+    }
+
+    async fn connections(&self, sandbox: &SandboxSpec) -> io::Result<BTreeSet<Connection>> {
+        self.shims.guards.networks.connections(sandbox).await
+    }
+
+    fn instruct(&self, sandbox_id: &str, expires_at: Option<BootTime>, lease: Option<LeaseTerms>) {
+        self.shims.guards.instruct(sandbox_id, expires_at, lease);
+    }
+
+    async fn deliver(&self, sandbox_id: &str) -> Result<(), RuntimeFault> {
+        self.shims.guards.deliver(sandbox_id).await
+    }
+
+    async fn adopt(&self, sandbox_id: &str, cluster_id: &str) -> Result<(), RuntimeFault> {
+        shims::label(&self.shims, sandbox_id, cluster_id).await
+    }
+
+    async fn sweep(&self) -> Result<Swept, RuntimeFault> {
+        guards::sweep(&self.shims).await
+    }
+
+    fn lease(&self) -> Option<Arc<LeaseFlusher>> {
+        Some(Arc::clone(&self.shims.guards.lease))
+    }
+
+    fn volumes(&self) -> &SandboxVolumes {
+        &self.shims.volumes
+    }
+
+    fn images(&self) -> Option<Images> {
+        Some(self.images.clone())
+    }
+
+    fn log(&self, sandbox_id: &str) -> Result<PathBuf, String> {
+        Ok(self.shims.guards.log(sandbox_id))
+    }
+
+    fn log_clock(&self) -> Option<Arc<Clock>> {
+        Some(Arc::clone(&self.shims.clock))
+    }
+
+    async fn connect(&self, sandbox_id: &str) -> Result<Option<Channel>, ExecError> {
+        let handle = self.shims.guards.handle(sandbox_id).ok_or(ExecError::NotRunning)?;
+        let socket = match runner(&self.shims, sandbox_id).task().await {
+            Ok(stream) => stream.into_std(),
+            Err(client::Error::Gone) => return Err(ExecError::NotRunning),
+            Err(error) => Err(io::Error::other(error)),
+        };
+        let socket = socket.map_err(|error| cannot_reach(&error))?;
+        Channel::direct(socket, handle.liveness(), OomKills::in_guest()).map(Some)
+    }
+
+    async fn release(&self) {
+        self.shims.release().await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_a_virtual_machine_cannot_do_is_refused() {
+        let valid =
+            SandboxSpec { image: "busybox".into(), network: NetworkMode::Bridge, ..SandboxSpec::default() };
+        let class = |name: &str| [(RUNTIME_CLASS.to_owned(), name.to_owned())].into();
+        assert_eq!(admit(&valid), Ok(()));
+        assert_eq!(
+            admit(&SandboxSpec { memory_bytes: 128 << 20, labels: class("qemu"), ..valid.clone() }),
+            Ok(())
+        );
+        for (spec, expected) in [
+            (SandboxSpec { image: String::new(), ..valid.clone() }, "set --image"),
+            (SandboxSpec { labels: class("runc"), ..valid.clone() }, "no runtime class \"runc\""),
+            (SandboxSpec { network: NetworkMode::Host, ..valid.clone() }, "--network bridge"),
+            (SandboxSpec { memory_bytes: 127 << 20, ..valid.clone() }, "at least 128 MiB"),
+            (SandboxSpec { working_dir: "relative".into(), ..valid.clone() }, "absolute"),
+        ] {
+            let reason = admit(&spec).unwrap_err();
+            assert!(reason.contains(expected), "{reason}");
+        }
+    }
+}
