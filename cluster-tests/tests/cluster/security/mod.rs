@@ -13,6 +13,7 @@ mod restore;
 mod rotation;
 mod secrets;
 mod securing;
+mod ssh_keys;
 mod stalled;
 mod tls;
 mod token_streams;

@@ -167,6 +167,7 @@ async fn probe_all(cluster: &Cluster, raw: &Raw, own: &'static str, victim: &Ten
             // The sandbox has no ports, which only its agent checks.
             "ForwardPort" => Some("DENIED_IN_SANDBOX"),
             "GetJob" | "DeleteJob" => Some("JOB_NOT_FOUND"),
+            "RemoveSshKey" => Some("SSH_KEY_NOT_FOUND"),
             "PollWatcher" | "RemoveWatcher" => Some("NOT_FOUND_IN_SANDBOX"),
             _ => None,
         };

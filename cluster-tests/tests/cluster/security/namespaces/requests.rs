@@ -101,6 +101,9 @@ pub fn valid(prefix: &str) -> Vec<(&'static str, Effect, Vec<Value>)> {
             one(json!({"ref": base, "update_mask": "spec", "spec": {"image": "image"}})),
         ),
         ("DeleteTemplate", Changes, one(json!({"ref": base}))),
+        ("AddSshKey", Creates, one(json!({"public_key": ssh_key(prefix)}))),
+        ("ListSshKeys", Reads, one(json!({}))),
+        ("RemoveSshKey", Changes, one(json!({"id": "0000000000000000"}))),
         ("GetJobQueue", Reads, one(json!({}))),
         ("GetJob", Enters, one(json!({"job_id": new}))),
         ("DeleteJob", Changes, one(json!({"job_id": new}))),
@@ -120,6 +123,12 @@ pub fn valid(prefix: &str) -> Vec<(&'static str, Effect, Vec<Value>)> {
     ]
 }
 
+/// An Ed25519 public key that is derived from a name. Its comment is a marker.
+pub fn ssh_key(name: &str) -> String {
+    let unique = if name == "absent" { Uuid::new_v4().simple().to_string() } else { format!("{name:A<32}") };
+    format!("ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIAAAAAAAAAAA{unique} {name}-label")
+}
+
 /// What a field names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Named {
@@ -137,6 +146,7 @@ pub enum Named {
     VolumePage,
     SnapshotPage,
     TemplatePage,
+    SshKey,
     LogPosition,
 }
 
@@ -166,10 +176,13 @@ fn named_by(field: &FieldDescriptor) -> Option<Named> {
         ("ListVolumesRequest", "page_token") => Named::VolumePage,
         ("ListVolumeSnapshotsRequest", "page_token") => Named::SnapshotPage,
         ("ListTemplatesRequest", "page_token") => Named::TemplatePage,
+        ("RemoveSshKeyRequest", "id") | ("ListSshKeysRequest", "page_token") => Named::SshKey,
         ("StreamLogsRequest", "position") => Named::LogPosition,
         // The server ignores this output field, and a cluster id belongs to no namespace.
         ("VolumeMount", "volume_id")
         | ("Egress", "allow")
+        // A key that another namespace has is rejected, without the name of that namespace.
+        | ("AddSshKeyRequest", "public_key")
         | ("UpdateTemplateRequest", "keep_secret_envs")
         // These stay inside the sandbox.
         | ("StartTask" | "ProcessRef", "name")

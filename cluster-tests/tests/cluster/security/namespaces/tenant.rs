@@ -11,7 +11,7 @@ use sandkeeper_client::v1;
 use uuid::Uuid;
 
 use super::dynamic::POOL;
-use super::requests::Named;
+use super::requests::{Named, ssh_key};
 
 /// A value for each kind of field that names something.
 pub type Values = BTreeMap<Named, String>;
@@ -42,6 +42,7 @@ pub struct Tenant {
     stream_client: String,
     /// A job that waits for an agent.
     job_id: String,
+    ssh_key_id: String,
 }
 
 impl Tenant {
@@ -124,7 +125,9 @@ impl Tenant {
             ..Default::default()
         };
         let job_id = Box::pin(client.submit_job(job)).await.unwrap().job.unwrap().job_id;
-        Self { namespace, sandbox_ids: sandbox_ids.try_into().unwrap(), stream_client, job_id }
+        let key = v1::AddSshKeyRequest { namespace: namespace.into(), public_key: ssh_key(namespace) };
+        let ssh_key_id = client.add_ssh_key(key).await.unwrap().key.unwrap().id;
+        Self { namespace, sandbox_ids: sandbox_ids.try_into().unwrap(), stream_client, job_id, ssh_key_id }
     }
 
     /// Claims a warm instance of its template, and empties the pool again.
@@ -169,7 +172,11 @@ impl Tenant {
             .chain(["job", "dev", "old", "streamed", "data", "snap", "base"].into_iter().filter(|_| names));
         let texts = texts.map(|text| format!("{}-{text}", self.namespace));
         let namespace = [format!("\"{}\"", self.namespace), format!("{}/", self.namespace)];
-        texts.chain(namespace).chain(self.sandbox_ids.clone()).chain([self.job_id.clone()]).collect()
+        texts
+            .chain(namespace)
+            .chain(self.sandbox_ids.clone())
+            .chain([self.job_id.clone(), self.ssh_key_id.clone()])
+            .collect()
     }
 
     /// For each of its three sandboxes: values that name its things, and similar values that name nothing.
@@ -189,6 +196,11 @@ impl Tenant {
                 (Named::Snapshot, format!("{prefix}-snap")),
                 (Named::Template, format!("{prefix}-base")),
                 (Named::TemplatePage, format!("{prefix}/a")),
+                (
+                    Named::SshKey,
+                    if prefix == namespace { self.ssh_key_id.as_str() } else { "0123456789abcdef" }
+                        .to_owned(),
+                ),
                 (Named::Agent, "a0".to_owned()),
                 (Named::RequestId, format!("{prefix}-{short}")),
                 (Named::StreamClient, stream_client.to_owned()),
