@@ -1,6 +1,8 @@
 //! Checks credentials and grants against a state. The receiving node and the decider both use these.
 
-use crate::access::{Credential, Isolation, Principal, Role, SshKey, SshKeyId, Token, TokenProof, TokenState};
+use crate::access::{
+    Credential, Isolation, Principal, Role, SshKey, SshKeyId, Token, TokenProof, TokenState,
+};
 use crate::ids::{Digest, Timestamp};
 use crate::network::NetworkMode;
 use crate::rejection::Rejection;

@@ -97,8 +97,13 @@ async fn securing_a_loaded_cluster_fails_no_request_and_revokes_unnamed_tokens()
         cluster.wait_ready().await;
         load.progresses().await;
     }
-    let secured = cluster.cli("cluster secure --keep-token kept").await;
-    assert_eq!(secured, "The cluster is secured. Revoked tokens: stray\n");
+    let key = v1::AddSshKeyRequest { public_key: super::ssh_keys::ADA.into(), ..Default::default() };
+    cluster.client().add_ssh_key(key).await.unwrap();
+    let host_key = cluster.client().get_ssh_host_key().await.unwrap().seed;
+    let secured = cluster.try_cli("cluster secure --keep-token kept").await;
+    assert!(secured.code == Some(0) && secured.stderr.contains("SSH keys removed: 1"), "{secured:?}");
+    assert_ne!(cluster.client().get_ssh_host_key().await.unwrap().seed, host_key);
+    assert_eq!(secured.stdout, "The cluster is secured. Revoked tokens: stray\n");
     load.progresses().await;
     load.finish().await;
 

@@ -3,7 +3,7 @@
 use cluster_tests::{Cluster, ClusterOptions, Security};
 use sandkeeper_client::{Code, v1};
 
-const ADA: &str = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIIMIOdpdU8vpFECGL/dCYoZydVJmn3pgAGfShxTtqzAg";
+pub const ADA: &str = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIIMIOdpdU8vpFECGL/dCYoZydVJmn3pgAGfShxTtqzAg";
 const ADA_FINGERPRINT: &str = "SHA256:71t592rpbvtp/EFYHEFneYR7XwXO8mjLLRAOQtayQ/o";
 const BOB: &str = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIIoC3iVPvt6tN5xEIZH3iuf5BRI1byYsDbOnuYdJdTO+";
 

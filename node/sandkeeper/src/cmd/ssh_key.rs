@@ -38,6 +38,8 @@ enum SshKeyCommand {
         ssh-add -L | sandkeeper ssh-key add -")]
     Add {
         /// File with one OpenSSH public key per line, or - for standard input
+        // With hyphens allowed, clap does not print a private key that is pasted here.
+        #[arg(allow_hyphen_values = true)]
         file: PathBuf,
     },
     /// List SSH keys
@@ -57,6 +59,7 @@ enum SshKeyCommand {
         sandkeeper ssh-key remove ~/.ssh/id_ed25519.pub")]
     Remove {
         /// Key ID, SHA256 fingerprint, file with public keys, or - for standard input
+        #[arg(allow_hyphen_values = true)]
         key: String,
         /// Idempotency key: repeating a request with the same ID has no further effect [default: generated]
         #[arg(long, value_name = "ID")]

@@ -198,6 +198,8 @@ async fn users_and_gateways_learn_and_change_nothing_of_another_namespace() {
     let gateway = cluster.api_with_token(leader, &gateway).raw();
     let gateway =
         gateway.with_metadata("sandkeeper-acting-namespace", "zone").with_metadata("sandkeeper-actor", "ssh");
+    let foreign = json!({"name": "box", "template": "victim-base", "template_namespace": "victim"});
+    assert_eq!(call(&user, &method("CreateSandbox"), &[foreign], 0).await.reason(), DENIED);
     tokio::join!(probe_all(&cluster, &user, "own", &victim), probe_all(&cluster, &gateway, "zone", &victim));
     assert_eq!(victim.records(&cluster).await, before);
 }

@@ -181,6 +181,8 @@ fn named_by(field: &FieldDescriptor) -> Option<Named> {
         // The server ignores this output field, and a cluster id belongs to no namespace.
         ("VolumeMount", "volume_id")
         | ("Egress", "allow")
+        // A gateway may name any. The test checks separately that a user may not.
+        | ("CreateSandboxRequest", "template_namespace")
         // A key that another namespace has is rejected, without the name of that namespace.
         | ("AddSshKeyRequest", "public_key")
         | ("UpdateTemplateRequest", "keep_secret_envs")
