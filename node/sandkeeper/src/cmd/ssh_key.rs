@@ -19,7 +19,7 @@ const MAX_FILE_BYTES: u64 = 1024 * 1024;
 
 /// Add, list and remove the public keys that may log in over SSH
 ///
-/// A key belongs to one namespace, and can use every sandbox in it through the gateway's SSH server.
+/// A key belongs to one namespace, in which the gateway's SSH server creates its boxes.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  sandkeeper ssh-key add ~/.ssh/id_ed25519.pub -n ada\n  \
     sandkeeper ssh-key list -A\n  sandkeeper ssh-key remove ~/.ssh/id_ed25519.pub")]
