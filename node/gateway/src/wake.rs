@@ -88,7 +88,8 @@ async fn settle(client: &Client, sandbox_id: &str) -> Result<v1::Sandbox, Client
             }
         } else if matches!(sandbox.phase(), Phase::Pending | Phase::Allocated) {
             client.with_deadline(WAKE_TIMEOUT).wait(by_id(sandbox_id), SETTLED).await?;
-        } else {
+        } else if sandbox.suspension() != v1::Suspension::Saving {
+            // Only the end of a save shows whether the sandbox was resumed during it.
             return Ok(sandbox);
         }
         if !pause.is_zero() {

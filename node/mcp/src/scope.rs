@@ -65,7 +65,7 @@ impl Scope {
         }
         if sandbox.idle_timed_out {
             self.wake(&target, sandbox.phase()).await?;
-        } else if sandbox.phase() != v1::Phase::Stopping {
+        } else if matches!(sandbox.phase(), v1::Phase::Pending | v1::Phase::Allocated) {
             // Another call may just have woken it.
             self.until_started(&target, sandbox.phase()).await?;
         }
@@ -79,12 +79,12 @@ impl Scope {
         } else {
             self.client.start(v1::StartSandboxRequest { r#ref, ..Default::default() }).await?.sandbox
         };
+        // A saved virtual machine is resumed as a new generation, so it starts too.
         self.until_started(target, woken.unwrap_or_default().phase()).await
     }
 
-    /// A saved virtual machine is resumed as a new generation, so it starts too.
     async fn until_started(&self, target: &v1::SandboxRef, phase: v1::Phase) -> Result<(), ToolError> {
-        if matches!(phase, v1::Phase::Pending | v1::Phase::Allocated | v1::Phase::Stopping) {
+        if phase != v1::Phase::Running {
             let settled = [v1::Phase::Running, v1::Phase::Failed, v1::Phase::Gone];
             self.client.with_deadline(START_DEADLINE).wait(target.clone(), settled).await?;
         }

@@ -103,7 +103,7 @@ fn run_client_command(globals: Globals, command: Command) -> Result<(), CliError
             Command::Run(args) => Box::pin(run::run(args, &context)).await,
             Command::Get(args) => get::run(&args, &context).await,
             Command::List(args) => list::run(args, &context).await,
-            Command::Update(args) => update::run(args, &context).await,
+            Command::Update(args) => Box::pin(update::run(args, &context)).await,
             Command::Reset(args) => reset::run(args, &context).await,
             Command::Stop(args) => stop::run(&args, &context).await,
             Command::Start(args) => {

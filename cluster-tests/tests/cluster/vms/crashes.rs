@@ -1,5 +1,7 @@
 //! Kills the agents, QEMU or the leader during a suspend or a resume.
 
+#![expect(clippy::print_stdout, reason = "a failure is reproduced from the printed faults")]
+
 use std::time::Duration;
 
 use cluster_tests::{Cluster, ClusterOptions, eventually, run_command};

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use cluster_tests::{Cluster, eventually};
+use cluster_tests::{Cluster, by_name, eventually};
 use sandkeeper_client::v1::{self, Phase, Suspension};
 
 use super::counter::{COUNTER, assert_continues, count, sandbox, until_unpinned};
@@ -59,6 +59,12 @@ async fn a_saved_machine_moves_survives_damage_and_keeps_its_volumes_from_contai
     let second = agent_of(&cluster, &sandbox(&cluster, "box").await);
     assert_ne!(first, second);
     let moved = assert_continues(&cluster, "box", &before).await;
+
+    // This resume arrives during the save, or just after it.
+    let suspend = v1::SuspendSandboxRequest { r#ref: Some(by_name("box")), ..Default::default() };
+    cluster.client().suspend(suspend).await.unwrap();
+    assert!(cluster.cli("resume box").await.contains("RUNNING"));
+    let moved = assert_continues(&cluster, "box", &moved).await;
 
     // The guest has not synced this file when the suspend begins.
     cluster.cli("exec box -- echo kept > /data/note").await;
@@ -131,4 +137,8 @@ async fn clones_continue_one_process_with_their_own_randomness_address_and_time(
     assert_eq!(cluster.cli("exec three -- cat /dev/shm/note").await, "in memory\n");
     cluster.cli("wait one").await;
     assert_continues(&cluster, "one", &one).await;
+
+    cluster.cli("suspend two").await;
+    cluster.cli("start two --cold --wait").await;
+    assert_ne!(count(&cluster, "two").await.process, one.process);
 }

@@ -97,8 +97,10 @@ pub async fn resume(
             .resume(request)
             .await
             .map_err(|error| explain_no_suspend("resume", error.into()))?;
-        let is_starting =
-            |sandbox: &mut v1::Sandbox| matches!(sandbox.phase(), Phase::Pending | Phase::Allocated);
+        let is_starting = |sandbox: &mut v1::Sandbox| {
+            matches!(sandbox.phase(), Phase::Pending | Phase::Allocated)
+                || sandbox.suspension() == Suspension::Saving
+        };
         if let Some(starting) = response.sandbox.take_if(is_starting) {
             let v1::WaitSandboxResponse { header, sandbox } = until_restored(&starting, context).await?;
             response = v1::ResumeSandboxResponse { header, sandbox, warning: String::new() };
@@ -109,38 +111,45 @@ pub async fn resume(
     targets.change(guard, resume, context).await?.print(|response| response.sandbox, context)
 }
 
-/// The phase is SUSPENDED both before and after the save, so a wait for a phase cannot tell when it has ended.
-async fn until_saved(saving: &v1::Sandbox, context: &Context) -> Result<v1::GetSandboxResponse, CliError> {
+/// Waits until a save has ended, in whatever way. The phase may be SUSPENDED both before and after, so this polls.
+async fn after_save(saving: &v1::Sandbox, context: &Context) -> Result<v1::GetSandboxResponse, CliError> {
     let (name, limit) = (&saving.name, context.chosen_deadline().unwrap_or(wait::DEADLINE));
     let began = Instant::now();
     let poll = async {
-        loop {
+        while began.elapsed() < limit {
             let found = context.client.get(by_id(saving), v1::ReadOptions::default()).await?;
-            let sandbox = found.sandbox.clone().unwrap_or_default();
-            let problem = match sandbox.suspension() {
-                Suspension::Saved => return Ok(found),
-                Suspension::Saving if sandbox.reason.contains("cannot save") => {
-                    format!("{name} is paused on its agent and keeps its allocation: {}", sandbox.reason)
-                }
-                Suspension::Saving if began.elapsed() >= limit => {
-                    format!("timed out after {limit:?} while {name} is being saved; the save continues")
-                }
-                Suspension::Saving => {
-                    sleep(POLL_INTERVAL).await;
-                    continue;
-                }
-                _ => format!("the memory was not saved: {}", wait::phase_and_reason(name, &sandbox)),
-            };
-            return Err(CliError::Failed(anyhow!(problem)));
+            if found.sandbox.as_ref().is_none_or(|sandbox| sandbox.suspension() != Suspension::Saving) {
+                return Ok(found);
+            }
+            sleep(POLL_INTERVAL).await;
         }
+        Err(CliError::Failed(anyhow!(
+            "timed out after {limit:?} while {name} is being saved; the save continues"
+        )))
     };
     Box::pin(with_progress(&format!("saving {name}"), poll)).await
+}
+
+async fn until_saved(saving: &v1::Sandbox, context: &Context) -> Result<v1::GetSandboxResponse, CliError> {
+    let found = after_save(saving, context).await?;
+    let (name, sandbox) = (&saving.name, found.sandbox.clone().unwrap_or_default());
+    Err(CliError::Failed(match sandbox.suspension() {
+        Suspension::Saved => return Ok(found),
+        Suspension::Frozen => {
+            anyhow!("{name} is frozen on its agent and keeps its allocation: {}", sandbox.reason)
+        }
+        _ => anyhow!("the memory was not saved: {}", wait::phase_and_reason(name, &sandbox)),
+    }))
 }
 
 async fn until_restored(
     starting: &v1::Sandbox,
     context: &Context,
 ) -> Result<v1::WaitSandboxResponse, CliError> {
+    // A save cannot be cancelled. The sandbox is restored when it has ended.
+    if starting.suspension() == Suspension::Saving {
+        after_save(starting, context).await?;
+    }
     let name = &starting.name;
     let settled = Box::pin(wait::until_settled(name, by_id(starting), &[Phase::Running], context)).await?;
     let sandbox = settled.sandbox.clone().unwrap_or_default();
