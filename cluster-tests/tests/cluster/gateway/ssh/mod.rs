@@ -1,6 +1,7 @@
 //! The gateway's SSH server, with OpenSSH's clients.
 
 mod boxes;
+mod channels;
 mod harness;
 mod latency;
 mod logins;
