@@ -50,8 +50,8 @@ pub(super) async fn create(runtime: &QemuRuntime, order: Order) -> Result<(), Cr
     })
 }
 
-fn host_fault(fault: FileFault) -> CreateError {
-    CreateError::Here(with_causes(&fault))
+fn host_fault(fault: &FileFault) -> CreateError {
+    CreateError::Here(with_causes(fault))
 }
 
 fn cancelled(step: &str) -> CreateError {
@@ -67,7 +67,7 @@ async fn start(
     let (dir, work, instructions) = (shims.guards.dir(id), shims.work(id), first.clone());
     let prepared =
         blocking(move || guards::prepare(&dir, &instructions).and_then(|()| create_empty_dir(&work)));
-    prepared.await.map_err(host_fault)?;
+    prepared.await.map_err(|fault| host_fault(&fault))?;
     let uid = blocking(host::unused_user_id).await;
     // The network is set up during the downloads. Neither is interrupted by the other's failure.
     let network = async {
@@ -96,7 +96,7 @@ async fn start(
         guest,
     };
     let written = blocking(move || spec.write(&dir).map_err(FileFault::of("write to", &dir)));
-    written.await.map_err(host_fault)?;
+    written.await.map_err(|fault| host_fault(&fault))?;
     // A download may take longer than the lease lasts.
     shims.guards.check_again(&first)?;
     let (starting, of) = (Arc::clone(shims), Arc::clone(sandbox));
@@ -140,7 +140,9 @@ async fn obtain(runtime: &QemuRuntime, sandbox: &SandboxSpec) -> Result<Inputs, 
     };
     let (volumes, (manifest, image)) = tokio::try_join!(attaching, root)?;
     let (dir, written, host) = (files_of(&volumes), manifest.clone(), Arc::clone(&runtime.host));
-    blocking(move || machine_files::create(&dir, &written, &host.program_disk)).await.map_err(host_fault)?;
+    blocking(move || machine_files::create(&dir, &written, &host.program_disk))
+        .await
+        .map_err(|fault| host_fault(&fault))?;
     Ok(Inputs { image, files: files_of(&volumes), volumes, manifest })
 }
 
@@ -198,7 +200,7 @@ fn shim_spec(
     let hidden = shims.guards.data_dir.join(volumes::DIRECTORY);
     let needed = attached.disks.into_iter().map(|disk| disk.image).chain(attached.machine).collect();
     let volumes = VolumeMounts { hidden, staging: PathBuf::new(), binds: Vec::new(), needed };
-    let memory_bytes = guest::ram_bytes(sandbox).saturating_add(qemu::OVERHEAD_BYTES);
+    let memory_bytes = guest::host_memory_bytes(sandbox);
     ShimSpec {
         version: VERSION,
         sandbox: sandbox.clone(),

@@ -20,6 +20,11 @@ pub(super) fn ram_bytes(sandbox: &SandboxSpec) -> u64 {
     if sandbox.memory_bytes == 0 { DEFAULT_RAM_BYTES } else { sandbox.memory_bytes }
 }
 
+/// The host's limit for the guest, QEMU and the runner together.
+pub(super) fn host_memory_bytes(sandbox: &SandboxSpec) -> u64 {
+    ram_bytes(sandbox).saturating_add(sandkeeper_vm::qemu::OVERHEAD_BYTES)
+}
+
 /// The volumes that the guest mounts, in the order of their devices. It depends only on their paths, because a restored
 /// guest expects each where it was.
 pub(super) fn volumes(sandbox: &SandboxSpec) -> Vec<Volume> {

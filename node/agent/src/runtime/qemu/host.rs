@@ -91,8 +91,8 @@ pub fn missing_for_qemu(config: &QemuConfig, containerd_problem: Option<String>)
     }
     let mut message = format!("cannot run virtual machines on this host:\n  - {}", problems.join("\n  - "));
     if !packages.is_empty() {
-        message +=
-            &format!("\nOn Debian, install what is missing with:\n  sudo apt install {}", packages.join(" "));
+        message += "\nOn Debian, install what is missing with:\n  sudo apt install ";
+        message += &packages.join(" ");
     }
     Some(message)
 }

@@ -220,16 +220,10 @@ impl Runtime for QemuRuntime {
             let scratch = blocking(move || machine_files::scratch_usage(&dir?)).await;
             scratch.into_iter().chain(stats::volumes(&self.shims.volumes, sandbox).await).collect()
         };
-        // The control groups count QEMU's own memory and threads, and know nothing of the guest's processes.
-        let (measured, ram) = (stats::measure(sandbox, subject, disks).await?, guest::ram_bytes(sandbox));
-        Ok(SandboxStats {
-            memory_bytes: measured.memory_bytes.map(|bytes| bytes.min(ram)),
-            peak_memory_bytes: measured.peak_memory_bytes.map(|bytes| bytes.min(ram)),
-            memory_limit_bytes: Some(ram),
-            tasks: None,
-            oom_kills: None,
-            ..measured
-        })
+        // The control groups include QEMU's own memory, and know nothing of the guest's processes.
+        let measured = stats::measure(sandbox, subject, disks).await?;
+        let memory_limit_bytes = Some(guest::host_memory_bytes(sandbox));
+        Ok(SandboxStats { memory_limit_bytes, tasks: None, oom_kills: None, ..measured })
     }
 
     async fn end(&self, sandbox_id: &str, grace: Duration) -> Result<(), RuntimeFault> {

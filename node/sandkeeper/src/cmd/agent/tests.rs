@@ -71,8 +71,8 @@ fn virtual_machine_settings_need_their_runtime() {
         ("--userns", "set --runtime containerd"),
         ("--runtime-class=crun=crun", "only the class qemu"),
     ] {
-        let refused = with(&[flag]).unwrap_err().to_string();
-        assert!(refused.contains(expected), "{refused}");
+        let refused = with(&[flag]).unwrap_err();
+        assert!(matches!(&refused, CliError::Usage(message) if message.contains(expected)), "{refused:?}");
     }
 }
 
