@@ -171,6 +171,7 @@ impl State {
                 cluster.predecessor = None;
                 self.release_all_instances();
                 self.fail_all_jobs(time);
+                self.discard_pinned_memory();
             }
             EventKind::RestoreConfirmed => {
                 let restored = cluster.restored.as_mut();

@@ -219,9 +219,9 @@ pub enum Command {
     StartSandbox {
         /// The sandbox.
         target: Target,
-        /// Discard its saved memory.
-        #[serde(with = "tags::ColdStart")]
-        cold: Option<()>,
+        /// None: it continues from its saved memory, if it has any.
+        #[serde(with = "tags::StartMode")]
+        mode: Option<StartMode>,
         /// Queue it if no agent has capacity.
         wait: bool,
     },
@@ -323,6 +323,16 @@ impl Command {
             | Self::KeepStream { .. } => false,
         }
     }
+}
+
+/// See [`Command::StartSandbox`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum StartMode {
+    /// Discard its saved memory.
+    Cold,
+    /// Like [`Command::ResumeSandbox`], which cannot wait for capacity.
+    Resume,
 }
 
 /// A command about a job. Variants are append-only.

@@ -54,7 +54,7 @@ pub use apply::Applied;
 pub use capabilities::Capabilities;
 pub use command::{
     CallerId, Command, CreateSandbox, Expiry, JobCommand, Report, ReportedState, Request, SandboxRef,
-    StreamPosition, Target,
+    StartMode, StreamPosition, Target,
 };
 #[doc(hidden)]
 pub use context::DecisionContext as Surroundings;
@@ -103,7 +103,7 @@ pub use version::{
     TEMPLATES_SINCE, VOLUMES_SINCE,
 };
 pub use volume::{
-    Checkpoint, CheckpointOffer, Fork, HOME_PATH, LocalCopy, Mount, MountRequest, OwnedVolume, SavedMemory,
-    SnapshotEvent, SnapshotName, SnapshotOrigin, VolumeCommand, VolumeEvent, VolumeId, VolumeKind,
-    VolumeName, VolumeRequests, VolumeSubject,
+    Checkpoint, CheckpointOffer, Fork, ForkMemory, HOME_PATH, LocalCopy, Mount, MountRequest, OwnedVolume,
+    SavedMemory, SnapshotEvent, SnapshotName, SnapshotOrigin, VolumeCommand, VolumeEvent, VolumeId,
+    VolumeKind, VolumeName, VolumeRequests, VolumeSubject,
 };

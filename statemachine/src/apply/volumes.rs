@@ -150,6 +150,23 @@ impl State {
         });
     }
 
+    /// Discards the saved memory in a backup of every sandbox with a pinned volume, which may have been written since.
+    pub(super) fn discard_pinned_memory(&mut self) {
+        let holders = self.volumes().filter(|volume| volume.memory.is_some());
+        let holders = holders.filter_map(|volume| self.sandbox(volume.holder.as_ref()?));
+        let pinned = holders.filter(|holder| self.volumes_of(holder).any(|volume| volume.pin.is_some()));
+        for sandbox in pinned.cloned().collect::<Vec<_>>() {
+            self.change_volumes(sandbox.spec.template.mounts(), |volume| volume.memory = None);
+            self.change_sandbox(&sandbox.id, |sandbox| {
+                let status = &mut sandbox.record_mut().status;
+                if status.suspension.take().is_some() {
+                    "its memory was discarded, because its volumes may be newer than the backup"
+                        .clone_into(&mut status.reason);
+                }
+            });
+        }
+    }
+
     fn change_volumes(&mut self, mounts: &[Mount], change: impl Fn(&mut Volume)) {
         for Mount { volume: id, .. } in mounts {
             let Some(mut volume) = self.take_volume(id) else {

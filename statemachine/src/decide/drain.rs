@@ -14,7 +14,7 @@ use crate::ids::{AgentId, Label};
 use crate::limits::{MAX_DURATION_NANOS, MAX_PLACEMENT_CHECKS};
 use crate::placement::{Preference, fits_after_evictions, fits_beside, instances_to_evict, place};
 use crate::rejection::Rejection;
-use crate::state::{Drain, Leave, Sandbox, Volume};
+use crate::state::{Drain, Leave, Phase, Sandbox, Suspension, Volume};
 use crate::template::Shape;
 
 /// What is still allowed of one housekeeping.
@@ -109,8 +109,11 @@ impl Draft {
         left: &mut Left,
         context: &mut dyn DecisionContext,
     ) {
-        // A virtual machine that is being saved leaves by itself, and a reset would lose its memory.
-        if sandbox.is_saving() && !over {
+        // A reset would lose the memory of a virtual machine that is being saved or restored.
+        if !over && (sandbox.is_saving() || self.state().saved_memory(sandbox).is_some()) {
+            if sandbox.status.suspension == Some(Suspension::Resuming) {
+                *left.moving.entry(sandbox.spec.template.pool.clone()).or_default() += 1;
+            }
             return;
         }
         let shape = sandbox.spec.template.shape();
@@ -133,7 +136,14 @@ impl Draft {
             *left.moving.entry(shape.pool).or_default() += 1;
         }
         let cause = &mut Cause::leader();
-        self.push_sandbox(cause, sandbox, EventKind::SandboxReset, format!("agent {agent} is draining"));
+        let reason = format!("agent {agent} is draining");
+        let runs = sandbox.status.phase == Phase::Running && sandbox.status.suspension.is_none();
+        if !over && runs && self.state().could_move_with_memory(sandbox, agent) {
+            self.push_sandbox(cause, sandbox, EventKind::SandboxSuspended, reason);
+            return self.push_sandbox(cause, sandbox, EventKind::SandboxResuming, "");
+        }
+        self.discard_memory(cause, sandbox, &reason);
+        self.push_sandbox(cause, sandbox, EventKind::SandboxReset, reason);
         if let Some(elsewhere) = elsewhere {
             self.allocate(cause, &sandbox.id, elsewhere, "");
         }

@@ -21,7 +21,9 @@ impl Draft {
     ) {
         let (status, generation) = (&sandbox.status, sandbox.status.generation);
         let machine = sandbox.spec.template.machine_mount();
-        let Some(machine) = machine.filter(|_| memory.is_bounded() && status.held.len() == 1) else {
+        let Some(machine) = machine
+            .filter(|_| memory.is_bounded() && status.running_since.is_some() && status.held.len() == 1)
+        else {
             return self.fail(
                 cause,
                 sandbox,
@@ -55,10 +57,12 @@ impl Draft {
     /// Records why a virtual machine is only frozen.
     pub(super) fn hear_save_failed(&mut self, cause: &mut Cause, sandbox: &Sandbox, why: &str) {
         let why = why.strip_prefix(SAVE_FAILED.trim_start_matches("; ")).unwrap_or(why);
+        // A drain would try to save a resumed one again. It restarts a frozen one.
+        let is_draining = sandbox.holder().is_some_and(|agent| self.state().drain(agent).is_some());
         if sandbox.spec.template.is_golden() {
             self.terminate(cause, sandbox, Some(0), why);
             self.back_off(sandbox, &format!("its memory snapshot cannot be saved: {why}"));
-        } else if sandbox.status.suspension == Some(Suspension::Resuming) {
+        } else if sandbox.status.suspension == Some(Suspension::Resuming) && !is_draining {
             self.push_sandbox(cause, sandbox, EventKind::SandboxResumed, "");
         } else {
             let reason = format!("{}{SAVE_FAILED}{why}", sandbox.status.reason);
@@ -73,7 +77,9 @@ impl Draft {
             sandbox.spec.template.origin.as_ref().map(|origin| origin.template_name(&sandbox.spec.name));
         let golden = template.and_then(|name| state.golden_instance(state.template(&name)?));
         let lost = state.saved_memory(sandbox);
-        let golden = golden.filter(|golden| lost.is_some() && state.saved_memory(golden) == lost).cloned();
+        let golden = golden
+            .filter(|golden| golden.id != sandbox.id && lost.is_some() && state.saved_memory(golden) == lost)
+            .cloned();
         self.discard_memory(cause, sandbox, reason);
         let reason = if sandbox.status.ever_ran {
             format!("{reason}; `sandkeeper start` boots it with the files on its volumes")
@@ -104,13 +110,15 @@ impl Draft {
     /// Fails if a sandbox has saved memory that no agent could restore.
     pub(super) fn require_compatible_agent(&self, sandbox: &Sandbox) -> Result<(), Rejection> {
         match self.state().saved_memory(sandbox) {
-            Some(memory) if !self.state().can_restore(memory) => Err(Rejection::FailedPrecondition(format!(
-                "cannot resume {}: its memory was saved on {}, and no agent has that kind of machine; add such an agent, \
+            Some(memory) if self.state().lacks_compatible_agent(sandbox) => {
+                Err(Rejection::FailedPrecondition(format!(
+                    "cannot resume {}: its memory was saved on {}, and no live agent of its pool has that kind of machine; add such an agent, \
                  or discard the memory and boot it with its files: `sandkeeper start {} --cold`",
-                sandbox.spec.name,
-                memory.machine_name(),
-                sandbox.spec.name.name
-            ))),
+                    sandbox.spec.name,
+                    memory.machine_name(),
+                    sandbox.spec.name.name
+                )))
+            }
             _ => Ok(()),
         }
     }

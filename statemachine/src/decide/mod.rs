@@ -31,7 +31,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::access::{AccessCommand, SshCommand, Token};
 use crate::actor::Actor;
-use crate::command::{Command, Request, SandboxRef, StreamPosition};
+use crate::command::{Command, Request, SandboxRef, StartMode, StreamPosition};
 use crate::context::DecisionContext;
 use crate::draft::{Cause, Draft};
 use crate::event::{Event, EventKind, RequestMemory, RequestRef};
@@ -261,8 +261,11 @@ impl Draft {
                 self.terminate_without_volumes(cause, target, *grace)
             }
             Command::StopSandbox { target, grace } => self.stop_sandbox(cause, target, *grace),
-            Command::StartSandbox { target, cold, wait } => {
-                self.start_sandbox(cause, target, cold.is_some(), *wait, context)
+            Command::StartSandbox { target, mode: Some(StartMode::Resume), wait } => {
+                self.resume_sandbox(cause, target, *wait, context)
+            }
+            Command::StartSandbox { target, mode, wait } => {
+                self.start_sandbox(cause, target, *mode == Some(StartMode::Cold), *wait, context)
             }
             Command::ForkSandbox { target, fork } => self.fork_sandbox(cause, target, fork, context),
             Command::Volume(command) => self.decide_volume(cause, command, context),
@@ -290,7 +293,7 @@ impl Draft {
             Command::ExplainSandbox(sandbox) => self.explain_sandbox(sandbox, context),
             Command::Access(command) => self.decide_access(cause, command),
             Command::SuspendSandbox(target) => self.suspend_sandbox(cause, target),
-            Command::ResumeSandbox(target) => self.resume_sandbox(cause, target, context),
+            Command::ResumeSandbox(target) => self.resume_sandbox(cause, target, false, context),
             Command::Template(command) => self.decide_template(cause, command, context),
             Command::Job(command) => self.decide_job(cause, command, context),
         }

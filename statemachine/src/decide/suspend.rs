@@ -24,8 +24,7 @@ impl Draft {
             require_running(&sandbox, "suspend")?;
         }
         // The repeated event replaces the reason, so that nothing wakes the sandbox any more.
-        let stays = matches!(sandbox.status.suspension, Some(Suspension::Frozen | Suspension::Saved));
-        if stays && !sandbox.status.idle_timed_out() {
+        if sandbox.status.stays_suspended() {
             return Ok(self.answer_about(&sandbox, sandbox.status.revision));
         }
         if !is_saved && !self.can_freeze(&sandbox) {
@@ -43,11 +42,12 @@ impl Draft {
         &mut self,
         cause: &mut Cause,
         target: &Target,
+        wait: bool,
         context: &mut dyn DecisionContext,
     ) -> Result<Outcome, Rejection> {
         let sandbox = self.owned_target(target)?;
         if self.state().saved_memory(&sandbox).is_some() {
-            return self.start(cause, &sandbox, false, context);
+            return self.start(cause, &sandbox, wait, context);
         }
         require_running(&sandbox, "resume")?;
         if sandbox.status.suspension != Some(Suspension::Frozen) {

@@ -39,12 +39,11 @@ impl Draft {
         let writer = now.and_then(|now| now.status.held.iter().min_by_key(|held| held.generation)).cloned();
         let holder = Some(sandbox);
         let changes = attached != writer.as_ref().map(|held| held.generation);
-        let ended = attached.filter(|_| changes);
-        if let Some(generation) = ended {
+        if let Some(generation) = attached.filter(|_| changes) {
             self.push_volume(cause, id, holder, None, VolumeEvent::Detached { generation }, "");
         }
         if kind == VolumeKind::Machine && !gone {
-            self.follow_machine(cause, sandbox, ended.is_some());
+            self.follow_machine(cause, sandbox);
         }
         if changes {
             if let Some(held) = writer {
@@ -60,14 +59,7 @@ impl Draft {
     }
 
     /// Empties a detached machine volume that has no memory to continue from, so that it is never uploaded.
-    fn follow_machine(&mut self, cause: &mut Cause, sandbox: &Sandbox, generation_ended: bool) {
-        let Some(status) = self.state.sandbox(&sandbox.id).map(|now| &now.status) else { return };
-        // Memory outlasts a generation that has saved it, or that could not be started.
-        let never_started =
-            status.phase == Phase::Failed || (status.phase == Phase::Pending && status.refusals > 0);
-        if generation_ended && !status.is_saved() && !never_started {
-            self.discard_memory(cause, sandbox, "its generation has ended");
-        }
+    fn follow_machine(&mut self, cause: &mut Cause, sandbox: &Sandbox) {
         let is_useless = |volume: &&Volume| {
             volume.attached.is_none()
                 && volume.memory.is_none()

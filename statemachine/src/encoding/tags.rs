@@ -52,14 +52,16 @@ pub(crate) type Job = Tag<9, 1>;
 pub(crate) type VmWritten = Tag<10, 1>;
 /// [`crate::Volume::memory`].
 pub(crate) type Memory = Tag<10, 2>;
-/// `cold` in [`crate::Command::StartSandbox`].
-pub(crate) type ColdStart = Tag<10, 3>;
+/// `mode` in [`crate::Command::StartSandbox`].
+pub(crate) type StartMode = Tag<10, 3>;
 /// [`crate::FromTemplate::namespace`] and [`crate::TemplateOrigin::namespace`].
 pub(crate) type TemplateNamespace = Tag<10, 4>;
 /// [`crate::SandboxOptions::no_memory_snapshot`].
 pub(crate) type NoMemorySnapshot = Tag<10, 5>;
 /// [`crate::PoolStatus::memory_snapshot`].
 pub(crate) type MemorySnapshot = Tag<10, 6>;
+/// [`crate::Fork::memory`].
+pub(crate) type ForkMemory = Tag<10, 7>;
 
 /// The first byte of a tag.
 pub(super) const MARKER: u8 = 0xFF;

@@ -1,7 +1,8 @@
 //! Which sandboxes are virtual machines, and what they have saved.
 
-use super::{Agent, Sandbox, State, Volume};
+use super::{Agent, AgentStatus, Phase, Sandbox, State, Volume};
 use crate::capabilities::Capabilities;
+use crate::ids::AgentId;
 use crate::template::{Shape, Template};
 use crate::version::BOXES_SINCE;
 use crate::volume::SavedMemory;
@@ -27,9 +28,31 @@ impl State {
             && self.volumes_of(sandbox).all(|volume| volume.pin.is_none())
     }
 
-    /// Whether any agent could restore this memory, even one that is lost or full.
-    pub(crate) fn can_restore(&self, memory: &SavedMemory) -> bool {
-        self.agents().any(|agent| agent.spec.effective_capabilities().features.contains(&memory.machine))
+    /// Whether a virtual machine runs, is about to continue, or is still being uploaded.
+    pub fn has_memory_outside_store(&self, sandbox: &Sandbox) -> bool {
+        let continues = self.saved_memory(sandbox).is_some() && sandbox.status.phase != Phase::Failed;
+        (sandbox.status.phase == Phase::Running || continues) && !self.is_saved_in_store(sandbox)
+    }
+
+    /// Whether a sandbox has saved memory that none of the agents that could run it can restore. Lost agents count only
+    /// if there are no others.
+    pub(crate) fn lacks_compatible_agent(&self, sandbox: &Sandbox) -> bool {
+        let Some(memory) = self.saved_memory(sandbox) else { return false };
+        let shape = sandbox.spec.template.shape();
+        let capable = || self.agents().filter(|agent| could_run(agent, &shape));
+        let is_live = |agent: &Agent| agent.status == AgentStatus::Ready;
+        let counts_lost = !capable().any(is_live);
+        !capable().any(|agent| (counts_lost || is_live(agent)) && has_feature(agent, &memory.machine))
+    }
+
+    /// Whether another agent with a free slot could restore what `agent` saves of a sandbox.
+    pub(crate) fn could_move_with_memory(&self, sandbox: &Sandbox, agent: &AgentId) -> bool {
+        let features = self.agent(agent).map(|agent| &agent.spec.effective_capabilities().features);
+        let machine =
+            features.into_iter().flatten().find(|name| name.starts_with(SavedMemory::MACHINE_PREFIX));
+        let (Some(machine), Some(_)) = (machine, sandbox.spec.template.machine_mount()) else { return false };
+        let shape = sandbox.spec.template.shape();
+        self.ready_agents(&shape.pool).any(|other| has_feature(other, machine) && could_run(other, &shape))
     }
 
     /// Whether a new sandbox becomes a virtual machine: every agent that could run it has only those. A virtual machine
@@ -63,5 +86,9 @@ fn could_run(agent: &Agent, shape: &Shape) -> bool {
 }
 
 fn has_vms(agent: &Agent) -> bool {
-    agent.spec.effective_capabilities().features.contains(Capabilities::VIRTUAL_MACHINES)
+    has_feature(agent, Capabilities::VIRTUAL_MACHINES)
+}
+
+fn has_feature(agent: &Agent, name: &str) -> bool {
+    agent.spec.effective_capabilities().features.contains(name)
 }

@@ -16,6 +16,8 @@ use crate::text_map::Labels;
 
 /// Begins the reason of a sandbox that its idle policy has suspended or stopped. Stored states contain it.
 pub(crate) const IDLE_REASON: &str = "idle for";
+/// The reason of a sandbox that the fork of it will resume. Stored states contain it.
+pub(crate) const FORK_REASON: &str = "suspended for a fork";
 /// Is added to the reason of a virtual machine that stays frozen. Stored states contain it.
 pub(crate) const SAVE_FAILED: &str = "; cannot save the memory: ";
 
@@ -194,6 +196,18 @@ impl Status {
     pub fn idle_timed_out(&self) -> bool {
         let is_asleep = self.is_suspended() || matches!(self.phase, Phase::Stopping | Phase::Stopped);
         is_asleep && self.reason.starts_with(IDLE_REASON)
+    }
+
+    /// Whether it was running until a fork suspended it.
+    pub fn is_suspended_for_fork(&self) -> bool {
+        (self.is_suspended() || self.is_saved()) && self.reason.starts_with(FORK_REASON)
+    }
+
+    /// Whether a caller has suspended it, so that nothing wakes it but a resume.
+    pub(crate) fn stays_suspended(&self) -> bool {
+        matches!(self.suspension, Some(Suspension::Frozen | Suspension::Saved))
+            && !self.idle_timed_out()
+            && !self.is_suspended_for_fork()
     }
 
     /// The name of the phase that the API shows.

@@ -179,7 +179,7 @@ impl State {
         if pins.any(|agent| self.is_lost(agent)) {
             return Some("its agent was lost before its memory snapshot was uploaded");
         }
-        (!self.can_restore(self.saved_memory(golden)?)).then_some("no agent can restore its memory snapshot")
+        self.lacks_compatible_agent(golden).then_some("no agent can restore its memory snapshot")
     }
 
     /// The warm instances that must go, each with the reason. One may appear twice.

@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::{Checkpoint, SnapshotName, VolumeId, VolumeKind, VolumeName};
+use crate::encoding::tags;
 use crate::ids::{AgentId, Label, RequestId, Timestamp};
 
 /// What is asked about a volume, a snapshot or the store.
@@ -131,10 +132,23 @@ pub struct Fork {
     pub name: Label,
     /// The id of the request.
     pub request_id: RequestId,
+    /// None: it gets the source's memory only if that happens to be saved.
+    #[serde(with = "tags::ForkMemory")]
+    pub memory: Option<ForkMemory>,
     /// Its lifetime in nanoseconds. None: it expires with the source.
     pub ttl: Option<i64>,
     /// See [`crate::CreateSandbox::wait`].
     pub wait: Option<i64>,
+}
+
+/// The two steps of a fork that includes the memory of a virtual machine.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum ForkMemory {
+    /// Create nothing, and suspend the source if it runs.
+    Save,
+    /// Fail unless the memory that the source has is in the store. Resume the source if `Save` has suspended it.
+    Copy,
 }
 
 /// A checkpoint that an agent has uploaded, or its statement that a volume is unchanged.

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 pub use self::command::{
-    CheckpointOffer, Fork, LocalCopy, MountRequest, OwnedVolume, VolumeCommand, VolumeRequests,
+    CheckpointOffer, Fork, ForkMemory, LocalCopy, MountRequest, OwnedVolume, VolumeCommand, VolumeRequests,
 };
 pub use self::event::{SnapshotEvent, SnapshotOrigin, VolumeEvent, VolumeSubject};
 pub use self::memory::SavedMemory;

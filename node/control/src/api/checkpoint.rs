@@ -111,11 +111,7 @@ impl Api {
     }
 
     /// Fails if a snapshot or fork would be rejected. See [`to_checkpoint`].
-    pub(super) async fn try_copy(
-        &self,
-        request: &Request,
-        call: &Call,
-    ) -> Result<Option<Vec<VolumeName>>, Status> {
+    pub(super) async fn try_copy(&self, request: &Request, call: &Call) -> Result<Vec<VolumeName>, Status> {
         to_checkpoint(&self.read(None, call.deadline).await?.state, request).map_err(|mut rejection| {
             call.scope().redact_rejection(&mut rejection);
             rejected(&rejection)
@@ -131,7 +127,7 @@ impl Api {
     ) -> Result<Outcome, Status> {
         if !from_last_checkpoint {
             let mut requested = Vec::new();
-            for name in self.try_copy(&request, call).await?.unwrap_or_default() {
+            for name in self.try_copy(&request, call).await? {
                 requested.push(self.request_checkpoint(name, call).await?);
             }
             for volume in &requested {

@@ -8,10 +8,10 @@ use uuid::Uuid;
 
 use super::scope::Scope;
 
-/// The volumes that need a checkpoint before this snapshot or fork. `None` if it repeats an earlier request.
+/// The volumes that need a checkpoint before this snapshot or fork. None do if it repeats an earlier request.
 ///
 /// The request is decided on a draft that is then discarded, so that a rejected request causes no checkpoint.
-pub(super) fn to_checkpoint(state: &State, request: &Request) -> Result<Option<Vec<VolumeName>>, Rejection> {
+pub(super) fn to_checkpoint(state: &State, request: &Request) -> Result<Vec<VolumeName>, Rejection> {
     let sources: Vec<&Volume> = match &request.command {
         Command::ForkSandbox { target, .. } => {
             let source = Scope::of(&request.actor).find(state, &target.sandbox);
@@ -28,10 +28,10 @@ pub(super) fn to_checkpoint(state: &State, request: &Request) -> Result<Option<V
         draft.decide(&Request { actor: Actor::Leader, id: None, command }, &mut DryRun)?;
     }
     Ok(match draft.decide(request, &mut DryRun)? {
-        Outcome::Sandbox { duplicate: false, .. } | Outcome::VolumeSnapshot { existed: false, .. } => Some(
-            sources.iter().filter(|volume| volume.pin.is_some()).map(|volume| volume.name.clone()).collect(),
-        ),
-        _ => None,
+        Outcome::Sandbox { duplicate: false, .. } | Outcome::VolumeSnapshot { existed: false, .. } => {
+            sources.iter().filter(|volume| volume.pin.is_some()).map(|volume| volume.name.clone()).collect()
+        }
+        _ => Vec::new(),
     })
 }
 

@@ -2,16 +2,17 @@
 
 use std::time::Duration;
 
-use sandkeeper_statemachine::{Command, Outcome, Phase, Request, Sandbox, SandboxRef, Suspension, Target};
-use tokio::time::Instant;
+use sandkeeper_statemachine::{
+    Command, ForkMemory, Outcome, Phase, Request, RequestKey, SandboxId, SandboxRef, StartMode, Target,
+};
+use tokio::time::{Instant, sleep};
 use tonic::{Code, Status};
 
 use super::Api;
 use super::call::{Call, DEFAULT_DEADLINE};
 use super::status::{Problem, fault};
-use crate::replica::View;
 
-/// How often a wait looks at the source's volumes. An event about the source itself wakes it at once.
+/// How often a fork looks at its source.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 impl Api {
@@ -21,96 +22,88 @@ impl Api {
         from_last_checkpoint: bool,
         call: Call,
     ) -> Result<Outcome, Status> {
+        let state = self.read(None, call.deadline).await?.state;
         let source = match &request.command {
             Command::ForkSandbox { target, .. } if !from_last_checkpoint => {
-                let state = self.read(None, call.deadline).await?.state;
-                call.scope().find(&state, &target.sandbox).ok().filter(|source| has_memory(source)).cloned()
+                call.scope().find(&state, &target.sandbox).ok()
             }
             _ => None,
         };
-        let Some(source) = source else {
+        let source = source.filter(|source| source.spec.template.machine_mount().is_some());
+        let key = request
+            .id
+            .as_ref()
+            .map(|caller| RequestKey { namespace: request.command.namespace(), id: caller.id.clone() });
+        let is_retry = key.is_some_and(|key| state.result_of(&key).is_some());
+        let source = source.map(|source| (source.id.clone(), state.has_memory_outside_store(source)));
+        // A held state forces copies.
+        drop(state);
+        let Some((id, must_save)) = source else {
             return self.submit_copy(request, from_last_checkpoint, &call).await;
         };
-        if self.try_copy(&request, &call).await?.is_none() {
-            return self.submit(request, call.deadline).await;
+        let copy = Request { command: step(&request, ForkMemory::Copy), ..request.clone() };
+        if is_retry || !must_save {
+            return self.submit_copy(copy, false, &call).await;
         }
+        self.try_copy(&request, &call).await?;
         // The source must be resumed even if the caller disconnects. The call's deadline ends the task.
         let api = self.clone();
-        let forking = tokio::spawn(async move { api.fork_with_memory(request, &source, call).await });
+        let forking = tokio::spawn(async move {
+            let forked = api.unless_cut_off(api.save_and_copy(copy, &id, &call)).await.flatten();
+            if forked.is_err() {
+                api.resume_source(id, call).await;
+            }
+            forked
+        });
         forking.await.map_err(|_| fault("a fork was interrupted"))?
     }
 
-    async fn fork_with_memory(
-        &self,
-        request: Request,
-        source: &Sandbox,
-        mut call: Call,
-    ) -> Result<Outcome, Status> {
-        let sandbox = SandboxRef::Id { namespace: source.spec.name.namespace.clone(), id: source.id.clone() };
+    /// Suspends the source, again if somebody resumes it, and forks it once its memory is in the store.
+    async fn save_and_copy(&self, copy: Request, id: &SandboxId, call: &Call) -> Result<Outcome, Status> {
+        let progress = || {
+            self.parts().raft.replica().look(|view| {
+                let source =
+                    view.state.sandbox(id).filter(|source| view.state.has_memory_outside_store(source))?;
+                Some(source.status.phase == Phase::Running && !source.is_saving())
+            })
+        };
+        while Instant::now() < call.deadline {
+            match progress() {
+                Some(true) => drop(self.order(step(&copy, ForkMemory::Save), call).await?),
+                Some(false) => {}
+                None => {
+                    let forked = self.submit(copy.clone(), call.deadline).await;
+                    if forked.is_ok() || self.read(None, call.deadline).await.is_err() || progress().is_none()
+                    {
+                        return forked;
+                    }
+                }
+            }
+            sleep(CHECK_INTERVAL).await;
+        }
+        let text = "the deadline has passed before the source's memory was saved and uploaded; try again with a longer one";
+        Err(Problem::new(Code::DeadlineExceeded, "CHECKPOINT_PENDING", text).status())
+    }
+
+    /// Resumes the source of a fork that has failed, if the fork has suspended it.
+    async fn resume_source(&self, id: SandboxId, mut call: Call) {
+        let source = self.parts().raft.replica().look(|view| view.state.sandbox(&id).cloned());
+        let Some(source) = source.filter(|source| source.status.is_suspended_for_fork()) else { return };
+        let sandbox = SandboxRef::Id { namespace: source.spec.name.namespace.clone(), id };
         let target = Target { sandbox, expected_revision: None };
-        let runs = matches!(source.status.suspension, None | Some(Suspension::Resuming));
-        let forked = async {
-            let mut revision = source.status.revision;
-            if runs
-                && let Outcome::Sandbox { sandbox, .. } =
-                    self.order(Command::SuspendSandbox(target.clone()), &call).await?
-            {
-                revision = sandbox.status.revision;
-            }
-            self.unless_cut_off(self.until_saved(source, revision, call.deadline)).await??;
-            self.submit(request, call.deadline).await
-        };
-        let forked = forked.await;
-        if runs {
-            call.deadline = Instant::now() + DEFAULT_DEADLINE;
-            if let Err(status) = self.resume_or_queue(target, &call).await {
-                tracing::warn!(id = %source.id, error = status.message(), "cannot resume the source of a fork");
-            }
+        call.deadline = Instant::now() + DEFAULT_DEADLINE;
+        let resume = Command::StartSandbox { target, mode: Some(StartMode::Resume), wait: true };
+        if let Err(status) = self.order(resume, &call).await {
+            tracing::warn!(id = %source.id, error = status.message(), "cannot resume the source of a fork");
         }
-        forked
-    }
-
-    /// Resumes a sandbox that is still suspended. A saved one waits for capacity if there is none.
-    async fn resume_or_queue(&self, target: Target, call: &Call) -> Result<Outcome, Status> {
-        match self.order(Command::ResumeSandbox(target.clone()), call).await {
-            Err(status) if status.code() == Code::ResourceExhausted => {
-                self.order(Command::StartSandbox { target, cold: None, wait: true }, call).await
-            }
-            resumed => resumed,
-        }
-    }
-
-    /// Waits until the memory and the disks of a sandbox that was suspended by `revision` are in the store.
-    async fn until_saved(&self, source: &Sandbox, revision: u64, deadline: Instant) -> Result<(), Status> {
-        let (parts, name) = (self.parts(), &source.spec.name);
-        let is_saved = |view: &View| match view.state.sandbox(&source.id) {
-            _ if view.revision() < revision => None,
-            Some(now) if view.state.is_saved_in_store(now) => Some(true),
-            Some(now) if now.is_saving() || now.status.is_saved() => None,
-            _ => Some(false),
-        };
-        let (code, why) = loop {
-            let until = deadline.min(Instant::now() + CHECK_INTERVAL);
-            match parts.waiters.until(&source.id, parts.raft.replica(), until, is_saved).await {
-                Some((_, true)) => return Ok(()),
-                Some((_, false)) => {
-                    break (
-                        Code::FailedPrecondition,
-                        "the save has failed, or it was resumed or ended meanwhile; see `sandkeeper history`",
-                    );
-                }
-                None if Instant::now() >= deadline => {
-                    break (Code::DeadlineExceeded, "the deadline has passed; try again with a longer one");
-                }
-                None => {}
-            }
-        };
-        Err(Problem::new(code, "NOT_SAVED", format!("the memory of {name} is not saved for the fork: {why}"))
-            .status())
     }
 }
 
-fn has_memory(sandbox: &Sandbox) -> bool {
-    sandbox.spec.template.machine_mount().is_some()
-        && (sandbox.status.phase == Phase::Running || sandbox.status.is_saved())
+/// One step of the fork in `request`.
+fn step(request: &Request, memory: ForkMemory) -> Command {
+    let mut command = request.command.clone();
+    if let Command::ForkSandbox { fork, .. } = &mut command {
+        fork.memory = Some(memory);
+    }
+    command
 }

@@ -6,11 +6,11 @@ use futures::stream::BoxStream;
 use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::sandbox_service_server::SandboxService;
 use sandkeeper_statemachine::{
-    Actor, Command, Mode, Outcome, Rejection, Request as CoreRequest, RequestKey, Revision, Sandbox,
-    VOLUMES_SINCE,
+    Actor, BOXES_SINCE, Command, Mode, Outcome, Rejection, Request as CoreRequest, RequestKey, Revision,
+    Sandbox, VOLUMES_SINCE,
 };
 use tokio::time::Instant;
-use tonic::{Code, Request, Response, Status, Streaming};
+use tonic::{Request, Response, Status, Streaming};
 
 use super::call::{Call, DEFAULT_CHECKPOINT_DEADLINE, DEFAULT_DEADLINE, DEFAULT_LONG_DEADLINE};
 use super::convert::target::only_sandbox_ref;
@@ -260,25 +260,13 @@ impl SandboxService for Api {
 
     async fn resume_sandbox(
         &self,
-        request: Request<v1::ResumeSandboxRequest>,
+        mut request: Request<v1::ResumeSandboxRequest>,
     ) -> Answer<v1::ResumeSandboxResponse> {
-        let may_wait = request.get_ref().wait_for_capacity;
+        // An older cluster has no saved memory, so no resume needs capacity.
+        let version = self.parts().raft.replica().look(|view| view.state.cluster_version());
+        request.get_mut().wait_for_capacity &= version >= BOXES_SINCE;
         let (command, deadline) = self.command(request, convert::resume)?;
-        let (Written { sandbox, at, .. }, warning) =
-            match (self.change_terms(command.clone(), deadline).await, command.command) {
-                // Only a saved sandbox needs capacity, and a start resumes it too.
-                (Err(status), Command::ResumeSandbox(target))
-                    if may_wait && status.code() == Code::ResourceExhausted =>
-                {
-                    let start = Command::StartSandbox { target, cold: None, wait: true };
-                    self.change_terms(
-                        CoreRequest { actor: command.actor, id: None, command: start },
-                        deadline,
-                    )
-                    .await?
-                }
-                (resumed, _) => resumed?,
-            };
+        let (Written { sandbox, at, .. }, warning) = self.change_terms(command, deadline).await?;
         let header = Some(self.header_written(at));
         Ok(Response::new(v1::ResumeSandboxResponse { header, sandbox: Some(sandbox), warning }))
     }

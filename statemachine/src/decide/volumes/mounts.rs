@@ -8,15 +8,16 @@ use crate::command::{CreateSandbox, Expiry, Target};
 use crate::context::DecisionContext;
 use crate::decide::Outcome;
 use crate::draft::{Cause, Draft};
+use crate::event::EventKind;
 use crate::ids::SandboxName;
 use crate::limits::Violation;
 use crate::rejection::Rejection;
 use crate::runtime_class::RUNTIME_CLASS_LABEL;
 use crate::spec::{Mode, SandboxSpec};
-use crate::state::{Phase, Sandbox};
+use crate::state::{FORK_REASON, Phase, Sandbox};
 use crate::volume::{
-    Fork, HOME_PATH, MAX_MOUNTS, Mount, VolumeEvent, VolumeKind, VolumeName, VolumeRequests, check_path,
-    check_size, machine_volume_bytes,
+    Fork, ForkMemory, HOME_PATH, MAX_MOUNTS, Mount, VolumeEvent, VolumeKind, VolumeName, VolumeRequests,
+    check_path, check_size, machine_volume_bytes,
 };
 
 impl Draft {
@@ -143,6 +144,26 @@ impl Draft {
     ) -> Result<Outcome, Rejection> {
         let source = self.owned_target(source)?;
         check_forkable(&source)?;
+        let refused =
+            |why| Err(Rejection::FailedPrecondition(format!("cannot fork {}: {why}", source.spec.name)));
+        match fork.memory {
+            Some(_) if source.status.is_suspended() && !source.is_saving() => {
+                return refused(format!(
+                    "it is {}; fork it from its last checkpoint instead",
+                    source.status.reason
+                ));
+            }
+            Some(ForkMemory::Save) => {
+                if source.status.phase == Phase::Running && source.status.suspension.is_none() {
+                    self.push_sandbox(cause, &source, EventKind::SandboxSuspended, FORK_REASON);
+                }
+                return Ok(self.answer_about(&source, self.state().revision()));
+            }
+            Some(ForkMemory::Copy) if self.state().has_memory_outside_store(&source) => {
+                return refused("it was resumed before its memory was copied; try again".to_owned());
+            }
+            _ => {}
+        }
         let (spec, status) = (&*source.spec, &source.status);
         let name = SandboxName { namespace: spec.name.namespace.clone(), name: fork.name.clone() };
         // A label that was changed after the source's creation must not give the fork another runtime class.
@@ -166,6 +187,9 @@ impl Draft {
         }
         let id = self.attempt(|draft| {
             let mounts = draft.copy_volumes(cause, &source, &create.spec.name, context)?;
+            if fork.memory.is_some() && status.is_suspended_for_fork() {
+                draft.start(&mut cause.consequence(), &source, true, context)?;
+            }
             draft.make_with_mounts(cause, &create, mounts, context)
         })?;
         Ok(self.answer_created(&id))

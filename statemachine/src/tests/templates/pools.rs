@@ -127,7 +127,7 @@ fn instances_give_way_to_a_create_and_do_not_take_its_capacity_back() {
     world.report_all(Phase::Stopping, &ReportedState::Absent);
     world.settle();
     assert_eq!(world.pool("py").ready, 4);
-    world.must(Command::StartSandbox { target: by_name("big"), wait: false, cold: None });
+    world.must(Command::StartSandbox { target: by_name("big"), wait: false, mode: None });
     world.settle();
     assert_eq!((world.named("big").status.phase, world.pool("py").ready), (Phase::Running, 2));
 }

@@ -129,6 +129,68 @@ fn a_fork_has_the_memory_only_if_all_of_it_is_in_the_store() {
 }
 
 #[test]
+fn a_fork_suspends_its_source_and_resumes_it_in_its_own_entry() {
+    let mut world = vm_cluster();
+    world.launch(with_image(with_home("box")));
+    let copy = || fork_step("box", "twin", Some(ForkMemory::Copy));
+    assert!(world.rejects(copy()).contains("before its memory was copied"));
+    world.must(fork_step("box", "twin", Some(ForkMemory::Save)));
+    world.save("box", "k1");
+    let mut kept = world.clone();
+    world.must(copy());
+    assert_eq!((world.place_of("box"), world.memory_of("twin")), ("ALLOCATED a1".into(), Some("k1".into())));
+
+    kept.must(suspend("box"));
+    kept.must(copy());
+    assert!(kept.sandbox("box").status.is_saved(), "a caller has suspended it meanwhile");
+}
+
+#[test]
+fn a_drain_moves_a_running_machine_with_its_memory_if_another_agent_can_restore_it() {
+    let mut world = vm_cluster();
+    world.launch(with_image(with_home("box")));
+    world.must(drain("a1", false));
+    let mut upgraded = world.clone();
+    world.keep_house();
+    let mut full = world.clone();
+    world.save("box", "k1");
+    assert_eq!((world.place_of("box"), world.memory_of("box")), ("ALLOCATED a2".into(), Some("k1".into())));
+    world.must(Command::UncordonAgent(agent_id("a1")));
+    world.must(drain("a2", false));
+    world.keep_house();
+    assert_eq!(world.memory_of("box"), Some("k1".into()), "a restore is waited for");
+
+    upgraded.must(Command::RegisterAgent(Box::new(vm_agent("a2", "q10"))));
+    full.hear("box", ReportedState::SaveFailed { reason: "disk full".into() });
+    for mut world in [upgraded, full] {
+        world.keep_house();
+        assert_eq!(world.place_of("box"), "PENDING a1", "it restarts");
+    }
+}
+
+#[test]
+fn memory_outlasts_an_agent_that_was_lost_before_it_began_the_restore() {
+    let mut world = with_saved_box();
+    world.must(resume("box"));
+    world.must(lose("a1"));
+    world.must(Command::RegisterAgent(Box::new(vm_agent("a1", "q7"))));
+    world.hear("box", ReportedState::Absent);
+    assert_eq!((world.place_of("box"), world.memory_of("box")), ("ALLOCATED a1".into(), Some("k1".into())));
+}
+
+#[test]
+fn a_restored_backup_keeps_only_memory_whose_disks_were_in_the_store() {
+    let mut world = with_saved_box();
+    world.launch(with_image(with_home("late")));
+    world.must(suspend("late"));
+    world.hear("late", saved("k2"));
+    world.upload("late.machine", "m2");
+    world.must(Command::RestoreCluster { cluster_id: Uuid::from_u128(2) });
+    assert_eq!((world.memory_of("box"), world.memory_of("late")), (Some("k1".into()), None));
+    assert_eq!(world.sandbox("late").status.phase_name(), "STOPPED");
+}
+
+#[test]
 fn what_a_machine_has_written_is_rejected_for_containers() {
     let mut world = cluster();
     world.must(Command::RegisterAgent(Box::new(vm_agent("a0", "q7"))));

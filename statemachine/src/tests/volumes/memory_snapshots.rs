@@ -102,6 +102,15 @@ fn a_damaged_or_incompatible_snapshot_is_built_again() {
 }
 
 #[test]
+fn memory_of_a_machine_that_never_ran_is_not_recorded() {
+    let mut world = vm_cluster();
+    world.must(define(template_spec(SandboxOptions::default()), 0));
+    world.keep_house();
+    world.hear(&world.instance(true).unwrap(), saved("k1"));
+    assert_eq!((world.instance(true), world.state.volume_count()), (None, 0));
+}
+
+#[test]
 fn containers_and_templates_that_opt_out_have_no_snapshot() {
     let opt_out = SandboxOptions { no_memory_snapshot: Some(()), ..SandboxOptions::default() };
     for (mut world, options) in [(vm_cluster(), opt_out), (cluster(), SandboxOptions::default())] {

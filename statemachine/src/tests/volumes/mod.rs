@@ -69,7 +69,7 @@ fn resume(text: &str) -> Command {
 }
 
 fn start_cold(text: &str) -> Command {
-    Command::StartSandbox { target: by_name(text), cold: Some(()), wait: false }
+    Command::StartSandbox { target: by_name(text), mode: Some(StartMode::Cold), wait: false }
 }
 
 /// A cluster with the agents a1 and a2, and no store.
@@ -133,11 +133,15 @@ fn stop(text: &str) -> Command {
 }
 
 fn start(text: &str) -> Command {
-    Command::StartSandbox { target: by_name(text), wait: false, cold: None }
+    Command::StartSandbox { target: by_name(text), wait: false, mode: None }
 }
 
 fn fork(source: &str, new: &str) -> Command {
-    let fork = Fork { name: label(new), request_id: "none".parse().unwrap(), ttl: None, wait: None };
+    fork_step(source, new, None)
+}
+
+fn fork_step(source: &str, new: &str, memory: Option<ForkMemory>) -> Command {
+    let fork = Fork { name: label(new), request_id: "none".parse().unwrap(), memory, ttl: None, wait: None };
     Command::ForkSandbox { target: by_name(source), fork: Box::new(fork) }
 }
 

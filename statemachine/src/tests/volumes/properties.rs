@@ -86,7 +86,7 @@ impl Model {
             2 => make(policy(CreateSandbox { wait: Some(SECOND), ..with_mount(text, "data", "/data") })),
             3 => create_volume("data", None, (a % 2 == 0).then_some("golden")),
             4 | 5 => stop(text),
-            6..=8 => Command::StartSandbox { target: by_name(text), wait: b % 2 == 0, cold: None },
+            6..=8 => Command::StartSandbox { target: by_name(text), wait: b % 2 == 0, mode: None },
             9 => Command::ResetSandbox(by_name(text)),
             10 => set_env(text, "K", id),
             11 => terminate(by_name(text)),
@@ -125,6 +125,8 @@ impl Model {
             52..=59 => suspend(text),
             60..=65 => resume(text),
             66 => start_cold(text),
+            67 => fork_step(text, SANDBOXES[b % SANDBOXES.len()], Some(ForkMemory::Save)),
+            68 | 69 => fork_step(text, SANDBOXES[b % SANDBOXES.len()], Some(ForkMemory::Copy)),
             _ => self.agent_acts(state, sandbox?, b)?,
         })
     }

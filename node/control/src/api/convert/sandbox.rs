@@ -4,8 +4,8 @@ use sandkeeper_proto::v1;
 use sandkeeper_statemachine::limits::{check_grace, check_update};
 use sandkeeper_statemachine::{
     Actor, AgentId, CallerId, Command, EnvChange, FailurePolicy, Fork, Mode, Phase, Rejection, Request,
-    Sandbox, SandboxCreated, SandboxId, SandboxName, SandboxRef, SandboxSpec, SandboxUpdate, State, TextMap,
-    Timestamp,
+    Sandbox, SandboxCreated, SandboxId, SandboxName, SandboxRef, SandboxSpec, SandboxUpdate, StartMode,
+    State, TextMap, Timestamp,
 };
 use sandkeeper_transport::address::join_host_port;
 
@@ -145,7 +145,7 @@ pub(crate) fn start(
     let target = target(&mut fields, wire.r#ref.as_ref(), wire.expected_revision);
     let start = target.map(|target| Command::StartSandbox {
         target,
-        cold: wire.cold.then_some(()),
+        mode: wire.cold.then_some(StartMode::Cold),
         wait: wire.wait_for_capacity,
     });
     let caller = retention.caller_id(&mut fields, &wire.request_id);
@@ -173,7 +173,14 @@ pub(crate) fn resume(
     let mut fields = Fields::default();
     let target = target(&mut fields, wire.r#ref.as_ref(), wire.expected_revision);
     let caller = retention.caller_id(&mut fields, &wire.request_id);
-    fields.done().and_then(|()| command(actor, caller, target.map(Command::ResumeSandbox)))
+    let resume = target.map(|target| {
+        if wire.wait_for_capacity {
+            Command::StartSandbox { target, mode: Some(StartMode::Resume), wait: true }
+        } else {
+            Command::ResumeSandbox(target)
+        }
+    });
+    fields.done().and_then(|()| command(actor, caller, resume))
 }
 
 /// Decodes a fork.
@@ -188,6 +195,7 @@ pub(crate) fn fork(
     let fork = Box::new(Fork {
         name: fields.label("name", &wire.name),
         request_id: caller.id.clone(),
+        memory: None,
         ttl: wire.ttl.and_then(|ttl| create::duration(&mut fields, "ttl", &ttl)),
         wait: wire.wait_for_capacity.then_some(DEFAULT_CAPACITY_TIMEOUT_NANOS),
     });

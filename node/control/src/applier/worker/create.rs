@@ -35,6 +35,10 @@ impl Worker {
         let restore = state.saved_memory(sandbox).map(|memory| self.secrets.open_memory(memory)).transpose();
         let (secret_envs, restore) = match (self.secrets.open_all(&sandbox.spec), restore) {
             (Ok(secret_envs), Ok(restore)) => (secret_envs, restore),
+            // This also replaces a golden snapshot whose key was rotated away.
+            (_, Err(reason)) if !sandbox.status.ever_ran => {
+                return self.report(id, generation, ReportedState::MemoryLost { reason });
+            }
             (Err(reason), _) | (_, Err(reason)) => {
                 return self.report(id, generation, ReportedState::StartFailed { reason });
             }
