@@ -1,4 +1,4 @@
-//! The bytes of cluster version 5, which must be read forever. Never regenerate them.
+//! The bytes of cluster versions 5 and 10, which must be read forever. Never regenerate them.
 
 use bytes::Bytes;
 
@@ -7,11 +7,12 @@ use crate::tests::golden::{hex, unhex};
 
 /// One entry with every event and tagged field of the version, and then the chunks of the resulting state.
 const VERSION_5: &str = include_str!("../golden/version-5.hex");
+/// The same for virtual machines and SSH keys.
+const VERSION_10: &str = include_str!("../golden/version-10.hex");
 
-/// The file is replayed rather than decided again, so that reasons can be reworded and decisions improved.
-#[test]
-fn version_5_is_read_and_written_as_ever() {
-    let lines: Vec<_> = VERSION_5.lines().collect();
+/// A file is replayed rather than decided again, so that reasons can be reworded and decisions improved.
+fn replay(file: &str) -> (Entry, State) {
+    let lines: Vec<_> = file.lines().collect();
     let entry = Entry::decode(&Bytes::from(unhex(lines[0]))).unwrap();
     assert_eq!(hex(Entry::new(0, TERM, START, entry.events.to_vec()).encoded()), lines[0]);
     let mut state = State::new();
@@ -19,6 +20,24 @@ fn version_5_is_read_and_written_as_ever() {
     assert_eq!(state.snapshot_chunks().map(|chunk| hex(&chunk)).collect::<Vec<_>>(), lines[1..]);
     let chunks = lines[1..].iter().map(|line| Ok::<_, std::io::Error>(unhex(line)));
     assert!(State::from_snapshot_chunks(chunks).unwrap() == state);
+    (entry, state)
+}
+
+#[test]
+fn version_10_is_read_and_written_as_ever() {
+    let world = World { state: replay(VERSION_10).1, ..World::new() };
+    let phases = ["box", "cold", "team/claimed"].map(|text| world.sandbox(text).status.suspension);
+    assert_eq!(phases, [Some(Suspension::Saved), None, Some(Suspension::Resuming)]);
+    assert_eq!((world.memory_of("box"), world.memory_of("cold")), (Some("k2".into()), None));
+    let snapshot = world.state.volume_snapshot_named(&snapshot_name("snap")).unwrap();
+    assert!(snapshot.checkpoint.as_ref().unwrap().vm_written.is_some());
+    let pool = world.state.pool_status(world.state.template(&name("dev")).unwrap(), START);
+    assert_eq!(pool.memory_snapshot, Some(MemorySnapshot::Ready));
+}
+
+#[test]
+fn version_5_is_read_and_written_as_ever() {
+    let (entry, _) = replay(VERSION_5);
     let kinds = entry.events.iter().map(|event| format!("{:?}", event.kind)).collect::<Vec<_>>();
     // Fields of later versions are absent.
     let later = ["isolation", "secrets", "options", "origin", "job", "vm_written"];
