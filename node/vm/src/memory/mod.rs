@@ -26,7 +26,8 @@ const HEADER: [u8; 12] = *b"SKMEMORY\0\0\0\x01";
 const CHUNK_BYTES: usize = 1 << 20;
 /// The longest stored chunk. zstd adds less than 1% to data that it cannot compress.
 const MAX_SEALED_BYTES: usize = CHUNK_BYTES + CHUNK_BYTES / 100 + MAX_TAG_LEN;
-const COMPRESSION_LEVEL: i32 = 1;
+/// Compared with level 1, this is nearly twice as fast in both directions, and images are an eighth larger.
+const COMPRESSION_LEVEL: i32 = -1;
 
 /// The key of one memory image.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -101,19 +102,15 @@ pub(crate) fn write(mut stream: impl Read, mut image: impl Write) -> io::Result<
 
 /// Passes the stream in `image` to `deliver`, chunk by chunk. Each chunk is authentic, but the stream is complete only
 /// if the result is `Ok`.
-pub(crate) fn read(
-    mut image: impl Read,
-    key: &Key,
-    mut deliver: impl FnMut(Vec<u8>),
-) -> Result<(), ReadError> {
+pub(crate) fn read(mut image: impl Read, key: &Key, mut deliver: impl FnMut(&[u8])) -> Result<(), ReadError> {
     let mut header = [0; HEADER.len()];
     fill(&mut image, &mut header)?;
     if header != HEADER {
-        return Err(ReadError::Damaged("its header or version is unknown".to_owned()));
+        return Err(ReadError::Damaged("its header is wrong, or a newer version has written it".to_owned()));
     }
     let cipher = key.cipher()?;
     let mut decompressor = Decompressor::new()?;
-    let mut buffer = vec![0; MAX_SEALED_BYTES];
+    let (mut buffer, mut plain) = (vec![0; MAX_SEALED_BYTES], vec![0; CHUNK_BYTES]);
     for position in 0.. {
         let damaged = |what: &str| ReadError::Damaged(format!("chunk {position} {what}"));
         let mut length = [0; 4];
@@ -127,7 +124,8 @@ pub(crate) fn read(
         if compressed.is_empty() {
             break;
         }
-        deliver(decompressor.decompress(compressed, CHUNK_BYTES).map_err(|_| damaged("is not valid zstd"))?);
+        let length = decompressor.decompress_to_buffer(compressed, &mut plain[..]);
+        deliver(&plain[..length.map_err(|_| damaged("is not valid zstd"))?]);
     }
     if image.read(&mut [0])? > 0 {
         return Err(ReadError::Damaged("it has data after its end".to_owned()));

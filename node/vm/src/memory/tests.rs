@@ -8,7 +8,7 @@ fn image_of(stream: &[u8]) -> (Vec<u8>, Key) {
 
 fn stream_of(image: &[u8], key: &Key) -> Result<Vec<u8>, ReadError> {
     let mut stream = Vec::new();
-    read(image, key, |chunk| stream.extend(chunk)).map(|()| stream)
+    read(image, key, |chunk| stream.extend_from_slice(chunk)).map(|()| stream)
 }
 
 #[track_caller]
@@ -28,6 +28,11 @@ fn streams_round_trip_with_a_new_key_each() {
     assert!(!image.windows(6).any(|window| window == b"secret"));
     assert_damaged(&image, &other);
     assert_eq!(format!("{key:?}"), "Key(..)");
+}
+
+#[test]
+fn an_image_of_version_1_stays_readable() {
+    assert_eq!(stream_of(include_bytes!("version-1.bin"), &Key([7; 32])).unwrap(), b"some memory");
 }
 
 #[test]

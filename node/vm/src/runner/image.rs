@@ -8,8 +8,6 @@ use std::fs::File;
 use std::io::{self, ErrorKind, PipeWriter, Seek, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
-use std::sync::mpsc;
-use std::thread;
 use std::time::Duration;
 
 use tokio::task::{JoinHandle, spawn_blocking};
@@ -21,9 +19,6 @@ use super::spec::remove_if_present;
 use crate::context::Context;
 use crate::memory::{self, Key, ReadError};
 use crate::qemu::{MIB, Qmp};
-
-/// How many chunks of 1 MiB are decrypted ahead, while QEMU starts.
-const CHUNKS_AHEAD: usize = 32;
 
 /// How long saving or loading a guest's memory may take.
 pub(super) fn transfer_timeout(memory_bytes: u64) -> Duration {
@@ -41,11 +36,7 @@ pub(super) fn load(path: &Path, key: Key, mut qemu: PipeWriter) -> JoinHandle<Re
             Ok(image) if image.metadata().is_ok_and(|metadata| metadata.len() == 0) => return Err(missing()),
             Ok(image) => image,
         };
-        let (sender, chunks) = mpsc::sync_channel::<Vec<u8>>(CHUNKS_AHEAD);
-        // It ends when the sender is dropped or QEMU exits.
-        let feed = move || chunks.iter().try_for_each(|chunk| qemu.write_all(&chunk));
-        thread::Builder::new().spawn(feed).map_err(|error| StartError::Host(error.to_string()))?;
-        memory::read(image, &key, |chunk| drop(sender.send(chunk))).map_err(|error| match error {
+        memory::read(image, &key, |chunk| drop(qemu.write_all(chunk))).map_err(|error| match error {
             ReadError::Damaged(_) => StartError::MemoryLost(error.to_string()),
             ReadError::Io(_) => StartError::Host(error.to_string()),
         })
@@ -56,9 +47,12 @@ pub(super) fn load(path: &Path, key: Key, mut qemu: PipeWriter) -> JoinHandle<Re
 pub(super) async fn discard(path: &Path) -> io::Result<File> {
     let path = path.to_owned();
     let replace = move || {
+        let old = File::open(&path);
         remove_if_present(&path)?;
         let file = File::options().write(true).create_new(true).mode(0o600).open(&path)?;
         File::open(path.parent().unwrap_or(Path::new("/")))?.sync_all()?;
+        // Closing a deleted file frees its blocks, which the guest need not wait for.
+        spawn_blocking(move || drop(old));
         io::Result::Ok(file)
     };
     spawn_blocking(replace).await?.cannot("delete the memory image")

@@ -127,4 +127,19 @@ mod tests {
         recorder.file.write_all(br#"{"end":{"saved":[1,2"#).unwrap();
         assert_eq!(read(), Record { memory_consumed: true, started: true, end: None });
     }
+
+    /// Runners outlive upgrades of the agent.
+    #[test]
+    fn the_names_of_ends_are_unchanged() {
+        let key = vec![7; 32];
+        let ends = serde_json::json!([
+            { "exited": { "code": 1, "out_of_memory": false } },
+            { "saved": key },
+            { "not_started": { "host": "a" } },
+            { "not_started": { "guest": { "reason": "a", "program_not_found": true } } },
+            { "not_started": { "memory_lost": "a" } },
+            { "crashed": { "reason": "a", "out_of_memory": true } },
+        ]);
+        assert_eq!(serde_json::json!(Vec::<End>::deserialize(&ends).unwrap()), ends);
+    }
 }
