@@ -21,7 +21,7 @@ async fn manual_ssh_login_latency() {
     let host_key = generate_key(cluster, "host", "ed25519").await;
     gateways.serve_ssh(&format!("--ssh-template=box --ssh-host-key-file={}", host_key.display())).await;
     let template =
-        format!("template create box --image {IMAGE} --home 64MiB --warm-min 1 --warm-max 1 --grace 0s");
+        format!("template create box --image {IMAGE} --home-size 64MiB --warm-min 1 --warm-max 1 --grace 0s");
     cluster.cli(&format!("{template} -- exec sleep 86400")).await;
     let ada = Person::registered(cluster, gateways, "ada").await;
 
@@ -50,8 +50,8 @@ async fn manual_ssh_login_latency() {
         let ended = person.try_run("-oKexAlgorithms=curve25519-sha256", "true").await;
         assert_eq!((ended.code, &*ended.stderr), (Some(0), ""));
     };
-    let (mut baseline, mut first, mut later) = (Vec::new(), Vec::new(), Vec::new());
-    for _ in 0..ROUNDS {
+    // No login is timed while the pool is being refilled.
+    let is_warm = async || {
         eventually("an instance is warm", || async {
             let target = v1::TemplateRef { name: "box".into(), ..Default::default() };
             let found = cluster.client().get_template(target, v1::ReadOptions::default()).await.unwrap();
@@ -62,8 +62,13 @@ async fn manual_ssh_login_latency() {
                 .ok_or("none is ready".to_owned())
         })
         .await;
+    };
+    let (mut baseline, mut first, mut later) = (Vec::new(), Vec::new(), Vec::new());
+    for _ in 0..ROUNDS {
+        is_warm().await;
         baseline.push(seconds(login(&local)).await);
         first.push(seconds(login(&ada)).await);
+        is_warm().await;
         later.push(seconds(login(&ada)).await);
         ada.run("remove default").await;
     }

@@ -5,3 +5,4 @@ mod channels;
 mod harness;
 mod latency;
 mod logins;
+mod vms;

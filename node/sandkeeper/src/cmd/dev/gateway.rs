@@ -149,8 +149,8 @@ fn ssh_banner(layout: &Layout, program: &str, image: &str) -> Option<String> {
     let (v1::TemplateRef { namespace, name }, address) =
         (layout.ssh.ssh_template.as_ref()?, ssh_address(layout)?);
     let namespace = if namespace == "default" { String::new() } else { format!(" -n {namespace}") };
-    // Only root has volumes, and a virtual machine needs one to be saved.
-    let home = if image.is_empty() { "" } else { " --home 1GiB" };
+    // Agents that run images have volumes. A virtual machine needs one to be saved.
+    let home = if image.is_empty() { "" } else { " --home" };
     let add_key = if layout.ssh.has_open_signup() {
         String::new()
     } else {
