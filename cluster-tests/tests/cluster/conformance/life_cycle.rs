@@ -5,7 +5,7 @@ use sandkeeper_client::v1::Phase;
 use tokio::net::TcpStream;
 
 use super::network::{ALLOWED, page};
-use super::subject::Subject;
+use super::subject::{Runtime, Subject};
 
 /// Serves its home, and becomes ready a second later. The file `allocate` makes it allocate 1 GiB.
 const WEB: &str = r#"
@@ -19,9 +19,11 @@ const WEB: &str = r#"
 "#;
 
 pub async fn web_is_running_once_its_probe_passes(subject: &Subject<'_>) {
+    subject.cli("volume create data --size 16MiB").await;
+    let disk = if subject.runtime == Runtime::Process { "" } else { "--disk 32MiB" };
     let flags = format!(
         "--home-size 16MiB -e GREETING=hello -p 8080 --ready-http 8080/ready --ready-period 100ms --grace 50s \
-         --egress-allow {ALLOWED}"
+         --egress-allow {ALLOWED} --volume data:/mnt {disk}"
     );
     subject.create("web", &flags, WEB).await;
     assert_eq!(page(&subject.get("web").await.endpoints[0], "/ready").await.unwrap(), "ready\n");
@@ -45,16 +47,23 @@ pub async fn web_survives_a_restart_of_the_agent(subject: &mut Subject<'_>) {
     assert_eq!(subject.cli("logs web").await, "out\nerr\n");
 }
 
-pub async fn a_stop_is_graceful_and_keeps_the_home(subject: &Subject<'_>) {
+pub async fn a_stop_is_graceful_and_keeps_the_volumes(subject: &Subject<'_>) {
     let full = subject.try_cli("exec web -- dd if=/dev/zero of=/home/agent/big bs=1M count=20").await;
     assert!(full.stderr.contains("No space left on device"), "{full:#?}");
-    subject.exec("web", "rm /home/agent/big").await;
+    subject.exec("web", "rm /home/agent/big; echo named > /mnt/file").await;
+    let has_disk = subject.runtime != Runtime::Process;
+    if has_disk {
+        subject.exec("web", "echo disk > /etc/installed").await;
+    }
 
     subject.cli("stop web --wait").await;
     subject.cli("start web").await;
     subject.reaches("web", Phase::Running).await;
     let kept = subject.exec("web", "cd /home/agent; cat stopped starts; wc -c < copy/data").await;
     assert_eq!(kept, "graceful\nstarted\nstarted\n1500000");
+    if has_disk {
+        assert_eq!(subject.exec("web", "cat /etc/installed").await, "disk");
+    }
 }
 
 pub async fn the_memory_limit_holds(subject: &Subject<'_>) {
@@ -62,6 +71,7 @@ pub async fn the_memory_limit_holds(subject: &Subject<'_>) {
     subject.try_cli("exec web -- touch /home/agent/allocate").await;
     let failed = subject.reaches("web", Phase::Failed).await;
     assert!(failed.reason.contains("out of memory") && failed.exit_code == Some(137), "{failed:#?}");
+    subject.terminate_all().await;
 }
 
 /// Starts two sandboxes without volumes, with the other kinds of probe.
@@ -89,10 +99,13 @@ pub async fn freeze_counter(subject: &Subject<'_>) -> String {
     subject.cli("logs counter").await
 }
 
-pub async fn a_job_without_a_network_has_its_exit_code(subject: &Subject<'_>) {
-    let script = "sleep 1; echo interfaces: $(busybox ip -o address | cut -d' ' -f2 | uniq); exit 7";
-    let ended = subject.try_cli(&format!("run {} --network none -- {script}", subject.flags())).await;
-    assert_eq!((ended.code, ended.stdout.as_str()), (Some(7), "interfaces: lo\n"), "{ended:#?}");
+/// The job has no network, and reads the volume that `web` has written.
+pub async fn a_job_has_its_output_and_exit_code(subject: &Subject<'_>) {
+    let script = "sleep 1; busybox ip -o address | cut -d' ' -f2 | uniq; cat /mnt/file; \
+                  touch /mnt/file 2>&1 | grep -o Read-only; exit 7";
+    let line = format!("run {} --network none --volume data:/mnt:ro -- {script}", subject.flags());
+    let ended = subject.try_cli(&line).await;
+    assert_eq!((ended.code, ended.stdout.as_str()), (Some(7), "lo\nnamed\nRead-only\n"), "{ended:#?}");
 }
 
 pub async fn counter_stood_still_and_continues(subject: &Subject<'_>, frozen_log: &str) {

@@ -63,12 +63,12 @@ async fn conforms(cluster: &mut Cluster, runtime: Runtime) {
     network::egress_rules_hold(&subject).await;
     life_cycle::web_survives_a_restart_of_the_agent(&mut subject).await;
     network::ports_are_published_and_forwarded(&subject).await;
-    life_cycle::a_stop_is_graceful_and_keeps_the_home(&subject).await;
+    life_cycle::a_stop_is_graceful_and_keeps_the_volumes(&subject).await;
     life_cycle::the_memory_limit_holds(&subject).await;
 
     life_cycle::start_counter_and_brief(&subject).await;
     let frozen_log = life_cycle::freeze_counter(&subject).await;
-    life_cycle::a_job_without_a_network_has_its_exit_code(&subject).await;
+    life_cycle::a_job_has_its_output_and_exit_code(&subject).await;
     life_cycle::counter_stood_still_and_continues(&subject, &frozen_log).await;
     life_cycle::expiry_and_leases_hold_without_the_agent(&mut subject).await;
 
