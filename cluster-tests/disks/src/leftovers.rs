@@ -87,7 +87,8 @@ impl Leftovers {
 }
 
 pub(crate) fn mounts() -> Vec<Mount> {
-    let table = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
+    // A test's thread may have a mount namespace of its own.
+    let table = fs::read_to_string("/proc/thread-self/mounts").unwrap_or_default();
     let parse = |line: &str| {
         let mut fields = line.split(' ').map(|field| field.replace("\\040", " "));
         Some(Mount { source: fields.next()?.into(), target: fields.next()?.into(), kind: fields.next()? })

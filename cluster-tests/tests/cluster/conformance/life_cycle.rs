@@ -1,7 +1,7 @@
 //! Starts, stops, limits and failures.
 
 use cluster_tests::eventually;
-use sandkeeper_client::v1::Phase;
+use sandkeeper_client::v1::{Phase, Sandbox};
 use tokio::net::TcpStream;
 
 use super::network::{ALLOWED, page};
@@ -120,25 +120,32 @@ pub async fn counter_stood_still_and_continues(subject: &Subject<'_>, frozen_log
     assert!(complete.lines().zip(1..).all(|(line, number)| line.parse() == Ok(number)), "{log}");
 }
 
-pub async fn expiry_and_leases_hold_without_the_agent(subject: &mut Subject<'_>) {
-    let sandboxes = [subject.get("counter").await, subject.get("brief").await];
-    // The command warns unless the agent has confirmed the update.
-    for update in ["counter --failure-policy auto-recreate --recovery-timeout 5s", "brief --ttl 5s"] {
-        eventually("the agent confirms the update", || async {
-            let ended = subject.try_cli(&format!("update {update}")).await;
-            if ended.stderr.is_empty() { Ok(()) } else { Err(ended.stderr) }
-        })
-        .await;
-    }
+/// A published port stays open for as long as its sandbox exists.
+async fn has_ended(sandbox: &Sandbox) {
+    eventually(&format!("{} has ended", sandbox.name), || async {
+        let connected = TcpStream::connect(&sandbox.endpoints[0]).await;
+        if connected.is_err() { Ok(()) } else { Err("its port is open".to_owned()) }
+    })
+    .await;
+}
+
+pub async fn brief_expires(subject: &Subject<'_>) {
+    let brief = subject.get("brief").await;
+    subject.cli("update brief --ttl 1s").await;
+    has_ended(&brief).await;
+    subject.cli("wait brief --for gone --deadline 1m").await;
+}
+
+pub async fn a_lease_ends_without_the_agent(subject: &mut Subject<'_>) {
+    let counter = subject.get("counter").await;
+    subject.cli("update counter --failure-policy auto-recreate --recovery-timeout 5s").await;
+    eventually("the agent confirms the lease", || async {
+        let history = subject.cli("history counter -o json").await;
+        if history.contains("LEASE_CONFIRMED") { Ok(()) } else { Err(history) }
+    })
+    .await;
     subject.cluster.kill_agent(0);
-    for sandbox in &sandboxes {
-        // A port stays open for as long as its sandbox exists.
-        eventually(&format!("{} has ended", sandbox.name), || async {
-            let connected = TcpStream::connect(&sandbox.endpoints[0]).await;
-            if connected.is_err() { Ok(()) } else { Err("its port is open".to_owned()) }
-        })
-        .await;
-    }
+    has_ended(&counter).await;
     subject.cli("terminate counter").await;
     subject.cluster.start_agent(0);
 }

@@ -45,8 +45,8 @@ fn the_qemu_runtime_conforms() {
 }
 
 async fn conforms(cluster: &mut Cluster, runtime: Runtime) {
-    let world = network::World::start();
-    cluster.agents[0].flags.extend(world.agent_flags());
+    let _world = network::World::start();
+    cluster.agents[0].flags.extend(network::World::agent_flags());
     cluster.start_all().await;
     let mut subject = Subject { cluster, runtime };
     unsupported_requests_are_refused(&subject).await;
@@ -70,7 +70,8 @@ async fn conforms(cluster: &mut Cluster, runtime: Runtime) {
     let frozen_log = life_cycle::freeze_counter(&subject).await;
     life_cycle::a_job_has_its_output_and_exit_code(&subject).await;
     life_cycle::counter_stood_still_and_continues(&subject, &frozen_log).await;
-    life_cycle::expiry_and_leases_hold_without_the_agent(&mut subject).await;
+    life_cycle::brief_expires(&subject).await;
+    life_cycle::a_lease_ends_without_the_agent(&mut subject).await;
 
     cluster.terminate_all().await;
     cluster.wait_no_volume_mounts().await;

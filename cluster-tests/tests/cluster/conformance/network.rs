@@ -42,7 +42,7 @@ impl World {
     }
 
     /// The flags that give an agent's sandboxes egress.
-    pub fn agent_flags(&self) -> [String; 2] {
+    pub fn agent_flags() -> [String; 2] {
         ["--network-nat".to_owned(), format!("--network-dns={ALLOWED}")]
     }
 }

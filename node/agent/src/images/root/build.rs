@@ -2,10 +2,12 @@
 
 use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, ErrorKind, Read as _};
+use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use containerd_api::types::Mount;
+use nix::sys::statvfs::statvfs;
 use sha2::{Digest as _, Sha256};
 use tokio_util::sync::CancellationToken;
 
@@ -13,6 +15,7 @@ use super::cache::Workspace;
 use super::error::RootImageError;
 use super::mount::mount;
 use super::normalize::normalize;
+use crate::images::free_space::{LEFT_TO_OTHERS, MIB};
 use crate::images::manifest::digest_of;
 
 /// The longest that a build may take.
@@ -50,13 +53,23 @@ pub(super) fn build(
     let check = || match (cancelled.is_cancelled(), started.elapsed() > TIMEOUT) {
         (true, _) => Err(io::Error::other("cancelled")),
         (_, true) => Err(io::Error::other(format!("timed out after {TIMEOUT:?}"))),
-        _ => Ok(()),
+        // The mount point shows the disk of the snapshot.
+        _ => [workspace.path(), &workspace.mount_point()].into_iter().try_for_each(has_space),
     };
     let failed = |step: &'static str| move |error| RootImageError::Build(format!("{step}: {error}"));
     mount(snapshot, &workspace.mount_point()).map_err(failed("mounting the layers"))?;
     normalize(&workspace.mount_point(), check).map_err(failed("reading the layers"))?;
     run(workspace, check).map_err(failed(TOOL))?;
     digest(workspace, check).map_err(failed("computing its digest"))
+}
+
+/// The size of a root image is only estimated in advance.
+fn has_space(path: &Path) -> io::Result<()> {
+    let disk = statvfs(path)?;
+    if disk.blocks_available().saturating_mul(disk.fragment_size()) >= LEFT_TO_OTHERS {
+        return Ok(());
+    }
+    Err(io::Error::other(format!("less than {} MiB of disk space is left", LEFT_TO_OTHERS / MIB)))
 }
 
 fn command(workspace: &Workspace, flags: &[&str]) -> Command {

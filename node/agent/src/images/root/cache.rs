@@ -140,6 +140,10 @@ impl Cache {
 pub(super) struct Workspace(PathBuf);
 
 impl Workspace {
+    pub(super) fn path(&self) -> &Path {
+        &self.0
+    }
+
     /// An empty directory for the image's files.
     pub(super) fn mount_point(&self) -> PathBuf {
         self.0.join(MOUNT_POINT)

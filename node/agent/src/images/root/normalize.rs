@@ -4,6 +4,7 @@
 //!   the time of the newest file below it.
 //! - containerd sets a file's extended attributes in random order, and the root image keeps their order.
 
+use std::collections::HashMap;
 use std::fs;
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
@@ -28,6 +29,8 @@ struct Directory {
 /// Normalizes the tree at `root`, without following symbolic links. `check` can abort the walk.
 pub(super) fn normalize(root: &Path, check: impl Fn() -> io::Result<()>) -> io::Result<()> {
     let mut buffer = vec![0; MAX_XATTR];
+    // Changing a file copies it to the upper layer under one name. Its other names are linked to that copy.
+    let mut copies = HashMap::<(u64, u64), PathBuf>::new();
     // Parents precede their children. Recursion would let an image overflow the stack.
     let mut directories = vec![Directory { path: root.to_owned(), parent: 0, newest: 0 }];
     let mut index = 0;
@@ -36,7 +39,14 @@ pub(super) fn normalize(root: &Path, check: impl Fn() -> io::Result<()>) -> io::
         for entry in fs::read_dir(&directories[index].path)?.collect::<io::Result<Vec<_>>>()? {
             check()?;
             let (path, metadata) = (entry.path(), entry.metadata()?);
-            sort_xattrs(&path, &mut buffer)?;
+            let inode = (metadata.dev(), metadata.ino());
+            let is_linked = !metadata.is_dir() && metadata.nlink() > 1;
+            if let Some(copy) = copies.get(&inode).filter(|_| is_linked) {
+                fs::remove_file(&path)?;
+                fs::hard_link(copy, &path)?;
+            } else if sort_xattrs(&path, &mut buffer)? && is_linked {
+                copies.insert(inode, path.clone());
+            }
             if metadata.is_dir() {
                 directories.push(Directory { path, parent: index, newest: 0 });
             } else {
@@ -57,8 +67,8 @@ pub(super) fn normalize(root: &Path, check: impl Fn() -> io::Result<()>) -> io::
     Ok(())
 }
 
-/// Sets the extended attributes of a file again in the order of their names, if it has several.
-fn sort_xattrs(path: &Path, buffer: &mut [u8]) -> io::Result<()> {
+/// Sets the extended attributes of a file again in the order of their names, if it has several. Returns whether it has.
+fn sort_xattrs(path: &Path, buffer: &mut [u8]) -> io::Result<bool> {
     let length = match llistxattr(path, &mut *buffer) {
         Err(Errno::NOTSUP) => 0,
         length => length?,
@@ -68,7 +78,7 @@ fn sort_xattrs(path: &Path, buffer: &mut [u8]) -> io::Result<()> {
     let mut names: Vec<Vec<u8>> =
         names.filter(|name| !name.is_empty() && *name != b"security.selinux").map(<[u8]>::to_vec).collect();
     if names.len() < 2 {
-        return Ok(());
+        return Ok(false);
     }
     names.sort();
     let mut values = Vec::new();
@@ -80,5 +90,5 @@ fn sort_xattrs(path: &Path, buffer: &mut [u8]) -> io::Result<()> {
     for (name, value) in names.iter().zip(values) {
         lsetxattr(path, name.as_slice(), &value, XattrFlags::empty())?;
     }
-    Ok(())
+    Ok(true)
 }

@@ -34,6 +34,9 @@ fn layers() -> Vec<Vec<u8>> {
     let names = names.map(|name| format!("SCHILY.xattr.{name}"));
     first.append_pax_extensions(names.iter().map(|name| (name.as_str(), &CAPABILITY[..]))).unwrap();
     first.append_data(&mut header(EntryType::Regular, 0o755, 4), "usr/bin/ping", &b"ping"[..]).unwrap();
+    // Unpacking a link changes the owner of its file, which drops the capabilities.
+    first.append_pax_extensions(names.iter().map(|name| (name.as_str(), &CAPABILITY[..]))).unwrap();
+    first.append_link(&mut header(EntryType::Link, 0o755, 0), "sbin/ping", "usr/bin/ping").unwrap();
     let mut layers = vec![first.into_inner().unwrap(), tar(&[("etc/.wh.removed".to_owned(), Vec::new())])];
     layers.extend((0..50).map(|number| tar(&[(format!("usr/lib/{number}"), vec![number])])));
     layers
@@ -91,6 +94,7 @@ fn root_images_are_reproducible_and_keep_metadata() {
         assert_eq!(fs::read_link(root.join("bin")).unwrap(), Path::new("/usr/bin"));
         assert_eq!(fs::read_dir(root.join("etc")).unwrap().count(), 0);
         assert_eq!(fs::read_dir(root.join("usr/lib")).unwrap().count(), 50);
+        assert_eq!(fs::metadata(root.join("sbin/ping")).unwrap().nlink(), 2);
         let mut value = [0; 20];
         rustix::fs::getxattr(root.join("usr/bin/ping"), "security.capability", &mut value[..]).unwrap();
         assert_eq!(value, CAPABILITY);
