@@ -11,13 +11,16 @@ use futures::future::join_all;
 use parking_lot::Mutex;
 use sandkeeper_client::{Client, v1};
 use tokio::sync::Notify;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::boxes::reference;
 use crate::wake::wake;
 
 /// A box is touched four times per idle timeout, and at least this often.
 const LONGEST_INTERVAL: Duration = Duration::from_secs(30);
+/// A box is also touched this soon after each use. A resume that overtakes the agent's freeze is followed by another suspend,
+/// and a session that was opened in between would hang.
+const LATE_CHECK: Duration = Duration::from_secs(1);
 /// The deadline of one touch.
 const TOUCH_DEADLINE: Duration = Duration::from_secs(5);
 
@@ -26,7 +29,7 @@ const TOUCH_DEADLINE: Duration = Duration::from_secs(5);
 pub(super) struct Awake {
     /// By sandbox id.
     held: Mutex<BTreeMap<String, Held>>,
-    added: Notify,
+    used: Notify,
 }
 
 #[derive(Clone)]
@@ -46,9 +49,8 @@ impl Awake {
         let timeout = sandbox.idle.and_then(|idle| Duration::try_from(idle.timeout?).ok());
         let Some(timeout) = timeout else { return };
         let held = Held { target: reference(sandbox), interval: LONGEST_INTERVAL.min(timeout / 4) };
-        if self.held.lock().insert(sandbox.sandbox_id.clone(), held).is_none() {
-            self.added.notify_one();
-        }
+        self.held.lock().insert(sandbox.sandbox_id.clone(), held);
+        self.used.notify_one();
     }
 
     pub(super) fn holds(&self, sandbox: &v1::Sandbox) -> bool {
@@ -58,14 +60,15 @@ impl Awake {
     /// Run this for as long as the connection is open.
     pub(super) async fn keep(&self, client: &Client) -> Infallible {
         loop {
-            let interval = self.all().iter().map(|held| held.interval).min();
-            let was_added =
-                timeout(interval.unwrap_or(LONGEST_INTERVAL), self.added.notified()).await.is_ok();
-            // The first box was just used, and only needs the timer.
-            if interval.is_some() || !was_added {
-                join_all(self.all().into_iter().map(|held| self.renew(client, held.target))).await;
+            if timeout(self.interval(), self.used.notified()).await.is_ok() {
+                sleep(self.interval().min(LATE_CHECK)).await;
             }
+            join_all(self.all().into_iter().map(|held| self.renew(client, held.target))).await;
         }
+    }
+
+    fn interval(&self) -> Duration {
+        self.held.lock().values().map(|held| held.interval).min().unwrap_or(LONGEST_INTERVAL)
     }
 
     /// Makes the idle timeouts count from now.

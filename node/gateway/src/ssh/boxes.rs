@@ -14,6 +14,8 @@ use super::config::SshConfig;
 
 /// Its value is the id of the key that owns a box.
 const KEY_LABEL: &str = "sandkeeper/ssh-key";
+/// How long a removal waits until the box no longer counts against the quota.
+const REMOVE_WAIT: Duration = Duration::from_secs(10);
 
 /// The boxes of one key.
 pub(super) struct Boxes {
@@ -60,6 +62,11 @@ impl Boxes {
 
     pub(super) fn key(&self) -> &v1::SshKey {
         &self.key
+    }
+
+    /// Whether the user may expect a namespace of their own, although somebody has registered their key for another.
+    pub(super) fn has_unexpected_namespace(&self) -> bool {
+        self.config.signup_quota.is_some() && !self.key.signed_up
     }
 
     /// The start of the names of this key's sandboxes.
@@ -143,8 +150,14 @@ impl Boxes {
 
     pub(super) async fn remove(&self, name: &BoxName) -> Result<(), BoxError> {
         let sandbox = self.find(name).await?.ok_or_else(|| BoxError::NotFound(name.clone()))?;
-        let request = v1::TerminateSandboxRequest { r#ref: Some(reference(&sandbox)), ..Default::default() };
+        let request = v1::TerminateSandboxRequest {
+            r#ref: Some(reference(&sandbox)),
+            termination_grace: Some(prost_types::Duration::default()),
+            ..Default::default()
+        };
         self.client.terminate(request).await?;
+        // The box is removed even if its agent is slow to confirm that.
+        let _ = self.client.with_deadline(REMOVE_WAIT).wait(reference(&sandbox), [v1::Phase::Gone]).await;
         Ok(())
     }
 }

@@ -13,7 +13,7 @@ Usage: ssh HOST [COMMAND]
 Without a command, you get a shell in your default box, which is created or woken first.
 
   spinup NAME             Create the box NAME, or wake it
-  spinup NAME --cold      Start it with its files, and discard its saved memory
+  spinup NAME --cold      Restart it, and keep only the files on its volumes
   connect NAME [COMMAND]  Run a command in it, or a shell (use ssh -t)
   remove NAME             Delete it with all of its files
   list                    List your boxes

@@ -49,7 +49,7 @@ pub(super) struct Start<'a> {
     pub(super) name: &'a BoxName,
     /// Create the box if it does not exist.
     pub(super) create: bool,
-    /// Discard its saved memory.
+    /// Restart it without its memory.
     pub(super) cold: bool,
     /// Where progress is printed.
     pub(super) output: Option<&'a Output>,
@@ -90,7 +90,7 @@ impl Start<'_> {
                     create = false;
                     self.advance(sandbox, &mut attempts).await
                 }
-                None if create => self.boxes.create(self.name, START_TIMEOUT).await,
+                None if create => self.create().await,
                 None => return Err(BoxError::NotFound(self.name.clone())),
             };
             match step {
@@ -106,6 +106,21 @@ impl Start<'_> {
         }
     }
 
+    async fn create(&self) -> Result<Option<v1::Sandbox>, BoxError> {
+        let created = self.boxes.create(self.name, START_TIMEOUT).await?;
+        if let (Some(sandbox), Some(output), true) =
+            (&created, self.output, self.boxes.has_unexpected_namespace())
+        {
+            let (name, namespace) = (self.name, &sandbox.namespace);
+            report(
+                output,
+                &format!("created box {name} in namespace {namespace}, whose tokens can access it"),
+            )
+            .await;
+        }
+        Ok(created)
+    }
+
     /// Takes one step, and returns the sandbox as it is afterwards.
     async fn advance(
         &self,
@@ -115,6 +130,12 @@ impl Start<'_> {
         let (name, has_memory) = (self.name, !sandbox.saved_on_machine.is_empty());
         let discards_memory = self.cold && has_memory;
         match sandbox.phase() {
+            Phase::Running | Phase::Suspended if self.cold && !has_memory && !attempts.has_started => {
+                let (r#ref, expected_revision) = (Some(reference(&sandbox)), sandbox.revision);
+                let request = v1::StopSandboxRequest { r#ref, expected_revision, ..Default::default() };
+                self.boxes.client().stop(request).await?;
+                Ok(None)
+            }
             Phase::Running if attempts.has_started || self.awake.holds(&sandbox) => Ok(Some(sandbox)),
             Phase::Running => {
                 // The agent may just have reported the box as idle. The touch withdraws that report, and the resume, which
@@ -172,7 +193,7 @@ impl Start<'_> {
     ) -> Result<Option<v1::Sandbox>, BoxError> {
         let started = self.start(sandbox).await.map_err(|error| self.refused(sandbox, error))?;
         let has_memory = !sandbox.saved_on_machine.is_empty();
-        if let Some(output) = self.output.filter(|_| !has_memory && !sandbox.idle_timed_out) {
+        if let Some(output) = self.output.filter(|_| !(has_memory || sandbox.idle_timed_out || self.cold)) {
             let what = match sandbox.phase() {
                 _ if attempts.was_restore => "has lost its memory",
                 Phase::Failed => "has failed",

@@ -12,7 +12,7 @@ use sandkeeper_client::{PortReader, PortWriter, v1};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-use super::awake::Awake;
+use super::awake::{Awake, touch};
 use super::boxes::{BoxError, Boxes, reference};
 use super::channels::{self, Output, Request, Session, Target};
 use super::commands::{BoxName, Command, HELP};
@@ -70,6 +70,7 @@ impl User {
             sleep(FIRST_CHANNEL_WAIT).await;
             while !self.has_opened_channel.load(Ordering::Relaxed) {
                 if let Ok(Some(sandbox)) = self.boxes().find(&self.selected).await {
+                    let _ = touch(self.boxes().client(), reference(&sandbox)).await;
                     return self.awake.hold(&sandbox);
                 }
                 sleep(LOOK_INTERVAL).await;

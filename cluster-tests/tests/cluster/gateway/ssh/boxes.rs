@@ -45,6 +45,8 @@ async fn commands_manage_boxes_and_a_login_starts_them_from_any_phase() {
     let work = ada.sandbox(&cluster, "work").await;
     cluster.cli(&format!("suspend {}", work.name)).await;
     assert_eq!(ada.run("connect work cat note").await, "a  b\n");
+    ada.run("spinup work --cold").await;
+    assert_eq!(reaches(&cluster, &work, Phase::Running).await.generation, 2);
     ada.try_run("", "connect work touch exit").await;
     reaches(&cluster, &work, Phase::Failed).await;
     let ended = ada.try_run("", "connect work echo again").await;

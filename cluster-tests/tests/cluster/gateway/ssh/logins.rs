@@ -53,10 +53,15 @@ async fn with_open_signup_each_key_gets_exactly_one_box() {
 
     twin.run("spinup second").await;
     twin.fails("", "spinup third", 255, "quota").await;
+    twin.run("remove second").await;
+    twin.run("spinup third").await;
 
     // The second gateway has signed up at most one key, and the first one 11 or 12.
     person("last".into()).await.try_run("", "whoami").await;
     person("late".into()).await.fails("", "whoami", 255, "too many new keys").await;
+
+    let tenant = Person::registered(&cluster, &gateways, "tenant").await;
+    assert!(tenant.try_run("", "true").await.stderr.contains("created box default in namespace default"));
     cluster.terminate_all().await;
 }
 

@@ -14,6 +14,7 @@ use super::launcher::{EXIT_WITH_PARENT, Program, quoted};
 use super::layout::Layout;
 use super::ports::is_free;
 use super::security::kept_token;
+use crate::cmd::gateway::OPEN_SIGNUP_WARNING;
 use crate::error::CliError;
 
 /// The name of the process, of its log and of its directory.
@@ -156,11 +157,13 @@ fn ssh_banner(layout: &Layout, program: &str, image: &str) -> Option<String> {
     } else {
         format!("  {program} ssh-key add ~/.ssh/id_ed25519.pub\n")
     };
+    let is_public = layout.ssh.has_open_signup() && !address.ip().to_canonical().is_loopback();
+    let warning = if is_public { format!("Warning: {OPEN_SIGNUP_WARNING}.\n") } else { String::new() };
     let host = if address.ip().is_unspecified() { Ipv4Addr::LOCALHOST.into() } else { address.ip() };
     Some(format!(
         "For a box of your own, create the template and log in:\n  \
          {program} template create {name}{namespace}{image}{home} --warm-min 1 -- sleep infinity\n\
-         {add_key}  ssh -p {} {host}\n\n",
+         {add_key}  ssh -p {} {host}\n{warning}\n",
         address.port()
     ))
 }

@@ -31,6 +31,9 @@ const MAX_SECRET_BYTES: u64 = 64 * 1024;
 /// The deadline of each attempt to reach the cluster at the start, and the pause after it.
 const ATTEMPT_DEADLINE: Duration = Duration::from_secs(3);
 const ATTEMPT_PAUSE: Duration = Duration::from_millis(200);
+/// For a gateway that offers SSH signup beyond loopback.
+pub const OPEN_SIGNUP_WARNING: &str = "anybody who reaches the SSH port can run programs in a box; unless the cluster is \
+    secured and the template has an image, they can take over its machines";
 const HOW_TO_AUTHENTICATE: &str = "create a token with `sandkeeper token create gateway --role gateway > gateway.token`, \
     and pass it with --token-file";
 
@@ -110,6 +113,9 @@ async fn bind_ssh(settings: Option<(SocketAddr, SshConfig)>) -> Result<Option<Ss
     })?;
     let address = listener.address()?;
     tracing::info!(%address, open_signup, "serving SSH");
+    if open_signup && !address.ip().to_canonical().is_loopback() {
+        tracing::warn!(%address, "{OPEN_SIGNUP_WARNING}");
+    }
     Ok(Some(listener))
 }
 
