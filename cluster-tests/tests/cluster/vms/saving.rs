@@ -71,7 +71,7 @@ async fn a_saved_machine_moves_survives_damage_and_keeps_its_volumes_from_contai
     cluster.cli("suspend box").await;
     until_unpinned(&cluster, "box.machine").await;
     damage_memory(&cluster.agents[second].data_dir, "box.machine");
-    cluster.try_cli("resume box").await.failed_saying(&["damaged", "its memory is lost"]);
+    cluster.try_cli("resume box").await.failed_saying(&["damaged", "boots it with the files"]);
     let failed = sandbox(&cluster, "box").await;
     assert_eq!((failed.phase(), failed.saved_on_machine.as_str()), (Phase::Failed, ""));
     cluster.cli("start box --wait").await;

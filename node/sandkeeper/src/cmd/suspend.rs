@@ -156,13 +156,14 @@ async fn until_restored(
     if sandbox.phase() == Phase::Running || sandbox.exit_code == Some(0) {
         return Ok(settled);
     }
-    let start = format!("`sandkeeper start {}`", context.naming(name));
-    let advice = match (sandbox.phase(), sandbox.saved_on_machine.is_empty()) {
-        (Phase::Failed, true) => format!("; its memory is lost, and {start} boots it with its files"),
-        (Phase::Failed, false) => {
-            format!("; {start} tries again, or boots it without its memory if you add --cold")
-        }
-        _ => String::new(),
+    // If the memory is lost, the reason already says what to do.
+    let advice = if sandbox.phase() == Phase::Failed && !sandbox.saved_on_machine.is_empty() {
+        format!(
+            "; `sandkeeper start {}` tries again, or discards the memory with --cold",
+            context.naming(name)
+        )
+    } else {
+        String::new()
     };
     Err(CliError::Failed(anyhow!("{}{advice}", wait::phase_and_reason(name, &sandbox))))
 }
