@@ -16,7 +16,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use sandkeeper_proto::v1;
 use tokio::sync::{mpsc, watch};
-use tokio_util::sync::CancellationToken;
+use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 
 use self::job::Job;
@@ -74,6 +74,8 @@ pub(crate) struct Executor<R> {
     endings: HashMap<String, CancellationToken>,
     /// For those that find out when a sandbox is ready: cancelled when nobody wants to know any more.
     probes: HashMap<String, CancellationToken>,
+    /// Dropped when a sandbox's generation is gone, so that the retries of a thaw never reach the next one.
+    freezes: HashMap<String, DropGuard>,
     /// The last save of each sandbox: cancelled when the call has returned.
     saves: HashMap<String, CancellationToken>,
     tracked: HashMap<String, Tracked>,
@@ -113,6 +115,7 @@ impl<R: Runtime> Executor<R> {
             unreported: BTreeSet::new(),
             endings: HashMap::new(),
             probes: HashMap::new(),
+            freezes: HashMap::new(),
             saves: HashMap::new(),
             tracked: HashMap::new(),
             jobs: HashMap::new(),
@@ -175,12 +178,14 @@ impl<R: Runtime> Executor<R> {
             Action::Drop { sandbox_id } => {
                 self.end_reading(&sandbox_id);
                 self.end_probing(&sandbox_id);
+                self.freezes.remove(&sandbox_id);
                 self.tracked.remove(&sandbox_id);
                 self.jobs.remove(&sandbox_id);
             }
             Action::Create(order) => {
                 // What an earlier generation wrote is over.
                 self.end_reading(&order.spec.sandbox_id);
+                self.freezes.remove(&order.spec.sandbox_id);
                 self.create(order);
             }
             Action::GiveUp { sandbox_id } => self.runtime.give_up(&sandbox_id),

@@ -21,8 +21,9 @@ pub(super) struct Tracked {
 }
 
 impl<R: Runtime> Executor<R> {
-    pub(super) fn set_frozen(&self, sandbox_id: String, generation: u64, frozen: bool) {
-        let runtime = Arc::clone(&self.runtime);
+    pub(super) fn set_frozen(&mut self, sandbox_id: String, generation: u64, frozen: bool) {
+        let (runtime, gone) = (Arc::clone(&self.runtime), CancellationToken::new());
+        self.freezes.insert(sandbox_id.clone(), gone.clone().drop_guard());
         self.spawn(async move {
             if frozen {
                 match runtime.set_frozen(&sandbox_id, true).await {
@@ -33,7 +34,8 @@ impl<R: Runtime> Executor<R> {
                 }
             }
             // This also undoes a partial freeze.
-            retry("thaw a sandbox", &sandbox_id, || runtime.set_frozen(&sandbox_id, false)).await;
+            let thaw = retry("thaw a sandbox", &sandbox_id, || runtime.set_frozen(&sandbox_id, false));
+            gone.run_until_cancelled(thaw).await?;
             Some(Input::Frozen { sandbox_id, generation, frozen: false })
         });
     }

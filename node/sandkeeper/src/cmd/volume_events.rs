@@ -80,6 +80,7 @@ mod tests {
             let event = v1::Event {
                 r#type: kind.into(),
                 agent_id: "a1".into(),
+                changed: vec!["memory_saved".into()],
                 volume: Some(volume.clone()),
                 volume_snapshot: kind.as_str_name().contains("SNAPSHOT").then(|| snapshot.clone()),
                 ..Default::default()
@@ -97,6 +98,7 @@ mod tests {
         volume data unpinned from a1 without a final checkpoint
         volume data resized to 1GiB
         volume data deleted
+        volume data memory saved
         snapshot base created from volume data
         snapshot base set to 2 ready clones per agent
         snapshot base deleted
