@@ -23,6 +23,9 @@ use crate::shim::{GENERATION_VARIABLE, ID_VARIABLE, Instructions, ShimSpec, VERS
 use crate::spec::{SandboxSpec, VolumeKind};
 use crate::table::Order;
 
+/// Begins the reason if an intact memory image was consumed by a start that then failed. The leader keeps a golden
+/// snapshot in that case.
+const NOT_CONTINUED: &str = "the restored guest did not continue: ";
 /// The link to the root image, in the sandbox's directory.
 const ROOT_IMAGE: &str = "root.img";
 /// The most threads of the runner and QEMU, whose pool for disk I/O has up to 64.
@@ -43,7 +46,7 @@ pub(super) async fn create(runtime: &QemuRuntime, order: Order) -> Result<(), Cr
     let record = vm_record(shims.guards.dir(id)).await?;
     shims.undo_start(id).await?;
     Err(match error {
-        error if record.memory_consumed => CreateError::MemoryLost(error.to_string()),
+        error if record.memory_consumed => CreateError::MemoryLost(format!("{NOT_CONTINUED}{error}")),
         // The guest may have changed its volumes.
         CreateError::Here(reason) if record.started => CreateError::Start(reason),
         error => error,
@@ -125,10 +128,10 @@ async fn obtain(runtime: &QemuRuntime, sandbox: &SandboxSpec) -> Result<Inputs, 
     if sandbox.restore.is_some() {
         let volumes = attaching.await?;
         let (files, dir) = (files_of(&volumes), files_of(&volumes));
-        let manifest = blocking(move || Manifest::read(&dir)).await.map_err(CreateError::MemoryLost)?;
+        let manifest = blocking(move || Manifest::read(&dir)).await?;
         let image =
             images::ensure_pinned(&shims.waiting, store, id, "the saved memory", &manifest.image).await?;
-        manifest.check(&describe(runtime, sandbox, &image).await?).map_err(CreateError::MemoryLost)?;
+        manifest.check(&describe(runtime, sandbox, &image).await?)?;
         return Ok(Inputs { image, volumes, files, manifest });
     }
     let root = async {

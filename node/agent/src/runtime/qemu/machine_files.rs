@@ -19,6 +19,7 @@ use sandkeeper_vm::protocol::Volume;
 use serde::{Deserialize, Serialize};
 
 use crate::files::{self, Durability, FileFault};
+use crate::runtime::CreateError;
 use crate::shim::{read_record, write_record};
 
 const MANIFEST: &str = "machine.json";
@@ -45,19 +46,27 @@ pub(super) struct Manifest {
 
 impl Manifest {
     /// Reads the manifest of a saved machine.
-    pub(super) fn read(dir: &Path) -> Result<Self, String> {
+    pub(super) fn read(dir: &Path) -> Result<Self, CreateError> {
         let manifest =
             read_record(&dir.join(MANIFEST)).and_then(|read| read.ok_or(io::ErrorKind::NotFound.into()));
-        manifest.map_err(|error| {
-            format!("the saved memory is damaged or missing: cannot read {MANIFEST}: {error}")
+        manifest.map_err(|error| match error.kind() {
+            io::ErrorKind::NotFound | io::ErrorKind::InvalidData => CreateError::MemoryLost(format!(
+                "the saved memory is damaged or missing: cannot read {MANIFEST}: {error}"
+            )),
+            _ => CreateError::Here(format!("cannot read {MANIFEST} of the saved memory: {error}")),
         })
     }
 
     /// Checks that memory that was saved with this manifest can continue on the machine that `wanted` describes. It keeps
     /// its CPUs, which the control group limits.
-    pub(super) fn check(&self, wanted: &Self) -> Result<(), String> {
+    pub(super) fn check(&self, wanted: &Self) -> Result<(), CreateError> {
         let difference = if self.root_image != wanted.root_image {
-            format!("this agent builds another root image from {}", self.image)
+            // The agent that saved it can still restore it.
+            let reason = format!(
+                "this agent builds another root image from {} than the saved memory needs",
+                self.image
+            );
+            return Err(CreateError::Here(reason));
         } else if self.ram_bytes != wanted.ram_bytes {
             format!("it was saved with {} MiB of memory", self.ram_bytes >> 20)
         } else if (self.has_disk, &self.volumes) != (wanted.has_disk, &wanted.volumes) {
@@ -65,7 +74,7 @@ impl Manifest {
         } else {
             return Ok(());
         };
-        Err(format!("the saved memory does not fit: {difference}"))
+        Err(CreateError::MemoryLost(format!("the saved memory does not fit: {difference}")))
     }
 }
 
@@ -112,19 +121,24 @@ mod tests {
     #[test]
     fn saved_memory_continues_only_on_the_machine_that_it_was_saved_on() {
         let dir = tempfile::tempdir().unwrap();
-        assert!(Manifest::read(dir.path()).unwrap_err().contains("damaged or missing"));
+        assert!(matches!(Manifest::read(dir.path()), Err(CreateError::MemoryLost(_))));
         // Saved machines have this format.
         let stored = r#"{"version": 1, "image": "a@sha256:1", "root_image": "sha256:2", "ram_bytes": 268435456,
             "cpus": 1, "has_disk": true, "volumes": [{"serial": "volume0", "path": "/a", "read_only": false, "home": false}]}"#;
         fs::write(dir.path().join(MANIFEST), stored).unwrap();
         let saved = Manifest::read(dir.path()).unwrap();
-        assert_eq!(saved.check(&Manifest { cpus: 2, ..saved.clone() }), Ok(()));
+        saved.check(&Manifest { cpus: 2, ..saved.clone() }).unwrap();
+        let rebuilt = Manifest { root_image: "sha256:3".into(), ..saved.clone() };
+        assert!(matches!(saved.check(&rebuilt), Err(CreateError::Here(_))));
         for (wanted, expected) in [
-            (Manifest { root_image: "sha256:3".into(), ..saved.clone() }, "another root image"),
             (Manifest { ram_bytes: 1 << 30, ..saved.clone() }, "256 MiB"),
             (Manifest { volumes: Vec::new(), ..saved.clone() }, "other volumes"),
         ] {
-            assert!(saved.check(&wanted).unwrap_err().contains(expected), "{expected}");
+            let error = saved.check(&wanted).unwrap_err();
+            assert!(
+                matches!(&error, CreateError::MemoryLost(reason) if reason.contains(expected)),
+                "{error}"
+            );
         }
 
         let program = dir.path().join("cached");
@@ -132,6 +146,6 @@ mod tests {
         fs::write(dir.path().join(MEMORY_IMAGE), "stale").unwrap();
         create(dir.path(), &saved, &program).unwrap();
         assert!(!dir.path().join(MEMORY_IMAGE).exists(), "a boot changes the disks");
-        assert_eq!(Manifest::read(dir.path()), Ok(saved));
+        assert_eq!(Manifest::read(dir.path()).unwrap(), saved);
     }
 }

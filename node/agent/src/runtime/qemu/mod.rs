@@ -15,6 +15,7 @@ mod host;
 mod machine_files;
 
 use std::collections::BTreeSet;
+use std::fs::File;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -38,6 +39,7 @@ use super::{
 use crate::blocking::blocking;
 use crate::boottime::BootTime;
 use crate::config::{AgentConfig, QEMU_CLASS, QemuConfig};
+use crate::files::{self, FileFault};
 use crate::images::{Images, RootImages};
 use crate::lease::{LeaseFlusher, LeaseTerms};
 use crate::logs::Clock;
@@ -253,6 +255,14 @@ impl Runtime for QemuRuntime {
     }
 
     async fn save(&self, sandbox_id: &str) -> Result<(), RuntimeFault> {
+        // Without `spec.json`, recovery after a power cut would remove the directory with the key.
+        let (spec, parent) =
+            (self.shims.guards.dir(sandbox_id).spec(), self.shims.guards.data_dir.join("sandboxes"));
+        blocking(move || {
+            File::open(&spec).and_then(|file| file.sync_all()).map_err(FileFault::of("fsync", &spec))?;
+            files::sync_dir(&parent)
+        })
+        .await?;
         // The key reaches the leader with the exit, from the runner's record.
         runner(&self.shims, sandbox_id).save().await.map(drop).map_err(|error| fault(sandbox_id, &error))
     }

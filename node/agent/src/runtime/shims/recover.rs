@@ -2,9 +2,12 @@
 
 use std::fs::File;
 use std::sync::Arc;
+use std::time::Duration;
 
+use sandkeeper_vm::client::Client;
 use sandkeeper_vm::runner::End;
 use tokio::net::unix::pipe;
+use tokio::time::{Instant, timeout_at};
 
 use super::{Guarded, Recovered, RuntimeFault, Shims, remove, vm_record};
 use crate::blocking::blocking;
@@ -14,12 +17,16 @@ use crate::runtime::guards::{self, GuardHandle};
 use crate::shim::{Instructions, SandboxDir, ShimProcess, ShimSpec};
 use crate::table::{Order, Phase};
 
+/// How long recovery waits for all virtual machines that are starting. The leases of other sandboxes run meanwhile.
+const STARTING_VM_WAIT: Duration = Duration::from_secs(3);
+
 pub(in crate::runtime) async fn recover(shims: &Arc<Shims>) -> Result<Vec<Recovered>, RuntimeFault> {
     let parent = shims.guards.data_dir.join("sandboxes");
     let names = blocking(move || guards::names(&parent)).await?;
     let mut recovered = Vec::with_capacity(names.len());
+    let deadline = Instant::now() + STARTING_VM_WAIT;
     for id in names {
-        recovered.extend(recover_one(shims, &id).await?);
+        recovered.extend(recover_one(shims, &id, deadline).await?);
     }
     shims.guards.recover_networks(&recovered).await?;
     for found in &recovered {
@@ -46,7 +53,22 @@ pub(in crate::runtime) async fn label(
     .await
 }
 
-async fn recover_one(shims: &Arc<Shims>, id: &str) -> Result<Option<Recovered>, RuntimeFault> {
+/// Whether a virtual machine has failed or died before it started. One that is still starting at `deadline` is left to
+/// continue, because killing it could lose the memory that it is restoring.
+async fn never_started(dir: SandboxDir, is_alive: bool, deadline: Instant) -> Result<bool, RuntimeFault> {
+    let client = Client::new(dir.path().to_owned());
+    if vm_record(dir).await?.started {
+        return Ok(false);
+    }
+    Ok(!is_alive || matches!(timeout_at(deadline, client.started()).await, Ok(Err(_))))
+}
+
+/// `deadline`: see [`never_started`].
+async fn recover_one(
+    shims: &Arc<Shims>,
+    id: &str,
+    deadline: Instant,
+) -> Result<Option<Recovered>, RuntimeFault> {
     let dir = shims.guards.dir(id);
     let looked_at = dir.clone();
     let Some((spec, alive)) = blocking(move || look(&looked_at)).await? else {
@@ -60,6 +82,11 @@ async fn recover_one(shims: &Arc<Shims>, id: &str) -> Result<Option<Recovered>, 
     };
     if spec.machine.is_some() != shims.runs_virtual_machines {
         return Err(RuntimeFault::other_runtime(id, spec.runtime()));
+    }
+    if spec.machine.is_some() && never_started(dir.clone(), alive.is_some(), deadline).await? {
+        // The leader repeats the create, and memory that was not consumed is still on the machine volume.
+        shims.undo_start(id).await?;
+        return Ok(None);
     }
     let instructions = blocking(move || guards::instructions(&dir)).await;
     // This precedes the watcher, which releases them when the sandbox exits.
