@@ -11,6 +11,7 @@ use sandkeeper_client::{Client, ClientError, Code, v1};
 
 use super::commands::BoxName;
 use super::config::SshConfig;
+pub(super) use super::messages::describe;
 
 /// Its value is the id of the key that owns a box.
 const KEY_LABEL: &str = "sandkeeper/ssh-key";
@@ -33,15 +34,6 @@ pub(super) enum BoxError {
     Cluster(#[from] ClientError),
     #[error("{0}")]
     Other(String),
-}
-
-/// An error without the addresses of control nodes.
-pub(super) fn describe(error: &ClientError) -> String {
-    if let Some(refusal) = error.refusal() {
-        return refusal.message.clone();
-    }
-    tracing::warn!(%error, "a call to the cluster failed");
-    "the cluster did not respond; try again later".to_owned()
 }
 
 /// Refers to a sandbox of any namespace by its id.

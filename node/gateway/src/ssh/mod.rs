@@ -12,6 +12,7 @@ mod connection;
 mod handler;
 mod limits;
 mod logins;
+mod messages;
 mod start;
 mod user;
 

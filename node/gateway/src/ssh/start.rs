@@ -37,9 +37,9 @@ const PHASES: [Phase; 9] = [
     Phase::Terminating,
 ];
 
-/// Prints a line to standard error. Reasons can quote a sandbox, so control characters are replaced.
+/// Prints a line to standard error.
 pub(super) async fn report(output: &Output, message: &str) {
-    output.stderr(&format!("sandkeeper: {}\n", message.replace(char::is_control, " "))).await;
+    output.stderr(&super::messages::line(message)).await;
 }
 
 /// A request for a running box.

@@ -36,7 +36,7 @@ const MAX_CALLERS: usize = 16;
 /// How many messages are read from one caller before the others get a turn.
 const INPUTS_PER_TURN: usize = 64;
 /// After a command has exited, its background processes may hold its pipes. The output ends when the monitor has waited
-/// this long for more, or when a stream has delivered [`MAX_PIPE_BYTES`].
+/// this long for more, or when a stream has delivered [`MAX_PIPE_BYTES`]. See [`Monitor::awaits_eof`] for sessions.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(100);
 /// The most that a pipe can hold (`fs.pipe-max-size`).
 const MAX_PIPE_BYTES: usize = 1024 * 1024;
@@ -168,7 +168,8 @@ impl Monitor<'_> {
             fds.extend(self.stdio.outputs.iter().map(stdio::OutputPipe::poll_fd));
         }
         let began = Instant::now();
-        let is_draining = reads_output && self.process.exit_code.is_some() && !self.output_ended;
+        let is_draining =
+            reads_output && self.process.exit_code.is_some() && !self.output_ended && !self.awaits_eof();
         if is_draining {
             deadlines.push(began + self.drain_time);
         }
@@ -179,6 +180,17 @@ impl Monitor<'_> {
         let closed = PollFlags::HUP | PollFlags::ERR;
         let callers = self.callers.iter().zip(events);
         callers.filter(|(_, events)| events.intersects(closed)).map(|(caller, _)| caller.id).collect()
+    }
+
+    /// Whether this is a session without a terminal that ends with its caller.
+    fn is_piped_session(&self) -> bool {
+        let is_session = self.command.as_ref().is_some_and(|(command, _)| command.is_session());
+        is_session && !self.process.terminal && !self.process.detached
+    }
+
+    /// As with sshd, the output of a session without a terminal ends only when no process holds its pipes.
+    fn awaits_eof(&self) -> bool {
+        self.is_piped_session() && !self.stdio.outputs.is_empty()
     }
 
     /// Until when the callers of a detached process can block it.
@@ -203,6 +215,10 @@ impl Monitor<'_> {
         {
             (self.process.exit_code, self.process.usage) = (Some(exit.exit_code), exit.usage);
             self.report(None, None);
+            if self.is_piped_session() {
+                // A background process that reads the input would otherwise hold the output for ever.
+                self.stdio.input.close();
+            }
         }
     }
 
@@ -305,7 +321,7 @@ impl Monitor<'_> {
                 caller.peer.send(pipe.stream.output(Bytes::copy_from_slice(&self.buffer)));
             }
         }
-        if is_drained && !self.output_ended {
+        if is_drained && !self.output_ended && !self.awaits_eof() {
             self.output_ended = true;
             self.stdio.finish();
             // Without the file, later callers get only the exit.
@@ -323,8 +339,13 @@ impl Monitor<'_> {
         let had_callers = !self.callers.is_empty();
         self.callers.retain(|caller| !caller.is_finished());
         if had_callers && self.callers.is_empty() && !self.process.detached {
-            // The signals come first, so that the command does not take its input for complete.
-            self.abandon();
+            if self.is_piped_session() {
+                // As with sshd, the command continues, and gets SIGPIPE if it writes.
+                self.stdio.outputs.clear();
+            } else {
+                // The signals come first, so that the command does not take its input for complete.
+                self.abandon();
+            }
             self.stdio.input.close();
         }
     }

@@ -13,7 +13,7 @@ use rustix::event::{PollFd, PollFlags};
 use rustix::fs::{Mode, OFlags, open};
 use rustix::io::{Errno, ioctl_fionbio, read};
 use rustix::pty::{OpenptFlags, ioctl_tiocgptpeer, openpt, ptsname, unlockpt};
-use rustix::termios::{Winsize, tcsetwinsize};
+use rustix::termios::{InputModes, OptionalActions, Winsize, tcgetattr, tcsetattr, tcsetwinsize};
 use sandkeeper_proto::v1;
 
 use super::tail::Stream;
@@ -72,6 +72,11 @@ impl Stdio {
         })?;
         // Without this, the command can still use the terminal, but cannot open it by name.
         let _ = fchown(&slave, owner.map(Uid::from_raw), None);
+        // Without this, Backspace erases only the last byte of a character.
+        if let Ok(mut modes) = tcgetattr(&slave) {
+            modes.input_modes |= InputModes::IUTF8;
+            let _ = tcsetattr(&slave, OptionalActions::Now, &modes);
+        }
         let ours = Self {
             input: InputQueue { pipe: Some(master.try_clone()?.into()), ..InputQueue::default() },
             outputs: vec![OutputPipe::new(Stream::Stdout, master.try_clone()?)],

@@ -14,6 +14,8 @@ use sandkeeper_proto::v1::{ExecCommand, SessionKind, TerminalSize};
 use super::harness::{Supervisor, exists, wait_until};
 use crate::{sftp, tree};
 
+const TERMINAL: Option<TerminalSize> = Some(TerminalSize { rows: 24, columns: 80 });
+
 fn supervisor() -> Supervisor {
     Supervisor::start_with(&[], |config| {
         let home = config.working_dir.join("home");
@@ -44,28 +46,63 @@ fn a_shell_starts_in_the_home_and_only_a_login_reads_the_profile() {
 #[test]
 fn a_hangup_ends_the_shell_and_spares_nohup_and_setsid() {
     let supervisor = supervisor();
-    for terminal in [None, Some(TerminalSize { rows: 24, columns: 80 })] {
-        // Each survivor reports itself once it is protected, and proves later that it still runs.
-        let survivor = "sh -c 'echo $$ >$0; until [ -e go ]; do sleep 0.02; done; rm $0'";
-        let line = format!(
-            "rm -f go; nohup {survivor} a >/dev/null 2>&1 & setsid {survivor} b >/dev/null 2>&1 & \
-             until [ -s a -a -s b ]; do sleep 0.02; done; echo $$; sleep 600"
-        );
-        let mut call = supervisor.exec(ExecCommand { terminal, ..session(SessionKind::Shell, Some(&line)) });
-        let shell = call.line();
-        call.shut_down();
-        wait_until("the shell has exited", || !exists(shell.trim()));
-        wait_until("the monitor is done", || supervisor.list().is_empty());
-        fs::write(supervisor.path("home/go"), "").unwrap();
-        wait_until("both have continued", || {
-            ["home/a", "home/b"].iter().all(|name| !supervisor.path(name).exists())
-        });
-    }
+    // Each survivor reports itself once it is protected, and proves later that it still runs.
+    let survivor = "sh -c 'echo $$ >$0; until [ -e go ]; do sleep 0.02; done; rm $0'";
+    let line = format!(
+        "nohup {survivor} a >/dev/null 2>&1 & setsid {survivor} b >/dev/null 2>&1 & \
+         until [ -s a -a -s b ]; do sleep 0.02; done; echo $$; sleep 600"
+    );
+    let mut call =
+        supervisor.exec(ExecCommand { terminal: TERMINAL, ..session(SessionKind::Shell, Some(&line)) });
+    let shell = call.line();
+    call.shut_down();
+    wait_until("the shell has exited", || !exists(shell.trim()));
+    wait_until("the monitor is done", || supervisor.list().is_empty());
+    fs::write(supervisor.path("home/go"), "").unwrap();
+    wait_until("both have continued", || {
+        ["home/a", "home/b"].iter().all(|name| !supervisor.path(name).exists())
+    });
 
     let pid =
         supervisor.output(session(SessionKind::Shell, Some("nohup sleep 600 >/dev/null 2>&1 & echo $!")));
     assert!(exists(pid.trim()));
     tree::signal_process(pid.trim().parse().unwrap(), Signal::KILL);
+}
+
+#[test]
+fn a_session_without_a_terminal_delivers_the_output_of_its_background_processes() {
+    let supervisor = supervisor();
+    // The reader continues when the shell's exit closes the input. It then outlasts both limits of a plain command.
+    let line = "exec 3<&0; (cat <&3; sleep 0.3; head -c 3000000 /dev/zero; exec >&-; sleep 0.2; echo late >&2) & exit 3";
+    let outcome = supervisor.exec(session(SessionKind::Shell, Some(line))).finish();
+    assert_eq!((outcome.stdout.len(), &outcome.stderr[..], outcome.code()), (3_000_000, &b"late\n"[..], 3));
+}
+
+#[test]
+fn a_disconnect_without_a_terminal_closes_the_pipes_and_sends_no_signal() {
+    let supervisor = supervisor();
+    let disconnect = |line| {
+        let mut call = supervisor.exec(session(SessionKind::Shell, Some(line)));
+        let pid = call.line();
+        call.shut_down();
+        wait_until("the process has exited", || !exists(&pid));
+    };
+    disconnect("echo $$; cat; touch finished");
+    assert!(supervisor.path("home/finished").exists());
+    disconnect("trap '' HUP; echo $$; exec yes");
+    disconnect("sh -c 'while kill -0 $0; do sleep 0.02; done; echo $$; exec yes' $$ &");
+    wait_until("the monitors are done", || supervisor.list().is_empty());
+}
+
+#[test]
+fn backspace_erases_a_whole_character() {
+    let supervisor = supervisor();
+    let line = "read -r word; echo \"<$word>\"";
+    let mut call =
+        supervisor.exec(ExecCommand { terminal: TERMINAL, ..session(SessionKind::Shell, Some(line)) });
+    call.stdin("caf\u{e9}\x7fe\n");
+    let text = call.finish().text();
+    assert!(text.contains("<cafe>"), "{text:?}");
 }
 
 fn packet(kind: u8, fields: &[&[u8]]) -> Vec<u8> {

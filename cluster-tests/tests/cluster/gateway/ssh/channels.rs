@@ -16,7 +16,7 @@ use crate::exec::pty::Session;
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs OpenSSH, rsync and git"]
 async fn the_clients_of_openssh_work_as_with_sshd() {
-    let cluster =
+    let mut cluster =
         Cluster::start_with(ClusterOptions { nodes: 1, agents: 1, ..ClusterOptions::default() }).await;
     let mut gateways = Gateways::prepare(&cluster, 1).await;
     gateways.serve_ssh("--ssh-template=box").await;
@@ -34,11 +34,26 @@ async fn the_clients_of_openssh_work_as_with_sshd() {
         Box::pin(stalled_channels(&cluster, &ada)),
     );
 
+    let name = ada.sandbox(&cluster, "default").await.name;
+    let suspend = async {
+        ada.run("until [ -e frozen ]; do sleep 0.05; done").await;
+        cluster.cli(&format!("suspend {name}")).await;
+    };
+    tokio::join!(ada.fails("", "touch frozen; sleep 600", 255, "the box was suspended"), suspend);
+
     let terminate = async {
         ada.run("until [ -e last ]; do sleep 0.05; done").await;
         cluster.terminate_all().await;
     };
     tokio::join!(ada.fails("", "touch last; sleep 600", 255, "the box has stopped"), terminate);
+
+    // The error of a broken stream names the control node, which the user must not see.
+    let session = ada.spawn("", "echo ready; sleep 600");
+    session.prints("ready").await;
+    cluster.kill_node(0);
+    session.prints("lost the connection to the box: the cluster did not respond; try again later\n").await;
+    cluster.start_node(0);
+    cluster.terminate_all().await;
 }
 
 /// Runs a script on the client's side, which must succeed. `$O` holds the clients' options, and `$H` the host.

@@ -1,20 +1,26 @@
 //! A `session` channel: a shell, a command or an SFTP server in a box.
 
+use std::time::Duration;
+
 use bytes::BytesMut;
 use russh::server::{Handle, Msg};
 use russh::{Channel, ChannelMsg, ChannelReadHalf};
 use sandkeeper_client::v1::{Phase, SessionKind};
 use sandkeeper_client::{ClientError, ExecEvent, ExecInput, ExecOutput, ExecTask, v1};
+use tokio::time::sleep;
 
 use super::output::{Exit, Output};
 use super::variables::Variables;
 use super::{Target, signals};
+use crate::ssh::messages::{describe, line};
 
 /// The exit status of a session that has failed. It is also the one that `ssh` uses for its own errors.
 const BROKEN: u32 = 255;
 /// While a session waits for its box, the client is backpressured after this much input.
 const MAX_EARLY_INPUT_BYTES: usize = 64 * 1024;
 const CTRL_C: u8 = 3;
+/// The pause before each wait for a suspend. A shorter session makes no such call.
+const SUSPEND_CHECK_PAUSE: Duration = Duration::from_secs(1);
 
 /// What a client has asked a session to run.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -129,8 +135,16 @@ impl Session {
         };
         let exec = target.client.exec(target.sandbox.clone(), ExecTask::Command(command)).await?;
         let (to_box, from_box) = exec.split();
+        let until_exit = async {
+            tokio::select! {
+                exit = relay_output(from_box, &self.output, target) => exit,
+                () = Box::pin(suspended_by_hand(target)) => {
+                    Some(fail(&self.output, "the box was suspended; log in again to resume it").await)
+                }
+            }
+        };
         let exit = tokio::select! {
-            exit = relay_output(from_box, &self.output, target) => exit,
+            exit = Box::pin(until_exit) => exit,
             () = self.input.relay(&to_box) => None,
         };
         if let Some(exit) = exit {
@@ -198,7 +212,8 @@ async fn relay_output(mut from_box: ExecOutput, output: &Output, target: &Target
             Ok(ExecEvent::Stderr(data)) => output.write_stderr(data).await,
             Ok(ExecEvent::Exited(code)) => break code,
             Err(error) => {
-                return Some(fail(output, &format!("lost the connection to the box: {error}")).await);
+                let reason = format!("lost the connection to the box: {}", describe(&error));
+                return Some(fail(output, &reason).await);
             }
         };
         if !is_open {
@@ -221,6 +236,18 @@ async fn relay_output(mut from_box: ExecOutput, output: &Output, target: &Target
     Some(Exit::Signal(usage.signal))
 }
 
+/// Completes when the box is suspended, unless its idle policy did that: the connection then wakes it again.
+async fn suspended_by_hand(target: &Target) {
+    loop {
+        sleep(SUSPEND_CHECK_PAUSE).await;
+        let reached = target.client.wait(target.sandbox.clone(), [Phase::Suspended]).await;
+        let sandbox = reached.ok().and_then(|reached| reached.sandbox);
+        if sandbox.is_some_and(|sandbox| sandbox.phase() == Phase::Suspended && !sandbox.idle_timed_out) {
+            return;
+        }
+    }
+}
+
 async fn has_stopped(target: &Target) -> bool {
     match target.client.get(target.sandbox.clone(), v1::ReadOptions::default()).await {
         Ok(found) => found.sandbox.is_none_or(|sandbox| sandbox.phase() != Phase::Running),
@@ -229,6 +256,6 @@ async fn has_stopped(target: &Target) -> bool {
 }
 
 async fn fail(output: &Output, reason: &str) -> Exit {
-    output.stderr(&format!("sandkeeper: {reason}\n")).await;
+    output.stderr(&line(reason)).await;
     Exit::Status(BROKEN)
 }
