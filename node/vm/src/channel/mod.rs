@@ -26,11 +26,13 @@ use yamux::{Connection, Mode};
 pub(crate) use self::link::Seed;
 use self::link::{MAX_PACKET_BYTES, Packet};
 use self::port::Port;
-pub(crate) use self::relay::relay;
+pub(crate) use self::relay::{TASK_LINGER, TCP_LINGER, relay};
 use crate::protocol::{self, MAX_REPLY_BYTES, MAX_REQUEST_BYTES, Open, Reply, Request, VERSION};
 
 /// How many tasks and TCP connections a session may have. Each buffers at most 256 KiB at either end.
 pub const MAX_CONNECTIONS: usize = 512;
+/// How many of them only tasks may use, so that visitors of a port cannot lock out commands.
+const RESERVED_FOR_TASKS: usize = 64;
 /// yamux ends a session that exceeds this. It leaves room for requests, and for streams that are being closed.
 const MAX_STREAMS: usize = 4 * MAX_CONNECTIONS;
 
@@ -58,7 +60,7 @@ pub struct Tunnel {
 impl Tunnel {
     /// Copies bytes in both directions until both have ended, or one side is gone.
     pub async fn relay(self, socket: impl AsyncRead + AsyncWrite) {
-        relay(self.stream, socket).await;
+        relay(self.stream, socket, None).await;
     }
 }
 
@@ -108,6 +110,10 @@ impl Session {
 
     /// Connects to a port of the guest's loopback interface. A refusal by the guest has the kind `ConnectionRefused`.
     pub async fn tcp(&self, port: u16) -> io::Result<Tunnel> {
+        if self.connections.available_permits() <= RESERVED_FOR_TASKS {
+            let reason = "the virtual machine has too many tasks and connections";
+            return Err(io::Error::new(ErrorKind::QuotaExceeded, reason));
+        }
         self.tunnel(&Open::Tcp(port)).await
     }
 

@@ -24,7 +24,7 @@ impl Guest {
             new_task.send(far).unwrap();
             async move {
                 protocol::write(&mut stream, &Reply::Done).await.unwrap();
-                relay(stream, near).await;
+                relay(stream, near, None).await;
             }
         };
         tokio::spawn(serve(

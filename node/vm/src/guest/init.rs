@@ -18,7 +18,7 @@ use tokio::task::spawn_blocking;
 use super::output::Output;
 use super::sandbox::{SOCKET, Sandbox};
 use super::{cgroup, identity, network};
-use crate::channel::{Stream, relay};
+use crate::channel::{Stream, TASK_LINGER, TCP_LINGER, relay};
 use crate::context::Context;
 use crate::protocol::{self, Identity, MAX_REPLY_BYTES, Open, Reply, Request, Spec};
 
@@ -55,10 +55,14 @@ impl Init {
         let reply = match open.cannot("understand the request; start the sandbox anew to upgrade its guest") {
             Ok(Open::Output) => return drop(self.output.send(stream).await),
             Ok(Open::Task) => {
-                return tunnel(stream, UnixStream::connect(SOCKET).await.cannot("reach the supervisor"))
-                    .await;
+                return tunnel(
+                    stream,
+                    UnixStream::connect(SOCKET).await.cannot("reach the supervisor"),
+                    TASK_LINGER,
+                )
+                .await;
             }
-            Ok(Open::Tcp(port)) => return tunnel(stream, connect(port).await).await,
+            Ok(Open::Tcp(port)) => return tunnel(stream, connect(port).await, TCP_LINGER).await,
             Ok(Open::Control(request)) => self.execute(request).await,
             Err(error) => Err(error),
         };
@@ -153,11 +157,11 @@ async fn connect(port: u16) -> io::Result<TcpStream> {
     Ok(socket)
 }
 
-async fn tunnel(mut stream: Stream, socket: io::Result<impl AsyncRead + AsyncWrite>) {
+async fn tunnel(mut stream: Stream, socket: io::Result<impl AsyncRead + AsyncWrite>, linger: Duration) {
     match socket {
         Ok(socket) => {
             if protocol::write(&mut stream, &Reply::Done).await.is_ok() {
-                relay(stream, socket).await;
+                relay(stream, socket, Some(linger)).await;
             }
         }
         Err(error) => drop(protocol::write(&mut stream, &Reply::Failed(error.into())).await),

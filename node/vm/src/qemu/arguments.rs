@@ -78,7 +78,8 @@ impl Arguments {
     /// Adds a raw disk. I/O errors, including a full host disk, are reported to the guest instead of pausing it.
     pub(crate) fn disk(&mut self, file: OwnedFd, read_only: bool, serial: &str) {
         let file = self.inherit(file);
-        let access = if read_only { "read-only=on" } else { "discard=unmap" };
+        // Read-only files are shared, so a lock taken by one QEMU must not keep the others from starting.
+        let access = if read_only { "read-only=on,locking=off" } else { "discard=unmap" };
         let serial = serial.replace(',', ",,");
         // By default, a restore would evict images that other VMs share from the host's page cache.
         let node =

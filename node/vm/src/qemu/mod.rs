@@ -27,8 +27,11 @@ const REVISION: u32 = 1;
 pub const MAX_DISKS: usize = 22;
 /// The most virtual CPUs of a VM.
 pub const MAX_CPUS: u32 = 64;
-/// The memory that QEMU and the runner need in addition to the guest's RAM.
-pub const OVERHEAD_BYTES: u64 = 192 * MIB;
+
+/// The memory that QEMU, the runner and the host's page tables need in addition to the guest's RAM.
+pub fn overhead_bytes(ram_bytes: u64) -> u64 {
+    192 * MIB + ram_bytes / 128
+}
 
 /// The number of virtual CPUs for a CPU limit in thousandths of a CPU. A VM without a limit gets one.
 pub fn cpus(cpu_millis: u64) -> u32 {

@@ -107,7 +107,10 @@ impl Control<'_> {
     async fn resume(&mut self) -> io::Result<()> {
         self.qmp.resume().await?;
         self.state.send_replace(State::Running);
-        guest::request(&self.guest.session, Request::Resume { time: SystemTime::now(), identity: None }).await
+        // The VM runs, whatever the guest replies. A guest that does not thaw its processes harms only itself.
+        let request = Request::Resume { time: SystemTime::now(), identity: None };
+        let _ = guest::request(&self.guest.session, request).await;
+        Ok(())
     }
 
     async fn save(&mut self) -> io::Result<Key> {

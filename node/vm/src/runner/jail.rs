@@ -1,22 +1,27 @@
 //! Confines QEMU and the runner.
 //!
 //! QEMU gets its disks, tap device and sockets as descriptors. Its root has only the system's programs and libraries,
-//! and its network namespace is empty. It shares a user id with its runner, but cannot trace it or reach its files.
+//! and its network namespace is empty. It shares a user id with its runner, but is alone in its PID namespace, so it can
+//! neither signal nor trace the runner.
 
 use std::convert::Infallible;
 use std::fs::{self, File};
 use std::io;
+use std::os::fd::AsFd;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use fork::{Fork, fork};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
-use nix::sched::{CloneFlags, unshare};
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::prctl;
+use nix::sys::resource::{Resource, setrlimit};
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::stat::{Mode, SFlag, mknod, umask};
-use nix::unistd::{Gid, Pid, Uid, chdir, chroot, pivot_root, setgroups, setresgid, setresuid, setsid};
+use nix::unistd::{Gid, Uid, chdir, chroot, pivot_root, setgroups, setresgid, setresuid, setsid};
 use rustix::io::{FdFlags, fcntl_setfd};
 
 use super::spec::Spec;
@@ -30,22 +35,37 @@ pub(super) const INITRAMFS: &str = "/initramfs";
 const SYSTEM: [&str; 7] = ["/usr", "/bin", "/lib", "/lib64", "/etc/ld.so.cache", "/dev/null", "/dev/urandom"];
 const NONE: Option<&str> = None;
 
-/// Turns a forked child of `runner` into QEMU.
-pub(super) fn exec_qemu(
-    spec: &Spec,
-    directory: &Path,
-    arguments: &Arguments,
-    runner: Pid,
-) -> io::Result<Infallible> {
+/// Forks a child that is process 1 of a new PID namespace.
+pub(super) fn fork_isolated() -> io::Result<Fork> {
+    let own = File::open("/proc/self/ns/pid")?;
+    unshare(CloneFlags::CLONE_NEWPID)?;
+    let forked = fork()?;
+    if matches!(forked, Fork::Parent(_)) {
+        // A process whose children go to another namespace cannot start threads.
+        setns(&own, CloneFlags::CLONE_NEWPID)?;
+    }
+    Ok(forked)
+}
+
+/// Turns a child of [`fork_isolated`] into QEMU.
+pub(super) fn exec_qemu(spec: &Spec, directory: &Path, arguments: &Arguments) -> io::Result<Infallible> {
+    let mut largest_disk = 0;
+    for disk in spec.disks.iter().filter(|disk| !disk.read_only) {
+        largest_disk = disk.path.metadata()?.len().next_multiple_of(4096).max(largest_disk);
+    }
     // Stop signals are sent to the runner's process group, and are meant for the workload.
     setsid().cannot("create a session")?;
     unshare(CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWNET | CloneFlags::CLONE_NEWIPC)
         .cannot("create namespaces for QEMU")?;
     enter_root(spec, &directory.join("vm-root")).cannot("prepare QEMU's root directory")?;
+    // QEMU could otherwise fill the host's disk by writing past the end of a file.
+    setrlimit(Resource::RLIMIT_FSIZE, largest_disk, largest_disk).cannot("limit the size of files")?;
     become_user(spec.uid)?;
     // Changing the user clears this, so it comes afterwards.
     prctl::set_pdeathsig(Signal::SIGKILL)?;
-    if Pid::parent() != runner {
+    // Only the runner reads the standard error, so polling reports an error if it has exited already.
+    let stderr = io::stderr();
+    if poll(&mut [PollFd::new(stderr.as_fd(), PollFlags::empty())], PollTimeout::ZERO)? > 0 {
         return Err(io::Error::other("the runner has exited"));
     }
     for descriptor in arguments.descriptors() {

@@ -5,7 +5,7 @@ use std::io::{self, PipeReader, PipeWriter, Write};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 
-use fork::{Fork, fork};
+use fork::Fork;
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::unistd::{Pid, dup2_stderr, dup2_stdin, dup2_stdout};
 
@@ -38,15 +38,16 @@ pub(super) struct Ends {
 pub(super) fn launch(spec: &Spec, directory: &Path) -> io::Result<Launched> {
     let (arguments, ends) = prepare(spec)?;
     let ((console, stdout), (errors, stderr)) = (io::pipe()?, io::pipe()?);
-    let (stdin, runner) = (File::open("/dev/null")?, Pid::this());
-    match fork().cannot("start QEMU")? {
+    let stdin = File::open("/dev/null")?;
+    match jail::fork_isolated().cannot("start QEMU")? {
         Fork::Parent(pid) => Ok(Launched { pid: Pid::from_raw(pid), console, errors, ends }),
         Fork::Child => {
+            drop(errors);
             let redirected =
                 dup2_stdin(&stdin).and_then(|()| dup2_stdout(&stdout)).and_then(|()| dup2_stderr(&stderr));
             let Err(error) = redirected
                 .map_err(io::Error::from)
-                .and_then(|()| jail::exec_qemu(spec, directory, &arguments, runner));
+                .and_then(|()| jail::exec_qemu(spec, directory, &arguments));
             let _ = writeln!(&stderr, "{error}");
             std::process::exit(1)
         }

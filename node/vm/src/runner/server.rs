@@ -1,9 +1,11 @@
 //! Serves the agent on the runner's socket.
 
 use std::io::{self, ErrorKind};
+use std::os::fd::AsFd;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use tokio::io::Interest;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
@@ -12,7 +14,7 @@ use tokio::time::{sleep, timeout};
 use super::guest;
 use super::text::printable;
 use super::wire::{Change, MAX_MESSAGE_BYTES, Request, Response, State};
-use crate::channel::{MAX_CONNECTIONS, Session, Tunnel};
+use crate::channel::{MAX_CONNECTIONS, Session, TASK_LINGER, TCP_LINGER, Tunnel};
 use crate::protocol;
 
 /// The limit of the agent's connections. The guest's is lower, which leaves room for other requests.
@@ -54,9 +56,23 @@ async fn serve_client(mut socket: UnixStream, shared: Arc<Shared>) -> io::Result
     };
     protocol::write(&mut socket, &response).await?;
     if let Ok(Some(tunnel)) = result {
-        tunnel.relay(socket).await;
+        let linger = if matches!(request, Request::Task) { TASK_LINGER } else { TCP_LINGER };
+        let watched = UnixStream::from_std(socket.as_fd().try_clone_to_owned()?.into())?;
+        tokio::select! {
+            () = tunnel.relay(socket) => {}
+            () = abandoned(&watched, linger) => {}
+        }
     }
     Ok(())
+}
+
+/// Returns `linger` after the agent has closed its end. The relay does not notice that while the guest is not reading.
+async fn abandoned(socket: &UnixStream, linger: Duration) {
+    while socket.ready(Interest::WRITABLE).await.is_ok_and(|ready| !ready.is_write_closed()) {
+        // This clears the readiness, so that the loop waits for the next event.
+        let _ = socket.try_io(Interest::WRITABLE, || Err::<(), _>(ErrorKind::WouldBlock.into()));
+    }
+    sleep(linger).await;
 }
 
 impl Shared {

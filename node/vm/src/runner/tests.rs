@@ -8,6 +8,8 @@ use std::time::Duration;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sys::signal::{Signal, kill, killpg};
 use nix::unistd::Pid;
+use sandkeeper_guest::frame;
+use sandkeeper_proto::v1;
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::process::Child;
@@ -168,6 +170,7 @@ async fn a_vm_is_confined_saved_and_cloned_and_every_end_is_recorded() {
         let runner = original.start().await.unwrap();
         check_confinement(&original, &runner);
         check_connections(&runner).await;
+        check_abandoned_task(&runner).await;
         let key = save(&original, runner).await;
         check_clones(&original, &key).await;
         check_crashes(&original, &key).await;
@@ -189,8 +192,15 @@ fn check_confinement(files: &Files, runner: &Runner) {
     let visible = |path: &Path| Path::new(&format!("{qemu}/root{}", path.display())).exists();
     assert!(visible(Path::new("/kernel")));
     assert!(!visible(files.directory.path()) && !visible(Path::new("/proc")) && !visible(Path::new("/run")));
-    let network = |process: &str| fs::read_link(format!("{process}/ns/net")).unwrap();
-    assert_ne!(network(&qemu), network(&runner));
+    for kind in ["net", "pid"] {
+        let namespace = |process: &str| fs::read_link(format!("{process}/ns/{kind}")).unwrap();
+        assert_ne!(namespace(&qemu), namespace(&runner));
+    }
+    let limits = fs::read_to_string(format!("{qemu}/limits")).unwrap();
+    assert!(
+        limits.lines().any(|line| line.starts_with("Max file size") && line.contains("33554432")),
+        "{limits}"
+    );
     assert!(!files.path("vm-spec.json").exists());
 }
 
@@ -207,6 +217,24 @@ async fn check_connections(runner: &Runner) {
     socket.read_exact(&mut echo).await.unwrap();
     assert_eq!(&echo, b"ping");
     runner.client.sync().await.unwrap();
+}
+
+/// A command ends with its caller, even if its unread input fills every buffer on the way.
+async fn check_abandoned_task(runner: &Runner) {
+    let command =
+        v1::ExecCommand { command: vec!["sleep".into(), "777".into()], stdin: true, ..Default::default() };
+    let input = v1::ExecInput { input: Some(v1::exec_input::Input::Stdin(vec![0; 32 << 10].into())) };
+    let (mut task, mut start, mut stdin) = (runner.client.task().await.unwrap(), Vec::new(), Vec::new());
+    frame::encode(&v1::ExecTask { task: Some(v1::exec_task::Task::Command(command)) }, &mut start);
+    frame::encode(&input, &mut stdin);
+    task.write_all(&start).await.unwrap();
+    let count = async || runner.sh("ps | grep -c 'sleep 77[7]'").await;
+    until(async || count().await == "1\n").await;
+    while let Ok(written) = tokio::time::timeout(Duration::from_secs(1), task.write_all(&stdin)).await {
+        written.unwrap();
+    }
+    drop(task);
+    until(async || count().await == "0\n").await;
 }
 
 async fn save(files: &Files, runner: Runner) -> Key {

@@ -22,7 +22,8 @@ pub(super) fn ram_bytes(sandbox: &SandboxSpec) -> u64 {
 
 /// The host's limit for the guest, QEMU and the runner together.
 pub(super) fn host_memory_bytes(sandbox: &SandboxSpec) -> u64 {
-    ram_bytes(sandbox).saturating_add(sandkeeper_vm::qemu::OVERHEAD_BYTES)
+    let ram = ram_bytes(sandbox);
+    ram.saturating_add(sandkeeper_vm::qemu::overhead_bytes(ram))
 }
 
 /// The volumes that the guest mounts, in the order of their devices. It depends only on their paths, because a restored
