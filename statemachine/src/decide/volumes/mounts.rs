@@ -17,7 +17,7 @@ use crate::spec::{Mode, SandboxSpec};
 use crate::state::{FORK_REASON, Phase, Sandbox};
 use crate::volume::{
     Fork, ForkMemory, HOME_PATH, MAX_MOUNTS, Mount, VolumeEvent, VolumeKind, VolumeName, VolumeRequests,
-    check_path, check_size, machine_volume_bytes,
+    check_path, machine_volume_bytes,
 };
 
 impl Draft {
@@ -56,10 +56,8 @@ impl Draft {
         }
         if self.state().runs_as_vm(&spec.template) {
             let size_bytes =
-                machine_volume_bytes(spec.template.resources.memory_bytes, requests.disk.is_some());
-            let size_bytes = check_size(size_bytes).map_err(|_| {
-                Rejection::invalid("resources.memory_bytes", "is too large to be saved to a volume")
-            })?;
+                machine_volume_bytes(spec.template.resources.memory_bytes, requests.disk.is_some())
+                    .map_err(|why| Rejection::invalid("resources.memory_bytes", why))?;
             let created = VolumeEvent::Created { size_bytes, snapshot: None, head: None, cached_on: None };
             let name = owned_name(&spec.name, VolumeKind::Machine);
             mounts.push(self.create_owned(cause, name, created, String::new(), context)?);

@@ -220,6 +220,13 @@ fn what_a_machine_has_written_is_rejected_for_containers() {
 }
 
 #[test]
+fn a_machine_that_cannot_boot_marks_no_volume() {
+    let mut create = with_image(with_home("box"));
+    create.spec.template_mut().resources.memory_bytes = 64 << 20;
+    assert!(vm_cluster().rejects(make(create)).contains("at least 128 MiB"));
+}
+
+#[test]
 fn an_older_cluster_has_no_machine_volumes() {
     let mut world = World::of_version(JOBS_SINCE);
     world.must(Command::RegisterAgent(Box::new(vm_agent("a1", "q7"))));
