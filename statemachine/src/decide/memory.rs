@@ -10,6 +10,9 @@ use crate::rejection::Rejection;
 use crate::state::{Phase, SAVE_FAILED, Sandbox, Suspension};
 use crate::volume::{SavedMemory, VolumeEvent};
 
+/// Begins an agent's reason if the image was intact, and the start failed after the agent had deleted it.
+const IMAGE_CONSUMED: &str = "the restored guest did not continue";
+
 impl Draft {
     /// Records that the current generation has saved itself and ended.
     pub(super) fn hear_saved(
@@ -76,7 +79,7 @@ impl Draft {
         let template =
             sandbox.spec.template.origin.as_ref().map(|origin| origin.template_name(&sandbox.spec.name));
         let golden = template.and_then(|name| state.golden_instance(state.template(&name)?));
-        let lost = state.saved_memory(sandbox);
+        let lost = state.saved_memory(sandbox).filter(|_| !reason.starts_with(IMAGE_CONSUMED));
         let golden = golden
             .filter(|golden| golden.id != sandbox.id && lost.is_some() && state.saved_memory(golden) == lost)
             .cloned();

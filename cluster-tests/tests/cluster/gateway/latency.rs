@@ -70,14 +70,14 @@ async fn compare(name: &str, grpc: impl AsyncFn(), gateway: impl AsyncFn()) {
     println!("{name}: the gateway adds {:.2} ms at p50", relayed - direct);
 }
 
-pub(super) async fn seconds(call: impl Future<Output = ()>) -> f64 {
+pub async fn seconds(call: impl Future<Output = ()>) -> f64 {
     let began = Instant::now();
     call.await;
     began.elapsed().as_secs_f64()
 }
 
 /// Prints the quantiles of times in seconds, and returns the median in milliseconds.
-pub(super) fn report(name: &str, mut times: Vec<f64>) -> f64 {
+pub fn report(name: &str, mut times: Vec<f64>) -> f64 {
     times.sort_by(f64::total_cmp);
     let [p50, p99] = [0.5, 0.99].map(|share| 1000.0 * quantile(&times, share));
     println!("{name}: p50 {p50:.2} ms, p99 {p99:.2} ms, {} samples", times.len());

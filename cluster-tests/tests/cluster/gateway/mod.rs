@@ -8,7 +8,7 @@ mod files;
 mod grants;
 mod harness;
 mod judge;
-mod latency;
+pub mod latency;
 mod previews;
 mod rest;
 mod sdks;

@@ -4,3 +4,4 @@ mod counter;
 mod crashes;
 pub mod harness;
 mod saving;
+mod speed;

@@ -184,6 +184,9 @@ pub fn origin(sandbox: &v1::Sandbox) -> String {
     let v1::Sandbox { name, template, .. } = sandbox;
     if sandbox.claimed {
         format!("{name} claimed a warm instance of template {template}.")
+    } else if sandbox.volumes.iter().any(|volume| volume.kind() == v1::VolumeKind::Machine) {
+        // It may have booted, or been restored from the golden snapshot.
+        format!("{name} started from template {template}, without a warm instance.")
     } else {
         format!("{name} started cold from template {template}.")
     }
