@@ -97,7 +97,7 @@ impl Draft {
             volume: volume.name.clone(),
             holder: holder.spec.name.name.clone(),
             holder_id: holder.id.clone(),
-            holder_phase: holder.status.phase.as_str().to_owned(),
+            holder_phase: holder.status.phase_name().to_owned(),
             advice,
         }
     }
