@@ -40,7 +40,8 @@ async fn ssh_keys_are_managed_by_users_and_resolved_by_gateways() {
     }
     cluster.try_cli(&format!("ssh-key add {both} -n other")).await.failed_saying(&["another namespace"]);
 
-    let seeds = futures::future::join_all(gateways.iter().map(|gateway| gateway.get_ssh_host_key())).await;
+    let seeds =
+        futures::future::join_all(gateways.iter().map(sandkeeper_client::Client::get_ssh_host_key)).await;
     let seeds: Vec<_> = seeds.into_iter().map(|answer| answer.unwrap().seed).collect();
     assert!(seeds[0].len() == 32 && seeds.iter().all(|seed| *seed == seeds[0]));
     for (name, role) in [("operator", v1::Role::Operator), ("viewer", v1::Role::Viewer)] {
