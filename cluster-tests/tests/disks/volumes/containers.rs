@@ -35,7 +35,7 @@ async fn a_container_keeps_its_home_and_disk_through_stop_update_drain_and_fork(
     let image = format!("--image {BUSYBOX} --network none");
     create(&cluster, "dev", &format!("{image} {HOME} --disk 32MiB")).await;
     assert_eq!(exec(&cluster, "dev", "id -un; stat -c %U /home/agent").await, "app\napp");
-    follow_first_steps(&cluster, &[FILE, INSTALLED]).await;
+    Box::pin(follow_first_steps(&cluster, &[FILE, INSTALLED])).await;
 
     // The disk limits the writable layer.
     let filled = cluster.try_cli("exec dev -- dd if=/dev/zero of=/tmp/big bs=1M count=40").await;

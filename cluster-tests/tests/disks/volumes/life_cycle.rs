@@ -63,7 +63,7 @@ pub async fn follow_first_steps(cluster: &Cluster, files: &[&str]) -> v1::Sandbo
 async fn a_process_keeps_its_home_through_stop_update_drain_and_reset() {
     let cluster = Cluster::start_with(options()).await;
     create(&cluster, "dev", &format!("{HOME} --cpu 1 --memory 256MiB")).await;
-    let moved = follow_first_steps(&cluster, &[FILE]).await;
+    let moved = Box::pin(follow_first_steps(&cluster, &[FILE])).await;
     assert!(!Path::new(FILE).exists(), "the home is visible on the host");
     assert_contains(&cluster.cli("volume get dev.home").await, &["dev", &moved.agent_id, "32"]);
 

@@ -28,7 +28,7 @@ async fn a_home_moves_through_s3_and_survives_an_outage_and_credentials_stay_pri
     let mut minio = Minio::start();
     let cluster = start(&minio).await;
     create(&cluster, "dev", HOME).await;
-    follow_first_steps(&cluster, &[FILE]).await;
+    Box::pin(follow_first_steps(&cluster, &[FILE])).await;
 
     // This includes the sandbox's process 1, which the agent started.
     let environments = exec(&cluster, "dev", "env; cat /proc/1/environ /proc/[0-9]*/environ; true").await;
