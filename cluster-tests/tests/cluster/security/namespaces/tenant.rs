@@ -186,6 +186,8 @@ impl Tenant {
             v1::ListSandboxesRequest { namespace: namespace.into(), page_size: 1, ..Default::default() };
         let page = client.list(list).await.unwrap().next_page_token;
         assert_ne!(page, "");
+        // An id is also a page token, so the unused one must sort next to the used one.
+        let unused_key_id = format!("{:016x}", u64::from_str_radix(&self.ssh_key_id, 16).unwrap() ^ 1);
         let values = |prefix: &str, short: &str, id: &str, stream_client: &str| {
             Values::from([
                 (Named::Namespace, prefix.to_owned()),
@@ -196,11 +198,7 @@ impl Tenant {
                 (Named::Snapshot, format!("{prefix}-snap")),
                 (Named::Template, format!("{prefix}-base")),
                 (Named::TemplatePage, format!("{prefix}/a")),
-                (
-                    Named::SshKey,
-                    if prefix == namespace { self.ssh_key_id.as_str() } else { "0123456789abcdef" }
-                        .to_owned(),
-                ),
+                (Named::SshKey, if prefix == namespace { &self.ssh_key_id } else { &unused_key_id }.clone()),
                 (Named::Agent, "a0".to_owned()),
                 (Named::RequestId, format!("{prefix}-{short}")),
                 (Named::StreamClient, stream_client.to_owned()),
