@@ -43,8 +43,12 @@ impl Target {
             slots: 64,
             security,
             agent_flags: vec!["--runtime=simulated".into()],
-            // The concurrency limit would reject some of a user's uploads before they stall.
-            server_flags: vec![format!("--upload-timeout={upload_timeout}"), "--user-concurrency=0".into()],
+            // The limits on concurrency and on the rate of creates would reject some uploads before they stall.
+            server_flags: vec![
+                format!("--upload-timeout={upload_timeout}"),
+                "--user-concurrency=0".into(),
+                "--user-create-rate=0".into(),
+            ],
             ..ClusterOptions::default()
         })
         .await;
