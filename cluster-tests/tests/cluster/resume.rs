@@ -199,11 +199,8 @@ async fn a_backup_starts_again_if_its_connection_breaks() {
     }
     let (listener, node) = (TcpListener::bind("127.0.0.1:0").await.unwrap(), cluster.nodes[0].api.clone());
     let proxy = listener.local_addr().unwrap().to_string();
-    let folder = cluster.folder().join("backups");
-    fs::create_dir(&folder).unwrap();
-    let file = folder.join("backup");
     tokio::spawn(async move {
-        for limit in [50_000, u64::MAX] {
+        for limit in [50_000, u64::MAX].into_iter().cycle() {
             let (mut from_client, mut to_client) = listener.accept().await.unwrap().0.into_split();
             let (from_node, mut to_node) = TcpStream::connect(&node).await.unwrap().into_split();
             let mut from_node = from_node.take(limit);
@@ -211,15 +208,20 @@ async fn a_backup_starts_again_if_its_connection_breaks() {
                 _ = copy(&mut from_client, &mut to_node) => {}
                 _ = copy(&mut from_node, &mut to_client) => {}
             }
-            // A call that fails before its download begins is retried without a warning.
-            while fs::read_dir(&folder).unwrap().next().is_none() {
-                sleep(Duration::from_millis(10)).await;
-            }
         }
     });
-    let ended = run_to_end(["--servers", &proxy, "cluster", "backup", file.to_str().unwrap()]).await;
-    assert!(ended.code == Some(0) && ended.stderr.contains("starting again"), "{ended:#?}");
-    assert!(fs::metadata(file).unwrap().len() > 50_000);
+    // If the node sends the header and the data in one frame, the call fails before its download begins, and is retried
+    // without a warning.
+    for attempt in 0..50 {
+        let file = cluster.folder().join(format!("backup-{attempt}"));
+        let ended = run_to_end(["--servers", &proxy, "cluster", "backup", file.to_str().unwrap()]).await;
+        assert_eq!(ended.code, Some(0), "{ended:#?}");
+        assert!(fs::metadata(file).unwrap().len() > 50_000);
+        if ended.stderr.contains("starting again") {
+            return;
+        }
+    }
+    panic!("no download was started again");
 }
 
 #[tokio::test(flavor = "multi_thread")]
