@@ -52,7 +52,7 @@ impl Init {
     }
 
     pub(super) async fn handle(self: Arc<Self>, open: io::Result<Open>, mut stream: Stream) {
-        let reply = match open.cannot("understand the request; start the sandbox anew to upgrade its guest") {
+        let reply = match open.cannot("understand the request; start the sandbox cold to upgrade its guest") {
             Ok(Open::Output) => return drop(self.output.send(stream).await),
             Ok(Open::Task) => {
                 return tunnel(
