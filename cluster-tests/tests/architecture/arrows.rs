@@ -20,7 +20,7 @@ use cargo_metadata::{DependencyKind, Package};
 use crate::workspace::{directory, is_test_crate, package, packages, read, root, sources};
 
 /// Each product crate, and the product crates that it may depend on. Names omit the prefix `sandkeeper-`.
-const ARROWS: [(&str, &[&str]); 20] = [
+const ARROWS: [(&str, &[&str]); 21] = [
     (
         "sandkeeper",
         &[
@@ -37,6 +37,7 @@ const ARROWS: [(&str, &[&str]); 20] = [
             "pki",
             "proto",
             "store",
+            "telemetry",
             "transport",
         ],
     ),
@@ -51,6 +52,7 @@ const ARROWS: [(&str, &[&str]); 20] = [
             "ioctls",
             "proto",
             "store",
+            "telemetry",
             "transport",
             "vm",
             "volumes",
@@ -59,10 +61,10 @@ const ARROWS: [(&str, &[&str]); 20] = [
     ("archive", &[]),
     ("client", &["pki", "proto", "transport"]),
     ("containerd-api", &[]),
-    ("control", &["failpoints", "pki", "proto", "statemachine", "store", "transport"]),
+    ("control", &["failpoints", "pki", "proto", "statemachine", "store", "telemetry", "transport"]),
     ("enrolment", &["pki", "proto", "transport"]),
     ("failpoints", &[]),
-    ("gateway", &["client", "transport"]),
+    ("gateway", &["client", "telemetry", "transport"]),
     ("guest", &["archive", "proto"]),
     ("ioctls", &[]),
     ("load", &["client"]),
@@ -71,6 +73,7 @@ const ARROWS: [(&str, &[&str]); 20] = [
     ("proto", &["transport"]),
     ("statemachine", &["failpoints"]),
     ("store", &["failpoints"]),
+    ("telemetry", &["transport"]),
     ("transport", &["pki"]),
     ("vm", &["guest", "ioctls", "proto"]),
     ("volumes", &["failpoints", "proto", "store"]),

@@ -172,7 +172,12 @@ async fn peers(node: &Raw) {
     assert_eq!(status.code(), Code::InvalidArgument, "{status}");
 
     // A command that the leader can't read is undecided: the sender asks its caller's next node.
-    let command = internal::ForwardRequest { id: 7, command: vec![0xff; 300].into(), deadline_millis: 1_000 };
+    let command = internal::ForwardRequest {
+        id: 7,
+        command: vec![0xff; 300].into(),
+        deadline_millis: 1_000,
+        ..Default::default()
+    };
     let commands = tokio_stream::once(command).chain(tokio_stream::pending());
     let mut forwarded = peers.forward(of_peer(commands)).await.unwrap().into_inner();
     let answer = timeout(TIMEOUT, forwarded.next()).await.unwrap().expect("it is answered").unwrap();

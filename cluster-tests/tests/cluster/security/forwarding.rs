@@ -17,7 +17,12 @@ async fn secured() -> Cluster {
 async fn forward(peer: &Raw, actor: Actor, command: Command) -> String {
     let request = Request { actor, id: None, command };
     let command = bincode::serde::encode_to_vec(&request, bincode::config::standard()).unwrap().into();
-    let requests = futures::stream::iter([ForwardRequest { id: 1, command, deadline_millis: 10_000 }]);
+    let requests = futures::stream::iter([ForwardRequest {
+        id: 1,
+        command,
+        deadline_millis: 10_000,
+        ..Default::default()
+    }]);
     let requests = futures::StreamExt::chain(requests, futures::stream::pending());
     let mut responses =
         PeerServiceClient::new(peer.transport()).forward(requests).await.unwrap().into_inner();

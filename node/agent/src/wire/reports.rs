@@ -122,6 +122,7 @@ fn create_command(spec: &SandboxSpec) -> v1::CreateCommand {
     let resources =
         v1::Resources { cpu_millis: amount(spec.cpu_millis), memory_bytes: amount(spec.memory_bytes) };
     v1::CreateCommand {
+        traceparent: String::new(),
         sandbox_id: spec.sandbox_id.clone(),
         generation: spec.generation,
         namespace: spec.namespace.clone(),

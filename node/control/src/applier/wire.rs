@@ -32,6 +32,7 @@ pub(super) fn create_command(
     let (network, host_ports) =
         sandbox.allocation(generation).map(|held| allocated(&held.connection)).unwrap_or_default();
     v1::CreateCommand {
+        traceparent: String::new(),
         sandbox_id: sandbox.id.to_string(),
         generation,
         namespace: spec.name.namespace.to_string(),

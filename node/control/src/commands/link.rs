@@ -140,7 +140,7 @@ async fn run(peers: &Peers, leader: NodeId, member: &Member, mut waiting: mpsc::
                 next_id += 1;
                 let left = waiter.deadline.saturating_duration_since(Instant::now());
                 let deadline_millis = u64::try_from(left.as_millis()).unwrap_or(u64::MAX);
-                let request = ForwardRequest { id: next_id, command: waiter.command, deadline_millis };
+                let request = ForwardRequest { id: next_id, command: waiter.command, deadline_millis, traceparent: String::new() };
                 pending.insert(next_id, waiter.reply);
                 place.send(request);
             }

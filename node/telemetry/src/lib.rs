@@ -1,0 +1,1 @@
+//! Metrics endpoints and OpenTelemetry traces, shared by control nodes, agents and gateways.
