@@ -3,11 +3,11 @@
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use rustls::ServerConfig;
 use rustls::sign::SingleCertAndKey;
-use sandkeeper_pki::{Error, files};
+use sandkeeper_pki::{CertificateInfo, Error, files};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
@@ -62,6 +62,12 @@ impl HttpsCertificate {
     pub fn load(certificate: &Path, key: &Path) -> Result<Self, Error> {
         let current = watch::Sender::new(Loaded::new(read(certificate)?, certificate, key)?);
         Ok(Self { certificate: certificate.to_owned(), key: key.to_owned(), current })
+    }
+
+    /// When the certificate that is in use expires. `None`: its validity cannot be parsed.
+    pub fn expires(&self) -> Option<SystemTime> {
+        let parsed = CertificateInfo::from_pem(&self.current.borrow().chain);
+        parsed.ok().map(|info| info.not_after)
     }
 
     /// Makes the server's handshake, which offers HTTP/2 and HTTP/1.1. The caller bounds the wait.
