@@ -25,7 +25,7 @@ pub struct Cli {
 
 /// Global options that a subcommand ignores, and hides from its help. One that ignores `deadline` is not a client, and
 /// also ignores the client's credentials, except for `gateway`.
-const IGNORED_GLOBALS: [(&str, &[&str]); 7] = [
+const IGNORED_GLOBALS: [(&str, &[&str]); 8] = [
     ("dev", &["servers", "namespace", "output", "consistency", "deadline"]),
     ("server", &["servers", "namespace", "output", "consistency", "deadline"]),
     ("agent", &["namespace", "output", "consistency", "deadline"]),
@@ -33,6 +33,7 @@ const IGNORED_GLOBALS: [(&str, &[&str]); 7] = [
     ("inspect", &["servers", "consistency", "deadline"]),
     ("bench", &["consistency"]),
     ("completion", &["servers", "namespace", "output", "consistency", "deadline"]),
+    ("man", &["servers", "namespace", "output", "consistency", "deadline"]),
 ];
 
 /// Variables that count as set even when they are empty. An empty name, host or server list is an error, because its
@@ -139,6 +140,7 @@ pub enum Command {
     Inspect(cmd::inspect::InspectArgs),
     Bench(cmd::bench::BenchArgs),
     Completion(cmd::completion::CompletionArgs),
+    Man(cmd::man::ManArgs),
 }
 
 #[cfg(test)]

@@ -45,6 +45,7 @@ pub fn run() -> ExitCode {
 fn dispatch(Cli { globals, command }: Cli) -> Result<(), CliError> {
     match command {
         Command::Completion(args) => completion::run(&args, Cli::command()),
+        Command::Man(args) => crate::cmd::man::run(&args, cli::command()),
         Command::Server(args) => {
             let threads = sandkeeper_control::worker_threads();
             let runtime = Builder::new_multi_thread().worker_threads(threads).enable_all().build()?;
@@ -150,6 +151,7 @@ fn run_client_command(globals: Globals, command: Command) -> Result<(), CliError
                 quota::run(args, &context).await.map_err(|error| explain_no_access_service("quota", error))
             }
             Command::Completion(_)
+            | Command::Man(_)
             | Command::Server(_)
             | Command::Agent(_)
             | Command::Gateway(_)

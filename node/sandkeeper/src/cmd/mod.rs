@@ -32,6 +32,7 @@ mod join_token;
 mod lifecycle;
 pub mod list;
 pub mod logs;
+pub mod man;
 pub mod mcp;
 mod mounts;
 mod nodes;

@@ -303,6 +303,25 @@ fn completions_know_the_subcommands() {
 }
 
 #[test]
+fn every_subcommand_has_a_man_page() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let pages = dir.path().join("man1");
+    assert_eq!(code(&run(&["man", pages.to_str().expect("a UTF-8 path")])), 0);
+    let page = |name: &str| std::fs::read_to_string(pages.join(name)).expect(name).replace("\\-", "-");
+    assert!(page("sandkeeper.1").contains("sandkeeper-cluster(1)"));
+    assert!(page("sandkeeper-cluster-status.1").contains("sandkeeper cluster status"));
+    let server = page("sandkeeper-server.1");
+    for expected in ["--data-dir", "SANDKEEPER_DATA_DIR", ".SH EXAMPLES"] {
+        assert!(server.contains(expected), "{expected}");
+    }
+    assert!(!server.contains("--exit-with-parent") && !pages.join("sandkeeper-help.1").exists());
+
+    let output = run(&["man", "/dev/null/man1"]);
+    assert_eq!(code(&output), 1);
+    assert!(text(&output.stderr).contains("cannot write man pages to /dev/null/man1"));
+}
+
+#[test]
 fn inspecting_what_is_no_data_directory_is_1_and_says_so() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let path = dir.path().to_str().expect("a path of this test is text");
