@@ -1,7 +1,7 @@
 //! What an agent is told at its start.
 
 use std::collections::BTreeMap;
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -56,6 +56,8 @@ pub struct AgentConfig {
     pub volumes: VolumesConfig,
     /// The agent's certificate, and how it gets one.
     pub tls: TlsConfig,
+    /// Where `/metrics`, `/healthz` and `/readyz` are served. They cover all agents of the process. `None`: nowhere.
+    pub listen_http: Option<SocketAddr>,
 }
 
 impl AgentConfig {
@@ -76,6 +78,7 @@ impl AgentConfig {
             terminate_grace: DEFAULT_TERMINATE_GRACE,
             volumes: VolumesConfig::default(),
             tls: TlsConfig::default(),
+            listen_http: None,
         }
     }
 }

@@ -8,6 +8,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::config::{AgentConfig, RuntimeConfig};
 use crate::error::AgentError;
+use crate::metrics;
 use crate::session::{Connections, Directory, STREAMS_PER_CONNECTION};
 
 /// The addresses of and connections to control nodes, shared by all agents of a process.
@@ -39,6 +40,7 @@ impl ControlNodes {
                 }
             });
             tasks.spawn(loaded.clone().keep_reloading());
+            metrics::report_credentials(loaded.clone());
             credentials = Some(loaded);
         }
         let connections = Arc::new(Connections::new(STREAMS_PER_CONNECTION, credentials));

@@ -7,6 +7,7 @@
 
 mod create;
 mod job;
+mod meter;
 mod suspend;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -20,6 +21,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 
 use self::job::Job;
+use self::meter::Meter;
 use self::suspend::Tracked;
 use crate::boottime::BootTime;
 use crate::error::AgentError;
@@ -81,6 +83,7 @@ pub(crate) struct Executor<R> {
     tracked: HashMap<String, Tracked>,
     jobs: HashMap<String, Job>,
     marks: Marks,
+    meter: Meter,
     volumes: Option<VolumeSync>,
     agent_status: watch::Sender<AgentStatus>,
     mailbox: mpsc::Sender<Message>,
@@ -107,6 +110,7 @@ pub(crate) struct Parts<R> {
 impl<R: Runtime> Executor<R> {
     pub(crate) fn new(parts: Parts<R>) -> Self {
         Self {
+            meter: Meter::new(&parts.state, parts.runtime.volumes().manager()),
             state: parts.state,
             volumes: parts.runtime.volumes().manager().cloned().map(VolumeSync::new),
             runtime: parts.runtime,
@@ -151,6 +155,7 @@ impl<R: Runtime> Executor<R> {
                 }
                 _ => {}
             }
+            self.meter.observe(&self.state.table, &action);
             self.state.apply(&action);
             self.perform_outside(action);
         }
@@ -282,6 +287,7 @@ impl<R: Runtime> Executor<R> {
             *known = agent_status;
             changed
         });
+        self.meter.publish(&self.state);
         let news = std::mem::take(&mut self.unreported);
         // Without a leader nobody has to be told: the next one asks for the inventory.
         let Some((session, processed)) = self.state.fence.leader() else { return };

@@ -26,6 +26,7 @@ mod lease;
 mod ledger;
 mod logs;
 mod mailbox;
+mod metrics;
 mod netns;
 mod network;
 mod plan;

@@ -13,7 +13,7 @@ use crate::runtime::containerd::ContainerdRuntime;
 use crate::runtime::process::ProcessRuntime;
 use crate::runtime::qemu::QemuRuntime;
 use crate::runtime::{Exited, Runtime};
-use crate::{simulated, validate};
+use crate::{metrics, simulated, validate};
 
 /// The most exit notifications that are queued for the event loop.
 const EXITS: usize = 256;
@@ -26,6 +26,10 @@ pub fn run(config: AgentConfig, token: CancellationToken) -> BoxFuture<'static, 
 
 async fn serve(config: AgentConfig, token: CancellationToken) -> Result<(), AgentError> {
     validate::check(&config)?;
+    let _endpoint = match config.runtime {
+        RuntimeConfig::Simulated(_) => None,
+        _ => metrics::serve(&config, 1).await?,
+    };
     let (exits, exited) = mpsc::channel(EXITS);
     match config.runtime.clone() {
         RuntimeConfig::Simulated(_) => simulated::run(config, token).await,

@@ -11,7 +11,7 @@ use crate::config::{AgentConfig, RuntimeConfig};
 use crate::control_nodes::ControlNodes;
 use crate::error::AgentError;
 use crate::runtime::simulated::Simulated;
-use crate::{agent, validate};
+use crate::{agent, metrics, validate};
 
 /// Exits of one simulated agent that wait at most for its loop.
 const EXITS: usize = 16;
@@ -27,6 +27,7 @@ pub async fn run(config: AgentConfig, token: CancellationToken) -> Result<(), Ag
             "running several agents in one process requires the simulated runtime".to_owned(),
         ));
     };
+    let _endpoint = metrics::serve(&config, simulated.count).await?;
     let token = token.child_token();
     let Some((control_nodes, _tasks)) = ControlNodes::start(&config, &token).await? else { return Ok(()) };
     let mut agents = JoinSet::new();

@@ -8,11 +8,12 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::extract::State as Shared;
-use axum::http::{StatusCode, header};
+use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::IntoResponse;
 use axum::routing::get;
 use axum::serve::Listener;
 use futures::FutureExt;
+use sandkeeper_telemetry::exposition;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
@@ -37,8 +38,6 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_REQUEST_BYTES: usize = 32 * 1024;
 /// The most connections. A new one replaces the one that has been without a response for longest.
 const MAX_CONNECTIONS: usize = 1_024;
-/// The content type of OpenMetrics.
-const OPENMETRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
 /// What the pages are made of.
 #[derive(Clone)]
@@ -138,7 +137,7 @@ pub fn starting(listener: &TcpListener, threads: &Handle) -> io::Result<DropGuar
     Ok(stop.drop_guard())
 }
 
-async fn metrics(Shared(pages): Shared<Pages>) -> impl IntoResponse {
+async fn metrics(Shared(pages): Shared<Pages>, headers: HeaderMap) -> impl IntoResponse {
     // Scrapes run one at a time. The others wait here, where they hold no thread.
     static TURN: Semaphore = Semaphore::const_new(1);
     let (status, state) = (pages.raft.status(), pages.raft.replica().state());
@@ -164,8 +163,7 @@ async fn metrics(Shared(pages): Shared<Pages>) -> impl IntoResponse {
         pages.metrics.scrape(&sources).map_err(|error| error.to_string())
     };
     let text = spawn_blocking(scrape).await.map_err(|error| error.to_string()).flatten();
-    text.map(|text| ([(header::CONTENT_TYPE, OPENMETRICS)], text))
-        .map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, format!("cannot encode the metrics: {error}\n")))
+    exposition::respond(&headers, text)
 }
 
 /// The process lives, and its Raft has not failed.

@@ -1,8 +1,9 @@
 //! The metrics of a control node.
 //!
 //! This file has those that other modules update through `Arc<Metrics>`. `scraped` has those that are computed at each
-//! scrape, and `volumes` and `templates` those of their subjects.
+//! scrape, and the other modules those of their subjects.
 
+mod creates;
 mod labels;
 mod scraped;
 mod templates;
@@ -18,10 +19,12 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::Registry;
+pub use sandkeeper_telemetry::metrics::DROPPED_LOG_LINES;
 
+use self::creates::CreateMetrics;
 pub use self::labels::{CallLabels, CommandLabels, Number, OneLabel};
 use self::scraped::Scraped;
-pub use self::scraped::{DROPPED_LOG_LINES, Sources};
+pub use self::scraped::Sources;
 use self::templates::TemplateMetrics;
 use self::tls::TlsMetrics;
 use self::volumes::VolumeMetrics;
@@ -60,6 +63,7 @@ pub struct Metrics {
     pub clock_skew_seconds: Gauge<f64, AtomicU64>,
     /// Calls that were denied or cut off for their credentials, by reason.
     pub(crate) access_denied: Family<OneLabel, Counter>,
+    pub(crate) creates: CreateMetrics,
     pub(crate) volumes: VolumeMetrics,
     pub(crate) templates: TemplateMetrics,
     pub(crate) tls: TlsMetrics,
@@ -107,6 +111,7 @@ impl Metrics {
             digest_disagreements: Counter::default(),
             clock_skew_seconds: Gauge::default(),
             access_denied: Family::default(),
+            creates: CreateMetrics::default(),
             volumes: VolumeMetrics::default(),
             templates: TemplateMetrics::default(),
             tls: TlsMetrics::default(),
@@ -116,6 +121,10 @@ impl Metrics {
             scraped: Scraped::default(),
             scrape: Mutex::default(),
         };
+        // A rate needs a sample from before the first increment.
+        for value in ["exit_0", "exit_other", "no_exit_code"] {
+            metrics.sandbox_ends.get_or_create(&OneLabel { name: "how", value }).inc_by(0);
+        }
         metrics.register();
         metrics
     }
@@ -174,6 +183,7 @@ impl Metrics {
             self.limited_calls.clone(),
         );
         self.ingress.register(to);
+        self.creates.register(to);
         self.volumes.register(to);
         self.templates.register(to);
         self.tls.register(to);
@@ -189,9 +199,7 @@ impl Metrics {
         self.scraped.compute(sources);
         self.volumes.compute(sources.state, sources.now, sources.failing_transfers);
         self.templates.compute(sources.state, sources.now);
-        let mut text = String::new();
-        prometheus_client::encoding::text::encode(&mut text, &self.registry)?;
-        Ok(text)
+        sandkeeper_telemetry::metrics::encode(&self.registry)
     }
 }
 
@@ -263,6 +271,7 @@ mod tests {
             "sandkeeper_sandboxes{phase=\"RUNNING\"} 0",
             "sandkeeper_agents{status=\"READY\"} 1",
             "sandkeeper_capacity_total{resource=\"slots\"} 100",
+            "sandkeeper_capacity{resource=\"slots\"} 100",
             "sandkeeper_capacity_allocated{resource=\"slots\"} 1",
             "sandkeeper_requests_remembered 1",
             "sandkeeper_agent_sessions 2",

@@ -13,6 +13,7 @@ use crate::config::Config;
 use crate::error::ApiError;
 use crate::identities::Identities;
 use crate::lookups::Lookups;
+use crate::metrics::Metrics;
 use crate::signing::{Grants, SigningKey};
 
 /// How many sandboxes' namespaces are cached. A full cache is emptied.
@@ -30,6 +31,7 @@ struct Shared {
     /// By sandbox id. A sandbox never changes its namespace.
     namespaces: Mutex<HashMap<String, String>>,
     lookups: Lookups,
+    metrics: Metrics,
     stopping: CancellationToken,
     tasks: TaskTracker,
 }
@@ -44,6 +46,7 @@ impl Gateway {
             identities: Identities::default(),
             namespaces: Mutex::default(),
             lookups: Lookups::default(),
+            metrics: Metrics::new(),
             stopping: CancellationToken::new(),
             tasks: TaskTracker::new(),
         }))
@@ -59,6 +62,10 @@ impl Gateway {
 
     pub(crate) fn identities(&self) -> &Identities {
         &self.0.identities
+    }
+
+    pub(crate) fn metrics(&self) -> &Metrics {
+        &self.0.metrics
     }
 
     /// A client with the gateway's own credentials. Requests that bring a token must use that instead.

@@ -1,6 +1,7 @@
 //! Sends each request to the gateway's own routes, to a sandbox's commands and files, or to a port of a sandbox.
 
 use std::sync::Arc;
+use std::time::Instant;
 
 use axum::Router;
 use axum::extract::Request;
@@ -14,6 +15,7 @@ use tower::ServiceExt;
 use crate::error::ApiError;
 use crate::gateway::Gateway;
 use crate::host::{Addressed, ENVD_PORT};
+use crate::metrics::Route;
 use crate::preview::Previews;
 use crate::unread_body::close_unless_read;
 use crate::{console, e2b, judge, rest};
@@ -36,19 +38,32 @@ impl Routes {
             let routes = routes.fallback(no_route).method_not_allowed_fallback(wrong_method);
             routes.layer(from_fn(close_unless_read)).with_state(gateway.clone())
         };
-        let own = rest::routes(judge::routes()).merge(e2b::api::routes()).merge(console::routes());
-        let own = own.merge(e2b::envd::unaddressed_routes()).route(HEALTH_PATH, get(|| async { "ok\n" }));
+        let own = Route::mark("rest", rest::routes(judge::routes()))
+            .merge(Route::mark("e2b", e2b::api::routes()))
+            .merge(Route::mark("console", console::routes()))
+            .merge(Route::mark("envd", e2b::envd::unaddressed_routes()))
+            .merge(Route::mark("health", Router::new().route(HEALTH_PATH, get(|| async { "ok\n" }))));
+        let envd = Route::mark("envd", e2b::envd::routes());
         let previews = Arc::new(Previews::new(gateway));
-        Self { gateway: gateway.clone(), previews, own: finish(own), envd: finish(e2b::envd::routes()) }
+        Self { gateway: gateway.clone(), previews, own: finish(own), envd: finish(envd) }
     }
 
-    pub(crate) async fn serve(self, mut request: Request) -> Response {
+    pub(crate) async fn serve(self, request: Request) -> Response {
+        let (gateway, method, began) = (self.gateway.clone(), request.method().clone(), Instant::now());
+        let response = self.dispatch(request).await;
+        gateway.metrics().count_request(&method, &response, began.elapsed());
+        response
+    }
+
+    async fn dispatch(self, mut request: Request) -> Response {
         let domain = self.gateway.config().domain.as_deref();
         let routes = match Addressed::of(request.uri(), request.headers(), domain) {
             Err(error) => return without_sniffing(error.into_response()),
             Ok(None) => self.own,
             Ok(Some(addressed)) if addressed.port != ENVD_PORT => {
-                return self.previews.serve(addressed, request).await;
+                let mut response = self.previews.serve(addressed, request).await;
+                response.extensions_mut().insert(Route::PREVIEW);
+                return response;
             }
             Ok(Some(addressed)) => {
                 request.extensions_mut().insert(addressed);

@@ -55,6 +55,7 @@ use self::registry::Registry;
 use self::resolve::Resolved;
 use self::single_flight::SingleFlight;
 use self::store::{Lease, PULLED, Store};
+use crate::metrics::{Outcome, Timer};
 use crate::userns::IdMap;
 
 pub use error::{ContainerdFault, ImageError};
@@ -178,7 +179,12 @@ impl Images {
             image
         } else {
             let (inner, wanted) = (Arc::clone(&self.0), name.clone());
-            let obtain = |progress| async move { Box::pin(inner.obtain(&wanted, &progress)).await };
+            let obtain = |progress| async move {
+                let timer = Timer::pull_of_image();
+                let obtained = Box::pin(inner.obtain(&wanted, &progress)).await;
+                timer.finish(if obtained.is_ok() { Outcome::Ok } else { Outcome::Failed });
+                obtained
+            };
             self.0.single_flight.run(name, obtain).await?
         };
         self.0.disk_space.note_use(&image);

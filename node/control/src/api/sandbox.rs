@@ -112,7 +112,20 @@ impl Api {
         request: &Arc<CoreRequest>,
         deadline: Instant,
     ) -> Result<v1::CreateSandboxResponse, Status> {
-        let (waits_for, began) = (strong_key(request), Instant::now());
+        let waits_for = strong_key(request);
+        let timer = self.parts().metrics.creates.start(if waits_for.is_some() { "strong" } else { "fast" });
+        let created = self.submit_create(request, waits_for, deadline).await;
+        timer.finish(created.as_ref().map(|response| response.duplicate));
+        created
+    }
+
+    async fn submit_create(
+        &self,
+        request: &Arc<CoreRequest>,
+        waits_for: Option<RequestKey>,
+        deadline: Instant,
+    ) -> Result<v1::CreateSandboxResponse, Status> {
+        let began = Instant::now();
         let written = match (waits_for, self.submit(Arc::clone(request), deadline).await?) {
             (Some(key), Outcome::Sandbox { sandbox, revision, duplicate }) => {
                 let (sandbox, at) = self.until_it_runs(&sandbox, revision, &key, deadline).await?;
@@ -171,7 +184,10 @@ impl SandboxService for Api {
     ) -> Answer<v1::BatchCreateSandboxesResponse> {
         CreateRate::of(&request).take(request.get_ref().creates.len())?;
         let (call, wire) = Call::confined(request, DEFAULT_DEADLINE)?;
-        self.batch(wire, call).await.map(Response::new)
+        let timer = self.parts().metrics.creates.start("batch");
+        let created = self.batch(wire, call).await;
+        timer.finish(created.as_ref().map(|response| response.duplicate));
+        created.map(Response::new)
     }
 
     async fn get_sandbox(&self, request: Request<v1::GetSandboxRequest>) -> Answer<v1::GetSandboxResponse> {

@@ -13,9 +13,6 @@ use crate::raft::node::{NodeStatus, Role};
 use crate::storage::log::LogStats;
 use crate::storage::space::DiskUsage;
 
-/// The log lines that this process could not write. The program that sets up logging counts them here.
-pub static DROPPED_LOG_LINES: AtomicU64 = AtomicU64::new(0);
-
 /// The metrics that are computed at each scrape.
 #[derive(Default)]
 pub(super) struct Scraped {
@@ -50,7 +47,6 @@ pub(super) struct Scraped {
     disk_free: Number,
     disk_mark: Number,
     disk_low: Number,
-    dropped_log_lines: Counter,
 }
 
 /// The inputs of a scrape.
@@ -127,11 +123,8 @@ impl Scraped {
             "Cordoned agents, which receive no new sandboxes",
             self.agents_cordoned.clone(),
         );
-        to.register(
-            "capacity_total",
-            "Total capacity of all agents, by resource",
-            self.capacity_total.clone(),
-        );
+        to.register("capacity", "Total capacity of all agents, by resource", self.capacity_total.clone());
+        to.register("capacity_total", "Deprecated name of sandkeeper_capacity", self.capacity_total.clone());
         to.register("capacity_allocated", "Allocated capacity, by resource", self.capacity_allocated.clone());
         to.register(
             "capacity_free",
@@ -162,11 +155,6 @@ impl Scraped {
             self.disk_mark.clone(),
         );
         to.register("disk_low", "1 if free disk space is low", self.disk_low.clone());
-        to.register(
-            "dropped_log_lines",
-            "Log lines that standard error did not accept",
-            self.dropped_log_lines.clone(),
-        );
     }
 
     pub(super) fn compute(&self, sources: &Sources<'_>) {
@@ -185,7 +173,6 @@ impl Scraped {
         self.disk_free.set(sources.room.free);
         self.disk_mark.set(sources.room.mark);
         self.disk_low.set(u64::from(sources.room.low));
-        self.dropped_log_lines.inner().store(DROPPED_LOG_LINES.load(Ordering::Relaxed), Ordering::Relaxed);
     }
 
     fn compute_raft(&self, status: &NodeStatus, serves: bool) {

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use prometheus_client::metrics::gauge::Gauge;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
@@ -31,6 +32,8 @@ struct Table {
     open: HashMap<u64, Arc<Connection>>,
     next_id: u64,
     warned: Option<Instant>,
+    /// Counts every [`Place`].
+    gauge: Gauge,
 }
 
 /// An open connection.
@@ -63,6 +66,12 @@ impl Connections {
         Self { limit, table: Arc::default() }
     }
 
+    /// Keeps the number of connections in `gauge`.
+    pub(super) fn counted_in(self, gauge: Gauge) -> Self {
+        self.table.lock().gauge = gauge;
+        self
+    }
+
     /// `None`: the limit is reached, and this client has its share.
     pub(super) fn admit(&self, remote: SocketAddr) -> Option<Place> {
         let mut table = self.table.lock();
@@ -82,6 +91,7 @@ impl Connections {
         });
         let id = table.next_id;
         table.next_id += 1;
+        table.gauge.inc();
         table.open.insert(id, Arc::clone(&connection));
         Some(Place { id, connection, table: Arc::clone(&self.table) })
     }
@@ -159,7 +169,9 @@ impl Place {
 
 impl Drop for Place {
     fn drop(&mut self) {
-        self.table.lock().open.remove(&self.id);
+        let mut table = self.table.lock();
+        table.open.remove(&self.id);
+        table.gauge.dec();
     }
 }
 

@@ -101,7 +101,8 @@ struct Server {
 
 impl Server {
     async fn accept(self: Arc<Self>, listener: TcpListener) {
-        let connections = Connections::new(MAX_CONNECTIONS);
+        let connections =
+            Connections::new(MAX_CONNECTIONS).counted_in(self.gateway.metrics().connections.clone());
         let mut incoming = sandkeeper_transport::incoming(listener).with_keepalive(Some(TCP_KEEPALIVE));
         while let Some(accepted) = incoming.next().await {
             let stream = match accepted {

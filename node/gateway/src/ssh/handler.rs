@@ -13,6 +13,7 @@ use tokio_util::sync::CancellationToken;
 use super::commands::BoxName;
 use super::logins::{Logins, Registration, acceptable};
 use super::user::User;
+use crate::metrics::SshLogin;
 
 /// The most failed attempts to log in on one connection, and the most keys that it may offer.
 pub(super) const ATTEMPTS: usize = 12;
@@ -115,6 +116,7 @@ impl Drop for Handler {
             let reason = self.refusal.as_deref().unwrap_or("no registered key");
             tracing::info!(remote = %self.remote, reason, "SSH login failed");
             self.logins.count_failure(self.remote);
+            self.logins.gateway().metrics().count_ssh_login(SshLogin::Failed);
         }
     }
 }

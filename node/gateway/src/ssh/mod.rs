@@ -29,6 +29,7 @@ use tokio::time::sleep;
 pub use self::config::{HostKey, HostKeyError, SshConfig};
 use self::logins::Logins;
 use crate::gateway::Gateway;
+use crate::metrics::SshLogin;
 
 /// The most refused connections that are being told why. Further ones are closed without a message.
 const REFUSALS: usize = 128;
@@ -118,6 +119,7 @@ async fn accept(listener: TcpListener, logins: &Arc<Logins>, mut protocol: watch
             }
             Err(message) => {
                 tracing::debug!(%remote, message, "refusing an SSH connection");
+                logins.gateway().metrics().count_ssh_login(SshLogin::Limited);
                 let Ok(permit) = Arc::clone(&refusals).try_acquire_owned() else { continue };
                 tasks.spawn(async move {
                     connection::refuse(stream, message).await;

@@ -13,7 +13,7 @@ use std::thread;
 use std::time::Duration;
 
 use clap::ValueEnum;
-use sandkeeper_control::metrics::DROPPED_LOG_LINES;
+use sandkeeper_telemetry::metrics::DROPPED_LOG_LINES;
 use tracing_subscriber::EnvFilter;
 
 use self::queue::Queue;

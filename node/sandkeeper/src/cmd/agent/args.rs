@@ -1,6 +1,6 @@
 //! The flags, environment variables and file keys of `sandkeeper agent`.
 
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -53,6 +53,10 @@ pub struct AgentArgs {
     pub(super) tls_dir: Option<PathBuf>,
     #[command(flatten)]
     pub(super) join_token: JoinTokenArgs,
+    /// Address to serve /metrics, /healthz and /readyz on, such as 127.0.0.1:7606. It has no authentication [default:
+    /// none]
+    #[arg(long, env = "SANDKEEPER_LISTEN_HTTP", value_name = "IP:PORT", value_parser = parse::listen_address, hide_env_values = true)]
+    pub(super) listen_http: Option<SocketAddr>,
     /// Runtime that runs the sandboxes [default: process]
     #[arg(long, env = "SANDKEEPER_RUNTIME", value_enum, hide_env_values = true)]
     pub(super) runtime: Option<Runtime>,
@@ -231,6 +235,7 @@ impl AgentArgs {
         file.path(&mut self.tls_dir, "tls_dir");
         self.join_token.fill_from(file);
         file.list(servers, "servers", parse::any);
+        file.value(&mut self.listen_http, "listen_http", parse::listen_address);
         file.value(&mut self.runtime, "runtime", parse::choice);
         file.value(&mut self.containerd_address, "containerd_address", |text| Ok(text.into()));
         file.pairs(&mut self.runtime_classes, "runtime_classes", "runtime_class");

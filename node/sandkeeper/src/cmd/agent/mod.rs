@@ -126,6 +126,7 @@ fn resolve(mut args: AgentArgs, globals: &Globals) -> Result<AgentConfig, CliErr
         network,
         port_range: args.port_range.unwrap_or(DEFAULT_PORT_RANGE),
         terminate_grace: args.terminate_grace.unwrap_or(DEFAULT_TERMINATE_GRACE),
+        listen_http: args.listen_http,
         ..defaults
     })
 }

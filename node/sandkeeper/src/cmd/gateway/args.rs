@@ -37,6 +37,10 @@ pub struct GatewayArgs {
     /// Address to listen on for HTTP or HTTPS [default: 127.0.0.1:7603]
     #[arg(long, env = "SANDKEEPER_LISTEN", value_name = "IP:PORT", value_parser = parse::listen_address, hide_env_values = true)]
     pub(super) listen: Option<SocketAddr>,
+    /// Address to serve /metrics, /healthz and /readyz on, such as 127.0.0.1:7607. It has no authentication [default:
+    /// none]
+    #[arg(long, env = "SANDKEEPER_LISTEN_METRICS", value_name = "IP:PORT", value_parser = parse::listen_address, hide_env_values = true)]
+    pub(super) listen_metrics: Option<SocketAddr>,
     /// Serve each port of a sandbox at PORT-ID.DOMAIN. Add :PORT if clients need one to reach the gateway
     #[arg(long, env = "SANDKEEPER_DOMAIN", value_parser = domain, hide_env_values = true)]
     pub(super) domain: Option<String>,
@@ -78,6 +82,7 @@ impl GatewayArgs {
     /// Fills the settings that no flag or variable has set.
     pub(super) fn fill_from(&mut self, file: &mut SettingsFile) {
         file.value(&mut self.listen, "listen", parse::listen_address);
+        file.value(&mut self.listen_metrics, "listen_metrics", parse::listen_address);
         file.value(&mut self.domain, "domain", domain);
         file.value(&mut self.dns_listen, "dns_listen", dns_listen);
         file.value(&mut self.preview_connections, "preview_connections", connections);

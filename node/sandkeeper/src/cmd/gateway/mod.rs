@@ -4,12 +4,14 @@ mod args;
 mod ssh;
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
 use sandkeeper_client::{Client, Code, v1};
-use sandkeeper_gateway::{Config, DnsListener, Gateway, SigningKey, SshConfig, SshListener};
+use sandkeeper_gateway::{Config, DnsListener, Gateway, Monitor, SigningKey, SshConfig, SshListener};
+use sandkeeper_pki::CertificateInfo;
+use sandkeeper_telemetry::endpoint::Endpoint;
 use sandkeeper_transport::tls::HttpsCertificate;
 use tokio::time::sleep;
 
@@ -66,12 +68,15 @@ pub async fn run(mut args: GatewayArgs, mut globals: Globals) -> Result<(), CliE
     if let Some(server) = client.servers().find(|server| globals.credentials.exposes_token(server)) {
         tracing::warn!(server, "tokens are sent to the control nodes without TLS; set --ca-file");
     }
+    let gateway = Gateway::new(config.clone(), client.clone(), key);
+    let client_certificate = globals.credentials.cert_file.clone();
+    let _endpoint =
+        serve_metrics(args.listen_metrics, &gateway, certificate.clone(), client_certificate).await?;
     let Some(identity) = stop.run_until_cancelled(authenticate(&client)).await else { return Ok(()) };
     let identity = identity?;
 
     let url = format!("{}://{address}", if certificate.is_some() { "https" } else { "http" });
     tracing::info!(url, domain = config.domain.as_deref(), identity = identity.name, "the gateway is ready");
-    let gateway = Gateway::new(config, client, key);
     if let Some(dns) = dns {
         dns.spawn(&gateway);
     }
@@ -80,6 +85,24 @@ pub async fn run(mut args: GatewayArgs, mut globals: Globals) -> Result<(), CliE
     }
     gateway.serve(listener, certificate, stop.cancelled()).await;
     Ok(())
+}
+
+async fn serve_metrics(
+    address: Option<SocketAddr>,
+    gateway: &Gateway,
+    https_certificate: Option<HttpsCertificate>,
+    client_certificate: Option<PathBuf>,
+) -> Result<Option<Endpoint>, CliError> {
+    let Some(address) = address else { return Ok(None) };
+    // The client reloads this file when it changes.
+    let expiry = move || {
+        let file = client_certificate.as_deref().filter(|file| file.is_file())?;
+        let pem = text_file::read(file, MAX_SECRET_BYTES).ok()?;
+        CertificateInfo::from_pem(&pem).ok().map(|info| info.not_after)
+    };
+    let started = Endpoint::start(address, Monitor::new(gateway.clone(), https_certificate, expiry)).await;
+    let advice = "choose another address with --listen-metrics";
+    Ok(Some(started.map_err(|error| anyhow!("cannot listen on {address}: {error}; {advice}"))?))
 }
 
 /// The default address may be in use, so that a second gateway on one machine needs no setting for it.

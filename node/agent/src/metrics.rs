@@ -1,0 +1,265 @@
+//! The metrics and the readiness of the agents in this process. A process has several only if they are simulated, and
+//! its metrics are then their sums.
+
+use std::fmt;
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, LazyLock, Weak};
+use std::time::Instant;
+
+use nix::sys::statvfs::statvfs;
+use parking_lot::Mutex;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::metrics::histogram::Histogram;
+use prometheus_client::registry::Registry;
+use sandkeeper_proto::v1;
+use sandkeeper_telemetry::endpoint::{Endpoint, Monitored};
+use sandkeeper_telemetry::metrics::{Labels, encode, latency_histogram, timestamp};
+use sandkeeper_transport::tls::Credentials;
+use sandkeeper_volumes::{Inventory, Volumes};
+use tokio::sync::watch;
+
+use crate::capacity::Capacity;
+use crate::config::AgentConfig;
+use crate::error::AgentError;
+
+/// The values of the label `state`.
+pub(crate) const STATES: [&str; 5] = ["starting", "running", "stopping", "exited", "failed"];
+
+static STARTS: LazyLock<Operations> = LazyLock::new(|| {
+    Operations::new(&[Outcome::Ok, Outcome::Failed, Outcome::HostError, Outcome::Cancelled])
+});
+static PULLS: LazyLock<Operations> =
+    LazyLock::new(|| Operations::new(&[Outcome::Ok, Outcome::Failed, Outcome::Cancelled]));
+static SOURCES: Mutex<Vec<Weak<Source>>> = Mutex::new(Vec::new());
+static CREDENTIALS: Mutex<Option<Credentials>> = Mutex::new(None);
+
+type Number = Gauge<u64, AtomicU64>;
+
+/// How a start or a pull ended.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Outcome {
+    Ok,
+    Failed,
+    /// A start failed for a reason that another host may not have.
+    HostError,
+    Cancelled,
+}
+
+impl Outcome {
+    fn label(self) -> Labels<1> {
+        let value = match self {
+            Self::Ok => "ok",
+            Self::Failed => "failed",
+            Self::HostError => "host_error",
+            Self::Cancelled => "cancelled",
+        };
+        [("outcome", value)]
+    }
+}
+
+/// Operations by outcome, and the duration of those that succeeded.
+struct Operations {
+    count: Family<Labels<1>, Counter>,
+    seconds: Histogram,
+}
+
+impl Operations {
+    fn new(outcomes: &[Outcome]) -> Self {
+        let count = Family::<Labels<1>, Counter>::default();
+        // A rate needs a sample from before the first increment.
+        for outcome in outcomes {
+            count.get_or_create(&outcome.label()).inc_by(0);
+        }
+        Self { count, seconds: latency_histogram() }
+    }
+}
+
+/// Records one operation when it is dropped: as cancelled, unless it is finished.
+pub(crate) struct Timer {
+    operations: &'static Operations,
+    outcome: Outcome,
+    began: Instant,
+}
+
+impl Timer {
+    pub(crate) fn start_of_sandbox() -> Self {
+        Self { operations: &STARTS, outcome: Outcome::Cancelled, began: Instant::now() }
+    }
+
+    pub(crate) fn pull_of_image() -> Self {
+        Self { operations: &PULLS, outcome: Outcome::Cancelled, began: Instant::now() }
+    }
+
+    pub(crate) fn finish(mut self, outcome: Outcome) {
+        self.outcome = outcome;
+    }
+}
+
+impl Drop for Timer {
+    fn drop(&mut self) {
+        self.operations.count.get_or_create(&self.outcome.label()).inc();
+        if matches!(self.outcome, Outcome::Ok) {
+            self.operations.seconds.observe(self.began.elapsed().as_secs_f64());
+        }
+    }
+}
+
+/// What an agent's event loop last published.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Snapshot {
+    pub(crate) sessions: u64,
+    pub(crate) has_leader: bool,
+    /// In the order of [`STATES`].
+    pub(crate) sandboxes: [u64; STATES.len()],
+    pub(crate) capacity: Capacity,
+    pub(crate) allocated: Capacity,
+}
+
+/// One agent's part of the metrics. It counts until it is dropped.
+pub(crate) struct Source {
+    snapshot: Mutex<Snapshot>,
+    volumes: Option<(watch::Receiver<Inventory>, watch::Receiver<v1::VolumeStatus>)>,
+}
+
+impl Source {
+    pub(crate) fn register(volumes: Option<&Volumes>) -> Arc<Self> {
+        let volumes = volumes.map(|volumes| (volumes.inventory(), volumes.status()));
+        let source = Arc::new(Self { snapshot: Mutex::default(), volumes });
+        SOURCES.lock().push(Arc::downgrade(&source));
+        source
+    }
+
+    pub(crate) fn publish(&self, snapshot: Snapshot) {
+        *self.snapshot.lock() = snapshot;
+    }
+
+    fn all() -> Vec<Arc<Self>> {
+        let mut sources = SOURCES.lock();
+        sources.retain(|source| source.strong_count() > 0);
+        sources.iter().filter_map(Weak::upgrade).collect()
+    }
+}
+
+/// Makes scrapes report on this certificate.
+pub(crate) fn report_credentials(credentials: Credentials) {
+    *CREDENTIALS.lock() = Some(credentials);
+}
+
+/// Serves the monitoring port of a process with `agents` agents, if `config` has one.
+pub(crate) async fn serve(config: &AgentConfig, agents: usize) -> Result<Option<Endpoint>, AgentError> {
+    let Some(address) = config.listen_http else { return Ok(None) };
+    let process = Process { agents, data_dir: config.data_dir.clone() };
+    Endpoint::start(address, process).await.map(Some).map_err(|error| {
+        AgentError::Config(format!(
+            "cannot listen on {address}: {error}; choose another address with --listen-http"
+        ))
+    })
+}
+
+struct Process {
+    agents: usize,
+    data_dir: PathBuf,
+}
+
+impl Monitored for Process {
+    async fn ready(&self) -> Result<(), String> {
+        let snapshots: Vec<_> = Source::all().iter().map(|source| *source.snapshot.lock()).collect();
+        let problem = if snapshots.len() < self.agents {
+            "the agent is starting: it needs its runtime, its certificate and the records of its sandboxes"
+        } else if snapshots.iter().any(|agent| agent.sessions == 0) {
+            "the agent has no session with a control node; its log says why"
+        } else if snapshots.iter().any(|agent| !agent.has_leader) {
+            "the agent has no session with a leader"
+        } else {
+            return Ok(());
+        };
+        Err(problem.to_owned())
+    }
+
+    fn scrape(&self, is_ready: bool) -> Result<String, fmt::Error> {
+        let to = &mut Registry::with_prefix("sandkeeper");
+        let sources = Source::all();
+        gauge(to, "agent_ready", "1 if the agent has a session with the leader", u64::from(is_ready));
+        register_snapshots(to, &sources);
+        to.register("agent_starts", "Sandbox starts that have ended, by outcome", STARTS.count.clone());
+        to.register("agent_start_seconds", "Time until a sandbox ran and was ready", STARTS.seconds.clone());
+        to.register("agent_image_pulls", "Image pulls that have ended, by outcome", PULLS.count.clone());
+        to.register(
+            "agent_image_pull_seconds",
+            "Time to download and unpack an image",
+            PULLS.seconds.clone(),
+        );
+        register_volumes(to, &sources);
+        if let Ok(disk) = statvfs(&self.data_dir) {
+            let (free, size) = (disk.blocks_available(), disk.blocks());
+            let bytes = |blocks: u64| blocks * disk.fragment_size();
+            gauge(to, "agent_disk_free_bytes", "Free space for the data directory", bytes(free));
+            gauge(to, "agent_disk_size_bytes", "Size of the data directory's file system", bytes(size));
+        }
+        register_credentials(to);
+        encode(to)
+    }
+}
+
+fn gauge(to: &mut Registry, name: &str, help: &str, value: u64) {
+    let gauge = Number::default();
+    gauge.set(value);
+    to.register(name, help, gauge);
+}
+
+fn register_snapshots(to: &mut Registry, sources: &[Arc<Source>]) {
+    let [sandboxes, capacity, allocated] = [(); 3].map(|()| Family::<Labels<1>, Number>::default());
+    let mut sessions = 0;
+    for agent in sources.iter().map(|source| *source.snapshot.lock()) {
+        sessions += agent.sessions;
+        for (state, count) in STATES.into_iter().zip(agent.sandboxes) {
+            sandboxes.get_or_create(&[("state", state)]).inc_by(count);
+        }
+        for (family, amount) in [(&capacity, agent.capacity), (&allocated, agent.allocated)] {
+            let Capacity { slots, cpu_millis, memory_bytes } = amount;
+            for (name, value) in
+                [("slots", slots), ("cpu_millis", cpu_millis), ("memory_bytes", memory_bytes)]
+            {
+                family.get_or_create(&[("resource", name)]).inc_by(value);
+            }
+        }
+    }
+    gauge(to, "agent_control_sessions", "Control nodes with which the agent has a session", sessions);
+    to.register("agent_sandboxes", "Sandboxes on the agent, by state", sandboxes);
+    to.register("agent_capacity", "Capacity that the agent offers, by resource", capacity);
+    to.register("agent_capacity_allocated", "Capacity that its sandboxes hold, by resource", allocated);
+}
+
+fn register_volumes(to: &mut Registry, sources: &[Arc<Source>]) {
+    let (mut copies, mut mounted, mut bytes, mut transfers, mut failing) = (0, 0, 0, 0, 0);
+    for (inventory, status) in sources.iter().filter_map(|source| source.volumes.as_ref()) {
+        for copy in &inventory.borrow().copies {
+            copies += 1;
+            mounted += u64::from(copy.mounted);
+            bytes += copy.size_bytes;
+        }
+        for transfer in status.borrow().activities.iter().filter_map(|activity| activity.transfer.as_ref()) {
+            transfers += 1;
+            failing += u64::from(!transfer.error.is_empty());
+        }
+    }
+    gauge(to, "agent_volume_copies", "Copies of volumes on the agent", copies);
+    gauge(to, "agent_volumes_mounted", "Copies that are mounted", mounted);
+    gauge(to, "agent_volume_size_bytes", "Total size of the copies", bytes);
+    gauge(to, "agent_volume_transfers", "Uploads and downloads that have not completed", transfers);
+    gauge(to, "agent_volume_transfers_failing", "Transfers whose last attempt failed", failing);
+}
+
+fn register_credentials(to: &mut Registry) {
+    let credentials = CREDENTIALS.lock().clone();
+    let expiry = timestamp(credentials.as_ref().map(Credentials::expires)).unsigned_abs();
+    let help =
+        "Unix time at which the agent's certificate or one of its CAs expires; 0 without a certificate";
+    gauge(to, "tls_certificate_expiry_timestamp_seconds", help, expiry);
+    let failures = Counter::<u64, AtomicU64>::default();
+    failures.inner().store(credentials.as_ref().map_or(0, Credentials::reload_failures), Ordering::Relaxed);
+    to.register("tls_reload_failures", "Changes of the TLS directory that could not be loaded", failures);
+}
