@@ -78,7 +78,7 @@ impl Hierarchy {
             Err(error) => return Self::Unavailable(format!("cannot read the mount table: {error}")),
         };
         let parent = delegation::parent_group();
-        delegation::warn_if_missing(&parent);
+        delegation::log_if_missing(&parent);
         let own = Path::new("sandkeeper").join(agent_id);
         let mut v1 = Vec::new();
         let mut reasons = Vec::new();

@@ -17,13 +17,13 @@ pub(super) fn parent_group() -> PathBuf {
     delegated(&own).unwrap_or_default()
 }
 
-/// Warns if the agent is a systemd service whose control groups are outside its unit. Blocks.
-pub(super) fn warn_if_missing(parent: &Path) {
+/// Logs if the agent is a systemd service whose control groups are outside its unit. That is normal before systemd 254.
+pub(super) fn log_if_missing(parent: &Path) {
     let is_service = std::env::var("SYSTEMD_EXEC_PID").is_ok_and(|pid| pid == std::process::id().to_string());
     if is_service && parent.as_os_str().is_empty() {
-        tracing::warn!(
-            "creating control groups outside this service, because systemd has delegated none that the agent can \
-             use; set Delegate=yes, and with cgroup v2 also DelegateSubgroup={SUBGROUP} (systemd 254 or later)"
+        tracing::info!(
+            "sandboxes get control groups outside this service, so its limits do not include them; that needs \
+             Delegate=yes, and with cgroup v2 also DelegateSubgroup={SUBGROUP} (systemd 254 or later)"
         );
     }
 }

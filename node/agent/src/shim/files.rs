@@ -194,7 +194,7 @@ pub enum Outcome {
     Exited(i32),
     /// By a signal.
     Signalled(i32),
-    /// It never began.
+    /// It never began, or has no exit code that counts. The text says why.
     Failed(String),
 }
 

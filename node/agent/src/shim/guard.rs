@@ -31,7 +31,7 @@ use super::oom::OomWatch;
 use super::output::copy;
 use super::thawing::{self, Thawing};
 use super::watch::{Watch, Workload, notify_agent, there, this_process, wait_for_signal};
-use super::{ExitRecord, GuardSpec, Outcome, SandboxDir, StageError};
+use super::{GuardSpec, Outcome, SandboxDir, StageError};
 
 /// How long a guard without a container waits for one: longer than any start may take. Then the agent is dead, or has given up.
 const START_SECONDS: u32 = 120;
@@ -64,8 +64,7 @@ pub(super) fn run(spec_path: &Path) -> Result<(), StageError> {
     // Its end is waited for by the receiver's end too.
     let _ = copied.recv_timeout(LAST_OUTPUT);
     let out_of_memory = !watch.has_ended_it() && oom.was_fatal();
-    let Watch { expired, lease_over, .. } = watch;
-    dir.write_exit(&ExitRecord { expired, lease_over, out_of_memory, ..ExitRecord::now(outcome) })?;
+    dir.write_exit(&watch.exit_record(outcome, out_of_memory))?;
     Ok(())
 }
 

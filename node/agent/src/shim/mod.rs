@@ -13,7 +13,8 @@
 //! stays as that namespace's first process, so that the workload is not one (a first process ignores signals that it
 //! does not handle), and so that everything dies with it. Without, it becomes the workload.
 //!
-//! Whoever stops agents from outside must leave the shims alone: under systemd that is `KillMode=process`.
+//! Whoever stops agents from outside must leave the shims alone: under systemd that is `KillMode=process`. SIGINT
+//! tells a shim that the host is shutting down.
 //!
 //! Architecture invariants: no async runtime and no second thread (a process namespace of its own forbids one); the
 //! shim reads no configuration but the files in the sandbox's directory.
@@ -55,6 +56,7 @@ pub(crate) use marked::kill_marked;
 pub(crate) use marked::members;
 pub(crate) use second_stage::timers_of_sandboxes;
 pub(crate) use socket::send;
+pub(crate) use watch::HOST_SHUT_DOWN;
 
 /// The first argument of the shim.
 pub const SHIM: &str = "shim";

@@ -18,7 +18,7 @@ use super::children::next_ended;
 use super::second_stage::{self, FAILED, UNABLE};
 use super::thawing::{self, Thawing};
 use super::watch::{Watch, Workload, notify_agent, there, this_process};
-use super::{ExitRecord, Outcome, SandboxDir, ShimSpec, StageError, kill_marked};
+use super::{Outcome, SandboxDir, ShimSpec, StageError, kill_marked};
 
 /// Runs the sandbox whose `spec.json` this is, from its start to its end.
 pub(super) fn run(spec_path: &Path) -> Result<(), StageError> {
@@ -63,8 +63,7 @@ pub(super) fn run(spec_path: &Path) -> Result<(), StageError> {
         let _ = group.remove();
     }
     let failed = matches!(outcome, Outcome::Failed(_));
-    let Watch { expired, lease_over, .. } = watch;
-    dir.write_exit(&ExitRecord { expired, lease_over, out_of_memory, ..ExitRecord::now(outcome) })?;
+    dir.write_exit(&watch.exit_record(outcome, out_of_memory))?;
     if failed {
         notify_agent("failed");
     }

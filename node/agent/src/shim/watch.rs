@@ -12,9 +12,12 @@ use nix::time::ClockId;
 use procfs::process::Process;
 
 use super::files::VERSION;
-use super::{Instructions, Outcome, SandboxDir, ShimProcess, StageError};
+use super::{ExitRecord, Instructions, Outcome, SandboxDir, ShimProcess, StageError};
 use crate::boottime::BootTime;
 use crate::lease::{self, Acknowledged};
+
+/// The reason of a sandbox that was stopped by SIGINT to its guard, which `sandkeeper-shutdown.service` sends.
+pub(crate) const HOST_SHUT_DOWN: &str = "interrupted: the host was shut down";
 
 /// What a guard looks after.
 pub(super) trait Workload {
@@ -46,9 +49,11 @@ pub(super) struct Watch<'a> {
     /// When it has to be killed unless the agent has written down a newer acknowledgement by then; or when it had to be.
     lease_until: Option<BootTime>,
     /// It was asked to end because its time was over.
-    pub(super) expired: bool,
+    expired: bool,
     /// It was killed because its lease was over.
-    pub(super) lease_over: bool,
+    lease_over: bool,
+    /// It was asked to end because the host is shutting down.
+    interrupted: bool,
 }
 
 impl<'a> Watch<'a> {
@@ -68,6 +73,7 @@ impl<'a> Watch<'a> {
             lease_until: None,
             expired: false,
             lease_over: false,
+            interrupted: false,
         };
         watch.read_lease();
         Ok(watch)
@@ -83,6 +89,14 @@ impl<'a> Watch<'a> {
         self.kill_at.is_some()
     }
 
+    /// The record of a workload that has ended. An interrupted one gets no exit code: many exit with 0 on SIGTERM, and
+    /// would then count as finished and not be recreated.
+    pub(super) fn exit_record(&self, outcome: Outcome, out_of_memory: bool) -> ExitRecord {
+        let Self { expired, lease_over, interrupted, .. } = *self;
+        let outcome = if interrupted { Outcome::Failed(HOST_SHUT_DOWN.to_owned()) } else { outcome };
+        ExitRecord { expired, lease_over, out_of_memory, ..ExitRecord::now(outcome) }
+    }
+
     /// From the start of the workload to its end.
     pub(super) fn attend(&mut self, workload: &mut impl Workload) -> Result<Outcome, StageError> {
         let event = SigEvent::new(SigevNotify::SigevSignal { signal: Signal::SIGALRM, si_value: 0 });
@@ -95,7 +109,8 @@ impl<'a> Watch<'a> {
                 return Ok(ended);
             }
             match wait_for_signal()? {
-                Signal::SIGTERM | Signal::SIGINT => {
+                signal @ (Signal::SIGTERM | Signal::SIGINT) => {
+                    self.interrupted |= signal == Signal::SIGINT && !self.has_ended_it();
                     self.read_instructions();
                     self.end(workload);
                 }

@@ -10,7 +10,7 @@ use crate::blocking::blocking;
 use crate::ended::Ended;
 use crate::files::FileFault;
 use crate::runtime::guards::describe;
-use crate::shim::{ExitRecord, Outcome, SandboxDir};
+use crate::shim::{ExitRecord, HOST_SHUT_DOWN, Outcome, SandboxDir};
 use crate::spec::SavedMemory;
 
 /// Reads the runner's record. One that a power cut has damaged counts as empty, so the machine counts as not saved.
@@ -38,6 +38,7 @@ fn combine(of_shim: &Ended, end: End, machine: Option<String>) -> Ended {
         describe(&ExitRecord { expired, lease_over, out_of_memory, ..ExitRecord::now(outcome) })
     };
     match end {
+        End::Exited { .. } if of_shim.reason == HOST_SHUT_DOWN => of_shim.clone(),
         End::Exited { code, out_of_memory } => ended(Outcome::of_container(code.into()), out_of_memory),
         End::Crashed { out_of_memory, .. } if out_of_memory || of_shim.out_of_memory => {
             ended(Outcome::Signalled(Signal::SIGKILL as i32), true)
@@ -70,7 +71,9 @@ mod tests {
         let expired = Ended { expired: true, ..killed.clone() };
         assert_eq!(combine(&expired, saved, Some("machine=a".to_owned())).memory_to_resume(), None);
         let exited = End::Exited { code: 3, out_of_memory: false };
-        assert_eq!(combine(&expired, exited, None).reason, "expired: exited with code 3");
+        assert_eq!(combine(&expired, exited.clone(), None).reason, "expired: exited with code 3");
+        let interrupted = describe(&ExitRecord::now(Outcome::Failed(HOST_SHUT_DOWN.to_owned())));
+        assert_eq!(combine(&interrupted, exited, None), interrupted);
         let crashed =
             |out_of_memory| combine(&killed, End::Crashed { reason: "panic".into(), out_of_memory }, None);
         assert_eq!((crashed(false).exit_code, crashed(false).reason.as_str()), (None, "panic"));

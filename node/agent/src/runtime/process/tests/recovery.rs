@@ -74,6 +74,20 @@ async fn a_killed_shim_takes_its_sandbox_along() {
     assert_eq!(processes(&hidden_network), BTreeSet::new());
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_shutdown_of_the_host_is_not_reported_as_a_successful_exit() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut agent = agent(dir.path()).await;
+    let (id, ready) = (fresh_id(), dir.path().join("ready"));
+    let script = format!("trap 'exit 0' TERM; echo > {}; sleep 600 & wait", ready.display());
+    agent.runtime.create(order(&id, &script)).await.unwrap();
+    until("it handles SIGTERM", || ready.exists()).await;
+    agent.runtime.shims.guards.dir(&id).read_process().unwrap().unwrap().signal(Signal::SIGINT);
+    let exit = agent.exit(&id).await;
+    assert_eq!((exit.exit_code, exit.reason.as_str()), (None, shim::HOST_SHUT_DOWN));
+    agent.runtime.remove(&id, Duration::ZERO).await.unwrap();
+}
+
 /// As one that waits for a disk that hangs: no signal ends it.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_can_not_be_killed_keeps_no_agent_from_starting_and_its_place_until_it_is_dead() {
