@@ -21,11 +21,16 @@ pub struct NodeProcess {
     pub process: Option<Process>,
     /// Whether it gets `--tls-dir`. Changes apply to later starts.
     pub tls: bool,
-    /// The API and peer addresses that it advertises when it runs behind [`Links`].
+    /// The API and peer addresses that it advertises, if it does not listen on them, as behind [`Links`].
     pub(super) doors: Option<(String, String)>,
 }
 
 impl NodeProcess {
+    /// Sets the addresses that it advertises. Changes apply to later starts.
+    pub fn advertise(&mut self, api: String, peer: String) {
+        self.doors = Some((api, peer));
+    }
+
     /// The address that peers use.
     pub fn advertised_peer(&self) -> &str {
         self.doors.as_ref().map_or(&self.peer, |(_, peer)| peer)

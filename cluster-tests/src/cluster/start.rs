@@ -14,14 +14,15 @@ pub(crate) fn log_of_agent(index: usize) -> String {
 }
 
 impl Cluster {
-    /// Starts or restarts a control node.
+    /// Starts or restarts a control node. Every node gets the same `--bootstrap-expect`, and the first nodes in `--join`.
     pub fn start_node(&mut self, index: usize) {
         self.start_node_with(index, &[]);
     }
 
     /// Starts or restarts a control node with extra environment variables.
     pub fn start_node_with(&mut self, index: usize, environment: &[(&str, &str)]) {
-        let peers: Vec<_> = self.nodes.iter().map(|node| node.advertised_peer().to_owned()).collect();
+        let peers: Vec<_> =
+            self.nodes.iter().take(self.options.nodes).map(NodeProcess::advertised_peer).collect();
         let mut command = self.server_command(index);
         command.args(["--join", &peers.join(","), "--bootstrap-expect", &self.options.nodes.to_string()]);
         if self.options.proxies {
@@ -65,6 +66,12 @@ impl Cluster {
 
     /// Starts an additional control node with an empty data directory. It joins the cluster.
     pub async fn add_node(&mut self) {
+        let index = self.prepare_node().await;
+        self.join_node(index);
+    }
+
+    /// Assigns a directory and ports to an additional control node, but does not start it. Returns its index.
+    pub async fn prepare_node(&mut self) -> usize {
         let ports = Ports::take(3);
         let addresses = [0, 1, 2].map(|index| ports.addresses()[index].clone());
         self.ports.push(ports);
@@ -76,7 +83,7 @@ impl Cluster {
             certificates.write_for_node(&node.name);
         }
         self.nodes.push(node);
-        self.join_node(index);
+        index
     }
 
     /// Starts a control node with an empty data directory, and tells it to join the others.

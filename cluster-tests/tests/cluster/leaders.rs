@@ -280,44 +280,6 @@ async fn a_leader_that_is_asked_to_stop_hands_over_and_ends_well() {
     assert_eq!(stopped.await.unwrap(), Some(0));
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_fourth_node_joins_as_learner_then_voter_and_leaves_again() {
-    let mut cluster = Cluster::start().await;
-    cluster.client().create(shell("web", "sleep 600")).await.unwrap();
-    cluster.add_node().await;
-    let client = cluster.client_of(&[0]);
-    eventually("the new node is a voter", || async {
-        let members =
-            client.list_members(v1::ReadOptions::default()).await.map_err(|error| error.to_string())?.members;
-        let voter = |member: &v1::Member| member.name == "n3" && member.role() == v1::MemberRole::Voter;
-        if members.iter().any(voter) { Ok(()) } else { Err(format!("{members:?}")) }
-    })
-    .await;
-    let view = cluster.wait_identical().await;
-    assert_eq!(view.sandboxes, 1);
-    // The agents were not told of it at their start.
-    cluster.wait_ready().await;
-    cluster.make_leader(3).await;
-    let newest = cluster.client_of(&[3]);
-    newest.create(shell("by-the-new-one", "sleep 600")).await.unwrap();
-    cluster
-        .wait_phase(
-            &newest
-                .get(by_name("by-the-new-one"), v1::ReadOptions::default())
-                .await
-                .unwrap()
-                .sandbox
-                .unwrap()
-                .sandbox_id,
-            v1::Phase::Running,
-        )
-        .await;
-    client.remove_member("n3").await.unwrap();
-    cluster.kill_node(3);
-    assert_eq!(client.list_members(v1::ReadOptions::default()).await.unwrap().members.len(), 3);
-    cluster.assert_nobody_diverged();
-}
-
 /// A new leader learns from the agents' inventories what they were told; a burst of commands for each sandbox that runs
 /// would starve it just when it has to hold its place.
 #[tokio::test(flavor = "multi_thread")]

@@ -25,6 +25,7 @@ mod leaders;
 mod life;
 mod lists;
 mod mcp;
+mod membership;
 mod networks;
 mod ports;
 mod python;

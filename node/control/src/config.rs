@@ -88,7 +88,7 @@ pub struct Config {
     pub advertise_api: String,
     /// `host:port` under which peers reach this node.
     pub advertise_peer: String,
-    /// Peer addresses of other control nodes, `host:port`; used until the membership is known.
+    /// Peer addresses at which to form or join a cluster, and to look for members that have moved.
     pub join: Vec<String>,
     /// Start a new cluster as soon as this many nodes (this one included) see each other. None: join one that exists.
     pub bootstrap_expect: Option<usize>,

@@ -386,6 +386,7 @@ impl Parts {
         tokio::select! {
             () = cancel.cancelled() => Ok(()),
             entered = enter => entered.map_err(ServerError::from),
+            error = bootstrap::locate_members(raft, &config.join) => Err(error.into()),
             reason = raft.fatal() => Err(ServerError::Fault(reason)),
             Some(ended) = failures.join_next() => {
                 let reason = match ended {

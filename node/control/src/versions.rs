@@ -82,8 +82,8 @@ async fn survey(raft: &RaftNode) -> Survey {
     // Those without a vote read the log too.
     let membership = raft.replica().membership();
     let others = membership.nodes().filter(|(id, _)| **id != this);
-    let asked = others.map(|(_, member)| async move {
-        let described = raft.describe_peer(&member.peer_address).await;
+    let asked = others.map(|(id, member)| async move {
+        let described = raft.describe_member(*id, member).await;
         (member.name.clone(), described.map(|described| readable_version(described.cluster_version)))
     });
     judge(current, own, &join_all(asked).await)

@@ -6,7 +6,7 @@ mod dns;
 mod e2b;
 mod files;
 mod grants;
-mod harness;
+pub mod harness;
 mod judge;
 pub mod latency;
 mod previews;

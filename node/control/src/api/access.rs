@@ -39,7 +39,8 @@ impl Api {
             return Ok(());
         }
         let others = voters.iter().filter(|voter| voter.member.name != name);
-        let responses = join_all(others.map(|voter| raft.describe_peer(&voter.member.peer_address))).await;
+        let responses =
+            join_all(others.map(|voter| raft.describe_member(voter.node_id, &voter.member))).await;
         if responses.iter().flatten().count() > voters.len() / 2 {
             return Ok(());
         }

@@ -288,8 +288,15 @@ impl Api {
         }
     }
 
-    /// Returns when there has been no leader for some time.
+    /// Returns when this node was removed, or there has been no leader for some time.
     async fn cut_off(&self) {
+        tokio::select! {
+            () = self.parts().raft.until_removed() => {}
+            () = self.without_leader() => {}
+        }
+    }
+
+    async fn without_leader(&self) {
         let mut serves = self.inner.serves.subscribe();
         loop {
             // The sender lives as long as this.

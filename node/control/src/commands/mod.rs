@@ -17,7 +17,7 @@ pub use forwarder::CommandForwarder;
 use link::Link;
 
 use crate::decider::{Answer, Full, QueueSender, Refusal, Undecided};
-use crate::raft::node::RaftNode;
+use crate::raft::{REMOVED, RaftNode};
 use crate::storage::space::LowDisks;
 
 /// The first pause before a command that was not decided is tried again: a leader that hands over is followed within milliseconds.
@@ -113,6 +113,9 @@ impl Commands {
         let request = request.into();
         let mut pause = FIRST_PAUSE;
         loop {
+            if self.inner.raft.is_removed() {
+                return Err(SubmitError::Unavailable(REMOVED.into()));
+            }
             let answer = tokio::select! {
                 () = self.inner.stop.cancelled() => {
                     return Err(SubmitError::Unavailable("this node is shutting down; use another node".into()));
@@ -175,7 +178,11 @@ impl Commands {
             };
         }
         // Thousands may wait for one, on a machine that has to elect it: they don't ask again and again.
-        raft.other_leader_than(None).await;
+        tokio::select! {
+            biased;
+            () = raft.other_leader_than(None) => {}
+            () = raft.until_removed() => return Forwarded::Undecided(REMOVED.into()),
+        }
         // An older leader could not even decode the request. A node that has applied nothing cannot tell.
         let version = raft.replica().look(|view| view.state.cluster_version());
         if let Err(rejection) = check_cluster_version(request, version)

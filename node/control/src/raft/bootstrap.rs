@@ -5,25 +5,28 @@
 //! sees exactly N of them, itself included, none of them initialized, all expecting N, it knows the whole membership,
 //! and so does each of the others. The one with the lowest node id initializes Raft with all N; the others wait for
 //! it. Nobody else initializes, so there are no two first entries (openraft #1535). More than N nodes are a mistake
-//! of configuration, in which two groups of N could form: they are refused.
+//! of configuration, in which two groups of N could form: they are refused. A node that is not among the N nodes that
+//! `--join` lists takes no part in this, and only joins.
 
 mod announce;
+mod locate;
+mod lookup;
 
 use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use futures::future::join_all;
 use openraft::errors::{Fatal, InitializeError, RaftError};
 use sandkeeper_proto::internal::change_membership_request::Change;
 use sandkeeper_proto::internal::{ChangeMembershipRequest, DescribeResponse};
-use tokio::net::lookup_host;
 use tokio::time::{sleep, timeout};
 
 pub use self::announce::announce_addresses;
+pub use self::locate::locate_members;
+use self::lookup::describe_all;
 use super::admission::check_claim;
 use super::local_node::LocalNode;
 use super::node::RaftNode;
-use super::node::membership::DESCRIBE_TIMEOUT;
 use super::node::removal::is_missing;
 use super::peers::reason;
 use crate::raft_types::{Member, NodeId, TypeConfig};
@@ -156,7 +159,7 @@ pub async fn enter(node: &RaftNode, join: &[String]) -> Result<Entered, Bootstra
                         .log(format!("{} is in a cluster, but cannot add this node yet: {why}", member.name));
                 }
             }
-        } else if expect > 0 {
+        } else if may_form(node, join) {
             match roll_call(node.local(), expect, &seen)? {
                 Some(members) if members.keys().next() == Some(&node.local().node_id) => {
                     initialize(node, members).await?;
@@ -168,10 +171,31 @@ pub async fn enter(node: &RaftNode, join: &[String]) -> Result<Entered, Bootstra
                 )),
                 None => progress.log(waiting_text(node.local(), expect, &seen)),
             }
+        } else if expect > 0 {
+            progress.log(format!(
+                "--join does not list this node, so it waits for the listed nodes to form a cluster; unreachable: [{}]",
+                silent_text(&seen)
+            ));
         } else {
             progress.log(format!("waiting for a member of the cluster: {}", silent_text(&seen)));
         }
         sleep(ROUND_PAUSE).await;
+    }
+}
+
+/// Whether a new node may be one of the first members. If `join` lists all of them and this node is not one, it could otherwise
+/// stand in for one that is late, and two such nodes would form two clusters.
+fn may_form(node: &RaftNode, join: &[String]) -> bool {
+    let local = node.local();
+    match local.bootstrap_expect {
+        0 => false,
+        1 => true,
+        // The list may name only the other nodes, or name this one by another address.
+        expect => {
+            (join.len() as u64) < expect
+                || join.contains(&local.member.peer_address)
+                || node.inner.looked_up.load(Ordering::Relaxed)
+        }
     }
 }
 
@@ -225,18 +249,7 @@ async fn hears_of_cluster(node: &RaftNode) -> Result<bool, BootstrapError> {
 /// Asks everybody at the addresses who they are. A DNS name may stand for several.
 async fn look(node: &RaftNode, join: &[String]) -> Seen {
     let mut seen = Seen::default();
-    let mut addresses = Vec::new();
-    for name in join {
-        match timeout(DESCRIBE_TIMEOUT, lookup_host(name)).await {
-            Ok(Ok(found)) => addresses.extend(found.map(|address| address.to_string())),
-            Ok(Err(error)) => seen.silent.push((name.clone(), error.to_string())),
-            Err(_) => seen.silent.push((name.clone(), "name resolution timed out".to_owned())),
-        }
-    }
-    addresses.sort_unstable();
-    addresses.dedup();
-    let answers = join_all(addresses.iter().map(|address| node.describe_peer(address))).await;
-    for (address, answer) in addresses.into_iter().zip(answers) {
+    for (address, answer) in describe_all(node, join).await {
         match answer {
             // An own address in the list is no other node.
             Ok(other) if other.node_id == node.local().node_id => {}
@@ -314,7 +327,7 @@ async fn join_through(node: &RaftNode, member: NodeId, address: &str) -> Result<
     let mut client = node
         .inner
         .peers
-        .client(address, Some(member))
+        .separate_client(address, member)
         .map_err(|error| JoinError::NotNow(error.to_string()))?;
     match timeout(JOIN_TIMEOUT, client.change_membership(add)).await {
         Ok(Ok(_)) => Ok(()),
@@ -356,10 +369,6 @@ struct Progress {
 }
 
 impl Progress {
-    fn has_logged(&self) -> bool {
-        !self.last_logged.is_empty()
-    }
-
     fn log(&mut self, text: String) {
         self.rounds += 1;
         if text != self.last_logged || self.rounds >= REPORT_ROUNDS {

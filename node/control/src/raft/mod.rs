@@ -9,7 +9,7 @@
 //! | `peer_service`, `transfer` | how it is spoken to |
 //! | `digests` | what a peer says of its state |
 //! | `history` | history that only peers have: fetched and verified, and read from them until then |
-//! | `bootstrap`, `admission` | forming a cluster, joining one, and checking what a joining node claims |
+//! | `bootstrap`, `admission` | forming a cluster, joining one, finding members that have moved, and checking what a joining node claims |
 //!
 //! Architecture invariants: nobody outside of this directory calls openraft. No read trusts a clock (lease reads are
 //! absent). Whatever waits, waits until a deadline of ours: openraft does not wake everyone whom it forgets (#1761).

@@ -37,10 +37,11 @@ use crate::storage::{StorageError, describe};
 
 mod confirm;
 mod dead_leader;
+pub(super) mod describe;
 mod elections;
 mod hand_over;
 mod hung_disk;
-mod joining;
+pub(super) mod joining;
 pub(super) mod membership;
 mod proposal;
 pub(super) mod removal;
@@ -126,7 +127,9 @@ pub(super) struct Inner {
     leadership: watch::Receiver<Option<LeaderTerm>>,
     fatal: watch::Sender<Option<String>>,
     /// See [`removal`].
-    pub(super) removed: AtomicBool,
+    pub(super) removed: watch::Sender<bool>,
+    /// Whether a node without a cluster has asked who this one is, which shows that its `--join` leads here.
+    pub(super) looked_up: AtomicBool,
     #[cfg(test)]
     pub(super) tamper: parking_lot::Mutex<Option<serve_history::Tamper>>,
 }
@@ -194,7 +197,8 @@ impl RaftNode {
             leadership,
             fatal: watch::channel(None).0,
             transfer_target: transfer_target::TransferTarget::new(config.election),
-            removed: AtomicBool::new(false),
+            removed: watch::Sender::new(false),
+            looked_up: AtomicBool::new(false),
             #[cfg(test)]
             tamper: parking_lot::Mutex::default(),
         };
@@ -356,10 +360,11 @@ impl RaftNode {
     /// # Errors
     /// If no leader confirms, or this replica does not catch up, by `deadline`.
     pub async fn read_index(&self, deadline: Instant) -> Result<Arc<View>, ReadError> {
-        if self.is_removed() {
-            return Err(ReadError::NoLeader(removal::REMOVED.to_owned()));
+        tokio::select! {
+            biased;
+            () = self.until_removed() => Err(ReadError::NoLeader(removal::REMOVED.to_owned())),
+            view = self.inner.reads.linearizable(deadline) => view,
         }
-        self.inner.reads.linearizable(deadline).await
     }
 
     /// Resolves when this node has failed and must stop, with the reason. Never, while it works.

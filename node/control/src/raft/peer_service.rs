@@ -2,6 +2,7 @@
 
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::future::{BoxFuture, ready};
@@ -33,7 +34,7 @@ use super::codec::{self, CodecError, MAX_MESSAGE_BYTES};
 use super::node::RaftNode;
 use super::node::membership::PASSED_ON;
 use super::page_service::{PageApi, PageReader};
-use super::peers::{Admit, CONNECTION_WINDOW, KEEPALIVE, STREAM_WINDOW, sender};
+use super::peers::{Admit, CONNECTION_WINDOW, KEEPALIVE, STREAM_WINDOW, names_cluster, sender};
 use super::transfer::{self, Announcement, TransferError};
 use crate::config::DEFAULT_UPLOAD_TIMEOUT;
 use crate::ingress::{self, Bounds, Counters, Ingress, Reserve, share_of_files};
@@ -222,7 +223,10 @@ fn appends(
 
 #[tonic::async_trait]
 impl PeerService for PeerApi {
-    async fn describe(&self, _request: Request<DescribeRequest>) -> Answer<DescribeResponse> {
+    async fn describe(&self, request: Request<DescribeRequest>) -> Answer<DescribeResponse> {
+        if !names_cluster(&request) {
+            self.node.inner.looked_up.store(true, Ordering::Relaxed);
+        }
         let initialized = timeout(RAFT_TIMEOUT, self.node.inner.raft.is_initialized())
             .await
             .map_err(|_| Status::deadline_exceeded("Raft did not respond"))?

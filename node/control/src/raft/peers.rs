@@ -4,7 +4,7 @@
 //! if it is meant for one node, that node's id. A receiver refuses another cluster's messages and those meant for
 //! another node, so that a re-used address or a copied configuration can't mix two histories.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ use tonic::{Code, Request, Status};
 
 use super::codec::MAX_MESSAGE_BYTES;
 use super::local_node::LocalNode;
-use crate::raft_types::NodeId;
+use crate::raft_types::{Member, NodeId};
 
 const CLUSTER_ID: &str = "sandkeeper-cluster-id";
 const FROM_NODE: &str = "sandkeeper-from-node";
@@ -67,6 +67,14 @@ pub struct Peers {
     channels: Mutex<HashMap<String, Channel>>,
     /// Where members were found last. openraft keeps its links when a member's address changes.
     addresses: Mutex<HashMap<NodeId, String>>,
+    /// Members that were found at an address that the membership does not record yet.
+    moves: Mutex<HashMap<NodeId, Move>>,
+}
+
+/// A change of a member's peer address.
+struct Move {
+    recorded: String,
+    found: String,
 }
 
 impl Peers {
@@ -80,6 +88,7 @@ impl Peers {
             runtime: Handle::current(),
             channels: Mutex::default(),
             addresses: Mutex::default(),
+            moves: Mutex::default(),
             dialer: Dialer::default(),
         }
     }
@@ -94,12 +103,14 @@ impl Peers {
         &self.local
     }
 
-    /// A client of the peer at `address` (`host:port`). `to`: which node that must be, if it is known.
+    /// A client of the peer at `address` (`host:port`). `to`: which node that must be, if it is known. If that member
+    /// has moved from `address`, the client connects to where it was found.
     ///
     /// # Errors
     /// If the address is none. Whether somebody is there shows with the first call.
     pub fn client(&self, address: &str, to: Option<NodeId>) -> Result<PeerClient, InvalidAddress> {
-        Ok(self.introduce(self.shared(address)?, to))
+        let current = to.map(|member| self.current_address(member, address));
+        Ok(self.introduce(self.shared(current.as_deref().unwrap_or(address))?, to))
     }
 
     /// A client for the list pages that the member `to` holds.
@@ -109,7 +120,7 @@ impl Peers {
         to: NodeId,
     ) -> Result<PageServiceClient<InterceptedService<Channel, Introduce>>, InvalidAddress> {
         let introduce = Introduce { local: Arc::clone(&self.local), to: Some(to) };
-        Ok(PageServiceClient::with_interceptor(self.shared(address)?, introduce))
+        Ok(PageServiceClient::with_interceptor(self.shared(&self.current_address(to, address))?, introduce))
     }
 
     fn shared(&self, address: &str) -> Result<Channel, InvalidAddress> {
@@ -123,6 +134,27 @@ impl Peers {
         }
         channels.insert(address.to_owned(), channel.clone());
         Ok(channel)
+    }
+
+    /// The address at which to reach a member whose recorded address is `recorded`.
+    pub(super) fn current_address(&self, member: NodeId, recorded: &str) -> String {
+        let moves = self.moves.lock();
+        let moved = moves.get(&member).filter(|moved| moved.recorded == recorded);
+        moved.map_or(recorded, |moved| &moved.found).to_owned()
+    }
+
+    /// Sends later calls for a member to `found`, over a new connection. The old one may lead to another node, because a name
+    /// is resolved only when a connection is made.
+    pub(super) fn reconnect(&self, member: NodeId, recorded: &str, found: &str) {
+        self.channels.lock().remove(found);
+        self.moves.lock().insert(member, Move { recorded: recorded.to_owned(), found: found.to_owned() });
+    }
+
+    /// Forgets the moves of nodes that have left `members`, or whose recorded address has changed.
+    pub(super) fn retain_moves(&self, members: &BTreeMap<NodeId, Member>) {
+        self.moves
+            .lock()
+            .retain(|id, moved| members.get(id).is_some_and(|member| member.peer_address == moved.recorded));
     }
 
     /// Takes note of where a member is.
@@ -144,7 +176,12 @@ impl Peers {
     /// # Errors
     /// If the address is none.
     pub fn separate_client(&self, address: &str, to: NodeId) -> Result<PeerClient, InvalidAddress> {
-        Ok(self.introduce(self.dial(address)?, Some(to)))
+        Ok(self.introduce(self.dial(&self.current_address(to, address))?, Some(to)))
+    }
+
+    /// A client of whichever node `address` leads to now, over a new connection.
+    pub(super) fn fresh_client(&self, address: &str) -> Result<PeerClient, InvalidAddress> {
+        Ok(self.introduce(self.dial(address)?, None))
     }
 
     fn introduce(&self, channel: Channel, to: Option<NodeId>) -> PeerClient {
@@ -232,6 +269,11 @@ pub(super) fn sender<T>(request: &Request<T>) -> Result<NodeId, Status> {
         .ok_or_else(|| Status::invalid_argument("the request does not identify the sending node"))
 }
 
+/// Whether the node that sent a request belongs to a cluster.
+pub(super) fn names_cluster<T>(request: &Request<T>) -> bool {
+    request.metadata().contains_key(CLUSTER_ID)
+}
+
 fn number(metadata: &MetadataMap, key: &str) -> Result<Option<u64>, Status> {
     let Some(value) = metadata.get(key) else { return Ok(None) };
     let number = value.to_str().ok().and_then(|text| text.parse().ok());
@@ -259,7 +301,6 @@ pub(crate) fn reason(status: &Status) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft_types::Member;
 
     fn node(node_id: NodeId, cluster_id: Option<&str>) -> Arc<LocalNode> {
         Arc::new(LocalNode::new(node_id, Member::default(), 0, cluster_id.map(str::to_owned)))

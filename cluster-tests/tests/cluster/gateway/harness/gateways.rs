@@ -18,12 +18,13 @@ pub struct Gateways {
     pub own_token: String,
     /// Extra flags of each gateway. Changes apply to later starts.
     pub flags: Vec<Vec<String>>,
+    /// The `--servers` of all gateways. Changes apply to later starts.
+    pub servers: String,
     /// `None` while it is not running.
     pub processes: Vec<Option<Process>>,
     ports: Ports,
     folder: PathBuf,
     binary: PathBuf,
-    servers: String,
     ca_file: Option<PathBuf>,
 }
 

@@ -7,6 +7,7 @@ use tokio::time::sleep;
 
 use super::{BootstrapError, JoinError, Progress, ROUND_PAUSE, join_through};
 use crate::raft::node::RaftNode;
+use crate::raft::node::describe::expect_node;
 use crate::raft::node::removal::is_missing;
 use crate::raft_types::{Member, NodeId};
 
@@ -16,12 +17,12 @@ use crate::raft_types::{Member, NodeId};
 /// If the cluster refuses.
 pub async fn announce_addresses(node: &RaftNode) -> Result<(), BootstrapError> {
     let local = node.local();
-    let mut progress = Progress::default();
+    let (mut progress, mut moved) = (Progress::default(), false);
     loop {
         // Not from the metrics, which are empty in the first moments.
         let members = effective_members(node).await?;
         if members.get(&local.node_id).is_none_or(|known| *known == local.member) {
-            if progress.has_logged() {
+            if moved {
                 tracing::info!(
                     address = local.member.peer_address,
                     "the cluster recorded this node's new address"
@@ -29,22 +30,28 @@ pub async fn announce_addresses(node: &RaftNode) -> Result<(), BootstrapError> {
             }
             return Ok(());
         }
+        moved = true;
         // The leader checks this too, but a copy must stop before it stands for election under the original's id.
         node.refuse_copy(members.clone(), local.node_id, &local.member.peer_address)
             .await
             .map_err(|error| BootstrapError::Refused(error.to_string()))?;
+        let mut others = members.clone();
+        others.remove(&local.node_id);
+        let answers =
+            join_all(others.iter().map(|(id, member)| node.describe_at_address_of(*id, member))).await;
         // A node that was removed while it was down does not rejoin by itself.
-        if let Some(membership) = effective_index(node).await? {
-            let others = members.iter().filter(|(id, _)| **id != local.node_id);
-            let asked = others.map(|(_, member)| node.describe_peer(&member.peer_address));
-            let answers: Vec<_> = join_all(asked).await.into_iter().flatten().collect();
-            if is_missing(local, membership, answers.iter()) {
-                return Ok(());
-            }
+        if effective_index(node)
+            .await?
+            .is_some_and(|index| is_missing(local, index, answers.iter().flatten()))
+        {
+            return Ok(());
         }
         // The leader cannot reach this node at its old address, so this node may not know the leader and asks every member.
-        let others = members.iter().filter(|(id, _)| **id != local.node_id);
-        let others = others.map(|(id, member)| (*id, &member.peer_address));
+        // Another node at a member's address has no say.
+        let others = others.iter().zip(answers).filter_map(|((id, member), answer)| {
+            expect_node(*id, answer).is_ok().then_some((*id, &member.peer_address))
+        });
+        let others: Vec<_> = others.collect();
         // A leader, or the only node of a restored cluster, has to record the address itself.
         let itself =
             (members.len() == 1 || node.leads()).then_some((local.node_id, &local.member.peer_address));
@@ -69,7 +76,6 @@ pub async fn announce_addresses(node: &RaftNode) -> Result<(), BootstrapError> {
                     refused = None;
                     break;
                 }
-                // It may be another cluster's node, at an address that was a member's.
                 Err(JoinError::Refused(why)) => {
                     notes.push(format!("this node's new address was refused by {address}: {why}"));
                     refused = Some(why);

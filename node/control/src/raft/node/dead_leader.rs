@@ -120,7 +120,7 @@ impl Followed {
         let others: Vec<NodeId> =
             membership.membership().voter_ids().filter(|voter| *voter != leader).collect();
         let place = others.iter().position(|voter| *voter == me)?;
-        let address = membership.get_node(&leader)?.peer_address.clone();
+        let address = node.peers().current_address(leader, &membership.get_node(&leader)?.peer_address);
         Some(Self { vote, leader, address, turn: (place, others.len()) })
     }
 

@@ -28,12 +28,7 @@ impl RaftNode {
             return Ok(());
         }
         // A leader accepts no writes during a transfer, so an unfit target would stall the cluster until the next election.
-        let why = match self.describe_peer(&member.peer_address).await {
-            Ok(there) if there.node_id == id => None,
-            Ok(other) => Some(format!("its address is used by {}", other.name)),
-            Err(why) => Some(why),
-        };
-        if let Some(why) = why {
+        if let Err(why) = self.describe_member(id, &member).await {
             let text = format!("{member} is unreachable, so it cannot become the leader: {why}");
             return Err(MembershipError::Refused(text).into());
         }

@@ -1,6 +1,6 @@
 //! Checks of a node that joins or changes its address.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use sandkeeper_proto::internal::DescribeResponse;
 
@@ -9,6 +9,15 @@ use super::membership::MembershipError;
 use crate::raft::admission::check_claim;
 use crate::raft::local_node::readable_version;
 use crate::raft_types::{Member, NodeId};
+
+/// Logs that two processes have one node id, and returns the error message for the copy.
+pub(in crate::raft) fn report_copy(name: &str, running: &str, copy: &str) -> String {
+    tracing::error!(node = name, running, copy, "two nodes run from copies of the same data directory");
+    format!(
+        "node {name} is already running at {running}, and the node at {copy} has a copy of its data directory; to \
+         add a node, start it with a new --name, an empty --data-dir and --join"
+    )
+}
 
 impl RaftNode {
     /// Refuses a member's new peer address while another process with its node id still responds at the old one.
@@ -25,23 +34,15 @@ impl RaftNode {
         if others.is_empty() {
             return Ok(());
         }
-        // A node that listens on both addresses advertises the new one at both.
-        match self.describe_peer(&known.peer_address).await {
-            Ok(old) if old.node_id == id && old.peer_address != address => {
-                let (name, running, copy) = (known.name, known.peer_address, address);
-                tracing::error!(
-                    node = name,
-                    running,
-                    copy,
-                    "two nodes run from copies of the same data directory"
-                );
-                Err(MembershipError::Refused(format!(
-                    "node {name} is already running at {running}, and the node at {copy} has a copy of its data \
-                     directory; to add a node, start it with a new --name, an empty --data-dir and --join"
-                )))
+        let found = self.peers().current_address(id, &known.peer_address);
+        for running in BTreeSet::from([known.peer_address.as_str(), found.as_str()]) {
+            // A node that listens on both addresses advertises the new one at both.
+            let is_other = |old: DescribeResponse| old.node_id == id && old.peer_address != address;
+            if running != address && self.describe_peer(running).await.is_ok_and(is_other) {
+                return Err(MembershipError::Refused(report_copy(&known.name, running, address)));
             }
-            _ => Ok(()),
         }
+        Ok(())
     }
 
     /// The id and member record of a node, if it may join.

@@ -8,8 +8,8 @@ use openraft::ChangeMembers;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
 use openraft::raft::ClientWriteResponse;
+use sandkeeper_proto::internal::ChangeMembershipRequest;
 use sandkeeper_proto::internal::change_membership_request::Change;
-use sandkeeper_proto::internal::{ChangeMembershipRequest, DescribeRequest, DescribeResponse};
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Status};
@@ -21,8 +21,6 @@ use crate::raft_types::{Member, NodeId, TypeConfig};
 
 /// A learner is promoted to voter once it lags by at most this many entries.
 pub(in crate::raft) const MAX_LAG: u64 = 1000;
-/// The timeout of a `Describe` call.
-pub(in crate::raft) const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Pause before another attempt while leadership changes hands.
 const FLUX_PAUSE: Duration = Duration::from_millis(50);
 /// A change fails after this long without a leader, whatever its deadline.
@@ -306,16 +304,6 @@ impl RaftNode {
         Ok(())
     }
 
-    /// Asks a node who it is.
-    pub(crate) async fn describe_peer(&self, address: &str) -> Result<DescribeResponse, String> {
-        let mut client = self.inner.peers.client(address, None).map_err(|error| error.to_string())?;
-        match timeout(DESCRIBE_TIMEOUT, client.describe(DescribeRequest {})).await {
-            Ok(Ok(response)) => Ok(response.into_inner()),
-            Ok(Err(status)) => Err(reason(&status)),
-            Err(_) => Err("timed out waiting for a response".to_owned()),
-        }
-    }
-
     async fn wait_caught_up(&self, id: NodeId, deadline: Instant) -> Attempted {
         let mut changes = self.inner.raft.metrics();
         loop {
@@ -398,11 +386,7 @@ impl RaftNode {
         let (me, voters) = (self.inner.local.node_id, self.voters());
         let left = self.members().into_iter().filter(|(id, _)| *id != removed && voters.contains(id));
         let asked = left.map(|(id, member)| async move {
-            let is_there = id == me
-                || self
-                    .describe_peer(&member.peer_address)
-                    .await
-                    .is_ok_and(|described| described.node_id == id);
+            let is_there = id == me || self.describe_member(id, &member).await.is_ok();
             (member.name, is_there)
         });
         let answers = join_all(asked).await;

@@ -1,18 +1,20 @@
 //! Detects that this node was removed from the cluster. A removed node receives no more log entries, so it has to ask its peers.
 
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::future::join_all;
 use sandkeeper_proto::internal::DescribeResponse;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::RaftNode;
 use crate::raft::leadership::metrics;
 use crate::raft::local_node::LocalNode;
+use crate::raft_types::StoredMembership;
 
-/// How often peers are asked which membership they have applied.
-const LOOK: Duration = Duration::from_secs(2);
+/// How often peers are asked which membership they have applied. Calls on a removed node stall until it finds out.
+const LOOK: Duration = Duration::from_millis(500);
+/// How long the log of a node that is being added may stand still before the node counts as removed.
+const JOINING_GRACE: Duration = Duration::from_secs(2);
 /// The error message of a removed node.
 pub const REMOVED: &str =
     "this node was removed from the cluster; stop it, or clear its data directory to let it join again";
@@ -20,21 +22,32 @@ pub const REMOVED: &str =
 impl RaftNode {
     /// Whether this node was removed from the cluster.
     pub fn is_removed(&self) -> bool {
-        self.inner.removed.load(Ordering::Relaxed)
+        *self.inner.removed.borrow()
+    }
+
+    /// Returns once this node knows that it was removed. Its state then stops advancing, so waits must end.
+    pub(crate) async fn until_removed(&self) {
+        // The sender lives as long as `self`.
+        let _ = self.inner.removed.subscribe().wait_for(|removed| *removed).await;
     }
 }
 
 /// Checks periodically, until the future is dropped.
 pub(in crate::raft) async fn watch(node: RaftNode) {
-    let mut suspected_at = None;
+    // The last log index when this node was first found missing, and the time.
+    let mut suspected: Option<(Option<u64>, Instant)> = None;
     loop {
         sleep(LOOK).await;
         let last = metrics(&node.inner.raft).last_log_index;
-        let missing = !node.leads() && missing_from_others(&node).await;
+        let membership = node.replica().membership();
+        let missing = !node.leads() && missing_from_others(&node, &membership).await;
+        let since =
+            suspected.filter(|(index, _)| *index == last).map_or_else(Instant::now, |(_, since)| since);
+        suspected = missing.then_some((last, since));
         // A node that is being added may be missing where the change is not applied yet; but then its log grows.
-        let removed = missing && suspected_at == Some(last);
-        suspected_at = missing.then_some(last);
-        if node.inner.removed.swap(removed, Ordering::Relaxed) != removed {
+        let was_member = membership.get_node(&node.local().node_id).is_some();
+        let removed = missing && (was_member || since.elapsed() >= JOINING_GRACE);
+        if node.inner.removed.send_if_modified(|known| std::mem::replace(known, removed) != removed) {
             if removed {
                 tracing::warn!("{REMOVED}");
             } else {
@@ -45,16 +58,11 @@ pub(in crate::raft) async fn watch(node: RaftNode) {
 }
 
 /// Whether another node has applied a membership, newer than this node's, in which this node is not.
-async fn missing_from_others(node: &RaftNode) -> bool {
+async fn missing_from_others(node: &RaftNode, membership: &StoredMembership) -> bool {
     let local = node.local();
-    let membership = node.replica().membership();
     let ours = membership.log_id().map_or(0, |id| id.index());
-    let others: Vec<String> = membership
-        .nodes()
-        .filter(|(id, _)| **id != local.node_id)
-        .map(|(_, member)| member.peer_address.clone())
-        .collect();
-    let answers = join_all(others.iter().map(|address| node.describe_peer(address))).await;
+    let others = membership.nodes().filter(|(id, _)| **id != local.node_id);
+    let answers = join_all(others.map(|(id, member)| node.describe_at_address_of(*id, member))).await;
     let answers: Vec<_> = answers.into_iter().flatten().collect();
     is_missing(local, ours, &answers)
 }

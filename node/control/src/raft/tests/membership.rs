@@ -11,7 +11,7 @@ use tokio::join;
 use tonic::Code;
 
 use super::rig::{Running, Site, all_equal, cluster, cluster_with, eventually, leader, soon, write};
-use crate::raft::bootstrap::{Entered, announce_addresses, enter};
+use crate::raft::bootstrap::{Entered, announce_addresses, enter, locate_members};
 use crate::raft::{MembershipError, ReadError};
 
 fn name_of(node: &Running) -> String {
@@ -269,6 +269,41 @@ async fn a_node_that_has_moved_and_leads_announces_itself() {
     announce_addresses(&nodes[0].node).await.unwrap();
     let written = write(&nodes, 1).await;
     all_equal(&nodes, written).await;
+}
+
+/// No original responds at a recorded address, so only `--join` can reveal the copy.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_copy_is_not_followed_when_all_nodes_move() {
+    let (mut sites, nodes) = cluster(3, |_| {}).await;
+    let written = write(&nodes, 5).await;
+    all_equal(&nodes, written).await;
+    let ids: Vec<_> = nodes.iter().map(|running| running.node.local().node_id).collect();
+    for node in nodes {
+        node.crash().await;
+    }
+    let copy_site = Site::new("cn-0", None);
+    let mut cp = std::process::Command::new("cp");
+    assert!(cp.arg("-aT").args([sites[0].data_dir(), copy_site.data_dir()]).status().unwrap().success());
+    let old: Vec<_> = sites.iter().map(|site| site.address().to_string()).collect();
+    // The old ports stay reserved.
+    let mut vacated: Vec<_> = sites.iter().map(|_| Site::new("vacated", None)).collect();
+    for (site, other) in sites.iter_mut().zip(&mut vacated) {
+        site.changes_place_with(other);
+    }
+    let join: Vec<_> = sites.iter().chain([&copy_site]).map(|site| site.address().to_string()).collect();
+    let copy = copy_site.start().await;
+    let nodes = [sites[0].start().await, sites[1].start().await, sites[2].start().await];
+
+    let stopped = tokio::time::timeout_at(soon(), locate_members(&copy.node, &join)).await;
+    let error = stopped.unwrap().to_string();
+    assert!(error.contains(&format!("cn-0 is already running at {}", join[0])), "{error}");
+    let address_of = |at: usize| nodes[1].node.peers().current_address(ids[at], &old[at]);
+    tokio::select! {
+        error = locate_members(&nodes[1].node, &join) => panic!("{error}"),
+        _ = write(&nodes, 1) => {}
+    }
+    assert_eq!(address_of(2), join[2]);
+    assert_eq!(address_of(0), old[0], "neither process of cn-0 is followed");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -55,7 +55,7 @@ pub struct ServerArgs {
     /// Address to advertise to other control nodes [default: --listen-peer, with the host name in place of 0.0.0.0]
     #[arg(long, env = "SANDKEEPER_ADVERTISE_PEER", value_name = "HOST:PORT", hide_env_values = true)]
     pub(super) advertise_peer: Option<String>,
-    /// Peer addresses of the control nodes to form a cluster with or to join, comma-separated
+    /// Peer addresses of the control nodes to form a cluster with, to join, or to find after a move, comma-separated
     #[arg(
         long,
         env = "SANDKEEPER_JOIN",

@@ -1,0 +1,51 @@
+//! Asks other nodes who they are.
+
+use std::time::Duration;
+
+use sandkeeper_proto::internal::{DescribeRequest, DescribeResponse};
+use tokio::time::timeout;
+
+use super::RaftNode;
+use crate::raft::peers::{InvalidAddress, PeerClient, reason};
+use crate::raft_types::{Member, NodeId};
+
+/// The timeout of a `Describe` call.
+pub(in crate::raft) const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A node's response, or why there is none.
+pub(in crate::raft) type Described = Result<DescribeResponse, String>;
+
+impl RaftNode {
+    /// Asks the node at `address`. Uses a new connection, so that a name is resolved again.
+    pub(crate) async fn describe_peer(&self, address: &str) -> Described {
+        describe(self.peers().fresh_client(address)).await
+    }
+
+    /// Asks a member over the shared connection. Fails if another node responds.
+    pub(crate) async fn describe_member(&self, id: NodeId, member: &Member) -> Described {
+        expect_node(id, self.describe_at_address_of(id, member).await)
+    }
+
+    /// Asks whichever node has a member's address, over the shared connection.
+    pub(in crate::raft) async fn describe_at_address_of(&self, id: NodeId, member: &Member) -> Described {
+        let address = self.peers().current_address(id, &member.peer_address);
+        describe(self.peers().client(&address, None)).await
+    }
+}
+
+/// Turns the response of another node than `id` into an error.
+pub(in crate::raft) fn expect_node(id: NodeId, described: Described) -> Described {
+    match described {
+        Ok(other) if other.node_id != id => Err(format!("its address is used by {}", other.name)),
+        described => described,
+    }
+}
+
+async fn describe(client: Result<PeerClient, InvalidAddress>) -> Described {
+    let mut client = client.map_err(|error| error.to_string())?;
+    match timeout(DESCRIBE_TIMEOUT, client.describe(DescribeRequest {})).await {
+        Ok(Ok(response)) => Ok(response.into_inner()),
+        Ok(Err(status)) => Err(reason(&status)),
+        Err(_) => Err("timed out waiting for a response".to_owned()),
+    }
+}
