@@ -1,4 +1,3 @@
-# syntax=docker/dockerfile:1
 # One image for control nodes, agents and gateways: run `docker build -f deploy/Dockerfile -t sandkeeper .` in the repository root.
 
 FROM rust:1.95-slim-bookworm AS build
@@ -13,9 +12,9 @@ RUN --mount=type=cache,target=/usr/local/cargo/registry \
 
 FROM debian:bookworm-slim
 # curl is for health checks. procps provides ps for sandboxes and operators. Agents need e2fsprogs and xfsprogs for
-# volumes.
+# volumes, nftables for egress, and tini on Kubernetes.
 RUN apt-get update \
-    && apt-get install -y --no-install-recommends ca-certificates curl e2fsprogs procps xfsprogs \
+    && apt-get install -y --no-install-recommends ca-certificates curl e2fsprogs nftables procps tini xfsprogs \
     && rm -rf /var/lib/apt/lists/* \
     && groupadd --gid 10001 sandkeeper \
     && useradd --uid 10001 --gid sandkeeper --no-create-home --home-dir /data --shell /usr/sbin/nologin sandkeeper \
@@ -25,7 +24,7 @@ COPY LICENSE /usr/share/doc/sandkeeper/LICENSE
 # A control node needs no privilege. An agent must run as root to create namespaces and cgroups (see compose.yaml).
 USER sandkeeper
 VOLUME /data
-EXPOSE 7600 7601 7602 7603 7604
+EXPOSE 7600 7601 7602 7603 7604 7606 7607
 # There is no init process, because `server` starts no children. An agent needs one to reap orphaned shims: use
 # `docker run --init`, or `init: true` as in compose.yaml.
 STOPSIGNAL SIGTERM

@@ -1,7 +1,7 @@
-# Three control nodes and two agents on one machine, for evaluation and as an example.
+# Three control nodes, two agents and a gateway on one machine, for evaluation. See docs/compose.md.
 #   docker compose -f deploy/compose.yaml up --build --wait
 #   docker compose -f deploy/compose.yaml exec node-1 sandkeeper cluster status
-# The cluster requires TLS and credentials. Only node-1's HTTP port is published, on loopback.
+# The cluster requires TLS and credentials. Only the gateway and node-1's monitoring port are published, on loopback.
 name: sandkeeper
 
 # Only the service tls builds the image. Otherwise every service would build its own under the same name, concurrently.
@@ -17,17 +17,17 @@ x-tls-env: &tls-env
   SANDKEEPER_CERT_FILE: /client/tls.crt
   SANDKEEPER_KEY_FILE: /client/tls.key
 
+x-unprivileged: &unprivileged
+  read_only: true
+  cap_drop: [ALL]
+  security_opt: ["no-new-privileges:true"]
+
 x-server: &server
-  <<: *image
+  <<: [*image, *unprivileged]
   depends_on:
     tls: { condition: service_completed_successfully }
   # A node transfers leadership and closes its log within 10 s.
   stop_grace_period: 30s
-  ulimits:
-    nofile: 524288
-  read_only: true
-  cap_drop: [ALL]
-  security_opt: ["no-new-privileges:true"]
   healthcheck:
     # The node is ready once it has caught up with a leader.
     test: ["CMD", "curl", "--fail", "--silent", "--show-error", "--noproxy", "*", "--max-time", "2", "http://127.0.0.1:7602/readyz"]
@@ -58,8 +58,6 @@ x-agent: &agent
   # If a shim is killed, process 1 must reap its children.
   init: true
   stop_grace_period: 30s
-  ulimits:
-    nofile: 524288
   depends_on:
     node-1: { condition: service_started }
     node-2: { condition: service_started }
@@ -70,6 +68,9 @@ x-agent: &agent
     timeout: 4s
     retries: 3
     start_period: 30s
+
+# For volumes. A container's own /dev lacks the loop devices that are created after its start.
+x-devices: &devices /dev:/dev
 
 x-agent-env: &agent-env
   <<: *tls-env
@@ -89,6 +90,8 @@ services:
     restart: "no"
     user: root
     network_mode: none
+    # Otherwise each container leaves an anonymous volume behind.
+    tmpfs: [/data]
     entrypoint: [sh, -ec]
     command:
       - |
@@ -133,14 +136,53 @@ services:
     <<: *agent
     command: [agent]
     environment: { <<: *agent-env, SANDKEEPER_AGENT_ID: agent-1, SANDKEEPER_HOST: agent-1 }
-    volumes: ["agent-1:/data", "agent-1-tls:/tls", "viewer-tls:/client:ro"]
+    volumes: ["agent-1:/data", "agent-1-tls:/tls", "viewer-tls:/client:ro", *devices]
   agent-2:
     <<: *agent
     command: [agent]
     environment: { <<: *agent-env, SANDKEEPER_AGENT_ID: agent-2, SANDKEEPER_HOST: agent-2 }
-    volumes: ["agent-2:/data", "agent-2-tls:/tls", "viewer-tls:/client:ro"]
+    volumes: ["agent-2:/data", "agent-2-tls:/tls", "viewer-tls:/client:ro", *devices]
+  # Creates the gateway's token once, and exits. A certificate would lack the grant for these agents' runtime.
+  gateway-token:
+    <<: [*image, *unprivileged]
+    restart: "no"
+    depends_on:
+      node-1: { condition: service_healthy }
+    environment: *server-env
+    entrypoint: [sh, -ec]
+    command:
+      - |
+        cp /client/ca.crt /data/
+        [ ! -e /data/token ] || exit 0
+        umask 077
+        sandkeeper token create "gateway-$$(date +%s)" --role gateway --grant process > /data/token.new
+        mv /data/token.new /data/token
+    volumes: ["gateway:/data", "admin-tls:/client:ro"]
+  gateway:
+    <<: [*image, *unprivileged]
+    command: [gateway]
+    depends_on:
+      gateway-token: { condition: service_completed_successfully }
+    # Requests in progress have 10 s to finish.
+    stop_grace_period: 30s
+    environment:
+      SANDKEEPER_SERVERS: node-1:7600,node-2:7600,node-3:7600
+      SANDKEEPER_CA_FILE: /data/ca.crt
+      SANDKEEPER_TOKEN_FILE: /data/token
+      SANDKEEPER_LISTEN: 0.0.0.0:7603
+      SANDKEEPER_DOMAIN: localhost:7603
+      SANDKEEPER_DNS_LISTEN: "off"
+    healthcheck:
+      test: ["CMD", "curl", "--fail", "--silent", "--show-error", "--noproxy", "*", "--max-time", "2", "http://127.0.0.1:7603/healthz"]
+      interval: 5s
+      timeout: 3s
+      retries: 6
+      start_period: 30s
+    volumes: ["gateway:/data:ro"]
+    ports: ["127.0.0.1:7603:7603"]
 
 volumes:
+  gateway:
   node-1:
   node-2:
   node-3:
