@@ -21,6 +21,7 @@ mod history;
 mod identity;
 mod images;
 mod interleavings;
+mod kubernetes;
 mod leaders;
 mod life;
 mod lists;

@@ -1,0 +1,27 @@
+# Values that reach the branches of the templates that the defaults do not.
+image: { tag: other, pullPolicy: Always, pullSecrets: [registry] }
+logFormat: json
+storeCredentialsSecret: store
+server:
+  replicas: 5
+  antiAffinity: preferred
+  serviceType: NodePort
+  serviceAnnotations: { example.com/note: "yes" }
+  settings: { catch_up_entries: 1000000, placement: binpack, history: { retain_bytes: 2GiB } }
+  env: [{ name: SANDKEEPER_LOG_LEVEL, value: warn }]
+  podAnnotations: { prometheus.io/scrape: "false" }
+  nodeSelector: { disk: ssd }
+  tolerations: [{ operator: Exists }]
+  priorityClassName: high
+  serviceAccountName: store
+agent:
+  joinTokenSecret: sandkeeper-join
+  updateStrategy: OnDelete
+  monitoringPort: 0
+  env: [{ name: SANDKEEPER_POOL, value: joined }]
+  settings: { userns: false, plain_http: ["registry.internal:5000"], labels: { example.com/zone: a } }
+gateway:
+  httpsSecret: https
+  monitoringPort: 0
+  serviceType: LoadBalancer
+  settings: { domain: sandboxes.example, ssh_template: default/box }

@@ -1,0 +1,49 @@
+//! Checks of the chart that need no API server.
+
+use std::fs;
+use std::process::Command;
+
+use cluster_tests::{Ended, run_command};
+
+use super::repository;
+
+async fn helm(arguments: &str) -> Ended {
+    let mut command = Command::new("helm");
+    command.current_dir(repository()).args(arguments.split(' ')).arg("deploy/helm/sandkeeper");
+    run_command(command).await
+}
+
+#[tokio::test]
+#[ignore = "needs helm"]
+async fn the_base_is_the_rendered_chart() {
+    // Versions of Helm differ in blank lines.
+    fn lines(text: &str) -> Vec<&str> {
+        text.lines().filter(|line| !line.trim().is_empty()).collect()
+    }
+    let rendered = helm("template sandkeeper").await;
+    assert_eq!(rendered.code, Some(0), "{}", rendered.stderr);
+    let base = fs::read_to_string(repository().join("deploy/kustomize/sandkeeper.yaml")).unwrap();
+    assert!(
+        lines(&rendered.stdout) == lines(&base),
+        "run the command in deploy/kustomize/kustomization.yaml"
+    );
+    let image = format!("image: \"sandkeeper:{}\"", env!("CARGO_PKG_VERSION"));
+    assert!(base.contains(&image), "update appVersion in Chart.yaml");
+}
+
+#[tokio::test]
+#[ignore = "needs helm"]
+async fn the_chart_takes_all_options_and_names_bad_values() {
+    let linted = helm("lint --strict -f cluster-tests/tests/cluster/kubernetes/all-options.yaml").await;
+    assert_eq!(linted.code, Some(0), "{linted:#?}");
+    for (values, error) in [
+        ("server.replicas=2", "replicas"),
+        ("agent.slots=4", "slots"),
+        ("agent.dataDir=relative", "dataDir"),
+        ("server.settings.bootstrap_expect=5", "server.settings.bootstrap_expect is set by the chart"),
+        ("agent.tlsSecret=a,agent.joinTokenSecret=b", "choose one"),
+    ] {
+        let rendered = helm(&format!("template --set {values} sandkeeper")).await;
+        assert!(rendered.code == Some(1) && rendered.stderr.contains(error), "{values}: {rendered:#?}");
+    }
+}

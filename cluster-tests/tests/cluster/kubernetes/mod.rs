@@ -1,0 +1,13 @@
+//! The Helm chart, the kustomize base, and the commands in `docs/kubernetes.md`.
+
+mod api_server;
+mod chart;
+mod installation;
+mod pod;
+
+use std::path::Path;
+
+/// The root of the repository.
+fn repository() -> &'static Path {
+    Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("this crate is inside the repository")
+}

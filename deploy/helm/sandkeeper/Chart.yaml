@@ -1,0 +1,6 @@
+apiVersion: v2
+name: sandkeeper
+description: A control plane for sandboxes, with its agents and gateways
+type: application
+version: 0.1.0
+appVersion: "0.1.0"

@@ -1,0 +1,105 @@
+{{- if .Values.agent.enabled }}
+{{- $name := .Release.Name }}
+{{- $this := list . "agent" }}
+{{- $values := .Values.agent }}
+{{- include "sandkeeper.reserve" (list . "agent_id data_dir tls_dir join_token_file servers host runtime containerd_address listen_http" "agent") }}
+{{- if and $values.tlsSecret $values.joinTokenSecret }}
+{{- fail "agent.tlsSecret and agent.joinTokenSecret are both set; choose one" }}
+{{- end }}
+{{- $data := $values.dataDir | default (printf "/var/lib/%s-agent" $name) }}
+{{- $settings := dict "data_dir" $data "runtime" "containerd" "containerd_address" $values.containerd.socket }}
+{{- if $values.joinTokenSecret }}
+{{- $_ := set $settings "join_token_file" "/etc/sandkeeper/secret/token" }}
+{{- else }}
+{{- $_ := set $settings "tls_dir" "/etc/sandkeeper/secret" }}
+{{- end }}
+{{- $config := mergeOverwrite $settings $values.settings | include "sandkeeper.toml" | trim }}
+{{- $script := .Files.Get "files/start-agent.sh" | trim -}}
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: {{ $name }}-agent
+  labels:
+    {{- include "sandkeeper.labels" $this | nindent 4 }}
+data:
+  agent.toml: |
+    {{- $config | nindent 4 }}
+  start-agent.sh: |
+    {{- $script | nindent 4 | replace "\n    \n" "\n\n" }}
+---
+apiVersion: apps/v1
+kind: DaemonSet
+metadata:
+  name: {{ $name }}-agent
+  labels:
+    {{- include "sandkeeper.labels" $this | nindent 4 }}
+spec:
+  updateStrategy:
+    type: {{ $values.updateStrategy }}
+  selector:
+    matchLabels:
+      {{- include "sandkeeper.labels" $this | nindent 6 }}
+  template:
+    metadata:
+      {{- include "sandkeeper.podMetadata" (list . $values.monitoringPort (print $config $script) "agent") | nindent 6 }}
+    spec:
+      {{- include "sandkeeper.pod" $this | nindent 6 }}
+      # Sandboxes, their guards and their published ports belong to the machine, and outlive this pod.
+      hostPID: true
+      hostNetwork: true
+      dnsPolicy: ClusterFirstWithHostNet
+      containers:
+        - name: agent
+          {{- include "sandkeeper.container" $this | nindent 10 }}
+            - name: NODE_NAME
+              valueFrom: { fieldRef: { fieldPath: spec.nodeName } }
+            - name: NODE_IP
+              valueFrom: { fieldRef: { fieldPath: status.hostIP } }
+          {{- with .Values.storeCredentialsSecret }}
+          envFrom:
+            - secretRef: { name: {{ quote . }} }
+          {{- end }}
+          securityContext: { privileged: true, runAsUser: 0, runAsGroup: 0 }
+          command: [tini, -s, --, sh, /etc/sandkeeper/config/start-agent.sh]
+          args:
+            - agent
+            - --config=/etc/sandkeeper/config/agent.toml
+            - --servers={{ include "sandkeeper.peers" . }}:7600
+            - --host=$(NODE_IP)
+          {{- with $values.monitoringPort }}
+            - --listen-http=$(NODE_IP):{{ . }}
+          ports:
+            - { name: monitoring, containerPort: {{ . }} }
+          {{- include "sandkeeper.probes" $ | nindent 10 }}
+          {{- end }}
+          # containerd gets these paths from the agent, so they must be the same as on the machine.
+          volumeMounts:
+            - { name: data, mountPath: {{ quote $data }}, mountPropagation: Bidirectional }
+            - { name: networks, mountPath: /run/netns, mountPropagation: Bidirectional }
+            - { name: containerd, mountPath: {{ dir $values.containerd.socket | quote }}, mountPropagation: HostToContainer }
+            - { name: images, mountPath: {{ quote $values.containerd.root }}, mountPropagation: HostToContainer }
+            - { name: devices, mountPath: /dev }
+            - { name: config, mountPath: /etc/sandkeeper/config, readOnly: true }
+            - { name: secret, mountPath: /etc/sandkeeper/secret, readOnly: true }
+      volumes:
+        - name: data
+          hostPath: { path: {{ quote $data }}, type: DirectoryOrCreate }
+        - name: networks
+          hostPath: { path: /run/netns, type: DirectoryOrCreate }
+        - name: containerd
+          hostPath: { path: {{ dir $values.containerd.socket | quote }}, type: Directory }
+        - name: images
+          hostPath: { path: {{ quote $values.containerd.root }}, type: Directory }
+        # A container's own /dev lacks the loop devices that are created after its start.
+        - name: devices
+          hostPath: { path: /dev, type: Directory }
+        - name: config
+          configMap: { name: {{ $name }}-agent }
+        - name: secret
+          # Mode 0400.
+          {{- with $values.joinTokenSecret }}
+          secret: { secretName: {{ quote . }}, defaultMode: 256, optional: true }
+          {{- else }}
+          secret: { secretName: {{ $values.tlsSecret | default (print $name "-agent-tls") | quote }}, defaultMode: 256 }
+          {{- end }}
+{{- end }}

@@ -1,0 +1,96 @@
+# docs/kubernetes.md explains how to install the chart. Each `settings` map takes the keys of docs/configuration.md.
+
+image:
+  # Build it from deploy/Dockerfile, and push it to your registry.
+  repository: sandkeeper
+  # Default: the chart's appVersion.
+  tag: ""
+  pullPolicy: IfNotPresent
+  # Names of Secrets for pulling this image.
+  pullSecrets: []
+
+# text or json.
+logFormat: text
+
+# A Secret whose keys become environment variables of control nodes and agents, such as AWS_ACCESS_KEY_ID. It is for
+# the settings volume_store and backup_store.
+storeCredentialsSecret: ""
+
+server:
+  # Read "Scale the control nodes" in docs/kubernetes.md before you change this in a running cluster.
+  replicas: 3
+  # Default: RELEASE-server-tls.
+  tlsSecret: ""
+  # For example: {volume_store: "s3://sandkeeper/production", history: {retain_bytes: 2GiB}}
+  settings: {}
+  # These cannot be changed after the installation.
+  storage:
+    size: 20Gi
+    # Default: the cluster's default class. Use SSDs, because every write waits for an fsync.
+    className: ""
+  # required: one control node per machine. preferred: several may share a machine.
+  antiAffinity: required
+  serviceType: ClusterIP
+  serviceAnnotations: {}
+  # A CPU limit can delay heartbeats and cause elections.
+  resources:
+    requests: { cpu: 500m, memory: 1Gi }
+  env: []
+  podAnnotations: {}
+  nodeSelector: {}
+  tolerations: []
+  priorityClassName: ""
+  serviceAccountName: ""
+
+agent:
+  enabled: true
+  # One certificate for all agents. Default: RELEASE-agent-tls.
+  tlsSecret: ""
+  # A Secret with a join token under the key `token`, in place of tlsSecret. Each agent then gets its own certificate.
+  joinTokenSecret: ""
+  # For example: {slots: 64, memory: 48GiB, network_nat: true, labels: {zone: a}}
+  settings: {}
+  # A directory on each machine. Default: /var/lib/RELEASE-agent.
+  dataDir: ""
+  # The machine's containerd. For k3s: /run/k3s/containerd/containerd.sock and /var/lib/rancher/k3s/agent/containerd.
+  containerd:
+    socket: /run/containerd/containerd.sock
+    root: /var/lib/containerd
+  # Plain HTTP for metrics and probes, on the machine's address. 0 disables the port and the probes.
+  monitoringPort: 7606
+  # RollingUpdate or OnDelete.
+  updateStrategy: RollingUpdate
+  # Requests reserve capacity on the machine. Limits would have no effect, because the agent leaves the pod's cgroup.
+  resources:
+    requests: { cpu: 100m, memory: 256Mi }
+  env: []
+  podAnnotations: {}
+  # Kubernetes does not count what sandboxes use, so agents run only on machines with this label.
+  nodeSelector:
+    sandkeeper/agent: "true"
+  tolerations:
+    - { key: sandkeeper/agent, operator: Exists }
+  priorityClassName: ""
+  serviceAccountName: ""
+
+gateway:
+  enabled: true
+  replicas: 2
+  # Default: RELEASE-gateway-tls.
+  tlsSecret: ""
+  # A Secret of the type kubernetes.io/tls, for DOMAIN and *.DOMAIN. With it, the gateway serves HTTPS.
+  httpsSecret: ""
+  # For example: {domain: sandboxes.example, behind_tls_proxy: true}. ssh_template adds port 22 to the Service.
+  settings: {}
+  # Plain HTTP for metrics and probes. With 0, the probes only check that the public port is open.
+  monitoringPort: 7607
+  serviceType: ClusterIP
+  serviceAnnotations: {}
+  resources:
+    requests: { cpu: 100m, memory: 128Mi }
+  env: []
+  podAnnotations: {}
+  nodeSelector: {}
+  tolerations: []
+  priorityClassName: ""
+  serviceAccountName: ""
