@@ -35,6 +35,16 @@ pub(super) fn with_known_leader<T>(
     metrics.membership_config.get_node(&leader).map(|member| take(leader, member))
 }
 
+/// Waits until the leader that this node knows of is no longer `known`. Never returns once Raft has stopped.
+pub(super) async fn other_leader_than(raft: &Raft<TypeConfig, StateMachine>, known: Option<NodeId>) {
+    let mut server = raft.server_metrics();
+    while with_known_leader(raft, |id, _| id) == known {
+        if server.changed().await.is_err() {
+            std::future::pending::<()>().await;
+        }
+    }
+}
+
 /// The newest of openraft's metrics.
 pub(super) fn metrics(raft: &Raft<TypeConfig, StateMachine>) -> RaftMetrics<TypeConfig> {
     raft.metrics().borrow_watched().clone()

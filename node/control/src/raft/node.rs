@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::{Raft, SnapshotPolicy};
 use tokio::sync::{Mutex, Notify, watch};
 use tokio::task::spawn_blocking;
@@ -340,12 +339,7 @@ impl RaftNode {
     /// Ends when this node knows another leader than `known`, or none any more; if that is None, when it knows one. If Raft has
     /// stopped it never ends.
     pub(crate) async fn other_leader_than(&self, known: Option<NodeId>) {
-        let mut server = self.inner.raft.server_metrics();
-        while leadership::with_known_leader(&self.inner.raft, |id, _| id) == known {
-            if server.changed().await.is_err() {
-                std::future::pending::<()>().await;
-            }
-        }
+        leadership::other_leader_than(&self.inner.raft, known).await;
     }
 
     /// The term in which this node leads, from when the state contains everything that earlier leaders acknowledged

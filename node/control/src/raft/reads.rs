@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::codec;
-use super::leadership::known_leader;
+use super::leadership::{known_leader, other_leader_than};
 use super::peers::{Peers, reason};
 use super::state_machine::StateMachine;
 use crate::raft_types::{LogId, TypeConfig};
@@ -202,10 +202,13 @@ async fn any_round(raft: Raft<TypeConfig, StateMachine>, peers: Arc<Peers>, own:
     let failed = |why: String| ReadError::NoLeader(format!("the leader, {member}: {why}"));
     let mut client =
         peers.client(&member.peer_address, Some(leader)).map_err(|error| failed(error.to_string()))?;
-    let answer = timeout(ROUND_TIMEOUT, client.read_index(ReadIndexRequest {}))
-        .await
-        .map_err(|_| timed_out())?
-        .map_err(|status| failed(reason(&status)))?;
+    let answer = tokio::select! {
+        answer = timeout(ROUND_TIMEOUT, client.read_index(ReadIndexRequest {})) => answer,
+        // A frozen leader closes no connection. All later reads wait for this round, including the one with which this
+        // node starts its decider if it is the successor.
+        () = other_leader_than(&raft, Some(leader)) => return Err(failed("lost leadership".to_owned())),
+    };
+    let answer = answer.map_err(|_| timed_out())?.map_err(|status| failed(reason(&status)))?;
     codec::decode(&answer.into_inner().log_id).map_err(|error| failed(error.to_string()))
 }
 

@@ -102,6 +102,11 @@ async fn leads_no_more(
     Ok(true)
 }
 
+/// This node's position among the voters that could replace its leader. `None` if it follows no leader as a voter.
+pub(super) fn position(node: &RaftNode) -> Option<usize> {
+    Followed::by(node).map(|followed| followed.turn.0)
+}
+
 fn is_my_turn(turn: usize, (place, of): (usize, usize)) -> bool {
     turn % of == place
 }

@@ -3,13 +3,16 @@
 //! openraft has a timer for that, which is off here. It gives a vote as long as a follower's shortest election timeout, and that stays the same
 //! however often nobody is elected: where a disk takes longer to store a vote, candidates begin anew for ever, each in a new
 //! term. Here a vote may take as long as a leader may be silent, and whoever has seen an election without a winner waits longer for the next.
+//!
+//! The followers of a silent leader campaign in turns as soon as the election timeout has passed. Random waits would
+//! add to the outage and sometimes split the vote.
 
 use std::ops::Range;
 use std::time::Duration;
 
-use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::Fatal;
+use openraft::{Instant as _, ServerState};
 use rand::RngExt;
 use tokio::time::{Instant, sleep_until};
 
@@ -19,6 +22,8 @@ use crate::raft_types::{TypeConfig, Vote};
 /// Of the time for which a leader may be silent: how long the first wait is, at least. Its end is at random, up to twice that, so that
 /// two rarely stand at once. A vote takes two fsyncs, on a usual disk some milliseconds.
 const FIRST_WAIT: u32 = 4;
+/// The election timeout divided by this is one follower's turn after a silent leader: time for a pre-vote.
+const TURNS: u32 = 16;
 
 /// What a node has seen of elections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,6 +53,16 @@ impl Seen {
     }
 }
 
+/// The time until the next attempt of the follower at `position`, whose leader has been silent for `silence`. It is the
+/// follower's turn if that is near, and otherwise the random `wait`.
+fn next_attempt(wait: Duration, silence: Duration, position: usize, election: Duration) -> Duration {
+    let turn = election / TURNS;
+    // The first waits half a turn, because the others may have heard the leader a little later and would reject it.
+    let due = election + turn / 2 + turn * position as u32;
+    // A turn shortly after the wait replaces it too, or this node could campaign in an earlier node's turn.
+    due.checked_sub(silence).filter(|left| *left < wait + election / FIRST_WAIT).unwrap_or(wait)
+}
+
 /// Stands for election whenever that is due, until Raft stops.
 pub(super) async fn run(node: RaftNode, election: Duration) {
     // Its end is reported by others.
@@ -69,6 +84,8 @@ async fn stand(node: &RaftNode, election: Duration) -> Result<(), Fatal<TypeConf
             }
             () = node.inner.appends_ended.notified() => dead_leader::replace(node, election).await?,
             () = sleep_until(at) => {
+                let (term, heard) =
+                    raft.with_raft_state(|state| (state.vote_ref().leader_id.term, state.vote_last_modified())).await?;
                 let (leads, vote) = {
                     let now = server.borrow_watched();
                     (now.state == ServerState::Leader, now.vote)
@@ -77,11 +94,15 @@ async fn stand(node: &RaftNode, election: Duration) -> Result<(), Fatal<TypeConf
                     // It has waited enough then, but for what keeps two from standing at once.
                     at = until + rand::rng().random_range(Duration::ZERO..election / FIRST_WAIT);
                 } else {
-                    // Whom this node has voted for since has its time first.
-                    if !leads && seen.next(vote).is_none() {
+                    // Whom this node has voted for since has its time first. The metrics show that vote only once it is stored.
+                    if !leads && seen.next(vote).is_none() && term <= vote.leader_id.term {
                         raft.trigger().elect(true).await?;
                     }
                     at = due(seen);
+                    if let Some((position, heard)) = dead_leader::position(node).zip(heard) {
+                        let (silence, now) = (heard.elapsed(), Instant::now());
+                        at = now + next_attempt(at - now, silence, position, election);
+                    }
                 }
             }
         }
@@ -94,6 +115,16 @@ async fn stand(node: &RaftNode, election: Duration) -> Result<(), Fatal<TypeConf
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_followers_of_a_silent_leader_campaign_in_turns_after_the_election_timeout() {
+        let millis = Duration::from_millis;
+        let next = |silence, position| next_attempt(millis(200), millis(silence), position, millis(480));
+        assert_eq!(next(20, 0), millis(200), "the leader is alive");
+        assert_eq!([0, 1, 2].map(|position| next(400, position)), [95, 125, 155].map(millis));
+        assert_eq!(next(290, 1), millis(235), "the wait would end in the first node's turn");
+        assert_eq!(next(496, 0), millis(200), "its turn is over");
+    }
 
     #[test]
     fn the_longer_nobody_is_elected_the_longer_a_node_waits() {
