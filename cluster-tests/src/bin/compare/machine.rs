@@ -3,19 +3,30 @@
 use std::fs;
 use std::process::Command;
 
-use crate::etcd;
+use anyhow::Context;
 
-/// One line with this machine's CPUs, memory and kernel, and the versions of Sandkeeper and etcd.
-pub fn describe() -> String {
+use crate::{etcd, nomad};
+
+/// One line with this machine's CPUs, memory and kernel, and the software versions. Fails if a program is missing.
+pub fn describe(with_nomad: bool) -> anyhow::Result<String> {
     let cpus = std::thread::available_parallelism().map_or(1, usize::from);
     let model = field("/proc/cpuinfo", "model name").unwrap_or_else(|| "unknown".to_owned());
     let kib =
         field("/proc/meminfo", "MemTotal").and_then(|value| value.split(' ').next()?.parse::<u64>().ok());
     let gib = kib.unwrap_or(0) >> 20;
-    let kernel = first_line("uname", &["-r"]);
-    let commit = first_line("git", &["describe", "--always", "--dirty"]);
-    let etcd = first_line(&etcd::program(), &["--version"]).replace("etcd Version: ", "");
-    format!("{cpus} CPUs ({model}), {gib} GiB, Linux {kernel}, commit {commit}, etcd {etcd}")
+    let [kernel, commit] =
+        [first_line("uname", &["-r"]), first_line("git", &["describe", "--always", "--dirty"])]
+            .map(|line| line.unwrap_or_else(|| "unknown".to_owned()));
+    let etcd = first_line(&etcd::program(), &["--version"])
+        .context("cannot run etcd; install it (Debian: etcd-server), or set ETCD to its path")?
+        .replace("etcd Version: ", "");
+    let mut line = format!("{cpus} CPUs ({model}), {gib} GiB, Linux {kernel}, commit {commit}, etcd {etcd}");
+    if with_nomad {
+        let nomad = first_line(&nomad::program(), &["version"])
+            .context("cannot run Nomad; install it (conda-forge: nomad), or set NOMAD to its path")?;
+        line = format!("{line}, {}", nomad.replace(" v", " "));
+    }
+    Ok(line)
 }
 
 /// The value of the first `name: value` line in a file.
@@ -26,8 +37,7 @@ fn field(path: &str, name: &str) -> Option<String> {
 }
 
 /// The first line of a program's output.
-fn first_line(program: &str, arguments: &[&str]) -> String {
-    let output = Command::new(program).args(arguments).output();
-    let text = output.map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default();
-    text.lines().next().unwrap_or("unknown").to_owned()
+fn first_line(program: &str, arguments: &[&str]) -> Option<String> {
+    let output = Command::new(program).args(arguments).output().ok()?;
+    String::from_utf8_lossy(&output.stdout).lines().next().map(str::to_owned)
 }

@@ -1,10 +1,17 @@
-//! The Sandkeeper cluster under test: real control nodes with default settings, and simulated agents.
+//! The Sandkeeper cluster under test: secured control nodes with default settings, and simulated agents.
 
 use std::time::Duration;
 
-use cluster_tests::{AgentOptions, Cluster, ClusterOptions, eventually_for};
+use anyhow::ensure;
+use cluster_tests::{
+    AgentOptions, Cluster, ClusterOptions, Process, Security, by_name, eventually_for, shell,
+};
+use sandkeeper_client::v1::sandbox_service_client::SandboxServiceClient;
 use sandkeeper_client::{Client, v1};
-use sandkeeper_load::{Target, connections};
+use sandkeeper_load::{DEFAULT_BATCH, Load, Target, Work, connections};
+use tonic::transport::Channel;
+
+use crate::system::System;
 
 /// The number of agents that creates are spread over, in both systems.
 pub const AGENTS: u64 = 100;
@@ -12,6 +19,10 @@ pub const AGENTS: u64 = 100;
 pub const SLOTS: u64 = 4_096;
 /// The timeout for cluster startup.
 const TIMEOUT: Duration = Duration::from_mins(2);
+/// The streams that fill a cluster. They run for this long between checks of the sandbox count.
+const FILL: Load = Load { callers: 4, duration: Duration::from_secs(1), rate: None };
+/// The slots for sandboxes that are created before and after a cluster is filled.
+const SPARE_SLOTS: u64 = 500_000;
 
 /// The agents that one process simulates.
 pub struct Fleet {
@@ -41,6 +52,7 @@ pub async fn start(fleets: &[Fleet], server_flags: &[&str]) -> Cluster {
         agents: 0,
         fleet: fleets.iter().enumerate().map(process).collect(),
         election_ms: None,
+        security: Security::Secured,
         server_flags: server_flags.iter().map(|&flag| flag.to_owned()).collect(),
         ..ClusterOptions::default()
     };
@@ -66,4 +78,58 @@ pub async fn target(cluster: &Cluster, nodes: &[usize], callers: u16) -> anyhow:
     let target = Target::new(clients, String::new());
     target.check().await?;
     Ok(target)
+}
+
+/// Starts a cluster with capacity for `records` sandboxes. Its agents are killed and stay READY, so that only the control
+/// nodes do any work.
+pub async fn start_for(records: u64) -> Cluster {
+    let mut cluster =
+        start(&[Fleet::of((records + SPARE_SLOTS).div_ceil(SLOTS))], &["--lost-after", "1h"]).await;
+    cluster.kill_agent(0);
+    cluster
+}
+
+/// Creates at least `records` sandboxes through streams, and returns how many.
+pub async fn fill(cluster: &Cluster, records: u64) -> anyhow::Result<u64> {
+    let target = target(cluster, &cluster.running(), FILL.callers).await?;
+    let mut made = 0;
+    while made < records {
+        let found = Work::Stream.run(&target, FILL, DEFAULT_BATCH).await?;
+        ensure!(found.done > 0 || found.errors.is_empty(), "creates failed: {:?}", found.errors);
+        made += found.done;
+    }
+    Ok(made)
+}
+
+impl System for Cluster {
+    type Client = SandboxServiceClient<Channel>;
+
+    fn process(&mut self, node: usize) -> &mut Option<Process> {
+        &mut self.nodes[node].process
+    }
+
+    fn launch(&mut self, node: usize) {
+        self.start_node(node);
+    }
+
+    async fn leader(&self) -> anyhow::Result<usize> {
+        self.wait_ready().await;
+        Ok(self.wait_leader().await)
+    }
+
+    async fn connect(&self, node: usize) -> anyhow::Result<Self::Client> {
+        Ok(SandboxServiceClient::new(self.raw(node).channel()))
+    }
+
+    async fn write(client: &Self::Client, name: &str) -> anyhow::Result<()> {
+        let request = v1::CreateSandboxRequest { request_id: name.to_owned(), ..shell(name, "sleep 600") };
+        client.clone().create_sandbox(request).await?;
+        Ok(())
+    }
+
+    async fn read(client: &Self::Client, name: &str) -> anyhow::Result<()> {
+        let request = v1::GetSandboxRequest { r#ref: Some(by_name(name)), read: None };
+        client.clone().get_sandbox(request).await?;
+        Ok(())
+    }
 }

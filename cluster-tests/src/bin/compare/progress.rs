@@ -20,9 +20,13 @@ impl Progress {
         Self(bar)
     }
 
-    /// Shows the current step.
+    /// Shows the current step. Without a terminal, it prints a line for each.
     pub fn set_step(&self, what: impl Into<String>) {
-        self.0.set_message(what.into());
+        let what = what.into();
+        if self.0.is_hidden() {
+            println!("{} after {} s: {what}", self.0.prefix(), self.0.elapsed().as_secs());
+        }
+        self.0.set_message(what);
     }
 
     /// Removes the spinner.

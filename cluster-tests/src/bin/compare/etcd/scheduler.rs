@@ -14,6 +14,7 @@ use etcd_client::{Compare, CompareOp, KvClient, Txn, TxnOp};
 use parking_lot::Mutex;
 use sandkeeper_client::v1;
 use sandkeeper_load::connections;
+use sandkeeper_transport::tls::{Acceptor, Credentials};
 use test_ports::Ports;
 use tokio::net::TcpListener;
 use tokio::sync::{Mutex as AsyncMutex, mpsc, oneshot};
@@ -29,6 +30,7 @@ use tonic_prost::ProstCodec;
 use super::Etcd;
 use super::agents::sandbox;
 use crate::ours::AGENTS;
+use crate::system::System;
 
 /// The maximum number of creates in a transaction. etcd allows 128 operations.
 pub const BATCH: usize = 60;
@@ -66,7 +68,7 @@ pub async fn start(etcd: &Etcd, batch: usize) -> anyhow::Result<Scheduler> {
     let leader = etcd.leader().await?;
     let mut clients: Vec<KvClient> = Vec::new();
     for _ in 0..connections(SINGLE as u16, 1) {
-        clients.push(etcd.client_of(leader).await?.kv_client());
+        clients.push(etcd.connect(leader).await?.kv_client());
     }
     clients[0].delete(LEADER, None).await?;
     let elected = clients[0]
@@ -83,6 +85,7 @@ pub async fn start(etcd: &Etcd, batch: usize) -> anyhow::Result<Scheduler> {
     }
     let ports = Ports::take(1);
     let incoming = TcpIncoming::from(TcpListener::bind(ports.socket(0)).await?).with_nodelay(Some(true));
+    let incoming = Acceptor::new(Some(Credentials::load(&etcd.certificates.scheduler)?)).accept(incoming);
     let api = Api { creates, made: Arc::default() };
     // The server runs until the scheduler is dropped, so its result is ignored.
     tasks.spawn(async move { drop(Server::builder().add_service(api).serve_with_incoming(incoming).await) });

@@ -12,6 +12,7 @@ use uuid::Uuid;
 use super::Etcd;
 use super::agents::{Agent, encode, sandbox};
 use super::scheduler::{self, BATCH};
+use crate::args::warm_up;
 
 /// An etcd workload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,15 +35,21 @@ impl EtcdWork {
     /// A scheduler that batches creates.
     pub const BATCHING_SCHEDULER: Self = Self::Scheduler(BATCH);
 
-    /// Runs one round.
+    /// Runs one round, after a warm-up.
     pub async fn run(self, etcd: &Etcd, load: Load) -> anyhow::Result<Found> {
-        match self {
-            Self::Scheduler(batch) => return schedule(etcd, load, batch).await,
-            Self::Watch => return watches(etcd, load).await,
-            Self::Create(_) | Self::Put | Self::Get | Self::GetLocal => {}
+        if let Self::Scheduler(batch) = self {
+            return schedule(etcd, load, batch).await;
         }
-        let clients: Vec<KvClient> =
-            etcd.clients(load.callers).await?.iter().map(etcd_client::Client::kv_client).collect();
+        let clients = etcd.clients(load.callers).await?;
+        self.send(&clients, warm_up(load)).await?;
+        self.send(&clients, load).await
+    }
+
+    async fn send(self, clients: &[etcd_client::Client], load: Load) -> anyhow::Result<Found> {
+        if self == Self::Watch {
+            return watches(clients, load).await;
+        }
+        let clients: Vec<KvClient> = clients.iter().map(etcd_client::Client::kv_client).collect();
         let agents = if let Self::Create(agents) = self { agents } else { 1 };
         for number in 0..agents {
             let agent = Agent::empty(number);
@@ -66,7 +73,7 @@ impl EtcdWork {
     }
 }
 
-async fn put(mut client: KvClient, name: &str) -> Result<(), Error> {
+pub(super) async fn put(mut client: KvClient, name: &str) -> Result<(), Error> {
     let value = sandbox(name, &Agent::empty(0).key);
     client.put(format!("sandboxes/{name}"), value, None).await.map(drop)
 }
@@ -128,14 +135,15 @@ fn unreadable() -> Error {
 /// Drives the scheduler with Sandkeeper's own clients.
 async fn schedule(etcd: &Etcd, load: Load, batch: usize) -> anyhow::Result<Found> {
     let scheduler = scheduler::start(etcd, batch).await?;
-    let client = || Client::builder().servers([scheduler.address()]).build();
+    let client = || Client::builder().servers([scheduler.address()]).dialer(etcd.dialer.clone()).build();
     let clients = (0..connections(load.callers, 1)).map(|_| client()).collect::<Result<Vec<_>, _>>()?;
-    Ok(Work::Create.run(&Target::new(clients, String::new()), load, DEFAULT_BATCH).await?)
+    let target = Target::new(clients, String::new());
+    Work::Create.run(&target, warm_up(load), DEFAULT_BATCH).await?;
+    Ok(Work::Create.run(&target, load, DEFAULT_BATCH).await?)
 }
 
 /// Opens one watch per client and writes from separate clients.
-async fn watches(etcd: &Etcd, load: Load) -> anyhow::Result<Found> {
-    let clients = etcd.clients(load.callers).await?;
+async fn watches(clients: &[etcd_client::Client], load: Load) -> anyhow::Result<Found> {
     let prefix = format!("watched/{}/", Uuid::new_v4().simple());
     let mut watchers = Vec::new();
     for caller in 0..usize::from(load.callers) {

@@ -9,7 +9,8 @@ use crate::ours::AGENTS;
 use crate::progress::Progress;
 use crate::section::Section;
 
-const ALL: &[u16] = &[1, 16, 64, 256];
+/// The main comparison has 256 clients.
+const ALL: &[u16] = &[1, 16, 64];
 
 const OURS: [Cell<OurWork>; 3] = [
     Cell::new("create", OurWork::Any(Work::Create), ALL),
@@ -21,12 +22,12 @@ const THEIRS: [Cell<EtcdWork>; 5] = [
     Cell::new("create", EtcdWork::Create(AGENTS), ALL),
     Cell::new("create, one hot agent", EtcdWork::Create(1), &[64, 256]),
     Cell::new("scheduler", EtcdWork::Scheduler(1), ALL),
-    Cell::new("batching scheduler", EtcdWork::BATCHING_SCHEDULER, &[64, 256]),
+    Cell::new("batching scheduler", EtcdWork::BATCHING_SCHEDULER, &[64]),
     Cell::new("put", EtcdWork::Put, ALL),
 ];
 
 const DESCRIPTION: &str = "\
-Sandkeeper workloads, on 100 simulated agents:
+[Comparison](#comparison) has the results for 256 clients. Sandkeeper workloads, on 100 simulated agents:
 
 - **create** checks slots, CPU, memory and ports, places the sandbox, records the request for retries and writes the
   history. The agents start the sandboxes and report them during the measurement. Those reports are committed too.
@@ -46,7 +47,7 @@ etcd workloads:
 
 /// Runs the part and adds its results to `section`.
 pub async fn measure(args: &Args, section: &mut Section, progress: &Progress) -> anyhow::Result<()> {
-    let measured = in_turns(args, progress, &OURS, &THEIRS).await?;
+    let measured = in_turns(args, progress, &OURS, &THEIRS, &[]).await?;
     section.paragraph(DESCRIPTION);
     measured.add_results(section);
     let others: &[&str] = &["create", "scheduler", "batching scheduler", "put"];
@@ -61,6 +62,6 @@ pub async fn measure(args: &Args, section: &mut Section, progress: &Progress) ->
     }
     section.paragraph("Sandkeeper's create throughput divided by the throughput of each etcd workload:");
     section.table(&["Clients", "create", "scheduler", "batching scheduler", "put"], rows);
-    measured.add_costs(section, &[("create", 1), ("create", 256)]);
+    measured.add_costs(section, &[("create", 1), ("create", 64)]);
     Ok(())
 }

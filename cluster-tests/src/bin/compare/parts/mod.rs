@@ -1,6 +1,7 @@
 //! The benchmark parts. Each part produces one section of the page.
 
 mod calls;
+mod comparison;
 mod creates;
 mod fleet;
 mod leaders;
@@ -19,15 +20,17 @@ use crate::section::Section;
 /// A part. The variants are in page order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Part {
+    /// The main comparison with etcd and Nomad: creates, reads, leader faults, restart time and memory
+    Comparison,
     /// Single creates, compared with equivalent designs on etcd
     Creates,
     /// Reads compared with etcd; batch creates, stream creates and full life cycles
     Calls,
     /// Event delivery to 100 and 1,000 watchers, compared with etcd
     Watch,
-    /// Write outage after a leader kill and during a leadership transfer, compared with etcd
+    /// Write outage during a leadership transfer, compared with etcd
     Leaders,
-    /// Memory, snapshot time, create rate and restart time with one million sandboxes
+    /// Memory, snapshot time and create rate with one million sandboxes
     Million,
     /// Control node CPU and memory with 10,000 idle agents
     Fleet,
@@ -41,6 +44,7 @@ impl Part {
     /// The name on the command line.
     pub fn name(self) -> &'static str {
         match self {
+            Self::Comparison => "comparison",
             Self::Creates => "creates",
             Self::Calls => "calls",
             Self::Watch => "watch",
@@ -55,10 +59,11 @@ impl Part {
     /// The heading that identifies the part's section in the page.
     pub fn title(self) -> &'static str {
         match self {
+            Self::Comparison => "Comparison",
             Self::Creates => "Creates",
             Self::Calls => "Reads, batches, streams and life cycles",
             Self::Watch => "Watchers",
-            Self::Leaders => "Leader changes",
+            Self::Leaders => "Leadership transfers",
             Self::Million => "One million sandboxes",
             Self::Fleet => "10,000 agents",
             Self::Starts => "Process start latency",
@@ -70,6 +75,7 @@ impl Part {
     pub async fn measure(self, args: &Args, progress: &Progress) -> anyhow::Result<Section> {
         let mut section = Section::default();
         match self {
+            Self::Comparison => Box::pin(comparison::measure(args, &mut section, progress)).await,
             Self::Creates => creates::measure(args, &mut section, progress).await,
             Self::Calls => calls::measure(args, &mut section, progress).await,
             Self::Watch => watch::measure(args, &mut section, progress).await,

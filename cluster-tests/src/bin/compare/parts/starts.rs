@@ -3,7 +3,7 @@
 use std::process::{Command, Stdio};
 use std::time::Instant;
 
-use cluster_tests::{Cluster, ClusterOptions, shell};
+use cluster_tests::{Cluster, ClusterOptions, Security, shell};
 use sandkeeper_client::v1;
 use sandkeeper_load::median;
 
@@ -22,7 +22,9 @@ const DESCRIPTION: &str = "\
 /// Runs the part and adds its results to `section`.
 pub async fn measure(args: &Args, section: &mut Section, progress: &Progress) -> anyhow::Result<()> {
     let slots = u64::from(args.rounds * STARTS);
-    let cluster = Cluster::start_with(ClusterOptions { agents: 1, slots, ..ClusterOptions::default() }).await;
+    let options =
+        ClusterOptions { agents: 1, slots, security: Security::Secured, ..ClusterOptions::default() };
+    let cluster = Cluster::start_with(options).await;
     let client = cluster.client();
     let (mut ours, mut plain) = (Vec::new(), Vec::new());
     for round in 0..args.rounds {

@@ -1,10 +1,11 @@
-//! Runs Sandkeeper and etcd alternately on new clusters, so that machine drift affects both equally.
+//! Runs the systems in turns on new clusters, so that machine drift affects all equally.
 
 use cluster_tests::{Cluster, Process};
 use sandkeeper_load::{DEFAULT_BATCH, Found, Load, Meter, Row, Summary, Work};
 
-use crate::args::Args;
+use crate::args::{Args, warm_up};
 use crate::etcd::{Etcd, EtcdWork};
+use crate::nomad::{Nomad, NomadWork};
 use crate::ours::{self, AGENTS, Fleet, SLOTS};
 use crate::progress::Progress;
 use crate::section::Section;
@@ -62,6 +63,7 @@ impl OurWork {
                 (Work::Create, target.with_pools(pools, SLOTS))
             }
         };
+        work.run(&target, warm_up(load), DEFAULT_BATCH).await?;
         let leader = cluster.wait_leader().await;
         let pid = |process: &Option<Process>| process.as_ref().map(Process::pid);
         let nodes = cluster.nodes.iter().filter_map(|node| pid(&node.process));
@@ -86,47 +88,65 @@ pub struct Measured {
     pub ours: Vec<Summary>,
     /// etcd's results.
     pub theirs: Vec<Summary>,
+    /// Nomad's results.
+    pub nomad: Vec<Summary>,
 }
 
-/// Measures every cell of both systems.
+#[derive(Clone, Copy, Debug)]
+enum Turn {
+    Sandkeeper,
+    Etcd,
+    Nomad,
+}
+
+/// Measures every cell of all systems.
 pub async fn in_turns(
     args: &Args,
     progress: &Progress,
     ours: &[Cell<OurWork>],
     theirs: &[Cell<EtcdWork>],
+    jobs: &[Cell<NomadWork>],
 ) -> anyhow::Result<Measured> {
-    let (mut our_rows, mut their_rows) = (Vec::new(), Vec::new());
+    let (mut our_rows, mut their_rows, mut nomad_rows) = (Vec::new(), Vec::new(), Vec::new());
     let hot = ours.iter().any(|cell| matches!(cell.work, OurWork::HotAgent(_)));
     let mut fleets = vec![Fleet::of(AGENTS)];
     fleets.extend((0..HOT_AGENTS).filter(|_| hot).map(|number| Fleet { agents: 1, pool: hot_pool(number) }));
+    let mut turns = vec![Turn::Sandkeeper, Turn::Etcd];
+    turns.extend((!jobs.is_empty()).then_some(Turn::Nomad));
     for round in 1..=args.rounds {
-        let mut turns = [true, false];
-        // The second system runs on a warmer machine, so the order alternates.
-        turns.rotate_left(usize::from(round % 2));
-        for is_ours in turns {
-            if is_ours {
-                progress.set_step(format!("round {round} of {}: Sandkeeper", args.rounds));
-                let cluster = ours::start(&fleets, &[]).await;
-                for (cell, load) in loads(args, ours) {
-                    note(&mut our_rows, cell.name, load.callers, cell.work.run(&cluster, load).await?);
+        // Later systems run on a warmer machine, so the order rotates.
+        turns.rotate_left(1);
+        for turn in &turns {
+            progress.set_step(format!("round {round} of {}: {turn:?}", args.rounds));
+            match turn {
+                Turn::Sandkeeper => {
+                    let cluster = ours::start(&fleets, &[]).await;
+                    for (cell, load) in loads(*args, ours) {
+                        note(&mut our_rows, cell.name, load.callers, cell.work.run(&cluster, load).await?);
+                    }
                 }
-            } else if !theirs.is_empty() {
-                progress.set_step(format!("round {round} of {}: etcd", args.rounds));
-                let etcd = Etcd::start().await?;
-                for (cell, load) in loads(args, theirs) {
-                    note(&mut their_rows, cell.name, load.callers, cell.work.run(&etcd, load).await?);
+                Turn::Etcd => {
+                    let etcd = Etcd::start().await?;
+                    for (cell, load) in loads(*args, theirs) {
+                        note(&mut their_rows, cell.name, load.callers, cell.work.run(&etcd, load).await?);
+                    }
+                }
+                Turn::Nomad => {
+                    let nomad = Nomad::start().await?;
+                    for (cell, load) in loads(*args, jobs) {
+                        note(&mut nomad_rows, cell.name, load.callers, cell.work.run(&nomad, load).await?);
+                    }
                 }
             }
         }
     }
     let summaries = |rows: Vec<Row>| rows.iter().map(Row::summary).collect();
-    Ok(Measured { ours: summaries(our_rows), theirs: summaries(their_rows) })
+    Ok(Measured { ours: summaries(our_rows), theirs: summaries(their_rows), nomad: summaries(nomad_rows) })
 }
 
-fn loads<'a, W>(args: &Args, cells: &'a [Cell<W>]) -> impl Iterator<Item = (&'a Cell<W>, Load)> {
-    let duration = args.duration;
+fn loads<'a, W>(args: Args, cells: &'a [Cell<W>]) -> impl Iterator<Item = (&'a Cell<W>, Load)> {
     let each = move |cell: &'a Cell<W>| {
-        cell.callers.iter().map(move |callers| (cell, Load { callers: *callers, duration, rate: cell.rate }))
+        cell.callers.iter().map(move |callers| (cell, args.load(*callers, cell.rate)))
     };
     cells.iter().flat_map(each)
 }
@@ -149,6 +169,11 @@ impl Measured {
         find(&self.theirs, work, callers)
     }
 
+    /// Nomad's row.
+    pub fn nomad(&self, work: &str, callers: u16) -> Option<&Summary> {
+        find(&self.nomad, work, callers)
+    }
+
     /// Adds a table with the per-process cost of the given Sandkeeper rows.
     pub fn add_costs(&self, section: &mut Section, rows: &[(&str, u16)]) {
         section.paragraph(COSTS);
@@ -159,7 +184,7 @@ impl Measured {
         section.table(&["Workload", "Clients", "Process", "CPU, µs", "Disk, bytes", "Memory, MiB"], rows);
     }
 
-    /// Adds a table with the results of both systems, and a note for each row with failed requests.
+    /// Adds a table with the results of Sandkeeper and etcd, and a note for each row with failed requests.
     pub fn add_results(&self, section: &mut Section) {
         let header = ["Workload", "Clients", "Per second", "Range", "p50 ms", "p99 ms", "p99.9 ms", "Max ms"];
         let rows = |whose: &'static str, rows: &[Summary]| {
@@ -167,13 +192,19 @@ impl Measured {
         };
         let all = [rows("Sandkeeper", &self.ours), rows("etcd", &self.theirs)].concat();
         section.table(&header, all);
-        for row in self.ours.iter().chain(&self.theirs).filter(|row| !row.errors.is_empty()) {
-            let count: u64 = row.errors.values().sum();
-            let first = row.errors.keys().next().map(String::as_str).unwrap_or_default();
-            let Summary { work, concurrency, .. } = row;
-            section.paragraph(format!(
-                "**{work}, {concurrency} clients: {count} requests failed, for example: {first}**"
-            ));
+        self.add_failures(section);
+    }
+
+    /// Adds a note for each row with failed requests.
+    pub fn add_failures(&self, section: &mut Section) {
+        for (whose, rows) in [("Sandkeeper", &self.ours), ("etcd", &self.theirs), ("Nomad", &self.nomad)] {
+            for Summary { work, concurrency, errors, .. } in rows {
+                let Some(first) = errors.keys().next() else { continue };
+                let count: u64 = errors.values().sum();
+                section.paragraph(format!(
+                    "**{whose}: {work}, {concurrency} clients: {count} requests failed, for example: {first}**"
+                ));
+            }
         }
     }
 }

@@ -32,7 +32,7 @@ pub async fn measure(args: &Args, section: &mut Section, progress: &Progress) ->
         Cell { name: "watch, 100 writes/s", work: EtcdWork::Watch, callers: WATCHERS, rate: CALM },
         Cell::new("watch", EtcdWork::Watch, WATCHERS),
     ];
-    let measured = in_turns(args, progress, &ours, &theirs).await?;
+    let measured = in_turns(args, progress, &ours, &theirs, &[]).await?;
     section.paragraph(DESCRIPTION);
     measured.add_results(section);
     Ok(())
