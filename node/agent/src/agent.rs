@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use sandkeeper_failpoints::{Bug, planted};
 use sandkeeper_proto::v1;
+use sandkeeper_telemetry::trace::Span;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -289,11 +290,15 @@ impl<R: Runtime> Loop<R> {
             _ => {
                 // Only a welcomed session is obeyed, so the cluster is known.
                 let cluster_id = self.executor.state.fence.cluster_id.clone().unwrap_or_default();
+                let cause = match &message.body {
+                    Some(Body::Create(create)) => Span::from_traceparent(&create.traceparent),
+                    _ => Span::default(),
+                };
                 let Some(mut command) = wire::command(session, message, received, heard, cluster_id) else {
                     return Ok(());
                 };
                 command.body.judge(|spec| self.runtime.admit(spec));
-                self.plan(Input::Command(command), received).await
+                cause.scope(self.plan(Input::Command(command), received)).await
             }
         }
     }

@@ -136,6 +136,12 @@ impl Client {
         Self { metadata: self.metadata.with_acting_grants(grants), ..self.clone() }
     }
 
+    /// Returns a clone that sends every attempt of every call through `middleware`, for example to trace it.
+    #[must_use]
+    pub fn with_middleware(&self, middleware: crate::metadata::Middleware) -> Self {
+        Self { metadata: self.metadata.with_middleware(middleware), ..self.clone() }
+    }
+
     /// Returns a clone with a different deadline for its calls.
     pub fn with_deadline(&self, deadline: Duration) -> Self {
         Self { deadline, ..self.clone() }

@@ -65,6 +65,7 @@ pub use exec::{Exec, ExecEvent, ExecInput, ExecOutput, ExecTask};
 pub use files::{FileReader, FileWatch, FileWriter};
 pub use forward::{PortReader, PortWriter};
 pub use logs::LogStream;
+pub use metadata::Middleware;
 pub use sandkeeper_proto::v1;
 pub use sandkeeper_transport::tls::Dialer;
 pub use size::parse_size;

@@ -1,5 +1,10 @@
 //! The metadata that identifies the caller in every request.
 
+use std::task::{Context, Poll};
+
+use futures::future::{BoxFuture, Either};
+use tonic::body::Body;
+use tonic::codegen::{Service, http};
 use tonic::metadata::AsciiMetadataValue;
 use tonic::service::Interceptor;
 use tonic::service::interceptor::InterceptedService;
@@ -10,7 +15,36 @@ use crate::error::ConfigError;
 use crate::v1;
 
 /// A channel that adds [`Metadata`] to each request. The stubs accept nothing else, so no call can omit it.
-pub(crate) type Transport = InterceptedService<Channel, Metadata>;
+pub(crate) type Transport = InterceptedService<Sender, Metadata>;
+
+/// Sends one HTTP/2 request on a channel that is ready for it. See [`crate::Client::with_middleware`].
+pub type Middleware = fn(&mut Channel, http::Request<Body>) -> BoxFuture<'static, Sent>;
+
+type Sent = Result<http::Response<Body>, tonic::transport::Error>;
+
+/// A channel, behind the client's middleware if it has one.
+#[derive(Clone, Debug)]
+pub(crate) struct Sender {
+    channel: Channel,
+    middleware: Option<Middleware>,
+}
+
+impl Service<http::Request<Body>> for Sender {
+    type Response = http::Response<Body>;
+    type Error = tonic::transport::Error;
+    type Future = Either<<Channel as Service<http::Request<Body>>>::Future, BoxFuture<'static, Sent>>;
+
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
+        self.channel.poll_ready(context)
+    }
+
+    fn call(&mut self, request: http::Request<Body>) -> Self::Future {
+        match self.middleware {
+            None => Either::Left(self.channel.call(request)),
+            Some(middleware) => Either::Right(middleware(&mut self.channel, request)),
+        }
+    }
+}
 
 /// A bearer token, and whom a gateway acts for.
 #[derive(Clone, Debug, Default)]
@@ -21,6 +55,7 @@ pub(crate) struct Metadata {
     acting: Option<(AsciiMetadataValue, AsciiMetadataValue)>,
     /// The grants that a gateway keeps. `None`: all of its own.
     grants: Option<AsciiMetadataValue>,
+    middleware: Option<Middleware>,
 }
 
 impl Metadata {
@@ -59,8 +94,12 @@ impl Metadata {
         }
     }
 
+    pub(crate) fn with_middleware(&self, middleware: Middleware) -> Self {
+        Self { middleware: Some(middleware), ..self.clone() }
+    }
+
     pub(crate) fn attach(&self, channel: Channel) -> Transport {
-        InterceptedService::new(channel, self.clone())
+        InterceptedService::new(Sender { channel, middleware: self.middleware }, self.clone())
     }
 }
 

@@ -51,6 +51,7 @@ pub mod server;
 mod sessions;
 pub mod ssh_key;
 pub mod storage;
+mod traces;
 mod verification;
 mod versions;
 mod volume_store;

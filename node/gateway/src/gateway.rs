@@ -6,6 +6,7 @@ use std::sync::Arc;
 use axum::http::StatusCode;
 use parking_lot::Mutex;
 use sandkeeper_client::{Client, v1};
+use sandkeeper_telemetry::trace;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -39,6 +40,7 @@ struct Shared {
 impl Gateway {
     /// Creates a gateway. `client` must have credentials with the role `gateway`.
     pub fn new(config: Config, client: Client, key: SigningKey) -> Self {
+        let client = if trace::is_enabled() { client.with_middleware(trace::grpc::send) } else { client };
         Self(Arc::new(Shared {
             config,
             client,

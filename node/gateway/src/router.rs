@@ -10,6 +10,7 @@ use axum::http::{HeaderValue, Method, StatusCode, Uri};
 use axum::middleware::from_fn;
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
+use sandkeeper_telemetry::trace;
 use tower::ServiceExt;
 
 use crate::error::ApiError;
@@ -38,12 +39,13 @@ impl Routes {
             let routes = routes.fallback(no_route).method_not_allowed_fallback(wrong_method);
             routes.layer(from_fn(close_unless_read)).with_state(gateway.clone())
         };
-        let own = Route::mark("rest", rest::routes(judge::routes()))
-            .merge(Route::mark("e2b", e2b::api::routes()))
+        let traced = |routes: Router<Gateway>| trace::http::traced(routes, gateway.config().https);
+        let own = Route::mark("rest", traced(rest::routes(judge::routes())))
+            .merge(Route::mark("e2b", traced(e2b::api::routes())))
             .merge(Route::mark("console", console::routes()))
-            .merge(Route::mark("envd", e2b::envd::unaddressed_routes()))
+            .merge(Route::mark("envd", traced(e2b::envd::unaddressed_routes())))
             .merge(Route::mark("health", Router::new().route(HEALTH_PATH, get(|| async { "ok\n" }))));
-        let envd = Route::mark("envd", e2b::envd::routes());
+        let envd = Route::mark("envd", traced(e2b::envd::routes()));
         let previews = Arc::new(Previews::new(gateway));
         Self { gateway: gateway.clone(), previews, own: finish(own), envd: finish(envd) }
     }

@@ -38,6 +38,7 @@ pub fn run() -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => output::report(&error),
     };
+    sandkeeper_telemetry::trace::shutdown();
     logging::flush();
     code
 }

@@ -4,3 +4,4 @@ pub mod endpoint;
 pub mod exposition;
 pub mod metrics;
 mod process;
+pub mod trace;

@@ -14,3 +14,4 @@ mod rest;
 mod sdks;
 mod server;
 mod ssh;
+mod traces;

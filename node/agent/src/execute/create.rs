@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use sandkeeper_telemetry::trace::{Span, SpanKind};
 use tokio::sync::mpsc;
 
 use super::{Executor, retry};
@@ -40,13 +41,19 @@ impl<R: Runtime> Executor<R> {
         let (runtime, mailbox) = (Arc::clone(&self.runtime), self.mailbox.clone());
         // Now: it may be given up by the next action.
         runtime.announce(&order.spec);
+        let span = Span::current().child(SpanKind::Consumer, "start sandbox");
+        span.set_sandbox(&order.spec.sandbox_id, &order.spec.namespace);
+        span.set_number("sandkeeper.sandbox.generation", order.spec.generation);
         self.spawn(async move {
             let id = &order.spec.sandbox_id;
             let created = tokio::select! {
                 biased;
-                created = runtime.create(order.clone()) => created,
+                created = span.clone().scope(runtime.create(order.clone())) => created,
                 never = report_progress(&*runtime, &order, &mailbox) => match never {},
             };
+            if created.is_err() {
+                span.fail("start_failed");
+            }
             let failure = |reason, elsewhere| StartFailure { reason, elsewhere, memory_lost: false };
             let result = match created {
                 Ok(()) => Ok(()),

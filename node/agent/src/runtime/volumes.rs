@@ -12,6 +12,7 @@ use std::sync::Arc;
 
 use futures::future::try_join_all;
 use parking_lot::Mutex;
+use sandkeeper_telemetry::trace::{Span, SpanKind};
 use sandkeeper_volumes::{Config, MountError, Volumes};
 
 pub(super) use self::vm::{RawDisk, VmVolumes};
@@ -195,8 +196,11 @@ impl SandboxVolumes {
         waiting: &Waiting,
     ) -> Result<MountedVolume, MountFailure> {
         let manager = self.required_manager().map_err(|reason| MountFailure { reason, elsewhere: true })?;
+        let span = Span::current().child(SpanKind::Internal, "mount volume");
+        span.set("sandkeeper.volume.id", &volume.volume_id);
         let mounting = manager.mount(&volume.volume_id, volume.attachment);
-        let mounted = outcome(volume, waiting.unless_given_up(sandbox_id, mounting).await)?;
+        let mounted = outcome(volume, waiting.unless_given_up(sandbox_id, mounting).await);
+        let mounted = mounted.inspect_err(|_| span.fail("mount_failed"))?;
         Ok(MountedVolume { spec: volume.clone(), source: mounted.path, is_new: mounted.is_new })
     }
 

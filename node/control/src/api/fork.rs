@@ -5,6 +5,7 @@ use std::time::Duration;
 use sandkeeper_statemachine::{
     Command, ForkMemory, Outcome, Phase, Request, RequestKey, SandboxId, SandboxRef, StartMode, Target,
 };
+use sandkeeper_telemetry::trace::in_current_trace;
 use tokio::time::{Instant, sleep};
 use tonic::{Code, Status};
 
@@ -48,13 +49,13 @@ impl Api {
         self.try_copy(&request, &call).await?;
         // The source must be resumed even if the caller disconnects. The call's deadline ends the task.
         let api = self.clone();
-        let forking = tokio::spawn(async move {
+        let forking = tokio::spawn(in_current_trace(async move {
             let forked = api.unless_cut_off(api.save_and_copy(copy, &id, &call)).await.flatten();
             if forked.is_err() {
                 api.resume_source(id, call).await;
             }
             forked
-        });
+        }));
         forking.await.map_err(|_| fault("a fork was interrupted"))?
     }
 

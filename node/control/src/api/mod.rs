@@ -81,6 +81,7 @@ use sandkeeper_statemachine::{
     AccessCommand, Command, JobCommand, Outcome, Request, Revision, SshCommand, State, TemplateAction,
     VolumeCommand, VolumeId,
 };
+use sandkeeper_telemetry::trace::Span;
 use tokio::sync::Semaphore;
 use tokio::sync::watch::Sender;
 use tokio::time::{Instant, interval, timeout};
@@ -260,6 +261,9 @@ impl Api {
         let scope = Scope::of(&request.actor);
         let began = Instant::now();
         let outcome = self.parts().commands.submit(request, deadline).await;
+        if let Ok(outcome) = &outcome {
+            crate::traces::set_outcome(&Span::current(), outcome);
+        }
         let result = outcome.as_ref().map_or_else(status::result_of, |_| "OK");
         let metrics = &self.parts().metrics;
         metrics.commands.get_or_create(&CommandLabels { kind, result }).inc();

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{Actor, Label, Principal, Rejection, Role, Sandbox, SandboxRef, State};
+use sandkeeper_telemetry::trace::Span;
 use tonic::{Code, Request, Status};
 
 pub(super) use self::requests::Namespaced;
@@ -89,6 +90,7 @@ impl Scope {
         if self.namespace().is_some_and(|own| *own != found.spec.name.namespace) {
             return Err(Rejection::SandboxNotFound(found.id.to_string()));
         }
+        crate::traces::set_sandbox(&Span::current(), found);
         Ok(found)
     }
 

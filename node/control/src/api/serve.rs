@@ -19,6 +19,7 @@ use sandkeeper_proto::v1::sandbox_service_server::SandboxServiceServer;
 use sandkeeper_proto::v1::ssh_key_service_server::SshKeyServiceServer;
 use sandkeeper_proto::v1::template_service_server::TemplateServiceServer;
 use sandkeeper_proto::v1::volume_service_server::VolumeServiceServer;
+use sandkeeper_telemetry::trace::grpc::ServerLayer;
 use sandkeeper_transport::{Http2Limits, Keepalive, grpc_server};
 use tokio::net::TcpListener;
 use tokio::time::timeout;
@@ -33,6 +34,7 @@ use crate::access::AccessLayer;
 use crate::ingress::{Bounds, Ingress, Reserve, share_of_files};
 use crate::limits::Limits;
 use crate::security::Port;
+use crate::traces;
 
 /// The most concurrent streams of one connection.
 pub const MAX_STREAMS: u32 = 1_024;
@@ -88,6 +90,7 @@ pub async fn serve<A: AgentService>(
     let server = grpc_server(LIMITS, KEEPALIVE)
         .layer(MapRequestLayer::new(move |request| ingress.request(request)))
         .layer(MapResponseLayer::new(oversized::translate_response))
+        .layer(ServerLayer::new(traces::is_traced))
         .layer(AccessLayer { gate: api.inner.gate.clone(), status: status::denied })
         .layer(Limits::new(parts.user_limits, Arc::clone(&parts.metrics)))
         .add_service(AccessServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))

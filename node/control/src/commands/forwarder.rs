@@ -5,6 +5,7 @@ use std::time::Duration;
 use futures::stream::{BoxStream, FuturesUnordered, StreamExt};
 use sandkeeper_proto::internal::{ForwardRequest, ForwardResponse};
 use sandkeeper_statemachine::{Rejection, Request};
+use sandkeeper_telemetry::trace::{Span, SpanKind};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
@@ -12,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::{Status, Streaming};
 
-use super::{Forwarded, dropped};
+use super::{FORWARD_SPAN, Forwarded, dropped};
 use crate::decider::{MAX_QUEUED_COMMANDS, QueueSender};
 use crate::raft::codec;
 use crate::raft::peer_service::Forwarder;
@@ -79,6 +80,7 @@ async fn serve(
 
 async fn decide(request: ForwardRequest, queue: &QueueSender) -> ForwardResponse {
     let deadline = Instant::now() + Duration::from_millis(request.deadline_millis).min(MAX_DEADLINE);
+    let span = Span::from_traceparent(&request.traceparent).child(SpanKind::Server, FORWARD_SPAN);
     let answer = match sandkeeper_statemachine::decode::<Request>(&request.command) {
         Err(error) => Forwarded::Undecided(format!("the leader cannot decode the command: {error}")),
         Ok(command) if !command.is_forwardable() => {
@@ -86,11 +88,12 @@ async fn decide(request: ForwardRequest, queue: &QueueSender) -> ForwardResponse
             let why = "only a client's command can be forwarded".to_owned();
             Forwarded::Answered(Err(Rejection::PermissionDenied(why)))
         }
-        Ok(command) => match queue.push(command, deadline, None) {
+        Ok(command) => match span.in_scope(|| queue.push(command, deadline, None)) {
             Ok(answer) => Forwarded::from(Ok(answer.await.unwrap_or_else(|_| Err(dropped())))),
             Err(full) => Forwarded::from(Err(full)),
         },
     };
+    answer.record_in(&span);
     let mut outcome = codec::encode(&answer);
     if outcome.len() > MAX_ANSWER {
         // Else it would end the stream, and with it all that others wait for.

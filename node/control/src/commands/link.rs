@@ -8,6 +8,7 @@ use futures::StreamExt;
 use parking_lot::Mutex;
 use sandkeeper_proto::internal::{ForwardRequest, ForwardResponse};
 use sandkeeper_statemachine::Request;
+use sandkeeper_telemetry::trace::{Span, SpanKind};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_stream::wrappers::ReceiverStream;
@@ -16,7 +17,7 @@ use tokio_util::task::TaskTracker;
 use tonic::Streaming;
 use tracing::{debug, warn};
 
-use super::Forwarded;
+use super::{FORWARD_SPAN, Forwarded};
 use crate::decider::{MAX_QUEUED_COMMANDS, MAX_QUEUED_NEW_WORK};
 use crate::raft::codec;
 use crate::raft::peers::Peers;
@@ -34,6 +35,7 @@ const SWEEP: Duration = Duration::from_millis(100);
 struct Pending {
     command: bytes::Bytes,
     deadline: Instant,
+    traceparent: String,
     reply: oneshot::Sender<Forwarded>,
 }
 
@@ -69,13 +71,18 @@ impl Link {
             None
         };
         let (reply, answer) = oneshot::channel();
-        let pending = Pending { command: codec::encode(request), deadline, reply };
+        let span = Span::current().child(SpanKind::Client, FORWARD_SPAN);
+        span.set("sandkeeper.leader", &member.name);
+        let pending =
+            Pending { command: codec::encode(request), deadline, traceparent: span.traceparent(), reply };
         let lost = || Forwarded::Undecided(format!("the connection to the leader, {member}, was lost"));
-        match timeout_at(deadline, self.sender(leader, member).send(pending)).await {
+        let answer = match timeout_at(deadline, self.sender(leader, member).send(pending)).await {
             Ok(Ok(())) => answer.await.unwrap_or_else(|_| lost()),
             Ok(Err(_)) => lost(),
             Err(_) => Forwarded::Undecided(format!("the leader, {member}, is not accepting commands")),
-        }
+        };
+        answer.record_in(&span);
+        answer
     }
 
     /// The stream to `leader`, a new one if the old one has ended or leads elsewhere.
@@ -140,7 +147,7 @@ async fn run(peers: &Peers, leader: NodeId, member: &Member, mut waiting: mpsc::
                 next_id += 1;
                 let left = waiter.deadline.saturating_duration_since(Instant::now());
                 let deadline_millis = u64::try_from(left.as_millis()).unwrap_or(u64::MAX);
-                let request = ForwardRequest { id: next_id, command: waiter.command, deadline_millis, traceparent: String::new() };
+                let request = ForwardRequest { id: next_id, command: waiter.command, deadline_millis, traceparent: waiter.traceparent };
                 pending.insert(next_id, waiter.reply);
                 place.send(request);
             }

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sandkeeper_statemachine::{Outcome, Rejection, Request, RequestId, Term, check_cluster_version};
+use sandkeeper_telemetry::trace::Span;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
@@ -24,6 +25,9 @@ use crate::storage::space::LowDisks;
 const FIRST_PAUSE: Duration = Duration::from_millis(1);
 /// Each is half as long again as the one before, up to this: about the time in which an election moves on.
 const LONGEST_PAUSE: Duration = Duration::from_millis(20);
+
+/// The name of both spans of a forwarded command.
+const FORWARD_SPAN: &str = "forward";
 
 /// Why a command has no outcome.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -66,6 +70,17 @@ enum Forwarded {
     Full,
     DiskLow(LowDisks),
     Panicked,
+}
+
+impl Forwarded {
+    fn record_in(&self, span: &Span) {
+        match self {
+            Self::Answered(_) | Self::DiskLow(_) => {}
+            Self::Undecided(_) => span.fail("undecided"),
+            Self::Full => span.fail("overloaded"),
+            Self::Panicked => span.fail("panicked"),
+        }
+    }
 }
 
 impl From<Result<Answer, Full>> for Forwarded {

@@ -1,6 +1,7 @@
 //! The answers that wait for one entry.
 
 use sandkeeper_statemachine::{Outcome, Revision};
+use sandkeeper_telemetry::trace::Span;
 use tokio::sync::oneshot;
 
 use super::{Answer, Refusal, Undecided};
@@ -12,11 +13,18 @@ pub(super) struct Batch {
     answers: Vec<(oneshot::Sender<Answer>, Result<Outcome, Refusal>)>,
     /// The revision after the batch's entry; None: it has none, and waits for a confirmation only.
     revision: Option<Revision>,
+    /// The `commit` spans of the traced commands.
+    spans: Vec<Span>,
 }
 
 impl Batch {
     pub(super) fn push(&mut self, reply: oneshot::Sender<Answer>, decision: Result<Outcome, Refusal>) {
         self.answers.push((reply, decision));
+    }
+
+    /// Keeps `span` open until the batch is answered.
+    pub(super) fn trace(&mut self, span: Span) {
+        self.spans.push(span);
     }
 
     /// How many wait.
@@ -44,6 +52,12 @@ impl Batch {
     /// Gives the answers, or says that nothing is decided.
     pub(super) fn answer(self, fate: Result<Applied, Undecided>) {
         let holds = self.holds(&fate);
+        for span in self.spans {
+            span.set_number("sandkeeper.batch.commands", self.answers.len() as u64);
+            if !holds {
+                span.fail("undecided");
+            }
+        }
         let why = match fate {
             Err(why) => why,
             Ok(applied) => Undecided(format!("the entry was {applied}")),

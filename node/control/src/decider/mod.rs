@@ -19,6 +19,7 @@ mod knowledge;
 mod queue;
 mod reporter;
 mod shares;
+mod spans;
 mod supervisor;
 #[cfg(test)]
 mod tests;
@@ -312,7 +313,7 @@ impl Decider {
                     queued.give_up("it is based on observations from another leader term");
                     continue;
                 }
-                let before = draft.len();
+                let (before, span) = (draft.len(), spans::decide(&queued));
                 let decided = catch_unwind(AssertUnwindSafe(|| match &low {
                     Some(low) if queued.request.command.is_new_work() => draft
                         .decide_without_events(&queued.request, &mut context)
@@ -325,6 +326,9 @@ impl Decider {
                 if planted(Bug::RejectionBeforeCommit) && draft.len() == before {
                     let _ = queued.reply.send(Ok(decision));
                     continue;
+                }
+                if span.is_recording() {
+                    batch.trace(spans::commit(&span, &queued, &decision));
                 }
                 batch.push(queued.reply, decision);
             }

@@ -7,6 +7,7 @@ use sandkeeper_statemachine::limits::MAX_SSH_COMMENT_BYTES;
 use sandkeeper_statemachine::{
     Command, CreateSandbox, JobCommand, Request, RequestId, Role, SandboxId, TemplateAction, Term, TextMap,
 };
+use sandkeeper_telemetry::trace::{Span, TraceContext};
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::Instant;
 
@@ -41,6 +42,8 @@ pub struct Queued {
     pub term: Option<Term>,
     /// Where the answer goes.
     pub reply: oneshot::Sender<Answer>,
+    /// The span that submitted it, if it is traced.
+    pub(super) trace: Option<TraceContext>,
     bytes: usize,
     /// For a user's new work, its part of the namespace's share.
     _share: Option<Share>,
@@ -119,12 +122,13 @@ impl QueueSender {
             return Err(Full);
         }
         let (reply, answer) = oneshot::channel();
-        self.sender.try_send(Queued { request, deadline, term, reply, bytes, _share: share }).map_err(
-            |_| {
+        let trace = Span::current().context();
+        self.sender
+            .try_send(Queued { request, deadline, term, reply, trace, bytes, _share: share })
+            .map_err(|_| {
                 self.bytes.fetch_sub(bytes, Ordering::Relaxed);
                 Full
-            },
-        )?;
+            })?;
         let wanted = self.wanted.commands.load(Ordering::SeqCst);
         if wanted > 1 && self.len() >= wanted {
             self.wanted.there.notify_one();

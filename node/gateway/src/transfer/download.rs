@@ -16,6 +16,7 @@ use flate2::write::GzEncoder;
 use futures::TryFutureExt as _;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use sandkeeper_client::FileReader;
+use sandkeeper_telemetry::trace::in_current_trace;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
@@ -86,7 +87,7 @@ async fn next(reader: &mut FileReader) -> Result<Option<Bytes>, ApiError> {
 /// A task reads the file, because a body is not polled while its client is stalled, and could not release the sandbox.
 fn stream(gateway: &Gateway, source: Source) -> Body {
     let (sender, mut receiver) = mpsc::channel(QUEUED_CHUNKS);
-    gateway.tasks().spawn(async move {
+    gateway.tasks().spawn(in_current_trace(async move {
         let sent = tokio::select! {
             () = sender.closed() => Ok(()),
             sent = source.send_all(&sender) => sent,
@@ -94,7 +95,7 @@ fn stream(gateway: &Gateway, source: Source) -> Body {
         if let Err(error) = sent {
             tracing::debug!(%error, "a download failed");
         }
-    });
+    }));
     Body::from_stream(async_stream::stream! {
         loop {
             match receiver.recv().await {

@@ -60,6 +60,7 @@ pub mod template;
 pub mod terminate;
 pub mod tls;
 pub mod token;
+mod traces;
 mod transfers;
 mod unknown;
 pub mod update;

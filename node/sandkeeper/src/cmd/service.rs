@@ -31,6 +31,8 @@ pub struct ServiceArgs {
     /// Stop when this process is no longer the parent, so that `dev` leaves no children behind
     #[arg(long, hide = true, value_name = "PID")]
     exit_with_parent: Option<i32>,
+    #[command(flatten)]
+    pub traces: super::traces::TraceArgs,
 }
 
 /// Starts logging and signal handling. The token is cancelled when the process should stop.

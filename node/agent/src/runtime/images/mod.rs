@@ -7,6 +7,8 @@ mod workload;
 
 use std::sync::Arc;
 
+use sandkeeper_telemetry::trace::{Span, SpanKind};
+
 pub(super) use self::connection::{call, connect, wait_for_containerd};
 pub(super) use self::start_error::{CREATE, StartError};
 pub(super) use self::workload::{
@@ -24,10 +26,12 @@ pub(super) async fn ensure(
     sandbox_id: &str,
     name: &str,
 ) -> Result<Arc<Image>, StartError> {
+    let span = Span::current().child(SpanKind::Internal, "prepare image");
+    span.set("container.image.name", name);
     let Some(image) = waiting.unless_given_up(sandbox_id, images.ensure(name)).await else {
         return Err(StartError::Permanent(format!("the start was cancelled while waiting for image {name}")));
     };
-    image.map_err(|error| start_error(&error))
+    image.inspect_err(|_| span.fail("image_unavailable")).map_err(|error| start_error(&error))
 }
 
 /// Like [`ensure`], for the image that `user`, such as "the disk", was first started on.

@@ -7,6 +7,7 @@ use super::Worker;
 use super::sending::SentSettings;
 use crate::applier::reconcile::SentKind;
 use crate::applier::wire;
+use crate::traces;
 
 impl Worker {
     pub(super) fn create(&mut self, state: &State, id: &SandboxId, generation: Generation) {
@@ -43,7 +44,9 @@ impl Worker {
                 return self.report(id, generation, ReportedState::StartFailed { reason });
             }
         };
-        let create = wire::create_command(state, sandbox, generation, remaining, secret_envs, restore);
+        let span = traces::send_create(sandbox, generation);
+        let mut create = wire::create_command(state, sandbox, generation, remaining, secret_envs, restore);
+        create.traceparent = span.traceparent();
         // An agent ignores the settings of a repeated create, so it gets changes as an update.
         if self.command(id, generation, SentKind::Create, Body::Create(create))
             && self.settings.get(id).is_none_or(|settings| settings.generation != generation)

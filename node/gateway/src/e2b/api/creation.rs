@@ -12,6 +12,7 @@ use axum::http::request::Parts;
 use futures::future::join_all;
 use ring::digest::{SHA256, digest};
 use sandkeeper_client::{Code, v1};
+use sandkeeper_telemetry::trace::in_current_trace;
 use tokio::sync::oneshot;
 use uuid::Uuid;
 
@@ -68,7 +69,7 @@ impl Creation {
     ) -> Result<T, ApiError> {
         let (mut respond, response) = oneshot::channel();
         let (caller, repeatable) = (caller.clone(), self.repeatable);
-        gateway.tasks().spawn(async move {
+        gateway.tasks().spawn(in_current_trace(async move {
             let discard_all = || join_all(names.iter().map(|name| discard(&caller, name.clone())));
             let mut work = pin!(work);
             let result = tokio::select! {
@@ -84,7 +85,7 @@ impl Creation {
             if (failed || disconnected) && !repeatable {
                 discard_all().await;
             }
-        });
+        }));
         let result = response.await.unwrap_or_else(|_| Err(interrupted()));
         result.map_err(|error| {
             if repeatable || SAFE_TO_RETRY.contains(&error.reason.as_str()) {
@@ -112,7 +113,7 @@ pub(super) async fn to_completion<T: Send + 'static>(
     gateway: &Gateway,
     work: impl Future<Output = Result<T, ApiError>> + Send + 'static,
 ) -> Result<T, ApiError> {
-    gateway.tasks().spawn(work).await.unwrap_or_else(|_| Err(interrupted()))
+    gateway.tasks().spawn(in_current_trace(work)).await.unwrap_or_else(|_| Err(interrupted()))
 }
 
 fn interrupted() -> ApiError {

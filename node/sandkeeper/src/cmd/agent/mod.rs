@@ -28,6 +28,10 @@ use crate::parse::Entry;
 
 /// Runs an agent until it receives a signal, or runs the subcommand.
 pub async fn run(mut args: AgentArgs, globals: &Globals) -> Result<(), CliError> {
+    args.service
+        .traces
+        .resolve(&Origins::default())?
+        .start("agent", args.agent_id.as_deref().unwrap_or_default())?;
     if let Some(AgentCommand::Image(args)) = args.command.take() {
         return image::run(args, globals).await;
     }

@@ -10,7 +10,7 @@ use sandkeeper_pki::files;
 use sandkeeper_transport::http::get_status;
 use tokio::time::{sleep, timeout};
 
-use super::launcher::{EXIT_WITH_PARENT, Program, quoted};
+use super::launcher::{Program, quoted};
 use super::layout::Layout;
 use super::ports::is_free;
 use super::security::kept_token;
@@ -72,8 +72,7 @@ pub fn program(layout: &Layout) -> Program {
     for (key, value) in ssh.settings() {
         program.flag(&format!("--{}={value}", key.replace('_', "-")));
     }
-    program.arg("--log-level", &layout.log_level).arg(EXIT_WITH_PARENT, std::process::id());
-    program
+    layout.with_logs_and_traces(program)
 }
 
 /// Checks the ports, creates the tokens that are missing, and writes [`ENV_FILE`]. Returns the token for callers.

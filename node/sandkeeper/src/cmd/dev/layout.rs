@@ -19,6 +19,8 @@ use super::security::SecurityFiles;
 use super::volumes::{self, VolumeSettings};
 use crate::cmd::agent::{QemuArgs, Runtime};
 use crate::cmd::gateway::SshArgs;
+use crate::cmd::settings::Origins;
+use crate::cmd::traces::Traces;
 use crate::error::CliError;
 use crate::machine;
 
@@ -75,7 +77,9 @@ pub struct Layout {
     /// Keeps other `dev` clusters away from these ports.
     _guard: TcpListener,
     /// The log filter of every process.
-    pub log_level: String,
+    log_level: String,
+    /// The trace settings of every process.
+    traces: Traces,
 }
 
 /// The settings that are kept between runs in one directory. The ports and the number of nodes must not change, because
@@ -172,6 +176,7 @@ impl Layout {
             moved_to: moved.then_some(base_port),
             _guard: guard,
             log_level: args.log_level.clone(),
+            traces: args.traces.resolve(&Origins::default())?,
         })
     }
 
@@ -314,6 +319,14 @@ impl Layout {
     fn common(&self, mut program: Program) -> Program {
         if let Some(dir) = self.security.tls_dir(&program.name) {
             program.arg("--tls-dir", dir.display());
+        }
+        self.with_logs_and_traces(program)
+    }
+
+    /// Adds the last flags of every process.
+    pub fn with_logs_and_traces(&self, mut program: Program) -> Program {
+        for flag in self.traces.flags() {
+            program.flag(&flag);
         }
         program.arg("--log-level", &self.log_level).arg(EXIT_WITH_PARENT, std::process::id());
         program

@@ -31,6 +31,7 @@ use self::volumes::VolumeSettings;
 use super::agent::{QemuArgs, Runtime};
 use super::gateway::SshArgs;
 use super::settings::Origins;
+use super::traces::TraceArgs;
 use crate::error::CliError;
 use crate::interrupt::Hangup;
 use crate::logging::{self, filter};
@@ -100,6 +101,8 @@ pub struct DevArgs {
     ssh: SshArgs,
     #[command(flatten)]
     virtual_machines: QemuArgs,
+    #[command(flatten)]
+    traces: TraceArgs,
 }
 
 /// Agents of a cluster for benchmarks.
@@ -127,6 +130,7 @@ pub async fn simulated(nodes: u16, secure: bool) -> Result<Cluster, CliError> {
         volumes: VolumeSettings::default(),
         ssh: SshArgs::default(),
         virtual_machines: QemuArgs::default(),
+        traces: TraceArgs::default(),
     };
     let mut cluster = Cluster::new(Layout::new(&args)?)?;
     note(cluster.layout().announcement());

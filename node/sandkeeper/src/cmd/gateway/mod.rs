@@ -56,6 +56,11 @@ pub async fn run(mut args: GatewayArgs, mut globals: Globals) -> Result<(), CliE
         anyhow!("cannot listen on {address}: {error}; choose another address with --listen")
     })?;
     let address = listener.local_addr()?;
+    let host = nix::unistd::gethostname().unwrap_or_default();
+    args.service
+        .traces
+        .resolve(&Origins::default())?
+        .start("gateway", &format!("{}:{}", host.display(), address.port()))?;
     if !config.https && !address.ip().to_canonical().is_loopback() {
         tracing::warn!(
             %address,

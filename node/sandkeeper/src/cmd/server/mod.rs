@@ -28,6 +28,10 @@ const SHORTEST_VOLUME_SETTING: Duration = Duration::from_secs(1);
 
 /// Runs a control node until it receives a signal.
 pub async fn run(mut args: ServerArgs, globals: &Globals) -> Result<(), CliError> {
+    args.service
+        .traces
+        .resolve(&settings::Origins::default())?
+        .start("server", args.name.as_deref().unwrap_or_default())?;
     args.api_servers = globals.servers.iter().map(|server| Some(server.trim().to_owned())).collect();
     let service_args = args.service.clone();
     let (config, joining) = resolve(args)?;

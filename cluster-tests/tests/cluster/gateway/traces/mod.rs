@@ -1,0 +1,136 @@
+//! OpenTelemetry traces, from a gateway to an agent.
+
+mod collector;
+
+use cluster_tests::{Cluster, ClusterOptions, Security};
+use opentelemetry_proto::tonic::trace::v1::span::SpanKind;
+use serde_json::json;
+use test_ports::Ports;
+
+use self::collector::Collector;
+use super::harness::{Gateways, Http, Reply};
+
+/// The caller's trace and span.
+const TRACE: &str = "0af7651916cd43dd8448eb211c80319c";
+const CALLER: &str = "00f067aa0ba902b7";
+/// It is in commands, variables and queries, and must be in no span.
+const SECRET: &str = "hunter2";
+const CREATE: &str = "sandkeeper.v1.SandboxService/CreateSandbox";
+
+/// Creates a running sandbox, and returns its ID.
+async fn create(http: &Http, name: &str, traceparent: &str) -> String {
+    let command = ["sh", "-c", "exec sleep 600", SECRET];
+    let body = json!({"name": name, "command": command, "envs": {"PASSWORD": SECRET}, "mode": "strong"});
+    let request = http.json_request("POST", "/v1/sandboxes", &body).header("traceparent", traceparent);
+    Reply::to(request).await.json(201)["id"].as_str().unwrap().to_owned()
+}
+
+/// Stops a gateway, which exports its last spans.
+fn stop(gateways: &mut Gateways, index: usize) {
+    assert_eq!(gateways.processes[index].take().unwrap().terminate(), Some(0), "{}", gateways.log(index));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn one_trace_spans_gateway_follower_leader_and_agent() {
+    let mut collector = Collector::start().await;
+    let endpoint = format!("--otlp-endpoint=http://{}", collector.address);
+    let mut cluster = Cluster::prepare(ClusterOptions {
+        agents: 1,
+        slots: 8,
+        security: Security::Secured,
+        server_flags: vec![endpoint.clone()],
+        environment: vec![("OTEL_BSP_SCHEDULE_DELAY".into(), "20".into())],
+        ..ClusterOptions::default()
+    })
+    .await;
+    // The agent uses TLS, and only the standard variables.
+    let variables = [
+        ("OTEL_EXPORTER_OTLP_ENDPOINT", collector.serve_tls(&cluster.tls_dir_of_node(0)).await),
+        ("OTEL_EXPORTER_OTLP_CERTIFICATE", cluster.ca_file().display().to_string()),
+        ("OTEL_EXPORTER_OTLP_HEADERS", "x-tenant=blue".to_owned()),
+        ("OTEL_RESOURCE_ATTRIBUTES", "region=north".to_owned()),
+    ];
+    cluster.agents[0].environment.extend(variables.map(|(name, value)| (name.to_owned(), value)));
+    cluster.start_all().await;
+    let (leader, follower) = (cluster.wait_leader().await, cluster.follower().await);
+
+    let (mut gateways, closed) = (Gateways::prepare(&cluster, 4).await, Ports::take(1));
+    let [tracing, sampling_none, with_dead, with_hung] = [0, 1, 2, 3];
+    gateways.servers.clone_from(&cluster.nodes[follower].api);
+    gateways.flags[tracing].push(endpoint.clone());
+    gateways.flags[sampling_none].extend([endpoint.clone(), "--trace-sample-ratio=0".to_owned()]);
+    gateways.flags[with_dead].push(format!("--otlp-endpoint=http://{}", closed.socket(0)));
+    gateways.flags[with_hung].push(endpoint);
+    (0..4).for_each(|index| gateways.spawn(index));
+    for index in 0..4 {
+        gateways.wait_ready(index).await;
+    }
+
+    let forced = create(&gateways.http(sampling_none), "forced", &format!("00-{:032}-{:016}-01", 1, 1)).await;
+    let http = gateways.http(tracing);
+    let declined = create(&http, "declined", &format!("00-{:032}-{:016}-00", 2, 2)).await;
+    let traceparent = format!("00-{TRACE}-{CALLER}-01");
+    let id = create(&http, "web", &traceparent).await;
+    let missing = http.request("GET", "/v1/sandboxes/missing?namespace=default");
+    Reply::to(missing.header("traceparent", traceparent.to_uppercase())).await.json(404);
+    http.get(&format!("/v1/sandboxes?{SECRET}=1")).await;
+    stop(&mut gateways, sampling_none);
+    stop(&mut gateways, tracing);
+
+    let (leader, follower) = (&*cluster.nodes[leader].name, &*cluster.nodes[follower].name);
+    let port = format!(":{}", gateways.address(tracing).port());
+    let path = [
+        ("POST /v1/sandboxes", SpanKind::Server, "gateway", &*port),
+        (CREATE, SpanKind::Client, "gateway", &*port),
+        (CREATE, SpanKind::Server, "server", follower),
+        ("forward", SpanKind::Client, "server", follower),
+        ("forward", SpanKind::Server, "server", leader),
+        ("commit", SpanKind::Internal, "server", leader),
+        ("send create", SpanKind::Producer, "server", leader),
+        ("start sandbox", SpanKind::Consumer, "agent", "a0"),
+    ];
+    let mut spans: Vec<collector::Span> = Vec::new();
+    for (name, kind, service, instance) in path {
+        let span = collector.child_of(spans.last().map_or(CALLER, |parent| &parent.id), name).await;
+        assert_eq!((&*span.trace, span.kind, span.failed), (TRACE, kind, false), "{span:#?}");
+        assert_eq!(span.get("service.name"), format!("sandkeeper-{service}"));
+        assert!(span.get("service.instance.id").ends_with(instance), "{span:#?}");
+        spans.push(span);
+    }
+    let decide = collector.child_of(&spans[4].id, "decide").await;
+    for span in [&spans[2], &decide, &spans[5], &spans[6], &spans[7]] {
+        assert_eq!((span.get("sandkeeper.sandbox.id"), span.get("sandkeeper.namespace")), (&*id, "default"));
+    }
+    assert_eq!(
+        (spans[0].get("http.route"), spans[0].get("http.response.status_code")),
+        ("/v1/sandboxes", "201")
+    );
+    for span in &spans[1..3] {
+        assert_eq!((span.get("rpc.method"), span.get("rpc.grpc.status_code")), ("CreateSandbox", "0"));
+    }
+    assert_eq!((spans[7].get("x-tenant"), spans[7].get("region")), ("blue", "north"));
+
+    // A malformed traceparent starts a new trace. NOT_FOUND is an error only for the client.
+    let all = collector.spans();
+    let root = all.iter().find(|span| span.get("url.path") == "/v1/sandboxes/missing").unwrap();
+    assert!(root.parent.is_empty() && root.trace != TRACE && !root.failed, "{root:#?}");
+    let call = collector.child_of(&root.id, "/GetSandbox").await;
+    let served = collector.child_of(&call.id, "/GetSandbox").await;
+    assert_eq!((call.failed, served.failed, served.get("rpc.grpc.status_code")), (true, false, "5"));
+
+    // Every process exports in order, so these would have arrived by now.
+    let all = format!("{:#?}", collector.spans());
+    let untraced = ["/healthz", "grpc.health", "AgentService", "PeerService"];
+    let forced_trace = format!("{:032}", 1);
+    for absent in [SECRET, &gateways.token, &forced, &forced_trace, &declined].into_iter().chain(untraced) {
+        assert!(!all.contains(absent), "{absent} is in {all}");
+    }
+
+    collector.hang();
+    for index in [with_dead, with_hung] {
+        create(&gateways.http(index), &format!("untraced-{index}"), &traceparent).await;
+        stop(&mut gateways, index);
+        assert!(gateways.log(index).contains("spans were lost"), "{}", gateways.log(index));
+    }
+    cluster.terminate_all().await;
+}
