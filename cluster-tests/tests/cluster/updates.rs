@@ -27,6 +27,15 @@ async fn an_update_warns_unless_the_agent_confirms_the_new_expiry_or_lease() {
     for change in ["--ttl 1h", "--no-expiry", "--recovery-timeout 5m", "--ttl 20m"] {
         wait_confirmed(&cluster, &format!("update web {change}")).await;
     }
+    // The agent has the change, but cannot pass it to the shim, which enforces it if the agent dies.
+    let sandbox = cluster.agents[0].data_dir.join("sandboxes").read_dir().unwrap().next().unwrap().unwrap();
+    let instructions = sandbox.path().join("instructions.json");
+    std::fs::remove_file(&instructions).unwrap();
+    std::fs::create_dir(&instructions).unwrap();
+    assert!(warning_of(&cluster, "update web --ttl 30m").await.starts_with(UNCONFIRMED));
+    std::fs::remove_dir(&instructions).unwrap();
+    wait_confirmed(&cluster, "update web --ttl 40m").await;
+    assert!(instructions.is_file());
     // The sessions are still open, but nothing arrives.
     cluster.cut(0, Cut::Both);
     assert!(warning_of(&cluster, "update web --ttl 2h").await.starts_with(UNCONFIRMED));

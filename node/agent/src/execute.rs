@@ -80,6 +80,8 @@ pub(crate) struct Executor<R> {
     freezes: HashMap<String, DropGuard>,
     /// The last save of each sandbox: cancelled when the call has returned.
     saves: HashMap<String, CancellationToken>,
+    /// Each sandbox's deliveries of a new expiry or lease that are in progress.
+    deliveries: HashMap<String, TaskTracker>,
     tracked: HashMap<String, Tracked>,
     jobs: HashMap<String, Job>,
     marks: Marks,
@@ -121,6 +123,7 @@ impl<R: Runtime> Executor<R> {
             probes: HashMap::new(),
             freezes: HashMap::new(),
             saves: HashMap::new(),
+            deliveries: HashMap::new(),
             tracked: HashMap::new(),
             jobs: HashMap::new(),
             marks: parts.marks,
@@ -184,6 +187,7 @@ impl<R: Runtime> Executor<R> {
                 self.end_reading(&sandbox_id);
                 self.end_probing(&sandbox_id);
                 self.freezes.remove(&sandbox_id);
+                self.deliveries.remove(&sandbox_id);
                 self.tracked.remove(&sandbox_id);
                 self.jobs.remove(&sandbox_id);
             }
@@ -228,8 +232,10 @@ impl<R: Runtime> Executor<R> {
             Action::Instruct { sandbox_id, expires_at, lease } => {
                 self.runtime.instruct(&sandbox_id, expires_at, lease);
                 let runtime = Arc::clone(&self.runtime);
+                let delivery = self.deliveries.entry(sandbox_id.clone()).or_default().token();
                 self.spawn(async move {
                     retry("update a sandbox's shim", &sandbox_id, || runtime.deliver(&sandbox_id)).await;
+                    drop(delivery);
                     Some(Input::Instructed { sandbox_id, lease })
                 });
             }
@@ -324,7 +330,8 @@ impl<R: Runtime> Executor<R> {
     }
 
     pub(crate) fn pong(&mut self, session: u64, ping: &v1::Ping) {
-        let pong = wire::pong(ping.id, self.state.table.get(&ping.sandbox_id));
+        let is_delivered = self.deliveries.get(&ping.sandbox_id).is_none_or(TaskTracker::is_empty);
+        let pong = wire::pong(ping.id, self.state.table.get(&ping.sandbox_id), is_delivered);
         self.send(session, vec![pong]);
     }
 

@@ -50,11 +50,12 @@ fn lease(terms: LeaseTerms) -> v1::Lease {
 }
 
 /// The response to a ping about `sandbox`.
-pub(crate) fn pong(id: u64, sandbox: Option<&Sandbox>) -> v1::AgentMessage {
+pub(crate) fn pong(id: u64, sandbox: Option<&Sandbox>, is_delivered: bool) -> v1::AgentMessage {
     let frozen = sandbox.is_some_and(Sandbox::is_frozen);
     let terms = sandbox.map(|Sandbox { order, expired, lease_over, .. }| v1::SandboxTerms {
         generation: order.spec.generation,
-        expire_time: order.expires_at.map_or(Some(0), |_| order.expire_time),
+        // Terms outlive the agent only once the shim has them. Without an expiry, a node confirms none of them.
+        expire_time: order.expires_at.map_or(Some(0), |_| order.expire_time).filter(|_| is_delivered),
         lease: order.lease.map(lease),
         ended: *expired || *lease_over,
         frozen,
