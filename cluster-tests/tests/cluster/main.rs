@@ -36,6 +36,7 @@ mod restore;
 mod resume;
 mod runtime_classes;
 mod sandbox_files;
+mod scheduled_backups;
 mod security;
 mod streams;
 mod suspend;

@@ -14,7 +14,9 @@ use std::path::{Path, PathBuf};
 
 use openraft::storage::RaftLogStorage as _;
 use openraft::{Membership, vote::RaftLeaderId as _};
-use sandkeeper_statemachine::{Actor, Command, DecisionContext, Draft, Request, State, Timestamp};
+use sandkeeper_statemachine::{
+    Actor, Command, DecisionContext, Draft, Entry, Request, State, Term, Timestamp,
+};
 use uuid::Uuid;
 
 use crate::history::{Digests, digests_of};
@@ -119,7 +121,7 @@ pub fn restore(
     let backup = info(&file, &state);
     let existed = is_empty_directory(data_dir)?;
     let cluster_id = Uuid::new_v4();
-    let state = going_on_as(state, cluster_id, Timestamp(now_nanos))?;
+    let (_, state) = going_on_as(state, cluster_id, Timestamp(now_nanos), FIRST_TERM)?;
     let node_id = rand::random_range(1..=u64::MAX);
     // Whoever does not get it has made nothing, and takes nothing away: it is another process's directory.
     let lock = DataDirLock::acquire(data_dir)?;
@@ -182,7 +184,7 @@ fn is_data(entry: &DirEntry) -> bool {
 }
 
 /// Gives what was made the owner of its directory: root restores for the user as whom the node runs.
-fn give_to_owner(data_dir: &Path) -> io::Result<()> {
+pub(crate) fn give_to_owner(data_dir: &Path) -> io::Result<()> {
     let owner = fs::metadata(data_dir)?;
     let mut directories = vec![data_dir.to_owned()];
     while let Some(directory) = directories.pop() {
@@ -203,14 +205,25 @@ fn give_to_owner(data_dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// The state of the new cluster.
-fn going_on_as(state: State, cluster_id: Uuid, now: Timestamp) -> Result<State, BackupError> {
+/// The entry that gives a state a new cluster ID, and the state after it.
+pub(crate) fn going_on_as(
+    state: State,
+    cluster_id: Uuid,
+    now: Timestamp,
+    term: Term,
+) -> Result<(Entry, State), BackupError> {
     let mut draft = Draft::new(state, now);
     let command = Command::RestoreCluster { cluster_id };
     let request = Request { actor: Actor::Client("cluster restore".into()), id: None, command };
     draft.decide(&request, &mut Nobody).map_err(|rejection| BackupError::Refused(rejection.to_string()))?;
-    let (_, state) = draft.seal(FIRST_TERM);
-    Ok(state)
+    Ok(draft.seal(term))
+}
+
+/// The membership of a new cluster. The node reports its addresses when it starts.
+pub(crate) fn only_voter(node_id: NodeId, name: &str) -> Result<Membership<NodeId, Member>, BackupError> {
+    let member = Member { name: name.to_owned(), ..Member::default() };
+    Membership::new(vec![BTreeSet::from([node_id])], BTreeMap::from([(node_id, member)]))
+        .map_err(|error| BackupError::Refused(error.to_string()))
 }
 
 /// A restore places nothing and draws nothing.
@@ -233,12 +246,7 @@ fn make(
 ) -> Result<(), BackupError> {
     let leader = openraft::impls::leader_id_std::LeaderId::new(FIRST_TERM, node_id).to_committed();
     let applied = LogId::new(leader, index);
-    // Its addresses are told when it starts.
-    let member = Member { name: name.to_owned(), ..Member::default() };
-    let nodes = BTreeMap::from([(node_id, member)]);
-    let membership = Membership::new(vec![BTreeSet::from([node_id])], nodes)
-        .map_err(|error| BackupError::Refused(error.to_string()))?;
-    let membership = StoredMembership::new(Some(applied), membership);
+    let membership = StoredMembership::new(Some(applied), only_voter(node_id, name)?);
     if state.is_secured() {
         marker::write(data_dir)?;
     }

@@ -49,6 +49,29 @@ pub const DEFAULT_VOLUME_RETENTION: Duration = Duration::from_hours(7 * 24);
 pub const DEFAULT_VOLUME_GC_INTERVAL: Duration = Duration::from_hours(1);
 /// How long a client may take to send one request message. The largest needs a link of 20 kB/s.
 pub const DEFAULT_UPLOAD_TIMEOUT: Duration = Duration::from_mins(1);
+/// The time between scheduled backups. This bounds the changes that are lost with all control nodes.
+pub const DEFAULT_BACKUP_INTERVAL: Duration = Duration::from_hours(1);
+/// How many scheduled backups are kept: one day's, at the default interval.
+pub const DEFAULT_BACKUP_KEEP: usize = 24;
+
+/// Where and how often the leader stores backups.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct BackupSchedule {
+    /// The store. It may be the volume store.
+    pub store: StoreUrl,
+    /// See [`DEFAULT_BACKUP_INTERVAL`].
+    pub interval: Duration,
+    /// See [`DEFAULT_BACKUP_KEEP`].
+    pub keep: usize,
+}
+
+impl BackupSchedule {
+    /// The default schedule for a store.
+    pub fn new(store: StoreUrl) -> Self {
+        Self { store, interval: DEFAULT_BACKUP_INTERVAL, keep: DEFAULT_BACKUP_KEEP }
+    }
+}
 
 /// What each user, viewer and namespace behind a gateway may ask of one node. 0 is unlimited.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -129,6 +152,8 @@ pub struct Config {
     pub volume_retention: Duration,
     /// See [`DEFAULT_VOLUME_GC_INTERVAL`].
     pub volume_gc_interval: Duration,
+    /// The backups that this node takes when it leads. `None` takes none.
+    pub backups: Option<BackupSchedule>,
     /// The directory with this node's certificates. A new node that has one is secured.
     pub tls_dir: Option<PathBuf>,
     /// The keys for secrets. `None` selects `secrets.key` in the TLS directory, whenever that file exists.
@@ -171,6 +196,7 @@ impl Config {
             checkpoint_interval: DEFAULT_CHECKPOINT_INTERVAL,
             volume_retention: DEFAULT_VOLUME_RETENTION,
             volume_gc_interval: DEFAULT_VOLUME_GC_INTERVAL,
+            backups: None,
             tls_dir: None,
             secrets_key_file: None,
             upload_timeout: DEFAULT_UPLOAD_TIMEOUT,

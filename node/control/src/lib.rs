@@ -21,7 +21,8 @@
 //! | `applier` | reconciles agents with the state, on the leader |
 //! | `limits` | rate and concurrency limits for each principal |
 //! | `agents`, `api`, `http` | the services for agents, clients and monitoring |
-//! | `backup`, `inspect` | offline tools for backups and data directories |
+//! | `scheduled_backups` | uploads backups to an object store, on the leader |
+//! | `backup`, `inspect`, `recover` | offline tools for backups and data directories |
 //! | `server` | starts and stops a whole node |
 
 mod access;
@@ -43,7 +44,9 @@ mod limits;
 pub mod metrics;
 pub mod raft;
 pub mod raft_types;
+pub mod recover;
 pub mod replica;
+mod scheduled_backups;
 pub mod secrets;
 pub mod security;
 pub mod selector;

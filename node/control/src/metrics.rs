@@ -3,6 +3,7 @@
 //! This file has those that other modules update through `Arc<Metrics>`. `scraped` has those that are computed at each
 //! scrape, and the other modules those of their subjects.
 
+mod backups;
 mod creates;
 mod labels;
 mod scraped;
@@ -21,6 +22,7 @@ use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::Registry;
 pub use sandkeeper_telemetry::metrics::DROPPED_LOG_LINES;
 
+use self::backups::BackupMetrics;
 use self::creates::CreateMetrics;
 pub use self::labels::{CallLabels, CommandLabels, Number, OneLabel};
 use self::scraped::Scraped;
@@ -67,6 +69,7 @@ pub struct Metrics {
     pub(crate) volumes: VolumeMetrics,
     pub(crate) templates: TemplateMetrics,
     pub(crate) tls: TlsMetrics,
+    pub(crate) backups: BackupMetrics,
     /// Calls rejected by a rate or concurrency limit, by limit.
     pub(crate) limited_calls: Family<OneLabel, Counter>,
     pub(crate) ingress: ingress::Counters,
@@ -115,6 +118,7 @@ impl Metrics {
             volumes: VolumeMetrics::default(),
             templates: TemplateMetrics::default(),
             tls: TlsMetrics::default(),
+            backups: BackupMetrics::default(),
             limited_calls: Family::default(),
             ingress: ingress::Counters::default(),
             registry: Registry::with_prefix(PREFIX),
@@ -187,6 +191,7 @@ impl Metrics {
         self.volumes.register(to);
         self.templates.register(to);
         self.tls.register(to);
+        self.backups.register(to);
         self.scraped.register(to);
     }
 

@@ -31,6 +31,7 @@ use crate::metrics::Metrics;
 use crate::raft::bootstrap::{self, BootstrapError};
 use crate::raft::node::{Disk, RaftNode, StartError};
 use crate::raft::peer_service::PeerApi;
+use crate::scheduled_backups::ScheduledBackups;
 use crate::secrets::{KeyFileError, Secrets};
 use crate::security::{NodeSecurity, SecurityError};
 use crate::sessions::{Sessions, Turns};
@@ -331,7 +332,7 @@ impl Parts {
 
         let api = Api::new(api::Parts {
             raft: raft.clone(),
-            clocks,
+            clocks: clocks.clone(),
             commands,
             sessions: sessions.clone(),
             metrics: Arc::clone(&metrics),
@@ -349,6 +350,11 @@ impl Parts {
             volume_waiters,
             stop: stop_api.clone(),
         });
+        if let Some(schedule) = config.backups.clone() {
+            let (raft, api, metrics) = (raft.clone(), api.clone(), Arc::clone(&metrics));
+            let backups = ScheduledBackups { schedule, raft, api, clocks, metrics };
+            tasks.spawn_on(backups.run(stop_api.clone()), threads);
+        }
         let peers = peers.with_pages(Arc::new(api::PeerPages { api: api.clone(), threads: threads.clone() }));
         let peers = peers.serve(listeners.peer, stop_core.clone());
         servers.spawn(async move { peers.await.map_err(|error| format!("serving peers failed: {error}")) });

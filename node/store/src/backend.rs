@@ -11,6 +11,8 @@ use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use object_store::path::Path;
 use object_store::{GetOptions, GetResultPayload, ObjectStore, ObjectStoreExt};
+use tokio::fs::File;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 
 use crate::buffers::{Buffer, Pool};
@@ -30,6 +32,9 @@ const DIAGNOSIS_DEADLINE: Duration = Duration::from_secs(2);
 
 const DELETE_BATCH: usize = 500;
 
+/// A file is uploaded in parts of this size. S3 needs at least 5 MiB, and accepts 10,000 parts.
+const PART_BYTES: u64 = 8 << 20;
+
 #[derive(Clone)]
 pub(crate) struct Backend {
     pub url: Arc<StoreUrl>,
@@ -44,6 +49,43 @@ impl Backend {
         let (path, length) = (Path::from(name), bytes.len() as u64);
         let written = self.within_deadline(length, self.client.put(&path, bytes.into())).await?;
         written.map(drop).map_err(|error| self.failed("write", name, &error))
+    }
+
+    /// Uploads a local file, one part at a time. The object appears only when it is complete.
+    pub async fn put_file(&self, name: &str, source: &std::path::Path) -> Result<(), Error> {
+        let local = |error| Error::image(source, error);
+        let mut file = File::open(source).await.map_err(local)?;
+        let length = file.metadata().await.map_err(local)?.len();
+        if length <= PART_BYTES {
+            return self.put(name, read_part(&mut file, length).await.map_err(local)?).await;
+        }
+        self.require_root().await?;
+        let failed = |error| self.failed("write", name, &error);
+        let path = Path::from(name);
+        let mut upload = self.within_deadline(0, self.client.put_multipart(&path)).await?.map_err(failed)?;
+        let sent = async {
+            for offset in (0..length).step_by(PART_BYTES as usize) {
+                let part = read_part(&mut file, PART_BYTES.min(length - offset)).await.map_err(local)?;
+                self.within_deadline(PART_BYTES, upload.put_part(part.into())).await?.map_err(failed)?;
+            }
+            self.within_deadline(PART_BYTES, upload.complete()).await?.map(drop).map_err(failed)
+        };
+        let sent = sent.await;
+        if sent.is_err() {
+            // The first error is the one to report.
+            let _ = self.within_deadline(0, upload.abort()).await;
+        }
+        sent
+    }
+
+    /// Downloads an object into `file`, which is open at `target`.
+    pub async fn get_file(&self, name: &str, file: &mut File, target: &std::path::Path) -> Result<(), Error> {
+        let local = |error| Error::image(target, error);
+        let mut chunks = self.read(name, 0, self.client.get(&Path::from(name))).await?.into_stream();
+        while let Some(chunk) = self.read(name, 0, chunks.try_next()).await? {
+            file.write_all(&chunk).await.map_err(local)?;
+        }
+        file.flush().await.map_err(local)
     }
 
     /// Reads an object that must not be larger than `limit`.
@@ -92,6 +134,15 @@ impl Backend {
             visit(object.location.as_ref(), object.size);
         }
         Ok(())
+    }
+
+    /// The names of the directories directly below `prefix`.
+    pub async fn directories(&self, prefix: &str) -> Result<Vec<String>, Error> {
+        self.require_root().await?;
+        let path = Path::from(prefix);
+        let listed = self.within_deadline(0, self.client.list_with_delimiter(Some(&path))).await?;
+        let listed = listed.map_err(|error| self.failed("list", prefix, &error))?;
+        Ok(listed.common_prefixes.iter().filter_map(|path| path.filename().map(str::to_owned)).collect())
     }
 
     /// Deletes objects. One that does not exist is not an error.
@@ -180,6 +231,12 @@ impl Backend {
     fn failed(&self, verb: &str, name: &str, error: &object_store::Error) -> Error {
         self.unavailable(format!("cannot {verb} {name}: {}", cause(error)))
     }
+}
+
+async fn read_part(file: &mut File, length: u64) -> io::Result<Vec<u8>> {
+    let mut part = vec![0; length as usize];
+    file.read_exact(&mut part).await?;
+    Ok(part)
 }
 
 /// Services answer 404 both for a missing object and for a missing bucket. Only the body differs.

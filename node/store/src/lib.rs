@@ -7,8 +7,11 @@
 //!
 //! This crate does not know which checkpoints are in use. The caller records them, and names them to
 //! [`Store::collect`].
+//!
+//! [`BackupStore`] keeps backups of the cluster state in the same kinds of store.
 
 mod backend;
+mod backups;
 mod buffers;
 mod checkpoint;
 mod collect;
@@ -32,6 +35,7 @@ mod store_url;
 mod tests;
 mod upload;
 
+pub use backups::{BackupId, BackupStore, BackupStoreError};
 pub use checkpoint::{Checkpoint, CheckpointRef, Target};
 pub use collect::{Collection, Roots};
 pub use error::Error;

@@ -7,6 +7,8 @@
 //! clusters/<cluster>/markers/<hash of the recorded URL>
 //! ```
 //!
+//! `backups` has the names of backups.
+//!
 //! Parsing accepts only the exact text that this module writes, so that garbage collection ignores all other objects.
 
 use std::num::NonZeroU64;

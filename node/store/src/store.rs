@@ -129,7 +129,7 @@ pub(crate) fn summary(reference: CheckpointRef, manifest: &Manifest, uploaded_by
     Checkpoint { reference, size: manifest.geometry.size, data_bytes: manifest.data_bytes(), uploaded_bytes }
 }
 
-fn process_environment() -> Vec<(String, String)> {
+pub(crate) fn process_environment() -> Vec<(String, String)> {
     let variables = std::env::vars_os();
     variables
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))

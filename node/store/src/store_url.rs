@@ -36,6 +36,13 @@ pub(crate) enum Service {
 #[error("invalid volume store URL: {0}")]
 pub struct InvalidUrl(String);
 
+impl InvalidUrl {
+    /// What is wrong with the URL, for a message about another kind of store.
+    pub fn reason(&self) -> &str {
+        &self.0
+    }
+}
+
 fn invalid(reason: impl Into<String>) -> InvalidUrl {
     InvalidUrl(reason.into())
 }

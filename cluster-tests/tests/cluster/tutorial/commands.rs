@@ -20,12 +20,12 @@ const PORT_SPAN: u16 = 23;
 /// The time limit for the whole tutorial, in the syntax of timeout(1).
 const TIME_LIMIT: &str = "5m";
 
-struct Step {
-    commands: String,
-    shown: Option<String>,
+pub(super) struct Step {
+    pub(super) commands: String,
+    pub(super) shown: Option<String>,
 }
 
-fn steps(page: &str) -> Vec<Step> {
+pub(super) fn steps(page: &str) -> Vec<Step> {
     let mut steps: Vec<Step> = Vec::new();
     let mut events = Parser::new(page);
     while let Some(event) = events.next() {

@@ -1,8 +1,9 @@
-//! Tests of the documentation: the tutorial's commands work as shown, and links resolve.
+//! Tests of the documentation: the commands of the tutorial and of the recovery page work as shown, and links resolve.
 
 mod commands;
 mod links;
 mod output;
+mod recovery;
 
 use std::path::Path;
 

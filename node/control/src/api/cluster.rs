@@ -70,7 +70,7 @@ impl Api {
     }
 
     /// Makes a snapshot that contains everything that is applied now.
-    pub(super) async fn snapshot(&self, deadline: Instant) -> Result<u64, Status> {
+    pub(crate) async fn snapshot(&self, deadline: Instant) -> Result<u64, Status> {
         let raft = &self.parts().raft;
         let wanted = raft.status().applied.map(|id| id.index());
         raft.trigger_snapshot().await.map_err(|error| membership(&error))?;

@@ -163,7 +163,7 @@ pub(super) fn list(directory: &Path) -> Result<Vec<PathBuf>, InspectError> {
 }
 
 /// Copies files and directories. The copies belong to this user and can be written, whatever may be done with the originals.
-fn copy_directory(from: &Path, to: &Path, cancel: &CancellationToken) -> Result<(), InspectError> {
+pub(crate) fn copy_directory(from: &Path, to: &Path, cancel: &CancellationToken) -> Result<(), InspectError> {
     fs::create_dir(to).map_err(|source| failed(from, to, source))?;
     for path in list(from)? {
         if cancel.is_cancelled() {

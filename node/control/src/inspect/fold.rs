@@ -12,7 +12,7 @@ use crate::raft_types::{LogEntry, LogId, StoredMembership};
 use crate::storage::log::LogReader;
 
 /// How much of the log is read at a time, bytes. What is corrupt hides at most so much before it.
-const READ_BYTES: usize = 256 * 1024;
+pub(super) const READ_BYTES: usize = 256 * 1024;
 
 /// A state, and where in the log that is.
 pub(super) struct Folded {

@@ -11,7 +11,7 @@ const FILE: &str = "LOCK";
 
 /// Keeps a node from starting in the data directory, and other readers not. Nothing is written, so a directory that is
 /// mounted read-only will do; a node that is refused meanwhile reads the id of the process that last wrote.
-pub(super) struct ReadLock {
+pub(crate) struct ReadLock {
     path: PathBuf,
     dir: PathBuf,
     /// Closing it ends the lock. `None`: there is no such file, as in a copy; what would create it is a node.
@@ -23,7 +23,7 @@ impl ReadLock {
     ///
     /// # Errors
     /// [`InspectError::InUse`] if a process has the directory.
-    pub(super) fn acquire(dir: &Path) -> Result<Self, InspectError> {
+    pub(crate) fn acquire(dir: &Path) -> Result<Self, InspectError> {
         let path = dir.join(FILE);
         let failed = |action, source| InspectError::Io { action, path: dir.join(FILE), source };
         let held = match File::open(&path) {
@@ -40,7 +40,7 @@ impl ReadLock {
     }
 
     /// Fails if a node came where there was no file to be locked.
-    pub(super) fn still_alone(&self) -> Result<(), InspectError> {
+    pub(crate) fn still_alone(&self) -> Result<(), InspectError> {
         if self.held.is_none() && self.path.exists() { Err(self.in_use()) } else { Ok(()) }
     }
 

@@ -28,13 +28,16 @@ mod snapshots;
 #[cfg(test)]
 mod tests;
 mod verify;
+mod whole_log;
 
 use copy::Copy;
+pub(crate) use copy::copy_directory;
 pub use error::InspectError;
 use fold::Folded;
-use lock::ReadLock;
+pub(crate) use lock::ReadLock;
 use snapshots::Snapshots;
 pub use verify::{Problem, Verification, VerifiedFiles, VerifyProgress, verify};
+pub(crate) use whole_log::WholeLog;
 
 use crate::storage::identity::NodeIdentity;
 use crate::storage::log::{LogOptions, LogReader, LogStore};
@@ -219,10 +222,12 @@ async fn has_logged(log: &LogReader, id: SnapshotId) -> Result<bool, InspectErro
 }
 
 fn finish(mut identity: NodeIdentity, snapshots: Snapshots, folded: Folded, read: &ReadLog) -> Inspection {
+    // The history of a recovered cluster begins under the old cluster's ID.
+    let is_history = snapshots.end().is_some_and(|end| folded.next_index() < end);
     let (snapshots, mut problems) = snapshots.finish();
     let cluster_id = folded.state.cluster().map(|cluster| cluster.id.to_string());
     match (&identity.cluster_id, cluster_id) {
-        (Some(known), Some(found)) if *known != found => problems.push(format!(
+        (Some(known), Some(found)) if *known != found && !is_history => problems.push(format!(
             "node.toml says that the node belongs to cluster {known}, but the state belongs to cluster {found}"
         )),
         (None, found) => identity.cluster_id = found,

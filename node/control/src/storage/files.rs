@@ -24,7 +24,7 @@ pub(super) fn sync_directory(directory: &Path) -> Result<(), StorageError> {
 }
 
 /// Makes a file (or directory) durable, contents and length.
-pub(super) fn sync_file(path: &Path) -> Result<(), StorageError> {
+pub(crate) fn sync_file(path: &Path) -> Result<(), StorageError> {
     let file = File::open(path).map_err(failed("open", path))?;
     file.sync_all().map_err(failed("fsync", path))
 }

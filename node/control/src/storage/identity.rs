@@ -18,6 +18,14 @@ const FORMAT_VERSION: u64 = 2;
 const WITHOUT_CHECKSUM: u64 = 1;
 const NOTE: &str = "# Written by sandkeeper. It belongs to this data directory: don't edit it, don't copy it to another node.\n";
 
+/// The content of the file while `cluster recover` moves data. It is not valid TOML, so earlier releases refuse it too.
+pub(crate) const RECOVERING: &str = "`sandkeeper cluster recover` was interrupted; run it again to finish\n";
+
+/// Whether a recovery of `data_dir` has begun to move data, and has not finished.
+pub(crate) fn is_recovering(data_dir: &Path) -> bool {
+    fs::read_to_string(data_dir.join(FILE)).is_ok_and(|text| text == RECOVERING)
+}
+
 /// The identity of a control node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeIdentity {
@@ -65,6 +73,9 @@ impl NodeIdentity {
             Err(error) => return Err(failed("read", &path)(error)),
         };
         let invalid = |what: String| StorageError::Identity { path: path.clone(), what };
+        if text == RECOVERING {
+            return Err(invalid(RECOVERING.trim_end().to_owned()));
+        }
         // The version is looked at first: what a newer version added is not a typing error.
         let table: toml::Table = text.parse().map_err(|e: toml::de::Error| invalid(e.to_string()))?;
         let version = table.get("format_version").and_then(toml::Value::as_integer);

@@ -1,6 +1,7 @@
 //! `sandkeeper cluster backup`, `restore` and `confirm-restore`.
 
 mod destination;
+mod stored;
 
 use std::path::{Path, PathBuf};
 
@@ -11,6 +12,7 @@ use serde::Serialize;
 use tokio::io::AsyncWriteExt as _;
 
 use self::destination::Destination;
+pub use self::stored::list;
 use super::server::new_node_name;
 use crate::context::Context;
 use crate::error::CliError;
@@ -171,7 +173,9 @@ pub async fn restore(
     output: Output,
 ) -> Result<(), CliError> {
     let name = new_node_name(name).map_err(|problem| CliError::Usage(format!("--name: {problem}")))?;
-    let (from, to, called) = (file.clone(), data_dir.clone(), name.clone());
+    let downloaded = stored::download(&file).await?;
+    let from = downloaded.as_ref().map_or_else(|| file.clone(), |copy| copy.path().to_owned());
+    let (to, called) = (data_dir.clone(), name.clone());
     let now = human::now_nanos();
     let restored = blocking(move || backup::restore(&from, &to, &called, now).map_err(Error::new));
     let RestoredInfo { backup, cluster_id, node_id } = with_progress("restoring", restored).await?;

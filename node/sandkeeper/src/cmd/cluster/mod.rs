@@ -1,6 +1,7 @@
 //! `sandkeeper cluster`.
 
 mod health;
+mod recover;
 mod security;
 mod status;
 mod verify;
@@ -90,6 +91,17 @@ enum ClusterCommand {
         /// File to write, which must not exist; a pipe, or - for standard output
         file: PathBuf,
     },
+    /// List the scheduled backups in an object store
+    ///
+    /// This command reads the store directly, with the credentials in your environment, and needs no cluster. It lists
+    /// the backups of every cluster in the store, oldest first. Pass one of the URLs to `cluster restore`.
+    #[command(after_help = "Examples:\n  sandkeeper cluster list-backups s3://sandkeeper/production\n  \
+        sandkeeper cluster list-backups /mnt/backups -o json | jq -r '.backups[-1].url'")]
+    ListBackups {
+        /// The control nodes' --backup-store
+        #[arg(env = "SANDKEEPER_BACKUP_STORE", value_name = "URL", hide_env_values = true)]
+        store: String,
+    },
     /// Create the first data directory of a new cluster from a backup
     ///
     /// This command works offline and changes no running cluster. The new cluster gets its own ID, so the old
@@ -100,7 +112,7 @@ enum ClusterCommand {
         sandkeeper server --name node-1 --data-dir /var/lib/sandkeeper"
     )]
     Restore {
-        /// Backup written by `cluster backup`: a file, a pipe, or - for standard input
+        /// The backup: a file, a pipe, - for standard input, or a URL from `cluster list-backups`
         file: PathBuf,
         /// Data directory to create, which must be empty or not exist
         #[arg(long, value_name = "DIR", value_parser = crate::parse::path())]
@@ -109,7 +121,8 @@ enum ClusterCommand {
         #[arg(long)]
         name: Option<String>,
     },
-    /// Confirm a restore and resume normal operation
+    Recover(recover::RecoverArgs),
+    /// Confirm a restore or a recovery, and resume normal operation
     ///
     /// Running sandboxes that are not in the restored state are terminated after the grace period. Sandboxes in the
     /// restored state are started and recovered as usual. Run this once the agents have connected (`agents list`) and
@@ -158,6 +171,8 @@ pub async fn run(args: ClusterArgs, context: &Context) -> Result<(), CliError> {
         ClusterCommand::Restore { file, data_dir, name } => {
             backup::restore(file, data_dir, name, output).await
         }
+        ClusterCommand::ListBackups { store } => backup::list(&store, output).await,
+        ClusterCommand::Recover(args) => recover::run(args, output).await,
         ClusterCommand::ConfirmRestore => backup::confirm(context).await,
         ClusterCommand::Secure(args) => security::secure(args, context)
             .await

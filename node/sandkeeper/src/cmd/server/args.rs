@@ -122,6 +122,16 @@ pub struct ServerArgs {
     /// Interval between garbage collections in the volume store [default: 1h]
     #[arg(long, env = "SANDKEEPER_VOLUME_GC_INTERVAL", value_name = "DURATION", value_parser = parse::duration, hide_env_values = true)]
     pub(super) volume_gc_interval: Option<Duration>,
+    /// Object store for scheduled backups, such as s3://BUCKET/PREFIX or file:///DIR. Set the same value on every node.
+    /// Backups contain the environment variables of all sandboxes [default: no scheduled backups]
+    #[arg(long, env = "SANDKEEPER_BACKUP_STORE", value_name = "URL", hide_env_values = true)]
+    pub(super) backup_store: Option<String>,
+    /// Interval between scheduled backups [default: 1h]
+    #[arg(long, env = "SANDKEEPER_BACKUP_INTERVAL", value_name = "DURATION", value_parser = parse::duration, hide_env_values = true)]
+    pub(super) backup_interval: Option<Duration>,
+    /// Number of scheduled backups to keep [default: 24]
+    #[arg(long, env = "SANDKEEPER_BACKUP_KEEP", value_name = "N", hide_env_values = true)]
+    pub(super) backup_keep: Option<usize>,
     /// File with the keys that encrypt secrets, one per line. Every node needs the same keys [default: secrets.key in
     /// --tls-dir, if it exists]
     #[arg(long, env = "SANDKEEPER_SECRETS_KEY_FILE", value_name = "FILE", value_parser = parse::path(), hide_env_values = true)]
@@ -201,6 +211,9 @@ impl ServerArgs {
         file.value(&mut self.checkpoint_interval, "checkpoint_interval", parse::duration);
         file.value(&mut self.volume_retention, "volume_retention", parse::duration);
         file.value(&mut self.volume_gc_interval, "volume_gc_interval", parse::duration);
+        file.text(&mut self.backup_store, "backup_store");
+        file.value(&mut self.backup_interval, "backup_interval", parse::duration);
+        file.value(&mut self.backup_keep, "backup_keep", parse::number);
         file.path(&mut self.secrets_key_file, "secrets_key_file");
         file.value(&mut self.upload_timeout, "upload_timeout", parse::duration);
         file.value(&mut self.user_create_rate, "user_create_rate", parse::number);

@@ -1,6 +1,7 @@
 //! `sandkeeper server`: runs a control node.
 
 mod args;
+mod backups;
 mod identity;
 mod joining;
 #[cfg(test)]
@@ -46,6 +47,7 @@ pub async fn run(mut args: ServerArgs, globals: &Globals) -> Result<(), CliError
 fn resolve(mut args: ServerArgs) -> Result<(Config, Joining), CliError> {
     let origins = settings::read(args.config.take().as_deref(), |file| args.fill_from(file))?;
     let joining = Joining::new(&args, &origins)?;
+    let backups = backups::schedule(&args, &origins)?;
     let local = |port| SocketAddr::from(([127, 0, 0, 1], port));
     let listen_api = args.listen_api.unwrap_or(local(DEFAULT_API_PORT));
     let listen_peer = args.listen_peer.unwrap_or(local(DEFAULT_PEER_PORT));
@@ -116,6 +118,7 @@ fn resolve(mut args: ServerArgs) -> Result<(Config, Joining), CliError> {
         request_retention: args.request_retention.unwrap_or(config::DEFAULT_REQUEST_RETENTION),
         server_request_retention: config::DEFAULT_SERVER_REQUEST_RETENTION,
         volume_store: args.volume_store.as_deref().map(store_url).transpose()?,
+        backups,
         secrets_key_file: args.secrets_key_file,
         checkpoint_interval: volume_setting(
             "checkpoint_interval",

@@ -105,6 +105,24 @@ fn volume_settings_are_read_and_checked() {
 }
 
 #[test]
+fn backup_settings_are_read_and_checked() {
+    assert_eq!(resolved(&["--data-dir", "d"]).unwrap().backups, None);
+    let (_dir, path) = file("data_dir = 'd'\nbackup_store = 's3://bucket/prefix'\nbackup_keep = 3\n");
+    let schedule = resolved(&["--config", &path]).unwrap().backups.unwrap();
+    assert_eq!((schedule.interval, schedule.keep), (config::DEFAULT_BACKUP_INTERVAL, 3));
+    for (flag, value, problem) in [
+        ("--backup-interval", "10ms", "must be at least 1s"),
+        ("--backup-keep", "0", "must be between 1 and 10000"),
+        ("--backup-store", "s3://key:hunter2@bucket", "must not contain credentials"),
+    ] {
+        let error = message(&resolved(&["--config", &path, flag, value]).unwrap_err());
+        assert!(error.contains(problem) && !error.contains("hunter2"), "{error}");
+    }
+    let error = message(&resolved(&["--data-dir", "d", "--backup-keep", "3"]).unwrap_err());
+    assert!(error.ends_with("backup_keep needs backup_store"), "{error}");
+}
+
+#[test]
 fn limits_are_read_and_checked() {
     let (_dir, path) =
         file("data_dir = 'd'\nupload_timeout = '5s'\nuser_create_rate = 0\nuser_streams = 3\n");

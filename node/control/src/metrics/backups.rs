@@ -1,0 +1,35 @@
+//! The metrics of scheduled backups.
+
+use std::sync::atomic::AtomicU64;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::registry::Registry;
+
+#[derive(Default)]
+pub(crate) struct BackupMetrics {
+    pub(crate) interval: Gauge<f64, AtomicU64>,
+    pub(crate) failures: Counter,
+    last_success: Gauge,
+}
+
+impl BackupMetrics {
+    pub(super) fn register(&self, to: &mut Registry) {
+        to.register(
+            "backup_interval_seconds",
+            "Interval between scheduled backups; 0 if this node has no backup store",
+            self.interval.clone(),
+        );
+        to.register("backup_failures", "Attempts at a scheduled backup that failed", self.failures.clone());
+        to.register(
+            "backup_last_success_timestamp_seconds",
+            "Unix time of the newest scheduled backup that this node has seen as leader; 0 if none",
+            self.last_success.clone(),
+        );
+    }
+
+    pub(crate) fn succeeded_at(&self, time: SystemTime) {
+        self.last_success.set(time.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs().cast_signed());
+    }
+}
