@@ -5,6 +5,9 @@ use futures::future::join_all;
 use sandkeeper_client::v1;
 use serde_json::json;
 use test_containerd::{Archive, BUSYBOX, Containerd, Registry};
+use test_ports::Ports;
+
+use crate::gateway::monitoring::wait_samples;
 
 /// An agent whose images are those of that containerd.
 fn agent(name: &str, containerd: &Containerd) -> AgentOptions {
@@ -74,7 +77,9 @@ async fn a_sandbox_goes_where_its_image_is() {
 async fn a_missing_image_is_pulled_once_and_what_fails_says_why() {
     let (containerd, registry) = (Containerd::new(), Registry::anonymous());
     let image = registry.push(&containerd, &Archive::busybox(), "busybox:test");
-    let cluster = cluster(vec![agent("a", &containerd)]).await;
+    let (ports, mut options) = (Ports::take(1), agent("a", &containerd));
+    options.flags.push(format!("--listen-http={}", ports.socket(0)));
+    let cluster = cluster(vec![options]).await;
     let client = cluster.client().with_deadline(LONG);
     let strong = |name: &str, image: &str| {
         client.create(v1::CreateSandboxRequest { mode: v1::Mode::Strong.into(), ..container(name, image) })
@@ -89,5 +94,11 @@ async fn a_missing_image_is_pulled_once_and_what_fails_says_why() {
     }
     let refused = bad.unwrap_err().to_string();
     assert!(refused.contains("check the name"), "{refused}");
+    let pulls = [
+        (r#"agent_image_pulls_total{outcome="ok"}"#, 1),
+        (r#"agent_image_pulls_total{outcome="failed"}"#, 1),
+        ("agent_image_pull_seconds_count", 1),
+    ];
+    wait_samples(&ports.socket(0).to_string(), &pulls).await;
     cluster.terminate_all().await;
 }

@@ -9,6 +9,7 @@ mod grants;
 pub mod harness;
 mod judge;
 pub mod latency;
+pub mod monitoring;
 mod previews;
 mod rest;
 mod sdks;

@@ -229,7 +229,10 @@ async fn it_serves_https_from_a_settings_file_and_reloads_its_certificate() {
         "{without_key:#?}"
     );
     files::write(dir, "signing.key", &"k".repeat(32)).unwrap();
-    files::write(dir, "gateway.toml", &(settings + "signing_key_file = \"signing.key\"\n")).unwrap();
+    let ports = test_ports::Ports::take(1);
+    let metrics = ports.socket(0).to_string();
+    let settings = format!("{settings}signing_key_file = \"signing.key\"\nlisten_metrics = \"{metrics}\"\n");
+    files::write(dir, "gateway.toml", &settings).unwrap();
     let _process = Process::start(command(), &dir.join("g0.log"));
 
     let who_am_i = async |ca: &str, token: &str| {
@@ -248,6 +251,10 @@ async fn it_serves_https_from_a_settings_file_and_reloads_its_certificate() {
     files::write(&dir.join("https"), files::CERTIFICATE, "damaged").unwrap();
     wait_logged(&gateways, "cannot reload the HTTPS certificate").await;
     assert_eq!(who_am_i(&first_ca, &gateways.token).await.unwrap().status, 200);
+    let samples = cluster_tests::scrape(&metrics).await.unwrap();
+    for certificate in ["gateway_https", "tls"] {
+        assert!(samples[&format!("sandkeeper_{certificate}_certificate_expiry_timestamp_seconds")] > 1e9);
+    }
     let second_ca = renew_https();
     eventually("it has the new certificate", || who_am_i(&second_ca, &gateways.token)).await;
     assert!(who_am_i(&first_ca, &gateways.token).await.is_err());

@@ -5,8 +5,10 @@ use std::collections::BTreeSet;
 use cluster_tests::{Cluster, ClusterOptions};
 use futures::future::join_all;
 use sandkeeper_client::v1;
+use test_ports::Ports;
 
 use super::super::harness::Gateways;
+use super::super::monitoring::wait_samples;
 use super::harness::{Person, generate_key, read};
 
 async fn start(gateways: usize) -> (Cluster, Gateways) {
@@ -71,6 +73,9 @@ async fn only_registered_keys_log_in_and_they_reach_only_their_own_boxes() {
     let (cluster, mut gateways) = start(2).await;
     let host_key = generate_key(&cluster, "host", "ed25519").await;
     gateways.flags[1].push("--ssh-login-rate=1".to_owned());
+    let ports = Ports::take(1);
+    let metrics = ports.socket(0).to_string();
+    gateways.flags[0].push(format!("--listen-metrics={metrics}"));
     gateways.serve_ssh(&format!("--ssh-template=box --ssh-host-key-file={}", host_key.display())).await;
     cluster.cli("template create box -- exec sleep 600").await;
     let person = async |name| Person::registered(&cluster, &gateways, name).await;
@@ -78,8 +83,12 @@ async fn only_registered_keys_log_in_and_they_reach_only_their_own_boxes() {
 
     let session = gone.spawn("", "echo ready; sleep 600");
     session.prints("ready").await;
+    wait_samples(&metrics, &[("gateway_ssh_sessions", 1)]).await;
     cluster.cli(&format!("ssh-key remove {}", gone.public_key().display())).await;
     gone.fails("", "true", 255, "Permission denied (publickey)").await;
+    let logins =
+        [r#"gateway_ssh_logins_total{outcome="ok"}"#, r#"gateway_ssh_logins_total{outcome="failed"}"#];
+    wait_samples(&metrics, &logins.map(|name| (name, 1))).await;
     let public_host_key = read(&host_key.with_extension("key.pub"));
     assert!(read(&ada.known_hosts()).contains(public_host_key.split(' ').nth(1).unwrap()));
 
@@ -110,5 +119,6 @@ async fn only_registered_keys_log_in_and_they_reach_only_their_own_boxes() {
     limited.fails("", "help", 255, "too many logins from your address").await;
 
     session.prints("your key was removed").await;
+    wait_samples(&metrics, &[("gateway_ssh_sessions", 0)]).await;
     cluster.terminate_all().await;
 }
