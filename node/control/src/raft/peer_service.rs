@@ -227,7 +227,7 @@ impl PeerService for PeerApi {
         if !names_cluster(&request) {
             self.node.inner.looked_up.store(true, Ordering::Relaxed);
         }
-        let initialized = timeout(RAFT_TIMEOUT, self.node.inner.raft.is_initialized())
+        let initialized = timeout(RAFT_TIMEOUT, self.node.is_initialized())
             .await
             .map_err(|_| Status::deadline_exceeded("Raft did not respond"))?
             .map_err(|stopped| Status::unavailable(stopped.to_string()))?;

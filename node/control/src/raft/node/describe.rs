@@ -1,13 +1,15 @@
-//! Asks other nodes who they are.
+//! The `Describe` call, with which nodes ask each other who they are.
 
 use std::time::Duration;
 
+use openraft::errors::Fatal;
 use sandkeeper_proto::internal::{DescribeRequest, DescribeResponse};
+use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use super::RaftNode;
 use crate::raft::peers::{InvalidAddress, PeerClient, reason};
-use crate::raft_types::{Member, NodeId};
+use crate::raft_types::{Member, NodeId, TypeConfig};
 
 /// The timeout of a `Describe` call.
 pub(in crate::raft) const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -16,6 +18,20 @@ pub(in crate::raft) const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(2);
 pub(in crate::raft) type Described = Result<DescribeResponse, String>;
 
 impl RaftNode {
+    /// Whether this node has a log or a vote. Waits for Raft's core, so that a stuck node does not respond.
+    pub(in crate::raft) async fn is_initialized(&self) -> Result<bool, Fatal<TypeConfig>> {
+        if self.local().cluster_id().is_none() {
+            return self.inner.raft.is_initialized().await;
+        }
+        // openraft's own call logs an error whenever its caller gives up, which peers of a busy leader do often.
+        let (sender, receiver) = oneshot::channel();
+        let request = self.inner.raft.external_request(move |_| {
+            let _ = sender.send(true);
+        });
+        request.await?;
+        receiver.await.map_err(|_| Fatal::Stopped)
+    }
+
     /// Asks the node at `address`. Uses a new connection, so that a name is resolved again.
     pub(crate) async fn describe_peer(&self, address: &str) -> Described {
         describe(self.peers().fresh_client(address)).await
