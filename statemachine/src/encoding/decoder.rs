@@ -6,6 +6,7 @@ use std::fmt::Display;
 use bincode::error::DecodeError;
 use serde::de::{self, DeserializeSeed, IntoDeserializer, Visitor};
 
+use super::encoder::MAX_SINGLE_BYTE;
 use super::tags::{LOOKAHEAD, MARKER, key};
 
 /// Why bytes are not a value.
@@ -57,7 +58,34 @@ impl<'de> Decoder<'de> {
         self.newest_tag.into()
     }
 
+    /// Reads a value inline if it is a single byte up to `max`, which most values are.
     #[inline]
+    fn short<T: bincode::Decode<()>>(&mut self, max: u8, convert: impl FnOnce(u8) -> T) -> Result<T> {
+        match self.rest {
+            [byte, rest @ ..] if *byte <= max => {
+                self.rest = rest;
+                Ok(convert(*byte))
+            }
+            _ => self.primitive(),
+        }
+    }
+
+    #[inline]
+    fn unsigned<T: bincode::Decode<()> + From<u8>>(&mut self) -> Result<T> {
+        self.short(MAX_SINGLE_BYTE, T::from)
+    }
+
+    #[inline]
+    fn byte(&mut self) -> Result<u8> {
+        self.short(u8::MAX, u8::from)
+    }
+
+    #[inline]
+    fn flag(&mut self) -> Result<bool> {
+        self.short(1, |byte| byte == 1)
+    }
+
+    #[inline(never)]
     fn primitive<T: bincode::Decode<()>>(&mut self) -> Result<T> {
         match bincode::decode_from_slice(self.rest, bincode::config::standard()) {
             Ok((value, read)) => {
@@ -85,17 +113,19 @@ impl<'de> Decoder<'de> {
         Some((tag, &rest[read..]))
     }
 
+    #[inline]
     fn bytes(&mut self) -> Result<&'de [u8]> {
-        let length: usize = self.primitive()?;
+        let length: usize = self.unsigned()?;
         let taken = self.rest.split_off(..length);
         taken.ok_or_else(|| de::Error::custom(format_args!("a string of {length} bytes is truncated")))
     }
 }
 
 macro_rules! primitives {
-    ($($method:ident $visit:ident)*) => {$(
+    ($read:ident: $($method:ident $visit:ident)*) => {$(
+        #[inline]
         fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
-            visitor.$visit(self.primitive()?)
+            visitor.$visit(self.$read()?)
         }
     )*};
 }
@@ -103,9 +133,11 @@ macro_rules! primitives {
 impl<'de> de::Deserializer<'de> for &mut Decoder<'de> {
     type Error = EncodingError;
 
+    primitives! { flag: deserialize_bool visit_bool }
+    primitives! { byte: deserialize_u8 visit_u8 }
+    primitives! { unsigned: deserialize_u16 visit_u16  deserialize_u32 visit_u32  deserialize_u64 visit_u64 }
     primitives! {
-        deserialize_bool visit_bool  deserialize_char visit_char
-        deserialize_u8 visit_u8  deserialize_u16 visit_u16  deserialize_u32 visit_u32  deserialize_u64 visit_u64
+        primitive: deserialize_char visit_char
         deserialize_i8 visit_i8  deserialize_i16 visit_i16  deserialize_i32 visit_i32  deserialize_i64 visit_i64
         deserialize_u128 visit_u128  deserialize_i128 visit_i128  deserialize_f32 visit_f32  deserialize_f64 visit_f64
     }
@@ -134,7 +166,7 @@ impl<'de> de::Deserializer<'de> for &mut Decoder<'de> {
     }
 
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
-        if self.primitive()? { visitor.visit_some(self) } else { visitor.visit_none() }
+        if self.flag()? { visitor.visit_some(self) } else { visitor.visit_none() }
     }
 
     fn deserialize_unit<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
@@ -150,14 +182,15 @@ impl<'de> de::Deserializer<'de> for &mut Decoder<'de> {
     }
 
     fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
-        let length = self.primitive()?;
+        let length = self.unsigned()?;
         self.deserialize_tuple(length, visitor)
     }
 
     fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
-        visitor.visit_map(Elements { left: self.primitive()?, decoder: self })
+        visitor.visit_map(Elements { left: self.unsigned()?, decoder: self })
     }
 
+    #[inline]
     fn deserialize_tuple<V: Visitor<'de>>(self, length: usize, visitor: V) -> Result<V::Value> {
         visitor.visit_seq(Elements { left: length, decoder: self })
     }
@@ -204,6 +237,7 @@ struct Elements<'a, 'de> {
 impl<'de> de::SeqAccess<'de> for Elements<'_, 'de> {
     type Error = EncodingError;
 
+    #[inline]
     fn next_element_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<Option<T::Value>> {
         let Some(left) = self.left.checked_sub(1) else { return Ok(None) };
         self.left = left;
@@ -232,7 +266,7 @@ impl<'de> de::EnumAccess<'de> for &mut Decoder<'de> {
     type Variant = Self;
 
     fn variant_seed<V: DeserializeSeed<'de>>(self, seed: V) -> Result<(V::Value, Self)> {
-        let index: de::value::U32Deserializer<EncodingError> = self.primitive::<u32>()?.into_deserializer();
+        let index: de::value::U32Deserializer<EncodingError> = self.unsigned::<u32>()?.into_deserializer();
         Ok((seed.deserialize(index)?, self))
     }
 }

@@ -1,17 +1,17 @@
 //! How events, records and commands become bytes: bincode 2 `standard()`, plus [tagged fields](tags).
 
 mod decoder;
+mod encoder;
 pub(crate) mod tags;
 #[cfg(test)]
 mod tests;
 
-use bincode::enc::write::Writer;
-use bincode::error::EncodeError;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 pub(crate) use self::decoder::Decoder;
 pub use self::decoder::EncodingError;
+use self::encoder::Encoder;
 use crate::ids::Digest;
 
 /// A typical record is shorter than this, in bytes.
@@ -19,8 +19,7 @@ const TYPICAL_BYTES: usize = 512;
 
 /// Appends the encoded form of a value.
 pub(crate) fn encode_into(value: &impl Serialize, out: &mut Vec<u8>) {
-    bincode::serde::encode_into_writer(value, Appending(out), bincode::config::standard())
-        .expect("encoding plain data into a Vec cannot fail");
+    value.serialize(&mut Encoder(out)).expect("encoding plain data into a Vec cannot fail");
 }
 
 fn encode(value: &impl Serialize) -> Vec<u8> {
@@ -55,15 +54,4 @@ pub(crate) fn version_of_tags<T: Serialize + DeserializeOwned>(value: &T) -> u32
 /// The BLAKE3 hash of a value's encoding. It is hashed in one piece, which is twice as fast as in many.
 pub(crate) fn digest_of<T: Serialize>(value: &T) -> Digest {
     Digest(blake3::hash(&encode(value)).into())
-}
-
-/// bincode's own writers go through a value twice, or through `std::io`. Most writes are single bytes.
-struct Appending<'a>(&'a mut Vec<u8>);
-
-impl Writer for Appending<'_> {
-    #[inline]
-    fn write(&mut self, bytes: &[u8]) -> Result<(), EncodeError> {
-        self.0.extend_from_slice(bytes);
-        Ok(())
-    }
 }

@@ -116,6 +116,13 @@ proptest! {
     }
 
     #[test]
+    fn values_are_written_as_bincode_writes_them(mixed: Mixed, near_a_byte in 0..300_u64, rest: (i8, i16, i128, f32, f64)) {
+        let value = (mixed, near_a_byte, rest, today(), FuturePhase::Stopped, vec![(); near_a_byte as usize]);
+        prop_assert_eq!(encode(&value), bincode::serde::encode_to_vec(&value, bincode::config::standard()).unwrap());
+        prop_assert_eq!(decode(&encode(&near_a_byte)), Ok(near_a_byte));
+    }
+
+    #[test]
     fn fixed_fields_are_read_as_bincode_reads_them(value: Mixed, at: prop::sample::Index, byte: Option<u8>) {
         let mut bytes = encode(&value);
         if let Some(byte) = byte {
