@@ -124,25 +124,25 @@ impl State {
             .map(|(id, agent)| (id, Burdened { agent, held: Vec::new() }))
             .collect();
         for (id, sandbox) in &self.sandboxes.clone() {
+            let holder = sandbox.live_on().filter(|agent| sandbox.holder() == Some(agent));
             for held in &sandbox.status.held {
-                agents.get_mut(&held.agent).and_then(|agent| agent.take(held, sandbox)).ok_or_else(|| {
-                    Impossible(format!(
-                        "sandbox {id} holds an allocation that agent {} cannot have provided",
-                        held.agent
-                    ))
-                })?;
+                let is_live = holder.is_some() && held.generation == sandbox.status.generation;
+                agents.get_mut(&held.agent).and_then(|agent| agent.take(held, sandbox, is_live)).ok_or_else(
+                    || {
+                        Impossible(format!(
+                            "sandbox {id} holds an allocation that agent {} cannot have provided",
+                            held.agent
+                        ))
+                    },
+                )?;
                 if sandbox.spec.template.is_warm() {
                     self.warm.hold(&held.agent, (id.clone(), held.generation), true);
                 }
             }
-            if let Some(agent) = sandbox.live_on() {
-                let holder = agents.get_mut(agent).filter(|_| sandbox.holder() == Some(agent));
-                let why = || {
-                    Impossible(format!(
-                        "sandbox {id} is assigned to agent {agent} but holds no allocation there"
-                    ))
-                };
-                holder.ok_or_else(why)?.agent.live += 1;
+            if let (Some(agent), None) = (sandbox.live_on(), holder) {
+                return Err(Impossible(format!(
+                    "sandbox {id} is assigned to agent {agent} but holds no allocation there"
+                )));
             }
             self.mark(id, &sandbox.spec, Marks::default(), Marks::of(sandbox));
         }
@@ -424,9 +424,10 @@ struct Burdened {
 }
 
 impl Burdened {
-    /// Adds an allocation to what it has given away. None: it can't have given that.
-    fn take(&mut self, held: &Held, sandbox: &Sandbox) -> Option<()> {
+    /// Charges an allocation to the agent. Returns `None` if the agent cannot have provided it.
+    fn take(&mut self, held: &Held, sandbox: &Sandbox, is_live: bool) -> Option<()> {
         let agent = &mut self.agent;
+        agent.live += u64::from(is_live);
         agent.allocated = agent.allocated.checked_plus(Capacity::of(sandbox.spec.template.resources))?;
         self.held.push((sandbox.id.clone(), held.generation));
         let mut ports = held.connection.ports.iter().map(|published| published.host_port);

@@ -38,7 +38,11 @@ impl State {
             return;
         }
         let (namespace, resources) = (&spec.name.namespace, spec.template.resources);
-        let usage = self.usage.entry(namespace.clone()).or_default();
+        // `entry` searches several times.
+        let usage = match self.usage.get_mut(namespace) {
+            Some(usage) => usage,
+            None => self.usage.entry(namespace.clone()).or_default(),
+        };
         // A damaged snapshot may have any amounts, so the sums wrap.
         let count = |sum: &mut u64, amount: u64, counts: fn(Counted) -> bool| {
             let part = |counted| if counts(counted) { amount } else { 0 };
