@@ -29,8 +29,8 @@ pub const DEFAULT_RETAIN_ENTRIES: u64 = 1_000_000;
 pub const DEFAULT_RETAIN_BYTES: u64 = 4 << 30;
 /// As many as the history has: a node that is behind by less is sent the log, which needs no snapshot to be made or loaded.
 pub const DEFAULT_CATCH_UP_ENTRIES: u64 = DEFAULT_RETAIN_ENTRIES;
-/// A snapshot is made when more log than this (and more than the last snapshot's size) was written since the last.
-pub const DEFAULT_SNAPSHOT_LOG_BYTES: u64 = 64 * 1024 * 1024;
+/// The minimum growth of the log between two snapshots.
+pub const DEFAULT_SNAPSHOT_LOG_BYTES: u64 = 16 * 1024 * 1024;
 /// The lifetime of the certificates that a node issues for joins and renewals. They are renewed after two thirds of it.
 pub const DEFAULT_CERTIFICATE_TTL: Duration = Duration::from_hours(30 * 24);
 /// An agent that was not heard of for this long is lost: ten missed heartbeats.

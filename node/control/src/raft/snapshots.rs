@@ -310,11 +310,19 @@ impl SnapshotState {
         self.inner.applied_bytes.load(Ordering::Relaxed).saturating_sub(then)
     }
 
-    /// Whether a snapshot should be made: more than `log_bytes`, and more than the newest snapshot has, were applied
-    /// since it. So writing snapshots costs at most as much again as writing the log.
+    /// The size of the newest snapshot; 0 without one.
+    pub(crate) fn newest_bytes(&self) -> u64 {
+        self.newest().map_or(0, |snapshot| snapshot.snapshot.length())
+    }
+
+    /// Bytes of entries that were applied since the node started.
+    pub(crate) fn applied_bytes(&self) -> u64 {
+        self.inner.applied_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Whether a snapshot can start, and more than `log_bytes` were applied since the newest one.
     pub(crate) fn is_due(&self, log_bytes: u64) -> bool {
-        let newest = self.newest().map_or(0, |snapshot| snapshot.snapshot.length());
-        !self.is_building() && self.bytes_since() > log_bytes.max(newest)
+        !self.is_building() && self.bytes_since() > log_bytes
     }
 
     /// Checks that there is disk space for one more snapshot, and half of the low-water mark beside it. It can't be larger than
@@ -323,9 +331,8 @@ impl SnapshotState {
     /// # Errors
     /// Why not.
     pub(crate) fn check_disk_space(&self, space: &DiskSpace) -> Result<(), String> {
-        let newest = self.newest().map_or(0, |snapshot| snapshot.snapshot.length());
         let usage = space.room();
-        let needed = newest.saturating_add(self.bytes_since()).saturating_add(usage.mark / 2);
+        let needed = self.newest_bytes().saturating_add(self.bytes_since()).saturating_add(usage.mark / 2);
         if usage.free >= needed {
             return Ok(());
         }

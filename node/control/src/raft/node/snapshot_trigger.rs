@@ -1,4 +1,5 @@
-//! When a snapshot is made: after so many bytes of log, not after so many entries.
+//! Decides when to take a snapshot. A restart replays the log since the newest snapshot, but each snapshot rewrites the
+//! whole state. The log may therefore grow by a fraction of the snapshot's size, which is smaller while there is little to do.
 
 use std::time::Duration;
 
@@ -11,18 +12,41 @@ use crate::raft::state_machine::StateMachine;
 use crate::raft_types::TypeConfig;
 use crate::storage::space::DiskSpace;
 
-/// A trigger can get lost in openraft (#1829). If no snapshot is being made by then, it is repeated.
+/// openraft can lose a trigger (#1829). It is repeated if no snapshot has begun after this time.
 const REPEAT_AFTER: Duration = Duration::from_secs(5);
-
-/// How often it is looked whether there is disk space for a snapshot that is due.
-const LOOK: Duration = Duration::from_secs(5);
-
-/// How often it is looked whether one is due: a disk writes far less than the limit meanwhile, and to be woken by every entry would cost
-/// a busy node more.
+/// How often the disk space is checked again for a postponed snapshot.
+const SPACE_INTERVAL: Duration = Duration::from_secs(5);
+/// How often the log's growth is checked. Waking up for every entry would cost a busy node more.
 const TICK: Duration = Duration::from_millis(100);
 
-/// Triggers snapshots until `cancel`, or until Raft stops. One for which there is no disk space is put off: nothing is purged
-/// meanwhile, and the node goes on, while a snapshot that fails stops it.
+/// A busy node writes at most this many bytes of snapshots for each byte of log.
+const BUSY_AMPLIFICATION: u64 = 4;
+/// The same for a quiet node.
+const QUIET_AMPLIFICATION: u64 = 16;
+/// A node is quiet if it takes longer than [`QUIET_AFTER`] to apply this many bytes.
+const QUIET_BYTES: u64 = 256 * 1024;
+const QUIET_AFTER: Duration = Duration::from_secs(2);
+
+/// Tracks the write load, to find how far the log may grow.
+struct Policy {
+    min_log_bytes: u64,
+    /// When the last [`QUIET_BYTES`] were complete, and the applied bytes at that time.
+    busy_at: (Instant, u64),
+}
+
+impl Policy {
+    fn log_limit(&mut self, now: Instant, applied_bytes: u64, snapshot_bytes: u64) -> u64 {
+        if applied_bytes - self.busy_at.1 >= QUIET_BYTES {
+            self.busy_at = (now, applied_bytes);
+        }
+        let is_quiet = now - self.busy_at.0 > QUIET_AFTER;
+        let amplification = if is_quiet { QUIET_AMPLIFICATION } else { BUSY_AMPLIFICATION };
+        self.min_log_bytes.max(snapshot_bytes / amplification)
+    }
+}
+
+/// Triggers snapshots until `cancel`, or until Raft stops. A failed snapshot stops the node, so one that may not fit on the
+/// disk is postponed. Nothing is purged meanwhile.
 pub(super) async fn run(
     raft: Raft<TypeConfig, StateMachine>,
     snapshots: SnapshotState,
@@ -30,30 +54,53 @@ pub(super) async fn run(
     log_bytes: u64,
     cancel: CancellationToken,
 ) {
-    let mut quiet_until = Instant::now();
-    let mut put_off = false;
+    let mut not_before = Instant::now();
+    let mut postponed = false;
+    let mut policy =
+        Policy { min_log_bytes: log_bytes, busy_at: (Instant::now(), snapshots.applied_bytes()) };
     loop {
-        let due = snapshots.is_due(log_bytes);
-        let wait = quiet_until.saturating_duration_since(Instant::now());
+        let limit = policy.log_limit(Instant::now(), snapshots.applied_bytes(), snapshots.newest_bytes());
+        let due = snapshots.is_due(limit);
+        let wait = not_before.saturating_duration_since(Instant::now());
         if due && wait.is_zero() {
             if let Err(why) = snapshots.check_disk_space(&space) {
-                if !put_off {
+                if !postponed {
                     tracing::warn!(%why, "postponing a snapshot until there is enough disk space");
                 }
-                (put_off, quiet_until) = (true, Instant::now() + LOOK);
+                (postponed, not_before) = (true, Instant::now() + SPACE_INTERVAL);
                 continue;
             }
-            put_off = false;
+            postponed = false;
             tracing::info!(bytes = snapshots.bytes_since(), "a snapshot is due");
             if raft.trigger().snapshot().await.is_err() {
                 return;
             }
-            quiet_until = Instant::now() + REPEAT_AFTER;
+            not_before = Instant::now() + REPEAT_AFTER;
             continue;
         }
         let pause = if due { wait } else { TICK };
         if cancel.run_until_cancelled(sleep(pause)).await.is_none() {
             return;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_log_may_grow_further_under_load_and_always_to_the_minimum() {
+        const MIB: u64 = 1 << 20;
+        let start = Instant::now();
+        let mut policy = Policy { min_log_bytes: 16 * MIB, busy_at: (start, 0) };
+        let mut limit = |second, applied, snapshot| {
+            policy.log_limit(start + Duration::from_secs(second), applied, snapshot * MIB) / MIB
+        };
+        assert_eq!(limit(1, MIB, 1_600), 400);
+        assert_eq!(limit(2, MIB + 100, 1_600), 400);
+        assert_eq!(limit(4, MIB + 200, 1_600), 100);
+        assert_eq!(limit(5, MIB + 300, 1), 16);
+        assert_eq!(limit(6, 2 * MIB, 1_600), 400);
     }
 }

@@ -86,7 +86,7 @@ pub struct ServerArgs {
     /// [default: all]
     #[arg(long, env = "SANDKEEPER_CATCH_UP_ENTRIES", value_name = "N", hide_env_values = true)]
     pub(super) catch_up_entries: Option<u64>,
-    /// Take a snapshot after this much log has been written [default: 64MiB]
+    /// Minimum growth of the log between two snapshots [default: 16MiB]
     #[arg(long, env = "SANDKEEPER_SNAPSHOT_LOG_BYTES", value_name = "BYTES", value_parser = parse::bytes, hide_env_values = true)]
     pub(super) snapshot_log_bytes: Option<u64>,
     /// Refuse new work while the data disk has less free space than this; 0 disables the check [default: 512MiB, at
