@@ -241,6 +241,7 @@ spec:
             - { name: containerd, mountPath: "/run/containerd", mountPropagation: HostToContainer }
             - { name: images, mountPath: "/var/lib/containerd", mountPropagation: HostToContainer }
             - { name: devices, mountPath: /dev }
+            - { name: cgroups, mountPath: /sys/fs/cgroup }
             - { name: config, mountPath: /etc/sandkeeper/config, readOnly: true }
             - { name: secret, mountPath: /etc/sandkeeper/secret, readOnly: true }
       volumes:
@@ -255,6 +256,9 @@ spec:
         # A container's own /dev lacks the loop devices that are created after its start.
         - name: devices
           hostPath: { path: /dev, type: Directory }
+        # Otherwise a container may see only its own cgroup, which the agent must leave.
+        - name: cgroups
+          hostPath: { path: /sys/fs/cgroup, type: Directory }
         - name: config
           configMap: { name: sandkeeper-agent }
         - name: secret
@@ -378,7 +382,7 @@ spec:
   serviceName: sandkeeper-peers
   # No node is ready without a quorum, so none may wait for another to become ready.
   podManagementPolicy: Parallel
-  # Agents reconnect to a restarted node before the next one stops.
+  # Gives agents time to reconnect before the next node stops. Older versions of Kubernetes ignore it with Parallel.
   minReadySeconds: 10
   selector:
     matchLabels:

@@ -13,7 +13,7 @@ image:
 logFormat: text
 
 # A Secret whose keys become environment variables of control nodes and agents, such as AWS_ACCESS_KEY_ID. It is for
-# the settings volume_store and backup_store.
+# the setting volume_store. Agents must not be able to read backups, so put credentials for those in server.env.
 storeCredentialsSecret: ""
 
 server:

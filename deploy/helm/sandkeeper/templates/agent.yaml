@@ -79,6 +79,7 @@ spec:
             - { name: containerd, mountPath: {{ dir $values.containerd.socket | quote }}, mountPropagation: HostToContainer }
             - { name: images, mountPath: {{ quote $values.containerd.root }}, mountPropagation: HostToContainer }
             - { name: devices, mountPath: /dev }
+            - { name: cgroups, mountPath: /sys/fs/cgroup }
             - { name: config, mountPath: /etc/sandkeeper/config, readOnly: true }
             - { name: secret, mountPath: /etc/sandkeeper/secret, readOnly: true }
       volumes:
@@ -93,6 +94,9 @@ spec:
         # A container's own /dev lacks the loop devices that are created after its start.
         - name: devices
           hostPath: { path: /dev, type: Directory }
+        # Otherwise a container may see only its own cgroup, which the agent must leave.
+        - name: cgroups
+          hostPath: { path: /sys/fs/cgroup, type: Directory }
         - name: config
           configMap: { name: {{ $name }}-agent }
         - name: secret

@@ -72,7 +72,7 @@ spec:
   serviceName: {{ $name }}-peers
   # No node is ready without a quorum, so none may wait for another to become ready.
   podManagementPolicy: Parallel
-  # Agents reconnect to a restarted node before the next one stops.
+  # Gives agents time to reconnect before the next node stops. Older versions of Kubernetes ignore it with Parallel.
   minReadySeconds: 10
   selector:
     matchLabels:
