@@ -2,8 +2,10 @@
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::RwLock;
 pub use sandkeeper_statemachine::limits::MAX_DURATION_NANOS;
 pub use sandkeeper_statemachine::{CLUSTER_VERSION, Placement};
 use sandkeeper_store::StoreUrl;
@@ -94,6 +96,27 @@ impl Default for UserLimits {
     }
 }
 
+/// A setting that can change while the node runs. Clones share the value.
+#[derive(Clone, Debug, Default)]
+pub struct Reloadable<T>(Arc<RwLock<T>>);
+
+impl<T: Copy> Reloadable<T> {
+    /// A setting that starts with `value`.
+    pub fn new(value: T) -> Self {
+        Self(Arc::new(RwLock::new(value)))
+    }
+
+    /// The current value.
+    pub fn get(&self) -> T {
+        *self.0.read()
+    }
+
+    /// Replaces the value for all clones.
+    pub fn set(&self, value: T) {
+        *self.0.write() = value;
+    }
+}
+
 /// Everything that a control node is told.
 #[derive(Clone, Debug)]
 pub struct Config {
@@ -161,7 +184,7 @@ pub struct Config {
     /// See [`DEFAULT_UPLOAD_TIMEOUT`].
     pub upload_timeout: Duration,
     /// The limits of each principal.
-    pub user_limits: UserLimits,
+    pub user_limits: Reloadable<UserLimits>,
 }
 
 impl Config {
@@ -200,7 +223,7 @@ impl Config {
             tls_dir: None,
             secrets_key_file: None,
             upload_timeout: DEFAULT_UPLOAD_TIMEOUT,
-            user_limits: UserLimits::default(),
+            user_limits: Reloadable::default(),
         }
     }
 }

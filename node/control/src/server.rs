@@ -344,7 +344,7 @@ impl Parts {
             secrets,
             issuing: api::Issuing::new(config),
             upload_timeout: config.upload_timeout,
-            user_limits: config.user_limits,
+            user_limits: config.user_limits.clone(),
             searcher,
             waiters,
             volume_waiters,

@@ -30,6 +30,11 @@ pub fn name(path: &Path) -> String {
     if path == Path::new(STDIN) { "standard input".into() } else { path.display().to_string() }
 }
 
+/// Whether `path` can be read only once, as a pipe or standard input.
+pub fn is_stream(path: &Path) -> bool {
+    path == Path::new(STDIN) || path.metadata().is_ok_and(|found| !found.is_file() && !found.is_dir())
+}
+
 /// Opens a file, a pipe or standard input. The error names the file.
 pub fn open(path: &Path) -> Result<Box<dyn Read + Send>> {
     if path == Path::new(STDIN) {

@@ -103,7 +103,7 @@ use crate::access::Gate;
 pub use crate::access::{ACTING_NAMESPACE_KEY, ACTOR_KEY, MAX_ACTOR_BYTES};
 use crate::clock::Clocks;
 use crate::commands::{Commands, SubmitError};
-use crate::config::UserLimits;
+use crate::config::{Reloadable, UserLimits};
 use crate::metrics::{CommandLabels, Metrics};
 use crate::raft::RaftNode;
 use crate::secrets::Secrets;
@@ -164,7 +164,7 @@ pub struct Parts {
     /// How long a client may take to send one message.
     pub upload_timeout: Duration,
     /// The limits of each principal.
-    pub user_limits: UserLimits,
+    pub user_limits: Reloadable<UserLimits>,
     /// Finds events.
     pub searcher: Searcher,
     /// Who waits for a sandbox is woken here.

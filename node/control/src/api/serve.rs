@@ -92,7 +92,7 @@ pub async fn serve<A: AgentService>(
         .layer(MapResponseLayer::new(oversized::translate_response))
         .layer(ServerLayer::new(traces::is_traced))
         .layer(AccessLayer { gate: api.inner.gate.clone(), status: status::denied })
-        .layer(Limits::new(parts.user_limits, Arc::clone(&parts.metrics)))
+        .layer(Limits::new(parts.user_limits.clone(), Arc::clone(&parts.metrics)))
         .add_service(AccessServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(SandboxServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(ProcessServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))

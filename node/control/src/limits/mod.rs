@@ -27,7 +27,7 @@ use self::allowance::Slots;
 use self::class::Class;
 use self::table::Table;
 use crate::access::Caller;
-use crate::config::UserLimits;
+use crate::config::{Reloadable, UserLimits};
 use crate::ingress;
 use crate::metrics::{Metrics, OneLabel};
 
@@ -48,7 +48,7 @@ struct Shared {
 }
 
 impl Limits {
-    pub(crate) fn new(limits: UserLimits, metrics: Arc<Metrics>) -> Self {
+    pub(crate) fn new(limits: Reloadable<UserLimits>, metrics: Arc<Metrics>) -> Self {
         let table = Table::new(limits, Arc::clone(&metrics));
         Self(Arc::new(Shared { table, standard_calls: Slots::new(MAX_ANONYMOUS_STANDARD_CALLS), metrics }))
     }

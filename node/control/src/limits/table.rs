@@ -10,7 +10,7 @@ use sandkeeper_statemachine::{Credential, Label, Principal, Role};
 use tokio::time::Instant;
 
 use super::allowance::Allowance;
-use crate::config::UserLimits;
+use crate::config::{Reloadable, UserLimits};
 use crate::metrics::Metrics;
 
 /// The most principals with an allowance of their own. Further ones share one.
@@ -28,25 +28,29 @@ struct Key {
 }
 
 pub(super) struct Table {
-    limits: UserLimits,
+    limits: Reloadable<UserLimits>,
     metrics: Arc<Metrics>,
     entries: Mutex<Entries>,
-    overflow: Arc<Allowance>,
 }
 
 struct Entries {
+    /// The limits that these allowances have.
+    limits: UserLimits,
     allowances: HashMap<Key, Arc<Allowance>>,
+    overflow: Arc<Allowance>,
     next_sweep: Instant,
 }
 
+impl Entries {
+    fn new(limits: UserLimits, metrics: &Arc<Metrics>) -> Self {
+        let overflow = Arc::new(Allowance::new(limits, Arc::clone(metrics)));
+        Self { limits, allowances: HashMap::new(), overflow, next_sweep: Instant::now() }
+    }
+}
+
 impl Table {
-    pub(super) fn new(limits: UserLimits, metrics: Arc<Metrics>) -> Self {
-        Self {
-            limits,
-            overflow: Arc::new(Allowance::new(limits, Arc::clone(&metrics))),
-            metrics,
-            entries: Mutex::new(Entries { allowances: HashMap::new(), next_sweep: Instant::now() }),
-        }
+    pub(super) fn new(limits: Reloadable<UserLimits>, metrics: Arc<Metrics>) -> Self {
+        Self { entries: Mutex::new(Entries::new(limits.get(), &metrics)), limits, metrics }
     }
 
     /// The allowance of `principal`, or `None` if it is unlimited.
@@ -61,6 +65,11 @@ impl Table {
             name: principal.name.to_string(),
         };
         let mut entries = self.entries.lock();
+        let limits = self.limits.get();
+        // Calls in progress keep their old allowances, and do not count against the new ones.
+        if limits != entries.limits {
+            *entries = Entries::new(limits, &self.metrics);
+        }
         if let Some(allowance) = entries.allowances.get(&key) {
             return Some(Arc::clone(allowance));
         }
@@ -72,9 +81,9 @@ impl Table {
                 .retain(|_, allowance| Arc::strong_count(allowance) > 1 || !allowance.is_unused());
         }
         if entries.allowances.len() >= MAX_PRINCIPALS {
-            return Some(Arc::clone(&self.overflow));
+            return Some(Arc::clone(&entries.overflow));
         }
-        let allowance = Arc::new(Allowance::new(self.limits, Arc::clone(&self.metrics)));
+        let allowance = Arc::new(Allowance::new(limits, Arc::clone(&self.metrics)));
         entries.allowances.insert(key, Arc::clone(&allowance));
         Some(allowance)
     }

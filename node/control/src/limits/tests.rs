@@ -15,7 +15,7 @@ use crate::api::testing::principal;
 const LIMITS: UserLimits = UserLimits { create_rate: 2, request_rate: 5, concurrency: 3, streams: 2 };
 
 fn limits() -> Limits {
-    Limits::new(LIMITS, Arc::default())
+    Limits::new(Reloadable::new(LIMITS), Arc::default())
 }
 
 fn client(role: Role, namespace: &str) -> Caller {

@@ -29,7 +29,7 @@ use crate::{human, text_file};
 ///
 /// An agent pulls missing images automatically. Use `pull` or `import` to load an image in advance; new sandboxes that
 /// use the image then prefer this agent.
-#[derive(Args, Debug)]
+#[derive(Args, Clone, Debug)]
 #[command(after_help = "Examples:\n  \
     sandkeeper agent image list\n  \
     sandkeeper agent image pull python:3.13-slim\n  \
@@ -58,7 +58,7 @@ struct ContainerdArgs {
     containerd_address: PathBuf,
 }
 
-#[derive(Debug, Subcommand)]
+#[derive(Clone, Debug, Subcommand)]
 enum ImageCommand {
     /// List images
     #[command(

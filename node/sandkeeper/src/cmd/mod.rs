@@ -40,6 +40,7 @@ pub mod port_forward;
 pub mod process;
 mod process_io;
 pub mod quota;
+mod reload;
 pub mod reset;
 mod roles;
 pub mod run;

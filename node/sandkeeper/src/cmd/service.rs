@@ -8,7 +8,9 @@ use nix::unistd::{Pid, getppid};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::interval;
 use tokio_util::sync::CancellationToken;
+use tracing_subscriber::EnvFilter;
 
+use super::settings::SettingsFile;
 use crate::error::CliError;
 use crate::logging::{self, LogFormat, filter};
 
@@ -35,9 +37,28 @@ pub struct ServiceArgs {
     pub traces: super::traces::TraceArgs,
 }
 
+impl ServiceArgs {
+    /// Takes the unset settings from the settings file.
+    pub fn fill_from(&mut self, file: &mut SettingsFile) {
+        self.log_level.take_if(|text| filter::is_blank(text));
+        file.value(&mut self.log_level, "log_level", |text| {
+            filter::parse(text, "invalid filter").map(|_| text.to_owned()).map_err(|error| error.to_string())
+        });
+    }
+
+    /// The log filter from the settings, or else from `RUST_LOG`.
+    pub fn log_filter(&self) -> Result<EnvFilter, CliError> {
+        let (text, source) = match self.log_level.clone().filter(|text| !filter::is_blank(text)) {
+            Some(text) => (text, "--log-level or SANDKEEPER_LOG_LEVEL"),
+            None => (std::env::var("RUST_LOG").unwrap_or_default(), "RUST_LOG"),
+        };
+        Ok(filter::parse(&text, source)?)
+    }
+}
+
 /// Starts logging and signal handling. The token is cancelled when the process should stop.
 pub fn start(args: &ServiceArgs) -> Result<CancellationToken, CliError> {
-    init_logging(args)?;
+    logging::start(args.log_filter()?, args.log_format)?;
     allow_open_files();
     #[cfg(feature = "planted-bugs")]
     crate::failpoints::from_environment()?;
@@ -70,14 +91,6 @@ fn allow_open_files() {
     if let Err(error) = getrlimit(limit).and_then(|(_, most)| setrlimit(limit, most, most)) {
         tracing::warn!(%error, "cannot raise the open file limit; it may be too low for many agents or sandboxes");
     }
-}
-
-fn init_logging(args: &ServiceArgs) -> Result<(), CliError> {
-    let (text, source) = match args.log_level.clone().filter(|text| !filter::is_blank(text)) {
-        Some(text) => (text, "--log-level or SANDKEEPER_LOG_LEVEL"),
-        None => (std::env::var("RUST_LOG").unwrap_or_default(), "RUST_LOG"),
-    };
-    Ok(logging::start(filter::parse(&text, source)?, args.log_format)?)
 }
 
 async fn follow_parent(parent: Pid, token: CancellationToken) {

@@ -8,13 +8,16 @@ mod queue;
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::io::{self, IsTerminal, Write};
 use std::panic::PanicHookInfo;
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
 use clap::ValueEnum;
 use sandkeeper_telemetry::metrics::DROPPED_LOG_LINES;
-use tracing_subscriber::EnvFilter;
+use tracing_subscriber::layer::SubscriberExt as _;
+use tracing_subscriber::util::SubscriberInitExt as _;
+use tracing_subscriber::{EnvFilter, Registry, reload};
 
 use self::queue::Queue;
 
@@ -27,6 +30,7 @@ const BRIEF_FLUSH: Duration = Duration::from_millis(200);
 
 static QUEUE: Queue<'static> = Queue::new(QUEUE_BYTES, &DROPPED_LOG_LINES);
 static STARTED: AtomicBool = AtomicBool::new(false);
+static FILTER: OnceLock<reload::Handle<EnvFilter, Registry>> = OnceLock::new();
 
 /// The format of log lines.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
@@ -47,13 +51,22 @@ pub fn start(filter: EnvFilter, format: LogFormat) -> io::Result<()> {
         .spawn(move || QUEUE.write_to(io::stderr(), report))?;
     STARTED.store(true, Ordering::Relaxed);
     std::panic::set_hook(Box::new(log_panic));
-    let builder =
-        tracing_subscriber::fmt().with_env_filter(filter).with_writer(|| &QUEUE).log_internal_errors(false);
+    let (filter, handle) = reload::Layer::new(filter);
+    FILTER.get_or_init(|| handle);
+    let registry = Registry::default().with(filter);
+    let lines = tracing_subscriber::fmt::layer().with_writer(|| &QUEUE).log_internal_errors(false);
     match format {
-        LogFormat::Text => builder.with_ansi(io::stderr().is_terminal()).init(),
-        LogFormat::Json => builder.json().flatten_event(true).init(),
+        LogFormat::Text => registry.with(lines.with_ansi(io::stderr().is_terminal())).init(),
+        LogFormat::Json => registry.with(lines.json().flatten_event(true)).init(),
     }
     Ok(())
+}
+
+/// Replaces the filter that [`start`] was given.
+pub fn set_filter(filter: EnvFilter) {
+    if let Some(Err(error)) = FILTER.get().map(|handle| handle.reload(filter)) {
+        tracing::error!(%error, "cannot change the log level");
+    }
 }
 
 /// Like [`start`], for a command that prints messages but has no log.

@@ -5,15 +5,12 @@ use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::process::{Child, Command};
-use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use test_ports::Ports;
 
-use crate::support::{command, text};
-
-const LONG: Duration = Duration::from_mins(1);
+use crate::support::{LONG, command, text, until};
 
 /// A process whose standard output and standard error are one full socket, like that of a stalled journald.
 struct Unread {
@@ -50,14 +47,6 @@ impl Drop for Unread {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
-    }
-}
-
-fn until(what: &str, mut holds: impl FnMut() -> bool) {
-    let began = Instant::now();
-    while !holds() {
-        assert!(began.elapsed() < LONG, "timed out waiting until {what}");
-        std::thread::sleep(Duration::from_millis(50));
     }
 }
 

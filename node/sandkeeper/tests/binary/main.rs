@@ -4,6 +4,7 @@ mod commands;
 mod dev;
 mod logging;
 mod public_paths;
+mod reload;
 mod settings;
 mod support;
 mod tls;

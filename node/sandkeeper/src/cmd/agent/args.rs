@@ -21,9 +21,11 @@ use crate::parse::{self, Entry};
 /// The agent keeps a session with every control node.
 ///
 /// Settings are taken from flags, then `SANDKEEPER_*` variables, then the settings file, then defaults. The file is
-/// TOML. Its keys are the long flag names with `_` in place of `-`; the logging and simulated runtime flags have no
-/// keys. `servers` is a list. Labels and runtime classes go in the tables `[labels]` and `[runtime_classes]`.
-#[derive(Args, Debug)]
+/// TOML. Its keys are the long flag names with `_` in place of `-`; --log-format and the simulated runtime flags have
+/// no keys. `servers` is a list. Labels and runtime classes go in the tables `[labels]` and `[runtime_classes]`.
+///
+/// SIGHUP reads the file again. It applies `log_level`, and logs the changes that need a restart.
+#[derive(Args, Clone, Debug)]
 #[command(args_conflicts_with_subcommands = true)]
 #[command(after_help = "Examples:\n  \
     sandkeeper agent --data-dir /var/lib/sandkeeper-agent --slots 16 \\\n      \
@@ -208,7 +210,7 @@ impl QemuArgs {
 }
 
 /// Subcommands that do not run an agent.
-#[derive(Debug, Subcommand)]
+#[derive(Clone, Debug, Subcommand)]
 pub(super) enum AgentCommand {
     Image(image::ImageArgs),
 }
@@ -234,6 +236,7 @@ impl AgentArgs {
         file.path(&mut self.data_dir, "data_dir");
         file.path(&mut self.tls_dir, "tls_dir");
         self.join_token.fill_from(file);
+        self.service.fill_from(file);
         file.list(servers, "servers", parse::any);
         file.value(&mut self.listen_http, "listen_http", parse::listen_address);
         file.value(&mut self.runtime, "runtime", parse::choice);

@@ -19,6 +19,7 @@ use sandkeeper_transport::address::Host;
 
 use self::args::AgentCommand;
 pub use self::args::{AgentArgs, QemuArgs, Runtime};
+use super::reload::{Loaded, Reload};
 use super::settings::{self, Origins};
 use super::{image, service};
 use crate::context::Globals;
@@ -35,14 +36,16 @@ pub async fn run(mut args: AgentArgs, globals: &Globals) -> Result<(), CliError>
     if let Some(AgentCommand::Image(args)) = args.command.take() {
         return image::run(args, globals).await;
     }
-    let service_args = args.service.clone();
-    let config = resolve(args, globals)?;
-    let token = service::start(&service_args)?;
+    let reload = Reload::listen(args.config.as_deref())?;
+    let (config, loaded) = resolve(args.clone(), globals)?;
+    let token = service::start(&loaded.service)?;
+    let globals = globals.clone();
+    let _reloads = reload.spawn(loaded, &[], move || resolve(args.clone(), &globals), drop);
     sandkeeper_agent::run(config, token).await.map_err(|error| CliError::Failed(Error::new(error)))
 }
 
 /// Builds the configuration: flags and variables override the file, which overrides defaults.
-fn resolve(mut args: AgentArgs, globals: &Globals) -> Result<AgentConfig, CliError> {
+fn resolve(mut args: AgentArgs, globals: &Globals) -> Result<(AgentConfig, Loaded), CliError> {
     let mut servers: Vec<_> = globals.servers.iter().map(|server| Some(server.trim().to_owned())).collect();
     let origins = settings::read(args.config.take().as_deref(), |file| args.fill_from(&mut servers, file))?;
     let data_dir = settings::required(args.data_dir, "data_dir")?;
@@ -121,7 +124,7 @@ fn resolve(mut args: AgentArgs, globals: &Globals) -> Result<AgentConfig, CliErr
     defaults.tls.dir = args.tls_dir.or_else(|| default_tls_dir(&defaults));
     defaults.volumes.disk_bytes = args.disk;
     defaults.volumes.store_url = args.volume_store;
-    Ok(AgentConfig {
+    let config = AgentConfig {
         runtime,
         capacity,
         labels,
@@ -132,7 +135,8 @@ fn resolve(mut args: AgentArgs, globals: &Globals) -> Result<AgentConfig, CliErr
         terminate_grace: args.terminate_grace.unwrap_or(DEFAULT_TERMINATE_GRACE),
         listen_http: args.listen_http,
         ..defaults
-    })
+    };
+    Ok((config, Loaded::new(args.service, origins)))
 }
 
 /// `DATA_DIR/tls`, if the agent has a certificate there or can obtain one.

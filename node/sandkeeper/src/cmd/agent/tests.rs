@@ -9,7 +9,7 @@ use crate::cli::{Cli, Command};
 fn resolved(line: &[&str]) -> Result<AgentConfig, CliError> {
     let cli = Cli::try_parse_from([&["sandkeeper", "agent"], line].concat()).unwrap();
     let Command::Agent(args) = cli.command else { panic!("not an agent") };
-    resolve(args, &cli.globals)
+    resolve(args, &cli.globals).map(|(config, _)| config)
 }
 
 #[test]

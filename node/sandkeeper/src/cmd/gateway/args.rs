@@ -20,9 +20,11 @@ const MAX_DOMAIN: usize = 189;
 /// front of an open cluster. It needs a token or a client certificate of its own, with the role `gateway`.
 ///
 /// Settings are taken from flags, then `SANDKEEPER_*` variables, then the settings file, then defaults. The file is
-/// TOML. Its keys are the long flag names with `_` in place of `-`; --token and the logging flags have no keys.
+/// TOML. Its keys are the long flag names with `_` in place of `-`; --token and --log-format have no keys.
 /// `servers` is a list.
-#[derive(Args, Debug)]
+///
+/// SIGHUP reads the file again. It applies `log_level`, and logs the changes that need a restart.
+#[derive(Args, Clone, Debug)]
 #[command(after_help = "Examples:\n  \
     sandkeeper token create gateway --role gateway > gateway.token\n  \
     sandkeeper gateway --token-file gateway.token --domain localhost:7603\n  \
@@ -91,6 +93,7 @@ impl GatewayArgs {
         file.boolean(&mut self.behind_tls_proxy, "behind_tls_proxy");
         file.path(&mut self.signing_key_file, "signing_key_file");
         self.ssh.fill_from(file);
+        self.service.fill_from(file);
     }
 }
 

@@ -18,6 +18,7 @@ use tokio::time::sleep;
 use self::args::DnsListen;
 pub use self::args::GatewayArgs;
 pub use self::ssh::SshArgs;
+use super::reload::{Loaded, Reload};
 use super::settings::{self, Origins};
 use super::{roles, service};
 use crate::context::Globals;
@@ -41,6 +42,8 @@ const HOW_TO_AUTHENTICATE: &str = "create a token with `sandkeeper token create 
 
 /// Runs a gateway until it receives a signal.
 pub async fn run(mut args: GatewayArgs, mut globals: Globals) -> Result<(), CliError> {
+    let reload = Reload::listen(args.config.as_deref())?;
+    let given = (args.clone(), globals.clone());
     let origins = read_settings(&mut args, &mut globals)?;
     let (client, key) = credentials(&args, &globals, &origins)?;
     let certificate = certificate(&args, &origins)?;
@@ -50,6 +53,8 @@ pub async fn run(mut args: GatewayArgs, mut globals: Globals) -> Result<(), CliE
     config.preview_connections = args.preview_connections;
     let ssh = args.ssh.config(&origins)?;
     let stop = service::start(&args.service)?;
+    let read = move || Ok(((), read_again(given.0.clone(), given.1.clone())?));
+    let _reloads = reload.spawn(loaded(&args, &globals, origins), &[], read, drop);
 
     let address = args.listen.unwrap_or(DEFAULT_LISTEN);
     let listener = sandkeeper_transport::bind(address).await.map_err(|error| {
@@ -165,6 +170,38 @@ fn read_settings(args: &mut GatewayArgs, globals: &mut Globals) -> Result<Origin
     globals.servers = servers.into_iter().flatten().collect();
     globals.credentials.fall_back_to(from_file);
     Ok(origins)
+}
+
+/// Reads and checks the settings for a reload.
+fn read_again(mut args: GatewayArgs, mut globals: Globals) -> Result<Loaded, CliError> {
+    let origins = read_settings(&mut args, &mut globals)?;
+    certificate(&args, &origins)?;
+    if !secret_files(&args, &globals).any(|(_, path)| text_file::is_stream(path)) {
+        credentials(&args, &globals, &origins)?;
+        args.ssh.config(&origins)?;
+    }
+    Ok(loaded(&args, &globals, origins))
+}
+
+fn loaded(args: &GatewayArgs, globals: &Globals, origins: Origins) -> Loaded {
+    let mut loaded = Loaded::new(args.service.clone(), origins);
+    for (key, path) in secret_files(args, globals) {
+        loaded.track_file(key, path);
+    }
+    loaded
+}
+
+/// The files whose contents take effect only at the start. Each may be a pipe.
+fn secret_files<'a>(
+    args: &'a GatewayArgs,
+    globals: &'a Globals,
+) -> impl Iterator<Item = (&'static str, &'a Path)> {
+    let files = [
+        ("token_file", &globals.credentials.token_file),
+        ("signing_key_file", &args.signing_key_file),
+        ("ssh_host_key_file", &args.ssh.ssh_host_key_file),
+    ];
+    files.into_iter().filter_map(|(key, path)| Some((key, path.as_deref()?)))
 }
 
 /// The client with the gateway's own credentials, and the signing key.

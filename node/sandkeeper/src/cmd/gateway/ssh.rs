@@ -30,7 +30,7 @@ pub struct SshArgs {
     pub ssh_listen: Option<SocketAddr>,
     /// Private key file to use as the host key, without a passphrase [default: the cluster's host key]
     #[arg(long, env = "SANDKEEPER_SSH_HOST_KEY_FILE", value_name = "FILE", value_parser = parse::path(), hide_env_values = true, help_heading = "SSH")]
-    ssh_host_key_file: Option<PathBuf>,
+    pub(super) ssh_host_key_file: Option<PathBuf>,
     /// Suspend or stop a new box this long after its last connection has closed [default: 5m]
     #[arg(long, env = "SANDKEEPER_IDLE_TIMEOUT", value_name = "DURATION", value_parser = idle_timeout, hide_env_values = true, help_heading = "SSH")]
     idle_timeout: Option<Duration>,

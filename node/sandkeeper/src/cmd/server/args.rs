@@ -15,9 +15,11 @@ use crate::parse::{self, Entry};
 /// Run a control node
 ///
 /// Settings are taken from flags, then `SANDKEEPER_*` variables, then the settings file, then defaults. The file is
-/// TOML. Its keys are the long flag names with `_` in place of `-`; the logging flags have no keys. `retain_entries`
+/// TOML. Its keys are the long flag names with `_` in place of `-`; --log-format has no key. `retain_entries`
 /// and `retain_bytes` go in the table `[history]`.
-#[derive(Args, Debug)]
+///
+/// SIGHUP reads the file again. It applies `log_level` and the `user_*` limits, and logs the changes that need a restart.
+#[derive(Args, Clone, Debug)]
 #[command(after_help = "Examples:\n  \
     sandkeeper server --name node-1 --data-dir /var/lib/sandkeeper --bootstrap-expect 3 \\\n      \
     --listen-api 0.0.0.0:7600 --listen-peer 0.0.0.0:7601 \\\n      \
@@ -195,6 +197,7 @@ impl ServerArgs {
         file.list(&mut self.join, "join", parse::any);
         file.value(&mut self.bootstrap_expect, "bootstrap_expect", parse::number);
         self.join_token.fill_from(file);
+        self.service.fill_from(file);
         file.list(&mut self.api_servers, "servers", parse::any);
         file.value(&mut self.certificate_ttl, "certificate_ttl", parse::duration);
         file.value(&mut self.history_retain_entries, "history.retain_entries", parse::number);

@@ -18,6 +18,7 @@ pub use self::args::ServerArgs;
 use self::identity::Checker;
 pub(super) use self::identity::new_node_name;
 use self::joining::Joining;
+use super::reload::{Loaded, Reload};
 use super::{service, settings};
 use crate::context::Globals;
 use crate::error::CliError;
@@ -26,6 +27,8 @@ use crate::error::CliError;
 const SHORTEST_LOST_AFTER: Duration = Duration::from_secs(2);
 /// The lower limit of the volume intervals and of the retention.
 const SHORTEST_VOLUME_SETTING: Duration = Duration::from_secs(1);
+/// The keys that a reload applies, beside the log level.
+const RELOADED_KEYS: &[&str] = &["user_create_rate", "user_request_rate", "user_concurrency", "user_streams"];
 
 /// Runs a control node until it receives a signal.
 pub async fn run(mut args: ServerArgs, globals: &Globals) -> Result<(), CliError> {
@@ -34,9 +37,12 @@ pub async fn run(mut args: ServerArgs, globals: &Globals) -> Result<(), CliError
         .resolve(&settings::Origins::default())?
         .start("server", args.name.as_deref().unwrap_or_default())?;
     args.api_servers = globals.servers.iter().map(|server| Some(server.trim().to_owned())).collect();
-    let service_args = args.service.clone();
-    let (config, joining) = resolve(args)?;
-    let token = service::start(&service_args)?;
+    let reload = Reload::listen(args.config.as_deref())?;
+    let (config, joining, loaded) = resolve(args.clone())?;
+    let token = service::start(&loaded.service)?;
+    let limits = config.user_limits.clone();
+    let read = move || resolve(args.clone()).map(|(config, _, loaded)| (config.user_limits.get(), loaded));
+    let _reloads = reload.spawn(loaded, RELOADED_KEYS, read, move |new| limits.set(new));
     let Some(_renewal) = token.run_until_cancelled(joining.start(&config)).await.transpose()? else {
         return Ok(());
     };
@@ -44,7 +50,7 @@ pub async fn run(mut args: ServerArgs, globals: &Globals) -> Result<(), CliError
 }
 
 /// Builds the configuration: flags and variables override the file, which overrides defaults.
-fn resolve(mut args: ServerArgs) -> Result<(Config, Joining), CliError> {
+fn resolve(mut args: ServerArgs) -> Result<(Config, Joining, Loaded), CliError> {
     let origins = settings::read(args.config.take().as_deref(), |file| args.fill_from(file))?;
     let joining = Joining::new(&args, &origins)?;
     let backups = backups::schedule(&args, &origins)?;
@@ -111,7 +117,7 @@ fn resolve(mut args: ServerArgs) -> Result<(Config, Joining), CliError> {
         election,
         lost_after,
         upload_timeout,
-        user_limits,
+        user_limits: config::Reloadable::new(user_limits),
         max_cluster_version: args.max_cluster_version.unwrap_or(config::CLUSTER_VERSION),
         placement: args.placement.unwrap_or_default().strategy(),
         orphan_grace: args.orphan_grace.unwrap_or(config::DEFAULT_ORPHAN_GRACE),
@@ -136,7 +142,7 @@ fn resolve(mut args: ServerArgs) -> Result<(Config, Joining), CliError> {
             config::DEFAULT_VOLUME_GC_INTERVAL,
         )?,
     };
-    Ok((config, joining))
+    Ok((config, joining, Loaded::new(args.service, origins)))
 }
 
 /// Parsed here and not by clap, whose error would repeat a URL that wrongly contains credentials.

@@ -8,7 +8,7 @@ use crate::cli::{Cli, Command};
 fn resolved(line: &[&str]) -> Result<Config, CliError> {
     let cli = Cli::try_parse_from([&["sandkeeper", "server"], line].concat()).unwrap();
     let Command::Server(args) = cli.command else { panic!("not a server") };
-    resolve(args).map(|(config, _)| config)
+    resolve(args).map(|(config, ..)| config)
 }
 
 fn file(text: &str) -> (tempfile::TempDir, String) {
@@ -127,7 +127,7 @@ fn limits_are_read_and_checked() {
     let (_dir, path) =
         file("data_dir = 'd'\nupload_timeout = '5s'\nuser_create_rate = 0\nuser_streams = 3\n");
     let config = resolved(&["--config", &path, "--user-streams", "4", "--user-concurrency", "9"]).unwrap();
-    let limits = config.user_limits;
+    let limits = config.user_limits.get();
     assert_eq!(
         [limits.create_rate, limits.request_rate, limits.concurrency, limits.streams],
         [0, 1_000, 9, 4]

@@ -1,6 +1,7 @@
 //! The keys of a settings file. Values go through the parsers of the flags, so both accept the same spellings.
 
 use std::collections::BTreeMap;
+use std::fmt::Debug;
 use std::path::{Path, PathBuf};
 
 use toml::Spanned;
@@ -15,6 +16,17 @@ const HISTORY: &str = "history";
 
 type Value<'a> = Spanned<DeValue<'a>>;
 
+/// What a settings file has set.
+#[derive(Debug, Default)]
+pub(super) struct Found {
+    /// The file and line of each setting that the file has filled.
+    pub(super) places: BTreeMap<&'static str, String>,
+    /// The parsed values of those settings, as text that is only compared.
+    pub(super) values: BTreeMap<&'static str, String>,
+    /// The same for the keys that a flag or variable overrides.
+    pub(super) overridden: BTreeMap<&'static str, String>,
+}
+
 /// A settings file whose keys are taken one by one. Each method fills a setting that no flag or variable has set.
 pub struct SettingsFile<'a> {
     path: &'a Path,
@@ -24,7 +36,7 @@ pub struct SettingsFile<'a> {
     valid_keys: Vec<&'static str>,
     /// The keys inside tables such as `[labels]`, with the table and whether the value is a string.
     table_keys: Vec<(&'static str, Spanned<String>, bool)>,
-    origins: BTreeMap<&'static str, String>,
+    found: Found,
     /// The error in the earliest line, with its offset in the text.
     error: Option<(usize, String)>,
 }
@@ -42,12 +54,12 @@ impl<'a> SettingsFile<'a> {
             }
         }
         unread.sort_by_key(|(_, value)| value.span().start);
-        let (valid_keys, table_keys, origins, error) = Default::default();
-        Self { path, text, unread, valid_keys, table_keys, origins, error }
+        let (valid_keys, table_keys, found, error) = Default::default();
+        Self { path, text, unread, valid_keys, table_keys, found, error }
     }
 
     /// A string or a number: `cpu = 2` means the same as `cpu = "2"`.
-    pub fn value<T>(
+    pub fn value<T: Debug>(
         &mut self,
         setting: &mut Option<T>,
         key: &'static str,
@@ -89,7 +101,7 @@ impl<'a> SettingsFile<'a> {
     }
 
     /// A list of strings, or one string with commas.
-    pub fn list<T>(
+    pub fn list<T: Debug>(
         &mut self,
         setting: &mut Vec<Entry<T>>,
         key: &'static str,
@@ -127,8 +139,8 @@ impl<'a> SettingsFile<'a> {
         self.fill_list(setting, key, &value, entries);
     }
 
-    /// Where each setting that the file has filled is written, or else the first error in the file.
-    pub(super) fn finish(mut self) -> Result<BTreeMap<&'static str, String>, String> {
+    /// What the file has set, or else the first error in the file.
+    pub(super) fn finish(mut self) -> Result<Found, String> {
         if let Some((key, value)) = std::mem::take(&mut self.unread).first() {
             self.fail(value.span().start, key, &format!("unknown key; {}", self.suggestion(key)));
         }
@@ -145,7 +157,7 @@ impl<'a> SettingsFile<'a> {
                 }
             }
         }
-        self.error.map_or(Ok(self.origins), |(_, error)| Err(error))
+        self.error.map_or(Ok(self.found), |(_, error)| Err(error))
     }
 
     fn suggestion(&self, key: &str) -> String {
@@ -172,7 +184,7 @@ impl<'a> SettingsFile<'a> {
         found.into_iter().next().map(|(_, value)| value)
     }
 
-    fn fill<T>(
+    fn fill<T: Debug>(
         &mut self,
         setting: &mut Option<T>,
         key: &'static str,
@@ -181,18 +193,32 @@ impl<'a> SettingsFile<'a> {
         let Some(value) = self.take(key, key) else { return };
         match convert(self, &value) {
             Err(problem) => self.fail(value.span().start, key, &problem),
-            Ok(_) if setting.is_some() => {}
             Ok(converted) => {
-                *setting = Some(converted);
-                self.origins.insert(key, self.place(value.span().start));
+                self.record(key, &value, &converted, setting.is_some());
+                setting.get_or_insert(converted);
             }
         }
     }
 
-    fn fill_list<T>(&mut self, setting: &mut Vec<T>, key: &'static str, value: &Value, entries: Vec<T>) {
+    fn fill_list<T: Debug>(
+        &mut self,
+        setting: &mut Vec<T>,
+        key: &'static str,
+        value: &Value,
+        entries: Vec<T>,
+    ) {
+        self.record(key, value, &entries, !setting.is_empty());
         if setting.is_empty() {
             *setting = entries;
-            self.origins.insert(key, self.place(value.span().start));
+        }
+    }
+
+    fn record(&mut self, key: &'static str, value: &Value, parsed: &dyn Debug, is_overridden: bool) {
+        if is_overridden {
+            self.found.overridden.insert(key, format!("{parsed:?}"));
+        } else {
+            self.found.values.insert(key, format!("{parsed:?}"));
+            self.found.places.insert(key, self.place(value.span().start));
         }
     }
 

@@ -2,7 +2,6 @@
 
 mod file;
 
-use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::path::Path;
 
@@ -10,6 +9,7 @@ use anyhow::anyhow;
 use sandkeeper_transport::address::{Address, AddressError};
 use toml::de::DeTable;
 
+use self::file::Found;
 pub use self::file::SettingsFile;
 use crate::error::CliError;
 use crate::output::note;
@@ -64,9 +64,9 @@ fn syntax_error(path: &Path, text: &str, error: &toml::de::Error) -> CliError {
     anyhow!("{name}: invalid TOML in line {number}: {problem}\n  {line}").into()
 }
 
-/// The file and line of each setting whose value came from the settings file.
+/// The settings that came from the settings file, each with its line.
 #[derive(Debug, Default)]
-pub struct Origins(BTreeMap<&'static str, String>);
+pub struct Origins(Found);
 
 impl Origins {
     /// A usage error about the setting `key`, which says where it was set.
@@ -90,8 +90,20 @@ impl Origins {
         }
     }
 
+    /// The keys that the file has added, removed or changed since `earlier`. A key may occur twice.
+    pub fn changes(&self, earlier: &Self) -> Vec<&'static str> {
+        let (now, earlier) = (&self.0.values, &earlier.0.values);
+        now.keys().chain(earlier.keys()).copied().filter(|key| now.get(key) != earlier.get(key)).collect()
+    }
+
+    /// The keys that the file has added or changed since `earlier`, but that a flag or variable overrides.
+    pub fn overridden_changes(&self, earlier: &Self) -> Vec<&'static str> {
+        let (now, earlier) = (&self.0.overridden, &earlier.0.overridden);
+        now.keys().copied().filter(|key| now.get(key) != earlier.get(key)).collect()
+    }
+
     fn of(&self, key: &str) -> String {
-        match self.0.get(key) {
+        match self.0.places.get(key) {
             Some(place) => format!("{place}: key `{key}`"),
             None => format!("--{} or SANDKEEPER_{}", key.replace('_', "-"), key.to_uppercase()),
         }
