@@ -51,7 +51,10 @@ impl Starts {
 
 /// Whether calls to this path are traced. Health checks, reflection and the sessions of agents are not.
 pub(crate) fn is_traced(path: &str) -> bool {
-    path.strip_prefix("/sandkeeper.v1.").is_some_and(|method| !method.starts_with("AgentService/"))
+    // Gateways and clients use the last two as health checks.
+    let untraced = ["AgentService/", "AccessService/WhoAmI", "ClusterService/GetStatus"];
+    path.strip_prefix("/sandkeeper.v1.")
+        .is_some_and(|method| !untraced.iter().any(|name| method.starts_with(name)))
 }
 
 /// Names the sandbox that `span` is about.

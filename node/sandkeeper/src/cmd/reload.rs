@@ -13,6 +13,7 @@ use tracing::{error, info, warn};
 
 use super::service::ServiceArgs;
 use super::settings::Origins;
+use super::traces::Traces;
 use crate::error::CliError;
 use crate::{logging, text_file};
 
@@ -35,6 +36,11 @@ impl Loaded {
     /// `service` must have been filled from the file that `origins` describes.
     pub fn new(service: ServiceArgs, origins: Origins) -> Self {
         Self { service, origins, files: BTreeMap::new() }
+    }
+
+    /// The trace settings, which apply only at the start.
+    pub fn traces(&self) -> Result<Traces, CliError> {
+        self.service.traces.resolve(&self.origins)
     }
 
     /// Makes new contents of the file at `path` count as a change of `key`. This blocks.

@@ -11,6 +11,7 @@ use tokio_util::sync::CancellationToken;
 use tracing_subscriber::EnvFilter;
 
 use super::settings::SettingsFile;
+use super::traces::TraceArgs;
 use crate::error::CliError;
 use crate::logging::{self, LogFormat, filter};
 
@@ -34,12 +35,13 @@ pub struct ServiceArgs {
     #[arg(long, hide = true, value_name = "PID")]
     exit_with_parent: Option<i32>,
     #[command(flatten)]
-    pub traces: super::traces::TraceArgs,
+    pub traces: TraceArgs,
 }
 
 impl ServiceArgs {
     /// Takes the unset settings from the settings file.
     pub fn fill_from(&mut self, file: &mut SettingsFile) {
+        self.traces.fill_from(file);
         self.log_level.take_if(|text| filter::is_blank(text));
         file.value(&mut self.log_level, "log_level", |text| {
             filter::parse(text, "invalid filter").map(|_| text.to_owned()).map_err(|error| error.to_string())

@@ -4,6 +4,7 @@ mod collector;
 
 use cluster_tests::{Cluster, ClusterOptions, Security};
 use opentelemetry_proto::tonic::trace::v1::span::SpanKind;
+use sandkeeper_client::v1;
 use serde_json::json;
 use test_ports::Ports;
 
@@ -58,7 +59,10 @@ async fn one_trace_spans_gateway_follower_leader_and_agent() {
     let [tracing, sampling_none, with_dead, with_hung] = [0, 1, 2, 3];
     gateways.servers.clone_from(&cluster.nodes[follower].api);
     gateways.flags[tracing].push(endpoint.clone());
-    gateways.flags[sampling_none].extend([endpoint.clone(), "--trace-sample-ratio=0".to_owned()]);
+    let settings = cluster.folder().join("gateway.toml");
+    let text = format!("otlp_endpoint = 'http://{}'\ntrace_sample_ratio = 0.0\n", collector.address);
+    std::fs::write(&settings, text).unwrap();
+    gateways.flags[sampling_none].push(format!("--config={}", settings.display()));
     gateways.flags[with_dead].push(format!("--otlp-endpoint=http://{}", closed.socket(0)));
     gateways.flags[with_hung].push(endpoint);
     (0..4).for_each(|index| gateways.spawn(index));
@@ -66,6 +70,9 @@ async fn one_trace_spans_gateway_follower_leader_and_agent() {
         gateways.wait_ready(index).await;
     }
 
+    // A node does not let a caller without credentials start a trace.
+    let unknown = cluster.client_with_token("unknown");
+    assert!(unknown.list(v1::ListSandboxesRequest::default()).await.is_err());
     let forced = create(&gateways.http(sampling_none), "forced", &format!("00-{:032}-{:016}-01", 1, 1)).await;
     let http = gateways.http(tracing);
     let declined = create(&http, "declined", &format!("00-{:032}-{:016}-00", 2, 2)).await;
@@ -117,6 +124,11 @@ async fn one_trace_spans_gateway_follower_leader_and_agent() {
     let call = collector.child_of(&root.id, "/GetSandbox").await;
     let served = collector.child_of(&call.id, "/GetSandbox").await;
     assert_eq!((call.failed, served.failed, served.get("rpc.grpc.status_code")), (true, false, "5"));
+
+    let is_node = |span: &&collector::Span| span.get("service.name") == "sandkeeper-server";
+    for span in all.iter().filter(is_node) {
+        assert!(span.get("rpc.method") != "WhoAmI" && span.get("rpc.grpc.status_code") != "16", "{span:#?}");
+    }
 
     // Every process exports in order, so these would have arrived by now.
     let all = format!("{:#?}", collector.spans());

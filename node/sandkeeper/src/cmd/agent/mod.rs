@@ -29,16 +29,13 @@ use crate::parse::Entry;
 
 /// Runs an agent until it receives a signal, or runs the subcommand.
 pub async fn run(mut args: AgentArgs, globals: &Globals) -> Result<(), CliError> {
-    args.service
-        .traces
-        .resolve(&Origins::default())?
-        .start("agent", args.agent_id.as_deref().unwrap_or_default())?;
     if let Some(AgentCommand::Image(args)) = args.command.take() {
         return image::run(args, globals).await;
     }
     let reload = Reload::listen(args.config.as_deref())?;
     let (config, loaded) = resolve(args.clone(), globals)?;
     let token = service::start(&loaded.service)?;
+    loaded.traces()?.start("agent", &config.agent_id)?;
     let globals = globals.clone();
     let _reloads = reload.spawn(loaded, &[], move || resolve(args.clone(), &globals), drop);
     sandkeeper_agent::run(config, token).await.map_err(|error| CliError::Failed(Error::new(error)))
@@ -136,6 +133,7 @@ fn resolve(mut args: AgentArgs, globals: &Globals) -> Result<(AgentConfig, Loade
         listen_http: args.listen_http,
         ..defaults
     };
+    args.service.traces.resolve(&origins)?;
     Ok((config, Loaded::new(args.service, origins)))
 }
 

@@ -52,6 +52,7 @@ pub async fn run(mut args: GatewayArgs, mut globals: Globals) -> Result<(), CliE
     config.https = certificate.is_some() || args.behind_tls_proxy == Some(true);
     config.preview_connections = args.preview_connections;
     let ssh = args.ssh.config(&origins)?;
+    let traces = args.service.traces.resolve(&origins)?;
     let stop = service::start(&args.service)?;
     let read = move || Ok(((), read_again(given.0.clone(), given.1.clone())?));
     let _reloads = reload.spawn(loaded(&args, &globals, origins), &[], read, drop);
@@ -62,10 +63,7 @@ pub async fn run(mut args: GatewayArgs, mut globals: Globals) -> Result<(), CliE
     })?;
     let address = listener.local_addr()?;
     let host = nix::unistd::gethostname().unwrap_or_default();
-    args.service
-        .traces
-        .resolve(&Origins::default())?
-        .start("gateway", &format!("{}:{}", host.display(), address.port()))?;
+    traces.start("gateway", &format!("{}:{}", host.display(), address.port()))?;
     if !config.https && !address.ip().to_canonical().is_loopback() {
         tracing::warn!(
             %address,
@@ -176,6 +174,7 @@ fn read_settings(args: &mut GatewayArgs, globals: &mut Globals) -> Result<Origin
 fn read_again(mut args: GatewayArgs, mut globals: Globals) -> Result<Loaded, CliError> {
     let origins = read_settings(&mut args, &mut globals)?;
     certificate(&args, &origins)?;
+    args.service.traces.resolve(&origins)?;
     if !secret_files(&args, &globals).any(|(_, path)| text_file::is_stream(path)) {
         credentials(&args, &globals, &origins)?;
         args.ssh.config(&origins)?;

@@ -32,14 +32,11 @@ const RELOADED_KEYS: &[&str] = &["user_create_rate", "user_request_rate", "user_
 
 /// Runs a control node until it receives a signal.
 pub async fn run(mut args: ServerArgs, globals: &Globals) -> Result<(), CliError> {
-    args.service
-        .traces
-        .resolve(&settings::Origins::default())?
-        .start("server", args.name.as_deref().unwrap_or_default())?;
     args.api_servers = globals.servers.iter().map(|server| Some(server.trim().to_owned())).collect();
     let reload = Reload::listen(args.config.as_deref())?;
     let (config, joining, loaded) = resolve(args.clone())?;
     let token = service::start(&loaded.service)?;
+    loaded.traces()?.start("server", &config.name)?;
     let limits = config.user_limits.clone();
     let read = move || resolve(args.clone()).map(|(config, _, loaded)| (config.user_limits.get(), loaded));
     let _reloads = reload.spawn(loaded, RELOADED_KEYS, read, move |new| limits.set(new));
@@ -142,6 +139,7 @@ fn resolve(mut args: ServerArgs) -> Result<(Config, Joining, Loaded), CliError> 
             config::DEFAULT_VOLUME_GC_INTERVAL,
         )?,
     };
+    args.service.traces.resolve(&origins)?;
     Ok((config, joining, Loaded::new(args.service, origins)))
 }
 
