@@ -2,7 +2,8 @@
 //! its metrics are then their sums.
 
 use std::fmt;
-use std::path::PathBuf;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock, Weak};
 use std::time::Instant;
@@ -22,8 +23,6 @@ use sandkeeper_volumes::{Inventory, Volumes};
 use tokio::sync::watch;
 
 use crate::capacity::Capacity;
-use crate::config::AgentConfig;
-use crate::error::AgentError;
 
 /// The values of the label `state`.
 pub(crate) const STATES: [&str; 5] = ["starting", "running", "stopping", "exited", "failed"];
@@ -148,15 +147,16 @@ pub(crate) fn report_credentials(credentials: Credentials) {
     *CREDENTIALS.lock() = Some(credentials);
 }
 
-/// Serves the monitoring port of a process with `agents` agents, if `config` has one.
-pub(crate) async fn serve(config: &AgentConfig, agents: usize) -> Result<Option<Endpoint>, AgentError> {
-    let Some(address) = config.listen_http else { return Ok(None) };
-    let process = Process { agents, data_dir: config.data_dir.clone() };
-    Endpoint::start(address, process).await.map(Some).map_err(|error| {
-        AgentError::Config(format!(
-            "cannot listen on {address}: {error}; choose another address with --listen-http"
-        ))
-    })
+/// Serves the monitoring port of a process with `agents` agents, if there is an `address`.
+pub(crate) async fn serve(
+    address: Option<SocketAddr>,
+    data_dir: &Path,
+    agents: usize,
+) -> Result<Option<Endpoint>, String> {
+    let Some(address) = address else { return Ok(None) };
+    let started = Endpoint::start(address, Process { agents, data_dir: data_dir.to_owned() }).await;
+    let advice = "choose another address with --listen-http";
+    started.map(Some).map_err(|error| format!("cannot listen on {address}: {error}; {advice}"))
 }
 
 struct Process {

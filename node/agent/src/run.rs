@@ -28,7 +28,7 @@ async fn serve(config: AgentConfig, token: CancellationToken) -> Result<(), Agen
     validate::check(&config)?;
     let _endpoint = match config.runtime {
         RuntimeConfig::Simulated(_) => None,
-        _ => metrics::serve(&config, 1).await?,
+        _ => metrics::serve(config.listen_http, &config.data_dir, 1).await.map_err(AgentError::Config)?,
     };
     let (exits, exited) = mpsc::channel(EXITS);
     match config.runtime.clone() {

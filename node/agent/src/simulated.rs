@@ -27,7 +27,8 @@ pub async fn run(config: AgentConfig, token: CancellationToken) -> Result<(), Ag
             "running several agents in one process requires the simulated runtime".to_owned(),
         ));
     };
-    let _endpoint = metrics::serve(&config, simulated.count).await?;
+    let endpoint = metrics::serve(config.listen_http, &config.data_dir, simulated.count).await;
+    let _endpoint = endpoint.map_err(AgentError::Config)?;
     let token = token.child_token();
     let Some((control_nodes, _tasks)) = ControlNodes::start(&config, &token).await? else { return Ok(()) };
     let mut agents = JoinSet::new();
