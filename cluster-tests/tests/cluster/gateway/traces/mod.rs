@@ -2,7 +2,7 @@
 
 mod collector;
 
-use cluster_tests::{Cluster, ClusterOptions, Security};
+use cluster_tests::{Cluster, ClusterOptions, Process, Security, eventually};
 use opentelemetry_proto::tonic::trace::v1::span::SpanKind;
 use sandkeeper_client::v1;
 use serde_json::json;
@@ -65,7 +65,10 @@ async fn one_trace_spans_gateway_follower_leader_and_agent() {
     gateways.flags[sampling_none].push(format!("--config={}", settings.display()));
     gateways.flags[with_dead].push(format!("--otlp-endpoint=http://{}", closed.socket(0)));
     gateways.flags[with_hung].push(endpoint);
-    (0..4).for_each(|index| gateways.spawn(index));
+    let mut command = gateways.command(tracing);
+    command.env("OTEL_BSP_SCHEDULE_DELAY", "20");
+    gateways.processes[tracing] = Some(Process::start(command, &cluster.folder().join("g0.log")));
+    (1..4).for_each(|index| gateways.spawn(index));
     for index in 0..4 {
         gateways.wait_ready(index).await;
     }
@@ -78,11 +81,10 @@ async fn one_trace_spans_gateway_follower_leader_and_agent() {
     let declined = create(&http, "declined", &format!("00-{:032}-{:016}-00", 2, 2)).await;
     let traceparent = format!("00-{TRACE}-{CALLER}-01");
     let id = create(&http, "web", &traceparent).await;
+    http.get(&format!("/v1/sandboxes?{SECRET}=1")).await;
     let missing = http.request("GET", "/v1/sandboxes/missing?namespace=default");
     Reply::to(missing.header("traceparent", traceparent.to_uppercase())).await.json(404);
-    http.get(&format!("/v1/sandboxes?{SECRET}=1")).await;
     stop(&mut gateways, sampling_none);
-    stop(&mut gateways, tracing);
 
     let (leader, follower) = (&*cluster.nodes[leader].name, &*cluster.nodes[follower].name);
     let port = format!(":{}", gateways.address(tracing).port());
@@ -118,15 +120,19 @@ async fn one_trace_spans_gateway_follower_leader_and_agent() {
     assert_eq!((spans[7].get("x-tenant"), spans[7].get("region")), ("blue", "north"));
 
     // A malformed traceparent starts a new trace. NOT_FOUND is an error only for the client.
-    let all = collector.spans();
-    let root = all.iter().find(|span| span.get("url.path") == "/v1/sandboxes/missing").unwrap();
+    let root = eventually("the span of the last request arrives", || async {
+        let found =
+            collector.spans().into_iter().find(|span| span.get("url.path") == "/v1/sandboxes/missing");
+        found.ok_or_else(|| "it has not".to_owned())
+    })
+    .await;
     assert!(root.parent.is_empty() && root.trace != TRACE && !root.failed, "{root:#?}");
     let call = collector.child_of(&root.id, "/GetSandbox").await;
     let served = collector.child_of(&call.id, "/GetSandbox").await;
     assert_eq!((call.failed, served.failed, served.get("rpc.grpc.status_code")), (true, false, "5"));
 
     let is_node = |span: &&collector::Span| span.get("service.name") == "sandkeeper-server";
-    for span in all.iter().filter(is_node) {
+    for span in collector.spans().iter().filter(is_node) {
         assert!(span.get("rpc.method") != "WhoAmI" && span.get("rpc.grpc.status_code") != "16", "{span:#?}");
     }
 
