@@ -6,6 +6,8 @@ tests:
   - name: SandkeeperNoQuorum
     interval: 1m
     input_series:
+      - series: up{job="sandkeeper-server", instance="node-1"}
+        values: 1x36
       - series: sandkeeper_raft_has_leader{instance="node-1"}
         values: 1x10 0x25
       - series: sandkeeper_raft_has_leader{instance="node-2"}
@@ -23,6 +25,10 @@ tests:
   - name: SandkeeperQuorumAtRisk
     interval: 1m
     input_series:
+      - series: sandkeeper_raft_has_leader{instance="removed"}
+        values: 0x36
+      - series: sandkeeper_raft_members{instance="removed"}
+        values: 5x36
       - series: sandkeeper_raft_has_leader{instance="node-1"}
         values: 1x36
       - series: sandkeeper_raft_has_leader{instance="node-2"}
@@ -182,6 +188,8 @@ tests:
   - name: SandkeeperRequestTableNearlyFull
     interval: 1m
     input_series:
+      - series: sandkeeper_raft_has_leader{instance="node-1"}
+        values: 1x36
       - series: sandkeeper_requests_remembered{instance="node-1"}
         values: 1000x10 950000x25
     alert_rule_test:
@@ -327,6 +335,12 @@ tests:
   - name: SandkeeperAgentLost
     interval: 1m
     input_series:
+      - series: sandkeeper_raft_has_leader{instance="node-1"}
+        values: 1x36
+      - series: sandkeeper_raft_has_leader{instance="removed"}
+        values: 0x36
+      - series: sandkeeper_agents{instance="removed", status="LOST"}
+        values: 1x36
       - series: sandkeeper_agents{instance="node-1", status="LOST"}
         values: 0x10 1x25
       - series: sandkeeper_agents{instance="node-1", status="READY"}
@@ -459,6 +473,12 @@ tests:
   - name: SandkeeperCapacityLow
     interval: 1m
     input_series:
+      - series: sandkeeper_raft_has_leader{instance="node-1"}
+        values: 1x36
+      - series: sandkeeper_raft_has_leader{instance="removed"}
+        values: 0x36
+      - series: sandkeeper_capacity_free{instance="removed", resource="slots"}
+        values: 90x36
       - series: sandkeeper_capacity_free{instance="node-1", resource="slots"}
         values: 50x10 5x25
       - series: sandkeeper_capacity{instance="node-1", resource="slots"}
@@ -480,6 +500,12 @@ tests:
   - name: SandkeeperTemplateBackingOff
     interval: 1m
     input_series:
+      - series: sandkeeper_raft_has_leader{instance="node-1"}
+        values: 1x36
+      - series: sandkeeper_raft_has_leader{instance="removed"}
+        values: 0x36
+      - series: sandkeeper_templates_backing_off{instance="removed"}
+        values: 1x36
       - series: sandkeeper_templates_backing_off{instance="node-1"}
         values: 0x10 1x25
     alert_rule_test:
@@ -527,8 +553,12 @@ tests:
   - name: SandkeeperVolumesUnsaved
     interval: 1m
     input_series:
-      - series: sandkeeper_volumes_unsaved{instance="node-1"}
+      - series: sandkeeper_raft_has_leader{instance="node-1"}
         values: 1x36
+      - series: sandkeeper_raft_has_leader{instance="removed"}
+        values: 0x36
+      - series: sandkeeper_volume_unsaved_seconds{instance="removed"}
+        values: 900x36
       - series: sandkeeper_volume_unsaved_seconds{instance="node-1"}
         values: 20x10 900x25
     alert_rule_test:
@@ -604,6 +634,8 @@ tests:
   - name: SandkeeperGatewayErrors
     interval: 1m
     input_series:
+      - series: sandkeeper_gateway_requests_total{instance="gateway-1", api="envd", status="502"}
+        values: 0+60x36
       - series: sandkeeper_gateway_requests_total{instance="gateway-1", api="rest", status="200"}
         values: 0+60x10 660+60x25
       - series: sandkeeper_gateway_requests_total{instance="gateway-1", api="preview", status="5xx"}
@@ -710,6 +742,16 @@ tests:
         eval_time: 2m
         exp_alerts:
           - exp_labels: {severity: critical, cluster: a}
+            exp_annotations:
+              summary: The cluster has no leader that a majority follows.
+              runbook: docs/runbooks.md#sandkeepernoquorum
+
+  - name: SandkeeperNoQuorum also fires if no control node is a target
+    alert_rule_test:
+      - alertname: SandkeeperNoQuorum
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: sandkeeper-server}
             exp_annotations:
               summary: The cluster has no leader that a majority follows.
               runbook: docs/runbooks.md#sandkeepernoquorum

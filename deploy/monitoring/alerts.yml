@@ -1,10 +1,13 @@
 # Alert rules for Prometheus. docs/runbooks.md has an entry for each alert, and alerts.test.yml a test.
 # The rules use the job names in prometheus.yml. If one Prometheus scrapes several clusters, label each target with `cluster`.
+# A node that is removed or cut off keeps reporting its last state, so rules about the state use only nodes with a leader.
 groups:
   - name: sandkeeper-quorum
     rules:
       - alert: SandkeeperNoQuorum
-        expr: max by (cluster) (sandkeeper_raft_has_leader or up{job="sandkeeper-server"} * 0) == 0
+        expr: |
+          max by (cluster) (sandkeeper_raft_has_leader or up{job="sandkeeper-server"} * 0) == 0
+          or absent(up{job="sandkeeper-server"})
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -13,8 +16,8 @@ groups:
 
       - alert: SandkeeperQuorumAtRisk
         expr: |
-          sum by (cluster) (sandkeeper_raft_has_leader) == floor(max by (cluster) (sandkeeper_raft_members) / 2) + 1
-          and max by (cluster) (sandkeeper_raft_members) > 2
+          sum by (cluster) (sandkeeper_raft_has_leader)
+          == floor((max by (cluster) (sandkeeper_raft_members and on (job, instance) sandkeeper_raft_has_leader == 1) > 2) / 2) + 1
         for: 15m
         labels: {severity: critical}
         annotations:
@@ -90,7 +93,8 @@ groups:
           runbook: docs/runbooks.md#sandkeepercreatesslow
 
       - alert: SandkeeperRequestTableNearlyFull
-        expr: max by (cluster) (sandkeeper_requests_remembered) > 900000
+        expr: |
+          max by (cluster) (sandkeeper_requests_remembered and on (job, instance) sandkeeper_raft_has_leader == 1) > 900000
         for: 10m
         labels: {severity: warning}
         annotations:
@@ -169,7 +173,8 @@ groups:
   - name: sandkeeper-agents
     rules:
       - alert: SandkeeperAgentLost
-        expr: max by (cluster) (sandkeeper_agents{status="LOST"}) > 0
+        expr: |
+          max by (cluster) (sandkeeper_agents{status="LOST"} and on (job, instance) sandkeeper_raft_has_leader == 1) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -238,8 +243,8 @@ groups:
 
       - alert: SandkeeperCapacityLow
         expr: |
-          max by (cluster, resource) (sandkeeper_capacity_free)
-          / max by (cluster, resource) (sandkeeper_capacity) < 0.1
+          max by (cluster, resource) (sandkeeper_capacity_free and on (job, instance) sandkeeper_raft_has_leader == 1)
+          / max by (cluster, resource) (sandkeeper_capacity and on (job, instance) sandkeeper_raft_has_leader == 1) < 0.1
         for: 15m
         labels: {severity: warning}
         annotations:
@@ -247,7 +252,8 @@ groups:
           runbook: docs/runbooks.md#sandkeepercapacitylow
 
       - alert: SandkeeperTemplateBackingOff
-        expr: max by (cluster) (sandkeeper_templates_backing_off) > 0
+        expr: |
+          max by (cluster) (sandkeeper_templates_backing_off and on (job, instance) sandkeeper_raft_has_leader == 1) > 0
         for: 15m
         labels: {severity: warning}
         annotations:
@@ -276,7 +282,7 @@ groups:
 
       - alert: SandkeeperVolumesUnsaved
         expr: |
-          max by (cluster) (sandkeeper_volumes_unsaved) > 0 and max by (cluster) (sandkeeper_volume_unsaved_seconds) > 600
+          max by (cluster) (sandkeeper_volume_unsaved_seconds and on (job, instance) sandkeeper_raft_has_leader == 1) > 600
         for: 10m
         labels: {severity: warning}
         annotations:
@@ -317,7 +323,9 @@ groups:
 
       - alert: SandkeeperGatewayErrors
         expr: |
-          sum by (cluster, instance) (rate(sandkeeper_gateway_requests_total{api!="preview", status=~"50[0234]"}[5m]))
+          sum by (cluster, instance) (
+            rate(sandkeeper_gateway_requests_total{api!="preview", status=~"50[0234]"}[5m])
+            unless sandkeeper_gateway_requests_total{api="envd", status="502"})
           / sum by (cluster, instance) (rate(sandkeeper_gateway_requests_total{api!~"preview|health"}[5m])) > 0.05
         for: 10m
         labels: {severity: warning}

@@ -65,12 +65,12 @@ impl Drop for CreateTimer<'_> {
 }
 
 fn outcome_of(status: &Status) -> &'static str {
+    let has_reason = |reason: &str| status.get_details_error_info().is_some_and(|info| info.reason == reason);
     match status.code() {
         Code::DeadlineExceeded | Code::Cancelled => "timeout",
         Code::Unavailable | Code::Internal | Code::Unknown | Code::DataLoss => "unavailable",
-        _ if status.get_details_error_info().is_some_and(|info| info.reason == "ROLLED_BACK") => {
-            "rolled_back"
-        }
+        _ if has_reason("OVERLOADED") => "unavailable",
+        _ if has_reason("ROLLED_BACK") => "rolled_back",
         _ => "rejected",
     }
 }

@@ -57,7 +57,7 @@ async fn the_alert_rules_pass_their_unit_tests() {
 /// Starts Prometheus with the example configuration, in which only the targets and intervals are changed.
 fn start_prometheus(monitored: &Monitored, address: &str) -> Process {
     let Monitored { cluster, agent, gateway, .. } = monitored;
-    let mut config = read("prometheus.yml").replace("15s", "500ms");
+    let mut config = read("prometheus.yml").replace("15s", "1s");
     for (index, node) in cluster.nodes.iter().enumerate() {
         config = config.replace(&format!("node-{}.internal:7602", index + 1), &node.http);
     }
@@ -119,7 +119,8 @@ async fn the_metrics_pass_the_lint_and_feed_every_panel_and_rule() {
     let address = ports.socket(0).to_string();
     let _process = start_prometheus(&monitored, &address);
     let prometheus = Http::new(&format!("http://{address}"));
-    eventually("Prometheus scrapes all targets", || has_data(&prometheus, "sum(up) == 5")).await;
+    let all_up = "sum(max_over_time(up[1m])) == 5";
+    eventually("Prometheus scrapes all targets", || has_data(&prometheus, all_up)).await;
 
     let (client, http) = (cluster.client(), gateways.http(0));
     client.create(strong("web")).await.unwrap();

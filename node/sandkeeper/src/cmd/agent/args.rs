@@ -57,7 +57,8 @@ pub struct AgentArgs {
     pub(super) join_token: JoinTokenArgs,
     /// Address to serve /metrics, /healthz and /readyz on, such as 127.0.0.1:7606. It has no authentication [default:
     /// none]
-    #[arg(long, env = "SANDKEEPER_LISTEN_HTTP", value_name = "IP:PORT", value_parser = parse::listen_address, hide_env_values = true)]
+    // SANDKEEPER_LISTEN_HTTP is a control node's, which may share its environment with an agent.
+    #[arg(long, env = "SANDKEEPER_AGENT_LISTEN_HTTP", value_name = "IP:PORT", value_parser = parse::listen_address, hide_env_values = true)]
     pub(super) listen_http: Option<SocketAddr>,
     /// Runtime that runs the sandboxes [default: process]
     #[arg(long, env = "SANDKEEPER_RUNTIME", value_enum, hide_env_values = true)]
