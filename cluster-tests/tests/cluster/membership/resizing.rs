@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use cluster_tests::{Api, Cluster, ClusterOptions, Security, by_id, eventually, get, shell};
+use cluster_tests::{Api, Cluster, Security, by_id, eventually, get, shell};
 use sandkeeper_client::{Client, ClientError, v1};
 use tokio::task::JoinSet;
 
@@ -20,10 +20,7 @@ const PACE: Duration = Duration::from_millis(10);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn from_three_nodes_to_five_and_back_no_request_fails_and_nothing_is_lost() {
-    // A heartbeat times out after one interval, and reads need heartbeats. Tests share busy CPUs.
-    let server_flags = vec!["--heartbeat-ms=250".to_owned()];
-    let mut cluster =
-        Cluster::start_with(ClusterOptions { server_flags, ..options(Security::Secured) }).await;
+    let mut cluster = Cluster::start_with(options(Security::Secured)).await;
     let added = [cluster.prepare_node().await, cluster.prepare_node().await];
     let mut load = Load::start(&cluster);
     load.wait_progress().await;

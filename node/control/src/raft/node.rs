@@ -39,6 +39,7 @@ mod dead_leader;
 pub(super) mod describe;
 mod elections;
 mod hand_over;
+mod heartbeats;
 mod hung_disk;
 pub(super) mod joining;
 pub(super) mod membership;
@@ -235,6 +236,8 @@ impl RaftNode {
         tasks.spawn(async move { cancelled.run_until_cancelled(watched).await });
         let (watched, cancelled) = (elections::run(self.clone(), config.election), cancel.clone());
         tasks.spawn(async move { cancelled.run_until_cancelled(watched).await });
+        let beats = heartbeats::run(self.inner.raft.clone(), config.heartbeat);
+        tasks.spawn(cancel.clone().run_until_cancelled_owned(beats));
         let secure = cancel.clone().run_until_cancelled_owned(self.security().clone().run(replica.clone()));
         let reported = fatal.clone();
         tasks.spawn(async move { secure.await.map(|error| report(&reported, error.to_string())) });
@@ -451,7 +454,8 @@ fn raft_config(config: &Config) -> Result<openraft::Config, StartError> {
     let election_timeout_max = millis(config.election) + 1;
     openraft::Config {
         cluster_name: "sandkeeper".to_owned(),
-        heartbeat_interval: millis(config.heartbeat),
+        // See heartbeats.rs.
+        heartbeat_interval: millis(heartbeats::timeout(config)),
         election_timeout_min: millis(config.election),
         election_timeout_max,
         install_snapshot_timeout: millis(SNAPSHOT_CALL_TIMEOUT),

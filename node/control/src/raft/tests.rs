@@ -8,6 +8,7 @@ mod membership;
 mod million;
 mod replay;
 mod rig;
+mod slow_network;
 mod snapshots;
 mod transfer_target;
 mod types;
