@@ -137,12 +137,15 @@ async fn copy(from: &Path, to: &Path) {
 /// Kills the two followers, and lets the survivor store a create that it can never commit.
 async fn lose_the_quorum(cluster: &mut Cluster) {
     let client = cluster.client_of(&[SURVIVOR]);
-    let stored = client.status().await.unwrap().last_log_index;
+    cluster.make_leader(SURVIVOR).await;
+    // A write proves that the new leader has begun to decide.
+    cluster.cli("quota set -n other --sandboxes 1").await;
     cluster.kill_node(1);
     cluster.kill_node(2);
+    let journal = cluster.nodes[SURVIVOR].data_dir.join("log/journal");
     let appended = eventually("the survivor has stored the create", || async {
-        let last = client.status().await.map_err(|error| error.to_string())?.last_log_index;
-        if last > stored { Ok(()) } else { Err(format!("its log ends at {last}")) }
+        let is_stored = String::from_utf8_lossy(&fs::read(&journal).unwrap()).contains("undecided");
+        if is_stored { Ok(()) } else { Err("it is not in the journal".to_owned()) }
     });
     tokio::select! {
         created = client.create(shell("undecided", "exec sleep 600")) => panic!("without a quorum: {created:?}"),
@@ -167,7 +170,6 @@ async fn the_recovery_page_brings_back_all_that_the_survivor_had() {
     let options =
         ClusterOptions { security: Security::Secured, agents: 1, slots: 5, ..ClusterOptions::default() };
     let mut cluster = Cluster::start_with(options).await;
-    cluster.make_leader(SURVIVOR).await;
     // Some of the state is in a snapshot, and some only in the log.
     let web = runs(&cluster, "web").await;
     let gone = runs(&cluster, "gone").await;
