@@ -75,6 +75,9 @@ async fn run_line(cluster: &mut Cluster, node: usize, home: &Path, session: &[St
         }
         "systemctl start sandkeeper-server" => {
             cluster.start_node(node);
+            if node == SURVIVOR {
+                cluster.wait_leader().await;
+            }
             return String::new();
         }
         "sandkeeper cluster members" => wait_for_three_voters(cluster).await,
