@@ -123,6 +123,11 @@ async fn records(cluster: &Cluster) -> Vec<Value> {
     for line in ["get web", "get db", "quota get -n team", "history gone"] {
         let mut found = json(cluster, line).await;
         found.as_object_mut().unwrap().remove("header");
+        // These change if the agent is marked LOST before it is rehomed.
+        if let Some(Value::Object(sandbox)) = found.get_mut("sandbox") {
+            sandbox.remove("reason");
+            sandbox.remove("revision");
+        }
         records.push(found);
     }
     records
@@ -199,6 +204,9 @@ async fn the_recovery_page_brings_back_all_that_the_survivor_had() {
     let status = cluster.client().status().await.unwrap();
     assert_ne!(status.cluster_id, old_cluster);
     assert!(status.secured && status.restored.is_some_and(|restored| restored.confirmed));
+    for id in [&web, &db] {
+        cluster.wait_phase(id, v1::Phase::Running).await;
+    }
     assert_eq!(records(&cluster).await, before);
     cluster.cli_with_token(&token, "list").await;
     let undecided = json(&cluster, "get undecided").await;
