@@ -28,10 +28,15 @@ const QUEUE: usize = 4;
 type Requests = mpsc::Sender<RaftMessage>;
 type Answer = StreamAppendResult<TypeConfig>;
 
-async fn open(link: &PeerLink) -> Result<(Requests, Streaming<RaftMessage>), RPCError<TypeConfig>> {
+/// Opens a stream. `first` is sent without waiting for the peer to accept the stream, which saves a round trip.
+async fn open(
+    link: &PeerLink,
+    first: Option<RaftMessage>,
+) -> Result<(Requests, Streaming<RaftMessage>), RPCError<TypeConfig>> {
     let (requests, queue) = mpsc::channel(QUEUE);
     let mut client = link.client()?;
-    let opened = timeout(OPEN_TIMEOUT, client.append(ReceiverStream::new(queue))).await;
+    let messages = stream::iter(first).chain(ReceiverStream::new(queue));
+    let opened = timeout(OPEN_TIMEOUT, client.append(messages)).await;
     let answers = opened
         .map_err(|_| link.timed_out(RPCTypes::AppendEntries, OPEN_TIMEOUT))?
         .map_err(|status| link.failed(&status))?;
@@ -57,7 +62,7 @@ pub(super) struct Exchange {
 
 impl Exchange {
     pub(super) async fn open(link: &PeerLink) -> Result<Self, RPCError<TypeConfig>> {
-        let (requests, answers) = open(link).await?;
+        let (requests, answers) = open(link, None).await?;
         Ok(Self { requests, answers })
     }
 
@@ -87,17 +92,19 @@ where
     S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
 {
     let Some(first) = input.next().await else { return Ok(Box::pin(stream::empty())) };
-    let (requests, answers) = open(link).await?;
-    let mut pipeline = Pipeline {
+    let mut owed = Owed::default();
+    let mut waiting = VecDeque::from(owed.ask(first));
+    // A new leader opens one stream for each step of its search for the end of a follower's log.
+    let (requests, answers) = open(link, waiting.pop_front()).await?;
+    let pipeline = Pipeline {
         link: &*link,
         input: Some(input),
         requests: Some(requests),
-        waiting: VecDeque::new(),
+        waiting,
         answers,
-        owed: Owed::default(),
-        stalled_at: Instant::now(),
+        owed,
+        stalled_at: Instant::now() + STALL_TIMEOUT,
     };
-    pipeline.waiting.extend(pipeline.owed.ask(first));
     Ok(Box::pin(stream::unfold(Some(pipeline), |state| async move {
         let mut pipeline = state?;
         match pipeline.next().await? {
