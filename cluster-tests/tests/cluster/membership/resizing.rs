@@ -13,7 +13,7 @@ use super::{options, strong, wait_logged, wait_members};
 
 /// No request may fail within this deadline.
 const DEADLINE: Duration = Duration::from_secs(5);
-/// Each caller connects anew after this many rounds, so that nodes get calls while they join or leave.
+/// Each caller reconnects after this many rounds, so that nodes get calls while they join or leave.
 const ROUNDS_PER_CLIENT: usize = 10;
 /// Limits the load, because other tests share the machine.
 const PACE: Duration = Duration::from_millis(10);
@@ -115,7 +115,7 @@ impl Load {
         load
     }
 
-    /// Waits until every caller has connected anew and made further requests.
+    /// Waits until every caller has reconnected and made further requests.
     async fn wait_progress(&mut self) {
         let Self { callers, rounds, .. } = self;
         let counts = || rounds.iter().map(|rounds| rounds.load(Ordering::Relaxed)).collect::<Vec<_>>();
