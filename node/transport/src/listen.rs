@@ -3,12 +3,16 @@
 use std::io;
 use std::net::SocketAddr;
 
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpSocket};
 use tonic::transport::Server;
 use tonic::transport::server::TcpIncoming;
 
 use crate::dial::Keepalive;
 use crate::resets::{MAX_PENDING_RESETS, MAX_STREAM_ERRORS};
+
+/// How many connections may wait to be accepted. The kernel lowers it to `net.core.somaxconn`. Tokio's default of 128 is
+/// too small for a fleet that reconnects at once: the kernel delays the rest by seconds, and resets some.
+const BACKLOG: u32 = 4_096;
 
 /// What a gRPC server allows each connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,8 +29,13 @@ pub struct Http2Limits {
 ///
 /// # Errors
 /// If the address is in use or not one of this machine.
+#[expect(clippy::unused_async, reason = "the caller chooses the runtime by where it awaits this")]
 pub async fn bind(address: SocketAddr) -> io::Result<TcpListener> {
-    TcpListener::bind(address).await
+    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    // A restarted process can listen while its old connections are in TIME_WAIT.
+    socket.set_reuseaddr(true)?;
+    socket.bind(address)?;
+    socket.listen(BACKLOG)
 }
 
 /// The connections that `listener` accepts, with Nagle's algorithm off.
