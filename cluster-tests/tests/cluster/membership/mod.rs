@@ -2,6 +2,7 @@
 
 mod addresses;
 mod hosts;
+mod joining;
 mod resizing;
 
 use std::collections::BTreeSet;

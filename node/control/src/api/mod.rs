@@ -292,10 +292,10 @@ impl Api {
         }
     }
 
-    /// Returns when this node was removed, or there has been no leader for some time.
+    /// Returns when this node is outside the cluster, or there has been no leader for some time.
     async fn cut_off(&self) {
         tokio::select! {
-            () = self.parts().raft.until_removed() => {}
+            _ = self.parts().raft.until_outside() => {}
             () = self.without_leader() => {}
         }
     }

@@ -18,7 +18,7 @@ pub use forwarder::CommandForwarder;
 use link::Link;
 
 use crate::decider::{Answer, Full, QueueSender, Refusal, Undecided};
-use crate::raft::{REMOVED, RaftNode};
+use crate::raft::RaftNode;
 use crate::storage::space::LowDisks;
 
 /// The first pause before a command that was not decided is tried again: a leader that hands over is followed within milliseconds.
@@ -128,8 +128,8 @@ impl Commands {
         let request = request.into();
         let mut pause = FIRST_PAUSE;
         loop {
-            if self.inner.raft.is_removed() {
-                return Err(SubmitError::Unavailable(REMOVED.into()));
+            if let Some(why) = self.inner.raft.outside() {
+                return Err(SubmitError::Unavailable(why.into()));
             }
             let answer = tokio::select! {
                 () = self.inner.stop.cancelled() => {
@@ -196,7 +196,7 @@ impl Commands {
         tokio::select! {
             biased;
             () = raft.other_leader_than(None) => {}
-            () = raft.until_removed() => return Forwarded::Undecided(REMOVED.into()),
+            why = raft.until_outside() => return Forwarded::Undecided(why.into()),
         }
         // An older leader could not even decode the request. A node that has applied nothing cannot tell.
         let version = raft.replica().look(|view| view.state.cluster_version());

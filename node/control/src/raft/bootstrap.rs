@@ -103,6 +103,10 @@ struct Seen {
 /// # Errors
 /// If it can't come into any; see [`BootstrapError`].
 pub async fn enter(node: &RaftNode, join: &[String]) -> Result<Entered, BootstrapError> {
+    node.while_entering(form_or_join(node, join)).await
+}
+
+async fn form_or_join(node: &RaftNode, join: &[String]) -> Result<Entered, BootstrapError> {
     let expect = node.local().bootstrap_expect;
     let at_start = join_status(node).await?;
     match at_start {
@@ -132,6 +136,10 @@ pub async fn enter(node: &RaftNode, join: &[String]) -> Result<Entered, Bootstra
                 return Ok(Entered::Restarted);
             }
             _ => {}
+        }
+        // While a cluster forms, no other node could serve a request, so this one lets it wait.
+        if !may_form(node, join) || is_missing_from_cluster(node.local(), &seen) {
+            node.begin_joining();
         }
         // Another one each time: one that was removed, or is cut off, can add nobody.
         let inside: Vec<_> = seen.nodes.values().filter(|other| other.initialized).collect();
@@ -197,6 +205,13 @@ fn may_form(node: &RaftNode, join: &[String]) -> bool {
                 || node.inner.looked_up.load(Ordering::Relaxed)
         }
     }
+}
+
+/// Whether another node is in a cluster of which this node is not a member.
+fn is_missing_from_cluster(local: &LocalNode, seen: &Seen) -> bool {
+    seen.nodes
+        .values()
+        .any(|other| !other.member_ids.is_empty() && !other.member_ids.contains(&local.node_id))
 }
 
 /// What a node is by its own log.

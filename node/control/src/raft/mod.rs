@@ -45,7 +45,7 @@ pub(crate) use local_node::readable_version;
 pub use local_node::{LocalNode, OtherCluster};
 pub use node::RaftNode;
 pub use node::membership::MembershipError;
-pub use node::removal::REMOVED;
+pub use node::standing::REMOVED;
 pub use reads::ReadError;
 
 #[doc(hidden)]

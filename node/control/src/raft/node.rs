@@ -47,6 +47,7 @@ mod proposal;
 pub(super) mod removal;
 mod serve_history;
 mod snapshot_trigger;
+pub(super) mod standing;
 mod status;
 mod transfer_target;
 
@@ -126,8 +127,7 @@ pub(super) struct Inner {
     security: NodeSecurity,
     leadership: watch::Receiver<Option<LeaderTerm>>,
     fatal: watch::Sender<Option<String>>,
-    /// See [`removal`].
-    pub(super) removed: watch::Sender<bool>,
+    standing: watch::Sender<standing::Standing>,
     /// Whether a node without a cluster has asked who this one is, which shows that its `--join` leads here.
     pub(super) looked_up: AtomicBool,
     #[cfg(test)]
@@ -197,7 +197,7 @@ impl RaftNode {
             leadership,
             fatal: watch::channel(None).0,
             transfer_target: transfer_target::TransferTarget::new(config.election),
-            removed: watch::Sender::new(false),
+            standing: watch::Sender::default(),
             looked_up: AtomicBool::new(false),
             #[cfg(test)]
             tamper: parking_lot::Mutex::default(),
@@ -359,7 +359,7 @@ impl RaftNode {
     pub async fn read_index(&self, deadline: Instant) -> Result<Arc<View>, ReadError> {
         tokio::select! {
             biased;
-            () = self.until_removed() => Err(ReadError::NoLeader(removal::REMOVED.to_owned())),
+            why = self.until_outside() => Err(ReadError::NoLeader(why.to_owned())),
             view = self.inner.reads.linearizable(deadline) => view,
         }
     }

@@ -15,7 +15,7 @@ use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Status};
 
 use super::RaftNode;
-use super::removal::REMOVED;
+use super::standing::REMOVED;
 use crate::raft::peers::reason;
 use crate::raft_types::{Member, NodeId, TypeConfig};
 

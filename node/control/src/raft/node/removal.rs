@@ -7,6 +7,7 @@ use sandkeeper_proto::internal::DescribeResponse;
 use tokio::time::{Instant, sleep};
 
 use super::RaftNode;
+use super::standing::REMOVED;
 use crate::raft::leadership::metrics;
 use crate::raft::local_node::LocalNode;
 use crate::raft_types::StoredMembership;
@@ -15,22 +16,6 @@ use crate::raft_types::StoredMembership;
 const LOOK: Duration = Duration::from_millis(500);
 /// How long the log of a node that is being added may stand still before the node counts as removed.
 const JOINING_GRACE: Duration = Duration::from_secs(2);
-/// The error message of a removed node.
-pub const REMOVED: &str =
-    "this node was removed from the cluster; stop it, or clear its data directory to let it join again";
-
-impl RaftNode {
-    /// Whether this node was removed from the cluster.
-    pub fn is_removed(&self) -> bool {
-        *self.inner.removed.borrow()
-    }
-
-    /// Returns once this node knows that it was removed. Its state then stops advancing, so waits must end.
-    pub(crate) async fn until_removed(&self) {
-        // The sender lives as long as `self`.
-        let _ = self.inner.removed.subscribe().wait_for(|removed| *removed).await;
-    }
-}
 
 /// Checks periodically, until the future is dropped.
 pub(in crate::raft) async fn watch(node: RaftNode) {
@@ -47,7 +32,7 @@ pub(in crate::raft) async fn watch(node: RaftNode) {
         // A node that is being added may be missing where the change is not applied yet; but then its log grows.
         let was_member = membership.get_node(&node.local().node_id).is_some();
         let removed = missing && (was_member || since.elapsed() >= JOINING_GRACE);
-        if node.inner.removed.send_if_modified(|known| std::mem::replace(known, removed) != removed) {
+        if node.set_removed(removed) {
             if removed {
                 tracing::warn!("{REMOVED}");
             } else {

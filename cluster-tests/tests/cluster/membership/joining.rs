@@ -1,0 +1,65 @@
+//! A node that is joining sends its callers to other nodes.
+
+use cluster_tests::{Cluster, ClusterOptions, Security, by_name, eventually, http_get, refused};
+use nix::sys::signal::Signal;
+use sandkeeper_client::v1;
+use tonic::Code;
+
+use super::{options, strong, wait_logged, wait_members};
+
+const JOINING: &str = "still joining the cluster";
+
+fn signal(cluster: &Cluster, nodes: &[usize], signal: Signal) {
+    for node in nodes {
+        cluster.nodes[*node].process.as_ref().unwrap().signal(signal);
+    }
+}
+
+async fn assert_refuses(cluster: &Cluster, node: usize) {
+    let mut sandboxes = cluster.raw(node).sandboxes();
+    let create = sandboxes.create_sandbox(strong("early")).await;
+    refused("a create", create).is(Code::Unavailable, "UNAVAILABLE").says(JOINING);
+    let get = v1::GetSandboxRequest { r#ref: Some(by_name("early")), ..Default::default() };
+    refused("a read", sandboxes.get_sandbox(get).await).is(Code::Unavailable, "UNAVAILABLE").says(JOINING);
+    let (code, text) = http_get(&cluster.nodes[node].http, "/readyz").await.unwrap();
+    assert!(code == 503 && text.contains(JOINING), "{code}: {text}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_that_reaches_no_member_refuses_requests_until_it_has_joined() {
+    let mut cluster = Cluster::start_with(ClusterOptions { nodes: 1, ..options(Security::Open) }).await;
+    let new = cluster.prepare_node().await;
+    signal(&cluster, &[0], Signal::SIGSTOP);
+    cluster.join_node(new);
+    wait_logged(&cluster, new, &["waiting for a member"]).await;
+    assert_refuses(&cluster, new).await;
+
+    signal(&cluster, &[0], Signal::SIGCONT);
+    wait_members(&cluster).await;
+    cluster.client_of(&[new]).create(strong("late")).await.unwrap();
+}
+
+/// This node could also form a cluster, so only the other nodes' responses show that it is joining.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replaced_founder_refuses_requests_until_it_has_joined() {
+    let mut cluster = Cluster::start_with(options(Security::Open)).await;
+    cluster.make_leader(1).await;
+    cluster.kill_node(0);
+    std::fs::remove_dir_all(&cluster.nodes[0].data_dir).unwrap();
+    cluster.cli("cluster remove n0").await;
+    wait_members(&cluster).await;
+
+    // Without a quorum, the cluster cannot add the node.
+    signal(&cluster, &[1], Signal::SIGSTOP);
+    cluster.start_node(0);
+    eventually("n0 tries to join", || async {
+        let log = cluster.log_of(0);
+        if log.contains("joining the cluster through=n2") { Ok(()) } else { Err(log) }
+    })
+    .await;
+    assert_refuses(&cluster, 0).await;
+
+    signal(&cluster, &[1], Signal::SIGCONT);
+    wait_members(&cluster).await;
+    cluster.client_of(&[0]).create(strong("late")).await.unwrap();
+}
