@@ -1,19 +1,12 @@
 //! A node that is joining sends its callers to other nodes.
 
 use cluster_tests::{Cluster, ClusterOptions, Security, by_name, eventually, http_get, refused};
-use nix::sys::signal::Signal;
 use sandkeeper_client::v1;
 use tonic::Code;
 
 use super::{options, strong, wait_logged, wait_members};
 
 const JOINING: &str = "still joining the cluster";
-
-fn signal(cluster: &Cluster, nodes: &[usize], signal: Signal) {
-    for node in nodes {
-        cluster.nodes[*node].process.as_ref().unwrap().signal(signal);
-    }
-}
 
 async fn assert_refuses(cluster: &Cluster, node: usize) {
     let mut sandboxes = cluster.raw(node).sandboxes();
@@ -29,12 +22,12 @@ async fn assert_refuses(cluster: &Cluster, node: usize) {
 async fn a_node_that_reaches_no_member_refuses_requests_until_it_has_joined() {
     let mut cluster = Cluster::start_with(ClusterOptions { nodes: 1, ..options(Security::Open) }).await;
     let new = cluster.prepare_node().await;
-    signal(&cluster, &[0], Signal::SIGSTOP);
+    cluster.pause_node(0);
     cluster.join_node(new);
     wait_logged(&cluster, new, &["waiting for a member"]).await;
     assert_refuses(&cluster, new).await;
 
-    signal(&cluster, &[0], Signal::SIGCONT);
+    cluster.resume_node(0);
     wait_members(&cluster).await;
     cluster.client_of(&[new]).create(strong("late")).await.unwrap();
 }
@@ -50,16 +43,17 @@ async fn a_replaced_founder_refuses_requests_until_it_has_joined() {
     wait_members(&cluster).await;
 
     // Without a quorum, the cluster cannot add the node.
-    signal(&cluster, &[1], Signal::SIGSTOP);
+    cluster.pause_node(1);
+    let earlier = cluster.log_of(0).len();
     cluster.start_node(0);
     eventually("n0 tries to join", || async {
-        let log = cluster.log_of(0);
+        let log = cluster.log_of(0).split_off(earlier);
         if log.contains("joining the cluster through=n2") { Ok(()) } else { Err(log) }
     })
     .await;
     assert_refuses(&cluster, 0).await;
 
-    signal(&cluster, &[1], Signal::SIGCONT);
+    cluster.resume_node(1);
     wait_members(&cluster).await;
     cluster.client_of(&[0]).create(strong("late")).await.unwrap();
 }

@@ -11,7 +11,6 @@ use futures::{StreamExt, stream};
 use http_body::Frame;
 use http_body_util::StreamBody;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
-use nix::sys::signal::Signal;
 use prost::Message;
 use sandkeeper_client::v1;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -130,11 +129,10 @@ fn connect(count: usize, connection: impl FnMut() -> Raw) -> Vec<Raw> {
 async fn a_burst_of_connections_waits_for_a_paused_node() {
     let target = Target::start(1, Security::Open, "1m").await;
     let node = &target.cluster.nodes[0];
-    let process = node.process.as_ref().unwrap();
-    process.signal(Signal::SIGSTOP);
+    target.cluster.pause_node(0);
     let burst = [&node.api, &node.peer, &node.http].repeat(UPLOADS).into_iter().map(TcpStream::connect);
     let connected = timeout(LONG, futures::future::try_join_all(burst)).await;
-    process.signal(Signal::SIGCONT);
+    target.cluster.resume_node(0);
     let mut sockets = connected.expect("the kernel queues every connection").unwrap();
     let mut last = sockets.pop().unwrap();
     last.write_all(b"GET /healthz HTTP/1.0\r\n\r\n").await.unwrap();
