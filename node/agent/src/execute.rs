@@ -1,14 +1,16 @@
-//! Does what a plan says, thinly: the state's part by [`State::apply`], the outside part here.
+//! Performs the actions of a plan: on the state through [`State::apply`], and on everything else here.
 //!
-//! Only ledger writes are waited for, because what follows rests on them. Runtime calls become tasks whose results come
-//! back through the mailbox; one that fails is tried again until it succeeds, because its sandbox is what the table says
-//! only then, and because one workload must not be able to stop the agent of all others. What goes to control nodes never
-//! waits: a session whose queue is full is closed, and the inventory that its successor is asked for says everything again.
+//! Only ledger writes are awaited, because later actions depend on them. Runtime calls become tasks whose results return
+//! through the mailbox. A failed one is retried until it succeeds: only then does the sandbox match the table, and one
+//! workload must not be able to stop the agent. Sending to a control node never waits: a session whose queue is full is
+//! closed, and the next session begins with a full inventory.
 
 mod create;
 mod job;
 mod meter;
+mod probe;
 mod suspend;
+mod tunnels;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -22,18 +24,17 @@ use tokio_util::task::TaskTracker;
 
 use self::job::Job;
 use self::meter::Meter;
+use self::probe::update_marks;
 use self::suspend::Tracked;
-use crate::boottime::BootTime;
 use crate::error::AgentError;
-use crate::files::FileFault;
 use crate::ledger::{Ledger, LedgerError};
 use crate::mailbox::{Link, Message};
 use crate::plan::{Action, Input, PlanSource, State};
-use crate::readiness::{self, Marks};
+use crate::readiness::Marks;
 use crate::runtime::{Runtime, RuntimeFault};
 use crate::session::AgentStatus;
-use crate::table::{Order, Phase};
-use crate::tunnel::{self, Permits, Purpose, Source};
+use crate::table::Phase;
+use crate::tunnel::Permits;
 use crate::volume_sync::VolumeSync;
 use crate::wire;
 
@@ -54,13 +55,6 @@ async fn retry<F: Future<Output = Result<(), RuntimeFault>>>(
         tracing::error!(sandbox_id, fault = fault.with_causes(), "cannot {what}; retrying in {pause:?}");
         tokio::time::sleep(pause).await;
         pause = (pause * 2).min(LONGEST_PAUSE);
-    }
-}
-
-/// Changes the marks of what has been ready. Without one a sandbox is only probed again by the next agent.
-async fn note(change: impl FnOnce() -> Result<(), FileFault> + Send + 'static) {
-    if let Ok(Err(fault)) = tokio::task::spawn_blocking(change).await {
-        tracing::warn!(%fault, cause = %fault.source, "cannot record which sandboxes have been ready");
     }
 }
 
@@ -224,7 +218,7 @@ impl<R: Runtime> Executor<R> {
                     retry("remove a sandbox", &sandbox_id, || runtime.remove(&sandbox_id, grace)).await;
                     if let Some(marks) = marks {
                         let id = sandbox_id.clone();
-                        note(move || marks.clear(&id)).await;
+                        update_marks(move || marks.clear(&id)).await;
                     }
                     Some(Input::Removed { sandbox_id })
                 });
@@ -380,47 +374,6 @@ impl<R: Runtime> Executor<R> {
         }
     }
 
-    /// Finds out when a sandbox is ready.
-    fn probe(&mut self, order: &Order, until: Option<BootTime>) {
-        let Some(probe) = order.spec.readiness.clone() else { return };
-        let spec = Arc::clone(&order.spec);
-        let (sandbox_id, generation) = (spec.sandbox_id.clone(), spec.generation);
-        let stop = CancellationToken::new();
-        self.probes.insert(sandbox_id.clone(), stop.clone());
-        let (runtime, marks, mailbox) = (Arc::clone(&self.runtime), self.marks.clone(), self.mailbox.clone());
-        self.spawn(async move {
-            let mut reported = String::new();
-            let report = |waits_for: String| {
-                if waits_for != reported {
-                    reported.clone_from(&waits_for);
-                    let waits = Input::Waits { sandbox_id: sandbox_id.clone(), generation, waits_for };
-                    // Only for people: it is not waited for.
-                    let _ = mailbox.try_send(Message::Runtime(waits));
-                }
-            };
-            let attempt = || async {
-                if runtime.runs_workloads() {
-                    readiness::check(&*runtime, &spec, &probe.check).await
-                } else {
-                    Ok(())
-                }
-            };
-            let ready = readiness::wait_until_ready(&probe, until, attempt, report);
-            let result = stop.run_until_cancelled(ready).await?;
-            if result.is_ok() {
-                let id = sandbox_id.clone();
-                note(move || marks.set(&id, generation)).await;
-            }
-            Some(Input::Probed { sandbox_id, generation, result })
-        });
-    }
-
-    fn end_probing(&mut self, sandbox_id: &str) {
-        if let Some(stop) = self.probes.remove(sandbox_id) {
-            stop.cancel();
-        }
-    }
-
     /// Runs a runtime call beside the loop. One that fails again and again ends with the agent.
     fn spawn(&self, call: impl Future<Output = Option<Input>> + Send + 'static) {
         let mailbox = self.mailbox.clone();
@@ -440,60 +393,6 @@ impl<R: Runtime> Executor<R> {
                 () = late => {}
             }
         });
-    }
-
-    fn end_reading(&mut self, sandbox_id: &str) {
-        if let Some(ending) = self.endings.remove(sandbox_id) {
-            ending.cancel();
-        }
-    }
-
-    /// Opens the tunnel that a control node asked for.
-    pub(crate) fn open_tunnel(&mut self, session: u64, request: v1::OpenTunnel) {
-        use v1::open_tunnel::Kind;
-        let Some(link) = self.links.get(&session) else { return };
-        let (server, connections) = (link.server, link.tunnels.clone());
-        let v1::OpenTunnel { tunnel_id, sandbox_id, kind } = request;
-        let in_use = self.use_sandbox(&sandbox_id, kind.as_ref());
-        // The leader bounds its tunnels for jobs. They last long, and must not crowd out those of users.
-        let is_job =
-            matches!(&kind, Some(Kind::Exec(v1::ExecTask { task: Some(v1::exec_task::Task::Job(_)) })));
-        let permit = (!is_job).then(|| self.tunnels.take(&sandbox_id)).transpose();
-        let purpose = match kind {
-            Some(Kind::Logs(logs)) => Purpose::Logs(self.log_source(&sandbox_id), logs),
-            Some(Kind::Exec(v1::ExecTask { task: Some(v1::exec_task::Task::Job(task)) })) => {
-                self.job(&sandbox_id, task).map_or(Purpose::NotRunning, Purpose::Job)
-            }
-            Some(Kind::Exec(task)) => Purpose::of_task(
-                Arc::clone(&self.runtime),
-                self.state.table.get(&sandbox_id),
-                sandbox_id,
-                task,
-            ),
-            None => Purpose::Unknown,
-        };
-        let token = self.token.clone();
-        self.tasks.spawn(async move {
-            let (_held, purpose) = match permit {
-                Ok(permit) => (permit, Ok(purpose)),
-                Err(failure) => (None, Err(failure)),
-            };
-            tunnel::run(server, &connections, tunnel_id, purpose, in_use, token).await;
-        });
-    }
-
-    fn log_source(&mut self, sandbox_id: &str) -> Result<Source, String> {
-        let sandbox = self.state.table.get(sandbox_id).ok_or("the sandbox was not found on its agent")?;
-        let path = self.runtime.log(sandbox_id)?;
-        let ended = match sandbox.phase {
-            Phase::Exited { .. } | Phase::Failed(_) => {
-                let ended = CancellationToken::new();
-                ended.cancel();
-                ended
-            }
-            _ => self.endings.entry(sandbox_id.to_owned()).or_default().clone(),
-        };
-        Ok(Source { path, clock: self.runtime.log_clock(), ended })
     }
 
     /// Waits for runtime calls that are under way, but not for ever.

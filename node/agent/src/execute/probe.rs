@@ -1,0 +1,64 @@
+//! Runs readiness probes, and records their success.
+
+use std::sync::Arc;
+
+use tokio_util::sync::CancellationToken;
+
+use super::Executor;
+use crate::boottime::BootTime;
+use crate::files::FileFault;
+use crate::mailbox::Message;
+use crate::plan::Input;
+use crate::readiness;
+use crate::runtime::Runtime;
+use crate::table::Order;
+
+/// Changes the record of which sandboxes have been ready. After a failure, the next agent only probes them again.
+pub(super) async fn update_marks(change: impl FnOnce() -> Result<(), FileFault> + Send + 'static) {
+    if let Ok(Err(fault)) = tokio::task::spawn_blocking(change).await {
+        tracing::warn!(%fault, cause = %fault.source, "cannot record which sandboxes have been ready");
+    }
+}
+
+impl<R: Runtime> Executor<R> {
+    /// Probes a sandbox until it is ready, the deadline passes, or [`Self::end_probing`] is called.
+    pub(super) fn probe(&mut self, order: &Order, until: Option<BootTime>) {
+        let Some(probe) = order.spec.readiness.clone() else { return };
+        let spec = Arc::clone(&order.spec);
+        let (sandbox_id, generation) = (spec.sandbox_id.clone(), spec.generation);
+        let stop = CancellationToken::new();
+        self.probes.insert(sandbox_id.clone(), stop.clone());
+        let (runtime, marks, mailbox) = (Arc::clone(&self.runtime), self.marks.clone(), self.mailbox.clone());
+        self.spawn(async move {
+            let mut reported = String::new();
+            let report = |waits_for: String| {
+                if waits_for != reported {
+                    reported.clone_from(&waits_for);
+                    let waits = Input::Waits { sandbox_id: sandbox_id.clone(), generation, waits_for };
+                    // This is only informational, so it is dropped if the mailbox is full.
+                    let _ = mailbox.try_send(Message::Runtime(waits));
+                }
+            };
+            let attempt = || async {
+                if runtime.runs_workloads() {
+                    readiness::check(&*runtime, &spec, &probe.check).await
+                } else {
+                    Ok(())
+                }
+            };
+            let ready = readiness::wait_until_ready(&probe, until, attempt, report);
+            let result = stop.run_until_cancelled(ready).await?;
+            if result.is_ok() {
+                let id = sandbox_id.clone();
+                update_marks(move || marks.set(&id, generation)).await;
+            }
+            Some(Input::Probed { sandbox_id, generation, result })
+        });
+    }
+
+    pub(super) fn end_probing(&mut self, sandbox_id: &str) {
+        if let Some(stop) = self.probes.remove(sandbox_id) {
+            stop.cancel();
+        }
+    }
+}

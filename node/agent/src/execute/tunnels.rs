@@ -1,0 +1,68 @@
+//! Opens tunnels for logs, commands and jobs.
+
+use std::sync::Arc;
+
+use sandkeeper_proto::v1;
+use tokio_util::sync::CancellationToken;
+
+use super::Executor;
+use crate::runtime::Runtime;
+use crate::table::Phase;
+use crate::tunnel::{self, Purpose, Source};
+
+impl<R: Runtime> Executor<R> {
+    /// Tells the readers of a sandbox's log that it has ended.
+    pub(super) fn end_reading(&mut self, sandbox_id: &str) {
+        if let Some(ending) = self.endings.remove(sandbox_id) {
+            ending.cancel();
+        }
+    }
+
+    /// Opens the tunnel that a control node asked for.
+    pub(crate) fn open_tunnel(&mut self, session: u64, request: v1::OpenTunnel) {
+        use v1::open_tunnel::Kind;
+        let Some(link) = self.links.get(&session) else { return };
+        let (server, connections) = (link.server, link.tunnels.clone());
+        let v1::OpenTunnel { tunnel_id, sandbox_id, kind } = request;
+        let in_use = self.use_sandbox(&sandbox_id, kind.as_ref());
+        // The leader bounds its tunnels for jobs. They last long, and must not crowd out those of users.
+        let is_job =
+            matches!(&kind, Some(Kind::Exec(v1::ExecTask { task: Some(v1::exec_task::Task::Job(_)) })));
+        let permit = (!is_job).then(|| self.tunnels.take(&sandbox_id)).transpose();
+        let purpose = match kind {
+            Some(Kind::Logs(logs)) => Purpose::Logs(self.log_source(&sandbox_id), logs),
+            Some(Kind::Exec(v1::ExecTask { task: Some(v1::exec_task::Task::Job(task)) })) => {
+                self.job(&sandbox_id, task).map_or(Purpose::NotRunning, Purpose::Job)
+            }
+            Some(Kind::Exec(task)) => Purpose::of_task(
+                Arc::clone(&self.runtime),
+                self.state.table.get(&sandbox_id),
+                sandbox_id,
+                task,
+            ),
+            None => Purpose::Unknown,
+        };
+        let token = self.token.clone();
+        self.tasks.spawn(async move {
+            let (_held, purpose) = match permit {
+                Ok(permit) => (permit, Ok(purpose)),
+                Err(failure) => (None, Err(failure)),
+            };
+            tunnel::run(server, &connections, tunnel_id, purpose, in_use, token).await;
+        });
+    }
+
+    fn log_source(&mut self, sandbox_id: &str) -> Result<Source, String> {
+        let sandbox = self.state.table.get(sandbox_id).ok_or("the sandbox was not found on its agent")?;
+        let path = self.runtime.log(sandbox_id)?;
+        let ended = match sandbox.phase {
+            Phase::Exited { .. } | Phase::Failed(_) => {
+                let ended = CancellationToken::new();
+                ended.cancel();
+                ended
+            }
+            _ => self.endings.entry(sandbox_id.to_owned()).or_default().clone(),
+        };
+        Ok(Source { path, clock: self.runtime.log_clock(), ended })
+    }
+}
