@@ -148,8 +148,8 @@ fn restore_note(status: &v1::GetStatusResponse) -> Option<String> {
         "its agents switch over after `sandkeeper agents rehome`"
     };
     Some(format!(
-        "\nRestored at {} from a backup of cluster {} at revision {}; {agents}. Until you run `sandkeeper cluster \
-         confirm-restore`, unknown sandboxes are not terminated, and sandboxes from the backup are not started or \
+        "\nRestored at {} from cluster {} at revision {}; {agents}. Until you run `sandkeeper cluster \
+         confirm-restore`, unknown sandboxes are not terminated, and restored sandboxes are not started or \
          recovered.",
         human::moment(restored.time),
         restored.from_cluster_id,
