@@ -32,7 +32,7 @@ fn constructors_in(name: &str, module: &[&str]) -> Vec<String> {
 #[test]
 fn only_transport_builds_endpoints_servers_and_listeners() {
     let in_transport = constructors_in("sandkeeper-transport", &[]).join("\n");
-    for expected in ["Endpoint::from", "Server::builder", "TcpListener::bind"] {
+    for expected in ["Endpoint::from", "Server::builder", "TcpSocket::new"] {
         assert!(in_transport.contains(expected), "{expected} is not detected in transport: {in_transport}");
     }
     // The rest of the agent connects to containerd and to sandboxes, which are not part of the cluster's transport.

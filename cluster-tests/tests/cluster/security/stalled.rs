@@ -133,11 +133,12 @@ async fn a_burst_of_connections_waits_for_a_paused_node() {
     let burst = [&node.api, &node.peer, &node.http].repeat(UPLOADS).into_iter().map(TcpStream::connect);
     let connected = timeout(LONG, futures::future::try_join_all(burst)).await;
     target.cluster.resume_node(0);
-    let mut sockets = connected.expect("the kernel queues every connection").unwrap();
+    let mut sockets =
+        connected.expect("the kernel queues every connection, if net.core.somaxconn allows 600").unwrap();
     let mut last = sockets.pop().unwrap();
     last.write_all(b"GET /healthz HTTP/1.0\r\n\r\n").await.unwrap();
     let mut response = String::new();
-    last.read_to_string(&mut response).await.unwrap();
+    timeout(LONG, last.read_to_string(&mut response)).await.unwrap().unwrap();
     assert!(response.starts_with("HTTP/1.0 200"), "{response}");
 }
 
