@@ -25,7 +25,7 @@ use crate::config::DEFAULT_UPLOAD_TIMEOUT;
 use crate::decider::QueueSender;
 use crate::ingress::{Bounds, Counters, Guarded, Ingress, Reserve, share_of_files};
 use crate::metrics::{Metrics, Sources};
-use crate::raft::{REMOVED, RaftNode, ReadError};
+use crate::raft::{RaftNode, ReadError};
 use crate::sessions::Sessions;
 use crate::storage::log::LogStore;
 use crate::wall_clock::wall;
@@ -176,8 +176,8 @@ async fn healthz(Shared(pages): Shared<Pages>) -> (StatusCode, String) {
 
 /// There is a leader, and this node has applied what that leader had when it was asked.
 async fn readyz(Shared(pages): Shared<Pages>) -> (StatusCode, String) {
-    if pages.raft.is_removed() {
-        return (StatusCode::SERVICE_UNAVAILABLE, format!("{REMOVED}\n"));
+    if let Some(why) = pages.raft.outside() {
+        return (StatusCode::SERVICE_UNAVAILABLE, format!("{why}\n"));
     }
     match pages.raft.read_index(Instant::now() + READY_TIMEOUT).await {
         Ok(view) => (StatusCode::OK, format!("ok, at revision {}\n", view.revision())),

@@ -9,6 +9,9 @@ use super::{options, strong, wait_logged, wait_members};
 const JOINING: &str = "still joining the cluster";
 
 async fn assert_refuses(cluster: &Cluster, node: usize) {
+    let add = v1::AddMemberRequest { peer_address: cluster.nodes[node].peer.clone() };
+    let added = cluster.raw(node).cluster().add_member(add).await;
+    refused("a change of members", added).is(Code::Unavailable, "UNAVAILABLE").says(JOINING);
     let mut sandboxes = cluster.raw(node).sandboxes();
     let create = sandboxes.create_sandbox(strong("early")).await;
     refused("a create", create).is(Code::Unavailable, "UNAVAILABLE").says(JOINING);
@@ -19,13 +22,17 @@ async fn assert_refuses(cluster: &Cluster, node: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_reaches_no_member_refuses_requests_until_it_has_joined() {
-    let mut cluster = Cluster::start_with(ClusterOptions { nodes: 1, ..options(Security::Open) }).await;
+async fn a_secured_node_that_reaches_no_member_refuses_requests_until_it_has_joined() {
+    let mut cluster = Cluster::start_with(ClusterOptions { nodes: 1, ..options(Security::Secured) }).await;
+    let token = cluster.create_token("ci", v1::Role::User, "ci").await;
     let new = cluster.prepare_node().await;
     cluster.pause_node(0);
     cluster.join_node(new);
     wait_logged(&cluster, new, &["waiting for a member"]).await;
     assert_refuses(&cluster, new).await;
+    // The node does not know the token yet.
+    let create = cluster.api_with_token(new, &token).raw().sandboxes().create_sandbox(strong("early")).await;
+    refused("a user's create", create).is(Code::Unavailable, "UNAVAILABLE").says(JOINING);
 
     cluster.resume_node(0);
     wait_members(&cluster).await;

@@ -33,6 +33,8 @@ pub(crate) enum Denial {
     Stale,
     /// The same for an `exec` that was admitted, and may have started its command.
     StaleExec,
+    /// The node is outside the cluster, for this reason.
+    Outside(&'static str),
 }
 
 /// See the module. Cheap to clone.
@@ -88,7 +90,7 @@ impl Gate {
         let caller = match caller {
             Some(caller) => caller,
             None if self.confirm(CONFIRM_TIMEOUT).await => self.check(presented, rule)?,
-            None => return Err(Denial::Stale),
+            None => return Err(self.0.raft.outside().map_or(Denial::Stale, Denial::Outside)),
         };
         rule.check(&caller, path).map_err(Denial::Rejected)?;
         Ok(caller)

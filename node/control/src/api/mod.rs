@@ -288,15 +288,15 @@ impl Api {
     async fn unless_cut_off<T>(&self, wait: impl Future<Output = T>) -> Result<T, Status> {
         tokio::select! {
             done = self.unless_stopped(wait) => done,
-            () = self.cut_off() => Err(status::unavailable("this node cannot reach a leader; continue on another node")),
+            why = self.cut_off() => Err(status::unavailable(why)),
         }
     }
 
-    /// Returns when this node is outside the cluster, or there has been no leader for some time.
-    async fn cut_off(&self) {
+    /// Returns the reason when this node is outside the cluster, or there has been no leader for some time.
+    async fn cut_off(&self) -> &'static str {
         tokio::select! {
-            _ = self.parts().raft.until_outside() => {}
-            () = self.without_leader() => {}
+            why = self.parts().raft.until_outside() => why,
+            () = self.without_leader() => "this node cannot reach a leader; continue on another node",
         }
     }
 

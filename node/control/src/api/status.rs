@@ -150,6 +150,7 @@ pub(crate) fn rejected(rejection: &Rejection) -> Status {
 pub(super) fn denied(denial: &Denial) -> Status {
     match denial {
         Denial::Rejected(rejection) => rejected(rejection),
+        Denial::Outside(why) => unavailable(why),
         Denial::StaleExec => {
             let why = "this node cannot reach a quorum to check your credentials, which stops the command";
             Problem::new(Code::Aborted, "EXEC_BROKEN", why).status()

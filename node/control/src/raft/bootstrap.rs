@@ -103,10 +103,6 @@ struct Seen {
 /// # Errors
 /// If it can't come into any; see [`BootstrapError`].
 pub async fn enter(node: &RaftNode, join: &[String]) -> Result<Entered, BootstrapError> {
-    node.while_entering(form_or_join(node, join)).await
-}
-
-async fn form_or_join(node: &RaftNode, join: &[String]) -> Result<Entered, BootstrapError> {
     let expect = node.local().bootstrap_expect;
     let at_start = join_status(node).await?;
     match at_start {
@@ -118,6 +114,7 @@ async fn form_or_join(node: &RaftNode, join: &[String]) -> Result<Entered, Boots
         JoinStatus::New if expect > 1 && join.is_empty() => return Err(BootstrapError::NobodyToAsk(expect)),
         JoinStatus::Between { .. } | JoinStatus::New => {}
     }
+    node.set_joining(expect == 0);
     let (mut progress, mut round) = (Progress::default(), 0);
     loop {
         let now = join_status(node).await?;
@@ -138,9 +135,9 @@ async fn form_or_join(node: &RaftNode, join: &[String]) -> Result<Entered, Boots
             _ => {}
         }
         // While a cluster forms, no other node could serve a request, so this one lets it wait.
-        if !may_form(node, join) || is_missing_from_cluster(node.local(), &seen) {
-            node.begin_joining();
-        }
+        node.set_joining(
+            !may_form(node, join) || seen.nodes.values().any(|other| is_established(node.local(), other)),
+        );
         // Another one each time: one that was removed, or is cut off, can add nobody.
         let inside: Vec<_> = seen.nodes.values().filter(|other| other.initialized).collect();
         let turn = round % inside.len().max(1);
@@ -207,11 +204,9 @@ fn may_form(node: &RaftNode, join: &[String]) -> bool {
     }
 }
 
-/// Whether another node is in a cluster of which this node is not a member.
-fn is_missing_from_cluster(local: &LocalNode, seen: &Seen) -> bool {
-    seen.nodes
-        .values()
-        .any(|other| !other.member_ids.is_empty() && !other.member_ids.contains(&local.node_id))
+/// Whether `other` is in a cluster, and not one that is just being formed with this node.
+fn is_established(local: &LocalNode, other: &DescribeResponse) -> bool {
+    !other.member_ids.is_empty() && (other.membership_index > 0 || !other.member_ids.contains(&local.node_id))
 }
 
 /// What a node is by its own log.
@@ -419,6 +414,22 @@ mod tests {
         let nodes = others.iter().map(|other| (other.node_id, other.clone())).collect();
         let silent = vec![("127.0.0.1:7611".to_owned(), "connection refused".to_owned())];
         Seen { nodes, silent }
+    }
+
+    #[test]
+    fn a_cluster_is_established_unless_it_is_forming_with_this_node() {
+        let established = |membership_index, member_ids: &[u64]| {
+            let other = DescribeResponse {
+                membership_index,
+                member_ids: member_ids.to_vec(),
+                ..described(1, "b", 3)
+            };
+            is_established(&local(), &other)
+        };
+        assert!(!established(0, &[]), "no cluster yet");
+        assert!(!established(0, &[1, 2, 5]), "this node is a founder");
+        assert!(established(0, &[1, 2, 3]), "it was founded without this node");
+        assert!(established(9, &[1, 2, 5]), "this node was added later");
     }
 
     #[test]

@@ -230,6 +230,8 @@ impl RaftNode {
             config.snapshot_log_bytes,
             cancel.clone(),
         ));
+        let (watched, cancelled) = (standing::watch(self.clone()), cancel.clone());
+        tasks.spawn(async move { cancelled.run_until_cancelled(watched).await });
         let (watched, cancelled) = (removal::watch(self.clone()), cancel.clone());
         tasks.spawn(async move { cancelled.run_until_cancelled(watched).await });
         let (watched, cancelled) = (hung_disk::watch(self.clone()), cancel.clone());

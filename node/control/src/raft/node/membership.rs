@@ -15,7 +15,6 @@ use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Status};
 
 use super::RaftNode;
-use super::standing::REMOVED;
 use crate::raft::peers::reason;
 use crate::raft_types::{Member, NodeId, TypeConfig};
 
@@ -228,8 +227,8 @@ impl RaftNode {
     }
 
     async fn pass_on(&self, change: Change, deadline: Instant) -> Attempted {
-        if self.is_removed() {
-            return Err(unavailable(REMOVED).into());
+        if let Some(why) = self.outside() {
+            return Err(unavailable(why).into());
         }
         let (leader, member) = self.leader().ok_or_else(|| in_flux("no leader is known"))?;
         if leader == self.inner.local.node_id {

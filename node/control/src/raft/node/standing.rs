@@ -13,12 +13,14 @@ const JOINING: &str = "this node is still joining the cluster; use another node"
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Standing {
     joining: bool,
+    /// Whether it has applied a membership that contains it.
+    added: bool,
     removed: bool,
 }
 
 impl Standing {
     fn refusal(self) -> Option<&'static str> {
-        if self.removed { Some(REMOVED) } else { self.joining.then_some(JOINING) }
+        if self.removed { Some(REMOVED) } else { (self.joining && !self.added).then_some(JOINING) }
     }
 }
 
@@ -50,30 +52,17 @@ impl RaftNode {
         self.inner.standing.send_if_modified(|now| std::mem::replace(&mut now.removed, removed) != removed)
     }
 
-    /// Records that this node waits to be added to a cluster, unless it has already applied its own addition.
-    pub(in crate::raft) fn begin_joining(&self) {
-        self.set_joining(self.replica().membership().get_node(&self.local().node_id).is_none());
-    }
-
-    /// Runs `entering`, which may call [`Self::begin_joining`]. The node serves again when it has applied its own
-    /// addition, even if it has no vote yet, or when `entering` ends.
-    pub(in crate::raft) async fn while_entering<T>(&self, entering: impl Future<Output = T>) -> T {
-        let (mut memberships, id) = (self.replica().memberships(), self.local().node_id);
-        let added = async {
-            // An error means that the node is stopping.
-            let _ = memberships.wait_for(|applied| applied.get_node(&id).is_some()).await;
-            self.set_joining(false);
-            std::future::pending().await
-        };
-        let entered = tokio::select! {
-            entered = entering => entered,
-            never = added => never,
-        };
-        self.set_joining(false);
-        entered
-    }
-
-    fn set_joining(&self, joining: bool) {
+    /// Records whether this node waits to be added to a cluster. This has no effect once it has applied its addition.
+    pub(in crate::raft) fn set_joining(&self, joining: bool) {
         self.inner.standing.send_if_modified(|now| std::mem::replace(&mut now.joining, joining) != joining);
+    }
+}
+
+/// Lets the node serve once it has applied its own addition, with or without a vote. It has then caught up with what the
+/// cluster had committed at that time.
+pub(super) async fn watch(node: RaftNode) {
+    let (mut memberships, id) = (node.replica().memberships(), node.local().node_id);
+    if memberships.wait_for(|applied| applied.get_node(&id).is_some()).await.is_ok() {
+        node.inner.standing.send_modify(|now| now.added = true);
     }
 }
