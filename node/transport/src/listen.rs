@@ -29,7 +29,6 @@ pub struct Http2Limits {
 ///
 /// # Errors
 /// If the address is in use or not one of this machine.
-#[expect(clippy::unused_async, reason = "the caller chooses the runtime by where it awaits this")]
 pub async fn bind(address: SocketAddr) -> io::Result<TcpListener> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
     // A restarted process can listen while its old connections are in TIME_WAIT.
