@@ -1,6 +1,6 @@
 //! Finds and removes the mounts, loop devices and frozen file systems under a test's directory.
 
-use std::fs;
+use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -72,12 +72,18 @@ impl Leftovers {
 
     /// Thaws, unmounts and detaches everything under `directory`. A device that is in use goes with its last user.
     pub fn clear(directory: &Path) {
-        let found = Self::under(directory);
+        // A thaw can free a device, and another test may then get its number. An open device stays attached to its file,
+        // so the devices are opened first, and then listed again.
+        let open = |LoopDevice { device, .. }| Some((File::open(&device).ok()?, device));
+        let held: Vec<_> = Self::under(directory).loop_devices.into_iter().filter_map(open).collect();
+        let mut found = Self::under(directory);
+        found.loop_devices.retain(|found| held.iter().any(|(_, device)| *device == found.device));
         found.thaw();
-        // A mounted device is only marked for removal. Once it is free, another test may get its number.
+        // This only marks a device for removal when its last user closes it.
         for LoopDevice { device, .. } in &found.loop_devices {
             succeeds(Command::new("losetup").arg("--detach").arg(device));
         }
+        drop(held);
         for Mount { target, .. } in found.mounts.iter().rev() {
             let _ = umount2(target, MntFlags::MNT_DETACH);
             // Removing the mount point also removes the copies of the mount in other namespaces.
