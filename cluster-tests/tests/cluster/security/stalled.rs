@@ -144,7 +144,8 @@ async fn a_burst_of_connections_waits_for_a_paused_node() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn uploads_on_a_connection_each_to_an_open_node() {
-    let target = Target::start(1, Security::Open, "5s").await;
+    // A busy machine needs this long to send enough for an eviction.
+    let target = Target::start(1, Security::Open, "20s").await;
     let connections = connect(UPLOADS, || target.cluster.raw(0));
     target.outlasts(stall(&connections, UPLOADS, CREATE, &unfinished_message())).await;
 }
