@@ -136,6 +136,7 @@ fn signs_of(bug: Bug) -> (&'static [&'static str], &'static [Invariant]) {
         Bug::UnpinnedBeforeUpload => (&["store-outage", "kill-uploading"], &[VolumeData]),
         Bug::CollectSharedPacks => (&["transfer"], &[VolumeData]),
         Bug::AttachNotExclusive => (&["transfer"], &[OneWriter]),
+        Bug::StaleCopyTrusted | Bug::StoreNotChecked => (&["transfer"], &[VolumeData]),
     }
 }
 

@@ -586,6 +586,38 @@ tests:
               summary: A volume went back to its last checkpoint.
               runbook: docs/runbooks.md#sandkeepervolumepinbroken
 
+  - name: SandkeeperVolumeDamaged
+    interval: 1m
+    input_series:
+      - series: sandkeeper_raft_has_leader{instance="node-1"}
+        values: 1x36
+      - series: sandkeeper_volumes_damaged{instance="node-1"}
+        values: 0x10 2x25
+    alert_rule_test:
+      - {alertname: SandkeeperVolumeDamaged, eval_time: 20m, exp_alerts: []}
+      - alertname: SandkeeperVolumeDamaged
+        eval_time: 22m
+        exp_alerts:
+          - exp_labels: {severity: critical}
+            exp_annotations:
+              summary: A checkpoint in the volume store is damaged, and no agent has repaired it.
+              runbook: docs/runbooks.md#sandkeepervolumedamaged
+
+  - name: SandkeeperVolumeVerifyFailing
+    interval: 1m
+    input_series:
+      - series: sandkeeper_volume_verify_errors_total{instance="node-1"}
+        values: 0x10 1+1x45
+    alert_rule_test:
+      - {alertname: SandkeeperVolumeVerifyFailing, eval_time: 30m, exp_alerts: []}
+      - alertname: SandkeeperVolumeVerifyFailing
+        eval_time: 45m
+        exp_alerts:
+          - exp_labels: {severity: warning}
+            exp_annotations:
+              summary: The leader cannot check the volume store for damage.
+              runbook: docs/runbooks.md#sandkeepervolumeverifyfailing
+
   - name: SandkeeperVolumeGcFailing
     interval: 1m
     input_series:

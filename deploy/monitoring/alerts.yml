@@ -296,6 +296,22 @@ groups:
           summary: A volume went back to its last checkpoint.
           runbook: docs/runbooks.md#sandkeepervolumepinbroken
 
+      - alert: SandkeeperVolumeDamaged
+        expr: max by (cluster) (sandkeeper_volumes_damaged and on (job, instance) sandkeeper_raft_has_leader == 1) > 0
+        for: 10m
+        labels: {severity: critical}
+        annotations:
+          summary: A checkpoint in the volume store is damaged, and no agent has repaired it.
+          runbook: docs/runbooks.md#sandkeepervolumedamaged
+
+      - alert: SandkeeperVolumeVerifyFailing
+        expr: sum by (cluster) (increase(sandkeeper_volume_verify_errors_total[10m])) > 0
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: The leader cannot check the volume store for damage.
+          runbook: docs/runbooks.md#sandkeepervolumeverifyfailing
+
       - alert: SandkeeperVolumeGcFailing
         expr: sum by (cluster) (increase(sandkeeper_volume_gc_errors_total[2h])) > 0
         labels: {severity: warning}

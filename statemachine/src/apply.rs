@@ -24,7 +24,7 @@ use crate::state::digest::link;
 use crate::state::{
     Agent, AgentStatus, Cluster, Drain, Hashed, Phase, Restored, Sandbox, SandboxRecord, State, Status,
 };
-use crate::version::{KEPT_SETTINGS_SINCE, TAGGED_FIELDS_SINCE};
+use crate::version::{KEPT_SETTINGS_SINCE, REPAIRS_SINCE, TAGGED_FIELDS_SINCE};
 
 /// What became of an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -115,6 +115,7 @@ impl State {
 
     /// Folds one event that happened at `time`.
     pub(crate) fn apply_event(&mut self, event: &Event, time: Timestamp) {
+        let previous_time = self.last_time;
         self.advance(time);
         let header = &event.header;
         match &event.kind {
@@ -126,7 +127,7 @@ impl State {
             EventKind::ClusterRestored { .. }
             | EventKind::RestoreConfirmed
             | EventKind::ClusterUpgraded { .. }
-            | EventKind::AgentsRehomed { .. } => self.apply_to_cluster(&event.kind, time),
+            | EventKind::AgentsRehomed { .. } => self.apply_to_cluster(&event.kind, time, previous_time),
             EventKind::AgentRegistered(_)
             | EventKind::AgentLost
             | EventKind::AgentReturned
@@ -161,12 +162,13 @@ impl State {
         self.remember_request(event, time);
     }
 
-    fn apply_to_cluster(&mut self, kind: &EventKind, time: Timestamp) {
+    fn apply_to_cluster(&mut self, kind: &EventKind, time: Timestamp, previous_time: Timestamp) {
         let mut cluster = self.cluster.expect("the cluster is created before any other event");
         match kind {
             EventKind::ClusterRestored { cluster_id } => {
                 let (from, revision) = (cluster.id, self.revision - 1);
-                cluster.restored = Some(Restored { from, revision, time, confirmed: false });
+                let backup_time = (cluster.version >= REPAIRS_SINCE).then_some(previous_time);
+                cluster.restored = Some(Restored { from, revision, time, backup_time, confirmed: false });
                 cluster.id = *cluster_id;
                 cluster.predecessor = None;
                 self.release_all_instances();

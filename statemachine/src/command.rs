@@ -18,7 +18,7 @@ use crate::job::{JobInput, JobResult};
 use crate::named_template::{FromTemplate, TemplateAction, TemplateCommand};
 use crate::spec::{FailurePolicy, SandboxSpec};
 use crate::text_map::Labels;
-use crate::version::{BOXES_SINCE, DRAINS_SINCE, JOBS_SINCE, TEMPLATES_SINCE, VOLUMES_SINCE};
+use crate::version::{BOXES_SINCE, DRAINS_SINCE, JOBS_SINCE, REPAIRS_SINCE, TEMPLATES_SINCE, VOLUMES_SINCE};
 use crate::volume::{Fork, SavedMemory, VolumeCommand, VolumeRequests};
 
 /// A command, and who gives it.
@@ -38,6 +38,7 @@ impl Request {
         let of_command = match &self.command {
             // Never forwarded, and recorded without the fields that the cluster's version lacks.
             Command::RegisterAgent(_) => 0,
+            Command::Volume(command) if command.came_with_repairs() => REPAIRS_SINCE,
             Command::Volume(command) if command.names_machine_volume() => BOXES_SINCE,
             Command::DrainAgent { .. } => DRAINS_SINCE.max(version_of_tags(self)),
             Command::StopSandbox { .. }

@@ -20,7 +20,7 @@ use crate::network::Connection;
 use crate::spec::{FailurePolicy, SandboxSpec};
 use crate::template::Template;
 use crate::text_map::{Labels, TextMap};
-use crate::version::{BOXES_SINCE, DRAINS_SINCE, JOBS_SINCE, TEMPLATES_SINCE, VOLUMES_SINCE};
+use crate::version::{BOXES_SINCE, DRAINS_SINCE, JOBS_SINCE, REPAIRS_SINCE, TEMPLATES_SINCE, VOLUMES_SINCE};
 use crate::volume::{SnapshotEvent, VolumeEvent, VolumeSubject};
 
 /// One fact. Its revision and time follow from its place in the entry.
@@ -297,6 +297,10 @@ impl EventKind {
                 *cluster_version
             }
             Self::SandboxSaved { .. } | Self::SandboxResuming => BOXES_SINCE,
+            Self::Volume(event) if matches!(**event, VolumeEvent::HeadChanged(_)) => REPAIRS_SINCE,
+            Self::VolumeSnapshot(event) if matches!(**event, SnapshotEvent::CheckpointChanged(_)) => {
+                REPAIRS_SINCE
+            }
             Self::Volume(event)
                 if matches!(
                     **event,

@@ -92,18 +92,18 @@ pub use state::digest::{DIGEST_FORM, RecordSum, chain};
 pub use state::{
     Agent, AgentStatus, BatchSandbox, Cluster, CopyVerdict, DiskCapacity, Drain, FleetCapacity, Hashed, Held,
     Impossible, Job, JobProgress, JobQueue, MemorySnapshot, NameIndex, NamedTemplate, Phase, Pin, PoolStatus,
-    RememberedBatch, RequestKey, RequestRecord, RequestResult, Restored, Sandbox, SandboxRecord, State,
-    Status, StreamAnswer, StreamClient, Suspension, TOGETHER_NANOS, Volume, VolumeKey, VolumeSnapshot,
+    Reference, RememberedBatch, RequestKey, RequestRecord, RequestResult, Restored, Sandbox, SandboxRecord,
+    State, Status, StreamAnswer, StreamClient, Suspension, TOGETHER_NANOS, Volume, VolumeKey, VolumeSnapshot,
 };
 pub use template::{Shape, Template, TemplateOrigin, TemplateStart};
 pub use text_map::{Labels, TextMap};
 pub use unknown::{Adoptable, Origin, UnknownByAgent, UnknownSandbox};
 pub use version::{
-    BOXES_SINCE, CLUSTER_VERSION, JOBS_SINCE, KEPT_SETTINGS_SINCE, SECURITY_SINCE, TAGGED_FIELDS_SINCE,
-    TEMPLATES_SINCE, VOLUMES_SINCE,
+    BOXES_SINCE, CLUSTER_VERSION, JOBS_SINCE, KEPT_SETTINGS_SINCE, REPAIRS_SINCE, SECURITY_SINCE,
+    TAGGED_FIELDS_SINCE, TEMPLATES_SINCE, VOLUMES_SINCE,
 };
 pub use volume::{
-    Checkpoint, CheckpointOffer, Fork, ForkMemory, HOME_PATH, LocalCopy, Mount, MountRequest, OwnedVolume,
-    SavedMemory, SnapshotEvent, SnapshotName, SnapshotOrigin, VolumeCommand, VolumeEvent, VolumeId,
-    VolumeKind, VolumeName, VolumeRequests, VolumeSubject,
+    Checkpoint, CheckpointChange, CheckpointOffer, CopyFault, Damage, FaultKind, Fork, ForkMemory, HOME_PATH,
+    LocalCopy, Mount, MountRequest, OwnedVolume, SavedMemory, SnapshotEvent, SnapshotName, SnapshotOrigin,
+    VolumeCommand, VolumeEvent, VolumeId, VolumeKind, VolumeName, VolumeRequests, VolumeSubject,
 };

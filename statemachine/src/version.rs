@@ -4,7 +4,7 @@
 //! version is proposed or forwarded, so old and new nodes can run side by side.
 
 /// The newest cluster version that this program reads. A new cluster starts with it.
-pub const CLUSTER_VERSION: u32 = 10;
+pub const CLUSTER_VERSION: u32 = 11;
 
 /// The first version that has drains.
 pub(crate) const DRAINS_SINCE: u32 = 2;
@@ -29,3 +29,6 @@ pub const JOBS_SINCE: u32 = 9;
 
 /// The first version that has virtual machines with volumes, SSH keys, and creates from another namespace's template.
 pub const BOXES_SINCE: u32 = 10;
+
+/// The first version that records damaged checkpoints and their repairs, and unusable copies of volumes.
+pub const REPAIRS_SINCE: u32 = 11;

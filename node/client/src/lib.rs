@@ -50,6 +50,7 @@ mod metadata;
 mod size;
 mod stubs;
 mod tls;
+mod volume_results;
 mod watch;
 
 #[cfg(test)]
@@ -70,4 +71,5 @@ pub use sandkeeper_proto::v1;
 pub use sandkeeper_transport::tls::Dialer;
 pub use size::parse_size;
 pub use tonic::Code;
+pub use volume_results::VolumeResultStream;
 pub use watch::Watch;

@@ -49,6 +49,8 @@ pub const DEFAULT_CHECKPOINT_INTERVAL: Duration = Duration::from_secs(60);
 pub const DEFAULT_VOLUME_RETENTION: Duration = Duration::from_hours(7 * 24);
 /// How often the leader collects garbage in the volume store. Each run lists all of the cluster's objects.
 pub const DEFAULT_VOLUME_GC_INTERVAL: Duration = Duration::from_hours(1);
+/// The time in which the leader reads all data in the volume store once, to find corrupt objects.
+pub const DEFAULT_VOLUME_SCRUB_PERIOD: Duration = Duration::from_hours(30 * 24);
 /// How long a client may take to send one request message. The largest needs a link of 20 kB/s.
 pub const DEFAULT_UPLOAD_TIMEOUT: Duration = Duration::from_mins(1);
 /// The time between scheduled backups. This bounds the changes that are lost with all control nodes.
@@ -175,6 +177,8 @@ pub struct Config {
     pub volume_retention: Duration,
     /// See [`DEFAULT_VOLUME_GC_INTERVAL`].
     pub volume_gc_interval: Duration,
+    /// See [`DEFAULT_VOLUME_SCRUB_PERIOD`]. Zero: the leader reads only manifests.
+    pub volume_scrub_period: Duration,
     /// The backups that this node takes when it leads. `None` takes none.
     pub backups: Option<BackupSchedule>,
     /// The directory with this node's certificates. A new node that has one is secured.
@@ -219,6 +223,7 @@ impl Config {
             checkpoint_interval: DEFAULT_CHECKPOINT_INTERVAL,
             volume_retention: DEFAULT_VOLUME_RETENTION,
             volume_gc_interval: DEFAULT_VOLUME_GC_INTERVAL,
+            volume_scrub_period: DEFAULT_VOLUME_SCRUB_PERIOD,
             backups: None,
             tls_dir: None,
             secrets_key_file: None,

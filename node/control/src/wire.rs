@@ -7,6 +7,7 @@ use sandkeeper_proto::v1::{self, probe::Check as WireCheck};
 use sandkeeper_statemachine::{
     Check, Checkpoint, Connection, InvalidName, NetworkMode, Probe, Resources, SandboxOptions, VolumeKind,
 };
+use sandkeeper_store::CheckpointRef;
 
 pub(crate) const NANOS_PER_SECOND: i64 = 1_000_000_000;
 
@@ -82,6 +83,11 @@ pub(crate) fn volume_kind(kind: VolumeKind) -> v1::VolumeKind {
         VolumeKind::Disk => v1::VolumeKind::Disk,
         VolumeKind::Machine => v1::VolumeKind::Machine,
     }
+}
+
+/// How the store names a checkpoint.
+pub(crate) fn stored(checkpoint: &Checkpoint) -> CheckpointRef {
+    CheckpointRef { name: checkpoint.name.clone(), digest: checkpoint.digest.clone() }
 }
 
 /// Encodes a checkpoint.

@@ -60,6 +60,8 @@ bugs! {
     UnpinnedBeforeUpload "unpinned-before-upload" "A volume is unpinned when its sandbox is gone, before its final checkpoint is recorded."
     CollectSharedPacks "collect-shared-packs" "Garbage collection keeps only the packs that a referenced checkpoint wrote itself."
     AttachNotExclusive "attach-not-exclusive" "A volume that is attached to one sandbox can be attached to another."
+    StaleCopyTrusted "stale-copy-trusted" "An agent uses its copy of a pinned volume, whatever checkpoint it descends from."
+    StoreNotChecked "store-not-checked" "Checkpoints and evictions rely on objects in the store without checking them."
 }
 
 impl std::str::FromStr for Bug {

@@ -97,6 +97,8 @@ named!(
     UnpinVolumeResponse,
     UpdateTemplateResponse,
     VerifyResponse,
+    VolumeResults,
+    RevertVolumeResponse,
     VolumeSnapshot,
     WaitSandboxResponse,
     WhoAmIResponse,

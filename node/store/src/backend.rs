@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use object_store::path::Path;
-use object_store::{GetOptions, GetResultPayload, ObjectStore, ObjectStoreExt};
+use object_store::{GetOptions, GetResultPayload, ObjectMeta, ObjectStore, ObjectStoreExt};
 use tokio::fs::File;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
@@ -118,20 +118,28 @@ impl Backend {
     }
 
     pub async fn exists(&self, name: &str) -> Result<bool, Error> {
+        Ok(self.size(name).await?.is_some())
+    }
+
+    /// `None` if the object does not exist.
+    pub async fn size(&self, name: &str) -> Result<Option<u64>, Error> {
         match self.read(name, 0, self.client.head(&Path::from(name))).await {
-            Ok(_) => Ok(true),
-            Err(Error::Missing { .. }) => Ok(false),
+            Ok(object) => Ok(Some(object.size)),
+            Err(Error::Missing { .. }) => Ok(None),
             Err(error) => Err(error),
         }
     }
 
     /// Calls `visit` with the name and size of each object below `prefix`.
     pub async fn list(&self, prefix: &str, mut visit: impl FnMut(&str, u64)) -> Result<(), Error> {
+        self.list_metadata(prefix, |object| visit(object.location.as_ref(), object.size)).await
+    }
+
+    pub async fn list_metadata(&self, prefix: &str, mut visit: impl FnMut(ObjectMeta)) -> Result<(), Error> {
         self.require_root().await?;
         let mut objects = self.client.list(Some(&Path::from(prefix)));
         while let Some(object) = self.within_deadline(0, objects.next()).await? {
-            let object = object.map_err(|error| self.failed("list", prefix, &error))?;
-            visit(object.location.as_ref(), object.size);
+            visit(object.map_err(|error| self.failed("list", prefix, &error))?);
         }
         Ok(())
     }

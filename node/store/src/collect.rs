@@ -30,7 +30,7 @@ const CONCURRENT_MANIFESTS: usize = 4;
 /// What garbage collection must keep.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Roots {
-    /// The checkpoints in use. Those of other clusters are ignored.
+    /// The checkpoints in use. For those of other clusters, the copies that [`Store::adopt`] makes are kept.
     pub checkpoints: Vec<CheckpointRef>,
     /// For each owner, the first sequence number that may still be recorded. Its objects with that number or a
     /// higher one are kept.
@@ -43,7 +43,7 @@ impl Roots {
     }
 }
 
-/// The result of a run of garbage collection. It counts manifests and packs.
+/// The result of a run of garbage collection. It counts manifests, labels and packs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Collection {
@@ -132,17 +132,17 @@ impl Store {
         checkpoints.sort_unstable();
         checkpoints.dedup();
         let read = |checkpoint: CheckpointRef| async move {
-            match locate(&checkpoint)? {
-                (writer, id) if writer == cluster => {
-                    Ok(Some((id, self.read_manifest(&checkpoint).await?.packs)))
-                }
-                _ => Ok::<_, Error>(None),
+            let (writer, id) = locate(&checkpoint)?;
+            match self.read_manifest(&checkpoint).await {
+                Err(error) if error.is_damage() && writer != cluster => Ok::<_, Error>(None),
+                manifest => Ok(Some((id, manifest?.packs))),
             }
         };
         let mut manifests = pin!(stream::iter(checkpoints).map(read).buffer_unordered(CONCURRENT_MANIFESTS));
         while let Some(manifest) = manifests.try_next().await? {
             let Some((id, packs)) = manifest else { continue };
             objects.remove(&id);
+            objects.remove(&id.label());
             for pack in packs {
                 let shared = (pack.id.owner, pack.id.sequence) != (id.owner, id.sequence);
                 if !(shared && planted(Bug::CollectSharedPacks)) {

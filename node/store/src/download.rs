@@ -45,12 +45,24 @@ impl Store {
         base: Option<&Path>,
         progress: &Progress,
     ) -> Result<Checkpoint, Error> {
+        self.assemble(checkpoint, destination, base.as_slice(), progress).await
+    }
+
+    /// Like [`Self::download`], with any number of bases. It succeeds with a damaged checkpoint if they have the
+    /// damaged blocks.
+    pub async fn assemble(
+        &self,
+        checkpoint: &CheckpointRef,
+        destination: &Path,
+        bases: &[&Path],
+        progress: &Progress,
+    ) -> Result<Checkpoint, Error> {
         let mut manifest = self.read_manifest(checkpoint).await?;
         let described = summary(checkpoint.clone(), &manifest, 0);
         progress.start(described.data_bytes);
         let path = destination.to_owned();
         let image = Arc::new(blocking(move || Image::create_unnamed(&path, described.size)).await?);
-        if let Some(base) = base {
+        for base in bases {
             manifest.blocks = reuse(base, &manifest, &image, progress).await?;
         }
         self.fetch(checkpoint, manifest, Some(&image), progress).await?;

@@ -10,12 +10,12 @@
 //!
 //! [`BackupStore`] keeps backups of the cluster state in the same kinds of store.
 
+mod adopt;
 mod backend;
 mod backups;
 mod buffers;
 mod checkpoint;
 mod collect;
-mod completeness;
 mod connect;
 mod directory;
 mod download;
@@ -23,24 +23,31 @@ mod envelope;
 mod error;
 mod garbage;
 mod image;
+mod label;
 mod manifest;
 mod marker;
 mod names;
 mod packer;
 mod progress;
 mod republish;
+mod search;
 mod store;
 mod store_url;
 #[cfg(test)]
 mod tests;
 mod upload;
+mod verify;
 
 pub use backups::{BackupId, BackupStore, BackupStoreError};
 pub use checkpoint::{Checkpoint, CheckpointRef, Target};
 pub use collect::{Collection, Roots};
 pub use error::Error;
+pub use label::Label;
 pub use manifest::MAX_IMAGE_BYTES;
+pub use names::is_stored_by;
 pub use progress::Progress;
+pub use search::Found;
 pub use store::Store;
 pub use store_url::{InvalidUrl, StoreUrl};
 pub use upload::Upload;
+pub use verify::Verifier;

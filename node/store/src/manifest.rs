@@ -114,6 +114,18 @@ impl Manifest {
         live
     }
 
+    /// For each pack, the blocks that this manifest uses, by ascending offset.
+    pub fn blocks_by_pack(&self) -> Vec<Vec<Block>> {
+        let mut by_pack = vec![Vec::new(); self.packs.len()];
+        for block in &self.blocks {
+            by_pack[block.pack as usize].push(*block);
+        }
+        for blocks in &mut by_pack {
+            blocks.sort_by_key(|block| block.offset);
+        }
+        by_pack
+    }
+
     /// Removes the packs that no block uses.
     pub fn drop_unused_packs(&mut self) {
         let old = std::mem::take(&mut self.packs);

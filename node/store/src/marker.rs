@@ -15,8 +15,15 @@ const MAX_BYTES: usize = 4 << 10;
 impl Store {
     /// Marks this store as the one that the cluster knows as `recorded_url`, unless it is marked already.
     pub async fn mark(&self, cluster: Uuid, recorded_url: &str) -> Result<(), Error> {
-        let name = marker(cluster, recorded_url);
-        if self.backend.exists(&name).await? { Ok(()) } else { self.backend.put(&name, []).await }
+        if self.is_marked(cluster, recorded_url).await? {
+            return Ok(());
+        }
+        self.backend.put(&marker(cluster, recorded_url), []).await
+    }
+
+    /// Whether [`Self::mark`] has marked this store with the same arguments.
+    pub async fn is_marked(&self, cluster: Uuid, recorded_url: &str) -> Result<bool, Error> {
+        self.backend.exists(&marker(cluster, recorded_url)).await
     }
 
     /// Fails with [`Error::Unavailable`] unless [`Self::mark`] has marked this store with the same arguments.

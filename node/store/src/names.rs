@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! clusters/<cluster>/volumes/<owner>/<sequence>-<random>/manifest
+//! clusters/<cluster>/volumes/<owner>/<sequence>-<random>/label
 //! clusters/<cluster>/volumes/<owner>/<sequence>-<random>/<random>.pack
 //! clusters/<cluster>/garbage/<Unix milliseconds>-<random>
 //! clusters/<cluster>/markers/<hash of the recorded URL>
@@ -18,7 +19,10 @@ use uuid::Uuid;
 
 use crate::checkpoint::{CheckpointRef, Target};
 
-/// The name of a manifest or pack, without its cluster. Stored formats use this type, so they cannot refer to the
+/// The pack number that stands for a label.
+const LABEL: NonZeroU64 = NonZeroU64::MAX;
+
+/// The name of a manifest, label or pack, without its cluster. Stored formats use this type, so they cannot refer to the
 /// objects of another cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct ObjectId {
@@ -41,10 +45,23 @@ impl ObjectId {
         Self { pack: Some(random()), ..self }
     }
 
+    /// The label beside this object.
+    pub fn label(self) -> Self {
+        Self { pack: Some(LABEL), ..self }
+    }
+
+    /// The directory of the attempt that wrote this object.
+    pub fn directory(self, cluster: Uuid) -> String {
+        format!("{}/{}/{}-{:016x}", volumes_prefix(cluster), self.owner, self.sequence, self.attempt)
+    }
+
     pub fn name(self, cluster: Uuid) -> String {
-        let Self { owner, sequence, attempt, pack } = self;
-        let file = pack.map_or_else(|| "manifest".to_owned(), |pack| format!("{pack:016x}.pack"));
-        format!("{}/{owner}/{sequence}-{attempt:016x}/{file}", volumes_prefix(cluster))
+        let directory = self.directory(cluster);
+        match self.pack {
+            None => format!("{directory}/manifest"),
+            Some(LABEL) => format!("{directory}/label"),
+            Some(pack) => format!("{directory}/{pack:016x}.pack"),
+        }
     }
 
     /// Returns the cluster and the object that `name` denotes.
@@ -56,7 +73,7 @@ impl ObjectId {
         let (sequence, attempt) = parse_numbered(upload)?;
         let pack = match file.strip_suffix(".pack") {
             Some(pack) => NonZeroU64::new(u64::from_str_radix(pack, 16).ok()?),
-            None => None,
+            None => (file == "label").then_some(LABEL),
         };
         let (cluster, id) =
             (cluster.parse().ok()?, Self { owner: owner.parse().ok()?, sequence, attempt, pack });
@@ -70,6 +87,13 @@ impl CheckpointRef {
         let (cluster, ObjectId { owner, sequence, pack, .. }) = ObjectId::parse(&self.name)?;
         pack.is_none().then_some(Target { cluster, owner, sequence })
     }
+}
+
+/// Whether `name` is that of an object under this cluster's id.
+pub fn is_stored_by(cluster: Uuid, name: &str) -> bool {
+    let mut id = Uuid::encode_buffer();
+    let id = cluster.hyphenated().encode_lower(&mut id);
+    name.strip_prefix("clusters/").is_some_and(|rest| rest.starts_with(&*id))
 }
 
 /// The name of a garbage list, without its cluster. Lists sort by date.

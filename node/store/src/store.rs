@@ -4,6 +4,7 @@
 use std::fmt;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use uuid::Uuid;
 
 use crate::backend::Backend;
@@ -86,6 +87,14 @@ impl Store {
     }
 
     pub(crate) async fn read_manifest(&self, checkpoint: &CheckpointRef) -> Result<Manifest, Error> {
+        Ok(self.read_encoded_manifest(checkpoint).await?.0)
+    }
+
+    /// The verified manifest, and its stored bytes.
+    pub(crate) async fn read_encoded_manifest(
+        &self,
+        checkpoint: &CheckpointRef,
+    ) -> Result<(Manifest, Bytes), Error> {
         locate(checkpoint)?;
         let bytes = self.backend.get(&checkpoint.name, envelope::MAX_BYTES).await?;
         let CheckpointRef { name, digest } = checkpoint.clone();
@@ -93,7 +102,7 @@ impl Store {
             if !blake3::hash(&bytes).to_hex().eq_ignore_ascii_case(&digest) {
                 return Err(Error::damaged(&name, "its digest differs from the recorded one"));
             }
-            Manifest::decode(&bytes).map_err(|reason| Error::damaged(&name, reason))
+            Ok((Manifest::decode(&bytes).map_err(|reason| Error::damaged(&name, reason))?, bytes))
         })
         .await
     }

@@ -7,17 +7,20 @@ use std::pin::pin;
 use std::sync::Arc;
 
 use futures::{TryStreamExt, stream};
+use sandkeeper_failpoints::{Bug, planted};
 use tracing::warn;
 
 use crate::checkpoint::{Checkpoint, CheckpointRef, Target};
 use crate::error::{Error, blocking};
 use crate::image::{Allocation, Image};
+use crate::label::Label;
 use crate::manifest::{Block, Geometry, Manifest, Pack};
 use crate::names::ObjectId;
 use crate::packer::{Packer, Step};
 use crate::progress::Progress;
 use crate::store::{Store, locate};
 use crate::store_url::StoreUrl;
+use crate::verify::Verifier;
 
 /// The most packs that one upload fills or sends at a time.
 const CONCURRENT_PACKS: usize = 4;
@@ -33,6 +36,9 @@ pub struct Upload {
     image: PathBuf,
     parent: Option<CheckpointRef>,
     changed: Option<Vec<Range<u64>>>,
+    label: Option<Label>,
+    reads_parent: bool,
+    parent_damage: Option<String>,
     sent: Sent,
 }
 
@@ -54,7 +60,32 @@ impl Upload {
     /// Prepares the upload of `image`, which must not change while this value is in use. `parent` must stay
     /// referenced until the new checkpoint is, because the two share packs.
     pub fn new(target: Target, image: impl Into<PathBuf>, parent: Option<CheckpointRef>) -> Self {
-        Self { target, image: image.into(), parent, changed: None, sent: Sent::default() }
+        let (image, sent) = (image.into(), Sent::default());
+        Self {
+            target,
+            image,
+            parent,
+            changed: None,
+            label: None,
+            reads_parent: false,
+            parent_damage: None,
+            sent,
+        }
+    }
+
+    /// Stores a label beside the manifest.
+    pub fn with_label(self, label: Label) -> Self {
+        Self { label: Some(label), ..self }
+    }
+
+    /// Reads and verifies the parent's packs before it shares them. Otherwise only their sizes are compared.
+    pub fn reading_parent(self) -> Self {
+        Self { reads_parent: true, ..self }
+    }
+
+    /// What the last attempt found missing or damaged in the parent. It has uploaded those blocks again.
+    pub fn parent_damage(&self) -> Option<&str> {
+        self.parent_damage.as_deref()
     }
 
     /// Promises that the image equals the parent outside `ranges`, so that other blocks need not be read. Ranges
@@ -70,7 +101,9 @@ impl Upload {
         geometry: Geometry,
         parent: Option<&Manifest>,
     ) -> (Vec<u32>, Vec<Block>) {
-        let hint = self.changed.as_ref().filter(|_| parent.is_some_and(|parent| parent.geometry == geometry));
+        let is_comparable =
+            self.parent_damage.is_none() && parent.is_some_and(|parent| parent.geometry == geometry);
+        let hint = self.changed.as_ref().filter(|_| is_comparable);
         let mut suspect = vec![hint.is_none(); allocation.len()];
         for index in hint.into_iter().flatten().flat_map(|range| geometry.overlapping(range)) {
             suspect[index as usize] = true;
@@ -95,7 +128,8 @@ impl Store {
     /// Stores the blocks that differ from the parent, and then the manifest. Returns `None`, and writes nothing, if
     /// the image equals the parent.
     ///
-    /// All blocks are stored if the parent belongs to another cluster, or its manifest is missing or damaged.
+    /// The checkpoint shares only packs that exist and have the right size. All blocks are stored if the parent belongs
+    /// to another cluster, or its manifest is missing or damaged.
     ///
     /// Besides the store's buffers, an upload holds about 200 bytes for each block.
     pub async fn upload(
@@ -114,7 +148,8 @@ impl Store {
             Ok((Arc::new(image), geometry, allocation))
         })
         .await?;
-        let parent = self.usable_parent(upload, geometry).await?.map(Arc::new);
+        let parent = self.usable_parent(upload, geometry, progress).await?.map(Arc::new);
+        self.forget_lost_packs(upload, geometry).await?;
         let (read, mut unchanged) = upload.plan(&allocation, geometry, parent.as_deref());
 
         let length = |index: &u32| geometry.length(*index);
@@ -137,7 +172,7 @@ impl Store {
         let mut manifest = Manifest { blocks: unchanged, ..Manifest::blank(geometry) };
         if let Some(parent) = parent {
             let same_blocks = upload.sent.blocks.is_empty() && manifest.blocks.len() == parent.blocks.len();
-            if same_blocks && parent.geometry == geometry {
+            if same_blocks && parent.geometry == geometry && upload.parent_damage.is_none() {
                 return Ok(None);
             }
             manifest.packs.clone_from(&parent.packs);
@@ -153,23 +188,53 @@ impl Store {
             .blocks
             .extend(upload.sent.blocks.values().map(|block| Block { pack: first + block.pack, ..*block }));
         manifest.blocks.sort_by_key(|block| block.index);
-        self.write_manifest(id.name(upload.target.cluster), manifest, upload.sent.bytes()).await.map(Some)
+        let (cluster, mut bytes) = (upload.target.cluster, upload.sent.bytes());
+        if let Some(label) = &upload.label {
+            let label = label.encode()?;
+            bytes += label.len() as u64;
+            self.backend.put(&id.label().name(cluster), label).await?;
+        }
+        self.write_manifest(id.name(cluster), manifest, bytes).await.map(Some)
     }
 
-    /// The parent's manifest, if the new checkpoint can share its packs.
-    async fn usable_parent(&self, upload: &Upload, geometry: Geometry) -> Result<Option<Manifest>, Error> {
-        let Some(parent) = &upload.parent else { return Ok(None) };
-        if locate(parent)?.0 != upload.target.cluster {
+    /// The part of the parent's manifest whose packs the new checkpoint can share.
+    async fn usable_parent(
+        &self,
+        upload: &mut Upload,
+        geometry: Geometry,
+        progress: &Progress,
+    ) -> Result<Option<Manifest>, Error> {
+        upload.parent_damage = None;
+        let (Some(parent), cluster) = (&upload.parent, upload.target.cluster) else { return Ok(None) };
+        if locate(parent)?.0 != cluster {
             return Ok(None);
         }
-        match self.read_manifest(parent).await {
-            Ok(manifest) => Ok((manifest.geometry.block_size == geometry.block_size).then_some(manifest)),
-            Err(error) if error.is_damage() => {
-                warn!(%error, "cannot read the parent checkpoint; uploading the whole image");
-                Ok(None)
+        let (usable, damage) = match self.read_manifest(parent).await {
+            Ok(manifest) if manifest.geometry.block_size != geometry.block_size => (None, None),
+            Ok(manifest) if planted(Bug::StoreNotChecked) => (Some(manifest), None),
+            Ok(mut manifest) => {
+                let reads = upload.reads_parent;
+                let mut verifier = Verifier::new(self).reading(move |_| reads, progress);
+                let bad = verifier.bad_packs(cluster, &manifest).await?;
+                manifest.blocks.retain(|block| !bad.contains_key(&block.pack));
+                (Some(manifest), bad.into_values().next())
             }
-            Err(error) => Err(error),
+            Err(error) if error.is_damage() => (None, Some(error)),
+            Err(error) => return Err(error),
+        };
+        if let Some(error) = damage {
+            warn!(%error, "the parent checkpoint is damaged; uploading its data again");
+            upload.parent_damage = Some(error.to_string());
         }
+        Ok(usable)
+    }
+
+    /// Makes the upload send again what the store has lost since an earlier attempt.
+    async fn forget_lost_packs(&self, upload: &mut Upload, geometry: Geometry) -> Result<(), Error> {
+        let sent = Manifest { packs: upload.sent.packs.clone(), ..Manifest::blank(geometry) };
+        let lost = Verifier::new(self).bad_packs(upload.target.cluster, &sent).await?;
+        upload.sent.blocks.retain(|_, block| !lost.contains_key(&block.pack));
+        Ok(())
     }
 
     /// Stores the packer's packs beside `manifest`, and records each in `upload`. Returns the unchanged blocks.

@@ -3,15 +3,28 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use sandkeeper_failpoints::{Bug, planted};
+use sandkeeper_proto::v1::Checkpoint;
+use sandkeeper_store::{CheckpointRef, Label, Target, Verifier};
+
+use crate::error::MountError;
 use crate::host::Host;
 use crate::plan::Running;
-use crate::step::{Download, Fault, Outcome, Step, Upload};
-use crate::transfer::Stores;
+use crate::record::reference;
+use crate::step::{Download, Fault, Outcome, Repair, Step, Upload};
+use crate::temp_file::TempFile;
+use crate::transfer::{Stores, parse_id};
 
 pub(crate) async fn execute(host: &Arc<Host>, stores: &Stores, running: &Running) -> Result<Outcome, Fault> {
     match running.step.clone() {
+        Step::Upload(step) if step.snapshot.is_parent => check_parent(stores, running, &step).await,
         Step::Upload(step) => upload(host, stores, running, step).await,
         Step::Download(step) => download(host, stores, running, step).await,
+        Step::Verify(step) => verify(stores, running, &step.checkpoints, step.reads_data).await,
+        Step::Repair(step) => {
+            let repair = repair(host, stores, running, &step);
+            running.cancel.run_until_cancelled(repair).await.ok_or(Fault::Cancelled)?
+        }
         step => Ok(blocking(host, move |host| host.execute(&step)).await?),
     }
 }
@@ -39,7 +52,9 @@ async fn upload(
         let (parent, snapshot) = (step.purpose.parent.clone(), path.to_owned());
         let changed =
             blocking(host, move |host| Ok(parent.and_then(|parent| host.changes(&parent.digest, &snapshot))));
-        let upload = sandkeeper_store::Upload::new(target, path, step.purpose.parent.clone());
+        let upload = sandkeeper_store::Upload::new(target, path, step.purpose.parent.clone())
+            .with_label(step.label()?);
+        let upload = if step.purpose.is_repair() { upload.reading_parent() } else { upload };
         match changed.await? {
             Some(changed) => upload.with_changed(changed),
             None => upload,
@@ -47,11 +62,13 @@ async fn upload(
     };
     let upload = resume.insert(upload);
     let transfer = async {
-        let store = stores.for_upload(&running.store_url, target).await?;
+        let store = stores.marked(&running.store_url, &step.purpose.cluster_id).await?;
         Ok::<_, Fault>(store.upload(upload, &running.progress).await?)
     };
-    let Some(stored) = running.cancel.run_until_cancelled(transfer).await.ok_or(Fault::Cancelled)?? else {
-        return Ok(Outcome::Uploaded { checkpoint: None, kept: false });
+    let stored = running.cancel.run_until_cancelled(transfer).await.ok_or(Fault::Cancelled)??;
+    let parent_damage = upload.parent_damage().map(str::to_owned);
+    let Some(stored) = stored else {
+        return Ok(Outcome::Uploaded { checkpoint: None, kept: false, parent_damage });
     };
 
     let checkpoint = step.checkpoint(stored);
@@ -70,7 +87,96 @@ async fn upload(
     if let Err(error) = &kept {
         tracing::warn!(volume = step.record.name, "cannot cache the checkpoint: {error:#}");
     }
-    Ok(Outcome::Uploaded { checkpoint: Some(checkpoint), kept: kept.is_ok() })
+    Ok(Outcome::Uploaded { checkpoint: Some(checkpoint), kept: kept.is_ok(), parent_damage })
+}
+
+async fn verify(
+    stores: &Stores,
+    running: &Running,
+    checkpoints: &[CheckpointRef],
+    reads_data: bool,
+) -> Result<Outcome, Fault> {
+    let check = async {
+        let store = stores.marked(&running.store_url, &running.cluster_id).await?;
+        let mut verifier = Verifier::new(&store).reading(move |_| reads_data, &running.progress);
+        for checkpoint in checkpoints {
+            match verifier.check(checkpoint).await {
+                Err(error) if error.is_damage() => {
+                    return Err(Fault::DamagedAmong(checkpoint.name.clone(), error.to_string()));
+                }
+                checked => checked?,
+            }
+        }
+        Ok(Outcome::Done)
+    };
+    running.cancel.run_until_cancelled(check).await.ok_or(Fault::Cancelled)?
+}
+
+/// Stands in for the upload of a copy that has not changed.
+async fn check_parent(stores: &Stores, running: &Running, step: &Upload) -> Result<Outcome, Fault> {
+    let mut parent_damage = None;
+    if let Some(parent) = step.purpose.parent.as_ref().filter(|_| !planted(Bug::StoreNotChecked)) {
+        match verify(stores, running, std::slice::from_ref(parent), false).await {
+            Err(Fault::DamagedAmong(_, reason)) => parent_damage = Some(reason),
+            checked => drop(checked?),
+        }
+    }
+    Ok(Outcome::Uploaded { checkpoint: None, kept: false, parent_damage })
+}
+
+/// Assembles the checkpoint's image from local images and the store, and uploads what the store lacks of it.
+async fn repair(
+    host: &Arc<Host>,
+    stores: &Stores,
+    running: &Running,
+    step: &Repair,
+) -> Result<Outcome, Fault> {
+    let Repair { order, checkpoint, .. } = step;
+    let (damaged, store) =
+        (reference(checkpoint), stores.marked(&running.store_url, &running.cluster_id).await?);
+    let cloned = step.clone();
+    let sources = blocking(host, move |host| host.repair_sources(&cloned)).await?;
+    let assembled = Arc::new(host.temp_file());
+    let image = match store.describe(&damaged).await {
+        Ok(described) => {
+            let target = assembled.clone();
+            let bytes = if sources.exact.is_some() { 0 } else { described.data_bytes };
+            blocking(host, move |host| host.reserve(&target, bytes, None)).await?;
+            let bases: Vec<_> = sources.exact.iter().chain(&sources.others).map(TempFile::path).collect();
+            store.assemble(&damaged, assembled.path(), &bases, &running.progress).await?;
+            assembled.path()
+        }
+        // Without the manifest, only an image that is known to have exactly its data will do.
+        Err(error) => match &sources.exact {
+            Some(exact) if error.is_damage() => exact.path(),
+            _ => return Err(error.into()),
+        },
+    };
+    let cluster = parse_id("cluster", &running.cluster_id)?;
+    let target = Target { cluster, owner: parse_id("repair", &order.repair_id)?, sequence: 1 };
+    let label = Label {
+        volume: parse_id("volume", &order.volume_id)?,
+        namespace: order.namespace.clone(),
+        name: order.name.clone(),
+        time: checkpoint.time,
+        used_bytes: checkpoint.used_bytes,
+        vm_written: checkpoint.vm_written,
+    };
+    let mut upload =
+        sandkeeper_store::Upload::new(target, image, Some(damaged)).with_label(label).reading_parent();
+    let replacement = store.upload(&mut upload, &running.progress).await?.map(|stored| Checkpoint {
+        name: stored.reference.name,
+        digest: stored.reference.digest,
+        uploaded_bytes: stored.uploaded_bytes,
+        ..checkpoint.clone()
+    });
+    tracing::info!(
+        volume = order.name,
+        namespace = order.namespace,
+        checkpoint = checkpoint.name,
+        "repaired a checkpoint"
+    );
+    Ok(Outcome::Repaired(replacement))
 }
 
 async fn download(
@@ -93,7 +199,15 @@ async fn download(
         })?;
         Ok::<_, Fault>(store.download(&checkpoint, file.path(), base.as_deref(), &running.progress).await?)
     };
-    running.cancel.run_until_cancelled(transfer).await.ok_or(Fault::Cancelled)??;
+    match running.cancel.run_until_cancelled(transfer).await.ok_or(Fault::Cancelled)? {
+        // An object that another store lacks is no damage to report.
+        Err(Fault::Damaged(error))
+            if stores.marked(&running.store_url, &running.cluster_id).await.is_err() =>
+        {
+            return Err(Fault::Failed(MountError::Volume(error)));
+        }
+        downloaded => drop(downloaded?),
+    }
     blocking(host, move |host| host.keep(file.path(), &checkpoint.digest)).await?;
     Ok(Outcome::Done)
 }

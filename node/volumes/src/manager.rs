@@ -109,12 +109,13 @@ impl Volumes {
     }
 
     /// Replaces the plan. When this returns, the inventory has no offer that the plan has made obsolete.
-    pub fn apply(&self, cluster_id: &str, plan: VolumePlan) {
+    pub fn apply(&self, cluster_id: &str, mut plan: VolumePlan) {
         if self.startup.defer(|pending| pending.plan = Some((cluster_id.to_owned(), plan.clone()))) {
             return;
         }
         self.shared.update(|state| {
             if self.shared.host.is_none() {
+                simulated::drop_repairs(&mut plan);
                 state.assume_expected_copies(cluster_id, &plan, Instant::now());
             }
             state.apply(cluster_id, plan);

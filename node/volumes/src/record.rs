@@ -6,6 +6,8 @@ use sandkeeper_store::CheckpointRef;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use crate::lineage::Lineage;
+
 const VERSION: u32 = 1;
 /// The version of a marked record. A release that does not know the mark ignores the copy instead of mounting it.
 const MARKED_VERSION: u32 = 2;
@@ -38,6 +40,12 @@ pub(crate) struct Record {
     /// It is a machine volume, from which large files are deleted shortly before a checkpoint.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_machine: bool,
+    /// `None` in the record of an older release, until a plan has assigned the copy.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lineage: Option<Lineage>,
+    /// The copy does not descend from a head that its volume has had under this pin. This is never cleared.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_stale: bool,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -64,12 +72,17 @@ impl Record {
             repaired: false,
             vm_written: is_marked(assignment),
             is_machine: assignment.kind() == VolumeKind::Machine,
+            lineage: Some(Lineage::at(assignment)),
+            is_stale: false,
         }
     }
 
     /// Whether the image has exactly the data of the assignment's head.
     pub(crate) fn matches_head(&self, assignment: &VolumeAssignment) -> bool {
-        self.matches.as_ref().zip(assignment.head.as_ref()).is_some_and(|(own, head)| own.name == head.name)
+        self.matches
+            .as_ref()
+            .zip(assignment.head.as_ref())
+            .is_some_and(|(own, head)| own.digest == head.digest)
     }
 
     pub(crate) fn encode(&self) -> Result<String> {

@@ -4,13 +4,25 @@
 
 use std::time::SystemTime;
 
+use sandkeeper_proto::v1::VolumePlan;
+
 use crate::plan::Running;
-use crate::step::{Fault, Mounted, Outcome, Snapshot, Step};
+use crate::step::{Capture, Fault, Mounted, Outcome, Snapshot, Step};
 use crate::temp_file::TempFile;
 use crate::transfer::{Stores, unix_nanos};
 
 /// The capacity of a simulated agent that has no setting for it.
 pub(crate) const DEFAULT_CAPACITY: u64 = 1 << 40;
+
+/// Removes the repairs from a plan. An agent without data can make none.
+pub(crate) fn drop_repairs(plan: &mut VolumePlan) {
+    plan.repairs.clear();
+    plan.assignments.iter_mut().for_each(|assignment| assignment.repair_id.clear());
+}
+
+fn is_parent(capture: &Capture) -> bool {
+    capture.record.matches.is_some() && capture.record.matches == capture.purpose.parent
+}
 
 pub(crate) async fn execute(stores: &Stores, running: &Running) -> Result<Outcome, Fault> {
     Ok(match &running.step {
@@ -18,19 +30,22 @@ pub(crate) async fn execute(stores: &Stores, running: &Running) -> Result<Outcom
         Step::Mount(_) => {
             Outcome::Mounted { mounted: Mounted::default(), clean_at: Some(0), repaired: false }
         }
-        Step::Capture(capture) if capture.clean_at.is_some() => Outcome::Unchanged,
+        Step::Capture(capture) if capture.clean_at.is_some() || is_parent(capture) => Outcome::Unchanged,
         Step::Capture(capture) => Outcome::Captured(Snapshot {
             time: unix_nanos(SystemTime::now()),
             used_bytes: capture.record.used_bytes,
             clean_at: capture.mounted.then_some(0),
             ..Snapshot::default()
         }),
+        Step::Upload(upload) if upload.snapshot.is_parent => {
+            Outcome::Uploaded { checkpoint: None, kept: false, parent_damage: None }
+        }
         Step::Upload(upload) => {
             let parent = upload.purpose.parent.as_ref().or(upload.record.matches.as_ref());
             let target = upload.target()?;
-            let store = stores.for_upload(&running.store_url, target).await?;
+            let store = stores.marked(&running.store_url, &upload.purpose.cluster_id).await?;
             let stored = store.republish(target, parent, upload.record.size_bytes).await?;
-            Outcome::Uploaded { checkpoint: Some(upload.checkpoint(stored)), kept: true }
+            Outcome::Uploaded { checkpoint: Some(upload.checkpoint(stored)), kept: true, parent_damage: None }
         }
         Step::Download(download) => {
             stores.get(&running.store_url).await?.describe(&download.checkpoint).await?;

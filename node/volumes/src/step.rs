@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use sandkeeper_proto::v1::{Checkpoint, CheckpointOffer};
+use sandkeeper_proto::v1::{Checkpoint, CheckpointOffer, RepairOrder};
 use sandkeeper_store::CheckpointRef;
 use uuid::Uuid;
 
@@ -45,6 +45,8 @@ pub(crate) enum Step {
     Capture(Box<Capture>),
     Upload(Arc<Upload>),
     Download(Download),
+    Verify(Verify),
+    Repair(Box<Repair>),
     /// Clones a checkpoint image for a ready pool.
     Prepare(String),
     /// Deletes a checkpoint image.
@@ -93,6 +95,12 @@ impl Purpose {
     /// Whether only the checkpoint interval caused this upload, so that nobody waits for it.
     pub(crate) fn is_periodic(&self) -> bool {
         self.offer.as_ref().is_some_and(|offer| !offer.is_final && offer.checkpoint_request == 0)
+            && !self.is_repair()
+    }
+
+    /// Whether the parent is known to be damaged, so that the upload must read what it shares.
+    pub(crate) fn is_repair(&self) -> bool {
+        self.offer.as_ref().is_some_and(|offer| !offer.repair_id.is_empty())
     }
 }
 
@@ -100,6 +108,8 @@ impl Purpose {
 #[derive(Debug, Default)]
 pub(crate) struct Snapshot {
     pub file: TempFile,
+    /// The copy has not changed, so there is no file. The upload only checks that the store has the parent.
+    pub is_parent: bool,
     /// In Unix nanoseconds.
     pub time: i64,
     pub used_bytes: u64,
@@ -135,6 +145,31 @@ pub(crate) struct Download {
     pub headroom: Option<u64>,
 }
 
+/// Checks that the store has some checkpoints, before the agent gives up data that could repair them.
+#[derive(Clone, Debug)]
+pub(crate) struct Verify {
+    pub checkpoints: Vec<CheckpointRef>,
+    /// Otherwise only the sizes of their packs are compared.
+    pub reads_data: bool,
+}
+
+impl Verify {
+    pub(crate) fn id(&self) -> String {
+        self.checkpoints.iter().map(|checkpoint| checkpoint.name.as_str()).collect()
+    }
+}
+
+/// Uploads the damaged parts of a checkpoint again.
+#[derive(Clone, Debug)]
+pub(crate) struct Repair {
+    pub order: RepairOrder,
+    pub checkpoint: Checkpoint,
+    /// The digests of the checkpoint images that may have its blocks.
+    pub images: Vec<String>,
+    /// The copies that may have its blocks.
+    pub copies: Vec<Record>,
+}
+
 /// The result of a step that succeeded.
 #[derive(Debug)]
 pub(crate) enum Outcome {
@@ -145,6 +180,8 @@ pub(crate) enum Outcome {
         /// The bytes that the disk lacks to have its reserve free.
         shortfall: u64,
         used: Vec<(Uuid, u64)>,
+        /// The copies whose file system has stopped after an I/O error.
+        failed: Vec<Uuid>,
     },
     /// The file system of the image directory has shut down, for example because the disk below it was full.
     StorageFailed,
@@ -165,7 +202,11 @@ pub(crate) enum Outcome {
         checkpoint: Option<Checkpoint>,
         /// The snapshot has become a checkpoint image.
         kept: bool,
+        /// What the store lacks of the parent.
+        parent_damage: Option<String>,
     },
+    /// `None` if the checkpoint is whole.
+    Repaired(Option<Checkpoint>),
     Prepared(TempFile),
 }
 
@@ -176,6 +217,10 @@ pub(crate) enum Fault {
     Unavailable(String),
     /// The disk has no room for a ready pool. A mount of the same checkpoint makes its own attempt.
     NoSpace(String),
+    /// The cluster's store lacks a part of a checkpoint. A mount that depends on the step fails.
+    Damaged(String),
+    /// The same for the checkpoint with this name, in a step that checks several.
+    DamagedAmong(String, String),
     /// A mount that depends on the step fails.
     Failed(MountError),
     Cancelled,
@@ -200,6 +245,9 @@ pub(crate) enum Key {
     Capture(Uuid),
     Upload(Uuid),
     Download(String),
+    Verify(String),
+    /// The id of the repair, and the digest of the checkpoint.
+    Repair(String, String),
     Prepare(String),
     Evict(String),
 }
@@ -212,6 +260,8 @@ pub(crate) enum Lane {
     Volume(String),
     Upload(Uuid),
     Image(String),
+    Verify(String),
+    Repair(String),
 }
 
 impl Step {
@@ -227,6 +277,10 @@ impl Step {
             Self::Capture(capture) => Key::Capture(capture.record.copy_id),
             Self::Upload(upload) => Key::Upload(upload.record.copy_id),
             Self::Download(download) => Key::Download(download.checkpoint.digest.clone()),
+            Self::Verify(verify) => Key::Verify(verify.id()),
+            Self::Repair(repair) => {
+                Key::Repair(repair.order.repair_id.clone(), repair.checkpoint.digest.clone())
+            }
             Self::Prepare(digest) => Key::Prepare(digest.clone()),
             Self::Evict(digest) => Key::Evict(digest.clone()),
         }
@@ -244,6 +298,8 @@ impl Step {
             Self::Capture(capture) => Lane::Volume(capture.record.volume_id.clone()),
             Self::Upload(upload) => Lane::Upload(upload.record.copy_id),
             Self::Download(download) => Lane::Image(download.checkpoint.digest.clone()),
+            Self::Verify(verify) => Lane::Verify(verify.id()),
+            Self::Repair(repair) => Lane::Repair(repair.checkpoint.digest.clone()),
             Self::Prepare(digest) | Self::Evict(digest) => Lane::Image(digest.clone()),
         }
     }

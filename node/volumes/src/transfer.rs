@@ -4,8 +4,9 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, anyhow};
 use sandkeeper_proto::v1::Checkpoint;
-use sandkeeper_store::{Error, Store, StoreUrl, Target};
+use sandkeeper_store::{Error, Label, Store, StoreUrl, Target};
 use tokio::sync::Mutex;
+use uuid::Uuid;
 
 use crate::error::MountError;
 use crate::step::{Fault, Upload};
@@ -38,19 +39,24 @@ impl Stores {
         Ok(store)
     }
 
-    /// The store, if the leader has marked it. No other agent could fetch a checkpoint from an unmarked one.
-    pub(crate) async fn for_upload(&self, planned_url: &str, target: Target) -> Result<Store, Fault> {
+    /// The store, if the leader has marked it. No other agent could fetch a checkpoint from an unmarked one, and
+    /// an object that it lacks is no damage.
+    pub(crate) async fn marked(&self, planned_url: &str, cluster_id: &str) -> Result<Store, Fault> {
         let store = self.get(planned_url).await?;
-        store.require_marker(target.cluster, planned_url).await?;
+        store.require_marker(parse_id("cluster", cluster_id)?, planned_url).await?;
         Ok(store)
     }
+}
+
+pub(crate) fn parse_id(what: &str, id: &str) -> anyhow::Result<Uuid> {
+    id.parse().with_context(|| format!("the {what} id is not a UUID"))
 }
 
 impl From<Error> for Fault {
     fn from(error: Error) -> Self {
         match error {
             Error::Unavailable { .. } => Self::Unavailable(error.to_string()),
-            _ if error.is_damage() => Self::Failed(MountError::Volume(error.to_string())),
+            _ if error.is_damage() => Self::Damaged(error.to_string()),
             _ => Self::Failed(MountError::Machine(error.to_string())),
         }
     }
@@ -60,11 +66,22 @@ impl Upload {
     /// Where the objects go. A salvaged copy owns its objects itself.
     pub(crate) fn target(&self) -> anyhow::Result<Target> {
         let owner = match self.purpose.offer {
-            Some(_) => self.record.volume_id.parse().context("the volume id is not a UUID")?,
+            Some(_) => parse_id("volume", &self.record.volume_id)?,
             None => self.record.copy_id,
         };
-        let cluster = self.purpose.cluster_id.parse().context("the cluster id is not a UUID")?;
+        let cluster = parse_id("cluster", &self.purpose.cluster_id)?;
         Ok(Target { cluster, owner, sequence: self.purpose.sequence })
+    }
+
+    pub(crate) fn label(&self) -> anyhow::Result<Label> {
+        Ok(Label {
+            volume: parse_id("volume", &self.record.volume_id)?,
+            namespace: self.record.namespace.clone(),
+            name: self.record.name.clone(),
+            time: self.snapshot.time,
+            used_bytes: self.snapshot.used_bytes,
+            vm_written: self.record.vm_written,
+        })
     }
 
     pub(crate) fn checkpoint(&self, stored: sandkeeper_store::Checkpoint) -> Checkpoint {

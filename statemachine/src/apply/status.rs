@@ -134,7 +134,9 @@ pub(super) fn change_status(
 pub(super) fn check_transition(sandbox: &Sandbox, kind: &EventKind, revision: Revision) {
     use Phase::{Allocated, Failed, Lost, Pending, Running, Stopped, Stopping, Terminating};
     let from: &[Phase] = match kind {
-        EventKind::SandboxAllocated { .. } | EventKind::SandboxFailed { released: None, .. } => &[Pending],
+        EventKind::SandboxAllocated { .. } => &[Pending],
+        // From version 11 on, a generation that its agent still has fails with its volume.
+        EventKind::SandboxFailed { released: None, .. } => &[Pending, Allocated, Running],
         EventKind::SandboxRunning { .. }
         | EventKind::SandboxFailed { .. }
         | EventKind::SandboxSaved { .. }

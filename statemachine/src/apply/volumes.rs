@@ -32,6 +32,7 @@ impl State {
                 broken_pins: Vec::new(),
                 vm_written: head.as_ref().and_then(|head| head.vm_written),
                 memory: None,
+                damage: None,
                 revision,
             },
             (VolumeEvent::Created { .. }, Some(_)) => panic!("volume {id} is created twice"),
@@ -86,6 +87,11 @@ impl State {
             VolumeEvent::Emptied => {
                 assert!(volume.attached.is_none(), "volume {id} is emptied while it is attached");
                 (volume.pin, volume.head, volume.cached_on) = (None, None, None);
+                volume.damage = None;
+            }
+            VolumeEvent::HeadChanged(change) => {
+                volume.head = change.replacement().cloned().or(volume.head);
+                volume.damage = change.damage().cloned();
             }
             VolumeEvent::Deleted => {
                 assert!(volume.holder.is_none(), "volume {id} is deleted while a sandbox holds it");
@@ -109,6 +115,7 @@ impl State {
                 origin,
                 checkpoint,
                 ready,
+                damage: None,
                 revision,
             },
             (SnapshotEvent::Created { .. }, Some(_)) => panic!("snapshot {id} is created twice"),
@@ -120,6 +127,12 @@ impl State {
                 }
                 VolumeSnapshot { checkpoint: Some(checkpoint), revision, ..old }
             }
+            (SnapshotEvent::CheckpointChanged(change), Some(old)) => VolumeSnapshot {
+                checkpoint: change.replacement().cloned().or(old.checkpoint),
+                damage: change.damage().cloned(),
+                revision,
+                ..old
+            },
             (SnapshotEvent::Deleted, Some(_)) => return,
             (_, None) => panic!("event {revision} refers to snapshot {id}, which does not exist"),
         };

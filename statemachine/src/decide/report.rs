@@ -94,8 +94,10 @@ impl Draft {
         if status.phase == Phase::Running && *status.endpoints == *endpoints {
             return;
         }
-        let reason =
-            if status.phase == Phase::Lost { "its agent reconnected and it is still running" } else { "" };
+        let reason = match status.phase {
+            Phase::Lost => "its agent reconnected and it is still running".to_owned(),
+            _ => self.older_files(sandbox),
+        };
         let kind = EventKind::SandboxRunning { generation: status.generation, endpoints };
         self.push_sandbox(cause, sandbox, kind, reason);
         if sandbox.spec.template.is_golden() && status.suspension.is_none() {

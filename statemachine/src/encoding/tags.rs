@@ -62,6 +62,12 @@ pub(crate) type NoMemorySnapshot = Tag<10, 5>;
 pub(crate) type MemorySnapshot = Tag<10, 6>;
 /// [`crate::Fork::memory`].
 pub(crate) type ForkMemory = Tag<10, 7>;
+/// [`crate::Volume::damage`] and [`crate::VolumeSnapshot::damage`].
+pub(crate) type Damage = Tag<11, 1>;
+/// [`crate::CheckpointOffer::repair`].
+pub(crate) type Repair = Tag<11, 2>;
+/// [`crate::Restored::backup_time`].
+pub(crate) type BackupTime = Tag<11, 3>;
 
 /// The first byte of a tag.
 pub(super) const MARKER: u8 = 0xFF;

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::encoding::digest_of;
+use crate::encoding::{digest_of, tags};
 use crate::ids::{Digest, Revision, Timestamp};
 use crate::state::{Sandbox, State};
 
@@ -31,6 +31,9 @@ pub struct Restored {
     pub revision: Revision,
     /// When it was restored.
     pub time: Timestamp,
+    /// The time of the last event in the backup. None if the backup is from before version 11.
+    #[serde(with = "tags::BackupTime")]
+    pub backup_time: Option<Timestamp>,
     /// Whether an operator has said that the agents are here and that this state holds.
     pub confirmed: bool,
 }
@@ -51,6 +54,19 @@ impl State {
     /// Whether a sandbox comes from a backup whose restore is not confirmed: it may run elsewhere.
     pub fn is_held_back(&self, sandbox: &Sandbox) -> bool {
         self.unconfirmed_restore().is_some_and(|restored| sandbox.created <= restored.time)
+    }
+
+    /// In a restored cluster, a time that is not later than the backup, and as close to it as the state can tell.
+    pub fn backup_time(&self) -> Option<Timestamp> {
+        let cluster = self.cluster?;
+        let restored = cluster.restored?;
+        restored.backup_time.or_else(|| {
+            let sandboxes = self.sandboxes().map(|sandbox| sandbox.created);
+            let volumes = self.volumes().map(|volume| volume.created);
+            let checkpoints = self.references().filter(|found| !found.is_salvage);
+            let times = sandboxes.chain(volumes).chain(checkpoints.map(|found| found.checkpoint.time));
+            times.chain([cluster.created]).filter(|time| *time < restored.time).max()
+        })
     }
 
     pub(crate) fn put_cluster(&mut self, cluster: Cluster) {

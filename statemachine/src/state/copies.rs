@@ -1,8 +1,8 @@
 //! What becomes of the images of volumes that an agent reports.
 
-use super::State;
+use super::{Phase, Reference, State};
 use crate::ids::AgentId;
-use crate::volume::{LocalCopy, VolumeKind};
+use crate::volume::{CopyFault, FaultKind, LocalCopy, VolumeKind, checkpoint_key};
 
 /// What to do with a copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,15 +32,16 @@ impl State {
         if let Some(snapshot) = self.volume_snapshot(&copy.id) {
             return match (snapshot.is_uploading(), snapshot.origin.agent.as_ref() == Some(agent)) {
                 (true, true) => CopyVerdict::Upload,
-                (true, false) => CopyVerdict::Keep,
-                (false, _) => CopyVerdict::Remove,
+                (false, _) if snapshot.damage.is_none() => CopyVerdict::Remove,
+                _ => CopyVerdict::Keep,
             };
         }
-        let head = volume.and_then(|volume| volume.head.as_ref());
-        let stored =
-            |name: &str| head.is_some_and(|head| head.name == name) || self.is_snapshot_checkpoint(name);
-        if copy.matches.as_deref().is_some_and(stored) {
-            return CopyVerdict::Cache;
+        // Even an older copy may have the blocks that a repair needs.
+        let is_needed = self.damaged_count() > 0
+            && (volume.is_some_and(|volume| volume.damage.is_some())
+                || self.snapshots_of(copy.volume).any(|snapshot| snapshot.damage.is_some()));
+        if let Some(stored) = self.stored_as(copy) {
+            return if is_needed || stored.damage.is_some() { CopyVerdict::Keep } else { CopyVerdict::Cache };
         }
         // A copy from before a restore may be newer than the backup, or of a volume that the backup does not know.
         let foreign = self.cluster().is_none_or(|cluster| cluster.id != copy.cluster);
@@ -50,9 +51,33 @@ impl State {
         }
         let unsaved = foreign || volume.is_some_and(|volume| volume.broken_pins.contains(&copy.pin));
         match (unsaved && copy.name.kind != VolumeKind::Machine, self.volume_store()) {
+            (false, _) if is_needed => CopyVerdict::Keep,
             (false, _) => CopyVerdict::Remove,
             (true, Some(_)) => CopyVerdict::StartSalvage,
             (true, None) => CopyVerdict::Keep,
         }
+    }
+
+    /// A reference to the checkpoint that has exactly the copy's data. An adoption may have changed its name.
+    pub fn stored_as(&self, copy: &LocalCopy) -> Option<Reference<'_>> {
+        let name = copy.matches.as_deref()?;
+        let head = self.reference(&copy.volume);
+        let head = head.filter(|head| checkpoint_key(&head.checkpoint.name) == checkpoint_key(name));
+        head.or_else(|| self.references_to(name).next())
+    }
+
+    /// Whether deciding this report would fail a sandbox or break a pin.
+    pub fn is_affected_by(&self, fault: &CopyFault) -> bool {
+        let Some(volume) = self.volume(&fault.volume) else { return false };
+        let pin = volume.pin.as_ref().filter(|pin| pin.agent == fault.agent && pin.since == fault.pin);
+        let Some(pin) = pin else { return false };
+        let is_stale = fault.kind == FaultKind::Stale;
+        let Some(generation) = volume.attached else { return is_stale };
+        let holder = volume.holder.as_ref().and_then(|holder| self.sandbox(holder));
+        (is_stale || pin.attachment == fault.attachment)
+            && holder.is_some_and(|holder| {
+                holder.status.generation == generation
+                    && matches!(holder.status.phase, Phase::Allocated | Phase::Running)
+            })
     }
 }

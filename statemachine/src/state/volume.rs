@@ -6,7 +6,8 @@ use uuid::Uuid;
 use crate::encoding::{digest_of, tags};
 use crate::ids::{AgentId, Digest, Generation, Label, Revision, SandboxId, Timestamp};
 use crate::volume::{
-    Checkpoint, CheckpointOffer, SavedMemory, SnapshotName, SnapshotOrigin, VolumeId, VolumeName, format_time,
+    Checkpoint, CheckpointOffer, Damage, SavedMemory, SnapshotName, SnapshotOrigin, VolumeId, VolumeName,
+    format_time,
 };
 
 /// A persistent disk.
@@ -48,6 +49,9 @@ pub struct Volume {
     /// Of a machine volume: the memory from which the holder's next generation continues.
     #[serde(with = "tags::Memory")]
     pub memory: Option<SavedMemory>,
+    /// Set while the head cannot be restored. A new head inherits it, because the two may share the damaged object.
+    #[serde(with = "tags::Damage")]
+    pub damage: Option<Damage>,
     /// The revision of the last event about it.
     pub revision: Revision,
 }
@@ -72,6 +76,7 @@ pub(crate) struct OfferEffect {
     pub checkpoint: Option<Checkpoint>,
     pub request: Option<Timestamp>,
     pub unpins: bool,
+    pub repairs: bool,
 }
 
 impl Volume {
@@ -107,6 +112,7 @@ impl Volume {
             checkpoint,
             request: request.filter(|request| *request > self.checkpoint_done),
             unpins: offer.is_final && self.attached.is_none() && offer.attachment == pin.attachment,
+            repairs: self.damage.as_ref().is_some_and(|damage| Some(damage.repair) == offer.repair),
         }
     }
 
@@ -142,6 +148,9 @@ pub struct VolumeSnapshot {
     pub checkpoint: Option<Checkpoint>,
     /// Clones to keep prepared on each agent.
     pub ready: u32,
+    /// Set while its checkpoint cannot be restored.
+    #[serde(with = "tags::Damage")]
+    pub damage: Option<Damage>,
     /// The revision of the last event about it.
     pub revision: Revision,
 }

@@ -10,7 +10,7 @@ use super::digest::RecordSum;
 use super::{Agent, Pin, Sandbox, State, Volume, VolumeSnapshot};
 use crate::encoding::digest_of;
 use crate::ids::{AgentId, Digest, Label, Timestamp};
-use crate::volume::{Checkpoint, SnapshotName, VolumeId, VolumeKind, VolumeName};
+use crate::volume::{Checkpoint, SnapshotName, VolumeId, VolumeKind, VolumeName, checkpoint_key};
 
 /// The position of a volume in a listing. The home of a terminating sandbox shares its name with that of a successor.
 pub type VolumeKey = (VolumeName, Timestamp);
@@ -27,7 +27,14 @@ pub(crate) struct VolumeTable {
     /// Each snapshot with the volumes that were created from it.
     derived: OrdSet<(Uuid, VolumeId)>,
     snapshot_names: OrdMap<SnapshotName, Uuid>,
-    snapshot_checkpoints: OrdSet<(String, Uuid)>,
+    /// The key of each snapshot's checkpoint, with the snapshot.
+    pub(super) snapshot_checkpoints: OrdSet<(String, Uuid)>,
+    /// The same for the heads of volumes.
+    pub(super) heads: OrdSet<(String, VolumeId)>,
+    /// The volumes and snapshots that have damage.
+    pub(super) damaged: OrdSet<Uuid>,
+    /// Each volume with the snapshots that were taken from it.
+    origins: OrdSet<(VolumeId, Uuid)>,
     ready: OrdSet<Uuid>,
     /// The sizes of the volumes and snapshots of each namespace.
     bytes: OrdMap<Label, u64>,
@@ -55,6 +62,10 @@ pub struct DiskCapacity {
 
 pub(crate) fn store_digest(url: &str) -> Digest {
     digest_of(&("volume store", url))
+}
+
+fn index_entry(checkpoint: Option<&Checkpoint>, id: Uuid) -> Option<(String, Uuid)> {
+    checkpoint.map(|checkpoint| (checkpoint_key(&checkpoint.name).to_owned(), id))
 }
 
 impl VolumeTable {
@@ -196,10 +207,19 @@ impl State {
         self.volumes.ready.iter().filter_map(|id| self.volume_snapshot(id))
     }
 
-    /// Whether a snapshot has the checkpoint with this name.
-    pub(crate) fn is_snapshot_checkpoint(&self, name: &str) -> bool {
-        let all = (name.to_owned(), Uuid::nil())..=(name.to_owned(), Uuid::max());
-        self.volumes.snapshot_checkpoints.range(all).next().is_some()
+    /// The snapshots that were taken from a volume, which may no longer exist.
+    pub fn snapshots_of(&self, volume: VolumeId) -> impl Iterator<Item = &VolumeSnapshot> {
+        let ids = self.volumes.origins.range((volume, Uuid::nil())..=(volume, Uuid::max()));
+        ids.filter_map(|(_, id)| self.volume_snapshot(id))
+    }
+
+    /// The newest salvage snapshot of a volume, if its data is newer than the volume's head.
+    pub fn newer_salvage(&self, volume: &Volume) -> Option<&VolumeSnapshot> {
+        let time = |checkpoint: Option<&Checkpoint>| checkpoint.map(|checkpoint| checkpoint.time);
+        self.snapshots_of(volume.id)
+            .filter(|snapshot| snapshot.origin.salvaged_pin.is_some())
+            .max_by_key(|snapshot| time(snapshot.checkpoint.as_ref()))
+            .filter(|snapshot| time(snapshot.checkpoint.as_ref()) > time(volume.head.as_ref()))
     }
 
     /// The roots of garbage collection: every head and every snapshot. A checkpoint may appear more than once.
@@ -229,6 +249,8 @@ impl State {
         let table = &mut self.volumes;
         table.volume_names.insert((volume.name.clone(), volume.created), volume.id);
         table.derived.extend(volume.snapshot.as_ref().map(|(snapshot, _)| (*snapshot, volume.id)));
+        table.heads.extend(index_entry(volume.head.as_ref(), volume.id));
+        table.damaged.extend(volume.damage.as_ref().map(|_| volume.id));
         if let Some(agent) = volume.pinned_to() {
             let pinned = table.pinned.entry(agent.clone()).or_default();
             pinned.ids.insert(volume.id);
@@ -246,6 +268,10 @@ impl State {
         self.sum.remove(|| old.digest());
         table.add_bytes(&old.name.namespace, old.size_bytes.wrapping_neg());
         table.volume_names.remove(&(old.name.clone(), old.created));
+        table.damaged.remove(id);
+        if let Some(entry) = index_entry(old.head.as_ref(), *id) {
+            table.heads.remove(&entry);
+        }
         if let Some((snapshot, _)) = &old.snapshot {
             table.derived.remove(&(*snapshot, *id));
         }
@@ -267,7 +293,9 @@ impl State {
         self.sum.add(|| snapshot.digest());
         let (table, id) = (&mut self.volumes, snapshot.id);
         table.snapshot_names.insert(snapshot.name.clone(), id);
-        table.snapshot_checkpoints.extend(snapshot.checkpoint.as_ref().map(|data| (data.name.clone(), id)));
+        table.snapshot_checkpoints.extend(index_entry(snapshot.checkpoint.as_ref(), id));
+        table.damaged.extend(snapshot.damage.as_ref().map(|_| id));
+        table.origins.insert((snapshot.origin.volume, id));
         table.ready.extend((snapshot.ready > 0).then_some(id));
         table.add_bytes(&snapshot.name.namespace, snapshot.charged_bytes());
         table.snapshots.insert(id, Arc::new(snapshot));
@@ -280,9 +308,11 @@ impl State {
         self.sum.remove(|| old.digest());
         table.add_bytes(&old.name.namespace, old.charged_bytes().wrapping_neg());
         table.snapshot_names.remove(&old.name);
-        if let Some(checkpoint) = &old.checkpoint {
-            table.snapshot_checkpoints.remove(&(checkpoint.name.clone(), *id));
+        if let Some(entry) = index_entry(old.checkpoint.as_ref(), *id) {
+            table.snapshot_checkpoints.remove(&entry);
         }
+        table.damaged.remove(id);
+        table.origins.remove(&(old.origin.volume, *id));
         table.ready.remove(id);
         Some(old)
     }

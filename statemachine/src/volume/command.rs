@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::{Checkpoint, SnapshotName, VolumeId, VolumeKind, VolumeName};
+use super::{Checkpoint, CopyFault, SnapshotName, VolumeId, VolumeKind, VolumeName};
 use crate::encoding::tags;
 use crate::ids::{AgentId, Label, RequestId, Timestamp};
 
@@ -67,9 +67,63 @@ pub enum VolumeCommand {
         /// The upload.
         checkpoint: Checkpoint,
     },
+    /// Record that a checkpoint cannot be restored. This and the following commands came with version 11.
+    ReportDamage {
+        /// The name of the checkpoint.
+        checkpoint: String,
+        /// What is wrong.
+        reason: String,
+    },
+    /// Record that a damaged checkpoint is whole, or has a replacement with the same data.
+    FinishRepair {
+        /// The name of the checkpoint.
+        checkpoint: String,
+        /// Must be its [`crate::Damage::repair`].
+        repair: Uuid,
+        /// Only its name, digest and uploaded bytes count.
+        replacement: Option<Checkpoint>,
+    },
+    /// From an agent: its copy of a pinned volume is unusable.
+    ReportFault(CopyFault),
+    /// From the leader: make a snapshot of a checkpoint that is newer than the restored backup.
+    SalvageCheckpoint {
+        /// The volume, which the backup may not have.
+        volume: VolumeId,
+        /// Its name.
+        name: VolumeName,
+        /// The checkpoint.
+        checkpoint: Checkpoint,
+    },
+    /// Refer to this cluster's own copy of another cluster's checkpoint.
+    AdoptCheckpoint {
+        /// The name of the checkpoint.
+        checkpoint: String,
+        /// The name of the copy.
+        copy: String,
+    },
+    /// Give an unpinned volume the data of one of its snapshots.
+    Revert {
+        /// The volume.
+        name: VolumeName,
+        /// The snapshot.
+        snapshot: Label,
+    },
 }
 
 impl VolumeCommand {
+    /// Whether it needs [`crate::REPAIRS_SINCE`].
+    pub(crate) fn came_with_repairs(&self) -> bool {
+        matches!(
+            self,
+            Self::ReportDamage { .. }
+                | Self::FinishRepair { .. }
+                | Self::ReportFault(_)
+                | Self::SalvageCheckpoint { .. }
+                | Self::AdoptCheckpoint { .. }
+                | Self::Revert { .. }
+        )
+    }
+
     /// Whether a caller's command names a machine volume, which older nodes cannot decode.
     pub(crate) fn names_machine_volume(&self) -> bool {
         matches!(self, Self::Create { name, .. } | Self::Delete(name) | Self::Resize { name, .. } | Self::RequestCheckpoint(name)
@@ -82,6 +136,7 @@ impl VolumeCommand {
             Self::Create { name, .. }
             | Self::Delete(name)
             | Self::Resize { name, .. }
+            | Self::Revert { name, .. }
             | Self::Unpin(name) => Some(&name.namespace),
             Self::DeleteSnapshot(name) => Some(&name.namespace),
             Self::RequestCheckpoint(_)
@@ -89,7 +144,12 @@ impl VolumeCommand {
             | Self::ConfigureStore { .. }
             | Self::Offer(_)
             | Self::StartSalvage { .. }
-            | Self::FinishSalvage { .. } => None,
+            | Self::FinishSalvage { .. }
+            | Self::ReportDamage { .. }
+            | Self::FinishRepair { .. }
+            | Self::ReportFault(_)
+            | Self::SalvageCheckpoint { .. }
+            | Self::AdoptCheckpoint { .. } => None,
         }
     }
 }
@@ -168,6 +228,9 @@ pub struct CheckpointOffer {
     pub checkpoint: Option<Checkpoint>,
     /// The newest request that the agent knew before it captured the data; 0 if none.
     pub request: Timestamp,
+    /// The [`crate::Damage::repair`] for which the agent has read and verified all that the checkpoint shares.
+    #[serde(with = "tags::Repair")]
+    pub repair: Option<Uuid>,
     /// The attachment had ended, and the volume was unmounted.
     pub is_final: bool,
     /// The agent had to repair the file system, which may have lost or moved files.

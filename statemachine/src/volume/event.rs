@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::{Checkpoint, SavedMemory, SnapshotName, VolumeId, VolumeName};
+use super::{Checkpoint, CheckpointChange, SavedMemory, SnapshotName, VolumeId, VolumeName};
 use crate::ids::{AgentId, Generation, Label, Timestamp};
 
 /// The volume or snapshot that an event is about.
@@ -80,12 +80,14 @@ pub enum VolumeEvent {
     },
     /// It no longer exists.
     Deleted,
-    /// A machine volume has a memory image. This and the following events came with version 10.
+    /// A machine volume has a memory image. This and the next two events came with version 10.
     MemorySaved(SavedMemory),
     /// Its memory image must not be used.
     MemoryDiscarded,
     /// A detached machine volume has neither data nor a pin any more.
     Emptied,
+    /// Its head has changed other than by a new checkpoint. Since version 11.
+    HeadChanged(CheckpointChange),
 }
 
 /// What happened to a volume snapshot.
@@ -109,6 +111,8 @@ pub enum SnapshotEvent {
     Salvaged(Checkpoint),
     /// It no longer exists.
     Deleted,
+    /// Its checkpoint has changed. Since version 11.
+    CheckpointChanged(CheckpointChange),
 }
 
 /// Where a snapshot comes from.
@@ -122,6 +126,6 @@ pub struct SnapshotOrigin {
     pub size_bytes: u64,
     /// The agent that had the data.
     pub agent: Option<AgentId>,
-    /// For a salvage snapshot, the pin of the copy that it preserves.
+    /// For a salvage snapshot, the pin of the copy that it preserves, or 0 if it was found in the store.
     pub salvaged_pin: Option<Timestamp>,
 }

@@ -1,6 +1,7 @@
 //! Value types for volumes: names, mounts, checkpoints, and the commands and events about them.
 
 mod command;
+mod damage;
 mod event;
 mod memory;
 mod names;
@@ -12,6 +13,7 @@ use uuid::Uuid;
 pub use self::command::{
     CheckpointOffer, Fork, ForkMemory, LocalCopy, MountRequest, OwnedVolume, VolumeCommand, VolumeRequests,
 };
+pub use self::damage::{CheckpointChange, CopyFault, Damage, FaultKind};
 pub use self::event::{SnapshotEvent, SnapshotOrigin, VolumeEvent, VolumeSubject};
 pub use self::memory::SavedMemory;
 pub(crate) use self::memory::machine_volume_bytes;
@@ -53,6 +55,11 @@ impl Checkpoint {
     pub(crate) fn is_bounded(&self) -> bool {
         (1..=256).contains(&self.name.len()) && self.digest.len() <= 128
     }
+}
+
+/// The name of a checkpoint without the cluster that stores it. A restored cluster's copy of a checkpoint has the same.
+pub(crate) fn checkpoint_key(name: &str) -> &str {
+    name.split_once("/volumes/").map_or(name, |(_, key)| key)
 }
 
 /// A volume in a sandbox.

@@ -2,11 +2,14 @@
 
 mod agent_loss;
 mod containers;
+mod damage;
+mod full_disk;
 mod kills;
 mod life_cycle;
 mod named;
 mod objects;
 mod restore;
+mod rollback;
 mod s3;
 mod simulated;
 mod snapshots;

@@ -32,6 +32,20 @@ pub fn files(directory: &Path) -> BTreeSet<PathBuf> {
     paths.flat_map(|path| if path.is_file() { [path].into() } else { files(&path) }).collect()
 }
 
+/// The largest object that a volume has written.
+pub async fn largest_pack(cluster: &Cluster, volume_id: &str) -> PathBuf {
+    let objects = files(&volume_prefix(cluster, volume_id).await);
+    objects.into_iter().max_by_key(|path| path.metadata().unwrap().len()).unwrap()
+}
+
+/// Flips a bit in the middle of an object.
+pub fn corrupt(object: &Path) {
+    let mut bytes = std::fs::read(object).unwrap();
+    let middle = bytes.len() / 2;
+    bytes[middle] ^= 1;
+    std::fs::write(object, bytes).unwrap();
+}
+
 /// Waits until a collection has deleted every object under a directory.
 pub async fn wait_collected(directory: &Path) {
     eventually("the garbage is deleted", || async {

@@ -8,8 +8,8 @@ use sandkeeper_client::v1;
 
 use super::objects::{eager_collection, files, prefix, volume_prefix, wait_collected, wait_collections};
 use super::steps::{
-    FILE, HOME, checkpoint, create, drain, finish, flags, options, read, read_snapshot, sandbox, start,
-    volume, wait_salvaged, write,
+    FILE, HOME, assert_contains, checkpoint, create, drain, finish, flags, options, read, read_snapshot,
+    sandbox, snapshots, start, volume, wait_salvaged, write,
 };
 
 async fn back_up(cluster: &Cluster) -> PathBuf {
@@ -130,5 +130,58 @@ async fn rehomed_agents_keep_running_homes_and_offer_newer_copies_as_snapshots()
     let home = volume(&cluster, "steady.home").await;
     let head = cluster.store_dir().join(home.last_checkpoint.unwrap().name);
     assert!(head.starts_with(volume_prefix(&cluster, &home.volume_id).await), "{}", head.display());
+    finish(&cluster).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and loop devices"]
+async fn after_the_loss_of_all_machines_the_newest_checkpoints_are_offered_and_can_be_adopted() {
+    let mut cluster = Cluster::start_with(ClusterOptions { agents: 1, ..options() }).await;
+    let mut backed_up = String::new();
+    for name in ["deleted", "idle", "dev"] {
+        create(&cluster, name, HOME).await;
+        backed_up = write(&cluster, name, FILE).await;
+        cluster.cli(&format!("stop {name} --wait")).await;
+    }
+    cluster.cli("terminate deleted --wait").await;
+    let backup = back_up(&cluster).await;
+    start(&cluster, "dev").await;
+    let newer = write(&cluster, "dev", FILE).await;
+    checkpoint(&cluster, "dev.home").await;
+    create(&cluster, "later", HOME).await;
+    let unknown = write(&cluster, "later", FILE).await;
+    checkpoint(&cluster, "later.home").await;
+
+    let old_objects = prefix(&cluster.store_dir(), &cluster).await;
+    cluster.destroy_agent(0);
+    cluster.kill_node(0);
+    std::fs::remove_dir_all(&cluster.nodes[0].data_dir).unwrap();
+    restore(&mut cluster, &backup).await;
+    cluster.cli("agents cordon a0").await;
+    cluster.agents[0].name = "new".to_owned();
+    cluster.start_agent(0);
+    cluster.wait_ready().await;
+    let (of_dev, of_later) =
+        (wait_salvaged(&cluster, "dev.home").await, wait_salvaged(&cluster, "later.home").await);
+    cluster.cli("cluster confirm-restore").await;
+
+    let started = cluster.try_cli("start dev --wait").await;
+    assert_contains(&started.stderr, &["dev.home continues from", &of_dev.name]);
+    assert_eq!(read(&cluster, "dev", FILE).await, backed_up);
+    let revert = format!("volume revert dev.home --to {}", of_dev.name);
+    cluster.try_cli(&format!("{revert} --force")).await.failed_saying(&["stop dev"]);
+    cluster.cli("stop dev --wait").await;
+    cluster.try_cli(&revert).await.failed_saying(&["--force"]);
+    cluster.cli(&format!("{revert} --force")).await;
+    assert_eq!(start(&cluster, "dev").await.reason, "");
+
+    assert_contains(&cluster.cli("cluster status").await, &["4 volumes and snapshots", "volume adopt"]);
+    cluster.cli("volume adopt").await;
+    assert!(!cluster.cli("cluster status").await.contains("volume adopt"));
+    std::fs::remove_dir_all(old_objects).unwrap();
+    cluster.cli("volume verify --all --read-data").await;
+    assert_eq!(read(&cluster, "dev", FILE).await, newer);
+    assert_eq!(read_snapshot(&cluster, &of_later.name).await, unknown);
+    assert_eq!(snapshots(&cluster).await.len(), 2, "nothing else is newer than the backup");
     finish(&cluster).await;
 }

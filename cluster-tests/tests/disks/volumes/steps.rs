@@ -136,11 +136,11 @@ pub async fn snapshots(cluster: &Cluster) -> Vec<v1::VolumeSnapshot> {
     cluster.client().list_volume_snapshots(request).await.unwrap().snapshots
 }
 
-/// Waits until an agent's copy of a volume is a usable snapshot.
+/// Waits until a volume has a usable salvage snapshot.
 pub async fn wait_salvaged(cluster: &Cluster, volume: &str) -> v1::VolumeSnapshot {
     eventually(&format!("a copy of {volume} is salvaged"), || async {
         let all = snapshots(cluster).await;
-        let salvaged = all.iter().find(|one| one.volume == volume && !one.salvaged_from.is_empty());
+        let salvaged = all.iter().find(|one| one.volume == volume && one.name.starts_with("salvage-"));
         salvaged.filter(|one| !one.uploading).cloned().ok_or_else(|| format!("{all:?}"))
     })
     .await

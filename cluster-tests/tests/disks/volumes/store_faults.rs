@@ -5,7 +5,7 @@ use std::fs;
 use cluster_tests::Cluster;
 use sandkeeper_client::v1;
 
-use super::objects::{begin_outage, files, volume_prefix};
+use super::objects::{begin_outage, corrupt, largest_pack};
 use super::steps::{
     FILE, HOME, MIB, agent_of, allocated, assert_contains, create, finish, options, read, read_snapshot,
     sandbox, start, volume, wait_salvaged, wait_volume, write,
@@ -50,15 +50,16 @@ async fn with_the_store_down_stop_succeeds_and_the_upload_resumes() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root and loop devices"]
 async fn a_damaged_or_missing_object_is_reported_by_name_and_never_mounted() {
-    let cluster = Cluster::start_with(options()).await;
+    let mut cluster = Cluster::start_with(options()).await;
     let created = create(&cluster, "dev", HOME).await;
     let other = 1 - agent_of(&cluster, &created);
     let digest = write(&cluster, "dev", FILE).await;
     cluster.cli("stop dev --wait").await;
     cluster.cli(&format!("agents cordon {}", created.agent_id)).await;
+    // Its copy would repair the checkpoint.
+    cluster.destroy_agent(1 - other);
     let home = volume(&cluster, "dev.home").await;
-    let objects = files(&volume_prefix(&cluster, &home.volume_id).await);
-    let pack = objects.iter().max_by_key(|path| path.metadata().unwrap().len()).unwrap();
+    let pack = &largest_pack(&cluster, &home.volume_id).await;
     let manifest = &cluster.store_dir().join(&home.last_checkpoint.as_ref().unwrap().name);
 
     for (object, remove) in [(manifest, false), (pack, false), (pack, true)] {
@@ -66,16 +67,17 @@ async fn a_damaged_or_missing_object_is_reported_by_name_and_never_mounted() {
         if remove {
             fs::remove_file(object).unwrap();
         } else {
-            let mut damaged = intact.clone();
-            damaged[intact.len() / 2] ^= 1;
-            fs::write(object, damaged).unwrap();
+            corrupt(object);
         }
         let name = object.strip_prefix(cluster.store_dir()).unwrap().to_str().unwrap();
         cluster.try_cli("start dev --wait").await.failed_saying(&[name]);
         assert_contains(&cluster.cli("explain dev").await, &[name]);
         assert!(cluster.volume_mounts(other).is_empty(), "{:?}", cluster.volume_mounts(other));
         assert_eq!(volume(&cluster, "dev.home").await.last_checkpoint, home.last_checkpoint);
+        wait_volume(&cluster, "dev.home", "is damaged", |home| !home.damage.is_empty()).await;
+        cluster.try_cli("volume verify dev.home").await.failed_saying(&["--repair"]);
         fs::write(object, intact).unwrap();
+        assert_contains(&cluster.cli("volume verify dev.home --repair").await, &["REPAIRED"]);
     }
     start(&cluster, "dev").await;
     assert_eq!(read(&cluster, "dev", FILE).await, digest);

@@ -46,6 +46,9 @@ pub(crate) fn volume_inventory(source: PlanSource, inventory: Inventory) -> v1::
         plan_sequence: source.sequence,
         copies: inventory.copies,
         offers: inventory.offers,
+        faults: inventory.faults,
+        damage: inventory.damage,
+        repairs: inventory.repairs,
     }))
 }
 

@@ -5,6 +5,7 @@ use sandkeeper_proto::v1;
 use super::{change, not_older, unary};
 use crate::client::{Client, Kind};
 use crate::error::ClientError;
+use crate::volume_results::VolumeResultStream;
 
 impl Client {
     /// Creates a named volume, empty or from a snapshot.
@@ -108,5 +109,37 @@ impl Client {
         request: v1::DeleteVolumeSnapshotRequest,
     ) -> Result<v1::DeleteVolumeSnapshotResponse, ClientError> {
         change!(self, volume, delete_volume_snapshot, Kind::SHORT, request)
+    }
+
+    /// Replaces the files of an unpinned volume with those of one of its snapshots.
+    pub async fn revert_volume(
+        &self,
+        request: v1::RevertVolumeRequest,
+    ) -> Result<v1::RevertVolumeResponse, ClientError> {
+        change!(self, volume, revert_volume, Kind::SHORT, request)
+    }
+
+    /// Checks checkpoints in the store. The deadline applies to opening the stream.
+    pub async fn verify_volumes(
+        &self,
+        request: v1::VerifyVolumesRequest,
+    ) -> Result<VolumeResultStream, ClientError> {
+        let (server, stream) = self
+            .call_at(Kind::SLOW_STREAM, request, |channel, request| async move {
+                crate::stubs::volume(channel).verify_volumes(request).await
+            })
+            .await?;
+        Ok(VolumeResultStream::new(self.server(server).address.clone(), stream))
+    }
+
+    /// Copies the checkpoints that a restored cluster still reads from another cluster's objects. The deadline applies
+    /// to opening the stream.
+    pub async fn adopt_volumes(&self) -> Result<VolumeResultStream, ClientError> {
+        let (server, stream) = self
+            .call_at(Kind::SLOW_STREAM, v1::AdoptVolumesRequest {}, |channel, request| async move {
+                crate::stubs::volume(channel).adopt_volumes(request).await
+            })
+            .await?;
+        Ok(VolumeResultStream::new(self.server(server).address.clone(), stream))
     }
 }

@@ -102,6 +102,9 @@ const TABLE: &[(&str, &[(&str, u16)])] = &[
             ("CreateVolumeSnapshot", WRITERS),
             ("ListVolumeSnapshots", READERS),
             ("DeleteVolumeSnapshot", WRITERS),
+            ("RevertVolume", WRITERS),
+            ("VerifyVolumes", OPERATORS),
+            ("AdoptVolumes", OPERATORS),
         ],
     ),
     (

@@ -1,10 +1,13 @@
 //! Adds to volumes, snapshots and explanations what agents have reported to this node in their heartbeats.
 
+use std::sync::Arc;
+
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{Phase, Sandbox, State, Volume, VolumeSnapshot};
 
 use super::Api;
 use super::convert::volume as convert;
+use crate::replica::View;
 use crate::sessions::VolumeActivity;
 
 const MIB: u64 = 1 << 20;
@@ -25,6 +28,9 @@ impl Api {
 
     pub(super) fn describe_snapshot(&self, snapshot: &VolumeSnapshot) -> v1::VolumeSnapshot {
         let (mut wire, sessions) = (convert::snapshot(snapshot), &self.parts().sessions);
+        let inherited_from =
+            |view: &Arc<View>| convert::inherited_from(snapshot.checkpoint.as_ref(), &view.state);
+        wire.inherited_from = self.parts().raft.replica().look(inherited_from);
         if snapshot.is_uploading() {
             let uploader = snapshot.origin.agent.as_ref();
             wire.transfer = uploader.and_then(|agent| sessions.volume_activity(agent, snapshot.id)?.transfer);

@@ -57,7 +57,9 @@ impl Api {
 
     /// Waits until the checkpoint that `requested` asks for is recorded.
     pub(super) async fn until_recorded(&self, requested: &Volume, deadline: Instant) -> Result<(), Status> {
-        let Some(agent) = requested.pinned_to() else { return Ok(()) };
+        let Some(agent) = requested.pinned_to() else {
+            return self.unless_cut_off(Box::pin(self.require_stored(requested, deadline))).await?;
+        };
         self.unless_cut_off(self.follow_request(requested, agent, deadline)).await?
     }
 

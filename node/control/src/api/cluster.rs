@@ -16,6 +16,7 @@ use super::call::{Call, DEFAULT_DEADLINE};
 use super::convert::{cluster as convert, invalid};
 use super::scope::Scope;
 use super::status::{Problem, membership, rejected, unavailable};
+use super::verify::inherited;
 use crate::history::Digests;
 use crate::raft::digests::NoDigests;
 use crate::raft::node::{NodeStatus, Role};
@@ -189,7 +190,14 @@ impl ClusterService for Api {
             members: self.members_of(&status),
             agents_connected: parts.sessions.count() as u64,
             uptime_seconds: self.inner.started.elapsed().as_secs(),
-            restored: cluster.and_then(|cluster| cluster.restored).map(convert::restored),
+            restored: cluster.and_then(|cluster| cluster.restored).map(|restored| {
+                let inherited = if scope.namespace().is_none() {
+                    inherited(&parts.raft.replica().state()).count()
+                } else {
+                    0
+                };
+                convert::restored(restored, inherited as u64)
+            }),
             predecessor_id: predecessor.map(|id| id.to_string()).unwrap_or_default(),
             history_missing_entries: status.fetching.missing_entries,
             disk_free_bytes: usage.free,

@@ -8,7 +8,7 @@ use uuid::Uuid;
 
 use super::scope::Scope;
 
-/// The volumes that need a checkpoint before this snapshot or fork. None do if it repeats an earlier request.
+/// The volumes that need a checkpoint, or a check of their last one, before this snapshot or fork. None do if it repeats an earlier request.
 ///
 /// The request is decided on a draft that is then discarded, so that a rejected request causes no checkpoint.
 pub(super) fn to_checkpoint(state: &State, request: &Request) -> Result<Vec<VolumeName>, Rejection> {
@@ -28,9 +28,11 @@ pub(super) fn to_checkpoint(state: &State, request: &Request) -> Result<Vec<Volu
         draft.decide(&Request { actor: Actor::Leader, id: None, command }, &mut DryRun)?;
     }
     Ok(match draft.decide(request, &mut DryRun)? {
-        Outcome::Sandbox { duplicate: false, .. } | Outcome::VolumeSnapshot { existed: false, .. } => {
-            sources.iter().filter(|volume| volume.pin.is_some()).map(|volume| volume.name.clone()).collect()
-        }
+        Outcome::Sandbox { duplicate: false, .. } | Outcome::VolumeSnapshot { existed: false, .. } => sources
+            .iter()
+            .filter(|volume| volume.pin.is_some() || volume.head.is_some())
+            .map(|volume| volume.name.clone())
+            .collect(),
         _ => Vec::new(),
     })
 }
@@ -49,6 +51,7 @@ fn first_checkpoint(volume: &Volume) -> Option<Command> {
     };
     Some(Command::Volume(Box::new(VolumeCommand::Offer(CheckpointOffer {
         repaired: false,
+        repair: None,
         agent: pin.agent.clone(),
         volume: volume.id,
         pin: pin.since,

@@ -9,7 +9,7 @@
 //! | `task`, `tunnel`, `detour`, `failure` | starting a task in a sandbox, and the way to its agent |
 //! | `process` | `ProcessService` |
 //! | `file` | `FileService` |
-//! | `volume`, `checkpoint`, `dry_run`, `activity` | `VolumeService`, waits for checkpoints, and what agents report about transfers |
+//! | `volume`, `checkpoint`, `dry_run`, `verify`, `activity` | `VolumeService`, waits for checkpoints, checks of the store, and what agents report about transfers |
 //! | `template` | `TemplateService` |
 //! | `job`, `job_runner` | `JobService`, and the leader's task that has agents run jobs |
 //! | `event`, `watch`, `scan` | `EventService` |
@@ -68,6 +68,7 @@ pub(crate) mod testing;
 mod tests;
 mod tunnel;
 mod unknown;
+mod verify;
 mod volume;
 mod wait;
 mod watch;
@@ -135,6 +136,8 @@ struct Inner {
     create_streams: Arc<Semaphore>,
     /// Bounds the streams that are forwarded to other nodes.
     detours: Arc<Semaphore>,
+    /// Bounds the calls that read the volume store at length.
+    store_readers: Arc<Semaphore>,
     /// Whether a majority confirms the leader. It is looked at all the time.
     serves: Sender<bool>,
     /// Owns the tasks of streams.
@@ -192,6 +195,7 @@ impl Api {
             watchers: Arc::new(Semaphore::new(MAX_WATCHERS)),
             create_streams: Arc::new(Semaphore::new(MAX_CREATE_STREAMS)),
             detours: Arc::new(Semaphore::new(MAX_TUNNELS)),
+            store_readers: Arc::new(Semaphore::new(verify::MAX_CALLS)),
             serves: Sender::new(true),
             tasks: TaskTracker::new(),
         };
@@ -359,7 +363,13 @@ fn kind_of(command: &Command) -> &'static str {
             VolumeCommand::Unpin(_) => "unpin_volume",
             VolumeCommand::CreateSnapshot { .. } => "create_volume_snapshot",
             VolumeCommand::DeleteSnapshot(_) => "delete_volume_snapshot",
+            VolumeCommand::Revert { .. } => "revert_volume",
             VolumeCommand::ConfigureStore { .. }
+            | VolumeCommand::ReportDamage { .. }
+            | VolumeCommand::FinishRepair { .. }
+            | VolumeCommand::ReportFault(_)
+            | VolumeCommand::SalvageCheckpoint { .. }
+            | VolumeCommand::AdoptCheckpoint { .. }
             | VolumeCommand::Offer(_)
             | VolumeCommand::StartSalvage { .. }
             | VolumeCommand::FinishSalvage { .. } => "internal",

@@ -11,6 +11,7 @@ use super::call::{Call, DEFAULT_CHECKPOINT_DEADLINE, DEFAULT_DEADLINE};
 use super::convert::volume_list::{SnapshotQuery, VolumeQuery};
 use super::convert::volume_request as convert;
 use super::status::{self, Problem, fault, rejected};
+use super::verify::ResultStream;
 
 type Answer<T> = Result<Response<T>, Status>;
 /// The header and the volume of a response.
@@ -50,6 +51,9 @@ impl Api {
 
 #[tonic::async_trait]
 impl VolumeService for Api {
+    type VerifyVolumesStream = ResultStream;
+    type AdoptVolumesStream = ResultStream;
+
     async fn create_volume(
         &self,
         request: Request<v1::CreateVolumeRequest>,
@@ -159,5 +163,22 @@ impl VolumeService for Api {
     ) -> Answer<v1::DeleteVolumeSnapshotResponse> {
         let header = Some(self.delete(self.command(request, convert::delete_snapshot)?).await?);
         Ok(Response::new(v1::DeleteVolumeSnapshotResponse { header }))
+    }
+
+    async fn revert_volume(
+        &self,
+        request: Request<v1::RevertVolumeRequest>,
+    ) -> Answer<v1::RevertVolumeResponse> {
+        let (header, volume) = self.change_volume(self.command(request, convert::revert)?).await?;
+        Ok(Response::new(v1::RevertVolumeResponse { header, volume }))
+    }
+
+    async fn verify_volumes(&self, request: Request<v1::VerifyVolumesRequest>) -> Answer<ResultStream> {
+        let (call, request) = Call::confined(request, DEFAULT_DEADLINE)?;
+        self.stream_verification(request, call).await.map(Response::new)
+    }
+
+    async fn adopt_volumes(&self, request: Request<v1::AdoptVolumesRequest>) -> Answer<ResultStream> {
+        self.stream_adoption(Call::of(&request, DEFAULT_DEADLINE)?).await.map(Response::new)
     }
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sandkeeper_failpoints::{Bug, planted};
-use sandkeeper_statemachine::{AgentId, Event, EventKind, SandboxId, SnapshotEvent, VolumeId};
+use sandkeeper_statemachine::{AgentId, Event, EventKind, SandboxId, SnapshotEvent, VolumeEvent, VolumeId};
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -67,10 +67,10 @@ pub(crate) async fn run(history: History, replica: Replica, wakes: Wakes, stop: 
                     }
                     for event in events {
                         wakes.metrics.templates.count(&event.kind);
-                        if let (Some(volume), EventKind::Volume(what)) =
+                        wakes.metrics.volumes.count(&event.kind);
+                        if let (Some(volume), EventKind::Volume(_)) =
                             (&event.header.subject.volume, &event.kind)
                         {
-                            wakes.metrics.volumes.count(what);
                             wakes.volume_waiters.wake(&volume.id());
                         }
                     }
@@ -110,6 +110,8 @@ fn wake_for_volumes(event: &Event, sessions: &Sessions) {
     let subject = &event.header.subject;
     let concerns_all = match &event.kind {
         EventKind::ClusterUpgraded { .. } | EventKind::VolumeStoreConfigured { .. } => true,
+        // Any agent may have the data of a damaged checkpoint, or keep a copy for its sake.
+        EventKind::Volume(event) => matches!(**event, VolumeEvent::HeadChanged(_)),
         // Every agent has the ready pools, and any may cache the checkpoint of a deleted snapshot.
         EventKind::VolumeSnapshot(event) => !matches!(**event, SnapshotEvent::Created { ready: 0, .. }),
         _ => false,

@@ -28,7 +28,8 @@ impl Class {
             | "RemoveSshKey"
             | "DeleteTemplate" => Self::Release,
             "CreateSandboxes" | "ExecSandbox" | "StreamLogs" | "WatchEvents" | "AttachProcess"
-            | "ForwardPort" | "ReadFile" | "WriteFile" | "ListFiles" | "WatchFiles" => Self::Stream,
+            | "ForwardPort" | "ReadFile" | "WriteFile" | "ListFiles" | "WatchFiles" | "VerifyVolumes"
+            | "AdoptVolumes" => Self::Stream,
             _ => Self::Other,
         }
     }
@@ -55,6 +56,6 @@ mod tests {
                 classified += usize::from(class != Class::Other);
             }
         }
-        assert_eq!(classified, 21, "a method was renamed");
+        assert_eq!(classified, 23, "a method was renamed");
     }
 }

@@ -2,7 +2,10 @@
 
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
-use sandkeeper_statemachine::{AgentStatus, State, Timestamp, Volume, VolumeEvent, VolumeKind};
+use sandkeeper_statemachine::{
+    AgentStatus, CheckpointChange, EventKind, SnapshotEvent, State, Timestamp, Volume, VolumeEvent,
+    VolumeKind,
+};
 
 use super::labels::{Number, Numbers, set};
 use crate::wire::NANOS_PER_SECOND;
@@ -15,6 +18,9 @@ pub(crate) struct VolumeMetrics {
     pub(crate) gc_errors: Counter,
     pub(crate) gc_deleted_objects: Counter,
     pub(crate) gc_deleted_bytes: Counter,
+    pub(crate) damage_found: Counter,
+    pub(crate) verify_runs: Counter,
+    pub(crate) verify_errors: Counter,
     pub(crate) store_bytes: Number,
     // These are computed at each scrape.
     volumes: Numbers,
@@ -23,6 +29,7 @@ pub(crate) struct VolumeMetrics {
     unsaved: Number,
     unsaved_seconds: Number,
     snapshots: Number,
+    damaged: Number,
     transfers_failing: Number,
 }
 
@@ -35,6 +42,13 @@ impl VolumeMetrics {
             ("volume_gc_errors", "Garbage collections that failed", &self.gc_errors),
             ("volume_gc_deleted_objects", "Objects deleted from the volume store", &self.gc_deleted_objects),
             ("volume_gc_deleted_bytes", "Bytes deleted from the volume store", &self.gc_deleted_bytes),
+            (
+                "volume_damage_found",
+                "Volumes and snapshots whose checkpoint was found damaged",
+                &self.damage_found,
+            ),
+            ("volume_verify_runs", "Completed background checks of the volume store", &self.verify_runs),
+            ("volume_verify_errors", "Background checks that could not be completed", &self.verify_errors),
         ] {
             to.register(name, help, counter.clone());
         }
@@ -48,6 +62,7 @@ impl VolumeMetrics {
                 &self.unsaved_seconds,
             ),
             ("volume_snapshots", "Volume snapshots in the state", &self.snapshots),
+            ("volumes_damaged", "Volumes and snapshots whose checkpoint is damaged", &self.damaged),
             ("volume_transfers_failing", "Transfers whose last attempt failed", &self.transfers_failing),
         ] {
             to.register(name, help, gauge.clone());
@@ -57,10 +72,18 @@ impl VolumeMetrics {
     }
 
     /// Counts an applied event.
-    pub(crate) fn count(&self, event: &VolumeEvent) {
+    pub(crate) fn count(&self, event: &EventKind) {
         let counter = match event {
-            VolumeEvent::Checkpointed { checkpoint: Some(_), .. } => &self.checkpoints,
-            VolumeEvent::PinBroken { .. } => &self.pins_broken,
+            EventKind::Volume(event) => match **event {
+                VolumeEvent::Checkpointed { checkpoint: Some(_), .. } => &self.checkpoints,
+                VolumeEvent::PinBroken { .. } => &self.pins_broken,
+                VolumeEvent::HeadChanged(CheckpointChange::Damaged(_)) => &self.damage_found,
+                _ => return,
+            },
+            EventKind::VolumeSnapshot(event) => match **event {
+                SnapshotEvent::CheckpointChanged(CheckpointChange::Damaged(_)) => &self.damage_found,
+                _ => return,
+            },
             _ => return,
         };
         counter.inc();
@@ -94,6 +117,7 @@ impl VolumeMetrics {
         self.unsaved.set(unsaved);
         self.unsaved_seconds.set((now.0.saturating_sub(oldest.0) / NANOS_PER_SECOND).unsigned_abs());
         self.snapshots.set(state.volume_snapshot_count() as u64);
+        self.damaged.set(state.damaged_count() as u64);
         self.transfers_failing.set(failing_transfers as u64);
     }
 }

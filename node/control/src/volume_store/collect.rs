@@ -75,7 +75,9 @@ impl StoreTasks {
         if state.volume_store() != Some(url) {
             return Err("the volume store was replaced during the run".to_owned());
         }
-        Ok(Roots { checkpoints: referenced(state).collect(), open_uploads: state.open_uploads().collect() })
+        let repairs = state.damaged_references().filter_map(|found| Some((found.damage?.repair, 1)));
+        let open_uploads = state.open_uploads().chain(repairs).collect();
+        Ok(Roots { checkpoints: referenced(state).collect(), open_uploads })
     }
 }
 

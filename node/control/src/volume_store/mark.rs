@@ -1,6 +1,5 @@
 //! Keeps the cluster's marker in the recorded store. Agents upload only to a store that has it.
 
-use std::error::Error;
 use std::time::Duration;
 
 use sandkeeper_statemachine::State;
@@ -9,15 +8,13 @@ use tokio::time::Instant;
 use tracing::{error, warn};
 use uuid::Uuid;
 
-use super::{RECHECK, StoreTasks};
+use super::{Failure, RECHECK, StoreTasks};
 use crate::replica::WaitError;
 
 /// The first retries are quick and silent, because this node may still be creating a directory store.
 const FIRST_RETRY: Duration = Duration::from_millis(25);
 const SILENT_RETRY: Duration = Duration::from_millis(500);
 const MAX_RETRY: Duration = Duration::from_secs(2);
-
-type Failure = Box<dyn Error + Send + Sync>;
 
 /// The cluster id and the recorded URL. A restore changes the first, and a replacement the second.
 fn identity(state: &State) -> Option<(Uuid, String)> {

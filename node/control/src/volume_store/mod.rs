@@ -1,9 +1,13 @@
-//! The leader's tasks in the volume store: recording its URL in the state, marking it, and collecting garbage.
+//! The leader's tasks in the volume store: recording its URL in the state, marking it, collecting garbage,
+//! checking for damage, and searching it after a restore.
 
 mod collect;
+mod inspect;
 mod mark;
 mod record;
 mod replacement;
+mod scrub;
+mod search;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,11 +18,13 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info};
 
+pub(crate) use self::inspect::{Failure, Finding, Inspector};
 use crate::clock::Clocks;
 use crate::commands::Commands;
 use crate::config::Config;
 use crate::metrics::Metrics;
 use crate::raft::{LeaderTerm, RaftNode};
+use crate::wire::stored;
 
 /// How long a linearizable read may take.
 const READ_DEADLINE: Duration = Duration::from_secs(10);
@@ -74,7 +80,13 @@ impl StoreTasks {
             let leadership = *leads.borrow_and_update();
             let lead = async {
                 if let Some(LeaderTerm { term }) = leadership {
-                    tokio::join!(self.record(term), self.keep_marked(), self.collect_periodically(term));
+                    tokio::join!(
+                        self.record(term),
+                        self.keep_marked(),
+                        self.collect_periodically(term),
+                        Box::pin(self.scrub_periodically()),
+                        Box::pin(self.search_after_restore(term)),
+                    );
                 }
                 std::future::pending().await
             };
@@ -88,7 +100,5 @@ impl StoreTasks {
 
 /// The checkpoints that volumes and snapshots refer to.
 fn referenced(state: &State) -> impl Iterator<Item = CheckpointRef> {
-    let checkpoints = state.referenced_checkpoints();
-    checkpoints
-        .map(|checkpoint| CheckpointRef { name: checkpoint.name.clone(), digest: checkpoint.digest.clone() })
+    state.referenced_checkpoints().map(stored)
 }

@@ -33,6 +33,9 @@ fn of_volume(event: &v1::Event, volume: &v1::Volume) -> Option<String> {
         EventType::VolumeUnpinned => format!("unpinned{}", agent("from")),
         EventType::VolumePinBroken => format!("unpinned{} without a final checkpoint", agent("from")),
         EventType::VolumeResized => format!("resized to {size}"),
+        EventType::VolumeDamaged => "has a damaged checkpoint".to_owned(),
+        EventType::VolumeRepaired => "repaired".to_owned(),
+        EventType::VolumeUpdated if event.changed == ["checkpoint"] => "got another checkpoint".to_owned(),
         EventType::VolumeUpdated => event.changed.join(", ").replace('_', " "),
         EventType::VolumeDeleted => "deleted".to_owned(),
         _ => return None,
@@ -47,6 +50,10 @@ fn of_snapshot(event: &v1::Event, snapshot: &v1::VolumeSnapshot) -> Option<Strin
             phrase("to salvage the copy on", &snapshot.salvaged_from)
         ),
         EventType::VolumeSnapshotUpdated if snapshot.checkpoint.is_some() => "uploaded".to_owned(),
+        EventType::VolumeSnapshotUpdated if !snapshot.damage.is_empty() => {
+            "has a damaged checkpoint".to_owned()
+        }
+        EventType::VolumeSnapshotUpdated if event.changed == ["damage"] => "repaired".to_owned(),
         EventType::VolumeSnapshotUpdated => format!("set to {} ready clones per agent", snapshot.ready),
         EventType::VolumeSnapshotDeleted => "deleted".to_owned(),
         _ => return None,
@@ -102,6 +109,8 @@ mod tests {
         snapshot base created from volume data
         snapshot base set to 2 ready clones per agent
         snapshot base deleted
+        volume data has a damaged checkpoint
+        volume data repaired
         ");
     }
 }

@@ -133,6 +133,11 @@ async fn wait_and_print(
     let sandbox = answer.sandbox.unwrap_or_default();
     let has_run = wanted.contains(&v1::Phase::Running) && sandbox.exit_code == Some(0);
     if wanted.contains(&sandbox.phase()) || has_run {
+        // A sandbox that starts from older files says so in its reason.
+        if sandbox.phase() == v1::Phase::Running && !sandbox.volumes.is_empty() && !sandbox.reason.is_empty()
+        {
+            note(format!("note: {}", sandbox.reason));
+        }
         return Ok(());
     }
     note(format!("error: {}", phase_and_reason(name, &sandbox)));

@@ -4,12 +4,14 @@ use std::num::NonZeroU64;
 
 use uuid::Uuid;
 
+use crate::label::Label;
 use crate::manifest::{Block, Geometry, MAX_IMAGE_BYTES, Manifest, Pack};
 use crate::names::{ListId, ObjectId};
 use crate::{envelope, garbage};
 
 const MANIFEST_V1: &[u8] = include_bytes!("golden/manifest-v1");
 const GARBAGE_V1: &[u8] = include_bytes!("golden/garbage-v1");
+const LABEL_V1: &[u8] = include_bytes!("golden/label-v1");
 
 const CLUSTER: Uuid = Uuid::from_u128(0xc1);
 
@@ -47,10 +49,30 @@ fn garbage_list_matches_its_golden_file() {
 }
 
 #[test]
+fn label_matches_its_golden_file() {
+    let (volume, namespace, name) = (Uuid::from_u128(0xa1), "team".to_owned(), "dev.home".to_owned());
+    let label = Label {
+        volume,
+        namespace,
+        name,
+        time: 1_700_000_000_000_000_000,
+        used_bytes: 5 << 20,
+        vm_written: true,
+    };
+    std::fs::write("/tmp/label-v1", label.encode().unwrap()).unwrap();
+    assert_eq!(label.encode().unwrap(), LABEL_V1);
+    assert_eq!(Label::decode(LABEL_V1), Ok(label));
+}
+
+#[test]
 fn names_are_stable_and_parsed_strictly() {
     let upload = "clusters/00000000-0000-0000-0000-0000000000c1/volumes/\
                   00000000-0000-0000-0000-0000000000a1/3-0000feed00000000";
-    for (id, file) in [(object(3, 0), "manifest"), (object(3, 10), "000000000000000a.pack")] {
+    for (id, file) in [
+        (object(3, 0), "manifest"),
+        (object(3, 10), "000000000000000a.pack"),
+        (object(3, 0).label(), "label"),
+    ] {
         let name = format!("{upload}/{file}");
         assert_eq!(id.name(CLUSTER), name);
         assert_eq!(ObjectId::parse(&name), Some((CLUSTER, id)));

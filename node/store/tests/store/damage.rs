@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use sandkeeper_store::Error;
+use sandkeeper_store::{Error, Progress, Verifier};
 
 use crate::fixture::{Fixture, MIB, roots};
 
@@ -97,4 +97,61 @@ pub async fn an_incomplete_copy_is_detected(mut f: Fixture) {
         f.put(name, &intact).await;
         check().await.unwrap();
     }
+}
+
+async fn corrupt(f: &Fixture, name: &str) {
+    let mut bytes = f.get(name).await;
+    bytes[100] ^= 1;
+    f.put(name, &bytes).await;
+}
+
+pub async fn an_upload_shares_no_missing_or_corrupt_pack(mut f: Fixture) {
+    // Five packs are enough for their directory to be listed.
+    let mut parent = f.change(0..20 * MIB, None).await;
+    let packs: Vec<_> = f.objects(".pack").await.into_keys().collect();
+    f.delete(&packs[0]).await;
+    f.put(&packs[1], b"truncated").await;
+    corrupt(&f, &packs[2]).await;
+    for (reads, packs_sent) in [(false, 2), (true, 1)] {
+        let upload = f.next_upload(Some(&parent)).with_changed(Vec::new());
+        let mut upload = if reads { upload.reading_parent() } else { upload };
+        parent = f.store.upload(&mut upload, &Progress::default()).await.unwrap().unwrap();
+        assert!(upload.parent_damage().is_some());
+        assert_eq!(parent.uploaded_bytes / (4 * MIB), packs_sent);
+    }
+    f.assert_matches_image(&parent).await;
+    let unchanged = f.next_upload(Some(&parent)).reading_parent();
+    assert_eq!(f.run(unchanged).await.unwrap(), None);
+}
+
+pub async fn a_verifier_reads_the_chosen_packs_once(mut f: Fixture) {
+    let first = f.change(0..2 * MIB, None).await;
+    let pack = f.only(".pack").await;
+    let second = f.change(4 * MIB..5 * MIB, Some(&first)).await;
+    let progress = Progress::default();
+    let mut verifier = Verifier::new(&f.store).reading(|_| true, &progress);
+    for checkpoint in [&first, &second] {
+        verifier.check(&checkpoint.reference).await.unwrap();
+    }
+    assert_eq!(progress.done(), f.objects(".pack").await.values().sum::<u64>());
+
+    corrupt(&f, &pack).await;
+    Verifier::new(&f.store).check(&second.reference).await.unwrap();
+    let error =
+        Verifier::new(&f.store).reading(|_| true, &progress).check(&second.reference).await.unwrap_err();
+    assert!(matches!(error, Error::Damaged { object, .. } if object == pack));
+}
+
+pub async fn a_replacement_must_have_the_same_data(mut f: Fixture) {
+    let old = f.change(0..MIB, None).await;
+    let (same, other) = (f.checkpoint(None).await, f.change(0..1, None).await);
+    f.store.require_replacement(&old.reference, &same.reference).await.unwrap();
+    assert!(matches!(
+        f.store.require_replacement(&old.reference, &other.reference).await,
+        Err(Error::Invalid(_))
+    ));
+    for pack in f.objects(".pack").await.keys() {
+        f.delete(pack).await;
+    }
+    assert!(f.store.require_replacement(&old.reference, &same.reference).await.unwrap_err().is_damage());
 }

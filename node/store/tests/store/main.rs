@@ -8,6 +8,7 @@ mod directory;
 mod fixture;
 mod histories;
 mod outages;
+mod restores;
 mod transfers;
 
 use fixture::Fixture;
@@ -51,6 +52,11 @@ scenarios! {
     damage::damaged_objects_are_named_and_leave_no_file,
     damage::an_incomplete_copy_is_detected,
     damage::a_lost_parent_leads_to_a_full_upload,
+    damage::an_upload_shares_no_missing_or_corrupt_pack,
+    damage::a_verifier_reads_the_chosen_packs_once,
+    damage::a_replacement_must_have_the_same_data,
+    restores::the_newest_complete_checkpoint_of_each_owner_is_found,
+    restores::an_adopted_checkpoint_outlives_the_old_cluster,
     damage::a_lost_manifest_stops_collection,
     damage::a_damaged_garbage_list_restarts_the_retention,
     collection::garbage_is_deleted_after_the_retention,

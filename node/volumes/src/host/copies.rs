@@ -52,7 +52,9 @@ impl Host {
                 self.remove_image(&self.image(record.copy_id))?;
             }
             Step::Evict(digest) => self.remove_image(&self.checkpoint_image(digest))?,
-            Step::Upload(_) | Step::Download(_) => bail!("a transfer needs the store"),
+            Step::Upload(_) | Step::Download(_) | Step::Verify(_) | Step::Repair(_) => {
+                bail!("the step needs the store")
+            }
         }
         Ok(Outcome::Done)
     }
@@ -82,7 +84,9 @@ impl Host {
             Err(_) => raw::allocated_bytes(&self.image(id)).ok(),
         };
         let used = mounted.iter().filter_map(|id| Some((*id, used_bytes(*id)?)));
-        Ok(Outcome::Measured { shortfall: self.space()?.shortfall(), used: used.collect() })
+        let (shortfall, used) = (self.space()?.shortfall(), used.collect());
+        let failed = mounted.iter().copied().filter(|id| self.has_stopped(*id)).collect();
+        Ok(Outcome::Measured { shortfall, used, failed })
     }
 
     fn create(&self, record: &Record, source: &Source) -> Result<Outcome> {
@@ -132,6 +136,9 @@ impl Host {
         }
         let was_mounted = loops::is_mounted(&self.mount_point(record.copy_id))?;
         self.mount_image(record)?;
+        if !was_mounted {
+            self.note_errors(record.copy_id);
+        }
         let prepare = || {
             if !data.try_exists()? {
                 fs::create_dir(&data)?;
@@ -191,6 +198,7 @@ impl Host {
             tracing::warn!(volume = record.name, "the checkpoint may include deleted files: {error:#}");
         }
         loops::unmount(&self.mount_point(record.copy_id), MntFlags::empty())?;
+        self.ledger.lock().errors_at_mount.remove(&record.copy_id);
         let deadline = Instant::now() + RELEASE_TIMEOUT;
         while let Err(error) = self.ensure_released(record) {
             if Instant::now() >= deadline {

@@ -1,13 +1,16 @@
-//! The disk space that is about to be used or returned.
+//! What the agent remembers about its disk between steps.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::sync::Weak;
 use std::time::Instant;
 
+use uuid::Uuid;
+
 use crate::temp_file::TempFile;
 
-/// What the free space of the disk does not show.
+/// What the disk itself does not show.
 #[derive(Debug, Default)]
 pub(super) struct Ledger {
     /// The file of each running download, and the bytes that it will have.
@@ -15,6 +18,8 @@ pub(super) struct Ledger {
     pub trimmed: Option<Instant>,
     /// An image was deleted since the last trim.
     pub has_removed: bool,
+    /// The errors that the file system of each mounted copy had recorded at its mount, or when the agent found it mounted.
+    pub errors_at_mount: BTreeMap<Uuid, u64>,
 }
 
 impl Ledger {

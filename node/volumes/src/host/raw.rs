@@ -78,6 +78,7 @@ impl Host {
             clean_at: None,
             repaired: capture.record.repaired,
             file,
+            is_parent: false,
         }))
     }
 }

@@ -2,11 +2,13 @@
 
 use std::collections::BTreeSet;
 
+use sandkeeper_failpoints::{Bug, planted};
 use sandkeeper_proto::v1::CopyAction;
+use sandkeeper_store::CheckpointRef;
 
-use super::state::{Plan, State};
+use super::state::{LocalCopy, Plan, State};
 use crate::record::reference;
-use crate::step::{Download, Source, Step};
+use crate::step::{Download, Key, Source, Step, Verify};
 
 /// Cached copies are evicted while the agent has more copies than this.
 pub(super) const MAX_COPIES: usize = 768;
@@ -58,26 +60,50 @@ impl State {
         heads.any(|head| head.digest == download.checkpoint.digest)
     }
 
+    /// `deletion` if the store is known to have these checkpoints, or else the step that finds out. `None` if it was
+    /// found to lack a part of one.
+    fn once_stored(&self, checkpoints: Vec<CheckpointRef>, reads_data: bool, deletion: Step) -> Option<Step> {
+        // A disk that is short of space cannot wait for the data to be read.
+        let verify = Verify { checkpoints, reads_data: reads_data && self.shortfall == 0 };
+        if verify.checkpoints.is_empty()
+            || self.verified.contains_key(&verify.id())
+            || planted(Bug::StoreNotChecked)
+        {
+            return Some(deletion);
+        }
+        let is_damaged =
+            self.failures.get(&Key::Verify(verify.id())).is_some_and(|failure| failure.is_damage);
+        (!is_damaged).then_some(Step::Verify(verify))
+    }
+
+    /// The next step towards deleting a copy that is cached or obsolete.
+    pub(super) fn removal(&self, plan: &Plan, copy: &LocalCopy) -> Option<Step> {
+        let reads_data = copy.has_repaired || plan.order_for(copy) == Some(CopyAction::Cache);
+        let step =
+            self.once_stored(plan.dependents(&copy.record), reads_data, Step::Remove(copy.record.clone()));
+        step.filter(|_| !self.helps_start(plan, &copy.record))
+    }
+
     /// Removes the least recently attached cached copies until the rest fit.
     pub(super) fn cache_evictions(&self, plan: &Plan) -> Vec<Step> {
         let cached = self.copies.values().filter(|copy| plan.order_for(copy) == Some(CopyAction::Cache));
-        let mut cached: Vec<_> =
-            cached.map(|copy| &copy.record).filter(|record| record.matches.is_some()).collect();
-        cached.sort_by_key(|record| record.attachment);
+        let mut cached: Vec<_> = cached.filter(|copy| copy.record.matches.is_some()).collect();
+        cached.sort_by_key(|copy| copy.record.attachment);
 
         let pinned = plan.assignments.values().map(|assignment| assignment.size_bytes);
-        let bytes = pinned.chain(cached.iter().map(|record| record.used_bytes)).fold(0, u64::saturating_add);
+        let bytes =
+            pinned.chain(cached.iter().map(|copy| copy.record.used_bytes)).fold(0, u64::saturating_add);
         let mut excess_bytes = bytes.saturating_sub(self.capacity).max(self.shortfall);
         let mut excess_copies = self.copies.len().saturating_sub(MAX_COPIES);
         let mut steps = Vec::new();
-        for record in cached {
+        for copy in cached {
             if excess_bytes == 0 && excess_copies == 0 {
                 break;
             }
-            if !self.helps_start(plan, record) {
-                excess_bytes = excess_bytes.saturating_sub(record.used_bytes);
+            if let Some(step) = self.removal(plan, copy) {
+                excess_bytes = excess_bytes.saturating_sub(copy.record.used_bytes);
                 excess_copies = excess_copies.saturating_sub(1);
-                steps.push(Step::Remove(record.clone()));
+                steps.push(step);
             }
         }
         steps
@@ -89,7 +115,9 @@ impl State {
         let heads = plan.assignments.values().filter_map(|assignment| assignment.head.as_ref());
         let pools = plan.pools.iter().filter_map(|pool| pool.checkpoint.as_ref());
         let offered = self.copies.values().filter_map(|copy| copy.finished.as_ref()?.checkpoint.as_ref());
-        let mut needed: BTreeSet<_> = heads.chain(offered).map(|found| &found.digest).collect();
+        let damaged = plan.repairs.iter().filter_map(|order| order.checkpoint.as_ref());
+        let mut needed: BTreeSet<_> =
+            heads.chain(offered).chain(damaged).map(|found| &found.digest).collect();
         for copy in self.copies.values() {
             needed.extend(copy.record.matches.as_ref().map(|checkpoint| &checkpoint.digest));
             needed.extend(copy.origin.as_ref().filter(|_| self.shortfall == 0));
@@ -98,17 +126,19 @@ impl State {
             Step::Create(_, Source::Image(digest)) => Some(digest),
             _ => None,
         }));
-        let mut pools: BTreeSet<_> = pools.map(|checkpoint| &checkpoint.digest).collect();
+        let pools: Vec<_> = pools.collect();
         let is_evicting = self.running.values().any(|running| matches!(running.step, Step::Evict(_)));
-        if self.shortfall > 0
-            && !is_evicting
-            && self.cache_evictions(plan).is_empty()
-            && let Some(digest) =
-                self.images.keys().find(|digest| pools.contains(digest) && !needed.contains(digest))
-        {
-            pools.remove(digest);
+        let mut steps = Vec::new();
+        if self.shortfall > 0 && !is_evicting && self.cache_evictions(plan).is_empty() {
+            let mut spare = pools
+                .iter()
+                .filter(|pool| self.images.contains_key(&pool.digest) && !needed.contains(&pool.digest));
+            steps.extend(spare.find_map(|pool| {
+                self.once_stored(vec![reference(pool)], false, Step::Evict(pool.digest.clone()))
+            }));
         }
-        needed.extend(pools);
-        self.images.keys().filter(|digest| !needed.contains(digest)).cloned().map(Step::Evict).collect()
+        needed.extend(pools.iter().map(|pool| &pool.digest));
+        steps.extend(self.images.keys().filter(|digest| !needed.contains(digest)).cloned().map(Step::Evict));
+        steps
     }
 }

@@ -1,7 +1,9 @@
 //! The manager's state and decisions. Nothing here performs I/O or reads a clock.
 
 mod caches;
+mod descent;
 mod mounts;
+mod repairs;
 mod report;
 mod state;
 mod steps;

@@ -78,7 +78,10 @@ impl State {
             )));
         };
         let wrong_access = || self.wrong_access(assignment, waiter.access);
-        self.missing_copy(assignment).or_else(wrong_access).map(MountError::Volume)
+        self.missing_copy(assignment)
+            .or_else(|| self.stale_copy(assignment))
+            .or_else(wrong_access)
+            .map(MountError::Volume)
     }
 
     fn wrong_access(&self, assignment: &VolumeAssignment, access: Access) -> Option<String> {
@@ -107,6 +110,17 @@ impl State {
         })
     }
 
+    /// The error for an assignment whose copy is older than its head.
+    pub(super) fn stale_copy(&self, assignment: &VolumeAssignment) -> Option<String> {
+        self.copy_for(assignment).filter(|copy| copy.record.is_stale).map(|_| {
+            format!(
+                "the agent's copy of volume {name} is older than its last checkpoint; start again to continue from that \
+                 checkpoint, after `sandkeeper volume unpin {name}` if the volume stays pinned",
+                name = assignment.name
+            )
+        })
+    }
+
     /// Whether a start of the copy's volume is due and can save its download, or part of it, by using this copy.
     pub(super) fn helps_start(&self, plan: &Plan, record: &Record) -> bool {
         let assignment = plan.assignments.get(&record.volume_id);
@@ -125,7 +139,8 @@ impl State {
             return (record.attachment == assignment.attachment && !gets_mark).then_some(Step::Mount(record));
         }
         // For a marked copy, the unmount proves that the previous virtual machine has ended.
-        if copy.mounted && (record.size_bytes < assignment.size_bytes || gets_mark || record.vm_written) {
+        let must_unmount = record.size_bytes < assignment.size_bytes || copy.has_failed;
+        if copy.mounted && (must_unmount || gets_mark || record.vm_written) {
             return Some(Step::Unmount(record));
         }
         record.vm_written |= gets_mark;

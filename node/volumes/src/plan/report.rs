@@ -2,13 +2,13 @@
 
 use prost::Message;
 use sandkeeper_proto::v1::{
-    Checkpoint, CheckpointOffer, CopyAction, Transfer, TransferDirection, VolumeActivity, VolumeAssignment,
-    VolumeCopy, VolumeStatus,
+    Checkpoint, CheckpointOffer, CopyAction, CopyFault, CopyFaultKind, DamageReport, RepairOffer, Transfer,
+    TransferDirection, VolumeActivity, VolumeAssignment, VolumeCopy, VolumeStatus,
 };
 
-use super::state::{LocalCopy, Plan, State, unchanged_offer};
+use super::state::{LocalCopy, State, unchanged_offer};
 use crate::record::Record;
-use crate::step::{Key, Lane};
+use crate::step::{Key, Lane, Step};
 
 /// The bound on an encoded inventory. A message may have 1 MiB.
 pub(super) const MAX_INVENTORY_BYTES: usize = 900 << 10;
@@ -23,35 +23,48 @@ pub struct Inventory {
     pub copies: Vec<VolumeCopy>,
     /// The checkpoints that the leader should record.
     pub offers: Vec<CheckpointOffer>,
+    /// The assigned copies that cannot be used.
+    pub faults: Vec<CopyFault>,
+    /// The damage that was found in the store.
+    pub damage: Vec<DamageReport>,
+    /// The repairs that the leader should record.
+    pub repairs: Vec<RepairOffer>,
 }
 
 impl State {
     pub(crate) fn inventory(&self) -> Inventory {
         let plan = self.plan.as_ref();
         let offers =
-            plan.into_iter().flat_map(|plan| plan.assignments.values().filter_map(|a| self.offer(plan, a)));
+            plan.into_iter().flat_map(|plan| plan.assignments.values().filter_map(|a| self.offer(a)));
         let offers: Vec<_> = offers.collect();
+        let assigned = self
+            .copies
+            .values()
+            .filter(|copy| plan.is_some_and(|plan| plan.assignment_of(&copy.record).is_some()));
+        let faults: Vec<_> = assigned.filter_map(fault).collect();
+        let (damage, repairs) =
+            (self.damage_reports(), self.repaired.iter().map(|(offer, _)| offer.clone()).collect::<Vec<_>>());
 
         let mut copies: Vec<_> = self.copies.values().collect();
         copies.sort_by_cached_key(|copy| {
             let is_assigned = plan.is_some_and(|plan| plan.assignment_of(&copy.record).is_some());
             (!is_assigned, copy.upload.is_none() && copy.finished.is_none(), copy.record.matches.is_some())
         });
-        // A field's tag and length take at most four bytes.
-        let mut bytes: usize = offers.iter().map(|offer| offer.encoded_len() + 4).sum();
+        let mut bytes =
+            size_of_all(&offers) + size_of_all(&faults) + size_of_all(&damage) + size_of_all(&repairs);
         let copies = copies.into_iter().map(describe).take_while(|copy| {
             bytes += copy.encoded_len() + 4;
             bytes <= MAX_INVENTORY_BYTES
         });
-        Inventory { copies: copies.collect(), offers }
+        Inventory { copies: copies.collect(), offers, faults, damage, repairs }
     }
 
-    fn offer(&self, plan: &Plan, assignment: &VolumeAssignment) -> Option<CheckpointOffer> {
+    fn offer(&self, assignment: &VolumeAssignment) -> Option<CheckpointOffer> {
         let is_requested = assignment.checkpoint_request != 0 && assignment.head.is_some();
         let is_attaching = (self.running.get(&Lane::Volume(assignment.volume_id.clone())))
             .is_some_and(|running| matches!(running.step.key(), Key::Attach(_)));
         let is_unchanged = match self.copy_for(assignment) {
-            // Once the volume is unpinned, only the stored record shows that the copy needs no salvage.
+            // After a restart, only the stored record shows that the copy descends from the checkpoint, and needs no salvage.
             Some(copy) if copy.unsaved => false,
             Some(LocalCopy { finished: Some(finished), .. }) => {
                 let offer = finished.purpose.offer.clone()?;
@@ -61,7 +74,7 @@ impl State {
                     ..offer
                 });
             }
-            Some(copy) => plan.has_store() && copy.record.matches_head(assignment),
+            Some(_) => false,
             None => !assignment.copy_expected,
         };
         (is_unchanged && !is_attaching && (assignment.detached || is_requested))
@@ -75,9 +88,16 @@ impl State {
         let mut activities = Vec::new();
         for assignment in plan.assignments.values() {
             let copy = self.copy_for(assignment);
-            let transfer = match (copy, self.missing_copy(assignment)) {
-                (Some(copy), _) => self.upload_of(copy),
-                (None, Some(error)) => Some(Transfer { error, ..idle(TransferDirection::Upload) }),
+            let transfer = match (copy, self.missing_copy(assignment).or_else(|| self.stale_copy(assignment)))
+            {
+                (_, Some(error)) => Some(Transfer { error, ..idle(TransferDirection::Upload) }),
+                (Some(copy), None) if copy.has_failed => {
+                    let error =
+                        "its file system has stopped after an I/O error; stop the sandbox and start it again"
+                            .to_owned();
+                    Some(Transfer { error, ..idle(TransferDirection::Upload) })
+                }
+                (Some(copy), None) => self.upload_of(copy),
                 (None, None) => self.download_of(assignment.head.as_ref()),
             };
             let used_bytes = copy.and_then(|copy| copy.used_bytes);
@@ -104,6 +124,15 @@ impl State {
                 used_bytes,
                 transfer: self.upload_of(copy),
                 prepared_clones: 0,
+            });
+        }
+        for step in self.repair_steps(plan) {
+            let Step::Repair(repair) = &step else { continue };
+            let transfer = self.transfer(TransferDirection::Upload, &step.lane(), &[step.key(), Key::Open]);
+            activities.push(VolumeActivity {
+                id: repair.order.repair_id.clone(),
+                transfer: transfer.or_else(|| Some(idle(TransferDirection::Upload))),
+                ..VolumeActivity::default()
             });
         }
         VolumeStatus { activities }
@@ -177,6 +206,22 @@ impl State {
         lane.is_some_and(|running| matches!(running.step.key(), Key::Attach(_)))
             || is_queued && self.running.values().any(|running| is_healthy_download(running.step.key()))
     }
+}
+
+/// The encoded size of a repeated field. A tag and a length take at most four bytes.
+fn size_of_all(messages: &[impl Message]) -> usize {
+    messages.iter().map(|message| message.encoded_len() + 4).sum()
+}
+
+fn fault(copy: &LocalCopy) -> Option<CopyFault> {
+    let Record { volume_id, pin, attachment, is_stale, .. } = &copy.record;
+    let kind = if *is_stale { CopyFaultKind::Stale } else { CopyFaultKind::Failed };
+    (*is_stale || copy.has_failed).then(|| CopyFault {
+        volume_id: volume_id.clone(),
+        pin: *pin,
+        attachment: *attachment,
+        kind: kind.into(),
+    })
 }
 
 fn idle(direction: TransferDirection) -> Transfer {

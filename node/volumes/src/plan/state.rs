@@ -5,9 +5,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use sandkeeper_proto::v1::{
-    Checkpoint, CheckpointOffer, CopyAction, CopyOrder, ReadyPool, VolumeAssignment, VolumePlan,
+    Checkpoint, CheckpointOffer, CopyAction, CopyOrder, ReadyPool, RepairOffer, RepairOrder,
+    VolumeAssignment, VolumePlan,
 };
-use sandkeeper_store::Progress;
+use sandkeeper_store::{CheckpointRef, Progress};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
@@ -24,6 +25,7 @@ pub(super) struct Plan {
     pub interval: Duration,
     pub assignments: BTreeMap<String, VolumeAssignment>,
     pub pools: Vec<ReadyPool>,
+    pub repairs: Vec<RepairOrder>,
     orders: BTreeMap<Uuid, CopyOrder>,
 }
 
@@ -37,6 +39,7 @@ impl Plan {
             interval: Duration::from_millis(plan.checkpoint_interval_millis),
             assignments: assignments.collect(),
             pools: plan.pools,
+            repairs: plan.repairs,
             orders: orders.collect(),
         }
     }
@@ -57,6 +60,16 @@ impl Plan {
         applies.then(|| order.action())
     }
 
+    /// The checkpoints that the store must have before a copy is deleted. That includes its own if it is a cache.
+    pub(super) fn dependents(&self, record: &Record) -> Vec<CheckpointRef> {
+        let Some(order) = self.orders.get(&record.copy_id) else { return Vec::new() };
+        let is_unlisted =
+            |own: &CheckpointRef| order.dependents.iter().all(|listed| listed.digest != own.digest);
+        let own =
+            record.matches.clone().filter(|own| order.action() == CopyAction::Cache && is_unlisted(own));
+        own.into_iter().chain(order.dependents.iter().map(reference)).collect()
+    }
+
     /// What a snapshot of the copy would be uploaded as, if it were taken now.
     pub(super) fn purpose_for(&self, copy: &LocalCopy) -> Option<Purpose> {
         if !self.has_store() {
@@ -67,12 +80,13 @@ impl Plan {
             let salvage = Purpose { cluster_id, sequence: 1, parent: None, offer: None };
             return (self.order_for(copy) == Some(CopyAction::Salvage)).then_some(salvage);
         };
-        Some(Purpose {
-            cluster_id,
-            sequence: assignment.next_sequence,
-            parent: assignment.head.as_ref().map(reference),
-            offer: Some(unchanged_offer(assignment, copy.mounted)),
-        })
+        let mut offer = unchanged_offer(assignment, copy.mounted);
+        // A machine volume has only final checkpoints.
+        if offer.is_final || !copy.record.is_machine {
+            offer.repair_id.clone_from(&assignment.repair_id);
+        }
+        let (sequence, parent) = (assignment.next_sequence, assignment.head.as_ref().map(reference));
+        (!copy.record.is_stale).then_some(Purpose { cluster_id, sequence, parent, offer: Some(offer) })
     }
 }
 
@@ -87,6 +101,7 @@ pub(super) fn unchanged_offer(assignment: &VolumeAssignment, mounted: bool) -> C
         checkpoint_request: assignment.checkpoint_request,
         is_final: assignment.detached && !mounted,
         repaired: false,
+        repair_id: String::new(),
     }
 }
 
@@ -116,6 +131,10 @@ pub(crate) struct LocalCopy {
     /// For a marked copy, this means that a virtual machine may have its image.
     pub(super) mounted: bool,
     pub(super) user: User,
+    /// The file system of the mounted copy has stopped after an I/O error.
+    pub(super) has_failed: bool,
+    /// It has served for a repair. Other checkpoints may share the damaged object.
+    pub(super) has_repaired: bool,
     /// The mounted copy has the data of the checkpoint with this name while its write counter has this value.
     pub(super) clean: Option<(String, u64)>,
     /// When the copy was last examined for changes.
@@ -138,6 +157,8 @@ impl LocalCopy {
             unsaved: false,
             mounted,
             user: if mounted { User::Unknown } else { User::None },
+            has_failed: false,
+            has_repaired: false,
             clean: None,
             examined: now,
             frozen: Duration::ZERO,
@@ -173,6 +194,7 @@ pub(super) struct Waiter {
 pub(crate) struct Running {
     pub step: Step,
     pub store_url: String,
+    pub cluster_id: String,
     pub began: Instant,
     pub progress: Progress,
     /// Only transfers can be cancelled.
@@ -183,6 +205,8 @@ pub(crate) struct Running {
 #[derive(Debug)]
 pub(super) struct Failure {
     pub error: String,
+    /// The store lacks a part of a checkpoint.
+    pub is_damage: bool,
     pub attempts: u32,
     pub retry_at: Instant,
     /// The bytes that the attempt had transferred, and the total.
@@ -201,6 +225,12 @@ pub(crate) struct State {
     pub(super) next_waiter: u64,
     pub(super) running: BTreeMap<Lane, Running>,
     pub(super) failures: BTreeMap<Key, Failure>,
+    /// The damage to report, by the name of the checkpoint, and when each report ends.
+    pub(super) damage: BTreeMap<String, (String, Instant)>,
+    /// The repairs that the leader has yet to record, and when each offer ends.
+    pub(super) repaired: Vec<(RepairOffer, Instant)>,
+    /// The verifications that have succeeded, by id, and until when each allows a deletion.
+    pub(super) verified: BTreeMap<String, Instant>,
     /// The image directory is available.
     pub(super) is_open: bool,
     pub(super) last_active: Instant,
@@ -228,6 +258,9 @@ impl State {
             next_waiter: 0,
             running: BTreeMap::new(),
             failures: BTreeMap::new(),
+            damage: BTreeMap::new(),
+            repaired: Vec::new(),
+            verified: BTreeMap::new(),
             last_active: now,
             measured: now,
             shortfall: 0,
@@ -255,7 +288,7 @@ impl State {
 
     /// Whether the passing of time alone can lead to a step.
     pub(crate) fn needs_timer(&self) -> bool {
-        self.is_open || !self.copies.is_empty() || !self.failures.is_empty()
+        self.is_open || !self.copies.is_empty() || !self.failures.is_empty() || !self.damage.is_empty()
     }
 
     /// The earliest time after `now` at which a failed step may be retried.

@@ -29,6 +29,8 @@ enum Class {
     Upload,
     PeriodicUpload,
     SalvageUpload,
+    Verification,
+    Repair,
 }
 
 impl Class {
@@ -42,6 +44,8 @@ impl Class {
             Step::Upload(upload) if upload.purpose.is_periodic() => Self::PeriodicUpload,
             Step::Upload(upload) if upload.purpose.offer.is_none() => Self::SalvageUpload,
             Step::Upload(_) => Self::Upload,
+            Step::Verify(_) => Self::Verification,
+            Step::Repair(_) => Self::Repair,
             _ => Self::Housekeeping,
         }
     }
@@ -50,9 +54,9 @@ impl Class {
         match self {
             Self::Mount => 16,
             Self::Capture | Self::Housekeeping => 4,
-            Self::Download => 3,
+            Self::Download | Self::Verification => 3,
             Self::GuestCapture | Self::Upload | Self::PeriodicUpload => 8,
-            Self::PoolDownload | Self::SalvageUpload => 1,
+            Self::PoolDownload | Self::SalvageUpload | Self::Repair => 1,
         }
     }
 }
@@ -60,12 +64,17 @@ impl Class {
 impl State {
     /// Starts every step that can run now. The caller executes them and passes each result to `finish`.
     pub(crate) fn start_steps(&mut self, now: Instant) -> Vec<Running> {
+        self.damage.retain(|_, (_, until)| *until > now);
+        self.repaired.retain(|(_, until)| *until > now);
+        self.verified.retain(|_, until| *until > now);
         self.drop_obsolete();
         if self.running.contains_key(&Lane::Storage) {
             return Vec::new();
         }
         let mut wanted = self.wanted_steps(now);
         self.forget_failures(&wanted, now);
+        // A repair or verification that has failed is not due for a long time, and must not keep the directory open.
+        wanted.retain(|step| !matches!(step, Step::Repair(_) | Step::Verify(_)) || self.is_due(step, now));
         let has_pools = !self.stopping && self.plan.as_ref().is_some_and(|plan| !plan.pools.is_empty());
         let is_busy = self.running.keys().any(|lane| *lane != Lane::Measure);
         if !wanted.is_empty() || is_busy || has_pools || self.copies.values().any(|copy| copy.mounted) {
@@ -103,11 +112,15 @@ impl State {
         self.is_open && !self.stopping && now >= self.measured + MEASURE_INTERVAL
     }
 
+    fn is_due(&self, step: &Step, now: Instant) -> bool {
+        self.failures.get(&step.key()).is_none_or(|failure| failure.retry_at <= now)
+    }
+
     fn can_start(&self, step: &Step, now: Instant) -> bool {
         let class = Class::of(step);
         !self.running.contains_key(&step.lane())
             && (step.lane() != Lane::Storage || self.running.is_empty())
-            && self.failures.get(&step.key()).is_none_or(|failure| failure.retry_at <= now)
+            && self.is_due(step, now)
             && self.running.values().filter(|running| Class::of(&running.step) == class).count()
                 < class.limit()
     }
@@ -161,14 +174,13 @@ impl State {
             if let Some(upload) = &copy.upload {
                 steps.push(Step::Upload(upload.clone()));
             } else if plan.order_for(copy) == Some(CopyAction::Remove) {
-                steps.extend(
-                    (!self.helps_start(plan, &copy.record)).then(|| Step::Remove(copy.record.clone())),
-                );
+                steps.extend(self.removal(plan, copy));
             } else if copy.mounted || !is_awaited(&copy) {
                 let has_failed = self.failures.contains_key(&Key::Capture(copy.record.copy_id));
                 steps.extend(capture_step(plan, copy, has_failed, now));
             }
         }
+        steps.extend(self.repair_steps(plan));
         steps.extend(self.pool_steps(plan));
         steps.extend(self.cache_evictions(plan));
         steps.extend(self.image_evictions(plan));
@@ -177,8 +189,10 @@ impl State {
 }
 
 fn capture_step(plan: &Plan, copy: &LocalCopy, has_failed: bool, now: Instant) -> Option<Step> {
-    let purpose = plan.purpose_for(copy).filter(|_| copy.finished.is_none())?;
-    if plan.assignment_of(&copy.record).is_some_and(|assignment| copy.record.matches_head(assignment)) {
+    let purpose = plan.purpose_for(copy).filter(|_| copy.finished.is_none() && !copy.has_failed)?;
+    let is_head =
+        plan.assignment_of(&copy.record).is_some_and(|assignment| copy.record.matches_head(assignment));
+    if is_head && purpose.is_periodic() {
         return None;
     }
     let (waited, spacing) = (now.duration_since(copy.examined), copy.frozen * FREEZE_SPACING);
@@ -189,6 +203,7 @@ fn capture_step(plan: &Plan, copy: &LocalCopy, has_failed: bool, now: Instant) -
     }
     let clean = copy.clean.as_ref().zip(purpose.parent.as_ref());
     let clean_at = clean.filter(|((name, _), head)| *name == head.name).map(|((_, counter), _)| *counter);
+    let clean_at = clean_at.filter(|_| !purpose.is_repair());
     Some(Step::Capture(Box::new(Capture {
         record: copy.record.clone(),
         mounted: copy.mounted,

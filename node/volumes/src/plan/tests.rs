@@ -1,3 +1,5 @@
+mod losses;
+
 use std::time::{Duration, Instant};
 
 use prost::Message;
@@ -7,6 +9,7 @@ use sandkeeper_proto::v1::{
 };
 
 use super::caches::MAX_COPIES;
+use super::state::Finished;
 use super::{Access, LocalCopy, Running, State};
 use crate::error::MountError;
 use crate::record::Record;
@@ -46,7 +49,12 @@ fn record(assignment: &VolumeAssignment) -> Record {
 }
 
 fn order(record: &Record, action: CopyAction) -> CopyOrder {
-    CopyOrder { copy_id: record.copy_id.to_string(), pin: record.pin, action: action.into() }
+    CopyOrder {
+        copy_id: record.copy_id.to_string(),
+        pin: record.pin,
+        action: action.into(),
+        dependents: Vec::new(),
+    }
 }
 
 /// A planner whose local steps succeed at once, and whose transfers end when the test says so.
@@ -55,6 +63,8 @@ struct Bench {
     plan: VolumePlan,
     now: Instant,
     transfers: Vec<Running>,
+    /// What checks of the store find.
+    damage: Option<String>,
 }
 
 impl Bench {
@@ -66,7 +76,13 @@ impl Bench {
             checkpoint_interval_millis: INTERVAL.as_millis() as u64,
             ..VolumePlan::default()
         };
-        Self { state: State::new(1 << 40, copies, Some(Vec::new()), now), plan, now, transfers: Vec::new() }
+        Self {
+            state: State::new(1 << 40, copies, Some(Vec::new()), now),
+            plan,
+            now,
+            transfers: Vec::new(),
+            damage: None,
+        }
     }
 
     /// A bench on which a sandbox uses the new volume "a".
@@ -100,7 +116,17 @@ impl Bench {
             for running in started {
                 steps.push(running.step.clone());
                 let outcome = match &running.step {
-                    Step::Upload(_) | Step::Download(_) => {
+                    Step::Upload(upload) if upload.snapshot.is_parent => Outcome::Uploaded {
+                        checkpoint: None,
+                        kept: false,
+                        parent_damage: self.damage.clone(),
+                    },
+                    Step::Verify(verify) if let Some(damage) = self.damage.clone() => {
+                        let fault = Fault::DamagedAmong(verify.checkpoints[0].name.clone(), damage);
+                        self.state.finish(running, Err(fault), self.now);
+                        continue;
+                    }
+                    Step::Upload(_) | Step::Download(_) | Step::Repair(_) => {
                         self.transfers.push(running);
                         continue;
                     }
@@ -137,7 +163,8 @@ impl Bench {
     }
 
     fn uploaded(&mut self, name: &str) {
-        self.end_transfer(Ok(Outcome::Uploaded { checkpoint: Some(checkpoint(name)), kept: true }));
+        let checkpoint = Some(checkpoint(name));
+        self.end_transfer(Ok(Outcome::Uploaded { checkpoint, kept: false, parent_damage: None }));
     }
 
     fn offers(&self) -> Vec<CheckpointOffer> {
@@ -254,6 +281,7 @@ fn a_request_is_not_fulfilled_by_an_earlier_capture() {
     bench.wait(INTERVAL);
     bench.change(|plan| plan.assignments[0].checkpoint_request = 7);
     bench.uploaded("c1");
+    bench.run();
     assert_eq!(bench.offers()[0].checkpoint_request, 0);
     bench.change(|plan| plan.assignments[0].head = Some(checkpoint("c1")));
     assert!(matches!(&bench.offers()[..], [offer] if offer.checkpoint_request == 7 && offer.parent == "c1"));
@@ -363,7 +391,7 @@ fn only_cached_copies_are_evicted_and_the_oldest_goes_first() {
     bench.state.capacity = 15;
     let steps =
         bench.change(|plan| plan.orders = records[1..].iter().map(|r| order(r, CopyAction::Cache)).collect());
-    assert!(matches!(&steps[..], [Step::Remove(record)] if record.attachment == 2));
+    assert!(matches!(&steps[..], [Step::Verify(_), Step::Remove(record)] if record.attachment == 2));
     bench.state.shortfall = 1 << 30;
     assert!(matches!(&bench.run()[..], [Step::Remove(record)] if record.attachment == 3));
 }
@@ -376,7 +404,12 @@ fn an_inventory_fits_into_a_message_and_has_every_assigned_copy() {
     bench.plan.assignments =
         (0..512).map(|index| VolumeAssignment { detached: true, ..long(index) }).collect();
     bench.state.apply(CLUSTER, bench.plan.clone());
-    let super::Inventory { copies, offers } = bench.state.inventory();
+    let plan = bench.state.plan.as_ref().unwrap();
+    for copy in bench.state.copies.values_mut() {
+        copy.finished =
+            plan.purpose_for(copy).map(|purpose| Finished { purpose, checkpoint: None, repaired: false });
+    }
+    let super::Inventory { copies, offers, .. } = bench.state.inventory();
     assert!(copies.len() < records.len() && offers.len() == 512);
     assert!(offers.iter().all(|offer| copies[..512].iter().any(|copy| copy.volume_id == offer.volume_id)));
     assert!(VolumeInventory { copies, offers, ..VolumeInventory::default() }.encoded_len() < 1 << 20);
@@ -429,6 +462,7 @@ fn a_long_freeze_delays_only_the_next_periodic_checkpoint() {
         bench.uploaded("c1");
         bench.plan.assignments[0].checkpoint_request = request;
         let mut steps = bench.change(|plan| plan.assignments[0].head = Some(checkpoint("c1")));
+        steps.retain(|step| !matches!(step, Step::Save(_)));
         let mut waited = 0;
         while steps.is_empty() && waited < 1_000 {
             (steps, waited) = (bench.wait(Duration::from_secs(1)), waited + 1);
@@ -454,9 +488,13 @@ fn a_shortfall_cancels_the_download_of_a_ready_pool_and_evicts_as_many_as_it_nee
     }
     bench.now += INTERVAL;
     let measure = bench.state.start_steps(bench.now).remove(0);
-    bench.state.finish(measure, Ok(Outcome::Measured { shortfall: 5, used: Vec::new() }), bench.now);
+    bench.state.finish(
+        measure,
+        Ok(Outcome::Measured { shortfall: 5, used: Vec::new(), failed: Vec::new() }),
+        bench.now,
+    );
     assert!(bench.transfers[0].cancel.is_cancelled());
-    assert!(matches!(bench.run()[..], [Step::Evict(_)]));
+    assert!(matches!(&bench.run()[..], [Step::Verify(verify), Step::Evict(_)] if !verify.reads_data));
 
     bench.end_transfer(Err(Fault::NoSpace("full".to_owned())));
     assert_eq!(bench.state.status().activities[3].transfer.as_ref().unwrap().error, "full");

@@ -10,12 +10,16 @@ use tokio_util::sync::CancellationToken;
 use super::state::{Failure, Finished, LocalCopy, Plan, Running, State};
 use crate::error::MountError;
 use crate::record::{Record, reference};
-use crate::step::{FREEZE_TIMEOUT, Fault, Lane, Outcome, Purpose, Source, Step, Upload};
+use crate::step::{FREEZE_TIMEOUT, Fault, Lane, Outcome, Purpose, Snapshot, Source, Step, Upload};
 
 const FIRST_RETRY: Duration = Duration::from_millis(100);
 const MAX_RETRY: Duration = Duration::from_secs(5);
 /// The delay before a ready pool tries again after it found a damaged checkpoint or too little space.
 const POOL_RETRY: Duration = Duration::from_secs(60);
+/// The delay before the agent reads a damaged checkpoint again, to repair it or to evict its copy.
+const DAMAGE_RETRY: Duration = Duration::from_secs(3600);
+/// How long a verification allows the eviction of a checkpoint's local data.
+const VERIFIED_FOR: Duration = Duration::from_secs(2);
 
 /// Whether the leader would still record an upload that was captured for `old`, given what a capture would be
 /// for now. It records an upload from an earlier attachment, but does not unpin the volume for it.
@@ -47,6 +51,8 @@ impl State {
 
     /// Drops the calls, offers, uploads and clones that the plan no longer wants.
     pub(super) fn drop_obsolete(&mut self) {
+        self.check_descent();
+        self.drop_finished_repairs();
         self.reject_waiters();
         let Some(plan) = &self.plan else { return };
         for (id, copy) in &mut self.copies {
@@ -86,6 +92,11 @@ impl State {
                     let mut wanted = heads.chain(plan.pools.iter().map(|pool| &pool.checkpoint)).flatten();
                     !self.stopping && wanted.any(|found| found.digest == download.checkpoint.digest)
                 }
+                Step::Repair(repair) => {
+                    !self.stopping
+                        && plan.repairs.iter().any(|order| order.repair_id == repair.order.repair_id)
+                }
+                Step::Verify(_) => !self.stopping,
                 _ => true,
             };
             if !is_wanted {
@@ -119,10 +130,13 @@ impl State {
             Step::Evict(digest) => drop(self.images.remove(digest)?),
             _ => {}
         }
-        let store_url = self.plan.as_ref().map(|plan| plan.store_url.clone()).unwrap_or_default();
+        let plan = self.plan.as_ref();
+        let (store_url, cluster_id) =
+            plan.map(|plan| (plan.store_url.clone(), plan.cluster_id.clone())).unwrap_or_default();
         let running = Running {
             step,
             store_url,
+            cluster_id,
             began: now,
             progress: Progress::default(),
             cancel: CancellationToken::new(),
@@ -143,6 +157,7 @@ impl State {
         let attempts = previous.as_ref().map_or(0, |failure| failure.attempts);
         let mut delay = (FIRST_RETRY * 2_u32.pow(attempts.min(8))).min(MAX_RETRY);
         self.running.remove(&step.lane());
+        let is_damage = matches!(result, Err(Fault::DamagedAmong(..)));
         let error = match result {
             Ok(outcome) => {
                 self.succeed(step, outcome, now);
@@ -156,6 +171,25 @@ impl State {
                 }
                 Some(error)
             }
+            Err(Fault::DamagedAmong(checkpoint, error)) => {
+                self.report_damage(&checkpoint, &error, now);
+                delay = DAMAGE_RETRY;
+                Some(error)
+            }
+            Err(Fault::Damaged(error)) => {
+                match &step {
+                    Step::Download(download) => {
+                        self.report_damage(&download.checkpoint.name, &error, now);
+                        delay = POOL_RETRY;
+                    }
+                    Step::Repair(_) => delay = DAMAGE_RETRY,
+                    _ => {}
+                }
+                let advice =
+                    "an agent that has the data repairs it, so try again, or see `sandkeeper volume verify`";
+                self.fail_waiters(&step, &MountError::Volume(format!("{error}; {advice}")));
+                Some(error)
+            }
             Err(Fault::Failed(error)) => {
                 if let Step::Capture(capture) = &step
                     && let Some(copy) = self.copies.get_mut(&capture.record.copy_id)
@@ -163,6 +197,7 @@ impl State {
                     (copy.examined, copy.frozen) = (now, now.duration_since(done.began).min(FREEZE_TIMEOUT));
                 }
                 if matches!((&step, &error), (Step::Download(d), MountError::Volume(_)) if d.headroom.is_some())
+                    || matches!(step, Step::Repair(_))
                 {
                     delay = POOL_RETRY;
                 }
@@ -172,8 +207,10 @@ impl State {
         };
         if let Some(error) = error.clone() {
             let progress = (done.progress.done(), done.progress.total());
-            self.failures
-                .insert(key, Failure { error, attempts: attempts + 1, retry_at: now + delay, progress });
+            self.failures.insert(
+                key,
+                Failure { error, is_damage, attempts: attempts + 1, retry_at: now + delay, progress },
+            );
         }
         self.drop_obsolete();
         error.filter(|error| previous.is_none_or(|previous| previous.error != *error))
@@ -207,8 +244,15 @@ impl State {
                 // Opening deletes any snapshots from before a failure.
                 self.copies.values_mut().for_each(|copy| copy.upload = None);
             }
-            (Step::Close, _) | (_, Outcome::StorageFailed) => self.is_open = false,
-            (_, Outcome::Measured { shortfall, used }) => {
+            (Step::Close, _) => self.is_open = false,
+            (_, Outcome::StorageFailed) => {
+                self.is_open = false;
+                self.copies.values_mut().for_each(|copy| copy.has_failed = copy.mounted);
+            }
+            (_, Outcome::Measured { shortfall, used, failed }) => {
+                for id in failed {
+                    self.copies.entry(id).and_modify(|copy| copy.has_failed = copy.mounted);
+                }
                 self.shortfall = shortfall;
                 if shortfall > 0 {
                     self.cancel_pool_downloads();
@@ -236,9 +280,15 @@ impl State {
                 if !copy.mounted {
                     copy.clean = matched.map(|checkpoint| checkpoint.name).zip(clean_at);
                 }
-                (copy.record, copy.unsaved, copy.mounted) = (record, false, true);
+                // An upload or a plan may have changed these while the step ran.
+                let Record { lineage, is_stale, .. } = copy.record.clone();
+                copy.record = Record { lineage, is_stale, ..record.clone() };
+                (copy.unsaved, copy.mounted) = (copy.record != record, true);
             }
-            (Step::Unmount(record), _) => self.copies.get_mut(&record.copy_id)?.mounted = false,
+            (Step::Unmount(record), _) => {
+                let copy = self.copies.get_mut(&record.copy_id)?;
+                (copy.mounted, copy.has_failed) = (false, false);
+            }
             (Step::Save(record), _) => {
                 let copy = self.copies.get_mut(&record.copy_id)?;
                 copy.unsaved = copy.record != record;
@@ -256,21 +306,49 @@ impl State {
                 let copy = self.copies.get_mut(&capture.record.copy_id)?;
                 let (record, purpose) = (capture.record, capture.purpose);
                 (copy.examined, copy.frozen) = (now, Duration::ZERO);
-                if let Outcome::Captured(snapshot) = outcome {
-                    copy.frozen = snapshot.frozen;
-                    copy.record.repaired |= snapshot.repaired && !capture.mounted;
-                    copy.used_bytes = Some(snapshot.used_bytes);
-                    copy.is_undisturbed = true;
-                    copy.upload = Some(Arc::new(Upload { record, purpose, snapshot, resume: None.into() }));
-                } else if !purpose.is_periodic() {
-                    copy.finished = Some(Finished { purpose, checkpoint: None, repaired: false });
-                }
+                let snapshot = match outcome {
+                    Outcome::Captured(mut snapshot) => {
+                        // The time of the image would make a stale copy look newer than the head.
+                        if let Some(lineage) = record.lineage.as_ref().filter(|_| record.is_stale) {
+                            snapshot.time = lineage.time().max(record.pin);
+                        }
+                        copy.frozen = snapshot.frozen;
+                        copy.record.repaired |= snapshot.repaired && !capture.mounted;
+                        copy.used_bytes = Some(snapshot.used_bytes);
+                        snapshot
+                    }
+                    _ if purpose.is_periodic() => return Some(()),
+                    _ => Snapshot {
+                        is_parent: true,
+                        clean_at: capture.clean_at,
+                        used_bytes: record.used_bytes,
+                        ..Snapshot::default()
+                    },
+                };
+                copy.is_undisturbed = true;
+                copy.upload = Some(Arc::new(Upload { record, purpose, snapshot, resume: None.into() }));
             }
-            (Step::Upload(upload), Outcome::Uploaded { checkpoint, kept }) => {
+            (Step::Upload(upload), Outcome::Uploaded { checkpoint, kept, parent_damage }) => {
                 if let Some(checkpoint) = checkpoint.as_ref().filter(|_| kept) {
                     self.images.entry(checkpoint.digest.clone()).or_default();
                 }
-                self.copies.get_mut(&upload.record.copy_id)?.uploaded(&upload, checkpoint);
+                let damage = upload.purpose.parent.as_ref().zip(parent_damage);
+                if let Some((parent, reason)) = damage.as_ref().filter(|_| !upload.purpose.is_repair()) {
+                    self.report_damage(&parent.name, reason, now);
+                }
+                let copy = self.copies.get_mut(&upload.record.copy_id)?;
+                if damage.is_some() && upload.snapshot.is_parent {
+                    // The next capture takes a snapshot, from which the lost data is uploaded.
+                    (copy.upload, copy.clean) = (None, None);
+                } else {
+                    copy.uploaded(&upload, checkpoint);
+                }
+            }
+            (Step::Verify(verify), _) => {
+                self.verified.insert(verify.id(), now + VERIFIED_FOR);
+            }
+            (Step::Repair(repair), Outcome::Repaired(replacement)) => {
+                self.offer_repair(*repair, replacement, now)
             }
             (Step::Download(download), _) => drop(self.images.insert(download.checkpoint.digest, Vec::new())),
             (Step::Prepare(digest), Outcome::Prepared(file)) => {
@@ -288,6 +366,10 @@ impl LocalCopy {
             return;
         }
         let purpose = upload.purpose.clone();
+        if let (Some(lineage), Some(checkpoint)) = (&mut self.record.lineage, &checkpoint) {
+            lineage.add_upload(checkpoint.digest.clone());
+            self.unsaved = true;
+        }
         if purpose.offer.is_some() && self.is_undisturbed {
             let stored_as = checkpoint.as_ref().map(reference).or_else(|| purpose.parent.clone());
             if self.mounted {

@@ -128,6 +128,7 @@ async fn the_copy_of_a_broken_pin_is_salvaged_and_then_removed() {
     let copy_id = eventually("the copy", || fixture.inventory().copies.pop()).await.copy_id;
     fixture.plan.assignments.clear();
     fixture.plan.orders.push(CopyOrder {
+        dependents: Vec::new(),
         copy_id: copy_id.clone(),
         pin: 1,
         action: CopyAction::Salvage.into(),

@@ -21,7 +21,12 @@ async fn the_space_of_a_removed_copy_returns_to_the_disk_without_online_discard(
     let allocated = || fs::metadata(agent.join("images.xfs")).unwrap().blocks() * 512;
     let before = allocated();
     let copy = fixture.inventory().copies.remove(0);
-    let order = CopyOrder { copy_id: copy.copy_id, pin: copy.pin, action: CopyAction::Remove.into() };
+    let order = CopyOrder {
+        copy_id: copy.copy_id,
+        pin: copy.pin,
+        action: CopyAction::Remove.into(),
+        ..CopyOrder::default()
+    };
     fixture.volumes.apply(CLUSTER, VolumePlan { orders: vec![order], ..VolumePlan::default() });
     eventually("the trim", || (allocated() + (12 << 20) < before).then_some(())).await;
 }

@@ -83,8 +83,12 @@ async fn a_machine_volume_uploads_no_deleted_file_and_can_be_emptied() {
     let old = fixture.inventory().copies.remove(0);
     let volume = fixture.volume();
     (volume.pin, volume.attachment, volume.head, volume.copy_expected) = (9, 9, None, false);
-    fixture.plan.orders =
-        vec![CopyOrder { copy_id: old.copy_id, pin: old.pin, action: CopyAction::Remove.into() }];
+    fixture.plan.orders = vec![CopyOrder {
+        copy_id: old.copy_id,
+        pin: old.pin,
+        action: CopyAction::Remove.into(),
+        ..CopyOrder::default()
+    }];
     assert_eq!(fs::read_dir(fixture.mount().await).unwrap().count(), 0);
     fixture.volumes.release(VOLUME, old.pin);
     let pins = || fixture.inventory().copies.iter().map(|copy| copy.pin).collect::<Vec<_>>();

@@ -52,14 +52,20 @@ pub(super) fn needs(command: &Command) -> Needs<'_> {
             VolumeCommand::Create { name, .. }
             | VolumeCommand::Delete(name)
             | VolumeCommand::Resize { name, .. }
+            | VolumeCommand::Revert { name, .. }
             | VolumeCommand::RequestCheckpoint(name)
             | VolumeCommand::CreateSnapshot { volume: name, .. } => Needs::Writer(&name.namespace),
             VolumeCommand::DeleteSnapshot(name) => Needs::Writer(&name.namespace),
-            VolumeCommand::Unpin(_) => Needs::Operator,
+            VolumeCommand::Unpin(_)
+            | VolumeCommand::ReportDamage { .. }
+            | VolumeCommand::FinishRepair { .. }
+            | VolumeCommand::AdoptCheckpoint { .. } => Needs::Operator,
             VolumeCommand::ConfigureStore { .. }
             | VolumeCommand::Offer(_)
             | VolumeCommand::StartSalvage { .. }
-            | VolumeCommand::FinishSalvage { .. } => Needs::ControlPlane,
+            | VolumeCommand::FinishSalvage { .. }
+            | VolumeCommand::ReportFault(_)
+            | VolumeCommand::SalvageCheckpoint { .. } => Needs::ControlPlane,
         },
         Command::Access(command) => match &**command {
             AccessCommand::CreateToken { .. }

@@ -70,7 +70,11 @@ impl Draft {
             | Command::ResumeSandbox(target)
             | Command::StartSandbox { target, .. }
             | Command::ForkSandbox { target, .. } => Some(&target.sandbox),
-            Command::Volume(volume) if matches!(**volume, VolumeCommand::Resize { .. }) => None,
+            Command::Volume(volume)
+                if matches!(**volume, VolumeCommand::Resize { .. } | VolumeCommand::Revert { .. }) =>
+            {
+                None
+            }
             _ if command.is_new_work() => None,
             _ => return None,
         };

@@ -1,11 +1,12 @@
 //! Requesting and recording checkpoints.
 
+use super::repairs::require_whole;
 use crate::context::DecisionContext;
 use crate::decide::Outcome;
 use crate::draft::{Cause, Draft};
 use crate::rejection::Rejection;
 use crate::state::{OfferEffect, Volume};
-use crate::volume::{Checkpoint, CheckpointOffer, VolumeEvent, VolumeName};
+use crate::volume::{Checkpoint, CheckpointChange, CheckpointOffer, VolumeEvent, VolumeName};
 
 const REPAIRED: &str =
     "its file system was damaged and has been repaired; files may be missing or in lost+found";
@@ -38,7 +39,7 @@ impl Draft {
         context: &mut dyn DecisionContext,
     ) -> Outcome {
         let Some(volume) = self.state().volume(&offer.volume).cloned() else { return Outcome::Done };
-        let OfferEffect { checkpoint, request, unpins } = volume.effect_of(offer);
+        let OfferEffect { checkpoint, request, unpins, repairs } = volume.effect_of(offer);
         if checkpoint.is_some() || request.is_some() {
             // The agent's clock may be wrong. The data is from after the attach, the request and the parent.
             let earliest = [Some(offer.attachment), request, volume.head.as_ref().map(|head| head.time)];
@@ -57,6 +58,10 @@ impl Draft {
                 (false, None) => self.push_volume(cause, &volume.id, None, None, event, "periodic"),
             }
         }
+        if repairs {
+            let event = VolumeEvent::HeadChanged(CheckpointChange::Repaired(None));
+            self.change_volume(cause, &volume, event, &format!("from the copy on agent {}", offer.agent));
+        }
         if unpins {
             self.change_volume(cause, &volume, VolumeEvent::Unpinned, "");
             self.place_holder(&volume, context);
@@ -67,6 +72,7 @@ impl Draft {
     /// The data for a snapshot or fork. None: the volume is empty.
     pub(super) fn head_to_copy(&self, volume: &Volume) -> Result<Option<Checkpoint>, Rejection> {
         self.require_store()?;
+        require_whole(&format!("volume {}", volume.name), volume.damage.as_ref())?;
         if volume.head.is_none() && volume.pin.as_ref().is_some_and(|pin| pin.used) {
             return Err(Rejection::FailedPrecondition(format!(
                 "volume {} has no checkpoint yet; make one with `sandkeeper volume checkpoint {}`",

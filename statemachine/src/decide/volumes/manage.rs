@@ -1,5 +1,6 @@
 //! Creating, resizing and deleting volumes.
 
+use super::repairs::require_whole;
 use crate::context::DecisionContext;
 use crate::decide::Outcome;
 use crate::draft::{Cause, Draft};
@@ -57,6 +58,7 @@ impl Draft {
                 snapshot.name
             )));
         }
+        require_whole(&format!("snapshot {}", snapshot.name), snapshot.damage.as_ref())?;
         let least = snapshot.origin.size_bytes;
         if size_bytes.is_some_and(|size| size < least) {
             let text = format!("must be at least {}, the size of snapshot {from}", format_size(least));

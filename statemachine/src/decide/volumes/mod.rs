@@ -4,6 +4,9 @@ mod checkpoints;
 mod manage;
 mod mounts;
 mod pins;
+mod repairs;
+mod revert;
+mod salvage;
 mod snapshots;
 
 pub use self::mounts::check_forkable;
@@ -25,6 +28,7 @@ impl Draft {
     ) -> Result<Outcome, Rejection> {
         if let VolumeCommand::Resize { name, .. }
         | VolumeCommand::RequestCheckpoint(name)
+        | VolumeCommand::Revert { name, .. }
         | VolumeCommand::CreateSnapshot { volume: name, .. } = command
             && name.kind == VolumeKind::Machine
         {
@@ -51,6 +55,20 @@ impl Draft {
             VolumeCommand::FinishSalvage { agent, copy, checkpoint } => {
                 Ok(self.finish_salvage(cause, agent, copy, checkpoint))
             }
+            VolumeCommand::ReportDamage { checkpoint, reason } => {
+                Ok(self.report_damage(cause, checkpoint, reason, context))
+            }
+            VolumeCommand::FinishRepair { checkpoint, repair, replacement } => {
+                Ok(self.finish_repair(cause, checkpoint, *repair, replacement.as_ref()))
+            }
+            VolumeCommand::ReportFault(fault) => Ok(self.report_fault(cause, fault, context)),
+            VolumeCommand::SalvageCheckpoint { volume, name, checkpoint } => {
+                self.salvage_checkpoint(cause, *volume, name, checkpoint, context)
+            }
+            VolumeCommand::AdoptCheckpoint { checkpoint, copy } => {
+                self.adopt_checkpoint(cause, checkpoint, copy)
+            }
+            VolumeCommand::Revert { name, snapshot } => self.revert_volume(cause, name, snapshot),
         }
     }
 

@@ -6,7 +6,7 @@ use crate::draft::{Cause, Draft};
 use crate::ids::AgentId;
 use crate::rejection::Rejection;
 use crate::state::{Phase, Sandbox, Volume};
-use crate::volume::{VolumeEvent, VolumeName};
+use crate::volume::{CopyFault, FaultKind, VolumeEvent, VolumeName};
 
 impl Draft {
     pub(super) fn unpin_volume(
@@ -22,6 +22,36 @@ impl Draft {
             self.place_holder(&volume, context);
         }
         Ok(self.answer_volume(&volume.id))
+    }
+
+    /// Fails the generation that uses an unusable copy. Once that is gone, the volume gives up a stale copy.
+    pub(super) fn report_fault(
+        &mut self,
+        cause: &mut Cause,
+        fault: &CopyFault,
+        context: &mut dyn DecisionContext,
+    ) -> Outcome {
+        let volume = self.state().volume(&fault.volume).filter(|_| self.state().is_affected_by(fault));
+        let Some(volume) = volume.cloned() else { return Outcome::Done };
+        let (name, agent) = (volume.name.short(), &fault.agent);
+        let why = match fault.kind {
+            FaultKind::Stale => format!(
+                "the copy of volume {name} on agent {agent} is older than its last checkpoint, so the agent's disk has \
+                 gone back in time"
+            ),
+            FaultKind::Failed => format!(
+                "volume {name} has failed after an I/O error on agent {agent}, whose disk may have been full; start the \
+                 sandbox again once that disk works"
+            ),
+        };
+        if let Some(holder) = self.holder_of(&volume).filter(|_| volume.attached.is_some()) {
+            self.discard_memory(cause, &holder, &why);
+            self.fail(cause, &holder, None, None, &why);
+        } else {
+            self.break_pin(cause, &volume, &why);
+            self.place_holder(&volume, context);
+        }
+        Outcome::Done
     }
 
     /// The volume continues from its head. Its agent's copy is salvaged if the agent ever reports it.

@@ -1,4 +1,4 @@
-//! Volume snapshots, including those that salvage an agent's copy.
+//! Creating and deleting volume snapshots.
 
 use uuid::Uuid;
 
@@ -6,12 +6,12 @@ use crate::context::DecisionContext;
 use crate::decide::Outcome;
 use crate::draft::{Cause, Draft};
 use crate::event::{EventKind, Subject};
-use crate::ids::{AgentId, Label, MAX_LABEL_BYTES};
+use crate::ids::{AgentId, Label};
 use crate::rejection::Rejection;
-use crate::state::{CopyVerdict, VolumeSnapshot};
+use crate::state::VolumeSnapshot;
 use crate::volume::{
-    Checkpoint, LocalCopy, MAX_READY_CLONES, MAX_READY_SNAPSHOTS, MAX_VOLUME_BYTES, MAX_VOLUME_SNAPSHOTS,
-    MIN_VOLUME_BYTES, SnapshotEvent, SnapshotName, SnapshotOrigin, VolumeName, VolumeSubject,
+    MAX_READY_CLONES, MAX_READY_SNAPSHOTS, MAX_VOLUME_SNAPSHOTS, SnapshotEvent, SnapshotName, SnapshotOrigin,
+    VolumeName, VolumeSubject,
 };
 
 impl Draft {
@@ -20,7 +20,7 @@ impl Draft {
         found.cloned().ok_or_else(|| Rejection::SnapshotNotFound(name.clone()))
     }
 
-    fn push_snapshot(
+    pub(super) fn push_snapshot(
         &mut self,
         cause: &mut Cause,
         (id, name): (Uuid, &SnapshotName),
@@ -115,64 +115,4 @@ impl Draft {
         self.push_snapshot(cause, (snapshot.id, name), uploader, SnapshotEvent::Deleted, String::new());
         Ok(Outcome::Done)
     }
-
-    pub(super) fn start_salvage(&mut self, cause: &mut Cause, agent: &AgentId, copy: &LocalCopy) -> Outcome {
-        let state = self.state();
-        let due = state.copy_verdict(agent, copy) == CopyVerdict::StartSalvage
-            && state.volume_snapshot_count() < MAX_VOLUME_SNAPSHOTS;
-        if let Some(name) =
-            salvage_name(copy).filter(|name| due && state.volume_snapshot_named(name).is_none())
-        {
-            let origin = SnapshotOrigin {
-                volume: copy.volume,
-                volume_name: copy.name.clone(),
-                size_bytes: copy.size_bytes.clamp(MIN_VOLUME_BYTES, MAX_VOLUME_BYTES),
-                agent: Some(agent.clone()),
-                salvaged_pin: Some(copy.pin),
-            };
-            let reason =
-                format!("agent {agent} has a copy of volume {} with unsaved data", copy.name.short());
-            let event = SnapshotEvent::Created { origin, checkpoint: None, ready: 0 };
-            self.push_snapshot(cause, (copy.id, &name), Some(agent), event, reason);
-        }
-        Outcome::Done
-    }
-
-    pub(super) fn finish_salvage(
-        &mut self,
-        cause: &mut Cause,
-        agent: &AgentId,
-        copy: &Uuid,
-        checkpoint: &Checkpoint,
-    ) -> Outcome {
-        let awaited = |snapshot: &&VolumeSnapshot| {
-            snapshot.is_uploading()
-                && snapshot.origin.agent.as_ref() == Some(agent)
-                && checkpoint.is_bounded()
-        };
-        if let Some(VolumeSnapshot { name, origin, .. }) =
-            self.state().volume_snapshot(copy).filter(awaited).cloned()
-        {
-            let vm_written =
-                checkpoint.vm_written.or_else(|| self.state().volume(&origin.volume)?.vm_written);
-            let checkpoint =
-                Checkpoint { time: checkpoint.time.min(self.next_time()), vm_written, ..checkpoint.clone() };
-            self.push_snapshot(
-                cause,
-                (*copy, &name),
-                Some(agent),
-                SnapshotEvent::Salvaged(checkpoint),
-                String::new(),
-            );
-        }
-        Outcome::Done
-    }
-}
-
-/// `salvage-VOLUME-xxxxxxxx`, with the volume's name shortened to fit.
-fn salvage_name(copy: &LocalCopy) -> Option<SnapshotName> {
-    let mut name = format!("salvage-{}", copy.name.short().replace('.', "-"));
-    name.truncate(MAX_LABEL_BYTES - 9);
-    let name = format!("{name}-{:08x}", copy.id.as_fields().0).parse().ok()?;
-    Some(SnapshotName { namespace: copy.name.namespace.clone(), name })
 }

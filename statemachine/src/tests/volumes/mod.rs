@@ -7,6 +7,7 @@ mod life_cycle;
 mod machines;
 mod memory_snapshots;
 mod properties;
+mod repairs;
 
 use uuid::Uuid;
 
@@ -207,6 +208,7 @@ fn offer_of(volume: &Volume, checkpoint: Option<Checkpoint>) -> CheckpointOffer 
         request: volume.open_request().unwrap_or_default(),
         is_final: volume.attached.is_none(),
         repaired: false,
+        repair: None,
     }
 }
 

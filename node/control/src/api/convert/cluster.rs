@@ -42,12 +42,13 @@ pub(crate) fn digests(name: String, found: Result<Digests, String>) -> v1::verif
 }
 
 /// Where a restored cluster comes from.
-pub(crate) fn restored(restored: Restored) -> v1::Restore {
+pub(crate) fn restored(restored: Restored, inherited_checkpoints: u64) -> v1::Restore {
     v1::Restore {
         from_cluster_id: restored.from.to_string(),
         revision: restored.revision,
         time: restored.time.0,
         confirmed: restored.confirmed,
+        inherited_checkpoints,
     }
 }
 

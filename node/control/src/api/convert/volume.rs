@@ -7,7 +7,7 @@ use sandkeeper_statemachine::{
 };
 use uuid::Uuid;
 
-use crate::wire::{checkpoint, volume_kind};
+use crate::wire::{checkpoint, stored, volume_kind};
 
 fn text(value: Option<&impl ToString>) -> String {
     value.map(ToString::to_string).unwrap_or_default()
@@ -42,8 +42,17 @@ pub(crate) fn volume(volume: &Volume, state: &State) -> v1::Volume {
         has_store: state.volume_store().is_some(),
         revision: volume.revision,
         vm_written: volume.vm_written.is_some(),
+        damage: text(volume.damage.as_ref().map(|damage| &damage.reason)),
+        newer_snapshot: text(state.newer_salvage(volume).map(|snapshot| &snapshot.name.name)),
+        inherited_from: inherited_from(volume.head.as_ref(), state),
         ..named_volume(volume.id, &volume.name)
     }
+}
+
+/// The id of the other cluster that stores a checkpoint, or nothing.
+pub(crate) fn inherited_from(checkpoint: Option<&Checkpoint>, state: &State) -> String {
+    let writer = checkpoint.and_then(|checkpoint| stored(checkpoint).target()).map(|target| target.cluster);
+    text(writer.filter(|writer| state.cluster().is_some_and(|cluster| cluster.id != *writer)).as_ref())
 }
 
 /// A snapshot of which only the id and name are known.
@@ -69,6 +78,7 @@ pub(super) fn with_origin(
         size_bytes: origin.size_bytes,
         checkpoint: data.map(checkpoint),
         salvaged_from: text(origin.agent.as_ref().filter(|_| is_salvage)),
+        found_in_store: is_salvage && origin.agent.is_none(),
         uploading: is_salvage && data.is_none(),
         ..snapshot
     }
@@ -80,6 +90,7 @@ pub(crate) fn snapshot(snapshot: &VolumeSnapshot) -> v1::VolumeSnapshot {
     v1::VolumeSnapshot {
         create_timestamp: snapshot.created.0,
         ready: snapshot.ready,
+        damage: text(snapshot.damage.as_ref().map(|damage| &damage.reason)),
         revision: snapshot.revision,
         ..with_origin(named, &snapshot.origin, snapshot.checkpoint.as_ref())
     }

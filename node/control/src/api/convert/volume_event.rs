@@ -1,7 +1,9 @@
 //! Encodes events about volumes and volume snapshots.
 
 use sandkeeper_proto::v1::{self, EventType};
-use sandkeeper_statemachine::{Event, EventKind, SnapshotEvent, VolumeEvent, VolumeSubject};
+use sandkeeper_statemachine::{
+    CheckpointChange, Event, EventKind, SnapshotEvent, VolumeEvent, VolumeSubject,
+};
 
 use super::volume::{named_snapshot, named_volume, with_origin};
 use crate::wire::checkpoint;
@@ -17,16 +19,21 @@ pub(super) fn volume_event_type(event: &VolumeEvent) -> EventType {
         VolumeEvent::PinBroken { .. } => EventType::VolumePinBroken,
         VolumeEvent::Resized { .. } => EventType::VolumeResized,
         VolumeEvent::Deleted => EventType::VolumeDeleted,
-        VolumeEvent::MemorySaved(_) | VolumeEvent::MemoryDiscarded | VolumeEvent::Emptied => {
-            EventType::VolumeUpdated
-        }
+        VolumeEvent::HeadChanged(CheckpointChange::Damaged(_)) => EventType::VolumeDamaged,
+        VolumeEvent::HeadChanged(CheckpointChange::Repaired(_)) => EventType::VolumeRepaired,
+        VolumeEvent::MemorySaved(_)
+        | VolumeEvent::MemoryDiscarded
+        | VolumeEvent::Emptied
+        | VolumeEvent::HeadChanged(_) => EventType::VolumeUpdated,
     }
 }
 
 pub(super) fn snapshot_event_type(event: &SnapshotEvent) -> EventType {
     match event {
         SnapshotEvent::Created { .. } => EventType::VolumeSnapshotCreated,
-        SnapshotEvent::ReadyChanged { .. } | SnapshotEvent::Salvaged(_) => EventType::VolumeSnapshotUpdated,
+        SnapshotEvent::ReadyChanged { .. }
+        | SnapshotEvent::Salvaged(_)
+        | SnapshotEvent::CheckpointChanged(_) => EventType::VolumeSnapshotUpdated,
         SnapshotEvent::Deleted => EventType::VolumeSnapshotDeleted,
     }
 }
@@ -71,6 +78,9 @@ fn changed_volume(mut volume: v1::Volume, event: &VolumeEvent, wire: &mut v1::Ev
         VolumeEvent::MemorySaved(_) => wire.changed.push("memory_saved".to_owned()),
         VolumeEvent::MemoryDiscarded => wire.changed.push("memory_discarded".to_owned()),
         VolumeEvent::Emptied => wire.changed.push("emptied".to_owned()),
+        VolumeEvent::HeadChanged(change) => {
+            (volume.last_checkpoint, volume.damage) = changed_checkpoint(change, wire)
+        }
         VolumeEvent::Unpinned | VolumeEvent::PinBroken { .. } | VolumeEvent::Deleted => {}
     }
     volume
@@ -95,6 +105,19 @@ fn changed_snapshot(
             wire.changed.push("checkpoint".to_owned());
             v1::VolumeSnapshot { checkpoint: Some(checkpoint(data)), ..snapshot }
         }
+        SnapshotEvent::CheckpointChanged(change) => {
+            let (checkpoint, damage) = changed_checkpoint(change, wire);
+            v1::VolumeSnapshot { checkpoint, damage, ..snapshot }
+        }
         SnapshotEvent::Deleted => snapshot,
     }
+}
+
+/// The new checkpoint, and the damage that remains.
+fn changed_checkpoint(change: &CheckpointChange, wire: &mut v1::Event) -> (Option<v1::Checkpoint>, String) {
+    wire.changed.push(if change.replacement().is_some() { "checkpoint" } else { "damage" }.to_owned());
+    (
+        change.replacement().map(checkpoint),
+        change.damage().map(|damage| damage.reason.clone()).unwrap_or_default(),
+    )
 }

@@ -3,11 +3,15 @@
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::limits::MAX_MOUNTS;
 use sandkeeper_statemachine::{
-    Actor, Command, Label, MountRequest, OwnedVolume, Rejection, Request, SnapshotName, VolumeCommand,
+    Actor, Command, Label, MountRequest, OwnedVolume, Rejection, Request, SnapshotName, State, VolumeCommand,
     VolumeKind, VolumeName, VolumeRequests,
 };
+use uuid::Uuid;
 
 use super::{Fields, Retention, non_zero};
+
+/// The most names in a request to verify.
+const MAX_VERIFIED_NAMES: usize = 1_000;
 
 /// Decodes the reference in the field `field`.
 fn volume_ref(fields: &mut Fields, field: &str, wire: Option<&v1::VolumeRef>) -> VolumeName {
@@ -80,6 +84,51 @@ pub(crate) fn unpin(
     remembered(&wire.request_id, actor, retention, |fields| {
         VolumeCommand::Unpin(volume_ref(fields, "ref", wire.r#ref.as_ref()))
     })
+}
+
+pub(crate) fn revert(
+    wire: &v1::RevertVolumeRequest,
+    actor: Actor,
+    retention: &Retention,
+) -> Result<Request, Rejection> {
+    remembered(&wire.request_id, actor, retention, |fields| VolumeCommand::Revert {
+        name: volume_ref(fields, "ref", wire.r#ref.as_ref()),
+        snapshot: fields.label("snapshot", &wire.snapshot),
+    })
+}
+
+/// The ids of the snapshots and volumes to verify.
+pub(crate) fn to_verify(wire: &v1::VerifyVolumesRequest, state: &State) -> Result<Vec<Uuid>, Rejection> {
+    let (mut fields, count) = (Fields::default(), wire.volumes.len() + wire.snapshots.len());
+    fields.require(
+        wire.all == (count == 0),
+        "all",
+        "must be set, or else volumes or snapshots, but not both",
+    );
+    if count > MAX_VERIFIED_NAMES {
+        fields.refuse(
+            "volumes",
+            format!("must have at most {MAX_VERIFIED_NAMES} names with snapshots, has {count}"),
+        );
+    }
+    let namespace = fields.label_or_default("namespace", &wire.namespace);
+    let snapshots = wire.snapshots.iter().take(MAX_VERIFIED_NAMES);
+    let snapshots: Vec<_> = snapshots
+        .map(|name| SnapshotName { namespace: namespace.clone(), name: fields.label("snapshots", name) })
+        .collect();
+    let volumes = wire.volumes.iter().take(MAX_VERIFIED_NAMES);
+    let volumes: Vec<_> =
+        volumes.map(|name| fields.volume_name("volumes", namespace.clone(), name)).collect();
+    fields.done()?;
+    if wire.all {
+        return Ok(state.references().map(|found| found.id).collect());
+    }
+    let snapshot = |name| {
+        state.volume_snapshot_named(&name).map(|found| found.id).ok_or(Rejection::SnapshotNotFound(name))
+    };
+    let volume =
+        |name| state.volume_named(&name).map(|found| found.id).ok_or(Rejection::VolumeNotFound(name));
+    snapshots.into_iter().map(snapshot).chain(volumes.into_iter().map(volume)).collect()
 }
 
 pub(crate) fn create_snapshot(

@@ -90,6 +90,8 @@ namespaced! {
     ResizeVolumeRequest: r#ref;
     CheckpointVolumeRequest: r#ref;
     UnpinVolumeRequest: r#ref;
+    RevertVolumeRequest: r#ref;
+    VerifyVolumesRequest: namespace;
     CreateVolumeSnapshotRequest: volume;
     ListVolumeSnapshotsRequest: namespace;
     DeleteVolumeSnapshotRequest: namespace;

@@ -73,6 +73,7 @@ impl World {
         };
         CheckpointOffer {
             repaired: false,
+            repair: None,
             agent: agent(),
             volume: volume.id,
             pin: pin.since,

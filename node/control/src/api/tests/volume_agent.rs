@@ -85,7 +85,14 @@ impl VolumeAgent {
 
     pub(super) async fn send_inventory(&self, copies: Vec<v1::VolumeCopy>, offers: Vec<v1::CheckpointOffer>) {
         let (_, term, plan_sequence) = *self.plan.as_ref().unwrap();
-        self.send(Up::VolumeInventory(v1::VolumeInventory { term, plan_sequence, copies, offers })).await;
+        self.send(Up::VolumeInventory(v1::VolumeInventory {
+            term,
+            plan_sequence,
+            copies,
+            offers,
+            ..Default::default()
+        }))
+        .await;
     }
 
     /// Sends a heartbeat, and waits until the node has processed it.
@@ -139,6 +146,7 @@ impl VolumeAgent {
             checkpoint_request: assignment.checkpoint_request,
             is_final: assignment.detached,
             repaired: false,
+            repair_id: assignment.repair_id.clone(),
         };
         self.send_inventory(vec![copy], vec![offer]).await;
         self.until_plan(|plan| (!plan.assignments.contains(&assignment)).then_some(())).await;

@@ -3,7 +3,7 @@
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::limits::{MAX_PINNED_VOLUMES, MAX_VOLUME_BYTES};
 use sandkeeper_statemachine::{
-    AgentId, Checkpoint, CheckpointOffer, LocalCopy, State, Timestamp, VolumeName,
+    AgentId, Checkpoint, CheckpointOffer, CopyFault, FaultKind, LocalCopy, State, Timestamp, VolumeName,
 };
 use sandkeeper_store::{CheckpointRef, Target};
 use uuid::Uuid;
@@ -14,6 +14,10 @@ use crate::wire::named;
 pub(super) const MAX_COPIES: usize = 4_096;
 /// The most bytes in the name of a checkpoint that a copy matches.
 const MAX_NAME_BYTES: usize = 256;
+/// The most bytes that are kept of the reason in a report of damage.
+const MAX_REASON_BYTES: usize = 512;
+/// The most repairs that one plan orders, and the most reports about damage that one inventory has.
+pub(super) const MAX_ORDERS: usize = 128;
 /// The length of a BLAKE3 digest in hex.
 const DIGEST_CHARS: usize = 64;
 
@@ -23,6 +27,11 @@ pub(in crate::applier) struct Inventory {
     /// Each copy, with its salvage upload if that is complete.
     pub copies: Vec<(LocalCopy, Option<Checkpoint>)>,
     pub offers: Vec<CheckpointOffer>,
+    pub faults: Vec<CopyFault>,
+    /// The name of each checkpoint that the agent has found damaged, and the reason.
+    pub damage: Vec<(String, String)>,
+    /// The name of each checkpoint that the agent has repaired, the id of the repair, and the replacement.
+    pub repairs: Vec<(String, Uuid, Option<Checkpoint>)>,
     /// What is wrong with the first item that was left out.
     pub problem: Option<String>,
 }
@@ -48,8 +57,46 @@ impl Inventory {
                 Err(problem) => drop(inventory.problem.get_or_insert(problem)),
             }
         }
+        for wire in wire.faults.iter().take(MAX_PINNED_VOLUMES) {
+            match fault(wire, agent) {
+                Ok(fault) => inventory.faults.push(fault),
+                Err(problem) => drop(inventory.problem.get_or_insert(problem)),
+            }
+        }
+        for wire in wire.repairs.into_iter().take(MAX_ORDERS) {
+            match repair(wire, cluster) {
+                Ok(repair) => inventory.repairs.push(repair),
+                Err(problem) => drop(inventory.problem.get_or_insert(problem)),
+            }
+        }
+        let damage =
+            wire.damage.into_iter().take(MAX_ORDERS).filter(|wire| wire.checkpoint.len() <= MAX_NAME_BYTES);
+        let reason = |text: String| text[..text.floor_char_boundary(MAX_REASON_BYTES)].to_owned();
+        inventory.damage = damage.map(|wire| (wire.checkpoint, reason(wire.reason))).collect();
         inventory
     }
+}
+
+fn fault(wire: &v1::CopyFault, agent: &AgentId) -> Result<CopyFault, String> {
+    Ok(CopyFault {
+        agent: agent.clone(),
+        volume: uuid("fault.volume_id", &wire.volume_id)?,
+        pin: Timestamp(wire.pin),
+        attachment: Timestamp(wire.attachment),
+        kind: match wire.kind() {
+            v1::CopyFaultKind::Stale => FaultKind::Stale,
+            v1::CopyFaultKind::Failed => FaultKind::Failed,
+            v1::CopyFaultKind::Unspecified => return Err(format!("fault.kind {} is unknown", wire.kind)),
+        },
+    })
+}
+
+fn repair(wire: v1::RepairOffer, cluster: Uuid) -> Result<(String, Uuid, Option<Checkpoint>), String> {
+    let id = uuid("repair.repair_id", &wire.repair_id)?;
+    let name = optional_name("repair.checkpoint", wire.checkpoint)?.unwrap_or_default();
+    let target = Target { cluster, owner: id, sequence: 1 };
+    let replacement = wire.replacement.map(|replacement| checkpoint(replacement, target, MAX_VOLUME_BYTES));
+    Ok((name, id, replacement.transpose()?))
 }
 
 fn copy(wire: v1::VolumeCopy, cluster: Uuid) -> Result<(LocalCopy, Option<Checkpoint>), String> {
@@ -104,6 +151,12 @@ fn offer(
         request: Timestamp(wire.checkpoint_request),
         is_final: wire.is_final,
         repaired: wire.repaired,
+        // An id that the volume does not have is dropped, because the cluster's version may lack the field.
+        repair: volume
+            .damage
+            .as_ref()
+            .map(|damage| damage.repair)
+            .filter(|id| id.to_string() == wire.repair_id),
     }))
 }
 

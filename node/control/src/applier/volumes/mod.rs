@@ -1,9 +1,11 @@
 //! What an agent should do about volumes, and what the leader should record of its inventory. Pure.
 
 mod inventory;
+mod repairs;
 #[cfg(test)]
 mod tests;
 
+use std::cmp::Reverse;
 use std::time::Duration;
 
 use sandkeeper_proto::v1;
@@ -14,6 +16,10 @@ use uuid::Uuid;
 
 pub(super) use self::inventory::Inventory;
 use crate::wire::{checkpoint, volume_kind};
+
+/// The most dependent checkpoints in one order and in one plan, which must fit into a message.
+const DEPENDENTS_PER_COPY: usize = 8;
+const MAX_DEPENDENTS: usize = 1_024;
 
 /// The plan for an agent, given its last inventory.
 pub(super) fn plan(
@@ -32,7 +38,8 @@ pub(super) fn plan(
         checkpoint_interval_millis: u64::try_from(checkpoint_interval.as_millis()).unwrap_or(u64::MAX),
         assignments: state.volumes_pinned_to(agent).filter_map(assignment).collect(),
         pools: state.ready_snapshots().filter_map(pool).filter(is_usable).collect(),
-        orders: inventory.copies.iter().filter_map(|(copy, _)| order(state, agent, copy)).collect(),
+        orders: orders(state, agent, inventory),
+        repairs: repairs::orders(state, inventory),
     }
 }
 
@@ -52,6 +59,7 @@ fn assignment(volume: &Volume) -> Option<v1::VolumeAssignment> {
         next_sequence: volume.checkpoints + 1,
         checkpoint_request: volume.open_request().map_or(0, |request| request.0),
         vm_written: volume.vm_written.is_some(),
+        repair_id: volume.damage.as_ref().map(|damage| damage.repair.to_string()).unwrap_or_default(),
     })
 }
 
@@ -61,22 +69,60 @@ fn pool(snapshot: &VolumeSnapshot) -> Option<v1::ReadyPool> {
     Some(v1::ReadyPool { snapshot_id: snapshot.id.to_string(), checkpoint, clones: snapshot.ready })
 }
 
-fn order(state: &State, agent: &AgentId, copy: &LocalCopy) -> Option<v1::CopyOrder> {
-    let action = match state.copy_verdict(agent, copy) {
+fn orders(state: &State, agent: &AgentId, inventory: &Inventory) -> Vec<v1::CopyOrder> {
+    let mut budget = MAX_DEPENDENTS;
+    let mut order = |copy: &LocalCopy| {
+        let action = action(state, agent, copy)?;
+        let dependents: Vec<_> = dependents(state, copy).take(budget).collect();
+        budget -= dependents.len();
+        Some(v1::CopyOrder {
+            copy_id: copy.id.to_string(),
+            pin: copy.pin.0,
+            action: action.into(),
+            dependents,
+        })
+    };
+    inventory.copies.iter().filter_map(|(copy, _)| order(copy)).collect()
+}
+
+/// The checkpoint that a copy matches, if it has another name by now, and the newest snapshots of the copy's volume.
+fn dependents<'a>(state: &'a State, copy: &'a LocalCopy) -> impl Iterator<Item = v1::Checkpoint> {
+    let snapshots = state.snapshots_of(copy.volume).filter(|snapshot| snapshot.id != copy.id);
+    let mut snapshots: Vec<_> = snapshots.filter_map(|snapshot| snapshot.checkpoint.as_ref()).collect();
+    snapshots.sort_by_key(|checkpoint| Reverse(checkpoint.time));
+    let all = state.stored_as(copy).map(|stored| stored.checkpoint).into_iter().chain(snapshots);
+    all.filter(|checkpoint| copy.matches.as_ref() != Some(&checkpoint.name)).take(DEPENDENTS_PER_COPY).map(
+        |checkpoint| v1::Checkpoint {
+            name: checkpoint.name.clone(),
+            digest: checkpoint.digest.clone(),
+            ..v1::Checkpoint::default()
+        },
+    )
+}
+
+fn action(state: &State, agent: &AgentId, copy: &LocalCopy) -> Option<v1::CopyAction> {
+    Some(match state.copy_verdict(agent, copy) {
         CopyVerdict::Keep | CopyVerdict::StartSalvage => return None,
         CopyVerdict::Cache => v1::CopyAction::Cache,
         CopyVerdict::Remove => v1::CopyAction::Remove,
         CopyVerdict::Upload => v1::CopyAction::Salvage,
-    };
-    Some(v1::CopyOrder { copy_id: copy.id.to_string(), pin: copy.pin.0, action: action.into() })
+    })
 }
 
-/// The commands that follow from an inventory and would change the state, each with the id of its volume or copy.
+/// The commands that follow from an inventory and would change the state, each with the id of what it is about.
 pub(super) fn proposals(state: &State, agent: &AgentId, inventory: &Inventory) -> Vec<(Uuid, VolumeCommand)> {
-    let accepted = inventory
-        .offers
-        .iter()
-        .filter(|offer| state.volume(&offer.volume).is_some_and(|volume| volume.accepts(offer)));
+    let reports = repairs::proposals(state, inventory);
+    // Damage to a head is recorded before its successor, so that the history shows it and snapshots of it are repaired.
+    let is_reported = |name: &String| {
+        let mut commands = reports.iter().map(|(_, command)| command);
+        commands.any(
+            |command| matches!(command, VolumeCommand::ReportDamage { checkpoint, .. } if checkpoint == name),
+        )
+    };
+    let accepted = inventory.offers.iter().filter(|offer| {
+        state.volume(&offer.volume).is_some_and(|volume| volume.accepts(offer))
+            && !offer.parent.iter().any(is_reported)
+    });
     let offers = accepted.map(|offer| (offer.volume, VolumeCommand::Offer(offer.clone())));
     let salvages = inventory.copies.iter().filter_map(|(copy, salvaged)| {
         let command = match state.copy_verdict(agent, copy) {
@@ -91,7 +137,9 @@ pub(super) fn proposals(state: &State, agent: &AgentId, inventory: &Inventory) -
         };
         Some((copy.id, command))
     });
-    offers.chain(salvages).collect()
+    let mut proposals: Vec<_> = offers.chain(salvages).collect();
+    proposals.extend(reports);
+    proposals
 }
 
 /// The volumes of a sandbox, for the command that creates its oldest unreleased generation.

@@ -59,6 +59,7 @@ fn wire_offer(offer: CheckpointOffer) -> v1::CheckpointOffer {
         checkpoint_request: offer.request.0,
         is_final: offer.is_final,
         repaired: offer.repaired,
+        repair_id: String::new(),
     }
 }
 

@@ -1,10 +1,12 @@
 //! Keeps an agent's volume plan current, and hands its offers and salvage steps to the decider.
 
 use std::collections::{BTreeSet, HashMap};
+use std::error::Error;
 use std::time::Duration;
 
 use sandkeeper_proto::v1::{self, server_message::Body};
 use sandkeeper_statemachine::{Actor, Command, Request, Revision, State, VOLUMES_SINCE, VolumeCommand};
+use sandkeeper_store::{CheckpointRef, Store};
 use tokio::time::Instant;
 use tracing::{debug, warn};
 use uuid::Uuid;
@@ -15,6 +17,7 @@ use super::sending::{MAX_RETRY, REPORT_DEADLINE, RETRY};
 use crate::applier::volumes::{Inventory, plan, proposals};
 use crate::replica::Replica;
 use crate::sessions::CopySubscription;
+use crate::wire::stored;
 
 /// The most volume commands of one agent that are in flight to the decider.
 const MAX_PROPOSALS: usize = 64;
@@ -99,6 +102,27 @@ impl VolumeSync {
     }
 }
 
+/// For a repair with a replacement: the store's URL, the damaged checkpoint and the replacement.
+fn replacement_to_check(
+    state: &State,
+    command: &VolumeCommand,
+) -> Option<(String, CheckpointRef, CheckpointRef)> {
+    let VolumeCommand::FinishRepair { checkpoint, repair, replacement: Some(new) } = command else {
+        return None;
+    };
+    let old = state.awaiting_repair(checkpoint, *repair)?.checkpoint;
+    Some((state.volume_store().unwrap_or_default().to_owned(), stored(old), stored(new)))
+}
+
+/// Any agent may offer a repair, so none may change a checkpoint's data with it.
+async fn check_replacement(
+    url: &str,
+    old: &CheckpointRef,
+    new: &CheckpointRef,
+) -> Result<(), Box<dyn Error + Send + Sync>> {
+    Ok(Store::open_existing(&url.parse()?).await?.require_replacement(old, new).await?)
+}
+
 impl Worker {
     /// Runs [`Self::sync_volumes`] on the newest state.
     pub(super) fn sync_volumes_now(&mut self, replica: &Replica) {
@@ -153,9 +177,17 @@ impl Worker {
                 VolumeCommand::StartSalvage { .. } => Actor::Leader,
                 _ => Actor::Agent(agent.clone()),
             };
+            let replacement = replacement_to_check(state, &command);
             let request = Request { actor, id: None, command: Command::Volume(Box::new(command)) };
             let (commands, term) = (self.commands.clone(), self.term);
             self.begin_task(async move {
+                if let Some((url, old, new)) = replacement
+                    && let Err(error) = Box::pin(check_replacement(&url, &old, &new)).await
+                {
+                    warn!(checkpoint = old.name, %error, "cannot accept an agent's repair of a checkpoint");
+                    return Finished::Proposed(id, true);
+                }
+                let now = Instant::now();
                 let decided = commands.submit_in_term(term, request, now + REPORT_DEADLINE).await;
                 if let Err(error) = &decided {
                     debug!(%id, %error, "volume command not decided; retrying");

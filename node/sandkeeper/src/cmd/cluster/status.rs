@@ -139,9 +139,18 @@ fn pending_upgrade(answers: &[Status]) -> Option<String> {
     ))
 }
 
-/// A note about an unconfirmed restore.
+/// A note about a restore that is unconfirmed, or that still needs the old cluster's objects.
 fn restore_note(status: &v1::GetStatusResponse) -> Option<String> {
-    let restored = status.restored.as_ref().filter(|restored| !restored.confirmed)?;
+    let restored = status.restored.as_ref()?;
+    if restored.confirmed {
+        return (restored.inherited_checkpoints > 0).then(|| {
+            format!(
+                "\nThe checkpoints of {} volumes and snapshots are still objects of the cluster that this one was restored \
+                 from ({}). Keep those objects until `sandkeeper volume adopt` has copied them.",
+                restored.inherited_checkpoints, restored.from_cluster_id
+            )
+        });
+    }
     let agents = if status.predecessor_id == restored.from_cluster_id {
         "its agents switch over automatically"
     } else {

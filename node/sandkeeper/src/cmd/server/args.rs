@@ -124,6 +124,10 @@ pub struct ServerArgs {
     /// Interval between garbage collections in the volume store [default: 1h]
     #[arg(long, env = "SANDKEEPER_VOLUME_GC_INTERVAL", value_name = "DURATION", value_parser = parse::duration, hide_env_values = true)]
     pub(super) volume_gc_interval: Option<Duration>,
+    /// Time in which the leader reads all data in the volume store once, to find corruption. With 0s it only checks that
+    /// the objects exist [default: 30d]
+    #[arg(long, env = "SANDKEEPER_VOLUME_SCRUB_PERIOD", value_name = "DURATION", value_parser = parse::duration, hide_env_values = true)]
+    pub(super) volume_scrub_period: Option<Duration>,
     /// Object store for scheduled backups, such as s3://BUCKET/PREFIX or file:///DIR. Set the same value on every node.
     /// Backups contain the environment variables of all sandboxes [default: no scheduled backups]
     #[arg(long, env = "SANDKEEPER_BACKUP_STORE", value_name = "URL", hide_env_values = true)]
@@ -214,6 +218,7 @@ impl ServerArgs {
         file.value(&mut self.checkpoint_interval, "checkpoint_interval", parse::duration);
         file.value(&mut self.volume_retention, "volume_retention", parse::duration);
         file.value(&mut self.volume_gc_interval, "volume_gc_interval", parse::duration);
+        file.value(&mut self.volume_scrub_period, "volume_scrub_period", parse::duration);
         file.text(&mut self.backup_store, "backup_store");
         file.value(&mut self.backup_interval, "backup_interval", parse::duration);
         file.value(&mut self.backup_keep, "backup_keep", parse::number);

@@ -138,6 +138,7 @@ fn resolve(mut args: ServerArgs) -> Result<(Config, Joining, Loaded), CliError> 
             args.volume_gc_interval,
             config::DEFAULT_VOLUME_GC_INTERVAL,
         )?,
+        volume_scrub_period: args.volume_scrub_period.unwrap_or(config::DEFAULT_VOLUME_SCRUB_PERIOD),
     };
     args.service.traces.resolve(&origins)?;
     Ok((config, joining, Loaded::new(args.service, origins)))

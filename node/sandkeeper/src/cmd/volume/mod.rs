@@ -1,6 +1,7 @@
 //! `sandkeeper volume`.
 
 mod snapshot;
+mod verify;
 pub(super) mod view;
 
 use anyhow::anyhow;
@@ -120,6 +121,31 @@ enum VolumeCommand {
         #[command(flatten)]
         id: RequestId,
     },
+    /// Replace a volume's files with those of one of its snapshots
+    ///
+    /// Use this to continue from a salvage snapshot, which has newer files than the volume. Stop the volume's sandbox
+    /// first. Without --force, the command only reports what would be lost.
+    #[command(after_help = "Examples:\n  sandkeeper stop dev --wait\n  \
+        sandkeeper volume revert dev.home --to salvage-dev-home-3f9c01ab --force")]
+    Revert {
+        /// Volume name
+        name: String,
+        /// A snapshot that was taken from this volume
+        #[arg(long, value_name = "SNAPSHOT", value_parser = NonEmptyStringValueParser::new())]
+        to: String,
+        /// Confirm that the volume's current files are lost, unless a snapshot has them
+        #[arg(long)]
+        force: bool,
+        #[command(flatten)]
+        id: RequestId,
+    },
+    Verify(verify::VerifyArgs),
+    /// End a restored cluster's dependence on the old cluster's objects in the volume store
+    ///
+    /// The command copies every checkpoint that is still stored under another cluster's id. Sandboxes keep running.
+    /// If it is interrupted, run it again: it skips what is already copied. `cluster status` shows what is left.
+    #[command(after_help = "Examples:\n  sandkeeper volume adopt")]
+    Adopt,
     Snapshot(snapshot::SnapshotArgs),
 }
 
@@ -170,6 +196,9 @@ pub async fn run(args: VolumeArgs, context: &Context) -> Result<(), CliError> {
         }
         VolumeCommand::Checkpoint { name, no_wait } => checkpoint(named(name), no_wait, context).await,
         VolumeCommand::Unpin { name, force, id } => unpin(named(name), force, id, context).await,
+        VolumeCommand::Revert { name, to, force, id } => revert(named(name), to, force, id, context).await,
+        VolumeCommand::Verify(args) => verify::run(args, context).await,
+        VolumeCommand::Adopt => verify::adopt(context).await,
         VolumeCommand::Snapshot(args) => snapshot::run(args, context).await,
     }
 }
@@ -183,6 +212,32 @@ async fn checkpoint(target: v1::VolumeRef, no_wait: bool, context: &Context) -> 
         v1::CheckpointVolumeResponse { header: found.header, volume: found.volume }
     };
     context.output.response(&answer, |answer| view::row(answer.volume.as_ref()))
+}
+
+async fn revert(
+    target: v1::VolumeRef,
+    snapshot: String,
+    force: bool,
+    id: RequestId,
+    context: &Context,
+) -> Result<(), CliError> {
+    if !force {
+        let name = context
+            .client
+            .get_volume(target, v1::ReadOptions::default())
+            .await?
+            .volume
+            .unwrap_or_default()
+            .name;
+        return Err(CliError::Failed(anyhow!(
+            "reverting {name} discards its current files; keep them with `sandkeeper volume snapshot create NAME --volume \
+             {name}` if you need them, and add --force to confirm"
+        )));
+    }
+    let request = v1::RevertVolumeRequest { request_id: id.request_id, r#ref: Some(target), snapshot };
+    context
+        .output
+        .response(&context.client.revert_volume(request).await?, |answer| view::row(answer.volume.as_ref()))
 }
 
 async fn unpin(target: v1::VolumeRef, force: bool, id: RequestId, context: &Context) -> Result<(), CliError> {

@@ -15,6 +15,7 @@ pub fn rows(volumes: &[v1::Volume], with_namespace: bool, now: i64) -> String {
     let header = ["NAMESPACE", "NAME", "SIZE", "USED", "HOLDER", "STATUS", "PINNED TO", "CHECKPOINT", "AGE"];
     let row = |volume: &v1::Volume| {
         let checkpoint = match &volume.last_checkpoint {
+            Some(_) if !volume.damage.is_empty() => "DAMAGED".to_owned(),
             Some(checkpoint) => format!("{} ago", human::age(checkpoint.time, now)),
             None if volume.has_store => human::NONE.to_owned(),
             None => "no store".to_owned(),
@@ -38,7 +39,17 @@ pub fn rows(volumes: &[v1::Volume], with_namespace: bool, now: i64) -> String {
 pub fn snapshot_rows(snapshots: &[v1::VolumeSnapshot], with_namespace: bool, now: i64) -> String {
     let header = ["NAMESPACE", "SNAPSHOT", "VOLUME", "SIZE", "USED", "READY", "AGE", "STATUS"];
     let row = |snapshot: &v1::VolumeSnapshot| {
-        let mut status = vec![if snapshot.uploading { "UPLOADING" } else { "AVAILABLE" }.to_owned()];
+        let mut status = vec![
+            match snapshot {
+                v1::VolumeSnapshot { uploading: true, .. } => "UPLOADING",
+                _ if snapshot.damage.is_empty() => "AVAILABLE",
+                _ => "DAMAGED",
+            }
+            .to_owned(),
+        ];
+        if snapshot.found_in_store {
+            status.push("newer than the backup".to_owned());
+        }
         if !snapshot.salvaged_from.is_empty() {
             status.push(format!("salvaged from {}", snapshot.salvaged_from));
         }
@@ -106,6 +117,9 @@ pub fn details(volume: &v1::Volume, now: i64) -> String {
         (if volume.pinned { "agent" } else { "last agent" }, volume.agent_id.clone()),
         ("pinned", pinned.to_owned()),
         ("last checkpoint", format!("{checkpoint}{pending}")),
+        ("damage", volume.damage.clone()),
+        ("newer snapshot", volume.newer_snapshot.clone()),
+        ("stored by cluster", volume.inherited_from.clone()),
         ("transfer", volume.transfer.as_ref().map_or_else(String::new, transfer)),
         ("store", if volume.has_store { String::new() } else { no_store.to_owned() }),
         ("created", human::moment_and_age(volume.create_timestamp, now)),

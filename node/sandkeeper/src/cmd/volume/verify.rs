@@ -1,0 +1,159 @@
+//! `sandkeeper volume verify` and `sandkeeper volume adopt`.
+
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+
+use anyhow::anyhow;
+use clap::{ArgGroup, Args};
+use sandkeeper_client::VolumeResultStream;
+use sandkeeper_client::v1::{self, CheckpointHealth};
+
+use crate::context::Context;
+use crate::error::CliError;
+use crate::human;
+use crate::output::{self, note, with_steps};
+
+/// Check that the volume store has the checkpoints of volumes and snapshots
+///
+/// By default the command checks that every object exists and has the right size, and changes nothing. It exits with 1
+/// if a checkpoint is damaged. A control node does the reading, so you need no credentials for the store.
+#[derive(Args, Debug)]
+#[command(group(ArgGroup::new("what").required(true).multiple(true)))]
+#[command(
+    after_help = "Examples:\n  sandkeeper volume verify dev.home\n  sandkeeper volume verify --all\n  \
+    sandkeeper volume verify --all --read-data --repair"
+)]
+pub struct VerifyArgs {
+    /// Volumes to check
+    #[arg(value_name = "NAME", group = "what")]
+    names: Vec<String>,
+    /// Snapshot to check; can be repeated
+    #[arg(long, value_name = "SNAPSHOT", group = "what")]
+    snapshot: Vec<String>,
+    /// Check every volume and snapshot in all namespaces, and list only those that are or were damaged
+    #[arg(long, group = "what", conflicts_with_all = ["names", "snapshot"])]
+    all: bool,
+    /// Also read all data and verify its hashes, which finds corrupt objects
+    #[arg(long)]
+    read_data: bool,
+    /// Record the damage, and wait until agents have repaired it from their copies
+    #[arg(long)]
+    repair: bool,
+}
+
+/// Runs `volume verify`.
+pub async fn run(args: VerifyArgs, context: &Context) -> Result<(), CliError> {
+    let VerifyArgs { names, snapshot, all, read_data, repair } = args;
+    let request = v1::VerifyVolumesRequest {
+        namespace: context.namespace(),
+        volumes: names,
+        snapshots: snapshot,
+        all,
+        read_data,
+        repair,
+    };
+    let found = collect("checking", context.client.verify_volumes(request).await?).await?;
+    let how = if read_data {
+        format!("read {}", human::bytes(found.read_bytes))
+    } else {
+        "compared sizes only".to_owned()
+    };
+    context
+        .output
+        .response(&found, |found| table(found, !all, &format!("Checked {} ({how})", amount(found))))?;
+    let inherited: BTreeSet<_> = found.results.iter().map(|result| result.inherited_from.as_str()).collect();
+    for cluster in inherited.into_iter().filter(|cluster| !cluster.is_empty()) {
+        note(format!(
+            "Some checkpoints are objects of cluster {cluster}; `sandkeeper volume adopt` copies them."
+        ));
+    }
+    let advice = if repair {
+        "put the objects back and run this again, or revert or delete what is damaged"
+    } else {
+        "add --repair to repair from the agents' copies"
+    };
+    require_whole(&found, advice)
+}
+
+/// Runs `volume adopt`.
+pub async fn adopt(context: &Context) -> Result<(), CliError> {
+    let found = collect("copying", context.client.adopt_volumes().await?).await?;
+    let summary = format!("Went through {} and copied {}", amount(&found), human::bytes(found.read_bytes));
+    context.output.response(&found, |found| table(found, false, &summary))?;
+    require_whole(
+        &found,
+        "run `sandkeeper volume verify --all --read-data --repair`, and then this command again",
+    )?;
+    note("No volume or snapshot depends on another cluster's objects. Backups from before now still do.");
+    Ok(())
+}
+
+/// Reads the stream to its end, with progress.
+async fn collect(verb: &str, mut stream: VolumeResultStream) -> Result<v1::VolumeResults, CliError> {
+    let all = RefCell::new(v1::VolumeResults::default());
+    let step = || {
+        let all = all.borrow();
+        (format!("{verb} checkpoints, {} of {} done", all.results.len(), all.total), (all.read_bytes, 0))
+    };
+    let read = async {
+        while let Some(v1::VolumeResults { results, total, read_bytes }) = stream.next().await? {
+            let mut all = all.borrow_mut();
+            all.results.extend(results);
+            (all.total, all.read_bytes) = (total, read_bytes);
+        }
+        Ok::<_, CliError>(())
+    };
+    with_steps(step, read).await?;
+    let all = all.into_inner();
+    if all.results.len() as u64 != all.total {
+        return Err(anyhow!(
+            "the node stopped after {} of {} checkpoints; run the command again",
+            all.results.len(),
+            all.total
+        )
+        .into());
+    }
+    Ok(all)
+}
+
+fn count(found: &v1::VolumeResults, health: CheckpointHealth) -> usize {
+    found.results.iter().filter(|result| result.health() == health).count()
+}
+
+fn amount(found: &v1::VolumeResults) -> String {
+    let snapshots = found.results.iter().filter(|result| result.is_snapshot).count();
+    let plural = |count: usize, noun: &str| format!("{count} {noun}{}", if count == 1 { "" } else { "s" });
+    format!("{} and {}", plural(found.results.len() - snapshots, "volume"), plural(snapshots, "snapshot"))
+}
+
+fn require_whole(found: &v1::VolumeResults, advice: &str) -> Result<(), CliError> {
+    match count(found, CheckpointHealth::Damaged) {
+        0 => Ok(()),
+        damaged => {
+            Err(anyhow!("{damaged} of {} checkpoints cannot be restored; {advice}", found.total).into())
+        }
+    }
+}
+
+fn table(found: &v1::VolumeResults, with_healthy: bool, summary: &str) -> String {
+    let shown = found.results.iter().filter(|result| with_healthy || !result.damage.is_empty());
+    let row = |result: &v1::VolumeResult| {
+        let details: Vec<_> =
+            [&*result.damage, &*result.repair_error].into_iter().filter(|text| !text.is_empty()).collect();
+        vec![
+            result.namespace.clone(),
+            result.name.clone(),
+            if result.is_snapshot { "snapshot" } else { "volume" }.to_owned(),
+            result.health().as_str_name().trim_start_matches("CHECKPOINT_HEALTH_").to_owned(),
+            human::or_none(&details.join("; ")),
+        ]
+    };
+    let rows: Vec<_> = shown.map(row).collect();
+    let (damaged, repaired) =
+        (count(found, CheckpointHealth::Damaged), count(found, CheckpointHealth::Repaired));
+    let summary = format!("{summary}: {damaged} damaged, {repaired} repaired.");
+    if rows.is_empty() {
+        return summary;
+    }
+    format!("{}\n{summary}", output::table(&["NAMESPACE", "NAME", "KIND", "STATUS", "DAMAGE"], rows))
+}

@@ -1,0 +1,221 @@
+//! Checks that the objects of checkpoints exist, and that they have the right data.
+
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+
+use futures::{StreamExt, TryStreamExt, stream};
+use uuid::Uuid;
+
+use crate::buffers::Buffer;
+use crate::checkpoint::CheckpointRef;
+use crate::download::unpack;
+use crate::error::{Error, blocking};
+use crate::manifest::{Block, Geometry, Manifest, Pack};
+use crate::names::{ObjectId, volumes_prefix};
+use crate::progress::Progress;
+use crate::store::{Store, locate};
+
+/// The most requests for sizes at a time.
+const CONCURRENT_LOOKUPS: usize = 16;
+/// The most packs that are read at a time.
+const CONCURRENT_READS: usize = 2;
+/// The directory of an upload is listed if the sizes of this many of its packs are needed.
+const LIST_FROM: usize = 4;
+/// A verifier forgets which blocks it has read once they are in more packs than this. That bounds it to about 50 MiB.
+const MAX_READ_PACKS: usize = 200_000;
+
+/// A pack and the cluster that stores it.
+type Key = (Uuid, ObjectId);
+
+/// Checks checkpoints. It remembers what it has found, so an object that several of them share is examined once.
+///
+/// It holds about 150 bytes for each object that it has seen, and one manifest.
+pub struct Verifier {
+    store: Store,
+    reads: Box<dyn Fn(u64) -> bool + Send + Sync>,
+    progress: Progress,
+    sizes: BTreeMap<Key, u64>,
+    /// The offsets of the blocks that were read and are whole.
+    read: BTreeMap<Key, BTreeSet<u32>>,
+    /// What is wrong with the packs that were read and are not whole.
+    corrupt: BTreeMap<Key, String>,
+    whole: HashSet<String>,
+}
+
+impl Verifier {
+    /// A verifier that reads manifests, and compares the sizes of packs.
+    pub fn new(store: &Store) -> Self {
+        Self {
+            store: store.clone(),
+            reads: Box::new(|_| false),
+            progress: Progress::default(),
+            sizes: BTreeMap::new(),
+            read: BTreeMap::new(),
+            corrupt: BTreeMap::new(),
+            whole: HashSet::new(),
+        }
+    }
+
+    /// Also reads and verifies the packs that `wanted` selects, and counts their bytes in `progress`. Each pack has a
+    /// fixed random number, which `wanted` gets.
+    pub fn reading(self, wanted: impl Fn(u64) -> bool + Send + Sync + 'static, progress: &Progress) -> Self {
+        Self { reads: Box::new(wanted), progress: progress.clone(), ..self }
+    }
+
+    /// Lists all objects of a cluster. That is cheaper than looking up those of many checkpoints.
+    pub async fn list(&mut self, cluster: Uuid) -> Result<(), Error> {
+        let add = |name: &str, size| self.sizes.extend(ObjectId::parse(name).map(|key| (key, size)));
+        self.store.backend.list(&volumes_prefix(cluster), add).await
+    }
+
+    /// Fails with the first object of the checkpoint that is missing or damaged; see [`Error::is_damage`].
+    pub async fn check(&mut self, checkpoint: &CheckpointRef) -> Result<(), Error> {
+        if !self.whole.contains(&checkpoint.name) {
+            let manifest = self.store.read_manifest(checkpoint).await?;
+            self.check_manifest(locate(checkpoint)?.0, &manifest).await?;
+            self.whole.insert(checkpoint.name.clone());
+        }
+        Ok(())
+    }
+
+    pub(crate) async fn check_manifest(&mut self, cluster: Uuid, manifest: &Manifest) -> Result<(), Error> {
+        self.bad_packs(cluster, manifest).await?.into_values().next().map_or(Ok(()), Err)
+    }
+
+    /// The manifest's packs that are missing or damaged, by number.
+    pub(crate) async fn bad_packs(
+        &mut self,
+        cluster: Uuid,
+        manifest: &Manifest,
+    ) -> Result<BTreeMap<u32, Error>, Error> {
+        self.look_up(cluster, &manifest.packs).await?;
+        self.read_packs(cluster, manifest).await?;
+        let packs = (0..).zip(&manifest.packs);
+        Ok(packs.filter_map(|(number, pack)| Some((number, self.fault(cluster, pack)?))).collect())
+    }
+
+    fn fault(&self, cluster: Uuid, pack: &Pack) -> Option<Error> {
+        let (key, length) = ((cluster, pack.id), u64::from(pack.length));
+        let reason = match self.sizes.get(&key) {
+            None => return Some(Error::Missing { object: pack.id.name(cluster) }),
+            Some(&size) if size != length => format!("it has {size} bytes instead of {length}"),
+            Some(_) => self.corrupt.get(&key)?.clone(),
+        };
+        Some(Error::damaged(&pack.id.name(cluster), reason))
+    }
+
+    /// Asks for the sizes that are not known. A pack that an earlier listing lacks may have been written since.
+    async fn look_up(&mut self, cluster: Uuid, packs: &[Pack]) -> Result<(), Error> {
+        let unknown = packs.iter().map(|pack| pack.id).filter(|id| !self.sizes.contains_key(&(cluster, *id)));
+        let mut unknown: Vec<_> = unknown.collect();
+        unknown.sort_unstable();
+        let groups: Vec<_> = unknown.chunk_by(|a, b| a.label() == b.label()).map(<[_]>::to_vec).collect();
+        let backend = &self.store.backend;
+        let look_up = |group: Vec<ObjectId>| async move {
+            let mut sizes = Vec::new();
+            if group.len() >= LIST_FROM {
+                let add = |name: &str, size| sizes.extend(ObjectId::parse(name).map(|key| (key, size)));
+                backend.list(&group[0].directory(cluster), add).await?;
+            } else {
+                for id in group {
+                    sizes.extend(backend.size(&id.name(cluster)).await?.map(|size| ((cluster, id), size)));
+                }
+            }
+            Ok::<_, Error>(sizes)
+        };
+        let found =
+            stream::iter(groups).map(look_up).buffer_unordered(CONCURRENT_LOOKUPS).try_concat().await?;
+        self.sizes.extend(found);
+        Ok(())
+    }
+
+    async fn read_packs(&mut self, cluster: Uuid, manifest: &Manifest) -> Result<(), Error> {
+        let is_wanted = |pack: &Pack| {
+            pack.id.pack.is_some_and(|number| (self.reads)(number.get()))
+                && self.fault(cluster, pack).is_none()
+        };
+        if !manifest.packs.iter().any(is_wanted) {
+            return Ok(());
+        }
+        let mut unread = Vec::new();
+        for (pack, mut blocks) in manifest.packs.iter().zip(manifest.blocks_by_pack()) {
+            let read = self.read.get(&(cluster, pack.id));
+            blocks.retain(|block| read.is_none_or(|read| !read.contains(&block.offset)));
+            unread.extend((is_wanted(pack) && !blocks.is_empty()).then_some((*pack, blocks)));
+        }
+        if self.read.len() > MAX_READ_PACKS {
+            self.read.clear();
+        }
+        let (store, geometry, progress) = (&self.store, manifest.geometry, &self.progress);
+        let read = |(pack, blocks): (Pack, Vec<Block>)| async move {
+            let offsets: Vec<_> = blocks.iter().map(|block| block.offset).collect();
+            let result = store.read_pack(cluster, pack, blocks, geometry, progress).await;
+            ((cluster, pack.id), result.map(|_| offsets))
+        };
+        let mut results = stream::iter(unread).map(read).buffer_unordered(CONCURRENT_READS);
+        while let Some((key, result)) = results.next().await {
+            match result {
+                Ok(offsets) => self.read.entry(key).or_default().extend(offsets),
+                Err(Error::Missing { .. }) => drop(self.sizes.remove(&key)),
+                Err(Error::Damaged { reason, .. }) => drop(self.corrupt.insert(key, reason)),
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Store {
+    /// Verifies the manifest of each checkpoint, and that each of its packs exists and has the right size. The packs
+    /// are not read.
+    pub async fn require_complete(&self, checkpoints: Vec<CheckpointRef>) -> Result<(), Error> {
+        let (mut verifier, mut listed) = (Verifier::new(self), BTreeSet::new());
+        for checkpoint in checkpoints {
+            let (cluster, _) = locate(&checkpoint)?;
+            if listed.insert(cluster) {
+                verifier.list(cluster).await?;
+            }
+            verifier.check(&checkpoint).await?;
+        }
+        Ok(())
+    }
+
+    /// Fails unless `new` is complete and has the data of `old`. Only the first can be told if `old` has lost its manifest.
+    pub async fn require_replacement(&self, old: &CheckpointRef, new: &CheckpointRef) -> Result<(), Error> {
+        let replacement = self.read_manifest(new).await?;
+        Verifier::new(self).check_manifest(locate(new)?.0, &replacement).await?;
+        let original = match self.read_manifest(old).await {
+            Err(error) if error.is_damage() => return Ok(()),
+            read => read?,
+        };
+        let data = |block: &Block| (block.index, block.hash);
+        if original.geometry == replacement.geometry
+            && original.blocks.iter().map(data).eq(replacement.blocks.iter().map(data))
+        {
+            return Ok(());
+        }
+        Err(Error::Invalid(format!("{} does not have the data of {}", new.name, old.name)))
+    }
+
+    /// Reads a whole pack, and verifies these of its blocks.
+    pub(crate) async fn read_pack(
+        &self,
+        cluster: Uuid,
+        pack: Pack,
+        blocks: Vec<Block>,
+        geometry: Geometry,
+        progress: &Progress,
+    ) -> Result<Buffer, Error> {
+        let name = pack.id.name(cluster);
+        let buffer = self.backend.get_range(&name, 0..pack.length.into()).await?;
+        progress.extend(pack.length.into());
+        progress.advance(pack.length.into());
+        blocking(move || {
+            for run in blocks.chunk_by(|a, b| a.offset + a.length == b.offset) {
+                let frames = &buffer.bytes[run[0].offset as usize..];
+                unpack(&name, frames, run, geometry, None, &Progress::default())?;
+            }
+            Ok(buffer)
+        })
+        .await
+    }
+}

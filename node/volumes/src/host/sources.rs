@@ -1,0 +1,46 @@
+//! The local images from which a checkpoint is repaired.
+
+use anyhow::Result;
+
+use super::layout::{Host, reflink};
+use crate::record::Record;
+use crate::step::Repair;
+use crate::temp_file::TempFile;
+
+/// Clones of images. Unlike their originals, they are neither written nor evicted during the repair.
+#[derive(Debug, Default)]
+pub(crate) struct Sources {
+    /// It has exactly the checkpoint's data.
+    pub exact: Option<TempFile>,
+    /// These may have some of its blocks.
+    pub others: Vec<TempFile>,
+}
+
+impl Host {
+    pub(crate) fn repair_sources(&self, repair: &Repair) -> Result<Sources> {
+        let wanted = &repair.checkpoint.digest;
+        // A mount clears `matches` in the stored record before the image can change.
+        let is_exact = |copy: &Record| {
+            let stored =
+                std::fs::read(self.record(copy.copy_id)).ok().and_then(|bytes| Record::decode(&bytes).ok());
+            stored.and_then(|record| record.matches).is_some_and(|matches| matches.digest == *wanted)
+        };
+        let images = repair.images.iter().map(|digest| (self.checkpoint_image(digest), Ok(digest)));
+        let copies = repair.copies.iter().map(|copy| (self.image(copy.copy_id), Err(copy)));
+        let mut sources = Sources::default();
+        for (image, origin) in images.chain(copies) {
+            let clone = self.temp_file();
+            match reflink(&image, clone.path()) {
+                // It was evicted after the repair was planned.
+                Err(_) if !image.try_exists()? => continue,
+                cloned => cloned?,
+            }
+            if sources.exact.is_none() && origin.map_or_else(is_exact, |digest| digest == wanted) {
+                sources.exact = Some(clone);
+            } else {
+                sources.others.push(clone);
+            }
+        }
+        Ok(sources)
+    }
+}

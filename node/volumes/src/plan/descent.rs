@@ -1,0 +1,43 @@
+//! Finds the copies that do not descend from their volume's head, because the agent's disk has gone back in time.
+
+use sandkeeper_failpoints::{Bug, planted};
+use sandkeeper_proto::v1::VolumeAssignment;
+
+use super::state::{LocalCopy, State};
+use crate::lineage::Lineage;
+use crate::record::reference;
+
+impl State {
+    /// Advances the lineage of each assigned copy to its head, or marks the copy as stale.
+    pub(super) fn check_descent(&mut self) {
+        let Some(plan) = &self.plan else { return };
+        for copy in self.copies.values_mut().filter(|copy| !copy.record.is_stale) {
+            let Some(assignment) = plan.assignment_of(&copy.record) else { continue };
+            if copy.record.lineage.as_ref().is_some_and(|lineage| lineage.is_at(assignment)) {
+                continue;
+            }
+            // An older release keeps no lineage, but it keeps the image of each head that it has uploaded.
+            let has_image =
+                assignment.head.as_ref().is_some_and(|head| self.images.contains_key(&head.digest));
+            if descends(copy, assignment, &plan.cluster_id) || has_image || planted(Bug::StaleCopyTrusted) {
+                (copy.record.lineage, copy.unsaved) = (Some(Lineage::at(assignment)), true);
+            } else if self.is_open {
+                // Until the image directory is open, its images are unknown, and no step uses the copy.
+                (copy.record.is_stale, copy.unsaved) = (true, true);
+            }
+        }
+    }
+}
+
+fn descends(copy: &LocalCopy, assignment: &VolumeAssignment, cluster_id: &str) -> bool {
+    let record = &copy.record;
+    // Every copy of a pin starts from the head of that time.
+    let Some(head) = assignment.head.as_ref().filter(|head| head.time >= assignment.pin) else { return true };
+    // A restored head is older than the images of an older release. A copy that is still mounted has not gone back.
+    let is_from_backup = || {
+        copy.mounted
+            && reference(head).target().is_some_and(|target| target.cluster.to_string() != cluster_id)
+    };
+    record.matches_head(assignment)
+        || record.lineage.as_ref().map_or_else(is_from_backup, |lineage| lineage.includes_head(assignment))
+}
