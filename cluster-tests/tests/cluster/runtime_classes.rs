@@ -30,6 +30,10 @@ async fn the_field_needs_version_4_and_then_passes_through_every_node() {
         let refused = cluster.client_of(&[node]).create(of_class("early", "gvisor")).await.unwrap_err();
         assert_eq!(refused.code(), Some(Code::FailedPrecondition), "{refused}");
         assert!(refused.to_string().contains("cluster version 4"), "{refused}");
+        // The node refuses it too, for clients that do not check.
+        let refused =
+            cluster.raw(node).sandboxes().create_sandbox(of_class("early", "gvisor")).await.unwrap_err();
+        assert!(refused.message().contains("cluster version 4"), "{refused}");
     }
 
     let create =

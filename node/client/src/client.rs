@@ -4,6 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
 use crate::connections::Connections;
 use crate::error::ConfigError;
 use crate::metadata::Metadata;
@@ -36,6 +39,8 @@ pub struct Client {
     preferred: Arc<AtomicUsize>,
     /// Whether any server has ever responded. After that, refused connections suggest a restart.
     pub(crate) reached: Arc<AtomicBool>,
+    /// The cluster version that was last read, and when.
+    pub(crate) cluster_version: Arc<Mutex<Option<(u64, Instant)>>>,
     deadline: Duration,
     upload_deadline: Duration,
     pub(crate) selection: Selection,
@@ -104,6 +109,7 @@ impl Client {
             servers: servers.into(),
             preferred,
             reached: Arc::default(),
+            cluster_version: Arc::default(),
             deadline,
             upload_deadline: DEFAULT_UPLOAD_DEADLINE,
             selection,

@@ -27,8 +27,7 @@ pub struct CreateStream {
 #[derive(Debug)]
 pub struct CreateSender {
     creates: mpsc::Sender<Create>,
-    /// Set until the cluster is known to support secrets.
-    unchecked: Option<Client>,
+    client: Client,
     sent: u64,
 }
 
@@ -62,7 +61,7 @@ impl Client {
         // The task exits when the caller drops the receiving half.
         tokio::spawn(worker.run());
         CreateStream {
-            sender: CreateSender { creates, unchecked: Some(self.clone()), sent: 0 },
+            sender: CreateSender { creates, client: self.clone(), sent: 0 },
             answers: CreateAnswers { answers },
         }
     }
@@ -94,11 +93,7 @@ impl CreateSender {
     /// cluster's window of outstanding creates is full. Returns `None` if the stream has ended;
     /// [`CreateAnswers::next`] returns the reason.
     pub async fn send(&mut self, create: v1::CreateSandboxRequest) -> Option<u64> {
-        let mut checked = Ok(());
-        if let Some(client) = self.unchecked.as_ref().filter(|_| !create.secret_envs.is_empty()) {
-            checked = client.check_secrets(std::slice::from_ref(&create)).await;
-            self.unchecked.take_if(|_| checked.is_ok());
-        }
+        let checked = self.client.check_spec(Some(&create)).await;
         self.creates.send(checked.map(|()| create)).await.ok()?;
         self.sent += 1;
         Some(self.sent)

@@ -88,6 +88,7 @@ impl Client {
     /// [`ClientError::Refused`] with a reason such as `NOT_RUNNING` (the sandbox), `PROGRAM_NOT_FOUND` or
     /// `CAN_NOT_START`.
     pub async fn exec(&self, target: v1::SandboxRef, task: ExecTask) -> Result<Exec, ClientError> {
+        self.check_task(&task).await?;
         let task = Some(v1::ExecTask { task: Some(task) });
         let start = &v1::ExecStart { r#ref: Some(target), task };
         self.call_agent(Kind::STREAM_ONCE, |attempt| async move {

@@ -19,6 +19,9 @@
 //! a response or its deadline passes. A mutation is retried with the *same* request ID, so it takes effect once. A
 //! refusal is final and is never retried.
 //!
+//! A node of an older release ignores request fields that it does not know. The client therefore sends a field only once
+//! every control node supports it; see [`versions`].
+//!
 //! A secured cluster needs TLS, and a token or a client certificate:
 //!
 //! ```no_run
@@ -50,6 +53,7 @@ mod metadata;
 mod size;
 mod stubs;
 mod tls;
+pub mod versions;
 mod volume_results;
 mod watch;
 

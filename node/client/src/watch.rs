@@ -108,6 +108,7 @@ impl Watch {
         client: &Client,
         attempts: &Attempts<'_>,
     ) -> Result<Result<Open, Failure>, ClientError> {
+        client.check_filter(Some(&self.filter)).await?;
         let from = match self.next {
             Some(next) => next,
             None => self.now(client).await?,

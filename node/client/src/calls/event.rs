@@ -14,6 +14,7 @@ impl Client {
         &self,
         request: v1::ListEventsRequest,
     ) -> Result<v1::ListEventsResponse, ClientError> {
+        self.check_filter(request.filter.as_ref()).await?;
         unary!(self, event, list_events, Kind::SHORT, request)
     }
 

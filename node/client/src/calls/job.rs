@@ -12,6 +12,7 @@ impl Client {
         &self,
         request: v1::SubmitJobRequest,
     ) -> Result<v1::SubmitJobResponse, ClientError> {
+        self.check_spec(request.sandbox.as_ref()).await?;
         change!(self, job, submit_job, Kind::SHORT, request)
     }
 

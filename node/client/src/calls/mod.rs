@@ -8,9 +8,9 @@ mod fleet;
 mod job;
 mod process;
 mod sandbox;
-mod secrets;
 mod ssh_key;
 mod template;
+mod version;
 mod volume;
 
 use sandkeeper_proto::v1;

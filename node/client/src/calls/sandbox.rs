@@ -21,13 +21,13 @@ enum Broken {
 
 impl Client {
     /// Creates a sandbox. A FAST create returns once the allocation is committed, a STRONG create once the sandbox is
-    /// running. A create from a template is always STRONG. A request with secrets fails with UNIMPLEMENTED until every
-    /// control node supports them.
+    /// running. A create from a template is always STRONG. A request is refused unless every control node
+    /// [supports its fields](crate::versions).
     pub async fn create(
         &self,
         request: v1::CreateSandboxRequest,
     ) -> Result<v1::CreateSandboxResponse, ClientError> {
-        self.check_secrets(std::slice::from_ref(&request)).await?;
+        self.check_spec(Some(&request)).await?;
         let waits = request.mode() == v1::Mode::Strong || !request.template.is_empty();
         let kind = if waits { Kind::LONG } else { Kind::SHORT };
         // The request is large, and every caller's future would hold several copies of it.
@@ -39,7 +39,9 @@ impl Client {
         &self,
         request: v1::BatchCreateSandboxesRequest,
     ) -> Result<v1::BatchCreateSandboxesResponse, ClientError> {
-        self.check_secrets(&request.creates).await?;
+        for create in &request.creates {
+            self.check_spec(Some(create)).await?;
+        }
         change!(self, sandbox, batch_create_sandboxes, Kind::SHORT, request)
     }
 
@@ -103,6 +105,7 @@ impl Client {
         &self,
         request: v1::UpdateSandboxRequest,
     ) -> Result<v1::UpdateSandboxResponse, ClientError> {
+        self.check_update(&request).await?;
         change!(self, sandbox, update_sandbox, Kind::SHORT, request)
     }
 

@@ -12,6 +12,7 @@ impl Client {
         &self,
         request: v1::CreateTemplateRequest,
     ) -> Result<v1::CreateTemplateResponse, ClientError> {
+        self.check_spec(request.spec.as_ref()).await?;
         change!(self, template, create_template, Kind::SHORT, request)
     }
 
@@ -46,6 +47,7 @@ impl Client {
         &self,
         request: v1::UpdateTemplateRequest,
     ) -> Result<v1::UpdateTemplateResponse, ClientError> {
+        self.check_spec(request.spec.as_ref()).await?;
         change!(self, template, update_template, Kind::SHORT, request)
     }
 

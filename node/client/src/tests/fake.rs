@@ -41,6 +41,8 @@ pub(super) struct Script {
     pub(super) answers: VecDeque<Answer>,
     pub(super) watches: VecDeque<WatchScript>,
     pub(super) revision: u64,
+    /// The cluster version and the revision of each status. The last one repeats.
+    pub(super) statuses: VecDeque<(u64, u64)>,
     pub(super) creates: Vec<v1::CreateSandboxRequest>,
     /// The `grpc-timeout` of each create.
     pub(super) timeouts: Vec<Option<String>>,
@@ -373,7 +375,11 @@ impl ClusterService for Service {
     }
 
     async fn get_status(&self, _: Request<v1::GetStatusRequest>) -> Answered<v1::GetStatusResponse> {
-        unused()
+        let statuses = &mut self.script.lock().unwrap().statuses;
+        let next = if statuses.len() > 1 { statuses.pop_front() } else { statuses.front().copied() };
+        let Some((cluster_version, revision)) = next else { return unused() };
+        let header = Some(v1::ResponseHeader { revision, ..Default::default() });
+        Ok(Response::new(v1::GetStatusResponse { header, cluster_version, ..Default::default() }))
     }
     async fn add_member(&self, _: Request<v1::AddMemberRequest>) -> Answered<v1::AddMemberResponse> {
         unused()

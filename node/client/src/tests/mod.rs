@@ -6,4 +6,5 @@ mod exec;
 mod failover;
 mod fake;
 mod logs;
+mod versions;
 mod watching;

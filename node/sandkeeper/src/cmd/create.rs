@@ -9,7 +9,6 @@ use super::lifecycle::LifecycleArgs;
 use super::mounts::{MountArgs, create_when_released};
 use super::secret_env::SecretArgs;
 use super::spec::{Mode, STRONG_DEADLINE, SpecArgs, origin, request};
-use super::version_check::VersionCheck;
 use super::{create_batch, create_stream, target, transfers};
 use crate::context::Context;
 use crate::error::CliError;
@@ -101,7 +100,6 @@ pub async fn run(args: CreateArgs, context: &Context) -> Result<(), CliError> {
     };
     let mut request = request(name, mode, spec, life, mounts, request_id, context.namespace())?;
     request.secret_envs = secrets.read().await?;
-    VersionCheck::new(&context.client).allow(&request).await?;
     let doing = format!("creating {}", request.name);
     let named =
         v1::SandboxRef { namespace: context.namespace(), name: request.name.clone(), ..Default::default() };

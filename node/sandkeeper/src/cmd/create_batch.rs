@@ -9,7 +9,6 @@ use sandkeeper_proto::MAX_MESSAGE_BYTES;
 use tokio::task::spawn_blocking;
 
 use super::target;
-use super::version_check::VersionCheck;
 use crate::context::Context;
 use crate::error::CliError;
 use crate::input::{self, Entry};
@@ -36,10 +35,6 @@ pub async fn run(file: &Path, request_id: String, context: &Context) -> Result<(
     }
     if let Some(conflict) = shared_volume(&request) {
         return Err(invalid(conflict));
-    }
-    let mut versions = VersionCheck::new(&context.client);
-    for create in &request.creates {
-        versions.allow(create).await?;
     }
     let answer = with_progress(&what, context.client.batch_create(request)).await?;
     if answer.duplicate {

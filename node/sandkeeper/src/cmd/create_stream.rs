@@ -10,7 +10,6 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Interval, MissedTickBehavior, interval_at};
 
 use super::spec::{DEFAULT_CAPACITY_TIMEOUT, STRONG_DEADLINE};
-use super::version_check::VersionCheck;
 use crate::context::Context;
 use crate::error::{BROKEN_PIPE, CliError};
 use crate::input::{self, Entry};
@@ -38,8 +37,7 @@ pub async fn run(file: &Path, context: &Context) -> Result<(), CliError> {
     // Any of the creates may be STRONG or wait for capacity.
     let client = context.client_with_deadline(STRONG_DEADLINE + DEFAULT_CAPACITY_TIMEOUT);
     let (sender, mut answers) = client.create_stream(&context.namespace()).split();
-    let mut sending =
-        tokio::spawn(send(creates, sender, VersionCheck::new(&context.client), context.namespace()));
+    let mut sending = tokio::spawn(send(creates, sender, context.namespace()));
     let mut progress = Progress::new();
     loop {
         tokio::select! {
@@ -94,7 +92,6 @@ fn read_lines(input: impl Read, file: &str, parsed: &mpsc::Sender<Line>) {
 async fn send(
     mut lines: mpsc::Receiver<Line>,
     mut sender: CreateSender,
-    mut versions: VersionCheck,
     namespace: String,
 ) -> Result<(), CliError> {
     while let Some(entry) = lines.recv().await {
@@ -107,7 +104,6 @@ async fn send(
                 create.namespace
             ));
         }
-        versions.allow(&create).await?;
         if sender.send(create).await.is_none() {
             break;
         }

@@ -1,10 +1,9 @@
 //! `sandkeeper history`.
 
 use clap::Args;
-use sandkeeper_client::v1;
+use sandkeeper_client::{v1, versions};
 
 use super::event_text::EventDescriber;
-use super::version_check::VersionCheck;
 use crate::context::Context;
 use crate::error::CliError;
 use crate::output::note;
@@ -56,15 +55,11 @@ pub struct HistoryArgs {
 
 /// Reads and prints the events.
 pub async fn run(args: HistoryArgs, context: &Context) -> Result<(), CliError> {
-    if args.volume.is_some() {
-        VersionCheck::new(&context.client).require_volumes("--volume").await?;
-    }
     let mut types = Vec::new();
     if args.access {
-        let mut check = VersionCheck::new(&context.client);
-        check.require_security("--access").await?;
+        context.client.require_version(versions::SECURITY, "--access").await?;
         types.extend(ACCESS_EVENTS.map(i32::from));
-        if check.has_ssh_keys().await? {
+        if context.client.has_version(versions::BOXES).await? {
             types.extend(SSH_EVENTS.map(i32::from));
         }
     }

@@ -15,7 +15,6 @@ use super::mounts::{MountArgs, create_when_released};
 use super::secret_env::SecretArgs;
 use super::spec::{self, Mode, SpecArgs};
 use super::target;
-use super::version_check::VersionCheck;
 use crate::context::Context;
 use crate::error::{BROKEN_PIPE, CliError};
 use crate::interrupt::Interrupt;
@@ -153,7 +152,6 @@ async fn make(
     interrupt: &mut Interrupt,
     context: &Context,
 ) -> Result<(v1::Sandbox, Option<u8>), CliError> {
-    VersionCheck::new(&context.client).allow(&request).await?;
     let (name, what) = (request.name.clone(), format!("creating {}", request.name));
     let answer = tokio::select! {
         answer = with_progress(&what, Box::pin(create_when_released(client, request.clone()))) => Ok(answer),

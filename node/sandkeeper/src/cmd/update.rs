@@ -12,7 +12,6 @@ use super::durations::whole_seconds;
 use super::secret_env::SecretArgs;
 use super::spec::FailurePolicy;
 use super::target::{ChangeArgs, Target};
-use super::version_check::VersionCheck;
 use super::wait;
 use crate::context::Context;
 use crate::error::CliError;
@@ -107,7 +106,6 @@ pub async fn run(mut args: UpdateArgs, context: &Context) -> Result<(), CliError
     }
     let mut before = None;
     if sets_secrets || !request.envs.is_empty() || !request.unset_envs.is_empty() {
-        VersionCheck::new(&context.client).require_volumes("changing the environment").await?;
         before =
             context.client.get(target, v1::ReadOptions::default()).await.ok().and_then(|found| found.sandbox);
     }

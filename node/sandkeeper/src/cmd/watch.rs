@@ -4,7 +4,6 @@ use clap::Args;
 use sandkeeper_client::v1;
 
 use super::event_text::reason;
-use super::version_check::VersionCheck;
 use super::volume_events;
 use crate::context::Context;
 use crate::error::CliError;
@@ -39,9 +38,6 @@ pub struct WatchArgs {
 
 /// Prints events until it is stopped.
 pub async fn run(args: WatchArgs, context: &Context) -> Result<(), CliError> {
-    if args.volume.is_some() {
-        VersionCheck::new(&context.client).require_volumes("--volume").await?;
-    }
     let mut watch = context.client.watch(args.from, filter(&args, context));
     if context.output.is_table() {
         output::text(&line(["REVISION", "TIME", "EVENT", "SANDBOX", "AGENT", "GEN", "ACTOR", "REASON"]))?;

@@ -11,7 +11,6 @@ use super::mounts::MountArgs;
 use super::secret_env::SecretArgs;
 use super::spec::{self, SpecArgs};
 use super::target::RequestId;
-use super::version_check::VersionCheck;
 use crate::context::Context;
 use crate::error::CliError;
 use crate::human;
@@ -127,9 +126,6 @@ pub async fn run(args: TemplateArgs, context: &Context) -> Result<(), CliError> 
                 return Err(CliError::Usage("--warm-max must be at least --warm-min".to_owned()));
             }
             let given = v1::CreateSandboxRequest { no_memory_snapshot, ..spec::given(spec, life, mounts)? };
-            if no_memory_snapshot {
-                VersionCheck::new(client).require_saved_memory("--no-memory-snapshot").await?;
-            }
             let request = v1::CreateTemplateRequest {
                 request_id: id.request_id,
                 r#ref: Some(named(name)),

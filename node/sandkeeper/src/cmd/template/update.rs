@@ -8,7 +8,6 @@ use crate::cmd::lifecycle::LifecycleArgs;
 use crate::cmd::mounts::MountArgs;
 use crate::cmd::secret_env::SecretArgs;
 use crate::cmd::spec::{self, SpecArgs};
-use crate::cmd::version_check::VersionCheck;
 use crate::context::Context;
 use crate::error::CliError;
 use crate::input;
@@ -56,10 +55,7 @@ struct Changes {
 /// Updates the template.
 pub async fn run(args: UpdateArgs, context: &Context) -> Result<v1::UpdateTemplateResponse, CliError> {
     let mut given = spec::given(args.spec, args.life, args.mounts)?;
-    if args.no_memory_snapshot {
-        VersionCheck::new(&context.client).require_saved_memory("--no-memory-snapshot").await?;
-        given.no_memory_snapshot = true;
-    }
+    given.no_memory_snapshot |= args.no_memory_snapshot;
     given.secret_envs = args.secrets.read().await?;
     let changes = Changes { unset: args.unset, unset_envs: args.unset_envs, given };
     let changes_spec = changes != Changes::default();

@@ -1,0 +1,167 @@
+//! Keeps a request from a control node that would ignore some of its fields. A node of release 0.1.0 would, for example, run a
+//! sandbox without its volumes or its egress rules.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use sandkeeper_proto::v1;
+use sandkeeper_proto::v1::exec_task::Task;
+use tokio::time::{Instant, sleep};
+use tonic::{Code, Status};
+use tonic_types::{ErrorDetails, StatusExt};
+
+use crate::client::{Client, Kind};
+use crate::error::{ClientError, ServerFailure, ServerFailureKind};
+use crate::failure::upgrade_required;
+use crate::versions::{BOXES, RUNTIME_CLASSES, SECURITY, TASKS, TEMPLATES, VOLUMES};
+
+/// How long a version that was read counts. A cluster's version never decreases, but a rollback puts an older cluster at the
+/// same addresses.
+const VERSION_LIFETIME: Duration = Duration::from_secs(10);
+/// The pause before asking again after a node that lags behind has responded.
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
+
+/// A cluster version that is too low, and the server that reported it.
+struct Outdated {
+    server: String,
+    version: u64,
+    needed: u64,
+}
+
+impl Outdated {
+    fn message(&self, feature: &str) -> String {
+        let Self { version, needed, .. } = self;
+        format!(
+            "{feature} needs cluster version {needed}, and the cluster is at version {version}; upgrade every control node"
+        )
+    }
+
+    /// The refusal with which a newer node would respond.
+    fn refusal(&self, message: String) -> ClientError {
+        let details = ErrorDetails::with_error_info("FAILED_PRECONDITION", "sandkeeper", HashMap::new());
+        ClientError::refused(
+            &self.server,
+            &Status::with_error_details(Code::FailedPrecondition, message, details),
+        )
+    }
+}
+
+impl Client {
+    /// Whether the cluster has at least this [version](crate::versions). A negative result is never stale.
+    pub async fn has_version(&self, version: u64) -> Result<bool, ClientError> {
+        Ok(self.outdated(version).await?.is_none())
+    }
+
+    /// Fails with FAILED_PRECONDITION unless the cluster has at least this [version](crate::versions). `feature` is the subject
+    /// of the error message.
+    pub async fn require_version(&self, version: u64, feature: &str) -> Result<(), ClientError> {
+        self.outdated(version).await?.map_or(Ok(()), |old| Err(old.refusal(old.message(feature))))
+    }
+
+    /// Checks the specification of a sandbox, a template or a job.
+    pub(crate) async fn check_spec(
+        &self,
+        spec: Option<&v1::CreateSandboxRequest>,
+    ) -> Result<(), ClientError> {
+        let Some(spec) = spec else { return Ok(()) };
+        let subject = |field: &str| match spec.name.as_str() {
+            "" => field.to_owned(),
+            name => format!("cannot create {name}: {field}"),
+        };
+        if !spec.secret_envs.is_empty()
+            && let Some(old) = self.outdated(SECURITY).await?
+        {
+            let status = upgrade_required(&old.message(&subject("a secret")));
+            return Err(ClientError::refused(&old.server, &status));
+        }
+        let newest_first = [
+            (BOXES, "a template of another namespace", !spec.template_namespace.is_empty()),
+            (BOXES, "no_memory_snapshot", spec.no_memory_snapshot),
+            (TEMPLATES, "a template", !spec.template.is_empty()),
+            (TEMPLATES, "an egress rule", spec.egress.is_some()),
+            (TEMPLATES, "an idle timeout", spec.idle.is_some()),
+            (TEMPLATES, "no_init", spec.no_init),
+            (TEMPLATES, "allow_setuid", spec.allow_setuid),
+            (VOLUMES, "a volume", !spec.volumes.is_empty() || spec.home.is_some() || spec.disk.is_some()),
+            (RUNTIME_CLASSES, "a runtime class", !spec.runtime_class.is_empty()),
+        ];
+        let Some((version, field, _)) = newest_first.into_iter().find(|(_, _, is_set)| *is_set) else {
+            return Ok(());
+        };
+        let Some(old) = self.outdated(version).await? else { return Ok(()) };
+        let message = old.message(&subject(field));
+        Err(old.refusal(match version {
+            RUNTIME_CLASSES => format!("{message}, or use the label runtime-class={}", spec.runtime_class),
+            _ => message,
+        }))
+    }
+
+    pub(crate) async fn check_update(&self, update: &v1::UpdateSandboxRequest) -> Result<(), ClientError> {
+        if update.envs.is_empty() && update.unset_envs.is_empty() && update.secret_envs.is_empty() {
+            return Ok(());
+        }
+        self.require_version(VOLUMES, "changing the environment").await
+    }
+
+    pub(crate) async fn check_filter(&self, filter: Option<&v1::EventFilter>) -> Result<(), ClientError> {
+        if filter.is_none_or(|filter| filter.volume.is_empty()) {
+            return Ok(());
+        }
+        self.require_version(VOLUMES, "selecting events by volume").await
+    }
+
+    pub(crate) async fn check_task(&self, task: &Task) -> Result<(), ClientError> {
+        // Release 0.1.0 copies files as root.
+        let is_other = |user: &str| !["", "root", "0"].contains(&user);
+        let (version, feature) = match task {
+            Task::Command(command) if command.session != 0 => (BOXES, "an SSH session"),
+            Task::WriteFiles(write) if write.keep_owners => (TASKS, "keeping the owners of files"),
+            Task::ReadFiles(v1::ReadFiles { user, .. }) | Task::WriteFiles(v1::WriteFiles { user, .. })
+                if is_other(user) =>
+            {
+                (TASKS, "copying files as another user")
+            }
+            _ => return Ok(()),
+        };
+        self.require_version(version, feature).await
+    }
+
+    /// Returns `None` if the cluster has at least the version `needed`.
+    async fn outdated(&self, needed: u64) -> Result<Option<Outdated>, ClientError> {
+        let known = *self.cluster_version.lock();
+        if known.is_some_and(|(version, read)| version >= needed && read.elapsed() < VERSION_LIFETIME) {
+            return Ok(None);
+        }
+        // Boxing keeps this rare path out of every caller's future.
+        Box::pin(self.read_version(needed)).await
+    }
+
+    async fn read_version(&self, needed: u64) -> Result<Option<Outdated>, ClientError> {
+        let (began, mut current_revision) = (Instant::now(), None);
+        loop {
+            let asked = self.call_at(Kind::SHORT, v1::GetStatusRequest {}, |channel, request| async move {
+                crate::stubs::cluster(channel).get_status(request).await
+            });
+            let (server, status) = asked.await?;
+            let (server, version) = (self.server(server).address.clone(), status.cluster_version);
+            if version >= needed {
+                *self.cluster_version.lock() = Some((version, Instant::now()));
+                return Ok(None);
+            }
+            // A lower version counts only from a node that has caught up with a linearizable read.
+            let Some(revision) = current_revision else {
+                current_revision = Some(self.revision().await?);
+                continue;
+            };
+            if status.header.is_some_and(|header| header.revision >= revision) {
+                return Ok(Some(Outdated { server, version, needed }));
+            }
+            if began.elapsed() >= self.deadline() {
+                let message = "cannot read the cluster version, because this node lags behind".to_owned();
+                let kind = ServerFailureKind::Unavailable;
+                return Err(ClientError::Unreachable(vec![ServerFailure { server, kind, message }]));
+            }
+            sleep(RETRY_PAUSE).await;
+        }
+    }
+}

@@ -1,0 +1,89 @@
+//! Fields that an older cluster would ignore.
+
+use sandkeeper_proto::v1;
+use tonic::Code;
+
+use super::fake::Fake;
+use crate::{Client, ClientError, ExecTask};
+
+/// A server at revision 9, whose statuses have these cluster versions and revisions.
+async fn server(statuses: &[(u64, u64)]) -> (Fake, Client) {
+    let fake = Fake::start().await;
+    fake.script().revision = 9;
+    fake.script().statuses.extend(statuses);
+    let client = Client::builder().servers([&fake.address]).build().unwrap();
+    (fake, client)
+}
+
+fn with(change: fn(&mut v1::CreateSandboxRequest)) -> v1::CreateSandboxRequest {
+    let mut create = v1::CreateSandboxRequest { name: "web".into(), ..Default::default() };
+    change(&mut create);
+    create
+}
+
+#[track_caller]
+fn assert_needs<T>(version: u64, result: Result<T, ClientError>) {
+    let error = result.map(drop).unwrap_err();
+    assert_eq!(error.code(), Some(Code::FailedPrecondition), "{error}");
+    assert!(error.to_string().contains(&format!("needs cluster version {version},")), "{error}");
+}
+
+#[tokio::test]
+async fn no_create_with_a_newer_field_is_sent() {
+    let (fake, client) = server(&[(3, 9)]).await;
+    let mut stream = client.create_stream("");
+    for (version, create) in [
+        (4, with(|create| create.runtime_class = "gvisor".into())),
+        (5, with(|create| create.volumes.push(v1::VolumeMount::default()))),
+        (5, with(|create| create.home = Some(v1::OwnedVolume::default()))),
+        (5, with(|create| create.disk = Some(v1::OwnedVolume::default()))),
+        (8, with(|create| create.template = "python".into())),
+        (8, with(|create| create.egress = Some(v1::Egress::default()))),
+        (8, with(|create| create.idle = Some(v1::IdlePolicy::default()))),
+        (8, with(|create| create.no_init = true)),
+        (8, with(|create| create.allow_setuid = true)),
+        (10, with(|create| create.template_namespace = "shared".into())),
+        (10, with(|create| create.no_memory_snapshot = true)),
+    ] {
+        assert_needs(version, client.create(create.clone()).await);
+        let creates = vec![with(|_| {}), create.clone()];
+        let batch = v1::BatchCreateSandboxesRequest { creates, ..Default::default() };
+        assert_needs(version, client.batch_create(batch).await);
+        let template = v1::CreateTemplateRequest { spec: Some(create.clone()), ..Default::default() };
+        assert_needs(version, client.create_template(template).await);
+        stream.send(create).await.unwrap();
+        assert_needs(version, stream.next().await.unwrap().unwrap().result);
+    }
+    assert!(fake.script().creates.is_empty());
+    client.create(with(|_| {})).await.unwrap();
+}
+
+#[tokio::test]
+async fn no_other_request_with_a_newer_field_is_sent() {
+    let (_fake, client) = server(&[(3, 9)]).await;
+    let update = v1::UpdateSandboxRequest { unset_envs: vec!["A".into()], ..Default::default() };
+    assert_needs(5, client.update(update).await);
+    let filter = v1::EventFilter { volume: "data".into(), ..Default::default() };
+    assert_needs(5, client.watch(1, filter.clone()).next().await);
+    assert_needs(
+        5,
+        client.events(v1::ListEventsRequest { filter: Some(filter), ..Default::default() }).await,
+    );
+    let session = v1::SessionKind::Shell.into();
+    for (version, task) in [
+        (8, ExecTask::ReadFiles(v1::ReadFiles { user: "ann".into(), ..Default::default() })),
+        (8, ExecTask::WriteFiles(v1::WriteFiles { keep_owners: true, ..Default::default() })),
+        (10, ExecTask::Command(v1::ExecCommand { session, ..Default::default() })),
+    ] {
+        assert_needs(version, client.exec(v1::SandboxRef::default(), task).await);
+    }
+}
+
+#[tokio::test]
+async fn a_lagging_node_causes_no_refusal_and_the_version_is_read_once() {
+    let (fake, client) = server(&[(3, 7), (3, 8), (8, 9), (3, 9)]).await;
+    for _ in 0..2 {
+        client.clone().create(with(|create| create.no_init = true)).await.unwrap();
+    }
+    assert_eq!(fake.script().creates.len(), 2);
+}

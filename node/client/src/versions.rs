@@ -1,0 +1,17 @@
+//! The first cluster version in which every control node supports each feature.
+//!
+//! A call that uses a feature of a later version than the cluster's is not sent. It fails with FAILED_PRECONDITION, or for
+//! secrets with UNIMPLEMENTED and the reason `UPGRADE_REQUIRED`.
+
+/// The field `runtime_class`.
+pub const RUNTIME_CLASSES: u64 = 4;
+/// Volumes, stop, start, fork and changes of the environment.
+pub const VOLUMES: u64 = 5;
+/// Tokens, quotas, secrets and secured clusters.
+pub const SECURITY: u64 = 7;
+/// Templates, suspension, idle timeouts, egress rules, `no_init` and `allow_setuid`.
+pub const TEMPLATES: u64 = 8;
+/// Processes, ports, statistics, and the owners of copied files.
+pub const TASKS: u64 = 8;
+/// SSH keys and sessions, saved memory, and templates of other namespaces.
+pub const BOXES: u64 = 10;
