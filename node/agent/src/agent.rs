@@ -8,6 +8,7 @@ use sandkeeper_failpoints::{Bug, planted};
 use sandkeeper_proto::v1;
 use sandkeeper_telemetry::trace::Span;
 use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
@@ -15,6 +16,7 @@ use crate::boottime::BootTime;
 use crate::config::AgentConfig;
 use crate::control_nodes::ControlNodes;
 use crate::error::AgentError;
+use crate::essential::supervise;
 use crate::execute::{Executor, Parts};
 use crate::ledger::Ledger;
 use crate::mailbox::{self, Message};
@@ -95,10 +97,15 @@ pub(crate) async fn drive<R: Runtime>(
         let actions = plan(&executor.state, &Input::FoundFrozen { sandbox_id }, BootTime::now());
         executor.perform(actions).await?;
     }
-    let session_manager = tokio::spawn(session::keep(sessions, token.clone()));
-    let lease = runtime.lease().map(|lease| tokio::spawn(lease.keep(token.clone())));
-    let janitor = tokio::spawn(sweep(Arc::clone(&runtime), token.clone()));
-    let images = runtime.images().map(|images| tokio::spawn(images.keep_list(token.clone())));
+    let (mut session_manager, mut tasks) = (JoinSet::new(), JoinSet::new());
+    session_manager.spawn(session::keep(sessions, token.clone()));
+    tasks.spawn(sweep(Arc::clone(&runtime), token.clone()));
+    if let Some(lease) = runtime.lease() {
+        tasks.spawn(lease.keep(token.clone()));
+    }
+    if let Some(images) = runtime.images() {
+        tasks.spawn(images.keep_list(token.clone()));
+    }
     let mut agent = Loop { executor, runtime: Arc::clone(&runtime), mailbox, exited };
     // The loop may be blocked on a hung disk.
     let too_late = async {
@@ -106,21 +113,16 @@ pub(crate) async fn drive<R: Runtime>(
         sleep(FINISH_DEADLINE).await;
     };
     let result = tokio::select! {
-        result = agent.run(&token) => result,
+        result = supervise(&mut session_manager, supervise(&mut tasks, Box::pin(agent.run(&token)))) => result,
         () = too_late => Ok(()),
     };
     token.cancel();
     agent.close(session_manager).await;
     let rest = async {
-        for (task, what) in [(lease, "lease flusher"), (images, "image list task")] {
-            if let Some(task) = task
-                && let Err(error) = task.await
-            {
-                tracing::error!(%error, "the {what} failed");
+        while let Some(ended) = tasks.join_next().await {
+            if let Err(error) = ended {
+                tracing::error!(%error, "a background task failed");
             }
-        }
-        if let Err(error) = janitor.await {
-            tracing::error!(%error, "the janitor failed");
         }
         runtime.release().await;
         if let Some(volumes) = runtime.volumes().manager() {
@@ -304,11 +306,11 @@ impl<R: Runtime> Loop<R> {
     }
 
     /// Stops everything that the loop started. The mailbox is drained meanwhile, so that no sender blocks.
-    async fn close(self, session_manager: tokio::task::JoinHandle<()>) {
+    async fn close(self, mut session_manager: JoinSet<()>) {
         let Self { executor, mut mailbox, exited, .. } = self;
         drop(exited);
         let finish = async {
-            if let Err(error) = session_manager.await {
+            if let Some(Err(error)) = session_manager.join_next().await {
                 tracing::error!(%error, "the session manager failed");
             }
             executor.finish(FINISH_DEADLINE).await;

@@ -18,6 +18,7 @@ pub mod config;
 mod control_nodes;
 mod ended;
 mod error;
+mod essential;
 mod execute;
 mod files;
 pub mod images;

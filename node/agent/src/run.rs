@@ -8,6 +8,7 @@ use crate::agent::{drive, open_ledger};
 use crate::config::{AgentConfig, RuntimeConfig};
 use crate::control_nodes::ControlNodes;
 use crate::error::AgentError;
+use crate::essential::supervise;
 use crate::ledger::Ledger;
 use crate::runtime::containerd::ContainerdRuntime;
 use crate::runtime::process::ProcessRuntime;
@@ -62,6 +63,10 @@ async fn run_one<R: Runtime>(
     exited: mpsc::Receiver<Exited>,
     token: CancellationToken,
 ) -> Result<(), AgentError> {
-    let Some((control_nodes, _tasks)) = ControlNodes::start(&config, &token).await? else { return Ok(()) };
-    drive(config, ledger, runtime, exited, control_nodes, token.child_token()).await
+    let Some((control_nodes, mut tasks)) = ControlNodes::start(&config, &token).await? else { return Ok(()) };
+    supervise(
+        &mut tasks,
+        Box::pin(drive(config, ledger, runtime, exited, control_nodes, token.child_token())),
+    )
+    .await
 }

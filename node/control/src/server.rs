@@ -244,7 +244,7 @@ impl Parts {
         let threads = threads.handle();
         let (stop_api, stop_core, tasks) =
             (CancellationToken::new(), CancellationToken::new(), TaskTracker::new());
-        let mut servers = JoinSet::new();
+        let (mut servers, fatal) = (JoinSet::new(), &raft.local().fatal);
         let metrics = Arc::new(Metrics::new());
         let (queue, queued) = decider::queue();
         let commands = Commands::new(queue.clone(), raft.clone(), stop_api.clone(), tasks.clone());
@@ -263,7 +263,10 @@ impl Parts {
             cluster_version: raft.local().reads_version,
             secured: raft.security().is_secured(),
         };
-        tasks.spawn(clock::keep(raft.clone(), clocks.clone(), Arc::clone(&metrics), stop_core.clone()));
+        tasks.spawn(fatal.essential(
+            "the clock survey",
+            clock::keep(raft.clone(), clocks.clone(), Arc::clone(&metrics), stop_core.clone()),
+        ));
         let (decides, ended) =
             (decider::supervise(raft.clone(), queued, context, stop_core.clone()), stop_core.clone());
         // Among the servers: if it panics the node has to stop, or it would lead and decide nothing.
@@ -272,14 +275,25 @@ impl Parts {
             ended.cancelled().await;
             Ok(())
         });
-        tasks.spawn(raft.disk_space().clone().watch(stop_core.clone()));
-        tasks.spawn(disk::keep(raft.clone(), stop_core.clone()));
-        tasks.spawn(versions::keep(raft.clone(), commands.clone(), stop_core.clone()));
-        tasks.spawn(verification::run(raft.clone(), Arc::clone(&metrics), stop_api.clone()));
+        tasks.spawn(
+            fatal.essential("the disk space watch", raft.disk_space().clone().watch(stop_core.clone())),
+        );
+        tasks.spawn(fatal.essential("the disk survey", disk::keep(raft.clone(), stop_core.clone())));
+        tasks.spawn(fatal.essential(
+            "the cluster version task",
+            versions::keep(raft.clone(), commands.clone(), stop_core.clone()),
+        ));
+        tasks.spawn(fatal.essential(
+            "the digest comparison",
+            verification::run(raft.clone(), Arc::clone(&metrics), stop_api.clone()),
+        ));
 
-        tasks.spawn_on(secrets.clone().reload(stop_api.clone()), threads);
+        tasks.spawn_on(
+            fatal.essential("the secrets key reload", secrets.clone().reload(stop_api.clone())),
+            threads,
+        );
         let (members, following) = members::follow(raft.replica(), stop_api.clone());
-        tasks.spawn_on(following, threads);
+        tasks.spawn_on(fatal.essential("the member list task", following), threads);
         let gate = AgentGate {
             sessions: sessions.clone(),
             commands: commands.clone(),
@@ -309,8 +323,8 @@ impl Parts {
         };
         let follows = dispatch::run(raft.history().clone(), replica.clone(), wakes, stop_api.clone());
         // Beside the state machine: an entry that concerns nobody here wakes no other thread.
-        tasks.spawn(follows);
-        tasks.spawn_on(raft.clone().keep_index(), threads);
+        tasks.spawn(fatal.essential("the dispatcher", follows));
+        tasks.spawn_on(fatal.essential("the history index", raft.clone().keep_index()), threads);
         let losses = losses::run(
             raft.leadership(),
             replica,
@@ -320,7 +334,7 @@ impl Parts {
             config.lost_after,
             stop_api.clone(),
         );
-        tasks.spawn_on(losses, threads);
+        tasks.spawn_on(fatal.essential("the lost agent detection", losses), threads);
         let store_tasks = StoreTasks {
             raft: raft.clone(),
             commands: commands.clone(),
@@ -328,7 +342,7 @@ impl Parts {
             metrics: Arc::clone(&metrics),
             config: config.clone(),
         };
-        tasks.spawn_on(store_tasks.run(stop_api.clone()), threads);
+        tasks.spawn_on(fatal.essential("the volume store task", store_tasks.run(stop_api.clone())), threads);
 
         let api = Api::new(api::Parts {
             raft: raft.clone(),
@@ -353,7 +367,7 @@ impl Parts {
         if let Some(schedule) = config.backups.clone() {
             let (raft, api, metrics) = (raft.clone(), api.clone(), Arc::clone(&metrics));
             let backups = ScheduledBackups { schedule, raft, api, clocks, metrics };
-            tasks.spawn_on(backups.run(stop_api.clone()), threads);
+            tasks.spawn_on(fatal.essential("the backup schedule", backups.run(stop_api.clone())), threads);
         }
         let peers = peers.with_pages(Arc::new(api::PeerPages { api: api.clone(), threads: threads.clone() }));
         let peers = peers.serve(listeners.peer, stop_core.clone());

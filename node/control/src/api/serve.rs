@@ -69,9 +69,10 @@ pub async fn serve<A: AgentService>(
     let (reporter, health) = tonic_health::server::health_reporter();
     set_all(&reporter, ServingStatus::NotServing).await;
     let tasks = api.inner.tasks.clone();
-    tasks.spawn(report_health(api.clone(), reporter, stop.clone()));
-    tasks.spawn(api.clone().sweep());
-    tasks.spawn(api.clone().run_jobs());
+    let fatal = api.parts().raft.local().fatal.clone();
+    tasks.spawn(fatal.essential("the health report", report_health(api.clone(), reporter, stop.clone())));
+    tasks.spawn(fatal.essential("the API's cleanup", api.clone().sweep()));
+    tasks.spawn(fatal.essential("the job runner", api.clone().run_jobs()));
     let reflection = || {
         Builder::configure()
             .register_file_descriptor_set(public_descriptors())

@@ -4,6 +4,7 @@ use std::sync::OnceLock;
 
 use sandkeeper_statemachine::CLUSTER_VERSION;
 
+use super::fatal::FatalFault;
 use crate::raft_types::{Member, NodeId};
 
 /// This node's data directory belongs to another cluster than the one that it meets.
@@ -31,6 +32,8 @@ pub struct LocalNode {
     /// The newest version of the cluster's history that it reads.
     pub reads_version: u32,
     cluster_id: OnceLock<String>,
+    /// Why it must stop.
+    pub(crate) fatal: FatalFault,
 }
 
 impl LocalNode {
@@ -40,7 +43,14 @@ impl LocalNode {
         if let Some(id) = cluster_id {
             known.get_or_init(|| id);
         }
-        Self { node_id, member, bootstrap_expect, reads_version: CLUSTER_VERSION, cluster_id: known }
+        Self {
+            node_id,
+            member,
+            bootstrap_expect,
+            reads_version: CLUSTER_VERSION,
+            cluster_id: known,
+            fatal: FatalFault::default(),
+        }
     }
 
     /// The same node, which is to read no newer history than this.

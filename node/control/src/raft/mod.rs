@@ -20,6 +20,7 @@ pub(crate) mod codec;
 #[cfg(debug_assertions)]
 mod corruption;
 pub mod digests;
+mod fatal;
 mod folding;
 #[cfg(test)]
 mod fuzz;

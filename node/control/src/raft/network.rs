@@ -27,6 +27,7 @@ mod append;
 mod snapshot;
 
 use super::codec;
+use super::fatal::PanicGuard;
 use super::peers::{PeerClient, Peers, reason};
 use crate::raft_types::{Member, NodeId, TypeConfig, Vote};
 use crate::storage::snapshot::SnapshotFile;
@@ -48,7 +49,14 @@ impl PeerNetwork {
     fn link(&self, target: NodeId, node: &Member, use_of: Use) -> PeerLink {
         let first_address = node.peer_address.clone();
         self.peers.note_address(target, &first_address);
-        PeerLink { peers: Arc::clone(&self.peers), target, first_address, use_of, exchange: None }
+        PeerLink {
+            peers: Arc::clone(&self.peers),
+            target,
+            first_address,
+            use_of,
+            exchange: None,
+            _guard: self.peers.local().fatal.on_panic("the replication to a peer"),
+        }
     }
 }
 
@@ -83,6 +91,7 @@ pub struct PeerLink {
     /// The stream that is kept for heartbeats. Taken out while one is on its way, so that one that is given up
     /// takes its stream with it, and no late answer is taken for the next one's.
     exchange: Option<Exchange>,
+    _guard: PanicGuard,
 }
 
 impl PeerLink {

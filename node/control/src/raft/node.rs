@@ -126,7 +126,6 @@ pub(super) struct Inner {
     pub(super) space: DiskSpace,
     security: NodeSecurity,
     leadership: watch::Receiver<Option<LeaderTerm>>,
-    fatal: watch::Sender<Option<String>>,
     standing: watch::Sender<standing::Standing>,
     /// Whether a node without a cluster has asked who this one is, which shows that its `--join` leads here.
     pub(super) looked_up: AtomicBool,
@@ -195,7 +194,6 @@ impl RaftNode {
             space,
             security,
             leadership,
-            fatal: watch::channel(None).0,
             transfer_target: transfer_target::TransferTarget::new(config.election),
             standing: watch::Sender::default(),
             looked_up: AtomicBool::new(false),
@@ -209,54 +207,54 @@ impl RaftNode {
     }
 
     fn start_tasks(&self, leads: watch::Sender<Option<LeaderTerm>>, config: &Config, identity: NodeIdentity) {
-        let Inner { raft, replica, cancel, tasks, fatal, .. } = &*self.inner;
+        let Inner { raft, replica, cancel, tasks, local, snapshots, space, .. } = &*self.inner;
+        let fatal = &local.fatal;
         let follow = leadership::follow(raft.clone(), replica.clone(), leads, cancel.clone());
         let (stopped, reported, cancelled) = (raft.clone(), fatal.clone(), cancel.clone());
-        tasks.spawn(async move {
+        tasks.spawn(fatal.essential("the leadership watch", async move {
             follow.await;
             match metrics(&stopped).running_state {
-                Err(openraft::errors::Fatal::Stopped) => {}
-                Err(error) => report(&reported, format!("Raft stopped: {error}")),
-                Ok(()) if cancelled.is_cancelled() => {}
+                Ok(()) | Err(openraft::errors::Fatal::Stopped) if cancelled.is_cancelled() => {}
+                Err(error) => reported.report(format!("Raft stopped: {error}")),
                 // A panic closes openraft's channels without updating its metrics.
-                Ok(()) => report(&reported, "Raft stopped unexpectedly; see the panic in the log".to_owned()),
+                Ok(()) => reported.report("Raft stopped unexpectedly; see the panic in the log".to_owned()),
             }
-        });
-        let (raft, snapshots) = (raft.clone(), self.inner.snapshots.clone());
-        tasks.spawn(snapshot_trigger::run(
-            raft,
-            snapshots,
-            self.inner.space.clone(),
+        }));
+        let trigger = snapshot_trigger::run(
+            raft.clone(),
+            snapshots.clone(),
+            space.clone(),
             config.snapshot_log_bytes,
             cancel.clone(),
-        ));
-        let (watched, cancelled) = (standing::watch(self.clone()), cancel.clone());
-        tasks.spawn(async move { cancelled.run_until_cancelled(watched).await });
-        let (watched, cancelled) = (removal::watch(self.clone()), cancel.clone());
-        tasks.spawn(async move { cancelled.run_until_cancelled(watched).await });
-        let (watched, cancelled) = (hung_disk::watch(self.clone()), cancel.clone());
-        tasks.spawn(async move { cancelled.run_until_cancelled(watched).await });
-        let (watched, cancelled) = (elections::run(self.clone(), config.election), cancel.clone());
-        tasks.spawn(async move { cancelled.run_until_cancelled(watched).await });
-        let beats = heartbeats::run(self.inner.raft.clone(), config.heartbeat);
-        tasks.spawn(cancel.clone().run_until_cancelled_owned(beats));
-        let secure = cancel.clone().run_until_cancelled_owned(self.security().clone().run(replica.clone()));
-        let reported = fatal.clone();
-        tasks.spawn(async move { secure.await.map(|error| report(&reported, error.to_string())) });
+        );
+        tasks.spawn(fatal.essential("the snapshot trigger", trigger));
+        self.spawn("the join watch", standing::watch(self.clone()));
+        self.spawn("the removal watch", removal::watch(self.clone()));
+        self.spawn("the stalled disk watch", hung_disk::watch(self.clone()));
+        self.spawn("the election timer", elections::run(self.clone(), config.election));
+        self.spawn("the heartbeat timer", heartbeats::run(raft.clone(), config.heartbeat));
+        let (secure, reported) = (self.security().clone().run(replica.clone()), fatal.clone());
+        self.spawn("the security task", async move { reported.report(secure.await.to_string()) });
         if identity.cluster_id.is_none() {
-            let keep = keep_cluster_id(replica.clone(), identity, config.data_dir.clone());
-            let (cancel, fatal) = (cancel.clone(), fatal.clone());
-            tasks.spawn(async move {
-                if let Some(Err(error)) = cancel.run_until_cancelled(keep).await {
-                    report(&fatal, describe(&error));
+            let (keep, node) =
+                (keep_cluster_id(replica.clone(), identity, config.data_dir.clone()), self.clone());
+            self.spawn("the identity writer", async move {
+                if let Err(fault) = keep.await {
+                    node.report_fault(&fault);
                 }
             });
         }
     }
 
+    /// Runs an essential task until it ends or the node stops.
+    pub(super) fn spawn(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
+        let Inner { cancel, tasks, local, .. } = &*self.inner;
+        tasks.spawn(local.fatal.essential(name, cancel.clone().run_until_cancelled_owned(task)));
+    }
+
     /// Starts the task that enforces history retention.
     fn start_retention(&self, recorder: Recorder, config: &Config) {
-        let Inner { raft, log, history, snapshots, others, progress, cancel, tasks, fatal, space, .. } =
+        let Inner { raft, log, history, snapshots, others, progress, cancel, tasks, local, space, .. } =
             &*self.inner;
         let retention = RetentionTask {
             log: log.clone(),
@@ -270,12 +268,12 @@ impl RaftNode {
             space: space.clone(),
             progress: Arc::clone(progress),
         };
-        let (cancel, fatal) = (cancel.clone(), fatal.clone());
-        tasks.spawn(async move {
+        let (cancel, fatal) = (cancel.clone(), local.fatal.clone());
+        tasks.spawn(local.fatal.essential("the history retention", async move {
             if let Err(fault) = retention.run(cancel).await {
-                report(&fatal, describe(&fault));
+                fatal.report(describe(&fault));
             }
-        });
+        }));
     }
 
     /// Who this node is.
@@ -368,26 +366,17 @@ impl RaftNode {
 
     /// Resolves when this node has failed and must stop, with the reason. Never, while it works.
     pub async fn fatal(&self) -> String {
-        let mut fatal = self.inner.fatal.subscribe();
-        loop {
-            if let Some(reason) = fatal.borrow_and_update().clone() {
-                return reason;
-            }
-            if fatal.changed().await.is_err() {
-                // The sender lives in `self`.
-                std::future::pending::<()>().await;
-            }
-        }
+        self.inner.local.fatal.reason().await
     }
 
     /// A fault of this node's disk that openraft does not see.
     pub(super) fn report_fault(&self, fault: &StorageError) {
-        report(&self.inner.fatal, describe(fault));
+        self.inner.local.fatal.report(describe(fault));
     }
 
     /// The other nodes say that this one has diverged.
     pub(crate) fn report_divergence(&self, message: String) {
-        report(&self.inner.fatal, message);
+        self.inner.local.fatal.report(message);
     }
 
     /// Stops at once, with no word to anybody, and lets go of the disk.
@@ -420,17 +409,6 @@ impl RaftNode {
             Ok(())
         })
     }
-}
-
-fn report(fatal: &watch::Sender<Option<String>>, reason: String) {
-    fatal.send_if_modified(|known| {
-        let first = known.is_none();
-        if first {
-            tracing::error!(%reason, "this node must stop");
-            *known = Some(reason);
-        }
-        first
-    });
 }
 
 /// Waits until the state names the cluster, and writes its id beside the node's own.

@@ -16,6 +16,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::codec;
+use super::fatal::FatalFault;
 use super::leadership::{known_leader, other_leader_than};
 use super::peers::{Peers, reason};
 use super::state_machine::StateMachine;
@@ -62,6 +63,7 @@ struct Rounds {
 impl Rounds {
     fn start<F>(
         tasks: &TaskTracker,
+        fatal: &FatalFault,
         cancel: CancellationToken,
         round: impl Fn() -> F + Send + 'static,
     ) -> Self
@@ -69,7 +71,9 @@ impl Rounds {
         F: Future<Output = Found> + Send,
     {
         let (queue, mut waiting) = mpsc::channel::<Waiting>(QUEUE);
+        let guard = fatal.on_panic("the read index task");
         tasks.spawn(async move {
+            let _guard = guard;
             let mut served = Vec::new();
             loop {
                 let some = tokio::select! {
@@ -123,10 +127,11 @@ impl ReadIndexes {
         tasks: &TaskTracker,
         cancel: &CancellationToken,
     ) -> Self {
+        let fatal = peers.local().fatal.clone();
         let leader = raft.clone();
-        let own = Rounds::start(tasks, cancel.clone(), move || own_round(leader.clone()));
+        let own = Rounds::start(tasks, &fatal, cancel.clone(), move || own_round(leader.clone()));
         let later = own.clone();
-        let gathered = Rounds::start(tasks, cancel.clone(), move || {
+        let gathered = Rounds::start(tasks, &fatal, cancel.clone(), move || {
             let later = later.clone();
             async move {
                 sleep(HEARTBEATS_GATHER).await;
@@ -134,7 +139,7 @@ impl ReadIndexes {
             }
         });
         let (raft, peers, as_leader) = (raft.clone(), Arc::clone(peers), own.clone());
-        let any = Rounds::start(tasks, cancel.clone(), move || {
+        let any = Rounds::start(tasks, &fatal, cancel.clone(), move || {
             any_round(raft.clone(), Arc::clone(&peers), as_leader.clone())
         });
         Self { own, any, gathered, replica }
@@ -223,7 +228,7 @@ mod tests {
         let (tasks, cancel, asked) =
             (TaskTracker::new(), CancellationToken::new(), Arc::new(AtomicU32::new(0)));
         let count = Arc::clone(&asked);
-        let rounds = Rounds::start(&tasks, cancel.clone(), move || {
+        let rounds = Rounds::start(&tasks, &FatalFault::default(), cancel.clone(), move || {
             count.fetch_add(1, Ordering::Relaxed);
             async { Err(ReadError::NoLeader("its port refuses".to_owned())) }
         });

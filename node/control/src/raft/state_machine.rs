@@ -17,6 +17,7 @@ use openraft::{EntryPayload, OptionalSend};
 use sandkeeper_statemachine::State;
 use tokio::task::{spawn_blocking, yield_now};
 
+use super::fatal::PanicGuard;
 use super::folding::{Folding, decoded, position_before};
 use super::local_node::LocalNode;
 use super::snapshots::{Snapshot, SnapshotBuilder, SnapshotHeader, SnapshotState, load, load_bare, whole};
@@ -46,6 +47,7 @@ pub struct StateMachine {
     log: LogReader,
     store: SnapshotStore,
     folded_since_pause: Duration,
+    _guard: PanicGuard,
 }
 
 /// What else looks at the state machine.
@@ -74,7 +76,16 @@ impl StateMachine {
         let recorder = Recorder::new(FEED_BYTES);
         let observers = Observers { replica, recorder: recorder.clone(), snapshots: snapshots.clone() };
         let folding = Folding::new(recorder, snapshots)?;
-        Ok((Self { local, folding, publisher, log, store, folded_since_pause: Duration::ZERO }, observers))
+        let machine = Self {
+            _guard: local.fatal.on_panic("the state machine"),
+            local,
+            folding,
+            publisher,
+            log,
+            store,
+            folded_since_pause: Duration::ZERO,
+        };
+        Ok((machine, observers))
     }
 
     /// Begins with the newest snapshot, if there is one. Nobody reads the state until [`Self::show`].

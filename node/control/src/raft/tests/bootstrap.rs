@@ -138,3 +138,23 @@ async fn a_panic_in_raft_stops_the_node() {
     let reason = tokio::time::timeout(Duration::from_secs(30), running.node.fatal()).await.unwrap();
     assert!(reason.starts_with("Raft stopped"), "{reason}");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_panic_in_an_essential_task_stops_the_node() {
+    let site = Site::new("panics", None);
+    let running = site.start().await;
+    running.node.spawn("the planted task", async { panic!("planted by the test") });
+    let reason = tokio::time::timeout(Duration::from_secs(30), running.node.fatal()).await.unwrap();
+    assert!(reason.starts_with("the planted task panicked"), "{reason}");
+}
+
+/// openraft's core goes on without the task that applies entries.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_panic_in_the_state_machine_stops_the_node() {
+    let site = Site::new("panics", None);
+    let running = site.start().await;
+    let raft = &running.node.inner.raft;
+    raft.external_state_machine_request(|_| panic!("planted by the test")).await.unwrap();
+    let reason = tokio::time::timeout(Duration::from_secs(30), running.node.fatal()).await.unwrap();
+    assert!(reason.starts_with("the state machine panicked"), "{reason}");
+}
