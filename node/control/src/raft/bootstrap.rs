@@ -10,7 +10,6 @@
 
 mod announce;
 mod locate;
-mod lookup;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -23,10 +22,10 @@ use tokio::time::{sleep, timeout};
 
 pub use self::announce::announce_addresses;
 pub use self::locate::locate_members;
-use self::lookup::describe_all;
 use super::admission::check_claim;
 use super::local_node::LocalNode;
 use super::node::RaftNode;
+use super::node::lookup::describe_all;
 use super::node::removal::is_missing;
 use super::peers::reason;
 use crate::raft_types::{Member, NodeId, TypeConfig};
@@ -103,6 +102,7 @@ struct Seen {
 /// # Errors
 /// If it can't come into any; see [`BootstrapError`].
 pub async fn enter(node: &RaftNode, join: &[String]) -> Result<Entered, BootstrapError> {
+    node.not_a_copy().await.map_err(BootstrapError::Refused)?;
     let expect = node.local().bootstrap_expect;
     let at_start = join_status(node).await?;
     match at_start {

@@ -35,6 +35,7 @@ use crate::storage::space::DiskSpace;
 use crate::storage::{StorageError, describe};
 
 mod confirm;
+mod copy_check;
 mod dead_leader;
 pub(super) mod describe;
 mod elections;
@@ -42,6 +43,7 @@ mod hand_over;
 mod heartbeats;
 mod hung_disk;
 pub(super) mod joining;
+pub(super) mod lookup;
 pub(super) mod membership;
 mod proposal;
 pub(super) mod removal;
@@ -127,6 +129,7 @@ pub(super) struct Inner {
     security: NodeSecurity,
     leadership: watch::Receiver<Option<LeaderTerm>>,
     standing: watch::Sender<standing::Standing>,
+    copy_check: copy_check::Verdict,
     /// Whether a node without a cluster has asked who this one is, which shows that its `--join` leads here.
     pub(super) looked_up: AtomicBool,
     #[cfg(test)]
@@ -196,6 +199,7 @@ impl RaftNode {
             leadership,
             transfer_target: transfer_target::TransferTarget::new(config.election),
             standing: watch::Sender::default(),
+            copy_check: watch::Sender::default(),
             looked_up: AtomicBool::new(false),
             #[cfg(test)]
             tamper: parking_lot::Mutex::default(),
@@ -228,6 +232,7 @@ impl RaftNode {
             cancel.clone(),
         );
         tasks.spawn(fatal.essential("the snapshot trigger", trigger));
+        self.spawn("the copy check", copy_check::run(self.clone(), config.join.clone()));
         self.spawn("the join watch", standing::watch(self.clone()));
         self.spawn("the removal watch", removal::watch(self.clone()));
         self.spawn("the stalled disk watch", hung_disk::watch(self.clone()));

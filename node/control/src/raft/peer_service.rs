@@ -252,6 +252,7 @@ impl PeerService for PeerApi {
 
     async fn append(&self, request: Request<Streaming<RaftMessage>>) -> Answer<MessageStream> {
         sender(&request)?;
+        self.node.admit_raft_message().await?;
         if self.node.disk_hangs() {
             return Err(Status::unavailable("this node's log disk is stalled"));
         }
@@ -270,14 +271,17 @@ impl PeerService for PeerApi {
     }
 
     async fn vote(&self, request: Request<RaftMessage>) -> Answer<RaftMessage> {
+        self.node.admit_raft_message().await?;
         of_raft(self.node.inner.raft.vote(Self::read(request)?)).await
     }
 
     async fn pre_vote(&self, request: Request<RaftMessage>) -> Answer<RaftMessage> {
+        self.node.admit_raft_message().await?;
         of_raft(self.node.inner.raft.pre_vote(Self::read(request)?)).await
     }
 
     async fn transfer_leader(&self, request: Request<RaftMessage>) -> Answer<RaftMessage> {
+        self.node.admit_raft_message().await?;
         let transfer: TransferLeaderRequest<TypeConfig> = Self::read(request)?;
         // The one that is to take over has no reason to wait for itself.
         if *transfer.to_node_id() != self.node.local().node_id {
@@ -299,6 +303,7 @@ impl PeerService for PeerApi {
 
     async fn install_snapshot(&self, request: Request<Streaming<SnapshotChunk>>) -> Answer<RaftMessage> {
         let from = sender(&request)?;
+        self.node.admit_raft_message().await?;
         let received = transfer::receive(&self.node.inner.store, request.into_inner()).await;
         let (vote, snapshot) = received.map_err(|error| self.not_received(error))?;
         tracing::info!(from, bytes = snapshot.snapshot.length(), "a snapshot was received");

@@ -1,6 +1,7 @@
 //! Whole nodes in one process: real sockets on loopback, real logs in temporary directories.
 
 mod bootstrap;
+mod copies;
 mod group;
 mod history;
 mod joint;

@@ -1,7 +1,5 @@
 //! Records a member's new addresses after a restart.
 
-use std::collections::BTreeMap;
-
 use futures::future::join_all;
 use tokio::time::sleep;
 
@@ -9,18 +7,18 @@ use super::{BootstrapError, JoinError, Progress, ROUND_PAUSE, join_through};
 use crate::raft::node::RaftNode;
 use crate::raft::node::describe::expect_node;
 use crate::raft::node::removal::is_missing;
-use crate::raft_types::{Member, NodeId};
 
 /// Reports this node's addresses if they differ from those in the membership. Retries until it succeeds.
 ///
 /// # Errors
 /// If the cluster refuses.
 pub async fn announce_addresses(node: &RaftNode) -> Result<(), BootstrapError> {
+    node.not_a_copy().await.map_err(BootstrapError::Refused)?;
     let local = node.local();
     let (mut progress, mut moved) = (Progress::default(), false);
     loop {
-        // Not from the metrics, which are empty in the first moments.
-        let members = effective_members(node).await?;
+        let members =
+            node.effective_members().await.map_err(|fatal| BootstrapError::Stopped(fatal.to_string()))?;
         if members.get(&local.node_id).is_none_or(|known| *known == local.member) {
             if moved {
                 tracing::info!(
@@ -30,11 +28,12 @@ pub async fn announce_addresses(node: &RaftNode) -> Result<(), BootstrapError> {
             }
             return Ok(());
         }
-        moved = true;
-        // The leader checks this too, but a copy must stop before it stands for election under the original's id.
-        node.refuse_copy(members.clone(), local.node_id, &local.member.peer_address)
-            .await
-            .map_err(|error| BootstrapError::Refused(error.to_string()))?;
+        let is_repeated = std::mem::replace(&mut moved, true);
+        // The original may have started since. The leader checks this too, but there may be none.
+        if is_repeated {
+            let checked = node.refuse_copy(members.clone(), local.node_id, &local.member.peer_address).await;
+            checked.map_err(|error| BootstrapError::Refused(error.to_string()))?;
+        }
         let mut others = members.clone();
         others.remove(&local.node_id);
         let answers =
@@ -105,12 +104,4 @@ async fn effective_index(node: &RaftNode) -> Result<Option<u64>, BootstrapError>
         .raft
         .with_raft_state(|state| state.membership_state.effective().log_id().map(|id| id.index()));
     index.await.map_err(|fatal| BootstrapError::Stopped(fatal.to_string()))
-}
-
-async fn effective_members(node: &RaftNode) -> Result<BTreeMap<NodeId, Member>, BootstrapError> {
-    let members = node.inner.raft.with_raft_state(|state| {
-        let membership = state.membership_state.effective();
-        membership.nodes().map(|(id, member)| (*id, member.clone())).collect()
-    });
-    members.await.map_err(|fatal| BootstrapError::Stopped(fatal.to_string()))
 }

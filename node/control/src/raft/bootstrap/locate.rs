@@ -11,11 +11,11 @@ use std::time::Duration;
 use futures::future::join_all;
 use tokio::time::sleep;
 
-use super::lookup::describe_all;
 use super::{BootstrapError, Progress, ROUND_PAUSE};
 use crate::raft::node::RaftNode;
 use crate::raft::node::describe::expect_node;
 use crate::raft::node::joining::report_copy;
+use crate::raft::node::lookup::describe_all;
 use crate::raft_types::{Member, NodeId};
 
 /// The pause between two checks of the other members.
@@ -62,7 +62,7 @@ async fn locate(
             claims.entry(other.node_id).or_default().insert(other.peer_address);
         }
     }
-    // This comes first, so that a copy reaches no member that it could ask for a vote.
+    // The original may have started after this node's own check.
     check_not_a_copy(node, members, &claims)?;
     let found = join_all(missing.iter().map(|(id, member)| find(node, *id, member, &claims))).await;
     let failures = missing.values().zip(found).filter_map(|(member, found)| Some((member, found.err()?)));

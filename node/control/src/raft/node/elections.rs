@@ -65,6 +65,9 @@ fn next_attempt(wait: Duration, silence: Duration, position: usize, election: Du
 
 /// Stands for election whenever that is due, until Raft stops.
 pub(super) async fn run(node: RaftNode, election: Duration) {
+    if node.not_a_copy().await.is_err() {
+        return;
+    }
     // Its end is reported by others.
     let _stopped = stand(&node, election).await;
 }

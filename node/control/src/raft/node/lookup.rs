@@ -6,11 +6,11 @@ use futures::future::join_all;
 use tokio::net::lookup_host;
 use tokio::time::timeout;
 
-use crate::raft::node::RaftNode;
-use crate::raft::node::describe::{DESCRIBE_TIMEOUT, Described};
+use super::RaftNode;
+use super::describe::{DESCRIBE_TIMEOUT, Described};
 
 /// Asks every node at `names` who it is. A DNS name may stand for several. Returns each address with its outcome.
-pub(super) async fn describe_all(node: &RaftNode, names: &[String]) -> Vec<(String, Described)> {
+pub(in crate::raft) async fn describe_all(node: &RaftNode, names: &[String]) -> Vec<(String, Described)> {
     let resolved =
         join_all(names.iter().map(|name| timeout(DESCRIBE_TIMEOUT, lookup_host(name.clone())))).await;
     let (mut outcomes, mut addresses) = (Vec::new(), BTreeSet::new());
