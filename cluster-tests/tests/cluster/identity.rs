@@ -11,6 +11,11 @@ fn copy(from: &Path, to: &Path) {
     assert!(Command::new("cp").arg("-a").args([from, to]).status().unwrap().success());
 }
 
+fn replace(data_dir: &Path, older: &Path) {
+    std::fs::remove_dir_all(data_dir).unwrap();
+    std::fs::rename(older, data_dir).unwrap();
+}
+
 /// Runs an agent that knows only the address of a follower.
 async fn run_agent(cluster: &Cluster, data_dir: &Path) -> Ended {
     let (servers, data_dir) = (&cluster.nodes[cluster.follower().await].api, data_dir.to_str().unwrap());
@@ -91,4 +96,27 @@ async fn a_copy_of_a_running_control_node_is_rejected() {
     ended.failed_saying(&["already running at", &node.peer, "copy of its data directory"]);
     let members = cluster.cli("cluster members -o json").await;
     assert!(members.contains(&node.peer) && !members.contains(&peer), "{members}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_follower_with_an_older_data_directory_is_reported_and_gets_its_entries_again() {
+    let mut cluster = Cluster::start_with(ClusterOptions { agents: 0, ..ClusterOptions::default() }).await;
+    let (index, older) = (cluster.follower().await, cluster.folder().join("older"));
+    let data_dir = cluster.nodes[index].data_dir.clone();
+    cluster.stop_node(index);
+    copy(&data_dir, &older);
+    cluster.start_node(index);
+    cluster.cli("quota set -n team --sandboxes 1").await;
+    cluster.wait_identical().await;
+
+    let leader = cluster.wait_leader().await;
+    cluster.stop_node(index);
+    replace(&data_dir, &older);
+    cluster.start_node(index);
+    cluster.wait_identical().await;
+    eventually("the leader reports the loss", || async {
+        let log = cluster.log_of(leader);
+        if log.contains("lost log entries that it had acknowledged") { Ok(()) } else { Err(log) }
+    })
+    .await;
 }

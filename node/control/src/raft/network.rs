@@ -7,6 +7,7 @@
 
 use std::future::Future;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use futures::Stream;
@@ -55,6 +56,7 @@ impl PeerNetwork {
             first_address,
             use_of,
             exchange: None,
+            acknowledged: AtomicU64::new(0),
             _guard: self.peers.local().fatal.on_panic("the replication to a peer"),
         }
     }
@@ -91,6 +93,8 @@ pub struct PeerLink {
     /// The stream that is kept for heartbeats. Taken out while one is on its way, so that one that is given up
     /// takes its stream with it, and no late answer is taken for the next one's.
     exchange: Option<Exchange>,
+    /// How many log entries the target has acknowledged over this link, which serves one term.
+    acknowledged: AtomicU64,
     _guard: PanicGuard,
 }
 

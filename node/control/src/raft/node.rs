@@ -44,6 +44,7 @@ mod heartbeats;
 mod hung_disk;
 pub(super) mod joining;
 pub(super) mod lookup;
+mod lost_commits;
 pub(super) mod membership;
 mod proposal;
 pub(super) mod removal;
@@ -454,6 +455,9 @@ fn raft_config(config: &Config) -> Result<openraft::Config, StartError> {
         // A leader that restarted must be elected again: its state may be behind what it acknowledged, and a second
         // decider would decide in the same term.
         enable_leader_restore: Some(false),
+        // A follower that has lost acknowledged entries endangers them until it has them again. Without this, the leader would
+        // never send them, and would count them as stored.
+        allow_log_reversion: Some(true),
         backoff: PEER_BACKOFF.to_owned(),
         ..openraft::Config::default()
     }

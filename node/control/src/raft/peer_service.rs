@@ -258,6 +258,11 @@ impl PeerService for PeerApi {
         }
         let failure = Failure::default();
         let requests = appends(request.into_inner(), failure.clone());
+        let requests =
+            stream::unfold((Box::pin(requests), self.node.clone()), |(mut requests, node)| async move {
+                let request = requests.next().await?;
+                node.keeps_commits(&request).await.then_some((request, (requests, node)))
+            });
         let results = self.node.inner.raft.stream_append(requests);
         let ended = Ended(Arc::clone(&self.node.inner.appends_ended));
         let answers = results

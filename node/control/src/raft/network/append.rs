@@ -1,12 +1,13 @@
 //! Appends to one peer: pipelined over one stream, or one at a time.
 
 use std::collections::VecDeque;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::{Stream, StreamExt, stream};
 use openraft::RPCTypes;
 use openraft::errors::{RPCError, Unreachable};
-use openraft::raft::{AppendEntriesRequest, StreamAppendResult};
+use openraft::raft::{AppendEntriesRequest, StreamAppendError, StreamAppendResult};
 use sandkeeper_proto::internal::RaftMessage;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until, timeout};
@@ -48,9 +49,31 @@ async fn next_answer(
     answers: &mut Streaming<RaftMessage>,
 ) -> Option<Result<Answer, RPCError<TypeConfig>>> {
     match answers.message().await {
-        Ok(Some(message)) => Some(codec::decode(&message.payload).map_err(|error| link.unreadable(&error))),
+        Ok(Some(message)) => {
+            let answer = codec::decode(&message.payload).map_err(|error| link.unreadable(&error));
+            Some(answer.inspect(|answer| report_lost_entries(link, answer)))
+        }
         Ok(None) => None,
         Err(status) => Some(Err(link.failed(&status))),
+    }
+}
+
+/// Logs an error if the peer lacks an entry that it has acknowledged.
+fn report_lost_entries(link: &PeerLink, answer: &Answer) {
+    match answer {
+        Ok(Some(matched)) => link.acknowledged.store(matched.index + 1, Ordering::Relaxed),
+        Err(StreamAppendError::Conflict(lacked))
+            if lacked.index < link.acknowledged.load(Ordering::Relaxed) =>
+        {
+            link.acknowledged.store(0, Ordering::Relaxed);
+            tracing::error!(
+                node_id = link.target,
+                address = link.address(),
+                "a node has lost log entries that it had acknowledged, probably by starting from an older copy of its data \
+                 directory; sending them again"
+            );
+        }
+        _ => {}
     }
 }
 

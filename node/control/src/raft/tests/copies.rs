@@ -10,7 +10,7 @@ use tokio::net::TcpListener;
 use tokio::time::timeout;
 use tonic::Code;
 
-use super::rig::{Site, all_equal, cluster, leader, write};
+use super::rig::{Site, all_equal, cluster, leader, soon, write};
 use crate::raft::codec;
 use crate::raft_types::{TypeConfig, Vote};
 
@@ -65,4 +65,35 @@ async fn a_moved_node_campaigns_only_after_its_check() {
     // The other node cannot reach this one, so only this one can be elected.
     leader(&nodes).await;
     assert_eq!(timeout(Duration::ZERO, nodes[0].node.not_a_copy()).await, Ok(Ok(())));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_stops_if_the_majority_has_lost_what_it_has_committed() {
+    let (sites, mut nodes) = cluster(3, |config| config.election = Duration::from_millis(600)).await;
+    let written = write(&nodes, 1).await;
+    all_equal(&nodes, written).await;
+    let saved = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    for node in nodes.drain(..) {
+        node.crash().await;
+    }
+    saved.iter().zip(&sites).for_each(|(saved, site)| copy(site.data_dir(), saved.path()));
+    for site in &sites {
+        nodes.push(site.start().await);
+    }
+    // Later entries carry the commit index to the disk.
+    write(&nodes, 20).await;
+    let written = write(&nodes, 1).await;
+    all_equal(&nodes, written).await;
+    for node in nodes.drain(..) {
+        node.crash().await;
+    }
+
+    for (saved, site) in saved.iter().zip(&sites) {
+        copy(saved.path(), site.data_dir());
+        nodes.push(site.start().await);
+    }
+    write(&nodes, 30).await;
+    let survivor = sites[2].start().await;
+    let reason = tokio::time::timeout_at(soon(), survivor.node.fatal()).await.unwrap();
+    assert!(reason.starts_with("the leader lacks log entries"), "{reason}");
 }
