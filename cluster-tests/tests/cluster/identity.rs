@@ -120,3 +120,20 @@ async fn a_follower_with_an_older_data_directory_is_reported_and_gets_its_entrie
     })
     .await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_agent_with_an_older_ledger_is_rejected_once_and_reuses_no_incarnation() {
+    let mut cluster = Cluster::start_with(ClusterOptions { agents: 1, ..ClusterOptions::default() }).await;
+    let (data_dir, older) = (cluster.agents[0].data_dir.clone(), cluster.folder().join("older"));
+    copy(&data_dir, &older);
+    for start in 2..5 {
+        cluster.kill_agent(0);
+        cluster.start_agent(0);
+        wait_start(&cluster, start).await;
+    }
+    cluster.kill_agent(0);
+    replace(&data_dir, &older);
+    run_agent(&cluster, &data_dir).await.failed_saying(&["is an older copy", "start it again"]);
+    cluster.start_agent(0);
+    wait_start(&cluster, 5).await;
+}

@@ -255,7 +255,8 @@ impl<R: Runtime> Loop<R> {
                 self.plan(Input::Opened { session }, now).await
             }
             Message::Closed { session } => self.plan(Input::Closed { session }, now).await,
-            Message::SentAway { server, reason, duplicate } => {
+            Message::SentAway { server, reason, duplicate, registered_start } => {
+                self.executor.raise_start(registered_start).await?;
                 if duplicate {
                     self.executor.mark_duplicate(reason.clone()).await?;
                 }

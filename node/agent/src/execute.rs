@@ -333,6 +333,11 @@ impl<R: Runtime> Executor<R> {
         self.write_ledger(move |ledger| ledger.mark_duplicate(&reason)).await
     }
 
+    /// Makes the agent's next start a later one than `start`.
+    pub(crate) async fn raise_start(&mut self, start: u64) -> Result<(), AgentError> {
+        self.write_ledger(move |ledger| ledger.raise_start(start)).await
+    }
+
     /// The address of the control node at the other end.
     fn server(&self, session: u64) -> String {
         self.links

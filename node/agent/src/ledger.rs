@@ -192,6 +192,14 @@ impl Ledger {
         self.write(record)
     }
 
+    /// Durably records that the cluster has seen this start. The agent must exit afterwards.
+    pub(crate) fn raise_start(&mut self, start: u64) -> Result<(), LedgerError> {
+        if start <= self.record.start {
+            return Ok(());
+        }
+        self.write(Record { start, ..self.record.clone() })
+    }
+
     /// Durably marks the data directory as a copy, so that it does not open again.
     pub(crate) fn mark_duplicate(&self, reason: &str) -> Result<(), LedgerError> {
         let text = format!("{reason}\n");

@@ -47,6 +47,8 @@ pub(crate) enum Message {
         reason: String,
         /// Another running process has the same ledger.
         duplicate: bool,
+        /// The later start of this ledger that the cluster has registered, or 0.
+        registered_start: u64,
     },
     /// A runtime call has ended.
     Runtime(Input),

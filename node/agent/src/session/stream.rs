@@ -323,7 +323,8 @@ impl SessionStream<'_> {
         }
         if goodbye.fatal {
             let (server, reason) = (self.address.to_string(), goodbye.reason.clone());
-            let message = Message::SentAway { server, reason, duplicate: goodbye.duplicate };
+            let v1::Goodbye { duplicate, registered_start, .. } = *goodbye;
+            let message = Message::SentAway { server, reason, duplicate, registered_start };
             // This stops the loop, unless it has already stopped.
             let _ = self.sessions.mailbox.send(message).await;
         }

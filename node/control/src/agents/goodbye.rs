@@ -33,6 +33,22 @@ pub(super) fn duplicate(reason: &str) -> v1::ServerMessage {
     })
 }
 
+/// Rejects an agent whose start counter is below the registered one.
+pub(super) fn older_ledger(reason: &str, registered_start: u64) -> v1::ServerMessage {
+    let reason = format!(
+        "{reason}, so this data directory is an older copy, for example from a disk snapshot; make sure that no other \
+         machine runs this agent, and start it again"
+    );
+    let retry_after_millis = RETRY_AFTER_MILLIS;
+    message(v1::Goodbye {
+        reason,
+        retry_after_millis,
+        fatal: true,
+        registered_start,
+        ..v1::Goodbye::default()
+    })
+}
+
 /// Ends a session that a newer one has replaced.
 pub(super) fn superseded(reason: &str) -> v1::ServerMessage {
     message(v1::Goodbye { reason: reason.to_owned(), superseded: true, ..v1::Goodbye::default() })

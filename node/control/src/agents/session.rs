@@ -12,7 +12,7 @@ use tonic::{Status, Streaming};
 use tracing::{debug, info, warn};
 
 use super::gate::AgentGate;
-use super::goodbye::{farewell, goodbye, superseded};
+use super::goodbye::{farewell, goodbye, older_ledger, superseded};
 use super::pace;
 use crate::applier::{Verdict, Worker};
 use crate::decider::ReporterId;
@@ -85,7 +85,7 @@ pub(super) async fn run(session: Arc<Session>, mut inbound: Streaming<v1::AgentM
             verdict = next_finished(&mut worker, &gate) => {
                 if let Verdict::Refused(reason) = verdict {
                     warn!(agent = %session.spec.agent_id, %reason, "disconnecting the agent");
-                    break Some(goodbye(&reason, true));
+                    break Some(rejection(&reason, &session, &gate));
                 }
             }
             _ = ticks.tick() => {
@@ -120,6 +120,17 @@ pub(super) async fn run(session: Arc<Session>, mut inbound: Streaming<v1::AgentM
         let _ = session
             .outbox
             .try_send(Err(Status::unavailable("the session was closed; the goodbye message has the reason")));
+    }
+}
+
+/// The goodbye for an agent whose registration was rejected.
+fn rejection(reason: &str, session: &Session, gate: &AgentGate) -> v1::ServerMessage {
+    let (id, own) = (&session.spec.agent_id, session.spec.incarnation);
+    match gate.replica.look(|view| view.state.agent(id).map(|agent| agent.spec.incarnation)) {
+        Some(registered) if registered.ledger == own.ledger && registered.start > own.start => {
+            older_ledger(reason, registered.start)
+        }
+        _ => goodbye(reason, true),
     }
 }
 
