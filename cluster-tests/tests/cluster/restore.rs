@@ -262,3 +262,19 @@ async fn what_ran_before_any_cluster_is_adopted_under_its_name_and_not_restarted
     cluster.wait_phase(id, v1::Phase::Gone).await;
     assert_eq!(children_of(id), []);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_agent_of_the_backup_gets_no_sandbox_until_it_has_joined() {
+    let mut cluster = Cluster::start_with(ClusterOptions { agents: 1, ..ClusterOptions::default() }).await;
+    let file = back_up(&cluster).await;
+    cluster.kill_agent(0);
+    lose_everything_and_restore(&mut cluster, &file).await;
+    let refused = cluster.client().create(shell("early", "sleep 600")).await.unwrap_err();
+    assert_eq!(refused.reason(), Some("NO_CAPACITY"), "{refused}");
+    assert!(cluster.cli("agents get a0").await.contains("has not joined since the restore"));
+
+    cluster.client().rehome_agents("").await.unwrap();
+    cluster.start_agent(0);
+    cluster.wait_ready().await;
+    cluster.cli("run late -- true").await;
+}

@@ -82,8 +82,12 @@ async fn the_backup_restores_with_the_same_records() {
     wait_newest(&cluster).await;
     let restored = fixture::report(&cluster).await;
     let restored_by_release = fixture::read::<Value>(&cluster, "restored")["running"].take();
-    assert_includes("sandboxes", &restored["sandboxes"], &released["sandboxes"]);
-    assert_includes("agents", &restored["agents"], &restored_by_release["agents"]);
+    for (part, mut expected) in
+        [("sandboxes", released["sandboxes"].clone()), ("agents", restored_by_release["agents"].clone())]
+    {
+        remove_loss(&mut expected, &restored[part]);
+        assert_includes(part, &restored[part], &expected);
+    }
     assert_duplicates(&cluster).await;
 }
 
@@ -152,6 +156,17 @@ async fn assert_duplicates(cluster: &Cluster) {
     assert_eq!(first.len(), 2);
     for (namespace, ids) in &first {
         retries::assert_duplicates(cluster, namespace, ids).await;
+    }
+}
+
+/// Removes the fields that a loss changes from those `expected` records that are LOST in `actual`. A restore marks agents and
+/// their sandboxes so until the agents join.
+fn remove_loss(expected: &mut Value, actual: &Value) {
+    for (expected, actual) in expected.as_array_mut().unwrap().iter_mut().zip(actual.as_array().unwrap()) {
+        if actual["phase"] == "PHASE_LOST" || actual["status"] == "AGENT_STATUS_LOST" {
+            let changed = ["phase", "status", "reason", "revision", "lost_since"];
+            expected.as_object_mut().unwrap().retain(|field, _| !changed.contains(&field.as_str()));
+        }
     }
 }
 

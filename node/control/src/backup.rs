@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use openraft::storage::RaftLogStorage as _;
 use openraft::{Membership, vote::RaftLeaderId as _};
 use sandkeeper_statemachine::{
-    Actor, Command, DecisionContext, Draft, Entry, Request, State, Term, Timestamp,
+    Actor, AgentStatus, Command, DecisionContext, Draft, Entry, Request, State, Term, Timestamp,
 };
 use uuid::Uuid;
 
@@ -205,18 +205,35 @@ pub(crate) fn give_to_owner(data_dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// The entry that gives a state a new cluster ID, and the state after it.
+/// The entries that give a state a new cluster ID, and the state after them. Every agent is LOST until it joins the new
+/// cluster, so that nothing is placed on it.
 pub(crate) fn going_on_as(
     state: State,
     cluster_id: Uuid,
     now: Timestamp,
     term: Term,
-) -> Result<(Entry, State), BackupError> {
-    let mut draft = Draft::new(state, now);
-    let command = Command::RestoreCluster { cluster_id };
-    let request = Request { actor: Actor::Client("cluster restore".into()), id: None, command };
-    draft.decide(&request, &mut Nobody).map_err(|rejection| BackupError::Refused(rejection.to_string()))?;
-    Ok(draft.seal(term))
+) -> Result<(Vec<Entry>, State), BackupError> {
+    let mut commands =
+        vec![(Actor::Client("cluster restore".into()), Command::RestoreCluster { cluster_id })];
+    commands.extend(state.agents().filter(|agent| agent.status == AgentStatus::Ready).map(|agent| {
+        let (agent, incarnation) = (agent.spec.agent_id.clone(), agent.spec.incarnation);
+        (Actor::Leader, Command::LoseAgent { agent, incarnation })
+    }));
+    let (mut entries, mut draft) = (Vec::new(), Draft::new(state, now));
+    for (actor, command) in commands {
+        if draft.is_full() {
+            let (entry, state) = draft.seal(term);
+            entries.push(entry);
+            draft = Draft::new(state, now);
+        }
+        let request = Request { actor, id: None, command };
+        draft
+            .decide(&request, &mut Nobody)
+            .map_err(|rejection| BackupError::Refused(rejection.to_string()))?;
+    }
+    let (entry, state) = draft.seal(term);
+    entries.push(entry);
+    Ok((entries, state))
 }
 
 /// The membership of a new cluster. The node reports its addresses when it starts.
@@ -278,6 +295,8 @@ fn empty(data_dir: &Path) {
 
 #[cfg(test)]
 mod tests {
+    use sandkeeper_statemachine::Agent;
+
     use super::*;
     use crate::api::testing::World;
     use crate::history::checkpoints::Checkpoints;
@@ -316,7 +335,8 @@ mod tests {
         let file = store.open_newest(|_| false).unwrap().unwrap();
         let (header, now) = load(&file).unwrap();
         assert_eq!(header.meta.last_log_id.map(|id| id.index()), Some(41), "behind what the backup holds");
-        assert_eq!((now.revision(), now.sandbox_count()), (state.revision() + 1, 2));
+        assert_eq!(now.sandbox_count(), 2);
+        assert!(state.agents().all(Agent::schedulable) && !now.agents().any(Agent::schedulable));
         let cluster = now.cluster().unwrap();
         assert_eq!(cluster.restored.unwrap().from, state.cluster().unwrap().id);
         assert!(now.unconfirmed_restore().is_some());

@@ -99,7 +99,10 @@ impl Draft {
         if agent.status != AgentStatus::Ready || agent.spec.incarnation != incarnation {
             return Outcome::Done;
         }
-        self.push_agent(cause, id, EventKind::AgentLost, "no heartbeat");
+        let restore = self.state().unconfirmed_restore();
+        let is_from_backup = restore.is_some_and(|restore| agent.revision <= restore.revision);
+        let reason = if is_from_backup { "has not joined since the restore" } else { "no heartbeat" };
+        self.push_agent(cause, id, EventKind::AgentLost, reason);
         self.lose_sandboxes(cause, id, MAX_HOUSEKEEPING_EVENTS);
         Outcome::Done
     }

@@ -123,7 +123,7 @@ async fn records(cluster: &Cluster) -> Vec<Value> {
     for line in ["get web", "get db", "quota get -n team", "history gone"] {
         let mut found = json(cluster, line).await;
         found.as_object_mut().unwrap().remove("header");
-        // These change if the agent is marked LOST before it is rehomed.
+        // These change because the agent is LOST until it is rehomed.
         if let Some(Value::Object(sandbox)) = found.get_mut("sandbox") {
             sandbox.remove("reason");
             sandbox.remove("revision");
@@ -276,7 +276,13 @@ async fn manual_a_recovery_that_is_killed_at_any_rename_or_fsync_can_be_rerun() 
                 rerun.code == Some(0) || rerun.stderr.contains("is already the only voter"),
                 "{rerun:#?}"
             );
-            assert_eq!(revision(run_to_end(["inspect", path, "-o", "json"]).await), had + 1, "{calls} {nth}");
+            // One event restores the cluster, and one for each agent marks it as lost.
+            let expected = had + 1 + cluster.agents.len() as u64;
+            assert_eq!(
+                revision(run_to_end(["inspect", path, "-o", "json"]).await),
+                expected,
+                "{calls} {nth}"
+            );
             assert_eq!(run_to_end(["inspect", path, "--verify"]).await.code, Some(0), "{calls} {nth}");
             let aside = recover(&data_dir.join("before-recovery"), &["--dry-run", "-o", "json"]).await;
             assert_eq!(revision(aside), had, "{calls} {nth}");

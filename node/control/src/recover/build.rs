@@ -20,7 +20,7 @@ use crate::storage::identity::NodeIdentity;
 use crate::storage::log::{LogOptions, LogStore};
 use crate::storage::snapshot::SnapshotStore;
 
-/// Copies the log of `from` to `to`, and adds two entries: the new cluster ID, and this node as the only voter.
+/// Copies the log of `from` to `to`, and adds entries for the new cluster ID and for this node as the only voter.
 pub(super) fn write(
     from: &Path,
     to: &Path,
@@ -34,14 +34,13 @@ pub(super) fn write(
     let term = whole.bounds.term.max(last.committed_leader_id().term) + 1;
     let (cluster_id, node_id) = (Uuid::new_v4(), rand::random_range(1..=u64::MAX));
     let (restored, _) = going_on_as(old.state, cluster_id, Timestamp(now_nanos), term)?;
-    let entry =
-        |offset: u64, payload| LogEntry { log_id: LogId::new(term.into(), last.index() + offset), payload };
-    let entries = [
-        entry(1, EntryPayload::Normal(EntryData::new(restored))),
-        entry(2, EntryPayload::Membership(only_voter(node_id, name)?)),
-    ];
+    let payloads = restored.into_iter().map(|entry| EntryPayload::Normal(EntryData::new(entry)));
+    let payloads = payloads.chain([EntryPayload::Membership(only_voter(node_id, name)?)]);
+    let log_id = |offset: u64| LogId::new(term.into(), last.index() + offset);
+    let entries: Vec<_> =
+        (1..).zip(payloads).map(|(offset, payload)| LogEntry { log_id: log_id(offset), payload }).collect();
     entries.iter().try_for_each(|entry| whole.apply(entry))?;
-    let (new, end) = (whole.view(), entries[1].log_id);
+    let (new, end) = (whole.view(), log_id(entries.len() as u64));
 
     if whole.has_history {
         copy_directory(&from.join("log"), &to.join("log"), cancel).map_err(|error| match error {
