@@ -8,7 +8,7 @@ use crate::capabilities::Capabilities;
 use crate::encoding::tags;
 use crate::ids::{AgentId, Incarnation, Label};
 use crate::network::{NetworkMode, PortRange};
-use crate::resources::Capacity;
+use crate::resources::{Capacity, DEFAULT_VM_MEMORY_BYTES, Resources};
 use crate::text_map::Labels;
 use crate::version::{TAGGED_FIELDS_SINCE, VOLUMES_SINCE};
 
@@ -44,6 +44,20 @@ pub struct AgentSpec {
 }
 
 impl AgentSpec {
+    /// What a sandbox that requests `resources` takes on this agent. A virtual machine always has memory of its own.
+    pub fn taken_by(&self, resources: Resources) -> Resources {
+        if resources.memory_bytes == 0 && self.runs_virtual_machines() {
+            return Resources { memory_bytes: DEFAULT_VM_MEMORY_BYTES, ..resources };
+        }
+        resources
+    }
+
+    pub(crate) fn runs_virtual_machines(&self) -> bool {
+        self.capabilities
+            .as_ref()
+            .is_some_and(|declared| declared.features.contains(Capabilities::VIRTUAL_MACHINES))
+    }
+
     /// An agent of the default pool, with host networking and nothing else set.
     pub fn new(agent_id: AgentId, incarnation: Incarnation, capacity: Capacity) -> Self {
         Self {

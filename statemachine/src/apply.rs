@@ -224,7 +224,13 @@ impl State {
         };
         match kind {
             EventKind::AgentRegistered(spec) => {
+                let changes_kind = agent.spec.runs_virtual_machines() != spec.runs_virtual_machines();
                 agent.spec = Arc::new((**spec).clone());
+                if changes_kind {
+                    let taken =
+                        self.held_by(id).map(|(held, _)| agent.allocation_of(held.spec.template.resources));
+                    agent.allocated = taken.fold(Capacity::default(), Capacity::plus);
+                }
                 agent.return_to_ready();
             }
             EventKind::AgentLost => {

@@ -2,6 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
+/// The memory of a virtual machine that requests no amount.
+pub(crate) const DEFAULT_VM_MEMORY_BYTES: u64 = 512 << 20;
+
 /// What a sandbox takes of its agent, beside one slot. 0: asks for none in particular.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Resources {

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use super::fit;
-use crate::resources::Capacity;
 use crate::state::{Agent, Phase, Sandbox, State};
 use crate::template::Shape;
 
@@ -73,7 +72,7 @@ fn fits_without<'a>(
 /// Takes a sandbox's allocations off a copy of an agent's record.
 pub(super) fn release(agent: &mut Agent, sandbox: &Sandbox) {
     for held in sandbox.status.held.iter().filter(|held| held.agent == agent.spec.agent_id) {
-        agent.allocated = agent.allocated.minus(Capacity::of(sandbox.spec.template.resources));
+        agent.allocated = agent.allocated.minus(agent.allocation_of(sandbox.spec.template.resources));
         for published in &held.connection.ports {
             agent.ports.remove(&published.host_port);
         }

@@ -47,7 +47,7 @@ pub(crate) fn lacks(state: &State, agent: &Agent, shape: &Shape) -> Vec<String> 
     if let Some(memory) = volumes::incompatible_memory(state, agent, shape) {
         lacks.push(format!("it cannot restore memory that was saved on {}", memory.machine_name()));
     }
-    let (free, wanted) = (agent.free(), shape.resources);
+    let (free, wanted) = (agent.free(), agent.spec.taken_by(shape.resources));
     if free.slots == 0 {
         lacks.push(format!("all {} of its slots are in use", agent.spec.capacity.slots));
     }

@@ -143,7 +143,8 @@ fn fit(state: &State, agent: &Agent, shape: &Shape) -> Result<(), Misfit> {
 /// Whether more than `others` sandboxes of this shape would fit in its pool once their volumes are unpinned.
 pub(crate) fn fits_beside(state: &State, shape: &Shape, others: u64) -> bool {
     let times = |agent: &Agent| {
-        let (free, Resources { cpu_millis, memory_bytes }) = (agent.free(), shape.resources);
+        let (free, Resources { cpu_millis, memory_bytes }) =
+            (agent.free(), agent.spec.taken_by(shape.resources));
         let by_resources =
             [free.cpu_millis.checked_div(cpu_millis), free.memory_bytes.checked_div(memory_bytes)];
         by_resources
@@ -183,7 +184,7 @@ pub(crate) fn any_fits_after<'a>(
 
 fn has_room(agent: &Agent, shape: &Shape) -> Result<(), Misfit> {
     let (free, all) = (agent.free(), agent.spec.capacity);
-    let Resources { cpu_millis, memory_bytes } = shape.resources;
+    let Resources { cpu_millis, memory_bytes } = agent.spec.taken_by(shape.resources);
     if let Some(missing) = agent.spec.effective_capabilities().missing(shape) {
         Err(if missing == Missing::Volumes { Misfit::NoVolumes } else { Misfit::Runtime })
     } else if all.cpu_millis < cpu_millis || all.memory_bytes < memory_bytes {

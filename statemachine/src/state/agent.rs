@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::agent_spec::AgentSpec;
 use crate::encoding::digest_of;
 use crate::ids::{Digest, Revision, Timestamp};
-use crate::resources::Capacity;
+use crate::resources::{Capacity, Resources};
 
 /// Whether an agent is heard of.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -53,6 +53,11 @@ impl Agent {
     /// What is left.
     pub fn free(&self) -> Capacity {
         self.spec.capacity.left(self.allocated)
+    }
+
+    /// What one allocation for these resources takes.
+    pub(crate) fn allocation_of(&self, resources: Resources) -> Capacity {
+        Capacity::of(self.spec.taken_by(resources))
     }
 
     /// Whether it may get new sandboxes.

@@ -9,7 +9,6 @@ use sandkeeper_failpoints::{Bug, planted};
 use smallvec::SmallVec;
 
 use crate::ids::{AgentId, Generation, Revision, SandboxId, Timestamp};
-use crate::resources::Capacity;
 use crate::spec::SandboxSpec;
 
 use super::bare::{Impossible, NameIndex, packed};
@@ -300,10 +299,10 @@ impl State {
 
     /// Adds one allocation to an agent's sum, or takes it off.
     fn charge(&mut self, held: &Held, spec: &SandboxSpec, taken: bool) {
-        let (id, amount) = (&held.agent, Capacity::of(spec.template.resources));
+        let id = &held.agent;
         let ports = held.connection.ports.iter().map(|published| published.host_port);
         let agent = self.agents.get_mut(id).expect("an agent stays in the state while it holds allocations");
-        let before = ready_load(agent);
+        let (before, amount) = (ready_load(agent), agent.allocation_of(spec.template.resources));
         if taken {
             agent.allocated = agent.allocated.plus(amount);
             agent.ports.extend(ports);
@@ -428,7 +427,8 @@ impl Burdened {
     fn take(&mut self, held: &Held, sandbox: &Sandbox, is_live: bool) -> Option<()> {
         let agent = &mut self.agent;
         agent.live += u64::from(is_live);
-        agent.allocated = agent.allocated.checked_plus(Capacity::of(sandbox.spec.template.resources))?;
+        agent.allocated =
+            agent.allocated.checked_plus(agent.allocation_of(sandbox.spec.template.resources))?;
         self.held.push((sandbox.id.clone(), held.generation));
         let mut ports = held.connection.ports.iter().map(|published| published.host_port);
         ports.all(|port| agent.ports.insert(port).is_none()).then_some(())

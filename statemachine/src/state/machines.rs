@@ -1,7 +1,6 @@
 //! Which sandboxes are virtual machines, and what they have saved.
 
 use super::{Agent, AgentStatus, Phase, Sandbox, State, Volume};
-use crate::capabilities::Capabilities;
 use crate::ids::AgentId;
 use crate::template::{Shape, Template};
 use crate::version::BOXES_SINCE;
@@ -86,7 +85,7 @@ fn could_run(agent: &Agent, shape: &Shape) -> bool {
 }
 
 fn has_vms(agent: &Agent) -> bool {
-    has_feature(agent, Capabilities::VIRTUAL_MACHINES)
+    agent.spec.runs_virtual_machines()
 }
 
 fn has_feature(agent: &Agent, name: &str) -> bool {

@@ -183,3 +183,36 @@ fn data_of_a_newer_cluster_version_is_refused() {
     let read = State::from_snapshot_chunks(state.snapshot_chunks().map(Ok::<_, std::io::Error>));
     assert!(matches!(read, Err(SnapshotError::NewerCluster(version)) if version == newer));
 }
+
+#[test]
+fn a_virtual_machine_without_a_memory_request_counts_with_its_default() {
+    let register = |world: &mut World, features: &[&str]| {
+        let mut spec = agent("a1", 10);
+        spec.capacity.memory_bytes = 1 << 30;
+        spec.capabilities = Some(Capabilities::new(features.iter().copied(), []));
+        world.must(Command::RegisterAgent(Box::new(spec)));
+    };
+    let of_image = |name: &str| {
+        let mut create = create(name);
+        create.spec.template_mut().image = "debian".into();
+        Command::CreateSandbox(Box::new(create))
+    };
+    let allocated = |world: &World| {
+        assert!(world.state.clone().bare().whole().unwrap() == world.state, "a restart derives the same");
+        world.state.capacity().allocated.memory_bytes
+    };
+    let (mut world, vms) = (World::new(), [Capabilities::IMAGES, Capabilities::VIRTUAL_MACHINES]);
+    register(&mut world, &vms);
+    world.must(of_image("a"));
+    world.must(of_image("b"));
+    assert_eq!(allocated(&world), 1 << 30);
+    let Err(Rejection::NoCapacity(shortage)) = world.give(of_image("c")) else { panic!("it was placed") };
+    assert_eq!(shortage.memory, 1);
+
+    // The agent returns with another runtime while it holds allocations.
+    register(&mut world, &[Capabilities::IMAGES]);
+    world.must(of_image("c"));
+    assert_eq!(allocated(&world), 0);
+    register(&mut world, &vms);
+    assert_eq!(allocated(&world), 3 << 29);
+}

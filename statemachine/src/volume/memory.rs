@@ -6,10 +6,9 @@ use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
 use super::rules::check_size;
+use crate::resources::DEFAULT_VM_MEMORY_BYTES;
 
 const MIB: u64 = 1 << 20;
-/// The memory of a virtual machine that requests no amount.
-const DEFAULT_MEMORY_BYTES: u64 = 512 * MIB;
 /// A guest with less memory does not boot.
 const MIN_MEMORY_BYTES: u64 = 128 * MIB;
 /// Space for the supervisor's disk and for the volume's own file system.
@@ -50,7 +49,7 @@ impl fmt::Debug for SavedMemory {
 /// The size of a machine volume, or what is wrong with the memory. Memory may not compress, and a file system needs a few
 /// percent for itself.
 pub(crate) fn machine_volume_bytes(memory_bytes: u64, has_disk: bool) -> Result<u64, &'static str> {
-    let memory = if memory_bytes == 0 { DEFAULT_MEMORY_BYTES } else { memory_bytes };
+    let memory = if memory_bytes == 0 { DEFAULT_VM_MEMORY_BYTES } else { memory_bytes };
     if memory < MIN_MEMORY_BYTES {
         return Err("must be at least 128 MiB for a virtual machine");
     }

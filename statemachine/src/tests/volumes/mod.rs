@@ -38,6 +38,7 @@ fn vm_agent(id: &str, machine: &str) -> AgentSpec {
         capabilities: Some(C::new(features, ["qemu"])),
         disk_bytes: Some(100 * GIB),
         networks,
+        capacity: Capacity { memory_bytes: 8 * GIB, ..agent(id, 4).capacity },
         ..agent(id, 4)
     }
 }

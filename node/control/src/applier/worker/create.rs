@@ -8,6 +8,7 @@ use super::sending::SentSettings;
 use crate::applier::reconcile::SentKind;
 use crate::applier::wire;
 use crate::traces;
+use crate::wire::resources;
 
 impl Worker {
     pub(super) fn create(&mut self, state: &State, id: &SandboxId, generation: Generation) {
@@ -46,6 +47,8 @@ impl Worker {
         };
         let span = traces::send_create(sandbox, generation);
         let mut create = wire::create_command(state, sandbox, generation, remaining, secret_envs, restore);
+        // The agent then counts the default memory of a virtual machine too.
+        create.resources = Some(resources(self.session.spec.taken_by(sandbox.spec.template.resources)));
         create.traceparent = span.traceparent();
         // An agent ignores the settings of a repeated create, so it gets changes as an update.
         if self.command(id, generation, SentKind::Create, Body::Create(create))
