@@ -292,6 +292,7 @@ impl State {
             restarts: 0,
             termination_grace: None,
             suspension: None,
+            resumed: None,
             revision: self.revision,
         };
         let mut record = SandboxRecord { id, created: time, spec: Hashed::new(created.spec.clone()), status };

@@ -32,3 +32,6 @@ pub const BOXES_SINCE: u32 = 10;
 
 /// The first version that records damaged checkpoints and their repairs, and unusable copies of volumes.
 pub const REPAIRS_SINCE: u32 = 11;
+
+/// The first version that records when a sandbox was resumed.
+pub(crate) const RESUME_TIME_SINCE: u32 = 11;

@@ -4,7 +4,7 @@ use super::subject_agent;
 use crate::event::{EventKind, Header};
 use crate::ids::{Generation, Revision, Timestamp};
 use crate::state::{Held, Phase, Sandbox, Status, Suspension};
-use crate::version::KEPT_SETTINGS_SINCE;
+use crate::version::{KEPT_SETTINGS_SINCE, RESUME_TIME_SINCE};
 
 /// Applies an event to a sandbox's status, as the cluster version `version` does.
 pub(super) fn change_status(
@@ -117,7 +117,12 @@ pub(super) fn change_status(
             (status.phase, status.suspension) = (Phase::Stopped, Some(Suspension::Saved));
             status.endpoints = Box::default();
         }
-        EventKind::SandboxResumed => status.suspension = None,
+        EventKind::SandboxResumed => {
+            status.suspension = None;
+            if version >= RESUME_TIME_SINCE {
+                status.record_resume(time);
+            }
+        }
         _ => unreachable!("apply_event passes only sandbox events here"),
     }
     status.suspension = status.suspension.filter(|suspension| match suspension {
@@ -172,6 +177,7 @@ fn allocate(status: &mut Status, allocation: Held) {
     status.endpoints = Box::default();
     status.exit_code = None;
     status.running_since = None;
+    status.resumed = None;
 }
 
 fn release(status: &mut Status, generation: Generation) {

@@ -62,7 +62,10 @@ impl Draft {
     /// Applies the idle policy of a sandbox that its agent reports as idle.
     pub(super) fn hear_idle(&mut self, cause: &mut Cause, sandbox: &Sandbox) {
         let Some(idle) = sandbox.idle_policy() else { return };
-        if sandbox.status.phase != Phase::Running || sandbox.status.is_suspended() {
+        if sandbox.status.phase != Phase::Running
+            || sandbox.status.is_suspended()
+            || sandbox.is_recently_resumed(self.next_time())
+        {
             return;
         }
         let timeout = humantime::format_duration(Duration::from_nanos(idle.timeout.unsigned_abs()));

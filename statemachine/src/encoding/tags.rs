@@ -68,6 +68,8 @@ pub(crate) type Damage = Tag<11, 1>;
 pub(crate) type Repair = Tag<11, 2>;
 /// [`crate::Restored::backup_time`].
 pub(crate) type BackupTime = Tag<11, 3>;
+/// [`crate::Status::resumed`].
+pub(crate) type Resumed = Tag<11, 20>;
 
 /// The first byte of a tag.
 pub(super) const MARKER: u8 = 0xFF;

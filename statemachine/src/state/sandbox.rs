@@ -1,5 +1,6 @@
 //! A sandbox's record: what was asked for never changes, the status does.
 
+use std::num::NonZeroU32;
 use std::ops::Deref;
 use std::sync::Arc;
 
@@ -95,6 +96,8 @@ impl Deref for Sandbox {
     }
 }
 
+const SECOND: i64 = 1_000_000_000;
+
 // With the two counts of its `Arc`. The allocator's next size is 640 bytes, for each of a million sandboxes.
 const _: () = assert!(size_of::<SandboxRecord>() + 16 <= 512);
 
@@ -172,6 +175,9 @@ pub struct Status {
     /// allocation, expiry and lease. A saved sandbox is STOPPED, or PENDING once it is resumed.
     #[serde(with = "tags::Suspension")]
     pub suspension: Option<Suspension>,
+    /// When the current generation was last resumed, in Unix seconds, rounded up. The record has no room for a [`Timestamp`].
+    #[serde(with = "tags::Resumed")]
+    pub resumed: Option<NonZeroU32>,
     /// The revision of the last change.
     pub revision: Revision,
 }
@@ -182,6 +188,10 @@ fn read_held<'de, D: Deserializer<'de>>(from: D) -> Result<SmallVec<[Held; 1]>, 
 }
 
 impl Status {
+    pub(crate) fn record_resume(&mut self, time: Timestamp) {
+        self.resumed = u32::try_from(time.0 / SECOND + 1).ok().and_then(NonZeroU32::new);
+    }
+
     /// Whether it is to be frozen on its agent. The API shows it as SUSPENDED.
     pub fn is_suspended(&self) -> bool {
         self.suspension.is_some() && self.phase == Phase::Running
@@ -273,6 +283,13 @@ impl Sandbox {
     /// The idle policy in force. That of a warm instance begins with its claim.
     pub fn idle_policy(&self) -> Option<IdlePolicy> {
         self.spec.template.options().idle.filter(|_| !self.spec.template.is_warm())
+    }
+
+    /// Whether it was resumed less than its idle timeout ago. Its agent may report it as idle all the same: the report may be
+    /// older than the resume, or the agent may never have received the suspend.
+    pub fn is_recently_resumed(&self, now: Timestamp) -> bool {
+        let resumed = self.status.resumed.map(|seconds| Timestamp(i64::from(seconds.get()) * SECOND));
+        resumed.zip(self.idle_policy()).is_some_and(|(resumed, idle)| now < resumed.plus(idle.timeout))
     }
 
     /// Whether an older generation is not known to be gone.

@@ -111,7 +111,7 @@ pub(crate) struct Worker {
     /// Looked at again when reports have been decided.
     wants_report: BTreeSet<SandboxId>,
     /// Looked at again with the next heartbeat: the decider did not take their report, it is not agreed
-    /// what time it is, or no heartbeat was acknowledged yet.
+    /// what time it is, no heartbeat was acknowledged yet, or they are reported idle too soon after a resume.
     undecided: BTreeSet<SandboxId>,
     registering: bool,
     /// The newest heartbeat of this session that was heard; 0: none.
@@ -377,7 +377,11 @@ impl Worker {
                     self.report(id, generation, ReportedState::SaveFailed { reason });
                 }
                 if runs && self.activity.is_idle(sandbox) {
-                    self.report(id, generation, ReportedState::Idle);
+                    if sandbox.is_recently_resumed(self.clock.now()) {
+                        self.undecided.insert(id.clone());
+                    } else {
+                        self.report(id, generation, ReportedState::Idle);
+                    }
                 }
             }
             _ => {}

@@ -91,3 +91,23 @@ fn an_explicit_suspend_or_stop_overrides_an_idle_timeout() {
         assert_eq!(asleep.phase_name(), now.phase_name());
     }
 }
+
+#[test]
+fn a_resumed_sandbox_is_not_idle_before_its_timeout_has_passed_again() {
+    let mut world = cluster(1);
+    world.created(with_options(create("web"), idle(IdleAction::Suspend)));
+    world.settle();
+    let phase_after_report = |world: &mut World| {
+        world.must(report(&world.named("web"), ReportedState::Idle));
+        world.named("web").status.phase_name()
+    };
+    assert_eq!(phase_after_report(&mut world), "SUSPENDED");
+    world.must(Command::ResumeSandbox(by_name("web")));
+    let chunks = world.state.snapshot_chunks().map(Ok::<_, std::convert::Infallible>);
+    assert!(State::from_snapshot_chunks(chunks).unwrap() == world.state);
+    assert_eq!(phase_after_report(&mut world), "RUNNING");
+    world.wait(89);
+    assert_eq!(phase_after_report(&mut world), "RUNNING");
+    world.wait(3);
+    assert_eq!(phase_after_report(&mut world), "SUSPENDED");
+}

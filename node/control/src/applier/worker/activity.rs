@@ -61,7 +61,7 @@ impl Activity {
         self.0.get(&sandbox.id).filter(|_| sandbox.is_saving())?.save_error.clone()
     }
 
-    /// Whether the idle policy applies now. A report from before a resume or a claim has other terms.
+    /// Whether the agent reports the sandbox as idle. A report from before a claim has other terms.
     pub(super) fn is_idle(&self, sandbox: &Sandbox) -> bool {
         let is_idle = |reported: &Reported| reported.idle && !reported.terms.frozen;
         self.0.get(&sandbox.id).is_some_and(is_idle)
