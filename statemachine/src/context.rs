@@ -34,6 +34,24 @@ pub trait DecisionContext {
     fn progress_of(&self, _sandbox: &SandboxId) -> Option<String> {
         None
     }
+
+    /// Whether volumes can move from an agent through the volume store now.
+    fn store_status(&self, _agent: &AgentId) -> StoreStatus {
+        StoreStatus::Available
+    }
+}
+
+/// What the leader knows about the volume store, for the drain of one agent.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum StoreStatus {
+    /// The leader has just reached the store, and the agent reports no outage.
+    #[default]
+    Available,
+    /// The leader has no recent result.
+    Unchecked,
+    /// The error of the leader or the agent.
+    Unavailable(String),
 }
 
 /// Which of the agents that have the image, or of all, gets the next sandbox.

@@ -58,7 +58,7 @@ pub use command::{
 };
 #[doc(hidden)]
 pub use context::DecisionContext as Surroundings;
-pub use context::{DecisionContext, Placement};
+pub use context::{DecisionContext, Placement, StoreStatus};
 pub use decide::{
     Adoption, AgentExplained, Explanation, Outcome, check_cluster_version, check_forkable, check_not_warm,
     decide,

@@ -300,7 +300,7 @@ impl Parts {
             leads: raft.leadership(),
             replica: raft.replica().clone(),
             members,
-            knowledge,
+            knowledge: knowledge.clone(),
             metrics: Arc::clone(&metrics),
             node: config.name.clone(),
             lost_after: config.lost_after,
@@ -341,6 +341,7 @@ impl Parts {
             clocks: clocks.clone(),
             metrics: Arc::clone(&metrics),
             config: config.clone(),
+            knowledge,
         };
         tasks.spawn_on(fatal.essential("the volume store task", store_tasks.run(stop_api.clone())), threads);
 

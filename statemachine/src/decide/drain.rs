@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::context::DecisionContext;
+use crate::context::{DecisionContext, StoreStatus};
 use crate::decide::Outcome;
 use crate::decide::agent::is_new_reason;
 use crate::draft::{Cause, Draft};
@@ -119,7 +119,9 @@ impl Draft {
         let shape = sandbox.spec.template.shape();
         // A sandbox with volumes is placed later, when its final checkpoints are recorded.
         let (elsewhere, may_move) = if shape.volumes.is_some() {
-            (None, self.state().volume_store().is_some() && self.fits_beside_moving(&shape, left))
+            let has_store = self.state().volume_store().is_some()
+                && context.store_status(agent) == StoreStatus::Available;
+            (None, has_store && self.fits_beside_moving(&shape, left))
         } else {
             let elsewhere = self.room_elsewhere(agent, sandbox, &shape, left, context);
             let found = elsewhere.is_some();

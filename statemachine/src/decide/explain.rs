@@ -8,7 +8,7 @@ mod volumes;
 use serde::{Deserialize, Serialize};
 
 use crate::command::{SandboxRef, Target};
-use crate::context::DecisionContext;
+use crate::context::{DecisionContext, StoreStatus};
 use crate::decide::Outcome;
 use crate::draft::Draft;
 use crate::ids::{AgentId, Label, SandboxName};
@@ -76,7 +76,7 @@ impl Draft {
             Phase::Stopped => volumes::stopped(state, &sandbox),
             Phase::Allocated => allocated(state, &sandbox, context.progress_of(&sandbox.id)),
             Phase::Running if sandbox.status.is_suspended() => suspended(&sandbox),
-            Phase::Running => running(state, &sandbox),
+            Phase::Running => running(state, &sandbox, context),
             Phase::Terminating => terminating(state, &sandbox),
             Phase::Failed => failed(state, &sandbox),
             Phase::Lost => lost(state, &sandbox),
@@ -184,7 +184,7 @@ fn suspended(sandbox: &Sandbox) -> Said {
     }
 }
 
-fn running(state: &State, sandbox: &Sandbox) -> Said {
+fn running(state: &State, sandbox: &Sandbox, context: &dyn DecisionContext) -> Said {
     let status = &sandbox.status;
     let agent = status.agent.as_ref().map_or("?", |agent| agent.as_str());
     let restarts = match status.restarts {
@@ -192,25 +192,44 @@ fn running(state: &State, sandbox: &Sandbox) -> Said {
         1 => " after 1 restart".to_owned(),
         times => format!(" after {times} restarts"),
     };
-    let drained = match status.agent.as_ref().and_then(|agent| state.drain(agent)) {
-        None => "",
-        Some(_) if sandbox.spec.template.volumes.is_some() => match state.volume_store() {
-            Some(_) => {
-                " The agent is draining. The sandbox will move with its volumes when another agent has capacity."
-            }
-            None => {
-                " The agent is draining, but the sandbox cannot move, because the cluster has no volume store."
-            }
-        },
-        Some(drain) if drain.terminate => {
-            " The agent is draining. Sandboxes that remain at the deadline will be terminated."
-        }
-        Some(_) => " The agent is draining.",
-    };
-    Said {
-        summary: format!("The sandbox is running on agent {agent}{restarts}.{drained}"),
-        advice: Vec::new(),
+    let running = format!("The sandbox is running on agent {agent}{restarts}.");
+    match draining(state, sandbox, context) {
+        Some(Said { summary, advice }) => Said { summary: format!("{running} {summary}"), advice },
+        None => Said { summary: running, advice: Vec::new() },
     }
+}
+
+/// What the drain of its agent means for a running sandbox. There is advice only if the store keeps it from moving.
+fn draining(state: &State, sandbox: &Sandbox, context: &dyn DecisionContext) -> Option<Said> {
+    let agent = sandbox.status.agent.as_ref()?;
+    let drain = state.drain(agent)?;
+    let plain = |summary: &str| Some(Said { summary: summary.to_owned(), advice: Vec::new() });
+    if sandbox.spec.template.volumes.is_none() {
+        return plain(if drain.terminate {
+            "The agent is draining. Sandboxes that remain at the deadline will be terminated."
+        } else {
+            "The agent is draining."
+        });
+    }
+    if state.volume_store().is_none() {
+        return plain(
+            "The agent is draining, but the sandbox cannot move, because the cluster has no volume store.",
+        );
+    }
+    let StoreStatus::Unavailable(error) = context.store_status(agent) else {
+        return plain(
+            "The agent is draining. The sandbox will move with its volumes when another agent has capacity.",
+        );
+    };
+    let at_deadline =
+        if drain.terminate { " At the drain's deadline it is stopped, even if it cannot move." } else { "" };
+    Some(Said {
+        summary: format!("The agent is draining, but the sandbox cannot move now: {error}.{at_deadline}"),
+        advice: vec![
+            "make the volume store available; the drain then continues by itself".to_owned(),
+            format!("or cancel the drain: sandkeeper agents uncordon {agent}"),
+        ],
+    })
 }
 
 fn terminating(state: &State, sandbox: &Sandbox) -> Said {

@@ -53,6 +53,11 @@ impl State {
         self.drains.iter()
     }
 
+    /// Whether any volume is pinned to a draining agent.
+    pub fn has_draining_volumes(&self) -> bool {
+        self.drains().any(|(agent, _)| self.volumes_pinned_to(agent).next().is_some())
+    }
+
     /// What has to leave an agent that is drained, and how. What is on its way already is not in it: what is TERMINATING,
     /// or has its next generation elsewhere, what waits for an older generation to be gone, and what a lost agent ran and the
     /// leader recovers.

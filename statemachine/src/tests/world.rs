@@ -17,6 +17,7 @@ pub struct Around {
     pub unknown: UnknownByAgent,
     pub progress: BTreeMap<SandboxId, String>,
     pub strategy: Placement,
+    pub store: StoreStatus,
 }
 
 impl DecisionContext for Around {
@@ -39,6 +40,10 @@ impl DecisionContext for Around {
 
     fn progress_of(&self, sandbox: &SandboxId) -> Option<String> {
         self.progress.get(sandbox).cloned()
+    }
+
+    fn store_status(&self, _agent: &AgentId) -> StoreStatus {
+        self.store.clone()
     }
 }
 

@@ -3,6 +3,7 @@
 mod agent_loss;
 mod containers;
 mod damage;
+mod drains;
 mod full_disk;
 mod kills;
 mod life_cycle;

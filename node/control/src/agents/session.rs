@@ -194,6 +194,8 @@ fn hear(
             }
             if let Some(status) = heartbeat.volumes {
                 session.volumes.replace(status);
+                let outage = session.volumes.store_outage();
+                gate.knowledge.set_store_outage(&session.spec.agent_id, reporter(session), outage);
             }
             if let Some(worker) = worker {
                 worker.beat(heartbeat.number);

@@ -1,5 +1,5 @@
-//! What only the leader knows: which agents are connected and have which images, which unknown sandboxes they run, and what starting sandboxes
-//! wait for.
+//! What only the leader knows: which agents are connected and have which images, which unknown sandboxes they run, what starting sandboxes
+//! wait for, and whether the volume store is available.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,12 +7,13 @@ use std::sync::Arc;
 use imbl::OrdMap;
 use parking_lot::RwLock;
 use sandkeeper_statemachine::{
-    AgentId, DecisionContext, Placement, SandboxId, UnknownByAgent, UnknownSandbox,
+    AgentId, DecisionContext, Placement, SandboxId, StoreStatus, UnknownByAgent, UnknownSandbox,
 };
 use uuid::Uuid;
 
 use super::images::Images;
 use super::reporter::ReporterId;
+use super::store_health::StoreHealth;
 
 /// What the leader knows beyond the state. Sessions write it, and the decider reads it once per batch. Cheap to clone.
 #[derive(Clone, Debug, Default)]
@@ -21,6 +22,7 @@ pub struct LeaderKnowledge {
     unknown: Arc<RwLock<Unknown>>,
     progress: Arc<RwLock<OrdMap<SandboxId, String>>>,
     connected: Arc<RwLock<OrdMap<AgentId, ReporterId>>>,
+    store: Arc<RwLock<StoreHealth>>,
     strategy: Placement,
 }
 
@@ -63,6 +65,20 @@ impl LeaderKnowledge {
         let mut connected = self.connected.write();
         if connected.get(agent) == Some(&reporter) {
             connected.remove(agent);
+            self.store.write().set_outage(agent, None);
+        }
+    }
+
+    /// Records the result of this node's check of the volume store. `None`: it has stopped checking.
+    pub(crate) fn set_store_check(&self, result: Option<Result<(), String>>) {
+        self.store.write().set_check(result);
+    }
+
+    /// Records whether an agent finds the volume store unavailable, unless the agent has a newer session.
+    pub(crate) fn set_store_outage(&self, agent: &AgentId, reporter: ReporterId, error: Option<String>) {
+        let connected = self.connected.read();
+        if connected.get(agent) == Some(&reporter) {
+            self.store.write().set_outage(agent, error);
         }
     }
 
@@ -92,11 +108,13 @@ impl LeaderKnowledge {
         let images = self.images.read();
         let unknown = self.unknown.read();
         let progress = self.progress.read();
+        let connected = self.connected.read().clone();
         LeaderContext {
             images: images.clone(),
             unknown: unknown.sandboxes.clone(),
             progress: progress.clone(),
-            connected: self.connected.read().clone(),
+            connected,
+            store: self.store.read().clone(),
             strategy: self.strategy,
         }
     }
@@ -107,6 +125,7 @@ pub(crate) struct LeaderContext {
     unknown: UnknownByAgent,
     progress: OrdMap<SandboxId, String>,
     connected: OrdMap<AgentId, ReporterId>,
+    store: StoreHealth,
     strategy: Placement,
 }
 
@@ -133,5 +152,9 @@ impl DecisionContext for LeaderContext {
 
     fn progress_of(&self, sandbox: &SandboxId) -> Option<String> {
         self.progress.get(sandbox).cloned()
+    }
+
+    fn store_status(&self, agent: &AgentId) -> StoreStatus {
+        self.store.status(agent)
     }
 }

@@ -20,6 +20,7 @@ mod queue;
 mod reporter;
 mod shares;
 mod spans;
+mod store_health;
 mod supervisor;
 #[cfg(test)]
 mod tests;

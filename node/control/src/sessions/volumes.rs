@@ -44,6 +44,16 @@ impl VolumeActivities {
         self.by_id.lock().get(&id).cloned()
     }
 
+    /// The error of an upload that has found the store unavailable. Other errors, such as a freeze that takes too
+    /// long, need not affect a final checkpoint.
+    pub(crate) fn store_outage(&self) -> Option<String> {
+        let activities = self.by_id.lock();
+        let transfers = activities.values().filter_map(|activity| activity.transfer.as_ref());
+        let uploads = transfers.filter(|transfer| transfer.direction() == v1::TransferDirection::Upload);
+        // Agents report `sandkeeper_store::Error::Unavailable` only as text.
+        uploads.map(|upload| &upload.error).filter(|error| error.contains(" is unavailable: ")).min().cloned()
+    }
+
     /// How many transfers have failed in their last attempt.
     pub(crate) fn failing(&self) -> usize {
         let activities = self.by_id.lock();

@@ -17,7 +17,7 @@ const SILENT_RETRY: Duration = Duration::from_millis(500);
 const MAX_RETRY: Duration = Duration::from_secs(2);
 
 /// The cluster id and the recorded URL. A restore changes the first, and a replacement the second.
-fn identity(state: &State) -> Option<(Uuid, String)> {
+pub(super) fn identity(state: &State) -> Option<(Uuid, String)> {
     Some((state.cluster()?.id, state.volume_store()?.to_owned()))
 }
 

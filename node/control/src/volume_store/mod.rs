@@ -1,6 +1,7 @@
 //! The leader's tasks in the volume store: recording its URL in the state, marking it, collecting garbage,
 //! checking for damage, and searching it after a restore.
 
+mod availability;
 mod collect;
 mod inspect;
 mod mark;
@@ -22,6 +23,7 @@ pub(crate) use self::inspect::{Failure, Finding, Inspector};
 use crate::clock::Clocks;
 use crate::commands::Commands;
 use crate::config::Config;
+use crate::decider::LeaderKnowledge;
 use crate::metrics::Metrics;
 use crate::raft::{LeaderTerm, RaftNode};
 use crate::wire::stored;
@@ -41,6 +43,7 @@ pub(crate) struct StoreTasks {
     pub(crate) clocks: Clocks,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) config: Config,
+    pub(crate) knowledge: LeaderKnowledge,
 }
 
 impl StoreTasks {
@@ -86,6 +89,7 @@ impl StoreTasks {
                         self.collect_periodically(term),
                         Box::pin(self.scrub_periodically()),
                         Box::pin(self.search_after_restore(term)),
+                        self.check_for_drains()
                     );
                 }
                 std::future::pending().await

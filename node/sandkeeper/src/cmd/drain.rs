@@ -124,9 +124,8 @@ async fn wait(client: &Client, mut agent: v1::Agent, until: Option<Instant>) -> 
         let progress = if left == 0 {
             volume_progress(&agent, &pinned_to(client, &agent.agent_id).await?)
         } else {
-            let storeless = agent.pinned_volumes > 0
-                && pinned_to(client, &agent.agent_id).await?.iter().any(|volume| !volume.has_store);
-            progress(&agent, left, &on_agent(client, &agent.agent_id).await?, storeless)
+            let here = on_agent(client, &agent.agent_id).await?;
+            progress(&agent, left, &here, store_obstacle(client, &agent, &here).await?.as_ref())
         };
         if progress != told {
             note(&progress);
@@ -165,6 +164,36 @@ async fn pinned_to(client: &Client, agent_id: &str) -> Result<Vec<v1::Volume>, C
     Ok(client.list_volumes(request).await?.volumes)
 }
 
+/// Why sandboxes with volumes cannot move, whatever the capacity.
+enum StoreObstacle {
+    NoStore,
+    /// With the leader's explanation for one of the sandboxes.
+    Unavailable(String),
+}
+
+async fn store_obstacle(
+    client: &Client,
+    agent: &v1::Agent,
+    here: &[v1::Sandbox],
+) -> Result<Option<StoreObstacle>, CliError> {
+    if agent.pinned_volumes == 0 {
+        return Ok(None);
+    }
+    if pinned_to(client, &agent.agent_id).await?.iter().any(|volume| !volume.has_store) {
+        return Ok(Some(StoreObstacle::NoStore));
+    }
+    let runs = |sandbox: &v1::Sandbox| sandbox.phase() == v1::Phase::Running && !sandbox.volumes.is_empty();
+    let Some(sandbox) = here.iter().find(|sandbox| runs(sandbox)) else { return Ok(None) };
+    let target = v1::SandboxRef { sandbox_id: sandbox.sandbox_id.clone(), ..v1::SandboxRef::default() };
+    // The explanation only adds to the report, so the wait continues without it.
+    let explained = client.explain(target).await.unwrap_or_default();
+    // A running sandbox gets advice only if the store keeps it from moving.
+    let is_blocked = explained.sandbox.as_ref().is_some_and(runs) && !explained.advice.is_empty();
+    Ok(is_blocked.then(|| {
+        StoreObstacle::Unavailable(format!("{}/{}: {}", sandbox.namespace, sandbox.name, explained.summary))
+    }))
+}
+
 /// A progress report once only volumes are left: `agent-1: 1 volume is pinned: default/data (uploading, 40%)`
 fn volume_progress(agent: &v1::Agent, pinned: &[v1::Volume]) -> String {
     let one = |volume: &v1::Volume| {
@@ -198,16 +227,18 @@ fn first_names(mut names: impl Iterator<Item = String>) -> String {
 }
 
 /// A progress report: `agent-1: 5 sandboxes are left, 2 stopping: default/web (RUNNING), …`
-fn progress(agent: &v1::Agent, left: u64, here: &[v1::Sandbox], storeless: bool) -> String {
+fn progress(agent: &v1::Agent, left: u64, here: &[v1::Sandbox], obstacle: Option<&StoreObstacle>) -> String {
     let stays = |sandbox: &&v1::Sandbox| sandbox.phase() != v1::Phase::Terminating;
     let staying: Vec<_> = here.iter().filter(stays).collect();
     let one = |sandbox: &&v1::Sandbox| {
-        let waits =
-            sandbox.failure_policy() == v1::FailurePolicy::AutoRecreate || !sandbox.volumes.is_empty();
-        let waits = match waits {
-            true if storeless && !sandbox.volumes.is_empty() => ", cannot move without a volume store",
-            true => ", waiting for capacity elsewhere",
-            false => "",
+        let has_volumes = !sandbox.volumes.is_empty();
+        let waits = match obstacle.filter(|_| has_volumes) {
+            Some(StoreObstacle::NoStore) => ", cannot move without a volume store",
+            Some(StoreObstacle::Unavailable(_)) => ", waiting for the volume store",
+            None if has_volumes || sandbox.failure_policy() == v1::FailurePolicy::AutoRecreate => {
+                ", waiting for capacity elsewhere"
+            }
+            None => "",
         };
         format!("{}/{} ({}{waits})", sandbox.namespace, sandbox.name, human::phase(sandbox))
     };
@@ -215,7 +246,11 @@ fn progress(agent: &v1::Agent, left: u64, here: &[v1::Sandbox], storeless: bool)
     // A sandbox that has moved, or is terminating, holds its slot until it is confirmed gone.
     let leaving = left.saturating_sub(staying.len() as u64);
     let leaving = if leaving > 0 { format!(", {leaving} stopping") } else { String::new() };
-    format!("{}: {} left{leaving}{names}", agent.agent_id, sandboxes_are(left))
+    let why = match obstacle {
+        Some(StoreObstacle::Unavailable(explanation)) => format!("\n  {explanation}"),
+        _ => String::new(),
+    };
+    format!("{}: {} left{leaving}{names}{why}", agent.agent_id, sandboxes_are(left))
 }
 
 fn sandboxes_are(count: u64) -> String {
@@ -257,15 +292,16 @@ mod tests {
         let web = sandbox("web", v1::Phase::Running, manual);
         let moves = sandbox("db", v1::Phase::Running, v1::FailurePolicy::AutoRecreate);
         assert_eq!(
-            progress(&agent, 4, &[ends.clone(), web.clone(), moves], false),
+            progress(&agent, 4, &[ends.clone(), web.clone(), moves], None),
             "agent-1: 4 sandboxes are left, 2 stopping: default/web (RUNNING), default/db (RUNNING, waiting for \
              capacity elsewhere)"
         );
-        assert_eq!(progress(&agent, 1, &[ends], false), "agent-1: 1 sandbox is left, 1 stopping");
+        assert_eq!(progress(&agent, 1, &[ends], None), "agent-1: 1 sandbox is left, 1 stopping");
         let home = v1::Sandbox { volumes: vec![v1::VolumeMount::default()], ..web.clone() };
         assert!(
-            progress(&agent, 1, &[home], true).ends_with("(RUNNING, cannot move without a volume store)")
+            progress(&agent, 1, &[home], Some(&StoreObstacle::NoStore))
+                .ends_with("(RUNNING, cannot move without a volume store)")
         );
-        assert!(progress(&agent, 6, &vec![web; 6], false).ends_with(", …"));
+        assert!(progress(&agent, 6, &vec![web; 6], None).ends_with(", …"));
     }
 }

@@ -2,6 +2,7 @@
 
 mod bounds;
 mod commands;
+mod drains;
 mod golden;
 mod life_cycle;
 mod machines;

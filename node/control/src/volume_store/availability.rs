@@ -1,0 +1,76 @@
+//! Checks the volume store during drains, which stop a sandbox only if its volumes can move.
+
+use std::time::Duration;
+
+use futures::future::select_ok;
+use sandkeeper_statemachine::State;
+use sandkeeper_store::{Store, StoreUrl};
+use tokio::time::{Instant, sleep, timeout};
+use tracing::warn;
+use uuid::Uuid;
+
+use super::mark::identity;
+use super::{RECHECK, StoreTasks};
+use crate::replica::WaitError;
+
+/// The delay between checks.
+const INTERVAL: Duration = Duration::from_secs(1);
+/// How long the store may take to respond.
+const DEADLINE: Duration = Duration::from_secs(10);
+
+/// The cluster id and the store's URL, while a drain needs the store.
+fn needed(state: &State) -> Option<(Uuid, String)> {
+    state.has_draining_volumes().then(|| identity(state)).flatten()
+}
+
+/// Succeeds if any of the stores has the cluster's marker.
+async fn find_marker(stores: &[Store], cluster: Uuid, url: &str) -> Result<(), String> {
+    if stores.is_empty() {
+        return Err(format!("volume store {url} cannot be opened; see the leader's log"));
+    }
+    let reads = stores.iter().map(|store| Box::pin(store.require_marker(cluster, url)));
+    match timeout(DEADLINE, select_ok(reads)).await {
+        Ok(found) => found.map(drop).map_err(|error| error.to_string()),
+        Err(_) => Err(format!("volume store {url} has not responded within {} s", DEADLINE.as_secs())),
+    }
+}
+
+impl StoreTasks {
+    /// Runs until it is dropped or the node stops.
+    pub(super) async fn check_for_drains(&self) {
+        let replica = self.raft.replica();
+        loop {
+            self.knowledge.set_store_check(None);
+            let draining = replica.wait_for(Instant::now() + RECHECK, |view| needed(&view.state).is_some());
+            let current = match draining.await {
+                Ok(view) => needed(&view.state),
+                Err(WaitError::Timeout { .. }) => None,
+                Err(WaitError::Stopped) => return,
+            };
+            let Some((cluster, url)) = &current else { continue };
+            let (stores, mut was_available) = (self.open_addresses(url).await, true);
+            while replica.look(|view| needed(&view.state)) == current {
+                let result = find_marker(&stores, *cluster, url).await;
+                if was_available && let Err(error) = &result {
+                    warn!(error, "drains move no sandbox with volumes until the volume store is available");
+                }
+                was_available = result.is_ok();
+                self.knowledge.set_store_check(Some(result));
+                sleep(INTERVAL).await;
+            }
+        }
+    }
+
+    /// Opens the recorded store, and this node's store if it differs. That one may stand in for a dead address.
+    async fn open_addresses(&self, recorded: &str) -> Vec<Store> {
+        let own = self.config.volume_store.clone().filter(|own| own.to_string() != recorded);
+        let mut stores = Vec::new();
+        for url in recorded.parse::<StoreUrl>().ok().into_iter().chain(own) {
+            match Store::open_existing(&url).await {
+                Ok(store) => stores.push(store),
+                Err(error) => warn!(%error, "cannot check the volume store"),
+            }
+        }
+        stores
+    }
+}
