@@ -52,6 +52,20 @@ impl Cluster {
         std::fs::remove_dir_all(&self.agents[index].data_dir).expect("nothing uses the data directory");
     }
 
+    /// Uses up the blocks and inodes of the volumes that hold `dirs`, with files below `DIR/junk`. The late writes to
+    /// `scattered` need extent blocks, which ext4 takes from its own reserve.
+    pub async fn fill_volumes(&self, sandbox: &str, dirs: &str) {
+        let script = format!(
+            "for dir in {dirs}; do mkdir $dir/junk && cd $dir/junk && fallocate -l 2M scattered && : > big || exit; \
+             i=0; while echo -n > $i; do i=$((i + 1)); done; \
+             for size in 64k 4k; do dd if=/dev/zero bs=$size >> big; sync; done; \
+             for i in 1 2 3 4 5 6; do echo x | dd of=scattered bs=256k seek=$i conv=notrunc,fsync; done; \
+             stat -f -c '%a %d' .; done"
+        );
+        let free = self.cli(&format!("exec {sandbox} -- {script}")).await;
+        assert!(free.lines().all(|line| line == "0 0"), "free blocks and inodes: {free}");
+    }
+
     /// The mounts and loop devices of an agent, except for the file system that holds its images.
     pub fn volume_mounts(&self, index: usize) -> Leftovers {
         Leftovers::under(&self.agents[index].data_dir).without_image_pool()

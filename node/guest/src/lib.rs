@@ -16,6 +16,7 @@
 mod config;
 mod connection;
 mod control;
+pub mod disk_reserve;
 mod files;
 pub mod frame;
 mod message;

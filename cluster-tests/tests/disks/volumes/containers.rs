@@ -1,6 +1,8 @@
 //! Homes, disks and named volumes in containers.
 
-use cluster_tests::Cluster;
+use std::fs;
+
+use cluster_tests::{Cluster, ClusterOptions};
 use serde_json::json;
 use test_containerd::{Archive, BUSYBOX, Containerd};
 
@@ -68,4 +70,52 @@ async fn a_container_keeps_its_home_and_disk_through_stop_update_drain_and_fork(
     for containerd in &containerds {
         assert_eq!((containerd.containers(), containerd.active_snapshots()), (vec![], vec![]));
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, loop devices, containerd and busybox"]
+async fn a_container_starts_from_full_volumes_and_can_free_them() {
+    let mut containerd = Containerd::busybox();
+    let runtime = format!("--runtime containerd --containerd-address {}", containerd.address().display());
+    let options = ClusterOptions { agents: 1, agent_flags: flags(&runtime), ..options() };
+    let mut cluster = Cluster::prepare(options).await;
+    containerd.share(cluster.folder());
+    cluster.start_all().await;
+    cluster.cli("volume create data --size 16MiB").await;
+    let volumes = "--disk 16MiB --home-size 16MiB --volume data:/data";
+    create(&cluster, "dev", &format!("--image {BUSYBOX} --network none --grace 0s {volumes}")).await;
+
+    for has_reserve in [true, false] {
+        if has_reserve {
+            // Only the reserve can provide inodes now.
+            exec(&cluster, "dev", "rm /etc/hosts /etc/hostname /etc/resolv.conf /etc/mtab").await;
+        } else {
+            // The disks of earlier releases have none.
+            let mounts = fs::read_dir(cluster.agents[0].data_dir.join("volumes/mounts")).unwrap();
+            let files = mounts.flat_map(|mount| fs::read_dir(mount.unwrap().path().join("data")).unwrap());
+            let reserve =
+                files.flatten().filter(|file| file.file_name().to_string_lossy().starts_with(".reserve"));
+            assert_ne!(reserve.map(|file| fs::remove_file(file.path()).unwrap()).count(), 0);
+        }
+        cluster.fill_volumes("dev", "/tmp /home/agent /data").await;
+        for _ in 0..2 {
+            // The workload takes whatever the last start has left.
+            exec(&cluster, "dev", "cd /tmp/junk; while mktemp -p .; do :; done").await;
+            restart(&cluster).await;
+        }
+        exec(
+            &cluster,
+            "dev",
+            "for dir in /tmp /home/agent /data; do rm -r $dir/junk && echo x > $dir/new || exit; done",
+        )
+        .await;
+        restart(&cluster).await;
+        assert_eq!(exec(&cluster, "dev", "cat /etc/hostname /tmp/new").await, "dev\nx");
+    }
+    finish(&cluster).await;
+}
+
+async fn restart(cluster: &Cluster) {
+    cluster.cli("stop dev").await;
+    start(cluster, "dev").await;
 }

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 
 use nix::mount::MsFlags;
 use sandkeeper_guest::User;
+use sandkeeper_guest::disk_reserve::DiskReserve;
 
 use super::{devices, identity};
 use crate::context::Context;
@@ -45,8 +46,9 @@ pub(super) fn mount(
         .cannot(format_args!("mount {kind} at {}", target.display()))
 }
 
-/// Makes the overlay the root of this process, with the kernel's file systems.
-pub(super) fn enter() -> io::Result<()> {
+/// Makes the overlay the root of this process, with the kernel's file systems. Returns the disk's reserve, which
+/// [`complete`] restores.
+pub(super) fn enter() -> io::Result<DiskReserve> {
     std::env::set_current_dir("/run")?;
     let image =
         devices::disk(IMAGE_DISK).and_then(|disk| mount("erofs", disk, "image", MsFlags::MS_RDONLY, ""));
@@ -55,6 +57,7 @@ pub(super) fn enter() -> io::Result<()> {
     for dir in ["disk/data/upper", "disk/data/work"] {
         create_dir(dir.as_ref())?;
     }
+    let reserve = DiskReserve::release("disk/data".as_ref()).cannot("use the disk")?;
     mount("overlay", "overlay", "root", NONE, OVERLAY)?;
 
     // The initramfs cannot be pivoted. After a mere chroot, the kernel would refuse to create user namespaces.
@@ -67,11 +70,12 @@ pub(super) fn enter() -> io::Result<()> {
     for (kind, path, options) in KERNEL {
         mount(kind, kind, path, MsFlags::MS_NOSUID, options)?;
     }
-    LINKS.iter().try_for_each(|(name, fd)| symlink(format!("/proc/self/fd{fd}"), format!("/dev/{name}")))
+    LINKS.iter().try_for_each(|(name, fd)| symlink(format!("/proc/self/fd{fd}"), format!("/dev/{name}")))?;
+    Ok(reserve)
 }
 
 /// Adds the volumes, the files in `/etc` and the working directory, and leaves `/run`.
-pub(super) fn complete(spec: &Spec, user: &User) -> io::Result<()> {
+pub(super) fn complete(spec: &Spec, user: &User, reserve: DiskReserve) -> io::Result<()> {
     for path in &spec.scratch_paths {
         create_dir(path)?;
         if spec.read_only_root && fs::read_dir(path)?.next().is_none() {
@@ -84,11 +88,13 @@ pub(super) fn complete(spec: &Spec, user: &User) -> io::Result<()> {
         mount_volume(volume, &PathBuf::from(format!("volume-{index}")), user)?;
     }
     let is_bound = spec.read_only_root || spec.volumes.iter().any(|volume| volume.path == Path::new("/etc"));
+    create_dir(&spec.working_dir)?;
+    // The files in `/etc` must not use up the reserve.
+    reserve.restore();
     if let Err(error) = add_files(is_bound) {
         // A sandbox with a full disk must start, so that its user can free space.
         warn(&error);
     }
-    create_dir(&spec.working_dir)?;
     if spec.read_only_root {
         restrict("/".as_ref(), MsFlags::MS_RDONLY)?;
     }

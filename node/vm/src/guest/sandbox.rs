@@ -89,9 +89,9 @@ fn prepare(spec: &Spec, output: PipeWriter) -> io::Result<Config> {
     cgroup::enter(spec.processes)?;
     unshare(CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWCGROUP)
         .cannot("create the sandbox's namespaces")?;
-    root::enter()?;
+    let reserve = root::enter()?;
     let mut user = Accounts::load().find(&spec.user).map_err(io::Error::other)?;
-    root::complete(spec, &user)?;
+    root::complete(spec, &user, reserve)?;
 
     let (_, most) = getrlimit(Resource::RLIMIT_NOFILE)?;
     let open_files = spec.open_files.unwrap_or(most);

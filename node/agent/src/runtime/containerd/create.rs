@@ -14,6 +14,7 @@ use containerd_api::types::Mount;
 use jiff::Timestamp;
 use prost::{Message, Name};
 use prost_types::Any;
+use sandkeeper_guest::disk_reserve::DiskReserve;
 use tonic::Code;
 
 use super::inputs::{self, Inputs};
@@ -96,7 +97,7 @@ async fn start(shared: &Arc<Shared>, order: &Order, instructions: Instructions) 
     // Both have ended before anything is cleared away.
     let (made, attached) =
         tokio::join!(make(shared, order, &instructions), shared.guards.attach(&order.spec));
-    let (Made { output, mut guard, rootfs, supervision }, attached) =
+    let (Made { output, mut guard, rootfs, supervision, reserve }, attached) =
         (made?, attached.map_err(StartError::Here)?);
     let report = match supervision {
         Supervision::Init => Some(StartReport::open(shared.guards.dir(&id)).await?),
@@ -123,6 +124,9 @@ async fn start(shared: &Arc<Shared>, order: &Order, instructions: Instructions) 
         connecting.await.map_err(StartError::Here)?;
         making.await?
     };
+    if let Some(reserve) = reserve {
+        blocking(move || reserve.restore()).await;
+    }
     attach_guard(shared, &id, pid, &mut guard).await.map_err(StartError::Here)?;
     // The pull may have outlasted the lease.
     shared.guards.check_again(&instructions).map_err(|over| StartError::Here(with_causes(&over)))?;
@@ -148,6 +152,8 @@ struct Made {
     /// How its file system is mounted.
     rootfs: Vec<Mount>,
     supervision: Supervision,
+    /// That of its disk. It is restored once the file system is mounted.
+    reserve: Option<DiskReserve>,
 }
 
 /// Does all for which the network need not be there yet.
@@ -170,7 +176,11 @@ async fn make(shared: &Arc<Shared>, order: &Order, instructions: &Instructions) 
         None => rootfs,
     };
     init_layer::write(shared, &order.spec, &inputs.image, &rootfs).await.map_err(StartError::Here)?;
-    Ok(Made { output, guard, rootfs, supervision })
+    let reserve = match &inputs.disk {
+        Some(disk) => Some(disk.release_reserve().await?),
+        None => None,
+    };
+    Ok(Made { output, guard, rootfs, supervision, reserve })
 }
 
 /// Makes the container's first process, which does not run yet. Gives its id.

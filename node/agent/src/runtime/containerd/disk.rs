@@ -4,6 +4,7 @@
 //! image.json   the image that the layer belongs to, by digest
 //! upper/       the overlay's upper directory, which is all that the container can change
 //! work/        the overlay's work directory
+//! .reserve-N   see [`DiskReserve`]
 //! ```
 //! A disk can be made from a snapshot of any volume, so its contents are untrusted, and no symbolic link is followed.
 
@@ -13,8 +14,10 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use containerd_api::types::Mount;
+use sandkeeper_guest::disk_reserve::DiskReserve;
 use serde::{Deserialize, Serialize};
 
+use crate::blocking::blocking;
 use crate::causes::with_causes;
 use crate::files::{self, Durability};
 use crate::images::ImageName;
@@ -72,6 +75,13 @@ impl Disk {
             .and_then(|()| write_record(&path, &record, Durability::Durable))
             .map_err(|fault| format!("cannot record the image on the disk: {}", with_causes(&fault)))?;
         Ok(Self { image: Some(record.image), ..self })
+    }
+
+    /// Makes room for the mount of the overlay.
+    pub(super) async fn release_reserve(&self) -> Result<DiskReserve, String> {
+        let dir = self.dir.clone();
+        let released = blocking(move || DiskReserve::release(&dir)).await;
+        released.map_err(|error| format!("cannot use the disk: {error}"))
     }
 
     /// Replaces the writable layer of a snapshot's mounts with this disk.

@@ -1,0 +1,93 @@
+//! Lets a sandbox start from a full disk, so that its user can delete files. Containers and virtual machines share this.
+//!
+//! overlayfs creates files in its work directory during every mount. Without free inodes the mount fails, and without
+//! free blocks it becomes read-only. The start therefore borrows both, and returns them before the workload runs:
+//!
+//! - inodes from empty files beside the writable layer, which the sandbox cannot reach;
+//! - blocks from those that ext4 reserves for its own metadata.
+//!
+//! A disk's contents are untrusted, so no symbolic link is followed. All functions block.
+
+use std::fs::{self, File};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{major, minor, statvfs};
+
+/// The inodes in reserve. Beyond the mount's own, they are for mount points and the working directory.
+const RESERVED_INODES: u64 = 8;
+/// The inodes that overlayfs needs at once: two temporary files and a whiteout.
+const MOUNT_INODES: u64 = 3;
+/// A disk with fewer free blocks borrows those of ext4.
+const LOW_BLOCKS: u64 = 64;
+/// The files in `/etc` that every start provides, the least important first.
+const PROVIDED_FILES: [&str; 3] = ["hostname", "hosts", "resolv.conf"];
+
+/// The reserve of a disk, while a start may use it.
+#[derive(Debug)]
+#[must_use]
+pub struct DiskReserve {
+    dir: PathBuf,
+    /// ext4's setting for its reserved blocks, with the value to restore.
+    blocks: Option<(File, Vec<u8>)>,
+}
+
+impl DiskReserve {
+    /// Frees the reserve of a disk that is nearly full. `dir` contains the writable layer `upper`, which must not be
+    /// mounted yet.
+    ///
+    /// # Errors
+    /// If the disk still has too few inodes for the mount.
+    pub fn release(dir: &Path) -> io::Result<Self> {
+        let has_inodes = |count| statvfs(dir).map(|usage| usage.f_ffree >= count);
+        if !has_inodes(RESERVED_INODES)? {
+            reserve_files(dir).for_each(|path| drop(fs::remove_file(path)));
+        }
+        // A disk that was filled before it had a reserve gives up files that the next start can write again.
+        for path in provided_files(&dir.join("upper/etc")) {
+            if !has_inodes(MOUNT_INODES)? {
+                let _ = fs::remove_file(path);
+            }
+        }
+        if !has_inodes(MOUNT_INODES)? {
+            let reason = "it has no free inodes; add at least 128 MiB with `sandkeeper volume resize`";
+            return Err(io::Error::new(ErrorKind::StorageFull, reason));
+        }
+        // Most mounts of a full disk succeed without these blocks, so a read-only sysfs is no error.
+        let blocks = if statvfs(dir)?.f_bavail < LOW_BLOCKS { release_blocks(dir).ok() } else { None };
+        Ok(Self { dir: dir.to_owned(), blocks })
+    }
+
+    /// Takes back as much of the reserve as is free, or creates it on a new disk.
+    pub fn restore(self) {
+        reserve_files(&self.dir).for_each(|path| drop(File::create_new(path)));
+        if let Some((setting, value)) = self.blocks {
+            let _ = setting.write_at(&value, 0);
+        }
+    }
+}
+
+fn reserve_files(dir: &Path) -> impl Iterator<Item = PathBuf> {
+    (0..RESERVED_INODES).map(move |index| dir.join(format!(".reserve-{index}")))
+}
+
+fn provided_files(etc: &Path) -> Vec<PathBuf> {
+    if !fs::symlink_metadata(etc).is_ok_and(|found| found.is_dir()) {
+        return Vec::new();
+    }
+    let mtab = Some(etc.join("mtab"))
+        .filter(|path| fs::read_link(path).is_ok_and(|target| target == Path::new("/proc/mounts")));
+    mtab.into_iter().chain(PROVIDED_FILES.map(|name| etc.join(name))).collect()
+}
+
+/// The setting lasts until the file system is unmounted.
+fn release_blocks(dir: &Path) -> io::Result<(File, Vec<u8>)> {
+    let device = fs::metadata(dir)?.dev();
+    let device = fs::read_link(format!("/sys/dev/block/{}:{}", major(device), minor(device)))?;
+    let name = device.file_name().ok_or(ErrorKind::NotFound)?;
+    let path = Path::new("/sys/fs/ext4").join(name).join("reserved_clusters");
+    let (value, setting) = (fs::read(&path)?, File::options().write(true).open(&path)?);
+    setting.write_at(b"0", 0)?;
+    Ok((setting, value))
+}
