@@ -6,7 +6,7 @@
 use std::fs;
 use std::ops::{Deref, DerefMut};
 
-use cluster_tests::{Cluster, ClusterOptions, VolumeOptions, alive};
+use cluster_tests::{Cluster, ClusterOptions, VolumeOptions, alive, eventually};
 use test_containerd::Containerd;
 
 /// Flags of `create` for a small VM.
@@ -25,6 +25,16 @@ pub fn options(agents: usize) -> ClusterOptions {
     ClusterOptions { nodes: 1, agents, volumes, ..ClusterOptions::default() }
 }
 
+/// The flags of `agent` and `dev` that select virtual machines.
+pub fn runtime_flags(containerd: &Containerd) -> Vec<String> {
+    let address = format!("--containerd-address={}", containerd.address().display());
+    let mut flags = vec!["--runtime=qemu".to_owned(), address];
+    for (flag, variable) in [("qemu", "SANDKEEPER_TEST_QEMU"), ("vm-kernel", "SANDKEEPER_TEST_KERNEL")] {
+        flags.extend(std::env::var(variable).map(|path| format!("--{flag}={path}")));
+    }
+    flags
+}
+
 impl VmCluster {
     /// Starts the cluster, and waits until it is ready.
     pub async fn start(options: ClusterOptions) -> Self {
@@ -38,13 +48,7 @@ impl VmCluster {
         let mut cluster = Cluster::prepare(options).await;
         let containerds: Vec<_> = cluster.agents.iter().map(|_| Containerd::busybox()).collect();
         for (agent, containerd) in cluster.agents.iter_mut().zip(&containerds) {
-            agent.flags.push("--runtime=qemu".to_owned());
-            agent.flags.push(format!("--containerd-address={}", containerd.address().display()));
-            for (flag, variable) in
-                [("qemu", "SANDKEEPER_TEST_QEMU"), ("vm-kernel", "SANDKEEPER_TEST_KERNEL")]
-            {
-                agent.flags.extend(std::env::var(variable).map(|path| format!("--{flag}={path}")));
-            }
+            agent.flags.extend(runtime_flags(containerd));
         }
         Self { cluster, containerds }
     }
@@ -62,6 +66,17 @@ impl DerefMut for VmCluster {
     fn deref_mut(&mut self) -> &mut Cluster {
         &mut self.cluster
     }
+}
+
+/// Waits until the golden snapshot of a template is in the store.
+pub async fn wait_for_memory_snapshot(cluster: &Cluster, name: &str) {
+    eventually("the golden snapshot is ready", || async {
+        let template = cluster.cli(&format!("template get {name}")).await;
+        let is_ready =
+            template.lines().any(|line| line.starts_with("memory snapshot") && line.ends_with("ready"));
+        if is_ready { Ok(()) } else { Err(template) }
+    })
+    .await;
 }
 
 /// The process ids of an agent's QEMUs. Their parents, the runners, name a file in its data directory.

@@ -2,6 +2,7 @@
 
 mod counter;
 mod crashes;
+mod dev;
 mod full_disks;
 pub mod harness;
 mod saving;

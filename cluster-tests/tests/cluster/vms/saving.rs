@@ -7,11 +7,11 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use cluster_tests::{Cluster, by_name, eventually};
+use cluster_tests::{Cluster, by_name};
 use sandkeeper_client::v1::{self, Phase, Suspension};
 
 use super::counter::{COUNTER, assert_continues, count, sandbox, until_unpinned};
-use super::harness::{VM, VmCluster, options, qemu_pids};
+use super::harness::{VM, VmCluster, options, qemu_pids, wait_for_memory_snapshot};
 
 fn agent_of(cluster: &Cluster, sandbox: &v1::Sandbox) -> usize {
     cluster.agents.iter().position(|agent| agent.name == sandbox.agent_id).unwrap()
@@ -100,13 +100,7 @@ async fn clones_continue_one_process_with_their_own_randomness_address_and_time(
     let mut create = cluster.command(&format!("template create base {VM} --home-size 16MiB"));
     create.args(["--ready-command", "test -e /tmp/state", "--", "sh", "-c", COUNTER]);
     assert_eq!(cluster_tests::run_command(create).await.code, Some(0));
-    eventually("the golden snapshot is ready", || async {
-        let template = cluster.cli("template get base").await;
-        let is_ready =
-            template.lines().any(|line| line.starts_with("memory snapshot") && line.ends_with("ready"));
-        if is_ready { Ok(()) } else { Err(template) }
-    })
-    .await;
+    wait_for_memory_snapshot(&cluster, "base").await;
 
     let seconds = || SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
     let mut distinct = BTreeSet::new();

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, anyhow};
 use futures::future::join_all;
-use futures::{StreamExt, stream};
+use futures::{StreamExt, TryStreamExt, stream};
 use indicatif::ProgressBar;
 use nix::sys::signal::Signal;
 use sandkeeper_client::{Client, ClientError, v1};
@@ -353,48 +353,50 @@ impl Cluster {
         }
     }
 
-    /// Terminates every sandbox through the cluster, and returns when all are gone. If the cluster's data is kept,
-    /// sandboxes with volumes are stopped instead. `deadline` applies to each call.
+    /// Terminates every sandbox through the cluster, and returns when none runs. If the cluster's data is kept,
+    /// sandboxes with volumes are stopped instead. Saved virtual machines stay as they are. `deadline` applies to each
+    /// call.
     pub async fn terminate_sandboxes(&self, deadline: Duration) -> Result<(), ClientError> {
         let client = self.client.with_deadline(deadline);
         warm_pools::empty(&client).await?;
-        let keeps_volumes = !self.layout.is_temporary();
-        let terminates = stream::iter(self.sandboxes(&client).await?).map(|sandbox| {
-            let target = v1::SandboxRef { sandbox_id: sandbox.sandbox_id, ..Default::default() };
-            let (client, r#ref) = (&client, Some(target));
-            async move {
-                if keeps_volumes && !sandbox.volumes.is_empty() {
-                    client.stop(v1::StopSandboxRequest { r#ref, ..Default::default() }).await.map(drop)
-                } else {
-                    client
-                        .terminate(v1::TerminateSandboxRequest { r#ref, ..Default::default() })
-                        .await
-                        .map(drop)
-                }
-            }
-        });
-        let answers: Vec<_> = terminates.buffer_unordered(CONCURRENT_TERMINATES).collect().await;
-        for answer in answers {
-            match answer {
-                // It is gone already, or going.
-                Err(ClientError::Refused(_)) | Ok(()) => {}
-                Err(error) => return Err(error),
-            }
-        }
-        let gone = async {
+        let (mut asked, mut waiting_since) = (BTreeSet::new(), None);
+        loop {
+            let mut left = self.sandboxes(&client).await?;
+            left.retain(|one| one.phase() != v1::Phase::Stopped && one.suspension() != v1::Suspension::Saved);
             // A stopped agent cannot confirm that its sandboxes are gone; `stop_leftovers` handles those.
-            let awaited = |sandbox: &v1::Sandbox| {
-                sandbox.phase() != v1::Phase::Stopped
-                    && (sandbox.agent_id.is_empty() || self.launcher.pid(&sandbox.agent_id).is_some())
-            };
-            while self.sandboxes(&client).await?.iter().any(awaited) {
-                sleep(POLL_INTERVAL).await;
+            let is_awaited =
+                |one: &v1::Sandbox| one.agent_id.is_empty() || self.launcher.pid(&one.agent_id).is_some();
+            let is_last = !left.iter().any(is_awaited);
+            // A stop would discard the memory that is being saved. If the save fails, a later round stops it.
+            let is_saving =
+                |one: &v1::Sandbox| one.suspension() == v1::Suspension::Saving && !self.layout.is_temporary();
+            left.retain(|one| !is_saving(one) && asked.insert(one.sandbox_id.clone()));
+            let ends = stream::iter(left).map(|sandbox| self.end(&client, sandbox));
+            ends.buffer_unordered(CONCURRENT_TERMINATES).try_collect::<()>().await?;
+            if is_last {
+                return Ok(());
             }
-            Ok(())
+            if waiting_since.get_or_insert_with(Instant::now).elapsed() >= END_SANDBOXES_DEADLINE {
+                let (deadline, failures) = (END_SANDBOXES_DEADLINE, Vec::new());
+                return Err(ClientError::Deadline { deadline, failures, request_id: None });
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Stops a sandbox whose volumes are kept, and terminates any other.
+    async fn end(&self, client: &Client, sandbox: v1::Sandbox) -> Result<(), ClientError> {
+        let r#ref = Some(v1::SandboxRef { sandbox_id: sandbox.sandbox_id, ..Default::default() });
+        let ended = if self.layout.is_temporary() || sandbox.volumes.is_empty() {
+            client.terminate(v1::TerminateSandboxRequest { r#ref, ..Default::default() }).await.map(drop)
+        } else {
+            client.stop(v1::StopSandboxRequest { r#ref, ..Default::default() }).await.map(drop)
         };
-        let failures = Vec::new();
-        let too_late = ClientError::Deadline { deadline: END_SANDBOXES_DEADLINE, failures, request_id: None };
-        timeout(END_SANDBOXES_DEADLINE, gone).await.unwrap_or(Err(too_late))
+        match ended {
+            // It is gone already, or going.
+            Err(ClientError::Refused(_)) => Ok(()),
+            ended => ended,
+        }
     }
 
     /// All sandboxes, including terminating ones and warm instances.

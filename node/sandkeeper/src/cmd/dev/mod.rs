@@ -46,6 +46,7 @@ use crate::output::{Pipe, note};
 /// If a process exits, `dev` reports it and prints the command that restarts it. The cluster keeps running
 /// while a majority of the control nodes is up. Ctrl-C terminates the sandboxes and stops all processes. With
 /// --data-dir, sandboxes that have volumes are stopped instead, so that they can be started in the next run.
+/// Suspended virtual machines keep their saved memory.
 #[derive(Args, Debug)]
 #[command(
     after_help = "Examples:\n  sandkeeper dev\n  sandkeeper dev --data-dir ./cluster --base-port 8600\n  \
