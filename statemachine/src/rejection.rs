@@ -30,7 +30,9 @@ pub enum Rejection {
     #[error("there is no agent {0}")]
     AgentNotFound(AgentId),
     /// The name is taken.
-    #[error("{name} already exists as sandbox {holder}; terminate it first or choose another name")]
+    #[error(
+        "{name} already exists as sandbox {holder}; choose another name, or terminate it first, which deletes its files"
+    )]
     NameTaken {
         /// The name.
         name: SandboxName,

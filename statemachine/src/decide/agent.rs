@@ -180,15 +180,16 @@ impl Draft {
                  and remove it when it is LOST"
             )));
         }
+        let pinned = self.state().disk_of(&agent).volumes;
         if !held.is_empty() && !fenced {
+            // Terminating them would delete their homes and disks.
+            let first = if pinned > 0 { "bring it back and drain it" } else { "terminate them first" };
             return Err(Rejection::FailedPrecondition(format!(
-                "agent {id} holds {} sandbox{}; terminate them first, or use --fenced if the machine is permanently \
-                 shut down",
+                "agent {id} holds {} sandbox{}; {first}, or use --fenced if the machine is permanently shut down",
                 held.len(),
                 if held.len() == 1 { "" } else { "es" }
             )));
         }
-        let pinned = self.state().disk_of(&agent).volumes;
         if pinned > 0 && !discard_volumes {
             return Err(Rejection::FailedPrecondition(format!(
                 "agent {id} has {} whose newest data may exist only there (see `sandkeeper volume list -A`); bring the \

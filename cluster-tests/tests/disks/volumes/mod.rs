@@ -5,6 +5,7 @@ mod containers;
 mod damage;
 mod drains;
 mod full_disk;
+mod hints;
 mod kills;
 mod life_cycle;
 mod named;

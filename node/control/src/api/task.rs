@@ -172,7 +172,11 @@ fn agent_of_running(sandbox: &Sandbox, enters: bool) -> Result<&AgentId, Status>
         Phase::Running => "resume it first (`sandkeeper resume`)",
         Phase::Pending | Phase::Allocated => "wait until it runs (`sandkeeper wait`)",
         Phase::Stopping | Phase::Stopped => "start it first (`sandkeeper start`)",
-        _ => "`sandkeeper explain` shows why; `sandkeeper reset` restarts it without its files",
+        Phase::Failed if sandbox.spec.template.volumes.is_some() => {
+            "`sandkeeper explain` shows why; `sandkeeper start` restarts it with the files on its volumes"
+        }
+        Phase::Failed => "`sandkeeper explain` shows why; `sandkeeper reset` restarts it without its files",
+        Phase::Terminating | Phase::Lost => "`sandkeeper explain` shows why",
     };
     let text = format!(
         "sandbox {} is {name}, but this call requires a RUNNING sandbox: {advice}",

@@ -106,8 +106,13 @@ impl Draft {
     pub(super) fn require_free(&self, volume: &Volume) -> Result<(), Rejection> {
         let Some(holder) = self.holder_of(volume) else { return Ok(()) };
         let name = &holder.spec.name.name;
+        let mut kinds = holder.spec.template.mounts().iter().map(|mount| mount.kind);
+        let has_own = kinds.any(|kind| matches!(kind, VolumeKind::Home | VolumeKind::Disk));
         let advice = match (holder.status.phase, volume.name.kind) {
             (Phase::Terminating, _) => format!("wait until {name} is gone"),
+            (_, VolumeKind::Named) if has_own => {
+                format!("terminate {name} first, which deletes its home and disk")
+            }
             (_, VolumeKind::Named) => format!("terminate {name} first"),
             _ => format!("it is deleted when {name} is terminated"),
         };

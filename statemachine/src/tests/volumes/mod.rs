@@ -4,6 +4,7 @@ mod bounds;
 mod commands;
 mod drains;
 mod golden;
+mod hints;
 mod life_cycle;
 mod machines;
 mod memory_snapshots;
