@@ -94,8 +94,13 @@ async fn manual_write_fixture() {
     let restored = save_node(&mut cluster, output, "restored").await;
 
     assert_every_event_type(&[node, restored]);
+    pack(output, &archive).await;
+}
+
+/// Archives a directory without the names of its owners.
+pub async fn pack(dir: &Path, archive: &Path) {
     let anonymous = ["--owner=0", "--group=0", "--numeric-owner", "--sort=name", "--sparse"];
-    run("tar", &[&anonymous[..], &["-czf", text(&archive), "-C", text(output), "."]].concat()).await;
+    run("tar", &[&anonymous[..], &["-czf", text(archive), "-C", text(dir), "."]].concat()).await;
 }
 
 /// Starts at cluster version 2 with a short retention, so that the history has an upgrade and pruned requests.

@@ -1,6 +1,7 @@
 //! Compatibility with release 0.1.0: its stored data opens, its interfaces keep working, and its clusters upgrade.
+//! The volumes of commit 6800da9c, the first release that has them, open too.
 //!
-//! The files in `released/` were taken from the release. Never edit or regenerate them.
+//! The files in `released/` were taken from the releases. Never edit or regenerate them.
 
 #![allow(clippy::unwrap_used, reason = "a panic is how a test reports")]
 
@@ -15,4 +16,7 @@ mod release;
 mod retries;
 mod rolling_upgrade;
 mod stored_data;
+mod volume_data;
+mod volume_fixture;
+mod volume_fixture_writer;
 mod volumes;

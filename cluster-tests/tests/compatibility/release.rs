@@ -1,10 +1,10 @@
-//! The binary of release 0.1.0.
+//! The binaries of earlier releases.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::{env, fs};
 
-/// The newest cluster version that the release supports.
+/// The newest cluster version that release 0.1.0 supports.
 pub const CLUSTER_VERSION: u64 = 3;
 
 const COMMIT: &str = "9d66995";
@@ -12,13 +12,18 @@ const COMMIT: &str = "9d66995";
 /// Names an existing binary of the release, which is then not built.
 const BINARY: &str = "SANDKEEPER_TEST_RELEASED_BINARY";
 
-/// Returns the released binary. The first call builds it from git history, under `target/tmp/`.
+/// Returns the binary of release 0.1.0.
 pub fn binary() -> PathBuf {
-    env::var_os(BINARY).map_or_else(build, PathBuf::from)
+    binary_of(COMMIT)
 }
 
-fn build() -> PathBuf {
-    let cache = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("release-{COMMIT}"));
+/// Returns the binary of a commit. The first call builds it from git history, under `target/tmp/`.
+pub fn binary_of(commit: &str) -> PathBuf {
+    env::var_os(BINARY).map_or_else(|| build(commit), PathBuf::from)
+}
+
+fn build(commit: &str) -> PathBuf {
+    let cache = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("release-{commit}"));
     let binary = cache.join("sandkeeper");
     if binary.exists() {
         return binary;
@@ -26,7 +31,7 @@ fn build() -> PathBuf {
     let (source, archive) = (cache.join("source"), cache.join("source.tar"));
     fs::create_dir_all(&source).unwrap();
     let repository = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-    run(Command::new("git").current_dir(repository).args(["archive", COMMIT, "--output"]).arg(&archive));
+    run(Command::new("git").current_dir(repository).args(["archive", commit, "--output"]).arg(&archive));
     run(Command::new("tar").current_dir(&source).arg("-xf").arg(&archive));
     let mut cargo = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     cargo.current_dir(&source).env("CARGO_PROFILE_DEV_DEBUG", "0");
@@ -41,6 +46,6 @@ fn run(command: &mut Command) {
     let status = command.status();
     assert!(
         status.as_ref().is_ok_and(std::process::ExitStatus::success),
-        "cannot build commit {COMMIT}: {command:?}: {status:?}; fetch the full git history or set {BINARY}"
+        "cannot build the release: {command:?}: {status:?}; fetch the full git history or set {BINARY}"
     );
 }
