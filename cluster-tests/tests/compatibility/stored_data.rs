@@ -164,7 +164,7 @@ async fn assert_duplicates(cluster: &Cluster) {
 fn remove_loss(expected: &mut Value, actual: &Value) {
     for (expected, actual) in expected.as_array_mut().unwrap().iter_mut().zip(actual.as_array().unwrap()) {
         if actual["phase"] == "PHASE_LOST" || actual["status"] == "AGENT_STATUS_LOST" {
-            let changed = ["phase", "status", "reason", "revision", "lost_since"];
+            let changed = ["phase", "status", "reason", "revision", "lost_since", "recovery_paused"];
             expected.as_object_mut().unwrap().retain(|field, _| !changed.contains(&field.as_str()));
         }
     }
