@@ -62,8 +62,14 @@ impl DiskReserve {
     /// Takes back as much of the reserve as is free, or creates it on a new disk.
     pub fn restore(self) {
         reserve_files(&self.dir).for_each(|path| drop(File::create_new(path)));
-        if let Some((setting, value)) = self.blocks {
-            let _ = setting.write_at(&value, 0);
+    }
+}
+
+/// A start that fails must return the blocks too. The next attempt would otherwise take the lowered setting for the original.
+impl Drop for DiskReserve {
+    fn drop(&mut self) {
+        if let Some((setting, value)) = &self.blocks {
+            let _ = setting.write_at(value, 0);
         }
     }
 }

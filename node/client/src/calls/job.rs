@@ -13,7 +13,8 @@ impl Client {
         request: v1::SubmitJobRequest,
     ) -> Result<v1::SubmitJobResponse, ClientError> {
         self.check_spec(request.sandbox.as_ref()).await?;
-        change!(self, job, submit_job, Kind::SHORT, request)
+        // The request is large, and every caller's future would hold several copies of it.
+        Box::pin(async { change!(self, job, submit_job, Kind::SHORT, request) }).await
     }
 
     /// Returns a job. With `wait`, the call returns when the job has finished, or else shortly before the deadline.

@@ -65,7 +65,7 @@ impl StoreTasks {
         if store.is_marked(cluster.id, SEARCHED).await? {
             return Ok(());
         }
-        let is_newer = |target, time| is_newer(state, cluster.id, target, time.saturating_sub(backup.0));
+        let is_newer = |target, time: i64| is_newer(state, cluster.id, target, time.saturating_sub(backup.0));
         let found = store.newest_checkpoints(restored.from, is_newer).await?;
         let count = found.len();
         for (index, command) in

@@ -59,7 +59,6 @@ fn label_matches_its_golden_file() {
         used_bytes: 5 << 20,
         vm_written: true,
     };
-    std::fs::write("/tmp/label-v1", label.encode().unwrap()).unwrap();
     assert_eq!(label.encode().unwrap(), LABEL_V1);
     assert_eq!(Label::decode(LABEL_V1), Ok(label));
 }

@@ -35,55 +35,6 @@ fn version_11_is_read_and_written_as_ever() {
 }
 
 #[test]
-fn temporary_writer() {
-    let mut world = World { state: State::new(), ..World::new() };
-    let mut events = Vec::new();
-    let mut go = |world: &mut World, command| {
-        let (outcome, entry) = world.run(&Request { actor: Actor::Leader, id: None, command });
-        outcome.unwrap();
-        events.extend(entry.events.iter().cloned());
-    };
-    let w = &mut world;
-    go(w, Command::CreateCluster { cluster_id: Uuid::from_u128(0xc1), cluster_version: 11 });
-    go(w, Command::RegisterAgent(Box::new(volume_agent("a1", 4))));
-    go(w, about_volume(VolumeCommand::ConfigureStore { url: "file:///store".into() }));
-    go(w, make(with_home("dev")));
-    let s = w.sandbox("dev");
-    go(w, report(&s, &s.status.held[0], running()));
-    let v = w.volume("dev.home");
-    let pin = v.pin.clone().unwrap();
-    go(
-        w,
-        about_volume(VolumeCommand::ReportFault(CopyFault {
-            agent: pin.agent,
-            volume: v.id,
-            pin: pin.since,
-            attachment: pin.attachment,
-            kind: FaultKind::Failed,
-        })),
-    );
-    go(w, report(&s, &s.status.held[0], ReportedState::Absent));
-    let offer = offer_of(&w.volume("dev.home"), Some(checkpoint("c1", w.now)));
-    go(w, about_volume(VolumeCommand::Offer(offer)));
-    go(w, create_snapshot("snap", "dev.home", None));
-    go(w, about_volume(VolumeCommand::ReportDamage { checkpoint: "c1".into(), reason: "missing".into() }));
-    let repair = w.volume("dev.home").damage.unwrap().repair;
-    let replacement = Some(checkpoint("c2", w.now));
-    go(w, about_volume(VolumeCommand::FinishRepair { checkpoint: "c1".into(), repair, replacement }));
-    go(w, about_volume(VolumeCommand::Revert { name: volume_name("dev.home"), snapshot: label("snap") }));
-    go(w, about_volume(VolumeCommand::ReportDamage { checkpoint: "c2".into(), reason: "truncated".into() }));
-    go(w, Command::RestoreCluster { cluster_id: Uuid::from_u128(0xc2) });
-    let data = checkpoint("c3", w.now);
-    go(w, about_volume(VolumeCommand::SalvageCheckpoint { volume: v.id, name: v.name, checkpoint: data }));
-    let entry = Entry::new(0, TERM, START, events);
-    let mut state = State::new();
-    state.apply(&entry, TERM);
-    let lines: Vec<_> =
-        [hex(entry.encoded())].into_iter().chain(state.snapshot_chunks().map(|chunk| hex(&chunk))).collect();
-    std::fs::write("/tmp/version-11.hex", lines.join("\n") + "\n").unwrap();
-}
-
-#[test]
 fn version_10_is_read_and_written_as_ever() {
     let world = World { state: replay(VERSION_10).1, ..World::new() };
     let phases = ["box", "cold", "team/claimed"].map(|text| world.sandbox(text).status.suspension);

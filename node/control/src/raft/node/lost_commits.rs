@@ -2,7 +2,8 @@
 //!
 //! That happens only if a majority has lost acknowledged entries, as when data directories are restored from disk snapshots.
 //! openraft does not compare entries below the commit index, so this node would acknowledge entries that it does not have, and
-//! later count as diverged. It may hold the only copy of the lost changes.
+//! later count as diverged. Either side may hold the only copy of its changes. The check cannot see a history that reuses
+//! this node's term, or that arrives as a snapshot.
 
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::AppendEntriesRequest;
@@ -22,14 +23,14 @@ impl RaftNode {
         }
         // A deposed leader may have other entries. Raft rejects it by its term.
         let term = raft.with_raft_state(|state| state.vote_ref().leader_id.term).await;
-        if term.is_ok_and(|term| append.vote.leader_id.term < term) {
+        let Ok(term) = term else { return false };
+        if append.vote.leader_id.term < term {
             return true;
         }
         self.local().fatal.report(format!(
-            "the leader lacks log entries up to index {} that this node has committed, so a majority of the control nodes \
-             has lost data, probably by starting from older copies of their data directories; keep this node's data \
-             directory, which may have the only copy of those changes, and see \"Older data directories\" in \
-             docs/guarantees.md",
+            "the leader lacks log entries up to index {} that this node has committed, so the cluster has two histories, \
+             probably because a majority of the control nodes started from older copies of their data directories; stop \
+             all nodes, keep every data directory, and see \"Older data directories\" in docs/guarantees.md",
             committed.index
         ));
         false

@@ -84,13 +84,19 @@ async fn a_node_stops_if_the_majority_has_lost_what_it_has_committed() {
     write(&nodes, 20).await;
     let written = write(&nodes, 1).await;
     all_equal(&nodes, written).await;
+    let lost_term = nodes[2].node.status().term;
     for node in nodes.drain(..) {
         node.crash().await;
     }
 
-    for (saved, site) in saved.iter().zip(&sites) {
-        copy(saved.path(), site.data_dir());
-        nodes.push(site.start().await);
+    saved.iter().zip(&sites).for_each(|(saved, site)| copy(saved.path(), site.data_dir()));
+    // The majority must not reuse the term of the lost entries, or their ids would be the same.
+    while nodes.first().is_none_or(|first| first.node.status().term <= lost_term) {
+        for node in nodes.drain(..) {
+            node.crash().await;
+        }
+        nodes.extend([sites[0].start().await, sites[1].start().await]);
+        leader(&nodes).await;
     }
     write(&nodes, 30).await;
     let survivor = sites[2].start().await;

@@ -19,6 +19,7 @@ use super::layout::{Layout, NodeLayout};
 use super::processes::{self, Process};
 use super::ready::{self, Expected, NodeProbe};
 use super::{gateway, volumes, warm_pools};
+use crate::cmd::transfers;
 use crate::error::CliError;
 use crate::human;
 use crate::output::{self, note};
@@ -363,6 +364,9 @@ impl Cluster {
         loop {
             let mut left = self.sandboxes(&client).await?;
             left.retain(|one| one.phase() != v1::Phase::Stopped && one.suspension() != v1::Suspension::Saved);
+            if !self.layout.is_temporary() {
+                left = without_waiting_resumes(&client, left).await?;
+            }
             // A stopped agent cannot confirm that its sandboxes are gone; `stop_leftovers` handles those.
             let is_awaited =
                 |one: &v1::Sandbox| one.agent_id.is_empty() || self.launcher.pid(&one.agent_id).is_some();
@@ -443,4 +447,26 @@ impl Cluster {
 /// The name by which the user ran this program, for suggested commands.
 fn program_name() -> String {
     std::env::args().next().unwrap_or_else(|| "sandkeeper".to_owned())
+}
+
+/// Leaves out the virtual machines whose resume waits for capacity. A stop would discard their saved memory.
+async fn without_waiting_resumes(
+    client: &Client,
+    sandboxes: Vec<v1::Sandbox>,
+) -> Result<Vec<v1::Sandbox>, ClientError> {
+    let mut rest = Vec::new();
+    for sandbox in sandboxes {
+        let machine = transfers::refs(&sandbox, |kind| {
+            kind == v1::VolumeKind::Machine && sandbox.phase() == v1::Phase::Pending
+        });
+        // A detached machine volume without saved memory has neither a checkpoint nor a pin.
+        if !transfers::read(client, &machine)
+            .await?
+            .iter()
+            .any(|volume| volume.pinned || volume.last_checkpoint.is_some())
+        {
+            rest.push(sandbox);
+        }
+    }
+    Ok(rest)
 }

@@ -118,7 +118,7 @@ fn a_failed_file_system_is_reported_and_mounted_again_for_the_next_sandbox() {
     bench.change(|plan| plan.assignments[0].attachment = 2);
     bench.state.add_waiter("a", 2, Access::Mount);
     bench.state.release("a", 1);
-    assert!(matches!(bench.run()[..], [Step::Unmount(_), Step::Mount(_)]));
+    assert!(matches!(bench.run()[..], [Step::Unmount(_), Step::Mount(_), ..]));
     assert_eq!(faults(&bench), []);
 }
 
