@@ -122,6 +122,34 @@ async fn a_follower_with_an_older_data_directory_is_reported_and_gets_its_entrie
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_node_stops_if_a_majority_has_lost_entries_that_it_has_committed() {
+    let mut cluster = Cluster::start_with(ClusterOptions { agents: 0, ..ClusterOptions::default() }).await;
+    let survivor = cluster.wait_leader().await;
+    let others = [1, 2].map(|offset| (survivor + offset) % 3);
+    let older = |cluster: &Cluster, index: usize| cluster.folder().join(format!("older-{index}"));
+    for index in others {
+        cluster.stop_node(index);
+        copy(&cluster.nodes[index].data_dir, &older(&cluster, index));
+        cluster.start_node(index);
+        cluster.wait_identical().await;
+    }
+    // Each entry stores the commit index of the previous one.
+    for sandboxes in 1..5 {
+        cluster.cli(&format!("quota set -n team --sandboxes {sandboxes}")).await;
+    }
+    (0..3).for_each(|index| cluster.kill_node(index));
+
+    for index in others {
+        replace(&cluster.nodes[index].data_dir, &older(&cluster, index));
+        cluster.start_node(index);
+    }
+    cluster.wait_leader_among(&others).await;
+    cluster.start_node(survivor);
+    let (code, log) = cluster.wait_ended(survivor).await;
+    assert!(code == Some(1) && log.contains("the leader lacks log entries"), "{log}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_agent_with_an_older_ledger_is_rejected_once_and_reuses_no_incarnation() {
     let mut cluster = Cluster::start_with(ClusterOptions { agents: 1, ..ClusterOptions::default() }).await;
     let (data_dir, older) = (cluster.agents[0].data_dir.clone(), cluster.folder().join("older"));

@@ -10,7 +10,7 @@ use tokio::net::TcpListener;
 use tokio::time::timeout;
 use tonic::Code;
 
-use super::rig::{Site, all_equal, cluster, leader, soon, write};
+use super::rig::{Site, all_equal, cluster, leader, write};
 use crate::raft::codec;
 use crate::raft_types::{TypeConfig, Vote};
 
