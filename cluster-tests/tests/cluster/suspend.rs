@@ -128,7 +128,7 @@ async fn only_a_sandbox_that_nobody_is_connected_to_is_suspended_or_stopped() {
 async fn an_idle_report_from_before_a_resume_does_not_shorten_the_timeout() {
     let options = ClusterOptions { nodes: 1, agents: 1, proxies: true, ..ClusterOptions::default() };
     let cluster = Cluster::start_with(options).await;
-    cluster.client().create(sleeper("web", 2, v1::IdleAction::Suspend)).await.unwrap();
+    cluster.client().create(sleeper("web", 1, v1::IdleAction::Suspend)).await.unwrap();
     let types =
         [v1::EventType::SandboxRunning, v1::EventType::SandboxSuspended, v1::EventType::SandboxResumed];
     let filter = v1::EventFilter { types: types.map(Into::into).into(), ..Default::default() };
@@ -136,12 +136,12 @@ async fn an_idle_report_from_before_a_resume_does_not_shorten_the_timeout() {
     let mut next_time = async || timeout(LONG, events.next()).await.unwrap().unwrap().unwrap().time;
     let _running = next_time().await;
 
-    // The agent never learns of the suspend, so its last report keeps saying that the sandbox is idle.
+    // The agent does not learn of the suspend, so its last report keeps saying that the sandbox is idle.
     cluster.cut(0, Cut::ToAgent);
     let _suspended = next_time().await;
     cluster.cli("resume web").await;
-    let (resumed, suspended) = (next_time().await, next_time().await);
-    assert!(suspended - resumed >= 2_000_000_000, "suspended again after {} ns", suspended - resumed);
     cluster.cut(0, Cut::Nothing);
+    let (resumed, suspended) = (next_time().await, next_time().await);
+    assert!(suspended - resumed >= 1_000_000_000, "suspended again after {} ns", suspended - resumed);
     cluster.terminate_all().await;
 }
