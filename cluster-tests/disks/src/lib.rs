@@ -48,9 +48,19 @@ pub struct LoopDisk {
 impl LoopDisk {
     /// Makes one of so many bytes, and mounts it.
     pub fn new(kind: FileSystem, bytes: u64) -> Self {
+        Self::create(kind, bytes, None)
+    }
+
+    /// Like [`LoopDisk::new`], but creates the directory `mount` and mounts the file system there.
+    pub fn mounted_at(kind: FileSystem, bytes: u64, mount: &Path) -> Self {
+        Self::create(kind, bytes, Some(mount))
+    }
+
+    fn create(kind: FileSystem, bytes: u64, mount: Option<&Path>) -> Self {
         let folder =
             tempfile::Builder::new().prefix("sandkeeper-disk-").tempdir().expect("a temporary folder");
-        let (image, mount) = (folder.path().join("image"), folder.path().join("mount"));
+        let image = folder.path().join("image");
+        let mount = mount.map_or_else(|| folder.path().join("mount"), Path::to_owned);
         fs::create_dir(&mount).expect("a temporary folder is writable");
         let file = File::create(&image).expect("a temporary folder is writable");
         file.set_len(bytes).expect("files may have holes");
@@ -157,11 +167,15 @@ impl LoopDisk {
             }
             piece = (piece / 2).min(left);
         }
+        let start = Instant::now();
         while self.free() > leave || leave == 0 {
             // The last block goes in in part.
             if file.write_all(&BLOCK).and_then(|()| file.sync_data()).is_err() {
-                assert!(self.free() < BLOCK.len() as u64 * 2, "it is full: {} bytes are free", self.free());
-                return;
+                // Another process may have freed space since the write.
+                if self.free() < BLOCK.len() as u64 * 2 {
+                    return;
+                }
+                assert!(start.elapsed() < LONG, "writes fail although {} bytes are free", self.free());
             }
         }
     }
@@ -182,7 +196,7 @@ impl Drop for LoopDisk {
     fn drop(&mut self) {
         thaw(&self.mount);
         // Lazily: after a failure something may still hold files in it. If it is not mounted, that is as well.
-        let _ = Command::new("umount").arg("-l").arg(&self.mount).status();
+        let _ = Command::new("umount").arg("-l").arg(&self.mount).output();
     }
 }
 
