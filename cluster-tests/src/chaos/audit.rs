@@ -5,19 +5,18 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::ensure;
-use sandkeeper_client::{Client, v1};
+use sandkeeper_client::Client;
 use sandkeeper_store::{CheckpointRef, Progress, Store, StoreUrl};
 use tokio::sync::Mutex;
 use tokio::task::block_in_place;
 use tokio::time::sleep;
 
 use super::invariants::checkpoints::{self, Loss};
-use super::invariants::one_writer;
-use super::invariants::volume_data::Evidence;
+use super::invariants::{newest_checkpoint, one_writer, store_damage, volume_data};
 use super::oracle::Oracle;
 use super::report::Activity;
 use super::violation::{Breach, Invariant};
+use super::volumes::evidence::Evidence;
 use super::volumes::model::Counts;
 use super::volumes::settings::RETENTION;
 use super::volumes::write_log::{Position, Runs};
@@ -30,8 +29,6 @@ const VERIFY_EVERY: Duration = Duration::from_secs(4);
 /// How long a round waits for a linearizable read and the history up to it. The last round has no successor.
 const DEADLINE: Duration = Duration::from_secs(1);
 const LAST_DEADLINE: Duration = Duration::from_secs(30);
-/// The time between two looks at the history.
-const POLL: Duration = Duration::from_millis(10);
 
 /// A checkpoint that the store may still have to keep.
 struct Watched {
@@ -61,9 +58,11 @@ pub struct Audit {
     sampled_at: Duration,
     /// The last record of each restored checkpoint.
     contents: HashMap<String, Position>,
+    /// The error of each checkpoint that needs an object that a fault has damaged.
+    damaged: HashMap<String, String>,
     runs: Runs,
     /// The checks that were reported, and whether they passed.
-    reported: HashMap<String, bool>,
+    reported: HashMap<(Invariant, String), bool>,
     objects: BTreeSet<PathBuf>,
     activity: Activity,
 }
@@ -90,6 +89,7 @@ impl Audit {
             known: 0,
             sampled_at: Duration::ZERO,
             contents: HashMap::new(),
+            damaged: HashMap::new(),
             runs: Runs::default(),
             reported: HashMap::new(),
             objects: BTreeSet::new(),
@@ -108,9 +108,18 @@ impl Audit {
     /// What the volumes have done so far.
     pub fn activity(&self) -> Activity {
         let counts = self.oracle.with_fold(|fold| fold.volumes().counts);
+        let repairs = self.oracle.with_fold(|fold| fold.volumes().damage.repairs.len() as u64);
         let records = self.runs.by_name.values().map(|run| run.wrote.len() as u64).sum();
         let Counts { moves, clones, broken_pins } = counts;
-        Activity { records, checkpoints: self.known as u64, moves, clones, broken_pins, ..self.activity }
+        Activity {
+            records,
+            checkpoints: self.known as u64,
+            moves,
+            clones,
+            broken_pins,
+            repairs,
+            ..self.activity
+        }
     }
 
     /// Checks what is new or due. The `last` round runs when nothing changes any more, and checks everything.
@@ -139,9 +148,7 @@ impl Audit {
     fn watch_new(&mut self) {
         self.oracle.with_fold(|fold| {
             for (index, recorded) in fold.volumes().checkpoints.iter().enumerate().skip(self.known) {
-                let reference =
-                    CheckpointRef { name: recorded.name.clone(), digest: recorded.digest.clone() };
-                let referenced_at = self.sampled_at;
+                let (reference, referenced_at) = (recorded.reference(), self.sampled_at);
                 self.watched.push(Watched { index, reference, referenced_at, read_at: None, loss: None });
                 self.known = index + 1;
             }
@@ -189,12 +196,7 @@ impl Audit {
     /// watching the checkpoints whose retention is over.
     async fn judge_losses(&mut self, deadline: Duration) -> anyhow::Result<()> {
         let began = self.oracle.now();
-        let read = v1::ReadOptions { consistency: v1::Consistency::Linearizable.into(), min_revision: 0 };
-        let revision = self.client.with_deadline(deadline).capacity(read).await?.revision;
-        while self.oracle.head() < revision {
-            ensure!(self.oracle.now() < began + deadline, "the history does not reach revision {revision}");
-            sleep(POLL).await;
-        }
+        let revision = self.oracle.catch_up(&self.client, deadline).await?;
         // A checkpoint that is not watched after this is newer than the read.
         self.watch_new();
         self.sampled_at = began;
@@ -208,6 +210,10 @@ impl Audit {
                 return checkpoint.read_at.is_none() || began < checkpoint.referenced_at + RETENTION;
             };
             let name = &checkpoint.reference.name;
+            if self.oracle.notes().damage_in(&loss.error).is_some() {
+                self.damaged.insert(name.clone(), loss.error.clone());
+                return false;
+            }
             let kept = checkpoints::kept(name, loss, checkpoint.referenced_at, RETENTION, shifted_until);
             self.oracle.checked(Invariant::VolumeData, kept);
             false
@@ -226,18 +232,24 @@ impl Audit {
     fn judge_data(&mut self, last: bool) {
         self.runs.refresh(&self.write_logs);
         let (model, revision) = self.oracle.with_fold(|fold| (fold.volumes().clone(), fold.head()));
-        let promises = self.oracle.notes().promises.clone();
-        let evidence = Evidence { model: &model, runs: &self.runs, contents: &self.contents };
-        let promises = promises.iter().filter(|promise| promise.revision <= revision);
-        let mut data = evidence.histories();
-        data.extend(promises.filter_map(|promise| evidence.promise(promise)));
+        // A fault is noted before it can have an effect, so the notes are read last.
+        let notes = self.oracle.notes().clone();
+        let evidence = Evidence { model: &model, runs: &self.runs, contents: &self.contents, notes: &notes };
+        let promises = notes.promises.iter().filter(|promise| promise.revision <= revision);
+        let mut data = volume_data::histories(&evidence);
+        data.extend(promises.filter_map(|promise| volume_data::promise(&evidence, promise)));
         let mut writers = one_writer::overlapping(&model, &self.runs);
         if last {
             writers.extend(one_writer::unattached(&model, &self.runs));
         }
-        for (invariant, checks) in [(Invariant::VolumeData, data), (Invariant::OneWriter, writers)] {
+        for (invariant, checks) in [
+            (Invariant::VolumeData, data),
+            (Invariant::OneWriter, writers),
+            (Invariant::NewestCheckpoint, newest_checkpoint::histories(&evidence)),
+            (Invariant::StoreDamage, store_damage::histories(&evidence, &self.damaged)),
+        ] {
             for (subject, result) in checks {
-                if self.reported.insert(subject, result.is_ok()) != Some(result.is_ok()) {
+                if self.reported.insert((invariant, subject), result.is_ok()) != Some(result.is_ok()) {
                     self.oracle.checked(invariant, result);
                 }
             }

@@ -126,6 +126,14 @@ impl Fold {
         self.sandboxes.values().filter_map(|versions| versions.last()?.as_ref())
     }
 
+    /// The running sandboxes that have volumes, by id.
+    pub fn running_writers(&self) -> Vec<v1::Sandbox> {
+        let running = self.live().map(|record| &record.seen).filter(|seen| seen.phase() == Phase::Running);
+        let mut writers: Vec<_> = running.filter(|seen| !seen.volumes.is_empty()).cloned().collect();
+        writers.sort_by(|a, b| a.sandbox_id.cmp(&b.sandbox_id));
+        writers
+    }
+
     /// What an agent had given away at a revision.
     pub fn load(&self, agent: &str, revision: u64) -> At<Load> {
         match self.agents.get(agent).map(|versions| versions.at(revision)) {

@@ -15,6 +15,7 @@ pub mod record;
 pub mod report;
 pub mod rig;
 pub mod schedule;
+pub mod store_checks;
 pub mod timeline;
 pub mod versions;
 pub mod violation;
@@ -83,8 +84,13 @@ pub async fn run(options: &Options) -> anyhow::Result<Report> {
     let mut environment = Environment::detect();
     environment.root &= !options.without_root;
     let (kinds, skipped) = choose(&options.faults, &environment)?;
-    let rig_options =
-        RigOptions { nodes: options.nodes, seed: options.seed, environment, secure: options.secure };
+    let rig_options = RigOptions {
+        nodes: options.nodes,
+        seed: options.seed,
+        environment,
+        secure: options.secure,
+        within: options.within,
+    };
     let oracle = |folder: &Path| Ok(Oracle::new(Timeline::new(folder)?));
     let mut rig = Rig::start(&rig_options, oracle).await?;
     let (apis, agent_apis) = rig.apis_of_workload().await;
@@ -115,7 +121,6 @@ pub async fn run(options: &Options) -> anyhow::Result<Report> {
         lives: Lives::default(),
         looked: Instant::now(),
         steps: 0,
-        within: options.within,
         calm: Calm::default(),
     };
     let result = campaign.go(&mut rig, options).await;
@@ -167,7 +172,6 @@ struct Campaign {
     lives: Lives,
     looked: Instant,
     steps: u64,
-    within: Duration,
     calm: Calm,
 }
 
@@ -196,9 +200,10 @@ impl Campaign {
         self.progress.now("final checks");
         self.workload.finish(&rig.oracle).await;
         rig.sweep();
-        self.calm = all_is_well(rig, self.within).await;
+        self.calm = all_is_well(rig, rig.within).await;
         self.lives.look(&rig.oracle, &rig.liveness_logs());
         if let Some(audit) = &self.audit {
+            store_checks::damage_is_handled(rig, &[]).await?;
             audit.lock().await.round(true).await;
         }
         rig.oracle.close();
@@ -217,6 +222,7 @@ impl Campaign {
         let mut name = "nothing";
         if let Some(mut drawn) = self.schedule.next_of_nodes() {
             name = drawn.name;
+            rig.has_agent_fault = self.agents.is_some();
             self.inject(rig, &mut drawn).await;
             sleep(drawn.lasts).await;
             self.heal(rig, drawn).await?;
@@ -232,7 +238,7 @@ impl Campaign {
             }
         }
         rig.sweep();
-        checks::progress(rig, name, self.steps, self.within).await;
+        checks::progress(rig, name, self.steps, rig.within).await;
         if self.looked.elapsed() > LIVES {
             self.lives.look(&rig.oracle, &rig.liveness_logs());
             self.looked = Instant::now();
@@ -266,6 +272,10 @@ impl Campaign {
         rig.oracle.write_timeline().context("cannot write the timeline")?;
         let folder = rig.cluster.folder().to_owned();
         let Some(keep) = &options.keep else {
+            // The agents' disks go with the campaign.
+            for (agent, disk) in rig.cluster.agents.iter().zip(&rig.agent_disks) {
+                copy(&agent.data_dir, &disk.path().with_extension("data"))?;
+            }
             rig.cluster.keep();
             return Ok(folder);
         };

@@ -4,9 +4,11 @@ use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use anyhow::ensure;
 use parking_lot::{Mutex, MutexGuard};
-use sandkeeper_client::v1;
+use sandkeeper_client::{Client, v1};
 use tokio::sync::watch;
+use tokio::time::sleep;
 
 use super::fold::Fold;
 use super::invariants::capacity::Totals;
@@ -26,6 +28,8 @@ use crate::liveness_log;
 const SETTLES: Duration = Duration::from_secs(1);
 /// More violations than this say nothing new.
 const ENOUGH: usize = 100;
+/// The time between two looks at the history.
+const POLL: Duration = Duration::from_millis(10);
 
 /// What became of the operations.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -132,6 +136,21 @@ impl Oracle {
     /// The end of the history, as far as it is known.
     pub fn head(&self) -> u64 {
         self.inner().fold.head()
+    }
+
+    /// Makes a linearizable read, waits until the history reaches its revision, and returns that revision.
+    ///
+    /// # Errors
+    /// If that takes longer than `deadline`.
+    pub async fn catch_up(&self, client: &Client, deadline: Duration) -> anyhow::Result<u64> {
+        let until = self.now() + deadline;
+        let read = v1::ReadOptions { consistency: v1::Consistency::Linearizable.into(), min_revision: 0 };
+        let revision = client.with_deadline(deadline).capacity(read).await?.revision;
+        while self.head() < revision {
+            ensure!(self.now() < until, "the history does not reach revision {revision}");
+            sleep(POLL).await;
+        }
+        Ok(revision)
     }
 
     /// Becomes true of a number above 0 when something is violated.

@@ -55,7 +55,7 @@ pub struct Report {
 /// How an invariant has fared.
 #[derive(Clone, Debug, Serialize)]
 pub struct Checks {
-    /// `I1` to `I14`, and what it says.
+    /// `I1` to `I16`, and what it says.
     pub invariant: String,
     /// How often it was checked.
     pub checks: u64,
@@ -85,6 +85,8 @@ pub struct Activity {
     pub clones: u64,
     /// Pins that were broken.
     pub broken_pins: u64,
+    /// Volumes and snapshots whose damage in the store was repaired.
+    pub repairs: u64,
     /// Checkpoints that the campaign restored and checked.
     pub restores: u64,
     /// Objects that garbage collection deleted.
@@ -92,7 +94,7 @@ pub struct Activity {
 }
 
 impl Activity {
-    fn counts(&self) -> [(&'static str, u64); 7] {
+    fn counts(&self) -> [(&'static str, u64); 8] {
         [
             ("records", self.records),
             ("checkpoints", self.checkpoints),
@@ -101,6 +103,7 @@ impl Activity {
             ("collected objects", self.collected_objects),
             ("clones", self.clones),
             ("broken pins", self.broken_pins),
+            ("repairs", self.repairs),
         ]
     }
 
@@ -181,7 +184,9 @@ impl Report {
             parts.push(format!("SKIPPED: {skipped} (not root, or a tool is missing)"));
         }
         if self.volumes.is_none() {
-            parts.push("SKIPPED: volumes, drains and the invariants I10 to I13 (not root)".to_owned());
+            parts.push(
+                "SKIPPED: volumes, drains and the invariants I10 to I13, I15 and I16 (not root)".to_owned(),
+            );
         }
         for what in self.idle() {
             parts.push(format!("VOLUMES WERE IDLE: no {what}"));

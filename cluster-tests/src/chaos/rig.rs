@@ -9,7 +9,7 @@ use anyhow::Context;
 use nix::sys::signal::Signal;
 use nix::unistd::geteuid;
 use rand::rngs::StdRng;
-use rand::seq::SliceRandom;
+use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{RngExt, SeedableRng};
 use sandkeeper_client::{Client, v1};
 use tempfile::TempDir;
@@ -17,9 +17,10 @@ use test_disks::{FileSystem, LoopDisk};
 use tokio::task::block_in_place;
 use tokio::time::{Instant, sleep};
 
+use super::fold::Fold;
 use super::oracle::Oracle;
 use super::violation::{Breach, Invariant};
-use super::volumes::settings::{CHECKPOINT_INTERVAL, GC_INTERVAL, RETENTION};
+use super::volumes::settings::{CHECKPOINT_INTERVAL, GC_INTERVAL, RETENTION, SCRUB_PERIOD};
 use super::workload::{LIAR, QUIET, REAL, ROOMY, TIGHT};
 use crate::cluster::log_of_agent;
 use crate::{AgentOptions, Api, Cluster, ClusterOptions, Links, Process, Security, VolumeOptions, faketime};
@@ -28,6 +29,10 @@ use crate::{AgentOptions, Api, Cluster, ClusterOptions, Links, Process, Security
 pub const REAL_AGENTS: usize = 3;
 /// Of a node's disk. It is a file with holes.
 const DISK_BYTES: u64 = 2 << 30;
+/// The size of a process agent's disk, which is a sparse file too.
+const AGENT_DISK_BYTES: u64 = 1 << 30;
+/// How long [`Rig::catch_up`] waits.
+const CATCH_UP: Duration = Duration::from_secs(30);
 /// Between two looks.
 const LOOK: Duration = Duration::from_millis(30);
 /// For a question to one node.
@@ -55,6 +60,8 @@ pub struct Rig {
     pub cluster: Cluster,
     /// Each node's own, if this is root.
     pub disks: Vec<LoopDisk>,
+    /// The disk of each process agent, if this is root. It holds the agent's data directory.
+    pub agent_disks: Vec<LoopDisk>,
     _data_dirs: Option<TempDir>,
     /// All choices of faults.
     pub rng: StdRng,
@@ -66,6 +73,10 @@ pub struct Rig {
     pub nodes: usize,
     /// From the kill of a leader to the next acknowledged create, milliseconds.
     pub failovers: Vec<f64>,
+    /// The time limit for recovery after a fault.
+    pub within: Duration,
+    /// Whether an agent fault is active.
+    pub has_agent_fault: bool,
     secure: bool,
 }
 
@@ -80,6 +91,8 @@ pub struct RigOptions {
     pub environment: Environment,
     /// Whether the cluster is secured.
     pub secure: bool,
+    /// The time limit for recovery after a fault.
+    pub within: Duration,
 }
 
 impl Rig {
@@ -105,7 +118,7 @@ impl Rig {
             }
             data_dirs = Some(folder);
         }
-        let cluster = Cluster::start_with(ClusterOptions {
+        let mut cluster = Cluster::prepare(ClusterOptions {
             nodes: options.nodes,
             agents: 0,
             election_ms: None,
@@ -124,18 +137,31 @@ impl Rig {
             ..ClusterOptions::default()
         })
         .await;
+        let mut agent_disks = Vec::new();
+        if options.environment.root {
+            cluster.server_flags().push(format!("--volume-scrub-period={}ms", SCRUB_PERIOD.as_millis()));
+            for agent in &mut cluster.agents[..REAL_AGENTS] {
+                let mount = || LoopDisk::mounted_at(FileSystem::Ext4, AGENT_DISK_BYTES, &agent.data_dir);
+                agent_disks.push(block_in_place(mount));
+                agent.data_dir.push("data");
+            }
+        }
+        cluster.start_all().await;
         std::fs::create_dir(cluster.folder().join("liveness-logs"))?;
         std::fs::create_dir(cluster.folder().join("write-logs"))?;
         let oracle = Arc::new(oracle(cluster.folder())?);
         Ok(Self {
             cluster,
             disks,
+            agent_disks,
             _data_dirs: data_dirs,
             rng,
             oracle,
             environment: options.environment.clone(),
             nodes: options.nodes,
             failovers: Vec::new(),
+            within: options.within,
+            has_agent_fault: false,
             secure: options.secure,
         })
     }
@@ -197,6 +223,23 @@ impl Rig {
         } else {
             self.rng.random_range(0..self.vulnerable_agents())
         }
+    }
+
+    /// A random process agent. If any of them runs a sandbox with a volume, it is one of those.
+    pub fn some_agent_with_volumes(&mut self) -> usize {
+        let writers = self.oracle.with_fold(Fold::running_writers);
+        let busy = writers
+            .choose(&mut self.rng)
+            .and_then(|writer| self.cluster.agents.iter().position(|agent| agent.name == writer.agent_id));
+        busy.unwrap_or_else(|| self.rng.random_range(0..REAL_AGENTS))
+    }
+
+    /// Waits until the oracle has every event that was committed before this call, and returns the last revision.
+    ///
+    /// # Errors
+    /// If the cluster does not respond, or the oracle does not receive its history.
+    pub async fn catch_up(&self) -> anyhow::Result<u64> {
+        self.oracle.catch_up(&self.ask_all(CATCH_UP), CATCH_UP).await
     }
 
     /// So many agents, the first ones, may be hurt. The last is left alone: with it, it is seen whether the nodes work.
@@ -331,13 +374,7 @@ impl Rig {
     /// # Errors
     /// If it can't be emptied.
     pub fn wipe(&self, node: usize) -> anyhow::Result<()> {
-        let folder = &self.cluster.nodes[node].data_dir;
-        for entry in std::fs::read_dir(folder).with_context(|| folder.display().to_string())? {
-            let path = entry?.path();
-            if path.is_dir() { std::fs::remove_dir_all(&path) } else { std::fs::remove_file(&path) }
-                .with_context(|| path.display().to_string())?;
-        }
-        Ok(())
+        empty_directory(&self.cluster.nodes[node].data_dir)
     }
 
     /// All members of the cluster, as its leader says.
@@ -348,6 +385,19 @@ impl Rig {
         let client = self.ask_all(Duration::from_secs(3));
         Ok(client.list_members(v1::ReadOptions::default()).await?.members)
     }
+}
+
+/// Removes everything in a directory.
+///
+/// # Errors
+/// If something cannot be removed.
+pub fn empty_directory(folder: &Path) -> anyhow::Result<()> {
+    for entry in std::fs::read_dir(folder).with_context(|| folder.display().to_string())? {
+        let path = entry?.path();
+        if path.is_dir() { std::fs::remove_dir_all(&path) } else { std::fs::remove_file(&path) }
+            .with_context(|| path.display().to_string())?;
+    }
+    Ok(())
 }
 
 /// Few entries and small snapshots, so that purges and compactions come often; how few depends on the seed. The timers of

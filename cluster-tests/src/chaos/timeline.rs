@@ -122,6 +122,9 @@ fn describe(event: &v1::Event) -> String {
     if let Some(checkpoint) = of_volume.or_else(|| event.volume_snapshot.as_ref()?.checkpoint.as_ref()) {
         let _ = write!(text, " checkpoint {}", checkpoint.name);
     }
+    if let Some(snapshot) = event.volume_snapshot.as_ref().filter(|snapshot| !snapshot.damage.is_empty()) {
+        let _ = write!(text, " damage {:?}", snapshot.damage);
+    }
     for (what, value) in [("agent", agent_id), ("request", request_id), ("by", &event.actor)] {
         if !value.is_empty() {
             let _ = write!(text, " {what} {value}");

@@ -8,7 +8,7 @@ use sandkeeper_client::v1;
 use serde::{Deserialize, Serialize};
 
 /// What has to hold, whatever happens.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Invariant {
     /// I1: no acknowledged event is lost, and the history is the same on every replica.
     Durable,
@@ -38,11 +38,15 @@ pub enum Invariant {
     Leftovers,
     /// I14: a warm instance has at most one owner, and never returns to the pool.
     OneOwner,
+    /// I15: a volume's files are those of its newest checkpoint, or newer.
+    NewestCheckpoint,
+    /// I16: damage in the store is reported, is repaired while an agent has the data, and spreads to no new checkpoint.
+    StoreDamage,
 }
 
 impl Invariant {
     /// All of them.
-    pub const ALL: [Self; 14] = [
+    pub const ALL: [Self; 16] = [
         Self::Durable,
         Self::SingleLife,
         Self::Capacity,
@@ -57,14 +61,24 @@ impl Invariant {
         Self::Images,
         Self::Leftovers,
         Self::OneOwner,
+        Self::NewestCheckpoint,
+        Self::StoreDamage,
     ];
 
     /// Whether only a campaign with volumes checks it.
     pub fn needs_volumes(self) -> bool {
-        matches!(self, Self::OneWriter | Self::VolumeData | Self::Images | Self::Leftovers)
+        matches!(
+            self,
+            Self::OneWriter
+                | Self::VolumeData
+                | Self::Images
+                | Self::Leftovers
+                | Self::NewestCheckpoint
+                | Self::StoreDamage
+        )
     }
 
-    /// I1 to I14.
+    /// I1 to I16.
     pub fn number(self) -> &'static str {
         self.title().split_once(' ').map_or("", |(number, _)| number)
     }
@@ -86,6 +100,8 @@ impl Invariant {
             Self::Images => "I12 images pass e2fsck",
             Self::Leftovers => "I13 no mounts are left",
             Self::OneOwner => "I14 one owner per warm instance",
+            Self::NewestCheckpoint => "I15 no volume goes back in time",
+            Self::StoreDamage => "I16 store damage is handled",
         }
     }
 }
@@ -95,7 +111,7 @@ impl FromStr for Invariant {
 
     fn from_str(number: &str) -> Result<Self, String> {
         let found = Self::ALL.into_iter().find(|invariant| invariant.number() == number);
-        found.ok_or_else(|| format!("unknown invariant `{number}`; use I1 to I14"))
+        found.ok_or_else(|| format!("unknown invariant `{number}`; use I1 to I16"))
     }
 }
 

@@ -1,8 +1,10 @@
 //! What is done to the cluster, one file each. A fault counts only if it is proved that it happened.
 
+mod agent_disk;
 mod agents;
 mod aimed_kill;
 mod clock;
+mod damaged_object;
 mod degraded_links;
 mod disk;
 mod empty_disk;
@@ -13,6 +15,7 @@ mod leadership;
 mod membership;
 mod partition;
 mod pause;
+mod rollback;
 mod rolling;
 mod snapshot;
 mod store;
@@ -22,6 +25,7 @@ use std::time::Duration;
 use futures::future::LocalBoxFuture;
 
 use self::aimed_kill::{AimedKill, Moment};
+use self::damaged_object::{Damage, DamageObject};
 use super::rig::{Environment, Rig};
 
 /// What a fault needs of the machine.
@@ -124,6 +128,8 @@ pub const KINDS: &[Kind] = &[
     kind!("rolling-restart", Nodes, Nothing, rolling::Rolling::default()),
     kind!("store-outage", Nodes, Root, store::Outage::default()),
     kind!("kill-collector", Nodes, Root, store::KillCollector::default()),
+    kind!("store-loses-object", Nodes, Root, DamageObject::by(Damage::Loss)),
+    kind!("store-corrupts-object", Nodes, Root, DamageObject::by(Damage::Corruption)),
     kind!("kill-agent", Agents, Nothing, agents::Kill::default()),
     kind!("pause-agent", Agents, Nothing, agents::Pause::default()),
     kind!("cut-agent", Agents, Nothing, agents::Cut::of(agents::Way::Both)),
@@ -134,6 +140,8 @@ pub const KINDS: &[Kind] = &[
     kind!("kill-attaching", Agents, Root, AimedKill::at(Moment::Attach)),
     kind!("kill-freezing", Agents, Root, AimedKill::at(Moment::Freeze)),
     kind!("kill-uploading", Agents, Root, AimedKill::at(Moment::Upload)),
+    kind!("agent-rollback", Agents, Root, rollback::RollBack::default()),
+    kind!("agent-full-disk", Agents, Root, agent_disk::Full::default()),
 ];
 
 /// How long a process is asleep: mostly for a moment, at times for half a minute.

@@ -8,10 +8,12 @@ pub mod digests;
 pub mod durable;
 pub mod leftovers;
 pub mod linearizable;
+pub mod newest_checkpoint;
 pub mod one_writer;
 pub mod progress;
 pub mod request_ids;
 pub mod single_life;
+pub mod store_damage;
 #[cfg(test)]
 pub(crate) mod testing;
 pub mod volume_data;

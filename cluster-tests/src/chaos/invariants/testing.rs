@@ -1,13 +1,15 @@
 //! Histories for the tests of the invariants.
 
+use std::collections::HashMap;
 use std::time::Duration;
 
 use sandkeeper_client::v1::{self, EventType, Phase};
 
 use crate::chaos::fold::Fold;
 use crate::chaos::record::{Action, Operation, Outcome};
+use crate::chaos::violation::Check;
 use crate::chaos::volumes::model::{Model, Step};
-use crate::chaos::volumes::write_log::{Run, Runs};
+use crate::chaos::volumes::write_log::{Position, Run, Runs};
 
 /// An event about sandbox `id`, named as its id in namespace "ns".
 pub fn event(revision: u64, kind: EventType, id: &str) -> v1::Event {
@@ -68,11 +70,26 @@ pub fn created_with_volume(revision: u64, id: &str) -> v1::Event {
     event
 }
 
-/// A model whose only volume, "v", has these steps.
+/// A model whose only volume, "v", has these steps, all on agent "a".
 pub fn volume_with(steps: impl IntoIterator<Item = Step>) -> Model {
     let mut model = Model::default();
-    model.volumes.entry("v".to_owned()).or_default().steps = (1..).zip(steps).collect();
+    let volume = model.volumes.entry("v".to_owned()).or_default();
+    volume.steps = (1..).zip(steps).collect();
+    model.agents = volume.writers().map(|writer| (writer.to_owned(), "a".to_owned())).collect();
     model
+}
+
+/// The name and write log of a run that syncs three records.
+pub const FIRST: (&str, &str) = ("x.1.home.0", "1.00 found 0 -\n1.10 wrote 1\n1.20 wrote 2\n1.30 wrote 3\n");
+
+/// Checkpoint `cN` ends with record N of [`FIRST`].
+pub fn contents() -> HashMap<String, Position> {
+    (1..=3).map(|number| (format!("c{number}"), Position { number, run: FIRST.0.into() })).collect()
+}
+
+/// The number of checks that failed.
+pub fn failed(checks: &[Check]) -> usize {
+    checks.iter().filter(|(_, result)| result.is_err()).count()
 }
 
 /// The runs with these names and write logs.

@@ -3,7 +3,10 @@
 use std::collections::{BTreeMap, HashMap};
 
 use sandkeeper_client::v1::{self, EventType};
+use sandkeeper_store::CheckpointRef;
 
+use super::damage::Reports;
+use super::write_log::Run;
 use crate::chaos::violation::{Breach, Invariant};
 
 /// An event that matters for the data of a volume.
@@ -13,6 +16,8 @@ pub enum Step {
     Based(Option<String>),
     /// The volume is attached to `SANDBOX_ID.GENERATION.KIND`.
     Attached(String),
+    /// This checkpoint is recorded as the volume's newest.
+    Checkpointed(String),
     /// The volume is unpinned with this final checkpoint.
     Unpinned(Option<String>),
 }
@@ -22,6 +27,8 @@ pub enum Step {
 pub struct Volume {
     /// The agent to which it is pinned.
     pub pin: Option<String>,
+    /// The revision at which its last pin began.
+    pub pinned_at: u64,
     /// Its steps, with their revisions.
     pub steps: Vec<(u64, Step)>,
     size_bytes: u64,
@@ -31,6 +38,8 @@ pub struct Volume {
     last_agent: Option<String>,
     /// The name of its newest checkpoint.
     head: Option<String>,
+    /// The revision that recorded its newest checkpoint.
+    head_at: u64,
 }
 
 impl Volume {
@@ -52,7 +61,16 @@ pub struct Recorded {
     pub digest: String,
     /// The revision that removed the last reference to it.
     pub dropped: Option<u64>,
+    /// Its upload began after this revision. 0 if the history does not show that.
+    pub uploaded_after: u64,
     references: u32,
+}
+
+impl Recorded {
+    /// What the store needs to read it.
+    pub fn reference(&self) -> CheckpointRef {
+        CheckpointRef { name: self.name.clone(), digest: self.digest.clone() }
+    }
 }
 
 /// How often rarer things happened.
@@ -75,6 +93,10 @@ pub struct Model {
     pub checkpoints: Vec<Recorded>,
     /// Counts for the report.
     pub counts: Counts,
+    /// The agent of each attachment.
+    pub agents: HashMap<String, String>,
+    /// The damage in the store that events have reported.
+    pub damage: Reports,
     /// The index of each checkpoint, by name.
     indexes: HashMap<String, usize>,
     /// The name and checkpoint of each snapshot, oldest first.
@@ -85,6 +107,25 @@ impl Model {
     /// The names of the snapshots, oldest first.
     pub fn snapshot_names(&self) -> Vec<String> {
         self.snapshots.iter().map(|(name, _)| name.clone()).collect()
+    }
+
+    /// Whether a run was on this agent.
+    pub fn ran_on(&self, run: &Run, agent: &str) -> bool {
+        self.agents.get(run.writer()).is_some_and(|found| found == agent)
+    }
+
+    /// A checkpoint, by name.
+    pub fn checkpoint(&self, name: &str) -> Option<&Recorded> {
+        self.indexes.get(name).map(|index| &self.checkpoints[*index])
+    }
+
+    /// The id of each volume and the name of each snapshot that refers to a checkpoint, with that checkpoint.
+    pub fn referrers(&self) -> impl Iterator<Item = (&str, &Recorded)> {
+        let volumes = self.volumes.iter().map(|(id, volume)| (id, &volume.head));
+        let snapshots = self.snapshots.iter().map(|(name, checkpoint)| (name, checkpoint));
+        volumes
+            .chain(snapshots)
+            .filter_map(|(id, name)| Some((id.as_str(), self.checkpoint(name.as_ref()?)?)))
     }
 
     /// The agent to which a volume is pinned, and the bytes that it takes there.
@@ -99,10 +140,22 @@ impl Model {
             self.snapshots.push((told.name.clone(), None));
         }
         let Some(index) = self.snapshots.iter().position(|(name, _)| *name == told.name) else { return };
+        if event.changed.iter().any(|field| field == "damage") {
+            let checkpoint = self.snapshots[index].1.clone();
+            match told.damage.as_str() {
+                "" => self.damage.repaired(event.revision, &told.name, checkpoint, None),
+                text => self.damage.reported(event.revision, &told.name, text),
+            }
+        }
         let replaced = if event.r#type() == EventType::VolumeSnapshotDeleted {
             self.snapshots.remove(index).1
         } else {
-            self.refer(told.checkpoint.as_ref()).and_then(|name| self.snapshots[index].1.replace(name))
+            let new = self.refer(told.checkpoint.as_ref(), 0);
+            let old = new.clone().and_then(|name| self.snapshots[index].1.replace(name));
+            if old.is_some() {
+                self.damage.repaired(event.revision, &told.name, new, old.clone());
+            }
+            old
         };
         self.unrefer(replaced, event.revision);
     }
@@ -120,8 +173,16 @@ impl Model {
         let (id, revision) = (&told.volume_id, event.revision);
         let mut volume = self.volumes.remove(id).unwrap_or_default();
         let conflict = conflict(event, &volume, holds);
-        if let Some(checkpoint) = self.refer(told.last_checkpoint.as_ref()) {
-            self.unrefer(volume.head.replace(checkpoint), revision);
+        // An agent begins an upload only when it knows the pin and the previous checkpoint.
+        let is_upload = event.r#type() == EventType::VolumeCheckpointed;
+        let uploaded_after = if is_upload { volume.pinned_at.max(volume.head_at) } else { 0 };
+        let mut replaced = None;
+        if let Some(checkpoint) = self.refer(told.last_checkpoint.as_ref(), uploaded_after) {
+            if event.r#type() != EventType::VolumeCreated {
+                volume.steps.push((revision, Step::Checkpointed(checkpoint.clone())));
+            }
+            (replaced, volume.head_at) = (volume.head.replace(checkpoint), revision);
+            self.unrefer(replaced.clone(), revision);
         }
         match event.r#type() {
             EventType::VolumeCreated => {
@@ -132,9 +193,12 @@ impl Model {
             EventType::VolumeAttached => {
                 let kind = if volume.is_home { "home" } else { "named" };
                 let writer = format!("{}.{}.{kind}", event.sandbox_id, event.generation);
+                self.agents.insert(writer.clone(), event.agent_id.clone());
                 volume.steps.push((revision, Step::Attached(writer)));
                 volume.attached = Some((event.sandbox_id.clone(), event.generation));
-                volume.pin = Some(event.agent_id.clone());
+                if volume.pin.replace(event.agent_id.clone()).is_none() {
+                    volume.pinned_at = revision;
+                }
                 let previous = volume.last_agent.replace(event.agent_id.clone());
                 self.counts.moves += u64::from(previous.is_some_and(|agent| agent != event.agent_id));
             }
@@ -148,6 +212,8 @@ impl Model {
                 self.counts.broken_pins += 1;
                 volume.steps.push((revision, Step::Based(volume.head.clone())));
             }
+            EventType::VolumeDamaged => self.damage.reported(revision, id, &told.damage),
+            EventType::VolumeRepaired => self.damage.repaired(revision, id, volume.head.clone(), replaced),
             EventType::VolumeResized => volume.size_bytes = told.size_bytes,
             EventType::VolumeDeleted => {
                 volume.pin = None;
@@ -160,10 +226,11 @@ impl Model {
     }
 
     /// Adds a reference to a checkpoint, and returns its name.
-    fn refer(&mut self, checkpoint: Option<&v1::Checkpoint>) -> Option<String> {
+    fn refer(&mut self, checkpoint: Option<&v1::Checkpoint>, uploaded_after: u64) -> Option<String> {
         let v1::Checkpoint { name, digest, .. } = checkpoint?.clone();
         let index = *self.indexes.entry(name.clone()).or_insert_with(|| {
-            self.checkpoints.push(Recorded { name: name.clone(), digest, dropped: None, references: 0 });
+            let name = name.clone();
+            self.checkpoints.push(Recorded { name, digest, dropped: None, uploaded_after, references: 0 });
             self.checkpoints.len() - 1
         });
         self.checkpoints[index].references += 1;

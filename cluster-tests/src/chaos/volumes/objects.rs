@@ -18,6 +18,17 @@ pub fn objects(store: &Path) -> BTreeSet<PathBuf> {
         .collect()
 }
 
+/// A manifest and its packs. A manifest holds the random part of each pack's name as a little-endian integer.
+pub fn objects_of(store: &Path, manifest: &str) -> Vec<PathBuf> {
+    let manifest = store.join(manifest);
+    let Ok(bytes) = fs::read(&manifest) else { return Vec::new() };
+    let is_listed = |pack: &PathBuf| {
+        let random = pack.file_stem().and_then(|stem| u64::from_str_radix(stem.to_str()?, 16).ok());
+        random.is_some_and(|random| bytes.windows(8).any(|window| window == random.to_le_bytes()))
+    };
+    objects(store).into_iter().filter(is_listed).chain([manifest]).collect()
+}
+
 /// The lists that garbage collection keeps.
 pub fn garbage_lists(store: &Path) -> BTreeSet<PathBuf> {
     entries(&store.join("clusters")).flat_map(|cluster| entries(&cluster.join("garbage"))).collect()

@@ -10,3 +10,5 @@ pub const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(3);
 pub const RETENTION: Duration = Duration::from_secs(6);
 /// The time between garbage collections.
 pub const GC_INTERVAL: Duration = Duration::from_secs(1);
+/// The time in which the leader's background check reads all data in the store.
+pub const SCRUB_PERIOD: Duration = Duration::from_secs(3);

@@ -1,8 +1,8 @@
 //! Sandboxes that append numbered records to their volumes, and log each synced record outside the volume.
 
 use std::collections::{BTreeMap, HashMap};
-use std::fs;
 use std::path::Path;
+use std::{fmt, fs};
 
 /// The file in a volume that holds the records. Each line has a number and the name of the run that wrote it.
 pub const RECORDS: &str = "records";
@@ -61,6 +61,12 @@ impl Position {
     }
 }
 
+impl fmt::Display for Position {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "record {} of {:?}", self.number, self.run)
+    }
+}
+
 /// What one run of a sandbox did with one volume. Times are in hundredths of a second since boot.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Run {
@@ -72,8 +78,8 @@ pub struct Run {
     pub found: Position,
     /// The time and number of each synced record.
     pub wrote: Vec<(u64, u64)>,
-    /// Why it could not read or write the volume.
-    pub error: Option<String>,
+    /// When and why it could not read or write the volume.
+    pub error: Option<(u64, String)>,
 }
 
 impl Run {
@@ -88,10 +94,10 @@ impl Run {
             match (words.next()?, words.next().unwrap_or_default()) {
                 ("found", record) => match Position::parse(record) {
                     Some(found) => run.found = found,
-                    None => run.error = Some(format!("the last record is {record:?}")),
+                    None => run.error = Some((time, format!("the last record is {record:?}"))),
                 },
                 ("wrote", number) => run.wrote.push((time, number.parse().ok()?)),
-                (_, error) => run.error = Some(error.to_owned()),
+                (_, error) => run.error = Some((time, error.to_owned())),
             }
         }
         run

@@ -3,6 +3,7 @@
 pub mod caller;
 mod drains;
 mod liar;
+mod missing_copies;
 mod polls;
 mod streams;
 mod tails;
@@ -121,6 +122,9 @@ impl Workload {
         }
         workers.spawn(workers::work(caller("w-lies".to_owned(), 300), "lies".to_owned(), LIES));
         let mut observers = JoinSet::new();
+        if target.write_logs.is_some() {
+            observers.spawn(missing_copies::work(caller("unpinner".to_owned(), 501), target.apis.clone()));
+        }
         observers.spawn(liar::play(
             target.agent_apis.clone(),
             target.seed,
