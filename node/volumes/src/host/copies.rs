@@ -181,11 +181,10 @@ impl Host {
         );
         let setuid = if record.allows_setuid { "suid" } else { "nosuid" };
         let options = format!("discard,noatime,noinit_itable,errors=remount-ro,nodev,{setuid}");
-        loops::mount(
+        loops::mount_ext4(
             &self.tools,
             &self.image(record.copy_id),
             &self.mount_point(record.copy_id),
-            "ext4",
             &options,
         )
     }

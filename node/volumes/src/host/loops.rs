@@ -12,17 +12,37 @@ use nix::mount::{MntFlags, umount2};
 use super::layout::list;
 use super::tools::{SHORT, Tools};
 
-/// Mounts an image, unless something is mounted there already.
+/// Mounts an ext4 image through a loop device with direct I/O. Detaching an open device only sets its autoclear.
 ///
-/// `mount` creates the loop device with autoclear, so the device ends with its last user and cannot leak. If the
-/// image still has a loop device, `mount` reuses it, so one image never has two live file systems.
-pub(super) fn mount(tools: &Tools, image: &Path, at: &Path, kind: &str, options: &str) -> Result<()> {
+/// With the page cache in between, a write that fails on a full disk is reported by the next flush. ext4 ignores that
+/// error when it empties its journal, and so loses synced data in a file system that looks clean. XFS allows direct I/O
+/// on a reflinked file only in whole blocks.
+const MOUNT_DIRECT: &str = r#"
+device=$(losetup --find --show --nooverlap --sector-size 4096 --direct-io=on "$2") || exit
+exec 3< "$device"
+losetup --detach "$device" && exec mount --no-mtab -t ext4 -o "$1" "$device" "$3"
+"#;
+
+/// Mounts the XFS that holds the images.
+pub(super) fn mount_xfs(tools: &Tools, image: &Path, at: &Path, options: &str) -> Result<()> {
+    mount(tools, &["mount", "--no-mtab", "-t", "xfs", "-o", &format!("loop,{options}")], image, at)
+}
+
+/// Mounts the image of a volume.
+pub(super) fn mount_ext4(tools: &Tools, image: &Path, at: &Path, options: &str) -> Result<()> {
+    mount(tools, &["sh", "-c", MOUNT_DIRECT, "sandkeeper-mount", options], image, at)
+}
+
+/// Mounts an image with a command, unless something is mounted there already.
+///
+/// The command creates the loop device with autoclear, so the device ends with its last user and cannot leak. If the
+/// image still has a loop device, the command reuses it, so one image never has two live file systems.
+fn mount(tools: &Tools, command: &[&str], image: &Path, at: &Path) -> Result<()> {
     if is_mounted(at)? {
         return Ok(());
     }
     fs::create_dir_all(at).with_context(|| format!("cannot create {}", at.display()))?;
-    let options = format!("loop,{options}");
-    let mounted = tools.run(SHORT, &["mount", "--no-mtab", "-t", kind, "-o", &options], &[image, at]);
+    let mounted = tools.run(SHORT, command, &[image, at]);
     if mounted.is_err() {
         // Recovery removes the mount point if this fails.
         let _ = fs::remove_dir(at);

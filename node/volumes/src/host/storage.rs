@@ -60,7 +60,7 @@ impl Host {
         }
         // "nouuid" allows a copy of the directory on the same machine. With "discard", deleting a fragmented image
         // would stall the file system for minutes, so `trim` returns the free space instead.
-        loops::mount(&self.tools, &file, &images, "xfs", "noatime,nodev,nosuid,nouuid")?;
+        loops::mount_xfs(&self.tools, &file, &images, "noatime,nodev,nosuid,nouuid")?;
         if Space::of(&images)?.total < size / 10 * 9
             && let Err(error) = self.tools.run(SHORT, &["xfs_growfs", "-d"], &[&images])
         {

@@ -20,11 +20,12 @@ pub(super) const LONG: Duration = Duration::from_secs(1800);
 const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The programs that volumes need, and their usual packages.
-const REQUIRED: [(&str, &str); 9] = [
+const REQUIRED: [(&str, &str); 10] = [
     ("sh", "dash"),
     ("cp", "coreutils"),
     ("timeout", "coreutils"),
     ("mount", "mount"),
+    ("losetup", "mount"),
     ("fsfreeze", "util-linux"),
     ("mkfs.ext4", "e2fsprogs"),
     ("e2fsck", "e2fsprogs"),

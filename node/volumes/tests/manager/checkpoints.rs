@@ -2,7 +2,7 @@
 
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write};
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::process::{Command, Stdio};
 use std::sync::mpsc::RecvTimeoutError;
 use std::time::Duration;
@@ -171,4 +171,20 @@ async fn a_fragmented_volume_is_checkpointed_while_it_is_written() {
         content.chunks(8192).map(|block| u64::from_be_bytes(block[..8].try_into().unwrap())).collect();
     let last = rounds[BLOCKS as usize - 1];
     assert!(last >= 1 && rounds[0] <= last + 1 && rounds.is_sorted_by(|a, b| a >= b), "{rounds:?}");
+}
+
+#[tokio::test]
+#[ignore = "needs root and a loop device"]
+async fn a_new_and_a_reflinked_copy_are_mounted_with_direct_io() {
+    let mut fixture = Fixture::real().await;
+    for _ in 0..2 {
+        let device = fs::metadata(fixture.mount().await).unwrap().dev();
+        let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));
+        for flag in ["dio", "autoclear"] {
+            let value = fs::read_to_string(format!("/sys/dev/block/{major}:{minor}/loop/{flag}")).unwrap();
+            assert_eq!(value.trim(), "1", "{flag}");
+        }
+        fixture.stop().await;
+    }
+    fixture.finish().await;
 }
