@@ -51,16 +51,21 @@ async fn send_all(cluster: &Cluster, namespace: &str, retry: bool) -> SandboxIds
     let batch = cluster.client().batch_create(batch).await.unwrap();
     assert_eq!(batch.duplicate, retry, "{batch:?}");
     for sandbox in batch.sandboxes.into_iter().chain(create_stream(cluster, namespace, retry).await) {
-        cluster.wait_phase(&sandbox.sandbox_id, v1::Phase::Running).await;
+        // After a restore, the sandboxes of a retry are LOST.
+        if !retry {
+            cluster.wait_phase(&sandbox.sandbox_id, v1::Phase::Running).await;
+        }
         ids.insert(sandbox.name, sandbox.sandbox_id);
     }
 
     for line in [
         "update batch-1 --request-id update --label team=blue --recovery-timeout 30m",
         "reset batch-2 --request-id reset",
-        "wait batch-2",
     ] {
         cluster.cli(&format!("-n {namespace} {line}")).await;
+    }
+    if !retry {
+        cluster.cli(&format!("-n {namespace} wait batch-2")).await;
     }
     ids
 }
