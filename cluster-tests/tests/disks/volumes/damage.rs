@@ -57,8 +57,8 @@ async fn a_checkpoint_of_an_idle_volume_uploads_a_lost_pack_again() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root and loop devices"]
 async fn the_only_whole_copy_repairs_the_store_before_it_is_evicted() {
-    let agent_flags = flags("--disk 32MiB");
-    let cluster = Cluster::start_with(ClusterOptions { agents: 1, agent_flags, ..options() }).await;
+    let volumes = Some(VolumeOptions { disk_bytes: 32 << 20, ..VolumeOptions::default() });
+    let cluster = Cluster::start_with(ClusterOptions { agents: 1, volumes, ..options() }).await;
     let (_, digest) = create_with_file(&cluster).await;
     cluster.cli("stop dev --wait").await;
     let damaged = volume(&cluster, "dev.home").await.last_checkpoint;

@@ -1,20 +1,18 @@
 //! An agent whose disk fills up under a running sandbox.
 
-use cluster_tests::{Cluster, ClusterOptions};
+use cluster_tests::Cluster;
 use sandkeeper_client::v1;
 use test_disks::{FileSystem, LoopDisk};
 
 use super::steps::{
-    FILE, HOME, MIB, assert_contains, checkpoint, create, drain, finish, flags, options, read, sandbox,
-    start, write,
+    FILE, HOME, MIB, assert_contains, checkpoint, create, drain, finish, options, read, sandbox, start, write,
 };
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root and loop devices"]
 async fn a_sandbox_whose_home_has_become_read_only_fails_and_starts_again() {
     let disk = LoopDisk::new(FileSystem::Xfs, 400 * MIB);
-    let mut cluster =
-        Cluster::prepare(ClusterOptions { agent_flags: flags("--disk 64MiB"), ..options() }).await;
+    let mut cluster = Cluster::prepare(options()).await;
     // Only the volumes are on the small disk, so that the agent can still write its own files.
     std::fs::create_dir_all(&cluster.agents[0].data_dir).unwrap();
     std::os::unix::fs::symlink(disk.path(), cluster.agents[0].data_dir.join("volumes")).unwrap();
