@@ -97,8 +97,8 @@ struct Violation {
 /// machine that takes its time) is no proof that it was found.
 fn signs_of(bug: Bug) -> (&'static [&'static str], &'static [Invariant]) {
     use Invariant::{
-        Capacity, Convergence, Digests, Durable, Images, Linearizable, OneWriter, Progress, RequestIds,
-        SingleLife, VolumeData, Watches,
+        Capacity, Convergence, Digests, Durable, Images, Linearizable, NewestCheckpoint, OneWriter, Progress,
+        RequestIds, SingleLife, StoreDamage, VolumeData, Watches,
     };
     match bug {
         Bug::NoFence => (&["late-leader"], &[SingleLife, Convergence]),
@@ -136,7 +136,8 @@ fn signs_of(bug: Bug) -> (&'static [&'static str], &'static [Invariant]) {
         Bug::UnpinnedBeforeUpload => (&["store-outage", "kill-uploading"], &[VolumeData]),
         Bug::CollectSharedPacks => (&["transfer"], &[VolumeData]),
         Bug::AttachNotExclusive => (&["transfer"], &[OneWriter]),
-        Bug::StaleCopyTrusted | Bug::StoreNotChecked => (&["transfer"], &[VolumeData]),
+        Bug::StaleCopyTrusted => (&["agent-rollback"], &[NewestCheckpoint]),
+        Bug::StoreNotChecked => (&["store-loses-object"], &[StoreDamage]),
     }
 }
 
