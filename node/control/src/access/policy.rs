@@ -103,8 +103,8 @@ const TABLE: &[(&str, &[(&str, u16)])] = &[
             ("ListVolumeSnapshots", READERS),
             ("DeleteVolumeSnapshot", WRITERS),
             ("RevertVolume", WRITERS),
-            ("VerifyVolumes", OPERATORS),
-            ("AdoptVolumes", OPERATORS),
+            ("VerifyVolumes", OPERATORS | STREAMS),
+            ("AdoptVolumes", OPERATORS | STREAMS),
         ],
     ),
     (

@@ -167,6 +167,8 @@ async fn probe_all(cluster: &Cluster, raw: &Raw, own: &'static str, victim: &Ten
             // The sandbox has no ports, which only its agent checks.
             "ForwardPort" => Some("DENIED_IN_SANDBOX"),
             "GetJob" | "DeleteJob" => Some("JOB_NOT_FOUND"),
+            // The snapshot was taken from another volume.
+            "RevertVolume" => Some("FAILED_PRECONDITION"),
             "RemoveSshKey" => Some("SSH_KEY_NOT_FOUND"),
             "PollWatcher" | "RemoveWatcher" => Some("NOT_FOUND_IN_SANDBOX"),
             _ => None,

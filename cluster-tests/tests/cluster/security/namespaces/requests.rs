@@ -85,6 +85,7 @@ pub fn valid(prefix: &str) -> Vec<(&'static str, Effect, Vec<Value>)> {
         ("TerminateSandbox", Changes, one(json!({"ref": job}))),
         ("ResizeVolume", Changes, one(json!({"ref": data, "size_bytes": 32 << 20}))),
         ("CheckpointVolume", Changes, one(json!({"ref": data}))),
+        ("RevertVolume", Changes, one(json!({"ref": data, "snapshot": format!("{prefix}-snap")}))),
         ("DeleteVolumeSnapshot", Changes, one(snap)),
         ("ForkSandbox", Changes, one(json!({"ref": dev, "name": format!("fork-{new}")}))),
         ("StopSandbox", Changes, one(json!({"ref": dev}))),
@@ -167,7 +168,7 @@ fn named_by(field: &FieldDescriptor) -> Option<Named> {
             "CreateVolumeSnapshotRequest" | "ListVolumeSnapshotsRequest" | "DeleteVolumeSnapshotRequest",
             "name",
         )
-        | (_, "from_snapshot") => Named::Snapshot,
+        | (_, "from_snapshot" | "snapshot") => Named::Snapshot,
         ("TemplateRef", "name") | (_, "template") => Named::Template,
         (_, "agent_id") => Named::Agent,
         (_, "request_id") => Named::RequestId,
