@@ -64,7 +64,7 @@ async fn create(caller: &mut Caller, pool: &str) {
             let request = request.clone();
             async move { client.create_template(request).await.map(|answer| done(answer.header)) }
         };
-        if caller.until_known(action("create template"), call).await.is_ok() || caller.is_over() {
+        if Box::pin(caller.until_known(action("create template"), call)).await.is_ok() || caller.is_over() {
             return;
         }
         caller.rest(Duration::from_millis(PAUSE.start)).await;
