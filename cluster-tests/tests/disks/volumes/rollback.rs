@@ -19,10 +19,14 @@ fn run(command: &mut Command) {
 fn snapshot_volumes(from: &Path, to: &Path) {
     // The images have a file system of their own unless the directory has reflinks.
     let images = from.join("images.xfs").exists().then(|| from.join("images"));
-    images.iter().for_each(|images| run(Command::new("fsfreeze").arg("--freeze").arg(images)));
+    if let Some(images) = &images {
+        run(Command::new("fsfreeze").arg("--freeze").arg(images));
+    }
     let copied =
         Command::new("cp").args(["-a", "--one-file-system", "--sparse=always"]).args([from, to]).status();
-    images.iter().for_each(|images| run(Command::new("fsfreeze").arg("--unfreeze").arg(images)));
+    if let Some(images) = &images {
+        run(Command::new("fsfreeze").arg("--unfreeze").arg(images));
+    }
     assert!(copied.unwrap().success());
 }
 

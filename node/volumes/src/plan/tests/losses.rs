@@ -1,6 +1,6 @@
 //! Copies that have gone back in time, damage in the store, and file systems that have failed.
 
-use sandkeeper_proto::v1::{CopyFaultKind, RepairOrder};
+use sandkeeper_proto::v1::{CopyFault, CopyFaultKind, RepairOrder};
 
 use super::*;
 
@@ -23,7 +23,7 @@ fn restart(copy: Record, assignment: VolumeAssignment) -> (Bench, Vec<Step>) {
 }
 
 fn faults(bench: &Bench) -> Vec<CopyFaultKind> {
-    bench.state.inventory().faults.iter().map(|fault| fault.kind()).collect()
+    bench.state.inventory().faults.iter().map(CopyFault::kind).collect()
 }
 
 #[test]
