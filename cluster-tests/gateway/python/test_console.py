@@ -36,7 +36,7 @@ def kill(name):
 @pytest.fixture(scope="module")
 def admin():
     """Creates the sandboxes that the tests share, and returns an admin's token."""
-    label = "note=<img/src=x/onerror=alert(1)>"
+    label = "note=<img/src=x/onerror=alert(1)>\u202e"
     script = f"echo '{MARKUP}'; touch feed; exec tail -f feed"
     cli(f"create web --mode strong --cpu 2 --label team=web --label {label}", script)
     cli("create db -n team --mode strong --label team=data", "exec sleep 600")
@@ -108,6 +108,18 @@ def forgive(errors, pattern):
     errors[:] = [error for error in errors if not re.search(pattern, error)]
 
 
+def test_a_limit_is_not_shown_as_an_outage(page, admin, errors):
+    refusal = {"code": 429, "reason": "TOO_MANY_REQUESTS", "message": "raise `max_requests` on the gateway"}
+    page.route(re.compile("/v1/(cluster|events)"), lambda route: route.fulfill(status=429, json=refusal))
+    page.goto(f"{URL}/#token={admin}")
+    problems = region(page, "Problems")
+    for title in ["A limit is reached", "A limit blocks live updates"]:
+        expect(problems.get_by_role("listitem").filter(has_text=title)).to_contain_text("max_requests")
+    expect(problems).not_to_contain_text("unavailable")
+    page.close()
+    forgive(errors, "status of 429")
+
+
 def test_sign_in_and_overview(page, admin, errors):
     page.goto(URL)
     page.get_by_label("Token").fill("skt_wrong")
@@ -152,7 +164,7 @@ def test_filters(page, admin):
         field.fill("")
         field.press("Enter")
         expect(names(page)).to_have_count(2)
-    expect(page.get_by_text("note=<img/src=x/onerror=alert(1)>")).to_be_visible()
+    expect(page.get_by_text(r"note=<img/src=x/onerror=alert(1)>\u{202e}")).to_be_visible()
     page.get_by_label("Phase").select_option("stopped")
     page.reload()
     expect(page.get_by_text("No sandboxes match these filters.")).to_be_visible()

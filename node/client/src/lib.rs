@@ -72,7 +72,7 @@ pub use files::{FileReader, FileWatch, FileWriter};
 pub use forward::{PortReader, PortWriter};
 pub use logs::LogStream;
 pub use metadata::Middleware;
-pub use sandkeeper_proto::{PRODUCT_VERSION, v1};
+pub use sandkeeper_proto::{PRODUCT_VERSION, text, v1};
 pub use sandkeeper_transport::tls::Dialer;
 pub use size::parse_size;
 pub use tonic::Code;

@@ -6,5 +6,6 @@ mod exec;
 mod failover;
 mod fake;
 mod logs;
+mod text;
 mod versions;
 mod watching;

@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use std::fmt;
 use std::time::Duration;
 
-use sandkeeper_proto::v1;
+use sandkeeper_proto::{text, v1};
 use sandkeeper_statemachine::{Rejection, RequestId, Revision};
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, FieldViolation, StatusExt};
@@ -32,10 +32,8 @@ const RETRY_DISK_LOW: Duration = Duration::from_secs(30);
 
 /// The maximum violations in a status. Details travel in HTTP/2 headers, which peers limit to 8 to 16 KiB.
 const MAX_VIOLATIONS: usize = 16;
-/// The maximum size of a violation's description.
+/// The maximum size of a violation's description, and of a value in the metadata.
 const MAX_DESCRIPTION_BYTES: usize = 200;
-/// The maximum size of a status message.
-const MAX_MESSAGE_BYTES: usize = 1024;
 
 /// A builder for an error status.
 pub(crate) struct Problem {
@@ -49,13 +47,13 @@ pub(crate) struct Problem {
 impl Problem {
     /// A refusal with a stable, upper-case reason.
     pub(crate) fn new(code: Code, reason: &'static str, message: impl Into<String>) -> Self {
-        let message = clip(&message.into(), MAX_MESSAGE_BYTES);
+        let message = text::error(&message.into());
         Self { code, message, details: ErrorDetails::new(), metadata: HashMap::new(), reason }
     }
 
     /// Adds to the `ErrorInfo`.
     pub(crate) fn with(mut self, key: &str, value: &dyn fmt::Display) -> Self {
-        self.metadata.insert(key.to_owned(), value.to_string());
+        self.metadata.insert(key.to_owned(), detail(&value.to_string()));
         self
     }
 
@@ -87,13 +85,9 @@ impl From<Problem> for Status {
     }
 }
 
-/// Truncates a text to `most` bytes.
-fn clip(text: &str, most: usize) -> String {
-    if text.len() <= most {
-        return text.to_owned();
-    }
-    let end = text.floor_char_boundary(most);
-    format!("{}…", &text[..end])
+/// A text for the details of a status. It may quote the request.
+fn detail(value: &str) -> String {
+    text::error_within(value, MAX_DESCRIPTION_BYTES)
 }
 
 fn code_of(rejection: &Rejection) -> Code {
@@ -167,8 +161,7 @@ fn describe(mut problem: Problem, rejection: &Rejection) -> Problem {
     match rejection {
         Rejection::Invalid(violations) => {
             let wire = violations.iter().take(MAX_VIOLATIONS).map(|violation| {
-                let field = clip(&violation.field, MAX_DESCRIPTION_BYTES);
-                FieldViolation::new(field, clip(&violation.description, MAX_DESCRIPTION_BYTES))
+                FieldViolation::new(detail(&violation.field), detail(&violation.description))
             });
             problem.details.set_bad_request(wire.collect::<Vec<_>>());
             problem
@@ -490,7 +483,7 @@ mod tests {
     fn details_fit_into_headers_whatever_the_caller_sent() {
         let violations = (0..5000).map(|_| Violation::new("labels", "ü".repeat(5000))).collect();
         let status = rejected(&Rejection::Invalid(violations));
-        assert!(status.message().len() <= MAX_MESSAGE_BYTES + 3);
+        assert!(status.message().len() <= text::MAX_ERROR_BYTES);
         assert!(status.details().len() < 6 * 1024, "{}", status.details().len());
         assert_eq!(status.get_error_details().bad_request().unwrap().field_violations.len(), MAX_VIOLATIONS);
     }

@@ -64,7 +64,6 @@ impl<Q> Call<Q> {
 
     /// The namespace of a list, where an empty one means all.
     pub(super) fn namespace_filter(&self) -> String {
-        // A watch without a filter expects every revision, which a token with a namespace does not get.
         if self.namespace == "*" { self.caller.identity.namespace.clone() } else { self.namespace.clone() }
     }
 

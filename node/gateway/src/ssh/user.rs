@@ -200,9 +200,8 @@ impl User {
                 channels::forward(channel, connection, closed).await;
             }
             Some(Err(error)) => {
-                reply
-                    .reject(ChannelOpenFailure::Other { code: CONNECT_FAILED, reason: error.to_string() })
-                    .await;
+                let reason = super::messages::plain(&error.to_string());
+                reply.reject(ChannelOpenFailure::Other { code: CONNECT_FAILED, reason }).await;
             }
             None => {}
         }

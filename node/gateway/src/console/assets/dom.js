@@ -2,6 +2,17 @@
 
 /** @typedef {Node | string | false | null | undefined} Child */
 
+/** The characters that are invisible or reorder the text around them, except line feeds and tabs. */
+const CONTROL = /(?![\n\t])[\p{Cc}\p{Bidi_Control}\p{Zl}\p{Zp}]/gu;
+/** The attributes that are shown or read aloud. */
+const SHOWN_ATTRIBUTES = ["title", "aria-label"];
+
+/**
+ * Escapes control characters as the command line does, because labels, commands and reasons come from other users.
+ * @param {string} text
+ */
+const printable = (text) => text.replace(CONTROL, (control) => `\\u{${control.charCodeAt(0).toString(16)}}`);
+
 /**
  * Creates an element. An attribute whose value is false or undefined is left out.
  * @template {keyof HTMLElementTagNameMap} Tag
@@ -13,10 +24,12 @@
 export function h(tag, attributes = {}, ...children) {
     const element = document.createElement(tag);
     for (const [name, value] of Object.entries(attributes)) {
-        if (value !== false && value !== undefined)
-            element.setAttribute(name, value === true ? "" : String(value));
+        if (value === false || value === undefined) continue;
+        const text = value === true ? "" : String(value);
+        element.setAttribute(name, SHOWN_ATTRIBUTES.includes(name) ? printable(text) : text);
     }
-    for (const child of children.flat()) if (child) element.append(child);
+    for (const child of children.flat())
+        if (child) element.append(typeof child === "string" ? printable(child) : child);
     return element;
 }
 
