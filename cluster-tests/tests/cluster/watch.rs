@@ -424,3 +424,16 @@ async fn a_watch_and_a_wait_leave_a_node_that_is_cut_off() {
     timeout(LONG, told).await.expect("the watch goes on elsewhere");
     wait.await.unwrap().unwrap();
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_user_watches_without_a_filter_past_the_events_of_others() {
+    let cluster = Cluster::start_with(ClusterOptions { nodes: 1, agents: 1, ..simulated() }).await;
+    let user = cluster.client_with_token(&cluster.create_token("user", v1::Role::User, "team").await);
+    let from = user.revision().await.unwrap() + 1;
+    for (namespace, name) in [("team", "first"), ("other", "hidden"), ("team", "second")] {
+        cluster.cli(&format!("create {name} -n {namespace} --mode strong -- sleep 600")).await;
+    }
+    let events = user.watch(from, all()).into_events().map(Result::unwrap);
+    let created = events.filter(|event| event.r#type() == Type::SandboxCreated).map(|event| event.name);
+    assert_eq!(timeout(LONG, created.take(2).collect::<Vec<_>>()).await.unwrap(), ["first", "second"]);
+}

@@ -72,9 +72,13 @@ impl Watch {
                 }
             } else {
                 match self.receive().await {
-                    Ok(message) => match self.accept(message)? {
-                        Some(fresh) => return Ok(fresh),
-                        None => continue,
+                    Ok(message) => match self.accept(message) {
+                        Ok(Some(fresh)) => return Ok(fresh),
+                        Ok(None) => continue,
+                        Err(gap) => {
+                            self.confine(&client, gap).await?;
+                            continue;
+                        }
                     },
                     Err((server, failure)) => {
                         if !has_failed {
@@ -172,7 +176,20 @@ impl Watch {
         Ok(news.then_some(message))
     }
 
-    /// Without a filter every revision must arrive, so a gap means that the server is faulty.
+    /// Handles a gap. The server filters for credentials that are limited to a namespace, so the watch reopens with
+    /// that filter. For any other credentials, the gap is a fault.
+    async fn confine(&mut self, client: &Client, gap: ClientError) -> Result<(), ClientError> {
+        self.open = None;
+        match client.who_am_i().await {
+            Ok(me) if !me.namespace.is_empty() => self.filter.namespace = me.namespace,
+            // A server without the call has no credentials either.
+            Err(error) if error.code() != Some(Code::Unimplemented) => return Err(error),
+            _ => return Err(gap),
+        }
+        Ok(())
+    }
+
+    /// Without a filter every revision must arrive.
     fn check_gapless(&self, message: &v1::WatchEventsResponse) -> Result<(), ClientError> {
         let expected = self.next.unwrap_or_default()..;
         let gap = expected.zip(&message.events).find(|(expected, event)| *expected != event.revision);
