@@ -1,21 +1,33 @@
 //! Serves the tools over standard input and output.
 
+use std::convert::Infallible;
+use std::future::pending;
 use std::pin::Pin;
+use std::sync::Arc;
+use std::time::Duration;
 
 use rmcp::handler::server::tool::{IntoCallToolResult, ToolCallContext, ToolRouter};
 use rmcp::model::{
-    CallToolRequestParams, CallToolResponse, Implementation, ServerCapabilities, ServerConfig,
+    CallToolRequestParams, CallToolResponse, ContentBlock, CustomRequest, CustomResult, ErrorCode,
+    Implementation, ProgressNotificationParam, ServerCapabilities, ServerConfig,
 };
 use rmcp::service::{QuitReason, RequestContext, ServerInitializeError};
 use rmcp::{ErrorData, RoleServer, ServerHandler, ServiceExt, tool_handler};
-use sandkeeper_client::Client;
+use sandkeeper_client::{Client, text};
 use tokio::sync::Semaphore;
+use tokio::time::{Instant, sleep};
 
+use crate::arguments;
 use crate::error::ToolError;
 use crate::scope::{Config, Scope};
+use crate::stdio::Stdio;
 
 /// How many tool calls may be in progress.
 const MAX_CALLS: usize = 32;
+/// A call that takes longer than this reports progress.
+const PROGRESS_AFTER: Duration = Duration::from_secs(1);
+/// The interval between reports. Clients give up on a silent call, most of them after 60 s.
+const PROGRESS_EVERY: Duration = Duration::from_secs(5);
 
 /// Why the server stopped before its client closed the connection.
 #[derive(Debug, thiserror::Error)]
@@ -40,9 +52,12 @@ fn boxed(client: Client, config: Config) -> Pin<Box<dyn Future<Output = Result<(
 }
 
 async fn serve(client: Client, config: Config) -> Result<(), ServeError> {
-    let tools = Scope::sandbox_tools() + Scope::command_tools() + Scope::file_tools();
+    let mut tools = Scope::sandbox_tools() + Scope::command_tools() + Scope::file_tools();
+    for tool in tools.map.values_mut() {
+        arguments::simplify(Arc::make_mut(&mut tool.attr.input_schema));
+    }
     let server = Server { scope: Scope { client, config }, tools, calls: Semaphore::new(MAX_CALLS) };
-    let session = match server.serve(rmcp::transport::stdio()).await {
+    let session = match server.serve(Stdio::new()).await {
         Ok(session) => session,
         Err(ServerInitializeError::ConnectionClosed(_)) => return Ok(()),
         Err(error) => return Err(ServeError(error.to_string())),
@@ -66,17 +81,70 @@ impl ServerHandler for Server {
         request: CallToolRequestParams,
         context: RequestContext<RoleServer>,
     ) -> Result<CallToolResponse, ErrorData> {
+        let mut response = self.run(request, context).await?;
+        if let CallToolResponse::Complete(result) = &mut response
+            && result.is_error == Some(true)
+            && let [ContentBlock::Text(error)] = result.content.as_mut_slice()
+        {
+            error.text = text::error(&error.text);
+        }
+        Ok(response)
+    }
+
+    /// rmcp also passes a known method here if its parameters are invalid.
+    async fn on_custom_request(
+        &self,
+        request: CustomRequest,
+        _: RequestContext<RoleServer>,
+    ) -> Result<CustomResult, ErrorData> {
+        Err(match request.method.as_str() {
+            "tools/call" => {
+                ErrorData::invalid_params("`name` must be a string, and `arguments` must be an object.", None)
+            }
+            method => {
+                ErrorData::new(ErrorCode::METHOD_NOT_FOUND, format!("`{method}` is not supported."), None)
+            }
+        })
+    }
+}
+
+impl Server {
+    async fn run(
+        &self,
+        mut request: CallToolRequestParams,
+        context: RequestContext<RoleServer>,
+    ) -> Result<CallToolResponse, ErrorData> {
         let fail = |message: String| Err::<(), _>(ToolError(message)).into_call_tool_result();
+        if let Some((tool, given)) = self.tools.get(&request.name).zip(request.arguments.as_mut())
+            && let Err(ToolError(message)) = arguments::check(&tool.input_schema, given)
+        {
+            return fail(message);
+        }
         let Ok(_permit) = self.calls.try_acquire() else {
             return fail(format!("{MAX_CALLS} calls are in progress. Wait for one of them, and call again."));
         };
-        let cancelled = context.ct.clone();
-        let call = self.tools.call(ToolCallContext::new(&self.scope, request, context));
+        let call = self.tools.call(ToolCallContext::new(&self.scope, request, context.clone()));
         // Dropping a call stops its command.
-        cancelled
-            .run_until_cancelled(call)
-            .await
-            .unwrap_or_else(|| fail("The call was cancelled.".to_owned()))
+        tokio::select! {
+            response = call => response,
+            () = context.ct.cancelled() => fail("The call was cancelled.".to_owned()),
+            never = report_progress(&context) => match never {},
+        }
+    }
+}
+
+/// Reports the seconds that a call has taken, if the client has asked for progress.
+async fn report_progress(context: &RequestContext<RoleServer>) -> Infallible {
+    let Some(token) = context.meta.get_progress_token() else { return pending().await };
+    let began = Instant::now();
+    sleep(PROGRESS_AFTER).await;
+    loop {
+        let seconds = began.elapsed().as_secs();
+        let progress = ProgressNotificationParam::new(token.clone(), seconds as f64);
+        // If the client has gone, the session ends and cancels the call.
+        let _ =
+            context.peer.notify_progress(progress.with_message(format!("Running for {seconds} s."))).await;
+        sleep(PROGRESS_EVERY).await;
     }
 }
 

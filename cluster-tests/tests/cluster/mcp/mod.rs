@@ -1,5 +1,6 @@
 //! `sandkeeper mcp` as a real process, with the `process` runtime.
 
+mod protocol;
 mod session;
 
 use cluster_tests::{Cluster, ClusterOptions, eventually, get, shell};
@@ -62,6 +63,7 @@ async fn tools_are_described(session: &mut Session) {
         assert!(tool["description"].is_string() && tool["outputSchema"].is_object(), "{tool}");
         let arguments = tool["inputSchema"]["properties"].as_object().unwrap();
         assert!(arguments.values().all(|argument| argument["description"].is_string()), "{tool}");
+        assert!(arguments.values().all(|argument| argument["type"].is_string()), "{tool}");
     }
     let templates = session.call("list_templates", json!({})).await;
     assert_eq!(templates, json!({ "templates": [{ "name": "base", "ready": 0 }], "default": "base" }));

@@ -32,16 +32,25 @@ impl Session {
 
     pub async fn send(&mut self, mut message: Value) {
         message["jsonrpc"] = "2.0".into();
-        self.stdin.write_all(format!("{message}\n").as_bytes()).await.unwrap();
+        self.send_line(&message.to_string()).await;
     }
 
-    /// Returns the result of a request. Every line of standard output must be JSON.
+    pub async fn send_line(&mut self, line: &str) {
+        self.stdin.write_all(format!("{line}\n").as_bytes()).await.unwrap();
+    }
+
+    /// Returns the next message. Every line of standard output must be JSON.
+    pub async fn receive(&mut self) -> Value {
+        let line = timeout(LONG, self.stdout.next_line()).await.unwrap().unwrap().expect("a message");
+        serde_json::from_str(&line).unwrap()
+    }
+
+    /// Returns the result of a request.
     pub async fn request(&mut self, method: &str, params: Value) -> Value {
         self.last_id += 1;
         self.send(json!({ "id": self.last_id, "method": method, "params": params })).await;
         loop {
-            let line = timeout(LONG, self.stdout.next_line()).await.unwrap().unwrap().expect("a response");
-            let mut response: Value = serde_json::from_str(&line).unwrap();
+            let mut response = self.receive().await;
             if response["id"] == self.last_id {
                 assert!(response["error"].is_null(), "{response}");
                 return response["result"].take();
