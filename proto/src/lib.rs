@@ -5,6 +5,7 @@
 
 mod codec;
 pub mod rpc;
+pub mod text;
 
 pub use prost_reflect;
 
@@ -54,4 +55,17 @@ pub const MAX_MESSAGE_BYTES: usize = 1024 * 1024 + 64 * 1024;
 pub fn descriptor_pool() -> prost_reflect::DescriptorPool {
     prost_reflect::DescriptorPool::decode(FILE_DESCRIPTOR_SET)
         .expect("the build wrote a valid descriptor set")
+}
+
+impl v1::SandboxEnd {
+    /// Continues the sentence "The command was killed because". `None` if the sandbox has not ended.
+    pub fn cause(self) -> Option<&'static str> {
+        match self {
+            Self::Unspecified => None,
+            Self::Expired => Some("its sandbox expired"),
+            Self::Terminated => Some("its sandbox was terminated"),
+            Self::Stopped => Some("its sandbox was stopped or restarted"),
+            Self::Failed => Some("its sandbox exited or failed"),
+        }
+    }
 }

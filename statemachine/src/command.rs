@@ -502,6 +502,11 @@ pub enum ReportedState {
         /// A human-readable reason.
         reason: String,
     },
+    /// It runs, but no longer passes its readiness probe. Only a leader issues this, so it is never forwarded.
+    NotReady {
+        /// A human-readable reason.
+        reason: String,
+    },
 }
 
 impl Command {

@@ -149,6 +149,7 @@ def test_a_warm_sandbox_gets_its_variables_is_woken_and_ends() -> None:
         cli("template", "delete", "commands")
     assert describe(sandbox)["claimed"]
     eventually(lambda: describe(sandbox)["phase"] == "PHASE_SUSPENDED")
+    assert sandbox.is_running() and describe(sandbox)["phase"] == "PHASE_SUSPENDED"
     assert sandbox.commands.run("echo $FROM $PWD").stdout == "claim /home/user\n"
     assert sandbox.is_running()
 

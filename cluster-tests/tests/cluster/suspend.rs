@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::process::Stdio;
 
-use cluster_tests::{Cluster, ClusterOptions, Cut, LONG, eventually, shell};
+use cluster_tests::{Cluster, ClusterOptions, Cut, LONG, by_name, eventually, shell};
 use futures::StreamExt as _;
 use sandkeeper_client::v1;
 use tokio::io::AsyncWriteExt as _;
@@ -143,5 +143,54 @@ async fn an_idle_report_from_before_a_resume_does_not_shorten_the_timeout() {
     cluster.cut(0, Cut::Nothing);
     let (resumed, suspended) = (next_time().await, next_time().await);
     assert!(suspended - resumed >= 1_000_000_000, "suspended again after {} ns", suspended - resumed);
+    cluster.terminate_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn commands_files_and_forwards_wake_an_idle_sandbox_but_reads_do_not() {
+    let cluster =
+        Cluster::start_with(ClusterOptions { nodes: 1, agents: 1, ..ClusterOptions::default() }).await;
+    let ports = test_ports::Ports::take(1);
+    let listener = TcpListener::bind(&ports.addresses()[0]).await.unwrap();
+    let port = listener.local_addr().unwrap().port();
+    let client = cluster.client().with_deadline(LONG);
+    let served = v1::CreateSandboxRequest {
+        network: v1::NetworkMode::Host.into(),
+        exposed_ports: vec![port.into()],
+        ..sleeper("served", 1, v1::IdleAction::Suspend)
+    };
+    for create in
+        [served, sleeper("frozen", 1, v1::IdleAction::Suspend), sleeper("stopped", 1, v1::IdleAction::Stop)]
+    {
+        client.create(create).await.unwrap();
+    }
+    for (name, phase) in [("served", "suspended"), ("frozen", "suspended"), ("stopped", "stopped")] {
+        reaches(&cluster, name, phase).await;
+    }
+    let get =
+        async |name| client.get(by_name(name), v1::ReadOptions::default()).await.unwrap().sandbox.unwrap();
+    let before = get("frozen").await.revision;
+    for read in ["get frozen", "logs frozen", "explain frozen"] {
+        cluster.cli(read).await;
+    }
+    client.stats(by_name("frozen")).await.unwrap();
+    assert_eq!(get("frozen").await.revision, before);
+
+    let echo = || cluster.cli("exec stopped --deadline 1m -- echo awake");
+    assert_eq!(<[String; 3]>::from(tokio::join!(echo(), echo(), echo())), ["awake\n"; 3]);
+    assert!(cluster.cli("files list frozen:/ --deadline 1m").await.contains("etc"));
+    // The port belongs to this test, so the agent may refuse it. It can only do so once the sandbox runs.
+    let forwarded = client.forward_port(by_name("served"), port).await.map(drop);
+    assert!(
+        forwarded.as_ref().err().is_none_or(|error| error.reason() == Some("DENIED_IN_SANDBOX")),
+        "{forwarded:?}"
+    );
+
+    cluster.cli("suspend frozen").await;
+    cluster.cli("stop stopped").await;
+    for name in ["frozen", "stopped"] {
+        let refused = cluster.try_cli(&format!("exec {name} -- true")).await;
+        assert!(refused.stderr.contains("NOT_RUNNING"), "{refused:?}");
+    }
     cluster.terminate_all().await;
 }

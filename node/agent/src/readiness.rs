@@ -23,6 +23,35 @@ use crate::runtime::Runtime;
 use crate::runtime::exec::{Exec, ExecSpec};
 use crate::spec::{Check, Probe, SandboxSpec};
 
+/// A sandbox that was ready is no longer so after this many failures in a row.
+const FAILURES_UNTIL_NOT_READY: u32 = 3;
+/// The shortest period of a probe that has succeeded. Short periods are meant to speed up a start.
+const SHORTEST_REPEAT: Duration = Duration::from_secs(1);
+
+/// Repeats `attempt` until it has failed several times in a row. Returns the last reason.
+pub(crate) async fn wait_until_not_ready<F: Future<Output = Result<(), String>>>(
+    probe: &Probe,
+    attempt: impl Fn() -> F,
+) -> String {
+    let mut failures = 0;
+    loop {
+        sleep(probe.period.max(SHORTEST_REPEAT)).await;
+        match within(probe.timeout, probe, attempt()).await {
+            Ok(()) => failures = 0,
+            Err(reason) if failures + 1 == FAILURES_UNTIL_NOT_READY => return reason,
+            Err(_) => failures += 1,
+        }
+    }
+}
+
+async fn within(
+    time: Duration,
+    probe: &Probe,
+    attempt: impl Future<Output = Result<(), String>>,
+) -> Result<(), String> {
+    timeout(time, attempt).await.unwrap_or_else(|_| Err(format!("{} timed out after {time:?}", probe.check)))
+}
+
 /// Repeats `attempt` on the probe's schedule until it succeeds. Each attempt is bounded by the probe's timeout, and each failure
 /// is passed to `report`. `Err` is the reason for giving up.
 pub(crate) async fn wait_until_ready<F: Future<Output = Result<(), String>>>(
@@ -39,11 +68,8 @@ pub(crate) async fn wait_until_ready<F: Future<Output = Result<(), String>>>(
         if time.is_zero() {
             break;
         }
-        last = match timeout(time, attempt()).await {
-            Ok(Ok(())) => return Ok(()),
-            Ok(Err(reason)) => reason,
-            Err(_) => format!("{} timed out after {time:?}", probe.check),
-        };
+        let Err(reason) = within(time, probe, attempt()).await else { return Ok(()) };
+        last = reason;
         if tries == probe.failure_threshold {
             return Err(format!("not ready after {tries} attempts: {last}"));
         }

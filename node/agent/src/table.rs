@@ -45,8 +45,10 @@ pub struct Sandbox {
     pub lease_over: bool,
     /// The deadline of its start. `None`: no limit.
     pub start_by: Option<BootTime>,
-    /// What its start is waiting for, for users. Empty: unknown.
+    /// What its start is waiting for, or why its repeated probe fails, for users. Empty: nothing is known.
     pub waits_for: String,
+    /// The leader wants its readiness probe repeated while it runs.
+    pub keep_probing: bool,
     /// The grace period that a terminate command has set.
     pub grace: Option<Duration>,
     /// Whether its processes are frozen, or have to be.
@@ -170,6 +172,7 @@ impl Sandbox {
             lease_over: false,
             start_by: None,
             waits_for: String::new(),
+            keep_probing: false,
             grace: None,
             freeze: Freeze::default(),
             save: Save::NotStarted,
@@ -193,6 +196,11 @@ impl Sandbox {
     pub fn is_frozen(&self) -> bool {
         let Freeze { wanted, frozen, pending } = self.freeze;
         self.phase == Phase::Running && frozen && !(wanted && pending == Some(false))
+    }
+
+    /// Whether its readiness probe is being repeated.
+    pub fn repeats_probe(&self) -> bool {
+        self.keep_probing && self.phase == Phase::Running
     }
 
     /// The same sandbox in another phase.

@@ -125,6 +125,9 @@ async fn collect(mut output: ExecOutput, timeout: Duration) -> Result<Outcome, T
         }
     };
     let mut notes = Vec::new();
+    if let Some(cause) = output.usage().and_then(|usage| usage.sandbox_end().cause()) {
+        notes.push(format!("The command was killed because {cause}. Call list_sandboxes or create_sandbox."));
+    }
     match output.usage().map(v1::ProcessUsage::limit) {
         Some(v1::ProcessLimit::Timeout) => notes.push(format!(
             "The command was killed at its timeout of {} s. Raise `timeout_seconds`, or set `background`.",

@@ -11,8 +11,8 @@ use crate::error::ToolError;
 use crate::scope::{CREATED_BY, START_DEADLINE, Scope, now};
 
 const PAGE_SIZE: u32 = 100;
-/// The main command of a sandbox from an image. Not every `sleep` accepts `infinity`.
-const IDLE_COMMAND: [&str; 2] = ["sleep", "2147483647"];
+/// The main command of a sandbox from an image. It runs no program, so no command can kill it.
+const IDLE_COMMAND: [&str; 1] = [":pause"];
 
 #[derive(Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
@@ -21,7 +21,7 @@ struct Create {
     name: Option<String>,
     /// A template from list_templates. Default: the server's default template, unless `image` is set.
     template: Option<String>,
-    /// A container image that has `sh` and `sleep`, such as `python:3`. It starts more slowly than a template.
+    /// A container image that has `sh`, such as `python:3`. It starts more slowly than a template.
     image: Option<String>,
     /// Environment variables for all commands in the sandbox.
     #[serde(default)]

@@ -3,12 +3,20 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
+use nix::sys::signal::Signal;
+use nix::sys::signalfd::siginfo;
 use serde::{Deserialize, Serialize};
 
 use crate::user::User;
 
-/// A main command that runs no program. The sandbox waits, and exits with 0 on SIGTERM.
+/// A main command that runs no program. The sandbox waits, and exits with 0 on a signal for which [`ends_pause`] is true.
 pub const PAUSE: &str = ":pause";
+
+/// Whether a signal ends [`PAUSE`]. Only SIGTERM from the process's parent does, so that no command can end the sandbox.
+/// For the first process of a PID namespace, the parent and all other processes outside have the id 0.
+pub fn ends_pause(signal: &siginfo) -> bool {
+    signal.ssi_signo == Signal::SIGTERM as u32 && signal.ssi_pid == std::os::unix::process::parent_id()
+}
 
 /// The configuration of a supervisor. It contains the sandbox's environment, which may hold secrets, so it must not be
 /// passed in arguments.

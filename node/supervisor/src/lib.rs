@@ -29,10 +29,12 @@ mod spawn;
 mod system;
 #[cfg(test)]
 mod tests;
+mod tmpfs;
 mod tree;
 mod user;
 
-pub use config::{Config, PAUSE};
+pub use config::{Config, PAUSE, ends_pause};
 pub use message::STDIN_WINDOW;
 pub use server::{StartError, serve};
+pub use tmpfs::Tmpfs;
 pub use user::{Accounts, User};

@@ -81,6 +81,7 @@ impl Draft {
                 self.move_on(cause, &sandbox, reason, context);
             }
             ReportedState::Idle if wanted && heard_of => self.hear_idle(cause, &sandbox),
+            ReportedState::NotReady { reason } if wanted => self.hear_not_ready(&sandbox, reason),
             ReportedState::Absent => self.absent(cause, &sandbox, generation, context),
             _ => {}
         }

@@ -73,3 +73,19 @@ pub async fn exec_selects_a_user_only_with_an_image(subject: &Subject<'_>) {
         assert_eq!(ended.stdout, "1000\n", "{ended:#?}");
     }
 }
+
+pub async fn a_paused_sandbox_outlives_signals_and_a_full_shm(subject: &Subject<'_>) {
+    let mut create =
+        command(subject, &format!("create paused {} --network bridge --grace 10m", subject.flags()));
+    create.args(["--", ":pause"]);
+    assert_eq!(run(create, b"").await.0.code, Some(0));
+    subject.reaches("paused", sandkeeper_client::v1::Phase::Running).await;
+    // The host name shows that the sandbox has its own namespaces.
+    let script = "test $(busybox hostname) = paused || exit 1
+        for signal in TERM INT HUP KILL; do kill -$signal 1; done
+        for name in a b c; do dd if=/dev/zero of=/dev/shm/$name bs=1M count=300 2>&1; done; true";
+    assert_eq!(subject.exec("paused", script).await.matches("No space left on device").count(), 3);
+    assert_eq!(subject.exec("paused", "echo alive").await, "alive");
+    // The wait would time out if the pause ignored the agent's signal too.
+    subject.cli("terminate paused --wait").await;
+}

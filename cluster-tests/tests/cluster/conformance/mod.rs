@@ -66,6 +66,8 @@ async fn conforms(cluster: &mut Cluster, runtime: Runtime) {
     life_cycle::a_stop_is_graceful_and_keeps_the_volumes(&subject).await;
     life_cycle::the_memory_limit_holds(&subject).await;
 
+    commands::a_paused_sandbox_outlives_signals_and_a_full_shm(&subject).await;
+
     life_cycle::start_counter_and_brief(&subject).await;
     let frozen_log = life_cycle::freeze_counter(&subject).await;
     life_cycle::a_job_has_its_output_and_exit_code(&subject).await;

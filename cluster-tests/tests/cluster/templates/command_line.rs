@@ -186,3 +186,32 @@ async fn a_broken_template_backs_off(cluster: &Cluster) {
     cluster.cli("template update broken --unset readiness -- exec sleep 600").await;
     wait_pool(cluster, "broken", "recovers", |pool| pool.ready == 1 && pool.problem.is_empty()).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_warm_instance_that_is_no_longer_ready_is_replaced_but_a_claimed_one_is_not() {
+    let cluster = &Cluster::start_with(ClusterOptions { nodes: 1, agents: 1, ..Default::default() }).await;
+    let [probe, broken] = ["probe", "broken-"].map(|name| cluster.folder().join(name).display().to_string());
+    fs::write(&probe, format!("test ! -e {broken}$SANDKEEPER_SANDBOX_ID")).unwrap();
+    let flags = format!("--ready-command=sh<{probe} --ready-period 100ms --ready-timeout 30s");
+    cluster.cli(&format!("template create dev --warm-min 1 {flags} -- exec sleep 600")).await;
+    let claimed = wait_warm(cluster).await.sandbox_id;
+    cluster.cli("create mine --template dev").await;
+    let unready = wait_warm(cluster).await.sandbox_id;
+    for id in [&claimed, &unready] {
+        fs::write(format!("{broken}{id}"), "").unwrap();
+    }
+
+    eventually("the instance is replaced", || async {
+        if wait_warm(cluster).await.sandbox_id == unready {
+            Err("it is still warm".to_owned())
+        } else {
+            Ok(())
+        }
+    })
+    .await;
+    assert_contains(&cluster.cli("events").await, &["it is no longer ready"]);
+    let mine = sandbox(cluster, "mine").await;
+    assert_eq!((mine.phase(), mine.sandbox_id), (v1::Phase::Running, claimed));
+    cluster.cli("template delete dev").await;
+    cluster.terminate_all().await;
+}

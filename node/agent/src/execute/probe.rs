@@ -11,13 +11,18 @@ use crate::mailbox::Message;
 use crate::plan::Input;
 use crate::readiness;
 use crate::runtime::Runtime;
-use crate::table::Order;
+use crate::spec::{Check, SandboxSpec};
+use crate::table::{Order, Sandbox};
 
 /// Changes the record of which sandboxes have been ready. After a failure, the next agent only probes them again.
 pub(super) async fn update_marks(change: impl FnOnce() -> Result<(), FileFault> + Send + 'static) {
     if let Ok(Err(fault)) = tokio::task::spawn_blocking(change).await {
         tracing::warn!(%fault, cause = %fault.source, "cannot record which sandboxes have been ready");
     }
+}
+
+async fn attempt<R: Runtime>(runtime: &R, spec: &SandboxSpec, check: &Check) -> Result<(), String> {
+    if runtime.runs_workloads() { readiness::check(runtime, spec, check).await } else { Ok(()) }
 }
 
 impl<R: Runtime> Executor<R> {
@@ -39,13 +44,7 @@ impl<R: Runtime> Executor<R> {
                     let _ = mailbox.try_send(Message::Runtime(waits));
                 }
             };
-            let attempt = || async {
-                if runtime.runs_workloads() {
-                    readiness::check(&*runtime, &spec, &probe.check).await
-                } else {
-                    Ok(())
-                }
-            };
+            let attempt = || attempt(&*runtime, &spec, &probe.check);
             let ready = readiness::wait_until_ready(&probe, until, attempt, report);
             let result = stop.run_until_cancelled(ready).await?;
             if result.is_ok() {
@@ -54,6 +53,32 @@ impl<R: Runtime> Executor<R> {
             }
             Some(Input::Probed { sandbox_id, generation, result })
         });
+    }
+
+    /// Starts or stops repeating the probe of a running sandbox.
+    pub(super) fn repeat_probe(&mut self, sandbox: &Sandbox) {
+        let spec = Arc::clone(&sandbox.order.spec);
+        if !sandbox.repeats_probe() {
+            self.repeated_probes.remove(&spec.sandbox_id);
+            return;
+        }
+        if self.repeated_probes.contains_key(&spec.sandbox_id) {
+            return;
+        }
+        let stop = self.token.child_token();
+        self.repeated_probes.insert(spec.sandbox_id.clone(), stop.clone().drop_guard());
+        let (runtime, mailbox) = (Arc::clone(&self.runtime), self.mailbox.clone());
+        self.tasks.spawn(stop.run_until_cancelled_owned(async move {
+            let Some(probe) = &spec.readiness else { return };
+            loop {
+                let attempt = || attempt(&*runtime, &spec, &probe.check);
+                let waits_for = readiness::wait_until_not_ready(probe, attempt).await;
+                let (sandbox_id, generation) = (spec.sandbox_id.clone(), spec.generation);
+                // The mailbox is closed only when the agent shuts down.
+                let _ =
+                    mailbox.send(Message::Runtime(Input::Waits { sandbox_id, generation, waits_for })).await;
+            }
+        }));
     }
 
     pub(super) fn end_probing(&mut self, sandbox_id: &str) {

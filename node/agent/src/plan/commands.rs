@@ -249,7 +249,7 @@ fn update(state: &State, command: &Command, terms: &Update) -> Vec<Action> {
         return vec![report];
     }
     apply(&mut changed.order);
-    changed.freeze.wanted = frozen;
+    (changed.freeze.wanted, changed.keep_probing) = (frozen, terms.keep_probing);
     let mut actions = vec![Action::Put(Box::new(changed))];
     if matches!(sandbox.phase, Phase::Probing | Phase::Running) {
         actions.push(Action::Instruct { sandbox_id: id.to_owned(), expires_at, lease });

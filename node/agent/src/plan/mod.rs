@@ -55,7 +55,7 @@ pub enum Input {
         /// The reason if it failed.
         result: Result<(), StartFailure>,
     },
-    /// The progress of a start has changed.
+    /// The progress of a start, or the result of a repeated readiness probe, has changed.
     Waits {
         /// The sandbox.
         sandbox_id: String,
@@ -205,6 +205,8 @@ pub struct Update {
     pub idle_timeout: Option<Duration>,
     /// Whether its processes must be frozen.
     pub frozen: bool,
+    /// See [`Sandbox::keep_probing`].
+    pub keep_probing: bool,
 }
 
 /// The command that delivered a volume plan.

@@ -82,7 +82,8 @@ pub(super) fn waits(state: &State, id: &str, generation: u64, waits_for: &str) -
     match state.table.get(id) {
         Some(sandbox)
             if sandbox.order.spec.generation == generation
-                && matches!(sandbox.phase, Phase::Creating { .. } | Phase::Probing) =>
+                && (matches!(sandbox.phase, Phase::Creating { .. } | Phase::Probing)
+                    || sandbox.repeats_probe()) =>
         {
             let waits = Sandbox { waits_for: waits_for.to_owned(), ..sandbox.clone() };
             vec![Action::Put(Box::new(waits)), Action::Report { sandbox_id: id.to_owned(), generation }]

@@ -18,6 +18,7 @@ use std::path::{Path, PathBuf};
 use nix::errno::Errno;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sys::stat::{Mode, umask};
+use sandkeeper_supervisor::Tmpfs;
 
 use super::StageError;
 use super::files::{Bind, VolumeMounts};
@@ -49,16 +50,28 @@ pub(super) fn hide_credentials(path: &Path) -> Result<(), StageError> {
     hidden.map_err(StageError::of(format!("cannot hide {}", path.display())))
 }
 
-/// Moves the staged volumes to their mount paths. A failure is the sandbox's fault.
-pub(super) fn attach(volumes: &VolumeMounts) -> Result<(), StageError> {
+/// Gives the sandbox its own `/dev/shm`, because the host's could take all of its memory. The host's stays if it contains
+/// the working directory.
+pub(super) fn replace_shm(memory_bytes: u64, working_dir: &Path) -> Result<(), StageError> {
+    let shm = Path::new("/dev/shm");
+    if !shm.is_dir() || working_dir.starts_with(shm) {
+        return Ok(());
+    }
+    let options = format!("mode=1777,{}", Tmpfs::shm(memory_bytes).options().join(","));
+    mount_tmpfs(shm, MsFlags::empty(), &options).map_err(StageError::of("cannot mount /dev/shm"))
+}
+
+/// Moves the staged volumes to their mount paths. A failure is the sandbox's fault. `memory_bytes`: its limit, or 0.
+pub(super) fn attach(volumes: &VolumeMounts, memory_bytes: u64) -> Result<(), StageError> {
     if volumes.binds.is_empty() {
         return Ok(());
     }
     let previous = umask(Mode::from_bits_truncate(0o022));
     // The file systems in which mount points may be created.
     let mut own_devices = Vec::new();
+    let size = (memory_bytes > 0).then(|| Tmpfs::scratch(memory_bytes, volumes.binds.len()));
     for (index, Bind { target, .. }) in volumes.binds.iter().enumerate() {
-        attach_one(&staged(index), target, &mut own_devices)
+        attach_one(&staged(index), target, &mut own_devices, size)
             .map_err(StageError::of(format!("cannot mount a volume at {}", target.display())))?;
     }
     umask(previous);
@@ -118,7 +131,12 @@ fn mount_points(table: &[u8]) -> impl Iterator<Item = PathBuf> {
     })
 }
 
-fn attach_one(staged: &Path, target: &Path, own_devices: &mut Vec<u64>) -> io::Result<()> {
+fn attach_one(
+    staged: &Path,
+    target: &Path,
+    own_devices: &mut Vec<u64>,
+    size: Option<Tmpfs>,
+) -> io::Result<()> {
     let (ancestor, missing) = split_at_missing(target)?;
     let resolved = ancestor.join(missing);
     if is_reserved(&resolved) {
@@ -126,7 +144,7 @@ fn attach_one(staged: &Path, target: &Path, own_devices: &mut Vec<u64>) -> io::R
     }
     if !missing.as_os_str().is_empty() {
         if !own_devices.contains(&fs::metadata(&ancestor)?.dev()) {
-            own_devices.push(cover(&ancestor)?);
+            own_devices.push(cover(&ancestor, size)?);
         }
         fs::create_dir_all(&resolved)?;
     }
@@ -149,10 +167,12 @@ fn split_at_missing(path: &Path) -> io::Result<(PathBuf, &Path)> {
 }
 
 /// Covers `dir` with a tmpfs that has the same entries, and returns the device number of the tmpfs.
-fn cover(dir: &Path) -> io::Result<u64> {
+fn cover(dir: &Path, size: Option<Tmpfs>) -> io::Result<u64> {
     let (original, cover) = (fs::metadata(dir)?, Path::new(COVER));
+    // Inodes are not limited, because each entry needs one.
+    let size = size.map(|size| format!(",size={}", size.bytes())).unwrap_or_default();
     let options =
-        format!("mode={:o},uid={},gid={}", original.mode() & 0o7777, original.uid(), original.gid());
+        format!("mode={:o},uid={},gid={}{size}", original.mode() & 0o7777, original.uid(), original.gid());
     mount_tmpfs(cover, MsFlags::empty(), &options)?;
     for entry in fs::read_dir(dir)? {
         let entry = entry?;

@@ -13,10 +13,11 @@ use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::prctl;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
-use nix::sys::signal::{SigSet, Signal};
+use nix::sys::signal::SigSet;
+use nix::sys::signalfd::SignalFd;
 use nix::unistd::{Pid, dup2_stderr, dup2_stdout, sethostname, setsid};
 use rustix::process::WaitOptions;
-use sandkeeper_supervisor::PAUSE;
+use sandkeeper_supervisor::{PAUSE, ends_pause};
 
 use super::children::{detach_from_parent, next_ended};
 use super::{Outcome, ShimSpec, StageError, mounts};
@@ -67,7 +68,11 @@ fn start(
     }
     // From here on, errors are the sandbox's fault.
     *error_kind = FAILED;
-    volumes.map(mounts::attach).transpose()?;
+    let memory_bytes = spec.sandbox.memory_bytes;
+    volumes.map(|volumes| mounts::attach(volumes, memory_bytes)).transpose()?;
+    if spec.namespaces && memory_bytes > 0 {
+        mounts::replace_shm(memory_bytes, &spec.working_dir)?;
+    }
     let program = spec.argv.first().cloned().unwrap_or_default();
     if !spec.working_dir.is_dir() {
         let what = format!("working directory {}", spec.working_dir.display());
@@ -98,12 +103,17 @@ fn start(
     send_status(status, &line)
 }
 
-/// Stands in for the workload until SIGTERM arrives, and reaps the orphans of its namespace.
+/// Stands in for the workload until the shim stops it, and reaps the orphans of its namespace.
 fn pause(status: &mut PipeWriter) -> Result<(), StageError> {
-    let signals = SigSet::from_iter([Signal::SIGTERM, Signal::SIGCHLD]);
-    signals.thread_block().map_err(StageError::of("cannot block signals"))?;
+    let signals = SigSet::all().thread_block().and_then(|()| SignalFd::new(&SigSet::all()));
+    let signals = signals.map_err(StageError::of("cannot block signals"))?;
     send_status(status, "started")?;
-    while signals.wait().map_err(StageError::of("cannot wait for a signal"))? == Signal::SIGCHLD {
+    loop {
+        match signals.read_signal() {
+            Ok(Some(signal)) if ends_pause(&signal) => break,
+            Ok(_) | Err(nix::errno::Errno::EINTR) => {}
+            Err(error) => return Err(StageError::of("cannot wait for a signal")(error)),
+        }
         while let Ok(Some(_)) = next_ended(WaitOptions::NOHANG) {}
     }
     send_status(status, "exited 0")

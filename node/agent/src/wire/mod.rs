@@ -64,6 +64,7 @@ pub(crate) fn command(
             lease: update.lease.map(terms),
             idle_timeout: idle_timeout(update.idle_timeout_millis),
             frozen: update.frozen,
+            keep_probing: update.keep_probing,
         }),
         Wire::InventoryRequest(v1::InventoryRequest {}) => Body::Inventory,
         Wire::VolumePlan(plan) => Body::VolumePlan(plan),

@@ -112,6 +112,8 @@ fn describe(fence: &Fence, sandbox: &Sandbox, host: &str) -> v1::SandboxReport {
         frozen: sandbox.is_frozen(),
         idle_timeout_millis: sandbox.order.idle_timeout.map_or(0, millis),
         idle: sandbox.idle,
+        keeps_probing: sandbox.keep_probing,
+        not_ready: if sandbox.repeats_probe() { short(&sandbox.waits_for) } else { String::new() },
         memory_lost: matches!(&sandbox.phase, Phase::Failed(failure) if failure.memory_lost),
         saved_memory,
     }

@@ -376,6 +376,9 @@ impl Worker {
                 if let Some(reason) = self.activity.save_error(sandbox) {
                     self.report(id, generation, ReportedState::SaveFailed { reason });
                 }
+                if let Some(reason) = self.activity.not_ready(sandbox) {
+                    self.report(id, generation, ReportedState::NotReady { reason });
+                }
                 if runs && self.activity.is_idle(sandbox) {
                     if sandbox.is_recently_resumed(self.clock.now()) {
                         self.undecided.insert(id.clone());

@@ -23,6 +23,11 @@ enumeration! {
     ProcessLimit { Timeout, Memory }
 }
 
+enumeration! {
+    /// How the sandbox ended, if that killed the process.
+    SandboxEnd { Expired, Terminated, Stopped, Failed }
+}
+
 /// How input and output are written in JSON. With `utf8`, invalid bytes of the output become U+FFFD.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
@@ -68,6 +73,7 @@ pub(super) struct ProcessUsage {
     /// The signal that killed the process, or 0.
     signal: i32,
     limit: Option<ProcessLimit>,
+    sandbox_end: Option<SandboxEnd>,
 }
 
 impl From<v1::ProcessUsage> for ProcessUsage {
@@ -78,6 +84,7 @@ impl From<v1::ProcessUsage> for ProcessUsage {
             peak_memory_bytes: wire.peak_memory_bytes,
             signal: wire.signal,
             limit: ProcessLimit::of(wire.limit()),
+            sandbox_end: SandboxEnd::of(wire.sandbox_end()),
         }
     }
 }

@@ -102,7 +102,7 @@ fn template_ref(call: &Call, name: String) -> v1::TemplateRef {
 
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-#[schema(examples(json!({"name": "base", "spec": {"image": "python:3.13", "command": ["sleep", "infinity"]}, "warm_min": 2})))]
+#[schema(examples(json!({"name": "base", "spec": {"image": "python:3.13", "command": [":pause"]}, "warm_min": 2})))]
 struct NewTemplate {
     /// A DNS label of at most 48 characters.
     name: String,

@@ -232,6 +232,7 @@ impl<'a> Command<'a> {
             peak_memory_bytes: used.map_or(0, |used| used.max_rss() as u64 * 1024),
             signal: status.terminating_signal().unwrap_or(0),
             limit: limit.into(),
+            ..Default::default()
         };
         Some(v1::ExecExited { exit_code, usage: Some(usage) })
     }

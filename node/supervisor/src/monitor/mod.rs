@@ -214,6 +214,12 @@ impl Monitor<'_> {
             && let Some(exit) = command.result()
         {
             (self.process.exit_code, self.process.usage) = (Some(exit.exit_code), exit.usage);
+            // A kill without a duration means that the supervisor has gone, and probably the sandbox with it.
+            if let Some(usage) =
+                self.process.usage.as_mut().filter(|usage| usage.signal != 0 && self.control.is_none())
+            {
+                usage.wall_time = None;
+            }
             self.report(None, None);
             if self.is_piped_session() {
                 // A background process that reads the input would otherwise hold the output for ever.

@@ -24,6 +24,11 @@ pub(super) fn create() -> io::Result<()> {
     write("memory.max", available.cannot("read /proc/meminfo")?.saturating_sub(RESERVED_KIB) << 10)
 }
 
+/// The sandbox's memory limit in bytes.
+pub(super) fn memory_limit() -> io::Result<u64> {
+    number(&format!("{GROUP}/memory.max"), "").ok_or(io::ErrorKind::InvalidData).cannot("read memory.max")
+}
+
 /// Moves the calling process into the group.
 pub(super) fn enter(processes: Option<u64>) -> io::Result<()> {
     processes.map_or(Ok(()), |limit| write("pids.max", limit))?;

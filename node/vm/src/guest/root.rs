@@ -9,8 +9,8 @@ use std::os::unix::fs::{MetadataExt, chown, chroot, symlink};
 use std::path::{Path, PathBuf};
 
 use nix::mount::MsFlags;
-use sandkeeper_supervisor::User;
 use sandkeeper_supervisor::disk_reserve::DiskReserve;
+use sandkeeper_supervisor::{Tmpfs, User};
 
 use super::{devices, identity};
 use crate::context::Context;
@@ -27,7 +27,7 @@ const KERNEL: [(&str, &str, &str); 7] = [
     ("cgroup2", "/sys/fs/cgroup", ""),
     ("devtmpfs", "/dev", ""),
     ("devpts", "/dev/pts", "newinstance,ptmxmode=0666,mode=0620,gid=5"),
-    ("tmpfs", "/dev/shm", "mode=1777,size=100%"),
+    ("tmpfs", "/dev/shm", "mode=1777"),
     ("mqueue", "/dev/mqueue", ""),
 ];
 const LINKS: [(&str, &str); 4] = [("fd", ""), ("stdin", "/0"), ("stdout", "/1"), ("stderr", "/2")];
@@ -48,7 +48,7 @@ pub(super) fn mount(
 
 /// Makes the overlay the root of this process, with the kernel's file systems. Returns the disk's reserve, which
 /// [`complete`] restores.
-pub(super) fn enter() -> io::Result<DiskReserve> {
+pub(super) fn enter(memory_bytes: u64) -> io::Result<DiskReserve> {
     std::env::set_current_dir("/run")?;
     let image =
         devices::disk(IMAGE_DISK).and_then(|disk| mount("erofs", disk, "image", MsFlags::MS_RDONLY, ""));
@@ -70,16 +70,30 @@ pub(super) fn enter() -> io::Result<DiskReserve> {
     for (kind, path, options) in KERNEL {
         mount(kind, kind, path, MsFlags::MS_NOSUID, options)?;
     }
+    for (path, size) in [("/dev", Tmpfs::dev(memory_bytes)), ("/dev/shm", Tmpfs::shm(memory_bytes))] {
+        // A kernel that cannot resize its devtmpfs still runs the sandbox.
+        let flags = MsFlags::MS_REMOUNT | MsFlags::MS_NOSUID;
+        if let Err(error) = mount("tmpfs", "tmpfs", path, flags, &size.options().join(",")) {
+            warn(&error);
+        }
+    }
     LINKS.iter().try_for_each(|(name, fd)| symlink(format!("/proc/self/fd{fd}"), format!("/dev/{name}")))?;
     Ok(reserve)
 }
 
 /// Adds the volumes, the files in `/etc` and the working directory, and leaves `/run`.
-pub(super) fn complete(spec: &Spec, user: &User, reserve: DiskReserve) -> io::Result<()> {
+pub(super) fn complete(spec: &Spec, user: &User, reserve: DiskReserve, memory_bytes: u64) -> io::Result<()> {
+    let size = Tmpfs::scratch(memory_bytes, spec.scratch_paths.len()).options().join(",");
     for path in &spec.scratch_paths {
         create_dir(path)?;
         if spec.read_only_root && fs::read_dir(path)?.next().is_none() {
-            mount("tmpfs", "tmpfs", path, UNPRIVILEGED, &format!("uid={},gid={}", user.uid, user.gid))?;
+            mount(
+                "tmpfs",
+                "tmpfs",
+                path,
+                UNPRIVILEGED,
+                &format!("uid={},gid={},{size}", user.uid, user.gid),
+            )?;
         }
     }
     let mut volumes: Vec<_> = spec.volumes.iter().enumerate().collect();

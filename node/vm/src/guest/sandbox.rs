@@ -86,12 +86,13 @@ fn prepare(spec: &Spec, output: PipeWriter) -> io::Result<Config> {
     dup2_stdout(&output)?;
     dup2_stderr(output)?;
     fs::write("/proc/self/oom_score_adj", SUPERVISOR_OOM_SCORE).cannot("protect the supervisor")?;
+    let memory_bytes = cgroup::memory_limit()?;
     cgroup::enter(spec.processes)?;
     unshare(CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWCGROUP)
         .cannot("create the sandbox's namespaces")?;
-    let reserve = root::enter()?;
+    let reserve = root::enter(memory_bytes)?;
     let mut user = Accounts::load().find(&spec.user).map_err(io::Error::other)?;
-    root::complete(spec, &user, reserve)?;
+    root::complete(spec, &user, reserve, memory_bytes)?;
 
     let (_, most) = getrlimit(Resource::RLIMIT_NOFILE)?;
     let open_files = spec.open_files.unwrap_or(most);

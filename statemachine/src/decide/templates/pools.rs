@@ -141,6 +141,15 @@ impl Draft {
         }
     }
 
+    /// Replaces a warm instance that fails its readiness probe. One that was claimed meanwhile is left alone.
+    pub(in crate::decide) fn hear_not_ready(&mut self, instance: &Sandbox, reason: &str) {
+        if instance.spec.template.is_warm() && instance.status.phase == Phase::Running {
+            let reason = bounded(format!("it is no longer ready: {reason}"), MAX_REASON_BYTES);
+            self.discard(instance, &reason);
+            self.back_off(instance, &reason);
+        }
+    }
+
     /// Kills an instance at once, because it has no user data.
     fn discard(&mut self, instance: &Sandbox, reason: &str) {
         if self.state().sandbox(&instance.id).is_some_and(|now| now.status.phase != Phase::Terminating) {

@@ -154,6 +154,7 @@ impl Script {
                     lease,
                     idle_timeout,
                     frozen,
+                    keep_probing: false,
                 })
             }
             "adopt" => Body::Adopt { sandbox_id: line.word(1), generation },

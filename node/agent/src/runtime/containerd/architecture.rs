@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use containerd_api::types::Mount;
 use oci_spec::image::{Arch, Os};
 
-use super::user;
+use super::layers;
 use crate::blocking::blocking;
 use crate::images::Image;
 
@@ -29,7 +29,7 @@ pub(super) async fn check(image: &Image, rootfs: &[Mount]) -> Result<(), String>
     if *os != Os::Linux || *arch == host {
         return Ok(());
     }
-    let layers: Vec<_> = rootfs.iter().flat_map(|mount| user::layers(&mount.options)).collect();
+    let layers: Vec<_> = rootfs.iter().flat_map(|mount| layers::of_mount(&mount.options)).collect();
     // Only the overlayfs snapshotter shows the files.
     if layers.is_empty() || blocking(move || has_program(layers, &machine_types())).await {
         return Ok(());

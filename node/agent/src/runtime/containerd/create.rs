@@ -20,7 +20,7 @@ use tonic::Code;
 use super::inputs::{self, Inputs};
 use super::spec::{Parts, oci_spec};
 use super::supervisor::{StartReport, Supervision};
-use super::user::{self, User};
+use super::user::User;
 use super::{
     CreateError, RUNC, RuntimeFault, Shared, architecture, call, init_layer, mount_visibility, record,
     remove, stop_signal, wait_for_containerd,
@@ -323,18 +323,15 @@ async fn make_container(
     let rootfs = prepare(shared, order, image).await?;
     let (mounts, name) = (rootfs.clone(), named.clone());
     let copies_up = shared.class(&order.spec)? == RUNC;
+    let size = super::mounts::scratch_size(&order.spec, volumes.len());
     let inspected = blocking(move || {
-        let layers: Vec<PathBuf> = mounts.iter().flat_map(|mount| user::layers(&mount.options)).collect();
+        let layers: Vec<PathBuf> =
+            mounts.iter().flat_map(|mount| super::layers::of_mount(&mount.options)).collect();
         let layout = Layout {
-            scratch: init_layer::coverable(&layers, volumes, copies_up),
+            scratch: init_layer::coverable(&layers, volumes, copies_up, size),
             odd_etc: init_layer::has_odd_etc(&layers),
         };
-        let user = User::find(
-            &name,
-            &user::read_file(&layers, "etc/passwd"),
-            &user::read_file(&layers, "etc/group"),
-        );
-        user.map(|user| (user, layout))
+        User::of_image(&name, &layers).map(|user| (user, layout))
     });
     let (user, layout) = inspected.await?;
     if !layout.odd_etc {

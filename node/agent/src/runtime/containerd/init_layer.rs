@@ -7,13 +7,14 @@
 
 use std::fs::{self, Permissions};
 use std::io::{self, ErrorKind};
-use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, lchown, symlink};
 use std::path::{Path, PathBuf};
 
 use containerd_api::types::Mount;
+use sandkeeper_supervisor::Tmpfs;
 
-use super::{Shared, user};
+use super::Shared;
+use super::layers::{locate, of_mount, path_of};
 use crate::blocking::blocking;
 use crate::causes::with_causes;
 use crate::files::{self, FileFault};
@@ -38,17 +39,23 @@ pub(super) fn has_odd_etc(layers: &[PathBuf]) -> bool {
 
 /// The `volumes` that a tmpfs can cover without hiding files or filling the memory. `copies_up`: the runtime fills a
 /// tmpfs with the image's files. Blocks.
-pub(super) fn coverable(layers: &[PathBuf], mut volumes: Vec<PathBuf>, copies_up: bool) -> Vec<PathBuf> {
-    let limit = if copies_up { MAX_COPIED_BYTES } else { 0 };
+pub(super) fn coverable(
+    layers: &[PathBuf],
+    mut volumes: Vec<PathBuf>,
+    copies_up: bool,
+    size: Option<Tmpfs>,
+) -> Vec<PathBuf> {
+    // Files take whole pages, which can double their size.
+    let capacity = size.map_or(u64::MAX, |size| size.bytes() / 2);
+    let limit = if copies_up { MAX_COPIED_BYTES.min(capacity) } else { 0 };
     volumes.retain(|path| fits(layers, path, limit).unwrap_or(false));
     volumes
 }
 
 fn fits(layers: &[PathBuf], path: &Path, limit: u64) -> io::Result<bool> {
     const PAGE: u64 = 4_096;
-    let (tops, mut bytes) = (user::locate(layers, path), 0_u64);
-    let mut directories: Vec<PathBuf> =
-        tops.iter().map(|top| format!("/proc/self/fd/{}", top.as_raw_fd()).into()).collect();
+    let (tops, mut bytes) = (locate(layers, path), 0_u64);
+    let mut directories: Vec<PathBuf> = tops.iter().map(path_of).collect();
     while let Some(directory) = directories.pop() {
         for entry in fs::read_dir(directory)? {
             let entry = entry?;
@@ -86,7 +93,7 @@ pub(super) async fn write(
     };
     let layers = writable_layer(rootfs).filter(|_| shared.has_local_layers).map(|upper| Layers {
         upper,
-        lower: rootfs.iter().flat_map(|mount| user::layers(&mount.options)).collect(),
+        lower: rootfs.iter().flat_map(|mount| of_mount(&mount.options)).collect(),
         root: shared.ids.host(0),
     });
     let (usual, all) = (binds(shared, sandbox, false), binds(shared, sandbox, true));
@@ -146,7 +153,7 @@ impl Layers {
                 self.replace(&mtab, |path| symlink(MOUNTS, path).map_err(FileFault::of("create", path)))?;
             }
         }
-        for path in volumes.iter().filter(|path| user::locate(&self.lower, path).is_empty()) {
+        for path in volumes.iter().filter(|path| locate(&self.lower, path).is_empty()) {
             self.directory(path)?;
         }
         Ok(())
@@ -203,8 +210,9 @@ mod tests {
         fs::File::create(dir.path().join("big/file")).unwrap().set_len(MAX_COPIED_BYTES + 1).unwrap();
         let volumes = ["/missing", "/empty", "/small", "/big"].map(PathBuf::from);
         let layers = [dir.path().to_owned()];
-        assert_eq!(coverable(&layers, volumes.to_vec(), true), volumes[..3]);
-        assert_eq!(coverable(&layers, volumes.to_vec(), false), volumes[..2]);
+        assert_eq!(coverable(&layers, volumes.to_vec(), true, None), volumes[..3]);
+        assert_eq!(coverable(&layers, volumes.to_vec(), false, None), volumes[..2]);
+        assert_eq!(coverable(&layers, volumes.to_vec(), true, Some(Tmpfs::scratch(4_096, 1))), volumes[..2]);
     }
 
     #[test]

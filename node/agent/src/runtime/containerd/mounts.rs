@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use oci_spec::OciSpecError;
 use oci_spec::runtime::{Mount, MountBuilder, get_default_mounts};
+use sandkeeper_supervisor::Tmpfs;
 
 use super::user::User;
 use crate::runtime::volumes::MountedVolume;
@@ -17,7 +18,11 @@ const DEFAULT_TMPFS_BYTES: u64 = 1 << 30;
 pub(super) fn standard(sandbox: &SandboxSpec, ids: IdMap) -> Result<Vec<Mount>, OciSpecError> {
     let adapt = |default: Mount| match default.destination().to_str() {
         Some("/dev/shm") => {
-            mount("tmpfs", "shm", "/dev/shm", &["nosuid", "noexec", "nodev", "mode=1777", &size(sandbox)])
+            let options = ["nosuid", "noexec", "nodev", "mode=1777"];
+            tmpfs("shm", "/dev/shm", &options, limited(sandbox).map(Tmpfs::shm))
+        }
+        Some("/dev") if limited(sandbox).is_some() => {
+            tmpfs("tmpfs", "/dev", &["nosuid", "strictatime", "mode=755"], limited(sandbox).map(Tmpfs::dev))
         }
         // Only the owner of a network namespace may mount sysfs.
         Some("/sys") if ids == IdMap::Shifted && sandbox.network == NetworkMode::Host => {
@@ -31,14 +36,19 @@ pub(super) fn standard(sandbox: &SandboxSpec, ids: IdMap) -> Result<Vec<Mount>, 
 /// Keeps a `VOLUME` path writable under a read-only root. `copies_up`: the runtime can fill it with the image's files.
 pub(super) fn scratch(
     path: &Path,
-    sandbox: &SandboxSpec,
+    size: Option<Tmpfs>,
     user: &User,
     copies_up: bool,
 ) -> Result<Mount, OciSpecError> {
-    let (size, uid, gid) = (size(sandbox), format!("uid={}", user.uid), format!("gid={}", user.gid));
-    let mut options = vec!["nosuid", "nodev", &size, &uid, &gid];
+    let (uid, gid) = (format!("uid={}", user.uid), format!("gid={}", user.gid));
+    let mut options = vec!["nosuid", "nodev", &uid, &gid];
     options.extend(copies_up.then_some("tmpcopyup"));
-    mount("tmpfs", "tmpfs", path, &options)
+    tmpfs("tmpfs", path, &options, size)
+}
+
+/// The size of each of `count` scratch mounts. `None`: the sandbox has no memory limit.
+pub(super) fn scratch_size(sandbox: &SandboxSpec, count: usize) -> Option<Tmpfs> {
+    limited(sandbox).map(|bytes| Tmpfs::scratch(bytes, count))
 }
 
 /// The OCI runtime resolves the destination inside the root file system, so a symbolic link cannot lead out of it.
@@ -52,9 +62,20 @@ pub(super) fn file(source: &Path, destination: &str) -> Result<Mount, OciSpecErr
     mount("bind", source, destination, &["bind", "ro", "nosuid", "nodev", "noexec"])
 }
 
-/// The size option of a tmpfs. Its contents count towards the memory limit.
-fn size(sandbox: &SandboxSpec) -> String {
-    format!("size={}", if sandbox.memory_bytes > 0 { sandbox.memory_bytes } else { DEFAULT_TMPFS_BYTES })
+/// The memory limit, if there is one.
+fn limited(sandbox: &SandboxSpec) -> Option<u64> {
+    Some(sandbox.memory_bytes).filter(|bytes| *bytes > 0)
+}
+
+fn tmpfs(
+    source: &str,
+    destination: impl Into<PathBuf>,
+    options: &[&str],
+    size: Option<Tmpfs>,
+) -> Result<Mount, OciSpecError> {
+    let size = size.map_or_else(|| vec![format!("size={DEFAULT_TMPFS_BYTES}")], |size| size.options().into());
+    let options: Vec<&str> = options.iter().copied().chain(size.iter().map(String::as_str)).collect();
+    mount("tmpfs", source, destination, &options)
 }
 
 fn mount(

@@ -146,8 +146,9 @@ fn masked_paths(parts: &Parts<'_>) -> Vec<String> {
 fn all_mounts(parts: &Parts<'_>) -> Result<Vec<Mount>, OciSpecError> {
     let sandbox = parts.sandbox;
     let mut all = mounts::standard(sandbox, parts.ids)?;
+    let size = mounts::scratch_size(sandbox, parts.scratch.len());
     for path in parts.scratch {
-        all.push(mounts::scratch(path, sandbox, parts.user, parts.is_runc)?);
+        all.push(mounts::scratch(path, size, parts.user, parts.is_runc)?);
     }
     for volume in parts.volumes {
         all.push(mounts::volume(volume)?);

@@ -1,16 +1,11 @@
 //! Resolves a container's user. The image gives a name or a number, and its own files define the names.
 
-use std::fs::File;
-use std::io::Read;
-use std::os::unix::fs::FileTypeExt as _;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use oci_spec::OciSpecError;
 use oci_spec::runtime::UserBuilder;
-use rustix::fs::{CWD, Mode, OFlags, ResolveFlags, openat, openat2};
 
-/// The largest valid `passwd`, in bytes.
-const LONGEST: u64 = 4 << 20;
+use super::layers::read_file;
 
 /// A user of a container.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -33,6 +28,11 @@ impl User {
         let others = self.groups.iter().copied().filter(|group| *group != self.gid);
         let groups: Vec<u32> = std::iter::once(self.gid).chain(others).collect();
         UserBuilder::default().uid(self.uid).gid(self.gid).additional_gids(groups).build()
+    }
+
+    /// Like [`Self::find`], with the files of the image that has these layers. Blocks.
+    pub(super) fn of_image(named: &str, layers: &[PathBuf]) -> Result<Self, String> {
+        Self::find(named, &read_file(layers, "etc/passwd"), &read_file(layers, "etc/group"))
     }
 
     /// Resolves `USER` or `USER:GROUP`, each a name or a number. `passwd` and `group` are the contents of the image's
@@ -75,48 +75,6 @@ fn fields(line: &str) -> [&str; 7] {
     std::array::from_fn(|_| parts.next().unwrap_or_default())
 }
 
-/// Reads a file of an image, or returns nothing if it is missing. `layers`: its layer directories, uppermost first.
-/// Blocks.
-///
-/// The image is untrusted, so the kernel resolves links within it.
-pub(super) fn read_file(layers: &[PathBuf], path: &str) -> String {
-    for layer in layers {
-        let Ok(root) = openat(CWD, layer, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())
-        else {
-            continue;
-        };
-        // A file that an upper layer has deleted is a whiteout device, which cannot be opened.
-        let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NONBLOCK;
-        let found =
-            openat2(&root, path, flags, Mode::empty(), ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS);
-        if let Ok(found) = found {
-            let mut text = String::new();
-            let file = File::from(found);
-            let is_file = file.metadata().is_ok_and(|data| data.is_file());
-            let is_read = is_file && file.take(LONGEST).read_to_string(&mut text).is_ok();
-            return if is_read { text } else { String::new() };
-        }
-    }
-    String::new()
-}
-
-/// Opens `path` in each of an image's `layers` that has it, down to a layer that deletes it. Blocks.
-pub(super) fn locate(layers: &[PathBuf], path: &Path) -> Vec<File> {
-    let flags = OFlags::PATH | OFlags::CLOEXEC;
-    let open = |layer: &PathBuf| {
-        let root = openat(CWD, layer, flags, Mode::empty()).ok()?;
-        openat2(root, path, flags, Mode::empty(), ResolveFlags::IN_ROOT).ok().map(File::from)
-    };
-    let is_whiteout = |file: &File| file.metadata().is_ok_and(|found| found.file_type().is_char_device());
-    layers.iter().filter_map(open).take_while(|file| !is_whiteout(file)).collect()
-}
-
-/// The directories of the layers below a snapshot, the uppermost first, as the options of its mount name them.
-pub(super) fn layers(options: &[String]) -> Vec<PathBuf> {
-    let lower = options.iter().find_map(|option| option.strip_prefix("lowerdir="));
-    lower.into_iter().flat_map(|dirs| dirs.split(':')).map(|dir| Path::new(dir).to_owned()).collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -139,22 +97,5 @@ mod tests {
         assert_eq!(User::find("0", PASSWD, GROUP).unwrap(), User::root());
         assert_eq!(User::find("", "", "").unwrap(), User::root());
         assert_eq!(User::find("", PASSWD, "wheel:x:10:root").unwrap().groups, [10]);
-    }
-
-    #[test]
-    fn files_of_an_image_are_read_from_the_uppermost_layer_and_never_from_the_host() {
-        let dir = tempfile::tempdir().unwrap();
-        let layers = ["upper", "lower"].map(|name| dir.path().join(name));
-        for layer in &layers {
-            std::fs::create_dir_all(layer.join("etc")).unwrap();
-            std::fs::write(layer.join("etc/passwd"), layer.file_name().unwrap().as_encoded_bytes()).unwrap();
-        }
-        std::fs::write(layers[1].join("etc/group"), "lower").unwrap();
-        std::os::unix::fs::symlink("/etc/hostname", layers[0].join("etc/shadow")).unwrap();
-        assert_eq!(read_file(&layers, "etc/passwd"), "upper");
-        assert_eq!(read_file(&layers, "etc/group"), "lower");
-        assert_eq!(read_file(&layers, "etc/shadow"), "", "the host's is not the image's");
-        let options = ["index=off".to_owned(), "upperdir=/u".to_owned(), "lowerdir=/a:/b".to_owned()];
-        assert_eq!(self::layers(&options), [PathBuf::from("/a"), PathBuf::from("/b")]);
     }
 }

@@ -1,4 +1,4 @@
-//! Whether an agent's sandboxes are frozen or idle, and what follows from that.
+//! Whether an agent's sandboxes are frozen, idle or no longer ready, and what follows from that.
 
 use std::collections::HashMap;
 
@@ -27,7 +27,16 @@ impl SuspensionTerms {
     }
 }
 
-/// The last report of each running sandbox that has such terms.
+/// Whether the sandbox is a warm instance that must be replaced if its readiness probe starts to fail.
+pub(super) fn needs_probing(sandbox: &Sandbox) -> bool {
+    let template = &sandbox.spec.template;
+    template.is_warm()
+        && !template.is_golden()
+        && sandbox.status.phase == Phase::Running
+        && sandbox.spec.lifecycle.readiness.is_some()
+}
+
+/// The last report of each running sandbox that has such terms, or is no longer ready.
 #[derive(Default)]
 pub(super) struct Activity(HashMap<SandboxId, Reported>);
 
@@ -36,15 +45,19 @@ struct Reported {
     idle: bool,
     /// Why a frozen virtual machine is not saved.
     save_error: Option<String>,
+    /// Why its repeated readiness probe fails.
+    not_ready: Option<String>,
 }
 
 impl Activity {
     pub(super) fn hear(&mut self, id: &SandboxId, report: &v1::SandboxReport) {
         let terms = SuspensionTerms::reported(report);
-        if report.state() == v1::SandboxState::Running && terms != SuspensionTerms::default() {
+        let not_ready = (!report.not_ready.is_empty()).then(|| report.not_ready.clone());
+        let is_notable = terms != SuspensionTerms::default() || not_ready.is_some();
+        if report.state() == v1::SandboxState::Running && is_notable {
             let save_error =
                 (terms.frozen && report.reason.starts_with("cannot save")).then(|| report.reason.clone());
-            self.0.insert(id.clone(), Reported { terms, idle: report.idle, save_error });
+            self.0.insert(id.clone(), Reported { terms, idle: report.idle, save_error, not_ready });
         } else {
             self.0.remove(id);
         }
@@ -59,6 +72,11 @@ impl Activity {
     /// Why the agent has not saved a sandbox that the state expects it to save.
     pub(super) fn save_error(&self, sandbox: &Sandbox) -> Option<String> {
         self.0.get(&sandbox.id).filter(|_| sandbox.is_saving())?.save_error.clone()
+    }
+
+    /// Why a warm instance is no longer ready.
+    pub(super) fn not_ready(&self, sandbox: &Sandbox) -> Option<String> {
+        self.0.get(&sandbox.id).filter(|_| needs_probing(sandbox))?.not_ready.clone()
     }
 
     /// Whether the agent reports the sandbox as idle. A report from before a claim has other terms.

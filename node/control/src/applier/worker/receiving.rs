@@ -86,6 +86,7 @@ impl Worker {
                     expire_time: None,
                     lease: report.lease,
                     suspension: SuspensionTerms::reported(&report),
+                    keep_probing: report.keeps_probing,
                 };
                 self.settings.entry(id).or_insert(settings);
             }

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use tracing::debug;
 
 use super::Worker;
-use super::activity::SuspensionTerms;
+use super::activity::{SuspensionTerms, needs_probing};
 use super::pending::{Finished, MAX_REPORTS};
 use crate::applier::reconcile::{Sent, SentKind};
 use crate::applier::wire;
@@ -33,6 +33,7 @@ pub(super) struct SentSettings {
     pub(super) expire_time: Option<Timestamp>,
     pub(super) lease: Option<v1::Lease>,
     pub(super) suspension: SuspensionTerms,
+    pub(super) keep_probing: bool,
 }
 
 impl SentSettings {
@@ -42,6 +43,7 @@ impl SentSettings {
             expire_time: sandbox.status.expire_time,
             lease: wire::lease(sandbox),
             suspension: SuspensionTerms::wanted(sandbox),
+            keep_probing: needs_probing(sandbox),
         }
     }
 }
@@ -70,6 +72,7 @@ impl Worker {
             expire_time,
             frozen,
             idle_timeout_millis,
+            keep_probing: settings.keep_probing,
         };
         if self.send(Body::Update(update)).is_some() {
             self.settings.insert(id.clone(), settings);

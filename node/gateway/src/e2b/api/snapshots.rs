@@ -238,7 +238,7 @@ pub(super) fn no_template(caller: &Caller, name: &str) -> ApiError {
     let example = if is_label { name } else { "NAME" };
     let message = format!(
         "namespace {namespace} has no template or snapshot {name:?}; create the template with `sandkeeper template \
-         create {example} -n {namespace} --image IMAGE -- sleep infinity`, without --image for the process runtime"
+         create {example} -n {namespace} --image IMAGE -- :pause`, without --image for the process runtime"
     );
     ApiError::new(StatusCode::NOT_FOUND, "TEMPLATE_NOT_FOUND", message)
 }

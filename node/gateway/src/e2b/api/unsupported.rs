@@ -13,7 +13,7 @@ use crate::error::ApiError;
 use crate::gateway::Gateway;
 
 const TEMPLATES: &str = "building and managing templates through E2B's API is not supported; build an image, and use \
-                         `sandkeeper template create NAME --image IMAGE -- sleep infinity`";
+                         `sandkeeper template create NAME --image IMAGE -- :pause`";
 const SECRETS: &str = "E2B's secrets are not supported; give the template secret variables with \
                        `sandkeeper template update NAME --secret-env KEY`";
 const NETWORK: &str =

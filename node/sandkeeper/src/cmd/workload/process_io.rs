@@ -127,6 +127,9 @@ pub fn report_exit(exited: &v1::ExecExited, wants_usage: bool, format: Output) -
         }
         return Ok(());
     };
+    if let Some(cause) = usage.sandbox_end().cause() {
+        note(format!("The command was killed because {cause}."));
+    }
     match usage.limit() {
         v1::ProcessLimit::Timeout => note("The command was killed because it reached its timeout."),
         v1::ProcessLimit::Memory => note("The command was killed because the sandbox ran out of memory."),

@@ -31,7 +31,7 @@ async fn a_container_has_dockers_defaults() {
     agent.exit("a").await;
     assert_eq!(
         agent.log("a"),
-        "/new/dir\nweb\n/proc/mounts\n/var/data\n127.0.0.1 edited\nGroups: 0\n4096\n262144\n0\t2147483647\n0\n0\n\
+        "/new/dir\nweb\n/proc/mounts\n/var/data\n127.0.0.1 edited\nGroups: 0\n4096\n131072\n0\t2147483647\n0\n0\n\
          CapEff:\t00000000a00405fb\nNoNewPrivs:\t1\nready\nstop\n"
     );
     agent.runtime.remove("a", Duration::ZERO).await.unwrap();

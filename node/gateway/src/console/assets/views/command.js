@@ -79,5 +79,6 @@ export function commandCard(api, id, signal) {
 function exitBadge({ exit_code, usage }) {
     if (usage?.limit === "timeout") return badge("bad", `Timed out after ${duration(TIMEOUT_SECONDS)}`);
     if (usage?.limit === "memory") return badge("bad", "Out of memory");
+    if (usage?.sandbox_end) return badge("bad", `Sandbox ${usage.sandbox_end}`);
     return badge(exit_code === 0 ? "good" : "bad", `Exit code ${exit_code}`);
 }

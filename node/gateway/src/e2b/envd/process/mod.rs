@@ -17,7 +17,6 @@ use super::connect::{EnvdError, Enveloped, Unary};
 use crate::error::ApiError;
 use crate::extract::Json;
 use crate::gateway::Gateway;
-use crate::wake;
 
 pub(super) fn routes() -> Router<Gateway> {
     Router::new()
@@ -32,9 +31,13 @@ pub(super) fn routes() -> Router<Gateway> {
         .route("/process.Process/Update", post(input::update))
 }
 
+/// An idle sandbox counts as running, because the next command wakes it. This check does not.
 async fn health(access: SandboxAccess) -> Result<StatusCode, EnvdError> {
-    match wake::wake(&access.client, &access.sandbox.sandbox_id).await?.phase() {
-        v1::Phase::Running => Ok(StatusCode::NO_CONTENT),
+    let found = access.client.get(access.sandbox.clone(), v1::ReadOptions::default()).await?;
+    let sandbox = found.sandbox.unwrap_or_default();
+    match sandbox.phase() {
+        _ if sandbox.idle_timed_out => Ok(StatusCode::NO_CONTENT),
+        v1::Phase::Running | v1::Phase::Pending | v1::Phase::Allocated => Ok(StatusCode::NO_CONTENT),
         phase => {
             let message = format!("it is {}", phase.as_str_name().trim_start_matches("PHASE_"));
             Err(ApiError::new(StatusCode::CONFLICT, "NOT_RUNNING", message).into())

@@ -126,6 +126,12 @@ async fn next_event(
                 *output = exec.split().1;
             }
             Err(error) if error.reason() == Some("EXEC_BROKEN") => {}
+            Err(error) if error.code() == Some(sandkeeper_client::Code::Unauthenticated) => {
+                return Err(error.into());
+            }
+            Err(error) if error.code() == Some(sandkeeper_client::Code::ResourceExhausted) => {
+                return Err(error.into());
+            }
             _ => break,
         }
     }
@@ -133,7 +139,11 @@ async fn next_event(
 }
 
 async fn end(access: &SandboxAccess, exit_code: i32, usage: v1::ProcessUsage) -> Result<End, EnvdError> {
-    // A sandbox that ends may signal its commands first.
+    if let Some(cause) = usage.sandbox_end().cause() {
+        let message = format!("the command was killed because {cause}");
+        return Err(ApiError::new(StatusCode::BAD_GATEWAY, "NOT_RUNNING", message).into());
+    }
+    // An older control node does not report the end of the sandbox.
     if usage.signal != 0 {
         let has_ended = match access.client.get(access.sandbox.clone(), v1::ReadOptions::default()).await {
             Ok(found) => found.sandbox.is_none_or(|sandbox| sandbox.phase() != v1::Phase::Running),

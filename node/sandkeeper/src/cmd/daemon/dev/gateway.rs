@@ -137,7 +137,7 @@ pub fn banner(layout: &Layout, api_key: &str, program: &str) -> String {
     format!(
         "Console and HTTP API: http://{}/\nToken: {api_key}\n\n\
          For E2B's SDKs, set these variables (also in {}) and create their default template:\n\
-         {}  {program} template create base{image} -- sleep infinity\n\n{}",
+         {}  {program} template create base{image} -- :pause\n\n{}",
         address(layout),
         layout.root().join(ENV_FILE).display(),
         exports(layout, api_key, "  "),
@@ -161,7 +161,7 @@ fn ssh_banner(layout: &Layout, program: &str, image: &str) -> Option<String> {
     let host = if address.ip().is_unspecified() { Ipv4Addr::LOCALHOST.into() } else { address.ip() };
     Some(format!(
         "For a box of your own, create the template and log in:\n  \
-         {program} template create {name}{namespace}{image}{home} --warm-min 1 -- sleep infinity\n\
+         {program} template create {name}{namespace}{image}{home} --warm-min 1 -- :pause\n\
          {add_key}  ssh -p {} {host}\n{warning}\n",
         address.port()
     ))

@@ -1,0 +1,131 @@
+//! Waits until a task's sandbox runs, and wakes it if its idle policy has suspended or stopped it.
+//!
+//! Each resume or start names the revision at which the sandbox was seen idle. It therefore cannot undo a suspend or stop
+//! by the owner, and of several concurrent calls only one changes the sandbox.
+
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use sandkeeper_proto::v1;
+use sandkeeper_statemachine::{Actor, Phase, Rejection, Sandbox, SandboxRef, State, Suspension};
+use tokio::time::Instant;
+use tonic::{Code, Status};
+
+use super::TaskOutputs;
+use super::failure::failure_of;
+use crate::api::Api;
+use crate::api::call::Call;
+use crate::api::convert::sandbox as convert;
+use crate::api::status::rejected;
+use crate::replica::View;
+
+/// The wait for a starting sandbox ends this long before the deadline, so that the caller learns its phase.
+const RESPONSE_MARGIN: Duration = Duration::from_millis(500);
+/// How long after the start of a task an earlier idle report may still suspend its sandbox.
+const LATE_SUSPEND: Duration = Duration::from_mins(1);
+
+impl Api {
+    /// Finds a sandbox. If it is about to run, this waits for that until the deadline. A task that `enters` the sandbox
+    /// wakes it.
+    pub(super) async fn started(
+        &self,
+        wanted: &SandboxRef,
+        call: &Call,
+        enters: bool,
+    ) -> Result<(State, Sandbox), Status> {
+        let mut state = self.read(None, call.deadline).await?.state;
+        let mut sandbox =
+            call.scope().find(&state, wanted).map_err(|rejection| rejected(&rejection))?.clone();
+        loop {
+            let wakes = enters && !call.forwarded && sandbox.status.idle_timed_out();
+            let is_resuming = enters && sandbox.status.suspension == Some(Suspension::Resuming);
+            if !(wakes || is_resuming || matches!(sandbox.status.phase, Phase::Pending | Phase::Allocated)) {
+                return Ok((state, sandbox));
+            }
+            if let Some(principal) = call.actor.principal().filter(|_| wakes) {
+                state.may_enter(principal, &sandbox).map_err(|rejection| rejected(&rejection))?;
+            }
+            // Holding a state forces copy-on-write.
+            drop(state);
+            if wakes {
+                self.wake(&sandbox, &call.actor, call.deadline).await?;
+            }
+            let changed =
+                self.unless_cut_off(self.changed(&sandbox, call.deadline - RESPONSE_MARGIN)).await?;
+            state = self.parts().raft.replica().state();
+            let gone = || rejected(&Rejection::SandboxNotFound(sandbox.spec.name.to_string()));
+            sandbox = state.sandbox(&sandbox.id).ok_or_else(gone)?.clone();
+            if !changed {
+                return Ok((state, sandbox));
+            }
+        }
+    }
+
+    /// Whether the agent refused a task because the sandbox fell asleep after it was found running, or is still thawing.
+    pub(super) fn was_asleep(&self, sandbox: &Sandbox, refusal: &Status) -> bool {
+        let is_asleep = |now: &Sandbox| {
+            now.status.idle_timed_out()
+                || (now.status.phase == Phase::Running && now.status.generation == sandbox.status.generation)
+        };
+        sandbox.idle_policy().is_some()
+            && failure_of(refusal).kind() == v1::TunnelFailureKind::NotRunning
+            && self.parts().raft.replica().look(|view| view.state.sandbox(&sandbox.id).is_some_and(is_asleep))
+    }
+
+    /// Resumes the sandbox if it is suspended under a task that has just started. The task may have arrived between the
+    /// agent's idle report and the freeze, and would then hang.
+    pub(super) fn undo_late_suspend(
+        &self,
+        outputs: TaskOutputs,
+        sandbox: &Sandbox,
+        call: &Call,
+    ) -> TaskOutputs {
+        if sandbox.idle_policy().is_none() {
+            return outputs;
+        }
+        let (api, actor, mut sandbox) = (self.clone(), call.actor.clone(), sandbox.clone());
+        let deadline = Instant::now() + LATE_SUSPEND;
+        let watch = async move {
+            while api.changed(&sandbox, deadline).await
+                && let Some(now) =
+                    api.parts().raft.replica().look(|view| view.state.sandbox(&sandbox.id).cloned())
+            {
+                sandbox = now;
+                if sandbox.status.is_suspended()
+                    && sandbox.status.idle_timed_out()
+                    && let Err(status) = api.wake(&sandbox, &actor, deadline).await
+                {
+                    tracing::debug!(id = %sandbox.id, %status, "cannot resume a sandbox that is in use");
+                }
+            }
+            drop(sandbox);
+            std::future::pending::<()>().await;
+        };
+        outputs.take_until(watch).boxed()
+    }
+
+    /// Resumes or starts an idle sandbox, unless it has changed.
+    async fn wake(&self, sandbox: &Sandbox, actor: &Actor, deadline: Instant) -> Result<(), Status> {
+        let (namespace, sandbox_id) = (sandbox.spec.name.namespace.to_string(), sandbox.id.to_string());
+        let r#ref = Some(v1::SandboxRef { namespace, sandbox_id, ..Default::default() });
+        let (expected_revision, retention) = (sandbox.status.revision, &self.parts().retention);
+        let request = if sandbox.status.is_suspended() || sandbox.status.is_saved() {
+            let resume = v1::ResumeSandboxRequest { r#ref, expected_revision, ..Default::default() };
+            convert::resume(&resume, actor.clone(), retention)
+        } else {
+            let start = v1::StartSandboxRequest { r#ref, expected_revision, ..Default::default() };
+            convert::start(&start, actor.clone(), retention)
+        };
+        match self.submit(request.map_err(|rejection| rejected(&rejection))?, deadline).await {
+            Err(status) if status.code() != Code::Aborted => Err(status),
+            _ => Ok(()),
+        }
+    }
+
+    /// Waits until this node has a newer record of the sandbox, or none. Returns false at the deadline.
+    async fn changed(&self, sandbox: &Sandbox, deadline: Instant) -> bool {
+        let is_newer = |now: &Sandbox| now.status.revision != sandbox.status.revision;
+        let look = |view: &View| view.state.sandbox(&sandbox.id).is_none_or(is_newer).then_some(());
+        self.parts().waiters.until(&sandbox.id, self.parts().raft.replica(), deadline, look).await.is_some()
+    }
+}
