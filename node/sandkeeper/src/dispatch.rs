@@ -2,6 +2,7 @@
 
 use std::process::ExitCode;
 
+use clap::error::ErrorKind;
 use clap::{CommandFactory, FromArgMatches};
 use tokio::runtime::{Builder, Runtime};
 
@@ -19,16 +20,17 @@ use crate::cmd::workload::{attach, cp, exec, files, logs, port_forward, process,
 use crate::cmd::{bench, cluster, completion, inspect, template, volume};
 use crate::context::{Context, Globals};
 use crate::error::CliError;
-use crate::logging;
 use crate::output::{self, note};
+use crate::{logging, redact};
 
 /// Parses the command line, runs the subcommand and returns the exit code.
 pub fn run() -> ExitCode {
     let matches = cli::ignore_empty_variables(cli::command()).try_get_matches().unwrap_or_else(|error| {
-        // If the error cannot be printed, there is nowhere to report that.
-        let _ = error.print();
-        let line: Vec<_> = std::env::args_os().map(|word| word.to_string_lossy().into_owned()).collect();
-        if let Some(hint) = cli::hint(&error, &line) {
+        if !error.use_stderr() || error.kind() == ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand {
+            error.exit();
+        }
+        output::note_error(&error.to_string());
+        if let Some(hint) = cli::hint(&error, &redact::command_line()) {
             note(hint);
         }
         std::process::exit(error.exit_code())

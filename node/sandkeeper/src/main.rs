@@ -18,9 +18,13 @@ mod json;
 mod labels;
 mod logging;
 mod machine;
+#[cfg(test)]
+mod manual;
 mod output;
 mod parse;
+mod preview_origins;
 mod public_ports;
+mod redact;
 #[cfg(test)]
 mod reference;
 mod suggest;

@@ -1,6 +1,6 @@
 //! All printing: results go to standard output, and messages to standard error.
 
-use std::borrow::Cow;
+use std::fmt::Write as _;
 use std::io::{self, IsTerminal, Write};
 use std::process::ExitCode;
 use std::time::Duration;
@@ -8,6 +8,7 @@ use std::time::Duration;
 use clap::ValueEnum;
 use comfy_table::{CellAlignment, ContentArrangement, Table, presets};
 use indicatif::{BinaryBytes, ProgressBar, ProgressStyle};
+use sandkeeper_client::text::{escape, escape_line, is_control};
 use serde::Serialize;
 use tokio::task::spawn_blocking;
 use tokio::time::{interval, sleep};
@@ -15,7 +16,7 @@ use tokio::time::{interval, sleep};
 use crate::document::to_yaml;
 use crate::error::CliError;
 use crate::json::Shown;
-use crate::logging;
+use crate::{logging, redact};
 
 /// Progress is reported for work that takes longer than this.
 const PROGRESS_AFTER: Duration = Duration::from_secs(2);
@@ -59,7 +60,7 @@ impl Output {
         message: &M,
         table: impl FnOnce(&M) -> String,
     ) -> Result<(), CliError> {
-        if self.is_table() { text(&printable(&table(message))) } else { self.value(&Shown::new(message)?) }
+        if self.is_table() { text(&table(message)) } else { self.value(&Shown::new(message)?) }
     }
 
     /// Prints a value that no single message holds.
@@ -79,8 +80,8 @@ impl Output {
         line: impl FnOnce(&M) -> String,
     ) -> Result<String, CliError> {
         Ok(match self.format {
-            Format::Table => printable(&line(message)).into_owned(),
-            Format::Json => serde_json::to_string(&Shown::new(message)?).map_err(anyhow::Error::from)?,
+            Format::Table => escape(&line(message)).into_owned(),
+            Format::Json => escape_json(serde_json::to_string(&Shown::new(message)?))?,
             Format::Yaml => format!("---\n{}", self.render(&Shown::new(message)?)?),
         })
     }
@@ -88,16 +89,29 @@ impl Output {
     fn render(self, value: &impl Serialize) -> Result<String, CliError> {
         let rendered = match self.format {
             Format::Yaml => to_yaml(value)?,
-            Format::Json | Format::Table => {
-                serde_json::to_string_pretty(value).map_err(anyhow::Error::from)?
-            }
+            Format::Json | Format::Table => escape_json(serde_json::to_string_pretty(value))?,
         };
         Ok(rendered)
     }
 }
 
-/// Writes a text that ends with one line break to standard output.
+/// Escapes the control characters that JSON allows in strings. The values stay the same.
+fn escape_json(json: serde_json::Result<String>) -> anyhow::Result<String> {
+    let mut escaped = String::new();
+    for c in json?.chars() {
+        if c != '\n' && is_control(c) { write!(escaped, "\\u{:04x}", u32::from(c))? } else { escaped.push(c) }
+    }
+    Ok(escaped)
+}
+
+/// Writes a text that ends with one line break to standard output. Control characters are escaped, because names,
+/// commands and reasons come from other users.
 pub fn text(text: &str) -> Result<(), CliError> {
+    styled(&escape(text))
+}
+
+/// Like [`text`], for a text with escape sequences of this program's own.
+pub fn styled(text: &str) -> Result<(), CliError> {
     let mut out = io::stdout().lock();
     writeln!(out, "{}", text.trim_end_matches('\n'))?;
     out.flush()?;
@@ -135,42 +149,36 @@ impl Pipe {
 
 /// Writes a message to standard error, ignoring write errors.
 pub fn note(message: impl AsRef<str>) {
-    logging::write_line(&printable(message.as_ref()));
+    logging::write_line(&escape(message.as_ref()));
 }
 
 /// Prints an error to standard error and returns its exit code.
 pub fn report(error: &CliError) -> ExitCode {
     if let Some(message) = error.message() {
-        note(message);
+        note_error(&message);
     }
     ExitCode::from(error.code())
 }
 
-/// Escapes terminal control characters, because names, commands and reasons come from other users.
-pub fn printable(text: &str) -> Cow<'_, str> {
-    let steers = |c: char| c.is_control() && c != '\n' && c != '\t';
-    if !text.contains(steers) {
-        return text.into();
-    }
-    let mut plain = String::with_capacity(text.len());
-    for c in text.chars() {
-        if steers(c) { plain.extend(c.escape_default()) } else { plain.push(c) }
-    }
-    plain.into()
+/// Like [`note`], for an error, which may quote any input.
+pub fn note_error(message: &str) {
+    note(redact::error(message, &redact::command_line()));
 }
 
-/// A table like `kubectl`'s: no lines, aligned columns, capital headings.
+/// A table like `kubectl`'s: no lines, aligned columns, capital headings. Each row takes one line.
 pub fn table(header: &[&str], rows: impl IntoIterator<Item = Vec<String>>) -> String {
     let mut table = plain_table();
     table.set_header(header.to_vec());
-    table.add_rows(rows);
+    for row in rows {
+        table.add_row(row.iter().map(|cell| escape_line(cell)));
+    }
     finish(table)
 }
 
 /// A list of names and values.
 pub fn fields(rows: impl IntoIterator<Item = (&'static str, String)>) -> String {
     let mut table = plain_table();
-    table.add_rows(rows.into_iter().map(|(name, value)| vec![name.to_owned(), value]));
+    table.add_rows(rows.into_iter().map(|(name, value)| vec![name.to_owned(), escape(&value).into_owned()]));
     finish(table)
 }
 
@@ -213,9 +221,9 @@ pub async fn with_steps<T>(step: impl Fn() -> (String, (u64, u64)), work: impl F
                 return done;
             }
             _ = ticks.tick() => match (&bar, step()) {
-                (Some(bar), (what, (done @ 1.., 0))) => bar.set_message(format!("{what}: {}", BinaryBytes(done))),
+                (Some(bar), (what, (done @ 1.., 0))) => move_bar(bar, &format!("{what}: {}", BinaryBytes(done)), 0, 0),
                 (None, (what, (done @ 1.., 0))) => note(format!("{what}: {} …", BinaryBytes(done))),
-                (Some(bar), (what, (done, total))) => move_bar(bar, what, done, total),
+                (Some(bar), (what, (done, total))) => move_bar(bar, &what, done, total),
                 (None, (what, (_, 0))) => note(format!("{what} …")),
                 (None, (what, (done, total))) => note(format!("{what} … {}%", done * 100 / total)),
             },
@@ -230,7 +238,7 @@ fn spinner() -> ProgressBar {
 }
 
 /// Shows a spinner until the total is known, and then a bar.
-fn move_bar(bar: &ProgressBar, what: String, done: u64, total: u64) {
+fn move_bar(bar: &ProgressBar, what: &str, done: u64, total: u64) {
     if total > 0 && bar.length() != Some(total) {
         bar.set_length(total);
         if let Ok(style) =
@@ -242,7 +250,7 @@ fn move_bar(bar: &ProgressBar, what: String, done: u64, total: u64) {
         bar.unset_length();
         bar.set_style(ProgressStyle::default_spinner());
     }
-    bar.set_message(what);
+    bar.set_message(escape_line(what).into_owned());
     bar.set_position(done);
 }
 
@@ -251,9 +259,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn terminal_control_characters_are_escaped() {
-        assert_eq!(printable("a\tb\nc \u{fc}"), "a\tb\nc \u{fc}");
-        assert_eq!(printable("\x1b[2Jgone\r\u{9b}1m"), "\\u{1b}[2Jgone\\r\\u{9b}1m");
+    fn a_cell_stays_in_its_row_and_column() {
+        insta::assert_snapshot!(table(&["A", "B"], [vec!["a\n\u{202e}".to_owned(), "b".into()]]), @r"
+        A             B
+        a\n\u{202e}   b
+        ");
     }
 
     #[test]

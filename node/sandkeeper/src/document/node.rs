@@ -4,8 +4,7 @@ use std::collections::HashMap;
 use std::fmt;
 use std::rc::Rc;
 
-/// A longer message loses its middle, because it may quote a value of any length.
-const MAX_MESSAGE_CHARS: usize = 1000;
+use sandkeeper_client::text;
 
 /// A value and the line on which it starts. A clone shares its content.
 #[derive(Clone, Debug)]
@@ -112,14 +111,7 @@ impl Error {
     /// The field and the message, without the line.
     pub fn detail(&self) -> String {
         let Self { field, message, .. } = self;
-        let detail = if field.is_empty() { message.clone() } else { format!("{field}: {message}") };
-        let half = MAX_MESSAGE_CHARS / 2;
-        match (detail.char_indices().nth(half), detail.char_indices().nth_back(half)) {
-            (Some((head, _)), Some((tail, _))) if head < tail => {
-                format!("{}…{}", &detail[..head], &detail[tail..])
-            }
-            _ => detail,
-        }
+        text::error(&if field.is_empty() { message.clone() } else { format!("{field}: {message}") })
     }
 }
 

@@ -7,6 +7,7 @@ use std::sync::LazyLock;
 
 use anyhow::anyhow;
 use regex::Regex;
+use sandkeeper_client::text::is_control;
 use serde::Serialize;
 
 use super::budget::Budget;
@@ -149,9 +150,8 @@ fn has_syntax(text: &str) -> bool {
         || text.contains(" #")
 }
 
-/// U+2028 and U+2029 are line breaks in YAML 1.1 only.
 fn needs_escape(c: char) -> bool {
-    c.is_control() || matches!(c, '\u{2028}' | '\u{2029}' | '\u{feff}' | '\u{fffe}' | '\u{ffff}')
+    is_control(c) || matches!(c, '\u{feff}' | '\u{fffe}' | '\u{ffff}')
 }
 
 fn write_escaped(out: &mut String, c: char) {

@@ -4,8 +4,10 @@
 
 pub mod filter;
 mod queue;
+mod ssh_requests;
 
 use std::backtrace::{Backtrace, BacktraceStatus};
+use std::fmt;
 use std::io::{self, IsTerminal, Write};
 use std::panic::PanicHookInfo;
 use std::sync::OnceLock;
@@ -14,7 +16,10 @@ use std::thread;
 use std::time::Duration;
 
 use clap::ValueEnum;
+use sandkeeper_client::text::escape_line;
 use sandkeeper_telemetry::metrics::DROPPED_LOG_LINES;
+use tracing_subscriber::field::RecordFields;
+use tracing_subscriber::fmt::format::{DefaultFields, FormatFields, Writer};
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{EnvFilter, Registry, reload};
@@ -42,6 +47,17 @@ pub enum LogFormat {
     Json,
 }
 
+/// Escapes control characters in the fields of a text log, because they quote users and sandboxes.
+struct EscapedFields;
+
+impl<'writer> FormatFields<'writer> for EscapedFields {
+    fn format_fields<R: RecordFields>(&self, mut writer: Writer<'writer>, fields: R) -> fmt::Result {
+        let mut text = String::new();
+        DefaultFields::new().format_fields(Writer::new(&mut text), fields)?;
+        writer.write_str(&escape_line(&text))
+    }
+}
+
 /// Sends log events, messages and panics through the queue from now on. Call it at most once.
 pub fn start(filter: EnvFilter, format: LogFormat) -> io::Result<()> {
     let report =
@@ -51,12 +67,14 @@ pub fn start(filter: EnvFilter, format: LogFormat) -> io::Result<()> {
         .spawn(move || QUEUE.write_to(io::stderr(), report))?;
     STARTED.store(true, Ordering::Relaxed);
     std::panic::set_hook(Box::new(log_panic));
-    let (filter, handle) = reload::Layer::new(filter);
+    let (filter, handle) = reload::Layer::new(ssh_requests::admit(filter));
     FILTER.get_or_init(|| handle);
-    let registry = Registry::default().with(filter);
+    let registry = Registry::default().with(filter).with(ssh_requests::Intercept);
     let lines = tracing_subscriber::fmt::layer().with_writer(|| &QUEUE).log_internal_errors(false);
     match format {
-        LogFormat::Text => registry.with(lines.with_ansi(io::stderr().is_terminal())).init(),
+        LogFormat::Text => {
+            registry.with(lines.with_ansi(io::stderr().is_terminal()).fmt_fields(EscapedFields)).init();
+        }
         LogFormat::Json => registry.with(lines.json().flatten_event(true)).init(),
     }
     Ok(())
@@ -64,7 +82,7 @@ pub fn start(filter: EnvFilter, format: LogFormat) -> io::Result<()> {
 
 /// Replaces the filter that [`start`] was given.
 pub fn set_filter(filter: EnvFilter) {
-    if let Some(Err(error)) = FILTER.get().map(|handle| handle.reload(filter)) {
+    if let Some(Err(error)) = FILTER.get().map(|handle| handle.reload(ssh_requests::admit(filter))) {
         tracing::error!(%error, "cannot change the log level");
     }
 }

@@ -5,6 +5,7 @@ mod commands;
 mod events;
 mod objects;
 mod openapi;
+mod untrusted_text;
 
 use std::collections::BTreeMap;
 

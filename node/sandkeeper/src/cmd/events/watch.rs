@@ -1,6 +1,7 @@
 //! `sandkeeper watch`.
 
 use clap::Args;
+use sandkeeper_client::text::escape_line;
 use sandkeeper_client::v1;
 
 use super::text::reason;
@@ -93,7 +94,7 @@ fn line([revision, time, event, subject, agent, generation, actor, reason]: [&st
         "{revision:<9} {time:<24}  {event:<20}  {subject:<24}  {agent:<14}  {generation:<4} {actor:<18}  {reason}"
     );
     // Escape line breaks, so that a caller's text cannot look like another event.
-    line.trim_end().replace('\n', "\\n")
+    escape_line(line.trim_end()).into_owned()
 }
 
 /// Parses an event type, such as `sandbox-created` or `SANDBOX_CREATED`.

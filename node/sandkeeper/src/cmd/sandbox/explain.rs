@@ -1,6 +1,7 @@
 //! `sandkeeper explain`.
 
 use clap::Args;
+use sandkeeper_client::text::escape_line;
 use sandkeeper_client::v1;
 
 use crate::cmd::target::Target;
@@ -37,7 +38,7 @@ fn explanation(answer: &v1::ExplainSandboxResponse, now: i64) -> String {
         sandbox.namespace,
         sandbox.name,
         human::phase(&sandbox),
-        answer.summary
+        escape_line(&answer.summary)
     );
     if !answer.agents.is_empty() {
         let rows = answer.agents.iter().map(|agent| {
@@ -56,7 +57,7 @@ fn explanation(answer: &v1::ExplainSandboxResponse, now: i64) -> String {
     }
     if !answer.advice.is_empty() {
         text.push_str("\n\nWhat to do:");
-        answer.advice.iter().for_each(|advice| text = format!("{text}\n  - {advice}"));
+        answer.advice.iter().for_each(|advice| text = format!("{text}\n  - {}", escape_line(advice)));
     }
     text
 }

@@ -4,7 +4,7 @@ use std::io::{self, IsTerminal};
 use std::time::Duration;
 
 use clap::Args;
-use sandkeeper_client::v1;
+use sandkeeper_client::{text, v1};
 use tokio::time::sleep;
 
 use super::process_io::stopwatch;
@@ -45,7 +45,7 @@ pub async fn run(args: &StatsArgs, context: &Context) -> Result<(), CliError> {
     loop {
         let sample = context.client.stats(target.clone()).await?;
         if redraws {
-            output::text(&format!("{CLEAR_SCREEN}{}", output::printable(&table(&sample))))?;
+            output::styled(&format!("{CLEAR_SCREEN}{}", text::escape(&table(&sample))))?;
         } else if args.watch {
             context.output.item(&sample, table)?;
         } else {

@@ -68,7 +68,7 @@ pub fn run(path: &Path, output: Output) -> Result<(), CliError> {
     let certificates = read(path)?;
     if output.is_table() {
         let blocks: Vec<_> = certificates.iter().map(Certificate::fields).collect();
-        output::text(&output::printable(&blocks.join("\n\n")))?;
+        output::text(&blocks.join("\n\n"))?;
     } else {
         output.value(&serde_json::json!({ "certificates": certificates }))?;
     }

@@ -30,14 +30,14 @@ impl Transcript {
 
     /// Prints the title.
     pub fn title(&self, title: &str) -> Result<(), CliError> {
-        output::text(&self.paint("1", title))
+        output::styled(&self.paint("1", title))
     }
 
     /// Begins a step.
     pub fn step(&mut self, title: &str) -> Result<(), CliError> {
         self.steps += 1;
         output::text("")?;
-        output::text(&self.paint("1", &format!("{:>2}. {title}", self.steps)))
+        output::styled(&self.paint("1", &format!("{:>2}. {title}", self.steps)))
     }
 
     /// Prints the result of a check, and returns an error if it failed.
@@ -56,7 +56,7 @@ impl Transcript {
         let took = human::stopwatch(self.began.elapsed());
         let summary = format!("All {} steps passed: {} checks in {took}.", self.steps, self.checks);
         output::text("")?;
-        output::text(&self.paint("1", &summary))
+        output::styled(&self.paint("1", &summary))
     }
 
     fn paint(&self, code: &str, text: &str) -> String {
@@ -66,7 +66,7 @@ impl Transcript {
 
 /// Prints indented text.
 pub fn say(text: impl AsRef<str>) -> Result<(), CliError> {
-    text.as_ref().lines().try_for_each(|line| output::text(&format!("{INDENT}{line}")))
+    text.as_ref().lines().try_for_each(|line| output::styled(&format!("{INDENT}{line}")))
 }
 
 /// Prints a list of processes.

@@ -86,7 +86,7 @@ fn name_or_id(name: &str, id: u32) -> String {
 
 /// The sandbox chooses names, so a line break in one must not start a new row.
 fn escaped(text: &str) -> String {
-    output::printable(text).replace('\n', "\\n").replace('\t', "\\t")
+    sandkeeper_client::text::escape_line(text).into_owned()
 }
 
 #[cfg(test)]

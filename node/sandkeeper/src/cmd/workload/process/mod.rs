@@ -148,7 +148,7 @@ fn cell(text: &str) -> String {
     if cell.len() < text.len() {
         cell.push('…');
     }
-    output::printable(&cell).replace('\n', "\\n").replace('\t', "\\t")
+    sandkeeper_client::text::escape_line(&cell).into_owned()
 }
 
 #[cfg(test)]
