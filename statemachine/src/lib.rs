@@ -46,7 +46,7 @@ mod volume;
 pub use access::{
     AccessCommand, AccessEvent, Credential, Grants, Isolation, JoinTerms, Joined, Principal, Quota,
     QuotaChange, Role, SshCommand, SshEvent, SshHostKey, SshKey, SshKeyId, SshKeyOrigin, SshPublicKey, Token,
-    TokenProof, TokenSpec, TokenState, Usage,
+    TokenId, TokenProof, TokenSpec, TokenState, Usage,
 };
 pub use actor::Actor;
 pub use agent_spec::AgentSpec;
@@ -101,8 +101,8 @@ pub use state::{
 pub use text_map::{Labels, TextMap};
 pub use unknown::{Adoptable, Origin, UnknownByAgent, UnknownSandbox};
 pub use version::{
-    BOXES_SINCE, CLUSTER_VERSION, JOBS_SINCE, KEPT_SETTINGS_SINCE, REPAIRS_SINCE, SECURITY_SINCE,
-    TAGGED_FIELDS_SINCE, TEMPLATES_SINCE, VOLUMES_SINCE,
+    BOXES_SINCE, CLUSTER_VERSION, DERIVED_ACCESS_SINCE, JOBS_SINCE, KEPT_SETTINGS_SINCE, REPAIRS_SINCE,
+    SECURITY_SINCE, TAGGED_FIELDS_SINCE, TEMPLATES_SINCE, VOLUMES_SINCE,
 };
 pub use volume::{
     Checkpoint, CheckpointChange, CheckpointOffer, CopyFault, Damage, FaultKind, Fork, ForkMemory, HOME_PATH,

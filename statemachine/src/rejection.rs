@@ -234,7 +234,10 @@ pub enum Rejection {
     #[error("there is no SSH key {0}")]
     SshKeyNotFound(SshKeyId),
     /// The SSH key belongs to another namespace, which the caller may not know of.
-    #[error("SSH key {0} is registered for another namespace; have it removed there, or use another key")]
+    #[error(
+        "SSH key {0} is registered for another namespace; have it removed there, or, if somebody else has \
+         registered your key, add it on a machine that has the private key"
+    )]
     SshKeyExists(SshKeyId),
 }
 

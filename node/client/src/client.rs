@@ -142,6 +142,15 @@ impl Client {
         Self { metadata: self.metadata.with_acting_grants(grants), ..self.clone() }
     }
 
+    /// Returns a clone whose calls and streams end when the token with this [ID](crate::v1::WhoAmIResponse::token_id) is
+    /// revoked or expires.
+    ///
+    /// # Errors
+    /// If `token_id` is empty, or is not printable ASCII.
+    pub fn with_acting_token(&self, token_id: &str) -> Result<Self, ConfigError> {
+        Ok(Self { metadata: self.metadata.with_acting_token(token_id)?, ..self.clone() })
+    }
+
     /// Returns a clone that sends every attempt of every call through `middleware`, for example to trace it.
     #[must_use]
     pub fn with_middleware(&self, middleware: crate::metadata::Middleware) -> Self {

@@ -55,6 +55,8 @@ pub(crate) struct Metadata {
     acting: Option<(AsciiMetadataValue, AsciiMetadataValue)>,
     /// The grants that a gateway keeps. `None`: all of its own.
     grants: Option<AsciiMetadataValue>,
+    /// The ID of the token that a gateway's calls end with.
+    acting_token: Option<AsciiMetadataValue>,
     middleware: Option<Middleware>,
 }
 
@@ -94,6 +96,15 @@ impl Metadata {
         }
     }
 
+    /// Replaces the token that a gateway's calls end with.
+    pub(crate) fn with_acting_token(&self, token_id: &str) -> Result<Self, ConfigError> {
+        let id = token_id.parse().ok().filter(|_| !token_id.is_empty());
+        Ok(Self {
+            acting_token: Some(id.ok_or(ConfigError::BadActing { field: "token ID" })?),
+            ..self.clone()
+        })
+    }
+
     pub(crate) fn with_middleware(&self, middleware: Middleware) -> Self {
         Self { middleware: Some(middleware), ..self.clone() }
     }
@@ -115,6 +126,9 @@ impl Interceptor for Metadata {
         }
         if let Some(grants) = &self.grants {
             metadata.insert("sandkeeper-acting-grants", grants.clone());
+        }
+        if let Some(id) = &self.acting_token {
+            metadata.insert("sandkeeper-acting-token", id.clone());
         }
         Ok(request)
     }

@@ -3,9 +3,12 @@
 use sandkeeper_statemachine::limits::MAX_SSH_COMMENT_BYTES;
 use sandkeeper_statemachine::{Digest, SshPublicKey};
 use ssh_key::public::KeyData;
-use ssh_key::{Fingerprint, HashAlg, PublicKey};
+use ssh_key::{Fingerprint, HashAlg, PublicKey, SshSig};
 
 pub use sandkeeper_statemachine::SshKeyId;
+
+/// The argument of `ssh-keygen -Y sign -n` for a signature that registers a key. It makes the signature useless elsewhere.
+pub const SIGNATURE_DOMAIN: &str = "sandkeeper-ssh-key";
 
 /// The longest line: several times the largest key with the longest comment.
 const MAX_LINE_BYTES: usize = 8 * 1024;
@@ -100,6 +103,16 @@ pub fn parse(text: &str) -> Result<SshPublicKey, KeyError> {
     }
     let digest = Digest(key.fingerprint(HashAlg::Sha256).sha256().ok_or(KeyError::Damaged)?);
     Ok(SshPublicKey { digest, algorithm: algorithm.into(), comment: comment.into() })
+}
+
+/// Whether `signature` is the output of `ssh-keygen -Y sign` for the name of `namespace`, made with `key`.
+pub fn is_signed(key: &SshPublicKey, namespace: &str, signature: &str) -> bool {
+    signature.len() <= MAX_LINE_BYTES
+        && SshSig::from_pem(signature).is_ok_and(|signature| {
+            let signer = PublicKey::from(signature.public_key().clone());
+            signer.fingerprint(HashAlg::Sha256).sha256() == Some(key.digest.0)
+                && signer.verify(SIGNATURE_DOMAIN, namespace.as_bytes(), &signature).is_ok()
+        })
 }
 
 /// A key's fingerprint, as `ssh-keygen -l` prints it.

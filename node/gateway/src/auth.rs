@@ -11,9 +11,10 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, StatusCode};
 use sandkeeper_client::{Client, v1};
 
+use crate::admission::{Admission, claim_of};
 use crate::error::ApiError;
 use crate::gateway::{Gateway, by_id};
-use crate::signing::{Grants, Purpose};
+use crate::signing::{Issuer, Purpose};
 
 /// The header in which E2B's SDKs send a token.
 pub(crate) const API_KEY: &str = "x-api-key";
@@ -39,9 +40,10 @@ impl Caller {
         if self.identity.namespace.is_empty() { "default" } else { &self.identity.namespace }
     }
 
-    /// Issues a token that can use no grant that the caller lacks. Check first that the caller may use `subject`.
+    /// Issues a token that ends with the caller's, and can use no grant that the caller lacks. Check first that the caller
+    /// may use `subject`.
     pub(crate) fn issue(&self, gateway: &Gateway, purpose: Purpose, subject: &str) -> String {
-        gateway.key().sign(purpose, subject, Grants::of(&self.identity))
+        gateway.key().sign(purpose, subject, &Issuer::new(&self.identity.token_id, &self.identity.grants))
     }
 
     /// Returns a sandbox if the caller may run commands in it. Call this before you issue a token for the sandbox, or act
@@ -60,8 +62,21 @@ impl FromRequestParts<Gateway> for Caller {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, gateway: &Gateway) -> Result<Self, ApiError> {
-        Self::with_token(gateway, required_token(&parts.headers)?).await
+        let caller = Self::with_token(gateway, required_token(&parts.headers)?).await?;
+        Admission::of(&parts.extensions).admit(claim_of(&caller.identity))?;
+        Ok(caller)
     }
+}
+
+/// The issuer of a token of the gateway. `None`: it is not the token for `subject`, or its issuer's token has ended.
+pub(crate) async fn verify_issued(
+    gateway: &Gateway,
+    purpose: Purpose,
+    subject: &str,
+    token: &str,
+) -> Result<Option<Issuer>, ApiError> {
+    let Some(issuer) = gateway.key().verify(purpose, subject, token) else { return Ok(None) };
+    Ok(gateway.identities().is_valid(&issuer, gateway.own_client()).await?.then_some(issuer))
 }
 
 /// A client that presents `token`, which is not checked until its first call.

@@ -15,27 +15,43 @@ use sandkeeper_client::{Client, v1};
 use crate::cache::Cache;
 use crate::error::ApiError;
 use crate::lookups::Lookups;
+use crate::signing::Issuer;
 
 const CACHED_FOR: Duration = Duration::from_secs(2);
 
 type Identity = Arc<v1::WhoAmIResponse>;
 
-/// The identities of recently used tokens, by the hash of the token.
+/// The identities of recently used tokens, by the hash of the token or by the ID of an issuer.
 pub(crate) struct Identities {
     cache: Cache<Identity>,
     lookups: Lookups,
+    /// Bounds the checks of signed URLs, which anybody can cause.
+    pub signed_urls: Lookups,
 }
 
 impl Default for Identities {
     fn default() -> Self {
-        Self { cache: Cache::new(CACHED_FOR), lookups: Lookups::default() }
+        Self { cache: Cache::new(CACHED_FOR), lookups: Lookups::default(), signed_urls: Lookups::default() }
     }
 }
 
 impl Identities {
     /// The identity of `token`, which `client` presents.
     pub(crate) async fn of(&self, token: &str, client: &Client) -> Result<Identity, ApiError> {
-        let hash = STANDARD.encode(digest(&SHA256, token.as_bytes()));
+        self.look_up(STANDARD.encode(digest(&SHA256, token.as_bytes())), client).await
+    }
+
+    /// Whether the cluster token of an issuer still works. `own` has the gateway's credentials.
+    pub(crate) async fn is_valid(&self, issuer: &Issuer, own: &Client) -> Result<bool, ApiError> {
+        let Some(id) = issuer.token_id() else { return Ok(true) };
+        let Ok(client) = own.with_acting_token(id) else { return Ok(false) };
+        match self.look_up(format!("issuer {id}"), &client).await {
+            Err(error) if error.status == StatusCode::UNAUTHORIZED => Ok(false),
+            found => found.map(|_| true),
+        }
+    }
+
+    async fn look_up(&self, hash: String, client: &Client) -> Result<Identity, ApiError> {
         let _turn = self.lookups.turn(self.cache.contains(&hash)).await?;
         let found = self.cache.get_or(&hash, async { Box::pin(client.who_am_i()).await.map(Arc::new) }).await;
         found.map_err(ApiError::from).inspect_err(|error| {

@@ -1,5 +1,5 @@
-//! Tokens that the gateway issues itself. Each is a MAC of what it gives access to and of the grants of the caller
-//! who asked for it, so no gateway has to store it.
+//! Tokens that the gateway issues itself. Each is a MAC of what it gives access to and of the caller who asked for it,
+//! followed by the ID of that caller's token. No gateway has to store it.
 
 use std::fmt;
 
@@ -8,33 +8,42 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use ring::hmac;
 use sandkeeper_client::v1;
 
-/// The position of a grant is its bit in [`Grants`]. Issued tokens depend on it.
+/// The position of a grant is its bit in [`Issuer`]. Issued tokens depend on it.
 const GRANTS: [v1::Grant; 3] = [v1::Grant::HostNetwork, v1::Grant::HostPorts, v1::Grant::Process];
+/// The length of an encoded MAC.
+const TAG_CHARS: usize = 43;
 
-/// The most grants that a token may use.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Grants(u8);
+/// The caller that a token was issued to. The token can use only this caller's grants, and ends with its cluster token.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Issuer {
+    grants: u8,
+    /// Empty for a token from before cluster version 11, which only a new signing key ends.
+    token_id: String,
+}
 
-impl Grants {
-    /// Leaves the gateway all of its own grants.
-    pub(crate) const ALL: Self = Self((1 << GRANTS.len()) - 1);
+impl Issuer {
+    /// Leaves the gateway all of its own grants, and depends on no token.
+    pub(crate) const GATEWAY: Self = Self { grants: (1 << GRANTS.len()) - 1, token_id: String::new() };
 
-    pub(crate) fn of(identity: &v1::WhoAmIResponse) -> Self {
-        let held =
-            GRANTS.into_iter().enumerate().filter(|(_, grant)| identity.grants().any(|own| own == *grant));
-        Self(held.map(|(bit, _)| 1_u8 << bit).sum())
+    pub(crate) fn new(token_id: &str, grants: &[i32]) -> Self {
+        let held = GRANTS.into_iter().enumerate().filter(|(_, grant)| grants.contains(&i32::from(*grant)));
+        Self { grants: held.map(|(bit, _)| 1_u8 << bit).sum(), token_id: token_id.to_owned() }
     }
 
-    /// Every possible value. Neither a token nor a URL that is signed with one names its grants, so a check tries them all.
-    pub(crate) fn combinations() -> impl Iterator<Item = Self> {
-        (0..=Self::ALL.0).map(Self)
+    /// One issuer for each set of grants. A token does not name its grants, so a check tries them all.
+    pub(crate) fn candidates(token_id: &str) -> impl Iterator<Item = Self> {
+        (0..=Self::GATEWAY.grants).map(move |grants| Self { grants, token_id: token_id.to_owned() })
     }
 
-    pub(crate) fn listed(self) -> impl Iterator<Item = v1::Grant> {
+    pub(crate) fn token_id(&self) -> Option<&str> {
+        Some(self.token_id.as_str()).filter(|id| !id.is_empty())
+    }
+
+    pub(crate) fn grants(&self) -> impl Iterator<Item = v1::Grant> {
         GRANTS
             .into_iter()
             .enumerate()
-            .filter_map(move |(bit, grant)| (self.0 & (1_u8 << bit) != 0).then_some(grant))
+            .filter_map(move |(bit, grant)| (self.grants & (1_u8 << bit) != 0).then_some(grant))
     }
 }
 
@@ -71,22 +80,25 @@ impl SigningKey {
         Self(hmac::Key::new(hmac::HMAC_SHA256, derived.as_ref()))
     }
 
-    /// The token for `subject` and `grants`, which is always the same.
-    pub(crate) fn sign(&self, purpose: Purpose, subject: &str, grants: Grants) -> String {
-        let tag = hmac::sign(&self.0, message(purpose, subject, grants).as_bytes());
-        format!("{}{}", purpose.prefix(), URL_SAFE_NO_PAD.encode(tag))
+    /// The token for `subject` and `issuer`, which is always the same.
+    pub(crate) fn sign(&self, purpose: Purpose, subject: &str, issuer: &Issuer) -> String {
+        let tag = hmac::sign(&self.0, message(purpose, subject, issuer).as_bytes());
+        format!("{}{}{}", purpose.prefix(), URL_SAFE_NO_PAD.encode(tag), issuer.token_id)
     }
 
-    /// Checks a token without revealing the valid ones through timing, and returns its grants.
-    pub(crate) fn verify(&self, purpose: Purpose, subject: &str, token: &str) -> Option<Grants> {
-        let tag = token.strip_prefix(purpose.prefix()).and_then(|tag| URL_SAFE_NO_PAD.decode(tag).ok())?;
-        Grants::combinations()
-            .find(|grants| hmac::verify(&self.0, message(purpose, subject, *grants).as_bytes(), &tag).is_ok())
+    /// Checks a token's MAC without revealing the valid ones through timing. The cluster checks the issuer in every call
+    /// of [`Gateway::acting_for`](crate::Gateway::acting_for).
+    pub(crate) fn verify(&self, purpose: Purpose, subject: &str, token: &str) -> Option<Issuer> {
+        let (tag, token_id) = token.strip_prefix(purpose.prefix())?.split_at_checked(TAG_CHARS)?;
+        let tag = URL_SAFE_NO_PAD.decode(tag).ok()?;
+        Issuer::candidates(token_id)
+            .find(|issuer| hmac::verify(&self.0, message(purpose, subject, issuer).as_bytes(), &tag).is_ok())
     }
 }
 
-fn message(purpose: Purpose, subject: &str, grants: Grants) -> String {
-    format!("{}{}:{subject}", purpose.prefix(), grants.0)
+/// The grants are one digit, and no signed ID or subject has a colon, so a message has only one reading.
+fn message(purpose: Purpose, subject: &str, issuer: &Issuer) -> String {
+    format!("{}{}{}:{subject}", purpose.prefix(), issuer.grants, issuer.token_id)
 }
 
 impl fmt::Debug for SigningKey {
@@ -102,8 +114,12 @@ mod tests {
     #[test]
     fn a_token_is_valid_only_for_its_key_purpose_and_subject() {
         let key = SigningKey::from_secret(b"one");
-        let token = key.sign(Purpose::Preview, "a", Grants::ALL);
-        assert_eq!(SigningKey::from_secret(b"one").verify(Purpose::Preview, "a", &token), Some(Grants::ALL));
+        let issuer = Issuer::new("00ff", &[]);
+        let token = key.sign(Purpose::Preview, "a", &issuer);
+        assert_eq!(SigningKey::from_secret(b"one").verify(Purpose::Preview, "a", &token), Some(issuer));
+        let without_id = token.strip_suffix("00ff").unwrap();
+        assert_eq!(key.verify(Purpose::Preview, "a", without_id), None);
+        assert_eq!(key.verify(Purpose::Preview, "a", &format!("{without_id}00fe")), None);
         assert_eq!(SigningKey::from_secret(b"two").verify(Purpose::Preview, "a", &token), None);
         assert_eq!(key.verify(Purpose::Preview, "b", &token), None);
         assert_eq!(key.verify(Purpose::Sandbox, "a", &token.replacen("skp_", "sks_", 1)), None);
@@ -111,14 +127,20 @@ mod tests {
     }
 
     #[test]
+    fn a_token_of_the_second_release_stays_valid() {
+        let token = "sks_gPa-dLXvTBLrSJMt_ql_ya15KvChKaUHipjNUSodB8E";
+        let issuer = SigningKey::from_secret(b"one").verify(Purpose::Sandbox, "a", token);
+        assert_eq!(issuer, Some(Issuer::new("", &[v1::Grant::Process.into()])));
+    }
+
+    #[test]
     fn a_token_has_the_grants_of_its_caller() {
         let key = SigningKey::from_secret(b"one");
         for held in [&GRANTS[..0], &GRANTS[..1], &GRANTS[1..2], &GRANTS[2..], &GRANTS[..]] {
-            let grants = held.iter().copied().map(i32::from).collect();
-            let caller = v1::WhoAmIResponse { grants, ..Default::default() };
-            let token = key.sign(Purpose::Volume, "a", Grants::of(&caller));
+            let grants: Vec<_> = held.iter().copied().map(i32::from).collect();
+            let token = key.sign(Purpose::Volume, "a", &Issuer::new("00ff", &grants));
             let verified = key.verify(Purpose::Volume, "a", &token).unwrap();
-            assert_eq!(verified.listed().collect::<Vec<_>>(), held);
+            assert_eq!(verified.grants().collect::<Vec<_>>(), held);
         }
     }
 }

@@ -7,7 +7,7 @@ use super::quota::{Quota, QuotaChange};
 use super::ssh::{SshCommand, SshEvent};
 use super::token::{Joined, TokenSpec};
 use crate::ids::{Digest, Label, Timestamp};
-use crate::version::{BOXES_SINCE, SECURITY_SINCE};
+use crate::version::{BOXES_SINCE, DERIVED_ACCESS_SINCE, SECURITY_SINCE};
 
 /// An access control command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -100,7 +100,11 @@ impl AccessCommand {
     }
 
     pub(crate) fn min_cluster_version(&self) -> u32 {
-        if matches!(self, Self::Ssh(_)) { BOXES_SINCE } else { SECURITY_SINCE }
+        match self {
+            Self::Ssh(SshCommand::AddSigned { .. }) => DERIVED_ACCESS_SINCE,
+            Self::Ssh(_) => BOXES_SINCE,
+            _ => SECURITY_SINCE,
+        }
     }
 }
 

@@ -1,6 +1,7 @@
 //! Principals, their roles and their grants.
 
 use std::fmt;
+use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
@@ -126,6 +127,37 @@ pub enum Credential {
     },
 }
 
+/// The first half of a token's hash. Unlike a name, it does not pass to a later token. It authenticates nobody.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TokenId(u128);
+
+impl TokenId {
+    pub(crate) fn of(hash: &Digest) -> Self {
+        Self(hash.0[..16].iter().fold(0, |id, byte| id << 8 | u128::from(*byte)))
+    }
+
+    /// The lowest hash with this id.
+    pub(crate) fn first_hash(self) -> [u8; 32] {
+        let mut hash = [0; 32];
+        hash[..16].copy_from_slice(&self.0.to_be_bytes());
+        hash
+    }
+}
+
+impl fmt::Display for TokenId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:032x}", self.0)
+    }
+}
+
+impl FromStr for TokenId {
+    type Err = std::num::ParseIntError;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        u128::from_str_radix(text, 16).map(Self)
+    }
+}
+
 /// Shows that a node has seen a token's secret. It is the hash of the secret, and the state has the hash of the proof.
 /// The state therefore yields no proof, and a proof yields no secret.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -140,6 +172,11 @@ impl TokenProof {
     /// What the state records of the token.
     pub fn hash(&self) -> Digest {
         Digest(*blake3::hash(&self.0).as_bytes())
+    }
+
+    /// The id of the token.
+    pub fn token_id(&self) -> TokenId {
+        TokenId::of(&self.hash())
     }
 }
 

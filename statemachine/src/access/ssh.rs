@@ -8,6 +8,7 @@ use smol_str::SmolStr;
 
 use super::principal::Grants;
 use super::quota::Quota;
+use crate::encoding::tags;
 use crate::ids::{Digest, Label, Timestamp};
 
 /// The first 64 bits of a key's SHA-256. It names a key, but does not authenticate one.
@@ -83,6 +84,10 @@ pub struct SshKey {
     pub namespace: Label,
     /// What its boxes may do.
     pub grants: Grants,
+    /// Whether it was added with a signature, or by an operator. None: [`Self::origin`] is no token or certificate, or
+    /// the key was added before cluster version 11.
+    #[serde(with = "tags::Verified")]
+    pub verified: Option<bool>,
     /// How it was registered.
     pub origin: SshKeyOrigin,
     /// When it was registered.
@@ -95,6 +100,11 @@ impl SshKey {
     /// Whether it has not expired at `now`.
     pub fn is_live(&self, now: Timestamp) -> bool {
         self.expires.is_none_or(|expires| now < expires)
+    }
+
+    /// Whether a user added it without a signature, so that it may be somebody else's.
+    pub fn is_unverified(&self) -> bool {
+        self.verified == Some(false)
     }
 }
 
@@ -146,6 +156,15 @@ pub enum SshCommand {
         key: SshHostKey,
         /// The same seed, sealed with an older secrets key. None: there is no host key yet.
         replaces: Option<SshHostKey>,
+    },
+    /// Like [`Self::Add`], for a caller who has signed with the private key.
+    AddSigned {
+        /// The namespace.
+        namespace: Label,
+        /// The key.
+        key: SshPublicKey,
+        /// When the caller's certificate expires.
+        certificate_expires: Option<Timestamp>,
     },
 }
 

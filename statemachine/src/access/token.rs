@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
-use super::principal::{Credential, Grants, Principal, Role, TokenProof};
+use super::principal::{Credential, Grants, Principal, Role, TokenId, TokenProof};
 use crate::ids::{Digest, Label, Timestamp};
 
 /// What a token allows. It never changes.
@@ -82,6 +82,11 @@ impl TokenState {
 }
 
 impl Token {
+    /// Its id.
+    pub fn id(&self) -> TokenId {
+        TokenId::of(&self.spec.hash)
+    }
+
     /// The principal of a caller who has presented this token.
     pub fn principal(&self, proof: TokenProof) -> Principal {
         let TokenSpec { name, role, namespace, .. } = &self.spec;
@@ -112,7 +117,8 @@ impl Token {
         self.spec.join.as_ref().is_some_and(|terms| self.joined.len() >= terms.max_uses as usize)
     }
 
-    fn grants(&self) -> Grants {
+    /// The grants of its holder.
+    pub fn grants(&self) -> Grants {
         if self.spec.role == Role::Admin { Grants::ALL } else { self.spec.grants }
     }
 }

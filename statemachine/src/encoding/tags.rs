@@ -70,6 +70,8 @@ pub(crate) type Repair = Tag<11, 2>;
 pub(crate) type BackupTime = Tag<11, 3>;
 /// [`crate::Status::resumed`].
 pub(crate) type Resumed = Tag<11, 20>;
+/// [`crate::SshKey::verified`].
+pub(crate) type Verified = Tag<11, 30>;
 
 /// The first byte of a tag.
 pub(super) const MARKER: u8 = 0xFF;

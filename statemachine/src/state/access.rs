@@ -9,7 +9,7 @@ use smol_str::SmolStr;
 use super::State;
 use super::digest::RecordSum;
 use super::ssh::{SshRecord, SshTable};
-use crate::access::{Quota, SshHostKey, SshKey, SshKeyId, SshKeyOrigin, Token, TokenState};
+use crate::access::{Quota, SshHostKey, SshKey, SshKeyId, SshKeyOrigin, Token, TokenId, TokenState};
 use crate::encoding::digest_of;
 use crate::ids::{Digest, Label, Timestamp};
 
@@ -75,6 +75,12 @@ impl State {
     /// A token by [the hash of its proof](crate::TokenProof::hash).
     pub(crate) fn token_with_hash(&self, hash: &Digest) -> Option<&Token> {
         self.access.token_hashes.get(&hash.0).map(Arc::as_ref)
+    }
+
+    /// A token by its id.
+    pub fn token_with_id(&self, id: TokenId) -> Option<&Token> {
+        let (_, token) = self.access.token_hashes.range(id.first_hash()..).next()?;
+        (token.id() == id).then_some(token.as_ref())
     }
 
     /// All tokens, by name.

@@ -38,7 +38,10 @@ async fn ssh_keys_are_managed_by_users_and_resolved_by_gateways() {
             v1::ListSshKeysRequest { namespace: namespace.into(), page_size: 1, ..Default::default() };
         assert_eq!(cluster.client().list_ssh_keys(paged).await.unwrap().keys.len(), 2);
     }
-    cluster.try_cli(&format!("ssh-key add {both} -n other")).await.failed_saying(&["another namespace"]);
+    assert!(key.unverified && added.contains("ada@laptop (unverified)"), "{added}");
+    let other = cluster.create_token("other", v1::Role::User, "other").await;
+    let taken = cluster.try_cli_with_token(&other, &format!("ssh-key add {both}")).await;
+    taken.failed_saying(&["another namespace"]);
 
     let seeds =
         futures::future::join_all(gateways.iter().map(sandkeeper_client::Client::get_ssh_host_key)).await;

@@ -33,6 +33,14 @@ impl Client {
         self.unary(Kind::SHORT, &v1::ListTokensRequest { read: Some(read) }).await
     }
 
+    /// For gateways: lists the IDs of the working tokens that may use a sandbox.
+    pub async fn list_sandbox_tokens(
+        &self,
+        sandbox_id: impl Into<String>,
+    ) -> Result<v1::ListSandboxTokensResponse, ClientError> {
+        self.unary(Kind::SHORT, &v1::ListSandboxTokensRequest { sandbox_id: sandbox_id.into() }).await
+    }
+
     /// Deletes a token, and ends the calls that use it.
     pub async fn revoke_token(
         &self,

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use sandkeeper_pki::{CertificateInfo, Kind};
-use sandkeeper_statemachine::{Credential, Grants, Principal, Rejection, Role, State, Timestamp};
+use sandkeeper_statemachine::{Credential, Grants, Principal, Rejection, Role, State, Timestamp, TokenState};
 
 use super::caller::Caller;
 use super::presented::{ACTING_NAMESPACE_KEY, Presented};
@@ -22,6 +22,24 @@ pub(super) fn authenticate(
             "the cluster is secured and requires TLS; set SANDKEEPER_CA_FILE or --ca-file",
         ));
     }
+    let caller = identify(presented, state, secured, now)?;
+    // This only restricts a call, so it needs no role.
+    if let Some(id) = presented.acting_token
+        && state.token_with_id(id).is_none_or(|token| state.token_state(token, now) != TokenState::Active)
+    {
+        return Err(unauthenticated(
+            "the token that this access was obtained with was revoked or has expired; connect again with a valid one",
+        ));
+    }
+    Ok(caller)
+}
+
+fn identify(
+    presented: &Presented,
+    state: &State,
+    secured: bool,
+    now: Timestamp,
+) -> Result<Caller, Rejection> {
     let caller = match (&presented.token, &presented.certificate) {
         (Some(proof), _) => return acting(state.authenticate(proof, now)?.principal(*proof), presented),
         (None, Some(certificate)) => return certified(certificate, presented, state, now),

@@ -83,8 +83,9 @@ impl Gate {
         rule: Rule,
         path: &str,
     ) -> Result<Caller, Denial> {
+        let names_token = presented.token.is_some() || presented.acting_token.is_some();
         let caller = match self.check(presented, rule) {
-            Err(Denial::Rejected(Rejection::Unauthenticated(_))) if presented.token.is_some() => None,
+            Err(Denial::Rejected(Rejection::Unauthenticated(_))) if names_token => None,
             Err(Denial::Stale) => None,
             decided => Some(decided?),
         };

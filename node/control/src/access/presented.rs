@@ -5,7 +5,7 @@ use std::sync::Arc;
 use axum::http::HeaderMap;
 use axum::http::header::AUTHORIZATION;
 use sandkeeper_pki::CertificateInfo;
-use sandkeeper_statemachine::{Grants, Label, Rejection, TokenProof};
+use sandkeeper_statemachine::{Grants, Label, Rejection, TokenId, TokenProof};
 use sandkeeper_transport::ConnectionInfo;
 
 /// The metadata key with which a caller names whom it acts for.
@@ -16,6 +16,8 @@ pub const MAX_ACTOR_BYTES: usize = 128;
 pub const ACTING_NAMESPACE_KEY: &str = "sandkeeper-acting-namespace";
 /// The metadata key with which a gateway that acts in a namespace lists the grants that it keeps.
 const ACTING_GRANTS_KEY: &str = "sandkeeper-acting-grants";
+/// The metadata key with which a gateway names the token that its call ends with.
+const ACTING_TOKEN_KEY: &str = "sandkeeper-acting-token";
 
 /// The prefixes let secret scanners and people recognize tokens.
 pub(crate) const TOKEN_PREFIX: &str = "skt_";
@@ -30,6 +32,7 @@ pub(super) struct Presented {
     pub acting_namespace: Option<Label>,
     /// Set only together with `acting_namespace`.
     pub acting_grants: Option<Grants>,
+    pub acting_token: Option<TokenId>,
     pub actor: Option<String>,
 }
 
@@ -44,12 +47,17 @@ impl Presented {
         if acting_grants.is_some() && acting_namespace.is_none() {
             return Err(Rejection::invalid(ACTING_GRANTS_KEY, format!("requires {ACTING_NAMESPACE_KEY}")));
         }
+        let acting_token = headers.get(ACTING_TOKEN_KEY).map(|value| {
+            let id = value.to_str().ok().and_then(|text| text.parse().ok());
+            id.ok_or_else(|| Rejection::invalid(ACTING_TOKEN_KEY, "must be the token_id that WhoAmI returns"))
+        });
         Ok(Self {
             tls: connection.is_some_and(|connection| connection.tls),
             certificate: connection.and_then(|connection| connection.certificate.clone()),
             token: headers.get_all(AUTHORIZATION).iter().find_map(|value| bearer(value.as_bytes())),
             acting_namespace: acting_namespace.transpose()?,
             acting_grants: acting_grants.transpose()?,
+            acting_token: acting_token.transpose()?,
             actor: headers
                 .get(ACTOR_KEY)
                 .map(|value| actor_name(value.as_bytes()).map(str::to_owned))
@@ -127,7 +135,7 @@ mod tests {
         test_fuzz::fuzz!("credentials", samples, |bytes: &[u8]| {
             let Ok(value) = HeaderValue::from_bytes(bytes) else { return false };
             assert!(grants(bytes).is_err() || bytes.is_ascii());
-            for key in ["authorization", ACTOR_KEY, ACTING_NAMESPACE_KEY] {
+            for key in ["authorization", ACTOR_KEY, ACTING_NAMESPACE_KEY, ACTING_TOKEN_KEY] {
                 let mut headers = HeaderMap::new();
                 headers.insert(key, value.clone());
                 let Ok(presented) = Presented::read(&headers, None) else { continue };

@@ -5,14 +5,18 @@ use std::time::Duration;
 
 use axum::http::StatusCode;
 use sandkeeper_client::Client;
+use sandkeeper_transport::shares::Claim;
+use url::Origin;
 
 use super::credentials::{CLUSTER_TOKEN_PREFIX, Credentials, LINK_PARAMETER, TOKEN_HEADER};
-use crate::auth::Caller;
+use super::sharing;
+use crate::admission::claim_of;
+use crate::auth::{Caller, verify_issued};
 use crate::cache::Cache;
 use crate::error::ApiError;
 use crate::gateway::Gateway;
 use crate::host::Addressed;
-use crate::signing::{Grants, Purpose};
+use crate::signing::{Issuer, Purpose};
 
 /// The label that lists a sandbox's public ports, such as `3000,8080`.
 const PUBLIC_PORTS_LABEL: &str = "sandkeeper/public-ports";
@@ -25,7 +29,7 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 #[derive(Clone, PartialEq, Eq)]
 enum Proof {
     PublicPort,
-    SignedToken(Grants),
+    SignedToken(Issuer),
     ClusterToken(String),
 }
 
@@ -49,14 +53,16 @@ impl Key {
 pub(super) struct Permit {
     pub key: Key,
     pub namespace: String,
+    /// Whose share of the gateway the request uses.
+    pub claim: Claim,
     /// Has the rights to wake the sandbox and to connect to it.
     pub client: Client,
     gatekeeper: Arc<Gatekeeper>,
 }
 
 impl Permit {
-    /// Returns when the port is no longer public, or the token no longer valid. An unreachable cluster does not revoke
-    /// access.
+    /// Returns when the port is no longer public, or a cluster token may no longer enter the sandbox. An unreachable
+    /// cluster does not revoke access. The cluster itself ends the streams of a revoked token, and of those issued to it.
     pub(super) async fn revoked(&self) {
         loop {
             tokio::time::sleep(RECHECK_INTERVAL).await;
@@ -72,6 +78,7 @@ impl Permit {
 struct Exposure {
     namespace: String,
     public_ports: Vec<u16>,
+    origins: Vec<Origin>,
 }
 
 /// Checks credentials.
@@ -87,11 +94,30 @@ impl Gatekeeper {
     }
 
     /// The token of the request's link, if it is the sandbox's preview token.
-    pub(super) fn valid_link<'a>(&self, to: &Addressed, credentials: &'a Credentials) -> Option<&'a str> {
-        credentials
-            .link
-            .as_deref()
-            .filter(|token| self.gateway.key().verify(Purpose::Preview, &to.sandbox_id, token).is_some())
+    pub(super) async fn valid_link<'a>(
+        &self,
+        to: &Addressed,
+        credentials: &'a Credentials,
+    ) -> Result<Option<&'a str>, ApiError> {
+        let issuer = self.issuer_of(to, credentials.link.as_slice(), &[Purpose::Preview]).await?;
+        Ok(issuer.and(credentials.link.as_deref()))
+    }
+
+    /// The issuer of the first token that works. A revoked one counts as absent, so a stale cookie closes no public port.
+    async fn issuer_of(
+        &self,
+        to: &Addressed,
+        tokens: &[String],
+        purposes: &[Purpose],
+    ) -> Result<Option<Issuer>, ApiError> {
+        for token in tokens {
+            for purpose in purposes {
+                if let Some(issuer) = verify_issued(&self.gateway, *purpose, &to.sandbox_id, token).await? {
+                    return Ok(Some(issuer));
+                }
+            }
+        }
+        Ok(None)
     }
 
     pub(super) async fn admit(
@@ -100,14 +126,11 @@ impl Gatekeeper {
         credentials: &Credentials,
     ) -> Result<Permit, ApiError> {
         let key = |proof| Key { sandbox_id: to.sandbox_id.clone(), port: to.port, proof };
-        let grants_of = |purpose, token: &String| self.gateway.key().verify(purpose, &to.sandbox_id, token);
-        let link = credentials.link.as_ref().and_then(|token| grants_of(Purpose::Preview, token));
-        let cookie = credentials.cookies.iter().find_map(|token| grants_of(Purpose::Preview, token));
-        let header = credentials.headers.iter().find_map(|token| {
-            grants_of(Purpose::Preview, token).or_else(|| grants_of(Purpose::Sandbox, token))
-        });
-        if let Some(grants) = header.or(link).or(cookie.filter(|_| !credentials.is_cross_origin)) {
-            return self.check(key(Proof::SignedToken(grants))).await;
+        let link = self.issuer_of(to, credentials.link.as_slice(), &[Purpose::Preview]).await?;
+        let cookie = self.issuer_of(to, &credentials.cookies, &[Purpose::Preview]).await?;
+        let header = self.issuer_of(to, &credentials.headers, &[Purpose::Preview, Purpose::Sandbox]).await?;
+        if let Some(issuer) = header.or(link).or(cookie.clone().filter(|_| !credentials.is_cross_origin)) {
+            return self.check(key(Proof::SignedToken(issuer))).await;
         }
         let denied = match self.check(key(Proof::PublicPort)).await {
             Err(error) if error.status == StatusCode::FORBIDDEN => error,
@@ -116,8 +139,8 @@ impl Gatekeeper {
         match credentials.headers.iter().find(|token| token.starts_with(CLUSTER_TOKEN_PREFIX)) {
             Some(token) => self.check(key(Proof::ClusterToken(token.clone()))).await,
             None if cookie.is_some() => {
-                let message =
-                    "this preview is private, and its cookie does not apply to requests from other origins";
+                let message = "this preview is private, and its cookie does not apply to requests from other origins; its owner \
+                     can allow one with `sandkeeper update --preview-origin`";
                 Err(ApiError::new(StatusCode::FORBIDDEN, "CROSS_ORIGIN_REQUEST", message))
             }
             None => Err(denied),
@@ -127,8 +150,10 @@ impl Gatekeeper {
     /// Checks the part of a proof that can change.
     async fn check(self: &Arc<Self>, key: Key) -> Result<Permit, ApiError> {
         let id = key.sandbox_id.as_str();
+        let mut claim = None;
         let (namespace, client) = if let Proof::ClusterToken(token) = &key.proof {
             let caller = Caller::with_token(&self.gateway, token).await?;
+            claim = Some(claim_of(&caller.identity));
             (caller.enter(id).await?.namespace, caller.client)
         } else {
             let exposure = self.exposure(id).await?;
@@ -138,10 +163,17 @@ impl Gatekeeper {
                 exposure.ok_or_else(|| ApiError::not_found(format!("sandbox {id} no longer exists")))?
             };
             let actor = format!("preview of port {}", key.port);
-            let grants = if let Proof::SignedToken(grants) = key.proof { grants } else { Grants::ALL };
-            (exposure.namespace.clone(), self.gateway.acting_for(&exposure.namespace, &actor, grants)?)
+            let issuer = if let Proof::SignedToken(issuer) = &key.proof { issuer } else { &Issuer::GATEWAY };
+            (exposure.namespace.clone(), self.gateway.acting_for(&exposure.namespace, &actor, issuer)?)
         };
-        Ok(Permit { key, namespace, client, gatekeeper: Arc::clone(self) })
+        let claim = claim.unwrap_or_else(|| Claim::namespace(&namespace));
+        Ok(Permit { key, namespace, claim, client, gatekeeper: Arc::clone(self) })
+    }
+
+    /// The origins that may embed and call a preview. Nothing is shared from the gateway's own origin.
+    pub(super) async fn origins(&self, to: &Addressed) -> Result<Vec<Origin>, ApiError> {
+        let exposure = if to.by_host { self.exposure(&to.sandbox_id).await? } else { None };
+        Ok(exposure.map(|exposure| exposure.origins.clone()).unwrap_or_default())
     }
 
     async fn exposure(&self, sandbox_id: &str) -> Result<Option<Arc<Exposure>>, ApiError> {
@@ -154,7 +186,8 @@ impl Gatekeeper {
             };
             let listed = sandbox.labels.get(PUBLIC_PORTS_LABEL).map_or("", String::as_str);
             let public_ports = listed.split(',').filter_map(|port| port.trim().parse().ok()).collect();
-            Ok(Some(Arc::new(Exposure { namespace: sandbox.namespace, public_ports })))
+            let origins = sharing::origins(sandbox.labels.get(sharing::LABEL).map_or("", String::as_str));
+            Ok(Some(Arc::new(Exposure { namespace: sandbox.namespace, public_ports, origins })))
         };
         self.exposures.get_or(sandbox_id, read).await
     }

@@ -6,6 +6,7 @@ use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 
 use super::headers::{self, COOKIE_NAME, Origin};
+use super::sharing::Sender;
 use crate::auth::{API_KEY, bearer_token, header};
 use crate::error::ApiError;
 
@@ -49,15 +50,23 @@ impl Credentials {
 }
 
 /// Sets the cookie, and redirects to the address without the token.
-pub(super) fn exchange_for_cookie(token: &str, origin: &Origin, target: &Uri) -> Response {
+pub(super) fn exchange_for_cookie(token: &str, origin: &Origin, target: &Uri, sender: &Sender) -> Response {
     // Browsers accept a cookie with this prefix only from the host itself.
-    let (prefix, secure) = if origin.https { ("__Host-", "; Secure") } else { ("", "") };
+    let prefix = if origin.https { "__Host-" } else { "" };
+    let scope = match sender {
+        // Browsers keep no other cookie in another site's frame. They keep this one only for that site.
+        Sender::Embedder => "None; Secure; Partitioned",
+        _ if origin.https => "Lax; Secure",
+        _ => "Lax",
+    };
+    // The next request must still show that it comes from a listed page.
+    let referrer = if *sender == Sender::Other { "no-referrer" } else { "origin" };
     let headers = [
-        (SET_COOKIE, format!("{prefix}{COOKIE_NAME}={token}; Path=/; HttpOnly; SameSite=Lax{secure}")),
+        (SET_COOKIE, format!("{prefix}{COOKIE_NAME}={token}; Path=/; HttpOnly; SameSite={scope}")),
         // The address is absolute, because a path that begins with `//` would lead to another host.
         (LOCATION, format!("{origin}{target}")),
         (CACHE_CONTROL, "no-store".to_owned()),
-        (REFERRER_POLICY, "no-referrer".to_owned()),
+        (REFERRER_POLICY, referrer.to_owned()),
     ];
     (StatusCode::SEE_OTHER, headers).into_response()
 }

@@ -32,7 +32,7 @@ struct PreviewRequest {
 
 #[derive(Serialize, ToSchema)]
 struct Preview {
-    /// Opens every port of this sandbox, for as long as it exists.
+    /// Opens every port of this sandbox, until the caller's token is revoked or expires.
     token: String,
     /// The link for a browser, with the token. Null if the gateway has no `--domain`.
     url: Option<String>,

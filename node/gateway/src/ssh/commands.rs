@@ -4,6 +4,8 @@ use std::fmt;
 
 /// A user name with this prefix selects a box. No local account has such a name, so nobody selects one by accident.
 const USER_PREFIX: &str = "box+";
+/// A user name with this prefix names the key's namespace, and may select a box: `ns+NAMESPACE` or `ns+NAMESPACE+BOX`.
+const NAMESPACE_PREFIX: &str = "ns+";
 const DEFAULT_BOX: &str = "default";
 const MAX_NAME_CHARS: usize = 32;
 
@@ -45,7 +47,8 @@ impl BoxName {
 
     /// The box that an SSH user name selects.
     pub(super) fn of_user(user: &str) -> Result<Self, String> {
-        Self::parse(user.strip_prefix(USER_PREFIX).unwrap_or(DEFAULT_BOX))
+        let after_namespace = || Some(user.strip_prefix(NAMESPACE_PREFIX)?.split_once('+')?.1);
+        Self::parse(user.strip_prefix(USER_PREFIX).or_else(after_namespace).unwrap_or(DEFAULT_BOX))
     }
 
     pub(super) fn is_default(&self) -> bool {
@@ -57,6 +60,11 @@ impl fmt::Display for BoxName {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.pad(&self.0)
     }
+}
+
+/// The namespace that an SSH user name names.
+pub(super) fn namespace_of_user(user: &str) -> Option<&str> {
+    user.strip_prefix(NAMESPACE_PREFIX)?.split('+').next()
 }
 
 /// A command of the gateway.
@@ -131,6 +139,10 @@ mod tests {
         assert!(BoxName::of_user("work").unwrap().is_default());
         assert_eq!(BoxName::of_user("box+work"), BoxName::parse("work"));
         assert!(BoxName::of_user("box+").is_err());
+        assert!(BoxName::of_user("ns+team").unwrap().is_default());
+        assert_eq!(BoxName::of_user("ns+team+work"), BoxName::parse("work"));
+        let users = ["ns+team", "ns+team+work", "box+team", "team"];
+        assert_eq!(users.map(namespace_of_user), [Some("team"), Some("team"), None, None]);
         assert!(!BoxName::of_user("box+\x1b[2J").unwrap_err().contains('\x1b'));
     }
 

@@ -6,9 +6,11 @@ use std::time::Duration;
 
 use russh::keys::{Algorithm, PublicKey};
 use sandkeeper_client::{ClientError, Code, v1};
+use sandkeeper_transport::shares::{Claim, Permit, Pool};
 use tokio::time::sleep;
 
 use super::boxes::{Boxes, describe};
+use super::commands::namespace_of_user;
 use super::config::SshConfig;
 use super::limits::{Rate, Slot, Slots};
 use crate::gateway::Gateway;
@@ -17,13 +19,13 @@ use crate::server::client_of;
 /// The most connections that have not logged in yet, from one address and in total.
 const HANDSHAKES_PER_ADDRESS: usize = 64;
 const HANDSHAKES: usize = 1_024;
-/// The most connections that have logged in, with one key and in total.
-const CONNECTIONS_PER_KEY: usize = 32;
-const CONNECTIONS: usize = 4_096;
+/// One key may hold one in this many of the connections.
+const KEY_SHARE: usize = 64;
+const RAISE: &str = "raise `ssh_max_connections` on the gateway";
 /// A connection that fails to log in counts as this many logins.
 const FAILURE_COST: u32 = 10;
-/// How often the key of an open connection is checked.
-const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// How often the key of an open connection is checked, so that the connection ends within 5 s of the key.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// What all connections of a listener share.
 pub(super) struct Logins {
@@ -32,13 +34,16 @@ pub(super) struct Logins {
     login_rate: Rate,
     signup_rate: Rate,
     handshakes: Slots<IpAddr>,
-    connections: Slots<String>,
+    per_key: usize,
+    keys: Slots<String>,
+    connections: Pool,
+    channels: Pool,
 }
 
 /// What the cluster knows about a key.
 pub(super) enum Registration {
     Known(v1::SshKey),
-    /// The key is unknown, and may sign up.
+    /// The key is unknown or unverified, and may sign up.
     Open,
     Denied,
 }
@@ -47,7 +52,7 @@ pub(super) enum Registration {
 pub(super) struct Login {
     pub(super) boxes: Boxes,
     public_key: String,
-    _slot: Slot<String>,
+    _held: (Slot<String>, Permit),
 }
 
 /// The key in the format of a public key file. `None`: the signature algorithm is too weak.
@@ -58,12 +63,17 @@ pub(super) fn acceptable(key: &PublicKey, algorithm: &Algorithm) -> Option<Strin
 
 impl Logins {
     pub(super) fn new(gateway: Gateway, config: SshConfig) -> Self {
+        let size = config.max_connections.get() as usize;
+        let per_key = size.div_ceil(KEY_SHARE);
         Self {
             gateway,
             login_rate: Rate::new(config.login_rate, Duration::from_mins(1)),
             signup_rate: Rate::new(config.signup_rate, Duration::from_hours(1)),
             handshakes: Slots::new(HANDSHAKES_PER_ADDRESS, HANDSHAKES),
-            connections: Slots::new(CONNECTIONS_PER_KEY, CONNECTIONS),
+            per_key,
+            keys: Slots::new(per_key, usize::MAX),
+            connections: Pool::new(size, "SSH connections of this gateway", RAISE),
+            channels: Pool::new(size, "SSH channels of this gateway", RAISE),
             config: Arc::new(config),
         }
     }
@@ -76,9 +86,11 @@ impl Logins {
     pub(super) fn admit(&self, remote: SocketAddr) -> Result<Slot<IpAddr>, &'static str> {
         let address = client_of(remote);
         if !self.login_rate.admit(address) {
-            return Err("too many logins from your address; try again in a minute");
+            return Err(
+                "too many logins from your address; try again in a minute, or raise `ssh_login_rate` on the gateway",
+            );
         }
-        self.handshakes.take(address).ok_or("too many logins are in progress; try again")
+        self.handshakes.take(address).ok_or("too many logins are in progress (at most 64 from an address, and 1024 in total); try again, or add a gateway")
     }
 
     pub(super) fn count_failure(&self, remote: SocketAddr) {
@@ -86,15 +98,30 @@ impl Logins {
     }
 
     /// Looks a key up. This changes nothing, so it needs no signature.
-    pub(super) async fn look_up(&self, public_key: &str) -> Result<Registration, ClientError> {
+    ///
+    /// Anybody may have registered an unverified key. It counts only if the user name names its namespace, so that its
+    /// owner never enters a stranger's box by accident, and the client goes on to its next key.
+    pub(super) async fn look_up(&self, public_key: &str, user: &str) -> Result<Registration, ClientError> {
+        let named = namespace_of_user(user);
+        Ok(match (self.resolve(public_key).await?, named) {
+            (Registration::Known(key), Some(named)) if key.namespace == named => Registration::Known(key),
+            (_, Some(_)) => Registration::Denied,
+            (Registration::Known(key), None) if key.unverified => self.unknown(),
+            (registration, None) => registration,
+        })
+    }
+
+    fn unknown(&self) -> Registration {
+        if self.config.signup_quota.is_some() { Registration::Open } else { Registration::Denied }
+    }
+
+    async fn resolve(&self, public_key: &str) -> Result<Registration, ClientError> {
         let request = v1::ResolveSshKeyRequest { public_key: public_key.to_owned(), read: None };
         match self.gateway.own_client().resolve_ssh_key(request).await {
             Ok(response) => Ok(response.key.map_or(Registration::Denied, Registration::Known)),
             Err(error) => match error.code() {
-                Some(Code::NotFound) if self.config.signup_quota.is_some() => Ok(Registration::Open),
-                Some(Code::NotFound | Code::InvalidArgument | Code::FailedPrecondition) => {
-                    Ok(Registration::Denied)
-                }
+                Some(Code::NotFound) => Ok(self.unknown()),
+                Some(Code::InvalidArgument | Code::FailedPrecondition) => Ok(Registration::Denied),
                 _ => Err(error),
             },
         }
@@ -103,7 +130,7 @@ impl Logins {
     /// Registers a key whose signature was verified. The error is for its user.
     pub(super) async fn sign_up(&self, public_key: &str, remote: SocketAddr) -> Result<v1::SshKey, String> {
         if !self.signup_rate.admit(client_of(remote)) {
-            return Err("too many new keys have signed up from your address; try again later".to_owned());
+            return Err("too many new keys have signed up from your address; try again later, or raise `ssh_signup_rate` on the gateway".to_owned());
         }
         let request =
             v1::SignUpSshKeyRequest { public_key: public_key.to_owned(), limits: self.config.signup_quota };
@@ -113,21 +140,32 @@ impl Logins {
 
     /// Logs in a key whose signature was verified. The error is for its user.
     pub(super) fn log_in(&self, key: v1::SshKey, public_key: String) -> Result<Login, String> {
-        let slot = self.connections.take(key.id.clone()).ok_or_else(|| {
-            format!("too many connections (at most {CONNECTIONS_PER_KEY} for each key); close some, or try again later")
+        let slot = self.keys.take(key.id.clone()).ok_or_else(|| {
+            format!("too many connections (at most {} for each key); close some, or {RAISE}", self.per_key)
         })?;
+        let permit =
+            self.connections.take(&Claim::namespace(&key.namespace)).map_err(|full| full.to_string())?;
         let client = self.gateway.own_client().with_acting_grants(key.grants());
         let client = client
             .acting_for(&key.namespace, &format!("ssh:{}", key.id))
             .map_err(|error| error.to_string())?;
-        Ok(Login { boxes: Boxes::new(client, key, Arc::clone(&self.config)), public_key, _slot: slot })
+        Ok(Login {
+            boxes: Boxes::new(client, key, Arc::clone(&self.config)),
+            public_key,
+            _held: (slot, permit),
+        })
+    }
+
+    /// Counts a channel. The error is for its user.
+    pub(super) fn admit_channel(&self, login: &Login) -> Result<Permit, String> {
+        self.channels.take(&Claim::namespace(&login.boxes.key().namespace)).map_err(|full| full.to_string())
     }
 
     /// Completes when the key is no longer registered as it was at the login.
     pub(super) async fn revoked(&self, login: &Login) {
         loop {
             sleep(RECHECK_INTERVAL).await;
-            match self.look_up(&login.public_key).await {
+            match self.resolve(&login.public_key).await {
                 Ok(Registration::Known(now)) => {
                     let then = login.boxes.key();
                     if (&now.namespace, &now.grants) != (&then.namespace, &then.grants) {

@@ -74,7 +74,9 @@ pub(super) fn needs(command: &Command) -> Needs<'_> {
             | AccessCommand::Secure { .. } => Needs::Admin,
             AccessCommand::SetQuota { .. } => Needs::Operator,
             AccessCommand::Join { .. } => Needs::JoinToken,
-            AccessCommand::Ssh(SshCommand::Add { namespace, .. }) => Needs::Writer(namespace),
+            AccessCommand::Ssh(
+                SshCommand::Add { namespace, .. } | SshCommand::AddSigned { namespace, .. },
+            ) => Needs::Writer(namespace),
             AccessCommand::Ssh(SshCommand::Remove { namespace, .. }) => {
                 namespace.as_ref().map_or(Needs::Operator, Needs::Writer)
             }

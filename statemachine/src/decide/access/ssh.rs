@@ -12,6 +12,7 @@ use crate::ids::{Label, Timestamp};
 use crate::limits::{MAX_SSH_COMMENT_BYTES, MAX_SSH_KEYS, MAX_SSH_KEYS_PER_NAMESPACE, MAX_SSH_SIGNUPS};
 use crate::rejection::Rejection;
 use crate::state::State;
+use crate::version::DERIVED_ACCESS_SINCE;
 use crate::volume::format_time;
 
 /// The most expired keys that one add deletes. More than one, so that the table shrinks.
@@ -24,8 +25,12 @@ impl Draft {
         command: &SshCommand,
     ) -> Result<Outcome, Rejection> {
         match command {
-            SshCommand::Add { namespace, key, certificate_expires } => {
-                self.add_ssh_key(cause, namespace, key, *certificate_expires)?;
+            SshCommand::Add { namespace, key, certificate_expires }
+            | SshCommand::AddSigned { namespace, key, certificate_expires } => {
+                let is_signed = matches!(command, SshCommand::AddSigned { .. });
+                self.attempt(|draft| {
+                    draft.add_ssh_key(cause, namespace, key, *certificate_expires, is_signed)
+                })?;
             }
             SshCommand::Remove { namespace, id } => self.remove_ssh_key(cause, namespace.as_ref(), *id)?,
             SshCommand::SignUp { key, quota } => self.attempt(|draft| draft.sign_up(cause, key, *quota))?,
@@ -34,12 +39,14 @@ impl Draft {
         Ok(Outcome::Done)
     }
 
+    /// May fail after it has added events.
     fn add_ssh_key(
         &mut self,
         cause: &mut Cause,
         namespace: &Label,
         public: &SshPublicKey,
         certificate_expires: Option<Timestamp>,
+        is_signed: bool,
     ) -> Result<(), Rejection> {
         let (state, now) = (self.state(), self.next_time());
         let caller = self.principal.as_deref();
@@ -56,20 +63,39 @@ impl Draft {
             },
         };
         let grants = caller.map_or(Grants::ALL, |caller| caller.grants);
-        let key = SshKey {
+        // Admins and operators can enter every box anyway, so they may vouch for a key.
+        let is_verified = is_signed || caller.is_none_or(|caller| caller.role != Role::User);
+        let is_recorded = origin != SshKeyOrigin::Admin && state.cluster_version() >= DERIVED_ACCESS_SINCE;
+        let mut key = SshKey {
             public: public.clone(),
             namespace: namespace.clone(),
             grants,
+            verified: is_recorded.then_some(is_verified),
             origin,
             created: now,
             expires,
         };
         match self.known_ssh_key(public)? {
-            Some(known) if known.namespace != *namespace => return Err(Rejection::SshKeyExists(public.id())),
+            Some(known) if known.namespace != *namespace => {
+                // Nobody knows who added a key before cluster version 11, so only its owner may move that one.
+                let yields = known.verified.map_or_else(
+                    || is_signed && !is_permanent(known),
+                    |was_verified| is_verified && !was_verified,
+                );
+                if !yields {
+                    return Err(Rejection::SshKeyExists(public.id()));
+                }
+                self.displace_ssh_key(known.namespace.clone(), public.id());
+                self.make_room_for_ssh_key(namespace)?;
+            }
             Some(known) => {
                 // Adding it with another credential moves it to that one, so that it survives a rotation.
-                let is_permanent = matches!(known.origin, SshKeyOrigin::Admin | SshKeyOrigin::SignUp);
-                if is_permanent || (known.origin == key.origin && known.expires == key.expires) {
+                if !is_verified {
+                    key.verified = known.verified;
+                }
+                let is_same = (&known.origin, known.expires, known.verified)
+                    == (&key.origin, key.expires, key.verified);
+                if is_permanent(known) || is_same {
                     return Ok(());
                 }
             }
@@ -77,6 +103,12 @@ impl Draft {
         }
         self.push_ssh_key(cause, key);
         Ok(())
+    }
+
+    /// Removes a registration that yields to the key's owner. The event reveals neither the owner nor the new namespace.
+    fn displace_ssh_key(&mut self, namespace: Label, id: SshKeyId) {
+        let reason = format!("key {id} was not verified, and is now registered for another namespace");
+        self.push_ssh(&mut Cause::leader(), SshEvent::KeyRemoved { namespace, id }, reason);
     }
 
     /// Validates a key, and returns its registration if it has one that has not expired.
@@ -132,8 +164,12 @@ impl Draft {
 
     /// May fail after it has added events.
     fn sign_up(&mut self, cause: &mut Cause, public: &SshPublicKey, quota: Quota) -> Result<(), Rejection> {
-        if self.known_ssh_key(public)?.is_some() {
-            return Ok(());
+        match self.known_ssh_key(public)? {
+            Some(known) if known.is_unverified() => {
+                self.displace_ssh_key(known.namespace.clone(), public.id())
+            }
+            Some(_) => return Ok(()),
+            None => {}
         }
         let (state, id) = (self.state(), public.id());
         let namespace = id.namespace();
@@ -164,7 +200,8 @@ impl Draft {
         // Anybody may run programs on the agents of an open cluster.
         let grants = Grants { process: !self.state().is_secured(), ..Grants::default() };
         let (public, origin, created) = (public.clone(), SshKeyOrigin::SignUp, self.next_time());
-        self.push_ssh_key(cause, SshKey { public, namespace, grants, origin, created, expires: None });
+        let key = SshKey { public, namespace, grants, verified: None, origin, created, expires: None };
+        self.push_ssh_key(cause, key);
         Ok(())
     }
 
@@ -204,6 +241,7 @@ impl Draft {
         let mut reason = format!("key {}: namespace {}", key.public.id(), key.namespace);
         let details = (key.origin == SshKeyOrigin::SignUp).then(|| "signed up".to_owned()).into_iter();
         let details = details
+            .chain(key.is_unverified().then(|| "unverified".to_owned()))
             .chain(key.grants.names().map(|grant| format!("grant {grant}")))
             .chain(key.expires.map(|time| format!("expires {}", format_time(time))));
         for detail in details {
@@ -223,6 +261,11 @@ impl Draft {
             count => format!(", SSH keys removed: {count}"),
         }
     }
+}
+
+/// Whether a key depends on no other credential.
+fn is_permanent(key: &SshKey) -> bool {
+    matches!(key.origin, SshKeyOrigin::Admin | SshKeyOrigin::SignUp)
 }
 
 /// Whether a namespace has no sandbox, volume, snapshot, template, job or SSH key.

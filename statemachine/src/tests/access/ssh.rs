@@ -30,6 +30,10 @@ fn add(namespace: &str, key: SshPublicKey) -> Command {
     ssh(SshCommand::Add { namespace: label(namespace), key, certificate_expires: None })
 }
 
+fn add_signed(namespace: &str, key: SshPublicKey) -> Command {
+    ssh(SshCommand::AddSigned { namespace: label(namespace), key, certificate_expires: None })
+}
+
 fn remove(namespace: Option<&str>, number: usize) -> Command {
     ssh(SshCommand::Remove { namespace: namespace.map(label), id: key(number).id() })
 }
@@ -102,6 +106,47 @@ fn a_key_belongs_to_one_namespace_and_is_compared_whole() {
     world.call(&owner, remove(Some("hidden"), 1)).unwrap();
     world.call(&other, add("b", key(1))).unwrap();
     assert_eq!(world.state.ssh_keys(Some(&label("hidden")), None, world.now).count(), 0);
+}
+
+#[test]
+fn an_unverified_key_yields_to_its_owner() {
+    let mut world = World::secured();
+    let (owner, other) = (world.user("a"), world.user("b"));
+    let operator = world.issue(spec("op", Role::Operator, None), None);
+    let gateway = world.issue(spec("gw", Role::Gateway, None), None);
+    let claims =
+        [(&owner, add_signed("a", key(0))), (&operator, add("a", key(1))), (&gateway, sign_up(key(2)))];
+    for (number, (principal, claim)) in claims.into_iter().enumerate() {
+        world.call(&other, add("b", key(number))).unwrap();
+        assert!(world.resolve(&key(number)).unwrap().is_unverified());
+        world.call(principal, claim).unwrap();
+        let now = world.resolve(&key(number)).unwrap();
+        assert!(!now.is_unverified() && now.namespace != label("b"), "{now:?}");
+        for command in [add("b", key(number)), add_signed("b", key(number))] {
+            assert_eq!(world.denied(&other, command), "SSH_KEY_EXISTS");
+        }
+    }
+    // A signature verifies a key in place, and a later add without one changes nothing.
+    for (command, events) in [(add("a", key(3)), 1), (add_signed("a", key(3)), 1), (add("a", key(3)), 0)] {
+        assert_eq!(world.events_of(&owner, command), events);
+    }
+    assert!(!world.resolve(&key(3)).unwrap().is_unverified());
+    let loaded = State::from_snapshot_chunks(world.state.snapshot_chunks().map(Ok::<_, Infallible>));
+    assert!(loaded.unwrap() == world.state);
+}
+
+#[test]
+fn a_key_from_version_10_keeps_working_and_yields_only_to_a_signature() {
+    let mut world = World::of_version(BOXES_SINCE);
+    let (owner, other) = (world.user("a"), world.user("b"));
+    world.call(&other, add("b", key(1))).unwrap();
+    assert_eq!(world.denied(&owner, add_signed("a", key(1))), "FAILED_PRECONDITION");
+    world.must(Command::UpgradeCluster { version: DERIVED_ACCESS_SINCE });
+    assert_eq!(world.events_of(&other, add("b", key(1))), 0);
+    assert!(!world.resolve(&key(1)).unwrap().is_unverified());
+    assert_eq!(world.give(add("a", key(1))).unwrap_err().code(), "SSH_KEY_EXISTS");
+    world.call(&owner, add_signed("a", key(1))).unwrap();
+    assert_eq!(world.resolve(&key(1)).unwrap().namespace, label("a"));
 }
 
 #[test]

@@ -122,3 +122,50 @@ async fn only_registered_keys_log_in_and_they_reach_only_their_own_boxes() {
     wait_samples(&metrics, &[("gateway_ssh_sessions", 0)]).await;
     cluster.terminate_all().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs OpenSSH"]
+async fn a_key_that_somebody_else_registers_still_leads_its_owner_home() {
+    let (cluster, mut gateways) = start(2).await;
+    gateways.flags[1].push("--ssh-open-signup".to_owned());
+    gateways.serve_ssh("--ssh-template=box").await;
+    let owner = cluster.create_token("owner", v1::Role::User, "home").await;
+    let other = cluster.create_token("other", v1::Role::User, "elsewhere").await;
+    // The copy has no private key next to it.
+    let copy = cluster.folder().join("copy.pub");
+    let add_copy = async |person: &Person| {
+        std::fs::copy(person.public_key(), &copy).unwrap();
+        cluster.try_cli_with_token(&other, &format!("ssh-key add {}", copy.display())).await
+    };
+
+    let mut ada = Person::new(&cluster, &gateways, "ada").await;
+    for (name, kind) in [("rsa", "rsa -b 2048"), ("ecdsa", "ecdsa"), ("ed25519", "ed25519")] {
+        ada.key = generate_key(&cluster, name, kind).await;
+        assert!(add_copy(&ada).await.stderr.contains("ssh ns+elsewhere@HOST"));
+        ada.fails("", "whoami", 255, "Permission denied (publickey)").await;
+        cluster.cli_with_token(&owner, &format!("ssh-key add {}", ada.public_key().display())).await;
+        add_copy(&ada).await.failed_saying(&["another namespace"]);
+        assert!(ada.run("whoami").await.contains("home"));
+    }
+
+    // An unverified key serves a login that asks for its namespace. The client's next key or a signup serves any other.
+    let bob = Person::new(&cluster, &gateways, "bob").await;
+    assert_eq!(add_copy(&bob).await.code, Some(0));
+    assert!(bob.try_run("-l ns+elsewhere", "whoami").await.stdout.contains("elsewhere"));
+    bob.fails("-l ns+home", "whoami", 255, "Permission denied (publickey)").await;
+    assert!(ada.try_run(&format!("-i {}", bob.key.display()), "whoami").await.stdout.contains("home"));
+    assert!(bob.at(gateways.ssh_address(1).port()).run("whoami").await.contains("ssh-"));
+
+    let public_key = read(&ada.public_key());
+    let forged = v1::AddSshKeyRequest { public_key, signature: "x".to_owned(), ..Default::default() };
+    let error = cluster.client_with_token(&other).add_ssh_key(forged).await.unwrap_err();
+    assert!(error.to_string().contains("signature"), "{error}");
+
+    // The key and its connections end with the token that added it.
+    cluster.cli("template create box -- exec sleep 600").await;
+    let session = ada.spawn("", "echo ready; sleep 600");
+    session.prints("ready").await;
+    cluster.revoke_token("owner").await;
+    session.prints("your key was removed").await;
+    cluster.terminate_all().await;
+}

@@ -185,7 +185,7 @@ fn named_by(field: &FieldDescriptor) -> Option<Named> {
         // A gateway may name any. The test checks separately that a user may not.
         | ("CreateSandboxRequest", "template_namespace")
         // A key that another namespace has is rejected, without the name of that namespace.
-        | ("AddSshKeyRequest", "public_key")
+        | ("AddSshKeyRequest", "public_key" | "signature")
         | ("UpdateTemplateRequest", "keep_secret_envs")
         // These stay inside the sandbox.
         | ("StartTask" | "ProcessRef", "name")

@@ -125,7 +125,8 @@ impl Tenant {
             ..Default::default()
         };
         let job_id = Box::pin(client.submit_job(job)).await.unwrap().job.unwrap().job_id;
-        let key = v1::AddSshKeyRequest { namespace: namespace.into(), public_key: ssh_key(namespace) };
+        let public_key = ssh_key(namespace);
+        let key = v1::AddSshKeyRequest { namespace: namespace.into(), public_key, ..Default::default() };
         let ssh_key_id = client.add_ssh_key(key).await.unwrap().key.unwrap().id;
         Self { namespace, sandbox_ids: sandbox_ids.try_into().unwrap(), stream_client, job_id, ssh_key_id }
     }

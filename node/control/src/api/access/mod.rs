@@ -8,7 +8,8 @@ use futures::future::join_all;
 use sandkeeper_pki::{Identity, Kind};
 use sandkeeper_proto::v1::{self, access_service_server::AccessService};
 use sandkeeper_statemachine::{
-    AccessCommand, CallerId, Command, Credential, Label, Outcome, Rejection, State,
+    AccessCommand, CallerId, Command, Credential, DERIVED_ACCESS_SINCE, Label, Outcome, Rejection, Role,
+    SandboxId, State, Token, TokenState,
 };
 use tonic::{Request, Response, Status};
 
@@ -93,6 +94,28 @@ impl AccessService for Api {
         let (read, now) = (self.read(request.get_ref().read, call.deadline).await?, wall());
         let tokens = read.state.tokens().map(|token| access::token(&read.state, token, now)).collect();
         Ok(Response::new(v1::ListTokensResponse { header: Some(self.header(&read)), tokens }))
+    }
+
+    async fn list_sandbox_tokens(
+        &self,
+        request: Request<v1::ListSandboxTokensRequest>,
+    ) -> Answer<v1::ListSandboxTokensResponse> {
+        let call = Call::of(&request, DEFAULT_DEADLINE)?;
+        let (read, now) = (self.read(None, call.deadline).await?, wall());
+        let id = request.get_ref().sandbox_id.parse::<SandboxId>().ok();
+        let namespace = id.and_then(|id| read.state.sandbox(&id)).map(|sandbox| &sandbox.spec.name.namespace);
+        let may_use = |token: &&Token| match token.spec.role {
+            Role::Admin | Role::Operator => namespace.is_some(),
+            role => role == Role::User && token.spec.namespace.as_ref() == namespace,
+        };
+        let tokens = (read.state.tokens().filter(may_use))
+            .filter(|token| read.state.token_state(token, now) == TokenState::Active)
+            .map(|token| v1::SandboxToken {
+                token_id: token.id().to_string(),
+                grants: access::grants(token.grants()),
+            })
+            .collect();
+        Ok(Response::new(v1::ListSandboxTokensResponse { header: Some(self.header(&read)), tokens }))
     }
 
     async fn revoke_token(
@@ -219,6 +242,10 @@ fn describe<T>(request: &Request<T>, state: &State) -> v1::WhoAmIResponse {
     if let Credential::Token(proof) = &principal.credential {
         let expires = state.authenticate(proof, wall()).ok().and_then(|token| token.expires);
         (response.credential, response.expire_time) = ("token".to_owned(), expires.map_or(0, |time| time.0));
+        // An older node would ignore the id in a gateway's call.
+        if state.cluster_version() >= DERIVED_ACCESS_SINCE {
+            response.token_id = proof.token_id().to_string();
+        }
     }
     response
 }

@@ -1,7 +1,10 @@
 //! `SshKeyService`.
 
 use sandkeeper_proto::v1::{self, ssh_key_service_server::SshKeyService};
-use sandkeeper_statemachine::{AccessCommand, Digest, Rejection, SshCommand, Timestamp};
+use sandkeeper_statemachine::{
+    AccessCommand, DERIVED_ACCESS_SINCE, Digest, Label, Rejection, SshCommand, SshPublicKey, Timestamp,
+};
+use tokio::task::spawn_blocking;
 use tonic::{Request, Response, Status};
 
 use super::certificate_expiry;
@@ -11,6 +14,7 @@ use crate::api::convert::ssh_key as convert;
 use crate::api::convert::ssh_key::KeyQuery;
 use crate::api::status::{rejected, unavailable};
 use crate::api::{Api, Read};
+use crate::ssh_key::{SIGNATURE_DOMAIN, is_signed};
 use crate::wall_clock::wall;
 
 type Answer<T> = Result<Response<T>, Status>;
@@ -20,6 +24,18 @@ impl Api {
     async fn change_ssh(&self, call: &Call, command: SshCommand) -> Result<Read, Status> {
         Ok(self.change_access(call, None, AccessCommand::Ssh(command)).await?.1)
     }
+}
+
+/// Runs on a blocking thread, because a large RSA key takes milliseconds.
+async fn check_signature(key: SshPublicKey, namespace: Label, signature: String) -> Result<(), Status> {
+    if spawn_blocking(move || is_signed(&key, namespace.as_str(), &signature)).await.unwrap_or(false) {
+        return Ok(());
+    }
+    let rule = format!(
+        "must be the output of `printf %s NAMESPACE | ssh-keygen -Y sign -n {SIGNATURE_DOMAIN} -f KEY` for this \
+         namespace and key"
+    );
+    Err(rejected(&Rejection::invalid("signature", rule)))
 }
 
 /// The registration of a key that may log in.
@@ -39,7 +55,17 @@ impl SshKeyService for Api {
         let key = fields.done().and_then(|()| convert::public_key(&wire.public_key));
         let key = key.map_err(|rejection| rejected(&rejection))?;
         let digest = key.digest;
-        let read = self.change_ssh(&call, SshCommand::Add { namespace, key, certificate_expires }).await?;
+        let is_signed = !wire.signature.is_empty();
+        if is_signed {
+            check_signature(key.clone(), namespace.clone(), wire.signature).await?;
+        }
+        let version = self.read(None, call.deadline).await?.state.cluster_version();
+        let command = if is_signed && version >= DERIVED_ACCESS_SINCE {
+            SshCommand::AddSigned { namespace, key, certificate_expires }
+        } else {
+            SshCommand::Add { namespace, key, certificate_expires }
+        };
+        let read = self.change_ssh(&call, command).await?;
         let key = resolve(&read, &digest)?;
         if call.scope().namespace().is_some_and(|own| own.as_str() != key.namespace) {
             return Err(unavailable("the key was removed at the same time; try again"));

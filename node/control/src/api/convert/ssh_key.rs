@@ -30,6 +30,7 @@ pub(crate) fn key(key: &SshKey) -> v1::SshKey {
         create_time: key.created.0,
         signed_up: key.origin == SshKeyOrigin::SignUp,
         grants: access::grants(key.grants),
+        unverified: key.is_unverified(),
     }
 }
 

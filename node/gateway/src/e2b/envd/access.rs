@@ -7,13 +7,15 @@ use axum::http::request::Parts;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use sandkeeper_client::{Client, ClientError, v1};
+use sandkeeper_transport::shares::Claim;
 
 use super::connect::EnvdError;
-use crate::auth::header;
+use crate::admission::Admission;
+use crate::auth::{header, verify_issued};
 use crate::error::ApiError;
 use crate::gateway::{Gateway, by_id};
 use crate::host::Addressed;
-use crate::signing::{Grants, Purpose};
+use crate::signing::{Issuer, Purpose};
 use crate::wake;
 
 /// A request that has the access token of the sandbox that it is addressed to.
@@ -29,13 +31,15 @@ pub(super) struct SandboxAccess {
 impl SandboxAccess {
     /// For a request that is already authorized.
     pub(super) async fn granted(
+        admission: Admission,
         gateway: &Gateway,
         sandbox_id: &str,
-        grants: Grants,
+        issuer: &Issuer,
         user: String,
     ) -> Result<Self, EnvdError> {
         let namespace = gateway.namespace_of(sandbox_id).await?;
-        let client = gateway.acting_for(&namespace, &format!("sandbox {sandbox_id}"), grants)?;
+        admission.admit(Claim::namespace(&namespace))?;
+        let client = gateway.acting_for(&namespace, &format!("sandbox {sandbox_id}"), issuer)?;
         Ok(Self { client, sandbox: by_id(sandbox_id), user })
     }
 
@@ -54,11 +58,19 @@ impl FromRequestParts<Gateway> for SandboxAccess {
     async fn from_request_parts(parts: &mut Parts, gateway: &Gateway) -> Result<Self, EnvdError> {
         let sandbox_id = parts.extensions.get::<Addressed>().map_or("", |addressed| &addressed.sandbox_id);
         let token = header(&parts.headers, "x-access-token").unwrap_or_default();
-        let Some(grants) = gateway.key().verify(Purpose::Sandbox, sandbox_id, token) else {
-            let message = "X-Access-Token is missing, or is not this sandbox's access token; connect to the sandbox again";
+        let Some(issuer) = verify_issued(gateway, Purpose::Sandbox, sandbox_id, token).await? else {
+            let message = "X-Access-Token is missing, is not this sandbox's access token, or has ended with the API key \
+                           that obtained it; connect to the sandbox again";
             return Err(ApiError::unauthenticated(message).into());
         };
-        Self::granted(gateway, sandbox_id, grants, basic_user(&parts.headers)?).await
+        Self::granted(
+            Admission::of(&parts.extensions),
+            gateway,
+            sandbox_id,
+            &issuer,
+            basic_user(&parts.headers)?,
+        )
+        .await
     }
 }
 

@@ -4,11 +4,11 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, anyhow, bail};
 use clap::{Args, Subcommand};
-use sandkeeper_client::v1;
+use sandkeeper_client::{Code, v1};
 use sandkeeper_control::ssh_key::{SshKeyId, check_format, id_of_fingerprint, parse};
 use tokio::task::spawn_blocking;
 
-use super::roles;
+use super::{roles, ssh_signature};
 use crate::context::Context;
 use crate::error::CliError;
 use crate::output::note;
@@ -34,6 +34,9 @@ enum SshKeyCommand {
     ///
     /// Ed25519, ECDSA and RSA keys are accepted. A key gets your grants. Unless you are an admin, it stops working when
     /// your token or certificate expires or is revoked; add it again with the new one to keep it.
+    ///
+    /// With the role `user`, ssh-keygen proves that the key is yours. It needs the private key next to FILE, or in your
+    /// SSH agent. Otherwise the key is unverified, and logs in only with the user name ns+NAMESPACE.
     #[command(after_help = "Examples:\n  sandkeeper ssh-key add ~/.ssh/id_ed25519.pub -n ada\n  \
         ssh-add -L | sandkeeper ssh-key add -")]
     Add {
@@ -91,12 +94,20 @@ pub async fn run(args: SshKeyArgs, context: &Context) -> Result<(), CliError> {
 /// Prints the keys that were added, also if a later one fails.
 async fn add(file: PathBuf, context: &Context) -> Result<(), CliError> {
     let (mut added, mut failure) = (v1::ListSshKeysResponse::default(), None);
-    for (_, public_key) in read_keys(file).await? {
-        match context
-            .client
-            .add_ssh_key(v1::AddSshKeyRequest { namespace: context.namespace(), public_key })
-            .await
-        {
+    let keys = read_keys(file.clone()).await?;
+    let own_file = (keys.len() == 1).then_some(file.as_path());
+    let me = match context.client.who_am_i().await {
+        // The add then explains that the cluster is too old.
+        Err(error) if error.code() == Some(Code::Unimplemented) => v1::WhoAmIResponse::default(),
+        me => me?,
+    };
+    for (_, public_key) in keys {
+        let signature = match me.role() {
+            v1::Role::User => ssh_signature::sign(&public_key, own_file, &me.namespace).await,
+            _ => None,
+        };
+        let (namespace, signature) = (context.namespace(), signature.unwrap_or_default());
+        match context.client.add_ssh_key(v1::AddSshKeyRequest { namespace, public_key, signature }).await {
             Ok(answer) => {
                 added.header = answer.header;
                 added.keys.extend(answer.key);
@@ -110,12 +121,17 @@ async fn add(file: PathBuf, context: &Context) -> Result<(), CliError> {
     if !added.keys.is_empty() {
         context.output.response(&added, |added| rows(&added.keys))?;
     }
+    for key in added.keys.iter().filter(|key| key.unverified) {
+        note(format!(
+            "Key {} is unverified, because ssh-keygen could not sign with its private key. Log in with \
+             `ssh ns+{}@HOST`, or add it again with the private key next to the .pub file or in your SSH agent.",
+            key.id, key.namespace
+        ));
+    }
     if let Some(error) = failure {
         return Err(error.into());
     }
-    if let Ok(me) = context.client.who_am_i().await
-        && !matches!(me.role(), v1::Role::Admin | v1::Role::Unspecified)
-    {
+    if !matches!(me.role(), v1::Role::Admin | v1::Role::Unspecified) {
         let expiry = match me.expire_time {
             0 => String::new(),
             time => format!(", or expires at {}", human::moment(time)),
@@ -210,7 +226,13 @@ fn rows(keys: &[v1::SshKey]) -> String {
             key.fingerprint.clone(),
             roles::grants(key.grants()),
             human::age(key.create_time, now),
-            if key.signed_up { "(signed up)".to_owned() } else { human::or_none(&key.comment) },
+            match key {
+                v1::SshKey { signed_up: true, .. } => "(signed up)".to_owned(),
+                v1::SshKey { unverified: true, .. } => {
+                    format!("{} (unverified)", human::or_none(&key.comment))
+                }
+                _ => human::or_none(&key.comment),
+            },
         ]
     };
     output::table(

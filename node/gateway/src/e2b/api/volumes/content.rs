@@ -14,11 +14,13 @@ use http_body_util::BodyExt;
 use jiff::Timestamp;
 use sandkeeper_client::v1::{self, FileType};
 use sandkeeper_client::{Client, ClientError, ExecEvent, ExecTask};
+use sandkeeper_transport::shares::Claim;
 use serde::{Deserialize, Serialize};
 
 use super::holder::{self, Mounted};
 use super::id;
-use crate::auth::bearer_token;
+use crate::admission::{Admission, Transfer};
+use crate::auth::{bearer_token, verify_issued};
 use crate::e2b::api::sandbox;
 use crate::error::ApiError;
 use crate::extract::{Json, Path, Query};
@@ -84,14 +86,16 @@ impl FromRequestParts<Gateway> for Target {
     async fn from_request_parts(parts: &mut Parts, gateway: &Gateway) -> Result<Self, ApiError> {
         let Path(id) = Path::<String>::from_request_parts(parts, gateway).await?;
         let token = bearer_token(&parts.headers).unwrap_or_default();
-        let Some(grants) = gateway.key().verify(Purpose::Volume, &id, token) else {
+        let Some(issuer) = verify_issued(gateway, Purpose::Volume, &id, token).await? else {
             return Err(ApiError::unauthenticated(
-                "the request lacks this volume's token; connect to the volume again",
+                "the request lacks this volume's token, or that has ended with the API key that obtained it; connect \
+                 to the volume again",
             ));
         };
         let Query(parameters) = Query::<Parameters>::from_request_parts(parts, gateway).await?;
         let names = components(&parameters.path)?;
-        let client = gateway.acting_for(id::namespace(&id), "volume token", grants)?;
+        Admission::of(&parts.extensions).admit(Claim::namespace(id::namespace(&id)))?;
+        let client = gateway.acting_for(id::namespace(&id), "volume token", &issuer)?;
         let mounted = Box::pin(holder::mount(gateway, &client, &id)).await?;
         let mut target = Self { client, path: mounted.path.clone(), mounted, parameters, existing: None };
         target.existing = target.look().await?;
@@ -259,6 +263,7 @@ pub(super) async fn make_directory(target: Target) -> Result<(StatusCode, Json<E
 pub(super) async fn read(
     State(gateway): State<Gateway>,
     target: Target,
+    _: Transfer,
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
     target.reject_link()?;
@@ -276,6 +281,7 @@ pub(super) async fn read(
 
 pub(super) async fn write(
     target: Target,
+    _: Transfer,
     headers: HeaderMap,
     body: Body,
 ) -> Result<(StatusCode, Json<Entry>), ApiError> {

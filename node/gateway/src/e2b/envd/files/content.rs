@@ -18,13 +18,13 @@ use super::entry::{METADATA_PREFIX, metadata};
 use super::multipart;
 use super::signature::SignedUrl;
 use super::target::{call, file, required, with_envd_status};
+use crate::admission::{Admission, Transfer};
 use crate::e2b::envd::access::SandboxAccess;
 use crate::e2b::envd::connect::{EnvdError, media_type};
 use crate::error::ApiError;
 use crate::extract::{Json, Query};
 use crate::gateway::Gateway;
 use crate::host::Addressed;
-use crate::signing::Purpose;
 use crate::transfer::{self, Content};
 
 const METADATA_HEADER: &str = "x-metadata-";
@@ -86,10 +86,19 @@ impl FromRequestParts<Gateway> for Authorized {
         };
         let sandbox_id = parts.extensions.get::<Addressed>().map_or("", |addressed| &addressed.sandbox_id);
         let operation = if parts.method == Method::POST { "write" } else { "read" };
-        let token = |grants| gateway.key().sign(Purpose::Sandbox, sandbox_id, grants);
         let url = SignedUrl { path: &path, operation, user: &username, expiration };
-        let grants = url.verify(&signature, token, jiff::Timestamp::now().as_second())?;
-        Ok(Self { access: SandboxAccess::granted(gateway, sandbox_id, grants, username).await?, path })
+        let issuer = Box::pin(url.verify(gateway, sandbox_id, &signature)).await?;
+        Ok(Self {
+            access: SandboxAccess::granted(
+                Admission::of(&parts.extensions),
+                gateway,
+                sandbox_id,
+                &issuer,
+                username,
+            )
+            .await?,
+            path,
+        })
     }
 }
 
@@ -102,6 +111,7 @@ pub(super) async fn unaddressed() -> ApiError {
 pub(super) async fn read(
     State(gateway): State<Gateway>,
     Authorized { access, path }: Authorized,
+    _: Transfer,
     headers: HeaderMap,
 ) -> Result<Response, FilesError> {
     let request =
@@ -122,6 +132,7 @@ pub(super) struct Written {
 
 pub(super) async fn write(
     request: Authorized,
+    _: Transfer,
     headers: HeaderMap,
     body: Body,
 ) -> Result<Json<Vec<Written>>, FilesError> {

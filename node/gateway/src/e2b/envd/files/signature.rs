@@ -1,11 +1,19 @@
 //! Checks the signed URLs that the SDKs derive from a sandbox's access token.
+//!
+//! A URL does not say which access token signed it. The gateway therefore tries those of all callers who may use the sandbox.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
-use ring::digest::{SHA256, digest};
+use ring::digest::{Context, SHA256, digest};
+use sandkeeper_client::Code;
+use tokio::task::spawn_blocking;
 
 use crate::error::ApiError;
-use crate::signing::Grants;
+use crate::gateway::Gateway;
+use crate::signing::{Issuer, Purpose};
+
+/// No sandbox has a longer id.
+const MAX_ID_BYTES: usize = 64;
 
 /// What a URL allows.
 pub(super) struct SignedUrl<'a> {
@@ -19,32 +27,58 @@ pub(super) struct SignedUrl<'a> {
 }
 
 impl SignedUrl<'_> {
-    /// Returns the grants of the access token that made the signature. `access_token` gives the token for some grants.
-    pub(super) fn verify(
+    /// Returns the issuer of the access token that made the signature.
+    pub(super) async fn verify(
         &self,
+        gateway: &Gateway,
+        sandbox_id: &str,
         signature: &str,
-        access_token: impl Fn(Grants) -> String,
-        now: i64,
-    ) -> Result<Grants, ApiError> {
-        let Self { path, operation, user, expiration } = self;
-        let expiration_text = expiration.map(|time| format!(":{time}")).unwrap_or_default();
-        // The time that a comparison of digests takes reveals nothing about the expected signature.
-        let presented = digest(&SHA256, signature.as_bytes());
-        let matching = Grants::combinations().find(|grants| {
-            let signed = format!("{path}:{operation}:{user}:{}{expiration_text}", access_token(*grants));
-            let expected = format!("v1_{}", STANDARD_NO_PAD.encode(digest(&SHA256, signed.as_bytes())));
-            presented.as_ref() == digest(&SHA256, expected.as_bytes()).as_ref()
-        });
+    ) -> Result<Issuer, ApiError> {
         // With a colon in the user, the same text could stand for another path and operation.
-        let Some(grants) = matching.filter(|_| !user.contains(':')) else {
+        let is_plausible = !self.user.contains(':') && sandbox_id.len() <= MAX_ID_BYTES;
+        let issuer = if is_plausible { self.signer(gateway, sandbox_id, signature).await? } else { None };
+        let Some(issuer) = issuer else {
             return Err(ApiError::unauthenticated(
-                "the signature is not valid for this sandbox, path, user and method",
+                "the signature is not valid for this sandbox, path, user and method, or its token was revoked or has \
+                 expired",
             ));
         };
-        if expiration.is_some_and(|time| time < now) {
+        if self.expiration.is_some_and(|time| time < jiff::Timestamp::now().as_second()) {
             // This is envd's message.
             return Err(ApiError::unauthenticated("signature is already expired"));
         }
-        Ok(grants)
+        Ok(issuer)
+    }
+
+    async fn signer(
+        &self,
+        gateway: &Gateway,
+        sandbox_id: &str,
+        signature: &str,
+    ) -> Result<Option<Issuer>, ApiError> {
+        let _turn = gateway.identities().signed_urls.turn(false).await?;
+        let tokens = match gateway.own_client().list_sandbox_tokens(sandbox_id).await {
+            // A cluster that lacks the call has no token IDs either.
+            Err(error) if error.code() == Some(Code::Unimplemented) => Vec::new(),
+            listed => listed?.tokens,
+        };
+        let Self { path, operation, user, expiration } = self;
+        let mut start = Context::new(&SHA256);
+        start.update(format!("{path}:{operation}:{user}:").as_bytes());
+        let end = expiration.map(|time| format!(":{time}")).unwrap_or_default();
+        // The time that a comparison of digests takes reveals nothing about the expected signature.
+        let presented = digest(&SHA256, signature.as_bytes());
+        let (key, sandbox_id) = (gateway.key().clone(), sandbox_id.to_owned());
+        let search = move || {
+            let issuers = tokens.iter().map(|token| Issuer::new(&token.token_id, &token.grants));
+            issuers.chain(Issuer::candidates("")).find(|issuer| {
+                let mut signed = start.clone();
+                signed.update(key.sign(Purpose::Sandbox, &sandbox_id, issuer).as_bytes());
+                signed.update(end.as_bytes());
+                let expected = format!("v1_{}", STANDARD_NO_PAD.encode(signed.finish()));
+                presented.as_ref() == digest(&SHA256, expected.as_bytes()).as_ref()
+            })
+        };
+        Ok(spawn_blocking(search).await.ok().flatten())
     }
 }
