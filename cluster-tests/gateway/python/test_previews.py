@@ -233,7 +233,7 @@ def test_closing_a_public_port_or_revoking_a_token_ends_open_connections(web: Sa
         # The sandbox's share is used up. A request waits for a connection, and a command does not.
         waiting = stack.enter_context(ThreadPoolExecutor(1)).submit(web.send, HTTP, web.header)
         assert api("POST", "/v1/sandboxes/web/exec", {"command": ["echo", "in"]})["stdout"] == "in\n"
-        assert not waiting.done() or waiting.result().status_code == 503
+        assert not waiting.done() or waiting.result().status_code == 429
 
         cli("update web --no-public-ports")
         cli("token revoke temporary")

@@ -5,9 +5,12 @@ use std::time::Duration;
 use axum::http::header::{RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
-use sandkeeper_client::{ClientError, Code};
+use sandkeeper_client::{ClientError, Code, text};
 use serde::Serialize;
 use utoipa::ToSchema;
+
+/// The longest name of a field in an error. A caller chooses the names of unknown fields and the keys of maps.
+const MAX_FIELD_BYTES: usize = 200;
 
 /// Why a request failed.
 #[derive(Clone, Debug)]
@@ -43,14 +46,15 @@ pub(crate) struct ErrorBody {
 
 impl ApiError {
     pub(crate) fn new(status: StatusCode, reason: &str, message: impl Into<String>) -> Self {
-        let (reason, message) = (reason.to_owned(), message.into());
+        let (reason, message) = (reason.to_owned(), text::error(&message.into()));
         Self { status, reason, message, field: None, retry_after: None, final_attempt: false }
     }
 
     /// An invalid field. `problem` continues its name, as in "must not be empty".
     pub(crate) fn invalid(field: &str, problem: impl std::fmt::Display) -> Self {
+        let field = text::error_within(field, MAX_FIELD_BYTES);
         let error = Self::new(StatusCode::BAD_REQUEST, "INVALID_ARGUMENT", format!("{field}: {problem}"));
-        Self { field: Some(field.to_owned()), ..error }
+        Self { field: Some(field), ..error }
     }
 
     pub(crate) fn unauthenticated(message: impl Into<String>) -> Self {
@@ -59,6 +63,12 @@ impl ApiError {
 
     pub(crate) fn not_found(message: impl Into<String>) -> Self {
         Self::new(StatusCode::NOT_FOUND, "NOT_FOUND", message)
+    }
+
+    /// A limit of the gateway is reached. `message` names it, and says how to raise it.
+    pub(crate) fn limit(reason: &str, message: impl std::fmt::Display) -> Self {
+        let error = Self::new(StatusCode::TOO_MANY_REQUESTS, reason, message.to_string());
+        Self { retry_after: Some(Duration::from_secs(1)), ..error }
     }
 
     /// Tells clients not to repeat the request by themselves.
@@ -106,7 +116,7 @@ impl From<ClientError> for ApiError {
         let Some(first) = refusal.violations.first() else { return error };
         let problems = refusal.violations.iter();
         let problems = problems.map(|found| format!("{}: {}", http_field(&found.field), found.description));
-        let message = problems.collect::<Vec<_>>().join("; ");
+        let message = text::error(&problems.collect::<Vec<_>>().join("; "));
         Self { message, ..Self::invalid(&http_field(&first.field), "") }
     }
 }

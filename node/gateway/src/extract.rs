@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use axum::body::{Body, Bytes};
+use axum::body::HttpBody;
 use axum::extract::{FromRequest, FromRequestParts, Request};
 use axum::http::StatusCode;
 use axum::http::request::Parts;
 use axum::response::{IntoResponse, Response};
-use http_body_util::{BodyExt, LengthLimitError, Limited};
+use futures::StreamExt;
 use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use utoipa::openapi::path::{Parameter, ParameterBuilder, ParameterIn};
@@ -15,6 +15,7 @@ use utoipa::openapi::schema::{ObjectBuilder, SchemaType};
 use utoipa::openapi::{RefOr, Required, Schema, Type};
 use utoipa::{IntoParams, PartialSchema, ToSchema};
 
+use crate::admission::Admission;
 use crate::error::ApiError;
 
 /// The largest body that is held in memory. The cluster's limit for a request is 1 MiB, and base64 adds a third.
@@ -28,22 +29,41 @@ const MAX_DURATION: Duration = Duration::from_hours(100 * 365 * 24);
 
 pub(crate) const IDEMPOTENCY_KEY: &str = "Idempotency-Key";
 
-/// Reads a whole body of at most `limit` bytes.
-pub(crate) async fn read_body(body: Body, limit: usize) -> Result<Bytes, ApiError> {
-    match tokio::time::timeout(BODY_TIMEOUT, Limited::new(body, limit).collect()).await {
-        Ok(Ok(collected)) => Ok(collected.to_bytes()),
-        Ok(Err(error)) if error.is::<LengthLimitError>() => Err(ApiError::new(
-            StatusCode::PAYLOAD_TOO_LARGE,
-            "REQUEST_TOO_LARGE",
-            format!("the request body exceeds the limit of {limit} bytes"),
-        )),
-        Ok(Err(error)) => Err(ApiError::invalid("body", format_args!("could not be read: {error}"))),
-        Err(_) => Err(ApiError::new(
-            StatusCode::REQUEST_TIMEOUT,
-            "UPLOAD_TIMEOUT",
-            format!("the request body did not arrive within {} s", BODY_TIMEOUT.as_secs()),
-        )),
-    }
+/// Reads a whole body into memory that counts for the request's owner. A declared length is checked before any of it is
+/// read.
+pub(crate) async fn read_body(request: Request) -> Result<Vec<u8>, ApiError> {
+    let admission = Admission::of(request.extensions());
+    let grow = |bytes: &mut Vec<u8>, length: usize| -> Result<(), ApiError> {
+        if length > MAX_BODY_BYTES {
+            let message = format!(
+                "the request body exceeds the fixed limit of {MAX_BODY_BYTES} bytes; upload large content as a file"
+            );
+            return Err(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "REQUEST_TOO_LARGE", message));
+        }
+        if length > bytes.capacity() {
+            let capacity = length.max(2 * bytes.capacity()).min(MAX_BODY_BYTES);
+            admission.hold(capacity - bytes.capacity())?;
+            bytes.reserve_exact(capacity - bytes.len());
+        }
+        Ok(())
+    };
+    let read = async {
+        let mut bytes = Vec::new();
+        grow(&mut bytes, usize::try_from(request.body().size_hint().lower()).unwrap_or(usize::MAX))?;
+        let mut chunks = request.into_body().into_data_stream();
+        while let Some(chunk) = chunks.next().await {
+            let chunk =
+                chunk.map_err(|error| ApiError::invalid("body", format!("could not be read: {error}")))?;
+            let length = bytes.len() + chunk.len();
+            grow(&mut bytes, length)?;
+            bytes.extend_from_slice(&chunk);
+        }
+        Ok(bytes)
+    };
+    tokio::time::timeout(BODY_TIMEOUT, read).await.unwrap_or_else(|_| {
+        let message = format!("the request body did not arrive within {} s", BODY_TIMEOUT.as_secs());
+        Err(ApiError::new(StatusCode::REQUEST_TIMEOUT, "UPLOAD_TIMEOUT", message))
+    })
 }
 
 /// Parses a JSON object. No bytes count as `{}`.
@@ -78,7 +98,7 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for Json<T> {
     type Rejection = ApiError;
 
     async fn from_request(request: Request, _: &S) -> Result<Self, ApiError> {
-        parse_json(&read_body(request.into_body(), MAX_BODY_BYTES).await?).map(Self)
+        parse_json(&read_body(request).await?).map(Self)
     }
 }
 

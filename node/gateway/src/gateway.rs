@@ -10,12 +10,13 @@ use sandkeeper_telemetry::trace;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::admission::Capacity;
 use crate::config::Config;
 use crate::error::ApiError;
 use crate::identities::Identities;
 use crate::lookups::Lookups;
 use crate::metrics::Metrics;
-use crate::signing::{Grants, SigningKey};
+use crate::signing::{Issuer, SigningKey};
 
 /// How many sandboxes' namespaces are cached. A full cache is emptied.
 const CACHED_NAMESPACES: usize = 65_536;
@@ -25,6 +26,7 @@ const CACHED_NAMESPACES: usize = 65_536;
 pub struct Gateway(Arc<Shared>);
 
 struct Shared {
+    capacity: Capacity,
     config: Config,
     client: Client,
     key: SigningKey,
@@ -42,6 +44,7 @@ impl Gateway {
     pub fn new(config: Config, client: Client, key: SigningKey) -> Self {
         let client = if trace::is_enabled() { client.with_middleware(trace::grpc::send) } else { client };
         Self(Arc::new(Shared {
+            capacity: Capacity::new(&config),
             config,
             client,
             key,
@@ -66,6 +69,10 @@ impl Gateway {
         &self.0.identities
     }
 
+    pub(crate) fn capacity(&self) -> &Capacity {
+        &self.0.capacity
+    }
+
     pub(crate) fn metrics(&self) -> &Metrics {
         &self.0.metrics
     }
@@ -86,18 +93,17 @@ impl Gateway {
     }
 
     /// A client with a user's rights in `namespace`, for a request that the gateway has authorized itself. It has only
-    /// those of the gateway's grants that are also in `grants`. Events record `actor`.
+    /// those of the gateway's grants that `issuer` has too, and its calls end with the issuer's token. Events record `actor`.
     pub(crate) fn acting_for(
         &self,
         namespace: &str,
         actor: &str,
-        grants: Grants,
+        issuer: &Issuer,
     ) -> Result<Client, ApiError> {
-        self.0
-            .client
-            .with_acting_grants(grants.listed())
-            .acting_for(namespace, actor)
-            .map_err(|error| ApiError::invalid("namespace", error))
+        let client = self.0.client.with_acting_grants(issuer.grants()).acting_for(namespace, actor);
+        let client = client.map_err(|error| ApiError::invalid("namespace", error))?;
+        let Some(id) = issuer.token_id() else { return Ok(client) };
+        client.with_acting_token(id).map_err(|error| ApiError::unauthenticated(error.to_string()))
     }
 
     /// Reads a sandbox of any namespace with the gateway's own credentials. Check the request's rights before you reveal

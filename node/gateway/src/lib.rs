@@ -3,6 +3,7 @@
 //! Architecture invariant: the gateway keeps no state that a request depends on, and uses only the public gRPC API. Any
 //! number of gateways can serve one cluster, and a caller may move between them with every request.
 
+mod admission;
 mod auth;
 mod cache;
 mod config;

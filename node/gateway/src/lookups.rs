@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use axum::http::StatusCode;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::timeout;
 
@@ -28,10 +27,11 @@ impl Lookups {
             return Ok(None);
         }
         let Ok(Ok(permit)) = timeout(LONGEST_WAIT, self.0.acquire()).await else {
-            let message =
-                "the gateway is waiting for the cluster to check too many tokens or sandboxes; try again";
-            let error = ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "OVERLOADED", message);
-            return Err(ApiError { retry_after: Some(Duration::from_secs(1)), ..error });
+            let message = format!(
+                "the gateway has reached its limit of {CONCURRENT} concurrent lookups of new tokens or sandboxes; try \
+                 again, or add a gateway"
+            );
+            return Err(ApiError::limit("OVERLOADED", message));
         };
         Ok(Some(permit))
     }
@@ -47,7 +47,7 @@ mod tests {
         for _ in 0..CONCURRENT {
             turns.push(lookups.turn(false).await.unwrap());
         }
-        assert_eq!(lookups.turn(false).await.unwrap_err().status, StatusCode::SERVICE_UNAVAILABLE);
+        assert_eq!(lookups.turn(false).await.unwrap_err().status, 429);
         assert!(lookups.turn(true).await.is_ok());
         turns.pop();
         assert!(lookups.turn(false).await.is_ok());

@@ -4,15 +4,18 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use axum::Router;
+use axum::body::Body;
 use axum::extract::Request;
 use axum::http::header::X_CONTENT_TYPE_OPTIONS;
 use axum::http::{HeaderValue, Method, StatusCode, Uri};
 use axum::middleware::from_fn;
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
+use http_body_util::BodyExt;
 use sandkeeper_telemetry::trace;
 use tower::ServiceExt;
 
+use crate::admission::Admission;
 use crate::error::ApiError;
 use crate::gateway::Gateway;
 use crate::host::{Addressed, ENVD_PORT};
@@ -72,8 +75,20 @@ impl Routes {
                 self.envd
             }
         };
-        without_sniffing(routes.oneshot(request).await.into_response())
+        let admission = Admission::new(self.gateway.capacity().clone());
+        request.extensions_mut().insert(admission.clone());
+        holding(without_sniffing(routes.oneshot(request).await.into_response()), admission)
     }
+}
+
+/// Keeps `held` for as long as the body of the response exists.
+pub(crate) fn holding(response: Response, held: impl Send + 'static) -> Response {
+    response.map(|body| {
+        Body::new(body.map_err(move |error| {
+            let _held = &held;
+            error
+        }))
+    })
 }
 
 /// Keeps browsers from interpreting a log or a file as a page or a script.

@@ -24,19 +24,24 @@ fn one_node() -> ClusterOptions {
     ClusterOptions { nodes: 1, agents: 0, ..ClusterOptions::default() }
 }
 
-async fn send(address: SocketAddr, text: &str) -> TcpStream {
+pub(super) async fn send(address: SocketAddr, text: &str) -> TcpStream {
     let mut stream = TcpStream::connect(address).await.unwrap();
     stream.write_all(text.as_bytes()).await.unwrap();
     stream
 }
 
 /// The status code of the next response, whose head is consumed.
-async fn status(stream: &mut TcpStream) -> String {
+pub(super) async fn status(stream: &mut TcpStream) -> String {
+    head(stream).await.split(' ').nth(1).unwrap().to_owned()
+}
+
+/// The head of the next request or response.
+pub(super) async fn head(stream: &mut TcpStream) -> String {
     let mut head = String::new();
     while !head.ends_with("\r\n\r\n") {
         head.push(timeout(LONG, stream.read_u8()).await.unwrap().unwrap().into());
     }
-    head.split(' ').nth(1).unwrap().to_owned()
+    head
 }
 
 async fn wait_logged(gateways: &Gateways, text: &str) {

@@ -8,7 +8,7 @@ use axum::body::Body;
 use axum::http::StatusCode;
 use bytes::Bytes;
 use futures::{StreamExt, stream};
-use hyper::client::conn::http1::{SendRequest, handshake};
+use hyper::client::conn::http1::{Builder, SendRequest};
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use sandkeeper_client::{ClientError, PortReader, PortWriter, v1};
@@ -25,6 +25,9 @@ use crate::gateway::{Gateway, by_id};
 use crate::wake;
 
 const BUFFER_BYTES: usize = 64 * 1024;
+/// The most headers of a response, and their size. Browsers accept about as much.
+const MAX_HEADERS: usize = 1_024;
+const MAX_HEADER_BYTES: usize = 256 * 1024;
 /// A connection that carries no byte in either direction for this long is closed.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long the last bytes may take after one side has closed, or the gateway has begun to stop.
@@ -60,7 +63,7 @@ impl Connection {
             from_sandbox.take_while(|chunk| ready(!chunk.as_ref().is_ok_and(Bytes::is_empty))).boxed();
         let io = TokioIo::new(tokio::io::join(StreamReader::new(from_sandbox), to_sandbox));
         let (mut sender, driver) =
-            handshake(io).await.map_err(|error| bad_gateway("BAD_RESPONSE", error.to_string()))?;
+            http().handshake(io).await.map_err(|error| bad_gateway("BAD_RESPONSE", error.to_string()))?;
         // Its errors reach the request or the response's body.
         gateway.tasks().spawn(driver.with_upgrades());
 
@@ -94,6 +97,32 @@ impl Connection {
     }
 }
 
+/// Accepts the responses that browsers accept. The client gets them in a regular form.
+fn http() -> Builder {
+    let mut builder = Builder::new();
+    builder
+        .max_headers(MAX_HEADERS)
+        .max_buf_size(MAX_HEADER_BYTES)
+        .allow_spaces_after_header_name_in_responses(true)
+        .allow_obsolete_multiline_headers_in_responses(true)
+        .ignore_invalid_headers_in_responses(true)
+        .preserve_header_case(true)
+        .title_case_headers(true);
+    builder
+}
+
+/// Explains why a request got no response.
+pub(super) fn no_response(port: u16, error: &hyper::Error) -> ApiError {
+    let problem = if error.is_parse_too_large() {
+        format!(
+            "response headers beyond the fixed limits of {MAX_HEADERS} lines and {MAX_HEADER_BYTES} bytes"
+        )
+    } else {
+        format!("no valid HTTP/1.1 response: {error}")
+    };
+    bad_gateway("BAD_RESPONSE", format!("port {port} sent {problem}"))
+}
+
 async fn linger_after(event: impl Future<Output = ()>) {
     event.await;
     sleep(LINGER).await;
@@ -106,10 +135,11 @@ async fn carry(
     mut reader: PortReader,
     incoming: mpsc::Sender<Bytes>,
 ) {
-    let moved = Notify::new();
+    let (moved, has_request) = (Notify::new(), CancellationToken::new());
     let up = async {
         let mut chunks = ReaderStream::with_capacity(outgoing, BUFFER_BYTES);
         while let Some(Ok(chunk)) = chunks.next().await {
+            has_request.cancel();
             // An application may respond without reading the whole request, so a failed write ends nothing.
             writer.write(chunk).await;
             moved.notify_one();
@@ -118,6 +148,8 @@ async fn carry(
         pending::<()>().await;
     };
     let down = async {
+        // A simple server responds as soon as it has accepted. hyper rejects a response that precedes the request.
+        has_request.cancelled().await;
         while let Some(chunk) = reader.next().await.ok()? {
             incoming.send(chunk).await.ok()?;
             moved.notify_one();
@@ -172,7 +204,7 @@ fn explain(error: ClientError, port: u16) -> ApiError {
                 "the sandbox is running, but nothing listens on port {port}; start a server on that port"
             ),
         ),
-        _ if matches!(error.status, StatusCode::CONFLICT | StatusCode::TOO_MANY_REQUESTS) => {
+        _ if error.status == StatusCode::CONFLICT => {
             ApiError { status: StatusCode::SERVICE_UNAVAILABLE, ..error }
         }
         _ if matches!(error.status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) => {

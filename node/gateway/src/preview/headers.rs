@@ -72,7 +72,6 @@ pub(super) fn take_websocket_upgrade(head: &mut Parts) -> Option<OnUpgrade> {
 /// Converts a client's request to HTTP/1.1.
 pub(super) fn for_application(head: &mut Parts, origin: &Origin, is_websocket: bool) {
     let peer = head.extensions.get::<ConnectInfo<SocketAddr>>().map(|peer| peer.0.ip().to_canonical());
-    head.extensions.clear();
     head.version = Version::HTTP_11;
     let headers = &mut head.headers;
     let is_chunked = headers.contains_key(TRANSFER_ENCODING);
@@ -101,6 +100,11 @@ pub(super) fn for_application(head: &mut Parts, origin: &Origin, is_websocket: b
 /// Keeps a response from affecting any origin but the sandbox's own.
 pub(super) fn for_client(headers: &mut HeaderMap, origin: &Origin, is_websocket: bool) {
     remove_hop_by_hop(headers, is_websocket);
+    // hyper has checked that repeated lengths, as in `5, 5`, are equal.
+    let length = header(headers, CONTENT_LENGTH.as_str()).and_then(|list| list.split(',').next());
+    if let Some(length) = length.and_then(|length| length.trim().parse::<u64>().ok()) {
+        headers.insert(CONTENT_LENGTH, length.into());
+    }
     // It would clear the cookies of the whole site.
     headers.remove("clear-site-data");
     if origin.is_own {
@@ -150,7 +154,7 @@ fn remove_hop_by_hop(headers: &mut HeaderMap, is_websocket: bool) {
         headers.remove(name);
     }
     if is_websocket {
-        headers.insert(CONNECTION, HeaderValue::from_static("upgrade"));
+        headers.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
         headers.insert(UPGRADE, HeaderValue::from_static("websocket"));
     }
 }

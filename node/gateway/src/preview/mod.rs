@@ -8,6 +8,7 @@ mod connection;
 mod credentials;
 mod headers;
 mod pool;
+mod sharing;
 
 use std::sync::Arc;
 
@@ -18,11 +19,12 @@ use axum::response::{IntoResponse, Response};
 use hyper::body::Incoming;
 
 use self::access::{Gatekeeper, Permit};
-use self::connection::{Connection, bad_gateway};
+use self::connection::{Connection, bad_gateway, no_response};
 use self::credentials::Credentials;
 pub(crate) use self::credentials::TOKEN_HEADER;
 use self::headers::Origin;
 use self::pool::{Pool, Pools};
+use self::sharing::Sender;
 use crate::config::Config;
 use crate::error::ApiError;
 use crate::gateway::Gateway;
@@ -51,24 +53,45 @@ impl Previews {
     }
 
     pub(crate) async fn serve(&self, addressed: Addressed, request: Request) -> Response {
-        Box::pin(self.proxy(addressed, request)).await.into_response()
+        let listed = match self.gatekeeper.origins(&addressed).await {
+            Ok(listed) => listed,
+            Err(error) => return error.into_response(),
+        };
+        let sender = Sender::of(request.headers(), &listed);
+        let mut served = match sender.preflight(&request) {
+            Some(response) => Ok(response),
+            None => Box::pin(self.proxy(addressed, request, &sender)).await,
+        };
+        if let (Ok(response), false) = (&mut served, listed.is_empty()) {
+            sharing::vary(response.headers_mut());
+        }
+        let mut response = served.into_response();
+        sender.share(response.headers_mut());
+        response
     }
 
-    async fn proxy(&self, addressed: Addressed, request: Request) -> Result<Response, ApiError> {
+    async fn proxy(
+        &self,
+        addressed: Addressed,
+        request: Request,
+        sender: &Sender,
+    ) -> Result<Response, ApiError> {
         let (mut head, body) = request.into_parts();
         if head.method == Method::CONNECT {
             let message = "previews do not support CONNECT; open a WebSocket over HTTP/1.1";
             return Err(ApiError::new(StatusCode::METHOD_NOT_ALLOWED, "METHOD_NOT_ALLOWED", message));
         }
         let origin = Origin::of(&head, self.gateway.config().https, addressed.by_host)?;
-        let credentials = Credentials::take(&mut head, &origin)?;
+        let mut credentials = Credentials::take(&mut head, &origin)?;
+        credentials.is_cross_origin &= *sender == Sender::Other;
         let upgrade = headers::take_websocket_upgrade(&mut head);
-        if let Some(token) = self.gatekeeper.valid_link(&addressed, &credentials)
+        if let Some(token) = self.gatekeeper.valid_link(&addressed, &credentials).await?
             && origin.is_own
             && upgrade.is_none()
+            && !matches!(sender, Sender::Caller(_))
             && matches!(head.method, Method::GET | Method::HEAD)
         {
-            return Ok(credentials::exchange_for_cookie(token, &origin, &head.uri));
+            return Ok(credentials::exchange_for_cookie(token, &origin, &head.uri, sender));
         }
         let permit = self.gatekeeper.admit(&addressed, &credentials).await?;
 
@@ -108,10 +131,8 @@ impl Previews {
                 Ok(response) => return Ok((connection, response)),
                 Err(error) => error,
             };
-            request = error.take_message().or(copy).filter(|_| connection.is_reused).ok_or_else(|| {
-                let (port, error) = (permit.key.port, error.into_error());
-                bad_gateway("BAD_RESPONSE", format!("port {port} sent no valid HTTP/1.1 response: {error}"))
-            })?;
+            let repeated = error.take_message().or(copy).filter(|_| connection.is_reused);
+            request = repeated.ok_or_else(|| no_response(permit.key.port, &error.into_error()))?;
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Bounds and reuses the connections to sandboxes.
 //!
-//! Each connection is a stream, which counts against the cluster's limits for its namespace and its sandbox. Previews take
+//! Each connection is a stream, which counts against the cluster's limits for its namespace. Previews take
 //! only a share of those, so that commands still find one. An open connection also keeps a sandbox from being idle.
 //! Anonymous visitors of public ports get only a share of that share, so that requests with a token still find one.
 
@@ -11,25 +11,24 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use axum::body::Body;
-use axum::http::StatusCode;
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
-use tokio::time::{Instant, sleep_until, timeout, timeout_at};
+use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::access::Permit;
 use super::connection::Connection;
 use crate::error::ApiError;
 use crate::gateway::Gateway;
 
-/// Half of a control node's default for `user_streams`.
-const DEFAULT_PER_NAMESPACE: u16 = 32;
-/// A sandbox has 64 tunnels.
-const MOST_PER_SANDBOX: usize = 48;
-/// The most requests that wait for a connection to one sandbox. Anonymous ones have a queue of their own.
+/// It admits 1,000 anonymous visitors to one sandbox, and leaves 1,000 of the default `user_streams` for commands.
+const DEFAULT_PER_NAMESPACE: u16 = 1_536;
+/// The most requests of a namespace that wait for a connection. Anonymous ones have a queue of their own.
 const QUEUE: usize = 1_024;
-const QUEUE_TIMEOUT: Duration = Duration::from_secs(10);
+/// A request waits this long for a connection, and up to [`LONGEST_WAIT`] while its sandbox keeps completing responses.
+const SHORTEST_WAIT: Duration = Duration::from_millis(500);
+const LONGEST_WAIT: Duration = Duration::from_secs(10);
 /// How long an unused connection stays open. Common servers keep theirs for at least 2 s.
 const KEPT_FOR: Duration = Duration::from_secs(1);
 /// An older connection is not reused, so that a busy port cannot keep its slots from other ports.
@@ -52,25 +51,41 @@ impl<T> Registry<T> {
 
 /// The connections that a sandbox or a namespace may have.
 struct Slots {
-    all: Arc<Semaphore>,
+    all: Limit,
     /// A connection of an anonymous visitor takes one of these too.
-    public: Arc<Semaphore>,
+    public: Limit,
+}
+
+struct Limit {
+    free: Arc<Semaphore>,
+    /// Such as "the sandbox has reached its limit of 3 preview connections".
+    reached: String,
 }
 
 impl Slots {
-    fn new(count: usize) -> Self {
-        Self { all: Arc::new(Semaphore::new(count)), public: Arc::new(Semaphore::new(share_of(count))) }
+    fn new(owner: &str, count: usize) -> Self {
+        let limit = |count: usize, kind: &str| Limit {
+            free: Arc::new(Semaphore::new(count)),
+            reached: format!("{owner} has reached its limit of {count} {kind}"),
+        };
+        Self {
+            all: limit(count, "preview connections"),
+            public: limit((count * 7 / 8).max(1), "anonymous preview connections"),
+        }
     }
 }
 
-fn share_of(count: usize) -> usize {
-    (count * 3 / 4).max(1)
+/// What the sandboxes of a namespace share.
+struct Namespace {
+    slots: Slots,
+    queue: Semaphore,
+    public_queue: Semaphore,
 }
 
 /// The pools of all sandboxes.
 pub(super) struct Pools {
     per_namespace: usize,
-    namespaces: Registry<Slots>,
+    namespaces: Registry<Namespace>,
     sandboxes: Registry<Pool>,
 }
 
@@ -85,10 +100,13 @@ impl Pools {
 
     pub(super) fn of(&self, namespace: &str, sandbox_id: &str) -> Arc<Pool> {
         self.sandboxes.get_or(sandbox_id, || Pool {
-            slots: Slots::new(share_of(self.per_namespace).min(MOST_PER_SANDBOX)),
-            namespace_slots: self.namespaces.get_or(namespace, || Slots::new(self.per_namespace)),
-            queue: Semaphore::new(QUEUE),
-            public_queue: Semaphore::new(QUEUE),
+            slots: Slots::new("the sandbox", (self.per_namespace * 3 / 4).max(1)),
+            namespace: self.namespaces.get_or(namespace, || Namespace {
+                slots: Slots::new("the sandbox's namespace", self.per_namespace),
+                queue: Semaphore::new(QUEUE),
+                public_queue: Semaphore::new(QUEUE),
+            }),
+            last_response: Mutex::new(Instant::now()),
             unused: Mutex::default(),
             returned: Notify::new(),
         })
@@ -98,9 +116,9 @@ impl Pools {
 /// The connections to one sandbox.
 pub(super) struct Pool {
     slots: Slots,
-    namespace_slots: Arc<Slots>,
-    queue: Semaphore,
-    public_queue: Semaphore,
+    namespace: Arc<Namespace>,
+    /// When a response was last completed.
+    last_response: Mutex<Instant>,
     /// With the time at which each is closed.
     unused: Mutex<Vec<(Instant, Connection)>>,
     returned: Notify,
@@ -114,28 +132,54 @@ impl Pool {
         permit: &Permit,
         is_public: bool,
     ) -> Result<Connection, ApiError> {
-        let queue = if is_public { &self.public_queue } else { &self.queue };
-        let place = queue.try_acquire().map_err(|_| busy())?;
+        let request = gateway.capacity().request(&permit.claim)?;
+        let queue = if is_public { &self.namespace.public_queue } else { &self.namespace.queue };
+        let place = queue.try_acquire().map_err(|_| self.full(is_public))?;
         let slots = tokio::select! {
             biased;
             connection = self.next_unused(permit) => return Ok(connection),
-            slots = timeout(QUEUE_TIMEOUT, self.free_slots(is_public)) => slots.ok().flatten().ok_or_else(busy)?,
+            Some(slots) = self.free_slots(is_public) => slots,
+            () = self.stalled() => return Err(self.full(is_public)),
         };
         drop(place);
         // The connection holds the pool, or the next request would get a new pool with free slots.
-        Connection::open(gateway, permit, (slots, Arc::clone(self))).await
+        Connection::open(gateway, permit, (slots, request, Arc::clone(self))).await
+    }
+
+    /// The public limits come first, so that a visitor who waits for one holds nothing that other requests need.
+    fn limits(&self, is_public: bool) -> Vec<&Limit> {
+        let (own, shared) = (&self.slots, &self.namespace.slots);
+        let public = [&own.public, &shared.public].into_iter().filter(|_| is_public);
+        public.chain([&own.all, &shared.all]).collect()
+    }
+
+    fn full(&self, is_public: bool) -> ApiError {
+        // Requests that wait for a later limit hold slots of the earlier ones.
+        let limit = self.limits(is_public).into_iter().rfind(|limit| limit.free.available_permits() == 0);
+        let reached = &limit.unwrap_or(&self.namespace.slots.all).reached;
+        let message =
+            format!("{reached} at this gateway; close some, or raise `preview_connections` on the gateway");
+        ApiError::limit("TOO_MANY_CONNECTIONS", message)
+    }
+
+    /// Completes when further waiting is pointless, as when WebSockets hold all connections.
+    async fn stalled(&self) {
+        let began = Instant::now();
+        loop {
+            // By then, the connection of that response has been reused or closed.
+            let released = *self.last_response.lock() + 2 * KEPT_FOR;
+            let deadline = released.clamp(began + SHORTEST_WAIT, began + LONGEST_WAIT);
+            if deadline <= Instant::now() {
+                return;
+            }
+            sleep_until(deadline).await;
+        }
     }
 
     async fn free_slots(&self, is_public: bool) -> Option<Vec<OwnedSemaphorePermit>> {
         let mut taken = Vec::new();
-        // The public slots come first, so that a visitor who waits for one holds nothing that other requests need.
-        if is_public {
-            for slots in [&self.slots.public, &self.namespace_slots.public] {
-                taken.push(Arc::clone(slots).acquire_owned().await.ok()?);
-            }
-        }
-        for slots in [&self.slots.all, &self.namespace_slots.all] {
-            taken.push(Arc::clone(slots).acquire_owned().await.ok()?);
+        for limit in self.limits(is_public) {
+            taken.push(Arc::clone(&limit.free).acquire_owned().await.ok()?);
         }
         Some(taken)
     }
@@ -168,6 +212,7 @@ impl Pool {
             let finished = async {
                 // The sender is only ever dropped.
                 let _ = sent.await;
+                *self.last_response.lock() = Instant::now();
                 connection.sender.ready().await
             };
             if !matches!(timeout_at(last_reuse, finished).await, Ok(Ok(()))) || Instant::now() > last_reuse {
@@ -187,12 +232,6 @@ impl Pool {
     }
 }
 
-fn busy() -> ApiError {
-    let message = "the sandbox or its namespace has too many open preview connections; try again later";
-    let error = ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "TOO_MANY_CONNECTIONS", message);
-    ApiError { retry_after: Some(Duration::from_secs(1)), ..error }
-}
-
 #[cfg(test)]
 mod tests {
     use std::iter::from_fn;
@@ -210,11 +249,12 @@ mod tests {
         let pools = Pools::new(None);
         let [first, second] = ["first", "second"].map(|id| pools.of("team", id));
         let public = [take_all(&first, true), take_all(&second, true)];
-        assert_eq!(public.each_ref().map(Vec::len), [18, 6]);
+        assert_eq!(public.each_ref().map(Vec::len), [1_008, 336]);
+        assert!(first.full(true).message.contains("namespace has reached its limit of 1344 anonymous"));
         let mut waiting = [&first, &second].map(|pool| Box::pin(pool.free_slots(true)));
         assert!(waiting.iter_mut().all(|visitor| visitor.now_or_never().is_none()));
         let authorized = [take_all(&first, false), take_all(&second, false)];
-        assert_eq!(authorized.each_ref().map(Vec::len), [6, 2]);
+        assert_eq!(authorized.each_ref().map(Vec::len), [144, 48]);
     }
 
     #[test]

@@ -15,6 +15,7 @@ use utoipa_axum::routes;
 use super::call::{Call, Namespace, NoIdempotencyKey};
 use super::output::{Encoding, ProcessUsage, Running};
 use super::sse::respond;
+use crate::admission::Admission;
 use crate::error::ApiError;
 use crate::extract::{Json, Path, Seconds};
 use crate::gateway::Gateway;
@@ -95,6 +96,7 @@ async fn start(call: Call, sandbox: String, request: ExecRequest) -> Result<Runn
     responses((status = 200, body = CommandResult)))]
 async fn run_command(
     call: Call,
+    admission: Admission,
     Path(sandbox): Path<String>,
     _key: NoIdempotencyKey,
     Json(request): Json<ExecRequest>,
@@ -107,12 +109,18 @@ async fn run_command(
     let timeout = request.timeout.unwrap_or(DEFAULT_TIMEOUT);
     let running = start(call, sandbox, ExecRequest { timeout: Some(timeout), ..request }).await?;
     // The sandbox enforces the timeout, but it is not trusted to, and it cannot while it is suspended.
-    let result = tokio::time::timeout(timeout.0 + KILL_ALLOWANCE, collect(running, limit, encoding)).await;
+    let result =
+        tokio::time::timeout(timeout.0 + KILL_ALLOWANCE, collect(running, limit, encoding, &admission)).await;
     let message = "the sandbox did not end the command at its timeout; it may be suspended";
     result.map_err(|_| ApiError::new(StatusCode::CONFLICT, "EXEC_BROKEN", message))?.map(Json)
 }
 
-async fn collect(mut running: Running, limit: usize, encoding: Encoding) -> Result<CommandResult, ApiError> {
+async fn collect(
+    mut running: Running,
+    limit: usize,
+    encoding: Encoding,
+    admission: &Admission,
+) -> Result<CommandResult, ApiError> {
     let (mut stdout, mut stderr, mut result) = (Vec::new(), Vec::new(), CommandResult::default());
     let exit_code = loop {
         let (chunk, kept, truncated) = match running.next().await? {
@@ -121,6 +129,11 @@ async fn collect(mut running: Running, limit: usize, encoding: Encoding) -> Resu
             ExecEvent::Exited(code) => break code,
         };
         let fitting = chunk.len().min(limit - kept.len());
+        admission.hold(fitting).map_err(|error| {
+            let message =
+                format!("the command was killed, because its output cannot be kept: {}", error.message);
+            ApiError { message, retry_after: None, ..error.without_retry() }
+        })?;
         kept.extend_from_slice(&chunk[..fitting]);
         *truncated |= fitting < chunk.len();
     };

@@ -12,6 +12,7 @@ use utoipa_axum::routes;
 
 use super::call::{Call, Namespace, NoIdempotencyKey};
 use super::values::{Time, all, enumeration};
+use crate::admission::Transfer;
 use crate::error::ApiError;
 use crate::extract::{Json, Path};
 use crate::gateway::Gateway;
@@ -106,6 +107,7 @@ struct ReadQuery {
 async fn read_file(
     State(gateway): State<Gateway>,
     call: Call<ReadQuery>,
+    _transfer: Transfer,
     Path(sandbox): Path<String>,
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
@@ -141,6 +143,7 @@ struct WriteQuery {
     responses((status = 200, body = FileInfo)))]
 async fn write_file(
     call: Call<WriteQuery>,
+    _transfer: Transfer,
     Path(sandbox): Path<String>,
     _key: NoIdempotencyKey,
     headers: HeaderMap,

@@ -78,7 +78,10 @@ impl Connections {
         if table.open.len() >= self.limit {
             if table.warned.is_none_or(|time| time.elapsed() >= WARNING_INTERVAL) {
                 table.warned = Some(Instant::now());
-                tracing::warn!(limit = self.limit, "too many connections; closing some; add a gateway");
+                tracing::warn!(
+                    limit = self.limit,
+                    "too many connections; closing some; raise `max_requests`, or add a gateway"
+                );
             }
             let victim = table.longest_idle().or_else(|| table.over_its_share(client_of(remote)))?;
             table.evict(victim);

@@ -10,13 +10,11 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use axum::body::Body;
 use axum::extract::{ConnectInfo, Request};
 use axum::http::StatusCode;
 use axum::response::Response;
 use futures::StreamExt;
 use futures::future::BoxFuture;
-use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
@@ -29,15 +27,14 @@ use tokio::time::{sleep, timeout};
 pub(crate) use self::connections::client_of;
 use self::connections::{Connection, Connections, FIRST_REQUEST_TIMEOUT};
 use self::socket::{Accepted, Socket};
+use crate::config::DEFAULT_REQUESTS;
 use crate::gateway::Gateway;
-use crate::router::{HEALTH_PATH, Routes};
+use crate::router::{HEALTH_PATH, Routes, holding};
 
-/// The most open connections.
-const MAX_CONNECTIONS: usize = 10_000;
+/// The most headers of an HTTP/1 request.
+const MAX_HEADERS: usize = 1_024;
 /// The largest request line with its headers.
 const MAX_HEADER_BYTES: u32 = 64 * 1024;
-/// The most concurrent requests on an HTTP/2 connection.
-const MAX_STREAMS: u32 = 256;
 /// The unread bytes of one HTTP/2 request, and of a connection. A few stalled uploads must not block the others.
 const STREAM_WINDOW: u32 = 512 * 1024;
 const CONNECTION_WINDOW: u32 = 8 * 1024 * 1024;
@@ -66,7 +63,15 @@ impl Gateway {
                 self.stopping().clone().run_until_cancelled_owned(certificate.clone().keep_reloading()),
             );
         }
-        let server = Server { gateway: self.clone(), routes: Routes::new(self), certificate, http: http() };
+        // Idle connections are evicted, so a low limit for requests needs no low limit for connections.
+        let limit = self.config().requests().max(DEFAULT_REQUESTS);
+        let server = Server {
+            gateway: self.clone(),
+            routes: Routes::new(self),
+            certificate,
+            http: http(limit),
+            limit,
+        };
         tokio::select! {
             () = server.run(listener) => {}
             () = stop => {}
@@ -79,15 +84,18 @@ impl Gateway {
     }
 }
 
-fn http() -> Builder<TokioExecutor> {
+/// An HTTP/2 client waits silently at `max_streams`, so that must exceed a namespace's share of the requests.
+fn http(max_streams: usize) -> Builder<TokioExecutor> {
     let mut builder = Builder::new(TokioExecutor::new());
     // `Connection::expired` bounds the wait for headers, for both versions of HTTP.
     builder.http1().max_buf_size(MAX_HEADER_BYTES as usize).header_read_timeout(None);
+    // Some applications behind previews depend on the case of header names.
+    builder.http1().max_headers(MAX_HEADERS).preserve_header_case(true);
     builder
         .http2()
         .timer(TokioTimer::new())
         .max_header_list_size(MAX_HEADER_BYTES)
-        .max_concurrent_streams(MAX_STREAMS)
+        .max_concurrent_streams(max_streams as u32)
         .initial_stream_window_size(STREAM_WINDOW)
         .initial_connection_window_size(CONNECTION_WINDOW);
     builder
@@ -98,6 +106,8 @@ struct Server {
     routes: Routes,
     certificate: Option<HttpsCertificate>,
     http: Builder<TokioExecutor>,
+    /// The most open connections.
+    limit: usize,
 }
 
 impl Server {
@@ -108,8 +118,7 @@ impl Server {
     }
 
     async fn accept(self: Arc<Self>, listener: TcpListener) {
-        let connections =
-            Connections::new(MAX_CONNECTIONS).counted_in(self.gateway.metrics().connections.clone());
+        let connections = Connections::new(self.limit).counted_in(self.gateway.metrics().connections.clone());
         let mut incoming = sandkeeper_transport::incoming(listener).with_keepalive(Some(TCP_KEEPALIVE));
         while let Some(accepted) = incoming.next().await {
             let stream = match accepted {
@@ -184,10 +193,5 @@ async fn respond(
         return Ok(response);
     }
     // The request is in progress for as long as the body of its response exists.
-    Ok(response.map(|body| {
-        Body::new(body.map_err(move |error| {
-            let _held = &busy;
-            error
-        }))
-    }))
+    Ok(holding(response, busy))
 }

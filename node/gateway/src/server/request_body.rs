@@ -79,7 +79,7 @@ mod tests {
             pending::<Result<Response, Infallible>>()
         });
         tokio::spawn(
-            async move { super::super::http().serve_connection(TokioIo::new(server), service).await },
+            async move { super::super::http(1).serve_connection(TokioIo::new(server), service).await },
         );
         let start = [
             b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec(),

@@ -10,6 +10,7 @@ use sandkeeper_client::v1;
 
 const DEFAULT_IDLE_TIMEOUT: Duration = Duration::from_mins(5);
 const DEFAULT_LOGIN_RATE: NonZeroU32 = NonZeroU32::new(600).expect("it is not zero");
+const DEFAULT_MAX_CONNECTIONS: NonZeroU32 = NonZeroU32::new(4_096).expect("it is not zero");
 const DEFAULT_SIGNUP_RATE: NonZeroU32 = NonZeroU32::new(20).expect("it is not zero");
 
 /// The settings of an [`SshListener`](crate::SshListener).
@@ -28,6 +29,8 @@ pub struct SshConfig {
     pub login_rate: NonZeroU32,
     /// Signups per hour from one address.
     pub signup_rate: NonZeroU32,
+    /// The most connections that have logged in, and the most channels. The namespaces share both.
+    pub max_connections: NonZeroU32,
     /// `None`: the cluster's host key.
     pub host_key: Option<HostKey>,
 }
@@ -42,6 +45,7 @@ impl SshConfig {
             signup_quota: None,
             login_rate: DEFAULT_LOGIN_RATE,
             signup_rate: DEFAULT_SIGNUP_RATE,
+            max_connections: DEFAULT_MAX_CONNECTIONS,
             host_key: None,
         }
     }

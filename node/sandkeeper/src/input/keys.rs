@@ -5,7 +5,7 @@ use prost_reflect::MessageDescriptor;
 use super::scalars::{boolean, integer};
 use crate::document::{Error, Key, Node, Value};
 use crate::suggest::{did_you_mean, nearest};
-use crate::{parse, public_ports};
+use crate::{parse, preview_origins, public_ports};
 
 /// Rewrites a value from the form of a flag to the form of its field.
 type Convert = fn(&Node) -> Result<Node, Error>;
@@ -14,6 +14,7 @@ type Alias = (&'static str, &'static str, Option<Convert>);
 
 /// One entry of a map.
 const PUBLIC_PORTS: &str = "labels.sandkeeper/public-ports";
+const PREVIEW_ORIGINS: &str = "labels.sandkeeper/preview-origins";
 const OF_CREATE: &[Alias] = &[
     ("agent_label", "agent_selector", None),
     ("agent_labels", "agent_selector", None),
@@ -31,6 +32,8 @@ const OF_CREATE: &[Alias] = &[
     ("pool", "pool_ref", None),
     ("port", "exposed_ports", None),
     ("ports", "exposed_ports", None),
+    ("preview_origin", PREVIEW_ORIGINS, Some(origin_list)),
+    ("preview_origins", PREVIEW_ORIGINS, Some(origin_list)),
     ("public_port", PUBLIC_PORTS, Some(port_list)),
     ("public_ports", PUBLIC_PORTS, Some(port_list)),
     ("read_only", "read_only_root", None),
@@ -132,6 +135,11 @@ fn items(node: &Node) -> &[Node] {
 fn port_list(node: &Node) -> Result<Node, Error> {
     let ports = items(node).iter().map(|item| item.parse(public_ports::port));
     Ok(text(node, &public_ports::value(&ports.collect::<Result<Vec<_>, _>>()?)))
+}
+
+fn origin_list(node: &Node) -> Result<Node, Error> {
+    let origins = items(node).iter().map(|item| item.parse(preview_origins::origin));
+    Ok(text(node, &preview_origins::value(&origins.collect::<Result<Vec<_>, _>>()?)))
 }
 
 fn networks(node: &Node) -> Result<Node, Error> {

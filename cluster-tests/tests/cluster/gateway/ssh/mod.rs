@@ -4,5 +4,6 @@ mod boxes;
 mod channels;
 mod harness;
 mod latency;
+mod limits;
 mod logins;
 mod vms;

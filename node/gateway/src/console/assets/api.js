@@ -11,6 +11,9 @@ export class ApiError extends Error {
     }
 }
 
+/** Whether the error reports a limit, which its message names. @param {unknown} error */
+export const isLimit = (error) => error instanceof ApiError && error.status === 429;
+
 /** @typedef {Record<string, string | number | boolean>} Query Empty strings are left out. */
 /** @typedef {{ method?: string, query?: Query, body?: object, headers?: Record<string, string>, signal?: AbortSignal }} Options */
 

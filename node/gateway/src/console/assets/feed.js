@@ -2,7 +2,8 @@
 
 /** @import { Api } from "./api.js" */
 /** @import { ClusterEvent, SandboxPage } from "./types.js" */
-import { ApiError, serverSentEvents } from "./api.js";
+import { ApiError, isLimit, serverSentEvents } from "./api.js";
+import { message } from "./format.js";
 import { Changes, Repeater } from "./tasks.js";
 
 export const KEPT_EVENTS = 500;
@@ -16,6 +17,8 @@ export class Feed {
     events = [];
     /** @type {"connecting" | "live" | "reconnecting"} */
     state = "connecting";
+    /** The limit that keeps the feed from connecting, if any. */
+    limit = "";
     changes = new Changes(500);
     #api;
     #lastId = "";
@@ -45,6 +48,7 @@ export class Feed {
                 headers,
                 signal,
             });
+            this.limit = "";
             this.#setState("live");
             for await (const { id, data } of serverSentEvents(chunks)) {
                 clearTimeout(watchdog);
@@ -73,6 +77,7 @@ export class Feed {
 
     /** @param {unknown} error */
     #fail(error) {
+        this.limit = isLimit(error) ? message(error) : "";
         if (error instanceof ApiError && error.status === 410) {
             // The history was compacted or restored. Start again, rather than show a list with a gap.
             this.#wantsBacklog = Boolean(this.#lastId);

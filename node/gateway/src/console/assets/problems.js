@@ -2,7 +2,7 @@
 
 /** @import { Status } from "./status.js" */
 /** @import { Cluster, Sandbox } from "./types.js" */
-import { ApiError } from "./api.js";
+import { ApiError, isLimit } from "./api.js";
 import { count, message, sentence, some, words } from "./format.js";
 import { listLink, sandboxLink } from "./links.js";
 
@@ -10,9 +10,13 @@ import { listLink, sandboxLink } from "./links.js";
 
 const STALE = "This page shows the last known state, and keeps trying.";
 
-/** @param {Status} status @returns {Problem[]} */
-export function problemsOf(status) {
+const LIMIT = "A limit is reached";
+
+/** @param {Status} status @param {string} feedLimit The limit that blocks the event stream, if any. @returns {Problem[]} */
+export function problemsOf(status, feedLimit) {
+    /** @type {Problem[]} */
     const all = [
+        ...(feedLimit ? [{ title: "A limit blocks live updates", detail: `${feedLimit}. ${STALE}` }] : []),
         ...connection(status),
         ...members(status),
         ...agents(status),
@@ -28,6 +32,7 @@ function connection({ errors, cluster }) {
     if (error instanceof ApiError && error.status === 0) {
         return [{ critical: true, title: "The gateway is unreachable", detail: STALE }];
     }
+    if (isLimit(error)) return [{ title: LIMIT, detail: `${message(error)}. ${STALE}` }];
     if (error)
         return [
             { critical: true, title: "The cluster is unavailable", detail: `${message(error)}. ${STALE}` },

@@ -17,9 +17,10 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use super::envelope::{self, Decoder};
+use crate::admission::Admission;
 use crate::auth::header;
 use crate::error::ApiError;
-use crate::extract::{MAX_BODY_BYTES, parse_json, read_body};
+use crate::extract::{parse_json, read_body};
 
 /// The path prefixes of Connect calls.
 const SERVICES: [&str; 2] = ["/process.Process/", "/filesystem.Filesystem/"];
@@ -88,7 +89,7 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for Unary<T> {
     type Rejection = EnvdError;
 
     async fn from_request(request: Request, _: &S) -> Result<Self, EnvdError> {
-        Ok(Self(parse_json(&read_body(request.into_body(), MAX_BODY_BYTES).await?)?))
+        Ok(Self(parse_json(&read_body(request).await?)?))
     }
 }
 
@@ -100,7 +101,7 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for Enveloped<T> {
 
     async fn from_request(request: Request, _: &S) -> Result<Self, EnvdError> {
         let mut decoder = Decoder::default();
-        decoder.push(&read_body(request.into_body(), MAX_BODY_BYTES).await?);
+        decoder.push(&read_body(request).await?);
         match decoder.next_message()? {
             Some(message) if decoder.is_empty() => Ok(Self(parse_json(&message)?)),
             _ => Err(ApiError::invalid("body", "must be exactly one enveloped Connect message").into()),
@@ -112,13 +113,26 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for Enveloped<T> {
 pub(super) struct Incoming {
     body: BodyDataStream,
     decoder: Decoder,
+    admission: Admission,
+    /// The most bytes that the decoder has held.
+    peak: usize,
+}
+
+impl<S: Send + Sync> FromRequest<S> for Incoming {
+    type Rejection = Infallible;
+
+    async fn from_request(request: Request, _: &S) -> Result<Self, Infallible> {
+        let admission = Admission::of(request.extensions());
+        Ok(Self {
+            body: request.into_body().into_data_stream(),
+            decoder: Decoder::default(),
+            admission,
+            peak: 0,
+        })
+    }
 }
 
 impl Incoming {
-    pub(super) fn new(body: Body) -> Self {
-        Self { body: body.into_data_stream(), decoder: Decoder::default() }
-    }
-
     /// The next message, or `None` at the end of the request.
     pub(super) async fn message<T: DeserializeOwned>(&mut self) -> Result<Option<T>, ApiError> {
         loop {
@@ -126,7 +140,12 @@ impl Incoming {
                 return parse_json(&message).map(Some);
             }
             match self.body.next().await {
-                Some(Ok(bytes)) => self.decoder.push(&bytes),
+                Some(Ok(bytes)) => {
+                    let growth = (self.decoder.len() + bytes.len()).saturating_sub(self.peak);
+                    self.admission.hold(growth)?;
+                    self.peak += growth;
+                    self.decoder.push(&bytes);
+                }
                 None if self.decoder.is_empty() => return Ok(None),
                 _ => return Err(ApiError::invalid("body", "ends in the middle of a message")),
             }
@@ -248,7 +267,8 @@ mod tests {
         let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
         let response = routes.oneshot(request.body(Body::from(body)).unwrap()).await.unwrap();
         let status = response.status().as_u16();
-        (status, String::from_utf8_lossy(&read_body(response.into_body(), 1024).await.unwrap()).into_owned())
+        let body = axum::body::to_bytes(response.into_body(), 1024).await.unwrap();
+        (status, String::from_utf8_lossy(&body).into_owned())
     }
 
     #[tokio::test]

@@ -36,6 +36,10 @@ impl Decoder {
         self.0.extend_from_slice(bytes);
     }
 
+    pub(super) fn len(&self) -> usize {
+        self.0.len()
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

@@ -16,7 +16,7 @@ use crate::cmd::target::{ChangeArgs, Target};
 use crate::context::Context;
 use crate::error::CliError;
 use crate::output::note;
-use crate::{human, parse, public_ports};
+use crate::{human, parse, preview_origins, public_ports};
 
 /// Change a sandbox's expiry, labels, public ports, failure policy or environment
 ///
@@ -32,7 +32,7 @@ use crate::{human, parse, public_ports};
 )]
 #[command(group = ArgGroup::new("change").required(true).multiple(true)
     .args(["ttl", "expire_time", "no_expiry", "labels", "no_labels", "failure_policy", "recovery_timeout", "envs", "unset_envs",
-        "secret_envs", "secret_env_files", "public_ports", "no_public_ports"]))]
+        "secret_envs", "secret_env_files", "public_ports", "no_public_ports", "preview_origins", "no_preview_origins"]))]
 #[command(group = ArgGroup::new("environment").multiple(true).args(["envs", "unset_envs", "secret_envs", "secret_env_files"]))]
 #[command(group = ArgGroup::new("expiry").args(["ttl", "expire_time", "no_expiry"]))]
 pub struct UpdateArgs {
@@ -60,6 +60,12 @@ pub struct UpdateArgs {
     /// Make all previews private
     #[arg(long, conflicts_with = "public_ports")]
     no_public_ports: bool,
+    /// Let pages of these origins, and no others, embed and call the sandbox's previews; repeatable
+    #[arg(long = "preview-origin", value_name = "ORIGIN", value_parser = preview_origins::origin)]
+    preview_origins: Vec<String>,
+    /// Let no other origin embed or call the sandbox's private previews
+    #[arg(long, conflicts_with = "preview_origins")]
+    no_preview_origins: bool,
     /// What to do when the sandbox fails or its agent is lost
     #[arg(long, value_enum)]
     failure_policy: Option<FailurePolicy>,
@@ -82,8 +88,15 @@ pub struct UpdateArgs {
 }
 
 impl UpdateArgs {
-    fn changes_public_ports(&self) -> bool {
-        self.no_public_ports || !self.public_ports.is_empty()
+    /// The labels that flags of their own set or remove.
+    fn preview_labels(&self) -> Vec<&'static str> {
+        let ports = self.no_public_ports || !self.public_ports.is_empty();
+        let origins = self.no_preview_origins || !self.preview_origins.is_empty();
+        ports
+            .then_some(public_ports::LABEL)
+            .into_iter()
+            .chain(origins.then_some(preview_origins::LABEL))
+            .collect()
     }
 }
 
@@ -92,13 +105,14 @@ pub async fn run(mut args: UpdateArgs, context: &Context) -> Result<(), CliError
     let (target, wait) = (args.target.to_ref(context.namespace()), args.wait);
     let secrets = std::mem::take(&mut args.secrets).read().await?;
     let sets_secrets = !secrets.is_empty();
-    let keeps_other_labels = args.changes_public_ports() && !args.no_labels && args.labels.is_empty();
+    let preview_labels = args.preview_labels();
+    let keeps_other_labels = !preview_labels.is_empty() && !args.no_labels && args.labels.is_empty();
     let mut request = request(args, secrets, context.namespace(), human::now_nanos())?;
     if keeps_other_labels {
         // The API replaces all labels. The revision keeps a concurrent change from being lost.
         let found = context.client.get(target.clone(), v1::ReadOptions::default()).await?;
         let v1::Sandbox { mut labels, revision, .. } = found.sandbox.unwrap_or_default();
-        labels.remove(public_ports::LABEL);
+        labels.retain(|key, _| !preview_labels.contains(&key.as_str()));
         request.labels.extend(labels);
         if request.expected_revision == 0 {
             request.expected_revision = revision;
@@ -153,7 +167,7 @@ fn request(
         }
     };
     changes("expire_time", args.ttl.is_some() || args.expire_time.is_some() || args.no_expiry);
-    changes("labels", args.no_labels || !args.labels.is_empty() || args.changes_public_ports());
+    changes("labels", args.no_labels || !args.labels.is_empty() || !args.preview_labels().is_empty());
     changes("failure_policy", args.failure_policy.is_some());
     changes("recovery_timeout_seconds", args.recovery_timeout.is_some());
     changes("envs", !args.envs.is_empty() || !args.unset_envs.is_empty());
@@ -178,7 +192,10 @@ fn request(
         expected_revision: args.guard.expected_revision,
         update_mask: Some(prost_types::FieldMask { paths }),
         expire_time,
-        labels: public_ports::add(crate::labels::to_set("--label", &args.labels)?, &args.public_ports)?,
+        labels: preview_origins::add(
+            public_ports::add(crate::labels::to_set("--label", &args.labels)?, &args.public_ports)?,
+            &args.preview_origins,
+        )?,
         failure_policy: args.failure_policy.map_or(0, |policy| policy.to_wire().into()),
         recovery_timeout_seconds: whole_seconds("--recovery-timeout", args.recovery_timeout)?,
         envs: args.envs.into_iter().collect(),

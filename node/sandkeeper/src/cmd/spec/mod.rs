@@ -12,7 +12,7 @@ use sandkeeper_client::v1;
 
 use super::durations::{proto_duration, whole_seconds};
 use crate::error::CliError;
-use crate::{parse, public_ports};
+use crate::{parse, preview_origins, public_ports};
 use lifecycle::LifecycleArgs;
 use mounts::MountArgs;
 
@@ -54,6 +54,9 @@ pub struct SpecArgs {
     /// Let anybody open the preview of this port at a gateway, without a token; repeatable
     #[arg(long = "public-port", value_name = "PORT", value_parser = public_ports::port)]
     public_ports: Vec<i32>,
+    /// Let pages of this origin embed and call the sandbox's previews, such as `https://app.example.com`; repeatable
+    #[arg(long = "preview-origin", value_name = "ORIGIN", value_parser = preview_origins::origin)]
+    preview_origins: Vec<String>,
     /// Agent pool to place the sandbox in [default: default]
     #[arg(long, default_value = "", hide_default_value = true)]
     pool: String,
@@ -163,7 +166,10 @@ pub fn given(
         working_dir: args.working_dir,
         resources: (resources != v1::Resources::default()).then_some(resources),
         pool_ref: args.pool,
-        labels: public_ports::add(crate::labels::to_set("--label", &args.labels)?, &args.public_ports)?,
+        labels: preview_origins::add(
+            public_ports::add(crate::labels::to_set("--label", &args.labels)?, &args.public_ports)?,
+            &args.preview_origins,
+        )?,
         failure_policy: args.failure_policy.map_or(0, |policy| policy.to_wire().into()),
         recovery_timeout_seconds: whole_seconds("--recovery-timeout", args.recovery_timeout)?,
         wait_for_capacity: args.wait_for_capacity,

@@ -55,6 +55,7 @@ export function shell(session, signOut, signal) {
         content.classList.toggle("stale", status.errors.has("cluster"));
     };
     status.changes.listen(drawProblems, signal);
+    feed.changes.listen(drawProblems, signal);
 
     let visit = new AbortController();
     const navigate = () => {
@@ -82,8 +83,8 @@ export function shell(session, signOut, signal) {
 }
 
 /** @param {Session} session */
-function problemList({ status }) {
-    const problems = problemsOf(status);
+function problemList({ status, feed }) {
+    const problems = problemsOf(status, feed.limit);
     if (problems.length === 0)
         return status.isLoaded && h("p", { class: "healthy" }, badge("good", "No problems"));
     const items = problems.map(({ critical, title, detail, href }) =>

@@ -20,7 +20,7 @@ use crate::error::ApiError;
 use crate::transfer::Content;
 
 /// How much the parser may take without returning anything. It bounds the preamble and the headers of a part.
-const MAX_UNPARSED_BYTES: usize = 1024 * 1024;
+const MAX_UNPARSED_BYTES: usize = 64 * 1024;
 
 /// The files of a body, in order.
 pub(super) struct Parts<'a> {

@@ -3,7 +3,6 @@
 
 use std::time::Duration;
 
-use axum::body::Body;
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
@@ -36,9 +35,9 @@ pub(super) async fn send(
 pub(super) async fn stream(
     State(gateway): State<Gateway>,
     access: SandboxAccess,
-    body: Body,
+    mut incoming: Incoming,
 ) -> Result<Response, EnvdError> {
-    let (mut incoming, mut selected) = (Incoming::new(body), None);
+    let mut selected = None;
     loop {
         let next = timeout(INPUT_TIMEOUT, incoming.message::<StreamInputRequest>());
         let next = gateway.stopping().run_until_cancelled(next).await.ok_or_else(shutting_down)?;

@@ -1,12 +1,12 @@
 //! The flags, environment variables and file keys of `sandkeeper gateway`.
 
 use std::net::{IpAddr, SocketAddr};
-use std::num::NonZeroU16;
+use std::num::{NonZeroU16, NonZeroU32, NonZeroU64};
 use std::path::PathBuf;
 
 use clap::Args;
 
-use super::ssh::SshArgs;
+use super::ssh::{SshArgs, pool_size};
 use crate::cmd::daemon::service::ServiceArgs;
 use crate::cmd::daemon::settings::SettingsFile;
 use crate::parse;
@@ -49,9 +49,15 @@ pub struct GatewayArgs {
     /// Address to answer DNS queries on, over UDP and TCP, or `off`. DNS has no authentication [default: 127.0.0.1:7605]
     #[arg(long, env = "SANDKEEPER_DNS_LISTEN", value_name = "IP:PORT", value_parser = dns_listen, hide_env_values = true)]
     pub(super) dns_listen: Option<DnsListen>,
-    /// Connections that previews may hold to the sandboxes of one namespace; one sandbox gets three quarters [default: 32]
+    /// Connections that previews may hold to the sandboxes of one namespace; one sandbox gets three quarters [default: 1536]
     #[arg(long, env = "SANDKEEPER_PREVIEW_CONNECTIONS", value_name = "COUNT", value_parser = connections, hide_env_values = true)]
     pub(super) preview_connections: Option<NonZeroU16>,
+    /// Open requests and preview connections. One namespace gets up to 7/16 of them [default: 10000]
+    #[arg(long, env = "SANDKEEPER_MAX_REQUESTS", value_name = "COUNT", value_parser = pool_size, hide_env_values = true)]
+    pub(super) max_requests: Option<NonZeroU32>,
+    /// Memory for request bodies and collected command output. One namespace gets up to 7/16 of it [default: 160MiB]
+    #[arg(long, env = "SANDKEEPER_MAX_BODY_MEMORY", value_name = "SIZE", value_parser = body_memory, hide_env_values = true)]
+    pub(super) max_body_memory: Option<NonZeroU64>,
     /// Serve HTTPS with the certificate and intermediates in this PEM file, which is reloaded when it changes
     #[arg(long, env = "SANDKEEPER_HTTPS_CERT_FILE", value_name = "FILE", value_parser = parse::path(), hide_env_values = true)]
     pub(super) https_cert_file: Option<PathBuf>,
@@ -88,6 +94,8 @@ impl GatewayArgs {
         file.value(&mut self.domain, "domain", domain);
         file.value(&mut self.dns_listen, "dns_listen", dns_listen);
         file.value(&mut self.preview_connections, "preview_connections", connections);
+        file.value(&mut self.max_requests, "max_requests", pool_size);
+        file.value(&mut self.max_body_memory, "max_body_memory", body_memory);
         file.path(&mut self.https_cert_file, "https_cert_file");
         file.path(&mut self.https_key_file, "https_key_file");
         file.boolean(&mut self.behind_tls_proxy, "behind_tls_proxy");
@@ -110,6 +118,13 @@ fn dns_listen(text: &str) -> Result<DnsListen, String> {
 
 fn connections(text: &str) -> Result<NonZeroU16, String> {
     parse::typed(text, "a number from 1 to 65535")
+}
+
+/// A namespace's share must hold the largest body.
+fn body_memory(text: &str) -> Result<NonZeroU64, String> {
+    NonZeroU64::new(parse::size(text)?)
+        .filter(|bytes| (8 << 20..=1 << 40).contains(&bytes.get()))
+        .ok_or_else(|| "must be from 8MiB to 1TiB".to_owned())
 }
 
 /// Parses `NAME` or `NAME:PORT`, and returns it in lower case and without a final dot.

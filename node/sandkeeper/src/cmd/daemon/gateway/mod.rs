@@ -52,6 +52,8 @@ pub async fn run(mut args: GatewayArgs, mut globals: Globals) -> Result<(), CliE
     config.domain.clone_from(&args.domain);
     config.https = certificate.is_some() || args.behind_tls_proxy == Some(true);
     config.preview_connections = args.preview_connections;
+    config.max_requests = args.max_requests;
+    config.max_body_memory = args.max_body_memory;
     let ssh = args.ssh.config(&origins)?;
     let traces = args.service.traces.resolve(&origins)?;
     let stop = service::start(&args.service)?;

@@ -47,6 +47,9 @@ pub struct SshArgs {
     /// Logins per minute from one address. A failed login counts as ten [default: 600]
     #[arg(long, env = "SANDKEEPER_SSH_LOGIN_RATE", value_name = "COUNT", value_parser = positive, hide_env_values = true, help_heading = "SSH")]
     ssh_login_rate: Option<NonZeroU32>,
+    /// Connections, and as many channels, that the namespaces share. One key gets a 64th of the connections [default: 4096]
+    #[arg(long, env = "SANDKEEPER_SSH_MAX_CONNECTIONS", value_name = "COUNT", value_parser = pool_size, hide_env_values = true, help_heading = "SSH")]
+    ssh_max_connections: Option<NonZeroU32>,
     /// Let any key log in. An unknown key gets a namespace of its own, with a quota
     #[arg(
         long,
@@ -86,6 +89,7 @@ impl SshArgs {
         file.value(&mut self.idle_timeout, "idle_timeout", idle_timeout);
         file.value(&mut self.idle_action, "idle_action", parse::choice);
         file.value(&mut self.ssh_login_rate, "ssh_login_rate", positive);
+        file.value(&mut self.ssh_max_connections, "ssh_max_connections", pool_size);
         file.boolean(&mut self.ssh_open_signup, "ssh_open_signup");
         file.value(&mut self.ssh_signup_rate, "ssh_signup_rate", positive);
         file.value(&mut self.ssh_signup_boxes, "ssh_signup_boxes", positive);
@@ -104,6 +108,7 @@ impl SshArgs {
             ("idle_timeout", self.idle_timeout.map(|time| format!("{}ms", time.as_millis()))),
             ("idle_action", self.idle_action.map(action).map(str::to_owned)),
             ("ssh_login_rate", self.ssh_login_rate.map(|count| count.to_string())),
+            ("ssh_max_connections", self.ssh_max_connections.map(|count| count.to_string())),
             ("ssh_open_signup", self.has_open_signup().then(|| true.to_string())),
             ("ssh_signup_rate", self.ssh_signup_rate.map(|count| count.to_string())),
             ("ssh_signup_boxes", self.ssh_signup_boxes.map(|count| count.to_string())),
@@ -135,6 +140,7 @@ impl SshArgs {
             config.idle_action = v1::IdleAction::Stop;
         }
         config.login_rate = self.ssh_login_rate.unwrap_or(config.login_rate);
+        config.max_connections = self.ssh_max_connections.unwrap_or(config.max_connections);
         config.signup_rate = self.ssh_signup_rate.unwrap_or(config.signup_rate);
         config.signup_quota = self.has_open_signup().then(|| v1::QuotaLimits {
             sandboxes: Some(self.ssh_signup_boxes.map_or(DEFAULT_SIGNUP_BOXES, |count| count.get().into())),
@@ -168,6 +174,13 @@ fn idle_timeout(text: &str) -> Result<Duration, String> {
         .ok_or_else(|| "must be from 1s to 30d".to_owned())
 }
 
+/// The size of something that namespaces share. A smaller one would leave a namespace nothing.
+pub(super) fn pool_size(text: &str) -> Result<NonZeroU32, String> {
+    Some(positive(text)?)
+        .filter(|count| (16..=1_000_000).contains(&count.get()))
+        .ok_or_else(|| "must be from 16 to 1000000".to_owned())
+}
+
 fn positive(text: &str) -> Result<NonZeroU32, String> {
     parse::typed(text, "a positive number")
 }
@@ -193,7 +206,7 @@ mod tests {
         let given = parsed(
             "--ssh-template=team/box --ssh-listen=127.0.0.1:22 --ssh-host-key-file=key --idle-timeout=90s \
              --idle-action=stop --ssh-login-rate=5 --ssh-open-signup --ssh-signup-rate=6 --ssh-signup-boxes=7 \
-             --ssh-signup-cpu=1.5 --ssh-signup-memory=1GiB --ssh-signup-storage=2GiB",
+             --ssh-signup-cpu=1.5 --ssh-signup-memory=1GiB --ssh-signup-storage=2GiB --ssh-max-connections=99",
         )
         .unwrap();
         let flags = given.settings().map(|(key, value)| format!("--{}={value}", key.replace('_', "-")));

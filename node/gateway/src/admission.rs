@@ -1,0 +1,139 @@
+//! Shares the gateway's capacity among namespaces.
+//!
+//! The router gives each request an [`Admission`], and keeps it until the response has ended. The extractor that
+//! authenticates the request names its owner. Everything that the request holds from then on counts for that owner.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+
+use axum::extract::FromRequestParts;
+use axum::http::Extensions;
+use axum::http::request::Parts;
+use parking_lot::Mutex;
+use sandkeeper_client::v1;
+use sandkeeper_transport::shares::{Claim, Permit, Pool};
+
+use crate::config::Config;
+use crate::error::ApiError;
+
+/// A request may hold this much without using the memory pool, so that large bodies do not block small requests. Larger
+/// amounts are rounded up to a multiple of it.
+const FREE_BYTES: usize = 16 * 1024;
+/// The owner of a request that nothing has authenticated.
+const NO_NAMESPACE: &str = "";
+
+/// What all HTTP requests of a gateway share.
+#[derive(Clone)]
+pub(crate) struct Capacity {
+    requests: Pool,
+    transfers: Pool,
+    memory: Pool,
+}
+
+impl Capacity {
+    pub(crate) fn new(config: &Config) -> Self {
+        const RAISE: &str = "raise `max_requests` on the gateway";
+        let requests = config.requests();
+        Self {
+            requests: Pool::new(requests, "open requests of this gateway", RAISE),
+            transfers: Pool::new(requests / 4, "file transfers of this gateway", RAISE),
+            memory: Pool::new(
+                config.body_bytes(),
+                "bytes of this gateway's memory for request bodies and command output",
+                "raise `max_body_memory` on the gateway",
+            ),
+        }
+    }
+
+    /// Counts a request, a preview connection or a WebSocket.
+    pub(crate) fn request(&self, claim: &Claim) -> Result<Permit, ApiError> {
+        self.requests.take(claim).map_err(|full| ApiError::limit("TOO_MANY_REQUESTS", full))
+    }
+}
+
+/// The owner of a caller's requests.
+pub(crate) fn claim_of(identity: &v1::WhoAmIResponse) -> Claim {
+    match identity.role() {
+        v1::Role::Admin | v1::Role::Operator => Claim::operator(None),
+        _ => Claim::namespace(&identity.namespace),
+    }
+}
+
+/// What one request holds. It is released when the last clone is dropped.
+#[derive(Clone)]
+pub(crate) struct Admission(Arc<Mutex<Held>>);
+
+struct Held {
+    capacity: Capacity,
+    owner: Option<Claim>,
+    permits: Vec<Permit>,
+    /// Bytes that are paid for, but not used yet.
+    spare_bytes: usize,
+}
+
+impl Held {
+    fn claim(&self) -> Claim {
+        self.owner.clone().unwrap_or_else(|| Claim::namespace(NO_NAMESPACE))
+    }
+}
+
+impl Admission {
+    pub(crate) fn new(capacity: Capacity) -> Self {
+        Self(Arc::new(Mutex::new(Held {
+            capacity,
+            owner: None,
+            permits: Vec::new(),
+            spare_bytes: FREE_BYTES,
+        })))
+    }
+
+    /// The admission of a request. One that has not passed the router shares nothing.
+    pub(crate) fn of(extensions: &Extensions) -> Self {
+        extensions.get().cloned().unwrap_or_else(|| Self::new(Capacity::new(&Config::default())))
+    }
+
+    /// Counts the request for `owner`, unless it is counted already.
+    pub(crate) fn admit(&self, owner: Claim) -> Result<(), ApiError> {
+        let held = &mut *self.0.lock();
+        if held.owner.is_none() {
+            held.permits.push(held.capacity.request(&owner)?);
+            held.owner = Some(owner);
+        }
+        Ok(())
+    }
+
+    /// Counts further `bytes` of memory. Call this before you allocate them.
+    pub(crate) fn hold(&self, bytes: usize) -> Result<(), ApiError> {
+        let held = &mut *self.0.lock();
+        let missing = bytes.saturating_sub(held.spare_bytes).next_multiple_of(FREE_BYTES);
+        if missing > 0 {
+            let taken = held.capacity.memory.take_many(&held.claim(), missing);
+            held.permits.push(taken.map_err(|full| ApiError::limit("BODY_MEMORY_EXHAUSTED", full))?);
+        }
+        held.spare_bytes = held.spare_bytes + missing - bytes;
+        Ok(())
+    }
+}
+
+impl<S: Send + Sync> FromRequestParts<S> for Admission {
+    type Rejection = Infallible;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Infallible> {
+        Ok(Self::of(&parts.extensions))
+    }
+}
+
+/// Counts a request as an upload or a download. It must follow the extractor that authenticates the request.
+pub(crate) struct Transfer;
+
+impl<S: Send + Sync> FromRequestParts<S> for Transfer {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, ApiError> {
+        let admission = Admission::of(&parts.extensions);
+        let held = &mut *admission.0.lock();
+        let taken = held.capacity.transfers.take(&held.claim());
+        held.permits.push(taken.map_err(|full| ApiError::limit("TOO_MANY_TRANSFERS", full))?);
+        Ok(Self)
+    }
+}

@@ -1,0 +1,90 @@
+//! Lets pages of the origins that a sandbox's owner lists embed and call its previews.
+
+use axum::extract::Request;
+use axum::http::header::{
+    ACCESS_CONTROL_ALLOW_CREDENTIALS, ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_ALLOW_METHODS,
+    ACCESS_CONTROL_ALLOW_ORIGIN, ACCESS_CONTROL_EXPOSE_HEADERS, ACCESS_CONTROL_MAX_AGE,
+    ACCESS_CONTROL_REQUEST_HEADERS, ACCESS_CONTROL_REQUEST_METHOD, ORIGIN, REFERER, VARY,
+};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
+use axum::response::{IntoResponse, Response};
+use url::{Origin, Url};
+
+use crate::auth::header;
+
+/// The label that lists the origins, such as `https://app.example.com,http://localhost:3000`.
+pub(super) const LABEL: &str = "sandkeeper/preview-origins";
+/// How many seconds a browser may reuse the response to a preflight request.
+const PREFLIGHT_SECONDS: u32 = 600;
+
+/// The origins in the value of [`LABEL`]. Other entries allow nothing.
+pub(super) fn origins(label: &str) -> Vec<Origin> {
+    label.split(',').filter_map(origin_of).collect()
+}
+
+fn origin_of(url: &str) -> Option<Origin> {
+    Some(Url::parse(url).ok().filter(|url| matches!(url.scheme(), "http" | "https"))?.origin())
+}
+
+/// The page that made a browser send a request.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Sender {
+    /// It is not listed, or there is none.
+    Other,
+    /// A listed page calls the preview. The value is the request's `Origin`.
+    Caller(HeaderValue),
+    /// A listed page loads the preview in a frame, or one of its files.
+    Embedder,
+    /// A listed page links to the preview, or the browser does not say how it is used.
+    Referrer,
+}
+
+impl Sender {
+    /// Browsers send no `Origin` for frames, images and scripts. A page can omit `Referer`, but cannot forge it.
+    pub(super) fn of(headers: &HeaderMap, listed: &[Origin]) -> Self {
+        let is_listed = |name: HeaderName| {
+            !listed.is_empty()
+                && header(headers, name.as_str())
+                    .and_then(origin_of)
+                    .is_some_and(|from| listed.contains(&from))
+        };
+        match (headers.get(ORIGIN), header(headers, "sec-fetch-dest")) {
+            (Some(origin), _) if is_listed(ORIGIN) => Self::Caller(origin.clone()),
+            (None, None | Some("document")) if is_listed(REFERER) => Self::Referrer,
+            (None, _) if is_listed(REFERER) => Self::Embedder,
+            _ => Self::Other,
+        }
+    }
+
+    /// The response to a listed page's preflight request. That has no credentials, so it never reaches the sandbox.
+    pub(super) fn preflight(&self, request: &Request) -> Option<Response> {
+        let method = request.headers().get(ACCESS_CONTROL_REQUEST_METHOD)?;
+        if request.method() != Method::OPTIONS || !matches!(self, Self::Caller(_)) {
+            return None;
+        }
+        let mut headers = HeaderMap::new();
+        headers.insert(ACCESS_CONTROL_ALLOW_METHODS, method.clone());
+        headers.insert(ACCESS_CONTROL_MAX_AGE, PREFLIGHT_SECONDS.into());
+        for names in request.headers().get_all(ACCESS_CONTROL_REQUEST_HEADERS) {
+            headers.append(ACCESS_CONTROL_ALLOW_HEADERS, names.clone());
+        }
+        Some((StatusCode::NO_CONTENT, headers).into_response())
+    }
+
+    /// Lets a listed caller read a response.
+    pub(super) fn share(&self, headers: &mut HeaderMap) {
+        let Self::Caller(origin) = self else { return };
+        // `*` is no wildcard for a request with a cookie.
+        let names = headers.keys().map(HeaderName::as_str).collect::<Vec<_>>().join(", ");
+        if let Ok(names) = HeaderValue::from_str(&names) {
+            headers.entry(ACCESS_CONTROL_EXPOSE_HEADERS).or_insert(names);
+        }
+        headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin.clone());
+        headers.insert(ACCESS_CONTROL_ALLOW_CREDENTIALS, HeaderValue::from_static("true"));
+    }
+}
+
+/// Keeps caches from giving one origin the response for another.
+pub(super) fn vary(headers: &mut HeaderMap) {
+    headers.append(VARY, HeaderValue::from_static("Origin"));
+}
