@@ -21,6 +21,9 @@ pub(super) struct Nat {
 /// RFC 1918, RFC 6598, RFC 3927, and Azure's agent configuration address.
 const NEAR: &str = "10.0.0.0/8, 172.16.0.0/12, 192.168.0.0/16, 100.64.0.0/10, 169.254.0.0/16, 168.63.129.16";
 
+/// Lowers the maximum segment size that a SYN announces. The kernel takes the smaller MTU of the routes to both ends.
+const CLAMP_MSS: &str = "tcp flags & (syn | rst) == syn tcp option maxseg size set rt mtu";
+
 /// The files that list the host's name servers. The second has the upstreams of systemd's loopback resolver.
 const RESOLV_CONF: [&str; 2] = ["/etc/resolv.conf", "/run/systemd/resolve/resolv.conf"];
 
@@ -67,6 +70,9 @@ impl Nat {
 
     /// In the host's network: sandboxes reach the internet, but not the host, except as their name server. Nor do they
     /// reach services forwarded from the host's addresses, such as Docker's published ports.
+    ///
+    /// The links of sandboxes have an MTU of 1500, and some networks drop larger packets than the host's MTU without an
+    /// ICMP message. The TCP segment size is therefore lowered to what each connection's route allows.
     pub(super) fn translate(&self, uplink: &str, subnet: Ipv4Net) -> io::Result<()> {
         let (name_servers, allowed) =
             (self.name_servers(uplink), self.allowed(uplink, "ct original ip daddr"));
@@ -91,6 +97,8 @@ impl Nat {
                 }}
                 chain forward {{
                     type filter hook forward priority filter;
+                    iifname \"{uplink}\" {CLAMP_MSS}
+                    oifname \"{uplink}\" {CLAMP_MSS}
                     {diverted_queries}
                     {allowed}
                     iifname \"{uplink}\" ct status dnat drop

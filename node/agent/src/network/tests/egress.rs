@@ -109,6 +109,28 @@ fn egress_rules_narrow_the_agents_policy_and_outlive_the_agent() {
 
 #[test]
 #[ignore = "needs root and nft"]
+fn both_ends_send_segments_that_fit_the_hosts_mtu() {
+    alone(async || {
+        let world = make_world(HOST, WORLD).await;
+        let lowered = Command::new("ip").args(["link", "set", "world", "mtu", "1400"]).status();
+        assert!(lowered.unwrap().success());
+        let dir = tempfile::tempdir().unwrap();
+        let agent = with_nat(dir.path(), "10.9.0.0/24").await;
+        agent.sandbox("a", &[]).await;
+        let listener = in_namespace(world, || TcpListener::bind((WORLD, 81))).await.unwrap();
+        let connect = || TcpStream::connect_timeout(&(WORLD, 81).into(), TIMEOUT);
+        let client = in_namespace(namespace(&agent, "a"), connect).await.unwrap();
+        for end in [client, listener.accept().unwrap().0] {
+            let segment = Socket::from(end).tcp_mss().unwrap();
+            assert!((1300..=1360).contains(&segment), "{segment}");
+        }
+        agent.networks.detach("a").await.unwrap();
+        agent.networks.release().await;
+    });
+}
+
+#[test]
+#[ignore = "needs root and nft"]
 fn a_host_that_was_no_router_forwards_only_for_sandboxes() {
     alone(async || {
         fs::write(FORWARDING, "0").unwrap();
