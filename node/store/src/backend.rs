@@ -1,6 +1,5 @@
 //! Requests to the object store. Each has a deadline, and its error distinguishes a missing object from an outage.
 
-use std::error::Error as StdError;
 use std::fmt::Display;
 use std::io::{self, Read, Seek, SeekFrom};
 use std::ops::Range;
@@ -17,7 +16,7 @@ use tokio::time::timeout;
 
 use crate::buffers::{Buffer, Pool};
 use crate::directory;
-use crate::error::{Error, blocking};
+use crate::error::{Error, blocking, cause};
 use crate::store_url::StoreUrl;
 
 /// The deadline of a request is this, plus the time that its data takes at [`MIN_BYTES_PER_SECOND`].
@@ -251,19 +250,4 @@ async fn read_part(file: &mut File, length: u64) -> io::Result<Vec<u8>> {
 fn is_missing_bucket(error: &object_store::Error) -> bool {
     let text = error.to_string();
     text.contains("NoSuchBucket") || text.contains("ContainerNotFound")
-}
-
-/// The innermost cause of an error, on one line. The outer ones repeat the URL and the retry settings.
-fn cause(error: &object_store::Error) -> String {
-    let mut innermost: &dyn StdError = error;
-    while let Some(source) = innermost.source() {
-        innermost = source;
-    }
-    let text = innermost.to_string();
-    // The rest of an XML error response can echo the request's credentials.
-    let element = |name: &str| Some(text.split_once(&format!("<{name}>"))?.1.split_once('<')?.0);
-    match (element("Code"), element("Message")) {
-        (Some(code), Some(message)) => format!("{code}: {}", message.lines().next().unwrap_or_default()),
-        _ => text.split_whitespace().collect::<Vec<_>>().join(" "),
-    }
 }

@@ -13,7 +13,13 @@ use object_store::path::Path;
 use object_store::prefix::PrefixStore;
 use object_store::{BackoffConfig, ClientOptions, ObjectStore, RetryConfig};
 
+use crate::credentials::named;
 use crate::store_url::{Location, Service};
+
+/// The variables that supply keys for each service.
+const S3_KEYS: &str = "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY";
+const GOOGLE_KEYS: &str = "GOOGLE_APPLICATION_CREDENTIALS or GOOGLE_SERVICE_ACCOUNT_KEY";
+const AZURE_KEYS: &str = "AZURE_STORAGE_ACCOUNT_KEY";
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -55,8 +61,9 @@ fn bucket_client(service: &Service, bucket: &str, environment: &[(String, String
             let options = options.with_allow_http(plain).with_no_system_certificates(plain);
             let builder = AmazonS3Builder::new().with_client_options(options).with_retry(retry);
             let mut builder = configure(builder, AmazonS3Builder::with_config, "AWS_", environment);
-            if plain && builder.get_config_value(&AmazonS3ConfigKey::AccessKeyId).is_none() {
-                return Err("no credentials; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY".into());
+            let has_keys = builder.get_config_value(&AmazonS3ConfigKey::AccessKeyId).is_some();
+            if plain && !has_keys {
+                return Err(format!("no credentials; set {S3_KEYS}").into());
             }
             if let Some(endpoint) = endpoint {
                 builder = builder.with_config(AmazonS3ConfigKey::S3Endpoint, endpoint);
@@ -64,17 +71,27 @@ fn bucket_client(service: &Service, bucket: &str, environment: &[(String, String
             if let Some(region) = region {
                 builder = builder.with_region(region);
             }
-            Ok(Arc::new(builder.with_bucket_name(bucket).build()?))
+            builder = builder.with_bucket_name(bucket);
+            if !has_keys {
+                // Only a built client reveals the provider that the builder has chosen.
+                let credentials = named(builder.clone().build()?.credentials(), S3_KEYS);
+                builder = builder.with_credentials(credentials);
+            }
+            Ok(Arc::new(builder.build()?))
         }
         Service::Google => {
             let builder = GoogleCloudStorageBuilder::new().with_client_options(options).with_retry(retry);
             let builder = configure(builder, GoogleCloudStorageBuilder::with_config, "GOOGLE_", environment);
-            Ok(Arc::new(builder.with_bucket_name(bucket).build()?))
+            let builder = builder.with_bucket_name(bucket);
+            let credentials = named(builder.clone().build()?.credentials(), GOOGLE_KEYS);
+            Ok(Arc::new(builder.with_credentials(credentials).build()?))
         }
         Service::Azure => {
             let builder = MicrosoftAzureBuilder::new().with_client_options(options).with_retry(retry);
             let builder = configure(builder, MicrosoftAzureBuilder::with_config, "AZURE_", environment);
-            Ok(Arc::new(builder.with_container_name(bucket).build()?))
+            let builder = builder.with_container_name(bucket);
+            let credentials = named(builder.clone().build()?.credentials(), AZURE_KEYS);
+            Ok(Arc::new(builder.with_credentials(credentials).build()?))
         }
     }
 }

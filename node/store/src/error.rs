@@ -64,6 +64,21 @@ impl Error {
     }
 }
 
+/// The innermost cause of an error, on one line. The outer ones repeat the URL and the retry settings.
+pub(crate) fn cause(error: &object_store::Error) -> String {
+    let mut innermost: &dyn std::error::Error = error;
+    while let Some(source) = innermost.source() {
+        innermost = source;
+    }
+    let text = innermost.to_string();
+    // The rest of an XML error response can echo the request's credentials.
+    let element = |name: &str| Some(text.split_once(&format!("<{name}>"))?.1.split_once('<')?.0);
+    match (element("Code"), element("Message")) {
+        (Some(code), Some(message)) => format!("{code}: {}", message.lines().next().unwrap_or_default()),
+        _ => text.split_whitespace().collect::<Vec<_>>().join(" "),
+    }
+}
+
 /// Runs disk I/O or CPU-bound work outside the async threads.
 pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Error> + Send + 'static,

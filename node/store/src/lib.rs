@@ -17,6 +17,7 @@ mod buffers;
 mod checkpoint;
 mod collect;
 mod connect;
+mod credentials;
 mod directory;
 mod download;
 mod envelope;

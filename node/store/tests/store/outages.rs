@@ -40,6 +40,15 @@ async fn a_plain_endpoint_needs_credentials() {
 }
 
 #[tokio::test]
+async fn a_missing_identity_is_reported_as_missing_credentials() {
+    let ports = Ports::take(2);
+    let url = format!("s3://volumes?endpoint=https://{}", ports.socket(0)).parse().unwrap();
+    let environment = vec![("AWS_METADATA_ENDPOINT".to_owned(), format!("http://{}", ports.socket(1)))];
+    let store = Store::open_with(&url, environment).await.unwrap();
+    assert_unavailable(store.check().await, "no credentials; set AWS_ACCESS_KEY_ID");
+}
+
+#[tokio::test]
 #[ignore = "waits 20 s for the deadline"]
 async fn manual_a_hung_store_is_unavailable() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
