@@ -1,4 +1,20 @@
 ---
+# Source: sandkeeper/templates/agent.yaml
+# Some clusters admit pods of a system priority class only in a namespace that has a quota for it.
+apiVersion: v1
+kind: ResourceQuota
+metadata:
+  name: sandkeeper-agent
+  labels:
+    app.kubernetes.io/name: sandkeeper
+    app.kubernetes.io/instance: "sandkeeper"
+    app.kubernetes.io/component: agent
+spec:
+  hard: { pods: 100k }
+  scopeSelector:
+    matchExpressions:
+      - { scopeName: PriorityClass, operator: In, values: ["system-node-critical"] }
+---
 # Source: sandkeeper/templates/server.yaml
 apiVersion: policy/v1
 kind: PodDisruptionBudget
@@ -29,6 +45,7 @@ data:
   agent.toml: |
     containerd_address = "/run/containerd/containerd.sock"
     data_dir = "/var/lib/sandkeeper-agent"
+    disk_reserve = "20%"
     runtime = "containerd"
     tls_dir = "/etc/sandkeeper/secret"
   start-agent.sh: |
@@ -174,7 +191,7 @@ spec:
         app.kubernetes.io/instance: "sandkeeper"
         app.kubernetes.io/component: agent
       annotations:
-        checksum/config: 7e6073834f272067fe802a63db620a7838b2a8851099aa2aae8bc16d39cb9a20
+        checksum/config: dd5ab204527d2dde52a119d53ce65263f6f59bd193b3dc4336b2263e2561b669
         prometheus.io/port: "7606"
         prometheus.io/scrape: "true"
     spec:
@@ -185,6 +202,7 @@ spec:
       tolerations:
       - key: sandkeeper/agent
         operator: Exists
+      priorityClassName: system-node-critical
       # Sandboxes, their guards and their published ports belong to the machine, and outlive this pod.
       hostPID: true
       hostNetwork: true

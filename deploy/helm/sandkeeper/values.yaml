@@ -49,7 +49,9 @@ agent:
   # A Secret with a join token under the key `token`, in place of tlsSecret. Each agent then gets its own certificate.
   joinTokenSecret: ""
   # For example: {slots: 64, memory: 48GiB, network_nat: true, labels: {zone: a}}
-  settings: {}
+  settings:
+    # Keep this above the kubelet's eviction threshold, which is 15% by default.
+    disk_reserve: 20%
   # A directory on each machine. Default: /var/lib/RELEASE-agent.
   dataDir: ""
   # The machine's containerd. For k3s: /run/k3s/containerd/containerd.sock and /var/lib/rancher/k3s/agent/containerd.
@@ -70,7 +72,8 @@ agent:
     sandkeeper/agent: "true"
   tolerations:
     - { key: sandkeeper/agent, operator: Exists }
-  priorityClassName: ""
+  # The kubelet neither evicts nor rejects a pod of this class when its machine is short of disk space or memory.
+  priorityClassName: system-node-critical
   serviceAccountName: ""
 
 gateway:

@@ -33,6 +33,17 @@ async fn the_base_is_the_rendered_chart() {
 
 #[tokio::test]
 #[ignore = "needs helm"]
+async fn agents_avoid_the_kubelets_eviction_by_default() {
+    let rendered = helm("template --set agent.settings.slots=4 sandkeeper").await.stdout;
+    for line in ["disk_reserve = \"20%\"", "priorityClassName: system-node-critical", "kind: ResourceQuota"] {
+        assert!(rendered.contains(line), "{line}");
+    }
+    let own_class = helm("template --set agent.priorityClassName=high sandkeeper").await.stdout;
+    assert!(own_class.contains("priorityClassName: high") && !own_class.contains("ResourceQuota"));
+}
+
+#[tokio::test]
+#[ignore = "needs helm"]
 async fn the_chart_takes_all_options_and_names_bad_values() {
     let linted = helm("lint --strict -f cluster-tests/tests/cluster/kubernetes/all-options.yaml").await;
     assert_eq!(linted.code, Some(0), "{linted:#?}");

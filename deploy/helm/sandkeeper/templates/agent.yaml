@@ -26,6 +26,21 @@ data:
     {{- $config | nindent 4 }}
   start-agent.sh: |
     {{- $script | nindent 4 | replace "\n    \n" "\n\n" }}
+{{- if hasPrefix "system-" $values.priorityClassName }}
+---
+# Some clusters admit pods of a system priority class only in a namespace that has a quota for it.
+apiVersion: v1
+kind: ResourceQuota
+metadata:
+  name: {{ $name }}-agent
+  labels:
+    {{- include "sandkeeper.labels" $this | nindent 4 }}
+spec:
+  hard: { pods: 100k }
+  scopeSelector:
+    matchExpressions:
+      - { scopeName: PriorityClass, operator: In, values: [{{ quote $values.priorityClassName }}] }
+{{- end }}
 ---
 apiVersion: apps/v1
 kind: DaemonSet
