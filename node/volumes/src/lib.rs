@@ -26,7 +26,7 @@ mod step;
 mod temp_file;
 mod transfer;
 
-pub use config::Config;
+pub use config::{Config, Reserve};
 pub use error::{MountError, Unsupported};
 pub use host::{clean_up, default_capacity, supported};
 pub use manager::Volumes;

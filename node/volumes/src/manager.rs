@@ -56,10 +56,10 @@ impl Volumes {
     ///
     /// A recovery that fails is retried in the background; see [`Self::is_recovering`].
     pub async fn open(config: Config) -> io::Result<Self> {
-        let Config { dir, capacity_bytes, store_url } = config;
+        let Config { dir, capacity_bytes, store_url, reserve } = config;
         let prepare = move || {
             let capacity = capacity_bytes.map_or_else(|| host::default_capacity(&dir), Ok)?;
-            Ok::<_, io::Error>((capacity, Arc::new(Host::new(&dir)?)))
+            Ok::<_, io::Error>((capacity, Arc::new(Host::new(&dir)?.with_reserve(reserve))))
         };
         let (capacity, host) = tokio::task::spawn_blocking(prepare).await??;
         let (state, pending) = match startup::recover(&host, capacity).await {

@@ -44,14 +44,18 @@ impl State {
         !capable().any(|agent| (counts_lost || is_live(agent)) && has_feature(agent, &memory.machine))
     }
 
-    /// Whether another agent with a free slot could restore what `agent` saves of a sandbox.
+    /// Whether another agent with a free slot could restore what `agent` saves of a sandbox. The state does not record
+    /// which kind of machine a running sandbox has, so the other agent must have every kind that `agent` has.
     pub(crate) fn could_move_with_memory(&self, sandbox: &Sandbox, agent: &AgentId) -> bool {
         let features = self.agent(agent).map(|agent| &agent.spec.effective_capabilities().features);
-        let machine =
-            features.into_iter().flatten().find(|name| name.starts_with(SavedMemory::MACHINE_PREFIX));
-        let (Some(machine), Some(_)) = (machine, sandbox.spec.template.machine_mount()) else { return false };
+        let machines =
+            || features.into_iter().flatten().filter(|name| name.starts_with(SavedMemory::MACHINE_PREFIX));
+        if machines().next().is_none() || sandbox.spec.template.machine_mount().is_none() {
+            return false;
+        }
         let shape = sandbox.spec.template.shape();
-        self.ready_agents(&shape.pool).any(|other| has_feature(other, machine) && could_run(other, &shape))
+        self.ready_agents(&shape.pool)
+            .any(|other| machines().all(|machine| has_feature(other, machine)) && could_run(other, &shape))
     }
 
     /// Whether a new sandbox becomes a virtual machine: every agent that could run it has only those. A virtual machine

@@ -4,6 +4,7 @@ mod counter;
 mod crashes;
 mod dev;
 mod full_disks;
+mod hardware;
 pub mod harness;
 mod saving;
 mod speed;

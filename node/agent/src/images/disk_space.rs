@@ -98,6 +98,7 @@ impl Inner {
         let needed = fetched.saturating_mul(SPACE_PER_BYTE);
         let (mut unused, mut only_needed) = (None, false);
         while let Some(Disk { path, free, total }) = self.store.disk().await? {
+            let free = self.reserve.usable(free, total);
             let taken = self.disk_space.reserved.load(Ordering::Relaxed).saturating_add(needed);
             let lacking = taken.saturating_add(LEFT_TO_OTHERS).saturating_sub(free);
             let wished = taken.saturating_add(kept_free(total)).saturating_sub(free);

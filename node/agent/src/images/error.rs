@@ -66,8 +66,8 @@ pub enum ImageError {
     /// There is not enough disk space.
     #[error(
         "not enough disk space for image {name}: it needs about {needed_mib} MiB, and {} has \
-         {free_mib} MiB free; free some space, for example with `sandkeeper agent image remove` on \
-         the agent's host",
+         {free_mib} MiB free outside the agent's --disk-reserve; free some space, for example with \
+         `sandkeeper agent image remove` on the agent's host",
         path.display()
     )]
     NoRoom {

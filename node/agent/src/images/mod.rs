@@ -44,6 +44,7 @@ use containerd_api::types::Descriptor;
 use jiff::SignedDuration;
 use oci_spec::image::ImageConfiguration;
 use parking_lot::Mutex;
+use sandkeeper_volumes::Reserve;
 use tokio::sync::{Semaphore, watch};
 use tracing::Instrument;
 
@@ -131,6 +132,7 @@ struct Inner {
     single_flight: SingleFlight,
     downloads: DownloadLimits,
     disk_space: DiskSpace,
+    reserve: Reserve,
     unpacking: Semaphore,
     /// Resolved images by digest. A digest's content never changes, so entries stay valid.
     known: Mutex<HashMap<String, Arc<Resolved>>>,
@@ -142,11 +144,11 @@ struct Inner {
 impl Images {
     /// The images in the containerd namespace of `client`.
     pub fn new(client: Client, config: ImagesConfig) -> Self {
-        Self::with_ids(client, config, IdMap::Identity)
+        Self::of_agent(client, config, IdMap::Identity, Reserve::default())
     }
 
-    /// Like [`Self::new`], for containers whose ids are mapped by `ids`.
-    pub(crate) fn with_ids(client: Client, config: ImagesConfig, ids: IdMap) -> Self {
+    /// Like [`Self::new`], for containers whose ids are mapped by `ids`. Images leave `reserve` free.
+    pub(crate) fn of_agent(client: Client, config: ImagesConfig, ids: IdMap, reserve: Reserve) -> Self {
         let store = Store { client, snapshotter: config.snapshotter.clone(), ids };
         Self(Arc::new(Inner {
             store,
@@ -154,6 +156,7 @@ impl Images {
             single_flight: SingleFlight::default(),
             downloads: DownloadLimits::default(),
             disk_space: DiskSpace::default(),
+            reserve,
             unpacking: Semaphore::new(UNPACKING),
             known: Mutex::default(),
             list: watch::Sender::default(),

@@ -106,6 +106,21 @@ async fn import(containerd: &Containerd, archive: &[u8]) -> Arc<Image> {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root and containerd"]
+async fn a_pull_leaves_the_configured_reserve_free() {
+    let (containerd, name) = (Containerd::new(), ImageName::parse("localhost:1/a").unwrap());
+    for (percent, fits) in [(0, true), (100, false)] {
+        let client = Client::new(&containerd.address(), NAMESPACE).unwrap();
+        let images =
+            Images::of_agent(client, ImagesConfig::default(), IdMap::Identity, Reserve::Percent(percent));
+        match images.0.reserve_space(&name, 1).await {
+            Ok(_) => assert!(fits),
+            Err(error) => assert!(!fits && error.to_string().contains("--disk-reserve"), "{error}"),
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and containerd"]
 async fn mirrors_are_tried_in_order_before_the_origin() {
     let containerd = Containerd::new();
     let origin = Blobs::of("origin").serve().await;

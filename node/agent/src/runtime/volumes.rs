@@ -106,6 +106,7 @@ fn outcome<T>(volume: &VolumeSpec, result: Option<Result<T, MountError>>) -> Res
 fn manager_config(dir: PathBuf, config: &VolumesConfig) -> Config {
     let mut manager = Config::new(dir);
     manager.capacity_bytes = config.disk_bytes;
+    manager.reserve = config.disk_reserve;
     manager.store_url.clone_from(&config.store_url);
     manager
 }

@@ -8,10 +8,6 @@ use super::{Accelerator, Machine};
 
 pub(crate) const MIB: u64 = 1 << 20;
 
-/// x86-64-v2, which current distributions require, and the instructions for AES and random numbers. It is the same on
-/// every host, so that saved memory can move. `enforce` makes QEMU fail on a host that lacks one of them.
-const CPU: &str =
-    "qemu64,svm=off,ssse3=on,sse4.1=on,sse4.2=on,popcnt=on,aes=on,pclmulqdq=on,rdrand=on,enforce=on";
 const SECCOMP: &str = "on,obsolete=deny,elevateprivileges=deny,spawn=deny,resourcecontrol=deny";
 
 /// The arguments for one VM. The serial console goes to standard output. Devices get their addresses in the order in
@@ -34,7 +30,7 @@ impl Arguments {
         arguments
             .option("-machine", "microvm,rtc=on,mem-merge=off,dump-guest-core=off,suppress-vmdesc=on")
             .option("-accel", accelerator)
-            .option("-cpu", CPU)
+            .option("-cpu", machine.cpu_level.model())
             .option("-smp", cpus.to_string())
             .option("-m", format!("{}M", memory_bytes.div_ceil(MIB)))
             .option("-display", "none")

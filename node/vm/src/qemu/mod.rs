@@ -1,6 +1,7 @@
 //! QEMU on the host: finding it, choosing its accelerator, its command line, and its control protocol.
 
 mod arguments;
+mod cpu;
 mod probe;
 mod qmp;
 
@@ -13,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 pub(crate) use self::arguments::{Arguments, MIB};
+pub use self::cpu::CpuLevel;
 pub(crate) use self::qmp::Qmp;
 
 const PROGRAM: &str = "qemu-system-x86_64";
@@ -23,8 +25,12 @@ const FIRMWARE: [&str; 2] = ["bios-microvm.bin", "linuxboot_dma.bin"];
 /// image, or the protocol between runner and guest.
 const REVISION: u32 = 1;
 
-/// The most disks of a VM. A microvm has 24 slots, and the network and the channel take one each.
-pub const MAX_DISKS: usize = 22;
+/// The most disks of a VM: three of its own, a home and eight named volumes.
+///
+/// A microvm has 24 slots, which are filled from the last, and each has the pin of its number on a second I/O APIC.
+/// Under KVM, both I/O APICs share one route for each pin number, and the first uses pins up to 9. That leaves 14
+/// slots, of which the network and the channel take one each.
+pub const MAX_DISKS: usize = 12;
 /// The most virtual CPUs of a VM.
 pub const MAX_CPUS: u32 = 64;
 
@@ -119,6 +125,9 @@ pub struct Machine {
     cpu_vendor: String,
     /// The frequency of the host's time stamp counter, which a TCG guest sees.
     tsc_khz: u64,
+    /// The guest's CPU.
+    #[serde(default)]
+    cpu_level: CpuLevel,
 }
 
 impl Qemu {
@@ -164,6 +173,17 @@ impl Machine {
         self.no_kvm_reason.as_deref()
     }
 
+    /// The level of the guest's CPU.
+    pub fn cpu_level(&self) -> CpuLevel {
+        self.cpu_level
+    }
+
+    /// This machine at each CPU level up to its own, in ascending order.
+    pub fn at_each_level(&self) -> impl Iterator<Item = Self> {
+        let levels = CpuLevel::ALL.into_iter().filter(|level| *level <= self.cpu_level);
+        levels.map(|cpu_level| Self { cpu_level, ..self.clone() })
+    }
+
     /// Everything that must be equal on two hosts for one to restore memory that the other has saved.
     pub fn description(&self) -> String {
         // QEMU's stable releases keep the migration format, so a security update does not strand saved memory.
@@ -173,7 +193,8 @@ impl Machine {
             // The guest's clock would run at the wrong rate on a host with another frequency.
             Accelerator::Tcg => format!("tcg-{:.1}GHz", self.tsc_khz as f64 / 1e6),
         };
-        format!("qemu-{release}/microvm-r{REVISION}/x86-64-v2/{accelerator}/{}", self.qemu.firmware_digest)
+        let (cpu, firmware) = (self.cpu_level, &self.qemu.firmware_digest);
+        format!("qemu-{release}/microvm-r{REVISION}/{cpu}/{accelerator}/{firmware}")
     }
 }
 
@@ -207,7 +228,17 @@ mod tests {
 
     fn machine(version: &str, no_kvm_reason: Option<&str>, tsc_khz: u64) -> Machine {
         let qemu = Qemu { program: PROGRAM.into(), version: version.into(), firmware_digest: "0f".into() };
-        Machine { qemu, no_kvm_reason: no_kvm_reason.map(Into::into), cpu_vendor: "Vendor".into(), tsc_khz }
+        let no_kvm_reason = no_kvm_reason.map(Into::into);
+        Machine { qemu, no_kvm_reason, cpu_vendor: "Vendor".into(), tsc_khz, cpu_level: CpuLevel::V2 }
+    }
+
+    #[test]
+    fn a_machine_includes_the_lower_cpu_levels() {
+        let v2 = machine("7.2.22", None, 1);
+        let v3 = Machine { cpu_level: CpuLevel::V3, ..v2.clone() };
+        assert_eq!(v3.description(), "qemu-7.2/microvm-r1/x86-64-v3/kvm-Vendor/0f");
+        assert!(v3.at_each_level().eq([v2.clone(), v3.clone()]));
+        assert!(v2.at_each_level().eq([v2.clone()]));
     }
 
     #[test]

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
-use super::{Arguments, Error, MIB, Machine, Qemu};
+use super::{Accelerator, Arguments, CpuLevel, Error, MIB, Machine, Qemu};
 
 /// KVM needs well under a second, and TCG about three.
 const BOOT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -30,21 +30,35 @@ struct Cached {
 
 impl Qemu {
     /// Chooses KVM if `kernel` boots with it, and TCG otherwise. The result is kept in `cache_directory` until the host
-    /// reboots or QEMU changes. Blocks for up to 10 seconds.
+    /// reboots or QEMU changes. The machine has the highest CPU level that its accelerator supports. Blocks for up to 10
+    /// seconds.
     pub fn probe(&self, kernel: &Path, cache_directory: &Path) -> Result<Machine, Error> {
         let read = |path: &str| fs::read_to_string(path).map_err(Error::file(Path::new(path)));
         let (boot_id, cpuinfo) = (read("/proc/sys/kernel/random/boot_id")?, read("/proc/cpuinfo")?);
         let obstacle = obstacle(&cpuinfo);
+        let at_highest_level = |machine: Machine| {
+            let cpu_level = match machine.accelerator() {
+                Accelerator::Kvm => CpuLevel::of_host(field(&cpuinfo, "flags")),
+                // TCG emulates AVX2 since QEMU 7.2.
+                Accelerator::Tcg => CpuLevel::V3,
+            };
+            Machine { cpu_level, ..machine }
+        };
         let cache = cache_directory.join(CACHE_FILE);
         let cached = fs::read(&cache).ok().and_then(|bytes| serde_json::from_slice::<Cached>(&bytes).ok());
         if let Some(cached) = cached
             && (&cached.boot_id, &cached.obstacle, &cached.machine.qemu) == (&boot_id, &obstacle, self)
         {
-            return Ok(cached.machine);
+            return Ok(at_highest_level(cached.machine));
         }
         let vendor = field(&cpuinfo, "vendor_id").chars().filter(char::is_ascii_alphanumeric).collect();
-        let mut machine =
-            Machine { qemu: self.clone(), no_kvm_reason: None, cpu_vendor: vendor, tsc_khz: tsc_khz() };
+        let mut machine = Machine {
+            qemu: self.clone(),
+            no_kvm_reason: None,
+            cpu_vendor: vendor,
+            tsc_khz: tsc_khz(),
+            cpu_level: CpuLevel::V2,
+        };
         machine.no_kvm_reason = obstacle.clone().or_else(|| boot(&machine, kernel, BOOT_TIMEOUT).err());
         let cached = Cached { boot_id, obstacle, machine };
         // A torn file does not parse, and then the probe runs again.
@@ -53,7 +67,7 @@ impl Qemu {
             fs::write(&cache, serde_json::to_vec(&cached)?)
         };
         write().map_err(Error::file(&cache))?;
-        Ok(cached.machine)
+        Ok(at_highest_level(cached.machine))
     }
 }
 

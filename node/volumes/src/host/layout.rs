@@ -22,6 +22,7 @@ use uuid::Uuid;
 
 use super::ledger::Ledger;
 use super::tools::Tools;
+use crate::config::Reserve;
 use crate::record::Record;
 use crate::temp_file::TempFile;
 
@@ -31,11 +32,17 @@ pub(crate) struct Host {
     pub(super) dir: PathBuf,
     pub(super) tools: Tools,
     pub(super) ledger: Mutex<Ledger>,
+    pub(super) reserve: Reserve,
 }
 
 impl Host {
     pub(crate) fn new(dir: &Path) -> io::Result<Self> {
-        Ok(Self { dir: std::path::absolute(dir)?, tools: Tools::default(), ledger: Mutex::default() })
+        let dir = std::path::absolute(dir)?;
+        Ok(Self { dir, tools: Tools::default(), ledger: Mutex::default(), reserve: Reserve::default() })
+    }
+
+    pub(crate) fn with_reserve(self, reserve: Reserve) -> Self {
+        Self { reserve, ..self }
     }
 
     /// Creates the directory, which only root may enter, and locks it.

@@ -21,7 +21,7 @@ const TRIM_TIMEOUT: Duration = Duration::from_secs(5);
 /// With a quarter of the disk as the capacity, that leaves a quarter for everything else.
 const CAPACITY_DIVISOR: u64 = 4;
 /// Caches are evicted while less than a tenth of the disk, and less than this, is free.
-const MAX_RESERVE: u64 = 10 << 30;
+const MAX_MARGIN: u64 = 10 << 30;
 /// No volume is created or downloaded if that would leave less than this free.
 const MIN_FREE: u64 = 64 << 20;
 
@@ -40,13 +40,14 @@ impl Space {
         Ok(Self { total: bytes(found.f_blocks), free: bytes(found.f_bavail), used })
     }
 
-    fn reserve(&self) -> u64 {
-        (self.total / 10).min(MAX_RESERVE)
+    /// The space that eviction keeps free.
+    fn margin(&self) -> u64 {
+        (self.total / 10).min(MAX_MARGIN)
     }
 
-    /// The bytes that must be freed to restore the file system's reserve.
+    /// The bytes that must be freed to restore that margin.
     pub(super) fn shortfall(&self) -> u64 {
-        self.reserve().saturating_sub(self.free)
+        self.margin().saturating_sub(self.free)
     }
 }
 
@@ -63,9 +64,13 @@ pub fn default_capacity(dir: &Path) -> io::Result<u64> {
 }
 
 impl Host {
-    /// Measures the disk, after a trim if one is due.
+    /// Measures the disk, after a trim if one is due. The configured reserve does not count as free.
     pub(super) fn space(&self) -> io::Result<Space> {
-        let space = Space::of(&self.dir)?;
+        let measure = || {
+            Space::of(&self.dir)
+                .map(|space| Space { free: self.reserve.usable(space.free, space.total), ..space })
+        };
+        let space = measure()?;
         let interval = match (self.ledger.lock().has_removed, space.shortfall() > 0) {
             // A shortfall that ignored the last eviction would cause another one.
             (true, true) => Duration::ZERO,
@@ -76,7 +81,7 @@ impl Host {
             return Ok(space);
         }
         self.trim();
-        Space::of(&self.dir)
+        measure()
     }
 
     /// Returns the free space of the agent's own XFS to the disk. XFS keeps the ranges below 1 MiB, and reuses them.
@@ -103,7 +108,8 @@ impl Host {
         let needed = bytes.saturating_add(MIN_FREE);
         ensure!(
             free >= needed,
-            "the disk of {} has {} MiB free, and the volume needs {} MiB; free some space",
+            "the disk of {} has {} MiB free outside the agent's --disk-reserve, and the volume needs {} MiB; free \
+             some space",
             self.dir.display(),
             free >> 20,
             needed >> 20
@@ -112,19 +118,19 @@ impl Host {
     }
 
     /// Sets `bytes` aside for a download, for as long as `file` exists. With a `headroom`, that much and the disk's
-    /// reserve must remain free.
+    /// margin must remain free.
     pub(crate) fn reserve(&self, file: &Arc<TempFile>, bytes: u64, headroom: Option<u64>) -> Result<()> {
         let space = self.space()?;
         let mut ledger = self.ledger.lock();
         let free = space.free.saturating_sub(ledger.promised());
         if let Some(headroom) = headroom {
             ensure!(
-                free.saturating_sub(headroom) >= bytes.saturating_add(space.reserve()),
-                "the disk of {} has too little free space for this snapshot ({} MiB), its reserve ({} MiB) and the \
+                free.saturating_sub(headroom) >= bytes.saturating_add(space.margin()),
+                "the disk of {} has too little free space for this snapshot ({} MiB), a margin ({} MiB) and the \
                  growth of its volumes; free some space, or keep fewer snapshots ready",
                 self.dir.display(),
                 bytes.div_ceil(1 << 20),
-                space.reserve() >> 20
+                space.margin() >> 20
             );
         }
         self.ensure_free(free, bytes)?;
@@ -136,6 +142,15 @@ impl Host {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_configured_reserve_is_not_free_space() {
+        let dir = tempfile::tempdir().unwrap();
+        let host = Host::new(dir.path()).unwrap().with_reserve(crate::config::Reserve::Percent(100));
+        assert!(host.space().unwrap().shortfall() > 0, "caches are evicted");
+        let error = host.reserve(&Arc::new(host.temp_file()), 1, None).unwrap_err();
+        assert!(error.to_string().contains("--disk-reserve"), "{error}");
+    }
 
     #[test]
     fn two_downloads_cannot_count_on_the_same_space() {

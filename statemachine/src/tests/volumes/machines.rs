@@ -169,6 +169,18 @@ fn a_drain_moves_a_running_machine_with_its_memory_if_another_agent_can_restore_
 }
 
 #[test]
+fn a_drain_restarts_a_machine_if_the_other_agent_lacks_one_of_its_agents_cpu_levels() {
+    let mut world = vm_cluster();
+    let mut newer = vm_agent("a1", "q7");
+    newer.capabilities.as_mut().unwrap().features.insert("machine=q7-v3".into());
+    world.must(Command::RegisterAgent(Box::new(newer)));
+    world.launch(with_image(with_home("box")));
+    world.must(drain("a1", false));
+    world.keep_house();
+    assert_eq!(world.place_of("box"), "PENDING a1");
+}
+
+#[test]
 fn memory_outlasts_an_agent_that_was_lost_before_it_began_the_restore() {
     let mut world = with_saved_box();
     world.must(resume("box"));

@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use nix::sys::statvfs::statvfs;
+use sandkeeper_volumes::Reserve;
 use uuid::Uuid;
 
 use super::error::RootImageError;
@@ -99,13 +100,13 @@ impl Cache {
     }
 
     /// Evicts unused root images until `needed` more bytes leave the usual share of the disk free.
-    pub(super) fn make_space(&self, needed: u64) -> Result<(), RootImageError> {
+    pub(super) fn make_space(&self, needed: u64, reserve: Reserve) -> Result<(), RootImageError> {
         let mut unused = self.unused()?.into_iter();
         loop {
             let disk = statvfs(&self.dir).map_err(io::Error::from);
             let disk = disk.map_err(FileFault::of("measure the free space of", &self.dir))?;
             let bytes = |blocks: u64| blocks.saturating_mul(disk.fragment_size());
-            let free = bytes(disk.blocks_available());
+            let free = reserve.usable(bytes(disk.blocks_available()), bytes(disk.blocks()));
             if free >= needed.saturating_add(kept_free(bytes(disk.blocks()))) {
                 return Ok(());
             }

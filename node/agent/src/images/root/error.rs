@@ -13,7 +13,7 @@ pub(crate) enum RootImageError {
     Build(String),
     #[error(
         "not enough disk space for the root image: it needs about {needed_mib} MiB, and the agent's data directory \
-         has {free_mib} MiB to spare"
+         has {free_mib} MiB to spare outside its --disk-reserve"
     )]
     NoSpace { needed_mib: u64, free_mib: u64 },
     #[error("cannot provide the root image: {}", with_causes(.0))]

@@ -69,8 +69,8 @@ impl RootImages {
         let inner = &self.images.0;
         let _permit = inner.unpacking.acquire().await.expect("the semaphore is never closed");
         self.remove_obsolete().await?;
-        let (cache, needed) = (self.cache.clone(), self.size(image).await?);
-        blocking(move || cache.make_space(needed)).await?;
+        let (cache, needed, reserve) = (self.cache.clone(), self.size(image).await?, inner.reserve);
+        blocking(move || cache.make_space(needed, reserve)).await?;
 
         // If the agent dies, the snapshot goes when the lease expires.
         let (store, lease) = inner.store.leased(lease_time(Some(build::TIMEOUT))).await?;

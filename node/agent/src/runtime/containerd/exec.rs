@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use containerd_api::services::containers::v1::{Container, GetContainerRequest};
+use containerd_api::services::containers::v1::Container;
 use containerd_api::services::tasks::v1::{
     CloseIoRequest, DeleteProcessRequest, ExecProcessRequest, GetRequest, KillRequest, ResizePtyRequest,
     StartRequest, WaitRequest,
@@ -30,7 +30,7 @@ use uuid::Uuid;
 
 use super::fifos::{Fifos, Stdin};
 use super::spec::capabilities;
-use super::user::{self, User};
+use super::user::User;
 use super::{RUNC, Shared, call};
 use crate::blocking::blocking;
 use crate::images::ContainerdFault;
@@ -163,9 +163,7 @@ async fn first_process(shared: &Shared, container: &Container) -> Result<i32, Ex
 }
 
 pub(super) async fn container(shared: &Shared, id: &str) -> Result<Container, ExecError> {
-    let request = GetContainerRequest { id: id.to_owned() };
-    let found = call("look up a container", shared.client.containers().get(request)).await;
-    found.map_err(|fault| classify(&fault))?.container.ok_or(ExecError::NotRunning)
+    shared.container(id).await.map_err(|fault| classify(&fault))?.ok_or(ExecError::NotRunning)
 }
 
 pub(super) fn is_run_by_runc(container: &Container) -> bool {
@@ -186,9 +184,7 @@ async fn process(shared: &Shared, container: &Container, spec: &ExecSpec) -> Res
     if !spec.user.is_empty() {
         let root = vec![PathBuf::from(format!("/proc/{}/root", first_process(shared, container).await?))];
         let name = spec.user.clone();
-        let found = blocking(move || {
-            User::find(&name, &user::read_file(&root, "etc/passwd"), &user::read_file(&root, "etc/group"))
-        });
+        let found = blocking(move || User::of_image(&name, &root));
         let user = found.await.map_err(ExecError::CanNotStart)?;
         let described = user.oci().and_then(|known| Ok((known, capabilities(&user)?)));
         let (known, allowed) = described.map_err(|error| ExecError::CanNotStart(error.to_string()))?;

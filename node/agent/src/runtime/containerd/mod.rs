@@ -5,6 +5,7 @@
 //! DATA/sandboxes/<sandbox_id>/           guard.json task.json output, and what every guard has ([`super::shim_client`])
 //! DATA/supervisors/                      the copies of this program that containers run ([`supervisor`])
 //! DATA/logs/<sandbox_id>.log, .log.1     the output
+//! DATA/removed/<sandbox_id>              when a container was removed ([`leaked_shims`])
 //! ```
 //! The labelled container is the record ([`record`]). Its process is a child of containerd's shim, so it survives the
 //! agent, the guard and containerd. Each finds it by its id after a restart.
@@ -20,6 +21,8 @@ mod fifos;
 mod freeze;
 mod init_layer;
 mod inputs;
+mod layers;
+mod leaked_shims;
 mod mount_visibility;
 mod mounts;
 mod record;
@@ -38,7 +41,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use containerd_api::Client;
-use containerd_api::services::containers::v1::{Container, UpdateContainerRequest};
+use containerd_api::services::containers::v1::{Container, GetContainerRequest, UpdateContainerRequest};
 use oci_spec::runtime::LinuxSeccomp;
 use parking_lot::{Mutex, MutexGuard};
 use prost_types::FieldMask;
@@ -63,7 +66,7 @@ use crate::boottime::BootTime;
 use crate::config::{AgentConfig, ContainerdConfig, DEFAULT_CLASS};
 use crate::ended::Ended;
 use crate::files::FileFault;
-use crate::images::{DEFAULT_SNAPSHOTTER, Images};
+use crate::images::{ContainerdFault, DEFAULT_SNAPSHOTTER, Images};
 use crate::lease::{LeaseFlusher, LeaseTerms};
 use crate::network::Connection;
 use crate::shim::cgroup::Hierarchy;
@@ -115,7 +118,8 @@ impl ContainerdRuntime {
         config: ContainerdConfig,
         exits: mpsc::Sender<Exited>,
     ) -> Result<Self, RuntimeFault> {
-        let guards = Guards::open(agent, &[], config.guard_program.clone(), exits).await?;
+        let guards =
+            Guards::open(agent, &[leaked_shims::DIRECTORY], config.guard_program.clone(), exits).await?;
         let client = images::connect(&config.address).await?;
         let agent_group = agent.agent_id.clone();
         let (cgroup_lock, hierarchy) = blocking(move || {
@@ -130,7 +134,7 @@ impl ContainerdRuntime {
             );
         }
         let ids = IdMap::new(config.userns);
-        let images = Images::with_ids(client.clone(), config.images.clone(), ids);
+        let images = Images::of_agent(client.clone(), config.images.clone(), ids, agent.volumes.disk_reserve);
         let has_local_layers = match images.snapshots_dir().await? {
             Some(dir) if config.images.snapshotter == DEFAULT_SNAPSHOTTER => {
                 mount_visibility::hidden_volume(&config.address, &dir).await.is_none()
@@ -202,6 +206,16 @@ impl Shared {
         }
         let known = self.config.class_names().join(", ");
         Err(format!("this agent has no runtime class {class:?} (available: {known})"))
+    }
+
+    /// The container with this id, whoever owns it.
+    async fn container(&self, sandbox_id: &str) -> Result<Option<Container>, ContainerdFault> {
+        let request = GetContainerRequest { id: sandbox_id.to_owned() };
+        match call("look up a container", self.client.containers().get(request)).await {
+            Ok(response) => Ok(response.container),
+            Err(fault) if fault.code == Code::NotFound => Ok(None),
+            Err(fault) => Err(fault),
+        }
     }
 
     /// Updates a container's labels. A missing container is not an error.
@@ -359,7 +373,8 @@ impl Runtime for ContainerdRuntime {
     }
 
     async fn sweep(&self) -> Result<Swept, RuntimeFault> {
-        let swept = shim_client::sweep(&self.shared).await?;
+        let mut swept = shim_client::sweep(&self.shared).await?;
+        swept.add("containerd shim", leaked_shims::sweep(&self.shared, leaked_shims::EXIT_TIME).await?);
         supervisor::sweep(&self.shared).await?;
         Ok(swept)
     }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use containerd_api::services::containers::v1::{DeleteContainerRequest, GetContainerRequest};
+use containerd_api::services::containers::v1::{Container, DeleteContainerRequest};
 use containerd_api::services::snapshots::v1::RemoveSnapshotRequest;
 use containerd_api::services::tasks::v1::{DeleteTaskRequest, GetRequest, KillRequest};
 use containerd_api::v1::types::Status;
@@ -11,7 +11,7 @@ use nix::sys::signal::Signal;
 use tokio::time::{Instant, timeout};
 use tonic::Code;
 
-use super::{RuntimeFault, Shared, call, record};
+use super::{RuntimeFault, Shared, call, leaked_shims, record};
 use crate::blocking::blocking;
 use crate::files;
 use crate::images::ContainerdFault;
@@ -49,8 +49,13 @@ pub(super) async fn remove(
 
 /// Removes a container's remains. The container itself stays if it has another owner.
 pub(super) async fn clear(shared: &Arc<Shared>, sandbox_id: &str) -> Result<(), RuntimeFault> {
-    if !is_foreign(shared, sandbox_id).await? {
-        clear_container(shared, sandbox_id).await?;
+    match shared.container(sandbox_id).await? {
+        Some(found) if shared.owner.has(&found.labels) => {
+            leaked_shims::note_removal(shared, sandbox_id).await;
+            clear_container(shared, sandbox_id).await?;
+        }
+        Some(found) if must_stay(shared, &found).await? => {}
+        _ => clear_container(shared, sandbox_id).await?,
     }
     shared.volumes.release(sandbox_id);
     shared.guards.networks.detach(sandbox_id).await?;
@@ -64,19 +69,10 @@ pub(super) async fn clear(shared: &Arc<Shared>, sandbox_id: &str) -> Result<(), 
     .await
 }
 
-/// Whether this agent must not remove a container: it was never a sandbox, or another agent of this host runs it.
-/// Another agent's leftovers of a sandbox that is now here must be removed.
-async fn is_foreign(shared: &Shared, sandbox_id: &str) -> Result<bool, ContainerdFault> {
-    let request = GetContainerRequest { id: sandbox_id.to_owned() };
-    let found = match call("look up a container", shared.client.containers().get(request)).await {
-        Ok(response) => response.container.unwrap_or_default(),
-        Err(fault) if fault.code == Code::NotFound => return Ok(false),
-        Err(fault) => return Err(fault),
-    };
-    if shared.owner.has(&found.labels) {
-        return Ok(false);
-    }
-    let request = GetRequest { container_id: sandbox_id.to_owned(), ..GetRequest::default() };
+/// Whether a container that is not this agent's must stay: it was never a sandbox, or another agent of this host runs
+/// it. Another agent's leftovers of a sandbox that is now here must be removed.
+async fn must_stay(shared: &Shared, found: &Container) -> Result<bool, ContainerdFault> {
+    let request = GetRequest { container_id: found.id.clone(), ..GetRequest::default() };
     let runs = match call("look up a task", shared.client.tasks().get(request)).await {
         Ok(response) => response.process.is_some_and(|task| task.status() != Status::Stopped),
         Err(fault) if fault.code == Code::NotFound => false,

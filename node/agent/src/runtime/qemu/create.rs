@@ -35,12 +35,9 @@ const HOST_OPEN_FILES: u64 = 16_384;
 
 pub(super) async fn create(runtime: &QemuRuntime, order: Order) -> Result<(), CreateError> {
     let (shims, id) = (&runtime.shims, &order.spec.sandbox_id);
-    if let Some(saved) = order.spec.restore.as_ref().filter(|saved| saved.machine != runtime.host.feature) {
-        let (needed, own) = (&saved.machine, &runtime.host.feature);
-        return Err(CreateError::Here(format!("the saved memory needs {needed}, but this agent has {own}")));
-    }
+    let kind = runtime.host.kind(order.spec.restore.as_ref()).map_err(CreateError::Here)?;
     let instructions = shims.guards.first_instructions(&order).await?;
-    let Err(error) = start(runtime, &order.spec, instructions).await else { return Ok(()) };
+    let Err(error) = start(runtime, &order.spec, kind, instructions).await else { return Ok(()) };
     // The record is final only once the runner is dead.
     shims.kill(id).await?;
     let record = vm_record(shims.guards.dir(id)).await?;
@@ -64,6 +61,7 @@ fn cancelled(step: &str) -> CreateError {
 async fn start(
     runtime: &QemuRuntime,
     sandbox: &Arc<SandboxSpec>,
+    kind: &host::Kind,
     first: Instructions,
 ) -> Result<(), CreateError> {
     let (shims, id) = (&runtime.shims, &sandbox.sandbox_id);
@@ -86,7 +84,7 @@ async fn start(
     let guest = guest::spec(sandbox, &image.config, network, &runtime.config).map_err(CreateError::Start)?;
     let dir = shims.guards.dir(id).path().to_owned();
     let spec = runner::Spec {
-        machine: runtime.host.machine.clone(),
+        machine: kind.machine.clone(),
         kernel: runtime.host.kernel.clone(),
         initramfs: runtime.host.initramfs.clone(),
         memory_bytes: manifest.ram_bytes,
@@ -103,7 +101,7 @@ async fn start(
     // A download may take longer than the lease lasts.
     shims.guards.check_again(&first)?;
     let (starting, of) = (Arc::clone(shims), Arc::clone(sandbox));
-    let machine = runtime.host.feature.clone();
+    let machine = kind.feature.clone();
     let spec = blocking(move || shim_spec(&starting, &of, volumes, namespace, machine)).await;
     // The shim's workload is the runner, so its failure is never the sandbox's fault.
     let mut start = shims.start(spec).await.map_err(|error| CreateError::Here(error.to_string()))?;

@@ -11,6 +11,7 @@ use sandkeeper_vm::qemu::{Machine, Qemu};
 use crate::causes::with_causes;
 use crate::config::QemuConfig;
 use crate::files;
+use crate::spec::SavedMemory;
 use crate::userns::FIRST_HOST_ID;
 
 /// The user ids of virtual machines. Distributions assign none of them, and those of containers follow.
@@ -28,12 +29,21 @@ const PACKAGES: [&str; 7] = [
     "nftables",
 ];
 
+/// A kind of machine that the host can run.
+#[derive(Clone, Debug)]
+pub(super) struct Kind {
+    pub(super) machine: Machine,
+    /// Its feature `machine=...`.
+    pub(super) feature: String,
+}
+
 /// QEMU and the boot files.
 #[derive(Debug)]
 pub(super) struct Host {
-    pub(super) machine: Machine,
-    /// The agent's feature `machine=...`.
-    pub(super) feature: String,
+    /// The kind that new machines boot as.
+    pub(super) booted: Kind,
+    /// The kinds whose saved memory it restores: that one, and those of the lower CPU levels.
+    pub(super) restored: Vec<Kind>,
     pub(super) kernel: PathBuf,
     pub(super) initramfs: PathBuf,
     pub(super) program_disk: PathBuf,
@@ -52,21 +62,37 @@ impl Host {
         let text = |error: io::Error| error.to_string();
         let kernel = Kernel::find(config.kernel.as_deref()).map_err(text)?;
         let probed = Qemu::find(config.qemu.as_deref()).and_then(|qemu| qemu.probe(kernel.path(), cache));
-        let machine = probed.map_err(|error| error.to_string())?;
+        let best = probed.map_err(|error| error.to_string())?;
+        let level = config.cpu_level.unwrap_or(best.cpu_level());
+        let machine = best.at_each_level().find(|machine| machine.cpu_level() == level).ok_or_else(|| {
+            format!("this host's CPU does not support {level}; set --vm-cpu-level {}", best.cpu_level())
+        })?;
         if let Some(reason) = machine.no_kvm_reason() {
             tracing::warn!(
                 reason,
                 "KVM is unavailable; virtual machines are emulated, which is many times slower"
             );
         }
-        let feature = format!("machine={}/{builder}", machine.description());
+        let kind = |machine: Machine| Kind {
+            feature: format!("machine={}/{builder}", machine.description()),
+            machine,
+        };
         tracing::info!(machine = machine.description(), kernel = kernel.release(), "found QEMU");
         Ok(Self {
             initramfs: boot::initramfs(&kernel, cache).map_err(text)?,
             program_disk: boot::program_disk(program, cache).map_err(text)?,
             kernel: kernel.path().to_owned(),
-            machine,
-            feature,
+            restored: machine.at_each_level().map(kind).collect(),
+            booted: kind(machine),
+        })
+    }
+
+    /// The kind of machine for a boot, or for restoring `saved`. `Err`: the reason, for users.
+    pub(super) fn kind(&self, saved: Option<&SavedMemory>) -> Result<&Kind, String> {
+        let Some(SavedMemory { machine: needed, .. }) = saved else { return Ok(&self.booted) };
+        let found = self.restored.iter().find(|kind| kind.feature == *needed);
+        found.ok_or_else(|| {
+            format!("the saved memory needs {needed}, but this agent has {}", self.booted.feature)
         })
     }
 }

@@ -23,7 +23,7 @@ enum Holder {
 
 /// The janitor's claim on an id. Dropping this releases it.
 #[derive(Debug)]
-pub(super) struct LeftOver<'a> {
+pub(in crate::runtime) struct LeftOver<'a> {
     claims: &'a Claims,
     id: &'a str,
 }
@@ -65,7 +65,7 @@ impl Claims {
     }
 
     /// Claims this id for cleanup, unless a sandbox has it.
-    pub(super) fn left_over<'a>(&'a self, id: &'a str) -> Option<LeftOver<'a>> {
+    pub(in crate::runtime) fn left_over<'a>(&'a self, id: &'a str) -> Option<LeftOver<'a>> {
         let mut ids = self.ids();
         if ids.contains_key(id) {
             return None;

@@ -19,6 +19,13 @@ pub(in crate::runtime) type Traces = BTreeMap<String, BTreeSet<&'static str>>;
 pub struct Swept(BTreeMap<&'static str, usize>);
 
 impl Swept {
+    /// Counts `count` more leftovers of a kind.
+    pub(in crate::runtime) fn add(&mut self, kind: &'static str, count: usize) {
+        if count > 0 {
+            *self.0.entry(kind).or_default() += count;
+        }
+    }
+
     /// The total number.
     pub fn count(&self) -> usize {
         self.0.values().sum()
@@ -74,7 +81,7 @@ pub(in crate::runtime) async fn sweep<G: Guarded>(shared: &Arc<G>) -> Result<Swe
             continue;
         }
         for kind in kinds {
-            *swept.0.entry(kind).or_default() += 1;
+            swept.add(kind, 1);
         }
     }
     Ok(swept)

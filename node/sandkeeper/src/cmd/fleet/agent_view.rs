@@ -80,7 +80,7 @@ pub fn details(agent: &v1::Agent) -> String {
         ("labels", human::pairs(&agent.labels)),
         ("runtime", agent.runtime.clone()),
         ("accelerator", accelerator.to_owned()),
-        ("machine", machine.concat().replace(MACHINE, "")),
+        ("machine", machine.join(", ").replace(MACHINE, "")),
         ("capabilities", features.join(", ")),
         ("runtime classes", capabilities.runtime_classes.join(", ")),
         ("host", agent.host.clone()),

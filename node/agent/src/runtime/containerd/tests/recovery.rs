@@ -179,6 +179,72 @@ async fn a_stopped_unmanaged_container_is_not_removed() {
     assert_eq!(containerd.containers(), ["ended"]);
 }
 
+/// Creates a container, and cancels the creation of its task once the shim runs. Returns the shim.
+async fn leak_shim(
+    containerd: &Containerd,
+    agent: &Agent,
+    id: &str,
+    owner: &str,
+) -> procfs::process::Process {
+    use std::os::unix::fs::PermissionsExt as _;
+
+    use containerd_api::services::tasks::v1::CreateTaskRequest;
+
+    let (helper, started) = (containerd.folder().join("slow-shim"), containerd.folder().join(id));
+    let script = format!(
+        "#!/bin/sh\ncontainerd-shim-runc-v2 \"$@\"\ncase \"$*\" in *start) touch {}; exec sleep 600;; esac\n",
+        started.display()
+    );
+    fs::write(&helper, script).unwrap();
+    fs::set_permissions(&helper, fs::Permissions::from_mode(0o755)).unwrap();
+    let (label, runtime) = (format!("sandkeeper/agent={owner}"), helper.to_str().unwrap());
+    containerd.ctr(&["containers", "create", "--label", &label, "--runtime", runtime, BUSYBOX, id]);
+    // A shim exits if its bundle is deleted before it serves, which it logs with its process id.
+    let logged_pid = || {
+        let log = containerd.log();
+        log.split_once(&format!("sandkeeper/{id} pid="))?.1.split_once(' ')?.0.parse().ok()
+    };
+    let mut tasks = agent.runtime.shared.client.tasks();
+    tokio::select! {
+        created = tasks.create(CreateTaskRequest { container_id: id.to_owned(), ..Default::default() }) => {
+            panic!("{created:?}")
+        }
+        () = until("the shim runs", || started.exists() && logged_pid().is_some()) => {}
+    }
+    procfs::process::Process::new(logged_pid().unwrap()).unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and containerd"]
+async fn the_janitor_ends_leaked_shims_of_its_own_containers_only() {
+    let containerd = Containerd::busybox();
+    let first = agent(&containerd).await;
+    let own = first.runtime.shared.owner.agent_id.clone();
+    let leaked = leak_shim(&containerd, &first, "leaked", &own).await;
+    let reused = leak_shim(&containerd, &first, "reused", &own).await;
+    let foreign = leak_shim(&containerd, &first, "foreign", "another").await;
+    containerd.ctr(&["containers", "remove", "foreign"]);
+    for id in ["leaked", "reused", "foreign"] {
+        first.runtime.remove(id, Duration::ZERO).await.unwrap();
+    }
+    containerd.ctr(&["containers", "create", "--label", "sandkeeper/agent=another", BUSYBOX, "reused"]);
+    first.kill().await;
+
+    let second = agent(&containerd).await;
+    let sweep = async |exit_time| leaked_shims::sweep(&second.runtime.shared, exit_time).await.unwrap();
+    assert_eq!(sweep(Duration::from_secs(3600)).await, 0, "it may still exit by itself");
+    assert!(leaked.is_alive());
+    assert_eq!(sweep(Duration::ZERO).await, 1);
+    until("the shim is gone", || !leaked.is_alive()).await;
+    assert!(reused.is_alive() && foreign.is_alive());
+
+    containerd.ctr(&["containers", "remove", "reused"]);
+    assert_eq!(sweep(Duration::ZERO).await, 1);
+    until("the other shim is gone", || !reused.is_alive()).await;
+    sweep(Duration::ZERO).await;
+    assert_eq!(fs::read_dir(containerd.folder().join("agent/removed")).unwrap().count(), 0);
+}
+
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root and containerd"]
 async fn a_partly_created_container_is_removed() {

@@ -77,6 +77,21 @@ fn virtual_machine_settings_need_their_runtime() {
 }
 
 #[test]
+fn the_disk_reserve_is_a_size_or_a_percentage() {
+    use sandkeeper_agent::config::Reserve;
+
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("agent.toml");
+    let reserve = |value: &str| {
+        std::fs::write(&path, format!("data_dir = '/d'\ndisk_reserve = '{value}'\n")).unwrap();
+        resolved(&["--config", path.to_str().unwrap()]).ok().map(|config| config.volumes.disk_reserve)
+    };
+    assert_eq!(reserve("20%"), Some(Reserve::Percent(20)));
+    assert_eq!(reserve("2GiB"), Some(Reserve::Bytes(2 << 30)));
+    assert_eq!(["100%", "-1%", "20"].map(reserve), [None; 3]);
+}
+
+#[test]
 fn volume_flags_override_the_file() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("agent.toml");

@@ -288,7 +288,10 @@ impl Layout {
         if let Some(address) = &self.containerd_address {
             program.arg("--containerd-address", address.display());
         }
-        let QemuArgs { qemu, vm_kernel } = &self.virtual_machines;
+        let QemuArgs { qemu, vm_kernel, vm_cpu_level } = &self.virtual_machines;
+        if let Some(level) = vm_cpu_level {
+            program.arg("--vm-cpu-level", level);
+        }
         for (flag, path) in [("--qemu", qemu), ("--vm-kernel", vm_kernel)] {
             if let Some(path) = path {
                 program.arg(flag, path.display());

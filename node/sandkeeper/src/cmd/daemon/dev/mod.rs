@@ -187,7 +187,7 @@ pub async fn run(args: DevArgs) -> Result<(), CliError> {
 /// Fails immediately if this host lacks something that the agents need.
 fn check_runtime(args: &DevArgs) -> Result<(), CliError> {
     if args.virtual_machines.unused_by(args.runtime).is_some() {
-        return Err(CliError::Usage("--qemu and --vm-kernel need --runtime qemu".to_owned()));
+        return Err(CliError::Usage("--qemu, --vm-kernel and --vm-cpu-level need --runtime qemu".to_owned()));
     }
     let socket = args.containerd_address.as_deref().unwrap_or(Path::new(DEFAULT_SOCKET));
     match args.runtime {
