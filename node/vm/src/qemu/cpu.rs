@@ -5,8 +5,10 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-/// What x86-64-v3 adds. QEMU and `/proc/cpuinfo` use the same names.
-const V3_FLAGS: [&str; 9] = ["avx", "avx2", "bmi1", "bmi2", "f16c", "fma", "abm", "movbe", "xsave"];
+/// What x86-64-v3 adds, and `xsaveopt`, without which Linux hangs under TCG when it enables XSAVE. QEMU and
+/// `/proc/cpuinfo` use the same names.
+const V3_FLAGS: [&str; 10] =
+    ["avx", "avx2", "bmi1", "bmi2", "f16c", "fma", "abm", "movbe", "xsave", "xsaveopt"];
 
 /// An x86-64 microarchitecture level. Each also has the instructions for AES and random numbers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -66,7 +68,7 @@ mod tests {
 
     #[test]
     fn a_host_has_a_level_only_with_all_of_its_flags() {
-        assert_eq!(CpuLevel::of_host("fpu fma movbe xsave avx f16c abm bmi1 avx2 bmi2"), CpuLevel::V3);
+        assert_eq!(CpuLevel::of_host("fma movbe xsave avx f16c abm bmi1 avx2 bmi2 xsaveopt"), CpuLevel::V3);
         assert_eq!(CpuLevel::of_host("fpu fma movbe xsaveopt avx f16c abm bmi1 avx2 bmi2"), CpuLevel::V2);
     }
 
