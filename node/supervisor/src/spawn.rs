@@ -1,5 +1,7 @@
 //! Starts the workload and commands.
 
+mod login;
+
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, ErrorKind, Write};
@@ -19,10 +21,12 @@ use crate::message::Failure;
 use crate::user::User;
 use crate::{frame, sftp, system};
 
-/// How a program is started.
+/// How a program is started. Every kind but the first is an SSH session.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Launch {
     Program,
+    /// The user's shell with one command line.
+    ShellCommand,
     /// The program's name gets a leading "-", which makes a shell read the user's profile.
     LoginShell,
     /// The new process serves SFTP on its standard streams, and executes nothing.
@@ -48,17 +52,43 @@ pub(crate) struct Program<'a> {
 impl Program<'_> {
     /// Starts the program in a new session. Returns its process id once the exec has succeeded.
     pub(crate) fn spawn(&self) -> Result<i32, Failure> {
+        if self.launch == Launch::Program {
+            return self.start();
+        }
+        let mut envs = self.envs.clone();
+        // A sandbox without a user of its own sees the host's `/etc`.
+        if let Some(user) = self.user {
+            login::prepare(user, self.home(), &mut envs);
+        }
+        if self.terminal
+            && let Ok(name) = std::fs::read_link(format!("/proc/self/fd/{}", self.stdio[0].as_raw_fd()))
+        {
+            envs.insert("SSH_TTY".to_owned(), name.to_string_lossy().into_owned());
+        }
+        Program { envs: &envs, ..*self }.start()
+    }
+
+    fn start(&self) -> Result<i32, Failure> {
         let (mut reader, mut writer) =
             io::pipe().map_err(|error| Failure::cannot_start("cannot create a pipe", error))?;
         let pid = match fork().map_err(|error| Failure::cannot_start("cannot create a process", error))? {
             Fork::Parent(pid) => pid,
             Fork::Child => {
                 let Failure { kind, reason } = match self.prepare(writer.as_raw_fd()) {
-                    Ok(()) if self.launch == Launch::Sftp => {
-                        drop(writer);
-                        exit(self.serve_sftp())
+                    Ok(()) if self.launch == Launch::Program => self.exec(),
+                    Ok(()) => {
+                        login::fill_home(self.home());
+                        if self.launch == Launch::Sftp {
+                            drop(writer);
+                            exit(self.serve_sftp())
+                        }
+                        if let Some(file) = login::rc_file(self.user.is_some()) {
+                            // The monitor must relay the script's output, so it cannot wait for the exec.
+                            drop(writer);
+                            exit(self.exec_after(file))
+                        }
+                        self.exec()
                     }
-                    Ok(()) => self.exec(),
                     Err(failure) => failure,
                 };
                 let mut bytes = Vec::new();
@@ -99,9 +129,22 @@ impl Program<'_> {
         Failure::cannot_start(program, error)
     }
 
+    /// Runs a start-up script first. Returns an exit code, and only on failure.
+    fn exec_after(&self, script: &Path) -> i32 {
+        if system::exit_on_signals().is_ok() {
+            login::run_rc(script, self.envs);
+        }
+        let _ = writeln!(io::stderr(), "sandkeeper: {}", self.exec().reason);
+        127
+    }
+
+    fn home(&self) -> &Path {
+        self.envs.get("HOME").map_or(self.working_dir, Path::new)
+    }
+
     /// Returns the exit code.
     fn serve_sftp(&self) -> i32 {
-        let home = self.envs.get("HOME").map_or(self.working_dir, Path::new);
+        let home = self.home();
         // The standard library's own streams would split the output at line ends.
         let unbuffered = |stream: BorrowedFd<'_>| stream.try_clone_to_owned().map(File::from);
         let serve = || {

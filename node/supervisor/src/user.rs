@@ -146,7 +146,7 @@ fn id(text: &str) -> Option<u32> {
 }
 
 /// Never blocks on a FIFO or reads a device, which the sandbox may have put there.
-fn read_regular(path: &Path) -> String {
+pub(crate) fn read_regular(path: &Path) -> String {
     let mut bytes = Vec::new();
     let flags = OFlag::O_NONBLOCK | OFlag::O_NOCTTY;
     if let Ok(file) = OpenOptions::new().read(true).custom_flags(flags.bits()).open(path)

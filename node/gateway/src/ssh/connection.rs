@@ -14,13 +14,15 @@ use tokio::net::TcpStream;
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
-use super::channels::QUEUED_MESSAGES;
+use super::channels::{Addresses, QUEUED_MESSAGES, Readers};
 use super::config::HostKey;
-use super::handler::{ATTEMPTS, Handler};
+use super::handler::{ATTEMPTS, CHANNELS, Handler};
 use super::limits::Slot;
 use super::logins::Logins;
 
-const SERVER_ID: &str = "SSH-2.0-Sandkeeper";
+/// Clients choose their dialect by this line. Unless it starts with OpenSSH's name and a version, some swap the paths of
+/// a new SFTP link, and OpenSSH's client does not report a closed output.
+const SERVER_ID: &str = "SSH-2.0-OpenSSH_9.9 Sandkeeper";
 /// The timeout for the client's first line.
 const GREETING_TIMEOUT: Duration = Duration::from_secs(10);
 /// The timeout from the greeting to the login. A person may have to confirm the host key and type a passphrase.
@@ -31,8 +33,7 @@ const KEEPALIVE_INTERVAL: Duration = LOGIN_TIMEOUT;
 const KEEPALIVE_PROBES: usize = 2;
 /// Ends a connection whose client reads nothing, so that it cannot be probed.
 const STALL_TIMEOUT: Duration = Duration::from_mins(3);
-/// The most open channels of a connection, and the unread input of each.
-const CHANNELS: usize = 32;
+/// The most unread input of a channel.
 const WINDOW_BYTES: u32 = 1024 * 1024;
 /// How long a client may take to read why it is disconnected.
 const LINGER: Duration = Duration::from_secs(1);
@@ -50,7 +51,8 @@ pub(super) fn protocol(host_key: HostKey) -> Arc<Config> {
     config.keepalive_interval = Some(KEEPALIVE_INTERVAL);
     config.keepalive_max = KEEPALIVE_PROBES;
     config.inactivity_timeout = Some(STALL_TIMEOUT);
-    config.max_channels = CHANNELS;
+    // russh also counts channels that are closing, and refuses without naming the limit.
+    config.max_channels = 2 * CHANNELS;
     config.window_size = WINDOW_BYTES;
     config.channel_buffer_size = QUEUED_MESSAGES;
     Arc::new(config)
@@ -68,11 +70,13 @@ pub(super) async fn serve(
     let closed = stopping.child_token();
     let close_channels = closed.clone().drop_guard();
     let (logged_in, user) = oneshot::channel();
-    let handler = Handler::new(Arc::clone(&logins), remote, closed, logged_in);
+    let Ok(local) = stream.local_addr() else { return };
+    let (addresses, readers) = (Addresses { remote, local }, Readers::default());
+    let handler = Handler::new(Arc::clone(&logins), addresses, readers.clone(), closed, logged_in);
     let greeting = timeout(GREETING_TIMEOUT, Box::pin(start_stream(protocol, stream, handler)));
     let Some(Ok(Ok((handle, session)))) = stopping.run_until_cancelled(greeting).await else { return };
     let mut session = Box::pin(async move {
-        if let Err(error) = session.await {
+        if let Err(error) = readers.watch(session).await {
             tracing::debug!(%remote, %error, "an SSH connection failed");
         }
     });

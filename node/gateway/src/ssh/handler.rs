@@ -7,9 +7,11 @@ use std::sync::Arc;
 use russh::server::{Auth, ChannelOpenHandle, Msg, PublicKeyOffer, Session, VerifiedPublicKey};
 use russh::{Channel, ChannelId, Disconnect, Error, Pty, Sig};
 use sandkeeper_client::ClientError;
+use sandkeeper_transport::shares::Permit;
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
+use super::channels::{Addresses, Link, Readers};
 use super::commands::BoxName;
 use super::logins::{Logins, Registration, acceptable};
 use super::user::User;
@@ -17,13 +19,21 @@ use crate::metrics::SshLogin;
 
 /// The most failed attempts to log in on one connection, and the most keys that it may offer.
 pub(super) const ATTEMPTS: usize = 12;
+/// The most open channels of a connection.
+pub(super) const CHANNELS: usize = 256;
 /// The longest name of a signal.
 const SIGNAL_BYTES: usize = 16;
+/// The most bytes of late requests on one channel, and what each counts besides its text. russh queues them behind the
+/// session's input, without a limit on their size.
+const MAX_LATE_BYTES: usize = 1024 * 1024;
+const REQUEST_OVERHEAD: usize = 1024;
 
 /// The state of one connection.
 pub(super) struct Handler {
     logins: Arc<Logins>,
     remote: SocketAddr,
+    local: SocketAddr,
+    readers: Readers,
     /// Cancelled when the connection has closed.
     closed: CancellationToken,
     /// Whether the client has asked to log in. A health check does not.
@@ -43,18 +53,22 @@ struct OpenChannel {
     /// Cancelled when the client closes the channel, or its task ends.
     closed: CancellationToken,
     has_started: bool,
+    late_bytes: usize,
 }
 
 impl Handler {
     pub(super) fn new(
         logins: Arc<Logins>,
-        remote: SocketAddr,
+        Addresses { remote, local }: Addresses,
+        readers: Readers,
         closed: CancellationToken,
         logged_in: oneshot::Sender<Arc<User>>,
     ) -> Self {
         Self {
             logins,
             remote,
+            local,
+            readers,
             closed,
             has_tried: false,
             offers: 0,
@@ -85,26 +99,48 @@ impl Handler {
         Ok(User::new(self.logins.log_in(key, public_key)?, selected))
     }
 
+    /// Counts a new channel, or names the limit that is reached.
+    fn admit_channel(&self, user: &User) -> Result<Permit, russh::ChannelOpenFailure> {
+        let open = self.channels.values().filter(|channel| !channel.closed.is_cancelled()).count();
+        let admitted = if open < CHANNELS {
+            self.logins.admit_channel(&user.login)
+        } else {
+            Err(format!(
+                "the connection has reached its limit of {CHANNELS} channels; open another connection"
+            ))
+        };
+        let code = russh::ChannelOpenFailure::ResourceShortage.code();
+        admitted.map_err(|reason| russh::ChannelOpenFailure::Other { code, reason })
+    }
+
     /// Returns the token that ends the new channel.
     fn open(&mut self, id: ChannelId) -> CancellationToken {
         self.channels.retain(|_, channel| !channel.closed.is_cancelled());
         let closed = self.closed.child_token();
-        self.channels.insert(id, OpenChannel { closed: closed.clone(), has_started: false });
+        self.channels.insert(id, OpenChannel { closed: closed.clone(), has_started: false, late_bytes: 0 });
         closed
     }
 
-    /// Replies to a request that prepares or `starts` a session. Later ones end the connection, because they would queue up
-    /// behind the session's input.
+    /// Replies to a request with `bytes` of text that prepares or `starts` a session. It fails once the session has started.
     fn reply(
         &mut self,
         id: ChannelId,
+        bytes: usize,
         starts: bool,
         accept: bool,
         session: &mut Session,
     ) -> Result<(), Error> {
         match self.channels.get_mut(&id) {
             Some(channel) if !channel.has_started => channel.has_started = starts,
-            _ => return Err(Error::Inconsistent),
+            Some(channel) => {
+                channel.late_bytes += bytes + REQUEST_OVERHEAD;
+                if channel.late_bytes > MAX_LATE_BYTES {
+                    let message = "a session has exceeded the limit of 1 MiB of requests after its start";
+                    return session.disconnect(Disconnect::ByApplication, message, "");
+                }
+                return session.channel_failure(id);
+            }
+            None => return session.channel_failure(id),
         }
         if accept { session.channel_success(id) } else { session.channel_failure(id) }
     }
@@ -130,7 +166,7 @@ impl russh::server::Handler for Handler {
         Ok(None)
     }
 
-    async fn auth_publickey_offered(&mut self, _: &str, offer: PublicKeyOffer<'_>) -> Result<Auth, Error> {
+    async fn auth_publickey_offered(&mut self, user: &str, offer: PublicKeyOffer<'_>) -> Result<Auth, Error> {
         self.offers += 1;
         if self.offers > ATTEMPTS {
             return Err(Error::NoAuthMethod);
@@ -138,7 +174,7 @@ impl russh::server::Handler for Handler {
         let Some(public_key) = acceptable(offer.public_key, offer.algorithm) else {
             return Ok(Auth::reject());
         };
-        let registration = Box::pin(self.logins.look_up(&public_key)).await;
+        let registration = Box::pin(self.logins.look_up(&public_key, user)).await;
         if matches!(registration, Ok(Registration::Denied)) {
             return Ok(Auth::reject());
         }
@@ -161,7 +197,7 @@ impl russh::server::Handler for Handler {
         let (Some(user), Some(logged_in)) = (&self.user, self.logged_in.take()) else {
             return session.disconnect(
                 Disconnect::ByApplication,
-                self.refusal.as_deref().unwrap_or_default(),
+                &super::messages::plain(self.refusal.as_deref().unwrap_or_default()),
                 "",
             );
         };
@@ -175,10 +211,22 @@ impl russh::server::Handler for Handler {
         session: &mut Session,
     ) -> Result<(), Error> {
         let user = self.user.clone().ok_or(Error::NotAuthenticated)?;
+        let permit = match self.admit_channel(&user) {
+            Ok(permit) => permit,
+            Err(failure) => {
+                reply.reject(failure).await;
+                return Ok(());
+            }
+        };
         let (closed, connection) = (self.open(channel.id()), session.handle());
+        let link = Link {
+            addresses: Addresses { remote: self.remote, local: self.local },
+            reader_gone: self.readers.add(channel.id(), session),
+        };
         reply.accept().await;
         self.logins.gateway().tasks().spawn(async move {
-            closed.run_until_cancelled(Box::pin(user.session(channel, connection))).await;
+            let _permit = permit;
+            closed.run_until_cancelled(Box::pin(link.serve(user.session(channel, connection)))).await;
             closed.cancel();
         });
         Ok(())
@@ -195,10 +243,18 @@ impl russh::server::Handler for Handler {
         _: &mut Session,
     ) -> Result<(), Error> {
         let user = self.user.clone().ok_or(Error::NotAuthenticated)?;
+        let permit = match self.admit_channel(&user) {
+            Ok(permit) => permit,
+            Err(failure) => {
+                reply.reject(failure).await;
+                return Ok(());
+            }
+        };
         let (closed, destination) = (self.open(channel.id()), (host.to_owned(), port));
         let gateway = self.logins.gateway();
         // It outlives its channel briefly, to deliver what the client has sent.
         gateway.tasks().spawn(gateway.stopping().clone().run_until_cancelled_owned(async move {
+            let _permit = permit;
             Box::pin(user.forward(channel, reply, destination, closed.clone())).await;
             closed.cancel();
         }));
@@ -215,7 +271,7 @@ impl russh::server::Handler for Handler {
     async fn pty_request(
         &mut self,
         id: ChannelId,
-        _: &str,
+        term: &str,
         _: u32,
         _: u32,
         _: u32,
@@ -223,37 +279,37 @@ impl russh::server::Handler for Handler {
         _: &[(Pty, u32)],
         session: &mut Session,
     ) -> Result<(), Error> {
-        self.reply(id, false, true, session)
+        self.reply(id, term.len(), false, true, session)
     }
 
     async fn env_request(
         &mut self,
         id: ChannelId,
-        _: &str,
-        _: &str,
+        name: &str,
+        value: &str,
         session: &mut Session,
     ) -> Result<(), Error> {
-        self.reply(id, false, true, session)
+        self.reply(id, name.len() + value.len(), false, true, session)
     }
 
     async fn x11_request(
         &mut self,
         id: ChannelId,
         _: bool,
-        _: &str,
-        _: &str,
+        protocol: &str,
+        cookie: &str,
         _: u32,
         session: &mut Session,
     ) -> Result<(), Error> {
-        self.reply(id, false, false, session)
+        self.reply(id, protocol.len() + cookie.len(), false, false, session)
     }
 
     async fn shell_request(&mut self, id: ChannelId, session: &mut Session) -> Result<(), Error> {
-        self.reply(id, true, true, session)
+        self.reply(id, 0, true, true, session)
     }
 
-    async fn exec_request(&mut self, id: ChannelId, _: &[u8], session: &mut Session) -> Result<(), Error> {
-        self.reply(id, true, true, session)
+    async fn exec_request(&mut self, id: ChannelId, line: &[u8], session: &mut Session) -> Result<(), Error> {
+        self.reply(id, line.len(), true, true, session)
     }
 
     async fn subsystem_request(
@@ -262,7 +318,7 @@ impl russh::server::Handler for Handler {
         name: &str,
         session: &mut Session,
     ) -> Result<(), Error> {
-        self.reply(id, name == "sftp", name == "sftp", session)
+        self.reply(id, name.len(), name == "sftp", name == "sftp", session)
     }
 
     async fn window_change_request(
@@ -278,9 +334,11 @@ impl russh::server::Handler for Handler {
     }
 
     async fn signal(&mut self, id: ChannelId, signal: Sig, session: &mut Session) -> Result<(), Error> {
-        if matches!(signal, Sig::Custom(name) if name.len() > SIGNAL_BYTES) {
-            return Err(Error::Inconsistent);
+        match signal {
+            Sig::Custom(name) if name.len() > SIGNAL_BYTES => {
+                self.reply(id, name.len(), false, false, session)
+            }
+            _ => session.channel_success(id),
         }
-        session.channel_success(id)
     }
 }

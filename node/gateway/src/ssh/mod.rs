@@ -55,6 +55,15 @@ impl SshListener {
         Ok(Self { listener: sandkeeper_transport::bind(address).await?, config })
     }
 
+    /// The log target whose warnings a program must pass to [`Self::intercept_log`].
+    pub const LOG_TARGET: &str = "russh::server::encrypted";
+
+    /// Takes a warning of the SSH library, on the thread that logs it. Returns true if it is no concern of the log. The
+    /// library reports a client's closed output in no other way, so without this `ssh HOST yes | head` never ends.
+    pub fn intercept_log(message: &str) -> bool {
+        channels::intercept_log(message)
+    }
+
     /// The address of the socket.
     pub fn address(&self) -> io::Result<SocketAddr> {
         self.listener.local_addr()

@@ -49,7 +49,7 @@ impl Session {
         };
         let (launch, command) = match (kind, words.first()) {
             (SessionKind::Sftp, _) => (Launch::Sftp, Vec::new()),
-            (_, Some(line)) => (Launch::Program, vec![shell, "-c", line.as_str()]),
+            (_, Some(line)) => (Launch::ShellCommand, vec![shell, "-c", line.as_str()]),
             (_, None) => (Launch::LoginShell, vec![shell]),
         };
         Ok(Some(Self { launch, command: command.into_iter().map(str::to_owned).collect() }))

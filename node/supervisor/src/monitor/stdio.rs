@@ -97,6 +97,11 @@ impl Stdio {
         }
     }
 
+    /// Makes further writes to standard output fail.
+    pub(super) fn close_stdout(&mut self) {
+        self.outputs.retain(|pipe| !matches!(pipe.stream, Stream::Stdout));
+    }
+
     /// Closes an output that has ended. A terminal that nobody holds takes no input either.
     pub(super) fn close_output(&mut self, index: usize) {
         self.outputs.remove(index);

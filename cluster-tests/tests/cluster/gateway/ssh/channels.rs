@@ -9,7 +9,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
 
-use super::super::harness::Gateways;
+use super::super::harness::{Containers, Gateways, IMAGE, Scripts};
 use super::harness::{HOST, Person};
 use crate::exec::pty::Session;
 
@@ -102,6 +102,41 @@ async fn commands(cluster: &Cluster, ada: &Person) {
     let variables = "LC_PAPER=a4 PYTHONPATH=x ssh $O -oSendEnv=LC_PAPER -oSendEnv=PYTHONPATH $H 'echo $LC_PAPER$PYTHONPATH'";
     assert_eq!(script(cluster, ada, variables).await, "a4\n");
     ada.fails("-s", "netconf", 255, "subsystem request failed").await;
+
+    let port =
+        ada.options().iter().find_map(|option| option.strip_prefix("-oPort=").map(str::to_owned)).unwrap();
+    let line = r#"set -- $SSH_CONNECTION; test "$SSH_CLIENT" = "$1 $2 $4" -a "$SSH_TTY" = "$(tty)" && echo $1 $3 $4"#;
+    assert_eq!(ada.try_run("-tt", line).await.stdout.trim(), format!("{HOST} {HOST} {port}"));
+
+    // Only the writer gets SIGPIPE, also if the client's window is full.
+    for reader in ["head -n 1", "(sleep 1; head -n 1)"] {
+        let closed = format!("ssh $O $H 'yes; echo $? >&2' 2>status | {reader}; cat status");
+        assert_eq!(script(cluster, ada, &closed).await, "y\n141\n");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, loop devices, containerd, bash-static and OpenSSH"]
+async fn a_box_with_a_home_is_a_new_account() {
+    let mut containers = Containers::start().await;
+    let Containers { cluster, gateways, .. } = &mut containers;
+    gateways.serve_ssh("--ssh-template=box").await;
+    cluster
+        .cli(&format!("template create box --image {IMAGE} --home-size 16MiB --grace 0s -- exec sleep 600"))
+        .await;
+    let ada = Person::registered(cluster, gateways, "ada").await;
+    assert_eq!(ada.run("echo $HOME ~user").await, "/home/agent /home/agent\n");
+
+    let name = ada.sandbox(cluster, "default").await.name;
+    let files =
+        "mkdir /etc/skel; echo export A=profile > /etc/skel/.profile; echo B=environment > /etc/environment";
+    let mut exec = cluster.command(&format!("exec --user root {name} --"));
+    exec.args(["sh", "-c", files]);
+    assert_eq!(run_command(exec).await.code, Some(0));
+    ada.run("mkdir .ssh; echo echo rc > .ssh/rc").await;
+    let login = script(cluster, &ada, "echo 'echo $A $B $(stat -c %u .profile)' | ssh $O $H").await;
+    assert_eq!(login, "rc\nprofile environment 1000\n");
+    cluster.terminate_all().await;
 }
 
 async fn transfers(cluster: &Cluster, ada: &Person) {
@@ -171,4 +206,20 @@ async fn stalled_channels(cluster: &Cluster, ada: &Person) {
     assert_eq!(script(cluster, ada, busy).await, "6000000\n");
     drop(master);
     exits(ada, &pid).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs OpenSSH and Python"]
+async fn another_client_creates_links_and_survives_late_requests() {
+    let cluster =
+        Cluster::start_with(ClusterOptions { nodes: 1, agents: 1, ..ClusterOptions::default() }).await;
+    let mut gateways = Gateways::prepare(&cluster, 1).await;
+    gateways.serve_ssh("--ssh-template=box").await;
+    cluster.cli("template create box -- sleep 600").await;
+    let ada = Person::registered(&cluster, &gateways, "ada").await;
+    let scripts = Scripts::new(&cluster, &gateways)
+        .env("SANDKEEPER_TEST_SSH_PORT", gateways.ssh_address(0).port().to_string())
+        .env("SANDKEEPER_TEST_SSH_KEY", &ada.key);
+    scripts.pytest(&["test_ssh.py"]).await;
+    cluster.terminate_all().await;
 }

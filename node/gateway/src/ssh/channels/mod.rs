@@ -3,6 +3,7 @@
 //! Each channel has a task of its own, which reads from the client only as fast as the box accepts input. russh reopens a
 //! channel's window only for data that has been read, so a stalled channel holds bounded memory and does not delay others.
 
+mod end_of_write;
 mod forward;
 mod output;
 mod session;
@@ -11,9 +12,11 @@ mod variables;
 
 use sandkeeper_client::{Client, v1};
 
+pub(super) use self::end_of_write::{Readers, intercept_log};
 pub(super) use self::forward::forward;
 pub(super) use self::output::Output;
-pub(super) use self::session::{Request, Session};
+pub(super) use self::session::{Link, Request, Session};
+pub(super) use self::variables::Addresses;
 
 /// How many messages russh queues for one channel. A full queue blocks the whole connection, and while a channel's input
 /// is backpressured, each window adjustment for its output takes a slot. OpenSSH sends one for about 100 kB.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use russh::ChannelWriteHalf;
 use russh::server::{Handle, Msg};
+use tokio_util::sync::CancellationToken;
 
 use super::signals;
 
@@ -24,11 +25,23 @@ pub(in crate::ssh) struct Output {
     channel: Arc<ChannelWriteHalf<Msg>>,
     connection: Handle,
     is_terminal: bool,
+    /// Cancelled when the client stops reading standard output.
+    reader_gone: CancellationToken,
 }
 
 impl Output {
-    pub(super) fn new(channel: ChannelWriteHalf<Msg>, connection: Handle, is_terminal: bool) -> Self {
-        Self { channel: Arc::new(channel), connection, is_terminal }
+    pub(super) fn new(
+        channel: ChannelWriteHalf<Msg>,
+        connection: Handle,
+        is_terminal: bool,
+        reader_gone: CancellationToken,
+    ) -> Self {
+        Self { channel: Arc::new(channel), connection, is_terminal, reader_gone }
+    }
+
+    /// Whether the client has stopped reading a pipe. As with sshd, a terminal stays open.
+    pub(super) fn is_pipe_broken(&self) -> bool {
+        !self.is_terminal && self.reader_gone.is_cancelled()
     }
 
     /// Prints the gateway's own text to standard output.
@@ -46,9 +59,11 @@ impl Output {
         if self.is_terminal { text.replace('\n', "\r\n") } else { text.to_owned() }.into()
     }
 
-    /// Returns false if the connection has closed.
+    /// Returns false if the connection has closed. Data that the client no longer reads is discarded, because its window
+    /// may never open again.
     pub(super) async fn write_stdout(&self, data: Bytes) -> bool {
-        self.channel.data_bytes(data).await.is_ok()
+        let written = self.reader_gone.run_until_cancelled(self.channel.data_bytes(data)).await;
+        written.is_none_or(|written| written.is_ok())
     }
 
     /// Returns false if the connection has closed.

@@ -8,9 +8,10 @@ use russh::{Channel, ChannelMsg, ChannelReadHalf};
 use sandkeeper_client::v1::{Phase, SessionKind};
 use sandkeeper_client::{ClientError, ExecEvent, ExecInput, ExecOutput, ExecTask, v1};
 use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
 
 use super::output::{Exit, Output};
-use super::variables::Variables;
+use super::variables::{Addresses, Variables};
 use super::{Target, signals};
 use crate::ssh::messages::{describe, line};
 
@@ -30,11 +31,31 @@ pub(in crate::ssh) enum Request {
     Sftp,
 }
 
+tokio::task_local! {
+    static LINK: Link;
+}
+
+/// What a session needs of its connection.
+#[derive(Clone)]
+pub(in crate::ssh) struct Link {
+    pub(in crate::ssh) addresses: Addresses,
+    /// Cancelled when the client stops reading the session's standard output.
+    pub(in crate::ssh) reader_gone: CancellationToken,
+}
+
+impl Link {
+    /// Runs the task of a session channel.
+    pub(in crate::ssh) fn serve<F: Future>(self, task: F) -> impl Future<Output = F::Output> {
+        LINK.scope(self, task)
+    }
+}
+
 /// A session whose client has made its request. It ends with [`Self::run`] or [`Self::exit`].
 pub(in crate::ssh) struct Session {
     input: Input,
     output: Output,
     variables: Variables,
+    addresses: Addresses,
 }
 
 /// The receiving side of the channel.
@@ -47,8 +68,9 @@ struct Input {
 }
 
 impl Session {
-    /// Waits for the client's request. Returns `None` if the channel has closed.
+    /// Waits for the client's request, within [`Link::serve`]. Returns `None` if the channel has closed.
     pub(in crate::ssh) async fn start(channel: Channel<Msg>, connection: Handle) -> Option<(Self, Request)> {
+        let Link { addresses, reader_gone } = LINK.get();
         let (channel, sender) = channel.split();
         let mut input = Input { channel, terminal: None, early: BytesMut::new(), has_ended: false };
         let mut variables = Variables::default();
@@ -74,9 +96,9 @@ impl Session {
                 message => input.keep(message),
             }
         };
-        let output = Output::new(sender, connection, input.terminal.is_some());
+        let output = Output::new(sender, connection, input.terminal.is_some(), reader_gone);
         match request {
-            Ok(request) => Some((Self { input, output, variables }, request)),
+            Ok(request) => Some((Self { input, output, variables, addresses }, request)),
             Err(reason) => {
                 output.finish(fail(&output, reason).await).await;
                 None
@@ -127,7 +149,7 @@ impl Session {
         };
         let command = v1::ExecCommand {
             command,
-            envs: self.variables.passed(),
+            envs: self.variables.passed().into_iter().chain(self.addresses.variables()).collect(),
             terminal: self.input.terminal,
             stdin: true,
             session: session.into(),
@@ -137,7 +159,7 @@ impl Session {
         let (to_box, from_box) = exec.split();
         let until_exit = async {
             tokio::select! {
-                exit = relay_output(from_box, &self.output, target) => exit,
+                exit = relay_output(from_box, &to_box, &self.output, target) => exit,
                 () = Box::pin(suspended_by_hand(target)) => {
                     Some(fail(&self.output, "the box was suspended; log in again to resume it").await)
                 }
@@ -205,10 +227,23 @@ impl Input {
 }
 
 /// Passes the command's output to the client. Returns `None` if the connection has closed.
-async fn relay_output(mut from_box: ExecOutput, output: &Output, target: &Target) -> Option<Exit> {
+async fn relay_output(
+    mut from_box: ExecOutput,
+    to_box: &ExecInput,
+    output: &Output,
+    target: &Target,
+) -> Option<Exit> {
+    let mut is_stdout_open = true;
     let code = loop {
         let is_open = match from_box.next().await {
-            Ok(ExecEvent::Stdout(data)) => output.write_stdout(data).await,
+            Ok(ExecEvent::Stdout(data)) => {
+                let is_open = output.write_stdout(data).await;
+                // The supervisor closes the pipe. One of an earlier release delivers the signal, so it follows a write.
+                if output.is_pipe_broken() && std::mem::take(&mut is_stdout_open) {
+                    to_box.signal(signals::PIPE).await;
+                }
+                is_open
+            }
             Ok(ExecEvent::Stderr(data)) => output.write_stderr(data).await,
             Ok(ExecEvent::Exited(code)) => break code,
             Err(error) => {
@@ -220,12 +255,18 @@ async fn relay_output(mut from_box: ExecOutput, output: &Output, target: &Target
             return None;
         }
     };
-    let Some(usage) = from_box.usage().filter(|usage| usage.signal != 0) else {
+    let end = from_box.usage().map(v1::ProcessUsage::sandbox_end);
+    if let Some(cause) = end.filter(|end| *end != v1::SandboxEnd::Stopped).and_then(v1::SandboxEnd::cause) {
+        return Some(
+            fail(output, &format!("the box has stopped: the command was killed because {cause}")).await,
+        );
+    }
+    let Some(usage) = from_box.usage().filter(|usage| usage.signal != 0 || usage.sandbox_end != 0) else {
         return Some(Exit::Status(code as u32));
     };
     // The agent reports a kill without a duration if the sandbox has ended under the command.
     let could_be_stop = matches!(usage.signal, signals::HUP | signals::KILL | signals::TERM);
-    if usage.wall_time.is_none() || (could_be_stop && has_stopped(target).await) {
+    if usage.sandbox_end != 0 || usage.wall_time.is_none() || (could_be_stop && has_stopped(target).await) {
         return Some(
             fail(output, "the box has stopped, or is moving to another machine; log in again").await,
         );

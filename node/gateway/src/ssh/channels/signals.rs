@@ -4,6 +4,7 @@ use russh::Sig;
 
 pub(super) const HUP: i32 = 1;
 pub(super) const KILL: i32 = 9;
+pub(super) const PIPE: i32 = 13;
 pub(super) const TERM: i32 = 15;
 
 /// Returns `None` for a signal that SSH does not define.
@@ -19,7 +20,7 @@ pub(super) fn number(name: &Sig) -> Option<i32> {
         Sig::USR1 => 10,
         Sig::SEGV => 11,
         Sig::Custom(name) if name == "USR2" => 12,
-        Sig::PIPE => 13,
+        Sig::PIPE => PIPE,
         Sig::ALRM => 14,
         Sig::TERM => TERM,
         Sig::Custom(_) => return None,

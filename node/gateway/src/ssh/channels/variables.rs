@@ -1,6 +1,7 @@
-//! The environment variables that a client sends.
+//! The environment variables that a client sends, and those that describe its connection.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 
 /// The most variables of one session, and the most bytes of their names and values. Like sshd, the gateway ignores
 /// variables that it does not accept.
@@ -8,6 +9,25 @@ const MAX_VARIABLES: usize = 64;
 const MAX_BYTES: usize = 16 * 1024;
 /// The variables that reach the box, besides `LC_*`.
 const PASSED: [&str; 7] = ["COLORTERM", "GIT_PROTOCOL", "LANG", "LANGUAGE", "NO_COLOR", "TERM", "TZ"];
+
+/// The two ends of a connection.
+#[derive(Clone, Copy)]
+pub(in crate::ssh) struct Addresses {
+    pub(in crate::ssh) remote: SocketAddr,
+    pub(in crate::ssh) local: SocketAddr,
+}
+
+impl Addresses {
+    /// The variables as sshd sets them.
+    pub(super) fn variables(self) -> [(String, String); 2] {
+        let words = |address: SocketAddr| format!("{} {}", address.ip().to_canonical(), address.port());
+        let (remote, local) = (words(self.remote), words(self.local));
+        [
+            ("SSH_CLIENT".to_owned(), format!("{remote} {}", self.local.port())),
+            ("SSH_CONNECTION".to_owned(), format!("{remote} {local}")),
+        ]
+    }
+}
 
 #[derive(Default)]
 pub(super) struct Variables(BTreeMap<String, String>);
