@@ -90,7 +90,8 @@ impl Targets {
         let signed = format!("/files?path={file}&signature={}", signature(file, access).await);
         let page = || self.request("GET", *port, "/");
         [
-            ("command", command.body(start), 200, 401),
+            // A Connect stream has its error in the body.
+            ("command", command.body(start), 200, 200),
             ("traffic token", page().header("e2b-traffic-access-token", traffic), 200, 403),
             ("access token at a preview", page().header("x-access-token", access), 200, 403),
             ("cookie", page().header("cookie", cookie), 200, 403),
@@ -138,6 +139,8 @@ async fn issued_credentials_and_their_streams_end_with_the_token_that_obtained_t
     for (what, response) in streams {
         assert!(timeout(LONG, response.bytes()).await.is_ok(), "the stream of the {what} is still open");
     }
+    let command = Reply::to(ended[0].request.try_clone().unwrap()).await;
+    assert!(command.text.contains("unauthenticated"), "{command:?}");
     for one in &ended {
         eventually(&format!("the {} is rejected", one.what), || async {
             let status = one.status().await;
