@@ -110,7 +110,8 @@ async fn commands(cluster: &Cluster, ada: &Person) {
 
     // Only the writer gets SIGPIPE, also if the client's window is full.
     for reader in ["head -n 1", "(sleep 1; head -n 1)"] {
-        let closed = format!("ssh $O $H 'yes; echo $? >&2' 2>status | {reader}; cat status");
+        let remote = "yes; code=$?; echo discarded >&2; exit $code";
+        let closed = format!("(ssh $O $H '{remote}' || echo $? >status) | {reader}; cat status; rm status");
         assert_eq!(script(cluster, ada, &closed).await, "y\n141\n");
     }
 }

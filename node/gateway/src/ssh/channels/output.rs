@@ -66,9 +66,11 @@ impl Output {
         written.is_none_or(|written| written.is_ok())
     }
 
-    /// Returns false if the connection has closed.
+    /// As [`Self::write_stdout`]. Both streams share the window, so as with sshd they end together.
     pub(super) async fn write_stderr(&self, data: Bytes) -> bool {
-        self.channel.extended_data_bytes(STDERR, data).await.is_ok()
+        let written =
+            self.reader_gone.run_until_cancelled(self.channel.extended_data_bytes(STDERR, data)).await;
+        written.is_none_or(|written| written.is_ok())
     }
 
     /// Reports the exit and closes the channel. The exit precedes the EOF, because a client may close on the EOF.
