@@ -9,9 +9,11 @@ use crate::agent_spec::AgentSpec;
 use crate::command::CreateSandbox;
 use crate::lifecycle::{Check, Lifecycle};
 use crate::network::{Network, NetworkMode, PortRange};
+use crate::rejection::Rejection;
 use crate::shared_spec::SharedSpec;
 use crate::spec::SandboxSpec;
 use crate::text_map::{Labels, TextMap};
+use crate::version::LARGE_COMMANDS_SINCE;
 
 /// The most environment variables of a sandbox.
 pub const MAX_ENVS: usize = 128;
@@ -23,8 +25,16 @@ pub const MAX_LABELS: usize = 64;
 pub const MAX_LABEL_TEXT_BYTES: usize = 256;
 /// The most elements of command and args together.
 pub const MAX_ARGS: usize = 256;
-/// The maximum total size of command and args in bytes. With the environment, it is below the execve(2) limit.
-pub const MAX_ARG_BYTES: usize = 64 * 1024;
+/// The most bytes of one argument, with its terminating NUL: Linux's `MAX_ARG_STRLEN`.
+pub const MAX_ONE_ARG_BYTES: usize = 128 * 1024;
+/// The maximum total size of a sandbox's command and args in bytes: one full argument, and its program.
+pub const MAX_ARG_BYTES: usize = MAX_ONE_ARG_BYTES + 4096;
+/// The same limit before [`LARGE_COMMANDS_SINCE`]. Older nodes could not fit larger records in a snapshot chunk.
+const MAX_OLD_ARG_BYTES: usize = 64 * 1024;
+/// The most arguments of a program that runs in a sandbox. It is not stored, so it may be larger than the main command.
+pub const MAX_PROGRAM_ARGS: usize = 16_384;
+/// The maximum total size of those arguments in bytes. With the environment, it fits in a request.
+pub const MAX_PROGRAM_BYTES: usize = 768 * 1024;
 /// The most bytes of an image reference or working directory (PATH_MAX).
 pub const MAX_TEXT_BYTES: usize = 4096;
 /// The most ports of a sandbox.
@@ -94,7 +104,7 @@ pub const MAX_ENDPOINT_BYTES: usize = MAX_LABEL_TEXT_BYTES + 6;
 pub const MAX_BULK_BYTES: usize = 640 * 1024;
 /// The maximum event bytes of any one command, including the allocations that it makes possible.
 pub const MAX_DECISION_BYTES: usize = 768 * 1024;
-/// The event bytes of one adoption, excluding its last sandbox. With the largest sandbox (64 KiB of environment, 64 KiB
+/// The event bytes of one adoption, excluding its last sandbox. With the largest sandbox (64 KiB of environment, 132 KiB
 /// of arguments, and labels), the total stays below [`MAX_DECISION_BYTES`].
 pub const MAX_ADOPTION_BYTES: usize = 512 * 1024;
 /// The most unmanaged sandboxes in one response: about 200 KiB.
@@ -235,11 +245,18 @@ impl Checker {
         &mut self,
         field: &str,
         what: &str,
+        (most, most_bytes): (usize, usize),
         args: impl Fn() -> I,
     ) {
-        self.at_most(field, format_args!("elements {what}"), args().count() as u64, MAX_ARGS as u64);
+        self.at_most(field, format_args!("elements {what}"), args().count() as u64, most as u64);
         let bytes: usize = args().map(|arg| arg.len() + 1).sum();
-        self.at_most(field, format_args!("bytes {what}"), bytes as u64, MAX_ARG_BYTES as u64);
+        let longest = args().map(String::len).max().unwrap_or(0);
+        if longest < MAX_ONE_ARG_BYTES {
+            self.at_most(field, format_args!("bytes {what}"), bytes as u64, most_bytes as u64);
+        } else {
+            let what = "bytes in one element (the limit of Linux; pass more in a file or on standard input)";
+            self.at_most(field, what, longest as u64, MAX_ONE_ARG_BYTES as u64 - 1);
+        }
         self.require(!args().any(|arg| arg.contains('\0')), field, "must not contain NUL");
     }
 
@@ -336,7 +353,8 @@ pub fn check_create(create: &CreateSandbox) -> Result<(), Vec<Violation>> {
     let mut check = Checker(Vec::new());
     let spec = &create.spec;
     check.environment_with_secrets(&spec.template.envs, spec.template.secrets.as_ref());
-    check.arguments("args", "including command", || spec.template.command.iter().chain(&spec.template.args));
+    let args = || spec.template.command.iter().chain(&spec.template.args);
+    check.arguments("args", "including command", (MAX_ARGS, MAX_ARG_BYTES), args);
     check.at_most("image", "bytes", spec.template.image.len() as u64, MAX_TEXT_BYTES as u64);
     check.working_dir(&spec.template.working_dir);
     check.at_most("exposed_ports", "ports", spec.template.ports.len() as u64, MAX_PORTS as u64);
@@ -369,6 +387,18 @@ pub fn check_create(create: &CreateSandbox) -> Result<(), Vec<Violation>> {
     check.done()
 }
 
+/// Checks that every node of a cluster of this version can store the command of `spec`.
+pub(crate) fn check_command_version(spec: &SharedSpec, version: u32) -> Result<(), Rejection> {
+    let bytes = || spec.command.iter().chain(&spec.args).map(|arg| arg.len() + 1).sum::<usize>();
+    if version >= LARGE_COMMANDS_SINCE || bytes() <= MAX_OLD_ARG_BYTES {
+        return Ok(());
+    }
+    Err(Rejection::FailedPrecondition(format!(
+        "a sandbox's command of more than {MAX_OLD_ARG_BYTES} bytes needs cluster version {LARGE_COMMANDS_SINCE}, and \
+         the cluster has version {version}; upgrade all control nodes"
+    )))
+}
+
 /// Checks a program that runs in a sandbox alongside the main command.
 ///
 /// # Errors
@@ -380,7 +410,7 @@ pub fn check_program(
 ) -> Result<(), Vec<Violation>> {
     let mut check = Checker(Vec::new());
     check.environment(envs.iter().map(|(name, value)| (name.as_str(), value.as_str())));
-    check.arguments("command", "in total", || command.iter());
+    check.arguments("command", "in total", (MAX_PROGRAM_ARGS, MAX_PROGRAM_BYTES), || command.iter());
     check.working_dir(working_dir);
     check.done()
 }

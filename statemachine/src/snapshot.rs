@@ -15,8 +15,8 @@ use crate::state::{
 };
 use crate::version::CLUSTER_VERSION;
 
-/// Records per chunk: typically a few hundred kilobytes, and several megabytes at worst (64 KiB of env each).
-const RECORDS_A_CHUNK: usize = 256;
+/// Records per chunk: typically about a hundred kilobytes, and about 40 MiB with the largest commands and environments.
+const RECORDS_A_CHUNK: usize = 128;
 /// Jobs in one chunk. Each may have half a megabyte.
 const JOBS_A_CHUNK: usize = 32;
 

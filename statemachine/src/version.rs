@@ -35,3 +35,9 @@ pub const REPAIRS_SINCE: u32 = 11;
 
 /// The first version that records when a sandbox was resumed.
 pub(crate) const RESUME_TIME_SINCE: u32 = 11;
+
+/// The first version in which a sandbox's command may exceed 64 KiB.
+pub(crate) const LARGE_COMMANDS_SINCE: u32 = 11;
+
+/// The first version that records whether an SSH key is verified, and in which a gateway's call can depend on a token.
+pub const DERIVED_ACCESS_SINCE: u32 = 11;

@@ -90,6 +90,7 @@ pub(crate) async fn drive<R: Runtime>(
         token: token.clone(),
         host: config.host,
         grace: config.terminate_grace,
+        max_tunnels: config.max_tunnels,
         marks,
     });
     executor.perform(probed).await?;

@@ -8,6 +8,8 @@ use std::time::Duration;
 
 use ipnet::Ipv4Net;
 pub use sandkeeper_enrolment::TokenSource;
+pub use sandkeeper_vm::qemu::CpuLevel;
+pub use sandkeeper_volumes::Reserve;
 
 pub use crate::capacity::Capacity;
 use crate::images::{self, ImagesConfig};
@@ -51,6 +53,8 @@ pub struct AgentConfig {
     pub heartbeat_interval: Duration,
     /// The grace period between SIGTERM and SIGKILL.
     pub terminate_grace: Duration,
+    /// The most commands, forwarded connections and log streams at once. Each namespace gets a share.
+    pub max_tunnels: usize,
     /// The settings for volumes.
     pub volumes: VolumesConfig,
     /// The agent's certificate, and how it gets one.
@@ -75,6 +79,7 @@ impl AgentConfig {
             port_range: DEFAULT_PORT_RANGE,
             heartbeat_interval: DEFAULT_HEARTBEAT_INTERVAL,
             terminate_grace: DEFAULT_TERMINATE_GRACE,
+            max_tunnels: sandkeeper_transport::shares::DEFAULT_MAX_TUNNELS,
             volumes: VolumesConfig::default(),
             tls: TlsConfig::default(),
             listen_http: None,
@@ -88,6 +93,8 @@ impl AgentConfig {
 pub struct VolumesConfig {
     /// The capacity for volumes, in bytes. `None`: a quarter of the data directory's file system.
     pub disk_bytes: Option<u64>,
+    /// The space that is left to other programs. It also applies to images, on the disk that holds them.
+    pub disk_reserve: Reserve,
     /// The URL under which this agent reaches the cluster's volume store. `None`: the URL that the leader sends.
     pub store_url: Option<String>,
 }
@@ -263,6 +270,8 @@ pub struct QemuConfig {
     pub qemu: Option<PathBuf>,
     /// The guests' kernel. `None`: the newest in `/boot`, preferring cloud kernels.
     pub kernel: Option<PathBuf>,
+    /// The CPU level of new guests, and the highest whose memory is restored. `None`: the highest that the host has.
+    pub cpu_level: Option<CpuLevel>,
     /// The soft limit on the open files of a process in a guest (RLIMIT_NOFILE).
     pub open_files: u64,
     /// The most processes and threads of a sandbox.
@@ -272,7 +281,15 @@ pub struct QemuConfig {
 impl Default for QemuConfig {
     fn default() -> Self {
         let ContainerdConfig { address, images, open_files, processes, .. } = ContainerdConfig::default();
-        Self { containerd_address: address, images, qemu: None, kernel: None, open_files, processes }
+        Self {
+            containerd_address: address,
+            images,
+            qemu: None,
+            kernel: None,
+            cpu_level: None,
+            open_files,
+            processes,
+        }
     }
 }
 

@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use sandkeeper_proto::v1;
+use sandkeeper_transport::shares::Pool;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
@@ -34,7 +35,6 @@ use crate::readiness::Marks;
 use crate::runtime::{Runtime, RuntimeFault};
 use crate::session::AgentStatus;
 use crate::table::Phase;
-use crate::tunnel::Permits;
 use crate::volume_sync::VolumeSync;
 use crate::wire;
 
@@ -70,6 +70,8 @@ pub(crate) struct Executor<R> {
     endings: HashMap<String, CancellationToken>,
     /// Cancels each sandbox's readiness probe.
     probes: HashMap<String, CancellationToken>,
+    /// Dropped when a sandbox's readiness probe is no longer repeated.
+    repeated_probes: HashMap<String, DropGuard>,
     /// Dropped when a sandbox's generation is gone, so that the retries of a thaw never reach the next one.
     freezes: HashMap<String, DropGuard>,
     /// The last save of each sandbox: cancelled when the call has returned.
@@ -84,7 +86,7 @@ pub(crate) struct Executor<R> {
     agent_status: watch::Sender<AgentStatus>,
     mailbox: mpsc::Sender<Message>,
     tasks: TaskTracker,
-    tunnels: Permits,
+    tunnels: Pool,
     token: CancellationToken,
     host: String,
     grace: Duration,
@@ -100,6 +102,7 @@ pub(crate) struct Parts<R> {
     pub(crate) token: CancellationToken,
     pub(crate) host: String,
     pub(crate) grace: Duration,
+    pub(crate) max_tunnels: usize,
     pub(crate) marks: Marks,
 }
 
@@ -115,6 +118,7 @@ impl<R: Runtime> Executor<R> {
             unreported: BTreeSet::new(),
             endings: HashMap::new(),
             probes: HashMap::new(),
+            repeated_probes: HashMap::new(),
             freezes: HashMap::new(),
             saves: HashMap::new(),
             deliveries: HashMap::new(),
@@ -124,7 +128,7 @@ impl<R: Runtime> Executor<R> {
             agent_status: parts.agent_status,
             mailbox: parts.mailbox,
             tasks: TaskTracker::new(),
-            tunnels: Permits::default(),
+            tunnels: crate::tunnel::pool(parts.max_tunnels),
             token: parts.token,
             host: parts.host,
             grace: parts.grace,
@@ -169,6 +173,7 @@ impl<R: Runtime> Executor<R> {
             }
             Action::Put(sandbox) => {
                 self.publish_frozen(&sandbox);
+                self.repeat_probe(&sandbox);
                 let sandbox_id = &sandbox.order.spec.sandbox_id;
                 if matches!(sandbox.phase, Phase::Exited { .. } | Phase::Failed(_)) {
                     self.end_reading(sandbox_id);
@@ -183,6 +188,7 @@ impl<R: Runtime> Executor<R> {
                 self.freezes.remove(&sandbox_id);
                 self.deliveries.remove(&sandbox_id);
                 self.tracked.remove(&sandbox_id);
+                self.repeated_probes.remove(&sandbox_id);
                 self.jobs.remove(&sandbox_id);
             }
             Action::Create(order) => {

@@ -9,7 +9,7 @@ use tonic::{Request, Response, Status};
 
 use crate::client::{Client, Kind, LONGEST_TIMEOUT, Retry, Span};
 use crate::error::{ClientError, ServerFailure, ServerFailureKind};
-use crate::failure::{AGENT_NOT_CONNECTED, Failure};
+use crate::failure::{AGENT_NOT_CONNECTED, Failure, THROTTLED};
 use crate::metadata::Transport;
 
 /// The pause after the first round over all servers; it doubles each round. It is short because an election takes a
@@ -176,6 +176,10 @@ impl<'a> Attempts<'a> {
                 None
             }
             Failure::Throttled(error, delay) => {
+                let is_unread = error.reason().is_some_and(|reason| THROTTLED.contains(&reason));
+                if retry == Retry::NotSent && !is_unread {
+                    return Err(error);
+                }
                 tracing::debug!(%error, ?delay, "request throttled");
                 self.throttled = Some(error);
                 Some(delay)
@@ -187,7 +191,7 @@ impl<'a> Attempts<'a> {
                 self.misconfigured.push((self.server, ClientError::Refused(refusal)));
                 None
             }
-            Failure::Transient { failure, retry_after } => {
+            Failure::Transient { failure } => {
                 let ServerFailure { server, kind, message } = &failure;
                 tracing::debug!(%server, ?kind, error = %message, "attempt failed");
                 let sent = *kind != ServerFailureKind::NotConnected;
@@ -198,7 +202,7 @@ impl<'a> Attempts<'a> {
                     self.refusal = None;
                     return Err(self.give_up());
                 }
-                retry_after
+                None
             }
         };
         self.server = (self.server + 1) % self.client.server_count();

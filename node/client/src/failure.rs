@@ -15,9 +15,9 @@ pub(crate) const AGENT_NOT_CONNECTED: &str = "AGENT_NOT_CONNECTED";
 /// The reason that this client reports for a server that ignored a field of the request.
 pub(crate) const UPGRADE_REQUIRED: &str = "UPGRADE_REQUIRED";
 /// Reasons that apply to one server only.
-const ELSEWHERE: [&str; 4] = [AGENT_NOT_CONNECTED, "TOO_MANY_TUNNELS", "NODE_DISK_LOW", UPGRADE_REQUIRED];
-/// Reasons of a server that has too many streams. Another server may have fewer.
-const FULL: [&str; 2] = ["TOO_MANY_STREAMS", "TOO_MANY_WATCHERS"];
+const ELSEWHERE: [&str; 3] = [AGENT_NOT_CONNECTED, "NODE_DISK_LOW", UPGRADE_REQUIRED];
+/// Reasons of a server that has too many streams. Streams last long, so each server is asked only once.
+pub(crate) const FULL: [&str; 3] = ["TOO_MANY_STREAMS", "TOO_MANY_WATCHERS", "TOO_MANY_TUNNELS"];
 
 /// Reasons of a server that declined a request unread, because the caller exceeded a rate or concurrency limit.
 pub(crate) const THROTTLED: [&str; 2] = ["RATE_LIMITED", "TOO_MANY_CALLS"];
@@ -35,14 +35,10 @@ pub(crate) enum Failure {
     Faulty(ClientError),
     /// The TLS settings of the client and this server do not match, so the request was not processed.
     Tls(Box<Refusal>),
-    /// The caller must wait this long. The request was not processed.
+    /// A limit is reached, and the caller must wait this long.
     Throttled(ClientError, Duration),
     /// Another server, or a later attempt, may succeed.
-    Transient {
-        failure: ServerFailure,
-        /// The retry delay that the server suggested.
-        retry_after: Option<Duration>,
-    },
+    Transient { failure: ServerFailure },
 }
 
 impl Failure {
@@ -61,10 +57,7 @@ impl Failure {
     }
 
     pub(crate) fn transient(server: &str, kind: ServerFailureKind, message: String) -> Self {
-        Self::Transient {
-            failure: ServerFailure { server: server.to_owned(), kind, message },
-            retry_after: None,
-        }
+        Self::Transient { failure: ServerFailure { server: server.to_owned(), kind, message } }
     }
 
     /// Classifies a status as a refusal or a transient failure.
@@ -88,7 +81,7 @@ impl Failure {
         }
         let message = if status.message().is_empty() { code_name(status.code()) } else { status.message() };
         let reason = reason(status).unwrap_or_default();
-        if ELSEWHERE.contains(&reason.as_str()) {
+        if ELSEWHERE.contains(&reason.as_str()) || FULL.contains(&reason.as_str()) {
             return Self::Elsewhere(ClientError::refused(server, status));
         }
         match status.code() {
@@ -104,23 +97,12 @@ impl Failure {
             Code::DeadlineExceeded => {
                 Self::transient(server, ServerFailureKind::TimedOut, message.to_owned())
             }
-            Code::ResourceExhausted if FULL.contains(&reason.as_str()) => {
-                Self::transient(server, ServerFailureKind::Unavailable, message.to_owned())
-            }
             // A full queue suggests a short retry delay. A lack of capacity or disk space does not.
             Code::ResourceExhausted => {
                 match status.get_details_retry_info().and_then(|info| info.retry_delay) {
-                    Some(delay) if delay <= MAX_RETRY_DELAY && THROTTLED.contains(&reason.as_str()) => {
+                    Some(delay) if delay <= MAX_RETRY_DELAY => {
                         Self::Throttled(ClientError::refused(server, status), delay)
                     }
-                    Some(delay) if delay <= MAX_RETRY_DELAY => Self::Transient {
-                        failure: ServerFailure {
-                            server: server.to_owned(),
-                            kind: ServerFailureKind::Unavailable,
-                            message: message.to_owned(),
-                        },
-                        retry_after: Some(delay),
-                    },
                     _ => Self::Refused(ClientError::refused(server, status)),
                 }
             }
@@ -132,7 +114,11 @@ impl Failure {
 /// Whether a RESOURCE_EXHAUSTED error is permanent, or says when to retry.
 pub(crate) fn is_limit(status: &Status) -> bool {
     let reason = reason(status).unwrap_or_default();
-    ["REQUEST_TOO_LARGE", "QUOTA_EXCEEDED"].iter().chain(&THROTTLED).any(|known| reason == *known)
+    ["REQUEST_TOO_LARGE", "QUOTA_EXCEEDED"]
+        .iter()
+        .chain(&THROTTLED)
+        .chain(&FULL)
+        .any(|known| reason == *known)
 }
 
 /// The status for a response which shows that the server ignored a field of the request.

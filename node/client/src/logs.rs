@@ -198,10 +198,12 @@ impl Open {
 
 /// Whether a later attempt may succeed. During an upgrade, the only node that can resume may be restarting.
 fn may_pass(error: &ClientError) -> bool {
-    let passing = [AGENT_NOT_CONNECTED, "AGENT_LOST", "LOGS_FAILED", "TOO_MANY_TUNNELS", UPGRADE_REQUIRED];
+    let passing = [AGENT_NOT_CONNECTED, "AGENT_LOST", "LOGS_FAILED", UPGRADE_REQUIRED];
     // A proxy reports a broken stream with one of these codes and no reason.
     matches!(error.code(), None | Some(Code::Internal | Code::Unknown))
-        || error.reason().is_some_and(|reason| passing.contains(&reason) || THROTTLED.contains(&reason))
+        || error.reason().is_some_and(|reason| {
+            [&passing[..], &THROTTLED, &crate::failure::FULL].concat().contains(&reason)
+        })
 }
 
 /// The error for a broken stream that cannot be resumed.

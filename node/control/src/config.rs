@@ -92,9 +92,9 @@ pub struct UserLimits {
 }
 
 impl Default for UserLimits {
-    /// A small share of what a node with two CPUs serves, and fewer streams on three nodes than an agent has tunnels.
+    /// A small share of what a node with two CPUs serves, and fewer streams than a namespace's share of the tunnels.
     fn default() -> Self {
-        Self { create_rate: 500, request_rate: 1_000, concurrency: 512, streams: 64 }
+        Self { create_rate: 500, request_rate: 1_000, concurrency: 512, streams: 3_200 }
     }
 }
 
@@ -189,6 +189,8 @@ pub struct Config {
     pub upload_timeout: Duration,
     /// The limits of each principal.
     pub user_limits: Reloadable<UserLimits>,
+    /// The most commands, forwarded connections and log streams at once. Each namespace gets a share.
+    pub max_tunnels: usize,
 }
 
 impl Config {
@@ -229,6 +231,7 @@ impl Config {
             secrets_key_file: None,
             upload_timeout: DEFAULT_UPLOAD_TIMEOUT,
             user_limits: Reloadable::default(),
+            max_tunnels: sandkeeper_transport::shares::DEFAULT_MAX_TUNNELS,
         }
     }
 }

@@ -249,7 +249,7 @@ impl Parts {
         let (queue, queued) = decider::queue();
         let commands = Commands::new(queue.clone(), raft.clone(), stop_api.clone(), tasks.clone());
         let (knowledge, clocks) = (LeaderKnowledge::new(config.placement), Clocks::default());
-        let sessions = Sessions::default();
+        let sessions = Sessions::new(config.max_tunnels);
 
         let forwarder = Arc::new(CommandForwarder::new(queue.clone(), stop_core.clone(), tasks.clone()));
         let searcher = api::Searcher::new(raft, threads.clone());

@@ -31,7 +31,8 @@ impl Failure {
         let error = error.into();
         let (kind, cause) = match error.raw_os_error().map(Errno::from_raw) {
             Some(Errno::EAGAIN) => {
-                (TunnelFailureKind::TooMany, "the sandbox has reached its limit of processes".to_owned())
+                let cause = "the sandbox has reached its limit of processes; stop some, or raise `processes` on its agent";
+                (TunnelFailureKind::TooMany, cause.to_owned())
             }
             Some(Errno::EMFILE | Errno::ENFILE | Errno::ENOMEM) => {
                 (TunnelFailureKind::TooMany, error.to_string())

@@ -10,6 +10,7 @@ mod dial;
 pub mod http;
 mod listen;
 mod resets;
+pub mod shares;
 pub mod tls;
 
 pub use coalescing::CoalescingSocket;

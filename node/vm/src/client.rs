@@ -36,6 +36,13 @@ pub enum Error {
     Io(io::Error),
 }
 
+impl Error {
+    /// Whether the VM has reached its limit of tasks and connections. Runners report that only as text.
+    pub fn is_full(&self) -> bool {
+        matches!(self, Self::Failed(reason) if reason.contains(crate::channel::FULL))
+    }
+}
+
 impl From<io::Error> for Error {
     fn from(error: io::Error) -> Self {
         match error.kind() {

@@ -48,6 +48,10 @@ pub struct Usage {
     pub(crate) without_cpu: u64,
     /// Active sandboxes without a memory limit.
     pub(crate) without_memory: u64,
+    /// PENDING sandboxes.
+    pub(crate) waiting: u64,
+    /// Its part of [`crate::limits::MAX_KEPT_BYTES`].
+    pub(crate) kept_bytes: u64,
 }
 
 impl Quota {

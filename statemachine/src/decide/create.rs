@@ -7,12 +7,11 @@ use crate::decide::Outcome;
 use crate::draft::{Cause, Draft};
 use crate::event::{EventKind, SandboxCreated, Subject};
 use crate::ids::{SandboxId, SandboxName, Timestamp};
-use crate::limits::{MAX_KEPT_BYTES, MAX_WAITING, MAX_WAITING_SHAPES, check_create};
+use crate::limits::{check_command_version, check_create};
 use crate::placement::{Preference, Shortage, instances_to_evict, place, shortage};
 use crate::rejection::Rejection;
 use crate::shared_spec::Shape;
 use crate::spec::{Mode, SandboxSpec};
-use crate::state::Phase;
 use crate::text_map::Labels;
 use crate::version::KEPT_SETTINGS_SINCE;
 use crate::volume::Mount;
@@ -81,10 +80,8 @@ impl Draft {
             ));
         }
         self.require_free_name(&spec.name)?;
-        if self.state().kept_bytes + spec.text_bytes() + labels.text_bytes() as u64 > MAX_KEPT_BYTES {
-            return Err(Rejection::TooMuchKept);
-        }
-        Ok(())
+        check_command_version(&spec.template, self.state().cluster_version())?;
+        self.check_kept_bytes(spec.text_bytes() + labels.text_bytes() as u64)
     }
 
     /// Creates a sandbox whose volumes exist and are free.
@@ -128,10 +125,8 @@ impl Draft {
         if agent.is_none() && wait.is_none() {
             return Err(Rejection::NoCapacity(known_shortage.unwrap_or_else(|| self.find_shortage(&shape))));
         }
-        let too_many = self.state().count_in(Phase::Pending) >= MAX_WAITING as u64
-            || (ahead == 0 && self.state().queue_count() >= MAX_WAITING_SHAPES);
-        if agent.is_none() && too_many {
-            return Err(Rejection::QueueFull);
+        if agent.is_none() {
+            self.check_queue(ahead == 0)?;
         }
         let id = match spec.mode {
             Mode::Fast => SandboxId::fast(&spec.name, created),

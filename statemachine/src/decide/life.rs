@@ -7,7 +7,7 @@ use crate::decide::Outcome;
 use crate::decide::create::expire_time;
 use crate::draft::{Cause, Draft};
 use crate::event::{EnvChange, EventKind, SandboxUpdate};
-use crate::limits::{MAX_KEPT_BYTES, check_grace, check_update};
+use crate::limits::{check_grace, check_update};
 use crate::placement::{Preference, any_fits_after, place};
 use crate::rejection::Rejection;
 use crate::shared_spec::SharedSpec;
@@ -81,8 +81,8 @@ impl Draft {
             .as_ref()
             .map_or(0, |new| new.environment_bytes().saturating_sub(old.environment_bytes()));
         let more = (labels.saturating_sub(status.labels.text_bytes()) + envs) as u64;
-        if more > 0 && self.state().kept_bytes + more > MAX_KEPT_BYTES {
-            return Err(Rejection::TooMuchKept);
+        if more > 0 {
+            self.check_kept_bytes(more)?;
         }
         let changes_envs = new_envs.is_some();
         let restarts = new_envs.map_or(Ok(false), |envs| self.restarts_for(&sandbox, envs, context))?;

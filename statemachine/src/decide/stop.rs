@@ -6,7 +6,7 @@ use crate::decide::Outcome;
 use crate::decide::life::being_terminated;
 use crate::draft::{Cause, Draft};
 use crate::event::EventKind;
-use crate::limits::{MAX_WAITING, MAX_WAITING_SHAPES, check_grace};
+use crate::limits::check_grace;
 use crate::placement::{Preference, instances_to_evict, place, shortage};
 use crate::rejection::Rejection;
 use crate::state::{Phase, Sandbox};
@@ -134,12 +134,6 @@ impl Draft {
         if !wait && !uploading && sandbox.status.held.is_empty() && !gets_room() {
             return Err(Rejection::NoCapacity(shortage(state, &shape)));
         }
-        let new_queue = state.queue_length(&shape) == 0;
-        if state.count_in(Phase::Pending) >= MAX_WAITING as u64
-            || (new_queue && state.queue_count() >= MAX_WAITING_SHAPES)
-        {
-            return Err(Rejection::QueueFull);
-        }
-        Ok(())
+        self.check_queue(state.queue_length(&shape) == 0)
     }
 }

@@ -221,13 +221,16 @@ impl State {
         if let Some(phase) = after.phase {
             self.phases[phase as usize] += 1;
         }
+        let kept_before = self.kept_bytes;
         match (before.phase, after.phase) {
             (None, Some(_)) => self.kept_bytes += spec.text_bytes(),
             (Some(_), None) => self.kept_bytes -= spec.text_bytes(),
             _ => {}
         }
         self.kept_bytes = self.kept_bytes + after.label_bytes - before.label_bytes;
-        self.recount(spec, before.counted, after.counted);
+        let waits = |phase| u64::from(phase == Some(Phase::Pending));
+        let waiting = waits(after.phase).wrapping_sub(waits(before.phase));
+        self.recount(spec, before.counted, after.counted, waiting, self.kept_bytes.wrapping_sub(kept_before));
         self.suspended = self.suspended + u64::from(after.suspended) - u64::from(before.suspended);
         self.saved = self.saved + u64::from(after.saved) - u64::from(before.saved);
         self.warm.mark(id, spec, before.warm, after.warm);

@@ -351,6 +351,12 @@ impl State {
         self.queues.len()
     }
 
+    /// The number of wait queues whose first sandbox belongs to a namespace.
+    pub(crate) fn queues_led_by(&self, namespace: &Label) -> usize {
+        let heads = self.queues.values().filter_map(OrdSet::get_min);
+        heads.filter(|(_, id)| self.indexed_sandbox(id).spec.name.namespace == *namespace).count()
+    }
+
     /// How many sandboxes of a shape wait.
     pub(crate) fn queue_length(&self, shape: &Shape) -> usize {
         self.queues.get(shape).map_or(0, OrdSet::len)

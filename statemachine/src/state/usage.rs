@@ -30,11 +30,19 @@ impl State {
     /// What a namespace uses.
     pub fn usage(&self, namespace: &Label) -> Usage {
         let of_sandboxes = self.usage.get(namespace).copied().unwrap_or_default();
-        Usage { storage_bytes: self.volumes.bytes_in(namespace), ..of_sandboxes }
+        Usage { storage_bytes: self.stored_in(namespace).bytes, ..of_sandboxes }
     }
 
-    pub(super) fn recount(&mut self, spec: &SandboxSpec, before: Counted, after: Counted) {
-        if before == after {
+    /// `waiting` and `kept_bytes` are wrapping differences.
+    pub(super) fn recount(
+        &mut self,
+        spec: &SandboxSpec,
+        before: Counted,
+        after: Counted,
+        waiting: u64,
+        kept_bytes: u64,
+    ) {
+        if before == after && waiting == 0 && kept_bytes == 0 {
             return;
         }
         let (namespace, resources) = (&spec.name.namespace, spec.template.resources);
@@ -43,6 +51,8 @@ impl State {
             Some(usage) => usage,
             None => self.usage.entry(namespace.clone()).or_default(),
         };
+        usage.waiting = usage.waiting.wrapping_add(waiting);
+        usage.kept_bytes = usage.kept_bytes.wrapping_add(kept_bytes);
         // A damaged snapshot may have any amounts, so the sums wrap.
         let count = |sum: &mut u64, amount: u64, counts: fn(Counted) -> bool| {
             let part = |counted| if counts(counted) { amount } else { 0 };

@@ -36,8 +36,16 @@ pub(crate) struct VolumeTable {
     /// Each volume with the snapshots that were taken from it.
     origins: OrdSet<(VolumeId, Uuid)>,
     ready: OrdSet<Uuid>,
-    /// The sizes of the volumes and snapshots of each namespace.
-    bytes: OrdMap<Label, u64>,
+    stored: OrdMap<Label, Stored>,
+}
+
+/// The volumes and snapshots of one namespace.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub(crate) struct Stored {
+    pub(crate) volumes: u64,
+    pub(crate) snapshots: u64,
+    /// The sizes of both.
+    pub(crate) bytes: u64,
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -69,16 +77,15 @@ fn index_entry(checkpoint: Option<&Checkpoint>, id: Uuid) -> Option<(String, Uui
 }
 
 impl VolumeTable {
-    pub(super) fn bytes_in(&self, namespace: &Label) -> u64 {
-        self.bytes.get(namespace).copied().unwrap_or(0)
-    }
-
     /// Wraps, so that adding a negated size subtracts it.
-    fn add_bytes(&mut self, namespace: &Label, bytes: u64) {
-        match self.bytes_in(namespace).wrapping_add(bytes) {
-            0 => self.bytes.remove(namespace),
-            sum => self.bytes.insert(namespace.clone(), sum),
-        };
+    fn count(&mut self, namespace: &Label, volumes: i64, snapshots: i64, bytes: u64) {
+        let stored = self.stored.entry(namespace.clone()).or_default();
+        stored.volumes = stored.volumes.wrapping_add_signed(volumes);
+        stored.snapshots = stored.snapshots.wrapping_add_signed(snapshots);
+        stored.bytes = stored.bytes.wrapping_add(bytes);
+        if *stored == Stored::default() {
+            self.stored.remove(namespace);
+        }
     }
 
     pub(super) fn add_to(&self, sum: &mut RecordSum) {
@@ -89,6 +96,10 @@ impl VolumeTable {
 }
 
 impl State {
+    pub(crate) fn stored_in(&self, namespace: &Label) -> Stored {
+        self.volumes.stored.get(namespace).copied().unwrap_or_default()
+    }
+
     /// The URL of the volume store, if the cluster has one.
     pub fn volume_store(&self) -> Option<&str> {
         self.volumes.store.as_deref()
@@ -257,7 +268,7 @@ impl State {
             // A damaged snapshot may have any size. Its digest is checked after it is loaded.
             pinned.bytes = pinned.bytes.wrapping_add(volume.size_bytes);
         }
-        table.add_bytes(&volume.name.namespace, volume.size_bytes);
+        table.count(&volume.name.namespace, 1, 0, volume.size_bytes);
         table.volumes.insert(volume.id, Arc::new(volume));
     }
 
@@ -266,7 +277,7 @@ impl State {
         let table = &mut self.volumes;
         let old = Arc::unwrap_or_clone(table.volumes.remove(id)?);
         self.sum.remove(|| old.digest());
-        table.add_bytes(&old.name.namespace, old.size_bytes.wrapping_neg());
+        table.count(&old.name.namespace, -1, 0, old.size_bytes.wrapping_neg());
         table.volume_names.remove(&(old.name.clone(), old.created));
         table.damaged.remove(id);
         if let Some(entry) = index_entry(old.head.as_ref(), *id) {
@@ -297,7 +308,7 @@ impl State {
         table.damaged.extend(snapshot.damage.as_ref().map(|_| id));
         table.origins.insert((snapshot.origin.volume, id));
         table.ready.extend((snapshot.ready > 0).then_some(id));
-        table.add_bytes(&snapshot.name.namespace, snapshot.charged_bytes());
+        table.count(&snapshot.name.namespace, 0, 1, snapshot.charged_bytes());
         table.snapshots.insert(id, Arc::new(snapshot));
     }
 
@@ -306,7 +317,7 @@ impl State {
         let table = &mut self.volumes;
         let old = Arc::unwrap_or_clone(table.snapshots.remove(id)?);
         self.sum.remove(|| old.digest());
-        table.add_bytes(&old.name.namespace, old.charged_bytes().wrapping_neg());
+        table.count(&old.name.namespace, 0, -1, old.charged_bytes().wrapping_neg());
         table.snapshot_names.remove(&old.name);
         if let Some(entry) = index_entry(old.checkpoint.as_ref(), *id) {
             table.snapshot_checkpoints.remove(&entry);

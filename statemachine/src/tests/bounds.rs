@@ -150,7 +150,7 @@ fn a_draft_that_is_not_full_takes_any_command() {
     let mut world = World::new();
     let mut largest = create("web");
     largest.spec.template_mut().envs.insert("K".into(), "v".repeat(MAX_ENV_BYTES - 3));
-    largest.spec.template_mut().args = vec!["a".repeat(MAX_ARG_BYTES - 1)];
+    largest.spec.template_mut().args = vec!["a".repeat(MAX_ARG_BYTES / 2 - 1); 2];
     largest.spec.template_mut().image = "i".repeat(MAX_TEXT_BYTES);
     largest.spec.template_mut().working_dir = "/".repeat(MAX_TEXT_BYTES);
     largest.wait = Some(SECOND);

@@ -63,8 +63,13 @@ fn a_create_has_limits_on_its_workload() {
     assert_eq!(violated(args(1, MAX_ARGS)), ["args"]);
     let arg_bytes =
         |bytes: usize| move |c: &mut CreateSandbox| c.spec.template_mut().args = vec![text(bytes - 1)];
-    assert_eq!(violated(arg_bytes(MAX_ARG_BYTES)), none());
-    assert_eq!(violated(arg_bytes(MAX_ARG_BYTES + 1)), ["args"]);
+    assert_eq!(violated(arg_bytes(MAX_ONE_ARG_BYTES)), none());
+    assert_eq!(violated(arg_bytes(MAX_ONE_ARG_BYTES + 1)), ["args"]);
+    let two_args = |bytes: usize| {
+        move |c: &mut CreateSandbox| c.spec.template_mut().args = vec![text(bytes - 100_002), text(100_000)]
+    };
+    assert_eq!(violated(two_args(MAX_ARG_BYTES)), none());
+    assert_eq!(violated(two_args(MAX_ARG_BYTES + 1)), ["args"]);
     assert_eq!(violated(|c| c.spec.template_mut().command = vec!["a\0".into()]), ["args"]);
     assert_eq!(violated(|c| c.spec.template_mut().image = text(MAX_TEXT_BYTES)), none());
     assert_eq!(violated(|c| c.spec.template_mut().image = text(MAX_TEXT_BYTES + 1)), ["image"]);
@@ -423,4 +428,13 @@ fn the_list_of_unmanaged_sandboxes_is_limited_and_marked_truncated() {
         assert_eq!((sandboxes.len(), beyond, unheard), (told, more, 1));
         assert!(sandboxes.iter().all(|unknown| unknown.adoptable.is_none()), "an answer does not need it");
     }
+}
+
+#[test]
+fn a_command_of_more_than_64_kib_needs_cluster_version_11() {
+    let mut large = create("large");
+    large.spec.template_mut().args = vec!["x".repeat(100_000)];
+    let refused = World::of_version(10).give(make(CreateSandbox { wait: Some(SECOND), ..large.clone() }));
+    assert!(refused.unwrap_err().to_string().contains("needs cluster version 11"));
+    World::new().must(make(CreateSandbox { wait: Some(SECOND), ..large }));
 }

@@ -3,9 +3,11 @@
 mod breaks;
 mod detached;
 mod files;
+mod limits;
 mod ports;
 mod processes;
 pub mod pty;
+mod sandbox_end;
 mod slow;
 mod terminal;
 

@@ -66,7 +66,7 @@ async fn ports_and_statistics_are_reached_through_any_node() {
     let _foreign = TcpListener::bind(foreign).await.unwrap();
     let (mut forwarder, address) = forward(&cluster, "web", own.port()).await;
 
-    // The first is larger than all buffers, and together they exceed the sandbox's tunnels.
+    // The first is larger than all buffers.
     let request =
         |index: u32| (0..if index == 0 { 1 << 20 } else { index }).flat_map(u32::to_le_bytes).collect();
     let requests: Vec<Vec<u8>> = (0..70).map(request).collect();

@@ -43,7 +43,7 @@ impl Envd {
     }
 
     /// Starts a script, and returns its selector and its further events.
-    async fn start(&self, script: &str) -> (Value, Messages) {
+    pub async fn start(&self, script: &str) -> (Value, Messages) {
         let request = json!({ "process": { "cmd": "sh", "args": ["-c", script] } });
         let mut events = self.stream("Start", &[request]).await;
         (events.event().await["start"].take(), events)
@@ -81,7 +81,7 @@ impl Messages {
     }
 
     /// The next event that is not a keepalive.
-    async fn event(&mut self) -> Value {
+    pub async fn event(&mut self) -> Value {
         loop {
             let mut message = self.message().await;
             assert!(message["event"].is_object(), "{message}");

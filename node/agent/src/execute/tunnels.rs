@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use sandkeeper_proto::v1;
+use sandkeeper_transport::shares::Claim;
 use tokio_util::sync::CancellationToken;
 
 use super::Executor;
@@ -23,12 +24,14 @@ impl<R: Runtime> Executor<R> {
         use v1::open_tunnel::Kind;
         let Some(link) = self.links.get(&session) else { return };
         let (server, connections) = (link.server, link.tunnels.clone());
-        let v1::OpenTunnel { tunnel_id, sandbox_id, kind } = request;
+        let v1::OpenTunnel { tunnel_id, sandbox_id, kind, for_operator } = request;
         let in_use = self.use_sandbox(&sandbox_id, kind.as_ref());
         // The leader bounds its tunnels for jobs. They last long, and must not crowd out those of users.
         let is_job =
             matches!(&kind, Some(Kind::Exec(v1::ExecTask { task: Some(v1::exec_task::Task::Job(_)) })));
-        let permit = (!is_job).then(|| self.tunnels.take(&sandbox_id)).transpose();
+        let namespace = self.state.table.get(&sandbox_id).map_or("", |sandbox| &sandbox.order.spec.namespace);
+        let claim = if for_operator { Claim::operator(Some(namespace)) } else { Claim::namespace(namespace) };
+        let permit = (!is_job).then(|| self.tunnels.take(&claim)).transpose();
         let purpose = match kind {
             Some(Kind::Logs(logs)) => Purpose::Logs(self.log_source(&sandbox_id), logs),
             Some(Kind::Exec(v1::ExecTask { task: Some(v1::exec_task::Task::Job(task)) })) => {
@@ -46,7 +49,7 @@ impl<R: Runtime> Executor<R> {
         self.tasks.spawn(async move {
             let (_held, purpose) = match permit {
                 Ok(permit) => (permit, Ok(purpose)),
-                Err(failure) => (None, Err(failure)),
+                Err(full) => (None, Err(full.into())),
             };
             tunnel::run(server, &connections, tunnel_id, purpose, in_use, token).await;
         });

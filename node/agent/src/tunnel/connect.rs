@@ -51,6 +51,9 @@ pub(super) async fn run<R: Runtime>(
     let port = reachable_port(sandbox, task.port)?;
     let connected = timeout(CONNECT_TIMEOUT, runtime.dial_inside(sandbox, port)).await;
     let mut socket = connected.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into())).map_err(|error| {
+        if error.kind() == ErrorKind::QuotaExceeded {
+            return Failure::new(TunnelFailureKind::TooMany, error.to_string());
+        }
         let reason = format!(
             "cannot connect to port {port} of sandbox {}: {error}; check that a program listens on it",
             sandbox.name

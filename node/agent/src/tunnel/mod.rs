@@ -8,16 +8,17 @@ mod exec;
 mod job;
 mod legacy;
 mod logs;
-mod permits;
 mod stats;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use nix::sys::resource::{Resource, getrlimit};
 use sandkeeper_proto::v1::exec_output::Output;
 use sandkeeper_proto::v1::exec_task::Task;
 use sandkeeper_proto::v1::{self, TunnelFailureKind};
+use sandkeeper_transport::shares::{Full, Pool};
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
@@ -33,7 +34,6 @@ use crate::tunnel_connections::{TunnelConnection, TunnelConnections};
 use crate::usage::InUse;
 
 pub(crate) use logs::Source;
-pub(crate) use permits::Permits;
 
 /// The most bytes in one message.
 const CHUNK: usize = 32 * 1024;
@@ -42,6 +42,12 @@ const AHEAD: usize = 4;
 const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a stopping agent waits to notify a caller.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The limit on an agent's tunnels.
+pub(crate) fn pool(max_tunnels: usize) -> Pool {
+    let open_files = getrlimit(Resource::RLIMIT_NOFILE).map_or(u64::MAX, |(soft, _)| soft);
+    Pool::of_tunnels("agent", max_tunnels, open_files)
+}
 
 /// What a tunnel is for.
 pub(crate) enum Purpose<R> {
@@ -103,10 +109,11 @@ impl Failure {
             "the sandbox is suspended; resume it with `sandkeeper resume`",
         )
     }
+}
 
-    /// Too many tunnels are open.
-    pub(crate) fn too_many(reason: String) -> Self {
-        Self::new(TunnelFailureKind::TooMany, reason)
+impl From<Full> for Failure {
+    fn from(full: Full) -> Self {
+        Self::new(TunnelFailureKind::TooMany, full.to_string())
     }
 }
 
@@ -117,6 +124,7 @@ impl From<ExecError> for Failure {
             ExecError::NotSupported(_) => TunnelFailureKind::NotSupported,
             ExecError::NotFound(_) => TunnelFailureKind::ProgramNotFound,
             ExecError::CanNotStart(_) => TunnelFailureKind::CanNotStart,
+            ExecError::TooMany(_) => TunnelFailureKind::TooMany,
         };
         Self::new(kind, error.to_string())
     }

@@ -23,6 +23,8 @@ pub const MAX_DEADLINE: Duration = Duration::from_hours(24);
 
 /// The metadata key that marks a call from another node.
 pub(super) const FORWARDED_KEY: &str = "sandkeeper-forwarded";
+/// Its value if the original caller is an operator.
+pub(super) const FOR_OPERATOR: &str = "operator";
 
 /// Time reserved for sending the response, so that it arrives before the caller's deadline.
 const MARGIN: Duration = Duration::from_millis(50);
@@ -36,6 +38,8 @@ pub(crate) struct Call {
     pub actor: Actor,
     /// Whether another node forwarded it, so that it must not be forwarded again.
     pub forwarded: bool,
+    /// Whether it was forwarded for a caller who may not use the operators' reserve.
+    pub forwarded_for_user: bool,
 }
 
 impl Call {
@@ -54,7 +58,8 @@ impl Call {
         };
         let timeout = timeout.min(MAX_DEADLINE);
         let deadline = Instant::now() + timeout.saturating_sub(MARGIN.min(timeout / 10));
-        let forwarded = request.metadata().contains_key(FORWARDED_KEY);
+        let mark = request.metadata().get(FORWARDED_KEY);
+        let (forwarded, forwarded_for_user) = (mark.is_some(), mark.is_some_and(|mark| mark != FOR_OPERATOR));
         let actor = if let Caller::Client(principal) = Caller::of(request) {
             Actor::Principal(principal)
         } else {
@@ -63,7 +68,7 @@ impl Call {
             let peer = remote.or(request.remote_addr()).map(|address| address.ip().to_string());
             actor(request.metadata(), peer.as_deref())?
         };
-        Ok(Self { deadline, actor, forwarded })
+        Ok(Self { deadline, actor, forwarded, forwarded_for_user })
     }
 }
 

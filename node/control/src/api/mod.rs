@@ -44,6 +44,7 @@ use sandkeeper_statemachine::{
     VolumeCommand, VolumeId,
 };
 use sandkeeper_telemetry::trace::Span;
+use sandkeeper_transport::shares::Pool;
 use tokio::sync::Semaphore;
 use tokio::sync::watch::Sender;
 use tokio::time::{Instant, interval, timeout};
@@ -69,7 +70,7 @@ use crate::config::{Reloadable, UserLimits};
 use crate::metrics::{CommandLabels, Metrics};
 use crate::raft::RaftNode;
 use crate::secrets::Secrets;
-use crate::sessions::{MAX_TUNNELS, Sessions};
+use crate::sessions::Sessions;
 use crate::waiters::Waiters;
 use convert::freshness;
 use sandbox::pages::Pages;
@@ -93,10 +94,8 @@ struct Inner {
     started: Instant,
     gate: Gate,
     pages: Pages,
-    watchers: Arc<Semaphore>,
-    create_streams: Arc<Semaphore>,
-    /// Bounds the streams that are forwarded to other nodes.
-    detours: Arc<Semaphore>,
+    watchers: Pool,
+    create_streams: Pool,
     /// Bounds the calls that read the volume store at length.
     store_readers: Arc<Semaphore>,
     /// Whether a majority confirms the leader. It is checked continuously.
@@ -153,9 +152,8 @@ impl Api {
             parts,
             started: Instant::now(),
             pages: Pages::default(),
-            watchers: Arc::new(Semaphore::new(MAX_WATCHERS)),
-            create_streams: Arc::new(Semaphore::new(MAX_CREATE_STREAMS)),
-            detours: Arc::new(Semaphore::new(MAX_TUNNELS)),
+            watchers: Pool::new(MAX_WATCHERS, "watches of this node", "add control nodes"),
+            create_streams: Pool::new(MAX_CREATE_STREAMS, "create streams of this node", "add control nodes"),
             store_readers: Arc::new(Semaphore::new(volume::verify::MAX_CALLS)),
             serves: Sender::new(true),
             tasks: TaskTracker::new(),
@@ -344,7 +342,7 @@ fn kind_of(command: &Command) -> &'static str {
             AccessCommand::RevokeCertificates { .. } => "revoke_certificates",
             AccessCommand::Secure { .. } => "secure_cluster",
             AccessCommand::SetQuota { .. } => "set_quota",
-            AccessCommand::Ssh(SshCommand::Add { .. }) => "add_ssh_key",
+            AccessCommand::Ssh(SshCommand::Add { .. } | SshCommand::AddSigned { .. }) => "add_ssh_key",
             AccessCommand::Ssh(SshCommand::Remove { .. }) => "remove_ssh_key",
             AccessCommand::Ssh(SshCommand::SignUp { .. }) => "sign_up_ssh_key",
             AccessCommand::Ssh(SshCommand::SetHostKey { .. }) => "set_ssh_host_key",

@@ -46,6 +46,8 @@ pub(crate) struct Search<'a> {
     pub(crate) index: &'a SubjectIndex,
     /// Limits concurrent scans, which read and decode unindexed history from disk.
     pub(crate) scans: &'a Semaphore,
+    /// Taken before `scans`. A namespace's searches share one, so that they cannot fill the queue for others.
+    pub(crate) turn: &'a Semaphore,
     pub(crate) key: Key,
     pub(crate) deadline: Instant,
 }
@@ -94,9 +96,9 @@ impl<'a> Search<'a> {
         Ok(sink.is_done().unwrap_or(Ended::Complete))
     }
 
-    async fn permit(&self) -> Result<SemaphorePermit<'a>, HistoryError> {
-        let permit = timeout_at(self.deadline, self.scans.acquire()).await;
-        permit.ok().and_then(Result::ok).ok_or(HistoryError::Busy)
+    async fn permit(&self) -> Result<[SemaphorePermit<'a>; 2], HistoryError> {
+        let both = async { Some([self.turn.acquire().await.ok()?, self.scans.acquire().await.ok()?]) };
+        timeout_at(self.deadline, both).await.ok().flatten().ok_or(HistoryError::Busy)
     }
 
     async fn lookup(&self, end: Revision) -> Result<Option<Places>, HistoryError> {

@@ -1,9 +1,14 @@
-//! A shared budget that makes room by evicting its oldest holders.
+//! A shared budget. When it is exceeded, the namespace that holds the most loses its oldest holders.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
+use sandkeeper_statemachine::Label;
+
+/// Holders without a namespace, such as operators and agents, are not evicted from this fraction of a budget.
+const RESERVE: usize = 8;
 
 /// Something that can give up what it holds.
 pub(super) trait Holder: Send + Sync {
@@ -21,6 +26,27 @@ pub(super) struct Budget {
 struct Charges {
     total: usize,
     last_ticket: u64,
+    by_namespace: BTreeMap<Option<Label>, Held>,
+}
+
+impl Charges {
+    fn remove(&mut self, namespace: Option<Label>, ticket: u64) -> Option<Weak<dyn Holder>> {
+        let Entry::Occupied(mut entry) = self.by_namespace.entry(namespace) else { return None };
+        let held = entry.get_mut();
+        let (amount, holder) = held.by_ticket.remove(&ticket)?;
+        held.total -= amount;
+        self.total -= amount;
+        if held.by_ticket.is_empty() {
+            entry.remove();
+        }
+        Some(holder)
+    }
+}
+
+/// The charges of one namespace.
+#[derive(Default)]
+struct Held {
+    total: usize,
     /// Amounts and their holders, oldest first.
     by_ticket: BTreeMap<u64, (usize, Weak<dyn Holder>)>,
 }
@@ -32,10 +58,10 @@ impl Budget {
 
     /// A charge of zero for `holder`.
     pub(super) fn charge(self: &Arc<Self>, holder: Weak<dyn Holder>) -> Charge {
-        Charge { budget: Arc::clone(self), holder, ticket: 0, amount: 0 }
+        Charge { budget: Arc::clone(self), holder, namespace: None, ticket: 0, amount: 0 }
     }
 
-    /// Evicts the oldest holders until the rest fit. The caller must not hold a lock that [`Holder::evict`] takes.
+    /// Evicts holders until the rest fit. The caller must not hold a lock that [`Holder::evict`] takes.
     pub(super) fn enforce(&self) {
         while let Some(oldest) = self.pop_excess() {
             if let Some(holder) = oldest.upgrade() {
@@ -49,9 +75,12 @@ impl Budget {
         if charges.total <= self.capacity {
             return None;
         }
-        let (_, (amount, holder)) = charges.by_ticket.pop_first()?;
-        charges.total -= amount;
-        Some(holder)
+        let reserve = self.capacity / RESERVE;
+        let exposed =
+            charges.by_namespace.iter().filter(|(name, held)| name.is_some() || held.total > reserve);
+        let (namespace, held) = exposed.max_by_key(|(_, held)| held.total)?;
+        let (namespace, oldest) = (namespace.clone(), *held.by_ticket.first_key_value()?.0);
+        charges.remove(namespace, oldest)
     }
 
     #[cfg(test)]
@@ -64,11 +93,18 @@ impl Budget {
 pub(super) struct Charge {
     budget: Arc<Budget>,
     holder: Weak<dyn Holder>,
+    namespace: Option<Label>,
     ticket: u64,
     amount: usize,
 }
 
 impl Charge {
+    /// Sets the amount to zero, and counts later amounts against `namespace`.
+    pub(super) fn restart_in(&mut self, namespace: &Label) {
+        self.set(0);
+        self.namespace = Some(namespace.clone());
+    }
+
     /// Changes the amount. Returns whether the budget is exceeded, so that [`Budget::enforce`] is due.
     pub(super) fn set(&mut self, amount: usize) -> bool {
         if amount == self.amount {
@@ -78,11 +114,13 @@ impl Charge {
         if self.amount == 0 {
             charges.last_ticket += 1;
             self.ticket = charges.last_ticket;
-        } else if let Some((previous, _)) = charges.by_ticket.remove(&self.ticket) {
-            charges.total -= previous;
+        } else {
+            charges.remove(self.namespace.clone(), self.ticket);
         }
         if amount > 0 {
-            charges.by_ticket.insert(self.ticket, (amount, Weak::clone(&self.holder)));
+            let held = charges.by_namespace.entry(self.namespace.clone()).or_default();
+            held.by_ticket.insert(self.ticket, (amount, Weak::clone(&self.holder)));
+            held.total += amount;
             charges.total += amount;
         }
         self.amount = amount;

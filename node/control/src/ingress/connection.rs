@@ -7,7 +7,7 @@ use std::task::Context;
 use futures::task::AtomicWaker;
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
-use tokio::sync::OwnedSemaphorePermit;
+use sandkeeper_transport::shares::Permit;
 
 use super::budget::{Charge, Holder};
 use super::port::Port;
@@ -18,8 +18,8 @@ const BLOCKING_STREAMS: usize = 4;
 /// A connection is untrusted until it makes an authorized call. A port keeps only its newest untrusted connections.
 pub(super) struct Connection {
     trusted: AtomicBool,
-    /// Counts the connection against the limited principal that made it trusted.
-    permit: OnceLock<OwnedSemaphorePermit>,
+    /// Counts the connection against the namespace whose call made it trusted.
+    permit: OnceLock<Permit>,
     untrusted: Mutex<Charge>,
     evicted: AtomicBool,
     socket: AtomicWaker,
@@ -57,7 +57,7 @@ impl Connection {
         }
     }
 
-    pub(super) fn trust_within(&self, permit: impl FnOnce() -> Option<OwnedSemaphorePermit>) {
+    pub(super) fn trust_within(&self, permit: impl FnOnce() -> Option<Permit>) {
         if !self.trusted.load(Ordering::Relaxed)
             && let Some(permit) = permit()
         {

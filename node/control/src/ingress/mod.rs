@@ -8,7 +8,8 @@
 //! | an HTTP/2 preface, an HTTP/1 request | a deadline and a size | `socket` |
 //! | all connections | the open file limit | `files` |
 //!
-//! A full budget evicts its oldest holder. Rejecting newcomers would let stalled clients lock out everyone else.
+//! A full budget evicts the oldest holder of the namespace that holds the most. Rejecting newcomers would let stalled
+//! clients lock out everyone else.
 
 mod budget;
 mod connection;
@@ -26,7 +27,8 @@ mod upload;
 use std::sync::Arc;
 
 use axum::http::{Extensions, HeaderMap, Request};
-use tokio::sync::OwnedSemaphorePermit;
+use sandkeeper_statemachine::Label;
+use sandkeeper_transport::shares::Permit;
 use tonic::body::Body;
 
 pub(crate) use self::files::{LEAST_FILES, Reserve, open_files, share_of_files};
@@ -73,7 +75,10 @@ impl Ingress {
         let max_message_bytes = methods::max_message_bytes(path, self.0.max_message_bytes);
         let receiver = Receiver::new(body, Shape::of(path), max_message_bytes);
         let header_bytes = || path.len() + size_of_headers(&head.headers);
-        let body = upload::bounded(receiver, is_public(path), header_bytes, &self.0, connection);
+        let (body, charges) = upload::bounded(receiver, is_public(path), header_bytes, &self.0, connection);
+        if let Some(charges) = charges {
+            head.extensions.insert(charges);
+        }
         Request::from_parts(head, body)
     }
 }
@@ -86,9 +91,16 @@ pub(crate) fn trust(extensions: &Extensions) {
 }
 
 /// Like [`trust`], if `permit` returns one. The connection holds it until it is closed.
-pub(crate) fn trust_within(extensions: &Extensions, permit: impl FnOnce() -> Option<OwnedSemaphorePermit>) {
+pub(crate) fn trust_within(extensions: &Extensions, permit: impl FnOnce() -> Option<Permit>) {
     if let Some(accepted) = extensions.get::<Accepted>() {
         accepted.connection.trust_within(permit);
+    }
+}
+
+/// Charges what a request buffers to a namespace, from now on.
+pub(crate) fn charge_to(extensions: &Extensions, namespace: &Label) {
+    if let Some(charges) = extensions.get::<upload::Charges>() {
+        charges.move_to(namespace);
     }
 }
 

@@ -17,7 +17,8 @@ pub(crate) fn exhausted(reason: &str, message: impl Into<String>, retry_after: D
 }
 
 pub(super) fn evicted() -> Status {
-    let message = "this node holds too much unfinished or unread request data, and this call's was the oldest; try again";
+    let message = "this node has reached its fixed limit of unfinished or unread request data, and this call was the \
+                   oldest of the namespace that holds the most; send less at once, or add control nodes";
     exhausted("UPLOAD_EVICTED", message, RETRY_EVICTED)
 }
 

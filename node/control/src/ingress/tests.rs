@@ -244,3 +244,21 @@ async fn only_the_oldest_untrusted_connection_is_evicted() {
     assert_eq!(ingress.0.untrusted.total(), 2);
     assert_eq!(ingress.0.counters.connections_dropped.get(), 1);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_namespace_that_fills_a_budget_evicts_only_its_own_calls() {
+    let (ingress, whole) = (ingress(), message(MIB));
+    let mut calls = Vec::new();
+    for namespace in [None, Some("quiet")].into_iter().chain([Some("busy"); 70]) {
+        let (client, frames) = mpsc::unbounded_channel();
+        let body = Body::new(StreamBody::new(UnboundedReceiverStream::new(frames)));
+        let request = ingress.request(Request::post(SINGLE).body(body).unwrap());
+        if let Some(namespace) = namespace {
+            charge_to(request.extensions(), &namespace.parse().unwrap());
+        }
+        let call = Call { client: Some(client), body: request.into_body() };
+        call.send(&whole[..MIB]).await;
+        calls.push(call);
+    }
+    assert_eq!(calls[..3].iter().map(Call::is_open).collect::<Vec<_>>(), [true, true, false]);
+}

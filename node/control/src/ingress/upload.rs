@@ -13,6 +13,7 @@ use futures::task::AtomicWaker;
 use http_body::Frame;
 use http_body_util::Full;
 use parking_lot::Mutex;
+use sandkeeper_statemachine::Label;
 use tokio::time::{Instant, sleep};
 use tonic::Status;
 use tonic::body::Body;
@@ -27,18 +28,18 @@ use super::rejection::{evicted, timed_out};
 /// About what a call costs beside its headers and its body: two tasks and the state of its stream.
 const CALL_BYTES: usize = 8 * 1024;
 
-/// Returns a body that yields only complete messages, within the bounds of `port`.
+/// Returns a body that yields only complete messages, within the bounds of `port`, and its charges if it has any.
 pub(super) fn bounded(
     mut receiver: Receiver,
     is_public: bool,
     header_bytes: impl FnOnce() -> usize,
     port: &Arc<Port>,
     connection: Option<Arc<Connection>>,
-) -> Body {
+) -> (Body, Option<Charges>) {
     // Most requests arrive together with their headers. They need no task, timer or lock.
     receiver.read(&mut Context::from_waker(Waker::noop()));
     if let Some(whole) = receiver.take_whole() {
-        return Body::new(Full::new(whole));
+        return (Body::new(Full::new(whole)), None);
     }
     let (unfinished, unread) =
         if is_public { (&port.public, &port.public) } else { (&port.unfinished, &port.unread) };
@@ -58,7 +59,22 @@ pub(super) fn bounded(
     });
     upload.update(|_| ());
     tokio::spawn(read(Arc::clone(&upload)));
-    Body::new(BoundedBody { upload, rest: None })
+    let charges = Charges(Arc::downgrade(&upload));
+    (Body::new(BoundedBody { upload, rest: None }), Some(charges))
+}
+
+/// The charges of a request. Its namespace is known only after authentication.
+#[derive(Clone)]
+pub(super) struct Charges(Weak<Upload>);
+
+impl Charges {
+    pub(super) fn move_to(&self, namespace: &Label) {
+        let Some(upload) = self.0.upgrade() else { return };
+        upload.update(|state| {
+            state.unfinished.restart_in(namespace);
+            state.unread.restart_in(namespace);
+        });
+    }
 }
 
 struct Upload {

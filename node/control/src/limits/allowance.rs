@@ -22,8 +22,6 @@ const SHORTEST_RETRY: Duration = Duration::from_millis(100);
 const RETRY_STREAMS: Duration = Duration::from_secs(1);
 /// The most rejections of one principal that are delayed at a time. Further ones are sent at once.
 const MAX_DELAYED_REJECTIONS: usize = 2_048;
-/// The most connections of one principal that are exempt from eviction.
-const MAX_TRUSTED_CONNECTIONS: usize = 256;
 
 /// A limit that a call has reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -68,7 +66,6 @@ pub(super) struct Allowance {
     others: Lane,
     streams: Slots,
     pub(super) delayed_rejections: Slots,
-    pub(super) connections: Slots,
     metrics: Arc<Metrics>,
 }
 
@@ -82,7 +79,6 @@ impl Allowance {
             others: lane(limits.request_rate),
             streams: Slots::new(limits.streams as usize),
             delayed_rejections: Slots::new(MAX_DELAYED_REJECTIONS),
-            connections: Slots::new(MAX_TRUSTED_CONNECTIONS),
             metrics,
         }
     }
@@ -123,7 +119,8 @@ impl Allowance {
         };
         self.metrics.limited_calls.get_or_create(&OneLabel { name: "limit", value: setting }).inc();
         let message = format!(
-            "you have reached your limit of {limit} {unit} on this node ({setting}); try again shortly"
+            "you have reached your limit of {limit} {unit} on this node; try again later, or raise `{setting}` on the \
+             control nodes"
         );
         exhausted(reason, message, retry.max(SHORTEST_RETRY))
     }
@@ -131,9 +128,7 @@ impl Allowance {
     /// Whether a new allowance would be the same.
     pub(super) fn is_unused(&self) -> bool {
         let lanes = [&self.creates, &self.releases, &self.others];
-        self.streams.are_free()
-            && self.connections.are_free()
-            && lanes.iter().all(|lane| lane.rate.is_full() && lane.calls.are_free())
+        self.streams.are_free() && lanes.iter().all(|lane| lane.rate.is_full() && lane.calls.are_free())
     }
 }
 

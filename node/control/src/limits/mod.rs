@@ -1,7 +1,8 @@
 //! Rate and concurrency limits for each principal, applied after authorization.
 //!
 //! Users, viewers and each namespace that a gateway acts for are limited. Admins, operators, agents, nodes and the
-//! anonymous callers of an open cluster are not. Each node counts on its own.
+//! anonymous callers of an open cluster are not. Each node counts on its own. All principals of a namespace also
+//! have one share of the node's calls, connections and request buffers.
 
 mod allowance;
 mod bucket;
@@ -16,6 +17,9 @@ use std::time::Duration;
 use axum::http::{Request, Response};
 use futures::future::{BoxFuture, Either, FutureExt, TryFutureExt, ready};
 use http_body_util::BodyExt;
+use sandkeeper_proto::rpc::Limit;
+use sandkeeper_statemachine::Label;
+use sandkeeper_transport::shares::{Claim, Permit, Pool};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::sleep;
 use tonic::body::Body;
@@ -35,6 +39,14 @@ const REJECTION_DELAY: Duration = Duration::from_millis(100);
 /// The most concurrent health, reflection and `GetTrust` calls without credentials. They need none, and may stay open.
 const MAX_ANONYMOUS_STANDARD_CALLS: usize = 4_096;
 
+/// The pool of the calls in progress of limited principals. Most of them wait or stream.
+const MAX_CALLS: usize = 32_768;
+/// The pool of their connections that are exempt from eviction, if the open file limit allows as many.
+const MAX_TRUSTED_CONNECTIONS: usize = 65_536;
+
+/// Counts a call against its principal, and against its namespace's share.
+type Admitted = (OwnedSemaphorePermit, Option<Permit>);
+
 /// The layer that applies the limits.
 #[derive(Clone)]
 pub(crate) struct Limits(Arc<Shared>);
@@ -42,39 +54,56 @@ pub(crate) struct Limits(Arc<Shared>);
 struct Shared {
     table: Table,
     standard_calls: Slots,
+    calls: Pool,
+    connections: Pool,
     metrics: Arc<Metrics>,
 }
 
 impl Limits {
     pub(crate) fn new(limits: Reloadable<UserLimits>, metrics: Arc<Metrics>) -> Self {
         let table = Table::new(limits, Arc::clone(&metrics));
-        Self(Arc::new(Shared { table, standard_calls: Slots::new(MAX_ANONYMOUS_STANDARD_CALLS), metrics }))
+        let connections = ingress::share_of_files(5, MAX_TRUSTED_CONNECTIONS / 2) * 2;
+        Self(Arc::new(Shared {
+            table,
+            standard_calls: Slots::new(MAX_ANONYMOUS_STANDARD_CALLS),
+            calls: Pool::new(MAX_CALLS, "calls in progress on this node", "add control nodes"),
+            connections: Pool::new(connections, "connections of this node", "add control nodes"),
+            metrics,
+        }))
     }
 
     /// Admits a call, with a permit if it is limited, or returns its rejection.
     fn admit(
         &self,
         request: &mut Request<Body>,
-    ) -> Result<Option<OwnedSemaphorePermit>, BoxFuture<'static, Response<Body>>> {
+    ) -> Result<Option<Admitted>, BoxFuture<'static, Response<Body>>> {
         let path = request.uri().path();
-        let allowance = match request.extensions().get() {
+        let limited = match request.extensions().get() {
             None | Some(Caller::Anonymous) if rpcs::is_public(path) => {
-                return self.0.standard_calls.take().map(Some).ok_or_else(|| self.reject_standard_call());
+                let permit = self.0.standard_calls.take().ok_or_else(|| self.reject_standard_call())?;
+                return Ok(Some((permit, None)));
             }
             // Without credentials these calls fail, so they earn their connection no trust.
             None | Some(Caller::Anonymous) if path.starts_with("/sandkeeper.v1.CertificateService/") => {
                 return Ok(None);
             }
-            Some(Caller::Client(principal)) => self.0.table.allowance(principal),
+            Some(Caller::Client(principal)) => {
+                self.0.table.allowance(principal).map(|allowance| (allowance, principal.namespace.as_ref()))
+            }
             _ => None,
         };
-        let Some(allowance) = allowance else {
+        let Some((allowance, namespace)) = limited else {
             ingress::trust(request.extensions());
             return Ok(None);
         };
-        ingress::trust_within(request.extensions(), || allowance.connections.take());
-        let permit = allowance.admit(rpcs::limit(path)).map_err(|exceeded| {
-            let (status, delayed) = (allowance.reject(exceeded), allowance.delayed_rejections.take());
+        let (claim, limit) = (Claim::namespace(namespace.map_or("", Label::as_str)), rpcs::limit(path));
+        ingress::trust_within(request.extensions(), || self.0.connections.take(&claim).ok());
+        if let Some(namespace) = namespace {
+            ingress::charge_to(request.extensions(), namespace);
+        }
+        let own = allowance.admit(limit).map_err(|exceeded| allowance.reject(exceeded));
+        let permit = own.and_then(|own| Ok((own, self.take_share(&claim, limit)?))).map_err(|status| {
+            let delayed = allowance.delayed_rejections.take();
             async move {
                 if delayed.is_some() {
                     sleep(REJECTION_DELAY).await;
@@ -86,6 +115,18 @@ impl Limits {
         })?;
         request.extensions_mut().insert(CreateRate(Some(allowance)));
         Ok(Some(permit))
+    }
+
+    /// Counts a call against its namespace's share. Calls that free capacity always pass.
+    fn take_share(&self, claim: &Claim, limit: Limit) -> Result<Option<Permit>, tonic::Status> {
+        (limit != Limit::Release).then(|| self.0.calls.take(claim)).transpose().map_err(|full| {
+            self.0
+                .metrics
+                .limited_calls
+                .get_or_create(&OneLabel { name: "limit", value: "namespace_calls" })
+                .inc();
+            ingress::exhausted("TOO_MANY_CALLS", full.to_string(), Duration::from_secs(1))
+        })
     }
 
     fn reject_standard_call(&self) -> BoxFuture<'static, Response<Body>> {
@@ -138,7 +179,7 @@ where
 }
 
 /// Keeps `permit` until the response has been sent or its client is gone.
-fn holding(body: Body, permit: OwnedSemaphorePermit) -> Body {
+fn holding(body: Body, permit: Admitted) -> Body {
     Body::new(body.map_frame(move |frame| {
         let _held = &permit;
         frame

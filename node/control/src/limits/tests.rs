@@ -2,7 +2,6 @@ use std::convert::Infallible;
 
 use futures::{StreamExt, stream};
 use http_body_util::Full;
-use sandkeeper_proto::rpc::Limit;
 use sandkeeper_statemachine::Role;
 use tokio::time::Instant;
 use tonic::{Code, Status};
@@ -115,4 +114,18 @@ async fn anonymous_health_watches_are_bounded() {
     }
     assert_eq!(open.len(), MAX_ANONYMOUS_STANDARD_CALLS);
     call(&limits, &Caller::Anonymous, "GetSandbox").await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn waits_of_one_namespace_leave_a_share_for_others() {
+    let unlimited = UserLimits { create_rate: 0, request_rate: 0, concurrency: 0, streams: 0 };
+    let (limits, user) = (Limits::new(Reloadable::new(unlimited), Arc::default()), client(Role::User, "a"));
+    let mut open = Vec::new();
+    for _ in 0..MAX_CALLS / 16 * 7 {
+        open.push(call(&limits, &user, "WaitSandbox").await.unwrap());
+    }
+    let colleague = client(Role::Viewer, "a");
+    assert_eq!(call(&limits, &colleague, "WaitSandbox").await.unwrap_err(), "TOO_MANY_CALLS");
+    call(&limits, &user, "TerminateSandbox").await.unwrap();
+    call(&limits, &client(Role::User, "b"), "WaitSandbox").await.unwrap();
 }

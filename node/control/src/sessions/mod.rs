@@ -111,6 +111,10 @@ pub struct Sessions {
 }
 
 impl Sessions {
+    pub(crate) fn new(max_tunnels: usize) -> Self {
+        Self { tunnels: Tunnels::new(max_tunnels), ..Self::default() }
+    }
+
     /// The session of an agent, if it has one with this node right now.
     pub fn get(&self, agent: &AgentId) -> Option<Arc<Session>> {
         self.by_agent.lock().get(agent).cloned()
@@ -220,12 +224,13 @@ impl Sessions {
         agent: &AgentId,
         sandbox_id: String,
         kind: v1::open_tunnel::Kind,
+        claim: &sandkeeper_transport::shares::Claim,
         deadline: Instant,
     ) -> Result<Tunnel, NotOpened> {
         let Some(session) = self.get(agent) else {
             let why = format!("agent {agent} is not connected to this control node");
             return Err(NotOpened::Agent(why));
         };
-        self.tunnels.open(&session, sandbox_id, kind, deadline).await
+        self.tunnels.open(&session, sandbox_id, kind, claim, deadline).await
     }
 }

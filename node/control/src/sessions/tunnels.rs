@@ -8,7 +8,8 @@ use parking_lot::Mutex;
 use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::exec_output::Output;
 use sandkeeper_statemachine::AgentId;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+use sandkeeper_transport::shares::{Claim, DEFAULT_MAX_TUNNELS, Full, Permit, Pool};
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -16,9 +17,10 @@ use tonic::{Status, Streaming};
 use uuid::Uuid;
 
 use super::Session;
+use crate::ingress::open_files;
 
-/// The most tunnels of one node: each has two connections, and some 1.2 MiB when its reader stops.
-pub const MAX_TUNNELS: usize = 1_024;
+/// The default limit on the tunnels of one node. Each has two connections, and about 2 MiB when its reader stops.
+pub const MAX_TUNNELS: usize = DEFAULT_MAX_TUNNELS;
 
 /// The messages buffered in each direction.
 const AHEAD: usize = 4;
@@ -63,14 +65,14 @@ pub(crate) struct Expected {
     up: mpsc::Sender<FromAgent>,
     down: mpsc::Receiver<v1::ExecInput>,
     dialled: oneshot::Sender<()>,
-    permit: OwnedSemaphorePermit,
+    permit: Permit,
 }
 
 /// Why there is no tunnel.
 #[derive(Debug)]
 pub(crate) enum NotOpened {
-    /// This node has reached its limit of tunnels.
-    TooMany,
+    /// This node has no tunnel left for the caller.
+    TooMany(Full),
     /// The agent is not connected or does not respond. Holds a message for the user.
     Agent(String),
 }
@@ -80,24 +82,31 @@ pub(crate) enum NotOpened {
 pub(crate) struct Tunnels {
     /// The tunnels that were requested but not yet dialled.
     expected: Arc<Mutex<BTreeMap<String, Expected>>>,
-    capacity: Arc<Semaphore>,
+    /// Also counts the streams that are forwarded to other nodes.
+    pub(crate) pool: Pool,
 }
 
 impl Default for Tunnels {
     fn default() -> Self {
-        Self { expected: Arc::default(), capacity: Arc::new(Semaphore::new(MAX_TUNNELS)) }
+        Self::new(MAX_TUNNELS)
     }
 }
 
 impl Tunnels {
+    pub(super) fn new(max_tunnels: usize) -> Self {
+        let open_files = open_files().map_or(u64::MAX, |files| files as u64);
+        Self { expected: Arc::default(), pool: Pool::of_tunnels("control node", max_tunnels, open_files) }
+    }
+
     pub(super) async fn open(
         &self,
         session: &Session,
         sandbox_id: String,
         kind: v1::open_tunnel::Kind,
+        claim: &Claim,
         deadline: Instant,
     ) -> Result<Tunnel, NotOpened> {
-        let permit = Arc::clone(&self.capacity).try_acquire_owned().map_err(|_| NotOpened::TooMany)?;
+        let permit = self.pool.take(claim).map_err(NotOpened::TooMany)?;
         let agent = &session.spec.agent_id;
         let tunnel_id = Uuid::new_v4().to_string();
         let (up, from_agent) = mpsc::channel(AHEAD);
@@ -106,7 +115,9 @@ impl Tunnels {
         let expected =
             Expected { agent: agent.clone(), certified: session.certified, up, down, dialled, permit };
         self.expected.lock().insert(tunnel_id.clone(), expected);
-        let open = v1::OpenTunnel { tunnel_id: tunnel_id.clone(), sandbox_id, kind: Some(kind) };
+        let for_operator = claim.is_operator();
+        let open =
+            v1::OpenTunnel { tunnel_id: tunnel_id.clone(), sandbox_id, kind: Some(kind), for_operator };
         let message = v1::ServerMessage {
             body: Some(v1::server_message::Body::OpenTunnel(open)),
             ..v1::ServerMessage::default()

@@ -16,7 +16,7 @@ use std::{fmt, io};
 
 use fork::{Fork, Signal, fork};
 use nix::sys::prctl;
-use nix::sys::signal::{SigSet, Signal::SIGCHLD, Signal::SIGTERM};
+use nix::sys::signal::{SigSet, Signal::SIGCHLD};
 use nix::sys::signalfd::SignalFd;
 use nix::unistd::dup2_stderr;
 use rustix::event::{PollFd, PollFlags};
@@ -41,7 +41,7 @@ use crate::{monitor, system, tree};
 /// How many connections may be sending their task or reading a response. One more closes the oldest.
 const MAX_CONNECTIONS: usize = 128;
 /// How many monitors and file tasks can exist at once.
-const MAX_CHILDREN: usize = 1024;
+const MAX_CHILDREN: usize = 1536;
 /// How many signals and exits are handled before connections get a turn.
 const EVENTS_PER_TURN: usize = 256;
 /// With all words of their commands, these stay within the agent's limit of entries in a message.
@@ -199,7 +199,7 @@ impl Server {
         for _ in 0..EVENTS_PER_TURN {
             let Ok(Some(received)) = self.signals.read_signal() else { break };
             let number = received.ssi_signo as i32;
-            if number == SIGTERM as i32 && self.config.pauses() {
+            if self.config.pauses() && crate::ends_pause(&received) {
                 return Err(0);
             }
             if number != SIGCHLD as i32
@@ -372,7 +372,9 @@ impl Server {
     /// Returns the child's process id, or `None` in the child.
     fn fork(&mut self) -> Result<Option<i32>, Failure> {
         if self.children.len() >= MAX_CHILDREN {
-            let reason = format!("the sandbox already runs {MAX_CHILDREN} commands; stop some first");
+            let reason = format!(
+                "the sandbox has reached its fixed limit of {MAX_CHILDREN} commands; stop some, or use more sandboxes"
+            );
             return Err(Failure::new(TunnelFailureKind::TooMany, reason));
         }
         match fork().map_err(|error| Failure::cannot_start("cannot create a process", error))? {

@@ -12,7 +12,7 @@ use crate::message::Failure;
 use crate::tree::{self, Tree};
 
 /// How many detached processes can run at once.
-const MAX_DETACHED: usize = 256;
+const MAX_DETACHED: usize = 1280;
 /// How many exited detached processes are remembered.
 const MAX_EXITED: usize = 64;
 /// How much output of exited processes is kept in all.
@@ -69,8 +69,10 @@ impl Table {
             return Err(Failure::new(TunnelFailureKind::AlreadyExists, reason));
         }
         if task.detach && running().filter(|process| process.detached).count() >= MAX_DETACHED {
-            let reason =
-                format!("the sandbox already runs {MAX_DETACHED} detached processes; stop one first");
+            let reason = format!(
+                "the sandbox has reached its fixed limit of {MAX_DETACHED} detached processes; stop some, or use more \
+                 sandboxes"
+            );
             return Err(Failure::new(TunnelFailureKind::TooMany, reason));
         }
         self.last_id += 1;

@@ -97,7 +97,10 @@ fn a_fork_bomb_is_listed_and_killed() {
     let refused = supervisor.exec(shell("true")).finish();
     assert_eq!(
         refused.failure(),
-        (Kind::TooMany, "cannot create a process: the sandbox has reached its limit of processes")
+        (
+            Kind::TooMany,
+            "cannot create a process: the sandbox has reached its limit of processes; stop some, or raise `processes` on its agent"
+        )
     );
     assert_eq!(supervisor.list().len(), 1);
     supervisor.signal("bomb", 9, true);

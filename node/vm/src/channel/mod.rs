@@ -36,6 +36,16 @@ const RESERVED_FOR_TASKS: usize = 64;
 /// yamux ends a session that exceeds this. It leaves room for requests, and for streams that are being closed.
 const MAX_STREAMS: usize = 4 * MAX_CONNECTIONS;
 
+/// Agents recognize the error at [`MAX_CONNECTIONS`] by these words.
+pub(crate) const FULL: &str = "tasks and connections";
+
+fn full(limit: usize) -> io::Error {
+    let reason = format!(
+        "the virtual machine has reached its fixed limit of {limit} {FULL}; close some, or use more sandboxes"
+    );
+    io::Error::new(ErrorKind::QuotaExceeded, reason)
+}
+
 /// One stream of a session.
 pub type Stream = Compat<yamux::Stream>;
 
@@ -111,8 +121,7 @@ impl Session {
     /// Connects to a port of the guest's loopback interface. A refusal by the guest has the kind `ConnectionRefused`.
     pub async fn tcp(&self, port: u16) -> io::Result<Tunnel> {
         if self.connections.available_permits() <= RESERVED_FOR_TASKS {
-            let reason = "the virtual machine has too many tasks and connections";
-            return Err(io::Error::new(ErrorKind::QuotaExceeded, reason));
+            return Err(full(MAX_CONNECTIONS - RESERVED_FOR_TASKS));
         }
         self.tunnel(&Open::Tcp(port)).await
     }
@@ -123,10 +132,7 @@ impl Session {
     }
 
     async fn tunnel(&self, open: &Open) -> io::Result<Tunnel> {
-        let permit = Arc::clone(&self.connections).try_acquire_owned().map_err(|_| {
-            let reason = format!("the virtual machine already has {MAX_CONNECTIONS} tasks and connections");
-            io::Error::new(ErrorKind::QuotaExceeded, reason)
-        })?;
+        let permit = Arc::clone(&self.connections).try_acquire_owned().map_err(|_| full(MAX_CONNECTIONS))?;
         let mut stream = self.open(open).await?;
         match protocol::read(&mut stream, MAX_REPLY_BYTES).await? {
             Reply::Done => Ok(Tunnel { stream, _permit: permit }),

@@ -2,8 +2,13 @@
 
 use crate::command::Command;
 use crate::draft::Draft;
-use crate::limits::{MAX_BATCH_CREATES, MAX_READY_SNAPSHOTS, MAX_REQUESTS, MAX_STREAM_CLIENTS};
+use crate::ids::Label;
+use crate::limits::{
+    MAX_BATCH_CREATES, MAX_KEPT_BYTES, MAX_READY_SNAPSHOTS, MAX_REQUESTS, MAX_STREAM_CLIENTS, MAX_WAITING,
+    MAX_WAITING_SHAPES,
+};
 use crate::rejection::Rejection;
+use crate::state::Phase;
 use crate::volume::VolumeCommand;
 
 const REQUEST_SHARE: usize = MAX_REQUESTS / 10;
@@ -11,6 +16,58 @@ const STREAM_CLIENT_SHARE: usize = MAX_STREAM_CLIENTS / 10;
 const READY_SNAPSHOT_SHARE: usize = MAX_READY_SNAPSHOTS / 8;
 
 impl Draft {
+    /// Rejects a user's addition to a table if the namespace already holds more than would be left for others. An
+    /// eighth of the table is reserved for operators. `total` includes the addition, and `own` does not.
+    pub(in crate::decide) fn check_share(
+        &self,
+        what: &str,
+        total: u64,
+        limit: u64,
+        own: impl FnOnce(&Label) -> u64,
+    ) -> Result<(), Rejection> {
+        let Some(namespace) = self.principal.as_ref().and_then(|user| user.namespace.as_ref()) else {
+            return Ok(());
+        };
+        let shared = limit - limit / 8;
+        if total <= shared / 2 {
+            return Ok(());
+        }
+        let own = own(namespace);
+        if total + own <= shared {
+            return Ok(());
+        }
+        let why = format!(
+            "it has its share ({own}) of the cluster's fixed limit of {limit} {what}; remove some, or try again later"
+        );
+        Err(Rejection::QuotaExceeded { namespace: namespace.clone(), why })
+    }
+
+    /// Checks that the specs of all sandboxes may grow by `more` bytes.
+    pub(in crate::decide) fn check_kept_bytes(&self, more: u64) -> Result<(), Rejection> {
+        let total = self.state().kept_bytes + more;
+        if total > MAX_KEPT_BYTES {
+            return Err(Rejection::TooMuchKept);
+        }
+        let own = |namespace: &Label| self.state().usage(namespace).kept_bytes;
+        self.check_share("bytes of sandbox specs", total, MAX_KEPT_BYTES, own)
+    }
+
+    /// Checks that one more sandbox may wait for capacity.
+    pub(in crate::decide) fn check_queue(&self, is_new_shape: bool) -> Result<(), Rejection> {
+        let state = self.state();
+        let (waiting, shapes) = (state.count_in(Phase::Pending) + 1, state.queue_count() as u64 + 1);
+        if waiting > MAX_WAITING as u64 || (is_new_shape && shapes > MAX_WAITING_SHAPES as u64) {
+            return Err(Rejection::QueueFull);
+        }
+        let own = |namespace: &Label| state.usage(namespace).waiting;
+        self.check_share("sandboxes that wait for capacity", waiting, MAX_WAITING as u64, own)?;
+        if !is_new_shape {
+            return Ok(());
+        }
+        let own = |namespace: &Label| state.queues_led_by(namespace) as u64;
+        self.check_share("distinct shapes that wait for capacity", shapes, MAX_WAITING_SHAPES as u64, own)
+    }
+
     /// Rejects a user's new command if the namespace has used up its share.
     pub(in crate::decide) fn check_shares(
         &self,

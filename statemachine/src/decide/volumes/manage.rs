@@ -85,6 +85,12 @@ impl Draft {
         if self.state().volume_count() >= MAX_VOLUMES {
             return Err(Rejection::TooManyVolumes(format!("{MAX_VOLUMES} volumes")));
         }
+        self.check_share(
+            "volumes",
+            self.state().volume_count() as u64 + 1,
+            MAX_VOLUMES as u64,
+            |namespace| self.state().stored_in(namespace).volumes,
+        )?;
         let id = context.new_uuid();
         let subject = Subject::of_volume(VolumeSubject::Volume(id, name));
         self.push(cause, subject, 0, EventKind::Volume(Box::new(created)), reason);

@@ -80,6 +80,10 @@ impl Draft {
             if self.state().volume_snapshot_count() >= MAX_VOLUME_SNAPSHOTS {
                 return Err(Rejection::TooManyVolumes(format!("{MAX_VOLUME_SNAPSHOTS} volume snapshots")));
             }
+            let total = self.state().volume_snapshot_count() as u64 + 1;
+            self.check_share("volume snapshots", total, MAX_VOLUME_SNAPSHOTS as u64, |namespace| {
+                self.state().stored_in(namespace).snapshots
+            })?;
             let origin = SnapshotOrigin {
                 volume: volume.id,
                 volume_name: volume.name,

@@ -90,3 +90,23 @@ fn one_namespace_cannot_take_all_stream_clients() {
     assert_eq!((0..1_100).filter(|client| open(&greedy, *client)).count(), 1_000);
     assert!(open(&greedy, 0) && open(&other, 0));
 }
+
+#[test]
+fn a_namespace_gets_only_a_share_of_the_wait_queue() {
+    for (shapes, share) in [(1, 4_375), (u64::MAX, 438)] {
+        let mut world = World::secured();
+        let users = [world.user("a"), world.user("b")];
+        let mut draft = Draft::new(world.state.clone(), world.now);
+        let mut wait = |user: &Principal, number: u64| {
+            let mut create = create(&format!("{}/w{number}", user.name));
+            create.wait = Some(SECOND);
+            create.spec.template_mut().pool = label(&format!("{}{}", user.name, number % shapes));
+            let (actor, command) =
+                (Actor::Principal(user.clone().into()), Command::CreateSandbox(create.into()));
+            draft.decide(&Request { actor, id: None, command }, &mut world.around).map(drop)
+        };
+        let refused = (0..).find_map(|number| Some((number, wait(&users[0], number).err()?.code())));
+        assert_eq!(refused, Some((share, "QUOTA_EXCEEDED")));
+        wait(&users[1], 0).unwrap();
+    }
+}

@@ -66,6 +66,9 @@ pub enum ExecError {
     /// It could not be started.
     #[error("{0}")]
     CanNotStart(String),
+    /// The sandbox has reached a limit.
+    #[error("{0}")]
+    TooMany(String),
 }
 
 /// A command's exit code (128 plus the number for a signal), or why it is unknown.

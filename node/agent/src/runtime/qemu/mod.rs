@@ -46,6 +46,7 @@ use crate::logs::Clock;
 use crate::network::Connection;
 use crate::spec::{NetworkMode, SandboxSpec, VolumeKind};
 use crate::table::Order;
+use crate::userns::IdMap;
 
 /// How long a guest with volumes has to write its changes before it is asked to stop.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
@@ -76,7 +77,9 @@ impl QemuRuntime {
             return Err(RuntimeFault::VirtualMachines("the qemu runtime needs namespaces".to_owned()));
         }
         shims.guards.networks.check_virtual_machines().map_err(RuntimeFault::VirtualMachines)?;
-        let images = Images::new(images::connect(&config.containerd_address).await?, config.images.clone());
+        let client = images::connect(&config.containerd_address).await?;
+        let images =
+            Images::of_agent(client, config.images.clone(), IdMap::Identity, agent.volumes.disk_reserve);
         let root_images = images.root_images(&shims.guards.data_dir).await;
         let root_images = root_images.map_err(|error| RuntimeFault::VirtualMachines(error.to_string()))?;
         let (settings, builder) = (config.clone(), root_images.tool().to_owned());
@@ -111,6 +114,7 @@ impl QemuRuntime {
     async fn dial_loopback(&self, sandbox_id: &str, port: u16) -> io::Result<PortStream> {
         match runner(&self.shims, sandbox_id).tcp(port).await {
             Ok(stream) => Ok(PortStream::Right(stream)),
+            Err(error) if error.is_full() => Err(io::Error::new(io::ErrorKind::QuotaExceeded, error)),
             Err(client::Error::Refused(reason)) => {
                 Err(io::Error::new(io::ErrorKind::ConnectionRefused, reason))
             }
@@ -174,7 +178,8 @@ impl Runtime for QemuRuntime {
     }
 
     fn features(&self) -> Vec<String> {
-        vec![self.host.machine.accelerator().name().to_owned(), self.host.feature.clone()]
+        let accelerator = self.host.booted.machine.accelerator().name().to_owned();
+        [accelerator].into_iter().chain(self.host.restored.iter().map(|kind| kind.feature.clone())).collect()
     }
 
     async fn recover(&self) -> Result<Vec<Recovered>, RuntimeFault> {
@@ -316,6 +321,7 @@ impl Runtime for QemuRuntime {
         let socket = match runner(&self.shims, sandbox_id).task().await {
             Ok(stream) => stream.into_std(),
             Err(client::Error::Gone) => return Err(ExecError::NotRunning),
+            Err(error) if error.is_full() => return Err(ExecError::TooMany(error.to_string())),
             Err(error) => Err(io::Error::other(error)),
         };
         let socket = socket.map_err(|error| cannot_reach(&error))?;

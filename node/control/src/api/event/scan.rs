@@ -1,15 +1,17 @@
 //! `ListEvents`: the newest matching events, oldest first. Peers supply the part of the history that this
 //! node lacks.
 
-use std::sync::Arc;
+use std::collections::HashMap;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
+use parking_lot::Mutex;
 use sandkeeper_proto::internal::{FindEventsRequest, FindEventsResponse};
 use sandkeeper_proto::v1;
-use sandkeeper_statemachine::{Event, Rejection, Revision, SandboxId, SandboxName, Timestamp};
+use sandkeeper_statemachine::{Event, Label, Rejection, Revision, SandboxId, SandboxName, Timestamp};
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
@@ -141,6 +143,8 @@ pub struct Searcher {
     index: SubjectIndex,
     others: Option<Arc<OtherNodes>>,
     scans: Arc<Semaphore>,
+    /// The turn of each namespace that is being searched.
+    turns: Arc<Mutex<HashMap<Label, Weak<Semaphore>>>>,
     /// Runs the searches for peers, whose requests arrive on Raft's threads.
     threads: Handle,
 }
@@ -158,7 +162,23 @@ impl Searcher {
         others: Option<Arc<OtherNodes>>,
         threads: Handle,
     ) -> Self {
-        Self { history, index, others, scans: Arc::new(Semaphore::new(MAX_SCANS)), threads }
+        Self {
+            history,
+            index,
+            others,
+            scans: Arc::new(Semaphore::new(MAX_SCANS)),
+            turns: Arc::default(),
+            threads,
+        }
+    }
+
+    /// Lets a namespace run one scan at a time. Searches of all namespaces do not take turns.
+    fn turn(&self, namespace: Option<&Label>) -> Arc<Semaphore> {
+        let fresh = Arc::new(Semaphore::new(1));
+        let Some(namespace) = namespace else { return fresh };
+        let mut turns = self.turns.lock();
+        turns.retain(|_, turn| turn.strong_count() > 0);
+        turns.entry(namespace.clone()).or_insert_with(|| Arc::downgrade(&fresh)).upgrade().unwrap_or(fresh)
     }
 
     /// The newest matching events up to a revision.
@@ -200,7 +220,8 @@ impl Searcher {
     ) -> Result<Ended, HistoryError> {
         let key = key_of(filter);
         let (history, index, scans) = (&self.history, &self.index, &self.scans);
-        Search { history, index, scans, key, deadline }.run(newest, collected).await
+        let turn = self.turn(filter.namespace.as_ref());
+        Search { history, index, scans, turn: &turn, key, deadline }.run(newest, collected).await
     }
 
     /// Searches only the local history, for a peer.

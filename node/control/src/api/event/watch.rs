@@ -17,8 +17,9 @@ use prost::Message;
 use sandkeeper_failpoints::{Bug, planted};
 use sandkeeper_proto::encoded::WatchEventsResponse;
 use sandkeeper_statemachine::{EventKind, Revision};
+use sandkeeper_transport::shares::Permit;
 use tokio::sync::mpsc::error::SendTimeoutError;
-use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status};
@@ -49,7 +50,7 @@ type Watch = BoxStream<'static, Result<WatchEventsResponse, Status>>;
 
 /// Counts a watcher until dropped.
 struct Counted {
-    _permit: OwnedSemaphorePermit,
+    _permit: Permit,
     metrics: Arc<Metrics>,
 }
 
@@ -71,10 +72,8 @@ impl Api {
         if parts.stop.is_cancelled() {
             return Err(shutting_down());
         }
-        let permit = Arc::clone(&self.inner.watchers).try_acquire_owned().map_err(|_| {
-            let text =
-                format!("this node has reached its limit of {MAX_WATCHERS} watchers; use another node");
-            Problem::new(Code::ResourceExhausted, "TOO_MANY_WATCHERS", text).status()
+        let permit = self.inner.watchers.take(&scope.share()).map_err(|full| {
+            Problem::new(Code::ResourceExhausted, "TOO_MANY_WATCHERS", full.to_string()).status()
         })?;
         let history = parts.raft.history().clone();
         let next = if from == 0 {
@@ -454,7 +453,8 @@ mod tests {
     async fn a_disconnected_watcher_gets_queued_events_before_the_error() {
         let metrics = Arc::new(Metrics::new());
         metrics.watchers.inc();
-        let permit = Arc::new(tokio::sync::Semaphore::new(1)).try_acquire_owned().unwrap();
+        let permit =
+            sandkeeper_transport::shares::Pool::new(1, "", "").take(&Scope::default().share()).unwrap();
         let (messages, receiver) = mpsc::channel(QUEUE);
         let (end, ended) = oneshot::channel();
         let counted = Counted { _permit: permit, metrics: Arc::clone(&metrics) };

@@ -13,6 +13,7 @@ use sandkeeper_proto::v1::{self, TunnelFailureKind, open_tunnel};
 use sandkeeper_statemachine::{
     Actor, AgentId, Command, JobCommand, JobResult, Phase, Request, SandboxId, State, Term,
 };
+use sandkeeper_transport::shares::{Claim, Permit, Pool};
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
@@ -20,10 +21,10 @@ use crate::api::Api;
 use crate::api::call::DEFAULT_DEADLINE;
 use crate::api::convert::job as convert;
 use crate::raft::LeaderTerm;
-use crate::sessions::{MAX_TUNNELS, Relayed};
+use crate::sessions::Relayed;
 
-/// The most jobs that run at once. Each takes one of the leader's tunnels.
-const MAX_RUNNING_JOBS: usize = MAX_TUNNELS / 2;
+/// The pool of running jobs, of which one namespace gets 560. Each takes one of the leader's tunnels.
+const MAX_RUNNING_JOBS: usize = 1_280;
 /// The delays between attempts for one job.
 const FIRST_RETRY: Duration = Duration::from_millis(50);
 const LAST_RETRY: Duration = Duration::from_secs(2);
@@ -56,7 +57,8 @@ impl Api {
         let mut views = replica.subscribe();
         views.mark_changed();
         // Dropping a guard ends its attempt.
-        let mut started: HashMap<SandboxId, DropGuard> = HashMap::new();
+        let mut started: HashMap<SandboxId, (DropGuard, Permit)> = HashMap::new();
+        let running = Pool::new(MAX_RUNNING_JOBS, "running jobs", "wait");
         let mut attempts = FuturesUnordered::new();
         let mut rested = Instant::now();
         loop {
@@ -79,32 +81,38 @@ impl Api {
                 })
                 .collect();
             ready.sort_unstable_by_key(|sandbox| sandbox.status.running_since);
-            for sandbox in ready.into_iter().take(MAX_RUNNING_JOBS - started.len()) {
+            for sandbox in ready {
+                let claim = Claim::namespace(sandbox.spec.name.namespace.as_str());
+                let Ok(permit) = running.take(&claim) else { continue };
                 let over = CancellationToken::new();
-                started.insert(sandbox.id.clone(), over.clone().drop_guard());
-                attempts.push(over.run_until_cancelled_owned(self.complete_job(term, sandbox.id.clone())));
+                started.insert(sandbox.id.clone(), (over.clone().drop_guard(), permit));
+                attempts.push(over.run_until_cancelled_owned(self.complete_job(
+                    term,
+                    sandbox.id.clone(),
+                    claim,
+                )));
             }
             rested = Instant::now() + began.elapsed() * REST_FACTOR;
         }
     }
 
     /// Tries until the job's result is recorded.
-    async fn complete_job(&self, term: Term, id: SandboxId) {
+    async fn complete_job(&self, term: Term, id: SandboxId, claim: Claim) {
         let mut delay = FIRST_RETRY;
-        while let Err(error) = self.attempt_job(term, &id).await {
+        while let Err(error) = self.attempt_job(term, &id, &claim).await {
             tracing::debug!(job = %id, error, "cannot complete a job; trying again");
             sleep(delay).await;
             delay = LAST_RETRY.min(delay * 2);
         }
     }
 
-    async fn attempt_job(&self, term: Term, id: &SandboxId) -> Result<(), String> {
+    async fn attempt_job(&self, term: Term, id: &SandboxId, claim: &Claim) -> Result<(), String> {
         // A deposed leader must not start a job that has since been deleted.
         let deadline = Instant::now() + DEFAULT_DEADLINE;
         let view = self.parts().raft.read_index(deadline).await.map_err(|error| error.to_string())?;
         let Some((agent, task)) = task_of(&view.state, id) else { return Ok(()) };
         drop(view);
-        let result = self.result_of(&agent, id, task, deadline).await?;
+        let result = self.result_of(&agent, id, task, claim, deadline).await?;
         let command = Command::Job(Box::new(JobCommand::Finish { id: id.clone(), result }));
         let request = Request { actor: Actor::Agent(agent), id: None, command };
         let recorded = self.parts().commands.submit_in_term(term, request, Instant::now() + DEFAULT_DEADLINE);
@@ -117,10 +125,11 @@ impl Api {
         agent: &AgentId,
         id: &SandboxId,
         task: v1::JobTask,
+        claim: &Claim,
         dial_by: Instant,
     ) -> Result<JobResult, String> {
         let kind = open_tunnel::Kind::Exec(v1::ExecTask { task: Some(v1::exec_task::Task::Job(task)) });
-        let opened = self.parts().sessions.open_tunnel(agent, id.to_string(), kind, dial_by).await;
+        let opened = self.parts().sessions.open_tunnel(agent, id.to_string(), kind, claim, dial_by).await;
         let mut tunnel = opened.map_err(|why| format!("{why:?}"))?;
         loop {
             match tunnel.up.recv().await.ok_or("the agent closed the tunnel")? {

@@ -63,11 +63,8 @@ impl Api {
         if parts.stop.is_cancelled() {
             return Err(shutting_down());
         }
-        let permit = Arc::clone(&self.inner.create_streams).try_acquire_owned().map_err(|_| {
-            let text = format!(
-                "this node has reached its limit of {MAX_CREATE_STREAMS} create streams; use another node"
-            );
-            Problem::new(Code::ResourceExhausted, "TOO_MANY_STREAMS", text)
+        let permit = self.inner.create_streams.take(&Scope::of(&actor).share()).map_err(|full| {
+            Problem::new(Code::ResourceExhausted, "TOO_MANY_STREAMS", full.to_string())
                 .retry_after(DEFAULT_DEADLINE)
                 .status()
         })?;

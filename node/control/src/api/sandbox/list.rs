@@ -112,7 +112,7 @@ impl Api {
     ) -> v1::ListSandboxesResponse {
         let (sandboxes, last) = page(&read.state, filter, after, page_size(wire)).await;
         let next_page_token = last.map_or_else(String::new, |last| {
-            self.inner.pages.keep(&read.state, Instant::now());
+            self.inner.pages.keep(&read.state, &wire.namespace, Instant::now());
             PageToken { revision: read.state.revision(), filter: checksum(wire), last }.encode()
         });
         let (header, selector) = (Some(self.header(read)), wire.selector.clone());

@@ -3,7 +3,7 @@
 //! A page token names the revision, the filter and the last sandbox of its page. The state of that revision
 //! is kept for a while (a clone is O(1)). Once it is dropped, the caller must restart the list.
 
-use std::collections::VecDeque;
+use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -94,25 +94,34 @@ pub(crate) struct Pages {
 #[derive(Debug)]
 struct Kept {
     state: State,
+    /// The namespace of the list. Empty for a list of all namespaces.
+    namespace: String,
     until: Instant,
 }
 
 impl Pages {
-    /// Keeps a state for later pages.
-    pub(crate) fn keep(&self, state: &State, now: Instant) {
+    /// Keeps a state for later pages. At the limit, the namespace with the most states loses its oldest.
+    pub(crate) fn keep(&self, state: &State, namespace: &str, now: Instant) {
         let mut states = self.states.lock();
-        states.retain(|kept| kept.until > now && kept.state.revision() != state.revision());
+        let is_same = |kept: &Kept| kept.state.revision() == state.revision() && kept.namespace == namespace;
+        states.retain(|kept| kept.until > now && !is_same(kept));
         if states.len() >= MAX_STATES {
-            states.pop_front();
+            let mut counts: HashMap<&str, usize> = HashMap::new();
+            for kept in states.iter() {
+                *counts.entry(&kept.namespace).or_default() += 1;
+            }
+            let most = counts.values().max();
+            let oldest = states.iter().position(|kept| counts.get(kept.namespace.as_str()) == most);
+            states.remove(oldest.unwrap_or(0));
         }
-        states.push_back(Kept { state: state.clone(), until: now + KEEP });
+        states.push_back(Kept { state: state.clone(), namespace: namespace.to_owned(), until: now + KEEP });
     }
 
     /// The state of a revision, if it is still kept.
     pub(crate) fn get(&self, revision: Revision, now: Instant) -> Option<State> {
         let states = self.states.lock();
-        let kept = states.iter().find(|kept| kept.state.revision() == revision);
-        kept.filter(|kept| kept.until > now).map(|kept| kept.state.clone())
+        let kept = states.iter().find(|kept| kept.state.revision() == revision && kept.until > now);
+        kept.map(|kept| kept.state.clone())
     }
 
     /// Drops the expired states.
@@ -185,17 +194,28 @@ mod tests {
     fn states_are_kept_for_a_while_and_bounded() {
         let pages = Pages::default();
         let now = Instant::now();
-        pages.keep(&State::new(), now);
-        pages.keep(&state(), now);
+        pages.keep(&State::new(), "a", now);
+        pages.keep(&state(), "a", now);
         assert_eq!(pages.get(1, now).unwrap().revision(), 1);
         assert_eq!(pages.get(0, now).unwrap().revision(), 0);
         assert!(pages.get(2, now).is_none());
-        pages.keep(&state(), now + KEEP / 2);
+        pages.keep(&state(), "a", now + KEEP / 2);
         assert_eq!(pages.states.lock().len(), 2, "one for each revision");
         assert!(pages.get(0, now + KEEP).is_none());
         assert!(pages.get(1, now + KEEP).is_some());
         pages.sweep(now + KEEP * 2);
         assert!(pages.states.lock().is_empty());
+    }
+
+    #[test]
+    fn a_namespace_with_many_lists_expires_only_its_own() {
+        let (pages, now) = (Pages::default(), Instant::now());
+        pages.keep(&state(), "quiet", now);
+        let busy = || Kept { state: State::new(), namespace: "busy".to_owned(), until: now + KEEP };
+        pages.states.lock().extend(std::iter::repeat_with(busy).take(MAX_STATES - 1));
+        pages.keep(&State::new(), "other", now);
+        assert_eq!(pages.states.lock().len(), MAX_STATES);
+        assert!(pages.get(1, now).is_some());
     }
 
     #[test]

@@ -12,6 +12,7 @@ use std::time::Duration;
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{Actor, Label, Principal, Rejection, Role, Sandbox, SandboxRef, State};
 use sandkeeper_telemetry::trace::Span;
+use sandkeeper_transport::shares::Claim;
 use tonic::{Code, Request, Status};
 
 pub(super) use self::requests::Namespaced;
@@ -37,6 +38,15 @@ impl Call {
         let mut message = request.into_inner();
         message.confine(&call.scope())?;
         Ok((call, message))
+    }
+
+    /// The share that pays for this call's work in `namespace`.
+    pub(super) fn share_in(&self, namespace: &Label) -> Claim {
+        if self.scope().share().is_operator() && !self.forwarded_for_user {
+            Claim::operator(Some(namespace.as_str()))
+        } else {
+            Claim::namespace(namespace.as_str())
+        }
     }
 
     pub(super) fn scope(&self) -> Scope {
@@ -66,6 +76,15 @@ impl Scope {
     /// The only namespace that the caller may see, if there is such a limit.
     pub(super) fn namespace(&self) -> Option<&Label> {
         self.namespace.as_ref()
+    }
+
+    /// The share that pays for the caller's streams. In an open cluster, callers without credentials are operators.
+    pub(super) fn share(&self) -> Claim {
+        match &self.namespace {
+            Some(namespace) => Claim::namespace(namespace.as_str()),
+            None if self.is_viewer => Claim::namespace(""),
+            None => Claim::operator(None),
+        }
     }
 
     /// Sets an empty namespace field to the caller's namespace, and rejects any other namespace.

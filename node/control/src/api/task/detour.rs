@@ -1,7 +1,6 @@
 //! Forwards a log stream or a command to another node, when this node cannot reach the agent.
 
 use std::error::Error as _;
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures::stream::{BoxStream, FuturesUnordered};
@@ -11,9 +10,10 @@ use sandkeeper_proto::v1::exec_sandbox_request::Message;
 use sandkeeper_proto::v1::fleet_service_client::FleetServiceClient;
 use sandkeeper_proto::v1::sandbox_service_client::SandboxServiceClient;
 use sandkeeper_statemachine::AgentId;
+use sandkeeper_transport::shares::{Claim, Full, Permit};
 use sandkeeper_transport::tls::Dialer;
 use sandkeeper_transport::{Keepalive, endpoint};
-use tokio::sync::{OwnedSemaphorePermit, mpsc};
+use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout_at};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
@@ -24,9 +24,9 @@ use tonic::{Code, Request, Status};
 
 use super::failure::failure_of;
 use crate::api::Api;
-use crate::api::call::FORWARDED_KEY;
+use crate::api::call::{FOR_OPERATOR, FORWARDED_KEY};
 use crate::api::status::{Problem, shutting_down, unavailable};
-use crate::sessions::{MAX_TUNNELS, Relayed, Tunnel};
+use crate::sessions::{Relayed, Tunnel};
 
 /// How long the other nodes may take to report whether they have a session with the agent.
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(1);
@@ -40,12 +40,12 @@ const AHEAD: usize = 4;
 pub(in crate::api) struct Detour {
     client: SandboxServiceClient<Channel>,
     deadline: Instant,
-    permit: OwnedSemaphorePermit,
+    for_operator: bool,
+    permit: Permit,
 }
 
-pub(in crate::api) fn too_many_tunnels() -> Status {
-    let text = format!("this node has reached its limit of {MAX_TUNNELS} tunnels; use another node");
-    Problem::new(Code::ResourceExhausted, "TOO_MANY_TUNNELS", text).status()
+pub(in crate::api) fn too_many_tunnels(full: &Full) -> Status {
+    Problem::new(Code::ResourceExhausted, "TOO_MANY_TUNNELS", full.to_string()).status()
 }
 
 impl Api {
@@ -53,9 +53,11 @@ impl Api {
     pub(in crate::api) async fn detour(
         &self,
         agent: &AgentId,
+        claim: &Claim,
         deadline: Instant,
     ) -> Result<Option<Detour>, Status> {
-        let permit = Arc::clone(&self.inner.detours).try_acquire_owned().map_err(|_| too_many_tunnels())?;
+        let permit =
+            self.parts().sessions.tunnels.pool.take(claim).map_err(|full| too_many_tunnels(&full))?;
         let others = self.parts().raft.others().all();
         let dialer = self.parts().raft.security().dialer();
         let mut survey: FuturesUnordered<_> =
@@ -63,7 +65,8 @@ impl Api {
         let until = deadline.min(Instant::now() + SURVEY_TIMEOUT);
         while let Ok(Some(answer)) = timeout_at(until, survey.next()).await {
             if let Some(channel) = answer {
-                return Ok(Some(Detour { client: SandboxServiceClient::new(channel), deadline, permit }));
+                let client = SandboxServiceClient::new(channel);
+                return Ok(Some(Detour { client, deadline, for_operator: claim.is_operator(), permit }));
             }
         }
         Ok(None)
@@ -82,7 +85,8 @@ async fn if_connected(dialer: &Dialer, address: &str, agent: &AgentId) -> Option
 impl Detour {
     fn request<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
-        request.metadata_mut().insert(FORWARDED_KEY, MetadataValue::from_static("1"));
+        let mark = if self.for_operator { FOR_OPERATOR } else { "1" };
+        request.metadata_mut().insert(FORWARDED_KEY, MetadataValue::from_static(mark));
         request.set_timeout(self.deadline.saturating_duration_since(Instant::now()));
         request
     }

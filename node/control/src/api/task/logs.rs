@@ -92,7 +92,7 @@ impl Api {
             position: from.map(|from| from.in_log).unwrap_or_default(),
         });
         let (sandbox_id, stop) = (sandbox.id.to_string(), self.parts().stop.clone());
-        let route = self.route(&read.state, agent, sandbox_id.clone(), kind, call, "the sandbox's log");
+        let route = self.route(&read.state, agent, sandbox, kind, call, "the sandbox's log");
         let tunnel = match route.await? {
             Route::Direct(tunnel) => tunnel,
             Route::Detour(detour) => {

@@ -9,8 +9,10 @@ pub(super) mod forward;
 pub(super) mod logs;
 pub(super) mod process;
 mod running;
+mod sandbox_end;
 mod session;
 pub(super) mod tunnel;
+mod wake;
 
 use std::time::Duration;
 
@@ -19,7 +21,7 @@ use sandkeeper_proto::v1::exec_input::Input;
 use sandkeeper_proto::v1::exec_output::Output;
 use sandkeeper_proto::v1::exec_task::Task;
 use sandkeeper_proto::v1::open_tunnel::Kind;
-use sandkeeper_statemachine::{AgentId, Phase, Rejection, Sandbox, SandboxRef, State, check_not_warm};
+use sandkeeper_statemachine::{AgentId, Phase, Sandbox, State, check_not_warm};
 use tokio::time::{Instant, timeout, timeout_at};
 use tonic::{Code, Status, Streaming};
 
@@ -31,7 +33,6 @@ use super::convert::exec::exec_task;
 use super::convert::target::only_sandbox_ref;
 use super::scope::Namespaced;
 use super::status::{Problem, rejected};
-use crate::replica::View;
 use crate::sessions::Relayed;
 use failure::failed;
 use tunnel::Route;
@@ -40,8 +41,8 @@ use tunnel::Route;
 const FIRST_MESSAGE: Duration = Duration::from_secs(10);
 /// How long an agent may take to start the task once it has dialled. The agent's own limit is shorter.
 const START: Duration = Duration::from_secs(20);
-/// The wait for a starting sandbox ends this long before the deadline, so that the caller learns its phase.
-const RESPONSE_MARGIN: Duration = Duration::from_millis(500);
+/// How often a task is sent again because its sandbox fell asleep.
+const WAKE_REPEATS: u32 = 2;
 
 const SHUTTING_DOWN: &str = "this node is shutting down, which stops the command";
 
@@ -65,14 +66,28 @@ impl Api {
         let task =
             exec_task(Some(v1::ExecTask { task: Some(task) })).map_err(|rejection| rejected(&rejection))?;
         let wanted = only_sandbox_ref(sandbox.as_ref()).map_err(|rejection| rejected(&rejection))?;
-        let (state, sandbox) = self.started(&wanted, call).await?;
-        let agent = agent_of_running(&sandbox, enters)?;
-        if enters {
-            let allowed =
-                call.actor.principal().map_or(Ok(()), |principal| state.may_enter(principal, &sandbox));
-            allowed.and_then(|()| check_not_warm(&sandbox)).map_err(|rejection| rejected(&rejection))?;
+        let is_command = matches!(task.task, Some(Task::Command(_) | Task::Start(_) | Task::Attach(_)));
+        let mut repeats = 0;
+        let (mut running, sandbox) = loop {
+            let (state, sandbox) = self.started(&wanted, call, enters).await?;
+            let agent = agent_of_running(&sandbox, enters)?;
+            if enters {
+                let allowed =
+                    call.actor.principal().map_or(Ok(()), |principal| state.may_enter(principal, &sandbox));
+                allowed.and_then(|()| check_not_warm(&sandbox)).map_err(|rejection| rejected(&rejection))?;
+            }
+            // The node that the caller has reached wakes the sandbox, and reports its end.
+            match self.open_task(call, &state, agent, &sandbox, task.clone()).await {
+                opened if call.forwarded || !enters => return opened,
+                Err(status) if repeats < WAKE_REPEATS && self.was_asleep(&sandbox, &status) => repeats += 1,
+                opened => break (opened?, sandbox),
+            }
+        };
+        running.outputs = self.undo_late_suspend(running.outputs, &sandbox, call);
+        if is_command && running.started.process.as_ref().is_none_or(|process| process.exit_code.is_none()) {
+            running.outputs = self.report_sandbox_end(running.outputs, sandbox);
         }
-        self.open_task(call, &state, agent, &sandbox, task).await
+        Ok(running)
     }
 
     /// Runs a task that takes no input until the call's deadline, and returns its merged results.
@@ -116,17 +131,16 @@ impl Api {
         let kind = Kind::Exec(
             direct.map_err(|why| Problem::new(Code::FailedPrecondition, "CAN_NOT_START", why).status())?,
         );
-        let mut tunnel =
-            match self.route(state, agent, sandbox_id.clone(), kind, &call, "the sandbox").await? {
-                Route::Direct(tunnel) => tunnel,
-                Route::Detour(detour) => {
-                    // The other node trusts this one, so it gets the id of the sandbox that was checked here.
-                    let r#ref = Some(v1::SandboxRef { sandbox_id, ..v1::SandboxRef::default() });
-                    let opened =
-                        detour.exec(v1::ExecStart { r#ref, task: Some(task) }, &self.inner.tasks, broken);
-                    self.unless_stopped(opened).await.map_err(|_| broken(SHUTTING_DOWN))??
-                }
-            };
+        let mut tunnel = match self.route(state, agent, sandbox, kind, &call, "the sandbox").await? {
+            Route::Direct(tunnel) => tunnel,
+            Route::Detour(detour) => {
+                // The other node trusts this one, so it gets the id of the sandbox that was checked here.
+                let r#ref = Some(v1::SandboxRef { sandbox_id, ..v1::SandboxRef::default() });
+                let opened =
+                    detour.exec(v1::ExecStart { r#ref, task: Some(task) }, &self.inner.tasks, broken);
+                self.unless_stopped(opened).await.map_err(|_| broken(SHUTTING_DOWN))??
+            }
+        };
         match self.unless_stopped(timeout(START, tunnel.up.recv())).await {
             Ok(Ok(Some(Ok(Relayed::Output(Output::Started(started)))))) => {
                 Ok(RunningTask::new(started, tunnel, self.parts().stop.clone()))
@@ -138,32 +152,6 @@ impl Api {
             Err(_) => Err(broken(SHUTTING_DOWN)),
         }
     }
-
-    /// Finds a sandbox. If it is about to start, this waits for that until the deadline.
-    async fn started(&self, wanted: &SandboxRef, call: &Call) -> Result<(State, Sandbox), Status> {
-        let read = self.read(None, call.deadline).await?;
-        let found = call.scope().find(&read.state, wanted).map_err(|rejection| rejected(&rejection))?.clone();
-        if !starts(&found) {
-            return Ok((read.state, found));
-        }
-        // Holding a state forces copy-on-write.
-        drop(read);
-        let replica = self.parts().raft.replica();
-        let no_more = |view: &View| {
-            let now = view.state.sandbox(&found.id);
-            now.is_none_or(|now| !starts(now)).then(|| now.cloned())
-        };
-        let wait = self.parts().waiters.until(&found.id, replica, call.deadline - RESPONSE_MARGIN, no_more);
-        match self.unless_cut_off(wait).await? {
-            Some((view, Some(now))) => Ok((view.state.clone(), now)),
-            Some((_, None)) => Err(rejected(&Rejection::SandboxNotFound(found.spec.name.to_string()))),
-            None => Ok((replica.state(), found)),
-        }
-    }
-}
-
-fn starts(sandbox: &Sandbox) -> bool {
-    matches!(sandbox.status.phase, Phase::Pending | Phase::Allocated)
 }
 
 /// The agent of a running sandbox. A task that does not enter the sandbox also works while it is suspended.

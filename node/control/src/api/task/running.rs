@@ -22,7 +22,7 @@ const INPUT_CAPACITY: usize = 2 * 1024 * 1024 - 4096;
 /// The approximate overhead of a message, as agents count it.
 const MESSAGE_OVERHEAD: usize = 64;
 /// The most bytes of results that are merged into one response.
-const MAX_RESULT_BYTES: usize = 2 * 1024 * 1024;
+const MAX_RESULT_BYTES: usize = 3 * 1024 * 1024;
 /// The most list entries that are merged. An empty entry takes two bytes on the wire, but over a hundred in memory.
 const MAX_RESULT_ENTRIES: usize = 10_000;
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures::stream::BoxStream;
 use futures::{StreamExt, stream};
 use sandkeeper_proto::v1::open_tunnel;
-use sandkeeper_statemachine::{AgentId, AgentStatus, State};
+use sandkeeper_statemachine::{AgentId, AgentStatus, Sandbox, State};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
@@ -27,7 +27,7 @@ pub(in crate::api) enum Route {
     /// Through this node's session.
     Direct(Tunnel),
     /// Through another node.
-    Detour(Detour),
+    Detour(Box<Detour>),
 }
 
 impl Api {
@@ -36,29 +36,36 @@ impl Api {
         &self,
         state: &State,
         agent: &AgentId,
-        sandbox_id: String,
+        sandbox: &Sandbox,
         kind: open_tunnel::Kind,
         call: &Call,
         missed: &str,
     ) -> Result<Route, Status> {
         // The tunnel may stay open for hours, but the agent must dial sooner.
         let deadline = call.deadline.min(Instant::now() + DEFAULT_DEADLINE);
+        let claim = call.share_in(&sandbox.spec.name.namespace);
         let open = |deadline| {
             let sessions = &self.parts().sessions;
-            self.unless_stopped(sessions.open_tunnel(agent, sandbox_id.clone(), kind.clone(), deadline))
+            self.unless_stopped(sessions.open_tunnel(
+                agent,
+                sandbox.id.to_string(),
+                kind.clone(),
+                &claim,
+                deadline,
+            ))
         };
         let first = if call.forwarded { deadline } else { deadline.min(Instant::now() + FIRST_DIAL) };
         let mut opened = open(first).await?;
         if !call.forwarded && matches!(opened, Err(NotOpened::Agent(_))) {
-            if let Some(detour) = self.unless_stopped(self.detour(agent, deadline)).await?? {
-                return Ok(Route::Detour(detour));
+            if let Some(detour) = self.unless_stopped(self.detour(agent, &claim, deadline)).await?? {
+                return Ok(Route::Detour(Box::new(detour)));
             }
             if Instant::now() < deadline {
                 opened = open(deadline).await?;
             }
         }
         opened.map(Route::Direct).map_err(|why| match why {
-            NotOpened::TooMany => too_many_tunnels(),
+            NotOpened::TooMany(full) => too_many_tunnels(&full),
             NotOpened::Agent(why) => self.not_reached(state, agent, &why, missed),
         })
     }

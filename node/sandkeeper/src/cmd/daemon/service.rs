@@ -88,7 +88,7 @@ pub fn start(args: &ServiceArgs) -> Result<CancellationToken, CliError> {
 
 /// Raises the open file limit from the usual 1,024 to the hard limit. An agent needs two or three files per sandbox. A
 /// control node needs one per agent, and stops if it cannot open a file for its log.
-fn allow_open_files() {
+pub fn allow_open_files() {
     let limit = Resource::RLIMIT_NOFILE;
     if let Err(error) = getrlimit(limit).and_then(|(_, most)| setrlimit(limit, most, most)) {
         tracing::warn!(%error, "cannot raise the open file limit; it may be too low for many agents or sandboxes");

@@ -11,7 +11,7 @@ use sandkeeper_client::{Bytes, Client, ClientError, Code, PortReader, PortWriter
 use serde::Serialize;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use crate::cmd::target::by_id;
 use crate::cmd::version_check::explain_no_tasks;
@@ -21,11 +21,9 @@ use crate::human;
 use crate::interrupt::Interrupt;
 use crate::output::{self, note};
 
-/// The most connections at once. A sandbox has 64 tunnels, and some are left for commands and logs.
-const MAX_CONNECTIONS: usize = 56;
 /// The most bytes that are read from a connection at once.
 const CHUNK: usize = 64 * 1024;
-/// The pause after a failed accept, and while the sandbox has no free tunnel.
+/// The pause after a failed accept.
 const PAUSE: Duration = Duration::from_millis(100);
 
 /// Forward local TCP ports to a sandbox
@@ -73,6 +71,7 @@ fn mapping(text: &str) -> Result<(u16, u16), String> {
 pub async fn run(args: &PortForwardArgs, context: &Context) -> Result<(), CliError> {
     let sandbox = by_id(&find(args, context).await?);
     let mut interrupt = Interrupt::listen()?;
+    crate::cmd::daemon::service::allow_open_files();
     let (mut listeners, mut forwarded) = (Vec::new(), Vec::new());
     for &(local, remote_port) in &args.ports {
         let address = SocketAddr::new(args.address, local);
@@ -86,7 +85,7 @@ pub async fn run(args: &PortForwardArgs, context: &Context) -> Result<(), CliErr
         let line = |port: &Forwarded| {
             format!("Forwarding {} to {}:{}", port.local_address, args.name, port.remote_port)
         };
-        output::text(&output::printable(&forwarded.iter().map(line).collect::<Vec<_>>().join("\n")))?;
+        output::text(&forwarded.iter().map(line).collect::<Vec<_>>().join("\n"))?;
     } else {
         context.output.value(&forwarded)?;
     }
@@ -102,7 +101,10 @@ async fn find(args: &PortForwardArgs, context: &Context) -> Result<v1::Sandbox, 
         v1::SandboxRef { namespace: context.namespace(), name: args.name.clone(), ..Default::default() };
     let sandbox =
         context.client.get(target, context.read()).await?.sandbox.context("the response has no sandbox")?;
-    if !matches!(sandbox.phase(), v1::Phase::Pending | v1::Phase::Allocated | v1::Phase::Running) {
+    // The first connection wakes an idle sandbox.
+    if !sandbox.idle_timed_out
+        && !matches!(sandbox.phase(), v1::Phase::Pending | v1::Phase::Allocated | v1::Phase::Running)
+    {
         let phase = human::phase(&sandbox);
         return Err(
             anyhow!("cannot forward to sandbox {}: it is {phase}, and must be RUNNING", args.name).into()
@@ -129,14 +131,10 @@ async fn serve(listeners: &[(TcpListener, u16)], client: &Client, sandbox: &v1::
         }))
     }));
     let mut open = FuturesUnordered::new();
-    let mut has_warned = false;
     loop {
         tokio::select! {
-            Some((socket, port)) = incoming.next(), if open.len() < MAX_CONNECTIONS => {
+            Some((socket, port)) = incoming.next() => {
                 open.push(forward(socket, client, sandbox, port).map(move |result| (port, result)));
-                if open.len() == MAX_CONNECTIONS && !std::mem::replace(&mut has_warned, true) {
-                    note(format!("warning: {MAX_CONNECTIONS} connections are open; more wait until one closes"));
-                }
             }
             Some((port, result)) = open.next() => match result {
                 Ok(()) => {}
@@ -169,7 +167,7 @@ async fn forward(
     sandbox: &v1::SandboxRef,
     port: u16,
 ) -> Result<(), ClientError> {
-    let result = match connect(client, sandbox, port).await {
+    let result = match client.forward_port(sandbox.clone(), port).await {
         Ok((writer, reader)) => relay(&mut socket, writer, reader).await,
         Err(error) => Err(Some(error)),
     };
@@ -178,25 +176,6 @@ async fn forward(
         let _ = socket.set_zero_linger();
     }
     result.err().flatten().map_or(Ok(()), Err)
-}
-
-/// Waits for a free tunnel until the deadline, because closed connections release theirs with a delay.
-async fn connect(
-    client: &Client,
-    sandbox: &v1::SandboxRef,
-    port: u16,
-) -> Result<(PortWriter, PortReader), ClientError> {
-    let began = Instant::now();
-    loop {
-        match client.forward_port(sandbox.clone(), port).await {
-            Err(error)
-                if error.reason() == Some("TOO_MANY_TUNNELS") && began.elapsed() < client.deadline() =>
-            {
-                sleep(PAUSE).await;
-            }
-            connected => return connected,
-        }
-    }
 }
 
 /// Copies both directions until each is closed. An error of `None` means that the local peer broke the connection.

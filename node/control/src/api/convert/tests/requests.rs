@@ -126,7 +126,7 @@ fn every_bad_field_of_a_create_is_named() {
         ("name", |r| r.name = "x".repeat(64)),
         ("image", |r| r.image = "x".repeat(4097)),
         ("args", |r| r.command = vec!["x".into(); 257]),
-        ("args", |r| r.args = vec!["x".repeat(64 * 1024)]),
+        ("args", |r| r.args = vec!["x".repeat(128 * 1024)]),
         ("args", |r| r.args = vec!["a\0b".into()]),
         ("envs", |r| r.envs = many(129)),
         ("envs", |r| r.envs = one("K", &"x".repeat(64 * 1024))),

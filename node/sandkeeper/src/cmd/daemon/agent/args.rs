@@ -9,6 +9,7 @@ use clap::builder::BoolishValueParser;
 use clap::{Args, Subcommand, ValueEnum};
 use ipnet::Ipv4Net;
 use sandkeeper_agent::QemuConfig;
+use sandkeeper_agent::config::{CpuLevel, Reserve};
 
 use crate::cmd::daemon::image::{self, RegistryArgs};
 use crate::cmd::daemon::join_token::JoinTokenArgs;
@@ -75,6 +76,9 @@ pub struct AgentArgs {
     /// Disk space available to volumes, such as 200GiB [default: a quarter of the data directory's file system]
     #[arg(long, env = "SANDKEEPER_DISK", value_name = "SIZE", value_parser = parse::size, hide_env_values = true)]
     pub(super) disk: Option<u64>,
+    /// Disk space that images and volume downloads leave to other programs, such as 20% or 50GiB [default: 0]
+    #[arg(long, env = "SANDKEEPER_DISK_RESERVE", value_name = "SIZE", value_parser = reserve, hide_env_values = true)]
+    pub(super) disk_reserve: Option<Reserve>,
     /// URL under which this agent reaches the cluster's volume store [default: the control nodes' --volume-store]
     #[arg(long, env = "SANDKEEPER_VOLUME_STORE", value_name = "URL", hide_env_values = true)]
     pub(super) volume_store: Option<String>,
@@ -132,6 +136,10 @@ pub struct AgentArgs {
     /// Time between SIGTERM and SIGKILL for sandboxes that set no grace period [default: 10s]
     #[arg(long, env = "SANDKEEPER_TERMINATE_GRACE", value_name = "DURATION", value_parser = parse::duration, hide_env_values = true)]
     pub(super) terminate_grace: Option<Duration>,
+    /// Commands, forwarded connections and log streams that this agent carries at once; each namespace gets a share
+    /// [default: 8192]
+    #[arg(long, env = "SANDKEEPER_MAX_TUNNELS", value_name = "N", hide_env_values = true)]
+    pub(super) max_tunnels: Option<std::num::NonZeroUsize>,
     /// Path of the containerd socket. The qemu runtime keeps its images there too [default: /run/containerd/containerd.sock]
     #[arg(
         long,
@@ -192,6 +200,16 @@ pub struct QemuArgs {
     /// preferring cloud kernels]
     #[arg(long, env = "SANDKEEPER_VM_KERNEL", value_name = "PATH", value_parser = parse::path(), hide_env_values = true, help_heading = "QEMU runtime")]
     pub vm_kernel: Option<PathBuf>,
+    /// CPU of the virtual machines: x86-64-v2, or x86-64-v3, which has AVX2 [default: the highest that this machine
+    /// supports]
+    #[arg(
+        long,
+        env = "SANDKEEPER_VM_CPU_LEVEL",
+        value_name = "LEVEL",
+        hide_env_values = true,
+        help_heading = "QEMU runtime"
+    )]
+    pub vm_cpu_level: Option<CpuLevel>,
 }
 
 impl QemuArgs {
@@ -200,13 +218,14 @@ impl QemuArgs {
         let mut config = QemuConfig::default();
         config.qemu.clone_from(&self.qemu);
         config.kernel.clone_from(&self.vm_kernel);
+        config.cpu_level = self.vm_cpu_level;
         config
     }
 
     /// The key of a setting that is given although `runtime` would not use it.
     pub fn unused_by(&self, runtime: Runtime) -> Option<&'static str> {
         let given = self.qemu.as_ref().map(|_| "qemu").or(self.vm_kernel.as_ref().map(|_| "vm_kernel"));
-        given.filter(|_| runtime != Runtime::Qemu)
+        given.or(self.vm_cpu_level.map(|_| "vm_cpu_level")).filter(|_| runtime != Runtime::Qemu)
     }
 }
 
@@ -248,10 +267,12 @@ impl AgentArgs {
         self.registries.fill_from(file);
         file.path(&mut self.virtual_machines.qemu, "qemu");
         file.path(&mut self.virtual_machines.vm_kernel, "vm_kernel");
+        file.value(&mut self.virtual_machines.vm_cpu_level, "vm_cpu_level", str::parse);
         file.value(&mut self.slots, "slots", parse::number);
         file.value(&mut self.cpu, "cpu", parse::cpu);
         file.value(&mut self.memory, "memory", parse::size);
         file.value(&mut self.disk, "disk", parse::size);
+        file.value(&mut self.disk_reserve, "disk_reserve", reserve);
         file.text(&mut self.volume_store, "volume_store");
         file.value(&mut self.processes, "processes", parse::number);
         file.pairs(&mut self.labels, "labels", "label");
@@ -263,7 +284,16 @@ impl AgentArgs {
         file.list(&mut self.network_dns, "network_dns", ipv4_address);
         file.list(&mut self.network_allow, "network_allow", subnet);
         file.value(&mut self.terminate_grace, "terminate_grace", parse::duration);
+        file.value(&mut self.max_tunnels, "max_tunnels", parse::number);
     }
+}
+
+fn reserve(text: &str) -> Result<Reserve, String> {
+    let Some(percent) = text.trim().strip_suffix('%') else { return parse::size(text).map(Reserve::Bytes) };
+    let percent = percent.parse().ok().filter(|percent| *percent < 100);
+    percent
+        .map(Reserve::Percent)
+        .ok_or_else(|| "expected a whole percentage below 100, such as 20%".to_owned())
 }
 
 fn ipv4_address(text: &str) -> Result<Ipv4Addr, String> {

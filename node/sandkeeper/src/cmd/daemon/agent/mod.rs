@@ -120,6 +120,7 @@ fn resolve(mut args: AgentArgs, globals: &Globals) -> Result<(AgentConfig, Loade
     defaults.tls.join_token = args.join_token.source();
     defaults.tls.dir = args.tls_dir.or_else(|| default_tls_dir(&defaults));
     defaults.volumes.disk_bytes = args.disk;
+    defaults.volumes.disk_reserve = args.disk_reserve.unwrap_or_default();
     defaults.volumes.store_url = args.volume_store;
     let config = AgentConfig {
         runtime,
@@ -130,6 +131,7 @@ fn resolve(mut args: AgentArgs, globals: &Globals) -> Result<(AgentConfig, Loade
         network,
         port_range: args.port_range.unwrap_or(DEFAULT_PORT_RANGE),
         terminate_grace: args.terminate_grace.unwrap_or(DEFAULT_TERMINATE_GRACE),
+        max_tunnels: args.max_tunnels.map_or(defaults.max_tunnels, usize::from),
         listen_http: args.listen_http,
         ..defaults
     };

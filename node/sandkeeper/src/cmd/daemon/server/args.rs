@@ -155,9 +155,13 @@ pub struct ServerArgs {
     #[arg(long, env = "SANDKEEPER_USER_CONCURRENCY", value_name = "N", hide_env_values = true)]
     pub(super) user_concurrency: Option<u32>,
     /// Watches, log streams, execs and create streams that each user or viewer may have open on this node; 0 is
-    /// unlimited [default: 100]
+    /// unlimited [default: 3200]
     #[arg(long, env = "SANDKEEPER_USER_STREAMS", value_name = "N", hide_env_values = true)]
     pub(super) user_streams: Option<u32>,
+    /// Commands, forwarded connections and log streams that this node carries at once; each namespace gets a share
+    /// [default: 8192]
+    #[arg(long, env = "SANDKEEPER_MAX_TUNNELS", value_name = "N", hide_env_values = true)]
+    pub(super) max_tunnels: Option<std::num::NonZeroUsize>,
     /// Interval between leader heartbeats, in milliseconds [default: 50]
     #[arg(long, env = "SANDKEEPER_HEARTBEAT_MS", value_name = "MS", hide_env_values = true)]
     pub(super) heartbeat_ms: Option<u64>,
@@ -228,6 +232,7 @@ impl ServerArgs {
         file.value(&mut self.user_request_rate, "user_request_rate", parse::number);
         file.value(&mut self.user_concurrency, "user_concurrency", parse::number);
         file.value(&mut self.user_streams, "user_streams", parse::number);
+        file.value(&mut self.max_tunnels, "max_tunnels", parse::number);
         file.value(&mut self.heartbeat_ms, "heartbeat_ms", parse::number);
         file.value(&mut self.election_ms, "election_ms", parse::number);
     }

@@ -13,6 +13,7 @@ use std::time::Duration;
 use anyhow::Error;
 use sandkeeper_control::config::{self, Config, DEFAULT_API_PORT, DEFAULT_HTTP_PORT, DEFAULT_PEER_PORT};
 use sandkeeper_store::StoreUrl;
+use sandkeeper_transport::shares::DEFAULT_MAX_TUNNELS;
 
 pub use self::args::ServerArgs;
 use self::identity::Checker;
@@ -115,6 +116,7 @@ fn resolve(mut args: ServerArgs) -> Result<(Config, Joining, Loaded), CliError> 
         lost_after,
         upload_timeout,
         user_limits: config::Reloadable::new(user_limits),
+        max_tunnels: args.max_tunnels.map_or(DEFAULT_MAX_TUNNELS, usize::from),
         max_cluster_version: args.max_cluster_version.unwrap_or(config::CLUSTER_VERSION),
         placement: args.placement.unwrap_or_default().strategy(),
         orphan_grace: args.orphan_grace.unwrap_or(config::DEFAULT_ORPHAN_GRACE),
