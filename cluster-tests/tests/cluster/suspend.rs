@@ -187,7 +187,8 @@ async fn commands_files_and_forwards_wake_an_idle_sandbox_but_reads_do_not() {
     );
 
     cluster.cli("suspend frozen").await;
-    cluster.cli("stop stopped").await;
+    let stop = v1::StopSandboxRequest { r#ref: Some(by_name("stopped")), ..Default::default() };
+    client.stop(stop).await.unwrap();
     for name in ["frozen", "stopped"] {
         let refused = cluster.try_cli(&format!("exec {name} -- true")).await;
         assert!(refused.stderr.contains("NOT_RUNNING"), "{refused:?}");

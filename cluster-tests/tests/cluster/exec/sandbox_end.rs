@@ -5,7 +5,8 @@ use cluster_tests::{Cluster, ClusterOptions, eventually};
 #[tokio::test(flavor = "multi_thread")]
 async fn a_command_that_is_killed_with_its_sandbox_says_why() {
     let cluster =
-        &Cluster::start_with(ClusterOptions { nodes: 1, agents: 1, ..ClusterOptions::default() }).await;
+        &Cluster::start_with(ClusterOptions { nodes: 1, agents: 1, slots: 8, ..ClusterOptions::default() })
+            .await;
     let check = async |name: &str, end: &str, cause: &str| {
         let [begun, exit] = ["begun", "exit"].map(|file| cluster.folder().join(format!("{name}-{file}")));
         let main = format!("until test -e {}; do sleep 0.05; done; exit 1", exit.display());
@@ -29,9 +30,8 @@ async fn a_command_that_is_killed_with_its_sandbox_says_why() {
     tokio::join!(
         check("a", "update --ttl 1s", "expired"),
         check("b", "terminate", "was terminated"),
-        check("c", "stop", "was stopped or restarted"),
-        check("d", "reset", "was stopped or restarted"),
-        check("e", "", "exited or failed"),
+        check("c", "reset", "was stopped or restarted"),
+        check("d", "", "exited or failed"),
     );
     cluster.terminate_all().await;
 }

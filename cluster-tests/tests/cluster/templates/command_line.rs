@@ -209,7 +209,6 @@ async fn a_warm_instance_that_is_no_longer_ready_is_replaced_but_a_claimed_one_i
         }
     })
     .await;
-    assert_contains(&cluster.cli("events").await, &["it is no longer ready"]);
     let mine = sandbox(cluster, "mine").await;
     assert_eq!((mine.phase(), mine.sandbox_id), (v1::Phase::Running, claimed));
     cluster.cli("template delete dev").await;

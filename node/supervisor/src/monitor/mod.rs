@@ -265,6 +265,7 @@ impl Monitor<'_> {
     }
 
     fn read_input(&mut self, hung_up: &[u64]) {
+        let is_piped_session = self.is_piped_session();
         for caller in &mut self.callers {
             for _ in 0..INPUTS_PER_TURN {
                 if self.stdio.input.is_full() || !caller.accepts_input() {
@@ -284,6 +285,12 @@ impl Monitor<'_> {
                         self.process.stdin = self.process.terminal;
                     }
                     (Some(Input::Resize(size)), _) => self.stdio.resize(size),
+                    // The reader of a session's output has gone. As with sshd, only a process that writes gets the signal.
+                    (Some(Input::Signal(number)), _)
+                        if is_piped_session && number == Signal::SIGPIPE as i32 =>
+                    {
+                        self.stdio.close_stdout();
+                    }
                     (Some(Input::Signal(number)), Some((command, _))) => command.signal(number),
                     (Some(Input::Signal(_)) | None, _) => {}
                 }
