@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use rmcp::handler::server::tool::{IntoCallToolResult, ToolCallContext, ToolRouter};
 use rmcp::model::{
-    CallToolRequestParams, CallToolResponse, ContentBlock, CustomRequest, CustomResult, ErrorCode,
-    Implementation, ProgressNotificationParam, ServerCapabilities, ServerConfig,
+    CallToolRequestParams, CallToolResponse, ContentBlock, Implementation, ProgressNotificationParam,
+    ServerCapabilities, ServerConfig,
 };
 use rmcp::service::{QuitReason, RequestContext, ServerInitializeError};
 use rmcp::{ErrorData, RoleServer, ServerHandler, ServiceExt, tool_handler};
@@ -89,22 +89,6 @@ impl ServerHandler for Server {
             error.text = text::error(&error.text);
         }
         Ok(response)
-    }
-
-    /// rmcp also passes a known method here if its parameters are invalid.
-    async fn on_custom_request(
-        &self,
-        request: CustomRequest,
-        _: RequestContext<RoleServer>,
-    ) -> Result<CustomResult, ErrorData> {
-        Err(match request.method.as_str() {
-            "tools/call" => {
-                ErrorData::invalid_params("`name` must be a string, and `arguments` must be an object.", None)
-            }
-            method => {
-                ErrorData::new(ErrorCode::METHOD_NOT_FOUND, format!("`{method}` is not supported."), None)
-            }
-        })
     }
 }
 

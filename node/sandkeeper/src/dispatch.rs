@@ -135,7 +135,7 @@ fn run_client_command(globals: Globals, command: Command) -> Result<(), CliError
             Command::Stats(args) => {
                 stats::run(&args, &context).await.map_err(|error| explain_no_tasks("stats", error))
             }
-            Command::Cp(args) => cp::run(args, &context).await,
+            Command::Cp(args) => Box::pin(cp::run(args, &context)).await,
             Command::Files(args) => {
                 files::run(args, &context).await.map_err(|error| explain_no_tasks("files", error))
             }

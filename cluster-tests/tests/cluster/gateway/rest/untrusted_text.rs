@@ -46,7 +46,7 @@ async fn errors_are_short_plain_and_free_of_secrets() {
     }
     for line in [
         "create a --secret-env KEY hunter2",
-        "create --secret-env A=1 B=hunter2 -- true",
+        "create a --secret-env A=1 B=hunter2 -- true",
         "create a --secret-env-file=KEY=hunter2 -- true",
     ] {
         let ended = cluster.try_cli(line).await;
