@@ -15,7 +15,7 @@ fn pages(path: PathBuf) -> Vec<PathBuf> {
 
 /// The flags that a page uses with a subcommand that lacks them.
 fn unknown_flags(root: &Command, page: &str) -> Vec<String> {
-    let lines = Regex::new(r"(?m)(?:^ *|`|\$\(|\| |&& |sudo )sandkeeper ([^`|;&#)\n]*)").unwrap();
+    let lines = Regex::new(r"(?m)(?:^ *|`|\$\(|\| |&& |sudo )sandkeeper ([^`|;&#$)\n]*)").unwrap();
     let mut unknown = Vec::new();
     for line in lines.captures_iter(&page.replace("\\\n", " ")) {
         let mut command = root;
