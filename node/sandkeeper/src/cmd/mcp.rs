@@ -23,7 +23,7 @@ use crate::parse;
 /// machine. With such credentials, the server starts only with --allow-host.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  \
-    sandkeeper template create python -n assistant --image python:3 --warm-min 1 -- sleep infinity\n  \
+    sandkeeper template create python -n assistant --image python:3 --warm-min 1 -- :pause\n  \
     sandkeeper token create assistant --role user -n assistant > assistant.token\n  \
     sandkeeper mcp --token-file assistant.token --template python")]
 pub struct McpArgs {

@@ -24,7 +24,7 @@ const NOT_FOR_TEMPLATES: [&str; 4] = ["template", "volume", "wait-for-capacity",
 /// --template` and `run --template` can claim one instead of starting a sandbox.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  \
-    sandkeeper template create python --image python:3 --memory 512MiB --warm-min 2 -- sleep infinity\n  \
+    sandkeeper template create python --image python:3 --memory 512MiB --warm-min 2 -- :pause\n  \
     sandkeeper run --template python -- python -c 'print(6 * 7)'\n  \
     sandkeeper create dev --template python --ttl 1h\n  sandkeeper template get python")]
 pub struct TemplateArgs {
@@ -40,9 +40,9 @@ enum TemplateCommand {
     /// if it needs time to prepare, and a command that keeps running. The labels, the TTL, the failure policy and the
     /// idle timeout apply from the claim. Warm instances hold capacity and count towards the quota.
     #[command(after_help = "Examples:\n  \
-        sandkeeper template create python --image python:3 --warm-min 2 --warm-max 20 -- sleep infinity\n  \
+        sandkeeper template create python --image python:3 --warm-min 2 --warm-max 20 -- :pause\n  \
         sandkeeper template create api --image registry/api:1 --port 8080 --ready-http 8080/healthz --warm-min 1\n  \
-        sandkeeper template create dev --image debian:12 --home --ttl 8h --warm-min 5 -- sleep infinity")]
+        sandkeeper template create dev --image debian:12 --home --ttl 8h --warm-min 5 -- :pause")]
     #[command(mut_args = hide_unsupported)]
     Create(Box<CreateArgs>),
     /// List templates with the state of their warm pools

@@ -16,7 +16,7 @@ use crate::output::note;
 /// A snapshot is a named checkpoint. Create volumes from it with `volume create --from` or `create --home-from`.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  sandkeeper volume snapshot create base --volume dev.home --ready 2\n  \
-    sandkeeper create alice --home-from base -- sleep infinity\n  sandkeeper volume snapshot list")]
+    sandkeeper create alice --home-from base -- :pause\n  sandkeeper volume snapshot list")]
 pub struct SnapshotArgs {
     #[command(subcommand)]
     command: SnapshotCommand,
