@@ -61,7 +61,7 @@ fn environment_and_arguments() -> Vec<Case> {
         case("a variable with NUL", "envs", envs(one("A", "v\0"))),
         // The command has three elements.
         case("257 arguments", "args", args(vec!["x".to_owned(); 254])),
-        case("64 KiB of arguments", "args", args(vec!["x".repeat(64 * KIB)])),
+        case("132 KiB of arguments", "args", args(vec!["x".repeat(66 * KIB); 2])),
         case("an argument with NUL", "args", args(vec!["a\0b".to_owned()])),
         case("an image of more than 4 KiB", "image", image(4 * KIB + 1)),
         case("a relative folder", "working_dir", folder("work".to_owned())),

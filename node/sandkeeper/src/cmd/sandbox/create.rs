@@ -32,7 +32,7 @@ use crate::output::note;
     sandkeeper create job --mode strong --ttl 10m --label team=a --request-id job-17 -- /srv/judge 17\n  \
     sandkeeper create site --image registry/site:1 --port 80:8080 --ready-http 8080/healthz --start-timeout 1m\n  \
     sandkeeper create session-17 --template python --ttl 1h --idle-timeout 10m\n  \
-    sandkeeper create dev --home --volume data:/data:ro -- sleep infinity\n  \
+    sandkeeper create dev --home --volume data:/data:ro -- :pause\n  \
     sandkeeper create bot --secret-env API_KEY --secret-env-file bot.env -- /srv/bot\n  \
     sandkeeper create late --wait-for-capacity --capacity-timeout 10m -- sleep 60\n  \
     sandkeeper create --batch fleet.yaml --request-id release-17\n  \
@@ -206,7 +206,7 @@ mod tests {
             capacity-timeout=1500ms mode=strong port=8081:81 network=bridge read-only ready-delay=1s ready-period=2s \
             ready-timeout=3s ready-failures=4 start-timeout=1h grace=0s volume=data:/data:ro home home-size=1GiB \
             home-from=base secret-env=S=t disk=2GB request-id=r1 namespace=default template=shared/t no-init allow-setuid \
-            idle-timeout=5m idle-action=stop public-port=81";
+            idle-timeout=5m idle-action=stop public-port=81 preview-origin=https://app.example.com";
         let mut covered = vec!["batch", "stream", "secret-env-file"];
         for probe in
             ["ready-tcp=80 no-egress", "ready-http=80/healthz egress-allow=10.0.0.1", "ready-command=true"]
