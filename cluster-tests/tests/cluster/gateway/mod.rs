@@ -1,5 +1,6 @@
 //! The gateway: E2B's SDKs, REST, judge jobs, previews, DNS, SSH and the console.
 
+mod capacity;
 mod commands;
 mod console;
 mod dns;
@@ -9,9 +10,11 @@ mod grants;
 pub mod harness;
 mod judge;
 pub mod latency;
+mod load;
 pub mod monitoring;
 mod previews;
 mod rest;
+mod revocation;
 mod sdks;
 mod server;
 mod ssh;
