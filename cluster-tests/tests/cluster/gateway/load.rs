@@ -29,6 +29,7 @@ async fn begin_response(listener: &TcpListener) -> TcpStream {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a hard limit of 16,384 open files"]
 async fn one_sandbox_holds_1000_commands_and_1000_previews_while_another_namespace_works() {
     let (_, files) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
     assert!(files >= 16_384, "this test needs a hard limit of 16,384 open files, and has {files}");
