@@ -117,5 +117,5 @@ export interface ClusterEvent {
 
 export interface Exit {
     exit_code: number;
-    usage: { limit: string | null } | null;
+    usage: { limit: string | null; sandbox_end?: string | null } | null;
 }
