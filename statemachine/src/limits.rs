@@ -9,11 +9,9 @@ use crate::agent_spec::AgentSpec;
 use crate::command::CreateSandbox;
 use crate::lifecycle::{Check, Lifecycle};
 use crate::network::{Network, NetworkMode, PortRange};
-use crate::rejection::Rejection;
 use crate::shared_spec::SharedSpec;
 use crate::spec::SandboxSpec;
 use crate::text_map::{Labels, TextMap};
-use crate::version::LARGE_COMMANDS_SINCE;
 
 /// The most environment variables of a sandbox.
 pub const MAX_ENVS: usize = 128;
@@ -29,8 +27,6 @@ pub const MAX_ARGS: usize = 256;
 pub const MAX_ONE_ARG_BYTES: usize = 128 * 1024;
 /// The maximum total size of a sandbox's command and args in bytes: one full argument, and its program.
 pub const MAX_ARG_BYTES: usize = MAX_ONE_ARG_BYTES + 4096;
-/// The same limit before [`LARGE_COMMANDS_SINCE`]. Older nodes could not fit larger records in a snapshot chunk.
-const MAX_OLD_ARG_BYTES: usize = 64 * 1024;
 /// The most arguments of a program that runs in a sandbox. It is not stored, so it may be larger than the main command.
 pub const MAX_PROGRAM_ARGS: usize = 16_384;
 /// The maximum total size of those arguments in bytes. With the environment, it fits in a request.
@@ -385,18 +381,6 @@ pub fn check_create(create: &CreateSandbox) -> Result<(), Vec<Violation>> {
         check.require(good, "capacity_timeout", "must be more than 0 and at most ten years");
     }
     check.done()
-}
-
-/// Checks that every node of a cluster of this version can store the command of `spec`.
-pub(crate) fn check_command_version(spec: &SharedSpec, version: u32) -> Result<(), Rejection> {
-    let bytes = || spec.command.iter().chain(&spec.args).map(|arg| arg.len() + 1).sum::<usize>();
-    if version >= LARGE_COMMANDS_SINCE || bytes() <= MAX_OLD_ARG_BYTES {
-        return Ok(());
-    }
-    Err(Rejection::FailedPrecondition(format!(
-        "a sandbox's command of more than {MAX_OLD_ARG_BYTES} bytes needs cluster version {LARGE_COMMANDS_SINCE}, and \
-         the cluster has version {version}; upgrade all control nodes"
-    )))
 }
 
 /// Checks a program that runs in a sandbox alongside the main command.

@@ -7,7 +7,7 @@ use crate::decide::Outcome;
 use crate::draft::{Cause, Draft};
 use crate::event::{EventKind, SandboxCreated, Subject};
 use crate::ids::{SandboxId, SandboxName, Timestamp};
-use crate::limits::{check_command_version, check_create};
+use crate::limits::check_create;
 use crate::placement::{Preference, Shortage, instances_to_evict, place, shortage};
 use crate::rejection::Rejection;
 use crate::shared_spec::Shape;
@@ -80,7 +80,7 @@ impl Draft {
             ));
         }
         self.require_free_name(&spec.name)?;
-        check_command_version(&spec.template, self.state().cluster_version())?;
+        super::command_size::check_command_version(&spec.template, self.state().cluster_version())?;
         self.check_kept_bytes(spec.text_bytes() + labels.text_bytes() as u64)
     }
 

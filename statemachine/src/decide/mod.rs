@@ -8,6 +8,7 @@ mod adopt;
 mod agent;
 mod batch;
 mod cluster;
+mod command_size;
 mod create;
 mod drain;
 mod explain;

@@ -128,7 +128,7 @@ impl Draft {
     ) -> Result<Arc<TemplateSpec>, Rejection> {
         let create = create_of(&spec, name.clone());
         check_create(&create).map_err(Rejection::Invalid)?;
-        crate::limits::check_command_version(&create.spec.template, self.state().cluster_version())?;
+        super::command_size::check_command_version(&create.spec.template, self.state().cluster_version())?;
         let mut resolved = self.state().resolve_runtime_class(&create.spec, &create.labels)?;
         self.confine(&mut resolved)?;
         if let Some(volumes) = &create.volumes {
