@@ -54,8 +54,12 @@ fn a_secured_cluster_works_through_client_env_and_on_a_kept_directory() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let root = dir.path().join("it's; a cluster");
     let (data, client_env) = (root.to_str().expect("a path of this test is text"), root.join("client.env"));
+    // The directory keeps its ports. Another test's `dev` could take the default ones between the two runs.
+    let ports = Ports::consecutive(30);
+    let base = ports.socket(0).port().to_string();
     let secured = |flags: &[&str]| {
-        let mut dev = command(&[&["dev", "--secure", "--data-dir", data], flags].concat());
+        let mut dev =
+            command(&[&["dev", "--secure", "--base-port", &base, "--data-dir", data], flags].concat());
         dev.env("SANDKEEPER_TOKEN", "skt_of_another_cluster").env("SANDKEEPER_CA_FILE", "/nonexistent");
         dev
     };
