@@ -16,7 +16,7 @@ use crate::certificate::{
 use crate::error::Error;
 use crate::files;
 use crate::identity::{Identity, Kind, SCHEME, check_cluster};
-use crate::keys::{parse_key, random, request_key};
+use crate::keys::{generate_key, parse_key, random, request_key};
 
 const YEAR: Duration = Duration::from_hours(365 * 24);
 
@@ -122,7 +122,7 @@ impl fmt::Debug for Authority {
 impl Authority {
     /// Generates a root CA for the cluster name `cluster`, valid for ten years.
     pub fn generate(cluster: &str) -> Result<Self, Error> {
-        let key = KeyPair::generate()?;
+        let key = generate_key()?;
         let certificate = ca_params(cluster, "root", BasicConstraints::Unconstrained)?.self_signed(&key)?;
         Self::new(certificate.pem(), key)
     }
@@ -131,7 +131,7 @@ impl Authority {
     pub fn intermediate(&self) -> Result<Self, Error> {
         let cluster =
             self.info.cluster.as_ref().ok_or_else(|| Error::invalid("the CA has no cluster name"))?;
-        let key = KeyPair::generate()?;
+        let key = generate_key()?;
         let certificate =
             self.sign(&ca_params(cluster, "issuer", BasicConstraints::Constrained(0))?, &key)?;
         Self::new(certificate, key)
@@ -185,7 +185,7 @@ impl Authority {
 
     /// Generates a key and issues its certificate.
     pub fn issue(&self, profile: &Profile) -> Result<Issued, Error> {
-        let key = KeyPair::generate()?;
+        let key = generate_key()?;
         Ok(Issued { certificate: self.sign(&profile.params()?, &key)?, key: key.serialize_pem() })
     }
 

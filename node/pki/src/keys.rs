@@ -1,7 +1,7 @@
 //! Private keys, certificate requests, and the keys that encrypt secrets.
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use rcgen::{CertificateParams, DistinguishedName, KeyPair};
+use rcgen::{CertificateParams, DistinguishedName, KeyPair, PKCS_ECDSA_P256_SHA256};
 use ring::digest::{SHA256, digest};
 use ring::rand::{SecureRandom as _, SystemRandom};
 use x509_parser::prelude::{FromDer as _, X509CertificationRequest};
@@ -24,7 +24,7 @@ pub struct KeyRequest {
 impl KeyRequest {
     /// Generates an ECDSA P-256 key.
     pub fn generate() -> Result<Self, Error> {
-        Self::of(&KeyPair::generate()?)
+        Self::of(&generate_key()?)
     }
 
     /// Creates a request for an existing key. A renewal that keeps the key replaces only one file, and so is atomic.
@@ -58,6 +58,12 @@ pub(crate) fn request_key(request: &str) -> Result<Vec<u8>, Error> {
     let key = request.certification_request_info.subject_pki.raw;
     rcgen::SubjectPublicKeyInfo::from_der(key).map_err(|error| invalid(&error))?;
     Ok(key.to_vec())
+}
+
+/// Generates an ECDSA P-256 key. rcgen's default, P-384, makes a handshake several times as expensive, and every
+/// tunnel starts with one.
+pub(crate) fn generate_key() -> Result<KeyPair, Error> {
+    Ok(KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?)
 }
 
 pub(crate) fn parse_key(pem: &str) -> Result<KeyPair, Error> {
