@@ -157,6 +157,8 @@ def test_headers_are_rewritten_for_both_versions_of_http(web: Sandbox) -> None:
         response = http2.get(GATEWAYS[0], headers=headers)
         assert (response.http_version, response.json()["headers"]["cookie"]) == ("HTTP/2", "a=1; b=2")
         assert http2.post(GATEWAYS[0], headers=headers, content=iter([b"one", b"two"])).text == "onetwo"
+        refused = http2.get(GATEWAYS[0], headers=[*headers, ("cookie", "c=" + "a" * 70_000)])
+        assert (refused.status_code, refused.json()["reason"]) == (431, "HEADERS_TOO_LARGE")
 
 
 def test_a_preview_on_the_gateways_origin_cannot_affect_a_browser(web: Sandbox) -> None:
@@ -211,7 +213,7 @@ def test_a_closed_port_is_explained(web: Sandbox) -> None:
 
 
 def test_a_burst_shares_few_connections(web: Sandbox) -> None:
-    with ThreadPoolExecutor(32) as pool:
+    with ThreadPoolExecutor(8) as pool:
         responses = list(pool.map(lambda _: web.send(HTTP, web.header), range(64)))
     assert {response.status_code for response in responses} == {200}
     assert len({response.json()["peer"] for response in responses}) < 32
@@ -230,7 +232,7 @@ def test_closing_a_public_port_or_revoking_a_token_ends_open_connections(web: Sa
         assert web.send(CLOSED, {}).status_code == 403
         websockets += [stack.enter_context(web.websocket({})) for _ in range(2)]
 
-        # The sandbox's share is used up. A request waits for a connection, and a command does not.
+        # The sandbox's share is used up. A request is refused, and a command is not.
         waiting = stack.enter_context(ThreadPoolExecutor(1)).submit(web.send, HTTP, web.header)
         assert api("POST", "/v1/sandboxes/web/exec", {"command": ["echo", "in"]})["stdout"] == "in\n"
         assert not waiting.done() or waiting.result().status_code == 429

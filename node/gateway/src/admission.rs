@@ -32,11 +32,10 @@ pub(crate) struct Capacity {
 
 impl Capacity {
     pub(crate) fn new(config: &Config) -> Self {
-        const RAISE: &str = "raise `max_requests` on the gateway";
-        let requests = config.requests();
+        let (requests, remedy) = config.requests();
         Self {
-            requests: Pool::new(requests, "open requests of this gateway", RAISE),
-            transfers: Pool::new(requests / 4, "file transfers of this gateway", RAISE),
+            requests: Pool::new(requests, "open requests of this gateway", remedy),
+            transfers: Pool::new(requests.div_ceil(4), "file transfers of this gateway", remedy),
             memory: Pool::new(
                 config.body_bytes(),
                 "bytes of this gateway's memory for request bodies and command output",

@@ -2,7 +2,7 @@
 
 use std::num::{NonZeroU16, NonZeroU32, NonZeroU64};
 
-pub(crate) const DEFAULT_REQUESTS: usize = 10_000;
+const DEFAULT_REQUESTS: usize = 10_000;
 /// One namespace gets 70 MiB of it.
 const DEFAULT_BODY_BYTES: usize = 160 * 1024 * 1024;
 
@@ -20,11 +20,31 @@ pub struct Config {
     pub max_requests: Option<NonZeroU32>,
     /// The bytes of memory for request bodies and collected command output, which the namespaces share. `None`: 160 MiB.
     pub max_body_memory: Option<NonZeroU64>,
+    /// The open file limit of the process, which bounds requests and connections too. `None`: there is none.
+    pub open_files: Option<u64>,
 }
 
+/// A limit, and how to raise it.
+pub(crate) type Limit = (usize, &'static str);
+
 impl Config {
-    pub(crate) fn requests(&self) -> usize {
-        self.max_requests.map_or(DEFAULT_REQUESTS, |count| count.get() as usize)
+    /// Each may take two files: its client's connection, and a stream to the cluster.
+    pub(crate) fn requests(&self) -> Limit {
+        self.within_files(0, 40)
+    }
+
+    /// Idle connections are evicted, so a low limit for requests needs no low limit for connections.
+    pub(crate) fn connections(&self) -> Limit {
+        self.within_files(DEFAULT_REQUESTS, 50)
+    }
+
+    /// `max_requests`, but at least `least`, and at most a percentage of the open file limit.
+    fn within_files(&self, least: usize, percent: u64) -> Limit {
+        let wanted = self.max_requests.map_or(DEFAULT_REQUESTS, |count| count.get() as usize).max(least);
+        match self.open_files.and_then(|files| usize::try_from(files.saturating_mul(percent) / 100).ok()) {
+            Some(fit) if fit < wanted => (fit, "raise the open file limit (ulimit -n) of the gateway"),
+            _ => (wanted, "raise `max_requests` on the gateway"),
+        }
     }
 
     pub(crate) fn body_bytes(&self) -> usize {

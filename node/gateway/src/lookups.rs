@@ -2,20 +2,26 @@
 
 use std::time::Duration;
 
+use axum::http::StatusCode;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::timeout;
 
 use crate::error::ApiError;
 
 const CONCURRENT: usize = 64;
+/// The most lookups that wait for one of those. A responsive cluster serves them all in a fraction of a second.
+const QUEUE: usize = 4_096;
 const LONGEST_WAIT: Duration = Duration::from_secs(5);
 
 /// The lookups in progress.
-pub(crate) struct Lookups(Semaphore);
+pub(crate) struct Lookups {
+    running: Semaphore,
+    queue: Semaphore,
+}
 
 impl Default for Lookups {
     fn default() -> Self {
-        Self(Semaphore::new(CONCURRENT))
+        Self { running: Semaphore::new(CONCURRENT), queue: Semaphore::new(QUEUE) }
     }
 }
 
@@ -26,12 +32,17 @@ impl Lookups {
         if is_known {
             return Ok(None);
         }
-        let Ok(Ok(permit)) = timeout(LONGEST_WAIT, self.0.acquire()).await else {
+        let _place = self.queue.try_acquire().map_err(|_| {
             let message = format!(
-                "the gateway has reached its limit of {CONCURRENT} concurrent lookups of new tokens or sandboxes; try \
+                "the gateway has reached its fixed limit of {QUEUE} waiting lookups of new tokens or sandboxes; try \
                  again, or add a gateway"
             );
-            return Err(ApiError::limit("OVERLOADED", message));
+            ApiError::limit("OVERLOADED", message)
+        })?;
+        let Ok(Ok(permit)) = timeout(LONGEST_WAIT, self.running.acquire()).await else {
+            let message = "the cluster responds too slowly to lookups of new tokens or sandboxes; try again";
+            let error = ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "OVERLOADED", message);
+            return Err(ApiError { retry_after: Some(Duration::from_secs(1)), ..error });
         };
         Ok(Some(permit))
     }
@@ -39,6 +50,8 @@ impl Lookups {
 
 #[cfg(test)]
 mod tests {
+    use futures::FutureExt;
+
     use super::*;
 
     #[tokio::test(start_paused = true)]
@@ -47,7 +60,12 @@ mod tests {
         for _ in 0..CONCURRENT {
             turns.push(lookups.turn(false).await.unwrap());
         }
-        assert_eq!(lookups.turn(false).await.unwrap_err().status, 429);
+        assert_eq!(lookups.turn(false).await.unwrap_err().status, 503);
+        let mut waiting: Vec<_> =
+            (0..QUEUE).map(|_| Box::pin(tokio::task::unconstrained(lookups.turn(false)))).collect();
+        assert!(waiting.iter_mut().all(|lookup| lookup.now_or_never().is_none()));
+        assert_eq!(lookups.turn(false).now_or_never().unwrap().unwrap_err().status, 429);
+        drop(waiting);
         assert!(lookups.turn(true).await.is_ok());
         turns.pop();
         assert!(lookups.turn(false).await.is_ok());

@@ -1,13 +1,15 @@
 //! Namespaces share a gateway's requests, transfers and memory, and each limit names its setting.
 
-use cluster_tests::{Cluster, ClusterOptions, eventually};
+use std::path::Path;
+
+use cluster_tests::{Cluster, ClusterOptions, Process, command_of, eventually};
 use sandkeeper_client::v1;
 use serde_json::json;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
 
 use super::harness::{Gateways, Http, Reply};
-use super::server::{send, status};
+use super::server::{rest, send, status};
 
 const CREATE: &str = "POST /v1/sandboxes";
 const MIB: usize = 1 << 20;
@@ -29,7 +31,7 @@ async fn fill(gateways: &Gateways, token: &str, line: &str, length: usize) -> Ve
         if status == "429" {
             return held;
         }
-        assert!(status == "100" && held.len() < 16, "{status} after {} requests", held.len());
+        assert!(status == "100" && held.len() < 32, "{status} after {} requests", held.len());
         held.push(stream);
     }
 }
@@ -118,4 +120,35 @@ async fn bodies_output_and_transfers_are_bounded_for_each_namespace() {
         "max_requests",
     );
     cluster.terminate_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_low_open_file_limit_bounds_requests_and_connections_and_is_named() {
+    let mut cluster =
+        Cluster::start_with(ClusterOptions { nodes: 1, agents: 0, ..ClusterOptions::default() }).await;
+    let mut gateways = Gateways::prepare(&cluster, 1).await;
+    let (usual, mut limited) = (gateways.command(0), command_of(Path::new("sh")));
+    limited.args(["-c", "ulimit -n 128 && exec \"$0\" \"$@\""]).arg(usual.get_program());
+    limited.args(usual.get_args()).envs(usual.get_envs().filter_map(|(name, value)| Some((name, value?))));
+    gateways.processes[0] = Some(Process::start(limited, &cluster.folder().join("limited.log")));
+    gateways.wait_ready(0).await;
+    let mut held = fill(&gateways, &gateways.token, CREATE, 2).await;
+    assert_limit(&gateways.http(0).get("/v1/sandboxes").await, "TOO_MANY_REQUESTS", "ulimit -n");
+
+    // A connection is busy while its token is looked up.
+    cluster.stop_node(0);
+    let get = async |path: &str| {
+        let head =
+            format!("GET {path} HTTP/1.1\r\nhost: a\r\nx-api-key: skt_new\r\nconnection: close\r\n\r\n");
+        send(gateways.address(0), &head).await
+    };
+    loop {
+        held.push(get("/v1/sandboxes").await);
+        let response = rest(&mut get("/healthz").await).await;
+        if response.starts_with("HTTP/1.1 429") {
+            assert!(response.contains("64 connections") && response.contains("ulimit -n"), "{response}");
+            break;
+        }
+        assert!(response.starts_with("HTTP/1.1 200") && held.len() < 500, "{response}");
+    }
 }

@@ -1,14 +1,17 @@
 //! Previews: with raw sockets on both sides, and with real HTTP and WebSocket clients (`gateway/python/test_previews.py`).
 
-use cluster_tests::{Cluster, ClusterOptions, LONG, eventually};
+use std::time::Duration;
+
+use cluster_tests::{Cluster, ClusterOptions, Cut, LONG, eventually};
+use sandkeeper_client::v1;
 use serde_json::json;
 use test_ports::Ports;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::harness::{Gateways, Reply, Scripts};
-use super::server::{head, send, status};
+use super::server::{head, rest, send, status};
 
 const OK: &str = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\nConnection: close\r\n\r\nok";
 
@@ -24,8 +27,8 @@ struct Site {
 
 impl Site {
     async fn start(gateway_flags: &[&str], sandbox_flags: &str) -> Self {
-        let cluster =
-            Cluster::start_with(ClusterOptions { nodes: 1, agents: 1, ..ClusterOptions::default() }).await;
+        let options = ClusterOptions { nodes: 1, agents: 1, proxies: true, ..ClusterOptions::default() };
+        let cluster = Cluster::start_with(options).await;
         let mut gateways = Gateways::prepare(&cluster, 1).await;
         gateways.flags[0].extend(gateway_flags.iter().map(ToString::to_string));
         gateways.restart(0).await;
@@ -104,6 +107,9 @@ async fn a_preview_accepts_what_ordinary_servers_and_clients_send() {
     let too_many = site.exchange("/", &token, &with("A: 1\r\n".repeat(1_100).trim_end())).await;
     assert!(too_many.status == 502 && too_many.text.contains("1024 lines"), "{too_many:?}");
 
+    let own = site.exchange("/", &token, "HTTP/1.1 431 Too Large\r\nContent-Length: 0\r\n\r\n").await;
+    assert_eq!((own.status, own.text.as_str()), (431, ""));
+
     let many = "Set-Cookie: a=1\r\n".repeat(500);
     let request =
         format!("GET /?a=[1]|b HTTP/1.0\r\nHost: {}\r\nX-API-KEY: {}\r\n\r\n", site.host, site.token);
@@ -123,7 +129,7 @@ async fn a_preview_accepts_what_ordinary_servers_and_clients_send() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_full_preview_names_its_limit() {
+async fn a_full_preview_names_its_limit_and_still_serves_operators() {
     let site = Site::start(&["--preview-connections=4"], "--label a=b").await;
     let _open = [site.websocket("").await, site.websocket("").await, site.websocket("").await];
     let reply = site.request("GET", "/", &[("x-api-key", &site.token)]).await;
@@ -132,6 +138,51 @@ async fn a_full_preview_names_its_limit() {
         reply.text.contains("sandbox has reached its limit of 3")
             && reply.text.contains("preview_connections")
     );
+
+    let port = site.server.local_addr().unwrap().port();
+    site.cluster.cli(&format!("update web --public-port {port}")).await;
+    eventually("the port is public", || async {
+        let reply = site.request("GET", "/", &[]).await;
+        if reply.status == 429 { Ok(()) } else { Err(reply.text) }
+    })
+    .await;
+    let operator = site.cluster.create_token("operator", v1::Role::Operator, "").await;
+    assert_eq!(site.exchange("/", &[("x-api-key", &operator)], OK).await.text, "ok");
+    site.cluster.terminate_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unused_and_abandoned_connections_free_their_slots() {
+    let site = Site::start(&["--preview-connections=1"], "--label a=b").await;
+    let begin = async |token: &str, response: &str| {
+        let request = format!("GET / HTTP/1.1\r\nHost: {}\r\nX-API-KEY: {token}\r\n\r\n", site.host);
+        let mut client = send(site.gateways.address(0), &request).await;
+        let mut server = site.accept().await;
+        head(&mut server).await;
+        server.write_all(response.as_bytes()).await.unwrap();
+        assert_eq!(status(&mut client).await, "200");
+        (client, server)
+    };
+    let (_client, mut unused) = begin(&site.token, "HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n").await;
+    // Another token cannot reuse that connection.
+    let (client, mut quiet) = begin(&site.gateways.token, "HTTP/1.1 200 OK\r\n\r\n").await;
+    assert_eq!(rest(&mut unused).await, "");
+    drop(client);
+    assert_eq!(rest(&mut quiet).await, "");
+    site.cluster.terminate_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_open_preview_outlasts_a_brief_network_outage_of_its_agent() {
+    let site = Site::start(&[], "--label a=b").await;
+    let (mut client, mut server, _) = site.websocket("").await;
+    site.cluster.cut(0, Cut::Both);
+    // The agent gives up its session after at most 6 s.
+    sleep(Duration::from_millis(6_500)).await;
+    site.cluster.cut(0, Cut::Nothing);
+    server.write_all(b"still open").await.unwrap();
+    drop(server);
+    assert_eq!(rest(&mut client).await, "still open");
     site.cluster.terminate_all().await;
 }
 

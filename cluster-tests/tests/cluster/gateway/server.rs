@@ -44,6 +44,13 @@ pub(super) async fn head(stream: &mut TcpStream) -> String {
     head
 }
 
+/// Everything until the gateway closes the connection.
+pub(super) async fn rest(stream: &mut TcpStream) -> String {
+    let mut text = String::new();
+    timeout(LONG, stream.read_to_string(&mut text)).await.unwrap().unwrap();
+    text
+}
+
 async fn wait_logged(gateways: &Gateways, text: &str) {
     eventually(&format!("the gateway logs {text}"), || async {
         let log = gateways.log(0);
@@ -107,8 +114,14 @@ async fn every_route_family_demands_a_token_also_in_an_open_cluster() {
 
     let headers = |bytes| format!("GET /healthz HTTP/1.1\r\nhost: a\r\nx: {}", "a".repeat(bytes));
     let large = headers(60_000) + "\r\n\r\n";
-    assert_eq!(status(&mut send(gateways.address(0), &large).await).await, "200");
-    assert_eq!(status(&mut send(gateways.address(0), &headers(1 << 20)).await).await, "431");
+    let mut reused = send(gateways.address(0), &large.replace("GET", "HEAD")).await;
+    assert_eq!(status(&mut reused).await, "200");
+    reused.write_all(headers(1 << 20).as_bytes()).await.unwrap();
+    let many = headers(1) + &"\r\nx: 1".repeat(1_100) + "\r\n\r\n";
+    for mut stream in [reused, send(gateways.address(0), &many).await] {
+        assert_eq!(status(&mut stream).await, "431");
+        assert!(rest(&mut stream).await.contains("limits of 65536 bytes and 1024 headers"));
+    }
     // A client that reads only after it has sent its whole body still gets the error.
     let body = "a".repeat(32 << 20);
     let upload =

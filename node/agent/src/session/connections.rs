@@ -20,6 +20,9 @@ pub(crate) const STREAMS_PER_CONNECTION: usize = 500;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Detects a control node that has gone silent.
 const KEEPALIVE: Keepalive = Keepalive { interval: Duration::from_secs(2), timeout: Duration::from_secs(4) };
+/// A forwarded connection cannot be resumed, so a tunnel must outlast a brief stall. There may also be thousands to ping.
+const TUNNEL_KEEPALIVE: Keepalive =
+    Keepalive { interval: Duration::from_secs(10), timeout: Duration::from_secs(20) };
 
 /// All connections of this process. A connection is closed when its last lease is dropped.
 #[derive(Debug)]
@@ -57,7 +60,7 @@ impl Connections {
         &self,
         address: SocketAddr,
     ) -> Result<TunnelConnections, tonic::transport::Error> {
-        Ok(TunnelConnections::new(endpoint(address)?, self.dialer()))
+        Ok(TunnelConnections::new(endpoint(address, TUNNEL_KEEPALIVE)?, self.dialer()))
     }
 
     /// A connection with room for one more session. It is dialled when it is first used, and again after a loss.
@@ -75,7 +78,7 @@ impl Connections {
         let connection = if let Some(connection) = free.next() {
             connection
         } else {
-            let channel = self.dialer().connect_lazy(&endpoint(address)?, CONNECT_TIMEOUT);
+            let channel = self.dialer().connect_lazy(&endpoint(address, KEEPALIVE)?, CONNECT_TIMEOUT);
             let connection = Arc::new(Connection {
                 channel,
                 certificate: certificate.clone(),
@@ -97,8 +100,8 @@ impl Lease {
     }
 }
 
-fn endpoint(address: SocketAddr) -> Result<Endpoint, tonic::transport::Error> {
-    sandkeeper_transport::endpoint(&address.to_string(), KEEPALIVE)
+fn endpoint(address: SocketAddr, keepalive: Keepalive) -> Result<Endpoint, tonic::transport::Error> {
+    sandkeeper_transport::endpoint(&address.to_string(), keepalive)
 }
 
 fn client(channel: Channel) -> AgentServiceClient<Channel> {

@@ -85,12 +85,14 @@ struct Exposure {
 pub(super) struct Gatekeeper {
     gateway: Gateway,
     /// By sandbox id. `None`: there is no such sandbox.
-    exposures: Cache<Option<Arc<Exposure>>>,
+    exposures: Cache<Option<Arc<Exposure>>, ApiError>,
+    /// The namespace of a sandbox that a cluster token may enter, by both.
+    entered: Cache<String, ApiError>,
 }
 
 impl Gatekeeper {
     pub(super) fn new(gateway: Gateway) -> Self {
-        Self { gateway, exposures: Cache::new(CACHED_FOR) }
+        Self { gateway, exposures: Cache::new(CACHED_FOR), entered: Cache::new(CACHED_FOR) }
     }
 
     /// The token of the request's link, if it is the sandbox's preview token.
@@ -132,12 +134,21 @@ impl Gatekeeper {
         if let Some(issuer) = header.or(link).or(cookie.clone().filter(|_| !credentials.is_cross_origin)) {
             return self.check(key(Proof::SignedToken(issuer))).await;
         }
+        // A cluster token comes first, so that its holder does not count as an anonymous visitor of a public port.
+        let mut rejected = None;
+        if let Some(token) = credentials.headers.iter().find(|token| token.starts_with(CLUSTER_TOKEN_PREFIX))
+        {
+            match self.check(key(Proof::ClusterToken(token.clone()))).await {
+                Ok(permit) => return Ok(permit),
+                Err(error) => rejected = Some(error),
+            }
+        }
         let denied = match self.check(key(Proof::PublicPort)).await {
             Err(error) if error.status == StatusCode::FORBIDDEN => error,
             result => return result,
         };
-        match credentials.headers.iter().find(|token| token.starts_with(CLUSTER_TOKEN_PREFIX)) {
-            Some(token) => self.check(key(Proof::ClusterToken(token.clone()))).await,
+        match rejected {
+            Some(error) => Err(error),
             None if cookie.is_some() => {
                 let message = "this preview is private, and its cookie does not apply to requests from other origins; its owner \
                      can allow one with `sandkeeper update --preview-origin`";
@@ -154,7 +165,8 @@ impl Gatekeeper {
         let (namespace, client) = if let Proof::ClusterToken(token) = &key.proof {
             let caller = Caller::with_token(&self.gateway, token).await?;
             claim = Some(claim_of(&caller.identity));
-            (caller.enter(id).await?.namespace, caller.client)
+            let enter = async { Ok(caller.enter(id).await?.namespace) };
+            (self.entered.get_or(&format!("{id} {token}"), enter).await?, caller.client)
         } else {
             let exposure = self.exposure(id).await?;
             let exposure = if key.proof == Proof::PublicPort {

@@ -2,6 +2,7 @@
 
 use std::future::{pending, ready};
 use std::io;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use axum::body::Body;
@@ -11,9 +12,10 @@ use futures::{StreamExt, stream};
 use hyper::client::conn::http1::{Builder, SendRequest};
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
 use sandkeeper_client::{ClientError, PortReader, PortWriter, v1};
 use tokio::io::{DuplexStream, copy_bidirectional};
-use tokio::sync::{Notify, mpsc};
+use tokio::sync::{Notify, OwnedSemaphorePermit, mpsc};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::io::{ReaderStream, StreamReader};
@@ -36,22 +38,27 @@ const LINGER: Duration = Duration::from_secs(2);
 const LISTEN_TIMEOUT: Duration = Duration::from_secs(15);
 const LISTEN_INTERVAL: Duration = Duration::from_millis(200);
 
+/// What a connection holds of the limits on previews.
+pub(super) type Slots = Vec<OwnedSemaphorePermit>;
+
 /// An open connection. Dropping it closes the connection after the current response.
 pub(super) struct Connection {
     pub key: Key,
     pub sender: SendRequest<Body>,
-    pub opened: Instant,
     pub is_reused: bool,
+    /// The stream owns them, because it may outlive this.
+    slots: Weak<Mutex<Slots>>,
     /// Cancelled when the stream has ended.
     ended: CancellationToken,
 }
 
 impl Connection {
-    /// Connects, and wakes the sandbox if it is idle. `slots` is dropped when the stream ends.
+    /// Connects, and wakes the sandbox if it is idle. `slots` and `held` are dropped when the stream ends.
     pub(super) async fn open(
         gateway: &Gateway,
         permit: &Permit,
-        slots: impl Send + 'static,
+        slots: Slots,
+        held: impl Send + 'static,
     ) -> Result<Self, ApiError> {
         let (writer, reader) = dial(permit).await.map_err(|error| explain(error, permit.key.port))?;
         let (to_sandbox, outgoing) = tokio::io::duplex(BUFFER_BYTES);
@@ -67,8 +74,9 @@ impl Connection {
         // Its errors reach the request or the response's body.
         gateway.tasks().spawn(driver.with_upgrades());
 
-        let ended = CancellationToken::new();
-        let held = (slots, ended.clone().drop_guard());
+        let (ended, owned) = (CancellationToken::new(), Arc::new(Mutex::new(slots)));
+        let slots = Arc::downgrade(&owned);
+        let held = (owned, held, ended.clone().drop_guard());
         let (key, permit, stopping) = (permit.key.clone(), permit.clone(), gateway.stopping().clone());
         gateway.tasks().spawn(async move {
             tokio::select! {
@@ -81,7 +89,12 @@ impl Connection {
         });
         // If the application has closed the connection already, the request reports that.
         let _ = sender.ready().await;
-        Ok(Self { key, sender, opened: Instant::now(), is_reused: false, ended })
+        Ok(Self { key, sender, is_reused: false, slots, ended })
+    }
+
+    /// Exchanges the connection's slots for `other`. Returns false if the stream has ended.
+    pub(super) fn swap_slots(&self, other: &mut Slots) -> bool {
+        self.slots.upgrade().map(|own| std::mem::swap(&mut *own.lock(), other)).is_some()
     }
 
     /// Copies a WebSocket's bytes in both directions.
@@ -150,7 +163,8 @@ async fn carry(
     let down = async {
         // A simple server responds as soon as it has accepted. hyper rejects a response that precedes the request.
         has_request.cancelled().await;
-        while let Some(chunk) = reader.next().await.ok()? {
+        let report = |error: ClientError| tracing::info!(%error, "the connection of a preview broke");
+        while let Some(chunk) = reader.next().await.map_err(report).ok()? {
             incoming.send(chunk).await.ok()?;
             moved.notify_one();
         }

@@ -123,7 +123,7 @@ impl Previews {
         mut request: Request,
     ) -> Result<(Connection, Response<Incoming>), ApiError> {
         loop {
-            let mut connection = pool.connection(&self.gateway, permit, permit.key.is_public()).await?;
+            let mut connection = pool.connection(&self.gateway, permit).await?;
             let (head, body) = request.into_parts();
             let is_repeatable = connection.is_reused && head.method.is_idempotent() && body.is_end_stream();
             let copy = is_repeatable.then(|| Request::from_parts(head.clone(), Body::empty()));

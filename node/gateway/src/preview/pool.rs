@@ -1,12 +1,13 @@
 //! Bounds and reuses the connections to sandboxes.
 //!
-//! Each connection is a stream, which counts against the cluster's limits for its namespace. Previews take
-//! only a share of those, so that commands still find one. An open connection also keeps a sandbox from being idle.
-//! Anonymous visitors of public ports get only a share of that share, so that requests with a token still find one.
+//! Each connection is a stream, which counts against the cluster's limits for its namespace. Previews take only a share of
+//! those, so that commands still find one. Anonymous visitors of public ports get only a share of that share, so that
+//! requests with a token still find one. Operators have a reserve beside it.
+//!
+//! A connection holds slots while it serves a request. An unused one holds none, and is closed to make room for a new one.
 
 use std::collections::HashMap;
 use std::num::NonZeroU16;
-use std::pin::pin;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -14,25 +15,25 @@ use axum::body::Body;
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use parking_lot::Mutex;
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
+use sandkeeper_transport::shares::Claim;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::access::Permit;
-use super::connection::Connection;
+use super::connection::{Connection, Slots};
 use crate::error::ApiError;
 use crate::gateway::Gateway;
 
 /// It admits 1,000 anonymous visitors to one sandbox, and leaves 1,000 of the default `user_streams` for commands.
 const DEFAULT_PER_NAMESPACE: u16 = 1_536;
-/// The most requests of a namespace that wait for a connection. Anonymous ones have a queue of their own.
+/// The most requests of a namespace that wait for a slot. Anonymous ones have a queue of their own.
 const QUEUE: usize = 1_024;
-/// A request waits this long for a connection, and up to [`LONGEST_WAIT`] while its sandbox keeps completing responses.
-const SHORTEST_WAIT: Duration = Duration::from_millis(500);
-const LONGEST_WAIT: Duration = Duration::from_secs(10);
+/// How long a request waits behind a burst of short requests.
+const LONGEST_WAIT: Duration = Duration::from_secs(1);
+/// How long it waits behind older ones, such as WebSockets. The client's previous request may just be releasing its slot.
+const SHORTEST_WAIT: Duration = Duration::from_millis(100);
 /// How long an unused connection stays open. Common servers keep theirs for at least 2 s.
 const KEPT_FOR: Duration = Duration::from_secs(1);
-/// An older connection is not reused, so that a busy port cannot keep its slots from other ports.
-const REUSED_FOR: Duration = Duration::from_secs(4);
 
 /// Values that exist only while they are in use.
 struct Registry<T>(Mutex<HashMap<String, Weak<T>>>);
@@ -50,22 +51,17 @@ impl<T> Registry<T> {
 }
 
 /// The connections that a sandbox or a namespace may have.
-struct Slots {
+struct Limits {
     all: Limit,
     /// A connection of an anonymous visitor takes one of these too.
     public: Limit,
 }
 
-struct Limit {
-    free: Arc<Semaphore>,
-    /// Such as "the sandbox has reached its limit of 3 preview connections".
-    reached: String,
-}
-
-impl Slots {
+impl Limits {
     fn new(owner: &str, count: usize) -> Self {
         let limit = |count: usize, kind: &str| Limit {
             free: Arc::new(Semaphore::new(count)),
+            last_taken: Mutex::new(Instant::now()),
             reached: format!("{owner} has reached its limit of {count} {kind}"),
         };
         Self {
@@ -75,11 +71,43 @@ impl Slots {
     }
 }
 
+struct Limit {
+    free: Arc<Semaphore>,
+    last_taken: Mutex<Instant>,
+    /// Such as "the sandbox has reached its limit of 3 preview connections".
+    reached: String,
+}
+
+impl Limit {
+    /// Takes a slot for a request that arrived at `began`.
+    async fn take(&self, queue: &Semaphore, began: Instant) -> Result<OwnedSemaphorePermit, ApiError> {
+        let slot = if let Ok(slot) = Arc::clone(&self.free).try_acquire_owned() {
+            slot
+        } else {
+            let _place = queue.try_acquire().map_err(|_| self.full())?;
+            let deadline = *self.last_taken.lock() + LONGEST_WAIT;
+            let deadline = deadline.clamp(began + SHORTEST_WAIT, began + LONGEST_WAIT);
+            let acquired = timeout_at(deadline, Arc::clone(&self.free).acquire_owned()).await;
+            acquired.ok().and_then(Result::ok).ok_or_else(|| self.full())?
+        };
+        *self.last_taken.lock() = Instant::now();
+        Ok(slot)
+    }
+
+    fn full(&self) -> ApiError {
+        let remedy = "close some, or raise `preview_connections` on the gateway";
+        ApiError::limit("TOO_MANY_CONNECTIONS", format!("{} at this gateway; {remedy}", self.reached))
+    }
+}
+
 /// What the sandboxes of a namespace share.
 struct Namespace {
-    slots: Slots,
+    limits: Limits,
+    reserve: Arc<Semaphore>,
     queue: Semaphore,
     public_queue: Semaphore,
+    /// The oldest first, with the time at which each is closed.
+    unused: Mutex<Vec<(Instant, Connection)>>,
 }
 
 /// The pools of all sandboxes.
@@ -100,103 +128,69 @@ impl Pools {
 
     pub(super) fn of(&self, namespace: &str, sandbox_id: &str) -> Arc<Pool> {
         self.sandboxes.get_or(sandbox_id, || Pool {
-            slots: Slots::new("the sandbox", (self.per_namespace * 3 / 4).max(1)),
+            limits: Limits::new("the sandbox", (self.per_namespace * 3 / 4).max(1)),
             namespace: self.namespaces.get_or(namespace, || Namespace {
-                slots: Slots::new("the sandbox's namespace", self.per_namespace),
+                limits: Limits::new("the sandbox's namespace", self.per_namespace),
+                reserve: Arc::new(Semaphore::new(self.per_namespace.div_ceil(8))),
                 queue: Semaphore::new(QUEUE),
                 public_queue: Semaphore::new(QUEUE),
+                unused: Mutex::default(),
             }),
-            last_response: Mutex::new(Instant::now()),
-            unused: Mutex::default(),
-            returned: Notify::new(),
         })
     }
 }
 
 /// The connections to one sandbox.
 pub(super) struct Pool {
-    slots: Slots,
+    limits: Limits,
     namespace: Arc<Namespace>,
-    /// When a response was last completed.
-    last_response: Mutex<Instant>,
-    /// With the time at which each is closed.
-    unused: Mutex<Vec<(Instant, Connection)>>,
-    returned: Notify,
 }
 
 impl Pool {
-    /// An unused connection or a new one, whichever is available first.
+    /// An unused connection, or else a new one.
     pub(super) async fn connection(
         self: &Arc<Self>,
         gateway: &Gateway,
         permit: &Permit,
-        is_public: bool,
     ) -> Result<Connection, ApiError> {
+        let mut slots = self.slots(&permit.claim, permit.key.is_public()).await?;
+        if let Some(connection) = self.reuse(permit, &mut slots) {
+            return Ok(connection);
+        }
         let request = gateway.capacity().request(&permit.claim)?;
-        let queue = if is_public { &self.namespace.public_queue } else { &self.namespace.queue };
-        let place = queue.try_acquire().map_err(|_| self.full(is_public))?;
-        let slots = tokio::select! {
-            biased;
-            connection = self.next_unused(permit) => return Ok(connection),
-            Some(slots) = self.free_slots(is_public) => slots,
-            () = self.stalled() => return Err(self.full(is_public)),
-        };
-        drop(place);
         // The connection holds the pool, or the next request would get a new pool with free slots.
-        Connection::open(gateway, permit, (slots, request, Arc::clone(self))).await
+        Connection::open(gateway, permit, slots, (request, Arc::clone(self))).await
     }
 
-    /// The public limits come first, so that a visitor who waits for one holds nothing that other requests need.
-    fn limits(&self, is_public: bool) -> Vec<&Limit> {
-        let (own, shared) = (&self.slots, &self.namespace.slots);
-        let public = [&own.public, &shared.public].into_iter().filter(|_| is_public);
-        public.chain([&own.all, &shared.all]).collect()
+    async fn slots(&self, claim: &Claim, is_public: bool) -> Result<Slots, ApiError> {
+        let Namespace { limits: shared, reserve, queue, public_queue, .. } = &*self.namespace;
+        if claim.is_operator()
+            && let Ok(slot) = Arc::clone(reserve).try_acquire_owned()
+        {
+            return Ok(vec![slot]);
+        }
+        // The public limits come first, so that a visitor who waits for one holds nothing that other requests need.
+        let limits = [&self.limits.public, &shared.public, &self.limits.all, &shared.all];
+        let (limits, queue) = if is_public { (&limits[..], public_queue) } else { (&limits[2..], queue) };
+        let (began, mut slots) = (Instant::now(), Vec::new());
+        for limit in limits {
+            slots.push(limit.take(queue, began).await?);
+        }
+        Ok(slots)
     }
 
-    fn full(&self, is_public: bool) -> ApiError {
-        // Requests that wait for a later limit hold slots of the earlier ones.
-        let limit = self.limits(is_public).into_iter().rfind(|limit| limit.free.available_permits() == 0);
-        let reached = &limit.unwrap_or(&self.namespace.slots.all).reached;
-        let message =
-            format!("{reached} at this gateway; close some, or raise `preview_connections` on the gateway");
-        ApiError::limit("TOO_MANY_CONNECTIONS", message)
-    }
-
-    /// Completes when further waiting is pointless, as when WebSockets hold all connections.
-    async fn stalled(&self) {
-        let began = Instant::now();
-        loop {
-            // By then, the connection of that response has been reused or closed.
-            let released = *self.last_response.lock() + 2 * KEPT_FOR;
-            let deadline = released.clamp(began + SHORTEST_WAIT, began + LONGEST_WAIT);
-            if deadline <= Instant::now() {
-                return;
+    /// Moves `slots` to an unused connection that fits. If there is none, this makes room for a new one.
+    fn reuse(&self, permit: &Permit, slots: &mut Slots) -> Option<Connection> {
+        let mut unused = self.namespace.unused.lock();
+        while let Some(index) = unused.iter().rposition(|(_, open)| open.key == permit.key) {
+            let (_, connection) = unused.remove(index);
+            if !connection.sender.is_closed() && connection.swap_slots(slots) {
+                return Some(connection);
             }
-            sleep_until(deadline).await;
         }
-    }
-
-    async fn free_slots(&self, is_public: bool) -> Option<Vec<OwnedSemaphorePermit>> {
-        let mut taken = Vec::new();
-        for limit in self.limits(is_public) {
-            taken.push(Arc::clone(&limit.free).acquire_owned().await.ok()?);
-        }
-        Some(taken)
-    }
-
-    async fn next_unused(&self, permit: &Permit) -> Connection {
-        loop {
-            let returned = pin!(self.returned.notified());
-            {
-                let mut unused = self.unused.lock();
-                let fits =
-                    |(_, open): &(Instant, Connection)| open.key == permit.key && !open.sender.is_closed();
-                if let Some(index) = unused.iter().rposition(fits) {
-                    return unused.remove(index).1;
-                }
-            }
-            returned.await;
-        }
+        let excess = unused.len().saturating_sub(self.namespace.limits.all.free.available_permits());
+        unused.drain(..excess);
+        None
     }
 
     /// Returns `body` for the client, and offers its connection to other requests when the body has been sent.
@@ -208,22 +202,19 @@ impl Pool {
     ) -> Body {
         let (sending, sent) = oneshot::channel::<()>();
         gateway.tasks().spawn(async move {
-            let last_reuse = connection.opened + REUSED_FOR;
-            let finished = async {
-                // The sender is only ever dropped.
-                let _ = sent.await;
-                *self.last_response.lock() = Instant::now();
-                connection.sender.ready().await
-            };
-            if !matches!(timeout_at(last_reuse, finished).await, Ok(Ok(()))) || Instant::now() > last_reuse {
+            // The sender is only ever dropped.
+            let _ = sent.await;
+            let mut slots = Slots::new();
+            if connection.sender.ready().await.is_err() || !connection.swap_slots(&mut slots) {
                 return;
             }
             connection.is_reused = true;
             let closes = Instant::now() + KEPT_FOR;
-            self.unused.lock().push((closes, connection));
-            self.returned.notify_waiters();
+            self.namespace.unused.lock().push((closes, connection));
+            // The request that gets the slots must find the connection.
+            drop(slots);
             sleep_until(closes).await;
-            self.unused.lock().retain(|(time, _)| *time > closes);
+            self.namespace.unused.lock().retain(|(time, _)| *time > closes);
         });
         Body::new(body.map_err(move |error| {
             let _held_by_the_body = &sending;
@@ -234,31 +225,46 @@ impl Pool {
 
 #[cfg(test)]
 mod tests {
-    use std::iter::from_fn;
-
     use futures::FutureExt;
 
     use super::*;
 
-    fn take_all(pool: &Pool, is_public: bool) -> Vec<Vec<OwnedSemaphorePermit>> {
-        from_fn(|| pool.free_slots(is_public).now_or_never().flatten()).collect()
+    async fn take_all(pool: &Pool, claim: &Claim, is_public: bool) -> Vec<Slots> {
+        let mut taken = Vec::new();
+        while let Ok(slots) = pool.slots(claim, is_public).await {
+            taken.push(slots);
+        }
+        taken
     }
 
-    #[test]
-    fn anonymous_visitors_leave_slots_of_the_sandbox_and_of_the_namespace() {
-        let pools = Pools::new(None);
+    #[tokio::test(start_paused = true)]
+    async fn anonymous_visitors_leave_slots_for_tokens_and_users_for_operators() {
+        let (pools, user) = (Pools::new(None), Claim::namespace("team"));
         let [first, second] = ["first", "second"].map(|id| pools.of("team", id));
-        let public = [take_all(&first, true), take_all(&second, true)];
+        let public = [take_all(&first, &user, true).await, take_all(&second, &user, true).await];
         assert_eq!(public.each_ref().map(Vec::len), [1_008, 336]);
-        assert!(first.full(true).message.contains("namespace has reached its limit of 1344 anonymous"));
-        let mut waiting = [&first, &second].map(|pool| Box::pin(pool.free_slots(true)));
+        let refusal = second.slots(&user, true).await.unwrap_err();
+        assert!(refusal.message.contains("namespace has reached its limit of 1344 anonymous"));
+        let mut waiting = [&first, &second].map(|pool| Box::pin(pool.slots(&user, true)));
         assert!(waiting.iter_mut().all(|visitor| visitor.now_or_never().is_none()));
-        let authorized = [take_all(&first, false), take_all(&second, false)];
+        let authorized = [take_all(&first, &user, false).await, take_all(&second, &user, false).await];
         assert_eq!(authorized.each_ref().map(Vec::len), [144, 48]);
+        assert_eq!(take_all(&first, &Claim::operator(None), false).await.len(), 192);
     }
 
-    #[test]
-    fn a_single_slot_also_serves_public_ports() {
-        assert_eq!(take_all(&Pools::new(NonZeroU16::new(1)).of("team", "web"), true).len(), 1);
+    #[tokio::test(start_paused = true)]
+    async fn a_request_waits_only_behind_recent_ones() {
+        let (pool, user) = (Pools::new(NonZeroU16::new(1)).of("team", "web"), Claim::namespace("team"));
+        let first = pool.slots(&user, true).await.unwrap();
+        let finish = async {
+            tokio::time::sleep(LONGEST_WAIT / 2).await;
+            drop(first);
+        };
+        let _second = tokio::join!(pool.slots(&user, true), finish).0.unwrap();
+        for wait in [LONGEST_WAIT, SHORTEST_WAIT] {
+            let began = Instant::now();
+            assert_eq!(pool.slots(&user, true).await.unwrap_err().status, 429);
+            assert_eq!(began.elapsed(), wait);
+        }
     }
 }

@@ -47,6 +47,8 @@ pub(super) struct Connection {
 #[derive(Clone, Copy)]
 struct Activity {
     requests: usize,
+    /// Whether a request has begun since [`Connection::flushed`] last found none.
+    has_output: bool,
     idle_since: Instant,
     timeout: Duration,
 }
@@ -80,13 +82,18 @@ impl Connections {
                 table.warned = Some(Instant::now());
                 tracing::warn!(
                     limit = self.limit,
-                    "too many connections; closing some; raise `max_requests`, or add a gateway"
+                    "too many connections; closing some; raise `max_requests` and the open file limit, or add a gateway"
                 );
             }
             let victim = table.longest_idle().or_else(|| table.over_its_share(client_of(remote)))?;
             table.evict(victim);
         }
-        let activity = Activity { requests: 0, idle_since: Instant::now(), timeout: FIRST_REQUEST_TIMEOUT };
+        let activity = Activity {
+            requests: 0,
+            has_output: false,
+            idle_since: Instant::now(),
+            timeout: FIRST_REQUEST_TIMEOUT,
+        };
         let connection = Arc::new(Connection {
             remote,
             evicted: CancellationToken::new(),
@@ -143,8 +150,21 @@ pub(crate) fn client_of(remote: SocketAddr) -> IpAddr {
 
 impl Connection {
     pub(super) fn begin_request(self: &Arc<Self>) -> Busy {
-        self.activity.lock().requests += 1;
+        let mut activity = self.activity.lock();
+        activity.requests += 1;
+        activity.has_output = true;
         Busy(Arc::clone(self))
+    }
+
+    /// Records that all buffered output has been written.
+    pub(super) fn flushed(&self) {
+        let mut activity = self.activity.lock();
+        activity.has_output = activity.requests > 0;
+    }
+
+    /// Whether the next bytes to write may belong to the response of a route.
+    pub(super) fn has_output(&self) -> bool {
+        self.activity.lock().has_output
     }
 
     pub(super) fn is_busy(&self) -> bool {
@@ -154,7 +174,7 @@ impl Connection {
     /// Completes when the connection has been without a request for too long.
     pub(super) async fn expired(&self) {
         loop {
-            let Activity { requests, idle_since, timeout } = *self.activity.lock();
+            let Activity { requests, idle_since, timeout, .. } = *self.activity.lock();
             let deadline = if requests == 0 { idle_since + timeout } else { Instant::now() + IDLE_TIMEOUT };
             if deadline <= Instant::now() {
                 return;
@@ -188,8 +208,8 @@ impl Busy {
 impl Drop for Busy {
     fn drop(&mut self) {
         let mut activity = self.0.activity.lock();
-        *activity =
-            Activity { requests: activity.requests - 1, idle_since: Instant::now(), timeout: IDLE_TIMEOUT };
+        activity.requests -= 1;
+        (activity.idle_since, activity.timeout) = (Instant::now(), IDLE_TIMEOUT);
     }
 }
 

@@ -2,6 +2,7 @@
 
 mod connections;
 mod request_body;
+mod request_head;
 mod socket;
 
 use std::convert::Infallible;
@@ -12,7 +13,8 @@ use std::time::{Duration, Instant};
 
 use axum::extract::{ConnectInfo, Request};
 use axum::http::StatusCode;
-use axum::response::Response;
+use axum::http::header::CONNECTION;
+use axum::response::{IntoResponse, Response};
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use hyper::body::Incoming;
@@ -23,18 +25,18 @@ use sandkeeper_transport::tls::HttpsCertificate;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpListener;
 use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::connections::client_of;
 use self::connections::{Connection, Connections, FIRST_REQUEST_TIMEOUT};
+use self::request_head::Explained;
 use self::socket::{Accepted, Socket};
-use crate::config::DEFAULT_REQUESTS;
+use crate::error::ApiError;
 use crate::gateway::Gateway;
 use crate::router::{HEALTH_PATH, Routes, holding};
 
-/// The most headers of an HTTP/1 request.
-const MAX_HEADERS: usize = 1_024;
-/// The largest request line with its headers.
-const MAX_HEADER_BYTES: u32 = 64 * 1024;
+/// For this many connections, one more is accepted beyond the limit, only to tell its client about that limit.
+const CONNECTIONS_PER_REFUSAL: usize = 16;
 /// The unread bytes of one HTTP/2 request, and of a connection. A few stalled uploads must not block the others.
 const STREAM_WINDOW: u32 = 512 * 1024;
 const CONNECTION_WINDOW: u32 = 8 * 1024 * 1024;
@@ -63,15 +65,8 @@ impl Gateway {
                 self.stopping().clone().run_until_cancelled_owned(certificate.clone().keep_reloading()),
             );
         }
-        // Idle connections are evicted, so a low limit for requests needs no low limit for connections.
-        let limit = self.config().requests().max(DEFAULT_REQUESTS);
-        let server = Server {
-            gateway: self.clone(),
-            routes: Routes::new(self),
-            certificate,
-            http: http(limit),
-            limit,
-        };
+        let http = http(self.config().connections().0);
+        let server = Server { gateway: self.clone(), routes: Routes::new(self), certificate, http };
         tokio::select! {
             () = server.run(listener) => {}
             () = stop => {}
@@ -88,13 +83,13 @@ impl Gateway {
 fn http(max_streams: usize) -> Builder<TokioExecutor> {
     let mut builder = Builder::new(TokioExecutor::new());
     // `Connection::expired` bounds the wait for headers, for both versions of HTTP.
-    builder.http1().max_buf_size(MAX_HEADER_BYTES as usize).header_read_timeout(None);
+    builder.http1().max_buf_size(request_head::MAX_BYTES).header_read_timeout(None);
     // Some applications behind previews depend on the case of header names.
-    builder.http1().max_headers(MAX_HEADERS).preserve_header_case(true);
+    builder.http1().max_headers(request_head::MAX_HEADERS).preserve_header_case(true);
     builder
         .http2()
         .timer(TokioTimer::new())
-        .max_header_list_size(MAX_HEADER_BYTES)
+        .max_header_list_size(request_head::MAX_HTTP2_BYTES)
         .max_concurrent_streams(max_streams as u32)
         .initial_stream_window_size(STREAM_WINDOW)
         .initial_connection_window_size(CONNECTION_WINDOW);
@@ -106,8 +101,6 @@ struct Server {
     routes: Routes,
     certificate: Option<HttpsCertificate>,
     http: Builder<TokioExecutor>,
-    /// The most open connections.
-    limit: usize,
 }
 
 impl Server {
@@ -118,7 +111,12 @@ impl Server {
     }
 
     async fn accept(self: Arc<Self>, listener: TcpListener) {
-        let connections = Connections::new(self.limit).counted_in(self.gateway.metrics().connections.clone());
+        let (limit, remedy) = self.gateway.config().connections();
+        let connections = Connections::new(limit).counted_in(self.gateway.metrics().connections.clone());
+        let refused = Connections::new(limit.div_ceil(CONNECTIONS_PER_REFUSAL));
+        let message =
+            format!("the limit of {limit} connections of this gateway is reached; close some, or {remedy}");
+        let full = ApiError::limit("TOO_MANY_CONNECTIONS", message);
         let mut incoming = sandkeeper_transport::incoming(listener).with_keepalive(Some(TCP_KEEPALIVE));
         while let Some(accepted) = incoming.next().await {
             let stream = match accepted {
@@ -131,21 +129,25 @@ impl Server {
                 }
             };
             let Ok(remote) = stream.peer_addr() else { continue };
-            let Some(place) = connections.admit(remote) else { continue };
+            let admitted = connections.admit(remote);
+            let refusal = admitted.is_none().then(|| full.clone());
+            let Some(place) = admitted.or_else(|| refused.admit(remote)) else { continue };
             let (connection, server) = (place.connection(), Arc::clone(&self));
             let (evicted, accepted) = (connection.evicted.clone(), Accepted::new(stream, place));
             self.gateway.tasks().spawn(evicted.run_until_cancelled_owned(async move {
-                server.handshake(accepted.socket().await, connection).await;
+                server.handshake(accepted.socket().await, connection, refusal).await;
                 server.gateway.stopping().run_until_cancelled(accepted.drain()).await;
             }));
         }
     }
 
-    async fn handshake(&self, socket: Socket, connection: Arc<Connection>) {
-        let Some(certificate) = &self.certificate else { return self.serve(socket, connection).await };
+    async fn handshake(&self, socket: Socket, connection: Arc<Connection>, refusal: Option<ApiError>) {
+        let Some(certificate) = &self.certificate else {
+            return self.serve(socket, connection, refusal).await;
+        };
         let handshake = async { certificate.accept(socket.require_tls().await?).await };
         match self.gateway.stopping().run_until_cancelled(timeout(FIRST_REQUEST_TIMEOUT, handshake)).await {
-            Some(Ok(Ok(stream))) => self.serve(stream, connection).await,
+            Some(Ok(Ok(stream))) => self.serve(stream, connection, refusal).await,
             Some(Ok(Err(error))) => {
                 tracing::debug!(remote = %connection.remote, %error, "the TLS handshake failed")
             }
@@ -153,18 +155,30 @@ impl Server {
         }
     }
 
+    /// With a `refusal`, that is the response to the first request, and the connection is then closed.
     async fn serve(
         &self,
         stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
         connection: Arc<Connection>,
+        refusal: Option<ApiError>,
     ) {
         let (routes, of_requests) = (self.routes.clone(), Arc::clone(&connection));
-        let service = service_fn(move |request| respond(routes.clone(), Arc::clone(&of_requests), request));
+        let has_refused = CancellationToken::new();
+        let refusal = refusal.map(|error| (error, has_refused.clone()));
+        let service = service_fn(move |request| {
+            let refusal = refusal.as_ref().map(|(error, has_refused)| {
+                has_refused.cancel();
+                error.clone()
+            });
+            respond(routes.clone(), Arc::clone(&of_requests), request, refusal)
+        });
+        let stream = Explained::new(stream, Arc::clone(&connection));
         let mut served = pin!(self.http.serve_connection_with_upgrades(TokioIo::new(stream), service));
         tokio::select! {
             // An error here is the client's: a reset, or a malformed request that hyper has responded to.
             _ = served.as_mut() => return,
             () = connection.expired() => {}
+            () = has_refused.cancelled() => {}
             () = self.gateway.stopping().cancelled() => {}
         }
         served.as_mut().graceful_shutdown();
@@ -177,13 +191,18 @@ async fn respond(
     routes: Routes,
     connection: Arc<Connection>,
     request: Request<Incoming>,
+    refusal: Option<ApiError>,
 ) -> Result<Response, Infallible> {
     let (began, busy, remote) = (Instant::now(), connection.begin_request(), connection.remote);
     let method = request.method().clone();
     let path: String = request.uri().path().chars().take(LOGGED_PATH_CHARS).collect();
     let mut request = request_body::checked(request);
     request.extensions_mut().insert(ConnectInfo::<SocketAddr>(remote));
-    let response = routes.serve(request).await;
+    let response = match refusal.or_else(|| request_head::check(&request)) {
+        // hyper removes the header in HTTP/2.
+        Some(error) => ([(CONNECTION, "close")], error).into_response(),
+        None => routes.serve(request).await,
+    };
     if path != HEALTH_PATH {
         let (status, micros) = (response.status().as_u16(), began.elapsed().as_micros() as u64);
         tracing::info!(target: "sandkeeper_gateway::requests", %remote, %method, path, status, micros, "request");

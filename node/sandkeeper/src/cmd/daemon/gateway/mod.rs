@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
+use nix::sys::resource::{Resource, getrlimit};
 use sandkeeper_client::{Client, Code, v1};
 use sandkeeper_gateway::{Config, DnsListener, Gateway, Monitor, SigningKey, SshConfig, SshListener};
 use sandkeeper_pki::CertificateInfo;
@@ -57,6 +58,7 @@ pub async fn run(mut args: GatewayArgs, mut globals: Globals) -> Result<(), CliE
     let ssh = args.ssh.config(&origins)?;
     let traces = args.service.traces.resolve(&origins)?;
     let stop = service::start(&args.service)?;
+    config.open_files = getrlimit(Resource::RLIMIT_NOFILE).ok().map(|(soft, _)| soft);
     let read = move || Ok(((), read_again(given.0.clone(), given.1.clone())?));
     let _reloads = reload.spawn(loaded(&args, &globals, origins), &[], read, drop);
 
