@@ -21,6 +21,7 @@ mod files;
 pub mod frame;
 mod message;
 mod monitor;
+pub mod passwd;
 mod peer;
 pub mod program;
 mod server;

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use crate::message::Failure;
 
 /// Only this much of `/etc/passwd` and `/etc/group` is read.
-const MAX_FILE_BYTES: u64 = 4 << 20;
+pub(crate) const MAX_FILE_BYTES: u64 = 4 << 20;
 /// The kernel's limit of supplementary groups.
 const MAX_GROUPS: usize = 65536;
 

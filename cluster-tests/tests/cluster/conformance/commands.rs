@@ -74,6 +74,15 @@ pub async fn exec_selects_a_user_only_with_an_image(subject: &Subject<'_>) {
     }
 }
 
+pub async fn a_read_only_root_names_the_home(subject: &Subject<'_>) {
+    if subject.runtime != Runtime::Process {
+        subject.create("fixed", "--read-only --home-size 16MiB --grace 0s", "exec sleep 600").await;
+        let entry = subject.exec("fixed", "! touch /etc/passwd && grep /home/agent /etc/passwd").await;
+        assert_eq!(entry, "root:x:0:0:root:/home/agent:/bin/sh");
+        subject.cli("terminate fixed --wait").await;
+    }
+}
+
 pub async fn a_paused_sandbox_outlives_signals_and_a_full_shm(subject: &Subject<'_>) {
     let mut create =
         command(subject, &format!("create paused {} --network bridge --grace 10m", subject.flags()));

@@ -66,6 +66,7 @@ async fn conforms(cluster: &mut Cluster, runtime: Runtime) {
     life_cycle::a_stop_is_graceful_and_keeps_the_volumes(&subject).await;
     life_cycle::the_memory_limit_holds(&subject).await;
 
+    commands::a_read_only_root_names_the_home(&subject).await;
     commands::a_paused_sandbox_outlives_signals_and_a_full_shm(&subject).await;
 
     life_cycle::start_counter_and_brief(&subject).await;

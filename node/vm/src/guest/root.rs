@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use nix::mount::MsFlags;
 use sandkeeper_supervisor::disk_reserve::DiskReserve;
-use sandkeeper_supervisor::{Tmpfs, User};
+use sandkeeper_supervisor::{Tmpfs, User, passwd};
 
 use super::{devices, identity};
 use crate::context::Context;
@@ -110,6 +110,15 @@ pub(super) fn complete(spec: &Spec, user: &User, reserve: DiskReserve, memory_by
         warn(&error);
     }
     if spec.read_only_root {
+        if let Some(home) = spec.volumes.iter().find(|volume| volume.home) {
+            // An image without the file does not get one.
+            let _ = passwd::update(
+                "/etc/passwd".as_ref(),
+                (user.uid, user.gid),
+                &home.path.to_string_lossy(),
+                true,
+            );
+        }
         restrict("/".as_ref(), MsFlags::MS_RDONLY)?;
     }
     std::env::set_current_dir("/")

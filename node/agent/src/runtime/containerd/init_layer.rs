@@ -11,15 +11,16 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, lchown, symlink};
 use std::path::{Path, PathBuf};
 
 use containerd_api::types::Mount;
-use sandkeeper_supervisor::Tmpfs;
+use sandkeeper_supervisor::{Tmpfs, passwd};
 
 use super::Shared;
-use super::layers::{locate, of_mount, path_of};
+use super::layers::{locate, of_mount, path_of, read_file};
+use super::user::User;
 use crate::blocking::blocking;
 use crate::causes::with_causes;
 use crate::files::{self, FileFault};
 use crate::images::{Image, writable_layer};
-use crate::runtime::images::{hosts, image_volumes};
+use crate::runtime::images::{hosts, image_volumes, user_name};
 use crate::spec::{NetworkMode, SandboxSpec};
 
 const RESOLV_CONF: &str = "/etc/resolv.conf";
@@ -98,7 +99,8 @@ pub(super) async fn write(
     });
     let (usual, all) = (binds(shared, sandbox, false), binds(shared, sandbox, true));
     let volumes = image_volumes(sandbox, &image.config);
-    let hostname = sandbox.name.clone();
+    let (hostname, user) = (sandbox.name.clone(), user_name(&image.config));
+    let home = sandbox.home().filter(|_| sandbox.read_only_root);
     let written = blocking(move || {
         let binds =
             if layers.as_ref().is_some_and(|layers| has_odd_etc(&layers.lower)) { all } else { usual };
@@ -108,7 +110,9 @@ pub(super) async fn write(
             .iter()
             .zip(&contents)
             .try_for_each(|((path, _), content)| files::write_for_all(path, content))?;
-        layers.map_or(Ok(()), |layers| layers.fill(&contents, &volumes))
+        let Some(layers) = layers else { return Ok(()) };
+        layers.fill(&contents, &volumes)?;
+        home.map_or(Ok(()), |home| layers.set_home(&user, home))
     });
     match written.await {
         // The sandbox must start, so that its user can free space.
@@ -157,6 +161,15 @@ impl Layers {
             self.directory(path)?;
         }
         Ok(())
+    }
+
+    /// Enters the home of the image's user in `/etc/passwd`, if the image has that file. Blocks.
+    fn set_home(&self, user: &str, home: &str) -> Result<(), FileFault> {
+        let old = read_file(&self.lower, "etc/passwd");
+        let user = User::of_image(user, &self.lower).ok().filter(|_| !old.is_empty());
+        let new = user.and_then(|user| passwd::updated(&old, (user.uid, user.gid), home, true));
+        let (Some(new), Some(etc)) = (new, self.directory(Path::new("/etc"))?) else { return Ok(()) };
+        self.replace(&etc.join("passwd"), |path| files::write_for_all(path, &new))
     }
 
     fn replace(&self, path: &Path, create: impl Fn(&Path) -> Result<(), FileFault>) -> Result<(), FileFault> {

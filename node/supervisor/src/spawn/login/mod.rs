@@ -1,6 +1,5 @@
 //! Prepares a user's account for an SSH session, as `useradd` and sshd would.
 
-mod passwd;
 mod skeleton;
 
 use std::collections::BTreeMap;
@@ -8,20 +7,25 @@ use std::io::{self, Write};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use crate::passwd;
 use crate::user::{User, read_regular};
 
 /// The mount path of a sandbox's home volume.
 const HOME_VOLUME: &str = "/home/agent";
+/// The files of variables that Debian's sshd reads. The first has precedence.
+const VARIABLE_FILES: [&str; 2] = ["/etc/default/locale", "/etc/environment"];
 /// The scripts that sshd runs before a session. Only the first that exists is run.
 const RC_FILES: [&str; 2] = [".ssh/rc", "/etc/ssh/sshrc"];
 
-/// Makes `/etc/passwd` describe the user, because many programs look there for the home, and not at `HOME`. A read-only
-/// or full root file system keeps the file as it is. Also adds the variables of `/etc/environment` that `envs` lacks.
+/// Makes `/etc/passwd` describe the user, because many programs look there for the home, and not at `HOME`. A full disk
+/// keeps the file as it is. Also adds the system's variables that `envs` lacks.
 pub(super) fn prepare(user: &User, home: &Path, envs: &mut BTreeMap<String, String>) {
-    let _ =
-        passwd::update("/etc/passwd".as_ref(), user, &home.to_string_lossy(), home == Path::new(HOME_VOLUME));
-    for (name, value) in variables(&read_regular("/etc/environment".as_ref())).rev() {
-        envs.entry(name.to_owned()).or_insert_with(|| value.to_owned());
+    let (ids, is_volume) = ((user.uid, user.gid), home == Path::new(HOME_VOLUME));
+    let _ = passwd::update("/etc/passwd".as_ref(), ids, &home.to_string_lossy(), is_volume);
+    for file in VARIABLE_FILES {
+        for (name, value) in variables(&read_regular(file.as_ref())).rev() {
+            envs.entry(name.to_owned()).or_insert_with(|| value.to_owned());
+        }
     }
 }
 

@@ -1,22 +1,20 @@
-//! Updates a user's entry in `/etc/passwd`.
+//! Updates a user's entry in `/etc/passwd`. An SSH session does this. Under a read-only root it cannot, so the runtime
+//! does it before the sandbox starts.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::Path;
 
-use crate::user::{User, read_regular};
+use crate::user::{MAX_FILE_BYTES, read_regular};
 
 const UID_FIELD: usize = 2;
 const HOME_FIELD: usize = 5;
 
-/// Adds an entry if the user has none. With `replace_home`, also sets the home of an existing one.
-pub(super) fn update(path: &Path, user: &User, home: &str, replace_home: bool) -> io::Result<()> {
+/// Replaces the file with its [`updated`] content. Blocks.
+pub fn update(path: &Path, ids: (u32, u32), home: &str, replace_home: bool) -> io::Result<()> {
     let (old, metadata) = (read_regular(path), fs::metadata(path)?);
-    // A file that is too large or not UTF-8 was not read faithfully.
-    let is_whole = old.len() as u64 == metadata.len() && !old.contains(char::REPLACEMENT_CHARACTER);
-    let Some(new) = updated(&old, user, home, replace_home).filter(|_| is_whole && metadata.is_file()) else {
-        return Ok(());
-    };
+    let is_whole = metadata.is_file() && old.len() as u64 == metadata.len();
+    let Some(new) = updated(&old, ids, home, replace_home).filter(|_| is_whole) else { return Ok(()) };
     let temporary = path.with_extension(format!("sandkeeper-{}", std::process::id()));
     let mut file = File::create_new(&temporary)?;
     file.write_all(new.as_bytes())
@@ -26,12 +24,15 @@ pub(super) fn update(path: &Path, user: &User, home: &str, replace_home: bool) -
         .inspect_err(|_| _ = fs::remove_file(&temporary))
 }
 
-/// Returns `None` if nothing changes.
-fn updated(passwd: &str, user: &User, home: &str, replace_home: bool) -> Option<String> {
-    if home.contains([':', '\n']) {
+/// Adds an entry if the user has none. With `replace_home`, also sets the home of an existing one. Returns `None` if
+/// nothing changes.
+pub fn updated(passwd: &str, (uid, gid): (u32, u32), home: &str, replace_home: bool) -> Option<String> {
+    // A file that is too large or not UTF-8 was not read faithfully.
+    let is_faithful = (passwd.len() as u64) < MAX_FILE_BYTES && !passwd.contains(char::REPLACEMENT_CHARACTER);
+    if !is_faithful || home.contains([':', '\n']) {
         return None;
     }
-    let (uid, gid) = (user.uid.to_string(), user.gid.to_string());
+    let (uid, gid) = (uid.to_string(), gid.to_string());
     let mut lines: Vec<Vec<&str>> = passwd.lines().map(|line| line.split(':').collect()).collect();
     let is_user =
         |fields: &&mut Vec<&str>| !fields[0].starts_with('#') && fields.get(UID_FIELD) == Some(&&*uid);
@@ -52,8 +53,7 @@ mod tests {
         let path = dir.path().join("passwd");
         let after = |content: &[u8], uid, home, replace_home| {
             fs::write(&path, content).unwrap();
-            let user = User { uid, gid: 8, groups: Vec::new(), home: String::new() };
-            update(&path, &user, home, replace_home).unwrap();
+            update(&path, (uid, 8), home, replace_home).unwrap();
             String::from_utf8_lossy(&fs::read(&path).unwrap()).into_owned()
         };
         let old = "#old:x:5:5::/old:\nroot:x:0:5::/root:/bin/sh\napp:x:5:0:App:/srv:/bin/bash\n";
