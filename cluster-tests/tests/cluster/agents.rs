@@ -1,9 +1,10 @@
 //! Agents that crash, return, or stay down.
 
-use cluster_tests::{Cluster, ClusterOptions, alive, by_id, children_of, eventually, get, shell};
+use cluster_tests::{Cluster, ClusterOptions, LONG, alive, by_id, children_of, eventually, get, shell};
 use futures::stream::{self, StreamExt};
 use sandkeeper_client::v1::agent_message::Body as Up;
 use sandkeeper_client::v1::create_sandbox_request::Expiry;
+use sandkeeper_client::v1::server_message::Body as Down;
 use sandkeeper_client::{Code, v1};
 
 /// Agents are lost after two seconds instead of ten.
@@ -209,9 +210,9 @@ async fn thousands_of_queued_sandboxes_start_on_one_agent() {
     assert_eq!(cluster.wait_identical().await.allocated.unwrap().slots, COUNT as u64);
 }
 
-/// Sends a hello and this many heartbeats as an agent, and ignores all responses.
-async fn says_hello(cluster: &Cluster, node: usize, agent_id: &str, heartbeats: u64) -> impl Sized + use<> {
-    let hello = v1::Hello {
+/// The hello of an agent that declares no capabilities, like one of the first release.
+fn hello(agent_id: &str) -> v1::Hello {
+    v1::Hello {
         agent_id: agent_id.into(),
         incarnation: Some(v1::Incarnation { ledger_id: uuid::Uuid::new_v4().to_string(), start: 1 }),
         capacity: Some(v1::Capacity { slots: 1, cpu_millis: 1_000, memory_bytes: 1 << 30, disk_bytes: 0 }),
@@ -219,9 +220,50 @@ async fn says_hello(cluster: &Cluster, node: usize, agent_id: &str, heartbeats: 
         host: "127.0.0.1".into(),
         session: 1,
         ..v1::Hello::default()
+    }
+}
+
+fn heartbeat(number: u64) -> Up {
+    Up::Heartbeat(v1::Heartbeat { number, ..v1::Heartbeat::default() })
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_agent_without_the_built_in_pause_runs_sleep_instead() {
+    let cluster =
+        Cluster::start_with(ClusterOptions { nodes: 1, agents: 0, ..ClusterOptions::default() }).await;
+    let command = vec![":pause".to_owned()];
+    let paused =
+        v1::CreateSandboxRequest { name: "a".into(), command, wait_for_capacity: true, ..Default::default() };
+    cluster.client().create(paused).await.unwrap();
+
+    let (up, messages) = futures::channel::mpsc::unbounded();
+    let send = |body| up.unbounded_send(v1::AgentMessage { body: Some(body) }).unwrap();
+    send(Up::Hello(hello("old")));
+    send(heartbeat(1));
+    let mut down = cluster.raw(0).agents().connect(messages).await.unwrap().into_inner();
+    let command = loop {
+        let message = tokio::time::timeout(LONG, down.message()).await.unwrap().unwrap().unwrap();
+        let (term, processed_sequence) = (message.term, message.sequence);
+        match message.body {
+            Some(Down::InventoryRequest(_)) => {
+                send(Up::Inventory(v1::Inventory {
+                    term,
+                    processed_sequence,
+                    last: true,
+                    ..Default::default()
+                }));
+            }
+            Some(Down::Create(create)) => break create.command,
+            _ => {}
+        }
     };
-    let heartbeat = |number| Up::Heartbeat(v1::Heartbeat { number, ..v1::Heartbeat::default() });
-    let messages: Vec<_> = std::iter::once(Up::Hello(hello)).chain((1..=heartbeats).map(heartbeat)).collect();
+    assert_eq!(command, ["sleep", "2147483647"]);
+}
+
+/// Sends a hello and this many heartbeats as an agent, and ignores all responses.
+async fn says_hello(cluster: &Cluster, node: usize, agent_id: &str, heartbeats: u64) -> impl Sized + use<> {
+    let messages: Vec<_> =
+        std::iter::once(Up::Hello(hello(agent_id))).chain((1..=heartbeats).map(heartbeat)).collect();
     let messages = messages.into_iter().map(|body| v1::AgentMessage { body: Some(body) });
     let messages = stream::iter(messages).chain(stream::pending());
     cluster.raw(node).agents().connect(messages).await.unwrap().into_inner()

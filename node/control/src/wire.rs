@@ -10,6 +10,8 @@ use sandkeeper_statemachine::{
 use sandkeeper_store::CheckpointRef;
 
 pub(crate) const NANOS_PER_SECOND: i64 = 1_000_000_000;
+/// The main command that agents provide themselves. It only waits.
+pub(crate) const PAUSE: &str = ":pause";
 
 /// Encodes resources. An amount of 0 is left out.
 pub(crate) fn resources(amounts: Resources) -> v1::Resources {

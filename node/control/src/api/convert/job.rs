@@ -9,13 +9,11 @@ use sandkeeper_statemachine::{
 
 use super::lifecycle::nanos_of;
 use super::{Fields, Retention, create};
-use crate::wire::duration;
+use crate::wire::{PAUSE, duration};
 
 const DEFAULT_TIME_LIMIT: i64 = 60_000_000_000;
 const DEFAULT_RETENTION: i64 = 3_600_000_000_000;
 const DEFAULT_OUTPUT_LIMIT: u32 = 64 * 1024;
-/// The main command of a job's sandbox that has no template. Agents that run jobs provide it, and it only waits.
-const PAUSE: &str = ":pause";
 
 /// Decodes a submit whose secrets are sealed.
 pub(crate) fn submit(

@@ -8,7 +8,10 @@ use super::sending::SentSettings;
 use crate::applier::reconcile::SentKind;
 use crate::applier::wire;
 use crate::traces;
-use crate::wire::resources;
+use crate::wire::{PAUSE, resources};
+
+/// Replaces [`PAUSE`] for an agent of the first release, which lacks it. Not every `sleep` accepts `infinity`.
+const SLEEP: [&str; 2] = ["sleep", "2147483647"];
 
 impl Worker {
     pub(super) fn create(&mut self, state: &State, id: &SandboxId, generation: Generation) {
@@ -50,6 +53,9 @@ impl Worker {
         // The agent then counts the default memory of a virtual machine too.
         create.resources = Some(resources(self.session.spec.taken_by(sandbox.spec.template.resources)));
         create.traceparent = span.traceparent();
+        if self.session.spec.capabilities.is_none() && create.command == [PAUSE] && create.args.is_empty() {
+            create.command = SLEEP.map(str::to_owned).into();
+        }
         // An agent ignores the settings of a repeated create, so it gets changes as an update.
         if self.command(id, generation, SentKind::Create, Body::Create(create))
             && self.settings.get(id).is_none_or(|settings| settings.generation != generation)
