@@ -209,6 +209,18 @@ def test_events_and_life_cycle(page, admin):
     assert "job" not in cli("list")
 
 
+def test_a_command_wakes_an_idle_sandbox(page, admin):
+    cli("create idle --mode strong --idle-timeout 1s", "exec sleep 600")
+    sign_in(page, admin)
+    open_sandbox(page, "idle")
+    expect(page.locator(".title .badge")).to_have_text("Suspended")
+    command = page.get_by_label("Command", exact=True)
+    command.fill("exit 3")
+    command.press("Enter")
+    expect(region(page, "Run a command")).to_contain_text("Exit code 3")
+    cli("terminate idle --wait")
+
+
 def test_limited_tokens_see_what_they_may(page, admin):
     sign_in(page, cli("token create ann --role user -n team --grant process"))
     expect(region(page, "Templates")).to_contain_text("No templates")

@@ -86,6 +86,7 @@ export interface Sandbox {
     resources: { cpu_millis: number | null; memory_bytes: number | null };
     volumes: { volume: string; path: string }[];
     warm: boolean;
+    idle_timed_out: boolean;
 }
 
 export interface SandboxPage {

@@ -64,8 +64,9 @@ export function commandCard(api, id, signal) {
     });
 
     /** @param {Sandbox} sandbox */
-    const show = ({ phase, warm }) => {
-        line.disabled = run.disabled = phase !== "running" || warm;
+    const show = ({ phase, warm, idle_timed_out }) => {
+        // A command wakes an idle sandbox.
+        line.disabled = run.disabled = (phase !== "running" && !idle_timed_out) || warm;
         line.placeholder = warm
             ? "A warm instance cannot be entered"
             : line.disabled
