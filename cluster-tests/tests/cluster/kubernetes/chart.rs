@@ -40,6 +40,8 @@ async fn agents_avoid_the_kubelets_eviction_by_default() {
     }
     let own_class = helm("template --set agent.priorityClassName=high sandkeeper").await.stdout;
     assert!(own_class.contains("priorityClassName: high") && !own_class.contains("ResourceQuota"));
+    let no_class = helm("template --set agent.priorityClassName=null sandkeeper").await.stdout;
+    assert!(no_class.contains("DaemonSet") && !no_class.contains("priorityClassName"));
 }
 
 #[tokio::test]

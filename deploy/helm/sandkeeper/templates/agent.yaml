@@ -26,7 +26,7 @@ data:
     {{- $config | nindent 4 }}
   start-agent.sh: |
     {{- $script | nindent 4 | replace "\n    \n" "\n\n" }}
-{{- if hasPrefix "system-" $values.priorityClassName }}
+{{- if hasPrefix "system-" (default "" $values.priorityClassName) }}
 ---
 # Some clusters admit pods of a system priority class only in a namespace that has a quota for it.
 apiVersion: v1
