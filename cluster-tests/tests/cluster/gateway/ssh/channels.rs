@@ -32,6 +32,7 @@ async fn the_clients_of_openssh_work_as_with_sshd() {
         Box::pin(transfers(&cluster, &ada)),
         Box::pin(forwards(&ada, &ports)),
         Box::pin(stalled_channels(&cluster, &ada)),
+        Box::pin(closed_pipes(&cluster, &ada)),
     );
 
     let name = ada.sandbox(&cluster, "default").await.name;
@@ -107,13 +108,35 @@ async fn commands(cluster: &Cluster, ada: &Person) {
         ada.options().iter().find_map(|option| option.strip_prefix("-oPort=").map(str::to_owned)).unwrap();
     let line = r#"set -- $SSH_CONNECTION; test "$SSH_CLIENT" = "$1 $2 $4" -a "$SSH_TTY" = "$(tty)" && echo $1 $3 $4"#;
     assert_eq!(ada.try_run("-tt", line).await.stdout.trim(), format!("{HOST} {HOST} {port}"));
+}
 
-    // Only the writer gets SIGPIPE, also if the client's window is full.
-    for reader in ["head -n 1", "(sleep 1; head -n 1)"] {
-        let remote = "yes; code=$?; echo discarded >&2; exit $code";
-        let closed = format!("(ssh $O $H '{remote}' || echo $? >status) | {reader}; cat status; rm status");
+/// Starts a connection that other clients share with `-S NAME`.
+async fn share_connection(cluster: &Cluster, ada: &Person, name: &str) -> impl Sized + use<> {
+    let socket = cluster.folder().join(name);
+    let master = ada.spawn(&format!("-N -M -S {}", socket.display()), "");
+    eventually("the master listens", || async { socket.metadata().map_err(|error| error.to_string()) }).await;
+    master
+}
+
+/// If this times out after an upgrade of russh, its log message has changed: see the gateway's `end_of_write.rs`.
+async fn closed_pipes(cluster: &Cluster, ada: &Person) {
+    let _master = share_connection(cluster, ada, "pipes").await;
+    // Only the writer gets SIGPIPE, also if the client's window is full, or an earlier session has used the connection.
+    let remote = "yes; code=$?; echo discarded >&2; exit $code";
+    for (socket, reader) in [("none", "head -n 1"), ("pipes", "head -n 1"), ("pipes", "(sleep 1; head -n 1)")]
+    {
+        let ssh = format!("ssh $O -S {socket} $H '{remote}' </dev/zero");
+        let closed = format!("({ssh} || echo $? >status) | {reader}; cat status; rm status");
         assert_eq!(script(cluster, ada, &closed).await, "y\n141\n");
     }
+
+    let overlapping = "
+        ssh $O -S pipes $H 'touch waits; until [ -e closed ]; do sleep 0.05; done; echo whole' </dev/zero >other &
+        ssh $O $H 'until [ -e waits ]; do sleep 0.05; done'
+        ssh $O -S pipes -n $H yes | head -n 1
+        ssh $O $H touch closed; wait; cat other
+    ";
+    assert_eq!(script(cluster, ada, overlapping).await, "y\nwhole\n");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -129,14 +152,14 @@ async fn a_box_with_a_home_is_a_new_account() {
     assert_eq!(ada.run("echo $HOME ~user").await, "/home/agent /home/agent\n");
 
     let name = ada.sandbox(cluster, "default").await.name;
-    let files =
-        "mkdir /etc/skel; echo export A=profile > /etc/skel/.profile; echo B=environment > /etc/environment";
+    let files = "mkdir /etc/skel /etc/default; echo export A=profile > /etc/skel/.profile
+        echo B=environment > /etc/environment; echo C=locale > /etc/default/locale";
     let mut exec = cluster.command(&format!("exec --user root {name} --"));
     exec.args(["sh", "-c", files]);
     assert_eq!(run_command(exec).await.code, Some(0));
     ada.run("mkdir .ssh; echo echo rc > .ssh/rc").await;
-    let login = script(cluster, &ada, "echo 'echo $A $B $(stat -c %u .profile)' | ssh $O $H").await;
-    assert_eq!(login, "rc\nprofile environment 1000\n");
+    let login = script(cluster, &ada, "echo 'echo $A $B $C $(stat -c %u .profile)' | ssh $O $H").await;
+    assert_eq!(login, "rc\nprofile environment locale 1000\n");
     cluster.terminate_all().await;
 }
 
@@ -193,9 +216,7 @@ async fn forwards(ada: &Person, ports: &Ports) {
 
 /// One channel reads no input, and nobody reads its output. The connection's other channels continue.
 async fn stalled_channels(cluster: &Cluster, ada: &Person) {
-    let socket = cluster.folder().join("mux");
-    let master = ada.spawn(&format!("-N -M -S {}", socket.display()), "");
-    eventually("the master listens", || async { socket.metadata().map_err(|error| error.to_string()) }).await;
+    let (master, socket) = (share_connection(cluster, ada, "mux").await, cluster.folder().join("mux"));
     let stalled = ada.ssh(&format!("-S {}", socket.display()), "echo $$ > stalled; exec cat /dev/zero");
     let mut stalled = tokio::process::Command::from(stalled);
     stalled.stdin(fs::File::open("/dev/zero").unwrap()).stdout(Stdio::piped()).stderr(Stdio::null());

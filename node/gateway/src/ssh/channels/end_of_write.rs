@@ -3,7 +3,8 @@
 //! OpenSSH's client then sends the channel request `eow@openssh.com`. russh passes no unknown request to its handler: it
 //! only logs the request's name, without the channel. The program's logger therefore hands that record to
 //! [`intercept_log`], which runs inside the connection's future. The request is obeyed if only one session can have
-//! sent it.
+//! sent it: a wrong guess would cut off another command's output. The cluster test `closed_pipes` fails if russh changes
+//! the message.
 
 use std::collections::HashMap;
 use std::sync::Arc;
