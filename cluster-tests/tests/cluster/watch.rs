@@ -428,7 +428,8 @@ async fn a_watch_and_a_wait_leave_a_node_that_is_cut_off() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_user_watches_without_a_filter_past_the_events_of_others() {
     let cluster = Cluster::start_with(ClusterOptions { nodes: 1, agents: 1, ..simulated() }).await;
-    let user = cluster.client_with_token(&cluster.create_token("user", v1::Role::User, "team").await);
+    let token = cluster.create_token("user", v1::Role::User, "team").await;
+    let user = cluster.client_with_token(&token);
     let from = user.revision().await.unwrap() + 1;
     for (namespace, name) in [("team", "first"), ("other", "hidden"), ("team", "second")] {
         cluster.cli(&format!("create {name} -n {namespace} --mode strong -- sleep 600")).await;
@@ -436,4 +437,18 @@ async fn a_user_watches_without_a_filter_past_the_events_of_others() {
     let events = user.watch(from, all()).into_events().map(Result::unwrap);
     let created = events.filter(|event| event.r#type() == Type::SandboxCreated).map(|event| event.name);
     assert_eq!(timeout(LONG, created.take(2).collect::<Vec<_>>()).await.unwrap(), ["first", "second"]);
+
+    // The client of the second release fails unless each event directly follows an event or a bookmark.
+    let request = v1::WatchEventsRequest { from_revision: 1, ..Default::default() };
+    let mut messages =
+        cluster.raw(0).with_token(&token).events().watch_events(request).await.unwrap().into_inner();
+    let (mut next, mut last_name) = (1, String::new());
+    while last_name != "second" {
+        let message = timeout(LONG, messages.message()).await.unwrap().unwrap().unwrap();
+        for (expected, event) in (next..).zip(message.events) {
+            assert_eq!((event.revision, event.namespace.as_str()), (expected, "team"));
+            last_name = event.name;
+        }
+        next = message.revision + 1;
+    }
 }

@@ -176,8 +176,8 @@ impl Watch {
         Ok(news.then_some(message))
     }
 
-    /// Handles a gap. The server filters for credentials that are limited to a namespace, so the watch reopens with
-    /// that filter. For any other credentials, the gap is a fault.
+    /// Handles a gap. A node of the second release leaves gaps for credentials that are limited to a namespace, so the
+    /// watch reopens with that filter. For any other credentials, the gap is a fault.
     async fn confine(&mut self, client: &Client, gap: ClientError) -> Result<(), ClientError> {
         self.open = None;
         match client.who_am_i().await {

@@ -26,10 +26,13 @@ impl EventService for Api {
     ) -> Result<Response<Self::WatchEventsStream>, Status> {
         let scope = Scope::of_request(&request);
         let mut request = request.into_inner();
+        // A client that sets no filter may take a gap for lost events, although its namespace causes it.
+        let marks_gaps = scope.namespace().is_some()
+            && request.filter.as_ref().is_none_or(|filter| *filter == v1::EventFilter::default());
         request.confine(&scope)?;
         let filter = filter(request.filter.as_ref()).map_err(|rejection| rejected(&rejection))?;
         self.check_cluster(&request.cluster_id)?;
-        self.watch(request.from_revision, filter, scope).await.map(Response::new)
+        self.watch(request.from_revision, filter, scope, marks_gaps).await.map(Response::new)
     }
 
     async fn list_events(

@@ -61,12 +61,14 @@ impl Drop for Counted {
 }
 
 impl Api {
-    /// Streams every matching event from revision `from` on (0: from now).
+    /// Streams every matching event from revision `from` on (0: from now). With `marks_gaps`, a bookmark stands for all
+    /// events that are left out before the next one.
     pub(in crate::api) async fn watch(
         &self,
         from: Revision,
         filter: Filter,
         scope: Scope,
+        marks_gaps: bool,
     ) -> Result<Watch, Status> {
         let parts = self.parts();
         if parts.stop.is_cancelled() {
@@ -97,7 +99,8 @@ impl Api {
         let (messages, receiver) = mpsc::channel(QUEUE);
         let (end, ended) = oneshot::channel();
         let cluster_id = self.cluster_id();
-        let watcher = Watcher { node: self.node_name(), cluster_id, history, filter, scope, next, messages };
+        let (node, reported) = (self.node_name(), marks_gaps.then(|| next - 1));
+        let watcher = Watcher { node, cluster_id, history, filter, scope, next, reported, messages };
         let api = self.clone();
         self.inner.tasks.spawn(async move {
             let why = api.unless_cut_off(watcher.run()).await;
@@ -205,6 +208,8 @@ struct Watcher {
     scope: Scope,
     /// The first revision that has not been sent to the caller.
     next: Revision,
+    /// The revision of the last message, if gaps are marked with bookmarks.
+    reported: Option<Revision>,
     messages: mpsc::Sender<WatchEventsResponse>,
 }
 
@@ -234,7 +239,7 @@ impl Watcher {
                 }
                 continue;
             };
-            for (revision, events) in messages(&entries, self.next, &filter, &scope) {
+            for (revision, events) in messages(&entries, self.next, &filter, &scope, self.reported) {
                 self.next = revision + 1;
                 if let Err(end) = self.send(events).await {
                     return end;
@@ -269,6 +274,7 @@ impl Watcher {
     async fn send(&mut self, events: Vec<Bytes>) -> Result<(), End> {
         let cluster_id = std::mem::take(&mut self.cluster_id);
         let (node, revision) = (self.node.clone(), self.next - 1);
+        self.reported = self.reported.map(|_| revision);
         let message = WatchEventsResponse { node, revision, events, cluster_id };
         self.messages.send_timeout(message, SEND_TIMEOUT).await.map_err(|error| match error {
             SendTimeoutError::Timeout(_) => End::Slow,
@@ -279,21 +285,25 @@ impl Watcher {
 
 /// The matching events of these entries from revision `from` on, in messages of bounded size, each with the
 /// revision of its last event. Messages are built lazily, so that a slow watcher holds only one in memory.
+/// With [`Watcher::reported`], each event directly follows the previous event or bookmark.
 fn messages<'a>(
     entries: &'a [AppliedEntry],
     from: Revision,
     filter: &'a Filter,
     scope: &'a Scope,
+    mut reported: Option<Revision>,
 ) -> impl Iterator<Item = (Revision, Vec<Bytes>)> + Send + 'a {
     let numbered = entries.iter().flat_map(|applied| {
         let numbered = (applied.first_revision..).zip(&applied.entry.events).enumerate();
         numbered.map(move |(at, (revision, event))| (revision, event, applied, at))
     });
-    let mut wanted = numbered.filter(move |(revision, event, ..)| *revision >= from && filter.matches(event));
+    let wanted = numbered.filter(move |(revision, event, ..)| *revision >= from && filter.matches(event));
+    let mut wanted = wanted.peekable();
     std::iter::from_fn(move || {
         let (mut events, mut bytes, mut last) = (Vec::new(), 0, None);
         while bytes < MESSAGE_BYTES
-            && let Some((revision, core, applied, at)) = wanted.next()
+            && let Some((revision, core, applied, at)) =
+                wanted.next_if(|(revision, ..)| reported.is_none_or(|before| *revision == before + 1))
         {
             let has_values = matches!(
                 core.kind,
@@ -309,9 +319,12 @@ fn messages<'a>(
             };
             bytes += encoded.len();
             events.push(encoded);
-            last = Some(revision);
+            (last, reported) = (Some(revision), reported.map(|_| revision));
         }
-        Some((last?, events))
+        // If a gap comes first, the message is its bookmark.
+        let last = last.or_else(|| Some(wanted.peek()?.0 - 1))?;
+        reported = reported.map(|_| last);
+        Some((last, events))
     })
 }
 
@@ -351,7 +364,7 @@ mod tests {
     fn messages_have_no_gap_and_are_bounded() {
         let (entries, last) = entries();
         for from in 1..=last + 1 {
-            let all: Vec<_> = messages(&entries, from, &Filter::default(), &Scope::default()).collect();
+            let all: Vec<_> = messages(&entries, from, &Filter::default(), &Scope::default(), None).collect();
             let revisions: Vec<Revision> =
                 all.iter().flat_map(|(_, events)| decoded(events)).map(|event| event.revision).collect();
             assert_eq!(revisions, (from..=last).collect::<Vec<_>>());
@@ -367,7 +380,7 @@ mod tests {
     fn only_matching_events_are_sent() {
         let (entries, _) = entries();
         let filter = Filter { name: Some("web".parse().unwrap()), ..Filter::default() };
-        let all: Vec<v1::Event> = messages(&entries, 1, &filter, &Scope::default())
+        let all: Vec<v1::Event> = messages(&entries, 1, &filter, &Scope::default(), None)
             .flat_map(|(_, events)| decoded(&events))
             .collect();
         let types: Vec<v1::EventType> = all.iter().map(v1::Event::r#type).collect();
@@ -378,7 +391,19 @@ mod tests {
     fn watcher(history: History, next: Revision) -> (Watcher, mpsc::Receiver<WatchEventsResponse>) {
         let (messages, receiver) = mpsc::channel(QUEUE);
         let (node, cluster_id, filter) = ("n1".into(), String::new(), Filter::default());
-        (Watcher { node, cluster_id, history, filter, scope: Scope::default(), next, messages }, receiver)
+        (
+            Watcher {
+                node,
+                cluster_id,
+                history,
+                filter,
+                scope: Scope::default(),
+                next,
+                reported: None,
+                messages,
+            },
+            receiver,
+        )
     }
 
     #[tokio::test(start_paused = true)]
