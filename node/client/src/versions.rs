@@ -15,3 +15,5 @@ pub const TEMPLATES: u64 = 8;
 pub const TASKS: u64 = 8;
 /// SSH keys and sessions, saved memory, and templates of other namespaces.
 pub const BOXES: u64 = 10;
+/// The main command `:pause` also on agents of the first release, which are sent `sleep` in its place.
+pub const PAUSE_ON_ALL_AGENTS: u64 = 11;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use rmcp::handler::server::wrapper::{Json, Parameters};
 use rmcp::{schemars, tool, tool_router};
-use sandkeeper_client::v1;
+use sandkeeper_client::{v1, versions};
 use serde::{Deserialize, Serialize};
 
 use crate::error::ToolError;
@@ -12,7 +12,9 @@ use crate::scope::{CREATED_BY, START_DEADLINE, Scope, now};
 
 const PAGE_SIZE: u32 = 100;
 /// The main command of a sandbox from an image. It runs no program, so no command can kill it.
-const IDLE_COMMAND: [&str; 1] = [":pause"];
+const PAUSE: &[&str] = &[":pause"];
+/// Replaces [`PAUSE`] in a cluster whose agents may lack it. Not every `sleep` accepts `infinity`.
+const SLEEP: &[&str] = &["sleep", "2147483647"];
 
 #[derive(Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
@@ -141,7 +143,9 @@ impl Scope {
             (Some(_), Some(_)) => return Err(ToolError::invalid("image", "cannot be used with `template`")),
             (None, Some(image)) => {
                 request.image = image;
-                request.command = IDLE_COMMAND.map(str::to_owned).into();
+                let has_pause = self.client.has_version(versions::PAUSE_ON_ALL_AGENTS).await?;
+                let command = if has_pause { PAUSE } else { SLEEP };
+                request.command = command.iter().map(|word| (*word).to_owned()).collect();
             }
             (template, None) => {
                 let problem =

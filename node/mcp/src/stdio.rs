@@ -147,6 +147,12 @@ impl Transport<RoleServer> for Stdio {
         // rmcp's errors quote the request.
         if let JsonRpcMessage::Error(response) = &mut message {
             response.error.message = text::error(&response.error.message).into();
+            let data = response.error.data.as_mut().and_then(serde_json::Value::as_object_mut);
+            for value in data.into_iter().flat_map(serde_json::Map::values_mut) {
+                if let serde_json::Value::String(detail) = value {
+                    *detail = text::error(detail);
+                }
+            }
         }
         self.output.send(message)
     }

@@ -23,6 +23,22 @@ async fn every_request_gets_a_response_and_a_slow_one_gets_progress() {
     assert_eq!(progress["params"]["progressToken"], "p");
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_sandbox_from_an_image_gets_a_command_that_all_agents_have() {
+    for (version, expected) in [(10, "sleep"), (11, ":pause")] {
+        let server_flags = vec![format!("--max-cluster-version={version}")];
+        let agent_flags = vec!["--runtime=simulated".to_owned()];
+        let options = ClusterOptions { nodes: 1, agents: 1, server_flags, agent_flags, ..Default::default() };
+        let cluster = Cluster::start_with(options).await;
+        let token = cluster.create_token("model", v1::Role::User, "team").await;
+        let mut session = Session::start(&cluster, &token, "mcp --allow-host").await;
+        session.call("create_sandbox", json!({ "image": "busybox" })).await;
+        let listed =
+            cluster.client_with_token(&token).list_all(v1::ListSandboxesRequest::default()).await.unwrap();
+        assert_eq!(listed.sandboxes[0].command[0], expected);
+    }
+}
+
 async fn unreadable_requests_are_refused(session: &mut Session) {
     let call = |value: &str| {
         format!(r#"{{"jsonrpc":"2.0","method":"tools/call","params":{{"id":1,"a":{value}}},"id":7}}"#)
@@ -51,6 +67,12 @@ async fn unreadable_requests_are_refused(session: &mut Session) {
 }
 
 async fn errors_do_not_repeat_values(session: &mut Session) {
+    // Models sometimes send the arguments as a string.
+    let params = json!({ "name": "create_sandbox", "arguments": r#"{"env":{"PIN":"31337"}}"# });
+    session.send(json!({ "id": "text", "method": "tools/call", "params": params })).await;
+    let error = session.receive().await["error"].to_string();
+    assert!(error.contains("expected a map") && !error.contains("31337"), "{error}");
+
     for (arguments, expected) in [
         (json!({ "env": "KEY=31337" }), "`env` must be an object of strings"),
         (json!({ "env": { "PIN": 31_337 } }), "`env` must be an object of strings"),
