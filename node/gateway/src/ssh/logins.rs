@@ -106,7 +106,11 @@ impl Logins {
         Ok(match (self.resolve(public_key).await?, named) {
             (Registration::Known(key), Some(named)) if key.namespace == named => Registration::Known(key),
             (_, Some(_)) => Registration::Denied,
-            (Registration::Known(key), None) if key.unverified => self.unknown(),
+            (Registration::Known(key), None) if key.unverified => {
+                // SSH cannot tell the client why a key is refused.
+                tracing::info!(key = %key.id, "ignored an unverified SSH key; it logs in as ns+{}", key.namespace);
+                self.unknown()
+            }
             (registration, None) => registration,
         })
     }
