@@ -34,9 +34,14 @@ impl Failure {
                 let cause = "the sandbox has reached its limit of processes; stop some, or raise `processes` on its agent";
                 (TunnelFailureKind::TooMany, cause.to_owned())
             }
-            Some(Errno::EMFILE | Errno::ENFILE | Errno::ENOMEM) => {
-                (TunnelFailureKind::TooMany, error.to_string())
+            Some(Errno::EMFILE) => {
+                (TunnelFailureKind::TooMany, format!("{error}; stop some commands, or use more sandboxes"))
             }
+            Some(Errno::ENOMEM) => (
+                TunnelFailureKind::TooMany,
+                format!("{error}; stop some commands, or raise the sandbox's `--memory`"),
+            ),
+            Some(Errno::ENFILE) => (TunnelFailureKind::TooMany, error.to_string()),
             _ => (TunnelFailureKind::CanNotStart, error.to_string()),
         };
         Self::new(kind, format!("{what}: {cause}"))

@@ -32,6 +32,11 @@ impl Claim {
         Self { namespace: namespace.map(Into::into), is_operator: true }
     }
 
+    /// The namespace, unless the claim is an operator's.
+    pub fn tenant(&self) -> Option<&str> {
+        self.namespace.as_deref().filter(|_| !self.is_operator)
+    }
+
     /// Whether it may use the reserve.
     pub fn is_operator(&self) -> bool {
         self.is_operator

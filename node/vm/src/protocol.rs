@@ -76,6 +76,9 @@ pub enum Request {
     },
     /// Kills what still runs, unmounts the disks and powers off. There is no reply.
     PowerOff,
+    /// Asks whether the guest holds [`MAX_CONNECTIONS`](crate::channel::MAX_CONNECTIONS). An earlier guest fails it like
+    /// any unknown request. It needs no higher [`VERSION`], so earlier runners still restore this guest.
+    ManyConnections,
 }
 
 /// The guest's response. It is untrusted.

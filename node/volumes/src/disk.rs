@@ -185,7 +185,7 @@ async fn download(
     running: &Running,
     step: Download,
 ) -> Result<Outcome, Fault> {
-    let Download { checkpoint, base, headroom } = step;
+    let Download { checkpoint, base, headroom, .. } = step;
     let file = Arc::new(host.temp_file());
     let base = base.map(|copy_id| host.image(copy_id));
     let transfer = async {

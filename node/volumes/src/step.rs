@@ -138,6 +138,8 @@ impl std::fmt::Debug for Upload {
 /// Fetches a checkpoint image.
 #[derive(Clone, Debug)]
 pub(crate) struct Download {
+    /// The namespace of the volume that waits for it. `None` for a ready pool.
+    pub namespace: Option<String>,
     pub checkpoint: CheckpointRef,
     /// An older copy of the same volume. Only the blocks that it lacks are downloaded.
     pub base: Option<Uuid>,

@@ -1,7 +1,14 @@
 //! The limits on the number and the size of commands.
 
-use cluster_tests::{Cluster, ClusterOptions, Security, by_id, eventually, shell};
-use sandkeeper_client::{Client, ClientError, Code, Exec, ExecTask, v1};
+use std::path::Path;
+
+use cluster_tests::{Cluster, ClusterOptions, LONG, Security, by_id, eventually, shell};
+use futures::future::select_all;
+use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
+use sandkeeper_client::{Client, ClientError, Code, Exec, ExecEvent, ExecTask, v1};
+use test_ports::Ports;
+use tokio::net::TcpListener;
+use tokio::time::timeout;
 
 use super::{exec, run, sandbox};
 
@@ -25,7 +32,12 @@ async fn create(cluster: &Cluster, namespace: &str) -> String {
 }
 
 async fn sleep(client: &Client, sandbox_id: &str) -> Result<Exec, ClientError> {
-    let command = v1::ExecCommand { command: vec!["sleep".into(), "600".into()], ..Default::default() };
+    start(client, sandbox_id, "exec sleep 600").await
+}
+
+async fn start(client: &Client, sandbox_id: &str, script: &str) -> Result<Exec, ClientError> {
+    let command =
+        v1::ExecCommand { command: ["sh", "-c", script].map(Into::into).into(), ..Default::default() };
     client.exec(by_id(sandbox_id), ExecTask::Command(command)).await
 }
 
@@ -58,6 +70,92 @@ async fn a_namespace_gets_a_share_of_the_tunnels_and_operators_a_reserve() {
         })
         .await;
     }
+}
+
+/// Reads a task's output. Returns its size, or the task's error.
+async fn read_all(task: Exec) -> Result<usize, ClientError> {
+    let ((_input, mut output), mut size) = (task.split(), 0);
+    while let ExecEvent::Stdout(bytes) = output.next().await? {
+        size += bytes.len();
+    }
+    Ok(size)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unread_output_closes_tunnels_of_the_namespace_with_the_most() {
+    // Four tunnels may have unread output.
+    let cluster = secured(&["--max-tunnels=32"], &[]).await;
+    let (busy, quiet) = (create(&cluster, "busy").await, create(&cluster, "quiet").await);
+    let (ann, eve) = (user(&cluster, "ann", "busy").await, user(&cluster, "eve", "quiet").await);
+    let script = "exec head -c 20000000 /dev/zero";
+    let oldest = start(&eve, &quiet, script).await.unwrap();
+    let mut held = Vec::new();
+    for _ in 0..5 {
+        held.push(start(&ann, &busy, script).await.unwrap());
+    }
+    eventually("two commands are stopped", || async {
+        let listed = ann.list_processes(by_id(&busy)).await.unwrap().processes;
+        let running =
+            listed.iter().filter(|process| process.exit_code.is_none() && process.command.len() == 3);
+        let count = running.filter(|process| process.command[2] == script).count();
+        if count == 3 { Ok(()) } else { Err(format!("{listed:?}")) }
+    })
+    .await;
+    assert_eq!(read_all(oldest).await.unwrap(), 20_000_000);
+    let mut errors = Vec::new();
+    for task in held {
+        errors.extend(read_all(task).await.err().map(|error| error.to_string()));
+    }
+    assert_eq!(errors.len(), 2, "{errors:?}");
+    assert!(
+        errors[0].contains("4 tunnels with unread output") && errors[0].contains("`max_tunnels`"),
+        "{errors:?}"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unread_input_has_a_share_on_the_agent() {
+    let cluster = secured(&[], &["--max-tunnels=16"]).await;
+    let (client, ports) = (user(&cluster, "ann", "busy").await, Ports::take(1));
+    let (_never_read, port) =
+        (TcpListener::bind(ports.socket(0)).await.unwrap(), ports.socket(0).port().into());
+    let request = v1::CreateSandboxRequest {
+        namespace: "busy".into(),
+        network: v1::NetworkMode::Host.into(),
+        exposed_ports: vec![port],
+        ..shell("web", "sleep 600")
+    };
+    let id = cluster.client().create(request).await.unwrap().sandbox.unwrap().sandbox_id;
+    let mut ends = Vec::new();
+    for _ in 0..5 {
+        let connection = client.exec(by_id(&id), ExecTask::Connect(v1::ConnectTask { port })).await;
+        let (input, mut output) = connection.unwrap().split();
+        tokio::spawn(async move { while input.write(vec![0; 1 << 20].into()).await {} });
+        ends.push(Box::pin(async move { output.next().await }));
+    }
+    let error = timeout(LONG, select_all(ends)).await.unwrap().0.unwrap_err().to_string();
+    assert!(
+        ["namespace busy", "bytes of input", "`max_tunnels`"].iter().all(|part| error.contains(part)),
+        "{error}"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_without_files_for_a_connection_says_so() {
+    let cluster = secured(&[], &[]).await;
+    let client = user(&cluster, "ann", "team").await;
+    let pid = cluster.nodes[0].process.as_ref().unwrap().pid();
+    eventually("a new connection is rejected", || async {
+        // The API port leaves 256 files free.
+        let next = (0..u64::MAX).find(|fd| !Path::new(&format!("/proc/{pid}/fd/{fd}")).is_symlink()).unwrap();
+        let limit = Rlimit { current: Some(next + 245), ..getrlimit(Resource::Nofile) };
+        prlimit(Pid::from_raw(pid as i32), Resource::Nofile, limit).unwrap();
+        let error = sleep(&client, &uuid::Uuid::nil().to_string()).await.unwrap_err();
+        let is_named =
+            error.code() == Some(Code::ResourceExhausted) && error.to_string().contains("ulimit -n");
+        if is_named { Ok(()) } else { Err(error.to_string()) }
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

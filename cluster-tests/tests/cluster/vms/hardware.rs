@@ -1,6 +1,9 @@
 //! The CPU and the devices of a guest.
 
-use cluster_tests::{Cluster, eventually};
+use cluster_tests::{Cluster, by_name, eventually};
+use futures::{StreamExt, stream};
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use sandkeeper_client::{ExecEvent, ExecTask, v1};
 use sandkeeper_statemachine::limits::MAX_MOUNTS;
 
 use super::counter::{COUNTER, assert_continues, count, sandbox};
@@ -45,6 +48,31 @@ async fn saved_memory_keeps_its_cpu_level_and_a_boot_gets_avx2() {
     suspend_at(&cluster, "x86-64-v3").await;
     cluster.cli("resume box").await;
     assert_continues(&cluster, "box", &booted).await;
+}
+
+/// Earlier guests held 512.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, loop devices, containerd, busybox and QEMU"]
+async fn a_guest_holds_600_connections_and_runs_a_command() {
+    let (_, files) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
+    setrlimit(Resource::RLIMIT_NOFILE, files, files).unwrap();
+    let cluster = VmCluster::start(options(1)).await;
+    let flags = VM.replace("256MiB", "1GiB");
+    cluster.cli(&format!("create box {flags} --mode strong -- nc -ll -p 80 -e cat")).await;
+    let client = cluster.client();
+    let connect = || client.exec(by_name("box"), ExecTask::Connect(v1::ConnectTask { port: 80 }));
+    eventually("the server listens", || async {
+        connect().await.map(drop).map_err(|error| error.to_string())
+    })
+    .await;
+    let echoed = stream::iter(0..600).then(async |_| {
+        let (input, mut output) = connect().await.unwrap().split();
+        input.write("x".into()).await;
+        assert_eq!(output.next().await.unwrap(), ExecEvent::Stdout("x".into()));
+        (input, output)
+    });
+    let _held: Vec<_> = echoed.collect().await;
+    assert_eq!(cluster.cli("exec box -- echo ok").await.trim(), "ok");
 }
 
 /// Under KVM, a pin of the second I/O APIC shares its route with the same pin of the first, which uses pins up to 9.

@@ -32,6 +32,7 @@ impl<R: Runtime> Executor<R> {
         let namespace = self.state.table.get(&sandbox_id).map_or("", |sandbox| &sandbox.order.spec.namespace);
         let claim = if for_operator { Claim::operator(Some(namespace)) } else { Claim::namespace(namespace) };
         let permit = (!is_job).then(|| self.tunnels.take(&claim)).transpose();
+        let buffer = tunnel::input::InputBuffer::new(self.tunnel_input.clone(), claim);
         let purpose = match kind {
             Some(Kind::Logs(logs)) => Purpose::Logs(self.log_source(&sandbox_id), logs),
             Some(Kind::Exec(v1::ExecTask { task: Some(v1::exec_task::Task::Job(task)) })) => {
@@ -51,7 +52,7 @@ impl<R: Runtime> Executor<R> {
                 Ok(permit) => (permit, Ok(purpose)),
                 Err(full) => (None, Err(full.into())),
             };
-            tunnel::run(server, &connections, tunnel_id, purpose, in_use, token).await;
+            tunnel::run(server, &connections, tunnel_id, purpose, buffer, in_use, token).await;
         });
     }
 

@@ -92,7 +92,7 @@ impl Images {
             let resolved = self.0.read(name, &target.digest).await?.ok_or_else(|| {
                 bad(format!("the archive is missing content of {name} for this host's platform"))
             })?;
-            self.0.unpack(store, name, &resolved, progress).await?;
+            self.0.unpack(store, super::NO_NAMESPACE, name, &resolved, progress).await?;
             images.push(resolved.image(name));
         }
         for (name, target) in &named {

@@ -9,7 +9,6 @@
 
 mod archive;
 mod disk_space;
-mod download_limits;
 mod error;
 mod free_space;
 #[cfg(test)]
@@ -28,6 +27,7 @@ mod registry;
 mod resolve;
 mod root;
 mod single_flight;
+mod slots;
 mod store;
 #[cfg(test)]
 mod tests;
@@ -45,16 +45,16 @@ use jiff::SignedDuration;
 use oci_spec::image::ImageConfiguration;
 use parking_lot::Mutex;
 use sandkeeper_volumes::Reserve;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 use tracing::Instrument;
 
 use self::disk_space::{DiskSpace, Reservation};
-use self::download_limits::DownloadLimits;
 use self::layers::UnpackError;
 use self::pull::Pull;
 use self::registry::Registry;
 use self::resolve::Resolved;
 use self::single_flight::SingleFlight;
+use self::slots::Slots;
 use self::store::{Lease, PULLED, Store};
 use crate::metrics::{Outcome, Timer};
 use crate::userns::IdMap;
@@ -78,8 +78,12 @@ pub const DEFAULT_SNAPSHOTTER: &str = "overlayfs";
 /// The default timeout of a pull for a sandbox.
 pub const DEFAULT_PULL_DEADLINE: Duration = Duration::from_secs(15 * 60);
 
-/// The most concurrent unpacks. They compete with sandboxes for disk and CPU.
+/// The most concurrent downloads of one namespace from one registry. All namespaces together get twice as many.
+const DOWNLOADS: usize = 8;
+/// The same for unpacks. They compete with sandboxes for disk and CPU.
 const UNPACKING: usize = 2;
+/// Stands for the namespace of work that no sandbox has asked for.
+const NO_NAMESPACE: &str = "";
 /// How long the data of an interrupted pull is kept for the next attempt.
 const KEPT_FOR: SignedDuration = SignedDuration::from_hours(1);
 /// The lease time of a pull without a deadline.
@@ -130,10 +134,10 @@ struct Inner {
     store: Store,
     config: ImagesConfig,
     single_flight: SingleFlight,
-    downloads: DownloadLimits,
+    downloads: Slots,
     disk_space: DiskSpace,
     reserve: Reserve,
-    unpacking: Semaphore,
+    unpacking: Slots,
     /// Resolved images by digest. A digest's content never changes, so entries stay valid.
     known: Mutex<HashMap<String, Arc<Resolved>>>,
     list: watch::Sender<Arc<ImageList>>,
@@ -154,10 +158,10 @@ impl Images {
             store,
             config,
             single_flight: SingleFlight::default(),
-            downloads: DownloadLimits::default(),
+            downloads: Slots::new(2 * DOWNLOADS, DOWNLOADS),
             disk_space: DiskSpace::default(),
             reserve,
-            unpacking: Semaphore::new(UNPACKING),
+            unpacking: Slots::new(2 * UNPACKING, UNPACKING),
             known: Mutex::default(),
             list: watch::Sender::default(),
             root_images: OnceLock::new(),
@@ -177,14 +181,23 @@ impl Images {
     /// # Errors
     /// Why it is unavailable, and what to do about it.
     pub async fn ensure(&self, reference: &str) -> Result<Arc<Image>, Arc<ImageError>> {
+        self.ensure_for(NO_NAMESPACE, reference).await
+    }
+
+    /// Like [`Self::ensure`], for a sandbox. A pull uses the slots of the namespace that starts it.
+    pub(crate) async fn ensure_for(
+        &self,
+        namespace: &str,
+        reference: &str,
+    ) -> Result<Arc<Image>, Arc<ImageError>> {
         let name = ImageName::parse(reference)?;
         let image = if let Some(image) = self.0.ready(&name).await? {
             image
         } else {
-            let (inner, wanted) = (Arc::clone(&self.0), name.clone());
+            let (inner, wanted, namespace) = (Arc::clone(&self.0), name.clone(), namespace.to_owned());
             let obtain = |progress| async move {
                 let timer = Timer::pull_of_image();
-                let obtained = Box::pin(inner.obtain(&wanted, &progress)).await;
+                let obtained = Box::pin(inner.obtain(&namespace, &wanted, &progress)).await;
                 timer.finish(if obtained.is_ok() { Outcome::Ok } else { Outcome::Failed });
                 obtained
             };
@@ -204,7 +217,7 @@ impl Images {
     /// Pulls and unpacks the image, even if it is already present.
     pub async fn pull(&self, reference: &str, progress: &Progress) -> Result<Arc<Image>, ImageError> {
         let name = ImageName::parse(reference)?;
-        Box::pin(self.0.pull(&name, progress, HashMap::new())).await
+        Box::pin(self.0.pull(NO_NAMESPACE, &name, progress, HashMap::new())).await
     }
 }
 
@@ -217,16 +230,24 @@ impl Inner {
         Ok(ready.then(|| resolved.image(name)))
     }
 
-    async fn obtain(&self, name: &ImageName, progress: &Progress) -> Result<Arc<Image>, ImageError> {
+    async fn obtain(
+        &self,
+        namespace: &str,
+        name: &ImageName,
+        progress: &Progress,
+    ) -> Result<Arc<Image>, ImageError> {
         let work = async {
             match self.resolve(name).await? {
                 Some(resolved) if self.store.has_all(&resolved).await? => {
                     let (store, lease) = self.store.leased(KEPT_FOR).await?;
-                    self.unpack(&store, name, &resolved, progress).await?;
+                    self.unpack(&store, namespace, name, &resolved, progress).await?;
                     lease.end().await;
                     Ok(resolved.image(name))
                 }
-                _ => self.pull(name, progress, HashMap::from([PULLED.map(str::to_owned).into()])).await,
+                _ => {
+                    self.pull(namespace, name, progress, HashMap::from([PULLED.map(str::to_owned).into()]))
+                        .await
+                }
             }
         };
         let limited = async {
@@ -246,13 +267,14 @@ impl Inner {
     /// Pulls the image, and sets these labels on its name.
     async fn pull(
         &self,
+        namespace: &str,
         name: &ImageName,
         progress: &Progress,
         labels: HashMap<String, String>,
     ) -> Result<Arc<Image>, ImageError> {
         // If this is interrupted, the lease keeps the downloaded data for the next attempt.
         let (store, lease) = self.store.leased(lease_time(self.config.pull_deadline)).await?;
-        let pulled = self.download(&store, &lease, name, progress).await;
+        let pulled = self.download(&store, &lease, namespace, name, progress).await;
         if let Err(error @ ImageError::NoRoom { .. }) = pulled {
             // Nothing was downloaded, and the lease would block the eviction of other images.
             lease.end().await;
@@ -263,7 +285,7 @@ impl Inner {
             name: name.to_string(),
             why: "the downloaded content was removed from containerd before it was unpacked".to_owned(),
         })?;
-        self.unpack(&store, name, &resolved, progress).await?;
+        self.unpack(&store, namespace, name, &resolved, progress).await?;
         store.name(&name.to_string(), &target, labels).await?;
         lease.end().await;
         Ok(resolved.image(name))
@@ -274,12 +296,12 @@ impl Inner {
         &self,
         store: &Store,
         lease: &Lease,
+        namespace: &str,
         name: &ImageName,
         progress: &Progress,
     ) -> Result<(Descriptor, Reservation), ImageError> {
         let from = |registry: Registry| async move {
-            let (registry, download_limit) = (&registry, &self.downloads.of(registry.host()));
-            let pull = Pull { images: self, store, lease, name, registry, progress, download_limit };
+            let pull = Pull { images: self, store, lease, name, registry: &registry, progress, namespace };
             pull.run().instrument(tracing::warn_span!("pull", image = %name)).await
         };
         let mut failures = Vec::new();
@@ -300,11 +322,12 @@ impl Inner {
     async fn unpack(
         &self,
         store: &Store,
+        namespace: &str,
         name: &ImageName,
         resolved: &Resolved,
         progress: &Progress,
     ) -> Result<(), ImageError> {
-        let _permit = self.unpacking.acquire().await.expect("the semaphore is never closed");
+        let _slot = self.unpacking.take(&store.snapshotter, namespace).await;
         match store.unpack(&resolved.layers, progress).await {
             Ok(()) => {}
             Err(UnpackError::Containerd(fault)) => return Err(fault.into()),

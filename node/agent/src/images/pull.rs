@@ -5,7 +5,6 @@ use std::time::Duration;
 use containerd_api::types::Descriptor;
 use futures::{StreamExt, TryStreamExt, stream};
 use oci_spec::image::Descriptor as Blob;
-use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use uuid::Uuid;
 
@@ -38,8 +37,8 @@ pub(super) struct Pull<'a> {
     /// The image's registry, or a mirror.
     pub(super) registry: &'a Registry,
     pub(super) progress: &'a Progress,
-    /// The registry's download limit.
-    pub(super) download_limit: &'a Semaphore,
+    /// The namespace whose download slots it uses.
+    pub(super) namespace: &'a str,
 }
 
 /// Why an attempt failed.
@@ -189,7 +188,7 @@ impl Pull<'_> {
         reference: &str,
         furthest: &mut u64,
     ) -> Result<(), AttemptError> {
-        let _permit = self.download_limit.acquire().await.expect("the semaphore is never closed");
+        let _slot = self.images.downloads.take(self.registry.host(), self.namespace).await;
         let mut writer = match Writer::open(&self.store.client, reference, expected.clone()).await? {
             Opened::There => {
                 self.count(expected.size, furthest);

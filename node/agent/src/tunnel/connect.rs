@@ -1,18 +1,20 @@
 //! Carries a TCP connection between a caller and a port of a sandbox.
 
 use std::io::{self, ErrorKind};
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use sandkeeper_proto::v1::exec_input::Input;
 use sandkeeper_proto::v1::exec_output::Output;
 use sandkeeper_proto::v1::{self, TunnelFailureKind};
+use sandkeeper_supervisor::STDIN_WINDOW;
+use sandkeeper_transport::shares::Full;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tonic::Streaming;
 
+use super::input::{InputBuffer, Space};
 use super::{Failure, Gone, Tunnel, Up};
 use crate::runtime::{PortStream, Runtime};
 use crate::spec::{NetworkMode, SandboxSpec};
@@ -20,16 +22,12 @@ use crate::spec::{NetworkMode, SandboxSpec};
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The most bytes in one message to the caller.
 const READ_BYTES: usize = 64 * 1024;
-/// The most bytes that wait for the port to read them. A control node sends a little less before it waits, so this
-/// task always sees the end of its tunnel.
-const BUFFER_BYTES: usize = 2 * 1024 * 1024;
-/// About what a message costs beside its bytes, as control nodes count it.
-const MESSAGE_OVERHEAD: usize = 64;
 
 /// Why a connection ended before both sides had closed it.
 enum Broken {
     Caller,
     Port(io::Error),
+    Limit(Full),
 }
 
 impl From<Gone> for Broken {
@@ -41,6 +39,7 @@ impl From<Gone> for Broken {
 /// Connects, and relays until both directions are closed.
 pub(super) async fn run<R: Runtime>(
     tunnel: &mut Tunnel,
+    buffer: &InputBuffer,
     runtime: &R,
     sandbox: &SandboxSpec,
     task: v1::ConnectTask,
@@ -60,13 +59,14 @@ pub(super) async fn run<R: Runtime>(
         );
         Failure::new(TunnelFailureKind::ConnectionRefused, reason)
     })?;
-    let Err(broken) = relay(tunnel, &mut socket).await else { return Ok(()) };
+    let Err(broken) = relay(tunnel, buffer, &mut socket).await else { return Ok(()) };
     // A reset tells the program that its input is incomplete. If the socket has failed, it knows already.
     if let PortStream::Left(socket) = &socket {
         let _ = socket.set_zero_linger();
     }
     match broken {
         Broken::Caller => Ok(()),
+        Broken::Limit(full) => Err(Failure::interrupted(&full)),
         Broken::Port(error) => Err(Failure::new(
             TunnelFailureKind::Unspecified,
             format!("the connection to port {port} failed: {error}"),
@@ -87,12 +87,12 @@ fn reachable_port(sandbox: &SandboxSpec, port: i32) -> Result<u16, Failure> {
     })
 }
 
-async fn relay(tunnel: &mut Tunnel, socket: &mut PortStream) -> Result<(), Broken> {
+async fn relay(tunnel: &mut Tunnel, buffer: &InputBuffer, socket: &mut PortStream) -> Result<(), Broken> {
     let Tunnel { up, down } = tunnel;
     if let PortStream::Left(socket) = socket {
         socket.set_nodelay(true).map_err(Broken::Port)?;
     }
-    let started = v1::ExecStarted { stdin_window: BUFFER_BYTES as u64 / 2, ..v1::ExecStarted::default() };
+    let started = v1::ExecStarted { stdin_window: STDIN_WINDOW as u64, ..v1::ExecStarted::default() };
     up.send(Output::Started(started)).await?;
     let (from_port, to_port) = tokio::io::split(socket);
     let (queue, queued) = mpsc::unbounded_channel();
@@ -103,32 +103,35 @@ async fn relay(tunnel: &mut Tunnel, socket: &mut PortStream) -> Result<(), Broke
     };
     tokio::select! {
         relayed = both => relayed?,
-        () = receive(down, queue) => return Err(Broken::Caller),
+        broken = receive(down, buffer, queue) => return Err(broken),
     }
     // Everything is delivered, whether or not the caller is still there.
     let _ = up.send(Output::Exited(v1::ExecExited::default())).await;
     Ok(())
 }
 
-/// Bytes for the port, and their share of [`BUFFER_BYTES`].
-type Queued = (Bytes, OwnedSemaphorePermit);
+/// Bytes for the port.
+type Queued = (Bytes, Space);
 
-/// Queues the caller's bytes. Returns when the caller has gone.
-async fn receive(down: &mut Streaming<v1::TunnelDown>, queue: mpsc::UnboundedSender<Queued>) {
-    let (mut queue, capacity) = (Some(queue), Arc::new(Semaphore::new(BUFFER_BYTES)));
+/// Queues the caller's bytes, until the caller has gone or they do not fit.
+async fn receive(
+    down: &mut Streaming<v1::TunnelDown>,
+    buffer: &InputBuffer,
+    queue: mpsc::UnboundedSender<Queued>,
+) -> Broken {
+    let mut queue = Some(queue);
     while let Ok(Some(message)) = down.message().await {
         match (message.input.and_then(|input| input.input), &queue) {
-            (Some(Input::Stdin(bytes)), Some(open)) => {
-                let size = (bytes.len() + MESSAGE_OVERHEAD).min(BUFFER_BYTES) as u32;
-                if let Ok(share) = Arc::clone(&capacity).acquire_many_owned(size).await {
-                    // The receiver is closed after a failed write.
-                    let _ = open.send((bytes, share));
-                }
-            }
+            (Some(Input::Stdin(bytes)), Some(open)) => match buffer.reserve(bytes.len()).await {
+                // The receiver is closed after a failed write.
+                Ok(space) => drop(open.send((bytes, space))),
+                Err(full) => return Broken::Limit(full),
+            },
             (Some(Input::EndOfStdin(_)), _) => queue = None,
             _ => {}
         }
     }
+    Broken::Caller
 }
 
 async fn write(

@@ -1,31 +1,25 @@
 //! Relays a task between its caller and the sandbox's supervisor.
 
 use std::convert::Infallible;
-use std::sync::Arc;
 
 use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::exec_input::Input;
 use sandkeeper_proto::v1::exec_output::Output;
-use sandkeeper_supervisor::STDIN_WINDOW;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::sync::mpsc;
 use tonic::Streaming;
 
+use super::input::{InputBuffer, Space};
 use super::{Failure, Tunnel, Up, legacy};
 use crate::runtime::Runtime;
 use crate::runtime::supervisor::{Inputs, Outputs, Task};
 
-/// The most input that waits for the supervisor, counted with [`OVERHEAD`] for each message. A control node sends less
-/// unacknowledged input than this, so the end of the tunnel is never stuck behind it.
-const INPUT_BUFFER: usize = 2 * STDIN_WINDOW;
-/// About what a message costs beside its data.
-const OVERHEAD: usize = 64;
-
-/// A message that waits for the supervisor, and its share of [`INPUT_BUFFER`].
-type Queued = (v1::ExecInput, OwnedSemaphorePermit);
+/// A message that waits for the supervisor.
+type Queued = (v1::ExecInput, Space);
 
 /// Runs a task until it ends or its caller is gone. The supervisor learns of that when the connection closes.
 pub(super) async fn run<R: Runtime>(
     tunnel: &mut Tunnel,
+    buffer: &InputBuffer,
     runtime: &R,
     sandbox_id: &str,
     task: v1::ExecTask,
@@ -34,7 +28,7 @@ pub(super) async fn run<R: Runtime>(
         return Err(Failure::too_old());
     }
     let Some(connection) = runtime.connect(sandbox_id).await? else {
-        return legacy::run(tunnel, runtime, sandbox_id, task).await;
+        return legacy::run(tunnel, buffer, runtime, sandbox_id, task).await;
     };
     let Task { started, inputs, outputs } = connection.start(&task).await?;
     let Tunnel { up, down } = tunnel;
@@ -42,24 +36,27 @@ pub(super) async fn run<R: Runtime>(
     tokio::select! {
         biased;
         never = forward_input(queued, inputs) => match never {},
-        () = read_input(down, &queue) => Ok(()),
+        result = read_input(down, buffer, &queue) => result,
         () = up.0.closed() => Ok(()),
         result = forward_output(started, outputs, up) => result,
     }
 }
 
 /// Queues the caller's messages until the caller is gone.
-async fn read_input(down: &mut Streaming<v1::TunnelDown>, queue: &mpsc::UnboundedSender<Queued>) {
-    let space = Arc::new(Semaphore::new(INPUT_BUFFER));
+async fn read_input(
+    down: &mut Streaming<v1::TunnelDown>,
+    buffer: &InputBuffer,
+    queue: &mpsc::UnboundedSender<Queued>,
+) -> Result<(), Failure> {
     while let Ok(Some(message)) = down.message().await {
         let Some(input) = message.input else { continue };
         let data = if let Some(Input::Stdin(data)) = &input.input { data.len() } else { 0 };
-        let size = (data + OVERHEAD).min(INPUT_BUFFER) as u32;
-        let Ok(permit) = Arc::clone(&space).acquire_many_owned(size).await else { return };
-        if queue.send((input, permit)).is_err() {
-            return;
+        let space = buffer.reserve(data).await.map_err(|full| Failure::interrupted(&full))?;
+        if queue.send((input, space)).is_err() {
+            break;
         }
     }
+    Ok(())
 }
 
 async fn forward_input(mut queued: mpsc::UnboundedReceiver<Queued>, mut inputs: Inputs) -> Infallible {

@@ -1,29 +1,23 @@
 //! Commands and copies in a container that has no supervisor: one that release 0.1.0 started, or an adopted one.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::exec_input::Input;
 use sandkeeper_proto::v1::exec_output::Output;
+use sandkeeper_supervisor::STDIN_WINDOW;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::Streaming;
 
+use super::input::{InputBuffer, Space};
 use super::{CHUNK, Failure, Gone, Tunnel, Up};
 use crate::runtime::exec::{Exec, ExecRequest, ExecSpec, FilesTask, Size};
 use crate::runtime::{Runtime, needs_supervisor};
 
-/// How much unread input a caller may send: 20 MB/s at a round trip of 50 ms.
-const STDIN_WINDOW: usize = 1024 * 1024;
-/// The most buffered input, counted with [`OVERHEAD`] for each message. A caller that respects the window and avoids
-/// tiny messages is never blocked.
-const STDIN_BUFFER: usize = 2 * STDIN_WINDOW;
-/// About what a message costs beside its bytes.
-const OVERHEAD: usize = 64;
 /// A command's children may keep its output open after it exits. Reading stops after the drain timeout, or after more
 /// than any pipe holds (fs.pipe-max-size).
 const MOST_OF_A_PIPE: usize = 1024 * 1024;
@@ -33,6 +27,7 @@ const END_OF_TRANSMISSION: Bytes = Bytes::from_static(b"\x04");
 /// Starts the command, and relays its streams until it exits. It is stopped if the caller disconnects.
 pub(super) async fn run<R: Runtime>(
     tunnel: &mut Tunnel,
+    buffer: &InputBuffer,
     runtime: &R,
     sandbox_id: &str,
     task: v1::ExecTask,
@@ -53,7 +48,7 @@ pub(super) async fn run<R: Runtime>(
         _ => return Err(needs_supervisor().into()),
     };
     let Tunnel { up, down } = tunnel;
-    join(up, down, exec).await
+    join(up, down, buffer, exec).await
 }
 
 fn spec(wire: v1::ExecCommand) -> ExecSpec {
@@ -66,7 +61,12 @@ fn size(wire: v1::TerminalSize) -> Size {
     Size { rows: most(wire.rows), columns: most(wire.columns) }
 }
 
-async fn join(up: &Up, down: &mut Streaming<v1::TunnelDown>, exec: Exec) -> Result<(), Failure> {
+async fn join(
+    up: &Up,
+    down: &mut Streaming<v1::TunnelDown>,
+    buffer: &InputBuffer,
+    exec: Exec,
+) -> Result<(), Failure> {
     let Exec { stdin, stdout, stderr, requests, end, silence } = exec;
     let is_terminal = stderr.is_none();
     let started = v1::ExecStarted { stdin_window: STDIN_WINDOW as u64, ..v1::ExecStarted::default() };
@@ -74,8 +74,7 @@ async fn join(up: &Up, down: &mut Streaming<v1::TunnelDown>, exec: Exec) -> Resu
         return Ok(());
     }
     let (typed, waiting) = mpsc::unbounded_channel();
-    let buffer_space = Arc::new(Semaphore::new(STDIN_BUFFER));
-    let read_input = InputReader { typed: Some(typed), buffer_space, requests, is_terminal }.listen(down);
+    let read_input = InputReader { typed: Some(typed), buffer, requests, is_terminal }.listen(down);
     let ended = CancellationToken::new();
     let work = async {
         let end = async {
@@ -95,7 +94,7 @@ async fn join(up: &Up, down: &mut Streaming<v1::TunnelDown>, exec: Exec) -> Resu
     let (end, shown) = tokio::select! {
         done = work => done,
         // Dropping these stops the command.
-        () = read_input => return Ok(()),
+        result = read_input => return result,
         () = feed(stdin, waiting, up) => return Ok(()),
     };
     let exit_code = end.map_err(|reason| {
@@ -112,29 +111,29 @@ async fn join(up: &Up, down: &mut Streaming<v1::TunnelDown>, exec: Exec) -> Resu
 }
 
 /// Queued input. Dropping it frees its share of the buffer.
-type Typed = (Bytes, OwnedSemaphorePermit);
+type Typed = (Bytes, Space);
 
 /// Reads the caller's messages to a command.
-struct InputReader {
+struct InputReader<'a> {
     /// `None` once its standard input has ended.
     typed: Option<mpsc::UnboundedSender<Typed>>,
-    buffer_space: Arc<Semaphore>,
+    buffer: &'a InputBuffer,
     requests: mpsc::Sender<ExecRequest>,
     is_terminal: bool,
 }
 
-impl InputReader {
+impl InputReader<'_> {
     /// Runs until the caller is gone.
-    async fn listen(mut self, down: &mut Streaming<v1::TunnelDown>) {
+    async fn listen(mut self, down: &mut Streaming<v1::TunnelDown>) -> Result<(), Failure> {
         while let Ok(Some(message)) = down.message().await {
             let request = match message.input.and_then(|input| input.input) {
                 Some(Input::Stdin(bytes)) => {
-                    self.take(bytes).await;
+                    self.take(bytes).await?;
                     continue;
                 }
                 Some(Input::EndOfStdin(_)) => {
                     if self.is_terminal {
-                        self.take(END_OF_TRANSMISSION).await;
+                        self.take(END_OF_TRANSMISSION).await?;
                     }
                     self.typed = None;
                     continue;
@@ -146,16 +145,16 @@ impl InputReader {
             // An error means that the command has exited, which is reported next.
             let _ = self.requests.send(request).await;
         }
+        Ok(())
     }
 
     /// Blocks only for callers that exceed the window.
-    async fn take(&self, bytes: Bytes) {
-        let Some(typed) = &self.typed else { return };
-        let size = (bytes.len() + OVERHEAD).min(STDIN_BUFFER) as u32;
-        if let Ok(buffer_space) = Arc::clone(&self.buffer_space).acquire_many_owned(size).await {
-            // The other end lives as long as the command.
-            let _ = typed.send((bytes, buffer_space));
-        }
+    async fn take(&self, bytes: Bytes) -> Result<(), Failure> {
+        let Some(typed) = &self.typed else { return Ok(()) };
+        let space = self.buffer.reserve(bytes.len()).await.map_err(|full| Failure::interrupted(&full))?;
+        // The other end lives as long as the command.
+        let _ = typed.send((bytes, space));
+        Ok(())
     }
 }
 

@@ -5,6 +5,7 @@
 
 mod connect;
 mod exec;
+pub(crate) mod input;
 mod job;
 mod legacy;
 mod logs;
@@ -33,6 +34,7 @@ use crate::table::{Phase, Sandbox};
 use crate::tunnel_connections::{TunnelConnection, TunnelConnections};
 use crate::usage::InUse;
 
+use input::InputBuffer;
 pub(crate) use logs::Source;
 
 /// The most bytes in one message.
@@ -97,6 +99,11 @@ impl Failure {
         Self { kind, reason: reason.into() }
     }
 
+    /// A limit has ended a task. `TooMany` would tell the caller that the task has not started.
+    fn interrupted(full: &Full) -> Self {
+        Self::new(TunnelFailureKind::Unspecified, full.to_string())
+    }
+
     /// The request is newer than this agent.
     fn too_old() -> Self {
         Self::new(TunnelFailureKind::NotSupported, "the agent does not support this request; upgrade it")
@@ -159,6 +166,7 @@ pub(crate) async fn run<R: Runtime>(
     connections: &TunnelConnections,
     tunnel_id: String,
     purpose: Result<Purpose<R>, Failure>,
+    buffer: InputBuffer,
     in_use: Option<InUse>,
     stop: CancellationToken,
 ) {
@@ -180,10 +188,10 @@ pub(crate) async fn run<R: Runtime>(
         match purpose {
             Ok(Purpose::Logs(source, request)) => logs::show(&mut tunnel, source, &request).await,
             Ok(Purpose::Exec(runtime, sandbox_id, task)) => {
-                exec::run(&mut tunnel, &*runtime, &sandbox_id, task).await
+                exec::run(&mut tunnel, &buffer, &*runtime, &sandbox_id, task).await
             }
             Ok(Purpose::Connect(runtime, sandbox, task)) => {
-                connect::run(&mut tunnel, &*runtime, &sandbox, task).await
+                connect::run(&mut tunnel, &buffer, &*runtime, &sandbox, task).await
             }
             Ok(Purpose::Stats(runtime, sandbox)) => stats::run(&tunnel.up, &*runtime, &sandbox).await,
             Ok(Purpose::Job(result)) => job::run(&mut tunnel, result).await,

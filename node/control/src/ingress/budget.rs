@@ -11,18 +11,19 @@ use sandkeeper_statemachine::Label;
 const RESERVE: usize = 8;
 
 /// Something that can give up what it holds.
-pub(super) trait Holder: Send + Sync {
+pub(crate) trait Holder: Send + Sync {
     /// Frees what the holder was charged for, and fails its work.
     fn evict(&self);
 }
 
 /// A bound on the sum of all [`Charge`]s.
-pub(super) struct Budget {
+#[derive(Debug)]
+pub(crate) struct Budget {
     capacity: usize,
     charges: Mutex<Charges>,
 }
 
-#[derive(Default)]
+#[derive(Debug, Default)]
 struct Charges {
     total: usize,
     last_ticket: u64,
@@ -44,7 +45,7 @@ impl Charges {
 }
 
 /// The charges of one namespace.
-#[derive(Default)]
+#[derive(Debug, Default)]
 struct Held {
     total: usize,
     /// Amounts and their holders, oldest first.
@@ -52,17 +53,21 @@ struct Held {
 }
 
 impl Budget {
-    pub(super) fn new(capacity: usize) -> Arc<Self> {
+    pub(crate) fn new(capacity: usize) -> Arc<Self> {
         Arc::new(Self { capacity, charges: Mutex::default() })
     }
 
+    pub(crate) fn capacity(&self) -> usize {
+        self.capacity
+    }
+
     /// A charge of zero for `holder`.
-    pub(super) fn charge(self: &Arc<Self>, holder: Weak<dyn Holder>) -> Charge {
+    pub(crate) fn charge(self: &Arc<Self>, holder: Weak<dyn Holder>) -> Charge {
         Charge { budget: Arc::clone(self), holder, namespace: None, ticket: 0, amount: 0 }
     }
 
     /// Evicts holders until the rest fit. The caller must not hold a lock that [`Holder::evict`] takes.
-    pub(super) fn enforce(&self) {
+    pub(crate) fn enforce(&self) {
         while let Some(oldest) = self.pop_excess() {
             if let Some(holder) = oldest.upgrade() {
                 holder.evict();
@@ -90,7 +95,7 @@ impl Budget {
 }
 
 /// One holder's part of a [`Budget`]. Its age counts from when it last rose from zero.
-pub(super) struct Charge {
+pub(crate) struct Charge {
     budget: Arc<Budget>,
     holder: Weak<dyn Holder>,
     namespace: Option<Label>,
@@ -100,13 +105,13 @@ pub(super) struct Charge {
 
 impl Charge {
     /// Sets the amount to zero, and counts later amounts against `namespace`.
-    pub(super) fn restart_in(&mut self, namespace: &Label) {
+    pub(crate) fn restart_in(&mut self, namespace: &Label) {
         self.set(0);
         self.namespace = Some(namespace.clone());
     }
 
     /// Changes the amount. Returns whether the budget is exceeded, so that [`Budget::enforce`] is due.
-    pub(super) fn set(&mut self, amount: usize) -> bool {
+    pub(crate) fn set(&mut self, amount: usize) -> bool {
         if amount == self.amount {
             return false;
         }

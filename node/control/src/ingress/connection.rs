@@ -7,7 +7,7 @@ use std::task::Context;
 use futures::task::AtomicWaker;
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
-use sandkeeper_transport::shares::Permit;
+use sandkeeper_transport::shares::{Full, Permit};
 
 use super::budget::{Charge, Holder};
 use super::port::Port;
@@ -57,13 +57,13 @@ impl Connection {
         }
     }
 
-    pub(super) fn trust_within(&self, permit: impl FnOnce() -> Option<Permit>) {
-        if !self.trusted.load(Ordering::Relaxed)
-            && let Some(permit) = permit()
-        {
+    pub(super) fn trust_within(&self, permit: impl FnOnce() -> Result<Permit, Full>) -> Result<(), Full> {
+        if !self.trusted.load(Ordering::Relaxed) {
+            let permit = permit()?;
             self.permit.get_or_init(|| permit);
             self.trust();
         }
+        Ok(())
     }
 
     /// Whether the socket must be closed. If not, the task is woken when that changes.

@@ -10,9 +10,14 @@ use std::sync::Once;
 use futures::{Stream, TryStreamExt};
 use nix::sys::resource::{Resource, getrlimit};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
 
 /// The lowest open file limit that leaves enough for clients and agents.
 pub(crate) const LEAST_FILES: RawFd = 2 * Reserve::API.0;
+
+/// How many descriptors of a reserve may hold connections that only get an error.
+const EXCESS_FILES: RawFd = 24;
 
 /// How many files this process may have open.
 pub(crate) fn open_files() -> io::Result<RawFd> {
@@ -37,6 +42,23 @@ impl Reserve {
     /// The sockets that `listener` accepts and that fit. The others are closed.
     pub(crate) fn incoming(self, listener: TcpListener) -> impl Stream<Item = io::Result<TcpStream>> {
         sandkeeper_transport::incoming(listener).try_filter(move |socket| ready(self.admits(socket)))
+    }
+
+    /// Like [`Self::incoming`]. The second stream has a few of the sockets that do not fit, so that their clients can
+    /// be told why.
+    pub(crate) fn incoming_and_excess(
+        self,
+        listener: TcpListener,
+    ) -> (impl Stream<Item = io::Result<TcpStream>>, impl Stream<Item = io::Result<TcpStream>>) {
+        let (excess, receiver) = mpsc::channel(EXCESS_FILES as usize);
+        let admitted = Self(self.0 - EXCESS_FILES).incoming(listener).try_filter_map(move |socket| {
+            if self.admits(&socket) {
+                return ready(Ok(Some(socket)));
+            }
+            let _ = excess.try_send(Ok(socket));
+            ready(Ok(None))
+        });
+        (admitted, ReceiverStream::new(receiver))
     }
 
     /// Whether a new connection may stay open. A new socket gets the lowest free number.

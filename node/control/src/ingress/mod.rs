@@ -28,9 +28,10 @@ use std::sync::Arc;
 
 use axum::http::{Extensions, HeaderMap, Request};
 use sandkeeper_statemachine::Label;
-use sandkeeper_transport::shares::Permit;
+use sandkeeper_transport::shares::{Full, Permit};
 use tonic::body::Body;
 
+pub(crate) use self::budget::{Budget, Holder};
 pub(crate) use self::files::{LEAST_FILES, Reserve, open_files, share_of_files};
 use self::methods::Shape;
 use self::port::Port;
@@ -59,6 +60,12 @@ impl Ingress {
         move |socket| Guarded::new(socket, Protocol::Http2, &port)
     }
 
+    /// Like [`Self::grpc_sockets`], for connections beyond the open file limit. They are closed after a moment.
+    pub(crate) fn excess_sockets<S>(&self) -> impl Fn(S) -> Guarded<S> + use<S> {
+        let port = Arc::clone(&self.0);
+        move |socket| Guarded::new(socket, Protocol::Excess, &port)
+    }
+
     /// Bounds a connection to the HTTP port.
     pub(crate) fn http_socket<S>(&self, socket: S) -> Guarded<S> {
         Guarded::new(socket, Protocol::Http1, &self.0)
@@ -67,10 +74,11 @@ impl Ingress {
     /// Bounds the body of a gRPC request, and adds the socket's `ConnectionInfo` to its extensions.
     pub(crate) fn request(&self, request: Request<Body>) -> Request<Body> {
         let (mut head, body) = request.into_parts();
-        let connection = head.extensions.get::<Accepted>().cloned().map(|Accepted { info, connection }| {
-            head.extensions.insert(info);
-            connection
-        });
+        let connection =
+            head.extensions.get::<Accepted>().cloned().map(|Accepted { info, connection, .. }| {
+                head.extensions.insert(info);
+                connection
+            });
         let path = head.uri.path();
         let max_message_bytes = methods::max_message_bytes(path, self.0.max_message_bytes);
         let receiver = Receiver::new(body, Shape::of(path), max_message_bytes);
@@ -91,10 +99,16 @@ pub(crate) fn trust(extensions: &Extensions) {
 }
 
 /// Like [`trust`], if `permit` returns one. The connection holds it until it is closed.
-pub(crate) fn trust_within(extensions: &Extensions, permit: impl FnOnce() -> Option<Permit>) {
-    if let Some(accepted) = extensions.get::<Accepted>() {
-        accepted.connection.trust_within(permit);
-    }
+pub(crate) fn trust_within(
+    extensions: &Extensions,
+    permit: impl FnOnce() -> Result<Permit, Full>,
+) -> Result<(), Full> {
+    extensions.get::<Accepted>().map_or(Ok(()), |accepted| accepted.connection.trust_within(permit))
+}
+
+/// Whether the connection of a request is beyond the open file limit, so that the request must be rejected.
+pub(crate) fn is_excess(extensions: &Extensions) -> bool {
+    extensions.get::<Accepted>().is_some_and(|accepted| accepted.is_excess)
 }
 
 /// Charges what a request buffers to a namespace, from now on.

@@ -18,6 +18,8 @@ use super::port::Port;
 const PREFACE_BYTES: usize = 24;
 /// How long an HTTP/1 connection may be idle. Scrapers reuse theirs at intervals of up to a minute.
 const IDLE_TIMEOUT: Duration = Duration::from_mins(2);
+/// How long a connection beyond the open file limit stays open, so that its calls get an error.
+const EXCESS_TIMEOUT: Duration = Duration::from_secs(2);
 /// A connection yields after reading this much, so that its uploads are charged before it reads more.
 const TURN_BYTES: usize = 64 * 1024;
 
@@ -25,6 +27,8 @@ const TURN_BYTES: usize = 64 * 1024;
 pub(super) enum Protocol {
     Http1,
     Http2,
+    /// HTTP/2 beyond the open file limit.
+    Excess,
 }
 
 /// An accepted socket within the bounds of its port.
@@ -43,12 +47,13 @@ pub(crate) struct Guarded<S> {
 
 impl<S> Guarded<S> {
     pub(super) fn new(socket: S, protocol: Protocol, port: &Arc<Port>) -> Self {
+        let timeout = if protocol == Protocol::Excess { EXCESS_TIMEOUT } else { port.timeout };
         Self {
             socket,
             protocol,
             port: Arc::clone(port),
             connection: Connection::accept(port),
-            deadline: Some(Box::pin(sleep(port.timeout))),
+            deadline: Some(Box::pin(sleep(timeout))),
             received: 0,
             turn: 0,
             failed: false,
@@ -147,12 +152,14 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Guarded<S> {
 pub(crate) struct Accepted {
     pub(super) info: ConnectionInfo,
     pub(super) connection: Arc<Connection>,
+    pub(super) is_excess: bool,
 }
 
 impl<S: Connected<ConnectInfo = ConnectionInfo>> Connected for Guarded<S> {
     type ConnectInfo = Accepted;
 
     fn connect_info(&self) -> Accepted {
-        Accepted { info: self.socket.connect_info(), connection: Arc::clone(&self.connection) }
+        let is_excess = self.protocol == Protocol::Excess;
+        Accepted { info: self.socket.connect_info(), connection: Arc::clone(&self.connection), is_excess }
     }
 }

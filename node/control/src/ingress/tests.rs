@@ -43,7 +43,7 @@ impl Call {
         let mut request = Request::post(path).body(body).unwrap();
         if let Some(connection) = connection.cloned() {
             let info = sandkeeper_transport::ConnectionInfo::default();
-            request.extensions_mut().insert(Accepted { info, connection });
+            request.extensions_mut().insert(Accepted { info, connection, is_excess: false });
         }
         Self { client: Some(client), body: ingress.request(request).into_body() }
     }

@@ -44,6 +44,8 @@ const MAX_CALLS: usize = 32_768;
 /// The pool of their connections that are exempt from eviction, if the open file limit allows as many.
 const MAX_TRUSTED_CONNECTIONS: usize = 65_536;
 
+const RAISE_FILES: &str = "raise the open file limit (ulimit -n) on the control node";
+
 /// Counts a call against its principal, and against its namespace's share.
 type Admitted = (OwnedSemaphorePermit, Option<Permit>);
 
@@ -63,11 +65,12 @@ impl Limits {
     pub(crate) fn new(limits: Reloadable<UserLimits>, metrics: Arc<Metrics>) -> Self {
         let table = Table::new(limits, Arc::clone(&metrics));
         let connections = ingress::share_of_files(5, MAX_TRUSTED_CONNECTIONS / 2) * 2;
+        let remedy = if connections < MAX_TRUSTED_CONNECTIONS { RAISE_FILES } else { "add control nodes" };
         Self(Arc::new(Shared {
             table,
             standard_calls: Slots::new(MAX_ANONYMOUS_STANDARD_CALLS),
             calls: Pool::new(MAX_CALLS, "calls in progress on this node", "add control nodes"),
-            connections: Pool::new(connections, "connections of this node", "add control nodes"),
+            connections: Pool::new(connections, "connections of this node", remedy),
             metrics,
         }))
     }
@@ -77,6 +80,11 @@ impl Limits {
         &self,
         request: &mut Request<Body>,
     ) -> Result<Option<Admitted>, BoxFuture<'static, Response<Body>>> {
+        if ingress::is_excess(request.extensions()) {
+            let message =
+                format!("this node has no file left for another connection; close some, or {RAISE_FILES}");
+            return Err(ready(self.reject_connection(message).into_http()).boxed());
+        }
         let path = request.uri().path();
         let limited = match request.extensions().get() {
             None | Some(Caller::Anonymous) if rpcs::is_public(path) => {
@@ -97,11 +105,15 @@ impl Limits {
             return Ok(None);
         };
         let (claim, limit) = (Claim::namespace(namespace.map_or("", Label::as_str)), rpcs::limit(path));
-        ingress::trust_within(request.extensions(), || self.0.connections.take(&claim).ok());
+        let trusted = ingress::trust_within(request.extensions(), || self.0.connections.take(&claim));
         if let Some(namespace) = namespace {
             ingress::charge_to(request.extensions(), namespace);
         }
-        let own = allowance.admit(limit).map_err(|exceeded| allowance.reject(exceeded));
+        let own = match trusted {
+            // The connection may be evicted at any time, which would cut a stream without a message.
+            Err(full) if limit == Limit::Stream => Err(self.reject_connection(full.to_string())),
+            _ => allowance.admit(limit).map_err(|exceeded| allowance.reject(exceeded)),
+        };
         let permit = own.and_then(|own| Ok((own, self.take_share(&claim, limit)?))).map_err(|status| {
             let delayed = allowance.delayed_rejections.take();
             async move {
@@ -127,6 +139,12 @@ impl Limits {
                 .inc();
             ingress::exhausted("TOO_MANY_CALLS", full.to_string(), Duration::from_secs(1))
         })
+    }
+
+    /// For this reason, clients try each other node once.
+    fn reject_connection(&self, message: String) -> tonic::Status {
+        self.0.metrics.limited_calls.get_or_create(&OneLabel { name: "limit", value: "connections" }).inc();
+        ingress::exhausted("TOO_MANY_STREAMS", message, Duration::from_secs(1))
     }
 
     fn reject_standard_call(&self) -> BoxFuture<'static, Response<Body>> {

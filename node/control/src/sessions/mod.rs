@@ -1,5 +1,6 @@
 //! The registry of the agents' sessions with this node. The agent service fills it; the applier and the API read it.
 
+mod backlog;
 mod copies;
 mod departed;
 mod dirty;

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use futures::stream::{BoxStream, StreamExt};
+use futures::stream::{self, BoxStream, Stream, StreamExt};
 use parking_lot::Mutex;
 use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::exec_output::Output;
-use sandkeeper_statemachine::AgentId;
+use sandkeeper_statemachine::{AgentId, Label};
 use sandkeeper_transport::shares::{Claim, DEFAULT_MAX_TUNNELS, Full, Permit, Pool};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
@@ -17,9 +17,10 @@ use tonic::{Status, Streaming};
 use uuid::Uuid;
 
 use super::Session;
+use super::backlog::Backlog;
 use crate::ingress::open_files;
 
-/// The default limit on the tunnels of one node. Each has two connections, and about 2 MiB when its reader stops.
+/// The default limit on the tunnels of one node. Each has two connections.
 pub const MAX_TUNNELS: usize = DEFAULT_MAX_TUNNELS;
 
 /// The messages buffered in each direction.
@@ -66,6 +67,9 @@ pub(crate) struct Expected {
     down: mpsc::Receiver<v1::ExecInput>,
     dialled: oneshot::Sender<()>,
     permit: Permit,
+    backlog: Backlog,
+    /// The caller's namespace. `None` for an operator.
+    namespace: Option<Label>,
 }
 
 /// Why there is no tunnel.
@@ -84,6 +88,7 @@ pub(crate) struct Tunnels {
     expected: Arc<Mutex<BTreeMap<String, Expected>>>,
     /// Also counts the streams that are forwarded to other nodes.
     pub(crate) pool: Pool,
+    backlog: Backlog,
 }
 
 impl Default for Tunnels {
@@ -95,7 +100,8 @@ impl Default for Tunnels {
 impl Tunnels {
     pub(super) fn new(max_tunnels: usize) -> Self {
         let open_files = open_files().map_or(u64::MAX, |files| files as u64);
-        Self { expected: Arc::default(), pool: Pool::of_tunnels("control node", max_tunnels, open_files) }
+        let pool = Pool::of_tunnels("control node", max_tunnels, open_files);
+        Self { expected: Arc::default(), pool, backlog: Backlog::new(max_tunnels) }
     }
 
     pub(super) async fn open(
@@ -112,8 +118,16 @@ impl Tunnels {
         let (up, from_agent) = mpsc::channel(AHEAD);
         let (to_agent, down) = mpsc::channel(AHEAD);
         let (dialled, dial) = oneshot::channel();
-        let expected =
-            Expected { agent: agent.clone(), certified: session.certified, up, down, dialled, permit };
+        let expected = Expected {
+            agent: agent.clone(),
+            certified: session.certified,
+            up,
+            down,
+            dialled,
+            permit,
+            backlog: self.backlog.clone(),
+            namespace: claim.tenant().and_then(|name| name.parse().ok()),
+        };
         self.expected.lock().insert(tunnel_id.clone(), expected);
         let for_operator = claim.is_operator();
         let open =
@@ -160,43 +174,60 @@ impl Expected {
         inbound: Streaming<v1::TunnelUp>,
         stop: CancellationToken,
     ) -> (BoxStream<'static, Result<v1::TunnelDown, Status>>, impl Future<Output = ()> + Send + 'static) {
-        let Self { up, down, dialled, permit, .. } = self;
+        let Self { up, down, dialled, permit, backlog, namespace, .. } = self;
+        let close = stop.child_token();
         // If the caller has given up, its end is closed, and the agent will notice.
         let _ = dialled.send(());
         let to_agent = ReceiverStream::new(down)
             .map(|input| Ok(v1::TunnelDown { input: Some(input) }))
-            .take_until(stop.clone().cancelled_owned())
+            .take_until(close.clone().cancelled_owned())
             .boxed();
         let pass_on = async move {
             let _held = permit;
+            let relay = async {
+                if let Err(reason) = backlog.relay(from_agent(inbound), &up, namespace.as_ref()).await {
+                    // The agent stops the task now. The caller learns why when it reads again.
+                    close.cancel();
+                    let _ = up.send(Err(v1::TunnelFailure { reason, ..v1::TunnelFailure::default() })).await;
+                }
+            };
             tokio::select! {
                 () = stop.cancelled() => {}
                 () = up.closed() => {}
-                () = pass_on(inbound, &up) => {}
+                () = relay => {}
             }
         };
         (to_agent, pass_on)
     }
 }
 
-async fn pass_on(mut inbound: Streaming<v1::TunnelUp>, up: &mpsc::Sender<FromAgent>) {
-    // A log with positions ends with `exited`. The end of the stream alone may also be a cancellation.
-    let mut unfinished = false;
+/// The agent's messages. A failure is the last one.
+fn from_agent(inbound: Streaming<v1::TunnelUp>) -> impl Stream<Item = FromAgent> {
+    stream::unfold(Some((inbound, false)), |open| async move {
+        let (mut inbound, mut unfinished) = open?;
+        let message = next_message(&mut inbound, &mut unfinished).await?;
+        let open = message.is_ok().then_some((inbound, unfinished));
+        Some((message, open))
+    })
+}
+
+/// `unfinished` is set while a log with positions lacks its `exited`. The end of the stream alone may be a cancellation.
+async fn next_message(inbound: &mut Streaming<v1::TunnelUp>, unfinished: &mut bool) -> Option<FromAgent> {
     loop {
-        let message = match inbound.message().await {
-            Ok(None) if unfinished => {
+        return Some(match inbound.message().await {
+            Ok(None) if *unfinished => {
                 let reason = "the agent closed the tunnel before the end of the log".to_owned();
                 Err(v1::TunnelFailure { reason, ..v1::TunnelFailure::default() })
             }
-            Ok(None) => return,
+            Ok(None) => return None,
             Ok(Some(v1::TunnelUp { log: Some(chunk), .. })) => {
-                unfinished = true;
+                *unfinished = true;
                 Ok(Relayed::Log(chunk))
             }
             Ok(Some(v1::TunnelUp { failure: Some(failure), .. })) => Err(failure),
             Ok(Some(v1::TunnelUp { output, .. })) => match output.and_then(|output| output.output) {
                 Some(output) => {
-                    unfinished &= !matches!(output, Output::Exited(_));
+                    *unfinished &= !matches!(output, Output::Exited(_));
                     Ok(Relayed::Output(output))
                 }
                 None => continue,
@@ -205,11 +236,7 @@ async fn pass_on(mut inbound: Streaming<v1::TunnelUp>, up: &mpsc::Sender<FromAge
                 let reason = format!("the tunnel to the agent failed: {}", status.message());
                 Err(v1::TunnelFailure { reason, ..v1::TunnelFailure::default() })
             }
-        };
-        let is_last = message.is_err();
-        if up.send(message).await.is_err() || is_last {
-            return;
-        }
+        });
     }
 }
 

@@ -38,8 +38,9 @@ use crate::peer::Peer;
 use crate::spawn::{Launch, Program};
 use crate::{monitor, system, tree};
 
-/// How many connections may be sending their task or reading a response. One more closes the oldest.
-const MAX_CONNECTIONS: usize = 128;
+/// How many connections may be sending their task or reading a response. One more closes the oldest. In a virtual
+/// machine, a whole burst of commands can connect before the first task arrives.
+const MAX_CONNECTIONS: usize = MAX_CHILDREN;
 /// How many monitors and file tasks can exist at once.
 const MAX_CHILDREN: usize = 1536;
 /// How many signals and exits are handled before connections get a turn.

@@ -61,8 +61,10 @@ fn a_command_that_cannot_start_reports_why() {
     }
     assert_eq!(supervisor.call(Task::Stats(v1::StatsTask {})).finish().failure().0, Kind::NotSupported);
 
-    let silent: Vec<_> = (0..200).map(|_| supervisor.connect()).collect();
-    let mut oversized = supervisor.connect();
+    // Silent connections block no other, and the first of a burst is still served.
+    let mut silent: Vec<_> = (0..200).map(|_| supervisor.connect()).collect();
+    assert_eq!(supervisor.output(shell("echo alive")), "alive\n");
+    let mut oversized = silent.remove(0);
     oversized.stream.write_all(&[0xff; 4]).unwrap();
     assert!(oversized.finish().failure().1.contains("exceeds the limit"));
     assert_eq!(supervisor.output(shell("echo alive")), "alive\n");

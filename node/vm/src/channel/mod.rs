@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::task::{Poll, ready};
 
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader, DuplexStream};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio_util::compat::{Compat, FuturesAsyncReadCompatExt, TokioAsyncReadCompatExt};
 use tokio_util::task::AbortOnDropHandle;
@@ -30,7 +30,9 @@ pub(crate) use self::relay::{TASK_LINGER, TCP_LINGER, relay};
 use crate::protocol::{self, MAX_REPLY_BYTES, MAX_REQUEST_BYTES, Open, Reply, Request, VERSION};
 
 /// How many tasks and TCP connections a session may have. Each buffers at most 256 KiB at either end.
-pub const MAX_CONNECTIONS: usize = 512;
+pub const MAX_CONNECTIONS: usize = 3_072;
+/// The limit of a guest that an earlier release has booted. Every session starts with it.
+const EARLIER_MAX_CONNECTIONS: usize = 512;
 /// How many of them only tasks may use, so that visitors of a port cannot lock out commands.
 const RESERVED_FOR_TASKS: usize = 64;
 /// yamux ends a session that exceeds this. It leaves room for requests, and for streams that are being closed.
@@ -39,10 +41,15 @@ const MAX_STREAMS: usize = 4 * MAX_CONNECTIONS;
 /// Agents recognize the error at [`MAX_CONNECTIONS`] by these words.
 pub(crate) const FULL: &str = "tasks and connections";
 
-fn full(limit: usize) -> io::Error {
-    let reason = format!(
-        "the virtual machine has reached its fixed limit of {limit} {FULL}; close some, or use more sandboxes"
-    );
+fn full(limit: usize, reserved: usize) -> io::Error {
+    let remedy = if limit < MAX_CONNECTIONS {
+        "raise the limit with `sandkeeper start --cold`"
+    } else {
+        "use more sandboxes"
+    };
+    let limit = limit - reserved;
+    let reason =
+        format!("the virtual machine has reached its limit of {limit} {FULL}; close some, or {remedy}");
     io::Error::new(ErrorKind::QuotaExceeded, reason)
 }
 
@@ -57,6 +64,8 @@ pub struct Session {
     version: u32,
     opens: mpsc::Sender<oneshot::Sender<yamux::Stream>>,
     connections: Arc<Semaphore>,
+    /// The guest's limit. It is asked for when the initial permits run out.
+    limit: Arc<OnceCell<usize>>,
     _driver: Arc<AbortOnDropHandle<()>>,
 }
 
@@ -94,8 +103,8 @@ impl Session {
                 _ = link::send_packets(packets, writer) => {}
             }
         });
-        let connections = Arc::new(Semaphore::new(MAX_CONNECTIONS));
-        Ok(Self { version, opens, connections, _driver: Arc::new(AbortOnDropHandle::new(driver)) })
+        let (connections, limit) = (Arc::new(Semaphore::new(EARLIER_MAX_CONNECTIONS)), Arc::default());
+        Ok(Self { version, opens, connections, limit, _driver: Arc::new(AbortOnDropHandle::new(driver)) })
     }
 
     /// The guest's [`VERSION`].
@@ -115,15 +124,12 @@ impl Session {
 
     /// Connects to the supervisor. A refusal by the guest has the kind `ConnectionRefused`.
     pub async fn task(&self) -> io::Result<Tunnel> {
-        self.tunnel(&Open::Task).await
+        self.tunnel(&Open::Task, 0).await
     }
 
     /// Connects to a port of the guest's loopback interface. A refusal by the guest has the kind `ConnectionRefused`.
     pub async fn tcp(&self, port: u16) -> io::Result<Tunnel> {
-        if self.connections.available_permits() <= RESERVED_FOR_TASKS {
-            return Err(full(MAX_CONNECTIONS - RESERVED_FOR_TASKS));
-        }
-        self.tunnel(&Open::Tcp(port)).await
+        self.tunnel(&Open::Tcp(port), RESERVED_FOR_TASKS).await
     }
 
     /// Waits until the port is closed, or the guest has violated the protocol.
@@ -131,8 +137,28 @@ impl Session {
         self.opens.closed().await;
     }
 
-    async fn tunnel(&self, open: &Open) -> io::Result<Tunnel> {
-        let permit = Arc::clone(&self.connections).try_acquire_owned().map_err(|_| full(MAX_CONNECTIONS))?;
+    /// Takes a permit, if that leaves `reserved` others.
+    async fn permit(&self, reserved: usize) -> io::Result<OwnedSemaphorePermit> {
+        let take = || {
+            let permit = Arc::clone(&self.connections).try_acquire_owned().ok();
+            permit.filter(|_| self.connections.available_permits() >= reserved)
+        };
+        if let Some(permit) = take() {
+            return Ok(permit);
+        }
+        let ask = async || {
+            if self.request(Request::ManyConnections).await? != Reply::Done {
+                return Ok(EARLIER_MAX_CONNECTIONS);
+            }
+            self.connections.add_permits(MAX_CONNECTIONS - EARLIER_MAX_CONNECTIONS);
+            io::Result::Ok(MAX_CONNECTIONS)
+        };
+        let limit = *self.limit.get_or_try_init(ask).await?;
+        take().ok_or_else(|| full(limit, reserved))
+    }
+
+    async fn tunnel(&self, open: &Open, reserved: usize) -> io::Result<Tunnel> {
+        let permit = self.permit(reserved).await?;
         let mut stream = self.open(open).await?;
         match protocol::read(&mut stream, MAX_REPLY_BYTES).await? {
             Reply::Done => Ok(Tunnel { stream, _permit: permit }),
@@ -153,9 +179,9 @@ impl Session {
 
 fn config() -> yamux::Config {
     let mut config = yamux::Config::default();
-    config.set_max_num_streams(MAX_STREAMS);
-    // This keeps windows from growing.
+    // This keeps windows from growing. yamux panics if the number of streams is raised first.
     config.set_max_connection_receive_window(Some(MAX_STREAMS * yamux::DEFAULT_CREDIT as usize));
+    config.set_max_num_streams(MAX_STREAMS);
     config
 }
 

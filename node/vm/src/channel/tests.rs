@@ -100,3 +100,32 @@ async fn a_new_session_replaces_one_that_was_cut_inside_a_packet() {
         previous = Some((inside, seed));
     }
 }
+
+#[tokio::test]
+async fn a_session_holds_as_many_tunnels_as_its_guest_and_names_the_limit() {
+    let earlier = Reply::Failed(protocol::Failure::default());
+    for (reply, limit, remedy) in
+        [(Reply::Done, MAX_CONNECTIONS, "more sandboxes"), (earlier, EARLIER_MAX_CONNECTIONS, "--cold")]
+    {
+        let (port, theirs) = UnixStream::pair().unwrap();
+        let handle = move |open: io::Result<Open>, mut stream: Stream| {
+            let reply = if matches!(open, Ok(Open::Control(_))) { reply.clone() } else { Reply::Done };
+            async move {
+                protocol::write(&mut stream, &reply).await.unwrap();
+                let _ = stream.read_u8().await;
+            }
+        };
+        tokio::spawn(serve(theirs.into_std().unwrap().into(), |_| Ok(()), handle));
+        let session = Session::connect(port).await.unwrap();
+        let mut held = Vec::new();
+        while let Ok(connection) = session.tcp(80).await {
+            held.push(connection);
+        }
+        assert_eq!(held.len(), limit - RESERVED_FOR_TASKS);
+        for _ in 0..RESERVED_FOR_TASKS {
+            held.push(session.task().await.unwrap());
+        }
+        let error = session.task().await.unwrap_err().to_string();
+        assert!(error.contains(&format!("{limit} {FULL}")) && error.contains(remedy), "{error}");
+    }
+}

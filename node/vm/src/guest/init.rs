@@ -79,6 +79,7 @@ impl Init {
                 spawn_blocking(sync).await?;
                 return Ok(Reply::Exited { code, out_of_memory });
             }
+            Request::ManyConnections => {}
             Request::Signal(number) => self.signal(number)?,
             Request::Sync => spawn_blocking(sync).await?,
             Request::Freeze => {

@@ -27,6 +27,7 @@ impl State {
         let checkpoints = plan.pools.iter().filter_map(|pool| pool.checkpoint.as_ref());
         checkpoints.filter_map(|checkpoint| match self.images.get(&checkpoint.digest) {
             None => Some(Step::Download(Download {
+                namespace: None,
                 checkpoint: reference(checkpoint),
                 base: None,
                 headroom: Some(self.unallocated_bytes(plan)),

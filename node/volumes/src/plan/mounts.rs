@@ -171,6 +171,7 @@ impl State {
         }
         let base = older().filter(|copy| !copy.mounted).max_by_key(|copy| copy.record.pin);
         let base = base.map(|copy| copy.record.copy_id);
-        Step::Download(Download { checkpoint: reference(head), base, headroom: None })
+        let namespace = Some(assignment.namespace.clone());
+        Step::Download(Download { namespace, checkpoint: reference(head), base, headroom: None })
     }
 }

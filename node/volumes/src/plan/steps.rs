@@ -50,6 +50,7 @@ impl Class {
         }
     }
 
+    /// The limit, which applies to each namespace if the steps [have one](namespace).
     fn limit(self) -> usize {
         match self {
             Self::Mount => 16,
@@ -58,6 +59,16 @@ impl Class {
             Self::GuestCapture | Self::Upload | Self::PeriodicUpload => 8,
             Self::PoolDownload | Self::SalvageUpload | Self::Repair => 1,
         }
+    }
+}
+
+/// The namespace whose share a slow step uses.
+fn namespace(step: &Step) -> Option<&str> {
+    match step {
+        Step::Download(download) => download.namespace.as_deref(),
+        Step::Upload(upload) if upload.purpose.offer.is_some() => Some(&upload.record.namespace),
+        Step::Capture(capture) if capture.has_guest() => Some(&capture.record.namespace),
+        _ => None,
     }
 }
 
@@ -117,12 +128,19 @@ impl State {
     }
 
     fn can_start(&self, step: &Step, now: Instant) -> bool {
-        let class = Class::of(step);
         !self.running.contains_key(&step.lane())
             && (step.lane() != Lane::Storage || self.running.is_empty())
             && self.is_due(step, now)
-            && self.running.values().filter(|running| Class::of(&running.step) == class).count()
-                < class.limit()
+            && self.has_slot(step)
+    }
+
+    /// Namespaces share twice the limit of a class. Each may hold at most as many slots as are still free.
+    fn has_slot(&self, step: &Step) -> bool {
+        let class = Class::of(step);
+        let running =
+            self.running.values().map(|running| &running.step).filter(|other| Class::of(other) == class);
+        let own = running.clone().filter(|other| namespace(other) == namespace(step));
+        own.count() + running.count() < 2 * class.limit()
     }
 
     /// Forgets the failures of steps that are no longer wanted.

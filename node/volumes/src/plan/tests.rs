@@ -372,6 +372,23 @@ fn periodic_uploads_do_not_delay_a_download_or_a_final_upload() {
 }
 
 #[test]
+fn each_namespace_leaves_transfer_slots_for_the_next() {
+    let (mut downloads, mut uploads) = (Bench::new(&[], false), Bench::new(&[], false));
+    for (namespace, totals) in [("busy", (3, 8)), ("second", (5, 12)), ("third", (6, 14))] {
+        for id in (0..9).map(|index| format!("{namespace}-{index}")) {
+            let own = |assignment| VolumeAssignment { namespace: namespace.to_owned(), ..assignment };
+            downloads.change(|plan| plan.assignments.push(own(with_head(&id, &id))));
+            downloads.mount(&id, 1);
+            uploads.change(|plan| plan.assignments.push(own(assignment(&id))));
+            uploads.mount(&id, 1).unwrap().unwrap();
+            uploads.state.release(&id, 1);
+            uploads.change(|plan| plan.assignments.last_mut().unwrap().detached = true);
+        }
+        assert_eq!((downloads.transfers.len(), uploads.transfers.len()), totals);
+    }
+}
+
+#[test]
 fn a_ready_pool_is_downloaded_once_and_refilled() {
     let mut bench = Bench::new(&[], false);
     let pool = ReadyPool { snapshot_id: "s".to_owned(), checkpoint: Some(checkpoint("c1")), clones: 2 };

@@ -59,7 +59,12 @@ impl RootImages {
     /// Creates `link` as a hard link to the root image of `image`, which is built if necessary. Returns its digest.
     ///
     /// `link` must be in the agent's data directory. The root image is not evicted while the link exists.
-    pub(crate) async fn link(&self, image: &Image, link: &Path) -> Result<String, RootImageError> {
+    pub(crate) async fn link(
+        &self,
+        namespace: &str,
+        image: &Image,
+        link: &Path,
+    ) -> Result<String, RootImageError> {
         let key = Key::new(&image.chain_id, &self.tool);
         let lock = self.lock(&key).await;
         let (cache, wanted, to) = (self.cache.clone(), key.clone(), link.to_owned());
@@ -67,7 +72,7 @@ impl RootImages {
             return Ok(digest);
         }
         let inner = &self.images.0;
-        let _permit = inner.unpacking.acquire().await.expect("the semaphore is never closed");
+        let _slot = inner.unpacking.take(&inner.store.snapshotter, namespace).await;
         self.remove_obsolete().await?;
         let (cache, needed, reserve) = (self.cache.clone(), self.size(image).await?, inner.reserve);
         blocking(move || cache.make_space(needed, reserve)).await?;

@@ -72,7 +72,7 @@ fn root_images_are_reproducible_and_keep_metadata() {
             let roots = open(&containerd, Vec::new()).root_images(dir.path()).await.unwrap();
             assert!(roots.tool().starts_with("erofs-1."), "{}", roots.tool());
             let [one, two] = ["one", "two"].map(|name| dir.path().join(name));
-            let (first, second) = tokio::join!(roots.link(&image, &one), roots.link(&image, &two));
+            let (first, second) = tokio::join!(roots.link("a", &image, &one), roots.link("b", &image, &two));
             let first = first.unwrap();
             assert_eq!(first, second.unwrap());
             assert_eq!(first, digest(&fs::read(&one).unwrap()));
@@ -126,7 +126,7 @@ fn only_unused_root_images_are_evicted() {
             let file = containerd.folder().join("image.tar");
             fs::write(&file, archive(vec![tar(&[(name.to_owned(), vec![1; 4 << 20])])])).unwrap();
             let imported = images.import(&file, Some(name), &Progress::default()).await.unwrap();
-            roots.link(&imported[0], &dir.path().join(name)).await
+            roots.link("a", &imported[0], &dir.path().join(name)).await
         };
         link("a").await.unwrap();
         link("b").await.unwrap();

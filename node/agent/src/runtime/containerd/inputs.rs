@@ -30,7 +30,7 @@ pub(super) async fn obtain(shared: &Shared, spec: &SandboxSpec) -> Result<Inputs
     let root = async {
         match spec.volume(VolumeKind::Disk) {
             Some(disk) => Box::pin(image_of_disk(shared, spec, disk)).await,
-            None => Ok((ensure(&shared.waiting, &shared.images, &spec.sandbox_id, &spec.image).await?, None)),
+            None => Ok((ensure(&shared.waiting, &shared.images, spec, &spec.image).await?, None)),
         }
     };
     let ((image, disk), binds) = tokio::try_join!(root, binds)?;
@@ -79,10 +79,10 @@ async fn image_of_disk(
     let dir = mount(shared, spec, volume).await?.source;
     let disk = blocking(move || Disk::open(dir)).await?;
     adopt(shared, volume, disk.upper()).await?;
-    let (waiting, images, id) = (&shared.waiting, &shared.images, &spec.sandbox_id);
+    let (waiting, images) = (&shared.waiting, &shared.images);
     let image = match disk.image() {
-        None => ensure(waiting, images, id, &spec.image).await?,
-        Some(pinned) => ensure_pinned(waiting, images, id, "the disk", pinned).await?,
+        None => ensure(waiting, images, spec, &spec.image).await?,
+        Some(pinned) => ensure_pinned(waiting, images, spec, "the disk", pinned).await?,
     };
     let image = pin(images, &image).await?;
     let name = image.name.to_string();

@@ -18,17 +18,19 @@ use super::SandboxVolumes;
 use super::waiting::Waiting;
 use crate::causes::with_causes;
 use crate::images::{Image, ImageError, Images};
+use crate::spec::SandboxSpec;
 
 /// The image `name`, pulled if necessary. Fails once the start is given up.
 pub(super) async fn ensure(
     waiting: &Waiting,
     images: &Images,
-    sandbox_id: &str,
+    sandbox: &SandboxSpec,
     name: &str,
 ) -> Result<Arc<Image>, StartError> {
     let span = Span::current().child(SpanKind::Internal, "prepare image");
     span.set("container.image.name", name);
-    let Some(image) = waiting.unless_given_up(sandbox_id, images.ensure(name)).await else {
+    let obtained = images.ensure_for(&sandbox.namespace, name);
+    let Some(image) = waiting.unless_given_up(&sandbox.sandbox_id, obtained).await else {
         return Err(StartError::Permanent(format!("the start was cancelled while waiting for image {name}")));
     };
     image.inspect_err(|_| span.fail("image_unavailable")).map_err(|error| start_error(&error))
@@ -38,12 +40,12 @@ pub(super) async fn ensure(
 pub(super) async fn ensure_pinned(
     waiting: &Waiting,
     images: &Images,
-    sandbox_id: &str,
+    sandbox: &SandboxSpec,
     user: &str,
     pinned: &str,
 ) -> Result<Arc<Image>, StartError> {
-    waiting.set_image(sandbox_id, pinned);
-    ensure(waiting, images, sandbox_id, pinned).await.map_err(|error| match error {
+    waiting.set_image(&sandbox.sandbox_id, pinned);
+    ensure(waiting, images, sandbox, pinned).await.map_err(|error| match error {
         // Another agent may have imported it.
         StartError::Permanent(reason) | StartError::Here(reason) => StartError::Here(format!(
             "{user} needs image {pinned}, on which it was first started; restore that image in its registry, or \
@@ -124,7 +126,7 @@ mod tests {
         let (waiting, spec) =
             (Waiting::default(), SandboxSpec { image: "busybox".into(), ..SandboxSpec::default() });
         let entry = waiting.enter(&spec);
-        let image = ensure(&waiting, &images, &spec.sandbox_id, &spec.image);
+        let image = ensure(&waiting, &images, &spec, &spec.image);
         let give_up = async {
             tokio::task::yield_now().await;
             waiting.give_up(&spec.sandbox_id);
@@ -138,6 +140,6 @@ mod tests {
         waiting.announce(&spec);
         waiting.give_up(&spec.sandbox_id);
         let _entry = waiting.enter(&spec);
-        assert!(ensure(&waiting, &images, &spec.sandbox_id, &spec.image).await.is_err());
+        assert!(ensure(&waiting, &images, &spec, &spec.image).await.is_err());
     }
 }

@@ -30,7 +30,7 @@ const NOT_CONTINUED: &str = "the restored guest did not continue: ";
 const ROOT_IMAGE: &str = "root.img";
 /// The most threads of the runner and QEMU, whose pool for disk I/O has up to 64.
 const HOST_TASKS: u64 = 512;
-/// The most open files of the runner, which has one for each connection to the guest.
+/// The most open files of the runner, which has two for each connection to the guest.
 const HOST_OPEN_FILES: u64 = 16_384;
 
 pub(super) async fn create(runtime: &QemuRuntime, order: Order) -> Result<(), CreateError> {
@@ -128,12 +128,13 @@ async fn obtain(runtime: &QemuRuntime, sandbox: &SandboxSpec) -> Result<Inputs, 
         let (files, dir) = (files_of(&volumes), files_of(&volumes));
         let manifest = blocking(move || Manifest::read(&dir)).await?;
         let image =
-            images::ensure_pinned(&shims.waiting, store, id, "the saved memory", &manifest.image).await?;
+            images::ensure_pinned(&shims.waiting, store, sandbox, "the saved memory", &manifest.image)
+                .await?;
         manifest.check(&describe(runtime, sandbox, &image).await?)?;
         return Ok(Inputs { image, volumes, files, manifest });
     }
     let root = async {
-        let mut image = images::ensure(&shims.waiting, store, id, &sandbox.image).await?;
+        let mut image = images::ensure(&shims.waiting, store, sandbox, &sandbox.image).await?;
         if sandbox.volume(VolumeKind::Machine).is_some() {
             image = images::pin(store, &image).await?;
         }
@@ -156,7 +157,8 @@ async fn describe(
     const STEP: &str = "building the root image";
     let (shims, id) = (&runtime.shims, &sandbox.sandbox_id);
     let link = shims.guards.dir(id).path().join(ROOT_IMAGE);
-    let linked = shims.waiting.during(id, STEP, runtime.root_images.link(image, &link)).await;
+    let linked =
+        shims.waiting.during(id, STEP, runtime.root_images.link(&sandbox.namespace, image, &link)).await;
     Ok(Manifest {
         version: VERSION,
         image: image.name.to_string(),

@@ -89,7 +89,11 @@ pub async fn serve<A: AgentService>(
         untrusted_connections: share_of_files(4, UNTRUSTED_CONNECTIONS),
     };
     let ingress = Ingress::new(bounds, parts.metrics.ingress.clone());
-    let connections = acceptor.accept(Reserve::API.incoming(listener)).map_ok(ingress.grpc_sockets());
+    let (admitted, excess) = Reserve::API.incoming_and_excess(listener);
+    let connections = futures::stream::select(
+        acceptor.clone().accept(admitted).map_ok(ingress.grpc_sockets()),
+        acceptor.accept(excess).map_ok(ingress.excess_sockets()),
+    );
     let server = grpc_server(LIMITS, KEEPALIVE)
         .layer(MapRequestLayer::new(move |request| ingress.request(request)))
         .layer(MapResponseLayer::new(oversized::translate_response))

@@ -1,0 +1,45 @@
+//! Bounds the input that waits on the agent until a sandbox reads it.
+
+use std::sync::Arc;
+
+use sandkeeper_supervisor::STDIN_WINDOW;
+use sandkeeper_transport::shares::{Claim, Full, Permit, Pool};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+/// The most input of one tunnel, counted with [`OVERHEAD`] for each message. A control node sends less unacknowledged
+/// input than this, so the end of the tunnel is never stuck behind it.
+const TUNNEL_BYTES: usize = 2 * STDIN_WINDOW;
+/// About what a message costs beside its data, as control nodes count it.
+const OVERHEAD: usize = 64;
+
+/// The bytes that the tunnels of an agent share: enough to fill an eighth of them.
+pub(crate) fn pool(max_tunnels: usize) -> Pool {
+    Pool::new(
+        (max_tunnels / 8).max(4).saturating_mul(TUNNEL_BYTES),
+        "bytes of input that the sandboxes of this agent have not read",
+        "raise `max_tunnels` on the agent",
+    )
+}
+
+/// The space for one tunnel's input.
+pub(crate) struct InputBuffer {
+    own: Arc<Semaphore>,
+    pool: Pool,
+    claim: Claim,
+}
+
+/// The space of one message. Dropping it frees the space.
+pub(super) type Space = (OwnedSemaphorePermit, Permit);
+
+impl InputBuffer {
+    pub(crate) fn new(pool: Pool, claim: Claim) -> Self {
+        Self { own: Arc::new(Semaphore::new(TUNNEL_BYTES)), pool, claim }
+    }
+
+    /// Waits while the tunnel's own buffer is full. Fails if the namespace has used up its share.
+    pub(super) async fn reserve(&self, bytes: usize) -> Result<Space, Full> {
+        let size = (bytes + OVERHEAD).min(TUNNEL_BYTES);
+        let own = Arc::clone(&self.own).acquire_many_owned(size as u32).await;
+        Ok((own.expect("the semaphore is never closed"), self.pool.take_many(&self.claim, size)?))
+    }
+}
