@@ -67,6 +67,7 @@ async fn a_guest_holds_600_connections_and_runs_a_command() {
     .await;
     let echoed = stream::iter(0..600).then(async |_| {
         let (input, mut output) = connect().await.unwrap().split();
+        output.started().await.unwrap();
         input.write("x".into()).await;
         assert_eq!(output.next().await.unwrap(), ExecEvent::Stdout("x".into()));
         (input, output)
