@@ -23,7 +23,7 @@ type Identity = Arc<v1::WhoAmIResponse>;
 
 /// The identities of recently used tokens, by the hash of the token or by the ID of an issuer.
 pub(crate) struct Identities {
-    cache: Cache<Identity>,
+    cache: Cache<Identity, ApiError>,
     lookups: Lookups,
     /// Bounds the checks of signed URLs, which anybody can cause.
     pub signed_urls: Lookups,
@@ -53,8 +53,8 @@ impl Identities {
 
     async fn look_up(&self, hash: String, client: &Client) -> Result<Identity, ApiError> {
         let _turn = self.lookups.turn(self.cache.contains(&hash)).await?;
-        let found = self.cache.get_or(&hash, async { Box::pin(client.who_am_i()).await.map(Arc::new) }).await;
-        found.map_err(ApiError::from).inspect_err(|error| {
+        let read = async { Ok(Arc::new(Box::pin(client.who_am_i()).await?)) };
+        self.cache.get_or(&hash, read).await.inspect_err(|error| {
             if error.status == StatusCode::UNAUTHORIZED {
                 self.cache.remove(&hash);
             }

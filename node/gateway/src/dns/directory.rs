@@ -45,7 +45,7 @@ pub(super) trait Locate {
 /// Reads locations from the cluster.
 pub(super) struct Directory {
     gateway: Gateway,
-    locations: Cache<Option<Location>>,
+    locations: Cache<Option<Location>, Arc<dyn Error + Send + Sync>>,
     rate: LookupRate,
     resolvers: Arc<Semaphore>,
 }
@@ -102,6 +102,7 @@ impl Directory {
 impl Locate for Directory {
     async fn locate(&self, namespace: &str, name: &str) -> Result<Option<Location>, Failure> {
         let read = async { timeout(LOOKUP_TIMEOUT, Box::pin(self.read(namespace, name))).await? };
-        self.locations.get_or(&format!("{name}.{namespace}"), read).await
+        let read = async { read.await.map_err(Arc::from) };
+        Ok(self.locations.get_or(&format!("{name}.{namespace}"), read).await?)
     }
 }
