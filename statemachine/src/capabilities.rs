@@ -20,8 +20,8 @@ pub struct Capabilities {
     pub runtime_classes: BTreeSet<SmolStr>,
 }
 
-/// A capability that a sandbox needs and an agent lacks.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// A capability that a sandbox needs and an agent lacks. The more basic ones come first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Missing<'a> {
     Images,
     HostPrograms,
@@ -33,6 +33,50 @@ pub(crate) enum Missing<'a> {
     /// The agent has only virtual machines, and the sandbox has volumes as a container.
     Containers,
     Feature(&'static str),
+}
+
+impl Missing<'_> {
+    /// Names the capability, and says how an agent gets it.
+    pub(crate) fn describe(self) -> MissingCapability {
+        use Capabilities as C;
+        const CONTAINER_AGENT: &str = "start an agent with `--runtime oci`, which needs crun or runc";
+        let (name, remedy) = match self {
+            Self::RuntimeClass(class) => {
+                let flags = match class {
+                    "qemu" => "--runtime qemu".to_owned(),
+                    "runc" => "--runtime oci".to_owned(),
+                    "gvisor" => "--runtime oci --runtime-class gvisor=runsc".to_owned(),
+                    _ => format!("--runtime oci --runtime-class {class}=PROGRAM"),
+                };
+                let name = format!("runtime-class={class}");
+                return MissingCapability { name, remedy: format!("start an agent with `{flags}`") };
+            }
+            Self::Images => (C::IMAGES, CONTAINER_AGENT),
+            Self::Containers => (C::CONTAINERS, CONTAINER_AGENT),
+            Self::HostPrograms => (C::HOST_PROGRAMS, "set an image, or start an agent with `--runtime process`"),
+            Self::Volumes => (C::VOLUMES, "run an agent as root, with loop devices, e2fsprogs and xfsprogs"),
+            Self::Disks => (C::DISKS, "set an image, and run an agent as root with `--runtime oci`"),
+            Self::Isolation => ("isolation", "set an image, or ask an admin for the grant `process`"),
+            Self::Secrets => (C::SECRETS, "upgrade the agents"),
+            Self::Feature(name @ C::VIRTUAL_MACHINES) => (name, "start an agent with `--runtime qemu`"),
+            Self::Feature(name @ C::FREEZE) => (name, "run a current agent on a host with the cgroup freezer"),
+            Self::Feature(name @ (C::JOBS | C::SETUID | C::EGRESS_RULES)) => {
+                (name, "set an image, and use an agent with `--runtime oci`")
+            }
+            Self::Feature(name) => (name, "upgrade the agents"),
+        };
+        MissingCapability { name: name.to_owned(), remedy: remedy.to_owned() }
+    }
+}
+
+/// A capability that a sandbox needs, for the message of a rejection.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct MissingCapability {
+    /// A feature, or `runtime-class=NAME`.
+    pub name: String,
+    /// How to get an agent that has it.
+    pub remedy: String,
 }
 
 impl Capabilities {
@@ -60,6 +104,10 @@ impl Capabilities {
     pub const JOBS: &str = "jobs";
     /// Every sandbox of the agent is a virtual machine.
     pub const VIRTUAL_MACHINES: &str = "virtual-machines";
+
+    /// The agent runs host programs without isolation, and sandboxes with an image as containers. Its other features
+    /// and its networks describe the host programs, so a node that does not know this one never takes them for isolated.
+    pub const CONTAINERS: &str = "containers";
 
     /// Capabilities with these names.
     pub fn new<N: Into<SmolStr>>(
@@ -96,14 +144,27 @@ impl Capabilities {
         self.isolates() && self.features.contains(Self::HOST_PROGRAMS)
     }
 
+    /// Whether a sandbox of this shape runs as a container beside host programs.
+    pub(crate) fn adds_container(&self, shape: &Shape) -> bool {
+        shape.has_image && self.features.contains(Self::CONTAINERS)
+    }
+
+    /// Whether the agent has a feature for sandboxes of this shape.
+    fn offers(&self, feature: &str, shape: &Shape) -> bool {
+        const OF_CONTAINERS: [&str; 4] =
+            [Capabilities::IMAGES, Capabilities::DISKS, Capabilities::SETUID, Capabilities::EGRESS_RULES];
+        self.features.contains(feature) || (self.adds_container(shape) && OF_CONTAINERS.contains(&feature))
+    }
+
     /// The first capability that a sandbox of this shape needs and the agent lacks.
     pub(crate) fn missing<'a>(&self, shape: &'a Shape) -> Option<Missing<'a>> {
-        let has = |feature: &str| self.features.contains(feature);
+        let has = |feature: &str| self.offers(feature, shape);
         let has_volume = |kind| shape.mounts().iter().any(|mount| mount.kind == kind);
         match (shape.has_image, shape.runtime_class.as_deref()) {
             (true, _) if !has(Self::IMAGES) => Some(Missing::Images),
             (false, _) if !has(Self::HOST_PROGRAMS) => Some(Missing::HostPrograms),
-            (_, Some(class)) if !self.runtime_classes.contains(class) && !has(Self::ANY_RUNTIME_CLASS) => {
+            (false, Some(class)) if has(Self::CONTAINERS) => Some(Missing::RuntimeClass(class)),
+(_, Some(class)) if !self.runtime_classes.contains(class) && !has(Self::ANY_RUNTIME_CLASS) => {
                 Some(Missing::RuntimeClass(class))
             }
             _ if shape.volumes.is_some() && !has(Self::VOLUMES) => Some(Missing::Volumes),
@@ -117,7 +178,7 @@ impl Capabilities {
                 })
             }
             _ if has_volume(VolumeKind::Disk) && !has(Self::DISKS) => Some(Missing::Disks),
-            _ if shape.isolation.is_some() && !self.isolates() => Some(Missing::Isolation),
+            _ if shape.isolation.is_some() && !has(Self::IMAGES) => Some(Missing::Isolation),
             _ if shape.secrets.is_some() && !has(Self::SECRETS) => Some(Missing::Secrets),
             _ if shape.job.is_some() && !has(Self::JOBS) => Some(Missing::Feature(Self::JOBS)),
             _ => self.missing_for_options(shape).map(Missing::Feature),
@@ -135,6 +196,6 @@ impl Capabilities {
         ];
         features
             .into_iter()
-            .find_map(|(needed, name)| (needed && !self.features.contains(name)).then_some(name))
+            .find_map(|(needed, name)| (needed && !self.offers(name, shape)).then_some(name))
     }
 }

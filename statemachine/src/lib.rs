@@ -51,7 +51,7 @@ pub use access::{
 pub use actor::Actor;
 pub use agent_spec::AgentSpec;
 pub use apply::Applied;
-pub use capabilities::Capabilities;
+pub use capabilities::{Capabilities, MissingCapability};
 pub use command::{
     CallerId, Command, CreateSandbox, Expiry, JobCommand, Report, ReportedState, Request, SandboxRef,
     StartMode, StreamPosition, Target,

@@ -49,7 +49,7 @@ pub enum Rejection {
         reason: String,
     },
     /// No agent has capacity.
-    #[error("no agent has room: {0}")]
+    #[error("{summary}: {0}", summary = .0.summary())]
     NoCapacity(Shortage),
     /// Too many sandboxes are already waiting.
     #[error(

@@ -41,3 +41,6 @@ pub(crate) const LARGE_COMMANDS_SINCE: u32 = 11;
 
 /// The first version that records whether an SSH key is verified, and in which a gateway's call can depend on a token.
 pub const DERIVED_ACCESS_SINCE: u32 = 11;
+
+/// The first version in which a rejection names the capability that agents lack.
+pub(crate) const MISSING_CAPABILITY_SINCE: u32 = 11;

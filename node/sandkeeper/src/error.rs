@@ -142,6 +142,12 @@ fn advice(error: &ClientError) -> Option<&'static str> {
             {
                 Some("Send fewer requests, or raise --deadline to wait longer.")
             }
+            Code::ResourceExhausted if missing_capability(refusal) == Some("images") => {
+                Some("If this is a `sandkeeper dev` cluster, its banner says what this host lacks for containers.")
+            }
+            Code::ResourceExhausted if missing_capability(refusal).is_some() => {
+                Some("`sandkeeper agents get NAME` shows the capabilities of an agent.")
+            }
             Code::ResourceExhausted if never_fits(refusal) => Some(
                 "No agent could run this sandbox even when empty. Request fewer resources or select other agents \
                  (see `sandkeeper agents list`).",
@@ -189,6 +195,11 @@ fn never_fits(refusal: &Refusal) -> bool {
     let unfit = ["too_small", "without_runtime", "without_labels", "without_network", "without_volumes"];
     let unfit: u64 = unfit.into_iter().filter_map(count).sum();
     unfit > 0 && count("agents") == Some(unfit)
+}
+
+/// The capability that every agent of the pool lacks.
+fn missing_capability(refusal: &Refusal) -> Option<&str> {
+    refusal.details.get("missing_capability").map(String::as_str).filter(|name| !name.is_empty())
 }
 
 #[cfg(test)]

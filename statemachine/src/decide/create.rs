@@ -172,7 +172,8 @@ impl Draft {
     /// Computes the shortage only for the head of a queue, because that scans all agents.
     fn why_it_waits(&self, shape: &Shape, ahead: usize) -> String {
         if ahead == 0 {
-            return format!("no agent has room: {}", shortage(self.state(), shape));
+            let shortage = shortage(self.state(), shape);
+return format!("{}: {shortage}", shortage.summary());
         }
         if self.caller_is_confined() {
             return "no agent has room".to_owned();

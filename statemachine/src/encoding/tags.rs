@@ -72,6 +72,8 @@ pub(crate) type BackupTime = Tag<11, 3>;
 pub(crate) type Resumed = Tag<11, 20>;
 /// [`crate::SshKey::verified`].
 pub(crate) type Verified = Tag<11, 30>;
+/// [`crate::Shortage::missing`].
+pub(crate) type MissingCapability = Tag<11, 40>;
 
 /// The first byte of a tag.
 pub(super) const MARKER: u8 = 0xFF;

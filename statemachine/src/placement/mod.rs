@@ -18,7 +18,8 @@ pub(crate) use self::eviction::{fits_after_evictions, instances_to_evict};
 pub(crate) use self::lacks::lacks;
 use self::ports::Obstacle;
 pub(crate) use self::ports::{connect, connectable};
-use crate::capabilities::Missing;
+use crate::capabilities::{Missing, MissingCapability};
+use crate::version::MISSING_CAPABILITY_SINCE;
 use crate::context::{DecisionContext, Placement};
 use crate::encoding::tags;
 use crate::ids::AgentId;
@@ -54,6 +55,9 @@ pub struct Shortage {
     /// That cannot take its volumes. None if no agent fails for that reason.
     #[serde(with = "tags::VolumeShortage")]
     pub volumes: Option<VolumeShortage>,
+    /// What to add to the pool, if each of its agents lacks a capability.
+    #[serde(with = "tags::MissingCapability")]
+    pub missing: Option<Box<MissingCapability>>,
     /// The sandboxes of the same shape that are ahead in the queue.
     pub waiting: usize,
 }
@@ -74,6 +78,10 @@ impl fmt::Display for Shortage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.agents == 0 {
             return write!(f, "pool {:?} has no agents", self.pool);
+        }
+        if let Some(missing) = &self.missing {
+            let MissingCapability { name, remedy } = &**missing;
+            return write!(f, "it needs the capability {name:?} in pool {:?}; {remedy}", self.pool);
         }
         let volumes = self.volumes.unwrap_or_default();
         let parts = [
@@ -347,10 +355,29 @@ pub(crate) fn shortage(state: &State, shape: &Shape) -> Shortage {
         let of_pool = state.agents().filter(|agent| agent.spec.pool == shape.pool);
         of_pool.for_each(|agent| shortage.count(state, agent, shape));
     }
+    let lacking = shortage.runtime + shortage.volumes.map_or(0, |volumes| volumes.unsupported);
+    if lacking > 0 && state.cluster_version() >= MISSING_CAPABILITY_SINCE {
+        shortage.missing = missing_everywhere(state, shape).map(|missing| Box::new(missing.describe()));
+    }
     shortage
 }
 
+/// What the closest agent lacks, unless some agent of the pool has all capabilities for this shape.
+fn missing_everywhere<'a>(state: &State, shape: &'a Shape) -> Option<Missing<'a>> {
+    let mut closest = None;
+    for agent in state.agents().filter(|agent| agent.spec.pool == shape.pool) {
+        closest = closest.max(Some(agent.spec.effective_capabilities().missing(shape)?));
+    }
+    closest
+}
+
 impl Shortage {
+    /// The first words of a message about it.
+    pub(crate) fn summary(&self) -> &'static str {
+        if self.missing.is_some() { "no agent can run this sandbox" } else { "no agent has room" }
+    }
+
+
     fn count(&mut self, state: &State, agent: &Agent, shape: &Shape) {
         match fit(state, agent, shape) {
             Ok(()) => {}

@@ -216,3 +216,37 @@ fn a_virtual_machine_without_a_memory_request_counts_with_its_default() {
     register(&mut world, &vms);
     assert_eq!(allocated(&world), 3 << 29);
 }
+
+#[test]
+fn a_rejection_names_the_missing_capability_and_its_remedy() {
+    let mut world = World::new();
+    world.register(AgentSpec { runtime: "process".into(), ..agent("host", 4) });
+    let refused = world.create(container("a", None, None)).unwrap_err().to_string();
+    assert!(refused.starts_with("no agent can run this sandbox: it needs the capability \"images\""), "{refused}");
+    assert!(refused.contains("--runtime oci"), "{refused}");
+
+    world.register(declaring("containers", &["runc"]));
+    let refused = world.create(container("a", Some("gvisor"), None)).unwrap_err().to_string();
+    assert!(refused.contains("--runtime-class gvisor=runsc"), "{refused}");
+
+    for text in ["a", "b", "c", "d"] {
+        world.create(container(text, None, None)).unwrap();
+    }
+    let refused = world.create(container("e", None, None)).unwrap_err().to_string();
+    assert!(refused.starts_with("no agent has room"), "a capable agent is only full: {refused}");
+}
+
+#[test]
+fn an_agent_with_processes_and_containers_isolates_only_images() {
+    let capabilities = Capabilities::new([Capabilities::HOST_PROGRAMS, Capabilities::CONTAINERS], ["runc"]);
+    assert!(!capabilities.isolates() && !capabilities.isolates_without_image());
+    let mut world = World::new();
+    let networks = [NetworkMode::Host].into();
+    world.register(AgentSpec { capabilities: Some(capabilities), networks, ..agent("both", 4) });
+    let mut process = create("process");
+    process.spec.template_mut().image = "".into();
+    world.create(process).unwrap();
+    world.create(container("container", None, None)).unwrap();
+    let mode = |text| world.state.sandbox_named(&name(text)).unwrap().status.held[0].connection.mode;
+    assert_eq!((mode("process"), mode("container")), (NetworkMode::Host, NetworkMode::Bridge));
+}
