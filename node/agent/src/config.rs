@@ -124,6 +124,8 @@ pub enum RuntimeConfig {
     Process(ProcessConfig),
     /// Containers of a containerd on this machine, each under a guard.
     Containerd(ContainerdConfig),
+    /// Containers that the agent starts itself through an OCI runtime, each under a shim.
+    Oci(OciConfig),
     /// Virtual machines, each under a shim.
     Qemu(QemuConfig),
     /// No processes: for capacity planning and load tests.
@@ -134,7 +136,8 @@ impl RuntimeConfig {
     /// The name that the hello carries.
     pub fn name(&self) -> &'static str {
         match self {
-            Self::Process(_) => "process",
+            Self::Process(_) | Self::Oci(OciConfig { host_programs: Some(_), .. }) => "process",
+            Self::Oci(_) => "oci",
             Self::Containerd(_) => "containerd",
             Self::Qemu(_) => "qemu",
             Self::Simulated(_) => "simulated",
@@ -145,11 +148,15 @@ impl RuntimeConfig {
     pub fn networks(&self) -> Vec<NetworkMode> {
         match self {
             // Only root can create networks.
-            Self::Process(_) if nix::unistd::geteuid().is_root() => {
+            Self::Process(_) | Self::Oci(OciConfig { host_programs: Some(_), .. })
+                if crate::userns::is_root() =>
+            {
                 vec![NetworkMode::Host, NetworkMode::Bridge, NetworkMode::None]
             }
-            Self::Process(_) => vec![NetworkMode::Host],
-            Self::Containerd(_) => vec![NetworkMode::Bridge, NetworkMode::Host, NetworkMode::None],
+            Self::Process(_) | Self::Oci(OciConfig { host_programs: Some(_), .. }) => vec![NetworkMode::Host],
+            Self::Containerd(_) | Self::Oci(_) => {
+                vec![NetworkMode::Bridge, NetworkMode::Host, NetworkMode::None]
+            }
             Self::Qemu(_) => vec![NetworkMode::Bridge, NetworkMode::None],
             // Simulated sandboxes have no workload, so the mode has no effect.
             Self::Simulated(_) => vec![NetworkMode::Host, NetworkMode::Bridge, NetworkMode::None],
@@ -198,7 +205,7 @@ impl Default for ProcessConfig {
     }
 }
 
-/// The runtime class of a sandbox that names none. Every containerd agent has it.
+/// The runtime class of a sandbox that names none. Every agent with containers has it.
 pub(crate) const DEFAULT_CLASS: &str = "runc";
 
 /// Settings of the runtime `containerd`.
@@ -230,12 +237,10 @@ pub(crate) fn is_shim(runtime: &str) -> bool {
     runtime.contains('.') && !runtime.contains('/')
 }
 
-impl ContainerdConfig {
-    /// The names of all runtime classes, each once, starting with the default.
-    pub(crate) fn class_names(&self) -> Vec<&str> {
-        let configured = self.classes.keys().map(String::as_str).filter(|name| *name != DEFAULT_CLASS);
-        std::iter::once(DEFAULT_CLASS).chain(configured).collect()
-    }
+/// The names of all runtime classes, each once, starting with the default.
+pub(crate) fn class_names<V>(classes: &BTreeMap<String, V>) -> Vec<&str> {
+    let configured = classes.keys().map(String::as_str).filter(|name| *name != DEFAULT_CLASS);
+    std::iter::once(DEFAULT_CLASS).chain(configured).collect()
 }
 
 impl Default for ContainerdConfig {
@@ -255,6 +260,48 @@ impl Default for ContainerdConfig {
     }
 }
 
+/// Settings of the runtime `oci`. Without root, the process must have called [`crate::rootless::enter`].
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct OciConfig {
+    /// The registry settings.
+    pub images: ImagesConfig,
+    /// The OCI runtime of each class, as a path or a name in `PATH`. The class `runc` defaults to crun, or else runc.
+    pub classes: BTreeMap<String, String>,
+    /// The program that forks shims when run with `shim-server`. `None`: this program.
+    pub shim_program: Option<PathBuf>,
+    /// The soft limit on the open files of a process (RLIMIT_NOFILE). A process may raise it.
+    pub open_files: u64,
+    /// The most processes and threads of a sandbox.
+    pub processes: u64,
+    /// The size at which a log is rotated, in bytes. One older file is kept.
+    pub log_bytes: u64,
+    /// Containers run in a user namespace, so that their root is not the host's. Without root they always do.
+    pub userns: bool,
+    /// Containers may use `socketcall`, which bypasses the filter on socket families.
+    pub allow_socketcall: bool,
+    /// If set, sandboxes without an image run as host processes, and the agent reports the runtime `process`.
+    pub host_programs: Option<ProcessConfig>,
+}
+
+impl Default for OciConfig {
+    fn default() -> Self {
+        let ContainerdConfig { images, classes, open_files, processes, log_bytes, .. } =
+            ContainerdConfig::default();
+        Self {
+            images,
+            classes,
+            shim_program: None,
+            open_files,
+            processes,
+            log_bytes,
+            userns: false,
+            allow_socketcall: false,
+            host_programs: None,
+        }
+    }
+}
+
 /// The only runtime class of a `qemu` agent.
 pub(crate) const QEMU_CLASS: &str = "qemu";
 
@@ -262,7 +309,7 @@ pub(crate) const QEMU_CLASS: &str = "qemu";
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct QemuConfig {
-    /// The socket of the containerd that stores the images.
+    /// The socket of a containerd with images. It is unused if the agent has its own store.
     pub containerd_address: PathBuf,
     /// The registry and snapshotter settings.
     pub images: ImagesConfig,

@@ -130,6 +130,16 @@ pub fn read_if_there(path: &Path) -> Result<Option<Vec<u8>>, FileFault> {
     }
 }
 
+/// The absolute path of a program. A bare name is searched in `PATH`, and in the directories that only root's has.
+pub(crate) fn find_program(name: &str) -> Option<PathBuf> {
+    if name.contains('/') {
+        return std::path::absolute(name).ok().filter(|path| path.is_file());
+    }
+    let mut path = std::env::var_os("PATH").unwrap_or_default();
+    path.push(":/usr/sbin:/sbin");
+    std::env::split_paths(&path).map(|dir| dir.join(name)).find(|path| path.is_absolute() && path.is_file())
+}
+
 /// Removes an untrusted tree, which may be too deep for recursion and may have read-only directories. Each subdirectory
 /// is moved to the top before it is read.
 fn remove_tree(top: &Path) -> io::Result<()> {

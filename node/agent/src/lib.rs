@@ -30,6 +30,7 @@ mod mailbox;
 mod metrics;
 mod netns;
 mod network;
+mod overlay;
 mod plan;
 mod readiness;
 mod run;
@@ -48,13 +49,15 @@ mod volume_sync;
 mod wire;
 
 pub use config::{
-    AgentConfig, Capacity, ContainerdConfig, ProcessConfig, QemuConfig, RuntimeConfig, SimulatedConfig,
-    TlsConfig, VolumesConfig,
+    AgentConfig, Capacity, ContainerdConfig, OciConfig, ProcessConfig, QemuConfig, RuntimeConfig,
+    SimulatedConfig, TlsConfig, VolumesConfig,
 };
 pub use error::AgentError;
 pub use files::FileFault;
 pub use ledger::LedgerError;
 pub use network::NetworkFault;
 pub use run::run;
+pub use runtime::oci::{ContainerSupport, check_containers};
 pub use runtime::qemu::missing_for_qemu;
 pub use runtime::{RuntimeFault, clean_up_volumes};
+pub use shim::rootless;

@@ -8,6 +8,7 @@ use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 
 use nix::errno::Errno;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
@@ -19,9 +20,27 @@ pub(crate) const DIRECTORY: &str = "/run/netns";
 /// The calling thread's namespace.
 const OWN: &str = "/proc/thread-self/ns/net";
 
+/// Replaces [`DIRECTORY`] for an agent without root.
+static OWN_DIRECTORY: OnceLock<PathBuf> = OnceLock::new();
+
+/// Keeps this process's namespaces in `dir`.
+pub(crate) fn set_directory(dir: PathBuf) {
+    OWN_DIRECTORY.get_or_init(|| dir);
+}
+
+fn directory() -> &'static Path {
+    OWN_DIRECTORY.get().map_or(Path::new(DIRECTORY), PathBuf::as_path)
+}
+
+/// Creates a namespace that lasts until the returned file is closed, and moves the calling thread into it.
+pub(crate) fn create_unnamed() -> io::Result<File> {
+    unshare(CloneFlags::CLONE_NEWNET)?;
+    File::open(OWN)
+}
+
 /// The path of the namespace called `name`.
 pub(crate) fn path(name: &str) -> PathBuf {
-    Path::new(DIRECTORY).join(name)
+    directory().join(name)
 }
 
 /// Runs `work` on a new thread.
@@ -53,7 +72,7 @@ pub(crate) fn adopt(pid: u32, path: &Path) -> io::Result<()> {
 }
 
 /// Gives the calling thread's namespace the name `path`.
-fn name_own(path: &Path) -> io::Result<()> {
+pub(crate) fn name_own(path: &Path) -> io::Result<()> {
     prepare_dir()?;
     // An existing file belongs to someone else: callers remove their own first.
     File::create_new(path)?;
@@ -107,7 +126,7 @@ pub(crate) fn remove(path: &Path) -> io::Result<()> {
 
 /// The names that start with `beginning`.
 pub(crate) fn list(beginning: &str) -> io::Result<Vec<String>> {
-    let entries = match fs::read_dir(DIRECTORY) {
+    let entries = match fs::read_dir(directory()) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         entries => entries?,
     };
@@ -125,14 +144,14 @@ pub(crate) fn list(beginning: &str) -> io::Result<Vec<String>> {
 /// Makes the directory a shared mount, as `ip netns` does. Otherwise a program with its own mount namespace would keep
 /// a removed network namespace alive.
 fn prepare_dir() -> io::Result<()> {
-    fs::create_dir_all(DIRECTORY)?;
+    fs::create_dir_all(directory())?;
     // Two concurrent mounts would hide each other's namespaces. `ip netns` takes the same lock.
-    let dir = File::open(DIRECTORY)?;
+    let dir = File::open(directory())?;
     dir.lock()?;
     let none: Option<&str> = None;
-    let share = || mount(none, DIRECTORY, none, MsFlags::MS_SHARED | MsFlags::MS_REC, none);
+    let share = || mount(none, directory(), none, MsFlags::MS_SHARED | MsFlags::MS_REC, none);
     if share().is_err() {
-        mount(Some(DIRECTORY), DIRECTORY, none, MsFlags::MS_BIND | MsFlags::MS_REC, none)?;
+        mount(Some(directory()), directory(), none, MsFlags::MS_BIND | MsFlags::MS_REC, none)?;
         share()?;
     }
     Ok(())

@@ -11,7 +11,7 @@ use crate::error::AgentError;
 use crate::essential::supervise;
 use crate::ledger::Ledger;
 use crate::runtime::containerd::ContainerdRuntime;
-use crate::runtime::process::ProcessRuntime;
+use crate::runtime::native::NativeRuntime;
 use crate::runtime::qemu::QemuRuntime;
 use crate::runtime::{Exited, Runtime};
 use crate::{metrics, simulated, validate};
@@ -36,7 +36,12 @@ async fn serve(config: AgentConfig, token: CancellationToken) -> Result<(), Agen
         RuntimeConfig::Simulated(_) => simulated::run(config, token).await,
         RuntimeConfig::Process(process) => {
             let ledger = open_ledger(&config).await?;
-            let runtime = ProcessRuntime::open(&config, process, exits).await?;
+            let runtime = NativeRuntime::open(&config, process, exits).await?;
+            run_one(config, ledger, runtime, exited, token).await
+        }
+        RuntimeConfig::Oci(oci) => {
+            let ledger = open_ledger(&config).await?;
+            let runtime = NativeRuntime::with_containers(&config, oci, exits).await?;
             run_one(config, ledger, runtime, exited, token).await
         }
         RuntimeConfig::Containerd(containerd) => {

@@ -9,6 +9,7 @@ use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::{MetadataExt as _, lchown};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
+use std::sync::OnceLock;
 
 use rustix::fs::{XattrFlags, lgetxattr, lremovexattr, lsetxattr};
 
@@ -31,17 +32,37 @@ pub(crate) enum IdMap {
     Identity,
     /// Containers have a user namespace whose ids start at [`FIRST_HOST_ID`].
     Shifted,
+    /// The agent itself runs in a user namespace with this many ids, which its containers share.
+    Rootless(u32),
+}
+
+/// The number of ids in the user namespace that this process has entered ([`crate::rootless`]).
+pub(crate) static ROOTLESS_IDS: OnceLock<u32> = OnceLock::new();
+
+/// Whether this process is root only in a user namespace that it has entered.
+pub(crate) fn is_rootless() -> bool {
+    ROOTLESS_IDS.get().is_some()
+}
+
+/// Whether this process was started as root.
+pub(crate) fn is_root() -> bool {
+    nix::unistd::geteuid().is_root() && !is_rootless()
 }
 
 impl IdMap {
     pub(crate) fn new(userns: bool) -> Self {
-        if userns { Self::Shifted } else { Self::Identity }
+        match ROOTLESS_IDS.get() {
+            Some(count) => Self::Rootless(*count),
+            None if userns => Self::Shifted,
+            None => Self::Identity,
+        }
     }
 
-    /// The host id of a container's id. An id that has no mapping is returned unchanged.
+    /// The host id of a container's id. An id that has no mapping is unchanged, or without root becomes root.
     pub(crate) fn host(self, id: u32) -> u32 {
         match self {
             Self::Shifted if id < MAPPED_IDS => FIRST_HOST_ID + id,
+            Self::Rootless(count) if id >= count => 0,
             _ => id,
         }
     }

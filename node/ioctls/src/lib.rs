@@ -75,3 +75,12 @@ pub fn timestamp_counter() -> u64 {
     #[cfg(not(target_arch = "x86_64"))]
     0
 }
+
+/// Sends any signal to another process. The safe wrappers of nix and rustix lack the real-time signals.
+pub fn send_signal(pid: i32, signal: i32) -> io::Result<()> {
+    use rustix::process::{Pid, Signal, getpid, kill_process};
+    let pid = Pid::from_raw(pid.max(0)).filter(|pid| *pid != getpid() && (1..=64).contains(&signal));
+    let pid = pid.ok_or(ErrorKind::InvalidInput)?;
+    // SAFETY: the number is a valid signal. It goes to another process, so this one's C library is unaffected.
+    Ok(kill_process(pid, unsafe { Signal::from_raw_unchecked(signal) })?)
+}

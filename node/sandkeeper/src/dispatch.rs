@@ -60,8 +60,9 @@ fn dispatch(Cli { globals, command }: Cli) -> Result<(), CliError> {
             ended
         }
         Command::Agent(args) => {
+            let prepared = agent::prepare(args, &globals)?;
             let runtime = threaded()?;
-            let ended = runtime.block_on(agent::run(args, &globals));
+            let ended = runtime.block_on(prepared);
             // Do not wait for blocking tasks, such as removing a large directory or a stalled DNS lookup.
             runtime.shutdown_background();
             ended

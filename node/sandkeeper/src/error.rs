@@ -142,9 +142,9 @@ fn advice(error: &ClientError) -> Option<&'static str> {
             {
                 Some("Send fewer requests, or raise --deadline to wait longer.")
             }
-            Code::ResourceExhausted if missing_capability(refusal) == Some("images") => {
-                Some("If this is a `sandkeeper dev` cluster, its banner says what this host lacks for containers.")
-            }
+            Code::ResourceExhausted if missing_capability(refusal) == Some("images") => Some(
+                "If this is a `sandkeeper dev` cluster, its banner says what this host lacks for containers.",
+            ),
             Code::ResourceExhausted if missing_capability(refusal).is_some() => {
                 Some("`sandkeeper agents get NAME` shows the capabilities of an agent.")
             }

@@ -54,7 +54,10 @@ impl User {
         groups.extend(others.map(|gid| Gid::from_raw(*gid)));
         // Only root may set groups. Any other supervisor must keep its identity, which the next calls enforce.
         if geteuid().is_root() {
-            setgroups(&groups)?;
+            // A user namespace with a single id forbids the call. Only root exists there.
+            let is_denied =
+                || std::fs::read("/proc/self/setgroups").is_ok_and(|text| text.starts_with(b"deny"));
+            setgroups(&groups).or_else(|error| if is_denied() { Ok(()) } else { Err(error) })?;
         }
         setgid(Gid::from_raw(self.gid))?;
         setuid(Uid::from_raw(self.uid))?;

@@ -67,6 +67,6 @@ impl<R: Runtime> Executor<R> {
             }
             _ => self.endings.entry(sandbox_id.to_owned()).or_default().clone(),
         };
-        Ok(Source { path, clock: self.runtime.log_clock(), ended })
+        Ok(Source { path, clock: self.runtime.log_clock(sandbox_id), ended })
     }
 }

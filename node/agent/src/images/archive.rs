@@ -1,4 +1,4 @@
-//! Streams an image archive into containerd's content store.
+//! Streams an image archive into the store.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -9,9 +9,8 @@ use flate2::read::MultiGzDecoder;
 use tar::{Entry, EntryType};
 use tokio::runtime::Handle;
 
-use super::store::Store;
-use super::writer::{Committed, Expected, Opened, Writer};
-use super::{ContainerdFault, ImageError, Progress, Stage};
+use super::store::{Committed, Expected, Opened, Store};
+use super::{ImageError, Progress, Stage};
 
 /// The read size, in bytes.
 const PIECE: usize = 256 * 1024;
@@ -169,12 +168,6 @@ impl From<ImageError> for Failure {
     }
 }
 
-impl From<ContainerdFault> for Failure {
-    fn from(fault: ContainerdFault) -> Self {
-        Self::Other(fault.into())
-    }
-}
-
 /// Writes one file of the archive into the store.
 fn keep(
     entry: &mut Entry<'_, impl Read>,
@@ -191,11 +184,11 @@ fn keep(
     let (gzip, mut entry) = (magic == GZIP, magic.as_slice().chain(entry));
     let expected = Expected { digest: expected_digest.clone().unwrap_or_default(), size };
     let reference = format!("sandkeeper-import-{}", uuid::Uuid::new_v4());
-    let opened = runtime.block_on(Writer::open(&store.client, &reference, expected))?;
+    let opened = runtime.block_on(store.writer(&reference, expected))?;
     let mut writer = match (opened, expected_digest) {
         (Opened::Writer(writer), _) => writer,
         (Opened::There, Some(digest)) => return Ok(Blob { digest, size, gzip }),
-        _ => return Err(bad(format!("containerd did not accept {name}")).into()),
+        _ => return Err(bad(format!("the store did not accept {name}")).into()),
     };
     // A blob that another namespace has appears complete. It is rewritten, which verifies the archive's copy.
     writer.restart();

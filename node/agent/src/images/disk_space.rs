@@ -1,4 +1,4 @@
-//! Reserves space on containerd's disk for pulls. When space is short, it removes unused images that were pulled for
+//! Reserves space on the store's disk for pulls. When space is short, it removes unused images that were pulled for
 //! sandboxes, because nothing else would remove them.
 
 use std::collections::{HashMap, HashSet};
@@ -7,14 +7,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use containerd_api::services::images::v1::Image as Record;
-use containerd_api::services::introspection::v1::PluginsRequest;
 use jiff::Timestamp;
 use nix::sys::statvfs::statvfs;
 use parking_lot::{Mutex, MutexGuard};
 
 use super::free_space::{LEFT_TO_OTHERS, MIB, kept_free};
-use super::store::{PULLED, Store, containers};
-use super::{ContainerdFault, Image, ImageError, ImageName, Images, Inner};
+use super::store::{PULLED, Store};
+use super::{Image, ImageError, ImageName, Images, Inner};
 use crate::blocking::blocking;
 
 /// Disk space per downloaded byte: the byte itself, and about three more for the files of a gzip layer.
@@ -22,7 +21,7 @@ const SPACE_PER_BYTE: u64 = 4;
 /// The most images whose last use is recorded. The others are ranked by pull time.
 const REMEMBERED: usize = 4096;
 
-/// Reservations and image use on containerd's disk.
+/// Reservations and image use on the store's disk.
 #[derive(Debug, Default)]
 pub(super) struct DiskSpace {
     /// Lets one pull reserve space at a time.
@@ -79,7 +78,7 @@ struct Disk {
 
 impl Images {
     /// The snapshotter's directory, if that path exists for the agent.
-    pub(crate) async fn snapshots_dir(&self) -> Result<Option<PathBuf>, ContainerdFault> {
+    pub(crate) async fn snapshots_dir(&self) -> Result<Option<PathBuf>, ImageError> {
         Ok(self.0.store.disk().await?.map(|disk| disk.path))
     }
 }
@@ -145,9 +144,7 @@ impl Inner {
 
     /// The removable images, least recently used last. Empty if removing all of them would free less than `lacking`.
     async fn unused(&self, wanted: &ImageName, lacking: u64) -> Result<Vec<String>, ImageError> {
-        let containers = containers(&self.store.client).await;
-        let containers = containers.map_err(ContainerdFault::of("list containers"))?;
-        let mut spared: HashSet<_> = containers.into_iter().map(|container| container.image).collect();
+        let mut spared: HashSet<_> = self.store.in_use().await?.into_iter().collect();
         spared.insert(wanted.to_string());
         let records = self.store.records(None).await?;
         let all: Vec<_> = records.iter().map(|record| record.name.clone()).collect();
@@ -197,14 +194,8 @@ fn by_last_use(
 
 impl Store {
     /// The snapshotter's disk. `None` if the agent cannot see it.
-    async fn disk(&self) -> Result<Option<Disk>, ContainerdFault> {
-        let filter = format!("type==io.containerd.snapshotter.v1,id=={}", self.snapshotter);
-        let response = self.client.introspection().plugins(PluginsRequest { filters: vec![filter] }).await;
-        let plugins = response.map_err(ContainerdFault::of("list plugins"))?.into_inner().plugins;
-        let Some(path) = plugins.iter().find_map(|plugin| plugin.exports.get("root")).map(PathBuf::from)
-        else {
-            return Ok(None);
-        };
+    async fn disk(&self) -> Result<Option<Disk>, ImageError> {
+        let Some(path) = self.directory().await? else { return Ok(None) };
         let looked = path.clone();
         // If containerd runs in a container, its directories may not exist here.
         let Ok(Ok(disk)) = tokio::task::spawn_blocking(move || statvfs(&looked)).await else {

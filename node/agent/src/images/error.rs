@@ -8,6 +8,7 @@ use oci_spec::distribution::ParseError;
 use tonic::{Code, Status};
 
 use crate::causes::with_causes;
+use crate::files::FileFault;
 
 /// Why an image is unavailable. The messages reach the user who created the sandbox, so they say what to do.
 #[derive(Debug, thiserror::Error)]
@@ -83,6 +84,9 @@ pub enum ImageError {
     /// An archive cannot be imported.
     #[error("{0}")]
     Archive(String),
+    /// The agent's own store cannot be read or written.
+    #[error(transparent)]
+    Store(FileFault),
     /// A call to containerd failed.
     #[error(transparent)]
     Containerd(#[from] ContainerdFault),

@@ -13,7 +13,8 @@ use tokio_util::sync::CancellationToken;
 use tonic::Response;
 
 use super::manifest::digest;
-use super::{ContainerdFault, ImageName, Images};
+use super::store::{Store, local};
+use super::{ContainerdFault, ImageError, ImageName, Images};
 
 /// The most bytes of all names together. A heartbeat must fit in a 1 MiB message, which holds a few thousand images.
 const MAX_NAMES: usize = 512 * 1024;
@@ -23,6 +24,8 @@ const SETTLING: Duration = Duration::from_millis(100);
 const SUBSCRIBING: Duration = Duration::from_secs(1);
 /// The polling interval, in case an event is missed.
 const LOOK_INTERVAL: Duration = Duration::from_secs(60);
+/// How often the agent's own store is checked for changes.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The delay before a retry when containerd is unreachable.
 const PAUSE: Duration = Duration::from_secs(2);
 
@@ -79,9 +82,37 @@ impl Images {
         }
     }
 
+    async fn publish(&self) -> Result<(), ImageError> {
+        let list = ImageList::of(&self.0.store.records(None).await?);
+        self.0.list.send_if_modified(|reported| {
+            let changed = **reported != list;
+            *reported = Arc::new(list);
+            changed
+        });
+        Ok(())
+    }
+
+    /// Lists the agent's own store whenever its names have changed. Clears `failing` once the list is known.
+    async fn poll(&self, store: &local::Store, failing: &mut bool) -> Result<(), ImageError> {
+        let mut listed = None;
+        loop {
+            let changed = Some(store.run(local::Store::names_changed).await?);
+            if listed != changed {
+                // A later change then has another timestamp.
+                tokio::time::sleep(SETTLING).await;
+                self.publish().await?;
+                (listed, *failing) = (changed, false);
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
     /// Follows events until containerd closes the stream. Clears `failing` once the list is known.
-    async fn follow(&self, failing: &mut bool) -> Result<(), ContainerdFault> {
-        let mut client = self.0.store.client.events();
+    async fn follow(&self, failing: &mut bool) -> Result<(), ImageError> {
+        let mut client = match &self.0.store {
+            Store::Containerd(store) => store.client.events(),
+            Store::Local(store) => return self.poll(store, failing).await,
+        };
         let request = SubscribeRequest { filters: vec!["topic~=\"^/images/\"".to_owned()] };
         // containerd sends its response with the first event, which may never come, so the response is awaited as part
         // of the stream.
@@ -89,17 +120,12 @@ impl Images {
         let mut events = pin!(stream::once(subscription).try_flatten());
         let mut interval = SUBSCRIBING;
         loop {
-            let list = ImageList::of(&self.0.store.records(None).await?);
+            self.publish().await?;
             *failing = false;
-            self.0.list.send_if_modified(|reported| {
-                let changed = **reported != list;
-                *reported = Arc::new(list);
-                changed
-            });
             match tokio::time::timeout(interval, events.next()).await {
                 Err(_) => {}
                 Ok(Some(Ok(_))) => tokio::time::sleep(SETTLING).await,
-                Ok(Some(Err(status))) => return Err(ContainerdFault::of("stream events")(status)),
+                Ok(Some(Err(status))) => return Err(ContainerdFault::of("stream events")(status).into()),
                 Ok(None) => return Ok(()),
             }
             interval = LOOK_INTERVAL;

@@ -3,7 +3,7 @@
 use super::store::updated;
 use super::{ImageError, ImageName, Images};
 
-/// A named image in containerd.
+/// A named image.
 #[derive(Clone, Debug)]
 pub struct ListedImage {
     /// Its full name.

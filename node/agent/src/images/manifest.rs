@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::fmt::Write as _;
+use std::io::{self, Read};
 
 use oci_spec::image::{Descriptor, ImageConfiguration, ImageIndex, ImageManifest, MediaType};
 use serde::Deserialize;
@@ -130,10 +131,38 @@ pub(super) fn digest_of(hash: Sha256) -> String {
 
 /// The digest of `bytes` by the algorithm of the digest `other`. The default is SHA-256.
 pub(super) fn digest_like(other: &str, bytes: &[u8]) -> String {
-    match other.split_once(':') {
-        Some(("sha384", _)) => format_digest("sha384", &Sha384::digest(bytes)),
-        Some(("sha512", _)) => format_digest("sha512", &Sha512::digest(bytes)),
-        _ => digest(bytes),
+    let mut content = Digesting::like(other, ());
+    content.hash.update(bytes);
+    content.finish()
+}
+
+/// A reader that computes the digest of what passes through it.
+pub(super) struct Digesting<R> {
+    inner: R,
+    algorithm: &'static str,
+    hash: Box<dyn sha2::digest::DynDigest>,
+}
+
+impl<R> Digesting<R> {
+    /// Uses the algorithm of the digest `other`. The default is SHA-256.
+    pub(super) fn like(other: &str, inner: R) -> Self {
+        match other.split_once(':') {
+            Some(("sha384", _)) => Self { inner, algorithm: "sha384", hash: Box::new(Sha384::new()) },
+            Some(("sha512", _)) => Self { inner, algorithm: "sha512", hash: Box::new(Sha512::new()) },
+            _ => Self { inner, algorithm: "sha256", hash: Box::new(Sha256::new()) },
+        }
+    }
+
+    pub(super) fn finish(self) -> String {
+        format_digest(self.algorithm, &self.hash.finalize())
+    }
+}
+
+impl<R: Read> Read for Digesting<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let count = self.inner.read(buffer)?;
+        self.hash.update(&buffer[..count]);
+        Ok(count)
     }
 }
 

@@ -1,11 +1,11 @@
-//! Pulls, imports and unpacks images into containerd.
+//! Pulls, imports and unpacks images into containerd or the agent's own store.
 //!
 //! Runtimes call [`Images::ensure`]. An image that is present is used without contacting its registry. A missing image
 //! is pulled once for all callers, and a failure affects only them.
 //!
 //! Architecture invariants:
-//! - containerd holds all state. It is queried each time, so other programs may add and remove images.
-//! - Content is always protected from garbage collection: by a lease until it has a name, and then by labels.
+//! - The store holds all state. It is queried each time, so other programs may add and remove images.
+//! - Content is always protected from garbage collection: by a lease until it has a name, and then by the name.
 
 mod archive;
 mod disk_space;
@@ -15,7 +15,6 @@ mod free_space;
 mod fuzz;
 mod heartbeat_list;
 mod import;
-mod layers;
 mod listed;
 mod manifest;
 mod name;
@@ -31,7 +30,6 @@ mod slots;
 mod store;
 #[cfg(test)]
 mod tests;
-mod writer;
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -49,28 +47,29 @@ use tokio::sync::watch;
 use tracing::Instrument;
 
 use self::disk_space::{DiskSpace, Reservation};
-use self::layers::UnpackError;
 use self::pull::Pull;
 use self::registry::Registry;
 use self::resolve::Resolved;
 use self::single_flight::SingleFlight;
 use self::slots::Slots;
-use self::store::{Lease, PULLED, Store};
+use self::store::{Lease, PULLED, Store, UnpackError, containerd, local};
 use crate::metrics::{Outcome, Timer};
 use crate::userns::IdMap;
 
 pub use error::{ContainerdFault, ImageError};
 pub use heartbeat_list::ImageList;
-pub(crate) use layers::{UNPACK, prepare_snapshot, writable_layer};
 pub use listed::ListedImage;
 pub use name::ImageName;
 pub use progress::{Progress, Stage};
 pub use registry::{InvalidMirror, Mirror, RegistryConfig};
 pub(crate) use root::RootImages;
-pub(crate) use store::containers;
+pub(crate) use store::containerd::{UNPACK, containers, prepare_snapshot, writable_layer};
+pub(crate) use store::local::Layers;
 
 /// The namespace of containerd in which all of Sandkeeper's images and containers are.
 pub const NAMESPACE: &str = "sandkeeper";
+/// The agent's own store, in its data directory.
+pub const DIRECTORY: &str = "images";
 /// containerd's default socket.
 pub const DEFAULT_SOCKET: &str = "/run/containerd/containerd.sock";
 /// The default snapshotter.
@@ -125,7 +124,7 @@ pub struct Image {
     pub config: ImageConfiguration,
 }
 
-/// The images of one containerd. Clones share their state.
+/// The images of one store. Clones share their state.
 #[derive(Clone, Debug)]
 pub struct Images(Arc<Inner>);
 
@@ -153,7 +152,39 @@ impl Images {
 
     /// Like [`Self::new`], for containers whose ids are mapped by `ids`. Images leave `reserve` free.
     pub(crate) fn of_agent(client: Client, config: ImagesConfig, ids: IdMap, reserve: Reserve) -> Self {
-        let store = Store { client, snapshotter: config.snapshotter.clone(), ids };
+        let store = containerd::Store { client, snapshotter: config.snapshotter.clone(), ids };
+        Self::of_store(Store::Containerd(store), config, reserve)
+    }
+
+    /// The images in the store of the agent with this data directory, which must be an absolute path. Without root,
+    /// changing them needs [`crate::rootless::enter_for_images`].
+    pub fn in_data_dir(data_dir: &Path, config: ImagesConfig) -> Self {
+        Self::local(data_dir, config, IdMap::new(false), Reserve::default())
+    }
+
+    /// Like [`Self::in_data_dir`], with the arguments of [`Self::of_agent`].
+    pub(crate) fn local(data_dir: &Path, config: ImagesConfig, ids: IdMap, reserve: Reserve) -> Self {
+        Self::of_store(
+            Store::Local(local::Store::new(&data_dir.join(DIRECTORY), ids, reserve)),
+            config,
+            reserve,
+        )
+    }
+
+    /// Locks the unpacked layers of an image. `None`: containerd has them.
+    pub(crate) async fn layers(&self, image: &Image) -> Result<Option<Layers>, ImageError> {
+        let Store::Local(store) = &self.0.store else { return Ok(None) };
+        let chain_id = image.chain_id.clone();
+        store.run(move |store| store.layers(&chain_id).map(Some)).await
+    }
+
+    /// Creates the agent's own store if it is missing, and removes unused content from it.
+    pub(crate) async fn sweep(&self) -> Result<(), ImageError> {
+        let Store::Local(store) = &self.0.store else { return Ok(()) };
+        store.run(|store| store.create().and_then(|()| store.collect())).await
+    }
+
+    fn of_store(store: Store, config: ImagesConfig, reserve: Reserve) -> Self {
         Self(Arc::new(Inner {
             store,
             config,
@@ -283,9 +314,15 @@ impl Inner {
         let (target, _reservation) = pulled?;
         let resolved = self.read(name, &target.digest).await?.ok_or_else(|| ImageError::Interrupted {
             name: name.to_string(),
-            why: "the downloaded content was removed from containerd before it was unpacked".to_owned(),
+            why: "the downloaded content was removed from the store before it was unpacked".to_owned(),
         })?;
-        self.unpack(&store, namespace, name, &resolved, progress).await?;
+        let unpacked = self.unpack(&store, namespace, name, &resolved, progress).await;
+        if matches!(unpacked, Err(ImageError::Unusable { .. } | ImageError::Store(_))) {
+            // The layers of an image that is invalid or too large must not keep the disk full.
+            lease.end().await;
+            return unpacked.map(|()| resolved.image(name));
+        }
+        unpacked?;
         store.name(&name.to_string(), &target, labels).await?;
         lease.end().await;
         Ok(resolved.image(name))
@@ -327,18 +364,11 @@ impl Inner {
         resolved: &Resolved,
         progress: &Progress,
     ) -> Result<(), ImageError> {
-        let _slot = self.unpacking.take(&store.snapshotter, namespace).await;
-        match store.unpack(&resolved.layers, progress).await {
-            Ok(()) => {}
-            Err(UnpackError::Containerd(fault)) => return Err(fault.into()),
-            Err(UnpackError::Corrupt(why)) => {
-                return Err(ImageError::Unusable { name: name.to_string(), why });
-            }
-        }
-        // From now on the name also protects the layers.
-        let (label, snapshot) = manifest::snapshot_label(&store.snapshotter, resolved.chain_id());
-        store.label(&resolved.config_digest, HashMap::from([(store.variant(label), snapshot)])).await?;
-        Ok(())
+        let _slot = self.unpacking.take(&self.config.snapshotter, namespace).await;
+        store.unpack(&resolved.config_digest, &resolved.layers, progress).await.map_err(|error| match error {
+            UnpackError::Store(error) => error,
+            UnpackError::Corrupt(why) => ImageError::Unusable { name: name.to_string(), why },
+        })
     }
 }
 

@@ -12,7 +12,7 @@ impl Images {
     pub(crate) async fn pin(&self, image: &Image) -> Result<Arc<Image>, ImageError> {
         let (store, name) = (&self.0.store, image.name.pinned(&image.digest));
         let text = name.to_string();
-        let records = store.records(Some(format!("target.digest==\"{}\"", image.digest))).await?;
+        let records = store.records(Some(&image.digest)).await?;
         if !records.iter().any(|record| record.name == text) {
             let Some(target) = records.iter().find_map(|record| record.target.as_ref()) else {
                 let why = "the image was removed or replaced during the start".to_owned();

@@ -1,4 +1,4 @@
-//! Pulls one image from a registry into containerd's content store.
+//! Pulls one image from a registry into the store.
 
 use std::time::Duration;
 
@@ -13,9 +13,8 @@ use super::manifest::Document;
 use super::platform::{Machine, Search};
 use super::registry::{Registry, RegistryError};
 use super::resolve;
-use super::store::{Lease, Store};
-use super::writer::{Committed, Expected, Opened, Writer};
-use super::{ContainerdFault, ImageError, ImageName, Inner, Progress, Stage};
+use super::store::{Committed, Expected, Lease, Opened, Store};
+use super::{ImageError, ImageName, Inner, Progress, Stage};
 
 /// The most digest mismatches of one blob. The first may be a network error.
 const MISMATCHES: usize = 2;
@@ -48,7 +47,7 @@ enum AttemptError {
     Mismatch(String),
     /// Another program is writing it.
     Busy,
-    Containerd(ContainerdFault),
+    Store(ImageError),
 }
 
 impl From<RegistryError> for AttemptError {
@@ -57,9 +56,9 @@ impl From<RegistryError> for AttemptError {
     }
 }
 
-impl From<ContainerdFault> for AttemptError {
-    fn from(fault: ContainerdFault) -> Self {
-        Self::Containerd(fault)
+impl From<ImageError> for AttemptError {
+    fn from(error: ImageError) -> Self {
+        Self::Store(error)
     }
 }
 
@@ -161,7 +160,7 @@ impl Pull<'_> {
                     tokio::time::sleep(BUSY_PAUSE).await;
                     continue;
                 }
-                AttemptError::Containerd(fault) => return Err(fault.into()),
+                AttemptError::Store(error) => return Err(error),
                 AttemptError::RegistryError(registry_error) => registry_error,
                 AttemptError::Mismatch(why) => {
                     mismatches += 1;
@@ -189,7 +188,7 @@ impl Pull<'_> {
         furthest: &mut u64,
     ) -> Result<(), AttemptError> {
         let _slot = self.images.downloads.take(self.registry.host(), self.namespace).await;
-        let mut writer = match Writer::open(&self.store.client, reference, expected.clone()).await? {
+        let mut writer = match self.store.writer(reference, expected.clone()).await? {
             Opened::There => {
                 self.count(expected.size, furthest);
                 return Ok(());

@@ -1,15 +1,14 @@
-//! Resolves an image's name to its configuration and layers in containerd.
+//! Resolves an image's name to its configuration and layers in the store.
 
 use std::sync::Arc;
 
 use containerd_api::types::Descriptor;
 use oci_spec::image::{ImageConfiguration, ImageManifest};
 
-use super::layers::Layer;
 use super::manifest::{self, Document};
 use super::platform::{Machine, Search};
-use super::store::Store;
-use super::{ContainerdFault, Image, ImageError, ImageName, Inner};
+use super::store::{Layer, Store};
+use super::{Image, ImageError, ImageName, Inner};
 
 /// The most cached images. Reading one again takes a millisecond.
 const REMEMBERED: usize = 256;
@@ -18,7 +17,7 @@ const MAX_CONFIGURATION: u64 = 1 << 20;
 /// The most layers of an image. This is more than overlayfs can mount, and bounds the memory of the cache.
 const MAX_LAYERS: usize = 512;
 
-/// An image for this platform. containerd has at least its manifest and configuration.
+/// An image for this platform. The store has at least its manifest and configuration.
 #[derive(Debug)]
 pub(super) struct Resolved {
     /// The digest of its index or manifest.
@@ -54,7 +53,7 @@ impl Resolved {
 }
 
 impl Inner {
-    /// Looks up a name in containerd. `None`: some of its documents are missing.
+    /// Looks up a name in the store. `None`: some of its documents are missing.
     pub(super) async fn resolve(&self, name: &ImageName) -> Result<Option<Arc<Resolved>>, ImageError> {
         let target = match self.store.target(&name.to_string()).await? {
             Some(target) => Some(target.digest),
@@ -90,7 +89,7 @@ impl Inner {
         Ok(Some(resolved))
     }
 
-    /// The first manifest for this machine that containerd has. An archive often contains one platform of many.
+    /// The first manifest for this machine that the store has. An archive often contains one platform of many.
     async fn read_manifest(
         &self,
         name: &ImageName,
@@ -160,7 +159,7 @@ pub(super) fn check_configuration(bytes: u64) -> Result<(), String> {
 
 impl Store {
     /// Whether the blobs of all layers that still need unpacking are present.
-    pub(super) async fn has_all(&self, image: &Resolved) -> Result<bool, ContainerdFault> {
+    pub(super) async fn has_all(&self, image: &Resolved) -> Result<bool, ImageError> {
         for layer in image.layers.iter().rev() {
             if self.is_unpacked(&layer.chain_id).await? {
                 return Ok(true);
@@ -173,7 +172,7 @@ impl Store {
     }
 
     /// Whether any name points to this digest.
-    async fn is_named(&self, digest: &str) -> Result<bool, ContainerdFault> {
-        Ok(!self.records(Some(format!("target.digest==\"{digest}\""))).await?.is_empty())
+    async fn is_named(&self, digest: &str) -> Result<bool, ImageError> {
+        Ok(!self.records(Some(digest)).await?.is_empty())
     }
 }

@@ -12,6 +12,7 @@ use super::manifest::digest;
 use super::registry::mock::{Mock, Reply};
 use super::*;
 
+mod local;
 mod root;
 
 fn tar(files: &[(String, Vec<u8>)]) -> Vec<u8> {

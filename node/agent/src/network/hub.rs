@@ -3,15 +3,16 @@
 
 use std::fs::{self, File};
 use std::io;
+use std::net::Ipv4Addr;
 use std::path::PathBuf;
 
 use ipnet::Ipv4Net;
 
 use super::host_forwarding::HostForwarding;
 use super::nat::Nat;
-use super::{links, plan};
+use super::{links, pasta, plan, port_filter};
 use crate::netns;
-use crate::userns::{IdMap, MAPPED_IDS};
+use crate::userns::{IdMap, MAPPED_IDS, is_rootless};
 
 /// The desired configuration of the hub.
 #[derive(Clone, Debug)]
@@ -30,10 +31,22 @@ pub(super) struct Hub {
 impl Hub {
     /// Creates whatever is missing. A killed agent may have created a part, which sandboxes may be using.
     pub(super) fn make(&self) -> io::Result<()> {
+        if !is_rootless() || self.nat.is_none() {
+            return self.configure();
+        }
+        // Without root, a thread cannot return to the host's network, where pasta must start.
+        let configured = std::thread::scope(|scope| scope.spawn(|| self.configure()).join());
+        configured.map_err(|_| io::Error::other("the network thread panicked"))??;
+        pasta::start(&self.path)
+    }
+
+    fn configure(&self) -> io::Result<()> {
+        let host_addresses = is_rootless().then(links::addresses).transpose()?;
         let machine = File::open("/proc/thread-self/ns/net")?;
         if netns::exists(&self.path)? {
             netns::enter(&self.path)?;
         } else {
+            pasta::stop(&self.path)?;
             netns::remove(&self.path)?;
             netns::create(&self.path)?;
         }
@@ -50,6 +63,10 @@ impl Hub {
         nat.restrict_sandboxes()?;
         // A source route would carry a packet past the filter on its destination.
         set("/proc/sys/net/ipv4/conf/all/accept_source_route", "0")?;
+        if let Some(host_addresses) = host_addresses {
+            nat.translate_for_pasta(&host_addresses)?;
+            return forward(true);
+        }
         forward(true)?;
         let outside = plan::machine(self.subnet);
         links::make_uplink(&machine, &self.uplink, outside)?;
@@ -64,8 +81,41 @@ impl Hub {
         Ok(self.nat.is_none() || (Nat::is_there(&self.uplink)? && self.host_forwarding.is_whole()?))
     }
 
+    /// Links the namespace `own` to the bridge, with routes to `destinations`. `alias` names the link for operators.
+    pub(super) fn plug_in(
+        &self,
+        own: &File,
+        address: Ipv4Addr,
+        destinations: &[Ipv4Net],
+        is_filtered: bool,
+        alias: &str,
+    ) -> io::Result<()> {
+        let bridge = File::open(&self.path)?;
+        let (outside, gateway) = (plan::link_name(address), plan::gateway(self.subnet));
+        let routes = if self.nat.is_some() { destinations } else { &[] };
+        let connect = || {
+            netns::enter_open(own).and_then(|()| links::connect(&bridge, &outside, address, gateway, routes))
+        };
+        match connect() {
+            // The kernel has not yet removed the link of the address's previous holder.
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
+                netns::enter_open(&bridge)?;
+                links::remove(&outside)?;
+                connect()?;
+            }
+            connected => connected?,
+        }
+        netns::enter_open(&bridge)?;
+        // The link is down until it is plugged in.
+        if is_filtered {
+            port_filter::install(address, gateway, destinations)?;
+        }
+        links::plug_in(&outside, alias)
+    }
+
     /// Removes the hub, which no sandbox may be using. A missing hub is not an error.
     pub(super) fn remove(&self) -> io::Result<()> {
+        pasta::stop(&self.path)?;
         if !netns::exists(&self.path)? {
             return netns::remove(&self.path);
         }
@@ -77,6 +127,9 @@ impl Hub {
 
     /// From inside the agent's network: removes the uplink if there is one, and what the host's network has for it.
     fn remove_uplink(&self, machine: &File) -> io::Result<()> {
+        if is_rootless() {
+            return pasta::stop(&self.path);
+        }
         if !links::remove(links::UPLINK)? {
             return Ok(());
         }
@@ -84,6 +137,14 @@ impl Hub {
         Nat::remove(&self.uplink)?;
         self.host_forwarding.disable()
     }
+}
+
+/// Applies the settings of a sandbox to this thread's network.
+pub(super) fn configure_sandbox(ids: IdMap) -> io::Result<()> {
+    without_ipv6()?;
+    open_low_ports()?;
+    allow_ping(ids)?;
+    links::begin()
 }
 
 /// Sets IP forwarding in this thread's network. A new namespace inherits the host's setting.
@@ -106,7 +167,11 @@ pub(super) fn open_low_ports() -> io::Result<()> {
 /// Lets every user of this thread's network open ICMP sockets, with which `ping` needs no capability.
 pub(super) fn allow_ping(ids: IdMap) -> io::Result<()> {
     // A user namespace shows the range only if it maps both ends.
-    let last = if ids == IdMap::Shifted { ids.host(MAPPED_IDS - 1) } else { i32::MAX.unsigned_abs() };
+    let last = match ids {
+        IdMap::Identity => i32::MAX.unsigned_abs(),
+        IdMap::Shifted => ids.host(MAPPED_IDS - 1),
+        IdMap::Rootless(count) => count - 1,
+    };
     if_there(set("/proc/sys/net/ipv4/ping_group_range", &format!("{}\t{last}", ids.host(0))))
 }
 

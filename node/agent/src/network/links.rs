@@ -4,11 +4,12 @@
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::os::fd::AsRawFd;
 
 use futures::TryStreamExt;
 use ipnet::Ipv4Net;
+use rtnetlink::packet_route::address::AddressAttribute;
 use rtnetlink::packet_route::link::{InfoData, InfoVeth, LinkAttribute};
 use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute, RouteScope};
 use rtnetlink::{Error, Handle, LinkBridge, LinkBridgePort, LinkUnspec, LinkVeth, RouteMessageBuilder};
@@ -154,11 +155,22 @@ pub(super) fn plug_in(name: &str, alias: &str) -> io::Result<()> {
 
 /// Removes both ends of a link in this thread's network. Returns whether it existed.
 pub(super) fn remove(name: &str) -> io::Result<bool> {
-    talk(async |kernel| match index(&kernel, name).await {
-        Ok(link) => kernel.link().del(link).execute().await.map(|()| true),
-        Err(error) if is(&error, nix::Error::ENODEV) => Ok(false),
-        Err(error) => Err(error),
+    talk(async |kernel| {
+        match async { kernel.link().del(index(&kernel, name).await?).execute().await }.await {
+            Err(error) if is(&error, nix::Error::ENODEV) => Ok(false),
+            removed => removed.map(|()| true),
+        }
     })
+}
+
+/// The IPv4 addresses of this thread's network.
+pub(super) fn addresses() -> io::Result<Vec<Ipv4Addr>> {
+    let all: Vec<_> = talk(async |kernel| kernel.address().get().execute().try_collect().await)?;
+    let local = |attribute| match attribute {
+        AddressAttribute::Local(IpAddr::V4(address)) => Some(address),
+        _ => None,
+    };
+    Ok(all.into_iter().flat_map(|address| address.attributes).filter_map(local).collect())
 }
 
 /// Runs `work` with a netlink connection, on a runtime local to this thread.

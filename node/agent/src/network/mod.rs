@@ -21,9 +21,11 @@ mod host_forwarding;
 mod hub;
 mod links;
 mod nat;
+mod pasta;
 mod plan;
 mod port_filter;
 mod recovery;
+mod spares;
 mod tap;
 
 use std::collections::BTreeMap;
@@ -51,7 +53,7 @@ use crate::files::{self, Durability, FileFault};
 use crate::netns;
 use crate::shim::{Forwarding, VERSION, read_record, write_record};
 use crate::spec::{NetworkMode, SandboxSpec};
-use crate::userns::IdMap;
+use crate::userns::{IdMap, is_rootless};
 
 pub use self::connections::Connection;
 pub(crate) use self::plan::unusable as unusable_subnet;
@@ -123,6 +125,10 @@ pub(crate) struct Networks {
     /// Whether sandboxes control their own kernels, so that every port needs a filter.
     has_guests: bool,
     ids: IdMap,
+    /// Whether networks are prepared ahead. The agent then creates all of them, also for containers with a user namespace.
+    has_spares: bool,
+    spares: Mutex<Vec<spares::Spare>>,
+    replenishing: tokio::sync::Mutex<()>,
     /// Whether the hub is known to exist. Locked while it is created or removed.
     hub_is_there: tokio::sync::Mutex<bool>,
     /// The program that has the forwarder as a subcommand.
@@ -140,6 +146,8 @@ pub(crate) struct Networks {
 struct Place {
     /// It is known to be connected.
     attached: bool,
+    /// It was a spare, so it is already linked to the bridge.
+    was_spare: bool,
     supervisor: Option<Supervisor>,
 }
 
@@ -180,6 +188,9 @@ impl Networks {
             can_filter: netns::on_a_thread(port_filter::probe).await.is_ok(),
             has_guests: false,
             ids: IdMap::Identity,
+            has_spares: false,
+            spares: Mutex::default(),
+            replenishing: tokio::sync::Mutex::default(),
             hub_is_there: tokio::sync::Mutex::new(false),
             names,
             dir,
@@ -207,7 +218,9 @@ impl Networks {
         let may_use_filter = (spec.egress.is_some() || spec.allow_setuid) && self.can_filter;
         Attached {
             is_filtered: spec.network == NetworkMode::Bridge && (needs_filter || may_use_filter),
-            namespace: (spec.network != NetworkMode::Host && self.ids == IdMap::Identity).then(own),
+            namespace: (spec.network != NetworkMode::Host
+                && (self.has_spares || self.ids == IdMap::Identity))
+                .then(own),
             resolv_conf: self.resolv_conf.clone().filter(|_| spec.network == NetworkMode::Bridge),
         }
     }
@@ -247,7 +260,9 @@ impl Networks {
         let id = &spec.sandbox_id;
         let shared = self.place(id);
         let mut place = shared.lock().await;
-        self.plug_in(spec).await.map_err(|fault| format!("{fault}: {}", fault.source))?;
+        if !place.was_spare {
+            self.plug_in(spec).await.map_err(|fault| format!("{fault}: {}", fault.source))?;
+        }
         if !spec.ports.is_empty() {
             let files = Files::new(&self.dir.join(id), &self.program);
             files.start().await?;
@@ -269,6 +284,7 @@ impl Networks {
         self.released.cancel();
         self.tasks.close();
         self.tasks.wait().await;
+        self.spares.lock().clear();
         if let Err(fault) = self.remove_hub().await {
             tracing::warn!(
                 fault = with_causes(&fault),
@@ -315,9 +331,10 @@ impl Networks {
     async fn make(&self, spec: &SandboxSpec, until: &Path, place: &mut Place) -> Result<Attached, String> {
         let id = &spec.sandbox_id;
         let connected = spec.network == NetworkMode::Bridge;
-        let address = if connected { Some(self.addresses().take(id)?) } else { None };
         let published = connected && !spec.ports.is_empty();
         let filtered = self.planned(spec).is_filtered;
+        let spare = if connected { self.allocate(id, !filtered && spec.egress.is_none())? } else { None };
+        let address = self.addresses().of(id);
         let record = Record { version: VERSION, boot_id: self.boot_id.clone(), address, published, filtered };
         let dir = self.dir.join(id);
         let files = Files::new(&dir, &self.program);
@@ -339,8 +356,16 @@ impl Networks {
         };
         blocking(write).await.map_err(|fault| format!("{fault}: {}", fault.source))?;
         place.attached = true;
-        if self.ids == IdMap::Identity {
-            self.set_up(id, netns::create).await?;
+        place.was_spare = spare.is_some();
+        match (spare, self.planned(spec).namespace) {
+            (Some(spare), Some(path)) => {
+                let named = netns::on_a_thread(move || {
+                    netns::enter_open(&spare.namespace).and_then(|()| netns::name_own(&path))
+                });
+                named.await.map_err(|error| format!("cannot create the sandbox's network: {error}"))?;
+            }
+            (None, Some(_)) => self.set_up(id, netns::create).await?,
+            (_, None) => {}
         }
         Ok(self.planned(spec))
     }
@@ -364,10 +389,7 @@ impl Networks {
         let (named, ids) = (netns::path(&self.names.of_sandbox(id)), self.ids);
         let made = self.change_networks("cannot create the sandbox's network", move || {
             enter(&named)?;
-            hub::without_ipv6()?;
-            hub::open_low_ports()?;
-            hub::allow_ping(ids)?;
-            links::begin()
+            hub::configure_sandbox(ids)
         });
         made.await.map_err(|fault| format!("{fault}: {}", fault.source))
     }
@@ -382,17 +404,7 @@ impl Networks {
         let alias = id.clone();
         self.change_networks("cannot connect the sandbox's network", move || {
             let address = address.ok_or(io::ErrorKind::NotFound)?;
-            let bridge = File::open(&hub.path)?;
-            netns::enter(&own)?;
-            let (outside, gateway) = (plan::link_name(address), plan::gateway(hub.subnet));
-            let routes = if hub.nat.is_some() { &destinations[..] } else { &[] };
-            links::connect(&bridge, &outside, address, gateway, routes)?;
-            netns::enter_open(&bridge)?;
-            // The link is down until it is plugged in.
-            if is_filtered {
-                port_filter::install(address, gateway, &destinations)?;
-            }
-            links::plug_in(&outside, &alias)
+            hub.plug_in(&File::open(own)?, address, &destinations, is_filtered, &alias)
         })
         .await
     }
@@ -408,11 +420,11 @@ impl Networks {
     }
 
     /// Runs a network change on a dedicated thread, with limited concurrency.
-    async fn change_networks(
+    async fn change_networks<T: Send + 'static>(
         &self,
         what: &str,
-        work: impl FnOnce() -> io::Result<()> + Send + 'static,
-    ) -> Result<(), NetworkFault> {
+        work: impl FnOnce() -> io::Result<T> + Send + 'static,
+    ) -> Result<T, NetworkFault> {
         let _permit = self.permits.acquire().await.expect("the semaphore is never closed");
         netns::on_a_thread(work).await.map_err(NetworkFault::of(what))
     }
@@ -429,14 +441,17 @@ impl Networks {
             Files::new(&dir, &self.program).end().await?;
             let (hub, address) = (self.hub.path.clone(), self.addresses().of(id));
             let record = dir.join("network.json");
+            // Deleting a link takes tens of milliseconds. The kernel does it in the background when the namespace ends.
+            let may_defer = self.has_spares && self.addresses().has_plenty();
             self.change_networks("cannot remove the sandbox's network", move || {
-                if let Some(address) = address
+                let filtered =
+                    read_record::<Record>(&record).ok().flatten().is_some_and(|record| record.filtered);
+                if let Some(address) = address.filter(|_| filtered || !may_defer)
                     && netns::exists(&hub)?
                 {
-                    // Otherwise the link keeps its name until the kernel cleans up the namespace.
                     netns::enter(&hub)?;
                     links::remove(&plan::link_name(address))?;
-                    if read_record::<Record>(&record).ok().flatten().is_some_and(|record| record.filtered) {
+                    if filtered {
                         port_filter::remove(address)?;
                     }
                 }
@@ -457,6 +472,11 @@ async fn prepare_nat(data_dir: &Path, uplink: &str, config: &NetworkConfig) -> R
     let (dns, allow) = (config.dns.clone(), config.allow.clone());
     let resolv_conf = data_dir.join(RESOLV_CONF);
     let prepared = netns::on_a_thread(move || {
+        if is_rootless() {
+            pasta::check()?;
+            // The host's packet filter is closed to this agent.
+            netns::create_unnamed()?;
+        }
         nat::check()?;
         if let Some(collision) = hub::collision(subnet, &uplink)? {
             return Err(io::Error::new(io::ErrorKind::AddrInUse, collision));

@@ -8,6 +8,9 @@ use std::process::{Command, Stdio};
 
 use ipnet::Ipv4Net;
 
+use crate::files::find_program;
+use crate::userns::is_rootless;
+
 /// What sandboxes with egress may reach: the internet, and only these private addresses.
 #[derive(Clone, Debug)]
 pub(super) struct Nat {
@@ -121,6 +124,28 @@ impl Nat {
         Ok(())
     }
 
+    /// In the agent's network: gives packets to pasta under one address. pasta connects as a program of the host, so the
+    /// host's addresses are blocked here.
+    pub(super) fn translate_for_pasta(&self, host: &[Ipv4Addr]) -> io::Result<()> {
+        let special = [([0, 0, 0, 0], 8), ([127, 0, 0, 0], 8), ([224, 0, 0, 0], 3)]
+            .map(|(first, prefix)| Ipv4Net::new_assert(first.into(), prefix));
+        let blocked =
+            list(&Ipv4Net::aggregate(&host.iter().copied().map(Ipv4Net::from).chain(special).collect()));
+        let name_servers = self.name_servers("bridge");
+        let rules = format!(
+            "chain forward {{
+                type filter hook forward priority filter;
+                {name_servers}
+                iifname \"bridge\" ip daddr {{ {blocked} }} reject with icmp type admin-prohibited
+            }}
+            chain postrouting {{
+                type nat hook postrouting priority srcnat;
+                iifname \"bridge\" masquerade
+            }}"
+        );
+        replace("sandkeeper_pasta", &rules)
+    }
+
     fn name_servers(&self, from: &str) -> String {
         let servers = list(&self.dns);
         format!("iifname \"{from}\" ip daddr {{ {servers} }} meta l4proto {{ tcp, udp }} th dport 53 accept")
@@ -190,7 +215,7 @@ pub(super) fn check() -> io::Result<()> {
 
 /// Runs an nft script atomically in the calling thread's network.
 pub(super) fn nft(script: &str) -> io::Result<()> {
-    let started = Command::new("nft")
+    let started = Command::new(find_program("nft").filter(|_| is_rootless()).unwrap_or_else(|| "nft".into()))
         .args(["-f", "-"])
         .stdin(Stdio::piped())
         .stdout(Stdio::null())

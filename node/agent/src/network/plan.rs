@@ -114,6 +114,12 @@ impl Addresses {
         self.taken.insert(address);
     }
 
+    /// Whether enough addresses and bridge ports are free that some may be held by no sandbox.
+    pub(super) fn has_plenty(&self) -> bool {
+        const MARGIN: usize = 128;
+        self.taken.len() + MARGIN < BRIDGE_PORTS.min(1 << (32 - self.subnet.prefix_len()))
+    }
+
     /// Allocates the next free address, round robin. A released one is not reused at once, because peers may still send
     /// to it. `Err`: a message for users that none is free.
     pub(super) fn take(&mut self, sandbox_id: &str) -> Result<Ipv4Addr, String> {

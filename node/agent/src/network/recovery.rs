@@ -47,6 +47,10 @@ impl Networks {
         }
         let hub = self.hub.clone();
         self.change_networks("cannot restore the egress rules", move || {
+            if crate::userns::is_rootless() {
+                // The host's addresses may have changed, or pasta may have been killed.
+                return hub.make();
+            }
             if !hub.is_whole()? {
                 tracing::warn!(
                     "restoring the egress rules, which are missing from the host's packet filter; the \

@@ -1,17 +1,21 @@
-//! The [`Runtime`] trait and its implementations: `process`, `containerd`, `qemu` and `simulated`. The first three
-//! share `guards`, `process` and `qemu` share `shims`, and `containerd` and `qemu` share `images`.
+//! The [`Runtime`] trait and its implementations: `native` (the runtimes `process` and `oci`), `containerd`, `qemu` and
+//! `simulated`. `native` and `qemu` share `child_workload`, and `oci` and `containerd` share `container`.
 
 mod child_workload;
+mod container;
 pub mod containerd;
 pub mod exec;
 mod images;
 mod liveness;
-pub mod process;
+pub mod native;
+pub mod oci;
 pub mod qemu;
 mod shim_client;
 pub mod simulated;
 mod stats;
 pub mod supervisor;
+#[cfg(test)]
+mod tests;
 mod volumes;
 mod waiting;
 
@@ -34,7 +38,7 @@ pub use self::volumes::{SandboxVolumes, clean_up_volumes};
 use crate::boottime::BootTime;
 use crate::ended::Ended;
 use crate::files::FileFault;
-use crate::images::{ContainerdFault, Images};
+use crate::images::{ContainerdFault, ImageError, Images};
 use crate::lease::{LeaseFlusher, LeaseTerms};
 use crate::logs::Clock;
 use crate::network::{Connection, NetworkFault};
@@ -65,6 +69,12 @@ pub enum RuntimeFault {
     /// This host lacks something that virtual machines need.
     #[error("{0}")]
     VirtualMachines(String),
+    /// This host lacks something that containers need.
+    #[error("cannot run containers on this host: {0}")]
+    Containers(String),
+    /// The image store failed.
+    #[error(transparent)]
+    Images(#[from] ImageError),
     /// An operation on a sandbox's network failed.
     #[error(transparent)]
     Network(#[from] NetworkFault),
@@ -298,8 +308,8 @@ pub trait Runtime: Send + Sync + 'static {
     /// The path of a sandbox's log, or a message for users if this runtime keeps none.
     fn log(&self, sandbox_id: &str) -> Result<PathBuf, String>;
 
-    /// What timestamps the logs. `None`: their writers do.
-    fn log_clock(&self) -> Option<Arc<Clock>> {
+    /// What timestamps a sandbox's log. `None`: its writer does.
+    fn log_clock(&self, _sandbox_id: &str) -> Option<Arc<Clock>> {
         None
     }
 

@@ -3,12 +3,13 @@
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 
 use nix::errno::Errno;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use procfs::ProcessCGroup;
-use procfs::process::Process;
+use procfs::process::{MountInfo, Process};
 use sandkeeper_supervisor::PAUSE;
 use serde::{Deserialize, Serialize};
 
@@ -65,6 +66,8 @@ pub enum Controller {
     Pids,
     /// Freezing. Version 2 needs no controller for it.
     Freezer,
+    /// Counting CPU time. Version 2 needs no controller for it.
+    Cpuacct,
 }
 
 const CONTROLLERS: [(Controller, &str); 3] =
@@ -73,7 +76,7 @@ const CONTROLLERS: [(Controller, &str); 3] =
 impl Hierarchy {
     /// Finds the mounted hierarchies, and creates the agent's own groups in them.
     pub fn find(agent_id: &str) -> Self {
-        let mounts = match Process::myself().and_then(|process| process.mountinfo()) {
+        let mounts = match mounts() {
             Ok(mounts) => mounts,
             Err(error) => return Self::Unavailable(format!("cannot read the mount table: {error}")),
         };
@@ -82,10 +85,12 @@ impl Hierarchy {
         let own = Path::new("sandkeeper").join(agent_id);
         let mut v1 = Vec::new();
         let mut reasons = Vec::new();
-        for mount in &mounts {
+        for mount in mounts {
             if mount.fs_type == "cgroup2" && v1.is_empty() && has_controllers(&mount.mount_point) {
                 let unit = mount.mount_point.join(&parent);
-                let made = if unit == mount.mount_point {
+                let made = if let Some(user) = delegation::of_user(&mount.mount_point) {
+                    make_v2(&user, &own)
+                } else if unit == mount.mount_point {
                     make_v2(&unit, &own)
                 } else {
                     delegation::vacate(&unit).and_then(|()| make_v2(&unit, &own)).or_else(|error| {
@@ -101,7 +106,10 @@ impl Hierarchy {
             if mount.fs_type != "cgroup" {
                 continue;
             }
-            for (controller, name) in CONTROLLERS.into_iter().chain([(Controller::Freezer, "freezer")]) {
+            for (controller, name) in CONTROLLERS
+                .into_iter()
+                .chain([(Controller::Freezer, "freezer"), (Controller::Cpuacct, "cpuacct")])
+            {
                 let missing = !v1.iter().any(|(known, _)| *known == controller);
                 if missing && mount.super_options.contains_key(name) {
                     let path = mount.mount_point.join(&parent).join(&own);
@@ -165,12 +173,30 @@ impl Hierarchy {
                         // The group measures the peak memory of a job.
                         Controller::Memory if spec.command == [PAUSE] => Vec::new(),
                         Controller::Freezer => vec![set(FREEZER_STATE, THAWED.to_owned())],
-                        Controller::Cpu | Controller::Memory => return None,
+                        Controller::Cpu | Controller::Memory | Controller::Cpuacct => return None,
                     };
                     Some(Group { path: parent.join(&spec.sandbox_id), settings })
                 })
                 .collect(),
         }
+    }
+
+    /// Like [`Self::groups`], but also under the controllers that only count. The memory group comes first.
+    pub fn container_groups(&self, spec: &SandboxSpec, processes: u64) -> Vec<Group> {
+        let mut groups = self.groups(spec, processes);
+        if let Self::V1(parents) = self {
+            for (controller, parent) in parents {
+                let path = parent.join(&spec.sandbox_id);
+                let index = groups.iter().position(|group| group.path == path).unwrap_or_else(|| {
+                    groups.push(Group { path, settings: Vec::new() });
+                    groups.len() - 1
+                });
+                if *controller == Controller::Memory {
+                    groups.swap(0, index);
+                }
+            }
+        }
+        groups
     }
 
     /// The groups that count a sandbox's out-of-memory kills, when another program creates them.
@@ -207,6 +233,10 @@ impl Hierarchy {
 
     /// Removes the agent's own groups if they are empty.
     pub fn leave(&self) {
+        // runc creates them in the other hierarchies too.
+        for group in self.own_group().iter().flat_map(|own| in_every_hierarchy(own)) {
+            let _ = fs::remove_dir(group.path);
+        }
         let own: Vec<&Path> = match self {
             Self::V1(parents) => parents.iter().map(|(_, path)| path.as_path()).collect(),
             Self::V2(path) => vec![path],
@@ -249,6 +279,22 @@ impl Hierarchy {
             Self::Unavailable(_) => false,
         }
     }
+}
+
+/// The mounted hierarchies. They are read once, because the mount table grows with the number of sandboxes.
+pub fn mounts() -> io::Result<&'static [MountInfo]> {
+    static MOUNTS: OnceLock<Vec<MountInfo>> = OnceLock::new();
+    if let Some(mounts) = MOUNTS.get() {
+        return Ok(mounts);
+    }
+    let all = Process::myself().and_then(|process| process.mountinfo()).map_err(io::Error::other)?;
+    Ok(MOUNTS.get_or_init(|| all.into_iter().filter(|mount| mount.fs_type.starts_with("cgroup")).collect()))
+}
+
+/// The group with this relative path in each hierarchy, whether or not it exists.
+pub fn in_every_hierarchy(path: &Path) -> Vec<Group> {
+    let group = |mount: &MountInfo| Group { path: mount.mount_point.join(path), settings: Vec::new() };
+    mounts().unwrap_or_default().iter().map(group).collect()
 }
 
 /// The root of the hierarchy that contains `group`.

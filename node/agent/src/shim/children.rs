@@ -5,8 +5,9 @@ use std::io;
 use std::os::fd::AsFd;
 
 use nix::sys::prctl;
-use nix::sys::signal::{SigSet, Signal};
+use nix::sys::signal::{SigSet, Signal, kill};
 use nix::unistd::dup2_stdin;
+use procfs::process::all_processes;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use rustix::process::{Pid, WaitOptions, wait, waitpid};
@@ -57,4 +58,34 @@ pub(super) fn next_ended(options: WaitOptions) -> io::Result<Option<(i32, Outcom
 /// Waits until this child has exited. A missing child is not an error.
 pub(super) fn wait_for(child: i32) {
     while matches!(waitpid(Pid::from_raw(child), WaitOptions::empty()), Err(Errno::INTR)) {}
+}
+
+/// Kills and reaps the processes that left the group, which the kernel has reparented to this subreaper.
+pub(super) fn clear() -> Result<(), StageError> {
+    let mut options = WaitOptions::NOHANG;
+    loop {
+        match next_ended(options) {
+            Ok(Some(_)) => options = WaitOptions::NOHANG,
+            // One of the killed children exits soon.
+            Ok(None) => {
+                kill_children()?;
+                options = WaitOptions::empty();
+            }
+            Err(error) if error.raw_os_error() == Some(nix::Error::ECHILD as i32) => return Ok(()),
+            Err(error) => return Err(StageError::of("cannot wait for the remaining processes")(error)),
+        }
+    }
+}
+
+/// Sends SIGKILL to every child of this process. Their children become this one's, and are killed in the next round.
+pub(super) fn kill_children() -> Result<(), StageError> {
+    let failed = |error| StageError::of("cannot list processes")(io::Error::other(error));
+    let own = nix::unistd::Pid::this().as_raw();
+    for process in all_processes().map_err(failed)?.flatten() {
+        // A process that has exited meanwhile has no stat.
+        if process.stat().is_ok_and(|stat| stat.ppid == own) {
+            let _ = kill(nix::unistd::Pid::from_raw(process.pid()), Signal::SIGKILL);
+        }
+    }
+    Ok(())
 }

@@ -17,6 +17,16 @@ pub(super) fn parent_group() -> PathBuf {
     delegated(&own).unwrap_or_default()
 }
 
+/// For an agent without root: the group of its user's service manager in the version 2 hierarchy at `mount`. The agent
+/// can move processes there only if it runs below that group itself. Blocks.
+pub(super) fn of_user(mount: &Path) -> Option<PathBuf> {
+    let groups = Process::myself().ok().filter(|_| crate::userns::is_rootless())?.cgroups().ok()?.0;
+    let own = mount.join(groups.iter().find(|group| group.hierarchy == 0)?.pathname.trim_start_matches('/'));
+    let is_manager =
+        |group: &&Path| group.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"user@"));
+    own.ancestors().find(is_manager).map(Path::to_owned)
+}
+
 /// Logs if the agent is a systemd service whose control groups are outside its unit. That is normal before systemd 254.
 pub(super) fn log_if_missing(parent: &Path) {
     let is_service = std::env::var("SYSTEMD_EXEC_PID").is_ok_and(|pid| pid == std::process::id().to_string());

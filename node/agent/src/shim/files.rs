@@ -11,6 +11,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::cgroup::Group;
+use super::container_spec::ContainerSpec;
 use crate::boottime::BootTime;
 use crate::files::{self, Durability, FileFault};
 use crate::lease::LeaseTerms;
@@ -32,7 +33,7 @@ pub struct ShimSpec {
     pub sandbox: SandboxSpec,
     /// The boot in which it was started. Nothing survives a reboot.
     pub boot_id: String,
-    /// The program and its arguments; never empty.
+    /// The program and its arguments. Empty only for a container.
     pub argv: Vec<String>,
     /// The whole environment.
     pub envs: Environment,
@@ -67,12 +68,21 @@ pub struct ShimSpec {
     /// Set if the workload is the runner of a virtual machine: the feature `machine=...` that the agent had at its start.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub machine: Option<String>,
+    /// Set if the workload is a container. `envs` is then the OCI runtime's, and the bundle describes the workload.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub container: Option<ContainerSpec>,
 }
 
 impl ShimSpec {
     /// The name of the runtime that wrote it.
     pub fn runtime(&self) -> &'static str {
-        if self.machine.is_some() { "qemu" } else { "process" }
+        if self.machine.is_some() {
+            "qemu"
+        } else if self.container.is_some() {
+            "oci"
+        } else {
+            "process"
+        }
     }
 }
 
@@ -200,6 +210,20 @@ pub enum Outcome {
 }
 
 impl ShimProcess {
+    /// The process with this id, if there is one. Reads /proc.
+    pub fn of(pid: i32) -> Option<Self> {
+        let stat = Process::new(pid).and_then(|process| process.stat()).ok()?;
+        Some(Self { version: VERSION, pid, start_ticks: stat.starttime, thaws: true })
+    }
+
+    /// Whether it has not exited. Reads /proc.
+    pub fn is_running(&self) -> bool {
+        let stat = Process::new(self.pid).and_then(|process| process.stat());
+        stat.is_ok_and(|stat| {
+            stat.starttime == self.start_ticks && (stat.state != 'Z' || stat.num_threads > 1)
+        })
+    }
+
     /// Sends it a signal, if it is still the same process. Reads /proc.
     pub fn signal(&self, signal: Signal) {
         let same = Process::new(self.pid)
@@ -274,6 +298,31 @@ impl SandboxDir {
     /// The path of the FIFO that a container's output comes through.
     pub fn output(&self) -> PathBuf {
         self.0.join("output")
+    }
+
+    /// The path of the FIFO on which a container's supervisor reports its start.
+    pub fn start_report(&self) -> PathBuf {
+        self.0.join("start")
+    }
+
+    /// The path of a container's OCI spec.
+    pub fn oci_config(&self) -> PathBuf {
+        self.0.join("config.json")
+    }
+
+    /// The OCI runtime's state directory.
+    pub fn oci_state(&self) -> PathBuf {
+        self.0.join("state")
+    }
+
+    /// Writes `first.json`, which identifies the first process of a container that a shim has started.
+    pub fn write_first_process(&self, process: &ShimProcess) -> Result<(), FileFault> {
+        write(&self.0.join("first.json"), process, Durability::UntilReboot)
+    }
+
+    /// Reads `first.json`.
+    pub fn read_first_process(&self) -> io::Result<Option<ShimProcess>> {
+        read(&self.0.join("first.json"))
     }
 
     /// Creates or removes the empty file `frozen`.

@@ -104,9 +104,16 @@ fn prepare(spec: &Forwarding) -> Result<Vec<Listener>, StageError> {
         .map_err(StageError::of(format!("cannot open the network namespace {}", spec.from.display())))?;
     setns(from, CloneFlags::CLONE_NEWNET).map_err(StageError::of("cannot enter the agent's network"))?;
     let nobody = (Uid::from_raw(NOBODY), Gid::from_raw(NOBODY));
-    setgroups(&[])
+    let dropped = setgroups(&[])
         .and_then(|()| setresgid(nobody.1, nobody.1, nobody.1))
-        .and_then(|()| setresuid(nobody.0, nobody.0, nobody.0))
+        .and_then(|()| setresuid(nobody.0, nobody.0, nobody.0));
+    // The user namespace of an agent without root may lack that user. Its root is an ordinary user of the host.
+    let is_ordinary = || {
+        std::fs::read_to_string("/proc/self/uid_map")
+            .is_ok_and(|map| map.split_whitespace().nth(1) != Some("0"))
+    };
+    dropped
+        .or_else(|error| if is_ordinary() { Ok(()) } else { Err(error) })
         .and_then(|()| prctl::set_no_new_privs())
         .map_err(StageError::of("cannot drop root privileges"))?;
     std::thread::Builder::new()

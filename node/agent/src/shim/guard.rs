@@ -135,7 +135,7 @@ impl<'a> Container<'a> {
 
 /// Whether a process reacts to a signal. Process 1 of a namespace ignores signals that it neither handles nor waits
 /// for. `tini` and `dumb-init` wait without handlers.
-fn listens(pid: i32, signal: i32) -> bool {
+pub(super) fn listens(pid: i32, signal: i32) -> bool {
     let bit = 1 << (signal.clamp(1, 64) - 1);
     let Ok(process) = Process::new(pid) else { return false };
     // While it waits for signals the kernel shows them as not blocked.

@@ -3,12 +3,14 @@
 use std::collections::{HashMap, HashSet};
 use std::ffi::OsStr;
 use std::io;
+use std::os::fd::AsFd as _;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use procfs::process::{Process, Stat, all_processes};
 
-use super::{GENERATION_VARIABLE, ID_VARIABLE, ShimProcess, ShimSpec};
+use super::fork_client::{ForkClient, nothing};
+use super::{GENERATION_VARIABLE, ID_VARIABLE, MARKED, ShimProcess, ShimSpec};
 
 /// Takes one step towards killing the marked processes and their descendants, and returns how many were alive. Call it
 /// until that is 0. The mark includes the generation, because another one may run under another agent of this host.
@@ -30,10 +32,19 @@ pub fn kill_marked(spec: &ShimSpec) -> io::Result<usize> {
 pub(crate) fn members(spec: &ShimSpec, shim: Option<ShimProcess>) -> io::Result<Vec<(Stat, bool)>> {
     let mut children: HashMap<i32, Vec<(Stat, bool)>> = HashMap::new();
     let mut pids = HashSet::new();
+    let (id, generation) =
+        (&spec.sandbox.sandbox_id, spec.envs.get(GENERATION_VARIABLE).map_or("", String::as_str));
+    let outside = ForkClient::outside().filter(|_| spec.container.is_none());
+    // Without that server, the shim's descendants are still found.
+    let listed = outside.and_then(|client| list_outside(client, id, generation).ok());
     for process in all_processes().map_err(io::Error::other)?.flatten() {
         if let Ok(stat) = process.stat() {
             pids.insert(stat.pid);
-            children.entry(stat.ppid).or_default().push((stat, is_marked(&process, spec)));
+            let marked = listed.as_ref().map_or_else(
+                || is_marked(&process, id.as_ref(), generation.as_ref()),
+                |pids| pids.contains(&stat.pid),
+            );
+            children.entry(stat.ppid).or_default().push((stat, marked));
         }
     }
     // Each entry is a parent, and whether all of its children belong to the sandbox.
@@ -51,13 +62,32 @@ pub(crate) fn members(spec: &ShimSpec, shim: Option<ShimProcess>) -> io::Result<
     Ok(members)
 }
 
-/// Whether the process has the sandbox's id and generation in its environment.
-fn is_marked(process: &Process, spec: &ShimSpec) -> bool {
+/// Has a helper list the marked processes. From inside a user namespace, the environment of others is unreadable.
+fn list_outside(client: &ForkClient, id: &str, generation: &str) -> io::Result<HashSet<i32>> {
+    let ((reader, writer), null) = (io::pipe()?, nothing()?);
+    client.start(
+        &["sandkeeper", MARKED, id, generation].map(OsStr::new),
+        [null.as_fd(), writer.as_fd(), null.as_fd()],
+    )?;
+    drop(writer);
+    Ok(serde_json::from_str(&io::read_to_string(reader)?)?)
+}
+
+/// That helper.
+pub(super) fn print(id: &OsStr, generation: &OsStr) -> io::Result<()> {
+    let marked = all_processes()
+        .map_err(io::Error::other)?
+        .flatten()
+        .filter(|process| is_marked(process, id, generation));
+    Ok(serde_json::to_writer(io::stdout(), &marked.map(|process| process.pid).collect::<Vec<_>>())?)
+}
+
+/// Whether the process has this sandbox id and generation in its environment.
+fn is_marked(process: &Process, id: &OsStr, generation: &OsStr) -> bool {
     // This fails for a process that has exited or belongs to another user. The agent starts none as another user.
     let Ok(environment) = process.environ() else { return false };
     let has =
-        |name: &str, value: &str| environment.get(OsStr::new(name)).is_some_and(|found| **found == *value);
+        |name: &str, value: &OsStr| environment.get(OsStr::new(name)).is_some_and(|found| found == value);
     // Older agents did not set the generation.
-    has(ID_VARIABLE, &spec.sandbox.sandbox_id)
-        && spec.envs.get(GENERATION_VARIABLE).is_none_or(|generation| has(GENERATION_VARIABLE, generation))
+    has(ID_VARIABLE, id) && (generation.is_empty() || has(GENERATION_VARIABLE, generation))
 }

@@ -1,4 +1,4 @@
-//! `sandkeeper shim`: the small program that supervises each process sandbox.
+//! `sandkeeper shim`: the small program that supervises each process sandbox, and each [`container`] of `oci`.
 //!
 //! ```text
 //! agent ──starts──► shim ──forks──► second stage ──► workload
@@ -16,14 +16,17 @@
 //! A service manager that stops the agent must leave the shims running: under systemd, `KillMode=process`. SIGINT tells
 //! a shim that the host is shutting down.
 //!
-//! Architecture invariants: no async runtime and no second thread (a process namespace of its own forbids one); the
+//! Architecture invariants: no async runtime, and no second thread before the last fork; the
 //! shim reads no configuration but the files in the sandbox's directory.
 
 pub(crate) mod cgroup;
 mod children;
+pub(crate) mod container;
+mod container_spec;
 mod delegation;
 pub(crate) mod enter;
 mod files;
+pub(crate) mod fork_client;
 mod fork_server;
 mod forward;
 pub(crate) mod freezer;
@@ -32,6 +35,7 @@ mod marked;
 mod mounts;
 mod oom;
 mod output;
+pub mod rootless;
 mod second_stage;
 mod socket;
 mod supervise;
@@ -72,6 +76,13 @@ pub const GUARD: &str = "shim-guard";
 pub(crate) const FORWARD: &str = "shim-forward";
 /// The first argument of the check for namespace support.
 pub(crate) const PROBE: &str = "shim-probe";
+/// The first argument of the helper that has an OCI runtime start a relay in a container.
+pub(crate) const RELAY: &str = "shim-relay";
+/// The first argument of the helper that lists a sandbox's processes.
+const MARKED: &str = "shim-marked";
+/// The first argument of the helper that removes files of subordinate ids.
+const REMOVE: &str = "shim-remove";
+
 /// Set in the environment of every sandbox's processes.
 pub const ID_VARIABLE: &str = "SANDKEEPER_SANDBOX_ID";
 /// Also set there: the sandbox's generation.
@@ -99,7 +110,7 @@ impl StageError {
 
 /// Runs a hidden subcommand, if `args` (with the program's name first) names one: `shim --spec FILE`,
 /// `shim-guard --spec FILE`, `shim-forward --spec FILE`, `shim-enter`, `shim-guest STAGE`,
-/// `shim-probe`, `shim-server DIR`.
+/// `shim-probe [DIR]`, `shim-server DIR`, and the helpers of containers.
 /// `None`: they are not for the shim.
 ///
 /// It also runs the runner of a virtual machine, and process 1 of its guest.
@@ -114,10 +125,20 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> Option<ExitCode> {
     }
     let mut args = args.into_iter().skip(1);
     let stage = args.next()?;
-    let stages = [SHIM, GUARD, FORWARD, ENTER, GUEST, PROBE, SERVER];
+    let stages = [SHIM, GUARD, FORWARD, ENTER, GUEST, PROBE, SERVER, RELAY, MARKED, REMOVE];
     let stage = stage.to_str().filter(|stage| stages.contains(stage))?;
     let result = match (stage, args.next(), args.next(), args.next()) {
         (PROBE, None, ..) => second_stage::probe().map(|()| ExitCode::SUCCESS),
+        (PROBE, Some(dir), None, None) => container::probe(Path::new(&dir)).map(|()| ExitCode::SUCCESS),
+        (MARKED, Some(id), Some(generation), None) => marked::print(&id, &generation)
+            .map(|()| ExitCode::SUCCESS)
+            .map_err(StageError::of("cannot list processes")),
+        (REMOVE, Some(dir), None, None) => {
+            rootless::remove_inside(Path::new(&dir)).map(|()| ExitCode::SUCCESS)
+        }
+        (RELAY, Some(flag), Some(spec), None) if flag == "--spec" => {
+            container::relay(Path::new(&spec)).map(|never| match never {})
+        }
         (ENTER, None, ..) => enter::run_outside().map(|()| ExitCode::SUCCESS),
         (GUEST, Some(stage), None, None) => supervisor::run(&stage),
         (SERVER, Some(_), None, None) => match fork_server::run() {

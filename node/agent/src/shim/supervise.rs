@@ -11,14 +11,13 @@ use nix::sched::{CloneFlags, unshare};
 use nix::sys::prctl;
 use nix::sys::signal::{SigSet, Signal, kill, killpg};
 use nix::unistd::{Pid, setsid};
-use procfs::process::all_processes;
 use rustix::process::WaitOptions;
 
-use super::children::next_ended;
+use super::children::{clear, next_ended};
 use super::second_stage::{self, FAILED, UNABLE};
 use super::thawing::{self, Thawing};
 use super::watch::{Watch, Workload, notify_agent, there, this_process};
-use super::{Outcome, SandboxDir, ShimSpec, StageError, kill_marked};
+use super::{Outcome, SandboxDir, ShimSpec, StageError, container, kill_marked};
 
 /// Runs the sandbox whose `spec.json` this is, from its start to its end.
 pub(super) fn run(spec_path: &Path) -> Result<(), StageError> {
@@ -29,35 +28,20 @@ pub(super) fn run(spec_path: &Path) -> Result<(), StageError> {
     let spec = there(dir.read_spec(), "spec.json")?;
     dir.write_process(&this_process()?)?;
     let mut watch = Watch::new(&dir, &spec.lease_file, &spec.boot_id)?;
-    let outcome = if watch.is_too_late() {
+    if watch.is_too_late() {
         let what = "the lease expired before the sandbox started".to_owned();
-        Err(StageError { what, cause: io::ErrorKind::TimedOut.into() })
-    } else {
-        Sandbox::start(&spec)
+        return Err(StageError { what, cause: io::ErrorKind::TimedOut.into() });
+    }
+    for group in &spec.groups {
+        group
+            .make()
+            .map_err(StageError::of(format!("cannot create control group {}", group.path.display())))?;
+    }
+    let (outcome, out_of_memory) = match &spec.container {
+        Some(container) => container::run(&dir, &spec, container, &mut watch)?,
+        None => run_process(&dir, &spec, &mut watch)?,
     };
-    let outcome = match outcome {
-        Ok((mut sandbox, first)) => match first.split_once(' ') {
-            Some((FAILED, reason)) => Outcome::Failed(reason.to_owned()),
-            Some((UNABLE, reason)) => {
-                let what = "cannot set up the sandbox".to_owned();
-                return Err(StageError { what, cause: io::Error::other(reason.to_owned()) });
-            }
-            _ => {
-                notify_agent("started");
-                let thaw = |signal| thawing::processes(&dir, &spec, signal);
-                let ended = watch.attend(&mut Thawing { workload: &mut sandbox, thaw: &thaw })?;
-                // The remaining processes are killed next.
-                thaw(Signal::SIGKILL);
-                sandbox.final_status()?.unwrap_or(ended)
-            }
-        },
-        // The workload has not started and is not at fault. The agent reports that.
-        Err(error) => return Err(error),
-    };
-    clear()?;
-    kill_exec_processes(&spec)?;
-    let out_of_memory =
-        !watch.has_ended_it() && spec.groups.iter().any(super::cgroup::Group::ran_out_of_memory);
+    let out_of_memory = out_of_memory && !watch.has_ended_it();
     for group in &spec.groups {
         // The agent retries when the sandbox is removed, and reports a failure then.
         let _ = group.remove();
@@ -68,6 +52,34 @@ pub(super) fn run(spec_path: &Path) -> Result<(), StageError> {
         notify_agent("failed");
     }
     Ok(())
+}
+
+/// Runs a process sandbox until none of its processes is left. Also returns whether it ran out of memory.
+fn run_process(
+    dir: &SandboxDir,
+    spec: &ShimSpec,
+    watch: &mut Watch<'_>,
+) -> Result<(Outcome, bool), StageError> {
+    let (mut sandbox, first) = Sandbox::start(spec)?;
+    let outcome = match first.split_once(' ') {
+        Some((FAILED, reason)) => Outcome::Failed(reason.to_owned()),
+        // The workload has not started and is not at fault. The agent reports that.
+        Some((UNABLE, reason)) => {
+            let what = "cannot set up the sandbox".to_owned();
+            return Err(StageError { what, cause: io::Error::other(reason.to_owned()) });
+        }
+        _ => {
+            notify_agent("started");
+            let thaw = |signal| thawing::processes(dir, spec, signal);
+            let ended = watch.attend(&mut Thawing { workload: &mut sandbox, thaw: &thaw })?;
+            // The remaining processes are killed next.
+            thaw(Signal::SIGKILL);
+            sandbox.final_status()?.unwrap_or(ended)
+        }
+    };
+    clear()?;
+    kill_exec_processes(spec)?;
+    Ok((outcome, spec.groups.iter().any(super::cgroup::Group::ran_out_of_memory)))
 }
 
 /// A sandbox that has been started.
@@ -96,11 +108,6 @@ fn kill_exec_processes(spec: &ShimSpec) -> Result<(), StageError> {
 impl Sandbox {
     /// Starts the second stage and reads its first status line, which is empty if it has become the workload.
     fn start(spec: &ShimSpec) -> Result<(Self, String), StageError> {
-        for group in &spec.groups {
-            group
-                .make()
-                .map_err(StageError::of(format!("cannot create control group {}", group.path.display())))?;
-        }
         if spec.namespaces {
             // For its children only: the shim stays where the agent can see it.
             unshare(CloneFlags::CLONE_NEWPID).map_err(StageError::of("cannot create a PID namespace"))?;
@@ -156,36 +163,6 @@ impl Workload for Sandbox {
             }
         }
     }
-}
-
-/// Kills and reaps the processes that left the group, which the kernel has reparented to this subreaper.
-fn clear() -> Result<(), StageError> {
-    let mut options = WaitOptions::NOHANG;
-    loop {
-        match next_ended(options) {
-            Ok(Some(_)) => options = WaitOptions::NOHANG,
-            // One of the killed children exits soon.
-            Ok(None) => {
-                kill_children()?;
-                options = WaitOptions::empty();
-            }
-            Err(error) if error.raw_os_error() == Some(nix::Error::ECHILD as i32) => return Ok(()),
-            Err(error) => return Err(StageError::of("cannot wait for the remaining processes")(error)),
-        }
-    }
-}
-
-/// Sends SIGKILL to every child of this process. Their children become this one's, and are killed in the next round.
-fn kill_children() -> Result<(), StageError> {
-    let failed = |error| StageError::of("cannot list processes")(io::Error::other(error));
-    let own = Pid::this().as_raw();
-    for process in all_processes().map_err(failed)?.flatten() {
-        // A process that has exited meanwhile has no stat.
-        if process.stat().is_ok_and(|stat| stat.ppid == own) {
-            let _ = kill(Pid::from_raw(process.pid()), Signal::SIGKILL);
-        }
-    }
-    Ok(())
 }
 
 /// Parses the workload's outcome as reported by process 1 of the namespace.

@@ -2,13 +2,15 @@
 
 use sandkeeper_proto::v1;
 
-use crate::config::{QEMU_CLASS, RuntimeConfig};
+use crate::config::{QEMU_CLASS, RuntimeConfig, class_names};
 use crate::spec::NetworkMode;
 
 /// The agent runs sandboxes from an image.
 const IMAGES: &str = "images";
 /// The agent runs programs of its host, without an image.
 const HOST_PROGRAMS: &str = "host-programs";
+/// Besides host programs, the agent runs sandboxes with an image, as containers.
+const CONTAINERS: &str = "containers";
 /// The agent may be sent any runtime class.
 const ANY_RUNTIME_CLASS: &str = "any-runtime-class";
 /// The agent mounts named volumes and homes.
@@ -33,7 +35,11 @@ const VIRTUAL_MACHINES: &str = "virtual-machines";
 /// The capabilities of an agent with this runtime. `has_volumes`: it has a volume manager.
 pub(crate) fn capabilities(runtime: &RuntimeConfig, has_volumes: bool) -> v1::Capabilities {
     let (mut features, classes) = match runtime {
-        RuntimeConfig::Containerd(containerd) => (vec![IMAGES], containerd.class_names()),
+        RuntimeConfig::Containerd(containerd) => (vec![IMAGES], class_names(&containerd.classes)),
+        RuntimeConfig::Oci(oci) if oci.host_programs.is_some() => {
+            (vec![HOST_PROGRAMS, CONTAINERS], class_names(&oci.classes))
+        }
+        RuntimeConfig::Oci(oci) => (vec![IMAGES], class_names(&oci.classes)),
         RuntimeConfig::Qemu(_) => (vec![IMAGES, VIRTUAL_MACHINES], vec![QEMU_CLASS]),
         RuntimeConfig::Process(_) => (vec![HOST_PROGRAMS], Vec::new()),
         RuntimeConfig::Simulated(_) => (vec![IMAGES, HOST_PROGRAMS, ANY_RUNTIME_CLASS], Vec::new()),
@@ -47,8 +53,10 @@ pub(crate) fn capabilities(runtime: &RuntimeConfig, has_volumes: bool) -> v1::Ca
     features.extend(features.contains(&IMAGES).then_some(SETUID));
     features.extend(runtime.networks().contains(&NetworkMode::Bridge).then_some(EGRESS_RULES));
     // The memory and the verdict of a job cannot be measured outside a virtual machine.
-    features
-        .extend(matches!(runtime, RuntimeConfig::Process(_) | RuntimeConfig::Containerd(_)).then_some(JOBS));
+    features.extend(
+        matches!(runtime, RuntimeConfig::Process(_) | RuntimeConfig::Containerd(_) | RuntimeConfig::Oci(_))
+            .then_some(JOBS),
+    );
     let owned = |names: Vec<&str>| names.into_iter().map(str::to_owned).collect();
     v1::Capabilities { features: owned(features), runtime_classes: owned(classes) }
 }

@@ -188,7 +188,7 @@ fn describe(mut problem: Problem, rejection: &Rejection) -> Problem {
             .with("without_disk", &shortage.volumes.unwrap_or_default().disk)
             .with("pinned_elsewhere", &shortage.volumes.unwrap_or_default().pinned)
             .with("missing_capability", &shortage.missing.as_ref().map_or("", |missing| &missing.name))
-.with("waiting", &shortage.waiting),
+            .with("waiting", &shortage.waiting),
         Rejection::RevisionMoved { sandbox_id, expected, actual } => problem
             .with("sandbox_id", sandbox_id)
             .with("expected_revision", expected)

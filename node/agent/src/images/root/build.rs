@@ -6,14 +6,13 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use containerd_api::types::Mount;
 use nix::sys::statvfs::statvfs;
 use sha2::{Digest as _, Sha256};
 use tokio_util::sync::CancellationToken;
 
 use super::cache::Workspace;
 use super::error::RootImageError;
-use super::mount::mount;
+use super::mount::Snapshot;
 use super::normalize::normalize;
 use crate::images::free_space::{LEFT_TO_OTHERS, MIB};
 use crate::images::manifest::digest_of;
@@ -45,7 +44,7 @@ pub(super) fn tool_version(workspace: &Workspace) -> Result<String, RootImageErr
 
 /// Builds the workspace's image from a writable snapshot, and returns its digest.
 pub(super) fn build(
-    snapshot: &[Mount],
+    snapshot: &Snapshot,
     workspace: &Workspace,
     cancelled: &CancellationToken,
 ) -> Result<String, RootImageError> {
@@ -57,7 +56,7 @@ pub(super) fn build(
         _ => [workspace.path(), &workspace.mount_point()].into_iter().try_for_each(has_space),
     };
     let failed = |step: &'static str| move |error| RootImageError::Build(format!("{step}: {error}"));
-    mount(snapshot, &workspace.mount_point()).map_err(failed("mounting the layers"))?;
+    snapshot.mount(&workspace.mount_point()).map_err(failed("mounting the layers"))?;
     normalize(&workspace.mount_point(), check).map_err(failed("reading the layers"))?;
     run(workspace, check).map_err(failed(TOOL))?;
     digest(workspace, check).map_err(failed("computing its digest"))

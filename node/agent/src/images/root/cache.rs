@@ -188,7 +188,7 @@ fn replace_link(image: &Path, link: &Path) -> Result<(), FileFault> {
 
 fn remove_mount_point(workspace: &Path) -> Result<(), FileFault> {
     let path = workspace.join(MOUNT_POINT);
-    match mount::unmount(&path).and_then(|()| fs::remove_dir(&path)) {
+    match mount::unmount(&path).and_then(|()| files::remove(&path).map_err(|fault| fault.source)) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
         removed => removed.map_err(FileFault::of("unmount", &path)),
     }

@@ -20,6 +20,8 @@ use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 use self::cache::{Cache, Key};
+use self::mount::Snapshot;
+use super::store::Store;
 use super::{ContainerdFault, Image, Images, lease_time, prepare_snapshot};
 use crate::blocking::blocking;
 
@@ -72,13 +74,32 @@ impl RootImages {
             return Ok(digest);
         }
         let inner = &self.images.0;
-        let _slot = inner.unpacking.take(&inner.store.snapshotter, namespace).await;
+        let _slot = inner.unpacking.take(&inner.config.snapshotter, namespace).await;
         self.remove_obsolete().await?;
         let (cache, needed, reserve) = (self.cache.clone(), self.size(image).await?, inner.reserve);
         blocking(move || cache.make_space(needed, reserve)).await?;
 
+        let (cache, link, cancelled) = (self.cache.clone(), link.to_owned(), CancellationToken::new());
+        let (_cancel_on_drop, name) = (cancelled.clone().drop_guard(), image.name.clone());
+        let build = |snapshot| {
+            blocking(move || -> Result<_, RootImageError> {
+                let _lock = lock;
+                let workspace = cache.workspace()?;
+                let digest = build::build(&snapshot, &workspace, &cancelled)?;
+                workspace.commit(&key, &digest, &link)?;
+                tracing::info!(image = %name, digest, "built a root image");
+                Ok(digest)
+            })
+        };
+        let store = match &inner.store {
+            Store::Containerd(store) => store,
+            Store::Local(store) => {
+                let chain_id = image.chain_id.clone();
+                return build(Snapshot::Local(store.run(move |store| store.layers(&chain_id)).await?)).await;
+            }
+        };
         // If the agent dies, the snapshot goes when the lease expires.
-        let (store, lease) = inner.store.leased(lease_time(Some(build::TIMEOUT))).await?;
+        let (store, lease) = store.leased(lease_time(Some(build::TIMEOUT))).await?;
         let (snapshotter, snapshot) =
             (store.snapshotter.clone(), format!("sandkeeper-root-{}", Uuid::new_v4()));
         let request = PrepareSnapshotRequest {
@@ -90,22 +111,13 @@ impl RootImages {
         let built = async {
             let prepared = prepare_snapshot(&store.client, request).await;
             let mounts = prepared.map_err(ContainerdFault::of("prepare a snapshot"))?.into_inner().mounts;
-            let (cache, link, cancelled) = (self.cache.clone(), link.to_owned(), CancellationToken::new());
-            let _cancel_on_drop = cancelled.clone().drop_guard();
-            blocking(move || -> Result<_, RootImageError> {
-                let _lock = lock;
-                let workspace = cache.workspace()?;
-                let digest = build::build(&mounts, &workspace, &cancelled)?;
-                workspace.commit(&key, &digest, &link)?;
-                Ok(digest)
-            })
-            .await
+            build(Snapshot::Containerd(mounts)).await
         };
         let built = built.await;
         // If this fails, the end of the lease frees the snapshot.
         let _ = store.client.snapshots().remove(RemoveSnapshotRequest { snapshotter, key: snapshot }).await;
         lease.end().await;
-        built.inspect(|digest| tracing::info!(image = %image.name, digest, "built a root image"))
+        built
     }
 
     async fn lock(&self, key: &Key) -> OwnedMutexGuard<()> {

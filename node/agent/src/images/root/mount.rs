@@ -1,4 +1,4 @@
-//! Mounts one of containerd's snapshots. Everything here blocks.
+//! Mounts a writable copy of an image's files. Everything here blocks.
 
 use std::io;
 use std::path::Path;
@@ -6,13 +6,30 @@ use std::path::Path;
 use containerd_api::types::Mount;
 use nix::errno::Errno;
 use nix::mount::{MntFlags, MsFlags, umount2};
-use nix::sched::{CloneFlags, unshare};
+
+use crate::images::store::local::Layers;
+use crate::overlay::with_own_directory;
 
 /// The option of an overlay that lists its layers.
 const LAYERS: &str = "lowerdir=";
 
-/// Mounts a snapshot at `target`.
-pub(super) fn mount(mounts: &[Mount], target: &Path) -> io::Result<()> {
+/// The files of an image in either kind of store.
+pub(super) enum Snapshot {
+    Containerd(Vec<Mount>),
+    Local(Layers),
+}
+
+impl Snapshot {
+    /// Mounts it at `target`. The changes may be kept in the directory that this covers.
+    pub(super) fn mount(&self, target: &Path) -> io::Result<()> {
+        match self {
+            Self::Containerd(mounts) => mount(mounts, target),
+            Self::Local(layers) => with_own_directory(|| layers.scratch_overlay(target)?.mount(target)),
+        }
+    }
+}
+
+fn mount(mounts: &[Mount], target: &Path) -> io::Result<()> {
     let [mount] = mounts else {
         return Err(io::Error::other("the snapshotter is not supported; use overlayfs"));
     };
@@ -23,15 +40,9 @@ pub(super) fn mount(mounts: &[Mount], target: &Path) -> io::Result<()> {
     let (base, options) = shorten(&mount.options);
     let flags = MsFlags::MS_NODEV | MsFlags::MS_NOSUID | MsFlags::MS_NOEXEC;
     let target = std::path::absolute(target)?;
-    let mount_from_base = || -> io::Result<()> {
-        // Gives this thread a working directory of its own.
-        unshare(CloneFlags::CLONE_FS)?;
+    with_own_directory(|| {
         std::env::set_current_dir(base)?;
         Ok(nix::mount::mount(source, &target, kind, flags, Some(options.as_str()))?)
-    };
-    std::thread::scope(|scope| {
-        let thread = std::thread::Builder::new().spawn_scoped(scope, mount_from_base)?;
-        thread.join().map_err(|_| io::Error::other("the mounting thread panicked"))?
     })
 }
 

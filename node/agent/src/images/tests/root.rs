@@ -42,7 +42,7 @@ fn layers() -> Vec<Vec<u8>> {
     layers
 }
 
-fn archive(layers: Vec<Vec<u8>>) -> Vec<u8> {
+pub(super) fn archive(layers: Vec<Vec<u8>>) -> Vec<u8> {
     let mut blobs = Blobs::default();
     let rootfs =
         json!({"type": "layers", "diff_ids": layers.iter().map(|tar| digest(tar)).collect::<Vec<_>>()});
@@ -81,6 +81,11 @@ fn root_images_are_reproducible_and_keep_metadata() {
             built.push((first, dir));
         }
         assert_eq!(built[0].0, built[1].0);
+        // Saved memory moves between agents with either kind of store.
+        let dir = tempfile::tempdir().unwrap();
+        let (images, image) = local::import(dir.path(), "a", &archive(layers())).await;
+        let roots = images.root_images(dir.path()).await.unwrap();
+        assert_eq!(roots.link("a", &image.unwrap(), &dir.path().join("one")).await.unwrap(), built[0].0);
 
         let (image, root) = (built[0].1.path().join("one"), built[0].1.path().join("root"));
         fs::create_dir(&root).unwrap();

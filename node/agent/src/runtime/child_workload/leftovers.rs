@@ -1,14 +1,16 @@
-//! Processes of a sandbox whose shim was killed. Normally there are none: the kernel kills the sandbox with its shim.
+//! Processes of a sandbox whose shim was killed. The kernel kills a sandbox with its shim, unless it is a container.
 
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use nix::sys::signal::Signal;
+
 use super::{RuntimeFault, Shims};
 use crate::blocking::blocking;
 use crate::files::FileFault;
 use crate::shim::freezer::Freezer;
-use crate::shim::{SandboxDir, ShimSpec, kill_marked};
+use crate::shim::{SandboxDir, ShimProcess, ShimSpec, kill_marked};
 
 /// The initial and maximum polling intervals for killed processes.
 const PAUSE: Duration = Duration::from_millis(5);
@@ -23,7 +25,8 @@ pub(super) async fn kill_all(
     dir: SandboxDir,
 ) -> Result<(), RuntimeFault> {
     let spec_path = dir.spec();
-    let spec = blocking(move || dir.read_spec()).await.map_err(FileFault::of("read", &spec_path))?;
+    let (spec, first) = blocking(move || (dir.read_spec(), dir.read_first_process().ok().flatten())).await;
+    let spec = spec.map_err(FileFault::of("read", &spec_path))?;
     // Nothing survives a reboot, and process ids and groups may have been reused.
     let Some(spec) = spec.filter(|spec| spec.boot_id == shims.guards.boot_id).map(Arc::new) else {
         return Ok(());
@@ -32,7 +35,8 @@ pub(super) async fn kill_all(
     let (begun, mut pause) = (tokio::time::Instant::now(), PAUSE);
     loop {
         let looked_at = Arc::clone(&spec);
-        let left = blocking(move || kill_once(&looked_at)).await.map_err(|error| fault(error.to_string()))?;
+        let left =
+            blocking(move || kill_once(&looked_at, first)).await.map_err(|error| fault(error.to_string()))?;
         if left == 0 {
             return Ok(());
         }
@@ -46,8 +50,12 @@ pub(super) async fn kill_all(
 }
 
 /// Sends SIGKILL to each, and returns their number.
-fn kill_once(spec: &ShimSpec) -> io::Result<usize> {
-    let mut found = 0;
+///
+/// `first` is the first process of a container, which may have neither a control group nor a mark.
+fn kill_once(spec: &ShimSpec, first: Option<ShimProcess>) -> io::Result<usize> {
+    let mut found = usize::from(
+        first.filter(ShimProcess::is_running).inspect(|first| first.signal(Signal::SIGKILL)).is_some(),
+    );
     for group in &spec.groups {
         found += group.kill()?;
     }

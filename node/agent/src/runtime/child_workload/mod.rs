@@ -1,4 +1,4 @@
-//! What the runtimes `process` and `qemu` share: the workload of each sandbox is a child of a shim ([`crate::shim`]).
+//! What the runtimes `process`, `oci` and `qemu` share: each workload is a child of a shim ([`crate::shim`]).
 //!
 //! ```text
 //! DATA/sandboxes/<sandbox_id>/   spec.json, and what every guard has ([`super::shim_client`])
@@ -12,13 +12,14 @@ mod recover;
 mod remove;
 mod virtual_machine;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashSet};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::process::Command;
 use tokio::sync::mpsc;
 
@@ -52,7 +53,7 @@ pub(super) struct Shims {
     pub(super) hierarchy: Hierarchy,
     /// Whether sandboxes get namespaces of their own.
     pub(super) namespaces: bool,
-    /// Workloads write their logs themselves.
+    /// Timestamps the logs that workloads write themselves. A container's shim does that for its log.
     pub(super) clock: Arc<Clock>,
     pub(super) volumes: SandboxVolumes,
     pub(super) waiting: Waiting,
@@ -60,6 +61,10 @@ pub(super) struct Shims {
     /// The files and directories with the agent's credentials.
     credentials: Vec<PathBuf>,
     runs_virtual_machines: bool,
+    /// The values of [`ShimSpec::runtime`] that this agent can recover.
+    runtimes: [&'static str; 2],
+    /// The ids of the sandboxes that are containers.
+    containers: Mutex<HashSet<String>>,
 }
 
 impl Shims {
@@ -79,12 +84,14 @@ impl Shims {
                 "control groups are unavailable; CPU and process limits will not be enforced"
             );
         }
+        let runtime = agent.runtime.name();
         let (namespaces, volumes) = match probe(guards.program()).await {
             Ok(()) => (true, SandboxVolumes::open(&guards.data_dir, &agent.volumes).await),
+            Err(reason) if runtime == "oci" => (false, SandboxVolumes::unavailable(reason)),
             Err(reason) => {
                 tracing::warn!(
                     reason,
-                    "namespaces are unavailable; sandboxes will see the host's processes and mounts"
+                    "namespaces are unavailable; sandboxes without an image will see the host's processes and mounts"
                 );
                 (false, SandboxVolumes::unavailable(format!("volumes need a mount namespace: {reason}")))
             }
@@ -98,6 +105,8 @@ impl Shims {
             waiting: Waiting::default(),
             scans: Scans::default(),
             credentials: agent.tls.paths(),
+            runtimes: [runtime, if matches!(agent.runtime, RuntimeConfig::Oci(_)) { "oci" } else { runtime }],
+            containers: Mutex::default(),
             runs_virtual_machines: matches!(agent.runtime, RuntimeConfig::Qemu(_)),
         })
     }
@@ -107,6 +116,15 @@ impl Shims {
         let shims = Arc::new(self);
         shims.guards.spawn(note_times(Arc::clone(&shims)));
         shims
+    }
+
+    /// Records that a sandbox is a container, until it is removed.
+    pub(super) fn note_container(&self, sandbox_id: &str) {
+        self.containers.lock().insert(sandbox_id.to_owned());
+    }
+
+    pub(super) fn is_container(&self, sandbox_id: &str) -> bool {
+        self.containers.lock().contains(sandbox_id)
     }
 
     /// The directory for a workload's files. It is removed with the sandbox.
@@ -127,7 +145,12 @@ impl Shims {
         let start = blocking(move || {
             written.write_spec(&spec)?;
             let path = written.spec();
-            Start::new(&shims.guards, written, shim::SHIM, &path)
+            let client = if spec.container.is_some() {
+                &shims.guards.fork_client
+            } else {
+                shims.guards.host_fork_client()
+            };
+            Start::new(client, written, shim::SHIM, &path)
         });
         let mut start = start.await.map_err(|fault| CreateError::Here(with_causes(&fault)))?;
         let Err(reason) = start.wait_for("started").await else { return Ok(start) };
@@ -160,9 +183,12 @@ impl Shims {
     pub(super) async fn subject(&self, sandbox_id: &str) -> Result<Subject, ExecError> {
         let shim = self.guards.handle(sandbox_id).ok_or(ExecError::NotRunning)?.process();
         let dir = self.guards.dir(sandbox_id);
-        let found = blocking(move || dir.read_spec().ok()?.zip(Host::under(&shim).ok()?));
-        let (spec, first) = found.await.ok_or(ExecError::NotRunning)?;
-        Ok(Subject { member: first.pid, shim: Some((Arc::new(spec), shim)) })
+        let found = blocking(move || {
+            let first = dir.read_first_process().ok()?.map(|first| first.pid);
+            dir.read_spec().ok()?.zip(first.or_else(|| Some(Host::under(&shim).ok()??.pid)))
+        });
+        let (spec, member) = found.await.ok_or(ExecError::NotRunning)?;
+        Ok(Subject { member, shim: Some((Arc::new(spec), shim)) })
     }
 
     /// See [`super::Runtime::release`].
@@ -185,7 +211,13 @@ fn group_of(agent_id: &str, data_dir: &Path) -> Result<String, FileFault> {
 async fn note_times(shims: Arc<Shims>) {
     let mut ticks = tokio::time::interval(LOOK_AT_LOGS);
     while shims.guards.unless_released(ticks.tick()).await.is_some() {
-        let written: BTreeSet<_> = shims.guards.living().iter().map(|id| shims.guards.log(id)).collect();
+        let written: BTreeSet<_> = shims
+            .guards
+            .living()
+            .iter()
+            .filter(|id| !shims.is_container(id))
+            .map(|id| shims.guards.log(id))
+            .collect();
         let clock = Arc::clone(&shims.clock);
         blocking(move || clock.look_at_all(&written)).await;
     }
@@ -193,7 +225,7 @@ async fn note_times(shims: Arc<Shims>) {
 
 /// Checks in a child process whether namespaces can be created.
 async fn probe(program: &Path) -> Result<(), String> {
-    if !nix::unistd::geteuid().is_root() {
+    if !crate::userns::is_root() {
         return Err("the agent is not running as root".to_owned());
     }
     let mut command = Command::new(program);
@@ -218,6 +250,9 @@ impl Guarded for Shims {
     async fn how_it_ended(self: &Arc<Self>, sandbox_id: &str) -> Result<Option<Ended>, RuntimeFault> {
         let dir = self.guards.dir(sandbox_id);
         if let Some(ended) = shim_client::recorded_end(dir.clone()).await? {
+            if self.is_container(sandbox_id) {
+                return Ok(Some(ended));
+            }
             // It may have started and exited between two checks. Register its log, so that the next check trims it.
             let (clock, log) = (Arc::clone(&self.clock), self.guards.log(sandbox_id));
             let looked = blocking(move || clock.look(&log)).await;

@@ -80,8 +80,11 @@ async fn recover_one(
         remove::clear(shims, id).await?;
         return Ok(None);
     };
-    if spec.machine.is_some() != shims.runs_virtual_machines {
+    if !shims.runtimes.contains(&spec.runtime()) {
         return Err(RuntimeFault::other_runtime(id, spec.runtime()));
+    }
+    if spec.container.is_some() {
+        shims.note_container(id);
     }
     if spec.machine.is_some() && never_started(dir.clone(), alive.is_some(), deadline).await? {
         // The leader repeats the create, and memory that was not consumed is still on the machine volume.

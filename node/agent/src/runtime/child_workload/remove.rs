@@ -63,10 +63,13 @@ fn clear_files(shims: &Shims, id: &str) -> Result<(), RuntimeFault> {
     let dir = shims.guards.dir(id);
     let spec_path = dir.spec();
     let spec = dir.read_spec().map_err(FileFault::of("read", &spec_path))?;
-    let groups = spec.map(|spec| spec.groups).unwrap_or_default();
-    groups.iter().try_for_each(remove_group)?;
+    if let Some(spec) = spec {
+        let of_runtime = spec.container.iter().flat_map(|container| &container.other_groups);
+        spec.groups.iter().chain(of_runtime).try_for_each(remove_group)?;
+    }
     files::remove(&shims.work(id))?;
     shims.clock.remove(&shims.guards.log(id))?;
+    shims.containers.lock().remove(id);
     // The record goes last.
     Ok(remove_sandbox_dir(&dir)?)
 }

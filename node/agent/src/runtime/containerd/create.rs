@@ -1,7 +1,7 @@
 //! Starts a container. containerd creates it while its network is set up and its guard starts.
 
-use std::fs::{self, File, OpenOptions};
-use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, lchown};
+use std::fs::{File, OpenOptions};
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -17,25 +17,28 @@ use prost_types::Any;
 use sandkeeper_supervisor::disk_reserve::DiskReserve;
 use tonic::Code;
 
-use super::inputs::{self, Inputs};
-use super::spec::{Parts, oci_spec};
-use super::supervisor::{StartReport, Supervision};
-use super::user::User;
+use super::supervisor::Supervision;
 use super::{
-    CreateError, RUNC, RuntimeFault, Shared, architecture, call, init_layer, mount_visibility, record,
-    remove, stop_signal, wait_for_containerd,
+    CreateError, RUNC, RuntimeFault, Shared, call, mount_visibility, record, remove, stop_signal,
+    wait_for_containerd,
 };
 use crate::blocking::blocking;
 use crate::causes::with_causes;
 use crate::config::is_shim;
 use crate::files::FileFault;
-use crate::images::{Image, prepare_snapshot};
+use crate::images::{Image, prepare_snapshot, writable_layer};
 use crate::network::Attached;
+use crate::runtime::container::architecture;
+use crate::runtime::container::disk::Disk;
+use crate::runtime::container::init_layer::{self, Layers, Layout};
+use crate::runtime::container::inputs::{self, Inputs, Sources, hand_over};
+use crate::runtime::container::spec::{Parts, oci_spec};
+use crate::runtime::container::supervisor::start::StartReport;
+use crate::runtime::container::user::User;
 use crate::runtime::images::{CREATE, StartError, image_volumes, user_name};
 use crate::runtime::shim_client::{self, Start};
-use crate::runtime::volumes::MountedVolume;
 use crate::shim::{self, GuardSpec, Instructions, TaskRecord};
-use crate::spec::{SandboxSpec, VolumeKind};
+use crate::spec::SandboxSpec;
 use crate::table::Order;
 use crate::userns::IdMap;
 
@@ -162,7 +165,14 @@ async fn make(
     order: &Order,
     instructions: &Instructions,
 ) -> Result<PreparedContainer, StartError> {
-    let inputs = inputs::obtain(shared, &order.spec).await?;
+    let Shared { images, volumes, waiting, ids, .. } = &**shared;
+    let inputs = inputs::obtain(Sources { images, volumes, waiting, ids: *ids }, &order.spec).await?;
+    if let Some(source) =
+        inputs.disk.as_ref().map(Disk::dir).or(inputs.binds.first().map(|volume| &*volume.source))
+        && let Some(reason) = mount_visibility::hidden_volume(&shared.config.address, source).await
+    {
+        return Err(StartError::Here(reason));
+    }
     let output =
         prepare_dir(shared, &order.spec, &inputs.image, instructions).await.map_err(StartError::Here)?;
     let network = shared.guards.networks.planned(&order.spec);
@@ -174,17 +184,29 @@ async fn make(
     // The guard has now recorded its process, so it can be dismissed after any failure.
     guard.wait_for("ready").await.map_err(StartError::Here)?;
     let (rootfs, supervision) = rootfs?;
-    architecture::check(&inputs.image, &rootfs).await?;
+    architecture::check(&inputs.image, lower_layers(&rootfs)).await?;
     let rootfs = match &inputs.disk {
         Some(disk) => disk.overlay(rootfs).map_err(StartError::Here)?,
         None => rootfs,
     };
-    init_layer::write(shared, &order.spec, &inputs.image, &rootfs).await.map_err(StartError::Here)?;
+    let upper = writable_layer(&rootfs).filter(|_| shared.has_local_layers);
+    let layers = upper.map(|upper| Layers { upper, lower: lower_layers(&rootfs), root: ids.host(0) });
+    let dir = shared.guards.dir(&order.spec.sandbox_id);
+    init_layer::write(dir.path(), &order.spec, &inputs.image, &network, layers)
+        .await
+        .map_err(StartError::Here)?;
     let reserve = match &inputs.disk {
         Some(disk) => Some(disk.release_reserve().await?),
         None => None,
     };
     Ok(PreparedContainer { output, guard, rootfs, supervision, reserve })
+}
+
+/// The directories of the layers below a snapshot, the uppermost first.
+fn lower_layers(rootfs: &[Mount]) -> Vec<PathBuf> {
+    let lower =
+        rootfs.iter().flat_map(|mount| &mount.options).filter_map(|option| option.strip_prefix("lowerdir="));
+    lower.flat_map(|dirs| dirs.split(':')).map(PathBuf::from).collect()
 }
 
 /// Creates the container's first process without starting it. Returns its id.
@@ -268,7 +290,7 @@ async fn start_guard(shared: &Arc<Shared>, id: &str) -> Result<Start, String> {
     let (starting, dir) = (Arc::clone(shared), shared.guards.dir(id));
     let started = blocking(move || {
         let spec = dir.guard();
-        Start::new(&starting.guards, dir, shim::GUARD, &spec)
+        Start::new(&starting.guards.fork_client, dir, shim::GUARD, &spec)
     });
     started.await.map_err(|fault| with_causes(&fault))
 }
@@ -287,15 +309,6 @@ pub(super) fn guard_spec(shared: &Shared, id: &str, stop_signal: i32) -> GuardSp
         stop_signal,
         by_containerd: false,
     }
-}
-
-/// The mounts that depend on an image's files.
-#[derive(Default)]
-struct Layout {
-    /// See [`init_layer::coverable`].
-    scratch: Vec<PathBuf>,
-    /// See [`init_layer::has_odd_etc`].
-    odd_etc: bool,
 }
 
 /// Prepares the root file system and records the container. Returns the mounts of the file system.
@@ -321,44 +334,15 @@ async fn make_container(
         return Ok((rootfs?, supervision));
     }
     let rootfs = prepare(shared, order, image).await?;
-    let (mounts, name) = (rootfs.clone(), named.clone());
     let copies_up = shared.class(&order.spec)? == RUNC;
-    let size = super::mounts::scratch_size(&order.spec, volumes.len());
-    let inspected = blocking(move || {
-        let layers: Vec<PathBuf> =
-            mounts.iter().flat_map(|mount| super::layers::of_mount(&mount.options)).collect();
-        let layout = Layout {
-            scratch: init_layer::coverable(&layers, volumes, copies_up, size),
-            odd_etc: init_layer::has_odd_etc(&layers),
-        };
-        User::of_image(&name, &layers).map(|user| (user, layout))
-    });
-    let (user, layout) = inspected.await?;
+    let (user, layout) =
+        init_layer::inspect(&order.spec, image, lower_layers(&rootfs), volumes, copies_up).await?;
     if !layout.odd_etc {
         shared.users.lock().insert((image.chain_id.clone(), named), user.clone());
     }
     hand_over(&inputs.binds, &user, shared.ids).await?;
     let container = container(shared, order, inputs, &user, attached, &layout)?;
     Ok((rootfs, record_container(shared, order, image, container).await?))
-}
-
-/// Makes `user` the owner of the top directory of a home, and of each writable volume that is still empty.
-async fn hand_over(binds: &[MountedVolume], user: &User, ids: IdMap) -> Result<(), StartError> {
-    for volume in binds {
-        if volume.spec.read_only || !(volume.is_new || volume.spec.kind == VolumeKind::Home) {
-            continue;
-        }
-        let (dir, uid, gid) = (volume.source.clone(), ids.host(user.uid), ids.host(user.gid));
-        let changed = blocking(move || match fs::symlink_metadata(&dir)? {
-            // Any write would cause another checkpoint.
-            found if (found.uid(), found.gid()) == (uid, gid) => Ok(()),
-            _ => lchown(&dir, Some(uid), Some(gid)),
-        });
-        changed
-            .await
-            .map_err(|error| StartError::Here(format!("cannot set the owner of {}: {error}", volume.spec)))?;
-    }
-    Ok(())
 }
 
 async fn prepare(shared: &Shared, order: &Order, image: &Image) -> Result<Vec<Mount>, StartError> {
@@ -411,10 +395,14 @@ fn container(
         cgroup: &shared.cgroup(&sandbox.sandbox_id),
         network: attached.namespace.clone(),
         volumes: &inputs.binds,
-        files: init_layer::binds(shared, sandbox, layout.odd_etc),
+        files: init_layer::binds(
+            shared.guards.dir(&sandbox.sandbox_id).path(),
+            sandbox,
+            layout.odd_etc || !shared.has_local_layers,
+        ),
         scratch: &layout.scratch,
         is_filtered: attached.is_filtered,
-        is_runc: runtime == RUNC,
+        copies_up: runtime == RUNC,
         ids: shared.ids,
         host: &shared.host,
         open_files: shared.config.open_files,

@@ -29,11 +29,11 @@ use tonic::{Code, Status};
 use uuid::Uuid;
 
 use super::fifos::{Fifos, Stdin};
-use super::spec::capabilities;
-use super::user::User;
 use super::{RUNC, Shared, call};
 use crate::blocking::blocking;
 use crate::images::ContainerdFault;
+use crate::runtime::container::spec::capabilities;
+use crate::runtime::container::user::User;
 use crate::runtime::exec::{
     Exec, ExecEnd, ExecError, ExecRequest, ExecSpec, FilesTask, REQUESTS, start_copy,
 };

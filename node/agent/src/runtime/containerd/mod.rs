@@ -12,27 +12,18 @@
 //!
 //! Architecture invariant: a container without our labels, or with another agent's, is never touched.
 
-mod architecture;
 mod cgroup_lock;
 mod create;
-mod disk;
 mod exec;
 mod fifos;
 mod freeze;
-mod init_layer;
-mod inputs;
-mod layers;
 mod leaked_shims;
 mod mount_visibility;
-mod mounts;
 mod record;
 mod recover;
 mod remove;
-mod seccomp;
-mod spec;
 mod stats;
 mod supervisor;
-mod user;
 
 use std::collections::{BTreeSet, HashMap};
 use std::io;
@@ -51,9 +42,10 @@ use tonic::Code;
 
 use self::cgroup_lock::CgroupLock;
 use self::record::Owner;
-use self::spec::Host;
 use self::supervisor::Supervisors;
-use self::user::User;
+use super::container::spec::Host;
+use super::container::user::User;
+use super::container::{class_of, seccomp};
 use super::exec::{Exec, ExecError, ExecSpec, FilesTask};
 use super::images::{self, call, stop_signal, wait_for_containerd};
 use super::shim_client::{self, Guarded, Guards, Swept, Traces};
@@ -74,8 +66,6 @@ use crate::spec::SandboxSpec;
 use crate::table::Order;
 use crate::userns::IdMap;
 
-/// The sandbox label that selects its runtime class.
-pub const RUNTIME_CLASS: &str = "runtime-class";
 /// The containerd shim of the default class.
 const RUNC: &str = "io.containerd.runc.v2";
 /// The runtime of one agent.
@@ -115,9 +105,10 @@ impl ContainerdRuntime {
     /// Creates the directories, and waits until containerd responds.
     pub async fn open(
         agent: &AgentConfig,
-        config: ContainerdConfig,
+        mut config: ContainerdConfig,
         exits: mpsc::Sender<Exited>,
     ) -> Result<Self, RuntimeFault> {
+        config.classes.entry(DEFAULT_CLASS.to_owned()).or_insert_with(|| RUNC.to_owned());
         let guards =
             Guards::open(agent, &[leaked_shims::DIRECTORY], config.guard_program.clone(), exits).await?;
         let client = images::connect(&config.address).await?;
@@ -197,15 +188,7 @@ impl Shared {
 
     /// The runtime of the sandbox's class: a containerd shim or a runc-compatible program.
     fn class(&self, spec: &SandboxSpec) -> Result<&str, String> {
-        let class = spec.labels.get(RUNTIME_CLASS).map_or(DEFAULT_CLASS, String::as_str);
-        if let Some(runtime) = self.config.classes.get(class) {
-            return Ok(runtime);
-        }
-        if class == DEFAULT_CLASS {
-            return Ok(RUNC);
-        }
-        let known = self.config.class_names().join(", ");
-        Err(format!("this agent has no runtime class {class:?} (available: {known})"))
+        class_of(spec, &self.config.classes).map(String::as_str)
     }
 
     /// The container with this id, whoever owns it.

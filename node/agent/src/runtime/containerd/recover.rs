@@ -272,5 +272,5 @@ fn start_guard(
         dir.write_guard(&spec)?;
     }
     let spec = dir.guard();
-    Ok((Start::new(&shared.guards, dir, shim::GUARD, Path::new(&spec))?, instructions))
+    Ok((Start::new(&shared.guards.fork_client, dir, shim::GUARD, Path::new(&spec))?, instructions))
 }

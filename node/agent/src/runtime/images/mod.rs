@@ -1,4 +1,4 @@
-//! What the runtimes `containerd` and `qemu` share: obtaining a sandbox's image, and deriving its workload from it.
+//! What the runtimes with images share: obtaining a sandbox's image, and deriving its workload from it.
 
 mod connection;
 mod start_error;
@@ -76,12 +76,13 @@ pub(super) fn waits_for(
 }
 
 /// Classifies an image error. Another host may have the image, more disk space, or a better connection to the registry.
-fn start_error(error: &ImageError) -> StartError {
+pub(super) fn start_error(error: &ImageError) -> StartError {
     match error {
         ImageError::Containerd(fault) => fault.into(),
-        ImageError::NoRoom { .. } | ImageError::NoAccess { .. } | ImageError::Interrupted { .. } => {
-            StartError::Here(with_causes(error))
-        }
+        ImageError::Store(_)
+        | ImageError::NoRoom { .. }
+        | ImageError::NoAccess { .. }
+        | ImageError::Interrupted { .. } => StartError::Here(with_causes(error)),
         error => StartError::Permanent(with_causes(error)),
     }
 }

@@ -2,6 +2,8 @@
 
 use tonic::Code;
 
+use crate::causes::with_causes;
+use crate::files::FileFault;
 use crate::images::{ContainerdFault, UNPACK};
 use crate::runtime::CreateError;
 
@@ -45,7 +47,11 @@ impl StartError {
         let cause = ["unable to start container process: ", "OCI runtime create failed: "]
             .iter()
             .find_map(|intro| message.split_once(intro).map(|(_, cause)| cause));
-        let Some(cause) = cause else { return fault.into() };
+        cause.map_or_else(|| fault.into(), |cause| Self::of_runtime(cause, image))
+    }
+
+    /// Classifies the message of an OCI runtime that could not start a container of `image`.
+    pub(in crate::runtime) fn of_runtime(cause: &str, image: &str) -> Self {
         if cause.contains(HELPER_DIED) {
             Self::Transient(cause.to_owned())
         } else if cause.starts_with(NO_RUNTIME_LOG) {
@@ -62,7 +68,7 @@ impl StartError {
             || (contains_any(cause, &HOST_STEPS) && !cause.contains("exec: \""))
         {
             Self::Here(format!("cannot start the container: {cause}"))
-        } else if cause.contains("executable file not found")
+        } else if (cause.contains("executable file") && cause.contains("not found"))
             || (cause.contains("no such file") && !cause.contains("error mounting"))
         {
             Self::Permanent(format!("program not found in image {image}: {cause}"))
@@ -73,6 +79,7 @@ impl StartError {
 }
 
 fn contains_any(text: &str, parts: &[&str]) -> bool {
+    let text = text.to_ascii_lowercase();
     parts.iter().any(|part| text.contains(part))
 }
 
@@ -82,6 +89,12 @@ impl From<StartError> for CreateError {
             StartError::Permanent(reason) => Self::Start(reason),
             StartError::Here(reason) | StartError::Transient(reason) => Self::Here(reason),
         }
+    }
+}
+
+impl From<FileFault> for StartError {
+    fn from(fault: FileFault) -> Self {
+        Self::Here(with_causes(&fault))
     }
 }
 

@@ -222,6 +222,7 @@ fn shim_spec(
         open_files: HOST_OPEN_FILES,
         data: None,
         machine: Some(machine),
+        container: None,
     }
 }
 

@@ -10,9 +10,9 @@ use sandkeeper_vm::qemu::{Machine, Qemu};
 
 use crate::causes::with_causes;
 use crate::config::QemuConfig;
-use crate::files;
 use crate::spec::SavedMemory;
 use crate::userns::FIRST_HOST_ID;
+use crate::{files, images};
 
 /// The user ids of virtual machines. Distributions assign none of them, and those of containers follow.
 const USER_IDS: std::ops::Range<u32> = 1_900_000_000..FIRST_HOST_ID;
@@ -121,6 +121,14 @@ pub fn missing_for_qemu(config: &QemuConfig, containerd_problem: Option<String>)
         message += &packages.join(" ");
     }
     Some(message)
+}
+
+/// Whether the agent's images are in containerd. An agent without a store of its own keeps using the containerd that it
+/// has used before, that it is told to use, or that runs on its host. Blocks.
+pub(super) fn uses_containerd(config: &QemuConfig, data_dir: &Path) -> bool {
+    let (socket, has_run) = (&config.containerd_address, data_dir.join("root-images").exists());
+    !data_dir.join(images::DIRECTORY).exists()
+        && (has_run || socket != Path::new(images::DEFAULT_SOCKET) || socket.exists())
 }
 
 fn is_installed(tool: &str) -> bool {

@@ -29,7 +29,7 @@ use tokio::time::timeout;
 use self::host::Host;
 pub use self::host::missing_for_qemu;
 use super::child_workload::{self, Shims};
-use super::containerd::RUNTIME_CLASS;
+use super::container::RUNTIME_CLASS;
 use super::exec::ExecError;
 use super::shim_client::{self, Swept};
 use super::supervisor::{Channel, OomKills, cannot_reach};
@@ -62,7 +62,7 @@ pub struct QemuRuntime {
 }
 
 impl QemuRuntime {
-    /// Checks the host, prepares the boot files, and waits until containerd responds.
+    /// Checks the host, prepares the boot files, and opens the image store.
     pub async fn open(
         agent: &AgentConfig,
         config: QemuConfig,
@@ -77,9 +77,19 @@ impl QemuRuntime {
             return Err(RuntimeFault::VirtualMachines("the qemu runtime needs namespaces".to_owned()));
         }
         shims.guards.networks.check_virtual_machines().map_err(RuntimeFault::VirtualMachines)?;
-        let client = images::connect(&config.containerd_address).await?;
-        let images =
-            Images::of_agent(client, config.images.clone(), IdMap::Identity, agent.volumes.disk_reserve);
+        let (settings, data_dir) = (config.clone(), shims.guards.data_dir.clone());
+        let (ids, reserve) = (IdMap::Identity, agent.volumes.disk_reserve);
+        let images = if blocking(move || host::uses_containerd(&settings, &data_dir)).await {
+            Images::of_agent(
+                images::connect(&config.containerd_address).await?,
+                config.images.clone(),
+                ids,
+                reserve,
+            )
+        } else {
+            Images::local(&shims.guards.data_dir, config.images.clone(), ids, reserve)
+        };
+        images.sweep().await?;
         let root_images = images.root_images(&shims.guards.data_dir).await;
         let root_images = root_images.map_err(|error| RuntimeFault::VirtualMachines(error.to_string()))?;
         let (settings, builder) = (config.clone(), root_images.tool().to_owned());
@@ -293,7 +303,9 @@ impl Runtime for QemuRuntime {
     }
 
     async fn sweep(&self) -> Result<Swept, RuntimeFault> {
-        shim_client::sweep(&self.shims).await
+        let swept = shim_client::sweep(&self.shims).await?;
+        self.images.sweep().await?;
+        Ok(swept)
     }
 
     fn lease(&self) -> Option<Arc<LeaseFlusher>> {
@@ -312,7 +324,7 @@ impl Runtime for QemuRuntime {
         Ok(self.shims.guards.log(sandbox_id))
     }
 
-    fn log_clock(&self) -> Option<Arc<Clock>> {
+    fn log_clock(&self, _sandbox_id: &str) -> Option<Arc<Clock>> {
         Some(Arc::clone(&self.shims.clock))
     }
 

@@ -9,7 +9,6 @@
 
 mod claims;
 mod directories;
-mod fork_client;
 mod frozen;
 mod handle;
 mod janitor;
@@ -31,13 +30,13 @@ use tokio_util::task::TaskTracker;
 
 use self::claims::Claims;
 pub(super) use self::directories::{create_empty_dir, make_fifo, names, prepare, remove_sandbox_dir};
-pub(super) use self::fork_client::{ForkClient, nothing};
 pub(super) use self::handle::{
     GuardHandle, describe, instructions, live_guard, recorded_end, resume, watch_orphan,
 };
 pub use self::janitor::Swept;
 pub(super) use self::janitor::{Traces, note, sweep};
 pub(super) use self::start::Start;
+pub(super) use crate::shim::fork_client::{ForkClient, nothing};
 
 use super::{CreateError, Exited, Recovered, RuntimeFault};
 use crate::blocking::blocking;
@@ -137,6 +136,7 @@ impl Guards {
         Ok(Self {
             networks: match agent.runtime {
                 RuntimeConfig::Qemu(_) => networks.for_virtual_machines(),
+                RuntimeConfig::Oci(ref oci) => networks.for_containers(IdMap::new(oci.userns)),
                 _ => networks.with_ids(IdMap::new(userns)),
             },
             fork_client: Arc::new(ForkClient::new(program.clone(), data_dir.clone())),
@@ -169,6 +169,11 @@ impl Guards {
     /// The program that runs as guards. This process's link to its executable stays valid after the file is replaced.
     pub(super) fn program(&self) -> &Path {
         &self.program
+    }
+
+    /// Forks the processes of sandboxes without an image, which stay outside the user namespace of an agent without root.
+    pub(super) fn host_fork_client(&self) -> &ForkClient {
+        ForkClient::outside().unwrap_or(&self.fork_client)
     }
 
     pub(super) fn dir(&self, sandbox_id: &str) -> SandboxDir {

@@ -12,9 +12,10 @@ use nix::sys::signal::Signal;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::net::unix::pipe;
 
-use super::{GuardHandle, Guarded, Guards, fork_client, handle};
+use super::{GuardHandle, Guarded, handle};
 use crate::blocking::blocking;
 use crate::files::FileFault;
+use crate::shim::fork_client::{self, ForkClient};
 use crate::shim::{Instructions, Outcome, SandboxDir, ShimProcess};
 
 /// The longest that a start may take before it counts as failed.
@@ -34,7 +35,7 @@ impl Start {
     /// Starts a guard for the sandbox of this directory, which has been [prepared](super::prepare). `stage`: its first argument; `spec`:
     /// the file that it reads. Blocks.
     pub(in crate::runtime) fn new(
-        guards: &Guards,
+        client: &ForkClient,
         dir: SandboxDir,
         stage: &str,
         spec: &Path,
@@ -56,10 +57,9 @@ impl Start {
         let nothing = fork_client::nothing().map_err(FileFault::of("open", Path::new("/dev/null")))?;
         let arguments = ["sandkeeper", stage, "--spec"].map(OsStr::new);
         let arguments = [&arguments[..], &[spec.as_os_str()]].concat();
-        let process = guards
-            .fork_client
+        let process = client
             .start(&arguments, [writer.as_fd(), nothing.as_fd(), stderr_file.as_fd()])
-            .map_err(FileFault::of("start", guards.program()))?;
+            .map_err(FileFault::of("start", &client.program))?;
         Ok(Self { dir, process, alive: Some(alive), fifo: None })
     }
 

@@ -25,7 +25,7 @@ impl Groups {
             Err(ProcError::NotFound(_)) => Vec::new(),
             Err(error) => return Err(io::Error::other(error)),
         };
-        let mounts = Process::myself().and_then(|this| this.mountinfo()).map_err(io::Error::other)?;
+        let mounts = crate::shim::cgroup::mounts()?;
         let directory = |group: &ProcessCGroup| {
             let own = own_group(&group.pathname, sandbox_id)?;
             let mut serving = mounts.iter().filter(|mount| serves(mount, group));

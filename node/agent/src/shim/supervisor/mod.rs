@@ -30,6 +30,9 @@ pub(crate) const INIT: &str = "init";
 pub(crate) const SIDE: &str = "side";
 /// The stage that connects its standard streams to the supervisor of a container.
 pub(crate) const RELAY: &str = "relay";
+/// The stage that connects its standard streams to a loopback port. It first reads the port as two bytes, and writes one
+/// byte once it is connected.
+pub(crate) const DIAL: &str = "dial";
 /// The supervisor's socket in a container. `/dev` is the container's own tmpfs, also if its root is read-only.
 pub(crate) const SOCKET: &str = "/dev/.sandkeeper.sock";
 
@@ -52,6 +55,9 @@ pub(super) fn run(stage: &OsStr) -> Result<ExitCode, StageError> {
             .and_then(|socket| spawn_side(config, OwnedFd::from(socket).into(), None))
             .map(|()| ExitCode::SUCCESS)
             .map_err(StageError::of("cannot start the supervisor")),
+        Some(DIAL) => {
+            relay::dial().map(|()| ExitCode::SUCCESS).map_err(StageError::of("cannot relay a port"))
+        }
         Some(RELAY) => relay::run(config),
         _ => Err(StageError { what: "unknown stage".to_owned(), cause: io::ErrorKind::InvalidInput.into() }),
     }

@@ -1,10 +1,11 @@
 //! Connects standard input and output to the supervisor of this container, and starts one if there is none.
 //!
-//! The agent runs this through containerd when it cannot open the socket itself: in a sandbox with its own kernel, and
+//! The agent runs this through the OCI runtime when it cannot open the socket itself: in a sandbox with its own kernel, and
 //! for the first task of a container whose process 1 is not the supervisor.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read, Write};
+use std::net::{Ipv4Addr, Ipv6Addr, Shutdown, TcpStream};
 use std::os::fd::AsFd;
 use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::net::UnixStream;
@@ -21,12 +22,8 @@ const LOCK: &str = "/dev/.sandkeeper.lock";
 
 pub(super) fn run(config: Config) -> Result<ExitCode, StageError> {
     let socket = UnixStream::connect(SOCKET).or_else(|_| start_supervisor(config));
-    // Without the buffers of `Stdin` and `Stdout`.
-    let streams = io::stdin()
-        .as_fd()
-        .try_clone_to_owned()
-        .and_then(|stdin| Ok((File::from(stdin), File::from(io::stdout().as_fd().try_clone_to_owned()?))));
-    let (stdin, mut stdout) = streams.map_err(StageError::of("cannot use the standard streams"))?;
+    let (stdin, mut stdout) =
+        standard_streams().map_err(StageError::of("cannot use the standard streams"))?;
     let relaying = socket.and_then(|socket| {
         let writer = socket.try_clone()?;
         std::thread::Builder::new().spawn(move || {
@@ -42,6 +39,25 @@ pub(super) fn run(config: Config) -> Result<ExitCode, StageError> {
         Err(error) => stdout.write_all(&failure(&error)),
     };
     relayed.map(|()| ExitCode::SUCCESS).map_err(StageError::of("cannot relay the supervisor's output"))
+}
+
+/// See [`super::DIAL`].
+pub(super) fn dial() -> io::Result<()> {
+    let ((mut stdin, mut stdout), mut port) = (standard_streams()?, [0; 2]);
+    stdin.read_exact(&mut port)?;
+    let port = u16::from_be_bytes(port);
+    let socket = TcpStream::connect((Ipv4Addr::LOCALHOST, port))
+        .or_else(|_| TcpStream::connect((Ipv6Addr::LOCALHOST, port)))?;
+    stdout.write_all(&[0])?;
+    let writer = socket.try_clone()?;
+    std::thread::Builder::new()
+        .spawn(move || copy(stdin, &writer).and_then(|()| writer.shutdown(Shutdown::Write)))?;
+    copy(socket, stdout)
+}
+
+/// Standard input and output, without their buffers.
+fn standard_streams() -> io::Result<(File, File)> {
+    Ok((io::stdin().as_fd().try_clone_to_owned()?.into(), io::stdout().as_fd().try_clone_to_owned()?.into()))
 }
 
 /// Starts a supervisor unless one listens, and connects to it.

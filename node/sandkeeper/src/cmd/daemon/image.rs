@@ -1,7 +1,8 @@
-//! `sandkeeper agent image`: the images that this machine's containerd has for sandboxes.
+//! `sandkeeper agent image`: the images that this machine has for sandboxes.
 
 use std::ffi::OsStr;
 use std::io::{self, IsTerminal as _};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Error, anyhow};
@@ -9,8 +10,8 @@ use clap::builder::TypedValueParser;
 use clap::error::ErrorKind;
 use clap::{Arg, Args, Command, Subcommand};
 use sandkeeper_agent::images::{
-    DEFAULT_SOCKET, Image, ImageError, Images, ImagesConfig, ListedImage, Mirror, Progress, RegistryConfig,
-    Stage,
+    DEFAULT_SOCKET, DIRECTORY, Image, ImageError, Images, ImagesConfig, ListedImage, Mirror, Progress,
+    RegistryConfig, Stage,
 };
 use serde::Serialize;
 
@@ -21,18 +22,20 @@ use crate::output::{self, Output, with_steps};
 use crate::parse::{self, Entry};
 use crate::{human, text_file};
 
+/// The data directory of the Debian package's agent.
+const PACKAGED_DATA_DIR: &str = "/var/lib/sandkeeper/agent";
+
 /// List, pull, import and remove this machine's container images
 ///
-/// These commands manage the images in containerd's "sandkeeper" namespace, from which this machine's agent runs
-/// sandboxes. The agent does not need to be running. The commands connect to containerd at
-/// /run/containerd/containerd.sock, unless --containerd-address or SANDKEEPER_CONTAINERD_ADDRESS sets another socket.
+/// These commands manage the image store of an oci or qemu agent, or of a `dev` cluster. Run them as the
+/// agent's user. Where there is none, they manage containerd's "sandkeeper" namespace. The agent does not need to be running.
 ///
 /// An agent pulls missing images automatically. Use `pull` or `import` to load an image in advance; new sandboxes that
 /// use the image then prefer this agent.
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "Examples:\n  \
-    sandkeeper agent image list\n  \
-    sandkeeper agent image pull python:3.13-slim\n  \
+    sandkeeper agent image list --data-dir /var/lib/sandkeeper/agent\n  \
+    sandkeeper agent image pull python:3.13-slim --data-dir /var/lib/sandkeeper/agent\n  \
     docker save my-app:1 | sandkeeper agent image import -\n  \
     sandkeeper agent image import my-app.tar --name my-app:1\n  \
     sandkeeper agent image remove my-app:1")]
@@ -40,12 +43,43 @@ pub struct ImageArgs {
     #[command(subcommand)]
     command: ImageCommand,
     #[command(flatten)]
-    containerd: ContainerdArgs,
+    store: StoreArgs,
 }
 
-/// Which containerd.
+impl ImageArgs {
+    /// Chooses the store, and lets a user other than root change its files. No thread may have started yet.
+    pub fn prepare(&mut self) -> Result<(), CliError> {
+        let packaged =
+            (self.store.containerd_address == Path::new(DEFAULT_SOCKET)).then(|| PACKAGED_DATA_DIR.into());
+        let usual = std::env::var_os("SANDKEEPER_DATA_DIR")
+            .filter(|dir| !dir.is_empty())
+            .or(packaged)
+            .map(PathBuf::from);
+        self.store.data_dir = self.store.data_dir.take().or(usual.filter(|dir| dir.join(DIRECTORY).exists()));
+        let Some(dir) = self.store.data_dir.as_ref().filter(|_| !matches!(self.command, ImageCommand::List))
+        else {
+            return Ok(());
+        };
+        // The agent could neither use nor remove what another user writes.
+        if let Ok(found) = dir.join(DIRECTORY).metadata()
+            && found.uid() != nix::unistd::geteuid().as_raw()
+        {
+            let (dir, owner) = (dir.display(), found.uid());
+            return Err(
+                anyhow!("the images in {dir} belong to user {owner}; run this command as that user").into()
+            );
+        }
+        Ok(sandkeeper_agent::rootless::enter_for_images()?)
+    }
+}
+
+/// Which image store.
 #[derive(Args, Clone, Debug)]
-struct ContainerdArgs {
+struct StoreArgs {
+    /// Data directory of the agent or `dev` cluster whose own store to use, instead of containerd [default:
+    /// SANDKEEPER_DATA_DIR or /var/lib/sandkeeper/agent, if that has a store]
+    #[arg(long, global = true, value_name = "DIR", value_parser = parse::path())]
+    data_dir: Option<PathBuf>,
     /// Path of the containerd socket
     #[arg(
         long,
@@ -217,9 +251,9 @@ impl Changes {
 
 /// Runs the subcommand.
 pub async fn run(args: ImageArgs, globals: &Globals) -> Result<(), CliError> {
-    let ImageArgs { command, containerd } = args;
+    let ImageArgs { command, store } = args;
     let output = Output::new(globals.output);
-    let open = |registries| open(&containerd, registries);
+    let open = |registries| open(&store, registries);
     let mut changes = Changes { output, images: Vec::new() };
     let done = match command {
         ImageCommand::List => list(&open(None)?, output).await,
@@ -235,13 +269,16 @@ pub async fn run(args: ImageArgs, globals: &Globals) -> Result<(), CliError> {
     if !changes.images.is_empty() {
         output.value(&ShownList { images: changes.images })?;
     }
-    done.map_err(|error| explained(error, &containerd.containerd_address))
+    done.map_err(|error| explained(error, &store.containerd_address))
 }
 
-fn open(containerd: &ContainerdArgs, registries: Option<RegistryArgs>) -> Result<Images, CliError> {
+fn open(store: &StoreArgs, registries: Option<RegistryArgs>) -> Result<Images, CliError> {
     let registries = registries.map(RegistryArgs::config).unwrap_or_default();
     let config = ImagesConfig { registries, pull_deadline: None, ..ImagesConfig::default() };
-    Images::at(&containerd.containerd_address, config).map_err(|error| CliError::Usage(error.to_string()))
+    if let Some(dir) = &store.data_dir {
+        return Ok(Images::in_data_dir(&std::path::absolute(dir)?, config));
+    }
+    Images::at(&store.containerd_address, config).map_err(|error| CliError::Usage(error.to_string()))
 }
 
 /// Adds advice to the most common error, an unreachable containerd.
@@ -249,7 +286,8 @@ fn explained(error: CliError, socket: &Path) -> CliError {
     let unreachable = |error: &Error| matches!(error.downcast_ref(), Some(ImageError::Containerd(fault)) if fault.unanswered);
     match error {
         CliError::Failed(error) if unreachable(&error) => CliError::Failed(anyhow!(
-            "{error:#}\nCannot connect to containerd at {}. Start it, or set its socket with --containerd-address.",
+            "{error:#}\nCannot connect to containerd at {}. Start it, or set its socket with --containerd-address. \
+             For an agent with its own store, pass its --data-dir.",
             socket.display()
         )),
         error => error,

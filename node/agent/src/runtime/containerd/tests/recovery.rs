@@ -109,21 +109,6 @@ async fn a_guard_that_is_killed_is_replaced() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root and containerd"]
-async fn the_guard_enforces_expiry_without_an_agent() {
-    let containerd = Containerd::busybox();
-    let first = agent(&containerd).await;
-    let deadline = BootTime::now().after(Duration::from_secs(3));
-    first.runtime.create(Order { expires_at: Some(deadline), ..order("a", "sleep 600") }).await.unwrap();
-    let records = first.runtime.shared.guards.dir("a");
-    first.kill().await;
-    until("it is ended", || records.read_exit().unwrap().is_some()).await;
-    assert!(BootTime::now() >= deadline, "not before its time");
-    let recovered = agent(&containerd).await.runtime.recover().await.unwrap();
-    assert!(recovered[0].expired, "{recovered:?}");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs root and containerd"]
 async fn containers_are_recovered_by_label_without_the_data_directory() {
     let containerd = Containerd::busybox();
     let first = agent(&containerd).await;

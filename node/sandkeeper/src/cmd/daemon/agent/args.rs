@@ -33,7 +33,7 @@ use crate::parse::{self, Entry};
     --servers node-1:7600,node-2:7600,node-3:7600\n  \
     sandkeeper agent --data-dir D --servers node-1:7600 --join-token-file join-token\n  \
     sandkeeper agent --data-dir D --label zone=a --pool gpu --cpu 8 --memory 32GiB --host 10.0.0.9\n  \
-    sandkeeper agent --data-dir D --runtime containerd --runtime-class gvisor=io.containerd.runsc.v1\n  \
+    sandkeeper agent --data-dir D --runtime oci --runtime-class gvisor=runsc\n  \
     sandkeeper agent --data-dir D --runtime qemu --vm-kernel /boot/vmlinuz-6.1.0-59-cloud-amd64\n  \
     sandkeeper agent --data-dir D --runtime simulated --count 1000 --start-time 20ms\n\n\
     List every control node in --servers, so that the agent can connect while one is down.\n\
@@ -140,19 +140,23 @@ pub struct AgentArgs {
     /// [default: 8192]
     #[arg(long, env = "SANDKEEPER_MAX_TUNNELS", value_name = "N", hide_env_values = true)]
     pub(super) max_tunnels: Option<std::num::NonZeroUsize>,
-    /// Path of the containerd socket. The qemu runtime keeps its images there too [default: /run/containerd/containerd.sock]
+    /// Path of the containerd socket. A qemu agent without its own image store keeps its images there too
+    /// [default: /run/containerd/containerd.sock]
     #[arg(
         long,
         env = "SANDKEEPER_CONTAINERD_ADDRESS",
         value_name = "SOCKET",
         hide_env_values = true,
-        help_heading = "Containerd runtime"
+        help_heading = "Containers"
     )]
     pub(super) containerd_address: Option<PathBuf>,
-    /// Define a runtime class. RUNTIME is a containerd shim or a runc-compatible program; repeatable [default: runc,
-    /// which is always defined]
-    #[arg(long = "runtime-class", env = "SANDKEEPER_RUNTIME_CLASSES", value_name = "NAME=RUNTIME", value_parser = parse::entry(parse::pair), value_delimiter = ',', hide_env_values = true, help_heading = "Containerd runtime")]
+    /// Define a runtime class. RUNTIME is an OCI runtime such as runsc, or with containerd also a shim; repeatable
+    /// [default: runc, which is always defined]
+    #[arg(long = "runtime-class", env = "SANDKEEPER_RUNTIME_CLASSES", value_name = "NAME=RUNTIME", value_parser = parse::entry(parse::pair), value_delimiter = ',', hide_env_values = true, help_heading = "Containers")]
     pub(super) runtime_classes: Vec<Entry<(String, String)>>,
+    /// With --runtime oci: also run sandboxes without an image, as processes of this machine that are not isolated
+    #[arg(long, env = "SANDKEEPER_HOST_PROGRAMS", value_name = "BOOL", value_parser = BoolishValueParser::new(), num_args = 0..=1, require_equals = true, default_missing_value = "true", hide_env_values = true, help_heading = "Containers")]
+    pub(super) host_programs: Option<bool>,
     /// Run containers in a user namespace, so that container root is not host root
     #[arg(
         long,
@@ -163,12 +167,12 @@ pub struct AgentArgs {
         require_equals = true,
         default_missing_value = "true",
         hide_env_values = true,
-        help_heading = "Containerd runtime"
+        help_heading = "Containers"
     )]
     pub(super) userns: Option<bool>,
     /// Allow the socketcall system call, which 32-bit x86 programs need for sockets. It bypasses the block on AF_ALG
     /// and AF_VSOCK
-    #[arg(long, env = "SANDKEEPER_ALLOW_SOCKETCALL", value_name = "BOOL", value_parser = BoolishValueParser::new(), num_args = 0..=1, require_equals = true, default_missing_value = "true", hide_env_values = true, help_heading = "Containerd runtime")]
+    #[arg(long, env = "SANDKEEPER_ALLOW_SOCKETCALL", value_name = "BOOL", value_parser = BoolishValueParser::new(), num_args = 0..=1, require_equals = true, default_missing_value = "true", hide_env_values = true, help_heading = "Containers")]
     pub(super) allow_socketcall: Option<bool>,
     #[command(flatten)]
     pub(super) registries: RegistryArgs,
@@ -241,9 +245,11 @@ pub enum Runtime {
     /// Run sandboxes as processes on this machine
     #[default]
     Process,
+    /// Run sandboxes as containers with crun or runc; needs no daemon, and works without root
+    Oci,
     /// Run sandboxes as containers in this machine's containerd
     Containerd,
-    /// Run sandboxes as virtual machines, from the images in this machine's containerd
+    /// Run sandboxes as virtual machines
     Qemu,
     /// Run nothing; for capacity planning and load tests
     Simulated,
@@ -262,6 +268,7 @@ impl AgentArgs {
         file.value(&mut self.runtime, "runtime", parse::choice);
         file.value(&mut self.containerd_address, "containerd_address", |text| Ok(text.into()));
         file.pairs(&mut self.runtime_classes, "runtime_classes", "runtime_class");
+        file.boolean(&mut self.host_programs, "host_programs");
         file.boolean(&mut self.userns, "userns");
         file.boolean(&mut self.allow_socketcall, "allow_socketcall");
         self.registries.fill_from(file);

@@ -9,12 +9,15 @@ use std::os::unix::fs::FileTypeExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::Error;
+use futures::future::LocalBoxFuture;
 use sandkeeper_agent::config::{
     Capacity, DEFAULT_POOL, DEFAULT_PORT_RANGE, DEFAULT_PROCESSES, DEFAULT_SUBNET, DEFAULT_TERMINATE_GRACE,
     NetworkConfig, default_agent_id,
 };
 use sandkeeper_agent::images::ImagesConfig;
-use sandkeeper_agent::{AgentConfig, ContainerdConfig, ProcessConfig, RuntimeConfig, SimulatedConfig};
+use sandkeeper_agent::{
+    AgentConfig, ContainerdConfig, OciConfig, ProcessConfig, RuntimeConfig, SimulatedConfig,
+};
 use sandkeeper_transport::address::Host;
 
 use self::args::AgentCommand;
@@ -27,18 +30,31 @@ use crate::error::CliError;
 use crate::machine;
 use crate::parse::Entry;
 
-/// Runs an agent until it receives a signal, or runs the subcommand.
-pub async fn run(mut args: AgentArgs, globals: &Globals) -> Result<(), CliError> {
-    if let Some(AgentCommand::Image(args)) = args.command.take() {
-        return image::run(args, globals).await;
+/// Reads the settings, and returns the future that runs the agent until it receives a signal, or runs the subcommand.
+///
+/// Call this before any thread starts, because containers without root need the process in a user namespace.
+pub fn prepare(
+    mut args: AgentArgs,
+    globals: &Globals,
+) -> Result<LocalBoxFuture<'_, Result<(), CliError>>, CliError> {
+    if let Some(AgentCommand::Image(mut args)) = args.command.take() {
+        args.prepare()?;
+        return Ok(Box::pin(image::run(args, globals)));
     }
-    let reload = Reload::listen(args.config.as_deref())?;
+    // Signal handlers outlast the runtime that installs them.
+    let early = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
+    let reload = early.block_on(async { Reload::listen(args.config.as_deref()) })?;
     let (config, loaded) = resolve(args.clone(), globals)?;
-    let token = service::start(&loaded.service)?;
-    loaded.traces()?.start("agent", &config.agent_id)?;
-    let globals = globals.clone();
-    let _reloads = reload.spawn(loaded, &[], move || resolve(args.clone(), &globals), drop);
-    sandkeeper_agent::run(config, token).await.map_err(|error| CliError::Failed(Error::new(error)))
+    if let RuntimeConfig::Oci(oci) = &config.runtime {
+        sandkeeper_agent::rootless::enter(&config.data_dir, oci.host_programs.is_some())?;
+    }
+    Ok(Box::pin(async move {
+        let token = service::start(&loaded.service)?;
+        loaded.traces()?.start("agent", &config.agent_id)?;
+        let globals = globals.clone();
+        let _reloads = reload.spawn(loaded, &[], move || resolve(args.clone(), &globals), drop);
+        sandkeeper_agent::run(config, token).await.map_err(|error| CliError::Failed(Error::new(error)))
+    }))
 }
 
 /// Builds the configuration: flags and variables override the file, which overrides defaults.
@@ -59,6 +75,10 @@ fn resolve(mut args: AgentArgs, globals: &Globals) -> Result<(AgentConfig, Loade
     if let Some(key) = args.virtual_machines.unused_by(runtime) {
         return Err(origins.error(key, "only virtual machines have this setting; set --runtime qemu"));
     }
+    let host_programs = args.host_programs.unwrap_or_default();
+    if host_programs && matches!(runtime, Runtime::Containerd | Runtime::Qemu) {
+        return Err(origins.error("host_programs", "this runtime runs only images; set --runtime oci"));
+    }
     let images = || {
         let registries = args.registries.config();
         if registries.credentials.as_deref().is_some_and(is_pipe) {
@@ -69,11 +89,20 @@ fn resolve(mut args: AgentArgs, globals: &Globals) -> Result<(AgentConfig, Loade
     };
     let runtime = match runtime {
         Runtime::Process | Runtime::Qemu if userns => {
-            return Err(
-                origins.error("userns", "only containers have a user namespace; set --runtime containerd")
-            );
+            return Err(origins.error("userns", "only containers have a user namespace; set --runtime oci"));
         }
         Runtime::Process => RuntimeConfig::Process(ProcessConfig { processes, ..ProcessConfig::default() }),
+        Runtime::Oci => {
+            let mut config = OciConfig::default();
+            config.classes = args.runtime_classes.into_iter().flatten().collect();
+            config.images = images()?;
+            config.processes = processes;
+            config.userns = userns;
+            config.allow_socketcall = args.allow_socketcall.unwrap_or_default();
+            config.host_programs =
+                host_programs.then(|| ProcessConfig { processes, ..ProcessConfig::default() });
+            RuntimeConfig::Oci(config)
+        }
         Runtime::Containerd => {
             let defaults = ContainerdConfig::default();
             RuntimeConfig::Containerd(ContainerdConfig {
@@ -87,7 +116,7 @@ fn resolve(mut args: AgentArgs, globals: &Globals) -> Result<(AgentConfig, Loade
             })
         }
         Runtime::Qemu if args.runtime_classes.iter().flatten().next().is_some() => {
-            let problem = "the qemu runtime has only the class qemu; set --runtime containerd for others";
+            let problem = "the qemu runtime has only the class qemu; set --runtime oci for others";
             return Err(origins.error("runtime_classes", problem));
         }
         Runtime::Qemu => {

@@ -278,7 +278,7 @@ impl Cluster {
         let setup = layout.security.shell_setup(&layout.servers());
         let (root, logs) = (layout.root().display(), layout.logs());
         let logs = logs.display();
-        let image = layout.example_image();
+        let (image, isolation) = (layout.example_image(), layout.isolation_banner());
         let at_the_end = if layout.is_temporary() {
             "removes its data"
         } else {
@@ -292,7 +292,7 @@ impl Cluster {
         let gateway =
             self.api_key.as_ref().map(|key| gateway::banner(layout, key, &program)).unwrap_or_default();
         Ok(format!(
-            "Ready in {}: {} control nodes, {}.\n\n{table}\n\ndata   {root}\nlogs   {logs}\n{volumes}\n\nTry this in another terminal:\n\
+            "Ready in {}: {} control nodes, {}.\n\n{table}\n\ndata   {root}\nlogs   {logs}\n{volumes}\n\n{isolation}Try this in another terminal:\n\
              {setup}  {program} create web{image} -- sh -c 'echo hello; sleep 600'\n  {program} logs web\n  \
              {program} capacity --every-node\n\n{gateway}Ctrl-C terminates the sandboxes, stops the cluster and {at_the_end}.",
             human::stopwatch(took),
@@ -305,7 +305,7 @@ impl Cluster {
     pub async fn shut_down(&mut self) -> Result<(), CliError> {
         // It has no state, and must not create sandboxes after they have been terminated.
         self.launcher.kill(gateway::NAME).await;
-        if self.was_ready && self.layout.has_images() {
+        if self.was_ready {
             self.restart_agents();
         }
         // A cluster that never became ready was never announced, so it has no sandboxes.
@@ -347,6 +347,7 @@ impl Cluster {
     fn restart_agents(&mut self) {
         for agent in &self.layout.agents {
             if self.launcher.pid(agent).is_none()
+                && self.layout.needs_cleanup_by(agent)
                 && let Err(error) = self.launcher.start(&self.layout.agent_program(agent))
             {
                 note(format!("cannot restart {agent}, so its containers may be left behind: {error:#}"));

@@ -8,11 +8,13 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, anyhow};
 use ipnet::Ipv4Net;
+use sandkeeper_agent::{images, rootless};
 use sandkeeper_store::StoreUrl;
 use serde::{Deserialize, Serialize};
 use tempfile::TempDir;
 
 use super::DevArgs;
+use super::isolation::{self, Isolation};
 use super::launcher::{EXIT_WITH_PARENT, Program};
 use super::ports::{DEFAULT_BASE_PORT, PORTS_A_NODE, Ports, find_ports};
 use super::security::SecurityFiles;
@@ -55,7 +57,8 @@ pub struct Layout {
     played: u16,
     /// The number of slots per agent.
     pub slots: u64,
-    runtime: Runtime,
+    isolation: Isolation,
+    runtime_classes: Vec<(String, String)>,
     containerd_address: Option<PathBuf>,
     userns: bool,
     virtual_machines: QemuArgs,
@@ -72,6 +75,8 @@ pub struct Layout {
     root: PathBuf,
     /// Removes the directory when it is dropped.
     temporary: Option<TempDir>,
+    /// See [`Self::keep`].
+    is_kept: bool,
     /// Set if the default ports were taken.
     moved_to: Option<u16>,
     /// Keeps other `dev` clusters away from these ports.
@@ -153,7 +158,7 @@ impl Layout {
             written.with_context(|| format!("cannot write {}", path.display()))?;
         }
         let nodes = (0..args.nodes).map(|index| node(&root, base_port, index)).collect();
-        let simulated = args.runtime == Runtime::Simulated && args.agents > 0;
+        let simulated = args.runtime == Some(Runtime::Simulated) && args.agents > 0;
         let (processes, played) = if simulated { (1, args.agents) } else { (args.agents, 1) };
         let name = |number| if played > 1 { "agent".to_owned() } else { format!("agent-{number}") };
         Ok(Self {
@@ -161,7 +166,8 @@ impl Layout {
             agents: (1..=processes).map(name).collect(),
             played,
             slots: args.slots,
-            runtime: args.runtime,
+            isolation: Isolation::new(args.runtime),
+            runtime_classes: args.runtime_classes.clone(),
             containerd_address: args.containerd_address.clone(),
             networks: if args.network_nat { shares(args.network_subnet, processes)? } else { Vec::new() },
             userns: args.userns,
@@ -173,6 +179,7 @@ impl Layout {
             security: SecurityFiles::new(&root, args.secure),
             root,
             temporary,
+            is_kept: false,
             moved_to: moved.then_some(base_port),
             _guard: guard,
             log_level: args.log_level.clone(),
@@ -182,7 +189,39 @@ impl Layout {
 
     /// Whether sandboxes are containers or virtual machines, which only their agents can remove completely.
     pub fn has_images(&self) -> bool {
-        matches!(self.runtime, Runtime::Containerd | Runtime::Qemu)
+        matches!(self.isolation.runtime(), Runtime::Oci | Runtime::Containerd | Runtime::Qemu)
+    }
+
+    /// Whether an agent may have something that only it can remove: a container, a virtual machine or their network.
+    pub fn needs_cleanup_by(&self, agent: &str) -> bool {
+        // The first container creates this directory.
+        self.has_images()
+            && (!self.isolation.is_mixed() || self.root.join(agent).join("supervisors").exists())
+    }
+
+    /// Checks whether the host can run containers, and gives the agents one image store. Blocks.
+    pub fn prepare_containers(&mut self) -> Result<(), CliError> {
+        self.isolation.check(
+            &self.root,
+            &self.runtime_classes,
+            self.userns || !self.runtime_classes.is_empty(),
+        )?;
+        let has_store = self.root.join(images::DIRECTORY).exists();
+        let is_new = || !self.agents.iter().any(|agent| self.root.join(agent).exists());
+        let has_containerd =
+            || self.containerd_address.is_some() || Path::new(images::DEFAULT_SOCKET).exists();
+        let runtime = self.isolation.runtime();
+        if runtime == Runtime::Oci
+            || (runtime == Runtime::Qemu && (has_store || (is_new() && !has_containerd())))
+        {
+            isolation::share_images(&self.root, &self.agents).context("cannot create the image store")?;
+        }
+        Ok(())
+    }
+
+    /// What is isolated, for the banner.
+    pub fn isolation_banner(&self) -> String {
+        self.isolation.banner(!self.networks.is_empty())
     }
 
     /// All data of this cluster is below this directory.
@@ -204,6 +243,7 @@ impl Layout {
     pub fn keep(&mut self) {
         if let Some(dir) = &mut self.temporary {
             dir.disable_cleanup(true);
+            self.is_kept = true;
         }
     }
 
@@ -273,7 +313,8 @@ impl Layout {
     /// The process of an agent. The machine's CPU and memory are divided among the agents.
     pub fn agent_program(&self, agent_id: &str) -> Program {
         let agents = self.agent_count() as u64;
-        let runtime = match self.runtime {
+        let runtime = match self.isolation.runtime() {
+            Runtime::Oci => "oci",
             Runtime::Process => "process",
             Runtime::Containerd => "containerd",
             Runtime::Qemu => "qemu",
@@ -296,6 +337,12 @@ impl Layout {
             if let Some(path) = path {
                 program.arg(flag, path.display());
             }
+        }
+        if self.isolation.is_mixed() {
+            program.flag("--host-programs");
+        }
+        for (class, runtime) in &self.runtime_classes {
+            program.arg("--runtime-class", format!("{class}={runtime}"));
         }
         if self.userns {
             program.flag("--userns");
@@ -333,6 +380,21 @@ impl Layout {
         }
         program.arg("--log-level", &self.log_level).arg(EXIT_WITH_PARENT, std::process::id());
         program
+    }
+}
+
+impl Drop for Layout {
+    /// Removes a temporary directory even if it has the files of containers, which belong to the user's subordinate ids.
+    fn drop(&mut self) {
+        let is_removed = self.temporary.take().is_some() && !self.is_kept;
+        if is_removed
+            && self.isolation.runtime() == Runtime::Oci
+            && !nix::unistd::geteuid().is_root()
+            && self.root.exists()
+            && let Err(error) = rootless::remove_dir(&self.root)
+        {
+            crate::output::note(format!("cannot remove {}: {error}", self.root.display()));
+        }
     }
 }
 

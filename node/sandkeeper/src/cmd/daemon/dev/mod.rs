@@ -3,6 +3,7 @@
 mod cluster;
 mod demo;
 mod gateway;
+mod isolation;
 mod launcher;
 mod layout;
 mod ports;
@@ -39,6 +40,9 @@ use crate::output::{Pipe, note};
 
 /// Run a local cluster of control nodes and agents
 ///
+/// Sandboxes with an image run as isolated containers, also without root, if crun or runc is installed. Sandboxes without
+/// one run as your own processes. The banner says what is isolated on this host.
+///
 /// With base port P, node i (0, 1, 2) listens on P+10i for clients and agents, on P+10i+1 for peers, and on P+10i+2
 /// for metrics. A gateway listens on P+3, on P+4 for SSH, and on P+5 for DNS. `dev` prints a token for it, and writes
 /// the variables for E2B's SDKs to gateway.env in the data directory.
@@ -50,7 +54,7 @@ use crate::output::{Pipe, note};
 #[derive(Args, Debug)]
 #[command(
     after_help = "Examples:\n  sandkeeper dev\n  sandkeeper dev --data-dir ./cluster --base-port 8600\n  \
-    sandkeeper dev --runtime containerd --network-nat\n  sandkeeper dev --runtime qemu\n  sandkeeper dev --secure\n  \
+    sandkeeper dev --network-nat\n  sandkeeper dev --runtime oci --runtime-class gvisor=runsc\n  sandkeeper dev --runtime qemu\n  sandkeeper dev --secure\n  \
     sandkeeper dev --ssh-template box --ssh-open-signup\n  sandkeeper dev --demo"
 )]
 pub struct DevArgs {
@@ -63,13 +67,16 @@ pub struct DevArgs {
     /// Slots per agent
     #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u64).range(1..=MAX_SLOTS))]
     slots: u64,
-    /// Runtime that runs the sandboxes
-    #[arg(long, value_enum, default_value_t)]
-    runtime: Runtime,
+    /// Runtime that runs the sandboxes [default: oci for sandboxes with an image, and process for the others]
+    #[arg(long, value_enum)]
+    runtime: Option<Runtime>,
+    /// Define a runtime class for containers, such as gvisor=runsc; repeatable
+    #[arg(long = "runtime-class", value_name = "NAME=RUNTIME", value_parser = crate::parse::pair)]
+    runtime_classes: Vec<(String, String)>,
     /// With --runtime containerd or qemu: path of the containerd socket [default: /run/containerd/containerd.sock]
     #[arg(long, env = "SANDKEEPER_CONTAINERD_ADDRESS", value_name = "SOCKET", hide_env_values = true)]
     containerd_address: Option<PathBuf>,
-    /// With --runtime containerd: run containers in a user namespace (sets the agents' --userns)
+    /// Run containers in a user namespace (sets the agents' --userns)
     #[arg(long)]
     userns: bool,
     /// Allow egress from sandboxes on the bridge network, the default for containers (sets the agents' --network-nat)
@@ -117,7 +124,8 @@ pub async fn simulated(nodes: u16, secure: bool) -> Result<Cluster, CliError> {
         nodes,
         agents: BENCH_AGENTS,
         slots: MAX_SLOTS,
-        runtime: Runtime::Simulated,
+        runtime: Some(Runtime::Simulated),
+        runtime_classes: Vec::new(),
         containerd_address: None,
         userns: false,
         network_nat: false,
@@ -147,7 +155,11 @@ pub async fn simulated(nodes: u16, secure: bool) -> Result<Cluster, CliError> {
 
 /// Runs the cluster until it is interrupted or the demo ends.
 pub async fn run(args: DevArgs) -> Result<(), CliError> {
-    if args.demo && (args.nodes < 3 || args.agents < 2 || args.slots < 3 || args.runtime != Runtime::Process)
+    if args.demo
+        && (args.nodes < 3
+            || args.agents < 2
+            || args.slots < 3
+            || args.runtime.unwrap_or_default() != Runtime::Process)
     {
         let message = "--demo needs at least 3 nodes, 2 agents, 3 slots, and the process runtime";
         return Err(CliError::Usage(message.to_owned()));
@@ -159,7 +171,11 @@ pub async fn run(args: DevArgs) -> Result<(), CliError> {
     filter::parse(&args.log_level, "--log-level")?;
     logging::start_for_messages()?;
     let mut interrupts = Interrupts::new()?;
-    let mut cluster = Cluster::new(Layout::new(&args)?)?;
+    let mut layout = Layout::new(&args)?;
+    if !args.demo {
+        tokio::task::block_in_place(|| layout.prepare_containers())?;
+    }
+    let mut cluster = Cluster::new(layout)?;
     let mut transcript = Transcript::new();
     let mut interrupted = false;
     let told = tokio::select! {
@@ -186,24 +202,28 @@ pub async fn run(args: DevArgs) -> Result<(), CliError> {
 
 /// Fails immediately if this host lacks something that the agents need.
 fn check_runtime(args: &DevArgs) -> Result<(), CliError> {
-    if args.virtual_machines.unused_by(args.runtime).is_some() {
+    let runtime = args.runtime.unwrap_or(Runtime::Oci);
+    if !args.runtime_classes.is_empty() && !matches!(runtime, Runtime::Oci | Runtime::Containerd) {
+        return Err(CliError::Usage("--runtime-class needs --runtime oci or containerd".to_owned()));
+    }
+    if args.virtual_machines.unused_by(runtime).is_some() {
         return Err(CliError::Usage("--qemu, --vm-kernel and --vm-cpu-level need --runtime qemu".to_owned()));
     }
     let socket = args.containerd_address.as_deref().unwrap_or(Path::new(DEFAULT_SOCKET));
-    match args.runtime {
+    match runtime {
         Runtime::Containerd => find_containerd(socket),
         Runtime::Qemu => {
             // `missing_for_qemu` already reports missing root privileges.
             let error =
                 UnixStream::connect(socket).err().filter(|error| error.kind() != ErrorKind::PermissionDenied);
-            let containerd = error.map(|error| {
+            let containerd = error.filter(|_| socket != Path::new(DEFAULT_SOCKET) || socket.exists()).map(|error| {
                 let socket = socket.display();
                 format!("cannot connect to containerd at {socket}: {error}; start it, or pass --containerd-address")
             });
             let missing = sandkeeper_agent::missing_for_qemu(&args.virtual_machines.config(), containerd);
             missing.map_or(Ok(()), |missing| Err(CliError::Failed(anyhow!(missing))))
         }
-        Runtime::Process | Runtime::Simulated => Ok(()),
+        Runtime::Process | Runtime::Oci | Runtime::Simulated => Ok(()),
     }
 }
 

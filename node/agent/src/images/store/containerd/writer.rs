@@ -1,0 +1,143 @@
+//! Writes one blob into containerd's store, resuming an earlier attempt.
+
+use bytes::{Bytes, BytesMut};
+use containerd_api::Client;
+use containerd_api::services::content::v1::{WriteAction, WriteContentRequest, WriteContentResponse};
+use sha2::{Digest as _, Sha256};
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Code, Status, Streaming};
+
+use crate::images::error::ContainerdFault;
+use crate::images::manifest::digest_of;
+use crate::images::store::types::{Committed, Expected, Opened};
+
+/// The bytes buffered per message. Each message is acknowledged before the next.
+const PIECE: usize = 1024 * 1024;
+
+/// A partial blob. Written data survives a drop, and the next writer resumes it.
+#[derive(Debug)]
+pub(in crate::images) struct Writer {
+    requests: mpsc::Sender<WriteContentRequest>,
+    responses: Streaming<WriteContentResponse>,
+    expected: Expected,
+    /// Hashes the data if no digest is expected. containerd does not return the digest of an existing blob.
+    hash: Option<Sha256>,
+    offset: u64,
+    gathered: BytesMut,
+}
+
+fn failed() -> impl FnOnce(Status) -> ContainerdFault {
+    ContainerdFault::of("write a blob")
+}
+
+impl Writer {
+    /// Opens the blob that is written under the name `reference`.
+    pub(in crate::images) async fn open(
+        client: &Client,
+        reference: &str,
+        expected: Expected,
+    ) -> Result<Opened<Box<Self>>, ContainerdFault> {
+        let (requests, queue) = mpsc::channel(1);
+        let first = WriteContentRequest {
+            action: WriteAction::Stat.into(),
+            r#ref: reference.to_owned(),
+            total: expected.size.cast_signed(),
+            expected: expected.digest.clone(),
+            ..WriteContentRequest::default()
+        };
+        // The channel has capacity for one message.
+        let _ = requests.try_send(first);
+        let responded = async {
+            let mut responses = client.content().write(ReceiverStream::new(queue)).await?.into_inner();
+            let state = responses.message().await?;
+            Ok::<_, Status>((
+                responses,
+                state.ok_or_else(|| Status::unknown("containerd closed the stream"))?,
+            ))
+        };
+        match responded.await {
+            Ok((responses, state)) => {
+                // Without a digest, existing data may belong to another blob.
+                let hash = expected.digest.is_empty().then(Sha256::new);
+                let offset = if hash.is_some() { 0 } else { state.offset.unsigned_abs() };
+                let gathered = BytesMut::new();
+                Ok(Opened::Writer(Box::new(Self { requests, responses, expected, hash, offset, gathered })))
+            }
+            Err(status) if status.code() == Code::AlreadyExists => Ok(Opened::There),
+            Err(status) if status.code() == Code::Unavailable && status.message().contains("locked") => {
+                Ok(Opened::Busy)
+            }
+            Err(status) => Err(failed()(status)),
+        }
+    }
+
+    /// The bytes written so far.
+    pub(in crate::images) fn offset(&self) -> u64 {
+        self.offset + self.gathered.len() as u64
+    }
+
+    /// Restarts at offset 0, overwriting existing data.
+    pub(in crate::images) fn restart(&mut self) {
+        // A write at offset 0 makes containerd truncate the blob.
+        self.offset = 0;
+        self.gathered.clear();
+        self.hash = self.hash.take().map(|_| Sha256::new());
+    }
+
+    /// Adds bytes.
+    pub(in crate::images) async fn write(&mut self, bytes: &[u8]) -> Result<(), ContainerdFault> {
+        if let Some(hash) = &mut self.hash {
+            hash.update(bytes);
+        }
+        for part in bytes.chunks(PIECE) {
+            self.gathered.extend_from_slice(part);
+            if self.gathered.len() >= PIECE {
+                self.flush().await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Sends the buffered bytes, so that the next writer can resume after them.
+    pub(in crate::images) async fn flush(&mut self) -> Result<(), ContainerdFault> {
+        if self.gathered.is_empty() {
+            return Ok(());
+        }
+        let data = self.gathered.split().freeze();
+        let length = data.len() as u64;
+        self.ask(WriteAction::Write, data).await.map_err(failed())?;
+        self.offset += length;
+        Ok(())
+    }
+
+    /// Commits the blob. containerd verifies it.
+    pub(in crate::images) async fn commit(mut self) -> Result<Committed, ContainerdFault> {
+        self.flush().await?;
+        match self.ask(WriteAction::Commit, Bytes::new()).await {
+            Ok(response) => Ok(Committed::As(response.digest)),
+            // Another writer committed it first.
+            Err(status) if status.code() == Code::AlreadyExists => {
+                Ok(Committed::As(self.hash.map_or(self.expected.digest, digest_of)))
+            }
+            Err(status) if status.code() == Code::FailedPrecondition => {
+                Ok(Committed::Mismatch(status.message().to_owned()))
+            }
+            Err(status) => Err(failed()(status)),
+        }
+    }
+
+    async fn ask(&mut self, action: WriteAction, data: Bytes) -> Result<WriteContentResponse, Status> {
+        let request = WriteContentRequest {
+            action: action.into(),
+            total: self.expected.size.cast_signed(),
+            expected: self.expected.digest.clone(),
+            offset: self.offset.cast_signed(),
+            data,
+            ..WriteContentRequest::default()
+        };
+        // If containerd has ended the call, its response says why.
+        let _ = self.requests.send(request).await;
+        self.responses.message().await?.ok_or_else(|| Status::unknown("containerd closed the stream"))
+    }
+}

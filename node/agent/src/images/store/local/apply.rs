@@ -1,0 +1,364 @@
+//! Applies a layer's tar stream to a directory (OCI image specification, "Applying Changesets"). Everything here blocks.
+//!
+//! Architecture invariant: layers are untrusted. The kernel resolves each entry's parent as if the directory were the
+//! root, and the last name of a path is never followed.
+
+use std::cell::Cell;
+use std::collections::HashSet;
+use std::ffi::OsStr;
+use std::fs::{self, File, Permissions};
+use std::hash::{BuildHasher as _, RandomState};
+use std::io::{self, ErrorKind, Read};
+use std::os::fd::{AsRawFd as _, OwnedFd};
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, lchown, symlink};
+use std::path::{Component, Path, PathBuf};
+
+use rustix::fs::{
+    AtFlags, CWD, Mode, OFlags, ResolveFlags, Timespec, Timestamps, XattrFlags, lsetxattr, openat2, utimensat,
+};
+use rustix::io::Errno;
+use tar::{Entry, EntryType};
+
+use super::found;
+use crate::userns::IdMap;
+
+const WHITEOUT: &[u8] = b".wh.";
+const OPAQUE: &str = ".wh..wh..opq";
+/// The most bytes of headers before one entry. The tar reader holds them in memory.
+const MAX_HEADER_BYTES: u64 = 1 << 20;
+/// The most entries of a layer.
+const MAX_ENTRIES: usize = 5_000_000;
+/// The most links that one path may lead through, as in Linux.
+const MAX_LINKS: u32 = 40;
+/// The disk space that an entry counts for, besides its content.
+const ENTRY_BYTES: u64 = 4_096;
+/// The bytes between two checks of the disk.
+const STEP_BYTES: u64 = 4 << 20;
+
+/// What a layer may use.
+pub(super) struct Limits<'a> {
+    /// The most unpacked bytes.
+    pub(super) bytes: u64,
+    /// Asked before up to this many more bytes are written.
+    pub(super) check: &'a dyn Fn(u64) -> io::Result<()>,
+}
+
+/// Applies all of `tar` below `root`, and returns the unpacked size. An error comes with the words that name its entry.
+pub(super) fn apply(
+    tar: &mut dyn Read,
+    root: &File,
+    ids: IdMap,
+    limits: &Limits<'_>,
+) -> Result<u64, (String, io::Error)> {
+    let unnamed = |error| (String::new(), error);
+    let allowance = Cell::new(MAX_HEADER_BYTES);
+    let mut layer = Applier {
+        root,
+        ids,
+        limits,
+        bytes: 0,
+        checked: 0,
+        created: HashSet::new(),
+        hasher: RandomState::new(),
+    };
+    let mut archive = tar::Archive::new(Allowed { inner: &mut *tar, allowance: &allowance });
+    for entry in archive.entries().map_err(unnamed)? {
+        let mut entry = entry.map_err(unnamed)?;
+        let path = clean(&entry.path().map_err(unnamed)?);
+        allowance.set(u64::MAX);
+        let applied = layer.entry(&path, &mut entry).and_then(|()| layer.copy(&mut entry, &mut io::sink()));
+        applied.map_err(|error| {
+            (format!(", entry {:.200}", path.to_string_lossy().escape_debug().to_string()), error)
+        })?;
+        allowance.set(MAX_HEADER_BYTES);
+    }
+    // The digest covers the padding after the last entry.
+    layer.copy(tar, &mut io::sink()).map_err(unnamed)?;
+    Ok(layer.bytes)
+}
+
+/// A reader that fails when its allowance is used up.
+struct Allowed<'a> {
+    inner: &'a mut dyn Read,
+    allowance: &'a Cell<u64>,
+}
+
+impl Read for Allowed<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let count = self.inner.read(buffer)?;
+        let left = self.allowance.get().checked_sub(count as u64);
+        self.allowance.set(left.ok_or_else(|| io::Error::other("the headers of an entry exceed 1 MiB"))?);
+        Ok(count)
+    }
+}
+
+/// An open directory below the root.
+struct Directory(OwnedFd);
+
+impl Directory {
+    fn path(&self) -> PathBuf {
+        format!("/proc/self/fd/{}", self.0.as_raw_fd()).into()
+    }
+}
+
+struct Applier<'a> {
+    root: &'a File,
+    ids: IdMap,
+    limits: &'a Limits<'a>,
+    bytes: u64,
+    /// The value of `bytes` up to which the disk is known to have space.
+    checked: u64,
+    /// Hashes of this layer's paths and their parents. Whiteouts apply only to lower layers.
+    created: HashSet<u64>,
+    hasher: RandomState,
+}
+
+impl Applier<'_> {
+    fn entry(&mut self, path: &Path, entry: &mut Entry<'_, impl Read>) -> io::Result<()> {
+        self.charge(ENTRY_BYTES)?;
+        let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else { return Ok(()) };
+        if entry.header().entry_type() == EntryType::XGlobalHeader {
+            return Ok(());
+        }
+        let directory = self.create_directories(parent)?;
+        let before = fs::metadata(directory.path())?;
+        match name.as_bytes().strip_prefix(WHITEOUT) {
+            Some(_) if name == OPAQUE => self.remove_lower(parent, true)?,
+            Some(b"" | b"." | b"..") => return Err(io::Error::other("invalid whiteout")),
+            Some(hidden) => self.remove_lower(&parent.join(OsStr::from_bytes(hidden)), false)?,
+            None => {
+                let hashes = path.ancestors().map(|path| self.hasher.hash_one(path));
+                let new: Vec<u64> = hashes.take_while(|hash| !self.created.contains(hash)).collect();
+                self.created.extend(new);
+                if self.created.len() > MAX_ENTRIES {
+                    return Err(io::Error::other(format!("the layer has more than {MAX_ENTRIES} entries")));
+                }
+                self.create(&directory.path().join(name), entry)?;
+            }
+        }
+        set_time(
+            &directory.path().join("."),
+            Timespec { tv_sec: before.mtime(), tv_nsec: before.mtime_nsec() },
+        )
+    }
+
+    /// Replaces whatever is at `target` with the entry. Two directories are merged.
+    fn create(&mut self, target: &Path, entry: &mut Entry<'_, impl Read>) -> io::Result<()> {
+        let kind = match entry.header().entry_type() {
+            // Old archives mark a directory only by its name.
+            EntryType::Regular if entry.path_bytes().ends_with(b"/") => EntryType::Directory,
+            kind => kind,
+        };
+        let link = entry.link_name()?.unwrap_or_default().into_owned();
+        if kind.is_dir() && fs::symlink_metadata(target).is_ok_and(|old| old.is_dir()) {
+            return self.set_attributes(target, entry);
+        }
+        remove(target)?;
+        match kind {
+            EntryType::Directory => fs::create_dir(target)?,
+            EntryType::Regular | EntryType::Continuous | EntryType::GNUSparse => {
+                if entry.size() > self.limits.bytes {
+                    return self.charge(entry.size());
+                }
+                self.copy(entry, &mut File::create_new(target)?)?;
+            }
+            EntryType::Symlink => symlink(link, target)?,
+            EntryType::Link => return self.hard_link(&clean(&link), target),
+            EntryType::Fifo => nix::unistd::mkfifo(target, nix::sys::stat::Mode::empty())?,
+            // A container gets its own /dev, and can open no other device.
+            EntryType::Char | EntryType::Block => return Ok(()),
+            other => return Err(io::Error::other(format!("unsupported entry type {other:?}"))),
+        }
+        self.set_attributes(target, entry)
+    }
+
+    fn hard_link(&mut self, existing: &Path, target: &Path) -> io::Result<()> {
+        let (parent, name) = existing.parent().zip(existing.file_name()).ok_or(ErrorKind::InvalidData)?;
+        let directory = self.open(parent)?;
+        let source = directory.path().join(name);
+        if !self.created.contains(&self.hasher.hash_one(existing)) {
+            // The overlay copies a file of a lower layer.
+            self.charge(fs::symlink_metadata(&source)?.len())?;
+        }
+        fs::hard_link(source, target)
+    }
+
+    fn set_attributes(&mut self, target: &Path, entry: &mut Entry<'_, impl Read>) -> io::Result<()> {
+        let header = entry.header();
+        // Some tools leave numeric fields empty.
+        let id =
+            |id: io::Result<u64>| Some(self.ids.host(id.ok().and_then(|id| id.try_into().ok()).unwrap_or(0)));
+        // This comes first, because it clears setuid bits and capabilities.
+        lchown(target, id(header.uid()), id(header.gid()))?;
+        if !header.entry_type().is_symlink() {
+            fs::set_permissions(target, Permissions::from_mode(header.mode()? & 0o7777))?;
+        }
+        let mut time = Timespec { tv_sec: header.mtime().unwrap_or(0).cast_signed(), tv_nsec: 0 };
+        for extension in entry.pax_extensions()?.into_iter().flatten().flatten() {
+            let (key, value) = (extension.key().unwrap_or_default(), extension.value_bytes());
+            if key == "mtime" {
+                time = extension.value().ok().and_then(parse_time).unwrap_or(time);
+            } else if let Some(name) = key.strip_prefix("SCHILY.xattr.").filter(|name| is_kept(name)) {
+                self.charge(value.len() as u64)?;
+                match lsetxattr(target, name, value, XattrFlags::empty()) {
+                    // The file system or the user namespace cannot represent it.
+                    Ok(()) | Err(Errno::NOTSUP | Errno::PERM | Errno::INVAL) => {}
+                    Err(error) => return Err(error.into()),
+                }
+            }
+        }
+        set_time(target, time)
+    }
+
+    /// Removes what lower layers have at and below `top`.
+    fn remove_lower(&mut self, top: &Path, keep_top: bool) -> io::Result<()> {
+        let mut left = if keep_top { self.children(top)? } else { vec![top.to_owned()] };
+        while let Some(path) = left.pop() {
+            self.charge(ENTRY_BYTES)?;
+            let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else { continue };
+            let directory = self.open(parent)?;
+            let target = directory.path().join(name);
+            if !self.created.contains(&self.hasher.hash_one(&path)) {
+                remove(&target)?;
+            } else if fs::symlink_metadata(target).is_ok_and(|own| own.is_dir()) {
+                left.extend(self.children(&path)?);
+            }
+        }
+        Ok(())
+    }
+
+    fn children(&self, path: &Path) -> io::Result<Vec<PathBuf>> {
+        fs::read_dir(self.open(path)?.path())?.map(|child| Ok(path.join(child?.file_name()))).collect()
+    }
+
+    fn open(&self, path: &Path) -> io::Result<Directory> {
+        const ATTEMPTS: usize = 1_000;
+        let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
+        let open = || {
+            openat2(
+                self.root,
+                path,
+                flags,
+                Mode::empty(),
+                ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS,
+            )
+        };
+        // The kernel asks for a retry if any mount or rename on the host coincides with a `..`.
+        let mut attempts = std::iter::repeat_with(open).take(ATTEMPTS);
+        let directory =
+            Directory(attempts.find(|opened| !matches!(opened, Err(Errno::AGAIN))).ok_or(Errno::AGAIN)??);
+        // This fails beyond PATH_MAX. Links could otherwise build a tree that is too deep to remove.
+        fs::read_link(directory.path())?;
+        Ok(directory)
+    }
+
+    /// Opens a directory, and creates it and its parents if they are missing, also behind dangling links.
+    fn create_directories(&mut self, path: &Path) -> io::Result<Directory> {
+        let (mut missing, mut links) = (vec![path.to_owned()], 0);
+        while let Some(path) = missing.last().cloned() {
+            if let Some(directory) = found(self.open(&path))? {
+                missing.pop();
+                if missing.is_empty() {
+                    return Ok(directory);
+                }
+                continue;
+            }
+            let (parent, name) = path.parent().zip(path.file_name()).ok_or(ErrorKind::NotFound)?;
+            let Some(directory) = found(self.open(parent))? else {
+                missing.push(parent.to_owned());
+                continue;
+            };
+            let target = directory.path().join(name);
+            match found(fs::read_link(&target))? {
+                Some(_) if links == MAX_LINKS => break,
+                Some(link) => {
+                    links += 1;
+                    missing.push(parent.join(link));
+                }
+                None => {
+                    self.charge(ENTRY_BYTES)?;
+                    fs::create_dir(&target)?;
+                    lchown(&target, Some(self.ids.host(0)), Some(self.ids.host(0)))?;
+                    fs::set_permissions(&target, Permissions::from_mode(0o755))?;
+                }
+            }
+        }
+        Err(Errno::LOOP.into())
+    }
+
+    fn copy(&mut self, from: &mut dyn Read, to: &mut dyn io::Write) -> io::Result<()> {
+        let mut to = io::BufWriter::with_capacity(128 * 1024, to);
+        loop {
+            match io::copy(&mut from.take(STEP_BYTES), &mut to)? {
+                0 => return io::Write::flush(&mut to),
+                copied => self.charge(copied)?,
+            }
+        }
+    }
+
+    /// Counts bytes against the limits.
+    fn charge(&mut self, bytes: u64) -> io::Result<()> {
+        self.bytes = self.bytes.saturating_add(bytes);
+        if self.bytes > self.limits.bytes {
+            let limit = self.limits.bytes >> 20;
+            return Err(io::Error::other(format!(
+                "it expands beyond {limit} MiB, the limit for a layer of its size"
+            )));
+        }
+        if self.bytes > self.checked {
+            (self.limits.check)(bytes + STEP_BYTES)?;
+            self.checked = self.bytes + STEP_BYTES;
+        }
+        Ok(())
+    }
+}
+
+/// The absolute path without `.` and `..`.
+fn clean(path: &Path) -> PathBuf {
+    let mut clean = PathBuf::from("/");
+    for part in path.components() {
+        match part {
+            Component::Normal(name) => clean.push(name),
+            Component::ParentDir => drop(clean.pop()),
+            _ => {}
+        }
+    }
+    clean
+}
+
+/// Whether an extended attribute is the file's own. Others would instruct overlayfs or the host's security modules.
+fn is_kept(name: &str) -> bool {
+    name == "security.capability"
+        || name.starts_with("system.posix_acl_")
+        || (name.starts_with("user.") && !name.starts_with("user.overlay."))
+}
+
+/// Parses seconds with an optional fraction.
+fn parse_time(text: &str) -> Option<Timespec> {
+    let (seconds, fraction) = text.split_once('.').unwrap_or((text, ""));
+    Some(Timespec {
+        tv_sec: seconds.parse().ok()?,
+        tv_nsec: format!("{fraction:0<9.9}").parse::<u32>().ok()?.into(),
+    })
+}
+
+fn set_time(path: &Path, time: Timespec) -> io::Result<()> {
+    Ok(utimensat(
+        CWD,
+        path,
+        &Timestamps { last_access: time, last_modification: time },
+        AtFlags::SYMLINK_NOFOLLOW,
+    )?)
+}
+
+fn remove(path: &Path) -> io::Result<()> {
+    match found(fs::symlink_metadata(path))? {
+        Some(old) if old.is_dir() => fs::remove_dir_all(path),
+        Some(_) => fs::remove_file(path),
+        None => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests;

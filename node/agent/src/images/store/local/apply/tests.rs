@@ -1,0 +1,117 @@
+use std::os::unix::fs::MetadataExt as _;
+
+use tar::EntryType::{Block, Char, Directory as Dir, GNULongName, Link, Regular, Symlink};
+
+use super::*;
+
+/// A tar stream of entries with a type, a path, and content or a link's target. Paths are not validated.
+fn tar(entries: &[(EntryType, &str, &str)]) -> Vec<u8> {
+    let mut archive = tar::Builder::new(Vec::new());
+    for (kind, path, data) in entries {
+        let mut header = tar::Header::new_gnu();
+        let (link, content) = if matches!(kind, Link | Symlink) { (*data, "") } else { ("", *data) };
+        header.as_old_mut().name[..path.len()].copy_from_slice(path.as_bytes());
+        header.set_link_name_literal(link).unwrap();
+        header.set_entry_type(*kind);
+        header.set_size(content.len() as u64);
+        header.set_mode(0o4750);
+        header.set_mtime(1_000);
+        header.set_uid(nix::unistd::geteuid().as_raw().into());
+        header.set_gid(nix::unistd::getegid().as_raw().into());
+        header.set_cksum();
+        archive.append(&header, content.as_bytes()).unwrap();
+    }
+    archive.into_inner().unwrap()
+}
+
+fn apply_to(root: &Path, tar: &[u8]) -> Result<u64, String> {
+    let limits = Limits { bytes: 1 << 20, check: &|_| Ok(()) };
+    let applied = apply(&mut &*tar, &File::open(root).unwrap(), IdMap::Identity, &limits);
+    applied.map_err(|(entry, error)| format!("{entry}: {error}"))
+}
+
+fn names(dir: &Path) -> Vec<String> {
+    let mut names: Vec<_> =
+        fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
+    names.sort();
+    names
+}
+
+#[test]
+fn a_layer_changes_nothing_outside_its_root() {
+    let outer = tempfile::tempdir().unwrap();
+    let (root, victim) = (outer.path().join("root"), outer.path().join("victim"));
+    fs::write(&victim, "safe").unwrap();
+    let (outside, absolute) = (outer.path().to_str().unwrap(), victim.to_str().unwrap());
+    let state =
+        || fs::metadata(&victim).map(|file| (file.mode(), file.nlink(), file.mtime(), file.len())).unwrap();
+    let before = state();
+    let layers: [&[_]; 12] = [
+        &[(Regular, "../victim", "x")],
+        &[(Regular, absolute, "x")],
+        &[(Symlink, "a", outside), (Regular, "a/victim", "x"), (Regular, "a/new", "x")],
+        &[(Symlink, "a", ".."), (Regular, "a/victim", "x")],
+        &[(Symlink, "a", absolute), (Regular, "a", "x")],
+        &[(Symlink, "a", absolute), (Dir, "a", "")],
+        &[(Symlink, "a", absolute), (Link, "b", "a")],
+        &[(Link, "a", "../victim")],
+        &[(Symlink, "a", outside), (Link, "b", "a/victim")],
+        &[(Symlink, "a", outside), (Regular, "a/.wh.victim", "")],
+        &[(Symlink, "a", ".."), (Regular, "a/.wh..wh..opq", "")],
+        &[(Regular, ".wh...", "")],
+    ];
+    for layer in layers {
+        fs::create_dir(&root).unwrap();
+        let result = apply_to(&root, &tar(layer));
+        assert_eq!(names(outer.path()), ["root", "victim"], "{layer:?}: {result:?}");
+        assert_eq!(state(), before, "{layer:?}: {result:?}");
+        fs::remove_dir_all(&root).unwrap();
+    }
+}
+
+#[test]
+fn a_layer_builds_on_the_one_below() {
+    let root = tempfile::tempdir().unwrap();
+    let root = root.path();
+    let lower = [
+        (Dir, "usr", ""),
+        (Symlink, "lib", "/usr"),
+        (Regular, "usr/a", "a"),
+        (Regular, "gone", ""),
+        (Dir, "d", ""),
+        (Regular, "d/old", ""),
+    ];
+    apply_to(root, &tar(&lower)).unwrap();
+    let upper = [
+        (Link, "lib/b", "usr/a"),
+        (Regular, ".wh.gone", ""),
+        (Regular, "d/new", ""),
+        (Regular, "d/.wh..wh..opq", ""),
+        (Char, "null", ""),
+        (Block, "disk", ""),
+    ];
+    apply_to(root, &tar(&upper)).unwrap();
+    assert_eq!(names(root), ["d", "lib", "usr"]);
+    assert_eq!(names(&root.join("d")), ["new"]);
+    let (file, directory) =
+        (fs::metadata(root.join("usr/b")).unwrap(), fs::metadata(root.join("usr")).unwrap());
+    assert_eq!(
+        (file.nlink(), file.mode() & 0o7777, file.mtime(), directory.mtime()),
+        (2, 0o4750, 1_000, 1_000)
+    );
+}
+
+#[test]
+fn oversized_content_headers_and_padding_are_rejected() {
+    let root = tempfile::tempdir().unwrap();
+    let large = "0".repeat(2 << 20);
+    for (layer, expected) in [
+        (tar(&[(Regular, "a", &large)]), "entry /a: it expands beyond 1 MiB"),
+        (tar(&vec![(Regular, "a", ""); 300]), "expands beyond 1 MiB"),
+        (vec![0; 2 << 20], "expands beyond 1 MiB"),
+        (tar(&[(GNULongName, "a", &large), (Regular, "a", "")]), "headers of an entry exceed 1 MiB"),
+    ] {
+        let error = apply_to(root.path(), &layer).unwrap_err();
+        assert!(error.contains(expected), "{error}");
+    }
+}

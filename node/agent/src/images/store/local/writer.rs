@@ -1,0 +1,119 @@
+//! Writes one blob into the local store, resuming an earlier attempt.
+
+use std::fs::{self, File, TryLockError};
+use std::io;
+use std::os::unix::fs::FileExt as _;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use super::{BLOBS, PARTIAL, Store, found, is_at};
+use crate::images::error::ImageError;
+use crate::images::manifest::Digesting;
+use crate::images::store::types::{Committed, Expected, Opened};
+
+/// The bytes that are buffered for one write.
+const PIECE: usize = 1024 * 1024;
+
+/// A partial blob, which is locked against other writers.
+#[derive(Debug)]
+pub(in crate::images) struct Writer {
+    store: Store,
+    path: PathBuf,
+    file: Arc<File>,
+    expected: Expected,
+    flushed: u64,
+    buffer: Vec<u8>,
+}
+
+impl Store {
+    pub(in crate::images) fn written(&self, reference: &str) -> io::Result<i64> {
+        Ok(found(fs::metadata(self.path(PARTIAL, reference)))?.map_or(0, |blob| blob.len().cast_signed()))
+    }
+}
+
+impl Writer {
+    pub(in crate::images) async fn open(
+        store: &Store,
+        reference: &str,
+        expected: Expected,
+    ) -> Result<Opened<Self>, ImageError> {
+        let path = store.path(PARTIAL, reference);
+        let open = move |store: &Store| {
+            if store.size(&expected.digest)?.is_some() {
+                return Ok(Opened::There);
+            }
+            let file = File::options().read(true).write(true).create(true).truncate(false).open(&path)?;
+            match file.try_lock() {
+                Ok(()) if is_at(&file, &path)? => {}
+                Ok(()) | Err(TryLockError::WouldBlock) => return Ok(Opened::Busy),
+                Err(TryLockError::Error(error)) => return Err(error),
+            }
+            let (flushed, file) = (file.metadata()?.len(), Arc::new(file));
+            Ok(Opened::Writer(Self {
+                store: store.clone(),
+                path,
+                file,
+                expected,
+                flushed,
+                buffer: Vec::new(),
+            }))
+        };
+        store.run(open).await
+    }
+
+    pub(in crate::images) fn offset(&self) -> u64 {
+        self.flushed + self.buffer.len() as u64
+    }
+
+    pub(in crate::images) fn restart(&mut self) {
+        self.flushed = 0;
+        self.buffer.clear();
+    }
+
+    pub(in crate::images) async fn write(&mut self, bytes: &[u8]) -> Result<(), ImageError> {
+        self.buffer.extend_from_slice(bytes);
+        if self.buffer.len() >= PIECE { self.flush().await } else { Ok(()) }
+    }
+
+    pub(in crate::images) async fn flush(&mut self) -> Result<(), ImageError> {
+        let (offset, end) = (self.flushed, self.offset());
+        let (file, path, bytes) =
+            (Arc::clone(&self.file), self.path.clone(), std::mem::take(&mut self.buffer));
+        let write = move |store: &Store| {
+            // Small blobs are manifests, which a pull needs in order to evict other images.
+            if end >= PIECE as u64
+                && let Err(full) = store.check_space(end - offset)
+            {
+                return fs::remove_file(path).and(Err(full));
+            }
+            file.write_all_at(&bytes, offset)?;
+            file.set_len(end)
+        };
+        self.store.run(write).await?;
+        self.flushed = end;
+        Ok(())
+    }
+
+    /// A blob that does not match is discarded.
+    pub(in crate::images) async fn commit(mut self) -> Result<Committed, ImageError> {
+        self.flush().await?;
+        let Self { store, path, file, expected, .. } = self;
+        let commit = move |store: &Store| {
+            let mut content = Digesting::like(&expected.digest, io::BufReader::with_capacity(PIECE, &*file));
+            let size = io::copy(&mut content, &mut io::sink())?;
+            let digest = content.finish();
+            if ![0, size].contains(&expected.size) || !["", &digest].contains(&expected.digest.as_str()) {
+                fs::remove_file(path)?;
+                return Ok(Committed::Mismatch(format!("it has {size} bytes and the digest {digest}")));
+            }
+            file.sync_all()?;
+            let (_lock, blob) = (store.lock()?, store.path(BLOBS, &digest));
+            // Replacing a blob would void the locks on it.
+            if blob.exists() { fs::remove_file(path) } else { fs::rename(path, &blob) }?;
+            file.unlock()?;
+            store.find(blob)?;
+            Ok(Committed::As(digest))
+        };
+        store.run(commit).await
+    }
+}

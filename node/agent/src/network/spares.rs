@@ -1,0 +1,62 @@
+//! Networks that are connected ahead of the sandboxes that will use them.
+//!
+//! A spare has no name and no record. Only the agent's descriptor keeps it, so the kernel removes it after a crash. No
+//! network is ever used by two sandboxes.
+
+use std::fs::File;
+
+use ipnet::Ipv4Net;
+
+use super::{Networks, hub};
+use crate::netns;
+use crate::userns::IdMap;
+
+/// The most spares of an agent.
+const SPARES: usize = 4;
+
+/// A network with unrestricted routes and no filter.
+#[derive(Debug)]
+pub(super) struct Spare {
+    pub(super) namespace: File,
+    /// Stands for a sandbox id in the table of addresses.
+    holder: String,
+}
+
+impl Networks {
+    /// Sets up the networks for the runtime `oci`, whose containers have these ids.
+    pub(crate) fn for_containers(self, ids: IdMap) -> Self {
+        Self { ids, has_spares: true, ..self }
+    }
+
+    /// Creates spares until there are enough. If that fails, the next sandbox creates its own network and gets the error.
+    pub(crate) async fn replenish(&self) {
+        let Ok(_alone) = self.replenishing.try_lock() else { return };
+        while self.spares.lock().len() < SPARES && self.addresses().has_plenty() {
+            let holder = format!(".spare-{}", uuid::Uuid::new_v4());
+            let Ok(address) = self.addresses().take(&holder) else { return };
+            let (hub, ids) = (self.hub.clone(), self.ids);
+            let created = self.change_networks("cannot prepare a network", move || {
+                let namespace = netns::create_unnamed()?;
+                hub::configure_sandbox(ids)?;
+                hub.plug_in(&namespace, address, &[Ipv4Net::default()], false, "prepared")?;
+                Ok(namespace)
+            });
+            let Ok(namespace) = created.await else { return self.addresses().release(&holder) };
+            self.spares.lock().push(Spare { namespace, holder });
+        }
+    }
+
+    /// Gives a sandbox an address, and the spare that has it if `takes_spare`. `Err`: the reason, for users.
+    pub(super) fn allocate(&self, id: &str, takes_spare: bool) -> Result<Option<Spare>, String> {
+        let mut addresses = self.addresses();
+        // The last addresses must be available to every kind of sandbox.
+        let spare = (takes_spare || !addresses.has_plenty()).then(|| self.spares.lock().pop()).flatten();
+        let Some((address, spare)) = spare.and_then(|spare| Some((addresses.of(&spare.holder)?, spare)))
+        else {
+            return addresses.take(id).map(|_| None);
+        };
+        addresses.release(&spare.holder);
+        addresses.note(id, address);
+        Ok(takes_spare.then_some(spare))
+    }
+}

@@ -1,0 +1,80 @@
+//! Mounts overlay file systems. Everything here blocks.
+
+use std::fs::File;
+use std::io;
+use std::os::fd::AsRawFd as _;
+use std::path::{Path, PathBuf};
+
+use nix::mount::{MsFlags, mount};
+use nix::sched::{CloneFlags, unshare};
+use serde::{Deserialize, Serialize};
+
+/// The directories of an overlay.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Overlay {
+    /// The read-only layers, the uppermost first. Never empty.
+    pub lower: Vec<PathBuf>,
+    /// The writable layer.
+    pub upper: PathBuf,
+    /// The kernel's scratch directory, on the file system of `upper`.
+    pub work: PathBuf,
+    /// Syncs are skipped. Otherwise the unmount syncs the whole file system of `upper`.
+    pub volatile: bool,
+    /// It is mounted in a user namespace, which cannot set `trusted.*` attributes.
+    pub rootless: bool,
+}
+
+impl Overlay {
+    /// Mounts it without devices. This changes the working directory, so the calling thread must have its own.
+    pub(crate) fn mount(&self, target: &Path) -> io::Result<()> {
+        // The kernel reads one page of options. Descriptor numbers are short, and need no escaping.
+        let open = |path: &PathBuf| File::open(path);
+        let (upper, work) = (open(&self.upper)?, open(&self.work)?);
+        let lower = self.lower.iter().map(open).collect::<io::Result<Vec<_>>>()?;
+        let numbers: Vec<String> = lower.iter().map(|layer| layer.as_raw_fd().to_string()).collect();
+        // An index or metadata-only copies would tie the writable layer to this host's copy of the image.
+        let options = format!(
+            "lowerdir={},upperdir={},workdir={},index=off,metacopy=off{}{}",
+            numbers.join(":"),
+            upper.as_raw_fd(),
+            work.as_raw_fd(),
+            if self.volatile { ",volatile" } else { "" },
+            if self.rootless { ",userxattr" } else { "" },
+        );
+        std::env::set_current_dir("/proc/self/fd")?;
+        let mounted = mount(Some("overlay"), target, Some("overlay"), MsFlags::MS_NODEV, Some(&*options));
+        std::env::set_current_dir("/")?;
+        mounted.map_err(|error| {
+            let error = io::Error::from(error);
+            let advice = "it needs Linux 5.11, and a data directory that is not on overlayfs or NFS";
+            io::Error::new(error.kind(), format!("cannot mount an overlay: {error}; {advice}"))
+        })
+    }
+
+    /// Mounts it outside every mount table, and opens its root. Closing the file unmounts it, also in a crash.
+    pub(crate) fn open_detached(&self) -> io::Result<File> {
+        with_own_directory(|| {
+            unshare_mounts()?;
+            self.mount(&self.upper)?;
+            File::open(&self.upper)
+        })
+    }
+}
+
+/// Moves the calling thread into a new mount namespace, whose mounts reach no other.
+pub(crate) fn unshare_mounts() -> io::Result<()> {
+    let none: Option<&str> = None;
+    unshare(CloneFlags::CLONE_NEWNS)?;
+    Ok(mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_SLAVE, none)?)
+}
+
+/// Runs `work` on a thread that has its own working directory.
+pub(crate) fn with_own_directory<T: Send>(work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
+    std::thread::scope(|scope| {
+        let thread = std::thread::Builder::new().spawn_scoped(scope, || {
+            unshare(CloneFlags::CLONE_FS)?;
+            work()
+        })?;
+        thread.join().map_err(|_| io::Error::other("the mounting thread panicked"))?
+    })
+}

@@ -1,0 +1,272 @@
+//! Adds what programs expect to a container's root file system: its files in `/etc`, and the image's `VOLUME` directories.
+//!
+//! They go into the overlay's upper directory before it is mounted. They are therefore ordinary files, which the container
+//! can edit or replace within the limits of its root file system. Where that is impossible, the files are bound read-only.
+//!
+//! Architecture invariant: images and disks are untrusted, so no symbolic link in them is followed.
+
+use std::fs::{self, Permissions};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, lchown, symlink};
+use std::path::{Path, PathBuf};
+
+use sandkeeper_supervisor::{Tmpfs, passwd};
+
+use super::layers::{locate, path_of, read_file};
+use super::mounts::scratch_size;
+use super::user::User;
+use crate::blocking::blocking;
+use crate::causes::with_causes;
+use crate::files::{self, FileFault};
+use crate::images::Image;
+use crate::network::Attached;
+use crate::runtime::images::{hosts, image_volumes, user_name};
+use crate::spec::{NetworkMode, SandboxSpec};
+
+const RESOLV_CONF: &str = "/etc/resolv.conf";
+/// The target of `/etc/mtab`.
+const MOUNTS: &str = "/proc/mounts";
+/// The files that every container gets.
+const FILES: [&str; 3] = ["/etc/hosts", "/etc/hostname", RESOLV_CONF];
+
+/// The most memory that the image's files in one `VOLUME` path may take in a tmpfs.
+const MAX_COPIED_BYTES: u64 = 4 << 20;
+
+/// The mounts that depend on an image's files.
+#[derive(Default)]
+pub(in crate::runtime) struct Layout {
+    /// The `VOLUME` paths that get a tmpfs.
+    pub(in crate::runtime) scratch: Vec<PathBuf>,
+    /// See [`has_odd_etc`].
+    pub(in crate::runtime) odd_etc: bool,
+}
+
+/// Finds the image's user, and which of `volumes` get a tmpfs. `copies_up`: see [`coverable`].
+pub(in crate::runtime) async fn inspect(
+    sandbox: &SandboxSpec,
+    image: &Image,
+    layers: Vec<PathBuf>,
+    volumes: Vec<PathBuf>,
+    copies_up: bool,
+) -> Result<(User, Layout), String> {
+    let (name, size) = (user_name(&image.config), scratch_size(sandbox, volumes.len()));
+    blocking(move || {
+        let layout =
+            Layout { scratch: coverable(&layers, volumes, copies_up, size), odd_etc: has_odd_etc(&layers) };
+        User::of_image(&name, &layers).map(|user| (user, layout))
+    })
+    .await
+}
+
+/// Whether the image's `/etc` is a link or a file, which a directory in the upper layer would hide. Blocks.
+fn has_odd_etc(layers: &[PathBuf]) -> bool {
+    let etc = layers.iter().find_map(|layer| fs::symlink_metadata(layer.join("etc")).ok());
+    etc.is_some_and(|found| found.is_symlink() || found.is_file())
+}
+
+/// The `volumes` that a tmpfs can cover without hiding files or filling the memory. `copies_up`: the runtime fills a
+/// tmpfs with the image's files. Blocks.
+fn coverable(
+    layers: &[PathBuf],
+    mut volumes: Vec<PathBuf>,
+    copies_up: bool,
+    size: Option<Tmpfs>,
+) -> Vec<PathBuf> {
+    // Files take whole pages, which can double their size.
+    let capacity = size.map_or(u64::MAX, |size| size.bytes() / 2);
+    let limit = if copies_up { MAX_COPIED_BYTES.min(capacity) } else { 0 };
+    volumes.retain(|path| fits(layers, path, limit).unwrap_or(false));
+    volumes
+}
+
+fn fits(layers: &[PathBuf], path: &Path, limit: u64) -> io::Result<bool> {
+    const PAGE: u64 = 4_096;
+    let (tops, mut bytes) = (locate(layers, path), 0_u64);
+    let mut directories: Vec<PathBuf> = tops.iter().map(path_of).collect();
+    while let Some(directory) = directories.pop() {
+        for entry in fs::read_dir(directory)? {
+            let entry = entry?;
+            let found = entry.metadata()?;
+            bytes = bytes.saturating_add(found.len().max(PAGE));
+            if bytes > limit {
+                return Ok(false);
+            }
+            directories.extend(found.is_dir().then(|| entry.path()));
+        }
+    }
+    Ok(true)
+}
+
+/// The files in `dir` that must be bound into the container, with their paths there. `no_etc`: the agent cannot write
+/// to the container's `/etc`.
+pub(in crate::runtime) fn binds(
+    dir: &Path,
+    sandbox: &SandboxSpec,
+    no_etc: bool,
+) -> Vec<(PathBuf, &'static str)> {
+    let is_hidden = sandbox.volumes.iter().any(|volume| Path::new(&volume.path) == Path::new("/etc"));
+    if is_hidden || no_etc { FILES.map(|path| (dir.join(name(path)), path)).to_vec() } else { Vec::new() }
+}
+
+/// Writes the files and directories. `dir` is the sandbox's directory. `layers` is `None` if the agent cannot see them.
+pub(in crate::runtime) async fn write(
+    dir: &Path,
+    sandbox: &SandboxSpec,
+    image: &Image,
+    network: &Attached,
+    layers: Option<Layers>,
+) -> Result<(), String> {
+    let resolv_conf = match sandbox.network {
+        NetworkMode::Host => Some(PathBuf::from(RESOLV_CONF)),
+        _ => network.resolv_conf.clone(),
+    };
+    let (usual, all) = (binds(dir, sandbox, layers.is_none()), binds(dir, sandbox, true));
+    let volumes = image_volumes(sandbox, &image.config);
+    let (hostname, user) = (sandbox.name.clone(), user_name(&image.config));
+    let home = sandbox.home().filter(|_| sandbox.read_only_root);
+    let written = blocking(move || {
+        let binds =
+            if layers.as_ref().is_some_and(|layers| has_odd_etc(&layers.lower)) { all } else { usual };
+        let name_servers = resolv_conf.and_then(|path| fs::read(path).ok()).unwrap_or_default();
+        let contents = [hosts(&hostname).into_bytes(), format!("{hostname}\n").into_bytes(), name_servers];
+        binds
+            .iter()
+            .zip(&contents)
+            .try_for_each(|((path, _), content)| files::write_for_all(path, content))?;
+        let Some(layers) = layers else { return Ok(()) };
+        layers.fill(&contents, &volumes)?;
+        home.map_or(Ok(()), |home| layers.set_home(&user, home))
+    });
+    match written.await {
+        // The sandbox must start, so that its user can free space.
+        Err(fault) if fault.source.kind() == ErrorKind::StorageFull => {
+            tracing::warn!(sandbox_id = sandbox.sandbox_id, %fault, "a container's disk is too full for its files in /etc");
+            Ok(())
+        }
+        written => written.map_err(|fault| with_causes(&fault)),
+    }
+}
+
+fn name(path: &str) -> &str {
+    path.trim_start_matches("/etc/")
+}
+
+/// The directories of an overlay that is not mounted.
+pub(in crate::runtime) struct Layers {
+    pub(in crate::runtime) upper: PathBuf,
+    /// The uppermost comes first.
+    pub(in crate::runtime) lower: Vec<PathBuf>,
+    /// The host id of container root.
+    pub(in crate::runtime) root: u32,
+}
+
+impl Layers {
+    /// `contents` are those of [`FILES`]. Blocks.
+    fn fill(&self, contents: &[Vec<u8>], volumes: &[PathBuf]) -> Result<(), FileFault> {
+        if let Some(etc) = self.directory(Path::new("/etc"))? {
+            for (path, content) in FILES.iter().zip(contents) {
+                let path = etc.join(name(path));
+                // An unchanged file is not rewritten, because the disk may be full.
+                let is_same_size =
+                    |found: fs::Metadata| found.is_file() && found.len() == content.len() as u64;
+                let is_same = fs::symlink_metadata(&path).is_ok_and(is_same_size)
+                    && fs::read(&path).is_ok_and(|found| found == *content);
+                if !is_same {
+                    self.replace(&path, |path| files::write_for_all(path, content))?;
+                }
+            }
+            let mtab = etc.join("mtab");
+            if !fs::read_link(&mtab).is_ok_and(|target| target == Path::new(MOUNTS)) {
+                self.replace(&mtab, |path| symlink(MOUNTS, path).map_err(FileFault::of("create", path)))?;
+            }
+        }
+        for path in volumes.iter().filter(|path| locate(&self.lower, path).is_empty()) {
+            self.directory(path)?;
+        }
+        Ok(())
+    }
+
+    /// Enters the home of the image's user in `/etc/passwd`, if the image has that file. Blocks.
+    fn set_home(&self, user: &str, home: &str) -> Result<(), FileFault> {
+        let old = read_file(&self.lower, "etc/passwd");
+        let user = User::of_image(user, &self.lower).ok().filter(|_| !old.is_empty());
+        let new = user.and_then(|user| passwd::updated(&old, (user.uid, user.gid), home, true));
+        let (Some(new), Some(etc)) = (new, self.directory(Path::new("/etc"))?) else { return Ok(()) };
+        self.replace(&etc.join("passwd"), |path| files::write_for_all(path, &new))
+    }
+
+    fn replace(&self, path: &Path, create: impl Fn(&Path) -> Result<(), FileFault>) -> Result<(), FileFault> {
+        files::remove(path)?;
+        create(path)?;
+        lchown(path, Some(self.root), Some(self.root)).map_err(FileFault::of("set the owner of", path))
+    }
+
+    /// Creates a directory and its parents in the upper layer, with the owners and modes that the image gives them.
+    /// `None`: one of them is a link or a file.
+    fn directory(&self, path: &Path) -> Result<Option<PathBuf>, FileFault> {
+        let (mut upper, mut lower) = (self.upper.clone(), self.lower.clone());
+        for name in path.iter().skip(1) {
+            upper.push(name);
+            for layer in &mut lower {
+                layer.push(name);
+            }
+            let of_image = lower.iter().find_map(|layer| fs::symlink_metadata(layer).ok());
+            lower.retain(|layer| fs::symlink_metadata(layer).is_ok_and(|found| found.is_dir()));
+            let (mode, uid, gid) = match (fs::symlink_metadata(&upper), of_image) {
+                (Ok(found), _) if found.is_dir() => continue,
+                (Ok(_), _) => return Ok(None),
+                (_, Some(found)) if found.is_dir() => (found.mode(), found.uid(), found.gid()),
+                (_, Some(found)) if found.is_file() || found.is_symlink() => return Ok(None),
+                // It is missing, or a whiteout has deleted it.
+                _ => (0o755, self.root, self.root),
+            };
+            create_dir(&upper, mode, uid, gid).map_err(FileFault::of("create", &upper))?;
+        }
+        Ok(Some(upper))
+    }
+}
+
+fn create_dir(path: &Path, mode: u32, uid: u32, gid: u32) -> io::Result<()> {
+    fs::create_dir(path)?;
+    lchown(path, Some(uid), Some(gid))?;
+    fs::set_permissions(path, Permissions::from_mode(mode & 0o7777))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_tmpfs_covers_only_volume_paths_whose_files_it_can_hold() {
+        let dir = tempfile::tempdir().unwrap();
+        for name in ["empty", "small", "big"] {
+            fs::create_dir(dir.path().join(name)).unwrap();
+        }
+        fs::write(dir.path().join("small/file"), "").unwrap();
+        fs::File::create(dir.path().join("big/file")).unwrap().set_len(MAX_COPIED_BYTES + 1).unwrap();
+        let volumes = ["/missing", "/empty", "/small", "/big"].map(PathBuf::from);
+        let layers = [dir.path().to_owned()];
+        assert_eq!(coverable(&layers, volumes.to_vec(), true, None), volumes[..3]);
+        assert_eq!(coverable(&layers, volumes.to_vec(), false, None), volumes[..2]);
+        assert_eq!(coverable(&layers, volumes.to_vec(), true, Some(Tmpfs::scratch(4_096, 1))), volumes[..2]);
+    }
+
+    #[test]
+    #[ignore = "needs root"]
+    fn links_in_an_image_or_on_a_disk_are_not_followed() {
+        for link in ["upper/etc", "lower/etc", "upper/etc/hosts", "upper/var", "lower/var"] {
+            let dir = tempfile::tempdir().unwrap();
+            let [upper, lower, outside] = ["upper", "lower", "outside"].map(|name| dir.path().join(name));
+            let link = dir.path().join(link);
+            for path in [&upper, &lower, &outside, link.parent().unwrap()] {
+                fs::create_dir_all(path).unwrap();
+            }
+            symlink(if link.ends_with("hosts") { outside.join("file") } else { outside.clone() }, &link)
+                .unwrap();
+            let layers = Layers { upper, lower: vec![lower], root: 0 };
+            layers.fill(&[vec![1], vec![2], vec![3]], &["/var/data".into(), "/srv/data".into()]).unwrap();
+            assert_eq!(fs::read_dir(&outside).unwrap().count(), 0, "{}", link.display());
+            assert!(layers.upper.join("srv/data").is_dir());
+        }
+    }
+}

@@ -1,0 +1,31 @@
+//! What a container is, whichever runtime starts it: its OCI spec, user, files, volumes and supervisor.
+
+pub(super) mod architecture;
+pub(super) mod disk;
+pub(super) mod init_layer;
+pub(super) mod inputs;
+pub(super) mod layers;
+mod mounts;
+pub(super) mod seccomp;
+pub(super) mod spec;
+pub(super) mod supervisor;
+#[cfg(test)]
+pub(super) mod testing;
+pub(super) mod user;
+
+use std::collections::BTreeMap;
+
+use crate::config::{DEFAULT_CLASS, class_names};
+use crate::spec::SandboxSpec;
+
+/// The sandbox label that selects its runtime class.
+pub(super) const RUNTIME_CLASS: &str = "runtime-class";
+
+/// The entry of the sandbox's runtime class.
+pub(super) fn class_of<'a, V>(spec: &SandboxSpec, classes: &'a BTreeMap<String, V>) -> Result<&'a V, String> {
+    let class = spec.labels.get(RUNTIME_CLASS).map_or(DEFAULT_CLASS, String::as_str);
+    let unknown = || {
+        format!("this agent has no runtime class {class:?} (available: {})", class_names(classes).join(", "))
+    };
+    classes.get(class).ok_or_else(unknown)
+}

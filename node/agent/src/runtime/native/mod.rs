@@ -1,0 +1,234 @@
+//! The runtimes `process` and `oci`: sandboxes that the agent starts on the host's kernel, each under a shim
+//! ([`crate::shim`]). They differ only in how a sandbox starts and how its supervisor is reached, so one agent can have both.
+//!
+//! [`super::child_workload`] describes the directories. A process sandbox adds `supervisor.sock`.
+
+mod freeze;
+mod process;
+mod stats;
+
+use std::collections::BTreeSet;
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use sandkeeper_proto::v1::SandboxStats;
+use tokio::sync::mpsc;
+
+use super::child_workload::{self, Shims};
+use super::exec::ExecError;
+use super::oci::{self, Containers};
+use super::shim_client::{self, Swept};
+use super::stats::Meter;
+use super::supervisor::Channel;
+use super::{CreateError, Exited, PortStream, Recovered, Runtime, RuntimeFault, SandboxVolumes, images};
+use crate::boottime::BootTime;
+use crate::config::{AgentConfig, OciConfig, ProcessConfig};
+use crate::images::Images;
+use crate::lease::{LeaseFlusher, LeaseTerms};
+use crate::logs::Clock;
+use crate::network::Connection;
+use crate::spec::{NetworkMode, SandboxSpec};
+use crate::table::Order;
+
+/// The runtime of one agent.
+#[derive(Debug)]
+pub struct NativeRuntime {
+    pub(super) shims: Arc<Shims>,
+    /// `None`: it runs no sandboxes without an image.
+    processes: Option<ProcessConfig>,
+    /// `None`: it runs no images.
+    containers: Option<Containers>,
+}
+
+/// How a sandbox is run.
+enum Kind<'a> {
+    Process(&'a ProcessConfig),
+    Container(&'a Containers),
+}
+
+impl NativeRuntime {
+    /// Creates the directories, and finds out what this host allows.
+    pub async fn open(
+        agent: &AgentConfig,
+        config: ProcessConfig,
+        exits: mpsc::Sender<Exited>,
+    ) -> Result<Self, RuntimeFault> {
+        let shims = Shims::open(agent, config.shim_program.clone(), exits).await?.begin();
+        Ok(Self { shims, processes: Some(config), containers: None })
+    }
+
+    /// Like [`Self::open`], for an agent that runs images.
+    pub async fn with_containers(
+        agent: &AgentConfig,
+        config: OciConfig,
+        exits: mpsc::Sender<Exited>,
+    ) -> Result<Self, RuntimeFault> {
+        let shims = Shims::open(agent, config.shim_program.clone(), exits).await?.begin();
+        let processes = config.host_programs.clone();
+        let containers = Containers::open(agent, config, Arc::clone(&shims)).await;
+        if containers.is_err() {
+            shims.release().await;
+        }
+        Ok(Self { shims, processes, containers: Some(containers?) })
+    }
+
+    fn kind(&self, spec: &SandboxSpec) -> Result<Kind<'_>, String> {
+        match (&self.containers, &self.processes) {
+            (Some(containers), _) if !spec.image.is_empty() => Ok(Kind::Container(containers)),
+            (_, Some(config)) => Ok(Kind::Process(config)),
+            (_, None) => Err("the oci runtime requires an image; set --image".to_owned()),
+        }
+    }
+}
+
+impl Runtime for NativeRuntime {
+    fn admit(&self, spec: &SandboxSpec) -> Result<(), String> {
+        match self.kind(spec)? {
+            Kind::Container(containers) => containers.admit(spec)?,
+            Kind::Process(_) => process::admit(&self.shims, spec)?,
+        }
+        self.shims.volumes.admit(spec)?;
+        super::validate_command(spec)
+    }
+
+    async fn dial(&self, sandbox: &SandboxSpec, port: u16) -> io::Result<PortStream> {
+        if sandbox.network == NetworkMode::None {
+            return self.dial_inside(sandbox, port).await;
+        }
+        self.shims.guards.networks.dial(sandbox, port).await.map(PortStream::Left)
+    }
+
+    async fn dial_inside(&self, sandbox: &SandboxSpec, port: u16) -> io::Result<PortStream> {
+        match (self.shims.guards.networks.dial_inside(sandbox, port).await, self.kind(sandbox)) {
+            (Err(_), Ok(Kind::Container(containers))) if containers.has_own_stack(sandbox) => {
+                oci::dial_loopback(&self.shims, &sandbox.sandbox_id, port).await.map(PortStream::Right)
+            }
+            (dialled, _) => dialled.map(PortStream::Left),
+        }
+    }
+
+    async fn stats(&self, sandbox: &SandboxSpec) -> Result<SandboxStats, ExecError> {
+        stats::stats(&self.shims, sandbox).await
+    }
+
+    async fn meter(&self, sandbox: &SandboxSpec) -> Result<Meter, ExecError> {
+        Meter::start(&sandbox.sandbox_id, self.shims.subject(&sandbox.sandbox_id).await?).await
+    }
+
+    fn directory(&self, sandbox_id: &str) -> Option<PathBuf> {
+        Some(self.shims.guards.dir(sandbox_id).path().to_owned())
+    }
+
+    async fn recover(&self) -> Result<Vec<Recovered>, RuntimeFault> {
+        child_workload::recover(&self.shims).await
+    }
+
+    async fn create(&self, order: Order) -> Result<(), CreateError> {
+        let id = order.spec.sandbox_id.clone();
+        let _entry = self.shims.waiting.enter(&order.spec);
+        let claims = &self.shims.guards.claims;
+        match self.kind(&order.spec).map_err(CreateError::Start)? {
+            Kind::Container(containers) => claims.while_made(&id, Box::pin(containers.create(order))).await,
+            Kind::Process(config) => {
+                claims.while_made(&id, process::create(&self.shims, config, order)).await
+            }
+        }
+    }
+
+    fn announce(&self, sandbox: &SandboxSpec) {
+        self.shims.waiting.announce(sandbox);
+    }
+
+    fn give_up(&self, sandbox_id: &str) {
+        self.shims.waiting.give_up(sandbox_id);
+    }
+
+    fn waits_for(&self, sandbox_id: &str) -> Option<String> {
+        let Shims { volumes, waiting, .. } = &*self.shims;
+        match self.images() {
+            Some(store) => images::waits_for(volumes, waiting, &store, sandbox_id),
+            None => volumes.waits_for(sandbox_id),
+        }
+    }
+
+    fn images(&self) -> Option<Images> {
+        self.containers.as_ref().map(|containers| containers.images.clone())
+    }
+
+    fn volumes(&self) -> &SandboxVolumes {
+        &self.shims.volumes
+    }
+
+    async fn end(&self, sandbox_id: &str, grace: Duration) -> Result<(), RuntimeFault> {
+        self.shims.guards.end(sandbox_id, grace).await
+    }
+
+    async fn remove(&self, sandbox_id: &str, grace: Duration) -> Result<(), RuntimeFault> {
+        child_workload::remove(&self.shims, sandbox_id, grace).await
+    }
+
+    fn can_freeze(&self) -> bool {
+        true
+    }
+
+    async fn set_frozen(&self, sandbox_id: &str, frozen: bool) -> Result<(), RuntimeFault> {
+        let change = freeze::set_frozen(&self.shims, sandbox_id, frozen);
+        self.shims.guards.set_frozen(sandbox_id, frozen, change).await
+    }
+
+    async fn frozen(&self) -> Vec<String> {
+        self.shims.guards.frozen().await
+    }
+
+    async fn connections(&self, sandbox: &SandboxSpec) -> io::Result<BTreeSet<Connection>> {
+        self.shims.guards.networks.connections(sandbox).await
+    }
+
+    fn instruct(&self, sandbox_id: &str, expires_at: Option<BootTime>, lease: Option<LeaseTerms>) {
+        self.shims.guards.instruct(sandbox_id, expires_at, lease);
+    }
+
+    async fn deliver(&self, sandbox_id: &str) -> Result<(), RuntimeFault> {
+        self.shims.guards.deliver(sandbox_id).await
+    }
+
+    async fn adopt(&self, sandbox_id: &str, cluster_id: &str) -> Result<(), RuntimeFault> {
+        child_workload::label(&self.shims, sandbox_id, cluster_id).await
+    }
+
+    async fn sweep(&self) -> Result<Swept, RuntimeFault> {
+        let swept = shim_client::sweep(&self.shims).await?;
+        if let Some(containers) = &self.containers {
+            containers.sweep().await?;
+        }
+        Ok(swept)
+    }
+
+    fn lease(&self) -> Option<Arc<LeaseFlusher>> {
+        Some(Arc::clone(&self.shims.guards.lease))
+    }
+
+    fn log(&self, sandbox_id: &str) -> Result<PathBuf, String> {
+        Ok(self.shims.guards.log(sandbox_id))
+    }
+
+    async fn connect(&self, sandbox_id: &str) -> Result<Option<Channel>, ExecError> {
+        if self.shims.is_container(sandbox_id) {
+            return oci::connect(&self.shims, sandbox_id).await.map(Some);
+        }
+        process::connect(&self.shims, sandbox_id).await.map(Some)
+    }
+
+    fn log_clock(&self, sandbox_id: &str) -> Option<Arc<Clock>> {
+        (!self.shims.is_container(sandbox_id)).then(|| Arc::clone(&self.shims.clock))
+    }
+
+    async fn release(&self) {
+        self.shims.release().await;
+    }
+}
+
+#[cfg(test)]
+mod tests;

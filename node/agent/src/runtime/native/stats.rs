@@ -1,0 +1,24 @@
+//! The statistics of a process sandbox or a container.
+
+use sandkeeper_proto::v1;
+
+use super::Shims;
+use crate::blocking::blocking;
+use crate::runtime::exec::ExecError;
+use crate::runtime::stats::{directory_bytes, measure, volumes};
+use crate::spec::{SandboxSpec, VolumeKind};
+
+pub(super) async fn stats(shims: &Shims, sandbox: &SandboxSpec) -> Result<v1::SandboxStats, ExecError> {
+    let sandbox_id = &sandbox.sandbox_id;
+    let subject = shims.subject(sandbox_id).await?;
+    let disks = async {
+        let work = shims.work(sandbox_id);
+        let path =
+            if sandbox.image.is_empty() { work.to_string_lossy().into_owned() } else { "/".to_owned() };
+        let own = shims.scans.usage(sandbox_id, path, blocking(move || directory_bytes(work))).await;
+        let mounted = volumes(&shims.volumes, sandbox).await;
+        // A disk takes the place of the writable layer.
+        own.filter(|_| sandbox.volume(VolumeKind::Disk).is_none()).into_iter().chain(mounted).collect()
+    };
+    measure(sandbox, subject, disks).await
+}

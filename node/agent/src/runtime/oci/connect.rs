@@ -1,0 +1,129 @@
+//! Connects to the supervisor of a container: through its socket, or else through a relay that the OCI runtime starts
+//! inside it. The relay serves gVisor, and the first task of a container with its own init.
+
+use std::ffi::OsStr;
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::os::fd::AsFd as _;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use nix::sys::signal::Signal;
+use parking_lot::Mutex;
+use serde_json::Value;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, Interest, copy};
+use tokio::net::UnixStream;
+use tokio::net::unix::pipe;
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use crate::blocking::blocking;
+use crate::files::{self, Durability};
+use crate::runtime::child_workload::Shims;
+use crate::runtime::container::supervisor::{RELAY_GRACE, open_socket, program, spec};
+use crate::runtime::exec::ExecError;
+use crate::runtime::shim_client::nothing;
+use crate::runtime::supervisor::{Channel, OomKills, cannot_reach, oom_counters};
+use crate::shim::enter::Host;
+use crate::shim::supervisor::{DIAL, RELAY};
+use crate::shim::{self, SandboxDir, ShimProcess};
+
+/// Held while the description of a relay is written, which concurrent tasks would all do.
+static DESCRIBING: Mutex<()> = Mutex::new(());
+
+/// See [`crate::runtime::Runtime::connect`].
+pub(in crate::runtime) async fn connect(shims: &Arc<Shims>, id: &str) -> Result<Channel, ExecError> {
+    let liveness = shims.guards.handle(id).ok_or(ExecError::NotRunning)?.liveness();
+    let (dir, counters) = (shims.guards.dir(id), oom_counters(&shims.hierarchy.memory_groups(id)));
+    let opened = blocking(move || {
+        let ShimProcess { pid, start_ticks, .. } = dir.read_first_process().ok()??;
+        Some((open_socket(Host { pid, start_ticks }), OomKills::read(counters), dir))
+    });
+    let (socket, oom_kills, dir) = opened.await.ok_or(ExecError::NotRunning)?;
+    match socket {
+        Ok(socket) => return Channel::direct(socket, liveness, oom_kills),
+        Err(error) if error.kind() == ErrorKind::WouldBlock => return Err(cannot_reach(&error)),
+        // The relay runs inside the sandbox, so it is safe wherever the socket's path leads.
+        Err(_) => {}
+    }
+    let (reader, writer, guard) = relay(shims, dir, RELAY).await.map_err(|error| cannot_reach(&error))?;
+    Ok(Channel::relayed((Box::new(reader), Box::new(writer)), guard, liveness, oom_kills))
+}
+
+/// Connects to a loopback port of a container whose network stack is not the host's.
+pub(in crate::runtime) async fn dial_loopback(
+    shims: &Arc<Shims>,
+    id: &str,
+    port: u16,
+) -> io::Result<UnixStream> {
+    let (mut reader, mut writer, guard) = relay(shims, shims.guards.dir(id), DIAL).await?;
+    writer.write_u16(port).await?;
+    reader.read_u8().await.map_err(|_| ErrorKind::ConnectionRefused)?;
+    let ((mut own, callers), owner) = (UnixStream::pair()?, Arc::clone(shims));
+    shims.guards.spawn(async move {
+        let ((mut from_caller, mut to_caller), _guard) = (own.split(), guard);
+        let send = async move {
+            // After an error, the response may still be unread.
+            let _ = copy(&mut from_caller, &mut writer).await;
+            drop(writer);
+            // Only a hang-up ends this. A caller that has closed one direction may wait for a long response.
+            while from_caller.ready(Interest::WRITABLE).await.is_ok_and(|ready| !ready.is_write_closed()) {
+                tokio::time::sleep(RELAY_GRACE).await;
+            }
+        };
+        let both = async {
+            tokio::select! { () = send => {} _ = copy(&mut reader, &mut to_caller) => {} }
+        };
+        owner.guards.unless_released(both).await;
+    });
+    Ok(callers)
+}
+
+/// Runs a stage of the supervisor's program in a container, until shortly after the guard is dropped.
+async fn relay(
+    shims: &Arc<Shims>,
+    dir: SandboxDir,
+    stage: &'static str,
+) -> io::Result<(pipe::Receiver, pipe::Sender, DropGuard)> {
+    let starting = Arc::clone(shims);
+    let (relay, reader, writer) = blocking(move || start_relay(&starting, &dir, stage)).await?;
+    let closed = CancellationToken::new();
+    let (guard, owner) = (closed.clone().drop_guard(), Arc::clone(shims));
+    shims.guards.spawn(async move {
+        let abandoned = async {
+            closed.cancelled().await;
+            tokio::time::sleep(RELAY_GRACE).await;
+        };
+        if owner.guards.unless_released(abandoned).await.is_some() {
+            blocking(move || relay.signal(Signal::SIGKILL)).await;
+        }
+    });
+    Ok((reader, writer, guard))
+}
+
+/// Blocks.
+fn start_relay(
+    shims: &Shims,
+    dir: &SandboxDir,
+    stage: &str,
+) -> io::Result<(ShimProcess, pipe::Receiver, pipe::Sender)> {
+    let ((stdin, writer), (reader, stdout), spec) = (io::pipe()?, io::pipe()?, describe_relay(dir, stage)?);
+    let arguments = [OsStr::new("sandkeeper"), shim::RELAY.as_ref(), "--spec".as_ref(), spec.as_ref()];
+    let relay =
+        shims.guards.fork_client.start(&arguments, [stdin.as_fd(), stdout.as_fd(), nothing()?.as_fd()])?;
+    Ok((relay, pipe::Receiver::from_owned_fd(reader.into())?, pipe::Sender::from_owned_fd(writer.into())?))
+}
+
+/// Returns the file with the OCI description of a relay. Blocks.
+fn describe_relay(dir: &SandboxDir, stage: &str) -> io::Result<PathBuf> {
+    let (_describing, path) = (DESCRIBING.lock(), dir.path().join(format!("{stage}.json")));
+    if path.exists() {
+        return Ok(path);
+    }
+    let container = dir.read_spec()?.and_then(|spec| spec.container).ok_or(ErrorKind::NotFound)?;
+    let mut config: Value = serde_json::from_slice(&fs::read(dir.oci_config())?)?;
+    let mut process = spec::relay(config["process"].take(), &container.supervisor);
+    process["args"] = program::command(&container.supervisor, stage).into();
+    files::replace(&path, process.to_string().as_bytes(), Durability::UntilReboot)
+        .map_err(|fault| fault.source)?;
+    Ok(path)
+}

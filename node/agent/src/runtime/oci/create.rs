@@ -1,0 +1,255 @@
+//! Starts a container: prepares its files, network and OCI bundle, and starts its shim.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use serde_json::Value;
+
+use super::Containers;
+use super::bundle::{self, Setup};
+use crate::blocking::blocking;
+use crate::causes::with_causes;
+use crate::files::FileFault;
+use crate::images::Layers;
+use crate::overlay::Overlay;
+use crate::runtime::CreateError;
+use crate::runtime::container::inputs::{self, Inputs, Sources};
+use crate::runtime::container::spec::{Parts, oci_spec};
+use crate::runtime::container::supervisor::start::StartReport;
+use crate::runtime::container::user::User;
+use crate::runtime::container::{architecture, class_of, init_layer, supervisor};
+use crate::runtime::images::{StartError, image_volumes, start_error, stop_signal};
+use crate::runtime::shim_client::{self, create_empty_dir};
+use crate::shim::cgroup::{self, Group};
+use crate::shim::container::{ContainerSpec, Flavor};
+use crate::shim::{GENERATION_VARIABLE, ID_VARIABLE, Instructions, SandboxDir, ShimSpec, VERSION};
+use crate::spec::{NetworkMode, SandboxSpec};
+use crate::table::Order;
+use crate::userns::IdMap;
+
+/// The mount point of every root file system with `--userns`, each in its own mount namespace. Container root cannot
+/// enter the agent's data directory.
+const PUBLIC_ROOTFS: &str = "/run/sandkeeper-rootfs";
+
+impl Containers {
+    /// See [`crate::runtime::Runtime::create`].
+    pub(in crate::runtime) async fn create(&self, order: Order) -> Result<(), CreateError> {
+        let instructions = self.shims.guards.first_instructions(&order).await?;
+        self.shims.note_container(&order.spec.sandbox_id);
+        if let Err(error) = self.start(&order.spec, instructions).await {
+            self.shims.undo_start(&order.spec.sandbox_id).await?;
+            return Err(error.into());
+        }
+        if order.spec.network == NetworkMode::Bridge {
+            let shims = Arc::clone(&self.shims);
+            self.shims.guards.spawn(async move { shims.guards.networks.replenish().await });
+        }
+        Ok(())
+    }
+
+    async fn start(&self, sandbox: &SandboxSpec, first: Instructions) -> Result<(), StartError> {
+        let (shims, guards, id) = (&self.shims, &self.shims.guards, &sandbox.sandbox_id);
+        let sources =
+            Sources { images: &self.images, volumes: &shims.volumes, waiting: &shims.waiting, ids: self.ids };
+        let inputs = inputs::obtain(sources, sandbox).await?;
+        let layers = self.images.layers(&inputs.image).await.map_err(|error| start_error(&error))?;
+        let layers = Arc::new(layers.expect("this runtime has its own store"));
+        architecture::check(&inputs.image, layers.lower.clone()).await?;
+
+        let turn = self.starts.acquire().await;
+        let (spec, attached) =
+            tokio::join!(self.prepare(sandbox, &inputs, &layers, &first), guards.attach(sandbox));
+        let (spec, _) = (spec?, attached.map_err(StartError::Here)?);
+        guards.networks.connect(sandbox).await.map_err(StartError::Here)?;
+        // The pull may have outlasted the lease.
+        guards.check_again(&first).map_err(|over| StartError::Here(with_causes(&over)))?;
+        let reports = spec.container.as_ref().is_some_and(|container| container.reports_start);
+        let report = if reports { Some(StartReport::open(guards.dir(id)).await?) } else { None };
+        let starting = async {
+            let start = shims.start(spec).await.map_err(|error| match error {
+                CreateError::Start(reason) => StartError::of_runtime(&reason, &sandbox.image),
+                error => StartError::Here(with_causes(&error)),
+            })?;
+            if let Some(report) = report {
+                report.wait(&sandbox.image).await?;
+            }
+            Ok::<_, StartError>(start)
+        };
+        let start = holding_briefly(turn, starting).await?;
+        self.remember_seccomp(guards.dir(id)).await;
+        start.watch(shims, id, first).map_err(StartError::Here)
+    }
+
+    /// Creates all files of the container, and returns its shim's configuration.
+    async fn prepare(
+        &self,
+        sandbox: &SandboxSpec,
+        inputs: &Inputs,
+        layers: &Arc<Layers>,
+        first: &Instructions,
+    ) -> Result<ShimSpec, StartError> {
+        let (guards, id, image) = (&self.shims.guards, &sandbox.sandbox_id, &inputs.image);
+        let (dir, work, network) = (guards.dir(id), self.shims.work(id), guards.networks.planned(sandbox));
+        let (overlay, supervisor) = self.create_directories(id, inputs, layers, first).await?;
+        let files = init_layer::Layers {
+            upper: overlay.upper.clone(),
+            lower: overlay.lower.clone(),
+            root: self.ids.host(0),
+        };
+        init_layer::write(dir.path(), sandbox, image, &network, Some(files))
+            .await
+            .map_err(StartError::Here)?;
+
+        let (program, is_shifted) = (class_of(sandbox, &self.programs)?.clone(), self.ids == IdMap::Shifted);
+        let groups = self.shims.hierarchy.container_groups(sandbox, self.config.processes);
+        let runc_group = self.own_group.as_ref().filter(|_| program.flavor == Flavor::Runc);
+        let mut container = ContainerSpec {
+            other_groups: runc_group.map(|own| cgroup::in_every_hierarchy(&own.join(id))).unwrap_or_default(),
+            program,
+            overlay,
+            layers_lock: layers.lock_path.clone(),
+            disk: inputs.disk.as_ref().map(|disk| disk.dir().to_owned()),
+            sysfs: (is_shifted && network.namespace.is_some()).then(|| work.join("sys")),
+            rootfs: if is_shifted { PUBLIC_ROOTFS.into() } else { work },
+            root: self.ids.host(0),
+            supervisor,
+            reports_start: false,
+            stop_signal: stop_signal(sandbox, &image.config),
+            log_bytes: self.config.log_bytes,
+        };
+        let mut config = self.config_json(sandbox, inputs, &container, &groups).await?;
+        let copy = &container.supervisor;
+        container.reports_start =
+            supervisor::spec::add(&mut config, copy, &self.supervisors.path(copy), sandbox.no_init);
+        let path = dir.oci_config();
+        blocking(move || fs::write(&path, config.to_string()).map_err(FileFault::of("write", &path))).await?;
+
+        let marks = [(ID_VARIABLE, id.clone()), (GENERATION_VARIABLE, sandbox.generation.to_string())];
+        Ok(ShimSpec {
+            version: VERSION,
+            sandbox: sandbox.clone(),
+            boot_id: guards.boot_id.clone(),
+            lease_file: guards.lease.path().to_owned(),
+            argv: Vec::new(),
+            envs: BTreeMap::from(marks.map(|(name, value)| (name.to_owned(), value))).into(),
+            working_dir: PathBuf::new(),
+            log: guards.log(id),
+            network: network.namespace,
+            resolv_conf: None,
+            namespaces: true,
+            groups,
+            open_files: self.config.open_files,
+            data: None,
+            volumes: None,
+            credentials: Vec::new(),
+            machine: None,
+            container: Some(container),
+        })
+    }
+
+    /// Returns the root file system, and the name of the supervisor's copy.
+    async fn create_directories(
+        &self,
+        id: &str,
+        inputs: &Inputs,
+        layers: &Arc<Layers>,
+        first: &Instructions,
+    ) -> Result<(Overlay, String), FileFault> {
+        let (dir, work, log) = (self.shims.guards.dir(id), self.shims.work(id), self.shims.guards.log(id));
+        let (layers, copies, first) = (Arc::clone(layers), Arc::clone(&self.supervisors), first.clone());
+        let on_disk = inputs.disk.as_ref().map(|disk| layers.overlay(disk.upper(), disk.work()));
+        blocking(move || {
+            shim_client::prepare(&dir, &first)?;
+            create_empty_dir(&work)?;
+            // Followers can then wait for output.
+            let created = fs::File::options().append(true).create(true).mode(0o600).open(&log);
+            created.map_err(FileFault::of("create", &log))?;
+            let overlay = on_disk.map_or_else(|| layers.scratch_overlay(&work), Ok);
+            Ok((overlay.map_err(FileFault::of("create a writable layer in", &work))?, copies.current()?))
+        })
+        .await
+    }
+
+    /// Builds the OCI spec, without the supervisor, and gives the image's user its volumes.
+    async fn config_json(
+        &self,
+        sandbox: &SandboxSpec,
+        inputs: &Inputs,
+        container: &ContainerSpec,
+        groups: &[Group],
+    ) -> Result<Value, StartError> {
+        let (guards, image, flavor) = (&self.shims.guards, &inputs.image, container.program.flavor);
+        // A disk's files stay visible and read-only.
+        let may_cover = sandbox.read_only_root && inputs.disk.is_none();
+        let volumes = if may_cover { image_volumes(sandbox, &image.config) } else { Vec::new() };
+        let copies_up = flavor != Flavor::Runsc;
+        let (user, layout) =
+            init_layer::inspect(sandbox, image, container.overlay.lower.clone(), volumes, copies_up).await?;
+        self.check_mapped(&user)?;
+        inputs::hand_over(&inputs.binds, &user, self.ids).await?;
+        let cgroup =
+            &Path::new("/").join(self.own_group.clone().unwrap_or_default()).join(&sandbox.sandbox_id);
+        let compiled_seccomp = self.compiled_seccomp.get().filter(|_| flavor == Flavor::Crun);
+        let spec = oci_spec(&Parts {
+            sandbox,
+            image: &image.config,
+            user: &user,
+            cgroup,
+            network: None,
+            volumes: &inputs.binds,
+            files: init_layer::binds(guards.dir(&sandbox.sandbox_id).path(), sandbox, layout.odd_etc),
+            is_filtered: guards.networks.planned(sandbox).is_filtered,
+            scratch: &layout.scratch,
+            copies_up,
+            ids: self.ids,
+            host: &self.host,
+            open_files: self.config.open_files,
+            processes: self.config.processes,
+            limits_swap: self.shims.hierarchy.limits_swap(),
+            seccomp: (compiled_seccomp.is_none() && flavor != Flavor::Runsc).then_some(&self.seccomp),
+        })?;
+        let mut spec = serde_json::to_value(spec)
+            .map_err(|error| format!("cannot build the container spec: {error}"))?;
+        bundle::adapt(&mut spec, &Setup { container, groups, cgroup, ids: self.ids, compiled_seccomp });
+        Ok(spec)
+    }
+
+    /// Fails if the agent's user namespace lacks the image's user.
+    fn check_mapped(&self, User { uid, gid, .. }: &User) -> Result<(), StartError> {
+        match self.ids {
+            IdMap::Rootless(count) if *uid.max(gid) >= count => Err(StartError::Here(format!(
+                "the image runs as user {uid}:{gid}, but this agent has no root and no id above {}; install the \
+                 package uidmap, and give the agent's user ranges in /etc/subuid and /etc/subgid",
+                count - 1
+            ))),
+            _ => Ok(()),
+        }
+    }
+
+    /// Keeps the filter that crun has compiled for the container in `dir`, if it has left one.
+    async fn remember_seccomp(&self, dir: SandboxDir) {
+        if self.compiled_seccomp.get().is_none() {
+            let path = dir.oci_state().join(dir.path().file_name().unwrap_or_default()).join("seccomp.bpf");
+            if let Some(filter) =
+                blocking(move || fs::read(path)).await.ok().filter(|filter| !filter.is_empty())
+            {
+                self.compiled_seccomp.get_or_init(|| BASE64_STANDARD.encode(filter));
+            }
+        }
+    }
+}
+
+/// Keeps `turn` during `work`, for at most a second. A container with a tiny CPU limit must not delay the others.
+async fn holding_briefly<T>(turn: impl Sized, work: impl Future<Output = T>) -> T {
+    let mut work = std::pin::pin!(work);
+    let quick = tokio::time::timeout(std::time::Duration::from_secs(1), &mut work).await;
+    drop(turn);
+    match quick {
+        Ok(result) => result,
+        Err(_) => work.await,
+    }
+}

@@ -1,0 +1,125 @@
+//! The runtime `oci`: containers without a daemon (`docs/develop/decisions/062-containers-without-a-daemon.md`).
+//!
+//! ```text
+//! DATA/sandboxes/<sandbox_id>/   the OCI bundle: config.json, first.json, and the OCI runtime's state/
+//! DATA/work/<sandbox_id>/        the writable layer
+//! DATA/images/                   the image store
+//! DATA/supervisors/              the copies of this program that containers run
+//! ```
+//! This module prepares a container, and its shim starts it. From then on it is a [`super::child_workload`].
+
+mod bundle;
+mod connect;
+mod create;
+mod host;
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::{Arc, OnceLock};
+
+use oci_spec::runtime::LinuxSeccomp;
+use tokio::sync::Semaphore;
+
+pub(super) use self::connect::{connect, dial_loopback};
+pub use self::host::{ContainerSupport, check_containers};
+use super::RuntimeFault;
+use super::child_workload::Shims;
+use super::container::spec::Host;
+use super::container::supervisor::program::Copies;
+use super::container::{class_of, seccomp};
+use crate::blocking::blocking;
+use crate::config::{AgentConfig, OciConfig};
+use crate::images::Images;
+use crate::shim::container::{Flavor, OciProgram, check_host};
+use crate::spec::{NetworkMode, SandboxSpec};
+use crate::userns::IdMap;
+
+/// The most containers that are set up at once, for each CPU. More would only contend for the kernel's locks.
+const STARTS_PER_CPU: usize = 8;
+
+/// What an agent needs to start containers.
+#[derive(Debug)]
+pub(super) struct Containers {
+    shims: Arc<Shims>,
+    config: OciConfig,
+    pub(super) images: Images,
+    /// The OCI runtime of each class.
+    programs: BTreeMap<String, OciProgram>,
+    supervisors: Arc<Copies>,
+    ids: IdMap,
+    host: Host,
+    /// The agent's control group, relative to the root of each hierarchy.
+    own_group: Option<PathBuf>,
+    seccomp: LinuxSeccomp,
+    /// That profile in base64, as crun has compiled it for the first container. Compiling takes longer than a start.
+    compiled_seccomp: OnceLock<String>,
+    starts: Semaphore,
+}
+
+impl Containers {
+    /// Checks the host, and opens the image store.
+    pub(super) async fn open(
+        agent: &AgentConfig,
+        config: OciConfig,
+        shims: Arc<Shims>,
+    ) -> Result<Self, RuntimeFault> {
+        let (guards, ids) = (&shims.guards, IdMap::new(config.userns));
+        let (classes, found) = (config.classes.clone(), Arc::clone(&shims));
+        let checked = blocking(move || {
+            let programs = host::find_programs(&classes, ids)?;
+            check_host(&found.guards.data_dir).map_err(|error| error.to_string())?;
+            Ok((programs, Host::find(), found.hierarchy.own_group()))
+        });
+        let (programs, host, own_group) = checked.await.map_err(RuntimeFault::Containers)?;
+        for limitation in ContainerSupport::new(ids, own_group.is_some()).limitations() {
+            tracing::warn!("{limitation}");
+        }
+        let images = Images::local(&guards.data_dir, config.images.clone(), ids, agent.volumes.disk_reserve);
+        images.sweep().await?;
+        Ok(Self {
+            supervisors: Arc::new(Copies::new(&guards.data_dir, guards.program(), &guards.boot_id)),
+            seccomp: seccomp::profile(config.allow_socketcall)
+                .expect("the profile is complete: a test builds it"),
+            compiled_seccomp: OnceLock::new(),
+            starts: Semaphore::new(
+                STARTS_PER_CPU * std::thread::available_parallelism().map_or(1, usize::from),
+            ),
+            shims,
+            config,
+            images,
+            programs,
+            ids,
+            host,
+            own_group,
+        })
+    }
+
+    /// Rejects a sandbox of an unknown runtime class.
+    pub(super) fn admit(&self, spec: &SandboxSpec) -> Result<(), String> {
+        class_of(spec, &self.programs).map(drop)
+    }
+
+    /// Whether the sandbox runs under gVisor with gVisor's network stack, whose loopback interface the host cannot see.
+    pub(super) fn has_own_stack(&self, spec: &SandboxSpec) -> bool {
+        spec.network != NetworkMode::Host
+            && class_of(spec, &self.programs).is_ok_and(|program| program.flavor == Flavor::Runsc)
+    }
+
+    /// Removes unused image content, and the copies of this program that no container runs.
+    pub(super) async fn sweep(&self) -> Result<(), RuntimeFault> {
+        let (copies, shims) = (Arc::clone(&self.supervisors), Arc::clone(&self.shims));
+        let removed = blocking(move || {
+            if copies.others().is_empty() {
+                return Ok(());
+            }
+            let specs = shims.guards.living().into_iter().map(|id| shims.guards.dir(&id).read_spec());
+            // A container whose record cannot be read may use any copy.
+            let Ok(specs) = specs.collect::<Result<Vec<_>, _>>() else { return Ok(()) };
+            copies.remove_unused(
+                &specs.into_iter().filter_map(|spec| Some(spec?.container?.supervisor)).collect(),
+            )
+        });
+        removed.await?;
+        Ok(self.images.sweep().await?)
+    }
+}

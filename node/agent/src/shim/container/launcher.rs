@@ -1,0 +1,161 @@
+//! Prepares the calling process, which must have one thread, and replaces it with the OCI runtime.
+//!
+//! The mounts are made in a namespace that ends with the OCI runtime. The host's mount table never has them, so no
+//! crash can leave one behind.
+
+use std::convert::Infallible;
+use std::fs::{self, File};
+use std::io::{self, PipeWriter};
+use std::os::fd::AsFd;
+use std::os::unix::process::CommandExt as _;
+use std::path::Path;
+use std::process::Command;
+
+use nix::mount::{MntFlags, MsFlags, mount, umount2};
+use nix::unistd::{dup2_stderr, dup2_stdout};
+use sandkeeper_supervisor::disk_reserve::DiskReserve;
+
+use crate::shim::children::detach_from_parent;
+use crate::shim::container_spec::{ContainerSpec, Flavor};
+use crate::shim::watch::there;
+use crate::shim::{SandboxDir, ShimSpec, StageError};
+use crate::{netns, overlay};
+
+/// The OCI runtime's files in the sandbox's directory.
+pub(super) const PID: &str = "runtime.pid";
+pub(super) const LOG: &str = "runtime.log";
+/// Where a host with version 1 control groups also mounts version 2. crun refuses some such hosts.
+const HYBRID_MOUNT: &str = "/sys/fs/cgroup/unified";
+const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+
+/// Starts the container. Its standard error is `stderr`, or else `stdout`.
+pub(super) fn run(
+    dir: &SandboxDir,
+    spec: &ShimSpec,
+    container: &ContainerSpec,
+    stdout: &PipeWriter,
+    stderr: Option<&File>,
+) -> Result<Infallible, StageError> {
+    dup2_stdout(stdout)
+        .and_then(|()| dup2_stderr(stderr.map_or(stdout.as_fd(), AsFd::as_fd)))
+        .map_err(StageError::of("cannot redirect the output"))?;
+    detach_from_parent(stdout)?;
+    enter(spec, container)?;
+    mount_root(container).map_err(StageError::of("cannot mount the root file system"))?;
+    if container.program.flavor != Flavor::Runc {
+        join_groups(spec)?;
+    }
+    let mut command = command(dir, spec, container);
+    command.arg("--log").arg(dir.path().join(LOG));
+    command.args(["run", "--detach", "--bundle"]).arg(dir.path()).arg("--pid-file").arg(dir.path().join(PID));
+    // A user may have only 200 keys. The seccomp profile blocks all access to keyrings.
+    command.args(container.overlay.rootless.then_some("--no-new-keyring"));
+    exec(command.arg(&spec.sandbox.sandbox_id))
+}
+
+/// Starts the relay that `process` describes, a file in a sandbox's directory, on this process's standard streams.
+pub(in crate::shim) fn relay(process: &Path) -> Result<Infallible, StageError> {
+    let dir = SandboxDir::new(process.parent().unwrap_or(Path::new("/")).to_owned());
+    let spec = there(dir.read_spec(), "spec.json")?;
+    let container = there(Ok(spec.container.as_ref()), "the container in spec.json")?;
+    // This process lasts as long as the task. A mount namespace of its own would keep other sandboxes' volumes busy.
+    enter_network(&spec)?;
+    if container.program.flavor == Flavor::Crun {
+        join_groups(&spec)?;
+    }
+    exec(
+        command(&dir, &spec, container)
+            .args(["exec", "--process"])
+            .arg(process)
+            .arg(&spec.sandbox.sandbox_id),
+    )
+}
+
+fn enter_network(spec: &ShimSpec) -> Result<(), StageError> {
+    spec.network
+        .as_deref()
+        .map_or(Ok(()), netns::enter)
+        .map_err(StageError::of("cannot enter the sandbox's network"))
+}
+
+/// Enters the sandbox's network, and a new mount namespace.
+fn enter(spec: &ShimSpec, container: &ContainerSpec) -> Result<(), StageError> {
+    enter_network(spec)?;
+    overlay::unshare_mounts().map_err(StageError::of("cannot create a mount namespace"))?;
+    if let Some(networks) = spec.network.as_deref().and_then(Path::parent) {
+        // This only spares the OCI runtime a mount for every other sandbox.
+        let _ = umount2(networks, MntFlags::MNT_DETACH);
+    }
+    if container.program.flavor == Flavor::Crun && Path::new(HYBRID_MOUNT).exists() {
+        mount_read_only("tmpfs", Path::new(HYBRID_MOUNT))
+            .map_err(StageError::of(format!("cannot hide {HYBRID_MOUNT}")))?;
+    }
+    if container.program.flavor == Flavor::Runsc && spec.network.is_some() {
+        hide_network_settings(&container.rootfs)
+            .map_err(StageError::of("cannot prepare the network for gVisor"))?;
+    }
+    Ok(())
+}
+
+/// Older versions of runsc refuse a network namespace that shows `rmem_default`, which they take for the host's. Recent
+/// kernels show it in all.
+fn hide_network_settings(scratch: &Path) -> io::Result<()> {
+    // A user namespace may mount procfs only if it has an instance without hidden parts.
+    let whole = scratch.join("proc");
+    fs::create_dir(&whole)?;
+    mount(Some("proc"), &whole, Some("proc"), MsFlags::empty(), None::<&str>)?;
+    mount_read_only("tmpfs", Path::new("/proc/sys/net/core"))
+}
+
+fn mount_root(container: &ContainerSpec) -> io::Result<()> {
+    if let Some(sysfs) = &container.sysfs {
+        fs::create_dir(sysfs)?;
+        mount_read_only("sysfs", sysfs)?;
+    }
+    fs::create_dir_all(&container.rootfs)?;
+    // The mount needs space on a disk that may be full.
+    let reserve = container.disk.as_deref().map(DiskReserve::release).transpose()?;
+    let mounted = container.overlay.mount(&container.rootfs);
+    if let Some(reserve) = reserve {
+        reserve.restore();
+    }
+    mounted
+}
+
+fn mount_read_only(kind: &str, target: &Path) -> io::Result<()> {
+    let flags = MsFlags::MS_RDONLY | MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
+    Ok(mount(Some(kind), target, Some(kind), flags, None::<&str>)?)
+}
+
+fn join_groups(spec: &ShimSpec) -> Result<(), StageError> {
+    spec.groups.iter().try_for_each(|group| {
+        group.join().map_err(StageError::of(format!("cannot join control group {}", group.path.display())))
+    })
+}
+
+/// The OCI runtime with its global options.
+fn command(dir: &SandboxDir, spec: &ShimSpec, container: &ContainerSpec) -> Command {
+    let options: &[&str] = match container.program.flavor {
+        Flavor::Crun => &["--cgroup-manager=disabled"],
+        // An overlay of gVisor's own would keep changes from a disk.
+        Flavor::Runsc if spec.network.is_some() => {
+            &["--ignore-cgroups", "--overlay2=none", "--network=sandbox"]
+        }
+        Flavor::Runsc => &["--ignore-cgroups", "--overlay2=none", "--network=host"],
+        Flavor::Runc if container.overlay.rootless => &["--rootless=true"],
+        Flavor::Runc => &[],
+    };
+    let mut command = Command::new(&container.program.path);
+    command
+        .env_clear()
+        .env("PATH", PATH)
+        .envs(spec.envs.iter())
+        .arg("--root")
+        .arg(dir.oci_state())
+        .args(options);
+    command
+}
+
+fn exec(command: &mut Command) -> Result<Infallible, StageError> {
+    Err(StageError { cause: command.exec(), what: format!("cannot run {}", command.get_program().display()) })
+}

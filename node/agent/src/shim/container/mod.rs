@@ -1,0 +1,197 @@
+//! The shim of a container.
+//!
+//! ```text
+//! shim ──forks──► launcher: mounts the root, becomes `crun run --detach` ──► first process
+//! ```
+//! The OCI runtime exits once the container runs. The shim is a subreaper, so it then is the parent of the first
+//! process. It copies the output to the log, enforces the deadlines, and records the exit.
+
+mod launcher;
+mod probe;
+
+use std::fs::{self, File};
+use std::io::{self, PipeReader, Read as _, Write as _};
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::fchown;
+use std::sync::mpsc::{Receiver, channel};
+use std::time::Duration;
+
+use fork::{Fork, fork};
+use nix::fcntl::{FcntlArg, OFlag, fcntl};
+use nix::sys::signal::Signal;
+use rustix::process::WaitOptions;
+
+pub(super) use self::launcher::relay;
+pub(crate) use self::probe::check_host;
+pub(super) use self::probe::probe;
+use super::children::{clear, kill_children, next_ended};
+pub(crate) use super::container_spec::{ContainerSpec, Flavor, OciProgram};
+use super::guard::listens;
+use super::oom::OomWatch;
+use super::thawing::{self, Thawing};
+use super::watch::{Watch, Workload, notify_agent};
+use super::{Outcome, SandboxDir, ShimProcess, ShimSpec, StageError, output};
+
+/// The launcher's exit code if it fails before the OCI runtime starts, which is the host's fault.
+const UNABLE: i32 = 125;
+/// How long the last output may take to reach the log.
+const LAST_OUTPUT: Duration = Duration::from_secs(2);
+/// The most bytes of the OCI runtime's error message.
+const MAX_MESSAGE: u64 = 4_096;
+
+/// Runs a container until none of its processes is left. Also returns whether it ran out of memory.
+pub(super) fn run(
+    dir: &SandboxDir,
+    spec: &ShimSpec,
+    container: &ContainerSpec,
+    watch: &mut Watch<'_>,
+) -> Result<(Outcome, bool), StageError> {
+    let layers = File::open(&container.layers_lock).and_then(|layers| layers.lock_shared().map(|()| layers));
+    let _layers = layers.map_err(StageError::of("cannot lock the image's layers"))?;
+    let launch =
+        Launch::start(dir, spec, container).map_err(StageError::of("cannot start the OCI runtime"))?;
+    // The OOM killer must spare the shim, which enforces the deadlines. Without the privilege, this has no effect.
+    let _ = fs::write("/proc/self/oom_score_adj", "-999");
+    let mut workload =
+        Container { dir, spec, settings: container, launch: Some(launch), running: None, reaped: Vec::new() };
+    let thaw = |signal| thawing::processes(dir, spec, signal);
+    let outcome = watch.attend(&mut Thawing { workload: &mut workload, thaw: &thaw });
+    thaw(Signal::SIGKILL);
+    clear()?;
+    let Some(Running { copied, oom, .. }) = workload.running else { return Ok((outcome?, false)) };
+    // This returns when the copying thread drops the sender.
+    let _ = copied.recv_timeout(LAST_OUTPUT);
+    Ok((outcome?, oom.was_fatal()))
+}
+
+/// The launcher, and the read ends of its standard streams, which the container inherits.
+struct Launch {
+    pid: i32,
+    output: PipeReader,
+    /// `None`: errors go to `output`.
+    errors: Option<File>,
+}
+
+impl Launch {
+    fn start(dir: &SandboxDir, spec: &ShimSpec, container: &ContainerSpec) -> io::Result<Self> {
+        let (output, stdout) = io::pipe()?;
+        // Container root could not open /dev/stdout otherwise.
+        fchown(&stdout, Some(container.root), Some(container.root))?;
+        let report = || File::options().read(true).write(true).open(dir.start_report());
+        let errors = container.reports_start.then(report).transpose()?;
+        if let Fork::Parent(pid) = fork()? {
+            return Ok(Self { pid, output, errors });
+        }
+        drop(output);
+        let Err(error) = launcher::run(dir, spec, container, &stdout, errors.as_ref());
+        let _ = writeln!(io::stderr(), "{error}");
+        std::process::exit(UNABLE)
+    }
+
+    /// The last line that the launcher has printed, or else logged.
+    fn message(self, dir: &SandboxDir) -> Option<String> {
+        let errors = self.errors.unwrap_or_else(|| OwnedFd::from(self.output).into());
+        fcntl(&errors, FcntlArg::F_SETFL(OFlag::O_NONBLOCK)).ok()?;
+        [Ok(errors), File::open(dir.path().join(launcher::LOG))].into_iter().flatten().find_map(|file| {
+            let mut bytes = Vec::new();
+            // A pipe that has other writers ends with an error.
+            let _ = file.take(MAX_MESSAGE).read_to_end(&mut bytes);
+            String::from_utf8_lossy(&bytes)
+                .trim()
+                .lines()
+                .last()
+                .map(|line| line.replace(char::is_control, " "))
+        })
+    }
+}
+
+/// A container that the OCI runtime has started.
+struct Running {
+    pid: i32,
+    /// Closed when all output is in the log.
+    copied: Receiver<()>,
+    oom: OomWatch,
+}
+
+struct Container<'a> {
+    dir: &'a SandboxDir,
+    spec: &'a ShimSpec,
+    settings: &'a ContainerSpec,
+    launch: Option<Launch>,
+    running: Option<Running>,
+    /// The children that have exited. The first process may do so before its id is known.
+    reaped: Vec<(i32, Outcome)>,
+}
+
+impl Container<'_> {
+    fn outcome_of(&self, pid: i32) -> Option<Outcome> {
+        self.reaped.iter().find(|(child, _)| *child == pid).map(|(_, outcome)| outcome.clone())
+    }
+
+    /// Takes the container over from the OCI runtime.
+    fn adopt(&mut self, launch: Launch) -> Result<(), StageError> {
+        let pid = fs::read_to_string(self.dir.path().join(launcher::PID));
+        let pid = pid.and_then(|text| text.trim().parse().map_err(io::Error::other));
+        let pid: i32 = pid.map_err(StageError::of("cannot read the container's process id"))?;
+        if let Some(first) = ShimProcess::of(pid).filter(|_| self.outcome_of(pid).is_none()) {
+            self.dir.write_first_process(&first)?;
+        }
+        // A separate thread keeps a hung disk from delaying the deadlines.
+        let ((sender, copied), log, limit) = (channel(), self.spec.log.clone(), self.settings.log_bytes);
+        let copy = move || {
+            output::copy(launch.output, &log, limit);
+            drop(sender);
+        };
+        std::thread::Builder::new().spawn(copy).map_err(StageError::of("cannot start a thread"))?;
+        notify_agent("started");
+        self.running = Some(Running { pid, copied, oom: OomWatch::start(&self.spec.groups, pid) });
+        Ok(())
+    }
+}
+
+impl Workload for Container<'_> {
+    fn signal(&self, signal: Signal) {
+        // A failure is retried with the next SIGKILL.
+        let Some(Running { pid, .. }) = self.running else { return drop(kill_children()) };
+        let stop = self.settings.stop_signal;
+        // A process that ignores the stop signal would only waste the grace period.
+        let is_graceful = signal != Signal::SIGKILL && listens(pid, stop);
+        // It has not been reaped, so the id is still its own.
+        let _ = sandkeeper_ioctls::send_signal(pid, if is_graceful { stop } else { Signal::SIGKILL as i32 });
+    }
+
+    fn ended(&mut self) -> Result<Option<Outcome>, StageError> {
+        let has_children = loop {
+            match next_ended(WaitOptions::NOHANG) {
+                Ok(Some(child)) => self.reaped.push(child),
+                other => break other.is_ok(),
+            }
+        };
+        if let Some(outcome) = self.launch.as_ref().and_then(|launch| self.outcome_of(launch.pid))
+            && let Some(launch) = self.launch.take()
+        {
+            if outcome != Outcome::Exited(0) {
+                let reason = if self.spec.groups.iter().any(super::cgroup::Group::ran_out_of_memory) {
+                    format!("out of memory (limit {} KiB)", self.spec.sandbox.memory_bytes >> 10)
+                } else {
+                    launch
+                        .message(self.dir)
+                        .unwrap_or_else(|| "the OCI runtime ended without a message".to_owned())
+                };
+                if outcome == Outcome::Exited(UNABLE) {
+                    return Err(StageError::of("cannot set up the container")(io::Error::other(reason)));
+                }
+                return Ok(Some(Outcome::Failed(reason)));
+            }
+            self.adopt(launch)?;
+        }
+        let Some(Running { pid, .. }) = self.running else { return Ok(None) };
+        let outcome = match self.outcome_of(pid) {
+            Some(Outcome::Exited(code)) => Some(Outcome::of_container(code.unsigned_abs())),
+            None if !has_children => Some(Outcome::Failed("exited with an unknown status".to_owned())),
+            other => other,
+        };
+        self.reaped.clear();
+        Ok(outcome)
+    }
+}

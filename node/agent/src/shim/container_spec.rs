@@ -1,0 +1,58 @@
+//! The part of `spec.json` that describes a container of the runtime `oci`.
+
+use std::path::PathBuf;
+
+use serde::{Deserialize, Serialize};
+
+use super::cgroup::Group;
+use crate::overlay::Overlay;
+
+/// What a shim needs besides the OCI bundle.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ContainerSpec {
+    /// The OCI runtime.
+    pub program: OciProgram,
+    /// The root file system.
+    pub overlay: Overlay,
+    /// Its mount point.
+    pub rootfs: PathBuf,
+    /// The shim holds a shared lock on this path, which keeps the image's layers in the store.
+    pub layers_lock: PathBuf,
+    /// The disk that has the writable layer.
+    pub disk: Option<PathBuf>,
+    /// Where the shim mounts a sysfs, for a container whose user namespace does not own its network.
+    pub sysfs: Option<PathBuf>,
+    /// The host id of container root.
+    pub root: u32,
+    /// The control groups that the OCI runtime may create.
+    pub other_groups: Vec<Group>,
+    /// The name of the copy of this program that it runs.
+    pub supervisor: String,
+    /// Its first process is the supervisor, which reports the workload's start on standard error.
+    pub reports_start: bool,
+    /// The image's stop signal.
+    pub stop_signal: i32,
+    /// The size at which the log is rotated, in bytes.
+    pub log_bytes: u64,
+}
+
+/// An OCI runtime.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OciProgram {
+    /// Its absolute path.
+    pub path: PathBuf,
+    /// Which options it takes.
+    pub flavor: Flavor,
+}
+
+/// The families of OCI runtimes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Flavor {
+    /// crun, which leaves control groups to the shim and accepts a compiled seccomp filter.
+    Crun,
+    /// gVisor, which leaves control groups to the shim.
+    Runsc,
+    /// runc, or any program with its command line. It puts the container into its control groups.
+    Runc,
+}
