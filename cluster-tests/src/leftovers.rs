@@ -33,7 +33,14 @@ fn kill_shims(folder: &Path) {
         if left.is_empty() {
             return;
         }
-        left.into_iter().for_each(kill_and_thaw);
+        // A container names no such path, and outlives its shim.
+        let children = |pid: &i32| {
+            std::fs::read_to_string(format!("/proc/{pid}/task/{pid}/children")).unwrap_or_default()
+        };
+        let children: String = left.iter().map(children).collect();
+        left.into_iter()
+            .chain(children.split_whitespace().filter_map(|pid| pid.parse().ok()))
+            .for_each(kill_and_thaw);
         std::thread::sleep(Duration::from_millis(20));
     }
 }

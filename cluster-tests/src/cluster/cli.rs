@@ -18,6 +18,19 @@ impl Cluster {
         command
     }
 
+    /// Imports an image into the own store of every agent.
+    pub async fn import(&self, image: &test_containerd::Archive) {
+        let archive = image.write(&self.folder().join("image.tar"));
+        for agent in &self.agents {
+            self.cli(&format!(
+                "agent image import {} --data-dir {}",
+                archive.display(),
+                agent.data_dir.display()
+            ))
+            .await;
+        }
+    }
+
     /// Runs a [command](Cluster::command) with all rights.
     pub async fn try_cli(&self, line: &str) -> Ended {
         let mut command = self.command(line);

@@ -28,6 +28,7 @@ mod lists;
 mod mcp;
 mod membership;
 mod networks;
+mod oci;
 mod ports;
 mod python;
 mod recovery;

@@ -33,7 +33,12 @@ const PACK: &str = r#"
     tar --remove-files -cf image.tar manifest.json config.json 0.tar 1.tar"#;
 
 /// The sandbox, a script, and the last line that the script prints.
-const WORKLOADS: [(&str, &str, &str); 8] = [
+const WORKLOADS: [(&str, &str, &str); 9] = [
+    (
+        "gvisor",
+        "dmesg | grep -q gVisor && python3 -c 'import multiprocessing as m; print(sum(m.Pool(2).map(abs, [-40, 2])))'",
+        "42",
+    ),
     (
         "plain",
         "python3 -c 'import multiprocessing as m; print(sum(m.Pool(4).map(abs, range(-1000, 0))))'",
@@ -77,36 +82,48 @@ fn debian_root(work: &Path) -> PathBuf {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "long form: needs root, containerd, and debootstrap or a Debian root"]
+#[ignore = "long form: needs root, containerd, crun, runsc, and debootstrap or a Debian root"]
 async fn manual_real_workloads_run_in_a_debian_container() {
     let (containerd, work) = (Containerd::new(), tempfile::tempdir().unwrap());
     // Container root must reach containerd's state directory.
     fs::set_permissions(containerd.folder(), Permissions::from_mode(0o711)).unwrap();
     run(Command::new("sh").args(["-ec", PACK]).arg(debian_root(work.path())).arg(IMAGE).current_dir(&work));
     containerd.import(&work.path().join("image.tar"));
-    for userns in ["--userns=false", "--userns=true"] {
-        let address = containerd.address().display().to_string();
-        let agent_flags =
-            ["--runtime", "containerd", "--containerd-address", &address, userns].map(str::to_owned).to_vec();
+    let archive = work.path().join("image.tar");
+    let address = format!("--containerd-address={}", containerd.address().display());
+    for flags in [
+        "--runtime=oci --runtime-class=gvisor=runsc",
+        "--runtime=oci --userns",
+        "--runtime=containerd",
+        "--runtime=containerd --userns",
+    ] {
+        let agent_flags = flags.split(' ').chain([address.as_str()]).map(str::to_owned).collect();
         let cluster =
             Cluster::start_with(ClusterOptions { agents: 1, agent_flags, ..ClusterOptions::default() }).await;
-        for name in ["plain", "setuid"] {
+        if flags.contains("oci") {
+            run(cluster
+                .command("agent image import --data-dir")
+                .args([&cluster.agents[0].data_dir, &archive]));
+        }
+        let exists = |name: &str| name != "gvisor" || flags.contains(name);
+        for name in ["plain", "setuid", "gvisor"].into_iter().filter(|name| exists(name)) {
             let request = v1::CreateSandboxRequest {
                 image: IMAGE.to_owned(),
                 mode: v1::Mode::Strong.into(),
                 network: v1::NetworkMode::None.into(),
                 resources: Some(v1::Resources { memory_bytes: Some(1 << 30), ..v1::Resources::default() }),
+                runtime_class: if name == "gvisor" { name } else { "" }.to_owned(),
                 allow_setuid: name == "setuid",
                 ..shell(name, "exec sleep 6000")
             };
             cluster.client().with_deadline(TIMEOUT).create(request).await.unwrap();
         }
-        for (name, script, expected) in WORKLOADS {
+        for (name, script, expected) in WORKLOADS.into_iter().filter(|(name, ..)| exists(name)) {
             let mut exec =
                 tokio::process::Command::from(cluster.command(&format!("exec {name} -- {script}")));
             let output = tokio::time::timeout(TIMEOUT, exec.output()).await.unwrap().unwrap();
             let printed = String::from_utf8_lossy(&output.stdout);
-            println!("{userns} {name}: {script}\n{printed}");
+            println!("{flags} {name}: {script}\n{printed}");
             assert_eq!(printed.trim_end(), expected, "{}", String::from_utf8_lossy(&output.stderr));
         }
         cluster.terminate_all().await;

@@ -5,11 +5,16 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
-use cluster_tests::{Cluster, eventually};
-use sandkeeper_client::v1;
+use cluster_tests::{Cluster, by_name};
+use futures::{StreamExt as _, TryStreamExt as _, stream};
 use test_containerd::{BUSYBOX, Containerd, NAMESPACE};
 
-use super::{WARM_UP, start_idle};
+use super::bare::Bundle;
+use super::bursts::CALLERS;
+use super::{WARM_UP, start_idle, until_gone};
+
+/// The pause before a cold job, in which the kernel finishes the removal of the previous one.
+const REST: Duration = Duration::from_millis(100);
 
 /// The size of a stream.
 pub const STREAM_MIB: usize = 256;
@@ -36,9 +41,49 @@ impl<'a> Programs<'a> {
         Ok(programs)
     }
 
-    pub async fn jobs(&self, rounds: usize) -> anyhow::Result<Turns> {
-        let ours = format!("run --image {BUSYBOX}");
-        self.in_turns(rounds, &ours, |round| format!("run --rm {BUSYBOX} job-{round}"), "echo hello", 6).await
+    /// The times of a cold job with `sandkeeper`, the same until its slot is free, and with `ctr`, crun and bubblewrap.
+    pub async fn jobs(&self, rounds: usize) -> anyhow::Result<[Vec<Duration>; 5]> {
+        let (bundle, mut times) = (Bundle::new()?, <[Vec<Duration>; 5]>::default());
+        let client = self.cluster.client();
+        for round in 0..WARM_UP + rounds {
+            let mut ours = self.sandkeeper(&format!("run job --image {BUSYBOX}"));
+            ours.args(["--", "echo", "hello"]);
+            std::thread::sleep(REST);
+            let began = Instant::now();
+            times[0].push(time(ours, 6)?);
+            until_gone(&client, by_name("job")).await?;
+            times[1].push(began.elapsed());
+            let peers = [
+                self.ctr(&format!("run --rm {BUSYBOX} job-{round} echo hello")),
+                bundle.crun(),
+                bundle.bubblewrap(),
+            ];
+            for (peer, times) in peers.into_iter().zip(&mut times[2..]) {
+                let timed = std::thread::spawn(|| {
+                    Bundle::hide_hybrid_cgroups()?;
+                    std::thread::sleep(REST);
+                    time(peer, 6)
+                });
+                times.push(timed.join().ok().context("a thread panicked")??);
+            }
+        }
+        Ok(times)
+    }
+
+    /// The time in which `ctr` starts `count` containers, without a network or a command in them. They are then removed.
+    pub async fn ctr_burst(&self, count: usize) -> anyhow::Result<Duration> {
+        let for_each = async |line: &str| {
+            let commands =
+                stream::iter(0..count).map(|index| self.ctr(&line.replace("ID", &format!("burst-{index}"))));
+            let runs = commands
+                .map(async |command| tokio::task::spawn_blocking(|| time(command, 0)).await?.map(drop));
+            runs.buffer_unordered(CALLERS).try_collect::<()>().await
+        };
+        let began = Instant::now();
+        for_each(&format!("run --detach --null-io {BUSYBOX} ID sleep 6000")).await?;
+        let took = began.elapsed();
+        for_each("task delete --force ID").await?;
+        Ok(took)
     }
 
     pub async fn execs(&self, rounds: usize) -> anyhow::Result<Turns> {
@@ -66,21 +111,9 @@ impl<'a> Programs<'a> {
             let mut command = self.sandkeeper(ours);
             command.arg("--").args(program.split(' '));
             turns.0.push(time(command, bytes)?);
-            self.settle().await;
             turns.1.push(time(self.ctr(&format!("{} {program}", theirs(round))), bytes)?);
         }
         Ok(turns)
-    }
-
-    /// Waits until a job is removed, so that its removal does not slow `ctr` down.
-    async fn settle(&self) {
-        let client = self.cluster.client();
-        eventually("only the target is left", || async {
-            let listed = client.list(v1::ListSandboxesRequest::default()).await;
-            let count = listed.map_err(|error| error.to_string())?.sandboxes.len();
-            if count == 1 { Ok(()) } else { Err(format!("{count} sandboxes")) }
-        })
-        .await;
     }
 
     fn sandkeeper(&self, line: &str) -> Command {

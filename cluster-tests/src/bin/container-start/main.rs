@@ -1,30 +1,33 @@
-//! Measures container latency as users see it, alternating with containerd's client `ctr`.
+//! Measures container latency as users see it, alternating with containerd's client `ctr`, crun and bubblewrap.
 //!
 //! ```text
 //! cargo run --release -p cluster-tests --bin container-start
 //! ```
 #![allow(clippy::print_stdout, reason = "the program prints a report")]
 
+mod bare;
+mod bursts;
 mod claims;
 mod commands;
-mod memory;
+mod usage;
 
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use clap::Parser;
-use cluster_tests::{Cluster, ClusterOptions, LONG, Security, quantile, shell};
+use cluster_tests::{Cluster, ClusterOptions, LONG, Security, by_id, quantile, shell};
 use comfy_table::Table;
 use comfy_table::presets::ASCII_MARKDOWN;
-use sandkeeper_client::{Client, v1};
-use test_containerd::{BUSYBOX, Containerd};
+use sandkeeper_client::{Client, ExecEvent, ExecTask, v1};
+use test_containerd::{Archive, BUSYBOX, Containerd};
 
 use self::commands::{Programs, STREAM_MIB};
 
 /// The rounds that do not count, because they fill caches.
 const WARM_UP: usize = 2;
 
-/// Measure a cold job, exec, streaming, a warm claim and idle memory, in turns with ctr. Needs root and containerd
+/// Measure a cold job, exec, streaming, a warm claim, bursts and idle containers, in turns with other programs.
+/// Needs root, containerd, crun and bubblewrap
 #[derive(Debug, Parser)]
 #[command(name = "container-start")]
 struct Args {
@@ -34,30 +37,44 @@ struct Args {
     /// Use a secured cluster, in which every connection has mutual TLS
     #[arg(long)]
     secured: bool,
+    /// The agent's runtime
+    #[arg(long, default_value = "oci", value_parser = ["oci", "containerd"])]
+    runtime: String,
+    /// Containers in the largest burst. The comparison with ctr takes a fifth as many
+    #[arg(long, default_value_t = 1_000, value_parser = clap::value_parser!(u16).range(10..=1_000))]
+    containers: u16,
 }
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
-    let Args { rounds, secured } = Args::parse();
+    let Args { rounds, secured, runtime, containers } = Args::parse();
     ensure!(rounds > 0, "--rounds must be at least 1");
     let containerd = Containerd::busybox();
     let address = containerd.address().display().to_string();
-    let agent_flags =
-        ["--runtime", "containerd", "--containerd-address", &address].map(str::to_owned).to_vec();
+    let agent_flags = ["--runtime", &runtime, "--containerd-address", &address].map(str::to_owned).to_vec();
     let security = if secured { Security::Secured } else { Security::Open };
-    let options = ClusterOptions { agents: 1, slots: 64, agent_flags, security, ..ClusterOptions::default() };
-    let cluster = Cluster::start_with(options).await;
+    let options =
+        ClusterOptions { agents: 1, slots: 1_010, agent_flags, security, ..ClusterOptions::default() };
+    let mut cluster = Cluster::start_with(options).await;
+    cluster.import(&Archive::busybox()).await;
     let client = cluster.client().with_deadline(LONG);
 
     let programs = Programs::start(&cluster, &containerd, secured).await?;
-    let jobs = programs.jobs(rounds).await?;
+    let jobs = programs.jobs(rounds).await?.map(|times| percentiles(&times));
+    let names = ["sandkeeper run", "the same until it is removed", "ctr run --rm", "crun run", "bwrap"];
+    for (name, [p50, p90]) in names.into_iter().zip(jobs) {
+        println!(
+            "Cold job, {name}: {p50:.1} ms at p50, {p90:.1} ms at p90, {:.2} times ours.",
+            p50 / jobs[0][0]
+        );
+    }
     let execs = programs.execs(rounds).await?;
     let streams = programs.streams(rounds.div_ceil(10)).await?;
     let mut table = Table::new();
     table.load_style(ASCII_MARKDOWN);
     table.set_header(["Command", "p50 ms", "p90 ms", "ctr p50 ms", "ctr p90 ms", "Speedup at p50"]);
     let streaming = format!("Streaming {STREAM_MIB} MiB");
-    for (name, (ours, theirs)) in [("Cold job", jobs), ("Exec", execs), (streaming.as_str(), streams)] {
+    for (name, (ours, theirs)) in [("Exec", execs), (streaming.as_str(), streams)] {
         let (ours, theirs) = (percentiles(&ours), percentiles(&theirs));
         let cells = [ours[0], ours[1], theirs[0], theirs[1]].map(|millis| format!("{millis:.1}"));
         table.add_row(
@@ -65,7 +82,7 @@ async fn main() -> anyhow::Result<()> {
         );
     }
     println!("{table}\n");
-    println!("{}", memory::per_idle_sandbox(&client).await?);
+
     let (claims, outputs) = Box::pin(claims::measure(&client, rounds)).await?;
     for (name, times) in [("Warm claim to its response", claims), ("Warm claim to the first output", outputs)]
     {
@@ -73,7 +90,16 @@ async fn main() -> anyhow::Result<()> {
         println!("{name}: {p50:.1} ms at p50, {p90:.1} ms at p90.");
     }
     cluster.terminate_all().await;
-    Ok(())
+
+    let count = usize::from(containers / 5);
+    let theirs = programs.ctr_burst(count).await?;
+    let (ours, _) = bursts::burst(&client, count).await?;
+    println!(
+        "Burst of {count}: {ours:.1?}, and {theirs:.1?} with ctr, a speedup of {:.1}.",
+        theirs.div_duration_f64(ours)
+    );
+    cluster.terminate_all().await;
+    bursts::scale(&mut cluster, containers.into()).await
 }
 
 /// The 50th and 90th percentiles in milliseconds, without the warm-up.
@@ -95,11 +121,23 @@ async fn start_idle(client: &Client, name: &str) -> anyhow::Result<String> {
     Ok(created.sandbox.context("the create response has no sandbox")?.sandbox_id)
 }
 
+/// Runs a command that does nothing.
+async fn run_true(client: &Client, id: &str) -> anyhow::Result<()> {
+    let command = v1::ExecCommand { command: vec!["true".into()], ..Default::default() };
+    let (_input, mut output) = client.exec(by_id(id), ExecTask::Command(command)).await?.split();
+    ensure!(output.next().await? == ExecEvent::Exited(0), "a command failed in sandbox {id}");
+    Ok(())
+}
+
 /// Removes a sandbox, and waits until it is gone.
 async fn remove(client: &Client, target: v1::SandboxRef) -> anyhow::Result<()> {
     client
         .terminate(v1::TerminateSandboxRequest { r#ref: Some(target.clone()), ..Default::default() })
         .await?;
+    until_gone(client, target).await
+}
+
+async fn until_gone(client: &Client, target: v1::SandboxRef) -> anyhow::Result<()> {
     match client.wait(target, [v1::Phase::Gone]).await {
         Err(error) if error.reason() != Some("SANDBOX_NOT_FOUND") => Err(error.into()),
         _ => Ok(()),

@@ -4,15 +4,15 @@
 
 mod commands;
 mod life_cycle;
-mod network;
+pub mod network;
 mod subject;
 
 use cluster_tests::Cluster;
-use test_containerd::{BUSYBOX, Containerd};
+use test_containerd::{Archive, BUSYBOX, Containerd};
 use test_networks::alone;
 
 use self::subject::{Runtime, Subject};
-use crate::vms::harness::{VmCluster, options, qemu_pids, status_field};
+use crate::vms::harness::{options, qemu_flags, qemu_pids, status_field};
 
 #[test]
 #[ignore = "needs root, loop devices, nft, iproute2 and busybox"]
@@ -29,18 +29,38 @@ fn the_containerd_runtime_conforms() {
         containerd.share(cluster.folder());
         let address = format!("--containerd-address={}", containerd.address().display());
         cluster.agents[0].flags.extend(["--runtime=containerd".to_owned(), address]);
-        conforms(&mut cluster, Runtime::Containerd).await;
+        conforms(&mut cluster, Runtime::Container).await;
     });
 }
 
 #[test]
-#[ignore = "needs root, loop devices, nft, iproute2, containerd, busybox and QEMU"]
+#[ignore = "needs root, loop devices, nft, iproute2, crun and busybox"]
+fn the_oci_runtime_conforms() {
+    alone(async || conforms(&mut with_own_store(["--runtime=oci"]).await, Runtime::Container).await);
+}
+
+#[test]
+#[ignore = "needs root, loop devices, nft, iproute2, crun, runsc and busybox"]
+fn gvisor_conforms() {
+    let flags = ["--runtime=oci", "--runtime-class=gvisor=runsc"];
+    alone(async move || conforms(&mut with_own_store(flags).await, Runtime::Gvisor).await);
+}
+
+/// A cluster whose agent has these flags, and the image in its own store.
+async fn with_own_store(flags: impl IntoIterator<Item: Into<String>>) -> Cluster {
+    let mut cluster = Cluster::prepare(options(1)).await;
+    cluster.agents[0].flags.extend(flags.into_iter().map(Into::into));
+    cluster.import(&Archive::busybox()).await;
+    cluster
+}
+
+#[test]
+#[ignore = "needs root, loop devices, nft, iproute2, busybox and QEMU"]
 fn the_qemu_runtime_conforms() {
     alone(async || {
-        let mut cluster = VmCluster::prepare(options(1)).await;
+        let mut cluster = with_own_store(qemu_flags()).await;
         conforms(&mut cluster, Runtime::Qemu).await;
         assert_eq!(qemu_pids(&cluster, 0), Vec::<i32>::new());
-        assert_eq!(cluster.containerds[0].active_snapshots(), Vec::<String>::new());
     });
 }
 
@@ -84,8 +104,8 @@ async fn unsupported_requests_are_refused(subject: &Subject<'_>) {
     let image = format!("--image {BUSYBOX}");
     let refusals = match subject.runtime {
         Runtime::Process => vec![(image, "image"), ("--disk 16MiB".to_owned(), "disk")],
-        Runtime::Containerd => {
-            vec![(String::new(), "image"), (format!("{image} --runtime-class qemu"), "runtime class")]
+        Runtime::Container | Runtime::Gvisor => {
+            vec![(String::new(), "image"), (format!("{image} --runtime-class qemu"), "--runtime qemu")]
         }
         Runtime::Qemu => vec![
             (String::new(), "image"),

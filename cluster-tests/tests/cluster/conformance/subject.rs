@@ -9,7 +9,8 @@ use test_containerd::BUSYBOX;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Runtime {
     Process,
-    Containerd,
+    Container,
+    Gvisor,
     Qemu,
 }
 
@@ -32,7 +33,8 @@ impl Subject<'_> {
     pub fn flags(&self) -> String {
         let image =
             if self.runtime == Runtime::Process { String::new() } else { format!("--image {BUSYBOX}") };
-        format!("{image} --memory 192MiB")
+        let class = if self.runtime == Runtime::Gvisor { "--runtime-class gvisor" } else { "" };
+        format!("{image} {class} --memory 192MiB")
     }
 
     /// Creates a sandbox on the bridge network, and waits until it is running.

@@ -15,7 +15,7 @@ const WARMUP: usize = 20;
 const ROUNDS: usize = 500;
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "measurement: needs root, loop devices, containerd, bash-static and Python with the pinned packages"]
+#[ignore = "measurement: needs root, loop devices, crun, bash-static and Python with the pinned packages"]
 async fn manual_gateway_latency() {
     let containers =
         Containers::start_with(ClusterOptions { slots: 64, ..ClusterOptions::default() }, 1).await;

@@ -23,7 +23,7 @@ fn files(directory: &str, is_test: impl Fn(&str) -> bool) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs root, loop devices, containerd, bash-static, Python and Node.js with the pinned packages"]
+#[ignore = "needs root, loop devices, crun, bash-static, Python and Node.js with the pinned packages"]
 async fn the_sdks_work_against_containers() {
     let python = files("python", |name| name.starts_with("test_"));
     let javascript = files("javascript", |name| name.contains(".test."));

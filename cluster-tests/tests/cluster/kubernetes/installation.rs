@@ -56,6 +56,8 @@ fn manual_the_documented_installation_runs_scales_and_uninstalls() {
         assert!(notes.contains("kubectl label node NAME sandkeeper/agent=true"), "{notes}");
         let upgrade = "helm upgrade sandkeeper deploy/helm/sandkeeper -n sandkeeper -f values.yaml";
         api.sh(&format!("{upgrade} {}", machine(&containerd, "agent-1"))).await;
+        let archive = containerd.folder().join("busybox.tar");
+        api.sh(&format!("sandkeeper agent image import {} --data-dir agent-1", archive.display())).await;
 
         // Without a quorum, no pod may fail its liveness probe.
         let agent = Pod::start(&api, "DaemonSet/sandkeeper-agent", "worker-1.internal", "127.0.2.1").await;
@@ -93,7 +95,7 @@ fn manual_the_documented_installation_runs_scales_and_uninstalls() {
             "kubectl -n sandkeeper create secret generic store --from-literal AWS_ACCESS_KEY_ID=id
             kubectl -n sandkeeper create secret tls https --cert pki/node/sandkeeper-6/tls.crt \
                 --key pki/node/sandkeeper-6/tls.key
-            {upgrade} {options} {}",
+            {upgrade} {options} --set agent.runtime=containerd {}",
             machine(&containerd, "agent-2")
         ))
         .await;

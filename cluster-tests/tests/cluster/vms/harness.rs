@@ -16,7 +16,7 @@ pub const VM: &str = "--image sandkeeper.test/busybox:latest --memory 256MiB";
 pub struct VmCluster {
     cluster: Cluster,
     /// One for each agent.
-    pub containerds: Vec<Containerd>,
+    _containerds: Vec<Containerd>,
 }
 
 /// One control node, `agents` agents and a volume store. Volumes are sparse, so their capacity takes no disk space.
@@ -28,7 +28,12 @@ pub fn options(agents: usize) -> ClusterOptions {
 /// The flags of `agent` and `dev` that select virtual machines.
 pub fn runtime_flags(containerd: &Containerd) -> Vec<String> {
     let address = format!("--containerd-address={}", containerd.address().display());
-    let mut flags = vec!["--runtime=qemu".to_owned(), address];
+    [qemu_flags(), vec![address]].concat()
+}
+
+/// Like [`runtime_flags`], without containerd.
+pub fn qemu_flags() -> Vec<String> {
+    let mut flags = vec!["--runtime=qemu".to_owned()];
     for (flag, variable) in [("qemu", "SANDKEEPER_TEST_QEMU"), ("vm-kernel", "SANDKEEPER_TEST_KERNEL")] {
         flags.extend(std::env::var(variable).map(|path| format!("--{flag}={path}")));
     }
@@ -50,7 +55,7 @@ impl VmCluster {
         for (agent, containerd) in cluster.agents.iter_mut().zip(&containerds) {
             agent.flags.extend(runtime_flags(containerd));
         }
-        Self { cluster, containerds }
+        Self { cluster, _containerds: containerds }
     }
 }
 

@@ -10,14 +10,14 @@ use super::gateways::Gateways;
 pub const IMAGE: &str = "sandkeeper.test/base:latest";
 const BASH: &str = "/bin/bash-static";
 
-/// A cluster with one containerd agent, a volume store and gateways.
+/// A cluster with one agent for containers, a volume store and gateways.
 ///
 /// The namespace `default` has two templates of [`IMAGE`] without warm instances: `base`, and `disk` with a `--disk`.
 pub struct Containers {
     // Dropped in this order.
     pub gateways: Gateways,
     pub cluster: Cluster,
-    pub containerd: Containerd,
+    pub containerd: Option<Containerd>,
 }
 
 impl Containers {
@@ -26,21 +26,41 @@ impl Containers {
         Self::start_with(ClusterOptions { nodes: 1, slots: 64, ..ClusterOptions::default() }, 1).await
     }
 
-    /// `options.agents` is ignored, since each agent would need its own containerd.
-    pub async fn start_with(mut options: ClusterOptions, gateways: usize) -> Self {
-        let mut containerd = Containerd::new();
+    /// `options.agents` is ignored.
+    pub async fn start_with(options: ClusterOptions, gateways: usize) -> Self {
+        Self::start_on(None, options, gateways).await
+    }
+
+    /// With the runtime `containerd` if there is one, and otherwise with `oci`.
+    pub async fn start_on(
+        mut containerd: Option<Containerd>,
+        mut options: ClusterOptions,
+        gateways: usize,
+    ) -> Self {
         options.agents = 1;
         options.volumes.get_or_insert(VolumeOptions { disk_bytes: 16 << 30, ..VolumeOptions::default() });
-        let address = format!("--containerd-address={}", containerd.address().display());
-        options.agent_flags.extend(["--runtime=containerd".to_owned(), address]);
         let mut cluster = Cluster::prepare(options).await;
-        containerd.share(cluster.folder());
-        containerd.import(&image().write(&containerd.folder().join("base.tar")));
+        if let Some(containerd) = &mut containerd {
+            let address = format!("--containerd-address={}", containerd.address().display());
+            cluster.agents[0].flags.extend(["--runtime=containerd".to_owned(), address]);
+            containerd.share(cluster.folder());
+        } else {
+            cluster.agents[0].flags.push("--runtime=oci".to_owned());
+        }
         cluster.start_all().await;
         for template in ["base", "disk --disk 64MiB"] {
             cluster.cli(&format!("template create {template} --image {IMAGE} -- exec sleep 86400")).await;
         }
-        Self { gateways: Gateways::start(&cluster, gateways).await, cluster, containerd }
+        let containers = Self { gateways: Gateways::start(&cluster, gateways).await, cluster, containerd };
+        containers.import(&image()).await;
+        containers
+    }
+
+    pub async fn import(&self, image: &Archive) {
+        match &self.containerd {
+            Some(containerd) => containerd.import(&image.write(&containerd.folder().join("image.tar"))),
+            None => self.cluster.import(image).await,
+        }
     }
 }
 

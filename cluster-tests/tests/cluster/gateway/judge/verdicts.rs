@@ -116,7 +116,13 @@ async fn the_memory_of_processes_is_measured_and_limited() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root, loop devices, containerd and bash-static"]
 async fn containers_get_their_verdicts() {
-    let containers = Containers::start().await;
+    for containerd in [None, Some(test_containerd::Containerd::new())] {
+        let options = cluster_tests::ClusterOptions { nodes: 1, slots: 64, ..Default::default() };
+        Box::pin(check_containers(Containers::start_on(containerd, options, 1).await)).await;
+    }
+}
+
+async fn check_containers(containers: Containers) {
     let http = containers.gateways.http(0);
     check_verdicts(&http, &json!({ "image": IMAGE })).await;
     check_memory(&http, &json!({ "template": "base" })).await;
@@ -129,11 +135,11 @@ async fn containers_get_their_verdicts() {
     let bare = "sandkeeper.test/bare:latest";
     let config = json!({ "Entrypoint": ["/init"], "Env": ["S6_KEEP_ENV=1"] });
     let archive = Archive::scratch().named(bare).with_config(config);
-    containers.containerd.import(&archive.write(&containers.containerd.folder().join("bare.tar")));
+    containers.import(&archive).await;
     let job = run(&http, &json!({ "image": bare, "command": ["/busybox", "echo", "bare"] })).await;
     assert_has(&job, json!({ "status": "exited", "stdout": "bare\n" }));
 
     check_pause(&containers.cluster, bare).await;
     wait_counts(&http, [64, 0, 0, 64]).await;
-    assert_eq!(containers.containerd.containers(), Vec::<String>::new());
+    assert!(containers.containerd.iter().all(|containerd| containerd.containers().is_empty()));
 }

@@ -29,7 +29,7 @@ async fn manual_many_generated_requests() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs root, containerd, bash-static, Python with schemathesis, and minutes"]
+#[ignore = "needs root, crun, bash-static, Python with schemathesis, and minutes"]
 async fn manual_generated_commands_and_files() {
     let containers = Containers::start().await;
     let limits = "--network none --memory 128MiB --cpu 0.5";

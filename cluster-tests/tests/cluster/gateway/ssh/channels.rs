@@ -140,7 +140,7 @@ async fn closed_pipes(cluster: &Cluster, ada: &Person) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs root, loop devices, containerd, bash-static and OpenSSH"]
+#[ignore = "needs root, loop devices, crun, bash-static and OpenSSH"]
 async fn a_box_with_a_home_is_a_new_account() {
     let mut containers = Containers::start().await;
     let Containers { cluster, gateways, .. } = &mut containers;
