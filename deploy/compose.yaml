@@ -73,6 +73,8 @@ x-agent: &agent
 x-devices: &devices /dev:/dev
 
 x-agent-env: &agent-env
+  SANDKEEPER_RUNTIME: oci
+  SANDKEEPER_HOST_PROGRAMS: "true"
   <<: *tls-env
   SANDKEEPER_DATA_DIR: /data
   SANDKEEPER_SERVERS: node-1:7600,node-2:7600,node-3:7600

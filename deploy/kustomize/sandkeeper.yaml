@@ -46,7 +46,7 @@ data:
     containerd_address = "/run/containerd/containerd.sock"
     data_dir = "/var/lib/sandkeeper-agent"
     disk_reserve = "20%"
-    runtime = "containerd"
+    runtime = "oci"
     tls_dir = "/etc/sandkeeper/secret"
   start-agent.sh: |
     #!/bin/sh
@@ -68,6 +68,15 @@ data:
     id=$(echo "$NODE_NAME" | tr . -)
     if [ ${#id} -gt 63 ]; then
         id=$(echo "$id" | cut -c 1-54)-$(echo "$NODE_NAME" | sha256sum | cut -c 1-8)
+    fi
+
+    # An agent that has run without an image store of its own has its containers in containerd.
+    if [ -n "${KEEP_RUNTIME_OF:-}" ]; then
+        if [ -e "$KEEP_RUNTIME_OF/ledger" ] && [ ! -e "$KEEP_RUNTIME_OF/images" ]; then
+            set -- "$@" --runtime containerd
+        else
+            install -d -m 0700 "$KEEP_RUNTIME_OF/images"
+        fi
     fi
 
     # The parent, tini, stays in the container's cgroup. If it is killed, the agent must die too.
@@ -191,7 +200,7 @@ spec:
         app.kubernetes.io/instance: "sandkeeper"
         app.kubernetes.io/component: agent
       annotations:
-        checksum/config: dd5ab204527d2dde52a119d53ce65263f6f59bd193b3dc4336b2263e2561b669
+        checksum/config: ea1f70b18115fd4c1e31105334a178a61273ba7de9f4b5d4b7556fff034a9efe
         prometheus.io/port: "7606"
         prometheus.io/scrape: "true"
     spec:
@@ -227,6 +236,8 @@ spec:
               valueFrom: { fieldRef: { fieldPath: spec.nodeName } }
             - name: NODE_IP
               valueFrom: { fieldRef: { fieldPath: status.hostIP } }
+            - name: KEEP_RUNTIME_OF
+              value: "/var/lib/sandkeeper-agent"
           securityContext: { privileged: true, runAsUser: 0, runAsGroup: 0 }
           command: [tini, -s, --, sh, /etc/sandkeeper/config/start-agent.sh]
           args:
@@ -268,9 +279,9 @@ spec:
         - name: networks
           hostPath: { path: /run/netns, type: DirectoryOrCreate }
         - name: containerd
-          hostPath: { path: "/run/containerd", type: Directory }
+          hostPath: { path: "/run/containerd", type: DirectoryOrCreate }
         - name: images
-          hostPath: { path: "/var/lib/containerd", type: Directory }
+          hostPath: { path: "/var/lib/containerd", type: DirectoryOrCreate }
         # A container's own /dev lacks the loop devices that are created after its start.
         - name: devices
           hostPath: { path: /dev, type: Directory }

@@ -53,13 +53,17 @@ impl Missing<'_> {
             }
             Self::Images => (C::IMAGES, CONTAINER_AGENT),
             Self::Containers => (C::CONTAINERS, CONTAINER_AGENT),
-            Self::HostPrograms => (C::HOST_PROGRAMS, "set an image, or start an agent with `--runtime process`"),
+            Self::HostPrograms => {
+                (C::HOST_PROGRAMS, "set an image, or start an agent with `--runtime process`")
+            }
             Self::Volumes => (C::VOLUMES, "run an agent as root, with loop devices, e2fsprogs and xfsprogs"),
             Self::Disks => (C::DISKS, "set an image, and run an agent as root with `--runtime oci`"),
             Self::Isolation => ("isolation", "set an image, or ask an admin for the grant `process`"),
             Self::Secrets => (C::SECRETS, "upgrade the agents"),
             Self::Feature(name @ C::VIRTUAL_MACHINES) => (name, "start an agent with `--runtime qemu`"),
-            Self::Feature(name @ C::FREEZE) => (name, "run a current agent on a host with the cgroup freezer"),
+            Self::Feature(name @ C::FREEZE) => {
+                (name, "run a current agent on a host with the cgroup freezer")
+            }
             Self::Feature(name @ (C::JOBS | C::SETUID | C::EGRESS_RULES)) => {
                 (name, "set an image, and use an agent with `--runtime oci`")
             }
@@ -164,7 +168,7 @@ impl Capabilities {
             (true, _) if !has(Self::IMAGES) => Some(Missing::Images),
             (false, _) if !has(Self::HOST_PROGRAMS) => Some(Missing::HostPrograms),
             (false, Some(class)) if has(Self::CONTAINERS) => Some(Missing::RuntimeClass(class)),
-(_, Some(class)) if !self.runtime_classes.contains(class) && !has(Self::ANY_RUNTIME_CLASS) => {
+            (_, Some(class)) if !self.runtime_classes.contains(class) && !has(Self::ANY_RUNTIME_CLASS) => {
                 Some(Missing::RuntimeClass(class))
             }
             _ if shape.volumes.is_some() && !has(Self::VOLUMES) => Some(Missing::Volumes),
@@ -194,8 +198,6 @@ impl Capabilities {
             (needs.idle.is_some(), Self::IDLE_TIMEOUT),
             (needs.idle == Some(IdleAction::Suspend), Self::FREEZE),
         ];
-        features
-            .into_iter()
-            .find_map(|(needed, name)| (needed && !self.offers(name, shape)).then_some(name))
+        features.into_iter().find_map(|(needed, name)| (needed && !self.offers(name, shape)).then_some(name))
     }
 }

@@ -173,7 +173,7 @@ impl Draft {
     fn why_it_waits(&self, shape: &Shape, ahead: usize) -> String {
         if ahead == 0 {
             let shortage = shortage(self.state(), shape);
-return format!("{}: {shortage}", shortage.summary());
+            return format!("{}: {shortage}", shortage.summary());
         }
         if self.caller_is_confined() {
             return "no agent has room".to_owned();

@@ -19,13 +19,13 @@ pub(crate) use self::lacks::lacks;
 use self::ports::Obstacle;
 pub(crate) use self::ports::{connect, connectable};
 use crate::capabilities::{Missing, MissingCapability};
-use crate::version::MISSING_CAPABILITY_SINCE;
 use crate::context::{DecisionContext, Placement};
 use crate::encoding::tags;
 use crate::ids::AgentId;
 use crate::resources::Resources;
 use crate::shared_spec::Shape;
 use crate::state::{Agent, Sandbox, State};
+use crate::version::MISSING_CAPABILITY_SINCE;
 
 /// Why no agent had capacity: the number of agents ruled out for each reason.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -376,7 +376,6 @@ impl Shortage {
     pub(crate) fn summary(&self) -> &'static str {
         if self.missing.is_some() { "no agent can run this sandbox" } else { "no agent has room" }
     }
-
 
     fn count(&mut self, state: &State, agent: &Agent, shape: &Shape) {
         match fit(state, agent, shape) {

@@ -18,7 +18,8 @@ pub(crate) enum Obstacle {
 pub(crate) fn connectable(agent: &Agent, shape: &Shape) -> Result<NetworkMode, Obstacle> {
     const OF_CONTAINERS: &[NetworkMode] = &[NetworkMode::Bridge, NetworkMode::Host, NetworkMode::None];
     let is_container = agent.spec.effective_capabilities().adds_container(shape);
-    let (wanted, offered) = (&shape.network, if is_container { OF_CONTAINERS } else { &agent.spec.networks[..] });
+    let (wanted, offered) =
+        (&shape.network, if is_container { OF_CONTAINERS } else { &agent.spec.networks[..] });
     let mode = match wanted.mode {
         Some(mode) => offered.iter().copied().find(|offer| *offer == mode),
         None if shape.isolation == Some(Isolation::RuntimeAndNetwork) => {

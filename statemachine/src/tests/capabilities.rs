@@ -222,7 +222,10 @@ fn a_rejection_names_the_missing_capability_and_its_remedy() {
     let mut world = World::new();
     world.register(AgentSpec { runtime: "process".into(), ..agent("host", 4) });
     let refused = world.create(container("a", None, None)).unwrap_err().to_string();
-    assert!(refused.starts_with("no agent can run this sandbox: it needs the capability \"images\""), "{refused}");
+    assert!(
+        refused.starts_with("no agent can run this sandbox: it needs the capability \"images\""),
+        "{refused}"
+    );
     assert!(refused.contains("--runtime oci"), "{refused}");
 
     world.register(declaring("containers", &["runc"]));

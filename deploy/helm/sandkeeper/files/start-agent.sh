@@ -19,5 +19,14 @@ if [ ${#id} -gt 63 ]; then
     id=$(echo "$id" | cut -c 1-54)-$(echo "$NODE_NAME" | sha256sum | cut -c 1-8)
 fi
 
+# An agent that has run without an image store of its own has its containers in containerd.
+if [ -n "${KEEP_RUNTIME_OF:-}" ]; then
+    if [ -e "$KEEP_RUNTIME_OF/ledger" ] && [ ! -e "$KEEP_RUNTIME_OF/images" ]; then
+        set -- "$@" --runtime containerd
+    else
+        install -d -m 0700 "$KEEP_RUNTIME_OF/images"
+    fi
+fi
+
 # The parent, tini, stays in the container's cgroup. If it is killed, the agent must die too.
 exec setpriv --pdeathsig KILL sandkeeper "$@" --agent-id "$id"

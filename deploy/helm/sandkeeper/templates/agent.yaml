@@ -7,7 +7,11 @@
 {{- fail "agent.tlsSecret and agent.joinTokenSecret are both set; choose one" }}
 {{- end }}
 {{- $data := $values.dataDir | default (printf "/var/lib/%s-agent" $name) }}
-{{- $settings := dict "data_dir" $data "runtime" "containerd" "containerd_address" $values.containerd.socket }}
+{{- $runtime := $values.runtime | default "auto" }}
+{{- if and (eq $runtime "auto") (toJson $values.settings | contains "io.containerd.") }}
+{{- $runtime = "containerd" }}
+{{- end }}
+{{- $settings := dict "data_dir" $data "runtime" (eq $runtime "containerd" | ternary "containerd" "oci") "containerd_address" $values.containerd.socket }}
 {{- if $values.joinTokenSecret }}
 {{- $_ := set $settings "join_token_file" "/etc/sandkeeper/secret/token" }}
 {{- else }}
@@ -70,6 +74,10 @@ spec:
               valueFrom: { fieldRef: { fieldPath: spec.nodeName } }
             - name: NODE_IP
               valueFrom: { fieldRef: { fieldPath: status.hostIP } }
+          {{- if eq $runtime "auto" }}
+            - name: KEEP_RUNTIME_OF
+              value: {{ quote $data }}
+          {{- end }}
           {{- with .Values.storeCredentialsSecret }}
           envFrom:
             - secretRef: { name: {{ quote . }} }
@@ -91,8 +99,10 @@ spec:
           volumeMounts:
             - { name: data, mountPath: {{ quote $data }}, mountPropagation: Bidirectional }
             - { name: networks, mountPath: /run/netns, mountPropagation: Bidirectional }
+            {{- if ne $runtime "oci" }}
             - { name: containerd, mountPath: {{ dir $values.containerd.socket | quote }}, mountPropagation: HostToContainer }
             - { name: images, mountPath: {{ quote $values.containerd.root }}, mountPropagation: HostToContainer }
+            {{- end }}
             - { name: devices, mountPath: /dev }
             - { name: cgroups, mountPath: /sys/fs/cgroup }
             - { name: config, mountPath: /etc/sandkeeper/config, readOnly: true }
@@ -102,10 +112,12 @@ spec:
           hostPath: { path: {{ quote $data }}, type: DirectoryOrCreate }
         - name: networks
           hostPath: { path: /run/netns, type: DirectoryOrCreate }
+        {{- if ne $runtime "oci" }}
         - name: containerd
-          hostPath: { path: {{ dir $values.containerd.socket | quote }}, type: Directory }
+          hostPath: { path: {{ dir $values.containerd.socket | quote }}, type: DirectoryOrCreate }
         - name: images
-          hostPath: { path: {{ quote $values.containerd.root }}, type: Directory }
+          hostPath: { path: {{ quote $values.containerd.root }}, type: DirectoryOrCreate }
+        {{- end }}
         # A container's own /dev lacks the loop devices that are created after its start.
         - name: devices
           hostPath: { path: /dev, type: Directory }
