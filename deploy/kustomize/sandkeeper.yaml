@@ -236,6 +236,9 @@ spec:
               valueFrom: { fieldRef: { fieldPath: spec.nodeName } }
             - name: NODE_IP
               valueFrom: { fieldRef: { fieldPath: status.hostIP } }
+            # `agent image` finds the agent's store by this.
+            - name: SANDKEEPER_DATA_DIR
+              value: "/var/lib/sandkeeper-agent"
             - name: KEEP_RUNTIME_OF
               value: "/var/lib/sandkeeper-agent"
           securityContext: { privileged: true, runAsUser: 0, runAsGroup: 0 }

@@ -60,6 +60,9 @@ impl Missing<'_> {
             Self::Disks => (C::DISKS, "set an image, and run an agent as root with `--runtime oci`"),
             Self::Isolation => ("isolation", "set an image, or ask an admin for the grant `process`"),
             Self::Secrets => (C::SECRETS, "upgrade the agents"),
+            Self::Feature(name @ C::ANY_RUNTIME_CLASS) => {
+                (name, "set an image, because a process has no runtime class")
+            }
             Self::Feature(name @ C::VIRTUAL_MACHINES) => (name, "start an agent with `--runtime qemu`"),
             Self::Feature(name @ C::FREEZE) => {
                 (name, "run a current agent on a host with the cgroup freezer")
@@ -167,7 +170,7 @@ impl Capabilities {
         match (shape.has_image, shape.runtime_class.as_deref()) {
             (true, _) if !has(Self::IMAGES) => Some(Missing::Images),
             (false, _) if !has(Self::HOST_PROGRAMS) => Some(Missing::HostPrograms),
-            (false, Some(class)) if has(Self::CONTAINERS) => Some(Missing::RuntimeClass(class)),
+            (false, Some(_)) if has(Self::CONTAINERS) => Some(Missing::Feature(Self::ANY_RUNTIME_CLASS)),
             (_, Some(class)) if !self.runtime_classes.contains(class) && !has(Self::ANY_RUNTIME_CLASS) => {
                 Some(Missing::RuntimeClass(class))
             }

@@ -54,7 +54,7 @@ agent:
     disk_reserve: 20%
   # A directory on each machine. Default: /var/lib/RELEASE-agent.
   dataDir: ""
-  # oci, containerd, or auto: oci, except on a machine whose agent has used containerd, or if a setting names its shims.
+  # oci, containerd, or auto: oci, except on a machine whose agent has used containerd, or if settings has runtime classes.
   runtime: auto
   # The machine's containerd. For k3s: /run/k3s/containerd/containerd.sock and /var/lib/rancher/k3s/agent/containerd.
   containerd:

@@ -93,6 +93,8 @@ pub async fn a_paused_sandbox_outlives_signals_and_a_full_shm(subject: &Subject<
     let script = "test $(busybox hostname) = paused || exit 1
         for signal in TERM INT HUP KILL; do kill -$signal 1; done
         for name in a b c; do dd if=/dev/zero of=/dev/shm/$name bs=1M count=300 2>&1; done; true";
+    // Older versions of gVisor do not protect process 1 from SIGKILL.
+    let script = if subject.runtime == Runtime::Gvisor { &script.replace(" KILL", "") } else { script };
     assert_eq!(subject.exec("paused", script).await.matches("No space left on device").count(), 3);
     assert_eq!(subject.exec("paused", "echo alive").await, "alive");
     // The wait would time out if the pause ignored the agent's signal too.

@@ -8,7 +8,7 @@
 {{- end }}
 {{- $data := $values.dataDir | default (printf "/var/lib/%s-agent" $name) }}
 {{- $runtime := $values.runtime | default "auto" }}
-{{- if and (eq $runtime "auto") (toJson $values.settings | contains "io.containerd.") }}
+{{- if and (eq $runtime "auto") (toJson $values.settings | contains "runtime_class") }}
 {{- $runtime = "containerd" }}
 {{- end }}
 {{- $settings := dict "data_dir" $data "runtime" (eq $runtime "containerd" | ternary "containerd" "oci") "containerd_address" $values.containerd.socket }}
@@ -74,6 +74,11 @@ spec:
               valueFrom: { fieldRef: { fieldPath: spec.nodeName } }
             - name: NODE_IP
               valueFrom: { fieldRef: { fieldPath: status.hostIP } }
+          {{- if ne $runtime "containerd" }}
+            # `agent image` finds the agent's store by this.
+            - name: SANDKEEPER_DATA_DIR
+              value: {{ quote $data }}
+          {{- end }}
           {{- if eq $runtime "auto" }}
             - name: KEEP_RUNTIME_OF
               value: {{ quote $data }}

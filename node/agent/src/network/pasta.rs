@@ -10,7 +10,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use procfs::process::Process;
 
-use super::links::UPLINK;
+use super::links::{self, UPLINK};
 use crate::files::{self, find_program};
 
 const TUN: &str = "/dev/net/tun";
@@ -34,6 +34,10 @@ pub(super) fn start(hub: &Path) -> io::Result<()> {
         return Ok(());
     }
     stop(hub)?;
+    if !links::routes_except(UPLINK)?.iter().any(|(route, _)| route.prefix_len() == 0) {
+        tracing::warn!("sandboxes have no egress until this host has a default route");
+        return Ok(());
+    }
     let (mut command, log) = (Command::new(check()?), hub.with_extension("log"));
     command.args(CLOSED.split(' ')).args(LINK.split(' ')).args([
         "--quiet",
@@ -49,8 +53,9 @@ pub(super) fn start(hub: &Path) -> io::Result<()> {
     }
     let printed = fs::read_to_string(log)?;
     Err(io::Error::other(format!(
-        "pasta failed: {}; check that this host has a default route",
-        printed.trim().replace('\n', "; ")
+        "pasta failed: {}; if AppArmor confines it, its profile must allow {}*",
+        printed.trim().replace('\n', "; "),
+        hub.display()
     )))
 }
 

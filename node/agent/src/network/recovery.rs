@@ -36,7 +36,17 @@ impl Networks {
             return self.remove_hub().await;
         }
         // The agent's egress setting may have changed.
-        self.make_hub().await
+        match self.make_hub().await {
+            // A failure of pasta must not leave running sandboxes without an agent. The next start retries.
+            Err(fault) if crate::userns::is_rootless() => {
+                tracing::error!(
+                    fault = crate::causes::with_causes(&fault),
+                    "cannot restore the agent's network"
+                );
+                Ok(())
+            }
+            made => made,
+        }
     }
 
     /// Restores the rules that keep sandboxes from this host. A reload of the firewall removes them.

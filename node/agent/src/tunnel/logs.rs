@@ -15,8 +15,10 @@ use super::{Failure, Gone, Tunnel, Up};
 use crate::blocking::blocking;
 use crate::logs::{Clock, Position, Reader, Wanted};
 
-/// How often a followed log is polled. Workloads write to it directly, so there is no notification.
+/// The longest pause between two reads of a followed log. Workloads write to it directly, so there is no notification.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The first pause. A new follower usually waits for a workload that is just starting.
+const FIRST_POLL: Duration = Duration::from_millis(1);
 /// How often an idle stream repeats its position. Clients detect a frozen node by its absence.
 const HEARTBEAT: Duration = Duration::from_secs(1);
 
@@ -85,7 +87,7 @@ async fn copy(source: &Source, request: &v1::LogsRequest, up: &Up) -> Result<(),
     if send(chunk, request, up).await.is_err() {
         return Ok(());
     }
-    let mut sent = Instant::now();
+    let (mut sent, mut pause) = (Instant::now(), FIRST_POLL);
     loop {
         // Check before the read, so that the read includes all output from before the end.
         let last = !request.follow || source.ended.is_cancelled();
@@ -101,7 +103,8 @@ async fn copy(source: &Source, request: &v1::LogsRequest, up: &Up) -> Result<(),
             break;
         }
         if idle {
-            source.ended.run_until_cancelled(sleep(POLL_INTERVAL)).await;
+            source.ended.run_until_cancelled(sleep(pause)).await;
+            pause = POLL_INTERVAL.min(pause + pause / 2);
         }
     }
     if request.positions {

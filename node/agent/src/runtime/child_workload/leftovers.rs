@@ -60,5 +60,9 @@ fn kill_once(spec: &ShimSpec, first: Option<ShimProcess>) -> io::Result<usize> {
         found += group.kill()?;
     }
     Freezer::among(&spec.groups).map_or(Ok(()), |freezer| freezer.thaw())?;
+    // A container cannot leave its control groups.
+    if spec.container.is_some() && !spec.groups.is_empty() {
+        return Ok(found);
+    }
     Ok(found + kill_marked(spec)?)
 }

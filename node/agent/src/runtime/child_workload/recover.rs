@@ -17,14 +17,14 @@ use crate::runtime::shim_client::{self, GuardHandle};
 use crate::shim::{Instructions, SandboxDir, ShimProcess, ShimSpec};
 use crate::table::{Order, Phase};
 
-/// How long recovery waits for all virtual machines that are starting. The leases of other sandboxes run meanwhile.
-const STARTING_VM_WAIT: Duration = Duration::from_secs(3);
+/// How long recovery waits for all containers and virtual machines that are starting. Other leases run meanwhile.
+const STARTING_WAIT: Duration = Duration::from_secs(3);
 
 pub(in crate::runtime) async fn recover(shims: &Arc<Shims>) -> Result<Vec<Recovered>, RuntimeFault> {
     let parent = shims.guards.data_dir.join("sandboxes");
     let names = blocking(move || shim_client::names(&parent)).await?;
     let mut recovered = Vec::with_capacity(names.len());
-    let deadline = Instant::now() + STARTING_VM_WAIT;
+    let deadline = Instant::now() + STARTING_WAIT;
     for id in names {
         recovered.extend(recover_one(shims, &id, deadline).await?);
     }
@@ -63,6 +63,19 @@ async fn never_started(dir: SandboxDir, is_alive: bool, deadline: Instant) -> Re
     Ok(!is_alive || matches!(timeout_at(deadline, client.started()).await, Ok(Err(_))))
 }
 
+/// Whether a container's OCI runtime has not finished by `deadline`.
+async fn is_still_launching(dir: &SandboxDir, shim: ShimProcess, deadline: Instant) -> bool {
+    loop {
+        let dir = dir.clone();
+        let is_launching =
+            blocking(move || matches!(dir.read_first_process(), Ok(None)) && shim.is_running()).await;
+        if !is_launching || Instant::now() > deadline {
+            return is_launching;
+        }
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+}
+
 /// `deadline`: see [`never_started`].
 async fn recover_one(
     shims: &Arc<Shims>,
@@ -85,6 +98,13 @@ async fn recover_one(
     }
     if spec.container.is_some() {
         shims.note_container(id);
+        if let Some((_, shim)) = &alive
+            && is_still_launching(&dir, *shim, deadline).await
+        {
+            // It was never reported as running, so the leader repeats the create.
+            shims.undo_start(id).await?;
+            return Ok(None);
+        }
     }
     if spec.machine.is_some() && never_started(dir.clone(), alive.is_some(), deadline).await? {
         // The leader repeats the create, and memory that was not consumed is still on the machine volume.

@@ -13,6 +13,7 @@ use crate::blocking::blocking;
 use crate::files::{self, FileFault};
 use crate::runtime::shim_client::remove_sandbox_dir;
 use crate::shim::cgroup::Group;
+use crate::shim::container::Flavor;
 
 /// The time beyond the grace period for the shim to kill, reap and record the exit. Then it is killed too.
 const SHIM_MARGIN: Duration = Duration::from_secs(5);
@@ -66,6 +67,10 @@ fn clear_files(shims: &Shims, id: &str) -> Result<(), RuntimeFault> {
     if let Some(spec) = spec {
         let of_runtime = spec.container.iter().flat_map(|container| &container.other_groups);
         spec.groups.iter().chain(of_runtime).try_for_each(remove_group)?;
+        if spec.container.is_some_and(|container| container.program.flavor == Flavor::Runsc) {
+            // Newer versions put their socket here if the path of their state directory is too long.
+            files::remove(Path::new(&format!("/var/run/runsc-{id}.sock")))?;
+        }
     }
     files::remove(&shims.work(id))?;
     shims.clock.remove(&shims.guards.log(id))?;

@@ -1,6 +1,7 @@
 //! What a container is, whichever runtime starts it: its OCI spec, user, files, volumes and supervisor.
 
 pub(super) mod architecture;
+pub(super) mod cgroup_lock;
 pub(super) mod disk;
 pub(super) mod init_layer;
 pub(super) mod inputs;

@@ -12,7 +12,6 @@
 //!
 //! Architecture invariant: a container without our labels, or with another agent's, is never touched.
 
-mod cgroup_lock;
 mod create;
 mod exec;
 mod fifos;
@@ -40,9 +39,9 @@ use sandkeeper_proto::v1::SandboxStats;
 use tokio::sync::mpsc;
 use tonic::Code;
 
-use self::cgroup_lock::CgroupLock;
 use self::record::Owner;
 use self::supervisor::Supervisors;
+use super::container::cgroup_lock::CgroupLock;
 use super::container::spec::Host;
 use super::container::user::User;
 use super::container::{class_of, seccomp};

@@ -20,9 +20,18 @@ const HOST_ERRORS: [&str; 5] = [
 ];
 /// Further errors of the host while it unpacks a layer.
 const HOST_UNPACK_ERRORS: [&str; 3] = ["read-only file system", "cannot allocate memory", "failed to mount"];
-/// Steps of runc that depend only on the host and the agent's settings.
-const HOST_STEPS: [&str; 4] =
-    ["unable to apply cgroup configuration", "error setting rlimit", "seccomp", "apparmor"];
+/// Steps of runc and crun that depend only on the host and the agent's settings.
+const HOST_STEPS: [&str; 9] = [
+    "setrlimit",
+    "clone: ",
+    "pivot_root",
+    "cgroups in hybrid mode",
+    "ended without a message",
+    "unable to apply cgroup configuration",
+    "error setting rlimit",
+    "seccomp",
+    "apparmor",
+];
 /// What containerd reports if the OCI runtime wrote no log, because it is missing or crashed.
 const NO_RUNTIME_LOG: &str = "unable to retrieve OCI runtime error";
 /// What runc reports if one of its helper processes exits early, which occasionally happens under load.
@@ -65,7 +74,9 @@ impl StartError {
                  directory must be searchable by all users (chmod o+x)"
             ))
         } else if contains_any(cause, &HOST_ERRORS)
-            || (contains_any(cause, &HOST_STEPS) && !cause.contains("exec: \""))
+            || (contains_any(cause, &HOST_STEPS)
+                && !cause.contains("exec: \"")
+                && !cause.contains("executable file"))
         {
             Self::Here(format!("cannot start the container: {cause}"))
         } else if (cause.contains("executable file") && cause.contains("not found"))

@@ -24,13 +24,15 @@ use crate::runtime::container::user::User;
 use crate::runtime::container::{architecture, class_of, init_layer, supervisor};
 use crate::runtime::images::{StartError, image_volumes, start_error, stop_signal};
 use crate::runtime::shim_client::{self, create_empty_dir};
-use crate::shim::cgroup::{self, Group};
+use crate::shim::cgroup::{self, Group, Hierarchy};
 use crate::shim::container::{ContainerSpec, Flavor};
 use crate::shim::{GENERATION_VARIABLE, ID_VARIABLE, Instructions, SandboxDir, ShimSpec, VERSION};
 use crate::spec::{NetworkMode, SandboxSpec};
 use crate::table::Order;
 use crate::userns::IdMap;
 
+/// The most attempts at a start that fails for a transient reason.
+const ATTEMPTS: u32 = 3;
 /// The mount point of every root file system with `--userns`, each in its own mount namespace. Container root cannot
 /// enter the agent's data directory.
 const PUBLIC_ROOTFS: &str = "/run/sandkeeper-rootfs";
@@ -39,10 +41,18 @@ impl Containers {
     /// See [`crate::runtime::Runtime::create`].
     pub(in crate::runtime) async fn create(&self, order: Order) -> Result<(), CreateError> {
         let instructions = self.shims.guards.first_instructions(&order).await?;
-        self.shims.note_container(&order.spec.sandbox_id);
-        if let Err(error) = self.start(&order.spec, instructions).await {
+        // Only a version 1 group can be joined without the kernel's host-wide lock, and runc does not do that.
+        let takes_lock = matches!(self.shims.hierarchy, Hierarchy::V2(_))
+            || class_of(&order.spec, &self.programs).is_ok_and(|program| program.flavor == Flavor::Runc);
+        for attempt in 1.. {
+            self.shims.note_container(&order.spec.sandbox_id);
+            let start = Box::pin(self.start(&order.spec, instructions.clone()));
+            let started = if takes_lock { self.cgroup_lock.primed_for(start).await } else { start.await };
+            let Err(error) = started else { break };
             self.shims.undo_start(&order.spec.sandbox_id).await?;
-            return Err(error.into());
+            if attempt == ATTEMPTS || !matches!(error, StartError::Transient(_)) {
+                return Err(error.into());
+            }
         }
         if order.spec.network == NetworkMode::Bridge {
             let shims = Arc::clone(&self.shims);

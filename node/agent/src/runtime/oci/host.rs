@@ -27,8 +27,9 @@ impl ContainerSupport {
 
     /// What containers lack, each with its remedy.
     pub fn limitations(self) -> Vec<&'static str> {
-        const NO_LIMITS: &str = "CPU limits are not enforced, and memory is limited for each process only. Full limits \
-            need root, or cgroup v2 and a start with `systemd-run --user --scope`.";
+        const NO_LIMITS: &str = "CPU limits are not enforced, memory is limited for each process only, and containers \
+            share one process limit. Full limits need root, or cgroup v2 with `Delegate=cpu memory pids` in \
+            user@.service and a start with `systemd-run --user --scope`.";
         const NO_USERS: &str = "Containers have only the user root, which breaks apt and images with a USER. Other users \
             need the package uidmap, and ranges in /etc/subuid and /etc/subgid.";
         [(!self.limits).then_some(NO_LIMITS), (!self.users).then_some(NO_USERS)]

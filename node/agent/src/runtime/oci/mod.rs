@@ -17,6 +17,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 
+use nix::sys::resource::{Resource, getrlimit};
 use oci_spec::runtime::LinuxSeccomp;
 use tokio::sync::Semaphore;
 
@@ -24,6 +25,7 @@ pub(super) use self::connect::{connect, dial_loopback};
 pub use self::host::{ContainerSupport, check_containers};
 use super::RuntimeFault;
 use super::child_workload::Shims;
+use super::container::cgroup_lock::CgroupLock;
 use super::container::spec::Host;
 use super::container::supervisor::program::Copies;
 use super::container::{class_of, seccomp};
@@ -32,7 +34,7 @@ use crate::config::{AgentConfig, OciConfig};
 use crate::images::Images;
 use crate::shim::container::{Flavor, OciProgram, check_host};
 use crate::spec::{NetworkMode, SandboxSpec};
-use crate::userns::IdMap;
+use crate::userns::{IdMap, is_rootless};
 
 /// The most containers that are set up at once, for each CPU. More would only contend for the kernel's locks.
 const STARTS_PER_CPU: usize = 8;
@@ -54,23 +56,30 @@ pub(super) struct Containers {
     /// That profile in base64, as crun has compiled it for the first container. Compiling takes longer than a start.
     compiled_seccomp: OnceLock<String>,
     starts: Semaphore,
+    cgroup_lock: CgroupLock,
 }
 
 impl Containers {
     /// Checks the host, and opens the image store.
     pub(super) async fn open(
         agent: &AgentConfig,
-        config: OciConfig,
+        mut config: OciConfig,
         shims: Arc<Shims>,
     ) -> Result<Self, RuntimeFault> {
         let (guards, ids) = (&shims.guards, IdMap::new(config.userns));
+        if is_rootless() {
+            // Only root can raise a hard limit.
+            let hard = |resource| getrlimit(resource).map_or(u64::MAX, |(_, hard)| hard);
+            config.open_files = config.open_files.min(hard(Resource::RLIMIT_NOFILE));
+            config.processes = config.processes.min(hard(Resource::RLIMIT_NPROC));
+        }
         let (classes, found) = (config.classes.clone(), Arc::clone(&shims));
         let checked = blocking(move || {
             let programs = host::find_programs(&classes, ids)?;
             check_host(&found.guards.data_dir).map_err(|error| error.to_string())?;
-            Ok((programs, Host::find(), found.hierarchy.own_group()))
+            Ok((programs, Host::find(), found.hierarchy.own_group(), CgroupLock::find(&found.hierarchy)))
         });
-        let (programs, host, own_group) = checked.await.map_err(RuntimeFault::Containers)?;
+        let (programs, host, own_group, cgroup_lock) = checked.await.map_err(RuntimeFault::Containers)?;
         for limitation in ContainerSupport::new(ids, own_group.is_some()).limitations() {
             tracing::warn!("{limitation}");
         }
@@ -91,6 +100,7 @@ impl Containers {
             ids,
             host,
             own_group,
+            cgroup_lock,
         })
     }
 

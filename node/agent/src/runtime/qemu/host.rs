@@ -10,9 +10,10 @@ use sandkeeper_vm::qemu::{Machine, Qemu};
 
 use crate::causes::with_causes;
 use crate::config::QemuConfig;
+use crate::files::{self, Durability, FileFault};
+use crate::images;
 use crate::spec::SavedMemory;
 use crate::userns::FIRST_HOST_ID;
-use crate::{files, images};
 
 /// The user ids of virtual machines. Distributions assign none of them, and those of containers follow.
 const USER_IDS: std::ops::Range<u32> = 1_900_000_000..FIRST_HOST_ID;
@@ -123,12 +124,20 @@ pub fn missing_for_qemu(config: &QemuConfig, containerd_problem: Option<String>)
     Some(message)
 }
 
-/// Whether the agent's images are in containerd. An agent without a store of its own keeps using the containerd that it
-/// has used before, that it is told to use, or that runs on its host. Blocks.
-pub(super) fn uses_containerd(config: &QemuConfig, data_dir: &Path) -> bool {
-    let (socket, has_run) = (&config.containerd_address, data_dir.join("root-images").exists());
-    !data_dir.join(images::DIRECTORY).exists()
-        && (has_run || socket != Path::new(images::DEFAULT_SOCKET) || socket.exists())
+/// Whether the agent's images are in containerd. Its first start decides that for good: it uses a containerd that it is
+/// told about or finds, unless its own store already has images. Blocks.
+pub(super) fn uses_containerd(config: &QemuConfig, data_dir: &Path) -> Result<bool, FileFault> {
+    let (socket, marker) = (&config.containerd_address, data_dir.join("own-images"));
+    let has_containerd = socket != Path::new(images::DEFAULT_SOCKET) || socket.exists();
+    let is_first_start = !data_dir.join("root-images").exists();
+    if is_first_start
+        && (!has_containerd
+            || fs::read_dir(data_dir.join(images::DIRECTORY).join("names"))
+                .is_ok_and(|mut names| names.next().is_some()))
+    {
+        files::replace(&marker, b"", Durability::Durable)?;
+    }
+    Ok(!marker.exists())
 }
 
 fn is_installed(tool: &str) -> bool {
@@ -155,6 +164,22 @@ pub(super) fn unused_user_id() -> u32 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_first_start_decides_where_the_images_are() {
+        let config = QemuConfig { containerd_address: "/given/socket".into(), ..QemuConfig::default() };
+        for (entries, expected) in
+            [(&["vm"][..], true), (&["images/names/a"], false), (&["root-images", "images/names/a"], true)]
+        {
+            let dir = tempfile::tempdir().unwrap();
+            for entry in entries {
+                fs::create_dir_all(dir.path().join(entry)).unwrap();
+            }
+            assert_eq!(uses_containerd(&config, dir.path()).unwrap(), expected, "{entries:?}");
+            fs::create_dir_all(dir.path().join("root-images")).unwrap();
+            assert_eq!(uses_containerd(&config, dir.path()).unwrap(), expected, "{entries:?}");
+        }
+    }
 
     #[test]
     fn everything_that_is_missing_is_named_at_once() {

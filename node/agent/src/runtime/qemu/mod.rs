@@ -79,7 +79,7 @@ impl QemuRuntime {
         shims.guards.networks.check_virtual_machines().map_err(RuntimeFault::VirtualMachines)?;
         let (settings, data_dir) = (config.clone(), shims.guards.data_dir.clone());
         let (ids, reserve) = (IdMap::Identity, agent.volumes.disk_reserve);
-        let images = if blocking(move || host::uses_containerd(&settings, &data_dir)).await {
+        let images = if blocking(move || host::uses_containerd(&settings, &data_dir)).await? {
             Images::of_agent(
                 images::connect(&config.containerd_address).await?,
                 config.images.clone(),

@@ -171,3 +171,29 @@ async fn a_frozen_container_expires_without_an_agent() {
         second.nothing_is_left(&engine);
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and crun"]
+async fn a_start_that_hangs_across_a_restart_is_undone() {
+    let engine = Oci::<false>::busybox();
+    let (program, reached) = (engine.folder().join("hanging"), engine.folder().join("reached"));
+    fs::write(
+        &program,
+        format!("#!/bin/sh\n[ $1 = --version ] && exec crun $1\n: >{}\nexec sleep 600\n", reached.display()),
+    )
+    .unwrap();
+    fs::set_permissions(&program, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
+    let classes = [("hanging".to_owned(), program.display().to_string())].into();
+    let first = agent_with(&engine, ContainerdConfig { classes, ..ContainerdConfig::default() }).await;
+    let order = with(order("a", "true"), |spec| {
+        spec.labels = [(RUNTIME_CLASS.to_owned(), "hanging".to_owned())].into()
+    });
+    tokio::select! {
+        created = first.runtime.create(order) => panic!("{created:?}"),
+        () = until("the OCI runtime runs", || reached.exists()) => {}
+    }
+    first.kill().await;
+    let second = agent(&engine).await;
+    assert_eq!(second.runtime.recover().await.unwrap().len(), 0);
+    second.nothing_is_left(&engine);
+}

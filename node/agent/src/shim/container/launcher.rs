@@ -60,7 +60,7 @@ pub(in crate::shim) fn relay(process: &Path) -> Result<Infallible, StageError> {
     let container = there(Ok(spec.container.as_ref()), "the container in spec.json")?;
     // This process lasts as long as the task. A mount namespace of its own would keep other sandboxes' volumes busy.
     enter_network(&spec)?;
-    if container.program.flavor == Flavor::Crun {
+    if container.program.flavor != Flavor::Runc {
         join_groups(&spec)?;
     }
     exec(

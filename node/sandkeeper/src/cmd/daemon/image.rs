@@ -49,17 +49,21 @@ pub struct ImageArgs {
 impl ImageArgs {
     /// Chooses the store, and lets a user other than root change its files. No thread may have started yet.
     pub fn prepare(&mut self) -> Result<(), CliError> {
-        let packaged =
-            (self.store.containerd_address == Path::new(DEFAULT_SOCKET)).then(|| PACKAGED_DATA_DIR.into());
-        let usual = std::env::var_os("SANDKEEPER_DATA_DIR")
-            .filter(|dir| !dir.is_empty())
-            .or(packaged)
-            .map(PathBuf::from);
-        self.store.data_dir = self.store.data_dir.take().or(usual.filter(|dir| dir.join(DIRECTORY).exists()));
+        if self.store.data_dir.is_none() && self.store.containerd_address.is_none() {
+            let given = std::env::var_os("SANDKEEPER_DATA_DIR").filter(|dir| !dir.is_empty());
+            let usual = given.map_or_else(|| PACKAGED_DATA_DIR.into(), PathBuf::from);
+            self.store.data_dir = usual.join(DIRECTORY).exists().then_some(usual);
+        }
         let Some(dir) = self.store.data_dir.as_ref().filter(|_| !matches!(self.command, ImageCommand::List))
         else {
             return Ok(());
         };
+        if dir.join("ledger").exists() && !dir.join(DIRECTORY).exists() {
+            let advice = "omit --data-dir to use containerd, or first start the agent with --runtime oci";
+            return Err(
+                anyhow!("the agent in {} has no image store of its own; {advice}", dir.display()).into()
+            );
+        }
         // The agent could neither use nor remove what another user writes.
         if let Ok(found) = dir.join(DIRECTORY).metadata()
             && found.uid() != nix::unistd::geteuid().as_raw()
@@ -80,16 +84,21 @@ struct StoreArgs {
     /// SANDKEEPER_DATA_DIR or /var/lib/sandkeeper/agent, if that has a store]
     #[arg(long, global = true, value_name = "DIR", value_parser = parse::path())]
     data_dir: Option<PathBuf>,
-    /// Path of the containerd socket
+    /// Path of the containerd socket [default: /run/containerd/containerd.sock]
     #[arg(
         long,
         global = true,
         env = "SANDKEEPER_CONTAINERD_ADDRESS",
         value_name = "SOCKET",
-        default_value = DEFAULT_SOCKET,
         hide_env_values = true
     )]
-    containerd_address: PathBuf,
+    containerd_address: Option<PathBuf>,
+}
+
+impl StoreArgs {
+    fn socket(&self) -> &Path {
+        self.containerd_address.as_deref().unwrap_or(Path::new(DEFAULT_SOCKET))
+    }
 }
 
 #[derive(Clone, Debug, Subcommand)]
@@ -269,7 +278,7 @@ pub async fn run(args: ImageArgs, globals: &Globals) -> Result<(), CliError> {
     if !changes.images.is_empty() {
         output.value(&ShownList { images: changes.images })?;
     }
-    done.map_err(|error| explained(error, &store.containerd_address))
+    done.map_err(|error| explained(error, store.socket()))
 }
 
 fn open(store: &StoreArgs, registries: Option<RegistryArgs>) -> Result<Images, CliError> {
@@ -278,7 +287,7 @@ fn open(store: &StoreArgs, registries: Option<RegistryArgs>) -> Result<Images, C
     if let Some(dir) = &store.data_dir {
         return Ok(Images::in_data_dir(&std::path::absolute(dir)?, config));
     }
-    Images::at(&store.containerd_address, config).map_err(|error| CliError::Usage(error.to_string()))
+    Images::at(store.socket(), config).map_err(|error| CliError::Usage(error.to_string()))
 }
 
 /// Adds advice to the most common error, an unreachable containerd.

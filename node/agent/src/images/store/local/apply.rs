@@ -3,7 +3,8 @@
 //! Architecture invariant: layers are untrusted. The kernel resolves each entry's parent as if the directory were the
 //! root, and the last name of a path is never followed.
 
-use std::cell::Cell;
+mod headers;
+
 use std::collections::HashSet;
 use std::ffi::OsStr;
 use std::fs::{self, File, Permissions};
@@ -20,13 +21,12 @@ use rustix::fs::{
 use rustix::io::Errno;
 use tar::{Entry, EntryType};
 
+use self::headers::{Extensions, Headers};
 use super::found;
 use crate::userns::IdMap;
 
 const WHITEOUT: &[u8] = b".wh.";
 const OPAQUE: &str = ".wh..wh..opq";
-/// The most bytes of headers before one entry. The tar reader holds them in memory.
-const MAX_HEADER_BYTES: u64 = 1 << 20;
 /// The most entries of a layer.
 const MAX_ENTRIES: usize = 5_000_000;
 /// The most links that one path may lead through, as in Linux.
@@ -52,7 +52,7 @@ pub(super) fn apply(
     limits: &Limits<'_>,
 ) -> Result<u64, (String, io::Error)> {
     let unnamed = |error| (String::new(), error);
-    let allowance = Cell::new(MAX_HEADER_BYTES);
+    let headers = Headers::new();
     let mut layer = Applier {
         root,
         ids,
@@ -60,37 +60,25 @@ pub(super) fn apply(
         bytes: 0,
         checked: 0,
         created: HashSet::new(),
+        devices: HashSet::new(),
         hasher: RandomState::new(),
     };
-    let mut archive = tar::Archive::new(Allowed { inner: &mut *tar, allowance: &allowance });
+    let mut archive = tar::Archive::new(headers.watch(tar));
     for entry in archive.entries().map_err(unnamed)? {
         let mut entry = entry.map_err(unnamed)?;
         let path = clean(&entry.path().map_err(unnamed)?);
-        allowance.set(u64::MAX);
-        let applied = layer.entry(&path, &mut entry).and_then(|()| layer.copy(&mut entry, &mut io::sink()));
+        let applied = headers.during_entry(|extensions| {
+            layer.entry(&path, &mut entry, extensions)?;
+            layer.copy(&mut entry, &mut io::sink())
+        });
         applied.map_err(|error| {
             (format!(", entry {:.200}", path.to_string_lossy().escape_debug().to_string()), error)
         })?;
-        allowance.set(MAX_HEADER_BYTES);
     }
+    drop(archive);
     // The digest covers the padding after the last entry.
     layer.copy(tar, &mut io::sink()).map_err(unnamed)?;
     Ok(layer.bytes)
-}
-
-/// A reader that fails when its allowance is used up.
-struct Allowed<'a> {
-    inner: &'a mut dyn Read,
-    allowance: &'a Cell<u64>,
-}
-
-impl Read for Allowed<'_> {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let count = self.inner.read(buffer)?;
-        let left = self.allowance.get().checked_sub(count as u64);
-        self.allowance.set(left.ok_or_else(|| io::Error::other("the headers of an entry exceed 1 MiB"))?);
-        Ok(count)
-    }
 }
 
 /// An open directory below the root.
@@ -111,15 +99,27 @@ struct Applier<'a> {
     checked: u64,
     /// Hashes of this layer's paths and their parents. Whiteouts apply only to lower layers.
     created: HashSet<u64>,
+    /// Hashes of the paths of the devices that were left out.
+    devices: HashSet<u64>,
     hasher: RandomState,
 }
 
 impl Applier<'_> {
-    fn entry(&mut self, path: &Path, entry: &mut Entry<'_, impl Read>) -> io::Result<()> {
+    fn entry(
+        &mut self,
+        path: &Path,
+        entry: &mut Entry<'_, impl Read>,
+        extensions: &Extensions,
+    ) -> io::Result<()> {
         self.charge(ENTRY_BYTES)?;
         let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else { return Ok(()) };
         if entry.header().entry_type() == EntryType::XGlobalHeader {
             return Ok(());
+        }
+        if extensions.iter().any(|(key, _)| key.starts_with("GNU.sparse.")) {
+            return Err(io::Error::other(
+                "sparse files in PAX format are not supported; create the layer without --sparse",
+            ));
         }
         let directory = self.create_directories(parent)?;
         let before = fs::metadata(directory.path())?;
@@ -134,7 +134,10 @@ impl Applier<'_> {
                 if self.created.len() > MAX_ENTRIES {
                     return Err(io::Error::other(format!("the layer has more than {MAX_ENTRIES} entries")));
                 }
-                self.create(&directory.path().join(name), entry)?;
+                if matches!(entry.header().entry_type(), EntryType::Char | EntryType::Block) {
+                    self.devices.insert(self.hasher.hash_one(path));
+                }
+                self.create(&directory.path().join(name), entry, extensions)?;
             }
         }
         set_time(
@@ -144,7 +147,12 @@ impl Applier<'_> {
     }
 
     /// Replaces whatever is at `target` with the entry. Two directories are merged.
-    fn create(&mut self, target: &Path, entry: &mut Entry<'_, impl Read>) -> io::Result<()> {
+    fn create(
+        &mut self,
+        target: &Path,
+        entry: &mut Entry<'_, impl Read>,
+        extensions: &Extensions,
+    ) -> io::Result<()> {
         let kind = match entry.header().entry_type() {
             // Old archives mark a directory only by its name.
             EntryType::Regular if entry.path_bytes().ends_with(b"/") => EntryType::Directory,
@@ -152,7 +160,7 @@ impl Applier<'_> {
         };
         let link = entry.link_name()?.unwrap_or_default().into_owned();
         if kind.is_dir() && fs::symlink_metadata(target).is_ok_and(|old| old.is_dir()) {
-            return self.set_attributes(target, entry);
+            return self.set_attributes(target, entry.header(), extensions);
         }
         remove(target)?;
         match kind {
@@ -170,22 +178,31 @@ impl Applier<'_> {
             EntryType::Char | EntryType::Block => return Ok(()),
             other => return Err(io::Error::other(format!("unsupported entry type {other:?}"))),
         }
-        self.set_attributes(target, entry)
+        self.set_attributes(target, entry.header(), extensions)
     }
 
     fn hard_link(&mut self, existing: &Path, target: &Path) -> io::Result<()> {
         let (parent, name) = existing.parent().zip(existing.file_name()).ok_or(ErrorKind::InvalidData)?;
         let directory = self.open(parent)?;
         let source = directory.path().join(name);
+        if self.devices.contains(&self.hasher.hash_one(existing)) {
+            return Ok(());
+        }
+        // The overlay copies a file of a lower layer. A path of this layer can lead to one too, through a later link.
+        let bytes = fs::symlink_metadata(&source)?.len();
+        (self.limits.check)(bytes)?;
         if !self.created.contains(&self.hasher.hash_one(existing)) {
-            // The overlay copies a file of a lower layer.
-            self.charge(fs::symlink_metadata(&source)?.len())?;
+            self.charge(bytes)?;
         }
         fs::hard_link(source, target)
     }
 
-    fn set_attributes(&mut self, target: &Path, entry: &mut Entry<'_, impl Read>) -> io::Result<()> {
-        let header = entry.header();
+    fn set_attributes(
+        &mut self,
+        target: &Path,
+        header: &tar::Header,
+        extensions: &Extensions,
+    ) -> io::Result<()> {
         // Some tools leave numeric fields empty.
         let id =
             |id: io::Result<u64>| Some(self.ids.host(id.ok().and_then(|id| id.try_into().ok()).unwrap_or(0)));
@@ -195,10 +212,9 @@ impl Applier<'_> {
             fs::set_permissions(target, Permissions::from_mode(header.mode()? & 0o7777))?;
         }
         let mut time = Timespec { tv_sec: header.mtime().unwrap_or(0).cast_signed(), tv_nsec: 0 };
-        for extension in entry.pax_extensions()?.into_iter().flatten().flatten() {
-            let (key, value) = (extension.key().unwrap_or_default(), extension.value_bytes());
+        for (key, value) in extensions {
             if key == "mtime" {
-                time = extension.value().ok().and_then(parse_time).unwrap_or(time);
+                time = str::from_utf8(value).ok().and_then(parse_time).unwrap_or(time);
             } else if let Some(name) = key.strip_prefix("SCHILY.xattr.").filter(|name| is_kept(name)) {
                 self.charge(value.len() as u64)?;
                 match lsetxattr(target, name, value, XattrFlags::empty()) {

@@ -279,6 +279,7 @@ impl Cluster {
         let (root, logs) = (layout.root().display(), layout.logs());
         let logs = logs.display();
         let (image, isolation) = (layout.example_image(), layout.isolation_banner());
+        let container = layout.container_example(&program);
         let at_the_end = if layout.is_temporary() {
             "removes its data"
         } else {
@@ -293,7 +294,7 @@ impl Cluster {
             self.api_key.as_ref().map(|key| gateway::banner(layout, key, &program)).unwrap_or_default();
         Ok(format!(
             "Ready in {}: {} control nodes, {}.\n\n{table}\n\ndata   {root}\nlogs   {logs}\n{volumes}\n\n{isolation}Try this in another terminal:\n\
-             {setup}  {program} create web{image} -- sh -c 'echo hello; sleep 600'\n  {program} logs web\n  \
+             {setup}{container}  {program} create web{image} -- sh -c 'echo hello; sleep 600'\n  {program} logs web\n  \
              {program} capacity --every-node\n\n{gateway}Ctrl-C terminates the sandboxes, stops the cluster and {at_the_end}.",
             human::stopwatch(took),
             layout.nodes.len(),

@@ -60,8 +60,8 @@ impl Isolation {
         match &self.containers {
             Some(Ok(support)) => {
                 let egress =
-                    if has_egress { "" } else { " They have no internet access without --network-nat." };
-                lines.push(format!("Sandboxes with --image are isolated containers: they cannot reach your files, each other or this cluster.{egress}"));
+                    if has_egress { "" } else { "\n  They have no internet access without --network-nat." };
+                lines.push(format!("Sandboxes with --image are isolated containers: they cannot reach your files, or without --network host each other or this cluster.{egress}"));
                 lines.extend(support.limitations().iter().map(|limitation| format!("  {limitation}")));
             }
             Some(Err(reason)) => lines.push(format!("Sandboxes with --image are unavailable: {reason}")),

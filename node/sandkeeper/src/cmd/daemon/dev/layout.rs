@@ -212,7 +212,7 @@ impl Layout {
             || self.containerd_address.is_some() || Path::new(images::DEFAULT_SOCKET).exists();
         let runtime = self.isolation.runtime();
         if runtime == Runtime::Oci
-            || (runtime == Runtime::Qemu && (has_store || (is_new() && !has_containerd())))
+            || (runtime == Runtime::Qemu && is_new() && (has_store || !has_containerd()))
         {
             isolation::share_images(&self.root, &self.agents).context("cannot create the image store")?;
         }
@@ -285,9 +285,18 @@ impl Layout {
         format!("{} with {} each", count(self.agent_count(), "agent"), count(self.slots as usize, "slot"))
     }
 
+    /// A line with an example container, if the other examples are processes.
+    pub fn container_example(&self, program: &str) -> String {
+        if self.isolation.is_mixed() {
+            format!("  {program} run --image python:3 -- python3 -c 'print(6 * 7)'\n")
+        } else {
+            String::new()
+        }
+    }
+
     /// The extra arguments that an example create needs.
     pub fn example_image(&self) -> &'static str {
-        if self.has_images() { " --image busybox" } else { "" }
+        if self.has_images() && !self.isolation.is_mixed() { " --image busybox" } else { "" }
     }
 
     /// The process of a control node.

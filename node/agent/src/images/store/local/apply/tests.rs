@@ -89,6 +89,7 @@ fn a_layer_builds_on_the_one_below() {
         (Regular, "d/.wh..wh..opq", ""),
         (Char, "null", ""),
         (Block, "disk", ""),
+        (Link, "same-disk", "disk"),
     ];
     apply_to(root, &tar(&upper)).unwrap();
     assert_eq!(names(root), ["d", "lib", "usr"]);
@@ -114,4 +115,33 @@ fn oversized_content_headers_and_padding_are_rejected() {
         let error = apply_to(root.path(), &layer).unwrap_err();
         assert!(error.contains(expected), "{error}");
     }
+}
+
+#[test]
+fn line_breaks_in_extended_headers_and_missing_padding_are_accepted() {
+    let root = tempfile::tempdir().unwrap();
+    let mut layer = tar(&[
+        (Regular, "a", "x"),
+        (EntryType::XHeader, "pax", "15 comment=a\nb\n13 mtime=7.5\n"),
+        (Regular, "b", "end"),
+    ]);
+    layer.truncate(5 * 512 + 3);
+    apply_to(root.path(), &layer).unwrap();
+    let file = fs::metadata(root.path().join("b")).unwrap();
+    assert_eq!((file.len(), file.mtime(), file.mtime_nsec()), (3, 7, 500_000_000));
+    assert!(apply_to(root.path(), &layer[..layer.len() - 1]).is_err(), "the content is incomplete");
+}
+
+#[test]
+fn the_disk_is_checked_before_a_link_can_copy_a_file() {
+    let root = tempfile::tempdir().unwrap();
+    fs::create_dir(root.path().join("lower")).unwrap();
+    File::create(root.path().join("lower/f")).unwrap().set_len(1 << 30).unwrap();
+    let layer = tar(&[(Dir, "a", ""), (Regular, "a/f", ""), (Symlink, "a", "lower"), (Link, "b", "a/f")]);
+    let limits = Limits {
+        bytes: 1 << 20,
+        check: &|bytes| if bytes < 1 << 30 { Ok(()) } else { Err(ErrorKind::StorageFull.into()) },
+    };
+    let (_, error) = apply(&mut &*layer, &File::open(&root).unwrap(), IdMap::Identity, &limits).unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::StorageFull);
 }

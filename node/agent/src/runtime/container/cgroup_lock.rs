@@ -1,8 +1,8 @@
-//! Spares runc a wait for the kernel (`docs/develop/decisions/044-the-cgroup-lock-is-primed.md`).
+//! Spares a start a wait for the kernel (`docs/develop/decisions/044-the-cgroup-lock-is-primed.md`).
 //!
 //! Moving a process into a control group takes the host-wide lock `cgroup_threadgroup_rwsem`. The first writer after a
 //! pause waits for an RCU grace period, but one that follows within another period does not (Linux,
-//! `kernel/rcu/sync.c`). The agent takes that wait while containerd is still preparing, by moving itself into its
+//! `kernel/rcu/sync.c`). The agent takes that wait while the container is still being prepared, by moving itself into its
 //! current group.
 
 use std::fs::OpenOptions;
@@ -28,7 +28,7 @@ const CONTROLLER: &str = "pids";
 
 /// Primes the kernel's cgroup lock.
 #[derive(Debug)]
-pub(super) struct CgroupLock {
+pub(in crate::runtime) struct CgroupLock {
     /// None: the agent has no control groups.
     mount: Option<MountInfo>,
     /// One start primes the lock for all. Closed if priming is impossible.
@@ -37,7 +37,7 @@ pub(super) struct CgroupLock {
 
 impl CgroupLock {
     /// Blocks.
-    pub(super) fn find(hierarchy: &Hierarchy) -> Self {
+    pub(in crate::runtime) fn find(hierarchy: &Hierarchy) -> Self {
         let own = match hierarchy {
             Hierarchy::V1(groups) => {
                 groups.iter().find(|(of, _)| *of == Controller::Pids).map(|(_, own)| own)
@@ -54,7 +54,7 @@ impl CgroupLock {
     }
 
     /// Keeps the lock primed while a container starts.
-    pub(super) async fn primed_for<T>(&self, start: impl Future<Output = T>) -> T {
+    pub(in crate::runtime) async fn primed_for<T>(&self, start: impl Future<Output = T>) -> T {
         let mut start = std::pin::pin!(start);
         tokio::select! {
             started = &mut start => started,
