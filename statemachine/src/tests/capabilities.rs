@@ -247,7 +247,7 @@ fn an_agent_with_processes_and_containers_isolates_only_images() {
     let networks = [NetworkMode::Host].into();
     world.register(AgentSpec { capabilities: Some(capabilities), networks, ..agent("both", 4) });
     let mut process = create("process");
-    process.spec.template_mut().image = "".into();
+    process.spec.template_mut().image = String::new();
     world.create(process).unwrap();
     world.create(container("container", None, None)).unwrap();
     let mode = |text| world.state.sandbox_named(&name(text)).unwrap().status.held[0].connection.mode;

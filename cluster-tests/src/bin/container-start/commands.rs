@@ -86,19 +86,19 @@ impl<'a> Programs<'a> {
         Ok(took)
     }
 
-    pub async fn execs(&self, rounds: usize) -> anyhow::Result<Turns> {
+    pub fn execs(&self, rounds: usize) -> anyhow::Result<Turns> {
         let theirs = |round: usize| format!("task exec --exec-id exec-{round} target");
-        self.in_turns(rounds, "exec target", theirs, "echo hello", 6).await
+        self.in_turns(rounds, "exec target", theirs, "echo hello", 6)
     }
 
-    pub async fn streams(&self, rounds: usize) -> anyhow::Result<Turns> {
+    pub fn streams(&self, rounds: usize) -> anyhow::Result<Turns> {
         let theirs = |round: usize| format!("task exec --exec-id stream-{round} target");
         let program = format!("dd if=/dev/zero bs=1M count={STREAM_MIB}");
-        self.in_turns(rounds, "exec target", theirs, &program, STREAM_MIB << 20).await
+        self.in_turns(rounds, "exec target", theirs, &program, STREAM_MIB << 20)
     }
 
     /// Runs `program`, which writes so many bytes, alternately through both.
-    async fn in_turns(
+    fn in_turns(
         &self,
         rounds: usize,
         ours: &str,

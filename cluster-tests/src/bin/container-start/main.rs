@@ -68,8 +68,8 @@ async fn main() -> anyhow::Result<()> {
             p50 / jobs[0][0]
         );
     }
-    let execs = programs.execs(rounds).await?;
-    let streams = programs.streams(rounds.div_ceil(10)).await?;
+    let execs = programs.execs(rounds)?;
+    let streams = programs.streams(rounds.div_ceil(10))?;
     let mut table = Table::new();
     table.load_style(ASCII_MARKDOWN);
     table.set_header(["Command", "p50 ms", "p90 ms", "ctr p50 ms", "ctr p90 ms", "Speedup at p50"]);
