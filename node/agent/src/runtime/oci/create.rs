@@ -5,6 +5,7 @@ use std::fs;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use serde_json::Value;
@@ -31,6 +32,8 @@ use crate::spec::{NetworkMode, SandboxSpec};
 use crate::table::Order;
 use crate::userns::IdMap;
 
+/// How long a new container has the CPU before the next one's network is prepared.
+const REPLENISH_DELAY: Duration = Duration::from_millis(30);
 /// The most attempts at a start that fails for a transient reason.
 const ATTEMPTS: u32 = 3;
 /// The mount point of every root file system with `--userns`, each in its own mount namespace. Container root cannot
@@ -56,7 +59,11 @@ impl Containers {
         }
         if order.spec.network == NetworkMode::Bridge {
             let shims = Arc::clone(&self.shims);
-            self.shims.guards.spawn(async move { shims.guards.networks.replenish().await });
+            self.shims.guards.spawn(async move {
+                if shims.guards.unless_released(tokio::time::sleep(REPLENISH_DELAY)).await.is_some() {
+                    shims.guards.networks.replenish().await;
+                }
+            });
         }
         Ok(())
     }
@@ -256,7 +263,7 @@ impl Containers {
 /// Keeps `turn` during `work`, for at most a second. A container with a tiny CPU limit must not delay the others.
 async fn holding_briefly<T>(turn: impl Sized, work: impl Future<Output = T>) -> T {
     let mut work = std::pin::pin!(work);
-    let quick = tokio::time::timeout(std::time::Duration::from_secs(1), &mut work).await;
+    let quick = tokio::time::timeout(Duration::from_secs(1), &mut work).await;
     drop(turn);
     match quick {
         Ok(result) => result,

@@ -6,13 +6,15 @@
 use std::convert::Infallible;
 use std::fs::{self, File};
 use std::io::{self, PipeWriter};
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, AsRawFd as _};
+use std::os::unix::fs::FileExt as _;
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::Command;
 
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::unistd::{dup2_stderr, dup2_stdout};
+use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, memfd_create};
 use sandkeeper_supervisor::disk_reserve::DiskReserve;
 
 use crate::shim::children::detach_from_parent;
@@ -42,6 +44,10 @@ pub(super) fn run(
     detach_from_parent(stdout)?;
     enter(spec, container)?;
     mount_root(container).map_err(StageError::of("cannot mount the root file system"))?;
+    // This comes first, so that the copy does not count towards the memory limit.
+    let copy = (container.program.flavor == Flavor::Crun)
+        .then(|| sealed_copy(&container.program.path).ok())
+        .flatten();
     if container.program.flavor != Flavor::Runc {
         join_groups(spec)?;
     }
@@ -50,7 +56,29 @@ pub(super) fn run(
     command.args(["run", "--detach", "--bundle"]).arg(dir.path()).arg("--pid-file").arg(dir.path().join(PID));
     // A user may have only 200 keys. The seccomp profile blocks all access to keyrings.
     command.args(container.overlay.rootless.then_some("--no-new-keyring"));
-    exec(command.arg(&spec.sandbox.sandbox_id))
+    command.arg(&spec.sandbox.sandbox_id);
+    if let Some(copy) = copy {
+        let variables = command.get_envs().filter_map(|(name, value)| Some((name, value?)));
+        let mut sealed = Command::new(format!("/proc/self/fd/{}", copy.as_raw_fd()));
+        // The host may forbid programs in memory.
+        let _ =
+            sealed.arg0(command.get_program()).args(command.get_args()).env_clear().envs(variables).exec();
+    }
+    exec(&mut command)
+}
+
+/// An immutable copy of a program in memory. crun must run from one, so that no container can overwrite it. It would
+/// otherwise make the copy itself, and load a second time.
+fn sealed_copy(program: &Path) -> io::Result<File> {
+    let (mut original, mut magic) = (File::open(program)?, [0; 4]);
+    original.read_exact_at(&mut magic, 0)?;
+    if magic != *b"\x7fELF" {
+        return Err(io::ErrorKind::InvalidData.into());
+    }
+    let mut copy = File::from(memfd_create("crun", MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING)?);
+    io::copy(&mut original, &mut copy)?;
+    fcntl_add_seals(&copy, SealFlags::SEAL | SealFlags::SHRINK | SealFlags::GROW | SealFlags::WRITE)?;
+    Ok(copy)
 }
 
 /// Starts the relay that `process` describes, a file in a sandbox's directory, on this process's standard streams.

@@ -24,6 +24,7 @@ use rustix::process::WaitOptions;
 pub(super) use self::launcher::relay;
 pub(crate) use self::probe::check_host;
 pub(super) use self::probe::probe;
+use super::cgroup::Group;
 use super::children::{clear, kill_children, next_ended};
 pub(crate) use super::container_spec::{ContainerSpec, Flavor, OciProgram};
 use super::guard::listens;
@@ -61,7 +62,10 @@ pub(super) fn run(
     let Some(Running { copied, oom, .. }) = workload.running else { return Ok((outcome?, false)) };
     // This returns when the copying thread drops the sender.
     let _ = copied.recv_timeout(LAST_OUTPUT);
-    Ok((outcome?, oom.was_fatal()))
+    Ok((
+        outcome?,
+        oom.map_or_else(|| spec.groups.iter().any(Group::ran_out_of_memory), |oom| oom.was_fatal()),
+    ))
 }
 
 /// The launcher, and the read ends of its standard streams, which the container inherits.
@@ -110,7 +114,7 @@ struct Running {
     pid: i32,
     /// Closed when all output is in the log.
     copied: Receiver<()>,
-    oom: OomWatch,
+    oom: Option<OomWatch>,
 }
 
 struct Container<'a> {
@@ -144,7 +148,9 @@ impl Container<'_> {
         };
         std::thread::Builder::new().spawn(copy).map_err(StageError::of("cannot start a thread"))?;
         notify_agent("started");
-        self.running = Some(Running { pid, copied, oom: OomWatch::start(&self.spec.groups, pid) });
+        // Without a limit, only a host that is out of memory kills processes, which does not merit a thread.
+        let oom = (self.spec.sandbox.memory_bytes > 0).then(|| OomWatch::start(&self.spec.groups, pid));
+        self.running = Some(Running { pid, copied, oom });
         Ok(())
     }
 }
@@ -171,7 +177,7 @@ impl Workload for Container<'_> {
             && let Some(launch) = self.launch.take()
         {
             if outcome != Outcome::Exited(0) {
-                let reason = if self.spec.groups.iter().any(super::cgroup::Group::ran_out_of_memory) {
+                let reason = if self.spec.groups.iter().any(Group::ran_out_of_memory) {
                     format!("out of memory (limit {} KiB)", self.spec.sandbox.memory_bytes >> 10)
                 } else {
                     launch
