@@ -25,7 +25,8 @@ use crate::{logging, redact};
 
 /// Parses the command line, runs the subcommand and returns the exit code.
 pub fn run() -> ExitCode {
-    let matches = cli::ignore_empty_variables(cli::command()).try_get_matches().unwrap_or_else(|error| {
+    let parse_any = || cli::ignore_empty_variables(cli::command()).try_get_matches();
+    let matches = cli::parse_frequent().map_or_else(parse_any, Ok).unwrap_or_else(|error| {
         if !error.use_stderr() || error.kind() == ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand {
             error.exit();
         }

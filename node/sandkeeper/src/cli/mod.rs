@@ -87,6 +87,18 @@ pub fn ignore_empty_variables(command: clap::Command) -> clap::Command {
         .mut_subcommands(ignore_empty_variables)
 }
 
+/// Parses a valid `run` or `exec` without the other subcommands, whose definitions take milliseconds to build. `None`:
+/// the line needs [`command`], also for its help or its error.
+pub fn parse_frequent() -> Option<clap::ArgMatches> {
+    use clap::Args as _;
+    let subcommand = match env::args_os().find(|word| word == "run" || word == "exec")?.to_str()? {
+        "run" => cmd::workload::run::RunArgs::augment_args(clap::Command::new("run")),
+        _ => cmd::workload::exec::ExecArgs::augment_args(clap::Command::new("exec")),
+    };
+    let root = Globals::augment_args(clap::Command::new("sandkeeper")).subcommand_required(true);
+    ignore_empty_variables(root.subcommand(subcommand)).try_get_matches().ok()
+}
+
 /// A hint to print after clap's error about the command line `line`.
 pub fn hint(error: &clap::Error, line: &[String]) -> Option<String> {
     let runs = line.get(1).filter(|word| ["create", "exec", "run"].contains(&word.as_str()))?;
