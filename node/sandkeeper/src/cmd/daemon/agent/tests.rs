@@ -53,7 +53,7 @@ fn flags_override_the_file_and_the_file_overrides_defaults() {
     let config = resolved(&["--data-dir", "d", "--runtime", "containerd", "--userns"]).unwrap();
     assert!(matches!(config.runtime, RuntimeConfig::Containerd(containerd) if containerd.userns));
     let refused = resolved(&["--data-dir", "d", "--userns"]).unwrap_err();
-    assert!(matches!(refused, CliError::Usage(message) if message.contains("--runtime containerd")));
+    assert!(matches!(refused, CliError::Usage(message) if message.contains("--runtime oci")));
 }
 
 #[test]
@@ -68,7 +68,7 @@ fn virtual_machine_settings_need_their_runtime() {
     assert_eq!((config.qemu, config.kernel), (Some("/q".into()), Some("/other".into())));
     for (flag, expected) in [
         ("--runtime=containerd", "set --runtime qemu"),
-        ("--userns", "set --runtime containerd"),
+        ("--userns", "set --runtime oci"),
         ("--runtime-class=crun=crun", "only the class qemu"),
     ] {
         let refused = with(&[flag]).unwrap_err();
