@@ -10,10 +10,11 @@ use prost::Message;
 use prost_types::field_descriptor_proto::Type;
 use prost_types::{EnumDescriptorProto, FileDescriptorSet};
 
-const FILES: [&str; 19] = [
+const FILES: [&str; 23] = [
     "sandkeeper/v1/options.proto",
     "sandkeeper/v1/common.proto",
     "sandkeeper/v1/task.proto",
+    "sandkeeper/v1/build_task.proto",
     "sandkeeper/v1/exec.proto",
     "sandkeeper/v1/volume.proto",
     "sandkeeper/v1/sandbox.proto",
@@ -21,6 +22,9 @@ const FILES: [&str; 19] = [
     "sandkeeper/v1/file.proto",
     "sandkeeper/v1/template.proto",
     "sandkeeper/v1/job.proto",
+    "sandkeeper/v1/blob.proto",
+    "sandkeeper/v1/image.proto",
+    "sandkeeper/v1/build.proto",
     "sandkeeper/v1/event.proto",
     "sandkeeper/v1/fleet.proto",
     "sandkeeper/v1/agent_volume.proto",
@@ -59,10 +63,15 @@ fn main() -> Result<(), Box<dyn Error>> {
         .bytes(".sandkeeper.v1.WriteFileRequest")
         .bytes(".sandkeeper.v1.ForwardPortRequest")
         .bytes(".sandkeeper.v1.ForwardPortResponse")
+        .bytes(".sandkeeper.v1.UploadBlobRequest")
+        .bytes(".sandkeeper.v1.DownloadBlobResponse")
         .btree_map(".sandkeeper")
         .boxed(".sandkeeper.v1.CreateSandboxRequest.options")
         .boxed(".sandkeeper.v1.Sandbox.options")
         .boxed(".sandkeeper.v1.CreateCommand.options")
+        .boxed(".sandkeeper.v1.CreateCommand.cluster_image")
+        .boxed(".sandkeeper.v1.ExecTask.task.build")
+        .boxed(".sandkeeper.v1.TaskResult.build")
         // The generated `connect` of a transport would clash with AgentService.Connect; clients take a channel.
         .build_transport(false)
         .emit_rerun_if_changed(false)
