@@ -51,6 +51,18 @@ impl Failure {
         }
     }
 
+    /// The error of a call that makes no further attempt.
+    pub(crate) fn into_error(self) -> ClientError {
+        match self {
+            Self::Refused(error)
+            | Self::Elsewhere(error)
+            | Self::Faulty(error)
+            | Self::Throttled(error, _) => error,
+            Self::Tls(refusal) => ClientError::Refused(refusal),
+            Self::Transient { failure } => ClientError::Unreachable(vec![failure]),
+        }
+    }
+
     pub(crate) fn timed_out(server: &str, after: Duration) -> Self {
         let message = format!("{NO_RESPONSE} within {}", seconds(&after));
         Self::transient(server, ServerFailureKind::TimedOut, message)

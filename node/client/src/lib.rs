@@ -38,6 +38,7 @@
 mod agent_call;
 mod attempts;
 mod backup;
+mod blobs;
 mod builder;
 mod calls;
 mod client;
@@ -62,8 +63,10 @@ mod watch;
 mod tests;
 
 pub use backup::BackupStream;
+pub use blobs::{BlobDownload, UploadError, blob_digest};
 pub use builder::{ClientBuilder, DEFAULT_DEADLINE};
 pub use bytes::Bytes;
+pub use calls::BuildFollower;
 pub use client::{Client, DEFAULT_UPLOAD_DEADLINE, Selection};
 pub use create_stream::{CreateAnswer, CreateAnswers, CreateSender, CreateStream};
 pub use error::{ClientError, ConfigError, FieldViolation, Refusal, ServerFailure, ServerFailureKind};

@@ -1,5 +1,6 @@
 //! The generated gRPC clients, for streams, with this crate's response size limit.
 
+use sandkeeper_proto::v1::blob_service_client::BlobServiceClient;
 use sandkeeper_proto::v1::cluster_service_client::ClusterServiceClient;
 use sandkeeper_proto::v1::event_service_client::EventServiceClient;
 use sandkeeper_proto::v1::file_service_client::FileServiceClient;
@@ -22,6 +23,10 @@ pub(crate) fn process(channel: Transport) -> ProcessServiceClient<Transport> {
 
 pub(crate) fn volume(channel: Transport) -> VolumeServiceClient<Transport> {
     VolumeServiceClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES)
+}
+
+pub(crate) fn blob(channel: Transport) -> BlobServiceClient<Transport> {
+    BlobServiceClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES)
 }
 
 pub(crate) fn event(channel: Transport) -> EventServiceClient<Transport> {

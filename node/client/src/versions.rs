@@ -17,3 +17,5 @@ pub const TASKS: u64 = 8;
 pub const BOXES: u64 = 10;
 /// The main command `:pause` also on agents of the first release, which are sent `sleep` in its place.
 pub const PAUSE_ON_ALL_AGENTS: u64 = 11;
+/// Blobs, cluster images and builds.
+pub const IMAGES: u64 = 12;

@@ -1,10 +1,12 @@
 //! The typed methods: one for each RPC, in a file for each service.
 
 mod access;
+mod build;
 mod cluster;
 mod event;
 mod file;
 mod fleet;
+mod image;
 mod job;
 mod process;
 mod sandbox;
@@ -13,6 +15,7 @@ mod template;
 mod version;
 mod volume;
 
+pub use build::BuildFollower;
 use sandkeeper_proto::v1;
 use uuid::Uuid;
 

@@ -5,6 +5,7 @@ use sandkeeper_proto::v1;
 use super::{change, not_older};
 use crate::client::{Client, Kind};
 use crate::error::ClientError;
+use crate::versions::IMAGES;
 
 impl Client {
     /// Creates a template. The call does not wait for its warm instances.
@@ -31,6 +32,9 @@ impl Client {
         &self,
         request: v1::ListTemplatesRequest,
     ) -> Result<v1::ListTemplatesResponse, ClientError> {
+        if !request.labels.is_empty() {
+            self.require_version(IMAGES, "selecting templates by label").await?;
+        }
         let mut all = self.unary(Kind::SHORT, &request).await?;
         while !all.next_page_token.is_empty() {
             let read = Some(not_older(request.read, all.header.as_ref()));
