@@ -1,1 +1,26 @@
 //! Builds OCI images from Dockerfiles.
+//!
+//! A client calls [`check`] and [`pack_context`]. An agent implements [`Host`] and calls [`build`], which parses the
+//! Dockerfile (`dockerfile`), evaluates it without side effects (`plan`), and then runs its steps (`execute`).
+//!
+//! Architecture invariant: this crate starts no process and opens no connection. The host does both, in a sandbox.
+
+mod cache;
+mod context;
+mod digest;
+mod dockerfile;
+mod error;
+mod execute;
+mod files;
+mod host;
+mod image;
+mod log;
+mod plan;
+
+pub use cache::Cache;
+pub use context::pack_context;
+pub use error::BuildError;
+pub use execute::build;
+pub use host::{BaseImage, Command, Descriptor, Host, Mount, MountSource, RootFs};
+pub use log::Log;
+pub use plan::{base_images, check};

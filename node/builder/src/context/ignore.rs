@@ -1,0 +1,98 @@
+//! The rules of `.dockerignore`.
+
+use std::io;
+use std::path::Path;
+
+use crate::dockerfile::normalize_text;
+use crate::error::because;
+use crate::files::Pattern;
+use crate::image::clean_names;
+
+#[derive(Default)]
+pub(super) struct Rules(Vec<Rule>);
+
+struct Rule {
+    pattern: Pattern,
+    /// The line starts with `!`.
+    is_exception: bool,
+    /// The patterns of its names, up to the first `**`.
+    names: Vec<Pattern>,
+    has_any_depth: bool,
+}
+
+impl Rules {
+    pub(super) fn parse(text: &str) -> io::Result<Self> {
+        if text.contains('\0') {
+            return Err(io::Error::other("it contains NUL bytes; save it as UTF-8"));
+        }
+        let text = normalize_text(text);
+        let lines =
+            text.lines().zip(1..).filter(|(line, _)| !line.starts_with('#') && !line.trim().is_empty());
+        let rule = |(line, number): (&str, u32)| {
+            Rule::parse(line.trim()).map_err(|error| because(format_args!("line {number}"), &error))
+        };
+        lines.map(rule).collect::<io::Result<_>>().map(Self)
+    }
+
+    /// The last rule that matches the path or one of its parents decides.
+    pub(super) fn excludes(&self, path: &Path) -> bool {
+        let paths = || path.ancestors().map(Path::as_os_str).filter(|path| !path.is_empty());
+        self.0
+            .iter()
+            .rfind(|rule| paths().any(|path| rule.pattern.matches(path)))
+            .is_some_and(|rule| !rule.is_exception)
+    }
+
+    /// Whether an exception could match something below an excluded directory.
+    pub(super) fn may_include_below(&self, directory: &Path) -> bool {
+        self.0.iter().filter(|rule| rule.is_exception).any(|rule| {
+            (rule.has_any_depth || rule.names.len() > directory.iter().count())
+                && rule.names.iter().zip(directory).all(|(pattern, name)| pattern.matches(name))
+        })
+    }
+}
+
+impl Rule {
+    fn parse(line: &str) -> io::Result<Self> {
+        let path = line.strip_prefix('!').unwrap_or(line).trim();
+        // A path outside the context matches nothing.
+        let names = if path.starts_with("../") { Vec::new() } else { clean_names(path) };
+        let fixed = names.iter().take_while(|name| !name.contains("**"));
+        Ok(Self {
+            pattern: Pattern::new(&names.join("/"))?,
+            is_exception: line.starts_with('!'),
+            names: fixed.map(|name| Pattern::new(name)).collect::<io::Result<_>>()?,
+            has_any_depth: line.contains("**"),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rules_match_as_in_docker() {
+        for (text, excluded, included) in [
+            ("*.log", "a.log", "dir/a.log"),
+            ("**/*.log", "a.log", "a.logs"),
+            ("**.log", "x/y/a.log", "x/log"),
+            ("/build/", "build/x/y", "src/build"),
+            ("build/**", "build/x/y", "build"),
+            ("./a/../b\n../c", "b", "c"),
+            ("*\n!src\nsrc/secret", "src/secret/key", "src/main.rs"),
+            ("file[^a]", "fileb", "filea"),
+            (r"\*", "*", "a"),
+            ("\u{feff}.env \r\n#a\r\n", ".env", "#a"),
+        ] {
+            let rules = Rules::parse(text).unwrap();
+            assert!(rules.excludes(Path::new(excluded)), "{text:?} includes {excluded}");
+            assert!(!rules.excludes(Path::new(included)), "{text:?} excludes {included}");
+        }
+    }
+
+    #[test]
+    fn a_bad_pattern_is_reported_with_its_line() {
+        assert!(Rules::parse("a\n[").err().unwrap().to_string().starts_with("line 2: invalid pattern"));
+    }
+}

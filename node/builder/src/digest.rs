@@ -1,0 +1,53 @@
+//! SHA-256 digests of streams and of cache keys.
+
+use std::fmt::Write as _;
+use std::io::{self, Write};
+
+use serde::Serialize;
+use sha2::{Digest as _, Sha256};
+
+use crate::host::Descriptor;
+
+/// A writer that hashes and counts what passes through it.
+pub(crate) struct Digesting<W> {
+    pub(crate) inner: W,
+    hash: Sha256,
+    size: u64,
+}
+
+impl<W> Digesting<W> {
+    pub(crate) fn new(inner: W) -> Self {
+        Self { inner, hash: Sha256::new(), size: 0 }
+    }
+
+    pub(crate) fn digest(&self) -> String {
+        self.hash.clone().finalize().iter().fold("sha256:".to_owned(), |mut text, byte| {
+            let _ = write!(text, "{byte:02x}");
+            text
+        })
+    }
+
+    pub(crate) fn descriptor(&self, media_type: &str) -> Descriptor {
+        Descriptor { media_type: media_type.to_owned(), digest: self.digest(), size: self.size }
+    }
+}
+
+impl<W: Write> Write for Digesting<W> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let count = self.inner.write(bytes)?;
+        self.hash.update(&bytes[..count]);
+        self.size += count as u64;
+        Ok(count)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.inner.flush()
+    }
+}
+
+/// The digest of a value's JSON form.
+pub(crate) fn digest_of(value: &impl Serialize) -> io::Result<String> {
+    let mut hash = Digesting::new(io::sink());
+    hash.write_all(&serde_json::to_vec(value)?)?;
+    Ok(hash.digest())
+}

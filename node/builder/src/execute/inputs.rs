@@ -1,0 +1,120 @@
+//! The contexts, images and finished stages that steps read.
+
+use std::cell::RefCell;
+use std::collections::HashMap;
+use std::fs::{self, File};
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+
+use super::snapshot::Snapshot;
+use super::workspace::Workspace;
+use crate::cache::{Entry, Scratch, Value};
+use crate::digest::Digesting;
+use crate::error::because;
+use crate::files::{Match, PackOptions, Packer, Tree};
+use crate::plan::{Access, Origin};
+
+const MAX_IMAGES: usize = 64;
+
+pub(super) struct Inputs<'a> {
+    pub(super) workspace: Workspace<'a>,
+    /// The finished stages, in the order of the plan.
+    pub(super) stages: Vec<Snapshot>,
+    images: RefCell<HashMap<String, Snapshot>>,
+    /// Holds the unpacked contexts until the build ends.
+    contexts: RefCell<HashMap<String, Arc<Entry>>>,
+}
+
+/// The files of an origin.
+pub(super) struct View {
+    pub(super) tree: Tree,
+    /// The unused writable layer of its overlay.
+    _upper: Option<Scratch>,
+}
+
+impl<'a> Inputs<'a> {
+    pub(super) fn new(workspace: Workspace<'a>) -> Self {
+        Self { workspace, stages: Vec::new(), images: RefCell::default(), contexts: RefCell::default() }
+    }
+
+    /// Pulls an image. A name is resolved once in a build.
+    pub(super) fn image(&self, name: &str) -> io::Result<Snapshot> {
+        let mut images = self.images.borrow_mut();
+        if !images.contains_key(name) {
+            if images.len() == MAX_IMAGES {
+                return Err(io::Error::other(format!("the build uses more than {MAX_IMAGES} images")));
+            }
+            images.insert(name.to_owned(), Snapshot::of_image(name, self.workspace.host.image(name)?)?);
+        }
+        Ok(images[name].clone())
+    }
+
+    /// The layers of an origin. A context has none.
+    pub(super) fn snapshot(&self, origin: &Origin) -> io::Result<Snapshot> {
+        match origin {
+            Origin::Scratch | Origin::Context(_) => Ok(Snapshot::default()),
+            Origin::Stage(position) => Ok(self.stages[*position].clone()),
+            Origin::Image(name) => self.image(name),
+        }
+    }
+
+    pub(super) fn context(&self, digest: &str) -> io::Result<Arc<Entry>> {
+        let (workspace, key) = (self.workspace, self.workspace.key("context", &digest)?);
+        let entry = if let Some(entry) = workspace.cache.get(&key) {
+            entry
+        } else {
+            let scratch = workspace.new_directory(Access::root(0o755))?;
+            if !digest.is_empty() {
+                let fetched = workspace.host.fetch_blob(digest, &scratch.blob());
+                let unpacked = fetched.and_then(|()| workspace.extract(&scratch.blob(), &scratch.files()));
+                unpacked.map_err(|error| because("cannot read the build context", &error))?;
+                fs::remove_file(scratch.blob())?;
+            }
+            workspace.cache.put(key, scratch, Value::Nothing, false)?
+        };
+        self.contexts.borrow_mut().insert(digest.to_owned(), Arc::clone(&entry));
+        Ok(entry)
+    }
+
+    pub(super) fn open(&self, origin: &Origin) -> io::Result<View> {
+        if let Origin::Context(digest) = origin {
+            let root = File::open(self.context(digest)?.files())?;
+            return Ok(View { tree: Tree { root, is_context: true }, _upper: None });
+        }
+        let (upper, root) = self.workspace.new_layer(&self.snapshot(origin)?.lower)?;
+        Ok(View { tree: self.workspace.mount(&root)?, _upper: Some(upper) })
+    }
+
+    /// The digest of the names, contents and attributes of a source, without times. It is itself cached, so an
+    /// unchanged build reads no files.
+    pub(super) fn content_digest(
+        &self,
+        origin: &Origin,
+        source: &str,
+        wildcards: bool,
+    ) -> io::Result<String> {
+        let workspace = self.workspace;
+        let key = match origin {
+            Origin::Context(digest) => workspace.key("context files", &(digest, source, wildcards))?,
+            _ => workspace.key("image files", &(self.snapshot(origin)?.id, source, wildcards))?,
+        };
+        if let Some(Value::Digest(digest)) = workspace.cache.get(&key).as_deref().map(Entry::value) {
+            return Ok(digest.clone());
+        }
+        let (view, mut hash) = (self.open(origin)?, Digesting::new(io::sink()));
+        let mut packer = Packer::new(&mut hash, PackOptions { omit_times: true, ..workspace.pack_options() });
+        if wildcards {
+            for Match { name, node } in view.tree.select(source, &|| workspace.host.check(0))? {
+                packer.add_tree(&Path::new("source").join(name), &node)?;
+            }
+        } else {
+            packer.add_tree(Path::new("source"), &view.tree.require(Path::new(source))?)?;
+        }
+        // Files from a context get another owner than the same files from an image.
+        packer.add_marker(Path::new(if view.tree.is_context { "context" } else { "image" }))?;
+        packer.finish()?;
+        workspace.cache.put(key, workspace.cache.scratch()?, Value::Digest(hash.digest()), false)?;
+        Ok(hash.digest())
+    }
+}

@@ -1,0 +1,141 @@
+//! The file operations that steps share.
+
+use std::fs::{self, File, Permissions};
+use std::io::{self, BufReader, ErrorKind, Write as _};
+use std::os::unix::fs::{PermissionsExt as _, lchown};
+use std::path::{Path, PathBuf};
+
+use serde::Serialize;
+
+use crate::cache::{Cache, Scratch};
+use crate::digest::{Digesting, digest_of};
+use crate::files::{MAX_BYTES, PackOptions, Packer, Tree, decompress};
+use crate::host::{Descriptor, Host, RootFs};
+use crate::log::Log;
+use crate::plan::Access;
+
+/// An archive may unpack to this many times its size, plus [`EXPANSION_ALLOWANCE`], as a layer may.
+const MAX_EXPANSION: u64 = 100;
+const EXPANSION_ALLOWANCE: u64 = 4 << 30;
+
+/// The host, the cache and the log of one build.
+#[derive(Clone, Copy)]
+pub(super) struct Workspace<'a> {
+    pub(super) host: &'a dyn Host,
+    pub(super) cache: &'a Cache,
+    pub(super) log: &'a Log,
+    pub(super) namespace: &'a str,
+}
+
+impl<'a> Workspace<'a> {
+    /// A cache key that no other namespace can produce. Files are stored with host ids, so it covers their mapping.
+    pub(super) fn key(&self, kind: &str, value: &impl Serialize) -> io::Result<String> {
+        let ids = [0, 1, 65_534].map(|id| self.host.host_id(id));
+        digest_of(&(self.namespace, ids, self.host.is_rootless(), kind, value))
+    }
+
+    pub(super) fn pack_options(&self) -> PackOptions<'a> {
+        PackOptions { host: Some(self.host), ..PackOptions::default() }
+    }
+
+    /// Scratch space with an empty directory at [`Scratch::files`].
+    pub(super) fn new_directory(&self, access: Access) -> io::Result<Scratch> {
+        let scratch = self.cache.scratch()?;
+        fs::create_dir(scratch.files())?;
+        self.set_access(&scratch.files(), access)?;
+        Ok(scratch)
+    }
+
+    /// Scratch space with a file at [`Scratch::blob`].
+    pub(super) fn new_file(&self, content: &[u8], access: Access) -> io::Result<Scratch> {
+        let scratch = self.cache.scratch()?;
+        fs::write(scratch.blob(), content)?;
+        self.set_access(&scratch.blob(), access)?;
+        Ok(scratch)
+    }
+
+    /// An empty writable layer over `lower`.
+    pub(super) fn new_layer(&self, lower: &[PathBuf]) -> io::Result<(Scratch, RootFs)> {
+        let scratch = self.new_directory(Access::root(0o755))?;
+        let mut root = RootFs { lower: lower.to_vec(), upper: scratch.files(), work: scratch.work() };
+        fs::create_dir(&root.work)?;
+        if lower.is_empty() {
+            root.lower.push(root.work.with_file_name("empty"));
+            fs::create_dir(&root.lower[0])?;
+        }
+        Ok((scratch, root))
+    }
+
+    pub(super) fn mount(&self, root: &RootFs) -> io::Result<Tree> {
+        Ok(Tree { root: self.host.mount(root)?, is_context: false })
+    }
+
+    /// `path` must not be a link.
+    pub(super) fn set_access(
+        &self,
+        path: &Path,
+        Access { owner: (uid, gid), mode }: Access,
+    ) -> io::Result<()> {
+        lchown(path, Some(self.host.host_id(uid)), Some(self.host.host_id(gid)))?;
+        fs::set_permissions(path, Permissions::from_mode(mode))
+    }
+
+    /// Creates a directory and its parents, and gives those that are new to `owner`.
+    pub(super) fn create_directories(&self, tree: &Tree, path: &Path, owner: (u32, u32)) -> io::Result<()> {
+        let mut current = PathBuf::new();
+        for name in &tree.resolve(path)? {
+            current.push(name);
+            let directory = tree.host_path(&current);
+            match fs::create_dir(&directory) {
+                Ok(()) => self.set_access(&directory, Access { owner, mode: 0o755 })?,
+                Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(error),
+                Err(_) if fs::symlink_metadata(directory)?.is_dir() => {}
+                Err(_) => {
+                    return Err(io::Error::other(format!(
+                        "/{} exists and is not a directory",
+                        current.display()
+                    )));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn extract(&self, archive: &Path, directory: &Path) -> io::Result<()> {
+        let limit =
+            fs::metadata(archive)?.len().saturating_mul(MAX_EXPANSION).saturating_add(EXPANSION_ALLOWANCE);
+        self.host.unpack(&mut decompress(archive)?, &File::open(directory)?, limit.min(MAX_BYTES)).map(drop)
+    }
+
+    /// Copies what `pack` adds into `root`. The files pass through the host's unpacker, which confines them.
+    pub(super) fn transfer(
+        &self,
+        root: &File,
+        options: PackOptions<'_>,
+        pack: &dyn Fn(&mut Packer<'_>) -> io::Result<()>,
+    ) -> io::Result<()> {
+        let (reader, mut writer) = io::pipe()?;
+        std::thread::scope(|scope| {
+            let unpack =
+                move || self.host.unpack(&mut BufReader::with_capacity(64 << 10, reader), root, MAX_BYTES);
+            let unpacker = std::thread::Builder::new().spawn_scoped(scope, unpack)?;
+            let mut packer = Packer::new(&mut writer, options);
+            let packed = pack(&mut packer).and_then(|()| packer.finish());
+            drop(writer);
+            let unpacked = unpacker.join().map_err(|_| io::Error::other("the unpacking thread panicked"))?;
+            match packed {
+                Err(error) if error.kind() != ErrorKind::BrokenPipe => Err(error),
+                packed => unpacked.and(packed),
+            }
+        })
+    }
+
+    pub(super) fn publish(&self, media_type: &str, content: &[u8]) -> io::Result<Descriptor> {
+        let scratch = self.cache.scratch()?;
+        let mut file = Digesting::new(File::create_new(scratch.blob())?);
+        file.write_all(content)?;
+        let blob = file.descriptor(media_type);
+        self.host.publish_blob(&blob, &scratch.blob())?;
+        Ok(blob)
+    }
+}

@@ -1,0 +1,42 @@
+//! Compressed tar archives.
+
+use std::fs::File;
+use std::io::{self, BufRead as _, BufReader, Read, Write};
+use std::path::Path;
+
+/// The most memory for decompressing xz. `xz -9` needs 65 MiB. zstd has the same limit by default.
+const MAX_XZ_KIB: u32 = 128 << 10;
+
+/// Compresses with zstd's level 1, because a build waits for it.
+pub(crate) fn compress<W: Write>(out: W) -> io::Result<zstd::Encoder<'static, W>> {
+    zstd::Encoder::new(out, 1)
+}
+
+/// Opens a regular file, and detects its compression by content.
+pub(crate) fn decompress(path: &Path) -> io::Result<Box<dyn Read>> {
+    let mut file = BufReader::with_capacity(128 << 10, File::open(path)?);
+    Ok(match file.fill_buf()? {
+        [0x1f, 0x8b, ..] => Box::new(flate2::bufread::MultiGzDecoder::new(file)),
+        [0x28, 0xb5, 0x2f, 0xfd, ..] | [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..] => {
+            Box::new(zstd::Decoder::with_buffer(file)?)
+        }
+        [b'B', b'Z', b'h', b'1'..=b'9', ..] => Box::new(bzip2::bufread::MultiBzDecoder::new(file)),
+        [0xfd, b'7', b'z', b'X', b'Z', 0, ..] => {
+            Box::new(lzma_rust2::XzReader::new_mem_limit(file, true, MAX_XZ_KIB))
+        }
+        _ => Box::new(file),
+    })
+}
+
+/// Whether a regular file starts with a valid tar header, after decompression.
+pub(crate) fn is_archive(path: &Path) -> io::Result<bool> {
+    let mut header = tar::Header::new_old();
+    match decompress(path)?.read_exact(header.as_mut_bytes()) {
+        Err(error) if error.kind() == io::ErrorKind::OutOfMemory => return Err(error),
+        Err(_) => return Ok(false),
+        Ok(()) => {}
+    }
+    let stated = header.cksum().ok();
+    header.set_cksum();
+    Ok(stated == header.cksum().ok())
+}

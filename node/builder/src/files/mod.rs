@@ -1,0 +1,20 @@
+//! Reads and packs trees of files.
+//!
+//! Architecture invariant: contexts, layers and the results of commands are untrusted, so the kernel follows none of
+//! their links. A tree is read only while no command can change it.
+
+mod archive;
+mod chmod;
+mod layer;
+mod pack;
+mod pattern;
+mod tree;
+mod walk;
+
+pub(crate) use self::archive::{compress, decompress, is_archive};
+pub(crate) use self::chmod::Chmod;
+pub(crate) use self::layer::{Layer, write_layer};
+pub(crate) use self::pack::{MAX_BYTES, PackOptions, Packer};
+pub(crate) use self::pattern::Pattern;
+pub(crate) use self::tree::{Match, Tree};
+pub(crate) use self::walk::{Node, disk_usage, remove_tree, walk};

@@ -1,0 +1,127 @@
+//! What a build needs from the agent that runs it.
+
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+
+/// The services of an agent for one build in one namespace.
+///
+/// Methods block, and may be called from several threads. They return soon after the build is cancelled. Their errors
+/// are shown to the user.
+pub trait Host: Sync {
+    /// Fails if the build was cancelled or has timed out, or if it may not write `bytes` more to the disk.
+    fn check(&self, bytes: u64) -> io::Result<()>;
+
+    /// Pulls and unpacks an image. Its files must stay until the build ends.
+    fn image(&self, name: &str) -> io::Result<BaseImage>;
+
+    /// Gives the namespace all layers of an image that [`Self::image`] has returned for this name.
+    fn publish_image(&self, name: &str) -> io::Result<()>;
+
+    /// Downloads a blob of the namespace to a new file.
+    fn fetch_blob(&self, digest: &str, to: &Path) -> io::Result<()>;
+
+    /// Uploads a file, unless the namespace has this blob already.
+    fn publish_blob(&self, blob: &Descriptor, from: &Path) -> io::Result<()>;
+
+    /// Mounts an overlay and opens its root. Closing the file unmounts it.
+    fn mount(&self, root: &RootFs) -> io::Result<File>;
+
+    /// Extracts an untrusted, uncompressed tar stream as if the directory `root` were `/`, and maps its owners to host
+    /// ids. Returns the unpacked size. Fails beyond `max_bytes`, and at an entry whose path contains `..`.
+    fn unpack(&self, tar: &mut dyn Read, root: &File, max_bytes: u64) -> io::Result<u64>;
+
+    /// Runs a command in the sandbox, and passes on its standard output and standard error. Returns its exit code once
+    /// all its processes are gone and its root is unmounted.
+    fn run(&self, command: &Command, output: &mut (dyn FnMut(&[u8]) + Send)) -> io::Result<i32>;
+
+    /// Downloads a URL to a new file, through the sandbox's network.
+    fn download(&self, url: &str, to: &Path) -> io::Result<()>;
+
+    /// The host id of a container's user or group id.
+    fn host_id(&self, id: u32) -> u32;
+
+    /// Whether overlays use the attributes `user.overlay.*` instead of `trusted.overlay.*`.
+    fn is_rootless(&self) -> bool;
+}
+
+/// A reference to a blob, as in an OCI manifest.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Descriptor {
+    /// An OCI or Docker media type.
+    pub media_type: String,
+    /// For example `sha256:...`.
+    pub digest: String,
+    /// In bytes.
+    pub size: u64,
+}
+
+/// An unpacked image for the host's platform.
+#[derive(Clone, Debug)]
+pub struct BaseImage {
+    /// Its configuration blob.
+    pub config: Vec<u8>,
+    /// The layers of its manifest, the lowest first.
+    pub layers: Vec<Descriptor>,
+    /// The directories with their files, the uppermost first.
+    pub lower: Vec<PathBuf>,
+}
+
+/// The existing directories of an overlay that is mounted once. It may be volatile, and must not use `redirect_dir` or
+/// `metacopy`.
+#[derive(Clone, Debug)]
+pub struct RootFs {
+    /// The read-only layers, the uppermost first. Never empty.
+    pub lower: Vec<PathBuf>,
+    /// The writable layer.
+    pub upper: PathBuf,
+    /// The kernel's scratch directory.
+    pub work: PathBuf,
+}
+
+/// The command of a `RUN` instruction.
+#[non_exhaustive]
+pub struct Command {
+    /// Whatever is written to its upper directory enters the image. Its lower layers have the working directory, and
+    /// mount points for `mounts`, `/dev`, `/proc`, `/sys`, `/etc/hosts`, `/etc/hostname` and `/etc/resolv.conf`.
+    pub root: RootFs,
+    /// The program and its arguments.
+    pub args: Vec<String>,
+    /// `NAME=VALUE` pairs, which may contain secrets. The host adds the user's `HOME` if it is missing.
+    pub env: Vec<String>,
+    /// `USER` or `USER:GROUP`, as in an image's configuration. Empty means root.
+    pub user: String,
+    /// An absolute path.
+    pub working_dir: String,
+    /// Mounted in this order, after the host's own mounts.
+    pub mounts: Vec<Mount>,
+    /// If false, the command has only a loopback interface.
+    pub network: bool,
+}
+
+/// A mount of a [`Command`].
+pub struct Mount {
+    /// An absolute path in the container.
+    pub target: PathBuf,
+    /// What is mounted there.
+    pub source: MountSource,
+}
+
+/// The content of a [`Mount`].
+pub enum MountSource {
+    /// A file or directory of the builder.
+    Bind {
+        /// Its path on the host, which the command cannot redirect.
+        path: PathBuf,
+        /// Whether writes are refused.
+        read_only: bool,
+    },
+    /// An empty tmpfs.
+    Tmpfs {
+        /// Its size, if the Dockerfile sets one.
+        bytes: Option<u64>,
+    },
+}

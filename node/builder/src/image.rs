@@ -1,0 +1,165 @@
+//! The documents of an image. `oci-spec` lacks Docker's fields, such as `Shell`, and does not keep maps in order.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Deserializer, Serialize};
+use serde_json::{Value, json};
+
+use crate::host::Descriptor;
+
+pub(crate) const MANIFEST_TYPE: &str = "application/vnd.oci.image.manifest.v1+json";
+pub(crate) const CONFIG_TYPE: &str = "application/vnd.oci.image.config.v1+json";
+pub(crate) const LAYER_TYPE: &str = "application/vnd.oci.image.layer.v1.tar+zstd";
+
+/// The host's architecture, as images name it.
+pub(crate) fn architecture() -> &'static str {
+    match std::env::consts::ARCH {
+        "x86_64" => "amd64",
+        "aarch64" => "arm64",
+        other => other,
+    }
+}
+
+/// The part of a configuration blob that instructions set.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Metadata {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) author: Option<String>,
+    #[serde(deserialize_with = "nullable")]
+    pub(crate) config: Config,
+}
+
+/// How containers of the image run.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub(crate) struct Config {
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "String::is_empty")]
+    pub(crate) user: String,
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "String::is_empty")]
+    pub(crate) working_dir: String,
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "String::is_empty")]
+    pub(crate) stop_signal: String,
+    #[serde(deserialize_with = "nullable")]
+    pub(crate) env: Vec<String>,
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "Vec::is_empty")]
+    pub(crate) entrypoint: Vec<String>,
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "Vec::is_empty")]
+    pub(crate) cmd: Vec<String>,
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "Vec::is_empty")]
+    pub(crate) shell: Vec<String>,
+    #[serde(deserialize_with = "nullable", skip_serializing)]
+    pub(crate) on_build: Vec<String>,
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) labels: BTreeMap<String, String>,
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) exposed_ports: BTreeMap<String, Value>,
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) volumes: BTreeMap<String, Value>,
+    #[serde(skip_serializing_if = "Value::is_null")]
+    pub(crate) healthcheck: Value,
+}
+
+impl Config {
+    pub(crate) fn variable(&self, name: &str) -> Option<&str> {
+        self.env.iter().rev().find_map(|pair| value_of(pair, name))
+    }
+
+    pub(crate) fn set_variable(&mut self, name: &str, value: &str) {
+        let new = format!("{name}={value}");
+        match self.env.iter_mut().rfind(|pair| value_of(pair, name).is_some()) {
+            Some(old) => *old = new,
+            None => self.env.push(new),
+        }
+    }
+
+    /// The arguments that run a command in shell form.
+    pub(crate) fn in_shell(&self, command: &str) -> Vec<String> {
+        let mut args =
+            if self.shell.is_empty() { vec!["/bin/sh".into(), "-c".into()] } else { self.shell.clone() };
+        args.push(command.to_owned());
+        args
+    }
+
+    /// Resolves a path against the working directory, and removes `.` and `..`.
+    pub(crate) fn absolute(&self, path: &str) -> String {
+        let start = if path.starts_with('/') { "" } else { &self.working_dir };
+        format!("/{}", clean_names(&format!("{start}/{path}")).join("/"))
+    }
+}
+
+/// The names in a path, without `.` and `..`.
+pub(crate) fn clean_names(path: &str) -> Vec<&str> {
+    let mut names = Vec::new();
+    for name in path.split('/') {
+        match name {
+            "" | "." => {}
+            ".." => _ = names.pop(),
+            _ => names.push(name),
+        }
+    }
+    names
+}
+
+fn value_of<'a>(pair: &'a str, name: &str) -> Option<&'a str> {
+    pair.strip_prefix(name)?.strip_prefix('=')
+}
+
+/// The part of a configuration blob that describes the layers.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct Lineage {
+    pub(crate) created: Option<String>,
+    pub(crate) rootfs: DiffIds,
+    #[serde(deserialize_with = "nullable")]
+    pub(crate) history: Vec<Value>,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+pub(crate) struct DiffIds {
+    #[serde(default, deserialize_with = "nullable")]
+    pub(crate) diff_ids: Vec<String>,
+}
+
+impl Lineage {
+    /// The time of the latest layer. The clock would give an unchanged build a new digest.
+    fn created(&self) -> &str {
+        self.created.as_deref().unwrap_or("1970-01-01T00:00:00Z")
+    }
+
+    /// Records an instruction, and its layer if it has one.
+    pub(crate) fn push(&mut self, instruction: &str, diff_id: Option<String>) {
+        // Tools expect an entry for each layer, but a base image need not have a history.
+        if self.history.is_empty() {
+            self.history = vec![json!({"created": self.created()}); self.rootfs.diff_ids.len()];
+        }
+        self.history.push(
+            json!({"created": self.created(), "created_by": instruction, "empty_layer": diff_id.is_none()}),
+        );
+        self.rootfs.diff_ids.extend(diff_id);
+    }
+}
+
+pub(crate) fn configuration(metadata: &Metadata, lineage: &Lineage) -> String {
+    let mut document = json!(metadata);
+    document["architecture"] = json!(architecture());
+    document["os"] = json!("linux");
+    document["created"] = json!(lineage.created());
+    document["rootfs"] = json!({"type": "layers", "diff_ids": lineage.rootfs.diff_ids});
+    document["history"] = json!(lineage.history);
+    document.to_string()
+}
+
+pub(crate) fn manifest(config: &Descriptor, mut layers: Vec<Descriptor>) -> String {
+    for layer in &mut layers {
+        if let Some(suffix) = layer.media_type.strip_prefix("application/vnd.docker.image.rootfs.diff.tar") {
+            layer.media_type = format!("application/vnd.oci.image.layer.v1.tar{}", suffix.replace('.', "+"));
+        }
+    }
+    json!({"schemaVersion": 2, "mediaType": MANIFEST_TYPE, "config": config, "layers": layers}).to_string()
+}
+
+/// Docker writes empty fields as `null`.
+fn nullable<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(from: D) -> Result<T, D::Error> {
+    Option::deserialize(from).map(Option::unwrap_or_default)
+}

@@ -1,0 +1,250 @@
+//! Turns a recipe into the stages that its target needs. Planning runs nothing, so a mistake on the last line is reported
+//! before the first step starts.
+
+mod action;
+mod mounts;
+mod scope;
+mod settings;
+mod steps;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use parse_dockerfile::Instruction;
+use sandkeeper_proto::v1::BuildRecipe;
+
+pub(crate) use self::action::{Access, Action, CopyFiles, MountKind, Origin, Run, RunMount, Source};
+use self::scope::{Globals, Scope, flag, is_proxy};
+use crate::dockerfile::{Dockerfile, Statement, split_words};
+use crate::error::{BuildError, Result, bail};
+use crate::image::{Metadata, architecture};
+
+const MAX_STAGES: usize = 128;
+/// The longest chain of stages that depend on each other. It bounds the recursion.
+const MAX_DEPTH: usize = 64;
+
+pub(crate) struct Plan {
+    /// Each stage comes after those that it uses, so the target is the last.
+    pub(crate) stages: Vec<Stage>,
+    /// The target's configuration.
+    pub(crate) metadata: Metadata,
+    /// The build arguments that no `ARG` declares.
+    pub(crate) unused_args: BTreeSet<String>,
+    image_names: BTreeSet<String>,
+}
+
+pub(crate) struct Stage {
+    pub(crate) name: String,
+    pub(crate) base: Origin,
+    /// The first is `FROM`.
+    pub(crate) steps: Vec<Step>,
+}
+
+pub(crate) struct Step {
+    pub(crate) line: u32,
+    pub(crate) text: String,
+    pub(crate) action: Action,
+}
+
+/// Returns the configuration of an image.
+pub(crate) type Images<'a> = &'a dyn Fn(&str) -> Result<Metadata>;
+
+/// Finds the mistakes in a recipe that do not depend on its files, its base images or the agent.
+pub fn check(recipe: &BuildRecipe) -> Result<()> {
+    plan(recipe, None).map(drop)
+}
+
+/// The images that a recipe's target uses in `FROM`, `COPY --from` and `RUN --mount`. It fails like [`check`].
+pub fn base_images(recipe: &BuildRecipe) -> Result<Vec<String>> {
+    Ok(plan(recipe, None)?.image_names.into_iter().collect())
+}
+
+/// Without `images`, the plan serves only to find mistakes and the names of images.
+pub(crate) fn plan(recipe: &BuildRecipe, images: Option<Images<'_>>) -> Result<Plan> {
+    let file = Dockerfile::parse(&recipe.dockerfile)?;
+    let first = file.statements.iter().take_while(|statement| statement.keyword() == "ARG").count();
+    let (head, body) = file.statements.split_at(first);
+    let globals = Globals::new(recipe, file.escape, head)?;
+    let mut planner = Planner {
+        globals: &globals,
+        images,
+        image_names: BTreeSet::new(),
+        definitions: define_stages(body)?,
+        entered: Vec::new(),
+        positions: BTreeMap::new(),
+        planned: Vec::new(),
+    };
+    let target = planner.stage(planner.target(&recipe.target)?)?;
+    let metadata = std::mem::take(&mut planner.planned[target].1.metadata);
+    let mut unused_args: BTreeSet<String> =
+        recipe.args.keys().filter(|name| !is_proxy(name)).cloned().collect();
+    for statement in file.statements.iter().filter(|statement| statement.keyword() == "ARG") {
+        for word in split_words(statement.arguments(0), file.escape) {
+            unused_args.remove(word.split_once('=').map_or(word, |(name, _)| name));
+        }
+    }
+    Ok(Plan {
+        stages: planner.planned.into_iter().map(|(stage, _)| stage).collect(),
+        metadata,
+        unused_args,
+        image_names: planner.image_names,
+    })
+}
+
+/// A stage as it is written.
+#[derive(Clone)]
+struct Definition<'a> {
+    name: Option<String>,
+    base: String,
+    platform: String,
+    statements: &'a [Statement],
+}
+
+fn define_stages(body: &[Statement]) -> Result<Vec<Definition<'_>>> {
+    let mut stages: Vec<Definition<'_>> = Vec::new();
+    for statements in body.chunk_by(|_, next| next.keyword() != "FROM") {
+        let fail = |message: String| Err(BuildError::new(message).at(statements[0].line));
+        let Instruction::From(from) = statements[0].instruction()? else {
+            return fail(format!("expected FROM before {}", statements[0].keyword()));
+        };
+        let name = from.as_.map(|(_, name)| name.value.to_lowercase());
+        if let Some(name) = name.as_ref().filter(|_| stages.iter().any(|stage| stage.name == name)) {
+            return fail(format!("an earlier stage is also named {name:?}; rename one"));
+        }
+        if stages.len() == MAX_STAGES {
+            return fail(format!("the Dockerfile has more than {MAX_STAGES} stages"));
+        }
+        let platform = flag(&from.options, "platform").unwrap_or_default().to_owned();
+        stages.push(Definition { name, base: from.image.value.into_owned(), platform, statements });
+    }
+    if stages.is_empty() {
+        bail!("the Dockerfile has no FROM instruction");
+    }
+    Ok(stages)
+}
+
+struct Planner<'a> {
+    globals: &'a Globals<'a>,
+    images: Option<Images<'a>>,
+    image_names: BTreeSet<String>,
+    definitions: Vec<Definition<'a>>,
+    /// The definitions that are being planned.
+    entered: Vec<usize>,
+    /// The position in `planned` of each definition.
+    positions: BTreeMap<usize, usize>,
+    planned: Vec<(Stage, Scope)>,
+}
+
+impl Planner<'_> {
+    fn named(&self, name: &str) -> Option<usize> {
+        let name = Some(name.to_lowercase());
+        self.definitions.iter().position(|stage| stage.name == name)
+    }
+
+    fn target(&self, name: &str) -> Result<usize> {
+        let names: Vec<&str> = self.definitions.iter().filter_map(|stage| stage.name.as_deref()).collect();
+        match self.named(name) {
+            Some(index) => Ok(index),
+            None if name.is_empty() => Ok(self.definitions.len() - 1),
+            None => bail!("the target stage {name:?} does not exist; the named stages are {names:?}"),
+        }
+    }
+
+    /// Plans a stage after those that it uses, and returns its position.
+    fn stage(&mut self, index: usize) -> Result<usize> {
+        if let Some(position) = self.positions.get(&index) {
+            return Ok(*position);
+        }
+        let Definition { name, statements, .. } = self.definitions[index].clone();
+        let name = name.unwrap_or_else(|| format!("stage-{index}"));
+        if self.entered.contains(&index) {
+            bail!("the stage {name:?} depends on itself");
+        }
+        if self.entered.len() == MAX_DEPTH {
+            bail!("more than {MAX_DEPTH} stages depend on each other in a chain");
+        }
+        self.entered.push(index);
+        let (base, mut scope) = self.base(index).map_err(|error| error.at(statements[0].line))?;
+        let (globals, mut steps) = (self.globals, Vec::new());
+        for statement in statements {
+            let has_variables = statement.text.contains('$') || !statement.heredocs.is_empty();
+            match steps::evaluate(statement, &mut scope, globals, &mut |name| self.source(name)) {
+                Ok(action) => steps.push(Step { line: statement.line, text: statement.text.clone(), action }),
+                // The base image may define the variables.
+                Err(error) if self.images.is_none() && has_variables && error.line == 0 => {}
+                Err(error) => return Err(error.at(statement.line)),
+            }
+        }
+        self.entered.pop();
+        self.positions.insert(index, self.planned.len());
+        self.planned.push((Stage { name, base, steps }, scope));
+        Ok(self.planned.len() - 1)
+    }
+
+    /// Evaluates a stage's `FROM`.
+    fn base(&mut self, index: usize) -> Result<(Origin, Scope)> {
+        let (globals, definition) = (self.globals, &self.definitions[index]);
+        let lookup = |name: &str| globals.args.get(name).cloned();
+        let words = globals.expander(&lookup);
+        let (name, platform) = (words.word(&definition.base)?, words.word(&definition.platform)?);
+        if self.images.is_some() && !is_native(&platform) {
+            bail!(
+                "FROM --platform={platform} is not supported on this agent, which builds for linux/{}",
+                architecture()
+            );
+        }
+        if name.is_empty() {
+            bail!(
+                "FROM {} names no image; declare its ARG before the first FROM, and give it a value",
+                definition.base
+            );
+        }
+        let (origin, scope) = if let Some(earlier) = self.named(&name).filter(|found| *found < index) {
+            let position = self.stage(earlier)?;
+            (Origin::Stage(position), self.planned[position].1.inherit())
+        } else if name == "scratch" {
+            (Origin::Scratch, Scope::new(Metadata::default()))
+        } else {
+            let metadata = self.image(&name)?;
+            if let Some(trigger) = metadata.config.on_build.first() {
+                bail!(
+                    "ONBUILD is not supported, and {name} has the trigger {trigger:?}; use another base image"
+                );
+            }
+            (Origin::Image(name), Scope::new(metadata))
+        };
+        globals.budget.spend(scope.size())?;
+        Ok((origin, scope))
+    }
+
+    /// Resolves the value of `--from`. An empty one means the build context.
+    fn source(&mut self, name: &str) -> Result<Origin> {
+        let recipe = self.globals.recipe;
+        if let Some(digest) =
+            if name.is_empty() { Some(&recipe.context) } else { recipe.named_contexts.get(name) }
+        {
+            return Ok(Origin::Context(digest.clone()));
+        }
+        match self.named(name).or_else(|| name.parse().ok()) {
+            Some(index) if index < self.definitions.len() => self.stage(index).map(Origin::Stage),
+            Some(index) => bail!("stage {index} does not exist; stages are numbered from 0"),
+            None if name == "scratch" => Ok(Origin::Scratch),
+            None => match self.image(name) {
+                Ok(_) => Ok(Origin::Image(name.to_owned())),
+                Err(error) => Err(error.context(format_args!("no stage is named {name:?}"))),
+            },
+        }
+    }
+
+    fn image(&mut self, name: &str) -> Result<Metadata> {
+        self.image_names.insert(name.to_owned());
+        self.images.map_or_else(|| Ok(Metadata::default()), |images| images(name))
+    }
+}
+
+fn is_native(platform: &str) -> bool {
+    let named = platform.strip_prefix("linux/").unwrap_or(platform).split('/').next().unwrap_or_default();
+    ["", "linux", architecture(), std::env::consts::ARCH].contains(&named)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,114 @@
+//! Tests of parsing and planning.
+
+use super::*;
+
+fn recipe(dockerfile: &str) -> BuildRecipe {
+    BuildRecipe { dockerfile: dockerfile.to_owned(), ..BuildRecipe::default() }
+}
+
+fn planned(recipe: &BuildRecipe) -> Result<Plan> {
+    let images = |name: &str| {
+        let json = match name {
+            "base" => r#"{"config": {"Env": ["PATH=/bin", "PORT=80"], "Cmd": ["sh"], "Labels": null}}"#,
+            "triggers" => r#"{"config": {"OnBuild": ["RUN make"]}}"#,
+            _ => bail!("no image {name}"),
+        };
+        Ok(serde_json::from_str(json).unwrap())
+    };
+    plan(recipe, Some(&images))
+}
+
+fn last_run(recipe: &BuildRecipe) -> Run {
+    match planned(recipe).unwrap().stages.pop().unwrap().steps.pop().unwrap().action {
+        Action::Run(run) => run,
+        other => panic!("{other:?}"),
+    }
+}
+
+#[test]
+fn mistakes_are_reported_by_name_and_line() {
+    for (instruction, expected) in [
+        ("FORM base", "unknown instruction 'FORM'"),
+        ("ONBUILD RUN make", "ONBUILD is not supported"),
+        ("RUN --security=insecure true", "RUN --security is not supported"),
+        ("RUN --network=host true", "--network=host is not supported"),
+        ("RUN --mount=type=ssh true", "type=ssh is not supported"),
+        ("RUN --mount=type=cache true", "needs a target"),
+        ("RUN --mount=type=cache,target=/a,from=b true", "\"from\" is not supported"),
+        ("RUN cat <<EOF\ntext", "heredoc does not end"),
+        ("COPY --parents a b", "COPY --parents is not supported"),
+        ("COPY --chmod=999 a b", "--chmod=999 is invalid"),
+        ("COPY --from=first a b", "depends on itself"),
+        ("COPY --from=7 a b", "stage 7 does not exist"),
+        ("COPY a", "at least two arguments"),
+        ("ADD https://example.com/a.git#main /a", "Git repository"),
+        ("ADD --checksum=md5:1 https://example.com/a /a", "sha256"),
+        ("ENV A=b c", "expected NAME=VALUE"),
+        ("EXPOSE 70000", "invalid port"),
+        ("HEALTHCHECK --interval=soon CMD true", "not a duration"),
+        ("FROM base AS FIRST", "also named"),
+        ("FROM $UNSET", "names no image"),
+    ] {
+        let error =
+            check(&recipe(&format!("FROM base \\\n AS first\n\n# note\n{instruction}\n"))).unwrap_err();
+        assert!(error.line == 5 && error.to_string().contains(expected), "{instruction}: {error}");
+    }
+}
+
+#[test]
+fn some_mistakes_need_the_agent() {
+    let doubling = format!("FROM base\n{}", "ENV PORT=$PORT$PORT\n".repeat(40));
+    for (dockerfile, expected) in [
+        ("FROM triggers", "line 1: ONBUILD"),
+        ("FROM --platform=linux/mips base", "line 1: FROM --platform=linux/mips"),
+        ("FROM base\nEXPOSE $PORT/tcp\nEXPOSE $UNSET/tcp", "line 3: EXPOSE"),
+        (&doubling, "expand to more than"),
+    ] {
+        check(&recipe(dockerfile)).unwrap();
+        let error = planned(&recipe(dockerfile)).err().unwrap().to_string();
+        assert!(error.contains(expected), "{error}");
+    }
+}
+
+#[test]
+fn only_needed_stages_are_planned() {
+    let mut recipe =
+        recipe("FROM base AS a\nFROM missing\nFROM A AS b\nFROM scratch\nRUN --mount=from=b,dst=/b x");
+    let names = |plan: Plan| plan.stages.into_iter().map(|stage| stage.name).collect::<Vec<_>>();
+    assert_eq!(names(planned(&recipe).unwrap()), ["a", "b", "stage-3"]);
+    assert_eq!(base_images(&recipe).unwrap(), ["base"]);
+    recipe.target = "B".into();
+    assert_eq!(names(planned(&recipe).unwrap()), ["a", "b"]);
+}
+
+#[test]
+fn commands_see_declared_arguments_and_proxies() {
+    let mut recipe =
+        recipe("ARG A=1 HIDDEN=2\nFROM base AS a\nARG A B=$A$HIDDEN C=x PORT=1\nFROM a\nARG TARGETOS\nRUN x");
+    recipe.args.extend(["C", "TYPO", "no_proxy"].map(|name| (name.to_owned(), "given".to_owned())));
+    let run = last_run(&recipe);
+    assert_eq!(run.env, ["PATH=/bin", "PORT=80", "A=1", "B=1", "C=given", "TARGETOS=linux"]);
+    assert_eq!(run.proxies, ["no_proxy=given"]);
+    assert_eq!(Vec::from_iter(planned(&recipe).unwrap().unused_args), ["TYPO"]);
+}
+
+#[test]
+fn commands_are_assembled_from_lines_and_heredocs() {
+    for (dockerfile, command) in [
+        ("\u{feff}from base\r\nrun a \\ \r\n# note\r\n\r\n b\r\n", "a  b"),
+        ("# escape=`\nFROM base\nRUN a `\nb\\", "a b\\"),
+        ("FROM base\nRUN <<-EOF\n\ta \\\n\t# b\n\tEOF", "a \\\n# b\n"),
+        ("FROM base\nRUN cat <<A >a && cat << 'B'\n1\nA\n2\nB\n", "cat <<A >a && cat << 'B'\n1\nA\n2\nB"),
+        ("FROM base\nRUN echo $((1 << 2)) ' <<A' <<<b", "echo $((1 << 2)) ' <<A' <<<b"),
+    ] {
+        assert_eq!(last_run(&recipe(dockerfile)).args, ["/bin/sh", "-c", command]);
+    }
+}
+
+#[test]
+fn the_longest_chain_of_stages_fits_on_the_stack() {
+    let stages: Vec<_> =
+        (0..MAX_STAGES - 1).map(|n| format!("FROM base\nRUN --mount=from={n},dst=/a x\n")).collect();
+    let error = check(&recipe(&format!("FROM base\n{}", stages.concat()))).unwrap_err();
+    assert!(error.to_string().contains("in a chain"), "{error}");
+}
