@@ -5,6 +5,7 @@
 
 mod admission;
 mod auth;
+pub mod builtin;
 mod cache;
 mod config;
 mod console;
@@ -20,6 +21,7 @@ mod lookups;
 mod metrics;
 mod monitor;
 mod preview;
+mod registry;
 mod rest;
 mod router;
 mod server;

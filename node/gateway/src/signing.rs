@@ -56,6 +56,8 @@ pub(crate) enum Purpose {
     Preview,
     /// The files of one volume.
     Volume,
+    /// The upload of one archive for a build.
+    BuildFiles,
 }
 
 impl Purpose {
@@ -65,6 +67,7 @@ impl Purpose {
             Self::Sandbox => "sks_",
             Self::Preview => "skp_",
             Self::Volume => "skv_",
+            Self::BuildFiles => "skf_",
         }
     }
 }

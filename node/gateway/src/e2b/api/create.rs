@@ -12,9 +12,10 @@ use serde::Deserialize;
 use super::creation::Creation;
 use super::network::{Allowed, NetworkOptions};
 use super::sandbox::{self, Change, Connection, MIB, RESERVED_PREFIX, RETENTION_LABEL, STARTED_LABEL};
+use super::template_name::TemplateName;
 use super::unsupported::{self, OtherOptions};
 use super::volumes::holder;
-use super::{fork, snapshots};
+use super::{catalog, fork, snapshots};
 use crate::auth::Caller;
 use crate::error::ApiError;
 use crate::extract::Json;
@@ -113,15 +114,14 @@ fn request(
 
 async fn start(
     caller: Caller,
-    mut request: v1::CreateSandboxRequest,
+    request: v1::CreateSandboxRequest,
     allowed: Option<Allowed>,
 ) -> Result<v1::Sandbox, ApiError> {
     let restricted = allowed.is_some();
-    let created = match from_template(&caller, &mut request, allowed).await {
-        Err(error) if snapshots::is_missing_template(&error) => {
-            return from_snapshot(&caller, request, restricted).await;
-        }
-        created => created.map_err(sandbox::in_e2b_terms)?,
+    let Some(created) =
+        Box::pin(from_template(&caller, request.clone(), allowed)).await.map_err(sandbox::in_e2b_terms)?
+    else {
+        return from_snapshot(&caller, request, restricted).await;
     };
     let mut created_sandbox = created.sandbox.unwrap_or_default();
     if created.duplicate {
@@ -137,17 +137,54 @@ async fn start(
     .await
 }
 
+/// `None`: there is no such template.
 async fn from_template(
     caller: &Caller,
-    request: &mut v1::CreateSandboxRequest,
+    mut request: v1::CreateSandboxRequest,
     allowed: Option<Allowed>,
-) -> Result<v1::CreateSandboxResponse, ClientError> {
-    if let Some(allowed) = allowed {
-        let spec = snapshots::template(caller, &request.template).await?.spec.unwrap_or_default();
-        request.egress = Some(allowed.within(spec.egress.as_ref()));
+) -> Result<Option<v1::CreateSandboxResponse>, ClientError> {
+    let Ok(name) = TemplateName::parse("templateID", &request.template) else { return Ok(None) };
+    request.template = name.template();
+    // Most creates need not read the template.
+    if allowed.is_some() || name.build_id().is_some() {
+        let egress = if let Some(tagged) = catalog::find(caller, &name).await? {
+            request.template.clone_from(&tagged.template.name);
+            tagged.spec().egress
+        } else {
+            let Some(spec) = catalog::untagged_build(caller, &name).await? else { return Ok(None) };
+            request = merged(request, spec);
+            request.egress.clone()
+        };
+        if let Some(allowed) = allowed {
+            request.egress = Some(allowed.within(egress.as_ref()));
+        }
     }
     let client = caller.client.with_deadline(sandbox::START_DEADLINE);
-    holder::evicting(&client, || client.create(request.clone())).await
+    catalog::unless("TEMPLATE_NOT_FOUND", holder::evicting(&client, || client.create(request.clone())).await)
+}
+
+/// Applies a request to a specification, as the cluster applies it to a template.
+fn merged(request: v1::CreateSandboxRequest, mut spec: v1::CreateSandboxRequest) -> v1::CreateSandboxRequest {
+    let v1::CreateSandboxRequest {
+        request_id,
+        namespace,
+        name,
+        labels,
+        envs,
+        expiry,
+        resources,
+        volumes,
+        ..
+    } = request;
+    spec.labels.extend(labels);
+    spec.envs.extend(envs);
+    spec.set_mode(v1::Mode::Strong);
+    if let Some(wanted) = resources {
+        let size = spec.resources.get_or_insert_default();
+        size.cpu_millis = wanted.cpu_millis.or(size.cpu_millis);
+        size.memory_bytes = wanted.memory_bytes.or(size.memory_bytes);
+    }
+    v1::CreateSandboxRequest { request_id, namespace, name, expiry, volumes, ..spec }
 }
 
 async fn from_snapshot(
@@ -158,7 +195,7 @@ async fn from_snapshot(
     let v1::CreateSandboxRequest { name, template, mut labels, envs, expiry, resources, volumes, .. } =
         request;
     let Some(snapshot) = snapshots::named(caller, &template).await?.pop() else {
-        return Err(snapshots::no_template(caller, &template));
+        return Err(catalog::missing(caller, &template));
     };
     let overrides = [
         ("cpuCount and memoryMB", resources.is_some()),

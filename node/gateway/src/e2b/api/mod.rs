@@ -1,5 +1,6 @@
-//! E2B's REST API: sandboxes, snapshots and volumes.
+//! E2B's REST API: sandboxes, templates, snapshots and volumes.
 
+mod catalog;
 mod create;
 mod creation;
 mod fork;
@@ -9,11 +10,13 @@ mod network;
 mod paging;
 mod sandbox;
 mod snapshots;
+mod template_name;
+mod templates;
 mod unsupported;
 mod volumes;
 
 use axum::Router;
-use axum::routing::{delete, get, post, put};
+use axum::routing::{get, post, put};
 
 use crate::gateway::Gateway;
 
@@ -29,13 +32,12 @@ pub(crate) fn routes() -> Router<Gateway> {
         .route("/sandboxes/{id}/fork", post(fork::fork))
         .route("/sandboxes/{id}/snapshots", post(snapshots::create))
         .route("/snapshots", get(snapshots::list))
-        .route("/templates/{id}", delete(snapshots::delete).fallback(unsupported::templates))
-        .route("/templates/aliases/{alias}", get(snapshots::template_exists))
         // The routes of older SDKs.
         .route("/sandboxes", post(create::create).get(inspect::list_running))
         .route("/sandboxes/{id}/connect", post(lifecycle::connect))
         .route("/sandboxes/{id}/resume", post(lifecycle::resume))
         .route("/sandboxes/{id}/refreshes", post(lifecycle::refresh))
+        .merge(templates::routes())
         .merge(volumes::routes())
         .merge(unsupported::routes())
 }

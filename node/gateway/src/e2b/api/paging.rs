@@ -40,10 +40,7 @@ pub(super) struct Page {
 
 impl Paging {
     pub(super) fn new(order: Order, limit: Option<usize>, token: Option<&str>) -> Result<Self, ApiError> {
-        let limit = limit.unwrap_or(DEFAULT_LIMIT);
-        if !(1..=MAX_LIMIT).contains(&limit) {
-            return Err(ApiError::invalid("limit", format_args!("must be from 1 to {MAX_LIMIT}")));
-        }
+        let limit = self::limit(limit)?;
         let parse = |token: &str| {
             let position =
                 token.split_once('_').and_then(|(time, id)| Some((time.parse().ok()?, id.to_owned())));
@@ -87,10 +84,23 @@ impl Paging {
 
 impl Page {
     pub(super) fn respond<T: Serialize>(self, describe: impl Fn(&v1::Sandbox) -> T) -> Response {
-        let mut response = Json(self.sandboxes.iter().map(describe).collect::<Vec<_>>()).into_response();
-        if let Some(token) = self.next_token.and_then(|token| HeaderValue::try_from(token).ok()) {
-            response.headers_mut().insert("x-next-token", token);
-        }
-        response
+        respond(self.sandboxes.iter().map(describe).collect(), self.next_token)
     }
+}
+
+/// The size of a page.
+pub(super) fn limit(requested: Option<usize>) -> Result<usize, ApiError> {
+    let limit = requested.unwrap_or(DEFAULT_LIMIT);
+    if !(1..=MAX_LIMIT).contains(&limit) {
+        return Err(ApiError::invalid("limit", format_args!("must be from 1 to {MAX_LIMIT}")));
+    }
+    Ok(limit)
+}
+
+pub(super) fn respond<T: Serialize>(items: Vec<T>, next_token: Option<String>) -> Response {
+    let mut response = Json(items).into_response();
+    if let Some(token) = next_token.and_then(|token| HeaderValue::try_from(token).ok()) {
+        response.headers_mut().insert("x-next-token", token);
+    }
+    response
 }

@@ -22,7 +22,7 @@ pub(super) const ENVD_VERSION: &str = "0.6.4";
 pub(super) const RESERVED_PREFIX: &str = "sandkeeper/";
 /// When the owner got the sandbox, in RFC 3339. A warm instance was created earlier than that.
 pub(super) const STARTED_LABEL: &str = "sandkeeper/started-at";
-/// The template or snapshot of a fork, for which the cluster records no template.
+/// E2B's name for the template or snapshot. Built templates have it, and forks, for which the cluster records none.
 pub(super) const TEMPLATE_LABEL: &str = "sandkeeper/template";
 /// How many seconds the sandbox is kept while it is paused, or `forever`.
 pub(super) const RETENTION_LABEL: &str = "sandkeeper/paused-retention";
@@ -218,7 +218,7 @@ pub(super) fn require_disk(sandbox: &v1::Sandbox, action: &str) -> Result<(), Ap
     if sandbox.volumes.iter().any(|mount| mount.kind() == v1::VolumeKind::Disk) {
         return Ok(());
     }
-    let template = Some(template(sandbox)).filter(|name| !name.is_empty()).unwrap_or("TEMPLATE");
+    let template = Some(sandbox.template.as_str()).filter(|name| !name.is_empty()).unwrap_or("TEMPLATE");
     let message = format!(
         "cannot {action} sandbox {}: it has no disk; run `sandkeeper template update {template} --disk 10GiB`, and \
          create a new sandbox",

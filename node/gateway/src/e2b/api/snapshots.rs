@@ -1,4 +1,4 @@
-//! Snapshots, and the names that they share with templates.
+//! Snapshots. They share their names with templates.
 //!
 //! A disk is valid only with the image and specification of its sandbox, so a snapshot is a whole sandbox: a fork that is
 //! stopped at once and never expires. Sandboxes are created from it by forking it again.
@@ -10,8 +10,8 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use sandkeeper_client::{ClientError, v1};
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
 
+use super::catalog;
 use super::creation::{self, Creation};
 use super::paging::{MAX_LIMIT, Order, Paging};
 use super::sandbox::{self, Change, SNAPSHOT_PREFIX};
@@ -85,7 +85,7 @@ async fn checked_name(caller: &Caller, name: &str) -> Result<String, ApiError> {
         let rule = "letters, digits, '-', '_', '.' and ':', and begin with a letter or digit";
         return Err(ApiError::invalid("name", format_args!("must have at most {MAX_NAME_BYTES} {rule}")));
     }
-    if is_template(caller, name).await? {
+    if catalog::exists(caller, name).await? {
         return Err(sandbox::conflict(format!(
             "{name} is the name of a template; choose another for the snapshot"
         )));
@@ -176,69 +176,16 @@ pub(super) async fn list(caller: Caller, Query(filter): Query<Filter>) -> Result
     Ok(paging.read(&caller.client, request, is_snapshot).await?.respond(Snapshot::of))
 }
 
-pub(super) async fn delete(caller: Caller, Path(id): Path<String>) -> Result<StatusCode, ApiError> {
-    let id = without_default_tag(&id);
-    let snapshots = named(&caller, id).await?;
-    if snapshots.is_empty() {
-        if is_template(&caller, id).await? {
-            let message =
-                format!("{id} is a template, not a snapshot; use `sandkeeper template delete {id}`");
-            return Err(ApiError::new(StatusCode::NOT_IMPLEMENTED, "NOT_SUPPORTED", message));
-        }
-        return Err(ApiError::new(
-            StatusCode::NOT_FOUND,
-            "SNAPSHOT_NOT_FOUND",
-            format!("there is no snapshot {id:?}"),
-        ));
-    }
+/// Returns false if there is no such snapshot.
+pub(super) async fn delete(caller: &Caller, id: &str) -> Result<bool, ApiError> {
+    let snapshots = named(caller, without_default_tag(id)).await?;
     for snapshot in &snapshots {
-        remove(&caller, snapshot).await?;
+        remove(caller, snapshot).await?;
     }
-    Ok(StatusCode::NO_CONTENT)
-}
-
-pub(super) async fn template_exists(
-    caller: Caller,
-    Path(alias): Path<String>,
-) -> Result<Json<Value>, ApiError> {
-    let name = without_default_tag(&alias);
-    if !is_template(&caller, name).await? && named(&caller, name).await?.is_empty() {
-        return Err(no_template(&caller, name));
-    }
-    Ok(Json(json!({ "templateID": name, "public": false })))
+    Ok(!snapshots.is_empty())
 }
 
 /// In E2B's API, `NAME:default` is the same as `NAME`.
 pub(super) fn without_default_tag(name: &str) -> &str {
     name.strip_suffix(":default").unwrap_or(name)
-}
-
-pub(super) async fn template(caller: &Caller, name: &str) -> Result<v1::Template, ClientError> {
-    let target = v1::TemplateRef { namespace: caller.namespace().to_owned(), name: name.to_owned() };
-    Ok(caller.client.get_template(target, v1::ReadOptions::default()).await?.template.unwrap_or_default())
-}
-
-async fn is_template(caller: &Caller, name: &str) -> Result<bool, ClientError> {
-    match template(caller, name).await {
-        Err(error) if is_missing_template(&error) => Ok(false),
-        found => found.map(|_| true),
-    }
-}
-
-/// Whether a call failed because there is no such template, or because no template can have that name.
-pub(super) fn is_missing_template(error: &ClientError) -> bool {
-    let is_name = |field: &str| matches!(field, "template" | "ref.name");
-    error.reason() == Some("TEMPLATE_NOT_FOUND")
-        || error.refusal().is_some_and(|refusal| refusal.violations.iter().any(|found| is_name(&found.field)))
-}
-
-pub(super) fn no_template(caller: &Caller, name: &str) -> ApiError {
-    let namespace = caller.namespace();
-    let is_label = name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-'));
-    let example = if is_label { name } else { "NAME" };
-    let message = format!(
-        "namespace {namespace} has no template or snapshot {name:?}; create the template with `sandkeeper template \
-         create {example} -n {namespace} --image IMAGE -- :pause`, without --image for the process runtime"
-    );
-    ApiError::new(StatusCode::NOT_FOUND, "TEMPLATE_NOT_FOUND", message)
 }

@@ -12,8 +12,8 @@ use crate::auth::Caller;
 use crate::error::ApiError;
 use crate::gateway::Gateway;
 
-const TEMPLATES: &str = "building and managing templates through E2B's API is not supported; build an image, and use \
-                         `sandkeeper template create NAME --image IMAGE -- :pause`";
+const TEMPLATES: &str = "this route of E2B's template API is not supported; build with `Template.build` or `e2b template \
+                         create`, and see `sandkeeper template` and `sandkeeper image` for the rest";
 const SECRETS: &str = "E2B's secrets are not supported; give the template secret variables with \
                        `sandkeeper template update NAME --secret-env KEY`";
 const NETWORK: &str =
@@ -25,12 +25,9 @@ const METRICS: &str =
 pub(super) fn routes() -> Router<Gateway> {
     let routes = [
         ("/default-templates", TEMPLATES),
-        ("/templates", TEMPLATES),
-        ("/templates/tags", TEMPLATES),
-        ("/templates/{id}/{*rest}", TEMPLATES),
-        ("/v2/templates", TEMPLATES),
-        ("/v2/templates/{*rest}", TEMPLATES),
-        ("/v3/templates", TEMPLATES),
+        ("/templates/{id}/builds/{build}", TEMPLATES),
+        ("/templates/{id}/builds/{build}/logs", TEMPLATES),
+        ("/templates/{id}/tags/{*rest}", TEMPLATES),
         ("/secrets", SECRETS),
         ("/secrets/{id}", SECRETS),
         ("/sandboxes/{id}/network", NETWORK),
@@ -47,7 +44,7 @@ pub(super) async fn templates(_: Caller) -> ApiError {
     not_implemented(TEMPLATES)
 }
 
-fn not_implemented(message: &str) -> ApiError {
+pub(super) fn not_implemented(message: &str) -> ApiError {
     ApiError::new(StatusCode::NOT_IMPLEMENTED, "NOT_SUPPORTED", message)
 }
 

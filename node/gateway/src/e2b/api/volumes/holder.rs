@@ -132,7 +132,7 @@ async fn start_helper(client: &Client, volume: &v1::Volume) -> Result<(), ApiErr
     let problem = match error.reason() {
         Some("NAME_TAKEN" | "VOLUME_IN_USE" | "TERMINATED") => return Ok(()),
         Some("TEMPLATE_NOT_FOUND") => {
-            sandbox::conflict("there is no such template; create it with `sandkeeper template create`")
+            sandbox::conflict("there is no such template; run `sandkeeper template install base`")
         }
         _ => error.into(),
     };

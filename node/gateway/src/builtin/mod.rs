@@ -1,0 +1,49 @@
+//! The templates that `sandkeeper template install` builds.
+
+pub(crate) mod provision;
+
+use std::collections::BTreeMap;
+
+use sandkeeper_client::v1;
+
+/// All built-in templates.
+pub const TEMPLATES: &[Builtin] = &[Builtin {
+    name: "base",
+    description: "Debian with Python, Node.js, Git and a C compiler; the default of E2B's SDKs",
+    dockerfile: include_str!("base.Dockerfile"),
+}];
+
+/// The recipe of a built-in template.
+#[derive(Debug)]
+pub struct Builtin {
+    /// The name of the template.
+    pub name: &'static str,
+    /// What it contains, in one line.
+    pub description: &'static str,
+    /// It takes its base from the argument `BASE_IMAGE`.
+    dockerfile: &'static str,
+}
+
+/// Returns the built-in template with this name.
+pub fn find(name: &str) -> Option<&'static Builtin> {
+    TEMPLATES.iter().find(|builtin| builtin.name == name)
+}
+
+impl Builtin {
+    /// The request that builds the template in the namespace `default`. It needs no context.
+    pub fn build_request(
+        &self,
+        base_image: Option<&str>,
+        build_args: impl IntoIterator<Item = (String, String)>,
+    ) -> v1::StartBuildRequest {
+        let mut args = BTreeMap::from_iter(build_args);
+        args.extend(base_image.map(|image| ("BASE_IMAGE".to_owned(), image.to_owned())));
+        let dockerfile = format!("{}{}", self.dockerfile, provision::instructions(provision::USER));
+        v1::StartBuildRequest {
+            recipe: Some(v1::BuildRecipe { dockerfile, args, ..Default::default() }),
+            templates: vec![self.name.to_owned()],
+            template_spec: Some(provision::spec()),
+            ..Default::default()
+        }
+    }
+}

@@ -1,0 +1,24 @@
+//! What built-in templates have in common with those that E2B's SDKs build.
+
+use sandkeeper_client::v1;
+
+/// The default user of commands.
+pub(crate) const USER: &str = "user";
+/// The path of `template.sh` in an image.
+pub(crate) const HELPER: &str = "/usr/lib/sandkeeper/template";
+/// Where the helper's action `verify` leaves its result, and where its action `ready` reads it.
+pub(crate) const VERIFIED: [&str; 2] = ["/tmp/.started", "/usr/lib/sandkeeper/started"];
+const PROVISION: &str = "/usr/lib/sandkeeper/provision";
+
+/// The instructions that prepare an image for E2B's SDKs, and then switch to `user`.
+pub(crate) fn instructions(user: &str) -> String {
+    let copy = |path, script| format!("COPY --chmod=755 <<'END' {path}\n{script}END");
+    let helper = copy(HELPER, include_str!("template.sh"));
+    let provision = copy(PROVISION, include_str!("provision.sh"));
+    format!("USER 0:0\n{helper}\n{provision}\nRUN [\"/bin/sh\", \"{PROVISION}\"]\nUSER {user}\n")
+}
+
+/// The specification of a template without a start command.
+pub(crate) fn spec() -> v1::CreateSandboxRequest {
+    v1::CreateSandboxRequest { command: vec![":pause".to_owned()], allow_setuid: true, ..Default::default() }
+}

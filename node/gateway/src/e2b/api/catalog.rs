@@ -1,0 +1,178 @@
+//! Finds the templates and builds behind E2B's names.
+//!
+//! Each tag of a name is one template of the cluster, whose labels record the name, the tag and the build. Any other
+//! template appears under its own name, with the default tag.
+
+use std::collections::BTreeMap;
+
+use axum::body::Bytes;
+use axum::http::StatusCode;
+use prost::Message;
+use sandkeeper_client::{ClientError, v1};
+
+use super::sandbox::TEMPLATE_LABEL;
+use super::template_name::TemplateName;
+use crate::auth::Caller;
+use crate::builtin;
+use crate::error::ApiError;
+
+/// The ID of the build that made a template's image.
+pub(super) const BUILD_LABEL: &str = "sandkeeper/template-build";
+/// The tags, separated by commas, of all templates that got this specification. Each template's name tells its own.
+pub(super) const TAGS_LABEL: &str = "sandkeeper/template-tags";
+/// The cluster's limit for a request.
+const MAX_RECORD_BYTES: u64 = 1024 * 1024;
+
+/// A template of the cluster, as one tag of a name.
+pub(super) struct Tagged {
+    pub name: TemplateName,
+    /// `None` if it was not built through E2B's API.
+    pub build_id: Option<String>,
+    pub template: v1::Template,
+}
+
+impl From<v1::Template> for Tagged {
+    fn from(template: v1::Template) -> Self {
+        let built = template.spec.as_ref().and_then(|spec| {
+            let (name, tags) = (spec.labels.get(TEMPLATE_LABEL)?, spec.labels.get(TAGS_LABEL)?);
+            let mut names = tags.split(',').map(|tag| TemplateName::tagged(name, tag));
+            Some((
+                names.find(|name| name.template() == template.name)?,
+                spec.labels.get(BUILD_LABEL).cloned(),
+            ))
+        });
+        let (name, build_id) =
+            built.unwrap_or_else(|| (TemplateName { name: template.name.clone(), tag: None }, None));
+        Self { name, build_id, template }
+    }
+}
+
+impl Tagged {
+    /// The specification. A cluster image is given by its digest.
+    pub(super) fn spec(&self) -> v1::CreateSandboxRequest {
+        let mut spec = self.template.spec.clone().unwrap_or_default();
+        if !self.template.image_digest.is_empty() && !spec.image.contains('@') {
+            spec.image = format!("{}@{}", self.template.name, self.template.image_digest);
+        }
+        spec
+    }
+}
+
+pub(super) fn template_ref(caller: &Caller, name: &str) -> v1::TemplateRef {
+    v1::TemplateRef { namespace: caller.namespace().to_owned(), name: name.to_owned() }
+}
+
+pub(super) fn build_ref(caller: &Caller, build_id: &str) -> v1::BuildRef {
+    v1::BuildRef { namespace: caller.namespace().to_owned(), build_id: build_id.to_owned() }
+}
+
+/// Turns the error with this reason into `None`.
+pub(super) fn unless<T>(reason: &str, result: Result<T, ClientError>) -> Result<Option<T>, ClientError> {
+    match result {
+        Err(error) if error.reason() == Some(reason) => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+/// The template of `NAME` or `NAME:TAG`, or one of those of `NAME:BUILD`.
+pub(super) async fn find(caller: &Caller, name: &TemplateName) -> Result<Option<Tagged>, ClientError> {
+    if name.build_id().is_none() {
+        return get(caller, &name.template()).await;
+    }
+    let tags = tags(caller, &name.name).await?.into_iter();
+    let of_build = tags.filter(|tagged| tagged.build_id.as_deref() == name.build_id());
+    Ok(of_build.max_by_key(|tagged| tagged.template.warm_max))
+}
+
+async fn get(caller: &Caller, template: &str) -> Result<Option<Tagged>, ClientError> {
+    let found = caller.client.get_template(template_ref(caller, template), v1::ReadOptions::default()).await;
+    Ok(unless("TEMPLATE_NOT_FOUND", found)?.and_then(|found| found.template).map(Tagged::from))
+}
+
+/// All tags of a name.
+pub(super) async fn tags(caller: &Caller, name: &str) -> Result<Vec<Tagged>, ClientError> {
+    let mut tags = list(caller, named(name)).await?;
+    tags.retain(|tagged| tagged.name.name == name);
+    if !tags.iter().any(|tagged| tagged.name.has_default_tag()) {
+        let default = TemplateName { name: name.to_owned(), tag: None };
+        tags.extend(get(caller, &default.template()).await?);
+    }
+    Ok(tags)
+}
+
+/// The label that the templates and builds of a name have.
+pub(super) fn named(name: &str) -> BTreeMap<String, String> {
+    BTreeMap::from([(TEMPLATE_LABEL.to_owned(), name.to_owned())])
+}
+
+pub(super) async fn list(
+    caller: &Caller,
+    labels: BTreeMap<String, String>,
+) -> Result<Vec<Tagged>, ClientError> {
+    let namespace = caller.namespace().to_owned();
+    let request = v1::ListTemplatesRequest { namespace, labels, page_size: 500, ..Default::default() };
+    Ok(caller.client.list_templates(request).await?.templates.into_iter().map(Tagged::from).collect())
+}
+
+/// Whether `NAME:TAG` exists, or any tag of `NAME`.
+pub(super) async fn exists(caller: &Caller, text: &str) -> Result<bool, ClientError> {
+    let Ok(name) = TemplateName::parse("name", text) else { return Ok(false) };
+    Ok(find(caller, &name).await?.is_some()
+        || (name.tag.is_none() && !tags(caller, &name.name).await?.is_empty()))
+}
+
+/// The specification that a name stands for.
+pub(super) async fn spec(caller: &Caller, name: &TemplateName) -> Result<v1::CreateSandboxRequest, ApiError> {
+    match find(caller, name).await? {
+        Some(tagged) => Ok(tagged.spec()),
+        None => untagged_build(caller, name).await?.ok_or_else(|| missing(caller, &name.to_string())),
+    }
+}
+
+/// The specification of `NAME:BUILD` after its tags have moved on, for as long as the name and the image exist.
+pub(super) async fn untagged_build(
+    caller: &Caller,
+    name: &TemplateName,
+) -> Result<Option<v1::CreateSandboxRequest>, ClientError> {
+    let Some(id) = name.build_id() else { return Ok(None) };
+    if tags(caller, &name.name).await?.is_empty() {
+        return Ok(None);
+    }
+    let found = caller.client.get_build(build_ref(caller, id), v1::ReadOptions::default()).await;
+    let build = unless("BUILD_NOT_FOUND", found)?.and_then(|found| found.build).unwrap_or_default();
+    if build.status() != v1::BuildStatus::Succeeded || build.labels.get(TEMPLATE_LABEL) != Some(&name.name) {
+        return Ok(None);
+    }
+    let image = format!("{}@{}", name.template(), build.digest);
+    let target = v1::ImageRef { namespace: build.namespace, name: image.clone() };
+    if unless("IMAGE_NOT_FOUND", caller.client.get_image(target, v1::ReadOptions::default()).await)?.is_none()
+    {
+        return Ok(None);
+    }
+    let request =
+        v1::StartBuildRequest::decode(read_record(caller, build.request).await?).unwrap_or_default();
+    Ok(request.template_spec.map(|spec| v1::CreateSandboxRequest { image, ..spec }))
+}
+
+/// Reads a blob that holds a request.
+pub(super) async fn read_record(caller: &Caller, digest: String) -> Result<Bytes, ClientError> {
+    let request = v1::DownloadBlobRequest { namespace: caller.namespace().to_owned(), digest, offset: 0 };
+    caller.client.download_blob(request).await?.bytes(MAX_RECORD_BYTES).await
+}
+
+/// Clients look for the words "does not exist".
+pub(super) fn missing(caller: &Caller, name: &str) -> ApiError {
+    let namespace = caller.namespace();
+    let advice = if builtin::find(name).is_some() {
+        format!("install it with `sandkeeper template install {name} -n {namespace}`")
+    } else {
+        "build it with `Template.build`".to_owned()
+    };
+    let is_label = TemplateName::parse("name", name).is_ok_and(|parsed| parsed.template() == name);
+    let example = if is_label { name } else { "NAME" };
+    let message = format!(
+        "template or snapshot {name:?} does not exist in namespace {namespace}; {advice}, or run `sandkeeper template \
+         create {example} -n {namespace} --image IMAGE -- :pause`, without --image for the process runtime"
+    );
+    ApiError::new(StatusCode::NOT_FOUND, "TEMPLATE_NOT_FOUND", message)
+}

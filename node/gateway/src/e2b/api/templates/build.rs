@@ -1,0 +1,261 @@
+//! Starts a build from its steps.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use axum::http::StatusCode;
+use sandkeeper_client::v1;
+use sandkeeper_client::v1::probe::Check;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use uuid::Uuid;
+
+use super::dockerfile::{Defaults, Dockerfile, Layout, Step};
+use super::files;
+use super::order::Order;
+use crate::auth::Caller;
+use crate::builtin::provision::{self, HELPER};
+use crate::e2b::api::catalog::{self, BUILD_LABEL, TAGS_LABEL};
+use crate::e2b::api::sandbox::TEMPLATE_LABEL;
+use crate::e2b::api::template_name::TemplateName;
+use crate::e2b::api::unsupported::{self, OtherOptions};
+use crate::error::ApiError;
+use crate::extract::{Json, Path};
+
+/// A template's [`Defaults`], in JSON.
+const DEFAULTS_LABEL: &str = "sandkeeper/template-defaults";
+/// A build's [`Notes`], in JSON.
+const NOTES_LABEL: &str = "sandkeeper/e2b";
+/// The SDKs' default image.
+const BASE_IMAGE: &str = "e2bdev/base";
+/// E2B's ready command for a start command that has none.
+const DEFAULT_READY: &str = "sleep 20";
+const READY_TIMEOUT: Duration = Duration::from_mins(10);
+const READY_PERIOD: Duration = Duration::from_millis(200);
+const MAX_STEPS: usize = 1000;
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct Definition {
+    from_image: Option<String>,
+    from_template: Option<String>,
+    from_image_registry: Option<Registry>,
+    force: Option<bool>,
+    #[serde(default)]
+    steps: Vec<Step>,
+    start_cmd: Option<String>,
+    ready_cmd: Option<String>,
+    #[serde(flatten)]
+    other: OtherOptions,
+}
+
+#[derive(Deserialize)]
+#[serde(tag = "type", rename_all = "lowercase", rename_all_fields = "camelCase")]
+enum Registry {
+    #[serde(rename = "registry")]
+    Password {
+        username: String,
+        password: String,
+    },
+    Gcp {
+        service_account_json: String,
+    },
+    Aws {},
+}
+
+impl Registry {
+    fn secrets(self, image: &str) -> Result<v1::BuildSecrets, ApiError> {
+        let (username, password) = match self {
+            Self::Password { username, password } => (username, password),
+            Self::Gcp { service_account_json } => ("_json_key".to_owned(), service_account_json),
+            Self::Aws {} => {
+                let advice =
+                    "use from_image with the user AWS and the output of `aws ecr get-login-password`";
+                return Err(unsupported::option("fromImageRegistry of type aws", advice));
+            }
+        };
+        let host = image.split_once('/').map(|(first, _)| first);
+        let host =
+            host.filter(|host| host.contains(['.', ':']) || *host == "localhost").unwrap_or("docker.io");
+        let registries = BTreeMap::from([(host.to_owned(), v1::RegistryLogin { username, password })]);
+        Ok(v1::BuildSecrets { registries, ..Default::default() })
+    }
+}
+
+/// What any gateway needs to describe a build.
+#[derive(Default, Deserialize, Serialize)]
+pub(super) struct Notes {
+    pub order: Order,
+    pub layout: Layout,
+}
+
+impl Notes {
+    pub(super) fn of(build: &v1::Build) -> Self {
+        build.labels.get(NOTES_LABEL).and_then(|notes| serde_json::from_str(notes).ok()).unwrap_or_default()
+    }
+}
+
+pub(super) async fn start(
+    caller: Caller,
+    Path((id, build_id)): Path<(String, Uuid)>,
+    Json(definition): Json<Definition>,
+) -> Result<StatusCode, ApiError> {
+    definition.other.reject()?;
+    let order = Order::read(&caller, build_id).await?;
+    if order.name != id {
+        return Err(ApiError::invalid("templateID", format_args!("the build belongs to {}", order.name)));
+    }
+    let base = base(&caller, &definition).await?;
+    let mut file = translate(&caller, &definition, &base).await?;
+    let commands = Commands::new(&definition, &base);
+    let secrets = definition.from_image_registry.map(|registry| registry.secrets(&base.image)).transpose()?;
+
+    let mut spec = with_workload(previous(&caller, &order).await?.unwrap_or(base), provision::spec());
+    if let Some(commands) = commands {
+        file.verify(&commands.start, &commands.ready);
+        commands.apply(&file.defaults, &mut spec);
+    }
+    spec.resources = order.resources();
+    let mut labels = catalog::named(&order.name);
+    spec.labels.extend(labels.clone());
+    spec.labels.extend([
+        (TAGS_LABEL.to_owned(), order.tags.join(",")),
+        (BUILD_LABEL.to_owned(), build_id.to_string()),
+        (DEFAULTS_LABEL.to_owned(), json!(file.defaults).to_string()),
+    ]);
+    let templates = order.names().iter().map(TemplateName::template).collect();
+    labels.insert(NOTES_LABEL.to_owned(), json!(Notes { order, layout: file.layout }).to_string());
+    let request = v1::StartBuildRequest {
+        r#ref: Some(catalog::build_ref(&caller, &build_id.to_string())),
+        recipe: Some(file.recipe),
+        secrets,
+        templates,
+        template_spec: Some(spec),
+        labels,
+        ..Default::default()
+    };
+    Box::pin(caller.client.start_build(request)).await?;
+    Ok(StatusCode::ACCEPTED)
+}
+
+/// The specification of the template that the build starts from, or a new one with its image.
+async fn base(caller: &Caller, definition: &Definition) -> Result<v1::CreateSandboxRequest, ApiError> {
+    let image = match (given(definition.from_image.as_deref()), given(definition.from_template.as_deref())) {
+        (Some(_), Some(_)) => return Err(ApiError::invalid("fromTemplate", "conflicts with fromImage")),
+        (None, Some(template)) => {
+            let spec = catalog::spec(caller, &TemplateName::parse("fromTemplate", template)?).await?;
+            if spec.image.is_empty() {
+                return Err(ApiError::invalid("fromTemplate", format_args!("{template} has no image")));
+            }
+            return Ok(v1::CreateSandboxRequest { allow_setuid: true, ..spec });
+        }
+        (image, None) => image.unwrap_or(BASE_IMAGE),
+    };
+    let mut installed = None;
+    if image.trim_end_matches(":latest") == BASE_IMAGE {
+        // A `base` that an SDK has built would grow with each of its own rebuilds.
+        let found = catalog::find(caller, &TemplateName { name: "base".to_owned(), tag: None }).await?;
+        installed = found.filter(|base| base.build_id.is_none()).map(|base| base.spec().image);
+    }
+    let image = given(installed.as_deref()).unwrap_or(image).to_owned();
+    Ok(v1::CreateSandboxRequest { image, ..provision::spec() })
+}
+
+fn given(text: Option<&str>) -> Option<&str> {
+    text.filter(|text| !text.is_empty())
+}
+
+async fn translate(
+    caller: &Caller,
+    definition: &Definition,
+    base: &v1::CreateSandboxRequest,
+) -> Result<Dockerfile, ApiError> {
+    if definition.steps.len() > MAX_STEPS {
+        return Err(ApiError::invalid("steps", format_args!("must have at most {MAX_STEPS} entries")));
+    }
+    let aliases =
+        definition.steps.iter().map(|step| given(step.files_hash.as_deref()).map(files::alias).transpose());
+    let aliases = aliases.collect::<Result<Vec<_>, _>>()?;
+    let blobs = files::keep(caller, aliases.iter().flatten().cloned().collect()).await?;
+    let defaults = base.labels.get(DEFAULTS_LABEL).and_then(|text| serde_json::from_str(text).ok());
+    let mut file = Dockerfile::new(&base.image, defaults.unwrap_or_default(), definition.force == Some(true))
+        .map_err(|problem| ApiError::invalid("fromImage", problem))?;
+    for (index, (step, alias)) in definition.steps.iter().zip(aliases).enumerate() {
+        let digest = alias.and_then(|alias| blobs.get(&alias)).map(|blob| blob.digest.as_str());
+        file.add(step, digest).map_err(|problem| ApiError::invalid(&format!("steps[{index}]"), problem))?;
+    }
+    Ok(file)
+}
+
+/// The specification of the first template that the build replaces. Its disk, egress rules and the like are kept.
+async fn previous(caller: &Caller, order: &Order) -> Result<Option<v1::CreateSandboxRequest>, ApiError> {
+    for name in order.names() {
+        if let Some(tagged) = catalog::find(caller, &name).await? {
+            let mut spec = tagged.spec();
+            spec.allow_setuid |= tagged.build_id.is_none();
+            return Ok(Some(spec));
+        }
+    }
+    Ok(None)
+}
+
+/// Takes the fields that a build decides from `built`, and the others from `settings`.
+pub(super) fn with_workload(
+    mut settings: v1::CreateSandboxRequest,
+    built: v1::CreateSandboxRequest,
+) -> v1::CreateSandboxRequest {
+    let v1::CreateSandboxRequest {
+        image,
+        command,
+        args,
+        working_dir,
+        readiness,
+        no_init,
+        resources,
+        labels,
+        ..
+    } = built;
+    let own = [TEMPLATE_LABEL, TAGS_LABEL, BUILD_LABEL, DEFAULTS_LABEL];
+    settings.labels.extend(labels.into_iter().filter(|(key, _)| own.contains(&key.as_str())));
+    v1::CreateSandboxRequest { image, command, args, working_dir, readiness, no_init, resources, ..settings }
+}
+
+/// The start and ready commands.
+struct Commands {
+    start: String,
+    ready: String,
+}
+
+impl Commands {
+    /// Each defaults to that of the base template. `None` if there is neither.
+    fn new(definition: &Definition, base: &v1::CreateSandboxRequest) -> Option<Self> {
+        let choose = |own: Option<&str>, inherited: &[String]| match (given(own), inherited) {
+            (None, [program, .., command]) if program == HELPER => Some(command.clone()),
+            (own, _) => own.map(str::to_owned),
+        };
+        let probe = match base.readiness.as_ref().and_then(|probe| probe.check.as_ref()) {
+            Some(Check::Command(check)) => check.command.as_slice(),
+            _ => &[],
+        };
+        let start = choose(definition.start_cmd.as_deref(), &[base.command.as_slice(), &base.args].concat());
+        let ready = choose(definition.ready_cmd.as_deref(), probe);
+        (start.is_some() || ready.is_some()).then(|| Self {
+            start: start.unwrap_or_else(|| "true".to_owned()),
+            ready: ready.unwrap_or_else(|| DEFAULT_READY.to_owned()),
+        })
+    }
+
+    fn apply(&self, defaults: &Defaults, spec: &mut v1::CreateSandboxRequest) {
+        let helper = |action: &str, command: &str| {
+            [HELPER, action, defaults.directory(), command].map(str::to_owned).to_vec()
+        };
+        spec.command = helper("start", &self.start);
+        spec.start_timeout = spec.start_timeout.or(READY_TIMEOUT.try_into().ok());
+        spec.readiness = Some(v1::Probe {
+            check: Some(Check::Command(v1::CommandCheck { command: helper("ready", &self.ready) })),
+            period: READY_PERIOD.try_into().ok(),
+            timeout: READY_TIMEOUT.try_into().ok(),
+            ..Default::default()
+        });
+    }
+}
