@@ -24,7 +24,9 @@ mod requests;
 mod scrape;
 pub mod soak;
 mod status;
+pub mod store_objects;
 mod strace;
+mod synthetic_image;
 mod wait;
 
 pub use api::Api;
@@ -46,4 +48,5 @@ pub use sandkeeper_transport::tls::Dialer;
 pub use scrape::{http_get, scrape};
 pub use status::NodeStatus;
 pub use strace::Strace;
+pub use synthetic_image::{SyntheticImage, verify_image};
 pub use wait::{LONG, eventually, eventually_for};

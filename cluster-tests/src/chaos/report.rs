@@ -55,7 +55,7 @@ pub struct Report {
 /// The results for one invariant.
 #[derive(Clone, Debug, Serialize)]
 pub struct Checks {
-    /// `I1` to `I16`, and its title.
+    /// `I1` to `I17`, and its title.
     pub invariant: String,
     /// How often it was checked.
     pub checks: u64,
@@ -184,9 +184,7 @@ impl Report {
             parts.push(format!("SKIPPED: {skipped} (not root, or a tool is missing)"));
         }
         if self.volumes.is_none() {
-            parts.push(
-                "SKIPPED: volumes, drains and the invariants I10 to I13, I15 and I16 (not root)".to_owned(),
-            );
+            parts.push("SKIPPED: volumes, images, drains, I10 to I13 and I15 to I17 (not root)".to_owned());
         }
         for what in self.idle() {
             parts.push(format!("VOLUMES WERE IDLE: no {what}"));

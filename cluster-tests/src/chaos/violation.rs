@@ -42,11 +42,13 @@ pub enum Invariant {
     NewestCheckpoint,
     /// I16: damage in the store is reported, is repaired while an agent has the data, and spreads to no new checkpoint.
     StoreDamage,
+    /// I17: every acknowledged image reads back whole, until it is replaced or deleted.
+    ClusterImages,
 }
 
 impl Invariant {
     /// All invariants.
-    pub const ALL: [Self; 16] = [
+    pub const ALL: [Self; 17] = [
         Self::Durable,
         Self::SingleLife,
         Self::Capacity,
@@ -63,6 +65,7 @@ impl Invariant {
         Self::OneOwner,
         Self::NewestCheckpoint,
         Self::StoreDamage,
+        Self::ClusterImages,
     ];
 
     /// Whether only a campaign with volumes checks it.
@@ -75,10 +78,11 @@ impl Invariant {
                 | Self::Leftovers
                 | Self::NewestCheckpoint
                 | Self::StoreDamage
+                | Self::ClusterImages
         )
     }
 
-    /// I1 to I16.
+    /// I1 to I17.
     pub fn number(self) -> &'static str {
         self.title().split_once(' ').map_or("", |(number, _)| number)
     }
@@ -102,6 +106,7 @@ impl Invariant {
             Self::OneOwner => "I14 one owner per warm instance",
             Self::NewestCheckpoint => "I15 no volume goes back in time",
             Self::StoreDamage => "I16 store damage is handled",
+            Self::ClusterImages => "I17 cluster images read back whole",
         }
     }
 }
@@ -111,7 +116,7 @@ impl FromStr for Invariant {
 
     fn from_str(number: &str) -> Result<Self, String> {
         let found = Self::ALL.into_iter().find(|invariant| invariant.number() == number);
-        found.ok_or_else(|| format!("unknown invariant `{number}`; use I1 to I16"))
+        found.ok_or_else(|| format!("unknown invariant `{number}`; use I1 to I17"))
     }
 }
 

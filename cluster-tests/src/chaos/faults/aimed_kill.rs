@@ -73,9 +73,13 @@ impl AimedKill {
             }
             Moment::Upload => {
                 let all = uploads(&rig.cluster.store_dir());
-                let upload = all.difference(&self.old).find(|upload| !upload.join("manifest").exists())?;
-                let volume_id = upload.parent()?.file_name()?.to_str()?;
-                let pin = rig.oracle.with_fold(|fold| fold.volumes().volumes.get(volume_id)?.pin.clone())?;
+                // The uploads of blobs never have a manifest, and belong to no volume.
+                let mut unfinished =
+                    all.difference(&self.old).filter(|upload| !upload.join("manifest").exists());
+                let pin = unfinished.find_map(|upload| {
+                    let volume_id = upload.parent()?.file_name()?.to_str()?;
+                    rig.oracle.with_fold(|fold| fold.volumes().volumes.get(volume_id)?.pin.clone())
+                })?;
                 agents.iter().position(|agent| agent.name == pin)
             }
         }

@@ -2,6 +2,7 @@
 
 pub mod caller;
 mod drains;
+mod images;
 mod liar;
 mod missing_copies;
 mod polls;
@@ -72,7 +73,7 @@ pub struct Target {
     pub agent_apis: Vec<Api>,
     /// The directory of the liveness logs.
     pub liveness_logs: PathBuf,
-    /// Where sandboxes log what they write to volumes. `None` leaves out volumes and drains.
+    /// Where sandboxes log what they write to volumes. `None` leaves out volumes, images and drains.
     pub write_logs: Option<PathBuf>,
     /// The names of the agents that run processes.
     pub real_agents: Vec<String>,
@@ -109,6 +110,7 @@ impl Workload {
                 let caller = caller(format!("v{index}"), 400 + index as u64);
                 workers.spawn(writers::work(caller, REAL, write_logs.clone()));
             }
+            workers.spawn(images::work(caller("images".to_owned(), 700), target.apis.clone()));
             workers.spawn(drains::work(caller("operator".to_owned(), 500), target.real_agents.clone()));
         }
         for index in 0..STREAMS {

@@ -2,10 +2,10 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
+use cluster_tests::store_objects::begin_outage;
 use cluster_tests::{Cluster, ClusterOptions, eventually};
 use sandkeeper_client::v1;
 
-use super::objects::begin_outage;
 use super::steps::{
     FILE, HOME, agent_of, assert_contains, checkpoint, create, exec, finish, flags, options, read,
     read_snapshot, sandbox, snapshots, start, volume, wait_restarted, wait_salvaged, write,

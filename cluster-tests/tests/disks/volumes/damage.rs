@@ -3,10 +3,10 @@
 use std::fs;
 use std::time::Duration;
 
+use cluster_tests::store_objects::{corrupt, largest_pack};
 use cluster_tests::{Cluster, ClusterOptions, VolumeOptions, eventually, scrape};
 use sandkeeper_client::v1;
 
-use super::objects::{corrupt, largest_pack};
 use super::steps::{
     FILE, HOME, agent_of, assert_contains, checkpoint, create, drain, finish, flags, options, read,
     read_snapshot, snapshots, start, volume, wait_volume, write,

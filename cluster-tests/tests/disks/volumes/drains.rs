@@ -2,10 +2,10 @@
 
 use std::os::unix::fs::symlink;
 
+use cluster_tests::store_objects::begin_outage;
 use cluster_tests::{Cluster, eventually};
 use sandkeeper_client::v1;
 
-use super::objects::begin_outage;
 use super::steps::{
     FILE, HOME, assert_contains, create, finish, options, read, request_checkpoint, sandbox, wait_restarted,
     wait_volume, write,

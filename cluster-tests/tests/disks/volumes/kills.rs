@@ -4,13 +4,15 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 
+use cluster_tests::store_objects::{
+    eager_collection, files, volume_prefix, wait_collected, wait_collections,
+};
 use cluster_tests::{Cluster, ClusterOptions, Strace, alive, eventually};
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::{Pid, getpgid, getpgrp};
 use sandkeeper_client::v1;
 use test_disks::Leftovers;
 
-use super::objects::{eager_collection, files, volume_prefix, wait_collected, wait_collections};
 use super::steps::{
     FILE, HOME, checkpoint, create, drain, finish, options, read, read_snapshot, request_checkpoint, sandbox,
     volume, wait_restarted, wait_volume, write,

@@ -9,7 +9,6 @@ mod hints;
 mod kills;
 mod life_cycle;
 mod named;
-mod objects;
 mod restore;
 mod rollback;
 mod s3;

@@ -3,10 +3,12 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use cluster_tests::store_objects::{
+    eager_collection, files, prefix, volume_prefix, wait_collected, wait_collections,
+};
 use cluster_tests::{Cluster, ClusterOptions, VolumeOptions, VolumeStore, eventually, run_to_end};
 use sandkeeper_client::v1;
 
-use super::objects::{eager_collection, files, prefix, volume_prefix, wait_collected, wait_collections};
 use super::steps::{
     FILE, HOME, assert_contains, checkpoint, create, drain, finish, flags, options, read, read_snapshot,
     sandbox, snapshots, start, volume, wait_salvaged, write,

@@ -1,9 +1,9 @@
 //! Snapshots, ready clones and forks.
 
+use cluster_tests::store_objects::begin_outage;
 use cluster_tests::{Cluster, eventually};
 use sandkeeper_client::v1;
 
-use super::objects::begin_outage;
 use super::steps::{
     FILE, HOME, MIB, checkpoint, create, exec, finish, options, read, read_snapshot, run_from, sandbox,
     snapshots, write,

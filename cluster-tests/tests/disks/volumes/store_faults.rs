@@ -3,9 +3,9 @@
 use std::fs;
 
 use cluster_tests::Cluster;
+use cluster_tests::store_objects::{begin_outage, corrupt, largest_pack};
 use sandkeeper_client::v1;
 
-use super::objects::{begin_outage, corrupt, largest_pack};
 use super::steps::{
     FILE, HOME, MIB, agent_of, allocated, assert_contains, create, finish, options, read, read_snapshot,
     sandbox, start, volume, wait_salvaged, wait_volume, write,

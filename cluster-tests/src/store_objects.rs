@@ -1,10 +1,11 @@
 //! The objects in a directory store.
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use cluster_tests::{Cluster, VolumeOptions, eventually, scrape};
+use crate::{Cluster, VolumeOptions, eventually, scrape};
 
 /// Collects garbage every second, and keeps it for one second.
 pub fn eager_collection() -> VolumeOptions {
