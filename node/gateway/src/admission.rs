@@ -101,6 +101,14 @@ impl Admission {
         Ok(())
     }
 
+    /// Counts the request as an upload or a download.
+    pub(crate) fn transfer(&self) -> Result<(), ApiError> {
+        let held = &mut *self.0.lock();
+        let taken = held.capacity.transfers.take(&held.claim());
+        held.permits.push(taken.map_err(|full| ApiError::limit("TOO_MANY_TRANSFERS", full))?);
+        Ok(())
+    }
+
     /// Counts further `bytes` of memory. Call this before you allocate them.
     pub(crate) fn hold(&self, bytes: usize) -> Result<(), ApiError> {
         let held = &mut *self.0.lock();
@@ -129,10 +137,6 @@ impl<S: Send + Sync> FromRequestParts<S> for Transfer {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, ApiError> {
-        let admission = Admission::of(&parts.extensions);
-        let held = &mut *admission.0.lock();
-        let taken = held.capacity.transfers.take(&held.claim());
-        held.permits.push(taken.map_err(|full| ApiError::limit("TOO_MANY_TRANSFERS", full))?);
-        Ok(Self)
+        Admission::of(&parts.extensions).transfer().map(|()| Self)
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use axum::http::header::{RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
-use sandkeeper_client::{ClientError, Code, text};
+use sandkeeper_client::{ClientError, Code, UploadError, text};
 use serde::Serialize;
 use utoipa::ToSchema;
 
@@ -121,9 +121,18 @@ impl From<ClientError> for ApiError {
     }
 }
 
+impl From<UploadError> for ApiError {
+    fn from(error: UploadError) -> Self {
+        match error {
+            UploadError::Client(error) => error.into(),
+            stalled => Self::new(StatusCode::REQUEST_TIMEOUT, "UPLOAD_TIMEOUT", stalled.to_string()),
+        }
+    }
+}
+
 /// The name that a field of a gRPC request has in an HTTP request, which nests fewer messages.
 fn http_field(field: &str) -> String {
-    const WRAPPERS: [&str; 10] = [
+    const WRAPPERS: [&str; 11] = [
         "start.task.start.command.",
         "start.task.start.",
         "start.task.file.",
@@ -134,9 +143,12 @@ fn http_field(field: &str) -> String {
         "file.",
         "filter.",
         "ref.",
+        "recipe.",
     ];
     match WRAPPERS.iter().find_map(|wrapper| field.strip_prefix(wrapper)).unwrap_or(field) {
-        field @ ("pool_ref" | "spec.pool_ref") => field.trim_end_matches("_ref").to_owned(),
+        field @ ("pool_ref" | "spec.pool_ref" | "template_spec.pool_ref" | "sandbox.pool_ref") => {
+            field.trim_end_matches("_ref").to_owned()
+        }
         field => field.to_owned(),
     }
 }

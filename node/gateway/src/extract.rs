@@ -32,16 +32,23 @@ pub(crate) const IDEMPOTENCY_KEY: &str = "Idempotency-Key";
 /// Reads a whole body into memory that counts for the request's owner. A declared length is checked before any of it is
 /// read.
 pub(crate) async fn read_body(request: Request) -> Result<Vec<u8>, ApiError> {
+    read_body_within(request, MAX_BODY_BYTES, "upload large content as a file").await
+}
+
+/// Like [`read_body`], with another limit. `advice` ends the error for a larger body.
+pub(crate) async fn read_body_within(
+    request: Request,
+    limit: usize,
+    advice: &str,
+) -> Result<Vec<u8>, ApiError> {
     let admission = Admission::of(request.extensions());
     let grow = |bytes: &mut Vec<u8>, length: usize| -> Result<(), ApiError> {
-        if length > MAX_BODY_BYTES {
-            let message = format!(
-                "the request body exceeds the fixed limit of {MAX_BODY_BYTES} bytes; upload large content as a file"
-            );
+        if length > limit {
+            let message = format!("the request body exceeds the fixed limit of {limit} bytes; {advice}");
             return Err(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "REQUEST_TOO_LARGE", message));
         }
         if length > bytes.capacity() {
-            let capacity = length.max(2 * bytes.capacity()).min(MAX_BODY_BYTES);
+            let capacity = length.max(2 * bytes.capacity()).min(limit);
             admission.hold(capacity - bytes.capacity())?;
             bytes.reserve_exact(capacity - bytes.len());
         }

@@ -22,7 +22,7 @@ use crate::host::{Addressed, ENVD_PORT};
 use crate::metrics::Route;
 use crate::preview::Previews;
 use crate::unread_body::close_unless_read;
-use crate::{console, e2b, judge, rest};
+use crate::{console, e2b, judge, registry, rest};
 
 /// Responds without a token, and without a call to the cluster, while the gateway serves.
 pub(crate) const HEALTH_PATH: &str = "/healthz";
@@ -32,6 +32,7 @@ pub(crate) const HEALTH_PATH: &str = "/healthz";
 pub(crate) struct Routes {
     gateway: Gateway,
     own: Router,
+    registry: Router,
     envd: Router,
     previews: Arc<Previews>,
 }
@@ -49,8 +50,9 @@ impl Routes {
             .merge(Route::mark("envd", traced(e2b::envd::unaddressed_routes())))
             .merge(Route::mark("health", Router::new().route(HEALTH_PATH, get(|| async { "ok\n" }))));
         let envd = Route::mark("envd", traced(e2b::envd::routes()));
+        let registry = finish(Route::mark("registry", traced(registry::routes())));
         let previews = Arc::new(Previews::new(gateway));
-        Self { gateway: gateway.clone(), previews, own: finish(own), envd: finish(envd) }
+        Self { gateway: gateway.clone(), previews, own: finish(own), registry, envd: finish(envd) }
     }
 
     pub(crate) async fn serve(self, request: Request) -> Response {
@@ -64,7 +66,13 @@ impl Routes {
         let domain = self.gateway.config().domain.as_deref();
         let routes = match Addressed::of(request.uri(), request.headers(), domain) {
             Err(error) => return without_sniffing(error.into_response()),
-            Ok(None) => self.own,
+            Ok(None) => match registry::routable(request.uri()) {
+                Some(uri) => {
+                    *request.uri_mut() = uri;
+                    self.registry
+                }
+                None => self.own,
+            },
             Ok(Some(addressed)) if addressed.port != ENVD_PORT => {
                 let mut response = self.previews.serve(addressed, request).await;
                 response.extensions_mut().insert(Route::PREVIEW);

@@ -4,22 +4,23 @@ use std::io::{self, Write as _};
 use std::mem::take;
 
 use axum::body::Body;
-use axum::http::HeaderMap;
 use axum::http::header::{
     ACCEPT_ENCODING, CACHE_CONTROL, CONTENT_DISPOSITION, CONTENT_ENCODING, CONTENT_LENGTH,
     CONTENT_SECURITY_POLICY, CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS,
 };
+use axum::http::{HeaderMap, HeaderName};
 use axum::response::{AppendHeaders, IntoResponse, Response};
 use bytes::Bytes;
 use flate2::Compression;
 use flate2::write::GzEncoder;
-use futures::TryFutureExt as _;
+use futures::{TryFutureExt as _, TryStreamExt as _};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use sandkeeper_client::FileReader;
 use sandkeeper_telemetry::trace::in_current_trace;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
+use super::upload::Content;
 use super::{STALL_TIMEOUT, sandbox_stalled};
 use crate::auth::header;
 use crate::error::ApiError;
@@ -32,6 +33,13 @@ const QUEUED_CHUNKS: usize = 4;
 const ESCAPED_IN_NAMES: &AsciiSet = &NON_ALPHANUMERIC.remove(b'.').remove(b'-').remove(b'_');
 /// The kernel's limit for a name. The sandbox is not trusted to respect it.
 const MAX_NAME_BYTES: usize = 255;
+/// The headers of content that a browser must not render or keep.
+pub(crate) const OPAQUE: [(HeaderName, &str); 4] = [
+    (CONTENT_TYPE, "application/octet-stream"),
+    (X_CONTENT_TYPE_OPTIONS, "nosniff"),
+    (CONTENT_SECURITY_POLICY, "sandbox; default-src 'none'"),
+    (CACHE_CONTROL, "no-store"),
+];
 
 /// Responds with a file's content, which a browser never renders. `headers` are the request's. If the transfer fails,
 /// the body is aborted, so that no client mistakes it for the whole file.
@@ -63,15 +71,14 @@ pub(crate) async fn download(
     let body = if is_whole && encoder.is_none() {
         Body::from(first)
     } else {
-        stream(gateway, Source { first: first.into(), reader, left: length, encoder })
+        let rest: Content = Box::pin(async_stream::try_stream! {
+            while let Some(chunk) = next(&mut reader).await? {
+                yield chunk;
+            }
+        });
+        stream(gateway, Source { first: first.into(), rest, left: length, encoder })
     };
-    let fixed = [
-        (CONTENT_TYPE, "application/octet-stream"),
-        (X_CONTENT_TYPE_OPTIONS, "nosniff"),
-        (CONTENT_SECURITY_POLICY, "sandbox; default-src 'none'"),
-        (CACHE_CONTROL, "no-store"),
-    ];
-    Ok((fixed, disposition, AppendHeaders(framing), body).into_response())
+    Ok((OPAQUE, disposition, AppendHeaders(framing), body).into_response())
 }
 
 /// HTTP libraries list several codings by default. Compression is slower than a fast network, so it is used only for a
@@ -84,8 +91,8 @@ async fn next(reader: &mut FileReader) -> Result<Option<Bytes>, ApiError> {
     Ok(timeout(STALL_TIMEOUT, reader.next()).await.map_err(|_| sandbox_stalled())??)
 }
 
-/// A task reads the file, because a body is not polled while its client is stalled, and could not release the sandbox.
-fn stream(gateway: &Gateway, source: Source) -> Body {
+/// A task reads the source, because a body is not polled while its client is stalled, and could not release the source.
+pub(super) fn stream(gateway: &Gateway, source: Source) -> Body {
     let (sender, mut receiver) = mpsc::channel(QUEUED_CHUNKS);
     gateway.tasks().spawn(in_current_trace(async move {
         let sent = tokio::select! {
@@ -110,13 +117,13 @@ fn stream(gateway: &Gateway, source: Source) -> Body {
     })
 }
 
-struct Source {
+pub(super) struct Source {
     /// What was read ahead.
-    first: Bytes,
-    reader: FileReader,
+    pub first: Bytes,
+    pub rest: Content,
     /// How much is still to be sent, if that is known. A file that grows is sent up to its earlier size.
-    left: Option<u64>,
-    encoder: Option<GzEncoder<Vec<u8>>>,
+    pub left: Option<u64>,
+    pub encoder: Option<GzEncoder<Vec<u8>>>,
 }
 
 impl Source {
@@ -135,7 +142,7 @@ impl Source {
             }
             send(Some(chunk)).await?;
             if self.left != Some(0) {
-                read = next(&mut self.reader).await.map_err(|error| io::Error::other(error.message))?;
+                read = self.rest.try_next().await.map_err(|error| io::Error::other(error.message))?;
             }
         }
         if self.left.is_some_and(|left| left > 0) {

@@ -1,5 +1,6 @@
-//! Streams content between an HTTP body and a file of a sandbox, in bounded memory.
+//! Streams content between an HTTP body and a file of a sandbox or a blob, in bounded memory.
 
+mod blob;
 mod download;
 mod upload;
 
@@ -7,8 +8,9 @@ use std::time::Duration;
 
 use axum::http::StatusCode;
 
-pub(crate) use self::download::download;
-pub(crate) use self::upload::{Content, content, discard, upload};
+pub(crate) use self::blob::{download_blob, upload_blob};
+pub(crate) use self::download::{OPAQUE, download};
+pub(crate) use self::upload::{Content, content, declared_size, discard, upload};
 use crate::error::ApiError;
 
 /// A transfer fails if the client or the sandbox makes no progress for this long.

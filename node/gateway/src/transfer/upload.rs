@@ -41,6 +41,11 @@ pub(crate) fn content(headers: &HeaderMap, body: Body) -> Result<Content, ApiErr
     }
 }
 
+/// The size of the [`content`], if the request states it.
+pub(crate) fn declared_size(headers: &HeaderMap) -> Option<u64> {
+    header(headers, CONTENT_LENGTH.as_str()).filter(|_| !headers.contains_key(CONTENT_ENCODING))?.parse().ok()
+}
+
 /// Writes all of `content`, and then commits the file. After an error in `content`, the file is not replaced.
 pub(crate) async fn upload(
     mut writer: FileWriter,
@@ -56,7 +61,7 @@ pub(crate) async fn upload(
 
 /// Reads the rest of a failed upload for a short time. Many clients read no response until they have sent their body, and
 /// would report a broken connection instead of the error.
-pub(crate) async fn discard(content: Content) {
+pub(crate) async fn discard(content: impl Stream) {
     let _ = timeout(DISCARD_TIME, content.count()).await;
 }
 

@@ -1,0 +1,4 @@
+//! The registry endpoint.
+
+mod clients;
+mod protocol;

@@ -1,0 +1,76 @@
+//! Errors in the form of the distribution API.
+
+use axum::body::Body;
+use axum::http::header::WWW_AUTHENTICATE;
+use axum::http::{HeaderValue, StatusCode};
+use axum::response::{IntoResponse, Response};
+use sandkeeper_client::ClientError;
+use serde_json::json;
+
+use crate::error::ApiError;
+
+pub(super) struct RegistryError {
+    /// The specification's name for the cause.
+    code: &'static str,
+    cause: Box<ApiError>,
+}
+
+impl RegistryError {
+    pub(super) fn new(status: StatusCode, code: &'static str, message: impl Into<String>) -> Self {
+        Self { code, cause: Box::new(ApiError::new(status, code, message)) }
+    }
+
+    pub(super) fn invalid(code: &'static str, message: impl Into<String>) -> Self {
+        Self::new(StatusCode::BAD_REQUEST, code, message)
+    }
+
+    pub(super) fn unknown(code: &'static str, message: impl Into<String>) -> Self {
+        Self::new(StatusCode::NOT_FOUND, code, message)
+    }
+
+    /// Converts an error, with `code` if something was not found.
+    pub(super) fn missing(code: &'static str, error: impl Into<ApiError>) -> Self {
+        let error: ApiError = error.into();
+        if error.status == StatusCode::NOT_FOUND { Self::unknown(code, error.message) } else { error.into() }
+    }
+}
+
+impl From<ApiError> for RegistryError {
+    fn from(mut cause: ApiError) -> Self {
+        // Clients retry after 429, which does not help here.
+        if cause.reason == "QUOTA_EXCEEDED" {
+            cause.status = StatusCode::FORBIDDEN;
+        }
+        let code = match (cause.status.as_u16(), cause.reason.as_str()) {
+            (_, "BLOB_MISMATCH") => "DIGEST_INVALID",
+            (_, "BLOB_NOT_FOUND") => "BLOB_UNKNOWN",
+            (_, "IMAGE_NOT_FOUND") => "MANIFEST_UNKNOWN",
+            (401, _) => "UNAUTHORIZED",
+            (403 | 409, _) => "DENIED",
+            (408, _) => "BLOB_UPLOAD_INVALID",
+            (413 | 416, _) => "SIZE_INVALID",
+            (429, _) => "TOOMANYREQUESTS",
+            (502.., _) => "UNAVAILABLE",
+            _ => "UNSUPPORTED",
+        };
+        Self { code, cause: Box::new(cause) }
+    }
+}
+
+impl From<ClientError> for RegistryError {
+    fn from(error: ClientError) -> Self {
+        ApiError::from(error).into()
+    }
+}
+
+impl IntoResponse for RegistryError {
+    fn into_response(self) -> Response {
+        let Self { code, cause } = self;
+        let body = json!({"errors": [{"code": code, "message": cause.message}]});
+        let mut response = (*cause).into_response().map(|_| Body::from(body.to_string()));
+        if let Some(challenge) = response.headers_mut().get_mut(WWW_AUTHENTICATE) {
+            *challenge = HeaderValue::from_static("Basic realm=\"Sandkeeper\"");
+        }
+        response
+    }
+}

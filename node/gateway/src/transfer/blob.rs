@@ -1,0 +1,68 @@
+//! Between HTTP bodies and blobs.
+
+use std::io;
+use std::ops::Range;
+
+use axum::http::header::{ACCEPT_RANGES, CONTENT_LENGTH, CONTENT_RANGE, RANGE};
+use axum::http::{HeaderMap, StatusCode};
+use axum::response::{AppendHeaders, IntoResponse, Response};
+use bytes::Bytes;
+use futures::{StreamExt as _, TryStreamExt as _};
+use sandkeeper_client::{Client, UploadError, v1};
+
+use super::download::{OPAQUE, Source, stream};
+use super::upload::{Content, discard};
+use crate::auth::header;
+use crate::error::ApiError;
+use crate::gateway::Gateway;
+
+/// Stores all of `content` as a blob. After an error, it stores nothing and discards the rest.
+pub(crate) async fn upload_blob(
+    client: &Client,
+    start: v1::UploadBlobStart,
+    content: &mut Content,
+) -> Result<v1::Blob, ApiError> {
+    let mut cause = None;
+    let data = content.by_ref().map_err(|error| io::Error::other(cause.insert(error).message.clone()));
+    let uploaded = client.upload_blob(start, data.boxed()).await;
+    if matches!(uploaded, Err(UploadError::Client(_))) {
+        discard(content).await;
+    }
+    uploaded.map_err(|error| cause.unwrap_or_else(|| error.into()))
+}
+
+/// Responds with a blob, or with the part that the request's `Range` names. A failed transfer aborts the body.
+pub(crate) async fn download_blob(
+    gateway: &Gateway,
+    headers: &HeaderMap,
+    client: &Client,
+    request: v1::DownloadBlobRequest,
+) -> Result<Response, ApiError> {
+    let mut blob = client.download_blob(request.clone()).await?;
+    let size = blob.size();
+    let range = header(headers, RANGE.as_str()).and_then(|text| parse_range(text, size));
+    let Range { start, end } = range.clone().unwrap_or(0..size);
+    if range.is_some() && start >= end {
+        let message = format!("the range is outside the blob, which has {size} bytes");
+        return Err(ApiError::new(StatusCode::RANGE_NOT_SATISFIABLE, "RANGE_INVALID", message));
+    }
+    if start > 0 {
+        drop(blob);
+        blob = client.download_blob(v1::DownloadBlobRequest { offset: start, ..request }).await?;
+    }
+    let rest = blob.into_stream().map_err(ApiError::from).boxed();
+    let body = stream(gateway, Source { first: Bytes::new(), rest, left: Some(end - start), encoder: None });
+    let status = if range.is_some() { StatusCode::PARTIAL_CONTENT } else { StatusCode::OK };
+    let part = range.map(|_| (CONTENT_RANGE, format!("bytes {start}-{}/{size}", end - 1)));
+    let (length, ranges) = ([(CONTENT_LENGTH, end - start)], [(ACCEPT_RANGES, "bytes")]);
+    Ok((status, OPAQUE, length, ranges, AppendHeaders(part), body).into_response())
+}
+
+/// Parses a single range of bytes. HTTP lets a server ignore any other `Range`.
+fn parse_range(text: &str, size: u64) -> Option<Range<u64>> {
+    Some(match text.strip_prefix("bytes=")?.split_once('-')? {
+        ("", count) => size.saturating_sub(count.parse().ok()?)..size,
+        (first, "") => first.parse().ok()?..size,
+        (first, last) => first.parse().ok()?..last.parse::<u64>().ok()?.saturating_add(1).min(size),
+    })
+}
